@@ -69,7 +69,7 @@ pub(crate) fn open(
     }))
 }
 
-fn propose(raft: Handle, env: Env) -> Propose {
+pub(crate) fn propose(raft: Handle, env: Env) -> Propose {
     Arc::new(move |command| {
         let (raft, context) = (raft.clone(), CallContext::new(RequestId::from_random(env.random.next_u64())));
         let context = CallContext { deadline: Some(Instant::now() + WRITE_DEADLINE), ..context };
@@ -86,7 +86,10 @@ impl Objects for Shared {
     }
 
     async fn get(&self, name: &str) -> io::Result<Bytes> {
-        self.0.get(name).await.map_err(io::Error::other)
+        self.0.get(name).await.map_err(|error| match error {
+            StoreError::Missing(_) | StoreError::Damaged(_) => io::Error::new(io::ErrorKind::NotFound, error),
+            _ => io::Error::other(error),
+        })
     }
 
     async fn list(&self) -> io::Result<Vec<String>> {

@@ -13,7 +13,7 @@ use helixflow_model::{NodeId, Region, RegionStatus, SchedulingState};
 use helixflow_policy::placement::{Shortfall, ShortfallReason, plan};
 use helixflow_policy::quotas::QuotaKind;
 use helixflow_policy::routing::RoutingTable;
-use helixflow_policy::state::{ClusterState, ModelKey, Node};
+use helixflow_policy::state::{BatchRecord, ClusterState, ModelKey, Node};
 use metrics::{counter, gauge};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -53,6 +53,7 @@ impl Gauges {
     pub(crate) fn set(&self, raft: &RaftStatus, state: &ClusterState) {
         set_raft(raft);
         set_regions(state);
+        set_batches(state);
         let reports = Arc::clone(&self.reports.borrow());
         gauge!("helixflow_duplicate_nodes").set(reports.duplicates(Instant::now()).count() as f64);
         power::usage(state, &reports, Instant::now()).iter().for_each(power::set_gauges);
@@ -109,6 +110,21 @@ fn set_raft(raft: &RaftStatus) {
     if let Some(age) = raft.quorum_age {
         gauge!("helixflow_raft_quorum_age_seconds").set(age.as_secs_f64());
     }
+}
+
+fn set_batches(state: &ClusterState) {
+    let table = state.batches();
+    let name = |batch: &BatchRecord| {
+        if batch.status() == "in_progress" && batch.obstacle.is_some() { "waiting" } else { batch.status() }
+    };
+    for status in
+        ["validating", "in_progress", "waiting", "cancelling", "completed", "failed", "expired", "cancelled"]
+    {
+        let count = table.batches.values().filter(|batch| name(batch) == status).count();
+        gauge!("helixflow_batches", "status" => status).set(count as f64);
+    }
+    gauge!("helixflow_batch_unfinished_requests").set(table.open().map(BatchRecord::unfinished).sum::<u32>());
+    gauge!("helixflow_batch_stored_bytes").set(table.stored_bytes(None) as f64);
 }
 
 fn set_regions(state: &ClusterState) {

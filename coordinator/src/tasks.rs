@@ -11,7 +11,9 @@ use helixflow_env::runtime::DedicatedRuntime;
 use helixflow_env::{Env, Randomness};
 use helixflow_gateway::quotas::{Quotas, RedisCounters};
 use helixflow_gateway::telemetry::Telemetry;
-use helixflow_gateway::{ActiveRequests, Gateway, GatewayCache, GatewaySetup, ResponseStore, RoutingView};
+use helixflow_gateway::{
+    ActiveRequests, Batches, Gateway, GatewayCache, GatewaySetup, ResponseStore, RoutingView,
+};
 use helixflow_model::{RequestId, Role};
 use helixflow_policy::failover::Advice;
 use helixflow_policy::state;
@@ -287,9 +289,10 @@ impl Tasks {
         self.run_until_stopped(cluster::report_demand(plan.clone(), gateway.wake_queue()));
         let auditor = Auditor::new(self.recorder.clone(), self.raft.state(), Arc::clone(&random));
         let members = self.member_routes(&telemetry, liveness, ledger);
+        let operations = self.operations_service(gateway.routing(), Arc::clone(&stores.batches));
         let routes = self.add_record_routes(members, &auditor, stores, threads);
         let (other_routes, cluster) =
-            self.add_operator_routes(routes, &telemetry, plan, trust, &auditor, gateway.routing());
+            self.add_operator_routes(routes, &telemetry, plan, trust, &auditor, operations);
         let find_client = self.find_client();
         if let Some(api) = api {
             self.serve_api(api, runtimes, &gateway, &find_client, &cluster);
@@ -392,6 +395,7 @@ impl Tasks {
             state: self.raft.state(),
             quorum_age: Box::new(move || raft.status().quorum_age),
             confirm_state: confirm_state(self.raft.clone(), Arc::clone(&self.env.random)),
+            propose: crate::batches::propose(self.raft.clone(), self.env.clone()),
             reports: telemetry.watch(),
             quotas,
             recorder: self.recorder.clone(),
@@ -457,9 +461,8 @@ impl Tasks {
         leader_plan: LeaderPlan,
         trust: watch::Receiver<TrustUpdate>,
         auditor: &Arc<Auditor>,
-        routing: RoutingView,
+        operations: operations::Service,
     ) -> (Routes, Routes) {
-        let operations = self.operations_service(routing);
         let cluster = cluster::Service::new(
             self.config.cluster.clone(),
             telemetry.clone(),
@@ -502,7 +505,7 @@ impl Tasks {
         (routes, for_http)
     }
 
-    fn operations_service(&mut self, routing: RoutingView) -> operations::Service {
+    fn operations_service(&mut self, routing: RoutingView, batches: Arc<Batches>) -> operations::Service {
         let hello = Hello::new(self.config.cluster.clone());
         let storage = StorageMonitor::new(&self.config, self.env.clone(), self.recorder.clone());
         self.run_until_stopped(storage.clone().run(self.raft.state(), hello.clone()));
@@ -512,7 +515,7 @@ impl Tasks {
             hello: hello.clone(),
         };
         let logs = LogRelay::new(self.raft.state(), Arc::clone(&self.env.network), hello, self.stop.clone());
-        operations::Service { raft: self.raft.clone(), routing, logs, storage, weights }
+        operations::Service { raft: self.raft.clone(), routing, logs, storage, weights, batches }
     }
 
     fn model_service(&self) -> models::Service {

@@ -22,6 +22,38 @@ const PUSHBACK: &str = "grpc-retry-pushback-ms";
 /// Key in the metadata of an error that marks it as the result of a stalled engine.
 const STALLED: &str = "stalled";
 
+/// The metadata of a node's error that has its [`EngineFault`].
+const ENGINE_FAULT: &str = "helixflow-engine-fault";
+
+/// What has happened to the engine of a request that failed. Only gateways see it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::IntoStaticStr, strum::EnumString)]
+#[strum(serialize_all = "kebab-case")]
+pub enum EngineFault {
+    /// The engine was down before it got the request, or has lost one of its machines.
+    Unavailable,
+    /// The engine has failed the request, and still runs.
+    Error,
+    /// The engine has crashed, and any of its requests may be the cause.
+    Crash,
+    /// The engine has crashed while this request was on probation.
+    CrashOnProbation,
+    /// The engine has crashed while another request was on probation.
+    CrashOfAnother,
+}
+
+impl EngineFault {
+    /// Adds the fault to the status of a request.
+    pub fn mark(self, mut status: Status) -> Status {
+        status.metadata_mut().insert(ENGINE_FAULT, MetadataValue::from_static(self.into()));
+        status
+    }
+
+    /// Returns the fault in a status, if it has one.
+    pub fn of(status: &Status) -> Option<Self> {
+        status.metadata().get(ENGINE_FAULT)?.to_str().ok()?.parse().ok()
+    }
+}
+
 /// The reason why a call failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, strum::IntoStaticStr, strum::EnumString)]
 #[strum(serialize_all = "SCREAMING_SNAKE_CASE")]
@@ -147,6 +179,10 @@ pub enum Reason {
     ///
     /// Next step: search the logs of the coordinator and the node for the request id.
     Internal,
+    /// Engines have crashed repeatedly while they computed this request, so it is refused for an hour.
+    ///
+    /// Next step: change the request, and ask an admin to read the engine's error with `helixflow logs`.
+    RequestCrashesEngine,
 }
 
 impl Reason {
@@ -159,7 +195,10 @@ impl Reason {
     pub const fn code(self) -> Code {
         match self {
             Self::UnknownModel | Self::UnknownRequest => Code::NotFound,
-            Self::InvalidParameter | Self::UnknownAdapter | Self::PromptTooLong => Code::InvalidArgument,
+            Self::InvalidParameter
+            | Self::UnknownAdapter
+            | Self::PromptTooLong
+            | Self::RequestCrashesEngine => Code::InvalidArgument,
             Self::WrongCluster
             | Self::ProtocolMismatch
             | Self::Refused

@@ -37,6 +37,7 @@ pub struct ShownStatus {
     pub models: Vec<ShownModel>,
     pub regions: Vec<ShownRegion>,
     pub power: Vec<ShownPower>,
+    pub batches: Vec<ShownBatches>,
     pub violations: Vec<String>,
     pub shortfalls: Vec<String>,
     pub warnings: Vec<String>,
@@ -51,6 +52,18 @@ pub struct ShownCoordinator {
     pub raft: String,
     /// The free space in its data directory; null if it is unknown.
     pub disk_free_bytes: Option<u64>,
+}
+
+/// The unfinished batches of one model that run, or that wait for the same reason.
+#[derive(Debug, Serialize)]
+pub struct ShownBatches {
+    /// Null until their files are validated.
+    pub model: Option<String>,
+    /// Why they do not run; null if they do.
+    pub reason: Option<String>,
+    pub batches: u32,
+    /// Their requests without a result.
+    pub requests: u64,
 }
 
 #[derive(Debug, Serialize)]
@@ -208,6 +221,7 @@ impl From<v1::StatusResponse> for ShownStatus {
             models: wire.models.into_iter().map(Into::into).collect(),
             regions: wire.regions.into_iter().map(Into::into).collect(),
             power: wire.power.into_iter().map(Into::into).collect(),
+            batches: wire.batches.into_iter().map(Into::into).collect(),
             violations: wire.violations,
             shortfalls: wire.shortfalls,
             warnings: wire.warnings,
@@ -220,6 +234,13 @@ impl From<v1::CoordinatorStatus> for ShownCoordinator {
         let v1::CoordinatorMember { id, region, grpc, raft } = wire.member.unwrap_or_default();
         let disk_free_bytes = wire.storage.and_then(|storage| storage.disk_free_bytes);
         Self { id, region, role: wire.role, grpc, raft, disk_free_bytes }
+    }
+}
+
+impl From<v1::BatchBacklog> for ShownBatches {
+    fn from(v1::BatchBacklog { model, reason, batches, requests }: v1::BatchBacklog) -> Self {
+        let [model, reason] = [model, reason].map(|text| Some(text).filter(|text| !text.is_empty()));
+        Self { model, reason, batches, requests }
     }
 }
 

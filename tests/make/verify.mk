@@ -74,7 +74,8 @@ verify-random: build model ## Test the Raft log, decoding, the state machine, sc
 verify-deployments: ## Run 10,000 sequences of admin commands, demand and faults against rollouts, autoscaling and priorities
 	cargo test --workspace --locked --test policy operator:: -- --ignored
 
-verify-batches: build model ## Run batches of 5,000 and 50,000 lines, and measure other requests beside a batch
+verify-batches: build model ## Run batches through random faults and with 50,000 lines, and measure other requests beside a batch
+	cargo test --workspace --locked --lib batch_faults:: -- --ignored
 	$(PRODUCT_TESTS) batches_survive_failures:: -- --ignored --nocapture --test-threads 1
 
 verify-containers: build ## As root, serve from a real container, and kill its node and its guard. Installs podman and runc if they are missing

@@ -14,7 +14,8 @@ with `--fail` it fails every request for more tokens than a health probe asks fo
 
 The file `start-s` makes a start take that many seconds, in which the engine logs; with `fail-late` it then runs out of
 memory. The file `prefill-s` makes a long prompt take that many seconds, in which nothing else runs and the KV usage
-grows. A prompt with the word `poison` wedges the engine. With the file `speculative`, it refuses a logit bias.
+grows. A prompt with the word `poison` wedges the engine, and one with `fatal` ends it after the first token. With the
+file `speculative`, it refuses a logit bias.
 
 Sleep frees its GPUs. A request to a sleeping engine hangs, and is noted as a conflict. The faults are `no-sleep` and
 `no-wake`.
@@ -394,6 +395,10 @@ class Handler(BaseHTTPRequestHandler):
         prefill(prompt)
         seed = request.get("seed", random.getrandbits(63)) + (0 if is_deterministic() else os.getpid())
         for position in range(request["max_tokens"]):
+            if position == 1 and b"fatal" in prompt:
+                time.sleep(0.05)
+                (FOLDER / f"crashed-{os.getpid()}").touch()
+                os._exit(1)
             if position == MIDDLE:
                 if has_fault("exit"):
                     os._exit(0)

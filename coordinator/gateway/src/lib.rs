@@ -77,8 +77,9 @@ use api::http::stored_responses::{ResponseFinder, ResponseGrpcService};
 use api::http::{HttpApi, translate_refusal, unread_body};
 use api::open_inference::OpenInference;
 use api::operations::operation;
-use batches::job::Execute;
+use batches::line::Execute;
 use batches::runner::Runner;
+use dispatch::crash_memory::CrashMemory;
 use dispatch::{Dispatch, MAX_PLACES};
 use inference::Inference;
 use nodes::catch_up::CatchUp;
@@ -96,7 +97,8 @@ pub use admission::wake::{DEFAULT_HOLD_TIMEOUT_S, WakeQueue};
 pub use api::grpc::server::WINDOW;
 pub use api::http::cors::CorsConfig;
 pub use api::http::stored_responses::{ResponseStore, ResponsesConfig};
-pub use batches::{BatchSetup, Batches, DiskObjects, Objects, Propose};
+pub use batches::{BatchSetup, Batches, DiskObjects, Objects};
+pub use dispatch::crash_memory::Propose;
 pub use dispatch::semantic_cache::GatewayCache;
 pub use nodes::catch_up::ConfirmState;
 pub use nodes::snapshot::RoutingView;
@@ -123,6 +125,8 @@ pub struct GatewaySetup {
     pub quorum_age: Box<dyn Fn() -> Option<Duration> + Send + Sync>,
     /// Confirms that the state is current.
     pub confirm_state: ConfirmState,
+    /// Changes the state.
+    pub propose: Propose,
     /// Whether server reflection is on.
     pub reflection: bool,
     /// The nodes' latest reports.
@@ -192,7 +196,7 @@ impl Gateway {
             Arc::clone(&streams),
             region,
             random,
-            Arc::clone(quotas),
+            (Arc::clone(quotas), CrashMemory::new(setup.state.clone(), Arc::clone(&env.wall_clock))),
             recorder.clone(),
             stop.clone(),
         );
@@ -313,9 +317,8 @@ impl Gateway {
             Arc::clone(&self.setup.batches),
             self.setup.stop.clone(),
         );
-        let execute: Execute = Box::new(move |path, context, body| {
-            Box::pin(api::http::batches::line::run(api.clone(), path, context, body))
-        });
+        let execute: Execute =
+            Box::new(move |call| Box::pin(api::http::batches::line::run(api.clone(), call)));
         let runner = Runner::run(Arc::clone(&batches), self.dispatch.on_thread(thread), execute);
         Box::pin(async move {
             stop.run_until_cancelled(futures::future::join(Box::pin(runner), Box::pin(batches.maintain())))
@@ -326,7 +329,14 @@ impl Gateway {
     /// Keeps the snapshot current for as long as it is polled: the last streams of a process that stops may still lose their replicas. The health
     /// status is not serving from the stop on.
     pub fn keep_current(self) -> BoxFuture<'static, ()> {
-        Box::pin(self.follow_state())
+        let (crashes, propose) = (Arc::clone(&self.dispatch.crashes), Arc::clone(&self.setup.propose));
+        Box::pin(async move {
+            tokio::select! {
+                biased;
+                () = Box::pin(self.follow_state()) => {}
+                () = Box::pin(crashes.share(&propose)) => {}
+            }
+        })
     }
 
     async fn follow_state(self) {

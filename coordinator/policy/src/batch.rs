@@ -14,6 +14,10 @@ const REPORT_LAG: Duration = Duration::from_secs(2);
 /// The time after another request in which more are expected, as between the turns of an agent.
 const QUIET_TIME: Duration = Duration::from_secs(10);
 
+/// The estimates for a batch without any answer.
+const BYTES_PER_TOKEN: u64 = 4;
+const DEFAULT_ANSWER_TOKENS: u64 = 1024;
+
 /// The state of a model's ready replicas.
 #[derive(Clone, Copy, Debug)]
 pub struct ModelLoad<'a> {
@@ -105,5 +109,34 @@ impl Backlog {
     pub fn is_urgent(&self, reports: &[LoadReport]) -> bool {
         self.age > self.left
             || reports.first().is_some_and(|like| 3.0 * self.replicas(like) > reports.len() as f64)
+    }
+}
+
+/// The sizes of a batch's answered requests, from which the tokens of the next ones are estimated.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct LineSizes {
+    requests: u64,
+    bytes: u64,
+    prompt_tokens: u64,
+    generated_tokens: u64,
+}
+
+impl LineSizes {
+    /// Records a request with a body of this many bytes.
+    pub fn record(&mut self, bytes: usize, prompt_tokens: u32, generated_tokens: u32) {
+        self.requests += 1;
+        self.bytes += bytes as u64;
+        self.prompt_tokens += u64::from(prompt_tokens);
+        self.generated_tokens += u64::from(generated_tokens);
+    }
+
+    /// Returns the tokens that a request is expected to be charged. It rounds up, or many small requests would take from a reserve.
+    pub fn expected_tokens(&self, bytes: usize, max_tokens: Option<u32>) -> u64 {
+        let (bytes, limit) = (bytes as u64, max_tokens.map(u64::from));
+        let mean = |sum: u64, count: u64| (count > 0).then(|| sum.div_ceil(count));
+        let prompt =
+            mean(bytes.saturating_mul(self.prompt_tokens), self.bytes).unwrap_or(bytes / BYTES_PER_TOKEN);
+        let answer = mean(self.generated_tokens, self.requests).or(limit).unwrap_or(DEFAULT_ANSWER_TOKENS);
+        prompt + answer.min(limit.unwrap_or(u64::MAX))
     }
 }

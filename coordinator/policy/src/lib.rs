@@ -3,12 +3,14 @@
 //! [`state`] is the replicated state and its `apply`; [`check`] verifies its invariants; [`placement`] plans moves of
 //! replicas; [`rollout`] replaces versions; [`autoscale`] computes the number of replicas that a demand needs;
 //! [`failover`] decides which nodes are lost; [`power`] divides power budgets; [`batch`] paces batches;
+//! [`attempts`] decides when a request is given up;
 //! [`heat`] selects the thermal changes to record; [`routing`]
 //! picks a replica for a request; [`quotas`] limits who may send how many. Nothing here does IO, reads a clock or draws a random number: indexes, ages and
 //! random numbers are arguments. The same arguments give the same decision on every coordinator and in every
 //! simulation.
 
 pub mod adapter_fit;
+pub mod attempts;
 pub mod autoscale;
 pub mod batch;
 pub mod check;

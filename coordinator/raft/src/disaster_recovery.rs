@@ -6,6 +6,7 @@
 //! the same command continues it.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::convert::identity;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -179,12 +180,20 @@ impl OfflineDataDir {
         for (index, command) in (1..).zip(std::iter::once(bootstrap).chain(commands)) {
             state.apply(index, Proposal { stamp, write: None, command });
         }
-        self.restore(Backup { taken_unix_ms, state }).await
+        self.begin_in_empty_dir(Backup { taken_unix_ms, state }, identity).await
     }
 
     /// Begins a new incarnation of the cluster from a backup. A directory that has a log is refused, unless an earlier attempt
     /// left it.
     pub async fn restore(&self, backup: Backup) -> Result<DisasterRecovery, RecoveryError> {
+        self.begin_in_empty_dir(backup, ClusterState::into_restored).await
+    }
+
+    async fn begin_in_empty_dir(
+        &self,
+        backup: Backup,
+        finish: fn(ClusterState) -> ClusterState,
+    ) -> Result<DisasterRecovery, RecoveryError> {
         if let Some((found, _)) = backup.identity()
             && *found != self.0.cluster
         {
@@ -193,7 +202,7 @@ impl OfflineDataDir {
         if !self.is_interrupted() && self.has_log()? {
             return Err(RecoveryError::HasALog { path: self.0.data_dir.clone() });
         }
-        self.begin_incarnation(backup, 1).await
+        self.begin_incarnation(backup, 1, finish).await
     }
 
     /// Reads what this survivor of a lost majority holds, and changes nothing.
@@ -231,7 +240,7 @@ impl OfflineDataDir {
             let bytes = backup.to_bytes()?;
             self.write(SURVIVOR_BACKUP, &bytes)?;
         }
-        self.begin_incarnation(backup, last_index).await
+        self.begin_incarnation(backup, last_index, identity).await
     }
 
     /// Returns the survivor's state as an interrupted recovery saved it.
@@ -248,18 +257,23 @@ impl OfflineDataDir {
         Ok(Survivor { backup, voters, last_index, uncommitted_entries: 0 })
     }
 
-    /// Writes a new log and snapshot. The marker file shows an interruption at any point.
+    /// Writes a new log and snapshot, with the state that `finish` returns. The marker file shows an interruption at any point.
     async fn begin_incarnation(
         &self,
         backup: Backup,
         last_index: u64,
+        finish: fn(ClusterState) -> ClusterState,
     ) -> Result<DisasterRecovery, RecoveryError> {
         let previous = backup.identity().map_or(Incarnation(0), |(_, incarnation)| incarnation);
         let incarnation =
             next_incarnation(previous, self.0.env.wall_clock.now_unix_ms(), self.0.env.random.next_u64());
         let index = last_index.max(backup.state.epoch().0);
-        let state =
-            backup.state.begin_incarnation(incarnation, self.0.id, self.0.registration.clone(), index);
+        let state = finish(backup.state.begin_incarnation(
+            incarnation,
+            self.0.id,
+            self.0.registration.clone(),
+            index,
+        ));
         let next = state.next_coordinator();
         let is_retry = self.is_interrupted();
         self.write(IN_PROGRESS, b"a new life of the cluster is being made here\n")?;

@@ -8,7 +8,8 @@ use helixflow_model::{ClusterId, CoordinatorId, Fence, ModelSpec, NodeId, Region
 use helixflow_policy::check::check;
 use helixflow_policy::power::PowerUsage;
 use helixflow_policy::state::{
-    ClusterState, Coordinator, Heat, HeatRecord, ModelKey, Node, NodeHealth, RegionRecord, Replica, Shard,
+    BatchBacklog, ClusterState, Coordinator, Heat, HeatRecord, ModelKey, Node, NodeHealth, RegionRecord,
+    Replica, Shard,
 };
 use helixflow_proto::convert::model_to_wire;
 use helixflow_proto::v1::{
@@ -64,6 +65,7 @@ impl Sources<'_> {
             warnings: self.warnings.into_iter().chain(usage.iter().filter_map(PowerUsage::warning)).collect(),
             power: usage.into_iter().map(power::to_wire).collect(),
             regions: regions(state),
+            batches: state.batches().backlog().into_iter().map(backlog).collect(),
         }
     }
 
@@ -104,6 +106,11 @@ impl Sources<'_> {
             set_duty: Duty::from(self.reading.state.set_by_operator(id)).into(),
         }
     }
+}
+
+fn backlog(BatchBacklog { model, obstacle, batches, requests }: BatchBacklog<'_>) -> v1::BatchBacklog {
+    let [model, reason] = [model, obstacle].map(|text| text.unwrap_or_default().to_owned());
+    v1::BatchBacklog { model, reason, batches, requests }
 }
 
 /// Whether a silent node still runs its replica is unknown.

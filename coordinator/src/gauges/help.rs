@@ -44,6 +44,12 @@ pub(crate) const HELP: HelpTexts = &[
     ("helixflow_answer_cache_bytes", "Memory used by the semantic cache in this coordinator."),
     ("helixflow_gateway_requests_total", "Requests that have ended, by their outcome."),
     ("helixflow_gateway_active_requests", "Requests of this gateway that run on ready replicas."),
+    ("helixflow_batches", "The listed batches of all tenants by their status."),
+    ("helixflow_batch_unfinished_requests", "The requests of unfinished batches that have no result yet."),
+    (
+        "helixflow_batch_stored_bytes",
+        "The size of all files, uploads and results of batches, without their copies.",
+    ),
     ("helixflow_gateway_held_requests", "Requests of this gateway that wait until their model has started."),
     ("helixflow_gateway_generated_tokens_total", "Tokens sent in requests that have ended."),
     ("helixflow_gateway_stream_moves_total", "Streams that moved to another replica as planned."),

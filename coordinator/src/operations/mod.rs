@@ -1,4 +1,4 @@
-//! `OperationsService`: events, engine logs, cached weights, power budgets, the removal of nodes, unready models, and the state of the coordinators' disks.
+//! `OperationsService`: events, engine logs, cached weights, power budgets, batches, the removal of nodes, unready models, and the state of the coordinators' disks.
 
 mod logs;
 pub(crate) mod storage;
@@ -7,17 +7,18 @@ mod weights;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use helixflow_gateway::RoutingView;
+use helixflow_gateway::{Batches, RoutingView};
 use helixflow_model::NodeId;
 use helixflow_policy::routing::RoutingTable;
 use helixflow_policy::state::{self, Command};
 use helixflow_proto::context::CallContext;
 use helixflow_proto::v1::operations_service_server::OperationsService;
 use helixflow_proto::v1::{
-    ClusterEvent, CoordinatorStorage, DescribeStorageRequest, ListEventsRequest, ListEventsResponse,
-    ListUnreadyModelsRequest, ListUnreadyModelsResponse, ReadLogsRequest, RemoveNodeRequest,
-    RemoveNodeResponse, SetPowerBudgetsRequest, SetPowerBudgetsResponse, UnreadyModel, WeightsRequest,
-    WeightsResponse,
+    AdoptBatchFilesRequest, AdoptBatchFilesResponse, BatchProgress, BatchRequest, ClusterEvent,
+    CoordinatorStorage, DescribeStorageRequest, ListBatchesRequest, ListBatchesResponse, ListEventsRequest,
+    ListEventsResponse, ListUnreadyModelsRequest, ListUnreadyModelsResponse, ReadLogsRequest,
+    RemoveNodeRequest, RemoveNodeResponse, SetPowerBudgetsRequest, SetPowerBudgetsResponse, UnreadyModel,
+    WeightsRequest, WeightsResponse,
 };
 use helixflow_raft::Handle;
 use tonic::{Request, Response, Status};
@@ -35,6 +36,7 @@ pub(crate) struct Service {
     pub(crate) logs: LogRelay,
     pub(crate) storage: StorageMonitor,
     pub(crate) weights: WeightsRelay,
+    pub(crate) batches: Arc<Batches>,
 }
 
 #[tonic::async_trait]
@@ -98,6 +100,27 @@ impl OperationsService for Service {
         let command = Command::SetPowerBudgets { watts: budgets.collect::<Result<_, _>>().map_err(invalid)? };
         let applied = check_outcome(self.raft.propose(command, context(&request)?).await?)?;
         Ok(Response::new(SetPowerBudgetsResponse { epoch: applied.index }))
+    }
+
+    async fn list_all_batches(
+        &self,
+        _: Request<ListBatchesRequest>,
+    ) -> Result<Response<ListBatchesResponse>, Status> {
+        Ok(Response::new(ListBatchesResponse { batches: self.batches.list_all().await? }))
+    }
+
+    async fn cancel_any_batch(
+        &self,
+        request: Request<BatchRequest>,
+    ) -> Result<Response<BatchProgress>, Status> {
+        self.batches.cancel_any(request.into_inner().id).await.map(Response::new)
+    }
+
+    async fn adopt_batch_files(
+        &self,
+        _: Request<AdoptBatchFilesRequest>,
+    ) -> Result<Response<AdoptBatchFilesResponse>, Status> {
+        self.batches.adopt_store().await.map(|()| Response::new(AdoptBatchFilesResponse {}))
     }
 
     async fn describe_storage(

@@ -52,6 +52,8 @@ const ACTIONS: &[(&str, Describe)] = actions! {
     "RollBackDeployment", r: RollBackDeploymentRequest => Action::new(json!({ "model": r.name }));
     "SetScheduling", r: SetSchedulingRequest => Action::new(json!({ "node": r.node, "duty": short(r.duty().as_str_name(), "DUTY_"), "force": r.force })).numbered(r.write);
     "SetPowerBudgets", r: SetPowerBudgetsRequest => Action::new(json!({ "watts": r.watts }));
+    "CancelAnyBatch", r: BatchRequest => Action::new(json!({ "batch": shorten(&r.id, 64) }));
+    "AdoptBatchFiles", _r: AdoptBatchFilesRequest => Action::default();
     "RemoveNode", r: RemoveNodeRequest => Action::new(json!({ "node": r.node }));
     "FetchWeights", r: WeightsRequest => Action::new(json!({ "model": shorten(&r.model, 128), "nodes": r.nodes.iter().take(64).collect::<Vec<_>>() }));
     "PruneWeights", r: WeightsRequest => Action::new(json!({ "model": shorten(&r.model, 128), "nodes": r.nodes.iter().take(64).collect::<Vec<_>>(), "all": r.all }));
@@ -149,7 +151,8 @@ mod tests {
     use super::*;
 
     /// What changes nothing, and what nodes and coordinators call by themselves.
-    const NO_ACTIONS: [&str; 19] = [
+    const NO_ACTIONS: [&str; 20] = [
+        "ListAllBatches",
         "ListEvents",
         "ListWeights",
         "ListUnreadyModels",

@@ -72,6 +72,8 @@ async fn a_restored_cluster_has_the_whole_state_and_nodes_accept_its_lower_epoch
     assert_eq!(models(&new, 1), ["kept"]);
     assert_eq!(incarnation(&new, 1), Some(restored.incarnation));
     assert_eq!(join(&new, 1).await, node, "nodes keep their ids");
+    let lineage = new.running[&1].raft.state().borrow().batches().store.lineage;
+    assert_eq!(lineage, restored.incarnation.0, "it owns no batch file of the original");
     let mut states = new.client(1).watch_node(WatchNodeRequest { node }).await.expect("a watch").into_inner();
     let after = states.message().await.expect("a desired state").expect("a desired state");
     assert!(after.incarnation > before.incarnation, "{after:?}");

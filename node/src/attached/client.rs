@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -12,11 +12,14 @@ use helixflow_model::TokenId;
 use http::header::{AUTHORIZATION, CONTENT_TYPE};
 use http::{Method, Request, Response, StatusCode};
 use http_body_util::BodyExt;
+use memchr::memmem::Finder;
 use serde_json::Value;
 
 use super::api_key::EngineKey;
+use super::crash_watch::Attempt;
 use super::error::{EngineError, error_text};
 use super::prompt_json::with_prompt;
+use super::redaction::Redactor;
 use super::served_model::ModelCheck;
 use crate::offload::{json_bytes, offload};
 
@@ -35,6 +38,9 @@ const MAX_LINE: usize = 16 << 20;
 const NO_SUCH_ROUTE: [StatusCode; 3] =
     [StatusCode::NOT_FOUND, StatusCode::METHOD_NOT_ALLOWED, StatusCode::NOT_IMPLEMENTED];
 
+/// The key of an error in an event. In generated text, the quotes are escaped.
+static ERROR_KEY: LazyLock<Finder<'static>> = LazyLock::new(|| Finder::new(br#""error""#));
+
 /// Calls one engine.
 #[derive(Clone)]
 pub(super) struct EngineClient {
@@ -45,6 +51,9 @@ pub(super) struct EngineClient {
     model_check: Option<Arc<ModelCheck>>,
     /// The data-parallel rank that is to compute; the engine chooses without one.
     rank: Option<u32>,
+    redactor: Redactor,
+    /// The client's request for which it calls, which learns of each event.
+    pub(super) attempt: Option<Arc<Attempt>>,
 }
 
 impl EngineClient {
@@ -52,10 +61,16 @@ impl EngineClient {
         Ok(Self {
             http: HttpClient::plaintext(CONNECT_TIMEOUT)?,
             address,
+            redactor: Redactor::new(key.as_ref(), []),
+            attempt: None,
             key,
             model_check: None,
             rank: None,
         })
+    }
+
+    pub(super) fn with_redactor(self, redactor: Redactor) -> Self {
+        Self { redactor, ..self }
     }
 
     pub(super) fn of_rank(&self, rank: u32) -> Self {
@@ -63,6 +78,7 @@ impl EngineClient {
     }
 
     pub(super) fn set_key(&mut self, key: EngineKey) {
+        self.redactor = Redactor::new(Some(&key), []);
         self.key = Some(key);
     }
 
@@ -82,12 +98,19 @@ impl EngineClient {
         let response = self.send("/v1/models", None).await?;
         let status = response.status();
         if !status.is_success() && !NO_SUCH_ROUTE.contains(&status) {
-            return Err(read_error(response).await);
+            return Err(read_error(response, &self.redactor).await);
         }
         let body = read_body(response.into_body(), MAX_ANSWER).await.map_err(interrupted)?;
         let list: Value = serde_json::from_slice(&body).unwrap_or_default();
         let models = list["data"].as_array().into_iter().flatten();
         Ok(models.filter_map(|model| Some(model["id"].as_str()?.to_owned())).collect())
+    }
+
+    /// Returns whether the engine refuses connections, or reports that it is dead as vLLM does. One that takes longer is busy.
+    pub(super) async fn is_down(&self, limit: Duration) -> bool {
+        let answer = tokio::time::timeout(limit, self.send("/health", None)).await;
+        let is_dead = |status: StatusCode| status.is_server_error() && !NO_SUCH_ROUTE.contains(&status);
+        answer.is_ok_and(|answer| answer.map_or(true, |response| is_dead(response.status())))
     }
 
     /// Returns the JSON at a path; `None` if there is none.
@@ -108,7 +131,7 @@ impl EngineClient {
 
     /// Sends a request and returns the events of the answer. Dropping them ends the request at the engine.
     pub(super) async fn stream(&self, path: &str, body: Value) -> Result<Events, EngineError> {
-        self.post(path, JSON, serialize(body).await).await.map(Events::new)
+        self.post(path, JSON, serialize(body).await).await.map(|body| Events::new(body, self))
     }
 
     /// The same with a `prompt` of these parts, whose ids would take eighteen times their size as JSON values.
@@ -118,7 +141,7 @@ impl EngineClient {
         body: &Value,
         prompt: &[&[TokenId]],
     ) -> Result<Events, EngineError> {
-        self.post(path, JSON, with_prompt(body, prompt).into()).await.map(Events::new)
+        self.post(path, JSON, with_prompt(body, prompt).into()).await.map(|body| Events::new(body, self))
     }
 
     /// Sends a request and returns the JSON of the answer.
@@ -162,7 +185,7 @@ impl EngineClient {
         if response.status().is_success() {
             return Ok(response.into_body());
         }
-        Err(read_error(response).await)
+        Err(read_error(response, &self.redactor).await)
     }
 
     /// Sends a POST request with a body of this type, or else a GET request.
@@ -199,14 +222,14 @@ fn interrupted(error: impl Into<HttpError>) -> EngineError {
     ))
 }
 
-async fn read_error(response: Response<HttpBody>) -> EngineError {
+async fn read_error(response: Response<HttpBody>, redactor: &Redactor) -> EngineError {
     let status = response.status();
     let body = read_body(response.into_body(), MAX_ANSWER);
     let body = tokio::time::timeout(QUESTION_TIMEOUT, body).await;
-    let body = body.ok().and_then(Result::ok).unwrap_or_default();
-    let text = match serde_json::from_slice::<Value>(&body) {
+    let body = redactor.text(&body.ok().and_then(Result::ok).unwrap_or_default());
+    let text = match serde_json::from_str::<Value>(&body) {
         Ok(value) => error_text(value.get("error").unwrap_or(&value)),
-        Err(_) => String::from_utf8_lossy(&body).trim().to_owned(),
+        Err(_) => body.trim().to_owned(),
     };
     classify(status, &text)
 }
@@ -233,11 +256,14 @@ pub(super) struct Events {
     /// The beginning of a line that spans frames.
     begun: Vec<u8>,
     peeked: VecDeque<Bytes>,
+    redactor: Redactor,
+    attempt: Option<Arc<Attempt>>,
 }
 
 impl Events {
-    const fn new(body: HttpBody) -> Self {
-        Self { body, unread: Bytes::new(), begun: Vec::new(), peeked: VecDeque::new() }
+    fn new(body: HttpBody, client: &EngineClient) -> Self {
+        let (redactor, attempt) = (client.redactor.clone(), client.attempt.clone());
+        Self { body, unread: Bytes::new(), begun: Vec::new(), peeked: VecDeque::new(), redactor, attempt }
     }
 
     /// Returns the event that follows `index` others, and leaves them all for [`Self::next`].
@@ -260,9 +286,12 @@ impl Events {
             while let Some(line) = self.line() {
                 // Some releases of llama-server name errors so, instead of sending them as data.
                 let data = line.strip_prefix(b"data:").or_else(|| line.strip_prefix(b"error:"));
-                if let Some(data) = data {
-                    return Ok(Some(line.slice_ref(data.trim_ascii())));
+                let Some(data) = data.map(<[u8]>::trim_ascii) else { continue };
+                if ERROR_KEY.find(&line).is_some() || line.starts_with(b"error:") {
+                    return Ok(Some(self.redactor.text(data).into()));
                 }
+                self.attempt.iter().for_each(|attempt| attempt.count_step());
+                return Ok(Some(line.slice_ref(data)));
             }
             if self.begun.len() > MAX_LINE {
                 return Err(EngineError::Failed(format!("an event has more than {MAX_LINE} bytes")));
@@ -303,6 +332,31 @@ mod tests {
         let refused = (300..600).filter(|status| matches!(error(*status), EngineError::Refused(_)));
         assert_eq!(refused.collect::<Vec<_>>(), [400, 413, 422]);
         assert!([401, 403].iter().all(|status| !error(*status).to_string().contains("sk-1")));
+    }
+
+    #[tokio::test]
+    async fn the_errors_of_an_engine_do_not_quote_its_key() {
+        use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+        let env = Env::real();
+        let key = EngineKey::generate(env.random.as_ref());
+        let error = format!(r#"{{"error": {{"message": "bad header: Bearer {}"}}}}"#, key.as_str());
+        let listener = env.network.bind(([127, 0, 0, 1], 0).into()).await.unwrap();
+        let client = EngineClient::new(listener.local_addr().to_string(), Some(key)).unwrap();
+        let mut connections = helixflow_env::net::grpc::incoming(listener);
+        for (status, body) in [(500, error.clone()), (200, format!("data: {error}\n\n"))] {
+            let answer = async {
+                let mut connection = futures::StreamExt::next(&mut connections).await.unwrap().unwrap();
+                assert!(connection.read(&mut [0; 4096]).await.unwrap() > 0);
+                let head =
+                    format!("HTTP/1.1 {status} X\r\nconnection: close\r\ncontent-length: {}", body.len());
+                connection.write_all(format!("{head}\r\n\r\n{body}").as_bytes()).await.unwrap();
+                connection
+            };
+            let call = async { client.stream("/", Value::Null).await?.next().await };
+            let text = format!("{:?}", tokio::join!(call, answer).0);
+            assert!(text.contains("Bearer [redacted]"), "{text}");
+        }
     }
 
     #[tokio::test]

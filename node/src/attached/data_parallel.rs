@@ -119,8 +119,9 @@ impl Backend for DataParallelEngine {
         pairs: Vec<Vec<TokenId>>,
         sender: EmbeddingSender,
         tenant: CacheSalt,
+        is_suspect: bool,
     ) -> Result<RunningRequest, Status> {
-        self.start(None, |rank| rank.rerank(texts, pairs, sender, tenant))
+        self.start(None, |rank| rank.rerank(texts, pairs, sender, tenant, is_suspect))
     }
 
     fn transcribe(
@@ -136,8 +137,9 @@ impl Backend for DataParallelEngine {
         texts: Vec<Vec<TokenId>>,
         sender: EmbeddingSender,
         tenant: Option<CacheSalt>,
+        is_suspect: bool,
     ) -> Result<RunningRequest, Status> {
-        self.start(None, |rank| rank.embed(texts, sender, tenant))
+        self.start(None, |rank| rank.embed(texts, sender, tenant, is_suspect))
     }
 
     fn load(&self) -> LoadReport {

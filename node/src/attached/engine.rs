@@ -15,6 +15,7 @@ use tonic::Status;
 
 use super::adapters::{AdapterSet, AdapterUse};
 use super::client::EngineClient;
+use super::crash_watch::CrashWatch;
 use super::dialect::{EngineApi, embeddings, series_of_rank};
 use super::error::EngineError;
 use super::partial_tokens::PartialTokens;
@@ -66,6 +67,7 @@ pub(super) struct Calls {
     pub(super) partial: Arc<PartialTokens>,
     pub(super) names: Arc<TokenNames>,
     pub(super) traffic: Arc<Traffic>,
+    pub(super) crash_watch: Arc<CrashWatch>,
     /// Present in a deployment with prefill replicas.
     pub(super) transfer: Option<Transfer>,
     /// Present in the calls of a request that has been given some.
@@ -145,8 +147,9 @@ impl Backend for AttachedEngine {
         pairs: Vec<Vec<TokenId>>,
         sender: EmbeddingSender,
         tenant: CacheSalt,
+        is_suspect: bool,
     ) -> Result<RunningRequest, Status> {
-        self.start_rerank(texts, pairs, sender, tenant)
+        self.start_rerank(texts, pairs, sender, tenant, is_suspect)
     }
 
     fn transcribe(
@@ -166,12 +169,15 @@ impl Backend for AttachedEngine {
         texts: Vec<Vec<TokenId>>,
         sender: EmbeddingSender,
         tenant: Option<CacheSalt>,
+        is_suspect: bool,
     ) -> Result<RunningRequest, Status> {
         let vocab_size = self.calls.partial.vocab_size as usize;
         check_texts(&texts, self.context, vocab_size).map_err(|refusal| text_status(&refusal))?;
-        let (place, calls) = (self.enter(1, tenant)?, self.calls.clone());
+        let (place, mut calls) = (self.enter(1, tenant)?, self.calls.clone());
         let task = tokio::spawn(async move {
-            let _places = (place, calls.traffic.wait_for_slot(tenant).await);
+            let (turn, traffic) = (calls.wait_for_probation(is_suspect).await, Arc::clone(&calls.traffic));
+            let _places = (place, traffic.wait_for_slot(tenant).await);
+            calls.begin_attempt(turn, 1);
             calls.embed(&texts, &sender).await;
         });
         Ok(Box::new(AbortOnDropHandle::new(task)))
@@ -265,8 +271,11 @@ async fn serve(
     if calls.handoff.is_some() {
         queued.uncached = 0;
     }
-    let place = calls.traffic.wait_for_turn(request.tenant, queued).await;
-    let pending = calls.traffic.begin_prefill(place);
+    let (turn, traffic) = (calls.wait_for_probation(request.is_suspect).await, Arc::clone(&calls.traffic));
+    let pending = traffic.begin_prefill(traffic.wait_for_turn(request.tenant, queued).await);
+    if request.tenant.is_some() {
+        calls.begin_attempt(turn, request.sampling.choices);
+    }
     let run = async {
         match request.parsed_chat() {
             Some(chat) => calls.run_parsed(chat, context, &request, sink.as_mut(), &pending).await,
@@ -292,7 +301,7 @@ async fn serve(
                 BackendRequest { json_schema: Some(_), .. } => "response_format",
                 _ => "prompt",
             };
-            sink.fail(error_status(&error, field, is_continued));
+            sink.fail(calls.failure_status(&error, field, is_continued).await);
         }
     }
     calls.traffic.queue.cache.release(request.salt(), &request.prompt);
@@ -371,7 +380,7 @@ impl Calls {
                 true
             }
             Err(error) => {
-                let _ = sender.send(Err(error_status(&error, "input", false))).await;
+                let _ = sender.send(Err(self.failure_status(&error, "input", false).await)).await;
                 false
             }
         }
@@ -408,6 +417,8 @@ pub(super) fn error_status(error: &EngineError, field: &str, is_continued: bool)
         EngineError::Busy(_) if !is_continued => status(Reason::QueueFull, text),
         EngineError::Busy(_)
         | EngineError::Failed(_)
+        | EngineError::Stopped
+        | EngineError::RankLost
         | EngineError::Unauthorized
         | EngineError::NotFound(_) => status(Reason::NoReplica, text),
         // The replica now waits for its model, which takes an operator, so the gateway must not wait for the replica.
@@ -418,6 +429,7 @@ pub(super) fn error_status(error: &EngineError, field: &str, is_continued: bool)
         }
         EngineError::Refused(_) => invalid_argument(refused_parameter(&text).unwrap_or(field), text),
         EngineError::Overflow(_) => invalid_argument_because(Reason::PromptTooLong, field, text),
+        EngineError::Drained => status(Reason::Draining, text),
         EngineError::Incomplete => status(Reason::Internal, text),
         EngineError::Differs { .. } | EngineError::CannotContinue(_) => status(Reason::CannotResume, text),
         EngineError::Stalled => stall_status(Reason::NoReplica, text),

@@ -6,6 +6,8 @@ use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
 use std::path::PathBuf;
 
+use super::redaction::Redactor;
+
 /// How much of the log's end is searched: the tracebacks of dozens of workers.
 const SEARCHED_BYTES: u64 = 1 << 20;
 /// How many of the last lines are shown if the log has no error.
@@ -67,13 +69,14 @@ pub(super) struct EngineLog {
     path: PathBuf,
     /// Where the output of this run begins.
     start: u64,
+    redactor: Redactor,
 }
 
 impl EngineLog {
     /// Begins a run at the present end of the file.
-    pub(super) fn begin(path: PathBuf) -> Self {
+    pub(super) fn begin(path: PathBuf, redactor: Redactor) -> Self {
         let start = path.metadata().map_or(0, |metadata| metadata.len());
-        Self { path, start }
+        Self { path, start, redactor }
     }
 
     /// Keeps the file within its limit.
@@ -93,14 +96,13 @@ impl EngineLog {
         }
         let output = self.read().unwrap_or_default();
         self.start = length;
-        String::from_utf8_lossy(&output).into_owned()
+        output
     }
 
     /// Returns the last error of this run with the next step, or else its last lines. Once the engine has had a request, both may quote
     /// it, so only the type of the error is returned: read-only keys and other tenants see this text.
     pub(super) fn explain(&self, has_served: bool) -> String {
         let (output, path) = (self.read().unwrap_or_default(), self.path.display());
-        let output = String::from_utf8_lossy(&output);
         let error = match output.lines().rev().find_map(error_of) {
             Some(error) => error,
             None if has_served => return format!("its log {path} has no error; {READ_LOG}"),
@@ -119,13 +121,15 @@ impl EngineLog {
     }
 
     #[expect(clippy::disallowed_methods, reason = "a child process writes its log to the real disk")]
-    fn read(&self) -> io::Result<Vec<u8>> {
+    fn read(&self) -> io::Result<String> {
         let mut file = File::open(&self.path)?;
-        let length = file.metadata()?.len();
-        file.seek(SeekFrom::Start(self.start.max(length.saturating_sub(SEARCHED_BYTES))))?;
+        let first = self.start.max(file.metadata()?.len().saturating_sub(SEARCHED_BYTES));
+        file.seek(SeekFrom::Start(first))?;
         let mut bytes = Vec::new();
         file.take(SEARCHED_BYTES).read_to_end(&mut bytes)?;
-        Ok(bytes)
+        // The first word may be the rest of a secret.
+        let cut = bytes.iter().position(u8::is_ascii_whitespace).filter(|_| first > self.start);
+        Ok(self.redactor.text(&bytes[cut.unwrap_or(0)..]))
     }
 }
 
@@ -173,7 +177,7 @@ mod tests {
         let path = folder.path().join("engine.log");
         let mut file = open_for_append(&path).expect("a log");
         writeln!(file, "KeyError: 'of an earlier run'").expect("room");
-        let log = EngineLog::begin(path);
+        let log = EngineLog::begin(path, Redactor::fixture("the-engines-key"));
         writeln!(file, "{output}").expect("room");
         log.explain(has_served)
     }
@@ -220,6 +224,17 @@ mod tests {
         ] {
             let explanation = explain_run(output, true);
             assert!(explanation.contains(expected) && !explanation.contains("Jane"), "{explanation}");
+        }
+    }
+
+    #[test]
+    fn no_part_of_a_secret_is_quoted_wherever_the_output_is_cut() {
+        for padding in SHOWN_CHARACTERS - 30..SHOWN_CHARACTERS {
+            let text = "x".repeat(padding);
+            for output in [format!("ValueError: {text}the-engines-key"), format!("the-engines-key{text}")] {
+                let explanation = explain(&output);
+                assert!(!explanation.contains("the-") && !explanation.contains("-key"), "{explanation}");
+            }
         }
     }
 

@@ -50,6 +50,15 @@ pub(super) enum EngineError {
     /// The engine cannot go on after the tokens of another replica.
     #[error("the engine cannot continue the response, because {0}; retry for a new response")]
     CannotContinue(String),
+    /// The node has ended the engine, or its group, after a failure.
+    #[error("the engine has stopped; send the request again")]
+    Stopped,
+    /// The request has outlasted the drain of its replica.
+    #[error("the replica was stopped before the request had finished; send the request again")]
+    Drained,
+    /// Another node of the engine's group is silent.
+    #[error("a rank of the replica does not answer; send the request again")]
+    RankLost,
     /// The engine has stalled while it had the request.
     #[error("the engine has stalled; send the request again")]
     Stalled,

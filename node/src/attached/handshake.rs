@@ -34,6 +34,7 @@ pub(super) async fn new_calls(
         partial: Arc::new(partial),
         names: Arc::new(names),
         traffic,
+        crash_watch: Arc::default(),
         transfer: None,
         handoff: None,
     })

@@ -36,6 +36,7 @@ use super::process::{EngineCommand, EngineProcess, Held, Stopping};
 use super::queue::RequestQueue;
 use super::rank::EngineRank;
 use super::readiness::StartupProbe;
+use super::redaction::Redactor;
 use super::selection::{self, EngineChoice};
 use super::served_model::{ExpectedModel, ModelCheck, NameFile};
 use super::sleep::SleepSwitch;
@@ -373,7 +374,7 @@ impl AttachedEngines {
         let process = self.start(start, plan, &key).map_err(failed)?;
         let client =
             EngineClient::new(format!("{}:{port}", Ipv4Addr::LOCALHOST), Some(key)).map_err(failed)?;
-        Ok((client, Some(Arc::new(process))))
+        Ok((client.with_redactor(process.redactor.clone()), Some(Arc::new(process))))
     }
 
     fn configured_key(&self, config: &EngineConfig) -> Result<Option<EngineKey>, LaunchError> {
@@ -449,7 +450,10 @@ impl AttachedEngines {
                 }
                 None => engine.on_machine()?,
             };
-        let name = self.log_names.take(&log_stem, shard.spec.id.clone(), key.clone());
+        let inherited = base_environment.iter().map(|(name, value)| (name.as_os_str(), value.as_os_str()));
+        let own = environment.iter().map(|(name, value)| (name.as_ref(), value.as_os_str()));
+        let redactor = Redactor::new(Some(key), inherited.chain(own));
+        let name = self.log_names.take(&log_stem, shard.spec.id.clone(), redactor.clone());
         let log = self.data_dir.join(&name.file);
         let held = Held {
             _log: name,
@@ -459,7 +463,7 @@ impl AttachedEngines {
         let guard = DriverProgram::this_binary(&guard.iter().map(String::as_str).collect::<Vec<_>>())?;
         EngineProcess::start(
             &guard,
-            EngineCommand { arguments, base_environment, environment, log, held },
+            EngineCommand { arguments, base_environment, environment, log, redactor, held },
             self.stopping.clone(),
         )
     }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use helixflow_model::ModelId;
 use parking_lot::Mutex;
 
-use super::api_key::EngineKey;
+use super::redaction::Redactor;
 
 /// The logs that engines have written since the node started.
 #[derive(Clone, Default)]
@@ -16,8 +16,7 @@ pub(super) struct LogNames(Arc<Mutex<BTreeMap<String, LogWriter>>>);
 #[derive(Clone)]
 pub(super) struct LogWriter {
     pub(super) model: ModelId,
-    /// Some engines log their arguments, and with them this key.
-    pub(super) key: EngineKey,
+    pub(super) redactor: Redactor,
     is_running: bool,
 }
 
@@ -29,13 +28,13 @@ pub(super) struct LogName {
 
 impl LogNames {
     /// Returns the first free name of `STEM.log`, `STEM.2.log` and so on.
-    pub(super) fn take(&self, stem: &str, model: ModelId, key: EngineKey) -> LogName {
+    pub(super) fn take(&self, stem: &str, model: ModelId, redactor: Redactor) -> LogName {
         let (mut known, mut file, mut number) = (self.0.lock(), format!("{stem}.log"), 1);
         while known.get(&file).is_some_and(|writer| writer.is_running) {
             number += 1;
             file = format!("{stem}.{number}.log");
         }
-        known.insert(file.clone(), LogWriter { model, key, is_running: true });
+        known.insert(file.clone(), LogWriter { model, redactor, is_running: true });
         LogName { names: self.clone(), file }
     }
 

@@ -9,6 +9,7 @@ use std::path::PathBuf;
 use helixflow_proto::v1::{LogBatch, ReadLogsRequest};
 
 use super::log_names::LogNames;
+use super::redaction::Redactor;
 
 /// The most bytes that are read from a log at a time, which also limits its tail.
 const MAX_READ_BYTES: u64 = 1 << 20;
@@ -26,26 +27,20 @@ impl LogReader {
         Self { names, folder, request, offsets: BTreeMap::new() }
     }
 
-    /// Returns the logs of the requested model, or all logs, each with the key to hide.
-    pub(crate) fn files(&self) -> Vec<(String, String)> {
-        let model = self.request.model.as_str();
-        let logs = self
-            .names
-            .all()
-            .into_iter()
-            .filter(|(_, writer)| model.is_empty() || writer.model.as_str() == model);
-        logs.map(|(file, writer)| (file, writer.key.as_str().to_owned())).collect()
+    /// Returns the logs of the requested model, or all logs.
+    pub(crate) fn files(&self) -> Vec<String> {
+        let (model, logs) = (self.request.model.as_str(), self.names.all().into_iter());
+        logs.filter(|(_, writer)| model.is_empty() || writer.model.as_str() == model)
+            .map(|(file, _)| file)
+            .collect()
     }
 
     /// Returns the tail of a log at the first call, and its new lines afterwards; `None` if there are none.
-    pub(crate) fn read(&mut self, file: &str, key: &str) -> Option<LogBatch> {
-        let is_new = !self.offsets.contains_key(file);
-        let batch = match self.read_lines(file) {
+    pub(crate) fn read(&mut self, file: &str) -> Option<LogBatch> {
+        let (is_new, writer) = (!self.offsets.contains_key(file), self.names.all().remove(file)?);
+        let batch = match self.read_lines(file, &writer.redactor) {
             Ok(lines) if lines.is_empty() => return None,
-            Ok(lines) => LogBatch {
-                lines: lines.iter().map(|line| line.replace(key, "[redacted]")).collect(),
-                ..Default::default()
-            },
+            Ok(lines) => LogBatch { lines, ..Default::default() },
             Err(_) if !is_new => return None,
             Err(error) => {
                 LogBatch { warning: format!("{file} cannot be read: {error}"), ..Default::default() }
@@ -55,7 +50,7 @@ impl LogReader {
     }
 
     #[expect(clippy::disallowed_methods, reason = "a child process writes its log to the real disk")]
-    fn read_lines(&mut self, name: &str) -> io::Result<Vec<String>> {
+    fn read_lines(&mut self, name: &str, redactor: &Redactor) -> io::Result<Vec<String>> {
         let known = self.offsets.get(name).copied();
         let offset = self.offsets.entry(name.to_owned()).or_default();
         let file = File::open(self.folder.join(name))?;
@@ -75,7 +70,7 @@ impl LogReader {
             bytes.truncate(whole.unwrap_or(if count as u64 == MAX_READ_BYTES { count } else { 0 }));
         }
         *offset = start + bytes.len() as u64;
-        let text = String::from_utf8_lossy(&bytes);
+        let text = redactor.text(&bytes);
         // Progress bars end their lines with a carriage return.
         let lines = text.split(['\n', '\r']).skip(usize::from(known.is_none() && start > 0));
         let mut lines: Vec<String> = lines.filter(|line| !line.is_empty()).map(str::to_owned).collect();
@@ -99,8 +94,10 @@ mod tests {
         let folder = tempfile::tempdir()?;
         let mut log = open_for_append(&folder.path().join("a.log"))?;
         let request = ReadLogsRequest { tail: 2, follow: true, ..Default::default() };
-        let mut reader = LogReader::new(LogNames::default(), folder.path().to_owned(), request);
-        let mut read = || reader.read("a.log", "secret").map(|batch| batch.lines.join("|"));
+        let names = LogNames::default();
+        let _name = names.take("a", "m".parse().unwrap(), Redactor::fixture("secret"));
+        let mut reader = LogReader::new(names, folder.path().to_owned(), request);
+        let mut read = || reader.read("a.log").map(|batch| batch.lines.join("|"));
         write!(log, "one\ntwo\r\n50%\rkey=sec")?;
         assert_eq!((read().as_deref(), read()), (Some("two|50%"), None));
         log.write_all(b"ret \xff\n")?;

@@ -12,6 +12,8 @@
 //! user       the unprivileged user that an engine runs as
 //! process    an engine's process, from the node's side
 //! engine_log why an engine has ended
+//! redaction  hides secrets in an engine's logs and errors
+//! crash_watch  which request may have crashed an engine
 //! log_reader the lines of logs for admins
 //! preflight  whether an engine could start on this machine
 //! error      why an engine did not compute a request
@@ -62,6 +64,7 @@ mod choice;
 mod client;
 mod config;
 mod container;
+mod crash_watch;
 mod data_parallel;
 mod dialect;
 mod engine;
@@ -91,6 +94,7 @@ mod prompt_json;
 mod queue;
 mod rank;
 mod readiness;
+mod redaction;
 mod routes;
 mod schema_check;
 mod search_path;

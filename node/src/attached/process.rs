@@ -18,6 +18,7 @@ use tokio_util::sync::CancellationToken;
 use super::container::LabelledContainers;
 use super::engine_log::EngineLog;
 use super::log_names::LogName;
+use super::redaction::Redactor;
 use super::start_progress::StartProgress;
 use crate::background;
 use crate::device::DriverProgram;
@@ -37,6 +38,7 @@ pub(super) struct EngineCommand {
     pub(super) base_environment: Vec<(OsString, OsString)>,
     pub(super) environment: Vec<(String, OsString)>,
     pub(super) log: PathBuf,
+    pub(super) redactor: Redactor,
     /// Kept until the process has exited, since it writes its log and fills its GPUs until then.
     pub(super) held: Held,
 }
@@ -65,6 +67,7 @@ pub(super) struct EngineProcess {
     has_served: Arc<AtomicBool>,
     pub(super) guard: Option<i32>,
     log: PathBuf,
+    pub(super) redactor: Redactor,
     stop: CancellationToken,
     pub(super) stopping: Stopping,
     gpus: SharedLease,
@@ -88,11 +91,11 @@ impl EngineProcess {
         command: EngineCommand,
         stopping: Stopping,
     ) -> io::Result<Self> {
-        let EngineCommand { arguments, base_environment, environment, log, held } = command;
+        let EngineCommand { arguments, base_environment, environment, log, redactor, held } = command;
         // A log that cannot be shortened now is tried again.
         let _ = disk::rotate_log(&log);
         let output = disk::open_for_append(&log)?;
-        let run_log = EngineLog::begin(log.clone());
+        let run_log = EngineLog::begin(log.clone(), redactor.clone());
         let child = Command::new(&guard.path)
             .args(&guard.arguments)
             .args(arguments.iter().map(OsString::from))
@@ -118,7 +121,7 @@ impl EngineProcess {
             reason,
             stopping.clone(),
         ));
-        Ok(Self { ended, has_served, guard, log, stop, stopping, gpus })
+        Ok(Self { ended, has_served, guard, log, redactor, stop, stopping, gpus })
     }
 
     pub(super) fn set_lease(&self, lease: Option<Arc<GpuLease>>) {
@@ -127,7 +130,7 @@ impl EngineProcess {
 
     /// Begins to observe the progress of its start.
     pub(super) fn start_progress(&self) -> StartProgress {
-        StartProgress::new(self.guard, self.log.clone())
+        StartProgress::new(self.guard, EngineLog::begin(self.log.clone(), self.redactor.clone()))
     }
 
     /// Notes that its log may quote a client's request from now on.

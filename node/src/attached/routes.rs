@@ -1,6 +1,8 @@
 //! The routes of an attached engine that answer with one response: rerank, transcriptions and tokenize. A node calls only the
 //! routes that its dialects list, so no client reaches an engine's administration.
 
+use std::sync::Arc;
+
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use helixflow_engine::kv::CacheSalt;
@@ -26,6 +28,7 @@ impl AttachedEngine {
         pairs: Vec<Vec<TokenId>>,
         sender: EmbeddingSender,
         tenant: CacheSalt,
+        is_suspect: bool,
     ) -> Result<RunningRequest, Status> {
         if let Some(field) = rerank::unsupported(self.calls.api, &texts) {
             return Err(invalid_argument(
@@ -33,9 +36,11 @@ impl AttachedEngine {
                 format!("unsupported parameter for this replica's engine: {field}"),
             ));
         }
-        let (place, engine, context) = (self.enter(1, Some(tenant))?, self.calls.clone(), self.context);
+        let (place, mut engine, context) = (self.enter(1, Some(tenant))?, self.calls.clone(), self.context);
         let task = tokio::spawn(async move {
-            let _places = (place, engine.traffic.wait_for_slot(Some(tenant)).await);
+            let (turn, traffic) = (engine.wait_for_probation(is_suspect).await, Arc::clone(&engine.traffic));
+            let _places = (place, traffic.wait_for_slot(Some(tenant)).await);
+            engine.begin_attempt(turn, 1);
             let mut rest = texts.documents.as_slice();
             for call in calls(&pairs) {
                 let documents = rest.split_off(..call.len()).unwrap_or_default();
@@ -53,11 +58,16 @@ impl AttachedEngine {
         request: ShardTranscribeRequest,
         tenant: CacheSalt,
     ) -> Result<BoxFuture<'static, Result<Transcription, Status>>, Status> {
-        let (place, engine) = (self.enter(1, Some(tenant))?, self.calls.clone());
+        let (place, mut engine) = (self.enter(1, Some(tenant))?, self.calls.clone());
         Ok(Box::pin(async move {
-            let _places = (place, engine.traffic.wait_for_slot(Some(tenant)).await);
-            let transcription = engine.transcribe(Form::new(request)).await;
-            transcription.map_err(|error| error_status(&error.on_optional_route(), "file", false))
+            let (turn, traffic) =
+                (engine.wait_for_probation(request.is_suspect).await, Arc::clone(&engine.traffic));
+            let _places = (place, traffic.wait_for_slot(Some(tenant)).await);
+            engine.begin_attempt(turn, 1);
+            match engine.transcribe(Form::new(request)).await {
+                Ok(transcription) => Ok(transcription),
+                Err(error) => Err(engine.failure_status(&error.on_optional_route(), "file", false).await),
+            }
         }))
     }
 

@@ -1,7 +1,5 @@
 //! The progress of an engine that is starting: it writes to its log, or its processes read files.
 
-use std::path::PathBuf;
-
 use super::engine_log::EngineLog;
 use super::process_table::loaded_bytes;
 
@@ -18,8 +16,8 @@ pub(super) struct StartProgress {
 }
 
 impl StartProgress {
-    pub(super) fn new(guard: Option<i32>, log: PathBuf) -> Self {
-        Self { guard, log: EngineLog::begin(log), loaded_bytes: 0 }
+    pub(super) fn new(guard: Option<i32>, log: EngineLog) -> Self {
+        Self { guard, log, loaded_bytes: 0 }
     }
 
     /// Takes a sample, and returns whether the engine has made progress since the last one. Blocks.
@@ -43,7 +41,10 @@ mod tests {
     fn new_lines_in_the_log_are_progress_unless_they_are_about_probes() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("engine.log");
-        let (mut file, mut progress) = (open_for_append(&path).unwrap(), StartProgress::new(None, path));
+        let (mut file, mut progress) = (
+            open_for_append(&path).unwrap(),
+            StartProgress::new(None, EngineLog::begin(path, Default::default())),
+        );
         let probe = "INFO: \"GET /v1/models HTTP/1.1\" 503\n";
         let samples =
             ["Compiling\n", "", probe, "\rLoading 3/163", "INFO [vllm/v1/engine/core.py:9] Capturing\n"].map(
@@ -57,7 +58,10 @@ mod tests {
 
     #[test]
     fn a_process_that_loads_data_makes_progress() {
-        let mut progress = StartProgress::new(i32::try_from(std::process::id()).ok(), PathBuf::new());
+        let mut progress = StartProgress::new(
+            i32::try_from(std::process::id()).ok(),
+            EngineLog::begin(Default::default(), Default::default()),
+        );
         progress.sample();
         let weights = std::hint::black_box(vec![1_u8; 32 << 20]);
         assert!(progress.sample());

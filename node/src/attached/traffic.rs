@@ -65,6 +65,12 @@ struct State {
     engine: EngineLoad,
 }
 
+impl State {
+    const fn stop_error(&self) -> EngineError {
+        if self.is_draining { EngineError::Drained } else { EngineError::Stopped }
+    }
+}
+
 /// Why a request is not let in.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Rejection {
@@ -210,7 +216,11 @@ impl Traffic {
     /// Waits until the engine's requests are ended.
     pub(super) async fn stopped(&self) -> EngineError {
         self.stopped.cancelled().await;
-        stop_error()
+        self.state.lock().stop_error()
+    }
+
+    pub(super) fn is_stopped(&self) -> bool {
+        self.stopped.is_cancelled()
     }
 
     /// Ends the clients' requests if the engine has generated nothing for a moment. It takes further ones.
@@ -223,7 +233,7 @@ impl Traffic {
     /// Waits for that, and returns the error of a request.
     pub(super) async fn interrupted(&self) -> EngineError {
         self.interrupted.notified().await;
-        EngineError::Failed("a rank of the replica does not answer; send the request again".to_owned())
+        EngineError::RankLost
     }
 
     pub(super) fn cache_epoch(&self) -> u64 {
@@ -319,7 +329,7 @@ impl PendingPrompt<'_> {
         match (state.has_stalled, state.stalled_on == Some(self.serial)) {
             (true, true) => EngineError::CausedStall,
             (true, false) => EngineError::Stalled,
-            (false, _) => stop_error(),
+            (false, _) => state.stop_error(),
         }
     }
 }
@@ -336,10 +346,6 @@ impl Traffic {
         let limits = helixflow_control::QueueLimits { sequences: Some(sequences), ..Default::default() };
         Self::new(sequences, None, RequestQueue::new(limits, Default::default()))
     }
-}
-
-fn stop_error() -> EngineError {
-    EngineError::Failed("the engine has stopped; send the request again".to_owned())
 }
 
 #[cfg(test)]

@@ -113,8 +113,9 @@ pub(crate) trait Backend: Send + Sync {
         pairs: Vec<Vec<TokenId>>,
         sender: EmbeddingSender,
         tenant: CacheSalt,
+        is_suspect: bool,
     ) -> Result<RunningRequest, Status> {
-        self.embed(pairs, sender, Some(tenant))
+        self.embed(pairs, sender, Some(tenant), is_suspect)
     }
 
     /// Admits a transcription, and returns the work.
@@ -137,6 +138,7 @@ pub(crate) trait Backend: Send + Sync {
         _: Vec<Vec<TokenId>>,
         _: EmbeddingSender,
         _tenant: Option<CacheSalt>,
+        _is_suspect: bool,
     ) -> Result<RunningRequest, Status> {
         Err(wrong_task(ModelTask::Generate, ModelTask::Embed))
     }

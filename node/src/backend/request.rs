@@ -34,6 +34,8 @@ pub(crate) struct BackendRequest {
     /// The tenant's salt for the prefix cache. A health probe has no tenant, and is admitted while the engine is full.
     pub(crate) tenant: Option<CacheSalt>,
     pub(crate) priority: Priority,
+    /// Whether an engine has crashed while it had this request.
+    pub(crate) is_suspect: bool,
     pub(crate) cache_hint: CacheHint,
     /// The number of times that the engine's prefix cache has been abandoned.
     pub(crate) cache_epoch: u64,

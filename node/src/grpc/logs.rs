@@ -58,8 +58,8 @@ async fn send(mut reader: LogReader, follow: bool, output: &Output) -> Option<()
         output.send(Ok(LogBatch { warning: NO_LOGS.to_owned(), ..Default::default() })).await.ok()?;
     }
     loop {
-        for (file, key) in reader.files() {
-            if let Some(batch) = reader.read(&file, &key) {
+        for file in reader.files() {
+            if let Some(batch) = reader.read(&file) {
                 output.send(Ok(batch)).await.ok()?;
             }
         }

@@ -87,6 +87,7 @@ impl ShardService for ShardGrpcService {
             seed: request.seed,
             tenant: context.tenant,
             priority: context.priority,
+            is_suspect: request.is_suspect,
             prefixes: request.prefixes.into_iter().map(Into::into).collect(),
             cache_hint: CacheHint {
                 cached_tokens: request.expected_cached_tokens,
@@ -131,9 +132,11 @@ impl ShardService for ShardGrpcService {
         let CallContext { tenant, deadline, .. } = CallContext::of(&request)?.clone();
         let request = request.into_inner();
         let shard = self.shard(request.fence, request.incarnation)?;
-        let (fence, input) = (request.fence, EmbeddingInput::from_proto(request)?);
+        let (fence, is_suspect, input) =
+            (request.fence, request.is_suspect, EmbeddingInput::from_proto(request)?);
         let (engine, open) = (shard.engine()?, self.begin_request(fence));
-        open.follow(with_deadline(deadline, engine.embed(input, &tenant, deadline)).await).map(Response::new)
+        open.follow(with_deadline(deadline, engine.embed(input, is_suspect, &tenant, deadline)).await)
+            .map(Response::new)
     }
 
     async fn transcribe(

@@ -34,6 +34,7 @@ impl Backend for Embedder {
         texts: Vec<Vec<TokenId>>,
         sender: EmbeddingSender,
         tenant: Option<CacheSalt>,
+        _is_suspect: bool,
     ) -> Result<RunningRequest, Status> {
         let sink = move |embedding: Result<_, _>| {
             let embedding = embedding.map_err(|failure: helixflow_engine::schedule::RequestFailure| {

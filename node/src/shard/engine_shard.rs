@@ -96,6 +96,7 @@ pub(crate) struct ValidatedRequest {
     pub(crate) is_seeded: bool,
     pub(crate) tenant: TenantId,
     pub(crate) priority: Priority,
+    pub(crate) is_suspect: bool,
     /// The gateway's hashes of the prompt.
     pub(crate) prefixes: Vec<PromptPrefix>,
     pub(crate) cache_hint: CacheHint,
@@ -213,6 +214,7 @@ impl EngineShard {
     pub(crate) async fn embed(
         &self,
         input: EmbeddingInput,
+        is_suspect: bool,
         tenant: &TenantId,
         deadline: Option<Instant>,
     ) -> Result<EmbeddingStream, Status> {
@@ -225,8 +227,8 @@ impl EngineShard {
         let has_unknown_tokens = texts.iter().flatten().any(|token| Some(*token) == unknown);
         let (sender, receiver) = mpsc::channel(count.max(1));
         let request = match rerank {
-            Some(rerank) => self.engine.rerank(rerank, texts, sender, tenant)?,
-            None => self.engine.embed(texts, sender, Some(tenant))?,
+            Some(rerank) => self.engine.rerank(rerank, texts, sender, tenant, is_suspect)?,
+            None => self.engine.embed(texts, sender, Some(tenant), is_suspect)?,
         };
         self.request_notifier.send_replace(());
         let prompt_tokens = u32::try_from(tokens).unwrap_or(u32::MAX);
@@ -303,6 +305,7 @@ impl EngineShard {
             eos: self.text().iter().flat_map(|text| text.tokenizer.ends()).copied().collect(),
             tenant: Some(cache_salt(&request.tenant)),
             priority: request.priority,
+            is_suspect: request.is_suspect,
             cache_hint: request.cache_hint,
             cache_epoch: 0,
             prefill: request.prefill,

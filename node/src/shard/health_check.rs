@@ -116,7 +116,7 @@ async fn probe(engine: &dyn Backend, prompt: &[TokenId], tokens: u32) -> Result<
         (Box::new(()), probe.map(Some).boxed())
     } else if engine.task() == ModelTask::Embed {
         let (sender, mut embeddings) = mpsc::channel(1);
-        let handle = engine.embed(vec![prompt.to_vec()], sender, None).map_err(refused)?;
+        let handle = engine.embed(vec![prompt.to_vec()], sender, None, false).map_err(refused)?;
         (handle, async move { embeddings.recv().await.map(|embedding| embedding.map(drop)) }.boxed())
     } else {
         let (done, end) = oneshot::channel();

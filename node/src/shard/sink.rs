@@ -10,7 +10,7 @@ use std::time::Duration;
 use helixflow_engine::Sink;
 use helixflow_engine::schedule::{RequestEvent, RequestFailure, SinkResponse};
 use helixflow_model::{FinishReason, ReplicaId, Sampling};
-use helixflow_proto::error::{Reason, invalid_argument, status};
+use helixflow_proto::error::{EngineFault, Reason, invalid_argument, status};
 use helixflow_proto::v1;
 use helixflow_proto::v1::generate_response::Event;
 use tokio::sync::mpsc;
@@ -179,11 +179,12 @@ pub(super) fn failure_status(failure: &RequestFailure) -> Status {
         // Every replica would reach the same limit with this schema.
         RequestFailure::Constraint(_) => return invalid_argument("response_format", failure.to_string()),
         RequestFailure::Logits(_) => Reason::Internal,
-        RequestFailure::Cancelled
-        | RequestFailure::Compute(_)
-        | RequestFailure::PageAccounting
-        | RequestFailure::Panicked
-        | RequestFailure::ShutDown => Reason::NoReplica,
+        RequestFailure::PageAccounting | RequestFailure::Panicked => {
+            return EngineFault::Crash.mark(status(Reason::NoReplica, failure.to_string()));
+        }
+        RequestFailure::Cancelled | RequestFailure::Compute(_) | RequestFailure::ShutDown => {
+            Reason::NoReplica
+        }
     };
     status(reason, failure.to_string())
 }

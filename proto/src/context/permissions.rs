@@ -37,7 +37,7 @@ const fn row(service: &'static str, callers: &'static [Caller], methods: &'stati
 }
 
 #[rustfmt::skip]
-const TABLE: [Row; 39] = [
+const TABLE: [Row; 40] = [
     row("helixflow.v1.InferenceService", CLIENTS, &["Generate", "Chat", "Resume", "Tokenize", "Embed", "Rerank", "Explain"]),
     row("inference.GRPCInferenceService", CLIENTS, &["ModelInfer", "ModelStreamInfer", "ModelReady", "ModelMetadata", "RepositoryIndex"]),
     row("inference.GRPCInferenceService", ANYBODY, &["ServerLive", "ServerReady", "ServerMetadata"]),
@@ -45,7 +45,7 @@ const TABLE: [Row; 39] = [
     row("grpc.reflection.v1.ServerReflection", ANYBODY, &["ServerReflectionInfo"]),
     row("grpc.reflection.v1alpha.ServerReflection", ANYBODY, &["ServerReflectionInfo"]),
     row("helixflow.v1.ShardService", &[Coordinator], &["Generate", "Tokenize", "Embed", "Transcribe"]),
-    row("helixflow.v1.BatchService", CLIENTS, &["CreateBatch", "GetBatch", "CancelBatch", "ReadFile"]),
+    row("helixflow.v1.BatchService", CLIENTS, &["CreateBatch", "GetBatch", "ListBatches", "CancelBatch", "ReadFile"]),
     row("helixflow.v1.BatchPartService", &[Coordinator], &["PutPart", "GetPart"]),
     row("helixflow.v1.ResponseService", &[Coordinator], &["FindResponse"]),
     row("helixflow.v1.InspectionService", &[Coordinator], &["Inspect", "FindEngine"]),
@@ -70,6 +70,7 @@ const TABLE: [Row; 39] = [
         "PutTenant", "RemoveTenant", "GetTenant", "PutKey", "RemoveKey", "ListKeys", "ListTenants", "RestrictTenant", "SetQuotas", "RemoveCoordinator", "TransferLeader", "SetLeaderRegions", "Backup",
     ]),
     row("helixflow.v1.OperationsService", &[Operator], &["ListEvents", "ReadLogs", "RemoveNode", "SetPowerBudgets", "ListWeights", "FetchWeights", "PruneWeights"]),
+    row("helixflow.v1.OperationsService", &[Operator], &["ListAllBatches", "CancelAnyBatch", "AdoptBatchFiles"]),
     row("helixflow.v1.OperationsService", &[Coordinator], &["DescribeStorage"]),
     row("helixflow.v1.OperationsService", &[Node], &["ListUnreadyModels"]),
     row("helixflow.v1.EngineLogService", &[Coordinator], &["Read"]),

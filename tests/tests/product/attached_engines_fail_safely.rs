@@ -5,6 +5,7 @@
 #![expect(clippy::disallowed_methods, reason = "a test starts real processes with real files")]
 
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -27,7 +28,7 @@ const TOKENS: u32 = 200;
 /// The longest answer: with a wedged engine, which is tried out before it is given up.
 const ANSWER_LIMIT: Duration = Duration::from_secs(120);
 
-/// Two nodes with the stand-in, and the folder that its faults are ordered in.
+/// Nodes with the stand-in, and the folder that its faults are ordered in.
 struct Fleet {
     cluster: TestCluster,
     faults: TempDir,
@@ -40,6 +41,14 @@ impl Fleet {
     }
 
     async fn start_with(imitated: &str, variables: &[(&str, &str)]) -> Result<Self> {
+        Self::of_size(["1", "2"], imitated, variables).await
+    }
+
+    async fn of_size(
+        [coordinators, nodes]: [&str; 2],
+        imitated: &str,
+        variables: &[(&str, &str)],
+    ) -> Result<Self> {
         let (data_dir, faults) = (new_data_dir()?, tempfile::tempdir()?);
         let model = data_dir.path().join("bytes.gguf");
         std::fs::write(&model, byte_model::gguf_file())?;
@@ -48,7 +57,8 @@ impl Fleet {
         std::fs::write(faults.path().join("deterministic"), "")?;
         std::fs::write(&engine, configuration(faults.path(), imitated)?)?;
         let [model, engine] = [&model, &engine].map(|path| path.to_string_lossy().into_owned());
-        let options = ["--coordinators", "1", "--nodes", "2", "--model", &model, "--engine", &engine];
+        let options =
+            ["--coordinators", coordinators, "--nodes", nodes, "--model", &model, "--engine", &engine];
         let cluster = TestCluster::start_in(data_dir, &options, variables)?;
         let client = Client::new(&Env::real(), &cluster.endpoints()?, ClientOptions::default())?;
         let model = client.status().await?.models.pop().and_then(|placed| placed.model).context("a model")?;
@@ -184,6 +194,50 @@ async fn every_answer_is_whole_whatever_its_engine_does() -> Result<()> {
     assert_eq!(fleet.read().await?, expected, "an engine is wedged and calls itself healthy");
     eprintln!("the answer of the wedged engine was complete after {:.0?}", began.elapsed());
     fleet.cluster.wait_for("both replicas", |_| fleet.is_complete())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_request_that_crashes_engines_takes_neither_the_model_nor_other_streams() -> Result<()> {
+    let fleet = Fleet::of_size(["3", "3"], "vllm", &[]).await?;
+    // No engine returns in time to help, as with a large model.
+    std::fs::write(fleet.faults.path().join("start-s"), "600")?;
+    let complete = |coordinator: usize, prompt: String| {
+        let address = fleet
+            .cluster
+            .process(&format!("coordinator-{}", 1 + coordinator % 3))?
+            .api
+            .context("an HTTP interface")?;
+        let request =
+            json!({ "model": fleet.model, "prompt": prompt, "max_tokens": 100, "stream": prompt != "fatal" });
+        http::post_json(&address, "/v1/completions", &request.to_string())
+    };
+    let is_over = AtomicBool::new(false);
+    let load = |user: usize| {
+        let turns = (0..).take_while(|_| !is_over.load(Relaxed));
+        turns.map(|turn| complete(user, format!("{user} {turn}"))).collect::<Result<Vec<_>>>()
+    };
+    let (refusals, answers) = std::thread::scope(|scope| {
+        let users = [0, 1, 2, 3, 4, 5].map(|user| scope.spawn(move || load(user)));
+        let send = |turn| complete(turn, "fatal".to_owned());
+        let refusals =
+            complete(0, "first".to_owned()).and_then(|_| (0..10).map(send).collect::<Result<Vec<_>>>());
+        let after = complete(0, "last".to_owned());
+        is_over.store(true, Relaxed);
+        let answers =
+            users.into_iter().map(|user| user.join().expect("no panic")).chain([after.map(|one| vec![one])]);
+        Ok::<_, anyhow::Error>((refusals?, answers.collect::<Result<Vec<_>>>()?.concat()))
+    })?;
+    let failed: Vec<_> =
+        answers.iter().filter(|(status, text)| *status != 200 || !text.contains("\"length\"")).collect();
+    let crashes = fleet.noted("crashed-")?.len();
+    eprintln!("{crashes} crashes; {} of {} other streams failed", failed.len(), answers.len());
+    assert!(
+        refusals.iter().all(|(status, text)| *status == 400 && text.contains("REQUEST_CRASHES_ENGINE")),
+        "{refusals:?}"
+    );
+    assert_eq!((crashes, failed), (2, Vec::new()));
+    assert!(stdout_of(fleet.cluster.run(&["events"])?)?.contains("RequestBlocked"));
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]

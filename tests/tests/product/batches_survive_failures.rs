@@ -1,5 +1,6 @@
 //! A batch has one result and one usage record for each line, whichever process is killed, and goes with its tenant.
 #![expect(clippy::print_stderr, reason = "the figures are for docs/measurements.md")]
+#![expect(clippy::disallowed_methods, reason = "real processes read the files")]
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -8,7 +9,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result};
 use helixflow_tests::cluster::{TINY_MODEL, TestCluster};
-use helixflow_tests::program::{check_refusal, stdout_of};
+use helixflow_tests::program::{check_refusal, run_with, stdout_of};
 use helixflow_tests::{python, workspace_root};
 use serde_json::{Value, json};
 
@@ -84,6 +85,42 @@ fn the_command_runs_a_file_that_is_kept_in_the_object_store() -> Result<()> {
 }
 
 #[test]
+fn a_waiting_batch_is_found_again_shown_to_admins_and_cancelled_by_them() -> Result<()> {
+    let cluster = TestCluster::start_tiny(&["--coordinators=1", "--nodes=1"])?;
+    let key = stdout_of(cluster.run(&["key", "create", TENANT])?)?;
+    stdout_of(cluster.run(&["model", "scale", TINY_MODEL, "0"])?)?;
+    cluster.wait_for("no replica", |_| {
+        cluster.status().is_ok_and(|status| status["nodes"][0]["replicas"] == json!([]))
+    })?;
+    let line =
+        json!({ "custom_id": "a", "url": "/v1/completions", "body": { "model": TINY_MODEL, "prompt": "a" } })
+            .to_string();
+    let folder = cluster.data_dir().to_string_lossy();
+    let authorities = format!("{folder}/trusted.pem");
+    std::fs::write(&authorities, stdout_of(cluster.run(&["certificate", "authorities"])?)?)?;
+    let variables = [("HELIXFLOW_API_KEY", key.trim()), ("HELIXFLOW_AUTHORITIES", &authorities)];
+    let as_tenant = |arguments: &[&str], input: &str| {
+        run_with(&[arguments, &["--data-dir", &folder]].concat(), input, &variables)
+    };
+    let run = |input: &str| as_tenant(&["batch", "run", "-", "--timeout", "1"], input);
+    check_refusal(&run(&line.replace("/v1", "v1"))?, 1, &["line 1: correct its url"])?;
+    check_refusal(&run(&line)?, 1, &["the batch still runs"])?;
+    check_refusal(&run(&line)?, 1, &["this file still runs as batch_"])?;
+    cluster.wait_for("the reason", |_| {
+        cluster
+            .run(&["status"])
+            .and_then(stdout_of)
+            .is_ok_and(|text| text.contains("1 requests left; waiting"))
+    })?;
+    let listed = cluster.json(&["batch", "list", "--json"])?;
+    assert!(listed[0]["tenant"] == TENANT && listed[1].is_null(), "{listed}");
+    let id = listed[0]["id"].as_str().context("an id")?;
+    check_refusal(&cluster.run(&["batch", "wait", id])?, 1, &[TENANT])?;
+    stdout_of(cluster.run(&["batch", "cancel", id])?)?;
+    check_refusal(&as_tenant(&["batch", "wait", id], "")?, 1, &["an admin has cancelled the batch"]).map(drop)
+}
+
+#[test]
 #[ignore = "takes a minute: make verify-batches"]
 fn five_thousand_lines_survive_the_same() -> Result<()> {
     survive_kills(5000)
@@ -103,7 +140,7 @@ fn ten_times_the_lines_take_about_the_same_memory() -> Result<()> {
 
 #[test]
 #[ignore = "takes minutes: make verify-batches"]
-fn other_requests_are_answered_beside_a_batch() -> Result<()> {
+fn the_latency_of_other_requests_is_measured_beside_a_batch() -> Result<()> {
     let cluster = TestCluster::start(&["--coordinators=1", "--nodes=1"])?;
     assert!(run_client(&cluster, "coordinator-1", &["latency", "2000"])?["answers"].as_u64() > Some(3));
     Ok(())

@@ -4,10 +4,12 @@ use std::fmt::Write;
 
 use comfy_table::Table;
 use helixflow_model::RegionStatus;
-use helixflow_proto::shown::{PlacedReplica, ShownModel, ShownNode, ShownPower, ShownReplica, ShownStatus};
+use helixflow_proto::shown::{
+    PlacedReplica, ShownBatches, ShownModel, ShownNode, ShownPower, ShownReplica, ShownStatus,
+};
 
 use super::nodes::{nodes, notes};
-use crate::output::terminal::table;
+use crate::output::terminal::{escape, table};
 
 /// The width that the tables are laid out for.
 const WIDTH: usize = 100;
@@ -31,6 +33,14 @@ pub(crate) fn render(status: &ShownStatus) -> String {
     }
     for power in status.power.iter().filter_map(ShownPower::summary) {
         let _ = writeln!(text, "\npower: {power}");
+    }
+    for ShownBatches { model, reason, batches, requests } in &status.batches {
+        let waiting = reason.as_ref().map(|reason| format!("; waiting, because {reason}"));
+        let work = model.as_ref().map_or_else(
+            || "not validated yet".to_owned(),
+            |model| format!("for {model}, with {requests} requests left"),
+        );
+        let _ = writeln!(text, "\nbatches: {batches} {}{}", escape(&work), waiting.unwrap_or_default());
     }
     for problem in &status.violations {
         // Writing to a String cannot fail.

@@ -1,22 +1,22 @@
-//! The operations of clients on their files and batches. Those of other tenants do not exist for them.
+//! The operations on files and batches. For a client, those of other tenants do not exist.
 
 use std::collections::BTreeMap;
-use std::pin::pin;
+use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
-use futures::{Stream, TryStreamExt};
+use futures::TryStreamExt;
+use futures::future::BoxFuture;
 use helixflow_model::{TenantId, UnixMillis};
 use helixflow_policy::state::{
-    BATCH_RETENTION_MS, BatchChange, BatchFile, BatchRecord, BatchResults, BatchStep, ClusterState, FileKind,
+    BatchChange, BatchFile, BatchRecord, BatchResults, BatchStep, ClusterState, FileKind, ResultDetails,
 };
 use helixflow_proto::context::CallContext;
 use helixflow_proto::error::Reason;
-use helixflow_proto::v1::BatchPart;
-use tokio::time::{Instant, timeout_at};
+use helixflow_proto::v1::BatchProgress;
+use tonic::Status;
 
 use super::Batches;
-use super::store::{Content, PART_BYTES, encode};
+use super::store::{Content, PART_BYTES};
 use crate::accounting::usage::shorten;
 use crate::admission::ticket::Ticket;
 use crate::request::error::RequestError;
@@ -24,12 +24,12 @@ use crate::request::error::RequestError;
 /// The paths that a batch can call.
 pub(crate) const ENDPOINTS: [&str; 4] =
     ["/v1/chat/completions", "/v1/responses", "/v1/completions", "/v1/embeddings"];
-pub(crate) const MAX_FILE_BYTES: u64 = 200 << 20;
-pub(crate) const UPLOAD_TIMEOUT: Duration = Duration::from_mins(30);
 pub(crate) const DEFAULT_WINDOW: Duration = Duration::from_hours(24);
 /// The memory of an upload or a download: a part and its copies.
-const TRANSFER_BYTES: usize = 6 * PART_BYTES;
-const MAX_NAME_BYTES: usize = 255;
+pub(super) const TRANSFER_BYTES: usize = 6 * PART_BYTES;
+pub(super) const MAX_NAME_BYTES: usize = 255;
+/// The label with the hash of a file that came by gRPC.
+pub(crate) const SHA256_LABEL: &str = "file_sha256";
 
 /// A batch as a client asks for it.
 pub(crate) struct NewBatch {
@@ -46,68 +46,55 @@ pub(crate) fn check_endpoint(endpoint: &str) -> Result<(), RequestError> {
     ENDPOINTS.contains(&endpoint).then_some(()).ok_or_else(unknown)
 }
 
-pub(crate) fn file_too_large() -> RequestError {
-    RequestError::invalid("file", "the file is larger than 200 MiB: split it into several batches")
-}
-
-pub(crate) fn upload_too_slow() -> RequestError {
-    RequestError::new(Reason::DeadlineExceeded, "the file did not arrive within 30 minutes: split it")
-}
-
-fn find_batch(state: &ClusterState, tenant: &TenantId, id: &str) -> Result<BatchRecord, RequestError> {
-    let batch = state.batches().batches.get(id).filter(|batch| batch.tenant == *tenant);
+/// `tenant` is `None` for an admin.
+fn find_batch(
+    state: &ClusterState,
+    tenant: Option<&TenantId>,
+    id: &str,
+) -> Result<BatchRecord, RequestError> {
+    let batch =
+        state.batches().batches.get(id).filter(|batch| tenant.is_none_or(|tenant| batch.tenant == *tenant));
     batch.cloned().ok_or_else(|| {
-        RequestError::new(Reason::UnknownRequest, "there is no such batch: `GET /v1/batches` lists them")
+        RequestError::new(
+            Reason::UnknownRequest,
+            "there is no such batch: `helixflow batch list` and `GET /v1/batches` list them",
+        )
     })
 }
 
+/// Returns a batch as gRPC has it. Clients of 0.1.4 download no results if `errors` has any, so it has only those of the file's lines.
+pub(crate) fn progress(batch: &BatchRecord) -> BatchProgress {
+    let ([output_file_id, error_file_id], [completed, failed]) =
+        (batch.result_files().map(|file| Some(file?.id)), batch.results.lines);
+    let (of_batch, of_lines): (Vec<_>, Vec<_>) = batch.problems.iter().partition(|problem| problem.line == 0);
+    let reasons: Vec<&str> =
+        of_batch.iter().map(|problem| problem.message.as_str()).chain(batch.obstacle.as_deref()).collect();
+    let details = batch.results.details.as_ref();
+    BatchProgress {
+        id: batch.id.clone(),
+        status: batch.status().to_owned(),
+        has_ended: batch.ended.is_some(),
+        total: batch.total,
+        completed,
+        failed,
+        output_file_id,
+        error_file_id,
+        errors: of_lines
+            .iter()
+            .map(|problem| format!("line {}: {}", problem.line, problem.message))
+            .collect(),
+        tenant: batch.tenant.to_string(),
+        model: batch.model.clone().unwrap_or_default(),
+        reason: reasons.join("; "),
+        created_unix_ms: batch.created.0,
+        deadline_unix_ms: batch.deadline.0,
+        tokens: details.map_or(0, |details| details.usage.input + details.usage.output),
+        ignored_fields: details.iter().flat_map(|details| details.ignored_fields.iter().cloned()).collect(),
+        sha256: batch.metadata.get(SHA256_LABEL).cloned().unwrap_or_default(),
+    }
+}
+
 impl Batches {
-    /// Stores an upload as it arrives. It becomes a file with [`Self::add_file`].
-    pub(crate) async fn receive(
-        &self,
-        ticket: &Ticket,
-        name: &str,
-        data: impl Stream<Item = Result<Bytes, RequestError>>,
-    ) -> Result<BatchFile, RequestError> {
-        let (tenant, _memory) = (ticket.context.tenant.clone(), ticket.reserve(TRANSFER_BYTES)?);
-        self.state()
-            .batches()
-            .check_room(&tenant)
-            .map_err(|refusal| RequestError::new(Reason::Refused, refusal.to_string()))?;
-        let ((id, mut parts), deadline) = (self.new_content(&tenant), Instant::now() + UPLOAD_TIMEOUT);
-        let (mut data, mut part, mut bytes) = (pin!(data), BatchPart::default(), 0);
-        while let Some(piece) =
-            timeout_at(deadline, data.try_next()).await.map_err(|_| upload_too_slow())??
-        {
-            bytes += piece.len() as u64;
-            if bytes > MAX_FILE_BYTES {
-                return Err(file_too_large());
-            }
-            part.content.extend_from_slice(&piece);
-            if part.content.len() >= PART_BYTES {
-                self.put(&tenant, &parts.push(0), encode(&part)).await?;
-                part.content.clear();
-            }
-        }
-        self.put(&tenant, &parts.push(0), encode(&part)).await?;
-        let (created, name) = (self.now(), shorten(name, MAX_NAME_BYTES));
-        let expires = UnixMillis(created.0 + BATCH_RETENTION_MS);
-        Ok(BatchFile {
-            id: format!("file-{id}"),
-            tenant,
-            name,
-            kind: FileKind::Input,
-            bytes,
-            created,
-            expires,
-            parts,
-        })
-    }
-
-    pub(crate) async fn add_file(&self, context: &CallContext, file: &BatchFile) -> Result<(), RequestError> {
-        self.change(BatchChange::AddFile(file.clone(), context.key.clone())).await.map(drop)
-    }
-
     pub(crate) async fn file(&self, tenant: &TenantId, id: &str) -> Result<BatchFile, RequestError> {
         let state = self.confirmed().await?;
         let file =
@@ -122,11 +109,16 @@ impl Batches {
 
     /// Returns the size and the content of a file.
     pub(crate) async fn download(
-        self: &std::sync::Arc<Self>,
+        self: &Arc<Self>,
         ticket: &Ticket,
         id: &str,
     ) -> Result<(u64, Content), RequestError> {
         let (file, memory) = (self.file(&ticket.context.tenant, id).await?, ticket.reserve(TRANSFER_BYTES)?);
+        // Once the answer has begun, an error can only break it off.
+        let names = file.parts.names();
+        for name in names.first().into_iter().chain(names.iter().skip(1).next_back()) {
+            self.get(name).await?;
+        }
         let content = self.content(&file.parts, file.kind).inspect_ok(move |_| {
             let _held = &memory;
         });
@@ -151,7 +143,12 @@ impl Batches {
                 "the file has the results of a batch: upload a file of requests",
             ));
         }
-        let ((id, parts), created) = (self.new_content(&context.tenant), self.now());
+        let state = self.state();
+        let ((id, parts), created) = (self.new_content(&state, &context.tenant), self.now());
+        let details = state.stores_batch_details().then(|| ResultDetails {
+            error_parts: self.new_content(&state, &context.tenant).1,
+            ..ResultDetails::default()
+        });
         let batch = BatchRecord {
             id: format!("batch_{id}"),
             tenant: file.tenant,
@@ -164,22 +161,58 @@ impl Batches {
             created,
             deadline: UnixMillis(created.0 + window.as_millis() as u64),
             result_life_ms,
-            results: BatchResults { parts, ..BatchResults::default() },
+            input_bytes: details.as_ref().map(|_| file.bytes),
+            results: BatchResults { parts, details, ..BatchResults::default() },
             ..BatchRecord::default()
         };
         self.change(BatchChange::AddBatch(Box::new(batch.clone()))).await.map(|_| batch)
     }
 
     pub(crate) async fn batch(&self, tenant: &TenantId, id: &str) -> Result<BatchRecord, RequestError> {
-        find_batch(&*self.confirmed().await?, tenant, id)
+        find_batch(&*self.confirmed().await?, Some(tenant), id)
     }
 
-    /// Asks a batch to stop. One that has ended stays as it is.
-    pub(crate) async fn cancel(&self, tenant: &TenantId, id: &str) -> Result<BatchRecord, RequestError> {
-        let batch = self.batch(tenant, id).await?;
+    /// Returns the batches of a tenant, or of all, the newest first.
+    pub(crate) async fn list(&self, tenant: Option<&TenantId>) -> Result<Vec<BatchProgress>, RequestError> {
+        let state = self.confirmed().await?;
+        let batches = state.batches().batches.values().rev();
+        Ok(batches
+            .filter(|batch| tenant.is_none_or(|tenant| batch.tenant == *tenant))
+            .map(progress)
+            .collect())
+    }
+
+    /// Asks a batch to stop, as its tenant or else as an admin. One that has ended stays as it is.
+    pub(crate) async fn cancel(
+        &self,
+        tenant: Option<&TenantId>,
+        id: &str,
+    ) -> Result<BatchRecord, RequestError> {
+        let state = self.confirmed().await?;
+        let batch = find_batch(&state, tenant, id)?;
         if batch.ended.is_some() || batch.cancelling.is_some() {
             return Ok(batch);
         }
-        find_batch(&*self.change(BatchChange::Step(batch.id, BatchStep::Cancel)).await?, tenant, id)
+        let step = if tenant.is_none() && state.stores_batch_details() {
+            BatchStep::CancelAsAdmin
+        } else {
+            BatchStep::Cancel
+        };
+        find_batch(&*self.change(BatchChange::Step(batch.id, step)).await?, tenant, id)
+    }
+
+    /// Returns the batches of all tenants, the newest first.
+    pub fn list_all(&self) -> BoxFuture<'_, Result<Vec<BatchProgress>, Status>> {
+        Box::pin(async { Ok(self.list(None).await?) })
+    }
+
+    /// Asks a batch of any tenant to stop.
+    pub fn cancel_any(&self, id: String) -> BoxFuture<'_, Result<BatchProgress, Status>> {
+        Box::pin(async move { Ok(progress(&self.cancel(None, &id).await?)) })
+    }
+
+    /// Takes over the parts that other clusters with the same name have stored in the object store until now.
+    pub fn adopt_store(&self) -> BoxFuture<'_, Result<(), Status>> {
+        Box::pin(async { Ok(self.change(BatchChange::AdoptStore).await.map(drop)?) })
     }
 }

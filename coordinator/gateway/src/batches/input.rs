@@ -17,6 +17,9 @@ const MAX_REQUESTS: u32 = 50_000;
 const MAX_PROBLEMS: usize = 20;
 const MAX_ID_BYTES: usize = 512;
 
+/// The first bytes of gzip, zip, zstd, xz and bzip2.
+const ARCHIVES: [&[u8]; 5] = [b"\x1f\x8b", b"PK\x03\x04", b"\x28\xb5\x2f\xfd", b"\xfd7zXZ", b"BZh"];
+
 /// OpenAI's code of a problem, and its description.
 type Problem = (&'static str, String);
 
@@ -72,17 +75,24 @@ struct Fields<'a> {
     body: Option<&'a RawValue>,
     model: Option<&'a RawValue>,
     stream: Option<&'a RawValue>,
+    max_tokens: Option<&'a RawValue>,
+    max_completion_tokens: Option<&'a RawValue>,
+    max_output_tokens: Option<&'a RawValue>,
+    n: Option<&'a RawValue>,
 }
 
 /// A valid line.
 pub(super) struct LineRequest {
     pub(super) custom_id: String,
+    /// A copy, since a slice would keep the rest of the line in memory.
     pub(super) body: Bytes,
+    /// The limit of all its choices together.
+    pub(super) max_tokens: Option<u32>,
     model: String,
 }
 
 impl LineRequest {
-    pub(super) fn parse(line: &Bytes, endpoint: &str) -> Result<Self, Problem> {
+    pub(super) fn parse(line: &[u8], endpoint: &str) -> Result<Self, Problem> {
         let text = |value: Option<&RawValue>| serde_json::from_str::<String>(value?.get()).ok();
         let check =
             |holds: bool, code, message: &str| if holds { Ok(()) } else { Err((code, message.to_owned())) };
@@ -119,8 +129,21 @@ impl LineRequest {
             "invalid_request",
             "a batch cannot stream: remove `stream`",
         )?;
-        Ok(Self { custom_id, body: line.slice_ref(body.as_bytes()), model })
+        let limit = inner.max_completion_tokens.or(inner.max_output_tokens).or(inner.max_tokens);
+        let number = |value: Option<&RawValue>| value?.get().parse::<u32>().ok();
+        let max_tokens = number(limit).map(|limit| limit.saturating_mul(number(inner.n).unwrap_or(1)));
+        Ok(Self { custom_id, body: Bytes::copy_from_slice(body.as_bytes()), max_tokens, model })
     }
+}
+
+/// Returns the problem of a file whose first line shows that it is not JSONL at all.
+fn wrong_format(first: &[u8]) -> Option<&'static str> {
+    if ARCHIVES.iter().any(|start| first.starts_with(start)) {
+        return Some("the file is compressed: unpack it, and upload the JSONL file");
+    }
+    first
+        .starts_with(b"[")
+        .then_some("the file is a JSON array: write one object on each line, as `jq -c '.[]'` does")
 }
 
 /// The result of a validation.
@@ -140,6 +163,10 @@ impl Survey {
             && let Some((number, line)) = lines.next().await?
         {
             survey.requests += 1;
+            if let Some(message) = wrong_format(&line).filter(|_| survey.requests == 1) {
+                survey.add_problem(number, ("invalid_json_line", message.to_owned()));
+                break;
+            }
             if let Err(problem) = LineRequest::parse(&line, endpoint)
                 .and_then(|request| survey.compare(request, number, &mut ids))
             {
@@ -241,6 +268,10 @@ mod tests {
             );
         }
         assert!(survey(b"\xff\xfe{\0}\0", 9).await.problems[0].message.contains("UTF-8"));
+        for (file, cause) in [(&b"\x1f\x8b\x08\n\xff\n"[..], "compressed"), (b"\n[\n {},\n {}\n]", "array")] {
+            let problems = survey(file, 9).await.problems;
+            assert!(matches!(&problems[..], [one] if one.message.contains(cause)), "{problems:?}");
+        }
         assert_eq!(survey("\n", 9).await.problems[0].code, "empty_file");
         assert_eq!(survey("x\n".repeat(99), 9).await.problems.len(), MAX_PROBLEMS);
         assert_eq!(

@@ -1,49 +1,56 @@
 //! Files and batches, for the HTTP API and for gRPC.
 //!
 //! ```text
-//! catalog    the operations of clients
-//! runner     takes the lease, and starts jobs
-//! job        runs the lines of one batch on spare capacity
+//! catalog    the operations of clients and admins
+//! upload     stores a file as it arrives
+//! runner     takes the lease, and gives batches their places
+//! job        validates a batch, and ends it if it cannot go on
+//! line_pool  runs its lines on spare capacity
+//! line       one of them, and the form of its result
 //! results    commits their results and their usage
 //! input      reads and validates a file
-//! upkeep     expiry, repair, export and erasure
+//! upkeep     expiry, and the removal of parts without an owner
+//! repair     replaces lost and damaged copies
+//! export     a tenant's data, for its export and its erasure
 //! store      the parts of files, in an object store or on two coordinators
 //! objects    one place for parts
 //! ```
 
 pub(crate) mod catalog;
+mod export;
 mod input;
-pub(crate) mod job;
+mod job;
+pub(crate) mod line;
+mod line_pool;
 mod objects;
+mod repair;
 mod results;
 pub(crate) mod runner;
 pub(crate) mod store;
 mod upkeep;
+pub(crate) mod upload;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::BoxFuture;
 use helixflow_env::Env;
 use helixflow_model::{CoordinatorId, Epoch, Region, TenantId, UnixMillis};
 use helixflow_policy::state::{BatchChange, ClusterState, Command};
 use helixflow_proto::error::Reason;
 use helixflow_proto::hello::Hello;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::timeout;
-use tonic::Status;
 
 pub use self::objects::{DiskObjects, Objects};
 use self::store::Peers;
+use crate::dispatch::crash_memory::Propose;
 use crate::nodes::catch_up::ConfirmState;
 use crate::request::error::RequestError;
 
 /// Time limit for this coordinator to apply a committed write.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// Writes a command, and returns its log index. A refusal is an error.
-pub type Propose = Arc<dyn Fn(Command) -> BoxFuture<'static, Result<Epoch, Status>> + Send + Sync>;
 
 /// The services that files and batches need.
 pub struct BatchSetup {
@@ -71,12 +78,21 @@ pub struct BatchSetup {
 pub struct Batches {
     setup: BatchSetup,
     peers: Peers,
+    /// The prefixes of the uploads that this coordinator receives.
+    uploads: Mutex<BTreeSet<String>>,
+    /// The prefixes of the parts that it has stored since the upkeep last looked.
+    written: Mutex<BTreeSet<String>>,
 }
 
 impl Batches {
     /// Connects to nothing yet.
     pub fn new(setup: BatchSetup) -> Arc<Self> {
-        Arc::new(Self { setup, peers: Peers::default() })
+        Arc::new(Self {
+            setup,
+            peers: Peers::default(),
+            uploads: Mutex::default(),
+            written: Mutex::default(),
+        })
     }
 
     fn state(&self) -> Arc<ClusterState> {

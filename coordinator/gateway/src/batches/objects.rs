@@ -16,7 +16,7 @@ const DISK_RESERVE: u64 = 1 << 30;
 pub trait Objects: Send + Sync {
     /// Writes an object durably.
     async fn put(&self, name: &str, data: Bytes) -> io::Result<()>;
-    /// Reads an object.
+    /// Reads an object. The error is [`ErrorKind::NotFound`] only if it is certain that there is none.
     async fn get(&self, name: &str) -> io::Result<Bytes>;
     /// Returns the names of all objects.
     async fn list(&self) -> io::Result<Vec<String>>;

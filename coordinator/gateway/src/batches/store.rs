@@ -1,10 +1,10 @@
 //! The parts of files: in the object store, or else on this coordinator and one more. A reader asks every place.
 //!
-//! A part is named `TENANT_ID-WRITER-INDEX`, with a hash of the tenant and an id that begins with its time. So erasure and expiry also find
-//! the parts of an upload that was never finished.
+//! A part is named `TENANT_ID_LINEAGE-WRITER-INDEX`, with a hash of the tenant, an id that begins with its time, and the cluster's mark in the
+//! object store. So an erasure also finds the parts that the state does not name. Those of 0.1.4 have no mark.
 
 use std::collections::BTreeMap;
-use std::io;
+use std::io::{self, ErrorKind};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use bytes::Bytes;
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryStreamExt};
 use helixflow_model::{CoordinatorId, TenantId, UnixMillis};
-use helixflow_policy::state::{FileKind, FileParts};
+use helixflow_policy::state::{ClusterState, FileKind, FileParts};
 use helixflow_proto::error::Reason;
 use helixflow_proto::hello::HelloClient;
 use helixflow_proto::v1::batch_part_service_client::BatchPartServiceClient;
@@ -21,7 +21,7 @@ use helixflow_proto::v1::{BatchPart, FileChunk, GetPartRequest, PutPartRequest, 
 use helixflow_records::entry::{digest, record_id};
 use parking_lot::Mutex;
 use prost::Message;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
@@ -35,6 +35,11 @@ pub(super) const PART_BYTES: usize = 1 << 20;
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// The time for which a coordinator that has failed is asked last.
 const SUSPICION: Duration = Duration::from_secs(60);
+/// A call that fails more slowly has found no machine, or one that hangs.
+const SLOW_FAILURE: Duration = Duration::from_secs(1);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
+/// The pause before a part counts as lost. It may just be moving to a place that was asked earlier.
+const SECOND_LOOK: Duration = Duration::from_millis(500);
 const TIME_DIGITS: usize = 12;
 
 /// The bytes of a file, in pieces of at most [`PART_BYTES`].
@@ -43,7 +48,15 @@ pub(crate) type Content = BoxStream<'static, Result<Bytes, RequestError>>;
 #[derive(Default)]
 pub(super) struct Peers {
     channels: CoordinatorChannels,
-    failed: Mutex<BTreeMap<CoordinatorId, Instant>>,
+    /// The time of each one's last failure, and whether that was slow.
+    failed: Mutex<BTreeMap<CoordinatorId, (Instant, bool)>>,
+}
+
+/// The way in which a call of another coordinator has failed.
+#[derive(PartialEq, Eq)]
+enum Failure {
+    Refused,
+    NoAnswer,
 }
 
 /// Returns the prefix of the names of a tenant's parts.
@@ -51,13 +64,37 @@ pub(super) fn tenant_prefix(tenant: &TenantId) -> String {
     record_id(&[b"batch files", tenant.as_str().as_bytes()])
 }
 
-/// Returns the owner in the name of a part, and the time of its creation.
-pub(super) fn owner_of(name: &str) -> Option<(&str, UnixMillis)> {
-    let (owner, _) = name.split_once('-')?;
-    Some((owner, UnixMillis(u64::from_str_radix(owner.split_once('_')?.1.get(..TIME_DIGITS)?, 16).ok()?)))
+/// What the name of a stored object tells.
+pub(super) struct PartName<'a> {
+    pub(super) owner: &'a str,
+    pub(super) created: UnixMillis,
+    /// The mark of its cluster. With one, the state has known the owner before the part was stored.
+    pub(super) lineage: Option<u64>,
+    /// Whether it is a part, and not the temporary file of one.
+    pub(super) is_complete: bool,
 }
 
-fn decode(data: &[u8]) -> Option<BatchPart> {
+impl<'a> PartName<'a> {
+    pub(super) fn parse(name: &'a str) -> Option<Self> {
+        let (owner, _) = name.split_once('-')?;
+        let (mut fields, number) = (owner.split('_').skip(1), |digits| u64::from_str_radix(digits, 16).ok());
+        let created = UnixMillis(number(fields.next()?.get(..TIME_DIGITS)?)?);
+        let is_complete = name.bytes().all(|byte| byte.is_ascii_hexdigit() || b"_-".contains(&byte));
+        Some(Self { owner, created, lineage: fields.next().and_then(number), is_complete })
+    }
+}
+
+/// Whether an error of reading tells that no copy is left, and not that one cannot be reached now.
+pub(super) fn is_lost(error: &RequestError) -> bool {
+    error.reason == Reason::UnknownRequest
+}
+
+/// Whether an error tells that parts cannot be read or stored.
+pub(super) fn is_storage_error(error: &RequestError) -> bool {
+    matches!(error.reason, Reason::UnknownRequest | Reason::WrongCoordinator | Reason::DiskLow)
+}
+
+pub(super) fn decode(data: &[u8]) -> Option<BatchPart> {
     let (sum, message) = data.split_first_chunk()?;
     (*sum == digest(&[message]).to_be_bytes()).then(|| BatchPart::decode(message).ok())?
 }
@@ -77,9 +114,10 @@ fn not_stored(error: &io::Error) -> RequestError {
 
 impl Batches {
     /// Returns a new id, and empty content for it.
-    pub(super) fn new_content(&self, tenant: &TenantId) -> (String, FileParts) {
+    pub(super) fn new_content(&self, state: &ClusterState, tenant: &TenantId) -> (String, FileParts) {
         let id = format!("{:0TIME_DIGITS$x}{:016x}", self.now().0, self.setup.env.random.next_u64());
-        let owner = format!("{}_{id}", tenant_prefix(tenant));
+        let mark = state.stores_batch_details().then(|| format!("_{:x}", state.batches().store.lineage));
+        let owner = format!("{}_{id}{}", tenant_prefix(tenant), mark.unwrap_or_default());
         (id, FileParts { owner, writers: Vec::new() })
     }
 
@@ -91,48 +129,88 @@ impl Batches {
         self.setup.shared.as_ref().filter(|_| is_permitted)
     }
 
-    /// Stores a part within its tenant's regions, so that it survives the loss of a coordinator.
+    /// Stores a part within its tenant's regions, so that it survives the loss of a coordinator. While only one of them is up there, it
+    /// gets the only copy, and the repair makes the second.
     pub(super) async fn put(&self, tenant: &TenantId, name: &str, data: Bytes) -> Result<(), RequestError> {
         if let Some(shared) = self.shared_for(tenant) {
-            return shared.put(name, data).await.map_err(|error| not_stored(&error));
+            return self.put_at(shared, name, data).await;
         }
-        let state = self.state();
-        let places = coordinators_in(&state, &regions_of(&state, tenant));
-        let mut missing = places.len().clamp(1, 2);
-        for id in self.in_order(places) {
+        let (state, mut copies, mut is_refused) = (self.state(), 0, false);
+        for id in self.in_order(coordinators_in(&state, &regions_of(&state, tenant))) {
             let stored = if id == self.setup.id {
-                self.setup.local.put(name, data.clone()).await.map_err(|error| not_stored(&error)).ok()
+                self.put_at(&self.setup.local, name, data.clone()).await.map_err(|_| Failure::Refused)
+            } else if copies > 0 && self.peers.failed.lock().get(&id).is_some_and(|(_, was_slow)| *was_slow) {
+                Err(Failure::NoAnswer)
             } else {
                 let request = PutPartRequest { name: name.to_owned(), data: data.clone() };
-                self.call(id, |mut peer| async move { peer.put_part(request).await }).await.map(drop)
+                self.call(id, CALL_TIMEOUT, |mut peer| async move { peer.put_part(request).await })
+                    .await
+                    .map(drop)
             };
-            missing -= usize::from(stored.is_some());
-            if missing == 0 {
+            copies += usize::from(stored.is_ok());
+            is_refused |= stored == Err(Failure::Refused);
+            if copies == 2 {
                 return Ok(());
             }
+        }
+        if copies == 1 && !is_refused {
+            return Ok(());
         }
         Err(not_stored(&io::Error::other("too few coordinators of the tenant's regions have taken a copy")))
     }
 
-    /// Returns the first intact copy of a part.
+    async fn put_at(&self, place: &Arc<dyn Objects>, name: &str, data: Bytes) -> Result<(), RequestError> {
+        let stored = place.put(name, data).await;
+        self.written.lock().extend(PartName::parse(name).map(|part| part.owner.to_owned()));
+        stored.map_err(|error| not_stored(&error))
+    }
+
+    /// Returns an intact copy of a part.
     pub(super) async fn get(&self, name: &str) -> Result<BatchPart, RequestError> {
+        match self.find(name).await {
+            Err(error) if is_lost(&error) => sleep(SECOND_LOOK).await,
+            found => return found,
+        }
+        self.find(name).await
+    }
+
+    /// Asks every place once.
+    pub(super) async fn find(&self, name: &str) -> Result<BatchPart, RequestError> {
+        let mut is_certain = true;
         for place in self.places() {
-            if let Some(part) = place.get(name).await.ok().and_then(|data| decode(&data)) {
-                return Ok(part);
+            match place.get(name).await.map(|data| decode(&data)) {
+                Ok(Some(part)) => return Ok(part),
+                other => is_certain &= other.err().is_none_or(|error| error.kind() == ErrorKind::NotFound),
             }
         }
         let others = self.state().coordinators().keys().copied().filter(|id| *id != self.setup.id).collect();
         for id in self.in_order(others) {
-            let request = GetPartRequest { name: name.to_owned() };
-            let copy = self.call(id, |mut peer| async move { peer.get_part(request).await }).await;
-            if let Some(part) = copy.and_then(|copy| decode(&copy.data)) {
-                return Ok(part);
+            match self.get_from(id, name, CALL_TIMEOUT).await.map(|data| decode(&data)) {
+                Ok(Some(part)) => return Ok(part),
+                other => is_certain &= other.is_ok(),
             }
         }
-        Err(RequestError::new(
-            Reason::WrongCoordinator,
-            "no copy of the file can be read: retry when all coordinators and the object store are up",
-        ))
+        Err(if is_certain {
+            RequestError::new(
+                Reason::UnknownRequest,
+                "the content of the file is lost, as after a restore without an object store: upload the requests again",
+            )
+        } else {
+            RequestError::new(
+                Reason::WrongCoordinator,
+                "no copy of the file can be read: retry when all coordinators and the object store are up",
+            )
+        })
+    }
+
+    async fn get_from(&self, id: CoordinatorId, name: &str, limit: Duration) -> Result<Bytes, Failure> {
+        let request = GetPartRequest { name: name.to_owned() };
+        Ok(self.call(id, limit, |mut peer| async move { peer.get_part(request).await }).await?.data)
+    }
+
+    /// Whether another coordinator can read its disk.
+    pub(super) async fn is_up(&self, id: CoordinatorId) -> bool {
+        self.get_from(id, "probe", PROBE_TIMEOUT).await.is_ok()
     }
 
     pub(super) fn places(&self) -> Vec<&Arc<dyn Objects>> {
@@ -156,7 +234,7 @@ impl Batches {
 
     fn in_order(&self, mut ids: Vec<CoordinatorId>) -> Vec<CoordinatorId> {
         let mut failed = self.peers.failed.lock();
-        failed.retain(|_, at| at.elapsed() < SUSPICION);
+        failed.retain(|_, (at, _)| at.elapsed() < SUSPICION);
         ids.sort_by_key(|id| (*id != self.setup.id, failed.contains_key(id)));
         ids
     }
@@ -164,21 +242,31 @@ impl Batches {
     async fn call<T, F>(
         &self,
         id: CoordinatorId,
+        limit: Duration,
         call: impl FnOnce(BatchPartServiceClient<HelloClient<Channel>>) -> F,
-    ) -> Option<T>
+    ) -> Result<T, Failure>
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
-        let channel = self.peers.channels.get(&self.setup.env, id, self.state().coordinators().get(&id)?)?;
-        let client = BatchPartServiceClient::new(HelloClient::new(channel, self.setup.hello.clone()));
-        let answer = timeout(CALL_TIMEOUT, call(client.max_decoding_message_size(MAX_MESSAGE)))
-            .await
-            .ok()
-            .and_then(Result::ok);
-        if answer.is_none() {
-            self.peers.failed.lock().insert(id, Instant::now());
-        }
-        answer.map(Response::into_inner)
+        let state = self.state();
+        let channel =
+            state.coordinators().get(&id).and_then(|peer| self.peers.channels.get(&self.setup.env, id, peer));
+        let client = BatchPartServiceClient::new(HelloClient::new(
+            channel.ok_or(Failure::NoAnswer)?,
+            self.setup.hello.clone(),
+        ));
+        let began = Instant::now();
+        let failure = match timeout(limit, call(client.max_decoding_message_size(MAX_MESSAGE))).await {
+            Ok(Ok(answer)) => {
+                self.peers.failed.lock().remove(&id);
+                return Ok(answer.into_inner());
+            }
+            Ok(Err(status)) if Reason::of(&status).is_some() => Failure::Refused,
+            _ => Failure::NoAnswer,
+        };
+        let was_slow = failure == Failure::NoAnswer && began.elapsed() >= SLOW_FAILURE;
+        self.peers.failed.lock().insert(id, (Instant::now(), was_slow));
+        Err(failure)
     }
 }
 
@@ -186,13 +274,17 @@ impl Batches {
 impl BatchPartService for Batches {
     async fn put_part(&self, request: Request<PutPartRequest>) -> Result<Response<PutPartResponse>, Status> {
         let PutPartRequest { name, data } = request.into_inner();
-        self.setup.local.put(&name, data).await.map_err(|error| not_stored(&error))?;
+        self.put_at(&self.setup.local, &name, data).await?;
         Ok(Response::new(PutPartResponse {}))
     }
 
     async fn get_part(&self, request: Request<GetPartRequest>) -> Result<Response<FileChunk>, Status> {
-        Ok(Response::new(FileChunk {
-            data: self.setup.local.get(&request.get_ref().name).await.unwrap_or_default(),
-        }))
+        let data = match self.setup.local.get(&request.get_ref().name).await {
+            Err(error) if error.kind() == ErrorKind::NotFound => Bytes::new(),
+            data => data.map_err(|error| {
+                RequestError::new(Reason::Internal, format!("the part cannot be read: {error}"))
+            })?,
+        };
+        Ok(Response::new(FileChunk { data }))
     }
 }

@@ -1,79 +1,148 @@
-//! Keeps the stored parts in line with the state: expiry, lost copies, residency, export and erasure.
+//! Keeps the stored parts in line with the state: ends what nobody else will end, and removes the parts that have no owner.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::stream::{self, BoxStream};
-use futures::{StreamExt, TryStreamExt};
 use helixflow_model::TenantId;
-use helixflow_policy::state::{BatchChange, BatchFile, ClusterState};
-use serde_json::{Value, json};
+use helixflow_policy::state::{BatchChange, ClusterState};
 use tokio::time::{Instant, sleep};
-use tonic::Status;
 
-use super::catalog::UPLOAD_TIMEOUT;
-use super::input::Lines;
-use super::store::{PART_BYTES, encode, owner_of, tenant_prefix};
+use super::job::end_unlisted;
+use super::repair::Scrub;
+use super::store::PartName;
+use super::upload::UPLOAD_TIMEOUT;
 use super::{Batches, Objects, coordinators_in, regions_of};
 use crate::request::error::RequestError;
 
-const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// The time between two sweeps while no file is deleted.
 const SWEEP_INTERVAL: Duration = Duration::from_mins(5);
+/// Otherwise, the pause after a sweep is this many times as long as the sweep, which lists all parts.
+const SWEEP_PAUSE: u32 = 10;
+/// The time after which a cancelled or expired batch ends even if no coordinator may run it.
+const ENDING_TIME: Duration = Duration::from_mins(10);
+
+/// The prefixes of the content that is in use, and the unfinished batches, whose end may leave uncommitted parts.
+#[derive(Default)]
+struct Owners {
+    prefixes: BTreeSet<String>,
+    batches: BTreeSet<String>,
+}
+
+impl Owners {
+    fn of(state: &ClusterState) -> Self {
+        Self {
+            prefixes: state.batches().contents().into_keys().map(str::to_owned).collect(),
+            batches: state.batches().open().map(|batch| batch.id.clone()).collect(),
+        }
+    }
+}
 
 impl Batches {
-    /// Runs for as long as it is polled.
+    /// Runs for as long as it is polled. A long repair must not delay the end of uploads and batches.
     pub(crate) async fn maintain(&self) {
-        let (mut known, mut next_sweep) = (BTreeSet::<String>::new(), Instant::now());
+        let end_overdue = async {
+            let mut ending = BTreeMap::new();
+            loop {
+                sleep(CHECK_INTERVAL).await;
+                if let Err(error) = self.end_overdue(&mut ending).await {
+                    tracing::debug!(%error, "expired files and failed uploads are not removed yet");
+                }
+            }
+        };
+        tokio::join!(Box::pin(end_overdue), Box::pin(self.keep_parts()));
+    }
+
+    /// `ending` has the time at which each batch was first seen to be cancelled or expired.
+    async fn end_overdue(&self, ending: &mut BTreeMap<String, Instant>) -> Result<(), RequestError> {
+        let (state, now, before) = (self.state(), self.now(), std::mem::take(ending));
+        let table = state.batches();
+        let interrupted = || table.open().filter_map(|batch| Some((batch, batch.interruption(now)?)));
+        ending.extend(interrupted().map(|(batch, _)| {
+            (batch.id.clone(), before.get(&batch.id).copied().unwrap_or_else(Instant::now))
+        }));
+        for (batch, end) in interrupted().filter(|(batch, _)| ending[&batch.id].elapsed() >= ENDING_TIME) {
+            self.change(end_unlisted(batch, end, "no coordinator in the tenant's regions has taken it over"))
+                .await?;
+        }
+        for upload in table.uploads.values().filter(|upload| upload.coordinator == self.setup.id) {
+            if !self.uploads.lock().contains(&upload.owner) {
+                self.change(BatchChange::AbortUpload(upload.owner.clone())).await?;
+            }
+        }
+        // After a long outage, the expiry would end batches before their jobs have listed their unfinished requests.
+        if table.has_expired(now) && table.open().all(|batch| batch.deadline > now) {
+            self.change(BatchChange::Expire).await?;
+        }
+        Ok(())
+    }
+
+    async fn keep_parts(&self) {
+        let (mut known, mut scrub, mut next_sweep) = (Owners::default(), Scrub::new(), Instant::now());
         loop {
             sleep(CHECK_INTERVAL).await;
-            let state = self.state();
-            if state.batches().has_expired(self.now())
-                && let Err(error) = self.change(BatchChange::Expire).await
+            known.prefixes.append(&mut self.written.lock());
+            let (before, began) = (std::mem::replace(&mut known, Owners::of(&self.state())), Instant::now());
+            if began < next_sweep
+                && before.prefixes.is_subset(&known.prefixes)
+                && before.batches.is_subset(&known.batches)
             {
-                tracing::debug!(%error, "expired files are not removed yet");
+                continue;
             }
-            let live: BTreeSet<String> =
-                state.batches().live_parts().into_keys().map(str::to_owned).collect();
-            if Instant::now() >= next_sweep || !known.is_subset(&live) {
-                let mut outcome = self.repair(&state).await;
-                for place in self.places() {
-                    outcome = outcome.and(self.sweep(place, &known).await);
-                }
-                if let Err(error) = outcome {
-                    tracing::warn!(%error, "batch files cannot be cleaned up or copied; check the disk and the object store");
-                }
-                next_sweep = Instant::now() + SWEEP_INTERVAL;
+            let mut outcome = Ok(());
+            for place in self.places() {
+                outcome = outcome.and(self.sweep(place).await);
             }
-            known = live;
+            let pause = (began.elapsed() * SWEEP_PAUSE).min(SWEEP_INTERVAL);
+            if let Err(error) = outcome.and(self.repair(&mut scrub).await) {
+                tracing::warn!(%error, "batch files cannot be cleaned up or copied; check the disk and the object store");
+            }
+            next_sweep = Instant::now() + SWEEP_INTERVAL;
+            sleep(pause).await;
         }
     }
 
-    /// Removes the parts of deleted files and of abandoned uploads, and moves those that are outside their tenant's regions.
-    async fn sweep(&self, place: &Arc<dyn Objects>, known: &BTreeSet<String>) -> io::Result<()> {
+    /// Removes the parts that nobody needs, and moves those that are outside their tenant's regions.
+    async fn sweep(&self, place: &Arc<dyn Objects>) -> io::Result<()> {
         let names = place.list().await?;
         if names.is_empty() {
             return Ok(());
         }
+        // This state has the owner of every listed part that still has one.
         let state = self.confirmed().await.map_err(io::Error::other)?;
-        let (live, mut outcome) = (state.batches().live_parts(), Ok(()));
-        for name in names {
-            let Some((owner, created)) = owner_of(&name) else { continue };
-            let is_old = Duration::from_millis(self.now().0.saturating_sub(created.0)) > 2 * UPLOAD_TIMEOUT;
-            match live.get(owner) {
-                None if is_old || known.contains(owner) => place.remove(&name).await?,
-                Some((tenant, _)) if !self.may_keep(place, &state, tenant) => {
-                    match self.put(tenant, &name, place.get(&name).await?).await {
-                        Ok(()) => place.remove(&name).await?,
-                        Err(error) => outcome = Err(io::Error::other(error)),
-                    }
-                }
-                _ => {}
+        let (contents, mut outcome) = (state.batches().contents(), Ok(()));
+        for name in &names {
+            let Some(part) = PartName::parse(name).filter(|part| self.may_delete(place, &state, part)) else {
+                continue;
+            };
+            let is_old =
+                Duration::from_millis(self.now().0.saturating_sub(part.created.0)) > 2 * UPLOAD_TIMEOUT;
+            match contents.get(part.owner) {
+                None if is_old || part.lineage.is_some() => place.remove(name).await?,
+                None => {}
+                Some(_) if !part.is_complete => {}
+                Some(content) if !content.needs(name) => place.remove(name).await?,
+                Some(content) if self.may_keep(place, &state, content.tenant) => {}
+                Some(content) => match self.put(content.tenant, name, place.get(name).await?).await {
+                    Ok(()) => place.remove(name).await?,
+                    Err(error) => outcome = Err(io::Error::other(error)),
+                },
             }
         }
         outcome
+    }
+
+    /// Whether a part is this cluster's. Only the object store may have those of another.
+    pub(super) fn may_delete(
+        &self,
+        place: &Arc<dyn Objects>,
+        state: &ClusterState,
+        part: &PartName<'_>,
+    ) -> bool {
+        Arc::ptr_eq(place, &self.setup.local)
+            || state.batches().store.covers(part.lineage.unwrap_or(0), part.created, self.now())
     }
 
     fn may_keep(&self, place: &Arc<dyn Objects>, state: &ClusterState, tenant: &TenantId) -> bool {
@@ -83,90 +152,4 @@ impl Batches {
             self.shared_for(tenant).is_some()
         }
     }
-
-    /// The first two coordinators of a tenant's regions fetch every part that they lack, so files outlast the replacement of machines.
-    async fn repair(&self, state: &ClusterState) -> io::Result<()> {
-        let (present, mut outcome) = (BTreeSet::from_iter(self.setup.local.list().await?), Ok(()));
-        for (tenant, parts) in state.batches().live_parts().into_values() {
-            let is_keeper = coordinators_in(state, &regions_of(state, tenant))
-                .iter()
-                .take(2)
-                .any(|id| *id == self.setup.id);
-            let mut names =
-                if is_keeper && self.shared_for(tenant).is_none() { parts.names() } else { Vec::new() };
-            names.retain(|name| !present.contains(name));
-            for name in names {
-                match self.get(&name).await {
-                    Ok(part) => self.setup.local.put(&name, encode(&part)).await?,
-                    Err(error) => {
-                        outcome = Err(io::Error::other(error));
-                        break;
-                    }
-                }
-            }
-        }
-        outcome
-    }
-
-    /// Counts a tenant's parts on this disk or in the object store, and removes them if `erases`. `None` if there is no such place.
-    pub async fn find_tenant(
-        &self,
-        tenant: &TenantId,
-        is_shared: bool,
-        erases: bool,
-    ) -> Option<io::Result<u64>> {
-        let (place, prefix) =
-            (if is_shared { self.setup.shared.as_ref()? } else { &self.setup.local }, tenant_prefix(tenant));
-        let find = async {
-            let mut names = place.list().await?;
-            names.retain(|name| name.contains(&prefix));
-            for name in if erases { &names[..] } else { &[] } {
-                place.remove(name).await?;
-            }
-            Ok(names.len() as u64)
-        };
-        Some(find.await)
-    }
-
-    /// Returns a tenant's batches, and each line of its files. A long line takes several documents.
-    pub fn export(self: Arc<Self>, tenant: &TenantId) -> BoxStream<'static, Result<Value, Status>> {
-        let state = self.state();
-        let own = || state.batches().batches.values().filter(|batch| batch.tenant == *tenant);
-        let batches: Vec<_> = own()
-            .map(|one| Ok(json!({ "batch": one.id, "status": one.status(), "user": one.user, "input_file_id": one.input_id, "metadata": one.metadata })))
-            .collect();
-        let so_far = own()
-            .filter(|batch| batch.ended.is_none())
-            .flat_map(|batch| batch.result_files_at(self.now()))
-            .flatten();
-        let files: Vec<_> = state
-            .batches()
-            .files
-            .values()
-            .filter(|file| file.tenant == *tenant)
-            .cloned()
-            .chain(so_far)
-            .collect();
-        let lines = stream::iter(files).flat_map(move |file| {
-            let lines = Lines::new(self.content(&file.parts, file.kind));
-            stream::try_unfold((file, lines), |(file, mut lines)| async move {
-                let next = lines
-                    .next()
-                    .await?
-                    .map(|(number, line)| documents(&file, number, &String::from_utf8_lossy(&line)));
-                Ok::<_, RequestError>(next.map(|documents| (stream::iter(documents).map(Ok), (file, lines))))
-            })
-        });
-        stream::iter(batches).chain(lines.try_flatten()).boxed()
-    }
-}
-
-fn documents(file: &BatchFile, line: u32, mut rest: &str) -> Vec<Value> {
-    let pieces = std::iter::from_fn(|| {
-        let text;
-        (text, rest) = rest.split_at(rest.floor_char_boundary(PART_BYTES / 4));
-        (!text.is_empty())
-            .then(|| json!({ "file": file.id, "filename": file.name, "line": line, "text": text }))
-    });
-    pieces.collect()
 }

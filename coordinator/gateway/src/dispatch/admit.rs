@@ -17,7 +17,6 @@ use super::model_name::ModelName;
 use crate::accounting::footprint::Footprint;
 use crate::accounting::meter::{MEASURED_OPERATIONS, Meter};
 use crate::accounting::request_log::Step;
-use crate::accounting::usage::RequestUsage;
 use crate::admission::quotas::Arrival;
 use crate::admission::ticket::{Permits, Ticket};
 use crate::nodes::upstream::MAX_STREAMS;
@@ -62,6 +61,11 @@ impl Dispatch {
         self.admit(ticket, model, Arrival::New).await.map(|permits| ticket.put_permits(permits))
     }
 
+    /// Admits a request that reads, cancels or deletes what its tenant has stored, whatever limits that has used up.
+    pub(crate) async fn admit_management(&self, ticket: &Ticket) -> Result<(), RequestError> {
+        self.admit(ticket, None, Arrival::Management).await.map(|permits| ticket.put_permits(permits))
+    }
+
     /// Admits a request whose operation starts. From now on, its message is charged in place of its body.
     pub(crate) async fn permit(
         &self,
@@ -88,7 +92,10 @@ impl Dispatch {
         let place = self.take_place()?;
         self.check_position(&ticket.context, model).await?;
         let request = self.requests.try_acquire(&ticket.context.tenant, 1).ok_or_else(too_many_requests)?;
-        let admission = self.quotas.admit(&ticket.context, arrival).await?;
+        let mut admission = self.quotas.admit(&ticket.context, arrival).await?;
+        if self.batch_line.is_some() {
+            admission.leave_tokens_to_batch();
+        }
         Ok(Permits { admission, _place: place, _request: request, memory: None })
     }
 
@@ -129,20 +136,9 @@ impl Dispatch {
         let (Ticket { context, operation, .. }, model) = (ticket, ticket.model());
         let (snapshot, name) = (self.current.load_full(), model.as_ref().map_or("", ModelId::as_str));
         self.log.begin(context, name).add(Step::Told(format!("the request is refused: {}", reason.as_str())));
-        let usage = self.recorder.records_usage().then(|| {
-            let id =
-                record_id(&[context.request_id.as_str().as_bytes(), &self.random.next_u64().to_le_bytes()]);
-            RequestUsage::begin(
-                &self.recorder,
-                id,
-                operation,
-                context,
-                name,
-                &snapshot.state,
-                Footprint::default(),
-            )
-            .deferred_to(self.batch_line.clone())
-        });
+        let id =
+            || record_id(&[context.request_id.as_str().as_bytes(), &self.random.next_u64().to_le_bytes()]);
+        let usage = self.begin_usage(id, operation, context, name, &Footprint::default());
         if MEASURED_OPERATIONS.contains(operation) {
             Meter::begin(operation, snapshot.label(model.as_ref()), usage)
                 .end(Some(&RequestError::new(reason, "")))

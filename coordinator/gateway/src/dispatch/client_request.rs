@@ -7,6 +7,8 @@ use helixflow_proto::context::CallContext;
 use helixflow_proto::v1::shard_generate_request::Prompt;
 use helixflow_proto::v1::{ChatInput, ShardGenerateRequest};
 
+use super::Dispatch;
+use super::attempts::{Attempts, Retries};
 use crate::accounting::footprint::Footprint;
 use crate::accounting::request_log::RequestRecord;
 use crate::request::chat::ASSISTANT;
@@ -33,6 +35,7 @@ pub(crate) struct ClientRequest {
     /// The log of its routing decisions.
     pub(crate) record: Arc<RequestRecord>,
     pub(crate) footprint: Footprint,
+    pub(crate) attempts: Attempts,
 }
 
 /// The behaviour of a stream after the loss of its replica or its coordinator.
@@ -82,6 +85,11 @@ pub(crate) fn prefix_hashes(target: &Target, context: &CallContext, prompt: &Pro
 }
 
 impl ClientRequest {
+    pub(crate) fn retries<'a>(&'a self, dispatch: &'a Dispatch) -> Retries<'a> {
+        let Self { target, context, message, attempts, .. } = self;
+        Retries { dispatch, target, context, message, attempts }
+    }
+
     /// The number of choices.
     pub(crate) fn choices(&self) -> u32 {
         self.message.sampling.as_ref().and_then(|sampling| sampling.n).unwrap_or(1)
@@ -120,6 +128,7 @@ impl ClientRequest {
             after_loss: AfterLoss::default(),
             record,
             footprint: Default::default(),
+            attempts: Default::default(),
         }
     }
 }

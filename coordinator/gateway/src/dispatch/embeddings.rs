@@ -8,14 +8,15 @@ use helixflow_proto::v1::{EmbedResponse, EmbedStart, ShardEmbedRequest, ShardEmb
 use tokio::time::Instant;
 use tonic::{Extensions, Response};
 
+use super::attempts::{Attempts, Retries};
 use super::hedging::{Call, HedgedCall};
-use super::working_replica::{MAX_LOSSES, WorkingReplica};
+use super::working_replica::WorkingReplica;
 use super::{Dispatch, text_tokens};
 use crate::accounting::footprint::Footprint;
 use crate::accounting::meter::Meter;
 use crate::admission::quotas::{Admission, Arrival};
 use crate::admission::ticket::Ticket;
-use crate::nodes::refusal::{is_retryable, lost};
+use crate::nodes::refusal::lost;
 use crate::request::error::RequestError;
 use crate::request::target::Target;
 
@@ -42,6 +43,7 @@ impl Dispatch {
         let mut meter = self.begin_call_meter(operation, &target, &message, ticket, salt, &footprint);
         let response = self.embed_admitted(target, message, ticket, &footprint, &mut meter).await;
         meter.end(response.as_ref().err()).wait().await;
+        self.crashes.wait_until_shared(response.as_ref().err()).await;
         response
     }
 
@@ -55,14 +57,19 @@ impl Dispatch {
         footprint: &Footprint,
     ) -> Result<Option<(String, Vec<f32>)>, RequestError> {
         let message = ShardEmbedRequest { texts: vec![text.to_owned()], ..Default::default() };
-        let (start, mut replica) = match self.begin_embedding(target, &message, context, footprint, &[]).await
+        let attempts = Attempts::default();
+        let retries = Retries { dispatch: self, target, context, message: &message, attempts: &attempts };
+        let (start, mut replica) = match self.begin_embedding(target, &message, retries, footprint, &[]).await
         {
             Err(error) if error.reason == Reason::PromptTooLong => return Ok(None),
             Ok((start, _)) if start.has_unknown_tokens => return Ok(None),
             begun => begun?,
         };
         loop {
-            if let Some(embedding) = replica.next().await?.embeddings.pop() {
+            let next = replica.next().await;
+            let next = next.inspect_err(|error| drop(replica.give_up(error.clone(), retries)));
+            if let Some(embedding) = next?.embeddings.pop() {
+                retries.record_success();
                 return Ok(Some((start.model_version, embedding.values)));
             }
         }
@@ -94,10 +101,12 @@ impl Dispatch {
         meter: &mut Meter,
     ) -> Result<EmbedResponse, RequestError> {
         let mut response = EmbedResponse::default();
-        let mut lost_replicas = Vec::new();
+        let (named, attempts, mut lost_replicas) = (target.clone(), self.begin_attempts(), Vec::new());
         loop {
+            let retries =
+                Retries { dispatch: self, target: &named, context, message: &message, attempts: &attempts };
             let (start, mut replica) =
-                self.begin_embedding(&target, &message, context, footprint, &lost_replicas).await?;
+                self.begin_embedding(&target, &message, retries, footprint, &lost_replicas).await?;
             if lost_replicas.is_empty() {
                 // Other versions have other vectors.
                 target.version = Some(start.model_version.clone());
@@ -111,20 +120,21 @@ impl Dispatch {
             let mut missing = message.texts.len() + message.tokens.len();
             let failure = loop {
                 if missing == 0 {
+                    retries.record_success();
                     return Ok(response);
                 }
                 match replica.next().await {
                     Ok(ShardEmbedResponse { embeddings, .. }) => {
+                        if !embeddings.is_empty() {
+                            attempts.record_progress();
+                        }
                         missing = missing.saturating_sub(embeddings.len());
                         response.embeddings.extend(embeddings);
                     }
                     Err(error) => break error,
                 }
             };
-            if !is_retryable(&failure) || lost_replicas.len() >= MAX_LOSSES {
-                return Err(failure);
-            }
-            lost_replicas.push(replica.id);
+            lost_replicas.push(replica.give_up(failure, retries)?);
             // A request has texts or tokens, and the missing ones are the last.
             message.texts.drain(..message.texts.len().saturating_sub(missing));
             message.tokens.drain(..message.tokens.len().saturating_sub(missing));
@@ -136,17 +146,19 @@ impl Dispatch {
         &self,
         target: &Target,
         message: &ShardEmbedRequest,
-        context: &CallContext,
+        retries: Retries<'_>,
         footprint: &Footprint,
         lost_replicas: &[ReplicaId],
     ) -> Result<(EmbedStart, WorkingReplica<ShardEmbedResponse>), RequestError> {
+        let context = retries.context;
         let ids = message.tokens.iter().map(|tokens| u32::try_from(tokens.ids.len()).unwrap_or(u32::MAX));
         let query = message.rerank.as_ref().map_or(0, |rerank| text_tokens(&rerank.query));
         let texts = message.texts.iter().map(|text| text_tokens(text).saturating_add(query));
         let tokens = texts.chain(ids).fold(0, u32::saturating_add);
         let call = |call: Call<'_>| {
             let (fence, incarnation) = (Some(call.candidate.fence.into()), call.snapshot.incarnation());
-            let own = ShardEmbedRequest { fence, incarnation, ..Default::default() };
+            let own =
+                ShardEmbedRequest { fence, incarnation, is_suspect: call.is_suspect, ..Default::default() };
             let (node, begin) = (call.candidate.node, WorkingReplica::begin(&call, tokens, footprint));
             let channel = call.channel;
             async move {
@@ -155,6 +167,10 @@ impl Dispatch {
                 Ok((start, begin(rest)))
             }
         };
-        HedgedCall::new(self, target, context, None, tokens, call).without(lost_replicas).run().await
+        HedgedCall::new(self, target, context, None, tokens, call)
+            .with_retries(retries)
+            .without(lost_replicas)
+            .run()
+            .await
     }
 }

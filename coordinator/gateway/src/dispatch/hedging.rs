@@ -18,6 +18,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use tonic::Status;
 
 use super::Dispatch;
+use super::attempts::Retries;
 use super::client_request::ClientRequest;
 use crate::accounting::request_log::Step;
 use crate::nodes::channels::NodeChannel;
@@ -27,8 +28,8 @@ use crate::nodes::snapshot::{NodeLink, Snapshot};
 use crate::request::error::RequestError;
 use crate::request::target::Target;
 
-/// The maximum number of replicas that one request tries. If all of them fail, the client should know about the problem.
-const MAX_ATTEMPTS: usize = 4;
+/// The most replicas that are asked before a refusal counts. Those whose engines get the request also cost its retry budget.
+const MAX_ASKED: usize = 4;
 /// Another node is asked as well once one has sent nothing for this long, neither for this request nor for others.
 const HEDGE_DELAY: Duration = Duration::from_millis(500);
 /// The same for each token of this prompt and of those before it: a slow machine tokenizes a hundred thousand a second, and sends nothing meanwhile.
@@ -52,6 +53,8 @@ pub(crate) struct Call<'a> {
     pub(crate) channel: NodeChannel,
     /// The part of the prompt that the replica probably has in its cache.
     pub(crate) hit: ExpectedHit,
+    /// Whether the engine is to put the request on probation.
+    pub(crate) is_suspect: bool,
 }
 
 /// A call with retries and hedging, and the replicas that it has tried.
@@ -69,7 +72,9 @@ pub(crate) struct HedgedCall<'a, F> {
     earlier: Option<ReplicaId>,
     call: F,
     tried: Mutex<Vec<ReplicaId>>,
-    attempts: AtomicUsize,
+    asked: AtomicUsize,
+    /// None for a call that computes nothing.
+    retries: Option<Retries<'a>>,
 }
 
 impl<'a, T, A, F> HedgedCall<'a, F>
@@ -86,7 +91,7 @@ where
         tokens: u32,
         call: F,
     ) -> Self {
-        let (tried, attempts) = (Mutex::default(), AtomicUsize::new(0));
+        let (tried, asked) = (Mutex::default(), AtomicUsize::new(0));
         Self {
             dispatch,
             target,
@@ -97,8 +102,14 @@ where
             earlier: None,
             call,
             tried,
-            attempts,
+            asked,
+            retries: None,
         }
+    }
+
+    /// Charges the failures of engines to the request, and stops once it may have no further attempt.
+    pub(crate) fn with_retries(self, retries: Retries<'a>) -> Self {
+        Self { retries: Some(retries), ..self }
     }
 
     /// Refuses a request that would wait for too long.
@@ -169,16 +180,19 @@ where
             };
             place.wait(next_try, self.context, stop).await?;
             self.tried.lock().clear();
-            self.attempts.store(0, Relaxed);
+            self.asked.store(0, Relaxed);
         }
     }
 
     async fn try_replicas(&self) -> Result<T, RequestError> {
         let mut refusal: Option<RequestError> = None;
-        while self.attempts.load(Relaxed) < MAX_ATTEMPTS {
+        while self.asked.load(Relaxed) < MAX_ASKED {
             let replaced = self.dispatch.current.replaced();
             let snapshot = self.dispatch.current.load_full();
-            let (candidate, hit) = match self.pick(&snapshot) {
+            let version = self.target.version.as_deref();
+            let standing =
+                self.retries.map(|retries| retries.check(version)).transpose()?.unwrap_or_default();
+            let (candidate, hit) = match self.pick(&snapshot, standing.version.as_deref().or(version)) {
                 Ok(picked) => picked,
                 Err(why)
                     if self.tried.lock().is_empty()
@@ -199,9 +213,9 @@ where
                 refusal.get_or_insert_with(|| other_class(&self.target.numerics_class));
                 continue;
             }
-            self.attempts.fetch_add(1, Relaxed);
+            self.asked.fetch_add(1, Relaxed);
             let outcome = match self.check_queue(&snapshot, candidate) {
-                Ok(()) => self.ask(&snapshot, candidate, hit).await,
+                Ok(()) => self.ask(&snapshot, candidate, hit, standing.is_suspect).await,
                 Err(refused) => Err(refused),
             };
             let error = match outcome {
@@ -218,7 +232,11 @@ where
     }
 
     /// Picks a replica if this gateway may serve the request. One snapshot decides both.
-    fn pick<'s>(&self, snapshot: &'s Snapshot) -> Result<(&'s Candidate, ExpectedHit), NoReplica> {
+    fn pick<'s>(
+        &self,
+        snapshot: &'s Snapshot,
+        version: Option<&str>,
+    ) -> Result<(&'s Candidate, ExpectedHit), NoReplica> {
         let dispatch = self.dispatch;
         let gateway = GatewayPosition { region: &dispatch.region, quorum_age: snapshot.quorum_age };
         admit(&snapshot.state, gateway, &self.context.tenant, self.target.name())?;
@@ -232,9 +250,9 @@ where
             prefix: self.request.map(|request| dispatch.prefixes.find(&request.prefix)).unwrap_or_default(),
             random: dispatch.random.next_u64(),
         };
-        let Target { model, version, .. } = self.target;
+        let model = &self.target.model;
         let in_flight = |replica| snapshot.in_flight(replica);
-        let mut picked = pick(&snapshot.table, model, version.as_deref(), &options, in_flight)?;
+        let mut picked = pick(&snapshot.table, model, version, &options, in_flight)?;
         if let Some(earlier) = self.earlier {
             picked = picked.or_earlier(earlier, &snapshot.table, model, &options, in_flight);
         }
@@ -269,10 +287,11 @@ where
         snapshot: &Snapshot,
         candidate: &Candidate,
         hit: ExpectedHit,
+        is_suspect: bool,
     ) -> Result<T, RequestError> {
         let node = candidate.node;
         let Some(link) = snapshot.node(candidate) else { return Err(lost(node)) };
-        let answer = pin!(self.answer(snapshot, candidate, link, hit));
+        let answer = pin!(self.answer(snapshot, candidate, link, hit, is_suspect));
         let before = snapshot.in_flight(candidate.fence.replica).prompt_tokens;
         let tokenizing = HEDGE_DELAY_PER_TOKEN * self.tokens.saturating_add(before);
         let is_slow = self
@@ -319,6 +338,7 @@ where
         candidate: &Candidate,
         node: &Arc<NodeLink>,
         hit: ExpectedHit,
+        is_suspect: bool,
     ) -> Result<T, RequestError> {
         let id = candidate.node;
         let Some(channel) = snapshot.channel(candidate, node, self.dispatch.thread) else {
@@ -329,7 +349,9 @@ where
         let until = self.context.deadline.map_or(latest, |deadline| deadline.min(latest));
         let pending_call = node.breaker.begin_call();
         let on_replica = snapshot.replica_breaker(candidate).map(CircuitBreaker::begin_call);
-        let outcome = timeout_at(until, (self.call)(Call { snapshot, candidate, node, channel, hit })).await;
+        let outcome =
+            timeout_at(until, (self.call)(Call { snapshot, candidate, node, channel, hit, is_suspect }))
+                .await;
         let took = started.elapsed();
         let is_answered = match &outcome {
             Ok(Ok(_)) => true,
@@ -371,6 +393,9 @@ where
                 format!("{id} does not answer")
             })
         });
-        Err(error)
+        Err(match self.retries {
+            Some(retries) => retries.charge(error, candidate.fence.replica),
+            None => error,
+        })
     }
 }

@@ -5,6 +5,8 @@
 //! model_name          resolves an id or an alias to a model
 //! client_request      a request to generate, as all its replicas get it
 //! hedging             picks a replica from the snapshot and calls its node, with retries and hedged requests
+//! attempts            the retry budget of a request
+//! crash_memory        the requests that may crash engines
 //! semantic_cache      answers a request with the cached answer to a similar one
 //! embeddings, rerank  have texts embedded, or documents scored, by a replica
 //! transcription       has speech converted to text by a replica
@@ -12,7 +14,9 @@
 //! ```
 
 mod admit;
+pub(crate) mod attempts;
 pub(crate) mod client_request;
+pub(crate) mod crash_memory;
 pub(crate) mod embeddings;
 pub(crate) mod hedging;
 pub(crate) mod model_name;
@@ -36,12 +40,14 @@ use tokio::sync::futures::Notified;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 
+use self::attempts::BatchLine;
+use self::crash_memory::CrashMemory;
 use self::hedging::{Call, HedgedCall};
 use self::semantic_cache::GatewayCache;
 use crate::accounting::footprint::Footprint;
 use crate::accounting::meter::Meter;
 use crate::accounting::request_log::RequestLog;
-use crate::accounting::usage::{DeferredUsage, RequestUsage, usage_id};
+use crate::accounting::usage::{RequestUsage, usage_id};
 use crate::admission::decompression::Decompressor;
 use crate::admission::quotas::{Arrival, Quotas};
 use crate::admission::ticket::{MEMORY_BUDGET, Ticket};
@@ -76,10 +82,11 @@ pub(crate) struct Dispatch {
     pub(crate) log: Arc<RequestLog>,
     /// Which replicas probably have the beginning of a prompt in their caches.
     pub(crate) prefixes: Arc<Prefixes>,
-    quotas: Arc<Quotas>,
+    pub(crate) quotas: Arc<Quotas>,
+    pub(crate) crashes: Arc<CrashMemory>,
     pub(crate) recorder: Recorder,
     /// Set for a line of a batch, which is no demand for autoscaling and gets no fallback.
-    pub(crate) batch_line: Option<DeferredUsage>,
+    pub(crate) batch_line: Option<BatchLine>,
     pub(crate) cache: Option<Arc<GatewayCache>>,
     pub(crate) images: Arc<ImageLoader>,
     /// The longest wait of a request for its first token.
@@ -99,7 +106,7 @@ impl Dispatch {
         streams: Arc<Semaphore>,
         region: Region,
         random: Arc<dyn helixflow_env::Randomness>,
-        quotas: Arc<Quotas>,
+        (quotas, crashes): (Arc<Quotas>, CrashMemory),
         recorder: Recorder,
         stop: CancellationToken,
     ) -> Self {
@@ -116,6 +123,7 @@ impl Dispatch {
             log: Arc::default(),
             prefixes: Arc::default(),
             quotas,
+            crashes: Arc::new(crashes),
             recorder,
             cache: None,
             batch_line: None,
@@ -133,6 +141,30 @@ impl Dispatch {
         Self { thread, ..self.clone() }
     }
 
+    /// Begins the record of a request, if it gets one. A batch needs that of each line to count its tokens.
+    pub(crate) fn begin_usage(
+        &self,
+        id: impl FnOnce() -> String,
+        operation: &str,
+        context: &CallContext,
+        model: &str,
+        footprint: &Footprint,
+    ) -> Option<RequestUsage> {
+        let deferred = self.batch_line.as_ref().map(|line| line.usage.clone());
+        (self.recorder.records_usage() || deferred.is_some()).then(|| {
+            RequestUsage::begin(
+                &self.recorder,
+                id(),
+                operation,
+                context,
+                model,
+                &self.current.load().state,
+                footprint.clone(),
+            )
+            .deferred_to(deferred)
+        })
+    }
+
     /// Begins to measure a request that is not a stream. `salt` tells its record from that of an equal request.
     pub(crate) fn begin_call_meter(
         &self,
@@ -145,19 +177,8 @@ impl Dispatch {
     ) -> Meter {
         let (snapshot, context) = (self.current.load(), &ticket.context);
         ticket.begin_record();
-        let usage = self.recorder.records_usage().then(|| {
-            let id = usage_id(context, target, message, salt);
-            RequestUsage::begin(
-                &self.recorder,
-                id,
-                operation,
-                context,
-                target.name().as_str(),
-                &snapshot.state,
-                footprint.clone(),
-            )
-            .deferred_to(self.batch_line.clone())
-        });
+        let id = || usage_id(context, target, message, salt);
+        let usage = self.begin_usage(id, operation, context, target.name().as_str(), footprint);
         Meter::begin(operation, snapshot.label(Some(&target.model)), usage)
     }
 

@@ -2,19 +2,19 @@
 
 use futures::TryStreamExt;
 use helixflow_model::ReplicaId;
-use helixflow_proto::context::CallContext;
 use helixflow_proto::v1::{ShardTranscribeRequest, ShardTranscribeResponse, Transcription, Usage};
 use tokio::time::Instant;
 use tonic::{Extensions, Response};
 
+use super::attempts::Retries;
 use super::hedging::{Call, HedgedCall};
-use super::working_replica::{MAX_LOSSES, WorkingReplica};
+use super::working_replica::WorkingReplica;
 use super::{Dispatch, text_tokens};
 use crate::accounting::footprint::Footprint;
 use crate::accounting::meter::Meter;
 use crate::admission::quotas::Arrival;
 use crate::admission::ticket::Ticket;
-use crate::nodes::refusal::{is_retryable, lost};
+use crate::nodes::refusal::lost;
 use crate::request::error::RequestError;
 use crate::request::target::Target;
 
@@ -42,6 +42,7 @@ impl Dispatch {
         );
         let response = self.transcribe_admitted(&target, &message, ticket, &footprint, &mut meter).await;
         meter.end(response.as_ref().err()).wait().await;
+        self.crashes.wait_until_shared(response.as_ref().err()).await;
         response
     }
 
@@ -55,10 +56,11 @@ impl Dispatch {
     ) -> Result<Response<Transcription>, RequestError> {
         let (mut permits, context) =
             (self.permit(ticket, target, Arrival::New, message).await?, &ticket.context);
-        let mut lost_replicas = Vec::new();
+        let (attempts, mut lost_replicas) = (self.begin_attempts(), Vec::new());
+        let retries = Retries { dispatch: self, target, context, message, attempts: &attempts };
         let transcription = loop {
             let (version, mut replica) =
-                self.begin_transcription(target, message, context, footprint, &lost_replicas).await?;
+                self.begin_transcription(message, retries, footprint, &lost_replicas).await?;
             meter.accept(&version, 0);
             let outcome = loop {
                 // Heartbeats too show that the request runs.
@@ -68,12 +70,11 @@ impl Dispatch {
                 }
             };
             match outcome {
-                Err(error) if is_retryable(&error) && lost_replicas.len() < MAX_LOSSES => {
-                    lost_replicas.push(replica.id);
-                }
-                outcome => break outcome?,
+                Ok(transcription) => break transcription,
+                Err(error) => lost_replicas.push(replica.give_up(error, retries)?),
             }
         };
+        retries.record_success();
         let prompt_tokens = (transcription.seconds * TOKENS_PER_SECOND).ceil() as u32;
         let generated_tokens = text_tokens(&transcription.text);
         permits.admission.spend(u64::from(prompt_tokens) + u64::from(generated_tokens), Instant::now());
@@ -84,16 +85,21 @@ impl Dispatch {
     /// Finds a replica that accepts the audio. Returns it with the version of its model.
     async fn begin_transcription(
         &self,
-        target: &Target,
         message: &ShardTranscribeRequest,
-        context: &CallContext,
+        retries: Retries<'_>,
         footprint: &Footprint,
         lost_replicas: &[ReplicaId],
     ) -> Result<(String, WorkingReplica<ShardTranscribeResponse>), RequestError> {
+        let Retries { target, context, .. } = retries;
         let tokens = ((message.audio.len() / BYTES_PER_SECOND) as f64 * TOKENS_PER_SECOND) as u32;
         let call = |call: Call<'_>| {
             let (fence, incarnation) = (Some(call.candidate.fence.into()), call.snapshot.incarnation());
-            let own = ShardTranscribeRequest { fence, incarnation, ..Default::default() };
+            let own = ShardTranscribeRequest {
+                fence,
+                incarnation,
+                is_suspect: call.is_suspect,
+                ..Default::default()
+            };
             let (node, begin) = (call.candidate.node, WorkingReplica::begin(&call, tokens, footprint));
             let channel = call.channel;
             async move {
@@ -102,6 +108,10 @@ impl Dispatch {
                 Ok((first.model_version, begin(rest)))
             }
         };
-        HedgedCall::new(self, target, context, None, tokens, call).without(lost_replicas).run().await
+        HedgedCall::new(self, target, context, None, tokens, call)
+            .with_retries(retries)
+            .without(lost_replicas)
+            .run()
+            .await
     }
 }

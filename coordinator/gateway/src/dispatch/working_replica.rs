@@ -2,27 +2,24 @@
 
 use std::future::poll_fn;
 use std::pin::Pin;
-use std::task::Poll;
 
 use futures::Stream;
-use helixflow_model::{NodeId, ReplicaId};
+use helixflow_model::{Fence, NodeId, ReplicaId};
 use helixflow_proto::error::Reason;
 use prost::Message;
 
+use super::attempts::Retries;
 use super::hedging::Call;
 use crate::accounting::footprint::Footprint;
-use crate::nodes::refusal::{lost, node_error};
+use crate::nodes::refusal::{broken_off, is_retryable, node_error};
 use crate::nodes::replies::Replies;
 use crate::nodes::silence_timer::SilenceTimer;
 use crate::nodes::snapshot::InFlightGuard;
 use crate::request::error::RequestError;
 
-/// The most replicas that such a request may lose.
-pub(crate) const MAX_LOSSES: usize = 3;
-
 /// The messages that follow the first one.
 pub(crate) struct WorkingReplica<M> {
-    pub(crate) id: ReplicaId,
+    fence: Fence,
     node: NodeId,
     rest: Replies<M>,
     timer: SilenceTimer,
@@ -37,19 +34,32 @@ impl<M: Message + Default> WorkingReplica<M> {
         footprint: &Footprint,
     ) -> impl FnOnce(Replies<M>) -> Self + use<M> {
         let in_flight = call.snapshot.count_request(call.candidate, tokens, footprint);
-        let (id, node, mut timer) =
-            (call.candidate.fence.replica, call.candidate.node, SilenceTimer::start(call.node.clone()));
+        let (fence, node, mut timer) =
+            (call.candidate.fence, call.candidate.node, SilenceTimer::start(call.node.clone()));
         move |rest| {
             timer.restart();
-            Self { id, node, rest, timer, _in_flight: in_flight }
+            Self { fence, node, rest, timer, _in_flight: in_flight }
         }
+    }
+
+    /// Counts the replica's error towards the request's retry budget, and fails unless another replica may take over.
+    pub(crate) fn give_up(
+        &self,
+        error: RequestError,
+        retries: Retries<'_>,
+    ) -> Result<ReplicaId, RequestError> {
+        let is_planned = retries.dispatch.current.load().table.is_draining(self.fence);
+        let error = retries.charge_accepted(error, self.fence.replica, is_planned);
+        if is_retryable(&error) { Ok(self.fence.replica) } else { Err(error) }
     }
 
     /// Returns the next message, which may be empty. Fails if the node is silent.
     pub(crate) async fn next(&mut self) -> Result<M, RequestError> {
-        let message = poll_fn(|cx| match Pin::new(&mut self.rest).poll_next(cx) {
-            Poll::Pending => self.timer.poll_expired(cx).map(|()| None),
-            ready => ready,
+        let mut is_silent = false;
+        let message = poll_fn(|cx| {
+            let arrival = Pin::new(&mut self.rest).poll_next(cx);
+            is_silent = arrival.is_pending();
+            if is_silent { self.timer.poll_expired(cx).map(|()| None) } else { arrival }
         });
         match message.await {
             Some(Ok(message)) => {
@@ -60,7 +70,7 @@ impl<M: Message + Default> WorkingReplica<M> {
             Some(Err(status)) if Reason::of(&status).is_some() => Err(node_error(status, self.node)),
             Some(Err(_)) | None => {
                 self.timer.record_loss();
-                Err(lost(self.node))
+                Err(broken_off(self.node, is_silent))
             }
         }
     }

@@ -19,10 +19,10 @@ use helixflow_records::entry::digest;
 use prost::Message;
 use tonic::Response;
 
-use crate::accounting::usage::DeferredUsage;
 use crate::admission::decompression::Decompressor;
 use crate::admission::quotas::Arrival;
 use crate::admission::ticket::Ticket;
+use crate::dispatch::attempts::BatchLine;
 use crate::dispatch::model_name::ModelName;
 use crate::dispatch::{Dispatch, rerank};
 use crate::request::error::RequestError;
@@ -53,9 +53,9 @@ impl Inference {
     }
 
     /// Returns the core for one attempt at a line of a batch.
-    pub(crate) fn for_batch_line(&self, usage: DeferredUsage) -> Self {
+    pub(crate) fn for_batch_line(&self, line: BatchLine) -> Self {
         let mut dispatch = Dispatch::clone(&self.dispatch);
-        dispatch.batch_line = Some(usage);
+        dispatch.batch_line = Some(line);
         Self::new(Arc::new(dispatch), self.env.clone())
     }
 
@@ -81,6 +81,11 @@ impl Inference {
         let Some(model) = model else { return self.dispatch.admit_early(ticket, None).await };
         let target = self.dispatch.resolve(model, ticket).await?;
         self.dispatch.admit_early(ticket, Some(target.name())).await
+    }
+
+    /// Admits a request that manages files or batches, and counts towards no limit.
+    pub(crate) async fn admit_management(&self, ticket: &Ticket) -> Result<(), RequestError> {
+        self.dispatch.admit_management(ticket).await
     }
 
     /// Records a refused request, unless it has a record.

@@ -139,6 +139,7 @@ impl ClientPrompt {
             may_be_cached: self.seed.is_none() && !context.no_cache,
             may_recur: self.native.is_some() || self.idempotency.is_some(),
             footprint: Footprint::default(),
+            attempts: dispatch.begin_attempts(),
         })
     }
 }

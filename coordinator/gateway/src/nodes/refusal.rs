@@ -1,6 +1,7 @@
 //! Client-facing request errors, and which of them can be retried on another replica.
 
 use helixflow_model::{ModelId, NodeId};
+use helixflow_policy::attempts::Setback;
 use helixflow_policy::routing::NoReplica;
 use helixflow_proto::error::Reason;
 use tonic::Status;
@@ -45,6 +46,14 @@ pub(crate) fn lost(node: NodeId) -> RequestError {
     RequestError::new(Reason::NoReplica, format!("{node} does not answer: send the request again"))
 }
 
+/// The same for a request that the node had accepted.
+pub(crate) fn broken_off(node: NodeId, is_silent: bool) -> RequestError {
+    RequestError {
+        setback: Some(if is_silent { Setback::Loss } else { Setback::Disconnection }),
+        ..lost(node)
+    }
+}
+
 /// Returns the error of a stream that only replicas of another numerics class could continue.
 pub(crate) fn other_class(class: &str) -> RequestError {
     let text =
@@ -54,7 +63,7 @@ pub(crate) fn other_class(class: &str) -> RequestError {
 
 /// Whether another replica may accept a request that failed with this error before the first token.
 pub(crate) fn is_retryable(error: &RequestError) -> bool {
-    TRANSIENT.contains(&error.reason)
+    TRANSIENT.contains(&error.reason) && !error.is_final
 }
 
 /// Whether a stream that ended with this error, after the client has got so many tokens, can go on at another replica.

@@ -2,8 +2,10 @@
 
 use std::time::Duration;
 
+use helixflow_policy::attempts::Setback;
 use helixflow_proto::error::{
-    RETRY_AFTER, Reason, invalid_argument_because, invalid_field, is_stall, quota_exceeded, status,
+    EngineFault, RETRY_AFTER, Reason, invalid_argument_because, invalid_field, is_stall, quota_exceeded,
+    status,
 };
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
@@ -25,6 +27,10 @@ pub(crate) struct RequestError {
     pub(crate) quota: Option<Box<QuotaDetails>>,
     /// Whether the request's engine has stalled.
     pub(crate) is_stall: bool,
+    /// What it costs of the request's retry budget, if its replica had accepted the request.
+    pub(crate) setback: Option<Setback>,
+    /// Whether no other replica may be tried, whatever the reason.
+    pub(crate) is_final: bool,
 }
 
 /// A quota that a request exceeds.
@@ -46,6 +52,8 @@ impl RequestError {
             field: None,
             quota: None,
             is_stall: false,
+            setback: None,
+            is_final: false,
         }
     }
 
@@ -97,9 +105,21 @@ impl From<Status> for RequestError {
         Self {
             field: invalid_field(&status),
             is_stall: is_stall(&status),
+            setback: setback(&status),
             ..Self::new(reason, status.message())
         }
     }
+}
+
+fn setback(status: &Status) -> Option<Setback> {
+    Some(match EngineFault::of(status) {
+        None | Some(EngineFault::Crash) if is_stall(status) => Setback::Stall,
+        None => return None,
+        Some(EngineFault::Unavailable) => Setback::Loss,
+        Some(EngineFault::Error | EngineFault::CrashOfAnother) => Setback::Failure,
+        Some(EngineFault::Crash) => Setback::Crash,
+        Some(EngineFault::CrashOnProbation) => Setback::CrashOnProbation,
+    })
 }
 
 /// Returns a reason for an error that has none, or one that only a newer build knows.

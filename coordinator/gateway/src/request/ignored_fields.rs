@@ -45,11 +45,19 @@ impl IgnoredFields {
         }
     }
 
+    pub(crate) fn paths(&self) -> Vec<String> {
+        let paths = self.0.lock();
+        paths
+            .iter()
+            .take(MAX_FIELDS)
+            .cloned()
+            .chain((paths.len() > MAX_FIELDS).then(|| MORE.to_owned()))
+            .collect()
+    }
+
     /// Returns the value of the header.
     pub(crate) fn list(&self) -> String {
-        let paths = self.0.lock();
-        let listed = paths.iter().take(MAX_FIELDS).map(String::as_str);
-        listed.chain((paths.len() > MAX_FIELDS).then_some(MORE)).collect::<Vec<_>>().join(", ")
+        self.paths().join(", ")
     }
 
     pub(crate) fn labels(&self) -> BTreeSet<&'static str> {

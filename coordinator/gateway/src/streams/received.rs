@@ -26,6 +26,8 @@ pub(super) struct Received {
     pub(super) is_planned: bool,
     /// Whether the request can start again on another version, because its client has no output.
     pub(super) may_change_version: bool,
+    /// Whether the next engine is to put the request on probation.
+    pub(super) is_suspect: bool,
     /// The parameters that the first replica took from the model's defaults.
     default_sampling: Option<Sampling>,
     pub(super) numerics_class: String,
@@ -45,6 +47,7 @@ impl Received {
             is_attached: transcript.is_attached(),
             is_planned: false,
             may_change_version: false,
+            is_suspect: false,
             default_sampling: start.default_sampling.clone(),
             numerics_class: transcript.numerics_class().to_owned(),
             version: Some(start.model_version.clone()),
@@ -94,6 +97,7 @@ impl ClientRequest {
             expected_cached_tokens: hit.cached,
             continues_session: hit.continues_session,
             heartbeats: true,
+            is_suspect: received.is_suspect,
             prefill_peers,
             incarnation,
             ..Default::default()

@@ -11,7 +11,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream};
 use futures::{FutureExt, Stream, StreamExt, TryFutureExt, TryStreamExt};
-use helixflow_model::{NodeId, ReplicaId};
+use helixflow_model::{Fence, NodeId, ReplicaId};
 use helixflow_proto::context::OTHER_NUMERICS_FROM;
 use helixflow_proto::error::Reason;
 use helixflow_proto::v1::GenerateResponse;
@@ -39,14 +39,6 @@ use crate::nodes::when_woken::WhenWoken;
 use crate::request::chat::add_call_ids;
 use crate::request::error::RequestError;
 
-/// A stream may lose this many replicas without a message in between. The request itself may be what breaks them, so few are tried.
-const MAX_LOSSES: usize = 2;
-/// The limit for nodes that fall silent. No request causes that, but an overloaded network or gateway makes one node after another look so.
-const MAX_SILENCES: usize = 10;
-/// The limit for a whole stream. An engine that fails after every token would otherwise get the prompt again for each of them.
-const MAX_TOTAL_LOSSES: usize = 100;
-/// Stalled engines that a stream may leave. It ends with the next one, since it may be the cause.
-const MAX_STALLS: usize = 1;
 /// The trailers of a stream that has moved: how often, and which nodes it has left.
 const MOVES: &str = "helixflow-moves";
 const LEFT_NODES: &str = "helixflow-left-nodes";
@@ -118,23 +110,6 @@ enum Restart {
     BeforeEnd,
 }
 
-/// The replicas that a stream has lost since the last message for its client, and in all.
-#[derive(Default)]
-struct Losses {
-    failed: usize,
-    silent: usize,
-    total: usize,
-}
-
-impl Losses {
-    /// Counts one more. Returns whether the stream may go on.
-    const fn add(&mut self, is_silent: bool) -> bool {
-        *(if is_silent { &mut self.silent } else { &mut self.failed }) += 1;
-        self.total += 1;
-        self.failed <= MAX_LOSSES && self.silent <= MAX_SILENCES && self.total <= MAX_TOTAL_LOSSES
-    }
-}
-
 /// A request's stream as the client receives it, whichever replicas send it. Dropping it cancels the request on its node.
 pub(crate) struct Relay {
     dispatch: Arc<Dispatch>,
@@ -153,9 +128,6 @@ pub(crate) struct Relay {
     stays: bool,
     /// The nodes that the stream has left.
     left: Vec<NodeId>,
-    losses: Losses,
-    /// The number of its engines that have stalled.
-    stalls: usize,
     restart: Restart,
     expired: WhenWoken<BoxFuture<'static, RequestError>>,
     /// Ends the wait for the first token.
@@ -199,8 +171,6 @@ impl Relay {
             successor: None,
             stays: false,
             left: Vec::new(),
-            losses: Losses::default(),
-            stalls: 0,
             restart: Restart::Never,
             expired: WhenWoken::new(deadline.expired().boxed()),
             meter,
@@ -282,8 +252,8 @@ impl Relay {
         }
         let Some(current) = &mut self.current else { return self.poll_cached() };
         let received = ready!(current.poll_message(cx));
-        let ReplicaStream { node, fence, is_silent, .. } = *current;
-        match received {
+        let ReplicaStream { node, fence, .. } = *current;
+        match received.map_err(|error| self.charge(error, fence)) {
             Ok(message) => {
                 match &message.event {
                     // Heartbeats too show that the request runs.
@@ -306,11 +276,15 @@ impl Relay {
                 }
                 Poll::Ready(Ok(message))
             }
-            Err(_) if self.successor.is_some() => {
+            Err(error) if self.successor.is_some() && error.reason != Reason::RequestCrashesEngine => {
                 self.finish_move();
                 Poll::Ready(Ok(None))
             }
-            Err(error) if self.survives(&error, is_silent) => {
+            // A new start succeeds where further replays may only use up the retry budget.
+            Err(error) if error.reason == Reason::CannotResume && self.may_restart() => {
+                Poll::Ready(Err(error))
+            }
+            Err(error) if is_movable(&error, self.transcript.sent_tokens()) => {
                 tracing::info!(parent: &self.span, %node, replica = %fence.replica, %error, "stream lost its replica; failing over");
                 self.tell(format!("{node} is lost after {} tokens", self.transcript.sent_tokens()));
                 self.current = None;
@@ -326,12 +300,10 @@ impl Relay {
         }
     }
 
-    /// Counts the loss of the current replica. Returns whether the stream goes on at another one.
-    fn survives(&mut self, error: &RequestError, is_silent: bool) -> bool {
-        self.stalls += usize::from(error.is_stall);
-        is_movable(error, self.transcript.sent_tokens())
-            && self.stalls <= MAX_STALLS
-            && self.losses.add(is_silent)
+    /// Counts the error of the current replica towards the request's retry budget.
+    fn charge(&self, error: RequestError, fence: Fence) -> RequestError {
+        let is_planned = self.successor.is_some() || self.dispatch.is_draining(fence);
+        self.request.retries(&self.dispatch).charge_accepted(error, fence.replica, is_planned)
     }
 
     fn poll_cached(&mut self) -> Poll<Result<Option<GenerateResponse>, RequestError>> {
@@ -357,7 +329,7 @@ impl Relay {
             error.reason.as_str()
         ));
         // An attempt without output has cost little, and the next one may reach the same failing canary.
-        if self.transcript.has_output() || !self.transcript.is_begun() || self.left.len() > MAX_LOSSES {
+        if self.transcript.has_output() || !self.transcript.is_begun() {
             self.restart = Restart::Never;
         }
         self.transcript = Transcript::new(self.request.choices()).for_request(&self.request);
@@ -385,7 +357,7 @@ impl Relay {
             // The search for a draining replica's successor may have begun long before its loss.
             Err(_) if is_planned => self.find_next(leaving, CONTINUE_TIMEOUT),
             // Only the replicas that could continue the answer may be gone. The search has waited already.
-            Err(error) if self.may_restart() && error.reason == Reason::NoReplica => {
+            Err(error) if self.may_restart() && error.reason == Reason::NoReplica && !error.is_final => {
                 self.restart(&error, Duration::ZERO);
             }
             Err(error) => return Err(error),
@@ -479,7 +451,13 @@ impl Relay {
         if let Some(pending) = self.pending.take().filter(|_| last.is_ok()) {
             pending.keep(&self.request.footprint);
         }
-        self.last = Some(self.meter.end(last.as_ref().err()).wait().map(|()| last).boxed());
+        if last.is_ok() {
+            self.request.retries(&self.dispatch).record_success();
+        }
+        let error = last.as_ref().err();
+        let (recorded, shared) =
+            (self.meter.end(error).wait(), self.dispatch.crashes.wait_until_shared(error));
+        self.last = Some(recorded.then(|()| shared).map(|()| last).boxed());
     }
 
     fn fail(&mut self, error: RequestError) {
@@ -513,7 +491,9 @@ impl Stream for Relay {
         while !self.is_finished {
             match self.poll_step(cx) {
                 Poll::Ready(Ok(Some(mut message))) => {
-                    self.losses = Losses { total: self.losses.total, ..Losses::default() };
+                    if !self.left.is_empty() && !matches!(message.event, Some(Event::Start(_))) {
+                        self.request.attempts.record_progress();
+                    }
                     self.record(&mut message);
                     if !matches!(message.event, Some(Event::End(_))) {
                         return Poll::Ready(Some(Ok(message)));

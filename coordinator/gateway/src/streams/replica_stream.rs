@@ -13,7 +13,7 @@ use helixflow_proto::v1::GenerateResponse;
 use helixflow_proto::v1::generate_response::Event;
 use tracing::Span;
 
-use crate::nodes::refusal::{is_replica_fault, lost, node_error};
+use crate::nodes::refusal::{broken_off, is_replica_fault, node_error};
 use crate::nodes::replies::Replies;
 use crate::nodes::silence_timer::SilenceTimer;
 use crate::nodes::snapshot::{InFlightGuard, NodeLink};
@@ -27,8 +27,6 @@ pub(crate) struct ReplicaStream {
     pub(crate) node: NodeId,
     pub(crate) fence: Fence,
     silence_timer: SilenceTimer,
-    /// Whether it has ended because its node sent nothing.
-    pub(crate) is_silent: bool,
     /// Dropped when the stream ends, since a client may keep the finished stream for longer.
     pub(crate) in_flight: Option<InFlightGuard>,
     span: Span,
@@ -50,7 +48,6 @@ impl ReplicaStream {
             node,
             fence,
             silence_timer: SilenceTimer::start(link),
-            is_silent: false,
             in_flight,
             span: Span::current(),
         }
@@ -102,7 +99,9 @@ impl ReplicaStream {
     }
 
     fn poll_arrival(&mut self, cx: &mut Context<'_>) -> Poll<Result<GenerateResponse, RequestError>> {
-        match Pin::new(&mut self.rest).poll_next(cx) {
+        let arrival = Pin::new(&mut self.rest).poll_next(cx);
+        let is_silent = arrival.is_pending();
+        match arrival {
             Poll::Ready(Some(Ok(message))) => {
                 self.silence_timer.restart();
                 return Poll::Ready(Ok(message));
@@ -119,12 +118,9 @@ impl ReplicaStream {
                 tracing::debug!(parent: &self.span, node = %self.node, %status, "connection lost");
             }
             Poll::Ready(None) => tracing::debug!(parent: &self.span, node = %self.node, "stream ended early"),
-            Poll::Pending => {
-                tracing::debug!(parent: &self.span, node = %self.node, "node is silent");
-                self.is_silent = true;
-            }
+            Poll::Pending => tracing::debug!(parent: &self.span, node = %self.node, "node is silent"),
         }
         self.silence_timer.record_loss();
-        Poll::Ready(Err(lost(self.node)))
+        Poll::Ready(Err(broken_off(self.node, is_silent)))
     }
 }

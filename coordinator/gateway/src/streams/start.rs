@@ -19,7 +19,7 @@ use super::replica_stream::ReplicaStream;
 use super::tags::{StreamDigest, StreamTags};
 use super::transcript::Transcript;
 use crate::accounting::meter::{Meter, operation};
-use crate::accounting::usage::{RequestUsage, usage_id};
+use crate::accounting::usage::usage_id;
 use crate::admission::quotas::Arrival;
 use crate::admission::ticket::{Permits, Ticket};
 use crate::dispatch::client_request::ClientRequest;
@@ -52,6 +52,7 @@ impl Dispatch {
             Ok(started) => started,
             Err(error) => {
                 meter.end(Some(&error)).wait().await;
+                self.crashes.wait_until_shared(Some(&error)).await;
                 return Err(error);
             }
         };
@@ -67,31 +68,21 @@ impl Dispatch {
     fn begin_meter(&self, request: &mut ClientRequest, transcript: &Transcript) -> Meter {
         let ClientRequest { context, target, message, footprint, may_recur, .. } = request;
         let (snapshot, operation) = (self.current.load(), operation(message.prompt.as_ref()));
-        let usage = self.recorder.records_usage().then(|| {
-            // A repetition has another time.
-            let time = std::mem::take(&mut message.render_time_unix_ms);
-            let id = if *may_recur {
+        // A repetition has another time.
+        let time = std::mem::take(&mut message.render_time_unix_ms);
+        let id = || {
+            if *may_recur {
                 usage_id(context, target, message, 0)
             } else {
                 // Its stream id is random, and hashing a long prompt takes milliseconds.
                 usage_id(context, target, &message.stream_id, time.cast_unsigned())
-            };
-            message.render_time_unix_ms = time;
-            let mut usage = RequestUsage::begin(
-                &self.recorder,
-                id,
-                operation,
-                context,
-                target.name().as_str(),
-                &snapshot.state,
-                footprint.clone(),
-            )
-            .deferred_to(self.batch_line.clone());
-            if transcript.sent_tokens() > 0 {
-                usage.resume(time, transcript.sent_tokens());
             }
-            usage
-        });
+        };
+        let mut usage = self.begin_usage(id, operation, context, target.name().as_str(), footprint);
+        message.render_time_unix_ms = time;
+        if let Some(usage) = usage.as_mut().filter(|_| transcript.sent_tokens() > 0) {
+            usage.resume(time, transcript.sent_tokens());
+        }
         Meter::begin(operation, snapshot.label(Some(&target.model)), usage)
     }
 
@@ -144,9 +135,10 @@ impl Dispatch {
         let was_sent = AtomicBool::new(!is_new);
         let call = |call: Call<'_>| {
             let (peers, in_flight) =
-                self.assign_prefill(request, &call, tokens, was_sent.swap(true, Relaxed));
-            let Call { snapshot, candidate, node, channel, hit } = call;
+                self.assign_prefill(request, &call, tokens, was_sent.swap(true, Relaxed) || call.is_suspect);
+            let Call { snapshot, candidate, node, channel, hit, is_suspect } = call;
             let (mut received, node, fence) = (received.clone(), Arc::clone(node), candidate.fence);
+            received.is_suspect = is_suspect;
             if target.numerics_class.is_empty() {
                 candidate.numerics_class().clone_into(&mut received.numerics_class);
             }
@@ -166,7 +158,13 @@ impl Dispatch {
             }
         };
         let hedged = HedgedCall::new(self, target, &request.context, Some(request), tokens, call);
-        hedged.without(exclude).with_queue(is_new).with_earlier(received.earlier).run().await
+        hedged
+            .with_retries(request.retries(self))
+            .without(exclude)
+            .with_queue(is_new)
+            .with_earlier(received.earlier)
+            .run()
+            .await
     }
 
     /// Continues a stream on a replica that it has not just left, or on that one after its restart. It prefers the stream's numerics

@@ -1,80 +1,83 @@
-//! Batches on fake nodes: every endpoint, other tenants, failures, cancellation and yielding.
+//! Batches on fake nodes: every endpoint, other tenants, limits, failures, their ends, and their results.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use helixflow_env::{Env, ManualClock};
-use helixflow_model::{Priority, ShardPhase};
-use helixflow_policy::state::ClusterState;
+use helixflow_model::{CoordinatorId, ModelSpec, Priority, ShardPhase};
+use helixflow_policy::state::{Command, Quota, TenantQuotas};
 use helixflow_proto::error::Reason;
 use serde_json::{Value, json};
 use tokio::runtime::Handle;
-use tokio::sync::watch;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::node::{Behavior, FakeNode};
 use super::routes::{UPLOAD, form, json_sample};
 use super::usage::records;
-use super::{TestGateway, US, hello, prompt, region, state};
+use super::{Member, TestGateway, US, hello, prompt, propose, region, report, spec, state};
 use crate::batches::catalog::ENDPOINTS;
-use crate::{BatchSetup, Batches, ConfirmState, DiskObjects, Propose};
+use crate::{BatchSetup, Batches, ConfirmState, DiskObjects, Objects};
 
-pub(super) fn in_memory(
-    env: &Env,
-    sender: &watch::Sender<Arc<ClusterState>>,
-    confirm_state: ConfirmState,
-) -> Arc<Batches> {
-    let (state, sender) = (sender.subscribe(), sender.clone());
-    let propose: Propose = Arc::new(move |command| {
-        let index = sender.borrow().epoch().0 + 1;
-        sender.send_modify(|state| drop(Arc::make_mut(state).apply(index, command)));
-        Box::pin(std::future::ready(Ok(sender.borrow().epoch())))
-    });
-    let local = Arc::new(DiskObjects {
-        disk: Arc::clone(&env.disk),
-        folder: "/data/batches".into(),
-        runtime: Handle::current(),
-    });
+pub(super) const COMPLETIONS: &str = "/v1/completions";
+
+/// Returns the folder with the parts of a coordinator.
+pub(super) fn folder(id: CoordinatorId) -> PathBuf {
+    format!("/{id}/batches").into()
+}
+
+pub(super) fn objects(env: &Env, folder: PathBuf) -> Arc<dyn Objects> {
+    Arc::new(DiskObjects { disk: Arc::clone(&env.disk), folder, runtime: Handle::current() })
+}
+
+pub(super) fn in_memory(env: &Env, member: &Member, confirm_state: ConfirmState) -> Arc<Batches> {
     Batches::new(BatchSetup {
         env: env.clone(),
         hello: hello(),
-        id: US,
-        state,
+        id: member.id,
+        state: member.state.subscribe(),
         confirm_state,
-        propose,
-        local,
-        shared: None,
+        propose: propose(&member.state),
+        local: objects(env, folder(member.id)),
+        shared: member.object_store.clone(),
         shared_region: None,
     })
 }
 
+/// Returns a file with this many equal requests.
+pub(super) fn requests(endpoint: &str, model: &str, count: usize) -> String {
+    let line = |id: usize| {
+        json!({ "custom_id": id.to_string(), "url": endpoint, "body": json_sample(endpoint, model) })
+            .to_string()
+            + "\n"
+    };
+    (0..count).map(line).collect()
+}
+
 impl TestGateway {
     /// Returns the lines of an answer to the tenant `acme`.
-    async fn lines(&self, route: &str, body: impl Into<Bytes>) -> Vec<Value> {
+    pub(super) async fn lines(&self, route: &str, body: impl Into<Bytes>) -> Vec<Value> {
         let outcome = self.call(&route.replace('"', ""), Some("acme"), body.into()).await;
         assert_eq!(outcome.reason, "", "{route}: {}", outcome.text);
         outcome.text.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
     }
 
-    async fn submit(&self, endpoint: &str, model: &str, requests: usize) -> Value {
-        let line = |id: usize| {
-            json!({ "custom_id": id.to_string(), "url": endpoint, "body": json_sample(endpoint, model) })
-                .to_string()
-                + "\n"
-        };
-        let file = self
-            .lines(
-                UPLOAD,
-                form(&[("file", &(0..requests).map(line).collect::<String>()), ("purpose", "batch")]),
-            )
-            .await;
-        let request =
-            json!({ "input_file_id": file[0]["id"], "endpoint": endpoint, "completion_window": "1h" });
+    /// Returns the id of a new file.
+    pub(super) async fn upload(&self, content: &str) -> Value {
+        self.lines(UPLOAD, form(&[("file", content), ("purpose", "batch")])).await[0]["id"].clone()
+    }
+
+    pub(super) async fn submit(&self, endpoint: &str, model: &str, count: usize) -> Value {
+        self.submit_file(endpoint, &requests(endpoint, model, count)).await
+    }
+
+    pub(super) async fn submit_file(&self, endpoint: &str, content: &str) -> Value {
+        let request = json!({ "input_file_id": self.upload(content).await, "endpoint": endpoint, "completion_window": "1h" });
         self.lines("POST /v1/batches", request.to_string()).await.remove(0)
     }
 
-    async fn after(&self, seconds: u32, batch: &Value) -> Value {
+    pub(super) async fn after(&self, seconds: u32, batch: &Value) -> Value {
         for _ in 0..seconds {
             self.report(ShardPhase::Ready);
             sleep(Duration::from_secs(1)).await;
@@ -82,8 +85,20 @@ impl TestGateway {
         self.lines(&format!("GET /v1/batches/{}", batch["id"]), "").await.remove(0)
     }
 
-    async fn content(&self, id: &Value) -> Vec<Value> {
+    pub(super) async fn content(&self, id: &Value) -> Vec<Value> {
         self.lines(&format!("GET /v1/files/{id}/content"), "").await
+    }
+
+    /// Adds a model without a replica.
+    pub(super) fn add_model(&self, name: &str) {
+        self.apply(Command::AddVersion {
+            spec: ModelSpec { id: name.parse().unwrap(), ..spec() },
+            settings: Some(Box::default()),
+        });
+    }
+
+    pub(super) fn remove_model(&self, name: &str) {
+        self.apply(Command::RemoveModel { model: name.parse().unwrap(), version: "1".to_owned() });
     }
 }
 
@@ -126,7 +141,7 @@ async fn every_endpoint_runs_at_low_priority_and_only_its_tenant_sees_it() {
         gateway.lines(&format!("DELETE /v1/files/{}", file["id"]), "").await;
     }
     gateway.after(11, &unknown).await;
-    assert_eq!(gateway.env.disk.list("/data/batches".as_ref()).unwrap().len(), 0);
+    assert_eq!(gateway.env.disk.list(&folder(US)).unwrap().len(), 0);
 }
 
 #[tokio::test(start_paused = true)]
@@ -171,6 +186,7 @@ async fn a_cancelled_or_expired_batch_keeps_its_answers_and_lists_the_rest() {
         lines.sort_unstable();
         assert_eq!(lines, Vec::from_iter(1..=2000));
         assert_eq!(rest[rest.len() - 1]["error"]["code"], format!("batch_{status}"));
+        assert_eq!(records([&gateway]).await.len(), 2000);
         gateway.nodes[0].wait_for_running(0).await;
     }
 }
@@ -189,4 +205,142 @@ async fn running_lines_give_their_places_to_other_requests_and_run_again() {
     gateway.nodes[0].set_behavior(Behavior::Answer(&["a"]));
     drop(others);
     assert_eq!(gateway.after(5, &batch).await["request_counts"]["completed"], 3);
+}
+
+#[tokio::test(start_paused = true)]
+async fn other_requests_are_answered_beside_a_batch() {
+    let gateway = TestGateway::start([Behavior::AnswerAtPace(&["a"; 50])]).await;
+    let (node, mut sequence) = (&gateway.nodes[0], 1);
+    gateway.submit(COMPLETIONS, "m", 5000).await;
+    // Returns the most sequences in ten seconds, of a replica that has 32.
+    let mut most_sequences = async || {
+        let mut most = 0;
+        for _ in 0..100 {
+            let mut report = report(1, &node.address, ShardPhase::Ready);
+            (sequence, most) = (sequence + 1, most.max(node.running()));
+            let load = &mut report.replicas[0].load;
+            (report.sequence, load.sequences, load.active) = (sequence, 32, node.running() as u32);
+            gateway.telemetry.record_direct(report, 1, Instant::now()).expect("a known node");
+            sleep(Duration::from_millis(100)).await;
+        }
+        most
+    };
+    assert_eq!(most_sequences().await, 24, "three quarters of an idle replica");
+    let others = async {
+        loop {
+            gateway.generate(prompt("x")).await.expect("an answer");
+        }
+    };
+    let beside = async {
+        most_sequences().await;
+        most_sequences().await
+    };
+    tokio::select! {
+        // A line may take the place of the other request in the moment between two of them.
+        most = beside => assert!((8..=9).contains(&most), "{most} sequences instead of a quarter"),
+        () = others => {}
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn batches_take_turns_at_fewer_sequences_than_they_are() {
+    let gateway = TestGateway::start([Behavior::AnswerAtPace(&["a"; 10])]).await;
+    let mut batches = Vec::new();
+    for _ in 0..8 {
+        batches.push(gateway.submit(COMPLETIONS, "m", 500).await);
+    }
+    for sequence in 2..200 {
+        let mut report = report(1, &gateway.nodes[0].address, ShardPhase::Ready);
+        (report.sequence, report.replicas[0].load.sequences) = (sequence, 4);
+        gateway.telemetry.record_direct(report, 1, Instant::now()).expect("a known node");
+        sleep(Duration::from_millis(50)).await;
+    }
+    for batch in &batches {
+        let batch = gateway.after(0, batch).await;
+        assert!(batch["request_counts"]["completed"].as_u64() > Some(5), "{batch}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn lines_leave_a_tenth_of_the_monthly_quota() {
+    let gateway = TestGateway::start([Behavior::Answer(&["a"])]).await;
+    let (tenant, quota) =
+        ("acme".parse().unwrap(), Quota { tokens_per_month: Some(700), ..Quota::default() });
+    gateway.apply(Command::PutTenant {
+        tenant: "acme".parse().unwrap(),
+        display_name: String::new(),
+        expected: None,
+    });
+    gateway
+        .apply(Command::SetQuotas { tenant, quotas: TenantQuotas { tenant: quota, ..Default::default() } });
+    // Each request has seven tokens, two of them in its answer.
+    let body = json!({ "model": "m", "prompt": "a", "max_tokens": 2 });
+    let line =
+        |id: u32| json!({ "custom_id": id.to_string(), "url": COMPLETIONS, "body": body }).to_string() + "\n";
+    let batch = gateway.submit_file(COMPLETIONS, &(0..200).map(line).collect::<String>()).await;
+    let batch = gateway.after(20, &batch).await;
+    assert_eq!(batch["request_counts"], json!({ "total": 200, "completed": 90, "failed": 110 }));
+    assert_eq!(
+        gateway.content(&batch["error_file_id"]).await[0]["response"]["body"]["error"]["code"],
+        "INSUFFICIENT_QUOTA"
+    );
+    assert_eq!(records([&gateway]).await.len(), 200);
+}
+
+#[tokio::test(start_paused = true)]
+async fn batches_that_cannot_run_say_why_hold_no_place_and_end() {
+    let clock = Arc::new(ManualClock::default());
+    let env = Env { wall_clock: Arc::<ManualClock>::clone(&clock), ..Env::simulated(7) };
+    let nodes = vec![FakeNode::start(&env, Behavior::Answer(&["a"])).await];
+    let gateway = TestGateway::in_region(env, region(), state(&nodes), true, false).await;
+    let (gateway, mut stuck) = (TestGateway { nodes, ..gateway }, Vec::new());
+    for model in ["removed", "stopped"] {
+        gateway.add_model(model);
+        for _ in 0..8 {
+            stuck.push(gateway.submit(COMPLETIONS, model, 3).await);
+        }
+    }
+    let waiting = gateway.after(10, &stuck[0]).await;
+    assert!(
+        waiting["waiting_reason"].as_str().is_some_and(|why| why.contains("no ready replica")),
+        "{waiting}"
+    );
+    assert_eq!(gateway.after(6, &gateway.submit(COMPLETIONS, "m", 2).await).await["status"], "completed");
+
+    gateway.batches.cancel_any(stuck[8]["id"].as_str().unwrap().to_owned()).await.unwrap();
+    gateway.remove_model("removed");
+    gateway.after(15, &stuck[0]).await;
+    clock.set(gateway.env.wall_clock.now_unix_ms() + 3 * 3_600_000);
+    for (batch, status, reason) in
+        [(0, "failed", "no longer served"), (8, "cancelled", "an admin"), (9, "expired", "no ready replica")]
+    {
+        let batch = gateway.after(5, &stuck[batch]).await;
+        assert!(
+            batch["status"] == status && batch["errors"]["data"][0]["message"].to_string().contains(reason),
+            "{batch}"
+        );
+        assert_eq!(gateway.content(&batch["error_file_id"]).await.len(), 3);
+    }
+    assert_eq!(gateway.state.borrow().batches().open().count(), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn results_name_the_model_the_usage_and_ignored_fields_and_have_no_other_line_breaks() {
+    let gateway = TestGateway::start([Behavior::Answer(&["a\u{2028}b\u{2029}c\u{85}"])]).await;
+    let line = json!({ "custom_id": "\u{2028}", "body": { "model": "m", "prompt": "x", "temprature": 0 } });
+    let batch = gateway.after(3, &gateway.submit_file(COMPLETIONS, &line.to_string()).await).await;
+    assert_eq!(
+        (&batch["model"], &batch["usage"]["total_tokens"], &batch["ignored_fields"]),
+        (&json!("m"), &json!(7), &json!(["temprature"]))
+    );
+    let route = format!("GET /v1/files/{}/content", batch["output_file_id"].as_str().unwrap());
+    let text = gateway.call(&route, Some("acme"), Bytes::new()).await.text;
+    let result: Value = serde_json::from_str(&text).unwrap();
+    assert!(
+        text.is_ascii()
+            && result["custom_id"] == line["custom_id"]
+            && result["ignored_fields"] == json!(["temprature"]),
+        "{text}"
+    );
+    assert_eq!(gateway.lines("GET /v1/batches?after=", "").await[0]["data"][0]["id"], batch["id"]);
 }

@@ -40,25 +40,32 @@ enum Kind {
     Stored,
     /// The same, and names nothing that is stored.
     Collection,
+    /// Reads, cancels or deletes a file or a batch, whatever limits are used up.
+    Managed,
+    /// The same for a list.
+    Listing,
     /// Is admitted for its model.
     Work,
 }
 
 #[rustfmt::skip]
-const TABLE: [(&str, Kind, &[&str]); 31] = [
+const TABLE: [(&str, Kind, &[&str]); 34] = [
     ("POST ", Kind::Work, &[
         "/v1/chat/completions", "/v1/completions", "/v1/messages", "/v1/messages/count_tokens", "/v1/responses", "/v1/embeddings",
         "/v1/audio/transcriptions", "/v1/rerank", "/tokenize", "/detokenize",
     ]),
     ("GET ", Kind::Stored, &["/v1/responses/{id}"]),
     ("DELETE ", Kind::Stored, &["/v1/responses/{id}"]),
-    ("GET ", Kind::Stored, &["/v1/files/{id}", "/v1/files/{id}/content", "/v1/batches/{id}"]),
-    ("POST ", Kind::Stored, &["/v1/batches", "/v1/batches/{id}/cancel"]),
-    ("DELETE ", Kind::Stored, &["/v1/files/{id}"]),
-    ("GET ", Kind::Collection, &["/v1/files", "/v1/batches"]),
+    ("GET ", Kind::Managed, &["/v1/files/{id}", "/v1/files/{id}/content", "/v1/batches/{id}"]),
+    ("POST ", Kind::Managed, &["/v1/batches/{id}/cancel"]),
+    ("POST ", Kind::Stored, &["/v1/batches"]),
+    ("DELETE ", Kind::Managed, &["/v1/files/{id}"]),
+    ("GET ", Kind::Listing, &["/v1/files", "/v1/batches"]),
     ("POST ", Kind::Collection, &["/v1/files"]),
-    ("/helixflow.v1.BatchService/", Kind::Stored, &["GetBatch", "CancelBatch", "ReadFile"]),
+    ("/helixflow.v1.BatchService/", Kind::Managed, &["GetBatch", "CancelBatch", "ReadFile"]),
+    ("/helixflow.v1.BatchService/", Kind::Listing, &["ListBatches"]),
     ("/helixflow.v1.BatchService/", Kind::Collection, &["CreateBatch"]),
+    ("/helixflow.v1.OperationsService/", Kind::Cluster, &["ListAllBatches", "CancelAnyBatch", "AdoptBatchFiles"]),
     ("GET ", Kind::CatalogView, &["/v1/models"]),
     ("GET ", Kind::Catalog, &["/v1/models/{id}"]),
     ("/helixflow.v1.InferenceService/", Kind::Work, &["Generate", "Chat", "Resume", "Tokenize", "Embed", "Rerank"]),
@@ -168,7 +175,7 @@ async fn every_route_has_a_row_and_each_of_its_guards() {
         if matches!(kind, Kind::Catalog | Kind::CatalogView | Kind::Work) {
             check_visibility(&gateway, &route, "m").await;
         }
-        if matches!(kind, Kind::Collection | Kind::Stored | Kind::Work) {
+        if matches!(kind, Kind::Collection | Kind::Stored | Kind::Managed | Kind::Listing | Kind::Work) {
             check_admission(&gateway, &route, kind, "m").await;
         }
     }
@@ -202,7 +209,9 @@ async fn check_callers(gateway: &TestGateway, route: &str, kind: Kind) {
         Kind::Public | Kind::Explain | Kind::CatalogView => (true, true),
         Kind::Cluster => (false, false),
         Kind::ClusterView => (true, false),
-        Kind::Catalog | Kind::Collection | Kind::Stored | Kind::Work => (false, true),
+        Kind::Catalog | Kind::Collection | Kind::Stored | Kind::Managed | Kind::Listing | Kind::Work => {
+            (false, true)
+        }
     };
     for (key, is_served, refusal) in [
         (None, kind == Kind::Public, Reason::Unauthenticated),
@@ -242,6 +251,12 @@ async fn check_admission(gateway: &TestGateway, route: &str, kind: Kind, model: 
     gateway.assert_refused(route, VIEWER, body.clone(), Reason::NotAllowed, 1).await;
     // A tenant's names are kept only in its own regions.
     gateway.assert_refused(route, "abroad", body.clone(), Reason::WrongCoordinator, 0).await;
+    if kind == Kind::Listing {
+        return assert_eq!(gateway.call(route, Some("limited"), body).await.reason, "", "{route}");
+    }
+    if kind == Kind::Managed {
+        return gateway.assert_refused(route, "limited", body, Reason::UnknownRequest, 1).await;
+    }
     gateway.assert_refused(route, "limited", body.clone(), Reason::RateLimitExceeded, 1).await;
     if kind == Kind::Collection {
         return;

@@ -3,9 +3,12 @@
 
 mod adapters;
 mod bad_input;
+mod batch_faults;
+mod batch_storage;
 mod batches;
 mod cancellation;
 mod chats;
+mod crashes;
 mod deadlines;
 mod default_sampling;
 mod embeddings;
@@ -45,11 +48,11 @@ use helixflow_model::{
 };
 use helixflow_policy::quotas::{QuotaExceeded, QuotaKind};
 use helixflow_policy::state::{
-    Capacity, ClusterState, Command, Coordinator, FEATURE_LEVEL, Move, MoveReason, NodeUuid, Shard,
-    StreamSecret,
+    Capacity, ClusterState, Command, CommandOutcome, Coordinator, FEATURE_LEVEL, Move, MoveReason, NodeUuid,
+    Shard, StreamSecret,
 };
 use helixflow_proto::context::{ContextLayer, ContextService, OnRefusal, Trust};
-use helixflow_proto::error::Reason;
+use helixflow_proto::error::{Reason, status};
 use helixflow_proto::hello::Hello;
 use helixflow_proto::inference::grpc_inference_service_client::GrpcInferenceServiceClient;
 use helixflow_proto::v1::generate_request::Prompt;
@@ -70,7 +73,7 @@ use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
 use tower::{Layer, ServiceExt};
 
-use super::{ActiveRequests, Gateway, GatewayRoutes, GatewaySetup, WakeQueue};
+use super::{ActiveRequests, Batches, Gateway, GatewayRoutes, GatewaySetup, Objects, Propose, WakeQueue};
 use crate::admission::quotas::{Quotas, Waiting};
 use crate::nodes::telemetry::Telemetry;
 use node::{Behavior, FakeNode};
@@ -100,6 +103,16 @@ struct TestGateway {
     on_refusal: OnRefusal,
     recorder: Recorder,
     writer: JoinSet<()>,
+    batches: Arc<Batches>,
+    batch_task: JoinHandle<()>,
+}
+
+/// A coordinator's place in a cluster whose writes apply at once.
+struct Member {
+    id: CoordinatorId,
+    region: Region,
+    state: watch::Sender<Arc<ClusterState>>,
+    object_store: Option<Arc<dyn Objects>>,
 }
 
 impl TestGateway {
@@ -138,27 +151,34 @@ impl TestGateway {
         if is_member {
             state.apply(state.epoch().0 + 1, registration(region.clone()));
         }
-        let ((sender, state), has_quorum) =
-            (watch::channel(Arc::new(state)), Arc::new(AtomicBool::new(true)));
+        let state = watch::Sender::new(Arc::new(state));
+        Self::of_member(env, Member { id: US, region, state, object_store: None }, reflection).await
+    }
+
+    async fn of_member(env: Env, member: Member, reflection: bool) -> Self {
+        let (state, has_quorum) = (member.state.subscribe(), Arc::new(AtomicBool::new(true)));
+        let batches = batches::in_memory(&env, &member, confirm_state(&state, &has_quorum));
+        let Member { id, region, state: sender, .. } = member;
         let (telemetry, stop) = (Telemetry::default(), CancellationToken::new());
         tokio::spawn(telemetry.clone().publish());
-        let (folder, mut writer) = (format!("/{region}"), JoinSet::new());
+        let (folder, mut writer) = (format!("/{region}/{id}"), JoinSet::new());
         let recorder =
-            Recorder::new(RecordsConfig::default(), env.clone(), folder.as_ref(), US, region.clone())
+            Recorder::new(RecordsConfig::default(), env.clone(), folder.as_ref(), id, region.clone())
                 .expect("no database");
         writer.spawn(recorder.clone().write());
         let gateway = Gateway::new(GatewaySetup {
             recorder: recorder.clone(),
             cache: None,
-            batches: batches::in_memory(&env, &sender, confirm_state(&state, &has_quorum)),
-            responses: crate::ResponseStore::new(&Default::default(), US),
+            batches: Arc::clone(&batches),
+            propose: propose(&sender),
+            responses: crate::ResponseStore::new(&Default::default(), id),
             images: Default::default(),
             queue_timeout: None,
             hold_timeout: HOLD_TIMEOUT,
             drain_timeout: DRAIN_TIMEOUT,
             env: env.clone(),
             hello: hello(),
-            id: US,
+            id,
             region,
             reflection,
             quotas: quotas_without_shares(&state, &env),
@@ -173,7 +193,7 @@ impl TestGateway {
             (gateway.requests(), gateway.http_api(0, Routes::default()).router(&Default::default()));
         let (address, server) = serve(&env, &gateway).await;
         let (wake_queue, on_refusal) = (gateway.wake_queue(), gateway.on_refusal());
-        tokio::spawn(gateway.run_batches(0));
+        let batch_task = tokio::spawn(gateway.run_batches(0));
         tokio::spawn(gateway.keep_current());
         let channel = connect(&env, &address);
         Self {
@@ -193,6 +213,8 @@ impl TestGateway {
             on_refusal,
             recorder,
             writer,
+            batches,
+            batch_task,
         }
     }
 
@@ -278,6 +300,20 @@ impl TestGateway {
     fn request_count(&self) -> usize {
         self.nodes.iter().map(FakeNode::request_count).sum()
     }
+}
+
+fn propose(state: &watch::Sender<Arc<ClusterState>>) -> Propose {
+    let state = state.clone();
+    Arc::new(move |command| {
+        let (index, mut outcome) = (state.borrow().epoch().0 + 1, Ok(()));
+        assert!(command.level() <= state.borrow().feature_level(), "{command:?}");
+        state.send_modify(|state| {
+            if let CommandOutcome::Refused { reason } = Arc::make_mut(state).apply(index, command) {
+                outcome = Err(status(Reason::Refused, reason.to_string()));
+            }
+        });
+        Box::pin(std::future::ready(outcome.map(|()| Epoch(index))))
+    })
 }
 
 fn confirm_state(

@@ -345,5 +345,5 @@ async fn a_stream_whose_replica_fails_after_every_token_ends() {
     let request = serde_json::json!({ "model": "m", "prompt": "x", "max_tokens": 200, "stream": true });
     let (_, body) = gateway.exchange("/v1/completions", Some(request)).await;
     assert!(body.contains("event: error"), "{body}");
-    assert_eq!(gateway.request_count(), 101);
+    assert_eq!(gateway.request_count(), 32);
 }

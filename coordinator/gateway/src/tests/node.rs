@@ -12,7 +12,7 @@ use helixflow_env::Env;
 use helixflow_env::net::{Connection, grpc};
 use helixflow_model::{HEARTBEAT_INTERVAL, Peer};
 use helixflow_proto::context::{CallContext, Trust};
-use helixflow_proto::error::{Reason, stall_status, status};
+use helixflow_proto::error::{EngineFault, Reason, stall_status, status};
 use helixflow_proto::hello::HelloLayer;
 use helixflow_proto::v1::chat_delta::Kind;
 use helixflow_proto::v1::generate_response::Event;
@@ -62,6 +62,10 @@ pub(super) enum Behavior {
     Fail(Reason),
     /// Streams a token, and then reports that its engine has stalled.
     EngineStalls,
+    /// Streams a new token, and then reports this of its engine.
+    EngineFails(EngineFault),
+    /// Crashes in that way on a text with the word `poison`, and answers any other.
+    CrashOnPoison,
     /// Fails with a transport error of this text.
     TransportError(&'static str),
     /// Ends the stream before its first message.
@@ -168,6 +172,10 @@ impl FakeNode {
         *self.activity.generated.lock()
     }
 
+    pub(super) fn running(&self) -> usize {
+        *self.activity.running.borrow()
+    }
+
     /// Waits until this many requests are in flight.
     pub(super) async fn wait_for_running(&self, expected: usize) {
         let mut running = self.activity.running.subscribe();
@@ -183,7 +191,20 @@ pub(super) const IGNORED_ADAPTER: &str = "ignored";
 
 struct Service(Arc<Activity>);
 
+fn engine_error(fault: EngineFault) -> Status {
+    fault.mark(status(Reason::NoReplica, "the engine has failed"))
+}
+
 impl Service {
+    fn behavior(&self, is_poison: bool, is_suspect: bool) -> Behavior {
+        match self.0.behavior.lock().clone() {
+            Behavior::CrashOnPoison if !is_poison => Behavior::Answer(&["a"]),
+            Behavior::CrashOnPoison if is_suspect => Behavior::EngineFails(EngineFault::CrashOnProbation),
+            Behavior::CrashOnPoison => Behavior::EngineFails(EngineFault::Crash),
+            other => other,
+        }
+    }
+
     fn start(&self, request: &ShardGenerateRequest, context: &CallContext, is_typed: bool) -> StreamStart {
         let adapter = request.adapter.as_ref().filter(|adapter| adapter.name != IGNORED_ADAPTER);
         StreamStart {
@@ -244,26 +265,26 @@ impl ShardService for Service {
         let start = Event::Start(self.start(request.get_ref(), &context, is_typed));
         let request = request.into_inner();
         let received = request.generated.first().map_or(0, |tokens| tokens.ids.len());
+        let is_poison = matches!(&request.prompt, Some(Prompt::Text(text)) if text.contains("poison"));
+        let behavior = self.behavior(is_poison, request.is_suspect);
         let is_first = {
             let mut requests = self.0.requests.lock();
             requests.push((request, context));
             requests.len() == 1
         };
-        let behavior = self.0.behavior.lock().clone();
         let tokens = |texts| stream::iter(tokens(texts, received, is_typed)).map(Some);
         let started = |texts| stream::iter([Some(start)]).chain(tokens(texts));
         let events: BoxStream<'static, Option<Event>> = match behavior {
             Behavior::Hang => std::future::pending().await,
-            Behavior::Refuse(reason) => {
-                return Err(status(reason, format!("{} for the test", reason.as_str())));
-            }
-            Behavior::Fail(reason) => {
-                let error = status(reason, format!("{} for the test", reason.as_str()));
-                return Ok(fail_after(started(&[]), error));
-            }
+            Behavior::Refuse(reason) => return Err(refusal(reason)),
+            Behavior::Fail(reason) => return Ok(fail_after(started(&[]), refusal(reason))),
             Behavior::EngineStalls => {
                 return Ok(fail_after(started(&["a"]), stall_status(Reason::NoReplica, "stalled")));
             }
+            Behavior::EngineFails(fault) => {
+                return Ok(fail_after(started(&["a"; 200]).take(2), engine_error(fault)));
+            }
+            Behavior::CrashOnPoison => unreachable!("it depends on the request"),
             Behavior::TransportError(text) => return Err(Status::unknown(text)),
             Behavior::EndAtOnce => stream::empty().boxed(),
             Behavior::Answer(texts) => started(texts).chain(stream::iter(last_events()).map(Some)).boxed(),
@@ -335,8 +356,11 @@ impl ShardService for Service {
     /// Gives each text its length as the embedding. With [`Behavior::BreakOffAfter`], the stream ends after the first.
     async fn embed(&self, request: Request<ShardEmbedRequest>) -> Result<Response<Embeddings>, Status> {
         let texts = request.get_ref().texts.clone();
+        let behavior =
+            self.behavior(texts.iter().any(|text| text.contains("poison")), request.get_ref().is_suspect);
         self.0.embedded.lock().push(request.into_inner());
-        let count = match *self.0.behavior.lock() {
+        let count = match behavior {
+            Behavior::EngineFails(fault) => return Err(engine_error(fault)),
             Behavior::Refuse(reason) => return Err(status(reason, reason.as_str())),
             Behavior::BreakOffAfter(_) => 1,
             _ => texts.len(),
@@ -388,6 +412,10 @@ fn token(index: u32, text_offset: usize, text: &str, kind: Option<Kind>) -> Even
         deltas,
         ..Default::default()
     })
+}
+
+fn refusal(reason: Reason) -> Status {
+    status(reason, format!("{} for the test", reason.as_str()))
 }
 
 fn last_events() -> [Event; 2] {

@@ -88,6 +88,11 @@ impl TestGateway {
 
     /// Calls a route over an encrypted connection. The body of a gRPC call has its frame.
     pub(super) async fn call(&self, route: &str, key: Option<&str>, body: Bytes) -> Outcome {
+        self.call_with(route, key, Body::from(body)).await
+    }
+
+    /// The same with a body that may arrive slowly, or break off.
+    pub(super) async fn call_with(&self, route: &str, key: Option<&str>, body: Body) -> Outcome {
         let (method, path) = route.split_once(' ').unwrap_or(("POST", route));
         let kind = match route {
             TRANSCRIPTIONS | UPLOAD => "multipart/form-data; boundary=b",
@@ -105,7 +110,7 @@ impl TestGateway {
                 .with_keys(Arc::new(client))
                 .on_refusal(Arc::clone(&self.on_refusal)),
         );
-        let request = request.body(Body::from(body)).unwrap();
+        let request = request.body(body).unwrap();
         let response = if route == path {
             let call =
                 peer.layer(context.layer(self.routes.clone())).oneshot(request.map(tonic::body::Body::new));

@@ -45,13 +45,11 @@ async fn a_model_or_version_is_known_as_soon_as_its_write_has_returned() {
     assert_eq!([code("typo", "").await, code("m", "9").await], [Code::Unavailable; 2]);
 }
 
-/// Starts version 1 of `m` on a node that breaks off after these tokens, and the older version 0 on a good one.
-async fn with_canary(tokens: &'static [&'static str]) -> TestGateway {
+/// Starts version 1 of `m` on a node that behaves so, and the older version 0 on a good one.
+async fn with_canary(behavior: Behavior) -> TestGateway {
     let env = Env::simulated(7);
-    let nodes = vec![
-        FakeNode::start(&env, Behavior::BreakOffAfter(tokens)).await,
-        FakeNode::start(&env, Behavior::Answer(&["old"])).await,
-    ];
+    let nodes =
+        vec![FakeNode::start(&env, behavior).await, FakeNode::start(&env, Behavior::Answer(&["old"])).await];
     let gateway = TestGateway::in_region(env, region(), state(&nodes), true, false).await;
     add(&gateway, "m", "0");
     let shards =
@@ -80,7 +78,7 @@ async fn roll_back(gateway: &TestGateway) {
 #[tokio::test(start_paused = true)]
 async fn a_request_without_output_starts_again_on_the_version_that_is_left() {
     for stream in [false, true] {
-        let gateway = with_canary(&[]).await;
+        let gateway = with_canary(Behavior::BreakOffAfter(&[])).await;
         let body = json!({ "model": "m", "prompt": "x", "stream": stream });
         let ((head, body), ()) =
             tokio::join!(gateway.exchange("/v1/completions", Some(body)), roll_back(&gateway));
@@ -91,7 +89,18 @@ async fn a_request_without_output_starts_again_on_the_version_that_is_left() {
 
 #[tokio::test(start_paused = true)]
 async fn a_stream_whose_version_is_removed_cannot_be_resumed() {
-    let gateway = with_canary(&["new"]).await;
+    let gateway = with_canary(Behavior::BreakOffAfter(&["new"])).await;
     let (answer, ()) = tokio::join!(gateway.generate(prompt("x")), roll_back(&gateway));
     assert_eq!(code_and_reason(&answer.expect_err("no answer")).1, Reason::CannotResume.as_str());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_request_that_crashes_a_new_version_is_answered_by_the_old_one() {
+    let gateway = with_canary(Behavior::CrashOnPoison).await;
+    for _ in 0..3 {
+        let (head, body) =
+            gateway.exchange("/v1/completions", Some(json!({ "model": "m", "prompt": "poison" }))).await;
+        assert!(head.status == StatusCode::OK && body.contains("\"old\""), "{} {body}", head.status);
+    }
+    assert_eq!(gateway.nodes[0].request_count(), 2);
 }

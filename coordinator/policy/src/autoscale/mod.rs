@@ -126,6 +126,11 @@ impl Autoscaler {
         self.need
     }
 
+    /// Returns the part of the need that is for batches.
+    fn batch_need(&self) -> f64 {
+        self.batches.map_or(0.0, |batches| batches.replicas)
+    }
+
     /// Returns the time since the last request, or since the first observation.
     pub fn idle(&self) -> Duration {
         self.now.saturating_sub(self.last_request.unwrap_or_default())
@@ -181,7 +186,7 @@ impl Autoscaler {
 
         self.need =
             Need::of(rule, &self.speed, self.arrivals.forecast(seen.start_time), waiting, seen.start_time);
-        let for_batches = self.batches.map_or(0.0, |batches| batches.replicas);
+        let for_batches = self.batch_need();
         let for_others = self.need.map_or(0.0, |need| need.replicas);
         self.need = self.need.map(|need| Need { replicas: for_others + for_batches, ..need });
         let Scaling { mut replicas, mut reason } = self.follow(rule, seen, waiting);

@@ -15,6 +15,10 @@ pub(super) const DEFAULT_START_TIME: Duration = Duration::from_secs(60);
 const TURN_RANGE: [Duration; 2] = [Duration::from_secs(5), Duration::from_secs(120)];
 /// A model without requests for this long does not need its last replica.
 const MIN_IDLE: Duration = Duration::from_secs(5);
+/// The time after a batch in which the load of replicas may still be its own.
+const BATCH_MEMORY: Duration = Duration::from_secs(15);
+/// Batches hide the load of other requests, so each of those counts as running for this long.
+const REQUEST_MEMORY: Duration = Duration::from_secs(60);
 /// The time in which every gateway learns that a replica drains, and the replica reports the requests that were on their way.
 const MIN_DRAIN: Duration = Duration::from_secs(2);
 /// Streams that take longer fail over.
@@ -108,6 +112,9 @@ pub(super) struct Tracker {
     draining_since: BTreeMap<ReplicaId, Duration>,
     blocked_since: Option<Duration>,
     regions: BTreeMap<Region, f64>,
+    /// The last times at which gateways had a batch, and another request.
+    last_batch: Option<Duration>,
+    last_request: Option<Duration>,
     failures: u32,
     last_failure: Option<String>,
     /// The results of the last observation.
@@ -157,27 +164,25 @@ impl Tracker {
         self.autoscaler.record_batches(f64::from(sample.batch_need) / 1000.0, arrived);
         self.decision = self.autoscaler.decide(&rule, &seen);
 
-        let idle = self.autoscaler.idle();
-        let is_active = self.autoscaler.has_had_request() && idle < MIN_IDLE;
-        let need = self
-            .autoscaler
-            .need()
-            .map_or(if is_active { replicas.max(1) } else { 0 }, |need| whole(need.replicas));
+        self.last_batch = (sample.batch_need > 0).then_some(now).or(self.last_batch);
+        self.last_request = (arrived > 0 || sample.held > 0).then_some(now).or(self.last_request);
+        let has_batches = self.last_batch.is_some_and(|at| now.saturating_sub(at) < BATCH_MEMORY);
+        let need = rule.clamp(self.need_without_batches(replicas, has_batches, now));
         let [shortest, longest] = TURN_RANGE;
         let turn_ends = self.ready_since.map_or(Duration::MAX, |since| {
             since + self.wake_time.unwrap_or(start_time).clamp(shortest, longest)
         });
-        let need = rule.clamp(if need > 1 || is_active { need } else { 0 });
         // Replicas also report the probes of their nodes as load, so only gateways and the counts tell of past requests.
         let has_no_requests = self.regions.is_empty() && sample.held == 0 && sample.busy.is_empty();
         let is_unused =
             has_no_requests && sample.is_ready() && sample.finished.values().all(|count| *count == 0);
         self.demand = ElasticDemand {
             need,
+            has_batches,
             is_trial: awaits_start && need == 0,
             is_unused: is_unused && deployment.rollout.is_none(),
             waited: sample.waited,
-            idle,
+            idle: self.autoscaler.idle(),
             turn_ends,
             has_had_turn: now >= turn_ends,
             drained: self.drained(deployment, sample, now),
@@ -188,6 +193,20 @@ impl Tracker {
                 .collect(),
         };
         self.demand.clone()
+    }
+
+    /// Returns the replicas for which the model may displace others. Batches run only on GPUs that nobody else needs.
+    fn need_without_batches(&self, replicas: u32, has_batches: bool, now: Duration) -> u32 {
+        let (is_active, unmeasured) = if has_batches {
+            (self.last_request.is_some_and(|at| now.saturating_sub(at) < REQUEST_MEMORY), 1)
+        } else {
+            (self.autoscaler.has_had_request() && self.autoscaler.idle() < MIN_IDLE, replicas.max(1))
+        };
+        match self.autoscaler.need().map(|need| whole(need.replicas - self.autoscaler.batch_need())) {
+            Some(need) if need > 1 || is_active => need,
+            None if is_active => unmeasured,
+            _ => 0,
+        }
     }
 
     fn drained(
@@ -248,13 +267,13 @@ impl Tracker {
             plan.shortfalls.iter().filter(|shortfall| shortfall.model.id == *name).collect();
         let desired: u32 = state.versions(name).iter().map(|(_, spec)| spec.replicas).sum();
         let placed = desired.saturating_sub(shortfalls.iter().map(|shortfall| shortfall.missing).sum());
-        self.find_error(
-            shortfalls.iter().copied().find(|one| placed == 0 && !one.reason.is_temporary()),
-            now,
-        );
+        // A request that arrives later may displace a model that the batches could not.
+        let is_blocked = placed == 0 && !self.demand.is_for_batches();
+        self.find_error(shortfalls.iter().copied().find(|one| is_blocked && !one.reason.is_temporary()), now);
 
         let need = self.demand.need.max(self.demand.is_trial.into());
-        let is_scarce = shortfalls.iter().any(|shortfall| shortfall.reason.is_scarcity());
+        let is_scarce =
+            !self.demand.has_batches && shortfalls.iter().any(|shortfall| shortfall.reason.is_scarcity());
         let (replicas, reason) = match self.decision {
             _ if is_scarce && (need.max(limits.min)..size).contains(&placed) => {
                 (placed, format!("the model needs {need}, and there is no room for a spare replica"))

@@ -10,7 +10,9 @@ use std::time::Duration;
 
 use helixflow_model::{Fence, NodeId, ReplicaId};
 
-use super::{ShortfallReason, demand::Demand, planner::Planner, search::Search, sharing::ReplicaLoss};
+use super::{
+    ElasticDemand, ShortfallReason, demand::Demand, planner::Planner, search::Search, sharing::ReplicaLoss,
+};
 use crate::rollout::Availability;
 use crate::state::{MAX_MOVES, MAX_REPLICAS, Move, MoveReason, Replica, RolloutPhase};
 
@@ -123,7 +125,9 @@ impl<'a> Planner<'a> {
         if let Some(claim) = self.pool_claim(demands, own) {
             return claim;
         }
-        let by_need = if own.serving < own.need() { Claim::OtherModels } else { Claim::Nothing };
+        let owner = self.state.pool_owner(&own.key.id).and_then(|owner| observed.demand.get(&owner));
+        let is_needed = own.serving < own.need() && !owner.is_some_and(ElasticDemand::is_for_batches);
+        let by_need = if is_needed { Claim::OtherModels } else { Claim::Nothing };
         let deployment = self.state.deployments().get(&own.key.id);
         let rollout = deployment.and_then(|deployment| Some((deployment, deployment.rollout?)));
         let Some((deployment, rollout)) =

@@ -3,7 +3,7 @@
 //! Busy models get the same share of what they need. A model without a replica takes the last one of the longest-idle model, and
 //! otherwise waits until a busy model has had its turn. Every replica drains before it is removed.
 
-use std::cmp::Reverse;
+use std::cmp::{Ordering, Reverse};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -21,8 +21,10 @@ const LONG_IDLE: Duration = Duration::from_secs(60);
 /// The demand for a deployment with autoscaling.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ElasticDemand {
-    /// The replicas that it needs now, within its limits. The desired number also includes spare ones.
+    /// The replicas that it needs now, within its limits. The desired number also includes spare ones, and those for batches.
     pub need: u32,
+    /// Whether it has batches. Any model takes the replicas beyond its need then, whatever their priorities.
+    pub has_batches: bool,
     /// Whether it wants a replica only to show that its version starts.
     pub is_trial: bool,
     /// Whether its replicas have shown that, and have never had a request.
@@ -39,6 +41,13 @@ pub struct ElasticDemand {
     pub drained: BTreeSet<ReplicaId>,
     /// The weight of the recent requests in each region.
     pub regions: BTreeMap<Region, u32>,
+}
+
+impl ElasticDemand {
+    /// Whether only batches want a replica.
+    pub(crate) const fn is_for_batches(&self) -> bool {
+        self.has_batches && self.need == 0
+    }
 }
 
 /// What a model would lose with a replica, the least first.
@@ -82,7 +91,9 @@ impl<'a> Planner<'a> {
                 .collect();
             known.sort_by_key(|(id, _)| Reverse((is_draining(id), **id)));
             for (left, (id, replica)) in (share.min..other.serving).rev().zip(known) {
-                let Some(loss) = loss(own, share, left) else { break };
+                let is_unneeded =
+                    |loss: &ReplicaLoss| other.priority <= own.priority || *loss < ReplicaLoss::Share;
+                let Some(loss) = loss(own, share, left).filter(is_unneeded) else { break };
                 let loss = match loss {
                     _ if self.turns.promised.contains(id) => ReplicaLoss::Promised,
                     _ if is_draining(id) => ReplicaLoss::Draining,
@@ -142,7 +153,11 @@ impl<'a> Planner<'a> {
 /// A trial makes no use of its priority, since no request waits for it.
 fn shares_with(own: &Demand<'_>, other: &Demand<'_>) -> bool {
     other.key.id != own.key.id
-        && (other.priority == own.priority || (own.is_trial() && other.priority < own.priority))
+        && match other.priority.cmp(&own.priority) {
+            Ordering::Less => own.is_trial(),
+            Ordering::Equal => true,
+            Ordering::Greater => other.elastic.is_some_and(|share| share.demand.has_batches),
+        }
 }
 
 /// Returns what it costs another model to be left with this many replicas; `None` if that is more than `own` would gain.

@@ -6,10 +6,12 @@
 //! Times are durations since an origin that each process chooses.
 
 mod accounts;
+mod reserve;
 mod resumes;
 mod shares;
 mod window;
 
 pub use accounts::{Accounts, Grant, QuotaReport, SHARE_LIFE};
+pub use reserve::{Consumption, LineLedger, LineLimit};
 pub use resumes::ExemptResumes;
 pub use shares::{Level, QuotaExceeded, QuotaKind, Shares, Source};

@@ -5,6 +5,7 @@ use std::fmt;
 use std::time::Duration;
 
 use super::accounts::{Grant, QuotaReport};
+use super::reserve::Consumption;
 use crate::state::{Consumer, Quota};
 
 /// How long shares are valid after the leader's answer: less than [`super::SHARE_LIFE`], since the answer was on its way.
@@ -203,6 +204,19 @@ impl Shares {
             usage.requests = usage.requests.saturating_add(requests);
             usage.spare_requests = usage.spare_requests.saturating_sub(requests);
             usage.running = usage.running.saturating_add(1);
+        }
+    }
+
+    /// Returns a consumer's requests and tokens of the last minute at all coordinators, and its running requests at this one. The next
+    /// report asks the leader again, so that a caller who waits sees them fall.
+    pub fn consumption(&mut self, consumer: &Consumer) -> Consumption {
+        let Share { usage, answer, is_held, .. } = self.shares.entry(consumer.clone()).or_default();
+        *is_held = true;
+        Consumption {
+            requests: answer.requests_used.saturating_add(usage.requests.into()),
+            tokens: answer.tokens_used.saturating_add(usage.tokens),
+            running: usage.running.into(),
+            month: 0,
         }
     }
 

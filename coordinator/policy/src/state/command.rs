@@ -260,6 +260,13 @@ pub enum Command {
         /// The proposer's time.
         now: UnixMillis,
     },
+    /// Forgets the blocks that have ended, and has all gateways refuse a request that crashes engines.
+    BlockRequest {
+        /// The request, if there is a new one.
+        request: Option<Box<super::BlockedRequest>>,
+        /// The proposer's time.
+        now: UnixMillis,
+    },
     /// Adds a key for the tags of streams.
     AddStreamKey {
         /// Drawn at random by the leader.

@@ -193,6 +193,15 @@ impl ClusterState {
                 let message = format!("version {version} failed {error}");
                 return Some(ClusterEvent::of_model("StartFailed", name, message).warning_if(true));
             }
+            Command::BlockRequest { request: Some(request), .. } => {
+                let message = format!(
+                    "a request has crashed engines of version {}, and is refused for an hour: `helixflow logs` shows their errors",
+                    request.model.version
+                );
+                return Some(
+                    ClusterEvent::of_model("RequestBlocked", &request.model.id, message).warning_if(true),
+                );
+            }
             Command::RollBack { name, reason, .. } => {
                 let why = reason.as_deref().unwrap_or("an admin requested it");
                 let event =

@@ -7,9 +7,8 @@ use helixflow_model::{CoordinatorId, FeatureLevel, ModelSource, ModelSpec, NodeI
 
 use super::{ClusterState, Command, DeploymentChange, Move, MoveReason, TargetVersion, legacy::Frozen};
 
-/// The level of this build. A new command, or a new field or variant inside a command, needs a level that no release has: 12 follows
-/// the level of 0.1.4.
-pub const FEATURE_LEVEL: FeatureLevel = RELEASE_0_1_4;
+/// The level of this build. A new command, or a new field or variant inside a command, needs a level that no release has.
+pub const FEATURE_LEVEL: FeatureLevel = RELEASE_0_1_5;
 
 /// The level of 0.1.3, the oldest release with a rolling upgrade. A coordinator does not start beside one below it.
 pub const PREVIOUS_LEVEL: FeatureLevel = AUTOSCALING;
@@ -60,6 +59,13 @@ const POWER: FeatureLevel = RELEASE_0_1_4;
 /// The state has files and batches.
 const BATCHES: FeatureLevel = RELEASE_0_1_4;
 
+/// The level of release 0.1.5, which has all of the following features.
+const RELEASE_0_1_5: FeatureLevel = FeatureLevel(12);
+/// The state has the requests that crash engines.
+const BLOCKED_REQUESTS: FeatureLevel = RELEASE_0_1_5;
+/// The state has uploads and the owner of the object store, and batches have their model, their usage and what they wait for.
+const BATCH_DETAILS: FeatureLevel = RELEASE_0_1_5;
+
 impl Command {
     /// The level that every coordinator needs before the command may be proposed.
     pub fn level(&self) -> FeatureLevel {
@@ -95,6 +101,8 @@ impl Command {
         match self {
             Self::EraseTenant { .. } => STREAM_FAILOVER,
             Self::RecordStart { .. } => SCALED_ROLLOUTS,
+            Self::BlockRequest { .. } => BLOCKED_REQUESTS,
+            Self::ChangeBatches { change, .. } if change.has_details() => BATCH_DETAILS,
             Self::ChangeBatches { .. } => BATCHES,
             Self::SetPowerBudgets { .. } | Self::SetPowerShares { .. } => POWER,
             Self::Autoscale { .. } => AUTOSCALING,
@@ -249,6 +257,11 @@ impl ClusterState {
     /// Whether every coordinator can store a version's memory on each GPU.
     pub(crate) fn stores_gpu_sizing(&self) -> bool {
         self.feature_level() >= GPU_SIZING
+    }
+
+    /// Whether every coordinator can store uploads and the details of batches.
+    pub fn stores_batch_details(&self) -> bool {
+        self.feature_level() >= BATCH_DETAILS
     }
 
     /// Returns the part of a node's inventory that every coordinator can store, so that an upgraded node keeps getting GPUs.

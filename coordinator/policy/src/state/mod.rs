@@ -7,6 +7,7 @@
 mod access_tokens;
 mod adapters;
 mod batches;
+mod blocked_requests;
 mod command;
 mod coordinators;
 mod deployment;
@@ -50,9 +51,11 @@ use serde::{Deserialize, Serialize};
 pub use access_tokens::{AccessTokens, MAX_ACCESS_TOKEN_LIFE, SigningKey};
 pub use adapters::Adapter;
 pub use batches::{
-    BATCH_RETENTION_MS, BatchChange, BatchEnd, BatchFile, BatchRecord, BatchResults, BatchStep, BatchTable,
-    FileKind, FileParts, LineProblem,
+    BATCH_RETENTION_MS, BatchBacklog, BatchChange, BatchEnd, BatchFile, BatchRecord, BatchResults, BatchStep,
+    BatchTable, BatchUsage, FileKind, FileParts, LineProblem, ResultDetails, StoreClaim, StoredContent,
+    Upload,
 };
+pub use blocked_requests::BlockedRequest;
 pub use command::{Command, Move, MoveReason};
 pub use deployment::{
     Deployment, DeploymentChange, Revision, Rollout, RolloutPhase, RolloutStep, StartStatus, TargetVersion,
@@ -170,6 +173,8 @@ pub struct ClusterState {
     pub(crate) power: PowerBudgets,
     #[serde(default, skip_serializing_if = "BatchTable::is_empty")]
     pub(crate) batches: BatchTable,
+    #[serde(default, skip_serializing_if = "SharedMap::is_empty")]
+    pub(crate) blocked_requests: SharedMap<String, BlockedRequest>,
 }
 
 impl ClusterState {
@@ -262,6 +267,7 @@ impl ClusterState {
             Command::SetPowerBudgets { watts } => self.set_power_budgets(watts),
             Command::SetPowerShares { shares, after } => Ok(self.set_power_shares(shares, after)),
             Command::ChangeBatches { change, now } => self.change_batches(*change, now),
+            Command::BlockRequest { request, now } => Ok(self.block_request(request.map(|one| *one), now)),
             Command::CloseCluster => self.close_cluster(),
             Command::RestrictTenant { tenant, settings } => self.restrict_tenant(tenant, settings),
             Command::AddSigningKey { key, after } => self.add_signing_key(key, after),

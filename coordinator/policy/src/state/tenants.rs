@@ -184,7 +184,9 @@ impl ClusterState {
 
     pub(super) fn remove_tenant(&mut self, id: &TenantId) -> Result<CommandOutcome, CommandRefusal> {
         let had_batches = self.batches.remove_tenant(id);
-        if !self.tenants.remove_mut(id) && !had_batches {
+        let had_blocks = self.blocked_requests().any(|request| request.tenant == *id);
+        super::retain(&mut self.blocked_requests, |request| request.tenant != *id);
+        if !self.tenants.remove_mut(id) && !had_batches && !had_blocks {
             return Ok(CommandOutcome::Unchanged);
         }
         self.keys.remove_of(id);

@@ -1,15 +1,17 @@
-//! Batches: their checkpoints, their expiry, their pace, and the replicas that they add.
+//! Batches: their checkpoints, their expiry, their storage, their pace, their share of limits, and the replicas that they add.
 
 use std::time::Duration;
 
-use helixflow_model::{Autoscaling, DeploymentSpec, LoadReport, UnixMillis};
+use helixflow_model::{Autoscaling, CoordinatorId, DeploymentSpec, LoadReport, UnixMillis};
 use helixflow_policy::batch::{Backlog, ModelLoad, Pace, Pacer};
+use helixflow_policy::quotas::{Consumption, LineLedger, LineLimit};
 use helixflow_policy::state::{
     BATCH_RETENTION_MS, BatchChange, BatchFile, BatchRecord, BatchResults, BatchStep, ClusterState, Command,
-    CommandOutcome, FileKind, FileParts,
+    CommandOutcome, Consumer, FileKind, FileParts, Month, Quota, StoreClaim, Upload,
 };
+use proptest::prelude::*;
 
-use crate::deploy::settings;
+use crate::deploy::{autoscaled, settings};
 use crate::serving_fleet::Fleet;
 use crate::support::{apply, round_trip, tenant};
 
@@ -54,11 +56,12 @@ fn one_of_two_writers_commits_and_its_results_outlast_the_deadline() {
             parts: FileParts { owner: "results".to_owned(), writers: vec![(writer, 1)] },
             lines: [5, 0],
             bytes: [50, 0],
+            details: None,
         };
         change(&mut state, BatchChange::Step("b".to_owned(), BatchStep::Checkpoint(results)), 1)
     });
     assert!(commits == [true, false] && round_trip(&state) == state);
-    assert!(state.without_tenant(&tenant("t")).batches().live_parts().is_empty());
+    assert!(state.without_tenant(&tenant("t")).batches().contents().is_empty());
     for (now, status, parts) in [
         (HOUR, Some("validating"), "input-0-0 results-1-0"),
         (2 * HOUR, Some("expired"), "results-1-0"),
@@ -68,8 +71,13 @@ fn one_of_two_writers_commits_and_its_results_outlast_the_deadline() {
         assert!(
             change(&mut state, BatchChange::Expire, now) && !state.batches().has_expired(UnixMillis(now))
         );
-        let live: Vec<_> =
-            state.batches().live_parts().values().flat_map(|(_, parts)| parts.names()).collect();
+        let live: Vec<_> = state
+            .batches()
+            .contents()
+            .values()
+            .filter_map(|content| content.parts)
+            .flat_map(FileParts::names)
+            .collect();
         assert_eq!(
             (state.batches().batches.get("b").map(BatchRecord::status), live.join(" ").as_str()),
             (status, parts)
@@ -123,5 +131,145 @@ fn a_batch_fills_one_replica_until_its_deadline_needs_more() {
         fleet.clients.entry("m".to_owned()).or_default().batch_need = (need * 1000.0) as u32;
         fleet.run(120);
         assert_eq!(fleet.state.replicas().len(), replicas, "{:#?}", fleet.events());
+    }
+}
+
+#[test]
+fn a_batch_takes_only_free_gpus_and_gives_them_to_any_model_with_requests() {
+    for version in ["1", "split"] {
+        let mut fleet = Fleet::new(&[if version == "split" { 2 } else { 1 }]);
+        let autoscaling =
+            Some(Autoscaling { min: 0, max: 1, scale_down_delay_s: Some(5), ..Default::default() });
+        fleet.deploy("large", DeploymentSpec { priority: 1, autoscaling, ..settings(version, 1, 1) });
+        fleet.run(60);
+        fleet.deploy("chat", DeploymentSpec { autoscaling, ..autoscaled(0, 1, 1) });
+        fleet.load("chat", 2);
+        assert_eq!(fleet.run(30), "1 chat");
+        fleet.clients.entry("large".to_owned()).or_default().batch_need = 1000;
+        fleet.run(300);
+        let events = fleet.events().len();
+        assert!(fleet.run(60).starts_with("1 chat") && fleet.interrupted == 0, "{:#?}", fleet.events());
+        assert_eq!(fleet.events().len(), events, "{:#?}", fleet.events());
+        assert!(fleet.monitor.errors().is_empty());
+
+        fleet.load("chat", 0);
+        assert!(fleet.run(60).starts_with("1 large"), "{:#?}", fleet.events());
+        fleet.load("chat", 2);
+        assert!(fleet.run(400).starts_with("1 chat"), "{:#?}", fleet.events());
+        fleet.load("large", 2);
+        assert!(fleet.run(60).starts_with("1 large"), "requests keep their priority: {:#?}", fleet.events());
+    }
+}
+
+#[test]
+fn bytes_count_from_the_start_of_an_upload_until_no_batch_needs_them() {
+    let Fleet { mut state, .. } = Fleet::new(&[]);
+    let (own, stored) =
+        (tenant("t"), |state: &ClusterState| state.batches().stored_bytes(Some(&tenant("t"))));
+    for owner in ["a", "b"] {
+        let upload = Upload {
+            owner: owner.to_owned(),
+            tenant: own.clone(),
+            coordinator: CoordinatorId(1),
+            bytes: 1,
+            expires: UnixMillis(HOUR),
+        };
+        assert!(change(&mut state, BatchChange::BeginUpload(upload, None), 0));
+    }
+    let grow = |state: &mut ClusterState, owner: &str| {
+        change(state, BatchChange::GrowUpload(owner.to_owned(), 15 << 30), 0)
+    };
+    assert_eq!([grow(&mut state, "a"), grow(&mut state, "b")], [true, false]);
+    assert!(change(&mut state, BatchChange::AbortUpload("a".to_owned()), 0) && grow(&mut state, "b"));
+    assert!(round_trip(&state) == state && stored(&state) == 15 << 30);
+
+    let parts = FileParts { owner: "b".to_owned(), writers: vec![(0, 1)] };
+    let (created, expires) = (UnixMillis(0), UnixMillis(HOUR));
+    let file = BatchFile {
+        id: "f".to_owned(),
+        tenant: own.clone(),
+        name: String::new(),
+        kind: FileKind::Input,
+        bytes: 100,
+        created,
+        expires,
+        parts,
+    };
+    assert!(
+        !change(&mut state.without_tenant(&own), BatchChange::FinishUpload(file.clone(), None), 0),
+        "after an erasure"
+    );
+    assert!(change(&mut state, BatchChange::FinishUpload(file.clone(), None), 0));
+    let results = BatchResults { bytes: [20, 3], ..BatchResults::default() };
+    let batch = BatchRecord {
+        tenant: own,
+        input_id: file.id.clone(),
+        input: file.parts,
+        input_bytes: Some(100),
+        results,
+        ..BatchRecord::default()
+    };
+    assert!(
+        change(&mut state, BatchChange::AddBatch(Box::new(batch)), 0)
+            && change(&mut state, BatchChange::RemoveFile(file.id), 0)
+    );
+    assert_eq!(stored(&state), 123);
+    let needs = |name| state.batches().contents()["b"].needs(name);
+    assert_eq!(["b-0-0", "b-0-1", "b-1-0"].map(needs), [true, false, false]);
+}
+
+#[test]
+fn a_restored_cluster_deletes_only_its_own_parts_and_those_that_nobody_can_need() {
+    let (copy, day) =
+        (StoreClaim { lineage: 7, adopted: UnixMillis(0) }, |days: u64| UnixMillis(days * 24 * HOUR));
+    let heir = StoreClaim { adopted: day(2), ..copy };
+    for (claim, lineage, created, now, covers) in [
+        (copy, 7, 1, 1, true),
+        (copy, 0, 1, 38, false),
+        (copy, 0, 1, 40, true),
+        (StoreClaim::default(), 7, 1, 2, false),
+        (heir, 0, 1, 3, true),
+        (heir, 9, 3, 3, false),
+    ] {
+        assert_eq!(
+            claim.covers(lineage, day(created), day(now)),
+            covers,
+            "{claim:?} {lineage} {created} {now}"
+        );
+    }
+}
+
+proptest! {
+    /// The counts of all requests are never updated, as if they lagged for ever.
+    #[test]
+    fn lines_leave_a_reserve_of_every_limit(kind in 0..4_usize, limit in 2..400_u32, tokens in 1..20_u64, ticks in 1..30_usize) {
+        let (consumer, mut ledger, mut quota) = (Consumer::Tenant(tenant("t")), LineLedger::default(), Quota::default());
+        let budget = 40 + u64::from(limit);
+        match kind {
+            0 => quota.requests_per_minute = Some(limit),
+            1 => quota.concurrent_requests = Some(limit),
+            2 => quota.tokens_per_minute = Some(budget),
+            _ => quota.tokens_per_month = Some(budget),
+        }
+        let (quota, mut ends, mut started, mut last) = ((consumer.clone(), quota), Vec::new(), 0_u64, None);
+        for tick in 0..500 {
+            let time = (Month(1), Duration::from_millis(100 * tick as u64));
+            for _ in ends.extract_if(.., |end| *end == tick) {
+                ledger.charge(&consumer, tokens, 0, time);
+                ledger.end(&consumer, tokens);
+            }
+            for _ in 0..50 {
+                last = ledger.limit(&quota, Consumption::default(), tokens, time);
+                if last.is_none() {
+                    ledger.begin(&consumer, tokens, time.1);
+                    ends.push(tick + ticks);
+                    started += 1;
+                }
+            }
+            prop_assert!(kind != 1 || 4 * ends.len() <= 3 * limit as usize);
+        }
+        prop_assert!(started > 0 && (kind != 0 || 4 * started <= 3 * u64::from(limit)));
+        prop_assert!(kind < 2 || (started * tokens < budget && 3 * started * tokens > budget));
+        prop_assert_eq!(last == Some(LineLimit::Month(budget)), kind == 3);
     }
 }

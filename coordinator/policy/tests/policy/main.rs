@@ -3,6 +3,7 @@
 
 mod adapters;
 mod apply;
+mod attempts;
 mod autoscale;
 mod batches;
 mod context_fit;

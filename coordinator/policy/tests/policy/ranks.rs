@@ -7,7 +7,7 @@ use helixflow_model::{
     SchedulingState, ShardPhase, ShardReport, Zone,
 };
 use helixflow_policy::placement::{FailureLog, PlacementInputs, plan};
-use helixflow_policy::state::{ClusterState, Command, CommandOutcome, FEATURE_LEVEL, NodeHealth};
+use helixflow_policy::state::{ClusterState, Command, CommandOutcome, NodeHealth};
 
 use crate::gpu_fleet::{GPU_MEMORY, add, fence, fleet, rank_server, running, server, settle, step};
 use crate::support::{
@@ -168,5 +168,5 @@ fn a_node_registers_that_it_runs_ranks_once_all_coordinators_can_store_that() {
     };
     assert_eq!(level(&state), FeatureLevel(6));
     register(&mut state, 1, "a");
-    assert_eq!(level(&state), FEATURE_LEVEL);
+    assert_eq!(level(&state), FeatureLevel(11));
 }

@@ -8,9 +8,10 @@ use helixflow_model::{
     ReplicaId, Requirements, Role, SchedulingState, TenantId, UnixMillis, WeightChunk,
 };
 use helixflow_policy::state::{
-    Capacity, ClusterState, Command, CommandOutcome, Consumer, Coordinator, FEATURE_LEVEL, Heat, JoinToken,
-    Key, KeyDigest, Month, Move, MoveReason, NodeHealth, NodeUuid, PrivateKey, Quota, Shard, StreamSecret,
-    TenantQuotas, TenantSettings, Traffic, VersionSettings, Voting,
+    BatchChange, BlockedRequest, Capacity, ClusterState, Command, CommandOutcome, Consumer, Coordinator,
+    FEATURE_LEVEL, Heat, JoinToken, Key, KeyDigest, ModelKey, Month, Move, MoveReason, NodeHealth, NodeUuid,
+    PrivateKey, Quota, Shard, StreamSecret, TenantQuotas, TenantSettings, Traffic, Upload, VersionSettings,
+    Voting,
 };
 use proptest::prelude::*;
 
@@ -299,7 +300,27 @@ fn any_rule_for_tenants() -> impl Strategy<Value = Command> {
                 settings: TenantSettings { regions, max_staleness_s, ..Default::default() },
             }
         });
-    prop_oneof![quotas, usage, places]
+    let blocks = (prop::option::of(any_tenant()), 0..9_u64).prop_map(|(tenant, time)| {
+        let (model, until) = (ModelKey { id: model("m"), version: "1".to_owned() }, UnixMillis(time + 3));
+        let request =
+            tenant.map(|tenant| Box::new(BlockedRequest { tenant, hash: time.to_string(), model, until }));
+        Command::BlockRequest { request, now: UnixMillis(time) }
+    });
+    let uploads = (0..5_u8, any_tenant(), "[ab]", 0..12_u64).prop_map(|(kind, tenant, owner, size)| {
+        let (bytes, expires) = (size << 31, UnixMillis(size));
+        let change = match kind {
+            0 => BatchChange::BeginUpload(
+                Upload { owner, tenant, coordinator: CoordinatorId(1), bytes, expires },
+                None,
+            ),
+            1 => BatchChange::GrowUpload(owner, bytes),
+            2 => BatchChange::AbortUpload(owner),
+            3 => BatchChange::AdoptStore,
+            _ => BatchChange::Expire,
+        };
+        Command::ChangeBatches { change: Box::new(change), now: expires }
+    });
+    prop_oneof![3 => quotas, 3 => usage, 3 => places, 1 => blocks, 2 => uploads]
 }
 
 /// Any command; most of them are almost valid.

@@ -3,6 +3,7 @@
 //! A request takes from the shares that this coordinator has got from the leader, or is counted in Redis where that is configured.
 //! A running request is never cut off: its tokens count, and hold back the next ones.
 
+mod lines;
 #[cfg_attr(not(feature = "redis"), path = "redis_disabled.rs")]
 mod redis;
 mod redis_config;
@@ -12,7 +13,7 @@ use std::time::Duration;
 
 use helixflow_env::WallClock;
 use helixflow_model::{FairLimit, TenantId, UnixMillis};
-use helixflow_policy::quotas::{ExemptResumes, Level, QuotaExceeded, QuotaKind, Shares};
+use helixflow_policy::quotas::{ExemptResumes, Level, LineLedger, QuotaExceeded, QuotaKind, Shares};
 use helixflow_policy::state::{ClusterState, Consumer, Month, Quota};
 use helixflow_proto::context::CallContext;
 use helixflow_proto::error::Reason;
@@ -21,6 +22,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 use tonic::metadata::{AsciiMetadataKey, MetadataMap};
 
+pub(crate) use lines::LineReservation;
 use redis::Place;
 pub use redis::{RedisCounters, RedisError};
 pub use redis_config::{OnRedisFailure, RedisConfig, RedisMode};
@@ -58,6 +60,8 @@ pub struct Waiting {
 pub(crate) enum Arrival {
     /// It is new.
     New,
+    /// It reads, cancels or deletes a file or a batch, which no limit may prevent.
+    Management,
     /// It resumes a stream, as its tags prove.
     Resumed {
         /// A hash of the stream's tenant and id.
@@ -74,6 +78,7 @@ pub struct Quotas {
     origin: Instant,
     shares: Mutex<Shares>,
     resumes: Mutex<ExemptResumes>,
+    lines: Mutex<LineLedger>,
     waiting: mpsc::Sender<Waiting>,
     /// The places in `waiting`, which has room for this limit's reserve.
     places: FairLimit<TenantId>,
@@ -96,6 +101,7 @@ impl Quotas {
                 origin,
                 shares: Mutex::default(),
                 resumes: Mutex::default(),
+                lines: Mutex::default(),
                 waiting,
                 places,
                 redis,
@@ -122,6 +128,7 @@ impl Quotas {
     ) -> Result<Admission, RequestError> {
         let resumed = match arrival {
             Arrival::New => None,
+            Arrival::Management => return Ok(Admission::default()),
             Arrival::Resumed { stream, began_unix_ms } => Some((stream, began_unix_ms)),
         };
         let state = Arc::clone(&self.state.borrow());
@@ -251,6 +258,7 @@ impl Quotas {
             quotas,
             place,
             is_exempt: false,
+            counts_tokens: true,
             prompt_tokens: 0,
             unspent: 0,
             spent_at: now,
@@ -269,6 +277,7 @@ struct Admitted {
     place: Option<Place>,
     /// Whether it resumes a stream whose prompt was counted before.
     is_exempt: bool,
+    counts_tokens: bool,
     /// An estimate, until they are counted.
     prompt_tokens: u64,
     /// Tokens that were not told yet.
@@ -277,6 +286,11 @@ struct Admitted {
 }
 
 impl Admission {
+    /// Counts no tokens. A batch charges those of the run that becomes a line's result, as it records them.
+    pub(crate) fn leave_tokens_to_batch(&mut self) {
+        self.0.iter_mut().for_each(|admitted| admitted.counts_tokens = false);
+    }
+
     /// Counts a prompt by this estimate, unless its tokens become known.
     pub(crate) fn begin(&mut self, prompt_tokens: u32) {
         if let Some(admitted) = self.0.as_mut().filter(|admitted| !admitted.is_exempt) {
@@ -316,7 +330,8 @@ impl Admission {
 
 impl Admitted {
     fn tell(&mut self) {
-        let used = Used { requests: 0, tokens: std::mem::take(&mut self.unspent) };
+        let used =
+            Used { requests: 0, tokens: std::mem::take(&mut self.unspent) * u64::from(self.counts_tokens) };
         self.by.shares.lock().spend(&self.quotas, used.tokens);
         match (&self.place, &self.by.redis) {
             (Some(place), _) => place.spend(used),

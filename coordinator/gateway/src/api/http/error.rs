@@ -81,7 +81,9 @@ impl ApiError {
         if self.error.reason == Reason::PromptTooLong {
             self.name = CONTEXT_OVERFLOW;
         }
-        if self.error.is_stall && self.error.reason == Reason::InvalidParameter {
+        if (self.error.is_stall && self.error.reason == Reason::InvalidParameter)
+            || self.error.reason == Reason::RequestCrashesEngine
+        {
             self.name = INVALID_PROMPT;
         }
         self

@@ -14,6 +14,13 @@ impl IgnoredFields {
     pub(super) fn of(request: &Request) -> Self {
         request.extensions().get().cloned().unwrap_or_default()
     }
+
+    /// Adds the fields to their metric.
+    pub(super) fn count(&self) {
+        for field in self.labels() {
+            metrics::counter!("helixflow_gateway_ignored_fields_total", "field" => field).increment(1);
+        }
+    }
 }
 
 /// Middleware that names the ignored fields in the response, even if the request fails.
@@ -21,9 +28,7 @@ pub(super) async fn report(mut request: Request, next: Next) -> Response {
     let ignored = IgnoredFields::default();
     request.extensions_mut().insert(ignored.clone());
     let mut response = next.run(request).await;
-    for field in ignored.labels() {
-        metrics::counter!("helixflow_gateway_ignored_fields_total", "field" => field).increment(1);
-    }
+    ignored.count();
     if let Some(list) = HeaderValue::try_from(ignored.list()).ok().filter(|list| !list.is_empty()) {
         response.headers_mut().insert(HEADER, list);
     }

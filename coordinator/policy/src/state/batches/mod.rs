@@ -1,23 +1,27 @@
 //! Files and batches in the state. Every change can be repeated after an unknown outcome.
 
 mod records;
+mod storage;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use helixflow_model::{CoordinatorId, Epoch, KeyId, Region, TenantId, UnixMillis};
 use serde::{Deserialize, Serialize};
 
-pub use self::records::{BatchEnd, BatchFile, BatchRecord, BatchResults, FileKind, FileParts, LineProblem};
+pub use self::records::{
+    BatchEnd, BatchFile, BatchRecord, BatchResults, BatchUsage, FileKind, FileParts, LineProblem,
+    ResultDetails,
+};
+pub use self::storage::{StoreClaim, StoredContent, Upload};
 use super::{ClusterState, CommandOutcome, CommandRefusal, SharedMap, retain};
 
 /// The longest life of a file, and the time for which an ended batch is listed.
 pub const BATCH_RETENTION_MS: u64 = 30 * 24 * 3_600_000;
 /// The time after its deadline at which a batch ends even if no coordinator can read its file.
 const GRACE_MS: u64 = 3_600_000;
-/// The limits of one tenant. The cluster has room for this many full tenants.
-const MAX_FILES: usize = 2000;
-const MAX_BYTES: u64 = 20 << 30;
+/// The limit of one tenant.
 const MAX_OPEN_BATCHES: usize = 100;
+/// The number of tenants at their limits for which the cluster has room.
 const FULL_TENANTS: usize = 10;
 /// Beyond this number, the oldest ended batch of the tenant with the most is forgotten. Its files stay.
 const MAX_BATCHES: usize = 2000;
@@ -25,7 +29,7 @@ const MAX_BATCHES: usize = 2000;
 /// A change of files and batches.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum BatchChange {
-    /// Adds a file whose parts are stored, unless the key of its upload was revoked meanwhile.
+    /// [`Self::FinishUpload`] for an upload that the state does not know, while a coordinator runs 0.1.4.
     AddFile(BatchFile, Option<KeyId>),
     /// Deletes a file.
     RemoveFile(String),
@@ -37,6 +41,35 @@ pub enum BatchChange {
     Lease(BTreeSet<Region>, CoordinatorId, Epoch),
     /// Removes all that has expired.
     Expire,
+    /// Adds an upload before its first part is stored, unless its key was revoked meanwhile.
+    BeginUpload(Upload, Option<KeyId>),
+    /// Lets the upload with this prefix store this many bytes in all.
+    GrowUpload(String, u64),
+    /// Makes a file of an upload, unless that has ended or its key was revoked meanwhile.
+    FinishUpload(BatchFile, Option<KeyId>),
+    /// Ends the upload with this prefix, whose parts are then removed.
+    AbortUpload(String),
+    /// Takes over the parts that other clusters with the same name have stored in the object store until now.
+    AdoptStore,
+}
+
+impl BatchChange {
+    /// Whether 0.1.4 cannot apply it.
+    pub(super) fn has_details(&self) -> bool {
+        match self {
+            Self::AddBatch(batch) => batch.results.details.is_some() || batch.input_bytes.is_some(),
+            Self::Step(_, BatchStep::Checkpoint(results)) => results.details.is_some(),
+            Self::Step(_, step) => {
+                matches!(step, BatchStep::SetModel(_) | BatchStep::SetObstacle(_) | BatchStep::CancelAsAdmin)
+            }
+            Self::AddFile(..) | Self::RemoveFile(_) | Self::Lease(..) | Self::Expire => false,
+            Self::BeginUpload(..)
+            | Self::GrowUpload(..)
+            | Self::FinishUpload(..)
+            | Self::AbortUpload(_)
+            | Self::AdoptStore => true,
+        }
+    }
 }
 
 /// A step of one batch.
@@ -52,6 +85,25 @@ pub enum BatchStep {
     Cancel,
     /// It ends.
     End(BatchEnd, Vec<LineProblem>),
+    /// Its requests name this model.
+    SetModel(String),
+    /// It cannot run for this reason, or runs again.
+    SetObstacle(Option<String>),
+    /// An admin stops it.
+    CancelAsAdmin,
+}
+
+/// The unfinished batches of one model that run, or that have the same obstacle.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct BatchBacklog<'a> {
+    /// Their model, if it is known.
+    pub model: Option<&'a str>,
+    /// Why they do not run.
+    pub obstacle: Option<&'a str>,
+    /// Their number.
+    pub batches: u32,
+    /// Their requests without a result.
+    pub requests: u64,
 }
 
 /// All files and batches.
@@ -62,11 +114,21 @@ pub struct BatchTable {
     /// The batches, by id, which is also by age.
     pub batches: SharedMap<String, BatchRecord>,
     leases: Vec<(BTreeSet<Region>, CoordinatorId, Epoch)>,
+    /// The uploads, by the prefix of their parts.
+    #[serde(default, skip_serializing_if = "SharedMap::is_empty")]
+    pub uploads: SharedMap<String, Upload>,
+    /// This cluster's claim to the object store.
+    #[serde(default, skip_serializing_if = "StoreClaim::is_original")]
+    pub store: StoreClaim,
 }
 
 impl BatchTable {
     pub(super) fn is_empty(&self) -> bool {
-        self.files.is_empty() && self.batches.is_empty() && self.leases.is_empty()
+        self.files.is_empty()
+            && self.batches.is_empty()
+            && self.leases.is_empty()
+            && self.uploads.is_empty()
+            && self.store.is_original()
     }
 
     /// Returns the batches that have not ended.
@@ -79,41 +141,37 @@ impl BatchTable {
         self.leases.iter().find(|(own, ..)| own == regions).map(|(_, holder, renewed)| (*holder, *renewed))
     }
 
-    /// Returns the content that is in use, by its owner.
-    pub fn live_parts(&self) -> BTreeMap<&str, (&TenantId, &FileParts)> {
-        let open = self
-            .open()
-            .flat_map(|batch| [(&batch.tenant, &batch.input), (&batch.tenant, &batch.results.parts)]);
-        let all = self.files.values().map(|file| (&file.tenant, &file.parts)).chain(open);
-        all.map(|(tenant, parts)| (parts.owner.as_str(), (tenant, parts))).collect()
+    /// Sums up the batches that have not ended.
+    pub fn backlog(&self) -> Vec<BatchBacklog<'_>> {
+        let mut groups = BTreeMap::new();
+        for batch in self.open() {
+            let (model, obstacle) = (batch.model.as_deref(), batch.obstacle.as_deref());
+            let group = groups.entry((model, obstacle)).or_insert(BatchBacklog {
+                model,
+                obstacle,
+                batches: 0,
+                requests: 0,
+            });
+            group.batches += 1;
+            group.requests += u64::from(batch.unfinished());
+        }
+        groups.into_values().collect()
     }
 
     /// Whether [`BatchChange::Expire`] would change anything.
     pub fn has_expired(&self, now: UnixMillis) -> bool {
         self.files.values().any(|file| file.expires <= now)
+            || self.uploads.values().any(|upload| upload.expires <= now)
             || self.batches.values().any(|batch| is_overdue(batch, now))
-    }
-
-    /// Refuses further files for a tenant that has reached a limit.
-    pub fn check_room(&self, tenant: &TenantId) -> Result<(), CommandRefusal> {
-        let own = || self.files.values().filter(|file| file.tenant == *tenant);
-        let bytes = own().map(|file| file.bytes).fold(0, u64::saturating_add);
-        ensure(
-            own().count() < MAX_FILES && bytes < MAX_BYTES,
-            "a tenant has at most 2,000 files and 20 GiB: delete some files",
-        )?;
-        ensure(
-            self.files.size() < MAX_FILES * FULL_TENANTS,
-            "the cluster has 20,000 files: delete some, or wait until they expire",
-        )
     }
 
     /// Returns whether the tenant had any.
     pub(super) fn remove_tenant(&mut self, tenant: &TenantId) -> bool {
-        let before = (self.files.size(), self.batches.size());
+        let before = (self.files.size(), self.batches.size(), self.uploads.size());
         retain(&mut self.files, |file| file.tenant != *tenant);
         retain(&mut self.batches, |batch| batch.tenant != *tenant);
-        before != (self.files.size(), self.batches.size())
+        retain(&mut self.uploads, |upload| upload.tenant != *tenant);
+        before != (self.files.size(), self.batches.size(), self.uploads.size())
     }
 
     fn add_batch(&mut self, batch: BatchRecord) -> Result<(), CommandRefusal> {
@@ -150,8 +208,13 @@ impl BatchTable {
             }
             BatchStep::Recorded(parts) if parts > batch.recorded => batch.recorded = parts,
             BatchStep::Cancel if batch.cancelling.is_none() => batch.cancelling = Some(now),
+            BatchStep::CancelAsAdmin if batch.cancelling.is_none() => {
+                (batch.cancelling, batch.is_cancelled_by_admin) = (Some(now), true);
+            }
+            BatchStep::SetModel(model) if batch.model.is_none() => batch.model = Some(model),
+            BatchStep::SetObstacle(obstacle) if batch.obstacle != obstacle => batch.obstacle = obstacle,
             BatchStep::End(end, problems) => {
-                (batch.ended, batch.problems) = (Some((end, now)), problems);
+                (batch.ended, batch.problems, batch.obstacle) = (Some((end, now)), problems, None);
                 batch
                     .result_files()
                     .into_iter()
@@ -174,6 +237,7 @@ impl BatchTable {
             self.step(&id, BatchStep::End(end, Vec::new()), now);
         }
         retain(&mut self.files, |file| file.expires > now);
+        retain(&mut self.uploads, |upload| upload.expires > now);
         retain(&mut self.batches, |batch| !is_overdue(batch, now));
     }
 }
@@ -198,13 +262,28 @@ impl ClusterState {
         change: BatchChange,
         now: UnixMillis,
     ) -> Result<CommandOutcome, CommandRefusal> {
-        let table = &mut self.batches;
+        let (table, keys) = (&mut self.batches, self.keys.by_id());
+        let check_key = |key: Option<KeyId>| {
+            ensure(key.is_none_or(|key| keys.contains_key(&key)), "the API key was revoked: use another")
+        };
         match change {
+            BatchChange::BeginUpload(upload, key) if !table.uploads.contains_key(&upload.owner) => {
+                check_key(key)?;
+                table.begin_upload(upload)?;
+            }
+            BatchChange::GrowUpload(owner, bytes) => table.grow_upload(&owner, bytes)?,
+            BatchChange::FinishUpload(file, key) if !table.files.contains_key(&file.id) => {
+                check_key(key)?;
+                table.grow_upload(&file.parts.owner, file.bytes)?;
+                table.uploads.remove_mut(&file.parts.owner);
+                table.files.insert_mut(file.id.clone(), file);
+            }
+            BatchChange::AbortUpload(owner) if table.uploads.contains_key(&owner) => {
+                table.uploads.remove_mut(&owner);
+            }
+            BatchChange::AdoptStore => table.store.adopted = now,
             BatchChange::AddFile(file, key) if !table.files.contains_key(&file.id) => {
-                ensure(
-                    key.is_none_or(|key| self.keys.by_id().contains_key(&key)),
-                    "the API key was revoked: use another",
-                )?;
+                check_key(key)?;
                 table.check_room(&file.tenant)?;
                 table.files.insert_mut(file.id.clone(), file);
             }

@@ -1,6 +1,6 @@
 //! The records of files and batches. Prompts and answers are not in the state: a record only names their parts.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use helixflow_model::{KeyId, TenantId, UnixMillis};
 use serde::{Deserialize, Serialize};
@@ -26,6 +26,14 @@ impl FileParts {
             .iter()
             .flat_map(|(writer, count)| (0..*count).map(|index| self.name(*writer, index)))
             .collect()
+    }
+
+    /// Whether a part with this name is one of them.
+    pub fn contains(&self, name: &str) -> bool {
+        let index = name.rsplit_once('-').and_then(|(_, index)| index.parse::<u32>().ok());
+        index.is_some_and(|index| {
+            self.writers.iter().any(|(writer, count)| index < *count && self.name(*writer, index) == name)
+        })
     }
 
     /// Appends a part, and returns its name.
@@ -77,18 +85,18 @@ pub struct BatchFile {
 pub enum BatchEnd {
     /// Every request has run.
     Completed,
-    /// Its file is invalid.
+    /// Its file is invalid or lost, or its model is gone.
     Failed,
     /// Its deadline has passed.
     Expired,
-    /// Its client has stopped it.
+    /// Its client or an admin has stopped it.
     Cancelled,
 }
 
-/// A problem of an input file. It never quotes the file.
+/// A problem of an input file, or the reason why a batch has ended early. It never quotes the file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LineProblem {
-    /// The number of the line, from 1.
+    /// The number of the line, from 1; 0 for the batch as a whole.
     pub line: u32,
     /// OpenAI's error code.
     pub code: String,
@@ -96,15 +104,49 @@ pub struct LineProblem {
     pub message: String,
 }
 
+impl LineProblem {
+    /// Returns a problem of the batch as a whole.
+    pub fn of_batch(code: &str, message: impl Into<String>) -> Self {
+        Self { line: 0, code: code.to_owned(), message: message.into() }
+    }
+}
+
+/// The tokens of a batch's results.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BatchUsage {
+    /// Those of the prompts.
+    pub input: u64,
+    /// The part of them that was cached.
+    pub cached: u64,
+    /// The generated ones.
+    pub output: u64,
+    /// The part of them that is reasoning.
+    pub reasoning: u64,
+}
+
+/// The further results of a batch that was created by 0.1.5 or later.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ResultDetails {
+    /// The parts of the error file, so that each file can be deleted alone.
+    pub error_parts: FileParts,
+    /// The tokens.
+    pub usage: BatchUsage,
+    /// Some of the fields in its requests that have no effect.
+    pub ignored_fields: BTreeSet<String>,
+}
+
 /// The stored results of a batch.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BatchResults {
-    /// Their parts.
+    /// The checkpoints, which have the output file. Without `details`, they have the error file too.
     pub parts: FileParts,
     /// The lines of the output file and of the error file.
     pub lines: [u32; 2],
     /// The sizes of both.
     pub bytes: [u64; 2],
+    /// Absent from the batches of 0.1.4.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub details: Option<ResultDetails>,
 }
 
 /// A batch.
@@ -144,8 +186,20 @@ pub struct BatchRecord {
     pub results: BatchResults,
     /// The number of result parts whose usage is in the records.
     pub recorded: u32,
-    /// The reasons for [`BatchEnd::Failed`].
+    /// The reasons for an early end.
     pub problems: Vec<LineProblem>,
+    /// The size of its file.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub input_bytes: Option<u64>,
+    /// The model of its requests, once its file is validated.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub model: Option<String>,
+    /// Why none of its requests runs.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub obstacle: Option<String>,
+    /// Whether an admin has asked to stop it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_cancelled_by_admin: bool,
 }
 
 impl BatchRecord {
@@ -168,6 +222,22 @@ impl BatchRecord {
         cancelled.or((now >= self.deadline).then_some(BatchEnd::Expired))
     }
 
+    /// Returns the reason for an [`Self::interruption`], unless its own client has asked for that.
+    pub fn explain(&self, interruption: BatchEnd) -> Option<LineProblem> {
+        if interruption == BatchEnd::Cancelled {
+            return self
+                .is_cancelled_by_admin
+                .then(|| LineProblem::of_batch("batch_cancelled", "an admin has cancelled the batch"));
+        }
+        let why = self.obstacle.as_deref().unwrap_or("give a longer completion_window");
+        Some(LineProblem::of_batch("batch_expired", format!("the deadline has passed: {why}")))
+    }
+
+    /// Returns the number of its requests without a result.
+    pub const fn unfinished(&self) -> u32 {
+        self.total.saturating_sub(self.results.lines[0].saturating_add(self.results.lines[1]))
+    }
+
     /// Returns its output file and its error file, once it has ended and unless they are empty.
     pub fn result_files(&self) -> [Option<BatchFile>; 2] {
         self.ended.map(|(_, at)| self.result_files_at(at)).unwrap_or_default()
@@ -184,7 +254,10 @@ impl BatchRecord {
                 bytes: self.results.bytes[index],
                 created,
                 expires: UnixMillis(created.0.saturating_add(self.result_life_ms)),
-                parts: self.results.parts.clone(),
+                parts: match &self.results.details {
+                    Some(details) if kind == FileKind::Errors => details.error_parts.clone(),
+                    _ => self.results.parts.clone(),
+                },
             })
         })
     }

@@ -104,7 +104,8 @@ freeze_enums! {
     to_old {
         Self::RegisterInventory { .. } | Self::ApplyDeployments { .. } | Self::StepRollout { .. } | Self::RollBack { .. }
         | Self::ForceDrain { .. } | Self::RemoveNode { .. } | Self::Autoscale { .. } | Self::EraseTenant { .. }
-        | Self::RecordStart { .. } | Self::SetPowerBudgets { .. } | Self::SetPowerShares { .. } | Self::ChangeBatches { .. } => None,
+        | Self::RecordStart { .. } | Self::SetPowerBudgets { .. } | Self::SetPowerShares { .. } | Self::ChangeBatches { .. }
+        | Self::BlockRequest { .. } => None,
         Self::AddVersion { spec, settings: Some(settings) } => Some(Old::AddVersion(spec.to_old()?, settings.to_old()?)),
         Self::AddVersion { spec, settings: None } => {
             UnconstrainedSpec::of(spec).map(Old::AddModel).or_else(|| spec.to_old().map(Old::AddModelRequiring))

@@ -20,7 +20,7 @@ use super::{ListQuery, admit, lifetime_ms};
 use crate::admission::ticket::Ticket;
 use crate::api::http::error::ApiError;
 use crate::api::http::{HttpApi, intake};
-use crate::batches::catalog::{MAX_FILE_BYTES, UPLOAD_TIMEOUT, file_too_large, upload_too_slow};
+use crate::batches::upload::{MAX_FILE_BYTES, OpenUpload, UPLOAD_TIMEOUT, file_too_large, upload_too_slow};
 use crate::request::error::RequestError;
 
 const MAX_FIELD_BYTES: u64 = 1024;
@@ -31,7 +31,11 @@ fn bad_form(error: &multer::Error) -> RequestError {
     RequestError::invalid("file", format!("send multipart/form-data with `file` and `purpose`: {error}"))
 }
 
-async fn read_form(api: &HttpApi, ticket: &Ticket, request: Request) -> Result<BatchFile, RequestError> {
+async fn read_form(
+    upload: &mut OpenUpload,
+    ticket: &Ticket,
+    request: Request,
+) -> Result<BatchFile, RequestError> {
     let [kind, length] = [CONTENT_TYPE, CONTENT_LENGTH]
         .map(|name| request.headers().get(name).and_then(|value| value.to_str().ok()).unwrap_or_default());
     if length.parse().is_ok_and(|length: u64| length > MAX_FILE_BYTES + 8 * MAX_FIELD_BYTES) {
@@ -65,7 +69,7 @@ async fn read_form(api: &HttpApi, ticket: &Ticket, request: Request) -> Result<B
             }
             let name = field.file_name().unwrap_or("upload").to_owned();
             let data = field.map_err(|error| bad_form(&error)).inspect_ok(|_| unparsed.store(0, Relaxed));
-            file = Some(api.batches.receive(ticket, &name, data).await?);
+            file = Some(upload.receive(&name, data).await?);
             continue;
         }
         match (name.as_str(), field.text().await.map_err(|error| bad_form(&error))?) {
@@ -86,10 +90,11 @@ pub(in crate::api::http) async fn create(
 ) -> Result<Json<FileObject>, ApiError> {
     let ticket = intake::ticket(&request)?;
     api.inference.admit(&ticket, None).await?;
-    let file = timeout(UPLOAD_TIMEOUT, Box::pin(read_form(&api, &ticket, request)))
+    let mut upload = api.batches.begin_upload(&ticket).await?;
+    let file = timeout(UPLOAD_TIMEOUT, Box::pin(read_form(&mut upload, &ticket, request)))
         .await
         .map_err(|_| upload_too_slow())??;
-    api.batches.add_file(&ticket.context, &file).await?;
+    upload.finish(&file).await?;
     Ok(Json((&file).into()))
 }
 

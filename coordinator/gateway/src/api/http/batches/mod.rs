@@ -24,6 +24,9 @@ use crate::admission::ticket::Ticket;
 use crate::batches::catalog::{DEFAULT_WINDOW, NewBatch};
 use crate::request::error::RequestError;
 
+/// The labels of all batches are in the state of every coordinator.
+const MAX_METADATA_BYTES: usize = 9 << 10;
+
 /// A request for a batch.
 #[derive(Deserialize, JsonSchema)]
 pub(super) struct CreateBatchRequest {
@@ -72,7 +75,10 @@ impl ListQuery {
             (self.order.as_deref() == Some("asc"), self.limit.unwrap_or(default).clamp(1, most));
         let mut items: Vec<_> = items
             .filter(|(id, _)| {
-                self.after.as_ref().is_none_or(|after| if rises { *id > after } else { *id < after })
+                self.after
+                    .as_ref()
+                    .filter(|after| !after.is_empty())
+                    .is_none_or(|after| if rises { *id > after } else { *id < after })
             })
             .collect();
         if !rises {
@@ -111,11 +117,13 @@ impl CreateBatchRequest {
             RequestError::invalid("completion_window", "give a completion_window from 1h to 168h")
         })?;
         let metadata = self.metadata.unwrap_or_default();
-        if metadata.len() > 16 || metadata.iter().any(|(key, value)| key.len() > 64 || value.len() > 512) {
-            return Err(RequestError::invalid(
-                "metadata",
-                "give at most 16 keys of 64 bytes, with values of 512 bytes",
-            ));
+        let is_too_long =
+            |(key, value): (&String, &String)| key.chars().count() > 64 || value.chars().count() > 512;
+        let bytes: usize = metadata.iter().map(|(key, value)| key.len() + value.len()).sum();
+        if metadata.len() > 16 || metadata.iter().any(is_too_long) || bytes > MAX_METADATA_BYTES {
+            let text =
+                "give at most 16 keys of 64 characters, with values of 512 characters, and 9 KiB in all";
+            return Err(RequestError::invalid("metadata", text));
         }
         let result_life_ms =
             lifetime_ms("output_expires_after", self.output_expires_after.map(|after| after.seconds))?;
@@ -129,11 +137,11 @@ impl CreateBatchRequest {
     }
 }
 
-/// Admits a request without a body. Returns its ticket, and the id in its path.
+/// Admits a request that reads, cancels or deletes. Returns its ticket, and the id in its path.
 async fn admit(api: &HttpApi, request: Request) -> Result<(Ticket, String), RequestError> {
     let (ticket, id) =
         (intake::ticket(&request)?, request.uri().path().split('/').nth(3).unwrap_or_default().to_owned());
-    api.inference.admit(&ticket, None).await.map(|()| (ticket, id))
+    api.inference.admit_management(&ticket).await.map(|()| (ticket, id))
 }
 
 pub(super) async fn create(
@@ -171,5 +179,5 @@ pub(super) async fn cancel(
     request: Request,
 ) -> Result<Json<BatchObject>, ApiError> {
     let (ticket, id) = admit(&api, request).await?;
-    Ok(Json((&api.batches.cancel(&ticket.context.tenant, &id).await?).into()))
+    Ok(Json((&api.batches.cancel(Some(&ticket.context.tenant), &id).await?).into()))
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use helixflow_model::UnixMillis;
-use helixflow_policy::state::{BatchEnd, BatchFile, BatchRecord, FileKind, LineProblem};
+use helixflow_policy::state::{BatchEnd, BatchFile, BatchRecord, BatchUsage, FileKind, LineProblem};
 use schemars::JsonSchema;
 use serde::Serialize;
 
@@ -61,6 +61,47 @@ pub(crate) struct BatchObject {
     cancelled_at: Option<u64>,
     request_counts: BatchRequestCounts,
     metadata: BTreeMap<String, String>,
+    /// The model of its requests, once its file is validated.
+    model: Option<String>,
+    /// The tokens of its results so far.
+    usage: Option<BatchTokens>,
+    /// Why none of its requests runs at present. OpenAI lacks this key.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    waiting_reason: Option<String>,
+    /// Up to eight fields of its requests that have no effect. OpenAI lacks this key.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    ignored_fields: Option<Vec<String>>,
+}
+
+#[derive(Serialize, JsonSchema)]
+struct BatchTokens {
+    input_tokens: u64,
+    input_tokens_details: BatchInputDetails,
+    output_tokens: u64,
+    output_tokens_details: BatchOutputDetails,
+    total_tokens: u64,
+}
+
+#[derive(Serialize, JsonSchema)]
+struct BatchInputDetails {
+    cached_tokens: u64,
+}
+
+#[derive(Serialize, JsonSchema)]
+struct BatchOutputDetails {
+    reasoning_tokens: u64,
+}
+
+impl From<BatchUsage> for BatchTokens {
+    fn from(BatchUsage { input, cached, output, reasoning }: BatchUsage) -> Self {
+        Self {
+            input_tokens: input,
+            input_tokens_details: BatchInputDetails { cached_tokens: cached },
+            output_tokens: output,
+            output_tokens_details: BatchOutputDetails { reasoning_tokens: reasoning },
+            total_tokens: input + output,
+        }
+    }
 }
 
 #[derive(Serialize, JsonSchema)]
@@ -73,6 +114,7 @@ struct BatchErrors {
 struct BatchError {
     code: String,
     message: String,
+    /// The line of the input file; 0 for the batch as a whole.
     line: u32,
 }
 
@@ -111,6 +153,7 @@ impl From<&BatchRecord> for BatchObject {
         let ended_as = |end: BatchEnd| batch.ended.filter(|(own, _)| *own == end).map(|(_, at)| seconds(at));
         let ([output_file_id, error_file_id], [completed, failed]) =
             (batch.result_files().map(|file| Some(file?.id)), batch.results.lines);
+        let details = batch.results.details.as_ref();
         let data: Vec<_> = batch
             .problems
             .iter()
@@ -137,6 +180,12 @@ impl From<&BatchRecord> for BatchObject {
             cancelled_at: ended_as(BatchEnd::Cancelled),
             request_counts: BatchRequestCounts { total: batch.total, completed, failed },
             metadata: batch.metadata.clone(),
+            model: batch.model.clone(),
+            usage: details.map(|details| details.usage.into()),
+            waiting_reason: batch.obstacle.clone(),
+            ignored_fields: details
+                .map(|details| Vec::from_iter(details.ignored_fields.iter().cloned()))
+                .filter(|fields| !fields.is_empty()),
         }
     }
 }

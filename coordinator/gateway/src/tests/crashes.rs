@@ -1,0 +1,102 @@
+//! Requests that crash engines, and the one retry budget of a request.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use helixflow_env::{Env, ManualClock};
+use helixflow_model::{CoordinatorId, ShardPhase};
+use helixflow_policy::attempts::{BLOCK_TIME_MS, MAX_FAILURES};
+use helixflow_proto::error::EngineFault;
+use serde_json::json;
+use tokio::time::sleep;
+
+use super::node::{Behavior, FakeNode};
+use super::{Member, TestGateway, code_and_reason, prompt, region, state};
+
+const BLOCKED: &str = "REQUEST_CRASHES_ENGINE";
+
+impl TestGateway {
+    async fn reason_of(&self, route: &str, tenant: &str, text: &str) -> String {
+        let field = if route.ends_with("embeddings") { "input" } else { "prompt" };
+        self.call(route, Some(tenant), json!({ "model": "m", field: text }).to_string().into()).await.reason
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_request_that_crashes_two_engines_is_refused_everywhere_for_its_tenant_and_for_an_hour() {
+    for route in ["POST /v1/completions", "POST /v1/embeddings"] {
+        let clock = Arc::new(ManualClock::default());
+        let (env, mut nodes) =
+            (Env { wall_clock: Arc::<ManualClock>::clone(&clock), ..Env::simulated(7) }, Vec::new());
+        for _ in 0..3 {
+            nodes.push(FakeNode::start(&env, Behavior::CrashOnPoison).await);
+        }
+        let first = TestGateway::in_region(env.clone(), region(), state(&nodes), true, false).await;
+        let member =
+            Member { id: CoordinatorId(1), region: region(), state: first.state.clone(), object_store: None };
+        let (first, second) =
+            (TestGateway { nodes, ..first }, TestGateway::of_member(env, member, false).await);
+        first.report(ShardPhase::Ready);
+        sleep(Duration::from_secs(10)).await;
+        let calls =
+            || first.request_count() + first.nodes.iter().map(|node| node.embedded().len()).sum::<usize>();
+
+        for gateway in [&first, &second].repeat(5) {
+            assert_eq!(
+                (gateway.reason_of(route, "acme", "poison").await.as_str(), calls()),
+                (BLOCKED, 2),
+                "{route}"
+            );
+        }
+        assert_eq!(first.reason_of(route, "acme", "harmless").await, "");
+        first.nodes.iter().for_each(|node| node.set_behavior(Behavior::Answer(&["a"])));
+        assert_eq!(first.reason_of(route, "other", "poison").await, "");
+        clock.set(first.env.wall_clock.now_unix_ms() + BLOCK_TIME_MS as i64);
+        assert_eq!(first.reason_of(route, "acme", "poison").await, "");
+        sleep(Duration::from_secs(61)).await;
+        assert_eq!(first.state.borrow().blocked_requests().count(), 0);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stream_that_shared_a_crashed_engine_goes_on_and_is_cleared() {
+    for (fault, is_suspect) in
+        [(EngineFault::Crash, true), (EngineFault::CrashOfAnother, false), (EngineFault::Unavailable, false)]
+    {
+        let gateway = TestGateway::start([Behavior::EngineFails(fault)]).await;
+        let recover = async {
+            sleep(Duration::from_millis(10)).await;
+            gateway.nodes[0].set_behavior(Behavior::Answer(&["a", "b"]));
+        };
+        tokio::join!(gateway.generate(prompt("x")), recover).0.expect("an answer");
+        gateway.generate(prompt("x")).await.expect("an answer");
+        let suspects: Vec<_> =
+            gateway.nodes[0].requests().iter().map(|(request, _)| request.is_suspect).collect();
+        assert_eq!(suspects, [false, is_suspect, false], "{fault:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn tokens_between_failures_and_the_runs_of_a_batch_buy_no_further_attempts() {
+    let gateway = TestGateway::start(vec![Behavior::EngineFails(EngineFault::Error); 3]).await;
+    assert_eq!(code_and_reason(&gateway.generate(prompt("x")).await.expect_err("an end")).1, "NO_REPLICA");
+    assert_eq!(gateway.request_count(), MAX_FAILURES as usize);
+    let batch = gateway.after(200, &gateway.submit("/v1/completions", "m", 1).await).await;
+    assert_eq!(gateway.content(&batch["error_file_id"]).await[0]["response"]["status_code"], 503);
+    assert_eq!(gateway.request_count(), 2 * MAX_FAILURES as usize);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_line_that_crashes_engines_fails_alone() {
+    let gateway = TestGateway::start(vec![Behavior::CrashOnPoison; 3]).await;
+    let line =
+        |text| json!({ "custom_id": text, "body": { "model": "m", "prompt": text } }).to_string() + "\n";
+    let batch = gateway.submit_file("/v1/completions", &["a", "poison", "b"].map(line).concat()).await;
+    let batch = gateway.after(30, &batch).await;
+    assert_eq!(batch["request_counts"], json!({ "total": 3, "completed": 2, "failed": 1 }));
+    assert_eq!(
+        gateway.content(&batch["error_file_id"]).await[0]["response"]["body"]["error"]["code"],
+        BLOCKED
+    );
+    assert_eq!(gateway.request_count(), 2 + 2);
+}

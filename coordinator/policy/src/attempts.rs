@@ -1,0 +1,196 @@
+//! The retry budget of a request, and the requests that are suspected of crashing engines.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use helixflow_model::{ReplicaId, TenantId, UnixMillis};
+
+/// The attempts that may fail on an engine. Tokens in between do not count: a request may crash every engine after its first token.
+pub const MAX_FAILURES: u32 = 5;
+/// The connections that may close without a message in between. The request may be what ends their nodes, so few are tried.
+const MAX_DISCONNECTIONS: u32 = 3;
+/// The same for losses that no request causes. An overloaded network makes one node after another look silent.
+const MAX_LOSSES: u32 = 11;
+/// The bound on all setbacks of a request together.
+const MAX_SETBACKS: u32 = 32;
+
+/// The time for which a request that has crashed engines is refused.
+pub const BLOCK_TIME_MS: u64 = 3_600_000;
+/// The time for which a request stays a suspect. It outlasts the restart of a large model.
+const SUSPECT_TIME_MS: u64 = 6 * 3_600_000;
+/// Equal requests that fail on one replica within this time have seen the same crash.
+const SAME_CRASH_MS: u64 = 1000;
+/// The crashes of unknown cause after which a request counts as their cause.
+const MAX_CRASHES: u32 = 4;
+const MAX_SUSPECTS_OF_TENANT: usize = 2048;
+const MAX_SUSPECTS: usize = 4 * MAX_SUSPECTS_OF_TENANT;
+
+/// The way in which an attempt has ended without an answer. A planned move is none.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Setback {
+    /// The node is silent, or its engine was full or down before the request came.
+    Loss,
+    /// The connection to the node has closed.
+    Disconnection,
+    /// The engine has failed the request, or has crashed under another one.
+    Failure,
+    /// The engine has crashed, and any of its requests may be the cause.
+    Crash,
+    /// The same, but it has stalled.
+    Stall,
+    /// The engine has crashed or stalled while the request was on probation.
+    CrashOnProbation,
+}
+
+/// The setbacks of one request. Hedging, failover, continuation and batches share it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct AttemptBudget {
+    failures: u32,
+    disconnections: u32,
+    losses: u32,
+    total: u32,
+}
+
+impl AttemptBudget {
+    /// Counts a setback.
+    pub const fn charge(&mut self, setback: Setback) {
+        self.total += 1;
+        *match setback {
+            Setback::Loss => &mut self.losses,
+            Setback::Disconnection => &mut self.disconnections,
+            _ => &mut self.failures,
+        } += 1;
+    }
+
+    /// Records a message for the client, after which earlier losses of machines no longer count.
+    pub const fn record_progress(&mut self) {
+        (self.disconnections, self.losses) = (0, 0);
+    }
+
+    /// Whether the request gets no further attempt.
+    pub const fn is_spent(&self) -> bool {
+        self.failures >= MAX_FAILURES
+            || self.disconnections >= MAX_DISCONNECTIONS
+            || self.losses >= MAX_LOSSES
+            || self.total >= MAX_SETBACKS
+    }
+
+    /// Returns the number of attempts that have failed on an engine.
+    pub const fn failures(&self) -> u32 {
+        self.failures
+    }
+
+    /// Returns the budget of a batch's line after one of its prompts has reached `used`. Only its deadline bounds its losses.
+    #[must_use]
+    pub fn carry_over(self, used: Self) -> Self {
+        Self {
+            failures: self.failures.max(used.failures),
+            disconnections: used.disconnections,
+            ..Self::default()
+        }
+    }
+}
+
+/// The requests that were on an engine when it crashed and have not succeeded since, by their tenants and their hashes.
+#[derive(Debug, Default)]
+pub struct Suspects(BTreeMap<TenantId, BTreeMap<String, Suspect>>);
+
+#[derive(Debug, Default)]
+struct Suspect {
+    crashes: u32,
+    last_crash: (Option<ReplicaId>, UnixMillis),
+    /// The versions of its model that refuse it, and until when.
+    blocked: BTreeMap<String, UnixMillis>,
+}
+
+/// An attempt that has ended with its engine.
+#[derive(Clone, Copy, Debug)]
+pub struct Incident<'a> {
+    /// The request's tenant.
+    pub tenant: &'a TenantId,
+    /// Its hash, which covers its model.
+    pub hash: &'a str,
+    /// The replica.
+    pub replica: ReplicaId,
+    /// The version that the replica runs.
+    pub version: &'a str,
+}
+
+impl Suspects {
+    /// Whether a tenant has any, so that its requests need a hash.
+    pub fn has_tenant(&self, tenant: &TenantId) -> bool {
+        self.0.contains_key(tenant)
+    }
+
+    /// Returns the versions that refuse a suspect; `None` for any other request.
+    pub fn find(&self, tenant: &TenantId, hash: &str, now: UnixMillis) -> Option<BTreeSet<String>> {
+        let blocked = self.0.get(tenant)?.get(hash)?.blocked.iter();
+        Some(blocked.filter(|(_, until)| **until > now).map(|(version, _)| version.clone()).collect())
+    }
+
+    /// Records the setback of a request. Returns the end of its block if it now counts as the cause of the crashes.
+    pub fn record(
+        &mut self,
+        incident: Incident<'_>,
+        setback: Setback,
+        now: UnixMillis,
+    ) -> Option<UnixMillis> {
+        let weight = match setback {
+            Setback::Loss | Setback::Disconnection | Setback::Failure => return None,
+            Setback::Crash => 1,
+            // It holds up all requests of the engine until its time limit.
+            Setback::Stall => MAX_CRASHES / 2,
+            Setback::CrashOnProbation => MAX_CRASHES,
+        };
+        let Incident { tenant, hash, replica, version } = incident;
+        if self.find(tenant, hash, now).is_none() {
+            self.make_room(tenant);
+        }
+        let suspect = self.0.entry(tenant.clone()).or_default().entry(hash.to_owned()).or_default();
+        let (last_replica, at) = std::mem::replace(&mut suspect.last_crash, (Some(replica), now));
+        let is_known = last_replica == Some(replica) && now.0.saturating_sub(at.0) < SAME_CRASH_MS;
+        if !is_known || setback == Setback::CrashOnProbation {
+            suspect.crashes += weight;
+        }
+        (suspect.crashes >= MAX_CRASHES).then(|| {
+            let until = UnixMillis(now.0.saturating_add(BLOCK_TIME_MS));
+            suspect.crashes = 0;
+            suspect.blocked.insert(version.to_owned(), until);
+            until
+        })
+    }
+
+    /// Forgets a request that has succeeded, unless a version still refuses it.
+    pub fn acquit(&mut self, tenant: &TenantId, hash: &str, now: UnixMillis) {
+        if self.find(tenant, hash, now).is_some_and(|blocked| blocked.is_empty()) {
+            self.remove(tenant, hash);
+        }
+    }
+
+    /// Forgets the requests whose last crash is long ago.
+    pub fn expire(&mut self, now: UnixMillis) {
+        self.0.retain(|_, own| {
+            own.retain(|_, suspect| now.0.saturating_sub(suspect.last_crash.1.0) < SUSPECT_TIME_MS);
+            !own.is_empty()
+        });
+    }
+
+    fn remove(&mut self, tenant: &TenantId, hash: &str) {
+        if self.0.get_mut(tenant).is_some_and(|own| own.remove(hash).is_some() && own.is_empty()) {
+            self.0.remove(tenant);
+        }
+    }
+
+    /// Forgets the oldest suspect of a tenant at its limit, or of the tenant with the most.
+    fn make_room(&mut self, tenant: &TenantId) {
+        let is_full = self.0.values().map(BTreeMap::len).sum::<usize>() >= MAX_SUSPECTS;
+        let own = self.0.get_key_value(tenant).filter(|(_, own)| own.len() >= MAX_SUSPECTS_OF_TENANT);
+        let largest = || self.0.iter().filter(|_| is_full).max_by_key(|(_, own)| own.len());
+        let oldest = own.or_else(largest).and_then(|(tenant, own)| {
+            let (hash, _) = own.iter().min_by_key(|(_, one)| (!one.blocked.is_empty(), one.last_crash.1))?;
+            Some((tenant.clone(), hash.clone()))
+        });
+        if let Some((tenant, hash)) = oldest {
+            self.remove(&tenant, &hash);
+        }
+    }
+}

@@ -1,0 +1,59 @@
+//! The requests that have crashed engines, so that every gateway refuses them. The state has only their hashes.
+
+use helixflow_model::{TenantId, UnixMillis};
+use serde::{Deserialize, Serialize};
+
+use super::{ClusterState, CommandOutcome, ModelKey, retain};
+
+/// Beyond these numbers, the block that ends first is dropped. Each took two crashes, so they are far away.
+const MAX_OF_TENANT: usize = 64;
+const MAX_BLOCKED: usize = 1024;
+
+/// A request that one version of a model refuses.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BlockedRequest {
+    /// Its tenant.
+    pub tenant: TenantId,
+    /// A hash of its tenant, its model, its prompt and its parameters.
+    pub hash: String,
+    /// The version whose engines it has crashed.
+    pub model: ModelKey,
+    /// The end of the block.
+    pub until: UnixMillis,
+}
+
+impl BlockedRequest {
+    fn key(&self) -> String {
+        format!("{}/{}", self.hash, self.model.version)
+    }
+}
+
+impl ClusterState {
+    /// The blocked requests, including those whose block has just ended.
+    pub fn blocked_requests(&self) -> impl Iterator<Item = &BlockedRequest> {
+        self.blocked_requests.values()
+    }
+
+    pub(super) fn block_request(
+        &mut self,
+        request: Option<BlockedRequest>,
+        now: UnixMillis,
+    ) -> CommandOutcome {
+        let (before, blocked) = (self.blocked_requests.size(), &mut self.blocked_requests);
+        retain(blocked, |known| known.until > now);
+        let Some(request) = request else {
+            return if blocked.size() < before { CommandOutcome::Applied } else { CommandOutcome::Unchanged };
+        };
+        let own = || blocked.values().filter(|known| known.tenant == request.tenant);
+        let dropped = if own().count() >= MAX_OF_TENANT {
+            own().min_by_key(|known| known.until)
+        } else {
+            blocked.values().filter(|_| blocked.size() >= MAX_BLOCKED).min_by_key(|known| known.until)
+        };
+        if let Some(key) = dropped.map(BlockedRequest::key) {
+            blocked.remove_mut(&key);
+        }
+        blocked.insert_mut(request.key(), request);
+        CommandOutcome::Applied
+    }
+}
