@@ -129,7 +129,7 @@ fn serve(mut stream: &TcpStream, state: &Mutex<HubState>) -> io::Result<u64> {
     let head =
         format!("HTTP/1.1 {status} Hub\r\n{headers}content-length: {length}\r\nconnection: close\r\n\r\n");
     stream.write_all(head.as_bytes())?;
-    io::copy(&mut body, &mut stream)
+    if request.line.starts_with("HEAD ") { Ok(0) } else { io::copy(&mut body, &mut stream) }
 }
 
 impl HubResponse {
@@ -151,7 +151,8 @@ impl HubState {
             let is_known = token.is_some_and(|token| [TOKEN, OTHER_TOKEN].contains(&token));
             return HubResponse::new(if is_known { 200 } else { 401 }, String::new(), &Value::Null);
         }
-        let target = request.line.trim_start_matches("GET /").trim_start_matches("api/models/");
+        let target = request.line.split_once(" /").unwrap_or_default().1.trim_start_matches("api/models/");
+        let asked = request.headers.get("range").map_or("", String::as_str);
         let (path, query) = target.split_once('?').unwrap_or((target, ""));
         let [owner, name, kind, revision, ref inside @ ..] = path.splitn(5, '/').collect::<Vec<_>>()[..]
         else {
@@ -164,6 +165,8 @@ impl HubState {
             return HubResponse::error(denied(404), "RepoNotFound");
         };
         match (kind, files.get(&file).cloned()) {
+            // The signature of a redirect covers the range of its request, if that had one.
+            ("storage", _) if !query.is_empty() && query != asked => HubResponse::error(403, "InvalidRange"),
             ("storage", Some(content)) => {
                 self.has_leaked_token |= token.is_some();
                 let range = requested_range(request, content.size);
@@ -178,7 +181,8 @@ impl HubState {
             ("tree", _) => list(files, query, is_locked),
             _ if is_locked => HubResponse::error(denied(403), "GatedRepo"),
             (_, Some(_)) if is_large(&file) => {
-                let location = format!("location: {}/{repo}/storage/{COMMIT}/{file}\r\n", self.storage);
+                let location =
+                    format!("location: {}/{repo}/storage/{COMMIT}/{file}?{asked}\r\n", self.storage);
                 HubResponse::new(302, location, &Value::Null)
             }
             (_, Some(content)) => send(&content, requested_range(request, content.size), None),

@@ -34,8 +34,8 @@ pub enum KvEvent {
 pub struct BlockIndex {
     /// By the engine's hash.
     blocks: BTreeMap<u64, Block>,
-    /// The last use of each block, by its key.
-    used: BTreeMap<u64, Duration>,
+    /// By the key of their content.
+    contents: BTreeMap<u64, Content>,
     block_tokens: usize,
     cleared: Duration,
     /// The last use of the block that was evicted last, and the tokens before it.
@@ -49,6 +49,13 @@ struct Block {
     offset: u32,
     /// Requests that compute a block at the same time get one each, and an offloaded block is stored again.
     copies: u32,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct Content {
+    last_use: Duration,
+    /// With multi-token prediction, a hash also covers the tokens after its block, so several blocks can have one key.
+    blocks: u32,
 }
 
 impl BlockIndex {
@@ -66,7 +73,7 @@ impl BlockIndex {
     /// Forgets all blocks, after events were lost.
     pub fn forget(&mut self) {
         self.blocks.clear();
-        self.used.clear();
+        self.contents.clear();
     }
 
     fn store(&mut self, hashes: &[u64], parent: Option<u64>, tokens: &[TokenId], salt: u128, now: Duration) {
@@ -89,7 +96,8 @@ impl BlockIndex {
             before = block.as_ref().map(after);
             if let Some(block) = block {
                 self.blocks.insert(*hash, block);
-                self.used.insert(block.key, now);
+                let content = self.contents.entry(block.key).or_default();
+                *content = Content { last_use: now, blocks: content.blocks + u32::from(known.is_none()) };
             }
         }
     }
@@ -99,9 +107,12 @@ impl BlockIndex {
         block.copies -= 1;
         let Block { key, offset, copies: 0 } = *block else { return };
         self.blocks.remove(&hash);
+        let Some(content) = self.contents.get_mut(&key) else { return };
+        content.blocks -= 1;
+        let Content { last_use, blocks: 0 } = *content else { return };
+        self.contents.remove(&key);
         // Only the last block of a prompt has the time of its last use, so the others may seem older.
-        let used = self.used.remove(&key).max(self.evicted.map(|(used, _)| used));
-        self.evicted = used.map(|used| (used, offset));
+        self.evicted = Some((self.evicted.map_or(last_use, |(used, _)| used.max(last_use)), offset));
     }
 
     /// Returns the tokens of a prompt that the engine would take from its cache. It always computes the last one.
@@ -113,12 +124,12 @@ impl BlockIndex {
     /// Records that a request has ended, after which the engine may evict its prompt. A cache hit has no event.
     pub fn release(&mut self, salt: u128, prompt: &[TokenId], now: Duration) {
         if let Some(key) = self.cached_keys(salt, prompt).pop() {
-            self.used.insert(key, now);
+            self.contents.entry(key).and_modify(|content| content.last_use = now);
         }
     }
 
     fn cached_keys(&self, salt: u128, prompt: &[TokenId]) -> Vec<u64> {
-        if self.used.is_empty() {
+        if self.contents.is_empty() {
             return Vec::new();
         }
         let next = |key: &mut u64, tokens| {
@@ -127,7 +138,7 @@ impl BlockIndex {
         };
         let mut keys: Vec<u64> = prompt.chunks_exact(self.block_tokens).scan(root(salt), next).collect();
         // A prompt is evicted from its end.
-        keys.truncate(keys.partition_point(|key| self.used.contains_key(key)));
+        keys.truncate(keys.partition_point(|key| self.contents.contains_key(key)));
         keys
     }
 
@@ -229,6 +240,17 @@ mod tests {
         index.apply(&KvEvent::Cleared, at(10));
         let losses = index.losses(at(11));
         assert_eq!((losses.age, losses.eviction, index.cached_tokens(7, &prompt)), (Some(at(1)), None, 0));
+    }
+
+    #[test]
+    fn tokens_under_two_hashes_stay_cached_until_both_are_evicted() {
+        let (mut index, prompt) = (BlockIndex::default(), Vec::from_iter((0..5).map(TokenId)));
+        let events = [stored(&[1], 4), stored(&[2], 4), KvEvent::Removed(vec![1]), KvEvent::Removed(vec![2])];
+        let cached = events.map(|event| {
+            index.apply(&event, Duration::ZERO);
+            index.cached_tokens(7, &prompt)
+        });
+        assert_eq!(cached, [4, 4, 4, 0]);
     }
 
     #[test]

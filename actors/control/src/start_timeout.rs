@@ -29,6 +29,11 @@ impl StartTimeout {
         Self { hard_limit, stall_limit, last_progress: Duration::ZERO }
     }
 
+    /// Returns the longest time that a start with this hard limit may take.
+    pub fn ceiling(hard_limit: Option<Duration>) -> Duration {
+        hard_limit.unwrap_or(MAX_START_TIME)
+    }
+
     /// Records that the engine has made progress.
     pub const fn record_progress(&mut self, now: Duration) {
         self.last_progress = now;
@@ -40,7 +45,7 @@ impl StartTimeout {
         match self.hard_limit {
             None if stalled_at < MAX_START_TIME => (stalled_at, StartLimit::Stall(self.stall_limit)),
             limit => {
-                let limit = limit.unwrap_or(MAX_START_TIME);
+                let limit = Self::ceiling(limit);
                 (limit, StartLimit::Total(limit))
             }
         }

@@ -120,6 +120,15 @@ mod tests {
                 ],
             ),
             (
+                "vllm",
+                &[
+                    r#"--attention-config={"use_prefill_query_quantization": true}"#,
+                    r#"--speculative-config={"method": "mtp", "draft_sample_method": "probabilistic"}"#,
+                    "--tokenizer-mode=deepseek_v4",
+                    "--disable-flashinfer-autotune",
+                ],
+            ),
+            (
                 "sglang",
                 &["--speculative-algorithm", "EAGLE", "--enable-hierarchical-cache", "--hicache-ratio=2"],
             ),

@@ -15,8 +15,12 @@ const SEQUENCES: [&str; 2] = ["--max-num-seqs", "--max-running-requests"];
 pub(super) struct EngineFlags<'a>(Vec<&'a str>);
 
 impl<'a> EngineFlags<'a> {
+    pub(super) fn new(arguments: impl IntoIterator<Item = &'a String>) -> Self {
+        Self(arguments.into_iter().map(String::as_str).collect())
+    }
+
     pub(super) fn of(config: &'a EngineConfig, spec: &'a ModelSpec) -> Self {
-        Self(config.command.iter().chain(&spec.launch.engine_args).map(String::as_str).collect())
+        Self::new(config.command.iter().chain(&spec.launch.engine_args))
     }
 
     /// Returns the value of the last flag with one of these names, which is the one that the engine obeys.
@@ -37,6 +41,6 @@ impl<'a> EngineFlags<'a> {
 
 /// Returns the number of concurrent sequences, which a deployment may override.
 pub(super) fn sequences(config: &EngineConfig, spec: &ModelSpec) -> u32 {
-    let own = EngineFlags(spec.launch.engine_args.iter().map(String::as_str).collect());
+    let own = EngineFlags::new(&spec.launch.engine_args);
     own.number(&SEQUENCES).filter(|count| (1..=MAX_SEQUENCES).contains(count)).unwrap_or(config.sequences)
 }

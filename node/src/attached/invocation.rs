@@ -37,8 +37,10 @@ pub(super) struct ContainerPlace<'a> {
     /// The folder in which its adapters will be.
     pub(super) adapters: Option<PathBuf>,
     pub(super) gpu_kind: Option<DeviceKind>,
-    /// Whether the engine exchanges tensors with those of other nodes.
-    pub(super) uses_fabric: bool,
+    /// Whether the engine is one rank of several on different nodes.
+    pub(super) is_in_group: bool,
+    /// Whether it sends or receives KV caches.
+    pub(super) transfers: bool,
 }
 
 /// The command that a guard runs.
@@ -78,7 +80,16 @@ impl EngineInvocation {
         place: ContainerPlace<'_>,
     ) -> io::Result<Invocation> {
         let Self { arguments, mut environment, user, home } = self;
-        let ContainerPlace { runtime, name, data_dir, model, adapters, gpu_kind, uses_fabric } = place;
+        let ContainerPlace { runtime, name, data_dir, model, adapters, gpu_kind, is_in_group, transfers } =
+            place;
+        let uses_infiniband = (is_in_group || transfers) && Path::new(INFINIBAND).exists();
+        let transfers_on_gpus = transfers && gpu_kind == Some(DeviceKind::Nvidia);
+        if transfers_on_gpus && !uses_infiniband && !config.container_cuda_ipc {
+            tracing::warn!(
+                engine = config.name,
+                "KV caches leave this container over TCP, since the machine has no RDMA device: set container_cuda_ipc to use NVLink within the machine"
+            );
+        }
         let home = home.map_or_else(|| create_home(&data_dir.canonicalize()?, geteuid().as_raw()), Ok)?;
         let mut mounts = model_mounts(model)?;
         mounts.extend(adapters.map(|folder| (folder.clone(), folder)));
@@ -91,7 +102,8 @@ impl EngineInvocation {
             home,
             mounts,
             gpu_kind,
-            uses_infiniband: uses_fabric && Path::new(INFINIBAND).exists(),
+            uses_infiniband,
+            uses_cuda_ipc: transfers_on_gpus && config.container_cuda_ipc,
         };
         let (arguments, container) = (run.command(&arguments, &mut environment), run.container());
         Ok(Invocation {

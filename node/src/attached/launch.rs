@@ -443,8 +443,8 @@ impl AttachedEngines {
                             model: &readable,
                             adapters: staging.as_ref().map(|folder| folder.path.clone()),
                             gpu_kind,
-                            uses_fabric: shard.spec.group_size().is_some()
-                                || shard.spec.launch.prefill.is_some(),
+                            is_in_group: shard.spec.group_size().is_some(),
+                            transfers: shard.spec.launch.prefill.is_some(),
                         },
                     )?
                 }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use helixflow_control::StartTimeout;
 use helixflow_model::{GpuId, LoraLimits, ModelSpec, ModelTask, Permille, TokenId};
 use helixflow_proto::v1::Rendezvous;
 use helixflow_text::{TemplateSupport, Tokenizer};
@@ -11,9 +12,12 @@ use helixflow_text::{TemplateSupport, Tokenizer};
 use super::adapters::VLLM_LORA_ROUTES;
 use super::api_key::EngineKey;
 use super::config::EngineConfig;
+use super::dialect::Dialect;
+use super::flags::{EngineFlags, MEMORY_FRACTION};
 use super::interface::Interface;
 use super::parsers;
 use super::placeholders::{Placeholders, served_name};
+use super::sizing::VLLM_FRACTION;
 use super::sleep::VLLM_ROUTES;
 use super::transfer::Transfer;
 use crate::device::DeviceAllocation;
@@ -122,6 +126,7 @@ pub(super) fn plan(
     let mut arguments = config.command(spec.task(), &values)?;
     arguments.extend(parsers::arguments(config, spec, &shard.input));
     arguments.extend(config.sleep_arguments.iter().filter(|_| spec.launch.sleep).cloned());
+    arguments.extend(sleep_fraction(config, spec, &arguments));
     let routes = [spec.launch.sleep.then_some(VLLM_ROUTES), spec.launch.lora.map(|_| VLLM_LORA_ROUTES)];
     let routes = routes
         .into_iter()
@@ -140,6 +145,7 @@ pub(super) fn plan(
         devices: shard.gpu.and_then(DeviceAllocation::visible_devices),
         environment: network
             .chain(routes)
+            .chain(rank_timeout(config, spec))
             .chain(resources.transfer.into_iter().flat_map(Transfer::variables))
             .chain(config.environment.clone())
             .chain(resources.key.variables())
@@ -147,6 +153,21 @@ pub(super) fn plan(
         readable: shard.model.clone(),
         log_stem: format!("{}-{}{rank}", config.name, served_name(&spec.id).replace('/', "-")),
     })
+}
+
+/// Returns the memory limit of a vLLM that can sleep. Since 0.34 it would take all free memory, and need the same again when it wakes
+/// beside what other sleepers have kept.
+fn sleep_fraction(config: &EngineConfig, spec: &ModelSpec, arguments: &[String]) -> Option<String> {
+    let flags = EngineFlags::new(arguments.iter().chain(&spec.launch.engine_args));
+    (spec.launch.sleep && config.dialect == Dialect::Vllm && flags.value(&MEMORY_FRACTION).is_none())
+        .then(|| format!("--gpu-memory-utilization={VLLM_FRACTION}"))
+}
+
+/// Returns the time that vLLM's API servers wait for their data-parallel ranks. Its default of ten minutes is too short for large models.
+fn rank_timeout(config: &EngineConfig, spec: &ModelSpec) -> Option<(String, String)> {
+    let seconds = StartTimeout::ceiling(config.start_limit()).as_secs();
+    (config.dialect == Dialect::Vllm && spec.parallelism.is_some_and(|sizes| sizes.data > 1))
+        .then(|| ("VLLM_ENGINE_READY_TIMEOUT_S".to_owned(), seconds.to_string()))
 }
 
 fn lora_arguments(
@@ -301,6 +322,28 @@ mod tests {
         let profile = Some(ModelProfile { task: ModelTask::Embed, ..ModelProfile::default() });
         let plan = shipped("vllm", &ModelSpec { profile, ..kimi() }, TemplateSupport::None);
         assert_eq!(value(&plan, "--runner"), Some("pooling"));
+    }
+
+    #[test]
+    fn a_vllm_that_sleeps_leaves_memory_for_other_sleepers_unless_it_has_a_fraction() {
+        let fractions = |engine, sleep, arguments: &[&str]| {
+            let mut spec = kimi();
+            (spec.launch.sleep, spec.launch.engine_args) =
+                (sleep, arguments.iter().map(ToString::to_string).collect());
+            let all = shipped(engine, &spec, TemplateSupport::Full).arguments;
+            all.into_iter().filter(|one| one.starts_with("--gpu-memory")).collect::<Vec<_>>()
+        };
+        let own = ["--gpu-memory-utilization=0.8"];
+        assert_eq!(fractions("vllm", true, &[]), ["--gpu-memory-utilization=0.92"]);
+        assert_eq!(fractions("vllm", true, &own), own);
+        assert!(fractions("vllm", false, &[]).is_empty() && fractions("sglang", true, &[]).is_empty());
+    }
+
+    #[test]
+    fn vllm_waits_for_its_data_parallel_ranks_as_long_as_the_node_does() {
+        let spec = kimi().with_parallelism(Parallelism { nodes: 1, tensor: 1, pipeline: 1, data: 2 });
+        let plan = shipped("vllm", &spec, TemplateSupport::Full);
+        assert_eq!(plan.environment["VLLM_ENGINE_READY_TIMEOUT_S"], "21600");
     }
 
     #[test]

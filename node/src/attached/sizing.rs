@@ -13,7 +13,7 @@ use super::placeholders::SHARE_FRACTION;
 const MIB: u64 = 1 << 20;
 const GIB: u64 = 1 << 30;
 /// vLLM's default fraction of a GPU's memory. Releases that measure the free memory instead use more.
-const VLLM_FRACTION: f64 = 0.92;
+pub(super) const VLLM_FRACTION: f64 = 0.92;
 /// An allowance for vLLM's activations and CUDA graphs, which it measures at its start. NCCL takes as much again on several GPUs.
 const VLLM_RESERVE: u64 = 2 * GIB;
 /// vLLM's default tokens of a batch, for GPUs from a number of GiB on.

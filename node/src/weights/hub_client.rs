@@ -11,7 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use helixflow_env::net::{HttpBody, HttpClient};
 use http::header::{ACCEPT_ENCODING, AUTHORIZATION, HeaderMap, HeaderValue, LOCATION, RANGE};
-use http::{Request, Response, StatusCode, Uri};
+use http::{Method, Request, Response, StatusCode, Uri};
 use http_body_util::BodyExt;
 use tokio::time::timeout;
 
@@ -79,22 +79,44 @@ impl HubClient {
         target: Option<Uri>,
         range: Option<&str>,
     ) -> Result<(Uri, Response<HttpBody>), FetchError> {
+        self.follow(Method::GET, url, target, range).await
+    }
+
+    /// Returns the address that serves every range of a file. The hub signs the redirect of a range for that range alone. A mirror that
+    /// refuses the method is asked for the ranges itself.
+    pub(super) async fn locate(&self, url: &str) -> Result<Uri, FetchError> {
+        Ok(self.follow(Method::HEAD, url, None, None).await?.0)
+    }
+
+    async fn follow(
+        &self,
+        method: Method,
+        url: &str,
+        target: Option<Uri>,
+        range: Option<&str>,
+    ) -> Result<(Uri, Response<HttpBody>), FetchError> {
         let hub: Uri = url.parse().map_err(|_| FetchError::InsecureUrl { url: url.to_owned() })?;
+        let is_at_hub = |uri: &Uri| uri.scheme() == hub.scheme() && uri.authority() == hub.authority();
         let mut uri = target.unwrap_or_else(|| hub.clone());
         for _ in 0..=MAX_REDIRECTS {
-            let is_hub = uri.scheme() == hub.scheme() && uri.authority() == hub.authority();
+            let is_hub = is_at_hub(&uri);
             if !(is_secure(&uri) || is_hub && uri.scheme_str() == Some("http")) {
                 // The query of a redirect is a signature.
                 let url = uri.to_string().split('?').next().unwrap_or_default().to_owned();
                 return Err(FetchError::InsecureUrl { url });
             }
             // Large files are on other servers, which must not see the token.
-            let response = self.send(&uri, range, self.authorization.as_ref().filter(|_| is_hub)).await?;
+            let response =
+                self.send(&method, &uri, range, self.authorization.as_ref().filter(|_| is_hub)).await?;
             if !response.status().is_redirection() {
                 return Ok((uri, response));
             }
             let location = response.headers().get(LOCATION).and_then(|to| to.to_str().ok());
             let Some(next) = location.and_then(|to| resolve(&uri, to)) else { break };
+            // The signature may be valid for GET only.
+            if method == Method::HEAD && !is_at_hub(&next) {
+                return Ok((next, response));
+            }
             uri = next;
         }
         Err(FetchError::BadRedirect { url: url.to_owned() })
@@ -102,11 +124,12 @@ impl HubClient {
 
     async fn send(
         &self,
+        method: &Method,
         uri: &Uri,
         range: Option<&str>,
         authorization: Option<&HeaderValue>,
     ) -> Result<Response<HttpBody>, FetchError> {
-        let mut request = Request::get(uri).header(ACCEPT_ENCODING, "identity");
+        let mut request = Request::builder().method(method).uri(uri).header(ACCEPT_ENCODING, "identity");
         if let Some(range) = range {
             request = request.header(RANGE, range);
         }

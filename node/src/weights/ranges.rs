@@ -131,7 +131,11 @@ impl RemoteFile {
         let FetchJob { offset, size, model_size, .. } = self.job;
         let (first, length) = (offset + range.start + bytes.len() as u64, (range.end - range.start) as usize);
         let header = format!("bytes={first}-{}", offset + range.end - 1);
-        let (target, response) = self.hub.get_at(&self.url, target, Some(&header)).await?;
+        let target = match target {
+            Some(target) => target,
+            None => self.hub.locate(&self.url).await?,
+        };
+        let (target, response) = self.hub.get_at(&self.url, Some(target), Some(&header)).await?;
         match next_action(response.status(), response.headers(), first, model_size) {
             ResponseAction::Append => *self.target.lock() = Some(target),
             ResponseAction::Replace | ResponseAction::Restart => return Ok(false),

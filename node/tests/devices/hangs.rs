@@ -17,7 +17,7 @@ async fn a_gpu_whose_call_blocks_delays_no_other_and_recovers() {
     let machine = Machine::new(json!([{}, {}]));
     let hardware = machine.hardware().await;
     let gpus = hardware.gpus();
-    machine.change(0, "blocked", json!(["nvmlDeviceGetTemperature"]));
+    machine.change(0, "blocked", json!(["nvmlDeviceGetTemperatureV"]));
     let late = Arc::clone(&gpus[0]);
     let late = tokio::spawn(async move { late.read().await.map_err(|error| error.to_string()) });
     for _ in 0..20 {
@@ -33,7 +33,7 @@ async fn readings_whose_callers_gave_up_are_not_queued() {
     let machine = Machine::new(json!([{}, {}]));
     let hardware = machine.hardware().await;
     let gpus = hardware.gpus();
-    machine.change(0, "blocked", json!(["nvmlDeviceGetTemperature"]));
+    machine.change(0, "blocked", json!(["nvmlDeviceGetTemperatureV"]));
     for _ in 0..50 {
         let given_up = tokio::time::timeout(Duration::from_millis(1), gpus[0].read()).await;
         assert!(given_up.is_err(), "a blocked call returned");
@@ -47,7 +47,7 @@ async fn a_driver_process_whose_calls_all_hang_is_replaced() {
     let machine = Machine::new(json!([{}, {}]));
     let hardware = machine.hardware().await;
     let gpus = hardware.gpus();
-    machine.script.change(|script| script["held"] = json!(["nvmlDeviceGetTemperature"]));
+    machine.script.change(|script| script["held"] = json!(["nvmlDeviceGetTemperatureV"]));
     let both = within(async { tokio::join!(gpus[0].read(), gpus[1].read()) }).await;
     for outcome in [both.0, both.1] {
         let error = outcome.expect_err("a call that hangs").to_string();
@@ -64,7 +64,7 @@ async fn a_driver_process_that_crashes_is_restarted() {
     let machine = Machine::new(json!([{}]));
     let hardware = machine.hardware().await;
     let gpus = hardware.gpus();
-    machine.script.change(|script| script["crash"] = json!(["nvmlDeviceGetTemperature"]));
+    machine.script.change(|script| script["crash"] = json!(["nvmlDeviceGetTemperatureV"]));
     for _ in 0..3 {
         let error = read(&gpus[0]).await.expect_err("a process that crashes").to_string();
         assert!(error.contains("being restarted"), "{error}");
@@ -82,7 +82,7 @@ async fn a_driver_process_that_crashes_is_restarted() {
 
 /// Makes the driver process crash in a reading of the second GPU.
 async fn crash(machine: &Machine, gpus: &[Arc<dyn Gpu>]) {
-    machine.change(1, "crash", json!(["nvmlDeviceGetTemperature"]));
+    machine.change(1, "crash", json!(["nvmlDeviceGetTemperatureV"]));
     let error = read(&gpus[1]).await.expect_err("a process that crashes").to_string();
     assert!(error.contains("being restarted"), "{error}");
     machine.change(1, "crash", json!([]));
@@ -127,7 +127,7 @@ async fn a_gpu_that_the_driver_no_longer_lists_is_found_again_by_a_later_process
     let gpus = hardware.gpus();
     let mut removed = json!(null);
     machine.script.change(|script| removed = script["gpus"].as_array_mut().and_then(Vec::pop).into());
-    machine.change(0, "crash", json!(["nvmlDeviceGetTemperature"]));
+    machine.change(0, "crash", json!(["nvmlDeviceGetTemperatureV"]));
     read(&gpus[0]).await.expect_err("a process that crashes");
     machine.change(0, "crash", json!([]));
     assert!(!read_until_ok(&gpus[0]).await.is_blind());

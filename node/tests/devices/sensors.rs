@@ -10,18 +10,20 @@ use crate::machine::{Machine, read};
 
 /// NVML's error codes.
 const NOT_SUPPORTED: u32 = 3;
+const FUNCTION_NOT_FOUND: u32 = 13;
+const VERSION_MISMATCH: u32 = 25;
 const UNKNOWN: u32 = 999;
 
 /// Each call of a reading, and the sensor that it affects.
 const CALLS: &[(&str, &str)] = &[
-    ("nvmlDeviceGetTemperature", "core"),
+    ("nvmlDeviceGetTemperatureV", "core"),
     ("nvmlDeviceGetFieldValues:82", "memory"),
     ("nvmlDeviceGetMarginTemperature", "margin"),
     ("nvmlDeviceGetEnforcedPowerLimit", "power_limit"),
     ("nvmlDeviceGetUtilizationRates", "utilization"),
     ("nvmlDeviceGetNumFans", "fan"),
     ("nvmlDeviceGetFanSpeed_v2", "fan"),
-    ("nvmlDeviceGetCurrentClocksThrottleReasons", "reasons"),
+    ("nvmlDeviceGetCurrentClocksEventReasons", "reasons"),
     ("nvmlDeviceGetTotalEccErrors", "ecc"),
     ("nvmlDeviceGetRemappedRows", "remapping"),
     ("nvmlDeviceGetCurrPcieLinkGeneration", "pcie"),
@@ -89,6 +91,21 @@ async fn a_healthy_gpu_reports_every_sensor() {
     };
     assert_eq!(info.limits, limits);
     assert_eq!(read(&gpu).await.expect("a reading"), healthy());
+}
+
+#[tokio::test]
+async fn a_driver_needs_either_the_deprecated_calls_or_their_successors() {
+    for (calls, error) in [
+        (["Temperature", "CurrentClocksThrottleReasons", "GpuFabricInfo"], FUNCTION_NOT_FOUND),
+        (["TemperatureV", "CurrentClocksEventReasons", "GpuFabricInfoV"], FUNCTION_NOT_FOUND),
+        (["TemperatureV", "CurrentClocksEventReasons", "GpuFabricInfoV"], VERSION_MISMATCH),
+    ] {
+        let errors = Value::from_iter(calls.map(|call| (format!("nvmlDeviceGet{call}"), error)));
+        let machine = Machine::new(json!([{ "errors": errors }, { "errors": errors, "fabric": 2 }]));
+        let hardware = machine.hardware().await;
+        let [gpu] = hardware.gpus().try_into().unwrap_or_else(|_| panic!("one GPU waits for its fabric"));
+        assert_eq!(read(&gpu).await.expect("a reading"), healthy(), "{errors}");
+    }
 }
 
 #[tokio::test]
@@ -212,12 +229,13 @@ async fn a_clock_that_is_low_for_no_other_reason_counts_as_requested() {
     let machine = Machine::new(json!([{ "busy": 90, "reasons": 0 }]));
     let hardware = machine.hardware().await;
     let gpu = &hardware.gpus()[0];
-    // A lock from before the start, none, a mild one, heat, and no work.
+    // A lock from before the start, none, a mild one, heat, a reason of a newer driver, and no work.
     for (clock, reasons, busy, expected) in [
         (1200, 0, 90, ClockReasons::REQUESTED),
         (1980, 0, 90, ClockReasons(0)),
         (1800, 0, 90, ClockReasons::REQUESTED),
         (1200, 0x20, 90, ClockReasons::SOFTWARE_THERMAL),
+        (1200, 0x400, 90, ClockReasons(0x400)),
         (345, 0, 0, ClockReasons(0)),
     ] {
         for (key, value) in [("clock1", clock), ("reasons", reasons), ("busy", busy)] {

@@ -5,7 +5,7 @@
 //!   "driver": "570.86.15",
 //!   "errors": { "nvmlDeviceGetCount_v2": 999 },
 //!   "blocked": ["nvmlInit_v2"], "held": [], "crash": [],
-//!   "gpus": [ { "uuid": "GPU-0", "temperature": 91, "errors": { "nvmlDeviceGetTemperature": 15 }, "mig": [null] } ]
+//!   "gpus": [ { "uuid": "GPU-0", "temperature": 91, "errors": { "nvmlDeviceGetTemperatureV": 15 }, "mig": [null] } ]
 //! }
 //! ```
 //!

@@ -3,11 +3,12 @@
 use std::ffi::{c_int, c_uint, c_ulonglong};
 
 use nvml_wrapper_sys::bindings::{
-    nvmlDevice_t, nvmlFieldValue_t, nvmlGpuFabricInfo_t, nvmlMarginTemperature_t, nvmlMemory_v2_t,
-    nvmlReturn_enum_NVML_ERROR_ARGUMENT_VERSION_MISMATCH, nvmlReturn_enum_NVML_ERROR_INSUFFICIENT_SIZE,
-    nvmlReturn_enum_NVML_ERROR_INVALID_ARGUMENT, nvmlReturn_enum_NVML_ERROR_NOT_SUPPORTED,
-    nvmlReturn_enum_NVML_SUCCESS, nvmlReturn_t, nvmlUtilization_t, nvmlValue_t,
-    nvmlValueType_enum_NVML_VALUE_TYPE_SIGNED_INT, nvmlValueType_enum_NVML_VALUE_TYPE_UNSIGNED_INT,
+    nvmlDevice_t, nvmlFieldValue_t, nvmlGpuFabricInfo_t, nvmlGpuFabricInfo_v3_t, nvmlMarginTemperature_t,
+    nvmlMemory_v2_t, nvmlReturn_enum_NVML_ERROR_ARGUMENT_VERSION_MISMATCH,
+    nvmlReturn_enum_NVML_ERROR_INSUFFICIENT_SIZE, nvmlReturn_enum_NVML_ERROR_INVALID_ARGUMENT,
+    nvmlReturn_enum_NVML_ERROR_NOT_SUPPORTED, nvmlReturn_enum_NVML_SUCCESS, nvmlReturn_t,
+    nvmlTemperature_v1_t, nvmlUtilization_t, nvmlValue_t, nvmlValueType_enum_NVML_VALUE_TYPE_SIGNED_INT,
+    nvmlValueType_enum_NVML_VALUE_TYPE_UNSIGNED_INT,
 };
 
 use crate::script::{Gpu, error, stub_gpu_call};
@@ -119,16 +120,52 @@ unsafe extern "C" fn nvmlDeviceGetGpuFabricInfo(
 }
 
 #[unsafe(no_mangle)]
-unsafe extern "C" fn nvmlDeviceGetCurrentClocksThrottleReasons(
+unsafe extern "C" fn nvmlDeviceGetGpuFabricInfoV(
     device: nvmlDevice_t,
-    reasons: *mut c_ulonglong,
+    info: *mut nvmlGpuFabricInfo_v3_t,
 ) -> nvmlReturn_t {
-    stub_gpu_call("nvmlDeviceGetCurrentClocksThrottleReasons", device, |gpu| {
-        // SAFETY: the caller passes a pointer to a number.
-        unsafe { reasons.write(gpu.number("reasons", 4) as c_ulonglong) };
+    stub_gpu_call("nvmlDeviceGetGpuFabricInfoV", device, |gpu| {
+        // SAFETY: the caller passes a pointer to a valid struct.
+        let info = unsafe { &mut *info };
+        if info.version != 0x0300_0028 {
+            return nvmlReturn_enum_NVML_ERROR_ARGUMENT_VERSION_MISMATCH;
+        }
+        info.state = gpu.number("fabric", 0) as u8;
         nvmlReturn_enum_NVML_SUCCESS
     })
 }
+
+#[unsafe(no_mangle)]
+unsafe extern "C" fn nvmlDeviceGetTemperatureV(
+    device: nvmlDevice_t,
+    reading: *mut nvmlTemperature_v1_t,
+) -> nvmlReturn_t {
+    stub_gpu_call("nvmlDeviceGetTemperatureV", device, |gpu| {
+        // SAFETY: the caller passes a pointer to a valid struct.
+        let reading = unsafe { &mut *reading };
+        if reading.version != 0x0100_000c {
+            return nvmlReturn_enum_NVML_ERROR_ARGUMENT_VERSION_MISMATCH;
+        }
+        reading.temperature = gpu.number(&format!("temperature{}", reading.sensorType), 45) as c_int;
+        nvmlReturn_enum_NVML_SUCCESS
+    })
+}
+
+/// Defines the call for the clock reasons under each of its names.
+macro_rules! clock_reasons {
+    ($($call:ident),*) => {$(
+        #[unsafe(no_mangle)]
+        unsafe extern "C" fn $call(device: nvmlDevice_t, reasons: *mut c_ulonglong) -> nvmlReturn_t {
+            stub_gpu_call(stringify!($call), device, |gpu| {
+                // SAFETY: the caller passes a pointer to a number.
+                unsafe { reasons.write(gpu.number("reasons", 4) as c_ulonglong) };
+                nvmlReturn_enum_NVML_SUCCESS
+            })
+        }
+    )*};
+}
+
+clock_reasons!(nvmlDeviceGetCurrentClocksEventReasons, nvmlDeviceGetCurrentClocksThrottleReasons);
 
 #[unsafe(no_mangle)]
 unsafe extern "C" fn nvmlDeviceGetTotalEccErrors(

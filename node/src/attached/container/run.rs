@@ -43,6 +43,8 @@ pub(in crate::attached) struct ContainerRun<'a> {
     pub(in crate::attached) mounts: BTreeMap<PathBuf, PathBuf>,
     pub(in crate::attached) gpu_kind: Option<DeviceKind>,
     pub(in crate::attached) uses_infiniband: bool,
+    /// Whether it may map the GPU memory of other containers, which takes their GPUs and their process namespace.
+    pub(in crate::attached) uses_cuda_ipc: bool,
 }
 
 impl ContainerRun<'_> {
@@ -67,6 +69,7 @@ impl ContainerRun<'_> {
         // Podman would pass the node's proxy on, with its password.
         command.extend(self.runtime.is_podman().then(|| "--http-proxy=false".to_owned()));
         command.extend(self.gpu_options(environment));
+        command.extend(self.uses_cuda_ipc.then(|| "--pid=host".to_owned()));
         if self.uses_infiniband {
             // RDMA pins its buffers. Without both options, NCCL silently falls back to TCP or fails to register them.
             command.extend([format!("--device={INFINIBAND}"), "--ulimit=memlock=-1:-1".to_owned()]);
@@ -99,14 +102,16 @@ impl ContainerRun<'_> {
         command
     }
 
-    /// Returns the options that pass the GPUs in the engine's environment, and no others.
+    /// Returns the options that pass the GPUs in the engine's environment. With CUDA IPC, only that variable keeps it off the others.
     fn gpu_options(&self, environment: &BTreeMap<String, String>) -> Vec<String> {
-        match (self.gpu_kind, environment.get("CUDA_VISIBLE_DEVICES")) {
+        let own = environment.get("CUDA_VISIBLE_DEVICES").map(String::as_str);
+        match (self.gpu_kind, own.map(|own| if self.uses_cuda_ipc { "all" } else { own })) {
             (Some(DeviceKind::Nvidia), Some(gpus)) if self.runtime.is_podman() => {
                 let devices = gpus.split(',').map(|gpu| format!("--device=nvidia.com/gpu={gpu}"));
                 // The engines' images ask NVIDIA's hook for all GPUs.
                 devices.chain(["--env=NVIDIA_VISIBLE_DEVICES=void".to_owned()]).collect()
             }
+            (Some(DeviceKind::Nvidia), Some("all")) => vec!["--gpus=all".to_owned()],
             (Some(DeviceKind::Nvidia), Some(gpus)) => vec![format!("--gpus=\"device={gpus}\"")],
             // All GPUs share the device of ROCm, which its variable limits.
             (Some(DeviceKind::Amd), _) => {
@@ -130,7 +135,7 @@ fn mount(source: &Path, target: &Path) -> String {
 mod tests {
     use super::*;
 
-    fn command(runtime: &str) -> (String, Vec<String>) {
+    fn command(runtime: &str, uses_cuda_ipc: bool) -> (String, Vec<String>) {
         let config = EngineConfig {
             image: Some("vllm:1".to_owned()),
             container_arguments: vec!["--shm-size=1g".to_owned()],
@@ -146,6 +151,7 @@ mod tests {
             mounts: [("/a,b".into(), "/c:d".into())].into(),
             gpu_kind: Some(DeviceKind::Nvidia),
             uses_infiniband: true,
+            uses_cuda_ipc,
         };
         let variables =
             [("CUDA_VISIBLE_DEVICES", "GPU-a,GPU-b"), ("VLLM_API_KEY", "secret"), ("LD_PRELOAD", "x.so")];
@@ -162,7 +168,8 @@ mod tests {
             ("docker", r#"--gpus="device=GPU-a,GPU-b" "#),
             ("/usr/bin/podman", "--device=nvidia.com/gpu=GPU-a --device=nvidia.com/gpu=GPU-b "),
         ] {
-            let (command, _) = command(runtime);
+            let (command, _) = command(runtime, false);
+            assert!(!command.contains("--pid"), "{command}");
             assert!(
                 command.contains(gpus) && command.contains(r#"source=/c:d,"target=/a,b",readonly "#),
                 "{command}"
@@ -173,8 +180,18 @@ mod tests {
     }
 
     #[test]
+    fn cuda_ipc_shows_a_container_all_gpus_and_still_names_its_own() {
+        for (runtime, gpus) in [("docker", "--gpus=all "), ("podman", "--device=nvidia.com/gpu=all ")] {
+            let (command, _) = command(runtime, true);
+            for option in [gpus, "--pid=host ", "--env=CUDA_VISIBLE_DEVICES "] {
+                assert!(command.contains(option), "{command}");
+            }
+        }
+    }
+
+    #[test]
     fn secrets_are_no_arguments_and_the_runtime_keeps_its_own_variables() {
-        let (command, environment) = command("docker");
+        let (command, environment) = command("docker", false);
         assert!(command.contains("--env=HOME=/home --env=LD_PRELOAD=x.so --env=VLLM_API_KEY "), "{command}");
         assert_eq!(environment, ["CUDA_VISIBLE_DEVICES", "VLLM_API_KEY"]);
     }

@@ -60,6 +60,8 @@ impl Transfer {
         vec![
             ("VLLM_NIXL_SIDE_CHANNEL_HOST".to_owned(), host),
             ("VLLM_NIXL_SIDE_CHANNEL_PORT".to_owned(), port),
+            // NIXL transfers the state of hybrid models only in this layout, which vLLM selects by itself on the CPU alone.
+            ("VLLM_SSM_CONV_STATE_LAYOUT".to_owned(), "DS".to_owned()),
         ]
     }
 
@@ -109,6 +111,21 @@ pub(super) fn with_members(mut body: Value, more: Value) -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn both_roles_of_vllm_keep_the_state_of_hybrid_models_in_the_layout_for_transfers() {
+        for is_prefill in [false, true] {
+            let transfer = Transfer {
+                is_prefill,
+                is_sglang: false,
+                lease: Duration::ZERO,
+                address: ([127, 0, 0, 1], 1).into(),
+            };
+            assert!(
+                transfer.variables().contains(&("VLLM_SSM_CONV_STATE_LAYOUT".to_owned(), "DS".to_owned()))
+            );
+        }
+    }
 
     #[test]
     fn only_a_whole_ticket_is_read_and_that_of_a_chat_needs_its_tokens() {

@@ -1,20 +1,66 @@
-//! NVML calls that `nvml-wrapper` lacks: the temperature margin, remapped rows, the fabric state, and field values. The wrapper has a
-//! call for field values, but not for every type of value; limits relative to the margin are signed.
+//! NVML calls that `nvml-wrapper` lacks, or whose results it cuts: it drops the clock reasons that it does not know, and has no signed
+//! field values. Calls that NVIDIA has deprecated are only made to a driver without their successors.
 #![expect(unsafe_code, reason = "calls into NVML, for which there is no safe wrapper")]
 
 use helixflow_model::RowRemapping;
 use nvml_wrapper::Device;
+use nvml_wrapper::enum_wrappers::device::TemperatureSensor;
 use nvml_wrapper::error::{NvmlError, nvml_sym, nvml_try};
 use nvml_wrapper_sys::bindings as sys;
 use nvml_wrapper_sys::bindings::{nvmlFieldValue_t, nvmlMarginTemperature_t};
 
-/// `NVML_STRUCT_VERSION(MarginTemperature, 1)` of nvml.h: the struct's size, with the version in the highest byte.
-const MARGIN_VERSION: u32 = (size_of::<nvmlMarginTemperature_t>() as u32) | (1 << 24);
+/// `NVML_STRUCT_VERSION` of nvml.h: the struct's size, with the version in the highest byte.
+const fn struct_version<T>(version: u32) -> u32 {
+    (size_of::<T>() as u32) | (version << 24)
+}
+
+/// Returns the result of a call, or that of its predecessor if the driver is too old for it.
+fn or_deprecated<T>(
+    result: Result<T, NvmlError>,
+    predecessor: impl FnOnce() -> Result<T, NvmlError>,
+) -> Result<T, NvmlError> {
+    match result {
+        Err(
+            NvmlError::FunctionNotFound
+            | NvmlError::FailedToLoadSymbol(_)
+            | NvmlError::UnexpectedVariant(sys::nvmlReturn_enum_NVML_ERROR_ARGUMENT_VERSION_MISMATCH),
+        ) => predecessor(),
+        result => result,
+    }
+}
+
+/// Returns the temperature of the core in degrees.
+pub(super) fn temperature(device: &Device<'static>) -> Result<i64, NvmlError> {
+    let current = nvml_sym(device.nvml().lib().nvmlDeviceGetTemperatureV.as_ref()).and_then(|call| {
+        let (version, sensor) =
+            (struct_version::<sys::nvmlTemperature_v1_t>(1), TemperatureSensor::Gpu.as_c());
+        let mut reading = sys::nvmlTemperature_v1_t { version, sensorType: sensor, temperature: 0 };
+        // SAFETY: symbol and handle are from the same library; the struct carries its version.
+        nvml_try(unsafe { call(device.handle(), &raw mut reading) })?;
+        Ok(reading.temperature.into())
+    });
+    or_deprecated(current, || device.temperature(TemperatureSensor::Gpu).map(i64::from))
+}
+
+/// Returns all bits of the reasons for the present clock. One that a newer driver has added must not look like a locked clock.
+pub(super) fn clock_reasons(device: &Device<'static>) -> Result<u64, NvmlError> {
+    let read = |call: unsafe extern "C" fn(sys::nvmlDevice_t, *mut u64) -> sys::nvmlReturn_t| {
+        let mut reasons = 0;
+        // SAFETY: symbol and handle are from the same library; the number outlives the call.
+        nvml_try(unsafe { call(device.handle(), &raw mut reasons) }).map(|()| reasons)
+    };
+    let library = device.nvml().lib();
+    let current = nvml_sym(library.nvmlDeviceGetCurrentClocksEventReasons.as_ref()).copied().and_then(read);
+    or_deprecated(current, || read(*nvml_sym(library.nvmlDeviceGetCurrentClocksThrottleReasons.as_ref())?))
+}
 
 /// Returns the degrees below the slowdown limit; negative above it.
 pub(super) fn margin(device: &Device<'static>) -> Result<i32, NvmlError> {
     let call = nvml_sym(device.nvml().lib().nvmlDeviceGetMarginTemperature.as_ref())?;
-    let mut margin = nvmlMarginTemperature_t { version: MARGIN_VERSION, marginTemperature: 0 };
+    let mut margin = nvmlMarginTemperature_t {
+        version: struct_version::<nvmlMarginTemperature_t>(1),
+        marginTemperature: 0,
+    };
     // SAFETY: symbol and handle are from the same library, which is never closed; the struct carries its version.
     nvml_try(unsafe { call(device.handle(), &raw mut margin) })?;
     Ok(margin.marginTemperature)
@@ -62,10 +108,20 @@ pub(super) fn remapped_rows(device: &Device<'static>) -> Result<RowRemapping, Nv
 
 /// Returns whether the GPU waits to be registered with its NVSwitches. CUDA does not start until the fabric manager has done that.
 pub(super) fn awaits_fabric(device: &Device<'static>) -> Result<bool, NvmlError> {
-    let call = nvml_sym(device.nvml().lib().nvmlDeviceGetGpuFabricInfo.as_ref())?;
-    // SAFETY: the struct contains only numbers, for which zero bits are valid.
-    let mut info: sys::nvmlGpuFabricInfo_t = unsafe { std::mem::zeroed() };
-    // SAFETY: symbol and handle are from the same library; the struct outlives the call.
-    nvml_try(unsafe { call(device.handle(), &raw mut info) })?;
-    Ok(u32::from(info.state) == sys::NVML_GPU_FABRIC_STATE_IN_PROGRESS)
+    let library = device.nvml().lib();
+    let current = nvml_sym(library.nvmlDeviceGetGpuFabricInfoV.as_ref()).and_then(|call| {
+        // SAFETY: the struct contains only numbers, for which zero bits are valid.
+        let mut info: sys::nvmlGpuFabricInfo_v3_t = unsafe { std::mem::zeroed() };
+        info.version = struct_version::<sys::nvmlGpuFabricInfo_v3_t>(3);
+        // SAFETY: symbol and handle are from the same library; the struct carries its version.
+        nvml_try(unsafe { call(device.handle(), &raw mut info) }).map(|()| info.state)
+    });
+    let state = or_deprecated(current, || {
+        let call = nvml_sym(library.nvmlDeviceGetGpuFabricInfo.as_ref())?;
+        // SAFETY: the struct contains only numbers, for which zero bits are valid.
+        let mut info: sys::nvmlGpuFabricInfo_t = unsafe { std::mem::zeroed() };
+        // SAFETY: symbol and handle are from the same library; the struct outlives the call.
+        nvml_try(unsafe { call(device.handle(), &raw mut info) }).map(|()| info.state)
+    })?;
+    Ok(u32::from(state) == sys::NVML_GPU_FABRIC_STATE_IN_PROGRESS)
 }

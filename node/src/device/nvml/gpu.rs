@@ -4,7 +4,7 @@ use helixflow_model::{
     Bytes, ClockReasons, DeviceId, DeviceReading, EccErrors, GpuInfo, GpuReading, MegaHertz, MilliWatts,
     Partition, PcieLink, Permille, RecoveryAction, RowRemapping, SensorValue,
 };
-use nvml_wrapper::enum_wrappers::device::{Clock, EccCounter, MemoryError, TemperatureSensor};
+use nvml_wrapper::enum_wrappers::device::{Clock, EccCounter, MemoryError};
 use nvml_wrapper::enums::device::GpuLockedClocksSetting;
 use nvml_wrapper::error::NvmlError;
 use nvml_wrapper::sys_exports::field_id;
@@ -135,7 +135,7 @@ impl Driver for NvidiaGpu {
         let utilization = if self.is_mig_enabled { SensorValue::Unsupported } else { utilization(&device) };
         let remapping = sensed(ffi::remapped_rows(&device));
         let reading = GpuReading {
-            core: sensed(device.temperature(TemperatureSensor::Gpu)).map(|degrees| celsius(degrees.into())),
+            core: sensed(ffi::temperature(&device)).map(celsius),
             memory: sensed(ffi::field(&device, field_id::NVML_FI_DEV_MEMORY_TEMP)).map(celsius),
             margin: sensed(ffi::margin(&device)).map(|degrees| celsius(degrees.into())),
             power: sensed(power(&device)),
@@ -144,9 +144,9 @@ impl Driver for NvidiaGpu {
             memory_clock: sensed(device.clock_info(Clock::Memory)).map(MegaHertz),
             utilization,
             fan: sensed(fan_speed(&device)),
-            reasons: sensed(device.current_throttle_reasons())
+            reasons: sensed(ffi::clock_reasons(&device))
                 // The high half is unused (nvml.h).
-                .map(|reasons| ClockReasons(u32::try_from(reasons.bits()).unwrap_or(u32::MAX))),
+                .map(|reasons| ClockReasons(u32::try_from(reasons).unwrap_or(u32::MAX))),
             ecc: ecc(&device),
             remapping,
             pcie: pcie(&device),

@@ -2,7 +2,7 @@
 
 use helixflow_model::{GpuLimits, MegaHertz, MilliCelsius, MilliWatts};
 use nvml_wrapper::Device;
-use nvml_wrapper::enum_wrappers::device::{Clock, TemperatureSensor, TemperatureThreshold};
+use nvml_wrapper::enum_wrappers::device::{Clock, TemperatureThreshold};
 use nvml_wrapper::sys_exports::field_id;
 
 use super::{celsius, ffi};
@@ -43,7 +43,7 @@ fn threshold(device: &Device<'static>, kind: TemperatureThreshold, relative: u32
     if let Some(limit) = absolute(device, kind) {
         return Some(limit);
     }
-    let core = i64::from(device.temperature(TemperatureSensor::Gpu).ok()?);
+    let core = ffi::temperature(device).ok()?;
     let margin = i64::from(ffi::margin(device).ok()?);
     let relative = ffi::field(device, relative).ok()?;
     Some(celsius(core.saturating_add(margin).saturating_sub(relative)))
