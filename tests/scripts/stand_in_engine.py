@@ -24,8 +24,9 @@ An adapter answers with the `answer` in its configuration, and fails to load wit
 name and a path keep their first weights. Each loaded adapter has a file `lora-PID-NAME`.
 
 Its chat route answers with the file `parsed`, a JSON list of [kind, text] with a token for each character, or else with
-the tokens of `script`. It continues the final message, or the token ids in `kv_transfer_params`. After each hold, its
-events have more tokens. A document's score is its length, and a transcription repeats the text in its file.
+the tokens of `script`. It continues the final message, or the token ids in `kv_transfer_params`, which it ignores with
+the file `ignores-ids`, as vLLM 0.36 does by default. After each hold, its events have more tokens. A document's score
+is its length, and a transcription repeats the text in its file.
 Usage: PORT FOLDER [SEQUENCES [vllm|sglang [ARGUMENT...]]]
 """
 
@@ -335,7 +336,8 @@ class Handler(BaseHTTPRequestHandler):
                 return self.send(json.dumps({"error": error}))
         scripted = [answer for key, answer in json.loads(setting("script", "{}")).items() if key in messages]
         steps = parsed_steps() or byte_steps("".join(scripted[:1]).encode())
-        prompt = request.get("kv_transfer_params", {}).get("prompt_token_ids", [0] * CHAT_TOKENS)
+        ticket = {} if (FOLDER / "ignores-ids").exists() else request.get("kv_transfer_params", {})
+        prompt = ticket.get("prompt_token_ids", [0] * CHAT_TOKENS)
         first = len(prompt) - CHAT_TOKENS
         if request["continue_final_message"]:
             content = request["messages"][-1]["content"]

@@ -167,23 +167,26 @@ impl Calls {
         // Token ids would replace the images. With stop strings, the engine has held back the text of the last tokens.
         let takes_tokens =
             self.api.returns_chat_token_ids() && !chat.has_images && one_token.sampling.stop.is_empty();
-        match prefix.and_then(|prefix| Some((prefix.clone(), generated.get(..prefix.tokens as usize)?))) {
-            Some((prefix, tokens)) if takes_tokens => {
-                let prompt =
-                    [&self.rendered_prompt(request, chat, one_token, context).await?, tokens].concat();
-                Ok((
-                    Cow::Owned(chat::with_prompt(&chat.members, &prompt)),
-                    Some(Prefill::tokens(prefix, prompt.len())),
-                ))
+        let unchanged = (Cow::Borrowed(&chat.members), None);
+        let Some((prefix, tokens)) =
+            prefix.and_then(|prefix| Some((prefix.clone(), generated.get(..prefix.tokens as usize)?)))
+        else {
+            return Ok(unchanged);
+        };
+        if takes_tokens {
+            let prompt =
+                [&self.rendered_prompt(request, &chat.members, one_token, context).await?, tokens].concat();
+            let members = chat::with_prompt(&chat.members, &prompt);
+            // vLLM ignores the ids before 0.28, and since 0.36 without `--enable-prompt-token-ids`.
+            if self.rendered_prompt(request, &members, one_token, context).await?.len() == prompt.len() {
+                return Ok((Cow::Owned(members), Some(Prefill::tokens(prefix, prompt.len()))));
             }
-            // A message cannot end inside its reasoning, and templates differ in what they keep of it.
-            Some((prefix, _))
-                if prefix.bytes == prefix.content.len() as u64 && !prefix.content.trim().is_empty() =>
-            {
-                Ok((Cow::Owned(chat.with_answer(prefix.content.trim_end())), Some(Prefill::text(prefix))))
-            }
-            _ => Ok((Cow::Borrowed(&chat.members), None)),
         }
+        // A message cannot end inside its reasoning, and templates differ in what they keep of it.
+        if prefix.bytes != prefix.content.len() as u64 || prefix.content.trim().is_empty() {
+            return Ok(unchanged);
+        }
+        Ok((Cow::Owned(chat.with_answer(prefix.content.trim_end())), Some(Prefill::text(prefix))))
     }
 
     /// Returns the tokens of a chat from the first event of an answer, since the route that tokenizes ignores some of its members. The
@@ -191,13 +194,13 @@ impl Calls {
     async fn rendered_prompt(
         &self,
         request: &BackendRequest,
-        chat: &EngineChat,
+        members: &Map<String, Value>,
         one_token: &ChoiceRequest<'_>,
         context: usize,
     ) -> Result<Vec<TokenId>, EngineError> {
         let sampling = Sampling { min_tokens: 0, ..one_token.sampling.clone() };
         let choice = ChoiceRequest { sampling: &sampling, ..*one_token };
-        let first = self.open_chat(request, &chat.members, &choice, context).await?.next().await?;
+        let first = self.open_chat(request, members, &choice, context).await?.next().await?;
         let tokens = ChatEvent::read(&first.ok_or_else(EngineError::unfinished)?)?
             .and_then(|event| event.prompt_token_ids);
         tokens

@@ -319,6 +319,14 @@ mod tests {
             Some("kimi_k2")
         );
 
+        for (model_type, parser) in [("deepseek_v41", "deepseek_v41"), ("kimi_k31", "kimi_k3")] {
+            let spec = ModelSpec { architecture: model_type.parse().unwrap(), ..kimi() };
+            let plan = shipped("vllm", &spec, TemplateSupport::None);
+            assert_eq!(
+                ["--tool-call-parser", "--reasoning-parser"].map(|flag| value(&plan, flag)),
+                [Some(parser); 2]
+            );
+        }
         let profile = Some(ModelProfile { task: ModelTask::Embed, ..ModelProfile::default() });
         let plan = shipped("vllm", &ModelSpec { profile, ..kimi() }, TemplateSupport::None);
         assert_eq!(value(&plan, "--runner"), Some("pooling"));

@@ -202,6 +202,20 @@ pub(crate) fn questions(model: &str, text: &str, base64: &str) -> [(&'static str
 }
 
 #[test]
+fn an_engine_that_ignores_token_ids_continues_the_text() -> Result<()> {
+    let (fleet, text) = (Fleet::start("2", &["unknown"])?, "The tide is low at noon.");
+    fs::write(fleet.1.path().join("parsed"), json!([["content", text]]).to_string())?;
+    fs::write(fleet.1.path().join("ignores-ids"), "")?;
+    let request =
+        json!({ "model": "unknown", "stream": true, "messages": [{ "role": "user", "content": "When?" }] });
+    let mut stream =
+        fleet.kill_at(&[11], || EventStream::open(&fleet.0, "/v1/chat/completions", &request, &[]))?;
+    assert_eq!(stream.completion(|_| Ok(()))?.0, text);
+    assert_eq!(fleet.last_chat()?["continue_final_message"], true);
+    Ok(())
+}
+
+#[test]
 fn an_answer_about_an_image_continues_in_its_reasoning_and_in_its_call() -> Result<()> {
     let fleet = Fleet::start("2", &["vision"])?;
     let [(path, mut request), ..] = questions("vision", "harbour", GIF_BASE64);
