@@ -148,6 +148,9 @@ spec:
               - /helixflow.v1.OperationsService/ListWeights
               - /helixflow.v1.OperationsService/FetchWeights
               - /helixflow.v1.OperationsService/PruneWeights
+              - /helixflow.v1.OperationsService/ListAllBatches
+              - /helixflow.v1.OperationsService/CancelAnyBatch
+              - /helixflow.v1.OperationsService/AdoptBatchFiles
               - /helixflow.v1.IdentityService/IssueAccessToken
               - /helixflow.v1.IdentityService/RevokeAccessToken
               - /helixflow.v1.RecordService/ReadRecords
