@@ -62,7 +62,7 @@ pub struct ShownBatches {
     /// Why they do not run; null if they do.
     pub reason: Option<String>,
     pub batches: u32,
-    /// Their requests without a result.
+    /// The number of requests without a result.
     pub requests: u64,
 }
 

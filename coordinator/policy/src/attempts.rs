@@ -107,7 +107,7 @@ struct Suspect {
 pub struct Incident<'a> {
     /// The request's tenant.
     pub tenant: &'a TenantId,
-    /// Its hash, which covers its model.
+    /// The request's hash, which covers its model.
     pub hash: &'a str,
     /// The replica.
     pub replica: ReplicaId,

@@ -39,7 +39,7 @@ pub(super) struct ContainerPlace<'a> {
     pub(super) gpu_kind: Option<DeviceKind>,
     /// Whether the engine is one rank of several on different nodes.
     pub(super) is_in_group: bool,
-    /// Whether it sends or receives KV caches.
+    /// Whether the engine sends or receives KV caches.
     pub(super) transfers: bool,
 }
 

@@ -83,7 +83,7 @@ pub(super) struct LinePool {
     /// The durations of the answered requests, and their number.
     answered: (Duration, u32),
     sizes: LineSizes,
-    /// What has last kept a request from running.
+    /// The latest reason why a request could not start.
     obstacle: &'static str,
     /// The last time at which a request got its result, or had been running for a while.
     last_work: Instant,

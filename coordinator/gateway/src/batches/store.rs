@@ -64,13 +64,13 @@ pub(super) fn tenant_prefix(tenant: &TenantId) -> String {
     record_id(&[b"batch files", tenant.as_str().as_bytes()])
 }
 
-/// What the name of a stored object tells.
+/// The parsed name of a stored object.
 pub(super) struct PartName<'a> {
     pub(super) owner: &'a str,
     pub(super) created: UnixMillis,
     /// The mark of its cluster. With one, the state has known the owner before the part was stored.
     pub(super) lineage: Option<u64>,
-    /// Whether it is a part, and not the temporary file of one.
+    /// Whether the object is a part, and not the temporary file of one.
     pub(super) is_complete: bool,
 }
 

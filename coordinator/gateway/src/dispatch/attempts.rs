@@ -73,7 +73,7 @@ impl Attempts {
 /// The terms on which a request may go to a replica.
 #[derive(Default)]
 pub(crate) struct Standing {
-    /// Whether its engine is to put it on probation.
+    /// Whether the engine is to put the request on probation.
     pub(crate) is_suspect: bool,
     /// The version to use, because others refuse it.
     pub(crate) version: Option<String>,

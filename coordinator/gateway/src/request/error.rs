@@ -27,7 +27,7 @@ pub(crate) struct RequestError {
     pub(crate) quota: Option<Box<QuotaDetails>>,
     /// Whether the request's engine has stalled.
     pub(crate) is_stall: bool,
-    /// What it costs of the request's retry budget, if its replica had accepted the request.
+    /// The charge to the request's retry budget, if a replica had accepted the request.
     pub(crate) setback: Option<Setback>,
     /// Whether no other replica may be tried, whatever the reason.
     pub(crate) is_final: bool,

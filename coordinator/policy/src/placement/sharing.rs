@@ -23,7 +23,7 @@ const LONG_IDLE: Duration = Duration::from_secs(60);
 pub struct ElasticDemand {
     /// The replicas that it needs now, within its limits. The desired number also includes spare ones, and those for batches.
     pub need: u32,
-    /// Whether it has batches. Any model takes the replicas beyond its need then, whatever their priorities.
+    /// Whether the model has batches. Any model takes the replicas beyond its need then, whatever their priorities.
     pub has_batches: bool,
     /// Whether it wants a replica only to show that its version starts.
     pub is_trial: bool,

@@ -14,7 +14,7 @@ use crate::state::{Consumer, Month, Quota};
 const RATE_RESERVE: u64 = 4;
 const MONTH_RESERVE: u64 = 10;
 
-/// What all requests of a consumer have used, as far as this coordinator knows.
+/// The usage of all requests of a consumer, as far as this coordinator knows.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Consumption {
     /// The requests of the last minute.

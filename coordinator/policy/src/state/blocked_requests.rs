@@ -12,7 +12,7 @@ const MAX_BLOCKED: usize = 1024;
 /// A request that one version of a model refuses.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BlockedRequest {
-    /// Its tenant.
+    /// The request's tenant.
     pub tenant: TenantId,
     /// A hash of its tenant, its model, its prompt and its parameters.
     pub hash: String,

@@ -85,7 +85,7 @@ pub enum BatchStep {
     Cancel,
     /// It ends.
     End(BatchEnd, Vec<LineProblem>),
-    /// Its requests name this model.
+    /// Records the model that the batch's requests name.
     SetModel(String),
     /// It cannot run for this reason, or runs again.
     SetObstacle(Option<String>),
@@ -96,13 +96,13 @@ pub enum BatchStep {
 /// The unfinished batches of one model that run, or that have the same obstacle.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct BatchBacklog<'a> {
-    /// Their model, if it is known.
+    /// The model of the batches, if it is known.
     pub model: Option<&'a str>,
     /// Why they do not run.
     pub obstacle: Option<&'a str>,
-    /// Their number.
+    /// The number of batches.
     pub batches: u32,
-    /// Their requests without a result.
+    /// The number of requests without a result.
     pub requests: u64,
 }
 

@@ -85,11 +85,11 @@ pub struct BatchFile {
 pub enum BatchEnd {
     /// Every request has run.
     Completed,
-    /// Its file is invalid or lost, or its model is gone.
+    /// The batch's file is invalid or lost, or its model is gone.
     Failed,
     /// Its deadline has passed.
     Expired,
-    /// Its client or an admin has stopped it.
+    /// The client or an admin has stopped the batch.
     Cancelled,
 }
 
@@ -114,7 +114,7 @@ impl LineProblem {
 /// The tokens of a batch's results.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BatchUsage {
-    /// Those of the prompts.
+    /// The prompt tokens.
     pub input: u64,
     /// The part of them that was cached.
     pub cached: u64,

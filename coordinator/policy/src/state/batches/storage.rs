@@ -21,7 +21,7 @@ const TENANT_IS_FULL: &str =
 pub struct Upload {
     /// The prefix of the names of its parts.
     pub owner: String,
-    /// Its tenant.
+    /// The tenant that uploads the file.
     pub tenant: TenantId,
     /// The coordinator that receives it.
     pub coordinator: CoordinatorId,
@@ -46,7 +46,7 @@ impl StoreClaim {
         *self == Self::default()
     }
 
-    /// Whether it may delete a part with this mark and this time of creation.
+    /// Whether the cluster may delete a part with this mark and this time of creation.
     pub fn covers(&self, lineage: u64, created: UnixMillis, now: UnixMillis) -> bool {
         lineage == self.lineage
             || created <= self.adopted
@@ -57,15 +57,15 @@ impl StoreClaim {
 /// Content that is in use.
 #[derive(Clone, Copy, Debug)]
 pub struct StoredContent<'a> {
-    /// Its tenant.
+    /// The tenant that owns the content.
     pub tenant: &'a TenantId,
-    /// Its committed parts; `None` for an upload.
+    /// The committed parts; `None` for an upload.
     pub parts: Option<&'a FileParts>,
     is_growing: bool,
 }
 
 impl StoredContent<'_> {
-    /// Whether it needs a part with its prefix. A writer that was replaced leaves parts that nobody has committed.
+    /// Whether the content needs a part with its prefix. A writer that was replaced leaves parts that nobody has committed.
     pub fn needs(&self, name: &str) -> bool {
         self.is_growing || self.parts.is_some_and(|parts| parts.contains(name))
     }
