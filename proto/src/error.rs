@@ -25,7 +25,7 @@ const STALLED: &str = "stalled";
 /// The metadata of a node's error that has its [`EngineFault`].
 const ENGINE_FAULT: &str = "helixflow-engine-fault";
 
-/// What has happened to the engine of a request that failed. Only gateways see it.
+/// The engine fault behind a failed request. Only gateways see it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, strum::IntoStaticStr, strum::EnumString)]
 #[strum(serialize_all = "kebab-case")]
 pub enum EngineFault {

@@ -43,7 +43,7 @@ pub(in crate::attached) struct ContainerRun<'a> {
     pub(in crate::attached) mounts: BTreeMap<PathBuf, PathBuf>,
     pub(in crate::attached) gpu_kind: Option<DeviceKind>,
     pub(in crate::attached) uses_infiniband: bool,
-    /// Whether it may map the GPU memory of other containers, which takes their GPUs and their process namespace.
+    /// Whether the container uses CUDA IPC, which needs the GPUs and the process namespace of its peers.
     pub(in crate::attached) uses_cuda_ipc: bool,
 }
 
