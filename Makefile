@@ -91,16 +91,18 @@ test-tools: $(VENV)/installed $(DEPLOYMENT)/installed $(BIN)/cargo-nextest
 verify: ## Run every long verification that this machine can run; a stopped run goes on. ARGS=--help lists the options
 	@exec python3 -B tests/scripts/verify_all.py $(ARGS)
 
+PYTHON_SOURCES := tests node/src/attached/probe
+
 fmt: $(DEPLOYMENT)/installed ## Format every source file
 	cargo fmt --all
-	$(DEPLOYMENT)/bin/ruff format tests
+	$(DEPLOYMENT)/bin/ruff format $(PYTHON_SOURCES)
 
 lint: lint-python ## Run clippy with warnings denied, and check the style and the types of Python
 	cargo clippy --workspace --all-targets --locked -- --deny warnings
 
 lint-python: $(DEPLOYMENT)/installed
-	$(DEPLOYMENT)/bin/ruff check tests
-	$(DEPLOYMENT)/bin/ruff format --check tests
+	$(DEPLOYMENT)/bin/ruff check $(PYTHON_SOURCES)
+	$(DEPLOYMENT)/bin/ruff format --check $(PYTHON_SOURCES)
 	$(DEPLOYMENT)/bin/mypy
 
 # With the examples, dependencies have the same features as for `lint`, and are not checked again.

@@ -122,6 +122,11 @@ enum Command {
         #[command(subcommand)]
         command: commands::power::Command,
     },
+    /// List, show, add and remove recipes: the parsers, arguments and tuning of model families
+    Recipe {
+        #[command(subcommand)]
+        command: commands::recipe::Command,
+    },
     /// List, prefetch and delete the model weights on the disks of nodes
     Weights {
         #[command(subcommand)]
@@ -216,6 +221,7 @@ fn run(command: Command, verbose: u8) -> anyhow::Result<ExitCode> {
         Command::Up(args) => up::run(args),
         Command::Power { command } => commands::power::run(command),
         Command::Batch { command } => commands::batch::run(command),
+        Command::Recipe { command } => commands::recipe::run(&command).map(|()| ExitCode::SUCCESS),
         Command::Weights { command } => commands::weights::run(command),
         Command::Logs(args) => logs::run(&args),
         Command::Events(args) => events::run(&args),

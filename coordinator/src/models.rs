@@ -5,11 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::join_all;
+use futures::future::{join, join_all};
 use helixflow_env::Network;
 use helixflow_env::net::grpc::{self, ChannelOptions, ExpectedServer, KeepAlive};
 use helixflow_model::{Bytes, InspectedModel, ModelId, ModelSpec, Region};
-use helixflow_policy::model_setup::{EngineOffer, ModelChoices, ModelSetup, keep_known_sizing, set_up};
+use helixflow_policy::engine_check::EngineAdvice;
+use helixflow_policy::model_setup::{EngineOffer, ModelChoices, ModelSetup, keep_known_settings, set_up};
 use helixflow_policy::state::{ClusterState, Node, NodeHealth, VersionSettings};
 use helixflow_proto::compatibility::outdated;
 use helixflow_proto::context::{CallContext, attach};
@@ -29,8 +30,12 @@ use tonic::{Code, Request, Response, Status};
 
 /// Time limit for a node to read a model's small files and headers: hundreds of requests to the hub, with their retries.
 const INSPECT_TIMEOUT: Duration = Duration::from_secs(180);
-/// Time limit for a node to name its engine, which it knows from its configuration.
-const ENGINE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time limit for a node to name its engine. A node that has just started first waits for the engine's answers.
+const ENGINE_TIMEOUT: Duration = Duration::from_secs(100);
+/// The same for the further nodes with these engines, whose answers are optional.
+const FURTHER_TIMEOUT: Duration = Duration::from_secs(5);
+/// The most further nodes that are asked.
+const MAX_FURTHER_NODES: usize = 64;
 /// The nodes that are asked in turn, in case some do not answer.
 const MAX_ATTEMPTS: usize = 3;
 /// The different sets of engines whose nodes are asked.
@@ -54,7 +59,7 @@ impl ModelService for Service {
     ) -> Result<Response<DescribeModelResponse>, Status> {
         let context = CallContext::of(&request)?.clone();
         let request = request.into_inner();
-        let (choices, state) = (choices(&request)?, Arc::clone(&self.state.borrow()));
+        let (mut choices, state) = (choices(&request)?, Arc::clone(&self.state.borrow()));
         let nodes = self.live_nodes(&state, &choices.placement());
         let model = match request.model {
             Some(Model::Inspected(model)) => model.try_into()?,
@@ -68,11 +73,13 @@ impl ModelService for Service {
             }
             None => return Err(invalid_argument("name", "name: give the model's name, such as OWNER/NAME")),
         };
-        let offers = self.offers(&nodes, &model, &choices, &context).await?;
+        // `helixflow up` describes its models at every start, and a model that is served already is never refused.
+        choices.skips_engine_check |= state.models().values().any(|known| known.sha256 == model.spec.sha256);
+        let offers = self.offers(&state, &model, &choices, &context).await?;
         let setup = set_up(&state, &model, &choices, &offers);
         let ModelSetup { mut spec, notes } =
             setup.map_err(|refusal| status(Reason::Refused, refusal.problem))?;
-        keep_known_sizing(&state, &mut spec);
+        keep_known_settings(&state, &mut spec);
         let (model, details) = model_to_wire(spec);
         Ok(Response::new(DescribeModelResponse { model: Some(model), details, notes }))
     }
@@ -101,13 +108,14 @@ impl Service {
         let call = |mut client: NodeClient, request| async move { client.inspect(request).await };
         let no_node = "no live node can read the model from Hugging Face: start a node, or add it with `helixflow model add`";
         let answer = self.ask(nodes, message, &context, call).await?;
-        Ok(answer.ok_or_else(|| status(Reason::NoReplica, no_node))?.try_into()?)
+        Ok(answer.ok_or_else(|| status(Reason::NoReplica, no_node))?.1.try_into()?)
     }
 
-    /// Asks one node for each set of attached engines which of them it would use.
+    /// Asks the nodes which attached engine they would use. One node of each set of engines must answer. The others are asked too, since
+    /// their engines may have other versions.
     pub(crate) async fn offers(
         &self,
-        nodes: &[&Node],
+        state: &ClusterState,
         model: &InspectedModel,
         choices: &ModelChoices,
         context: &CallContext,
@@ -121,31 +129,45 @@ impl Service {
             spec = spec.with_engine(name).map_err(|error| invalid_argument("engine", error.to_string()))?;
         }
         let mut groups: BTreeMap<(BTreeSet<&str>, Bytes), Vec<&Node>> = BTreeMap::new();
+        let nodes = self.live_nodes(state, &choices.placement());
         for node in nodes.iter().filter(|node| spec.requires.is_met_by_any(&node.gpus)) {
             let engines: BTreeSet<&str> = node.gpus.iter().flat_map(|gpu| gpu.engines()).collect();
             if !engines.is_empty() {
                 groups.entry((engines, node.capacity.memory)).or_default().push(node);
             }
         }
-        let context = within(context, ENGINE_TIMEOUT);
         let call = |mut client: NodeClient, request| async move { client.find_engine(request).await };
+        let recipes = state.recipes().into_iter().map(|(name, recipe)| (name, recipe.into())).collect();
         let (wire, details) = model_to_wire(spec);
-        let request =
-            FindEngineRequest { model: Some(wire), details, layout: model.layout.clone().map(Into::into) };
+        let request = FindEngineRequest {
+            model: Some(wire),
+            details,
+            layout: model.layout.clone().map(Into::into),
+            traits: model.traits.clone().map(Into::into),
+            recipes,
+            stores_recipes: state.stores_recipes(),
+        };
+        let (patient, brief) = (within(context, ENGINE_TIMEOUT), within(context, FURTHER_TIMEOUT));
         let groups = groups.values().take(MAX_ENGINE_SETS);
-        let answers = join_all(groups.map(|nodes| self.ask(nodes, request.clone(), &context, call))).await;
-        let answers = answers.into_iter().collect::<Result<Vec<_>, _>>()?;
-        answers.into_iter().flatten().filter(|found| !found.name.is_empty()).map(offer).collect()
+        let further = groups.clone().flat_map(|nodes| nodes.chunks(1).skip(1)).take(MAX_FURTHER_NODES);
+        let (required, optional) = join(
+            join_all(groups.map(|nodes| self.ask(nodes, request.clone(), &patient, call))),
+            join_all(further.map(|node| self.ask(node, request.clone(), &brief, call))),
+        )
+        .await;
+        let required = required.into_iter().collect::<Result<Vec<_>, _>>()?;
+        let answers = required.into_iter().chain(optional.into_iter().flatten()).flatten();
+        answers.filter(|(_, found)| !found.name.is_empty()).map(offer).collect()
     }
 
-    /// Returns the answer of the first node that can be reached; `None` if none can.
-    async fn ask<M: Clone, R, F: Future<Output = Result<Response<R>, Status>>>(
+    /// Returns the first node that can be reached, with its answer; `None` if none can.
+    async fn ask<'a, M: Clone, R, F: Future<Output = Result<Response<R>, Status>>>(
         &self,
-        nodes: &[&Node],
+        nodes: &[&'a Node],
         message: M,
         context: &CallContext,
         call: impl Fn(NodeClient, Request<M>) -> F,
-    ) -> Result<Option<R>, Status> {
+    ) -> Result<Option<(&'a Node, R)>, Status> {
         for node in nodes.iter().take(MAX_ATTEMPTS) {
             let Some(channel) = node_channel(&self.network, &self.hello, node) else { continue };
             let client = InspectionServiceClient::new(channel);
@@ -155,7 +177,7 @@ impl Service {
                 timeout_at(context.deadline.unwrap_or_else(Instant::now), call(client, request)).await;
             let refused = |why| status(Reason::Refused, format!("the node at {} {why}", node.advertise));
             match answer.unwrap_or_else(|_| Err(Status::cancelled(""))) {
-                Ok(answer) => return Ok(Some(answer.into_inner())),
+                Ok(answer) => return Ok(Some((node, answer.into_inner()))),
                 Err(error) if error.code() == Code::Unimplemented => {
                     return Err(status(
                         Reason::Refused,
@@ -201,14 +223,34 @@ fn within(context: &CallContext, limit: Duration) -> CallContext {
     }
 }
 
-fn offer(found: FoundEngine) -> Result<EngineOffer, Status> {
-    let FoundEngine { name, refusal, memory_bytes, refuses_arguments, sizing } = found;
+fn offer((node, found): (&Node, FoundEngine)) -> Result<EngineOffer, Status> {
+    let FoundEngine {
+        name,
+        refusal,
+        memory_bytes,
+        refuses_arguments,
+        sizing,
+        objection,
+        notes,
+        recipe,
+        tuning,
+        command,
+    } = found;
+    let advice = EngineAdvice {
+        host: if node.inventory.host.is_empty() { &node.advertise } else { &node.inventory.host }.clone(),
+        objection: Some(objection).filter(|objection| !objection.is_empty()),
+        notes,
+        tuning: tuning.unwrap_or_default().into(),
+        command,
+    };
     Ok(EngineOffer {
         name,
         refusal: Some(refusal).filter(|refusal| !refusal.is_empty()),
         refuses_arguments,
         memory: memory_bytes.map(Bytes),
         sizing: sizing.map(TryInto::try_into).transpose()?,
+        recipe: recipe.map(Into::into),
+        advice,
     })
 }
 
@@ -229,5 +271,6 @@ fn choices(request: &DescribeModelRequest) -> Result<ModelChoices, Status> {
         regions: regions.map_err(|error| invalid_argument("regions", error.to_string()))?,
         node_selector: Default::default(),
         replaces_versions: request.replaces_versions,
+        skips_engine_check: request.skip_engine_check,
     })
 }

@@ -24,7 +24,7 @@ pub mod weights;
 
 pub use attached::{
     DEFAULT_ENGINE_USER, Dialect, EngineConfig, EngineUser, LabelledContainers, RendererChoice,
-    run_engine_guard,
+    SHIPPED_RECIPES, VersionArguments, VersionRange, run_engine_guard, shipped_recipes,
 };
 pub use config::{NodeConfig, Processor};
 pub use describe::{DescribeError, ModelDescription, describe, describe_on_hub};

@@ -96,6 +96,7 @@ async fn run_until(
     let inspection =
         InspectionGrpcService::new(weights.cache.settings.clone(), Arc::clone(engines), *gpu_memory);
     let mut actors = NodeActors::start(plan).await?;
+    let _probes = AbortOnDropHandle::new(tokio::spawn(Arc::clone(engines).ask_engines()));
     let (leaving, stop) = (CancellationToken::new(), CancellationToken::new());
     let registered = register(&config, &env, &grpc, &http, actors.draining(), leaving.clone());
     let _keeper =
@@ -352,7 +353,10 @@ fn node_plan(
     identity: NodeIdentity,
     gpus: &NodeGpus,
 ) -> NodePlan<ShardLoader> {
-    let (engines, standby) = (Arc::new(AttachedEngines::new(config, env.clone())), StandbyLink::default());
+    let (engines, standby) = (
+        Arc::new(AttachedEngines::new(config, env.clone(), identity.inventory.gpus.clone())),
+        StandbyLink::default(),
+    );
     let cache = WeightCache {
         directory: CacheDirectory {
             path: config.weights_dir(),

@@ -49,6 +49,7 @@ mod model_spec;
 mod placement;
 mod power;
 mod reading;
+mod recipe;
 mod replay;
 mod report;
 mod requirements;

@@ -175,6 +175,15 @@ verify-vllm: export HELIXFLOW_TEST_VLLM := $(VLLM)/bin/python
 verify-vllm: build model $(VLLM)/installed ## Serve text, tool calls, images, speech, a reranker, a group and prefill replicas with the real vLLM on the CPU, of which six gigabytes are installed
 	$(PRODUCT_TESTS) -- vllm_computes_for_nodes:: vllm_runs_on_several_nodes:: vllm_separates_prefill:: groups_start_and_fail_together:: models_are_sized_as_vllm_does:: --ignored --nocapture --test-threads 1
 
+# A chat with a continued stream, a tool loop, KV events, and the refusals.
+ON_EACH_VLLM := vllm_serves_a_repository vllm_renders_chats_itself vllm_completes_tool_loops vllm_has_the_cached_tokens vllm_is_asked_before_a_download::
+
+verify-vllm-versions: export HELIXFLOW_TEST_VLLM_NEWEST := $(VLLM_NEWEST)/bin/python
+verify-vllm-versions: build model $(VLLM)/installed $(VLLM_OLDEST)/installed $(VLLM_NEWEST)/installed ## Serve with the oldest supported vLLM and the newest for the CPU, and check the command lines of ten models with the newest; installs 20 GB
+	$(PRODUCT_TESTS) -- current_models_get_their_command_lines:: --ignored --nocapture
+	HELIXFLOW_TEST_VLLM=$(VLLM_OLDEST)/bin/python $(PRODUCT_TESTS) -- $(ON_EACH_VLLM) --ignored --nocapture --test-threads 1
+	HELIXFLOW_TEST_VLLM=$(VLLM)/bin/python $(PRODUCT_TESTS) -- $(ON_EACH_VLLM) --ignored --nocapture --test-threads 1
+
 # The binary that the next two verify, and that of the previous release. Neither name may come from the environment.
 BINARY := $(DEBUG)
 FROM   :=

@@ -25,8 +25,9 @@ name and a path keep their first weights. Each loaded adapter has a file `lora-P
 
 Its chat route answers with the file `parsed`, a JSON list of [kind, text] with a token for each character, or else with
 the tokens of `script`. It continues the final message, or the token ids in `kv_transfer_params`, which it ignores with
-the file `ignores-ids`, as vLLM 0.36 does by default. After each hold, its events have more tokens. A document's score
-is its length, and a transcription repeats the text in its file.
+the file `ignores-ids` unless it has `--enable-prompt-token-ids`, as vLLM 0.36 does. It refuses to choose a tool without
+a parser. After each hold, its events have more tokens. A document's score is its length, and a transcription repeats
+the text in its file. With the argument `auto`, the file `fitted` has the context that it fits to its memory.
 Usage: PORT FOLDER [SEQUENCES [vllm|sglang [ARGUMENT...]]]
 """
 
@@ -266,6 +267,8 @@ class Handler(BaseHTTPRequestHandler):
             "/metrics": f"vllm:kv_cache_usage_perc {sum(time.time() - began for began in prefill_began) / 1000}\n",
             "/v1/models": {"data": [{"id": setting("model", "served")}]},
         }
+        if "auto" in sys.argv:
+            known["/v1/models"]["data"][0]["max_model_len"] = int(setting("fitted", "1048576"))
         if IS_SGLANG:
             known["/server_info"] = {"version": "stand-in", "max_req_len": SGLANG_TOKENS}
         else:
@@ -327,6 +330,9 @@ class Handler(BaseHTTPRequestHandler):
         messages = json.dumps(request["messages"])
         if "overflow" in messages or request.get("max_tokens", 0) > CHAT_ROOM:
             return self.answer(400, {"error": {"message": "This model's maximum context length is 1024 tokens."}})
+        chooses_tool = request.get("tools") and request.get("tool_choice", "auto") == "auto"
+        if chooses_tool and not IS_SGLANG and "--tool-call-parser" not in sys.argv:
+            return self.answer(400, {"error": {"message": '"auto" tool choice requires --tool-call-parser to be set'}})
         if "thinking_token_budget" in request and "--reasoning-parser" not in sys.argv:
             (FOLDER / "refused-budget").write_text(str(request["thinking_token_budget"]))
             if "image_url" in messages:
@@ -336,7 +342,8 @@ class Handler(BaseHTTPRequestHandler):
                 return self.send(json.dumps({"error": error}))
         scripted = [answer for key, answer in json.loads(setting("script", "{}")).items() if key in messages]
         steps = parsed_steps() or byte_steps("".join(scripted[:1]).encode())
-        ticket = {} if (FOLDER / "ignores-ids").exists() else request.get("kv_transfer_params", {})
+        ignores_ids = (FOLDER / "ignores-ids").exists() and "--enable-prompt-token-ids" not in sys.argv
+        ticket = {} if ignores_ids else request.get("kv_transfer_params", {})
         prompt = ticket.get("prompt_token_ids", [0] * CHAT_TOKENS)
         first = len(prompt) - CHAT_TOKENS
         if request["continue_final_message"]:

@@ -2,7 +2,7 @@
 # stand_in_machine.sh FOLDER PYTHON COMMAND…: runs a command as root of a machine of its own, named gpu-1, with an empty /var/lib.
 #
 # Its `systemctl` starts HelixFlow's services without the caller's HF_TOKEN. Its `docker` notes the arguments of `run` in FOLDER, and starts
-# the stand-in engine in place of any image. All processes end with the command.
+# the stand-in engine in place of any image. Its Python answers with FOLDER/facts. All processes end with the command.
 set -euo pipefail
 if [[ $$ != 1 ]]; then
   exec unshare --map-root-user --mount --net --uts --pid --fork --kill-child --mount-proc "$0" "$@"
@@ -25,6 +25,10 @@ SCRIPT
 cat >"$folder/sbin/docker" <<SCRIPT
 #!/usr/bin/env bash
 [[ \$1 == run ]] || exit 0
+if [[ \$* == *" --entrypoint=python3 "* ]]; then
+  echo "\${*%%$'\n'*}" >>"$folder/questions.log"
+  exec cat "$folder/facts"
+fi
 echo "\$*" >>"$folder/docker.log"
 while [[ \$1 != --port ]]; do shift; done
 exec "$python" "$(dirname "$0")/stand_in_engine.py" "\$2" "$folder"

@@ -268,7 +268,9 @@ impl TestCluster {
     /// As [`Self::run`].
     pub fn run_with_input(&self, arguments: &[&str], input: &str) -> Result<Output> {
         let data_dir = self.data_dir.to_str().context("the temporary path is not UTF-8")?;
-        program::run_with_input(&[arguments, &["--data-dir", data_dir]].concat(), input)
+        let (own, for_engine) =
+            arguments.split_at(arguments.iter().position(|one| *one == "--").unwrap_or(arguments.len()));
+        program::run_with_input(&[own, &["--data-dir", data_dir], for_engine].concat(), input)
     }
 
     /// Runs a command with `--json` against this cluster and returns its output.

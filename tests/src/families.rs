@@ -3,6 +3,7 @@
 //! The dimensions are those of the published models. The vocabularies and templates are small stand-ins, and the sizes of the
 //! weights are approximate. Each KV size is written out from the architecture, so it shares no code with the product's estimate.
 
+mod coding;
 mod dense;
 mod hybrid;
 mod latent;
@@ -13,6 +14,7 @@ use std::collections::BTreeMap;
 
 use serde_json::{Map, Value, json};
 
+pub use self::coding::coding_models;
 use self::tokenizer_files::{END_ID, START_ID};
 
 /// Bytes of a megabyte, the unit in which the sizes of weights are given here.

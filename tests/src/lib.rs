@@ -27,6 +27,7 @@ pub mod recorded_load;
 pub mod scrape;
 pub mod shared_cluster;
 pub mod sse;
+pub mod stand_in_facts;
 pub mod stand_in_hub;
 pub mod stores;
 pub mod stream;

@@ -12,11 +12,12 @@ use helixflow_env::config::{decode, expand_path};
 use helixflow_env::consul::ConsulConfig;
 use helixflow_env::net::grpc::ExpectedServer;
 use helixflow_env::net::{Tls, TlsConfig};
-use helixflow_model::{ClusterId, Role};
+use helixflow_model::{ClusterId, InspectedModel, Role};
 use helixflow_node::{MachineReport, NodeConfig, check_machine};
 use helixflow_records::postgres::check_files;
 use tokio::time::timeout;
 
+use crate::commands::model::{find, newest};
 use crate::context::endpoint::runtime;
 use crate::daemon::config_error::hide_keys;
 use crate::daemon::error_events;
@@ -38,6 +39,9 @@ pub(crate) struct Args {
     /// Configuration of a coordinator or a node [default: those in /etc/helixflow]
     #[arg(value_name = "FILE.toml", value_hint = ValueHint::FilePath, value_parser = expand_path)]
     file: Option<PathBuf>,
+    /// Also check that an engine of this node can load this model, with the shipped recipes; no weights are downloaded
+    #[arg(long, value_name = "MODEL")]
+    model: Option<String>,
 }
 
 /// The keys that both kinds of configurations have.
@@ -64,14 +68,17 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
         !files.is_empty(),
         "{SERVICE_FOLDER} has no configuration: run `helixflow init` or `helixflow join`, or name a file"
     );
-    let are_good = files.iter().try_fold(true, |are_good, file| anyhow::Ok(check(file)? && are_good))?;
+    let describe = |name: &str| anyhow::Ok(newest(runtime()?.block_on(find(name, None))?, false)?.model);
+    let model = args.model.as_deref().map(describe).transpose()?;
+    let are_good =
+        files.iter().try_fold(true, |are_good, file| anyhow::Ok(check(file, model.as_ref())? && are_good))?;
     Ok(if are_good { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 /// Prints the findings on one file, and returns whether it is good.
-fn check(file: &Path) -> anyhow::Result<bool> {
+fn check(file: &Path, model: Option<&InspectedModel>) -> anyhow::Result<bool> {
     let env = Env::real();
-    let checked = read(&env, file)?;
+    let checked = read(&env, file, model)?;
     let MachineReport { passed, warnings, mut problems } = checked.machine;
     passed.iter().try_for_each(|line| terminal::line(format_args!("ok       {line}")))?;
     warnings.iter().try_for_each(|line| terminal::line(format_args!("warning  {line}")))?;
@@ -115,7 +122,7 @@ fn check(file: &Path) -> anyhow::Result<bool> {
 }
 
 /// Reads either kind of configuration: only a coordinator's has an id.
-fn read(env: &Env, file: &Path) -> anyhow::Result<Checked> {
+fn read(env: &Env, file: &Path, model: Option<&InspectedModel>) -> anyhow::Result<Checked> {
     let text = env.disk.read(file).and_then(decode).with_context(|| format!("reading {}", file.display()))?;
     let is_coordinator = text.parse::<toml::Table>().is_ok_and(|keys| keys.contains_key("id"));
     if is_coordinator {
@@ -131,7 +138,13 @@ fn read(env: &Env, file: &Path) -> anyhow::Result<Checked> {
             data_dir,
             coordinators: join,
             consul,
-            machine: MachineReport::default(),
+            machine: MachineReport {
+                warnings: model
+                    .map(|_| "model: a coordinator has no engine, so check the model on a node".to_owned())
+                    .into_iter()
+                    .collect(),
+                ..MachineReport::default()
+            },
         });
     }
     let config = NodeConfig::load(env.disk.as_ref(), file).map_err(hide_keys)?;
@@ -139,7 +152,7 @@ fn read(env: &Env, file: &Path) -> anyhow::Result<Checked> {
     let is_service = std::path::absolute(file).is_ok_and(|file| file.starts_with(SERVICE_FOLDER));
     let path = std::env::var_os("PATH").filter(|_| !is_service).unwrap_or_else(|| SERVICE_PATH.into());
     let machine =
-        runtime()?.block_on(check_machine(&config, env.disk.as_ref(), &path, is_service, device_reader()?));
+        runtime()?.block_on(check_machine(&config, env, &path, is_service, device_reader()?, model));
     let NodeConfig { cluster, tls, data_dir, coordinators, region, sentry, consul, .. } = config;
     sentry.map(|sentry| error_events::options(&sentry, &region)).transpose()?;
     Ok(Checked { cluster, tls, data_dir, coordinators, consul, machine })

@@ -34,6 +34,7 @@ pub(crate) mod model;
 pub(crate) mod node;
 pub(crate) mod plan;
 pub(crate) mod power;
+pub(crate) mod recipe;
 pub(crate) mod records;
 pub(crate) mod region;
 pub(crate) mod status;

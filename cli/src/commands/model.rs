@@ -1,6 +1,7 @@
 //! `helixflow model`: the models of the catalogue, their files, and the models that a cluster serves.
 
 mod deploy;
+mod engine_options;
 mod list;
 mod scale;
 mod source;

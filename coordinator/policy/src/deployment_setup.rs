@@ -106,6 +106,7 @@ pub fn choices(name: &ModelId, own_id: &ModelId, template: &ReplicaTemplate, rep
         regions: template.regions.clone(),
         node_selector: template.node_selector.clone(),
         replaces_versions: true,
+        skips_engine_check: false,
     }
 }
 

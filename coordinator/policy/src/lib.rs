@@ -15,6 +15,7 @@ pub mod autoscale;
 pub mod batch;
 pub mod check;
 pub mod deployment_setup;
+pub mod engine_check;
 pub mod failover;
 pub mod heat;
 pub mod model_setup;

@@ -4,9 +4,10 @@ use std::collections::BTreeSet;
 
 use helixflow_model::{
     Bytes, DeviceKind, GpuRequest, GpuSizing, InspectedModel, InvalidSetting, ModelId, ModelSource,
-    ModelSpec, ModelTask, NodeLabels, Parallelism, ParallelismRequest, Region,
+    ModelSpec, ModelTask, NodeLabels, Parallelism, ParallelismRequest, Region, VersionRecipe,
 };
 
+use crate::engine_check::{EngineAdvice, weigh};
 use crate::placement::{
     LONG_CONVERSATION, MemoryEstimate, PlacementInputs, ShortfallReason, choose_parallelism,
     gpu_memory_limit, longest_context, longest_context_within, memory_estimates, placeable_replicas,
@@ -39,6 +40,8 @@ pub struct ModelChoices {
     pub node_selector: NodeLabels,
     /// Whether the model's other versions will be removed.
     pub replaces_versions: bool,
+    /// Whether the model is accepted although all engines are expected to fail on it.
+    pub skips_engine_check: bool,
 }
 
 impl ModelChoices {
@@ -65,6 +68,10 @@ pub struct EngineOffer {
     pub memory: Option<Bytes>,
     /// The model's memory on each GPU, if the node knows how the engine uses it.
     pub sizing: Option<GpuSizing>,
+    /// The recipe for the model.
+    pub recipe: Option<VersionRecipe>,
+    /// The node's findings on the model and the engine.
+    pub advice: EngineAdvice,
 }
 
 /// A model that can be added.
@@ -93,6 +100,7 @@ pub fn set_up(
     model.spec.replicas = choices.replicas;
     let mut notes = std::mem::take(&mut model.notes);
     let key = if choices.engine.is_some() { "engine" } else { "model" };
+    let offers = &weigh(offers, choices.skips_engine_check, &mut notes)?;
     let (mut spec, engine) =
         choose_engine(&model, choices.engine.as_deref(), offers, &mut notes).map_err(|problem| {
             let has_arguments =
@@ -110,10 +118,7 @@ pub fn set_up(
             .try_fold(spec, ModelSpec::with_engine)
             .map_err(|error| InvalidSetting::new(key, error.to_string()))
     };
-    let offer = offers.iter().find(|offer| Some(offer.name.as_str()) == engine && offer.sizing.is_some());
-    if let Some(sizing) = offer.and_then(|offer| offer.sizing.clone()).filter(|_| state.stores_gpu_sizing()) {
-        apply_sizing(&mut spec, sizing);
-    }
+    adopt_offer(state, &mut spec, choices, offers.iter().filter(|offer| Some(offer.name.as_str()) == engine));
     let sizes = choose_parallelism(
         state,
         &on_engine(spec.clone())?,
@@ -146,6 +151,23 @@ pub fn set_up(
             .filter(|_| offers.iter().all(|offer| offer.refusal.is_some()) && engine.is_none()),
     );
     Ok(ModelSetup { spec, notes })
+}
+
+/// Gives a model the sizing and the recipe from the offers of the engine that it requires.
+fn adopt_offer<'a>(
+    state: &ClusterState,
+    spec: &mut ModelSpec,
+    choices: &ModelChoices,
+    mut offers: impl Iterator<Item = &'a EngineOffer> + Clone,
+) {
+    spec.recipe = offers.clone().find_map(|offer| offer.recipe.clone()).map(Box::new);
+    if let Some(mut sizing) =
+        offers.find_map(|offer| offer.sizing.clone()).filter(|_| state.stores_gpu_sizing())
+    {
+        // A context that the user has set is a promise to clients.
+        sizing.fits_context &= choices.context.is_none();
+        apply_sizing(spec, sizing);
+    }
 }
 
 fn group_note(sizes: Parallelism) -> Option<String> {
@@ -332,15 +354,21 @@ fn fit_context(
 fn keep_known_commit(state: &ClusterState, spec: &mut ModelSpec) {
     let is_on_hub = |spec: &ModelSpec| matches!(spec.sources[..], [ModelSource::Hf { .. }]);
     let known = state.models().get(&ModelKey::of(spec)).filter(|known| known.sha256 == spec.sha256);
-    if let Some(known) = known.filter(|known| is_on_hub(known) && is_on_hub(spec)) {
+    // Trust is given to one commit.
+    let is_free = spec.launch.trust_remote_code.is_none();
+    if let Some(known) = known.filter(|known| is_on_hub(known) && is_on_hub(spec) && is_free) {
         spec.sources.clone_from(&known.sources);
     }
 }
 
-/// Gives a described model the memory of the served version with its name, so that adding it again changes nothing.
-pub fn keep_known_sizing(state: &ClusterState, spec: &mut ModelSpec) {
-    let known = state.models().get(&ModelKey::of(spec));
-    if let Some(known) = known.filter(|known| known.sha256 == spec.sha256 && known.sizing != spec.sizing) {
+/// Gives a described model the memory and the recipe of the served version with its name, so that adding it again changes nothing.
+pub fn keep_known_settings(state: &ClusterState, spec: &mut ModelSpec) {
+    let Some(known) = state.models().get(&ModelKey::of(spec)).filter(|known| known.sha256 == spec.sha256)
+    else {
+        return;
+    };
+    spec.recipe.clone_from(&known.recipe);
+    if known.sizing != spec.sizing {
         (spec.profile, spec.memory, spec.sizing) = (known.profile, known.memory, known.sizing.clone());
     }
 }

@@ -50,6 +50,7 @@ const ACTIONS: &[(&str, Describe)] = actions! {
     "SetTraffic", r: SetTrafficRequest => Action::new(json!({ "model": r.model, "version": r.version, "percent": r.percent })).numbered(r.write);
     "ApplyDeployments", r: ApplyDeploymentsRequest => apply_deployments(&r);
     "RollBackDeployment", r: RollBackDeploymentRequest => Action::new(json!({ "model": r.name }));
+    "SetRecipe", r: SetRecipeRequest => Action::new(json!({ "recipe": shorten(&r.name, 64), "removed": r.recipe.is_none() }));
     "SetScheduling", r: SetSchedulingRequest => Action::new(json!({ "node": r.node, "duty": short(r.duty().as_str_name(), "DUTY_"), "force": r.force })).numbered(r.write);
     "SetPowerBudgets", r: SetPowerBudgetsRequest => Action::new(json!({ "watts": r.watts }));
     "CancelAnyBatch", r: BatchRequest => Action::new(json!({ "batch": shorten(&r.id, 64) }));
@@ -113,11 +114,15 @@ fn add_model(request: v1::AddModelRequest) -> Action {
 fn apply_deployments(request: &v1::ApplyDeploymentsRequest) -> Action {
     let describe = |deployment: &v1::Deployment| {
         let launch = LaunchOptions::from(deployment.launch.clone().unwrap_or_default());
-        json!({
+        let mut details = json!({
             "name": shorten(&deployment.name, 128), "model": shorten(deployment.model.split('?').next().unwrap_or_default(), 160),
             "replicas": deployment.replicas, "priority": deployment.priority, "tenants": deployment.tenants.len(),
             "engine_flags": shorten(&launch.flags().collect::<Vec<_>>().join(" "), 96),
-        })
+        });
+        if let Some(revision) = &launch.trust_remote_code {
+            details["trust_remote_code"] = json!(shorten(revision, 64));
+        }
+        details
     };
     let deployments: Vec<Value> = request.deployments.iter().take(MAX_DEPLOYMENTS).map(describe).collect();
     Action::new(
@@ -151,13 +156,14 @@ mod tests {
     use super::*;
 
     /// What changes nothing, and what nodes and coordinators call by themselves.
-    const NO_ACTIONS: [&str; 20] = [
+    const NO_ACTIONS: [&str; 21] = [
         "ListAllBatches",
         "ListEvents",
         "ListWeights",
         "ListUnreadyModels",
         "DescribeStorage",
         "ListDeployments",
+        "ListRecipes",
         "Status",
         "JoinNode",
         "WatchNode",

@@ -1,6 +1,6 @@
-//! The check of a deployment's engine arguments, which keeps an admin's credential from reading files or running code on a node. Pure.
+//! The check of the engine arguments and variables of a deployment or a recipe, which keeps an admin's credential from reading files or running code on a node. Pure.
 
-use helixflow_model::{LaunchOptions, ModelSpec, Permille};
+use helixflow_model::{GpuRequest, LaunchOptions, Permille};
 use serde_json::{Map, Value};
 
 use super::config::EngineConfig;
@@ -22,22 +22,30 @@ pub(super) enum ArgumentRefusal {
     Key { flag: String, key: String, allowed: String },
     #[error("gets its memory from the model's share of a GPU: remove {0}")]
     OverridesShare(String),
+    #[error(
+        "does not allow the variable {0} with this value: use a number or a plain name, and list the variable in `allowed_variables` in the \
+         nodes' configuration"
+    )]
+    Variable(String),
 }
 
 /// Refuses every argument but the allowed flags and their values.
-pub(super) fn check(engine: &EngineConfig, spec: &ModelSpec) -> Result<(), ArgumentRefusal> {
-    let arguments = &spec.launch.engine_args;
-    let unlisted =
-        spec.launch.flags().find(|flag| engine.flags_for_deployments().all(|allowed| allowed != *flag));
+pub(super) fn check(
+    engine: &EngineConfig,
+    launch: &LaunchOptions,
+    gpus: Option<GpuRequest>,
+) -> Result<(), ArgumentRefusal> {
+    let arguments = &launch.engine_args;
+    let unlisted = launch.flags().find(|flag| engine.flags_for_deployments().all(|allowed| allowed != *flag));
     // Python's argparse and other parsers can read further arguments from `@FILE`.
     let from_file = || arguments.iter().map(String::as_str).find(|one| one.starts_with('@'));
-    if let Some(argument) = unlisted.or_else(|| positional(&spec.launch)).or_else(from_file) {
+    if let Some(argument) = unlisted.or_else(|| positional(launch)).or_else(from_file) {
         let allowed = engine.flags_for_deployments().collect::<Vec<_>>().join(", ");
         let allowed = if allowed.is_empty() { "none".to_owned() } else { allowed };
         return Err(ArgumentRefusal::Unlisted { argument: argument.to_owned(), allowed });
     }
-    let has_share = spec.gpus.is_some_and(|gpus| gpus.share() < Permille::WHOLE);
-    if let Some(flag) = spec.launch.flags().find(|flag| has_share && MEMORY_FRACTION.contains(flag)) {
+    let has_share = gpus.is_some_and(|gpus| gpus.share() < Permille::WHOLE);
+    if let Some(flag) = launch.flags().find(|flag| has_share && MEMORY_FRACTION.contains(flag)) {
         return Err(ArgumentRefusal::OverridesShare(flag.to_owned()));
     }
     arguments.iter().enumerate().try_for_each(|(index, argument)| {
@@ -50,6 +58,13 @@ pub(super) fn check(engine: &EngineConfig, spec: &ModelSpec) -> Result<(), Argum
             Err(ArgumentRefusal::Key { flag: flag.to_owned(), key, allowed: allowed.join(", ") })
         })
     })
+}
+
+/// Refuses every variable but the allowed ones, and a value that could name a file or a Python module.
+pub(super) fn check_variable(engine: &EngineConfig, name: &str, value: &str) -> Result<(), ArgumentRefusal> {
+    let is_allowed =
+        engine.allowed_variables.iter().any(|allowed| allowed == name) && is_plain(&value.into());
+    is_allowed.then_some(()).ok_or_else(|| ArgumentRefusal::Variable(name.to_owned()))
 }
 
 /// Returns the first key that is not allowed, or whose value could name a file or a Python module.
@@ -89,15 +104,14 @@ fn positional(launch: &LaunchOptions) -> Option<&str> {
 
 #[cfg(test)]
 mod tests {
-    use helixflow_model::Bytes;
-
     use super::*;
 
     fn refusal(engine: &str, gpus: &str, arguments: &[&str]) -> String {
-        let mut spec =
-            ModelSpec { gpus: gpus.parse().ok(), ..ModelSpec::fixture("m".parse().unwrap(), Bytes(1)) };
-        spec.launch.engine_args = arguments.iter().map(ToString::to_string).collect();
-        check(&EngineConfig::known(engine).unwrap()[0], &spec)
+        let launch = LaunchOptions {
+            engine_args: arguments.iter().map(ToString::to_string).collect(),
+            ..Default::default()
+        };
+        check(&EngineConfig::known(engine).unwrap()[0], &launch, gpus.parse().ok())
             .err()
             .map(|refusal| refusal.to_string())
             .unwrap_or_default()

@@ -7,7 +7,7 @@ use std::time::Duration;
 use helixflow_env::Disk;
 use helixflow_env::config::{self, ConfigError};
 use helixflow_env::net::check_address;
-use helixflow_model::{ModelId, ModelTask, Parallelism, Permille};
+use helixflow_model::{EngineVersion, ModelId, ModelTask, Parallelism, Permille};
 use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serialize};
 
@@ -55,6 +55,19 @@ pub struct EngineConfig {
     /// caches over NVLink.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub container_cuda_ipc: bool,
+    /// The engine's Python, with which the node asks vLLM or SGLang for its version, flags, architectures and parsers. Only a command that
+    /// begins with a wrapper needs it.
+    #[serde(default, deserialize_with = "config::one_or_more", skip_serializing_if = "Vec::is_empty")]
+    pub python: Vec<String>,
+    /// The versions for which this configuration is written. Any other causes a warning.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub supported_versions: Option<VersionRange>,
+    /// Arguments that are appended to the command for some versions of the engine.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub version_arguments: Vec<VersionArguments>,
+    /// The version that the engine has reported. The node sets it for each start.
+    #[serde(skip)]
+    pub(super) version: Option<EngineVersion>,
     /// Arguments that are appended to the command for a model that generates.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub generate_arguments: Vec<String>,
@@ -86,16 +99,22 @@ pub struct EngineConfig {
     /// Arguments that are appended to the command for a deployment with `sleep`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub sleep_arguments: Vec<String>,
-    /// The flags that the `engine_args` of a deployment may append to the command. List none that reads files or loads code.
+    /// The flags that a recipe and the `engine_args` of a deployment may append to the command. List none that reads files or loads code.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub allowed_flags: Vec<String>,
     /// Further allowed flags, whose value is a JSON object, each with the keys that it may have. A nested key is written with dots.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub allowed_json_flags: BTreeMap<String, Vec<String>>,
+    /// The environment variables that a recipe may set. List none that reads files or loads code.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub allowed_variables: Vec<String>,
+    /// Whether an admin may let the engine run the code in a model's repository, with `trust_remote_code` in a deployment.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub allow_remote_code: bool,
     /// The renderer of chats and parser of their answers: `auto` for the node wherever it can, or `engine`.
     #[serde(default, skip_serializing_if = "RendererChoice::is_auto")]
     pub chat_renderer: RendererChoice,
-    /// The engine's tool call parser for each `model_type`. It is used only for a model whose calls the node does not parse.
+    /// The engine's tool call parser for each `model_type`, in place of that of a recipe. It is used only for a model whose calls the node does not parse.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub tool_call_parsers: BTreeMap<String, String>,
     /// The engine's reasoning parser for each `model_type`, for the same models.
@@ -138,6 +157,28 @@ pub struct EngineConfig {
     /// A new session waits up to this many seconds while the engine evicts the prompts of running ones. 0 turns that off. It needs KV events.
     #[serde(default = "default_session_hold")]
     pub session_hold_s: u32,
+}
+
+/// A range of an engine's versions.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct VersionRange {
+    /// The first version, such as `0.28`.
+    pub since: String,
+    /// The first version after the range.
+    pub before: String,
+}
+
+/// The arguments for a range of an engine's versions. They are left out if the version is unknown.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct VersionArguments {
+    /// The first version that gets them.
+    pub since: String,
+    /// The first version that no longer gets them.
+    pub before: String,
+    /// The arguments.
+    pub arguments: Vec<String>,
 }
 
 /// The renderer of chats and parser of their answers.
@@ -264,6 +305,16 @@ impl EngineConfig {
         self.dialect == Dialect::Sglang || (self.dialect == Dialect::Completions && is_named())
     }
 
+    /// Returns the Python package of an engine that the node starts and can ask, which is also its name in recipes.
+    pub(super) fn package(&self) -> Option<&'static str> {
+        match self.dialect {
+            _ if self.address.is_some() => None,
+            _ if self.is_sglang() => Some("sglang"),
+            Dialect::Vllm => Some("vllm"),
+            _ => None,
+        }
+    }
+
     pub(super) fn stall_limit(&self) -> Duration {
         Duration::from_secs(self.stall_limit_s.into())
     }
@@ -306,7 +357,16 @@ impl EngineConfig {
         ];
         let optional =
             optional.into_iter().filter(|(applies, _)| *applies).flat_map(|(_, arguments)| arguments);
-        self.command.iter().chain(appended).chain(optional).map(|argument| values.fill(argument)).collect()
+        let has_version =
+            |one: &&VersionArguments| EngineVersion::is_within(self.version, &one.since, &one.before);
+        let by_version = self.version_arguments.iter().filter(has_version).flat_map(|one| &one.arguments);
+        self.command
+            .iter()
+            .chain(by_version)
+            .chain(appended)
+            .chain(optional)
+            .map(|argument| values.fill(argument))
+            .collect()
     }
 
     /// Returns the flags that a deployment may set.
@@ -352,6 +412,22 @@ impl EngineConfig {
         [ModelTask::Generate, ModelTask::Embed, ModelTask::Rerank]
             .into_iter()
             .find_map(|task| self.command(task, &values).err())
+            .or_else(|| {
+                self.version_arguments
+                    .iter()
+                    .flat_map(|one| &one.arguments)
+                    .find_map(|one| values.fill(one).err())
+            })
+    }
+
+    fn version_problem(&self) -> Option<String> {
+        let supported =
+            self.supported_versions.iter().map(|range| ("supported_versions", &range.since, &range.before));
+        let mut ranges = supported
+            .chain(self.version_arguments.iter().map(|one| ("version_arguments", &one.since, &one.before)));
+        ranges.find_map(|(key, since, before)| {
+            Some(format!("{}.{key}: {}", self.name, EngineVersion::check_range(since, before).err()?))
+        })
     }
 
     fn problem(&self) -> Option<String> {
@@ -427,7 +503,7 @@ pub(crate) fn check_engines(engines: &[EngineConfig]) -> Result<(), ConfigError>
     for engine in engines {
         let twice = || Some(format!("{} is defined twice: give each engine its own name", engine.name));
         let repeated = if names.insert(&engine.name) { None } else { twice() };
-        if let Some(problem) = engine.problem().or(repeated) {
+        if let Some(problem) = engine.problem().or_else(|| engine.version_problem()).or(repeated) {
             return Err(ConfigError::Value { key: "engines", problem });
         }
     }

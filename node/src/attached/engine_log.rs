@@ -43,7 +43,7 @@ const ADVICE: [(&[&str], &str); 7] = [
     ),
     (
         &["custom code", "trust_remote_code", "trust-remote-code"],
-        "the model runs its own Python code; if you trust it, add --trust-remote-code to the engine's command",
+        "the model runs its own Python code; if you trust it, add the model with --trust-remote-code and its commit",
     ),
     (&["max seq len", "max_model_len", "context_length"], "add the model with a shorter --context"),
     (&["free memory on device"], "stop the other processes on the GPU"),

@@ -8,8 +8,17 @@ use super::config::{EngineConfig, MAX_SEQUENCES};
 
 /// The flags of vLLM and SGLang for their fraction of a GPU's memory.
 pub(super) const MEMORY_FRACTION: [&str; 2] = ["--gpu-memory-utilization", "--mem-fraction-static"];
-/// Their flags for the number of concurrent sequences.
+/// The flag of both engines that lets the engine run the code in a model's repository.
+pub(super) const TRUST_REMOTE_CODE: &str = "--trust-remote-code";
+/// vLLM's flag for the context length.
+pub(super) const MAX_MODEL_LEN: &str = "--max-model-len";
+/// The flags of both engines for the number of concurrent sequences.
 const SEQUENCES: [&str; 2] = ["--max-num-seqs", "--max-running-requests"];
+
+/// Returns an argument without the value that follows `=`.
+pub(super) fn flag_of(argument: &str) -> &str {
+    argument.split_once('=').map_or(argument, |(flag, _)| flag)
+}
 
 /// The arguments of an engine. Placeholders are not filled in.
 pub(super) struct EngineFlags<'a>(Vec<&'a str>);
@@ -32,6 +41,15 @@ impl<'a> EngineFlags<'a> {
                 .or(self.0.get(index + 1).copied())
                 .filter(|_| names.contains(&flag.replace('_', "-").as_str()))
         })
+    }
+
+    pub(super) fn has(&self, name: &str) -> bool {
+        self.0.iter().any(|argument| flag_of(argument).replace('_', "-") == name)
+    }
+
+    /// Returns whether the engine leaves out the encoders for images and audio.
+    pub(super) fn is_text_only(&self) -> bool {
+        self.has("--language-model-only")
     }
 
     pub(super) fn number<T: FromStr>(&self, names: &[&str]) -> Option<T> {

@@ -3,6 +3,8 @@
 use std::io;
 use std::sync::Arc;
 
+use helixflow_model::ModelSpec;
+
 use super::client::EngineClient;
 use super::config::EngineConfig;
 use super::dialect::{Dialect, EngineInfo};
@@ -41,14 +43,28 @@ pub(super) async fn new_calls(
 }
 
 /// Returns what the engine reports about itself, and selects its API in `calls`.
-pub(super) async fn identify(dialect: Dialect, calls: &mut Calls) -> EngineInfo {
+pub(super) async fn identify(dialect: Dialect, spec: &ModelSpec, calls: &mut Calls) -> EngineInfo {
     for &api in dialect.candidates() {
         if let Some(info) = calls.client.ask(api.info_path()).await {
             calls.api = api;
-            return api.read_info(&info);
+            let info = api.read_info(&info);
+            return EngineInfo {
+                max_sequence: fitted_context(spec, calls).await.or(info.max_sequence),
+                ..info
+            };
         }
     }
     EngineInfo::default()
+}
+
+/// Returns the context that an engine has fitted to its memory.
+async fn fitted_context(spec: &ModelSpec, calls: &Calls) -> Option<u64> {
+    spec.sizing.as_ref().filter(|sizing| sizing.fits_context)?;
+    let tokens = calls.client.ask("/v1/models").await?["data"][0]["max_model_len"].as_u64()?;
+    if tokens < spec.context.into() {
+        tracing::warn!(model = %spec.id, tokens, estimated = spec.context, "the engine has memory for a shorter context than estimated: set `context` to tell clients");
+    }
+    Some(tokens)
 }
 
 /// Returns the calls to each data-parallel rank, which has a batch and a queue of its own.

@@ -1,6 +1,6 @@
 //! The invocation of an engine through its guard: as a program of the machine, or in a container.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -19,6 +19,11 @@ use super::user::{EngineUser, create_home};
 /// The search path for programs if the node has no `PATH`.
 const DEFAULT_PATH: &str = "/usr/local/bin:/usr/bin:/bin";
 
+/// Returns the node's search path for programs.
+pub(super) fn node_path() -> OsString {
+    std::env::var_os("PATH").unwrap_or_else(|| DEFAULT_PATH.into())
+}
+
 /// An engine's own command.
 pub(super) struct EngineInvocation {
     pub(super) arguments: Vec<String>,
@@ -33,10 +38,11 @@ pub(super) struct ContainerPlace<'a> {
     pub(super) runtime: ContainerRuntime,
     pub(super) name: String,
     pub(super) data_dir: &'a Path,
-    pub(super) model: &'a Path,
+    pub(super) model: Option<&'a Path>,
     /// The folder in which its adapters will be.
     pub(super) adapters: Option<PathBuf>,
     pub(super) gpu_kind: Option<DeviceKind>,
+    pub(super) cdi_devices: BTreeSet<String>,
     /// Whether the engine is one rank of several on different nodes.
     pub(super) is_in_group: bool,
     /// Whether the engine sends or receives KV caches.
@@ -56,11 +62,8 @@ pub(super) struct Invocation {
 impl EngineInvocation {
     pub(super) fn on_machine(self) -> io::Result<Invocation> {
         let Self { arguments, environment, user, home } = self;
-        let path = environment.get("PATH").map(OsString::from).or_else(|| std::env::var_os("PATH"));
-        let path = search_path(
-            arguments.first().map_or("", String::as_str),
-            &path.unwrap_or_else(|| DEFAULT_PATH.into()),
-        )?;
+        let path = environment.get("PATH").map_or_else(node_path, OsString::from);
+        let path = search_path(arguments.first().map_or("", String::as_str), &path)?;
         let variables = environment.into_iter().map(|(name, value)| (name, value.into()));
         Ok(Invocation {
             guard: guard_arguments(user.as_ref(), None),
@@ -80,8 +83,17 @@ impl EngineInvocation {
         place: ContainerPlace<'_>,
     ) -> io::Result<Invocation> {
         let Self { arguments, mut environment, user, home } = self;
-        let ContainerPlace { runtime, name, data_dir, model, adapters, gpu_kind, is_in_group, transfers } =
-            place;
+        let ContainerPlace {
+            runtime,
+            name,
+            data_dir,
+            model,
+            adapters,
+            gpu_kind,
+            cdi_devices,
+            is_in_group,
+            transfers,
+        } = place;
         let uses_infiniband = (is_in_group || transfers) && Path::new(INFINIBAND).exists();
         let transfers_on_gpus = transfers && gpu_kind == Some(DeviceKind::Nvidia);
         if transfers_on_gpus && !uses_infiniband && !config.container_cuda_ipc {
@@ -91,7 +103,7 @@ impl EngineInvocation {
             );
         }
         let home = home.map_or_else(|| create_home(&data_dir.canonicalize()?, geteuid().as_raw()), Ok)?;
-        let mut mounts = model_mounts(model)?;
+        let mut mounts = model.map(model_mounts).transpose()?.unwrap_or_default();
         mounts.extend(adapters.map(|folder| (folder.clone(), folder)));
         let run = ContainerRun {
             config,
@@ -102,6 +114,7 @@ impl EngineInvocation {
             home,
             mounts,
             gpu_kind,
+            cdi_devices,
             uses_infiniband,
             uses_cuda_ipc: transfers_on_gpus && config.container_cuda_ipc,
         };

@@ -1,5 +1,6 @@
 //! Engine startup: carries out the launch plan of a shard, or connects to a running engine.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
@@ -9,8 +10,7 @@ use helixflow_actors::{GpuWatch, GroupLink, GroupLinks, ShardError, ShardStatusT
 use helixflow_control::{DesiredShard, QueueLimits};
 use helixflow_env::Env;
 use helixflow_model::{
-    Fence, GpuSizing, GroupAssignment, LayerRange, ModelId, ModelLayout, ModelSpec, ModelTask,
-    ShardAssignment,
+    Fence, GroupAssignment, InventoryGpu, LayerRange, ModelId, ModelSpec, ModelTask, ShardAssignment,
 };
 use helixflow_proto::v1::ReadLogsRequest;
 use parking_lot::Mutex;
@@ -19,12 +19,13 @@ use super::adapters::AdapterSet;
 use super::api_key::EngineKey;
 use super::client::EngineClient;
 use super::config::EngineConfig;
-use super::container::ContainerRuntime;
+use super::container::{ContainerRuntime, cdi_devices};
 use super::data_parallel::DataParallelEngine;
 use super::dialect::EngineInfo;
 use super::engine::{AttachedEngine, Calls, read_metrics};
 use super::engine_log::sequence_limit;
 use super::error::LaunchError;
+use super::gpu_check::check_gpus;
 use super::handshake::{identify, new_calls, rank_calls};
 use super::interface::Interface;
 use super::invocation::{ContainerPlace, EngineInvocation, Invocation};
@@ -32,10 +33,12 @@ use super::kv_cache::KvCache;
 use super::log_names::LogNames;
 use super::log_reader::LogReader;
 use super::plan::{LaunchPlan, LaunchRequest, RankPlace, ReadinessCheck, Resources, plan};
+use super::probe::EngineProbes;
 use super::process::{EngineCommand, EngineProcess, Held, Stopping};
 use super::queue::RequestQueue;
 use super::rank::EngineRank;
 use super::readiness::StartupProbe;
+use super::recipes::{Adapted, EngineSite};
 use super::redaction::Redactor;
 use super::selection::{self, EngineChoice};
 use super::served_model::{ExpectedModel, ModelCheck, NameFile};
@@ -44,7 +47,7 @@ use super::start_turns::StartTurns;
 use super::traffic::Traffic;
 use super::transfer::Transfer;
 use super::user::EngineUser;
-use super::{flags, numerics, parsers, sizing};
+use super::{flags, numerics, parsers};
 use crate::backend::Backend;
 use crate::background;
 use crate::config::NodeConfig;
@@ -53,7 +56,9 @@ use crate::weights::{EngineAccess, StagingFolder};
 
 /// The engines that this node can attach.
 pub(crate) struct AttachedEngines {
-    engines: Vec<EngineConfig>,
+    pub(super) engines: Vec<EngineConfig>,
+    pub(super) probes: EngineProbes,
+    pub(super) gpus: Vec<InventoryGpu>,
     env: Env,
     /// The folder of their logs and of the pinned model names.
     data_dir: PathBuf,
@@ -95,10 +100,12 @@ struct Start<'a> {
 }
 
 impl AttachedEngines {
-    pub(crate) fn new(config: &NodeConfig, env: Env) -> Self {
+    pub(crate) fn new(config: &NodeConfig, env: Env, gpus: Vec<InventoryGpu>) -> Self {
         let (engines, data_dir) = (config.engines.clone(), config.data_dir.clone());
         Self {
             engines,
+            probes: EngineProbes::new(config, &env),
+            gpus,
             groups: GroupLinks::new(env.clone(), config.cluster.clone(), config.region.clone()),
             interface: config.network_interface.clone(),
             advertise: config.grpc.advertised(config.grpc.listen),
@@ -124,11 +131,6 @@ impl AttachedEngines {
         selection::choose(&self.engines, spec)
     }
 
-    /// Returns the memory of a model on each GPU of the engine that would run it.
-    pub(crate) fn size(&self, spec: &ModelSpec, layout: &ModelLayout) -> Option<GpuSizing> {
-        sizing::sizing(selection::select(&self.engines, spec).ok()??, spec, layout)
-    }
-
     /// Returns the engine for a shard: the one that its model requires, or the first that serves it; `None` for the built-in one.
     pub(crate) fn find(&self, shard: &DesiredShard) -> Result<Option<&EngineConfig>, ShardError> {
         if shard.replica.layers != (LayerRange { first: 0, end: shard.spec.layers }) {
@@ -152,7 +154,10 @@ impl AttachedEngines {
         gpus: &GpuWatch,
         notes: &ShardStatusText,
     ) -> Result<Launched, ShardError> {
-        let mut config = EngineConfig { sequences: flags::sequences(config, shard.spec), ..config.clone() };
+        let Adapted { mut config, spec, .. } = self.adapt(config, &shard, notes).await;
+        let mut shard = LaunchRequest { spec: &spec, ..shard };
+        shard.input.takes_images &= !flags::EngineFlags::of(&config, &spec).is_text_only();
+        config.sequences = flags::sequences(&config, &spec);
         if let Some(assigned) = shard.gpu.filter(|gpus| gpus.assigned_share().is_some()) {
             config.gpus = assigned.gpus().len();
         }
@@ -175,6 +180,23 @@ impl AttachedEngines {
             Some(group) => self.launch_rank(start, assignment.fence, group).await,
             None => self.launch_alone(start).await,
         }
+    }
+
+    /// Applies the version's recipe for this engine's version and the replica's GPUs.
+    async fn adapt(
+        &self,
+        config: &EngineConfig,
+        shard: &LaunchRequest<'_>,
+        notes: &ShardStatusText,
+    ) -> Adapted {
+        notes.set(format!("starting the engine {}", config.name));
+        let facts = self.probes.answer(config).await.and_then(Result::ok);
+        let gpu = self.gpu_name(shard.gpu.and_then(|gpus| gpus.gpus().pop()).as_ref());
+        let adapted = EngineSite { config, facts: facts.as_ref(), gpu }.adapt(shard.spec);
+        for reason in &adapted.forbidden {
+            tracing::warn!(engine = config.name, model = %shard.spec.id, reason, "a setting of the recipe is left out");
+        }
+        adapted
     }
 
     async fn transfer(&self, config: &EngineConfig, spec: &ModelSpec) -> io::Result<Option<Transfer>> {
@@ -283,7 +305,7 @@ impl AttachedEngines {
                     (_, error) => error.into(),
                 }
             })?;
-        let info = identify(config.dialect, &mut calls).await;
+        let info = identify(config.dialect, shard.spec, &mut calls).await;
         let ranks = rank_calls(&calls, traffic);
         let takes_images = info.takes_images.unwrap_or(shard.input.takes_images);
         let sizes = shard.spec.parallelism.map(|sizes| sizes.to_string());
@@ -355,6 +377,7 @@ impl AttachedEngines {
             None => None,
         };
         let key = key.unwrap_or_else(|| EngineKey::generate(self.env.random.as_ref()));
+        let cdi_devices = cdi_devices(config, shard.gpu.map(|gpus| gpus.traits().kind)).await;
         let port = self.free_port().await.map_err(failed)?;
         let plan = plan(
             config,
@@ -371,7 +394,7 @@ impl AttachedEngines {
         );
         let plan =
             plan.map_err(|unknown| failed(io::Error::other(format!("unknown placeholder {{{unknown}}}"))))?;
-        let process = self.start(start, plan, &key).map_err(failed)?;
+        let process = self.start(start, plan, &key, cdi_devices).map_err(failed)?;
         let client =
             EngineClient::new(format!("{}:{port}", Ipv4Addr::LOCALHOST), Some(key)).map_err(failed)?;
         Ok((client.with_redactor(process.redactor.clone()), Some(Arc::new(process))))
@@ -416,6 +439,7 @@ impl AttachedEngines {
         Start { config, shard, staging, .. }: &Start<'_>,
         plan: LaunchPlan,
         key: &EngineKey,
+        cdi_devices: BTreeSet<String>,
     ) -> io::Result<EngineProcess> {
         let LaunchPlan { arguments, devices, environment, readable, log_stem, .. } = plan;
         let user = self.user.as_deref().map(EngineUser::find).transpose()?;
@@ -440,9 +464,10 @@ impl AttachedEngines {
                             runtime,
                             name,
                             data_dir: &self.data_dir,
-                            model: &readable,
+                            model: Some(&readable),
                             adapters: staging.as_ref().map(|folder| folder.path.clone()),
                             gpu_kind,
+                            cdi_devices,
                             is_in_group: shard.spec.group_size().is_some(),
                             transfers: shard.spec.launch.prefill.is_some(),
                         },
@@ -517,49 +542,7 @@ fn fewer_sequences(config: &EngineConfig, error: &ShardError) -> Option<u32> {
     Some(sequences)
 }
 
-/// Checks that the engine can compute on the GPUs of its replica.
-fn check_gpus(config: &EngineConfig, gpus: Option<&DeviceAllocation>) -> Result<(), LaunchError> {
-    let found = gpus.map_or(0, |gpus| gpus.gpus().len());
-    if found < config.gpus && config.gpus > 1 {
-        return Err(LaunchError::TooFewGpus { name: config.name.clone(), needed: config.gpus, found });
-    }
-    let partitioned = gpus.and_then(DeviceAllocation::partitioned);
-    match partitioned.zip(gpus.and_then(DeviceAllocation::visible_devices)) {
-        Some((gpu, (variable, _)))
-            if config.address.is_none() && !config.environment.contains_key(&variable) =>
-        {
-            Err(LaunchError::Partitioned { gpu: gpu.clone(), variable })
-        }
-        _ => Ok(()),
-    }
-}
-
 /// Returns the tokens that a sequence may have.
 fn usable_context(context: u32, info: &EngineInfo) -> usize {
     usize::try_from(info.max_sequence.unwrap_or(u64::MAX).min(context.into())).unwrap_or(usize::MAX)
-}
-
-#[cfg(test)]
-mod tests {
-    use helixflow_model::{Bytes, DeviceKind, GpuId, GpuTraits, Requirements};
-
-    use super::*;
-    use crate::device::DeviceAllocator;
-
-    #[test]
-    fn a_partitioned_gpu_is_refused_unless_the_configuration_names_a_partition() {
-        let gpu = GpuId::new("GPU-0").expect("a valid name");
-        let traits = GpuTraits { kind: DeviceKind::Nvidia, features: Default::default() };
-        let mut allocator = DeviceAllocator::new([(gpu.clone(), traits, None)]);
-        let check = |allocator: &DeviceAllocator, rest: &str| {
-            let allocation = allocator.allocate(&Requirements::default(), 1, Bytes(1), |_| true);
-            let text = format!("name = \"a\"\ndialect = \"completions\"\n{rest}");
-            let config: EngineConfig = toml::from_str(&text).expect("an engine");
-            check_gpus(&config, allocation.as_ref()).map_err(|error| error.to_string())
-        };
-        assert_eq!(check(&allocator, ""), Ok(()));
-        allocator.mark_partitioned(&gpu);
-        assert!(check(&allocator, "").is_err_and(|error| error.contains("GPU-0 is divided into partitions")));
-        assert_eq!(check(&allocator, "environment = { CUDA_VISIBLE_DEVICES = \"MIG-a\" }"), Ok(()));
-    }
 }

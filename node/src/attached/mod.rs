@@ -4,6 +4,10 @@
 //! config     which engines a node has
 //! selection  which of them runs a model; pure
 //! allowed_arguments  the engine arguments that a deployment may give; pure
+//! probe      asks an engine for its version, flags, architectures and parsers
+//! recipes    the settings that a family of models needs; pure
+//! assessment predicts how an engine would fare with a model; pure
+//! inspection gives a coordinator that prediction
 //! flags      the flags with which an engine starts for a model; pure
 //! sizing     the memory of a model on each GPU of an engine; pure
 //! guard      the process that starts an engine and ends everything that the engine leaves behind
@@ -16,6 +20,7 @@
 //! crash_watch  which request may have crashed an engine
 //! log_reader the lines of logs for admins
 //! preflight  whether an engine could start on this machine
+//! trial      starts an engine for `helixflow check`
 //! error      why an engine did not compute a request
 //! client     HTTP requests and streams of events
 //! dialect    the request and response formats of each kind of engine; pure
@@ -35,6 +40,7 @@
 //! zmq        receives those messages
 //! engine     the backend of a replica
 //! plan       the command, environment and files of an engine for a shard; pure
+//! gpu_check  whether an engine can use the GPUs of its replica; pure
 //! launch     carries out that plan
 //! placeholders  the values in an engine's command; pure
 //! rank       an engine as a rank of a group
@@ -58,6 +64,7 @@
 mod adapters;
 mod allowed_arguments;
 mod api_key;
+mod assessment;
 mod bias;
 mod chat;
 mod choice;
@@ -72,8 +79,10 @@ mod engine_log;
 mod error;
 mod flags;
 mod generation;
+mod gpu_check;
 mod guard;
 mod handshake;
+mod inspection;
 mod interface;
 mod invocation;
 mod kv_cache;
@@ -88,12 +97,14 @@ mod partial_tokens;
 mod placeholders;
 mod plan;
 mod preflight;
+mod probe;
 mod process;
 mod process_table;
 mod prompt_json;
 mod queue;
 mod rank;
 mod readiness;
+mod recipes;
 mod redaction;
 mod routes;
 mod schema_check;
@@ -108,10 +119,12 @@ mod start_turns;
 mod token_names;
 mod traffic;
 mod transfer;
+mod trial;
 mod user;
 mod zmq;
 
-pub use config::{EngineConfig, RendererChoice};
+pub(crate) use assessment::{Assessment, Candidate};
+pub use config::{EngineConfig, RendererChoice, VersionArguments, VersionRange};
 pub(crate) use config::{check_engines, read_engines};
 pub use container::LabelledContainers;
 pub(crate) use container::{INFINIBAND, remove_containers};
@@ -122,6 +135,8 @@ pub(crate) use launch::{AttachedEngines, Launched};
 pub(crate) use log_reader::LogReader;
 pub(crate) use plan::{InputTraits, LaunchRequest};
 pub(crate) use rank::EngineRank;
+pub use recipes::{SHIPPED_RECIPES, shipped_recipes};
 pub(crate) use selection::EngineChoice;
 pub(crate) use sleep::SleepSwitch;
+pub(crate) use trial::try_engines;
 pub use user::{DEFAULT_ENGINE_USER, EngineUser};

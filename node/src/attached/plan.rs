@@ -123,20 +123,13 @@ pub(super) fn plan(
         share: shard.shared_gpu().map(|(_, share)| share),
         free: resources.free,
     };
-    let mut arguments = config.command(spec.task(), &values)?;
-    arguments.extend(parsers::arguments(config, spec, &shard.input));
-    arguments.extend(config.sleep_arguments.iter().filter(|_| spec.launch.sleep).cloned());
-    arguments.extend(sleep_fraction(config, spec, &arguments));
+    let arguments = arguments(config, spec, &shard.input, &values, resources.transfer)?;
     let routes = [spec.launch.sleep.then_some(VLLM_ROUTES), spec.launch.lora.map(|_| VLLM_LORA_ROUTES)];
     let routes = routes
         .into_iter()
         .flatten()
         .filter(|_| !config.is_sglang())
         .map(|(name, value)| (name.to_owned(), value.to_owned()));
-    arguments.extend(spec.launch.lora.into_iter().flat_map(|limits| lora_arguments(config, limits)));
-    arguments.extend(resources.transfer.into_iter().flat_map(Transfer::arguments));
-    // A deployment's arguments get no placeholders, which would reveal the engine's key.
-    arguments.extend_from_slice(&spec.launch.engine_args);
     let interface = resources.place.and_then(|place| place.interface.as_ref());
     let network = interface.into_iter().flat_map(Interface::variables);
     let rank = interface.map(|_| format!("-rank{}", values.rank)).unwrap_or_default();
@@ -153,6 +146,25 @@ pub(super) fn plan(
         readable: shard.model.clone(),
         log_stem: format!("{}-{}{rank}", config.name, served_name(&spec.id).replace('/', "-")),
     })
+}
+
+/// Returns the program and its arguments, or the name of an unknown placeholder.
+pub(super) fn arguments(
+    config: &EngineConfig,
+    spec: &ModelSpec,
+    input: &InputTraits,
+    values: &Placeholders,
+    transfer: Option<Transfer>,
+) -> Result<Vec<String>, String> {
+    let mut arguments = config.command(spec.task(), values)?;
+    arguments.extend(parsers::arguments(config, spec, input));
+    arguments.extend(config.sleep_arguments.iter().filter(|_| spec.launch.sleep).cloned());
+    arguments.extend(sleep_fraction(config, spec, &arguments));
+    arguments.extend(spec.launch.lora.into_iter().flat_map(|limits| lora_arguments(config, limits)));
+    arguments.extend(transfer.into_iter().flat_map(Transfer::arguments));
+    // A deployment's arguments get no placeholders, which would reveal the engine's key.
+    arguments.extend_from_slice(&spec.launch.engine_args);
+    Ok(arguments)
 }
 
 /// Returns the memory limit of a vLLM that can sleep. Since 0.34 it would take all free memory, and need the same again when it wakes
@@ -189,6 +201,7 @@ mod tests {
     use helixflow_model::{Bytes, DeviceKind, GpuTraits, ModelProfile, Parallelism, Requirements};
 
     use super::*;
+    use crate::attached::recipes::{Adapted, EngineSite};
     use crate::device::DeviceAllocator;
 
     fn key() -> EngineKey {
@@ -212,6 +225,7 @@ mod tests {
         place: Option<&RankPlace>,
     ) -> LaunchPlan {
         let config = EngineConfig { gpus: 2, ..EngineConfig::known(engine).unwrap().remove(0) };
+        let Adapted { config, .. } = EngineSite { config: &config, facts: None, gpu: "" }.adapt(spec);
         let traits = GpuTraits { kind: DeviceKind::Nvidia, features: [].into() };
         let allocator =
             DeviceAllocator::new(["GPU-a", "GPU-b"].map(|id| (id.parse().unwrap(), traits.clone(), None)));

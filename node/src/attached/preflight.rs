@@ -21,8 +21,13 @@ const MIN_TOOLKIT: (u32, u32) = (12, 9);
 const CDI_FOLDERS: [&str; 2] = ["/etc/cdi", "/var/run/cdi"];
 
 impl EngineConfig {
-    /// Checks the key file, and the program or the container of the engine.
-    pub(crate) fn check_installed(&self, disk: &dyn Disk, view: &EngineView<'_>, report: &mut MachineReport) {
+    /// Checks the key file, and the program or the container of the engine. Returns whether they are usable.
+    pub(crate) fn check_installed(
+        &self,
+        disk: &dyn Disk,
+        view: &EngineView<'_>,
+        report: &mut MachineReport,
+    ) -> bool {
         let named = |text: String| format!("engine {}: {text}", self.name);
         let key = self.api_key_file.iter().try_for_each(|file| {
             EngineKey::read(disk, file)
@@ -38,11 +43,13 @@ impl EngineConfig {
                 .map(|program| self.check_program(program, view, &mut warnings))
                 .transpose(),
         });
+        let is_installed = found.is_ok();
         match found {
             Ok(found) => report.passed.extend(found.map(named)),
             Err(problem) => report.problems.push(named(problem)),
         }
         report.warnings.extend(warnings.into_iter().map(named));
+        is_installed
     }
 
     fn check_program(
@@ -90,7 +97,7 @@ impl EngineConfig {
         runtime
             .call(&["ps", "--quiet", "--filter=label=helixflow.node"])
             .map_err(|error| format!("{error}; install it, and run `systemctl enable --now {unit}`"))?;
-        if runtime.call(&["image", "inspect", "--format={{.Id}}", image]).is_err() {
+        if runtime.image_id(image).is_none() {
             warnings.push(format!("the first replica must wait for its image: run `{command} pull {image}`"));
         }
         let has_files =

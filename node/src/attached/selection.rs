@@ -54,6 +54,15 @@ pub(super) enum EngineRefusal {
         "only a vLLM or SGLang that the node starts can have prefill replicas, for a model that generates text on one node: remove `prefill`"
     )]
     NoRoles,
+    #[error(
+        "the engine {0} may not run the code of a repository: set `allow_remote_code = true` for it in the nodes' configuration"
+    )]
+    RemoteCode(String),
+    #[error(
+        "its code is trusted at {trusted}, but the model is at {actual}: read the changes and trust that revision, or name the trusted one \
+         after `@`"
+    )]
+    OtherRevision { trusted: String, actual: String },
 }
 
 /// Returns the engine that a model requires, or else the first that serves it; `None` for the built-in one.
@@ -169,7 +178,17 @@ fn check_sizes(engine: &EngineConfig, sizes: Parallelism) -> Result<(), EngineRe
 }
 
 fn check_arguments(engine: &EngineConfig, spec: &ModelSpec) -> Result<(), EngineRefusal> {
-    allowed_arguments::check(engine, spec)
+    match spec.launch.trust_remote_code.as_deref() {
+        Some(_) if !engine.allow_remote_code => return Err(EngineRefusal::RemoteCode(engine.name.clone())),
+        Some(trusted) if trusted != spec.code_revision() => {
+            return Err(EngineRefusal::OtherRevision {
+                trusted: trusted.to_owned(),
+                actual: spec.code_revision().to_owned(),
+            });
+        }
+        _ => {}
+    }
+    allowed_arguments::check(engine, &spec.launch, spec.gpus)
         .map_err(|refusal| EngineRefusal::Argument(engine.name.clone(), refusal))
 }
 

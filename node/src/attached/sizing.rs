@@ -1,13 +1,13 @@
 //! The memory of a model on each GPU, as vLLM and SGLang allocate it with their flags. Pure.
 
 use helixflow_model::{
-    Bytes, CacheSplit, GpuScaling, GpuSizing, KvProfile, ModelLayout, ModelSpec, Permille, ReserveTier,
-    TensorSplit,
+    Bytes, CacheSplit, EngineVersion, GpuScaling, GpuSizing, KvProfile, ModelLayout, ModelSpec, Permille,
+    ReserveTier, TensorSplit,
 };
 
 use super::config::EngineConfig;
 use super::dialect::Dialect;
-use super::flags::{self, EngineFlags, MEMORY_FRACTION};
+use super::flags::{self, EngineFlags, MAX_MODEL_LEN, MEMORY_FRACTION};
 use super::placeholders::SHARE_FRACTION;
 
 const MIB: u64 = 1 << 20;
@@ -18,6 +18,10 @@ pub(super) const VLLM_FRACTION: f64 = 0.92;
 const VLLM_RESERVE: u64 = 2 * GIB;
 /// vLLM's default tokens of a batch, for GPUs from a number of GiB on.
 const VLLM_BATCHES: [(u64, u32); 2] = [(0, 2048), (70, 8192)];
+/// The first vLLM that takes all free memory by default, apart from the peak that it has measured and a margin.
+const VLLM_MEASURES: EngineVersion = EngineVersion([0, 34, 0]);
+/// An allowance for that margin and for the CUDA context in MiB, for the same GPUs. The margin is 1 GiB, or three quarters of the peak.
+const VLLM_MARGINS: [u64; 2] = [1536, 4096];
 /// SGLang's reserve in MiB for GPUs from a number of GiB on. It follows from the default sizes of prefill chunks and CUDA graphs.
 const SGLANG_TIERS: [(u64, u64); 4] = [(0, 4112), (20, 7488), (60, 14_336), (160, 26_624)];
 /// SGLang's further reserve for each GPU of a replica.
@@ -50,18 +54,31 @@ impl EngineReserve {
             (false, _) => {
                 let batch = |default| flags.number::<u32>(&["--max-num-batched-tokens"]).unwrap_or(default);
                 // Asynchronous scheduling has two batches in flight.
-                let tiers = VLLM_BATCHES.map(|(from, tokens)| ReserveTier {
-                    in_flight_tokens: batch(tokens).saturating_mul(2),
-                    ..tier(from)
-                });
+                let measures = measures_memory(config, spec, flags);
+                let tiers =
+                    VLLM_BATCHES.into_iter().zip(VLLM_MARGINS).map(|((from, tokens), margin)| ReserveTier {
+                        in_flight_tokens: batch(tokens).saturating_mul(2),
+                        reserve: Bytes(if measures { margin * MIB } else { 0 }),
+                        ..tier(from)
+                    });
                 Self {
-                    usable: fraction.unwrap_or(VLLM_FRACTION),
-                    tiers: tiers.into(),
+                    usable: fraction.unwrap_or(if measures { 1.0 } else { VLLM_FRACTION }),
+                    tiers: tiers.collect(),
                     by_gpus: |gpus| gpus.min(2) * VLLM_RESERVE,
                 }
             }
         }
     }
+}
+
+/// Returns whether vLLM sizes its cache by the free memory. Sleep, a share and some KV connectors give it a fraction instead.
+fn measures_memory(config: &EngineConfig, spec: &ModelSpec, flags: &EngineFlags<'_>) -> bool {
+    let has_fraction = flags.value(&MEMORY_FRACTION).is_some()
+        || spec.gpus.is_some_and(|gpus| gpus.share() < Permille::WHOLE);
+    config.dialect == Dialect::Vllm
+        && config.version >= Some(VLLM_MEASURES)
+        && config.needs_gpu()
+        && !(has_fraction || spec.launch.sleep || spec.launch.prefill.is_some())
 }
 
 /// Returns the sizing, without the conversations that the coordinator chooses; `None` if the engine's use of memory is unknown.
@@ -95,6 +112,8 @@ pub(super) fn sizing(config: &EngineConfig, spec: &ModelSpec, layout: &ModelLayo
         usable: Permille::clamped((usable * 1000.0).round() as u32),
         tiers,
         sequences: flags::sequences(config, spec),
+        fits_context: measures_memory(config, spec, &flags)
+            && flags.value(&[MAX_MODEL_LEN]) == Some("{context}"),
         ..GpuSizing::default()
     })
 }
@@ -104,9 +123,10 @@ fn has_32_bits(flags: &EngineFlags<'_>) -> bool {
     matches!(flags.value(&["--dtype"]), Some("float32" | "float"))
 }
 
-/// Returns the bytes of all weights once they are loaded.
+/// Returns the bytes of the weights on the GPUs once they are loaded.
 fn weights(spec: &ModelSpec, layout: &ModelLayout, flags: &EngineFlags<'_>) -> u64 {
-    let stored = spec.effective_profile().weights.0;
+    let on_host = spec.recipe.as_ref().map_or(0, |recipe| recipe.host_memory.0);
+    let stored = spec.effective_profile().weights.0.saturating_sub(on_host);
     if layout.value_bytes == 0 {
         return stored;
     }

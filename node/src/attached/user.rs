@@ -116,17 +116,22 @@ impl EngineUser {
         Ok(set_thread_res_uid(uid, uid, uid)?)
     }
 
-    /// Creates the user's home directory and grants read access to a model. Returns that directory.
-    ///
-    /// Only files in `weights_dir` are changed. A model elsewhere belongs to the admin, who must make it readable.
-    pub(super) fn prepare(&self, data_dir: &Path, weights_dir: &Path, model: &Path) -> io::Result<PathBuf> {
+    /// Creates the user's home directory, and returns it.
+    pub(super) fn prepare_home(&self, data_dir: &Path) -> io::Result<PathBuf> {
         if !geteuid().is_root() && geteuid().as_raw() != self.uid {
             return Err(io::Error::other(format!(
                 "only root can start an engine as {}: run the node as root, or remove engine_user",
                 self.name
             )));
         }
-        let home = self.create_home(&data_dir.canonicalize()?)?;
+        self.create_home(&data_dir.canonicalize()?)
+    }
+
+    /// Creates the user's home directory and grants read access to a model. Returns that directory.
+    ///
+    /// Only files in `weights_dir` are changed. A model elsewhere belongs to the admin, who must make it readable.
+    pub(super) fn prepare(&self, data_dir: &Path, weights_dir: &Path, model: &Path) -> io::Result<PathBuf> {
+        let home = self.prepare_home(data_dir)?;
         if let (Ok(weights_dir), Some(parent)) = (weights_dir.canonicalize(), model.parent()) {
             // The other parts of a GGUF file are beside the first one.
             let parent = parent.canonicalize()?;

@@ -11,7 +11,7 @@ use helixflow_engine::safetensors::{SafetensorsFile, SafetensorsModel};
 use helixflow_engine::tensors::TensorSource;
 use helixflow_model::{
     AdapterTraits, ArchitectureName, Bytes, InspectedModel, KvProfile, LaunchOptions, LayerRange, ModelId,
-    ModelProfile, ModelSpec, ModelTask, Quantization, Requirements,
+    ModelProfile, ModelSpec, ModelTask, ModelTraits, Quantization, Requirements,
 };
 
 use super::DescribeError;
@@ -93,6 +93,7 @@ pub(super) fn gguf(
                 gpu_refusal: None,
                 adapter: None,
                 layout: None,
+                traits: None,
                 notes,
             });
         }
@@ -107,6 +108,7 @@ pub(super) fn gguf(
             gpu_refusal,
             adapter: None,
             layout: None,
+            traits: None,
             notes,
         });
     }
@@ -115,7 +117,15 @@ pub(super) fn gguf(
     let inferred = ModelSpec { profile: None, ..spec.clone() }.effective_profile();
     spec.profile =
         spec.profile.filter(|profile| !has_chunks || profile.can_be_split != inferred.can_be_split);
-    Ok(InspectedModel { spec, built_in: Ok(None), gpu_refusal, notes, adapter: None, layout: None })
+    Ok(InspectedModel {
+        spec,
+        built_in: Ok(None),
+        gpu_refusal,
+        notes,
+        adapter: None,
+        layout: None,
+        traits: None,
+    })
 }
 
 /// The built-in engine needs the node's tokenizer.
@@ -131,6 +141,7 @@ pub(super) struct FolderContents {
     shape: ModelShape,
     built_in: Result<BuiltInModel, String>,
     quantization: Option<Quantization>,
+    traits: ModelTraits,
 }
 
 impl FolderContents {
@@ -150,17 +161,18 @@ impl FolderContents {
         if let Some(problem) = problem.filter(|_| shape.task == ModelTask::Generate) {
             shape.notes.push(format!("only an attached engine can render its chats: {problem}"));
         }
+        let traits = super::traits::read(small, &headers, &input);
         let tensors = SafetensorsModel::new(small, headers, quantization.unwrap_or_default());
         let built_in = tensors.map_err(|error| with_causes(&error)).and_then(|tensors| {
             let built_in =
                 BuiltInModel::check(&tensors, tensors.weight_bytes(), tensors.outside_layers_bytes());
             built_in.map_err(|error| with_causes(&error))
         });
-        Ok(Self { shape, built_in: with_tokenizer(built_in, &input), quantization })
+        Ok(Self { shape, built_in: with_tokenizer(built_in, &input), quantization, traits })
     }
 
     pub(super) fn into_model(self, weights: ModelWeights) -> InspectedModel {
-        let Self { mut shape, built_in, quantization } = self;
+        let Self { mut shape, built_in, quantization, traits } = self;
         if let Ok(BuiltInModel { layers, context, .. }) = &built_in {
             (shape.layers, shape.context) = (*layers, shape.context.min(*context));
         }
@@ -178,6 +190,7 @@ impl FolderContents {
             built_in: built_in.map(|built_in| Some(built_in.profile)),
             notes: shape.notes,
             layout: shape.layout,
+            traits: Some(traits),
             adapter: None,
         }
     }
@@ -218,6 +231,7 @@ fn spec(
         gpus: None,
         launch: Default::default(),
         sizing: None,
+        recipe: None,
         parallelism: None,
     }
 }

@@ -4,6 +4,7 @@
 mod adapter;
 mod inspect;
 mod shape;
+mod traits;
 
 use std::path::Path;
 

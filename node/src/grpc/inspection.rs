@@ -1,9 +1,11 @@
 //! `InspectionService`: tells a coordinator what a model on the hub is, and which engine this node would run it with.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use helixflow_actors::with_causes;
 use helixflow_model::Bytes;
+use helixflow_proto::context::CallContext;
 use helixflow_proto::convert::{model_from_wire, parse_quantization};
 use helixflow_proto::error::{Reason, invalid_argument, status};
 use helixflow_proto::v1::inspection_service_server::InspectionService;
@@ -11,13 +13,15 @@ use helixflow_proto::v1::{FindEngineRequest, FoundEngine, InspectModelRequest, I
 use tokio::sync::Semaphore;
 use tonic::{Request, Response, Status};
 
-use crate::attached::{AttachedEngines, EngineChoice};
+use crate::attached::{Assessment, AttachedEngines, Candidate, EngineChoice};
 use crate::describe::describe_on_hub;
 use crate::weights::{FetchSettings, HubName};
 
 /// Models that are inspected at the same time; each has its tokenizer and its headers in memory. Further calls wait until their
 /// deadline.
 const MAX_INSPECTIONS: usize = 8;
+/// The time that a coordinator needs for the rest of its call, after the node has waited for an engine.
+const RESPONSE_TIME: Duration = Duration::from_secs(1);
 
 /// The gRPC service that coordinators call before a model is added.
 pub(crate) struct InspectionGrpcService {
@@ -54,15 +58,34 @@ impl InspectionService for InspectionGrpcService {
         &self,
         request: Request<FindEngineRequest>,
     ) -> Result<Response<FoundEngine>, Status> {
-        let FindEngineRequest { model, details, layout } = request.into_inner();
+        let deadline =
+            CallContext::of(&request).ok().and_then(|context| context.deadline?.checked_sub(RESPONSE_TIME));
+        let FindEngineRequest { model, details, layout, traits, recipes, stores_recipes } =
+            request.into_inner();
         let (spec, layout) = (model_from_wire(model, details)?, layout.map(TryInto::try_into).transpose()?);
+        let traits = traits.map(Into::into);
+        let recipes =
+            stores_recipes.then(|| recipes.into_iter().map(|(name, recipe)| (name, recipe.into())).collect());
+        let model = Candidate {
+            spec: &spec,
+            layout: layout.as_ref(),
+            traits: traits.as_ref(),
+            recipes: recipes.as_ref(),
+        };
         let EngineChoice { name, refusal, refuses_arguments, gpus } = self.engines.choose(&spec);
+        let Assessment { refusal: late_refusal, objections, notes, recipe, tuning, command, sizing } =
+            self.engines.assess(model, deadline).await;
         Ok(Response::new(FoundEngine {
             name: name.unwrap_or_default(),
-            refusal: refusal.unwrap_or_default(),
+            refusal: refusal.or(late_refusal).unwrap_or_default(),
             refuses_arguments,
-            sizing: layout.and_then(|layout| self.engines.size(&spec, &layout)).map(Into::into),
+            sizing: sizing.map(Into::into),
             memory_bytes: gpus.map(|gpus| self.gpu_memory.0.saturating_mul(gpus as u64)),
+            objection: objections.join("\n"),
+            notes,
+            recipe: recipe.map(Into::into),
+            tuning: Some(tuning.into()),
+            command,
         }))
     }
 }

@@ -6,14 +6,14 @@ use std::ffi::OsStr;
 use std::io;
 use std::path::Path;
 
-use helixflow_env::Disk;
-use helixflow_model::{DeviceKind, GpuInfo};
+use helixflow_env::Env;
+use helixflow_model::{DeviceKind, GpuInfo, InspectedModel};
 use rustix::fs::{Access, access};
 use rustix::process::geteuid;
 use rustix::process::{Resource, getrlimit};
 
 use crate::attached::EngineUser;
-use crate::attached::{INFINIBAND, Interface};
+use crate::attached::{INFINIBAND, Interface, try_engines};
 use crate::config::NodeConfig;
 use crate::device::{DriverProgram, Timeouts, probe_drivers};
 use crate::weights::{FetchSettings, HubAccess, hub_access};
@@ -37,7 +37,9 @@ pub(crate) struct EngineView<'a> {
     /// The node's `PATH`.
     pub(crate) path: &'a OsStr,
     /// `None` if the engines have the credentials of this process, or it cannot take theirs.
-    user: Option<EngineUser>,
+    pub(crate) user: Option<EngineUser>,
+    /// The GPU on which engines are tried.
+    pub(crate) gpu: Option<&'a GpuInfo>,
     pub(crate) has_nvidia_gpus: bool,
 }
 
@@ -61,12 +63,13 @@ impl EngineView<'_> {
 /// Checks the machine, and changes nothing. `path` is the `PATH` that the node will have. A service has no token from this environment.
 pub async fn check_machine(
     config: &NodeConfig,
-    disk: &dyn Disk,
+    env: &Env,
     path: &OsStr,
     is_service: bool,
     drivers: DriverProgram,
+    model: Option<&InspectedModel>,
 ) -> MachineReport {
-    let mut report = MachineReport::default();
+    let (mut report, disk) = (MachineReport::default(), env.disk.as_ref());
     let user = config.engine_user.as_deref().map(EngineUser::find).transpose();
     let user = user.unwrap_or_else(|error| {
         report.problems.push(error.to_string());
@@ -74,13 +77,16 @@ pub async fn check_machine(
     });
     let (gpus, errors) = probe_drivers(drivers, Timeouts::DEFAULT, config.requires_gpus()).await;
     let has_nvidia_gpus = gpus.iter().any(|gpu| gpu.kind == DeviceKind::Nvidia);
-    let view = EngineView { path, user: user.filter(|_| geteuid().is_root()), has_nvidia_gpus };
+    let view =
+        EngineView { path, user: user.filter(|_| geteuid().is_root()), gpu: gpus.first(), has_nvidia_gpus };
     let started = || config.engines.iter().filter(|engine| engine.address.is_none());
     let on_machine = started().any(|engine| engine.image.is_none());
     if started().next().is_some() {
         check_devices(&gpus, on_machine.then_some(&view), &mut report);
     }
-    config.engines.iter().for_each(|engine| engine.check_installed(disk, &view, &mut report));
+    let installed: Vec<_> =
+        config.engines.iter().filter(|engine| engine.check_installed(disk, &view, &mut report)).collect();
+    try_engines(&installed, env, &view, model, &mut report).await;
     report.problems.extend(errors);
     check_network(config, is_service, &mut report);
     let mut settings = config.fetch_settings();

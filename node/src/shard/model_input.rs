@@ -31,9 +31,9 @@ pub(crate) struct ModelInput {
     text: Result<Arc<ModelText>, String>,
     /// For the sampling parameters that a request leaves unset.
     pub(super) sampling: DefaultSampling,
-    takes_images: bool,
+    pub(crate) takes_images: bool,
     /// Whether `tokenizer_config.json` describes the format of answers, so that an engine needs no parser for the family.
-    has_response_template: bool,
+    pub(crate) has_response_template: bool,
 }
 
 impl From<ModelText> for ModelInput {

@@ -85,6 +85,8 @@ struct EntryFields {
     profile: Option<ModelProfile>,
     #[serde(skip)]
     parallelism: Option<helixflow_model::Parallelism>,
+    #[serde(skip)]
+    recipe: Option<Box<helixflow_model::VersionRecipe>>,
     #[serde(default)]
     files: Vec<FolderFile>,
     #[serde(skip)]

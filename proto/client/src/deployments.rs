@@ -1,9 +1,11 @@
 //! Deployments and their rollouts.
 
+use std::collections::BTreeMap;
+
 use helixflow_proto::v1::deployment_service_client::DeploymentServiceClient;
 use helixflow_proto::v1::{
     ApplyDeploymentsRequest, ApplyDeploymentsResponse, DeploymentStatus, ListDeploymentsRequest,
-    RollBackDeploymentRequest,
+    ListRecipesRequest, Recipe, RollBackDeploymentRequest, SetRecipeRequest,
 };
 
 use crate::retry::CallKind;
@@ -26,6 +28,20 @@ impl Client {
         let call =
             async |channel, request| DeploymentServiceClient::new(channel).list_deployments(request).await;
         Ok(self.call(ListDeploymentsRequest::default(), CallKind::ReadOnly, call).await?.0.deployments)
+    }
+
+    /// Returns the recipes that admins have added, by their names.
+    pub async fn recipes(&self) -> Result<BTreeMap<String, Recipe>, ClientError> {
+        let call = async |channel, request| DeploymentServiceClient::new(channel).list_recipes(request).await;
+        Ok(self.call(ListRecipesRequest {}, CallKind::ReadOnly, call).await?.0.recipes)
+    }
+
+    /// Adds or replaces a recipe, or removes it with `None`. Returns whether that changed anything.
+    pub async fn set_recipe(&self, name: &str, recipe: Option<Recipe>) -> Result<bool, ClientError> {
+        let call = async |channel, request| DeploymentServiceClient::new(channel).set_recipe(request).await;
+        let request = SetRecipeRequest { name: name.to_owned(), recipe };
+        // Setting the same recipe again changes nothing.
+        Ok(self.call(request, CallKind::NumberedWrite, call).await?.0.has_changed)
     }
 
     /// Starts a rollout to the previous version of a deployment, and returns that version.

@@ -302,6 +302,12 @@ impl DeploymentSpec {
             require(name.as_ref().is_none_or(|name| is_text(name, 64)), key, "use a name of 1 to 64 bytes")?;
         }
         check_argument_sizes("engine_args", &launch.engine_args)?;
+        let is_revision = |text: &String| {
+            matches!(text.len(), 40 | 64)
+                && text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
+        };
+        let problem = "name the whole commit whose code you trust: `helixflow model add --dry-run` shows it";
+        require(launch.trust_remote_code.as_ref().is_none_or(is_revision), "trust_remote_code", problem)?;
         self.check_prefill_limits()?;
         require(regions.len() <= MAX_REGIONS, "regions", format!("use at most {MAX_REGIONS}"))?;
         check_labels(node_selector).map_err(|problem| InvalidSetting::new("node_selector", problem))?;

@@ -32,6 +32,7 @@ impl ModelSpec {
             gpus: None,
             launch: LaunchOptions::default(),
             sizing: None,
+            recipe: None,
             parallelism: None,
         }
     }

@@ -48,6 +48,9 @@ pub struct GpuSizing {
     pub conversations: u32,
     /// The length of each of them in tokens, unless the context is shorter.
     pub conversation_tokens: u32,
+    /// Whether the engine fits the context to the memory that it measures. The version's context is then only an upper limit.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub fits_context: bool,
 }
 
 /// The memory on each GPU at one tensor-parallel size.

@@ -1,6 +1,6 @@
 //! The description of a model from its files, before an engine and a context length are chosen for a cluster.
 
-use crate::{AdapterTraits, ModelLayout, ModelProfile, ModelSpec, ModelTask};
+use crate::{AdapterTraits, ModelLayout, ModelProfile, ModelSpec, ModelTask, ModelTraits};
 
 /// A model whose small files and headers were read.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -17,6 +17,8 @@ pub struct InspectedModel {
     pub layout: Option<ModelLayout>,
     /// Present for a LoRA adapter, of whose `spec` only the files count.
     pub adapter: Option<AdapterTraits>,
+    /// Present for a model in safetensors files.
+    pub traits: Option<ModelTraits>,
 }
 
 impl From<ModelSpec> for InspectedModel {
@@ -30,7 +32,15 @@ impl From<ModelSpec> for InspectedModel {
         } else {
             Err(format!("it does not support the architecture {}", spec.architecture))
         };
-        Self { spec, built_in, gpu_refusal: None, notes: Vec::new(), layout: None, adapter: None }
+        Self {
+            spec,
+            built_in,
+            gpu_refusal: None,
+            notes: Vec::new(),
+            layout: None,
+            adapter: None,
+            traits: None,
+        }
     }
 }
 

@@ -26,6 +26,9 @@ pub struct LaunchOptions {
     /// Whether these are the options of those replicas.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_prefill: bool,
+    /// The revision of the model at which the engine may run the repository's code.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub trust_remote_code: Option<String>,
 }
 
 impl LaunchOptions {

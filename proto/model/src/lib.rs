@@ -7,6 +7,7 @@ mod adapter;
 mod cache_report;
 mod deployment;
 mod deprecated;
+mod engine_version;
 mod fixtures;
 mod gpu_request;
 mod gpu_sizing;
@@ -15,11 +16,13 @@ mod inventory;
 mod launch_options;
 mod model_profile;
 mod model_spec;
+mod model_traits;
 mod parallelism;
 mod placement;
 mod power;
 mod prefill;
 mod priority;
+mod recipe;
 mod region_status;
 mod report;
 mod requirements;
@@ -33,6 +36,7 @@ pub use deprecated::{
     BoardAssessment, BoardId, BoardInfo, BoardLimits, BoardReading, BoardReport, BoardStanding, BoardTraits,
     Duty, LegacyArchitecture as Architecture, ReplicaAssignment, ReplicaPhase, ReplicaReport, Sensed,
 };
+pub use engine_version::EngineVersion;
 pub use gpu_request::{GpuRequest, InvalidGpuRequest};
 pub use gpu_sizing::{CacheSplit, GpuSizing, ModelLayout, ReserveTier, TensorSplit};
 pub use helixflow_base::*;
@@ -44,11 +48,13 @@ pub use inventory::{
 pub use launch_options::LaunchOptions;
 pub use model_profile::{KvProfile, ModelProfile};
 pub use model_spec::{FolderFile, ModelSource, ModelSpec, NumericsClass, WeightChunk};
+pub use model_traits::ModelTraits;
 pub use parallelism::{Parallelism, ParallelismRequest};
 pub use placement::{Fence, GroupAssignment, RankNode, ShardAssignment, ShardPhase};
 pub use power::{EFFICIENT_CLOCK, PowerDemand, PowerReport, PowerScope, PowerSupply, relative_draw};
 pub use prefill::{PrefillOptions, PrefillScaling, ReplicaRole, decode_model_id, prefill_pool_id};
 pub use priority::{InvalidPriority, Priority};
+pub use recipe::{Recipe, RecipeSettings, Tuning, VersionRecipe};
 pub use region_status::RegionStatus;
 pub use report::{
     FailedAttempts, GpuAssessment, GpuReport, NodeReport, ProcessReport, RankReport, RequestCounts,

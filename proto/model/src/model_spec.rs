@@ -150,6 +150,9 @@ pub struct ModelSpec {
     /// The parallel sizes, unless tensor parallelism on one node is all. `gpus` is then the number on each node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub parallelism: Option<Parallelism>,
+    /// The recipe that applied when the version was added.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub recipe: Option<Box<crate::VersionRecipe>>,
 }
 
 impl ModelSpec {
@@ -182,6 +185,14 @@ impl ModelSpec {
     /// Returns the part of [`Self::memory`] that is the KV cache.
     pub fn kv_memory(&self) -> Bytes {
         Bytes(self.memory.0.saturating_sub(self.effective_profile().weights.0))
+    }
+
+    /// Returns the revision that an admin names to trust its code: its commit on the hub, or else the hash of its files.
+    pub fn code_revision(&self) -> &str {
+        match self.sources.first() {
+            Some(ModelSource::Hf { revision, .. }) => revision,
+            _ => &self.sha256,
+        }
     }
 
     /// Returns whether its files are safetensors.

@@ -75,7 +75,7 @@ const TABLE: [Row; 40] = [
     row("helixflow.v1.OperationsService", &[Node], &["ListUnreadyModels"]),
     row("helixflow.v1.EngineLogService", &[Coordinator], &["Read"]),
     row("helixflow.v1.ModelService", &[Operator], &["Describe"]),
-    row("helixflow.v1.DeploymentService", &[Operator], &["ApplyDeployments", "ListDeployments", "RollBackDeployment"]),
+    row("helixflow.v1.DeploymentService", &[Operator], &["ApplyDeployments", "ListDeployments", "RollBackDeployment", "SetRecipe", "ListRecipes"]),
     row("helixflow.v1.IdentityService", &[Anonymous, Operator], &["Join"]),
     row("helixflow.v1.IdentityService", HOLDERS_OF_CERTIFICATES, &["Renew", "WatchTrust"]),
     row("helixflow.v1.IdentityService", &[Operator, Coordinator], &["CreateJoinToken"]),

@@ -184,12 +184,22 @@ impl TryFrom<v1::Parallelism> for Parallelism {
 
 impl From<LaunchOptions> for v1::LaunchOptions {
     fn from(
-        LaunchOptions { engine_args, tool_call_parser, reasoning_parser, sleep, lora, prefill, is_prefill }: LaunchOptions,
+        LaunchOptions {
+            engine_args,
+            tool_call_parser,
+            reasoning_parser,
+            sleep,
+            lora,
+            prefill,
+            is_prefill,
+            trust_remote_code,
+        }: LaunchOptions,
     ) -> Self {
         Self {
             engine_args,
             tool_call_parser: tool_call_parser.unwrap_or_default(),
             reasoning_parser: reasoning_parser.unwrap_or_default(),
+            trust_remote_code: trust_remote_code.unwrap_or_default(),
             is_prefill,
             prefill: prefill.map(|PrefillOptions { gpus, engine_args, lease_s }| v1::PrefillOptions {
                 gpu_thousandths: gpus.map_or(0, GpuRequest::thousandths),
@@ -216,12 +226,14 @@ impl From<v1::LaunchOptions> for LaunchOptions {
             lora,
             prefill,
             is_prefill,
+            trust_remote_code,
         }: v1::LaunchOptions,
     ) -> Self {
         Self {
             engine_args,
             tool_call_parser: given(tool_call_parser),
             reasoning_parser: given(reasoning_parser),
+            trust_remote_code: given(trust_remote_code),
             is_prefill,
             prefill: prefill.map(|v1::PrefillOptions { gpu_thousandths, engine_args, lease_s }| {
                 PrefillOptions {

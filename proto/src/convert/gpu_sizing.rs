@@ -66,7 +66,8 @@ impl TryFrom<v1::ModelLayout> for ModelLayout {
 
 impl From<GpuSizing> for v1::GpuSizing {
     fn from(sizing: GpuSizing) -> Self {
-        let GpuSizing { splits, usable, tiers, sequences, conversations, conversation_tokens } = sizing;
+        let GpuSizing { splits, usable, tiers, sequences, conversations, conversation_tokens, fits_context } =
+            sizing;
         let split = |TensorSplit { gpus, weights, reserve, kv }| v1::TensorSplit {
             gpus,
             weight_bytes: weights.0,
@@ -85,6 +86,7 @@ impl From<GpuSizing> for v1::GpuSizing {
             sequences,
             conversations,
             conversation_tokens,
+            fits_context,
         }
     }
 }
@@ -93,8 +95,15 @@ impl TryFrom<v1::GpuSizing> for GpuSizing {
     type Error = InvalidMessage;
 
     fn try_from(wire: v1::GpuSizing) -> Result<Self, InvalidMessage> {
-        let v1::GpuSizing { splits, usable_permille, tiers, sequences, conversations, conversation_tokens } =
-            wire;
+        let v1::GpuSizing {
+            splits,
+            usable_permille,
+            tiers,
+            sequences,
+            conversations,
+            conversation_tokens,
+            fits_context,
+        } = wire;
         check_sizes("sizing", &splits.iter().map(|split| split.gpus).collect::<Vec<_>>())?;
         if tiers.len() > Self::MAX_ENTRIES {
             return Err(InvalidMessage::new(
@@ -120,6 +129,7 @@ impl TryFrom<v1::GpuSizing> for GpuSizing {
             sequences,
             conversations,
             conversation_tokens,
+            fits_context,
         })
     }
 }

@@ -21,6 +21,7 @@ pub fn model_to_wire(spec: ModelSpec) -> (v1::ModelSpec, Option<v1::ModelDetails
         launch: (!spec.launch.is_empty()).then(|| spec.launch.clone().into()),
         sizing: spec.sizing.clone().map(Into::into),
         parallelism: spec.parallelism.map(|sizes| ParallelismRequest::from(sizes).into()),
+        recipe: spec.recipe.clone().map(|recipe| (*recipe).into()),
     };
     (spec.into(), (details != v1::ModelDetails::default()).then_some(details))
 }
@@ -40,6 +41,7 @@ pub fn model_from_wire(
         launch,
         sizing,
         parallelism,
+        recipe,
     } = details.unwrap_or_default();
     Ok(ModelSpec {
         profile: profile.map(Into::into),
@@ -50,6 +52,7 @@ pub fn model_from_wire(
         launch: launch.unwrap_or_default().into(),
         sizing: sizing.map(TryInto::try_into).transpose()?,
         parallelism: parallelism.map(TryInto::try_into).transpose()?,
+        recipe: recipe.map(|recipe| Box::new(recipe.into())),
         ..spec
     })
 }
@@ -103,6 +106,7 @@ impl TryFrom<v1::ModelSpec> for ModelSpec {
             gpus: None,
             launch: Default::default(),
             sizing: None,
+            recipe: None,
             parallelism: None,
         })
     }
@@ -113,7 +117,9 @@ convert_structs! {
 }
 
 impl From<InspectedModel> for v1::InspectedModel {
-    fn from(InspectedModel { spec, built_in, gpu_refusal, notes, layout, adapter }: InspectedModel) -> Self {
+    fn from(
+        InspectedModel { spec, built_in, gpu_refusal, notes, layout, adapter, traits }: InspectedModel,
+    ) -> Self {
         let (model, details) = model_to_wire(spec);
         Self {
             model: Some(model),
@@ -124,6 +130,7 @@ impl From<InspectedModel> for v1::InspectedModel {
             notes,
             layout: layout.map(Into::into),
             adapter: adapter.map(Into::into),
+            traits: traits.map(Into::into),
         }
     }
 }
@@ -141,6 +148,7 @@ impl TryFrom<v1::InspectedModel> for InspectedModel {
             notes,
             layout,
             adapter,
+            traits,
         } = wire;
         let spec = model_from_wire(model, details)?;
         let built_in =
@@ -151,6 +159,7 @@ impl TryFrom<v1::InspectedModel> for InspectedModel {
             built_in,
             gpu_refusal,
             adapter: adapter.map(Into::into),
+            traits: traits.map(Into::into),
             notes,
             layout: layout.map(TryInto::try_into).transpose()?,
         })
@@ -339,6 +348,7 @@ mod tests {
             gpus: None,
             launch: Default::default(),
             sizing: None,
+            recipe: None,
             parallelism: None,
         }
     }

@@ -36,7 +36,7 @@ fn qwen_3_5() -> Family {
 }
 
 /// Its only tokenizer is `tiktoken.model`, and it has no chat template.
-fn kimi_k3() -> Family {
+pub(super) fn kimi_k3() -> Family {
     let (full, delta): (Vec<u32>, Vec<u32>) =
         (1..=93_u32).partition(|number| number.is_multiple_of(4) || *number == 93);
     let config = json!({

@@ -10,7 +10,7 @@ use super::{Family, MB};
 pub(super) const MLA: u64 = (512 + 64) * 2;
 /// Bytes of a key of the indexer of sparse attention: 128 values in FP8, and one scale.
 const INDEX_KEY: u64 = 128 + 4;
-const TOKENIZER: ByteLevel<'_> =
+pub(super) const TOKENIZER: ByteLevel<'_> =
     ByteLevel::new(&DEEPSEEK, ["<｜begin▁of▁sentence｜>", "<｜end▁of▁sentence｜>"]);
 
 pub(super) fn families() -> Vec<Family> {
@@ -58,7 +58,7 @@ fn deepseek_v3_2() -> Family {
 }
 
 /// Its prompts are built by code, so it has no chat template.
-fn deepseek_v4() -> Family {
+pub(super) fn deepseek_v4() -> Family {
     // 448 values in FP8, 64 rotated ones at 16 bits, and 8 bytes of scales.
     const ENTRY: u64 = 448 + 64 * 2 + 8;
     let ratios = [&[0, 0][..], &[4, 128].repeat(20), &[4, 0]].concat();
@@ -79,7 +79,7 @@ fn deepseek_v4() -> Family {
         .expecting(43, 1_048_576, kv_bytes)
 }
 
-fn glm_5_2() -> Family {
+pub(super) fn glm_5_2() -> Family {
     let indexers = [&["full"; 2][..], &["full", "shared", "shared", "shared"].repeat(19)].concat();
     let config = like_v3(json!({
         "architectures": ["GlmMoeDsaForCausalLM"], "model_type": "glm_moe_dsa", "num_hidden_layers": 78, "hidden_size": 6144,

@@ -31,7 +31,7 @@ const GIF_BASE64: &str = "R0lGODlhAQABAAAA";
 const CHAT_TOKENS: u64 = 77;
 
 /// Writes a model whose name says what it is.
-fn write_model(parent: &Path, name: &str) -> Result<String> {
+pub(crate) fn write_model(parent: &Path, name: &str) -> Result<String> {
     let mut files = tiny_repository();
     let mut config: Value = serde_json::from_slice(&files["config.json"])?;
     let names = ["<unk>", "<s>", "</s>"]

@@ -13,7 +13,7 @@ use helixflow_tests::families::families;
 use helixflow_tests::nvml_stub::nvml_stub;
 use helixflow_tests::program::stdout_of;
 use helixflow_tests::stand_in_hub::{HubFile, StandInHub, TOKEN};
-use helixflow_tests::{binary, python, workspace_root};
+use helixflow_tests::{binary, python, stand_in_facts, workspace_root};
 use serde_json::json;
 
 use crate::models_are_served_by_their_names::repository;
@@ -103,6 +103,7 @@ fn follow_the_page(folder: PathBuf) -> Result<()> {
     hub.publish(MODEL, repository(&model));
     hub.state().gated.push(MODEL.to_owned());
     set_gpus(&folder, 0)?;
+    stand_in_facts::install(&folder, "0.36.0", &[("MiniMaxM2ForCausalLM", "minimax_m2")], "")?;
     let shell = Shell { folder, hub: hub.endpoint.clone() };
     let steps = steps(&fs::read_to_string(workspace_root().join("docs/tutorial.md"))?);
     ensure!(steps.len() >= 10, "{steps:?}");
@@ -135,6 +136,10 @@ fn follow_the_page(folder: PathBuf) -> Result<()> {
             && started.contains("vllm/vllm-openai"),
         "{started}"
     );
+    let questions = fs::read_to_string(shell.folder.join("questions.log"))?;
+    let has_gpu: Vec<bool> = questions.lines().map(|line| line.contains("--gpus=")).collect();
+    ensure!(has_gpu == [false, true], "the node asks once, and `check` on a GPU: {questions}");
+    ensure!(started.contains("--enable-prompt-token-ids"), "{started}");
     a_second_machine_joins_and_an_occupied_gpu_is_left_alone(&shell)
 }
 

@@ -43,7 +43,7 @@ const RED: &str =
 const BLUE: &str =
     "iVBORw0KGgoAAAANSUhEUgAAAAQAAAAECAIAAAAmkwkpAAAAEElEQVR4nGNgYPiPhIjiAACOsw/xs6MvMwAAAABJRU5ErkJggg==";
 
-fn path(variable: &str) -> Result<PathBuf> {
+pub(crate) fn path(variable: &str) -> Result<PathBuf> {
     Ok(std::env::var_os(variable)
         .with_context(|| format!("{variable} is not set: use make verify-vllm"))?
         .into())

@@ -48,6 +48,8 @@ pub(super) struct Entry {
     tool_call_parser: Option<String>,
     #[serde(skip_serializing_if = "is_default")]
     reasoning_parser: Option<String>,
+    #[serde(skip_serializing_if = "is_default")]
+    trust_remote_code: Option<String>,
     #[serde(skip_serializing_if = "is_default", deserialize_with = "list")]
     regions: Vec<String>,
     #[serde(skip_serializing_if = "is_default")]
@@ -231,6 +233,7 @@ impl Entry {
                 sleep: self.sleep.unwrap_or_default(),
                 prefill: prefill_options,
                 is_prefill: false,
+                trust_remote_code: self.trust_remote_code.unwrap_or_default(),
                 lora: self.lora.map(|keys| LoraLimits {
                     max_rank: keys.rank,
                     max_per_batch: keys.per_batch,
@@ -271,8 +274,16 @@ impl Entry {
 
 impl From<Deployment> for Entry {
     fn from(deployment: Deployment) -> Self {
-        let LaunchOptions { engine_args, tool_call_parser, reasoning_parser, sleep, lora, prefill, .. } =
-            deployment.launch.unwrap_or_default();
+        let LaunchOptions {
+            engine_args,
+            tool_call_parser,
+            reasoning_parser,
+            sleep,
+            lora,
+            prefill,
+            trust_remote_code,
+            ..
+        } = deployment.launch.unwrap_or_default();
         let RolloutStrategy { max_unavailable, canary_percent, canary_replicas } =
             deployment.rollout.unwrap_or_default();
         let Parallelism { nodes, tensor_parallel_size, pipeline_parallel_size, data_parallel_size } =
@@ -295,6 +306,7 @@ impl From<Deployment> for Entry {
                 .map(|format| format.as_str().to_owned()),
             tool_call_parser: unless_default(tool_call_parser),
             reasoning_parser: unless_default(reasoning_parser),
+            trust_remote_code: unless_default(trust_remote_code),
             regions: deployment.regions,
             node_selector: unless_default(deployment.node_selector),
             aliases: deployment.aliases,

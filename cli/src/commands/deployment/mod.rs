@@ -44,6 +44,9 @@ pub(crate) struct ApplyArgs {
     /// Remove every model that the file does not list, and every such power budget if it has `power_budgets`
     #[arg(long)]
     prune: bool,
+    /// Accept a model even if the engines of all nodes are expected to fail on it
+    #[arg(long)]
+    skip_engine_check: bool,
     /// Wait until all replicas are ready; fail if a rollout is rolled back or a replica cannot be placed
     #[arg(long, conflicts_with = "dry_run")]
     wait: bool,
@@ -81,6 +84,11 @@ pub(crate) fn apply(args: &ApplyArgs) -> anyhow::Result<ExitCode> {
         terminal::line(serde_json::to_string_pretty(&document)?)?;
     } else {
         deployments.iter().try_for_each(|applied| terminal::line(report::render(applied)))?;
+        let next = "put them into its `engine_args` and `model`";
+        deployments
+            .iter()
+            .filter(|_| args.dry_run)
+            .try_for_each(|applied| report::print_engine(applied, next))?;
         budgets.iter().try_for_each(|(scope, watts)| terminal::line(power::describe(scope, *watts)))?;
         plan.iter().try_for_each(plan::print_dry_run)?;
     }
@@ -110,8 +118,12 @@ async fn send(
     args: &ApplyArgs,
 ) -> anyhow::Result<ApplyDeploymentsResponse> {
     let (known, folder) = (current(client).await?, args.file.parent().unwrap_or(Path::new("")));
-    let mut request =
-        ApplyDeploymentsRequest { prune: args.prune, dry_run: args.dry_run, ..Default::default() };
+    let mut request = ApplyDeploymentsRequest {
+        prune: args.prune,
+        dry_run: args.dry_run,
+        skip_engine_check: args.skip_engine_check,
+        ..Default::default()
+    };
     for mut deployment in file.deployments.iter().cloned() {
         match find_local(&deployment.model, folder, Quantization::from_name(&deployment.quantization)).await {
             Ok(local) => request.local_models.extend(local.map(|local| local.attach_to(&mut deployment))),

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use helixflow_model::Bytes;
-use helixflow_proto::v1::{AppliedDeployment, DeploymentStatus, MemoryEstimate, RolloutPhase};
+use helixflow_proto::v1::{AppliedDeployment, DeploymentStatus, MemoryEstimate, RolloutPhase, Tuning};
 use serde_json::{Value, json};
 
 use super::entry::Entry;
@@ -50,7 +50,38 @@ pub(super) fn to_json(applied: &AppliedDeployment) -> Value {
         "before": side(&applied.before, &applied.version_before),
         "after": side(&applied.after, &applied.version_after),
         "estimates": applied.estimates.iter().map(estimate_json).collect::<Vec<_>>(),
+        "command": applied.command,
+        "tuning": applied.tuning.as_ref().map(|Tuning { arguments, variant }| json!({ "arguments": arguments, "variant": variant })),
     })
+}
+
+/// Returns each part of a tuning, with its purpose.
+pub(crate) fn tuning_lines(Tuning { arguments, variant }: &Tuning) -> Vec<String> {
+    let variant = Some(variant)
+        .filter(|variant| !variant.is_empty())
+        .map(|variant| format!("smaller variant: {variant}"));
+    let arguments =
+        arguments.iter().map(|(purpose, argument)| format!("{purpose}: {}", terminal::shell_word(argument)));
+    variant.into_iter().chain(arguments).collect()
+}
+
+/// Prints the engine's command line, and the tuning that is on offer with the way to take it.
+pub(crate) fn print_engine(
+    AppliedDeployment { name, command, tuning, .. }: &AppliedDeployment,
+    next: &str,
+) -> anyhow::Result<()> {
+    if !command.is_empty() {
+        let words: Vec<String> = command.iter().map(|word| terminal::shell_word(word)).collect();
+        terminal::line(format_args!("{name} starts as: {}", words.join(" ")))?;
+    }
+    let lines = tuning.as_ref().map(tuning_lines).unwrap_or_default();
+    if lines.is_empty() {
+        return Ok(());
+    }
+    terminal::line(format_args!(
+        "{name} has recommended settings that are not in use; {next}:\n  {}",
+        lines.join("\n  ")
+    ))
 }
 
 fn estimate_json(estimate: &MemoryEstimate) -> Value {

@@ -11,6 +11,7 @@ use helixflow_node::weights::HubName;
 use helixflow_proto::error::Reason;
 use helixflow_proto::v1::{AppliedDeployment, ApplyDeploymentsRequest, ApplyDeploymentsResponse, Deployment};
 
+use super::engine_options::EngineOptions;
 use super::scale::LimitArgs;
 use super::source::{FoundModel, find, find_local, has_reason, quantization_parser};
 use crate::commands::deployment::{invalid_setting, report, wait, with_upgrade_advice};
@@ -41,6 +42,8 @@ struct Source {
     /// Run a safetensors model on the built-in engine, with its weights in this format [default there: q8_0]
     #[arg(long, value_name = "FORMAT", conflicts_with = "engine", value_parser = quantization_parser())]
     quantize: Option<Quantization>,
+    #[command(flatten)]
+    engine_options: EngineOptions,
 }
 
 /// Options of `model add`.
@@ -54,7 +57,7 @@ pub(crate) struct AddArgs {
     #[command(flatten)]
     limits: LimitArgs,
     /// Serve MODEL as a LoRA adapter on the replicas of this model
-    #[arg(long, value_name = "ID", conflicts_with_all = ["engine", "gpus", "context", "quantize", "replicas", "regions", "max_lora_rank"])]
+    #[arg(long, value_name = "ID", conflicts_with_all = ["engine", "engine_args", "tune", "trust_remote_code", "gpus", "context", "quantize", "replicas", "regions", "max_lora_rank"])]
     base: Option<String>,
     /// Let the replicas load LoRA adapters up to this rank; needs vLLM or SGLang as --engine
     #[arg(long, value_name = "RANK")]
@@ -114,6 +117,7 @@ impl Source {
         mut deployment: Deployment,
         mut local: Option<FoundModel>,
     ) -> anyhow::Result<ApplyDeploymentsRequest> {
+        let deployed = std::mem::take(&mut deployment.model);
         // The query of a URL may contain a token.
         deployment.model =
             if local.is_some() { &self.model } else { self.model.split('?').next().unwrap_or_default() }
@@ -137,6 +141,10 @@ impl Source {
             local = find_local(&self.model, Path::new(""), quantize).await?;
         }
         let local_models = local.map(|local| local.attach_to(&mut deployment)).into_iter().collect();
+        if deployment.model != deployed && !self.repeats(&deployed) {
+            // Trust belongs to its repository.
+            deployment.launch.iter_mut().for_each(|launch| launch.trust_remote_code.clear());
+        }
         Ok(ApplyDeploymentsRequest {
             deployments: vec![deployment],
             local_models,
@@ -150,6 +158,9 @@ impl Source {
         client: &Client,
         mut request: ApplyDeploymentsRequest,
     ) -> anyhow::Result<Result<ApplyDeploymentsResponse, ClientError>> {
+        if let Err(error) = self.engine_options.complete(client, &mut request).await {
+            return Ok(Err(error));
+        }
         let answer = client.apply_deployments(request.clone()).await;
         let lacks_node = answer.as_ref().is_err_and(|error| has_reason(error, Reason::NoReplica));
         let Some(deployment) =
@@ -194,6 +205,7 @@ pub(super) fn add(args: &AddArgs) -> anyhow::Result<()> {
     let applied = only(&answer)?;
     if let Some(plan) = &answer.plan {
         report::print_estimates(&applied.estimates)?;
+        report::print_engine(applied, "--tune takes them")?;
         return plan::print_dry_run(plan);
     }
     let AppliedDeployment { name, version_before: old, version_after: new, .. } = applied;
@@ -227,7 +239,10 @@ pub(super) fn roll_out(args: &RolloutArgs) -> anyhow::Result<ExitCode> {
     } else {
         set_replicas(&mut deployment, args.replicas);
     }
-    let request = session.wait(args.source.request(deployment, local))?;
+    let request = ApplyDeploymentsRequest {
+        update_recipe: true,
+        ..session.wait(args.source.request(deployment, local))?
+    };
     let version =
         only(&session.wait(args.source.apply(client, request))?.map_err(refusal)?)?.version_after.clone();
     session.wait(follow(client, &name, version, &args.target))

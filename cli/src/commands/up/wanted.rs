@@ -71,7 +71,7 @@ impl WantedModel {
             replaces_versions: true,
             ..Default::default()
         };
-        let new = model::describe_for_cluster(client, description, request).await?;
+        let new = Box::pin(model::describe_for_cluster(client, description, request)).await?;
         let details = new.details.clone().unwrap_or_default();
         let is_enough = |known: &&DescribedModel| {
             let quantization = known.details.as_ref().map_or("", |known| &known.quantization);

@@ -84,7 +84,7 @@ const TABLE: [(&str, Kind, &[&str]); 34] = [
     ]),
     ("/helixflow.v1.ModelService/", Kind::Cluster, &["Describe"]),
     ("/helixflow.v1.DeploymentService/", Kind::ClusterView, &["ListDeployments"]),
-    ("/helixflow.v1.DeploymentService/", Kind::Cluster, &["ApplyDeployments", "RollBackDeployment"]),
+    ("/helixflow.v1.DeploymentService/", Kind::Cluster, &["ApplyDeployments", "RollBackDeployment", "SetRecipe", "ListRecipes"]),
     ("/helixflow.v1.OperationsService/", Kind::ClusterView, &["ListEvents"]),
     ("/helixflow.v1.OperationsService/", Kind::Cluster, &["ReadLogs", "RemoveNode", "SetPowerBudgets", "DescribeStorage", "ListUnreadyModels"]),
     ("/helixflow.v1.OperationsService/", Kind::Cluster, &["ListWeights", "FetchWeights", "PruneWeights"]),

@@ -267,6 +267,13 @@ pub enum Command {
         /// The proposer's time.
         now: UnixMillis,
     },
+    /// Adds, replaces or removes a recipe.
+    SetRecipe {
+        /// The recipe's name.
+        name: String,
+        /// `None` removes it.
+        recipe: Option<helixflow_model::Recipe>,
+    },
     /// Adds a key for the tags of streams.
     AddStreamKey {
         /// Drawn at random by the leader.

@@ -142,6 +142,10 @@ impl ClusterState {
             Command::AdmitCoordinator { id, coordinator, .. } => {
                 ClusterEvent::new("CoordinatorAdded", format!("{id} joined at {}", coordinator.grpc))
             }
+            Command::SetRecipe { name, recipe } => {
+                let verb = if recipe.is_some() { "set" } else { "removed" };
+                ClusterEvent::new("RecipeChanged", format!("an admin {verb} the recipe {name}"))
+            }
             Command::SetPowerBudgets { watts } => power_event(watts),
             Command::RemoveCoordinator { id } => {
                 ClusterEvent::new("CoordinatorRemoved", format!("{id} is removed"))

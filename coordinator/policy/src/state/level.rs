@@ -65,11 +65,15 @@ const RELEASE_0_1_5: FeatureLevel = FeatureLevel(12);
 const BLOCKED_REQUESTS: FeatureLevel = RELEASE_0_1_5;
 /// The state has uploads and the owner of the object store, and batches have their model, their usage and what they wait for.
 const BATCH_DETAILS: FeatureLevel = RELEASE_0_1_5;
+/// The state has recipes, and versions have a recipe, a trusted commit and a context that their engine fits.
+const RECIPES: FeatureLevel = RELEASE_0_1_5;
 
 impl Command {
     /// The level that every coordinator needs before the command may be proposed.
     pub fn level(&self) -> FeatureLevel {
         match self {
+            Self::ApplyDeployments { changes, .. } if changes.values().any(changes_recipe_fields) => RECIPES,
+            Self::AddVersion { spec, .. } if has_recipe_fields(spec) => RECIPES,
             Self::ApplyDeployments { changes, .. }
                 if changes.values().any(|change| change.spec.any_numerics.is_some()) =>
             {
@@ -101,6 +105,7 @@ impl Command {
         match self {
             Self::EraseTenant { .. } => STREAM_FAILOVER,
             Self::RecordStart { .. } => SCALED_ROLLOUTS,
+            Self::SetRecipe { .. } => RECIPES,
             Self::BlockRequest { .. } => BLOCKED_REQUESTS,
             Self::ChangeBatches { change, .. } if change.has_details() => BATCH_DETAILS,
             Self::ChangeBatches { .. } => BATCHES,
@@ -162,6 +167,17 @@ impl Command {
             | Self::RecordUsage { .. } => OPERATOR_SETTINGS,
         }
     }
+}
+
+fn changes_recipe_fields(change: &DeploymentChange) -> bool {
+    change.spec.template.launch.trust_remote_code.is_some()
+        || matches!(&change.version, TargetVersion::Described { spec, .. } if has_recipe_fields(spec))
+}
+
+fn has_recipe_fields(spec: &ModelSpec) -> bool {
+    spec.recipe.is_some()
+        || spec.launch.trust_remote_code.is_some()
+        || spec.sizing.as_ref().is_some_and(|sizing| sizing.fits_context)
 }
 
 fn has_sizing(change: &DeploymentChange) -> bool {
@@ -257,6 +273,11 @@ impl ClusterState {
     /// Whether every coordinator can store a version's memory on each GPU.
     pub(crate) fn stores_gpu_sizing(&self) -> bool {
         self.feature_level() >= GPU_SIZING
+    }
+
+    /// Whether every coordinator can store the recipe of a version.
+    pub fn stores_recipes(&self) -> bool {
+        self.feature_level() >= RECIPES
     }
 
     /// Whether every coordinator can store uploads and the details of batches.

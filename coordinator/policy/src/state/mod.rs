@@ -27,6 +27,7 @@ mod power;
 mod prefill;
 mod proposal;
 mod quotas;
+mod recipes;
 mod records;
 mod regions;
 mod scaling;
@@ -175,6 +176,8 @@ pub struct ClusterState {
     pub(crate) batches: BatchTable,
     #[serde(default, skip_serializing_if = "SharedMap::is_empty")]
     pub(crate) blocked_requests: SharedMap<String, BlockedRequest>,
+    #[serde(default, skip_serializing_if = "SharedMap::is_empty")]
+    pub(crate) recipes: SharedMap<String, helixflow_model::Recipe>,
 }
 
 impl ClusterState {
@@ -267,6 +270,7 @@ impl ClusterState {
             Command::SetPowerBudgets { watts } => self.set_power_budgets(watts),
             Command::SetPowerShares { shares, after } => Ok(self.set_power_shares(shares, after)),
             Command::ChangeBatches { change, now } => self.change_batches(*change, now),
+            Command::SetRecipe { name, recipe } => self.set_recipe(name, recipe),
             Command::BlockRequest { request, now } => Ok(self.block_request(request.map(|one| *one), now)),
             Command::CloseCluster => self.close_cluster(),
             Command::RestrictTenant { tenant, settings } => self.restrict_tenant(tenant, settings),

@@ -175,6 +175,7 @@ fn check_spec(spec: &ModelSpec) -> Result<(), CommandRefusal> {
         (spec.parallelism.is_none_or(|sizes| has_gpus_of(spec, sizes)), Field::Gpus),
         (are_files_valid(&spec.files), Field::Files),
         (are_aliases_valid(&spec.aliases), Field::Aliases),
+        (spec.recipe.as_ref().is_none_or(|recipe| recipe.is_valid()), Field::Recipe),
     ] {
         if !is_valid {
             return Err(CommandRefusal::InvalidField { field });

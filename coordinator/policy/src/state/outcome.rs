@@ -313,6 +313,14 @@ pub enum CommandRefusal {
         /// The pool's model.
         model: ModelId,
     },
+    /// Another recipe is for the same engine and model type.
+    #[error("the recipe {recipe} is for {model_type} already: remove it, or give the new one its name")]
+    RecipeOverlaps {
+        /// The other recipe.
+        recipe: String,
+        /// The model type.
+        model_type: String,
+    },
 }
 
 /// A resource of which the state holds a limited number.
@@ -352,6 +360,8 @@ pub enum Resource {
     Usages,
     /// Files of all models.
     ModelFiles,
+    /// Recipes.
+    Recipes,
 }
 
 impl std::fmt::Display for Resource {
@@ -373,6 +383,7 @@ impl std::fmt::Display for Resource {
             Self::JoinTokens => "join tokens",
             Self::RevokedTokens => "revoked access tokens",
             Self::Usages => "consumers in one record of usage",
+            Self::Recipes => "recipes",
             Self::ModelFiles => "files of all models",
         })
     }
@@ -429,6 +440,8 @@ pub enum Field {
     Inventory,
     /// The settings of a deployment.
     Deployment,
+    /// A recipe.
+    Recipe,
 }
 
 impl Field {
@@ -437,6 +450,7 @@ impl Field {
         match self {
             Self::Address => "host:port of at most 259 bytes",
             Self::Version => "1 to 128 bytes",
+            Self::Recipe => "a recipe that `helixflow recipe add` accepts",
             Self::Layers => "1 to 1024",
             Self::Context => "at least 1",
             Self::Sha256 => "64 lower-case hexadecimal digits",
@@ -473,6 +487,7 @@ impl std::fmt::Display for Field {
         f.write_str(match self {
             Self::Address => "address",
             Self::Version => "version",
+            Self::Recipe => "recipe",
             Self::Layers => "number of layers",
             Self::Context => "context",
             Self::Sha256 => "SHA-256",

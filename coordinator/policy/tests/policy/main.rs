@@ -31,6 +31,7 @@ mod preemption;
 mod prefill;
 mod quotas;
 mod ranks;
+mod recipes;
 mod regions;
 mod relief;
 mod replicas_agree;

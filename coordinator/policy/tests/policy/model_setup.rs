@@ -9,7 +9,7 @@ const WEIGHTS: u64 = 10_000;
 const CONTEXT: u32 = 131_072;
 
 /// A model that needs one byte for each token of its context.
-fn model(built_in: Result<(), &str>) -> InspectedModel {
+pub(crate) fn model(built_in: Result<(), &str>) -> InspectedModel {
     let profile =
         ModelProfile { weights: Bytes(WEIGHTS), kv: KvProfile::dense(Bytes(1)), ..ModelProfile::default() };
     let spec =
@@ -21,6 +21,7 @@ fn model(built_in: Result<(), &str>) -> InspectedModel {
         gpu_refusal: None,
         notes: Vec::new(),
         layout: None,
+        traits: None,
     }
 }
 

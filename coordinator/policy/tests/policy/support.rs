@@ -240,6 +240,10 @@ fn any_setting() -> impl Strategy<Value = Command> {
         1 => (any_region(), 0..3_u32).prop_map(|(region, watts)| Command::SetPowerBudgets {
             watts: [(helixflow_model::PowerScope { region, zone: None }, watts)].into(),
         }),
+        1 => (any_model_name(), prop::option::of(any_model_name())).prop_map(|(name, model_type)| Command::SetRecipe {
+            name,
+            recipe: model_type.map(|one| crate::recipes::recipe(&one)),
+        }),
         1 => any_tenant().prop_map(|tenant| Command::EraseTenant { tenant }),
         1 => (0..=FEW).prop_map(|node| Command::ForceDrain { node: NodeId(node) }),
         1 => (0..=FEW).prop_map(|node| Command::RemoveNode { node: NodeId(node) }),

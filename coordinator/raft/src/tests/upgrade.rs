@@ -55,6 +55,7 @@ fn add_described_model() -> Command {
         gpus: None,
         launch: Default::default(),
         sizing: None,
+        recipe: None,
         parallelism: None,
         ..demanding()
     };

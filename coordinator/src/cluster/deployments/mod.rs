@@ -1,20 +1,22 @@
 //! `DeploymentService`: turns the deployments of a request into one command, and reports their rollouts.
 
 mod resolve;
+mod setup;
 mod status;
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use helixflow_gateway::telemetry::NodeReports;
-use helixflow_model::ModelId;
+use helixflow_model::{ModelId, Recipe};
 use helixflow_policy::state::{ClusterState, Command, CommandOutcome, CommandRefusal};
 use helixflow_proto::context::CallContext;
 use helixflow_proto::error::{Reason, invalid_argument, status};
 use helixflow_proto::v1::deployment_service_server::DeploymentService;
 use helixflow_proto::v1::{
     ApplyDeploymentsRequest, ApplyDeploymentsResponse, ListDeploymentsRequest, ListDeploymentsResponse,
-    RollBackDeploymentRequest, RollBackDeploymentResponse,
+    ListRecipesRequest, ListRecipesResponse, RollBackDeploymentRequest, RollBackDeploymentResponse,
+    SetRecipeRequest, SetRecipeResponse,
 };
 use helixflow_raft::Consistency;
 use tokio::sync::watch;
@@ -44,8 +46,13 @@ impl DeploymentService for Deployments {
         let (request, state) =
             (request.into_inner(), raft.read(Consistency::Confirmed, write_context(&context)).await?.state);
         let dry_run = request.dry_run;
-        let resolver =
-            Resolver { models: &self.models, context: &context, update_revision: request.update_revision };
+        let resolver = Resolver {
+            models: &self.models,
+            context: &context,
+            update_revision: request.update_revision,
+            update_recipe: request.update_recipe,
+            skips_engine_check: request.skip_engine_check,
+        };
         let (command, deployments) = resolver.resolve(&state, request).await?;
         let outcome = ClusterState::clone(&state).apply(state.epoch().0.saturating_add(1), command.clone());
         if let CommandOutcome::Refused { reason } = &outcome {
@@ -105,5 +112,32 @@ impl DeploymentService for Deployments {
                 .await?,
         )?;
         Ok(Response::new(RollBackDeploymentResponse { version }))
+    }
+
+    async fn set_recipe(
+        &self,
+        request: Request<SetRecipeRequest>,
+    ) -> Result<Response<SetRecipeResponse>, Status> {
+        let (context, raft) = (write_context(CallContext::of(&request)?), &self.plan.raft);
+        let SetRecipeRequest { name, recipe } = request.into_inner();
+        let recipe = recipe.map(Recipe::from);
+        if let Some(Err(problem)) = recipe.as_ref().map(|recipe| recipe.check(&name)) {
+            return Err(invalid_argument("recipe", problem));
+        }
+        let state = raft.read(Consistency::Confirmed, context.clone()).await?.state;
+        let has_changed = state.recipes().get(&name) != recipe.as_ref();
+        if has_changed {
+            check_outcome(raft.propose(Command::SetRecipe { name, recipe }, context).await?)?;
+        }
+        Ok(Response::new(SetRecipeResponse { has_changed }))
+    }
+
+    async fn list_recipes(
+        &self,
+        request: Request<ListRecipesRequest>,
+    ) -> Result<Response<ListRecipesResponse>, Status> {
+        let state = self.plan.raft.read(Consistency::Confirmed, context(&request)?).await?.state;
+        let recipes = state.recipes().into_iter().map(|(name, recipe)| (name, recipe.into())).collect();
+        Ok(Response::new(ListRecipesResponse { recipes }))
     }
 }

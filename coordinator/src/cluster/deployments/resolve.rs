@@ -12,7 +12,6 @@ use helixflow_policy::adapter_fit::check_base;
 use helixflow_policy::deployment_setup::{
     check_fallback, check_names, choices, name_version, pinned_commit, version_of,
 };
-use helixflow_policy::model_setup::{ModelChoices, ModelSetup, check_pool, set_up};
 use helixflow_policy::placement::{MemoryEstimate, memory_estimates};
 use helixflow_policy::state::{
     ClusterState, Command, CommandRefusal, DeploymentChange, ModelKey, TargetVersion, replicas_after_change,
@@ -25,6 +24,7 @@ use helixflow_proto::v1::{
 };
 use tonic::Status;
 
+use super::setup::Findings;
 use crate::cluster::refusal_status;
 use crate::models;
 
@@ -49,6 +49,8 @@ pub(super) struct Resolver<'a> {
     pub(super) models: &'a models::Service,
     pub(super) context: &'a CallContext,
     pub(super) update_revision: bool,
+    pub(super) update_recipe: bool,
+    pub(super) skips_engine_check: bool,
 }
 
 impl Resolver<'_> {
@@ -62,15 +64,7 @@ impl Resolver<'_> {
         let mut wanted = read(request)?;
         let remove = if prune { unwanted(state, &wanted) } else { BTreeSet::new() };
         let mut applied: Vec<_> = remove.iter().map(|name| before(state, name)).collect();
-        // Each model's context is fitted beside the earlier ones, in the order in which placement serves them.
-        wanted.sort_by_key(|Wanted { spec, .. }| {
-            Reverse((
-                spec.base.is_none(),
-                spec.priority,
-                spec.template.parallelism.nodes,
-                spec.template.gpus.map(GpuRequest::count),
-            ))
-        });
+        sort_as_placed(&mut wanted);
         let (mut draft, mut changes) = (state.clone(), BTreeMap::new());
         // Adapters leave the draft, so that one can move away from a base that is pruned.
         let adapters =
@@ -79,7 +73,7 @@ impl Resolver<'_> {
         let inspections: Vec<_> = wanted.iter().map(|one| self.alternatives(state, one)).collect();
         let inspected: Vec<_> = stream::iter(inspections).buffered(MAX_INSPECTIONS).try_collect().await?;
         for (one, models) in wanted.into_iter().zip(inspected) {
-            let (version, notes) = match &one.spec.base {
+            let (version, Findings { notes, engine, tuning, command }) = match &one.spec.base {
                 Some(base) => adapter_version(state, &draft, (&one.name, base), models)?,
                 None => self.version(&draft, &one, models).await?,
             };
@@ -88,7 +82,16 @@ impl Resolver<'_> {
             spec.prefill = spec.prefill.after(state.deployments().get(&name).map(|known| known.spec.prefill));
             let (after, version_after) =
                 (Some(deployment_to_wire(&name, spec.clone())), version.name().to_owned());
-            applied.push(AppliedDeployment { after, version_after, notes, ..before(state, &name) });
+            let tuning = tuning.map(Into::into);
+            applied.push(AppliedDeployment {
+                after,
+                version_after,
+                notes,
+                engine,
+                tuning,
+                command,
+                ..before(state, &name)
+            });
             let change = DeploymentChange {
                 expected: state
                     .deployment(&name)
@@ -127,7 +130,9 @@ impl Resolver<'_> {
             && state.adapters().get(name).is_some_and(|known| known.model == template.model);
         match version_of(state, name, template) {
             _ if is_same_adapter && local.is_empty() && !self.update_revision => return Ok(Vec::new()),
-            Some(_) if local.is_empty() && !self.update_revision => return Ok(Vec::new()),
+            Some(_) if local.is_empty() && !self.update_revision && !self.update_recipe => {
+                return Ok(Vec::new());
+            }
             Some(_) => {}
             None => check_names(state, template).map_err(|error| invalid(name.as_str(), &error))?,
         }
@@ -139,21 +144,42 @@ impl Resolver<'_> {
         state: &ClusterState,
         wanted: &Wanted,
         models: Vec<InspectedModel>,
-    ) -> Result<(TargetVersion, Vec<String>), Status> {
-        let Wanted { name, spec: DeploymentSpec { template, .. }, .. } = wanted;
-        let mut acceptable = models.iter().take(if self.update_revision { 1 } else { MAX_ALTERNATIVES });
-        if let Some(known) = version_of(state, name, template)
-            && (models.is_empty() || acceptable.any(|model| self.has_weights_of(known, &model.spec)))
-        {
-            return Ok((TargetVersion::Known(known.version.clone()), Vec::new()));
+    ) -> Result<(TargetVersion, Findings), Status> {
+        let Wanted { name, spec: deployment @ DeploymentSpec { template, .. }, .. } = wanted;
+        let described = |spec: &ModelSpec| TargetVersion::Described {
+            spec: Box::new(name_version(state, spec, template)),
+            chunks: wanted.chunks.clone(),
+        };
+        if let Some(known) = version_of(state, name, template) {
+            let mut acceptable = models.iter().take(if self.update_revision { 1 } else { MAX_ALTERNATIVES });
+            let kept = TargetVersion::Known(known.version.clone());
+            match acceptable.find(|model| self.has_weights_of(known, &model.spec)) {
+                Some(model) if self.update_recipe && known.requires.engine().is_some() => {
+                    let mut model = model.clone();
+                    // A later commit with the same files keeps the trust in the earlier one.
+                    model.spec.sources.clone_from(&known.sources);
+                    return Ok(match self.set_up(state, (name, deployment), model).await {
+                        Ok((spec, findings)) if has_new_recipe(known, &spec, &findings) => {
+                            (described(&spec), findings)
+                        }
+                        Ok((_, findings)) => (kept, Findings { notes: Vec::new(), ..findings }),
+                        Err(refusal) => {
+                            let notes = vec![format!(
+                                "warning: it keeps its version, since a new one would be refused: {}",
+                                refusal.message()
+                            )];
+                            (kept, Findings { notes, ..Findings::default() })
+                        }
+                    });
+                }
+                None if !models.is_empty() => {}
+                _ => return Ok((kept, Findings::default())),
+            }
         }
         let mut first_refusal = None;
         for model in models {
-            match self.set_up(state, wanted, model).await {
-                Ok(ModelSetup { spec, notes }) => {
-                    let spec = Box::new(name_version(state, &spec, template));
-                    return Ok((TargetVersion::Described { spec, chunks: wanted.chunks.clone() }, notes));
-                }
+            match self.set_up(state, (name, deployment), model).await {
+                Ok((spec, findings)) => return Ok((described(&spec), findings)),
                 Err(refusal) => first_refusal = first_refusal.or(Some(refusal)),
             }
         }
@@ -186,54 +212,23 @@ impl Resolver<'_> {
         let nodes = self.models.live_nodes(state, &choices(name, name, template, spec.replicas).placement());
         self.models.inspect(&nodes, request, self.context).await.map_err(|error| in_model(name, &error))
     }
+}
 
-    async fn set_up(
-        &self,
-        state: &ClusterState,
-        Wanted { name, spec, .. }: &Wanted,
-        mut model: InspectedModel,
-    ) -> Result<ModelSetup, Status> {
-        let template = &spec.template;
-        model.spec.launch = template.launch.clone();
-        let choices = choices(name, &model.spec.id, template, spec.replicas);
-        let nodes = self.models.live_nodes(state, &choices.placement());
-        let offers = self
-            .models
-            .offers(&nodes, &model, &choices, self.context)
-            .await
-            .map_err(|error| in_model(name, &error))?;
-        let setup =
-            set_up(state, &model, &choices, &offers).map_err(|error| invalid(name.as_str(), &error))?;
-        if let Some(pool) = setup.spec.prefill_pool() {
-            let choices = ModelChoices { gpus: pool.gpus, ..choices.clone() };
-            let model = InspectedModel { spec: pool, ..model.clone() };
-            let offers = self
-                .models
-                .offers(&nodes, &model, &choices, self.context)
-                .await
-                .map_err(|error| in_model(name, &error))?;
-            check_pool(&choices, &offers).map_err(|error| invalid(name.as_str(), &error))?;
-        }
-        let Some(key) = template.parallelism.first_key().filter(|_| setup.spec.parallelism.is_some()) else {
-            return Ok(setup);
-        };
-        // Only the nodes know which combinations their engine has, and the sizes are complete only now.
-        let (choices, model) = (ModelChoices { gpus: setup.spec.gpus, ..choices }, setup.spec.clone().into());
-        let offers = self
-            .models
-            .offers(&nodes, &model, &choices, self.context)
-            .await
-            .map_err(|error| in_model(name, &error))?;
-        match offers
-            .into_iter()
-            .map(|offer| offer.refusal)
-            .collect::<Option<Vec<_>>>()
-            .and_then(|mut all| all.pop())
-        {
-            Some(refusal) => Err(invalid(name.as_str(), &InvalidSetting::new(key, refusal))),
-            None => Ok(setup),
-        }
-    }
+/// Each model's context is fitted beside the earlier ones, in the order in which placement serves them.
+fn sort_as_placed(wanted: &mut [Wanted]) {
+    wanted.sort_by_key(|Wanted { spec, .. }| {
+        Reverse((
+            spec.base.is_none(),
+            spec.priority,
+            spec.template.parallelism.nodes,
+            spec.template.gpus.map(GpuRequest::count),
+        ))
+    });
+}
+
+/// Without a command, no node has answered, and the recipe is unknown.
+fn has_new_recipe(known: &ModelSpec, spec: &ModelSpec, findings: &Findings) -> bool {
+    spec.recipe != known.recipe && !findings.command.is_empty()
 }
 
 fn unwanted(state: &ClusterState, wanted: &[Wanted]) -> BTreeSet<ModelId> {
@@ -251,7 +246,7 @@ fn adapter_version(
     draft: &ClusterState,
     (name, base): (&ModelId, &ModelId),
     models: Vec<InspectedModel>,
-) -> Result<(TargetVersion, Vec<String>), Status> {
+) -> Result<(TargetVersion, Findings), Status> {
     let refuse = |key, problem: &str| invalid(name.as_str(), &InvalidSetting::new(key, problem));
     let (notes, weights) = match models.into_iter().next() {
         Some(model) => (model.notes.clone(), AdapterWeights::of(model)),
@@ -260,7 +255,7 @@ fn adapter_version(
     let weights = weights
         .ok_or_else(|| refuse("model", "it is a whole model, and no LoRA adapter: add it without a base"))?;
     check_base(draft, base, &weights.traits).map_err(|problem| refuse("base", &problem))?;
-    Ok((TargetVersion::Adapter(Box::new(weights)), notes))
+    Ok((TargetVersion::Adapter(Box::new(weights)), Findings { notes, ..Findings::default() }))
 }
 
 /// Refuses a new version of a base that could not serve one of its adapters.
@@ -360,13 +355,13 @@ fn before(state: &ClusterState, name: &ModelId) -> AppliedDeployment {
     }
 }
 
-fn invalid(name: &str, InvalidSetting { key, problem }: &InvalidSetting) -> Status {
+pub(super) fn invalid(name: &str, InvalidSetting { key, problem }: &InvalidSetting) -> Status {
     let field = format!("deployments.{name}.{key}");
     invalid_argument(&field, format!("{field}: {problem}"))
 }
 
 /// Attributes the error of a node to the model of a deployment.
-fn in_model(name: &ModelId, error: &Status) -> Status {
+pub(super) fn in_model(name: &ModelId, error: &Status) -> Status {
     let reason = Reason::of(error).and_then(|reason| reason.parse().ok()).unwrap_or(Reason::Refused);
     let field = format!("deployments.{name}.model");
     invalid_argument_because(reason, &field, format!("{field}: {}", error.message()))

@@ -133,6 +133,14 @@ impl SafetensorsFile {
         Ok(())
     }
 
+    /// Returns the name and the bytes of each tensor.
+    pub fn tensor_sizes(&self) -> impl Iterator<Item = (&str, u64)> {
+        self.tensors.iter().map(|(name, tensor)| {
+            let [start, end] = offsets(tensor);
+            (name.as_str(), end.saturating_sub(start))
+        })
+    }
+
     /// Returns the file's path inside the model's folder.
     pub fn name(&self) -> &str {
         &self.name

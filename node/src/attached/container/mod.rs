@@ -11,9 +11,11 @@ use std::collections::BTreeSet;
 use std::io;
 use std::path::Path;
 
+use helixflow_model::DeviceKind;
 use sha2::{Digest, Sha256};
 
 use super::config::EngineConfig;
+use crate::background;
 pub(super) use mounts::model_mounts;
 pub(super) use run::ContainerRun;
 pub(crate) use run::INFINIBAND;
@@ -24,6 +26,16 @@ pub use runtime::LabelledContainers;
 pub(super) fn node_label(data_dir: &Path) -> String {
     let path = data_dir.canonicalize().unwrap_or_else(|_| data_dir.to_owned());
     format!("helixflow.node={}", hex::encode(&Sha256::digest(path.as_os_str().as_encoded_bytes())[..8]))
+}
+
+/// Returns the CDI devices of the Docker that runs an engine on NVIDIA GPUs. Podman has no other way to pass them, and is not asked.
+pub(super) async fn cdi_devices(config: &EngineConfig, gpus: Option<DeviceKind>) -> BTreeSet<String> {
+    match ContainerRuntime::of(config)
+        .filter(|runtime| gpus == Some(DeviceKind::Nvidia) && !runtime.is_podman())
+    {
+        Some(runtime) => background::run(move || runtime.cdi_devices()).await.unwrap_or_default(),
+        None => BTreeSet::new(),
+    }
 }
 
 /// Removes the containers that an earlier run of a node has left, and returns their number. Blocks.

@@ -1,6 +1,6 @@
 //! The command that runs an engine in a container. Pure.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use helixflow_model::DeviceKind;
@@ -42,6 +42,8 @@ pub(in crate::attached) struct ContainerRun<'a> {
     /// The read-only mounts, by their paths in the container.
     pub(in crate::attached) mounts: BTreeMap<PathBuf, PathBuf>,
     pub(in crate::attached) gpu_kind: Option<DeviceKind>,
+    /// The devices that Docker knows from CDI specifications.
+    pub(in crate::attached) cdi_devices: BTreeSet<String>,
     pub(in crate::attached) uses_infiniband: bool,
     /// Whether the container uses CUDA IPC, which needs the GPUs and the process namespace of its peers.
     pub(in crate::attached) uses_cuda_ipc: bool,
@@ -105,8 +107,12 @@ impl ContainerRun<'_> {
     /// Returns the options that pass the GPUs in the engine's environment. With CUDA IPC, only that variable keeps it off the others.
     fn gpu_options(&self, environment: &BTreeMap<String, String>) -> Vec<String> {
         let own = environment.get("CUDA_VISIBLE_DEVICES").map(String::as_str);
+        // A container loses the devices from NVIDIA's hook when systemd reloads its units, and keeps those from CDI.
+        let has_cdi = |gpus: &str| {
+            gpus.split(',').all(|gpu| self.cdi_devices.contains(&format!("nvidia.com/gpu={gpu}")))
+        };
         match (self.gpu_kind, own.map(|own| if self.uses_cuda_ipc { "all" } else { own })) {
-            (Some(DeviceKind::Nvidia), Some(gpus)) if self.runtime.is_podman() => {
+            (Some(DeviceKind::Nvidia), Some(gpus)) if self.runtime.is_podman() || has_cdi(gpus) => {
                 let devices = gpus.split(',').map(|gpu| format!("--device=nvidia.com/gpu={gpu}"));
                 // The engines' images ask NVIDIA's hook for all GPUs.
                 devices.chain(["--env=NVIDIA_VISIBLE_DEVICES=void".to_owned()]).collect()
@@ -136,6 +142,10 @@ mod tests {
     use super::*;
 
     fn command(runtime: &str, uses_cuda_ipc: bool) -> (String, Vec<String>) {
+        command_with_cdi(runtime, uses_cuda_ipc, &[])
+    }
+
+    fn command_with_cdi(runtime: &str, uses_cuda_ipc: bool, gpus: &[&str]) -> (String, Vec<String>) {
         let config = EngineConfig {
             image: Some("vllm:1".to_owned()),
             container_arguments: vec!["--shm-size=1g".to_owned()],
@@ -150,6 +160,7 @@ mod tests {
             home: "/home".into(),
             mounts: [("/a,b".into(), "/c:d".into())].into(),
             gpu_kind: Some(DeviceKind::Nvidia),
+            cdi_devices: gpus.iter().map(|gpu| format!("nvidia.com/gpu={gpu}")).collect(),
             uses_infiniband: true,
             uses_cuda_ipc,
         };
@@ -177,6 +188,13 @@ mod tests {
             assert!(command.contains("--device=/dev/infiniband --ulimit=memlock=-1:-1"), "{command}");
             assert!(command.ends_with("--entrypoint=vllm --shm-size=1g vllm:1 serve"), "{command}");
         }
+    }
+
+    #[test]
+    fn docker_passes_gpus_by_cdi_if_it_knows_all_of_them() {
+        let (all, _) = command_with_cdi("docker", false, &["GPU-a", "GPU-b"]);
+        assert!(all.contains("--device=nvidia.com/gpu=GPU-b ") && !all.contains("--gpus"), "{all}");
+        assert!(command_with_cdi("docker", false, &["GPU-a"]).0.contains("--gpus="));
     }
 
     #[test]

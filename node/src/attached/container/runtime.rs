@@ -4,6 +4,7 @@
     reason = "waits for real processes, also in the guard, which has no async runtime"
 )]
 
+use std::collections::BTreeSet;
 use std::io::{self, Read};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
@@ -34,6 +35,17 @@ impl ContainerRuntime {
 
     pub(in crate::attached) fn is_podman(&self) -> bool {
         self.0.iter().any(|word| word.rsplit('/').next().is_some_and(|name| name.starts_with("podman")))
+    }
+
+    /// Returns the id of an image; `None` if it has not been pulled.
+    pub(in crate::attached) fn image_id(&self, image: &str) -> Option<String> {
+        self.call(&["image", "inspect", "--format={{.Id}}", image]).ok()
+    }
+
+    /// Returns the names of the devices that Docker has found in CDI specifications. Releases before 28.2 report none.
+    pub(in crate::attached) fn cdi_devices(&self) -> BTreeSet<String> {
+        let names = self.call(&["info", "--format={{range .DiscoveredDevices}}{{.ID}} {{end}}"]);
+        names.unwrap_or_default().split_whitespace().map(str::to_owned).collect()
     }
 
     pub(in crate::attached) fn with_label(self, label: String) -> LabelledContainers {

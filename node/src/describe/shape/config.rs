@@ -185,7 +185,7 @@ fn text_section(keys: &Value) -> Option<&Value> {
 }
 
 /// Parses a file, if the folder has it.
-pub(super) fn read_json(
+pub(in crate::describe) fn read_json(
     files: &BTreeMap<String, Vec<u8>>,
     file: &'static str,
 ) -> Result<Option<Value>, ShapeError> {

@@ -193,9 +193,11 @@ fn add_compressed(config: &Config, index: usize, cache: &mut CacheSize) -> Optio
     // vLLM always stores these entries in FP8, except for the rotated part, which takes a second byte.
     let entry = head + config.size(&["qk_rope_head_dim"]).unwrap_or_default() + SCALES;
     cache.per_window_token += entry;
-    if let Some(ratio) = ratio {
+    // In V4.1, only the listed layers have entries, each with an indexer's key. The other layers read those.
+    let is_source = config.list(&["kv_source_layer_ids"]).map(|layers| layers.contains(&index.into()));
+    if let Some(ratio) = ratio.filter(|_| is_source != Some(false)) {
         let is_sparse = ratio.0 == SPARSE_RATIO;
-        let indexer = fp8_index_key(config).filter(|_| is_sparse).unwrap_or_default();
+        let indexer = fp8_index_key(config).filter(|_| is_sparse || is_source.is_some()).unwrap_or_default();
         cache.per_token += (entry + indexer).0.div_ceil(ratio.0);
         // The values and scores of the tokens that are not compressed yet.
         let overlap = if is_sparse { TWO } else { ONE };

@@ -388,3 +388,16 @@ fn a_gguf_file_without_a_language_model_is_refused() {
         assert!(message.contains(reason), "{message}");
     }
 }
+
+#[test]
+fn layers_that_read_the_compressed_cache_of_another_have_none() {
+    let config = serde_json::json!({
+        "num_hidden_layers": 5, "num_attention_heads": 64, "head_dim": 512, "qk_rope_head_dim": 64, "index_head_dim": 128,
+        "max_position_embeddings": 4096, "sliding_window": 128, "compress_ratios": [0, 2, 2, 1, 1], "kv_source_layer_ids": [1, 3],
+    });
+    let kv = ModelShape::from_folder(&[("config.json".to_owned(), config.to_string().into_bytes())].into())
+        .unwrap()
+        .kv;
+    // An entry has 584 bytes, and the key of the indexer 132.
+    assert_eq!((kv.per_token.0, kv.per_window_token.0), (716 / 2 + 716, 5 * 584));
+}

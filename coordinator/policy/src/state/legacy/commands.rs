@@ -58,7 +58,7 @@ copy_of_struct! {
         id: ModelId, version: String, architecture: ArchitectureName, layers: u32, context: u32, memory: Bytes,
         sha256: String, size: Bytes, sources: Vec<ModelSource>, replicas: u32,
     }
-    newer { requires, profile, files, quantization, aliases, gpus, launch, sizing, parallelism }
+    newer { requires, profile, files, quantization, aliases, gpus, launch, sizing, parallelism, recipe }
 }
 
 freeze_enums! {
@@ -105,7 +105,7 @@ freeze_enums! {
         Self::RegisterInventory { .. } | Self::ApplyDeployments { .. } | Self::StepRollout { .. } | Self::RollBack { .. }
         | Self::ForceDrain { .. } | Self::RemoveNode { .. } | Self::Autoscale { .. } | Self::EraseTenant { .. }
         | Self::RecordStart { .. } | Self::SetPowerBudgets { .. } | Self::SetPowerShares { .. } | Self::ChangeBatches { .. }
-        | Self::BlockRequest { .. } => None,
+        | Self::BlockRequest { .. } | Self::SetRecipe { .. } => None,
         Self::AddVersion { spec, settings: Some(settings) } => Some(Old::AddVersion(spec.to_old()?, settings.to_old()?)),
         Self::AddVersion { spec, settings: None } => {
             UnconstrainedSpec::of(spec).map(Old::AddModel).or_else(|| spec.to_old().map(Old::AddModelRequiring))
@@ -170,16 +170,16 @@ freeze_enums! {
     to_old {
         Self::NameTaken { .. } | Self::CoordinatorTooOld { .. } | Self::GpuUnavailable { .. } | Self::DeploymentChanged { .. }
         | Self::MissingBase { .. } | Self::PrefillPool { .. } | Self::Batch { .. }
-        | Self::NoPreviousVersion { .. } | Self::NodeNotLost { .. } | Self::TooManyPowerBudgets { .. } => None,
+        | Self::NoPreviousVersion { .. } | Self::NodeNotLost { .. } | Self::RecipeOverlaps { .. } | Self::TooManyPowerBudgets { .. } => None,
     };
     Resource {
         Coordinators, Nodes, Models, Replicas, Shards, Moves, Generations, Tenants, Keys [Reserved(Unused)],
         Sessions, HeatChanges, Authorities, RevokedCertificates, JoinTokens, RevokedTokens, Usages,
     }
-    to_old { Self::ModelFiles => None, };
+    to_old { Self::ModelFiles | Self::Recipes => None, };
     Field {
         Address, Version, Layers, Context, Sha256, Sources, ReplicaCount, DisplayName, LeaderRegions, Gpus,
         Requirements, ModelRegions, Traffic, Scheduling, Chunks, Authority, JoinToken, SigningKey, AccessToken, Usage,
     }
-    to_old { Self::Files | Self::Aliases | Self::Inventory | Self::Deployment => None, };
+    to_old { Self::Files | Self::Aliases | Self::Inventory | Self::Deployment | Self::Recipe => None, };
 }

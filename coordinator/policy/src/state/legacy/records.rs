@@ -32,7 +32,7 @@ copy_of_struct! {
         last_coordinator: u64, observers: BTreeSet<CoordinatorId>, leader_regions: Vec<Region>,
         sessions: SharedMap<SessionId, WriterSession>, clock: UnixMillis,
     }
-    newer { settings, stream_keys, regions, trust, access_tokens, quotas, deployments, events, adapters, power, batches, blocked_requests }
+    newer { settings, stream_keys, regions, trust, access_tokens, quotas, deployments, events, adapters, power, batches, blocked_requests, recipes }
 }
 
 copy_of_struct! {
@@ -47,7 +47,7 @@ copy_of_struct! {
         settings: OperatorSettings, stream_keys: Vec<StreamKey>, regions: BTreeMap<Region, RegionRecord>,
         trust: ClusterTrust, access_tokens: AccessTokens, quotas: Quotas,
     }
-    newer { deployments, events, adapters, power, batches, blocked_requests }
+    newer { deployments, events, adapters, power, batches, blocked_requests, recipes }
 }
 
 // Members.
@@ -71,7 +71,7 @@ freeze_structs! {
     ModelSpec {
         id: ModelId, version: String, architecture: ArchitectureName, layers: u32, context: u32, memory: Bytes,
         sha256: String, size: Bytes, sources: Vec<ModelSource>, replicas: u32, requires: Requirements,
-    } newer { profile, files, quantization, aliases, gpus, launch, sizing, parallelism };
+    } newer { profile, files, quantization, aliases, gpus, launch, sizing, parallelism, recipe };
     Requirements { vendors: BTreeSet<DeviceKind>, features: BTreeSet<DeviceFeature> };
     VersionSettings {
         regions: BTreeSet<Region>, traffic: Traffic, chunks: Vec<WeightChunk>, max_staleness_s: Option<u32>,

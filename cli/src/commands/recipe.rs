@@ -1,0 +1,123 @@
+//! `helixflow recipe`: the settings that a family of models needs on an engine.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, anyhow, bail};
+use clap::ValueHint;
+use helixflow_env::Env;
+use helixflow_env::config::{self, expand_path};
+use helixflow_model::Recipe;
+use helixflow_node::{SHIPPED_RECIPES, shipped_recipes};
+use serde_json::json;
+
+use crate::commands::deployment::with_upgrade_advice;
+use crate::context::endpoint::Target;
+use crate::output::terminal;
+
+#[derive(Debug, clap::Subcommand)]
+pub(crate) enum Command {
+    /// List the recipes that were added, and those that this binary ships
+    List {
+        /// Print JSON; its keys are stable
+        #[arg(long)]
+        json: bool,
+        #[command(flatten)]
+        target: Target,
+    },
+    /// Print a recipe as a file that `recipe add` reads
+    Show {
+        /// Name of the recipe
+        name: String,
+        #[command(flatten)]
+        target: Target,
+    },
+    /// Add or replace a recipe; models that are deployed keep theirs until `helixflow model rollout`
+    Add {
+        /// Recipe file in TOML; docs/recipes.md lists the keys
+        #[arg(value_name = "FILE", value_hint = ValueHint::FilePath, value_parser = expand_path)]
+        file: PathBuf,
+        /// Name of the recipe; that of a shipped one replaces it [default: the name of the file]
+        #[arg(long)]
+        name: Option<String>,
+        #[command(flatten)]
+        target: Target,
+    },
+    /// Remove a recipe that was added; a shipped one with its name applies again
+    Remove {
+        /// Name of the recipe
+        name: String,
+        #[command(flatten)]
+        target: Target,
+    },
+}
+
+pub(crate) fn run(command: &Command) -> anyhow::Result<()> {
+    match command {
+        Command::List { json, target } => list(*json, target),
+        Command::Show { name, target } => show(name, target),
+        Command::Add { file, name, target } => add(file, name.as_deref(), target),
+        Command::Remove { name, target } => remove(name, target),
+    }
+}
+
+fn list(as_json: bool, target: &Target) -> anyhow::Result<()> {
+    let session = target.open()?;
+    let added = session.wait(session.client.recipes()).map_err(with_upgrade_advice)?;
+    let shipped = shipped_recipes().iter().filter(|(name, _)| !added.contains_key(*name));
+    let own = added.iter().map(|(name, recipe)| (name, "added", Recipe::from(recipe.clone())));
+    let all = own.chain(shipped.map(|(name, recipe)| (name, "shipped", recipe.clone())));
+    if as_json {
+        let entry = |(name, source, recipe)| json!({ "name": name, "source": source, "recipe": recipe });
+        return terminal::line(serde_json::to_string_pretty(
+            &json!({ "recipes": all.map(entry).collect::<Vec<_>>() }),
+        )?);
+    }
+    let mut table = terminal::table(&["recipe", "source", "engine", "model types"]);
+    for (name, source, recipe) in all {
+        table.add_row([name, source, &recipe.engine, &recipe.model_types.join(", ")]);
+    }
+    terminal::line(table)
+}
+
+fn show(name: &str, target: &Target) -> anyhow::Result<()> {
+    let session = target.open()?;
+    let added = session.wait(session.client.recipes()).map_err(with_upgrade_advice)?.remove(name);
+    match added {
+        Some(recipe) => terminal::write(toml::to_string(&Recipe::from(recipe))?),
+        None => terminal::write(
+            SHIPPED_RECIPES.iter().find(|(known, _)| *known == name).ok_or_else(|| unknown(name))?.1,
+        ),
+    }
+}
+
+fn add(file: &Path, name: Option<&str>, target: &Target) -> anyhow::Result<()> {
+    let recipe: Recipe = config::read(Env::real().disk.as_ref(), file)?;
+    let name = name
+        .or_else(|| file.file_stem()?.to_str())
+        .context("the file has no usable name: give one with --name")?;
+    recipe.check(name).map_err(|problem| anyhow!("{}: {problem}", file.display()))?;
+    let session = target.open()?;
+    if !session.wait(session.client.set_recipe(name, Some(recipe.into()))).map_err(with_upgrade_advice)? {
+        return terminal::line(format_args!("recipe {name} is unchanged"));
+    }
+    terminal::line(format_args!(
+        "recipe {name} is set: new models get it, and `helixflow model rollout MODEL` gives it to a deployed one"
+    ))
+}
+
+fn remove(name: &str, target: &Target) -> anyhow::Result<()> {
+    let session = target.open()?;
+    if session.wait(session.client.set_recipe(name, None)).map_err(with_upgrade_advice)? {
+        return terminal::line(format_args!(
+            "recipe {name} is removed; models that are deployed keep it until their next rollout"
+        ));
+    }
+    if shipped_recipes().contains_key(name) {
+        bail!("recipe {name} is shipped, and cannot be removed: replace it with `helixflow recipe add`");
+    }
+    Err(unknown(name))
+}
+
+fn unknown(name: &str) -> anyhow::Error {
+    anyhow!("there is no recipe {name:?}: `helixflow recipe list` shows them")
+}

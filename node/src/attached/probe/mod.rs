@@ -1,0 +1,157 @@
+//! Asks each engine of a node for its version, flags, architectures and parsers, once for each image or installation.
+
+mod facts;
+mod run;
+
+use std::collections::BTreeMap;
+use std::os::unix::fs::MetadataExt;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use helixflow_env::Env;
+use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
+use tokio::time::{Instant, timeout_at};
+
+pub(super) use self::facts::{EngineFacts, Implementation};
+pub(super) use self::run::Probe;
+use super::config::EngineConfig;
+use super::container::ContainerRuntime;
+use super::invocation::node_path;
+use super::user::EngineUser;
+use crate::background;
+
+/// The reason why an engine behind a wrapper is not asked.
+pub(super) const UNKNOWN_PYTHON: &str =
+    "its Python is unknown, so set `python` for it in the node's configuration";
+/// An admin waits for an answer until the question is this old.
+const PATIENCE: Duration = Duration::from_secs(80);
+/// An engine that has failed to answer is left alone for this many times as long as that took, so that it delays few starts.
+const RETRY_FACTOR: u32 = 10;
+
+/// The facts of an engine, or the reason why they are unknown.
+pub(super) type Answer = Result<EngineFacts, String>;
+
+/// The probes of a node's engines.
+pub(super) struct EngineProbes(BTreeMap<String, Arc<Slot>>);
+
+/// The probe of one engine.
+struct Slot {
+    config: EngineConfig,
+    env: Env,
+    data_dir: PathBuf,
+    user: Option<String>,
+    /// The latest failure, and the time of the next attempt. The lock lets one question run at a time.
+    failure: tokio::sync::Mutex<Option<(String, Instant)>>,
+    /// The start of the question that is running.
+    began: parking_lot::Mutex<Option<Instant>>,
+}
+
+/// An answer in the node's data directory.
+#[derive(Serialize, Deserialize)]
+struct StoredAnswer {
+    /// The hash of everything that the answer depends on.
+    fingerprint: String,
+    facts: EngineFacts,
+}
+
+impl EngineProbes {
+    pub(super) fn new(config: &crate::config::NodeConfig, env: &Env) -> Self {
+        let slot = |engine: &EngineConfig| Slot {
+            config: engine.clone(),
+            env: env.clone(),
+            data_dir: config.data_dir.clone(),
+            user: config.engine_user.clone(),
+            failure: Default::default(),
+            began: Default::default(),
+        };
+        let engines = config.engines.iter().filter(|engine| engine.package().is_some());
+        Self(engines.map(|engine| (engine.name.clone(), Arc::new(slot(engine)))).collect())
+    }
+
+    /// Asks the engines that are installed, so that the first `model add` need not wait. Pulls no image.
+    pub(super) async fn ask_all(&self) {
+        for slot in self.0.values() {
+            if slot.config.image.is_none() || slot.image_id().await.is_some() {
+                // A failure is logged, and reported to whoever needs the answer.
+                let _ = Arc::clone(slot).answer().await;
+            }
+        }
+    }
+
+    /// Returns the answer of an engine; `None` if it is of a kind that cannot be asked.
+    pub(super) async fn answer(&self, config: &EngineConfig) -> Option<Answer> {
+        // In a task of its own, the question outlasts a caller that gives up.
+        let task = tokio::spawn(Arc::clone(self.0.get(&config.name)?).answer());
+        Some(task.await.unwrap_or_else(|error| Err(error.to_string())))
+    }
+
+    /// The same for a caller that cannot wait long.
+    pub(super) async fn answer_by(&self, config: &EngineConfig, deadline: Option<Instant>) -> Option<Answer> {
+        let began = self.0.get(&config.name)?.began.lock().unwrap_or_else(Instant::now);
+        let deadline = deadline.map_or(began + PATIENCE, |deadline| deadline.min(began + PATIENCE));
+        let pending = "it is still starting, or its image is being pulled";
+        timeout_at(deadline, self.answer(config)).await.unwrap_or_else(|_| Some(Err(pending.to_owned())))
+    }
+}
+
+impl Slot {
+    async fn answer(self: Arc<Self>) -> Answer {
+        let (mut failure, disk) = (self.failure.lock().await, self.env.disk.as_ref());
+        let python = self.config.find_python(disk, &node_path()).ok_or(UNKNOWN_PYTHON)?;
+        let file = self.data_dir.join(format!("engine-{}.json", self.config.name));
+        let stored =
+            disk.read(&file).ok().and_then(|bytes| serde_json::from_slice::<StoredAnswer>(&bytes).ok());
+        if let Some(StoredAnswer { fingerprint, facts }) = stored
+            && fingerprint == self.fingerprint(&python, &facts).await
+        {
+            return Ok(facts);
+        }
+        if let Some((problem, _)) = failure.as_ref().filter(|(_, retry)| Instant::now() < *retry) {
+            return Err(problem.clone());
+        }
+        let (began, engine) = (Instant::now(), self.config.name.as_str());
+        *self.began.lock() = Some(began);
+        let answer = self.ask(python.clone()).await;
+        *self.began.lock() = None;
+        *failure = answer
+            .as_ref()
+            .err()
+            .map(|problem| (problem.clone(), Instant::now() + began.elapsed() * RETRY_FACTOR));
+        let facts = answer.inspect_err(|error| {
+            tracing::warn!(engine, error, "engine does not report its version and flags");
+        })?;
+        tracing::info!(engine, version = facts.version, "engine has reported its version and flags");
+        let stored = StoredAnswer { fingerprint: self.fingerprint(&python, &facts).await, facts };
+        if let Err(error) =
+            serde_json::to_vec(&stored).map_err(Into::into).and_then(|json| disk.write_durably(&file, &json))
+        {
+            tracing::warn!(engine, %error, "answer of the engine cannot be stored, so it will be asked again");
+        }
+        Ok(stored.facts)
+    }
+
+    async fn ask(&self, python: Vec<String>) -> Answer {
+        let user =
+            self.user.as_deref().map(EngineUser::find).transpose().map_err(|error| error.to_string())?;
+        let (config, data_dir, number) = (&self.config, self.data_dir.as_path(), self.env.random.next_u64());
+        let pulls = config.image.is_some() && self.image_id().await.is_none();
+        Probe { config, python, pulls, path: &node_path(), user, data_dir, number, gpu: None }.run().await
+    }
+
+    /// Returns the id of the image that the engine's name for it stands for now; `None` if it has not been pulled.
+    async fn image_id(&self) -> Option<String> {
+        let (runtime, image) = ContainerRuntime::of(&self.config).zip(self.config.image.clone())?;
+        background::run(move || runtime.image_id(&image)).await?
+    }
+
+    async fn fingerprint(&self, python: &[String], facts: &EngineFacts) -> String {
+        let changed =
+            |path: &PathBuf| path.metadata().ok().map(|file| (file.ino(), file.mtime(), file.mtime_nsec()));
+        let paths: Vec<_> = facts.paths.iter().filter(|_| self.config.image.is_none()).map(changed).collect();
+        let EngineConfig { environment, container_arguments, .. } = &self.config;
+        let all = (run::SCRIPT, python, environment, container_arguments, self.image_id().await, paths);
+        hex::encode(Sha256::digest(format!("{all:?}")))
+    }
+}

@@ -1,0 +1,26 @@
+//! The properties of a model's files that decide whether an attached engine can load it, and who parses its answers.
+
+use std::collections::BTreeMap;
+
+/// The traits of a model in safetensors files.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ModelTraits {
+    /// The `architectures` of its configuration, such as `LlamaForCausalLM`.
+    pub classes: Vec<String>,
+    /// The classes that its configuration and its tokenizer take from the repository's code, by their names in `auto_map`.
+    pub auto_map: BTreeMap<String, String>,
+    /// Whether it has a `tokenizer.json`, which needs no code.
+    pub has_tokenizer_file: bool,
+    /// Whether a node can render its chats.
+    pub node_renders: bool,
+    /// Whether a node can separate its reasoning from its answers.
+    pub node_parses_reasoning: bool,
+    /// Whether a node can parse its tool calls.
+    pub node_parses_calls: bool,
+    /// Whether it takes images.
+    pub takes_images: bool,
+    /// Whether it describes the format of its answers, so that an engine needs no parser for the family.
+    pub has_response_template: bool,
+    /// The bytes of its largest kinds of tensors, by their names with `N` in place of each index.
+    pub tensor_bytes: BTreeMap<String, u64>,
+}

@@ -1,0 +1,194 @@
+//! Recipes: the settings that a family of models needs on an engine, by the engine's version and the GPU.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use crate::{ArchitectureName, Bytes, EngineVersion};
+
+/// The most bytes of all texts in a recipe. Every version of a model stores its own copy.
+const MAX_TEXT_BYTES: usize = 4096;
+const MAX_SECTIONS: usize = 32;
+const MAX_NAME_BYTES: usize = 64;
+
+/// The content of a recipe file.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Recipe {
+    /// One of [`Self::ENGINES`].
+    pub engine: String,
+    /// The values of `model_type` in the configurations of the family.
+    pub model_types: Vec<String>,
+    /// The sections. All whose conditions hold apply, in this order.
+    #[serde(default)]
+    pub settings: Vec<RecipeSettings>,
+}
+
+/// One section of a recipe: its conditions, and the settings for them. An empty value is not set.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct RecipeSettings {
+    /// GPU generations such as `hopper`, or words of product names such as `H200`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub gpus: Vec<String>,
+    /// Repositories on Hugging Face, for settings that depend on the checkpoint.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub repositories: Vec<String>,
+    /// The first version of the engine.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub since: String,
+    /// The first version of the engine to which the section no longer applies.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub before: String,
+    /// The engine's parser of tool calls.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub tool_call_parser: String,
+    /// The engine's parser of reasoning.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub reasoning_parser: String,
+    /// Whether the engine renders and parses all chats, even if the node could.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub engine_renders: bool,
+    /// The required arguments, each as `--flag` or `--flag=value`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub arguments: Vec<String>,
+    /// Parts of the names of the tensors that the engine keeps in host memory.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub host_tensors: Vec<String>,
+    /// The required environment variables.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub environment: BTreeMap<String, String>,
+    /// The recommended arguments, by their purpose.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub tuning: BTreeMap<String, String>,
+    /// A smaller published variant for each of these repositories.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub variants: BTreeMap<String, String>,
+}
+
+/// The part of a recipe that a model version stores. It keeps the conditions, since a replica may start on other GPUs or a newer engine.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VersionRecipe {
+    /// The recipe's name.
+    pub name: String,
+    /// The sections that change how an engine starts.
+    pub settings: Vec<RecipeSettings>,
+    /// The size of the tensors that each replica keeps in host memory.
+    pub host_memory: Bytes,
+}
+
+/// The tuning that is recommended for a model, and not yet in use.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Tuning {
+    /// The engine arguments, by their purpose.
+    pub arguments: BTreeMap<String, String>,
+    /// The repository of a smaller variant, or empty.
+    pub variant: String,
+}
+
+fn is_name(text: &str) -> bool {
+    (1..=MAX_NAME_BYTES).contains(&text.len())
+        && text.starts_with(|first: char| first.is_ascii_alphanumeric())
+        && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte))
+}
+
+fn check_name(key: &str, text: &str) -> Result<(), String> {
+    is_name(text).then_some(()).ok_or_else(|| {
+        format!("{key}: {text:?} is not a name: use 1 to {MAX_NAME_BYTES} letters, digits, '-', '_' and '.'")
+    })
+}
+
+impl Recipe {
+    /// The engines for which there can be recipes.
+    pub const ENGINES: [&str; 2] = ["vllm", "sglang"];
+
+    /// Checks a recipe and its name. The state machine calls this, so every release must give the same result.
+    pub fn check(&self, name: &str) -> Result<(), String> {
+        check_name("name", name)?;
+        if !Self::ENGINES.contains(&self.engine.as_str()) {
+            return Err(format!("engine: {:?} is unknown: use {}", self.engine, Self::ENGINES.join(" or ")));
+        }
+        let is_type = |text: &String| ArchitectureName::new(text.as_str()).is_ok();
+        if !(1..=MAX_SECTIONS).contains(&self.model_types.len()) || !self.model_types.iter().all(is_type) {
+            return Err(format!(
+                "model_types: list 1 to {MAX_SECTIONS} values of `model_type`, as config.json has them"
+            ));
+        }
+        check_sections(&self.settings)
+    }
+
+    /// Returns whether it is for this engine and this `model_type`.
+    pub fn covers(&self, engine: &str, model_type: &str) -> bool {
+        self.engine == engine && self.model_types.iter().any(|own| own == model_type)
+    }
+}
+
+impl VersionRecipe {
+    /// Returns the stored form of a recipe. Tuning is left out, because a deployment that takes it has it in its own arguments.
+    pub fn new(name: &str, recipe: &Recipe, host_memory: Bytes) -> Self {
+        let stored = recipe.settings.iter().cloned().filter_map(|all| {
+            let (host_tensors, tuning, variants) = Default::default();
+            let section = RecipeSettings { host_tensors, tuning, variants, ..all };
+            let (gpus, repositories, since, before) = Default::default();
+            (RecipeSettings { gpus, repositories, since, before, ..section.clone() }
+                != RecipeSettings::default())
+            .then_some(section)
+        });
+        Self { name: name.to_owned(), settings: stored.collect(), host_memory }
+    }
+
+    /// Returns whether it is within the limits of a recipe.
+    pub fn is_valid(&self) -> bool {
+        is_name(&self.name) && check_sections(&self.settings).is_ok()
+    }
+}
+
+fn check_sections(sections: &[RecipeSettings]) -> Result<(), String> {
+    // The further byte bounds the number of empty texts.
+    let bytes: usize = sections.iter().flat_map(RecipeSettings::texts).map(|text| text.len() + 1).sum();
+    if sections.len() > MAX_SECTIONS || bytes > MAX_TEXT_BYTES {
+        return Err(format!(
+            "settings: use at most {MAX_SECTIONS} sections, with {MAX_TEXT_BYTES} bytes of values in all"
+        ));
+    }
+    sections.iter().try_for_each(RecipeSettings::check)
+}
+
+impl RecipeSettings {
+    fn texts(&self) -> impl Iterator<Item = &String> {
+        let tables = [&self.environment, &self.tuning, &self.variants].into_iter().flatten();
+        [&self.since, &self.before, &self.tool_call_parser, &self.reasoning_parser]
+            .into_iter()
+            .chain(
+                [&self.gpus, &self.repositories, &self.arguments, &self.host_tensors].into_iter().flatten(),
+            )
+            .chain(tables.flat_map(|(key, value)| [key, value]))
+    }
+
+    fn check(&self) -> Result<(), String> {
+        if let Some(text) = self.texts().find(|text| text.contains(char::is_control)) {
+            return Err(format!("settings: {text:?} has a control character: write each value in one line"));
+        }
+        EngineVersion::check_range(&self.since, &self.before)
+            .map_err(|problem| format!("settings: {problem}"))?;
+        let parsers =
+            [("tool_call_parser", &self.tool_call_parser), ("reasoning_parser", &self.reasoning_parser)];
+        let names = parsers.into_iter().filter(|(_, name)| !name.is_empty());
+        names
+            .chain(self.gpus.iter().map(|name| ("gpus", name)))
+            .chain(self.environment.keys().map(|name| ("environment", name)))
+            .try_for_each(|(key, name)| check_name(key, name))?;
+        if self.host_tensors.iter().chain(self.variants.values()).any(String::is_empty) {
+            return Err("settings: a value in `host_tensors` or `variants` is empty: remove it".to_owned());
+        }
+        let is_whole = |text: &&String| {
+            text.split('=').next().is_some_and(|flag| flag.starts_with("--") && !flag.contains(' '))
+        };
+        match self.arguments.iter().chain(self.tuning.values()).find(|argument| !is_whole(argument)) {
+            Some(argument) => {
+                Err(format!("settings: {argument:?} is not one argument: write it as --flag or --flag=value"))
+            }
+            None => Ok(()),
+        }
+    }
+}
