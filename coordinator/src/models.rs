@@ -73,7 +73,7 @@ impl ModelService for Service {
             }
             None => return Err(invalid_argument("name", "name: give the model's name, such as OWNER/NAME")),
         };
-        // `helixflow up` describes its models at every start, and a model that is served already is never refused.
+        // Programs describe their models at every start, and a model that is served already is never refused.
         choices.skips_engine_check |= state.models().values().any(|known| known.sha256 == model.spec.sha256);
         let offers = self.offers(&state, &model, &choices, &context).await?;
         let setup = set_up(&state, &model, &choices, &offers);

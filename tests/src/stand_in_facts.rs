@@ -14,6 +14,13 @@ pub fn python_of(folder: &Path) -> Value {
     json!(["sh", "-c", r#"echo >> "$0/asked"; cat "$0/facts""#, folder])
 }
 
+/// Returns the `python` of an engine that reports the name of its user as its version.
+#[must_use]
+pub fn python_that_names_its_user() -> Value {
+    let facts = json!({ "version": "%s", "flags": {}, "architectures": ["LlamaForCausalLM"], "config_types": [], "transformers_types": [], "paths": [] });
+    json!(["/bin/sh", "-c", r#"printf "HELIXFLOW_ENGINE_FACTS $0\n" "${USER:-unknown}""#, facts.to_string()])
+}
+
 /// Installs a version that has the flags of the shipped configuration except `without`, and these architectures with their model types.
 #[expect(clippy::disallowed_methods, reason = "a real process reads the file")]
 pub fn install(folder: &Path, version: &str, models: &[(&str, &str)], without: &str) -> Result<()> {

@@ -5,22 +5,22 @@ use std::collections::BTreeMap;
 /// The traits of a model in safetensors files.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ModelTraits {
-    /// The `architectures` of its configuration, such as `LlamaForCausalLM`.
+    /// The `architectures` of the model's configuration, such as `LlamaForCausalLM`.
     pub classes: Vec<String>,
-    /// The classes that its configuration and its tokenizer take from the repository's code, by their names in `auto_map`.
+    /// The classes that the configuration and the tokenizer take from the repository's code, by their names in `auto_map`.
     pub auto_map: BTreeMap<String, String>,
-    /// Whether it has a `tokenizer.json`, which needs no code.
+    /// Whether the model has a `tokenizer.json`, which needs no code.
     pub has_tokenizer_file: bool,
-    /// Whether a node can render its chats.
+    /// Whether a node can render the model's chats.
     pub node_renders: bool,
-    /// Whether a node can separate its reasoning from its answers.
+    /// Whether a node can separate the model's reasoning from its answers.
     pub node_parses_reasoning: bool,
-    /// Whether a node can parse its tool calls.
+    /// Whether a node can parse the model's tool calls.
     pub node_parses_calls: bool,
-    /// Whether it takes images.
+    /// Whether the model takes images.
     pub takes_images: bool,
-    /// Whether it describes the format of its answers, so that an engine needs no parser for the family.
+    /// Whether the model describes the format of its answers, so that an engine needs no parser for the family.
     pub has_response_template: bool,
-    /// The bytes of its largest kinds of tensors, by their names with `N` in place of each index.
+    /// The bytes of the model's largest kinds of tensors, by their names with `N` in place of each index.
     pub tensor_bytes: BTreeMap<String, u64>,
 }

@@ -117,7 +117,7 @@ impl Recipe {
         check_sections(&self.settings)
     }
 
-    /// Returns whether it is for this engine and this `model_type`.
+    /// Returns whether the recipe is for this engine and this `model_type`.
     pub fn covers(&self, engine: &str, model_type: &str) -> bool {
         self.engine == engine && self.model_types.iter().any(|own| own == model_type)
     }
@@ -137,7 +137,7 @@ impl VersionRecipe {
         Self { name: name.to_owned(), settings: stored.collect(), host_memory }
     }
 
-    /// Returns whether it is within the limits of a recipe.
+    /// Returns whether the stored form is within the limits of a recipe.
     pub fn is_valid(&self) -> bool {
         is_name(&self.name) && check_sections(&self.settings).is_ok()
     }

@@ -8,6 +8,7 @@ use std::process::Command;
 use anyhow::{Context, Result};
 use helixflow_tests::cluster::{TestCluster, write_tiny_model};
 use helixflow_tests::program::{run, stdout_of};
+use helixflow_tests::stand_in_facts::python_that_names_its_user;
 use helixflow_tests::stand_in_hub::StandInHub;
 use helixflow_tests::tiny_repository::tiny_repository;
 use helixflow_tests::workspace_root;
@@ -54,7 +55,7 @@ fn start(image: &Image, hub: &StandInHub) -> Result<TestCluster> {
     fs::set_permissions(&model, Permissions::from_mode(0o666))?;
     let engine = json!({
         "name": "boxed", "dialect": "vllm", "command": ["/bin/sh", "-c", ENGINE, "{port}", "{model}"], "models": ["tiny"],
-        "image": image.0, "container_runtime": "podman", "container_arguments": OPTIONS,
+        "image": image.0, "container_runtime": "podman", "container_arguments": OPTIONS, "python": python_that_names_its_user(),
     });
     fs::write(&file, toml::to_string(&json!({ "engines": [engine] }))?)?;
     let options = [
@@ -137,6 +138,10 @@ fn a_container_serves_and_is_gone_after_its_node_or_its_guard_is_killed() -> Res
         seen.starts_with("user nobody, GPUs sim")
             && seen.contains("secret [], key of 64\ncan read the model\ncannot change"),
         "{seen}"
+    );
+    assert!(
+        fs::read_to_string(cluster.data_dir().join("node-1/engine-boxed.json"))?
+            .contains(r#""version":"nobody""#)
     );
     stdout_of(cluster.run(&["model", "remove", "owner/tiny"])?)?;
     cluster.wait_for("the end of a removed replica's container", |_| image.containers().len() == 1)?;

@@ -7,7 +7,8 @@ use std::path::Path;
 
 use anyhow::{Context, Result};
 use helixflow_tests::cluster::{TestCluster, write_tiny_model};
-use helixflow_tests::program::stdout_of;
+use helixflow_tests::program::{run_with, stdout_of};
+use helixflow_tests::stand_in_facts::python_that_names_its_user;
 use helixflow_tests::stand_in_hub::{COMMIT, StandInHub};
 use helixflow_tests::tiny_repository::tiny_repository;
 use serde_json::json;
@@ -40,7 +41,7 @@ fn an_engine_reads_its_model_and_nothing_else_of_the_node() -> Result<()> {
     let (root, model) = (folder.path().to_owned(), write_tiny_model(folder.path())?);
     let (node, file) = (root.join("node-1"), root.join("engine.toml"));
     let command = json!(["sh", "-c", PROBE, "{port}", "{model}", node]);
-    let engine = json!({ "name": "probe", "dialect": "vllm", "command": command, "models": ["owner/tiny"] });
+    let engine = json!({ "name": "probe", "dialect": "vllm", "command": command, "python": python_that_names_its_user(), "models": ["owner/tiny"] });
     fs::write(&file, toml::to_string(&json!({ "engines": [engine] }))?)?;
     let file = file.to_str().context("a path")?;
     let options = ["--coordinators", "1", "--nodes", "1", "--model", &model, "--engine", file];
@@ -65,6 +66,9 @@ fn an_engine_reads_its_model_and_nothing_else_of_the_node() -> Result<()> {
     cluster.wait_for("the node", |cluster| cluster.run(&add).and_then(stdout_of).is_ok())?;
     cluster.wait_for("the engine's output", |_| log(&node).contains("done\n"))?;
     assert_eq!(log(&node).split_inclusive("done\n").next(), Some(EXPECTED));
+    assert!(fs::read_to_string(node.join("engine-probe.json"))?.contains(r#""version":"nobody""#));
+    let checked = run_with(&["check", &node.join("config.toml").to_string_lossy()], "", &variables)?;
+    assert!(String::from_utf8_lossy(&checked.stdout).contains("engine probe: version nobody"), "{checked:?}");
     for file in fs::read_dir(root.join(format!("models/owner--tiny@{COMMIT}")))? {
         let file = file?.path().metadata()?;
         let checksum =

@@ -90,6 +90,7 @@ fn load(name: &str, text: &str) -> Result<()> {
         | "cluster-configs/recipes/deepseek-v41.toml"
         | "cluster-configs/recipes/glm-5-flash.toml"
         | "cluster-configs/recipes/glm-5.toml"
+        | "cluster-configs/recipes/granite-4.toml"
         | "cluster-configs/recipes/hy-4.toml"
         | "cluster-configs/recipes/kimi-k2.toml"
         | "cluster-configs/recipes/kimi-k25.toml"

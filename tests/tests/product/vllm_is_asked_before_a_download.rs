@@ -15,7 +15,7 @@ use crate::models_are_served_by_their_names::{repository, start};
 use crate::vllm_computes_for_nodes::path;
 
 /// Neither release for the CPU can load it.
-const NEW_MODEL: &str = "Qwen/Qwen4-35B-A3B";
+const NEW_MODEL: &str = "tencent/Hy4-flash";
 /// `--no-enable-log-requests` has replaced it.
 const RENAMED: &str = "--disable-log-requests";
 
@@ -43,7 +43,7 @@ fn an_architecture_that_vllm_cannot_load_and_a_renamed_flag_are_refused() -> Res
     })?;
 
     let refused = cluster.run(&["model", "add", NEW_MODEL])?;
-    check_refusal(&refused, 1, &["cannot load the architecture Qwen4MoeForConditionalGeneration"])?;
+    check_refusal(&refused, 1, &["cannot load the architecture HYV4FlashForConditionalGeneration"])?;
     print!("{}", stderr_of(&refused));
     assert!(hub.state().downloads.iter().all(|(_, range)| range.end <= 256), "more than headers was read");
     check_refusal(

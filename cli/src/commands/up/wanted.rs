@@ -69,6 +69,8 @@ impl WantedModel {
             context,
             replicas: Some(replicas),
             replaces_versions: true,
+            // The model is downloaded already, so a warning is enough.
+            skip_engine_check: true,
             ..Default::default()
         };
         let new = Box::pin(model::describe_for_cluster(client, description, request)).await?;

@@ -151,7 +151,8 @@ impl Slot {
             |path: &PathBuf| path.metadata().ok().map(|file| (file.ino(), file.mtime(), file.mtime_nsec()));
         let paths: Vec<_> = facts.paths.iter().filter(|_| self.config.image.is_none()).map(changed).collect();
         let EngineConfig { environment, container_arguments, .. } = &self.config;
-        let all = (run::SCRIPT, python, environment, container_arguments, self.image_id().await, paths);
+        let all =
+            (run::SCRIPT, python, &self.user, environment, container_arguments, self.image_id().await, paths);
         hex::encode(Sha256::digest(format!("{all:?}")))
     }
 }

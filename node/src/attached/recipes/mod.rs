@@ -26,6 +26,7 @@ pub const SHIPPED_RECIPES: &[(&str, &str)] = shipped![
     "deepseek-v41",
     "glm-5",
     "glm-5-flash",
+    "granite-4",
     "hy-4",
     "kimi-k2",
     "kimi-k25",
