@@ -102,10 +102,22 @@ pub fn free_ports() -> Result<u16> {
 /// When the model is missing, or the directory cannot be created.
 pub fn new_data_dir() -> Result<TempDir> {
     let data_dir = tempfile::tempdir().context("creating a temporary directory")?;
-    let model = model_file()?;
-    let models = model.parent().context("the model's path has no parent directory")?;
-    symlink(models, data_dir.path().join("models")).context("linking the models directory")?;
+    link_default_model(data_dir.path())?;
     Ok(data_dir)
+}
+
+/// Gives a data directory a weights directory of its own, with links to the default model and to its cached checksum.
+///
+/// Clusters must not share the directory itself: on a nearly full disk, each would evict the files of the others.
+pub(crate) fn link_default_model(data_dir: &Path) -> Result<()> {
+    let (file, weights) = (model_file()?.canonicalize()?, data_dir.join("models"));
+    let checksums = file.with_file_name("checksums");
+    std::fs::create_dir_all(&weights)?;
+    for target in [file, checksums].into_iter().filter(|target| target.exists()) {
+        let link = weights.join(target.file_name().context("the model's path has no file name")?);
+        symlink(&target, link).context("linking the default model")?;
+    }
+    Ok(())
 }
 
 /// The id of a model with two layers and random weights, whose tokens are bytes.

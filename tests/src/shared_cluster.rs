@@ -2,7 +2,7 @@
 #![expect(clippy::disallowed_methods, reason = "a test controls real processes in real time")]
 
 use std::fs::File;
-use std::os::unix::fs::{DirBuilderExt, symlink};
+use std::os::unix::fs::DirBuilderExt;
 use std::os::unix::process::{CommandExt, parent_id};
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -10,9 +10,9 @@ use std::sync::OnceLock;
 
 use anyhow::{Context, Result, anyhow};
 
-use crate::cluster::{GGUF_MODEL, TestCluster, UP};
+use crate::binary;
+use crate::cluster::{GGUF_MODEL, TestCluster, UP, link_default_model};
 use crate::program::stdout_of;
-use crate::{binary, model_file};
 
 /// One coordinator and one node with the default model, for tests that change nothing that another test could see.
 pub static READ_ONLY_CLUSTER: SharedCluster =
@@ -67,8 +67,7 @@ impl SharedCluster {
         users.lock_shared()?;
         if !pid_file.exists() {
             std::fs::DirBuilder::new().mode(0o700).create(&data_dir)?;
-            let model = model_file()?;
-            symlink(model.parent().context("the model's path has no parent")?, data_dir.join("models"))?;
+            link_default_model(&data_dir)?;
             let mut detach = Command::new("sh");
             detach.args(["-c", DETACH, "sh", &runner.to_string()]).arg(&folder);
             detach.arg(binary()?).args(UP).arg(&data_dir).args(self.options);
