@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use helixflow_control::Backoff;
 use helixflow_env::Env;
+use helixflow_model::Backoff;
 use tokio::time::Instant;
 
 /// A coordinator restarts within a second or two, and gateways wait for this node's first report.

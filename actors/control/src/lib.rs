@@ -6,7 +6,6 @@
 //! Nothing here waits, sends, reads a clock or draws a random number: time is passed in as the duration since the
 //! process started, randomness as a number. The actors carry out what is decided here.
 
-mod backoff;
 mod block_index;
 mod condition_timer;
 mod desired_state;
@@ -27,7 +26,6 @@ mod standby;
 mod start_timeout;
 mod thermal;
 
-pub use backoff::Backoff;
 pub use block_index::{BlockIndex, KvEvent};
 pub use desired_state::{AcceptedState, DesiredShard, DesiredState, ShardChange, StaleState};
 pub use engine_queue::{CachePressure, EngineQueue, QueueLimits, QueuedRequest};

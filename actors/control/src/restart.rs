@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use crate::Backoff;
+use helixflow_model::Backoff;
 
 /// How often a child may be restarted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -8,8 +8,8 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use helixflow_control::{Backoff, ClockLimitMethod, ClockOrder};
-use helixflow_model::{GpuId, MegaHertz};
+use helixflow_control::{ClockLimitMethod, ClockOrder};
+use helixflow_model::{Backoff, GpuId, MegaHertz};
 use tokio::runtime::Handle;
 use tokio::sync::{Mutex, mpsc};
 use tokio::task::JoinHandle;

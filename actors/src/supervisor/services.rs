@@ -10,9 +10,9 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use helixflow_control::GpuActivity;
-use helixflow_control::{Backoff, Restart, RestartBudget, RestartPolicy};
+use helixflow_control::{Restart, RestartBudget, RestartPolicy};
 use helixflow_env::Env;
-use helixflow_model::NodeId;
+use helixflow_model::{Backoff, NodeId};
 use ractor::{Actor, ActorCell, ActorId, ActorProcessingErr};
 use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinError};

@@ -5,10 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use helixflow_control::{
-    Backoff, DesiredShard, Lifecycle, LifecycleAction, LifecycleEvent, RestartPolicy, RetryPolicy,
-    ShardChange, ShardRole, Stage,
+    DesiredShard, Lifecycle, LifecycleAction, LifecycleEvent, RestartPolicy, RetryPolicy, ShardChange,
+    ShardRole, Stage,
 };
-use helixflow_model::{FailedAttempts, Fence, Incarnation, NodeId, RankReport, ReplicaId, ShardPhase};
+use helixflow_model::{
+    Backoff, FailedAttempts, Fence, Incarnation, NodeId, RankReport, ReplicaId, ShardPhase,
+};
 use ractor::ActorId;
 use tokio::sync::watch;
 

@@ -4,8 +4,8 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use helixflow_control::Backoff;
 use helixflow_env::config::expand_path;
+use helixflow_model::Backoff;
 
 /// Settings of a fetch. The default has no token, proxy or cache.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -5,9 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use helixflow_actors::{Gpu, GpuAccessError};
-use helixflow_control::Backoff;
 use helixflow_env::disk::RealDisk;
-use helixflow_model::GpuReading;
+use helixflow_model::{Backoff, GpuReading};
 use helixflow_node::device::{DriverProgram, HardwareGpus, Timeouts};
 use serde_json::{Value, json};
 use tempfile::TempDir;

@@ -2,9 +2,8 @@
 
 use std::sync::Arc;
 
-use helixflow_control::Backoff;
 use helixflow_env::disk::RealDisk;
-use helixflow_model::DeviceKind;
+use helixflow_model::{Backoff, DeviceKind};
 use helixflow_node::device::HardwareGpus;
 
 use crate::driver_process;

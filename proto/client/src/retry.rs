@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use helixflow_model::Backoff;
 use helixflow_proto::error::Reason;
 use tonic::{Code, Status};
 
@@ -9,8 +10,8 @@ use crate::transport::is_connection_error;
 
 /// Rounds over all coordinators before a call fails: enough to outlast a leader election.
 const ROUNDS: u32 = 4;
-/// The pause after the first round; it doubles with each further one.
-const FIRST_PAUSE: Duration = Duration::from_millis(200);
+/// The pause between two rounds.
+const PAUSE: Backoff = Backoff { first: Duration::from_millis(200), longest: Duration::from_millis(800) };
 
 /// What to do after a failed attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -75,8 +76,7 @@ pub(crate) fn next_step(status: &Status, kind: CallKind, attempts: u32, endpoint
     if !attempts.is_multiple_of(endpoints) {
         return NextStep::Retry(Duration::ZERO);
     }
-    let round = attempts / endpoints;
-    NextStep::Retry(FIRST_PAUSE * 2u32.saturating_pow(round - 1))
+    NextStep::Retry(PAUSE.pause(attempts / endpoints))
 }
 
 #[cfg(test)]
@@ -90,7 +90,7 @@ mod tests {
         let unreachable = Status::unavailable("connection refused");
         let steps: Vec<NextStep> =
             (1..=6).map(|attempts| next_step(&unreachable, CallKind::UnnumberedWrite, attempts, 3)).collect();
-        let (now, first, second) = (Duration::ZERO, FIRST_PAUSE, FIRST_PAUSE * 2);
+        let (now, first, second) = (Duration::ZERO, PAUSE.first, PAUSE.first * 2);
         let expected = [now, now, first, now, now, second].map(NextStep::Retry);
         assert_eq!(steps, expected);
         assert_eq!(next_step(&unreachable, CallKind::UnnumberedWrite, 12, 3), NextStep::GiveUp);

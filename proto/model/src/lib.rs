@@ -4,6 +4,7 @@
 //! floats where coordinators must agree: temperatures are in thousandths of a degree, fractions in permille.
 
 mod adapter;
+mod backoff;
 mod cache_report;
 mod deployment;
 mod deprecated;
@@ -29,6 +30,7 @@ mod requirements;
 mod standby;
 
 pub use adapter::{AdapterTraits, AdapterWeights, LoraLimits};
+pub use backoff::Backoff;
 pub use cache_report::{CacheLosses, CacheReport, Eviction, PromptPrefix, UsedPrefix};
 pub use deployment::{Autoscaling, DeploymentSpec, InvalidSetting, ReplicaTemplate, RolloutStrategy};
 #[expect(deprecated, reason = "programs of earlier releases import these names")]

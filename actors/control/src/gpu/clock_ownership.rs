@@ -10,7 +10,7 @@
 
 use std::time::Duration;
 
-use helixflow_model::{ClockControl, ClockReasons, GpuReading, MegaHertz};
+use helixflow_model::{Backoff, ClockControl, ClockReasons, GpuReading, MegaHertz};
 
 /// How long a new order takes to become visible, including the time over which drivers average the clock.
 const SETTLING_TIME: Duration = Duration::from_secs(3);
@@ -27,9 +27,8 @@ const BELOW_LIMIT: u32 = 150;
 /// Utilization, permille, from which the clock is compared: idle GPUs choose their own.
 const BUSY: u16 = 200;
 
-/// The first pause before another order is tried, and the longest.
-const RETRY_AFTER: Duration = Duration::from_secs(3600);
-const LONGEST_RETRY: Duration = Duration::from_secs(24 * 3600);
+/// The pause before another order is tried.
+const RETRY: Backoff = Backoff { first: Duration::from_secs(3600), longest: Duration::from_secs(24 * 3600) };
 
 /// How a clock limit is enforced on a GPU.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -55,7 +54,7 @@ pub(super) struct ClockOwnership {
     unsettled: Option<Duration>,
     /// When the limit of another program was last visible, while the control is foreign.
     last_foreign: Duration,
-    retry_after: Duration,
+    retries: u32,
 }
 
 /// The first and the last reading that showed another program.
@@ -78,7 +77,7 @@ impl ClockOwnership {
             evidence: None,
             unsettled: None,
             last_foreign: Duration::ZERO,
-            retry_after: RETRY_AFTER,
+            retries: 0,
         }
     }
 
@@ -127,10 +126,10 @@ impl ClockOwnership {
     fn retry_when_due(&mut self, reading: &GpuReading, now: Duration) {
         if shows_foreign_limit(reading, None) {
             self.last_foreign = now;
-        } else if now.saturating_sub(self.last_foreign) >= self.retry_after {
+        } else if now.saturating_sub(self.last_foreign) >= RETRY.pause(self.retries + 1) {
             self.control = ClockControl::Governed;
             self.last_order = Some(now);
-            self.retry_after = (self.retry_after * 2).min(LONGEST_RETRY);
+            self.retries += 1;
         }
     }
 }

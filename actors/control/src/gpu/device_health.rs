@@ -8,7 +8,7 @@
 
 use std::time::Duration;
 
-use helixflow_model::{Band, SchedulingState};
+use helixflow_model::{Backoff, Band, SchedulingState};
 
 use crate::condition_timer::ConditionTimer;
 
@@ -27,9 +27,9 @@ const CRITICAL_QUARANTINES: Duration = Duration::from_secs(120);
 /// A cordoned or draining GPU gets better after this time without a reason for its state.
 const QUIET_TIME: Duration = Duration::from_secs(60);
 
-/// The first quarantine, counted without trouble; each further one is twice as long, up to the longest.
-const QUARANTINE: Duration = Duration::from_secs(60);
-const LONGEST_QUARANTINE: Duration = Duration::from_secs(6 * 3600);
+/// The length of a quarantine, counted without trouble.
+const QUARANTINE: Backoff =
+    Backoff { first: Duration::from_secs(60), longest: Duration::from_secs(6 * 3600) };
 
 /// After this time without a quarantine the next one is a first one again: a day has every regular load and heat.
 const FORGIVEN_AFTER: Duration = Duration::from_secs(24 * 3600);
@@ -66,7 +66,7 @@ pub(super) struct DeviceHealth {
     blind_since: Option<Duration>,
     /// How long nothing has required the present state.
     quiet: ConditionTimer,
-    next_quarantine: Duration,
+    quarantines: u32,
     /// When the last probation was over.
     last_probation: Duration,
 }
@@ -79,7 +79,7 @@ impl Default for DeviceHealth {
             critical_since: None,
             blind_since: None,
             quiet: ConditionTimer::default(),
-            next_quarantine: QUARANTINE,
+            quarantines: 0,
             last_probation: Duration::ZERO,
         }
     }
@@ -92,8 +92,10 @@ impl DeviceHealth {
         let is_cool = signals.band <= Band::Warm;
         match self.state {
             SchedulingState::Quarantined => {
-                if self.quiet_time(required < TROUBLE && is_cool, signals) >= self.next_quarantine {
-                    self.next_quarantine = (self.next_quarantine * 2).min(LONGEST_QUARANTINE);
+                if self.quiet_time(required < TROUBLE && is_cool, signals)
+                    >= QUARANTINE.pause(self.quarantines + 1)
+                {
+                    self.quarantines += 1;
                     self.enter(SchedulingState::Probation);
                 }
             }
@@ -109,7 +111,7 @@ impl DeviceHealth {
                 if required > self.state =>
             {
                 if signals.now.saturating_sub(self.last_probation) >= FORGIVEN_AFTER {
-                    self.next_quarantine = QUARANTINE;
+                    self.quarantines = 0;
                 }
                 self.enter(required);
             }

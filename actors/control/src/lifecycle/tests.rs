@@ -1,9 +1,9 @@
 //! Tests of the shard lifecycle: the normal path, failures, and invariants for every order of events.
 
+use helixflow_model::Backoff;
 use proptest::prelude::*;
 
 use super::*;
-use crate::Backoff;
 
 const POLICY: RestartPolicy = RestartPolicy {
     max_restarts: 2,

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use helixflow_model::{Band, ClockReasons};
+use helixflow_model::{Backoff, Band, ClockReasons};
 
 use super::Thermal;
 use crate::condition_timer::ConditionTimer;
@@ -19,13 +19,10 @@ const HYSTERESIS: f64 = 2.0;
 
 /// How long a GPU must be cool enough for the next lower band before it gets there: longer than the die needs to show
 /// a change of its load.
-const DWELL_TIME: Duration = Duration::from_secs(15);
+const DWELL_TIME: Backoff = Backoff { first: Duration::from_secs(15), longest: Duration::from_secs(480) };
 
 /// The next dwell time is twice as long where a band is entered again within this time after it was left downwards.
 const OSCILLATION_WINDOW: Duration = Duration::from_secs(900);
-
-/// The most doublings: the longest dwell time is 15 s · 2⁵ = 8 min.
-const MAX_DOUBLINGS: u32 = 5;
 
 /// The thermal band of one GPU.
 #[derive(Clone, Debug, Default)]
@@ -60,7 +57,7 @@ impl Bands {
     }
 
     fn fall_when_due(&mut self, mildest: Band, now: Duration) {
-        if self.cool_enough.hold(now) >= DWELL_TIME * (1 << self.oscillations.min(MAX_DOUBLINGS)) {
+        if self.cool_enough.hold(now) >= DWELL_TIME.pause(self.oscillations + 1) {
             self.band = next_lower(self.band).max(mildest);
             self.last_fall = Some(now);
             self.cool_enough.reset();
@@ -69,7 +66,7 @@ impl Bands {
 
     fn rise(&mut self, band: Band, now: Duration) {
         let oscillates = self.last_fall.is_some_and(|fall| now.saturating_sub(fall) < OSCILLATION_WINDOW);
-        self.oscillations = if oscillates { (self.oscillations + 1).min(MAX_DOUBLINGS) } else { 0 };
+        self.oscillations = if oscillates { self.oscillations + 1 } else { 0 };
         self.band = band;
         self.cool_enough.reset();
     }

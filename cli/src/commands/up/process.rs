@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use helixflow_env::disk;
+use helixflow_model::Backoff;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::{Child, Command};
 use tokio::sync::{mpsc, watch};
@@ -15,10 +16,8 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::output::exit_code::REMOVED;
 
-/// Delay before the first restart; it doubles with each consecutive crash.
-const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
-/// Maximum delay before a restart.
-const MAX_BACKOFF: Duration = Duration::from_secs(5);
+/// The delay before a restart.
+const RESTART: Backoff = Backoff { first: Duration::from_millis(100), longest: Duration::from_secs(5) };
 /// After this uptime the back-off starts again.
 const STABLE_UPTIME: Duration = Duration::from_secs(10);
 /// How often the length of a log is checked.
@@ -50,14 +49,6 @@ pub(crate) enum ProcessEvent {
     Removed { index: usize },
 }
 
-/// The delay before the next restart, by the previous delay and the uptime.
-fn next_backoff(last: Option<Duration>, uptime: Duration) -> Duration {
-    match last {
-        Some(last) if uptime < STABLE_UPTIME => (last * 2).min(MAX_BACKOFF),
-        _ => INITIAL_BACKOFF,
-    }
-}
-
 /// Keeps a process running until `stop` turns true or the cluster removes the coordinator.
 pub(crate) async fn supervise(
     index: usize,
@@ -65,7 +56,7 @@ pub(crate) async fn supervise(
     events: mpsc::Sender<ProcessEvent>,
     mut stop: watch::Receiver<bool>,
 ) {
-    let mut backoff = None;
+    let mut crashes = 0_u32;
     while !*stop.borrow() {
         let start_time = Instant::now();
         let reason = match start(&spec) {
@@ -87,8 +78,8 @@ pub(crate) async fn supervise(
             }
             Err(error) => format!("cannot be started: {error:#}"),
         };
-        let restart_in = next_backoff(backoff, start_time.elapsed());
-        backoff = Some(restart_in);
+        crashes = if start_time.elapsed() < STABLE_UPTIME { crashes.saturating_add(1) } else { 1 };
+        let restart_in = RESTART.pause(crashes);
         let _ = events.send(ProcessEvent::Failed { index, reason, restart_in }).await;
         tokio::select! {
             () = sleep(restart_in) => {}
@@ -144,16 +135,6 @@ async fn terminate(mut child: Child) {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn the_backoff_grows_with_each_consecutive_crash_until_the_process_is_stable() {
-        let brief = Duration::from_secs(1);
-        let first = next_backoff(None, brief);
-        let second = next_backoff(Some(first), brief);
-        assert_eq!((first, second), (INITIAL_BACKOFF, INITIAL_BACKOFF * 2));
-        assert_eq!(next_backoff(Some(MAX_BACKOFF), brief), MAX_BACKOFF);
-        assert_eq!(next_backoff(Some(MAX_BACKOFF), STABLE_UPTIME), INITIAL_BACKOFF);
-    }
 
     #[tokio::test]
     async fn a_process_that_cannot_be_started_is_tried_again() {

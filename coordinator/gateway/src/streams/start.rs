@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
 use futures::TryStreamExt;
-use helixflow_model::{Fence, ReplicaId};
+use helixflow_model::{Backoff, Fence, ReplicaId};
 use helixflow_proto::context::CallContext;
 use helixflow_proto::error::Reason;
 use helixflow_proto::v1::generate_response::Event;
@@ -32,9 +32,9 @@ use crate::request::target::Target;
 
 /// The longest wait of a stream for a replica that can continue it: a node restarts and loads a small model within this time.
 pub(super) const CONTINUE_TIMEOUT: Duration = Duration::from_secs(30);
-/// The pause before the replicas are tried again; it doubles each time up to the longest one.
-const CONTINUE_PAUSE: Duration = Duration::from_millis(100);
-const MAX_CONTINUE_PAUSE: Duration = Duration::from_millis(1600);
+/// The pause before the replicas are tried again.
+const CONTINUE_PAUSE: Backoff =
+    Backoff { first: Duration::from_millis(100), longest: Duration::from_millis(1600) };
 
 impl Dispatch {
     /// Starts a stream on a replica of the model, or continues one that the client has begun elsewhere.
@@ -180,7 +180,7 @@ impl Dispatch {
         let version = received.version.clone().or_else(|| request.target.version.clone());
         let numerics_class = received.numerics_class.clone();
         let mut target = Target { version, numerics_class, ..request.target.clone() };
-        let mut pause = CONTINUE_PAUSE;
+        let mut rounds = 0;
         let latest = Instant::now() + timeout;
         let mut exclude: Vec<ReplicaId> = left.into_iter().collect();
         loop {
@@ -206,10 +206,9 @@ impl Dispatch {
                 return Err(error);
             }
             exclude.clear();
+            rounds += 1;
             // All streams of a lost node look for another one at the same time.
-            let jitter = 50 + (self.random.next_u64() % 51) as u32;
-            sleep(pause * jitter / 100).await;
-            pause = (pause * 2).min(MAX_CONTINUE_PAUSE);
+            sleep(CONTINUE_PAUSE.jittered(rounds, self.random.next_u64())).await;
         }
     }
 

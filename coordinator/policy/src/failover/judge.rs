@@ -2,14 +2,14 @@
 
 use std::{cmp::Reverse, time::Duration};
 
-use helixflow_model::{Epoch, NodeId};
+use helixflow_model::{Backoff, Epoch, NodeId};
 
 use super::{HealthScope, Lease, Leases};
 use crate::state::{ClusterState, Command, Node, NodeHealth};
 
 /// A lost node that has reported without a gap for this long is live again: long enough that a node in a crash loop does
 /// not count as recovered.
-const STEADY: Duration = Duration::from_secs(5);
+const STEADY: Backoff = Backoff { first: Duration::from_secs(5), longest: Duration::from_secs(320) };
 /// If the fault is more likely in this coordinator than in the nodes, none is lost before this time or a longer lease.
 const DOUBTFUL_LEASE: Duration = Duration::from_secs(30);
 /// A judge that no longer hears from more than this share of its live nodes, in percent, asks other coordinators about them.
@@ -17,8 +17,6 @@ const MAX_SILENT_PERCENT: usize = 30;
 /// The maximum number of health changes in one round. The loss of a region with dozens of nodes is recorded within seconds,
 /// while a faulty judge is slow enough to be stopped.
 pub const MAX_CHANGES: usize = 16;
-/// The maximum number of doublings of the recovery time: the longest one is 5 s · 2⁶ = 320 s.
-const MAX_DOUBLINGS: u32 = 6;
 
 /// A change of health.
 struct Change {
@@ -53,7 +51,7 @@ pub fn judge(
 fn recovered(state: &ClusterState, leases: &Leases, lease: Duration, scope: &HealthScope<'_>) -> Vec<Change> {
     let has_recovered = |node: NodeId| {
         let health = leases.health_of(node);
-        let required = STEADY * (1 << health.recoveries.min(MAX_DOUBLINGS));
+        let required = STEADY.pause(health.recoveries.saturating_add(1));
         let is_steady = |node: &Lease| node.silent < lease && node.steady.min(health.unchanged) >= required;
         leases.nodes.get(&node).is_some_and(is_steady)
     };

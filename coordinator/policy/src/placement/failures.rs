@@ -5,14 +5,14 @@ use std::{
     time::Duration,
 };
 
-use helixflow_model::{Fence, GpuId, NodeId, NodeReport, ShardPhase, ShardReport};
+use helixflow_model::{Backoff, Fence, GpuId, NodeId, NodeReport, ShardPhase, ShardReport};
 
 use crate::state::{ClusterState, ModelKey};
 
 /// After this time a node may be tried again: the weights may have been downloaded again, or the disk may have space.
 const RETRY_AFTER: Duration = Duration::from_secs(600);
-/// The longest time for which a version that keeps failing displaces no other model.
-const MAX_BACKOFF: Duration = Duration::from_secs(6 * 3600);
+/// The time for which a version that keeps failing displaces no other model.
+const BACKOFF: Backoff = Backoff { first: RETRY_AFTER, longest: Duration::from_secs(6 * 3600) };
 
 /// A failed replica, as reported by its node.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -72,10 +72,7 @@ impl FailureLog {
     /// Returns the versions that may not displace others yet. The time doubles with each series of failures, since a displaced model
     /// may take longer to start than the pause between two attempts.
     pub fn backing_off(&self, now: Duration) -> BTreeSet<ModelKey> {
-        let waits = |(count, last): &(u32, Duration)| {
-            now.saturating_sub(*last)
-                < RETRY_AFTER.saturating_mul(2_u32.saturating_pow(count - 1)).min(MAX_BACKOFF)
-        };
+        let waits = |(count, last): &(u32, Duration)| now.saturating_sub(*last) < BACKOFF.pause(*count);
         self.series.iter().filter(|(_, series)| waits(series)).map(|(key, _)| key.clone()).collect()
     }
 

@@ -3,14 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use helixflow_model::{Epoch, NodeId};
+use helixflow_model::{Backoff, Epoch, NodeId};
 
 use crate::state::{ClusterState, NodeHealth};
 
-/// How long a node is avoided after its second loss. Each further loss doubles it.
-const AVOIDED: Duration = Duration::from_secs(60);
-/// The longest time, after which its earlier losses are forgotten too.
-const MEMORY: Duration = Duration::from_secs(3600);
+/// The time for which a node is avoided from its second loss on. After the longest time, its earlier losses are forgotten too.
+const AVOIDED: Backoff = Backoff { first: Duration::from_secs(60), longest: Duration::from_secs(3600) };
 
 /// The losses of a node.
 #[derive(Clone, Copy, Debug)]
@@ -29,7 +27,7 @@ pub struct LossLog(BTreeMap<NodeId, Losses>);
 impl LossLog {
     /// Records the nodes that are lost; `now` counts from an origin that the caller chooses once.
     pub fn record(&mut self, state: &ClusterState, now: Duration) {
-        self.0.retain(|_, losses| now.saturating_sub(losses.at) < MEMORY);
+        self.0.retain(|_, losses| now.saturating_sub(losses.at) < AVOIDED.longest);
         for (id, node) in state.nodes().iter().filter(|(_, node)| node.health == NodeHealth::Lost) {
             let count = match self.0.get(id) {
                 Some(known) if known.epoch == node.health_since => continue,
@@ -42,10 +40,8 @@ impl LossLog {
     /// Returns the nodes to avoid.
     pub fn unsteady(&self, now: Duration) -> BTreeSet<NodeId> {
         let is_avoided = |losses: &Losses| {
-            let doublings = losses.count.checked_sub(2)?;
-            let time = AVOIDED.saturating_mul(1_u32.checked_shl(doublings).unwrap_or(u32::MAX)).min(MEMORY);
-            (now.saturating_sub(losses.at) < time).then_some(())
+            losses.count > 1 && now.saturating_sub(losses.at) < AVOIDED.pause(losses.count - 1)
         };
-        self.0.iter().filter_map(|(id, losses)| is_avoided(losses).map(|()| *id)).collect()
+        self.0.iter().filter(|(_, losses)| is_avoided(losses)).map(|(id, _)| *id).collect()
     }
 }

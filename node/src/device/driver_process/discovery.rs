@@ -10,8 +10,7 @@ use std::sync::Arc;
 use std::thread::Builder;
 use std::time::Duration;
 
-use helixflow_control::Backoff;
-use helixflow_model::GpuInfo;
+use helixflow_model::{Backoff, GpuInfo};
 use parking_lot::Mutex;
 
 use super::requests::{RequestQueues, send, serve_gpu};

@@ -7,8 +7,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use helixflow_control::Backoff;
-use helixflow_model::{FaultEvent, GpuId, GpuReading};
+use helixflow_model::{Backoff, FaultEvent, GpuId, GpuReading};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 

@@ -4,8 +4,7 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-use helixflow_control::Backoff;
-use helixflow_model::{DeviceKind, FaultEvent, GpuInfo, GpuLimits, GpuReading, MegaHertz};
+use helixflow_model::{Backoff, DeviceKind, FaultEvent, GpuInfo, GpuLimits, GpuReading, MegaHertz};
 use parking_lot::Mutex;
 use tokio::io::{AsyncBufReadExt, AsyncWrite, BufReader, DuplexStream, duplex, split};
 use tokio::time::sleep;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use helixflow_control::Backoff;
+use helixflow_model::Backoff;
 
 /// How long the drivers may take, and how many hung driver processes may remain.
 #[derive(Clone, Copy, Debug)]

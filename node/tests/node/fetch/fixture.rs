@@ -3,8 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use helixflow_control::Backoff;
-use helixflow_model::{Bytes, ModelId, ModelSource, ModelSpec};
+use helixflow_model::{Backoff, Bytes, ModelId, ModelSource, ModelSpec};
 use helixflow_node::weights::{FetchError, FetchLimits, FetchProgress, FetchSettings, fetch};
 use sha2::{Digest, Sha256};
 use tempfile::TempDir;

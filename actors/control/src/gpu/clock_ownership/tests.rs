@@ -153,9 +153,9 @@ fn foreign() -> (ClockOwnership, Duration) {
 fn an_order_is_tried_again_after_an_hour_and_then_after_two() {
     let (mut ownership, at) = foreign();
     let free = reading(900, 1980, NONE);
-    ownership.record_reading(&free, None, at + RETRY_AFTER - Duration::from_secs(1));
+    ownership.record_reading(&free, None, at + RETRY.first - Duration::from_secs(1));
     assert_eq!(ownership.control, ClockControl::Foreign);
-    let again = at + RETRY_AFTER;
+    let again = at + RETRY.first;
     ownership.record_reading(&free, None, again);
     assert_eq!(ownership.control, ClockControl::Governed);
     ownership.record_order(again);
@@ -163,7 +163,7 @@ fn an_order_is_tried_again_after_an_hour_and_then_after_two() {
         after(&mut ownership, &free, LIMIT, again + SETTLING_TIME, EVIDENCE_TIME),
         ClockControl::Foreign
     );
-    ownership.record_reading(&free, None, again + RETRY_AFTER + RETRY_AFTER / 2);
+    ownership.record_reading(&free, None, again + RETRY.first + RETRY.first / 2);
     assert_eq!(ownership.control, ClockControl::Foreign);
 }
 
@@ -172,7 +172,7 @@ fn a_foreign_limit_is_respected_as_long_as_it_is_visible() {
     let (mut ownership, at) = foreign();
     let held = reading(900, 1200, ClockReasons::REQUESTED);
     for hour in 1..100 {
-        ownership.record_reading(&held, None, at + RETRY_AFTER * hour);
+        ownership.record_reading(&held, None, at + RETRY.first * hour);
         assert_eq!(ownership.control, ClockControl::Foreign);
     }
 }

@@ -71,10 +71,10 @@ fn a_gpu_leaves_quarantine_through_probation_and_each_quarantine_is_longer() {
     let mut gpu = Gpu::default();
     let (fenced, second) = (HealthSignals { is_fenced: true, ..HEALTHY }, Duration::from_secs(1));
     assert_eq!(gpu.after(fenced, Duration::ZERO), SchedulingState::Quarantined);
-    assert_eq!(gpu.after(HEALTHY, QUARANTINE - second), SchedulingState::Quarantined);
+    assert_eq!(gpu.after(HEALTHY, QUARANTINE.first - second), SchedulingState::Quarantined);
     assert_eq!(gpu.after(HEALTHY, second), SchedulingState::Probation);
     assert_eq!(gpu.after(fenced, Duration::ZERO), SchedulingState::Quarantined);
-    assert_eq!(gpu.after(HEALTHY, QUARANTINE * 2 - second), SchedulingState::Quarantined);
+    assert_eq!(gpu.after(HEALTHY, QUARANTINE.first * 2 - second), SchedulingState::Quarantined);
     assert_eq!(gpu.after(HEALTHY, second), SchedulingState::Probation);
     assert_eq!(gpu.after(HEALTHY, PROBATION - second), SchedulingState::Probation);
     assert_eq!(gpu.after(HEALTHY, second), SchedulingState::Active);
@@ -85,7 +85,7 @@ fn a_gpu_on_probation_may_be_hot_and_returns_to_quarantine_for_what_would_drain_
     let on_probation = || {
         let mut gpu = Gpu::default();
         gpu.after(HealthSignals { is_fenced: true, ..HEALTHY }, Duration::ZERO);
-        assert_eq!(gpu.after(HEALTHY, QUARANTINE), SchedulingState::Probation);
+        assert_eq!(gpu.after(HEALTHY, QUARANTINE.first), SchedulingState::Probation);
         gpu
     };
     assert_eq!(on_probation().after(HOT, PROBATION - Duration::from_secs(1)), SchedulingState::Probation);
@@ -110,7 +110,7 @@ fn a_gpu_that_its_faults_cordon_leaves_quarantine() {
     let mut gpu = Gpu::default();
     let cordoned = HealthSignals { faults: SchedulingState::Cordoned, ..HEALTHY };
     gpu.after(HealthSignals { is_fenced: true, ..cordoned }, Duration::ZERO);
-    assert_eq!(gpu.after(cordoned, QUARANTINE), SchedulingState::Probation);
+    assert_eq!(gpu.after(cordoned, QUARANTINE.first), SchedulingState::Probation);
 }
 
 #[test]
@@ -118,17 +118,19 @@ fn a_time_without_readings_is_no_quiet_time() {
     let mut gpu = Gpu::default();
     gpu.after(HealthSignals { is_fenced: true, ..HEALTHY }, Duration::ZERO);
     gpu.after(HEALTHY, Duration::ZERO);
-    gpu.now += LONGEST_QUARANTINE;
+    gpu.now += QUARANTINE.longest;
     assert_eq!(gpu.after(HEALTHY, Duration::ZERO), SchedulingState::Quarantined);
 }
 
 #[test]
 fn quarantines_are_short_again_after_a_day_without_one() {
     let fenced = HealthSignals { is_fenced: true, ..HEALTHY };
-    for (active_for, quarantine) in [(FORGIVEN_AFTER / 2, QUARANTINE * 2), (FORGIVEN_AFTER, QUARANTINE)] {
+    for (active_for, quarantine) in
+        [(FORGIVEN_AFTER / 2, QUARANTINE.first * 2), (FORGIVEN_AFTER, QUARANTINE.first)]
+    {
         let mut gpu = Gpu::default();
         gpu.after(fenced, Duration::ZERO);
-        gpu.after(HEALTHY, QUARANTINE);
+        gpu.after(HEALTHY, QUARANTINE.first);
         assert_eq!(gpu.after(HEALTHY, PROBATION), SchedulingState::Active);
         gpu.after(HEALTHY, active_for);
         gpu.after(fenced, Duration::ZERO);

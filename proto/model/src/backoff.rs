@@ -33,8 +33,6 @@ impl Backoff {
 
 #[cfg(test)]
 mod tests {
-    use proptest::prelude::*;
-
     use super::*;
 
     const BACKOFF: Backoff = Backoff { first: Duration::from_millis(200), longest: Duration::from_secs(10) };
@@ -46,12 +44,11 @@ mod tests {
         assert_eq!(BACKOFF.pause(u32::MAX), BACKOFF.longest);
     }
 
-    proptest! {
-        #[test]
-        fn jitter_shortens_a_pause_by_at_most_half(failures in 0u32..100, draw: u64) {
-            let (whole, jittered) = (BACKOFF.pause(failures), BACKOFF.jittered(failures, draw));
-            prop_assert!(jittered <= whole);
-            prop_assert!(jittered >= whole / 2);
+    #[test]
+    fn jitter_shortens_a_pause_by_at_most_half() {
+        for (failures, bits) in (0..100).flat_map(|failures| (0..64).map(move |bits| (failures, bits))) {
+            let whole = BACKOFF.pause(failures);
+            assert!((whole / 2..=whole).contains(&BACKOFF.jittered(failures, u64::MAX >> bits)));
         }
     }
 }
