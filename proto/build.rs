@@ -50,6 +50,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         )
         .btree_map(".helixflow.v1.NodeInventory")
         .btree_map(".helixflow.v1.Deployment")
+        .btree_map(".helixflow.v1.ApplyDeploymentsRequest")
         .btree_map(".helixflow.v1.RecipeSettings")
         .btree_map(".helixflow.v1.ModelTraits")
         .btree_map(".helixflow.v1.Tuning")

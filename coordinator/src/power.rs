@@ -1,11 +1,22 @@
 //! Power budgets as this coordinator sees them: its inputs for the policy, the status and the gauges.
 
+use std::collections::BTreeMap;
+
 use helixflow_gateway::telemetry::NodeReports;
 use helixflow_policy::power::{self, PowerUsage, PoweredNode};
-use helixflow_policy::state::ClusterState;
+use helixflow_policy::state::{ClusterState, Command};
 use helixflow_proto::v1::PowerStatus;
 use metrics::gauge;
 use tokio::time::Instant;
+use tonic::Status;
+
+/// Returns the command that sets the watts of these scopes.
+pub(crate) fn set_budgets(watts: &BTreeMap<String, u32>) -> Result<Command, Status> {
+    let invalid =
+        |error| Status::invalid_argument(format!("a power budget is for REGION or REGION/ZONE: {error}"));
+    let budgets = watts.iter().map(|(scope, watts)| scope.parse().map(|scope| (scope, *watts)));
+    Ok(Command::SetPowerBudgets { watts: budgets.collect::<Result<_, _>>().map_err(invalid)? })
+}
 
 pub(crate) fn nodes<'a>(
     state: &ClusterState,

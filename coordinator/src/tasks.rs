@@ -279,13 +279,8 @@ impl Tasks {
         let stores = self.open_stores(threads)?;
         let (quotas, ledger) = self.keep_quotas(stores.redis.clone());
         let gateway = self.gateway(&telemetry, quotas, &stores);
-        let plan = LeaderPlan::new(
-            self.raft.clone(),
-            planned.clone(),
-            to_leader,
-            &self.env,
-            self.config.cluster.clone(),
-        );
+        let (raft, name) = (self.raft.clone(), self.config.cluster.clone());
+        let plan = LeaderPlan::new(raft, telemetry.watch(), planned.clone(), to_leader, &self.env, name);
         self.run_until_stopped(cluster::report_demand(plan.clone(), gateway.wake_queue()));
         let auditor = Auditor::new(self.recorder.clone(), self.raft.state(), Arc::clone(&random));
         let members = self.member_routes(&telemetry, liveness, ledger);
@@ -482,7 +477,6 @@ impl Tasks {
         let deployments = cluster::Deployments {
             plan: leader_plan.clone(),
             models: self.model_service(),
-            reports: telemetry.watch(),
             lease: self.config.timings.node_lease,
         };
         let deployments = Audited(DeploymentServiceServer::new(deployments), Arc::clone(auditor));

@@ -110,9 +110,9 @@ pub struct ShownReplica {
     pub generation: u64,
     pub model: String,
     pub version: String,
-    /// Its rank, 0 for the head; null unless the replica is a group.
+    /// The index of this member, 0 for the head; null unless the replica is a group.
     pub rank: Option<u32>,
-    /// The number of ranks in that group.
+    /// The number of members in that group.
     pub ranks: Option<u32>,
     pub phase: &'static str,
     pub detail: String,
@@ -171,9 +171,9 @@ pub struct PlacedReplica {
 }
 
 impl ShownReplica {
-    /// Returns its model, and in a group its rank, such as `kimi (rank 1)`.
+    /// Returns the model, and in a group the member, such as `kimi (member 1)`.
     pub fn title(&self) -> String {
-        self.rank.map_or_else(|| self.model.clone(), |rank| format!("{} (rank {rank})", self.model))
+        self.rank.map_or_else(|| self.model.clone(), |rank| format!("{} (member {rank})", self.model))
     }
 
     /// Describes the phase of a replica that is not ready, with its progress and its last error.

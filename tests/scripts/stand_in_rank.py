@@ -2,7 +2,7 @@
 
 The head opens its port once every follower has connected. Each token then passes all followers, or with data
 parallelism the one of its rank. If a follower is gone, requests hang and `/health` stays 200. A follower outlives its
-head, and no rank ends on SIGTERM. In FOLDER, the files `never-joins-NODE` and `dies-loading-NODE` order these faults
+head, and no rank ends on SIGTERM. In FOLDER, the files `never-joins-RANK` and `dies-loading-RANK` order these faults
 once, `broken-NODE` orders the second at every start, and `wedged-rank-N` hangs a data-parallel rank while it exists.
 While the file `hold-ranks` exists, each answer waits before its tenth event.
 Each rank notes its arguments and its interface in `rank-PID`, and each request its data-parallel rank in `requests`.
@@ -94,9 +94,9 @@ def main() -> None:
     note = {"node": node, "rank": RANK, "arguments": sys.argv[5:], "interface": os.environ.get("GLOO_SOCKET_IFNAME")}
     (FOLDER / f"new-{os.getpid()}").write_text(json.dumps(note))
     (FOLDER / f"new-{os.getpid()}").rename(FOLDER / f"rank-{os.getpid()}")
-    if engine.has_fault(f"never-joins-{node}"):
+    if engine.has_fault(f"never-joins-{RANK}"):
         hang()
-    if engine.has_fault(f"dies-loading-{node}") or (FOLDER / f"broken-{node}").exists():
+    if engine.has_fault(f"dies-loading-{RANK}") or (FOLDER / f"broken-{node}").exists():
         engine.die("torch.OutOfMemoryError: CUDA out of memory.")
     if "--headless" in sys.argv:
         follow()

@@ -1,7 +1,7 @@
 //! Turns the replicas of an experiment's own cluster into groups.
 
 use helixflow_client::{Client, ClientOptions};
-use helixflow_model::Parallelism;
+use helixflow_model::ReplicaShape;
 use helixflow_proto::convert::{model_from_wire, model_to_wire};
 use helixflow_proto::v1::AddModelRequest;
 
@@ -32,7 +32,7 @@ pub(crate) async fn form_groups(
             spec = spec.with_engine(engine).map_err(|error| invalid(&error))?;
         }
         let (model, details) =
-            model_to_wire(spec.with_parallelism(Parallelism { nodes, tensor: 1, pipeline: nodes, data: 1 }));
+            model_to_wire(spec.with_parallelism(ReplicaShape { nodes, tensor: 1, pipeline: nodes, data: 1 }));
         client
             .add_version(AddModelRequest { model: Some(model), details, ..AddModelRequest::default() })
             .await?;

@@ -15,6 +15,7 @@ use clap::ValueHint;
 use helixflow_env::config::expand_path;
 use helixflow_model::{ModelId, ModelSpec};
 use helixflow_node::weights::{self, FetchProgress, FetchSettings};
+use helixflow_proto::error::Reason;
 use helixflow_proto::v1::planned_change::Change;
 use helixflow_proto::v1::{Deployment, RemoveModelRequest};
 use tokio::sync::watch;
@@ -150,23 +151,32 @@ pub(crate) fn run(command: Command) -> anyhow::Result<ExitCode> {
 }
 
 fn remove(session: &ClusterConnection, id: &str, version: Option<&str>, dry_run: bool) -> anyhow::Result<()> {
-    let adapters = adapters(session);
-    if let Some((adapter, _)) = adapters.iter().find(|(adapter, _)| adapter.base == id && version.is_none()) {
-        bail!("{id} is the base of the adapter {}: remove its adapters first", adapter.name);
-    }
-    let versions = match adapters
+    let versions = match adapters(session)
         .into_iter()
         .find(|(adapter, known)| adapter.name == id && version.is_none_or(|named| named == known))
     {
         Some((_, version)) => vec![(version, 0)],
         None => served_versions(session, id, version)?,
     };
-    let versions = versions.into_iter().map(|(version, _)| version);
+    let removal = |(version, _): &(String, u32)| {
+        Change::RemoveModel(RemoveModelRequest {
+            model: id.to_owned(),
+            version: version.clone(),
+            write: None,
+        })
+    };
+    let removals: Vec<_> = versions.iter().map(removal).collect();
     if dry_run {
-        let removal = |version| RemoveModelRequest { model: id.to_owned(), version, write: None };
-        return plan::dry_run(session, versions.map(removal).map(Change::RemoveModel).collect());
+        return plan::dry_run(session, removals);
     }
-    for version in versions {
+    // If the last version must stay, so do the others.
+    if removals.len() > 1
+        && let Err(error) = session.wait(session.client.plan(removals))
+        && source::has_reason(&error, Reason::Refused)
+    {
+        return Err(error.into());
+    }
+    for (version, _) in versions {
         session.wait(session.client.remove_model(id, &version))?;
         terminal::line(format_args!("{id} version {version} is removed"))?;
     }

@@ -7,6 +7,7 @@ use std::str::FromStr;
 use anyhow::ensure;
 use helixflow_model::PowerScope;
 use helixflow_proto::shown::ShownPower;
+use helixflow_proto::v1::StatusResponse;
 use serde::{Deserialize, Serialize};
 
 use crate::commands::deployment::with_upgrade_advice;
@@ -97,22 +98,30 @@ pub(crate) fn describe(scope: &str, watts: u32) -> String {
     format!("power budget of {scope}: {value}")
 }
 
+/// Refuses a scope without a node and without a budget, because it is probably mistyped.
+pub(crate) fn check_scope(status: &StatusResponse, scope: &str) -> anyhow::Result<()> {
+    let mut nodes = status.nodes.iter();
+    let has_node =
+        nodes.any(|node| node.region == scope || format!("{}/{}", node.region, node.zone()) == scope);
+    ensure!(
+        has_node || has_budget(status, scope),
+        "{scope} has no node: give REGION or REGION/ZONE, as `helixflow status` shows them"
+    );
+    Ok(())
+}
+
+fn has_budget(status: &StatusResponse, scope: &str) -> bool {
+    status.power.iter().any(|power| power.scope == scope && power.budget_watts.is_some() && !power.is_node)
+}
+
 fn change(scope: &str, watts: u32, target: &Target) -> anyhow::Result<()> {
     let session = target.open()?;
     let status = session.wait(session.client.confirmed_status())?;
-    let has_budget = status
-        .power
-        .iter()
-        .any(|power| power.scope == scope && power.budget_watts.is_some() && !power.is_node);
-    let has_node = status
-        .nodes
-        .iter()
-        .any(|node| node.region == scope || format!("{}/{}", node.region, node.zone()) == scope);
-    ensure!(has_budget || watts > 0, "{scope} has no power budget: `helixflow power list` shows the budgets");
     ensure!(
-        has_budget || has_node,
-        "{scope} has no node: give REGION or REGION/ZONE, as `helixflow status` shows them"
+        has_budget(&status, scope) || watts > 0,
+        "{scope} has no power budget: `helixflow power list` shows the budgets"
     );
+    check_scope(&status, scope)?;
     session
         .wait(session.client.set_power_budgets([(scope.to_owned(), watts)].into()))
         .map_err(with_upgrade_advice)?;

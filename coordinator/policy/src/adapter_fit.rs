@@ -18,11 +18,23 @@ pub fn check_base(state: &ClusterState, base: &ModelId, adapter: &AdapterTraits)
         .and_then(|known| state.models().get(&ModelKey { id: base.clone(), version: known.version }));
     let unknown =
         || format!("{base} is not served as a base model: deploy it, and use its name and not an alias");
-    check_version(state, version.ok_or_else(unknown)?, adapter)
+    // A model from the hub keeps the name of its first repository through a rollout, so that name proves nothing.
+    let is_on_hub = |(_, spec): &(_, &ModelSpec)| matches!(spec.sources[..], [ModelSource::Hf { .. }]);
+    let id = Some(base).filter(|_| !state.versions(base).iter().any(is_on_hub));
+    check(state, version.ok_or_else(unknown)?, id, adapter)
 }
 
-/// Checks an adapter against one version.
+/// Checks an adapter against one version, for routing. The base's name counts here, so adapters that release 0.1.4 accepted keep running.
 pub fn check_version(state: &ClusterState, base: &ModelSpec, adapter: &AdapterTraits) -> Result<(), String> {
+    check(state, base, Some(&base.id), adapter)
+}
+
+fn check(
+    state: &ClusterState,
+    base: &ModelSpec,
+    name: Option<&ModelId>,
+    adapter: &AdapterTraits,
+) -> Result<(), String> {
     let (id, AdapterTraits { rank, trained_on, layers }) = (&base.id, adapter);
     let enough = LoraLimits::RANKS.into_iter().find(|limit| limit >= rank).unwrap_or(*rank);
     Err(match base.launch.lora {
@@ -39,7 +51,7 @@ pub fn check_version(state: &ClusterState, base: &ModelSpec, adapter: &AdapterTr
             "it changes {layers} layers, and {id} has {}: choose the base that it was trained on",
             base.layers
         ),
-        _ if !is_trained_on(state, base, trained_on) => {
+        _ if !is_trained_on(state, base, name, trained_on) => {
             format!(
                 "it was trained on {trained_on}, which {id} does not run: choose another base, or if the weights are the same, add that name to the aliases of {id}"
             )
@@ -48,7 +60,7 @@ pub fn check_version(state: &ClusterState, base: &ModelSpec, adapter: &AdapterTr
     })
 }
 
-fn is_trained_on(state: &ClusterState, base: &ModelSpec, name: &str) -> bool {
+fn is_trained_on(state: &ClusterState, base: &ModelSpec, id: Option<&ModelId>, name: &str) -> bool {
     let sources = base.sources.iter().filter_map(|source| match source {
         ModelSource::Hf { repo: place, .. } | ModelSource::Path(place) => Some(place.as_str()),
         ModelSource::Pypi { .. } | ModelSource::Store(_) => None,
@@ -62,7 +74,7 @@ fn is_trained_on(state: &ClusterState, base: &ModelSpec, name: &str) -> bool {
     name.is_empty()
         || sources
             .chain(aliases)
-            .chain([base.id.as_str()])
+            .chain(id.map(ModelId::as_str))
             .any(|known| known == name || words(known).eq(words(name)))
 }
 

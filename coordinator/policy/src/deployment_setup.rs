@@ -2,10 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use helixflow_model::{InvalidSetting, ModelId, ModelSource, ModelSpec, ModelTask, ReplicaTemplate};
+use helixflow_model::{DeploymentSpec, InvalidSetting, ModelId, ModelSource, ModelSpec, ReplicaTemplate};
 
 use crate::model_setup::ModelChoices;
-use crate::state::{ClusterState, ModelKey, is_same_model};
+use crate::state::{
+    ClusterState, DeploymentChange, ModelKey, TargetVersion, is_same_model, replicas_after_change,
+};
 
 /// The most names that an error lists.
 const MAX_LISTED: usize = 32;
@@ -29,29 +31,33 @@ pub fn check_names(state: &ClusterState, template: &ReplicaTemplate) -> Result<(
     check_known("node_selector", "no node has the label", template.node_selector.iter().map(label), labels)
 }
 
-/// Checks the fallback of a deployment in a state that has all changes of its file.
-pub fn check_fallback(state: &ClusterState, name: &ModelId) -> Result<(), InvalidSetting> {
-    let Some(spec) = state.deployments().get(name).map(|known| &known.spec) else { return Ok(()) };
-    let Some(fallback) = &spec.fallback else { return Ok(()) };
-    let generates = |model| {
-        state.versions(model).first().is_some_and(|(_, version)| version.task() == ModelTask::Generate)
+/// Refuses to turn an adapter into a whole model or the reverse, since its requests would fail until the new one has started.
+pub fn check_kind(state: &ClusterState, name: &ModelId, is_adapter: bool) -> Result<(), InvalidSetting> {
+    let now = match state.adapters().get(name) {
+        Some(known) if !is_adapter => {
+            format!("an adapter of {}, and cannot become a whole model", known.base)
+        }
+        None if is_adapter && state.deployment(name).is_some() => {
+            "a whole model, and cannot become an adapter".to_owned()
+        }
+        _ => return Ok(()),
     };
-    let own = &spec.template.regions;
-    let problem = match state.deployment(fallback).map(|other| other.spec.template.regions) {
-        _ if fallback == name => "a model cannot stand in for itself: name another one".to_owned(),
-        None if state.adapters().contains_key(fallback) => {
-            format!("{fallback} is an adapter: name a whole model")
-        }
-        None => format!("{fallback} is not served: deploy it, and use its name and not an alias"),
-        Some(_) if !generates(name) || !generates(fallback) => {
-            "both models must generate text: remove this key".to_owned()
-        }
-        Some(regions) if !own.is_empty() && (regions.is_empty() || !regions.is_subset(own)) => {
-            format!("{fallback} may run outside the regions of {name}: give it the same `regions`")
-        }
-        Some(_) => return Ok(()),
-    };
-    Err(InvalidSetting::new("fallback", problem))
+    let advice = format!("run `helixflow model remove {name}` first, or use another name");
+    Err(InvalidSetting::new("model", format!("{name} is {now}: {advice}")))
+}
+
+/// Returns the change that gives a deployment these settings and this version. Autoscaling keeps its numbers of replicas.
+pub fn change_to(
+    state: &ClusterState,
+    name: &ModelId,
+    mut spec: DeploymentSpec,
+    version: TargetVersion,
+) -> DeploymentChange {
+    let known = state.deployment(name);
+    spec.replicas = replicas_after_change(known.as_ref(), &spec, version.name());
+    spec.prefill = spec.prefill.after(known.as_ref().map(|known| known.spec.prefill));
+    let expected = known.map(|known| known.changed).or(state.adapters().get(name).map(|known| known.changed));
+    DeploymentChange { expected: expected.unwrap_or_default(), spec, version }
 }
 
 fn check_known(

@@ -1,6 +1,7 @@
 //! The cluster's decisions as pure functions.
 //!
-//! [`state`] is the replicated state and its `apply`; [`check`] verifies its invariants; [`placement`] plans moves of
+//! [`state`] is the replicated state and its `apply`; [`check`] verifies its invariants; [`validation`] judges
+//! the commands of admins; [`placement`] plans moves of
 //! replicas; [`rollout`] replaces versions; [`autoscale`] computes the number of replicas that a demand needs;
 //! [`failover`] decides which nodes are lost; [`power`] divides power budgets; [`batch`] paces batches;
 //! [`attempts`] decides when a request is given up;
@@ -25,3 +26,4 @@ pub mod quotas;
 pub mod rollout;
 pub mod routing;
 pub mod state;
+pub mod validation;

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use helixflow_model::{
     Bytes, DeviceKind, GpuRequest, GpuSizing, InspectedModel, InvalidSetting, ModelId, ModelSource,
-    ModelSpec, ModelTask, NodeLabels, Parallelism, ParallelismRequest, Region, VersionRecipe,
+    ModelSpec, ModelTask, NodeLabels, ParallelismRequest, Region, ReplicaShape, VersionRecipe,
 };
 
 use crate::engine_check::{EngineAdvice, weigh};
@@ -170,8 +170,8 @@ fn adopt_offer<'a>(
     }
 }
 
-fn group_note(sizes: Parallelism) -> Option<String> {
-    let Parallelism { nodes, tensor, pipeline, data } = sizes;
+fn group_note(sizes: ReplicaShape) -> Option<String> {
+    let ReplicaShape { nodes, tensor, pipeline, data } = sizes;
     (nodes > 1).then(|| {
         format!(
             "each replica runs on {nodes} nodes with {} GPUs each: tensor-parallel size {tensor}, pipeline-parallel size {pipeline}, \

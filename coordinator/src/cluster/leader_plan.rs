@@ -7,9 +7,11 @@ use std::time::Duration;
 
 use helixflow_env::net::grpc::{self, ChannelOptions};
 use helixflow_env::{Env, Network};
+use helixflow_gateway::telemetry::NodeReports;
 use helixflow_model::{ClusterId, CoordinatorId};
 use helixflow_policy::autoscale::DemandReport;
 use helixflow_policy::placement::{BlockedModel, PlacementInputs, explain};
+use helixflow_policy::power::supply_limits;
 use helixflow_policy::state::{ClusterState, Command, CommandOutcome};
 use helixflow_proto::context::{CallContext, attach};
 use helixflow_proto::error::{Reason, invalid_argument, status};
@@ -26,8 +28,9 @@ use tokio::time::{Instant, timeout_at};
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
-use super::writes::{deadline_within, refusal_status};
+use super::writes::{deadline_within, refusal_status, validate};
 use super::{changes, demand};
+use crate::power;
 use crate::reconcile::LastPlan;
 
 /// Time limit for the leader's answer: a connection and a call between far regions.
@@ -42,6 +45,7 @@ const MAX_EXPLAINED: usize = 16;
 #[derive(Clone)]
 pub(crate) struct LeaderPlan {
     pub(super) raft: Handle,
+    pub(super) reports: watch::Receiver<Arc<NodeReports>>,
     last: watch::Receiver<Option<LastPlan>>,
     demand: mpsc::Sender<DemandReport>,
     network: Arc<dyn Network>,
@@ -58,12 +62,13 @@ impl LeaderPlan {
     /// `last` receives this coordinator's own plans, and `demand` leads to its reconcile loop.
     pub(crate) fn new(
         raft: Handle,
+        reports: watch::Receiver<Arc<NodeReports>>,
         last: watch::Receiver<Option<LastPlan>>,
         demand: mpsc::Sender<DemandReport>,
         env: &Env,
         cluster: ClusterId,
     ) -> Self {
-        Self { raft, last, demand, network: Arc::clone(&env.network), hello: Hello::new(cluster) }
+        Self { raft, reports, last, demand, network: Arc::clone(&env.network), hello: Hello::new(cluster) }
     }
 
     /// Returns the shortfalls of the leader's last plan, or why they are unknown.
@@ -100,23 +105,25 @@ impl LeaderPlan {
         }
     }
 
-    /// Returns what the leader would plan after a command.
+    /// Returns what the leader would plan after a command, which may follow another one.
     pub(super) async fn plan_command(
         &self,
+        earlier: Option<Command>,
         command: Command,
         context: &CallContext,
     ) -> Result<PlanResponse, Status> {
         let deadline = deadline_within(context, LEADER_TIMEOUT);
         match self.leader().map_err(|error| status(Reason::NoQuorum, error))? {
-            Leader::This => self.plan_here(vec![command], deadline).await,
+            Leader::This => self.plan_here(earlier.into_iter().chain([command]).collect(), deadline).await,
             Leader::Other(_, mut client) => {
-                let command_json = serde_json::to_vec(&command)
-                    .map_err(|error| status(Reason::Internal, error.to_string()))?;
-                in_time(
-                    deadline,
-                    client.plan_command(request(PlanCommandRequest { command_json }, context, deadline)),
-                )
-                .await
+                let encode = |command| {
+                    serde_json::to_vec(&command).map_err(|error| status(Reason::Internal, error.to_string()))
+                };
+                let message = PlanCommandRequest {
+                    earlier_json: earlier.map(encode).transpose()?,
+                    command_json: encode(command)?,
+                };
+                in_time(deadline, client.plan_command(request(message, context, deadline))).await
             }
         }
     }
@@ -160,17 +167,18 @@ impl LeaderPlan {
     }
 
     async fn plan_here(&self, commands: Vec<Command>, deadline: Instant) -> Result<PlanResponse, Status> {
-        let LastPlan { inputs, autoscaling, .. } =
+        let LastPlan { mut inputs, autoscaling, .. } =
             self.last(deadline).await.map_err(|error| status(Reason::NoQuorum, error))?;
         let mut state = ClusterState::clone(&self.raft.state().borrow());
         // The figures describe the present deployments.
         let autoscaling = if commands.is_empty() { autoscaling } else { Vec::new() };
         for command in commands {
-            let next = state.epoch().0.saturating_add(1);
-            if let CommandOutcome::Refused { reason } = state.apply(next, command) {
+            if let CommandOutcome::Refused { reason } = validate(&mut state, command)? {
                 return Err(refusal_status(&reason));
             }
         }
+        let reports = Arc::clone(&self.reports.borrow());
+        inputs.power = supply_limits(state.power(), &power::nodes(&state, &reports, Instant::now()));
         Ok(PlanResponse { autoscaling, ..response(&state, &inputs) })
     }
 
@@ -208,10 +216,13 @@ impl PlacementService for LeaderPlan {
     ) -> Result<Response<PlanResponse>, Status> {
         let deadline = deadline_within(CallContext::of(&request)?, LEADER_TIMEOUT);
         self.check_leads()?;
-        let command = serde_json::from_slice(&request.get_ref().command_json);
-        let command = command
+        let PlanCommandRequest { command_json, earlier_json } = request.into_inner();
+        let commands =
+            earlier_json.into_iter().chain([command_json]).map(|json| serde_json::from_slice(&json));
+        let commands = commands
+            .collect::<Result<_, _>>()
             .map_err(|error| invalid_argument("command_json", format!("{error}: upgrade the leader")))?;
-        Ok(Response::new(self.plan_here(vec![command], deadline).await?))
+        Ok(Response::new(self.plan_here(commands, deadline).await?))
     }
 
     async fn report_demand(

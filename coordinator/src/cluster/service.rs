@@ -53,7 +53,7 @@ use super::status::Sources;
 use super::tenants;
 use super::warnings::{node_warnings, storage_warnings, warnings};
 use super::watch::{desired_states, quorum_lost};
-use super::writes::{check_outcome, context, unexpected_outcome, write_id};
+use super::writes::{check_outcome, context, unexpected_outcome, validate, write_id};
 use crate::certificates::{check_node, check_region, is_shared};
 use crate::operations::StorageMonitor;
 use crate::telemetry::refuse_duplicate;
@@ -166,6 +166,18 @@ impl Service {
             }
             Err(error) => Err(error.into()),
         }
+    }
+
+    /// Writes a command that passes the validation of deployments. Other refusals are left to the write, which may be a repeated one.
+    async fn change_model(
+        &self,
+        write: Option<v1::WriteId>,
+        command: Command,
+        context: CallContext,
+    ) -> Result<AppliedWrite, Status> {
+        let state = self.raft.read(Consistency::Confirmed, context.clone()).await?.state;
+        validate(&mut ClusterState::clone(&state), command.clone())?;
+        self.write_once(write, command, context).await
     }
 
     /// Writes a command; exactly once if the request has a write id.
@@ -293,7 +305,7 @@ impl ClusterService for Service {
     ) -> Result<Response<AddModelResponse>, Status> {
         let context = context(&request)?;
         let request = request.into_inner();
-        let applied = self.write_once(request.write, changes::add_model(request)?, context).await?;
+        let applied = self.change_model(request.write, changes::add_model(request)?, context).await?;
         Ok(Response::new(AddModelResponse { epoch: applied.index }))
     }
 
@@ -303,7 +315,7 @@ impl ClusterService for Service {
     ) -> Result<Response<ScaleModelResponse>, Status> {
         let context = context(&request)?;
         let request = request.into_inner();
-        let applied = self.write_once(request.write, changes::scale_model(request)?, context).await?;
+        let applied = self.change_model(request.write, changes::scale_model(request)?, context).await?;
         Ok(Response::new(ScaleModelResponse { epoch: applied.index }))
     }
 
@@ -313,7 +325,7 @@ impl ClusterService for Service {
     ) -> Result<Response<RemoveModelResponse>, Status> {
         let context = context(&request)?;
         let request = request.into_inner();
-        let applied = self.write_once(request.write, changes::remove_model(request)?, context).await?;
+        let applied = self.change_model(request.write, changes::remove_model(request)?, context).await?;
         Ok(Response::new(RemoveModelResponse { epoch: applied.index }))
     }
 

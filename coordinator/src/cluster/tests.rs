@@ -60,7 +60,14 @@ async fn start_alone(env: &Env) -> (Handle, Coordinator) {
 async fn a_model_of_a_new_architecture_waits_until_every_coordinator_is_upgraded() {
     let env = Env::simulated(1);
     let (raft, registration) = start_alone(&env).await;
-    let plan = LeaderPlan::new(raft.clone(), watch::channel(None).1, mpsc::channel(1).0, &env, cluster());
+    let plan = LeaderPlan::new(
+        raft.clone(),
+        Telemetry::default().watch(),
+        watch::channel(None).1,
+        mpsc::channel(1).0,
+        &env,
+        cluster(),
+    );
     let (reports, advice) = (Telemetry::default(), watch::channel(None).1);
     let (lease, clock) = (Timings::default().node_lease, Arc::clone(&env.wall_clock));
     let service = Service::new(cluster(), reports, plan, advice, lease, clock, CancellationToken::new());

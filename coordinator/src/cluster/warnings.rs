@@ -7,6 +7,7 @@ use helixflow_gateway::telemetry::NodeReports;
 use helixflow_model::{Bytes, CoordinatorId};
 use helixflow_policy::failover::{Advice, fragility};
 use helixflow_policy::state::{ClusterState, NodeHealth, StartStatus};
+use helixflow_policy::validation::{Problem, problems};
 use helixflow_proto::v1::CoordinatorStorage;
 use helixflow_raft::RaftStatus;
 use tokio::time::Instant;
@@ -15,8 +16,8 @@ use tokio::time::Instant;
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(5);
 /// Less free space is a warning: well above the 128 MiB at which records stop, and the same as in the alert.
 const LOW_DISK_BYTES: u64 = 512 << 20;
-/// The most nodes that are listed for one kind of problem.
-const MAX_LISTED_NODES: usize = 16;
+/// The most nodes or deployments that are listed for one kind of problem.
+const MAX_LISTED: usize = 16;
 
 /// Returns all warnings, as far as this coordinator knows.
 pub(super) fn warnings(state: &ClusterState, raft: &RaftStatus, advice: Option<Advice>) -> Vec<String> {
@@ -34,10 +35,14 @@ pub(super) fn warnings(state: &ClusterState, raft: &RaftStatus, advice: Option<A
         let is_placed = state.replicas().values().any(|replica| replica.model.id == *name);
         (!is_placed).then(|| format!("{name} has not been ready since it failed {error}"))
     });
+    let invalid = problems(state).into_iter().take(MAX_LISTED);
+    let invalid = invalid
+        .map(|Problem { name, setting, .. }| Some(format!("the deployment {name} is invalid: {setting}")));
     [missing_quorum(raft), even_voters(raft), fragile, advice]
         .into_iter()
         .chain(rollbacks)
         .chain(failures)
+        .chain(invalid)
         .flatten()
         .collect()
 }
@@ -67,7 +72,7 @@ pub(super) fn node_warnings(state: &ClusterState, reports: &NodeReports, now: In
             Bytes(free)
         ))
     });
-    let listed = duplicates.take(MAX_LISTED_NODES).chain(full.take(MAX_LISTED_NODES));
+    let listed = duplicates.take(MAX_LISTED).chain(full.take(MAX_LISTED));
     unreachable_nodes(state, reports).into_iter().chain(listed).collect()
 }
 

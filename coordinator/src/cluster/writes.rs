@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use helixflow_model::{Sequence, SessionId};
-use helixflow_policy::state::{CommandOutcome, CommandRefusal, WriteId};
+use helixflow_policy::state::{ClusterState, Command, CommandOutcome, CommandRefusal, WriteId};
+use helixflow_policy::validation;
 use helixflow_proto::context::CallContext;
 use helixflow_proto::error::{Reason, invalid_argument, status};
 use helixflow_proto::v1;
@@ -46,6 +47,11 @@ pub(crate) fn check_outcome(applied: AppliedWrite) -> Result<AppliedWrite, Statu
         | CommandOutcome::Opened { .. }
         | CommandOutcome::Admitted { .. } => Ok(applied),
     }
+}
+
+/// Validates an admin's command on a draft of the state, and returns its outcome there.
+pub(super) fn validate(draft: &mut ClusterState, command: Command) -> Result<CommandOutcome, Status> {
+    validation::validate(draft, command).map_err(|problem| status(Reason::Refused, problem.as_consequence()))
 }
 
 /// Returns the status of an outcome that no command of this kind can have.

@@ -93,11 +93,7 @@ impl OperationsService for Service {
         &self,
         request: Request<SetPowerBudgetsRequest>,
     ) -> Result<Response<SetPowerBudgetsResponse>, Status> {
-        let invalid =
-            |error| Status::invalid_argument(format!("a power budget is for REGION or REGION/ZONE: {error}"));
-        let budgets =
-            request.get_ref().watts.iter().map(|(scope, watts)| scope.parse().map(|scope| (scope, *watts)));
-        let command = Command::SetPowerBudgets { watts: budgets.collect::<Result<_, _>>().map_err(invalid)? };
+        let command = crate::power::set_budgets(&request.get_ref().watts)?;
         let applied = check_outcome(self.raft.propose(command, context(&request)?).await?)?;
         Ok(Response::new(SetPowerBudgetsResponse { epoch: applied.index }))
     }

@@ -212,7 +212,14 @@ fn service(handle: &Handle, env: &Env) -> cluster::Service {
     cluster::Service::new(
         cluster_id(),
         Telemetry::default(),
-        cluster::LeaderPlan::new(handle.clone(), planned, mpsc::channel(1).0, env, cluster_id()),
+        cluster::LeaderPlan::new(
+            handle.clone(),
+            Telemetry::default().watch(),
+            planned,
+            mpsc::channel(1).0,
+            env,
+            cluster_id(),
+        ),
         watch::channel(None).1,
         timings().node_lease,
         Arc::clone(&env.wall_clock),

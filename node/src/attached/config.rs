@@ -7,7 +7,7 @@ use std::time::Duration;
 use helixflow_env::Disk;
 use helixflow_env::config::{self, ConfigError};
 use helixflow_env::net::check_address;
-use helixflow_model::{EngineVersion, ModelId, ModelTask, Parallelism, Permille};
+use helixflow_model::{EngineVersion, ModelId, ModelTask, Permille, ReplicaShape};
 use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serialize};
 
@@ -346,7 +346,7 @@ impl EngineConfig {
             ModelTask::Transcribe => &[],
         };
         let is_above_1 =
-            |read: fn(Parallelism) -> u32| values.parallelism.is_some_and(|sizes| read(sizes) > 1);
+            |read: fn(ReplicaShape) -> u32| values.parallelism.is_some_and(|sizes| read(sizes) > 1);
         let optional = [
             (values.share.is_some(), &self.share_arguments),
             (is_above_1(|sizes| sizes.pipeline), &self.pipeline_arguments),
@@ -401,7 +401,7 @@ impl EngineConfig {
     }
 
     fn unknown_placeholder(&self) -> Option<String> {
-        let parallelism = Some(Parallelism { nodes: 2, tensor: 1, pipeline: 2, data: 2 });
+        let parallelism = Some(ReplicaShape { nodes: 2, tensor: 1, pipeline: 2, data: 2 });
         let values = Placeholders {
             share: Some(Permille::WHOLE),
             parallelism,

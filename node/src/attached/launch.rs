@@ -468,7 +468,7 @@ impl AttachedEngines {
                             adapters: staging.as_ref().map(|folder| folder.path.clone()),
                             gpu_kind,
                             cdi_devices,
-                            is_in_group: shard.spec.group_size().is_some(),
+                            is_in_group: shard.spec.shape().is_group(),
                             transfers: shard.spec.launch.prefill.is_some(),
                         },
                     )?

@@ -1,6 +1,6 @@
 //! The placeholders in an engine's command. Pure.
 
-use helixflow_model::{ModelId, Parallelism, Permille};
+use helixflow_model::{ModelId, Permille, ReplicaShape};
 use helixflow_proto::v1::Rendezvous;
 
 /// The KV cache in tokens that placement counts for a replica, unless the context is longer.
@@ -32,7 +32,7 @@ pub(super) struct Placeholders {
     /// The free part of the GPU's memory, for an engine whose fraction refers to that.
     pub(super) free: Option<Permille>,
     /// The parallel sizes; `None` for tensor parallelism on one node.
-    pub(super) parallelism: Option<Parallelism>,
+    pub(super) parallelism: Option<ReplicaShape>,
     /// This node's rank in its group.
     pub(super) rank: u32,
     pub(super) rendezvous: Rendezvous,
@@ -51,7 +51,7 @@ impl Placeholders {
     }
 
     fn parallel_value(&self, name: &str) -> Option<String> {
-        let size = |read: fn(Parallelism) -> u32| self.parallelism.map_or(1, read).to_string();
+        let size = |read: fn(ReplicaShape) -> u32| self.parallelism.map_or(1, read).to_string();
         let Rendezvous { host, port, rpc_port, .. } = &self.rendezvous;
         Some(match name {
             "pipeline_parallel_size" => size(|sizes| sizes.pipeline),

@@ -198,7 +198,7 @@ fn lora_arguments(
 #[cfg(test)]
 mod tests {
     use helixflow_env::Env;
-    use helixflow_model::{Bytes, DeviceKind, GpuTraits, ModelProfile, Parallelism, Requirements};
+    use helixflow_model::{Bytes, DeviceKind, GpuTraits, ModelProfile, ReplicaShape, Requirements};
 
     use super::*;
     use crate::attached::recipes::{Adapted, EngineSite};
@@ -275,7 +275,8 @@ mod tests {
     #[test]
     fn each_rank_gets_the_sizes_the_head_and_its_interface() {
         let plan = |engine, data, rank, host: &str| {
-            let spec = kimi().with_parallelism(Parallelism { nodes: 2, tensor: 8, pipeline: 3 - data, data });
+            let spec =
+                kimi().with_parallelism(ReplicaShape { nodes: 2, tensor: 8, pipeline: 3 - data, data });
             let rendezvous =
                 Rendezvous { host: host.to_owned(), port: 29_500, rpc_port: 29_501, sequences: 4 };
             let interface = Some(Interface { name: "ib0".to_owned(), address: [10, 0, 0, 2].into() });
@@ -363,7 +364,7 @@ mod tests {
 
     #[test]
     fn vllm_waits_for_its_data_parallel_ranks_as_long_as_the_node_does() {
-        let spec = kimi().with_parallelism(Parallelism { nodes: 1, tensor: 1, pipeline: 1, data: 2 });
+        let spec = kimi().with_parallelism(ReplicaShape { nodes: 1, tensor: 1, pipeline: 1, data: 2 });
         let plan = shipped("vllm", &spec, TemplateSupport::Full);
         assert_eq!(plan.environment["VLLM_ENGINE_READY_TIMEOUT_S"], "21600");
     }

@@ -1,7 +1,8 @@
 //! Engine selection: decides which of a node's engines runs a model. Pure.
 
 use helixflow_model::{
-    EngineGpus, EngineProfile, GpuScaling, ModelSpec, ModelTask, Parallelism, WeightFormat,
+    Capabilities, Capability, EngineGpus, EngineProfile, GpuScaling, InvalidSetting, ModelSpec, ReplicaShape,
+    WeightFormat,
 };
 
 use super::allowed_arguments::{self, ArgumentRefusal};
@@ -40,20 +41,8 @@ pub(super) enum EngineRefusal {
     Argument(String, ArgumentRefusal),
     #[error("the engine {0} has no `{1}`: add them to its configuration, or leave that size at 1")]
     LacksArguments(String, &'static str),
-    #[error("SGLang runs data-parallel ranks only within one node: use more replicas in their place")]
-    DataAcrossNodes,
-    #[error("only a vLLM or SGLang that the node starts can sleep, and only on one node: remove `sleep`")]
-    CannotSleep,
-    #[error("the engine {0} cannot load adapters: use a vLLM or SGLang that the node starts")]
-    NoAdapters(String),
-    #[error(
-        "engines load adapters only on one node and without data parallelism: remove `lora`, or use more replicas"
-    )]
-    AdaptersOnRanks,
-    #[error(
-        "only a vLLM or SGLang that the node starts can have prefill replicas, for a model that generates text on one node: remove `prefill`"
-    )]
-    NoRoles,
+    #[error("on the engine {0}, {1}")]
+    Feature(String, String),
     #[error(
         "the engine {0} may not run the code of a repository: set `allow_remote_code = true` for it in the nodes' configuration"
     )]
@@ -137,32 +126,25 @@ fn check(engine: &EngineConfig, spec: &ModelSpec) -> Result<(), EngineRefusal> {
         Err(EngineRefusal::Quantization(engine.name.clone()))
     } else if weight_format(spec) == WeightFormat::Safetensors && !engine.profile().accepts_safetensors {
         Err(EngineRefusal::Safetensors(engine.name.clone()))
-    } else if spec.launch.sleep && (engine.sleep_routes().is_none() || spec.group_size().is_some()) {
-        Err(EngineRefusal::CannotSleep)
-    } else if spec.launch.lora.is_some()
-        && (engine.address.is_some() || engine.dialect == Dialect::LlamaServer)
-    {
-        Err(EngineRefusal::NoAdapters(engine.name.clone()))
-    } else if spec.launch.lora.is_some()
-        && spec.parallelism.is_some_and(|sizes| sizes.nodes > 1 || sizes.data > 1)
-    {
-        Err(EngineRefusal::AdaptersOnRanks)
-    } else if spec.launch.prefill.is_some() && !can_have_roles(engine, spec) {
-        Err(EngineRefusal::NoRoles)
     } else {
-        spec.parallelism.map_or(Ok(()), |sizes| check_sizes(engine, sizes))?;
+        let refusal = |InvalidSetting { problem, .. }| EngineRefusal::Feature(engine.name.clone(), problem);
+        capabilities(engine).check(spec).map_err(refusal)?;
+        check_sizes(engine, spec.shape())?;
         check_arguments(engine, spec)
     }
 }
 
-fn can_have_roles(engine: &EngineConfig, spec: &ModelSpec) -> bool {
-    engine.address.is_none()
-        && engine.dialect != Dialect::LlamaServer
-        && spec.parallelism.is_none()
-        && spec.task() == ModelTask::Generate
+fn capabilities(engine: &EngineConfig) -> Capabilities {
+    match engine.dialect {
+        _ if engine.address.is_some() || engine.dialect == Dialect::LlamaServer => Capabilities::default(),
+        _ if engine.is_sglang() => {
+            Capabilities(&[Capability::Sleep, Capability::Adapters, Capability::Prefill])
+        }
+        _ => Capabilities::ALL,
+    }
 }
 
-fn check_sizes(engine: &EngineConfig, sizes: Parallelism) -> Result<(), EngineRefusal> {
+fn check_sizes(engine: &EngineConfig, sizes: ReplicaShape) -> Result<(), EngineRefusal> {
     let needed = [
         (sizes.nodes, "group_arguments", &engine.group_arguments),
         (sizes.pipeline, "pipeline_arguments", &engine.pipeline_arguments),
@@ -170,9 +152,6 @@ fn check_sizes(engine: &EngineConfig, sizes: Parallelism) -> Result<(), EngineRe
     ];
     match needed.into_iter().find(|(size, _, arguments)| *size > 1 && arguments.is_empty()) {
         Some((_, key, _)) => Err(EngineRefusal::LacksArguments(engine.name.clone(), key)),
-        None if engine.is_sglang() && sizes.data > 1 && sizes.nodes > 1 => {
-            Err(EngineRefusal::DataAcrossNodes)
-        }
         None => Ok(()),
     }
 }

@@ -84,7 +84,7 @@ struct EntryFields {
     #[serde(default)]
     profile: Option<ModelProfile>,
     #[serde(skip)]
-    parallelism: Option<helixflow_model::Parallelism>,
+    parallelism: Option<helixflow_model::ReplicaShape>,
     #[serde(skip)]
     recipe: Option<Box<helixflow_model::VersionRecipe>>,
     #[serde(default)]

@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    GpuRequest, LaunchOptions, LoraLimits, ModelId, ModelSpec, NodeLabels, ParallelismRequest,
-    PrefillScaling, Quantization, Region, TenantId, check_labels,
+    Capabilities, GpuRequest, LaunchOptions, LoraLimits, ModelId, ModelSpec, ModelTask, NodeLabels,
+    ParallelismRequest, PrefillScaling, Quantization, Region, TenantId, check_labels,
 };
 
 const MAX_MODEL_BYTES: usize = 4096;
@@ -25,7 +25,7 @@ pub struct DeploymentSpec {
     pub template: ReplicaTemplate,
     /// The desired number of replicas. With autoscaling, the leader sets it.
     pub replicas: u32,
-    /// Lets the number of replicas follow the demand.
+    /// Autoscaling of the replicas.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub autoscaling: Option<Autoscaling>,
     /// Other names by which clients may request the model.
@@ -158,7 +158,6 @@ impl DeploymentSpec {
     pub fn check(&self) -> Result<(), InvalidSetting> {
         self.check_limits()?;
         self.check_adapters()?;
-        self.check_prefill()?;
         let ReplicaTemplate { engine, quantize, launch, gpus, parallelism, .. } = &self.template;
         let problem = "omit the engine: the built-in engine runs every model that no node's engine claims, and each one that is quantized";
         require(engine.as_deref() != Some("built-in"), "engine", problem)?;
@@ -166,24 +165,19 @@ impl DeploymentSpec {
         require(engine.is_none() || quantize.is_none(), "quantize", problem)?;
         let problem = "the arguments are for an attached engine: name it in `engine`";
         require(engine.is_some() || launch.engine_args.is_empty(), "engine_args", problem)?;
-        require(
-            engine.is_some() || !launch.sleep,
-            "sleep",
-            "only vLLM and SGLang can sleep: name the engine in `engine`",
-        )?;
-        let is_group = parallelism.nodes.is_some_and(|nodes| nodes > 1);
-        require(
-            !(is_group && launch.sleep),
-            "sleep",
-            "a replica on several nodes cannot sleep: remove this key",
-        )?;
         if let Some(key) = parallelism.first_key() {
             let problem =
                 format!("the parallel sizes decide it beside `{key}`: write tensor_parallel_size instead");
             require(gpus.is_none(), "gpus", problem)?;
             require(engine.is_some(), key, "the size is for vLLM or SGLang: name the engine in `engine`")?;
         }
-        check_engine_args(launch)?;
+        let capabilities = if engine.is_some() { Capabilities::ALL } else { Capabilities::default() };
+        capabilities.check_features(launch, parallelism.smallest(), ModelTask::Generate)?;
+        check_engine_args("engine_args", &launch.engine_args)?;
+        launch
+            .prefill
+            .iter()
+            .try_for_each(|own| check_engine_args("prefill.engine_args", &own.engine_args))?;
         check_parser(
             "tool_call_parser",
             launch.tool_call_parser.as_deref(),
@@ -194,31 +188,6 @@ impl DeploymentSpec {
             launch.reasoning_parser.as_deref(),
             &LaunchOptions::REASONING_PARSERS,
         )
-    }
-
-    fn check_prefill(&self) -> Result<(), InvalidSetting> {
-        let ReplicaTemplate { engine, launch, parallelism, .. } = &self.template;
-        let Some(options) = &launch.prefill else { return Ok(()) };
-        require(
-            engine.is_some(),
-            "prefill",
-            "only vLLM and SGLang separate prefill: name the engine in `engine`",
-        )?;
-        for (key, is_set) in [("sleep", launch.sleep), ("lora", launch.lora.is_some())] {
-            require(
-                !is_set,
-                key,
-                "it does not work with prefill replicas: remove either this key or `prefill`",
-            )?;
-        }
-        if let Some(key) = parallelism.first_key() {
-            return Err(InvalidSetting::new(
-                key,
-                "with `prefill`, each replica runs on one node: set its size with `gpus`",
-            ));
-        }
-        let own = LaunchOptions { engine_args: options.engine_args.clone(), ..LaunchOptions::default() };
-        check_engine_args(&own).map_err(|error| InvalidSetting { key: "prefill.engine_args", ..error })
     }
 
     fn check_prefill_limits(&self) -> Result<(), InvalidSetting> {
@@ -262,11 +231,6 @@ impl DeploymentSpec {
         let Some(LoraLimits { max_rank, max_per_batch, max_loaded }) = template.launch.lora else {
             return Ok(());
         };
-        require(
-            template.engine.is_some(),
-            "lora",
-            "only vLLM and SGLang load adapters: name one of them as the engine",
-        )?;
         require(
             LoraLimits::RANKS.contains(&max_rank),
             "lora.max_rank",
@@ -334,8 +298,9 @@ fn check_argument_sizes(key: &'static str, arguments: &[String]) -> Result<(), I
     require(are_short && arguments.len() <= MAX_ENGINE_ARGS, key, problem)
 }
 
-fn check_engine_args(launch: &LaunchOptions) -> Result<(), InvalidSetting> {
-    let invalid = |problem: String| Err(InvalidSetting::new("engine_args", problem));
+fn check_engine_args(key: &'static str, arguments: &[String]) -> Result<(), InvalidSetting> {
+    let launch = LaunchOptions { engine_args: arguments.to_vec(), ..LaunchOptions::default() };
+    let invalid = |problem: String| Err(InvalidSetting::new(key, problem));
     if let Some(joined) = launch.flags().find(|flag| flag.contains(' ')) {
         return invalid(format!(
             "{joined:?} is several arguments: write each as an item of the list, or as --flag=value"

@@ -23,9 +23,18 @@ renamed! {
     BoardStanding => GpuAssessment, "use `GpuAssessment`";
     BoardTraits => GpuTraits, "use `GpuTraits`";
     Duty => SchedulingState, "use `SchedulingState`";
+    Parallelism => ReplicaShape, "use `ReplicaShape`";
     ReplicaAssignment => ShardAssignment, "use `ShardAssignment`";
     ReplicaPhase => ShardPhase, "use `ShardPhase`";
     ReplicaReport => ShardReport, "use `ShardReport`";
+}
+
+impl crate::ModelSpec {
+    /// Returns the number of nodes of a replica that has several.
+    #[deprecated(note = "use `shape`")]
+    pub fn group_size(&self) -> Option<u32> {
+        Some(self.shape().nodes).filter(|nodes| *nodes > 1)
+    }
 }
 
 /// The former name of [`SensorValue`](crate::SensorValue).

@@ -95,7 +95,7 @@ pub struct EngineGpus {
     pub scaling: GpuScaling,
     /// Whether the engine can be limited to a share of a GPU.
     pub can_share: bool,
-    /// Whether the node can start the engine with parallel sizes, and as a rank of a group.
+    /// Whether the node can start the engine with parallel sizes, and as a member of a group.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub runs_ranks: bool,
 }

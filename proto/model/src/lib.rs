@@ -9,6 +9,7 @@ mod cache_report;
 mod deployment;
 mod deprecated;
 mod engine_version;
+mod features;
 mod fixtures;
 mod gpu_request;
 mod gpu_sizing;
@@ -18,7 +19,6 @@ mod launch_options;
 mod model_profile;
 mod model_spec;
 mod model_traits;
-mod parallelism;
 mod placement;
 mod power;
 mod prefill;
@@ -27,6 +27,7 @@ mod recipe;
 mod region_status;
 mod report;
 mod requirements;
+mod shape;
 mod standby;
 
 pub use adapter::{AdapterTraits, AdapterWeights, LoraLimits};
@@ -36,9 +37,11 @@ pub use deployment::{Autoscaling, DeploymentSpec, InvalidSetting, ReplicaTemplat
 #[expect(deprecated, reason = "programs of earlier releases import these names")]
 pub use deprecated::{
     BoardAssessment, BoardId, BoardInfo, BoardLimits, BoardReading, BoardReport, BoardStanding, BoardTraits,
-    Duty, LegacyArchitecture as Architecture, ReplicaAssignment, ReplicaPhase, ReplicaReport, Sensed,
+    Duty, LegacyArchitecture as Architecture, Parallelism, ReplicaAssignment, ReplicaPhase, ReplicaReport,
+    Sensed,
 };
 pub use engine_version::EngineVersion;
+pub use features::{Capabilities, Capability};
 pub use gpu_request::{GpuRequest, InvalidGpuRequest};
 pub use gpu_sizing::{CacheSplit, GpuSizing, ModelLayout, ReserveTier, TensorSplit};
 pub use helixflow_base::*;
@@ -51,10 +54,9 @@ pub use launch_options::LaunchOptions;
 pub use model_profile::{KvProfile, ModelProfile};
 pub use model_spec::{FolderFile, ModelSource, ModelSpec, NumericsClass, WeightChunk};
 pub use model_traits::ModelTraits;
-pub use parallelism::{Parallelism, ParallelismRequest};
 pub use placement::{Fence, GroupAssignment, RankNode, ShardAssignment, ShardPhase};
 pub use power::{EFFICIENT_CLOCK, PowerDemand, PowerReport, PowerScope, PowerSupply, relative_draw};
-pub use prefill::{PrefillOptions, PrefillScaling, ReplicaRole, decode_model_id, prefill_pool_id};
+pub use prefill::{PoolRole, PrefillOptions, PrefillScaling, ReplicaRole, decode_model_id, prefill_pool_id};
 pub use priority::{InvalidPriority, Priority};
 pub use recipe::{Recipe, RecipeSettings, Tuning, VersionRecipe};
 pub use region_status::RegionStatus;
@@ -63,4 +65,5 @@ pub use report::{
     ShardReport,
 };
 pub use requirements::{GpuTraits, Requirements, engine_feature};
+pub use shape::{ParallelismRequest, ReplicaShape};
 pub use standby::{Prefetch, PrefetchPhase, Sleeper, StandbyReport, WeightsId};

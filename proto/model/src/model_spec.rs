@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     ArchitectureName, Bytes, GpuRequest, GpuSizing, InvalidName, KvProfile, LaunchOptions, ModelId,
-    ModelProfile, ModelTask, Parallelism, Quantization, Requirements, engine_feature,
+    ModelProfile, ModelTask, Quantization, ReplicaShape, Requirements, engine_feature,
 };
 
 /// The positions of a KV cache page. A shortened context keeps whole pages.
@@ -147,9 +147,9 @@ pub struct ModelSpec {
     /// Its memory on each GPU of the engine that it requires. Without it, placement compares `memory` with the sum of the GPUs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sizing: Option<GpuSizing>,
-    /// The parallel sizes, unless tensor parallelism on one node is all. `gpus` is then the number on each node.
+    /// The stored form of [`Self::shape`], unless that is plain. `gpus` is then the number on each node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub parallelism: Option<Parallelism>,
+    pub parallelism: Option<ReplicaShape>,
     /// The recipe that applied when the version was added.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub recipe: Option<Box<crate::VersionRecipe>>,
@@ -215,26 +215,30 @@ impl ModelSpec {
 
     /// Returns another version of the model, whose replicas are divided like this.
     #[must_use]
-    pub fn with_parallelism(self, sizes: Parallelism) -> Self {
+    pub fn with_parallelism(self, sizes: ReplicaShape) -> Self {
         let gpus = GpuRequest::from_thousandths(sizes.gpus_per_node().saturating_mul(1000)).ok();
         match gpus {
-            Some(gpus) if sizes.gpus() == sizes.tensor && sizes.nodes == 1 => self.with_gpus(gpus),
+            Some(gpus) if sizes.is_plain() => self.with_gpus(gpus),
             _ => {
                 Self { version: format!("{}-{sizes}", self.version), gpus, parallelism: Some(sizes), ..self }
             }
         }
     }
 
-    /// Returns the number of nodes of a group; `None` if a replica is not one.
-    pub fn group_size(&self) -> Option<u32> {
-        self.parallelism.map(|sizes| sizes.nodes).filter(|nodes| *nodes > 1)
+    /// Returns the shape of each replica. Its tensor-parallel size is 1 if placement derives the number of GPUs.
+    pub fn shape(&self) -> ReplicaShape {
+        self.shape_on(self.gpus.map_or(1, GpuRequest::count))
+    }
+
+    /// Returns the shape of a replica that has this many GPUs on each node.
+    pub fn shape_on(&self, gpus: u32) -> ReplicaShape {
+        self.parallelism.unwrap_or(ReplicaShape::plain(gpus))
     }
 
     /// Returns the memory on each node of a replica that an attached engine runs. Each data-parallel rank has a copy of the model.
     pub fn node_memory(&self) -> Bytes {
-        self.parallelism.map_or(self.memory, |Parallelism { nodes, data, .. }| {
-            Bytes(self.memory.0.saturating_mul(data.into()).div_ceil(nodes.max(1).into()))
-        })
+        let ReplicaShape { nodes, data, .. } = self.shape();
+        Bytes(self.memory.0.saturating_mul(data.into()).div_ceil(nodes.max(1).into()))
     }
 
     /// Returns the model with a context of at most this length.

@@ -47,7 +47,7 @@ pub struct ShardAssignment {
     /// The share of each of these GPUs that is reserved for the shard.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub gpu_share: Permille,
-    /// The group of which the shard is a rank.
+    /// The group of which the shard is a member; `None` for a group of one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub group: Option<GroupAssignment>,
 }
@@ -55,13 +55,13 @@ pub struct ShardAssignment {
 /// A shard's place in a group: a replica whose attached engine runs on several nodes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GroupAssignment {
-    /// The shard's index in `members`. Rank 0 is the head, which receives the requests.
+    /// The shard's index in `members`. Member 0 is the head, which receives the requests.
     pub rank: u32,
-    /// The nodes in the order of their ranks.
+    /// The nodes of the group, the head first.
     pub members: Vec<RankNode>,
 }
 
-/// A node of a group.
+/// A member of a group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RankNode {
     /// Its id.

@@ -93,7 +93,7 @@ pub struct PowerReport {
 /// The demand of GPUs that run at one clock, because they share a replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PowerDemand {
-    /// The replica, if it has ranks on other nodes too.
+    /// The replica, if it has members on other nodes too.
     pub group: Option<ReplicaId>,
     /// The priority of its deployment.
     pub priority: i32,

@@ -1,6 +1,6 @@
 //! Disaggregated prefill: replicas that compute prompts for the decode replicas of their version.
 //!
-//! They form a pool, which is a model of its own to placement and to nodes, named `NAME:prefill`. Clients cannot call it.
+//! They form a second pool of the version, which nodes and users know as `NAME:prefill`. Clients cannot call it.
 
 use std::time::Duration;
 
@@ -33,7 +33,7 @@ impl PrefillOptions {
 pub struct PrefillScaling {
     /// The number of replicas while the model runs. With autoscaling, the leader sets it.
     pub replicas: u32,
-    /// Lets that number follow the prompts.
+    /// Autoscaling of the prefill replicas.
     pub autoscaling: Option<Autoscaling>,
     /// The fewest uncached tokens of a prompt that goes to a prefill replica.
     pub min_tokens: Option<u32>,
@@ -59,6 +59,15 @@ impl PrefillScaling {
     }
 }
 
+/// The work of a pool's replicas.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum PoolRole {
+    /// The replicas answer requests. Every version has this pool.
+    Main,
+    /// The replicas compute prompts for the main pool.
+    Prefill,
+}
+
 /// The role of a running replica whose deployment has prefill replicas.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -82,7 +91,7 @@ pub fn decode_model_id(pool: &ModelId) -> Option<ModelId> {
 }
 
 impl ModelSpec {
-    /// Returns the version's prefill pool, without replicas.
+    /// Returns the spec with which nodes start the version's prefill replicas.
     pub fn prefill_pool(&self) -> Option<Self> {
         let options = self.launch.prefill.as_ref().filter(|_| !self.launch.is_prefill)?;
         let (id, gpus) = (prefill_pool_id(&self.id)?, options.gpus.or(self.gpus));

@@ -140,12 +140,12 @@ pub struct ShardReport {
     pub cache: CacheReport,
 }
 
-/// The state of a shard that is a rank of a group.
+/// The state of a shard that is a member of a group.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RankReport {
-    /// The rank; 0 for the head.
+    /// The member's index; 0 for the head.
     pub rank: u32,
-    /// The number of ranks.
+    /// The number of members.
     pub ranks: u32,
     /// Whether it has ended, and starts again only in the next generation.
     pub awaits_generation: bool,
@@ -154,7 +154,7 @@ pub struct RankReport {
 }
 
 impl ShardReport {
-    /// Returns whether it is a rank other than the head, and so takes no requests.
+    /// Returns whether the shard is a member other than the head, and so takes no requests.
     pub fn is_follower(&self) -> bool {
         self.rank.is_some_and(|report| report.rank > 0)
     }

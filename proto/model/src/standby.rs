@@ -83,12 +83,7 @@ impl Sleeper {
 
     /// Returns the host memory of a version's sleeper. Each data-parallel rank has a copy of the weights.
     pub fn host_memory_of(spec: &ModelSpec) -> Bytes {
-        Bytes(
-            spec.effective_profile()
-                .weights
-                .0
-                .saturating_mul(spec.parallelism.map_or(1, |sizes| sizes.data.into())),
-        )
+        Bytes(spec.effective_profile().weights.0.saturating_mul(spec.shape().data.into()))
     }
 
     /// Returns the share of a GPU that sleepers may keep beside a replica of this version.

@@ -5,7 +5,7 @@ use std::str::FromStr;
 
 use helixflow_model::{
     Autoscaling, DeploymentSpec, GpuRequest, InvalidName, InvalidSetting, LaunchOptions, LoraLimits, ModelId,
-    Parallelism, ParallelismRequest, PrefillOptions, PrefillScaling, Quantization, ReplicaTemplate,
+    ParallelismRequest, PrefillOptions, PrefillScaling, Quantization, ReplicaShape, ReplicaTemplate,
     RolloutStrategy, prefill_pool_id,
 };
 
@@ -162,7 +162,7 @@ impl From<v1::Parallelism> for ParallelismRequest {
     }
 }
 
-impl TryFrom<v1::Parallelism> for Parallelism {
+impl TryFrom<v1::Parallelism> for ReplicaShape {
     type Error = InvalidMessage;
 
     fn try_from(wire: v1::Parallelism) -> Result<Self, InvalidMessage> {

@@ -128,10 +128,36 @@ fn an_adapter_is_checked_first_loaded_on_demand_and_fails_alone() -> Result<()> 
         &fleet.apply(&json!({ "vllm": { "model": fleet.model, "engine": "vllm" } }))?,
         "would stop working",
     );
-    assert_refused(&fleet.cluster.run(&["model", "remove", "vllm"])?, "adapters first");
+    assert_refused(&fleet.cluster.run(&["model", "remove", "vllm"])?, "remove the adapter first");
+    let merged = fleet.cluster.run(&["model", "add", &fleet.model, "--name", "own-vllm"])?;
+    assert_refused(&merged, "an adapter of vllm, and cannot become a whole model");
+    assert_refused(&fleet.apply(&json!({ "own-vllm": { "model": fleet.model } }))?, "model remove own-vllm");
     for name in ["own-vllm", "broken/vllm", "vllm"] {
         stdout_of(fleet.cluster.run(&["model", "remove", name])?)?;
     }
+    Ok(())
+}
+
+#[test]
+fn no_command_leaves_a_cluster_whose_export_is_refused() -> Result<()> {
+    let fleet = Fleet::start("--nodes=1")?;
+    let adapter = write_adapter(&fleet.folder.path().join("adapter"), 256, 0, &json!({}))?;
+    let base = |keys: Value| json!({ "model": fleet.model, "engine": "vllm", "replicas": 0, "fallback": "tiny", "lora": keys });
+    stdout_of(fleet.apply(&json!({ "m": base(Value::Null) }))?)?;
+    let mut file = json!({ "m": base(json!({})) });
+    (0..300).for_each(|number| file[format!("a{number}")] = json!({ "model": adapter, "base": "m" }));
+    stdout_of(fleet.apply(&file)?)?;
+    for dry_run in [&[][..], &["--dry-run"]] {
+        assert_refused(
+            &fleet.cluster.run(&[&["model", "remove", "tiny"], dry_run].concat())?,
+            "the fallback of m",
+        );
+    }
+    assert_refused(&fleet.cluster.run(&["model", "remove", "m"])?, "remove the adapter first");
+
+    let export = stdout_of(fleet.cluster.run(&["export"])?)?;
+    let report = stdout_of(fleet.cluster.run_with_input(&["apply", "-f", "-", "--prune"], &export)?)?;
+    assert_eq!(report.lines().filter(|line| line.ends_with(" unchanged")).count(), 302, "{report}");
     Ok(())
 }
 

@@ -136,7 +136,13 @@ fn ten_models_get_their_documented_rows() -> Result<()> {
         "",
     )?;
     let python = stand_in_facts::python_of(folder.path());
-    Fleet::start(folder, &python)?.command_lines(false).map(drop)
+    let fleet = Fleet::start(folder, &python)?;
+    for (key, value) in [("sleep", json!(true)), ("lora", json!({})), ("prefill", json!({}))] {
+        let keys = json!({ "model": "moonshotai/Kimi-K3", "engine": "vllm", key: value });
+        let error = fleet.plan(&keys).err().context("a model that becomes a group was accepted")?.to_string();
+        assert!(error.contains(&format!("deployments.m.{key}:")) && error.contains("on 2 nodes"), "{error}");
+    }
+    fleet.command_lines(false).map(drop)
 }
 
 #[test]

@@ -195,15 +195,14 @@ fn a_group_starts_again_after_a_rank_never_joins_or_dies_while_loading() -> Resu
     let groups = Groups::start(2, json!({ "start_stall_limit_s": 4 }))?;
     check_refusal(&groups.apply(json!({ "nodes": 2, "gpus": 2 }))?, 1, &["tensor_parallel_size"])?;
     check_refusal(&groups.apply(json!({ "nodes": 1, "tensor_parallel_size": 4 }))?, 1, &["up to 2 GPUs"])?;
-    let follower = groups.process_of(2)?;
-    groups.order(&format!("never-joins-{follower}"))?;
-    groups.order(&format!("dies-loading-{follower}"))?;
+    groups.order("never-joins-1")?;
+    groups.order("dies-loading-1")?;
     stdout_of(groups.apply(json!({ "tensor_parallel_size": 4, "pipeline_parallel_size": 1 }))?)?;
     let ready = groups.wait_for("the group", |ready| ready.len() == 1)?;
-    assert!(ready[0].0 >= 3 && ready[0].1 == [1, 2], "{ready:?}");
-    let log = groups.log_of(1)?;
+    assert!(ready[0].0 >= 3, "{ready:?}");
+    let (log, follower) = (groups.log_of(ready[0].1[0])?, format!("rank 1 on node-{}", ready[0].1[1]));
     assert!(
-        log.contains("rank 1 on node-2 has not joined") && log.contains("rank 1 on node-2 has ended"),
+        ["has not joined", "has ended"].iter().all(|how| log.contains(&format!("{follower} {how}"))),
         "{log}"
     );
     assert!(log.contains("CUDA out of memory"), "{log}");
@@ -217,7 +216,10 @@ fn a_group_starts_again_after_a_rank_never_joins_or_dies_while_loading() -> Resu
     assert_eq!(groups.stream("a", 5)?.completion(|_| Ok(()))?.0.len(), 5);
     let status = stdout_of(groups.cluster.run(&["status"])?)?;
     assert!(status.contains("rank 0") && status.contains("rank 1"), "{status}");
-    assert!(stdout_of(groups.cluster.run(&["logs", "m"])?)?.contains("[node-2 vllm-m-rank1"));
+    assert!(
+        stdout_of(groups.cluster.run(&["logs", "m"])?)?
+            .contains(&format!("[node-{} vllm-m-rank1", ready[0].1[1]))
+    );
 
     // The follower keeps its engine until the head has finished its streams.
     groups.order("hold-ranks")?;

@@ -60,6 +60,22 @@ fn start(folder: &Path) -> Result<TestCluster> {
 }
 
 #[test]
+fn the_budget_of_a_file_holds_for_the_models_of_that_file() -> Result<()> {
+    let folder = tempfile::tempdir()?;
+    let cluster = start(folder.path())?;
+    let region = cluster.status()?["nodes"][0]["region"].as_str().unwrap_or_default().to_owned();
+    stdout_of(cluster.run(&["model", "remove", "m"])?)?;
+    let keys =
+        json!({ "model": folder.path().join("tiny.gguf"), "engine": "vllm", "gpus": 1, "replicas": 2 });
+    let file = json!({ "deployments": { "n": keys }, "power_budgets": { region: "100W" } }).to_string();
+    let plan = stdout_of(cluster.run_with_input(&["apply", "-f", "-", "--dry-run"], &file)?)?;
+    assert!(!plan.contains("place n "), "{plan}");
+    assert!(!cluster.run_with_input(&["apply", "-f", "-", "--wait"], &file)?.status.success());
+    assert_eq!(cluster.status()?["models"][0]["replicas"], json!([]));
+    Ok(())
+}
+
+#[test]
 fn a_budget_holds_the_gpus_of_a_replica_at_one_clock_and_outlasts_a_restart() -> Result<()> {
     let folder = tempfile::tempdir()?;
     let (cluster, log) = (start(folder.path())?, folder.path().join("nvml.log"));
@@ -79,6 +95,9 @@ fn a_budget_holds_the_gpus_of_a_replica_at_one_clock_and_outlasts_a_restart() ->
     };
     check_refusal(&apply("a: much")?, 1, &[":3: power_budgets.a", "12.5kW"])?;
     stdout_of(apply(&format!("{region}: 0.7 kW"))?)?;
+    check_refusal(&apply("elsewhere: 1kW")?, 1, &[":3: power_budgets.elsewhere", "has no node"])?;
+    let refused = format!("deployments: {{m: {{fallback: absent}}}}\npower_budgets: {{{region}: 1kW}}");
+    assert!(!cluster.run_with_input(&["apply", "-f", "-"], &refused)?.status.success());
     settle(630..700)?;
     assert_eq!(cluster.json(&["export", "--json"])?["power_budgets"], json!({ &region: 700 }));
     assert!(stdout_of(cluster.run(&["status"])?)?.contains("of 700 W"));

@@ -200,6 +200,16 @@ fn unless_default<T: Default + PartialEq>(value: T) -> Option<T> {
 }
 
 impl Entry {
+    /// Returns the keys that turn a feature on, and that have no value here.
+    pub(super) fn unset_features(&self) -> impl Iterator<Item = &'static str> {
+        let unset =
+            [self.autoscaling.is_none(), self.lora.is_none(), self.prefill.is_none(), self.sleep.is_none()];
+        ["autoscaling", "lora", "prefill", "sleep"]
+            .into_iter()
+            .zip(unset)
+            .filter_map(|(key, is_unset)| is_unset.then_some(key))
+    }
+
     pub(super) fn into_deployment(self, name: String) -> Result<Deployment, InvalidSetting> {
         check_one_size("replicas", self.replicas, self.autoscaling)?;
         let (prefill_options, prefill) = self.prefill.map(PrefillKeys::into_messages).transpose()?.unzip();

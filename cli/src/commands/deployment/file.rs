@@ -21,6 +21,8 @@ const MAX_PATH_BYTES: usize = 256;
 /// Total size of a file's texts after its aliases are expanded.
 const MAX_EXPANDED_BYTES: usize = 16 << 20;
 
+const MAPPING_ADVICE: &str = "indent its keys below it, or write {} for the defaults";
+
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, expecting = "the key `deployments`")]
 struct Document {
@@ -73,7 +75,9 @@ impl DeploymentFile {
         let entries = deployments
             .ok_or_else(|| file.error("deployments", &format!("is missing or empty: {advice}")))?;
         for (name, entry) in entries {
-            let checked = entry.unwrap_or_default().into_deployment(name.clone()).and_then(|deployment| {
+            let entry = entry.unwrap_or_default();
+            entry.unset_features().try_for_each(|key| file.check_has_value(&text, &name, key))?;
+            let checked = entry.into_deployment(name.clone()).and_then(|deployment| {
                 deployment_from_wire(deployment.clone())?.1.check().map(|()| deployment)
             });
             let deployment = checked.map_err(|InvalidSetting { key, problem }| {
@@ -82,6 +86,25 @@ impl DeploymentFile {
             file.deployments.push(deployment);
         }
         Ok(file)
+    }
+
+    /// Refuses a key with nothing after it, which YAML reads as `null`. The keys below it probably lack their indentation.
+    fn check_has_value(&self, text: &str, name: &str, key: &str) -> anyhow::Result<()> {
+        let path = format!("deployments.{name}.{key}");
+        let line =
+            self.lines.get(&path).and_then(|line| text.lines().nth((*line as usize).saturating_sub(1)));
+        match line
+            .and_then(|line| line.split_once(&format!("{key}:")))
+            .map(|(_, rest)| rest.trim().chars().next())
+        {
+            Some(None | Some('#' | ',' | '}')) if key == "sleep" => {
+                Err(self.error(&path, "has no value: write true or false"))
+            }
+            Some(None | Some('#' | ',' | '}')) => {
+                Err(self.error(&path, &format!("has no value: {MAPPING_ADVICE}")))
+            }
+            _ => Ok(()),
+        }
     }
 
     fn read(&self, text: &str) -> anyhow::Result<Document> {
@@ -112,10 +135,12 @@ impl DeploymentFile {
                 );
             }
             let problem = message.rsplit_once(" at line ").map_or(message.as_str(), |(problem, _)| problem);
-            let problem = if problem.contains("limits breached") {
-                "the file is too large with its aliases expanded: split it"
-            } else {
-                problem
+            let problem = match problem {
+                _ if problem.contains("limits breached") => {
+                    "the file is too large with its aliases expanded: split it"
+                }
+                _ if problem.contains("expected mapping") && key.contains('.') => MAPPING_ADVICE,
+                _ => problem,
             };
             let line = self.lines.get(&key).copied().or(error.location().map(|place| place.line()));
             self.error_at(line, &key, problem)
@@ -325,6 +350,7 @@ deployments:
             ["0x10", "null", "' 2'"].map(|value| replicas(value).unwrap()),
             [Some(16), Some(1), Some(2)]
         );
+        assert!(parse("deployments:\n  m:\n    lora: null\n    prefill: ~\n").is_ok());
         for wrong in ["''", "'2 # x'", "'1.5'", "'null'", "[2]"] {
             assert!(replicas(wrong).is_err(), "{wrong}");
         }
@@ -345,6 +371,11 @@ deployments:
     fn a_mistake_is_reported_with_its_line_and_key() {
         let mut wrong = Vec::new();
         for (old, new, start, advice) in [
+            ("replicas: 3", "prefill:\n    replicas: 3", "5: deployments.chat.prefill:", "indent"),
+            ("replicas: 3", "lora: # max_rank: 8", "5: deployments.chat.lora:", "{}"),
+            ("replicas: 3", "lora: true", "5: deployments.chat.lora:", "{}"),
+            ("replicas: 3", "autoscaling:", "5: deployments.chat.autoscaling:", "no value"),
+            ("replicas: 3", "sleep:", "5: deployments.chat.sleep:", "true or false"),
             ("replicas: 3", "replica: 3", "5: deployments.chat.replica:", "replicas"),
             ("replicas: 3", "replicas: -1", "5: deployments.chat.replicas:", "whole number"),
             ("replicas: 3", "model: c/d", "5: deployments.chat", "duplicate"),

@@ -73,10 +73,9 @@ pub(crate) fn apply(args: &ApplyArgs) -> anyhow::Result<ExitCode> {
     let bytes = read(&args.file, is_piped)
         .with_context(|| format!("{name} cannot be read: check the path and its permissions"))?;
     let (file, session) = (DeploymentFile::parse(&name, bytes)?, args.target.open()?);
-    let ApplyDeploymentsResponse { deployments, plan } = session.wait(send(&session.client, &file, args))?;
-    let budgets = session
-        .wait(apply_budgets(&session.client, &file, args))
-        .context("the deployments are accepted, but the power budgets are not: apply the file again")?;
+    let budgets = session.wait(changed_budgets(&session.client, &file, args.prune))?;
+    let ApplyDeploymentsResponse { deployments, plan } =
+        session.wait(send(&session.client, &file, &budgets, args))?;
     report::print_notes(&deployments);
     if args.json {
         let deployments: Vec<_> = deployments.iter().map(report::to_json).collect();
@@ -115,6 +114,7 @@ fn read(path: &Path, is_piped: bool) -> io::Result<Vec<u8>> {
 async fn send(
     client: &Client,
     file: &DeploymentFile,
+    budgets: &BTreeMap<String, u32>,
     args: &ApplyArgs,
 ) -> anyhow::Result<ApplyDeploymentsResponse> {
     let (known, folder) = (current(client).await?, args.file.parent().unwrap_or(Path::new("")));
@@ -122,6 +122,7 @@ async fn send(
         prune: args.prune,
         dry_run: args.dry_run,
         skip_engine_check: args.skip_engine_check,
+        assumed_power_budgets: budgets.clone(),
         ..Default::default()
     };
     for mut deployment in file.deployments.iter().cloned() {
@@ -137,27 +138,39 @@ async fn send(
         }
         request.deployments.push(deployment);
     }
-    client.apply_deployments(request).await.map_err(|error| match invalid_setting(&error) {
+    let located = |error: ClientError| match invalid_setting(&error) {
         Some((key, problem)) => file.error(&key, &problem),
         None => error.into(),
-    })
+    };
+    if args.dry_run || budgets.is_empty() {
+        return client.apply_deployments(request).await.map_err(located);
+    }
+    // The budgets must hold before a replica is placed, and stay as they are if the deployments are refused.
+    client
+        .apply_deployments(ApplyDeploymentsRequest { dry_run: true, ..request.clone() })
+        .await
+        .map_err(located)?;
+    client.set_power_budgets(budgets.clone()).await.map_err(with_upgrade_advice)?;
+    let applied = client.apply_deployments(request).await;
+    applied.context("the power budgets are set, but the deployments are not: apply the file again")
 }
 
 /// Returns the budgets that the file changes, with 0 watts for those that it removes.
-async fn apply_budgets(
+async fn changed_budgets(
     client: &Client,
     file: &DeploymentFile,
-    args: &ApplyArgs,
+    prune: bool,
 ) -> anyhow::Result<BTreeMap<String, u32>> {
     let Some(wanted) = &file.power_budgets else { return Ok(BTreeMap::new()) };
-    let present = client.power_budgets().await?;
+    let (present, status) = (client.power_budgets().await?, client.confirmed_status().await?);
+    for scope in wanted.keys() {
+        power::check_scope(&status, scope)
+            .map_err(|error| file.error(&format!("power_budgets.{scope}"), &error.to_string()))?;
+    }
     let mut changes: BTreeMap<_, _> =
-        present.keys().filter(|_| args.prune).map(|scope| (scope.clone(), 0)).collect();
+        present.keys().filter(|_| prune).map(|scope| (scope.clone(), 0)).collect();
     changes.extend(wanted.iter().map(|(scope, watts)| (scope.clone(), watts.0)));
     changes.retain(|scope, watts| present.get(scope) != Some(watts));
-    if !args.dry_run && !changes.is_empty() {
-        client.set_power_budgets(changes.clone()).await.map_err(with_upgrade_advice)?;
-    }
     Ok(changes)
 }
 

@@ -180,7 +180,7 @@ impl Dispatch {
         let version = received.version.clone().or_else(|| request.target.version.clone());
         let numerics_class = received.numerics_class.clone();
         let mut target = Target { version, numerics_class, ..request.target.clone() };
-        let mut rounds = 0;
+        let (mut rounds, mut other_class) = (0, None);
         let latest = Instant::now() + timeout;
         let mut exclude: Vec<ReplicaId> = left.into_iter().collect();
         loop {
@@ -203,8 +203,10 @@ impl Dispatch {
             let may_pass = is_retryable(&error)
                 || (error.reason == Reason::WrongCoordinator && !request.after_loss.resumes);
             if !may_pass || is_late || (needs_class && is_planned) {
-                return Err(error);
+                // Only some rounds try a dead replica of the class, and the result must not depend on which was last.
+                return Err(other_class.filter(|_| error.reason == Reason::NoReplica).unwrap_or(error));
             }
+            other_class = needs_class.then_some(error).or(other_class);
             exclude.clear();
             rounds += 1;
             // All streams of a lost node look for another one at the same time.

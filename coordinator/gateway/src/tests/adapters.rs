@@ -76,3 +76,21 @@ async fn the_base_never_answers_in_place_of_an_adapter() {
         assert_eq!(code_and_reason(&error).1, reason, "{error}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn an_adapter_does_not_name_a_base_that_is_hidden_from_its_tenant() {
+    let gateway = TestGateway::with_lora([Behavior::Answer(&["a"])]).await;
+    let mut hidden = gateway.state.borrow().deployment(&spec().id).unwrap().spec;
+    hidden.tenants = ["other".parse().unwrap()].into();
+    let change =
+        DeploymentChange { expected: Epoch(0), spec: hidden, version: TargetVersion::Known("1".to_owned()) };
+    gateway.apply(Command::ApplyDeployments { changes: [(spec().id, change)].into(), remove: [].into() });
+    gateway.put_adapter("poet", 1, &["anonymous"]);
+    tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+    let listed = gateway.call_http("/v1/models", None).await.1;
+    assert_eq!(
+        (listed["data"][0]["id"].as_str(), listed["data"][0]["parent"].as_str()),
+        (Some("poet"), None),
+        "{listed}"
+    );
+}

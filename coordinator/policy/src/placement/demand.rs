@@ -153,7 +153,7 @@ impl<'a> Demand<'a> {
             Reverse((self.priority, self.inherits_gpus)),
             claim,
             Reverse((
-                self.spec.gpus.map_or(1, GpuRequest::count) * self.spec.group_size().unwrap_or(1),
+                self.spec.gpus.map_or(1, GpuRequest::count) * self.spec.shape().nodes,
                 self.spec.memory.0,
             )),
             self.key,

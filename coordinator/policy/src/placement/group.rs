@@ -101,7 +101,7 @@ impl<'a> Planner<'a> {
     pub(super) fn exchange_draining(&mut self, demand: &mut Demand<'a>) {
         let is_ready = |(id, replica): (ReplicaId, &Replica)| self.capacity.observed.is_serving(id, replica);
         let ready = demand.replicas().filter(|replica| is_ready(*replica)).count();
-        if demand.spec.group_size().is_none() || demand.replacements() > 0 || self.moves.len() >= MAX_MOVES {
+        if !demand.spec.shape().is_group() || demand.replacements() > 0 || self.moves.len() >= MAX_MOVES {
             return;
         }
         let mut draining = demand.by_urgency();

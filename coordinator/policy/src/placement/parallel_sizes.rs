@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use helixflow_model::{Bytes, InvalidSetting, ModelSpec, Parallelism, ParallelismRequest};
+use helixflow_model::{Bytes, InvalidSetting, ModelSpec, ParallelismRequest, ReplicaShape};
 
 use super::context_fit::{AMPLE, SHORTEST};
 use super::gpu_needs::{USABLE, rank_products, scaled};
@@ -42,7 +42,7 @@ pub(crate) fn choose_parallelism(
     settings: &VersionSettings,
     request: ParallelismRequest,
     context: Option<u32>,
-) -> Result<Option<Parallelism>, InvalidSetting> {
+) -> Result<Option<ReplicaShape>, InvalidSetting> {
     let fits_one_node =
         |context| !memory_estimates(state, &spec.clone().within_context(Some(context)), settings).is_empty();
     if request.is_empty() && (spec.gpus.is_some() || fits_one_node(context.unwrap_or(AMPLE))) {
@@ -81,22 +81,22 @@ fn machines(state: &ClusterState, spec: &ModelSpec, settings: &VersionSettings) 
 }
 
 /// Returns every combination of sizes that the request and the model permit.
-fn possible_sizes(spec: &ModelSpec, request: ParallelismRequest) -> impl Iterator<Item = Parallelism> {
+fn possible_sizes(spec: &ModelSpec, request: ParallelismRequest) -> impl Iterator<Item = ReplicaShape> {
     let range = |size: Option<u32>, max: u32| size.map_or(1..=max, |size| size..=size);
     let divides = move |tensor: &u32| {
         (request.tensor.is_some() || tensor.is_power_of_two())
             && spec.sizing.as_ref().is_none_or(|sizing| sizing.split(*tensor).is_some())
     };
     let data = request.data.unwrap_or(1);
-    let all = range(request.tensor, Parallelism::MAX_SIZE).filter(divides).flat_map(move |tensor| {
-        range(request.nodes, Parallelism::MAX_NODES).flat_map(move |nodes| {
-            range(request.pipeline, nodes).map(move |pipeline| Parallelism { nodes, tensor, pipeline, data })
+    let all = range(request.tensor, ReplicaShape::MAX_SIZE).filter(divides).flat_map(move |tensor| {
+        range(request.nodes, ReplicaShape::MAX_NODES).flat_map(move |nodes| {
+            range(request.pipeline, nodes).map(move |pipeline| ReplicaShape { nodes, tensor, pipeline, data })
         })
     });
     all.filter(|sizes| sizes.is_valid() && sizes.pipeline <= spec.layers)
 }
 
-fn cost(least: &ModelSpec, ample: &ModelSpec, sizes: Parallelism, machines: Machines) -> Cost {
+fn cost(least: &ModelSpec, ample: &ModelSpec, sizes: ReplicaShape, machines: Machines) -> Cost {
     let holds = |spec: &ModelSpec, sequences: u32| match SizedReplica::in_parallel(
         spec,
         sizes,
@@ -149,7 +149,7 @@ fn refusal(
             key,
             format!(
                 "the ranks do not divide evenly among at most {} nodes with up to {gpus} GPUs each: change a size, or omit one to have it derived",
-                request.nodes.unwrap_or(Parallelism::MAX_NODES)
+                request.nodes.unwrap_or(ReplicaShape::MAX_NODES)
             ),
         ),
     }

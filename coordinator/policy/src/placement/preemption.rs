@@ -57,7 +57,7 @@ pub(super) enum Claim {
 impl<'a> Planner<'a> {
     /// Places one replica of the most urgent model that can displace others. Returns whether there was such a model.
     pub(super) fn preempt(&mut self, demands: &mut [Demand<'a>], hopeless: &mut BTreeSet<usize>) -> bool {
-        let has_groups = demands.iter().any(|demand| demand.spec.group_size().is_some());
+        let has_groups = demands.iter().any(|demand| demand.spec.shape().is_group());
         if (self.state.deployments().is_empty() && self.capacity.observed.failures.is_empty() && !has_groups)
             || self.moves.len() + MAX_VICTIMS >= MAX_MOVES
             || self.replicas >= MAX_REPLICAS

@@ -78,10 +78,7 @@ impl<'a> Planner<'a> {
     pub(super) fn keep_room(&mut self, demand: &Demand<'a>, is_outranked: bool) {
         let own = self.movers.iter().filter(|(.., model)| *model == demand.key.id);
         let own: Vec<_> = own.map(|(id, replica, _)| (*id, *replica)).collect();
-        if own.is_empty()
-            || demand.spec.group_size().is_some()
-            || self.turns.awaiting.contains_key(demand.key)
-        {
+        if own.is_empty() || demand.spec.shape().is_group() || self.turns.awaiting.contains_key(demand.key) {
             return;
         }
         let Some(shard) = self.shard_without(demand, &own) else { return };

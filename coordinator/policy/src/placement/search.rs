@@ -106,9 +106,8 @@ impl<'a> Search<'a> {
         }
         let (settings, shards) = (capacity.state.version_settings(key), capacity.shards_by_place(key));
         let needs = vec![OnceCell::new(); capacity.inventories.len()];
-        let has_minimum = |limits: Autoscaling| {
-            capacity.holders(key).len() >= (limits.min * spec.group_size().unwrap_or(1)) as usize
-        };
+        let has_minimum =
+            |limits: Autoscaling| capacity.holders(key).len() >= (limits.min * spec.shape().nodes) as usize;
         let demand = capacity
             .observed
             .demand
@@ -138,7 +137,7 @@ impl<'a> Search<'a> {
         let node = &self.capacity.nodes[index];
         let GpuNeeds::OneOf(needs) = self.needs(node) else { return None };
         let is_full = node.is_usable
-            && self.spec.group_size().is_none()
+            && !self.spec.shape().is_group()
             && matches!(self.fit(index), Err(Obstacle::NoFreeGpus { .. } | Obstacle::NotEnoughMemory { .. }));
         needs.iter().map(|need| need.count * u32::from(need.share.0)).min().filter(|_| is_full)
     }
@@ -151,7 +150,7 @@ impl<'a> Search<'a> {
 
     /// The same for a replica that has had these shards. A group keeps as many of their nodes as it can.
     pub(super) fn shards_after(&self, former: &[Shard]) -> Result<Vec<Shard>, ShortfallReason> {
-        if let Some(nodes) = self.spec.group_size() {
+        if let nodes @ 2.. = self.spec.shape().nodes {
             return self.ranks(nodes, former);
         }
         if let Some(shard) = self.best() {
@@ -255,10 +254,7 @@ impl<'a> Search<'a> {
         let choice = self.choose_gpus(index, needs)?;
         if self.spec.node_memory() > node.free() {
             Err(Obstacle::NotEnoughMemory { free: node.free() })
-        } else if !self
-            .capacity
-            .can_feed(&[self.whole_shard(index, choice)], self.spec.group_size().unwrap_or(1))
-        {
+        } else if !self.capacity.can_feed(&[self.whole_shard(index, choice)], self.spec.shape().nodes) {
             Err(Obstacle::NoPower)
         } else {
             Ok(choice)

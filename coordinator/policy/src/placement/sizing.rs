@@ -1,7 +1,7 @@
 //! Sizing by the memory on each GPU: the tensor-parallel size of a replica, its longest context and its expected concurrency.
 
 use helixflow_model::{
-    Bytes, EngineGpus, GpuSizing, KvProfile, ModelSpec, Parallelism, Permille, TensorSplit,
+    Bytes, EngineGpus, GpuSizing, KvProfile, ModelSpec, Permille, ReplicaShape, TensorSplit,
 };
 
 /// The length of a long conversation, such as that of a coding agent, in tokens.
@@ -60,7 +60,7 @@ pub(super) struct SizedReplica<'a> {
     sizing: &'a GpuSizing,
     /// The GPUs on each node, and the memory on each of them.
     pub(super) split: TensorSplit,
-    parallelism: Option<Parallelism>,
+    parallelism: Option<ReplicaShape>,
     /// The memory for weights and KV cache on each GPU.
     budget: Bytes,
     kv: KvProfile,
@@ -103,7 +103,7 @@ impl<'a> SizedReplica<'a> {
 
     /// Returns the replica with these sizes, as its fullest pipeline stage limits it. That has the most layers, and the embedding or the
     /// output layer.
-    pub(super) fn in_parallel(spec: &'a ModelSpec, sizes: Parallelism, gpu: Bytes) -> Option<Self> {
+    pub(super) fn in_parallel(spec: &'a ModelSpec, sizes: ReplicaShape, gpu: Bytes) -> Option<Self> {
         let sizing = spec.sizing.as_ref()?;
         let TensorSplit { weights, reserve, kv, .. } = *sizing.split(sizes.tensor)?;
         let layers = u64::from(spec.layers.max(1));

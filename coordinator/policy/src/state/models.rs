@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use helixflow_model::{FolderFile, ModelId, ModelSource, ModelSpec, Parallelism};
+use helixflow_model::{FolderFile, ModelId, ModelSource, ModelSpec, ReplicaShape};
 
 use super::{
     ClusterState, CommandOutcome, CommandRefusal, MAX_FEATURES, MAX_LAYERS, MAX_MODEL_FILES, MAX_MODELS,
@@ -184,7 +184,7 @@ fn check_spec(spec: &ModelSpec) -> Result<(), CommandRefusal> {
     Ok(())
 }
 
-fn has_gpus_of(spec: &ModelSpec, sizes: Parallelism) -> bool {
+fn has_gpus_of(spec: &ModelSpec, sizes: ReplicaShape) -> bool {
     sizes.is_valid() && spec.gpus.is_some_and(|gpus| gpus.thousandths() == sizes.gpus_per_node() * 1000)
 }
 

@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use helixflow_model::{
-    Bytes, Epoch, Fence, Generation, LayerRange, ModelSpec, NodeId, Parallelism, Permille, ReplicaId,
+    Bytes, Epoch, Fence, Generation, LayerRange, ModelSpec, NodeId, Permille, ReplicaId, ReplicaShape,
 };
 
 use super::{
@@ -207,7 +207,7 @@ fn check_layers(spec: &ModelSpec, shards: &[Shard]) -> Result<(), CommandRefusal
     if shards.len() > MAX_SHARDS {
         return Err(CommandRefusal::TooMany { resource: Resource::Shards, limit: MAX_SHARDS as u64 });
     }
-    if let Some(Parallelism { nodes, .. }) = spec.parallelism {
+    if let Some(ReplicaShape { nodes, .. }) = spec.parallelism {
         let is_whole = |shard: &Shard| shard.layers == LayerRange { first: 0, end: spec.layers };
         let is_complete = shards.len() == nodes as usize && shards.iter().all(is_whole);
         return is_complete

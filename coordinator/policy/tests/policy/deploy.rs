@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use helixflow_model::{
-    Autoscaling, DeploymentSpec, Epoch, LaunchOptions, ModelSpec, Parallelism, ParallelismRequest,
+    Autoscaling, DeploymentSpec, Epoch, LaunchOptions, ModelSpec, ParallelismRequest, ReplicaShape,
     ReplicaTemplate,
 };
 use helixflow_policy::state::{ClusterState, Command, CommandOutcome, DeploymentChange, TargetVersion};
@@ -16,6 +16,7 @@ pub(crate) fn settings(version: &str, replicas: u32, gpus: u32) -> DeploymentSpe
     let is_pair = version.starts_with("pair");
     let template = ReplicaTemplate {
         model: version.to_owned(),
+        engine: (is_pair || version.starts_with("split")).then(|| "vllm".to_owned()),
         launch: LaunchOptions {
             prefill: version.starts_with("split").then(Default::default),
             ..Default::default()
@@ -33,7 +34,7 @@ pub(crate) fn change(state: &ClusterState, name: &str, settings: DeploymentSpec)
         launch: settings.template.launch.clone(),
         ..spec(name, 1, 0)
     };
-    let sizes = settings.template.parallelism.nodes.map(|nodes| Parallelism {
+    let sizes = settings.template.parallelism.nodes.map(|nodes| ReplicaShape {
         nodes,
         tensor: 1,
         pipeline: nodes,

@@ -1,65 +1,33 @@
 //! A model-based test of rollouts, autoscaling and priorities together. It runs seeded sequences of admin commands, demand, broken
-//! versions, adapters, groups, prefill pools, power budgets, batches, lost ranks, lost nodes and elections, and compares the fleet with a record of the admin's commands.
+//! versions, adapters, fallbacks, groups, prefill pools, power budgets, batches, lost ranks, lost nodes and elections, and compares the fleet with a record of the admin's commands.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use helixflow_model::{
-    AdapterWeights, Autoscaling, DeploymentSpec, ModelId, NodeId, RolloutStrategy, SchedulingState,
-    ShardPhase,
+    AdapterWeights, Autoscaling, DeploymentSpec, LoraLimits, ModelId, NodeId, RolloutStrategy,
+    SchedulingState, ShardPhase,
 };
-use helixflow_policy::state::{Command, CommandOutcome, Deployment, ModelKey, NodeHealth};
+use helixflow_policy::deployment_setup::change_to;
+use helixflow_policy::state::{
+    ClusterState, Command, CommandOutcome, Deployment, ModelKey, NodeHealth, TargetVersion,
+};
+use helixflow_policy::validation::{Problem, problems};
 use proptest::prelude::*;
 use proptest::test_runner::{RngSeed, TestRunner};
 
-use crate::adapters::{adapter_of, put_adapter};
-use crate::deploy::{deploy, settings};
+use crate::adapters::adapter_of;
+use crate::deploy::settings;
+use crate::operator_steps::{Action, BROKEN, GOOD, MODELS, Size, Step, any_step};
 use crate::power::feed;
 use crate::serving_fleet::{Engine, Fleet};
 use crate::support::{apply, model, set_health, tenant};
+use crate::validation::{applying, exported, propose};
 
-const MODELS: [&str; 3] = ["x", "y", "z"];
-const GOOD: [&str; 6] = ["a", "b", "wide", "pair", "split", "split2"];
-const BROKEN: [&str; 3] = ["crashes", "hangs", "errs"];
 /// The GPUs of the nodes. All but the first two are cordoned until the end.
 const NODES: [u32; 6] = [2, 3, 8, 8, 8, 8];
 const IDLE_DELAY_S: u32 = 5;
 /// The ticks in which the leader must have divided the traffic anew.
 const REACTION: u32 = 3;
-
-#[derive(Clone, Copy, Debug)]
-enum Size {
-    Fixed(u32),
-    Between(u32, u32),
-}
-
-#[derive(Clone, Debug)]
-enum Action {
-    /// Applies settings; without a version, to the current one.
-    Apply {
-        version: Option<&'static str>,
-        size: Option<Size>,
-        strategy: RolloutStrategy,
-        priority: i32,
-    },
-    Scale(u32),
-    RollBack,
-    Remove,
-    /// Sets the weights of the model's adapter, or removes it.
-    Adapt(Option<u8>),
-    Load(usize),
-    Elect,
-    /// Starts a batch with this need, or ends it.
-    Batch(u32),
-    /// Sets the power budget that feeds this many GPUs.
-    Feed(u32),
-    /// Ends a rank of the model's oldest group.
-    LoseRank,
-    Drain(u64, bool),
-    SetHealth(u64, NodeHealth),
-}
-
-/// An action, its model, and the ticks after it.
-type Step = (Action, &'static str, u32);
 
 /// The record of one model.
 #[derive(Default)]
@@ -80,6 +48,8 @@ struct Asked {
     excess: u32,
     /// The weights of its adapter.
     adapter: Option<u8>,
+    /// Whether the leader has ever rolled it back.
+    has_failed: bool,
 }
 
 struct Trial {
@@ -95,6 +65,10 @@ fn ensure(holds: bool, invariant: &str, name: &str) -> Result<(), String> {
 /// Returns the GPUs on each node.
 fn gpus_of(version: &str) -> u32 {
     if version == "wide" { 2 } else { 1 }
+}
+
+fn takes_adapters(version: &str) -> bool {
+    version != "pair" && !version.starts_with("split")
 }
 
 impl Asked {
@@ -142,28 +116,26 @@ impl Trial {
             }
             (Action::RollBack, Some((known, asked))) => {
                 let command = Command::RollBack { name: id.clone(), expected: known.changed, reason: None };
-                if apply(state, command) == CommandOutcome::Applied {
+                if propose(state, command) == Ok(CommandOutcome::Applied) {
                     asked.follow_rollback(&state.deployment(&id).unwrap());
                 }
             }
-            (Action::Remove, _) => {
-                apply(state, Command::ApplyDeployments { changes: [].into(), remove: [id.clone()].into() });
-                self.asked.retain(|other, asked| *other != name || asked.adapter.is_some());
+            (
+                Action::RemovePrevious,
+                Some((Deployment { previous: Some(previous), rollout: None, .. }, _)),
+            ) => {
+                propose(state, Command::RemoveModel { model: id, version: previous.version }).unwrap();
             }
-            (&Action::Adapt(weights), known) => {
-                let (adapter, before) =
-                    (format!("{name}-lora"), (state.deployments().clone(), state.replicas().clone()));
-                if let Some(weights) = weights {
-                    assert_eq!(put_adapter(state, &adapter, adapter_of(name), weights), known.is_some());
-                } else {
-                    apply(
-                        state,
-                        Command::ApplyDeployments { changes: [].into(), remove: [model(&adapter)].into() },
-                    );
-                }
-                assert_eq!((state.deployments(), state.replicas()), (&before.0, &before.1));
-                return known.into_iter().for_each(|(_, asked)| asked.adapter = weights);
+            (Action::FallBack(other), Some((_, asked))) => {
+                let spec = DeploymentSpec { fallback: other.map(model), ..asked.spec.clone() };
+                let is_valid =
+                    other.is_none_or(|other| other != name && state.deployment(&model(other)).is_some());
+                let command = applying(state, name, spec.clone());
+                assert_eq!(propose(state, command).is_ok(), is_valid);
+                asked.spec = if is_valid { spec } else { asked.spec.clone() };
             }
+            (Action::Remove, _) => self.remove(name),
+            (Action::Adapt(weights), _) => return self.adapt(name, *weights),
             (Action::Load(concurrency), _) => return self.fleet.load(name, *concurrency),
             (Action::LoseRank, _) => {
                 let is_group = |engine: &&mut Engine| engine.key.id == id && engine.key.version == "pair";
@@ -185,11 +157,40 @@ impl Trial {
                 set_health(state, *node, *health);
                 return self.asked.values_mut().for_each(|asked| asked.is_canary_alone = true);
             }
-            (Action::Scale(_) | Action::RollBack, None) => {}
+            (Action::Scale(_) | Action::RollBack | Action::FallBack(_), None)
+            | (Action::RemovePrevious, _) => {}
         }
         if let Some(asked) = self.asked.get_mut(name) {
             asked.is_canary_alone = true;
         }
+    }
+
+    fn remove(&mut self, name: &str) {
+        let (id, state) = (model(name), &mut self.fleet.state);
+        let removal = Command::ApplyDeployments { changes: [].into(), remove: [id.clone()].into() };
+        let is_removed = propose(state, removal) == Ok(CommandOutcome::Applied);
+        let is_needed = |(other, asked): (&&str, &Asked)| {
+            asked.spec.fallback.as_ref() == Some(&id) || (*other == name && asked.adapter.is_some())
+        };
+        assert_eq!(is_removed, self.asked.contains_key(name) && !self.asked.iter().any(is_needed));
+        self.asked.retain(|other, _| *other != name || !is_removed);
+    }
+
+    fn adapt(&mut self, base: &str, weights: Option<u8>) {
+        let (state, name) = (&mut self.fleet.state, model(&format!("{base}-lora")));
+        let before = (state.deployments().clone(), state.replicas().clone());
+        let version = weights.map(|weights| TargetVersion::Adapter(AdapterWeights::fixture(weights).into()));
+        let changes =
+            version.map(|version| (name.clone(), change_to(state, &name, adapter_of(base), version)));
+        let remove = weights.map_or([name].into(), |_| [].into());
+        let outcome =
+            propose(state, Command::ApplyDeployments { changes: changes.into_iter().collect(), remove });
+        assert_eq!((state.deployments(), state.replicas()), (&before.0, &before.1));
+        let Some(asked) = self.asked.get_mut(base) else { return };
+        // An adapter that an automatic rollback has left without its base may still be replaced.
+        let is_valid = weights.is_none() || takes_adapters(asked.version()) || asked.adapter.is_some();
+        assert_eq!(outcome.is_ok(), is_valid, "{outcome:?}");
+        asked.adapter = if is_valid { weights } else { None };
     }
 
     fn apply(
@@ -204,6 +205,14 @@ impl Trial {
             self.asked.entry(name).or_insert_with(|| Asked { spec: settings("", 1, 1), ..Asked::default() });
         let version =
             version.unwrap_or(if asked.version().is_empty() { "a" } else { asked.version() }).to_owned();
+        let mut base = settings(&version, 1, gpus_of(&version));
+        if takes_adapters(&version) {
+            base.template.engine = Some("vllm".to_owned());
+            base.template.launch.lora = Some(LoraLimits::new(None, None, None));
+        } else if asked.adapter.is_some() && takes_adapters(asked.version()) {
+            let command = applying(&self.fleet.state, name, base);
+            return assert!(propose(&mut self.fleet.state, command).is_err());
+        }
         let (replicas, autoscaling) = match size {
             Some(Size::Fixed(replicas)) => (replicas, None),
             Some(Size::Between(min, max)) => (
@@ -228,10 +237,12 @@ impl Trial {
         };
         let (tenants, aliases) =
             ([tenant(&format!("t{priority}"))].into(), [format!("{name}{priority}")].into());
-        let base = settings(&version, replicas, gpus_of(&version));
-        asked.spec = DeploymentSpec { autoscaling, rollout, priority, tenants, aliases, ..base };
-        let outcome = deploy(&mut self.fleet.state, name, asked.spec.clone());
-        assert!(matches!(outcome, CommandOutcome::Applied | CommandOutcome::Unchanged), "{outcome:?}");
+        let fallback = asked.spec.fallback.take();
+        asked.spec =
+            DeploymentSpec { replicas, autoscaling, rollout, priority, tenants, aliases, fallback, ..base };
+        let command = applying(&self.fleet.state, name, asked.spec.clone());
+        let outcome = propose(&mut self.fleet.state, command);
+        assert!(matches!(outcome, Ok(CommandOutcome::Applied | CommandOutcome::Unchanged)), "{outcome:?}");
     }
 
     fn run(&mut self, ticks: u32) -> Result<(), String> {
@@ -248,6 +259,41 @@ impl Trial {
             }
         }
         Ok(())
+    }
+
+    /// Checks that the export can be applied and changes nothing, and that only an automatic rollback has left a problem.
+    fn check_export(&self) -> Result<(), String> {
+        let (before, mut after) = (&self.fleet.state, self.fleet.state.clone());
+        let outcome = propose(&mut after, exported(before))?;
+        // Applying a deployment again also dismisses the reason of its rollback.
+        let without_reasons = |state: &ClusterState| -> Vec<_> {
+            state
+                .deployments()
+                .values()
+                .map(|known| Deployment { rollback_reason: None, ..known.clone() })
+                .collect()
+        };
+        let is_same = (
+            without_reasons(before),
+            before.models(),
+            before.adapters(),
+            before.settings(),
+            before.replicas(),
+        ) == (
+            without_reasons(&after),
+            after.models(),
+            after.adapters(),
+            after.settings(),
+            after.replicas(),
+        );
+        let is_refused = matches!(outcome, CommandOutcome::Refused { .. });
+        ensure(is_same && !is_refused, "the export changes the cluster", &format!("{outcome:?}"))?;
+        let is_explained = |problem: &Problem| {
+            let base = problem.dependency.as_ref().filter(|_| problem.setting.key == "base");
+            base.is_some_and(|base| self.asked[base.as_str()].has_failed)
+        };
+        let problems = problems(before);
+        ensure(problems.iter().all(is_explained), "a command has left a problem", &format!("{problems:?}"))
     }
 
     /// Checks that GPUs serve requests while they are scarce.
@@ -366,6 +412,7 @@ fn check_settings(name: &str, asked: &mut Asked, now: &Deployment) -> Result<(),
             name,
         )?;
         asked.follow_rollback(now);
+        asked.has_failed = true;
     }
     let replicas = now.spec.autoscaling.map_or(asked.spec.replicas, |limits| limits.clamp(now.spec.replicas));
     ensure(now.spec.replicas == replicas, "a rollback undoes later scaling", name)?;
@@ -439,7 +486,9 @@ fn run(steps: &[Step]) -> Result<(), String> {
     let mut all = || {
         for (action, name, ticks) in steps {
             trial.act(action, name);
+            trial.check_export()?;
             trial.run(*ticks)?;
+            trial.check_export()?;
         }
         trial.check_lockouts()?;
         trial.check_convergence()
@@ -448,41 +497,6 @@ fn run(steps: &[Step]) -> Result<(), String> {
         let events = trial.fleet.events();
         format!("{invariant}, at tick {} with {}\n{}", trial.ticks, trial.fleet.versions(), events.join("\n"))
     })
-}
-
-fn any_step() -> impl Strategy<Value = Step> {
-    let version = prop_oneof![3 => prop::sample::select(&GOOD[..]), 2 => prop::sample::select(&BROKEN[..])];
-    let size = prop_oneof![
-        (0..4_u32).prop_map(Size::Fixed),
-        (0..2_u32, 1..4_u32).prop_map(|(min, max)| Size::Between(min, max))
-    ];
-    let strategy = (
-        prop::option::weighted(0.4, prop::sample::select(&[10, 50][..])),
-        prop::option::weighted(0.3, 0..2_u32),
-    )
-        .prop_map(|(canary_percent, max_unavailable)| RolloutStrategy {
-            canary_percent,
-            max_unavailable,
-            canary_replicas: None,
-        });
-    let apply = (prop::option::weighted(0.8, version), prop::option::of(size), strategy, 0..2)
-        .prop_map(|(version, size, strategy, priority)| Action::Apply { version, size, strategy, priority });
-    let action = prop_oneof![
-        10 => apply,
-        4 => (0..5_u32).prop_map(Action::Scale),
-        2 => Just(Action::RollBack),
-        2 => Just(Action::Remove),
-        3 => prop::option::weighted(0.7, 0..2_u8).prop_map(Action::Adapt),
-        6 => prop::sample::select(&[0, 1, 3, 30][..]).prop_map(Action::Load),
-        2 => Just(Action::Elect),
-        2 => prop::sample::select(&[0, 1, 2500][..]).prop_map(Action::Batch),
-        2 => (2..6_u32).prop_map(Action::Feed),
-        2 => Just(Action::LoseRank),
-        1 => (1..=2_u64, any::<bool>()).prop_map(|(node, drains)| Action::Drain(node, drains)),
-        1 => (1..=2_u64, prop::sample::select(&[NodeHealth::Lost, NodeHealth::Live][..])).prop_map(|(node, health)| Action::SetHealth(node, health)),
-    ];
-    let name = prop_oneof![Just(MODELS[0]), prop::sample::select(&MODELS[..])];
-    (action, name, prop_oneof![3 => 1..8_u32, 3 => 8..40_u32, 1 => 120..160_u32])
 }
 
 fn check_sequences(cases: u32, seed: u64) {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use helixflow_model::{
-    FeatureLevel, ModelSpec, NodeId, NodeInventory, NodeReport, Parallelism, RankReport, ReplicaId,
+    FeatureLevel, ModelSpec, NodeId, NodeInventory, NodeReport, RankReport, ReplicaId, ReplicaShape,
     SchedulingState, ShardPhase, ShardReport, Zone,
 };
 use helixflow_policy::placement::{FailureLog, PlacementInputs, plan};
@@ -16,7 +16,7 @@ use crate::support::{
 
 /// Adds a model that fills two nodes.
 fn add_group(state: &mut ClusterState, name: &str, replicas: u32) {
-    let spec = spec(name, 12 * GPU_MEMORY, replicas).with_parallelism(Parallelism {
+    let spec = spec(name, 12 * GPU_MEMORY, replicas).with_parallelism(ReplicaShape {
         nodes: 2,
         tensor: 8,
         pipeline: 2,

@@ -6,12 +6,12 @@ use helixflow_model::{
     Bytes, DeploymentSpec, LoadReport, NodeId, Permille, Prefetch, PrefetchPhase, ShardPhase, Sleeper,
     StandbyReport, WeightsId,
 };
-use helixflow_policy::deployment_setup::check_fallback;
 use helixflow_policy::placement::{PlacementInputs, ShortfallReason, plan};
 use helixflow_policy::routing::{FallbackCause, FallbackRequest, GatewayPosition, fallback};
 use helixflow_policy::state::{
     ClusterState, Command, RolloutPhase, RolloutStep, TargetVersion, TenantSettings, Traffic,
 };
+use helixflow_policy::validation::problems;
 
 use crate::deploy::{change, deploy, settings};
 use crate::fleet::{all_ready, replica_of, table};
@@ -155,7 +155,7 @@ fn a_fallback_is_off_by_default_and_obeys_tenants_and_regions() {
         },
     );
     let regional = with_fallback(|first, _| first.template.regions = [region("a")].into());
-    assert!(check_fallback(&regional, &model("m")).unwrap_err().problem.contains("outside the regions"));
+    assert!(problems(&regional)[0].setting.problem.contains("outside the regions"));
     let closed = with_fallback(|_, second| second.tenants = [tenant("other")].into());
     for state in [with_fallback(|first, _| first.fallback = None), resident, regional, closed] {
         assert_eq!(cause(&state, [None, Some(0)], 1), None);

@@ -7,7 +7,6 @@ mod status;
 use std::sync::Arc;
 use std::time::Duration;
 
-use helixflow_gateway::telemetry::NodeReports;
 use helixflow_model::{ModelId, Recipe};
 use helixflow_policy::state::{ClusterState, Command, CommandOutcome, CommandRefusal};
 use helixflow_proto::context::CallContext;
@@ -19,19 +18,17 @@ use helixflow_proto::v1::{
     SetRecipeRequest, SetRecipeResponse,
 };
 use helixflow_raft::Consistency;
-use tokio::sync::watch;
 use tonic::{Request, Response, Status};
 
 use self::resolve::Resolver;
-use super::writes::{check_outcome, context, write_context};
+use super::writes::{check_outcome, context, validate, write_context};
 use super::{LeaderPlan, freshness};
-use crate::models;
+use crate::{models, power};
 
 /// Serves admins.
 pub(crate) struct Deployments {
     pub(crate) plan: LeaderPlan,
     pub(crate) models: models::Service,
-    pub(crate) reports: watch::Receiver<Arc<NodeReports>>,
     /// The age at which a node's report no longer counts.
     pub(crate) lease: Duration,
 }
@@ -45,7 +42,8 @@ impl DeploymentService for Deployments {
         let (context, raft) = (CallContext::of(&request)?.clone(), &self.plan.raft);
         let (request, state) =
             (request.into_inner(), raft.read(Consistency::Confirmed, write_context(&context)).await?.state);
-        let dry_run = request.dry_run;
+        let (dry_run, budgets) = (request.dry_run, &request.assumed_power_budgets);
+        let budgets = (!budgets.is_empty()).then(|| power::set_budgets(budgets)).transpose()?;
         let resolver = Resolver {
             models: &self.models,
             context: &context,
@@ -54,12 +52,12 @@ impl DeploymentService for Deployments {
             skips_engine_check: request.skip_engine_check,
         };
         let (command, deployments) = resolver.resolve(&state, request).await?;
-        let outcome = ClusterState::clone(&state).apply(state.epoch().0.saturating_add(1), command.clone());
-        if let CommandOutcome::Refused { reason } = &outcome {
-            return Err(resolve::refusal_of(&command, reason));
-        }
-        let plan =
-            if dry_run { Some(self.plan.plan_command(command.clone(), &context).await?) } else { None };
+        let outcome = resolve::validate(&state, &command)?;
+        let plan = if dry_run {
+            Some(self.plan.plan_command(budgets, command.clone(), &context).await?)
+        } else {
+            None
+        };
         if !dry_run && outcome != CommandOutcome::Unchanged {
             check_outcome(raft.propose(command, write_context(&context)).await?)?;
         }
@@ -77,7 +75,7 @@ impl DeploymentService for Deployments {
         let state = self.plan.raft.read(consistency, context.clone()).await?.state;
         // During an election the obstacles are unknown, and the rest is still true.
         let shortfalls = self.plan.shortfalls(&context).await.unwrap_or_default();
-        let reports = Arc::clone(&self.reports.borrow());
+        let reports = Arc::clone(&self.plan.reports.borrow());
         let sources =
             status::Sources { state: &state, reports: &reports, shortfalls: &shortfalls, lease: self.lease };
         Ok(Response::new(ListDeploymentsResponse { deployments: sources.deployments() }))
@@ -107,10 +105,9 @@ impl DeploymentService for Deployments {
         let none =
             || status(Reason::Refused, CommandRefusal::NoPreviousVersion { name: name.clone() }.to_string());
         let version = deployment.previous.ok_or_else(none)?.version;
-        check_outcome(
-            raft.propose(Command::RollBack { name, expected: deployment.changed, reason: None }, context)
-                .await?,
-        )?;
+        let command = Command::RollBack { name, expected: deployment.changed, reason: None };
+        validate(&mut ClusterState::clone(&state), command.clone())?;
+        check_outcome(raft.propose(command, context).await?)?;
         Ok(Response::new(RollBackDeploymentResponse { version }))
     }
 

@@ -5,20 +5,21 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use futures::{StreamExt, TryStreamExt, stream};
 use helixflow_model::{
-    AdapterWeights, DeploymentSpec, Epoch, GpuRequest, InspectedModel, InvalidSetting, ModelId, ModelSpec,
+    AdapterWeights, DeploymentSpec, GpuRequest, InspectedModel, InvalidSetting, ModelId, ModelSpec,
     Quantization, WeightChunk,
 };
-use helixflow_policy::adapter_fit::check_base;
 use helixflow_policy::deployment_setup::{
-    check_fallback, check_names, choices, name_version, pinned_commit, version_of,
+    change_to, check_kind, check_names, choices, name_version, pinned_commit, version_of,
 };
 use helixflow_policy::placement::{MemoryEstimate, memory_estimates};
 use helixflow_policy::state::{
-    ClusterState, Command, CommandRefusal, DeploymentChange, ModelKey, TargetVersion, replicas_after_change,
+    ClusterState, Command, CommandOutcome, CommandRefusal, DeploymentChange, MAX_MODELS, ModelKey,
+    TargetVersion, replicas_after_change,
 };
+use helixflow_policy::validation::{self, Problem, problems};
 use helixflow_proto::context::CallContext;
 use helixflow_proto::convert::{deployment_from_wire, deployment_to_wire};
-use helixflow_proto::error::{Reason, invalid_argument, invalid_argument_because};
+use helixflow_proto::error::{Reason, invalid_argument, invalid_argument_because, status};
 use helixflow_proto::v1::{
     self, AppliedDeployment, ApplyDeploymentsRequest, InspectModelRequest, LocalModel,
 };
@@ -28,8 +29,8 @@ use super::setup::Findings;
 use crate::cluster::refusal_status;
 use crate::models;
 
-/// The most deployments of one request.
-const MAX_DEPLOYMENTS: usize = 256;
+/// The most deployments of one request: all models and all adapters that a cluster can have.
+const MAX_DEPLOYMENTS: usize = 2 * MAX_MODELS;
 /// The most alternatives of a local model.
 const MAX_ALTERNATIVES: usize = 8;
 /// The most models that are read from the hub at once: as many as a node inspects, so that none spends its time limit in a queue.
@@ -61,7 +62,8 @@ impl Resolver<'_> {
         request: ApplyDeploymentsRequest,
     ) -> Result<(Command, Vec<AppliedDeployment>), Status> {
         let (prune, dry_run) = (request.prune, request.dry_run);
-        let mut wanted = read(request)?;
+        let known = problems(state);
+        let mut wanted = read(state, &known, request)?;
         let remove = if prune { unwanted(state, &wanted) } else { BTreeSet::new() };
         let mut applied: Vec<_> = remove.iter().map(|name| before(state, name)).collect();
         sort_as_placed(&mut wanted);
@@ -74,14 +76,12 @@ impl Resolver<'_> {
         let inspected: Vec<_> = stream::iter(inspections).buffered(MAX_INSPECTIONS).try_collect().await?;
         for (one, models) in wanted.into_iter().zip(inspected) {
             let (version, Findings { notes, engine, tuning, command }) = match &one.spec.base {
-                Some(base) => adapter_version(state, &draft, (&one.name, base), models)?,
+                Some(_) => adapter_version(state, &one.name, models)?,
                 None => self.version(&draft, &one, models).await?,
             };
-            let Wanted { name, mut spec, .. } = one;
-            spec.replicas = replicas_after_change(state.deployment(&name).as_ref(), &spec, version.name());
-            spec.prefill = spec.prefill.after(state.deployments().get(&name).map(|known| known.spec.prefill));
+            let (name, change) = (one.name.clone(), change_to(state, &one.name, one.spec, version));
             let (after, version_after) =
-                (Some(deployment_to_wire(&name, spec.clone())), version.name().to_owned());
+                (Some(deployment_to_wire(&name, change.spec.clone())), change.version.name().to_owned());
             let tuning = tuning.map(Into::into);
             applied.push(AppliedDeployment {
                 after,
@@ -92,26 +92,13 @@ impl Resolver<'_> {
                 command,
                 ..before(state, &name)
             });
-            let change = DeploymentChange {
-                expected: state
-                    .deployment(&name)
-                    .map(|known| known.changed)
-                    .or(state
-                        .adapters()
-                        .get(&name)
-                        .filter(|_| spec.base.is_some())
-                        .map(|known| known.changed))
-                    .unwrap_or(Epoch(0)),
-                spec,
-                version,
-            };
             preview(&mut draft, [(name.clone(), change.clone())].into(), BTreeSet::new());
             changes.insert(name, change);
         }
-        changes.keys().try_for_each(|name| {
-            check_fallback(&draft, name).map_err(|error| invalid(name.as_str(), &error))
-        })?;
-        check_kept_adapters(&draft, &changes)?;
+        for Problem { name, setting, .. } in problems(&draft) {
+            let own = applied.iter_mut().filter(|one| one.name == name.as_str());
+            own.for_each(|one| one.notes.push(format!("warning: {setting}")));
+        }
         for one in applied.iter_mut().filter(|_| dry_run) {
             one.estimates = estimates(&draft, one).unwrap_or_default();
         }
@@ -243,39 +230,27 @@ fn unwanted(state: &ClusterState, wanted: &[Wanted]) -> BTreeSet<ModelId> {
 /// Returns the weights of an adapter: those that were inspected, or else its known ones.
 fn adapter_version(
     state: &ClusterState,
-    draft: &ClusterState,
-    (name, base): (&ModelId, &ModelId),
+    name: &ModelId,
     models: Vec<InspectedModel>,
 ) -> Result<(TargetVersion, Findings), Status> {
-    let refuse = |key, problem: &str| invalid(name.as_str(), &InvalidSetting::new(key, problem));
     let (notes, weights) = match models.into_iter().next() {
         Some(model) => (model.notes.clone(), AdapterWeights::of(model)),
         None => (Vec::new(), state.adapters().get(name).map(|known| known.weights.clone())),
     };
-    let weights = weights
-        .ok_or_else(|| refuse("model", "it is a whole model, and no LoRA adapter: add it without a base"))?;
-    check_base(draft, base, &weights.traits).map_err(|problem| refuse("base", &problem))?;
+    let Some(weights) = weights else {
+        let whole =
+            InvalidSetting::new("model", "it is a whole model, and no LoRA adapter: add it without a base");
+        return Err(invalid(name.as_str(), &check_kind(state, name, false).err().unwrap_or(whole)));
+    };
     Ok((TargetVersion::Adapter(Box::new(weights)), Findings { notes, ..Findings::default() }))
 }
 
-/// Refuses a new version of a base that could not serve one of its adapters.
-fn check_kept_adapters(
-    draft: &ClusterState,
-    changes: &BTreeMap<ModelId, DeploymentChange>,
-) -> Result<(), Status> {
-    for adapter in draft.adapters().values().filter(|adapter| changes.contains_key(&adapter.base)) {
-        check_base(draft, &adapter.base, &adapter.weights.traits).map_err(|problem| {
-            let problem = format!(
-                "the adapter {} would stop working, so remove it first, or else: {problem}",
-                adapter.name
-            );
-            invalid(adapter.base.as_str(), &InvalidSetting::new("model", problem))
-        })?;
-    }
-    Ok(())
-}
-
-fn read(request: ApplyDeploymentsRequest) -> Result<Vec<Wanted>, Status> {
+/// Reads the deployments, and checks their own settings. `known` are the problems that the cluster has already.
+fn read(
+    state: &ClusterState,
+    known: &[Problem],
+    request: ApplyDeploymentsRequest,
+) -> Result<Vec<Wanted>, Status> {
     let ApplyDeploymentsRequest { deployments, local_models, .. } = request;
     if deployments.len() > MAX_DEPLOYMENTS {
         return Err(invalid_argument(
@@ -297,7 +272,13 @@ fn read(request: ApplyDeploymentsRequest) -> Result<Vec<Wanted>, Status> {
         if let Some(query) = spec.template.model.find('?').filter(|_| !spec.template.model.starts_with('/')) {
             spec.template.model.truncate(query);
         }
-        spec.check().map_err(|error| invalid(&given, &error))?;
+        let is_new =
+            |error: &InvalidSetting| known.iter().all(|one| (&one.name, &one.setting) != (&name, error));
+        if let Some(error) =
+            spec.check().err().filter(is_new).or(check_kind(state, &name, spec.base.is_some()).err())
+        {
+            return Err(invalid(&given, &error));
+        }
         // The context is fitted for the replicas that the model always has.
         spec.replicas = replicas_after_change(None, &spec, "");
         let local =
@@ -367,12 +348,35 @@ pub(super) fn in_model(name: &ModelId, error: &Status) -> Status {
     invalid_argument_because(reason, &field, format!("{field}: {}", error.message()))
 }
 
-/// Returns the status of a refused command, with the setting that is at fault if it is a name.
-pub(super) fn refusal_of(command: &Command, reason: &CommandRefusal) -> Status {
-    let (Command::ApplyDeployments { changes, .. }, CommandRefusal::NameTaken { name: taken, model }) =
-        (command, reason)
-    else {
-        return refusal_status(reason);
+/// Validates the command of a request, and returns its outcome. An error names the setting of the request that is at fault.
+pub(super) fn validate(state: &ClusterState, command: &Command) -> Result<CommandOutcome, Status> {
+    let change = |name: &ModelId| match command {
+        Command::ApplyDeployments { changes, .. } => changes.get(name),
+        _ => None,
+    };
+    match validation::validate(&mut state.clone(), command.clone()) {
+        Err(Problem { name, setting, .. }) if change(&name).is_some() => {
+            Err(invalid(name.as_str(), &setting))
+        }
+        Err(problem) => Err(match problem.dependency.as_ref().filter(|other| change(other).is_some()) {
+            Some(other) => invalid(other.as_str(), &InvalidSetting::new("model", problem.as_consequence())),
+            None => status(Reason::Refused, problem.as_consequence()),
+        }),
+        Ok(CommandOutcome::Refused { reason }) => Err(refusal_of(command, &reason)),
+        Ok(outcome) => Ok(outcome),
+    }
+}
+
+fn refusal_of(command: &Command, reason: &CommandRefusal) -> Status {
+    let Command::ApplyDeployments { changes, .. } = command else { return refusal_status(reason) };
+    let (taken, model) = match reason {
+        CommandRefusal::NameTaken { name, model } => (name, model),
+        CommandRefusal::MissingBase { adapter, base } if changes.contains_key(adapter) => {
+            let problem =
+                format!("{base} is not served as a base model: deploy it, and use its name and not an alias");
+            return invalid(adapter.as_str(), &InvalidSetting::new("base", problem));
+        }
+        _ => return refusal_status(reason),
     };
     let with_alias =
         changes.iter().find(|(name, change)| *name != model && change.spec.aliases.contains(taken));

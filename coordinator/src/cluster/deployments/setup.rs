@@ -1,7 +1,7 @@
 //! Sets up a new version of a deployment with the answers of the nodes.
 
 use helixflow_model::{
-    DeploymentSpec, GpuRequest, InspectedModel, InvalidSetting, ModelId, ModelSpec, Tuning,
+    Capabilities, DeploymentSpec, GpuRequest, InspectedModel, InvalidSetting, ModelId, ModelSpec, Tuning,
 };
 use helixflow_policy::deployment_setup::choices;
 use helixflow_policy::engine_check::{common_tuning, weigh};
@@ -37,6 +37,10 @@ impl Resolver<'_> {
         };
         let offers = self.offers(state, name, &model, &choices).await?;
         let ModelSetup { spec, mut notes } = set_up(state, &model, &choices, &offers).map_err(refuse)?;
+        if let Err(InvalidSetting { key, problem }) = Capabilities::ALL.check(&spec) {
+            // The notes say why a replica has several nodes.
+            return Err(refuse(InvalidSetting::new(key, [vec![problem], notes].concat().join("\n"))));
+        }
         let Some(engine) = spec.requires.engine().map(str::to_owned) else {
             return Ok((spec, Findings { notes, ..Findings::default() }));
         };
@@ -56,9 +60,11 @@ impl Resolver<'_> {
         let offers =
             self.offers(state, name, &InspectedModel { spec: spec.clone(), ..model }, &choices).await?;
         let refusals = offers.iter().map(|offer| offer.refusal.clone()).collect::<Option<Vec<_>>>();
-        let key = template.parallelism.first_key().filter(|_| spec.parallelism.is_some());
-        if let Some((key, refusal)) = key.zip(refusals.and_then(|mut all| all.pop())) {
-            return Err(refuse(InvalidSetting::new(key, refusal)));
+        if let Some(refusal) = refusals.and_then(|mut all| all.pop()) {
+            return Err(refuse(InvalidSetting::new(
+                template.parallelism.first_key().unwrap_or("engine"),
+                refusal,
+            )));
         }
         let offers = weigh(&offers, self.skips_engine_check, &mut notes).map_err(refuse)?;
         let first = offers.iter().find(|offer| offer.refusal.is_none());

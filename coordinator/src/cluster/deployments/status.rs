@@ -25,7 +25,7 @@ pub(super) struct Sources<'a> {
 struct Replicas<'a> {
     ready: u32,
     is_starting: bool,
-    /// Whether they answer nothing without a prefill replica.
+    /// Whether the decode replicas require a prefill replica.
     need_prefill: bool,
     failures: BTreeSet<&'a str>,
 }

@@ -34,7 +34,7 @@ pub(super) struct ModelObject {
     task: Option<ModelTask>,
     /// Other names by which it can be requested.
     aliases: Vec<String>,
-    /// The base model of a LoRA adapter.
+    /// The base model of a LoRA adapter, if the tenant may use it.
     parent: Option<String>,
     #[serde(rename = "type")]
     kind: &'static str,
@@ -117,7 +117,8 @@ fn models(snapshot: &Snapshot, tenant: &TenantId, version: Option<&str>) -> BTre
     }
     for (id, adapter) in snapshot.state.adapters() {
         let Some(base) = models.get(&adapter.base).cloned() else { continue };
-        let (parent, aliases) = (Some(adapter.base.to_string()), adapter.aliases.iter().cloned().collect());
+        let parent = snapshot.state.may_use(tenant, &adapter.base).then(|| adapter.base.to_string());
+        let aliases = adapter.aliases.iter().cloned().collect();
         models.insert(
             id.clone(),
             ModelObject { id: id.to_string(), display_name: id.to_string(), parent, aliases, ..base },

@@ -1,4 +1,4 @@
-//! Tensor, pipeline and data parallelism of an attached engine, on one node or on a group of them.
+//! The shape of a replica: its nodes, and the tensor, pipeline and data parallelism of its engine.
 
 use std::fmt;
 
@@ -8,8 +8,8 @@ use crate::{InvalidSetting, NodeInventory};
 
 /// The division of one replica among GPUs and nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Parallelism {
-    /// The number of nodes. Each runs one rank, with the same number of GPUs.
+pub struct ReplicaShape {
+    /// The number of members of the replica's group. Each is a node, and all have the same number of GPUs.
     pub nodes: u32,
     /// The tensor-parallel size.
     pub tensor: u32,
@@ -33,11 +33,26 @@ pub struct ParallelismRequest {
     pub data: Option<u32>,
 }
 
-impl Parallelism {
+impl ReplicaShape {
     /// Maximum number of nodes of a group.
     pub const MAX_NODES: u32 = 16;
     /// Maximum of each parallel size.
     pub const MAX_SIZE: u32 = 64;
+
+    /// Returns the usual shape: tensor parallelism on one node.
+    pub const fn plain(tensor: u32) -> Self {
+        Self { nodes: 1, tensor, pipeline: 1, data: 1 }
+    }
+
+    /// Returns whether tensor parallelism on one node is all.
+    pub fn is_plain(self) -> bool {
+        self == Self::plain(self.tensor)
+    }
+
+    /// Returns whether the replica has several members.
+    pub const fn is_group(self) -> bool {
+        self.nodes > 1
+    }
 
     /// Returns the GPUs of a replica on all its nodes.
     pub const fn gpus(self) -> u32 {
@@ -68,6 +83,12 @@ impl ParallelismRequest {
         *self == Self::default()
     }
 
+    /// Returns the smallest shape that has these sizes.
+    pub fn smallest(self) -> ReplicaShape {
+        let [nodes, tensor, pipeline, data] = self.sizes().map(|(_, size, _)| size.unwrap_or(1));
+        ReplicaShape { nodes, tensor, pipeline, data }
+    }
+
     /// Returns the key of the first size that is set.
     pub fn first_key(self) -> Option<&'static str> {
         self.sizes().into_iter().find_map(|(key, size, _)| size.map(|_| key))
@@ -76,10 +97,10 @@ impl ParallelismRequest {
     /// Returns the key, the value and the maximum of each size.
     const fn sizes(self) -> [(&'static str, Option<u32>, u32); 4] {
         [
-            ("nodes", self.nodes, Parallelism::MAX_NODES),
-            ("tensor_parallel_size", self.tensor, Parallelism::MAX_SIZE),
-            ("pipeline_parallel_size", self.pipeline, Parallelism::MAX_SIZE),
-            ("data_parallel_size", self.data, Parallelism::MAX_SIZE),
+            ("nodes", self.nodes, ReplicaShape::MAX_NODES),
+            ("tensor_parallel_size", self.tensor, ReplicaShape::MAX_SIZE),
+            ("pipeline_parallel_size", self.pipeline, ReplicaShape::MAX_SIZE),
+            ("data_parallel_size", self.data, ReplicaShape::MAX_SIZE),
         ]
     }
 
@@ -90,13 +111,13 @@ impl ParallelismRequest {
     }
 }
 
-impl From<Parallelism> for ParallelismRequest {
-    fn from(Parallelism { nodes, tensor, pipeline, data }: Parallelism) -> Self {
+impl From<ReplicaShape> for ParallelismRequest {
+    fn from(ReplicaShape { nodes, tensor, pipeline, data }: ReplicaShape) -> Self {
         Self { nodes: Some(nodes), tensor: Some(tensor), pipeline: Some(pipeline), data: Some(data) }
     }
 }
 
-impl fmt::Display for Parallelism {
+impl fmt::Display for ReplicaShape {
     /// The short form in the names of versions, such as `tp8-pp2-nodes2`.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "tp{}", self.tensor)?;
