@@ -13,7 +13,7 @@ use helixflow_model::{NodeId, Region, RegionStatus, SchedulingState};
 use helixflow_policy::placement::{Shortfall, ShortfallReason, plan};
 use helixflow_policy::quotas::QuotaKind;
 use helixflow_policy::routing::RoutingTable;
-use helixflow_policy::state::{BatchRecord, ClusterState, ModelKey, Node};
+use helixflow_policy::state::{BatchRecord, ClusterState, ModelKey, Node, ReplicaPool};
 use metrics::{counter, gauge};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -64,7 +64,7 @@ impl Gauges {
         });
         self.routing.with_table(|table, in_flight| {
             set_models(state, table);
-            for ModelKey { id, .. } in state.models().keys() {
+            for id in state.pools().map(|pool| &pool.key.id) {
                 let requests: u32 =
                     table.ready(id).map(|ready| in_flight(ready.fence.replica).requests).sum();
                 gauge!("helixflow_gateway_active_requests", "model" => id.to_string()).set(requests);
@@ -179,7 +179,7 @@ fn is_drained(state: &ClusterState, id: NodeId, node: &Node) -> bool {
 fn set_models(state: &ClusterState, table: &RoutingTable) {
     let ready: BTreeMap<_, _> =
         table.served().map(|served| ((served.model, served.version), served.ready)).collect();
-    for (ModelKey { id, version }, spec) in state.models() {
+    for ReplicaPool { key: ModelKey { id, version }, spec, .. } in state.pools() {
         let labels = [("model", id.to_string()), ("version", version.clone())];
         let ready = ready.get(&(id, version.as_str())).copied().unwrap_or(0);
         gauge!("helixflow_model_desired_replicas", &labels).set(spec.replicas);

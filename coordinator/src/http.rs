@@ -78,7 +78,7 @@ async fn metrics_text(State(state): State<HttpState>) -> String {
     let cluster = Arc::clone(&state.raft.state().borrow());
     let current = PrometheusBuilder::new().build_recorder();
     metrics::with_local_recorder(&current, || state.gauges.set(&state.raft.status(), &cluster));
-    let models: BTreeSet<&str> = cluster.models().keys().map(|key| key.id.as_str()).collect();
+    let models: BTreeSet<&str> = cluster.pools().map(|pool| pool.key.id.as_str()).collect();
     let is_served = |model: &str| model == OTHER_MODEL || models.contains(model);
     state.exposition.render(&current.handle().render(), &state.metrics.render(), is_served)
 }

@@ -53,7 +53,7 @@ fn check(
         ),
         _ if !is_trained_on(state, base, name, trained_on) => {
             format!(
-                "it was trained on {trained_on}, which {id} does not run: choose another base, or if the weights are the same, add that name to the aliases of {id}"
+                "it was trained on {trained_on}, and the weights of {id} have another name: choose another base, or if the weights are the same, add that name to the aliases of {id}"
             )
         }
         _ => return Ok(()),

@@ -43,9 +43,8 @@ pub fn problems(state: &ClusterState) -> Vec<Problem> {
     let of_models = names.into_iter().filter_map(|name| Some((name, state.deployment(name)?))).flat_map(
         |(name, known)| {
             let version = state.models().get(&ModelKey { id: name.clone(), version: known.version });
-            let own = known
-                .spec
-                .check()
+            let own = check_name(state, name)
+                .and_then(|()| known.spec.check())
                 .and_then(|()| version.map_or(Ok(()), |spec| Capabilities::ALL.check(spec)));
             [(name, own, None), (name, check_fallback(state, name, &known.spec), known.spec.fallback)]
         },
@@ -67,6 +66,13 @@ pub fn validate(draft: &mut ClusterState, command: Command) -> Result<CommandOut
     let known = problems(draft);
     let outcome = draft.apply(draft.epoch().0.saturating_add(1), command);
     problems(draft).into_iter().find(|problem| !known.contains(problem)).map_or(Ok(outcome), Err)
+}
+
+fn check_name(state: &ClusterState, name: &ModelId) -> Result<(), InvalidSetting> {
+    let taken = |owner| {
+        InvalidSetting::new("name", format!("the prefill replicas of {owner} have it: choose another"))
+    };
+    state.pool_owner(name).map(taken).map_or(Ok(()), Err)
 }
 
 fn check_fallback(state: &ClusterState, name: &ModelId, spec: &DeploymentSpec) -> Result<(), InvalidSetting> {

@@ -166,7 +166,7 @@ fn models(state: &ClusterState) -> Vec<ModelStatus> {
             .map(|(id, replica)| placed_replica(*id, replica))
             .collect()
     };
-    let mut models: Vec<_> = state.models().iter().collect();
+    let mut models: Vec<_> = state.pools().map(|pool| (pool.key, pool.spec)).collect();
     models.sort_by_key(|(key, _)| (&key.id, state.added(key)));
     let status = |(key, spec): (&ModelKey, &ModelSpec)| {
         let (model, details) = model_to_wire(spec.clone());

@@ -142,7 +142,7 @@ fn to_wire(state: &ClusterState, assignment: ShardAssignment) -> Option<Assignme
         gpu_share,
         group,
     } = assignment;
-    let (model, details) = model_to_wire(state.models().get(&ModelKey { id: model, version })?.clone());
+    let (model, details) = model_to_wire(state.pool(&ModelKey { id: model, version })?.spec.clone());
     Some(Assignment {
         fence: Some(fence.into()),
         epoch: epoch.0,

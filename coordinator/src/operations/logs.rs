@@ -154,7 +154,7 @@ fn check(state: &ClusterState, request: &ReadLogsRequest) -> Result<(), Status> 
         (None, _) if state.adapters().keys().any(|name| name.as_str() == model) => {
             refused(format!("{model} is an adapter: read the logs of its base"))
         }
-        (None, _) if !state.models().keys().any(|key| key.id.as_str() == model) => Err(status(
+        (None, _) if !state.pools().any(|pool| pool.key.id.as_str() == model) => Err(status(
             Reason::UnknownModel,
             format!("{model} is not served: `helixflow model list` shows the models"),
         )),

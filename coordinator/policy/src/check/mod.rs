@@ -11,11 +11,11 @@ mod tests;
 
 use std::fmt::Display;
 
-use helixflow_model::{Epoch, ModelId, ModelSpec};
+use helixflow_model::{Epoch, ModelId, PoolRole};
 
 use crate::state::{
     ClusterState, MAX_COORDINATORS, MAX_KEYS, MAX_MODELS, MAX_NODES, MAX_REPLICAS, MAX_SESSIONS, MAX_TENANTS,
-    ModelKey,
+    ModelKey, ReplicaPool,
 };
 
 /// A violated invariant, as a sentence that begins with the record that violates it.
@@ -45,7 +45,7 @@ fn check_whole(state: &ClusterState, violations: &mut Vec<Violation>) {
     let counts = [
         (state.coordinators.len(), MAX_COORDINATORS),
         (state.nodes.len(), MAX_NODES),
-        (state.models.len(), MAX_MODELS),
+        (state.pools().count(), MAX_MODELS),
         (state.replicas.len(), MAX_REPLICAS),
         (state.tenants.size(), MAX_TENANTS),
         (state.keys().size(), MAX_KEYS),
@@ -62,14 +62,16 @@ fn check_whole(state: &ClusterState, violations: &mut Vec<Violation>) {
     if state.changed > state.epoch {
         add(invalid_epoch(state.changed));
     }
-    for (key, spec) in state.models() {
+    for ReplicaPool { key, version, role, spec } in state.pools() {
         if *key != ModelKey::of(spec) {
             violations.push(Violation(format!("{key} is stored under the key of another model")));
         }
-        let is_paired = |(_, other): (_, &ModelSpec)| {
-            other.sha256 == spec.sha256 && (other.replicas == 0) == (spec.replicas == 0)
+        let is_paired = |other: ReplicaPool<'_>| {
+            other.spec.sha256 == spec.sha256 && (other.spec.replicas == 0) == (spec.replicas == 0)
         };
-        if spec.launch.prefill.is_some() && !state.other_role(key).is_some_and(is_paired) {
+        let partner =
+            state.pool_of(version, if role == PoolRole::Main { PoolRole::Prefill } else { PoolRole::Main });
+        if spec.launch.prefill.is_some() != partner.is_some_and(is_paired) {
             violations.push(Violation::of(key, "its prefill and decode replicas do not match"));
         }
         for alias in spec.aliases.iter().filter(|alias| state.resolve_model(alias) != Some(&spec.id)) {

@@ -70,7 +70,7 @@ fn shards(state: &ClusterState, replica: &Replica) -> Option<String> {
 
 /// Unknown nodes and models are reported by [`shards`] and [`layers`].
 fn gpus(state: &ClusterState, replica: &Replica) -> Option<String> {
-    let spec = state.models.get(&replica.model)?;
+    let spec = state.pool(&replica.model)?.spec;
     let is_unsupported =
         |shard: &&Shard| state.nodes.get(&shard.node).is_some_and(|node| !node.supports(spec));
     let Shard { node, .. } = replica.shards.iter().find(is_unsupported)?;
@@ -78,21 +78,21 @@ fn gpus(state: &ClusterState, replica: &Replica) -> Option<String> {
 }
 
 fn regions(state: &ClusterState, replica: &Replica) -> Option<String> {
-    let permitted = &state.settings.versions.get(&replica.model)?.regions;
+    let permitted = &state.settings.versions.get(state.pool(&replica.model)?.version)?.regions;
     let nodes = replica.shards.iter().filter_map(|shard| state.nodes.get(&shard.node));
     let outside = nodes.map(|node| &node.region).find(|region| !permitted.contains(*region))?;
     (!permitted.is_empty()).then(|| format!("its model may not run in {outside}"))
 }
 
 fn layers(state: &ClusterState, replica: &Replica) -> Option<String> {
-    let Some(spec) = state.models.get(&replica.model) else {
+    let Some(spec) = state.pool(&replica.model).map(|pool| pool.spec) else {
         return Some(format!("its model, {}, is not served", replica.model));
     };
     let is_invalid = |range: &LayerRange| range.count() == 0 || range.end > spec.layers;
     if let Some(Shard { node, .. }) = replica.shards.iter().find(|shard| is_invalid(&shard.layers)) {
         return Some(format!("the shard on {node} has no layers, or layers that the model does not have"));
     }
-    let copies = spec.parallelism.map_or(1, |sizes| sizes.nodes as usize);
+    let copies = spec.shape().nodes as usize;
     (0..spec.layers.min(MAX_LAYERS)).find_map(|layer| {
         let contains = |range: &LayerRange| range.first <= layer && layer < range.end;
         let shards = replica.shards.iter().filter(|shard| contains(&shard.layers)).count();

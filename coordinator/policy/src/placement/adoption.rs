@@ -78,8 +78,8 @@ impl<'a> Planner<'a> {
 
     fn needs(&self, replica: &'a Replica, shard: &Shard) -> GpuNeeds {
         let (state, key) = (self.capacity.state, &replica.model);
-        match state.models().get(key).zip(state.nodes().get(&shard.node)) {
-            Some((spec, node)) if replica.shards.len() == 1 || replica.is_group() => {
+        match state.pool(key).map(|pool| pool.spec).zip(state.nodes().get(&shard.node)) {
+            Some((spec, node)) if replica.shards.len() == 1 || spec.shape().is_group() => {
                 GpuNeeds::of_replica(&node.inventory, spec, state.version_settings(key))
             }
             Some((spec, node)) => {

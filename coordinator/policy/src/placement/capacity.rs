@@ -148,8 +148,8 @@ impl<'a> FreeCapacity<'a> {
             models_of_file: BTreeMap::new(),
             actual: BTreeMap::new(),
         };
-        for (key, spec) in state.models() {
-            capacity.models_of_file.entry(&spec.sha256).or_default().push(key);
+        for pool in state.pools() {
+            capacity.models_of_file.entry(&pool.spec.sha256).or_default().push(pool.key);
         }
         for replica in state.replicas().values() {
             capacity.reserve(&replica.model, &replica.shards);

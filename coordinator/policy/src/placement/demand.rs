@@ -1,19 +1,21 @@
-//! The desired and the existing replicas of a model while a plan is made.
+//! The desired and the existing replicas of a pool while a plan is made.
 
 use std::{cmp::Reverse, collections::BTreeMap, time::Duration};
 
-use helixflow_model::{Autoscaling, GpuRequest, ModelSpec, ReplicaId, SchedulingState};
+use helixflow_model::{Autoscaling, GpuRequest, ModelSpec, PoolRole, ReplicaId, SchedulingState};
 
 use super::{ElasticDemand, PlacementInputs};
-use crate::state::{ClusterState, ModelKey, MoveReason, Replica, RolloutPhase};
+use crate::state::{ClusterState, ModelKey, MoveReason, Replica, ReplicaPool, RolloutPhase};
 
 /// The key by which models are served, the lowest first.
 pub(super) type Urgency<'a> =
     (Reverse<(i32, bool)>, (bool, u64, Reverse<Duration>), Reverse<(u32, u64)>, &'a ModelKey);
 
-/// The desired and the existing replicas of a model.
+/// The desired and the existing replicas of a pool.
 pub(super) struct Demand<'a> {
     pub(super) key: &'a ModelKey,
+    pub(super) version: &'a ModelKey,
+    pub(super) role: PoolRole,
     pub(super) spec: &'a ModelSpec,
     pub(super) priority: i32,
     /// Its part of the demand, if autoscaling sets the size. Other models of its priority take no replica of a fixed size.
@@ -52,12 +54,8 @@ pub(super) struct DrainingReplica<'a> {
 }
 
 impl<'a> Demand<'a> {
-    pub(super) fn of(
-        state: &ClusterState,
-        observed: &'a PlacementInputs,
-        key: &'a ModelKey,
-        spec: &'a ModelSpec,
-    ) -> Self {
+    pub(super) fn of(state: &ClusterState, observed: &'a PlacementInputs, pool: ReplicaPool<'a>) -> Self {
+        let ReplicaPool { key, version, role, spec } = pool;
         let (healthy, unhealthy, draining) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
         let share = |(limits, demand): (Autoscaling, &'a ElasticDemand)| ElasticShare {
             demand,
@@ -66,6 +64,8 @@ impl<'a> Demand<'a> {
         };
         Self {
             key,
+            version,
+            role,
             spec,
             elastic: state.autoscaling(&key.id).zip(observed.demand.get(&key.id)).map(share),
             priority: state.priority(&key.id),
@@ -141,7 +141,7 @@ impl<'a> Demand<'a> {
         let waited = self.elastic.and_then(|share| share.demand.waited).unwrap_or(Duration::MAX);
         let claim = if self.is_below_guarantee() {
             // Each decode replica precedes its prefill replica.
-            (false, 2 * u64::from(self.serving) + u64::from(self.spec.launch.is_prefill), Reverse(waited))
+            (false, 2 * u64::from(self.serving) + u64::from(self.role != PoolRole::Main), Reverse(waited))
         } else {
             (
                 true,

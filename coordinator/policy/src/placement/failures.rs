@@ -78,9 +78,9 @@ impl FailureLog {
 
     /// Forgets the failures of removed versions, so that a version that is added again is tried at once.
     pub fn forget_removed(&mut self, state: &ClusterState) {
-        self.series.retain(|key, _| state.models().contains_key(key));
+        self.series.retain(|key, _| state.pool(key).is_some());
         for known in self.failures.values_mut() {
-            known.retain(|failure, _| state.models().contains_key(&failure.model));
+            known.retain(|failure, _| state.pool(&failure.model).is_some());
         }
     }
 

@@ -72,7 +72,7 @@ impl GpuNeeds {
             return Self::Unmet(Obstacle::NeedsCpu);
         }
         let gpu_use = inventory.gpu_use(spec, engine);
-        if spec.parallelism.is_some() && !matches!(gpu_use, GpuUse::Owned(engine) if engine.runs_ranks) {
+        if !spec.shape().is_plain() && !matches!(gpu_use, GpuUse::Owned(engine) if engine.runs_ranks) {
             return Self::Unmet(Obstacle::CannotRunRanks);
         }
         if gpu_use == GpuUse::Unassigned {
@@ -211,7 +211,7 @@ pub(super) fn owned_memory(inventory: &NodeInventory, spec: &ModelSpec) -> Optio
     let of_product = |product: Product| match (spec.gpus, gpu_use) {
         (_, GpuUse::Unassigned | GpuUse::Paced) | (None, GpuUse::ByMemory) => None,
         (Some(gpus), _) => {
-            let count = spec.parallelism.map_or(gpus.count(), |sizes| sizes.tensor * sizes.pipeline);
+            let count = spec.shape().tensor * spec.shape().pipeline;
             Some(scaled(product.memory, count, u128::from(gpus.share().0) * USABLE / WHOLE))
         }
         (None, GpuUse::Owned(engine)) => {

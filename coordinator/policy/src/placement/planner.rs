@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use helixflow_model::{Fence, NodeId, ReplicaId, SchedulingState};
+use helixflow_model::{Fence, NodeId, PoolRole, ReplicaId, SchedulingState};
 
 use super::{
     BlockedModel, PlacementInputs, PlacementPlan, Shortfall, ShortfallReason,
@@ -15,7 +15,9 @@ use super::{
     search::Search,
     sharing::Turns,
 };
-use crate::state::{ClusterState, MAX_MOVES, MAX_REPLICAS, ModelKey, Move, MoveReason, Replica, Shard};
+use crate::state::{
+    ClusterState, MAX_MOVES, MAX_REPLICAS, ModelKey, Move, MoveReason, Replica, ReplicaPool, Shard,
+};
 
 /// Plans the moves that lead to the desired replicas; none if they exist.
 ///
@@ -111,16 +113,15 @@ impl<'a> Planner<'a> {
     }
 
     fn demands(&self, conflicts: &GpuConflicts) -> Vec<Demand<'a>> {
-        let mut demands: BTreeMap<&ModelKey, Demand<'a>> = BTreeMap::new();
-        for (key, spec) in self.state.models() {
-            demands.insert(key, Demand::of(self.state, self.capacity.observed, key, spec));
-        }
+        let of_pool =
+            |pool: ReplicaPool<'a>| (pool.key, Demand::of(self.state, self.capacity.observed, pool));
+        let mut demands: BTreeMap<&ModelKey, Demand<'a>> = self.state.pools().map(of_pool).collect();
         for (id, replica) in self.state.replicas() {
             let Some(demand) = demands.get_mut(&replica.model) else { continue };
             let outdated = conflicts.outdated.get(id).map(|node| MoveReason::GpusChanged { node: *node });
             // A group on a quarantined GPU gets no requests, so its other nodes need not wait for a replacement.
             let quarantined = || {
-                let draining = self.draining(*id, replica).filter(|_| replica.is_group())?;
+                let draining = self.draining(*id, replica).filter(|_| demand.spec.shape().is_group())?;
                 (draining.scheduling == SchedulingState::Quarantined).then_some(draining.reason)
             };
             if let Some(reason) = self.problem(*id, replica).or(outdated).or_else(quarantined) {
@@ -254,7 +255,7 @@ impl<'a> Planner<'a> {
                 }
                 Ok(Freed::Nothing) => {
                     // A decode replica may have opened a zone to its pool.
-                    let pools = failed.extract_if(.., |other| other.spec.launch.is_prefill);
+                    let pools = failed.extract_if(.., |other| other.role != PoolRole::Main);
                     open.extend(pools.map(|pool| (pool.urgency(), pool)));
                     open.insert(demand.urgency(), demand);
                 }

@@ -8,7 +8,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use helixflow_model::{Fence, NodeId, ReplicaId};
+use helixflow_model::{Fence, NodeId, PoolRole, ReplicaId};
 
 use super::{
     ElasticDemand, ShortfallReason, demand::Demand, planner::Planner, search::Search, sharing::ReplicaLoss,
@@ -125,7 +125,7 @@ impl<'a> Planner<'a> {
         if let Some(claim) = self.pool_claim(demands, own) {
             return claim;
         }
-        let owner = self.state.pool_owner(&own.key.id).and_then(|owner| observed.demand.get(&owner));
+        let owner = observed.demand.get(&own.version.id).filter(|_| own.role != PoolRole::Main);
         let is_needed = own.serving < own.need() && !owner.is_some_and(ElasticDemand::is_for_batches);
         let by_need = if is_needed { Claim::OtherModels } else { Claim::Nothing };
         let deployment = self.state.deployments().get(&own.key.id);
@@ -165,8 +165,9 @@ impl<'a> Planner<'a> {
         let (own, mut candidates) = (&demands[index], Vec::new());
         for (demand, other) in demands.iter().enumerate() {
             // The rests of two groups of one model may make a whole one.
-            let failed = other.unhealthy.iter().filter(|(_, (replica, reason))| {
-                replica.is_group() || (demand != index && matches!(reason, MoveReason::ReplicaFailed { .. }))
+            let failed = other.unhealthy.iter().filter(|(_, (_, reason))| {
+                other.spec.shape().is_group()
+                    || (demand != index && matches!(reason, MoveReason::ReplicaFailed { .. }))
             });
             let tier = (i32::MIN, ReplicaLoss::Draining);
             candidates.extend(failed.map(|(id, (replica, _))| Victim {
@@ -199,15 +200,15 @@ impl<'a> Planner<'a> {
             let shared = self.shared_replicas(demands, own).into_iter();
             // A prefill pool takes no turns, so it gets only what others do not need.
             candidates.extend(
-                shared.filter(|victim| !own.spec.launch.is_prefill || victim.tier.1 < ReplicaLoss::Share),
+                shared.filter(|victim| own.role == PoolRole::Main || victim.tier.1 < ReplicaLoss::Share),
             );
             // Without a decode replica, nothing answers.
-            if let Some((pool, _)) = self
-                .state
-                .other_role(own.key)
-                .filter(|(_, other)| other.launch.is_prefill && own.serving == 0)
-            {
-                candidates.extend(self.candidates(demands, false, |other| other.key == pool));
+            if own.role == PoolRole::Main && own.serving == 0 {
+                candidates.extend(
+                    self.candidates(demands, false, |other| {
+                        other.version == own.key && other.role != own.role
+                    }),
+                );
             }
             candidates.sort_by_key(|victim| victim.tier);
         }

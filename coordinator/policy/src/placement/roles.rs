@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use helixflow_model::{Fence, ModelSpec};
+use helixflow_model::{Fence, PoolRole};
 
 use super::capacity::{FreeCapacity, NodeCapacity};
 use super::demand::Demand;
@@ -11,34 +11,38 @@ use super::preemption::Claim;
 use crate::state::{MAX_MOVES, ModelKey, Move, MoveReason, Replica};
 
 /// The zones for a further replica: required for prefill, and preferred for decoding. Nodes without a zone form one in their region.
-pub(super) struct RoleZones(Option<BTreeSet<(usize, Option<usize>)>>);
+#[derive(Default)]
+pub(super) struct RoleZones {
+    zones: Option<BTreeSet<(usize, Option<usize>)>>,
+    pub(super) are_required: bool,
+}
 
 impl RoleZones {
-    pub(super) fn of(capacity: &FreeCapacity<'_>, key: &ModelKey, spec: &ModelSpec) -> Self {
-        let Some((other, other_spec)) = capacity.state.other_role(key) else { return Self(None) };
+    pub(super) fn of(capacity: &FreeCapacity<'_>, key: &ModelKey) -> Self {
+        let prefill =
+            capacity.state.pool(key).and_then(|own| capacity.state.pool_of(own.version, PoolRole::Prefill));
+        let Some(prefill) = prefill else { return Self::default() };
         let zones = |key| {
             let nodes = capacity.holders(key).iter().map(|(index, _)| &capacity.nodes[*index]);
             nodes.filter(|node| node.is_usable).map(|node| (node.region, node.zone)).collect::<BTreeSet<_>>()
         };
-        if spec.launch.is_prefill {
-            return Self(Some(zones(other)));
+        if prefill.key == key {
+            return Self { zones: Some(zones(prefill.version)), are_required: true };
         }
         // Decode replicas spread over as many zones as can each have a prefill replica.
-        Self(Some(&zones(key) | &zones(other)).filter(|used| used.len() >= other_spec.replicas as usize))
+        let used = &zones(key) | &zones(prefill.key);
+        Self { zones: (used.len() >= prefill.spec.replicas as usize).then_some(used), are_required: false }
     }
 
     pub(super) fn contain(&self, node: &NodeCapacity<'_>) -> bool {
-        self.0.as_ref().is_none_or(|zones| zones.contains(&(node.region, node.zone)))
+        self.zones.as_ref().is_none_or(|zones| zones.contains(&(node.region, node.zone)))
     }
 }
 
 impl<'a> Planner<'a> {
     /// Removes the prefill replicas in zones without a decode replica. The zone of a silent node may be any.
     pub(super) fn remove_stranded(&mut self, pool: &mut Demand<'a>) {
-        let Some((version, _)) = self.state.other_role(pool.key).filter(|_| pool.spec.launch.is_prefill)
-        else {
-            return;
-        };
+        let (PoolRole::Prefill, version) = (pool.role, pool.version) else { return };
         let is_stranded = |replica: &Replica| {
             let own = replica.head().and_then(|id| self.capacity.node(id)).filter(|node| node.is_usable);
             let mut decoders =
@@ -61,7 +65,8 @@ impl<'a> Planner<'a> {
 
     /// Returns the claim of a prefill pool during a rollout. The new one displaces old prefill replicas one by one, but not the last.
     pub(super) fn pool_claim(&self, demands: &[Demand<'a>], pool: &Demand<'a>) -> Option<Claim> {
-        let deployment = self.state.deployments().get(&self.state.pool_owner(&pool.key.id)?)?;
+        let deployment =
+            self.state.deployments().get(&pool.version.id).filter(|_| pool.role == PoolRole::Prefill)?;
         deployment.rollout?;
         let old = demands.iter().filter(|other| other.key.id == pool.key.id && other.key != pool.key);
         let mut old = old.filter(|other| other.serving > 0).peekable();

@@ -118,7 +118,7 @@ impl<'a> Search<'a> {
             key,
             spec,
             settings,
-            zones: RoleZones::of(capacity, key, spec),
+            zones: RoleZones::of(capacity, key),
             shards,
             demand,
             region: None,
@@ -269,7 +269,7 @@ impl<'a> Search<'a> {
             Obstacle::OutsideRegions
         } else if !node.node.inventory.matches(&self.settings.node_selector) {
             Obstacle::WrongLabels
-        } else if self.spec.launch.is_prefill && !self.zones.contain(node) {
+        } else if self.zones.are_required && !self.zones.contain(node) {
             Obstacle::NoDecoder
         } else if is_pooled && self.shards.nodes[index] > 0 {
             Obstacle::HasReplica

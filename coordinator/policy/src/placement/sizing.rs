@@ -60,7 +60,7 @@ pub(super) struct SizedReplica<'a> {
     sizing: &'a GpuSizing,
     /// The GPUs on each node, and the memory on each of them.
     pub(super) split: TensorSplit,
-    parallelism: Option<ReplicaShape>,
+    shape: ReplicaShape,
     /// The memory for weights and KV cache on each GPU.
     budget: Bytes,
     kv: KvProfile,
@@ -72,8 +72,8 @@ impl<'a> SizedReplica<'a> {
     pub(super) fn of(spec: &'a ModelSpec, engine: EngineGpus, gpu: Bytes, available: u32) -> Option<Self> {
         let sizing = spec.sizing.as_ref()?;
         let on = |split: &TensorSplit, share| Self::new(sizing, *split, gpu, share);
-        if let Some(sizes) = spec.parallelism {
-            return Self::in_parallel(spec, sizes, gpu);
+        if !spec.shape().is_plain() {
+            return Self::in_parallel(spec, spec.shape(), gpu);
         }
         if let Some(request) = spec.gpus {
             return Some(on(sizing.split(request.count())?, request.share()));
@@ -95,7 +95,7 @@ impl<'a> SizedReplica<'a> {
         Self {
             sizing,
             split,
-            parallelism: None,
+            shape: ReplicaShape::plain(split.gpus),
             budget: sizing.budget(&split, gpu, share),
             kv: sizing.kv(&split, gpu),
         }
@@ -122,7 +122,7 @@ impl<'a> SizedReplica<'a> {
                 ..kv
             },
         };
-        Some(Self { parallelism: Some(sizes), ..Self::new(sizing, split, gpu, Permille::WHOLE) })
+        Some(Self { shape: sizes, ..Self::new(sizing, split, gpu, Permille::WHOLE) })
     }
 
     fn kv_cache(self) -> Bytes {
@@ -163,8 +163,7 @@ impl<'a> SizedReplica<'a> {
     }
 
     pub(super) fn estimate(self, gpu: &str, context: u32) -> MemoryEstimate {
-        let (gpus, copies) =
-            self.parallelism.map_or((self.split.gpus, 1), |sizes| (sizes.gpus(), sizes.data));
+        let (gpus, copies) = (self.shape.gpus(), self.shape.data);
         let each = MemoryEstimate::of_cache(self.kv, self.kv_cache(), context);
         let sum = |each: Bytes| Bytes(each.0.saturating_mul(gpus.into()));
         MemoryEstimate {

@@ -95,7 +95,7 @@ impl Planner<'_> {
     pub(super) fn awaits_weights(&self, replica: &Replica) -> bool {
         replica.shards.iter().any(|shard| {
             let successor =
-                self.state.successor_on(replica, shard.node).and_then(|key| self.state.models().get(key));
+                self.state.successor_on(replica, shard.node).and_then(|key| Some(self.state.pool(key)?.spec));
             successor.map(WeightsId::of).zip(self.capacity.observed.standby.get(&shard.node)).is_some_and(
                 |(weights, report)| {
                     let mut own = report.prefetches.iter().filter(|prefetch| prefetch.weights == weights);

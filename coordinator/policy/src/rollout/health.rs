@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use helixflow_model::{
-    Fence, ModelId, NodeId, NodeReport, ReplicaRole, RequestCounts, ShardPhase, ShardReport,
+    Fence, ModelId, NodeId, NodeReport, PoolRole, ReplicaRole, RequestCounts, ShardPhase, ShardReport,
 };
 
 use crate::placement::PlacementInputs;
@@ -123,8 +123,8 @@ fn prefill_shards<'r>(
     version: &ModelKey,
     reports: &impl Fn(NodeId) -> Option<&'r NodeReport>,
 ) -> Vec<(NodeId, &'r ShardReport)> {
-    let Some((pool, _)) = state.other_role(version) else { return Vec::new() };
-    let replicas = state.replicas().iter().filter(|(_, replica)| replica.model == *pool);
+    let Some(pool) = state.pool_of(version, PoolRole::Prefill) else { return Vec::new() };
+    let replicas = state.replicas().iter().filter(|(_, replica)| replica.model == *pool.key);
     let shards = replicas.filter_map(|(id, replica)| {
         let node = replica.head().filter(|node| !state.is_node_lost(*node))?;
         let fence = Fence { replica: *id, generation: replica.generation };

@@ -94,7 +94,7 @@ impl RoutingTable {
         own: impl Fn(ReplicaId, Duration) -> u32,
     ) -> Self {
         let mut in_state: BTreeMap<&ModelKey, Draft<'_>> =
-            state.models().keys().map(|key| (key, Draft::of(state, key))).collect();
+            state.pools().map(|pool| (pool.key, Draft::of(state, pool.key))).collect();
         let mut known = BTreeSet::new();
         for (id, replica) in state.replicas() {
             let availability = match availability(state, reports, *id, replica) {

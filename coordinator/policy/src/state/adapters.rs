@@ -77,7 +77,7 @@ impl ClusterState {
             && weights.traits.trained_on.len() <= MAX_SOURCE_BYTES;
         let base =
             base.filter(|_| is_valid).ok_or(CommandRefusal::InvalidField { field: Field::Deployment })?;
-        if !self.versions(name).is_empty() {
+        if self.pools().any(|pool| pool.key.id == *name) {
             return Err(CommandRefusal::NameTaken { name: name.to_string(), model: name.clone() });
         }
         if before.map_or(Epoch(0), |before| before.changed) != change.expected {

@@ -208,10 +208,10 @@ impl ClusterState {
         self.deployments.get(id).cloned().or_else(|| self.implied_deployment(id))
     }
 
-    /// The priority of a model.
+    /// The priority of a model or a pool.
     pub fn priority(&self, id: &ModelId) -> i32 {
         self.deployments
-            .get(self.pool_owner(id).as_ref().unwrap_or(id))
+            .get(self.pool_owner(id).unwrap_or(id))
             .map_or(0, |deployment| deployment.spec.priority)
     }
 
@@ -230,7 +230,7 @@ impl ClusterState {
     pub(super) fn implied_deployment(&self, id: &ModelId) -> Option<Deployment> {
         let mut versions = self.versions(id);
         versions.sort_by_key(|(_, spec)| spec.replicas == 0);
-        let (key, spec) = *versions.first().filter(|(_, spec)| !spec.launch.is_prefill)?;
+        let (key, spec) = *versions.first()?;
         let settings = self.version_settings(key);
         let has_others = versions.get(1).is_some_and(|(_, other)| other.replicas > 0);
         let canary_percent =

@@ -253,10 +253,10 @@ impl ClusterState {
     fn scaling_event(&self, name: &ModelId, step: &ScalingStep) -> Option<ClusterEvent> {
         let ScalingStep { replicas, record, reason } = step;
         if let Some(model) = self.pool_owner(name) {
-            let before = self.deployments.get(&model)?.spec.prefill.replicas;
+            let before = self.deployments.get(model)?.spec.prefill.replicas;
             let message =
                 format!("the autoscaler changed the prefill replicas from {before} to {replicas}: {reason}");
-            return Some(ClusterEvent::of_model("ModelAutoscaled", &model, message));
+            return Some(ClusterEvent::of_model("ModelAutoscaled", model, message));
         }
         let before = self.deployments.get(name)?;
         if before.spec.replicas != *replicas {

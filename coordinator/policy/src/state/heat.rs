@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     ClusterState, CommandOutcome, CommandRefusal, MAX_FEATURES, MAX_GPU_KINDS, MAX_HEAT_CHANGES, Node,
+    ReplicaPool,
     outcome::{Field, Resource},
 };
 
@@ -104,11 +105,11 @@ impl ClusterState {
     /// Removes the replicas that a node may not run any more, since its GPUs or its region changed.
     pub(super) fn remove_misplaced_replicas(&mut self, id: NodeId) {
         let Some(node) = self.nodes.get(&id) else { return };
-        let (models, settings) = (&self.models, &self.settings);
-        self.replicas.retain(|_, replica| {
-            let is_supported = models.get(&replica.model).is_none_or(|spec| node.supports(spec));
-            let is_permitted = settings.of_version(&replica.model).permits(&node.region);
-            !replica.runs_on(id) || (is_supported && is_permitted)
-        });
+        let may_run = |pool: &ReplicaPool<'_>| {
+            node.supports(pool.spec) && self.version_settings(pool.key).permits(&node.region)
+        };
+        let misplaced: Vec<_> =
+            self.pools().filter(|pool| !may_run(pool)).map(|pool| pool.key.clone()).collect();
+        self.replicas.retain(|_, replica| !replica.runs_on(id) || !misplaced.contains(&replica.model));
     }
 }

@@ -3,7 +3,7 @@
 //! A member that cannot decode a log entry stops. During a rolling upgrade the leader therefore refuses every command above
 //! the level of the oldest member.
 
-use helixflow_model::{CoordinatorId, FeatureLevel, ModelSource, ModelSpec, NodeInventory};
+use helixflow_model::{CoordinatorId, FeatureLevel, LaunchOptions, ModelSource, ModelSpec, NodeInventory};
 
 use super::{ClusterState, Command, DeploymentChange, Move, MoveReason, TargetVersion, legacy::Frozen};
 
@@ -34,101 +34,45 @@ pub(super) const FLEET_OPERATIONS: FeatureLevel = FeatureLevel(9);
 /// Deployments can scale with the demand.
 const AUTOSCALING: FeatureLevel = FeatureLevel(10);
 
-/// The level of release 0.1.4, which has all of the following features.
+/// The level of release 0.1.4: groups, sleep, adapters, prefill pools, fallbacks, sizing, power budgets and batches.
 const RELEASE_0_1_4: FeatureLevel = FeatureLevel(11);
-/// Deployments can choose how their streams fail over, and an erasure takes a tenant out of them.
-const STREAM_FAILOVER: FeatureLevel = RELEASE_0_1_4;
 /// Rollouts follow scaling, deployments record their starts, and replicas move to make room.
 pub(super) const SCALED_ROLLOUTS: FeatureLevel = RELEASE_0_1_4;
-/// Versions have their memory on each GPU.
-const GPU_SIZING: FeatureLevel = RELEASE_0_1_4;
-/// Versions have parallel sizes, and replicas can be groups.
-const GROUPS: FeatureLevel = RELEASE_0_1_4;
-/// Profiles have inactive weights, and can require a CPU.
-const EXPERTS: FeatureLevel = RELEASE_0_1_4;
-/// Deployments can name the parser of Python calls.
-const PYTHON_CALLS: FeatureLevel = RELEASE_0_1_4;
-/// Deployments can let their engines sleep, and name a fallback.
-const STANDBY: FeatureLevel = RELEASE_0_1_4;
-/// The state has LoRA adapters.
-const ADAPTERS: FeatureLevel = RELEASE_0_1_4;
-/// Versions have prefill pools.
-const PREFILL: FeatureLevel = RELEASE_0_1_4;
-/// The state has power budgets.
-const POWER: FeatureLevel = RELEASE_0_1_4;
-/// The state has files and batches.
-const BATCHES: FeatureLevel = RELEASE_0_1_4;
-
-/// The level of release 0.1.5, which has all of the following features.
+/// The level of release 0.1.5: requests that crash engines, uploads and the details of batches, and recipes.
 const RELEASE_0_1_5: FeatureLevel = FeatureLevel(12);
-/// The state has the requests that crash engines.
-const BLOCKED_REQUESTS: FeatureLevel = RELEASE_0_1_5;
-/// The state has uploads and the owner of the object store, and batches have their model, their usage and what they wait for.
-const BATCH_DETAILS: FeatureLevel = RELEASE_0_1_5;
-/// The state has recipes, and versions have a recipe, a trusted commit and a context that their engine fits.
-const RECIPES: FeatureLevel = RELEASE_0_1_5;
+/// Further pools are stored apart from the versions.
+pub(super) const POOLS: FeatureLevel = RELEASE_0_1_5;
 
 impl Command {
     /// The level that every coordinator needs before the command may be proposed.
     pub fn level(&self) -> FeatureLevel {
         match self {
-            Self::ApplyDeployments { changes, .. } if changes.values().any(changes_recipe_fields) => RECIPES,
-            Self::AddVersion { spec, .. } if has_recipe_fields(spec) => RECIPES,
-            Self::ApplyDeployments { changes, .. }
-                if changes.values().any(|change| change.spec.any_numerics.is_some()) =>
-            {
-                STREAM_FAILOVER
+            Self::ApplyDeployments { changes, .. } => {
+                changes.values().map(level_of_change).fold(DEPLOYMENTS, Ord::max)
             }
-            Self::ApplyDeployments { changes, .. } if changes.values().any(has_sizing) => GPU_SIZING,
-            Self::AddVersion { spec, .. } if spec.sizing.is_some() => GPU_SIZING,
-            Self::ApplyDeployments { changes, .. } if changes.values().any(has_parallelism) => GROUPS,
-            Self::AddVersion { spec, .. } if spec.parallelism.is_some() => GROUPS,
-            Self::ApplyDeployments { changes, .. } if changes.values().any(describes_experts) => EXPERTS,
-            Self::AddVersion { spec, .. } if has_expert_fields(spec) => EXPERTS,
-            Self::ApplyDeployments { changes, .. } if changes.values().any(has_python_calls) => PYTHON_CALLS,
-            Self::ApplyDeployments { changes, .. } if changes.values().any(has_standby) => STANDBY,
-            Self::AddVersion { spec, .. } if spec.launch.sleep => STANDBY,
-            Self::ApplyDeployments { changes, .. } if changes.values().any(has_adapters) => ADAPTERS,
-            Self::AddVersion { spec, .. } if spec.launch.lora.is_some() => ADAPTERS,
-            Self::ApplyDeployments { changes, .. } if changes.values().any(has_prefill) => PREFILL,
-            Self::AddVersion { spec, .. } if spec.launch.prefill.is_some() || spec.launch.is_prefill => {
-                PREFILL
-            }
-            Self::RegisterInventory { inventory, .. } if runs_ranks(inventory) => GROUPS,
-            Self::ApplyPlan { moves, .. } if moves.iter().any(restarts_group) => GROUPS,
-            Self::ApplyPlan { moves, .. } if moves.iter().any(makes_room) => SCALED_ROLLOUTS,
-            _ => self.level_without_new_fields(),
-        }
-    }
-
-    fn level_without_new_fields(&self) -> FeatureLevel {
-        match self {
-            Self::EraseTenant { .. } => STREAM_FAILOVER,
-            Self::RecordStart { .. } => SCALED_ROLLOUTS,
-            Self::SetRecipe { .. } => RECIPES,
-            Self::BlockRequest { .. } => BLOCKED_REQUESTS,
-            Self::ChangeBatches { change, .. } if change.has_details() => BATCH_DETAILS,
-            Self::ChangeBatches { .. } => BATCHES,
-            Self::SetPowerBudgets { .. } | Self::SetPowerShares { .. } => POWER,
+            Self::AddVersion { spec, settings } => level_of_spec(spec).max(match settings {
+                Some(settings) if !settings.node_selector.is_empty() => DEPLOYMENTS,
+                Some(_) => OPERATOR_SETTINGS,
+                None => BASE,
+            }),
+            Self::SetRecipe { .. } | Self::BlockRequest { .. } => RELEASE_0_1_5,
+            Self::ChangeBatches { change, .. } if change.has_details() => RELEASE_0_1_5,
+            Self::EraseTenant { .. }
+            | Self::RecordStart { .. }
+            | Self::ChangeBatches { .. }
+            | Self::SetPowerBudgets { .. }
+            | Self::SetPowerShares { .. } => RELEASE_0_1_4,
+            Self::RegisterInventory { inventory, .. } if runs_ranks(inventory) => RELEASE_0_1_4,
+            Self::ApplyPlan { moves, .. } if moves.iter().any(restarts_group_or_makes_room) => RELEASE_0_1_4,
             Self::Autoscale { .. } => AUTOSCALING,
-            Self::ApplyDeployments { changes, .. }
-                if changes.values().any(|change| change.spec.autoscaling.is_some()) =>
-            {
-                AUTOSCALING
-            }
             Self::ApplyPlan { moves, .. } if moves.iter().any(is_yield) => AUTOSCALING,
             Self::ForceDrain { .. } | Self::RemoveNode { .. } => FLEET_OPERATIONS,
             Self::ApplyPlan { moves, .. } if moves.iter().any(is_eviction) => FLEET_OPERATIONS,
             Self::PutKey { key, .. } if key.read_only => ACCESS_LIMITS,
             Self::AddJoinToken { token, .. } if token.name.is_some() => ACCESS_LIMITS,
             Self::RestrictTenant { settings, .. } if !settings.max_priority.is_normal() => ACCESS_LIMITS,
-            Self::ApplyDeployments { .. } | Self::StepRollout { .. } | Self::RollBack { .. } => DEPLOYMENTS,
-            Self::AddVersion { settings: Some(settings), .. } if !settings.node_selector.is_empty() => {
-                DEPLOYMENTS
-            }
+            Self::StepRollout { .. } | Self::RollBack { .. } => DEPLOYMENTS,
             Self::ApplyPlan { moves, .. } if moves.iter().any(is_preemption) => DEPLOYMENTS,
-            Self::AddVersion { spec, settings: None } => level_of_spec(spec),
-            Self::AddVersion { spec, settings: Some(_) } => level_of_spec(spec).max(OPERATOR_SETTINGS),
             Self::RegisterInventory { inventory, .. } if !inventory.labels.is_empty() => DEPLOYMENTS,
             Self::RegisterInventory { .. } => GPU_OWNERSHIP,
             Self::ApplyPlan { moves, .. } if moves.to_old().is_none() => GPU_OWNERSHIP,
@@ -169,63 +113,37 @@ impl Command {
     }
 }
 
-fn changes_recipe_fields(change: &DeploymentChange) -> bool {
-    change.spec.template.launch.trust_remote_code.is_some()
-        || matches!(&change.version, TargetVersion::Described { spec, .. } if has_recipe_fields(spec))
+fn level_of_change(DeploymentChange { spec, version, .. }: &DeploymentChange) -> FeatureLevel {
+    let has_new_keys = spec.any_numerics.is_some() || spec.fallback.is_some() || spec.base.is_some();
+    let own = match spec.autoscaling {
+        _ if has_new_keys || !spec.template.parallelism.is_empty() => RELEASE_0_1_4,
+        Some(_) => AUTOSCALING,
+        None => DEPLOYMENTS,
+    };
+    let of_version =
+        if let TargetVersion::Described { spec, .. } = version { level_of_spec(spec) } else { BASE };
+    own.max(of_version).max(level_of_launch(&spec.template.launch))
 }
 
-fn has_recipe_fields(spec: &ModelSpec) -> bool {
-    spec.recipe.is_some()
-        || spec.launch.trust_remote_code.is_some()
-        || spec.sizing.as_ref().is_some_and(|sizing| sizing.fits_context)
-}
-
-fn has_sizing(change: &DeploymentChange) -> bool {
-    matches!(&change.version, TargetVersion::Described { spec, .. } if spec.sizing.is_some())
-}
-
-fn has_parallelism(change: &DeploymentChange) -> bool {
-    !change.spec.template.parallelism.is_empty()
-        || matches!(&change.version, TargetVersion::Described { spec, .. } if spec.parallelism.is_some())
-}
-
-fn describes_experts(change: &DeploymentChange) -> bool {
-    matches!(&change.version, TargetVersion::Described { spec, .. } if has_expert_fields(spec))
-}
-
-fn has_expert_fields(spec: &ModelSpec) -> bool {
-    spec.profile.is_some_and(|profile| profile.needs_cpu || profile.inactive_weights.0 > 0)
-}
-
-fn has_python_calls(change: &DeploymentChange) -> bool {
-    change.spec.template.launch.tool_call_parser.as_deref() == Some("python")
-}
-
-fn has_standby(change: &DeploymentChange) -> bool {
-    change.spec.template.launch.sleep || change.spec.fallback.is_some()
-}
-
-fn has_prefill(change: &DeploymentChange) -> bool {
-    change.spec.template.launch.prefill.is_some()
-}
-
-fn has_adapters(change: &DeploymentChange) -> bool {
-    change.spec.template.launch.lora.is_some() || change.spec.base.is_some()
+fn level_of_launch(launch: &LaunchOptions) -> FeatureLevel {
+    let has_features = launch.sleep || launch.lora.is_some() || launch.prefill.is_some() || launch.is_prefill;
+    match launch.tool_call_parser.as_deref() {
+        _ if launch.trust_remote_code.is_some() => RELEASE_0_1_5,
+        parser if has_features || parser == Some("python") => RELEASE_0_1_4,
+        _ if launch.is_empty() => BASE,
+        _ => DEPLOYMENTS,
+    }
 }
 
 fn runs_ranks(inventory: &NodeInventory) -> bool {
     inventory.engines.iter().filter_map(|engine| engine.gpus).any(|gpus| gpus.runs_ranks)
 }
 
-const fn restarts_group(step: &Move) -> bool {
-    matches!(step, Move::MoveReplica { reason: MoveReason::GroupRestarted, .. })
-}
-
-const fn makes_room(step: &Move) -> bool {
+const fn restarts_group_or_makes_room(step: &Move) -> bool {
     matches!(
         step,
         Move::PlaceReplica { reason: MoveReason::MakesRoom { .. }, .. }
-            | Move::MoveReplica { reason: MoveReason::MakesRoom { .. }, .. }
+            | Move::MoveReplica { reason: MoveReason::MakesRoom { .. } | MoveReason::GroupRestarted, .. }
             | Move::RemoveReplica { reason: MoveReason::MakesRoom { .. }, .. }
     )
 }
@@ -244,8 +162,11 @@ const fn is_preemption(step: &Move) -> bool {
 
 fn level_of_spec(spec: &ModelSpec) -> FeatureLevel {
     let is_in_store = spec.sources.iter().any(|source| matches!(source, ModelSource::Store(_)));
-    if !spec.launch.is_empty() {
-        DEPLOYMENTS
+    let has_experts = spec.profile.is_some_and(|profile| profile.needs_cpu || profile.inactive_weights.0 > 0);
+    let own = if spec.recipe.is_some() || spec.sizing.as_ref().is_some_and(|sizing| sizing.fits_context) {
+        RELEASE_0_1_5
+    } else if spec.sizing.is_some() || spec.parallelism.is_some() || has_experts {
+        RELEASE_0_1_4
     } else if spec.gpus.is_some() {
         GPU_OWNERSHIP
     } else if spec.to_old().is_none() {
@@ -256,7 +177,8 @@ fn level_of_spec(spec: &ModelSpec) -> FeatureLevel {
         BASE
     } else {
         FIRST_RELEASE
-    }
+    };
+    own.max(level_of_launch(&spec.launch))
 }
 
 impl ClusterState {
@@ -272,23 +194,23 @@ impl ClusterState {
 
     /// Whether every coordinator can store a version's memory on each GPU.
     pub(crate) fn stores_gpu_sizing(&self) -> bool {
-        self.feature_level() >= GPU_SIZING
+        self.feature_level() >= RELEASE_0_1_4
     }
 
     /// Whether every coordinator can store the recipe of a version.
     pub fn stores_recipes(&self) -> bool {
-        self.feature_level() >= RECIPES
+        self.feature_level() >= RELEASE_0_1_5
     }
 
     /// Whether every coordinator can store uploads and the details of batches.
     pub fn stores_batch_details(&self) -> bool {
-        self.feature_level() >= BATCH_DETAILS
+        self.feature_level() >= RELEASE_0_1_5
     }
 
     /// Returns the part of a node's inventory that every coordinator can store, so that an upgraded node keeps getting GPUs.
     pub fn storable_inventory(&self, mut inventory: NodeInventory) -> NodeInventory {
         for gpus in inventory.engines.iter_mut().filter_map(|engine| engine.gpus.as_mut()) {
-            gpus.runs_ranks &= self.feature_level() >= GROUPS;
+            gpus.runs_ranks &= self.feature_level() >= RELEASE_0_1_4;
         }
         inventory
     }

@@ -23,8 +23,8 @@ mod model_memory;
 mod models;
 mod moves;
 mod outcome;
+mod pools;
 mod power;
-mod prefill;
 mod proposal;
 mod quotas;
 mod recipes;
@@ -76,6 +76,8 @@ pub use limits::{
 pub use model_memory::ModelMemory;
 pub(crate) use models::is_same_model;
 pub use outcome::{CommandOutcome, CommandRefusal, Field, Resource};
+use pools::FurtherPool;
+pub use pools::ReplicaPool;
 pub use power::{PowerBudgets, PowerShare, ShareChanges};
 pub use proposal::{Proposal, WriteId};
 use quotas::Quotas;
@@ -127,6 +129,8 @@ mod shared {
 
 /// The state of the cluster after the applied log; the default is a cluster before its bootstrap.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+// `legacy::pools` implements the traits with the derived functions.
+#[serde(remote = "Self")]
 pub struct ClusterState {
     pub(crate) identity: Option<ClusterIdentity>,
     pub(crate) coordinators: BTreeMap<CoordinatorId, Coordinator>,
@@ -178,6 +182,8 @@ pub struct ClusterState {
     pub(crate) blocked_requests: SharedMap<String, BlockedRequest>,
     #[serde(default, skip_serializing_if = "SharedMap::is_empty")]
     pub(crate) recipes: SharedMap<String, helixflow_model::Recipe>,
+    #[serde(default, with = "shared", skip_serializing_if = "BTreeMap::is_empty")]
+    pools: Arc<BTreeMap<ModelKey, FurtherPool>>,
 }
 
 impl ClusterState {
@@ -205,7 +211,7 @@ impl ClusterState {
         let outcome = self.check_spares_pools(&command).and_then(|()| self.dispatch(command));
         let outcome = outcome.unwrap_or_else(|reason| CommandOutcome::Refused { reason });
         if self.changed == self.epoch {
-            self.update_pools();
+            self.resize_pools();
         }
         if matches!(outcome, CommandOutcome::Applied | CommandOutcome::Joined { .. }) {
             self.record_events(events);
@@ -323,7 +329,7 @@ impl ClusterState {
         self.nodes.iter().find(|(_, node)| node.uuid == uuid).map(|(id, node)| (*id, node))
     }
 
-    /// Every model that is served, by id and version.
+    /// Every version of every model. [`Self::pools`] has their replicas' pools.
     pub fn models(&self) -> &BTreeMap<ModelKey, ModelSpec> {
         &self.models
     }
@@ -377,7 +383,8 @@ impl ClusterState {
         };
         let Some(Node { inventory, .. }) = self.nodes.get(&node) else { return Vec::new() };
         let assignment = |(id, replica): (&ReplicaId, &Replica), &Shard { layers, gpus, .. }: &Shard| {
-            let group = replica.is_group().then(|| GroupAssignment {
+            let is_group = self.pool(&replica.model).is_some_and(|pool| pool.spec.shape().is_group());
+            let group = is_group.then(|| GroupAssignment {
                 rank: replica.shards.iter().take_while(|shard| shard.node != node).count() as u32,
                 members: replica.shards.iter().filter_map(member).collect(),
             });

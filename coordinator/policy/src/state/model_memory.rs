@@ -49,8 +49,7 @@ impl ModelMemory {
 impl ClusterState {
     /// The memory of a model's replicas; none for a model that is not served.
     pub fn model_memory(&self, key: &ModelKey) -> ModelMemory {
-        let spec = self.models.get(key);
-        spec.map_or_else(ModelMemory::default, |spec| ModelMemory::new(spec, self.version_settings(key)))
+        self.pool(key).map(|pool| ModelMemory::new(pool.spec, self.version_settings(key))).unwrap_or_default()
     }
 }
 

@@ -23,7 +23,12 @@ impl ClusterState {
                 .find(|one| one.name.as_str() == name || one.aliases.contains(name))
                 .map(|one| &one.name)
         };
-        self.models.values().find(is_named).map(|spec| &spec.id).or_else(by_deployment).or_else(by_adapter)
+        self.pools()
+            .map(|pool| pool.spec)
+            .find(is_named)
+            .map(|spec| &spec.id)
+            .or_else(by_deployment)
+            .or_else(by_adapter)
     }
 
     pub(super) fn add_model(&mut self, mut spec: ModelSpec) -> Result<CommandOutcome, CommandRefusal> {
@@ -42,8 +47,8 @@ impl ClusterState {
             }
             None => {
                 let pool = self.new_pool(&spec)?;
-                self.check_room_for(&spec, pool.as_ref())?;
-                Arc::make_mut(&mut self.models).extend(pool.map(|pool| (ModelKey::of(&pool), pool)));
+                self.check_room_for(&spec, pool.as_ref().map(|pool| &pool.spec))?;
+                Arc::make_mut(&mut self.pools).extend(pool.map(|pool| (ModelKey::of(&pool.spec), pool)));
             }
         }
         Arc::make_mut(&mut self.models).insert(key, spec);
@@ -63,8 +68,9 @@ impl ClusterState {
     }
 
     fn check_room_for(&self, spec: &ModelSpec, pool: Option<&ModelSpec>) -> Result<(), CommandRefusal> {
-        check_limit(self.models.len() + usize::from(pool.is_some()), MAX_MODELS, Resource::Models)?;
-        let files: usize = self.models.values().chain([spec]).chain(pool).map(|spec| spec.files.len()).sum();
+        check_limit(self.pools().count() + usize::from(pool.is_some()), MAX_MODELS, Resource::Models)?;
+        let files: usize =
+            self.pools().map(|pool| pool.spec).chain([spec]).chain(pool).map(|spec| spec.files.len()).sum();
         if files > MAX_MODEL_FILES {
             return Err(CommandRefusal::TooMany {
                 resource: Resource::ModelFiles,
@@ -124,16 +130,15 @@ impl ClusterState {
     }
 
     pub(super) fn remove_version(&mut self, key: &ModelKey) -> CommandOutcome {
-        let pool = self.other_role(key).filter(|(_, other)| other.launch.is_prefill);
-        if let Some(pool) = pool.map(|(pool, _)| pool.clone()) {
-            self.remove_version(&pool);
-        }
         if Arc::make_mut(&mut self.models).remove(key).is_none() {
             return CommandOutcome::Unchanged;
         }
         self.added.remove(key);
         self.settings.versions.remove_mut(key);
-        self.replicas.retain(|_, replica| replica.model != *key);
+        Arc::make_mut(&mut self.pools).retain(|_, pool| pool.version != *key);
+        self.replicas.retain(|_, replica| {
+            self.models.contains_key(&replica.model) || self.pools.contains_key(&replica.model)
+        });
         self.mark_changed();
         CommandOutcome::Applied
     }

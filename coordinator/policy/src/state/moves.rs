@@ -157,11 +157,8 @@ impl<'a> Draft<'a> {
 
     /// Checks the shards of a replica and reserves their memory and their GPUs.
     fn reserve(&mut self, model: &ModelKey, shards: &[Shard]) -> Result<(), CommandRefusal> {
-        let spec = self
-            .state
-            .models
-            .get(model)
-            .ok_or_else(|| CommandRefusal::UnknownModel { model: model.clone() })?;
+        let spec =
+            self.state.pool(model).ok_or_else(|| CommandRefusal::UnknownModel { model: model.clone() })?.spec;
         check_layers(spec, shards)?;
         let mut nodes = BTreeSet::new();
         for shard in shards {
@@ -202,7 +199,7 @@ impl<'a> Draft<'a> {
     }
 }
 
-/// Checks that the shards cover every layer in order, and that none is empty. Each rank of a group has them all.
+/// Checks that the shards cover every layer in order, and that none is empty. Each member of a group has them all.
 fn check_layers(spec: &ModelSpec, shards: &[Shard]) -> Result<(), CommandRefusal> {
     if shards.len() > MAX_SHARDS {
         return Err(CommandRefusal::TooMany { resource: Resource::Shards, limit: MAX_SHARDS as u64 });

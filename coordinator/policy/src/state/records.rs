@@ -119,7 +119,7 @@ impl FromStr for NodeUuid {
     }
 }
 
-/// A model at one version.
+/// A model at one version, or one of that version's pools.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ModelKey {
     /// The id that clients use.
@@ -158,9 +158,9 @@ pub struct Shard {
 pub struct Replica {
     /// Rises with every change of its shards.
     pub generation: Generation,
-    /// The model.
+    /// The key of its pool.
     pub model: ModelKey,
-    /// The shards in the order of their layers, or of their ranks. The first one is the head, which receives the requests.
+    /// The shards in the order of their layers, or the members of its group. The first one is the head, which receives the requests.
     pub shards: Vec<Shard>,
     /// The log index that placed it.
     pub placed: Epoch,
@@ -172,11 +172,6 @@ impl Replica {
     /// The node that receives requests: the one with the first layers.
     pub fn head(&self) -> Option<NodeId> {
         self.shards.first().map(|shard| shard.node)
-    }
-
-    /// Whether it is a group: each of several nodes has all layers, which their attached engines divide.
-    pub fn is_group(&self) -> bool {
-        self.shards.get(1).is_some_and(|second| second.layers.first == 0)
     }
 
     /// Whether any of its shards runs on the node.

@@ -92,7 +92,7 @@ impl ClusterState {
         expected: Epoch,
         step @ ScalingStep { replicas, record, reason }: &ScalingStep,
     ) -> Result<CommandOutcome, CommandRefusal> {
-        if let Some(model) = self.pool_owner(name) {
+        if let Some(model) = self.pool_owner(name).cloned() {
             return self.autoscale_pool(model, expected, step);
         }
         let known = self.deployments.get(name).filter(|known| known.changed == expected);

@@ -89,13 +89,6 @@ static NOT_SET: VersionSettings = VersionSettings {
     node_selector: BTreeMap::new(),
 };
 
-impl OperatorSettings {
-    /// Returns the settings of a version.
-    pub(crate) fn of_version(&self, key: &ModelKey) -> &VersionSettings {
-        self.versions.get(key).unwrap_or(&NOT_SET)
-    }
-}
-
 impl VersionSettings {
     /// Whether nodes of a region may run the version.
     pub fn permits(&self, region: &Region) -> bool {
@@ -130,9 +123,10 @@ impl VersionSettings {
 }
 
 impl ClusterState {
-    /// The settings of a version of a model.
+    /// The settings of a version, which also apply to its further pools.
     pub fn version_settings(&self, key: &ModelKey) -> &VersionSettings {
-        self.settings.of_version(key)
+        let version = self.pools.get(key).map_or(key, |pool| &pool.version);
+        self.settings.versions.get(version).unwrap_or(&NOT_SET)
     }
 
     /// The scheduling state that an operator has set for a node.

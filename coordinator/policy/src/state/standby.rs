@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use helixflow_model::{Fence, Generation, LayerRange, ModelId, NodeId, Permille, ReplicaId, ShardAssignment};
 
-use super::{ClusterState, MAX_HOLDERS, ModelKey, Replica};
+use super::{ClusterState, MAX_HOLDERS, ModelKey, Replica, ReplicaPool};
 
 impl ClusterState {
     /// Returns the version of each model whose engines may sleep on a node. A drained node keeps none.
@@ -18,7 +18,7 @@ impl ClusterState {
     /// Returns whether a node is live, and has the region, the labels and the kind of GPUs that a version requires.
     pub fn is_eligible(&self, node: NodeId, key: &ModelKey) -> bool {
         let settings = self.version_settings(key);
-        self.nodes.get(&node).zip(self.models.get(key)).is_some_and(|(node, spec)| {
+        self.nodes.get(&node).zip(self.pool(key)).is_some_and(|(node, ReplicaPool { spec, .. })| {
             !self.is_lost(node)
                 && settings.permits(&node.region)
                 && node.inventory.matches(&settings.node_selector)
@@ -37,18 +37,13 @@ impl ClusterState {
 
     /// Returns the version with other weights that is to take a replica's place on a node. A rollback waits for no download.
     pub(crate) fn successor_on(&self, replica: &Replica, node: NodeId) -> Option<&ModelKey> {
-        let owner = self.pool_owner(&replica.model.id);
-        let deployment = self
-            .deployments
-            .get(owner.as_ref().unwrap_or(&replica.model.id))
-            .filter(|known| known.is_unproven())?;
-        let (key, spec) = self
-            .models
-            .get_key_value(&ModelKey { id: replica.model.id.clone(), version: deployment.version.clone() })?;
+        let own = self.pool(&replica.model)?;
+        let deployment = self.deployments.get(&own.version.id).filter(|known| known.is_unproven())?;
+        let next = ModelKey { id: own.version.id.clone(), version: deployment.version.clone() };
+        let ReplicaPool { key, spec, .. } = self.pool_of(&next, own.role)?;
         // The layers of a split replica are known only once it is placed.
         let is_whole = spec.node_memory() <= self.nodes.get(&node)?.capacity.memory;
-        (is_whole && spec.sha256 != self.models.get(&replica.model)?.sha256 && self.is_eligible(node, key))
-            .then_some(key)
+        (is_whole && spec.sha256 != own.spec.sha256 && self.is_eligible(node, key)).then_some(key)
     }
 
     /// Describes the download of all layers of a version as an assignment without a replica.
@@ -58,7 +53,7 @@ impl ClusterState {
             epoch: self.added(key),
             model: key.id.clone(),
             version: key.version.clone(),
-            layers: LayerRange { first: 0, end: self.models.get(key)?.layers },
+            layers: LayerRange { first: 0, end: self.pool(key)?.spec.layers },
             peers: Vec::new(),
             peer_uuids: Vec::new(),
             chunks: Vec::new(),

@@ -1,19 +1,25 @@
 //! Prefill pools: their place, their size, their rollouts, and the prompts that they get.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use helixflow_model::{Autoscaling, DeploymentSpec, NodeId, NodeReport, PrefillScaling, ReplicaId};
+use helixflow_model::{
+    Autoscaling, DeploymentSpec, FeatureLevel, NodeId, NodeReport, PrefillScaling, ReplicaId,
+};
 use helixflow_policy::placement::PlacementInputs;
 use helixflow_policy::routing::{
     InFlight, LocalPrefill, PrefillQuery, RoutingTable, TimedReport, pick_prefill,
 };
-use helixflow_policy::state::{Command, CommandOutcome, NodeHealth};
+use helixflow_policy::state::{Command, CommandOutcome, Coordinator, ModelKey, NodeHealth};
+use serde::Deserialize;
+use serde::de::IgnoredAny;
 
-use crate::deploy::{deploy, settings};
+use crate::deploy::{change, deploy, settings};
 use crate::gpu_fleet::{running, step};
 use crate::serving_fleet::Fleet;
-use crate::support::{apply, model, round_trip, set_health, tenant};
+use crate::support::{apply, model, read_as, round_trip, set_health, tenant};
+use crate::validation::propose;
 
 fn roles(version: &str, decode: u32, prefill: u32) -> DeploymentSpec {
     DeploymentSpec {
@@ -57,9 +63,46 @@ fn a_pool_has_its_own_gpus_and_comes_and_goes_with_its_version() {
     apply(&mut fleet.state, Command::RollBack { name: model("m"), expected, reason: None });
     assert_eq!(fleet.settle(), "2 m:prefill@split, 1 m@split");
     apply(&mut fleet.state, Command::ApplyDeployments { changes: [].into(), remove: [model("m")].into() });
-    assert!(fleet.state.models().is_empty() && fleet.state.replicas().is_empty());
+    assert!(fleet.state.pools().count() == 0 && fleet.state.replicas().is_empty());
     fleet.deploy("m:prefill", settings("a", 1, 1));
     assert!(matches!(deploy(&mut fleet.state, "m", roles("split", 1, 1)), CommandOutcome::Refused { .. }));
+}
+
+#[test]
+fn a_pool_is_stored_as_a_model_only_while_a_coordinator_of_level_11_may_read_it() {
+    #[derive(Deserialize)]
+    struct Stored {
+        models: BTreeMap<ModelKey, IgnoredAny>,
+        settings: Settings,
+        pools: Option<IgnoredAny>,
+    }
+    #[derive(Deserialize)]
+    struct Settings {
+        versions: BTreeMap<ModelKey, IgnoredAny>,
+    }
+    let Fleet { mut state, .. } =
+        serving(&[8], DeploymentSpec { max_staleness_s: Some(9), ..roles("split", 1, 2) });
+    for (level, names) in [(11, &["m", "m:prefill"][..]), (12, &["m"])] {
+        let (id, known) = state.coordinators().first_key_value().unwrap();
+        let (id, coordinator) = (*id, Coordinator { level: FeatureLevel(level), ..known.clone() });
+        apply(&mut state, Command::RegisterCoordinator { id, coordinator });
+        let Stored { models, settings, pools } = read_as(&state);
+        for keys in [models, settings.versions] {
+            assert_eq!(keys.keys().map(|key| key.id.as_str()).collect::<Vec<_>>(), names);
+        }
+        assert_eq!(pools.is_some(), level == 12);
+        assert!(round_trip(&state) == state && state.models().len() == 1);
+    }
+}
+
+#[test]
+fn a_model_cannot_take_the_name_of_a_pool_in_the_same_file() {
+    let Fleet { mut state, .. } = Fleet::new(&[8]);
+    let changes = [("m", "split"), ("m:prefill", "a")]
+        .map(|(name, version)| (model(name), change(&state, name, settings(version, 1, 1))));
+    let refusal =
+        propose(&mut state, Command::ApplyDeployments { changes: changes.into(), remove: [].into() });
+    assert!(refusal.unwrap_err().contains("the prefill replicas of m"));
 }
 
 #[test]

@@ -200,8 +200,9 @@ impl Fleet {
     /// Returns the percentage of a model's requests that routing gives to each version with a ready replica.
     pub(crate) fn shares(&self, name: &ModelId) -> Vec<(ModelKey, f64)> {
         let traffic = |key: &ModelKey| self.state.version_settings(key).traffic;
-        let versions =
-            self.state.versions(name).into_iter().filter(|(key, _)| self.serving(key).next().is_some());
+        let further = self.state.pools().filter(|pool| pool.key.id == *name && pool.key != pool.version);
+        let versions = self.state.versions(name).into_iter().chain(further.map(|pool| (pool.key, pool.spec)));
+        let versions = versions.filter(|(key, _)| self.serving(key).next().is_some());
         let mut left = 100.0;
         let take = |(key, _): (&ModelKey, _)| {
             let share = left * f64::from(traffic(key).0) / 100.0;

@@ -59,6 +59,10 @@ pub(crate) fn bootstrap() -> Command {
 
 /// Encodes and decodes a value with the names of its fields, as the log and snapshots do.
 pub(crate) fn round_trip<T: serde::Serialize + serde::de::DeserializeOwned>(value: &T) -> T {
+    read_as(value)
+}
+
+pub(crate) fn read_as<T: serde::de::DeserializeOwned>(value: &impl serde::Serialize) -> T {
     rmp_serde::from_slice(&rmp_serde::to_vec_named(value).unwrap()).unwrap()
 }
 

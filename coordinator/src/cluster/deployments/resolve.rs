@@ -219,7 +219,7 @@ fn has_new_recipe(known: &ModelSpec, spec: &ModelSpec, findings: &Findings) -> b
 }
 
 fn unwanted(state: &ClusterState, wanted: &[Wanted]) -> BTreeSet<ModelId> {
-    let models = state.models().values().filter(|spec| !spec.launch.is_prefill).map(|spec| &spec.id);
+    let models = state.models().keys().map(|key| &key.id);
     models
         .chain(state.adapters().keys())
         .filter(|id| wanted.iter().all(|one| one.name != **id))
@@ -233,9 +233,13 @@ fn adapter_version(
     name: &ModelId,
     models: Vec<InspectedModel>,
 ) -> Result<(TargetVersion, Findings), Status> {
+    let known = state.adapters().get(name).map(|known| &known.weights);
     let (notes, weights) = match models.into_iter().next() {
+        Some(model) if known.is_some_and(|known| known.sha256 == model.spec.sha256) => {
+            (Vec::new(), AdapterWeights::of(model))
+        }
         Some(model) => (model.notes.clone(), AdapterWeights::of(model)),
-        None => (Vec::new(), state.adapters().get(name).map(|known| known.weights.clone())),
+        None => (Vec::new(), known.cloned()),
     };
     let Some(weights) = weights else {
         let whole =

@@ -4,10 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use helixflow_gateway::telemetry::NodeReports;
-use helixflow_model::{Fence, ModelId, ReplicaRole, ShardPhase, ShardReport};
+use helixflow_model::{Fence, ModelId, PoolRole, ReplicaRole, ShardPhase, ShardReport};
 use helixflow_policy::adapter_fit::check_base;
 use helixflow_policy::placement::ShortfallReason;
-use helixflow_policy::state::{ClusterState, Deployment, ModelKey, RolloutPhase, Shard, StartStatus};
+use helixflow_policy::state::{
+    ClusterState, Deployment, ModelKey, ReplicaPool, RolloutPhase, Shard, StartStatus,
+};
 use helixflow_proto::convert::deployment_to_wire;
 use helixflow_proto::v1::{self, DeploymentStatus};
 use tokio::time::Instant;
@@ -53,7 +55,7 @@ impl<'a> Sources<'a> {
             }
             let key = ModelKey { id: name.clone(), version: deployment.version.clone() };
             let mut status = self.status(name, deployment, &own, &others);
-            if let Some((pool, spec)) = self.state.other_role(&key) {
+            if let Some(ReplicaPool { key: pool, spec, .. }) = self.state.pool_of(&key, PoolRole::Prefill) {
                 let none = Replicas::default();
                 let prefill = replicas.get(pool).unwrap_or(&none);
                 if prefill.ready < spec.replicas

@@ -6,6 +6,7 @@
 
 mod commands;
 mod frozen;
+mod pools;
 mod records;
 
 pub use commands::{LegacyCommand, LegacyOutcome};
