@@ -23,13 +23,12 @@ use tonic::Status;
 
 use super::client::EngineClient;
 use super::config::EngineConfig;
+use super::dialect::kind::EngineKind;
 use super::engine::Calls;
 use crate::backend::AdapterRequest;
 use crate::background;
 use crate::weights::StagingFolder;
 
-/// The variable without which vLLM has no routes to load adapters.
-pub(super) const VLLM_LORA_ROUTES: (&str, &str) = ("VLLM_ALLOW_RUNTIME_LORA_UPDATING", "1");
 /// After a failed load, requests get its error for this long.
 const RETRY_PAUSE: Duration = Duration::from_secs(10);
 const MAX_CONCURRENT_LOADS: usize = 8;
@@ -46,8 +45,9 @@ struct Entry {
 /// The adapters of an engine.
 pub(super) struct AdapterSet {
     client: EngineClient,
-    /// The engine's name for the base, if requests name that too, as in SGLang.
-    sglang_base: Option<String>,
+    kind: &'static EngineKind,
+    /// The engine's name for the base.
+    base: String,
     folder: Arc<StagingFolder>,
     max_loaded: usize,
     call_limit: Duration,
@@ -94,7 +94,8 @@ impl AdapterSet {
     ) -> Self {
         Self {
             client: calls.client.clone(),
-            sglang_base: config.is_sglang().then(|| calls.model.clone()),
+            kind: config.kind(),
+            base: calls.model.clone(),
             folder,
             max_loaded: max_loaded as usize,
             call_limit: config.stall_limit(),
@@ -132,10 +133,7 @@ impl AdapterSet {
         for entry in idle.iter().filter_map(|hash| entries.remove(hash)) {
             self.runtime.spawn(Arc::clone(self).unload(entry));
         }
-        let model = self
-            .sglang_base
-            .as_ref()
-            .map_or_else(|| entry.name.clone(), |base| format!("{base}:{}", entry.name));
+        let model = (self.kind.adapter_model)(&self.base, &entry.name);
         let used = AdapterUse { entry, adapter: adapter.name.clone(), model };
         match used.entry.failed.get() {
             Some((_, failure)) => Err(used.error(failure)),
@@ -178,25 +176,30 @@ impl AdapterSet {
         let staged =
             background::run(move || folder.stage(&own_name, &source, &files)).await.ok_or_else(stopping)?;
         let staged = staged.map_err(|error| unfetched(error.into()))?;
-        self.call("load", json!({ "lora_name": name, "lora_path": staged.path.to_string_lossy() })).await?;
+        self.call(
+            self.kind.adapter_routes[0],
+            json!({ "lora_name": name, "lora_path": staged.path.to_string_lossy() }),
+        )
+        .await?;
         Ok(staged)
     }
 
     async fn unload(self: Arc<Self>, entry: Arc<Entry>) {
-        if let Err((_, error)) = self.call("unload", json!({ "lora_name": entry.name })).await {
+        if let Err((_, error)) =
+            self.call(self.kind.adapter_routes[1], json!({ "lora_name": entry.name })).await
+        {
             tracing::info!(error, "adapter was not unloaded");
         }
         background::run(move || drop(entry)).await;
     }
 
     /// The error of an engine that still answers is the adapter's, and must not count against the replica.
-    async fn call(&self, verb: &str, body: Value) -> Result<(), Failure> {
+    async fn call(&self, route: &str, body: Value) -> Result<(), Failure> {
         let is_asleep = self.is_asleep.lock().await;
         if *is_asleep {
             return Err(stopping());
         }
-        let route = format!("{}/{verb}_lora_adapter", if self.sglang_base.is_some() { "" } else { "/v1" });
-        match timeout(self.call_limit, self.client.command(&route, &body)).await {
+        match timeout(self.call_limit, self.client.command(route, &body)).await {
             Ok(Ok(())) => Ok(()),
             Ok(Err(error)) if self.client.get("/v1/models").await.is_some() => {
                 Err((Reason::UnknownAdapter, format!("{error}; correct its files, and add it again")))

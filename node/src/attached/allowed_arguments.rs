@@ -4,7 +4,7 @@ use helixflow_model::{GpuRequest, LaunchOptions, Permille};
 use serde_json::{Map, Value};
 
 use super::config::EngineConfig;
-use super::flags::MEMORY_FRACTION;
+use super::dialect::flags::MEMORY_FRACTION;
 
 /// An argument that a deployment may not give.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]

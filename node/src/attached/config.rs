@@ -7,15 +7,17 @@ use std::time::Duration;
 use helixflow_env::Disk;
 use helixflow_env::config::{self, ConfigError};
 use helixflow_env::net::check_address;
-use helixflow_model::{EngineVersion, ModelId, ModelTask, Permille, ReplicaShape};
+use helixflow_model::{EngineVersion, ModelId, ModelSpec, ModelTask, Permille, ReplicaShape};
 use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serialize};
 
 use super::dialect::Dialect;
+use super::dialect::flags::{EngineFlags, SEQUENCES};
+use super::dialect::kind::EngineKind;
 use super::placeholders::{self, Placeholders};
 
 /// The most sequences that an engine may compute at a time.
-pub(super) const MAX_SEQUENCES: u32 = 4096;
+const MAX_SEQUENCES: u32 = 4096;
 const DEFAULT_SEQUENCES: u32 = 16;
 /// The most engines of a node. Each is a feature of its GPUs, of which the cluster accepts 32.
 const MAX_ENGINES: usize = 16;
@@ -299,20 +301,29 @@ impl EngineConfig {
         self.command.iter().any(|argument| argument.contains(placeholder))
     }
 
-    /// Returns whether the engine is SGLang, as far as that is known before it has started.
-    pub(super) fn is_sglang(&self) -> bool {
-        let is_named = || self.command.iter().any(|argument| argument.contains("sglang"));
-        self.dialect == Dialect::Sglang || (self.dialect == Dialect::Completions && is_named())
+    pub(super) fn kind(&self) -> &'static EngineKind {
+        self.dialect.kind(&self.command)
     }
 
-    /// Returns the Python package of an engine that the node starts and can ask, which is also its name in recipes.
+    /// Returns the Python package of an engine that the node starts and can ask.
     pub(super) fn package(&self) -> Option<&'static str> {
-        match self.dialect {
-            _ if self.address.is_some() => None,
-            _ if self.is_sglang() => Some("sglang"),
-            Dialect::Vllm => Some("vllm"),
-            _ => None,
-        }
+        self.kind().package.filter(|_| self.address.is_none())
+    }
+
+    /// Returns whether the node starts this engine on GPUs, without which it does not run.
+    pub(crate) fn needs_gpu(&self) -> bool {
+        self.dialect.needs_gpu(&self.environment) && self.has_placeholder("{gpus}")
+    }
+
+    /// Returns the flags with which the engine starts for a model: those of its command, then those of the deployment.
+    pub(super) fn flags<'a>(&'a self, spec: &'a ModelSpec) -> EngineFlags<'a> {
+        EngineFlags::new(self.command.iter().chain(&spec.launch.engine_args))
+    }
+
+    /// Returns the number of concurrent sequences, which a deployment may override.
+    pub(super) fn sequences_for(&self, spec: &ModelSpec) -> u32 {
+        let own = EngineFlags::new(&spec.launch.engine_args).number(&SEQUENCES);
+        own.filter(|count| (1..=MAX_SEQUENCES).contains(count)).unwrap_or(self.sequences)
     }
 
     pub(super) fn stall_limit(&self) -> Duration {

@@ -16,13 +16,14 @@ use tonic::Status;
 use super::adapters::{AdapterSet, AdapterUse};
 use super::client::EngineClient;
 use super::crash_watch::CrashWatch;
+use super::dialect::transfer::Transfer;
 use super::dialect::{EngineApi, embeddings, series_of_rank};
 use super::error::EngineError;
 use super::partial_tokens::PartialTokens;
 use super::process::EngineProcess;
 use super::token_names::TokenNames;
 use super::traffic::{OpenSequences, Rejection, Traffic};
-use super::transfer::{Handoff, Transfer};
+use super::transfer::Handoff;
 use crate::backend::{
     Backend, BackendCall, BackendRequest, ChatRoute, EmbeddingSender, EngineChat, PrefillJob, RequestSink,
     RerankTexts, RunningRequest, TicketStream, refusal_status, text_status, wrong_role, wrong_task,

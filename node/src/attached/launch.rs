@@ -22,6 +22,7 @@ use super::config::EngineConfig;
 use super::container::{ContainerRuntime, cdi_devices};
 use super::data_parallel::DataParallelEngine;
 use super::dialect::EngineInfo;
+use super::dialect::transfer::Transfer;
 use super::engine::{AttachedEngine, Calls, read_metrics};
 use super::engine_log::sequence_limit;
 use super::error::LaunchError;
@@ -45,9 +46,8 @@ use super::served_model::{ExpectedModel, ModelCheck, NameFile};
 use super::sleep::SleepSwitch;
 use super::start_turns::StartTurns;
 use super::traffic::Traffic;
-use super::transfer::Transfer;
 use super::user::EngineUser;
-use super::{flags, numerics, parsers};
+use super::{numerics, parsers};
 use crate::backend::Backend;
 use crate::background;
 use crate::config::NodeConfig;
@@ -156,8 +156,8 @@ impl AttachedEngines {
     ) -> Result<Launched, ShardError> {
         let Adapted { mut config, spec, .. } = self.adapt(config, &shard, notes).await;
         let mut shard = LaunchRequest { spec: &spec, ..shard };
-        shard.input.takes_images &= !flags::EngineFlags::of(&config, &spec).is_text_only();
-        config.sequences = flags::sequences(&config, &spec);
+        shard.input.takes_images &= !config.flags(&spec).is_text_only();
+        config.sequences = config.sequences_for(&spec);
         if let Some(assigned) = shard.gpu.filter(|gpus| gpus.assigned_share().is_some()) {
             config.gpus = assigned.gpus().len();
         }
@@ -205,7 +205,7 @@ impl AttachedEngines {
             (self.find_interface(self.advertise.clone()).await?.address, self.free_port().await?).into();
         Ok(Some(Transfer {
             is_prefill: spec.launch.is_prefill,
-            is_sglang: config.is_sglang(),
+            protocol: config.kind().transfer,
             lease: options.lease(),
             address,
         }))
@@ -371,8 +371,7 @@ impl AttachedEngines {
             return Ok((EngineClient::new(address.clone(), key).map_err(failed)?, None));
         }
         self.stopping.wait().await;
-        // SGLang applies its fraction to the memory that is free when it starts.
-        let free = match shard.shared_gpu().filter(|_| config.is_sglang()) {
+        let free = match shard.shared_gpu().filter(|_| config.kind().counts_free_memory) {
             Some((gpu, _)) => gpus.free_memory(&gpu).await,
             None => None,
         };
@@ -507,7 +506,7 @@ fn sleep_switch(
     is_asleep: &Arc<tokio::sync::Mutex<bool>>,
 ) -> Option<SleepSwitch> {
     Some(SleepSwitch {
-        routes: start.config.sleep_routes().filter(|_| start.shard.spec.launch.sleep)?,
+        routes: start.shard.spec.launch.sleep.then_some(start.config.kind().sleep_routes)?,
         client: ranks.first()?.client.clone(),
         limit: start.config.stall_limit(),
         process: Arc::clone(process),

@@ -77,7 +77,6 @@ mod dialect;
 mod engine;
 mod engine_log;
 mod error;
-mod flags;
 mod generation;
 mod gpu_check;
 mod guard;

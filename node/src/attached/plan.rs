@@ -5,21 +5,17 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use helixflow_control::StartTimeout;
-use helixflow_model::{GpuId, LoraLimits, ModelSpec, ModelTask, Permille, TokenId};
+use helixflow_model::{GpuId, ModelSpec, ModelTask, Permille, TokenId};
 use helixflow_proto::v1::Rendezvous;
 use helixflow_text::{TemplateSupport, Tokenizer};
 
-use super::adapters::VLLM_LORA_ROUTES;
 use super::api_key::EngineKey;
 use super::config::EngineConfig;
-use super::dialect::Dialect;
-use super::flags::{EngineFlags, MEMORY_FRACTION};
+use super::dialect::flags::EngineFlags;
+use super::dialect::transfer::Transfer;
 use super::interface::Interface;
 use super::parsers;
 use super::placeholders::{Placeholders, served_name};
-use super::sizing::VLLM_FRACTION;
-use super::sleep::VLLM_ROUTES;
-use super::transfer::Transfer;
 use crate::device::DeviceAllocation;
 
 /// The replica for which an engine starts.
@@ -124,12 +120,7 @@ pub(super) fn plan(
         free: resources.free,
     };
     let arguments = arguments(config, spec, &shard.input, &values, resources.transfer)?;
-    let routes = [spec.launch.sleep.then_some(VLLM_ROUTES), spec.launch.lora.map(|_| VLLM_LORA_ROUTES)];
-    let routes = routes
-        .into_iter()
-        .flatten()
-        .filter(|_| !config.is_sglang())
-        .map(|(name, value)| (name.to_owned(), value.to_owned()));
+    let features = (config.kind().variables)(spec, StartTimeout::ceiling(config.start_limit()));
     let interface = resources.place.and_then(|place| place.interface.as_ref());
     let network = interface.into_iter().flat_map(Interface::variables);
     let rank = interface.map(|_| format!("-rank{}", values.rank)).unwrap_or_default();
@@ -137,8 +128,7 @@ pub(super) fn plan(
         arguments,
         devices: shard.gpu.and_then(DeviceAllocation::visible_devices),
         environment: network
-            .chain(routes)
-            .chain(rank_timeout(config, spec))
+            .chain(features.into_iter().map(|(name, value)| (name.to_owned(), value)))
             .chain(resources.transfer.into_iter().flat_map(Transfer::variables))
             .chain(config.environment.clone())
             .chain(resources.key.variables())
@@ -159,40 +149,12 @@ pub(super) fn arguments(
     let mut arguments = config.command(spec.task(), values)?;
     arguments.extend(parsers::arguments(config, spec, input));
     arguments.extend(config.sleep_arguments.iter().filter(|_| spec.launch.sleep).cloned());
-    arguments.extend(sleep_fraction(config, spec, &arguments));
-    arguments.extend(spec.launch.lora.into_iter().flat_map(|limits| lora_arguments(config, limits)));
+    let flags = EngineFlags::new(arguments.iter().chain(&spec.launch.engine_args));
+    arguments.extend((config.kind().arguments)(spec, &flags));
     arguments.extend(transfer.into_iter().flat_map(Transfer::arguments));
     // A deployment's arguments get no placeholders, which would reveal the engine's key.
     arguments.extend_from_slice(&spec.launch.engine_args);
     Ok(arguments)
-}
-
-/// Returns the memory limit of a vLLM that can sleep. Since 0.34 it would take all free memory, and need the same again when it wakes
-/// beside what other sleepers have kept.
-fn sleep_fraction(config: &EngineConfig, spec: &ModelSpec, arguments: &[String]) -> Option<String> {
-    let flags = EngineFlags::new(arguments.iter().chain(&spec.launch.engine_args));
-    (spec.launch.sleep && config.dialect == Dialect::Vllm && flags.value(&MEMORY_FRACTION).is_none())
-        .then(|| format!("--gpu-memory-utilization={VLLM_FRACTION}"))
-}
-
-/// Returns the time that vLLM's API servers wait for their data-parallel ranks. Its default of ten minutes is too short for large models.
-fn rank_timeout(config: &EngineConfig, spec: &ModelSpec) -> Option<(String, String)> {
-    let seconds = StartTimeout::ceiling(config.start_limit()).as_secs();
-    (config.dialect == Dialect::Vllm && spec.parallelism.is_some_and(|sizes| sizes.data > 1))
-        .then(|| ("VLLM_ENGINE_READY_TIMEOUT_S".to_owned(), seconds.to_string()))
-}
-
-fn lora_arguments(
-    config: &EngineConfig,
-    LoraLimits { max_rank, max_per_batch, max_loaded }: LoraLimits,
-) -> [String; 4] {
-    let [batch, more] = if config.is_sglang() {
-        // Requests for the base take a place too.
-        [format!("--max-loras-per-batch={}", max_per_batch + 1), "--lora-target-modules=all".to_owned()]
-    } else {
-        [format!("--max-loras={max_per_batch}"), format!("--max-cpu-loras={max_loaded}")]
-    };
-    ["--enable-lora".to_owned(), format!("--max-lora-rank={max_rank}"), batch, more]
 }
 
 #[cfg(test)]

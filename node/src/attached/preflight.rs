@@ -11,7 +11,6 @@ use rustix::fs::Access;
 use super::api_key::EngineKey;
 use super::config::EngineConfig;
 use super::container::ContainerRuntime;
-use super::dialect::Dialect;
 use super::search_path::{find_program, search_path};
 use crate::preflight::{EngineView, MachineReport};
 
@@ -118,14 +117,6 @@ impl EngineConfig {
             ));
         }
         Ok(format!("{command} runs {image}"))
-    }
-
-    /// Whether the node starts this engine on GPUs, without which it does not run.
-    pub(crate) fn needs_gpu(&self) -> bool {
-        let is_for_cpu = self.environment.get("VLLM_TARGET_DEVICE").is_some_and(|device| device == "cpu");
-        matches!(self.dialect, Dialect::Vllm | Dialect::Sglang)
-            && self.has_placeholder("{gpus}")
-            && !is_for_cpu
     }
 }
 

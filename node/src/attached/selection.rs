@@ -1,13 +1,12 @@
 //! Engine selection: decides which of a node's engines runs a model. Pure.
 
 use helixflow_model::{
-    Capabilities, Capability, EngineGpus, EngineProfile, GpuScaling, InvalidSetting, ModelSpec, ReplicaShape,
+    Capabilities, EngineGpus, EngineProfile, GpuScaling, InvalidSetting, ModelSpec, ReplicaShape,
     WeightFormat,
 };
 
 use super::allowed_arguments::{self, ArgumentRefusal};
 use super::config::EngineConfig;
-use super::dialect::Dialect;
 use crate::weights::weight_format;
 
 /// The variables by which a configuration pins an engine to devices.
@@ -61,7 +60,7 @@ pub(super) fn select<'a>(
 ) -> Result<Option<&'a EngineConfig>, EngineRefusal> {
     let Some(name) = spec.requires.engine() else {
         let engine = engines.iter().find(|engine| engine.serves(spec));
-        return engine.map(|engine| check_arguments(engine, spec).map(|()| engine)).transpose();
+        return engine.map(|engine| check(engine, spec).map(|()| engine)).transpose();
     };
     let engine = engines.iter().find(|engine| engine.name == name);
     let engine = engine.ok_or_else(|| EngineRefusal::Unknown(name.to_owned()))?;
@@ -76,22 +75,21 @@ impl EngineConfig {
 
     /// Returns what placement needs to know about the engine.
     pub(crate) fn profile(&self) -> EngineProfile {
-        // llama.cpp spreads a model over all GPUs that it sees, and takes only the memory that the model needs.
-        let is_llama = self.dialect == Dialect::LlamaServer;
-        let scaling = match (is_llama, self.has_placeholder("{gpus}") || self.has_placeholder("{boards}")) {
+        let (format, is_elastic) = (self.kind().format, self.kind().reserve.is_none());
+        let scaling = match (is_elastic, self.has_placeholder("{gpus}") || self.has_placeholder("{boards}")) {
             (true, _) => GpuScaling::Any,
             (false, true) => GpuScaling::PowerOfTwo,
             (false, false) => GpuScaling::Fixed,
         };
         let can_share =
-            is_llama || !self.share_arguments.is_empty() || self.has_placeholder("{memory_fraction}");
+            is_elastic || !self.share_arguments.is_empty() || self.has_placeholder("{memory_fraction}");
         let is_pinned = DEVICE_VARIABLES.iter().any(|name| self.environment.contains_key(*name));
         EngineProfile {
             name: self.name.clone(),
             models: self.models.clone(),
-            format: if is_llama { WeightFormat::Gguf } else { WeightFormat::Safetensors },
+            format,
             // An engine that gets no files has weights of its own, whose format does not matter.
-            accepts_safetensors: !is_llama || !self.has_placeholder("{model}"),
+            accepts_safetensors: format == WeightFormat::Safetensors || !self.has_placeholder("{model}"),
             gpus: (self.address.is_none() && !is_pinned).then_some(EngineGpus {
                 count: self.gpus as u32,
                 scaling,
@@ -128,19 +126,12 @@ fn check(engine: &EngineConfig, spec: &ModelSpec) -> Result<(), EngineRefusal> {
         Err(EngineRefusal::Safetensors(engine.name.clone()))
     } else {
         let refusal = |InvalidSetting { problem, .. }| EngineRefusal::Feature(engine.name.clone(), problem);
-        capabilities(engine).check(spec).map_err(refusal)?;
+        // Each capability needs arguments, which an engine that runs already has not got.
+        let capabilities =
+            engine.address.as_ref().map_or(engine.kind().capabilities, |_| Capabilities::default());
+        capabilities.check(spec).map_err(refusal)?;
         check_sizes(engine, spec.shape())?;
         check_arguments(engine, spec)
-    }
-}
-
-fn capabilities(engine: &EngineConfig) -> Capabilities {
-    match engine.dialect {
-        _ if engine.address.is_some() || engine.dialect == Dialect::LlamaServer => Capabilities::default(),
-        _ if engine.is_sglang() => {
-            Capabilities(&[Capability::Sleep, Capability::Adapters, Capability::Prefill])
-        }
-        _ => Capabilities::ALL,
     }
 }
 

@@ -1,94 +1,33 @@
 //! The memory of a model on each GPU, as vLLM and SGLang allocate it with their flags. Pure.
 
 use helixflow_model::{
-    Bytes, CacheSplit, EngineVersion, GpuScaling, GpuSizing, KvProfile, ModelLayout, ModelSpec, Permille,
-    ReserveTier, TensorSplit,
+    Bytes, CacheSplit, GpuScaling, GpuSizing, KvProfile, ModelLayout, ModelSpec, Permille, TensorSplit,
 };
 
 use super::config::EngineConfig;
-use super::dialect::Dialect;
-use super::flags::{self, EngineFlags, MAX_MODEL_LEN, MEMORY_FRACTION};
+use super::dialect::flags::{EngineFlags, MAX_MODEL_LEN, MEMORY_FRACTION};
+use super::dialect::kind::{EngineReserve, GIB};
 use super::placeholders::SHARE_FRACTION;
 
-const MIB: u64 = 1 << 20;
-const GIB: u64 = 1 << 30;
-/// vLLM's default fraction of a GPU's memory. Releases that measure the free memory instead use more.
-pub(super) const VLLM_FRACTION: f64 = 0.92;
-/// An allowance for vLLM's activations and CUDA graphs, which it measures at its start. NCCL takes as much again on several GPUs.
-const VLLM_RESERVE: u64 = 2 * GIB;
-/// vLLM's default tokens of a batch, for GPUs from a number of GiB on.
-const VLLM_BATCHES: [(u64, u32); 2] = [(0, 2048), (70, 8192)];
-/// The first vLLM that takes all free memory by default, apart from the peak that it has measured and a margin.
-const VLLM_MEASURES: EngineVersion = EngineVersion([0, 34, 0]);
-/// An allowance for that margin and for the CUDA context in MiB, for the same GPUs. The margin is 1 GiB, or three quarters of the peak.
-const VLLM_MARGINS: [u64; 2] = [1536, 4096];
-/// SGLang's reserve in MiB for GPUs from a number of GiB on. It follows from the default sizes of prefill chunks and CUDA graphs.
-const SGLANG_TIERS: [(u64, u64); 4] = [(0, 4112), (20, 7488), (60, 14_336), (160, 26_624)];
-/// SGLang's further reserve for each GPU of a replica.
-const SGLANG_RESERVE: u64 = 128 * MIB;
 /// Flags by which an engine's own command divides a model in ways that placement does not know of.
 const OTHER_PARALLELISM: [&str; 6] =
     ["--pipeline-parallel-size", "--data-parallel-size", "-pp", "-dp", "--pp-size", "--dp-size"];
 
-/// The memory that an engine keeps from weights and KV cache.
-struct EngineReserve {
-    usable: f64,
-    tiers: Vec<ReserveTier>,
-    /// The bytes on each GPU, by the number of GPUs.
-    by_gpus: fn(u64) -> u64,
-}
-
-impl EngineReserve {
-    fn of(config: &EngineConfig, spec: &ModelSpec, flags: &EngineFlags<'_>) -> Self {
-        let has_share = spec.gpus.is_some_and(|gpus| gpus.share() < Permille::WHOLE);
-        let stated = flags.value(&MEMORY_FRACTION).map(|value| value.parse().unwrap_or(SHARE_FRACTION));
-        let fraction = if has_share { Some(SHARE_FRACTION) } else { stated };
-        let tier = |from: u64| ReserveTier { from: Bytes(from * GIB), ..ReserveTier::default() };
-        match (config.is_sglang(), fraction) {
-            (true, Some(usable)) => Self { usable, tiers: Vec::new(), by_gpus: |_| 0 },
-            (true, None) => {
-                let tiers =
-                    SGLANG_TIERS.map(|(from, mib)| ReserveTier { reserve: Bytes(mib * MIB), ..tier(from) });
-                Self { usable: 1.0, tiers: tiers.into(), by_gpus: |gpus| gpus * SGLANG_RESERVE }
-            }
-            (false, _) => {
-                let batch = |default| flags.number::<u32>(&["--max-num-batched-tokens"]).unwrap_or(default);
-                // Asynchronous scheduling has two batches in flight.
-                let measures = measures_memory(config, spec, flags);
-                let tiers =
-                    VLLM_BATCHES.into_iter().zip(VLLM_MARGINS).map(|((from, tokens), margin)| ReserveTier {
-                        in_flight_tokens: batch(tokens).saturating_mul(2),
-                        reserve: Bytes(if measures { margin * MIB } else { 0 }),
-                        ..tier(from)
-                    });
-                Self {
-                    usable: fraction.unwrap_or(if measures { 1.0 } else { VLLM_FRACTION }),
-                    tiers: tiers.collect(),
-                    by_gpus: |gpus| gpus.min(2) * VLLM_RESERVE,
-                }
-            }
-        }
-    }
-}
-
-/// Returns whether vLLM sizes its cache by the free memory. Sleep, a share and some KV connectors give it a fraction instead.
-fn measures_memory(config: &EngineConfig, spec: &ModelSpec, flags: &EngineFlags<'_>) -> bool {
-    let has_fraction = flags.value(&MEMORY_FRACTION).is_some()
-        || spec.gpus.is_some_and(|gpus| gpus.share() < Permille::WHOLE);
-    config.dialect == Dialect::Vllm
-        && config.version >= Some(VLLM_MEASURES)
-        && config.needs_gpu()
-        && !(has_fraction || spec.launch.sleep || spec.launch.prefill.is_some())
-}
-
 /// Returns the sizing, without the conversations that the coordinator chooses; `None` if the engine's use of memory is unknown.
 pub(super) fn sizing(config: &EngineConfig, spec: &ModelSpec, layout: &ModelLayout) -> Option<GpuSizing> {
-    let flags = EngineFlags::of(config, spec);
+    let flags = config.flags(spec);
     let is_other = OTHER_PARALLELISM.iter().any(|flag| flags.value(&[flag]).is_some_and(|size| size != "1"));
-    if config.dialect == Dialect::LlamaServer || config.address.is_some() || is_other {
+    if config.address.is_some() || is_other {
         return None;
     }
-    let EngineReserve { usable, tiers, by_gpus: reserve } = EngineReserve::of(config, spec, &flags);
+    let has_share = spec.gpus.is_some_and(|gpus| gpus.share() < Permille::WHOLE);
+    let stated = flags.value(&MEMORY_FRACTION).map(|value| value.parse().unwrap_or(SHARE_FRACTION));
+    let fraction = if has_share { Some(SHARE_FRACTION) } else { stated };
+    // With sleep or a KV connector, an engine has a fraction too.
+    let version =
+        config.version.filter(|_| config.needs_gpu() && !spec.launch.sleep && spec.launch.prefill.is_none());
+    let EngineReserve { usable, tiers, by_gpus: reserve, is_measured } =
+        config.kind().reserve?(&flags, fraction, version);
     let (weights, offloaded) =
         (weights(spec, layout, &flags), flags.number(&["--cpu-offload-gb"]).unwrap_or(0.0) * GIB as f64);
     let context_parallel = flags.number(&["--decode-context-parallel-size", "-dcp"]).unwrap_or(1_u32).max(1);
@@ -111,9 +50,8 @@ pub(super) fn sizing(config: &EngineConfig, spec: &ModelSpec, layout: &ModelLayo
         splits,
         usable: Permille::clamped((usable * 1000.0).round() as u32),
         tiers,
-        sequences: flags::sequences(config, spec),
-        fits_context: measures_memory(config, spec, &flags)
-            && flags.value(&[MAX_MODEL_LEN]) == Some("{context}"),
+        sequences: config.sequences_for(spec),
+        fits_context: is_measured && flags.value(&[MAX_MODEL_LEN]) == Some("{context}"),
         ..GpuSizing::default()
     })
 }

@@ -10,25 +10,8 @@ use tokio::sync::Mutex;
 use tokio::time::timeout;
 
 use super::client::EngineClient;
-use super::config::EngineConfig;
-use super::dialect::Dialect;
 use super::process::EngineProcess;
 use super::traffic::Traffic;
-
-/// The variable without which vLLM has no sleep routes.
-pub(super) const VLLM_ROUTES: (&str, &str) = ("VLLM_SERVER_DEV_MODE", "1");
-
-impl EngineConfig {
-    /// Returns the routes for sleeping and for waking, if the engine has them and the node owns its process.
-    pub(super) fn sleep_routes(&self) -> Option<[&'static str; 2]> {
-        match self.dialect {
-            _ if self.address.is_some() => None,
-            _ if self.is_sglang() => Some(["/release_memory_occupation", "/resume_memory_occupation"]),
-            Dialect::LlamaServer => None,
-            _ => Some(["/sleep?level=1", "/wake_up"]),
-        }
-    }
-}
 
 /// Puts one engine to sleep and wakes it.
 pub(crate) struct SleepSwitch {

@@ -5,11 +5,11 @@ use std::net::Ipv4Addr;
 use helixflow_model::{ModelTask, Permille};
 use helixflow_proto::v1::Rendezvous;
 
-use crate::attached::flags::{self, flag_of};
+use crate::attached::dialect::flags::flag_of;
+use crate::attached::dialect::transfer::Transfer;
 use crate::attached::placeholders::{Placeholders, served_name};
 use crate::attached::plan::{InputTraits, arguments};
 use crate::attached::recipes::Adapted;
-use crate::attached::transfer::Transfer;
 
 /// The endings of the flags whose values are not shown.
 const SECRET_ENDINGS: [&str; 4] = ["-key", "-token", "-secret", "-password"];
@@ -25,7 +25,7 @@ pub(super) fn example(Adapted { config, spec, .. }: &Adapted, input: &InputTrait
         port: 8000,
         events_port: (spec.task() == ModelTask::Generate && config.publishes_kv_events()).then_some(5557),
         context: spec.context,
-        sequences: flags::sequences(config, spec),
+        sequences: config.sequences_for(spec),
         threads: 1,
         gpus: spec.parallelism.map_or(gpus, |sizes| sizes.tensor as usize),
         share: spec.gpus.map(|gpus| gpus.share()).filter(|share| *share < Permille::WHOLE),
@@ -35,7 +35,7 @@ pub(super) fn example(Adapted { config, spec, .. }: &Adapted, input: &InputTrait
     };
     let transfer = spec.launch.prefill.as_ref().map(|options| Transfer {
         is_prefill: spec.launch.is_prefill,
-        is_sglang: config.is_sglang(),
+        protocol: config.kind().transfer,
         lease: options.lease(),
         address: (Ipv4Addr::LOCALHOST, 5600).into(),
     });

@@ -3,7 +3,7 @@
 use helixflow_model::{ModelSource, ModelSpec, ModelTraits};
 
 use super::{Assessment, title};
-use crate::attached::flags::{EngineFlags, TRUST_REMOTE_CODE};
+use crate::attached::dialect::flags::TRUST_REMOTE_CODE;
 use crate::attached::probe::Implementation;
 use crate::attached::recipes::EngineSite;
 
@@ -11,7 +11,7 @@ use crate::attached::recipes::EngineSite;
 const OVERRIDES: [&str; 2] = ["--hf-overrides", "--json-model-override-args"];
 
 pub(super) fn check(site: EngineSite<'_>, spec: &ModelSpec, traits: &ModelTraits, found: &mut Assessment) {
-    let (flags, model_type) = (EngineFlags::of(site.config, spec), spec.architecture.as_str());
+    let (flags, model_type) = (site.config.flags(spec), spec.architecture.as_str());
     let facts = site.facts.filter(|_| !OVERRIDES.iter().any(|flag| flags.has(flag)));
     let implementation = facts.map(|facts| facts.implementation(model_type, traits));
     let (engine, class) = (title(site), traits.classes.first().map_or(model_type, String::as_str));

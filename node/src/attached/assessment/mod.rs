@@ -13,7 +13,7 @@ use helixflow_model::{
 };
 
 use super::config::EngineConfig;
-use super::flags::{EngineFlags, flag_of};
+use super::dialect::flags::flag_of;
 use super::probe::Answer;
 use super::recipes::{self, Adapted, EngineSite};
 use super::sizing::sizing;
@@ -133,7 +133,7 @@ fn check_recipe(recipe: &VersionRecipe, adapted: &Adapted, memory: Bytes, found:
 
 /// Returns the tuning that the node allows, that the engine knows, and whose flags have no value yet.
 fn tuning(site: EngineSite<'_>, sections: &[&RecipeSettings], spec: &ModelSpec) -> Tuning {
-    let flags = EngineFlags::of(site.config, spec);
+    let flags = site.config.flags(spec);
     let mut arguments: BTreeMap<_, _> = sections.iter().flat_map(|section| section.tuning.clone()).collect();
     arguments.retain(|_, argument| {
         let is_known = site.facts.is_none_or(|facts| {

@@ -6,7 +6,7 @@ use helixflow_text::TemplateSupport;
 
 use super::title;
 use crate::attached::dialect::PARSER_FLAGS;
-use crate::attached::flags::EngineFlags;
+use crate::attached::dialect::flags::EngineFlags;
 use crate::attached::parsers::chat_route;
 use crate::attached::plan::InputTraits;
 use crate::attached::recipes::{Adapted, EngineSite};
@@ -26,8 +26,7 @@ pub(super) fn input(Adapted { config, spec, .. }: &Adapted, traits: Option<&Mode
     InputTraits {
         tokenizer: None,
         support,
-        takes_images: traits.is_some_and(|traits| traits.takes_images)
-            && !EngineFlags::of(config, spec).is_text_only(),
+        takes_images: traits.is_some_and(|traits| traits.takes_images) && !config.flags(spec).is_text_only(),
         has_response_template: traits.is_some_and(|traits| traits.has_response_template),
     }
 }

@@ -3,6 +3,7 @@
 use helixflow_model::{CacheSplit, ModelSource};
 
 use super::*;
+use crate::attached::dialect::flags::EngineFlags;
 use crate::attached::probe::EngineFacts;
 
 const GIB: u64 = 1 << 30;

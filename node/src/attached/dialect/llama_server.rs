@@ -1,14 +1,23 @@
 //! `llama-server` of llama.cpp, through its native route `/completion`.
 
 use helixflow_engine::sampling::Logprobs;
-use helixflow_model::{FinishReason, Sampling, TokenId};
+use helixflow_model::{Capabilities, FinishReason, Sampling, TokenId, WeightFormat};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 
-use super::{ChoiceRequest, EngineApi, EngineEvent, EngineInfo, parse_event, unreadable};
+use super::kind::EngineKind;
+use super::{ChoiceRequest, EngineApi, EngineEvent, EngineInfo, parse_event, unreadable, vllm};
 use crate::attached::error::EngineError;
 use crate::attached::token_names::TokenNames;
+
+/// Without capabilities, the remaining fields are never used.
+pub(super) const KIND: EngineKind = EngineKind {
+    capabilities: Capabilities(&[]),
+    format: WeightFormat::Gguf,
+    reserve: None,
+    ..vllm::ASSUMED
+};
 
 pub(super) struct LlamaServer;
 

@@ -1,13 +1,18 @@
-//! The HTTP APIs of attached engines: one module for each engine builds its requests and parses its responses. Pure.
+//! The differences between attached engines. One module for each declares its capabilities, builds its requests and parses its responses. Pure.
 
 pub(super) mod chat;
 pub(super) mod embeddings;
+pub(super) mod flags;
+pub(super) mod kind;
 mod llama_server;
 mod openai;
 pub(super) mod rerank;
 mod sglang;
 pub(super) mod transcription;
+pub(super) mod transfer;
 mod vllm;
+
+use std::collections::BTreeMap;
 
 use helixflow_engine::kv::CacheSalt;
 use helixflow_engine::sampling::{Logprobs, SampledToken};
@@ -15,6 +20,7 @@ use helixflow_model::{FinishReason, Priority, Sampling, TokenId};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use self::kind::EngineKind;
 use super::error::{EngineError, error_text};
 use super::token_names::TokenNames;
 
@@ -33,6 +39,22 @@ pub enum Dialect {
 }
 
 impl Dialect {
+    /// Returns the declaration of the engine that a command starts.
+    pub(super) fn kind(self, command: &[String]) -> &'static EngineKind {
+        match self {
+            Self::LlamaServer => &llama_server::KIND,
+            Self::Vllm => &vllm::KIND,
+            Self::Completions if command.iter().all(|word| !word.contains("sglang")) => &vllm::ASSUMED,
+            Self::Sglang | Self::Completions => &sglang::KIND,
+        }
+    }
+
+    /// Returns whether the engine is known to need a GPU, unless this environment selects its build for CPUs.
+    pub(super) fn needs_gpu(self, environment: &BTreeMap<String, String>) -> bool {
+        matches!(self, Self::Vllm | Self::Sglang)
+            && environment.get("VLLM_TARGET_DEVICE").is_none_or(|device| device != "cpu")
+    }
+
     /// Returns the API that is used unless the engine reports another one of [`Self::candidates`].
     pub(super) const fn api(self) -> &'static dyn EngineApi {
         self.candidates()[0]

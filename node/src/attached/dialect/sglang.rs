@@ -1,11 +1,58 @@
-//! SGLang's OpenAI-compatible server. It names the alternatives of a token by their text.
+//! SGLang, and its OpenAI-compatible server, which names the alternatives of a token by their text.
 
-use helixflow_model::Priority;
+use helixflow_model::{
+    Bytes, Capabilities, Capability, LoraLimits, ModelSpec, Priority, ReserveTier, WeightFormat,
+};
 use serde_json::{Value, json};
 
+use super::kind::{EngineKind, EngineReserve, GIB, MIB};
+use super::transfer::TransferProtocol;
 use super::{ChoiceRequest, EngineApi, EngineEvent, EngineInfo, EngineLoad, Parsers, mean, openai};
 use crate::attached::error::EngineError;
 use crate::attached::token_names::TokenNames;
+
+/// The reserve in MiB for GPUs from a number of GiB on. It follows from the default sizes of prefill chunks and CUDA graphs.
+const TIERS: [(u64, u64); 4] = [(0, 4112), (20, 7488), (60, 14_336), (160, 26_624)];
+/// The further reserve for each GPU of a replica.
+const RESERVE: u64 = 128 * MIB;
+
+pub(super) const KIND: EngineKind = EngineKind {
+    package: Some("sglang"),
+    capabilities: Capabilities(&[Capability::Sleep, Capability::Adapters, Capability::Prefill]),
+    format: WeightFormat::Safetensors,
+    reserve: Some(|_, fraction, _| reserve(fraction)),
+    counts_free_memory: true,
+    arguments: |spec, _| adapter_arguments(spec),
+    variables: |_, _| Vec::new(),
+    sleep_routes: ["/release_memory_occupation", "/resume_memory_occupation"],
+    adapter_routes: ["/load_lora_adapter", "/unload_lora_adapter"],
+    adapter_model: |base, adapter| format!("{base}:{adapter}"),
+    transfer: TransferProtocol::Bootstrap,
+};
+
+fn reserve(fraction: Option<f64>) -> EngineReserve {
+    let tier =
+        |(from, mib)| ReserveTier { from: Bytes(from * GIB), reserve: Bytes(mib * MIB), in_flight_tokens: 0 };
+    match fraction {
+        Some(usable) => EngineReserve { usable, tiers: Vec::new(), by_gpus: |_| 0, is_measured: false },
+        None => EngineReserve {
+            usable: 1.0,
+            tiers: TIERS.map(tier).into(),
+            by_gpus: |gpus| gpus * RESERVE,
+            is_measured: false,
+        },
+    }
+}
+
+fn adapter_arguments(spec: &ModelSpec) -> Vec<String> {
+    let Some(LoraLimits { max_rank, max_per_batch, .. }) = spec.launch.lora else { return Vec::new() };
+    // Requests for the base take a place too.
+    let places = max_per_batch + 1;
+    let arguments = format!(
+        "--enable-lora --max-lora-rank={max_rank} --max-loras-per-batch={places} --lora-target-modules=all"
+    );
+    arguments.split(' ').map(str::to_owned).collect()
+}
 
 pub(super) struct Sglang;
 

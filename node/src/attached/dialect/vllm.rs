@@ -1,8 +1,15 @@
-//! vLLM's OpenAI-compatible server.
+//! vLLM, and its OpenAI-compatible server.
 
-use helixflow_model::Priority;
+use std::time::Duration;
+
+use helixflow_model::{
+    Bytes, Capabilities, EngineVersion, LoraLimits, ModelSpec, Priority, ReserveTier, WeightFormat,
+};
 use serde_json::{Value, json};
 
+use super::flags::{EngineFlags, MEMORY_FRACTION};
+use super::kind::{EngineKind, EngineReserve, GIB, MIB};
+use super::transfer::TransferProtocol;
 use super::{
     ChoiceRequest, EngineApi, EngineEvent, EngineInfo, EngineLoad, Parsers, mean, openai, series, total,
 };
@@ -11,6 +18,85 @@ use crate::attached::token_names::TokenNames;
 
 /// The parser that reads a model's `response_template`.
 const TEMPLATE_PARSER: &str = "hf";
+/// The default fraction of a GPU's memory. Releases that measure the free memory instead use more.
+const FRACTION: f64 = 0.92;
+/// An allowance for activations and CUDA graphs, which vLLM measures at its start. NCCL takes as much again on several GPUs.
+const RESERVE: u64 = 2 * GIB;
+/// The first release that takes all free memory by default, apart from the peak that it has measured and a margin.
+const MEASURES: EngineVersion = EngineVersion([0, 34, 0]);
+/// For GPUs from a number of GiB on: the default tokens of a batch, and an allowance in MiB for that margin and for the CUDA context. The
+/// margin is 1 GiB, or three quarters of the peak.
+const TIERS: [(u64, u32, u64); 2] = [(0, 2048, 1536), (70, 8192, 4096)];
+
+/// An unnamed engine, which is treated like vLLM but is neither asked nor given a memory limit.
+pub(super) const ASSUMED: EngineKind =
+    EngineKind { package: None, arguments: |spec, _| adapter_arguments(spec), ..KIND };
+
+pub(super) const KIND: EngineKind = EngineKind {
+    package: Some("vllm"),
+    capabilities: Capabilities::ALL,
+    format: WeightFormat::Safetensors,
+    reserve: Some(reserve),
+    counts_free_memory: false,
+    arguments,
+    variables,
+    sleep_routes: ["/sleep?level=1", "/wake_up"],
+    adapter_routes: ["/v1/load_lora_adapter", "/v1/unload_lora_adapter"],
+    adapter_model: |_, adapter| adapter.to_owned(),
+    transfer: TransferProtocol::Nixl,
+};
+
+fn reserve(flags: &EngineFlags<'_>, fraction: Option<f64>, version: Option<EngineVersion>) -> EngineReserve {
+    let is_measured = fraction.is_none() && version >= Some(MEASURES);
+    let tier = |(from, batch, margin): (u64, u32, u64)| ReserveTier {
+        from: Bytes(from * GIB),
+        reserve: Bytes(if is_measured { margin * MIB } else { 0 }),
+        // Asynchronous scheduling has two batches in flight.
+        in_flight_tokens: flags.number(&["--max-num-batched-tokens"]).unwrap_or(batch).saturating_mul(2),
+    };
+    let usable = fraction.unwrap_or(if is_measured { 1.0 } else { FRACTION });
+    EngineReserve {
+        usable,
+        tiers: TIERS.map(tier).into(),
+        by_gpus: |gpus| gpus.min(2) * RESERVE,
+        is_measured,
+    }
+}
+
+/// A vLLM that can sleep gets a memory limit. Without one it would need all free memory again when it wakes beside other sleepers.
+fn arguments(spec: &ModelSpec, flags: &EngineFlags<'_>) -> Vec<String> {
+    let needs_limit = spec.launch.sleep && flags.value(&MEMORY_FRACTION).is_none();
+    needs_limit
+        .then(|| format!("--gpu-memory-utilization={FRACTION}"))
+        .into_iter()
+        .chain(adapter_arguments(spec))
+        .collect()
+}
+
+fn adapter_arguments(spec: &ModelSpec) -> Vec<String> {
+    let Some(LoraLimits { max_rank, max_per_batch, max_loaded }) = spec.launch.lora else {
+        return Vec::new();
+    };
+    let arguments = format!(
+        "--enable-lora --max-lora-rank={max_rank} --max-loras={max_per_batch} --max-cpu-loras={max_loaded}"
+    );
+    arguments.split(' ').map(str::to_owned).collect()
+}
+
+fn variables(spec: &ModelSpec, start_limit: Duration) -> Vec<(&'static str, String)> {
+    let variables = [
+        // Without these two, vLLM lacks the routes for sleep and for adapters.
+        (spec.launch.sleep, "VLLM_SERVER_DEV_MODE", 1),
+        (spec.launch.lora.is_some(), "VLLM_ALLOW_RUNTIME_LORA_UPDATING", 1),
+        // By default, the API servers wait only ten minutes for their data-parallel ranks.
+        (spec.shape().data > 1, "VLLM_ENGINE_READY_TIMEOUT_S", start_limit.as_secs()),
+    ];
+    variables
+        .into_iter()
+        .filter(|(applies, ..)| *applies)
+        .map(|(_, name, value)| (name, value.to_string()))
+        .collect()
+}
 
 pub(super) struct Vllm;
 

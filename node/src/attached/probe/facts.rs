@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::attached::config::{EngineConfig, VersionRange};
 use crate::attached::dialect::PARSER_FLAGS;
-use crate::attached::flags::{EngineFlags, flag_of};
+use crate::attached::dialect::flags::{EngineFlags, flag_of};
 
 /// The text before the answer in the output of `ask_engine.py`.
 const MARKER: &str = "HELIXFLOW_ENGINE_FACTS ";

@@ -8,7 +8,7 @@ use super::gpu_names::is_gpu;
 use crate::attached::allowed_arguments;
 use crate::attached::config::{EngineConfig, RendererChoice};
 use crate::attached::dialect::PARSER_FLAGS;
-use crate::attached::flags::{EngineFlags, MAX_MODEL_LEN, TRUST_REMOTE_CODE, flag_of};
+use crate::attached::dialect::flags::{EngineFlags, MAX_MODEL_LEN, TRUST_REMOTE_CODE, flag_of};
 use crate::attached::probe::EngineFacts;
 
 /// An engine on a node.

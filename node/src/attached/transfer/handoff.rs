@@ -9,9 +9,9 @@ use tokio::time::{Instant, timeout_at};
 
 use super::lease::Lease;
 use super::peer::PrefillCall;
-use super::protocol::{Transfer, probe_ticket, with_members};
 use crate::attached::client::Events;
 use crate::attached::dialect::chat::{self, ChatEvent};
+use crate::attached::dialect::transfer::{Transfer, probe_ticket, with_members};
 use crate::attached::engine::Calls;
 use crate::attached::error::EngineError;
 use crate::backend::PrefillPeers;
@@ -30,7 +30,7 @@ pub(in crate::attached) struct Handoff {
     peers: PrefillPeers,
     /// The estimated length of the prompt.
     tokens: u32,
-    /// Whether vLLM has got the prompt, so that further calls find it in the prefix cache.
+    /// Whether the engine has got the prompt, so that further calls find it in the prefix cache.
     is_spent: AtomicBool,
     computed_by: AtomicU64,
 }
@@ -71,7 +71,7 @@ impl Calls {
                 Box::pin(self.hand_off(transfer, handoff, body, input)).await
             }
             // Only probes get here: a client's request without prefill replicas has been refused.
-            (Some(Transfer { is_sglang: true, .. }), None) => {
+            (Some(transfer), None) if transfer.always_needs_ticket() => {
                 self.send(with_members(body, probe_ticket()), input).await
             }
             _ => self.send(body, input).await,
@@ -103,7 +103,7 @@ impl Calls {
             last = match attempt.await {
                 Ok(events) => {
                     handoff.computed_by.store(replica, Relaxed);
-                    handoff.is_spent.store(!transfer.is_sglang, Relaxed);
+                    handoff.is_spent.store(!transfer.always_needs_ticket(), Relaxed);
                     return Ok(events);
                 }
                 Err(error) => error,
@@ -113,9 +113,9 @@ impl Calls {
                 break;
             }
             tracing::warn!(request = %handoff.peers.context.request_id, replica, error = %last, "a prefill replica has not delivered a prompt");
-            handoff.is_spent.store(!transfer.is_sglang, Relaxed);
+            handoff.is_spent.store(!transfer.always_needs_ticket(), Relaxed);
         }
-        if transfer.is_sglang || self.traffic.cache_epoch() != epoch {
+        if transfer.always_needs_ticket() || self.traffic.cache_epoch() != epoch {
             Err(last)
         } else {
             self.send(body, input).await
@@ -135,7 +135,7 @@ impl Calls {
                 "the engine has not taken the KV cache in time: raise prefill.lease_s".to_owned(),
             )
         };
-        let lease = (!transfer.is_sglang).then(|| Lease::new(self, call.issued, transfer.lease));
+        let lease = transfer.expiry().map(|length| Lease::new(self, call.issued, length));
         let answered = async {
             let Some(lease) = lease else { return self.first_events(body, input).await };
             if Instant::now() >= lease.due {

@@ -1,7 +1,6 @@
 //! Disaggregated prefill: the transfer of a prompt's KV cache from a prefill replica to a decode replica.
 //!
 //! ```text
-//! protocol  the arguments and request members of each engine; pure
 //! producer  computes a prompt for another replica, and issues its ticket
 //! peer      asks a prefill replica for a ticket
 //! handoff   gives that ticket to this node's engine, or does without it
@@ -15,7 +14,5 @@ mod handoff;
 mod lease;
 mod peer;
 mod producer;
-mod protocol;
 
 pub(super) use handoff::{EngineInput, Handoff};
-pub(super) use protocol::Transfer;

@@ -11,8 +11,8 @@ use tokio::time::{sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
 
-use super::protocol::{Transfer, prefill_body, read_ticket};
 use crate::attached::dialect::chat;
+use crate::attached::dialect::transfer::{Transfer, prefill_body, read_ticket};
 use crate::attached::engine::{AttachedEngine, Calls, error_status};
 use crate::attached::error::EngineError;
 use crate::backend::{PrefillJob, TicketStream, wrong_role};
@@ -53,7 +53,8 @@ impl Calls {
         let pending = self.traffic.begin_prefill(self.traffic.wait_for_turn(Some(tenant), queued).await);
         let issue =
             |ticket: &Value| drop(sender.try_send(Ok(PrefillResponse { ticket: ticket.to_string() })));
-        let body = prefill_body(body, &self.model, transfer.early_ticket(random).inspect(issue));
+        let early_ticket = transfer.early_ticket(random).inspect(issue);
+        let (is_issued, body) = (early_ticket.is_some(), prefill_body(body, &self.model, early_ticket));
         let call = async {
             if tokens.is_empty() {
                 self.client.call(chat::PATH, body).await
@@ -67,7 +68,7 @@ impl Calls {
             answer = call => answer,
         }?;
         self.traffic.count_token();
-        if !transfer.is_sglang {
+        if !is_issued {
             let missing = || {
                 EngineError::Failed("the engine has returned no kv_transfer_params: upgrade it".to_owned())
             };

@@ -114,3 +114,30 @@ fn an_upward_import_is_found_in_any_spelling() {
         );
     }
 }
+
+#[test]
+fn only_the_dialects_tell_engines_apart() {
+    let asks = |text: &str| {
+        let product = text.split("#[cfg(test)]").next().unwrap_or_default().to_lowercase();
+        [
+            "is_sglang",
+            "is_vllm",
+            "dialect::sglang",
+            "dialect::vllm",
+            "dialect::llamaserver",
+            "transferprotocol",
+            "== \"sglang\"",
+        ]
+        .iter()
+        .any(|words| product.contains(words))
+    };
+    let files = text_files(workspace_root()).unwrap();
+    let sources = files.iter().filter(|file| {
+        file.has_extension("rs") && file.path.starts_with("node/src") && !file.path.ends_with("tests.rs")
+    });
+    let (inside, outside): (Vec<_>, Vec<_>) = sources
+        .filter(|file| asks(&file.text))
+        .map(|file| file.path.as_str())
+        .partition(|path| path.contains("/dialect/"));
+    assert!(!inside.is_empty() && outside.is_empty(), "declare the difference in `EngineKind`: {outside:?}");
+}

@@ -10,29 +10,47 @@ use serde_json::{Value, json};
 const NO_TRANSFER_HOST: &str = "2.2.2.2";
 const PARAMETERS: &str = "kv_transfer_params";
 
+/// The way in which an engine transfers a KV cache.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum TransferProtocol {
+    /// vLLM's: the call to the prefill engine ends with a ticket, which expires.
+    Nixl,
+    /// SGLang's: both calls run at once, and the decode engine computes no prompt itself.
+    Bootstrap,
+}
+
 /// An engine's part in transfers.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::attached) struct Transfer {
-    pub(in crate::attached) is_prefill: bool,
-    /// SGLang's two calls run at once, and vLLM's in turn.
-    pub(in crate::attached) is_sglang: bool,
-    pub(in crate::attached) lease: Duration,
+pub(crate) struct Transfer {
+    pub(crate) is_prefill: bool,
+    pub(crate) protocol: TransferProtocol,
+    pub(crate) lease: Duration,
     /// The address at which other engines reach this one.
-    pub(in crate::attached) address: SocketAddr,
+    pub(crate) address: SocketAddr,
 }
 
 impl Transfer {
-    pub(in crate::attached) const fn role(self) -> ReplicaRole {
+    pub(crate) const fn role(self) -> ReplicaRole {
         match self {
             Self { is_prefill: true, .. } => ReplicaRole::Prefill,
-            Self { is_sglang: true, .. } => ReplicaRole::DecodeOnly,
+            _ if self.always_needs_ticket() => ReplicaRole::DecodeOnly,
             _ => ReplicaRole::Decode,
         }
     }
 
-    pub(in crate::attached) fn arguments(self) -> Vec<String> {
+    /// Returns whether each call to the decode engine needs a ticket of its own.
+    pub(crate) const fn always_needs_ticket(self) -> bool {
+        matches!(self.protocol, TransferProtocol::Bootstrap)
+    }
+
+    /// Returns the time after which a ticket expires, if it does.
+    pub(crate) fn expiry(self) -> Option<Duration> {
+        (self.protocol == TransferProtocol::Nixl).then_some(self.lease)
+    }
+
+    pub(crate) fn arguments(self) -> Vec<String> {
         match self {
-            Self { is_sglang: false, .. } => {
+            Self { protocol: TransferProtocol::Nixl, .. } => {
                 // The node repeats a request whose transfer has failed, and so knows of the failure.
                 let config = json!({
                     "kv_connector": "NixlConnector",
@@ -52,9 +70,9 @@ impl Transfer {
         }
     }
 
-    pub(in crate::attached) fn variables(self) -> Vec<(String, String)> {
+    pub(crate) fn variables(self) -> Vec<(String, String)> {
         let (host, port) = (self.address.ip().to_string(), self.address.port().to_string());
-        if self.is_sglang {
+        if self.protocol == TransferProtocol::Bootstrap {
             return vec![("SGLANG_HOST_IP".to_owned(), host)];
         }
         vec![
@@ -66,18 +84,18 @@ impl Transfer {
     }
 
     /// Returns the ticket if it is known before the prompt is computed.
-    pub(super) fn early_ticket(self, random: u64) -> Option<Value> {
-        self.is_sglang.then(|| json!({ "bootstrap_host": self.address.ip(), "bootstrap_port": self.address.port(), "bootstrap_room": random >> 1 }))
+    pub(crate) fn early_ticket(self, random: u64) -> Option<Value> {
+        (self.protocol == TransferProtocol::Bootstrap).then(|| json!({ "bootstrap_host": self.address.ip(), "bootstrap_port": self.address.port(), "bootstrap_room": random >> 1 }))
     }
 }
 
-/// Returns the members of a health probe for SGLang, which refuses a request without a room.
-pub(super) fn probe_ticket() -> Value {
+/// Returns the members of a health probe for an engine that always needs a ticket.
+pub(crate) fn probe_ticket() -> Value {
     json!({ "bootstrap_host": NO_TRANSFER_HOST, "bootstrap_room": 0 })
 }
 
 /// Turns the body for the decode engine into that for the prefill engine. SGLang samples the first token there.
-pub(super) fn prefill_body(body: Value, model: &str, early_ticket: Option<Value>) -> Value {
+pub(crate) fn prefill_body(body: Value, model: &str, early_ticket: Option<Value>) -> Value {
     let mut body = with_members(body, json!({ "model": model, "stream": false }));
     let unused: &[&str] =
         if early_ticket.is_some() { &[] } else { &["min_tokens", "logprobs", "top_logprobs"] };
@@ -91,7 +109,7 @@ pub(super) fn prefill_body(body: Value, model: &str, early_ticket: Option<Value>
 }
 
 /// Returns the ticket in vLLM's answer. That of a chat has its tokens, since a template may render it differently a moment later.
-pub(super) fn read_ticket(mut answer: Value, is_chat: bool) -> Option<Value> {
+pub(crate) fn read_ticket(mut answer: Value, is_chat: bool) -> Option<Value> {
     let mut ticket =
         answer.get_mut(PARAMETERS).map(Value::take).filter(|ticket| ticket["do_remote_prefill"] == true)?;
     if is_chat {
@@ -101,7 +119,7 @@ pub(super) fn read_ticket(mut answer: Value, is_chat: bool) -> Option<Value> {
     Some(json!({ PARAMETERS: ticket }))
 }
 
-pub(super) fn with_members(mut body: Value, more: Value) -> Value {
+pub(crate) fn with_members(mut body: Value, more: Value) -> Value {
     if let (Value::Object(members), Value::Object(more)) = (&mut body, more) {
         members.extend(more);
     }
@@ -117,7 +135,7 @@ mod tests {
         for is_prefill in [false, true] {
             let transfer = Transfer {
                 is_prefill,
-                is_sglang: false,
+                protocol: TransferProtocol::Nixl,
                 lease: Duration::ZERO,
                 address: ([127, 0, 0, 1], 1).into(),
             };

@@ -1,0 +1,49 @@
+//! The differences between engines that the node must know before it starts one. Each engine's module declares its own.
+
+use std::time::Duration;
+
+use helixflow_model::{Capabilities, EngineVersion, ModelSpec, ReserveTier, WeightFormat};
+
+use super::flags::EngineFlags;
+use super::transfer::TransferProtocol;
+
+pub(crate) const MIB: u64 = 1 << 20;
+pub(crate) const GIB: u64 = 1 << 30;
+
+/// Returns an engine's reserve. The arguments are its flags, its stated fraction of a GPU, and its version if it may take all free memory.
+type ReserveRule = fn(&EngineFlags<'_>, Option<f64>, Option<EngineVersion>) -> EngineReserve;
+
+/// The declaration of an engine.
+pub(crate) struct EngineKind {
+    /// The Python package that the node can ask, which is also the engine's name in recipes.
+    pub(crate) package: Option<&'static str>,
+    pub(crate) capabilities: Capabilities,
+    /// The native format of weights.
+    pub(crate) format: WeightFormat,
+    /// `None` for an engine that takes only the memory that the model needs, on any number of GPUs.
+    pub(crate) reserve: Option<ReserveRule>,
+    /// Whether the engine's memory fraction refers to what is free at its start, instead of the whole GPU.
+    pub(crate) counts_free_memory: bool,
+    /// Returns the arguments for a version's features, given the other flags.
+    pub(crate) arguments: fn(&ModelSpec, &EngineFlags<'_>) -> Vec<String>,
+    /// Returns the environment variables for those features, given the longest time that a start may take.
+    pub(crate) variables: fn(&ModelSpec, Duration) -> Vec<(&'static str, String)>,
+    /// The routes for sleeping and for waking.
+    pub(crate) sleep_routes: [&'static str; 2],
+    /// The routes that load and unload an adapter.
+    pub(crate) adapter_routes: [&'static str; 2],
+    /// Returns the `model` of a request, from the names of the base and the adapter.
+    pub(crate) adapter_model: fn(&str, &str) -> String,
+    pub(crate) transfer: TransferProtocol,
+}
+
+/// The memory that an engine keeps from weights and KV cache.
+pub(crate) struct EngineReserve {
+    /// The fraction of a GPU that the engine uses.
+    pub(crate) usable: f64,
+    pub(crate) tiers: Vec<ReserveTier>,
+    /// The bytes on each GPU, by the number of GPUs.
+    pub(crate) by_gpus: fn(u64) -> u64,
+    /// Whether the engine sizes its cache by the free memory that it measures.
+    pub(crate) is_measured: bool,
+}
