@@ -21,10 +21,10 @@ use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};
 use tonic::Status;
 
+use super::calls::Calls;
 use super::client::EngineClient;
 use super::config::EngineConfig;
 use super::dialect::kind::EngineKind;
-use super::engine::Calls;
 use crate::backend::AdapterRequest;
 use crate::background;
 use crate::weights::StagingFolder;

@@ -11,10 +11,10 @@ use helixflow_proto::v1::{AnswerPrefix, ChoiceEnd, FinishReason};
 use serde_json::{Map, Value};
 
 use super::bias::with_frequency_penalty;
+use super::calls::Calls;
 use super::client::Events;
 use super::dialect::ChoiceRequest;
 use super::dialect::chat::{self, ChatEvent, ChatUsage};
-use super::engine::Calls;
 use super::error::EngineError;
 use super::parsed_choice::{ParsedChoice, Prefill};
 use super::traffic::PendingPrompt;
@@ -126,7 +126,7 @@ impl Calls {
             echo: false,
         };
         let (members, prefill) =
-            self.prefill(request, chat, prefix, &generated, &parameters, context).await?;
+            self.with_answer_prefix(request, chat, prefix, &generated, &parameters, context).await?;
         let prefilled = prefill.as_ref().map_or(0, |prefill| prefill.prefix.tokens);
         if prefilled >= sampling.max_tokens {
             let end =
@@ -155,7 +155,7 @@ impl Calls {
 
     /// Returns the members of a chat whose prompt ends with the prefix of its answer, or the unchanged ones if the engine cannot
     /// continue that. `one_token` is the request for a single token.
-    async fn prefill<'a>(
+    async fn with_answer_prefix<'a>(
         &self,
         request: &BackendRequest,
         chat: &'a EngineChat,

@@ -7,7 +7,7 @@ use std::time::Duration;
 use helixflow_env::Disk;
 use helixflow_env::config::{self, ConfigError};
 use helixflow_env::net::check_address;
-use helixflow_model::{EngineVersion, ModelId, ModelSpec, ModelTask, Permille, ReplicaShape};
+use helixflow_model::{EngineVersion, ModelId, ModelSpec, ModelTask, Permille};
 use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serialize};
 
@@ -356,15 +356,13 @@ impl EngineConfig {
             ModelTask::Generate => &self.generate_arguments,
             ModelTask::Transcribe => &[],
         };
-        let is_above_1 =
-            |read: fn(ReplicaShape) -> u32| values.parallelism.is_some_and(|sizes| read(sizes) > 1);
         let optional = [
             (values.share.is_some(), &self.share_arguments),
-            (is_above_1(|sizes| sizes.pipeline), &self.pipeline_arguments),
-            (is_above_1(|sizes| sizes.data), &self.data_parallel_arguments),
-            (is_above_1(|sizes| sizes.nodes), &self.group_arguments),
+            (values.pipeline > 1, &self.pipeline_arguments),
+            (values.data > 1, &self.data_parallel_arguments),
+            (values.nodes > 1, &self.group_arguments),
             (values.events_port.is_some(), &self.kv_events_arguments),
-            (values.rank > 0, &self.follower_arguments),
+            (values.member > 0, &self.follower_arguments),
         ];
         let optional =
             optional.into_iter().filter(|(applies, _)| *applies).flat_map(|(_, arguments)| arguments);
@@ -412,11 +410,12 @@ impl EngineConfig {
     }
 
     fn unknown_placeholder(&self) -> Option<String> {
-        let parallelism = Some(ReplicaShape { nodes: 2, tensor: 1, pipeline: 2, data: 2 });
         let values = Placeholders {
             share: Some(Permille::WHOLE),
-            parallelism,
-            rank: 1,
+            pipeline: 2,
+            data: 2,
+            nodes: 2,
+            member: 1,
             events_port: Some(1),
             ..Placeholders::default()
         };

@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::Status;
 
-use super::engine::{Calls, error_status};
+use super::calls::{Calls, error_status};
 use super::error::EngineError;
 
 /// The events of each sequence after which a probation ends. The suspects behind it wait that long.

@@ -8,9 +8,9 @@ use helixflow_engine::schedule::{RequestEvent, SinkResponse};
 use helixflow_model::{FinishReason, Sampling, TokenId, Usage};
 use tokio_stream::StreamMap;
 
+use super::calls::Calls;
 use super::choice::{ChoiceOptions, ChoiceReader, Step};
 use super::dialect::{ChoiceRequest, read_scores};
-use super::engine::Calls;
 use super::error::EngineError;
 use super::segments::{Segments, Verdict, raw_text};
 use super::traffic::PendingPrompt;
@@ -244,7 +244,7 @@ impl Calls {
 
     /// Generates one token.
     pub(super) async fn try_out(&self, token: TokenId) -> Result<(), EngineError> {
-        let request = BackendRequest::probe(vec![token], 1);
+        let request = BackendRequest::probe(0, vec![token], 1);
         match self.choice(2, &Arc::new(request), 0).next().await {
             Some(Ok(Step::Token { .. })) => Ok(()),
             Some(Err(error)) => Err(error),

@@ -5,10 +5,10 @@ use std::sync::Arc;
 
 use helixflow_model::ModelSpec;
 
+use super::calls::Calls;
 use super::client::EngineClient;
 use super::config::EngineConfig;
 use super::dialect::{Dialect, EngineInfo};
-use super::engine::Calls;
 use super::partial_tokens::PartialTokens;
 use super::plan::LaunchRequest;
 use super::token_names::TokenNames;
@@ -65,14 +65,4 @@ async fn fitted_context(spec: &ModelSpec, calls: &Calls) -> Option<u64> {
         tracing::warn!(model = %spec.id, tokens, estimated = spec.context, "the engine has memory for a shorter context than estimated: set `context` to tell clients");
     }
     Some(tokens)
-}
-
-/// Returns the calls to each data-parallel rank, which has a batch and a queue of its own.
-pub(super) fn rank_calls(calls: &Calls, traffic: Vec<Arc<Traffic>>) -> Vec<Calls> {
-    let is_single = traffic.len() == 1;
-    let client = |rank| if is_single { calls.client.clone() } else { calls.client.of_rank(rank) };
-    (0..)
-        .zip(traffic)
-        .map(|(rank, traffic)| Calls { client: client(rank), traffic, ..calls.clone() })
-        .collect()
 }

@@ -1,6 +1,6 @@
 //! The placeholders in an engine's command. Pure.
 
-use helixflow_model::{ModelId, Permille, ReplicaShape};
+use helixflow_model::{ModelId, Permille};
 use helixflow_proto::v1::Rendezvous;
 
 /// The KV cache in tokens that placement counts for a replica, unless the context is longer.
@@ -31,10 +31,12 @@ pub(super) struct Placeholders {
     pub(super) share: Option<Permille>,
     /// The free part of the GPU's memory, for an engine whose fraction refers to that.
     pub(super) free: Option<Permille>,
-    /// The parallel sizes; `None` for tensor parallelism on one node.
-    pub(super) parallelism: Option<ReplicaShape>,
-    /// This node's rank in its group.
-    pub(super) rank: u32,
+    /// The pipeline-parallel and the data-parallel size.
+    pub(super) pipeline: u32,
+    pub(super) data: u32,
+    /// The members of the group, and the index of this one.
+    pub(super) nodes: u32,
+    pub(super) member: u32,
     pub(super) rendezvous: Rendezvous,
 }
 
@@ -51,13 +53,12 @@ impl Placeholders {
     }
 
     fn parallel_value(&self, name: &str) -> Option<String> {
-        let size = |read: fn(ReplicaShape) -> u32| self.parallelism.map_or(1, read).to_string();
         let Rendezvous { host, port, rpc_port, .. } = &self.rendezvous;
         Some(match name {
-            "pipeline_parallel_size" => size(|sizes| sizes.pipeline),
-            "data_parallel_size" => size(|sizes| sizes.data),
-            "nodes" => size(|sizes| sizes.nodes),
-            "node_rank" => self.rank.to_string(),
+            "pipeline_parallel_size" => self.pipeline.to_string(),
+            "data_parallel_size" => self.data.to_string(),
+            "nodes" => self.nodes.to_string(),
+            "node_rank" => self.member.to_string(),
             "head_host" => host.clone(),
             "head_port" => port.to_string(),
             "head_address" if host.contains(':') => format!("[{host}]:{port}"),

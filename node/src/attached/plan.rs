@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use helixflow_control::StartTimeout;
-use helixflow_model::{GpuId, ModelSpec, ModelTask, Permille, TokenId};
+use helixflow_model::{GpuId, ModelSpec, ModelTask, Permille, ReplicaShape, TokenId};
 use helixflow_proto::v1::Rendezvous;
 use helixflow_text::{TemplateSupport, Tokenizer};
 
@@ -55,14 +55,15 @@ pub(super) struct Resources<'a> {
     pub(super) threads: usize,
     /// The free part of a shared GPU's memory, if the engine needs to know it.
     pub(super) free: Option<Permille>,
-    /// Present for a model with parallel sizes.
-    pub(super) place: Option<&'a RankPlace>,
+    pub(super) place: &'a MemberPlace,
     pub(super) transfer: Option<Transfer>,
 }
 
 /// The place of this node's engine among those of its replica.
-pub(super) struct RankPlace {
-    pub(super) rank: u32,
+#[derive(Default)]
+pub(super) struct MemberPlace {
+    /// 0 for the head.
+    pub(super) index: u32,
     pub(super) rendezvous: Rendezvous,
     /// `None` for a replica on one node.
     pub(super) interface: Option<Interface>,
@@ -105,25 +106,21 @@ pub(super) fn plan(
     let spec = shard.spec;
     let values = Placeholders {
         model: shard.model.to_string_lossy().into_owned(),
-        name: config.served_model_name.clone().unwrap_or_else(|| served_name(&spec.id)),
         api_key: resources.key.as_str().to_owned(),
         port: resources.port,
         events_port: resources.events_port,
-        context: spec.context,
-        sequences: config.sequences,
         threads: resources.threads,
-        gpus: spec.parallelism.map_or(config.gpus, |sizes| sizes.tensor as usize),
-        parallelism: spec.parallelism,
-        rank: resources.place.map_or(0, |place| place.rank),
-        rendezvous: resources.place.map(|place| place.rendezvous.clone()).unwrap_or_default(),
+        member: resources.place.index,
+        rendezvous: resources.place.rendezvous.clone(),
         share: shard.shared_gpu().map(|(_, share)| share),
         free: resources.free,
+        ..placeholders(config, spec, spec.shape_on(config.gpus as u32))
     };
     let arguments = arguments(config, spec, &shard.input, &values, resources.transfer)?;
     let features = (config.kind().variables)(spec, StartTimeout::ceiling(config.start_limit()));
-    let interface = resources.place.and_then(|place| place.interface.as_ref());
+    let interface = resources.place.interface.as_ref();
     let network = interface.into_iter().flat_map(Interface::variables);
-    let rank = interface.map(|_| format!("-rank{}", values.rank)).unwrap_or_default();
+    let rank = interface.map(|_| format!("-rank{}", values.member)).unwrap_or_default();
     Ok(LaunchPlan {
         arguments,
         devices: shard.gpu.and_then(DeviceAllocation::visible_devices),
@@ -136,6 +133,14 @@ pub(super) fn plan(
         readable: shard.model.clone(),
         log_stem: format!("{}-{}{rank}", config.name, served_name(&spec.id).replace('/', "-")),
     })
+}
+
+/// Returns the placeholders that are the same for each start.
+pub(super) fn placeholders(config: &EngineConfig, spec: &ModelSpec, shape: ReplicaShape) -> Placeholders {
+    let ReplicaShape { nodes, tensor, pipeline, data } = shape;
+    let name = config.served_model_name.clone().unwrap_or_else(|| served_name(&spec.id));
+    let (context, sequences, gpus) = (spec.context, config.sequences, tensor as usize);
+    Placeholders { name, context, sequences, gpus, pipeline, data, nodes, ..Placeholders::default() }
 }
 
 /// Returns the program and its arguments, or the name of an unknown placeholder.
@@ -160,7 +165,7 @@ pub(super) fn arguments(
 #[cfg(test)]
 mod tests {
     use helixflow_env::Env;
-    use helixflow_model::{Bytes, DeviceKind, GpuTraits, ModelProfile, ReplicaShape, Requirements};
+    use helixflow_model::{Bytes, DeviceKind, GpuTraits, ModelProfile, Requirements};
 
     use super::*;
     use crate::attached::recipes::{Adapted, EngineSite};
@@ -177,14 +182,14 @@ mod tests {
 
     /// Returns the plan of a shipped engine on two NVIDIA GPUs.
     fn shipped(engine: &str, spec: &ModelSpec, support: TemplateSupport) -> LaunchPlan {
-        shipped_at(engine, spec, support, None)
+        shipped_at(engine, spec, support, &MemberPlace::default())
     }
 
     fn shipped_at(
         engine: &str,
         spec: &ModelSpec,
         support: TemplateSupport,
-        place: Option<&RankPlace>,
+        place: &MemberPlace,
     ) -> LaunchPlan {
         let config = EngineConfig { gpus: 2, ..EngineConfig::known(engine).unwrap().remove(0) };
         let Adapted { config, .. } = EngineSite { config: &config, facts: None, gpu: "" }.adapt(spec);
@@ -242,7 +247,12 @@ mod tests {
             let rendezvous =
                 Rendezvous { host: host.to_owned(), port: 29_500, rpc_port: 29_501, sequences: 4 };
             let interface = Some(Interface { name: "ib0".to_owned(), address: [10, 0, 0, 2].into() });
-            shipped_at(engine, &spec, TemplateSupport::Full, Some(&RankPlace { rank, rendezvous, interface }))
+            shipped_at(
+                engine,
+                &spec,
+                TemplateSupport::Full,
+                &MemberPlace { index: rank, rendezvous, interface },
+            )
         };
         let vllm = "--nnodes 2 --node-rank R --master-addr 10.0.0.1 --master-port 29500";
         let data = "--data-parallel-size 2 --data-parallel-address 10.0.0.1 --data-parallel-rpc-port 29501";

@@ -9,7 +9,7 @@ use helixflow_model::{ModelTask, TokenId};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::api_key::EngineKey;
-use super::engine::Calls;
+use super::calls::Calls;
 use super::error::{EngineError, LaunchError};
 use super::process::EngineProcess;
 use super::served_model::ExpectedModel;

@@ -1,102 +1,87 @@
-//! The routes of an attached engine that answer with one response: rerank, transcriptions and tokenize. A node calls only the
+//! The routes of an attached engine that answer with one response: embeddings, rerank, transcriptions and tokenize. A node calls only the
 //! routes that its dialects list, so no client reaches an engine's administration.
 
 use std::sync::Arc;
 
-use futures::FutureExt;
-use futures::future::BoxFuture;
-use helixflow_engine::kv::CacheSalt;
 use helixflow_model::{ModelTask, TokenId};
 use helixflow_proto::error::{Reason, invalid_argument, status};
 use helixflow_proto::v1::{RerankQuery, ShardTranscribeRequest, Transcription};
 use serde_json::json;
-use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
 
+use super::calls::{Calls, calls, error_status};
 use super::dialect::rerank;
 use super::dialect::transcription::{self, Form};
-use super::engine::{AttachedEngine, Calls, calls, error_status};
 use super::error::EngineError;
-use crate::backend::{EmbeddingSender, EngineChat, RerankTexts, RunningRequest};
+use super::traffic::OpenSequences;
+use crate::backend::{Caller, EmbeddingSender, EngineChat, RerankTexts};
 use crate::offload::offload;
 
-impl AttachedEngine {
-    /// Starts to score documents. `pairs` has the node's tokens of each, by which the documents are divided into calls.
-    pub(super) fn start_rerank(
-        &self,
-        texts: RerankTexts,
-        pairs: Vec<Vec<TokenId>>,
-        sender: EmbeddingSender,
-        tenant: CacheSalt,
-        is_suspect: bool,
-    ) -> Result<RunningRequest, Status> {
-        if let Some(field) = rerank::unsupported(self.calls.api, &texts) {
-            return Err(invalid_argument(
-                field,
-                format!("unsupported parameter for this replica's engine: {field}"),
-            ));
-        }
-        let (place, mut engine, context) = (self.enter(1, Some(tenant))?, self.calls.clone(), self.context);
-        let task = tokio::spawn(async move {
-            let (turn, traffic) = (engine.wait_for_probation(is_suspect).await, Arc::clone(&engine.traffic));
-            let _places = (place, traffic.wait_for_slot(Some(tenant)).await);
-            engine.begin_attempt(turn, 1);
-            let mut rest = texts.documents.as_slice();
-            for call in calls(&pairs) {
-                let documents = rest.split_off(..call.len()).unwrap_or_default();
-                if !engine.pass_on(engine.score(&texts, documents, context).await, &sender).await {
-                    return;
-                }
-            }
-        });
-        Ok(Box::new(AbortOnDropHandle::new(task)))
+impl Calls {
+    /// Runs work that generates nothing, once it has a slot in the engine.
+    pub(super) async fn in_slot<F: Future>(
+        mut self,
+        _open: OpenSequences,
+        caller: Caller,
+        work: impl FnOnce(Self) -> F,
+    ) -> F::Output {
+        let (turn, traffic) = (self.wait_for_probation(caller.is_suspect).await, Arc::clone(&self.traffic));
+        let _slot = traffic.wait_for_slot(caller.tenant).await;
+        self.begin_attempt(turn, 1);
+        work(self).await
     }
 
-    /// Admits a transcription, and returns the work.
-    pub(super) fn start_transcription(
-        &self,
-        request: ShardTranscribeRequest,
-        tenant: CacheSalt,
-    ) -> Result<BoxFuture<'static, Result<Transcription, Status>>, Status> {
-        let (place, mut engine) = (self.enter(1, Some(tenant))?, self.calls.clone());
-        Ok(Box::pin(async move {
-            let (turn, traffic) =
-                (engine.wait_for_probation(request.is_suspect).await, Arc::clone(&engine.traffic));
-            let _places = (place, traffic.wait_for_slot(Some(tenant)).await);
-            engine.begin_attempt(turn, 1);
-            match engine.transcribe(Form::new(request)).await {
-                Ok(transcription) => Ok(transcription),
-                Err(error) => Err(engine.failure_status(&error.on_optional_route(), "file", false).await),
+    /// Lets the engine embed texts, a few at a time, and passes the embeddings on.
+    pub(super) async fn embed(self, texts: Vec<Vec<TokenId>>, sender: EmbeddingSender) {
+        for texts in calls(&texts) {
+            if !self.pass_on(self.embed_some(texts).await, &sender).await {
+                return;
             }
-        }))
+        }
+    }
+
+    /// Scores documents. `pairs` has the node's tokens of each, by which the documents are divided into calls.
+    pub(super) async fn rerank(
+        self,
+        texts: RerankTexts,
+        pairs: Vec<Vec<TokenId>>,
+        context: usize,
+        sender: EmbeddingSender,
+    ) {
+        let mut rest = texts.documents.as_slice();
+        for call in calls(&pairs) {
+            let documents = rest.split_off(..call.len()).unwrap_or_default();
+            if !self.pass_on(self.score(&texts, documents, context).await, &sender).await {
+                return;
+            }
+        }
+    }
+
+    pub(super) async fn transcription(
+        self,
+        request: ShardTranscribeRequest,
+    ) -> Result<Transcription, Status> {
+        match self.transcribe(Form::new(request)).await {
+            Ok(transcription) => Ok(transcription),
+            Err(error) => Err(self.failure_status(&error.on_optional_route(), "file", false).await),
+        }
     }
 
     /// Returns the token ids of a chat as the engine renders it.
-    pub(super) async fn tokenize_chat(
+    pub(super) async fn tokenize(
         &self,
         EngineChat { mut members, .. }: EngineChat,
-        tenant: CacheSalt,
     ) -> Result<Vec<TokenId>, Status> {
         let text = "the engine renders this chat, and has no route that counts its tokens: read the usage of a response";
-        let path = self.calls.api.tokenize_path().ok_or_else(|| invalid_argument("messages", text))?;
-        let _place = self.enter(1, Some(tenant))?;
-        members.insert("model".to_owned(), json!(self.calls.model));
-        let answer = self.calls.client.call(path, members.into()).await;
+        let path = self.api.tokenize_path().ok_or_else(|| invalid_argument("messages", text))?;
+        members.insert("model".to_owned(), json!(self.model));
+        let answer = self.client.call(path, members.into()).await;
         let mut answer =
             answer.map_err(|error| error_status(&error.on_optional_route(), "messages", false))?;
         let tokens = answer.get_mut("tokens").and_then(|tokens| serde_json::from_value(tokens.take()).ok());
         tokens.ok_or_else(|| status(Reason::Internal, "the engine's response has no token ids"))
     }
 
-    /// Returns the health probe of a model that neither generates nor embeds.
-    pub(super) fn probe_route(&self) -> Option<BoxFuture<'static, Result<(), Status>>> {
-        let (engine, task) = (self.calls.clone(), self.task);
-        let probe = async move { engine.probe(task).await.map_err(|error| error_status(&error, "", false)) };
-        matches!(task, ModelTask::Rerank | ModelTask::Transcribe).then(|| probe.boxed())
-    }
-}
-
-impl Calls {
     /// Lets a reranker or a speech recognition model compute a little.
     pub(super) async fn probe(&self, task: ModelTask) -> Result<(), EngineError> {
         if task == ModelTask::Transcribe {

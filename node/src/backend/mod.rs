@@ -28,7 +28,7 @@ use tonic::Status;
 pub(crate) use chat::{ChatRoute, EngineChat};
 pub(crate) use refusals::{context_overflow, refusal_status, text_status, wrong_role, wrong_task};
 pub(crate) use request::{
-    AdapterRequest, BackendRequest, CacheHint, Continuation, PrefillJob, PrefillPeers, RerankTexts,
+    AdapterRequest, BackendRequest, CacheHint, Caller, Continuation, PrefillJob, PrefillPeers, RerankTexts,
 };
 
 /// Work that ends with one result.
@@ -68,14 +68,9 @@ pub(crate) trait Backend: Send + Sync {
     /// Returns the context length in tokens.
     fn context(&self) -> usize;
 
-    /// Returns whether it is an attached engine, which enforces schemas by itself and cannot continue another's answer exactly.
-    fn is_attached(&self) -> bool {
-        false
-    }
-
-    /// Returns its data-parallel ranks, each of which can hang while the others answer; none if it has only one.
-    fn ranks(&self) -> Vec<&dyn Backend> {
-        Vec::new()
+    /// Returns the number of data-parallel ranks, each of which can hang while the others answer.
+    fn ranks(&self) -> usize {
+        1
     }
 
     /// Starts a request, whose events are sent to `sink`.
@@ -112,10 +107,9 @@ pub(crate) trait Backend: Send + Sync {
         _: RerankTexts,
         pairs: Vec<Vec<TokenId>>,
         sender: EmbeddingSender,
-        tenant: CacheSalt,
-        is_suspect: bool,
+        caller: Caller,
     ) -> Result<RunningRequest, Status> {
-        self.embed(pairs, sender, Some(tenant), is_suspect)
+        self.embed(pairs, sender, caller)
     }
 
     /// Admits a transcription, and returns the work.
@@ -128,18 +122,12 @@ pub(crate) trait Backend: Send + Sync {
     }
 
     /// Returns the health probe of a model that neither generates nor embeds.
-    fn probe(&self) -> Option<BackendCall<'static, ()>> {
+    fn probe(&self, _rank: usize) -> Option<BackendCall<'static, ()>> {
         None
     }
 
     /// Starts to compute the embeddings of texts. A health check has no tenant, and is admitted while the engine is full.
-    fn embed(
-        &self,
-        _: Vec<Vec<TokenId>>,
-        _: EmbeddingSender,
-        _tenant: Option<CacheSalt>,
-        _is_suspect: bool,
-    ) -> Result<RunningRequest, Status> {
+    fn embed(&self, _: Vec<Vec<TokenId>>, _: EmbeddingSender, _: Caller) -> Result<RunningRequest, Status> {
         Err(wrong_task(ModelTask::Generate, ModelTask::Embed))
     }
 
@@ -156,8 +144,8 @@ pub(crate) trait Backend: Send + Sync {
         CacheLosses::default()
     }
 
-    /// Returns the progress since the start.
-    fn progress(&self) -> EngineProgress;
+    /// Returns the progress of a data-parallel rank since the start.
+    fn progress(&self, rank: usize) -> EngineProgress;
 
     /// Returns why no more requests can run; `None` while all is well.
     fn failure(&self) -> Option<String>;
@@ -166,7 +154,7 @@ pub(crate) trait Backend: Send + Sync {
     fn stall_limit(&self) -> Duration;
 
     /// Records that a health check has found no progress, before the backend is shut down.
-    fn record_stall(&self) {}
+    fn record_stall(&self, _rank: usize) {}
 
     /// Refuses further requests and lets the others finish.
     fn drain(&self);

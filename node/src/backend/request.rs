@@ -36,6 +36,8 @@ pub(crate) struct BackendRequest {
     pub(crate) priority: Priority,
     /// Whether an engine has crashed while it had this request.
     pub(crate) is_suspect: bool,
+    /// The data-parallel rank that must compute it; by default the replica picks one.
+    pub(crate) rank: Option<usize>,
     pub(crate) cache_hint: CacheHint,
     /// The number of times that the engine's prefix cache has been abandoned.
     pub(crate) cache_epoch: u64,
@@ -57,9 +59,10 @@ pub(crate) struct BackendRequest {
 }
 
 impl BackendRequest {
-    /// Returns a request that tests the engine with a few tokens.
-    pub(crate) fn probe(prompt: Vec<TokenId>, max_tokens: u32) -> Self {
+    /// Returns a request that tests one data-parallel rank with a few tokens.
+    pub(crate) fn probe(rank: usize, prompt: Vec<TokenId>, max_tokens: u32) -> Self {
         Self {
+            rank: Some(rank),
             prompt,
             sampling: Sampling { max_tokens, ignore_eos: true, ..Sampling::default() },
             ..Self::default()
@@ -97,6 +100,20 @@ impl BackendRequest {
     pub(crate) fn choice_seed(&self, number: u32) -> Option<u64> {
         // An odd constant spreads the numbers over all bits.
         self.is_seeded.then(|| self.seed.wrapping_add(u64::from(number).wrapping_mul(0x9e37_79b9_7f4a_7c15)))
+    }
+}
+
+/// The fields of a [`BackendRequest`] that also admit a request which generates nothing.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Caller {
+    pub(crate) tenant: Option<CacheSalt>,
+    pub(crate) is_suspect: bool,
+    pub(crate) rank: Option<usize>,
+}
+
+impl Caller {
+    pub(crate) const fn of(tenant: CacheSalt, is_suspect: bool) -> Self {
+        Self { tenant: Some(tenant), is_suspect, rank: None }
     }
 }
 

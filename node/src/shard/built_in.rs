@@ -33,7 +33,7 @@ impl Backend for Engine {
         Self::load(self)
     }
 
-    fn progress(&self) -> EngineProgress {
+    fn progress(&self, _: usize) -> EngineProgress {
         Self::progress(self)
     }
 

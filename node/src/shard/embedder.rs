@@ -3,14 +3,15 @@
 use std::time::Duration;
 
 use helixflow_engine::compute::cpu::NUMERICS_CLASS;
-use helixflow_engine::kv::CacheSalt;
 use helixflow_engine::{Embedder, EngineProgress};
 use helixflow_model::{LoadReport, ModelTask, TokenId};
 use helixflow_proto::error::{Reason, status};
 use tonic::Status;
 
 use super::built_in::{STALL_LIMIT, submit_status};
-use crate::backend::{Backend, BackendRequest, EmbeddingSender, RequestSink, RunningRequest, wrong_task};
+use crate::backend::{
+    Backend, BackendRequest, Caller, EmbeddingSender, RequestSink, RunningRequest, wrong_task,
+};
 
 impl Backend for Embedder {
     fn numerics(&self) -> &str {
@@ -33,8 +34,7 @@ impl Backend for Embedder {
         &self,
         texts: Vec<Vec<TokenId>>,
         sender: EmbeddingSender,
-        tenant: Option<CacheSalt>,
-        _is_suspect: bool,
+        caller: Caller,
     ) -> Result<RunningRequest, Status> {
         let sink = move |embedding: Result<_, _>| {
             let embedding = embedding.map_err(|failure: helixflow_engine::schedule::RequestFailure| {
@@ -44,7 +44,7 @@ impl Backend for Embedder {
             sender.try_send(embedding).is_ok()
         };
         let handle =
-            Self::embed(self, texts, Box::new(sink), tenant).map_err(|error| submit_status(&error))?;
+            Self::embed(self, texts, Box::new(sink), caller.tenant).map_err(|error| submit_status(&error))?;
         Ok(Box::new(handle))
     }
 
@@ -52,7 +52,7 @@ impl Backend for Embedder {
         Self::load(self)
     }
 
-    fn progress(&self) -> EngineProgress {
+    fn progress(&self, _: usize) -> EngineProgress {
         Self::progress(self)
     }
 

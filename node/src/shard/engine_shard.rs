@@ -36,15 +36,14 @@ use super::prompt_hash::PromptHash;
 use super::replica_metrics::ReplicaMetrics;
 use super::schema;
 use super::sink::ChunkSink;
-use super::sleepers::RetiredEngine;
 use super::stream::ResponseStream;
 use super::text::ModelText;
 use super::transcription::{self, TranscriptionStream};
 use super::used_prefixes::UsedPrefixes;
-use crate::attached::{EngineRank, SleepSwitch};
+use crate::attached::{AttachedReplica, in_group};
 use crate::backend::{
-    AdapterRequest, Backend, BackendRequest, CacheHint, Continuation, EngineChat, PrefillJob, PrefillPeers,
-    TicketStream, wrong_task,
+    AdapterRequest, Backend, BackendRequest, CacheHint, Caller, Continuation, EngineChat, PrefillJob,
+    PrefillPeers, TicketStream, wrong_task,
 };
 use crate::device::DeviceAllocation;
 use crate::offload::offload;
@@ -68,13 +67,17 @@ pub(crate) struct EngineShard {
     gpu: Option<DeviceAllocation>,
     /// Notifies subscribers of each new request.
     request_notifier: watch::Sender<()>,
-    /// Present on the head of a group.
-    rank: Option<EngineRank>,
-    /// Present if the engine can sleep.
-    pub(super) switch: Option<Arc<SleepSwitch>>,
+    /// The same as `engine`, unless that is the built-in one.
+    attached: Option<Arc<AttachedReplica>>,
     pub(super) was_woken: bool,
     /// Whether the engine outlives this shard.
     is_retired: AtomicBool,
+}
+
+/// An attached engine with the tokenizer of its model. As a sleeper, it outlives its shard.
+pub(super) struct AttachedModel {
+    pub(super) replica: Arc<AttachedReplica>,
+    pub(super) input: Arc<ModelInput>,
 }
 
 /// A validated generate request.
@@ -127,27 +130,30 @@ impl EngineShard {
             prefixes: UsedPrefixes::new(),
             gpu,
             request_notifier: watch::Sender::default(),
-            rank: None,
-            switch: None,
+            attached: None,
             was_woken: false,
             is_retired: AtomicBool::new(false),
         })
     }
 
-    /// Makes it the head of a group, if there is one.
-    pub(super) fn in_group(mut self, rank: Option<EngineRank>) -> Self {
-        self.rank = rank;
-        self
+    /// Creates the shard of a replica on an attached engine, which has just started or woken.
+    pub(super) async fn attach(
+        assignment: DesiredShard,
+        AttachedModel { replica, input }: AttachedModel,
+        gpu: Option<DeviceAllocation>,
+    ) -> Result<Self, ShardError> {
+        let start = Self::start(assignment, Arc::clone(&replica) as _, input, gpu);
+        let mut shard = in_group(replica.member.link.as_deref(), start).await?;
+        shard.attached = Some(replica);
+        Ok(shard)
     }
 
     /// Hands over the engine of a drained shard, if it can sleep.
-    pub(super) fn retire(&self) -> Option<(&DesiredShard, RetiredEngine)> {
-        let switch = self.switch.clone().filter(|_| self.engine.failure().is_none())?;
+    pub(super) fn retire(&self) -> Option<(&DesiredShard, AttachedModel)> {
+        let replica =
+            self.attached.clone().filter(|replica| replica.can_sleep() && replica.failure().is_none())?;
         self.is_retired.store(true, SeqCst);
-        Some((
-            &self.assignment,
-            RetiredEngine { engine: Arc::clone(&self.engine), input: Arc::clone(&self.input), switch },
-        ))
+        Some((&self.assignment, AttachedModel { replica, input: Arc::clone(&self.input) }))
     }
 
     /// Returns the model's tokenizer and chat template, unless only its engine has them.
@@ -227,8 +233,8 @@ impl EngineShard {
         let has_unknown_tokens = texts.iter().flatten().any(|token| Some(*token) == unknown);
         let (sender, receiver) = mpsc::channel(count.max(1));
         let request = match rerank {
-            Some(rerank) => self.engine.rerank(rerank, texts, sender, tenant, is_suspect)?,
-            None => self.engine.embed(texts, sender, Some(tenant), is_suspect)?,
+            Some(rerank) => self.engine.rerank(rerank, texts, sender, Caller::of(tenant, is_suspect))?,
+            None => self.engine.embed(texts, sender, Caller::of(tenant, is_suspect))?,
         };
         self.request_notifier.send_replace(());
         let prompt_tokens = u32::try_from(tokens).unwrap_or(u32::MAX);
@@ -306,6 +312,7 @@ impl EngineShard {
             tenant: Some(cache_salt(&request.tenant)),
             priority: request.priority,
             is_suspect: request.is_suspect,
+            rank: None,
             cache_hint: request.cache_hint,
             cache_epoch: 0,
             prefill: request.prefill,
@@ -334,7 +341,7 @@ impl EngineShard {
         request: &ValidatedRequest,
         guide: Option<&SchemaGuide>,
     ) -> Result<Option<Continuation>, Status> {
-        if !request.any_numerics || !self.engine.is_attached() {
+        if !request.any_numerics || self.attached.is_none() {
             return Ok(None);
         }
         let text = self.text().ok().filter(|_| !request.prompt.is_parsed_by_engine());
@@ -383,7 +390,7 @@ impl EngineShard {
                 ));
             }
         }
-        if self.engine.is_attached() && !guide.as_ref().is_some_and(SchemaGuide::is_for_calls) {
+        if self.attached.is_some() && !guide.as_ref().is_some_and(SchemaGuide::is_for_calls) {
             return Ok(Vec::new());
         }
         schema::constraints(
@@ -442,7 +449,7 @@ impl EngineShard {
             is_parsed_by_node: answer.is_some() || chat.is_some(),
             renderer: chat.as_ref().map(|chat| chat.renderer).unwrap_or_default().into(),
             knows_penalties: true,
-            is_attached: self.engine.is_attached(),
+            is_attached: self.attached.is_some(),
         }
     }
 }
@@ -482,17 +489,12 @@ impl RunningShard for EngineShard {
     }
 
     fn progress(&self) -> u64 {
-        self.engine.progress().steps
+        (0..self.engine.ranks()).map(|rank| self.engine.progress(rank).steps).sum()
     }
 
     async fn check(&self) -> Result<(), ShardError> {
-        let check = self.health_check.check(self.engine.as_ref());
-        let Some(EngineRank { link, .. }) = &self.rank else { return check.await };
-        tokio::select! {
-            biased;
-            error = link.failed() => Err(error),
-            outcome = check => outcome.inspect_err(|error| link.fail(error.to_string())),
-        }
+        let link = self.attached.as_ref().and_then(|replica| replica.member.link.as_deref());
+        in_group(link, self.health_check.check(self.engine.as_ref())).await
     }
 
     async fn wait_until_idle(&self) {

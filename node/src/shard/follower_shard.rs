@@ -1,22 +1,19 @@
-//! A rank of a group other than the head. Its engine computes for the head's, and takes no requests itself.
+//! A member of a group other than the head. Its engine computes for the head's, and takes no requests itself.
 
-use helixflow_actors::{RunningShard, ShardError};
+use std::sync::Arc;
+
+use helixflow_actors::{GroupLink, RunningShard, ShardError};
 use helixflow_model::{GpuId, LoadReport, NumericsClass};
 use tokio::sync::watch;
 
-use crate::attached::EngineRank;
+use crate::attached::Member;
 use crate::device::DeviceAllocation;
 
 /// A follower whose group has generated.
 pub(crate) struct FollowerShard {
-    rank: EngineRank,
-    gpu: Option<DeviceAllocation>,
-}
-
-impl FollowerShard {
-    pub(super) fn new(rank: EngineRank, gpu: Option<DeviceAllocation>) -> Self {
-        Self { rank, gpu }
-    }
+    pub(super) link: Arc<GroupLink>,
+    pub(super) _member: Member,
+    pub(super) gpu: Option<DeviceAllocation>,
 }
 
 impl RunningShard for FollowerShard {
@@ -33,18 +30,18 @@ impl RunningShard for FollowerShard {
     }
 
     fn requests(&self) -> watch::Receiver<()> {
-        self.rank.link.requests()
+        self.link.requests()
     }
 
     fn progress(&self) -> u64 {
-        self.rank.link.steps()
+        self.link.steps()
     }
 
     async fn check(&self) -> Result<(), ShardError> {
-        self.rank.link.failure().map_or(Ok(()), Err)
+        self.link.failure().map_or(Ok(()), Err)
     }
 
     async fn wait_until_idle(&self) {
-        self.rank.link.wait_until_idle().await;
+        self.link.wait_until_idle().await;
     }
 }

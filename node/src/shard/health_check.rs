@@ -14,7 +14,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 use tonic::Status;
 
-use crate::backend::{Backend, BackendRequest, RequestSink, RunningRequest};
+use crate::backend::{Backend, BackendRequest, Caller, RequestSink, RunningRequest};
 
 /// An engine without progress for this long gets a probe request. It costs one step, some hundredths of a second of
 /// one core.
@@ -40,101 +40,89 @@ enum ProbeError {
 }
 
 /// Checks the health of one engine, on each of its data-parallel ranks.
-pub(super) struct HealthCheck(Vec<RankCheck>);
-
-struct RankCheck {
+pub(super) struct HealthCheck {
     /// The prompt of a probe.
     prompt: Vec<TokenId>,
-    last_progress: Mutex<(EngineProgress, Instant)>,
-}
-
-fn ranks(engine: &dyn Backend) -> Vec<&dyn Backend> {
-    Some(engine.ranks()).filter(|ranks| !ranks.is_empty()).unwrap_or_else(|| vec![engine])
+    /// The latest step counts of each rank, and since when it has had them.
+    last_progress: Mutex<Vec<(EngineProgress, Instant)>>,
 }
 
 /// Waits for the outcome of each rank, and names the first one of several that fails.
-async fn on_all<T>(checks: Vec<impl Future<Output = Result<T, ProbeError>>>) -> Result<Vec<T>, ShardError> {
-    let is_single = checks.len() == 1;
-    let named = checks.into_iter().enumerate().map(|(rank, check)| {
-        check.map_err(move |error| match error {
-            ProbeError::Stopped(_) => ShardError::transient(error),
-            _ if is_single => ShardError::transient(error),
+async fn on_all<F: Future<Output = Result<(), ProbeError>>>(
+    engine: &dyn Backend,
+    check: impl Fn(usize) -> F,
+) -> Result<(), ShardError> {
+    let named = |rank| {
+        check(rank).map_err(move |error| match engine.ranks() {
+            1 => ShardError::transient(error),
             _ => ShardError::transient(format!("data-parallel rank {rank}: {error}")),
         })
-    });
-    try_join_all(named).await
+    };
+    try_join_all((0..engine.ranks()).map(named)).await.map(drop)
 }
 
 impl HealthCheck {
     /// Probes an engine that was just started.
     pub(super) async fn start(engine: &dyn Backend, prompt: Vec<TokenId>) -> Result<Self, ShardError> {
-        on_all(ranks(engine).into_iter().map(|rank| RankCheck::start(rank, prompt.clone())).collect())
-            .await
-            .map(Self)
+        on_all(engine, |rank| probe(engine, rank, &prompt, STARTUP_PROBE_TOKENS)).await?;
+        let progress = (0..engine.ranks()).map(|rank| (engine.progress(rank), Instant::now()));
+        Ok(Self { prompt, last_progress: Mutex::new(progress.collect()) })
     }
 
     /// Fails when the engine has stopped, or a rank makes no progress and does not answer a probe.
     pub(super) async fn check(&self, engine: &dyn Backend) -> Result<(), ShardError> {
-        on_all(self.0.iter().zip(ranks(engine)).map(|(check, rank)| check.check(rank)).collect())
-            .await
-            .map(drop)
-    }
-}
-
-impl RankCheck {
-    async fn start(engine: &dyn Backend, prompt: Vec<TokenId>) -> Result<Self, ProbeError> {
-        probe(engine, &prompt, STARTUP_PROBE_TOKENS).await?;
-        Ok(Self { prompt, last_progress: Mutex::new((engine.progress(), Instant::now())) })
-    }
-
-    async fn check(&self, engine: &dyn Backend) -> Result<(), ProbeError> {
         if let Some(failure) = engine.failure() {
-            return Err(ProbeError::Stopped(failure));
+            return Err(ShardError::transient(ProbeError::Stopped(failure)));
         }
-        if self.idle_time(engine.progress()) < PROBE_INTERVAL {
-            return Ok(());
+        on_all(engine, |rank| self.check_rank(engine, rank)).await
+    }
+
+    async fn check_rank(&self, engine: &dyn Backend, rank: usize) -> Result<(), ProbeError> {
+        if self.idle_time(engine, rank) >= PROBE_INTERVAL {
+            probe(engine, rank, &self.prompt, IDLE_PROBE_TOKENS).await?;
+            self.idle_time(engine, rank);
         }
-        probe(engine, &self.prompt, IDLE_PROBE_TOKENS).await?;
-        self.idle_time(engine.progress());
         Ok(())
     }
 
-    /// Returns the time since the step counts last changed.
-    fn idle_time(&self, progress: EngineProgress) -> Duration {
-        let mut last_progress = self.last_progress.lock();
-        if last_progress.0 != progress {
-            *last_progress = (progress, Instant::now());
+    /// Returns the time since the step counts of a rank last changed.
+    fn idle_time(&self, engine: &dyn Backend, rank: usize) -> Duration {
+        let (progress, last) = (engine.progress(rank), &mut self.last_progress.lock()[rank]);
+        if last.0 != progress {
+            *last = (progress, Instant::now());
         }
-        last_progress.1.elapsed()
+        last.1.elapsed()
     }
 }
 
 /// Lets the engine compute a little, and discards the result.
-async fn probe(engine: &dyn Backend, prompt: &[TokenId], tokens: u32) -> Result<(), ProbeError> {
+async fn probe(engine: &dyn Backend, rank: usize, prompt: &[TokenId], tokens: u32) -> Result<(), ProbeError> {
     let refused = |status: Status| ProbeError::Refused(status.message().to_owned());
-    let (handle, end): (RunningRequest, _) = if let Some(probe) = engine.probe() {
+    let (handle, end): (RunningRequest, _) = if let Some(probe) = engine.probe(rank) {
         (Box::new(()), probe.map(Some).boxed())
     } else if engine.task() == ModelTask::Embed {
         let (sender, mut embeddings) = mpsc::channel(1);
-        let handle = engine.embed(vec![prompt.to_vec()], sender, None, false).map_err(refused)?;
+        let caller = Caller { rank: Some(rank), ..Caller::default() };
+        let handle = engine.embed(vec![prompt.to_vec()], sender, caller).map_err(refused)?;
         (handle, async move { embeddings.recv().await.map(|embedding| embedding.map(drop)) }.boxed())
     } else {
         let (done, end) = oneshot::channel();
         let sink = Box::new(ProbeSink(Some(done)));
-        let handle = engine.submit(BackendRequest::probe(prompt.to_vec(), tokens), sink).map_err(refused)?;
+        let handle =
+            engine.submit(BackendRequest::probe(rank, prompt.to_vec(), tokens), sink).map_err(refused)?;
         (handle, end.map(Result::ok).boxed())
     };
-    let (limit, before) = (engine.stall_limit(), engine.progress());
+    let (limit, before) = (engine.stall_limit(), engine.progress(rank));
     let outcome = tokio::time::timeout(limit, end).await;
     drop(handle);
     match outcome {
         // It is busy with other requests.
-        Err(_) if engine.progress() != before => Ok(()),
+        Err(_) if engine.progress(rank) != before => Ok(()),
         Ok(Some(Ok(()))) => Ok(()),
         Ok(Some(Err(status))) => Err(ProbeError::Failed(status.message().to_owned())),
         Ok(None) => Err(ProbeError::Dropped),
         Err(_) => {
-            engine.record_stall();
+            engine.record_stall(rank);
             Err(ProbeError::Stalled(limit))
         }
     }

@@ -11,7 +11,7 @@ use helixflow_engine::tensors::TensorSource;
 use helixflow_engine::{Embedder, Engine, EngineOptions, EngineStartError, KernelSet};
 use helixflow_model::{Bytes, GpuUse, LaunchOptions, LayerRange, ModelSpec, ModelTask, NodeInventory};
 
-use super::engine_shard::EngineShard;
+use super::engine_shard::{AttachedModel, EngineShard};
 use super::follower_shard::FollowerShard;
 use super::gpu::ShardDevices;
 use super::layer_shard::LayerShard;
@@ -82,7 +82,7 @@ impl ShardHost for ShardLoader {
             self.sleepers.take_for(assignment, &gpu.as_ref().map(DeviceAllocation::gpus).unwrap_or_default())
         {
             notes.set("waking the engine");
-            match sleeper.wake(assignment, gpu).await {
+            match wake(sleeper, assignment, gpu).await {
                 Ok(shard) => return Ok(NodeShard::Engine(Box::new(shard))),
                 Err(error) => {
                     tracing::warn!(model = %assignment.spec.id, %error, "engine did not wake; starting a new one");
@@ -180,13 +180,12 @@ impl ShardLoader {
         let request =
             LaunchRequest { spec: &assignment.spec, model, input: input.traits(), gpu: gpu.as_ref() };
         match self.engines.launch(config, request, &assignment.replica, gpus, notes).await? {
-            Launched::Follower(rank) => Ok(NodeShard::Follower(Box::new(FollowerShard::new(rank, gpu)))),
-            Launched::Engine(engine, rank, switch) => {
-                let shard = EngineShard::start(assignment.clone(), engine, Arc::new(input), gpu).await;
-                let mut shard = shard
-                    .map_err(|error| rank.as_ref().and_then(|rank| rank.link.failure()).unwrap_or(error))?;
-                shard.switch = switch.map(Arc::new);
-                Ok(NodeShard::Engine(Box::new(shard.in_group(rank))))
+            Launched::Follower(link, member) => {
+                Ok(NodeShard::Follower(Box::new(FollowerShard { link, gpu, _member: member })))
+            }
+            Launched::Head(replica) => {
+                let model = AttachedModel { replica, input: Arc::new(input) };
+                Ok(NodeShard::Engine(Box::new(EngineShard::attach(assignment.clone(), model, gpu).await?)))
             }
         }
     }
@@ -217,6 +216,21 @@ impl ShardLoader {
         });
         load_task.await.ok_or(ModelLoadError::Panicked)?
     }
+}
+
+async fn wake(
+    sleeper: AttachedModel,
+    assignment: &DesiredShard,
+    gpu: Option<DeviceAllocation>,
+) -> Result<EngineShard, ShardError> {
+    sleeper
+        .replica
+        .wake(gpu.as_ref().and_then(DeviceAllocation::lease))
+        .await
+        .map_err(ShardError::transient)?;
+    let mut shard = EngineShard::attach(assignment.clone(), sleeper, gpu).await?;
+    shard.was_woken = true;
+    Ok(shard)
 }
 
 /// Loads a shard's layers. The node with the first ones also has the output layer, because logits are much larger than the

@@ -3,52 +3,25 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use helixflow_actors::{GpuWatch, RunningShard, ShardError, StandbyLink};
+use helixflow_actors::{GpuWatch, RunningShard, StandbyLink};
 use helixflow_control::{DesiredShard, sleepers_to_stop, wakes};
 use helixflow_model::{Bytes, GpuId, Permille, Sleeper};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-use super::engine_shard::EngineShard;
-use super::model_input::ModelInput;
-use crate::attached::SleepSwitch;
+use super::engine_shard::{AttachedModel, EngineShard};
 use crate::backend::Backend;
-use crate::device::DeviceAllocation;
 
 /// A sleeper's share of a GPU that is simulated or shared, where it cannot be measured: 2 of 80 GiB.
 const ASSUMED_GPU_MEMORY: Permille = Permille(25);
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The engine of a drained shard. Dropping it ends its process.
-pub(super) struct RetiredEngine {
-    pub(super) engine: Arc<dyn Backend>,
-    pub(super) input: Arc<ModelInput>,
-    pub(super) switch: Arc<SleepSwitch>,
-}
-
-impl RetiredEngine {
-    /// Wakes the engine for a shard, and probes it.
-    pub(super) async fn wake(
-        self,
-        shard: &DesiredShard,
-        gpu: Option<DeviceAllocation>,
-    ) -> Result<EngineShard, ShardError> {
-        self.switch
-            .wake(gpu.as_ref().and_then(DeviceAllocation::lease))
-            .await
-            .map_err(ShardError::transient)?;
-        let mut shard = EngineShard::start(shard.clone(), self.engine, self.input, gpu).await?;
-        (shard.switch, shard.was_woken) = (Some(self.switch), true);
-        Ok(shard)
-    }
-}
-
 struct Entry {
     id: Arc<()>,
     sleeper: Sleeper,
     /// `None` while it falls asleep.
-    engine: Option<RetiredEngine>,
+    engine: Option<AttachedModel>,
 }
 
 /// The sleepers of a node.
@@ -124,7 +97,7 @@ impl Sleepers {
     }
 
     /// Takes the sleeper that a shard can wake, and stops those that keep too much of the shard's GPUs.
-    pub(super) fn take_for(&self, shard: &DesiredShard, gpus: &[GpuId]) -> Option<RetiredEngine> {
+    pub(super) fn take_for(&self, shard: &DesiredShard, gpus: &[GpuId]) -> Option<AttachedModel> {
         self.change(|entries| {
             let is_own = |entry: &mut Entry| {
                 entry.engine.is_some()
@@ -149,7 +122,7 @@ struct Keeper {
 }
 
 impl Keeper {
-    async fn run(self, engine: RetiredEngine, owns_gpus: bool) {
+    async fn run(self, engine: AttachedModel, owns_gpus: bool) {
         let keep = async {
             let since = Instant::now();
             if self.may_stay() {
@@ -173,15 +146,15 @@ impl Keeper {
     /// A quarantined GPU cannot be reset while a process has it open.
     fn may_stay(&self) -> bool {
         let is_alive =
-            |entry: &Entry| entry.engine.as_ref().is_none_or(|retired| retired.engine.failure().is_none());
+            |entry: &Entry| entry.engine.as_ref().is_none_or(|retired| retired.replica.failure().is_none());
         let is_listed = self.all.entries.lock().iter().any(|entry| self.is_own(entry) && is_alive(entry));
         is_listed
             && self.all.link.orders.borrow().keeps(&self.sleeper)
             && self.gpus.first_unavailable(&Vec::from_iter(self.sleeper.gpus.clone())).is_none()
     }
 
-    async fn fall_asleep(&self, engine: RetiredEngine, owns_gpus: bool) -> Result<(), String> {
-        engine.switch.sleep().await?;
+    async fn fall_asleep(&self, engine: AttachedModel, owns_gpus: bool) -> Result<(), String> {
+        engine.replica.sleep().await?;
         let measured = if owns_gpus { self.measure().await } else { None };
         let kept = measured.unwrap_or(ASSUMED_GPU_MEMORY);
         if kept > Sleeper::MAX_GPU_MEMORY {
@@ -192,7 +165,7 @@ impl Keeper {
         }
         self.all.change(|entries| {
             let Some(entry) = entries.iter_mut().find(|entry| self.is_own(entry)) else { return };
-            engine.switch.lend_gpus();
+            engine.replica.set_lease(None);
             (entry.sleeper.gpu_memory, entry.engine) = (kept, Some(engine));
             tracing::info!(model = %self.sleeper.model, "engine sleeps");
             // A shard that waits for a GPU applies its own allowance, after it has taken its sleeper.

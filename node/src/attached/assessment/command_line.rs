@@ -7,8 +7,8 @@ use helixflow_proto::v1::Rendezvous;
 
 use crate::attached::dialect::flags::flag_of;
 use crate::attached::dialect::transfer::Transfer;
-use crate::attached::placeholders::{Placeholders, served_name};
-use crate::attached::plan::{InputTraits, arguments};
+use crate::attached::placeholders::Placeholders;
+use crate::attached::plan::{InputTraits, arguments, placeholders};
 use crate::attached::recipes::Adapted;
 
 /// The endings of the flags whose values are not shown.
@@ -17,21 +17,17 @@ const HIDDEN: &str = "[hidden]";
 
 /// Returns the command line of a replica's first node; empty for an engine that the node does not start.
 pub(super) fn example(Adapted { config, spec, .. }: &Adapted, input: &InputTraits) -> Vec<String> {
-    let gpus = spec.gpus.map_or(config.gpus, |gpus| gpus.count() as usize);
+    let gpus = spec.gpus.map_or(config.gpus as u32, |gpus| gpus.count());
     let values = Placeholders {
         model: "/path/to/model".to_owned(),
-        name: config.served_model_name.clone().unwrap_or_else(|| served_name(&spec.id)),
         api_key: HIDDEN.to_owned(),
         port: 8000,
         events_port: (spec.task() == ModelTask::Generate && config.publishes_kv_events()).then_some(5557),
-        context: spec.context,
         sequences: config.sequences_for(spec),
         threads: 1,
-        gpus: spec.parallelism.map_or(gpus, |sizes| sizes.tensor as usize),
         share: spec.gpus.map(|gpus| gpus.share()).filter(|share| *share < Permille::WHOLE),
-        parallelism: spec.parallelism,
         rendezvous: Rendezvous { host: "HEAD".to_owned(), port: 29_500, rpc_port: 29_501, sequences: 0 },
-        ..Placeholders::default()
+        ..placeholders(config, spec, spec.shape_on(gpus))
     };
     let transfer = spec.launch.prefill.as_ref().map(|options| Transfer {
         is_prefill: spec.launch.is_prefill,

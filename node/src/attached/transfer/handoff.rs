@@ -9,10 +9,10 @@ use tokio::time::{Instant, timeout_at};
 
 use super::lease::Lease;
 use super::peer::PrefillCall;
+use crate::attached::calls::Calls;
 use crate::attached::client::Events;
 use crate::attached::dialect::chat::{self, ChatEvent};
 use crate::attached::dialect::transfer::{Transfer, probe_ticket, with_members};
-use crate::attached::engine::Calls;
 use crate::attached::error::EngineError;
 use crate::backend::PrefillPeers;
 use crate::offload::{json_bytes, offload};

@@ -8,7 +8,7 @@ use std::time::Duration;
 use helixflow_model::TokenId;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use crate::attached::engine::Calls;
+use crate::attached::calls::Calls;
 
 /// The time in which an engine that runs learns of a closed connection.
 const ABORT_TIME: Duration = Duration::from_millis(500);

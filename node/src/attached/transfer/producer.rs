@@ -11,23 +11,27 @@ use tokio::time::{sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
 
+use crate::attached::calls::{Calls, error_status};
 use crate::attached::dialect::chat;
 use crate::attached::dialect::transfer::{Transfer, prefill_body, read_ticket};
-use crate::attached::engine::{AttachedEngine, Calls, error_status};
 use crate::attached::error::EngineError;
+use crate::attached::traffic::OpenSequences;
 use crate::backend::{PrefillJob, TicketStream, wrong_role};
 
 type TicketSender = mpsc::Sender<Result<PrefillResponse, Status>>;
 
-impl AttachedEngine {
-    pub(in crate::attached) fn start_prefill(&self, job: PrefillJob) -> Result<TicketStream, Status> {
-        let transfer = self.calls.transfer.filter(|transfer| transfer.is_prefill).ok_or_else(wrong_role)?;
-        let (open, calls) = (self.enter(1, Some(job.tenant))?, self.calls.clone());
+impl Calls {
+    pub(in crate::attached) fn prefill(
+        self,
+        open: OpenSequences,
+        job: PrefillJob,
+    ) -> Result<TicketStream, Status> {
+        let transfer = self.transfer.filter(|transfer| transfer.is_prefill).ok_or_else(wrong_role)?;
         // It has room for the ticket and an error.
         let (sender, receiver) = mpsc::channel(2);
         let task = AbortOnDropHandle::new(tokio::spawn(async move {
             let _open = open;
-            match calls.compute_prompt(transfer, job, &sender).await {
+            match self.compute_prompt(transfer, job, &sender).await {
                 // The request stays open, so that a drain does not end the engine before the transfer.
                 Ok(()) => sleep(transfer.lease).await,
                 Err(error) => drop(sender.try_send(Err(error_status(&error, "prompt", false)))),
@@ -39,9 +43,7 @@ impl AttachedEngine {
         });
         Ok(messages.boxed())
     }
-}
 
-impl Calls {
     async fn compute_prompt(
         &self,
         transfer: Transfer,

@@ -1,9 +1,10 @@
-//! An engine as a rank of a group: tells the group about its process, and on the head ends the requests that a lost rank would leave hanging.
+//! This node's member of a replica's group, which usually has no other. It tells the group about its engine, and on the head ends the
+//! requests that a lost member would leave hanging.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use helixflow_actors::{EngineActivity, GroupLink};
+use helixflow_actors::{EngineActivity, GroupLink, ShardError};
 use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
@@ -17,24 +18,45 @@ const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
 /// The longest interval between two scans of all processes of the machine.
 const SCAN_INTERVAL: Duration = Duration::from_secs(5);
 
-/// A rank whose engine has been started. Dropping it ends the engine and the group.
-pub(crate) struct EngineRank {
-    pub(crate) link: Arc<GroupLink>,
-    _process: Arc<EngineProcess>,
+/// A member whose engine has been started. Dropping it ends the engine and the group.
+pub(crate) struct Member {
+    /// `None` in a group of one.
+    pub(crate) link: Option<Arc<GroupLink>>,
+    /// `None` for an engine that somebody else runs.
+    pub(super) process: Option<Arc<EngineProcess>>,
     tasks: Vec<AbortOnDropHandle<()>>,
 }
 
-impl EngineRank {
-    pub(super) fn new(config: &EngineConfig, link: Arc<GroupLink>, process: Arc<EngineProcess>) -> Self {
+/// Runs a member's work until its group ends. If the work fails, that ends the group.
+pub(crate) async fn in_group<T>(
+    link: Option<&GroupLink>,
+    work: impl Future<Output = Result<T, ShardError>>,
+) -> Result<T, ShardError> {
+    let Some(link) = link else { return work.await };
+    tokio::select! {
+        biased;
+        error = link.failed() => Err(error),
+        outcome = work => outcome.inspect_err(|error| link.fail(error.to_string())),
+    }
+}
+
+impl Member {
+    pub(super) fn new(
+        config: &EngineConfig,
+        link: Option<Arc<GroupLink>>,
+        process: Option<Arc<EngineProcess>>,
+    ) -> Self {
         let scan_interval = SCAN_INTERVAL.min(config.start_stall_limit() / 10);
-        let watch =
-            watch_process(config.name.clone(), Arc::clone(&link), Arc::downgrade(&process), scan_interval);
-        Self { link, _process: process, tasks: vec![AbortOnDropHandle::new(tokio::spawn(watch))] }
+        let watch = link.clone().zip(process.as_ref().map(Arc::downgrade));
+        let watch = watch.map(|(link, process)| {
+            tokio::spawn(watch_process(config.name.clone(), link, process, scan_interval))
+        });
+        Self { link, process, tasks: watch.map(AbortOnDropHandle::new).into_iter().collect() }
     }
 
     /// Begins to serve as the head, with the requests of each data-parallel rank.
     pub(super) fn serve(&mut self, traffic: Vec<Arc<Traffic>>) {
-        let link = Arc::clone(&self.link);
+        let Some(link) = self.link.clone() else { return };
         self.tasks.push(AbortOnDropHandle::new(tokio::spawn(async move {
             while link.failure().is_none() {
                 link.serve(
