@@ -1,14 +1,14 @@
-//! The link between the ranks of a group: they start together, and they fail together.
+//! The link between the members of a group: they start together, and they fail together.
 //!
 //! ```text
 //! head          sends the heartbeats, and carries out the decisions of the group monitor
-//! rank          the state of one rank, and its part in each step; the head has one too
-//! reachability  the check that the ranks reach each other on the engines' network
+//! member        the state of one member, and its part in each step; the head has one too
+//! reachability  the check that the members reach each other on the engines' network
 //! service       answers the heartbeats on a follower
 //! ```
 
 mod head;
-mod rank;
+mod member;
 mod reachability;
 mod service;
 
@@ -19,14 +19,14 @@ use std::ops::Range;
 use std::sync::atomic::{AtomicU16, Ordering::Relaxed};
 use std::sync::{Arc, Weak};
 
-use helixflow_control::RankState;
+use helixflow_control::MemberState;
 use helixflow_env::Env;
 use helixflow_model::{ClusterId, Fence, GroupAssignment, Region};
 use helixflow_proto::v1::Rendezvous;
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
-use self::rank::{Rank, RankView};
+use self::member::{Member, MemberView};
 pub use self::service::GroupGrpcService;
 use crate::host::{ShardError, ShardStatusText};
 
@@ -42,20 +42,20 @@ pub struct GroupLinks {
     cluster: ClusterId,
     /// The region of this node, and so of its groups.
     region: Region,
-    ranks: watch::Sender<BTreeMap<Fence, Weak<Rank>>>,
-    /// Ports are used in turn, so that a late rank of an earlier generation finds none that it knows.
+    members: watch::Sender<BTreeMap<Fence, Weak<Member>>>,
+    /// Ports are used in turn, so that a late member of an earlier generation finds none that it knows.
     next_port: Arc<AtomicU16>,
 }
 
-/// A rank's membership in its group. Dropping it ends the group.
+/// A member's link to its group. Dropping it ends the group.
 #[derive(Debug)]
 pub struct GroupLink {
-    rank: Arc<Rank>,
+    member: Arc<Member>,
     rendezvous: Rendezvous,
     _task: AbortOnDropHandle<()>,
 }
 
-/// A sample of a rank's engine.
+/// A sample of a member's engine.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct EngineActivity {
     /// Whether one of its processes is stopped by a signal.
@@ -68,11 +68,11 @@ impl GroupLinks {
     /// Returns the groups of a node that has none yet.
     pub fn new(env: Env, cluster: ClusterId, region: Region) -> Self {
         let next_port = Arc::new(AtomicU16::new(env.random.next_u64() as u16));
-        Self { env, cluster, region, ranks: watch::Sender::default(), next_port }
+        Self { env, cluster, region, members: watch::Sender::default(), next_port }
     }
 
-    /// Joins a group with a rank that has its weights and its GPUs, and waits until all engines may start. `host` is this node's address on
-    /// the engines' network. The head's `sequences` count for all ranks.
+    /// Joins a group with a member that has its weights and its GPUs, and waits until all engines may start. `host` is this node's address on
+    /// the engines' network. The head's `sequences` count for all members.
     pub async fn assemble(
         &self,
         fence: Fence,
@@ -84,16 +84,16 @@ impl GroupLinks {
         let listener = self.env.network.bind(SocketAddr::new(host, 0)).await;
         let listener =
             listener.map_err(|error| ShardError::transient(format!("cannot listen on {host}: {error}")))?;
-        let rank = Arc::new(Rank::new(group.clone(), listener.local_addr()));
-        self.ranks.send_modify(|ranks| {
-            ranks.retain(|_, rank| rank.strong_count() > 0);
-            ranks.insert(fence, Arc::downgrade(&rank));
+        let member = Arc::new(Member::new(group.clone(), listener.local_addr()));
+        self.members.send_modify(|members| {
+            members.retain(|_, member| member.strong_count() > 0);
+            members.insert(fence, Arc::downgrade(&member));
         });
-        notes.set(format!("waiting for {}", rank.name(0)));
+        notes.set(format!("waiting for {}", member.name(0)));
         let head = (group.rank == 0).then(|| {
-            head::Head::new(self.clone(), fence, Arc::clone(&rank), (host, sequences), notes.clone())
+            head::Head::new(self.clone(), fence, Arc::clone(&member), (host, sequences), notes.clone())
         });
-        let (own, network) = (Arc::clone(&rank), Arc::clone(&self.env.network));
+        let (own, network) = (Arc::clone(&member), Arc::clone(&self.env.network));
         let task = AbortOnDropHandle::new(tokio::spawn(async move {
             let lead = async {
                 if let Some(head) = head {
@@ -102,8 +102,8 @@ impl GroupLinks {
             };
             tokio::join!(own.run(network.as_ref(), listener), lead);
         }));
-        let rendezvous = rank.wait_for(|view| view.order.as_ref()?.rendezvous.clone()).await?;
-        Ok(GroupLink { rank, rendezvous, _task: task })
+        let rendezvous = member.wait_for(|view| view.order.as_ref()?.rendezvous.clone()).await?;
+        Ok(GroupLink { member, rendezvous, _task: task })
     }
 
     /// Returns a rendezvous on this machine, with ports that are free now.
@@ -132,65 +132,65 @@ impl GroupLink {
         &self.rendezvous
     }
 
-    /// Returns this node's rank.
-    pub fn rank(&self) -> u32 {
-        self.rank.group.rank
+    /// Returns this node's index in the group.
+    pub fn index(&self) -> u32 {
+        self.member.group.rank
     }
 
-    /// Records a sample of this rank's engine.
+    /// Records a sample of this member's engine.
     pub fn record(&self, EngineActivity { is_frozen, has_progress }: EngineActivity) {
-        self.rank.advance(if is_frozen { RankState::Frozen } else { RankState::Running });
-        self.rank.view.send_modify(|view| view.status.progress += u64::from(has_progress));
+        self.member.advance(if is_frozen { MemberState::Frozen } else { MemberState::Running });
+        self.member.view.send_modify(|view| view.status.progress += u64::from(has_progress));
     }
 
-    /// Ends the group because of this rank.
+    /// Ends the group because of this member.
     pub fn fail(&self, cause: String) {
-        self.rank.fail(cause, None);
+        self.member.fail(cause, None);
     }
 
     /// Tells the followers that the group has generated, whether it has requests now, and how much it has computed. Only for the head.
     pub fn serve(&self, is_busy: bool, steps: u64) {
-        self.rank.view.send_modify(|view| view.work = Some((is_busy, steps)));
+        self.member.view.send_modify(|view| view.work = Some((is_busy, steps)));
     }
 
     /// Returns how much the group has computed, according to the head.
     pub fn steps(&self) -> u64 {
-        self.rank.view.borrow().order.as_ref().map_or(0, |order| order.steps)
+        self.member.view.borrow().order.as_ref().map_or(0, |order| order.steps)
     }
 
     /// Returns a receiver that changes while the head has requests.
     pub fn requests(&self) -> watch::Receiver<()> {
-        self.rank.requests.subscribe()
+        self.member.requests.subscribe()
     }
 
     /// Returns why the group has ended; `None` while it runs.
     pub fn failure(&self) -> Option<ShardError> {
-        self.rank.view.borrow().failure.clone()
+        self.member.view.borrow().failure.clone()
     }
 
     /// Waits until the group has ended.
     pub async fn failed(&self) -> ShardError {
-        let Err(error) = self.rank.wait_for(|_| None::<std::convert::Infallible>).await;
+        let Err(error) = self.member.wait_for(|_| None::<std::convert::Infallible>).await;
         error
     }
 
-    /// Returns whether a rank may be lost. Only the head knows.
+    /// Returns whether a member may be lost. Only the head knows.
     pub fn is_suspect(&self) -> bool {
-        self.rank.view.borrow().is_suspect
+        self.member.view.borrow().is_suspect
     }
 
     /// Returns a count that rises while any engine of the group makes progress with its start. Only the head knows.
     pub fn progress(&self) -> u64 {
-        self.rank.view.borrow().group_progress
+        self.member.view.borrow().group_progress
     }
 
-    /// Blames a start that has stalled on the rank that fell silent first.
+    /// Blames a start that has stalled on the member that fell silent first.
     pub fn blame_stall(&self, error: ShardError) -> ShardError {
-        let least_active = self.rank.view.borrow().least_active;
+        let least_active = self.member.view.borrow().least_active;
         if least_active > 0 {
-            self.rank.fail(
-                format!("{} has not joined: {error}", self.rank.name(least_active)),
-                self.rank.node(least_active),
+            self.member.fail(
+                format!("{} has not joined: {error}", self.member.name(least_active)),
+                self.member.node(least_active),
             );
         }
         self.failure().unwrap_or(error)
@@ -198,19 +198,19 @@ impl GroupLink {
 
     /// Returns whether the head has generated a token.
     pub fn is_serving(&self) -> bool {
-        self.rank.view.borrow().is_serving()
+        self.member.view.borrow().is_serving()
     }
 
     /// Waits until it has.
     pub async fn wait_until_serving(&self) -> Result<(), ShardError> {
-        self.rank.wait_for(|view| view.is_serving().then_some(())).await
+        self.member.wait_for(|view| view.is_serving().then_some(())).await
     }
 
     /// Waits until the head has finished its requests, or the group has ended.
     pub async fn wait_until_idle(&self) {
-        self.rank.view.send_modify(|view| view.idle_heartbeats = 0);
-        let is_idle = |view: &RankView| (view.idle_heartbeats >= IDLE_HEARTBEATS).then_some(());
+        self.member.view.send_modify(|view| view.idle_heartbeats = 0);
+        let is_idle = |view: &MemberView| (view.idle_heartbeats >= IDLE_HEARTBEATS).then_some(());
         // A group that has ended has no requests.
-        let _ = self.rank.wait_for(is_idle).await;
+        let _ = self.member.wait_for(is_idle).await;
     }
 }

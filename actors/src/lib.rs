@@ -12,7 +12,7 @@
 //! Links and membership are plain tasks, the others are ractor actors; all are restarted within a budget. State that
 //! others read is published as a latest value ([`tokio::sync::watch`]): readings, shards and reports are never queued.
 //! Inference passes through no mailbox. A [`ShardHost`] fetches and computes weights, a [`Gpu`] talks to a device.
-//! A [`GroupLink`] ties the ranks of a replica on several nodes together.
+//! A [`GroupLink`] ties the members of a replica on several nodes together.
 //! The [`ActorTree`] shows at any time what each actor does.
 
 mod certificate;

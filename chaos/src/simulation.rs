@@ -16,9 +16,9 @@ mod cluster;
 mod crash;
 mod gpus;
 mod machine;
+mod member;
 mod node;
 mod panics;
-mod rank;
 mod schedule;
 mod states;
 #[cfg(test)]

@@ -200,7 +200,7 @@ fn set_shortfall(Shortfall { model, missing, reason, .. }: &Shortfall) {
         ShortfallReason::OutsideRegions => "outside-regions",
         ShortfallReason::WrongLabels => "wrong-labels",
         ShortfallReason::NoFurtherNode => "no-further-node",
-        ShortfallReason::CannotRunRanks | ShortfallReason::TooFewNodes { .. } => "too-few-nodes",
+        ShortfallReason::CannotRunGroups | ShortfallReason::TooFewNodes { .. } => "too-few-nodes",
         ShortfallReason::Unreachable => "unreachable",
         ShortfallReason::FailedEverywhere => "failed-everywhere",
         ShortfallReason::NoSuchGpu { .. } | ShortfallReason::NeedsCpu => "no-such-board",

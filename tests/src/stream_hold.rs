@@ -1,7 +1,7 @@
 //! Holds the streams of a test cluster in the middle of their answers until a fault has happened.
 //!
 //! A client that has read ten tokens cannot tell how many the node has sent, so a kill at that point may miss the stream. The nodes' side
-//! is `node/src/shard/stream_hold.rs`.
+//! is `node/src/shard/response/stream_hold.rs`.
 #![expect(clippy::disallowed_methods, reason = "a test controls real processes through real files")]
 
 use std::collections::BTreeSet;

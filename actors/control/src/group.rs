@@ -1,34 +1,34 @@
-//! The head's view of a group: when its ranks take the next step, and when the group has failed.
+//! The head's view of a group: when its members take the next step, and when the group has failed.
 //!
-//! An engine does not notice the loss of a rank: it stays healthy, and its requests hang. A restart takes up to half an hour, so there are
+//! An engine does not notice the loss of a member: it stays healthy, and its requests hang. A restart takes up to half an hour, so there are
 //! two thresholds. After a short silence the group is suspect and its stalled streams move, and only a long one ends it.
 
 use std::time::Duration;
 
-/// The silence of a rank after which a started group ends.
+/// The silence of a member after which a started group ends.
 pub const GROUP_LOSS_TIMEOUT: Duration = Duration::from_secs(10);
 /// The silence after which a group is suspect: four heartbeats.
 const SUSPECT_AFTER: Duration = Duration::from_secs(1);
 /// The limit for a silence before the engines start. The other node may not have received the generation yet.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
-/// The limit for a rank that prepares and reports no change. A download reports each of its steps.
+/// The limit for a member that prepares and reports no change. A download reports each of its steps.
 const PREPARE_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// The steps of a group, in their order.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum GroupStep {
-    /// The ranks fetch their weights and wait for their GPUs.
+    /// The members fetch their weights and wait for their GPUs.
     #[default]
     Gather,
-    /// Each rank connects to all others.
+    /// Each member connects to all others.
     Check,
     /// The engines start, and then serve.
     Start,
 }
 
-/// The state of a rank, in the order of a start.
+/// The state of a member, in the order of a start.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub enum RankState {
+pub enum MemberState {
     /// Its node does not answer, or does not know this generation.
     #[default]
     Absent,
@@ -36,7 +36,7 @@ pub enum RankState {
     Preparing,
     /// It has both.
     Waiting,
-    /// It has reached all other ranks.
+    /// It has reached all other members.
     Checked,
     /// Its engine has been started.
     Running,
@@ -46,18 +46,18 @@ pub enum RankState {
     Ended,
 }
 
-/// The answer of a rank to a heartbeat.
+/// The answer of a member to a heartbeat.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct RankStatus {
+pub struct GroupMemberStatus {
     /// Its state.
-    pub state: RankState,
+    pub state: MemberState,
     /// Its activity while it prepares, or the cause of its absence or its end.
     pub detail: String,
     /// A count that rises while its engine starts.
     pub progress: u64,
 }
 
-/// The rank that has ended a group, and how.
+/// The member that has ended a group, and how.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum GroupFailure {
     /// It has reported its end, with this cause.
@@ -73,10 +73,10 @@ pub enum GroupFailure {
 }
 
 #[derive(Clone, Debug)]
-struct Member {
-    status: RankStatus,
+struct MemberHistory {
+    status: GroupMemberStatus,
     /// The furthest state that it has reached.
-    furthest: RankState,
+    furthest: MemberState,
     /// The time of its last answer that was neither absent nor frozen.
     heard: Duration,
     /// The time of the last change of its status.
@@ -85,52 +85,52 @@ struct Member {
     progressed: Duration,
 }
 
-/// Follows the ranks of one start, the head's own included. Times count from the creation of the monitor.
+/// Follows the members of one start, the head's own included. Times count from the creation of the monitor.
 #[derive(Clone, Debug)]
 pub struct GroupMonitor {
-    members: Vec<Member>,
+    members: Vec<MemberHistory>,
     step: GroupStep,
 }
 
 impl GroupMonitor {
-    /// Returns the monitor of a group with this many ranks.
-    pub fn new(ranks: usize) -> Self {
+    /// Returns the monitor of a group with this many members.
+    pub fn new(size: usize) -> Self {
         let (status, furthest, heard, changed, progressed) = Default::default();
         Self {
-            members: vec![Member { status, furthest, heard, changed, progressed }; ranks],
+            members: vec![MemberHistory { status, furthest, heard, changed, progressed }; size],
             step: GroupStep::Gather,
         }
     }
 
-    /// Records the answer of a rank, and takes the next step once all ranks are ready for it.
-    pub fn record(&mut self, rank: usize, status: RankStatus, now: Duration) {
-        let Some(member) = self.members.get_mut(rank) else { return };
-        if !matches!(status.state, RankState::Absent | RankState::Frozen) {
+    /// Records the answer of a member, and takes the next step once all members are ready for it.
+    pub fn record(&mut self, index: usize, status: GroupMemberStatus, now: Duration) {
+        let Some(member) = self.members.get_mut(index) else { return };
+        if !matches!(status.state, MemberState::Absent | MemberState::Frozen) {
             member.heard = now;
         }
         if status.progress > member.status.progress {
             member.progressed = now;
         }
-        let status = RankStatus { progress: status.progress.max(member.status.progress), ..status };
+        let status = GroupMemberStatus { progress: status.progress.max(member.status.progress), ..status };
         member.changed = if status == member.status { member.changed } else { now };
-        member.furthest = member.furthest.max(status.state.min(RankState::Running));
+        member.furthest = member.furthest.max(status.state.min(MemberState::Running));
         member.status = status;
         let all_are = |state| self.members.iter().all(|member| member.status.state == state);
         self.step = match self.step {
-            GroupStep::Gather if all_are(RankState::Waiting) => GroupStep::Check,
-            GroupStep::Check if all_are(RankState::Checked) => GroupStep::Start,
+            GroupStep::Gather if all_are(MemberState::Waiting) => GroupStep::Check,
+            GroupStep::Check if all_are(MemberState::Checked) => GroupStep::Start,
             step => step,
         };
     }
 
-    /// Returns the step that the ranks are to take.
+    /// Returns the step that the members are to take.
     pub const fn step(&self) -> GroupStep {
         self.step
     }
 
-    /// Returns the first rank that the next step waits for, with its status.
-    pub fn awaited(&self) -> Option<(usize, &RankStatus)> {
-        let needed = if self.step == GroupStep::Gather { RankState::Waiting } else { RankState::Checked };
+    /// Returns the first member that the next step waits for, with its status.
+    pub fn awaited(&self) -> Option<(usize, &GroupMemberStatus)> {
+        let needed = if self.step == GroupStep::Gather { MemberState::Waiting } else { MemberState::Checked };
         self.members.iter().map(|member| &member.status).enumerate().find(|(_, status)| status.state < needed)
     }
 
@@ -139,33 +139,33 @@ impl GroupMonitor {
         self.members.iter().map(|member| member.status.progress).fold(0, u64::saturating_add)
     }
 
-    /// Returns the rank whose engine fell silent first. If a start stalls, the others are probably waiting for it.
+    /// Returns the member whose engine fell silent first. If a start stalls, the others are probably waiting for it.
     pub fn least_active(&self) -> usize {
-        (0..self.members.len()).min_by_key(|rank| self.members[*rank].progressed).unwrap_or(0)
+        (0..self.members.len()).min_by_key(|index| self.members[*index].progressed).unwrap_or(0)
     }
 
-    /// Returns whether a rank may be lost.
+    /// Returns whether a member may be lost.
     pub fn is_suspect(&self, now: Duration) -> bool {
-        let is_silent = |member: &Member| now.saturating_sub(member.heard) >= SUSPECT_AFTER;
+        let is_silent = |member: &MemberHistory| now.saturating_sub(member.heard) >= SUSPECT_AFTER;
         self.step == GroupStep::Start && self.members.iter().any(is_silent)
     }
 
     /// Returns why the group has failed. A follower is named before the head, whose engine often exits because of it.
     pub fn failure(&self, now: Duration) -> Option<GroupFailure> {
         let limit = if self.step == GroupStep::Start { GROUP_LOSS_TIMEOUT } else { JOIN_TIMEOUT };
-        self.members.iter().enumerate().rev().find_map(|(rank, member)| {
-            let (RankStatus { state, detail, .. }, is_silent) =
+        self.members.iter().enumerate().rev().find_map(|(index, member)| {
+            let (GroupMemberStatus { state, detail, .. }, is_silent) =
                 (&member.status, now.saturating_sub(member.heard) >= limit);
             Some(match state {
-                RankState::Ended => GroupFailure::Ended(rank, detail.clone()),
-                RankState::Frozen if is_silent => GroupFailure::Frozen(rank, limit),
-                _ if is_silent => GroupFailure::Unreachable(rank, limit, detail.clone()),
-                RankState::Absent => return None,
+                MemberState::Ended => GroupFailure::Ended(index, detail.clone()),
+                MemberState::Frozen if is_silent => GroupFailure::Frozen(index, limit),
+                _ if is_silent => GroupFailure::Unreachable(index, limit, detail.clone()),
+                MemberState::Absent => return None,
                 _ if self.step > GroupStep::Gather && *state < member.furthest => {
-                    GroupFailure::Restarted(rank)
+                    GroupFailure::Restarted(index)
                 }
-                RankState::Preparing if now.saturating_sub(member.changed) >= PREPARE_TIMEOUT => {
-                    GroupFailure::Stuck(rank, PREPARE_TIMEOUT, detail.clone())
+                MemberState::Preparing if now.saturating_sub(member.changed) >= PREPARE_TIMEOUT => {
+                    GroupFailure::Stuck(index, PREPARE_TIMEOUT, detail.clone())
                 }
                 _ => return None,
             })

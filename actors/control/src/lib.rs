@@ -35,7 +35,7 @@ pub use gpu::{
     ACTIVE_READ_INTERVAL, ClockLimitMethod, DriverState, GpuActivity, GpuControl, GpuWork, READING_DEADLINE,
     ReadingOutcome, used_memory,
 };
-pub use group::{GROUP_LOSS_TIMEOUT, GroupFailure, GroupMonitor, GroupStep, RankState, RankStatus};
+pub use group::{GROUP_LOSS_TIMEOUT, GroupFailure, GroupMemberStatus, GroupMonitor, GroupStep, MemberState};
 pub use lifecycle::{Lifecycle, LifecycleAction, LifecycleEvent, RetryPolicy, ShardRole, Stage};
 pub use load::LoadEstimate;
 pub use power_limiter::{PowerLimiter, PowerSample, PoweredReplica};

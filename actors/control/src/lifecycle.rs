@@ -30,7 +30,7 @@ pub enum Stage {
     Backoff,
     /// No actor runs: the shard failed too often, or in a way that a restart does not cure.
     Failed,
-    /// No actor runs: the shard is a rank that has ended. The coordinators start all ranks again under a new generation.
+    /// No actor runs: the shard is a member that has ended. The coordinators start all members again under a new generation.
     AwaitsGeneration,
     /// The shard has been removed.
     Removed,
@@ -41,9 +41,9 @@ pub enum Stage {
 pub enum ShardRole {
     /// It restarts by itself.
     Independent,
-    /// Rank 0 of a group. Its restart budget counts the failures of all ranks.
+    /// The first member of a group. Its restart budget counts the failures of all members.
     Head,
-    /// Another rank of a group.
+    /// Another member of a group.
     Follower,
 }
 
@@ -104,7 +104,7 @@ pub struct Lifecycle {
     /// The number of starts since the shard was last ready that have failed, and their total duration.
     failed_starts: (u32, Duration),
     role: ShardRole,
-    /// Whether it is a rank that has begun to load, which it does once in a generation.
+    /// Whether it is a member that has begun to load, which it does once in a generation.
     is_spent: bool,
 }
 

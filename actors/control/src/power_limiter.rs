@@ -42,7 +42,7 @@ pub struct PowerSample {
 pub struct PoweredReplica {
     /// The indices of its GPUs.
     pub gpus: BTreeSet<usize>,
-    /// Its id, if it has ranks on other nodes too.
+    /// The replica's id, if it has members on other nodes too.
     pub group: Option<ReplicaId>,
     /// The priority of its deployment.
     pub priority: i32,

@@ -1,4 +1,4 @@
-//! The check that the ranks reach each other. Without it, a wrong interface or a firewall shows as a start that hangs for minutes.
+//! The check that the members reach each other. Without it, a wrong interface or a firewall shows as a start that hangs for minutes.
 
 use std::io;
 use std::time::Duration;
@@ -24,7 +24,7 @@ pub(super) async fn first_unreachable(
         Some(format!("{address}: {error}"))
     };
     let errors = join_all(addresses.iter().map(connect)).await;
-    errors.into_iter().enumerate().find_map(|(rank, error)| Some((rank, error?)))
+    errors.into_iter().enumerate().find_map(|(index, error)| Some((index, error?)))
 }
 
 /// Accepts and closes connections for ever.

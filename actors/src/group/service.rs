@@ -3,7 +3,7 @@
 use helixflow_model::{Fence, ShardPhase};
 use helixflow_proto::error::{Reason, invalid_argument, status};
 use helixflow_proto::v1::group_service_server::GroupService;
-use helixflow_proto::v1::{GroupOrder, RankState, RankStatus};
+use helixflow_proto::v1::{self, GroupOrder};
 use tokio::sync::watch;
 use tonic::{Request, Response, Status};
 
@@ -15,23 +15,23 @@ use crate::{RunningShard, ShardTable};
 pub struct GroupGrpcService<R> {
     /// The groups of the node.
     pub links: GroupLinks,
-    /// Its shards, which tell about a rank before it has joined and after it has ended.
+    /// Its shards, which tell about a member before it has joined and after it has ended.
     pub shards: watch::Receiver<ShardTable<R>>,
 }
 
 #[tonic::async_trait]
 impl<R: RunningShard> GroupService for GroupGrpcService<R> {
-    async fn sync(&self, request: Request<GroupOrder>) -> Result<Response<RankStatus>, Status> {
+    async fn sync(&self, request: Request<GroupOrder>) -> Result<Response<v1::RankStatus>, Status> {
         let order = request.into_inner();
         let fence: Fence =
             order.fence.ok_or_else(|| invalid_argument("fence", "the fence is missing"))?.into();
-        let answer = |state: RankState, detail: String| RankStatus {
+        let answer = |state: v1::RankState, detail: String| v1::RankStatus {
             state: state.into(),
             detail,
-            ..RankStatus::default()
+            ..v1::RankStatus::default()
         };
-        let absent = || answer(RankState::Absent, "it has not been assigned this generation".to_owned());
-        let (shards, rank) = (self.shards.borrow(), self.links.ranks.borrow().get(&fence).cloned());
+        let absent = || answer(v1::RankState::Absent, "it has not been assigned this generation".to_owned());
+        let (shards, member) = (self.shards.borrow(), self.links.members.borrow().get(&fence).cloned());
         let Some(slot) = shards.get(&fence.replica) else { return Ok(Response::new(absent())) };
         let (own, report) = (slot.desired.fence().generation, slot.rank.unwrap_or_default());
         if own > fence.generation {
@@ -40,18 +40,18 @@ impl<R: RunningShard> GroupService for GroupGrpcService<R> {
                 format!("{} is at generation {own} there", fence.replica),
             ));
         }
-        Ok(Response::new(match rank {
+        Ok(Response::new(match member {
             _ if own < fence.generation && slot.phase == ShardPhase::Draining => {
-                answer(RankState::Preparing, "finishing the previous generation".to_owned())
+                answer(v1::RankState::Preparing, "finishing the previous generation".to_owned())
             }
             _ if own < fence.generation => absent(),
-            _ if report.awaits_generation || slot.phase == ShardPhase::Failed => RankStatus {
+            _ if report.awaits_generation || slot.phase == ShardPhase::Failed => v1::RankStatus {
                 blamed: report.blamed.map(|node| node.0),
-                ..answer(RankState::Ended, slot.failures.last_error.clone())
+                ..answer(v1::RankState::Ended, slot.failures.last_error.clone())
             },
-            // The slot of a rank that has just ended follows in a moment.
-            Some(rank) => rank.upgrade().map_or_else(absent, |rank| rank.receive(order)),
-            None => answer(RankState::Preparing, slot.status_text.latest()),
+            // The slot of a member that has just ended follows in a moment.
+            Some(member) => member.upgrade().map_or_else(absent, |member| member.receive(order)),
+            None => answer(v1::RankState::Preparing, slot.status_text.latest()),
         }))
     }
 }

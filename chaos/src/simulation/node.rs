@@ -31,7 +31,7 @@ use tonic::{Request, Response, Status};
 use super::PlantedBug;
 use super::gpus::{self, Engine, Engines};
 use super::machine::{CLUSTER, Machine, ProcessError, World};
-use super::rank::SimulatedRank;
+use super::member::SimulatedMember;
 use super::schedule::MEMORY_MIB;
 
 const LOAD_TIME: Duration = Duration::from_secs(2);
@@ -118,16 +118,16 @@ impl ShardHost for Host {
             self.world.gpu_conflicts.lock().push(desired.fence());
         }
         let streams = watch::Sender::new(());
-        let rank =
-            SimulatedRank::start(&self.links, &desired.replica, LOAD_TIME, streams.clone(), notes).await?;
-        if rank.is_none() {
+        let member =
+            SimulatedMember::start(&self.links, &desired.replica, LOAD_TIME, streams.clone(), notes).await?;
+        if member.is_none() {
             sleep(LOAD_TIME).await;
         }
         Ok(Shard {
             assignment: desired.replica.clone(),
             _engine: engine,
             streams,
-            rank,
+            member,
             requests: watch::Sender::new(()),
         })
     }
@@ -136,7 +136,7 @@ impl ShardHost for Host {
 struct Shard {
     assignment: ShardAssignment,
     _engine: Engine,
-    rank: Option<SimulatedRank>,
+    member: Option<SimulatedMember>,
     /// Each stream holds a receiver.
     streams: watch::Sender<()>,
     requests: watch::Sender<()>,
@@ -165,11 +165,11 @@ impl RunningShard for Shard {
     }
 
     async fn check(&self) -> Result<(), ShardError> {
-        self.rank.as_ref().and_then(|rank| rank.link.failure()).map_or(Ok(()), Err)
+        self.member.as_ref().and_then(|member| member.link.failure()).map_or(Ok(()), Err)
     }
 
     async fn wait_until_idle(&self) {
-        match self.rank.as_ref().filter(|rank| rank.link.rank() > 0) {
+        match self.member.as_ref().filter(|member| member.link.index() > 0) {
             Some(follower) => follower.link.wait_until_idle().await,
             None => self.streams.closed().await,
         }
@@ -240,7 +240,7 @@ impl ShardService for Service {
         let mut events: Vec<_> = shard.answer(request, self.world.bug).into_iter().map(Some).collect();
         // One heartbeat tells the gateway that silence means a loss.
         events.insert(1, None);
-        let link = shard.rank.as_ref().map(|rank| Arc::downgrade(&rank.link));
+        let link = shard.member.as_ref().map(|member| Arc::downgrade(&member.link));
         let send = async |(mut events, running): (std::vec::IntoIter<Option<Event>>, watch::Receiver<()>)| {
             let event = events.next()?;
             if matches!(event, Some(Event::Chunk(_))) {
@@ -248,10 +248,10 @@ impl ShardService for Service {
             }
             Some((GenerateResponse { event }, (events, running)))
         };
-        // A group computes nothing without all its ranks.
+        // A group computes nothing without all its members.
         let unless_lost = move |response| match link.as_ref().map(Weak::upgrade) {
             Some(link) if link.as_ref().is_none_or(|link| link.is_suspect() || link.failure().is_some()) => {
-                Err(status(Reason::NoReplica, "a rank of the replica does not answer"))
+                Err(status(Reason::NoReplica, "a member of the replica does not answer"))
             }
             _ => Ok(response),
         };

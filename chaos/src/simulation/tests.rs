@@ -76,7 +76,7 @@ fn each_planted_bug_is_found() {
     }
 }
 
-/// Whichever nodes the groups are on, their ranks lose power, are cut off and crash again and again.
+/// Whichever nodes the groups are on, their members lose power, are cut off and crash again and again.
 #[test]
 fn groups_start_again_after_each_fault_and_use_no_gpu_twice() {
     let fault = |at_s, for_s, kind| Fault { at_s, for_s, kind, target: FaultTarget::Node };

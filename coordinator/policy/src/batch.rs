@@ -11,7 +11,7 @@ const DEFAULT_SEQUENCES: u32 = 16;
 const LOOK_AHEAD: u32 = 8;
 /// The time for which a report may still count a request that has ended.
 const REPORT_LAG: Duration = Duration::from_secs(2);
-/// The time after another request in which more are expected, as between the turns of an agent.
+/// Batches stay throttled this long after an interactive request, to cover the pauses between an agent's turns.
 const QUIET_TIME: Duration = Duration::from_secs(10);
 
 /// The estimates for a batch without any answer.

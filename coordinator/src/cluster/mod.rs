@@ -9,6 +9,7 @@ mod changes;
 mod demand;
 mod deployments;
 mod freshness;
+mod join;
 mod leader_plan;
 mod member;
 mod members;

@@ -1,28 +1,20 @@
-//! ClusterService handlers: each validates its request, writes through the Raft log and responds.
+//! ClusterService handlers: each reads its request, calls the module of its subject, and responds.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use helixflow_env::WallClock;
-use helixflow_env::net::check_advertised;
 use helixflow_gateway::telemetry::{NodeReports, Telemetry};
-use helixflow_model::{
-    Bytes, ClusterId, CoordinatorId, GpuTraits, Incarnation, NodeId, NodeInventory, Region,
-};
-use helixflow_policy::failover::{Advice, Claimant};
-use helixflow_policy::state::{
-    Capacity, ClusterState, Command, CommandOutcome, CommandRefusal, MAX_COORDINATORS, NodeUuid, SESSION_TTL,
-    Voting,
-};
-use helixflow_proto::compatibility::refuse_outdated;
+use helixflow_model::{ClusterId, CoordinatorId, NodeId, Region};
+use helixflow_policy::failover::Advice;
+use helixflow_policy::state::{ClusterState, Command, CommandOutcome, CommandRefusal, SESSION_TTL, Voting};
 use helixflow_proto::context::CallContext;
 use helixflow_proto::error::{Reason, invalid_argument, status};
 use helixflow_proto::v1::cluster_service_server::ClusterService;
 use helixflow_proto::v1::{
-    self, AddCoordinatorProgress, AddCoordinatorRequest, AddModelRequest, AddModelResponse, BackupChunk,
+    AddCoordinatorProgress, AddCoordinatorRequest, AddModelRequest, AddModelResponse, BackupChunk,
     BackupRequest, BootstrapRequest, BootstrapResponse, GetTenantRequest, GetTenantResponse, JoinNodeRequest,
     JoinNodeResponse, ListCoordinatorsRequest, ListCoordinatorsResponse, ListKeysRequest, ListKeysResponse,
     ListTenantsRequest, ListTenantsResponse, NodePart, OpenSessionRequest, OpenSessionResponse, PlanRequest,
@@ -35,7 +27,7 @@ use helixflow_proto::v1::{
     SetTrafficRequest, SetTrafficResponse, StatusRequest, StatusResponse, TransferLeaderRequest,
     TransferLeaderResponse, WatchNodeRequest,
 };
-use helixflow_raft::{AppliedWrite, Consistency, CoordinatorIdentity, Handle, ProposeError};
+use helixflow_raft::{Consistency, Handle};
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
@@ -46,22 +38,19 @@ use tracing::Instrument;
 use super::backup;
 use super::changes;
 use super::freshness::{self, freshness, millis};
+use super::join;
 use super::leader_plan::LeaderPlan;
-use super::member::to_wire;
 use super::members;
 use super::status::Sources;
 use super::tenants;
 use super::warnings::{node_warnings, storage_warnings, warnings};
 use super::watch::{desired_states, quorum_lost};
-use super::writes::{check_outcome, context, unexpected_outcome, validate, write_id};
-use crate::certificates::{check_node, check_region, is_shared};
+use super::writes::{self, context, unexpected_outcome};
+use crate::certificates::check_node;
 use crate::operations::StorageMonitor;
-use crate::telemetry::refuse_duplicate;
 
 /// Progress messages of an addition that may wait to be read.
 const PROGRESS_BUFFER: usize = 4;
-/// The incarnation of a new cluster.
-const FIRST_INCARNATION: Incarnation = Incarnation(1);
 
 /// Serves operators and nodes.
 pub(crate) struct Service {
@@ -114,83 +103,9 @@ impl Service {
         Self { storage: Some(storage), ..self }
     }
 
-    /// Refuses a process that would displace a running node with the same uuid.
-    fn check_unique(&self, state: &ClusterState, request: &JoinNodeRequest) -> Result<(), Status> {
-        let Some((id, known)) = request.uuid.parse().ok().and_then(|uuid| state.node_by_uuid(uuid)) else {
-            return Ok(());
-        };
-        let candidate = Claimant { address: &request.advertise, started_unix_ms: request.started_unix_ms };
-        let claim = self.telemetry.check_claim(id, &known.advertise, candidate, Instant::now());
-        claim.map_err(|duplicate| refuse_duplicate(&duplicate))
-    }
-
     /// Returns what an operator should change, as far as this coordinator knows.
     fn warnings(&self) -> Vec<String> {
         warnings(&self.state.borrow(), &self.raft.status(), *self.advice.borrow())
-    }
-
-    /// Writes a command; a refusal of the state machine is an error of the call.
-    async fn write(&self, command: Command, context: CallContext) -> Result<AppliedWrite, Status> {
-        check_outcome(self.raft.propose(command, context).await?)
-    }
-
-    /// Records the kinds of a node's GPUs and its inventory, if they have changed. Returns whether the inventory is pending.
-    async fn describe_node(
-        &self,
-        node: NodeId,
-        gpus: BTreeSet<GpuTraits>,
-        inventory: NodeInventory,
-        context: CallContext,
-    ) -> Result<bool, Status> {
-        let known = self.state.borrow().nodes().get(&node).cloned();
-        if !gpus.is_empty() && known.as_ref().is_none_or(|known| known.gpus != gpus) {
-            self.write_if_supported(Command::DescribeGpus { node, gpus }, context.clone()).await?;
-        }
-        let storable = self.state.borrow().storable_inventory(inventory.clone());
-        let is_partial = storable != inventory;
-        if *known.map(|known| known.inventory).unwrap_or_default() == storable {
-            return Ok(is_partial);
-        }
-        let command = Command::RegisterInventory { node, inventory: storable };
-        Ok(!self.write_if_supported(command, context).await? || is_partial)
-    }
-
-    /// Writes a command about a node, or returns false if a coordinator could not read it. That is no reason to refuse the node: models
-    /// with requirements wait until the coordinator is upgraded.
-    async fn write_if_supported(&self, command: Command, context: CallContext) -> Result<bool, Status> {
-        match self.raft.propose(command, context).await {
-            Ok(applied) => check_outcome(applied).map(|_| true),
-            Err(error @ ProposeError::LevelTooLow { .. }) => {
-                tracing::debug!(%error, "a node's GPUs are not recorded yet");
-                Ok(false)
-            }
-            Err(error) => Err(error.into()),
-        }
-    }
-
-    /// Writes a command that passes the validation of deployments. Other refusals are left to the write, which may be a repeated one.
-    async fn change_model(
-        &self,
-        write: Option<v1::WriteId>,
-        command: Command,
-        context: CallContext,
-    ) -> Result<AppliedWrite, Status> {
-        let state = self.raft.read(Consistency::Confirmed, context.clone()).await?.state;
-        validate(&mut ClusterState::clone(&state), command.clone())?;
-        self.write_once(write, command, context).await
-    }
-
-    /// Writes a command; exactly once if the request has a write id.
-    async fn write_once(
-        &self,
-        write: Option<v1::WriteId>,
-        command: Command,
-        context: CallContext,
-    ) -> Result<AppliedWrite, Status> {
-        match write {
-            Some(write) => check_outcome(self.raft.propose_once(write_id(write)?, command, context).await?),
-            None => self.write(command, context).await,
-        }
     }
 }
 
@@ -200,24 +115,9 @@ impl ClusterService for Service {
         &self,
         request: Request<BootstrapRequest>,
     ) -> Result<Response<BootstrapResponse>, Status> {
-        let context = context(&request)?;
-        let BootstrapRequest { raft } = request.into_inner();
-        if raft.is_empty() || raft.len() > MAX_COORDINATORS {
-            let found = raft.len();
-            return Err(invalid_argument(
-                "raft",
-                format!("raft: {found} addresses; give 1 to {MAX_COORDINATORS}"),
-            ));
-        }
-        let members = self.raft.bootstrap(raft).await?;
-        let cluster = self.cluster.clone();
-        self.write(Command::Bootstrap { cluster, incarnation: FIRST_INCARNATION }, context.clone()).await?;
-        for CoordinatorIdentity { id, registration, .. } in &members {
-            let register = Command::RegisterCoordinator { id: *id, coordinator: registration.clone() };
-            self.write(register, context.clone()).await?;
-        }
-        let members = members.iter().map(|member| to_wire(member.id, Some(&member.registration), ""));
-        Ok(Response::new(BootstrapResponse { members: members.collect() }))
+        let (context, request) = split(request)?;
+        let members = members::bootstrap(&self.raft, self.cluster.clone(), request.raft, context).await?;
+        Ok(Response::new(BootstrapResponse { members }))
     }
 
     async fn status(&self, request: Request<StatusRequest>) -> Result<Response<StatusResponse>, Status> {
@@ -256,26 +156,8 @@ impl ClusterService for Service {
         &self,
         request: Request<JoinNodeRequest>,
     ) -> Result<Response<JoinNodeResponse>, Status> {
-        let context = context(&request)?;
-        let request = request.into_inner();
-        // A lagging coordinator may not know yet that the node of a shared certificate belongs to another region.
-        let state = if is_shared(&context.peer) {
-            self.raft.read(Consistency::Confirmed, context.clone()).await?.state
-        } else {
-            self.state.borrow().clone()
-        };
-        check_node(&context.peer, &request.uuid, &state)?;
-        check_region(&context.peer, &request.region)?;
-        self.check_unique(&state, &request)?;
-        let JoinCommands { join, gpus, inventory } = join_commands(request)?;
-        let applied = self.write(join, context.clone()).await?;
-        match applied.outcome {
-            CommandOutcome::Joined { node } => {
-                let inventory_pending = self.describe_node(node, gpus, inventory, context).await?;
-                Ok(Response::new(JoinNodeResponse { node: node.0, epoch: applied.index, inventory_pending }))
-            }
-            other => Err(unexpected_outcome(&other)),
-        }
+        let (context, request) = split(request)?;
+        Ok(Response::new(join::join(&self.raft, &self.telemetry, request, context).await?))
     }
 
     type WatchNodeStream = BoxStream<'static, Result<NodePart, Status>>;
@@ -303,9 +185,9 @@ impl ClusterService for Service {
         &self,
         request: Request<AddModelRequest>,
     ) -> Result<Response<AddModelResponse>, Status> {
-        let context = context(&request)?;
-        let request = request.into_inner();
-        let applied = self.change_model(request.write, changes::add_model(request)?, context).await?;
+        let (context, request) = split(request)?;
+        let applied =
+            writes::change_model(&self.raft, request.write, changes::add_model(request)?, context).await?;
         Ok(Response::new(AddModelResponse { epoch: applied.index }))
     }
 
@@ -313,9 +195,9 @@ impl ClusterService for Service {
         &self,
         request: Request<ScaleModelRequest>,
     ) -> Result<Response<ScaleModelResponse>, Status> {
-        let context = context(&request)?;
-        let request = request.into_inner();
-        let applied = self.change_model(request.write, changes::scale_model(request)?, context).await?;
+        let (context, request) = split(request)?;
+        let applied =
+            writes::change_model(&self.raft, request.write, changes::scale_model(request)?, context).await?;
         Ok(Response::new(ScaleModelResponse { epoch: applied.index }))
     }
 
@@ -323,9 +205,9 @@ impl ClusterService for Service {
         &self,
         request: Request<RemoveModelRequest>,
     ) -> Result<Response<RemoveModelResponse>, Status> {
-        let context = context(&request)?;
-        let request = request.into_inner();
-        let applied = self.change_model(request.write, changes::remove_model(request)?, context).await?;
+        let (context, request) = split(request)?;
+        let applied =
+            writes::change_model(&self.raft, request.write, changes::remove_model(request)?, context).await?;
         Ok(Response::new(RemoveModelResponse { epoch: applied.index }))
     }
 
@@ -333,9 +215,9 @@ impl ClusterService for Service {
         &self,
         request: Request<SetTrafficRequest>,
     ) -> Result<Response<SetTrafficResponse>, Status> {
-        let context = context(&request)?;
-        let request = request.into_inner();
-        let applied = self.write_once(request.write, changes::set_traffic(request)?, context).await?;
+        let (context, request) = split(request)?;
+        let applied =
+            writes::write_once(&self.raft, request.write, changes::set_traffic(request)?, context).await?;
         Ok(Response::new(SetTrafficResponse { epoch: applied.index }))
     }
 
@@ -343,9 +225,9 @@ impl ClusterService for Service {
         &self,
         request: Request<SetSchedulingRequest>,
     ) -> Result<Response<SetSchedulingResponse>, Status> {
-        let context = context(&request)?;
-        let request = request.into_inner();
-        let applied = self.write_once(request.write, changes::set_scheduling(request)?, context).await?;
+        let (context, request) = split(request)?;
+        let applied =
+            writes::write_once(&self.raft, request.write, changes::set_scheduling(request)?, context).await?;
         Ok(Response::new(SetSchedulingResponse { epoch: applied.index }))
     }
 
@@ -353,10 +235,10 @@ impl ClusterService for Service {
         &self,
         request: Request<SetRegionStatusRequest>,
     ) -> Result<Response<SetRegionStatusResponse>, Status> {
-        let context = context(&request)?;
-        let request = request.into_inner();
-        let write = request.write;
-        let applied = self.write_once(write, changes::set_region_status(request)?, context).await?;
+        let (context, request) = split(request)?;
+        let applied =
+            writes::write_once(&self.raft, request.write, changes::set_region_status(request)?, context)
+                .await?;
         Ok(Response::new(SetRegionStatusResponse { epoch: applied.index }))
     }
 
@@ -369,7 +251,7 @@ impl ClusterService for Service {
         &self,
         request: Request<OpenSessionRequest>,
     ) -> Result<Response<OpenSessionResponse>, Status> {
-        let applied = self.write(Command::OpenSession, context(&request)?).await?;
+        let applied = writes::write(&self.raft, Command::OpenSession, context(&request)?).await?;
         match applied.outcome {
             CommandOutcome::Opened { session } => {
                 let life_ms = millis(SESSION_TTL);
@@ -383,10 +265,9 @@ impl ClusterService for Service {
         &self,
         request: Request<PutTenantRequest>,
     ) -> Result<Response<PutTenantResponse>, Status> {
-        let context = context(&request)?;
-        let request = request.into_inner();
-        let write = request.write;
-        let applied = self.write_once(write, tenants::put_tenant(request)?, context).await?;
+        let (context, request) = split(request)?;
+        let applied =
+            writes::write_once(&self.raft, request.write, tenants::put_tenant(request)?, context).await?;
         match applied.outcome {
             CommandOutcome::Put { revision } => Ok(Response::new(PutTenantResponse { revision: revision.0 })),
             other => Err(unexpected_outcome(&other)),
@@ -397,10 +278,10 @@ impl ClusterService for Service {
         &self,
         request: Request<RemoveTenantRequest>,
     ) -> Result<Response<RemoveTenantResponse>, Status> {
-        let context = context(&request)?;
-        let RemoveTenantRequest { tenant, write } = request.into_inner();
+        let (context, RemoveTenantRequest { tenant, write }) = split(request)?;
         let tenant = tenants::tenant(tenant)?;
-        let applied = self.write_once(write, Command::RemoveTenant { tenant }, context).await?;
+        let applied =
+            writes::write_once(&self.raft, write, Command::RemoveTenant { tenant }, context).await?;
         Ok(Response::new(RemoveTenantResponse { epoch: applied.index }))
     }
 
@@ -408,8 +289,7 @@ impl ClusterService for Service {
         &self,
         request: Request<GetTenantRequest>,
     ) -> Result<Response<GetTenantResponse>, Status> {
-        let context = context(&request)?;
-        let GetTenantRequest { tenant, consistency } = request.into_inner();
+        let (context, GetTenantRequest { tenant, consistency }) = split(request)?;
         let tenant = tenants::tenant(tenant)?;
         let reading =
             self.raft.read(freshness::consistency(consistency, Consistency::Confirmed)?, context).await?;
@@ -418,10 +298,9 @@ impl ClusterService for Service {
     }
 
     async fn put_key(&self, request: Request<PutKeyRequest>) -> Result<Response<PutKeyResponse>, Status> {
-        let context = context(&request)?;
-        let request = request.into_inner();
-        let write = request.write;
-        let applied = self.write_once(write, tenants::put_key(request)?, context).await?;
+        let (context, request) = split(request)?;
+        let applied =
+            writes::write_once(&self.raft, request.write, tenants::put_key(request)?, context).await?;
         Ok(Response::new(PutKeyResponse { epoch: applied.index }))
     }
 
@@ -429,10 +308,9 @@ impl ClusterService for Service {
         &self,
         request: Request<RemoveKeyRequest>,
     ) -> Result<Response<RemoveKeyResponse>, Status> {
-        let context = context(&request)?;
-        let RemoveKeyRequest { id, write } = request.into_inner();
+        let (context, RemoveKeyRequest { id, write }) = split(request)?;
         let id = tenants::key(id)?;
-        let applied = self.write_once(write, Command::RemoveKey { id }, context).await?;
+        let applied = writes::write_once(&self.raft, write, Command::RemoveKey { id }, context).await?;
         Ok(Response::new(RemoveKeyResponse { epoch: applied.index }))
     }
 
@@ -452,7 +330,7 @@ impl ClusterService for Service {
     ) -> Result<Response<RestrictTenantResponse>, Status> {
         let context = context(&request)?;
         let command = tenants::restrict(request.into_inner(), &self.raft.state().borrow())?;
-        self.write(command, context).await?;
+        writes::write(&self.raft, command, context).await?;
         Ok(Response::new(RestrictTenantResponse {}))
     }
 
@@ -461,7 +339,7 @@ impl ClusterService for Service {
         request: Request<SetQuotasRequest>,
     ) -> Result<Response<SetQuotasResponse>, Status> {
         let context = context(&request)?;
-        self.write(tenants::set_quotas(request.into_inner())?, context).await?;
+        writes::write(&self.raft, tenants::set_quotas(request.into_inner())?, context).await?;
         Ok(Response::new(SetQuotasResponse {}))
     }
 
@@ -526,7 +404,7 @@ impl ClusterService for Service {
         let regions = request.into_inner().regions.into_iter().map(Region::new);
         let regions =
             regions.collect::<Result<_, _>>().map_err(|e| invalid_argument("regions", e.to_string()))?;
-        let applied = self.write(Command::SetLeaderRegions { regions }, context).await?;
+        let applied = writes::write(&self.raft, Command::SetLeaderRegions { regions }, context).await?;
         Ok(Response::new(SetLeaderRegionsResponse { epoch: applied.index }))
     }
 
@@ -539,24 +417,6 @@ impl ClusterService for Service {
     }
 }
 
-/// What a join writes: the node, and then the kinds of its GPUs and its inventory.
-struct JoinCommands {
-    join: Command,
-    gpus: BTreeSet<GpuTraits>,
-    inventory: NodeInventory,
-}
-
-fn join_commands(request: JoinNodeRequest) -> Result<JoinCommands, Status> {
-    let JoinNodeRequest { uuid, region, advertise, memory_bytes, boards: gpus, inventory, started_unix_ms } =
-        request;
-    let uuid: NodeUuid = uuid.parse().map_err(|error| invalid_argument("uuid", format!("uuid: {error}")))?;
-    let region = Region::new(region).map_err(|error| invalid_argument("region", error.to_string()))?;
-    check_advertised(&advertise).map_err(|error| invalid_argument("advertise", error.to_string()))?;
-    if inventory.is_none() && started_unix_ms == 0 {
-        return Err(refuse_outdated(format_args!("the node at {advertise}")));
-    }
-    let capacity = Capacity { gpus: 1, memory: Bytes(memory_bytes) };
-    let gpus = gpus.into_iter().map(GpuTraits::try_from).collect::<Result<_, _>>()?;
-    let inventory = inventory.unwrap_or_default().try_into()?;
-    Ok(JoinCommands { join: Command::JoinNode { uuid, region, advertise, capacity }, gpus, inventory })
+fn split<T>(request: Request<T>) -> Result<(CallContext, T), Status> {
+    Ok((context(&request)?, request.into_inner()))
 }

@@ -8,7 +8,7 @@ use helixflow_policy::validation;
 use helixflow_proto::context::CallContext;
 use helixflow_proto::error::{Reason, invalid_argument, status};
 use helixflow_proto::v1;
-use helixflow_raft::{AppliedWrite, WRITE_DEADLINE};
+use helixflow_raft::{AppliedWrite, Consistency, Handle, WRITE_DEADLINE};
 use tokio::time::Instant;
 use tonic::{Request, Status};
 
@@ -34,6 +34,40 @@ pub(super) fn write_context(context: &CallContext) -> CallContext {
 pub(super) fn deadline_within(context: &CallContext, limit: Duration) -> Instant {
     let latest = Instant::now() + limit;
     context.deadline.map_or(latest, |deadline| deadline.min(latest))
+}
+
+/// Writes a command; a refusal of the state machine is an error of the call.
+pub(super) async fn write(
+    raft: &Handle,
+    command: Command,
+    context: CallContext,
+) -> Result<AppliedWrite, Status> {
+    check_outcome(raft.propose(command, context).await?)
+}
+
+/// Writes a command that passes the validation of deployments. Other refusals are left to the write, which may be a repeated one.
+pub(super) async fn change_model(
+    raft: &Handle,
+    id: Option<v1::WriteId>,
+    command: Command,
+    context: CallContext,
+) -> Result<AppliedWrite, Status> {
+    let state = raft.read(Consistency::Confirmed, context.clone()).await?.state;
+    validate(&mut ClusterState::clone(&state), command.clone())?;
+    write_once(raft, id, command, context).await
+}
+
+/// Writes a command; exactly once if the request has a write id.
+pub(super) async fn write_once(
+    raft: &Handle,
+    id: Option<v1::WriteId>,
+    command: Command,
+    context: CallContext,
+) -> Result<AppliedWrite, Status> {
+    match id {
+        Some(id) => check_outcome(raft.propose_once(write_id(id)?, command, context).await?),
+        None => write(raft, command, context).await,
+    }
 }
 
 /// Turns a refusal of the state machine into an error of the call.

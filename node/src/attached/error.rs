@@ -4,6 +4,9 @@ use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use helixflow_proto::error::{Reason, invalid_argument, invalid_argument_because, stall_status, status};
+use tonic::Status;
+
 use helixflow_actors::ShardError;
 use helixflow_model::GpuId;
 use serde_json::Value;
@@ -57,8 +60,8 @@ pub(super) enum EngineError {
     #[error("the replica was stopped before the request had finished; send the request again")]
     Drained,
     /// Another node of the engine's group is silent.
-    #[error("a rank of the replica does not answer; send the request again")]
-    RankLost,
+    #[error("a member of the replica does not answer; send the request again")]
+    MemberLost,
     /// The engine has stalled while it had the request.
     #[error("the engine has stalled; send the request again")]
     Stalled,
@@ -131,4 +134,59 @@ impl From<LaunchError> for ShardError {
 /// Returns the message of an error object, or all of it.
 pub(super) fn error_text(error: &Value) -> String {
     error.get("message").and_then(Value::as_str).map_or_else(|| error.to_string(), str::to_owned)
+}
+
+/// The parameters that have the same name at the engine, which may allow a smaller range.
+const PARAMETERS: [&str; 7] =
+    ["temperature", "repetition_penalty", "top_p", "top_k", "min_p", "min_tokens", "max_tokens"];
+
+/// Returns the status for the client, or for the gateway, which asks another replica. `field` is blamed for a refusal that
+/// names no parameter.
+pub(super) fn error_status(error: &EngineError, field: &str, is_continued: bool) -> Status {
+    let text = error.to_string();
+    match error {
+        // With tokens, a gateway takes a full queue for that of a client that does not read.
+        EngineError::Busy(_) if !is_continued => status(Reason::QueueFull, text),
+        EngineError::Busy(_)
+        | EngineError::Failed(_)
+        | EngineError::Stopped
+        | EngineError::MemberLost
+        | EngineError::Unauthorized
+        | EngineError::NotFound(_) => status(Reason::NoReplica, text),
+        // The replica now waits for its model, which takes an operator, so the gateway must not wait for the replica.
+        EngineError::WrongModel { .. } => status(Reason::ModelLoading, text),
+        // Another engine has accepted the request, so it is not the client's fault.
+        EngineError::Refused(_) | EngineError::Overflow(_) if is_continued => {
+            status(Reason::CannotResume, text)
+        }
+        EngineError::Refused(_) => invalid_argument(refused_parameter(&text).unwrap_or(field), text),
+        EngineError::Overflow(_) => invalid_argument_because(Reason::PromptTooLong, field, text),
+        EngineError::Drained => status(Reason::Draining, text),
+        EngineError::Incomplete => status(Reason::Internal, text),
+        EngineError::Differs { .. } | EngineError::CannotContinue(_) => status(Reason::CannotResume, text),
+        EngineError::Stalled => stall_status(Reason::NoReplica, text),
+        // Clients would repeat the request after any other kind of error.
+        EngineError::CausedStall => stall_status(Reason::InvalidParameter, text),
+    }
+}
+
+/// Returns the parameter that an engine's message, such as "temperature must be in [0, 2]", is about.
+fn refused_parameter(message: &str) -> Option<&'static str> {
+    PARAMETERS.into_iter().find(|name| message.contains(&format!("{name} must ")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_refusal_names_the_parameter_that_is_out_of_the_engines_range() {
+        for (message, parameter) in [
+            ("400 Bad Request: temperature must be in [0, 2], got 3.0.", Some("temperature")),
+            ("repetition_penalty must be in (0, 2] (1.0 = no penalty), got 3.0.", Some("repetition_penalty")),
+            ("the schema's property temperature has no type", None),
+        ] {
+            assert_eq!(refused_parameter(message), parameter);
+        }
+    }
 }

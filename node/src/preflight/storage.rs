@@ -10,7 +10,7 @@ use crate::config::NodeConfig;
 use crate::weights::FetchSettings;
 
 const SHARED_MEMORY: &str = "/dev/shm";
-/// The shared memory that the ranks of a tensor-parallel engine need. A container has 64 MiB by default.
+/// The shared memory that the workers of a tensor-parallel engine need. A container has 64 MiB by default.
 const MIN_SHARED_MEMORY: Bytes = Bytes(1 << 30);
 /// The free space below which hardly a large model fits.
 const MIN_DISK: Bytes = Bytes(100 << 30);

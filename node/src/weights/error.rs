@@ -13,9 +13,9 @@ use helixflow_model::{Bytes, ModelId};
 use http::StatusCode;
 use tonic::Code;
 
-use super::limits::OversizedFile;
-use super::selection::SelectionError;
 use super::source::InvalidSource;
+use super::source::limits::OversizedFile;
+use super::source::selection::SelectionError;
 
 /// A model's file could not be fetched.
 #[derive(Debug, thiserror::Error)]

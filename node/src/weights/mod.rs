@@ -1,7 +1,17 @@
 //! Model weights: the catalogue of known models, and the download of a model's file to this machine.
 //!
-//! [`Catalogue`] lists the models and their sources, [`fetch()`] downloads a model's files into a directory and verifies
-//! their checksums, [`local_model`] hashes a file that the user names. The engine reads the contents.
+//! Each module imports only from those above it:
+//!
+//! ```text
+//! source    a model's sources, the selection of its files, and their size limits
+//! error     the errors of a fetch
+//! settings  the hub, the proxy and the timeouts
+//! progress  progress reports
+//! disk      the weights directory: files, checksums, manifests and eviction
+//! transfer  the transfer of one file from the hub, PyPI, an object store or another node
+//! models    the catalogue, and the identity of a model's file or folder
+//! fetch     fetches all files of a model or a shard
+//! ```
 //!
 //! Files in a weights directory are named by their SHA-256:
 //!
@@ -22,60 +32,39 @@
 //! Content-addressed names allow two versions side by side, share one file between two models, and keep model names out
 //! of file names.
 
-mod cache;
-mod catalogue;
-mod checksums;
-mod downloads;
+mod disk;
 mod error;
 mod fetch;
-mod files;
-mod folder;
-mod folder_fetch;
-mod holders;
-mod http_response;
-mod hub;
-mod hub_client;
-mod hub_name;
-mod in_place;
-mod limits;
-mod local;
-mod manifest;
-mod partial_file;
-mod pip;
+mod models;
 mod progress;
-mod ranges;
-mod repository;
-mod retries;
-mod selection;
 mod settings;
-mod shard_files;
 mod source;
-mod staging;
-mod store;
-mod swarm;
-mod unlisted_folder;
+mod transfer;
 
-pub(crate) use cache::CacheDirectory;
-pub use catalogue::{Catalogue, CatalogueError};
-pub(crate) use checksums::ChecksumCache;
+pub(crate) use disk::cache::CacheDirectory;
+pub(crate) use disk::checksums::ChecksumCache;
+pub(crate) use disk::files::stored_path;
+pub(crate) use disk::in_place::EngineAccess;
+pub(crate) use disk::manifest::WeightsPin;
+pub(crate) use disk::staging::StagingFolder;
 pub use error::{FetchError, HubRefusal, InterruptionCause};
-pub use fetch::{fetch, link_by_name};
-pub(crate) use folder::{ModelFolder, SmallFiles, is_weights, manifest_sha256};
-pub(crate) use folder_fetch::{FolderCheck, weight_format};
-pub(crate) use holders::{open_stored, read_message, stored_path};
-pub(crate) use hub_client::{HubAccess, hub_access};
-pub use hub_name::{HubName, InvalidHubName};
-pub(crate) use in_place::EngineAccess;
-pub use limits::OversizedFile;
-pub(crate) use local::folder_id;
-pub use local::{ModelWeights, local_model};
-pub(crate) use manifest::WeightsPin;
+pub(crate) use fetch::WeightCache;
+pub use fetch::fetch;
+pub use fetch::fetcher::link_by_name;
+pub(crate) use fetch::folder::weight_format;
+pub(crate) use fetch::shard_files::{FolderCheck, OpenModel, ShardFiles};
+pub(crate) use fetch::swarm::DownloadBoard;
+pub use models::catalogue::{Catalogue, CatalogueError};
+pub(crate) use models::folder::{ModelFolder, SmallFiles, is_weights, manifest_sha256};
+pub use models::hub_name::{HubName, InvalidHubName};
+pub(crate) use models::local::folder_id;
+pub use models::local::{ModelWeights, local_model};
 pub use progress::{FetchProgress, FetchStage};
 pub(crate) use progress::{ProgressReporter, run_on_thread};
-pub use selection::SelectionError;
 pub use settings::{FetchLimits, FetchSettings, SecretText};
-pub(crate) use shard_files::{OpenModel, ShardFiles, WeightCache};
+pub use source::limits::OversizedFile;
+pub use source::selection::SelectionError;
 pub use source::{InvalidSource, parse_source};
-pub(crate) use staging::StagingFolder;
-pub use store::push;
-pub(crate) use swarm::DownloadBoard;
+pub(crate) use transfer::holders::{open_stored, read_message};
+pub(crate) use transfer::hub_client::{HubAccess, hub_access};
+pub use transfer::store::push;

@@ -1,4 +1,4 @@
-//! One model runs on several nodes: its ranks start together and fail together, and streams go on at another group.
+//! One model runs on several nodes: its members start together and fail together, and streams go on at another group.
 //!
 //! The stand-in engine fails as vLLM does; `vllm_runs_on_several_nodes` has the real one.
 #![expect(clippy::disallowed_methods, reason = "a test starts real processes with real files")]
@@ -22,7 +22,7 @@ pub(crate) struct Groups {
     folder: TempDir,
 }
 
-/// A replica's generation, and its nodes in the order of their ranks.
+/// A replica's generation, and its nodes with the head first.
 type Group = (u64, Vec<u64>);
 /// A fault that hits the nodes of a group.
 type Fault<'a> = &'a dyn Fn(&[u64]) -> Result<()>;
@@ -86,7 +86,7 @@ impl Groups {
         Ok(fs::write(self.folder.path().join(fault), "")?)
     }
 
-    /// Returns the groups whose ranks are all ready.
+    /// Returns the groups whose members are all ready.
     pub(crate) fn ready(&self) -> Vec<Group> {
         let status = self.cluster.status().unwrap_or_default();
         let list = |value: &Value| value.as_array().cloned().unwrap_or_default();
@@ -114,8 +114,8 @@ impl Groups {
         Ok(found.into_inner())
     }
 
-    /// Returns the process id and the note of each rank that runs.
-    fn ranks(&self) -> Vec<(u32, Value)> {
+    /// Returns the process id and the note of each member that runs.
+    fn members(&self) -> Vec<(u32, Value)> {
         let rank = |entry: fs::DirEntry| {
             let pid = entry
                 .file_name()
@@ -131,7 +131,7 @@ impl Groups {
 
     fn signal_engine(&self, node: u64, signal: &str) -> Result<()> {
         let (pid, _) = self
-            .ranks()
+            .members()
             .into_iter()
             .find(|(_, note)| note["node"] == format!("node-{node}"))
             .context("an engine")?;
@@ -191,7 +191,7 @@ impl Groups {
 const TOKENS: u32 = 40;
 
 #[test]
-fn a_group_starts_again_after_a_rank_never_joins_or_dies_while_loading() -> Result<()> {
+fn a_group_starts_again_after_a_member_never_joins_or_dies_while_loading() -> Result<()> {
     let groups = Groups::start(2, json!({ "start_stall_limit_s": 4 }))?;
     check_refusal(&groups.apply(json!({ "nodes": 2, "gpus": 2 }))?, 1, &["tensor_parallel_size"])?;
     check_refusal(&groups.apply(json!({ "nodes": 1, "tensor_parallel_size": 4 }))?, 1, &["up to 2 GPUs"])?;
@@ -200,22 +200,22 @@ fn a_group_starts_again_after_a_rank_never_joins_or_dies_while_loading() -> Resu
     stdout_of(groups.apply(json!({ "tensor_parallel_size": 4, "pipeline_parallel_size": 1 }))?)?;
     let ready = groups.wait_for("the group", |ready| ready.len() == 1)?;
     assert!(ready[0].0 >= 3, "{ready:?}");
-    let (log, follower) = (groups.log_of(ready[0].1[0])?, format!("rank 1 on node-{}", ready[0].1[1]));
+    let (log, follower) = (groups.log_of(ready[0].1[0])?, format!("member 1 on node-{}", ready[0].1[1]));
     assert!(
         ["has not joined", "has ended"].iter().all(|how| log.contains(&format!("{follower} {how}"))),
         "{log}"
     );
     assert!(log.contains("CUDA out of memory"), "{log}");
 
-    let ranks = groups.ranks();
-    assert_eq!(ranks.len(), 2, "{ranks:?}");
+    let members = groups.members();
+    assert_eq!(members.len(), 2, "{members:?}");
     assert!(
-        ranks.iter().all(|(_, note)| note["arguments"][1] == "4" && note["interface"] == "lo"),
-        "{ranks:?}"
+        members.iter().all(|(_, note)| note["arguments"][1] == "4" && note["interface"] == "lo"),
+        "{members:?}"
     );
     assert_eq!(groups.stream("a", 5)?.completion(|_| Ok(()))?.0.len(), 5);
     let status = stdout_of(groups.cluster.run(&["status"])?)?;
-    assert!(status.contains("rank 0") && status.contains("rank 1"), "{status}");
+    assert!(status.contains("member 0") && status.contains("member 1"), "{status}");
     assert!(
         stdout_of(groups.cluster.run(&["logs", "m"])?)?
             .contains(&format!("[node-{} vllm-m-rank1", ready[0].1[1]))
@@ -229,7 +229,7 @@ fn a_group_starts_again_after_a_rank_never_joins_or_dies_while_loading() -> Resu
     std::thread::sleep(Duration::from_secs(3));
     fs::remove_file(groups.folder.path().join("hold-ranks"))?;
     stream.completion(|_| Ok(()))?;
-    groups.cluster.wait_for("the end of all ranks", |_| groups.ranks().is_empty())
+    groups.cluster.wait_for("the end of all members", |_| groups.members().is_empty())
 }
 
 #[test]
@@ -266,7 +266,7 @@ fn a_stream_goes_on_at_the_other_group_and_only_a_lost_node_is_exchanged() -> Re
                 groups.cluster.freeze(&groups.process_of(nodes[1])?, false)?;
             }
         }
-        groups.cluster.wait_for("the end of the old ranks", |_| groups.ranks().len() == 4)?;
+        groups.cluster.wait_for("the end of the old members", |_| groups.members().len() == 4)?;
     }
     Ok(())
 }
@@ -313,7 +313,7 @@ fn data_parallel_ranks_keep_their_conversations_and_each_is_probed() -> Result<(
 }
 
 #[test]
-fn the_chaos_experiment_is_skipped_with_an_engine_that_runs_no_ranks() -> Result<()> {
+fn the_chaos_experiment_is_skipped_with_an_engine_that_runs_no_groups() -> Result<()> {
     let folder = tempfile::tempdir()?;
     let output = folder.path().to_string_lossy();
     let ran = run(&["chaos", "run", "ranks-lost", "--engine=llama-server", "--output", &output, "--json"])?;

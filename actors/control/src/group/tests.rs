@@ -2,16 +2,16 @@
 
 use proptest::prelude::*;
 
-use super::RankState::{Absent, Checked, Ended, Frozen, Preparing, Running, Waiting};
+use super::MemberState::{Absent, Checked, Ended, Frozen, Preparing, Running, Waiting};
 use super::*;
 
 const fn at(seconds: u64) -> Duration {
     Duration::from_secs(seconds)
 }
 
-fn record(monitor: &mut GroupMonitor, states: [RankState; 2], seconds: u64) {
-    for (rank, state) in states.into_iter().enumerate() {
-        monitor.record(rank, RankStatus { state, ..RankStatus::default() }, at(seconds));
+fn record(monitor: &mut GroupMonitor, states: [MemberState; 2], seconds: u64) {
+    for (member, state) in states.into_iter().enumerate() {
+        monitor.record(member, GroupMemberStatus { state, ..GroupMemberStatus::default() }, at(seconds));
     }
 }
 
@@ -26,13 +26,17 @@ fn a_download_may_take_hours_as_long_as_it_advances() {
     let mut monitor = GroupMonitor::new(2);
     for minute in 0..300 {
         let detail = format!("downloading: {} GB", minute.min(240));
-        monitor.record(0, RankStatus { state: Waiting, ..RankStatus::default() }, at(minute * 60));
-        monitor.record(1, RankStatus { state: Preparing, detail, progress: 0 }, at(minute * 60));
+        monitor.record(
+            0,
+            GroupMemberStatus { state: Waiting, ..GroupMemberStatus::default() },
+            at(minute * 60),
+        );
+        monitor.record(1, GroupMemberStatus { state: Preparing, detail, progress: 0 }, at(minute * 60));
         assert_eq!((monitor.step(), monitor.failure(at(minute * 60))), (GroupStep::Gather, None));
     }
-    assert_eq!(monitor.awaited().map(|(rank, _)| rank), Some(1));
+    assert_eq!(monitor.awaited().map(|(member, _)| member), Some(1));
     assert_eq!(monitor.failure(at(299 * 60 + 59)), None);
-    (0..2).for_each(|rank| monitor.record(rank, monitor.members[rank].status.clone(), at(300 * 60)));
+    (0..2).for_each(|member| monitor.record(member, monitor.members[member].status.clone(), at(300 * 60)));
     assert!(matches!(monitor.failure(at(300 * 60)), Some(GroupFailure::Stuck(1, ..))));
 }
 
@@ -67,24 +71,28 @@ fn an_end_or_a_restarted_node_fails_the_group_at_once() {
 }
 
 #[test]
-fn a_stalled_start_is_blamed_on_the_rank_that_fell_silent_first() {
+fn a_stalled_start_is_blamed_on_the_member_that_fell_silent_first() {
     let mut monitor = running();
-    for (rank, progress, seconds) in [(1, 1, 101), (0, 1, 101), (0, 2, 130), (1, 1, 140)] {
-        monitor.record(rank, RankStatus { state: Running, progress, ..RankStatus::default() }, at(seconds));
+    for (member, progress, seconds) in [(1, 1, 101), (0, 1, 101), (0, 2, 130), (1, 1, 140)] {
+        monitor.record(
+            member,
+            GroupMemberStatus { state: Running, progress, ..GroupMemberStatus::default() },
+            at(seconds),
+        );
     }
     assert_eq!((monitor.least_active(), monitor.progress()), (1, 3));
 }
 
 proptest! {
     #[test]
-    fn engines_start_only_after_every_rank_has_checked_the_network(
+    fn engines_start_only_after_every_member_has_checked_the_network(
         answers in prop::collection::vec((0..3_usize, prop::sample::select(&[Absent, Preparing, Waiting, Waiting, Checked, Checked][..])), 0..200),
     ) {
         let (mut monitor, mut latest) = (GroupMonitor::new(3), [Absent; 3]);
-        for (rank, state) in answers {
+        for (member, state) in answers {
             let before = monitor.step();
-            latest[rank] = state;
-            monitor.record(rank, RankStatus { state, ..RankStatus::default() }, at(0));
+            latest[member] = state;
+            monitor.record(member, GroupMemberStatus { state, ..GroupMemberStatus::default() }, at(0));
             let needed = if before == GroupStep::Gather { Waiting } else { Checked };
             prop_assert_eq!(monitor.step() > before, before < GroupStep::Start && latest == [needed; 3]);
         }

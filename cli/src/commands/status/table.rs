@@ -138,10 +138,10 @@ fn place(model: &ShownModel, node: &ShownNode) -> Option<String> {
         format!(" GPU {}", ranges.iter().map(range).collect::<Vec<_>>().join(","))
     };
     let own = node.replicas.iter().filter(|replica| placed.contains(&replica.id));
-    let ranks: Vec<String> =
-        own.filter_map(|replica| Some(format!("replica-{} rank {}", replica.id, replica.rank?))).collect();
-    let ranks = if ranks.is_empty() { String::new() } else { format!(" ({})", ranks.join(", ")) };
-    (!placed.is_empty()).then(|| format!("node-{}{gpus}{ranks}", node.id))
+    let members: Vec<String> =
+        own.filter_map(|replica| Some(format!("replica-{} member {}", replica.id, replica.rank?))).collect();
+    let members = if members.is_empty() { String::new() } else { format!(" ({})", members.join(", ")) };
+    (!placed.is_empty()).then(|| format!("node-{}{gpus}{members}", node.id))
 }
 
 pub(super) fn ago(milliseconds: u64) -> String {

@@ -97,9 +97,10 @@ pub(super) fn replicas<'a>() -> [Column<ReplicaRow<'a>>; 11] {
             Span::raw(format!("{} g{}", row.replica.id, row.replica.generation))
         }),
         column("MODEL", 22, 40, 0, Left, |row, _| {
-            // The rank comes first, since a long name is cut off.
+            // The member comes first, since a long name is cut off.
             Span::raw(
-                row.replica.rank.map(|rank| format!("rank {rank} ")).unwrap_or_default() + &row.replica.model,
+                row.replica.rank.map(|index| format!("member {index} ")).unwrap_or_default()
+                    + &row.replica.model,
             )
         }),
         column("PHASE", 8, 8, 0, Left, |row, _| phase(row)),

@@ -33,7 +33,7 @@ pub struct NoContextFits {
     pub context: u32,
     /// Why no replica can be placed with it.
     pub reason: ShortfallReason,
-    /// The obstacle of each node; empty if the limit does.
+    /// Each node's obstacle; empty if the memory limit is the cause.
     pub obstacles: BTreeMap<NodeId, Obstacle>,
     /// Whether only a single node's memory counts.
     needs_one_node: bool,

@@ -50,7 +50,7 @@ impl FailureLog {
         let settled = || in_phase(ShardPhase::Ready).chain(in_phase(ShardPhase::Failed));
         known.retain(|failure, _| !settled().any(|replica| is_at(failure, replica)));
         for ShardReport { model, version, fence, gpus, rank, .. } in in_phase(ShardPhase::Failed).cloned() {
-            // The head of a group answers for all ranks, and does not know the GPUs of the others.
+            // The head of a group answers for all members, and does not know the GPUs of the others.
             let (node, gpus) =
                 rank.and_then(|rank| rank.blamed).map_or((report.node, gpus), |node| (node, Vec::new()));
             known.insert(ShardFailure { model: ModelKey { id: model, version }, node, fence, gpus }, now);

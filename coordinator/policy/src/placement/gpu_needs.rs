@@ -47,7 +47,7 @@ struct Product {
 }
 
 impl GpuNeeds {
-    /// Returns the needs of a whole replica, or of each rank of a group.
+    /// Returns the needs of a whole replica, or of each member of a group.
     pub(super) fn of_replica(
         inventory: &NodeInventory,
         spec: &ModelSpec,
@@ -73,7 +73,7 @@ impl GpuNeeds {
         }
         let gpu_use = inventory.gpu_use(spec, engine);
         if !spec.shape().is_plain() && !matches!(gpu_use, GpuUse::Owned(engine) if engine.runs_ranks) {
-            return Self::Unmet(Obstacle::CannotRunRanks);
+            return Self::Unmet(Obstacle::CannotRunGroups);
         }
         if gpu_use == GpuUse::Unassigned {
             return if spec.gpus.is_some() {
@@ -103,7 +103,7 @@ impl GpuNeeds {
             }
         };
         match self {
-            Self::Unassigned | Self::Unmet(Obstacle::CannotRunRanks) => false,
+            Self::Unassigned | Self::Unmet(Obstacle::CannotRunGroups) => false,
             Self::OneOf(needs) => needs.iter().any(accepts),
             Self::Unmet(_) => true,
         }
@@ -235,8 +235,8 @@ pub(super) fn sized_replicas<'a>(
     products(inventory, spec).into_iter().filter_map(on).collect()
 }
 
-/// Returns the name, the number and the memory of each product on which a node can run ranks of a model.
-pub(super) fn rank_products<'a>(
+/// Returns the name, the number and the memory of each product on which a node can run groups of a model.
+pub(super) fn group_products<'a>(
     inventory: &'a NodeInventory,
     spec: &ModelSpec,
 ) -> Vec<(&'a str, u32, Bytes)> {

@@ -1,7 +1,7 @@
-//! Groups: replicas whose attached engine has a rank on each of several nodes.
+//! Groups: replicas whose attached engine has a member on each of several nodes.
 //!
-//! A plan gives a group all its nodes or none, so two groups never wait for each other's GPUs. Its ranks start and end together, and so
-//! a restart is a move to the next generation. A node that is lost or has failed is exchanged, and the others keep their ranks and their weights.
+//! A plan gives a group all its nodes or none, so two groups never wait for each other's GPUs. Its members start and end together, and so
+//! a restart is a move to the next generation. A node that is lost or has failed is exchanged, and the others keep their places and their weights.
 
 use std::collections::BTreeMap;
 
@@ -14,8 +14,8 @@ use super::{Obstacle, ShortfallReason};
 use crate::state::{MAX_MOVES, Move, MoveReason, Replica, Shard};
 
 impl Search<'_> {
-    /// Returns a shard for each rank: in one zone, on GPUs of one product, and on as many nodes of `former` as possible.
-    pub(super) fn ranks(&self, nodes: u32, former: &[Shard]) -> Result<Vec<Shard>, ShortfallReason> {
+    /// Returns a shard for each member: in one zone, on GPUs of one product, and on as many nodes of `former` as possible.
+    pub(super) fn members(&self, nodes: u32, former: &[Shard]) -> Result<Vec<Shard>, ShortfallReason> {
         let (mut pools, mut obstacles) = (BTreeMap::<_, Vec<_>>::new(), Vec::new());
         for index in self.usable() {
             let node = &self.capacity.nodes[index];
@@ -64,13 +64,13 @@ impl Search<'_> {
     }
 }
 
-/// Gives the nodes that stay their former ranks.
+/// Gives the nodes that stay their former places.
 fn in_former_order(mut shards: Vec<Shard>, former: &[Shard]) -> Vec<Shard> {
-    let rank_of = |node: NodeId| former.iter().position(|shard| shard.node == node);
-    let mut kept: Vec<_> = shards.extract_if(.., |shard| rank_of(shard.node).is_some()).collect();
-    kept.sort_by_key(|shard| rank_of(shard.node));
+    let index_of = |node: NodeId| former.iter().position(|shard| shard.node == node);
+    let mut kept: Vec<_> = shards.extract_if(.., |shard| index_of(shard.node).is_some()).collect();
+    kept.sort_by_key(|shard| index_of(shard.node));
     for shard in kept {
-        shards.insert(rank_of(shard.node).unwrap_or(0).min(shards.len()), shard);
+        shards.insert(index_of(shard.node).unwrap_or(0).min(shards.len()), shard);
     }
     shards
 }

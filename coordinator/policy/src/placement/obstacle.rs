@@ -30,7 +30,7 @@ pub enum Obstacle {
     /// Its built-in engine computes on GPUs, which lack kernels for the model.
     NeedsCpu,
     /// The model has parallel sizes, with which the node cannot start its engine.
-    CannotRunRanks,
+    CannotRunGroups,
     /// The model requests GPUs, but the node cannot assign any to its engine.
     CannotAssignGpus,
     /// The model requests a share of a GPU, but the node's engine would take the whole.
@@ -81,7 +81,7 @@ impl Obstacle {
             Self::Failed => ShortfallReason::FailedEverywhere,
             Self::WrongGpus => ShortfallReason::NoSuchGpu { requires: spec.requires.clone() },
             Self::NeedsCpu => ShortfallReason::NeedsCpu,
-            Self::CannotRunRanks => ShortfallReason::CannotRunRanks,
+            Self::CannotRunGroups => ShortfallReason::CannotRunGroups,
             Self::CannotAssignGpus => ShortfallReason::CannotAssignGpus,
             Self::CannotShareGpus => ShortfallReason::CannotShareGpus,
             Self::TooFewGpus { found, needed } => ShortfallReason::TooFewGpus { needed, found },
@@ -109,7 +109,7 @@ impl fmt::Display for Obstacle {
             Self::Failed => f.write_str("failed to run it recently"),
             Self::WrongGpus => f.write_str("has no GPU that meets the model's requirements"),
             Self::NeedsCpu => f.write_str("computes on GPUs, which lack kernels for the model"),
-            Self::CannotRunRanks => f.write_str("cannot run ranks of the model's engine"),
+            Self::CannotRunGroups => f.write_str("cannot run groups of the model's engine"),
             Self::CannotAssignGpus => f.write_str("cannot assign GPUs to the model's engine"),
             Self::CannotShareGpus => f.write_str("has an engine that cannot share a GPU"),
             Self::TooFewGpus { found, needed } => write!(f, "has {found} of the {needed} GPUs needed"),

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use helixflow_model::{Bytes, InvalidSetting, ModelSpec, ParallelismRequest, ReplicaShape};
 
 use super::context_fit::{AMPLE, SHORTEST};
-use super::gpu_needs::{USABLE, rank_products, scaled};
+use super::gpu_needs::{USABLE, group_products, scaled};
 use super::memory_estimates;
 use super::sizing::{LONG_CONVERSATION, SizedReplica};
 use crate::state::{ClusterState, VersionSettings};
@@ -71,7 +71,7 @@ pub(crate) fn choose_parallelism(
 fn machines(state: &ClusterState, spec: &ModelSpec, settings: &VersionSettings) -> Vec<Machines> {
     let mut kinds = BTreeMap::new();
     for node in state.nodes().values().filter(|node| !state.is_lost(node) && settings.selects(node)) {
-        for (name, gpus, gpu_memory) in rank_products(&node.inventory, spec) {
+        for (name, gpus, gpu_memory) in group_products(&node.inventory, spec) {
             let known =
                 kinds.entry((&node.region, name, gpus)).or_insert(Machines { count: 0, gpus, gpu_memory });
             (known.count, known.gpu_memory) = (known.count + 1, known.gpu_memory.min(gpu_memory));
@@ -130,7 +130,7 @@ fn refusal(
         (None, _) => InvalidSetting::new(
             key,
             format!(
-                "no live node can run ranks of the engine {engine}: upgrade all coordinators and nodes, and give it `group_arguments`"
+                "no live node can run groups of the engine {engine}: upgrade all coordinators and nodes, and give it `group_arguments`"
             ),
         ),
         (_, Some((sizing, _))) => {
@@ -148,7 +148,7 @@ fn refusal(
         (Some(gpus), None) => InvalidSetting::new(
             key,
             format!(
-                "the ranks do not divide evenly among at most {} nodes with up to {gpus} GPUs each: change a size, or omit one to have it derived",
+                "the replica's GPUs do not divide evenly among at most {} nodes with up to {gpus} GPUs each: change a size, or omit one to have it derived",
                 request.nodes.unwrap_or(ReplicaShape::MAX_NODES)
             ),
         ),

@@ -180,9 +180,9 @@ pub enum ShortfallReason {
     )]
     TooHot,
     /// The model has parallel sizes, with which the remaining nodes cannot start its engine.
-    #[error("no node can run ranks of its engine: upgrade the nodes, and give the engine `group_arguments`")]
-    CannotRunRanks,
-    /// No zone has enough nodes for all ranks of a group.
+    #[error("no node can run groups of its engine: upgrade the nodes, and give the engine `group_arguments`")]
+    CannotRunGroups,
+    /// No zone has enough nodes for all members of a group.
     #[error(
         "it needs {needed} nodes in one zone, each with {gpus} free GPUs of the same kind, but finds only {found}: {}",
         if *is_crowded { "scale another model down, or add a node" } else { "add a node, or bring one back" }
@@ -192,7 +192,7 @@ pub enum ShortfallReason {
         needed: u32,
         /// The GPUs on each.
         gpus: u32,
-        /// The most nodes of one zone that could take a rank.
+        /// The most nodes of one zone that could take a member.
         found: u32,
         /// Whether other replicas own the GPUs that are missing.
         is_crowded: bool,

@@ -151,7 +151,7 @@ impl<'a> Search<'a> {
     /// The same for a replica that has had these shards. A group keeps as many of their nodes as it can.
     pub(super) fn shards_after(&self, former: &[Shard]) -> Result<Vec<Shard>, ShortfallReason> {
         if let nodes @ 2.. = self.spec.shape().nodes {
-            return self.ranks(nodes, former);
+            return self.members(nodes, former);
         }
         if let Some(shard) = self.best() {
             return Ok(vec![shard]);

@@ -29,14 +29,14 @@ impl FreeCapacity<'_> {
             .collect()
     }
 
-    /// Whether the limits can feed these shards, and the like on other nodes for a group of `ranks`.
-    pub(super) fn can_feed(&self, shards: &[Shard], ranks: u32) -> bool {
+    /// Whether the limits can feed these shards, and the like on other nodes for a group of `members`.
+    pub(super) fn can_feed(&self, shards: &[Shard], members: u32) -> bool {
         let limits = self.observed.power.iter().zip(&self.allowances);
         limits.filter(|(limit, _)| shards.iter().any(|shard| limit.rated.contains_key(&shard.node))).all(
             |(limit, allowance)| {
                 let before = self.needed_watts(limit, &[]);
                 let added = (self.needed_watts(limit, shards) - before)
-                    * u64::from(ranks).min(limit.rated.len() as u64);
+                    * u64::from(members).min(limit.rated.len() as u64);
                 added == 0 || before + added <= *allowance
             },
         )

@@ -6,7 +6,7 @@ use helixflow_model::{PowerDemand, PowerReport, PowerScope, PowerSupply, Replica
 
 use super::{HEADROOM, peak};
 
-/// Returns the watts of each node. No budget and no node's own limit is exceeded, and the ranks of a group get watts for the same clock.
+/// Returns the watts of each node. No budget and no node's own limit is exceeded, and the members of a group get watts for the same clock.
 pub(super) fn divide(budgets: &[(&PowerScope, u32)], nodes: &[(&PowerScope, &PowerReport)]) -> Vec<u32> {
     let mut groups = Groups::new();
     for demand in nodes.iter().flat_map(|(_, report)| &report.demands) {
@@ -43,7 +43,7 @@ pub(super) fn divide(budgets: &[(&PowerScope, u32)], nodes: &[(&PowerScope, &Pow
     nodes.iter().zip(supplies).map(|((_, report), supply)| share(report, supply) as u32).collect()
 }
 
-/// The demand of all ranks of each group, and the supply that the limits of its nodes permit.
+/// The demand of all members of each group, and the supply that the limits of its nodes permit.
 type Groups = BTreeMap<ReplicaId, (PowerDemand, PowerSupply)>;
 
 fn need(report: &PowerReport, groups: &Groups, supply: PowerSupply) -> f64 {

@@ -250,7 +250,7 @@ pub enum Command {
     SetPowerShares {
         /// The shares to change.
         shares: super::ShareChanges,
-        /// Compare and set: the last change of budgets or shares.
+        /// The command applies only if budgets and shares last changed at this epoch.
         after: Epoch,
     },
     /// Changes the files and batches of the Batch API.
@@ -441,9 +441,9 @@ fn write_nodes(f: &mut fmt::Formatter<'_>, shards: &[Shard]) -> fmt::Result {
         return if gpus.is_empty() { write!(f, "{node}") } else { write!(f, "{node} ({gpus})") };
     }
     if shards.iter().all(|shard| shard.layers.first == 0) {
-        let ranks: Vec<String> =
+        let members: Vec<String> =
             shards.iter().map(|Shard { node, gpus, .. }| format!("{node} ({gpus})")).collect();
-        return f.write_str(&ranks.join(" and "));
+        return f.write_str(&members.join(" and "));
     }
     for Shard { node, layers, .. } in shards {
         write!(f, "{node} (layers {} to {}), ", layers.first, layers.end.saturating_sub(1))?;
@@ -512,7 +512,7 @@ pub enum MoveReason {
         /// The model of the larger one.
         model: ModelId,
     },
-    /// A rank of a group has ended, so all start again on the same nodes.
+    /// A member of a group has ended, so all start again on the same nodes.
     GroupRestarted,
     /// It is a prefill replica, and its zone has no decode replica of its version.
     NoDecoder,
@@ -529,7 +529,7 @@ impl fmt::Display for MoveReason {
             Self::GpusShared { node } => write!(f, "it shared GPUs with another replica on {node}"),
             Self::GpusChanged { node } => write!(f, "the configuration of {node} changed"),
             Self::NoDecoder => f.write_str("its zone has no decode replica"),
-            Self::GroupRestarted => f.write_str("a rank has ended, so all start again"),
+            Self::GroupRestarted => f.write_str("a member has ended, so all start again"),
             Self::Preempted => f.write_str("a model with a higher priority needs its place"),
             Self::Superseded => f.write_str("the new version needs its place"),
             Self::Evicted { node } => write!(f, "the drain of {node} is forced, and no other node has room"),

@@ -182,6 +182,6 @@ fn a_model_that_fits_no_machine_gets_a_pipeline_and_unset_sizes_are_derived() {
         ..replicas(1)
     };
     assert!(
-        sized(&fleet(2), GPU, 8, &choices).is_err_and(|error| error.contains("no live node can run ranks"))
+        sized(&fleet(2), GPU, 8, &choices).is_err_and(|error| error.contains("no live node can run groups"))
     );
 }

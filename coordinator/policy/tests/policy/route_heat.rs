@@ -395,9 +395,9 @@ proptest! {
 
 #[test]
 fn the_slowest_rank_of_a_group_sets_its_speed_and_only_its_head_gets_requests() {
-    let state = crate::ranks::with_groups(4, 2);
+    let state = crate::groups::with_groups(4, 2);
     let routed = |follower: GpuAssessment, state: &ClusterState| {
-        let mut reports = on_gpus(&crate::ranks::with_groups(4, 2), &[COOL, follower, COOL, COOL]);
+        let mut reports = on_gpus(&crate::groups::with_groups(4, 2), &[COOL, follower, COOL, COOL]);
         for node in 1..=4 {
             let shard = &mut report_of(&mut reports, node).replicas[0];
             shard.fence.replica = ReplicaId(node.div_ceil(2));

@@ -1,4 +1,4 @@
-//! Membership commands: adding, removing and listing coordinators, and transferring leadership.
+//! Membership commands: the bootstrap, adding, removing and listing coordinators, and transferring leadership.
 //!
 //! Each is made of steps of `raft::MembershipChange`, ordered so that it can be interrupted anywhere and repeated.
 
@@ -7,17 +7,20 @@ mod list;
 
 use std::time::Duration;
 
-use helixflow_model::CoordinatorId;
-use helixflow_policy::state::Command;
+use helixflow_model::{ClusterId, CoordinatorId, Incarnation};
+use helixflow_policy::state::{Command, MAX_COORDINATORS};
 use helixflow_proto::context::CallContext;
-use helixflow_proto::error::{Reason, status};
+use helixflow_proto::error::{Reason, invalid_argument, status};
+use helixflow_proto::v1;
 use helixflow_raft::{
-    CHANGE_DEADLINE, GroupStatus, Handle, MembershipChange, MembershipChangeError, MembershipChangeRefusal,
+    CHANGE_DEADLINE, CoordinatorIdentity, GroupStatus, Handle, MembershipChange, MembershipChangeError,
+    MembershipChangeRefusal,
 };
 use tokio::time::{Instant, sleep};
 use tonic::Status;
 
-use super::writes::{deadline_within, write_context};
+use super::member::to_wire;
+use super::writes::{deadline_within, write, write_context};
 
 pub(super) use add::AddCoordinator;
 pub(super) use list::list;
@@ -28,6 +31,31 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const TRANSFER_RETRY: Duration = Duration::from_secs(2);
 /// Time limit of a transfer: several elections, also between far regions.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(15);
+/// The incarnation of a new cluster.
+const FIRST_INCARNATION: Incarnation = Incarnation(1);
+
+/// Forms a cluster of the coordinators at these addresses, and returns them.
+pub(super) async fn bootstrap(
+    raft: &Handle,
+    cluster: ClusterId,
+    addresses: Vec<String>,
+    context: CallContext,
+) -> Result<Vec<v1::CoordinatorMember>, Status> {
+    if addresses.is_empty() || addresses.len() > MAX_COORDINATORS {
+        let found = addresses.len();
+        return Err(invalid_argument(
+            "raft",
+            format!("raft: {found} addresses; give 1 to {MAX_COORDINATORS}"),
+        ));
+    }
+    let members = raft.bootstrap(addresses).await?;
+    write(raft, Command::Bootstrap { cluster, incarnation: FIRST_INCARNATION }, context.clone()).await?;
+    for CoordinatorIdentity { id, registration, .. } in &members {
+        let register = Command::RegisterCoordinator { id: *id, coordinator: registration.clone() };
+        write(raft, register, context.clone()).await?;
+    }
+    Ok(members.iter().map(|member| to_wire(member.id, Some(&member.registration), "")).collect())
+}
 
 /// Removes a member and returns whether it was one. A leader transfers leadership first.
 ///

@@ -1,6 +1,6 @@
 //! Tests of the configuration of engines.
 
-use super::super::placeholders::served_name;
+use super::placeholders::served_name;
 use super::*;
 
 const ENGINE: &str = r#"

@@ -6,18 +6,18 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::{Map, Value, json};
 
+use super::token_names::TokenNames;
 use super::{ChoiceRequest, EngineApi, EngineEvent, parse_event, unreadable};
 use crate::attached::error::EngineError;
-use crate::attached::token_names::TokenNames;
 
-pub(in crate::attached) const PATH: &str = "/v1/chat/completions";
+pub(crate) const PATH: &str = "/v1/chat/completions";
 
 /// How the engines say that a prompt and its answer exceed the context.
 const OVERFLOW_PHRASES: [&str; 4] =
     ["context length", "context size", "maximum model length", "max_model_len"];
 
 /// Returns the body for one choice of a chat. With `is_parsed`, the engine also finds the stop strings and writes out tokens.
-pub(in crate::attached) fn body(
+pub(crate) fn body(
     api: &dyn EngineApi,
     request: &ChoiceRequest<'_>,
     chat: &Map<String, Value>,
@@ -47,59 +47,59 @@ pub(in crate::attached) fn body(
 }
 
 /// Returns the members of a chat for which vLLM takes these tokens in place of rendering the messages.
-pub(in crate::attached) fn with_prompt(chat: &Map<String, Value>, tokens: &[TokenId]) -> Map<String, Value> {
+pub(crate) fn with_prompt(chat: &Map<String, Value>, tokens: &[TokenId]) -> Map<String, Value> {
     let mut chat = chat.clone();
     chat.insert("kv_transfer_params".to_owned(), json!({ "prompt_token_ids": tokens }));
     chat
 }
 
 /// Returns whether an engine's refusal is about the length of the prompt and the answer.
-pub(in crate::attached) fn is_overflow(message: &str) -> bool {
+pub(crate) fn is_overflow(message: &str) -> bool {
     OVERFLOW_PHRASES.iter().any(|phrase| message.contains(phrase))
 }
 
 /// An event of a chat's stream.
 #[derive(Default, Deserialize)]
-pub(in crate::attached) struct ChatEvent {
+pub(crate) struct ChatEvent {
     #[serde(default)]
-    pub(in crate::attached) choices: Vec<ChatChoice>,
-    pub(in crate::attached) usage: Option<ChatUsage>,
+    pub(crate) choices: Vec<ChatChoice>,
+    pub(crate) usage: Option<ChatUsage>,
     /// The rendered prompt, in the first event of vLLM.
-    pub(in crate::attached) prompt_token_ids: Option<Vec<TokenId>>,
+    pub(crate) prompt_token_ids: Option<Vec<TokenId>>,
     /// Present while llama-server computes the prompt.
-    pub(in crate::attached) prompt_progress: Option<IgnoredAny>,
+    pub(crate) prompt_progress: Option<IgnoredAny>,
 }
 
 #[derive(Deserialize)]
-pub(in crate::attached) struct ChatChoice {
+pub(crate) struct ChatChoice {
     #[serde(default)]
-    pub(in crate::attached) delta: Delta,
-    pub(in crate::attached) token_ids: Option<Vec<u32>>,
+    pub(crate) delta: Delta,
+    pub(crate) token_ids: Option<Vec<u32>>,
     finish_reason: Option<String>,
     /// The stop string or the stop token.
     #[serde(default, alias = "matched_stop")]
-    pub(in crate::attached) stop_reason: Value,
+    pub(crate) stop_reason: Value,
     logprobs: Option<ChatLogprobs>,
 }
 
 #[derive(Default, Deserialize)]
-pub(in crate::attached) struct Delta {
-    pub(in crate::attached) content: Option<String>,
-    pub(in crate::attached) reasoning: Option<String>,
-    pub(in crate::attached) reasoning_content: Option<String>,
-    pub(in crate::attached) tool_calls: Option<Vec<CallDelta>>,
+pub(crate) struct Delta {
+    pub(crate) content: Option<String>,
+    pub(crate) reasoning: Option<String>,
+    pub(crate) reasoning_content: Option<String>,
+    pub(crate) tool_calls: Option<Vec<CallDelta>>,
 }
 
 #[derive(Deserialize)]
-pub(in crate::attached) struct CallDelta {
-    pub(in crate::attached) index: Option<i64>,
-    pub(in crate::attached) function: Option<FunctionDelta>,
+pub(crate) struct CallDelta {
+    pub(crate) index: Option<i64>,
+    pub(crate) function: Option<FunctionDelta>,
 }
 
 #[derive(Default, Deserialize)]
-pub(in crate::attached) struct FunctionDelta {
-    pub(in crate::attached) name: Option<String>,
-    pub(in crate::attached) arguments: Option<String>,
+pub(crate) struct FunctionDelta {
+    pub(crate) name: Option<String>,
+    pub(crate) arguments: Option<String>,
 }
 
 #[derive(Deserialize)]
@@ -108,18 +108,18 @@ struct ChatLogprobs {
 }
 
 #[derive(Deserialize)]
-pub(in crate::attached) struct TokenLogprob {
-    pub(in crate::attached) token: String,
-    pub(in crate::attached) logprob: f32,
-    pub(in crate::attached) bytes: Option<Vec<u8>>,
+pub(crate) struct TokenLogprob {
+    pub(crate) token: String,
+    pub(crate) logprob: f32,
+    pub(crate) bytes: Option<Vec<u8>>,
     #[serde(default)]
-    pub(in crate::attached) top_logprobs: Vec<Self>,
+    pub(crate) top_logprobs: Vec<Self>,
 }
 
 #[derive(Clone, Copy, Default, Deserialize)]
-pub(in crate::attached) struct ChatUsage {
-    pub(in crate::attached) prompt_tokens: Option<u32>,
-    pub(in crate::attached) completion_tokens: Option<u32>,
+pub(crate) struct ChatUsage {
+    pub(crate) prompt_tokens: Option<u32>,
+    pub(crate) completion_tokens: Option<u32>,
     prompt_tokens_details: Option<PromptDetails>,
 }
 
@@ -129,13 +129,13 @@ struct PromptDetails {
 }
 
 impl ChatUsage {
-    pub(in crate::attached) fn cached_tokens(self) -> Option<u32> {
+    pub(crate) fn cached_tokens(self) -> Option<u32> {
         self.prompt_tokens_details?.cached_tokens
     }
 }
 
 impl ChatChoice {
-    pub(in crate::attached) fn finish(&self) -> Result<Option<FinishReason>, EngineError> {
+    pub(crate) fn finish(&self) -> Result<Option<FinishReason>, EngineError> {
         Ok(Some(match self.finish_reason.as_deref() {
             None => return Ok(None),
             Some("stop") if self.stop_reason.is_string() => FinishReason::Stop,
@@ -147,20 +147,20 @@ impl ChatChoice {
         }))
     }
 
-    pub(in crate::attached) fn logprobs(&self) -> &[TokenLogprob] {
+    pub(crate) fn logprobs(&self) -> &[TokenLogprob] {
         self.logprobs.as_ref().and_then(|all| all.content.as_deref()).unwrap_or_default()
     }
 }
 
 impl ChatEvent {
     /// Returns `None` for the event that ends the stream.
-    pub(in crate::attached) fn read(data: &[u8]) -> Result<Option<Self>, EngineError> {
+    pub(crate) fn read(data: &[u8]) -> Result<Option<Self>, EngineError> {
         (data != b"[DONE]").then(|| Self::deserialize(parse_event(data)?).map_err(unreadable)).transpose()
     }
 }
 
 /// Reads only the tokens of an event, for the node to parse them.
-pub(in crate::attached) fn read_tokens(data: &[u8], names: &TokenNames) -> Result<EngineEvent, EngineError> {
+pub(crate) fn read_tokens(data: &[u8], names: &TokenNames) -> Result<EngineEvent, EngineError> {
     let Some(ChatEvent { choices, usage, .. }) = ChatEvent::read(data)? else {
         return Ok(EngineEvent { is_last: true, ..EngineEvent::default() });
     };

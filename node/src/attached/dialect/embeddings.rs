@@ -6,17 +6,17 @@ use serde_json::{Value, json};
 
 use crate::attached::error::EngineError;
 
-pub(in crate::attached) const PATH: &str = "/v1/embeddings";
+pub(crate) const PATH: &str = "/v1/embeddings";
 
 /// Returns the body of a request for embeddings.
-pub(in crate::attached) fn body(model: &str, texts: &[Vec<TokenId>]) -> Value {
+pub(crate) fn body(model: &str, texts: &[Vec<TokenId>]) -> Value {
     let ids = |text: &Vec<TokenId>| text.iter().map(|token| token.0).collect::<Vec<_>>();
     let texts: Vec<Vec<u32>> = texts.iter().map(ids).collect();
     json!({ "model": model, "input": texts, "encoding_format": "float" })
 }
 
 /// Reads the embeddings of an answer, which must be one for each text. Scales each to a length of 1.
-pub(in crate::attached) fn read(answer: Value, texts: usize) -> Result<Vec<Vec<f32>>, EngineError> {
+pub(crate) fn read(answer: Value, texts: usize) -> Result<Vec<Vec<f32>>, EngineError> {
     let unreadable = |error| EngineError::Failed(format!("cannot parse the engine's embeddings: {error}"));
     let mut answer = EmbeddingsAnswer::deserialize(answer).map_err(unreadable)?;
     answer.data.sort_by_key(|entry| entry.index);

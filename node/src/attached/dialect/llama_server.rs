@@ -7,9 +7,9 @@ use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 
 use super::kind::EngineKind;
+use super::token_names::TokenNames;
 use super::{ChoiceRequest, EngineApi, EngineEvent, EngineInfo, parse_event, unreadable, vllm};
 use crate::attached::error::EngineError;
-use crate::attached::token_names::TokenNames;
 
 /// Without capabilities, the remaining fields are never used.
 pub(super) const KIND: EngineKind = EngineKind {

@@ -6,8 +6,10 @@ pub(super) mod flags;
 pub(super) mod kind;
 mod llama_server;
 mod openai;
+pub(super) mod prompt_json;
 pub(super) mod rerank;
 mod sglang;
+pub(super) mod token_names;
 pub(super) mod transcription;
 pub(super) mod transfer;
 mod vllm;
@@ -21,8 +23,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use self::kind::EngineKind;
-use super::error::{EngineError, error_text};
-use super::token_names::TokenNames;
+use crate::attached::error::{EngineError, error_text};
+use token_names::TokenNames;
 
 /// How an engine is called.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]

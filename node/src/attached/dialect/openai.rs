@@ -7,10 +7,10 @@ use helixflow_model::{FinishReason, TokenId};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
+use super::prompt_json::without_echo;
+use super::token_names::TokenNames;
 use super::{ChoiceRequest, EngineEvent, reported_error, unreadable};
 use crate::attached::error::EngineError;
-use crate::attached::prompt_json::without_echo;
-use crate::attached::token_names::TokenNames;
 
 pub(super) const PATH: &str = "/v1/completions";
 

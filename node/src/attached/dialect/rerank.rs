@@ -6,10 +6,10 @@ use super::EngineApi;
 use crate::attached::error::EngineError;
 use crate::backend::RerankTexts;
 
-pub(in crate::attached) const PATH: &str = "/v1/rerank";
+pub(crate) const PATH: &str = "/v1/rerank";
 
 /// Returns the name of an option that the engine would ignore.
-pub(in crate::attached) fn unsupported(api: &dyn EngineApi, texts: &RerankTexts) -> Option<&'static str> {
+pub(crate) fn unsupported(api: &dyn EngineApi, texts: &RerankTexts) -> Option<&'static str> {
     let options = [
         ("truncate_prompt_tokens", texts.truncate_to.is_some_and(|tokens| tokens < usize::MAX)),
         ("max_tokens_per_query", texts.query.max_tokens_per_query > 0),
@@ -19,12 +19,7 @@ pub(in crate::attached) fn unsupported(api: &dyn EngineApi, texts: &RerankTexts)
 }
 
 /// Returns the body of a request for some of the documents.
-pub(in crate::attached) fn body(
-    model: &str,
-    texts: &RerankTexts,
-    documents: &[String],
-    context: usize,
-) -> Value {
+pub(crate) fn body(model: &str, texts: &RerankTexts, documents: &[String], context: usize) -> Value {
     json!({
         "model": model,
         "query": texts.query.query,
@@ -37,7 +32,7 @@ pub(in crate::attached) fn body(
 }
 
 /// Returns the score of each document in the order of the request, as an embedding with one value.
-pub(in crate::attached) fn read(answer: &Value, documents: usize) -> Result<Vec<Vec<f32>>, EngineError> {
+pub(crate) fn read(answer: &Value, documents: usize) -> Result<Vec<Vec<f32>>, EngineError> {
     // SGLang returns a bare list, with another name for the score.
     let results = answer.get("results").unwrap_or(answer).as_array().into_iter().flatten();
     let entry = |result: &Value| {

@@ -6,10 +6,10 @@ use helixflow_model::{
 use serde_json::{Value, json};
 
 use super::kind::{EngineKind, EngineReserve, GIB, MIB};
+use super::token_names::TokenNames;
 use super::transfer::TransferProtocol;
 use super::{ChoiceRequest, EngineApi, EngineEvent, EngineInfo, EngineLoad, Parsers, mean, openai};
 use crate::attached::error::EngineError;
-use crate::attached::token_names::TokenNames;
 
 /// The reserve in MiB for GPUs from a number of GiB on. It follows from the default sizes of prefill chunks and CUDA graphs.
 const TIERS: [(u64, u64); 4] = [(0, 4112), (20, 7488), (60, 14_336), (160, 26_624)];

@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use crate::attached::error::EngineError;
 
-pub(in crate::attached) const PATH: &str = "/v1/audio/transcriptions";
+pub(crate) const PATH: &str = "/v1/audio/transcriptions";
 
 /// The header of a WAV file with [`SILENCE_BYTES`] of mono 16-bit samples at 16 kHz.
 const WAV_HEADER: &[u8] =
@@ -14,13 +14,13 @@ const WAV_HEADER: &[u8] =
 const SILENCE_BYTES: usize = 3200;
 
 /// The fields of a request, and its file.
-pub(in crate::attached) struct Form {
+pub(crate) struct Form {
     fields: Vec<(&'static str, String)>,
     audio: Bytes,
 }
 
 impl Form {
-    pub(in crate::attached) fn new(request: ShardTranscribeRequest) -> Self {
+    pub(crate) fn new(request: ShardTranscribeRequest) -> Self {
         let ShardTranscribeRequest {
             audio, language, prompt, temperature, with_segments, with_words, ..
         } = request;
@@ -40,17 +40,17 @@ impl Form {
     }
 
     /// Returns a request for one token from a tenth of a second of silence. Detecting the language would double its cost.
-    pub(in crate::attached) fn probe() -> Self {
+    pub(crate) fn probe() -> Self {
         let fields = vec![("language", "en".to_owned()), ("max_completion_tokens", "1".to_owned())];
         Self { fields, audio: [WAV_HEADER, &[0; SILENCE_BYTES]].concat().into() }
     }
 
-    pub(in crate::attached) fn audio_bytes(&self) -> usize {
+    pub(crate) fn audio_bytes(&self) -> usize {
         self.audio.len()
     }
 
     /// Returns the content type and the body. The boundary is a hash of the parts, so none of them contains it.
-    pub(in crate::attached) fn encode(&self, model: &str) -> (String, Bytes) {
+    pub(crate) fn encode(&self, model: &str) -> (String, Bytes) {
         let fields = || {
             [("model", model)]
                 .into_iter()
@@ -72,7 +72,7 @@ impl Form {
     }
 }
 
-pub(in crate::attached) fn read(answer: &Value) -> Result<Transcription, EngineError> {
+pub(crate) fn read(answer: &Value) -> Result<Transcription, EngineError> {
     let text = answer["text"]
         .as_str()
         .ok_or_else(|| EngineError::Failed("the engine's transcription has no text".to_owned()))?;

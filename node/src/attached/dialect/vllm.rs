@@ -9,12 +9,12 @@ use serde_json::{Value, json};
 
 use super::flags::{EngineFlags, MEMORY_FRACTION};
 use super::kind::{EngineKind, EngineReserve, GIB, MIB};
+use super::token_names::TokenNames;
 use super::transfer::TransferProtocol;
 use super::{
     ChoiceRequest, EngineApi, EngineEvent, EngineInfo, EngineLoad, Parsers, mean, openai, series, total,
 };
 use crate::attached::error::EngineError;
-use crate::attached::token_names::TokenNames;
 
 /// The parser that reads a model's `response_template`.
 const TEMPLATE_PARSER: &str = "hf";

@@ -17,26 +17,26 @@ const MAX_LISTED: usize = 16;
 
 /// The properties of one installation of an engine.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(in crate::attached) struct EngineFacts {
-    pub(in crate::attached) version: String,
+pub(crate) struct EngineFacts {
+    pub(crate) version: String,
     /// Each flag with its values, or with none if it takes any. The parsers are the values of their flags.
-    pub(in crate::attached) flags: BTreeMap<String, Vec<String>>,
+    pub(crate) flags: BTreeMap<String, Vec<String>>,
     /// The classes of models that the engine implements.
-    pub(in crate::attached) architectures: BTreeSet<String>,
+    pub(crate) architectures: BTreeSet<String>,
     /// The model types whose configuration it reads without the repository's code.
-    pub(in crate::attached) config_types: BTreeSet<String>,
+    pub(crate) config_types: BTreeSet<String>,
     /// The model types that its Transformers library implements.
-    pub(in crate::attached) transformers_types: BTreeSet<String>,
+    pub(crate) transformers_types: BTreeSet<String>,
     /// The folders that change when a package is installed.
     pub(super) paths: Vec<PathBuf>,
     /// The error of a computation on a GPU, if one was tried.
     #[serde(default)]
-    pub(in crate::attached) gpu_error: String,
+    pub(crate) gpu_error: String,
 }
 
 /// The implementation with which an engine would load a model.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::attached) enum Implementation {
+pub(crate) enum Implementation {
     Own,
     Transformers,
     /// The Transformers backend, with the repository's code.
@@ -50,12 +50,12 @@ impl EngineFacts {
         serde_json::from_str(output.lines().rev().find_map(|line| line.strip_prefix(MARKER))?).ok()
     }
 
-    pub(in crate::attached) fn release(&self) -> Option<EngineVersion> {
+    pub(crate) fn release(&self) -> Option<EngineVersion> {
         EngineVersion::reported(&self.version)
     }
 
     /// Warns of a version for which the configuration is not written.
-    pub(in crate::attached) fn version_warning(&self, config: &EngineConfig) -> Option<String> {
+    pub(crate) fn version_warning(&self, config: &EngineConfig) -> Option<String> {
         let VersionRange { since, before } = config.supported_versions.as_ref()?;
         let version = &self.version;
         if !EngineVersion::is_within(self.release(), since, "") {
@@ -72,11 +72,7 @@ impl EngineFacts {
     }
 
     /// Describes the first flag or value of a command line on which the engine would exit.
-    pub(in crate::attached) fn unknown_argument(
-        &self,
-        config: &EngineConfig,
-        arguments: &[String],
-    ) -> Option<String> {
+    pub(crate) fn unknown_argument(&self, config: &EngineConfig, arguments: &[String]) -> Option<String> {
         // The flags before the engine's own name belong to a wrapper.
         let is_engine = |word: &String| {
             Path::new(word).file_name().and_then(|name| name.to_str()?.split('.').next()) == config.package()
@@ -120,11 +116,7 @@ impl EngineFacts {
         self.flags.get(flag).or_else(|| longer.next().filter(|_| longer.next().is_none()))
     }
 
-    pub(in crate::attached) fn implementation(
-        &self,
-        model_type: &str,
-        traits: &ModelTraits,
-    ) -> Implementation {
+    pub(crate) fn implementation(&self, model_type: &str, traits: &ModelTraits) -> Implementation {
         let is_own =
             |class: &String| self.architectures.iter().any(|known| family_of(known) == family_of(class));
         if traits.classes.is_empty() || traits.classes.iter().any(is_own) {
@@ -155,7 +147,7 @@ fn family_of(class: &str) -> &str {
 #[cfg(test)]
 impl EngineFacts {
     /// Returns an engine that has all flags of the shipped configuration of vLLM.
-    pub(in crate::attached) fn fixture(version: &str) -> Self {
+    pub(crate) fn fixture(version: &str) -> Self {
         let text = include_str!("../../../../cluster-configs/engines/vllm.toml");
         let flags = text.split('"').filter(|word| word.starts_with("--")).chain(["--trust-remote-code"]);
         Self {

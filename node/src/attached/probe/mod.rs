@@ -14,16 +14,16 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use tokio::time::{Instant, timeout_at};
 
-pub(super) use self::facts::{EngineFacts, Implementation};
-pub(super) use self::run::Probe;
-use super::config::EngineConfig;
-use super::container::ContainerRuntime;
-use super::invocation::node_path;
-use super::user::EngineUser;
+pub(crate) use self::facts::{EngineFacts, Implementation};
+pub(crate) use self::run::Probe;
+use crate::attached::config::EngineConfig;
+use crate::attached::process::container::ContainerRuntime;
+use crate::attached::process::invocation::node_path;
+use crate::attached::process::user::EngineUser;
 use crate::background;
 
 /// The reason why an engine behind a wrapper is not asked.
-pub(super) const UNKNOWN_PYTHON: &str =
+pub(crate) const UNKNOWN_PYTHON: &str =
     "its Python is unknown, so set `python` for it in the node's configuration";
 /// An admin waits for an answer until the question is this old.
 const PATIENCE: Duration = Duration::from_secs(80);
@@ -31,10 +31,10 @@ const PATIENCE: Duration = Duration::from_secs(80);
 const RETRY_FACTOR: u32 = 10;
 
 /// The facts of an engine, or the reason why they are unknown.
-pub(super) type Answer = Result<EngineFacts, String>;
+pub(crate) type Answer = Result<EngineFacts, String>;
 
 /// The probes of a node's engines.
-pub(super) struct EngineProbes(BTreeMap<String, Arc<Slot>>);
+pub(crate) struct EngineProbes(BTreeMap<String, Arc<Slot>>);
 
 /// The probe of one engine.
 struct Slot {
@@ -57,7 +57,7 @@ struct StoredAnswer {
 }
 
 impl EngineProbes {
-    pub(super) fn new(config: &crate::config::NodeConfig, env: &Env) -> Self {
+    pub(crate) fn new(config: &crate::config::NodeConfig, env: &Env) -> Self {
         let slot = |engine: &EngineConfig| Slot {
             config: engine.clone(),
             env: env.clone(),
@@ -71,7 +71,7 @@ impl EngineProbes {
     }
 
     /// Asks the engines that are installed, so that the first `model add` need not wait. Pulls no image.
-    pub(super) async fn ask_all(&self) {
+    pub(crate) async fn ask_all(&self) {
         for slot in self.0.values() {
             if slot.config.image.is_none() || slot.image_id().await.is_some() {
                 // A failure is logged, and reported to whoever needs the answer.
@@ -81,14 +81,14 @@ impl EngineProbes {
     }
 
     /// Returns the answer of an engine; `None` if it is of a kind that cannot be asked.
-    pub(super) async fn answer(&self, config: &EngineConfig) -> Option<Answer> {
+    pub(crate) async fn answer(&self, config: &EngineConfig) -> Option<Answer> {
         // In a task of its own, the question outlasts a caller that gives up.
         let task = tokio::spawn(Arc::clone(self.0.get(&config.name)?).answer());
         Some(task.await.unwrap_or_else(|error| Err(error.to_string())))
     }
 
     /// The same for a caller that cannot wait long.
-    pub(super) async fn answer_by(&self, config: &EngineConfig, deadline: Option<Instant>) -> Option<Answer> {
+    pub(crate) async fn answer_by(&self, config: &EngineConfig, deadline: Option<Instant>) -> Option<Answer> {
         let began = self.0.get(&config.name)?.began.lock().unwrap_or_else(Instant::now);
         let deadline = deadline.map_or(began + PATIENCE, |deadline| deadline.min(began + PATIENCE));
         let pending = "it is still starting, or its image is being pulled";

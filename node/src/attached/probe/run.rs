@@ -15,11 +15,11 @@ use tokio::time::timeout;
 
 use super::facts::EngineFacts;
 use crate::attached::config::EngineConfig;
-use crate::attached::container::{ContainerRuntime, cdi_devices};
-use crate::attached::invocation::{ContainerPlace, EngineInvocation, Invocation};
-use crate::attached::redaction::Redactor;
-use crate::attached::search_path::find_program;
-use crate::attached::user::EngineUser;
+use crate::attached::config::redaction::Redactor;
+use crate::attached::process::container::{ContainerRuntime, cdi_devices};
+use crate::attached::process::invocation::{ContainerPlace, EngineInvocation, Invocation};
+use crate::attached::process::search_path::find_program;
+use crate::attached::process::user::EngineUser;
 use crate::device::DriverProgram;
 
 pub(super) const SCRIPT: &str = include_str!("ask_engine.py");
@@ -33,25 +33,25 @@ const MAX_OUTPUT: u64 = 4 << 20;
 const MAX_QUOTED: usize = 300;
 
 /// One question to an engine.
-pub(in crate::attached) struct Probe<'a> {
-    pub(in crate::attached) config: &'a EngineConfig,
-    pub(in crate::attached) python: Vec<String>,
+pub(crate) struct Probe<'a> {
+    pub(crate) config: &'a EngineConfig,
+    pub(crate) python: Vec<String>,
     /// The `PATH` of the node.
-    pub(in crate::attached) path: &'a OsStr,
-    pub(in crate::attached) user: Option<EngineUser>,
+    pub(crate) path: &'a OsStr,
+    pub(crate) user: Option<EngineUser>,
     /// The folder for the engine's home directory.
-    pub(in crate::attached) data_dir: &'a Path,
+    pub(crate) data_dir: &'a Path,
     /// A number that no other container of the machine has.
-    pub(in crate::attached) number: u64,
+    pub(crate) number: u64,
     /// Whether the image has not been pulled yet.
-    pub(in crate::attached) pulls: bool,
+    pub(crate) pulls: bool,
     /// The GPU on which the engine is to compute.
-    pub(in crate::attached) gpu: Option<&'a GpuInfo>,
+    pub(crate) gpu: Option<&'a GpuInfo>,
 }
 
 impl EngineConfig {
     /// Returns the command of the engine's Python; `None` if that is unknown, as behind a wrapper.
-    pub(in crate::attached) fn find_python(&self, disk: &dyn Disk, path: &OsStr) -> Option<Vec<String>> {
+    pub(crate) fn find_python(&self, disk: &dyn Disk, path: &OsStr) -> Option<Vec<String>> {
         let (package, program) = (self.package()?, self.command.first()?);
         let name = |word: &str| word.rsplit('/').next().unwrap_or_default().to_owned();
         let runs_module =
@@ -81,7 +81,7 @@ impl EngineConfig {
 
 impl Probe<'_> {
     /// Returns the engine's answer, or the reason why there is none.
-    pub(in crate::attached) async fn run(self) -> Result<EngineFacts, String> {
+    pub(crate) async fn run(self) -> Result<EngineFacts, String> {
         let limit = if self.pulls { PULL_TIMEOUT } else { TIMEOUT };
         let cdi_devices = cdi_devices(self.config, self.gpu.map(|gpu| gpu.kind)).await;
         let Invocation { guard, arguments, base_environment, environment, .. } =

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use helixflow_model::{EngineVersion, LaunchOptions, ModelSource, ModelSpec, RecipeSettings};
 
 use super::gpu_names::is_gpu;
-use crate::attached::allowed_arguments;
+use crate::attached::config::allowed_arguments;
 use crate::attached::config::{EngineConfig, RendererChoice};
 use crate::attached::dialect::PARSER_FLAGS;
 use crate::attached::dialect::flags::{EngineFlags, MAX_MODEL_LEN, TRUST_REMOTE_CODE, flag_of};
@@ -13,29 +13,29 @@ use crate::attached::probe::EngineFacts;
 
 /// An engine on a node.
 #[derive(Clone, Copy)]
-pub(in crate::attached) struct EngineSite<'a> {
-    pub(in crate::attached) config: &'a EngineConfig,
+pub(crate) struct EngineSite<'a> {
+    pub(crate) config: &'a EngineConfig,
     /// `None` if the engine has not answered.
-    pub(in crate::attached) facts: Option<&'a EngineFacts>,
+    pub(crate) facts: Option<&'a EngineFacts>,
     /// The product name of its GPUs.
-    pub(in crate::attached) gpu: &'a str,
+    pub(crate) gpu: &'a str,
 }
 
 /// An engine and a model with the settings of the recipe, as if the node's configuration and the deployment had them.
-pub(in crate::attached) struct Adapted {
-    pub(in crate::attached) config: EngineConfig,
-    pub(in crate::attached) spec: ModelSpec,
+pub(crate) struct Adapted {
+    pub(crate) config: EngineConfig,
+    pub(crate) spec: ModelSpec,
     /// The arguments and variables that the recipe has added.
-    pub(in crate::attached) added: Vec<String>,
+    pub(crate) added: Vec<String>,
     /// The reason for each required setting that is left out.
-    pub(in crate::attached) forbidden: Vec<String>,
+    pub(crate) forbidden: Vec<String>,
     /// The same for parsers, without which an engine still starts.
-    pub(in crate::attached) missing_parsers: Vec<String>,
+    pub(crate) missing_parsers: Vec<String>,
 }
 
 impl EngineSite<'_> {
     /// Returns the sections whose conditions hold.
-    pub(in crate::attached) fn sections<'a>(
+    pub(crate) fn sections<'a>(
         &self,
         all: &'a [RecipeSettings],
         spec: &ModelSpec,
@@ -51,18 +51,18 @@ impl EngineSite<'_> {
     }
 
     /// Returns the smaller variant that these sections name for a model.
-    pub(in crate::attached) fn variant(sections: &[&RecipeSettings], spec: &ModelSpec) -> Option<String> {
+    pub(crate) fn variant(sections: &[&RecipeSettings], spec: &ModelSpec) -> Option<String> {
         let variants = sections.iter().flat_map(|section| &section.variants);
         variants.filter(|(repo, _)| is_from(spec, repo)).map(|(_, variant)| variant.clone()).next_back()
     }
 
     /// Checks an argument of a recipe as if the deployment had it.
-    pub(in crate::attached) fn check_argument(&self, spec: &ModelSpec, argument: &str) -> Result<(), String> {
+    pub(crate) fn check_argument(&self, spec: &ModelSpec, argument: &str) -> Result<(), String> {
         let launch = LaunchOptions { engine_args: vec![argument.to_owned()], ..LaunchOptions::default() };
         allowed_arguments::check(self.config, &launch, spec.gpus).map_err(|refusal| refusal.to_string())
     }
 
-    pub(in crate::attached) fn adapt(&self, spec: &ModelSpec) -> Adapted {
+    pub(crate) fn adapt(&self, spec: &ModelSpec) -> Adapted {
         let config =
             EngineConfig { version: self.facts.and_then(EngineFacts::release), ..self.config.clone() };
         let (added, forbidden, missing_parsers) = Default::default();

@@ -10,8 +10,8 @@ use std::sync::LazyLock;
 
 use helixflow_model::{ModelSpec, Recipe};
 
-pub(super) use self::adapt::{Adapted, EngineSite};
-use super::config::EngineConfig;
+pub(crate) use self::adapt::{Adapted, EngineSite};
+use crate::attached::config::EngineConfig;
 
 macro_rules! shipped {
     ($($name:literal),* $(,)?) => {
@@ -52,7 +52,7 @@ pub fn shipped_recipes() -> &'static BTreeMap<String, Recipe> {
 }
 
 /// Returns the recipe for a model on an engine. An added one replaces the shipped one with its name, and wins over any other.
-pub(super) fn find<'a>(
+pub(crate) fn find<'a>(
     added: &'a BTreeMap<String, Recipe>,
     config: &EngineConfig,
     spec: &ModelSpec,

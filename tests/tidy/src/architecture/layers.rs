@@ -1,14 +1,15 @@
-//! The direction of imports between the top-level modules of a crate.
+//! The direction of imports between modules.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use proc_macro2::{TokenStream, TokenTree};
+use proc_macro2::{Delimiter, TokenStream, TokenTree};
 
-use crate::tree::text_files;
+use crate::tree::{TextFile, text_files};
 use crate::workspace::workspace_root;
 
-/// Source folders with modules that may import only from those before them. The gateway lists all its modules.
-const LAYERS: [(&str, &[&str]); 2] = [
+/// Source folders with modules that may import only from those before them. All but the root of the node list every module.
+const LAYERS: [(&str, &[&str]); 5] = [
     (
         GATEWAY,
         &[
@@ -23,76 +24,114 @@ const LAYERS: [(&str, &[&str]); 2] = [
             "api",
         ],
     ),
-    ("node/src", &["backend", "attached", "shard"]),
+    (NODE, &["weights", "backend", "attached", "shard"]),
+    (
+        "node/src/attached",
+        &[
+            "error", "dialect", "config", "process", "probe", "recipes", "plan", "check", "client",
+            "traffic", "choice", "request", "replica",
+        ],
+    ),
+    (
+        "node/src/shard",
+        &["slow_work", "schema", "text", "prompt", "response", "prefetch", "built_in", "running", "loader"],
+    ),
+    ("node/src/weights", &["source", "error", "settings", "progress", "disk", "transfer", "models", "fetch"]),
 ];
 const GATEWAY: &str = "coordinator/gateway/src";
+const NODE: &str = "node/src";
 
-/// Adds the names that a file takes from the root of its crate. `depth` is the number of `super` that lead there.
-fn root_names(tokens: TokenStream, depth: usize, found: &mut Vec<String>) {
-    let (mut is_root, mut supers, mut after_mod) = (false, 0, 0);
-    for token in tokens {
-        match &token {
-            TokenTree::Punct(punct) if punct.as_char() == ':' => continue,
-            TokenTree::Ident(name) if name == "crate" || name == "super" => {
-                supers += 1;
-                is_root = name == "crate" || supers == depth;
-                continue;
-            }
-            TokenTree::Ident(name) if is_root => found.push(name.to_string()),
-            TokenTree::Group(list) if is_root => {
-                let list = list.stream().to_string();
-                found.extend(
-                    list.split(',')
-                        .filter_map(|path| path.split([':', ' ']).find(|name| !name.is_empty()))
-                        .map(str::to_owned),
-                );
-            }
-            TokenTree::Group(group) => root_names(group.stream(), depth + usize::from(after_mod == 1), found),
-            _ => {}
-        }
-        after_mod = if matches!(&token, TokenTree::Ident(name) if name == "mod") {
-            2
-        } else {
-            after_mod - usize::from(after_mod > 0)
-        };
-        (is_root, supers) = (false, 0);
-    }
+/// Returns the module of a file or folder, from the root of its crate.
+fn module_of(path: &str) -> Vec<String> {
+    let names = path.trim_end_matches(".rs").split('/').skip_while(|name| *name != "src").skip(1);
+    names.filter(|name| !["mod", "lib"].contains(name)).map(str::to_owned).collect()
 }
 
-/// Returns the layers above its own that a file imports from. `path` is relative to the source folder.
-fn upward_imports(layers: &[&str], path: &Path, source: &str) -> Vec<String> {
-    let Some(own) = layers.iter().position(|layer| path.starts_with(layer)) else { return Vec::new() };
-    let mut found = Vec::new();
-    root_names(
-        source.parse().unwrap(),
-        path.iter().count() - usize::from(path.ends_with("mod.rs")),
-        &mut found,
-    );
-    found.retain(|name| layers[own + 1..].contains(&name.as_str()));
-    found
+/// Adds the full form of each path that begins with `crate` or `super`. `prefix` is the path before a list in braces.
+fn add_paths(
+    tokens: TokenStream,
+    module: &[String],
+    prefix: Option<&[String]>,
+    found: &mut Vec<Vec<String>>,
+) {
+    let (mut path, mut names) = (prefix.map(<[_]>::to_vec), Vec::new());
+    for token in tokens {
+        match token {
+            TokenTree::Punct(punct) if punct.as_char() == ':' => {}
+            TokenTree::Ident(name) => {
+                match name.to_string().as_str() {
+                    "crate" => path = Some(Vec::new()),
+                    "super" => drop(path.get_or_insert_with(|| module.to_vec()).pop()),
+                    name => path.iter_mut().for_each(|path| path.push(name.to_owned())),
+                }
+                names.push(name.to_string());
+            }
+            TokenTree::Group(group) => {
+                let inner = match names.as_slice() {
+                    [.., keyword, name] if keyword == "mod" => [module, std::slice::from_ref(name)].concat(),
+                    _ => module.to_vec(),
+                };
+                let list = path.as_deref().filter(|_| group.delimiter() == Delimiter::Brace);
+                add_paths(group.stream(), &inner, list, found);
+                found.extend(path.take());
+            }
+            _ => found.extend(std::mem::replace(&mut path, prefix.map(<[_]>::to_vec))),
+        }
+    }
+    found.extend(path);
+}
+
+/// Returns the module of `folder` that a file belongs to, and the other ones that it imports from.
+fn imports(folder: &str, file: &str, source: &str) -> Option<(String, BTreeSet<String>)> {
+    let (folder, module, mut paths) = (module_of(folder), module_of(file), Vec::new());
+    let child = |path: &[String]| path.strip_prefix(folder.as_slice())?.first().cloned();
+    let own = child(&module)?;
+    add_paths(source.parse().unwrap(), &module, None, &mut paths);
+    let others = paths.iter().filter_map(|path| child(path)).filter(|name| *name != own).collect();
+    Some((own, others))
+}
+
+/// Returns the imports between the modules of a folder.
+fn import_graph(folder: &str, files: &[TextFile]) -> BTreeMap<String, BTreeSet<String>> {
+    let mut graph = BTreeMap::<_, BTreeSet<_>>::new();
+    let sources =
+        files.iter().filter(|file| file.has_extension("rs") && Path::new(&file.path).starts_with(folder));
+    for (own, others) in sources.filter_map(|file| imports(folder, &file.path, &file.text)) {
+        graph.entry(own).or_default().extend(others);
+    }
+    graph.remove("tests");
+    graph
 }
 
 #[test]
 fn modules_import_only_from_the_layers_below_them() {
     let (files, mut violations) = (text_files(workspace_root()).unwrap(), Vec::new());
     for (folder, layers) in LAYERS {
-        let sources = files.iter().filter(|file| file.has_extension("rs"));
-        let sources: Vec<_> = sources
-            .filter_map(|file| Some((Path::new(&file.path).strip_prefix(folder).ok()?, &file.text)))
-            .collect();
-        assert!(
-            layers.iter().all(|layer| sources.iter().any(|(path, _)| path.starts_with(layer))),
-            "{folder} lacks a layer"
-        );
-        for (path, source) in sources {
-            let has_layer = layers.iter().chain(&["lib.rs", "tests"]).any(|layer| path.starts_with(layer));
-            assert!(has_layer || folder != GATEWAY, "{} belongs into one of {layers:?}", path.display());
-            let names = upward_imports(layers, path, source).into_iter();
-            violations
-                .extend(names.map(|name| format!("{folder}/{} must not import from {name}", path.display())));
+        let graph = import_graph(folder, &files);
+        assert!(layers.iter().all(|layer| graph.contains_key(*layer)), "{folder} lacks a layer");
+        for (own, others) in graph {
+            let above = layers.iter().position(|layer| *layer == own).map(|position| &layers[position + 1..]);
+            assert!(above.is_some() || folder == NODE, "{folder}/{own} belongs into one of {layers:?}");
+            let names = above.into_iter().flatten().filter(|layer| others.contains(**layer));
+            violations.extend(names.map(|name| format!("{folder}/{own} must not import from {name}")));
         }
     }
     assert!(violations.is_empty(), "{}", violations.join("\n"));
+}
+
+#[test]
+fn the_files_of_a_layer_of_the_node_import_each_other_in_no_cycle() {
+    let files = text_files(workspace_root()).unwrap();
+    let folders = files.iter().filter_map(|file| file.path.strip_suffix("/mod.rs"));
+    for folder in folders.filter(|folder| LAYERS[2..].iter().any(|(root, _)| folder.starts_with(root))) {
+        let mut graph = import_graph(folder, &files);
+        while let Some((leaf, _)) =
+            graph.iter().find(|(_, others)| !others.iter().any(|name| graph.contains_key(name)))
+        {
+            graph.remove(&leaf.clone());
+        }
+        assert!(graph.is_empty(), "{folder} has a cycle among {:?}", graph.keys());
+    }
 }
 
 #[test]
@@ -107,11 +146,8 @@ fn an_upward_import_is_found_in_any_spelling() {
         ("core/a.rs", "use super::api; pub(crate) fn api() {} // crate::api", false),
         ("api/a.rs", "use crate::core::Request;", false),
     ] {
-        assert_eq!(
-            upward_imports(&["core", "api"], Path::new(path), source).len(),
-            usize::from(is_found),
-            "{source}"
-        );
+        let (_, others) = imports("x/src", &format!("x/src/{path}"), source).unwrap();
+        assert_eq!(others.contains("api"), is_found, "{source}");
     }
 }
 

@@ -243,7 +243,7 @@ impl BatchRecord {
         self.ended.map(|(_, at)| self.result_files_at(at)).unwrap_or_default()
     }
 
-    /// Returns those files as if it ended at this time.
+    /// Returns the batch's output and error files, dated `created`.
     pub fn result_files_at(&self, created: UnixMillis) -> [Option<BatchFile>; 2] {
         [(0, FileKind::Output, "output"), (1, FileKind::Errors, "error")].map(|(index, kind, word)| {
             (self.results.lines[index] > 0).then(|| BatchFile {

@@ -226,7 +226,7 @@ function replica(status, placed) {
   const used = first?.kv_pages_total > 0 ? `${round(100 - (100 * first.kv_pages_free) / first.kv_pages_total)} %` : "–";
   const detail = waiting?.last_error ? `${waiting.last_error} (failed attempts: ${waiting.failed_attempts})` : waiting?.detail;
   const isGroup = reports.some((one) => one?.ranks > 1);
-  const places = placed.nodes.map((id, shard) => `${isGroup ? `rank ${shard}: ` : ""}${place(status, id, reports[shard])}`);
+  const places = placed.nodes.map((id, shard) => `${isGroup ? `member ${shard}: ` : ""}${place(status, id, reports[shard])}`);
   const cells = [places.join("; "), [phase, detail].filter(Boolean).join(": ")];
   const numbers = [first?.active ?? "–", first?.queued ?? "–"];
   const extra = [first ? round(load([first]).speed, 1) : "–", used];

@@ -1,0 +1,90 @@
+//! The network interface on which the engines of a group talk to each other.
+
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs};
+
+/// An interface with one of its addresses.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Interface {
+    pub(crate) name: String,
+    pub(crate) address: IpAddr,
+}
+
+impl Interface {
+    /// Returns the interface with this name. An IPv4 address is preferred, as NCCL does.
+    pub(crate) fn named(name: &str) -> io::Result<Self> {
+        let all = all()?;
+        let found = all.iter().filter(|one| one.name == name).min_by_key(|one| one.address.is_ipv6());
+        found.cloned().ok_or_else(|| {
+            let mut names: Vec<&str> = all.iter().map(|one| one.name.as_str()).collect();
+            names.sort_unstable();
+            names.dedup();
+            io::Error::other(format!(
+                "network_interface: {name:?} does not exist or has no address: use one of {}",
+                names.join(", ")
+            ))
+        })
+    }
+
+    /// Returns the interface through which this machine reaches `host:port`. Blocks.
+    #[expect(clippy::disallowed_types, reason = "asks the kernel for a route, and sends nothing")]
+    pub(crate) fn towards(peer: &str) -> io::Result<Self> {
+        let unknown = |problem: String| {
+            io::Error::other(format!("no interface leads to {peer}: {problem}; set `network_interface`"))
+        };
+        let route = || {
+            let peer =
+                peer.to_socket_addrs()?.min_by_key(SocketAddr::is_ipv6).ok_or(io::ErrorKind::NotFound)?;
+            let any = if peer.is_ipv4() {
+                IpAddr::from(Ipv4Addr::UNSPECIFIED)
+            } else {
+                Ipv6Addr::UNSPECIFIED.into()
+            };
+            let socket = std::net::UdpSocket::bind((any, 0))?;
+            socket.connect(peer)?;
+            socket.local_addr()
+        };
+        let own = route().map_err(|error| unknown(error.to_string()))?.ip();
+        all()?
+            .into_iter()
+            .find(|one| one.address == own)
+            .ok_or_else(|| unknown(format!("none has the address {own}")))
+    }
+
+    /// Returns the variables that bind NCCL, Gloo and the engines' own sockets to it.
+    pub(crate) fn variables(&self) -> [(String, String); 4] {
+        let Self { name, address } = self;
+        // Without the equals sign, NCCL takes the name for a prefix.
+        [
+            ("NCCL_SOCKET_IFNAME", format!("={name}")),
+            ("GLOO_SOCKET_IFNAME", name.clone()),
+            ("VLLM_HOST_IP", address.to_string()),
+            ("SGLANG_HOST_IP", address.to_string()),
+        ]
+        .map(|(variable, value)| (variable.to_owned(), value))
+    }
+}
+
+fn all() -> io::Result<Vec<Interface>> {
+    Ok(if_addrs::get_if_addrs()?
+        .into_iter()
+        .map(|one| Interface { address: one.ip(), name: one.name })
+        .collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_interface_is_found_by_its_name_or_by_its_route() -> io::Result<()> {
+        let loopback = Interface { name: "lo".to_owned(), address: Ipv4Addr::LOCALHOST.into() };
+        assert_eq!(
+            (Interface::named("lo")?, Interface::towards("localhost:1")?),
+            (loopback.clone(), loopback)
+        );
+        let error = Interface::named("ib9").unwrap_err().to_string();
+        assert!(error.contains("\"ib9\" does not exist") && error.contains("lo"), "{error}");
+        Ok(())
+    }
+}

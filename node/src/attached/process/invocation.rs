@@ -1,0 +1,131 @@
+//! The invocation of an engine through its guard: as a program of the machine, or in a container.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsString;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use helixflow_model::DeviceKind;
+use rustix::process::geteuid;
+
+use super::container::{
+    ContainerRun, ContainerRuntime, INFINIBAND, LabelledContainers, model_mounts, node_label,
+};
+use super::guard::guard_arguments;
+use super::search_path::search_path;
+use super::user::{EngineUser, create_home};
+use crate::attached::config::EngineConfig;
+
+/// The search path for programs if the node has no `PATH`.
+const DEFAULT_PATH: &str = "/usr/local/bin:/usr/bin:/bin";
+
+/// Returns the node's search path for programs.
+pub(crate) fn node_path() -> OsString {
+    std::env::var_os("PATH").unwrap_or_else(|| DEFAULT_PATH.into())
+}
+
+/// An engine's own command.
+pub(crate) struct EngineInvocation {
+    pub(crate) arguments: Vec<String>,
+    pub(crate) environment: BTreeMap<String, String>,
+    pub(crate) user: Option<EngineUser>,
+    /// The home directory of that user.
+    pub(crate) home: Option<PathBuf>,
+}
+
+/// The surroundings of a container.
+pub(crate) struct ContainerPlace<'a> {
+    pub(crate) runtime: ContainerRuntime,
+    pub(crate) name: String,
+    pub(crate) data_dir: &'a Path,
+    pub(crate) model: Option<&'a Path>,
+    /// The folder in which its adapters will be.
+    pub(crate) adapters: Option<PathBuf>,
+    pub(crate) gpu_kind: Option<DeviceKind>,
+    pub(crate) cdi_devices: BTreeSet<String>,
+    /// Whether the engine is one member of several on different nodes.
+    pub(crate) is_in_group: bool,
+    /// Whether the engine sends or receives KV caches.
+    pub(crate) transfers: bool,
+}
+
+/// The command that a guard runs.
+pub(crate) struct Invocation {
+    /// The guard's own arguments.
+    pub(crate) guard: Vec<String>,
+    pub(crate) arguments: Vec<String>,
+    pub(crate) base_environment: Vec<(OsString, OsString)>,
+    pub(crate) environment: Vec<(String, OsString)>,
+    pub(crate) container: Option<LabelledContainers>,
+}
+
+impl EngineInvocation {
+    pub(crate) fn on_machine(self) -> io::Result<Invocation> {
+        let Self { arguments, environment, user, home } = self;
+        let path = environment.get("PATH").map_or_else(node_path, OsString::from);
+        let path = search_path(arguments.first().map_or("", String::as_str), &path)?;
+        let variables = environment.into_iter().map(|(name, value)| (name, value.into()));
+        Ok(Invocation {
+            guard: guard_arguments(user.as_ref(), None),
+            arguments,
+            base_environment: user
+                .zip(home)
+                .map_or_else(|| std::env::vars_os().collect(), |(user, home)| user.environment(home)),
+            environment: variables.chain([("PATH".to_owned(), path)]).collect(),
+            container: None,
+        })
+    }
+
+    /// The runtime's command has the node's user and environment. The container gets the engine's user, and inherits no variable.
+    pub(crate) fn in_container(
+        self,
+        config: &EngineConfig,
+        place: ContainerPlace<'_>,
+    ) -> io::Result<Invocation> {
+        let Self { arguments, mut environment, user, home } = self;
+        let ContainerPlace {
+            runtime,
+            name,
+            data_dir,
+            model,
+            adapters,
+            gpu_kind,
+            cdi_devices,
+            is_in_group,
+            transfers,
+        } = place;
+        let uses_infiniband = (is_in_group || transfers) && Path::new(INFINIBAND).exists();
+        let transfers_on_gpus = transfers && gpu_kind == Some(DeviceKind::Nvidia);
+        if transfers_on_gpus && !uses_infiniband && !config.container_cuda_ipc {
+            tracing::warn!(
+                engine = config.name,
+                "KV caches leave this container over TCP, since the machine has no RDMA device: set container_cuda_ipc to use NVLink within the machine"
+            );
+        }
+        let home = home.map_or_else(|| create_home(&data_dir.canonicalize()?, geteuid().as_raw()), Ok)?;
+        let mut mounts = model.map(model_mounts).transpose()?.unwrap_or_default();
+        mounts.extend(adapters.map(|folder| (folder.clone(), folder)));
+        let run = ContainerRun {
+            config,
+            runtime,
+            name,
+            node_label: node_label(data_dir),
+            user: user.as_ref(),
+            home,
+            mounts,
+            gpu_kind,
+            cdi_devices,
+            uses_infiniband,
+            uses_cuda_ipc: transfers_on_gpus && config.container_cuda_ipc,
+        };
+        let (arguments, container) = (run.command(&arguments, &mut environment), run.container());
+        Ok(Invocation {
+            guard: guard_arguments(None, Some(&container)),
+            arguments,
+            // Podman would report to systemd in the node's name.
+            base_environment: std::env::vars_os().filter(|(name, _)| name != "NOTIFY_SOCKET").collect(),
+            environment: environment.into_iter().map(|(name, value)| (name, value.into())).collect(),
+            container: Some(container),
+        })
+    }
+}

@@ -1,0 +1,110 @@
+//! Reads engine logs for `helixflow logs`, as `tail` does.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::FileExt;
+use std::path::PathBuf;
+
+use helixflow_proto::v1::{LogBatch, ReadLogsRequest};
+
+use super::log_names::LogNames;
+use crate::attached::config::redaction::Redactor;
+
+/// The most bytes that are read from a log at a time, which also limits its tail.
+const MAX_READ_BYTES: u64 = 1 << 20;
+
+/// The position of one reader in the logs of a node.
+pub(crate) struct LogReader {
+    names: LogNames,
+    folder: PathBuf,
+    request: ReadLogsRequest,
+    offsets: BTreeMap<String, u64>,
+}
+
+impl LogReader {
+    pub(crate) const fn new(names: LogNames, folder: PathBuf, request: ReadLogsRequest) -> Self {
+        Self { names, folder, request, offsets: BTreeMap::new() }
+    }
+
+    /// Returns the logs of the requested model, or all logs.
+    pub(crate) fn files(&self) -> Vec<String> {
+        let (model, logs) = (self.request.model.as_str(), self.names.all().into_iter());
+        logs.filter(|(_, writer)| model.is_empty() || writer.model.as_str() == model)
+            .map(|(file, _)| file)
+            .collect()
+    }
+
+    /// Returns the tail of a log at the first call, and its new lines afterwards; `None` if there are none.
+    pub(crate) fn read(&mut self, file: &str) -> Option<LogBatch> {
+        let (is_new, writer) = (!self.offsets.contains_key(file), self.names.all().remove(file)?);
+        let batch = match self.read_lines(file, &writer.redactor) {
+            Ok(lines) if lines.is_empty() => return None,
+            Ok(lines) => LogBatch { lines, ..Default::default() },
+            Err(_) if !is_new => return None,
+            Err(error) => {
+                LogBatch { warning: format!("{file} cannot be read: {error}"), ..Default::default() }
+            }
+        };
+        Some(LogBatch { file: file.to_owned(), ..batch })
+    }
+
+    #[expect(clippy::disallowed_methods, reason = "a child process writes its log to the real disk")]
+    fn read_lines(&mut self, name: &str, redactor: &Redactor) -> io::Result<Vec<String>> {
+        let known = self.offsets.get(name).copied();
+        let offset = self.offsets.entry(name.to_owned()).or_default();
+        let file = File::open(self.folder.join(name))?;
+        let length = file.metadata()?.len();
+        let start = match known {
+            None => length.saturating_sub(MAX_READ_BYTES),
+            // The log has been rotated.
+            Some(offset) if offset > length => 0,
+            Some(offset) => offset,
+        };
+        let mut bytes = vec![0; (length - start).min(MAX_READ_BYTES) as usize];
+        let count = file.read_at(&mut bytes, start)?;
+        bytes.truncate(count);
+        if self.request.follow {
+            // An unfinished line waits for its end, unless it fills the buffer.
+            let whole = bytes.iter().rposition(|byte| matches!(byte, b'\n' | b'\r')).map(|last| last + 1);
+            bytes.truncate(whole.unwrap_or(if count as u64 == MAX_READ_BYTES { count } else { 0 }));
+        }
+        *offset = start + bytes.len() as u64;
+        let text = redactor.text(&bytes);
+        // Progress bars end their lines with a carriage return.
+        let lines = text.split(['\n', '\r']).skip(usize::from(known.is_none() && start > 0));
+        let mut lines: Vec<String> = lines.filter(|line| !line.is_empty()).map(str::to_owned).collect();
+        if known.is_none() {
+            lines.drain(..lines.len().saturating_sub(self.request.tail as usize));
+        }
+        Ok(lines)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Write;
+
+    use helixflow_env::disk::open_for_append;
+
+    use super::*;
+
+    #[test]
+    fn a_reader_gets_the_tail_and_then_each_whole_line_once() -> io::Result<()> {
+        let folder = tempfile::tempdir()?;
+        let mut log = open_for_append(&folder.path().join("a.log"))?;
+        let request = ReadLogsRequest { tail: 2, follow: true, ..Default::default() };
+        let names = LogNames::default();
+        let _name = names.take("a", "m".parse().unwrap(), Redactor::fixture("secret"));
+        let mut reader = LogReader::new(names, folder.path().to_owned(), request);
+        let mut read = || reader.read("a.log").map(|batch| batch.lines.join("|"));
+        write!(log, "one\ntwo\r\n50%\rkey=sec")?;
+        assert_eq!((read().as_deref(), read()), (Some("two|50%"), None));
+        log.write_all(b"ret \xff\n")?;
+        assert_eq!(read().as_deref(), Some("key=[redacted] \u{fffd}"));
+        log.set_len(0)?;
+        writeln!(log, "rotated")?;
+        assert_eq!(read().as_deref(), Some("rotated"));
+        Ok(())
+    }
+}

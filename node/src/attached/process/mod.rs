@@ -1,0 +1,205 @@
+//! The node's handle to an engine process, which is started through its guard and has its own log.
+
+pub(super) mod container;
+pub(super) mod engine_log;
+pub(super) mod guard;
+pub(super) mod invocation;
+pub(super) mod log_names;
+pub(super) mod log_reader;
+pub(super) mod search_path;
+mod start_progress;
+pub(super) mod start_turns;
+pub(super) mod table;
+pub(super) mod user;
+
+use std::ffi::OsString;
+use std::io;
+use std::path::PathBuf;
+use std::process::{ExitStatus, Stdio};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::time::Duration;
+
+use helixflow_actors::GpuLease;
+use helixflow_env::disk;
+use parking_lot::Mutex;
+use tokio::process::{Child, Command};
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+
+use crate::attached::config::redaction::Redactor;
+use crate::background;
+use crate::device::DriverProgram;
+use container::LabelledContainers;
+use engine_log::EngineLog;
+use log_names::LogName;
+use start_progress::StartProgress;
+
+/// How often the length of the log is checked.
+const LOG_CHECK: Duration = Duration::from_secs(10);
+/// Signals have exit codes from here on.
+const SIGNAL_CODES: i32 = 128;
+
+/// The lease of an engine's GPUs; none while it sleeps.
+type SharedLease = Arc<Mutex<Option<Arc<GpuLease>>>>;
+
+/// The program to start.
+pub(super) struct EngineCommand {
+    pub(super) arguments: Vec<String>,
+    /// The variables that the engine inherits.
+    pub(super) base_environment: Vec<(OsString, OsString)>,
+    pub(super) environment: Vec<(String, OsString)>,
+    pub(super) log: PathBuf,
+    pub(super) redactor: Redactor,
+    /// Kept until the process has exited, since it writes its log and fills its GPUs until then.
+    pub(super) held: Held,
+}
+
+/// The resources of a running engine.
+pub(super) struct Held {
+    pub(super) _log: LogName,
+    pub(super) gpus: SharedLease,
+    pub(super) container: Option<LabelledContainers>,
+}
+
+impl Held {
+    /// Frees them. A guard that was killed has left its container behind, which must go before the GPUs do.
+    async fn release(mut self, has_lost_guard: bool) {
+        let Some(container) = self.container.take().filter(|_| has_lost_guard) else { return };
+        if let Some(Err(error)) = background::run(move || container.remove()).await {
+            tracing::warn!(%error, "container of an engine is still there");
+        }
+    }
+}
+
+/// An engine that was started. Dropping it ends it.
+pub(super) struct EngineProcess {
+    /// How it has ended.
+    ended: watch::Receiver<Option<String>>,
+    has_served: Arc<AtomicBool>,
+    pub(super) guard: Option<i32>,
+    log: PathBuf,
+    pub(super) redactor: Redactor,
+    stop: CancellationToken,
+    pub(super) stopping: Stopping,
+    gpus: SharedLease,
+}
+
+/// Counts engines that were told to end but still run. They may hold the memory that the next one needs.
+#[derive(Clone, Default)]
+pub(super) struct Stopping(Arc<watch::Sender<usize>>);
+
+impl Stopping {
+    /// Waits until no engine is ending.
+    pub(super) async fn wait(&self) {
+        // The sender is `self`, so it cannot be gone.
+        let _ = self.0.subscribe().wait_for(|count| *count == 0).await;
+    }
+}
+
+impl EngineProcess {
+    pub(super) fn start(
+        guard: &DriverProgram,
+        command: EngineCommand,
+        stopping: Stopping,
+    ) -> io::Result<Self> {
+        let EngineCommand { arguments, base_environment, environment, log, redactor, held } = command;
+        // A log that cannot be shortened now is tried again.
+        let _ = disk::rotate_log(&log);
+        let output = disk::open_for_append(&log)?;
+        let run_log = EngineLog::begin(log.clone(), redactor.clone());
+        let child = Command::new(&guard.path)
+            .args(&guard.arguments)
+            .args(arguments.iter().map(OsString::from))
+            .env_clear()
+            .envs(base_environment)
+            .envs(guard.environment.iter().map(|(name, value)| (name, value)))
+            .envs(environment)
+            .stdin(Stdio::piped())
+            .stderr(output.try_clone()?)
+            .stdout(output)
+            // Its own group: Ctrl-C reaches only the node, which lets requests finish first.
+            .process_group(0)
+            .spawn()?;
+        let (stop, (reason, ended)) = (CancellationToken::new(), watch::channel(None));
+        let guard = child.id().and_then(|id| i32::try_from(id).ok());
+        let (has_served, gpus) = (Arc::default(), Arc::clone(&held.gpus));
+        tokio::spawn(supervise(
+            child,
+            run_log,
+            Arc::clone(&has_served),
+            held,
+            stop.clone(),
+            reason,
+            stopping.clone(),
+        ));
+        Ok(Self { ended, has_served, guard, log, redactor, stop, stopping, gpus })
+    }
+
+    pub(super) fn set_lease(&self, lease: Option<Arc<GpuLease>>) {
+        *self.gpus.lock() = lease;
+    }
+
+    /// Begins to observe the progress of its start.
+    pub(super) fn start_progress(&self) -> StartProgress {
+        StartProgress::new(self.guard, EngineLog::begin(self.log.clone(), self.redactor.clone()))
+    }
+
+    /// Notes that its log may quote a client's request from now on.
+    pub(super) fn note_request(&self) {
+        self.has_served.store(true, SeqCst);
+    }
+
+    /// Returns how the engine has ended; `None` while it runs.
+    pub(super) fn ended(&self) -> Option<String> {
+        self.ended.borrow().clone()
+    }
+}
+
+impl Drop for EngineProcess {
+    fn drop(&mut self) {
+        self.stopping.0.send_modify(|count| *count += 1);
+        self.stop.cancel();
+    }
+}
+
+async fn supervise(
+    mut guard: Child,
+    mut log: EngineLog,
+    has_served: Arc<AtomicBool>,
+    held: Held,
+    stop: CancellationToken,
+    reason: watch::Sender<Option<String>>,
+    stopping: Stopping,
+) {
+    // Its end is the guard's order to stop the engine. `wait` would close it if the child still had it.
+    let mut input = guard.stdin.take();
+    let mut check = tokio::time::interval(LOG_CHECK);
+    let status = loop {
+        tokio::select! {
+            status = guard.wait() => break status,
+            () = stop.cancelled() => {
+                drop(input.take());
+                // That takes seconds: the guard kills what does not end.
+                break guard.wait().await;
+            }
+            _ = check.tick() => log.rotate(),
+        }
+    };
+    let has_lost_guard = !status.as_ref().is_ok_and(|status| status.code().is_some());
+    reason.send_replace(Some(description(status, &log.explain(has_served.load(SeqCst)))));
+    stop.cancelled().await;
+    held.release(has_lost_guard).await;
+    stopping.0.send_modify(|count| *count -= 1);
+}
+
+/// Describes an end that nobody has ordered, with its cause from the log.
+fn description(status: io::Result<ExitStatus>, cause: &str) -> String {
+    let how = match status.map(|status| status.code()) {
+        Ok(Some(code)) if code > SIGNAL_CODES => format!("was killed by signal {}", code - SIGNAL_CODES),
+        Ok(Some(code)) => format!("ended with exit code {code}"),
+        Ok(None) => "was killed together with its guard".to_owned(),
+        Err(error) => format!("was lost: {error}"),
+    };
+    format!("{how}; {cause}")
+}

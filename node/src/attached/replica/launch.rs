@@ -1,0 +1,253 @@
+//! The start of a replica on an attached engine: its group assembles, each member starts its engine, and the head waits for a token.
+//!
+//! A failed start is never repeated here. The shard's lifecycle restarts a group of one, and the next generation a larger one.
+
+use std::io;
+use std::net::Ipv4Addr;
+use std::sync::Arc;
+
+use helixflow_actors::{GpuWatch, GroupLink, ShardError, ShardStatusText};
+use helixflow_control::QueueLimits;
+use helixflow_model::{ModelSpec, ModelTask, ShardAssignment};
+
+use super::AttachedReplica;
+use super::engines::AttachedEngines;
+use super::handshake::{identify, new_calls};
+use super::member::{Member, in_group};
+use super::ranks::Ranks;
+use super::readiness::StartupProbe;
+use super::spawn::Start;
+use crate::attached::client::adapters::AdapterSet;
+use crate::attached::client::served_model::{ExpectedModel, ModelCheck, NameFile};
+use crate::attached::config::EngineConfig;
+use crate::attached::dialect::transfer::Transfer;
+use crate::attached::error::LaunchError;
+use crate::attached::plan::gpu_check::check_gpus;
+use crate::attached::plan::interface::Interface;
+use crate::attached::plan::{LaunchRequest, MemberPlace, ReadinessCheck};
+use crate::attached::plan::{numerics, parsers};
+use crate::attached::process::EngineProcess;
+use crate::attached::process::engine_log::sequence_limit;
+use crate::attached::recipes::{Adapted, EngineSite};
+use crate::attached::request::calls::Calls;
+use crate::attached::traffic::Traffic;
+use crate::attached::traffic::kv_cache::KvCache;
+use crate::attached::traffic::queue::RequestQueue;
+use crate::background;
+use crate::device::DeviceAllocation;
+use crate::weights::StagingFolder;
+
+/// The most models whose limit of sequences is remembered.
+const MAX_SEQUENCE_LIMITS: usize = 256;
+
+/// This node's part of a replica that has generated.
+pub(crate) enum Launched {
+    Head(Arc<AttachedReplica>),
+    Follower(Arc<GroupLink>, Member),
+}
+
+impl AttachedEngines {
+    /// Starts the engine and waits until the head of its group has generated a token.
+    pub(crate) async fn launch(
+        &self,
+        config: &EngineConfig,
+        shard: LaunchRequest<'_>,
+        assignment: &ShardAssignment,
+        gpus: &GpuWatch,
+        notes: &ShardStatusText,
+    ) -> Result<Launched, ShardError> {
+        let Adapted { mut config, spec, .. } = self.adapt(config, &shard, notes).await;
+        let mut shard = LaunchRequest { spec: &spec, ..shard };
+        shard.input.takes_images &= !config.flags(&spec).is_text_only();
+        if let Some(assigned) = shard.gpu.filter(|gpus| gpus.assigned_share().is_some()) {
+            config.gpus = assigned.gpus().len();
+        }
+        check_gpus(&config, shard.gpu)?;
+        let _turn = match shard.shared_gpu() {
+            Some((gpu, _)) => Some(self.turns.wait(gpu, notes).await),
+            None => None,
+        };
+        let staging = spec.launch.lora.map(|_| {
+            let name = format!("{:016x}", self.env.random.next_u64());
+            StagingFolder::create(&self.data_dir, &name, self.access(&config).map(|access| access.gid))
+        });
+        let staging = staging.transpose().map_err(|error| LaunchError::Start(config.name.clone(), error))?;
+        let transfer = self.transfer(&config, &spec).await.map_err(ShardError::transient)?;
+        let limit = self.sequence_limits.lock().get(&spec.id).cloned();
+        let limit = limit.filter(|(version, _)| *version == spec.version);
+        let sequences = limit.map_or(config.sequences_for(&spec), |(_, limit)| limit);
+        let (place, link) = self.assemble(assignment, sequences, notes).await?;
+        config.sequences = place.rendezvous.sequences;
+        let start =
+            Start { config, transfer, staging: staging.map(Arc::new), shard, gpus, notes, place, link };
+        let outcome = in_group(start.link.as_deref(), Box::pin(self.attach(&start))).await;
+        outcome.inspect_err(|error| self.note_sequence_limit(&start, error))
+    }
+
+    /// Waits until all members may start their engines. The head's `sequences` count for all of them.
+    async fn assemble(
+        &self,
+        assignment: &ShardAssignment,
+        sequences: u32,
+        notes: &ShardStatusText,
+    ) -> Result<(MemberPlace, Option<Arc<GroupLink>>), ShardError> {
+        let Some(group) = &assignment.group else {
+            let rendezvous = self.groups.rendezvous(Ipv4Addr::LOCALHOST.into(), sequences).await;
+            let rendezvous = rendezvous.map_err(ShardError::transient)?;
+            return Ok((MemberPlace { index: 0, rendezvous, interface: None }, None));
+        };
+        let peer = group.members.get(usize::from(group.rank == 0)).map(|member| member.address.clone());
+        let interface = self.find_interface(peer.unwrap_or_default()).await.map_err(ShardError::transient)?;
+        // An earlier engine must be gone before the others begin to wait for this one.
+        self.stopping.wait().await;
+        let link = self.groups.assemble(assignment.fence, group, interface.address, sequences, notes).await?;
+        let (index, rendezvous) = (group.rank, link.rendezvous().clone());
+        Ok((MemberPlace { index, rendezvous, interface: Some(interface) }, Some(Arc::new(link))))
+    }
+
+    /// Remembers the sequences for which an engine has said that it has memory, if its next start can use that.
+    fn note_sequence_limit(&self, Start { config, shard, .. }: &Start<'_>, error: &ShardError) {
+        let is_usable = |limit: &u32| *limit < config.sequences && config.has_placeholder("{sequences}");
+        let Some(sequences) = sequence_limit(&error.to_string()).filter(is_usable) else { return };
+        tracing::warn!(
+            engine = config.name,
+            sequences,
+            "the engine has memory for fewer sequences than configured; restarting it with these"
+        );
+        let mut limits = self.sequence_limits.lock();
+        if limits.len() >= MAX_SEQUENCE_LIMITS {
+            limits.pop_first();
+        }
+        limits.insert(shard.spec.id.clone(), (shard.spec.version.clone(), sequences));
+    }
+
+    /// Applies the version's recipe for this engine's version and the replica's GPUs.
+    async fn adapt(
+        &self,
+        config: &EngineConfig,
+        shard: &LaunchRequest<'_>,
+        notes: &ShardStatusText,
+    ) -> Adapted {
+        notes.set(format!("starting the engine {}", config.name));
+        let facts = self.probes.answer(config).await.and_then(Result::ok);
+        let gpu = self.gpu_name(shard.gpu.and_then(|gpus| gpus.gpus().pop()).as_ref());
+        let adapted = EngineSite { config, facts: facts.as_ref(), gpu }.adapt(shard.spec);
+        for reason in &adapted.forbidden {
+            tracing::warn!(engine = config.name, model = %shard.spec.id, reason, "a setting of the recipe is left out");
+        }
+        adapted
+    }
+
+    async fn transfer(&self, config: &EngineConfig, spec: &ModelSpec) -> io::Result<Option<Transfer>> {
+        let Some(options) = &spec.launch.prefill else { return Ok(None) };
+        let address =
+            (self.find_interface(self.advertise.clone()).await?.address, self.free_port().await?).into();
+        Ok(Some(Transfer {
+            is_prefill: spec.launch.is_prefill,
+            protocol: config.kind().transfer,
+            lease: options.lease(),
+            address,
+        }))
+    }
+
+    /// Returns the configured interface, or else the one that leads to `host:port`.
+    async fn find_interface(&self, peer: String) -> io::Result<Interface> {
+        let name = self.interface.clone();
+        let found = background::run(move || {
+            name.map_or_else(|| Interface::towards(&peer), |name| Interface::named(&name))
+        });
+        found.await.unwrap_or_else(|| Err(io::ErrorKind::Interrupted.into()))
+    }
+
+    async fn attach(&self, start: &Start<'_>) -> Result<Launched, ShardError> {
+        let Start { config, shard: shard @ LaunchRequest { spec, .. }, notes, place, link, .. } = start;
+        notes.set(format!("starting the engine {}", config.name));
+        let (events_port, mut caches) = self.listen_for_events(start).await?;
+        caches.resize_with(spec.shape().data as usize, KvCache::default);
+        let (client, process) = self.connect(start, events_port).await?;
+        let mut member = Member::new(config, link.clone(), process);
+        if let Some(link) = link.clone().filter(|_| place.index > 0) {
+            link.wait_until_serving().await?;
+            // The head passes on the requests of clients, which the log may then quote.
+            member.process.iter().for_each(|process| process.note_request());
+            return Ok(Launched::Follower(link, member));
+        }
+        let calls = new_calls(config, shard, client, self.traffic(start, KvCache::default())).await;
+        let mut calls = calls.map_err(|error| LaunchError::Start(config.name.clone(), error))?;
+        calls.transfer = start.transfer;
+        let task = self.wait_until_ready(start, &mut calls, member.process.as_deref()).await;
+        let task = task.map_err(|error| match (link, error) {
+            (Some(link), error @ LaunchError::Stalled { .. }) => link.blame_stall(error.into()),
+            (_, error) => error.into(),
+        })?;
+        let (info, is_asleep) = (identify(config.dialect, spec, &mut calls).await, Arc::default());
+        let traffic: Vec<_> = caches.into_iter().map(|cache| self.traffic(start, cache)).collect();
+        member.serve(traffic.clone());
+        let adapters = start.staging.clone().zip(spec.launch.lora).map(|(folder, limits)| {
+            let (client, base) = (calls.client.clone(), calls.model.clone());
+            Arc::new(AdapterSet::new(config, client, base, folder, limits.max_loaded, Arc::clone(&is_asleep)))
+        });
+        let sizes = spec.parallelism.map(|sizes| sizes.to_string());
+        let arguments: Vec<String> = spec.launch.engine_args.iter().cloned().chain(sizes).collect();
+        let (gpu, takes_images) =
+            (shard.gpu.map(DeviceAllocation::traits), info.takes_images.unwrap_or(shard.input.takes_images));
+        Ok(Launched::Head(Arc::new(AttachedReplica {
+            member,
+            ranks: Ranks::new(&calls, traffic, Arc::clone(&is_asleep)),
+            adapters,
+            sleep_routes: spec.launch.sleep.then_some(config.kind().sleep_routes),
+            is_asleep,
+            context: info.max_sequence.unwrap_or(u64::MAX).min(spec.context.into()) as usize,
+            numerics: numerics::class(config, &arguments, info.version.as_deref(), gpu),
+            stall_limit: config.stall_limit(),
+            task,
+            chat_route: parsers::chat_route(config, calls.api, spec, takes_images),
+        })))
+    }
+
+    /// Returns the port for the engine's KV events and the cache of each data-parallel rank, if it is to publish them.
+    async fn listen_for_events(&self, start: &Start<'_>) -> Result<(Option<u16>, Vec<KvCache>), LaunchError> {
+        let is_head = start.place.index == 0;
+        if !(is_head && start.shard.spec.task() == ModelTask::Generate && start.config.publishes_kv_events())
+        {
+            return Ok((None, Vec::new()));
+        }
+        let listening = KvCache::listen(self.env.network.as_ref(), start.shard.spec.shape().data).await;
+        let (port, caches) =
+            listening.map_err(|error| LaunchError::Start(start.config.name.clone(), error))?;
+        Ok((Some(port), caches))
+    }
+
+    fn traffic(&self, Start { config, .. }: &Start<'_>, cache: KvCache) -> Arc<Traffic> {
+        // An engine whose batch the node does not set may have a larger one than `sequences`.
+        let sequences = config.has_placeholder("{sequences}").then_some(config.sequences);
+        let queue = RequestQueue::new(QueueLimits { sequences, session_hold: config.session_hold() }, cache);
+        Arc::new(Traffic::new(config.sequences, self.queue_length, queue))
+    }
+
+    /// Waits for the engine, and pins the model of an externally managed one. Returns what the model computes.
+    async fn wait_until_ready(
+        &self,
+        start: &Start<'_>,
+        calls: &mut Calls,
+        process: Option<&EngineProcess>,
+    ) -> Result<ModelTask, LaunchError> {
+        let Start { config, shard, notes, link, .. } = start;
+        let (spec, ReadinessCheck { task, prompt }) = (shard.spec, ReadinessCheck::of(shard));
+        let disk = self.env.disk.as_ref();
+        let unusable = |error| LaunchError::Start(config.name.clone(), error);
+        let file = config.address.as_ref().map(|address| NameFile::new(&self.data_dir, address, spec));
+        let pinned = file.as_ref().map_or(Ok(None), |file| file.read(disk)).map_err(unusable)?;
+        let model = ExpectedModel { config, id: &spec.id, pinned };
+        let ready = StartupProbe { model: &model, task, prompt, process, group: link.as_deref(), disk }
+            .wait(calls, notes)
+            .await?;
+        let Some(file) = file else { return Ok(ready.task) };
+        if ready.lists_models && model.pinned.as_ref() != Some(&calls.model) {
+            file.write(disk, &calls.model).map_err(unusable)?;
+            tracing::info!(engine = config.name, model = %spec.id, name = calls.model, "pinned the model's name at the engine");
+        }
+        calls.client.check_model(ModelCheck::new(spec.id.clone(), calls.model.clone(), ready.lists_models));
+        Ok(ready.task)
+    }
+}

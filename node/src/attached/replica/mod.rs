@@ -1,0 +1,239 @@
+//! A replica on an attached engine, at its head: this node's member of the group, the data-parallel ranks, and the adapters.
+
+pub(super) mod engines;
+mod handshake;
+pub(super) mod launch;
+pub(super) mod member;
+mod ranks;
+mod readiness;
+mod sleep;
+mod spawn;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::FutureExt;
+use helixflow_engine::kv::CacheSalt;
+use helixflow_engine::schedule::RequestLimits;
+use helixflow_engine::{EngineProgress, check_texts};
+use helixflow_model::{CacheLosses, LoadReport, ModelTask, ReplicaRole, TokenId, WeightsId};
+use helixflow_proto::error::{Reason, invalid_argument, status};
+use helixflow_proto::v1::{ShardTranscribeRequest, Transcription};
+use tokio_util::task::AbortOnDropHandle;
+use tonic::Status;
+
+use crate::attached::client::adapters::AdapterSet;
+use crate::attached::dialect::rerank;
+use crate::attached::dialect::transfer::Transfer;
+use crate::attached::error::error_status;
+use crate::attached::request::calls::Calls;
+use crate::attached::request::serve::serve;
+use crate::attached::traffic::{OpenSequences, Rejection};
+use crate::backend::{
+    Backend, BackendCall, BackendRequest, Caller, ChatRoute, EmbeddingSender, EngineChat, PrefillJob,
+    RequestSink, RerankTexts, RunningRequest, TicketStream, refusal_status, text_status, wrong_role,
+    wrong_task,
+};
+use member::Member;
+use ranks::Ranks;
+
+/// A replica whose engine has generated. Dropping it ends the engine and its group.
+pub(crate) struct AttachedReplica {
+    pub(crate) member: Member,
+    ranks: Ranks,
+    adapters: Option<Arc<AdapterSet>>,
+    /// The routes for sleeping and for waking, if the version may sleep.
+    sleep_routes: Option<[&'static str; 2]>,
+    /// Calls that a sleeping engine would never answer hold this lock.
+    is_asleep: Arc<tokio::sync::Mutex<bool>>,
+    context: usize,
+    /// The numerics class, without the part that names the model.
+    numerics: String,
+    stall_limit: Duration,
+    task: ModelTask,
+    chat_route: ChatRoute,
+}
+
+impl AttachedReplica {
+    /// Returns the calls for questions about the engine as a whole.
+    fn engine(&self) -> &Calls {
+        &self.ranks.calls[0]
+    }
+
+    /// Admits a request, and returns the calls to its rank.
+    fn enter(
+        &self,
+        caller: Caller,
+        generation: Option<&BackendRequest>,
+    ) -> Result<(Calls, OpenSequences), Status> {
+        if self.failure().is_some() {
+            return Err(status(
+                Reason::NoReplica,
+                "the engine has failed; send the request to another replica",
+            ));
+        }
+        if let (Some(process), Some(_)) = (&self.member.process, caller.tenant) {
+            process.note_request();
+        }
+        self.ranks.enter(caller, generation).map_err(|rejection| {
+            let is_full = matches!(rejection, Rejection::Full { .. });
+            status(if is_full { Reason::QueueFull } else { Reason::NoReplica }, rejection.to_string())
+        })
+    }
+
+    fn check_request(&self, request: &BackendRequest) -> Result<(), Status> {
+        if self.task != ModelTask::Generate {
+            return Err(wrong_task(self.task, ModelTask::Generate));
+        }
+        match self.role().filter(|_| request.tenant.is_some()) {
+            Some(ReplicaRole::Prefill) => return Err(wrong_role()),
+            Some(ReplicaRole::DecodeOnly) if request.prefill.is_none() => return Err(wrong_role()),
+            _ => {}
+        }
+        if request.parsed_chat().is_none() {
+            // A continuation may repeat padding ids beyond the vocabulary, whose number only the engine knows.
+            let sampled = request.generated.iter().flatten().map(|token| token.0 as usize + 1);
+            let vocab_size = sampled.fold(self.engine().partial.vocab_size as usize, usize::max);
+            let limits = RequestLimits { context: self.context, vocab_size, pages: usize::MAX };
+            let checked = limits.check_input(&request.prompt, &request.generated, &request.sampling);
+            checked.map_err(|refusal| refusal_status(&refusal))?;
+        }
+        refuse_unsupported(self.engine().api.unsupported(&request.sampling))
+    }
+}
+
+fn refuse_unsupported(field: Option<&str>) -> Result<(), Status> {
+    let refusal =
+        |field| invalid_argument(field, format!("unsupported parameter for this replica's engine: {field}"));
+    field.map(refusal).map_or(Ok(()), Err)
+}
+
+fn spawn(work: impl Future<Output = ()> + Send + 'static) -> RunningRequest {
+    Box::new(AbortOnDropHandle::new(tokio::spawn(work)))
+}
+
+impl Backend for AttachedReplica {
+    fn numerics(&self) -> &str {
+        &self.numerics
+    }
+
+    fn context(&self) -> usize {
+        self.context
+    }
+
+    fn ranks(&self) -> usize {
+        self.ranks.calls.len()
+    }
+
+    fn submit(&self, request: BackendRequest, sink: Box<dyn RequestSink>) -> Result<RunningRequest, Status> {
+        self.check_request(&request)?;
+        let BackendRequest { tenant, is_suspect, rank, .. } = request;
+        let (calls, open) = self.enter(Caller { tenant, is_suspect, rank }, Some(&request))?;
+        let adapter = self.adapters.as_ref().zip(request.adapter.as_ref());
+        let adapter = adapter.map(|(set, adapter)| set.acquire(adapter)).transpose()?;
+        Ok(spawn(serve(calls, self.context, request, adapter, sink, open)))
+    }
+
+    fn role(&self) -> Option<ReplicaRole> {
+        self.engine().transfer.map(Transfer::role)
+    }
+
+    fn prefill(&self, job: PrefillJob) -> Result<TicketStream, Status> {
+        let (calls, open) = self.enter(Caller::of(job.tenant, false), None)?;
+        calls.prefill(open, job)
+    }
+
+    fn task(&self) -> ModelTask {
+        self.task
+    }
+
+    fn chat_route(&self) -> Option<ChatRoute> {
+        Some(self.chat_route)
+    }
+
+    fn tokenize(&self, chat: EngineChat, tenant: CacheSalt) -> BackendCall<'_, Vec<TokenId>> {
+        Box::pin(async move {
+            let (calls, _open) = self.enter(Caller::of(tenant, false), None)?;
+            calls.tokenize(chat).await
+        })
+    }
+
+    fn rerank(
+        &self,
+        texts: RerankTexts,
+        pairs: Vec<Vec<TokenId>>,
+        sender: EmbeddingSender,
+        caller: Caller,
+    ) -> Result<RunningRequest, Status> {
+        refuse_unsupported(rerank::unsupported(self.engine().api, &texts))?;
+        let ((calls, open), context) = (self.enter(caller, None)?, self.context);
+        Ok(spawn(calls.in_slot(open, caller, move |calls| calls.rerank(texts, pairs, context, sender))))
+    }
+
+    fn transcribe(
+        &self,
+        request: ShardTranscribeRequest,
+        tenant: CacheSalt,
+    ) -> Result<BackendCall<'static, Transcription>, Status> {
+        let caller = Caller::of(tenant, request.is_suspect);
+        let (calls, open) = self.enter(caller, None)?;
+        Ok(calls.in_slot(open, caller, |calls| calls.transcription(request)).boxed())
+    }
+
+    fn probe(&self, rank: usize) -> Option<BackendCall<'static, ()>> {
+        let (calls, task) = (self.ranks.calls[rank].clone(), self.task);
+        let probe = async move { calls.probe(task).await.map_err(|error| error_status(&error, "", false)) };
+        matches!(task, ModelTask::Rerank | ModelTask::Transcribe).then(|| probe.boxed())
+    }
+
+    fn embed(
+        &self,
+        texts: Vec<Vec<TokenId>>,
+        sender: EmbeddingSender,
+        caller: Caller,
+    ) -> Result<RunningRequest, Status> {
+        let vocab_size = self.engine().partial.vocab_size as usize;
+        check_texts(&texts, self.context, vocab_size).map_err(|refusal| text_status(&refusal))?;
+        let (calls, open) = self.enter(caller, None)?;
+        Ok(spawn(calls.in_slot(open, caller, |calls| calls.embed(texts, sender))))
+    }
+
+    fn adapters(&self) -> Option<Vec<WeightsId>> {
+        self.adapters.as_ref().map(|set| set.loaded())
+    }
+
+    fn load(&self) -> LoadReport {
+        self.ranks.load()
+    }
+
+    fn cache_losses(&self) -> CacheLosses {
+        self.ranks.cache_losses()
+    }
+
+    fn progress(&self, rank: usize) -> EngineProgress {
+        self.ranks.calls[rank].traffic.progress()
+    }
+
+    fn failure(&self) -> Option<String> {
+        self.member
+            .process
+            .as_ref()
+            .map_or_else(|| self.engine().client.model_mismatch(), |process| process.ended())
+    }
+
+    fn stall_limit(&self) -> Duration {
+        self.stall_limit
+    }
+
+    fn drain(&self) {
+        self.ranks.traffic().for_each(|traffic| traffic.drain());
+    }
+
+    fn record_stall(&self, rank: usize) {
+        self.ranks.calls[rank].traffic.record_stall();
+    }
+
+    fn shut_down(&self) {
+        self.ranks.traffic().for_each(|traffic| traffic.stop());
+    }
+}

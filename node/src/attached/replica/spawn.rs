@@ -1,0 +1,152 @@
+//! Carries out the launch plan of an engine, or connects to one that runs already.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::Arc;
+
+use helixflow_actors::{GpuWatch, GroupLink, ShardStatusText};
+
+use super::engines::AttachedEngines;
+use crate::attached::client::EngineClient;
+use crate::attached::config::EngineConfig;
+use crate::attached::config::api_key::EngineKey;
+use crate::attached::config::redaction::Redactor;
+use crate::attached::dialect::transfer::Transfer;
+use crate::attached::error::LaunchError;
+use crate::attached::plan::{LaunchPlan, LaunchRequest, MemberPlace, Resources, plan};
+use crate::attached::process::container::{ContainerRuntime, cdi_devices};
+use crate::attached::process::invocation::{ContainerPlace, EngineInvocation, Invocation};
+use crate::attached::process::user::EngineUser;
+use crate::attached::process::{EngineCommand, EngineProcess, Held};
+use crate::device::{DeviceAllocation, DriverProgram};
+use crate::weights::StagingFolder;
+
+/// One start of an engine.
+pub(super) struct Start<'a> {
+    pub(super) config: EngineConfig,
+    pub(super) shard: LaunchRequest<'a>,
+    pub(super) gpus: &'a GpuWatch,
+    pub(super) notes: &'a ShardStatusText,
+    pub(super) place: MemberPlace,
+    pub(super) link: Option<Arc<GroupLink>>,
+    /// The folder for the engine's adapters, if it takes any.
+    pub(super) staging: Option<Arc<StagingFolder>>,
+    pub(super) transfer: Option<Transfer>,
+}
+
+impl AttachedEngines {
+    /// Returns a client for the engine, and its process unless it is externally managed.
+    pub(super) async fn connect(
+        &self,
+        start: &Start<'_>,
+        events_port: Option<u16>,
+    ) -> Result<(EngineClient, Option<Arc<EngineProcess>>), LaunchError> {
+        let Start { config, shard, gpus, place, .. } = start;
+        let failed = |error| LaunchError::Start(config.name.clone(), error);
+        let key = self.configured_key(config)?;
+        if let Some(address) = &config.address {
+            return Ok((EngineClient::new(address.clone(), key).map_err(failed)?, None));
+        }
+        self.stopping.wait().await;
+        let free = match shard.shared_gpu().filter(|_| config.kind().counts_free_memory) {
+            Some((gpu, _)) => gpus.free_memory(&gpu).await,
+            None => None,
+        };
+        let key = key.unwrap_or_else(|| EngineKey::generate(self.env.random.as_ref()));
+        let cdi_devices = cdi_devices(config, shard.gpu.map(|gpus| gpus.traits().kind)).await;
+        let port = self.free_port().await.map_err(failed)?;
+        let plan = plan(
+            config,
+            shard,
+            &Resources {
+                port,
+                events_port,
+                key: &key,
+                threads: self.threads,
+                free,
+                place,
+                transfer: start.transfer,
+            },
+        );
+        let plan =
+            plan.map_err(|unknown| failed(io::Error::other(format!("unknown placeholder {{{unknown}}}"))))?;
+        let process = self.start(start, plan, &key, cdi_devices).map_err(failed)?;
+        let client =
+            EngineClient::new(format!("{}:{port}", Ipv4Addr::LOCALHOST), Some(key)).map_err(failed)?;
+        Ok((client.with_redactor(process.redactor.clone()), Some(Arc::new(process))))
+    }
+
+    fn configured_key(&self, config: &EngineConfig) -> Result<Option<EngineKey>, LaunchError> {
+        let Some(path) = &config.api_key_file else { return Ok(None) };
+        let unusable =
+            |source| LaunchError::KeyFile { name: config.name.clone(), path: path.clone(), source };
+        EngineKey::read(self.env.disk.as_ref(), path).map(Some).map_err(unusable)
+    }
+
+    /// Carries out a plan: prepares the engine's user and its log, and starts its program or its container through its guard.
+    fn start(
+        &self,
+        Start { config, shard, staging, .. }: &Start<'_>,
+        plan: LaunchPlan,
+        key: &EngineKey,
+        cdi_devices: BTreeSet<String>,
+    ) -> io::Result<EngineProcess> {
+        let LaunchPlan { arguments, devices, environment, readable, log_stem, .. } = plan;
+        let user = self.user.as_deref().map(EngineUser::find).transpose()?;
+        let home = user
+            .as_ref()
+            .map(|user| user.prepare(&self.data_dir, &self.weights_dir, &readable))
+            .transpose()?;
+        let engine = EngineInvocation {
+            arguments,
+            environment: devices.into_iter().chain(environment).collect(),
+            user,
+            home,
+        };
+        let Invocation { guard, arguments, base_environment, environment, container } =
+            match ContainerRuntime::of(config) {
+                Some(runtime) => {
+                    let name = format!("helixflow-{}-{:016x}", config.name, self.env.random.next_u64());
+                    let gpu_kind = shard.gpu.map(|gpus| gpus.traits().kind);
+                    engine.in_container(
+                        config,
+                        ContainerPlace {
+                            runtime,
+                            name,
+                            data_dir: &self.data_dir,
+                            model: Some(&readable),
+                            adapters: staging.as_ref().map(|folder| folder.path.clone()),
+                            gpu_kind,
+                            cdi_devices,
+                            is_in_group: shard.spec.shape().is_group(),
+                            transfers: shard.spec.launch.prefill.is_some(),
+                        },
+                    )?
+                }
+                None => engine.on_machine()?,
+            };
+        let inherited = base_environment.iter().map(|(name, value)| (name.as_os_str(), value.as_os_str()));
+        let own = environment.iter().map(|(name, value)| (name.as_ref(), value.as_os_str()));
+        let redactor = Redactor::new(Some(key), inherited.chain(own));
+        let name = self.log_names.take(&log_stem, shard.spec.id.clone(), redactor.clone());
+        let log = self.data_dir.join(&name.file);
+        let held = Held {
+            _log: name,
+            gpus: Arc::new(shard.gpu.and_then(DeviceAllocation::lease).into()),
+            container,
+        };
+        let guard = DriverProgram::this_binary(&guard.iter().map(String::as_str).collect::<Vec<_>>())?;
+        EngineProcess::start(
+            &guard,
+            EngineCommand { arguments, base_environment, environment, log, redactor, held },
+            self.stopping.clone(),
+        )
+    }
+
+    /// Returns a port that is free now. If another program takes it first, the engine ends and is started again.
+    pub(super) async fn free_port(&self) -> io::Result<u16> {
+        let any = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
+        Ok(self.env.network.bind(any).await?.local_addr().port())
+    }
+}

@@ -1,0 +1,91 @@
+//! The life of a generate request at an engine: it waits for its adapter and its turn, and then streams its tokens to the sink.
+
+use std::sync::Arc;
+
+use helixflow_control::QueuedRequest;
+use helixflow_engine::schedule::RequestEvent;
+
+use super::calls::Calls;
+use super::handoff::Handoff;
+use crate::attached::client::adapters::AdapterUse;
+use crate::attached::error::error_status;
+use crate::attached::traffic::OpenSequences;
+use crate::backend::{BackendRequest, RequestSink};
+
+/// Lets the engine compute a request, and passes the tokens on.
+pub(crate) async fn serve(
+    mut calls: Calls,
+    context: usize,
+    mut request: BackendRequest,
+    adapter: Option<AdapterUse>,
+    mut sink: Box<dyn RequestSink>,
+    _place: OpenSequences,
+) {
+    if let Some(adapter) = &adapter {
+        calls.model.clone_from(&adapter.model);
+        let loaded = tokio::select! {
+            loaded = adapter.wait_until_loaded() => loaded,
+            error = calls.traffic.stopped() => Err(error_status(&error, "model", false)),
+        };
+        if let Err(status) = loaded {
+            return sink.fail(status);
+        }
+    }
+    request.cache_epoch = calls.traffic.cache_epoch();
+    calls.handoff =
+        request.prefill.take().map(|peers| Arc::new(Handoff::new(peers, request.prompt_tokens())));
+    let (cached, request) = (calls.cached_tokens(&request), Arc::new(request));
+    cached.into_iter().for_each(|tokens| sink.expect_cached(tokens));
+    let mut queued = queued(&request, cached);
+    if calls.handoff.is_some() {
+        queued.uncached = 0;
+    }
+    let (turn, traffic) = (calls.wait_for_probation(request.is_suspect).await, Arc::clone(&calls.traffic));
+    let pending = traffic.begin_prefill(traffic.wait_for_turn(request.tenant, queued).await);
+    if request.tenant.is_some() {
+        calls.begin_attempt(turn, request.sampling.choices);
+    }
+    let run = async {
+        match request.parsed_chat() {
+            Some(chat) => calls.run_parsed(chat, context, &request, sink.as_mut(), &pending).await,
+            None => calls.run(context, &request, sink.as_mut(), &pending).await,
+        }
+    };
+    let outcome = tokio::select! {
+        biased;
+        error = pending.stopped() => Err(error),
+        error = calls.traffic.interrupted(), if request.tenant.is_some() => Err(error),
+        error = pending.cache_abandoned(request.cache_epoch), if calls.transfer.is_some() && request.tenant.is_some() => Err(error),
+        outcome = run => outcome,
+    };
+    calls.handoff.iter().for_each(|handoff| sink.record_handoff(handoff.computed_by()));
+    match outcome {
+        Ok(Some(usage)) => drop(sink.emit(RequestEvent::End { usage })),
+        // The client is gone.
+        Ok(None) => {}
+        Err(error) => {
+            let is_continued = request.generated.iter().any(|tokens| !tokens.is_empty());
+            let field = match &*request {
+                BackendRequest { chat: Some(_), .. } => "messages",
+                BackendRequest { json_schema: Some(_), .. } => "response_format",
+                _ => "prompt",
+            };
+            sink.fail(calls.failure_status(&error, field, is_continued).await);
+        }
+    }
+    calls.traffic.queue.cache.release(request.salt(), &request.prompt);
+}
+
+/// Describes a request for the queue. `cached` is known from the engine's events, and otherwise the gateway's estimate counts.
+fn queued(request: &BackendRequest, cached: Option<u32>) -> QueuedRequest {
+    let (hint, tokens) = (request.cache_hint, request.prompt_tokens());
+    QueuedRequest {
+        tenant: request.tenant.unwrap_or_default().0,
+        priority: request.priority,
+        sequences: request.open_choices().count() as u32,
+        uncached: tokens.saturating_sub(cached.unwrap_or(hint.cached_tokens)),
+        is_resumed: request.generated.iter().any(|tokens| !tokens.is_empty()),
+        continues_session: hint.continues_session
+            && cached.is_none_or(|cached| cached > hint.cached_tokens / 2),
+    }
+}

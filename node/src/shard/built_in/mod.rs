@@ -1,0 +1,94 @@
+//! The built-in engine as the backend of a replica that generates.
+
+mod embedder;
+pub(super) mod gpu;
+mod layer_batch;
+pub(super) mod layer_shard;
+pub(super) mod pipeline_parallel;
+
+use std::time::Duration;
+
+use helixflow_engine::compute::cpu::NUMERICS_CLASS;
+use helixflow_engine::schedule::Request;
+use helixflow_engine::{Engine, EngineProgress, SubmitError};
+use helixflow_model::{LoadReport, Priority};
+use helixflow_proto::error::{Reason, status};
+use tonic::Status;
+
+use crate::backend::{Backend, BackendRequest, RequestSink, RunningRequest, refusal_status, text_status};
+
+/// On a busy machine, the built-in engine computes a full batch of long prompts before the health check's token.
+pub(super) const STALL_LIMIT: Duration = Duration::from_secs(30);
+
+impl Backend for Engine {
+    fn numerics(&self) -> &str {
+        NUMERICS_CLASS
+    }
+
+    fn context(&self) -> usize {
+        self.bounds().context
+    }
+
+    fn submit(&self, request: BackendRequest, sink: Box<dyn RequestSink>) -> Result<RunningRequest, Status> {
+        let handle =
+            Self::submit(self, engine_request(request), sink).map_err(|error| submit_status(&error))?;
+        Ok(Box::new(handle))
+    }
+
+    fn load(&self) -> LoadReport {
+        Self::load(self)
+    }
+
+    fn progress(&self, _: usize) -> EngineProgress {
+        Self::progress(self)
+    }
+
+    fn failure(&self) -> Option<String> {
+        Self::failure(self).map(|failure| failure.to_string())
+    }
+
+    fn stall_limit(&self) -> Duration {
+        STALL_LIMIT
+    }
+
+    fn drain(&self) {
+        Self::drain(self);
+    }
+
+    fn shut_down(&self) {
+        self.shutdown();
+    }
+}
+
+fn engine_request(request: BackendRequest) -> Request {
+    let BackendRequest { prompt, generated, sampling, constraints, seed, eos, tenant, priority, .. } =
+        request;
+    let priority = match (tenant, priority) {
+        // A health probe tests whether the engine works, not whether it has free capacity.
+        (None, _) => u8::MAX,
+        (_, Priority::Low) => 0,
+        (_, Priority::Normal) => 1,
+        (_, Priority::High) => 2,
+    };
+    Request {
+        prompt,
+        generated,
+        sampling,
+        constraints,
+        seed,
+        eos,
+        salt: tenant.unwrap_or_default(),
+        priority,
+    }
+}
+
+/// Returns the gRPC status for a request that the engine refused.
+pub(super) fn submit_status(error: &SubmitError) -> Status {
+    let text = error.to_string();
+    match error {
+        SubmitError::QueueFull { .. } => status(Reason::QueueFull, text),
+        SubmitError::Stopped(_) => status(Reason::NoReplica, text),
+        SubmitError::Refused(refusal) => refusal_status(refusal),
+        SubmitError::Texts(refusal) => text_status(refusal),
+    }
+}

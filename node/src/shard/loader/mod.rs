@@ -1,0 +1,324 @@
+//! The shard loader: fetches the weights, loads the model and probes the engine.
+
+mod error;
+pub(super) mod sleepers;
+
+use std::num::NonZeroU16;
+use std::sync::Arc;
+
+use helixflow_actors::{GpuWatch, ShardError, ShardHost, ShardStatusText, StandbyLink};
+use helixflow_control::{DesiredShard, WeightUse};
+use helixflow_engine::compute::cpu::{CpuModel, CpuOptions, Encoder};
+use helixflow_engine::compute::{Compute, Hyperparameters, LocalLayers, OutputLayer};
+use helixflow_engine::tensors::TensorSource;
+use helixflow_engine::{Embedder, Engine, EngineOptions, EngineStartError, KernelSet};
+use helixflow_model::{Bytes, GpuUse, LaunchOptions, LayerRange, ModelSpec, ModelTask, NodeInventory};
+
+use crate::attached::{AttachedEngines, EngineConfig, LaunchRequest, Launched};
+use crate::background;
+use crate::config::Processor;
+use crate::device::{DeviceAllocation, DeviceAllocator};
+use crate::shard::built_in::gpu::ShardDevices;
+use crate::shard::built_in::layer_shard::LayerShard;
+use crate::shard::prefetch::{WeightKeeper, verify};
+use crate::shard::running::engine_shard::{AttachedModel, EngineShard};
+use crate::shard::running::follower_shard::FollowerShard;
+use crate::shard::running::node_shard::NodeShard;
+use crate::shard::text::ModelText;
+use crate::shard::text::model_input::ModelInput;
+use crate::weights::{OpenModel, ShardFiles, WeightsPin};
+use error::ModelLoadError;
+use sleepers::Sleepers;
+
+/// Loads shards with the resources that this machine gives them.
+pub(crate) struct ShardLoader {
+    pub(crate) weights: Arc<WeightKeeper>,
+    pub(crate) sleepers: Arc<Sleepers>,
+    pub(crate) processor: Processor,
+    pub(crate) threads: usize,
+    pub(crate) speculation: bool,
+    /// `None` for the engine's default.
+    pub(crate) queue_length: Option<NonZeroU16>,
+    /// The memory that each GPU offers.
+    pub(crate) gpu_memory: Bytes,
+    /// `None` for the size in the model's description.
+    pub(crate) kv_memory: Option<Bytes>,
+    /// The engines that can compute in place of the built-in one.
+    pub(crate) engines: Arc<AttachedEngines>,
+    /// Gives shards their GPUs.
+    pub(crate) gpus: DeviceAllocator,
+    pub(crate) inventory: NodeInventory,
+}
+
+impl ShardHost for ShardLoader {
+    type Weights = (ShardFiles, Option<WeightsPin>);
+    type RunningShard = NodeShard;
+
+    async fn fetch(
+        &self,
+        assignment: &DesiredShard,
+        notes: &ShardStatusText,
+    ) -> Result<Self::Weights, ShardError> {
+        self.weights.fetch(assignment, WeightUse::Assigned, |text| notes.set(text)).await
+    }
+
+    fn retire(&self, shard: &NodeShard, gpus: &GpuWatch) {
+        if let NodeShard::Engine(shard) = shard {
+            self.sleepers.admit(shard, gpus);
+        }
+    }
+
+    fn standby(&self) -> StandbyLink {
+        self.weights.link().clone()
+    }
+
+    async fn load(
+        &self,
+        assignment: &DesiredShard,
+        (mut weights, _pin): Self::Weights,
+        gpus: &GpuWatch,
+        notes: &ShardStatusText,
+    ) -> Result<NodeShard, ShardError> {
+        let engine = self.engines.find(assignment)?;
+        let mut gpu = self.allocate(assignment, engine, gpus, notes).await?;
+        if let Some(sleeper) =
+            self.sleepers.take_for(assignment, &gpu.as_ref().map(DeviceAllocation::gpus).unwrap_or_default())
+        {
+            notes.set("waking the engine");
+            match wake(sleeper, assignment, gpu).await {
+                Ok(shard) => return Ok(NodeShard::Engine(Box::new(shard))),
+                Err(error) => {
+                    tracing::warn!(model = %assignment.spec.id, %error, "engine did not wake; starting a new one");
+                }
+            }
+            gpu = self.allocate(assignment, engine, gpus, notes).await?;
+        }
+        let verified = verify(weights.take_check(), |text| notes.set(text));
+        if let Some(config) = engine {
+            verified.await?;
+            return self.attach(config, assignment, weights, gpu, gpus, notes).await;
+        }
+        let pace = gpu.as_ref().and_then(DeviceAllocation::pace);
+        let context = usize::try_from(assignment.spec.context).unwrap_or(usize::MAX);
+        if assignment.spec.task() != ModelTask::Generate {
+            let (verified, loaded) =
+                tokio::join!(verified, self.load_encoder(assignment.clone(), weights, notes.clone()));
+            let (encoder, text) = verified.and(loaded.map_err(ShardError::from))?;
+            let engine = Embedder::start(encoder, context, pace);
+            let engine = Arc::new(engine.map_err(EngineStartError::Thread).map_err(ModelLoadError::from)?);
+            let shard = EngineShard::start(assignment.clone(), engine, Arc::new(text.into()), gpu).await?;
+            return Ok(NodeShard::Engine(Box::new(shard)));
+        }
+        let devices = ShardDevices::of(self.processor, gpu.as_ref()).map_err(ShardError::permanent)?;
+        let defaults = devices.as_ref().map(ShardDevices::engine_options).unwrap_or_default();
+        let queue = self.queue_length.map_or(defaults.queue, |length| length.get().into());
+        let options = EngineOptions { context, queue, speculation: self.speculation, ..defaults };
+        let (verified, loaded) =
+            tokio::join!(verified, self.load_layers(assignment.clone(), weights, devices, notes.clone()));
+        let (model, text) = verified.and(loaded.map_err(ShardError::from))?;
+        let Some(text) = text else { return Ok(NodeShard::Layers(LayerShard::start(model, pace, gpu)?)) };
+        let model: Box<dyn Compute> = if assignment.replica.layers.end == assignment.spec.layers {
+            model
+        } else {
+            Box::new(self.weights.cache.peers.join(model, assignment, notes).await?)
+        };
+        notes.set("starting the engine");
+        let engine = match pace {
+            Some(pace) => Engine::start_throttled(model, &options, pace),
+            None => Engine::start(model, &options),
+        };
+        let engine = Arc::new(engine.map_err(ModelLoadError::from)?);
+        Ok(NodeShard::Engine(Box::new(
+            EngineShard::start(assignment.clone(), engine, Arc::new(text.into()), gpu).await?,
+        )))
+    }
+}
+
+impl ShardLoader {
+    /// Takes the GPUs that are assigned to a shard, or else chooses some.
+    async fn allocate(
+        &self,
+        shard: &DesiredShard,
+        engine: Option<&EngineConfig>,
+        gpus: &GpuWatch,
+        notes: &ShardStatusText,
+    ) -> Result<Option<DeviceAllocation>, ShardError> {
+        let memory = shard.spec.node_memory().0 / u64::from(shard.spec.layers.max(1))
+            * u64::from(shard.replica.layers.count());
+        if !shard.replica.gpus.is_empty() {
+            return self.gpus.acquire(&shard.replica, Bytes(memory), notes).await;
+        }
+        let own =
+            if self.processor == Processor::Cpu { 1 } else { memory.div_ceil(self.gpu_memory.0.max(1)) };
+        let count = engine.map_or(own as usize, |config| config.gpus);
+        let mut chosen =
+            self.gpus.allocate(&shard.spec.requires, count, Bytes(memory), |gpu| gpus.takes_shards(gpu));
+        let gpu_use = self.inventory.gpu_use(&shard.spec, engine.map(EngineConfig::profile).as_ref());
+        if let (Some(chosen), GpuUse::Owned(_) | GpuUse::ByMemory) = (&mut chosen, gpu_use) {
+            self.gpus.occupy(chosen);
+        }
+        Ok(chosen)
+    }
+
+    /// Starts an attached engine for the shard, or connects to one.
+    async fn attach(
+        &self,
+        config: &EngineConfig,
+        assignment: &DesiredShard,
+        weights: ShardFiles,
+        gpu: Option<DeviceAllocation>,
+        gpus: &GpuWatch,
+        notes: &ShardStatusText,
+    ) -> Result<NodeShard, ShardError> {
+        // A container has another working directory.
+        let model = std::path::absolute(weights.path()).unwrap_or_else(|_| weights.path().to_owned());
+        let options = assignment.spec.launch.clone();
+        let input = background::run(move || read_input(&weights, &options));
+        let input = input.await.ok_or(ModelLoadError::Panicked)??;
+        if let (Some(problem), ModelTask::Embed | ModelTask::Rerank) =
+            (input.tokenizer_problem(), assignment.spec.task())
+        {
+            return Err(ModelLoadError::NoTokenizer(problem.to_owned()).into());
+        }
+        let request =
+            LaunchRequest { spec: &assignment.spec, model, input: input.traits(), gpu: gpu.as_ref() };
+        match self.engines.launch(config, request, &assignment.replica, gpus, notes).await? {
+            Launched::Follower(link, member) => {
+                Ok(NodeShard::Follower(Box::new(FollowerShard { link, gpu, _member: member })))
+            }
+            Launched::Head(replica) => {
+                let model = AttachedModel { replica, input: Arc::new(input) };
+                Ok(NodeShard::Engine(Box::new(EngineShard::attach(assignment.clone(), model, gpu).await?)))
+            }
+        }
+    }
+
+    /// Reads a model that computes embeddings or scores into memory, and its tokenizer.
+    async fn load_encoder(
+        &self,
+        assignment: DesiredShard,
+        weights: ShardFiles,
+        notes: ShardStatusText,
+    ) -> Result<(Encoder, ModelText), ModelLoadError> {
+        let threads = self.threads;
+        let load_task = background::run(move || load_encoder(&weights, &assignment.spec, threads, &notes));
+        load_task.await.ok_or(ModelLoadError::Panicked)?
+    }
+
+    /// Reads the shard's layers into memory, and the tokenizer if it has the first ones.
+    async fn load_layers(
+        &self,
+        assignment: DesiredShard,
+        weights: ShardFiles,
+        devices: Option<ShardDevices>,
+        notes: ShardStatusText,
+    ) -> Result<(Box<dyn LocalLayers>, Option<ModelText>), ModelLoadError> {
+        let (threads, kv_memory) = (self.threads, self.kv_memory);
+        let load_task = background::run(move || {
+            load(&weights, &assignment, devices.as_ref(), threads, kv_memory, &notes)
+        });
+        load_task.await.ok_or(ModelLoadError::Panicked)?
+    }
+}
+
+async fn wake(
+    sleeper: AttachedModel,
+    assignment: &DesiredShard,
+    gpu: Option<DeviceAllocation>,
+) -> Result<EngineShard, ShardError> {
+    sleeper
+        .replica
+        .wake(gpu.as_ref().and_then(DeviceAllocation::lease))
+        .await
+        .map_err(ShardError::transient)?;
+    let mut shard = EngineShard::attach(assignment.clone(), sleeper, gpu).await?;
+    shard.was_woken = true;
+    Ok(shard)
+}
+
+/// Loads a shard's layers. The node with the first ones also has the output layer, because logits are much larger than the
+/// activations that they are computed from.
+fn load(
+    files: &ShardFiles,
+    assignment: &DesiredShard,
+    devices: Option<&ShardDevices>,
+    threads: usize,
+    kv_memory: Option<Bytes>,
+    notes: &ShardStatusText,
+) -> Result<(Box<dyn LocalLayers>, Option<ModelText>), ModelLoadError> {
+    let (spec, layers) = (&assignment.spec, assignment.replica.layers);
+    let model = files.open()?;
+    let hyper = Hyperparameters::read(tensors(&model))?;
+    check_layers(hyper.num_hidden_layers, spec)?;
+    let is_first = layers.first == 0;
+    let text = is_first.then(|| read_text(&model, &spec.launch)).transpose()?;
+    let pages = match kv_memory {
+        Some(memory) => kv_pages(&hyper, layers, memory),
+        None => kv_pages(&hyper, hyper.all_layers(), spec.kv_memory()),
+    };
+    let options = CpuOptions { threads, pages, ..CpuOptions::default() };
+    let output = match (is_first, layers.end == spec.layers) {
+        (true, true) => OutputLayer::WithLastLayer,
+        (true, false) => OutputLayer::Here,
+        (false, _) => OutputLayer::Elsewhere,
+    };
+    let (tensors, mut progress) = (tensors(&model), loading_progress(notes));
+    let layers = match devices {
+        Some(devices) => devices.load(tensors, layers, output, options.limits(), &mut progress)?,
+        None => Box::new(CpuModel::load_with(tensors, layers, output, &options, &mut progress)?),
+    };
+    Ok((layers, text))
+}
+
+fn load_encoder(
+    files: &ShardFiles,
+    spec: &ModelSpec,
+    threads: usize,
+    notes: &ShardStatusText,
+) -> Result<(Encoder, ModelText), ModelLoadError> {
+    let model = files.open()?;
+    let text = read_text(&model, &spec.launch)?;
+    let encoder = Encoder::load(tensors(&model), threads, KernelSet::best(), &mut loading_progress(notes))?;
+    check_layers(encoder.parameters().num_hidden_layers, spec)?;
+    Ok((encoder, text))
+}
+
+fn tensors(model: &OpenModel) -> &dyn TensorSource {
+    match model {
+        OpenModel::Gguf(file) => file,
+        OpenModel::Safetensors(model, _) => model.as_ref(),
+    }
+}
+
+fn read_text(model: &OpenModel, options: &LaunchOptions) -> Result<ModelText, ModelLoadError> {
+    Ok(match model {
+        OpenModel::Gguf(file) => ModelText::read(file.metadata(), options)?,
+        OpenModel::Safetensors(_, small) => ModelText::from_folder(small, options)?,
+    })
+}
+
+/// Reads what the node needs for a model on an attached engine.
+fn read_input(files: &ShardFiles, options: &LaunchOptions) -> Result<ModelInput, ModelLoadError> {
+    if let ShardFiles::Folder(folder) = files {
+        return Ok(ModelInput::from_folder(&folder.small_files()?, options)?);
+    }
+    Ok(match files.open()? {
+        OpenModel::Gguf(file) => ModelInput::from_gguf(file.metadata(), options)?,
+        OpenModel::Safetensors(_, small) => ModelInput::from_folder(&small, options)?,
+    })
+}
+
+fn check_layers(actual: u32, spec: &ModelSpec) -> Result<(), ModelLoadError> {
+    let expected = spec.layers;
+    if actual == expected { Ok(()) } else { Err(ModelLoadError::LayerCount { actual, expected }) }
+}
+
+fn loading_progress(notes: &ShardStatusText) -> impl FnMut(u64, u64) {
+    |done, total| notes.set(format!("loading the weights: {} of {}", Bytes(done), Bytes(total)))
+}
+
+/// Returns how many KV pages of these layers fit into the memory; at least one, since the engine cannot serve without any.
+fn kv_pages(hyper: &Hyperparameters, layers: LayerRange, memory: Bytes) -> usize {
+    let page = hyper.page_bytes(layers).max(1);
+    (usize::try_from(memory.0).unwrap_or(usize::MAX) / page).max(1)
+}

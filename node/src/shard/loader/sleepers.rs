@@ -1,0 +1,208 @@
+//! The sleeping engines of a node. An engine falls asleep when its replica has drained, and the next replica on its GPUs wakes it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use helixflow_actors::{GpuWatch, RunningShard, StandbyLink};
+use helixflow_control::{DesiredShard, sleepers_to_stop, wakes};
+use helixflow_model::{Bytes, GpuId, Permille, Sleeper};
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep};
+use tokio_util::sync::CancellationToken;
+
+use crate::backend::Backend;
+use crate::shard::running::engine_shard::{AttachedModel, EngineShard};
+
+/// A sleeper's share of a GPU that is simulated or shared, where it cannot be measured: 2 of 80 GiB.
+const ASSUMED_GPU_MEMORY: Permille = Permille(25);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+struct Entry {
+    id: Arc<()>,
+    sleeper: Sleeper,
+    /// `None` while it falls asleep.
+    engine: Option<AttachedModel>,
+}
+
+/// The sleepers of a node.
+pub(crate) struct Sleepers {
+    /// The most recently used one first.
+    entries: Mutex<Vec<Entry>>,
+    host_memory: Bytes,
+    timeout: Duration,
+    link: StandbyLink,
+    closed: CancellationToken,
+}
+
+impl Sleepers {
+    pub(crate) fn new(host_memory: Bytes, timeout: Duration, link: StandbyLink) -> Self {
+        let sleepers =
+            Self { entries: Mutex::default(), host_memory, timeout, link, closed: CancellationToken::new() };
+        sleepers.change(|_| {});
+        sleepers
+    }
+
+    /// Stops all sleepers, and accepts no more.
+    pub(crate) fn close(&self) {
+        self.closed.cancel();
+    }
+
+    /// Changes the entries, and reports them.
+    fn change<T>(&self, change: impl FnOnce(&mut Vec<Entry>) -> T) -> T {
+        let mut entries = self.entries.lock();
+        let result = change(&mut entries);
+        self.link.report.send_modify(|report| {
+            let report = report.get_or_insert_default();
+            report.sleepers = entries.iter().map(|entry| entry.sleeper.clone()).collect();
+            report.free_sleep_memory = Bytes(
+                self.host_memory.0.saturating_sub(report.sleepers.iter().map(|one| one.host_memory.0).sum()),
+            );
+        });
+        result
+    }
+
+    /// Stops the sleepers that do not fit. Those that a shard is about to wake take precedence.
+    fn enforce_limits(&self, entries: &mut Vec<Entry>, allowance: impl Fn(&GpuId) -> Permille) {
+        let orders = self.link.orders.borrow();
+        entries.sort_by_key(|entry| !orders.assigned.iter().any(|shard| wakes(shard, &entry.sleeper)));
+        for index in sleepers_to_stop(entries.iter().map(|entry| &entry.sleeper), self.host_memory, allowance)
+            .into_iter()
+            .rev()
+        {
+            let Sleeper { model, host_memory, gpu_memory, .. } = entries.remove(index).sleeper;
+            tracing::info!(%model, %host_memory, gpu_permille = gpu_memory.0, "sleeping engine stopped for lack of host or GPU memory");
+        }
+    }
+
+    /// Puts the engine of a drained shard to sleep, if it may sleep and fits.
+    pub(super) fn admit(self: &Arc<Self>, shard: &EngineShard, gpus: &GpuWatch) {
+        let Some((DesiredShard { spec, replica }, engine)) = shard.retire() else { return };
+        let sleeper = Sleeper {
+            model: spec.id.clone(),
+            version: spec.version.clone(),
+            gpus: shard.gpus().into_iter().collect(),
+            host_memory: Sleeper::host_memory_of(spec),
+            gpu_memory: Permille(0),
+        };
+        if self.closed.is_cancelled() || !self.link.orders.borrow().keeps(&sleeper) {
+            return;
+        }
+        let id = Arc::new(());
+        self.change(|entries| {
+            entries.insert(0, Entry { id: Arc::clone(&id), sleeper: sleeper.clone(), engine: None });
+            self.enforce_limits(entries, |_| Permille::WHOLE);
+        });
+        let keeper = Keeper { all: Arc::clone(self), id, sleeper, gpus: gpus.clone() };
+        tokio::spawn(keeper.run(engine, replica.gpu_share == Permille::WHOLE));
+    }
+
+    /// Takes the sleeper that a shard can wake, and stops those that keep too much of the shard's GPUs.
+    pub(super) fn take_for(&self, shard: &DesiredShard, gpus: &[GpuId]) -> Option<AttachedModel> {
+        self.change(|entries| {
+            let is_own = |entry: &mut Entry| {
+                entry.engine.is_some()
+                    && entry.sleeper.runs(&shard.spec)
+                    && entry.sleeper.gpus == gpus.iter().cloned().collect()
+            };
+            let own = entries.extract_if(.., is_own).next();
+            self.enforce_limits(entries, |gpu| {
+                if gpus.contains(gpu) { Sleeper::allowance(&shard.spec) } else { Permille::WHOLE }
+            });
+            own?.engine
+        })
+    }
+}
+
+/// The task that accompanies one sleeper.
+struct Keeper {
+    all: Arc<Sleepers>,
+    id: Arc<()>,
+    sleeper: Sleeper,
+    gpus: GpuWatch,
+}
+
+impl Keeper {
+    async fn run(self, engine: AttachedModel, owns_gpus: bool) {
+        let keep = async {
+            let since = Instant::now();
+            if self.may_stay() {
+                self.fall_asleep(engine, owns_gpus).await?;
+            }
+            while self.may_stay() && since.elapsed() < self.all.timeout {
+                sleep(CHECK_INTERVAL).await;
+            }
+            Ok::<_, String>(())
+        };
+        if let Some(Err(error)) = self.all.closed.run_until_cancelled(keep).await {
+            tracing::warn!(model = %self.sleeper.model, error, "engine cannot sleep, and is stopped");
+        }
+        self.all.change(|entries| entries.retain(|entry| !self.is_own(entry)));
+    }
+
+    fn is_own(&self, entry: &Entry) -> bool {
+        Arc::ptr_eq(&entry.id, &self.id)
+    }
+
+    /// A quarantined GPU cannot be reset while a process has it open.
+    fn may_stay(&self) -> bool {
+        let is_alive =
+            |entry: &Entry| entry.engine.as_ref().is_none_or(|retired| retired.replica.failure().is_none());
+        let is_listed = self.all.entries.lock().iter().any(|entry| self.is_own(entry) && is_alive(entry));
+        is_listed
+            && self.all.link.orders.borrow().keeps(&self.sleeper)
+            && self.gpus.first_unavailable(&Vec::from_iter(self.sleeper.gpus.clone())).is_none()
+    }
+
+    async fn fall_asleep(&self, engine: AttachedModel, owns_gpus: bool) -> Result<(), String> {
+        engine.replica.sleep().await?;
+        let measured = if owns_gpus { self.measure().await } else { None };
+        let kept = measured.unwrap_or(ASSUMED_GPU_MEMORY);
+        if kept > Sleeper::MAX_GPU_MEMORY {
+            return Err(format!(
+                "it keeps {} % of a GPU's memory: check the engine's sleep_arguments",
+                kept.0 / 10
+            ));
+        }
+        self.all.change(|entries| {
+            let Some(entry) = entries.iter_mut().find(|entry| self.is_own(entry)) else { return };
+            engine.replica.set_lease(None);
+            (entry.sleeper.gpu_memory, entry.engine) = (kept, Some(engine));
+            tracing::info!(model = %self.sleeper.model, "engine sleeps");
+            // A shard that waits for a GPU applies its own allowance, after it has taken its sleeper.
+            let assigned: Vec<GpuId> = self
+                .all
+                .link
+                .orders
+                .borrow()
+                .assigned
+                .iter()
+                .filter(|_| owns_gpus)
+                .flat_map(|shard| shard.replica.gpus.clone())
+                .collect();
+            self.all.enforce_limits(entries, |gpu| {
+                if assigned.contains(gpu) { Permille::WHOLE } else { Sleeper::MAX_GPU_MEMORY }
+            });
+        });
+        Ok(())
+    }
+
+    /// Returns the largest used share of its GPUs that no other sleeper accounts for.
+    async fn measure(&self) -> Option<Permille> {
+        let free =
+            futures::future::join_all(self.sleeper.gpus.iter().map(|gpu| self.gpus.free_memory(gpu))).await;
+        let entries = self.all.entries.lock();
+        let others = |gpu| {
+            entries
+                .iter()
+                .filter(|entry| entry.sleeper.gpus.contains(gpu))
+                .map(|entry| entry.sleeper.gpu_memory.0)
+                .sum::<u16>()
+        };
+        self.sleeper
+            .gpus
+            .iter()
+            .zip(free)
+            .filter_map(|(gpu, free)| Some(Permille(Permille::WHOLE.0.saturating_sub(free?.0 + others(gpu)))))
+            .max()
+    }
+}

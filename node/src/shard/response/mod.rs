@@ -1,0 +1,9 @@
+//! The responses of a shard.
+
+pub(super) mod choice;
+pub(super) mod embedding;
+pub(super) mod replica_metrics;
+pub(super) mod sink;
+pub(super) mod stream;
+mod stream_hold;
+pub(super) mod transcription;

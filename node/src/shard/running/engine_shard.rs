@@ -1,0 +1,209 @@
+//! The lifecycle of a shard that takes requests: its start, health check, reports, drain and stop.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::time::Duration;
+
+use helixflow_actors::{RunningShard, ShardError};
+use helixflow_control::DesiredShard;
+use helixflow_engine::kv::CacheSalt;
+use helixflow_model::{
+    CacheReport, GpuId, LoadReport, ModelTask, NumericsClass, ReplicaRole, TenantId, TokenId, WeightsId,
+};
+use ring::digest::{SHA256, digest};
+use tokio::sync::watch;
+use tonic::Status;
+
+use super::health_check::HealthCheck;
+use super::used_prefixes::UsedPrefixes;
+use crate::attached::{AttachedReplica, in_group};
+use crate::backend::{Backend, wrong_task};
+use crate::device::DeviceAllocation;
+use crate::shard::response::replica_metrics::ReplicaMetrics;
+use crate::shard::text::ModelText;
+use crate::shard::text::model_input::ModelInput;
+
+/// Digits of the model file's hash in a numerics class.
+const FILE_DIGITS: usize = 16;
+/// Interval at which a drain checks whether all requests have ended.
+const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// A loaded model that serves requests.
+pub(crate) struct EngineShard {
+    pub(crate) assignment: Arc<DesiredShard>,
+    pub(crate) engine: Arc<dyn Backend>,
+    pub(crate) input: Arc<ModelInput>,
+    health_check: HealthCheck,
+    pub(crate) metrics: ReplicaMetrics,
+    pub(crate) prefixes: UsedPrefixes,
+    /// The GPUs that the shard runs on; `None` on a machine without any.
+    gpu: Option<DeviceAllocation>,
+    /// Notifies subscribers of each new request.
+    pub(crate) request_notifier: watch::Sender<()>,
+    /// The same as `engine`, unless that is the built-in one.
+    pub(crate) attached: Option<Arc<AttachedReplica>>,
+    pub(crate) was_woken: bool,
+    /// Whether the engine outlives this shard.
+    is_retired: AtomicBool,
+}
+
+/// An attached engine with the tokenizer of its model. As a sleeper, it outlives its shard.
+pub(crate) struct AttachedModel {
+    pub(crate) replica: Arc<AttachedReplica>,
+    pub(crate) input: Arc<ModelInput>,
+}
+
+impl EngineShard {
+    /// Creates the shard after the engine has passed its first health check.
+    pub(crate) async fn start(
+        assignment: DesiredShard,
+        engine: Arc<dyn Backend>,
+        input: Arc<ModelInput>,
+        gpu: Option<DeviceAllocation>,
+    ) -> Result<Self, ShardError> {
+        let health_check =
+            HealthCheck::start(engine.as_ref(), probe_prompt(&input, assignment.spec.task())).await?;
+        let metrics = ReplicaMetrics::new(&assignment.spec.id);
+        Ok(Self {
+            assignment: Arc::new(assignment),
+            engine,
+            input,
+            health_check,
+            metrics,
+            prefixes: UsedPrefixes::new(),
+            gpu,
+            request_notifier: watch::Sender::default(),
+            attached: None,
+            was_woken: false,
+            is_retired: AtomicBool::new(false),
+        })
+    }
+
+    /// Creates the shard of a replica on an attached engine, which has just started or woken.
+    pub(crate) async fn attach(
+        assignment: DesiredShard,
+        AttachedModel { replica, input }: AttachedModel,
+        gpu: Option<DeviceAllocation>,
+    ) -> Result<Self, ShardError> {
+        let start = Self::start(assignment, Arc::clone(&replica) as _, input, gpu);
+        let mut shard = in_group(replica.member.link.as_deref(), start).await?;
+        shard.attached = Some(replica);
+        Ok(shard)
+    }
+
+    /// Hands over the engine of a drained shard, if it can sleep.
+    pub(crate) fn retire(&self) -> Option<(&DesiredShard, AttachedModel)> {
+        let replica =
+            self.attached.clone().filter(|replica| replica.can_sleep() && replica.failure().is_none())?;
+        self.is_retired.store(true, SeqCst);
+        Some((&self.assignment, AttachedModel { replica, input: Arc::clone(&self.input) }))
+    }
+
+    /// Returns the model's tokenizer and chat template, unless only its engine has them.
+    pub(crate) fn text(&self) -> Result<&Arc<ModelText>, Status> {
+        self.input.text()
+    }
+
+    /// Returns the model's context length in tokens.
+    pub(crate) fn context(&self) -> usize {
+        self.engine.context()
+    }
+
+    /// Returns the model's id and version.
+    pub(crate) fn model(&self) -> (String, String) {
+        let replica = &self.assignment.replica;
+        (replica.model.to_string(), replica.version.clone())
+    }
+
+    /// Returns this shard, unless its model has another task.
+    pub(crate) fn for_task(&self, wanted: ModelTask) -> Result<&Self, Status> {
+        let task = match self.assignment.spec.task() {
+            // An attached engine may embed with an architecture that usually generates.
+            ModelTask::Generate => self.engine.task(),
+            task => task,
+        };
+        if task == wanted { Ok(self) } else { Err(wrong_task(task, wanted)) }
+    }
+}
+
+impl RunningShard for EngineShard {
+    fn numerics(&self) -> NumericsClass {
+        // The file has the weights, the vocabulary and the chat template.
+        let spec = &self.assignment.spec;
+        let file = spec.sha256.get(..FILE_DIGITS).unwrap_or(&spec.sha256);
+        let quantization =
+            spec.quantization.map(|format| format!("-{}", format.as_str())).unwrap_or_default();
+        NumericsClass(format!("{}-{file}{quantization}", self.engine.numerics()))
+    }
+
+    fn load(&self) -> LoadReport {
+        self.engine.load()
+    }
+
+    fn cache(&self) -> CacheReport {
+        self.prefixes.report(self.engine.cache_losses())
+    }
+
+    fn role(&self) -> Option<ReplicaRole> {
+        self.engine.role()
+    }
+
+    fn adapters(&self) -> Option<Vec<WeightsId>> {
+        self.engine.adapters()
+    }
+
+    fn gpus(&self) -> Vec<GpuId> {
+        self.gpu.as_ref().map(DeviceAllocation::gpus).unwrap_or_default()
+    }
+
+    fn requests(&self) -> watch::Receiver<()> {
+        self.request_notifier.subscribe()
+    }
+
+    fn progress(&self) -> u64 {
+        (0..self.engine.ranks()).map(|rank| self.engine.progress(rank).steps).sum()
+    }
+
+    async fn check(&self) -> Result<(), ShardError> {
+        let link = self.attached.as_ref().and_then(|replica| replica.member.link.as_deref());
+        in_group(link, self.health_check.check(self.engine.as_ref())).await
+    }
+
+    async fn wait_until_idle(&self) {
+        // A request that was let in before the drain may only now reach the engine.
+        self.engine.drain();
+        let is_busy = |load: LoadReport| load.queued + load.active > 0;
+        while is_busy(self.engine.load()) && self.engine.failure().is_none() {
+            tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
+        }
+    }
+}
+
+impl Drop for EngineShard {
+    /// Stops the engine on a separate thread, because it finishes the current step first.
+    fn drop(&mut self) {
+        if tokio::runtime::Handle::try_current().is_ok() && !self.is_retired.load(SeqCst) {
+            let engine = Arc::clone(&self.engine);
+            #[expect(
+                clippy::disallowed_methods,
+                reason = "waits for the engine's thread, which is not simulated"
+            )]
+            tokio::task::spawn_blocking(move || engine.shut_down());
+        }
+    }
+}
+
+/// Returns the shortest input that the model takes: a token, or a query and a document for a reranker.
+fn probe_prompt(input: &ModelInput, task: ModelTask) -> Vec<TokenId> {
+    let Ok(text) = input.text() else { return vec![TokenId::default()] };
+    let pair = (task == ModelTask::Rerank).then(|| text.tokenizer.encode_input("a", Some("a"), None));
+    pair.and_then(Result::ok).unwrap_or_else(|| vec![text.tokenizer.bos().unwrap_or_default()])
+}
+
+/// Returns a salt that keeps tenants from sharing cached prefixes.
+pub(crate) fn cache_salt(tenant: &TenantId) -> CacheSalt {
+    let digest = digest(&SHA256, tenant.as_str().as_bytes());
+    CacheSalt(
+        digest.as_ref().iter().take(size_of::<u128>()).fold(0, |salt, byte| (salt << 8) | u128::from(*byte)),
+    )
+}

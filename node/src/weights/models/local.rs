@@ -1,0 +1,170 @@
+//! Identifies a model file on this machine: its id, its hash, and those of its chunks.
+
+use std::io::{self, Read};
+use std::path::Path;
+use std::sync::{Arc, mpsc};
+use std::thread;
+
+use helixflow_engine::gguf::Cut;
+use helixflow_model::{Bytes, FolderFile, ModelId, ModelSource, WeightChunk};
+use tokio::sync::watch;
+
+use crate::weights::disk::checksums::{ChecksumCache, Checksums, FileVersion};
+use crate::weights::disk::files::{self, Sha256};
+use crate::weights::error::FetchError;
+use crate::weights::progress::{FetchProgress, FetchStage, ProgressReporter, run_on_thread};
+use crate::weights::settings::FetchSettings;
+use crate::weights::source::selection::FIRST_PART;
+
+/// This many digits of a hash keep apart the names that a model id cannot spell.
+const NAME_DIGITS: usize = 12;
+/// The longest name in bytes that becomes a model id as it is. With a hash, it still fits into one.
+const MAX_NAME_BYTES: usize = 100;
+
+/// Blocks that have been read and wait for the thread that hashes the whole file.
+const QUEUED_BLOCKS: usize = 16;
+
+/// The files of a model, and where they are.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ModelWeights {
+    /// The id that their name gives.
+    pub id: ModelId,
+    /// The SHA-256 of the file, or of the list of files.
+    pub sha256: String,
+    /// Their size together.
+    pub size: Bytes,
+    /// Their source.
+    pub source: ModelSource,
+    /// The files of a folder; empty for a single file.
+    pub files: Vec<FolderFile>,
+}
+
+/// Identifies a file on this machine. Its id is the file's name as given, also that of a link. Its chunks begin at the cuts,
+/// unless there are too many.
+///
+/// Reads the whole file once, unless its checksums are known. Dropping the future cancels that.
+pub async fn local_model(
+    file: &Path,
+    cuts: &[Cut],
+    settings: &FetchSettings,
+    progress: &watch::Sender<FetchProgress>,
+) -> Result<(ModelWeights, Vec<WeightChunk>), FetchError> {
+    let path = files::absolute(file)?;
+    let (source, size) = (ModelSource::Path(text(&path)?.to_owned()), Bytes(files::model_size(&path)?));
+    let cuts = if cuts.len() < WeightChunk::MAX_COUNT { cuts.to_vec() } else { Vec::new() };
+    let cache = ChecksumCache::new(None, settings);
+    let hash = async move |reporter| {
+        // The version of one file says nothing about a model in several.
+        let version = FileVersion::of(&path).filter(|_| files::size(&path) == Some(size.0));
+        let known = version.as_ref().and_then(|version| cache.get(version));
+        match known.filter(|known| has_cuts(&known.chunks, &cuts)) {
+            Some(known) => Ok(known),
+            None => hash_chunks(&path, &cuts, &reporter).inspect(|found| cache.insert(&path, version, found)),
+        }
+    };
+    let Checksums { sha256, chunks } = run_on_thread(progress, size, hash).await?;
+    let size = Bytes(chunks.iter().map(|chunk| chunk.size.0).sum());
+    Ok((ModelWeights { id: model_id(file)?, sha256, size, source, files: Vec::new() }, chunks))
+}
+
+/// Returns the id of a folder on this machine.
+pub(crate) fn folder_id(folder: &Path) -> Result<ModelId, FetchError> {
+    let path = files::absolute(folder)?;
+    text(&path)?;
+    // Its name has no ending, but often a version with a point. "." has no name at all.
+    let named = if folder.file_name().is_some() { folder } else { &path };
+    model_id(&named.with_added_extension("folder"))
+}
+
+fn has_cuts(chunks: &[WeightChunk], cuts: &[Cut]) -> bool {
+    let mut offset = 0;
+    let mut is_at = |(pair, cut): (&[WeightChunk], &Cut)| {
+        offset += pair[0].size.0;
+        (offset, pair[1].layer) == (cut.offset as u64, cut.layer)
+    };
+    chunks.len() == cuts.len() + 1 && chunks.windows(2).zip(cuts).all(&mut is_at)
+}
+
+/// Reads a file once, and hashes it on one thread and each chunk of it on another.
+fn hash_chunks(path: &Path, cuts: &[Cut], reporter: &ProgressReporter) -> Result<Checksums, FetchError> {
+    let (sender, blocks) = mpsc::sync_channel::<Arc<[u8]>>(QUEUED_BLOCKS);
+    let hash_whole = move || {
+        let mut whole = Sha256::new();
+        blocks.iter().for_each(|block| whole.update(&block));
+        whole.finish()
+    };
+    thread::scope(|scope| {
+        let whole = thread::Builder::new().name("hasher".to_owned()).spawn_scoped(scope, hash_whole);
+        let whole = whole.map_err(|error| FetchError::file("start a thread to hash", path, error))?;
+        let forward = move |block: &[u8]| drop(sender.send(block.into()));
+        let chunks = read_chunks(path, files::open_model(path, 0)?, cuts, reporter, forward)?;
+        Ok(Checksums { sha256: whole.join().map_err(|_| FetchError::Cancelled)?, chunks })
+    })
+}
+
+/// Hashes each chunk of a file, and passes on all that it reads.
+fn read_chunks(
+    path: &Path,
+    file: impl Read,
+    cuts: &[Cut],
+    reporter: &ProgressReporter,
+    forward: impl Fn(&[u8]),
+) -> Result<Vec<WeightChunk>, FetchError> {
+    let (mut read, mut chunks) = (0, Vec::new());
+    let (mut chunk, mut start) = (Sha256::new(), 0);
+    let push = |chunks: &mut Vec<WeightChunk>, size, digest: &mut Sha256| {
+        // The first chunk is the header, which is before the first cut.
+        let layer = chunks.len().checked_sub(1).and_then(|cut| cuts.get(cut)?.layer);
+        chunks.push(WeightChunk { size: Bytes(size), sha256: digest.finish(), layer });
+    };
+    let read_error = |error| FetchError::file("read", path, error);
+    files::read_blocks(file, read_error, |mut block| {
+        reporter.check_cancelled()?;
+        forward(block);
+        while !block.is_empty() {
+            let end = cuts.get(chunks.len()).map_or(u64::MAX, |cut| cut.offset as u64);
+            let length = usize::try_from(end - read).unwrap_or(usize::MAX).min(block.len());
+            let (this, next) = block.split_at(length);
+            chunk.update(this);
+            (block, read) = (next, read + length as u64);
+            if read == end {
+                push(&mut chunks, read - start, &mut chunk);
+                start = read;
+            }
+        }
+        reporter.report(FetchStage::Checking, read);
+        Ok(())
+    })?;
+    push(&mut chunks, read - start, &mut chunk);
+    reporter.report(FetchStage::Ready, read);
+    Ok(chunks)
+}
+
+/// Returns the file's name without its ending, with '-' for characters that a model id cannot contain. A name with other
+/// letters than ASCII ends with a part of its hash after a colon, which keeps such names apart.
+pub(crate) fn model_id(path: &Path) -> Result<ModelId, FetchError> {
+    let stem = path.file_stem().unwrap_or_default().as_encoded_bytes();
+    // Of a model in several files, the first one names it.
+    let end =
+        stem.windows(FIRST_PART.len()).rposition(|part| part == FIRST_PART.as_bytes()).unwrap_or(stem.len());
+    let stem = stem.get(..end).unwrap_or(stem);
+    let spell = |byte: &u8| {
+        if byte.is_ascii_alphanumeric() || b"._-".contains(byte) { char::from(*byte) } else { '-' }
+    };
+    let mut id: String = stem.iter().map(spell).collect();
+    if !stem.is_ascii() || stem.len() > MAX_NAME_BYTES {
+        let hash = Sha256::of(stem);
+        id.truncate(MAX_NAME_BYTES);
+        id = format!("{id}:{}", hash.get(..NAME_DIGITS).unwrap_or_default());
+    }
+    ModelId::new(id).map_err(|error| invalid_path(path, error))
+}
+
+fn text(path: &Path) -> Result<&str, FetchError> {
+    path.to_str().ok_or_else(|| invalid_path(path, "its path is not UTF-8; move it elsewhere"))
+}
+
+fn invalid_path(path: &Path, problem: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> FetchError {
+    let source = io::Error::new(io::ErrorKind::InvalidInput, problem);
+    FetchError::file("derive a model id from", path, source)
+}
