@@ -209,7 +209,7 @@ pub enum FetchError {
     Holder {
         /// The node's address.
         address: String,
-        /// Its answer.
+        /// The node's answer.
         source: Box<tonic::Status>,
     },
     /// The header of a model's file cannot be read.
@@ -221,9 +221,9 @@ pub enum FetchError {
     /// The length of a safetensors header is impossible.
     #[error("{file} cannot be used")]
     SafetensorsHeader {
-        /// Its path in the model's folder.
+        /// The file's path in the model's folder.
         file: String,
-        /// What is wrong with it.
+        /// The cause.
         source: SafetensorsError,
     },
     /// The header of a safetensors file cannot be read, or the engine cannot run the model.
@@ -232,9 +232,9 @@ pub enum FetchError {
     /// A folder or repository has no model that can be served.
     #[error("{folder} cannot be served")]
     Folder {
-        /// Its path or name.
+        /// The folder's path or name.
         folder: String,
-        /// What is wrong with it.
+        /// The cause.
         source: SelectionError,
     },
     /// A file of a folder is not the one that was added.
@@ -253,7 +253,7 @@ pub enum FetchError {
     LimitTooLow {
         /// The limit.
         limit: Bytes,
-        /// What all files that cannot be removed need.
+        /// The total size of the files that cannot be evicted.
         needed: Bytes,
     },
     /// The files would leave less of the disk free than the node's configuration demands.

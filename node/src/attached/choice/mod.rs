@@ -22,7 +22,7 @@ use crate::attached::error::EngineError;
 use crate::attached::traffic::Traffic;
 use partial_tokens::PartialTokens;
 
-/// What happens next in a choice.
+/// The next event of a choice.
 #[derive(Debug, PartialEq)]
 pub(super) enum Step {
     Token {
@@ -62,7 +62,7 @@ pub(super) struct ChoiceReader {
     state: ChoiceState,
 }
 
-/// What was read of a choice.
+/// The progress of reading a choice.
 struct ChoiceState {
     options: ChoiceOptions,
     /// Tokens so far.

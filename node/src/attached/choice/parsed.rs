@@ -69,7 +69,7 @@ pub(crate) struct ParsedChoice {
     calls: u32,
     /// The engine's index of the latest call, and its arguments so far.
     call: Option<(Option<i64>, String)>,
-    /// What the engine has reported last.
+    /// The engine's latest token counts.
     pub(crate) usage: ChatUsage,
     /// With the stop string.
     finish: Option<(FinishReason, String)>,

@@ -49,7 +49,7 @@ impl Drop for Turn {
 /// A client's request that the engine has got.
 pub(crate) struct Attempt {
     watch: Arc<CrashWatch>,
-    /// Present while it is on probation.
+    /// Present while the request is on probation.
     turn: Mutex<Option<Turn>>,
     steps: AtomicU32,
     probation_steps: u32,

@@ -86,7 +86,7 @@ impl EngineClient {
         self.key = Some(key);
     }
 
-    /// Runs this check before each further request to compute.
+    /// Verifies the engine's model before each further request.
     pub(super) fn check_model(&mut self, check: ModelCheck) {
         self.model_check = Some(Arc::new(check));
     }
@@ -138,7 +138,7 @@ impl EngineClient {
         self.post(path, JSON, serialize(body).await).await.map(|body| Events::new(body, self))
     }
 
-    /// The same with a `prompt` of these parts, whose ids would take eighteen times their size as JSON values.
+    /// Streams a request whose `prompt` has these parts. Their ids would take eighteen times their size as JSON values.
     pub(super) async fn stream_prompt(
         &self,
         path: &str,
@@ -153,7 +153,7 @@ impl EngineClient {
         self.upload(path, JSON, serialize(body).await).await
     }
 
-    /// The same with a `prompt`.
+    /// Calls a route with token ids as its `prompt`.
     pub(super) async fn call_prompt(
         &self,
         path: &str,

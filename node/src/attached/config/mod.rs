@@ -55,7 +55,7 @@ pub struct EngineConfig {
     /// The command of Docker or Podman, such as `["podman", "--remote"]`. The default is `docker`.
     #[serde(default, deserialize_with = "config::one_or_more", skip_serializing_if = "Vec::is_empty")]
     pub container_runtime: Vec<String>,
-    /// Further options for its `run` command. They override those of the node.
+    /// Further options for `docker run`. They override those of the node.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub container_arguments: Vec<String>,
     /// Whether the containers of disaggregated prefill see all NVIDIA GPUs and all processes of the machine, so that they transfer KV

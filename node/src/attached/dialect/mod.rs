@@ -92,7 +92,7 @@ pub(super) struct EngineInfo {
     pub(super) version: Option<String>,
     /// The longest sequence, if the engine has a limit besides the model's context.
     pub(super) max_sequence: Option<u64>,
-    /// Whether it takes images; `None` leaves that to the model's files.
+    /// Whether the model takes images; `None` leaves that to the model's files.
     pub(super) takes_images: Option<bool>,
 }
 
@@ -186,7 +186,7 @@ pub(super) trait EngineApi: Sync {
         true
     }
 
-    /// Returns whether its presence and frequency penalties count the tokens of the prompt.
+    /// Returns whether the engine's presence and frequency penalties count the tokens of the prompt.
     fn penalizes_prompt(&self) -> bool {
         false
     }
@@ -201,7 +201,7 @@ pub(super) trait EngineApi: Sync {
         None
     }
 
-    /// Returns whether its rerank route takes limits for the query and the documents.
+    /// Returns whether the engine's rerank route takes limits for the query and the documents.
     fn truncates_pairs(&self) -> bool {
         false
     }

@@ -73,7 +73,7 @@ pub(super) struct LaunchPlan {
     pub(super) environment: BTreeMap<String, String>,
     /// The file or folder that the engine's user must be able to read.
     pub(super) readable: PathBuf,
-    /// The name of its log, without a number and an extension.
+    /// The name of the engine's log, without a number and an extension.
     pub(super) log_stem: String,
 }
 

@@ -87,7 +87,7 @@ impl EngineProbes {
         Some(task.await.unwrap_or_else(|error| Err(error.to_string())))
     }
 
-    /// The same for a caller that cannot wait long.
+    /// Returns an engine's answer, or `None` if the deadline passes first.
     pub(crate) async fn answer_by(&self, config: &EngineConfig, deadline: Option<Instant>) -> Option<Answer> {
         let began = self.0.get(&config.name)?.began.lock().unwrap_or_else(Instant::now);
         let deadline = deadline.map_or(began + PATIENCE, |deadline| deadline.min(began + PATIENCE));

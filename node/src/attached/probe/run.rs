@@ -25,7 +25,7 @@ use crate::device::DriverProgram;
 pub(super) const SCRIPT: &str = include_str!("ask_engine.py");
 /// Time limit for the answer. Importing an engine takes half a minute.
 const TIMEOUT: Duration = Duration::from_secs(180);
-/// The same for a container that must first pull its image.
+/// The probe's time limit for a container that must first pull its image.
 const PULL_TIMEOUT: Duration = Duration::from_secs(1200);
 /// The most bytes of each output that are kept. The answer has less than 100 kB.
 const MAX_OUTPUT: u64 = 4 << 20;

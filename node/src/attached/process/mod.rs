@@ -63,7 +63,7 @@ pub(super) struct Held {
 }
 
 impl Held {
-    /// Frees them. A guard that was killed has left its container behind, which must go before the GPUs do.
+    /// Frees the engine's resources. A guard that was killed has left its container behind, which must go before the GPUs do.
     async fn release(mut self, has_lost_guard: bool) {
         let Some(container) = self.container.take().filter(|_| has_lost_guard) else { return };
         if let Some(Err(error)) = background::run(move || container.remove()).await {
@@ -74,7 +74,7 @@ impl Held {
 
 /// An engine that was started. Dropping it ends it.
 pub(super) struct EngineProcess {
-    /// How it has ended.
+    /// The cause of the engine's exit; `None` while it runs.
     ended: watch::Receiver<Option<String>>,
     has_served: Arc<AtomicBool>,
     pub(super) guard: Option<i32>,

@@ -29,7 +29,7 @@ pub(crate) struct Adapted {
     pub(crate) added: Vec<String>,
     /// The reason for each required setting that is left out.
     pub(crate) forbidden: Vec<String>,
-    /// The same for parsers, without which an engine still starts.
+    /// The recipe's parsers that the engine lacks. It starts without them.
     pub(crate) missing_parsers: Vec<String>,
 }
 

@@ -31,7 +31,7 @@ pub(crate) struct AttachedEngines {
     pub(super) probes: EngineProbes,
     pub(super) gpus: Vec<InventoryGpu>,
     pub(super) env: Env,
-    /// The folder of their logs and of the pinned model names.
+    /// The folder of the engines' logs and of the pinned model names.
     pub(super) data_dir: PathBuf,
     pub(super) weights_dir: PathBuf,
     /// The name of the user that engines run as.

@@ -35,7 +35,7 @@ pub(super) struct StartupProbe<'a> {
     pub(super) disk: &'a dyn Disk,
 }
 
-/// What the probe has learned about an engine.
+/// The result of an engine's readiness probe.
 pub(super) struct ReadyEngine {
     pub(super) task: ModelTask,
     pub(super) lists_models: bool,

@@ -63,7 +63,7 @@ impl Calls {
         turn
     }
 
-    /// Makes these the calls of a client's request, which goes to the engine now.
+    /// Records that a client's request goes to the engine now, so that a crash can be attributed.
     pub(crate) fn begin_attempt(&mut self, turn: Option<Turn>, sequences: u32) {
         if self.traffic.is_stopped() {
             self.crash_watch.record_crash();

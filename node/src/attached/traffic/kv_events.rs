@@ -62,7 +62,7 @@ pub(crate) struct EventReader {
 /// The content of a message.
 pub(crate) struct EventMessage {
     pub(crate) events: Vec<KvEvent>,
-    /// Whether messages before it are missing.
+    /// Whether earlier messages were lost.
     pub(crate) follows_gap: bool,
 }
 

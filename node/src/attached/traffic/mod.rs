@@ -29,7 +29,7 @@ const WAITING: u32 = 4;
 
 /// The pages of a KV cache whose size the engine does not report.
 const KV_PARTS: u32 = 1000;
-/// The used share of the KV cache from which a queue is due to the cache, and not to prompts that take turns. A long prompt may need the rest.
+/// Above this KV cache usage, an engine with a queue counts as full. A long prompt may need the rest.
 const FULL_CACHE: f64 = 0.7;
 
 /// A request that arrives this long after an engine's last progress is not the cause of its stall.
@@ -162,7 +162,7 @@ impl Traffic {
             .await
     }
 
-    /// The same for a call that generates nothing, and so takes only a slot.
+    /// Waits for a batch slot for a call that generates nothing.
     pub(super) async fn wait_for_slot(&self, tenant: Option<CacheSalt>) -> Option<Place<'_>> {
         let place =
             self.wait_for_turn(tenant, QueuedRequest { sequences: 1, ..QueuedRequest::default() }).await;
@@ -235,7 +235,7 @@ impl Traffic {
         }
     }
 
-    /// Waits for that, and returns the error of a request.
+    /// Waits until the running requests are interrupted, and returns their error.
     pub(super) async fn interrupted(&self) -> EngineError {
         self.interrupted.notified().await;
         EngineError::MemberLost

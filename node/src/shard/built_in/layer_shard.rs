@@ -37,7 +37,7 @@ pub(crate) struct LayerShard {
 struct Streams {
     /// All so far; only the last one is served.
     begun: u64,
-    /// Those that have not ended.
+    /// The streams that have not ended.
     open: u64,
 }
 

@@ -20,7 +20,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 struct Entry {
     id: Arc<()>,
     sleeper: Sleeper,
-    /// `None` while it falls asleep.
+    /// `None` while the engine falls asleep.
     engine: Option<AttachedModel>,
 }
 

@@ -7,7 +7,7 @@ use crate::offload::offload;
 
 /// A hash that is computed once the engine has the request, since that of a long prompt takes milliseconds.
 pub(crate) enum PromptHash {
-    /// That of a chat which the engine renders.
+    /// The hash of a chat that the engine renders.
     Known(Vec<u8>),
     /// SHA-256 of the token ids as little-endian integers.
     Of(Vec<[u8; 4]>),

@@ -34,7 +34,7 @@ use encoded::EncodedPrompt;
 pub(super) const SHORT_TEXT: usize = 4096;
 /// Two long texts are tokenized at a time; a hundred of the longest may wait, or thousands of usual ones.
 pub(super) static LONG_TEXTS: LazyLock<SlowWork> = LazyLock::new(|| SlowWork::new("tokenizer", 2, 256 << 10));
-/// The same for an attached engine. There is no built-in engine to yield to, and on a busy machine a low priority would delay each turn.
+/// Tokenizer threads for attached engines. There is no built-in engine to yield to, and on a busy machine a low priority would delay each turn.
 static ATTACHED_TEXTS: LazyLock<SlowWork> =
     LazyLock::new(|| SlowWork::new("tokenizer", 2, 256 << 10).with_usual_priority());
 /// Short chats wait for their template's process on threads of their own, and not behind long texts.

@@ -16,13 +16,13 @@ const MAX_EMBEDDINGS_PER_MESSAGE: usize = 64;
 /// Messages with embeddings.
 pub(crate) type EmbeddingStream = BoxStream<'static, Result<v1::ShardEmbedResponse, Status>>;
 
-/// What is left of a request.
+/// The remaining results of a request.
 struct Rest {
     embeddings: mpsc::Receiver<Result<Vec<f32>, Status>>,
     /// Texts without an embedding so far.
     texts: usize,
     deadline: Option<Instant>,
-    /// Dropping it cancels the request.
+    /// Dropping this handle cancels the request.
     _request: RunningRequest,
 }
 

@@ -40,7 +40,7 @@ pub(crate) struct EngineShard {
     gpu: Option<DeviceAllocation>,
     /// Notifies subscribers of each new request.
     pub(crate) request_notifier: watch::Sender<()>,
-    /// The same as `engine`, unless that is the built-in one.
+    /// `engine` with its concrete type; `None` for the built-in engine.
     pub(crate) attached: Option<Arc<AttachedReplica>>,
     pub(crate) was_woken: bool,
     /// Whether the engine outlives this shard.

@@ -17,7 +17,7 @@ use helixflow_text::{
 use crate::shard::schema::SchemaCompiler;
 use default_sampling::DefaultSampling;
 
-/// Half of it holds eight million tokens with their text: more than the KV cache of eight GPUs.
+/// Size of the token cache. Half of it holds eight million tokens with their text: more than the KV cache of eight GPUs.
 const TOKEN_CACHE_BYTES: usize = 128 << 20;
 
 /// The tokenizer and the chat template of one model.
@@ -72,7 +72,7 @@ impl ModelText {
         ))
     }
 
-    /// Reads the same from the small files of a Hugging Face folder, by their paths.
+    /// Reads the tokenizer and the chat template from the small files of a Hugging Face folder.
     pub(crate) fn from_folder(
         files: &BTreeMap<String, Vec<u8>>,
         options: &LaunchOptions,

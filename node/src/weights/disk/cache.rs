@@ -25,7 +25,7 @@ const DEFAULT_RESERVE_PERCENT: u8 = 12;
 #[derive(Clone, Default)]
 pub(crate) struct CacheDirectory {
     pub(crate) path: PathBuf,
-    /// Size limit of its files; the disk's size if `None`.
+    /// Size limit of the directory; the disk's size if `None`.
     pub(crate) limit: Option<Bytes>,
     /// The part of the disk that must stay free. The default only evicts, so that a disk which is fuller still takes a model.
     pub(crate) reserve_percent: Option<u8>,

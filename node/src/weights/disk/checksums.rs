@@ -28,7 +28,7 @@ const MAX_ENTRIES: usize = 16_384;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Checksums {
     pub(crate) sha256: String,
-    /// Empty unless its chunks were hashed too.
+    /// The file's chunks, if they were hashed too.
     pub(crate) chunks: Vec<WeightChunk>,
 }
 

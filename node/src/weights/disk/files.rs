@@ -61,10 +61,10 @@ impl WeightPaths {
 /// A file in the weights directory.
 pub(crate) struct StoredFile {
     pub(crate) path: PathBuf,
-    /// Its name without its ending.
+    /// The file's name without its extension.
     pub(crate) hash: String,
     pub(crate) size: u64,
-    /// The time since its last use.
+    /// The time since the file's last use.
     pub(crate) age: Duration,
 }
 

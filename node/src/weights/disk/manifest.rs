@@ -32,7 +32,7 @@ pub(crate) struct Manifest {
     pub(crate) version: String,
     pub(crate) weights: WeightsId,
     pub(crate) files: FileSpace,
-    /// Whether it lists the files of all layers.
+    /// Whether the manifest lists the files of all layers.
     pub(crate) is_whole: bool,
 }
 

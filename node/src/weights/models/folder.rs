@@ -83,7 +83,7 @@ impl ModelFolder {
         self.files.keys()
     }
 
-    /// Returns whether it has weights in safetensors format.
+    /// Returns whether the folder has weights in safetensors format.
     pub(crate) fn has_safetensors(&self) -> bool {
         selection::has_safetensors(&self.sizes())
     }
@@ -103,7 +103,7 @@ impl ModelFolder {
         selection::select_gguf(&self.sizes(), wanted).map_err(|error| self.error(error))
     }
 
-    /// Reads those of the files that are no weights.
+    /// Reads the given files, except weights.
     pub(crate) async fn read_small(
         &self,
         paths: impl Iterator<Item = &str>,
@@ -139,7 +139,7 @@ impl ModelFolder {
         Ok(header)
     }
 
-    /// Returns whether it has an adapter, and no weights of a whole model.
+    /// Returns whether the folder has an adapter, and no weights of a whole model.
     pub(crate) fn is_adapter(&self) -> bool {
         let [config, tensors] = AdapterWeights::FILES;
         self.files.contains_key(config) && !self.paths().any(|path| is_weights(path) && path != tensors)

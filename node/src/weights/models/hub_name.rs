@@ -11,7 +11,7 @@ use crate::weights::source::is_path;
 
 /// The branch of a name without a revision.
 const MAIN: &str = "main";
-/// What may precede `OWNER/NAME` in the address of a page.
+/// The hosts that may precede `OWNER/NAME` in the address of a page.
 const HOSTS: [&str; 3] = ["huggingface.co/", "www.huggingface.co/", "hf.co/"];
 /// The endings of files whose page stands for their folder.
 const FOLDER_FILES: [&str; 3] = [".safetensors", ".json", ".md"];

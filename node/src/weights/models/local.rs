@@ -31,9 +31,9 @@ pub struct ModelWeights {
     pub id: ModelId,
     /// The SHA-256 of the file, or of the list of files.
     pub sha256: String,
-    /// Their size together.
+    /// The total size of the model's files.
     pub size: Bytes,
-    /// Their source.
+    /// The source of the model's files.
     pub source: ModelSource,
     /// The files of a folder; empty for a single file.
     pub files: Vec<FolderFile>,

@@ -18,7 +18,7 @@ pub(crate) const INDEX: &str = "model.safetensors.index.json";
 pub(crate) const MODULES: &str = "modules.json";
 /// The endings of the other files that engines read. A README or weights in another format do not belong to the model.
 const ENDINGS: [&str; 6] = [".json", ".jinja", ".model", ".tiktoken", ".txt", ".py"];
-/// Maximum size of such a file. Tokenizers have some ten megabytes; larger files are data sets.
+/// Maximum size of a small file. Tokenizers have some ten megabytes; larger files are data sets.
 pub(crate) const MAX_SMALL_BYTES: u64 = 256 << 20;
 /// The start of the names of Mistral's own weights, which its repositories have beside those for transformers.
 const MISTRAL_WEIGHTS: &str = "consolidated";

@@ -66,7 +66,7 @@ pub(crate) enum Holdings {
     Distant(Vec<FileState>),
     /// A node of an earlier release cannot be asked.
     Unknown,
-    /// It has not answered in time, as when its disk stalls.
+    /// The node has not answered in time, as when its disk stalls.
     Late,
     Silent,
 }
@@ -93,7 +93,7 @@ impl Holder {
         })
     }
 
-    /// Returns whether it has been slow, or has sent wrong bytes.
+    /// Returns whether the node has been slow, or has sent wrong bytes.
     pub(crate) fn has_failed(&self) -> bool {
         self.has_failed.load(Relaxed)
     }

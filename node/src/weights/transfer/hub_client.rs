@@ -72,7 +72,7 @@ impl HubClient {
         Ok(self.get_at(url, None, range).await?.1)
     }
 
-    /// The same, starting at the target of an earlier request's redirects. Also returns this request's target.
+    /// Sends a GET request, starting at the target of an earlier request's redirects. Also returns this request's target.
     pub(crate) async fn get_at(
         &self,
         url: &str,

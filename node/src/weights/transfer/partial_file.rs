@@ -26,7 +26,7 @@ pub(crate) struct FetchJob {
     /// Whether `sha256` is only a name: the hub has no hashes of byte ranges. Then the checksum is recorded after the download.
     pub(crate) is_range: bool,
     pub(crate) size: u64,
-    /// Where it begins in the model's file.
+    /// The chunk's offset in the model's file.
     pub(crate) offset: u64,
     /// The size of the model's file.
     pub(crate) model_size: u64,

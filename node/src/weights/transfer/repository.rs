@@ -38,13 +38,13 @@ struct Entry {
 
 #[derive(Deserialize)]
 struct LargeFile {
-    /// Its SHA-256. The hub masks it for callers without access to a gated repository.
+    /// The file's SHA-256. The hub masks it for callers without access to a gated repository.
     oid: String,
 }
 
 #[derive(Deserialize)]
 struct Revision {
-    /// Its commit.
+    /// The revision's commit.
     sha: String,
 }
 
