@@ -211,6 +211,7 @@ verify-transformers: build $(BUILD_BINARY) $(TRANSFORMERS)/installed ## Compare 
 verify-upgrade: $(if $(FROM),$(BUILD_BINARY) $(DEPLOYMENT)/installed) ## Upgrade a cluster under load; expect no failed request: make verify-upgrade FROM=older/helixflow
 	$(if $(FROM),,$(error name the binary of the previous release: make verify-upgrade FROM=older/helixflow))
 	$(DEPLOYMENT)/bin/python tests/scripts/verify_upgrade.py $(FROM) $(BINARY)
+	$(DEPLOYMENT)/bin/python tests/scripts/verify_upgrade_features.py $(FROM) $(BINARY)
 
 PICTURES := $(CARGO_TARGET_DIR)/page
 

@@ -326,16 +326,16 @@ def upgrade(old: Path, new: Path, folder: Path, report: Report) -> None:
         steps.restart()
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+def verify_upgrade(checks: Callable[[Path, Path, Path, Report], None], usage: str | None) -> None:
+    parser = argparse.ArgumentParser(description=usage, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("old", type=Path)
     parser.add_argument("new", type=Path)
     options = parser.parse_args()
     for binary in (options.old, options.new):
         if not binary.is_file():
             parser.error(f"there is no binary at {binary}")
-    verify(partial(upgrade, options.old.absolute(), options.new.absolute()))
+    verify(partial(checks, options.old.absolute(), options.new.absolute()))
 
 
 if __name__ == "__main__":
-    main()
+    verify_upgrade(upgrade, __doc__)

@@ -12,16 +12,13 @@ mod request;
 
 use std::time::Duration;
 
-use futures::FutureExt;
-use futures::future::{BoxFuture, ready};
+use futures::future::BoxFuture;
 use futures::stream::BoxStream;
-use helixflow_engine::kv::CacheSalt;
 use helixflow_engine::schedule::SinkResponse;
 use helixflow_engine::{EngineProgress, Sink};
-use helixflow_model::{CacheLosses, LoadReport, ModelTask, ReplicaId, ReplicaRole, TokenId, WeightsId};
-use helixflow_proto::error::invalid_argument;
+use helixflow_model::{LoadReport, ModelTask, ReplicaId, TokenId};
+use helixflow_proto::v1::PrefillResponse;
 use helixflow_proto::v1::generate_response::Event;
-use helixflow_proto::v1::{PrefillResponse, ShardTranscribeRequest, Transcription};
 use tokio::sync::mpsc;
 use tonic::Status;
 
@@ -76,49 +73,9 @@ pub(crate) trait Backend: Send + Sync {
     /// Starts a request, whose events are sent to `sink`.
     fn submit(&self, request: BackendRequest, sink: Box<dyn RequestSink>) -> Result<RunningRequest, Status>;
 
-    /// Returns its role in a deployment with prefill replicas.
-    fn role(&self) -> Option<ReplicaRole> {
-        None
-    }
-
-    /// Starts to compute a prompt for a decode replica.
-    fn prefill(&self, _: PrefillJob) -> Result<TicketStream, Status> {
-        Err(wrong_role())
-    }
-
-    /// Returns what it computes. For a reranker, [`Self::embed`] gives the logit as an embedding with one value.
+    /// Returns the task of the model. For a reranker, [`Self::embed`] gives the logit as an embedding with one value.
     fn task(&self) -> ModelTask {
         ModelTask::Generate
-    }
-
-    /// Returns its own route for chats, if it can render them.
-    fn chat_route(&self) -> Option<ChatRoute> {
-        None
-    }
-
-    /// Returns the token ids of a chat as its [`Self::chat_route`] renders it.
-    fn tokenize(&self, _: EngineChat, _tenant: CacheSalt) -> BackendCall<'_, Vec<TokenId>> {
-        ready(Err(invalid_argument("messages", "the engine renders no chats: send token ids"))).boxed()
-    }
-
-    /// Starts to score documents. `pairs` has the node's tokens of the query with each of them.
-    fn rerank(
-        &self,
-        _: RerankTexts,
-        pairs: Vec<Vec<TokenId>>,
-        sender: EmbeddingSender,
-        caller: Caller,
-    ) -> Result<RunningRequest, Status> {
-        self.embed(pairs, sender, caller)
-    }
-
-    /// Admits a transcription, and returns the work.
-    fn transcribe(
-        &self,
-        _: ShardTranscribeRequest,
-        _tenant: CacheSalt,
-    ) -> Result<BackendCall<'static, Transcription>, Status> {
-        Err(wrong_task(self.task(), ModelTask::Transcribe))
     }
 
     /// Returns the health probe of a model that neither generates nor embeds.
@@ -131,18 +88,8 @@ pub(crate) trait Backend: Send + Sync {
         Err(wrong_task(ModelTask::Generate, ModelTask::Embed))
     }
 
-    /// Returns its loaded adapters; `None` if it takes none.
-    fn adapters(&self) -> Option<Vec<WeightsId>> {
-        None
-    }
-
     /// Returns the present load.
     fn load(&self) -> LoadReport;
-
-    /// Returns what its prefix cache has lost, as far as it knows.
-    fn cache_losses(&self) -> CacheLosses {
-        CacheLosses::default()
-    }
 
     /// Returns the progress of a data-parallel rank since the start.
     fn progress(&self, rank: usize) -> EngineProgress;

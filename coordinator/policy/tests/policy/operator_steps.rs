@@ -38,7 +38,7 @@ pub(crate) enum Action {
     Batch(u32),
     /// Sets the power budget that feeds this many GPUs.
     Feed(u32),
-    /// Ends a rank of the model's oldest group.
+    /// Ends a member of the model's oldest group.
     LoseRank,
     Drain(u64, bool),
     SetHealth(u64, NodeHealth),

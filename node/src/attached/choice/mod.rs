@@ -40,7 +40,7 @@ pub(super) enum Step {
 
 /// How the events of a choice are read.
 pub(super) struct ChoiceOptions {
-    pub(super) api: &'static dyn EngineApi,
+    pub(super) api: &'static EngineApi,
     pub(super) partial: Arc<PartialTokens>,
     pub(super) names: Arc<TokenNames>,
     pub(super) traffic: Arc<Traffic>,
@@ -134,7 +134,7 @@ impl ChoiceState {
             self.push(token, logprobs)?;
         }
         self.finish = self.finish.or(event.finish);
-        let is_cut = self.finish.is_some() && !self.options.api.takes_end_tokens();
+        let is_cut = self.finish.is_some() && !self.options.api.takes_end_tokens;
         if event.is_last || is_cut { self.end() } else { Ok(()) }
     }
 

@@ -146,7 +146,7 @@ pub struct EngineConfig {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub models: Vec<ModelId>,
     /// The maximum number of concurrent sequences.
-    #[serde(default = "default_sequences")]
+    #[serde(default = "number::<DEFAULT_SEQUENCES>")]
     pub sequences: u32,
     /// The number of GPUs of each replica, unless its model requests another or needs more.
     #[serde(default = "default_gpus", alias = "boards")]
@@ -156,13 +156,13 @@ pub struct EngineConfig {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub start_limit_s: Option<u32>,
     /// Without `start_limit_s`, a start fails after this many seconds in which the engine neither logs nor reads files.
-    #[serde(default = "default_start_stall_limit")]
+    #[serde(default = "number::<DEFAULT_START_STALL_LIMIT_S>")]
     pub start_stall_limit_s: u32,
     /// The engine is restarted after this many seconds without a token or progress in a prefill, while requests are running.
-    #[serde(default = "default_stall_limit")]
+    #[serde(default = "number::<DEFAULT_STALL_LIMIT_S>")]
     pub stall_limit_s: u32,
     /// A new session waits up to this many seconds while the engine evicts the prompts of running ones. 0 turns that off. It needs KV events.
-    #[serde(default = "default_session_hold")]
+    #[serde(default = "number::<DEFAULT_SESSION_HOLD_S>")]
     pub session_hold_s: u32,
 }
 
@@ -249,24 +249,12 @@ fn extend(mut table: toml::Value) -> Result<toml::Value, String> {
     Ok(merged.into())
 }
 
-const fn default_sequences() -> u32 {
-    DEFAULT_SEQUENCES
+const fn number<const DEFAULT: u32>() -> u32 {
+    DEFAULT
 }
 
 const fn default_gpus() -> usize {
     1
-}
-
-const fn default_start_stall_limit() -> u32 {
-    DEFAULT_START_STALL_LIMIT_S
-}
-
-const fn default_stall_limit() -> u32 {
-    DEFAULT_STALL_LIMIT_S
-}
-
-const fn default_session_hold() -> u32 {
-    DEFAULT_SESSION_HOLD_S
 }
 
 /// A file that has engines only.

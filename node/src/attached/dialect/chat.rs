@@ -18,20 +18,20 @@ const OVERFLOW_PHRASES: [&str; 4] =
 
 /// Returns the body for one choice of a chat. With `is_parsed`, the engine also finds the stop strings and writes out tokens.
 pub(crate) fn body(
-    api: &dyn EngineApi,
+    api: &EngineApi,
     request: &ChoiceRequest<'_>,
     chat: &Map<String, Value>,
     is_parsed: bool,
 ) -> Value {
     let sampling = Sampling { logprobs: None, ..request.sampling.clone() };
-    let mut body = api.body(&ChoiceRequest { prompt_tokens: 0, sampling: &sampling, ..*request });
+    let mut body = (api.body)(&ChoiceRequest { prompt_tokens: 0, sampling: &sampling, ..*request });
     if let Some(members) = body.as_object_mut() {
         members.retain(|name, _| !["n_predict", "n_probs", "return_token_ids"].contains(&name.as_str()));
         members.extend(chat.clone());
     }
     (body["model"], body["max_tokens"]) = (json!(request.model), json!(request.max_tokens));
     body["stream_options"] = json!({ "include_usage": true });
-    if api.returns_chat_token_ids() {
+    if api.returns_chat_token_ids {
         body["return_token_ids"] = json!(true);
         // The node may end a choice before the engine's last event, and still needs the length of the prompt.
         body["stream_options"]["continuous_usage_stats"] = json!(true);

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::kind::EngineKind;
 use super::token_names::TokenNames;
-use super::{ChoiceRequest, EngineApi, EngineEvent, EngineInfo, parse_event, unreadable, vllm};
+use super::{ChoiceRequest, EngineApi, EngineEvent, EngineInfo, EngineLoad, parse_event, unreadable, vllm};
 use crate::attached::error::EngineError;
 
 /// Without capabilities, the remaining fields are never used.
@@ -19,84 +19,70 @@ pub(super) const KIND: EngineKind = EngineKind {
     ..vllm::ASSUMED
 };
 
-pub(super) struct LlamaServer;
+pub(super) const API: EngineApi = EngineApi {
+    info_path: "/props",
+    read_info,
+    read_load: |_| EngineLoad::default(),
+    unsupported,
+    takes_end_tokens: false,
+    takes_cache_salt: false,
+    penalizes_prompt: true,
+    returns_chat_token_ids: false,
+    tokenize_path: None,
+    truncates_pairs: false,
+    parser_arguments: |_| Vec::new(),
+    path: "/completion",
+    body,
+    read_event,
+};
 
-impl EngineApi for LlamaServer {
-    fn info_path(&self) -> &'static str {
-        "/props"
+fn read_info(info: &Value) -> EngineInfo {
+    EngineInfo {
+        version: info["build_info"].as_str().map(str::to_owned),
+        max_sequence: None,
+        takes_images: info["modalities"]["vision"].as_bool(),
     }
+}
 
-    fn read_info(&self, info: &Value) -> EngineInfo {
-        EngineInfo {
-            version: info["build_info"].as_str().map(str::to_owned),
-            max_sequence: None,
-            takes_images: info["modalities"]["vision"].as_bool(),
-        }
-    }
+fn unsupported(sampling: &Sampling) -> Option<&'static str> {
+    (sampling.min_tokens > 0).then_some("min_tokens").or(sampling.prompt_logprobs.map(|_| "prompt_logprobs"))
+}
 
-    fn unsupported(&self, sampling: &Sampling) -> Option<&'static str> {
-        (sampling.min_tokens > 0)
-            .then_some("min_tokens")
-            .or(sampling.prompt_logprobs.map(|_| "prompt_logprobs"))
+fn body(request: &ChoiceRequest<'_>) -> Value {
+    let ChoiceRequest { prompt_tokens, sampling, max_tokens, seed, schema, .. } = request;
+    let mut body = json!({
+        "stream": true,
+        "n_predict": max_tokens,
+        // The engine has no metric that shows a long prefill.
+        "return_progress": true,
+        // The engine's own defaults would apply further samplers, in another order.
+        "samplers": ["penalties", "temperature", "min_p", "top_k", "top_p"],
+        "temperature": sampling.temperature,
+        "min_p": sampling.min_p,
+        "top_k": sampling.top_k,
+        "top_p": sampling.top_p,
+        "repeat_penalty": sampling.repetition_penalty,
+        "presence_penalty": sampling.presence_penalty,
+        "frequency_penalty": sampling.frequency_penalty,
+        "logit_bias": Vec::from_iter(&sampling.logit_bias),
+        // The whole sequence.
+        "repeat_last_n": prompt_tokens + *max_tokens as usize,
+        "ignore_eos": sampling.ignore_eos,
+        // One alternative, since none would leave out the token's own.
+        "n_probs": sampling.logprobs.map_or(0, |count| count.max(1)),
+    });
+    if let Some(seed) = seed {
+        // With all bits set, the engine would choose a seed.
+        body["seed"] = json!(seed & u64::from(u32::MAX >> 1));
     }
+    if let Some(schema) = schema {
+        body["json_schema"] = json!(schema);
+    }
+    body
+}
 
-    fn takes_end_tokens(&self) -> bool {
-        false
-    }
-
-    fn takes_cache_salt(&self) -> bool {
-        false
-    }
-
-    fn penalizes_prompt(&self) -> bool {
-        true
-    }
-
-    fn path(&self) -> &'static str {
-        "/completion"
-    }
-
-    fn body(&self, request: &ChoiceRequest<'_>) -> Value {
-        let ChoiceRequest { prompt_tokens, sampling, max_tokens, seed, schema, .. } = request;
-        let mut body = json!({
-            "stream": true,
-            "n_predict": max_tokens,
-            // The engine has no metric that shows a long prefill.
-            "return_progress": true,
-            // The engine's own defaults would apply further samplers, in another order.
-            "samplers": ["penalties", "temperature", "min_p", "top_k", "top_p"],
-            "temperature": sampling.temperature,
-            "min_p": sampling.min_p,
-            "top_k": sampling.top_k,
-            "top_p": sampling.top_p,
-            "repeat_penalty": sampling.repetition_penalty,
-            "presence_penalty": sampling.presence_penalty,
-            "frequency_penalty": sampling.frequency_penalty,
-            "logit_bias": Vec::from_iter(&sampling.logit_bias),
-            // The whole sequence.
-            "repeat_last_n": prompt_tokens + *max_tokens as usize,
-            "ignore_eos": sampling.ignore_eos,
-            // One alternative, since none would leave out the token's own.
-            "n_probs": sampling.logprobs.map_or(0, |count| count.max(1)),
-        });
-        if let Some(seed) = seed {
-            // With all bits set, the engine would choose a seed.
-            body["seed"] = json!(seed & u64::from(u32::MAX >> 1));
-        }
-        if let Some(schema) = schema {
-            body["json_schema"] = json!(schema);
-        }
-        body
-    }
-
-    fn read_event(
-        &self,
-        event: &[u8],
-        alternatives: usize,
-        _: &TokenNames,
-    ) -> Result<EngineEvent, EngineError> {
-        LlamaEvent::deserialize(parse_event(event)?).map_err(unreadable)?.into_event(alternatives)
-    }
+fn read_event(event: &[u8], alternatives: usize, _: &TokenNames) -> Result<EngineEvent, EngineError> {
+    LlamaEvent::deserialize(parse_event(event)?).map_err(unreadable)?.into_event(alternatives)
 }
 
 #[derive(Deserialize)]

@@ -17,13 +17,14 @@ mod vllm;
 use std::collections::BTreeMap;
 
 use helixflow_engine::kv::CacheSalt;
-use helixflow_engine::sampling::{Logprobs, SampledToken};
+use helixflow_engine::sampling::Logprobs;
 use helixflow_model::{FinishReason, Priority, Sampling, TokenId};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use self::kind::EngineKind;
 use crate::attached::error::{EngineError, error_text};
+pub(super) use openai::read_scores;
 use token_names::TokenNames;
 
 /// How an engine is called.
@@ -58,17 +59,17 @@ impl Dialect {
     }
 
     /// Returns the API that is used unless the engine reports another one of [`Self::candidates`].
-    pub(super) const fn api(self) -> &'static dyn EngineApi {
+    pub(super) const fn api(self) -> &'static EngineApi {
         self.candidates()[0]
     }
 
     /// Returns the APIs that the engine may have.
-    pub(super) const fn candidates(self) -> &'static [&'static dyn EngineApi] {
+    pub(super) const fn candidates(self) -> &'static [&'static EngineApi] {
         match self {
-            Self::LlamaServer => &[&llama_server::LlamaServer],
-            Self::Vllm => &[&vllm::Vllm],
-            Self::Sglang => &[&sglang::Sglang],
-            Self::Completions => &[&vllm::Vllm, &sglang::Sglang],
+            Self::LlamaServer => &[&llama_server::API],
+            Self::Vllm => &[&vllm::API],
+            Self::Sglang => &[&sglang::API],
+            Self::Completions => &[&vllm::API, &sglang::API],
         }
     }
 }
@@ -158,75 +159,40 @@ pub(super) struct EngineEvent {
     pub(super) is_last: bool,
 }
 
+/// Reads the JSON of an event, with this many alternatives for each token.
+type EventReader = fn(&[u8], usize, &TokenNames) -> Result<EngineEvent, EngineError>;
+
 /// The requests and responses of one engine.
-pub(super) trait EngineApi: Sync {
-    /// Returns the path at which the engine describes itself.
-    fn info_path(&self) -> &'static str;
-
-    /// Reads that description.
-    fn read_info(&self, info: &Value) -> EngineInfo;
-
+pub(super) struct EngineApi {
+    /// The path at which the engine describes itself.
+    pub(super) info_path: &'static str,
+    pub(super) read_info: fn(&Value) -> EngineInfo,
     /// Reads the engine's metrics.
-    fn read_load(&self, _: &str) -> EngineLoad {
-        EngineLoad::default()
-    }
-
+    pub(super) read_load: fn(&str) -> EngineLoad,
     /// Returns the name of a parameter that the engine cannot obey.
-    fn unsupported(&self, _: &Sampling) -> Option<&'static str> {
-        None
-    }
-
-    /// Returns whether the engine stops at the tokens that a request lists. Otherwise the node closes the stream there.
-    fn takes_end_tokens(&self) -> bool {
-        true
-    }
-
-    /// Returns whether the engine keeps the cached prefixes of tenants apart. Otherwise its count of cached tokens stays hidden.
-    fn takes_cache_salt(&self) -> bool {
-        true
-    }
-
-    /// Returns whether the engine's presence and frequency penalties count the tokens of the prompt.
-    fn penalizes_prompt(&self) -> bool {
-        false
-    }
-
-    /// Returns whether the events of its chat route have token ids.
-    fn returns_chat_token_ids(&self) -> bool {
-        false
-    }
-
-    /// Returns the route that turns a chat into token ids, if there is one.
-    fn tokenize_path(&self) -> Option<&'static str> {
-        None
-    }
-
-    /// Returns whether the engine's rerank route takes limits for the query and the documents.
-    fn truncates_pairs(&self) -> bool {
-        false
-    }
-
+    pub(super) unsupported: fn(&Sampling) -> Option<&'static str>,
+    /// Whether the engine stops at the tokens that a request lists. Otherwise the node closes the stream there.
+    pub(super) takes_end_tokens: bool,
+    /// Whether the engine keeps the cached prefixes of tenants apart. Otherwise its count of cached tokens stays hidden.
+    pub(super) takes_cache_salt: bool,
+    /// Whether the presence and frequency penalties count the tokens of the prompt.
+    pub(super) penalizes_prompt: bool,
+    /// Whether the events of the chat route have token ids.
+    pub(super) returns_chat_token_ids: bool,
+    /// The route that turns a chat into token ids, if there is one.
+    pub(super) tokenize_path: Option<&'static str>,
+    /// Whether the rerank route takes limits for the query and the documents.
+    pub(super) truncates_pairs: bool,
     /// Returns the arguments that select the engine's parsers.
-    fn parser_arguments(&self, _: Parsers<'_>) -> Vec<String> {
-        Vec::new()
-    }
-
-    /// Returns the path for requests.
-    fn path(&self) -> &'static str;
-
+    pub(super) parser_arguments: fn(Parsers<'_>) -> Vec<String>,
+    /// The path for generate requests.
+    pub(super) path: &'static str,
     /// Returns the body of a request, without its prompt.
-    fn body(&self, request: &ChoiceRequest<'_>) -> Value;
-
-    /// Reads the JSON of an event, with this many alternatives for each token.
-    fn read_event(
-        &self,
-        event: &[u8],
-        alternatives: usize,
-        names: &TokenNames,
-    ) -> Result<EngineEvent, EngineError>;
+    pub(super) body: fn(&ChoiceRequest<'_>) -> Value,
+    read_event: EventReader,
 }
 
-impl dyn EngineApi {
+impl EngineApi {
     /// Reads an event. `logprobs` is how many alternatives the client wants.
     pub(super) fn read(
         &self,
@@ -237,18 +203,8 @@ impl dyn EngineApi {
         if data == b"[DONE]" {
             return Ok(EngineEvent { is_last: true, ..EngineEvent::default() });
         }
-        self.read_event(data, logprobs.unwrap_or(0) as usize, names)
+        (self.read_event)(data, logprobs.unwrap_or(0) as usize, names)
     }
-}
-
-/// Reads the log-probabilities of a prompt from the first event of a request with `echo`. Only OpenAI's format has them.
-pub(super) fn read_scores(
-    data: &[u8],
-    prompt: &[TokenId],
-    alternatives: u32,
-    names: &TokenNames,
-) -> Result<Vec<SampledToken>, EngineError> {
-    openai::read_scores(parse_event(data)?, prompt, alternatives as usize, names)
 }
 
 /// Parses an event, which may be an error.
@@ -309,7 +265,7 @@ mod tests {
         let metrics = "# HELP vllm:kv_cache_usage_perc KV-cache usage\nvllm:kv_cache_usage_perc{engine=\"0\"} 0\n\
                        vllm:kv_cache_usage_perc{engine=\"1\"} 0.5\nsglang:token_usage 0.5\n";
         let usage = [Dialect::Vllm, Dialect::Sglang, Dialect::LlamaServer]
-            .map(|dialect| dialect.api().read_load(metrics).kv_usage);
+            .map(|dialect| (dialect.api().read_load)(metrics).kv_usage);
         assert_eq!(usage, [Some(0.25), Some(0.5), None]);
     }
 
@@ -324,11 +280,11 @@ mod tests {
             r#"hash_block_size="4",block_size="16",kv_cache_size_tokens="None",num_gpu_blocks="200""#,
         ] {
             let metrics = format!("{queue}vllm:cache_config_info{{{labels}}} 1.0\n");
-            assert_eq!(Dialect::Vllm.api().read_load(&metrics), expected, "{labels}");
+            assert_eq!((Dialect::Vllm.api().read_load)(&metrics), expected, "{labels}");
         }
         let metrics = "sglang:num_running_reqs 2\nsglang:num_queue_reqs 7\nsglang:max_total_num_tokens{tp_rank=\"0\"} 3200\n\
                        sglang:max_total_num_tokens{tp_rank=\"1\"} 3200\nsglang:max_total_num_tokens_swa 5\n";
-        assert_eq!(Dialect::Sglang.api().read_load(metrics), expected);
+        assert_eq!((Dialect::Sglang.api().read_load)(metrics), expected);
     }
 
     #[test]

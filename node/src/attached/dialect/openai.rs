@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use super::prompt_json::without_echo;
 use super::token_names::TokenNames;
-use super::{ChoiceRequest, EngineEvent, reported_error, unreadable};
+use super::{ChoiceRequest, EngineEvent, parse_event, reported_error, unreadable};
 use crate::attached::error::EngineError;
 
 pub(super) const PATH: &str = "/v1/completions";
@@ -65,13 +65,14 @@ pub(super) fn read_event(
     event.error.as_ref().map(reported_error).map_or_else(|| event.into_event(alternatives, names), Err)
 }
 
-pub(super) fn read_scores(
-    event: Value,
+/// Reads the log-probabilities of a prompt from the first event of a request with `echo`. Only OpenAI's format has them.
+pub(crate) fn read_scores(
+    event: &[u8],
     prompt: &[TokenId],
     alternatives: usize,
     names: &TokenNames,
 ) -> Result<Vec<SampledToken>, EngineError> {
-    let event = CompletionsEvent::deserialize(event).map_err(unreadable)?;
+    let event = CompletionsEvent::deserialize(parse_event(event)?).map_err(unreadable)?;
     let all = event.choices.into_iter().next().and_then(|choice| choice.logprobs);
     let score = |(index, &token): (usize, &TokenId)| {
         let logprobs =

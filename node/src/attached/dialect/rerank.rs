@@ -9,13 +9,13 @@ use crate::backend::RerankTexts;
 pub(crate) const PATH: &str = "/v1/rerank";
 
 /// Returns the name of an option that the engine would ignore.
-pub(crate) fn unsupported(api: &dyn EngineApi, texts: &RerankTexts) -> Option<&'static str> {
+pub(crate) fn unsupported(api: &EngineApi, texts: &RerankTexts) -> Option<&'static str> {
     let options = [
         ("truncate_prompt_tokens", texts.truncate_to.is_some_and(|tokens| tokens < usize::MAX)),
         ("max_tokens_per_query", texts.query.max_tokens_per_query > 0),
         ("max_tokens_per_doc", texts.query.max_tokens_per_doc > 0),
     ];
-    options.into_iter().find(|(_, is_set)| *is_set && !api.truncates_pairs()).map(|(name, _)| name)
+    options.into_iter().find(|(_, is_set)| *is_set && !api.truncates_pairs).map(|(name, _)| name)
 }
 
 /// Returns the body of a request for some of the documents.

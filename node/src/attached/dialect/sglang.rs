@@ -6,10 +6,8 @@ use helixflow_model::{
 use serde_json::{Value, json};
 
 use super::kind::{EngineKind, EngineReserve, GIB, MIB};
-use super::token_names::TokenNames;
 use super::transfer::TransferProtocol;
-use super::{ChoiceRequest, EngineApi, EngineEvent, EngineInfo, EngineLoad, Parsers, mean, openai};
-use crate::attached::error::EngineError;
+use super::{ChoiceRequest, EngineApi, EngineInfo, EngineLoad, mean, openai, vllm};
 
 /// The reserve in MiB for GPUs from a number of GiB on. It follows from the default sizes of prefill chunks and CUDA graphs.
 const TIERS: [(u64, u64); 4] = [(0, 4112), (20, 7488), (60, 14_336), (160, 26_624)];
@@ -54,60 +52,47 @@ fn adapter_arguments(spec: &ModelSpec) -> Vec<String> {
     arguments.split(' ').map(str::to_owned).collect()
 }
 
-pub(super) struct Sglang;
+pub(super) const API: EngineApi = EngineApi {
+    info_path: "/server_info",
+    read_info,
+    read_load,
+    returns_chat_token_ids: false,
+    tokenize_path: None,
+    truncates_pairs: false,
+    parser_arguments: |parsers| parsers.flags(),
+    body,
+    ..vllm::API
+};
 
-impl EngineApi for Sglang {
-    fn info_path(&self) -> &'static str {
-        "/server_info"
+fn read_info(info: &Value) -> EngineInfo {
+    // SGLang starts with a KV cache that is smaller than the context, and refuses requests that might outgrow it.
+    EngineInfo {
+        version: info["version"].as_str().map(str::to_owned),
+        max_sequence: info["max_req_len"].as_u64(),
+        takes_images: None,
     }
+}
 
-    fn read_info(&self, info: &Value) -> EngineInfo {
-        // SGLang starts with a KV cache that is smaller than the context, and refuses requests that might outgrow it.
-        EngineInfo {
-            version: info["version"].as_str().map(str::to_owned),
-            max_sequence: info["max_req_len"].as_u64(),
-            takes_images: None,
-        }
+/// Each tensor-parallel rank may repeat the same figures.
+fn read_load(metrics: &str) -> EngineLoad {
+    EngineLoad {
+        kv_usage: mean(metrics, "sglang:token_usage"),
+        kv_tokens: mean(metrics, "sglang:max_total_num_tokens"),
+        running: mean(metrics, "sglang:num_running_reqs"),
+        waiting: mean(metrics, "sglang:num_queue_reqs"),
     }
+}
 
-    /// Each tensor-parallel rank may repeat the same figures.
-    fn read_load(&self, metrics: &str) -> EngineLoad {
-        EngineLoad {
-            kv_usage: mean(metrics, "sglang:token_usage"),
-            kv_tokens: mean(metrics, "sglang:max_total_num_tokens"),
-            running: mean(metrics, "sglang:num_running_reqs"),
-            waiting: mean(metrics, "sglang:num_queue_reqs"),
-        }
+fn body(request: &ChoiceRequest<'_>) -> Value {
+    let mut body = openai::body(request);
+    // Without an alternative, the prompt would get no log-probabilities.
+    if request.echo && request.sampling.logprobs == Some(0) {
+        body["logprobs"] = json!(1);
     }
-
-    fn parser_arguments(&self, parsers: Parsers<'_>) -> Vec<String> {
-        parsers.flags()
+    match request.priority {
+        Priority::High => body["priority"] = json!(1),
+        Priority::Normal => {}
+        Priority::Low => body["priority"] = json!(-1),
     }
-
-    fn path(&self) -> &'static str {
-        openai::PATH
-    }
-
-    fn body(&self, request: &ChoiceRequest<'_>) -> Value {
-        let mut body = openai::body(request);
-        // Without an alternative, the prompt would get no log-probabilities.
-        if request.echo && request.sampling.logprobs == Some(0) {
-            body["logprobs"] = json!(1);
-        }
-        match request.priority {
-            Priority::High => body["priority"] = json!(1),
-            Priority::Normal => {}
-            Priority::Low => body["priority"] = json!(-1),
-        }
-        body
-    }
-
-    fn read_event(
-        &self,
-        event: &[u8],
-        alternatives: usize,
-        names: &TokenNames,
-    ) -> Result<EngineEvent, EngineError> {
-        openai::read_event(event, alternatives, names)
-    }
+    body
 }

@@ -8,10 +8,11 @@ pub(super) mod selection;
 pub(super) mod sizing;
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use helixflow_control::StartTimeout;
-use helixflow_model::{GpuId, ModelSpec, ModelTask, Permille, ReplicaShape, TokenId};
+use helixflow_model::{GpuId, ModelSpec, Permille, ReplicaShape};
 use helixflow_proto::v1::Rendezvous;
 
 use crate::attached::config::EngineConfig;
@@ -77,18 +78,10 @@ pub(super) struct LaunchPlan {
     pub(super) log_stem: String,
 }
 
-/// The request that shows that an engine has started.
-#[derive(Clone, Copy)]
-pub(super) struct ReadinessCheck {
-    pub(super) task: ModelTask,
-    pub(super) prompt: TokenId,
-}
-
-impl ReadinessCheck {
-    pub(super) fn of(shard: &LaunchRequest<'_>) -> Self {
-        let prompt = shard.input.tokenizer.as_ref().and_then(|tokenizer| tokenizer.bos());
-        Self { task: shard.spec.task(), prompt: prompt.unwrap_or_default() }
-    }
+/// Returns the settings for KV transfers at an address, if the version has prefill replicas.
+pub(super) fn transfer(config: &EngineConfig, spec: &ModelSpec, address: SocketAddr) -> Option<Transfer> {
+    let (lease, protocol) = (spec.launch.prefill.as_ref()?.lease(), config.kind().transfer);
+    Some(Transfer { is_prefill: spec.launch.is_prefill, protocol, lease, address })
 }
 
 /// Returns the plan, or the name of an unknown placeholder in the engine's command.
@@ -159,7 +152,7 @@ pub(super) fn arguments(
 #[cfg(test)]
 mod tests {
     use helixflow_env::Env;
-    use helixflow_model::{Bytes, DeviceKind, GpuTraits, ModelProfile, Requirements};
+    use helixflow_model::{Bytes, DeviceKind, GpuTraits, ModelProfile, ModelTask, Requirements};
     use helixflow_text::TemplateSupport;
 
     use super::*;

@@ -27,13 +27,13 @@ fn names_parser(arguments: &[String]) -> bool {
 /// Returns the chat route of an engine. A deployment that names one of the engine's parsers wants it to be used.
 pub(crate) fn chat_route(
     config: &EngineConfig,
-    api: &dyn EngineApi,
+    api: &EngineApi,
     spec: &ModelSpec,
     takes_images: bool,
 ) -> ChatRoute {
     let is_preferred =
         config.chat_renderer == RendererChoice::Engine || names_parser(&spec.launch.engine_args);
-    ChatRoute { takes_images, returns_token_ids: api.returns_chat_token_ids(), is_preferred }
+    ChatRoute { takes_images, returns_token_ids: api.returns_chat_token_ids, is_preferred }
 }
 
 /// Returns the arguments that select the engine's parsers. A model that the node parses gets none: with a reasoning parser, vLLM
@@ -45,7 +45,7 @@ pub(crate) fn arguments(config: &EngineConfig, spec: &ModelSpec, input: &InputTr
     if !is_needed || names_parser(&config.command) || names_parser(&spec.launch.engine_args) {
         return Vec::new();
     }
-    api.parser_arguments(Parsers {
+    (api.parser_arguments)(Parsers {
         tool_calls: config.tool_call_parsers.get(model_type).map(String::as_str),
         reasoning: config.reasoning_parsers.get(model_type).map(String::as_str),
         has_response_template: input.has_response_template,

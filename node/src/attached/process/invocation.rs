@@ -83,18 +83,8 @@ impl EngineInvocation {
         place: ContainerPlace<'_>,
     ) -> io::Result<Invocation> {
         let Self { arguments, mut environment, user, home } = self;
-        let ContainerPlace {
-            runtime,
-            name,
-            data_dir,
-            model,
-            adapters,
-            gpu_kind,
-            cdi_devices,
-            is_in_group,
-            transfers,
-        } = place;
-        let uses_infiniband = (is_in_group || transfers) && Path::new(INFINIBAND).exists();
+        let ContainerPlace { data_dir, gpu_kind, transfers, .. } = place;
+        let uses_infiniband = (place.is_in_group || transfers) && Path::new(INFINIBAND).exists();
         let transfers_on_gpus = transfers && gpu_kind == Some(DeviceKind::Nvidia);
         if transfers_on_gpus && !uses_infiniband && !config.container_cuda_ipc {
             tracing::warn!(
@@ -103,18 +93,18 @@ impl EngineInvocation {
             );
         }
         let home = home.map_or_else(|| create_home(&data_dir.canonicalize()?, geteuid().as_raw()), Ok)?;
-        let mut mounts = model.map(model_mounts).transpose()?.unwrap_or_default();
-        mounts.extend(adapters.map(|folder| (folder.clone(), folder)));
+        let mut mounts = place.model.map(model_mounts).transpose()?.unwrap_or_default();
+        mounts.extend(place.adapters.map(|folder| (folder.clone(), folder)));
         let run = ContainerRun {
             config,
-            runtime,
-            name,
+            runtime: place.runtime,
+            name: place.name,
             node_label: node_label(data_dir),
             user: user.as_ref(),
             home,
             mounts,
             gpu_kind,
-            cdi_devices,
+            cdi_devices: place.cdi_devices,
             uses_infiniband,
             uses_cuda_ipc: transfers_on_gpus && config.container_cuda_ipc,
         };

@@ -32,6 +32,7 @@ use crate::background;
 use crate::device::DriverProgram;
 use container::LabelledContainers;
 use engine_log::EngineLog;
+use invocation::Invocation;
 use log_names::LogName;
 use start_progress::StartProgress;
 
@@ -43,19 +44,7 @@ const SIGNAL_CODES: i32 = 128;
 /// The lease of an engine's GPUs; none while it sleeps.
 type SharedLease = Arc<Mutex<Option<Arc<GpuLease>>>>;
 
-/// The program to start.
-pub(super) struct EngineCommand {
-    pub(super) arguments: Vec<String>,
-    /// The variables that the engine inherits.
-    pub(super) base_environment: Vec<(OsString, OsString)>,
-    pub(super) environment: Vec<(String, OsString)>,
-    pub(super) log: PathBuf,
-    pub(super) redactor: Redactor,
-    /// Kept until the process has exited, since it writes its log and fills its GPUs until then.
-    pub(super) held: Held,
-}
-
-/// The resources of a running engine.
+/// The resources of an engine, which are kept until it has exited, since it writes its log and fills its GPUs until then.
 pub(super) struct Held {
     pub(super) _log: LogName,
     pub(super) gpus: SharedLease,
@@ -99,11 +88,13 @@ impl Stopping {
 
 impl EngineProcess {
     pub(super) fn start(
-        guard: &DriverProgram,
-        command: EngineCommand,
+        invocation: Invocation,
+        (log, redactor): (PathBuf, Redactor),
+        held: Held,
         stopping: Stopping,
     ) -> io::Result<Self> {
-        let EngineCommand { arguments, base_environment, environment, log, redactor, held } = command;
+        let Invocation { guard, arguments, base_environment, environment, .. } = invocation;
+        let guard = DriverProgram::this_binary(&guard.iter().map(String::as_str).collect::<Vec<_>>())?;
         // A log that cannot be shortened now is tried again.
         let _ = disk::rotate_log(&log);
         let output = disk::open_for_append(&log)?;

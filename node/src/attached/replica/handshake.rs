@@ -45,9 +45,9 @@ pub(super) async fn new_calls(
 /// Returns what the engine reports about itself, and selects its API in `calls`.
 pub(super) async fn identify(dialect: Dialect, spec: &ModelSpec, calls: &mut Calls) -> EngineInfo {
     for &api in dialect.candidates() {
-        if let Some(info) = calls.client.ask(api.info_path()).await {
+        if let Some(info) = calls.client.ask(api.info_path).await {
             calls.api = api;
-            let info = api.read_info(&info);
+            let info = (api.read_info)(&info);
             return EngineInfo {
                 max_sequence: fitted_context(spec, calls).await.or(info.max_sequence),
                 ..info

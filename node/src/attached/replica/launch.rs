@@ -24,7 +24,7 @@ use crate::attached::dialect::transfer::Transfer;
 use crate::attached::error::LaunchError;
 use crate::attached::plan::gpu_check::check_gpus;
 use crate::attached::plan::interface::Interface;
-use crate::attached::plan::{LaunchRequest, MemberPlace, ReadinessCheck};
+use crate::attached::plan::{LaunchRequest, MemberPlace, transfer};
 use crate::attached::plan::{numerics, parsers};
 use crate::attached::process::EngineProcess;
 use crate::attached::process::engine_log::sequence_limit;
@@ -69,10 +69,10 @@ impl AttachedEngines {
         };
         let staging = spec.launch.lora.map(|_| {
             let name = format!("{:016x}", self.env.random.next_u64());
-            StagingFolder::create(&self.data_dir, &name, self.access(&config).map(|access| access.gid))
+            StagingFolder::create(&self.node.data_dir, &name, self.access(&config).map(|access| access.gid))
         });
         let staging = staging.transpose().map_err(|error| LaunchError::Start(config.name.clone(), error))?;
-        let transfer = self.transfer(&config, &spec).await.map_err(ShardError::transient)?;
+        let transfer = self.prepare_transfer(&config, &spec).await.map_err(ShardError::transient)?;
         let limit = self.sequence_limits.lock().get(&spec.id).cloned();
         let limit = limit.filter(|(version, _)| *version == spec.version);
         let sequences = limit.map_or(config.sequences_for(&spec), |(_, limit)| limit);
@@ -138,21 +138,21 @@ impl AttachedEngines {
         adapted
     }
 
-    async fn transfer(&self, config: &EngineConfig, spec: &ModelSpec) -> io::Result<Option<Transfer>> {
-        let Some(options) = &spec.launch.prefill else { return Ok(None) };
-        let address =
-            (self.find_interface(self.advertise.clone()).await?.address, self.free_port().await?).into();
-        Ok(Some(Transfer {
-            is_prefill: spec.launch.is_prefill,
-            protocol: config.kind().transfer,
-            lease: options.lease(),
-            address,
-        }))
+    async fn prepare_transfer(
+        &self,
+        config: &EngineConfig,
+        spec: &ModelSpec,
+    ) -> io::Result<Option<Transfer>> {
+        if spec.launch.prefill.is_none() {
+            return Ok(None);
+        }
+        let interface = self.find_interface(self.node.grpc.advertised(self.node.grpc.listen)).await?;
+        Ok(transfer(config, spec, (interface.address, self.free_port().await?).into()))
     }
 
     /// Returns the configured interface, or else the one that leads to `host:port`.
     async fn find_interface(&self, peer: String) -> io::Result<Interface> {
-        let name = self.interface.clone();
+        let name = self.node.network_interface.clone();
         let found = background::run(move || {
             name.map_or_else(|| Interface::towards(&peer), |name| Interface::named(&name))
         });
@@ -222,7 +222,11 @@ impl AttachedEngines {
         // An engine whose batch the node does not set may have a larger one than `sequences`.
         let sequences = config.has_placeholder("{sequences}").then_some(config.sequences);
         let queue = RequestQueue::new(QueueLimits { sequences, session_hold: config.session_hold() }, cache);
-        Arc::new(Traffic::new(config.sequences, self.queue_length, queue))
+        Arc::new(Traffic::new(
+            config.sequences,
+            self.node.queue_length.map(|length| length.get().into()),
+            queue,
+        ))
     }
 
     /// Waits for the engine, and pins the model of an externally managed one. Returns what the model computes.
@@ -233,10 +237,10 @@ impl AttachedEngines {
         process: Option<&EngineProcess>,
     ) -> Result<ModelTask, LaunchError> {
         let Start { config, shard, notes, link, .. } = start;
-        let (spec, ReadinessCheck { task, prompt }) = (shard.spec, ReadinessCheck::of(shard));
-        let disk = self.env.disk.as_ref();
+        let (spec, task, disk) = (shard.spec, shard.spec.task(), self.env.disk.as_ref());
+        let prompt = shard.input.tokenizer.as_ref().and_then(|tokenizer| tokenizer.bos()).unwrap_or_default();
         let unusable = |error| LaunchError::Start(config.name.clone(), error);
-        let file = config.address.as_ref().map(|address| NameFile::new(&self.data_dir, address, spec));
+        let file = config.address.as_ref().map(|address| NameFile::new(&self.node.data_dir, address, spec));
         let pinned = file.as_ref().map_or(Ok(None), |file| file.read(disk)).map_err(unusable)?;
         let model = ExpectedModel { config, id: &spec.id, pinned };
         let ready = StartupProbe { model: &model, task, prompt, process, group: link.as_deref(), disk }

@@ -51,7 +51,7 @@ pub(crate) struct AttachedReplica {
     numerics: String,
     stall_limit: Duration,
     task: ModelTask,
-    chat_route: ChatRoute,
+    pub(crate) chat_route: ChatRoute,
 }
 
 impl AttachedReplica {
@@ -81,6 +81,56 @@ impl AttachedReplica {
         })
     }
 
+    /// Returns the replica's role in a deployment with prefill replicas.
+    pub(crate) fn role(&self) -> Option<ReplicaRole> {
+        self.engine().transfer.map(Transfer::role)
+    }
+
+    /// Starts to compute a prompt for a decode replica.
+    pub(crate) fn prefill(&self, job: PrefillJob) -> Result<TicketStream, Status> {
+        let (calls, open) = self.enter(Caller::of(job.tenant, false), None)?;
+        calls.prefill(open, job)
+    }
+
+    /// Returns the token ids of a chat as the engine renders it.
+    pub(crate) async fn tokenize(&self, chat: EngineChat, tenant: CacheSalt) -> Result<Vec<TokenId>, Status> {
+        let (calls, _open) = self.enter(Caller::of(tenant, false), None)?;
+        calls.tokenize(chat).await
+    }
+
+    /// Starts to score documents. `pairs` has the node's tokens of the query with each of them.
+    pub(crate) fn rerank(
+        &self,
+        texts: RerankTexts,
+        pairs: Vec<Vec<TokenId>>,
+        sender: EmbeddingSender,
+        caller: Caller,
+    ) -> Result<RunningRequest, Status> {
+        refuse_unsupported(rerank::unsupported(self.engine().api, &texts))?;
+        let ((calls, open), context) = (self.enter(caller, None)?, self.context);
+        Ok(spawn(calls.in_slot(open, caller, move |calls| calls.rerank(texts, pairs, context, sender))))
+    }
+
+    /// Admits a transcription, and returns the work.
+    pub(crate) fn transcribe(
+        &self,
+        request: ShardTranscribeRequest,
+        tenant: CacheSalt,
+    ) -> Result<BackendCall<'static, Transcription>, Status> {
+        let caller = Caller::of(tenant, request.is_suspect);
+        let (calls, open) = self.enter(caller, None)?;
+        Ok(calls.in_slot(open, caller, |calls| calls.transcription(request)).boxed())
+    }
+
+    /// Returns the loaded adapters; `None` if the replica takes none.
+    pub(crate) fn adapters(&self) -> Option<Vec<WeightsId>> {
+        self.adapters.as_ref().map(|set| set.loaded())
+    }
+
+    pub(crate) fn cache_losses(&self) -> CacheLosses {
+        self.ranks.cache_losses()
+    }
+
     fn check_request(&self, request: &BackendRequest) -> Result<(), Status> {
         if self.task != ModelTask::Generate {
             return Err(wrong_task(self.task, ModelTask::Generate));
@@ -98,7 +148,7 @@ impl AttachedReplica {
             let checked = limits.check_input(&request.prompt, &request.generated, &request.sampling);
             checked.map_err(|refusal| refusal_status(&refusal))?;
         }
-        refuse_unsupported(self.engine().api.unsupported(&request.sampling))
+        refuse_unsupported((self.engine().api.unsupported)(&request.sampling))
     }
 }
 
@@ -134,50 +184,8 @@ impl Backend for AttachedReplica {
         Ok(spawn(serve(calls, self.context, request, adapter, sink, open)))
     }
 
-    fn role(&self) -> Option<ReplicaRole> {
-        self.engine().transfer.map(Transfer::role)
-    }
-
-    fn prefill(&self, job: PrefillJob) -> Result<TicketStream, Status> {
-        let (calls, open) = self.enter(Caller::of(job.tenant, false), None)?;
-        calls.prefill(open, job)
-    }
-
     fn task(&self) -> ModelTask {
         self.task
-    }
-
-    fn chat_route(&self) -> Option<ChatRoute> {
-        Some(self.chat_route)
-    }
-
-    fn tokenize(&self, chat: EngineChat, tenant: CacheSalt) -> BackendCall<'_, Vec<TokenId>> {
-        Box::pin(async move {
-            let (calls, _open) = self.enter(Caller::of(tenant, false), None)?;
-            calls.tokenize(chat).await
-        })
-    }
-
-    fn rerank(
-        &self,
-        texts: RerankTexts,
-        pairs: Vec<Vec<TokenId>>,
-        sender: EmbeddingSender,
-        caller: Caller,
-    ) -> Result<RunningRequest, Status> {
-        refuse_unsupported(rerank::unsupported(self.engine().api, &texts))?;
-        let ((calls, open), context) = (self.enter(caller, None)?, self.context);
-        Ok(spawn(calls.in_slot(open, caller, move |calls| calls.rerank(texts, pairs, context, sender))))
-    }
-
-    fn transcribe(
-        &self,
-        request: ShardTranscribeRequest,
-        tenant: CacheSalt,
-    ) -> Result<BackendCall<'static, Transcription>, Status> {
-        let caller = Caller::of(tenant, request.is_suspect);
-        let (calls, open) = self.enter(caller, None)?;
-        Ok(calls.in_slot(open, caller, |calls| calls.transcription(request)).boxed())
     }
 
     fn probe(&self, rank: usize) -> Option<BackendCall<'static, ()>> {
@@ -198,16 +206,8 @@ impl Backend for AttachedReplica {
         Ok(spawn(calls.in_slot(open, caller, |calls| calls.embed(texts, sender))))
     }
 
-    fn adapters(&self) -> Option<Vec<WeightsId>> {
-        self.adapters.as_ref().map(|set| set.loaded())
-    }
-
     fn load(&self) -> LoadReport {
         self.ranks.load()
-    }
-
-    fn cache_losses(&self) -> CacheLosses {
-        self.ranks.cache_losses()
     }
 
     fn progress(&self, rank: usize) -> EngineProgress {

@@ -113,7 +113,7 @@ async fn read_metrics(ranks: Vec<Calls>, is_asleep: Arc<tokio::sync::Mutex<bool>
         let metrics = String::from_utf8_lossy(&metrics);
         for (rank, calls) in ranks.iter().enumerate() {
             let own = (ranks.len() > 1).then(|| series_of_rank(&metrics, rank));
-            calls.traffic.set_engine_load(calls.api.read_load(own.as_deref().unwrap_or(&metrics)));
+            calls.traffic.set_engine_load((calls.api.read_load)(own.as_deref().unwrap_or(&metrics)));
         }
     }
 }

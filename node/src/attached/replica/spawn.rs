@@ -16,10 +16,10 @@ use crate::attached::dialect::transfer::Transfer;
 use crate::attached::error::LaunchError;
 use crate::attached::plan::{LaunchPlan, LaunchRequest, MemberPlace, Resources, plan};
 use crate::attached::process::container::{ContainerRuntime, cdi_devices};
-use crate::attached::process::invocation::{ContainerPlace, EngineInvocation, Invocation};
+use crate::attached::process::invocation::{ContainerPlace, EngineInvocation};
 use crate::attached::process::user::EngineUser;
-use crate::attached::process::{EngineCommand, EngineProcess, Held};
-use crate::device::{DeviceAllocation, DriverProgram};
+use crate::attached::process::{EngineProcess, Held};
+use crate::device::DeviceAllocation;
 use crate::weights::StagingFolder;
 
 /// One start of an engine.
@@ -56,19 +56,9 @@ impl AttachedEngines {
         let key = key.unwrap_or_else(|| EngineKey::generate(self.env.random.as_ref()));
         let cdi_devices = cdi_devices(config, shard.gpu.map(|gpus| gpus.traits().kind)).await;
         let port = self.free_port().await.map_err(failed)?;
-        let plan = plan(
-            config,
-            shard,
-            &Resources {
-                port,
-                events_port,
-                key: &key,
-                threads: self.threads,
-                free,
-                place,
-                transfer: start.transfer,
-            },
-        );
+        let (threads, transfer) = (self.node.threads(), start.transfer);
+        let plan =
+            plan(config, shard, &Resources { port, events_port, key: &key, threads, free, place, transfer });
         let plan =
             plan.map_err(|unknown| failed(io::Error::other(format!("unknown placeholder {{{unknown}}}"))))?;
         let process = self.start(start, plan, &key, cdi_devices).map_err(failed)?;
@@ -93,55 +83,37 @@ impl AttachedEngines {
         cdi_devices: BTreeSet<String>,
     ) -> io::Result<EngineProcess> {
         let LaunchPlan { arguments, devices, environment, readable, log_stem, .. } = plan;
-        let user = self.user.as_deref().map(EngineUser::find).transpose()?;
-        let home = user
-            .as_ref()
-            .map(|user| user.prepare(&self.data_dir, &self.weights_dir, &readable))
-            .transpose()?;
-        let engine = EngineInvocation {
-            arguments,
-            environment: devices.into_iter().chain(environment).collect(),
-            user,
-            home,
+        let user = self.node.engine_user.as_deref().map(EngineUser::find).transpose()?;
+        let (data_dir, weights_dir) = (&self.node.data_dir, self.node.weights_dir());
+        let home = user.as_ref().map(|user| user.prepare(data_dir, &weights_dir, &readable)).transpose()?;
+        let environment = devices.into_iter().chain(environment).collect();
+        let engine = EngineInvocation { arguments, environment, user, home };
+        let mut invocation = match ContainerRuntime::of(config) {
+            Some(runtime) => {
+                let place = ContainerPlace {
+                    runtime,
+                    name: format!("helixflow-{}-{:016x}", config.name, self.env.random.next_u64()),
+                    data_dir,
+                    model: Some(&readable),
+                    adapters: staging.as_ref().map(|folder| folder.path.clone()),
+                    gpu_kind: shard.gpu.map(|gpus| gpus.traits().kind),
+                    cdi_devices,
+                    is_in_group: shard.spec.shape().is_group(),
+                    transfers: shard.spec.launch.prefill.is_some(),
+                };
+                engine.in_container(config, place)?
+            }
+            None => engine.on_machine()?,
         };
-        let Invocation { guard, arguments, base_environment, environment, container } =
-            match ContainerRuntime::of(config) {
-                Some(runtime) => {
-                    let name = format!("helixflow-{}-{:016x}", config.name, self.env.random.next_u64());
-                    let gpu_kind = shard.gpu.map(|gpus| gpus.traits().kind);
-                    engine.in_container(
-                        config,
-                        ContainerPlace {
-                            runtime,
-                            name,
-                            data_dir: &self.data_dir,
-                            model: Some(&readable),
-                            adapters: staging.as_ref().map(|folder| folder.path.clone()),
-                            gpu_kind,
-                            cdi_devices,
-                            is_in_group: shard.spec.shape().is_group(),
-                            transfers: shard.spec.launch.prefill.is_some(),
-                        },
-                    )?
-                }
-                None => engine.on_machine()?,
-            };
-        let inherited = base_environment.iter().map(|(name, value)| (name.as_os_str(), value.as_os_str()));
-        let own = environment.iter().map(|(name, value)| (name.as_ref(), value.as_os_str()));
+        let inherited =
+            invocation.base_environment.iter().map(|(name, value)| (name.as_ref(), value.as_ref()));
+        let own = invocation.environment.iter().map(|(name, value)| (name.as_ref(), value.as_os_str()));
         let redactor = Redactor::new(Some(key), inherited.chain(own));
         let name = self.log_names.take(&log_stem, shard.spec.id.clone(), redactor.clone());
-        let log = self.data_dir.join(&name.file);
-        let held = Held {
-            _log: name,
-            gpus: Arc::new(shard.gpu.and_then(DeviceAllocation::lease).into()),
-            container,
-        };
-        let guard = DriverProgram::this_binary(&guard.iter().map(String::as_str).collect::<Vec<_>>())?;
-        EngineProcess::start(
-            &guard,
-            EngineCommand { arguments, base_environment, environment, log, redactor, held },
-            self.stopping.clone(),
-        )
+        let log = data_dir.join(&name.file);
+        let gpus = Arc::new(shard.gpu.and_then(DeviceAllocation::lease).into());
+        let held = Held { _log: name, gpus, container: invocation.container.take() };
+        EngineProcess::start(invocation, (log, redactor), held, self.stopping.clone())
     }
 
     /// Returns a port that is free now. If another program takes it first, the engine ends and is started again.

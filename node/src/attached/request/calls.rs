@@ -25,7 +25,7 @@ const CHECK_AFTER: Duration = Duration::from_secs(2);
 #[derive(Clone)]
 pub(crate) struct Calls {
     pub(crate) client: EngineClient,
-    pub(crate) api: &'static dyn EngineApi,
+    pub(crate) api: &'static EngineApi,
     /// The model's name at the engine.
     pub(crate) model: String,
     pub(crate) partial: Arc<PartialTokens>,

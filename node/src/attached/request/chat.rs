@@ -98,7 +98,7 @@ impl Calls {
                 return Ok(None);
             }
         }
-        Ok(Some(Usage { cached: cached.filter(|_| self.api.takes_cache_salt()).unwrap_or(0), ..usage }))
+        Ok(Some(Usage { cached: cached.filter(|_| self.api.takes_cache_salt).unwrap_or(0), ..usage }))
     }
 
     async fn parsed_choice<'a>(
@@ -135,7 +135,7 @@ impl Calls {
         }
         let mut rest =
             Sampling { min_tokens: sampling.min_tokens.saturating_sub(prefilled), ..sampling.clone() };
-        if self.api.returns_chat_token_ids() {
+        if self.api.returns_chat_token_ids {
             rest.logit_bias =
                 with_frequency_penalty(sampling, generated.get(..prefilled as usize).unwrap_or_default());
         }
@@ -166,7 +166,7 @@ impl Calls {
     ) -> Result<(Cow<'a, Map<String, Value>>, Option<Prefill>), EngineError> {
         // Token ids would replace the images. With stop strings, the engine has held back the text of the last tokens.
         let takes_tokens =
-            self.api.returns_chat_token_ids() && !chat.has_images && one_token.sampling.stop.is_empty();
+            self.api.returns_chat_token_ids && !chat.has_images && one_token.sampling.stop.is_empty();
         let unchanged = (Cow::Borrowed(&chat.members), None);
         let Some((prefix, tokens)) =
             prefix.and_then(|prefix| Some((prefix.clone(), generated.get(..prefix.tokens as usize)?)))

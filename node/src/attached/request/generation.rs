@@ -84,7 +84,7 @@ impl Calls {
         request: &Arc<BackendRequest>,
         alternatives: u32,
     ) -> Result<Vec<SampledToken>, EngineError> {
-        let body = self.api.body(&ChoiceRequest {
+        let body = (self.api.body)(&ChoiceRequest {
             model: &self.model,
             prompt_tokens: request.prompt.len(),
             priority: request.priority,
@@ -101,13 +101,14 @@ impl Calls {
         self.traffic.count_token();
         let (first, request, names) =
             (first.unwrap_or_default(), Arc::clone(request), Arc::clone(&self.names));
-        offload(first.len(), move || read_scores(&first, &request.prompt, alternatives, &names)).await
+        offload(first.len(), move || read_scores(&first, &request.prompt, alternatives as usize, &names))
+            .await
     }
 
     /// Returns the steps of one choice, which begins with the first call for a step.
     fn choice(&self, context: usize, request: &Arc<BackendRequest>, number: u32) -> Steps {
         let earlier = request.generated.get(number as usize).map_or(&[][..], Vec::as_slice);
-        let carries_penalties = request.sampling.frequency_penalty != 0.0 && !self.api.penalizes_prompt();
+        let carries_penalties = request.sampling.frequency_penalty != 0.0 && !self.api.penalizes_prompt;
         let segments = Segments::new(request, number, earlier, carries_penalties);
         // Boxed, because it is moved for each token.
         let state = Box::new((self.clone(), Arc::clone(request), segments, None));
@@ -226,7 +227,7 @@ impl Calls {
                 self.open_chat(request, members.as_ref().unwrap_or(&chat.members), &parameters, context)
                     .await?
             }
-            None => self.open(self.api.body(&parameters), EngineInput::Tokens(&[prompt, appended])).await?,
+            None => self.open((self.api.body)(&parameters), EngineInput::Tokens(&[prompt, appended])).await?,
         };
         let options = ChoiceOptions {
             api: self.api,

@@ -78,7 +78,7 @@ impl Calls {
         EngineChat { mut members, .. }: EngineChat,
     ) -> Result<Vec<TokenId>, Status> {
         let text = "the engine renders this chat, and has no route that counts its tokens: read the usage of a response";
-        let path = self.api.tokenize_path().ok_or_else(|| invalid_argument("messages", text))?;
+        let path = self.api.tokenize_path.ok_or_else(|| invalid_argument("messages", text))?;
         members.insert("model".to_owned(), json!(self.model));
         let answer = self.client.call(path, members.into()).await;
         let mut answer =

@@ -1,6 +1,5 @@
-//! The built-in engine as the backend of a replica that generates.
+//! The built-in engine as the backend of a replica: `Engine` generates, and `Embedder` serves embedding models and rerankers.
 
-mod embedder;
 pub(super) mod gpu;
 mod layer_batch;
 pub(super) mod layer_shard;
@@ -10,20 +9,54 @@ use std::time::Duration;
 
 use helixflow_engine::compute::cpu::NUMERICS_CLASS;
 use helixflow_engine::schedule::Request;
-use helixflow_engine::{Engine, EngineProgress, SubmitError};
-use helixflow_model::{LoadReport, Priority};
+use helixflow_engine::{Embedder, Engine, EngineProgress, SubmitError};
+use helixflow_model::{LoadReport, ModelTask, Priority, TokenId};
 use helixflow_proto::error::{Reason, status};
 use tonic::Status;
 
-use crate::backend::{Backend, BackendRequest, RequestSink, RunningRequest, refusal_status, text_status};
+use crate::backend::{
+    Backend, BackendRequest, Caller, EmbeddingSender, RequestSink, RunningRequest, refusal_status,
+    text_status, wrong_task,
+};
 
 /// On a busy machine, the built-in engine computes a full batch of long prompts before the health check's token.
-pub(super) const STALL_LIMIT: Duration = Duration::from_secs(30);
+const STALL_LIMIT: Duration = Duration::from_secs(30);
+
+/// The methods of [`Backend`] that both engines have under the same names.
+macro_rules! lifecycle {
+    () => {
+        fn numerics(&self) -> &str {
+            NUMERICS_CLASS
+        }
+
+        fn load(&self) -> LoadReport {
+            Self::load(self)
+        }
+
+        fn progress(&self, _: usize) -> EngineProgress {
+            Self::progress(self)
+        }
+
+        fn failure(&self) -> Option<String> {
+            Self::failure(self).map(|failure| failure.to_string())
+        }
+
+        fn stall_limit(&self) -> Duration {
+            STALL_LIMIT
+        }
+
+        fn drain(&self) {
+            Self::drain(self);
+        }
+
+        fn shut_down(&self) {
+            self.shutdown();
+        }
+    };
+}
 
 impl Backend for Engine {
-    fn numerics(&self) -> &str {
-        NUMERICS_CLASS
-    }
+    lifecycle!();
 
     fn context(&self) -> usize {
         self.bounds().context
@@ -34,29 +67,39 @@ impl Backend for Engine {
             Self::submit(self, engine_request(request), sink).map_err(|error| submit_status(&error))?;
         Ok(Box::new(handle))
     }
+}
 
-    fn load(&self) -> LoadReport {
-        Self::load(self)
+impl Backend for Embedder {
+    lifecycle!();
+
+    fn context(&self) -> usize {
+        Self::context(self)
     }
 
-    fn progress(&self, _: usize) -> EngineProgress {
-        Self::progress(self)
+    fn submit(&self, _: BackendRequest, _: Box<dyn RequestSink>) -> Result<RunningRequest, Status> {
+        Err(wrong_task(ModelTask::Embed, ModelTask::Generate))
     }
 
-    fn failure(&self) -> Option<String> {
-        Self::failure(self).map(|failure| failure.to_string())
+    fn task(&self) -> ModelTask {
+        ModelTask::Embed
     }
 
-    fn stall_limit(&self) -> Duration {
-        STALL_LIMIT
-    }
-
-    fn drain(&self) {
-        Self::drain(self);
-    }
-
-    fn shut_down(&self) {
-        self.shutdown();
+    fn embed(
+        &self,
+        texts: Vec<Vec<TokenId>>,
+        sender: EmbeddingSender,
+        caller: Caller,
+    ) -> Result<RunningRequest, Status> {
+        let sink = move |embedding: Result<_, _>| {
+            let embedding = embedding.map_err(|failure: helixflow_engine::schedule::RequestFailure| {
+                status(Reason::NoReplica, failure.to_string())
+            });
+            // There is room for every text, so it only fails if nobody waits any more.
+            sender.try_send(embedding).is_ok()
+        };
+        let handle =
+            Self::embed(self, texts, Box::new(sink), caller.tenant).map_err(|error| submit_status(&error))?;
+        Ok(Box::new(handle))
     }
 }
 
@@ -83,7 +126,7 @@ fn engine_request(request: BackendRequest) -> Request {
 }
 
 /// Returns the gRPC status for a request that the engine refused.
-pub(super) fn submit_status(error: &SubmitError) -> Status {
+fn submit_status(error: &SubmitError) -> Status {
     let text = error.to_string();
     match error {
         SubmitError::QueueFull { .. } => status(Reason::QueueFull, text),

@@ -22,7 +22,6 @@ use crate::shard::built_in::gpu::ShardDevices;
 use crate::shard::built_in::layer_shard::LayerShard;
 use crate::shard::prefetch::{WeightKeeper, verify};
 use crate::shard::running::engine_shard::{AttachedModel, EngineShard};
-use crate::shard::running::follower_shard::FollowerShard;
 use crate::shard::running::node_shard::NodeShard;
 use crate::shard::text::ModelText;
 use crate::shard::text::model_input::ModelInput;
@@ -100,10 +99,11 @@ impl ShardHost for ShardLoader {
         }
         let pace = gpu.as_ref().and_then(DeviceAllocation::pace);
         let context = usize::try_from(assignment.spec.context).unwrap_or(usize::MAX);
+        let (own, own_notes) = (assignment.clone(), notes.clone());
+        let Self { threads, kv_memory, .. } = *self;
         if assignment.spec.task() != ModelTask::Generate {
-            let (verified, loaded) =
-                tokio::join!(verified, self.load_encoder(assignment.clone(), weights, notes.clone()));
-            let (encoder, text) = verified.and(loaded.map_err(ShardError::from))?;
+            let load = move || load_encoder(&weights, &own.spec, threads, &own_notes);
+            let (encoder, text) = load_while(verified, load).await?;
             let engine = Embedder::start(encoder, context, pace);
             let engine = Arc::new(engine.map_err(EngineStartError::Thread).map_err(ModelLoadError::from)?);
             let shard = EngineShard::start(assignment.clone(), engine, Arc::new(text.into()), gpu).await?;
@@ -113,9 +113,8 @@ impl ShardHost for ShardLoader {
         let defaults = devices.as_ref().map(ShardDevices::engine_options).unwrap_or_default();
         let queue = self.queue_length.map_or(defaults.queue, |length| length.get().into());
         let options = EngineOptions { context, queue, speculation: self.speculation, ..defaults };
-        let (verified, loaded) =
-            tokio::join!(verified, self.load_layers(assignment.clone(), weights, devices, notes.clone()));
-        let (model, text) = verified.and(loaded.map_err(ShardError::from))?;
+        let load = move || load(&weights, &own, devices.as_ref(), threads, kv_memory, &own_notes);
+        let (model, text) = load_while(verified, load).await?;
         let Some(text) = text else { return Ok(NodeShard::Layers(LayerShard::start(model, pace, gpu)?)) };
         let model: Box<dyn Compute> = if assignment.replica.layers.end == assignment.spec.layers {
             model
@@ -128,9 +127,8 @@ impl ShardHost for ShardLoader {
             None => Engine::start(model, &options),
         };
         let engine = Arc::new(engine.map_err(ModelLoadError::from)?);
-        Ok(NodeShard::Engine(Box::new(
-            EngineShard::start(assignment.clone(), engine, Arc::new(text.into()), gpu).await?,
-        )))
+        let shard = EngineShard::start(assignment.clone(), engine, Arc::new(text.into()), gpu).await?;
+        Ok(NodeShard::Engine(Box::new(shard)))
     }
 }
 
@@ -183,42 +181,23 @@ impl ShardLoader {
         let request =
             LaunchRequest { spec: &assignment.spec, model, input: input.traits(), gpu: gpu.as_ref() };
         match self.engines.launch(config, request, &assignment.replica, gpus, notes).await? {
-            Launched::Follower(link, member) => {
-                Ok(NodeShard::Follower(Box::new(FollowerShard { link, gpu, _member: member })))
-            }
+            Launched::Follower(link, member) => Ok(NodeShard::Follower { link, gpu, _member: member }),
             Launched::Head(replica) => {
                 let model = AttachedModel { replica, input: Arc::new(input) };
                 Ok(NodeShard::Engine(Box::new(EngineShard::attach(assignment.clone(), model, gpu).await?)))
             }
         }
     }
+}
 
-    /// Reads a model that computes embeddings or scores into memory, and its tokenizer.
-    async fn load_encoder(
-        &self,
-        assignment: DesiredShard,
-        weights: ShardFiles,
-        notes: ShardStatusText,
-    ) -> Result<(Encoder, ModelText), ModelLoadError> {
-        let threads = self.threads;
-        let load_task = background::run(move || load_encoder(&weights, &assignment.spec, threads, &notes));
-        load_task.await.ok_or(ModelLoadError::Panicked)?
-    }
-
-    /// Reads the shard's layers into memory, and the tokenizer if it has the first ones.
-    async fn load_layers(
-        &self,
-        assignment: DesiredShard,
-        weights: ShardFiles,
-        devices: Option<ShardDevices>,
-        notes: ShardStatusText,
-    ) -> Result<(Box<dyn LocalLayers>, Option<ModelText>), ModelLoadError> {
-        let (threads, kv_memory) = (self.threads, self.kv_memory);
-        let load_task = background::run(move || {
-            load(&weights, &assignment, devices.as_ref(), threads, kv_memory, &notes)
-        });
-        load_task.await.ok_or(ModelLoadError::Panicked)?
-    }
+/// Reads a model into memory on another thread, while its files are verified.
+async fn load_while<T: Send + 'static>(
+    verified: impl Future<Output = Result<(), ShardError>>,
+    load: impl FnOnce() -> Result<T, ModelLoadError> + Send + 'static,
+) -> Result<T, ShardError> {
+    let (verified, loaded) = tokio::join!(verified, background::run(load));
+    verified?;
+    Ok(loaded.ok_or(ModelLoadError::Panicked)??)
 }
 
 async fn wake(
@@ -226,11 +205,8 @@ async fn wake(
     assignment: &DesiredShard,
     gpu: Option<DeviceAllocation>,
 ) -> Result<EngineShard, ShardError> {
-    sleeper
-        .replica
-        .wake(gpu.as_ref().and_then(DeviceAllocation::lease))
-        .await
-        .map_err(ShardError::transient)?;
+    let lease = gpu.as_ref().and_then(DeviceAllocation::lease);
+    sleeper.replica.wake(lease).await.map_err(ShardError::transient)?;
     let mut shard = EngineShard::attach(assignment.clone(), sleeper, gpu).await?;
     shard.was_woken = true;
     Ok(shard)

@@ -169,18 +169,11 @@ impl Keeper {
             (entry.sleeper.gpu_memory, entry.engine) = (kept, Some(engine));
             tracing::info!(model = %self.sleeper.model, "engine sleeps");
             // A shard that waits for a GPU applies its own allowance, after it has taken its sleeper.
-            let assigned: Vec<GpuId> = self
-                .all
-                .link
-                .orders
-                .borrow()
-                .assigned
-                .iter()
-                .filter(|_| owns_gpus)
-                .flat_map(|shard| shard.replica.gpus.clone())
-                .collect();
+            let shards = self.all.link.orders.borrow().assigned.clone();
+            let assigned: Vec<_> =
+                shards.iter().filter(|_| owns_gpus).flat_map(|shard| &shard.replica.gpus).collect();
             self.all.enforce_limits(entries, |gpu| {
-                if assigned.contains(gpu) { Permille::WHOLE } else { Sleeper::MAX_GPU_MEMORY }
+                if assigned.contains(&gpu) { Permille::WHOLE } else { Sleeper::MAX_GPU_MEMORY }
             });
         });
         Ok(())

@@ -141,15 +141,15 @@ impl RunningShard for EngineShard {
     }
 
     fn cache(&self) -> CacheReport {
-        self.prefixes.report(self.engine.cache_losses())
+        self.prefixes.report(self.attached.as_ref().map(|replica| replica.cache_losses()).unwrap_or_default())
     }
 
     fn role(&self) -> Option<ReplicaRole> {
-        self.engine.role()
+        self.attached.as_ref()?.role()
     }
 
     fn adapters(&self) -> Option<Vec<WeightsId>> {
-        self.engine.adapters()
+        self.attached.as_ref()?.adapters()
     }
 
     fn gpus(&self) -> Vec<GpuId> {

@@ -1,7 +1,6 @@
 //! A loaded shard.
 
 pub(super) mod engine_shard;
-pub(super) mod follower_shard;
 pub(super) mod generate;
 mod health_check;
 pub(super) mod node_shard;

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use helixflow_actors::{RunningShard, ShardError};
+use helixflow_actors::{GroupLink, RunningShard, ShardError};
 use helixflow_engine::compute::cpu::NUMERICS_CLASS;
 use helixflow_model::{CacheReport, GpuId, LoadReport, NumericsClass, ReplicaRole, WeightsId};
 use helixflow_proto::error::{Reason, status};
@@ -10,7 +10,8 @@ use tokio::sync::watch;
 use tonic::Status;
 
 use super::engine_shard::EngineShard;
-use super::follower_shard::FollowerShard;
+use crate::attached::Member;
+use crate::device::DeviceAllocation;
 use crate::shard::built_in::layer_shard::LayerShard;
 
 /// A loaded shard.
@@ -19,8 +20,8 @@ pub(crate) enum NodeShard {
     Engine(Box<EngineShard>),
     /// Has later layers and computes batches for the node with the first ones.
     Layers(Arc<LayerShard>),
-    /// Runs a member of an attached engine for the head of its group.
-    Follower(Box<FollowerShard>),
+    /// A member of a group other than the head. Its engine computes for the head's.
+    Follower { link: Arc<GroupLink>, gpu: Option<DeviceAllocation>, _member: Member },
 }
 
 impl NodeShard {
@@ -28,7 +29,7 @@ impl NodeShard {
     pub(crate) fn engine(&self) -> Result<&EngineShard, Status> {
         match self {
             Self::Engine(shard) => Ok(shard),
-            Self::Layers(_) | Self::Follower(_) => {
+            Self::Layers(_) | Self::Follower { .. } => {
                 let problem =
                     "this node does not run the first layers of the replica; refresh the routing table";
                 Err(status(Reason::StaleGeneration, problem))
@@ -40,7 +41,7 @@ impl NodeShard {
     pub(crate) fn layers(&self) -> Result<&Arc<LayerShard>, Status> {
         match self {
             Self::Layers(shard) => Ok(shard),
-            Self::Engine(_) | Self::Follower(_) => {
+            Self::Engine(_) | Self::Follower { .. } => {
                 Err(status(Reason::StaleGeneration, "this node runs the first layers of the replica"))
             }
         }
@@ -51,31 +52,24 @@ impl RunningShard for NodeShard {
     fn numerics(&self) -> NumericsClass {
         match self {
             Self::Engine(shard) => shard.numerics(),
-            Self::Follower(shard) => shard.numerics(),
+            Self::Follower { .. } => NumericsClass(String::new()),
             Self::Layers(_) => NumericsClass(NUMERICS_CLASS.to_owned()),
         }
     }
 
     /// Requests count where the first layers are.
     fn load(&self) -> LoadReport {
-        match self {
-            Self::Engine(shard) => shard.load(),
-            Self::Follower(shard) => shard.load(),
-            Self::Layers(_) => LoadReport::default(),
-        }
+        if let Self::Engine(shard) = self { shard.load() } else { LoadReport::default() }
     }
 
     fn cache(&self) -> CacheReport {
-        match self {
-            Self::Engine(shard) => shard.cache(),
-            Self::Follower(_) | Self::Layers(_) => CacheReport::default(),
-        }
+        if let Self::Engine(shard) = self { shard.cache() } else { CacheReport::default() }
     }
 
     fn gpus(&self) -> Vec<GpuId> {
         match self {
             Self::Engine(shard) => shard.gpus(),
-            Self::Follower(shard) => shard.gpus(),
+            Self::Follower { gpu, .. } => gpu.as_ref().map(DeviceAllocation::gpus).unwrap_or_default(),
             Self::Layers(shard) => shard.gpus(),
         }
     }
@@ -95,7 +89,7 @@ impl RunningShard for NodeShard {
     fn requests(&self) -> watch::Receiver<()> {
         match self {
             Self::Engine(shard) => shard.requests(),
-            Self::Follower(shard) => shard.requests(),
+            Self::Follower { link, .. } => link.requests(),
             Self::Layers(shard) => shard.requests(),
         }
     }
@@ -103,7 +97,7 @@ impl RunningShard for NodeShard {
     fn progress(&self) -> u64 {
         match self {
             Self::Engine(shard) => shard.progress(),
-            Self::Follower(shard) => shard.progress(),
+            Self::Follower { link, .. } => link.steps(),
             Self::Layers(shard) => shard.batches(),
         }
     }
@@ -111,7 +105,7 @@ impl RunningShard for NodeShard {
     async fn check(&self) -> Result<(), ShardError> {
         match self {
             Self::Engine(shard) => shard.check().await,
-            Self::Follower(shard) => shard.check().await,
+            Self::Follower { link, .. } => link.failure().map_or(Ok(()), Err),
             Self::Layers(shard) => shard.check(),
         }
     }
@@ -119,7 +113,7 @@ impl RunningShard for NodeShard {
     async fn wait_until_idle(&self) {
         match self {
             Self::Engine(shard) => shard.wait_until_idle().await,
-            Self::Follower(shard) => shard.wait_until_idle().await,
+            Self::Follower { link, .. } => link.wait_until_idle().await,
             Self::Layers(shard) => shard.wait_until_idle().await,
         }
     }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use futures::StreamExt;
+use helixflow_actors::RunningShard;
 use helixflow_model::{ModelTask, TenantId, TokenId, Usage};
 use helixflow_proto::context::CallContext;
 use helixflow_proto::error::{Reason, invalid_argument, status};
@@ -13,7 +14,7 @@ use tokio::time::Instant;
 use tonic::Status;
 
 use super::engine_shard::{EngineShard, cache_salt};
-use crate::backend::{AdapterRequest, Caller, PrefillJob, TicketStream, wrong_task};
+use crate::backend::{AdapterRequest, Caller, PrefillJob, TicketStream, wrong_role, wrong_task};
 use crate::offload::offload;
 use crate::shard::prefetch::WeightKeeper;
 use crate::shard::prefetch::adapter::adapter_request;
@@ -31,14 +32,15 @@ impl EngineShard {
         limit: usize,
         tenant: &TenantId,
     ) -> Result<EncodedPrompt, Status> {
-        prompt.tokenize(&self.input, self.engine.chat_route(), limit, cache_salt(tenant)).await
+        let route = self.attached.as_ref().map(|replica| replica.chat_route);
+        prompt.tokenize(&self.input, route, limit, cache_salt(tenant)).await
     }
 
     /// Returns the token ids of a prompt, from the engine if that would render it.
     pub(crate) async fn tokenize(&self, prompt: Prompt, tenant: &TenantId) -> Result<Vec<TokenId>, Status> {
         let encoded = self.encode(prompt, usize::MAX, tenant).await?;
-        match encoded.engine_chat {
-            Some(chat) => self.engine.tokenize(chat, cache_salt(tenant)).await,
+        match encoded.engine_chat.zip(self.attached.as_ref()) {
+            Some((chat, replica)) => replica.tokenize(chat, cache_salt(tenant)).await,
             None => Ok(encoded.tokens),
         }
     }
@@ -49,7 +51,7 @@ impl EngineShard {
         wire: v1::ShardAdapter,
         keeper: &Arc<WeightKeeper>,
     ) -> Result<AdapterRequest, Status> {
-        if self.engine.adapters().is_none() {
+        if self.adapters().is_none() {
             return Err(status(
                 Reason::UnknownAdapter,
                 "this replica takes no adapters: run its model on vLLM or SGLang, with `lora`",
@@ -74,8 +76,10 @@ impl EngineShard {
         let unknown = text.tokenizer.unknown();
         let has_unknown_tokens = texts.iter().flatten().any(|token| Some(*token) == unknown);
         let (sender, receiver) = mpsc::channel(count.max(1));
-        let request = match rerank {
-            Some(rerank) => self.engine.rerank(rerank, texts, sender, Caller::of(tenant, is_suspect))?,
+        let request = match rerank.zip(self.attached.as_ref()) {
+            Some((rerank, replica)) => {
+                replica.rerank(rerank, texts, sender, Caller::of(tenant, is_suspect))?
+            }
             None => self.engine.embed(texts, sender, Caller::of(tenant, is_suspect))?,
         };
         self.request_notifier.send_replace(());
@@ -98,7 +102,9 @@ impl EngineShard {
         if !matches!(task, ModelTask::Generate | ModelTask::Transcribe) {
             return Err(wrong_task(task, ModelTask::Transcribe));
         }
-        let work = self.engine.transcribe(request, cache_salt(tenant))?;
+        let replica =
+            self.attached.as_ref().ok_or_else(|| wrong_task(self.engine.task(), ModelTask::Transcribe))?;
+        let work = replica.transcribe(request, cache_salt(tenant))?;
         self.request_notifier.send_replace(());
         Ok(transcription::messages(self.model().1, work, deadline))
     }
@@ -112,7 +118,7 @@ impl EngineShard {
     ) -> Result<TicketStream, Status> {
         let v1::PrefillRequest { prefixes, uncached_tokens: uncached, body, tokens, .. } = request;
         let body = offload(body.len(), move || serde_json::from_str(&body)).await;
-        let messages = self.engine.prefill(PrefillJob {
+        let messages = self.attached.as_ref().ok_or_else(wrong_role)?.prefill(PrefillJob {
             body: Value::Object(body.map_err(|_| invalid_argument("body", "body: send a JSON object"))?),
             tokens: tokens.into_iter().map(TokenId).collect(),
             tenant: cache_salt(&context.tenant),

@@ -7,9 +7,8 @@ use helixflow_proto::v1::Rendezvous;
 
 use crate::attached::config::placeholders::Placeholders;
 use crate::attached::dialect::flags::flag_of;
-use crate::attached::dialect::transfer::Transfer;
 use crate::attached::plan::parsers::InputTraits;
-use crate::attached::plan::{arguments, placeholders};
+use crate::attached::plan::{arguments, placeholders, transfer};
 use crate::attached::recipes::Adapted;
 
 /// The endings of the flags whose values are not shown.
@@ -30,12 +29,7 @@ pub(super) fn example(Adapted { config, spec, .. }: &Adapted, input: &InputTrait
         rendezvous: Rendezvous { host: "HEAD".to_owned(), port: 29_500, rpc_port: 29_501, sequences: 0 },
         ..placeholders(config, spec, spec.shape_on(gpus))
     };
-    let transfer = spec.launch.prefill.as_ref().map(|options| Transfer {
-        is_prefill: spec.launch.is_prefill,
-        protocol: config.kind().transfer,
-        lease: options.lease(),
-        address: (Ipv4Addr::LOCALHOST, 5600).into(),
-    });
+    let transfer = transfer(config, spec, (Ipv4Addr::LOCALHOST, 5600).into());
     arguments(config, spec, input, &values, transfer)
         .ok()
         .filter(|_| config.address.is_none())

@@ -33,7 +33,7 @@ impl Calls {
     async fn send(&self, body: Value, input: EngineInput<'_>) -> Result<Events, EngineError> {
         match input {
             EngineInput::Chat => self.client.stream(chat::PATH, body).await,
-            EngineInput::Tokens(parts) => self.client.stream_prompt(self.api.path(), &body, parts).await,
+            EngineInput::Tokens(parts) => self.client.stream_prompt(self.api.path, &body, parts).await,
         }
     }
 

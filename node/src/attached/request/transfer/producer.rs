@@ -58,7 +58,7 @@ impl Calls {
             if tokens.is_empty() {
                 self.client.call(chat::PATH, body).await
             } else {
-                self.client.call_prompt(self.api.path(), &body, &tokens).await
+                self.client.call_prompt(self.api.path, &body, &tokens).await
             }
         };
         let answer = tokio::select! {
