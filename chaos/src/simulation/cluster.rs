@@ -97,7 +97,7 @@ impl SimulatedCluster {
         model.memory_bytes <<= u8::from(bug == Some(PlantedBug::OverstatedMemory));
         model.memory_bytes *= u64::from(experiment.cluster.nodes_per_replica);
         cluster.world.operator.add_model(model).await?;
-        form_groups(&cluster, &experiment.cluster, None).await?;
+        form_groups(&cluster, &experiment.cluster, Some(super::gpus::ENGINE)).await?;
         Ok(cluster)
     }
 

@@ -7,22 +7,24 @@ use std::time::Duration;
 use helixflow_actors::{GpuLease, GpuLeases, ShardError, ShardStatusText};
 use helixflow_model::{
     Bytes, DeviceKind, EngineGpus, EngineProfile, GpuId, GpuScaling, GpuTraits, InvalidName, InventoryGpu,
-    NodeInventory, ShardAssignment, WeightFormat,
+    NodeInventory, ShardAssignment, WeightFormat, engine_feature,
 };
 use parking_lot::Mutex;
 use tokio::time::sleep;
 
+pub(super) const ENGINE: &str = "simulated";
 const GPUS: u32 = 2;
 /// An engine keeps its GPUs for this long after it is told to stop.
 const EXIT_TIME: Duration = Duration::from_secs(4);
 
 /// Returns the inventory of a node whose engine owns its GPUs.
 pub(super) fn inventory(memory: Bytes) -> Result<NodeInventory, InvalidName> {
+    let traits = GpuTraits { kind: DeviceKind::Simulated, features: [engine_feature(ENGINE)?].into() };
     let gpu = |number| {
         GpuId::new(format!("GPU-{number}")).map(|id| InventoryGpu {
             id,
             name: "GPU".to_owned(),
-            traits: GpuTraits { kind: DeviceKind::Simulated, features: BTreeSet::new() },
+            traits: traits.clone(),
             memory,
             nvlink_group: 0,
             pcie_group: 0,
@@ -30,7 +32,7 @@ pub(super) fn inventory(memory: Bytes) -> Result<NodeInventory, InvalidName> {
         })
     };
     let engine = EngineProfile {
-        name: "simulated".to_owned(),
+        name: ENGINE.to_owned(),
         models: Vec::new(),
         format: WeightFormat::Gguf,
         accepts_safetensors: false,

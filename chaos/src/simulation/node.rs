@@ -47,6 +47,7 @@ pub(super) async fn run(
 ) -> Result<(), ProcessError> {
     let (cluster, bug) = (ClusterId::new(CLUSTER)?, machine.world.bug);
     let port = env.network.bind(machine.member.grpc.parse()?).await?;
+    let inventory = gpus::inventory(Bytes(u64::from(MEMORY_MIB) << 20))?;
     let identity = NodeIdentity {
         cluster: cluster.clone(),
         uuid: format!("{number:032x}"),
@@ -55,8 +56,8 @@ pub(super) async fn run(
         advertise: machine.member.grpc.clone(),
         memory: Bytes(u64::from(MEMORY_MIB) << 20 << u8::from(bug == Some(PlantedBug::OverstatedMemory))),
         weight_rate: Bytes(0),
-        gpus: [].into(),
-        inventory: gpus::inventory(Bytes(u64::from(MEMORY_MIB) << 20))?,
+        gpus: inventory.gpus.iter().map(|gpu| gpu.traits.clone()).collect(),
+        inventory,
     };
     let links = GroupLinks::new(env.clone(), cluster.clone(), identity.region.clone());
     let (coordinators, host) = (

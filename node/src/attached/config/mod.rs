@@ -23,16 +23,9 @@ use placeholders::Placeholders;
 
 /// The most sequences that an engine may compute at a time.
 const MAX_SEQUENCES: u32 = 4096;
-const DEFAULT_SEQUENCES: u32 = 16;
 /// The most engines of a node. Each is a feature of its GPUs, of which the cluster accepts 32.
 const MAX_ENGINES: usize = 16;
 const MAX_NAME_BYTES: usize = 64;
-/// Some phases of a start, such as a compilation, are silent for minutes.
-const DEFAULT_START_STALL_LIMIT_S: u32 = 900;
-/// A full batch of long prompts is computed first.
-const DEFAULT_STALL_LIMIT_S: u32 = 120;
-/// Clients give up after a minute or more without a token.
-const DEFAULT_SESSION_HOLD_S: u32 = 30;
 /// The most GPUs of a machine.
 const MAX_GPUS: usize = 64;
 /// The longest limit: a day.
@@ -146,7 +139,7 @@ pub struct EngineConfig {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub models: Vec<ModelId>,
     /// The maximum number of concurrent sequences.
-    #[serde(default = "number::<DEFAULT_SEQUENCES>")]
+    #[serde(default = "number::<16>")]
     pub sequences: u32,
     /// The number of GPUs of each replica, unless its model requests another or needs more.
     #[serde(default = "default_gpus", alias = "boards")]
@@ -156,13 +149,16 @@ pub struct EngineConfig {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub start_limit_s: Option<u32>,
     /// Without `start_limit_s`, a start fails after this many seconds in which the engine neither logs nor reads files.
-    #[serde(default = "number::<DEFAULT_START_STALL_LIMIT_S>")]
+    /// Some phases of a start, such as a compilation, are silent for minutes.
+    #[serde(default = "number::<900>")]
     pub start_stall_limit_s: u32,
     /// The engine is restarted after this many seconds without a token or progress in a prefill, while requests are running.
-    #[serde(default = "number::<DEFAULT_STALL_LIMIT_S>")]
+    /// A full batch of long prompts is computed first.
+    #[serde(default = "number::<120>")]
     pub stall_limit_s: u32,
     /// A new session waits up to this many seconds while the engine evicts the prompts of running ones. 0 turns that off. It needs KV events.
-    #[serde(default = "number::<DEFAULT_SESSION_HOLD_S>")]
+    /// Clients give up after a minute or more without a token.
+    #[serde(default = "number::<30>")]
     pub session_hold_s: u32,
 }
 
