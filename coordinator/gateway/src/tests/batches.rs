@@ -110,6 +110,7 @@ async fn every_endpoint_runs_at_low_priority_and_only_its_tenant_sees_it() {
     {
         let batch = gateway.after(3, &gateway.submit(endpoint, "m", 3).await).await;
         assert_eq!(batch["request_counts"], json!({ "total": 3, "completed": 3, "failed": 0 }), "{batch}");
+        assert_eq!(batch["finalizing_at"], batch["completed_at"].as_u64().unwrap(), "{batch}");
         let (id, file) = (&batch["id"], &batch["output_file_id"]);
         for route in [
             format!("GET /v1/batches/{id}"),

@@ -55,6 +55,8 @@ pub(crate) struct BatchObject {
     expires_at: u64,
     in_progress_at: Option<u64>,
     cancelling_at: Option<u64>,
+    /// The same as `completed_at`, since the result files are written while the batch runs.
+    finalizing_at: Option<u64>,
     completed_at: Option<u64>,
     failed_at: Option<u64>,
     expired_at: Option<u64>,
@@ -174,6 +176,7 @@ impl From<&BatchRecord> for BatchObject {
             expires_at: seconds(batch.deadline),
             in_progress_at: batch.started.map(seconds),
             cancelling_at: batch.cancelling.map(seconds),
+            finalizing_at: ended_as(BatchEnd::Completed),
             completed_at: ended_as(BatchEnd::Completed),
             failed_at: ended_as(BatchEnd::Failed),
             expired_at: ended_as(BatchEnd::Expired),
