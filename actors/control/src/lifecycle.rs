@@ -104,7 +104,7 @@ pub struct Lifecycle {
     /// The number of starts since the shard was last ready that have failed, and their total duration.
     failed_starts: (u32, Duration),
     role: ShardRole,
-    /// Whether it is a member that has begun to load, which it does once in a generation.
+    /// Whether the shard is a member of a group and has begun to load. A member loads once in a generation.
     is_spent: bool,
 }
 

@@ -15,7 +15,7 @@ use crate::{RunningShard, ShardTable};
 pub struct GroupGrpcService<R> {
     /// The groups of the node.
     pub links: GroupLinks,
-    /// Its shards, which tell about a member before it has joined and after it has ended.
+    /// The node's shards, which have the state of a member before it has joined and after it has ended.
     pub shards: watch::Receiver<ShardTable<R>>,
 }
 

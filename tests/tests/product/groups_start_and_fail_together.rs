@@ -273,7 +273,7 @@ fn a_stream_goes_on_at_the_other_group_and_only_a_lost_node_is_exchanged() -> Re
 
 #[test]
 #[ignore = "waits a minute for the restarts: make verify-vllm"]
-fn a_node_whose_rank_always_fails_is_exchanged() -> Result<()> {
+fn a_node_whose_member_always_fails_is_exchanged() -> Result<()> {
     let groups = Groups::start(3, json!({}))?;
     stdout_of(groups.apply(json!({ "tensor_parallel_size": 2, "pipeline_parallel_size": 2 }))?)?;
     let (_, before) = groups.wait_for("the group", |ready| ready.len() == 1)?.remove(0);

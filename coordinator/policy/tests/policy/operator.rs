@@ -1,5 +1,5 @@
 //! A model-based test of rollouts, autoscaling and priorities together. It runs seeded sequences of admin commands, demand, broken
-//! versions, adapters, fallbacks, groups, prefill pools, power budgets, batches, lost ranks, lost nodes and elections, and compares the fleet with a record of the admin's commands.
+//! versions, adapters, fallbacks, groups, prefill pools, power budgets, batches, lost members, lost nodes and elections, and compares the fleet with a record of the admin's commands.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -71,6 +71,18 @@ fn takes_adapters(version: &str) -> bool {
     version != "pair" && !version.starts_with("split")
 }
 
+/// Changes the recipe of a model's family, which must leave every version and replica as it is.
+fn set_recipe(state: &mut ClusterState, id: &ModelId, is_added: bool) {
+    let before = state.clone();
+    let Some(name) = before.versions(id).first().map(|(_, spec)| spec.architecture.to_string()) else {
+        return;
+    };
+    let recipe = is_added.then(|| crate::recipes::recipe(&name));
+    propose(state, Command::SetRecipe { name: name.clone(), recipe }).unwrap();
+    assert_eq!(state.recipes().contains_key(&name), is_added);
+    assert_eq!((state.models(), state.replicas()), (before.models(), before.replicas()));
+}
+
 impl Asked {
     fn version(&self) -> &str {
         &self.spec.template.model
@@ -136,8 +148,9 @@ impl Trial {
             }
             (Action::Remove, _) => self.remove(name),
             (Action::Adapt(weights), _) => return self.adapt(name, *weights),
+            (Action::Recipe(is_added), _) => return set_recipe(state, &id, *is_added),
             (Action::Load(concurrency), _) => return self.fleet.load(name, *concurrency),
-            (Action::LoseRank, _) => {
+            (Action::LoseMember, _) => {
                 let is_group = |engine: &&mut Engine| engine.key.id == id && engine.key.version == "pair";
                 self.fleet
                     .engines

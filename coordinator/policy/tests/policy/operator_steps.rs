@@ -32,6 +32,8 @@ pub(crate) enum Action {
     FallBack(Option<&'static str>),
     /// Sets the weights of the model's adapter, or removes it.
     Adapt(Option<u8>),
+    /// Adds a recipe for the model's family, or removes it.
+    Recipe(bool),
     Load(usize),
     Elect,
     /// Starts a batch with this need, or ends it.
@@ -39,7 +41,7 @@ pub(crate) enum Action {
     /// Sets the power budget that feeds this many GPUs.
     Feed(u32),
     /// Ends a member of the model's oldest group.
-    LoseRank,
+    LoseMember,
     Drain(u64, bool),
     SetHealth(u64, NodeHealth),
 }
@@ -73,10 +75,11 @@ pub(crate) fn any_step() -> impl Strategy<Value = Step> {
         2 => prop::option::weighted(0.8, prop::sample::select(&MODELS[..])).prop_map(Action::FallBack),
         3 => prop::option::weighted(0.7, 0..2_u8).prop_map(Action::Adapt),
         6 => prop::sample::select(&[0, 1, 3, 30][..]).prop_map(Action::Load),
+        1 => any::<bool>().prop_map(Action::Recipe),
         2 => Just(Action::Elect),
         2 => prop::sample::select(&[0, 1, 2500][..]).prop_map(Action::Batch),
         2 => (2..6_u32).prop_map(Action::Feed),
-        2 => Just(Action::LoseRank),
+        2 => Just(Action::LoseMember),
         1 => (1..=2_u64, any::<bool>()).prop_map(|(node, drains)| Action::Drain(node, drains)),
         1 => (1..=2_u64, prop::sample::select(&[NodeHealth::Lost, NodeHealth::Live][..])).prop_map(|(node, health)| Action::SetHealth(node, health)),
     ];

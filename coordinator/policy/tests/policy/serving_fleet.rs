@@ -34,7 +34,7 @@ pub(crate) struct Engine {
     /// The remaining ticks of each request; the first few are in the batch.
     pub(crate) requests: Vec<u32>,
     pub(crate) counts: RequestCounts,
-    /// Whether it is a group that has lost a rank.
+    /// Whether the replica is a group that has lost a member.
     pub(crate) awaits_generation: bool,
 }
 

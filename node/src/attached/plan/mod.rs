@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn each_rank_gets_the_sizes_the_head_and_its_interface() {
+    fn each_member_gets_the_sizes_the_head_and_its_interface() {
         let plan = |engine, data, rank, host: &str| {
             let spec =
                 kimi().with_parallelism(ReplicaShape { nodes: 2, tensor: 8, pipeline: 3 - data, data });
