@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use helixflow_model::{CacheLosses, Eviction, TokenId};
 
-/// Sixteen million tokens in the smallest blocks. Further ones are not indexed.
+/// Sixteen million tokens in vLLM's smallest blocks, and one million in SGLang's. Further blocks are not indexed.
 const MAX_BLOCKS: usize = 1 << 20;
 
 /// A change of the cache. It holds a prompt's tokens and salt, and so has no `Debug`.
@@ -23,7 +23,7 @@ pub enum KvEvent {
         /// The tenant's salt, at the start of a prompt.
         salt: u128,
     },
-    /// The blocks with these hashes were evicted.
+    /// The blocks with these hashes were evicted. vLLM lists those of a prompt from its end, and SGLang from its start.
     Removed(Vec<u64>),
     /// The cache was reset.
     Cleared,
@@ -40,6 +40,7 @@ pub struct BlockIndex {
     cleared: Duration,
     /// The last use of the block that was evicted last, and the tokens before it.
     evicted: Option<(Duration, u32)>,
+    has_overflowed: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -65,7 +66,7 @@ impl BlockIndex {
             KvEvent::Stored { hashes, parent, tokens, salt } => {
                 self.store(hashes, *parent, tokens, *salt, now);
             }
-            KvEvent::Removed(hashes) => hashes.iter().for_each(|hash| self.remove(*hash)),
+            KvEvent::Removed(hashes) => self.evict(hashes),
             KvEvent::Cleared => *self = Self { cleared: now, ..Self::default() },
         }
     }
@@ -90,6 +91,7 @@ impl BlockIndex {
             tokens.chunks_exact(block_tokens.max(1)).filter(|_| block_tokens == self.block_tokens);
         for hash in hashes {
             let (content, has_room) = (contents.next(), self.blocks.len() < MAX_BLOCKS);
+            self.has_overflowed |= !has_room;
             let known = self.blocks.get(hash).map(|block| Block { copies: block.copies + 1, ..*block });
             let new = |((key, offset), tokens)| Block { key: chain(key, tokens), offset, copies: 1 };
             let block = known.or_else(|| before.zip(content).filter(|_| has_room).map(new));
@@ -102,17 +104,34 @@ impl BlockIndex {
         }
     }
 
-    fn remove(&mut self, hash: u64) {
-        let Some(block) = self.blocks.get_mut(&hash) else { return };
+    fn evict(&mut self, hashes: &[u64]) {
+        let mut previous_end = None;
+        for hash in hashes {
+            let Some((last_use, offset)) = self.remove(*hash) else { continue };
+            let (used, remaining) = self.evicted.unwrap_or((last_use, offset));
+            let continues_prompt =
+                previous_end.replace(offset as usize + self.block_tokens) == Some(offset as usize);
+            // Only the last block of a prompt has the time of its last use, so the others may seem older.
+            self.evicted = Some((used.max(last_use), if continues_prompt { remaining } else { offset }));
+        }
+    }
+
+    /// Removes one copy of a block. Returns the last use and the offset of its content, if no copy of that is left.
+    fn remove(&mut self, hash: u64) -> Option<(Duration, u32)> {
+        let block = self.blocks.get_mut(&hash)?;
         block.copies -= 1;
-        let Block { key, offset, copies: 0 } = *block else { return };
+        let Block { key, offset, copies: 0 } = *block else { return None };
         self.blocks.remove(&hash);
-        let Some(content) = self.contents.get_mut(&key) else { return };
+        let content = self.contents.get_mut(&key)?;
         content.blocks -= 1;
-        let Content { last_use, blocks: 0 } = *content else { return };
+        let Content { last_use, blocks: 0 } = *content else { return None };
         self.contents.remove(&key);
-        // Only the last block of a prompt has the time of its last use, so the others may seem older.
-        self.evicted = Some((self.evicted.map_or(last_use, |(used, _)| used.max(last_use)), offset));
+        Some((last_use, offset))
+    }
+
+    /// Returns whether the engine has sent events, and the index has had room for all its blocks.
+    pub const fn can_predict(&self) -> bool {
+        self.block_tokens > 0 && !self.has_overflowed
     }
 
     /// Returns the tokens of a prompt that the engine would take from its cache. It always computes the last one.
@@ -240,6 +259,31 @@ mod tests {
         index.apply(&KvEvent::Cleared, at(10));
         let losses = index.losses(at(11));
         assert_eq!((losses.age, losses.eviction, index.cached_tokens(7, &prompt)), (Some(at(1)), None, 0));
+    }
+
+    #[test]
+    fn the_rest_of_an_evicted_prompt_does_not_depend_on_the_order_of_its_blocks() {
+        for hashes in [[5, 4, 3, 2], [2, 3, 4, 5], [4, 5, 2, 3]] {
+            let mut index = BlockIndex::default();
+            index.apply(&stored(&[1, 2, 3, 4, 5], 10), Duration::ZERO);
+            index.apply(&KvEvent::Removed(hashes.into()), Duration::ZERO);
+            assert_eq!(
+                index.losses(Duration::ZERO).eviction.map(|last| last.remaining),
+                Some(2),
+                "{hashes:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_cache_that_outgrows_the_index_is_not_predicted() {
+        let (mut index, hashes) = (BlockIndex::default(), Vec::from_iter(1..=MAX_BLOCKS as u64));
+        let events = [stored(&hashes, MAX_BLOCKS as u32), stored(&[0], 1), KvEvent::Cleared, stored(&[0], 1)];
+        let predicts = events.map(|event| {
+            index.apply(&event, Duration::ZERO);
+            index.can_predict()
+        });
+        assert_eq!(predicts, [true, false, false, true]);
     }
 
     #[test]

@@ -41,7 +41,7 @@ pub fn weigh(
     let warning = |objection: &String| {
         let objecting = accepted().filter(|advice| advice.objection.as_ref() == Some(objection));
         let hosts = Vec::from_iter(objecting.map(|advice| advice.host.as_str()).collect::<BTreeSet<_>>());
-        format!("warning: it will probably not start on {}: {objection}", hosts.join(", "))
+        format!("warning: it will probably not work on {}: {objection}", hosts.join(", "))
     };
     let usable = accepted().filter(|advice| advice.objection.is_some() == best.objection.is_some());
     let warnings = accepted().filter_map(|advice| advice.objection.as_ref()).map(warning);

@@ -28,6 +28,11 @@ pub(super) enum EngineError {
         "the engine rejects the node's API key: put the engine's key into the file that `api_key_file` names"
     )]
     Unauthorized,
+    /// The engine rejects the node's key on a route for sleep or adapters.
+    #[error(
+        "the engine rejects the node's admin key: an admin must remove the engine's own admin key from its `command`"
+    )]
+    AdminUnauthorized,
     /// The engine lacks the route or the model.
     #[error(
         "the engine lacks the route or the model ({0}): check its `dialect`, and the model that it was started with"
@@ -76,6 +81,10 @@ pub(super) enum EngineError {
 impl EngineError {
     pub(super) fn unfinished() -> Self {
         Self::Failed("the engine's stream ended in the middle of the response".to_owned())
+    }
+
+    pub(super) fn on_admin_route(self) -> Self {
+        if self == Self::Unauthorized { Self::AdminUnauthorized } else { self }
     }
 
     /// Blames the request if the engine lacks a route that the startup probe has not tried. The replica still serves its other routes.
@@ -131,9 +140,14 @@ impl From<LaunchError> for ShardError {
     }
 }
 
-/// Returns the message of an error object, or all of it.
+/// The places of the message in the errors of the engines, and of FastAPI, on which two of them are built.
+const MESSAGE_POINTERS: [&str; 7] =
+    ["/error/message", "/message", "/error_message", "/error", "/detail", "/detail/0/msg", ""];
+
+/// Returns only the message of an error. The other members may describe the engine's state, such as the adapters of other tenants.
 pub(super) fn error_text(error: &Value) -> String {
-    error.get("message").and_then(Value::as_str).map_or_else(|| error.to_string(), str::to_owned)
+    let message = MESSAGE_POINTERS.into_iter().find_map(|pointer| error.pointer(pointer)?.as_str());
+    message.unwrap_or("an error without a message, for which an admin can read `helixflow logs`").to_owned()
 }
 
 /// The parameters that have the same name at the engine, which may allow a smaller range.
@@ -152,6 +166,7 @@ pub(super) fn error_status(error: &EngineError, field: &str, is_continued: bool)
         | EngineError::Stopped
         | EngineError::MemberLost
         | EngineError::Unauthorized
+        | EngineError::AdminUnauthorized
         | EngineError::NotFound(_) => status(Reason::NoReplica, text),
         // The replica now waits for its model, which takes an operator, so the gateway must not wait for the replica.
         EngineError::WrongModel { .. } => status(Reason::ModelLoading, text),
@@ -177,7 +192,25 @@ fn refused_parameter(message: &str) -> Option<&'static str> {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
+
+    #[test]
+    fn only_the_message_of_an_error_is_passed_on() {
+        for error in [
+            json!("why"),
+            json!({ "error": "why" }),
+            json!({ "error": { "message": "why", "param": "secret" } }),
+            json!({ "object": "error", "message": "why" }),
+            json!({ "success": false, "error_message": "why", "loaded_adapters": { "secret": "/secret" } }),
+            json!({ "detail": "why" }),
+            json!({ "detail": [{ "msg": "why", "input": "secret" }] }),
+        ] {
+            assert_eq!(error_text(&error), "why", "{error}");
+        }
+        assert!(!error_text(&json!({ "error": { "state": "secret" } })).contains("secret"));
+    }
 
     #[test]
     fn a_refusal_names_the_parameter_that_is_out_of_the_engines_range() {

@@ -63,7 +63,8 @@ impl BackendRequest {
     pub(crate) fn probe(rank: usize, prompt: Vec<TokenId>, max_tokens: u32) -> Self {
         Self {
             rank: Some(rank),
-            prompt,
+            // SGLang takes a prompt of only the token 0 for an empty one.
+            prompt: if prompt == [TokenId(0)] { vec![TokenId(1)] } else { prompt },
             sampling: Sampling { max_tokens, ignore_eos: true, ..Sampling::default() },
             ..Self::default()
         }

@@ -3,6 +3,7 @@
 
 mod adapter;
 mod inspect;
+mod pooling;
 mod shape;
 mod traits;
 

@@ -20,7 +20,7 @@ use std::num::Saturating;
 use helixflow_model::{ArchitectureName, Bytes, KvProfile, ModelLayout, ModelTask};
 
 use self::config::Config;
-pub(super) use self::config::read_json;
+pub(super) use self::config::{read_json, standard_json};
 
 /// Maximum number of layers. The deepest published models have fewer than 200, and each layer is computed separately.
 const MAX_LAYERS: u32 = 1024;

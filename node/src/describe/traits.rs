@@ -27,6 +27,9 @@ pub(super) fn read(small: &SmallFiles, headers: &[SafetensorsFile], input: &Mode
     };
     let mapped = [&config, &tokenizer].into_iter().filter_map(|file| file["auto_map"].as_object()).flatten();
     let support = input.support();
+    let bounded =
+        |names: Vec<String>| names.iter().take(MAX_ENTRIES).map(|name| short(name)).collect::<Vec<_>>();
+    let [pooling, embedding_modules] = super::pooling::read(small).unwrap_or_default().map(bounded);
     ModelTraits {
         classes: classes.take(MAX_ENTRIES).map(short).collect(),
         auto_map: mapped
@@ -40,6 +43,8 @@ pub(super) fn read(small: &SmallFiles, headers: &[SafetensorsFile], input: &Mode
         takes_images: input.takes_images,
         has_response_template: input.has_response_template,
         tensor_bytes: tensor_bytes(headers),
+        pooling,
+        embedding_modules,
     }
 }
 

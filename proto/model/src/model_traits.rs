@@ -23,4 +23,8 @@ pub struct ModelTraits {
     pub has_response_template: bool,
     /// The bytes of the model's largest kinds of tensors, by their names with `N` in place of each index.
     pub tensor_bytes: BTreeMap<String, u64>,
+    /// The pooling modes that the model asks for, by their names in sentence-transformers, such as `mean`. Empty if it names none.
+    pub pooling: Vec<String>,
+    /// The further modules of sentence-transformers that change the model's embeddings, such as `Dense`.
+    pub embedding_modules: Vec<String>,
 }

@@ -10,7 +10,7 @@ convert_structs! {
     }
     ModelTraits {
         classes, auto_map, has_tokenizer_file, node_renders, node_parses_reasoning, node_parses_calls, takes_images,
-        has_response_template, tensor_bytes,
+        has_response_template, tensor_bytes, pooling, embedding_modules,
     }
     Tuning { arguments, variant }
 }

@@ -62,7 +62,7 @@ fn a_model_is_refused_only_if_every_engine_objects_and_the_check_is_not_skipped(
     let refusal = add(std::slice::from_ref(&old), false).unwrap_err().problem;
     assert!(refusal.starts_with("too old") && refusal.ends_with("--skip-engine-check"), "{refusal}");
 
-    let warning = "warning: it will probably not start on old: too old";
+    let warning = "warning: it will probably not work on old: too old";
     assert_eq!(add(std::slice::from_ref(&old), true).unwrap().notes[..2], ["note of old", warning]);
     let mixed = add(&[old, new], false).unwrap();
     assert_eq!(mixed.notes[..2], ["note of new", warning]);

@@ -24,6 +24,7 @@ use tonic::Status;
 use super::EngineClient;
 use crate::attached::config::EngineConfig;
 use crate::attached::dialect::kind::EngineKind;
+use crate::attached::error::EngineError;
 use crate::backend::AdapterRequest;
 use crate::background;
 use crate::weights::StagingFolder;
@@ -201,7 +202,11 @@ impl AdapterSet {
         }
         match timeout(self.call_limit, self.client.command(route, &body)).await {
             Ok(Ok(())) => Ok(()),
+            Ok(Err(error @ EngineError::AdminUnauthorized)) => {
+                Err((Reason::UnknownAdapter, error.to_string()))
+            }
             Ok(Err(error)) if self.client.get("/v1/models").await.is_some() => {
+                let error = error.to_string().replace(&*self.folder.path.to_string_lossy(), "…");
                 Err((Reason::UnknownAdapter, format!("{error}; correct its files, and add it again")))
             }
             Ok(Err(error)) => Err((Reason::NoReplica, error.to_string())),

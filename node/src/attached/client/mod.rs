@@ -52,6 +52,7 @@ pub(super) struct EngineClient {
     /// `host:port`.
     address: String,
     key: Option<EngineKey>,
+    admin_key: Option<EngineKey>,
     model_check: Option<Arc<ModelCheck>>,
     /// The data-parallel rank that is to compute; the engine chooses without one.
     rank: Option<u32>,
@@ -68,6 +69,7 @@ impl EngineClient {
             redactor: Redactor::new(key.as_ref(), []),
             attempt: None,
             key,
+            admin_key: None,
             model_check: None,
             rank: None,
         })
@@ -75,6 +77,10 @@ impl EngineClient {
 
     pub(super) fn with_redactor(self, redactor: Redactor) -> Self {
         Self { redactor, ..self }
+    }
+
+    pub(super) fn with_admin_key(self, admin_key: Option<EngineKey>) -> Self {
+        Self { admin_key, ..self }
     }
 
     pub(super) fn of_rank(&self, rank: u32) -> Self {
@@ -163,9 +169,10 @@ impl EngineClient {
         self.upload(path, JSON, with_prompt(body, &[prompt]).into()).await
     }
 
-    /// Calls a route that has no result.
+    /// Calls an administrative route, which has no result.
     pub(super) async fn command(&self, path: &str, body: &Value) -> Result<(), EngineError> {
-        self.post(path, JSON, body.to_string().into()).await.map(drop)
+        let admin = Self { key: self.admin_key.as_ref().or(self.key.as_ref()).cloned(), ..self.clone() };
+        admin.post(path, JSON, body.to_string().into()).await.map(drop).map_err(EngineError::on_admin_route)
     }
 
     /// Sends a body of any type and returns the JSON of the answer.
@@ -232,7 +239,7 @@ async fn read_error(response: Response<HttpBody>, redactor: &Redactor) -> Engine
     let body = tokio::time::timeout(QUESTION_TIMEOUT, body).await;
     let body = redactor.text(&body.ok().and_then(Result::ok).unwrap_or_default());
     let text = match serde_json::from_str::<Value>(&body) {
-        Ok(value) => error_text(value.get("error").unwrap_or(&value)),
+        Ok(value) => error_text(&value),
         Err(_) => body.trim().to_owned(),
     };
     classify(status, &text)

@@ -173,11 +173,17 @@ pub(crate) fn read_tokens(data: &[u8], names: &TokenNames) -> Result<EngineEvent
             "the engine returns no token ids in chats: set chat_renderer = \"engine\" in its configuration";
         return Err(EngineError::Refused(text.to_owned()));
     }
-    let logprobs = |all: &TokenLogprob| Logprobs {
+    let logprobs = |all: &TokenLogprob, token| Logprobs {
         chosen: all.logprob,
-        top: all.top_logprobs.iter().filter_map(|one| Some((names.find(&one.token)?, one.logprob))).collect(),
+        top: all
+            .top_logprobs
+            .iter()
+            .filter_map(|one| Some((names.find(&one.token, token)?, one.logprob)))
+            .collect(),
     };
-    let token = |(index, id): (usize, &u32)| (TokenId(*id), choice.logprobs().get(index).map(logprobs));
+    let token = |(index, id): (usize, &u32)| {
+        (TokenId(*id), choice.logprobs().get(index).map(|all| logprobs(all, TokenId(*id))))
+    };
     let tokens = choice.token_ids.iter().flatten().enumerate().map(token).collect();
     Ok(EngineEvent { tokens, finish: choice.finish()?, ..event })
 }

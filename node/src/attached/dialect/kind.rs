@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use helixflow_model::{Capabilities, EngineVersion, ModelSpec, ReserveTier, WeightFormat};
+use helixflow_model::{Capabilities, EngineVersion, ModelSpec, ModelTraits, ReserveTier, WeightFormat};
 
 use super::flags::EngineFlags;
 use super::transfer::TransferProtocol;
@@ -28,6 +28,10 @@ pub(crate) struct EngineKind {
     pub(crate) arguments: fn(&ModelSpec, &EngineFlags<'_>) -> Vec<String>,
     /// Returns the environment variables for those features, given the longest time that a start may take.
     pub(crate) variables: fn(&ModelSpec, Duration) -> Vec<(&'static str, String)>,
+    /// Returns how the engine can pool an embedding model; `None` if that is unknown, or if its flags decide.
+    pub(crate) pooler: fn(&ModelTraits, &EngineFlags<'_>) -> Option<Pooler>,
+    /// The settings for a second key, if the routes for sleep and adapters need one.
+    pub(crate) admin_key: Option<AdminKeySettings>,
     /// The routes for sleeping and for waking.
     pub(crate) sleep_routes: [&'static str; 2],
     /// The routes that load and unload an adapter.
@@ -35,6 +39,20 @@ pub(crate) struct EngineKind {
     /// Returns the `model` of a request, from the names of the base and the adapter.
     pub(crate) adapter_model: fn(&str, &str) -> String,
     pub(crate) transfer: TransferProtocol,
+}
+
+/// The ways in which an engine turns a model's hidden states into an embedding, by their names in sentence-transformers.
+pub(crate) struct Pooler {
+    /// The pooling modes, of which the engine computes one.
+    pub(crate) modes: &'static [&'static str],
+    /// The modules that the engine applies afterwards.
+    pub(crate) modules: &'static [&'static str],
+}
+
+/// The two ways to give an engine its admin key. The flag wins, but shows in the process list.
+pub(crate) struct AdminKeySettings {
+    pub(crate) flag: &'static str,
+    pub(crate) variable: &'static str,
 }
 
 /// The memory that an engine keeps from weights and KV cache.

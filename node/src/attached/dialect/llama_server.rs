@@ -39,8 +39,8 @@ pub(super) const API: EngineApi = EngineApi {
 fn read_info(info: &Value) -> EngineInfo {
     EngineInfo {
         version: info["build_info"].as_str().map(str::to_owned),
-        max_sequence: None,
         takes_images: info["modalities"]["vision"].as_bool(),
+        ..EngineInfo::default()
     }
 }
 

@@ -18,7 +18,7 @@ use std::collections::BTreeMap;
 
 use helixflow_engine::kv::CacheSalt;
 use helixflow_engine::sampling::Logprobs;
-use helixflow_model::{FinishReason, Priority, Sampling, TokenId};
+use helixflow_model::{FinishReason, ModelTask, Priority, Sampling, TokenId};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -93,8 +93,22 @@ pub(super) struct EngineInfo {
     pub(super) version: Option<String>,
     /// The longest sequence, if the engine has a limit besides the model's context.
     pub(super) max_sequence: Option<u64>,
+    /// The longest prompt, if the engine has a limit besides that of a sequence.
+    pub(super) max_prompt: Option<u64>,
+    /// Whether the engine accepts a request with `ignore_eos` beyond `max_sequence`, and then hangs.
+    pub(super) hangs_when_full: bool,
     /// Whether the model takes images; `None` leaves that to the model's files.
     pub(super) takes_images: Option<bool>,
+}
+
+impl EngineInfo {
+    /// Returns the usable part of a model's context. An answer ends one token after the longest prompt, so that another replica can
+    /// continue it at every position.
+    pub(super) fn context(&self, task: ModelTask, context: u32) -> usize {
+        let by_prompt =
+            self.max_prompt.map(|tokens| tokens.saturating_add((task == ModelTask::Generate).into()));
+        self.max_sequence.into_iter().chain(by_prompt).fold(context.into(), u64::min) as usize
+    }
 }
 
 /// One choice of a request, as an engine computes it.

@@ -163,7 +163,7 @@ impl CompletionsLogprobs {
         let identify = |(name, logprob): (&String, &f32)| {
             // Several tokens may have this text, but the id of the chosen one is known.
             let is_chosen = self.tokens.get(index) == Some(name) && *logprob == chosen;
-            Some((if is_chosen { token } else { names.find(name)? }, *logprob))
+            Some((if is_chosen { token } else { names.find(name, token)? }, *logprob))
         };
         let named = self.top_logprobs.get(index).and_then(Option::as_ref).into_iter().flatten();
         let mut top: Vec<(TokenId, f32)> = named.filter_map(identify).collect();

@@ -3,12 +3,13 @@
 use std::time::Duration;
 
 use helixflow_model::{
-    Bytes, Capabilities, EngineVersion, LoraLimits, ModelSpec, Priority, ReserveTier, WeightFormat,
+    Bytes, Capabilities, EngineVersion, LoraLimits, ModelSpec, ModelTraits, Priority, ReserveTier,
+    WeightFormat,
 };
 use serde_json::{Value, json};
 
 use super::flags::{EngineFlags, MEMORY_FRACTION};
-use super::kind::{EngineKind, EngineReserve, GIB, MIB};
+use super::kind::{EngineKind, EngineReserve, GIB, MIB, Pooler};
 use super::transfer::TransferProtocol;
 use super::{ChoiceRequest, EngineApi, EngineInfo, EngineLoad, Parsers, mean, openai, series, total};
 
@@ -26,7 +27,7 @@ const TIERS: [(u64, u32, u64); 2] = [(0, 2048, 1536), (70, 8192, 4096)];
 
 /// An unnamed engine, which is treated like vLLM but is neither asked nor given a memory limit.
 pub(super) const ASSUMED: EngineKind =
-    EngineKind { package: None, arguments: |spec, _| adapter_arguments(spec), ..KIND };
+    EngineKind { package: None, arguments: |spec, _| adapter_arguments(spec), pooler: |_, _| None, ..KIND };
 
 pub(super) const KIND: EngineKind = EngineKind {
     package: Some("vllm"),
@@ -36,6 +37,8 @@ pub(super) const KIND: EngineKind = EngineKind {
     counts_free_memory: false,
     arguments,
     variables,
+    pooler,
+    admin_key: None,
     sleep_routes: ["/sleep?level=1", "/wake_up"],
     adapter_routes: ["/v1/load_lora_adapter", "/v1/unload_lora_adapter"],
     adapter_model: |_, adapter| adapter.to_owned(),
@@ -92,6 +95,12 @@ fn variables(spec: &ModelSpec, start_limit: Duration) -> Vec<(&'static str, Stri
         .filter(|(applies, ..)| *applies)
         .map(|(_, name, value)| (name, value.to_string()))
         .collect()
+}
+
+/// vLLM obeys a model's pooling file if it knows the mode. Without that file it takes the first token of an encoder.
+fn pooler(traits: &ModelTraits, flags: &EngineFlags<'_>) -> Option<Pooler> {
+    let modes: &[&str] = if traits.pooling.is_empty() { &["cls"] } else { &["cls", "mean", "lasttoken"] };
+    (!flags.has("--pooler-config")).then_some(Pooler { modes, modules: &["Dense"] })
 }
 
 pub(super) const API: EngineApi = EngineApi {

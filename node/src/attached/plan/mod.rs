@@ -47,6 +47,7 @@ pub(super) struct Resources<'a> {
     /// The node's port for KV events, if the engine is to publish them.
     pub(super) events_port: Option<u16>,
     pub(super) key: &'a EngineKey,
+    pub(super) admin_key: &'a EngineKey,
     pub(super) threads: usize,
     /// The free part of a shared GPU's memory, if the engine needs to know it.
     pub(super) free: Option<Permille>,
@@ -72,6 +73,8 @@ pub(super) struct LaunchPlan {
     pub(super) devices: Option<(String, String)>,
     /// The variables in addition to the inherited ones.
     pub(super) environment: BTreeMap<String, String>,
+    /// Whether `environment` has the admin key.
+    pub(super) has_admin_key: bool,
     /// The file or folder that the engine's user must be able to read.
     pub(super) readable: PathBuf,
     /// The name of the engine's log, without a number and an extension.
@@ -108,14 +111,20 @@ pub(super) fn plan(
     let interface = resources.place.interface.as_ref();
     let network = interface.into_iter().flat_map(Interface::variables);
     let member = interface.map(|_| format!("-rank{}", values.member)).unwrap_or_default();
+    // The admin key also unlocks updates of the weights, so only an engine that needs it gets one.
+    let is_administered = spec.launch.sleep || spec.launch.lora.is_some();
+    let admin =
+        config.kind().admin_key.as_ref().filter(|key| is_administered && !config.flags(spec).has(key.flag));
     Ok(LaunchPlan {
         arguments,
+        has_admin_key: admin.is_some(),
         devices: shard.gpu.and_then(DeviceAllocation::visible_devices),
         environment: network
             .chain(features.into_iter().map(|(name, value)| (name.to_owned(), value)))
             .chain(resources.transfer.into_iter().flat_map(Transfer::variables))
             .chain(config.environment.clone())
             .chain(resources.key.variables())
+            .chain(admin.map(|key| (key.variable.to_owned(), resources.admin_key.as_str().to_owned())))
             .collect(),
         readable: shard.model.clone(),
         log_stem: format!("{}-{}{member}", config.name, served_name(&spec.id).replace('/', "-")),
@@ -195,6 +204,7 @@ mod tests {
                 port: 9000,
                 events_port: None,
                 key: &key(),
+                admin_key: &EngineKey::generate(Env::simulated(2).random.as_ref()),
                 threads: 3,
                 free: None,
                 place,
@@ -320,6 +330,20 @@ mod tests {
         assert_eq!(fractions("vllm", true, &[]), ["--gpu-memory-utilization=0.92"]);
         assert_eq!(fractions("vllm", true, &own), own);
         assert!(fractions("vllm", false, &[]).is_empty() && fractions("sglang", true, &[]).is_empty());
+    }
+
+    #[test]
+    fn sglang_gets_an_admin_key_only_when_needed_and_never_as_an_argument() {
+        for (engine, sleep, expected) in
+            [("sglang", true, true), ("sglang", false, false), ("vllm", true, false)]
+        {
+            let mut spec = kimi();
+            spec.launch.sleep = sleep;
+            let plan = shipped(engine, &spec, TemplateSupport::Full);
+            let key = plan.environment.get("SGLANG_ADMIN_API_KEY");
+            assert_eq!([plan.has_admin_key, key.is_some()], [expected; 2]);
+            assert!(key.is_none_or(|key| !plan.arguments.concat().contains(key)));
+        }
     }
 
     #[test]

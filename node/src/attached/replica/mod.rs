@@ -47,6 +47,8 @@ pub(crate) struct AttachedReplica {
     /// Calls that a sleeping engine would never answer hold this lock.
     is_asleep: Arc<tokio::sync::Mutex<bool>>,
     context: usize,
+    /// Whether a request with `ignore_eos` beyond that context would hang the engine.
+    hangs_when_full: bool,
     /// The numerics class, without the part that names the model.
     numerics: String,
     stall_limit: Duration,
@@ -147,6 +149,16 @@ impl AttachedReplica {
             let limits = RequestLimits { context: self.context, vocab_size, pages: usize::MAX };
             let checked = limits.check_input(&request.prompt, &request.generated, &request.sampling);
             checked.map_err(|refusal| refusal_status(&refusal))?;
+        }
+        // The node cannot cut `max_tokens` to the room that such a chat leaves. At worst, each of its bytes is a token.
+        let may_overflow =
+            |chat: &EngineChat| chat.bytes + request.sampling.max_tokens as usize > self.context;
+        if self.hangs_when_full
+            && request.sampling.ignore_eos
+            && request.chat.as_ref().is_some_and(may_overflow)
+        {
+            let text = "with ignore_eos, this chat might fill the engine's whole KV cache: lower max_tokens, or leave out ignore_eos";
+            return Err(invalid_argument("ignore_eos", text));
         }
         refuse_unsupported((self.engine().api.unsupported)(&request.sampling))
     }

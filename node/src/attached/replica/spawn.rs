@@ -54,17 +54,23 @@ impl AttachedEngines {
             None => None,
         };
         let key = key.unwrap_or_else(|| EngineKey::generate(self.env.random.as_ref()));
+        let admin_key = EngineKey::generate(self.env.random.as_ref());
         let cdi_devices = cdi_devices(config, shard.gpu.map(|gpus| gpus.traits().kind)).await;
         let port = self.free_port().await.map_err(failed)?;
         let (threads, transfer) = (self.node.threads(), start.transfer);
-        let plan =
-            plan(config, shard, &Resources { port, events_port, key: &key, threads, free, place, transfer });
+        let resources =
+            Resources { port, events_port, key: &key, admin_key: &admin_key, threads, free, place, transfer };
+        let plan = plan(config, shard, &resources);
         let plan =
             plan.map_err(|unknown| failed(io::Error::other(format!("unknown placeholder {{{unknown}}}"))))?;
+        let admin_key = plan.has_admin_key.then_some(admin_key);
         let process = self.start(start, plan, &key, cdi_devices).map_err(failed)?;
         let client =
             EngineClient::new(format!("{}:{port}", Ipv4Addr::LOCALHOST), Some(key)).map_err(failed)?;
-        Ok((client.with_redactor(process.redactor.clone()), Some(Arc::new(process))))
+        Ok((
+            client.with_admin_key(admin_key).with_redactor(process.redactor.clone()),
+            Some(Arc::new(process)),
+        ))
     }
 
     fn configured_key(&self, config: &EngineConfig) -> Result<Option<EngineKey>, LaunchError> {

@@ -35,7 +35,7 @@ impl Default for KvCache {
 }
 
 impl KvCache {
-    /// Listens for the events of each rank, and returns the first port. vLLM adds a rank's number to it.
+    /// Listens for the events of each rank, and returns the first port. The engine adds a rank's number to it.
     pub(crate) async fn listen(network: &dyn Network, ranks: u32) -> io::Result<(u16, Vec<Self>)> {
         let mut listeners = bind(network, ranks).await;
         for _ in 1..MAX_BIND_ATTEMPTS {
@@ -53,10 +53,10 @@ impl KvCache {
         Ok((port, listeners.into_iter().map(subscribed).collect()))
     }
 
-    /// Returns the tokens of a prompt that are cached; `None` if the engine has sent no events.
+    /// Returns the tokens of a prompt that are cached; `None` if the engine's events do not tell.
     pub(crate) fn cached_tokens(&self, salt: CacheSalt, prompt: &[TokenId]) -> Option<u32> {
         let index = self.index.lock();
-        index.losses(Duration::ZERO).has_events.then(|| index.cached_tokens(salt.0, prompt))
+        index.can_predict().then(|| index.cached_tokens(salt.0, prompt))
     }
 
     /// Records the end of a request with this prompt.

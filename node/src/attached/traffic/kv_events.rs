@@ -1,4 +1,4 @@
-//! Reads vLLM's KV events. They hold the tokens of prompts and the salts of tenants, so no error quotes them. Pure.
+//! Reads the KV events of vLLM and SGLang. They hold the tokens of prompts and the salts of tenants, so no error quotes them. Pure.
 
 use helixflow_control::KvEvent;
 use helixflow_model::TokenId;
@@ -19,8 +19,12 @@ struct WireEvent {
     kind: String,
     block_hashes: Vec<BlockHash>,
     parent_block_hash: Option<BlockHash>,
-    token_ids: Vec<TokenId>,
-    /// For each block. The first block of a prompt has the salt.
+    token_ids: Vec<WireToken>,
+    /// SGLang's field for the salt.
+    cache_salt: Option<String>,
+    /// The storage backend of SGLang that has the blocks, if the engine itself does not.
+    ownership: Option<String>,
+    /// vLLM's keys for each block. The first block of a prompt has the salt.
     extra_keys: Option<Vec<Option<Vec<ExtraKey>>>>,
     group_idx: Option<u32>,
     kv_cache_spec_kind: Option<String>,
@@ -39,6 +43,20 @@ enum BlockHash {
 enum ExtraKey {
     Text(String),
     Other(IgnoredAny),
+}
+
+#[derive(Deserialize)]
+#[serde(untagged)]
+enum WireToken {
+    Single(TokenId),
+    /// With speculative decoding, SGLang pairs each token with the next one.
+    Bigram(TokenId, IgnoredAny),
+}
+
+impl From<WireToken> for TokenId {
+    fn from((WireToken::Single(token) | WireToken::Bigram(token, _)): WireToken) -> Self {
+        token
+    }
 }
 
 impl From<&BlockHash> for u64 {
@@ -83,20 +101,23 @@ impl EventReader {
         let (group, hashes) =
             (event.group_idx.unwrap_or(0), event.block_hashes.iter().map(u64::from).collect());
         match event.kind.as_str() {
+            _ if event.ownership.is_some() => None,
             "AllBlocksCleared" => Some(KvEvent::Cleared),
             "BlockRemoved" if self.group == Some(group) => Some(KvEvent::Removed(hashes)),
             "BlockStored" => {
                 let is_full =
                     event.kv_cache_spec_kind.as_deref().is_none_or(|kind| FULL_ATTENTION.contains(&kind));
                 let keys = event.extra_keys.as_ref().and_then(|blocks| blocks.first()?.as_ref());
-                let salt = keys.into_iter().flatten().rev().find_map(|key| match key {
-                    ExtraKey::Text(text) => u128::from_str_radix(text, 16).ok(),
+                let texts = keys.into_iter().flatten().filter_map(|key| match key {
+                    ExtraKey::Text(text) => Some(text),
                     ExtraKey::Other(_) => None,
                 });
+                let salt =
+                    texts.chain(&event.cache_salt).rev().find_map(|text| u128::from_str_radix(text, 16).ok());
                 (is_full && *self.group.get_or_insert(group) == group).then(|| KvEvent::Stored {
                     hashes,
                     parent: event.parent_block_hash.as_ref().map(u64::from),
-                    tokens: event.token_ids,
+                    tokens: event.token_ids.into_iter().map(Into::into).collect(),
                     salt: salt.unwrap_or(0),
                 })
             }
@@ -141,6 +162,21 @@ mod tests {
             (&hashes[..], &tokens[..], &removed[..]),
             (&[u64::MAX][..], &[TokenId(5), TokenId(6)][..], &[7][..])
         );
+    }
+
+    #[test]
+    fn the_blocks_of_sglang_have_their_salt_also_with_speculative_decoding() {
+        for tokens in [json!([5, 6]), json!([[5, 6], [6, 7]])] {
+            let events = json!([
+                { "type": "BlockStored", "block_hashes": [-1, 2], "parent_block_hash": null, "token_ids": tokens, "cache_salt": "00ff" },
+                { "type": "BlockRemoved", "block_hashes": [2], "medium": "EXTERNAL", "ownership": "mooncake" },
+            ]);
+            let events = EventReader::default().read(&message(0, &events)).unwrap().events;
+            let [KvEvent::Stored { hashes, parent: None, tokens, salt: 255 }] = &events[..] else {
+                panic!("{} other events", events.len());
+            };
+            assert_eq!((&hashes[..], &tokens[..]), (&[u64::MAX, 2][..], &[TokenId(5), TokenId(6)][..]));
+        }
     }
 
     #[test]

@@ -194,7 +194,7 @@ pub(in crate::describe) fn read_json(
 }
 
 /// Removes a byte order mark, and replaces the `Infinity` and `NaN` that Python writes with null.
-fn standard_json(bytes: &[u8]) -> Vec<u8> {
+pub(in crate::describe) fn standard_json(bytes: &[u8]) -> Vec<u8> {
     let mut rest = bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(bytes);
     let mut json = Vec::with_capacity(rest.len());
     let (mut is_in_string, mut is_escaped) = (false, false);

@@ -3,6 +3,7 @@
 mod command_line;
 mod loading;
 mod parsing;
+mod pooling;
 #[cfg(test)]
 mod tests;
 
@@ -41,7 +42,7 @@ pub(crate) struct Machine<'a> {
 pub(crate) struct Assessment {
     /// The reason why the node will not run the model.
     pub(crate) refusal: Option<String>,
-    /// The reasons why the engine is expected to fail at its start, each with the next step.
+    /// The reasons why the engine is expected to fail at its start or to compute wrong results, each with the next step.
     pub(crate) objections: Vec<String>,
     pub(crate) notes: Vec<String>,
     pub(crate) recipe: Option<VersionRecipe>,
@@ -74,6 +75,7 @@ pub(crate) fn assess(
     if let Some(traits) = model.traits.filter(|_| config.package().is_some()) {
         loading::check(site, &adapted.spec, traits, &mut found);
     }
+    found.objections.extend(model.traits.and_then(|traits| pooling::objection(site, &adapted.spec, traits)));
     if let Some(problem) = site.facts.and_then(|facts| facts.unknown_argument(config, &command)) {
         let next = "correct the deployment, the recipe or the nodes' configuration, or use another version of the engine";
         found.objections.push(format!("{} {problem}: {next}", title(site)));

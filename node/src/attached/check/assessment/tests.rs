@@ -1,6 +1,6 @@
 //! Tests of the engine check on the shipped vLLM configuration.
 
-use helixflow_model::{CacheSplit, ModelSource};
+use helixflow_model::{CacheSplit, ModelProfile, ModelSource, ModelTask};
 
 use super::*;
 use crate::attached::dialect::flags::EngineFlags;
@@ -204,4 +204,32 @@ fn the_command_line_shows_no_credentials() {
     let expected =
         "vllm --hf-token [hidden] --api_key=[hidden] --max-num-batched-tokens 8 --hf-token --port 1";
     assert_eq!(command_line::without_secrets(words.collect()).join(" "), expected);
+}
+
+#[test]
+fn an_embedding_model_is_refused_on_an_engine_that_would_pool_it_otherwise() {
+    let names = |text: &str| text.split_whitespace().map(str::to_owned).collect::<Vec<_>>();
+    for (model_type, class, modes, modules, objections) in [
+        ("bert", "BertModel", "cls", "", ["", ""]),
+        ("bert", "BertModel", "mean", "", ["", "use cls pooling where the model needs mean"]),
+        ("bert", "BertModel", "", "", ["needs mean"; 2]),
+        ("bert", "BertModel", "max", "", ["needs max"; 2]),
+        ("bert", "BertModel", "cls mean", "", ["needs cls and mean"; 2]),
+        ("bert", "BertModel", "cls", "Dense", ["", "Dense module"]),
+        ("bert", "BertModel", "cls", "LayerNorm", ["LayerNorm module"; 2]),
+        ("modernbert", "ModernBertModel", "cls", "", ["", "use lasttoken"]),
+        ("gemma3_text", "Gemma3TextModel", "mean", "Dense Dense", ["", ""]),
+        ("qwen3", "Qwen3ForCausalLM", "lasttoken", "", ["", ""]),
+        ("qwen3", "Qwen3Model", "", "", ["", ""]),
+    ] {
+        for (engine, objection) in ["vllm", "sglang"].into_iter().zip(objections) {
+            let config = EngineConfig::known(engine).unwrap().remove(0);
+            let mut case = Case { config, answer: Err(String::new()), ..Case::new(model_type, class) };
+            (case.traits.pooling, case.traits.embedding_modules) = (names(modes), names(modules));
+            for (task, objection) in [(ModelTask::Embed, objection), (ModelTask::Rerank, "")] {
+                case.spec.profile = Some(ModelProfile { task, ..ModelProfile::default() });
+                case.check(objection, "");
+            }
+        }
+    }
 }
