@@ -99,12 +99,19 @@ $(VLLM_NEWEST)/installed:
 TRANSFORMERS := $(TOOLS)/transformers
 CLIENTS      := $(TOOLS)/clients
 NODE_CLIENTS := $(TOOLS)/node-clients
+SGLANG       := $(TOOLS)/sglang
 
 $(TRANSFORMERS)/installed: tests/scripts/transformers_requirements.txt
 $(CLIENTS)/installed: tests/scripts/client_requirements.txt
-$(TRANSFORMERS)/installed $(CLIENTS)/installed:
+$(SGLANG)/installed: tests/scripts/sglang_cpu/requirements.txt
+$(TRANSFORMERS)/installed $(CLIENTS)/installed $(SGLANG)/installed:
 	python3 -m venv --clear $(@D)
 	$(@D)/bin/pip install --quiet --disable-pip-version-check --no-compile --no-deps --only-binary :all: -r $<
+	touch $@
+
+$(SGLANG)/shimmed: $(addprefix tests/scripts/sglang_cpu/,command.py sgl_kernel.py) $(SGLANG)/installed
+	echo '#!$(@D)/bin/python' | cat - $< >$(@D)/bin/sglang
+	cp $(<D)/sgl_kernel.py $(@D)/lib/python*/site-packages
 	touch $@
 
 ENVOY_VERSION := 1.40.2

@@ -7,9 +7,11 @@
         verify-records verify-answer-cache verify-idle verify-vllm verify-page verify-clients verify-sdk chaos verify-chaos \
         verify-nftables verify-cluster-simulation verify-transformers verify-upgrade verify-studies verify-aiperf verify-usage \
         verify-systemd verify-kubernetes verify-failover verify-request-memory verify-deployments verify-containers fuzz \
-        verify-measurements verify-faults
+        verify-measurements verify-faults verify-sglang
 
 PRODUCT_TESTS := cargo test --workspace --locked --test product
+# The contract for engines, on the one that is named.
+CONTRACT = HELIXFLOW_TEST_ENGINES=$(1) $(PYTEST) -o 'pythonpath=tests/deployment tests/scripts' tests/contract
 
 verify-terraform: export HELIXFLOW_TEST_PROVIDERS := $(PROVIDERS)/plugins
 verify-terraform: deployment-tools $(PROVIDERS)/installed ## Check the Terraform modules with the clouds' providers, of which two gigabytes are installed
@@ -172,8 +174,15 @@ verify-idle: release model ## Measure an idle cluster for a minute; expect less 
 	$(PRODUCT_TESTS) an_idle_cluster_uses_no_cpu:: -- --nocapture
 
 verify-vllm: export HELIXFLOW_TEST_VLLM := $(VLLM)/bin/python
-verify-vllm: build model $(VLLM)/installed ## Serve text, tool calls, images, speech, a reranker, a group and prefill replicas with the real vLLM on the CPU, of which six gigabytes are installed
-	$(PRODUCT_TESTS) -- vllm_computes_for_nodes:: vllm_runs_on_several_nodes:: vllm_separates_prefill:: groups_start_and_fail_together:: models_are_sized_as_vllm_does:: --ignored --nocapture --test-threads 1
+verify-vllm: build model $(DEPLOYMENT)/installed $(VLLM)/installed ## Serve text, tool calls, images, speech, a reranker, a group and prefill replicas with the real vLLM on the CPU, of which six gigabytes are installed
+	$(call CONTRACT,vllm)
+	$(PRODUCT_TESTS) -- vllm_embeds vllm_computes_for_nodes:: vllm_runs_on_several_nodes:: vllm_separates_prefill:: groups_start_and_fail_together:: models_are_sized_as_vllm_does:: --ignored --nocapture --test-threads 1
+
+verify-sglang: export SGLANG_HOST_IP := 127.0.0.1
+verify-sglang: export PYTHONDONTWRITEBYTECODE :=
+verify-sglang: build model $(VENV)/installed $(DEPLOYMENT)/installed $(SGLANG)/shimmed ## Serve text, tool calls, adapters, embeddings and a group with the real SGLang on the CPU, of which seven gigabytes are installed
+	PATH="$(SGLANG)/bin:$$PATH" $(call CONTRACT,sglang)
+	PATH="$(SGLANG)/bin:$$PATH" $(PRODUCT_TESTS) -- sglang_embeds sglang_computes_for_nodes:: --ignored --nocapture --test-threads 1
 
 # A chat with a continued stream, a tool loop, KV events, and the refusals.
 ON_EACH_VLLM := vllm_serves_a_repository vllm_renders_chats_itself vllm_completes_tool_loops vllm_has_the_cached_tokens vllm_is_asked_before_a_download::

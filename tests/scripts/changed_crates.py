@@ -15,7 +15,14 @@ ROOT = Path(__file__).resolve().parents[2]
 # A change to one of these files can affect every crate.
 GLOBAL_FILES = {"Cargo.toml", "Cargo.lock", "rust-toolchain.toml", ".cargo/config.toml"}
 # No quick test reads these parts of the crate `tests`, whose unit tests need a build of the whole product.
-UNREAD_FOLDERS = ("tests/deployment/", "tests/make/", "tests/scripts/", "tests/sdk/", "tests/tooling/")
+UNREAD_FOLDERS = (
+    "tests/contract/",
+    "tests/deployment/",
+    "tests/make/",
+    "tests/scripts/",
+    "tests/sdk/",
+    "tests/tooling/",
+)
 BINARY = "helixflow"
 # The tests of the source tree, and the two packages that keep the features of the whole workspace.
 ALWAYS = {"helixflow-tidy", "helixflow-features", BINARY}

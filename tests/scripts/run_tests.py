@@ -85,6 +85,7 @@ def start_deployment(arguments: list[str]) -> subprocess.Popen[bytes]:
         "pythonpath=tests/deployment tests/scripts",
         f"--rootdir={ROOT}",
         "tests/tooling",
+        "tests/contract",
         "tests/deployment",
     ]
     with PYTEST_LOG.open("wb") as log:

@@ -1,5 +1,7 @@
 """An engine for tests that answers as vLLM or SGLang does: OpenAI's completions with token ids, in streams.
 
+It passes the same contract as they do, in tests/contract, and needs the same flags and variables for each feature.
+
 Like a real engine under load, it does not repeat its tokens in another process, unless FOLDER has the file
 `deterministic`. It obeys a logit bias of 100 or -100, and a schema with a constant. In FOLDER, a file with the name of
 a fault orders it: the first engine that comes to the place of the fault removes the file and has the fault. The files
@@ -31,8 +33,10 @@ the text in its file. With the argument `auto`, the file `fitted` has the contex
 Usage: PORT FOLDER [SEQUENCES [vllm|sglang [ARGUMENT...]]]
 """
 
+import collections
 import contextlib
 import fcntl
+import itertools
 import json
 import os
 import random
@@ -48,11 +52,22 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any, NoReturn
 
+from stand_in_cache import PrefixCache, Publisher, block_keys
+
+
+def flag(name: str, default: str = "") -> str:
+    """Returns the last value of a flag."""
+    words = [word for one in sys.argv for word in (one.split("=", 1) if one.startswith("--") else [one])]
+    return dict(itertools.pairwise(words)).get(name, default)
+
+
 PORT, FOLDER = int(sys.argv[1]), Path(sys.argv[2])
 SEQUENCES = sys.argv[3] if sys.argv[3:] else "1"
 IS_SGLANG = sys.argv[4:5] == ["sglang"]
-# What SGLang's KV cache holds, which is less than the model's context.
-SGLANG_TOKENS = 64
+NODES, DATA = int(flag("--nnodes", "1")), int(flag("--data-parallel-size", "1"))
+# The size of SGLang's KV cache, which is less than the model's context, and its longest prompt.
+SGLANG_TOKENS = int(os.environ.get("KV_TOKENS", "70"))
+SGLANG_PROMPT = SGLANG_TOKENS - 6
 # The length of every chat, and the most tokens that its answer may be allowed.
 CHAT_TOKENS, CHAT_ROOM = 77, 500
 # Tokens before a fault in the middle of an answer.
@@ -72,6 +87,8 @@ LOAD, UNLOAD = (f"{'' if IS_SGLANG else '/v1'}/{verb}_lora_adapter" for verb in 
 adapters, cached_adapters = dict[str, str](), dict[tuple[str, str], str]()
 # The lock of a long prefill, and the time at which that began.
 batch, prefill_began = threading.Lock(), list[float]()
+# The prefix cache of each data-parallel rank with its running requests by priority, and their lock.
+ranks, ranks_lock = list[tuple[PrefixCache, collections.Counter[int]]](), threading.Lock()
 # A token's id, kind and text.
 Step = tuple[int, str, str]
 
@@ -175,12 +192,14 @@ def token(seed: int, position: int) -> int:
     return LETTER_A + (mixed >> 8) % 26
 
 
-def logprobs(chosen: int, count: int) -> dict[str, Any]:
+def logprobs(chosen: int, request: dict[str, Any]) -> dict[str, Any]:
     """Returns the chosen token and the letters after it. SGLang ignores `return_tokens_as_token_ids`."""
+    is_scaled = IS_SGLANG and "SGLANG_RETURN_ORIGINAL_LOGPROB" not in os.environ
+    count, scale = request["logprobs"], (request["temperature"] or 1) if is_scaled else 1
     tokens = [LETTER_A + (chosen - LETTER_A + rank) % 26 for rank in range(max(count, 1))]
     names = [chr(one - FIRST_BYTE) if IS_SGLANG else f"token_id:{one}" for one in tokens]
-    top = {name: -1.0 - rank for rank, name in enumerate(names)}
-    return {"tokens": names[:1], "token_logprobs": [-1.0], "top_logprobs": [top]}
+    top = {name: (-1.0 - rank) / scale for rank, name in enumerate(names)}
+    return {"tokens": names[:1], "token_logprobs": [-1.0 / scale], "top_logprobs": [top]}
 
 
 def refusal(request: dict[str, Any]) -> str | None:
@@ -188,11 +207,31 @@ def refusal(request: dict[str, Any]) -> str | None:
     limited = "repetition_penalty" if IS_SGLANG else "temperature"
     if request[limited] > 2:
         return f"{limited} must be in [0, 2], got {request[limited]}."
+    if IS_SGLANG and not any(request["prompt"]):
+        return "Prompt cannot be empty"
+    if IS_SGLANG and ":" in request["model"] and request["model"] not in adapters:
+        return "the adapter has not been loaded"
     if "logit_bias" in request and (FOLDER / "speculative").exists():
         return "logit_bias is not supported with speculative decoding."
-    if IS_SGLANG and len(request["prompt"]) + request["max_tokens"] > SGLANG_TOKENS:
+    prompt, limit = len(request["prompt"]), str(SGLANG_TOKENS) if IS_SGLANG else flag("--max-model-len")
+    if (limit.isdigit() and prompt + request["max_tokens"] > int(limit)) or (IS_SGLANG and prompt > SGLANG_PROMPT):
         return "Requested token count exceeds the model's maximum context length."
     return None
+
+
+def add_rank(rank: int) -> None:
+    # The events of a rank on another machine do not reach the head's loopback address.
+    events = flag("--kv-events-config") if rank * NODES < DATA else ""
+    blocks = int(flag("--num-gpu-blocks-override", "65536")), int(flag("--block-size", "16"))
+    size, block = (SGLANG_TOKENS, 1) if IS_SGLANG else blocks
+    cache = PrefixCache(size, block, Publisher(events, rank) if events else None, IS_SGLANG)
+    ranks.append((cache, collections.Counter()))
+
+
+def metrics() -> str:
+    growth = sum(time.time() - began for began in prefill_began) / 1000
+    with ranks_lock:
+        return "".join(cache.metrics(running, 0, rank, growth) for rank, (cache, running) in enumerate(ranks))
 
 
 def die(cause: str) -> NoReturn:
@@ -215,6 +254,13 @@ class Handler(BaseHTTPRequestHandler):
         self.end_headers()
         self.wfile.write(data)
 
+    def refuse(self, message: str) -> None:
+        error = {"message": message, "code": 400}
+        self.answer(400, error if IS_SGLANG else {"error": error})
+
+    def data_rank(self) -> int:
+        return int(self.headers.get("X-data-parallel-rank", "0"))
+
     def parse_request(self) -> bool:
         is_valid = super().parse_request()
         if asleep.is_set() and self.path != WAKE:
@@ -229,6 +275,8 @@ class Handler(BaseHTTPRequestHandler):
             return self.answer(500, {"error": "CUDA out of memory"})
         if self.path == SLEEP:
             asleep.set()
+            for cache, _ in ranks:
+                cache.clear()
             time.sleep(0.5)
             while gpu_locks and "--enable-sleep-mode" in sys.argv:
                 os.close(gpu_locks.pop())
@@ -242,43 +290,56 @@ class Handler(BaseHTTPRequestHandler):
             return self.answer(404, {})
         model, note = f"served:{lora_name}" if IS_SGLANG else lora_name, FOLDER / f"lora-{os.getpid()}-{lora_name}"
         if (model in adapters) == (self.path == LOAD):
-            return self.answer(400, {"error": {"message": "the adapter is in that state already"}})
+            return self.refuse("the adapter is in that state already")
         if self.path == UNLOAD:
             del adapters[model]
             note.unlink()
-        elif answer := json.loads(Path(lora_path, "adapter_config.json").read_text()).get("answer"):
-            time.sleep(0.02)
-            adapters[model] = cached_adapters.setdefault((lora_name, lora_path), answer)
-            note.touch()
-        else:
-            return self.answer(500, {"error": {"message": "the adapter has unexpected target modules"}})
+            return self.answer(200, "Success")
+        config = json.loads(Path(lora_path, "adapter_config.json").read_text())
+        message, modules = f"the adapter in {lora_path} has unexpected target modules", config["target_modules"]
+        if IS_SGLANG and ("answer" not in config or ("q_proj" in modules and "v_proj" not in modules)):
+            others = {name: path for name, path in cached_adapters if f"served:{name}" in adapters}
+            return self.answer(400, {"success": False, "error_message": message, "loaded_adapters": others})
+        if "answer" not in config:
+            return self.answer(500, {"error": {"message": message}})
+        time.sleep(0.02)
+        adapters[model] = cached_adapters.setdefault((lora_name, lora_path), config["answer"])
+        note.touch()
         self.answer(200, "Success")
 
-    def is_authorized(self) -> bool:
-        key = setting("key", os.environ.get("VLLM_API_KEY", ""))
-        return not key or not self.path.startswith("/v1") or self.headers["Authorization"] == f"Bearer {key}"
+    def denial(self) -> int | None:
+        """Returns the status for a request without the key of its route."""
+        key = setting("key", flag("--api-key") if IS_SGLANG else os.environ.get("VLLM_API_KEY", ""))
+        is_open = self.path in ("/health", "/metrics") if IS_SGLANG else not self.path.startswith("/v1")
+        if IS_SGLANG and self.path in (SLEEP, WAKE, LOAD, UNLOAD):
+            key = flag("--admin-api-key", os.environ.get("SGLANG_ADMIN_API_KEY", ""))
+            if not key:
+                return 403
+        return None if is_open or not key or self.headers["Authorization"] == f"Bearer {key}" else 401
 
     def do_GET(self) -> None:
-        if not self.is_authorized():
-            return self.answer(401, {"error": "Unauthorized"})
+        if status := self.denial():
+            return self.answer(status, {"error": "Unauthorized"})
         # Healthy, whatever happens: /health proves nothing.
         known: dict[str, Any] = {
             "/health": {},
-            "/metrics": f"vllm:kv_cache_usage_perc {sum(time.time() - began for began in prefill_began) / 1000}\n",
             "/v1/models": {"data": [{"id": setting("model", "served")}]},
         }
+        if not IS_SGLANG or "--enable-metrics" in sys.argv:
+            known["/metrics"] = metrics()
         if "auto" in sys.argv:
             known["/v1/models"]["data"][0]["max_model_len"] = int(setting("fitted", "1048576"))
         if IS_SGLANG:
-            known["/server_info"] = {"version": "stand-in", "max_req_len": SGLANG_TOKENS}
+            limits = {"max_req_len": SGLANG_TOKENS, "max_req_input_len": SGLANG_PROMPT, "page_size": 1}
+            known["/server_info"] = {"version": "stand-in", "max_total_num_tokens": SGLANG_TOKENS, **limits}
         else:
             known["/version"] = {"version": "stand-in"}
         self.answer(200 if self.path in known else 404, known.get(self.path, {}))
 
     def do_POST(self) -> None:
         body = self.rfile.read(int(self.headers["Content-Length"]))
-        if not self.is_authorized():
-            return self.answer(401, {"error": "Unauthorized"})
+        if status := self.denial():
+            return self.answer(status, {"error": "Unauthorized"})
         if self.path in (SLEEP, WAKE):
             return self.switch_sleep()
         if self.path == "/v1/audio/transcriptions":
@@ -298,8 +359,10 @@ class Handler(BaseHTTPRequestHandler):
         if self.path != "/v1/completions" or not has_model or has_fault("not-found"):
             return self.answer(404, {"error": {"message": "no such model"}})
         if message := refusal(request):
-            error = {"message": message, "code": 400}
-            return self.answer(400, error if IS_SGLANG else {"error": error})
+            return self.refuse(message)
+        if IS_SGLANG and request["ignore_eos"] and len(request["prompt"]) + request["max_tokens"] > SGLANG_TOKENS - 3:
+            # SGLang never schedules such a request.
+            time.sleep(600)
         (FOLDER / f"salt-{request['max_tokens']}-{request.get('cache_salt')}").touch()
         if has_fault("unauthorized"):
             return self.answer(401, {"error": "Unauthorized"})
@@ -312,8 +375,22 @@ class Handler(BaseHTTPRequestHandler):
         self.complete(request)
 
     def complete(self, request: dict[str, Any]) -> None:
+        (cache, running), priority = ranks[self.data_rank()], request.get("priority", 0)
+        prompt, salt = request["prompt"], request.get("cache_salt", "")
+        keys, usage = block_keys(prompt, cache.block, salt), dict[str, Any](prompt_tokens=len(prompt))
         with self.events():
-            self.stream(request)
+            with ranks_lock:
+                hits = min(cache.acquire(keys, prompt, salt), (len(prompt) - 1) // cache.block)
+                running[priority] += 1
+            try:
+                self.stream(request)
+            finally:
+                with ranks_lock:
+                    cache.release(keys)
+                    running[priority] -= 1
+            if ("--enable-cache-report" if IS_SGLANG else "--enable-prompt-tokens-details") in sys.argv:
+                usage["prompt_tokens_details"] = {"cached_tokens": hits * cache.block}
+            self.send(json.dumps({"choices": [], "usage": usage}))
 
     @contextlib.contextmanager
     def events(self) -> Iterator[None]:
@@ -329,7 +406,7 @@ class Handler(BaseHTTPRequestHandler):
         (FOLDER / "last-chat").write_text(json.dumps({**request, "arguments": sys.argv[3:]}))
         messages = json.dumps(request["messages"])
         if "overflow" in messages or request.get("max_tokens", 0) > CHAT_ROOM:
-            return self.answer(400, {"error": {"message": "This model's maximum context length is 1024 tokens."}})
+            return self.refuse("This model's maximum context length is 1024 tokens.")
         chooses_tool = request.get("tools") and request.get("tool_choice", "auto") == "auto"
         if chooses_tool and not IS_SGLANG and "--tool-call-parser" not in sys.argv:
             return self.answer(400, {"error": {"message": '"auto" tool choice requires --tool-call-parser to be set'}})
@@ -386,7 +463,7 @@ class Handler(BaseHTTPRequestHandler):
     def stream(self, request: dict[str, Any]) -> None:
         (FOLDER / "last-request").write_text(json.dumps(request))
         if request.get("echo"):
-            entries = [logprobs(one, request["logprobs"]) for one in [*request["prompt"], LETTER_A]]
+            entries = [logprobs(one, request) for one in [*request["prompt"], LETTER_A]]
             lists = {key: [entry[key][0] for entry in entries] for key in entries[0]}
             lists["token_logprobs"][0] = lists["top_logprobs"][0] = None
             echo = {"text": "?", "token_ids": [LETTER_A], "logprobs": lists, "finish_reason": "length"}
@@ -422,11 +499,14 @@ class Handler(BaseHTTPRequestHandler):
             time.sleep(0.03 if slow.is_set() else 0.005)
             end = "length" if position + 1 == request["max_tokens"] else None
             chosen = biased(token(seed, position), request)
+            if chosen in request.get("stop_token_ids", []):
+                end = "stop"
             choice = {"index": 0, "text": "?", "token_ids": [chosen], "finish_reason": end}
             if "logprobs" in request:
-                choice["logprobs"] = logprobs(chosen, request["logprobs"])
+                choice["logprobs"] = logprobs(chosen, request)
             self.send(json.dumps({"choices": [choice]}))
-        self.send(json.dumps({"choices": [], "usage": {"prompt_tokens": len(request["prompt"])}}))
+            if end:
+                break
 
 
 def lock_gpus() -> list[str]:
@@ -476,6 +556,8 @@ def main(handler: type[Handler] = Handler) -> None:
         time.sleep(600)
     if has_fault("port-taken"):
         _taken = socket.create_server(("127.0.0.1", PORT))
+    for rank in range(DATA):
+        add_rank(rank)
     ThreadingHTTPServer(("127.0.0.1", PORT), handler).serve_forever()
 
 

@@ -19,14 +19,9 @@ import time
 from typing import Any
 
 import stand_in_engine as engine
-from stand_in_engine import FOLDER
+from stand_in_engine import DATA, FOLDER, NODES, flag
 
-
-def flag(name: str, default: str) -> str:
-    return sys.argv[sys.argv.index(name) + 1] if name in sys.argv else default
-
-
-NODES, RANK, DATA = int(flag("--nnodes", "1")), int(flag("--node-rank", "0")), int(flag("--data-parallel-size", "1"))
+RANK = int(flag("--node-rank", "0"))
 HEAD = flag("--master-addr", "127.0.0.1"), int(flag("--master-port", "0"))
 # Later than the last event of a health probe.
 HELD_EVENT = 10
@@ -42,9 +37,6 @@ class RankHandler(engine.Handler):
 
     def is_held(self) -> bool:
         return self.events_sent == HELD_EVENT and (FOLDER / "hold-ranks").exists()
-
-    def data_rank(self) -> int:
-        return int(self.headers.get("X-data-parallel-rank", "0"))
 
     def stream(self, request: dict[str, Any]) -> None:
         with open(FOLDER / "requests", "a") as notes:

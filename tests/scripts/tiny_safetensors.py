@@ -1,6 +1,7 @@
 """The tiny model of the tests as a folder in the form that transformers saves."""
 
 import json
+import random
 import struct
 from pathlib import Path
 from typing import Any
@@ -54,12 +55,11 @@ def tokenizer() -> dict[str, Any]:
     }
 
 
-def weights() -> bytes:
+def safetensors(weights: dict[str, tuple[list[int], list[float]]]) -> bytes:
     entries, data = {}, b""
-    for name, values in tensors().items():
-        shape = [WIDTH] if len(values) == WIDTH else [len(values) // WIDTH, WIDTH]
+    for name, (shape, values) in weights.items():
         offsets = [len(data), len(data) + 4 * len(values)]
-        entries[f"{NAMES[name]}.weight"] = {"dtype": "F32", "shape": shape, "data_offsets": offsets}
+        entries[f"{name}.weight"] = {"dtype": "F32", "shape": shape, "data_offsets": offsets}
         data += struct.pack(f"<{len(values)}f", *values)
     header = json.dumps({"__metadata__": {"format": "pt"}, **entries}).encode()
     header += b" " * (-len(header) % 8)
@@ -69,8 +69,26 @@ def weights() -> bytes:
 def write_tiny_folder(folder: Path) -> Path:
     """Writes the model in F32, the same bytes each time."""
     folder.mkdir()
-    (folder / "model.safetensors").write_bytes(weights())
+    weights = {
+        NAMES[name]: ([WIDTH] if len(values) == WIDTH else [len(values) // WIDTH, WIDTH], values)
+        for name, values in tensors().items()
+    }
+    (folder / "model.safetensors").write_bytes(safetensors(weights))
     special = {"bos_token": "<s>", "eos_token": "</s>", "unk_token": "<unk>"}
     for name, content in {"config": CONFIG, "tokenizer": tokenizer(), "tokenizer_config": special}.items():
         (folder / f"{name}.json").write_text(json.dumps(content), encoding="utf-8")
+    return folder
+
+
+def write_tiny_adapter(folder: Path, module: str, answer: str) -> Path:
+    """Writes a LoRA adapter for one module of the model. `answer` is what the stand-in engine says with it."""
+    folder.mkdir()
+    config = {"peft_type": "LORA", "r": 8, "lora_alpha": 64, "target_modules": [module], "answer": answer}
+    (folder / "adapter_config.json").write_text(json.dumps(config), encoding="utf-8")
+    generator, prefix = random.Random(0), f"base_model.model.model.layers.0.self_attn.{module}"
+    weights = {
+        f"{prefix}.lora_{side}": (shape, [generator.uniform(-1, 1) for _ in range(8 * WIDTH)])
+        for side, shape in (("A", [8, WIDTH]), ("B", [WIDTH, 8]))
+    }
+    (folder / "adapter_model.safetensors").write_bytes(safetensors(weights))
     return folder

@@ -7,7 +7,6 @@ The engines are the stand-ins, whose answers show a wrong adapter or a misused K
 
 import itertools
 import json
-import struct
 import sys
 import threading
 from collections import Counter
@@ -18,7 +17,8 @@ from pathlib import Path
 
 from machines import CommandError, Machine, Machines
 from processes import wait_until
-from tiny_model import WIDTH, write_tiny_model
+from tiny_model import write_tiny_model
+from tiny_safetensors import write_tiny_adapter
 from verification import Report
 from verify_upgrade import REQUESTS_PER_STEP, SHOWN_FAILURES, verify_upgrade
 
@@ -56,20 +56,6 @@ def node_tables(folder: Path) -> str:
     return tables
 
 
-def write_adapter(folder: Path) -> Path:
-    folder.mkdir()
-    config = {"peft_type": "LORA", "r": 8, "lora_alpha": 8, "target_modules": ["q_proj"], "answer": ADAPTER_ANSWER}
-    (folder / "adapter_config.json").write_text(json.dumps(config), encoding="utf-8")
-    size, prefix = 4 * 8 * WIDTH, "base_model.model.model.layers.0.self_attn.q_proj"
-    tensors = {
-        f"{prefix}.lora_A.weight": {"dtype": "F32", "shape": [8, WIDTH], "data_offsets": [0, size]},
-        f"{prefix}.lora_B.weight": {"dtype": "F32", "shape": [WIDTH, 8], "data_offsets": [size, 2 * size]},
-    }
-    header = json.dumps(tensors).encode()
-    (folder / "adapter_model.safetensors").write_bytes(struct.pack("<Q", len(header)) + header + bytes(2 * size))
-    return folder
-
-
 class Upgrade:
     """The cluster, and one client for each feature."""
 
@@ -80,7 +66,10 @@ class Upgrade:
             "group": model | {"engine": "group", "nodes": 2, "tensor_parallel_size": 2, "pipeline_parallel_size": 1},
             "split": model | {"engine": "split", "prefill": {"replicas": 2, "min_tokens": PREFILL_TOKENS}},
             "base": model | {"engine": "base", "lora": {"max_rank": 8}},
-            "adapter": {"model": str(write_adapter(cluster.folder / "adapter")), "base": "base"},
+            "adapter": {
+                "model": str(write_tiny_adapter(cluster.folder / "adapter", "q_proj", ADAPTER_ANSWER)),
+                "base": "base",
+            },
         }
         self.file = cluster.folder / "deployments.json"
         self.file.write_text(json.dumps({"deployments": deployments}), encoding="utf-8")

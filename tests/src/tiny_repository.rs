@@ -26,17 +26,18 @@ pub fn tiny_repository_with_experts() -> BTreeMap<String, Vec<u8>> {
 /// Returns the files of a LoRA adapter of rank 8 for the first layer of a Llama model, with further keys in its configuration.
 #[must_use]
 pub fn tiny_adapter(hidden: usize, seed: u32, keys: &Value) -> BTreeMap<String, Vec<u8>> {
-    let modules = ["q_proj", "o_proj"];
-    let mut config = json!({ "peft_type": "LORA", "r": 8, "lora_alpha": 256, "target_modules": modules });
+    let mut config =
+        json!({ "peft_type": "LORA", "r": 8, "lora_alpha": 256, "target_modules": ["q_proj", "o_proj"] });
     keys.as_object().into_iter().flatten().for_each(|(key, value)| config[key] = value.clone());
-    let tensors = modules.map(|module| {
+    let modules = config["target_modules"].as_array().into_iter().flatten().filter_map(Value::as_str);
+    let tensors = modules.flat_map(|module| {
         [("A", vec![8, hidden]), ("B", vec![hidden, 8])].map(|(side, shape)| {
             (format!("base_model.model.model.layers.0.self_attn.{module}.lora_{side}.weight"), shape)
         })
     });
     let files = [
         ("adapter_config.json", config.to_string().into_bytes()),
-        ("adapter_model.safetensors", safetensors(&tensors.concat(), seed)),
+        ("adapter_model.safetensors", safetensors(&tensors.collect::<Vec<_>>(), seed)),
     ];
     files.map(|(path, content)| (path.to_owned(), content)).into()
 }

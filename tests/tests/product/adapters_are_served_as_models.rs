@@ -111,9 +111,11 @@ fn an_adapter_is_checked_first_loaded_on_demand_and_fails_alone() -> Result<()> 
         for _ in 0..8 {
             let error = fleet.ask(&broken).unwrap_err().to_string();
             assert!(error.contains(" 400 ") && error.contains("unexpected target modules"), "{error}");
+            assert!(!error.contains("loaded_adapters") && !error.contains("node-1/"), "{error}");
         }
         for answer in ["old", "new"] {
-            let path = write_adapter(&fleet.folder.path().join(&own), 256, 0, &json!({ "answer": answer }))?;
+            let keys = json!({ "answer": answer, "target_modules": ["o_proj"] });
+            let path = write_adapter(&fleet.folder.path().join(&own), 256, 0, &keys)?;
             stdout_of(fleet.cluster.run(&["model", "add", &path, "--name", &own, "--base", base])?)?;
             assert_eq!(fleet.ask(&own)?, answer);
         }

@@ -89,7 +89,8 @@ impl Fleet {
     /// Sends a completion request with these further fields. Returns the HTTP status and the answer.
     fn complete(&self, mut request: Value) -> Result<(u16, Value)> {
         let address = self.cluster.process("coordinator-1")?.api.context("an HTTP interface")?;
-        (request["model"], request["prompt"]) = (json!(self.model), json!("a"));
+        request["model"] = json!(self.model);
+        request["prompt"] = request.get("prompt").cloned().unwrap_or_else(|| json!("a"));
         let (status, answer) = http::post_json(&address, "/v1/completions", &request.to_string())?;
         Ok((status, serde_json::from_str(&answer)?))
     }
@@ -245,10 +246,20 @@ async fn requests_stay_within_what_vllm_and_sglang_accept() -> Result<()> {
     for (imitated, limited) in [("vllm", "temperature"), ("sglang", "repetition_penalty")] {
         let fleet = Fleet::start_with(imitated, &[]).await?;
         // More tokens than the KV cache of the stand-in for SGLang holds.
-        let (status, answer) = fleet.complete(json!({ "max_tokens": 70, "logprobs": 3 }))?;
+        let (status, answer) =
+            fleet.complete(json!({ "max_tokens": 70, "ignore_eos": true, "logprobs": 3 }))?;
         assert_eq!(status, 200, "{imitated}: {answer}");
         let alternatives = answer["choices"][0]["logprobs"]["top_logprobs"][0].as_object();
         assert_eq!(alternatives.map(serde_json::Map::len), Some(3), "{imitated}: {answer}");
+
+        // Its longest prompt has 64 tokens.
+        for length in [64, 65] {
+            let (_, answer) = fleet.complete(json!({ "prompt": vec![7; length] }))?;
+            let expected = (imitated == "sglang" && length > 64).then_some("PROMPT_TOO_LONG");
+            assert_eq!(answer["error"]["code"].as_str(), expected, "{answer}");
+        }
+        let (_, answer) = fleet.complete(json!({ "temperature": 0.5, "logprobs": 1 }))?;
+        assert_eq!(answer["choices"][0]["logprobs"]["token_logprobs"][0], -1.0, "{answer}");
 
         let sampling = json!({
             "presence_penalty": 1.5, "frequency_penalty": -0.5, "logit_bias": { "7": 2.0 }, "stop_token_ids": [9], "ignore_eos": true,

@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 const LEAST_SIMILARITY: f64 = 0.9999;
 
 /// Returns texts in many scripts and of many lengths, a long one among them.
-fn texts() -> Vec<String> {
+pub(crate) fn texts() -> Vec<String> {
     let short = [
         "The ferry leaves at dawn.",
         "A boat departs early in the morning.",
@@ -45,7 +45,7 @@ fn vectors(value: &Value) -> Result<Vec<Vec<f32>>> {
     serde_json::from_value(value.clone()).context("reading vectors")
 }
 
-fn similarity(one: &[f32], other: &[f32]) -> f64 {
+pub(crate) fn similarity(one: &[f32], other: &[f32]) -> f64 {
     let products = |one: &[f32], other: &[f32]| -> Vec<f64> {
         one.iter().zip(other).map(|(a, b)| f64::from(*a) * f64::from(*b)).collect()
     };

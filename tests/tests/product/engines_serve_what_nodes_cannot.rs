@@ -65,6 +65,10 @@ struct Fleet(TestCluster, TempDir);
 
 impl Fleet {
     fn start(nodes: &str, models: &[&str]) -> Result<Self> {
+        Self::start_as("vllm", nodes, models)
+    }
+
+    fn start_as(dialect: &str, nodes: &str, models: &[&str]) -> Result<Self> {
         let folder = tempfile::tempdir()?;
         fs::write(folder.path().join("script"), json!({ "harbour": ANSWER }).to_string())?;
         let command = json!([
@@ -73,9 +77,9 @@ impl Fleet {
             "{port}",
             folder.path(),
             "1",
-            "vllm"
+            dialect
         ]);
-        let engine = json!({ "name": "scripted", "dialect": "vllm", "command": command, "tool_call_parsers": { "llama": "own" } });
+        let engine = json!({ "name": "scripted", "dialect": dialect, "command": command, "tool_call_parsers": { "llama": "own" } });
         let file = folder.path().join("engine.toml");
         fs::write(&file, toml::to_string(&json!({ "engines": [engine] }))?)?;
         let models: Vec<String> =
@@ -362,4 +366,14 @@ fn images_audio_and_documents_reach_their_engines_within_limits() -> Result<()> 
     check_audio_and_scores(&fleet)?;
     check_limits(&fleet)?;
     check_downloads(&fleet)
+}
+
+#[test]
+fn a_chat_that_could_hang_sglang_is_refused() -> Result<()> {
+    let (fleet, path) = (Fleet::start_as("sglang", "1", &["unknown"])?, "/v1/chat/completions");
+    let mut request = json!({ "model": "unknown", "messages": [{ "role": "user", "content": "harbour" }], "max_tokens": 100 });
+    let (status, answer) = fleet.post(path, &request)?;
+    assert_eq!(status, 200, "{answer}");
+    request["ignore_eos"] = json!(true);
+    fleet.check_refusal(path, &request, "leave out ignore_eos")
 }

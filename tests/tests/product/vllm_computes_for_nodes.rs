@@ -36,7 +36,7 @@ const VISION_MODEL: &str = "HuggingFaceTB/SmolVLM-256M-Instruct";
 const SPEECH_MODEL: &str = "openai/whisper-tiny";
 const RERANKER: &str = "cross-encoder/ms-marco-MiniLM-L6-v2";
 /// Repeated, it fills several blocks of the prefix cache.
-const LONG_TEXT: &str = "The tide is low. ";
+pub(crate) const LONG_TEXT: &str = "The tide is low. ";
 /// PNG files of 4 x 4 pixels in one colour.
 const RED: &str =
     "iVBORw0KGgoAAAANSUhEUgAAAAQAAAAECAIAAAAmkwkpAAAAEElEQVR4nGP4z8AARwzEcQCukw/x0F8jngAAAABJRU5ErkJggg==";
@@ -87,13 +87,13 @@ pub(crate) fn run_script(name: &str, arguments: &[&str]) -> Result<String> {
     stdout_of(Command::new(path("HELIXFLOW_TEST_VLLM")?).arg(script).args(arguments).output()?)
 }
 
-fn post(cluster: &TestCluster, path: &str, request: &Value) -> Result<Value> {
+pub(crate) fn post(cluster: &TestCluster, path: &str, request: &Value) -> Result<Value> {
     let address = cluster.process("coordinator-1")?.api.context("an HTTP interface")?;
     Ok(serde_json::from_str(&http::post_json(&address, path, &request.to_string())?.1)?)
 }
 
 /// Only a tenant's own earlier request fills the cache for it. Of three requests, two reach the same replica.
-fn tenants_share_no_cached_tokens(cluster: &TestCluster, mut request: Value) -> Result<()> {
+pub(crate) fn tenants_share_no_cached_tokens(cluster: &TestCluster, mut request: Value) -> Result<()> {
     request["max_tokens"] = json!(1);
     let cached = |key: &str| {
         let answer = call(cluster, "coordinator-1", key, "POST /v1/chat/completions", &request)?;
@@ -112,7 +112,7 @@ fn tenants_share_no_cached_tokens(cluster: &TestCluster, mut request: Value) -> 
     Ok(())
 }
 
-fn question(text: &str) -> Value {
+pub(crate) fn question(text: &str) -> Value {
     json!({ "model": REPOSITORY, "messages": [{ "role": "user", "content": text }], "temperature": 0 })
 }
 
