@@ -183,9 +183,7 @@ impl<'a> Planner<'a> {
             let mut old =
                 self.candidates(demands, true, |other| other.key.id == own.key.id && other.key != own.key);
             // Beside a paused canary, an interrupted one must not become the only old version.
-            let is_paused =
-                self.state.deployments().get(&own.key.id).is_some_and(|known| known.paused_at().is_some());
-            if is_paused && old.iter().any(|victim| victim.tier.1 != ReplicaLoss::Share) {
+            if self.has_interrupted_canary(demands, own) {
                 old.pop_if(|last| last.tier == (1, ReplicaLoss::Share));
             }
             let spared =
@@ -213,6 +211,14 @@ impl<'a> Planner<'a> {
             candidates.sort_by_key(|victim| victim.tier);
         }
         Victims { candidates, limit: 0, reason: MoveReason::Preempted, awaits_weights: false }
+    }
+
+    /// Returns whether a paused rollout has replicas of a third version. Those on a draining node are no victims, but still serve.
+    fn has_interrupted_canary(&self, demands: &[Demand<'a>], own: &Demand<'a>) -> bool {
+        let paused = self.state.deployments().get(&own.key.id).filter(|known| known.paused_at().is_some());
+        let Some(stable) = paused.and_then(|known| known.previous.as_ref()) else { return false };
+        let mut old = demands.iter().filter(|other| other.key.id == own.key.id && other.key != own.key);
+        old.any(|other| other.key.version != stable.version && other.replicas().next().is_some())
     }
 
     /// Adds the paused canary of each model that loses its last ready stable replica, since the canary would get all requests.

@@ -532,6 +532,24 @@ fn any_sequence_of_commands_and_demand_keeps_the_promises() {
 }
 
 #[test]
+fn an_interrupted_canary_on_a_draining_node_does_not_outlast_the_stable_version() {
+    let apply = |version, canary_percent| {
+        let strategy = RolloutStrategy { canary_percent, ..RolloutStrategy::default() };
+        Action::Apply { version: Some(version), size: None, strategy, priority: 0 }
+    };
+    let steps = [
+        (apply("a", None), "x", 1),
+        (apply("wide", None), "y", 1),
+        (apply("b", Some(10)), "x", 1),
+        (apply("wide", None), "y", 5),
+        (Action::Drain(1, true), "x", 8),
+        (Action::Load(1), "x", 1),
+        (apply("split", Some(10)), "x", 2),
+    ];
+    assert_eq!(run(&steps), Ok(()));
+}
+
+#[test]
 #[ignore = "takes minutes: make verify-deployments"]
 fn ten_thousand_sequences_keep_the_promises() {
     std::thread::scope(|scope| {
