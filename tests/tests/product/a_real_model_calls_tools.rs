@@ -3,7 +3,7 @@
 use std::process::Command;
 
 use anyhow::{Context, Result};
-use helixflow_tests::cluster::TestCluster;
+use helixflow_tests::cluster::{TIMEOUT, TestCluster};
 use helixflow_tests::program::stdout_of;
 use helixflow_tests::{http, python, workspace_root};
 use serde_json::{Value, json};
@@ -66,8 +66,9 @@ pub(crate) fn weather_calls(
         "model": MODEL, "messages": [{ "role": "user", "content": format!("What is the weather in {places}?") }],
         "tools": [{ "type": "function", "function": function }], "tool_choice": choice, "temperature": 0, "max_tokens": 100,
     });
-    let answer: Value =
-        serde_json::from_str(&http::post_json(&address, "/v1/chat/completions", &request.to_string())?.1)?;
+    let answer: Value = serde_json::from_str(
+        &http::post_json_within(TIMEOUT, &address, "/v1/chat/completions", &request.to_string())?.1,
+    )?;
     let calls =
         answer["choices"][0]["message"]["tool_calls"].as_array().with_context(|| answer.to_string())?;
     Ok(calls.iter().map(|call| call["function"]["arguments"].clone()).collect())

@@ -62,10 +62,12 @@ impl Session {
 }
 
 /// Fills the cache of a cluster's only replica, which holds about four sessions. For each turn, the node must predict the engine's
-/// cached tokens exactly, and the gateway their share within two blocks. Returns both shares in percent.
+/// cached tokens exactly, and the gateway their share within two blocks. Returns both shares in percent. An evicted session keeps at most
+/// `common` percent: the blocks that it has in common with the others.
 pub(crate) fn predictions_agree_with_the_engine(
     cluster: &TestCluster,
     model: &'static str,
+    common: u64,
 ) -> Result<Vec<[u64; 2]>> {
     let node = cluster.process("node-1")?.http.context("a metrics port")?;
     let predicted = || -> Result<u64> {
@@ -95,7 +97,10 @@ pub(crate) fn predictions_agree_with_the_engine(
         shares.push([expected, share]);
         thread::sleep(REPORT_DELAY);
     }
-    ensure!(shares[1][1] > 70 && shares[7] == [0, 0] && shares[8][1] > 70, "{shares:?}");
+    ensure!(
+        shares[1][1] > 70 && shares[7].iter().all(|share| *share <= common) && shares[8][1] > 70,
+        "{shares:?}"
+    );
     Ok(shares)
 }
 
@@ -135,7 +140,7 @@ fn computed(log: &Path) -> Result<Vec<Value>> {
 #[test]
 fn evictions_are_known_and_a_backlog_waits_in_the_node_with_its_priority() -> Result<()> {
     let (cluster, log) = start("1", 3000)?;
-    predictions_agree_with_the_engine(&cluster, "agent")?;
+    predictions_agree_with_the_engine(&cluster, "agent", 0)?;
     fs::write(&log, "")?;
     thread::scope(|scope| {
         let (cluster, low) = (&cluster, "helixflow-priority: low\r\n");

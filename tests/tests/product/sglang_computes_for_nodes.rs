@@ -166,7 +166,7 @@ fn cached_tokens_are_predicted_and_two_adapters_answer_before_and_after_sleep() 
     deploy(&cluster, REPOSITORY, keys.clone())?;
     println!(
         "cached, by the gateway and by SGLang: {:?} %",
-        predictions_agree_with_the_engine(&cluster, REPOSITORY)?
+        predictions_agree_with_the_engine(&cluster, REPOSITORY, 4)?
     );
 
     let engine = Engine::of(&cluster, "node-1")?;
@@ -216,6 +216,9 @@ fn a_model_on_two_nodes_gives_the_text_of_one_engine() -> Result<()> {
     };
     let expected = answer(1, 1)?;
     assert!(expected.len() > 16, "{expected:?}");
+    let removed_flag = json!({ "model": folder.path(), "engine_args": ["--disable-cuda-graph"] });
+    let refusal = deploy(&cluster, "refused", removed_flag).unwrap_err().to_string();
+    assert!(refusal.contains("has no flag --disable-cuda-graph"), "{refusal}");
     assert_eq!([answer(2, 1)?, answer(1, 2)?], [expected.clone(), expected]);
     Ok(())
 }

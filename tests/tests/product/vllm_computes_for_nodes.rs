@@ -335,7 +335,7 @@ fn vllm_has_the_cached_tokens_that_its_events_predict() -> Result<()> {
     })?;
     println!(
         "cached, by the gateway and by vLLM: {:?} %",
-        predictions_agree_with_the_engine(&cluster, REPOSITORY)?
+        predictions_agree_with_the_engine(&cluster, REPOSITORY, 0)?
     );
     Ok(())
 }

@@ -21,7 +21,8 @@ def flags_of(parser: argparse.ArgumentParser) -> dict[str, list[str]]:
     return {
         flag: [str(choice) for choice in action.choices or ()]
         for flag, action in parser._option_string_actions.items()
-        if flag.startswith("--")
+        # SGLang keeps a removed flag in its parser, with an action that only reports an error.
+        if flag.startswith("--") and not getattr(action, "error_message", None)
     }
 
 
