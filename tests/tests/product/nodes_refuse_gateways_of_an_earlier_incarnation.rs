@@ -3,7 +3,7 @@
 use anyhow::{Context, Result, ensure};
 use helixflow_tests::cluster::TestCluster;
 use helixflow_tests::fault_proxy::{FaultProxy, LinkFault};
-use helixflow_tests::program::{check_refusal, run, stdout_of};
+use helixflow_tests::program::{check_refusal, run, stderr_of, stdout_of};
 use serde_json::Value;
 
 const REQUEST: [&str; 4] = ["generate", "Once upon a time", "--max-tokens", "4"];
@@ -28,7 +28,13 @@ fn an_old_coordinator_gets_no_answer_from_the_nodes_of_the_restored_cluster() ->
         ["coordinator-1", "coordinator-3"].map(|id| cluster.process(id).map(|one| one.grpc));
     let (restored, old) = (restored?, old?);
     let ask = |endpoint: &str| run(&[&REQUEST[..], &["--endpoint", endpoint]].concat());
-    let answer = stdout_of(ask(&old)?)?;
+    // A coordinator that has just started learns only from a report that the replica is ready.
+    let first_answer = |endpoint: &str| {
+        stdout_of(cluster.wait_for_some("a ready replica", |_| {
+            ask(endpoint).ok().filter(|output| !stderr_of(output).contains("is still loading"))
+        })?)
+    };
+    let answer = first_answer(&old)?;
     let backup = cluster.data_dir().join("state.backup");
     let backup = backup.to_str().context("the temporary path is not UTF-8")?;
     stdout_of(cluster.run(&["cluster", "backup", backup])?)?;
@@ -45,7 +51,7 @@ fn an_old_coordinator_gets_no_answer_from_the_nodes_of_the_restored_cluster() ->
         actors
             .is_ok_and(|actors| actors.contains("of incarnation ") && !actors.contains("of incarnation 1\""))
     })?;
-    assert_eq!(stdout_of(ask(&restored)?)?, answer);
+    assert_eq!(first_answer(&restored)?, answer);
     let status: Value = serde_json::from_str(&stdout_of(run(&["status", "--json", "--endpoint", &old])?)?)?;
     assert_eq!(status["nodes"][0]["replicas"][0]["phase"], "ready", "the old coordinator knows the replica");
     check_refusal(&ask(&old)?, 1, &["send the request again"])
