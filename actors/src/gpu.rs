@@ -28,6 +28,11 @@ pub(crate) use readings::Readings;
 /// Why a device could not be read.
 pub type GpuAccessError = Box<dyn Error + Send + Sync>;
 
+/// The error of a GPU that is certainly gone. Its driver is not suspected, even if all of its GPUs have this error.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct GpuLost(pub GpuAccessError);
+
 /// Why a clock limit was not set.
 #[derive(Debug, thiserror::Error)]
 pub enum ClockError {

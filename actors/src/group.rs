@@ -1,12 +1,14 @@
-//! The link between the members of a group: they start together, and they fail together.
+//! The link between the members of a group: they start, sleep and fail together.
 //!
 //! ```text
+//! followers     the head's calls to the other members
 //! head          sends the heartbeats, and carries out the decisions of the group monitor
 //! member        the state of one member, and its part in each step; the head has one too
 //! reachability  the check that the members reach each other on the engines' network
 //! service       answers the heartbeats on a follower
 //! ```
 
+mod followers;
 mod head;
 mod member;
 mod reachability;
@@ -26,6 +28,7 @@ use helixflow_proto::v1::Rendezvous;
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
+pub use self::followers::Followers;
 use self::member::{Member, MemberView};
 pub use self::service::GroupGrpcService;
 use crate::host::{ShardError, ShardStatusText};
@@ -52,7 +55,19 @@ pub struct GroupLinks {
 pub struct GroupLink {
     member: Arc<Member>,
     rendezvous: Rendezvous,
+    followers: Followers,
     _task: AbortOnDropHandle<()>,
+}
+
+/// The terms on which a member joins its group.
+#[derive(Clone, Copy, Debug)]
+pub struct MemberOffer {
+    /// Its address on the engines' network.
+    pub host: IpAddr,
+    /// The size of the batch. That of the head counts for all members.
+    pub sequences: u32,
+    /// If it has a sleeping engine: the [`GroupLink::attempt`] in which that fell asleep.
+    pub sleeper: Option<u64>,
 }
 
 /// A sample of a member's engine.
@@ -71,27 +86,32 @@ impl GroupLinks {
         Self { env, cluster, region, members: watch::Sender::default(), next_port }
     }
 
-    /// Joins a group with a member that has its weights and its GPUs, and waits until all engines may start. `host` is this node's address on
-    /// the engines' network. The head's `sequences` count for all members.
+    /// Joins a group with a member that has its weights and its GPUs, and waits until all engines may start.
     pub async fn assemble(
         &self,
         fence: Fence,
         group: &GroupAssignment,
-        host: IpAddr,
-        sequences: u32,
+        MemberOffer { host, sequences, sleeper }: MemberOffer,
         notes: &ShardStatusText,
     ) -> Result<GroupLink, ShardError> {
         let listener = self.env.network.bind(SocketAddr::new(host, 0)).await;
         let listener =
             listener.map_err(|error| ShardError::transient(format!("cannot listen on {host}: {error}")))?;
-        let member = Arc::new(Member::new(group.clone(), listener.local_addr()));
+        let member = Arc::new(Member::new(group.clone(), listener.local_addr(), sleeper));
+        let followers = Followers::connect(self, fence, group);
         self.members.send_modify(|members| {
             members.retain(|_, member| member.strong_count() > 0);
             members.insert(fence, Arc::downgrade(&member));
         });
         notes.set(format!("waiting for {}", member.name(0)));
         let head = (group.rank == 0).then(|| {
-            head::Head::new(self.clone(), fence, Arc::clone(&member), (host, sequences), notes.clone())
+            head::Head::new(
+                self.clone(),
+                followers.clone(),
+                Arc::clone(&member),
+                (host, sequences),
+                notes.clone(),
+            )
         });
         let (own, network) = (Arc::clone(&member), Arc::clone(&self.env.network));
         let task = AbortOnDropHandle::new(tokio::spawn(async move {
@@ -103,22 +123,25 @@ impl GroupLinks {
             tokio::join!(own.run(network.as_ref(), listener), lead);
         }));
         let rendezvous = member.wait_for(|view| view.order.as_ref()?.rendezvous.clone()).await?;
-        Ok(GroupLink { member, rendezvous, _task: task })
+        Ok(GroupLink { member, rendezvous, followers, _task: task })
     }
 
     /// Returns a rendezvous on this machine, with ports that are free now.
     pub async fn rendezvous(&self, host: IpAddr, sequences: u32) -> io::Result<Rendezvous> {
-        let (port, rpc_port) = (self.free_port(host).await?.into(), self.free_port(host).await?.into());
+        let (port, rpc_port) =
+            (self.free_ports(host, 1).await?.into(), self.free_ports(host, 1).await?.into());
         Ok(Rendezvous { host: host.to_string(), port, rpc_port, sequences })
     }
 
-    async fn free_port(&self, host: IpAddr) -> io::Result<u16> {
+    /// Returns the first of some consecutive ports that are free now.
+    pub async fn free_ports(&self, host: IpAddr, count: u16) -> io::Result<u16> {
         // torch.distributed listens on all interfaces.
         let any =
             if host.is_ipv4() { IpAddr::from(Ipv4Addr::UNSPECIFIED) } else { Ipv6Addr::UNSPECIFIED.into() };
         for _ in PORTS {
-            let port = PORTS.start + self.next_port.fetch_add(1, Relaxed) % (PORTS.end - PORTS.start);
-            if self.env.network.bind(SocketAddr::new(any, port)).await.is_ok() {
+            let port = PORTS.start + self.next_port.fetch_add(count, Relaxed) % (PORTS.end - PORTS.start);
+            let bound = (port..port + count).map(|port| self.env.network.bind(SocketAddr::new(any, port)));
+            if port + count <= PORTS.end && futures::future::try_join_all(bound).await.is_ok() {
                 return Ok(port);
             }
         }
@@ -135,6 +158,31 @@ impl GroupLink {
     /// Returns this node's index in the group.
     pub fn index(&self) -> u32 {
         self.member.group.rank
+    }
+
+    /// Returns the other members. Only the head has any.
+    pub const fn followers(&self) -> &Followers {
+        &self.followers
+    }
+
+    /// Returns the number by which all members know this start of the group.
+    pub fn attempt(&self) -> Option<u64> {
+        Some(self.member.view.borrow().order.as_ref()?.attempt)
+    }
+
+    /// Returns whether all members have engines that fell asleep together, and are to wake them.
+    pub fn wakes(&self) -> bool {
+        self.member.view.borrow().order.as_ref().is_some_and(|order| order.wakes)
+    }
+
+    /// Tells the followers that the engines sleep. Only for the head.
+    pub fn announce_sleep(&self) {
+        self.member.view.send_modify(|view| view.is_asleep = true);
+    }
+
+    /// Waits until the head has put the engines to sleep.
+    pub async fn wait_until_asleep(&self) -> Result<(), ShardError> {
+        self.member.wait_for(|view| view.order.as_ref()?.is_asleep.then_some(())).await
     }
 
     /// Records a sample of this member's engine.

@@ -4,9 +4,13 @@ use std::error::Error;
 
 use helixflow_control::{DesiredShard, RetryPolicy, StandbyOrders};
 use helixflow_model::{
-    CacheReport, GpuId, LoadReport, NodeId, NumericsClass, ReplicaRole, StandbyReport, WeightsId,
+    AdapterLoad, CacheReport, DataRankReport, GpuId, LoadReport, NodeId, NumericsClass, ReplicaRole,
+    StandbyReport, WeightsId,
 };
+use helixflow_proto::error::{Reason, status};
+use helixflow_proto::v1::{AdapterTrial, StageAdapterRequest};
 use tokio::sync::watch;
+use tonic::Status;
 
 use crate::gpu::GpuWatch;
 
@@ -48,6 +52,8 @@ pub trait ShardHost: Send + Sync + 'static {
 pub struct StandbyLink {
     /// The orders. They arrive before the desired state that they belong to is applied.
     pub orders: watch::Sender<StandbyOrders>,
+    /// The adapters that its replicas are to load without a request.
+    pub adapter_trials: watch::Sender<Vec<AdapterTrial>>,
     /// The report; `None` for a host that keeps nothing.
     pub report: watch::Sender<Option<StandbyReport>>,
 }
@@ -63,6 +69,11 @@ pub trait RunningShard: Send + Sync + 'static {
     /// Returns the state of its prefix cache.
     fn cache(&self) -> CacheReport {
         CacheReport::default()
+    }
+
+    /// Returns its data-parallel ranks, if it has several.
+    fn data_ranks(&self) -> Vec<DataRankReport> {
+        Vec::new()
     }
 
     /// Returns the GPUs that the shard computes on; an empty list means all of the node's.
@@ -83,6 +94,16 @@ pub trait RunningShard: Send + Sync + 'static {
     /// Returns its loaded adapters; `None` if it takes none.
     fn adapters(&self) -> Option<Vec<WeightsId>> {
         None
+    }
+
+    /// Returns its latest attempts to load adapters; `None` if it takes none.
+    fn adapter_loads(&self) -> Option<Vec<AdapterLoad>> {
+        None
+    }
+
+    /// Gives the engine of a follower the files of an adapter.
+    fn stage_adapter(&self, _: StageAdapterRequest) -> impl Future<Output = Result<(), Status>> + Send {
+        async { Err(status(Reason::NotServed, "this shard takes no adapters")) }
     }
 
     /// Returns a receiver that changes with each request.

@@ -43,9 +43,9 @@ mod tree;
 
 pub use certificate::{CertificateKeeper, store_first_certificate};
 pub use fence::find_shard;
-pub use gpu::{ClockError, Gpu, GpuAccessError, GpuWatch};
+pub use gpu::{ClockError, Gpu, GpuAccessError, GpuLost, GpuWatch};
 pub use gpu_leases::{GpuLease, GpuLeases};
-pub use group::{EngineActivity, GroupGrpcService, GroupLink, GroupLinks};
+pub use group::{EngineActivity, Followers, GroupGrpcService, GroupLink, GroupLinks, MemberOffer};
 pub use host::{RunningShard, ShardError, ShardHost, ShardStatusText, StandbyLink, with_causes};
 pub use identity::NodeIdentity;
 pub use ledger::LedgerError;

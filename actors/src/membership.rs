@@ -7,7 +7,6 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use helixflow_control::StandbyOrders;
 use helixflow_env::Env;
 use helixflow_model::NodeId;
 use helixflow_proto::error::Reason;
@@ -50,7 +49,7 @@ pub(crate) struct Membership {
     pub(crate) draining: watch::Sender<bool>,
     /// The cluster's refusal while another process is the same node.
     pub(crate) conflict: watch::Sender<Option<String>>,
-    pub(crate) standby: watch::Sender<StandbyOrders>,
+    pub(crate) standby: crate::StandbyLink,
     pub(crate) started_unix_ms: u64,
     pub(crate) power: Arc<NodePower>,
     pub(crate) supervisor: Mailbox<MembershipEvent>,
@@ -148,7 +147,10 @@ impl Membership {
             let standby = update.standby.take();
             match node_update::decode(update) {
                 Ok(update) => {
-                    self.standby.send_replace(node_update::standby_orders(standby, &update.desired));
+                    self.standby.adapter_trials.send_replace(
+                        standby.iter().flat_map(|orders| &orders.adapter_trials).cloned().collect(),
+                    );
+                    self.standby.orders.send_replace(node_update::standby_orders(standby, &update.desired));
                     self.supervisor.send(MembershipEvent::Updated(update));
                 }
                 Err(error) => {

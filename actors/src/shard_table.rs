@@ -89,6 +89,8 @@ impl<R: RunningShard> ShardSlot<R> {
             rank: self.rank,
             role: running.and_then(RunningShard::role),
             adapters: running.and_then(RunningShard::adapters),
+            adapter_loads: running.and_then(RunningShard::adapter_loads),
+            data_ranks: running.map(RunningShard::data_ranks).unwrap_or_default(),
             was_woken: running.is_some_and(RunningShard::was_woken),
             load: running.map_or_else(LoadReport::default, RunningShard::load),
             cache: running.map(RunningShard::cache).unwrap_or_default(),

@@ -58,7 +58,7 @@ pub(crate) struct TelemetryState<R> {
     pub(crate) status: ActorStatus,
     /// When this actor started; the load estimates count their time from here.
     pub(crate) started: Instant,
-    pub(crate) loads: BTreeMap<Fence, LoadEstimate>,
+    pub(crate) loads: BTreeMap<(Fence, usize), LoadEstimate>,
 }
 
 impl<R: RunningShard> Actor for Telemetry<R> {
@@ -147,11 +147,14 @@ impl<R: RunningShard> TelemetryState<R> {
     fn shards(&mut self, now: Instant) -> Vec<ShardReport> {
         let now = now.saturating_duration_since(self.started);
         let shards = self.shards.borrow();
-        self.loads.retain(|fence, _| shards.values().any(|shard| shard.runs(*fence)));
+        self.loads.retain(|(fence, _), _| shards.values().any(|shard| shard.runs(*fence)));
         let smoothed = |shard: &ShardSlot<R>| {
             let mut report = shard.report();
             if shard.runs(report.fence) {
-                report.load = self.loads.entry(report.fence).or_default().update(report.load, now);
+                let of_ranks = report.data_ranks.iter_mut().map(|rank| &mut rank.load);
+                for (index, load) in of_ranks.chain([&mut report.load]).enumerate() {
+                    *load = self.loads.entry((report.fence, index)).or_default().update(*load, now);
+                }
             }
             report
         };
@@ -167,7 +170,15 @@ fn are_same(last: &[GpuReport], new: &[GpuReport]) -> bool {
 
 fn are_same_shards(last: &[ShardReport], new: &[ShardReport]) -> bool {
     let is_same = |(last, new): (&ShardReport, &ShardReport)| {
-        last.cache.is_like(&new.cache) && *last == ShardReport { cache: last.cache.clone(), ..new.clone() }
+        last.ranks()
+            .zip(new.ranks())
+            .all(|(last, new)| (last.0, last.1) == (new.0, new.1) && last.2.is_like(new.2))
+            && *last
+                == ShardReport {
+                    cache: last.cache.clone(),
+                    data_ranks: last.data_ranks.clone(),
+                    ..new.clone()
+                }
     };
     last.len() == new.len() && last.iter().zip(new).all(is_same)
 }

@@ -65,8 +65,7 @@ impl Gauges {
         self.routing.with_table(|table, in_flight| {
             set_models(state, table);
             for id in state.pools().map(|pool| &pool.key.id) {
-                let requests: u32 =
-                    table.ready(id).map(|ready| in_flight(ready.fence.replica).requests).sum();
+                let requests: u32 = table.ready(id).map(|ready| in_flight(ready.rank).requests).sum();
                 gauge!("helixflow_gateway_active_requests", "model" => id.to_string()).set(requests);
                 gauge!("helixflow_gateway_held_requests", "model" => id.to_string())
                     .set(self.wake_queue.held(id) as f64);

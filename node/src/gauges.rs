@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use futures::{Stream, StreamExt};
 use helixflow_actors::{ActorKind, ActorReport};
-use helixflow_model::{NodeReport, ShardPhase, ShardReport};
+use helixflow_model::{DataRankReport, NodeReport, ShardPhase, ShardReport};
 use metrics::gauge;
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -85,6 +85,14 @@ fn set_replica(report: &ShardReport) {
     gauge!("helixflow_kv_pages", &labels).set(f64::from(load.kv_pages_total));
     gauge!("helixflow_prefill_backlog_tokens", &labels).set(f64::from(load.prefill_backlog));
     gauge!("helixflow_tokens_per_second", &labels).set(load.millitokens_per_second as f64 / 1000.0);
+    for (index, DataRankReport { load, cache }) in report.data_ranks.iter().enumerate() {
+        let labels = [&labels[..], &[("rank", index.to_string())]].concat();
+        gauge!("helixflow_rank_queue_depth", &labels).set(f64::from(load.queued));
+        gauge!("helixflow_rank_active_sequences", &labels).set(f64::from(load.active));
+        gauge!("helixflow_rank_kv_pages_free", &labels).set(f64::from(load.kv_pages_free));
+        gauge!("helixflow_rank_prefill_backlog_tokens", &labels).set(f64::from(load.prefill_backlog));
+        gauge!("helixflow_rank_working_set_tokens", &labels).set(f64::from(cache.working_set));
+    }
 }
 
 #[cfg(test)]

@@ -37,7 +37,7 @@ use crate::gauges::HELP;
 use crate::grpc::{InspectionGrpcService, NodeServices};
 use crate::http::HttpState;
 use crate::peers::PeerNetwork;
-use crate::shard::{ShardDevices, ShardLoader, Sleepers, WeightKeeper};
+use crate::shard::{ShardDevices, ShardLoader, Sleepers, WeightKeeper, try_adapters};
 use crate::weights::{CacheDirectory, DownloadBoard, StagingFolder, WeightCache};
 use crate::{background, device, grpc, http, identity};
 
@@ -96,11 +96,10 @@ async fn run_until(
     let inspection =
         InspectionGrpcService::new(weights.cache.settings.clone(), Arc::clone(engines), *gpu_memory);
     let mut actors = NodeActors::start(plan).await?;
-    let _probes = AbortOnDropHandle::new(tokio::spawn(Arc::clone(engines).ask_engines()));
+    let _probes = spawn_scoped(Arc::clone(engines).ask_engines());
     let (leaving, stop) = (CancellationToken::new(), CancellationToken::new());
     let registered = register(&config, &env, &grpc, &http, actors.draining(), leaving.clone());
-    let _keeper =
-        AbortOnDropHandle::new(tokio::spawn(Arc::clone(weights).run(leaving.clone().cancelled_owned())));
+    let _keeper = spawn_scoped(Arc::clone(weights).run(leaving.clone().cancelled_owned()));
     let mut servers = JoinSet::from_iter(registered);
     let exposition = Exposition::new(&env, &config.data_dir, tls.clone(), HELP);
     let rejoin = actors.rejoin_probe(env.clone(), config.cluster.clone());
@@ -108,6 +107,7 @@ async fn run_until(
     let _certificate = keep_certificate(tls, &env, &actors, own, first_certificate);
     let server = http::serve(http, shown, device::simulated_router(gpus.simulated), stop.clone());
     servers.spawn(async { ("http", server.await.map_err(Into::into)) });
+    let _trials = spawn_scoped(try_adapters(Arc::clone(weights), actors.shards()));
     let keeper = Arc::clone(weights);
     let services = NodeServices { keeper, roster: actors.shards(), gpus: actors.gpus(), inspection };
     let server = grpc::serve(grpc, config.cluster.clone(), env, services, stop.clone());
@@ -136,6 +136,10 @@ async fn run_until(
     stop.cancel();
     wait_until_closed(servers).await;
     outcome
+}
+
+fn spawn_scoped(task: impl Future<Output = ()> + Send + 'static) -> AbortOnDropHandle<()> {
+    AbortOnDropHandle::new(tokio::spawn(task))
 }
 
 fn raise_limits() {

@@ -233,6 +233,7 @@ def test_adapters_answer_by_their_names_until_they_are_unloaded(engine: Engine, 
     base, model = engine.complete(SHORT, 7).tokens, f"{MODEL}:one" if engine.dialect == "sglang" else "one"
     assert load_adapter(engine, tmp_path / "one").status == 200
     assert engine.complete(SHORT, 7, model=model).tokens not in (base, [])
+    assert "one" in [entry["id"] for entry in engine.call("/v1/models").json()["data"]]
     assert engine.complete(SHORT, 7).tokens == base
     assert engine.administer(ADAPTERS[engine.dialect][1], {"lora_name": "one"}).status == 200
     # SGLang would load the files again.

@@ -3,9 +3,9 @@
 .PHONY: reference openapi sdk sdk-version kernels check-kernels
 
 reference: export HELIXFLOW_WRITE_REFERENCE := 1
-reference: ## Write docs/cli.md, docs/configuration.md and docs/troubleshooting.md
+reference: ## Write docs/cli.md, docs/configuration.md, docs/features.md and docs/troubleshooting.md
 	python3 -B tests/scripts/reference.py
-	cargo test --workspace --locked --bins the_cli_reference_is_current
+	cargo test --workspace --locked --lib --bins _reference_is_current
 
 openapi: export HELIXFLOW_WRITE_OPENAPI := 1
 openapi: ## Write docs/openapi.json, which describes the HTTP interface

@@ -7,7 +7,7 @@
         verify-records verify-answer-cache verify-idle verify-vllm verify-page verify-clients verify-sdk chaos verify-chaos \
         verify-nftables verify-cluster-simulation verify-transformers verify-upgrade verify-studies verify-aiperf verify-usage \
         verify-systemd verify-kubernetes verify-failover verify-request-memory verify-deployments verify-containers fuzz \
-        verify-measurements verify-faults verify-sglang
+        verify-measurements verify-faults verify-features verify-sglang
 
 PRODUCT_TESTS := cargo test --workspace --locked --test product
 # The contract for engines, on the one that is named.
@@ -93,6 +93,9 @@ verify-faults: build model $(VENV)/installed ## Run further variants of the faul
 	$(PRODUCT_TESTS) -- --ignored --test-threads 2 a_cut_off_coordinator_serves_current_replicas:: adapters_are_served_as_models:: \
 	    models_are_served_by_command:: prefill_replicas_compute_prompts::
 
+verify-features: build model $(VENV)/installed ## Take each pair of docs/features.md through a rollout and a killed node, with stand-in engines
+	$(PRODUCT_TESTS) features_work_in_pairs:: -- --include-ignored --nocapture --test-threads 1
+
 # These tests measure time or need throughput, so they run the optimised binary. The others reuse the debug build.
 verify-saturation verify-idle verify-kills verify-quorum verify-streams verify-deaths verify-regions verify-stress verify-restarts verify-reaction: export HELIXFLOW_TEST_BINARY := $(RELEASE)
 verify-saturation verify-idle: export HELIXFLOW_WINDOW_SECONDS := 60
@@ -176,13 +179,13 @@ verify-idle: release model ## Measure an idle cluster for a minute; expect less 
 verify-vllm: export HELIXFLOW_TEST_VLLM := $(VLLM)/bin/python
 verify-vllm: build model $(DEPLOYMENT)/installed $(VLLM)/installed ## Serve text, tool calls, images, speech, a reranker, a group and prefill replicas with the real vLLM on the CPU, of which six gigabytes are installed
 	$(call CONTRACT,vllm)
-	$(PRODUCT_TESTS) -- vllm_embeds vllm_computes_for_nodes:: vllm_runs_on_several_nodes:: vllm_separates_prefill:: groups_start_and_fail_together:: models_are_sized_as_vllm_does:: --ignored --nocapture --test-threads 1
+	$(PRODUCT_TESTS) -- vllm_embeds vllm_groups_give vllm_computes_for_nodes:: vllm_runs_on_several_nodes:: vllm_separates_prefill:: groups_start_and_fail_together:: models_are_sized_as_vllm_does:: --ignored --nocapture --test-threads 1
 
 verify-sglang: export SGLANG_HOST_IP := 127.0.0.1
 verify-sglang: export PYTHONDONTWRITEBYTECODE :=
 verify-sglang: build model $(VENV)/installed $(DEPLOYMENT)/installed $(SGLANG)/shimmed ## Serve text, tool calls, adapters, embeddings and a group with the real SGLang on the CPU, of which seven gigabytes are installed
 	PATH="$(SGLANG)/bin:$$PATH" $(call CONTRACT,sglang)
-	PATH="$(SGLANG)/bin:$$PATH" $(PRODUCT_TESTS) -- sglang_embeds sglang_computes_for_nodes:: --ignored --nocapture --test-threads 1
+	PATH="$(SGLANG)/bin:$$PATH" $(PRODUCT_TESTS) -- sglang_embeds sglang_groups_give sglang_computes_for_nodes:: --ignored --nocapture --test-threads 1
 
 # A chat with a continued stream, a tool loop, KV events, and the refusals.
 ON_EACH_VLLM := vllm_serves_a_repository vllm_renders_chats_itself vllm_completes_tool_loops vllm_has_the_cached_tokens vllm_is_asked_before_a_download::

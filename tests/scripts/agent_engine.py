@@ -37,13 +37,15 @@ def chunk(data: bytes) -> bytes:
     return b"%x\r\ndata: %s\n\n\r\n" % (len(data) + 8, data)
 
 
-class Engine:
-    def __init__(self, arguments: argparse.Namespace) -> None:
-        self.name, self.port = arguments.served_model_name, arguments.port
+class Rank:
+    """A data-parallel rank, with its own cache and batch."""
+
+    def __init__(self, arguments: argparse.Namespace, index: int) -> None:
+        self.name, self.port, self.index = arguments.served_model_name, arguments.port, index
         self.settings = Settings(**json.loads(arguments.settings.read_text()))
         self.log = arguments.settings.with_suffix(".log")
         events = arguments.kv_events_config
-        self.cache = PrefixCache(self.settings.cache_tokens // BLOCK, BLOCK, events and Publisher(events))
+        self.cache = PrefixCache(self.settings.cache_tokens // BLOCK, BLOCK, events and Publisher(events, index))
         self.prefill, self.released, self.open, self.running = asyncio.Lock(), asyncio.Event(), 0, 0
 
     def event(self, choices: list[dict[str, Any]], **members: Any) -> bytes:
@@ -74,7 +76,7 @@ class Engine:
                 await asyncio.sleep((tokens - cached) / settings.prefill_tokens_per_second)
             entry = {"arrival": arrival, "tokens": tokens, "cached": cached, "port": self.port, "open": self.open}
             with self.log.open("a") as log:
-                print(json.dumps({**entry, "priority": request.get("priority", 0)}), file=log)
+                print(json.dumps({**entry, "rank": self.index, "priority": request.get("priority", 0)}), file=log)
             await self.decode(request, body, writer)
         usage = {"prompt_tokens": tokens, "prompt_tokens_details": {"cached_tokens": cached}}
         writer.write(chunk(self.event([], usage=usage)) + chunk(b"[DONE]") + b"0\r\n\r\n")
@@ -97,12 +99,21 @@ class Engine:
                 raise ConnectionError
             writer.write(chunk(event))
 
+    def metrics(self) -> str:
+        return self.cache.metrics(collections.Counter({0: self.running}), self.open - self.running, self.index)
+
+
+class Engine:
+    def __init__(self, arguments: argparse.Namespace) -> None:
+        self.name = arguments.served_model_name
+        self.ranks = [Rank(arguments, index) for index in range(arguments.data_parallel_size)]
+
     def page(self, path: str) -> str | None:
         return {
             "/health": "{}",
             "/version": '{"version": "stand-in"}',
             "/v1/models": json.dumps({"data": [{"id": self.name, "object": "model", "owned_by": "vllm"}]}),
-            "/metrics": self.cache.metrics(collections.Counter({0: self.running}), self.open - self.running),
+            "/metrics": "".join(rank.metrics() for rank in self.ranks),
         }.get(path)
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -111,8 +122,9 @@ class Engine:
                 first, *lines = (await reader.readuntil(b"\r\n\r\n")).decode().strip().lower().split("\r\n")
                 method, path, _ = first.split()
                 if method == "post":
-                    length = dict(line.split(":", 1) for line in lines)["content-length"]
-                    await self.generate(await reader.readexactly(int(length)), writer)
+                    headers = dict(line.split(":", 1) for line in lines)
+                    rank = self.ranks[int(headers.get("x-data-parallel-rank", 0))]
+                    await rank.generate(await reader.readexactly(int(headers["content-length"])), writer)
                 elif method == "get":
                     status, page = (404, "") if (found := self.page(path)) is None else (200, found)
                     writer.write(f"HTTP/1.1 {status} -\r\ncontent-length: {len(page)}\r\n\r\n{page}".encode())
@@ -126,6 +138,7 @@ async def main() -> None:
     parser.add_argument("--port", type=int)
     parser.add_argument("--served-model-name")
     parser.add_argument("--kv-events-config")
+    parser.add_argument("--data-parallel-size", type=int, default=1)
     arguments = parser.parse_known_args()[0]
     server = await asyncio.start_server(Engine(arguments).serve, "127.0.0.1", arguments.port, backlog=1024)
     await server.serve_forever()

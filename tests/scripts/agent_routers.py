@@ -112,10 +112,15 @@ def write_settings(folder: pathlib.Path, **settings: float) -> pathlib.Path:
 
 
 @contextlib.contextmanager
-def helixflow(binary: str, model: pathlib.Path, folder: pathlib.Path, gateways: int, extra: str) -> Iterator[Router]:
-    """`extra` are further keys of the engine's configuration."""
+def helixflow(
+    binary: str, model: pathlib.Path, folder: pathlib.Path, gateways: int, extra: str, ranks: int = 1
+) -> Iterator[Router]:
+    """`extra` are further keys of the engine's configuration. With data-parallel `ranks`, there are fewer replicas."""
     settings, data, engines = write_settings(folder), folder / "cluster", folder / "engines.toml"
     flags = ["--port", "{port}", "--served-model-name", "{name}", "--max-num-seqs", "{sequences}"]
+    if ranks > 1:
+        flags += ["--tensor-parallel-size", "{gpus}"]
+        extra += '\nenvironment = { VLLM_TARGET_DEVICE = "cpu" }'
     command = json.dumps([*ENGINE, str(settings), *flags])
     engines.write_text(f'[[engines]]\nextends = "vllm"\ncommand = {command}\n{extra}\n')
     shape = ["--coordinators", gateways, "--nodes", 1, "--gpus", REPLICAS, "--port", 0, "--no-example"]
@@ -125,11 +130,16 @@ def helixflow(binary: str, model: pathlib.Path, folder: pathlib.Path, gateways: 
 
     def is_ready() -> bool:
         nodes = json.loads(run("status", "--json"))["nodes"]
-        return [one["phase"] for node in nodes for one in node["replicas"]] == ["ready"] * REPLICAS
+        return [one["phase"] for node in nodes for one in node["replicas"]] == ["ready"] * (REPLICAS // ranks)
 
     with running([binary, "up", "--data-dir", data, "--engine", engines, "--model", model, *shape], folder) as up:
         wait_until(lambda: "/v1" in (folder / "output").read_text() and (data / "cluster.json").exists(), folder)
-        run("model", "scale", MODEL, str(REPLICAS))
+        if ranks > 1:
+            keys = {"model": str(model), "engine": "vllm", "tensor_parallel_size": 1, "data_parallel_size": ranks}
+            (folder / "models.json").write_text(json.dumps({"deployments": {MODEL: keys}}))
+            run("model", "remove", MODEL)
+            run("apply", "-f", str(folder / "models.json"), "--wait")
+        run("model", "scale", MODEL, str(REPLICAS // ranks))
         wait_until(is_ready, folder)
         processes = json.loads((data / "cluster.json").read_text())["processes"]
         router = Router([int(one["api"].rsplit(":", 1)[1]) for one in processes if one.get("api")], [up], settings)

@@ -6,6 +6,7 @@ sessions  24 sessions of 12 turns with one system prompt, which fit into the cac
 overload  64 such sessions, which do not
 gateways  24 sessions whose turns reach any of three gateways
 
+HelixFlow runs twice: with four replicas, and with two replicas of two data-parallel ranks.
 The routers take turns in each round, and the table has the median of the rounds. HelixFlow's figures include
 tokenizing. SMG leaves that to the engine, where the stand-in charges nothing for it.
 """
@@ -107,7 +108,7 @@ async def sessions(router: Router, seed: int, count: int = 24) -> Figures:
     router.requests()
     lengths = await asyncio.gather(*(session(random.Random(f"{seed} {number}")) for number in range(count)))
     requests = router.requests()
-    busiest = collections.Counter(one["port"] for one in requests).most_common(1)[0][1]
+    busiest = collections.Counter((one["port"], one["rank"]) for one in requests).most_common(1)[0][1]
     return {
         "tokens cached, %": 100 * sum(one["cached"] for one in requests) / sum(one["tokens"] for one in requests),
         "first token p50, ms": statistics.median(waits),
@@ -132,8 +133,9 @@ ROWS: dict[str, tuple[Callable[[Router, int], Coroutine[Any, Any, Figures]], int
 def start(arguments: argparse.Namespace, gateways: int, stack: contextlib.ExitStack) -> dict[str, Router]:
     folder = pathlib.Path(stack.enter_context(tempfile.TemporaryDirectory()))
     routers = {}
-    for name, extra in [("HelixFlow", ""), *((extra, extra) for extra in arguments.variant)]:
-        own = agent_routers.helixflow(arguments.helixflow, arguments.model, folder / name, gateways, extra)
+    variants = [(extra, extra, 1) for extra in arguments.variant]
+    for name, extra, ranks in [("HelixFlow", "", 1), ("2 x 2 ranks", "", 2), *variants]:
+        own = agent_routers.helixflow(arguments.helixflow, arguments.model, folder / name, gateways, extra, ranks)
         routers[name] = stack.enter_context(own)
     if arguments.smg:
         # So that the caches hold as much text for both.

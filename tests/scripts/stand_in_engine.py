@@ -23,7 +23,8 @@ Sleep frees its GPUs. A request to a sleeping engine hangs, and is noted as a co
 `no-wake`.
 
 An adapter answers with the `answer` in its configuration, and fails to load without one. As in vLLM's prefix cache, a
-name and a path keep their first weights. Each loaded adapter has a file `lora-PID-NAME`.
+name and a path keep their first weights. Each loaded adapter has a file `lora-PID-NAME`. The fault `no-adapter` fails
+a load, and `forget-adapters` unloads them all.
 
 Its chat route answers with the file `parsed`, a JSON list of [kind, text] with a token for each character, or else with
 the tokens of `script`. It continues the final message, or the token ids in `kv_transfer_params`, which it ignores with
@@ -64,7 +65,7 @@ def flag(name: str, default: str = "") -> str:
 PORT, FOLDER = int(sys.argv[1]), Path(sys.argv[2])
 SEQUENCES = sys.argv[3] if sys.argv[3:] else "1"
 IS_SGLANG = sys.argv[4:5] == ["sglang"]
-NODES, DATA = int(flag("--nnodes", "1")), int(flag("--data-parallel-size", "1"))
+NODES, DATA = int(flag("--nnodes", "1")), int(flag("--dp-size" if IS_SGLANG else "--data-parallel-size", "1"))
 # The size of SGLang's KV cache, which is less than the model's context, and its longest prompt.
 SGLANG_TOKENS = int(os.environ.get("KV_TOKENS", "70"))
 SGLANG_PROMPT = SGLANG_TOKENS - 6
@@ -285,6 +286,9 @@ class Handler(BaseHTTPRequestHandler):
             asleep.clear()
         self.answer(200, "")
 
+    def ranks_can_read(self, path: str) -> bool:
+        return Path(path).is_dir()
+
     def switch_adapter(self, lora_name: str, lora_path: str = "") -> None:
         if "--enable-lora" not in sys.argv or not (IS_SGLANG or "VLLM_ALLOW_RUNTIME_LORA_UPDATING" in os.environ):
             return self.answer(404, {})
@@ -300,7 +304,7 @@ class Handler(BaseHTTPRequestHandler):
         if IS_SGLANG and ("answer" not in config or ("q_proj" in modules and "v_proj" not in modules)):
             others = {name: path for name, path in cached_adapters if f"served:{name}" in adapters}
             return self.answer(400, {"success": False, "error_message": message, "loaded_adapters": others})
-        if "answer" not in config:
+        if "answer" not in config or has_fault("no-adapter") or not self.ranks_can_read(lora_path):
             return self.answer(500, {"error": {"message": message}})
         time.sleep(0.02)
         adapters[model] = cached_adapters.setdefault((lora_name, lora_path), config["answer"])
@@ -320,10 +324,11 @@ class Handler(BaseHTTPRequestHandler):
     def do_GET(self) -> None:
         if status := self.denial():
             return self.answer(status, {"error": "Unauthorized"})
+        loaded = [{"id": name.removeprefix("served:")} for name in list(adapters)]
         # Healthy, whatever happens: /health proves nothing.
         known: dict[str, Any] = {
             "/health": {},
-            "/v1/models": {"data": [{"id": setting("model", "served")}]},
+            "/v1/models": {"data": [{"id": setting("model", "served")}, *loaded]},
         }
         if not IS_SGLANG or "--enable-metrics" in sys.argv:
             known["/metrics"] = metrics()
@@ -354,6 +359,8 @@ class Handler(BaseHTTPRequestHandler):
             return self.answer(200, {"tokens": [0] * CHAT_TOKENS})
         if self.path == "/v1/chat/completions":
             return self.chat(request)
+        if request["model"] in adapters and has_fault("forget-adapters"):
+            adapters.clear()
         # SGLang answers whatever model a request names.
         has_model = IS_SGLANG or request["model"] in (setting("model", "served"), *adapters)
         if self.path != "/v1/completions" or not has_model or has_fault("not-found"):
@@ -548,6 +555,8 @@ def main(handler: type[Handler] = Handler) -> None:
         time.sleep(0.2)
     if has_fault("die-while-loading") or (FOLDER / "fail-late").exists() or "--crash" in sys.argv:
         die("torch.OutOfMemoryError: CUDA out of memory.")
+    if DATA > 1 and "VLLM_ALLOW_RUNTIME_LORA_UPDATING" in os.environ and flag("--api-server-count") != "1":
+        die("ValueError: adapters cannot be loaded at run time with several API servers")
     if has_fault("small-state-cache"):
         die("ValueError: Please lower max_num_seqs to at most 3 or increase gpu_memory_utilization.")
     (FOLDER / f"sequences-{SEQUENCES}").touch()

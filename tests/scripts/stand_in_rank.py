@@ -1,4 +1,4 @@
-"""The stand-in engine as a rank of a group, with vLLM's flags and its ways to fail.
+"""The stand-in engine as a rank of a group, with the flags of vLLM or SGLang, and vLLM's ways to fail.
 
 The head opens its port once every follower has connected. Each token then passes all followers, or with data
 parallelism the one of its rank. If a follower is gone, requests hang and `/health` stays 200. A follower outlives its
@@ -6,9 +6,11 @@ head, and no rank ends on SIGTERM. In FOLDER, the files `never-joins-RANK` and `
 once, `broken-NODE` orders the second at every start, and `wedged-rank-N` hangs a data-parallel rank while it exists.
 While the file `hold-ranks` exists, each answer waits before its tenth event.
 Each rank notes its arguments and its interface in `rank-PID`, and each request its data-parallel rank in `requests`.
+Every rank reads the path of an adapter itself. With the flags of a role, the head acts as in stand_in_roles.py.
 Usage: as stand_in_engine.py
 """
 
+import contextlib
 import json
 import os
 import signal
@@ -19,10 +21,12 @@ import time
 from typing import Any
 
 import stand_in_engine as engine
-from stand_in_engine import DATA, FOLDER, NODES, flag
+import stand_in_roles as roles
+from stand_in_engine import DATA, FOLDER, IS_SGLANG, NODES, flag
 
 RANK = int(flag("--node-rank", "0"))
-HEAD = flag("--master-addr", "127.0.0.1"), int(flag("--master-port", "0"))
+HOST, _, PORT = flag("--dist-init-addr", "127.0.0.1:0").rpartition(":")
+HEAD = flag("--master-addr", HOST), int(flag("--master-port", PORT))
 # Later than the last event of a health probe.
 HELD_EVENT = 10
 followers: dict[int, tuple[socket.socket, threading.Lock]] = {}
@@ -30,6 +34,17 @@ followers: dict[int, tuple[socket.socket, threading.Lock]] = {}
 
 def hang() -> None:
     time.sleep(3600)
+
+
+def follower_has(rank: int, path: str) -> bool:
+    connection, lock = followers[rank]
+    with lock:
+        with contextlib.suppress(OSError):
+            connection.sendall(f"{path}\n".encode())
+            if answer := connection.recv(1):
+                return bool(answer[0])
+        hang()
+    return False
 
 
 class RankHandler(engine.Handler):
@@ -48,17 +63,17 @@ class RankHandler(engine.Handler):
         self.events_sent += 1
         while (FOLDER / f"wedged-rank-{self.data_rank()}").exists() or self.is_held():
             time.sleep(0.02)
-        for rank, (connection, lock) in followers.items():
+        for rank in followers:
             if DATA == 1 or self.data_rank() * NODES // DATA == rank:
-                with lock:
-                    try:
-                        connection.sendall(b".")
-                        is_alive = bool(connection.recv(1))
-                    except OSError:
-                        is_alive = False
-                    if not is_alive:
-                        hang()
+                follower_has(rank, "/")
         super().send(data)
+
+    def ranks_can_read(self, path: str) -> bool:
+        return all(follower_has(rank, f"{path}/adapter_config.json") for rank in followers)
+
+
+class RankWithRole(RankHandler, roles.RoleHandler):
+    """The head of a prefill or a decode replica."""
 
 
 def follow() -> None:
@@ -67,8 +82,8 @@ def follow() -> None:
         time.sleep(0.05)
     try:
         connection.sendall(bytes([RANK]))
-        while connection.recv(1):
-            connection.sendall(b".")
+        for path in connection.makefile():
+            connection.sendall(bytes([os.path.exists(path.strip())]))
     finally:
         hang()
 
@@ -90,13 +105,13 @@ def main() -> None:
         hang()
     if engine.has_fault(f"dies-loading-{RANK}") or (FOLDER / f"broken-{node}").exists():
         engine.die("torch.OutOfMemoryError: CUDA out of memory.")
-    if "--headless" in sys.argv:
+    if "--headless" in sys.argv or (IS_SGLANG and RANK > 0):
         follow()
     if NODES > 1:
         # A rank that waits for the others logs for a while, and then falls silent too.
         threading.Timer(2, lambda: print("Waiting for the other ranks", flush=True)).start()
         gather()
-    engine.main(RankHandler)
+    engine.main(RankWithRole if roles.CONFIG or flag("--disaggregation-mode") else RankHandler)
 
 
 if __name__ == "__main__":

@@ -1,9 +1,9 @@
 """The stand-in engine as a prefill or a decode replica of vLLM or SGLang.
 
-A right answer repeats `a`. With a ticket that is late, used or for another prompt or `--label`, it repeats `X` with
-status 200, and so does every later answer to that prompt and salt. A KV cache is a file `kv-ID` in FOLDER, which
-becomes `taken-ID`; it is lost with its engine. The fault `hang` stops the decode engine for longer than the lease, and
-`hold-transfer` pauses one transfer while the file `transfer-held` exists.
+A right answer repeats `a`, or is its adapter's. With a ticket that is late, used or for another prompt, adapter or
+`--label`, it repeats `X` with status 200, and so does every later answer to that prompt and salt. A KV cache is a file
+`kv-ID` in FOLDER, which becomes `taken-ID`; it is lost with its engine. The fault `hang` stops the decode engine for
+longer than the lease, and `hold-transfer` pauses one transfer while the file `transfer-held` exists.
 Usage: as stand_in_engine.py
 """
 
@@ -27,7 +27,8 @@ steps, poisoned = threading.Lock(), set[str]()
 
 
 def content(request: dict[str, Any]) -> str:
-    return json.dumps([request["prompt"], request["cache_salt"], FLAGS.get("--label")])
+    adapter = engine.adapters.get(request["model"])
+    return json.dumps([request["prompt"], request["cache_salt"], adapter, FLAGS.get("--label")])
 
 
 def room(request: dict[str, Any]) -> str | None:
@@ -91,6 +92,8 @@ class RoleHandler(engine.Handler):
             return self.send(json.dumps({"error": {"message": "KV transfer failed", "code": 500}}))
         with steps:
             is_wrong = content(request) in poisoned or ("--disaggregation-mode" in FLAGS and not name)
+        if request["model"] in engine.adapters and not is_wrong:
+            return super().stream(request)
         token = engine.FIRST_BYTE + ord("X" if is_wrong else "a")
         for left in range(request["max_tokens"], 0, -1):
             time.sleep(0.005)

@@ -14,13 +14,19 @@ const EXPERTS: usize = 4;
 /// Returns the files of a Llama model by their paths. Its tokens are the lower-case letters and the space.
 #[must_use]
 pub fn tiny_repository() -> BTreeMap<String, Vec<u8>> {
-    repository(false)
+    repository(false, VOCABULARY)
+}
+
+/// Returns the Llama model with 64 tokens. SGLang pads a vocabulary to that size, and fails with adapters if a GPU gets only padding.
+#[must_use]
+pub fn tiny_repository_without_padding() -> BTreeMap<String, Vec<u8>> {
+    repository(false, 64)
 }
 
 /// Returns a Qwen3 model of the same shape, in which each token uses two of four experts.
 #[must_use]
 pub fn tiny_repository_with_experts() -> BTreeMap<String, Vec<u8>> {
-    repository(true)
+    repository(true, VOCABULARY)
 }
 
 /// Returns the files of a LoRA adapter of rank 8 for the first layer of a Llama model, with further keys in its configuration.
@@ -42,10 +48,10 @@ pub fn tiny_adapter(hidden: usize, seed: u32, keys: &Value) -> BTreeMap<String, 
     files.map(|(path, content)| (path.to_owned(), content)).into()
 }
 
-fn repository(has_experts: bool) -> BTreeMap<String, Vec<u8>> {
+fn repository(has_experts: bool, vocabulary: usize) -> BTreeMap<String, Vec<u8>> {
     let mut config = json!({
         "architectures": ["LlamaForCausalLM"], "model_type": "llama", "num_hidden_layers": TINY_LAYERS, "hidden_size": HIDDEN,
-        "intermediate_size": HIDDEN, "num_attention_heads": HEADS, "vocab_size": VOCABULARY, "max_position_embeddings": 16_384,
+        "intermediate_size": HIDDEN, "num_attention_heads": HEADS, "vocab_size": vocabulary, "max_position_embeddings": 16_384,
         "rms_norm_eps": 1e-5, "tie_word_embeddings": false,
     });
     if has_experts {
@@ -56,8 +62,12 @@ fn repository(has_experts: bool) -> BTreeMap<String, Vec<u8>> {
         more.as_object().into_iter().flatten().for_each(|(key, value)| config[key] = value.clone());
     }
     // The output layer is wider than the vocabulary, as Qwen's is.
-    let vocab: Map<String, Value> =
-        ('a'..='z').chain(['Ġ']).zip(0..).map(|(c, id)| (c.to_string(), json!(id))).collect();
+    let vocab: Map<String, Value> = ('a'..='z')
+        .chain(['Ġ'])
+        .chain(('A'..).take(vocabulary - VOCABULARY))
+        .zip(0..)
+        .map(|(c, id)| (c.to_string(), json!(id)))
+        .collect();
     let bytes =
         json!({ "type": "ByteLevel", "add_prefix_space": false, "trim_offsets": false, "use_regex": true });
     let tokenizer = json!({
@@ -65,7 +75,7 @@ fn repository(has_experts: bool) -> BTreeMap<String, Vec<u8>> {
     });
     let (mut files, mut index) = (BTreeMap::new(), Map::new());
     for part in 0..=TINY_LAYERS {
-        let (path, tensors) = (format!("model-{part}.safetensors"), tensors(part, has_experts));
+        let (path, tensors) = (format!("model-{part}.safetensors"), tensors(part, has_experts, vocabulary));
         index.extend(tensors.iter().map(|(name, _)| (name.clone(), json!(path))));
         files.insert(path, safetensors(&tensors, part as u32));
     }
@@ -81,9 +91,9 @@ fn repository(has_experts: bool) -> BTreeMap<String, Vec<u8>> {
 }
 
 /// Returns the names and shapes of the tensors of a layer; after the last layer, those outside the layers.
-fn tensors(layer: usize, has_experts: bool) -> Vec<(String, Vec<usize>)> {
+fn tensors(layer: usize, has_experts: bool, vocabulary: usize) -> Vec<(String, Vec<usize>)> {
     if layer == TINY_LAYERS {
-        let matrices = ["model.embed_tokens", "lm_head"].map(|name| (name, vec![VOCABULARY, HIDDEN]));
+        let matrices = ["model.embed_tokens", "lm_head"].map(|name| (name, vec![vocabulary, HIDDEN]));
         let all = matrices.into_iter().chain([("model.norm", vec![HIDDEN])]);
         return all.map(|(name, shape)| (format!("{name}.weight"), shape)).collect();
     }

@@ -6,6 +6,7 @@
 //! Nothing here waits, sends, reads a clock or draws a random number: time is passed in as the duration since the
 //! process started, randomness as a number. The actors carry out what is decided here.
 
+mod adapter_log;
 mod block_index;
 mod condition_timer;
 mod desired_state;
@@ -18,7 +19,6 @@ mod lifecycle;
 mod load;
 mod power_limiter;
 mod prefix_log;
-mod rank_picker;
 mod rejoin;
 mod restart;
 mod shared_download;
@@ -26,6 +26,7 @@ mod standby;
 mod start_timeout;
 mod thermal;
 
+pub use adapter_log::AdapterLog;
 pub use block_index::{BlockIndex, KvEvent};
 pub use desired_state::{AcceptedState, DesiredShard, DesiredState, ShardChange, StaleState};
 pub use engine_queue::{CachePressure, EngineQueue, QueueLimits, QueuedRequest};
@@ -37,10 +38,9 @@ pub use gpu::{
 };
 pub use group::{GROUP_LOSS_TIMEOUT, GroupFailure, GroupMemberStatus, GroupMonitor, GroupStep, MemberState};
 pub use lifecycle::{Lifecycle, LifecycleAction, LifecycleEvent, RetryPolicy, ShardRole, Stage};
-pub use load::LoadEstimate;
+pub use load::{LoadEstimate, least_busy};
 pub use power_limiter::{PowerLimiter, PowerSample, PoweredReplica};
 pub use prefix_log::PrefixLog;
-pub use rank_picker::{PromptBlock, RankPicker};
 pub use rejoin::{RejoinGate, UnreadyReplicas};
 pub use restart::{Restart, RestartBudget, RestartPolicy};
 pub use shared_download::{CopyFailure, FileState, Origin, PeerFiles, SharedDownload};

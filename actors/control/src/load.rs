@@ -61,6 +61,12 @@ fn smooth(last: u64, value: u64, step: Duration, half_time: Duration) -> u64 {
     if value > last { last + change } else { last - change }
 }
 
+/// Returns the index of the data-parallel rank with the fewest requests. Equal ones take turns as `turn` rises.
+pub fn least_busy(loads: &[LoadReport], turn: usize) -> usize {
+    let ranks = (0..loads.len()).map(|step| turn.wrapping_add(step) % loads.len());
+    ranks.min_by_key(|rank| (loads[*rank].queued, loads[*rank].active)).unwrap_or(0)
+}
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
@@ -69,6 +75,16 @@ mod tests {
 
     fn queue(queued: u32) -> LoadReport {
         LoadReport { queued, kv_pages_free: 7, ..LoadReport::default() }
+    }
+
+    #[test]
+    fn the_least_busy_ranks_take_turns() {
+        let loads = [(0, 2), (0, 2), (1, 1), (0, 3)].map(|(queued, active)| LoadReport {
+            queued,
+            active,
+            ..LoadReport::default()
+        });
+        assert_eq!([0, 1, 2, 3].map(|turn| least_busy(&loads, turn)), [0, 1, 0, 0]);
     }
 
     #[test]

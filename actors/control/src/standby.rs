@@ -39,7 +39,9 @@ impl StandbyOrders {
 
 /// Returns whether a shard can wake a sleeper.
 pub fn wakes(shard: &DesiredShard, sleeper: &Sleeper) -> bool {
-    sleeper.runs(&shard.spec) && shard.replica.gpus.iter().all(|gpu| sleeper.gpus.contains(gpu))
+    sleeper.runs(&shard.spec)
+        && sleeper.members == shard.replica.members()
+        && shard.replica.gpus.iter().all(|gpu| sleeper.gpus.contains(gpu))
 }
 
 /// Returns the indices of the sleepers that exceed the host memory or the allowance of a GPU. Earlier ones take precedence.
@@ -75,6 +77,7 @@ mod tests {
             gpus: [GpuId::new(gpu).unwrap()].into(),
             host_memory: Bytes(bytes),
             gpu_memory: Permille(30),
+            members: Vec::new(),
         });
         let stopped = |bytes, share| sleepers_to_stop(sleepers.iter(), Bytes(bytes), |_| Permille(share));
         assert!(stopped(130, 90).is_empty());

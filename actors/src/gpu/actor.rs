@@ -19,7 +19,7 @@ use tokio::time::Instant;
 use super::clock::{Clock, ClockLimitGuard, Releases};
 use super::progress::{Progress, next_request};
 use super::readings::{AssessedReading, Readings, reads_no_gpu};
-use super::{ClockError, Gpu, GpuAccessError};
+use super::{ClockError, Gpu, GpuAccessError, GpuLost};
 use crate::host::RunningShard;
 use crate::mailbox::{Envelope, Mailbox};
 use crate::power::NodePower;
@@ -240,9 +240,12 @@ impl<R: RunningShard> GpuState<R> {
         let info = self.gpu.info();
         let gpu = &info.gpu;
         let progressing = self.progress.update(&self.plan.shards.borrow(), gpu);
-        let is_busy = self.clock.delays_readings();
-        let is_suspect =
-            self.failure.is_some() && !is_busy && reads_no_gpu(&self.plan.readings.borrow(), info);
+        let is_lost = matches!(&self.failure, Some(ReadFailure::Error(error)) if error.is::<GpuLost>());
+        let is_busy = !is_lost && self.clock.delays_readings();
+        let is_suspect = self.failure.is_some()
+            && !is_lost
+            && !is_busy
+            && reads_no_gpu(&self.plan.readings.borrow(), info);
         if is_suspect && !self.is_driver_suspect {
             tracing::warn!(%gpu, progressing, "driver cannot read any of its GPUs");
         }

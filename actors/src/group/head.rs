@@ -7,24 +7,17 @@ use std::time::Duration;
 use futures::StreamExt;
 use futures::stream::{self, BoxStream};
 use helixflow_control::{GroupFailure, GroupMemberStatus, GroupMonitor, GroupStep};
-use helixflow_env::net::grpc::{ChannelOptions, ExpectedServer, KeepAlive, dial};
-use helixflow_model::{Fence, NodeId, RankNode};
-use helixflow_proto::hello::{Hello, HelloClient};
-use helixflow_proto::v1::group_service_client::GroupServiceClient;
+use helixflow_model::NodeId;
 use helixflow_proto::v1::{self, GroupOrder};
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, timeout};
-use tonic::transport::Channel;
+use tokio::time::{Instant, sleep};
 
 use super::GroupLinks;
+use super::followers::{Followers, call};
 use super::member::{Member, state_from_wire};
 use crate::host::ShardStatusText;
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(250);
-/// Time limit for one heartbeat.
-const CALL_TIMEOUT: Duration = Duration::from_secs(3);
-
-type Client = GroupServiceClient<HelloClient<Channel>>;
 
 /// The head's part in a group. Dropping it tells the followers to end.
 pub(super) struct Head {
@@ -34,21 +27,19 @@ pub(super) struct Head {
     offer: (IpAddr, u32),
     notes: ShardStatusText,
     order: watch::Sender<GroupOrder>,
-    /// For each follower, its client or the problem with its address.
-    followers: Vec<Result<Client, String>>,
+    followers: Followers,
 }
 
 impl Head {
     pub(super) fn new(
         links: GroupLinks,
-        fence: Fence,
+        followers: Followers,
         member: Arc<Member>,
         offer: (IpAddr, u32),
         notes: ShardStatusText,
     ) -> Self {
-        let followers = member.group.members.iter().skip(1).map(|member| client(&links, member)).collect();
         let order = GroupOrder {
-            fence: Some(fence.into()),
+            fence: Some(followers.fence.into()),
             attempt: links.env.random.next_u64(),
             ..GroupOrder::default()
         };
@@ -84,7 +75,8 @@ impl Head {
 
     /// Returns the answers of one member. Each has its own pace, so a silent one delays no other.
     fn heartbeats(&self, index: usize) -> BoxStream<'static, (usize, v1::RankStatus)> {
-        let follower = index.checked_sub(1).and_then(|index| self.followers.get(index)).cloned();
+        let follower =
+            index.checked_sub(1).and_then(|index| Some(self.followers.clients.get(index)?.1.clone()));
         let state = (self.order.subscribe(), Arc::clone(&self.member), follower, Duration::ZERO);
         let beats = stream::unfold(state, move |(orders, own, mut follower, pause)| async move {
             sleep(pause).await;
@@ -113,6 +105,9 @@ impl Head {
             order.probe_addresses = answers.iter().map(|answer| answer.probe_address.clone()).collect();
         }
         if step == v1::GroupStep::Start && order.rendezvous.is_none() {
+            order.wakes = answers
+                .iter()
+                .all(|answer| answer.sleeper.is_some() && answer.sleeper == self.member.sleeper);
             order.rendezvous = Some(self.links.rendezvous(self.offer.0, self.offer.1).await?);
         }
         if let Some((index, GroupMemberStatus { detail, .. })) =
@@ -121,6 +116,7 @@ impl Head {
             let separator = if detail.is_empty() { "" } else { ": " };
             self.notes.set(format!("waiting for {}{separator}{detail}", self.member.name(index)));
         }
+        order.is_asleep = self.member.view.borrow().is_asleep;
         let (is_busy, steps) = work.unwrap_or_default();
         self.order.send_replace(GroupOrder { step: step.into(), is_busy, steps, ..order });
         Ok(())
@@ -165,32 +161,9 @@ impl Drop for Head {
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
         let error = self.member.view.borrow().failure.as_ref().map(ToString::to_string).unwrap_or_default();
         let order = GroupOrder { step: v1::GroupStep::End.into(), error, ..self.order.borrow().clone() };
-        for mut client in self.followers.drain(..).flatten() {
+        for mut client in self.followers.clients.drain(..).flat_map(|(_, client)| client) {
             let order = order.clone();
             runtime.spawn(async move { call(&mut client, order).await });
         }
-    }
-}
-
-fn client(links: &GroupLinks, member: &RankNode) -> Result<Client, String> {
-    let options = ChannelOptions {
-        connect_timeout: Some(CALL_TIMEOUT),
-        keep_alive: Some(KeepAlive {
-            interval: Duration::from_secs(1),
-            timeout: CALL_TIMEOUT,
-            while_idle: true,
-        }),
-        windows: None,
-        server: ExpectedServer::node(&member.uuid, &links.region),
-    };
-    let channel = dial(&links.env.network, &member.address, &options).map_err(|error| error.to_string())?;
-    Ok(GroupServiceClient::new(HelloClient::new(channel, Hello::new(links.cluster.clone()))))
-}
-
-async fn call(client: &mut Client, order: GroupOrder) -> Result<v1::RankStatus, String> {
-    match timeout(CALL_TIMEOUT, client.sync(order)).await {
-        Ok(Ok(answer)) => Ok(answer.into_inner()),
-        Ok(Err(error)) => Err(error.message().to_owned()),
-        Err(_) => Err("no answer".to_owned()),
     }
 }

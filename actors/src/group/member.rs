@@ -18,6 +18,8 @@ use crate::host::ShardError;
 pub(super) struct Member {
     pub(super) group: GroupAssignment,
     probe_address: SocketAddr,
+    /// As in [`MemberOffer`](super::MemberOffer).
+    pub(super) sleeper: Option<u64>,
     pub(super) view: watch::Sender<MemberView>,
     pub(super) requests: watch::Sender<()>,
 }
@@ -33,6 +35,8 @@ pub(super) struct MemberView {
     pub(super) idle_heartbeats: u32,
     /// On the head: whether it has requests, and its steps so far; `None` until it has generated.
     pub(super) work: Option<(bool, u64)>,
+    /// On the head: whether it has put the engines to sleep.
+    pub(super) is_asleep: bool,
     /// On the head: the conclusions of the group monitor.
     pub(super) is_suspect: bool,
     pub(super) group_progress: u64,
@@ -46,11 +50,12 @@ impl MemberView {
 }
 
 impl Member {
-    pub(super) fn new(group: GroupAssignment, probe_address: SocketAddr) -> Self {
+    pub(super) fn new(group: GroupAssignment, probe_address: SocketAddr, sleeper: Option<u64>) -> Self {
         let status = GroupMemberStatus { state: MemberState::Waiting, ..GroupMemberStatus::default() };
         Self {
             group,
             probe_address,
+            sleeper,
             requests: watch::Sender::default(),
             view: watch::Sender::new(MemberView { status, ..MemberView::default() }),
         }
@@ -128,6 +133,7 @@ impl Member {
             detail: view.status.detail.clone(),
             probe_address: self.probe_address.to_string(),
             progress: view.status.progress,
+            sleeper: self.sleeper,
             blamed: view.failure.as_ref().and_then(|error| error.blamed).map(|node| node.0),
         }
     }
@@ -207,7 +213,7 @@ mod tests {
 
     fn follower(address: SocketAddr) -> Member {
         let member = |node| RankNode { node: NodeId(node), address: String::new(), uuid: String::new() };
-        Member::new(GroupAssignment { rank: 1, members: [4, 5, 6].map(member).into() }, address)
+        Member::new(GroupAssignment { rank: 1, members: [4, 5, 6].map(member).into() }, address, None)
     }
 
     #[tokio::test]

@@ -1,14 +1,21 @@
-//! `GroupService`: answers the head's heartbeats for the followers on this node.
+//! `GroupService`: answers the head's calls for the followers on this node.
+
+use std::sync::Weak;
+use std::time::Duration;
 
 use helixflow_model::{Fence, ShardPhase};
 use helixflow_proto::error::{Reason, invalid_argument, status};
 use helixflow_proto::v1::group_service_server::GroupService;
 use helixflow_proto::v1::{self, GroupOrder};
 use tokio::sync::watch;
+use tokio::time::timeout;
 use tonic::{Request, Response, Status};
 
 use super::GroupLinks;
 use crate::{RunningShard, ShardTable};
+
+/// A follower is ready a heartbeat after its head, and at most this much later.
+const READY_DELAY: Duration = Duration::from_secs(5);
 
 /// The gRPC service that the heads of groups call.
 #[derive(Debug)]
@@ -21,6 +28,26 @@ pub struct GroupGrpcService<R> {
 
 #[tonic::async_trait]
 impl<R: RunningShard> GroupService for GroupGrpcService<R> {
+    async fn stage_adapter(
+        &self,
+        request: Request<v1::StageAdapterRequest>,
+    ) -> Result<Response<v1::StageAdapterResponse>, Status> {
+        let request = request.into_inner();
+        let fence: Fence = request.fence.unwrap_or_default().into();
+        let running = |shards: &ShardTable<R>| {
+            shards.get(&fence.replica).filter(|slot| slot.runs(fence))?.running.clone()
+        };
+        let ended = || status(Reason::Draining, "the member does not run: send the request again");
+        let mut shards = self.shards.clone();
+        drop(timeout(READY_DELAY, shards.wait_for(|shards| running(shards).is_some())).await);
+        let shard = running(&shards.borrow()).ok_or_else(ended)?;
+        // A download must not keep a shard that has ended on its GPUs.
+        tokio::select! {
+            staged = shard.stage_adapter(request) => staged.map(|()| Response::new(v1::StageAdapterResponse {})),
+            _ = shards.wait_for(|shards| running(shards).is_none()) => Err(ended()),
+        }
+    }
+
     async fn sync(&self, request: Request<GroupOrder>) -> Result<Response<v1::RankStatus>, Status> {
         let order = request.into_inner();
         let fence: Fence =
@@ -32,6 +59,12 @@ impl<R: RunningShard> GroupService for GroupGrpcService<R> {
         };
         let absent = || answer(v1::RankState::Absent, "it has not been assigned this generation".to_owned());
         let (shards, member) = (self.shards.borrow(), self.links.members.borrow().get(&fence).cloned());
+        // A sleeper outlives its shard.
+        if shards.get(&fence.replica).is_none_or(|slot| slot.desired.fence() != fence)
+            && let Some(sleeper) = member.as_ref().and_then(Weak::upgrade)
+        {
+            return Ok(Response::new(sleeper.receive(order)));
+        }
         let Some(slot) = shards.get(&fence.replica) else { return Ok(Response::new(absent())) };
         let (own, report) = (slot.desired.fence().generation, slot.rank.unwrap_or_default());
         if own > fence.generation {

@@ -184,7 +184,7 @@ impl<R: RunningShard> Services<R> {
             draining: self.draining.clone(),
             conflict: self.conflict.clone(),
             power: Arc::clone(&self.power),
-            standby: self.standby.orders.clone(),
+            standby: self.standby.clone(),
             started_unix_ms: self.process.started_unix_ms,
             supervisor: Mailbox::new(myself, &self.supervisor_depth(), SupervisorMessage::Membership),
             env: self.env.clone(),

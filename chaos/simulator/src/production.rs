@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use helixflow_model::{
-    Band, ClockControl, DeviceKind, GpuAssessment, GpuId, GpuInfo, GpuReading, GpuReport, InvalidName,
-    ModelId, NodeId, NodeReport, NumericsClass, Permille, PrefillScaling, Region, ReplicaId, ReplicaRole,
-    SchedulingState, ShardReport, prefill_pool_id,
+    Band, ClockControl, DataRank, DeviceKind, GpuAssessment, GpuId, GpuInfo, GpuReading, GpuReport,
+    InvalidName, ModelId, NodeId, NodeReport, NumericsClass, Permille, PrefillScaling, Region, ReplicaId,
+    ReplicaRole, SchedulingState, ShardReport, prefill_pool_id,
 };
 use helixflow_physics::Parameters;
 use helixflow_policy::routing::{
@@ -62,7 +62,7 @@ impl ProductionRouting {
                 update(number, gpu, replica);
             }
         }
-        self.table = RoutingTable::build(&self.state, &self.reports, |replica, _| own(replica.0 as usize));
+        self.table = RoutingTable::build(&self.state, &self.reports, |rank, _| own(rank.replica.0 as usize));
     }
 
     /// Makes the first replicas compute prompts for the others.
@@ -90,6 +90,7 @@ impl ProductionRouting {
     ) -> Option<usize> {
         let decoder = self.table.ready(&self.model).find(|one| one.fence.replica.0 == decoder as u64)?;
         let query = PrefillQuery {
+            adapter: None,
             decoder,
             tokens,
             uncached: tokens,
@@ -99,7 +100,7 @@ impl ProductionRouting {
             prefix: KnownPrefix::default(),
             random,
         };
-        let picks = pick_prefill(&self.table, &query, |replica| in_flight(replica.0 as usize)).ok()?;
+        let picks = pick_prefill(&self.table, &query, |rank| in_flight(rank.replica.0 as usize)).ok()?;
         Some(picks.first()?.candidate.fence.replica.0 as usize)
     }
 
@@ -114,7 +115,7 @@ impl ProductionRouting {
         random: u64,
     ) -> Option<(usize, ExpectedHit)> {
         let context = PickContext { prefix, ..PickContext::new(&self.region, random) };
-        let in_flight = |replica: ReplicaId| in_flight(replica.0 as usize);
+        let in_flight = |rank: DataRank| in_flight(rank.replica.0 as usize);
         let picked = pick(&self.table, &self.model, None, &context, in_flight).ok()?;
         Some((usize::try_from(picked.candidate.fence.replica.0).ok()?, picked.hit))
     }

@@ -4,7 +4,7 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use helixflow_actors::{EngineActivity, GroupLink, GroupLinks, ShardError, ShardStatusText};
+use helixflow_actors::{EngineActivity, GroupLink, GroupLinks, MemberOffer, ShardError, ShardStatusText};
 use helixflow_model::ShardAssignment;
 use tokio::sync::watch;
 use tokio::time::sleep;
@@ -28,7 +28,16 @@ impl SimulatedMember {
         notes: &ShardStatusText,
     ) -> Result<Option<Self>, ShardError> {
         let Some(group) = &shard.group else { return Ok(None) };
-        let link = Arc::new(links.assemble(shard.fence, group, Ipv4Addr::LOCALHOST.into(), 1, notes).await?);
+        let link = Arc::new(
+            links
+                .assemble(
+                    shard.fence,
+                    group,
+                    MemberOffer { host: Ipv4Addr::LOCALHOST.into(), sequences: 1, sleeper: None },
+                    notes,
+                )
+                .await?,
+        );
         link.record(EngineActivity::default());
         sleep(load_time).await;
         let own = Arc::clone(&link);

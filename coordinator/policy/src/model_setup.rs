@@ -190,6 +190,33 @@ fn lacks_cpu_node(state: &ClusterState, spec: &ModelSpec, choices: &ModelChoices
         && nodes.all(|node| node.inventory.built_in_uses_gpus)
 }
 
+/// Checks that the nodes can hold the shape of a version's prefill replicas, and that it suits that of the decode replicas.
+pub fn check_pool_shape(
+    state: &ClusterState,
+    version: &ModelSpec,
+    choices: &ModelChoices,
+) -> Result<(), InvalidSetting> {
+    let decode = version.shape();
+    let Some(shape) = version.launch.prefill.as_ref().and_then(|options| options.shape(decode)) else {
+        return Ok(());
+    };
+    let problem =
+        match choose_parallelism(state, version, &choices.placement(), shape.into(), Some(version.context)) {
+            _ if !shape.is_valid() => {
+                format!("{shape} does not divide evenly among its nodes: set tensor_parallel_size and nodes")
+            }
+            Err(error) => error.to_string(),
+            _ if !shape.tensor.max(decode.tensor).is_multiple_of(shape.tensor.min(decode.tensor)) => {
+                format!(
+                    "tensor_parallel_size: use a multiple or a divisor of the decode replicas' {}",
+                    decode.tensor
+                )
+            }
+            _ => return Ok(()),
+        };
+    Err(InvalidSetting::new("prefill", problem))
+}
+
 /// Checks the GPUs and the arguments of a prefill pool by the nodes' offers for it.
 pub fn check_pool(choices: &ModelChoices, offers: &[EngineOffer]) -> Result<(), InvalidSetting> {
     match offers.iter().min_by_key(|offer| offer.refusal.is_some()) {

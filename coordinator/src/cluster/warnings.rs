@@ -35,6 +35,9 @@ pub(super) fn warnings(state: &ClusterState, raft: &RaftStatus, advice: Option<A
         let is_placed = state.replicas().values().any(|replica| replica.model.id == *name);
         (!is_placed).then(|| format!("{name} has not been ready since it failed {error}"))
     });
+    let adapters = state.adapters().values().filter_map(|adapter| {
+        Some(format!("the adapter {} cannot be loaded {}", adapter.name, adapter.health.failure.as_ref()?))
+    });
     let invalid = problems(state).into_iter().take(MAX_LISTED);
     let invalid = invalid
         .map(|Problem { name, setting, .. }| Some(format!("the deployment {name} is invalid: {setting}")));
@@ -44,6 +47,7 @@ pub(super) fn warnings(state: &ClusterState, raft: &RaftStatus, advice: Option<A
         .chain(failures)
         .chain(invalid)
         .flatten()
+        .chain(adapters.take(MAX_LISTED))
         .collect()
 }
 

@@ -8,7 +8,7 @@ use helixflow_model::{NodeId, SchedulingState, ShardAssignment, WeightsId};
 use helixflow_policy::failover::report_targets;
 use helixflow_policy::state::{ClusterState, ModelKey};
 use helixflow_proto::convert::model_to_wire;
-use helixflow_proto::v1::{Assignment, NodePart, PowerShare, StandbyOrders};
+use helixflow_proto::v1::{AdapterTrial, Assignment, NodePart, PowerShare, ShardAdapter, StandbyOrders};
 use helixflow_raft::Handle;
 use tokio::sync::watch;
 use tokio::time::sleep;
@@ -63,6 +63,18 @@ fn differs(sent: &NodePart, now: &NodePart) -> bool {
         || sent.priorities != now.priorities
 }
 
+fn adapter_trials(state: &ClusterState, node: NodeId) -> Vec<AdapterTrial> {
+    let replicas = state.replicas().iter().take_while(|_| !state.adapters().is_empty());
+    let trials = replicas.filter(|(_, replica)| replica.head() == Some(node)).map(|(id, replica)| {
+        let adapters = state.adapter_trials(&replica.model).into_iter();
+        AdapterTrial {
+            replica: id.0,
+            adapters: adapters.map(|one| ShardAdapter::new(&one.name, &one.weights)).collect(),
+        }
+    });
+    trials.filter(|trial| !trial.adapters.is_empty()).collect()
+}
+
 /// Returns the shards that a node is to run, each completed by `complete`, and the coordinators that it reports to.
 fn desired_state(state: &ClusterState, node: NodeId, complete: impl Fn(&mut ShardAssignment)) -> NodePart {
     let completed = |mut assignment| {
@@ -84,6 +96,7 @@ fn desired_state(state: &ClusterState, node: NodeId, complete: impl Fn(&mut Shar
             .map(|(model, version)| (model.to_string(), version))
             .collect(),
         prefetches: prefetches.filter_map(completed).collect(),
+        adapter_trials: adapter_trials(state, node),
     };
     let assignments = state.assignments(node);
     let priorities = assignments.iter().map(|shard| (shard.fence.replica.0, state.priority(&shard.model)));

@@ -166,6 +166,8 @@ mod tests {
             role: Default::default(),
             adapters: Some(vec![helixflow_model::WeightsId(1); 256]),
             was_woken: false,
+            adapter_loads: None,
+            data_ranks: Vec::new(),
             fence: Fence { replica: ReplicaId(number), generation: Generation(u64::from(u32::MAX)) },
             epoch: Epoch(u64::from(u32::MAX)),
             model: ModelId::new("a-model-with-a-name-of-thirty-2b").expect("a valid name"),

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use helixflow_gateway::telemetry::NodeReports;
 use helixflow_model::{
-    Bytes, DeviceKind, Fence, GpuId, GpuReport, NodeId, NodeReport, SchedulingState, ShardPhase, ShardReport,
+    Bytes, DeviceKind, Fence, GpuId, GpuReport, NodeId, NodeReport, ReplicaRole, SchedulingState, ShardPhase,
+    ShardReport,
 };
 use helixflow_policy::failover::{HealthScope, Leases, ReportTimes};
 use helixflow_policy::heat::{self, HEAT_RECORD_INTERVAL};
@@ -134,6 +135,12 @@ impl NodeMonitor {
                 .iter()
                 .flat_map(|(_, received)| &received.report.replicas)
                 .filter_map(ShardReport::restart_request)
+                .collect(),
+            decode_only: reports
+                .iter()
+                .flat_map(|(_, received)| &received.report.replicas)
+                .filter(|shard| shard.role == Some(ReplicaRole::DecodeOnly))
+                .map(|shard| shard.fence.replica)
                 .collect(),
             speeds: reports
                 .iter()

@@ -51,5 +51,5 @@ pub use process::user::{DEFAULT_ENGINE_USER, EngineUser};
 pub use recipes::{SHIPPED_RECIPES, shipped_recipes};
 pub(crate) use replica::AttachedReplica;
 pub(crate) use replica::engines::AttachedEngines;
-pub(crate) use replica::launch::Launched;
+pub(crate) use replica::launch::{Assembly, Launched};
 pub(crate) use replica::member::{Member, in_group};

@@ -125,6 +125,7 @@ pub(crate) struct PrefillPeers {
     pub(crate) context: CallContext,
     pub(crate) incarnation: u64,
     pub(crate) prefixes: Vec<v1::PromptPrefix>,
+    pub(crate) adapter: Option<v1::ShardAdapter>,
 }
 
 /// A prompt that a prefill replica computes.
@@ -136,6 +137,8 @@ pub(crate) struct PrefillJob {
     pub(crate) tenant: CacheSalt,
     pub(crate) priority: Priority,
     pub(crate) uncached: u32,
+    pub(crate) adapter: Option<AdapterRequest>,
+    pub(crate) rank: usize,
     /// Names the transfer.
     pub(crate) random: u64,
 }
@@ -147,6 +150,8 @@ type AdapterFetch = BoxFuture<'static, Result<(PathBuf, Option<WeightsPin>), Sha
 pub(crate) struct AdapterRequest {
     pub(crate) name: ModelId,
     pub(crate) sha256: String,
+    /// The description for the other nodes that load it.
+    pub(crate) wire: v1::ShardAdapter,
     pub(crate) files: Vec<FolderFile>,
     /// Fetches the files, and returns their folder.
     pub(crate) fetch: Arc<dyn Fn() -> AdapterFetch + Send + Sync>,

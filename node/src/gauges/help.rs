@@ -43,6 +43,17 @@ pub(crate) const HELP: HelpTexts = &[
     ("helixflow_gpu_clock_control", "1 for the current owner of the clock, 0 for the others."),
     ("helixflow_gpu_speed_ratio", "Expected sustained speed relative to the speed at the maximum clock."),
     ("helixflow_gpu_weight_ratio", "Reliability of the readings: lower while they are late or fail."),
+    ("helixflow_rank_queue_depth", "Requests waiting to join the batch of one data-parallel rank."),
+    ("helixflow_rank_active_sequences", "Sequences in the batch of one data-parallel rank."),
+    ("helixflow_rank_kv_pages_free", "Free pages in the KV cache of one data-parallel rank."),
+    (
+        "helixflow_rank_prefill_backlog_tokens",
+        "Prompt tokens that one data-parallel rank has yet to compute.",
+    ),
+    (
+        "helixflow_rank_working_set_tokens",
+        "Estimated tokens of the recent prompts of one data-parallel rank.",
+    ),
     ("helixflow_replica_ready", "1 if the replica is ready to serve."),
     ("helixflow_queue_depth", "Requests waiting to join the batch."),
     ("helixflow_active_sequences", "Sequences in the batch."),

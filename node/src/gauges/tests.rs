@@ -63,6 +63,7 @@ fn gpu() -> GpuReport {
 fn replica() -> ShardReport {
     ShardReport {
         epoch: Epoch(7),
+        data_ranks: vec![Default::default(); 2],
         load: LoadReport { queued: 1, active: 2, busy_milli: 2500, ..LoadReport::default() },
         ..ShardReport::fixture(ModelId::new("m").expect("a valid name"), ReplicaId(1))
     }

@@ -71,6 +71,7 @@ impl ShardService for ShardGrpcService {
             context: context.clone(),
             incarnation: request.incarnation,
             prefixes: request.prefixes.clone(),
+            adapter: request.adapter.clone(),
         });
         let stream = shard.submit(ValidatedRequest {
             prefill,
@@ -88,6 +89,7 @@ impl ShardService for ShardGrpcService {
             tenant: context.tenant,
             priority: context.priority,
             is_suspect: request.is_suspect,
+            data_rank: request.data_rank,
             prefixes: request.prefixes.into_iter().map(Into::into).collect(),
             cache_hint: CacheHint {
                 cached_tokens: request.expected_cached_tokens,
@@ -163,7 +165,8 @@ impl PrefillService for ShardGrpcService {
         let request = request.into_inner();
         let shard = self.shard(request.fence, request.incarnation)?;
         let (engine, open) = (shard.engine()?, self.begin_request(request.fence));
-        open.follow(engine.prefill(request, &context, self.random.next_u64()).await).map(Response::new)
+        open.follow(engine.prefill(request, &context, &self.weights, self.random.next_u64()).await)
+            .map(Response::new)
     }
 }
 

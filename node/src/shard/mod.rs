@@ -37,6 +37,7 @@ pub(crate) use response::embedding::EmbeddingStream;
 pub(crate) use response::replica_metrics::record_everything;
 pub(crate) use response::stream::ResponseStream;
 pub(crate) use response::transcription::TranscriptionStream;
+pub(crate) use running::adapter_trials::try_adapters;
 pub(crate) use running::generate::ValidatedRequest;
 pub(crate) use running::node_shard::NodeShard;
 pub(crate) use schema::read_schema;

@@ -80,3 +80,36 @@ impl AdapterWeights {
         WeightsId::of_hash(&self.sha256)
     }
 }
+
+/// The outcome of a replica's last attempt to load an adapter.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AdapterLoad {
+    /// The adapter.
+    pub weights: WeightsId,
+    /// `None` if the engine has loaded it.
+    pub failure: Option<AdapterFailure>,
+}
+
+/// The reason why a replica has not loaded an adapter.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AdapterFailure {
+    /// The message.
+    pub error: String,
+    /// Whether the engine has refused the files. Any other failure, such as a download's, says nothing about the base's version.
+    pub is_refusal: bool,
+}
+
+impl AdapterLoad {
+    /// The most adapters that a new version tries at a time.
+    pub const MAX_TRIALS: usize = 4;
+
+    /// Keeps the first successes and the first failures of a list, this many of each.
+    pub fn keep_first(loads: &mut Vec<Self>, count: usize) {
+        let mut seen = [0; 2];
+        loads.retain(|load| {
+            let seen = &mut seen[usize::from(load.failure.is_some())];
+            *seen += 1;
+            *seen <= count
+        });
+    }
+}

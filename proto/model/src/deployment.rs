@@ -206,6 +206,7 @@ impl DeploymentSpec {
             "prefill.lease_s",
             "use 12 to 600",
         )?;
+        options.check_sizes()?;
         check_argument_sizes("prefill.engine_args", &options.engine_args)?;
         let Some(limits) = autoscaling else { return Ok(()) };
         require(

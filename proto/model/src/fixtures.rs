@@ -70,6 +70,8 @@ impl ShardReport {
             rank: None,
             was_woken: false,
             adapters: None,
+            adapter_loads: None,
+            data_ranks: Vec::new(),
             role: None,
             cache: crate::CacheReport::default(),
         }

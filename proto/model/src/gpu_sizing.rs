@@ -19,6 +19,19 @@ pub struct ModelLayout {
     pub value_bytes: u32,
     /// The number of weights in the embedding and the output layer, which engines do not quantize.
     pub embedding_values: u64,
+    /// The size of a LoRA adapter.
+    pub adapter: AdapterLayout,
+}
+
+/// The number of weights of a LoRA adapter of rank 1 that changes every linear layer, which is what engines reserve memory for.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct AdapterLayout {
+    /// Those that tensor parallelism divides among the GPUs.
+    pub divided: u64,
+    /// Those that each GPU has.
+    pub replicated: u64,
+    /// Further ones that each GPU has, unless it has only some of the experts.
+    pub replicated_in_experts: u64,
 }
 
 /// The KV cache on each GPU at one tensor-parallel size.
@@ -59,7 +72,7 @@ pub struct GpuSizing {
 pub struct TensorSplit {
     /// The tensor-parallel size.
     pub gpus: u32,
-    /// The weights.
+    /// The weights, including the places for adapters.
     pub weights: Bytes,
     /// The engine's reserve for activations, CUDA graphs and communication.
     pub reserve: Bytes,

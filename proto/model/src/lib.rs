@@ -30,7 +30,7 @@ mod requirements;
 mod shape;
 mod standby;
 
-pub use adapter::{AdapterTraits, AdapterWeights, LoraLimits};
+pub use adapter::{AdapterFailure, AdapterLoad, AdapterTraits, AdapterWeights, LoraLimits};
 pub use backoff::Backoff;
 pub use cache_report::{CacheLosses, CacheReport, Eviction, PromptPrefix, UsedPrefix};
 pub use deployment::{Autoscaling, DeploymentSpec, InvalidSetting, ReplicaTemplate, RolloutStrategy};
@@ -41,9 +41,9 @@ pub use deprecated::{
     Sensed,
 };
 pub use engine_version::EngineVersion;
-pub use features::{Capabilities, Capability};
+pub use features::{Capabilities, Conflict, Feature};
 pub use gpu_request::{GpuRequest, InvalidGpuRequest};
-pub use gpu_sizing::{CacheSplit, GpuSizing, ModelLayout, ReserveTier, TensorSplit};
+pub use gpu_sizing::{AdapterLayout, CacheSplit, GpuSizing, ModelLayout, ReserveTier, TensorSplit};
 pub use helixflow_base::*;
 pub use inspected_model::InspectedModel;
 pub use inventory::{
@@ -54,15 +54,15 @@ pub use launch_options::LaunchOptions;
 pub use model_profile::{KvProfile, ModelProfile};
 pub use model_spec::{FolderFile, ModelSource, ModelSpec, NumericsClass, WeightChunk};
 pub use model_traits::ModelTraits;
-pub use placement::{Fence, GroupAssignment, RankNode, ShardAssignment, ShardPhase};
+pub use placement::{DataRank, Fence, GroupAssignment, RankNode, ShardAssignment, ShardPhase};
 pub use power::{EFFICIENT_CLOCK, PowerDemand, PowerReport, PowerScope, PowerSupply, relative_draw};
 pub use prefill::{PoolRole, PrefillOptions, PrefillScaling, ReplicaRole, decode_model_id, prefill_pool_id};
 pub use priority::{InvalidPriority, Priority};
 pub use recipe::{Recipe, RecipeSettings, Tuning, VersionRecipe};
 pub use region_status::RegionStatus;
 pub use report::{
-    FailedAttempts, GpuAssessment, GpuReport, NodeReport, ProcessReport, RankReport, RequestCounts,
-    ShardReport,
+    DataRankReport, FailedAttempts, GpuAssessment, GpuReport, NodeReport, ProcessReport, RankReport,
+    RequestCounts, ShardReport,
 };
 pub use requirements::{GpuTraits, Requirements, engine_feature};
 pub use shape::{ParallelismRequest, ReplicaShape};

@@ -1,5 +1,7 @@
 //! Shards, and the fencing token that protects nodes from stale requests.
 
+use std::fmt;
+
 use serde::{Deserialize, Serialize};
 
 use crate::{Epoch, Generation, GpuId, LayerRange, ModelId, NodeId, Permille, ReplicaId, WeightChunk};
@@ -11,6 +13,28 @@ pub struct Fence {
     pub replica: ReplicaId,
     /// Its generation.
     pub generation: Generation,
+}
+
+/// A data-parallel rank of a replica. It has a batch and a prefix cache of its own, and so is what gateways route to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct DataRank {
+    /// The replica.
+    pub replica: ReplicaId,
+    /// The rank's number; `None` for the only one.
+    pub index: Option<u8>,
+}
+
+impl From<ReplicaId> for DataRank {
+    fn from(replica: ReplicaId) -> Self {
+        Self { replica, index: None }
+    }
+}
+
+impl fmt::Display for DataRank {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}", self.replica)?;
+        self.index.map_or(Ok(()), |index| write!(f, " rank {index}"))
+    }
 }
 
 /// A shard that a node should run, according to the desired state.
@@ -59,6 +83,13 @@ pub struct GroupAssignment {
     pub rank: u32,
     /// The nodes of the group, the head first.
     pub members: Vec<RankNode>,
+}
+
+impl ShardAssignment {
+    /// Returns the nodes of its group, the head first; none for a group of one.
+    pub fn members(&self) -> Vec<NodeId> {
+        self.group.iter().flat_map(|group| &group.members).map(|member| member.node).collect()
+    }
 }
 
 /// A member of a group.

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Autoscaling, GpuRequest, ModelId, ModelSpec};
+use crate::{Autoscaling, GpuRequest, InvalidSetting, ModelId, ModelSpec, ParallelismRequest, ReplicaShape};
 
 const POOL_SUFFIX: &str = ":prefill";
 
@@ -15,6 +15,9 @@ const POOL_SUFFIX: &str = ":prefill";
 pub struct PrefillOptions {
     /// The GPUs of each prefill replica, if they differ from those of a decode replica.
     pub gpus: Option<GpuRequest>,
+    /// Their parallel sizes and nodes, in place of `gpus`.
+    #[serde(default, skip_serializing_if = "ParallelismRequest::is_empty")]
+    pub parallelism: ParallelismRequest,
     /// Arguments after those of the deployment.
     pub engine_args: Vec<String>,
     /// The seconds for which vLLM keeps a prompt's KV cache for the decode replica.
@@ -22,6 +25,22 @@ pub struct PrefillOptions {
 }
 
 impl PrefillOptions {
+    /// Returns the shape that the sizes stand for. The tensor-parallel size defaults to that of a decode replica, and the others to 1.
+    pub fn shape(&self, decode: ReplicaShape) -> Option<ReplicaShape> {
+        let sizes = self.parallelism;
+        (!sizes.is_empty())
+            .then(|| ReplicaShape { tensor: sizes.tensor.unwrap_or(decode.tensor), ..sizes.smallest() })
+    }
+
+    pub(crate) fn check_sizes(&self) -> Result<(), InvalidSetting> {
+        if let (Some(key), Some(_)) = (self.parallelism.first_key(), self.gpus) {
+            let problem =
+                format!("the parallel sizes decide it beside `{key}`: write tensor_parallel_size instead");
+            return Err(InvalidSetting::new("prefill.gpus", problem));
+        }
+        self.parallelism.check_limits().map_err(|error| InvalidSetting::new("prefill", error.to_string()))
+    }
+
     /// Returns the lease.
     pub fn lease(&self) -> Duration {
         Duration::from_secs(self.lease_s.unwrap_or(60).into())
@@ -91,11 +110,19 @@ pub fn decode_model_id(pool: &ModelId) -> Option<ModelId> {
 }
 
 impl ModelSpec {
-    /// Returns the spec with which nodes start the version's prefill replicas.
+    /// Returns the spec with which nodes start the version's prefill replicas; `None` if it has none, or their sizes are invalid.
     pub fn prefill_pool(&self) -> Option<Self> {
         let options = self.launch.prefill.as_ref().filter(|_| !self.launch.is_prefill)?;
-        let (id, gpus) = (prefill_pool_id(&self.id)?, options.gpus.or(self.gpus));
-        let mut pool = Self { id, gpus, replicas: 0, aliases: [].into(), ..self.clone() };
+        let (gpus, parallelism) = match (options.shape(self.shape()), options.gpus) {
+            (Some(shape), _) => {
+                let gpus = GpuRequest::from_thousandths(shape.gpus_per_node().saturating_mul(1000)).ok();
+                (Some(gpus.filter(|_| shape.is_valid())?), Some(shape).filter(|shape| !shape.is_plain()))
+            }
+            (None, Some(gpus)) => (Some(gpus), None),
+            (None, None) => (self.gpus, self.parallelism),
+        };
+        let id = prefill_pool_id(&self.id)?;
+        let mut pool = Self { id, gpus, parallelism, replicas: 0, aliases: [].into(), ..self.clone() };
         pool.launch.is_prefill = true;
         pool.launch.engine_args.extend_from_slice(&options.engine_args);
         Some(pool)

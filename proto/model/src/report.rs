@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::CacheReport;
+use crate::{AdapterFailure, AdapterLoad, CacheReport, DataRank};
 use crate::{
     Band, Bytes, ClockControl, Epoch, Fence, GpuId, GpuInfo, GpuReading, LoadReport, MegaHertz, MilliCelsius,
     ModelId, NodeId, NumericsClass, Permille, Region, ReplicaRole, SchedulingState, ShardPhase,
@@ -132,10 +132,26 @@ pub struct ShardReport {
     /// The adapters that its engine has loaded or is loading; `None` if it takes none.
     #[serde(default)]
     pub adapters: Option<Vec<WeightsId>>,
+    /// Its latest attempts to load adapters, the newest first; `None` if it takes none, or its release does not report them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub adapter_loads: Option<Vec<AdapterLoad>>,
     /// Its role, while it runs in a deployment with prefill replicas.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub role: Option<ReplicaRole>,
     /// Its prefix cache. Only gateways get it, so no status page shows the hashes of prompts.
+    #[serde(skip)]
+    pub cache: CacheReport,
+    /// Its data-parallel ranks, if it has several. `load` is then their sum, and `cache` is empty.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub data_ranks: Vec<DataRankReport>,
+}
+
+/// The state of one data-parallel rank.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DataRankReport {
+    /// Its load.
+    pub load: LoadReport,
+    /// Its prefix cache.
     #[serde(skip)]
     pub cache: CacheReport,
 }
@@ -154,6 +170,22 @@ pub struct RankReport {
 }
 
 impl ShardReport {
+    /// Returns each data-parallel rank with its load and its cache. There is at least one.
+    pub fn ranks(&self) -> impl Iterator<Item = (DataRank, &LoadReport, &CacheReport)> + Clone {
+        let replica = self.fence.replica;
+        let only = self.data_ranks.is_empty().then_some((replica.into(), &self.load, &self.cache));
+        let several = (0..=u8::MAX).zip(&self.data_ranks);
+        several
+            .map(move |(index, rank)| (DataRank { replica, index: Some(index) }, &rank.load, &rank.cache))
+            .chain(only)
+    }
+
+    /// Returns the outcome of its last attempt to load an adapter, if it reports one.
+    pub fn adapter_load(&self, weights: WeightsId) -> Option<Result<(), &AdapterFailure>> {
+        let load = self.adapter_loads.as_ref()?.iter().find(|load| load.weights == weights)?;
+        Some(load.failure.as_ref().map_or(Ok(()), Err))
+    }
+
     /// Returns whether the shard is a member other than the head, and so takes no requests.
     pub fn is_follower(&self) -> bool {
         self.rank.is_some_and(|report| report.rank > 0)

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Bytes, GpuId, ModelId, ModelSpec, Permille};
+use crate::{Bytes, GpuId, ModelId, ModelSpec, NodeId, Permille};
 
 /// Short identity of a model's weights: the first 64 bits of their SHA-256. It guides preferences, and never replaces a checksum.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -73,6 +73,9 @@ pub struct Sleeper {
     pub host_memory: Bytes,
     /// The share of each GPU's memory that it keeps, for its CUDA context and its graphs.
     pub gpu_memory: Permille,
+    /// The only nodes with which it can wake, the head first; empty unless it is a member of a group.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub members: Vec<NodeId>,
 }
 
 impl Sleeper {
@@ -81,9 +84,10 @@ impl Sleeper {
     /// The context that an engine creates before it checks the free memory.
     const STARTUP_MEMORY: Permille = Permille(10);
 
-    /// Returns the host memory of a version's sleeper. Each data-parallel rank has a copy of the weights.
+    /// Returns the host memory of a version's sleeper on each node. Each data-parallel rank has a copy of the weights.
     pub fn host_memory_of(spec: &ModelSpec) -> Bytes {
-        Bytes(spec.effective_profile().weights.0.saturating_mul(spec.shape().data.into()))
+        let (weights, shape) = (spec.effective_profile().weights, spec.shape());
+        Bytes(weights.0.saturating_mul(shape.data.into()).div_ceil(shape.nodes.max(1).into()))
     }
 
     /// Returns the share of a GPU that sleepers may keep beside a replica of this version.

@@ -51,7 +51,7 @@ const TABLE: [Row; 40] = [
     row("helixflow.v1.InspectionService", &[Coordinator], &["Inspect", "FindEngine"]),
     row("helixflow.v1.PipelineService", &[Node], &["Compute"]),
     row("helixflow.v1.PrefillService", &[Node], &["Prefill"]),
-    row("helixflow.v1.GroupService", &[Node], &["Sync"]),
+    row("helixflow.v1.GroupService", &[Node], &["Sync", "StageAdapter"]),
     row("helixflow.v1.WeightService", &[Node], &["Read", "Locate"]),
     row("helixflow.v1.WeightCacheService", &[Coordinator], &["List", "Fetch", "Prune"]),
     row("helixflow.v1.TelemetryService", &[Node], &["Report"]),

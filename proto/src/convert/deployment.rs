@@ -201,10 +201,13 @@ impl From<LaunchOptions> for v1::LaunchOptions {
             reasoning_parser: reasoning_parser.unwrap_or_default(),
             trust_remote_code: trust_remote_code.unwrap_or_default(),
             is_prefill,
-            prefill: prefill.map(|PrefillOptions { gpus, engine_args, lease_s }| v1::PrefillOptions {
-                gpu_thousandths: gpus.map_or(0, GpuRequest::thousandths),
-                engine_args,
-                lease_s,
+            prefill: prefill.map(|PrefillOptions { gpus, parallelism, engine_args, lease_s }| {
+                v1::PrefillOptions {
+                    parallelism: (!parallelism.is_empty()).then(|| parallelism.into()),
+                    gpu_thousandths: gpus.map_or(0, GpuRequest::thousandths),
+                    engine_args,
+                    lease_s,
+                }
             }),
             lora: lora.map(|limits| v1::LoraLimits {
                 max_rank: Some(limits.max_rank),
@@ -235,13 +238,14 @@ impl From<v1::LaunchOptions> for LaunchOptions {
             reasoning_parser: given(reasoning_parser),
             trust_remote_code: given(trust_remote_code),
             is_prefill,
-            prefill: prefill.map(|v1::PrefillOptions { gpu_thousandths, engine_args, lease_s }| {
-                PrefillOptions {
+            prefill: prefill.map(
+                |v1::PrefillOptions { gpu_thousandths, parallelism, engine_args, lease_s }| PrefillOptions {
                     gpus: GpuRequest::from_thousandths(gpu_thousandths).ok(),
+                    parallelism: parallelism.unwrap_or_default().into(),
                     engine_args,
                     lease_s,
-                }
-            }),
+                },
+            ),
             lora: lora.map(|wire| LoraLimits::new(wire.max_rank, wire.max_per_batch, wire.max_loaded)),
             sleep,
         }

@@ -1,11 +1,15 @@
 //! The layout of a model, and its memory on each GPU.
 
 use helixflow_model::{
-    Bytes, CacheSplit, GpuSizing, KvProfile, ModelLayout, Permille, ReserveTier, TensorSplit,
+    AdapterLayout, Bytes, CacheSplit, GpuSizing, KvProfile, ModelLayout, Permille, ReserveTier, TensorSplit,
 };
 
 use super::InvalidMessage;
 use crate::v1;
+
+convert_structs! {
+    AdapterLayout { divided, replicated, replicated_in_experts }
+}
 
 impl From<KvProfile> for v1::KvProfile {
     fn from(KvProfile { per_token, per_window_token, window, per_sequence }: KvProfile) -> Self {
@@ -39,13 +43,18 @@ fn check_sizes(field: &'static str, sizes: &[u32]) -> Result<(), InvalidMessage>
 }
 
 impl From<ModelLayout> for v1::ModelLayout {
-    fn from(ModelLayout { splits, value_bytes, embedding_values }: ModelLayout) -> Self {
+    fn from(ModelLayout { splits, value_bytes, embedding_values, adapter }: ModelLayout) -> Self {
         let split = |CacheSplit { gpus, kv, kv_8bit }| v1::CacheSplit {
             gpus,
             kv: Some(kv.into()),
             kv_8bit: Some(kv_8bit.into()),
         };
-        Self { splits: splits.into_iter().map(split).collect(), value_bytes, embedding_values }
+        Self {
+            splits: splits.into_iter().map(split).collect(),
+            value_bytes,
+            embedding_values,
+            adapter: Some(adapter.into()),
+        }
     }
 }
 
@@ -53,14 +62,19 @@ impl TryFrom<v1::ModelLayout> for ModelLayout {
     type Error = InvalidMessage;
 
     fn try_from(wire: v1::ModelLayout) -> Result<Self, InvalidMessage> {
-        let v1::ModelLayout { splits, value_bytes, embedding_values } = wire;
+        let v1::ModelLayout { splits, value_bytes, embedding_values, adapter } = wire;
         check_sizes("layout", &splits.iter().map(|split| split.gpus).collect::<Vec<_>>())?;
         let split = |v1::CacheSplit { gpus, kv, kv_8bit }| CacheSplit {
             gpus,
             kv: kv_profile(kv),
             kv_8bit: kv_profile(kv_8bit),
         };
-        Ok(Self { splits: splits.into_iter().map(split).collect(), value_bytes, embedding_values })
+        Ok(Self {
+            splits: splits.into_iter().map(split).collect(),
+            value_bytes,
+            embedding_values,
+            adapter: adapter.unwrap_or_default().into(),
+        })
     }
 }
 

@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use helixflow_model::{
-    Bytes, CacheLosses, CacheReport, Epoch, Eviction, FailedAttempts, GpuReport, LoadReport, ModelId, NodeId,
-    NodeReport, NumericsClass, ProcessReport, PromptPrefix, RankReport, Region, RequestCounts, ShardPhase,
-    ShardReport, UsedPrefix, WeightsId, Zone,
+    AdapterFailure, AdapterLoad, Bytes, CacheLosses, CacheReport, DataRankReport, Epoch, Eviction,
+    FailedAttempts, GpuReport, LoadReport, ModelId, NodeId, NodeReport, NumericsClass, ProcessReport,
+    PromptPrefix, RankReport, Region, ReplicaShape, RequestCounts, ShardPhase, ShardReport, UsedPrefix,
+    WeightsId, Zone,
 };
 
 use super::InvalidMessage;
@@ -68,6 +69,10 @@ impl From<ShardReport> for v1::ReplicaReport {
             takes_adapters: report.adapters.is_some(),
             adapters: report.adapters.into_iter().flatten().map(|adapter| adapter.0).collect(),
             was_woken: report.was_woken,
+            adapter_loads: report
+                .adapter_loads
+                .map(|loads| v1::AdapterLoads { loads: loads.into_iter().map(Into::into).collect() }),
+            data_ranks: report.data_ranks.into_iter().map(Into::into).collect(),
             cache: (report.cache != CacheReport::default()).then(|| report.cache.into()),
             rank: report.rank.map(|RankReport { rank, ranks, awaits_generation, blamed }| v1::RankReport {
                 rank,
@@ -97,6 +102,13 @@ impl TryFrom<v1::ReplicaReport> for ShardReport {
             role: v1::ReplicaRole::try_from(wire.role).ok().and_then(|role| role.try_into().ok()),
             adapters: wire.takes_adapters.then(|| wire.adapters.into_iter().map(WeightsId).collect()),
             was_woken: wire.was_woken,
+            adapter_loads: wire.adapter_loads.map(|all| all.loads.into_iter().map(Into::into).collect()),
+            data_ranks: wire
+                .data_ranks
+                .into_iter()
+                .take(ReplicaShape::MAX_SIZE as usize)
+                .map(Into::into)
+                .collect(),
             numerics: NumericsClass(wire.numerics_class),
             load: wire.load.unwrap_or_default().into(),
             cache: wire.cache.unwrap_or_default().into(),
@@ -110,6 +122,30 @@ impl TryFrom<v1::ReplicaReport> for ShardReport {
             }),
             gpus: wire.boards.into_iter().map(gpu_id).collect::<Result<_, _>>()?,
         })
+    }
+}
+
+impl From<AdapterLoad> for v1::AdapterLoad {
+    fn from(AdapterLoad { weights, failure }: AdapterLoad) -> Self {
+        Self { weights: weights.0, failure: failure.map(Into::into) }
+    }
+}
+
+impl From<v1::AdapterLoad> for AdapterLoad {
+    fn from(v1::AdapterLoad { weights, failure }: v1::AdapterLoad) -> Self {
+        Self { weights: WeightsId(weights), failure: failure.map(Into::into) }
+    }
+}
+
+impl From<DataRankReport> for v1::DataRankReport {
+    fn from(DataRankReport { load, cache }: DataRankReport) -> Self {
+        Self { load: Some(load.into()), cache: Some(cache.into()) }
+    }
+}
+
+impl From<v1::DataRankReport> for DataRankReport {
+    fn from(v1::DataRankReport { load, cache }: v1::DataRankReport) -> Self {
+        Self { load: load.unwrap_or_default().into(), cache: cache.unwrap_or_default().into() }
     }
 }
 
@@ -176,6 +212,7 @@ convert_structs! {
     }
     RequestCounts { succeeded, failed, abandoned }
     FailedAttempts { count, last_error }
+    AdapterFailure { error, is_refusal }
     ProcessReport { started_unix_ms, disk_free_bytes }
 }
 
@@ -231,11 +268,17 @@ mod tests {
                     gpus: [gpu_id("g".to_owned()).unwrap()].into(),
                     host_memory: Bytes(3),
                     gpu_memory: Sleeper::MAX_GPU_MEMORY,
+                    members: vec![NodeId(3), NodeId(2)],
                 }],
                 free_sleep_memory: Bytes(4),
             }),
             replicas: vec![ShardReport {
                 was_woken: true,
+                adapter_loads: Some(vec![AdapterLoad {
+                    weights: WeightsId(9),
+                    failure: Some(AdapterFailure { error: "why".to_owned(), is_refusal: true }),
+                }]),
+                data_ranks: vec![DataRankReport::default(); 2],
                 adapters: Some(vec![WeightsId(9)]),
                 role: Some(helixflow_model::ReplicaRole::Decode),
                 cache: CacheReport {

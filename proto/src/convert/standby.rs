@@ -1,6 +1,9 @@
-//! Reports of cached weights and sleeping engines.
+//! Cached weights, sleeping engines, and the adapters that nodes load.
 
-use helixflow_model::{Bytes, ModelId, Permille, Prefetch, PrefetchPhase, Sleeper, StandbyReport, WeightsId};
+use helixflow_model::{
+    AdapterWeights, Bytes, FolderFile, ModelId, NodeId, Permille, Prefetch, PrefetchPhase, Sleeper,
+    StandbyReport, WeightsId,
+};
 
 use super::InvalidMessage;
 use super::gpu::gpu_id;
@@ -29,6 +32,7 @@ impl From<StandbyReport> for v1::StandbyReport {
             gpus: one.gpus.into_iter().map(Into::into).collect(),
             host_bytes: one.host_memory.0,
             gpu_permille: one.gpu_memory.0.into(),
+            members: one.members.into_iter().map(|node| node.0).collect(),
         };
         Self {
             weights: report.weights.into_iter().map(|weights| weights.0).collect(),
@@ -59,6 +63,7 @@ impl TryFrom<v1::StandbyReport> for StandbyReport {
                 gpus: one.gpus.into_iter().map(gpu_id).collect::<Result<_, _>>()?,
                 host_memory: Bytes(one.host_bytes),
                 gpu_memory: Permille::clamped(one.gpu_permille),
+                members: one.members.into_iter().map(NodeId).collect(),
             })
         };
         Ok(Self {
@@ -67,5 +72,18 @@ impl TryFrom<v1::StandbyReport> for StandbyReport {
             sleepers: wire.sleepers.into_iter().map(sleeper).collect::<Result<_, InvalidMessage>>()?,
             free_sleep_memory: Bytes(wire.free_sleep_bytes),
         })
+    }
+}
+
+impl v1::ShardAdapter {
+    /// Describes an adapter for the nodes that are to load it.
+    pub fn new(name: &ModelId, weights: &AdapterWeights) -> Self {
+        let file = |FolderFile { path, size, sha256 }| v1::AdapterFile { path, size_bytes: size.0, sha256 };
+        Self {
+            name: name.to_string(),
+            sha256: weights.sha256.clone(),
+            source: weights.source.to_string(),
+            files: weights.files.iter().cloned().map(file).collect(),
+        }
     }
 }

@@ -51,6 +51,8 @@ fn replica(fence: Fence, gpu: String, noise: &mut Noise) -> ReplicaReport {
         takes_adapters: false,
         adapters: Vec::new(),
         was_woken: false,
+        adapter_loads: None,
+        data_ranks: Vec::new(),
         cache: None,
         rank: None,
         takes_chat_input: true,

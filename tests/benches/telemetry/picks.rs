@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use helixflow_coordinator::{CoordinatorConfig, CoordinatorServer, RoutingView};
 use helixflow_env::{Env, Randomness, SeededRandom};
-use helixflow_model::{ModelId, Region, ReplicaId};
+use helixflow_model::{DataRank, ModelId, Region};
 use helixflow_policy::routing::{InFlight, PickContext, PriorityTier, RoutingTable, pick};
 use metrics_exporter_prometheus::PrometheusBuilder;
 use rustix::time::{ClockId, clock_gettime};
@@ -108,7 +108,7 @@ fn picks(routing: &RoutingView, seed: u64, time: Duration) -> Result<PickSamples
             let (cpu_end, wall_end) = (cpu_now(), Instant::now());
             let is_compared = n % COMPARED == 0;
             let error = picked.map(|picked| {
-                let expected = picked.expected_with_own(own(picked.fence.replica));
+                let expected = picked.expected_with_own(own(picked.rank));
                 is_compared.then(|| expected.as_secs_f64() / best(table, &model, own).as_secs_f64())
             });
             (cpu_end, wall_end, error, std::ptr::from_ref(table) as usize)
@@ -122,9 +122,9 @@ fn picks(routing: &RoutingView, seed: u64, time: Duration) -> Result<PickSamples
 }
 
 /// Returns the shortest expected time of all available candidates.
-fn best(table: &RoutingTable, model: &ModelId, own: &dyn Fn(ReplicaId) -> InFlight) -> Duration {
+fn best(table: &RoutingTable, model: &ModelId, own: &dyn Fn(DataRank) -> InFlight) -> Duration {
     let open = table.ready(model).filter(|candidate| candidate.tier == PriorityTier::Open);
-    open.map(|candidate| candidate.expected_with_own(own(candidate.fence.replica))).min().unwrap_or_default()
+    open.map(|candidate| candidate.expected_with_own(own(candidate.rank))).min().unwrap_or_default()
 }
 
 /// Returns the CPU time of this thread.

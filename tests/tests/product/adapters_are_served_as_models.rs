@@ -141,6 +141,29 @@ fn an_adapter_is_checked_first_loaded_on_demand_and_fails_alone() -> Result<()> 
 }
 
 #[test]
+fn a_replica_that_cannot_load_an_adapter_or_loses_it_costs_no_request() -> Result<()> {
+    let fleet = Fleet::start("--nodes=1")?;
+    stdout_of(
+        fleet
+            .apply(&json!({ "m": { "model": fleet.model, "engine": "vllm", "replicas": 2, "lora": {} } }))?,
+    )?;
+    for (name, fault) in [("o/lost", "forget-adapters"), ("o/failed", "no-adapter")] {
+        stdout_of(fleet.add(name, "m", &json!({ "answer": name }))?)?;
+        fs::write(fleet.folder.path().join(fault), "")?;
+        assert_eq!([fleet.ask(name)?, fleet.ask(name)?], [name; 2]);
+        assert_eq!(fleet.notes(fault), 0);
+    }
+    for command in ["status", "events"] {
+        let shows_it = |line: &str| line.contains("o/failed") && line.contains("unexpected target modules");
+        fleet.cluster.wait_for(command, |cluster| {
+            cluster.run(&[command]).and_then(stdout_of).is_ok_and(|text| text.lines().any(shows_it))
+        })?;
+    }
+    assert_eq!(fleet.notes("engine-"), 2, "no replica has restarted");
+    Ok(())
+}
+
+#[test]
 fn no_command_leaves_a_cluster_whose_export_is_refused() -> Result<()> {
     let fleet = Fleet::start("--nodes=1")?;
     let adapter = write_adapter(&fleet.folder.path().join("adapter"), 256, 0, &json!({}))?;

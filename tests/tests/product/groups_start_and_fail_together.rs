@@ -12,7 +12,7 @@ use anyhow::{Context, Result, ensure};
 use helixflow_tests::cluster::{TestCluster, is_alive, write_tiny_model};
 use helixflow_tests::program::{check_refusal, run, stderr_of, stdout_of};
 use helixflow_tests::sse::EventStream;
-use helixflow_tests::{python, workspace_root};
+use helixflow_tests::{python, scrape, workspace_root};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
@@ -290,17 +290,24 @@ fn data_parallel_ranks_keep_their_conversations_and_each_is_probed() -> Result<(
     let groups = Groups::start(2, json!({ "stall_limit_s": 3 }))?;
     stdout_of(groups.apply(json!({ "data_parallel_size": 4, "tensor_parallel_size": 1 }))?)?;
     let before = groups.wait_for("the group", |ready| ready.len() == 1)?;
-    let conversations = ["a", "b", "c", "d"].map(|letter| letter.repeat(600));
-    for (turn, index) in [0, 1, 2, 3, 3, 1, 0, 2].into_iter().enumerate() {
-        groups.stream(&(conversations[index].clone() + &"x".repeat(turn)), 1)?.completion(|_| Ok(()))?;
-    }
-    let notes = fs::read_to_string(groups.folder.path().join("requests"))?;
-    let ranks: Vec<&str> = notes
-        .lines()
-        .filter_map(|line| line.split_once(' ').filter(|(_, tokens)| tokens.len() == 3))
-        .map(|(rank, _)| rank)
-        .collect();
-    assert_eq!(ranks, ["0", "1", "2", "3", "3", "1", "0", "2"]);
+    let ask = |conversation: u32, length: usize| {
+        let request = json!({ "model": "m", "prompt": vec![100 + conversation; length], "max_tokens": 1, "stream": true });
+        EventStream::open(&groups.cluster, "/v1/completions", &request, &[])?.completion(|_| Ok(()))?;
+        let notes = fs::read_to_string(groups.folder.path().join("requests"))?;
+        notes
+            .lines()
+            .rev()
+            .find_map(|line| line.strip_suffix(&format!(" {length}")))
+            .map(str::to_owned)
+            .context("a note")
+    };
+    let turn = |length| (0..10).map(|conversation| ask(conversation, length)).collect::<Result<Vec<_>>>();
+    // A short prompt is not worth a rank that has just seemed slower.
+    let ranks = turn(20_000)?;
+    assert!(ranks.iter().any(|rank| *rank != ranks[0]), "{ranks:?}");
+    assert_eq!(turn(20_000)?, ranks);
+    let head = groups.cluster.process(&groups.process_of(before[0].1[0])?)?.http.context("metrics")?;
+    assert_eq!(scrape::metrics(&head)?.matches("\nhelixflow_rank_queue_depth{").count(), 4);
 
     groups.order("wedged-rank-3")?;
     groups

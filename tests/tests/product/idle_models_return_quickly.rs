@@ -79,6 +79,24 @@ pub(crate) fn wait_for_sleepers(cluster: &TestCluster, count: usize) -> Result<(
     })
 }
 
+/// Scales the cluster's only model to zero, and waits until each of its engines sleeps.
+pub(crate) fn put_to_sleep(cluster: &TestCluster, model: &str) -> Result<()> {
+    let count = |key: &str, counts: fn(&&Value) -> bool| {
+        let status = cluster.status().unwrap_or_default();
+        status["nodes"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .filter_map(|node| node[key].as_array())
+            .flatten()
+            .filter(counts)
+            .count()
+    };
+    let engines = count("replicas", |one| one["model"] != "tiny");
+    stdout_of(cluster.run(&["model", "scale", model, "0"])?)?;
+    cluster.wait_for("the sleepers", |_| count("sleepers", |one| one["gpu_memory"] != 0) == engines)
+}
+
 #[test]
 fn two_models_take_turns_on_the_gpus_without_a_start_and_a_failed_wake_becomes_one() -> Result<()> {
     let (fleet, text) = (Fleet::start()?, json!("a"));
@@ -125,5 +143,17 @@ fn a_fallback_answers_under_its_own_name_and_its_request_starts_the_model() -> R
     fleet.wait_for_engines(1)?;
     assert_eq!(fleet.ask("m", &json!([5, 6]))?, "m", "token ids belong to one model");
     assert_eq!(fleet.ask("m", &json!("a"))?, "m");
+    Ok(())
+}
+
+#[test]
+fn a_request_that_the_fallback_refuses_waits_for_its_own_model() -> Result<()> {
+    let fleet = Fleet::start()?;
+    let small = json!({ "deployments": { "small": { "model": fleet.model, "context": 64 } } });
+    stdout_of(fleet.cluster.run_with_input(&["apply", "-f", "-", "--wait"], &small.to_string())?)?;
+    fleet.apply("m", json!({ "engine": "vllm", "fallback": "small" }))?;
+    fleet.wait_for_engines(0)?;
+    // It has far more tokens than the gateway estimates.
+    assert_eq!(fleet.ask("m", &json!("7f3a".repeat(20)))?, "m");
     Ok(())
 }

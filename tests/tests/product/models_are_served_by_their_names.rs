@@ -181,7 +181,7 @@ async fn any_client_has_a_model_described_with_the_longest_context_that_fits() -
     let request =
         DescribeModelRequest { model: Some(Model::Name("owner/long".to_owned())), ..Default::default() };
     let (client, notes) = (client(&cluster)?, "instead of 1000000, the longest that fits");
-    let described = client.describe_model(request).await?;
+    let described = Box::pin(client.describe_model(request)).await?;
     let spec = described.model.context("no model")?;
     // A token takes 4 KiB in the KV cache.
     assert!((40_000..51_200).contains(&spec.context) && described.notes.concat().contains(notes), "{spec:?}");

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::fs;
 
 use anyhow::{Context, Result, ensure};
-use helixflow_tests::cluster::is_alive;
+use helixflow_tests::cluster::{TestCluster, is_alive};
 use helixflow_tests::program::stdout_of;
 use helixflow_tests::sse::EventStream;
 use helixflow_tests::workspace_root;
@@ -17,7 +17,7 @@ const REPOSITORY: &str = "openai-community/gpt2";
 /// The waits for a start, each with the usual time limit. Two ranks on two cores take minutes.
 const WAITS: usize = 4;
 
-fn start() -> Result<Groups> {
+pub(crate) fn start() -> Result<Groups> {
     let python = std::env::var("HELIXFLOW_TEST_VLLM")
         .context("HELIXFLOW_TEST_VLLM is not set: use make verify-vllm")?;
     let command = json!([
@@ -45,8 +45,15 @@ fn start() -> Result<Groups> {
         "--compilation-config",
         r#"{"mode":2,"backend":"eager"}"#,
     ]);
-    let environment = json!({ "VLLM_TARGET_DEVICE": "cpu", "VLLM_CPU_OMP_THREADS_BIND": "nobind", "OMP_NUM_THREADS": "1", "HF_HUB_OFFLINE": "1" });
-    Groups::start_real(2, json!({ "command": command, "environment": environment, "sequences": 4 }))
+    let environment = json!({
+        "VLLM_TARGET_DEVICE": "cpu", "VLLM_CPU_OMP_THREADS_BIND": "nobind", "OMP_NUM_THREADS": "1", "HF_HUB_OFFLINE": "1",
+        "UCX_TLS": "tcp", "UCX_NET_DEVICES": "lo",
+    });
+    // The allocator of sleep mode needs a GPU.
+    Groups::start_real(
+        2,
+        json!({ "command": command, "environment": environment, "sequences": 4, "sleep_arguments": [] }),
+    )
 }
 
 /// Waits for a generation after this one, and returns it.
@@ -65,11 +72,11 @@ fn greedy_text(groups: &Groups) -> Result<String> {
 }
 
 /// Returns the processes that log into the cluster's engine logs: the guards, the engines and their workers.
-fn engine_processes(groups: &Groups) -> BTreeSet<u32> {
+pub(crate) fn engine_processes(cluster: &TestCluster) -> BTreeSet<u32> {
     let of_engine = |entry: fs::DirEntry| {
         let log = fs::read_link(entry.path().join("fd/2")).ok()?;
-        let is_engine =
-            log.starts_with(groups.cluster.data_dir()) && log.file_name()?.to_str()?.starts_with("vllm-");
+        let is_engine = log.starts_with(cluster.data_dir())
+            && matches!(log.file_name()?.to_str()?.split_once('-')?.0, "vllm" | "sglang");
         entry.file_name().to_str()?.parse().ok().filter(|_| is_engine)
     };
     fs::read_dir("/proc").into_iter().flatten().flatten().filter_map(of_engine).collect()
@@ -83,7 +90,7 @@ fn deploy(groups: &Groups, mut sizes: Value) -> Result<u64> {
 
 fn remove(groups: &Groups) -> Result<()> {
     stdout_of(groups.cluster.run(&["model", "remove", "m"])?)?;
-    groups.cluster.wait_for("the end of all engines", |_| engine_processes(groups).is_empty())
+    groups.cluster.wait_for("the end of all engines", |_| engine_processes(&groups.cluster).is_empty())
 }
 
 #[test]
@@ -99,15 +106,13 @@ fn each_kind_of_parallelism_gives_the_tokens_of_one_engine_also_after_a_node_is_
         remove(&groups)?;
         let sizes = json!({ "nodes": 2, "tensor_parallel_size": tensor, "pipeline_parallel_size": pipeline, "data_parallel_size": data });
         let generation = deploy(&groups, sizes.clone())?;
-        // Idle data-parallel ranks take turns.
-        assert_eq!(
-            [greedy_text(&groups)?, greedy_text(&groups)?],
-            [expected.clone(), expected.clone()],
-            "{sizes}"
-        );
+        // Several requests, so that each data-parallel rank is likely to get one.
+        for _ in 0..2 * data * data {
+            assert_eq!(greedy_text(&groups)?, expected, "{sizes}");
+        }
         println!("{sizes}: the same text in generation {generation}");
         let Some(victim) = victim else { continue };
-        let before = engine_processes(&groups);
+        let before = engine_processes(&groups.cluster);
         groups.cluster.kill(&groups.process_of(victim)?)?;
         let next = wait_until_ready(&groups, generation)?;
         assert!(before.len() >= 4 && !before.iter().any(|pid| is_alive(*pid)), "{before:?}");

@@ -173,7 +173,7 @@ impl Gateways {
                     _ => KnownPrefix::new(&gateway.prefixes, &request.prefix, now),
                 };
                 let (replica, hit) = gateway.production.as_ref()?.pick(known, own, random)?;
-                gateway.prefixes.record(&request.prefix, ReplicaId(replica as u64), hit.cached, now);
+                gateway.prefixes.record(&request.prefix, ReplicaId(replica as u64).into(), hit.cached, now);
                 gateway.uncached.insert(number, hit.uncached(request.prompt));
                 Some(replica)
             }

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use helixflow_control::{LoadEstimate, sleepers_to_stop};
 use helixflow_model::{
-    Bytes, Fence, LoadReport, ModelId, NodeId, NodeReport, NumericsClass, Permille, ReplicaId, ShardPhase,
-    ShardReport, Sleeper, StandbyReport,
+    Bytes, DataRank, Fence, LoadReport, ModelId, NodeId, NodeReport, NumericsClass, Permille, ReplicaId,
+    ShardPhase, ShardReport, Sleeper, StandbyReport,
 };
 use helixflow_policy::autoscale::GatewayDemand;
 use helixflow_policy::routing::{InFlight, KnownPrefix, PickContext, RoutingTable, TimedReport, pick};
@@ -90,7 +90,14 @@ impl Engine {
             (self.shard, &mut standby.entry(self.node).or_default().sleepers);
         sleepers.insert(
             0,
-            Sleeper { model, version, gpus: [].into(), host_memory: Bytes(1), gpu_memory: Permille(0) },
+            Sleeper {
+                members: Vec::new(),
+                model,
+                version,
+                gpus: [].into(),
+                host_memory: Bytes(1),
+                gpu_memory: Permille(0),
+            },
         );
         for index in sleepers_to_stop(sleepers.iter(), Bytes(MAX_SLEEPERS), |_| Sleeper::MAX_GPU_MEMORY)
             .into_iter()
@@ -212,7 +219,9 @@ impl<'a> ElasticFleet<'a> {
         }
         self.outcome.gpu_seconds += u64::from(is_measured) * self.engines.len() as u64;
         if !arrivals.is_empty() || self.held.iter().any(|held| !held.is_empty()) {
-            let own = |id, _| self.engines.get(&id).map_or(0, |engine| engine.engine.open_requests() as u32);
+            let own = |rank: DataRank, _| {
+                self.engines.get(&rank.replica).map_or(0, |engine| engine.engine.open_requests() as u32)
+            };
             let table = RoutingTable::build(&leader.state, &self.reports, own);
             for model in 0..self.held.len() {
                 while let Some(&request) = self.held[model].front()
@@ -251,8 +260,9 @@ impl<'a> ElasticFleet<'a> {
             self.picks += 1;
             let (random, prefix) = (bits(0, Stream::Picks, self.picks), KnownPrefix::default());
             let context = PickContext { exclude: &tried, prefix, ..PickContext::new(&leader.region, random) };
-            let in_flight =
-                |id| self.engines.get(&id).map(|engine| engine.in_flight(self.spec)).unwrap_or_default();
+            let in_flight = |rank: DataRank| {
+                self.engines.get(&rank.replica).map(|engine| engine.in_flight(self.spec)).unwrap_or_default()
+            };
             let Ok(picked) = pick(table, &leader.models[model], None, &context, in_flight) else { break };
             let id = picked.candidate.fence.replica;
             let Some(Engine { engine, .. }) = self.engines.get_mut(&id) else { break };

@@ -132,28 +132,62 @@ struct PrefillKeys {
     min_tokens: Option<u32>,
     #[serde(skip_serializing_if = "is_default", deserialize_with = "optional_scalar")]
     lease_s: Option<u32>,
+    #[serde(skip_serializing_if = "is_default", deserialize_with = "optional_scalar")]
+    nodes: Option<u32>,
+    #[serde(skip_serializing_if = "is_default", deserialize_with = "optional_scalar")]
+    tensor_parallel_size: Option<u32>,
+    #[serde(skip_serializing_if = "is_default", deserialize_with = "optional_scalar")]
+    pipeline_parallel_size: Option<u32>,
+    #[serde(skip_serializing_if = "is_default", deserialize_with = "optional_scalar")]
+    data_parallel_size: Option<u32>,
 }
 
 impl PrefillKeys {
     fn new(
-        PrefillOptions { gpu_thousandths, engine_args, lease_s }: PrefillOptions,
+        PrefillOptions { gpu_thousandths, engine_args, lease_s, parallelism }: PrefillOptions,
         PrefillScaling { replicas, autoscaling, min_tokens }: PrefillScaling,
     ) -> Self {
         let (gpus, replicas) = (
             GpuRequest::from_thousandths(gpu_thousandths).ok().map(Gpus),
             replicas.filter(|_| autoscaling.is_none()),
         );
-        Self { replicas, autoscaling: autoscaling.map(Into::into), gpus, engine_args, min_tokens, lease_s }
+        let Parallelism { nodes, tensor_parallel_size, pipeline_parallel_size, data_parallel_size } =
+            parallelism.unwrap_or_default();
+        Self {
+            replicas,
+            autoscaling: autoscaling.map(Into::into),
+            gpus,
+            engine_args,
+            min_tokens,
+            lease_s,
+            nodes,
+            tensor_parallel_size,
+            pipeline_parallel_size,
+            data_parallel_size,
+        }
     }
 
     fn into_messages(self) -> Result<(PrefillOptions, PrefillScaling), InvalidSetting> {
-        let Self { replicas, autoscaling, gpus, engine_args, min_tokens, lease_s } = self;
+        let Self {
+            replicas,
+            autoscaling,
+            gpus,
+            engine_args,
+            min_tokens,
+            lease_s,
+            nodes,
+            tensor_parallel_size,
+            pipeline_parallel_size,
+            data_parallel_size,
+        } = self;
+        let sizes = Parallelism { nodes, tensor_parallel_size, pipeline_parallel_size, data_parallel_size };
         check_one_size("prefill.replicas", replicas, autoscaling)?;
         Ok((
             PrefillOptions {
                 gpu_thousandths: gpus.map_or(0, |gpus| gpus.0.thousandths()),
                 engine_args,
                 lease_s,
+                parallelism: Some(sizes).filter(|sizes| !is_default(sizes)),
             },
             PrefillScaling {
                 replicas: replicas.or(Some(1)),

@@ -98,6 +98,9 @@ fn obstacle(status: &DeploymentStatus) -> String {
     match status.rollout() {
         _ if is_stopped(status) => status.obstacle.clone(),
         RolloutPhase::Unspecified | RolloutPhase::Finishing => status.obstacle.clone(),
+        _ if status.obstacle.contains(" waits for the adapter ") => {
+            format!("{}\nThe rollout goes on once the adapter loads, or is removed", status.obstacle)
+        }
         _ => format!(
             "{}\nThe rollout waits. Free some GPUs, raise max_unavailable to let more old \
              replicas stop first, or end it with `helixflow model rollback {name}`",

@@ -92,7 +92,7 @@ pub(crate) async fn describe_for_cluster(
     request: DescribeModelRequest,
 ) -> anyhow::Result<DescribedModel> {
     let request = DescribeModelRequest { model: Some(Model::Inspected(model.into())), ..request };
-    described(client.describe_model(request).await?, chunks.into_iter().map(Into::into).collect())
+    described(Box::pin(client.describe_model(request)).await?, chunks.into_iter().map(Into::into).collect())
 }
 
 fn described(answer: DescribeModelResponse, chunks: Vec<WeightChunk>) -> anyhow::Result<DescribedModel> {

@@ -98,6 +98,12 @@ impl Meter {
             .unwrap_or_default()
     }
 
+    /// Ends an attempt that only the metrics count, because the request goes on and gets its record at another model.
+    pub(crate) fn end_unrecorded(mut self, error: &RequestError) {
+        self.usage = None;
+        self.finish(label(error.reason.code()));
+    }
+
     fn finish(&mut self, outcome: &'static str) {
         if std::mem::replace(&mut self.has_ended, true) {
             return;

@@ -6,7 +6,7 @@ use std::fmt::Write;
 use std::sync::Arc;
 use std::time::Duration;
 
-use helixflow_model::{Fence, NodeId, RequestId, TenantId};
+use helixflow_model::{DataRank, NodeId, RequestId, TenantId};
 use helixflow_policy::routing::{Candidate, Compared, ExpectedHit, Pick};
 use helixflow_proto::context::CallContext;
 use helixflow_proto::v1::{ExplainResponse, RequestStep};
@@ -34,16 +34,16 @@ pub(crate) struct RequestRecord {
 /// A decision, or what led to the next one.
 pub(crate) enum Step {
     /// A replica was picked among some that were compared.
-    Picked { fence: Fence, node: NodeId, version: String, compared: Box<Compared>, hit: ExpectedHit },
+    Picked { rank: DataRank, node: NodeId, version: String, compared: Box<Compared>, hit: ExpectedHit },
     /// Anything else.
     Told(String),
 }
 
 impl Step {
     pub(crate) fn picked(pick: &Pick<'_>) -> Self {
-        let Candidate { fence, node, .. } = pick.candidate;
+        let Candidate { rank, node, .. } = pick.candidate;
         Self::Picked {
-            fence: *fence,
+            rank: *rank,
             node: *node,
             version: pick.version.to_owned(),
             compared: Box::new(pick.compared),
@@ -103,18 +103,18 @@ impl RequestRecord {
 }
 
 fn text(step: &Step) -> String {
-    let (fence, node, version, compared, hit) = match step {
+    let (rank, node, version, compared, hit) = match step {
         Step::Told(text) => return text.clone(),
-        Step::Picked { fence, node, version, compared, hit } => (fence, node, version, compared, hit),
+        Step::Picked { rank, node, version, compared, hit } => (rank, node, version, compared, hit),
     };
-    let mut text = format!("{} on {node} is picked, version {version}", fence.replica);
+    let mut text = format!("{rank} on {node} is picked, version {version}");
     if hit.cached > 0 {
         let _ = write!(text, "; {} % of the prompt is probably cached there", 100 - hit.uncached(100));
     }
     for (index, one) in compared.iter().enumerate() {
         let separator = if index == 0 { "; expected times:" } else { "," };
         // Writing to a String cannot fail.
-        let _ = write!(text, "{separator} {} {:.0?}", one.replica, one.expected);
+        let _ = write!(text, "{separator} {} {:.0?}", one.rank, one.expected);
         text.push_str(if one.is_near { "" } else { " in another region" });
     }
     text

@@ -189,7 +189,7 @@ impl LinePool {
             &target.model,
             Claim { running, hungry_since: could_run_more.then_some(self.last_work), replicas },
         );
-        let in_flight = ready().map(|one| snapshot.in_flight(one.fence.replica).requests).sum();
+        let in_flight = ready().map(|one| snapshot.in_flight(one.rank).requests).sum();
         // An aborted run is in flight until its task has ended.
         let own = all.running + (self.runs.len() as u32 - running);
         let pace = self.pacer.pace(

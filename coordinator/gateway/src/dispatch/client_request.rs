@@ -4,14 +4,16 @@ use std::sync::Arc;
 
 use helixflow_policy::routing::{PrefixHashes, StreamFailover};
 use helixflow_proto::context::CallContext;
+use helixflow_proto::error::Reason;
 use helixflow_proto::v1::shard_generate_request::Prompt;
 use helixflow_proto::v1::{ChatInput, ShardGenerateRequest};
 
 use super::Dispatch;
 use super::attempts::{Attempts, Retries};
 use crate::accounting::footprint::Footprint;
-use crate::accounting::request_log::RequestRecord;
+use crate::accounting::request_log::{RequestRecord, Step};
 use crate::request::chat::ASSISTANT;
+use crate::request::error::RequestError;
 use crate::request::target::Target;
 
 /// The number of token ids that are hashed together.
@@ -22,6 +24,8 @@ const IMAGE_SAMPLE: usize = 1024;
 /// A request with everything that a replica needs to start or to continue it.
 pub(crate) struct ClientRequest {
     pub(crate) target: Target,
+    /// If the target is a fallback: the requested model, and its behaviour after a loss.
+    pub(crate) requested: Option<Box<(Target, AfterLoss)>>,
     /// The message that all replicas get.
     pub(crate) message: ShardGenerateRequest,
     /// The prefixes of its prompt, which replicas may have in their caches.
@@ -90,6 +94,18 @@ impl ClientRequest {
         Retries { dispatch, target, context, message, attempts }
     }
 
+    /// Turns a request that the fallback has not accepted to the requested model. Returns `None` for any other request.
+    pub(crate) fn leave_fallback(&mut self, error: &RequestError) -> Option<&mut Self> {
+        let requested = self.requested.take().filter(|_| error.reason != Reason::DeadlineExceeded)?;
+        let (reason, model) = (error.reason.as_str(), &requested.0.model);
+        self.record.add(Step::Told(format!(
+            "the fallback refuses with {reason}: the request goes to model {model}"
+        )));
+        ((self.target, self.after_loss), self.attempts) = (*requested, Attempts::default());
+        self.prefix = prefix_hashes(&self.target, &self.context, self.message.prompt.as_ref()?);
+        Some(self)
+    }
+
     /// The number of choices.
     pub(crate) fn choices(&self) -> u32 {
         self.message.sampling.as_ref().and_then(|sampling| sampling.n).unwrap_or(1)
@@ -121,6 +137,7 @@ impl ClientRequest {
         Self {
             may_be_cached: false,
             may_recur: true,
+            requested: None,
             prefix: PrefixHashes::new(&target.model, "", None),
             target,
             message: Default::default(),

@@ -265,7 +265,7 @@ where
         let waits_last = self.waits_in_queue && self.context.priority != Priority::High;
         let limits = self.context.remaining().into_iter().chain(self.dispatch.queue_timeout);
         let Some(left) = limits.min().filter(|_| waits_last) else { return Ok(()) };
-        let queue_time = candidate.queue_time(snapshot.in_flight(candidate.fence.replica));
+        let queue_time = candidate.queue_time(snapshot.in_flight(candidate.rank));
         if queue_time <= left.saturating_mul(QUEUE_MARGIN) {
             return Ok(());
         }
@@ -292,7 +292,7 @@ where
         let node = candidate.node;
         let Some(link) = snapshot.node(candidate) else { return Err(lost(node)) };
         let answer = pin!(self.answer(snapshot, candidate, link, hit, is_suspect));
-        let before = snapshot.in_flight(candidate.fence.replica).prompt_tokens;
+        let before = snapshot.in_flight(candidate.rank).prompt_tokens;
         let tokenizing = HEDGE_DELAY_PER_TOKEN * self.tokens.saturating_add(before);
         let is_slow = self
             .request
@@ -371,7 +371,7 @@ where
         let error = match outcome {
             Ok(Ok(answer)) => {
                 if let Some(request) = self.request {
-                    self.dispatch.prefixes.record(&request.prefix, candidate.fence.replica, hit);
+                    self.dispatch.prefixes.record(&request.prefix, candidate.rank, hit);
                 }
                 return Ok(answer);
             }

@@ -364,6 +364,7 @@ mod tests {
             let (name, base) = ("poet".parse().unwrap(), request.target.model.clone());
             request.target.adapter = weights.map(AdapterWeights::fixture).map(|weights| {
                 Arc::new(Adapter {
+                    health: Default::default(),
                     name,
                     base,
                     model: String::new(),

@@ -1,4 +1,4 @@
-//! Diverts a prompt to the fallback of its model. The choice is made once, so that one model writes the whole answer.
+//! Diverts a prompt to the fallback of its model. Once a model has accepted the prompt, it writes the whole answer.
 
 use helixflow_policy::routing::{FallbackCause, FallbackRequest, GatewayPosition, fallback};
 use helixflow_proto::error::Reason;
@@ -8,19 +8,20 @@ use helixflow_proto::v1::shard_generate_request::Prompt;
 use super::{ClientPrompt, Inference};
 use crate::accounting::request_log::Step;
 use crate::admission::ticket::Ticket;
+use crate::dispatch::client_request::AfterLoss;
 use crate::dispatch::model_name::ModelName;
 use crate::dispatch::text_tokens;
 use crate::request::error::RequestError;
 use crate::request::target::Target;
 
 impl Inference {
-    /// Replaces the target if the fallback is to answer, and returns the reason for the request's log.
+    /// Replaces the target if the fallback is to answer, and returns the reason for the request's log and the requested model.
     pub(super) async fn divert(
         &self,
         prompt: &ClientPrompt,
         target: &mut Target,
         ticket: &Ticket,
-    ) -> Result<Option<Step>, RequestError> {
+    ) -> Result<Option<(Step, Box<(Target, AfterLoss)>)>, RequestError> {
         let (dispatch, tenant) = (&self.dispatch, &ticket.context.tenant);
         let choose =
             || {
@@ -43,13 +44,14 @@ impl Inference {
         let Some((other, cause, wakes)) = choose() else { return Ok(None) };
         // Only an admitted request may start a model.
         Box::pin(dispatch.admit_early(ticket, Some(&target.model))).await?;
+        let own = Box::new((target.clone(), prompt.after_loss(target, &ticket.context, dispatch)));
         let requested = std::mem::replace(&mut target.model, other.clone());
         ticket.set_model(Some(other));
         if wakes {
             dispatch.wake_queue.count_diverted(&requested, cause);
         }
         let state = if cause == FallbackCause::NotReady { "has no ready replica" } else { "is overloaded" };
-        Ok(Some(Step::Told(format!("model {requested} {state}: its fallback answers"))))
+        Ok(Some((Step::Told(format!("model {requested} {state}: its fallback answers")), own)))
     }
 
     /// Returns the name of the model that answers a started request: as the client wrote it, unless that is the fallback.

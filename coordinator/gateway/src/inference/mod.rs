@@ -134,8 +134,11 @@ impl Inference {
             render_time_unix_ms: self.env.wall_clock.now_unix_ms(),
             ..Default::default()
         };
-        let request = prompt.into_request(target, &stream, context, &self.dispatch)?;
-        diversion.into_iter().for_each(|step| request.record.add(step));
+        let mut request = prompt.into_request(target, &stream, context, &self.dispatch)?;
+        if let Some((step, requested)) = diversion {
+            request.record.add(step);
+            request.requested = Some(requested);
+        }
         let choices = request.choices();
         self.dispatch.generate(request, Transcript::new(choices), ticket, Arrival::New).await
     }

@@ -84,7 +84,12 @@ impl ClientPrompt {
         if let ShardPrompt::ChatInput(chat) = &mut self.prompt { Some(chat) } else { None }
     }
 
-    fn after_loss(&self, target: &Target, context: &CallContext, dispatch: &Dispatch) -> AfterLoss {
+    pub(super) fn after_loss(
+        &self,
+        target: &Target,
+        context: &CallContext,
+        dispatch: &Dispatch,
+    ) -> AfterLoss {
         let snapshot = dispatch.current.load();
         let failover = StreamFailover::choose(FailoverOptions {
             requested: context.any_numerics,
@@ -130,6 +135,7 @@ impl ClientPrompt {
         };
         let record = dispatch.log.begin(context, target.name().as_str());
         Ok(ClientRequest {
+            requested: None,
             record,
             target,
             message,

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use helixflow_model::ReplicaId;
+use helixflow_model::DataRank;
 use helixflow_policy::routing::{ExpectedHit, KnownPrefix, PrefixHashes, PrefixMemory};
 use tokio::time::Instant;
 
@@ -26,7 +26,7 @@ impl Prefixes {
     }
 
     /// Remembers that a replica has accepted a prompt.
-    pub(crate) fn record(&self, prompt: &PrefixHashes, replica: ReplicaId, hit: ExpectedHit) {
+    pub(crate) fn record(&self, prompt: &PrefixHashes, replica: DataRank, hit: ExpectedHit) {
         self.memory.record(prompt, replica, hit.cached, self.origin.elapsed());
     }
 

@@ -10,8 +10,14 @@ use crate::request::error::RequestError;
 
 /// Reasons that may apply to one replica but not to another, from the least to the most specific: a full queue is more
 /// specific than a missing replica.
-const TRANSIENT: [Reason; 5] =
-    [Reason::NoReplica, Reason::CannotResume, Reason::Draining, Reason::ModelLoading, Reason::QueueFull];
+const TRANSIENT: [Reason; 6] = [
+    Reason::NoReplica,
+    Reason::CannotResume,
+    Reason::UnknownAdapter,
+    Reason::Draining,
+    Reason::ModelLoading,
+    Reason::QueueFull,
+];
 
 /// Reasons between gateway and node that a client can do nothing about.
 const INTERNAL: [Reason; 3] = [Reason::StaleGeneration, Reason::WrongCluster, Reason::ProtocolMismatch];
@@ -72,10 +78,10 @@ pub(crate) fn is_movable(error: &RequestError, sent_tokens: u32) -> bool {
     is_retryable(error) && (sent_tokens == 0 || error.reason != Reason::QueueFull)
 }
 
-/// Whether a replica has accepted a request and then found that it lacks the model. Such a request has lost nothing, so it does
+/// Whether a replica has accepted a request and then found that it lacks the model or the adapter. Such a request has lost nothing, so it does
 /// not wait for a replica any more than a new request does.
 pub(crate) fn is_late_refusal(error: &RequestError, sent_tokens: u32) -> bool {
-    sent_tokens == 0 && error.reason == Reason::ModelLoading
+    sent_tokens == 0 && matches!(error.reason, Reason::ModelLoading | Reason::UnknownAdapter)
 }
 
 /// Whether a node's error tells that its replica is at fault, and neither the request nor the load.

@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::time::Duration;
 
 use arc_swap::{ArcSwap, Guard};
-use helixflow_model::{ModelId, NodeId, Region, ReplicaId, TenantId};
+use helixflow_model::{DataRank, ModelId, NodeId, Region, TenantId};
 use helixflow_policy::routing::{
     Candidate, EnergyCounter, InFlight, NoReplica, PowerDraw, RoutingTable, ServedVersion,
 };
@@ -74,7 +74,7 @@ impl RoutingView {
     }
 
     /// Calls `with_table` with the table as a request sees it, and with this gateway's requests in flight at each replica.
-    pub fn with_table<T>(&self, look: impl FnOnce(&RoutingTable, &dyn Fn(ReplicaId) -> InFlight) -> T) -> T {
+    pub fn with_table<T>(&self, look: impl FnOnce(&RoutingTable, &dyn Fn(DataRank) -> InFlight) -> T) -> T {
         let snapshot = self.0.load();
         look(&snapshot.table, &|replica| snapshot.in_flight(replica))
     }
@@ -102,7 +102,7 @@ pub(crate) struct Snapshot {
 #[derive(Debug, Default)]
 struct Connections {
     nodes: BTreeMap<NodeId, Arc<NodeLink>>,
-    replicas: BTreeMap<ReplicaId, ReplicaLink>,
+    replicas: BTreeMap<DataRank, ReplicaLink>,
 }
 
 /// A node, as requests reach it.
@@ -168,11 +168,11 @@ impl Connections {
     fn next(before: &Self, table: &RoutingTable, state: &ClusterState, opener: &Channels) -> Self {
         let mut nodes: BTreeMap<NodeId, Arc<NodeLink>> = BTreeMap::new();
         // A replica that is not ready for a moment still runs its requests.
-        let is_in_use = |(_, link): &(&ReplicaId, &ReplicaLink)| Arc::strong_count(&link.counts) > 1;
+        let is_in_use = |(_, link): &(&DataRank, &ReplicaLink)| Arc::strong_count(&link.counts) > 1;
         let in_use = before.replicas.iter().filter(is_in_use);
         let mut replicas: BTreeMap<_, _> = in_use.map(|(id, link)| (*id, link.clone())).collect();
         for candidate in table.candidates() {
-            let (id, address) = (candidate.fence.replica, candidate.advertise());
+            let (id, address) = (candidate.rank, candidate.advertise());
             let Some(Node { uuid, region, .. }) = state.nodes().get(&candidate.node) else { continue };
             let link = || {
                 let known = before.nodes.get(&candidate.node);
@@ -190,8 +190,8 @@ impl Connections {
 }
 
 /// Returns each ready replica with its node and the address.
-fn endpoints(table: &RoutingTable) -> impl Iterator<Item = (ReplicaId, NodeId, &str)> {
-    table.candidates().map(|candidate| (candidate.fence.replica, candidate.node, candidate.advertise()))
+fn endpoints(table: &RoutingTable) -> impl Iterator<Item = (DataRank, NodeId, &str)> {
+    table.candidates().map(|candidate| (candidate.rank, candidate.node, candidate.advertise()))
 }
 
 impl Snapshot {
@@ -223,7 +223,7 @@ impl Snapshot {
             self.connections.replicas.iter().filter(|(_, link)| link.counts.in_flight.load(Relaxed) > 0);
         let busy: BTreeMap<_, _> = busy.collect();
         for candidate in self.table.candidates() {
-            if let Some(link) = busy.get(&candidate.fence.replica) {
+            if let Some(link) = busy.get(&candidate.rank) {
                 link.counts.read_energy(Some(self.table.power(candidate)));
             }
         }
@@ -289,7 +289,7 @@ impl Snapshot {
     }
 
     /// Returns what this gateway itself knows of a replica.
-    pub(crate) fn in_flight(&self, replica: ReplicaId) -> InFlight {
+    pub(crate) fn in_flight(&self, replica: DataRank) -> InFlight {
         let load = |ReplicaLink { counts, node }: &ReplicaLink| InFlight {
             requests: counts.in_flight.load(Relaxed),
             awaiting_first_token: counts.unanswered.load(Relaxed),
@@ -300,7 +300,7 @@ impl Snapshot {
     }
 
     /// Returns the number of this gateway's requests at each replica that has any, in the order of the replicas.
-    pub(crate) fn requests(&self) -> Vec<(ReplicaId, u32)> {
+    pub(crate) fn requests(&self) -> Vec<(DataRank, u32)> {
         let counts = self.connections.replicas.iter();
         let counts = counts.map(|(replica, link)| (*replica, link.counts.in_flight.load(Relaxed)));
         counts.filter(|(_, requests)| *requests > 0).collect()
@@ -335,7 +335,7 @@ impl Snapshot {
 
     /// Returns the memory of a replica's failures.
     pub(crate) fn replica_breaker(&self, candidate: &Candidate) -> Option<&CircuitBreaker> {
-        Some(&self.connections.replicas.get(&candidate.fence.replica)?.counts.breaker)
+        Some(&self.connections.replicas.get(&candidate.rank)?.counts.breaker)
     }
 
     /// Counts a request with this many uncached prompt tokens at a candidate until the returned guard is dropped, which adds its energy to the footprint.
@@ -346,7 +346,7 @@ impl Snapshot {
         footprint: &Footprint,
     ) -> Option<InFlightGuard> {
         footprint.add_region(candidate.region());
-        let link = self.connections.replicas.get(&candidate.fence.replica)?;
+        let link = self.connections.replicas.get(&candidate.rank)?;
         Some(InFlightGuard::new(&link.counts, prompt_tokens, self.table.power(candidate), footprint))
     }
 

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use helixflow_model::{CoordinatorId, NodeId, ReplicaId};
+use helixflow_model::{CoordinatorId, DataRank, NodeId};
 use helixflow_policy::routing::{RoutingTable, SlowStart, TimedReport};
 use helixflow_policy::state::ClusterState;
 use tokio::sync::watch;
@@ -31,7 +31,7 @@ pub(crate) async fn keep_current(
     mut state: watch::Receiver<Arc<ClusterState>>,
     mut reports: watch::Receiver<Arc<NodeReports>>,
     prefixes: &Prefixes,
-    requests: impl Fn() -> Vec<(ReplicaId, u32)>,
+    requests: impl Fn() -> Vec<(DataRank, u32)>,
     mut publish: impl FnMut(RoutingTable, Arc<ClusterState>),
 ) {
     let (mut own, mut slow_start, origin) = (OwnRequests::default(), SlowStart::default(), Instant::now());

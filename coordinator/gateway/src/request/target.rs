@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use helixflow_model::ModelId;
 use helixflow_policy::state::Adapter;
-use helixflow_proto::v1::{AdapterFile, ShardAdapter};
+use helixflow_proto::v1::ShardAdapter;
 
 /// A model, and the replicas of it that may answer.
 #[derive(Clone, Debug)]
@@ -31,16 +31,6 @@ impl Target {
 
     pub(crate) fn shard_adapter(&self) -> Option<ShardAdapter> {
         let Adapter { name, weights, .. } = self.adapter.as_deref()?;
-        let files = weights.files.iter().cloned().map(|file| AdapterFile {
-            path: file.path,
-            size_bytes: file.size.0,
-            sha256: file.sha256,
-        });
-        Some(ShardAdapter {
-            name: name.to_string(),
-            sha256: weights.sha256.clone(),
-            source: weights.source.to_string(),
-            files: files.collect(),
-        })
+        Some(ShardAdapter::new(name, weights))
     }
 }

@@ -1,6 +1,6 @@
 //! Names the prefill replicas for a request. The decode replica's node calls them, so no ticket passes through a gateway.
 
-use helixflow_policy::routing::{Pick, PrefillQuery, pick_prefill};
+use helixflow_policy::routing::{Pick, PrefillQuery, WantedAdapter, pick_prefill};
 use helixflow_proto::v1::PrefillPeer;
 
 use crate::accounting::request_log::Step;
@@ -26,7 +26,10 @@ impl Dispatch {
         let scores_prompt =
             request.message.sampling.as_ref().is_some_and(|sampling| sampling.prompt_logprobs.is_some());
         let deployment = snapshot.state.deployments().get(&request.target.model);
+        let adapter =
+            request.target.adapter.as_ref().map(|adapter| WantedAdapter::new(&snapshot.state, adapter));
         let query = PrefillQuery {
+            adapter: adapter.as_ref(),
             decoder,
             tokens,
             uncached,
@@ -46,17 +49,18 @@ impl Dispatch {
         };
         tell(format!(
             "{} on {} is picked for prefill, about {} tokens",
-            first.fence.replica,
+            first.rank,
             first.node,
             hit.uncached(tokens)
         ));
-        self.prefixes.record(&request.prefix, first.fence.replica, *hit);
+        self.prefixes.record(&request.prefix, first.rank, *hit);
         let peer = |Pick { candidate, hit, .. }: &Pick<'_>| {
             Some(PrefillPeer {
                 fence: Some(candidate.fence.into()),
                 address: candidate.advertise().to_owned(),
                 uuid: snapshot.state.nodes().get(&candidate.node)?.uuid.to_string(),
                 expected_cached_tokens: hit.cached,
+                data_rank: candidate.rank.index.map(Into::into),
             })
         };
         let in_flight = count(decoder, 0).map(|guard| guard.with_prefill(count(first, hit.uncached(tokens))));

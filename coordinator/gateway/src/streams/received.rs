@@ -1,6 +1,6 @@
 //! The state from which a replica continues a stream, and the call that sends it with the request.
 
-use helixflow_model::{Fence, ReplicaId};
+use helixflow_model::{DataRank, Fence, ReplicaId};
 use helixflow_policy::routing::ExpectedHit;
 use helixflow_proto::v1::{
     ChatRenderer, GenerateResponse, PrefillPeer, Sampling, SentText, ShardGenerateRequest, TokenIds,
@@ -72,7 +72,7 @@ impl ClientRequest {
     pub(super) async fn send(
         &self,
         channel: NodeChannel,
-        fence: Fence,
+        (fence, rank): (Fence, DataRank),
         incarnation: u64,
         received: Received,
         hit: ExpectedHit,
@@ -84,6 +84,7 @@ impl ClientRequest {
         let Received { generated, sent_text, ended_choices, default_sampling, numerics_class, .. } = received;
         let own = ShardGenerateRequest {
             fence: Some(fence.into()),
+            data_rank: rank.index.map(Into::into),
             // It is merged into the request's parameters. The start of a resumed stream is the client's word, and takes no defaults.
             sampling: default_sampling.filter(|_| self.message.unset_sampling.is_some()),
             generated,

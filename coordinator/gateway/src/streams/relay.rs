@@ -285,19 +285,29 @@ impl Relay {
                 Poll::Ready(Err(error))
             }
             Err(error) if is_movable(&error, self.transcript.sent_tokens()) => {
-                tracing::info!(parent: &self.span, %node, replica = %fence.replica, %error, "stream lost its replica; failing over");
-                self.tell(format!("{node} is lost after {} tokens", self.transcript.sent_tokens()));
-                self.current = None;
-                self.left.push(node);
-                let is_refused = is_late_refusal(&error, self.transcript.sent_tokens());
-                self.find_next(
-                    Some(fence.replica),
-                    if is_refused { Duration::ZERO } else { CONTINUE_TIMEOUT },
-                );
+                self.fail_over(&error, node, fence);
                 Poll::Ready(Ok(None))
             }
             Err(error) => Poll::Ready(Err(error)),
         }
+    }
+
+    fn fail_over(&mut self, error: &RequestError, node: NodeId, fence: Fence) {
+        tracing::info!(parent: &self.span, %node, replica = %fence.replica, %error, "stream lost its replica; failing over");
+        let lacks_adapter = error.reason == Reason::UnknownAdapter;
+        self.tell(if lacks_adapter {
+            format!("{node} lacks the adapter")
+        } else {
+            format!("{node} is lost after {} tokens", self.transcript.sent_tokens())
+        });
+        self.current = None;
+        self.left.push(node);
+        let is_refused = is_late_refusal(error, self.transcript.sent_tokens());
+        // A replica that lacks an adapter may be asked again: it loads the adapter anew, or gives its error at once.
+        self.find_next(
+            (!lacks_adapter).then_some(fence.replica),
+            if is_refused { Duration::ZERO } else { CONTINUE_TIMEOUT },
+        );
     }
 
     /// Counts the error of the current replica towards the request's retry budget.

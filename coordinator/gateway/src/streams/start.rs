@@ -21,7 +21,7 @@ use super::transcript::Transcript;
 use crate::accounting::meter::{Meter, operation};
 use crate::accounting::usage::usage_id;
 use crate::admission::quotas::Arrival;
-use crate::admission::ticket::{Permits, Ticket};
+use crate::admission::ticket::Ticket;
 use crate::dispatch::client_request::ClientRequest;
 use crate::dispatch::hedging::{Call, HedgedCall};
 use crate::dispatch::semantic_cache::Lookup;
@@ -47,8 +47,25 @@ impl Dispatch {
     ) -> Result<Relay, RequestError> {
         ticket.begin_record();
         let mut meter = self.begin_meter(&mut request, &transcript);
-        let request = Arc::new(request);
-        let (permits, source) = match self.start_first(&request, &transcript, ticket, arrival).await {
+        let mut request = Arc::new(request);
+        let started = async {
+            let mut permits = self.permit(ticket, &request.target, arrival, &request.message).await?;
+            let source = loop {
+                let error = match self.start_first(&request, &transcript).await {
+                    Ok(source) => break source,
+                    Err(error) => error,
+                };
+                let Some(own) = Arc::get_mut(&mut request).and_then(|request| request.leave_fallback(&error))
+                else {
+                    return Err(error);
+                };
+                ticket.set_model(Some(own.target.model.clone()));
+                std::mem::replace(&mut meter, self.begin_meter(own, &transcript)).end_unrecorded(&error);
+            };
+            permits.admission.begin(prompt_tokens(request.message.prompt.as_ref()).max(1));
+            Ok((permits, source))
+        };
+        let (permits, source) = match started.await {
             Ok(started) => started,
             Err(error) => {
                 meter.end(Some(&error)).wait().await;
@@ -90,23 +107,17 @@ impl Dispatch {
         self: &Arc<Self>,
         request: &Arc<ClientRequest>,
         transcript: &Transcript,
-        ticket: &Ticket,
-        arrival: Arrival,
-    ) -> Result<(Permits, Source), RequestError> {
-        let mut permits = self.permit(ticket, &request.target, arrival, &request.message).await?;
-        let source = if transcript.is_begun() {
-            let received = Received::resumed(transcript);
-            Source::Replica(
-                Arc::clone(self)
-                    .continue_stream(Arc::clone(request), received, None, CONTINUE_TIMEOUT)
-                    .await?,
-                None,
-            )
-        } else {
-            self.start_new(request).await?
-        };
-        permits.admission.begin(prompt_tokens(request.message.prompt.as_ref()).max(1));
-        Ok((permits, source))
+    ) -> Result<Source, RequestError> {
+        if !transcript.is_begun() {
+            return self.start_new(request).await;
+        }
+        let stream = Arc::clone(self).continue_stream(
+            Arc::clone(request),
+            Received::resumed(transcript),
+            None,
+            CONTINUE_TIMEOUT,
+        );
+        Ok(Source::Replica(stream.await?, None))
     }
 
     async fn start_new(&self, request: &ClientRequest) -> Result<Source, RequestError> {
@@ -142,9 +153,10 @@ impl Dispatch {
             if target.numerics_class.is_empty() {
                 candidate.numerics_class().clone_into(&mut received.numerics_class);
             }
-            let (id, incarnation) = (candidate.node, snapshot.incarnation());
+            let (id, rank, incarnation) = (candidate.node, candidate.rank, snapshot.incarnation());
             async move {
-                let mut rest = request.send(channel, fence, incarnation, received, hit, peers).await?;
+                let mut rest =
+                    request.send(channel, (fence, rank), incarnation, received, hit, peers).await?;
                 let first = rest.try_next().await?.ok_or_else(|| lost(id))?;
                 if matches!(&first.event, Some(Event::Start(start)) if start.adapter_sha256 != target.adapter_sha256())
                 {
@@ -202,7 +214,8 @@ impl Dispatch {
             // A client that cannot go on elsewhere waits for this coordinator to hear from the others.
             let may_pass = is_retryable(&error)
                 || (error.reason == Reason::WrongCoordinator && !request.after_loss.resumes);
-            if !may_pass || is_late || (needs_class && is_planned) {
+            let is_refused = error.reason == Reason::UnknownAdapter && !received.has_tokens();
+            if !may_pass || is_late || is_refused || (needs_class && is_planned) {
                 // Only some rounds try a dead replica of the class, and the result must not depend on which was last.
                 return Err(other_class.filter(|_| error.reason == Reason::NoReplica).unwrap_or(error));
             }

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use helixflow_model::{CacheReport, GpuLimits, GpuReading, GpuReport, NodeReport, ShardReport};
+use helixflow_model::{AdapterLoad, GpuLimits, GpuReading, GpuReport, NodeReport, ShardReport};
 
 /// Condenses a report that was received `held` ago. Its age grows by that time. The ages of its GPUs do not change,
 /// because they are relative to the time of the report.
@@ -21,8 +21,12 @@ pub fn condense(report: &NodeReport, held: Duration) -> NodeReport {
 
 /// The hashes of prompts stay in their region. So do the lists of loaded adapters, which would make a digest too large.
 fn without_prefixes(shard: &ShardReport) -> ShardReport {
-    let adapters = shard.adapters.as_ref().map(|_| Vec::new());
-    ShardReport { adapters, cache: CacheReport { recent: Vec::new(), ..shard.cache }, ..shard.clone() }
+    let mut shard = shard.clone();
+    shard.adapters.iter_mut().for_each(Vec::clear);
+    shard.adapter_loads.iter_mut().for_each(|loads| AdapterLoad::keep_first(loads, AdapterLoad::MAX_TRIALS));
+    shard.data_ranks.iter_mut().for_each(|rank| rank.cache.recent.clear());
+    shard.cache.recent.clear();
+    shard
 }
 
 fn condensed_gpu(gpu: &GpuReport) -> GpuReport {

@@ -16,6 +16,9 @@ use crate::state::{MAX_MOVES, Move, MoveReason, Replica, Shard};
 impl Search<'_> {
     /// Returns a shard for each member: in one zone, on GPUs of one product, and on as many nodes of `former` as possible.
     pub(super) fn members(&self, nodes: u32, former: &[Shard]) -> Result<Vec<Shard>, ShortfallReason> {
+        if let Some(shards) = former.is_empty().then(|| self.sleeping_group(nodes)).flatten() {
+            return Ok(shards);
+        }
         let (mut pools, mut obstacles) = (BTreeMap::<_, Vec<_>>::new(), Vec::new());
         for index in self.usable() {
             let node = &self.capacity.nodes[index];
@@ -45,6 +48,31 @@ impl Search<'_> {
             Some(pool) => Ok(in_former_order(pool.into_iter().map(|(.., shard)| shard).collect(), former)),
             None => Err(self.too_few_nodes(nodes, found, &obstacles)),
         }
+    }
+
+    /// Returns the shards that would wake a sleeping group: on its nodes, in its order, and on its GPUs.
+    fn sleeping_group(&self, nodes: u32) -> Option<Vec<Shard>> {
+        let sleepers = |index: usize| {
+            let all = self.capacity.nodes[index].standby.into_iter().flat_map(|report| &report.sleepers);
+            all.filter(|sleeper| sleeper.runs(self.spec) && sleeper.members.len() == nodes as usize)
+        };
+        self.usable().flat_map(sleepers).find_map(|first| {
+            let shard = |node: &NodeId| {
+                let index =
+                    self.capacity.index_of(*node).filter(|index| self.capacity.nodes[*index].is_usable)?;
+                let (choice, inventory) = (self.fit(index).ok()?, &self.capacity.nodes[index].node.inventory);
+                let gpus = choice
+                    .claim
+                    .set
+                    .indices()
+                    .filter_map(|gpu| Some(inventory.gpus.get(gpu)?.id.clone()))
+                    .collect();
+                sleepers(index)
+                    .any(|own| own.members == first.members && own.gpus == gpus)
+                    .then(|| self.whole_shard(index, choice))
+            };
+            first.members.iter().map(shard).collect()
+        })
     }
 
     fn too_few_nodes(&self, needed: u32, found: u32, obstacles: &[Obstacle]) -> ShortfallReason {

@@ -30,6 +30,8 @@ pub struct PlacementInputs {
     pub ready: BTreeSet<(Fence, NodeId)>,
     /// The groups whose heads ask for the next generation.
     pub awaiting_generation: BTreeSet<Fence>,
+    /// The replicas that answer no request without a prefill replica.
+    pub decode_only: BTreeSet<ReplicaId>,
     /// The weights that nodes multiply in a second at the clocks that their GPUs can sustain, in bytes.
     pub speeds: BTreeMap<NodeId, u64>,
     /// The zones of the nodes that have told theirs.

@@ -75,6 +75,7 @@ impl<'a> Planner<'a> {
             }
             let chosen = self
                 .choose(&demands[index], &victims)
+                .or_else(|| self.choose_decoders(demands, index))
                 .map(|chosen| self.with_canaries(demands, chosen, index));
             let Some(chosen) = chosen.filter(|chosen| self.take_turn(demands, &demands[index], chosen))
             else {
@@ -93,6 +94,10 @@ impl<'a> Planner<'a> {
     fn displace(&mut self, demands: &mut [Demand<'a>], victim: Victim<'a>, index: usize, reason: MoveReason) {
         let Victim { demand, id, replica, .. } = victim;
         let [share, other] = [&demands[demand], &demands[index]].map(|one| (one.serving, one.need()));
+        let is_decoder =
+            demands[index].role == PoolRole::Prefill && demands[demand].key.id == demands[index].version.id;
+        let reason =
+            if is_decoder && self.state.judges_whole_models() { MoveReason::NoPrefill } else { reason };
         let is_shared =
             reason == MoveReason::Preempted && demands[demand].priority == demands[index].priority;
         let loser = &mut demands[demand];
@@ -113,13 +118,55 @@ impl<'a> Planner<'a> {
         });
     }
 
+    /// A version that cannot start would displace one replica after another.
+    fn cannot_start(&self, own: &Demand<'a>) -> bool {
+        let observed = self.capacity.observed;
+        let has_failed = observed.backing_off.contains(own.key)
+            || observed.failures.iter().any(|failure| failure.model == *own.key);
+        has_failed && self.ready_count(own) == 0
+    }
+
+    /// Returns the decode replicas that make room for the prefill replica that they wait for. One of them stays. A new version may also
+    /// take those that its rollout can spare.
+    fn choose_decoders(&mut self, demands: &[Demand<'a>], index: usize) -> Option<Vec<Victim<'a>>> {
+        let pool = &demands[index];
+        if !self.is_essential(demands, pool) || self.cannot_start(pool) {
+            return None;
+        }
+        let main = demands.iter().find(|other| other.key == pool.version)?;
+        let (own, limit) = (
+            self.candidates(demands, false, |other| other.key == main.key),
+            self.spare_old_replicas(demands, main),
+        );
+        let old = self.candidates(demands, true, |other| {
+            limit > 0 && other.key.id == main.key.id && other.key != main.key
+        });
+        let old = within_limit(old, limit);
+        own.iter().rev().take(MAX_PREEMPTIONS).find_map(|kept| {
+            let candidates = own.iter().filter(|victim| victim.id != kept.id).chain(&old).copied().collect();
+            self.choose(
+                pool,
+                &Victims { candidates, limit, reason: MoveReason::Preempted, awaits_weights: false },
+            )
+        })
+    }
+
+    /// Returns the ready old replicas that may stop while no replica of this new version answers.
+    fn spare_old_replicas(&self, demands: &[Demand<'a>], new: &Demand<'a>) -> usize {
+        let deployment =
+            self.state.deployments().get(&new.key.id).filter(|known| known.version == new.key.version);
+        let Some(limits) = deployment.and_then(|known| Some(Availability::new(known, known.rollout?))) else {
+            return 0;
+        };
+        let old = demands.iter().filter(|other| other.key.id == new.key.id && other.key != new.key);
+        old.map(|other| self.ready_count(other)).sum::<u32>().saturating_sub(limits.protected(0).max(1))
+            as usize
+    }
+
     /// Returns whose GPUs a version that lacks a replica may take.
     pub(super) fn claim(&self, demands: &[Demand<'a>], own: &Demand<'a>) -> Claim {
         let observed = self.capacity.observed;
-        // A version that cannot start would displace one replica after another.
-        let has_failed = observed.backing_off.contains(own.key)
-            || observed.failures.iter().any(|failure| failure.model == *own.key);
-        if has_failed && self.ready_count(own) == 0 {
+        if self.cannot_start(own) {
             return Claim::Nothing;
         }
         if let Some(claim) = self.pool_claim(demands, own) {
@@ -196,10 +243,12 @@ impl<'a> Planner<'a> {
                 self.candidates(demands, false, |other| other.priority < own.priority && !own.is_trial()),
             );
             let shared = self.shared_replicas(demands, own).into_iter();
-            // A prefill pool takes no turns, so it gets only what others do not need.
-            candidates.extend(
-                shared.filter(|victim| own.role == PoolRole::Main || victim.tier.1 < ReplicaLoss::Share),
-            );
+            // A prefill pool that the model can do without gets only what others do not need.
+            let takes_turns = own.role == PoolRole::Main || self.is_essential(demands, own);
+            candidates.extend(shared.filter(|victim| {
+                victim.tier.1 < ReplicaLoss::Share
+                    || (takes_turns && demands[victim.demand].version.id != own.version.id)
+            }));
             // Without a decode replica, nothing answers.
             if own.role == PoolRole::Main && own.serving == 0 {
                 candidates.extend(

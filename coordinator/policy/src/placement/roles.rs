@@ -1,4 +1,5 @@
 //! Keeps the prefill and the decode replicas of a version in the same zones, since the KV cache of a prompt travels between them.
+//! A version that cannot answer without a prefill replica gets one before any second decode replica.
 
 use std::collections::BTreeSet;
 
@@ -40,6 +41,15 @@ impl RoleZones {
 }
 
 impl<'a> Planner<'a> {
+    /// Returns whether the decode replicas of a version wait for the first replica of this pool.
+    pub(super) fn is_essential(&self, demands: &[Demand<'a>], pool: &Demand<'a>) -> bool {
+        let mut decoders =
+            demands.iter().filter(|other| other.key == pool.version).flat_map(Demand::replicas);
+        pool.role == PoolRole::Prefill
+            && pool.missing() == pool.target()
+            && decoders.any(|(id, _)| self.capacity.observed.decode_only.contains(&id))
+    }
+
     /// Removes the prefill replicas in zones without a decode replica. The zone of a silent node may be any.
     pub(super) fn remove_stranded(&mut self, pool: &mut Demand<'a>) {
         let (PoolRole::Prefill, version) = (pool.role, pool.version) else { return };

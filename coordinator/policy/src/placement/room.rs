@@ -4,7 +4,7 @@
 //! state names it, which lets a new leader go on. Meanwhile, each plan keeps the GPUs for the larger replica.
 
 use std::cmp::Reverse;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use helixflow_model::{ModelId, ReplicaId, SchedulingState};
 
@@ -78,21 +78,30 @@ impl<'a> Planner<'a> {
     pub(super) fn keep_room(&mut self, demand: &Demand<'a>, is_outranked: bool) {
         let own = self.movers.iter().filter(|(.., model)| *model == demand.key.id);
         let own: Vec<_> = own.map(|(id, replica, _)| (*id, *replica)).collect();
-        if own.is_empty() || demand.spec.shape().is_group() || self.turns.awaiting.contains_key(demand.key) {
+        if own.is_empty() || self.turns.awaiting.contains_key(demand.key) {
             return;
         }
-        let Some(shard) = self.shard_without(demand, &own) else { return };
+        let Some(shards) = self.shards_without(demand, &own) else { return };
         if !is_outranked {
-            self.capacity.reserve(demand.key, &[shard]);
+            self.capacity.reserve(demand.key, &shards);
         }
         self.turns.awaiting.insert(demand.key.clone(), ShortfallReason::AwaitsRoom);
     }
 
-    fn shard_without(&mut self, demand: &Demand<'a>, gone: &[(ReplicaId, &'a Replica)]) -> Option<Shard> {
+    fn shards_without(
+        &mut self,
+        demand: &Demand<'a>,
+        gone: &[(ReplicaId, &'a Replica)],
+    ) -> Option<Vec<Shard>> {
         gone.iter().for_each(|(id, replica)| self.capacity.release(*id, replica));
-        let shard = Search::new(&self.capacity, demand.key, demand.spec).best();
+        let search = Search::new(&self.capacity, demand.key, demand.spec);
+        let shards = if demand.spec.shape().is_group() {
+            search.shards().ok()
+        } else {
+            search.best().map(|shard| vec![shard])
+        };
         gone.iter().for_each(|(id, replica)| self.capacity.restore(*id, replica));
-        shard
+        shards
     }
 
     /// Starts the moves for one further replica of each model that lacks one, the most urgent model first.
@@ -114,8 +123,7 @@ impl<'a> Planner<'a> {
         let mut attempts = MAX_ATTEMPTS_PER_PLAN;
         for index in open {
             let most = MAX_REPLACEMENTS.saturating_sub(demands.iter().map(Demand::replacements).sum());
-            let is_full =
-                self.moves.len() + MAX_MOVERS > MAX_MOVES || self.replicas + MAX_MOVERS > MAX_REPLICAS;
+            let is_full = self.moves.len() + most > MAX_MOVES || self.replicas + most > MAX_REPLICAS;
             if is_full || attempts == 0 || most == 0 {
                 return;
             }
@@ -140,7 +148,7 @@ impl<'a> Planner<'a> {
             .collect()
     }
 
-    /// Returns the sets of replicas that would free enough on one node: the fewest replicas first, and then the fewest GPUs.
+    /// Returns the sets of replicas that would free enough: the fewest replicas first, and then the fewest GPUs.
     fn sets_to_move(
         &self,
         demands: &[Demand<'a>],
@@ -150,15 +158,19 @@ impl<'a> Planner<'a> {
     ) -> Vec<Vec<Movable<'a>>> {
         let search = Search::new(&self.capacity, demands[index].key, demands[index].spec);
         let (all_free, most_free) = (free.iter().sum::<u32>(), free.iter().copied().max().unwrap_or(0));
-        let sizes: Vec<_> =
-            (0..free.len()).map(|node| search.crowded_out(node).filter(|size| *size <= all_free)).collect();
+        let members = demands[index].spec.shape().nodes;
+        let sizes: Vec<_> = (0..free.len())
+            .map(|node| search.crowded_out(node).filter(|size| size * members <= all_free))
+            .collect();
         if sizes.iter().all(Option::is_none) {
             return Vec::new();
         }
         let mut on_node: Vec<Vec<Movable<'a>>> = vec![Vec::new(); free.len()];
         for movable in movables.iter().copied().filter(|movable| movable.size <= most_free) {
             let node = movable.replica.head().and_then(|node| self.capacity.index_of(node));
-            if let Some(node) = node.filter(|node| sizes[*node].is_some_and(|size| movable.size < size)) {
+            if let Some(node) =
+                node.filter(|node| sizes[*node].is_some_and(|size| movable.size < size * members))
+            {
                 on_node[node].push(movable);
             }
         }
@@ -177,7 +189,35 @@ impl<'a> Planner<'a> {
             .flat_map(|(_, lacking, all)| subsets(all).filter(|set| total(set) >= *lacking));
         let mut sets: Vec<_> = sets.collect();
         sets.sort_by_key(|set| (set.len(), total(set)));
-        sets
+        if members > 1 { self.sets_for_group(&search, members as usize, sets) } else { sets }
+    }
+
+    /// Joins the sets of several nodes of one zone, as many as a group lacks there. Each node takes part with its cheapest set.
+    fn sets_for_group(
+        &self,
+        search: &Search<'_>,
+        members: usize,
+        sets: Vec<Vec<Movable<'a>>>,
+    ) -> Vec<Vec<Movable<'a>>> {
+        let pool = |node: usize| {
+            let node = &self.capacity.nodes[node];
+            (node.region, node.zone, node.node.inventory.gpus.first().map(|gpu| &gpu.name))
+        };
+        let (mut pools, mut seen) = (BTreeMap::<_, Vec<_>>::new(), BTreeSet::new());
+        for set in sets {
+            let node = set.first().and_then(|first| self.capacity.index_of(first.replica.head()?));
+            if let Some(node) = node.filter(|node| seen.insert(*node)) {
+                pools.entry(pool(node)).or_default().push(set);
+            }
+        }
+        let joined = pools.iter().flat_map(|(own, sets)| {
+            let free =
+                search.usable().filter(|node| pool(*node) == *own && search.fit(*node).is_ok()).count();
+            sets.windows(members.saturating_sub(free).max(1)).map(<[_]>::concat)
+        });
+        let mut joined: Vec<_> = joined.collect();
+        joined.sort_by_key(|set| (set.len(), total(set)));
+        joined
     }
 
     /// Returns the replicas of the models that are at rest: complete, ready, and not in a rollout.
@@ -208,10 +248,10 @@ impl<'a> Planner<'a> {
         set: &[Movable<'a>],
     ) -> Option<Vec<Shard>> {
         let gone: Vec<_> = set.iter().map(|movable| (movable.id, movable.replica)).collect();
-        let large = self.shard_without(&demands[index], &gone)?;
-        let region = &self.state.nodes().get(&large.node)?.region;
-        let mut reserved = vec![(demands[index].key, large)];
-        self.capacity.reserve(demands[index].key, &[large]);
+        let large = self.shards_without(&demands[index], &gone)?;
+        let region = &self.state.nodes().get(&large.first()?.node)?.region;
+        let mut reserved: Vec<_> = large.iter().map(|shard| (demands[index].key, *shard)).collect();
+        self.capacity.reserve(demands[index].key, &large);
         for Demand { key, spec, .. } in set.iter().map(|movable| &demands[movable.demand]) {
             let Some(shard) = Search::new(&self.capacity, key, spec).within(region).best() else {
                 reserved.iter().for_each(|(key, shard)| self.capacity.cancel(key, shard));
@@ -220,7 +260,7 @@ impl<'a> Planner<'a> {
             self.capacity.reserve(key, &[shard]);
             reserved.push((key, shard));
         }
-        Some(reserved.into_iter().skip(1).map(|(_, shard)| shard).collect())
+        Some(reserved.into_iter().skip(large.len()).map(|(_, shard)| shard).collect())
     }
 
     fn start_moves(

@@ -137,7 +137,6 @@ impl<'a> Search<'a> {
         let node = &self.capacity.nodes[index];
         let GpuNeeds::OneOf(needs) = self.needs(node) else { return None };
         let is_full = node.is_usable
-            && !self.spec.shape().is_group()
             && matches!(self.fit(index), Err(Obstacle::NoFreeGpus { .. } | Obstacle::NotEnoughMemory { .. }));
         needs.iter().map(|need| need.count * u32::from(need.share.0)).min().filter(|_| is_full)
     }

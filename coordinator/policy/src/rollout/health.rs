@@ -52,6 +52,16 @@ impl VersionHealth {
     }
 }
 
+/// The health of a version's prefill pool or of its adapters, the best first.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum PartsHealth {
+    Sound,
+    /// They have yet to show that they work.
+    Pending,
+    /// The version must be rolled back, for this reason.
+    Defective(String),
+}
+
 /// The first and the latest request counts of each observed replica, by version.
 #[derive(Clone, Debug, Default)]
 pub(super) struct RequestHistory(BTreeMap<String, BTreeMap<Fence, (RequestCounts, RequestCounts)>>);

@@ -4,10 +4,12 @@
 //! versions. Placement does the rest: it uses spare GPUs, and otherwise displaces old replicas as far as [`Availability`] permits. The
 //! phase is in the replicated state, so a new leader continues a rollout; only the observation of a canary starts again.
 
+mod adapters;
 mod availability;
 mod division;
 mod health;
 mod monitor;
+mod prefill;
 mod step;
 mod verdict;
 

@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use helixflow_model::{Epoch, ModelId, NodeId, NodeReport};
 
+use super::adapters::AdapterLoads;
 use super::health::{RequestHistory, VersionHealth};
+use super::prefill;
 use super::step::{RolloutInputs, bounded, next_step};
 use crate::placement::{PlacementInputs, PlacementPlan};
 use crate::state::{ClusterState, Command, Deployment, ModelKey, Move, RolloutPhase, StartStatus};
@@ -24,8 +26,8 @@ struct Observation {
 pub struct RolloutMonitor(BTreeMap<ModelId, Observation>);
 
 impl RolloutMonitor {
-    /// Returns the commands that advance rollouts, roll them back, and record starts. `plan` was made from the same state, and `now`
-    /// counts from an origin that the caller chooses once.
+    /// Returns the commands that advance rollouts, roll them back, and record starts and the health of adapters. `plan` was made from
+    /// the same state, and `now` counts from an origin that the caller chooses once.
     pub fn steps<'r>(
         &mut self,
         state: &ClusterState,
@@ -35,6 +37,9 @@ impl RolloutMonitor {
     ) -> Vec<Command> {
         let (mut known, mut steps) = (std::mem::take(&mut self.0), Vec::new());
         let failed: BTreeSet<&ModelId> = observed.failures.iter().map(|failure| &failure.model.id).collect();
+        let adapters =
+            AdapterLoads::observe(state, |node| reports(node).filter(|_| observed.live.contains(&node)));
+        steps.extend(adapters.records());
         for (name, deployment) in state.deployments() {
             let (changed, phase) = (deployment.changed, deployment.rollout.map(|rollout| rollout.phase));
             if phase.is_none() && deployment.start.is_ready() && !failed.contains(name) {
@@ -50,7 +55,9 @@ impl RolloutMonitor {
             }
             let (is_blocked, elapsed) =
                 (is_blocked(plan, name, deployment), now.saturating_sub(observation.since));
-            let step = next_step(state, name, &RolloutInputs { versions, is_blocked, elapsed });
+            let key = ModelKey { id: name.clone(), version: deployment.version.clone() };
+            let parts = prefill::judge(state, &key, (observed, plan), &reports).max(adapters.judge(name));
+            let step = next_step(state, name, &RolloutInputs { versions, parts, is_blocked, elapsed });
             if state.scales_rollouts() && !matches!(step, Some(Command::RollBack { .. })) {
                 steps.extend(record_start(name, deployment, current));
             }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use helixflow_model::ModelId;
 
 use super::division::{Division, Version};
-use super::health::VersionHealth;
+use super::health::{PartsHealth, VersionHealth};
 use super::{Availability, verdict};
 use crate::state::{ClusterState, Command, MAX_REASON_BYTES, RolloutPhase, RolloutStep};
 
@@ -19,6 +19,8 @@ const MAX_DRAIN: Duration = Duration::from_secs(600);
 pub(super) struct RolloutInputs {
     /// By the name of the version.
     pub(super) versions: BTreeMap<String, VersionHealth>,
+    /// The prefill pool and the adapters of the new version.
+    pub(super) parts: PartsHealth,
     /// Whether placement has no room for a further replica of the new version.
     pub(super) is_blocked: bool,
     /// The time in this phase; for a canary, since it is ready.
@@ -42,7 +44,11 @@ pub(super) fn next_step(state: &ClusterState, name: &ModelId, inputs: &RolloutIn
         others.iter().map(|version| &version.health).fold(VersionHealth::default(), VersionHealth::plus),
     );
     let can_return = deployment.previous.as_ref().is_some_and(|previous| !previous.is_unproven);
-    if let Some(defect) = verdict::defect(&new.health, &old, inputs.elapsed).filter(|_| can_return) {
+    let defect = match &inputs.parts {
+        PartsHealth::Defective(defect) if deployment.is_unproven() => Some(defect.clone()),
+        _ => verdict::defect(&new.health, &old, inputs.elapsed),
+    };
+    if let Some(defect) = defect.filter(|_| can_return) {
         let reason = Some(bounded(format!("version {} {defect}", deployment.version)));
         return Some(Command::RollBack { name: name.clone(), expected, reason });
     }
@@ -70,7 +76,8 @@ pub(super) fn bounded(mut text: String) -> String {
 fn next_phase(division: &Division<'_>, phase: RolloutPhase, inputs: &RolloutInputs) -> Option<RolloutPhase> {
     let Division { deployment, limits, new: Version { health: new, .. }, old, .. } = division;
     let (size, elapsed) = (deployment.spec.replicas, inputs.elapsed);
-    let is_doubtful = deployment.is_unproven() && verdict::is_doubtful(new, old);
+    let is_doubtful =
+        deployment.is_unproven() && (inputs.parts == PartsHealth::Pending || verdict::is_doubtful(new, old));
     let is_stuck = inputs.is_blocked && new.starting == 0 && new.ready > 0;
     let is_complete = new.ready >= size;
     let is_drained = elapsed >= MAX_DRAIN || (elapsed >= MIN_DRAIN && old.open == 0 && old.unknown == 0);

@@ -32,15 +32,19 @@ pub(super) fn defect(new: &VersionHealth, old: &VersionHealth, elapsed: Duration
             new.requests.abandoned
         ));
     }
+    let fails_alone = old.requests.failed == 0 && fails_mostly(new.requests);
     let [new, old] = [new, old].map(|version| Rate::of_failures(version.requests));
-    // Most requests fail, and none of the old version's did, if it had any.
-    let fails_alone = old.count == 0 && new.count >= MIN_FAILURES && new.count > new.total / 2;
     (fails_alone || new.is_clearly_above(old)).then(|| {
         format!(
             "failed {} of {} requests, and the version before it {} of {}",
             new.count, new.total, old.count, old.total
         )
     })
+}
+
+pub(super) const fn fails_mostly(requests: RequestCounts) -> bool {
+    let Rate { count, total } = Rate::of_failures(requests);
+    count >= MIN_FAILURES && count > total / 2
 }
 
 /// A single answer rules this out, so that a client cannot roll back a working version by cancelling requests.

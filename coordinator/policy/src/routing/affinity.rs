@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use helixflow_model::{PromptPrefix, ReplicaId};
+use helixflow_model::{DataRank, PromptPrefix};
 
 use super::prefix_memory::ENTRIES;
 use super::table::Version;
@@ -84,7 +84,7 @@ impl Affinity {
         known: KnownPrefix<'_>,
         version: &Version,
         is_eligible: impl Fn(usize) -> bool,
-        own: impl Fn(ReplicaId) -> InFlight,
+        own: impl Fn(DataRank) -> InFlight,
     ) -> Self {
         let Some((memory, prompt, now)) = known.0 else { return Self::default() };
         let users = |hash| {
@@ -126,7 +126,7 @@ impl Affinity {
             .filter(|(_, hit)| hit.cached == found.longest && !found.is_popular);
         let homes = homes.filter_map(|(index, _)| version.ready.get(*index));
         let sound = homes.filter(|home| !home.is_overloaded());
-        let backlog = sound.map(|home| home.backlog_time(own(home.fence.replica))).min();
+        let backlog = sound.map(|home| home.backlog_time(own(home.rank))).min();
         found.needs_room = backlog.is_none() && prompt.fixed().next().is_some();
         found.backlog = backlog.unwrap_or_default();
         found

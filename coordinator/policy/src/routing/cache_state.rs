@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use helixflow_model::{CacheLosses, ShardReport};
+use helixflow_model::{CacheLosses, CacheReport, LoadReport};
 
 use super::PERMILLE;
 
@@ -32,23 +32,23 @@ pub(super) struct FleetCaches {
 }
 
 impl FleetCaches {
-    pub(super) fn of<'a>(replicas: impl Iterator<Item = &'a ShardReport> + Clone) -> Self {
-        let sizes = replicas.clone().map(|replica| u64::from(replica.load.kv_pages_total));
+    pub(super) fn of<'a>(ranks: impl Iterator<Item = (&'a LoadReport, &'a CacheReport)> + Clone) -> Self {
+        let sizes = ranks.clone().map(|(load, _)| u64::from(load.kv_pages_total));
         let pages = mean(sizes.filter(|pages| *pages > 0));
-        let sets = replicas.map(|replica| working_set(replica, pages));
+        let sets = ranks.map(|(load, cache)| working_set(load, cache, pages));
         Self { pages, smallest: sets.clone().min().unwrap_or(0), mean: mean(sets) }
     }
 
-    pub(super) fn state(&self, replica: &ShardReport, age: Duration) -> CacheState {
-        let excess = working_set(replica, self.pages).saturating_sub(self.smallest);
-        CacheState { losses: replica.cache.losses, age, excess, mean: self.mean }
+    pub(super) fn state(&self, load: &LoadReport, cache: &CacheReport, age: Duration) -> CacheState {
+        let excess = working_set(load, cache, self.pages).saturating_sub(self.smallest);
+        CacheState { losses: cache.losses, age, excess, mean: self.mean }
     }
 }
 
 /// Returns a working set as if its cache had this many pages.
-fn working_set(replica: &ShardReport, pages: u64) -> u64 {
-    let tokens = u64::from(replica.cache.working_set);
-    (tokens * pages).checked_div(replica.load.kv_pages_total.into()).unwrap_or(tokens).min(u32::MAX.into())
+fn working_set(load: &LoadReport, cache: &CacheReport, pages: u64) -> u64 {
+    let tokens = u64::from(cache.working_set);
+    (tokens * pages).checked_div(load.kv_pages_total.into()).unwrap_or(tokens).min(u32::MAX.into())
 }
 
 fn mean(values: impl Iterator<Item = u64>) -> u64 {

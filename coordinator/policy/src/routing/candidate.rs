@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use helixflow_model::{Fence, LoadReport, NodeId, NodeReport, Region, ReplicaRole, ShardReport};
+use helixflow_model::{DataRank, Fence, LoadReport, NodeId, NodeReport, Region, ReplicaRole, ShardReport};
 
 use super::cache_state::CacheState;
 use super::estimate::{Estimate, InFlight};
@@ -21,12 +21,14 @@ pub enum PriorityTier {
     LastResort,
 }
 
-/// A ready replica.
+/// A ready replica, or one of its data-parallel ranks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Candidate {
     /// The replica and its generation. The gateway sends them with each request, and the node refuses any other
     /// generation.
     pub fence: Fence,
+    /// The rank, by which gateways count their requests and remember prompts.
+    pub rank: DataRank,
     /// The node that receives its requests.
     pub node: NodeId,
     /// The reported load.

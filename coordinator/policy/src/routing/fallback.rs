@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use helixflow_model::{ModelId, ReplicaId, TenantId};
+use helixflow_model::{DataRank, ModelId, TenantId};
 
 use super::{Candidate, GatewayPosition, InFlight, RoutingTable, admit};
 use crate::state::ClusterState;
@@ -37,7 +37,7 @@ pub fn fallback<'s>(
     state: &'s ClusterState,
     table: &RoutingTable,
     FallbackRequest { model, tenant, prompt_tokens, gateway }: FallbackRequest<'_>,
-    own: impl Fn(ReplicaId) -> InFlight,
+    own: impl Fn(DataRank) -> InFlight,
 ) -> Option<(&'s ModelId, FallbackCause)> {
     let spec = &state.deployments().get(model)?.spec;
     let other = spec.fallback.as_ref()?;
@@ -45,17 +45,13 @@ pub fn fallback<'s>(
     let target = Duration::from_millis(target.into());
     let queue_time = |model: &ModelId| {
         let is_usable = |candidate: &&Candidate| {
-            !own(candidate.fence.replica).is_silent
+            !own(candidate.rank).is_silent
                 && state
                     .tenant_settings()
                     .get(tenant)
                     .is_none_or(|settings| settings.permits(candidate.region()))
         };
-        table
-            .ready(model)
-            .filter(is_usable)
-            .map(|candidate| candidate.queue_time(own(candidate.fence.replica)))
-            .min()
+        table.ready(model).filter(is_usable).map(|candidate| candidate.queue_time(own(candidate.rank))).min()
     };
     let cause = match (queue_time(model), queue_time(other)?) {
         (None, _) => FallbackCause::NotReady,

@@ -10,7 +10,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use helixflow_model::{ModelId, Region, ReplicaId};
+use helixflow_model::{DataRank, ModelId, Region, ReplicaId};
 
 use super::{
     Candidate, ExpectedHit, InFlight, KnownPrefix, NoReplica, RoutingTable, WantedAdapter,
@@ -63,8 +63,8 @@ impl<'a> PickContext<'a> {
 /// A candidate that a pick has compared.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ComparedReplica {
-    /// Which replica.
-    pub replica: ReplicaId,
+    /// Which replica, and which of its ranks.
+    pub rank: DataRank,
     /// The time that the request would take there.
     pub expected: Duration,
     /// Whether it is in the gateway's region.
@@ -79,8 +79,7 @@ pub struct Compared {
 
 impl Compared {
     fn add(&mut self, sample: &Sample<'_>, is_near: bool) {
-        let one =
-            ComparedReplica { replica: sample.candidate.fence.replica, expected: sample.expected, is_near };
+        let one = ComparedReplica { rank: sample.candidate.rank, expected: sample.expected, is_near };
         if let Some(free) = self.replicas.iter_mut().find(|slot| slot.is_none()) {
             *free = Some(one);
         }
@@ -115,14 +114,14 @@ impl<'a> Pick<'a> {
         table: &'a RoutingTable,
         model: &ModelId,
         context: &PickContext<'_>,
-        own: impl Fn(ReplicaId) -> InFlight,
+        own: impl Fn(DataRank) -> InFlight,
     ) -> Self {
         let version = table.versions(model).unwrap_or_default().iter().find(|one| one.name == self.version);
-        let candidate = version.and_then(|version| version.ready.get(version.index_of(earlier)?));
-        let expected = |candidate: &Candidate| candidate.expected_with_own(own(candidate.fence.replica));
+        let candidate = version.and_then(|version| version.ready.get(version.index_of(earlier.into())?));
+        let expected = |candidate: &Candidate| candidate.expected_with_own(own(candidate.rank));
         let candidate = candidate.filter(|candidate| {
             !context.exclude.contains(&earlier)
-                && !own(earlier).is_silent
+                && !own(candidate.rank).is_silent
                 && candidate.tier <= self.candidate.tier
                 && candidate.region() == self.candidate.region()
                 && expected(candidate) <= expected(self.candidate).saturating_mul(EARLIER_RATIO)
@@ -142,7 +141,7 @@ pub fn pick<'a>(
     model: &ModelId,
     version: Option<&str>,
     context: &PickContext<'_>,
-    own: impl Fn(ReplicaId) -> InFlight,
+    own: impl Fn(DataRank) -> InFlight,
 ) -> Result<Pick<'a>, NoReplica> {
     let unknown = || NoReplica::UnknownModel { model: model.clone() };
     let mut versions = table.versions(model).ok_or_else(unknown)?;
@@ -156,7 +155,11 @@ pub fn pick<'a>(
     let is_able = |candidate: &Candidate| {
         is_permitted(candidate) && context.adapter.is_none_or(|adapter| adapter.can_run_on(candidate))
     };
-    let answers = |candidate: &Candidate| !own(candidate.fence.replica).is_silent && is_able(candidate);
+    let answers = |candidate: &Candidate| {
+        !own(candidate.rank).is_silent
+            && is_able(candidate)
+            && context.adapter.is_none_or(|adapter| !adapter.may_fail_on(candidate))
+    };
     let choose = |version: &'a Version, may_be_silent: bool| {
         let is_eligible = |candidate: &Candidate| {
             !context.exclude.contains(&candidate.fence.replica)
@@ -212,7 +215,7 @@ pub(super) fn choose<'a>(
     context: &PickContext<'_>,
     is_eligible: impl Fn(&Candidate) -> bool,
     expected: impl Fn(&Candidate, InFlight) -> Duration,
-    own: impl Fn(ReplicaId) -> InFlight,
+    own: impl Fn(DataRank) -> InFlight,
 ) -> Option<Pick<'a>> {
     let mut draws = Draws::from(context.random);
     let is_open = |index: usize| version.ready.get(index).is_some_and(&is_eligible);
@@ -225,7 +228,7 @@ pub(super) fn choose<'a>(
                 Affinity::find(prefix, version, |index| pool.contains(index) && is_open(index), &own);
             let sample = |index: usize| {
                 let candidate = version.ready.get(index)?;
-                let own = own(candidate.fence.replica);
+                let own = own(candidate.rank);
                 let load = expected(candidate, own);
                 let adapter = context.adapter.map_or(Duration::ZERO, |adapter| adapter.cost(candidate, load));
                 let expected =
@@ -243,7 +246,7 @@ pub(super) fn choose<'a>(
                 .chain(holders)
                 .filter_map(sample)
                 .fold(drawn, |best, one| if one.expected < best.expected { one } else { best });
-            if compared.iter().all(|one| one.replica != best.candidate.fence.replica) {
+            if compared.iter().all(|one| one.rank != best.candidate.rank) {
                 compared.add(&best, is_near);
             }
             Some((best.candidate, affinity.hit(best.index), least_load.min(best.load)))

@@ -1,9 +1,9 @@
 //! Decides whether a prefill replica computes a prompt, and which one.
 
-use helixflow_model::{PrefillScaling, ReplicaId, ReplicaRole, prefill_pool_id};
+use helixflow_model::{DataRank, PrefillScaling, ReplicaRole, prefill_pool_id};
 
 use super::pick::choose;
-use super::{Candidate, InFlight, KnownPrefix, Pick, PickContext, PriorityTier, RoutingTable};
+use super::{Candidate, InFlight, KnownPrefix, Pick, PickContext, PriorityTier, RoutingTable, WantedAdapter};
 
 /// A shorter prompt delays the running streams by a step or two, which is not worth a transfer.
 const MIN_TOKENS: u32 = 2048;
@@ -31,6 +31,8 @@ pub struct PrefillQuery<'a> {
     pub is_plain: bool,
     /// The prompt, and where its prefixes have been.
     pub prefix: KnownPrefix<'a>,
+    /// The LoRA adapter that is to answer.
+    pub adapter: Option<&'a WantedAdapter<'a>>,
     /// A random number for this pick.
     pub random: u64,
 }
@@ -59,10 +61,12 @@ pub enum LocalPrefill {
 pub fn pick_prefill<'a>(
     table: &'a RoutingTable,
     query: &PrefillQuery<'_>,
-    own: impl Fn(ReplicaId) -> InFlight,
+    own: impl Fn(DataRank) -> InFlight,
 ) -> Result<Vec<Pick<'a>>, LocalPrefill> {
     let PrefillQuery { decoder, tokens, uncached, .. } = *query;
-    let is_answering = |one: &Candidate| !own(one.fence.replica).is_silent;
+    let is_answering = |one: &Candidate| {
+        !own(one.rank).is_silent && query.adapter.is_none_or(|adapter| !adapter.may_fail_on(one))
+    };
     if decoder.role() == Some(ReplicaRole::DecodeOnly) {
         let mut picks: Vec<Pick<'a>> = Vec::new();
         while picks.len() < MAX_PEERS {
@@ -83,7 +87,7 @@ pub fn pick_prefill<'a>(
     }
     let is_sound = |one: &Candidate| is_answering(one) && one.tier < PriorityTier::LastResort;
     let pick = best(table, query, is_sound, &own).ok_or(LocalPrefill::NoReplica)?;
-    let backlog = |one: &Candidate| one.estimate.backlog(own(one.fence.replica));
+    let backlog = |one: &Candidate| one.estimate.backlog(own(one.rank));
     let remote = backlog(pick.candidate) + u64::from(pick.hit.uncached(tokens));
     let local = backlog(decoder) + u64::from(uncached);
     if remote > local * SLOWDOWN + SPARE_TOKENS { Err(LocalPrefill::Busy(remote)) } else { Ok(vec![pick]) }
@@ -91,9 +95,9 @@ pub fn pick_prefill<'a>(
 
 fn best<'a>(
     table: &'a RoutingTable,
-    &PrefillQuery { decoder, prefix, random, .. }: &PrefillQuery<'_>,
+    &PrefillQuery { decoder, prefix, adapter, random, .. }: &PrefillQuery<'_>,
     is_eligible: impl Fn(&Candidate) -> bool,
-    own: impl Fn(ReplicaId) -> InFlight,
+    own: impl Fn(DataRank) -> InFlight,
 ) -> Option<Pick<'a>> {
     let shard = decoder.shard()?;
     let pool =
@@ -102,6 +106,6 @@ fn best<'a>(
         one.role() == Some(ReplicaRole::Prefill)
             && (one.region(), &one.report.zone) == (decoder.region(), &decoder.report.zone)
     };
-    let context = PickContext { prefix, ..PickContext::new(decoder.region(), random) };
+    let context = PickContext { prefix, adapter, ..PickContext::new(decoder.region(), random) };
     choose(pool, &context, |one| is_partner(one) && is_eligible(one), Candidate::backlog_time, own)
 }

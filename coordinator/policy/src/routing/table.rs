@@ -12,7 +12,8 @@ use std::{
 };
 
 use helixflow_model::{
-    Epoch, Fence, LoadReport, ModelId, NodeId, Region, ReplicaId, ReplicaRole, ShardPhase, decode_model_id,
+    CacheReport, DataRank, Epoch, Fence, LoadReport, ModelId, NodeId, Region, ReplicaId, ReplicaRole,
+    ShardPhase, decode_model_id,
 };
 
 use super::{
@@ -66,9 +67,11 @@ pub(super) struct Version {
     /// By tier, then by region.
     pub(super) ready: Vec<Candidate>,
     /// The index of each of them, by its id.
-    indexes: Vec<(ReplicaId, usize)>,
+    indexes: Vec<(DataRank, usize)>,
     /// The candidates of each tier, the best tier first.
     pub(super) tiers: Vec<TierPool>,
+    /// The number of replicas that the candidates belong to.
+    replicas: usize,
     pub(super) loading: usize,
     pub(super) draining: usize,
     pub(super) quarantined: usize,
@@ -78,9 +81,9 @@ pub(super) struct Version {
 }
 
 impl Version {
-    /// The index of a ready replica.
-    pub(super) fn index_of(&self, replica: ReplicaId) -> Option<usize> {
-        let found = self.indexes.binary_search_by_key(&replica, |(id, _)| *id).ok()?;
+    /// The index of a candidate.
+    pub(super) fn index_of(&self, rank: DataRank) -> Option<usize> {
+        let found = self.indexes.binary_search_by_key(&rank, |(id, _)| *id).ok()?;
         self.indexes.get(found).map(|(_, index)| *index)
     }
 }
@@ -91,7 +94,7 @@ impl RoutingTable {
     pub fn build(
         state: &ClusterState,
         reports: &BTreeMap<NodeId, TimedReport>,
-        own: impl Fn(ReplicaId, Duration) -> u32,
+        own: impl Fn(DataRank, Duration) -> u32,
     ) -> Self {
         let mut in_state: BTreeMap<&ModelKey, Draft<'_>> =
             state.pools().map(|pool| (pool.key, Draft::of(state, pool.key))).collect();
@@ -128,7 +131,7 @@ impl RoutingTable {
 
     fn collect(
         drafts: BTreeMap<ModelKey, Draft<'_>>,
-        own: &dyn Fn(ReplicaId, Duration) -> u32,
+        own: &dyn Fn(DataRank, Duration) -> u32,
     ) -> BTreeMap<ModelId, Vec<Version>> {
         let mut models: BTreeMap<ModelId, Vec<Version>> = BTreeMap::new();
         for (ModelKey { id, version }, draft) in drafts {
@@ -149,8 +152,13 @@ impl RoutingTable {
     pub fn power(&self, candidate: &Candidate) -> PowerDraw {
         let replica = candidate.fence.replica;
         let further = self.further_power.get(&replica).copied().unwrap_or(0);
+        let ranks = candidate
+            .rank
+            .index
+            .and_then(|_| candidate.shard())
+            .map_or(1, |shard| shard.data_ranks.len().max(1)) as u64;
         PowerDraw {
-            milliwatts: shard_power(&candidate.report, replica) + further,
+            milliwatts: (shard_power(&candidate.report, replica) + further) / ranks,
             others: candidate.estimate.others,
         }
     }
@@ -166,7 +174,7 @@ impl RoutingTable {
             versions.iter().map(move |version| ServedVersion {
                 model,
                 version: &version.name,
-                ready: version.ready.len(),
+                ready: version.replicas,
                 starting: version.loading,
                 failed: version.failed,
                 failure: version.failure.as_deref(),
@@ -179,12 +187,12 @@ impl RoutingTable {
         self.models.contains_key(model)
     }
 
-    /// Every ready replica of every model.
+    /// Every rank of every ready replica of every model.
     pub fn candidates(&self) -> impl Iterator<Item = &Candidate> {
         self.models.values().flatten().flat_map(|version| &version.ready)
     }
 
-    /// The ready replicas of a model, those of the newest version first.
+    /// The ranks of a model's ready replicas, those of the newest version first.
     pub fn ready<'a>(&'a self, model: &ModelId) -> impl Iterator<Item = &'a Candidate> {
         self.versions(model).unwrap_or_default().iter().flat_map(|version| &version.ready)
     }
@@ -252,16 +260,22 @@ impl<'a> Draft<'a> {
         }
     }
 
-    fn finish(self, name: String, own: &dyn Fn(ReplicaId, Duration) -> u32) -> Version {
+    fn finish(self, name: String, own: &dyn Fn(DataRank, Duration) -> u32) -> Version {
         let Self { added, traffic, mut ready, loading, draining, quarantined, failed, failure } = self;
         ready.sort_by(|one, other| sort_key(one).cmp(&sort_key(other)));
-        let others: Vec<u64> = ready.iter().map(|ready| requests_of_others(ready, own)).collect();
-        let fleet = Fleet::of(&ready, &others);
-        let candidates: Vec<Candidate> =
-            ready.iter().zip(others).map(|(ready, others)| fleet.candidate(ready, others)).collect();
+        let ranks = ready.iter().flat_map(|ready| {
+            ready.replica.ranks().map(move |(rank, load, cache)| {
+                let all = u64::from(load.queued) + u64::from(load.active);
+                let others = all.saturating_sub(own(rank, ready.node.total_age()).into()) * PERMILLE;
+                ReadyRank { ready, rank, load, cache, others }
+            })
+        });
+        let ranks: Vec<ReadyRank<'_>> = ranks.collect();
+        let fleet = Fleet::of(&ranks);
+        let candidates: Vec<Candidate> = ranks.iter().map(|rank| fleet.candidate(rank)).collect();
         let tiers = tiers(&candidates);
-        let ids = candidates.iter().map(|candidate| candidate.fence.replica);
-        let mut indexes: Vec<(ReplicaId, usize)> = ids.zip(0..).collect();
+        let ids = candidates.iter().map(|candidate| candidate.rank);
+        let mut indexes: Vec<(DataRank, usize)> = ids.zip(0..).collect();
         indexes.sort_unstable();
         let failure = failure.map(str::to_owned);
         Version {
@@ -269,6 +283,7 @@ impl<'a> Draft<'a> {
             added,
             traffic,
             ready: candidates,
+            replicas: ready.len(),
             indexes,
             tiers,
             loading,
@@ -301,6 +316,16 @@ fn tiers(candidates: &[Candidate]) -> Vec<TierPool> {
     tiers
 }
 
+/// A data-parallel rank of a ready replica.
+struct ReadyRank<'a> {
+    ready: &'a Ready<'a>,
+    rank: DataRank,
+    load: &'a LoadReport,
+    cache: &'a CacheReport,
+    /// The requests of other gateways in its report, in thousandths.
+    others: u64,
+}
+
 /// The values of all ready replicas of a version, with which each of them is compared.
 struct Fleet {
     caches: FleetCaches,
@@ -314,15 +339,14 @@ struct Fleet {
 }
 
 impl Fleet {
-    fn of(ready: &[Ready<'_>], others: &[u64]) -> Self {
-        let loads = ready.iter().map(|ready| (&ready.replica.load, speed(ready.gpus())));
-        let curve = Curve::fit(loads);
-        let newest = ready.iter().map(|ready| ready.node.total_age()).min().unwrap_or_default();
-        let count = ready.len().max(1) as u64;
-        let mean_penalty = ready.iter().map(|ready| penalty(ready.gpus())).sum::<u64>() / count;
-        let mean_others = others.iter().copied().fold(0, u64::saturating_add) / count;
+    fn of(ranks: &[ReadyRank<'_>]) -> Self {
+        let curve = Curve::fit(ranks.iter().map(|one| (one.load, speed(one.ready.gpus()))));
+        let newest = ranks.iter().map(|one| one.ready.node.total_age()).min().unwrap_or_default();
+        let count = ranks.len().max(1) as u64;
+        let mean_penalty = ranks.iter().map(|one| penalty(one.ready.gpus())).sum::<u64>() / count;
+        let mean_others = ranks.iter().map(|one| one.others).fold(0, u64::saturating_add) / count;
         Self {
-            caches: FleetCaches::of(ready.iter().map(|ready| ready.replica)),
+            caches: FleetCaches::of(ranks.iter().map(|one| (one.load, one.cache))),
             curve,
             mean_others,
             mean_penalty,
@@ -330,8 +354,8 @@ impl Fleet {
         }
     }
 
-    fn candidate(&self, ready: &Ready<'_>, others: u64) -> Candidate {
-        let (age, load) = (ready.node.total_age(), &ready.replica.load);
+    fn candidate(&self, &ReadyRank { ready, rank, load, cache, others }: &ReadyRank<'_>) -> Candidate {
+        let age = ready.node.total_age();
         let penalty = weighted_penalty(ready.gpus(), self.mean_penalty, age);
         let slowness = self.curve.slowness(load, speed(ready.gpus()));
         let others = aged_count(others, self.mean_others, age);
@@ -340,22 +364,16 @@ impl Fleet {
         Candidate {
             fence: ready.replica.fence,
             node: ready.node.report.node,
-            load: ready.replica.load,
+            rank,
+            load: *load,
             age,
             tier: ready.tier,
             expected: estimate.completion(InFlight::default()),
             estimate,
-            cache: self.caches.state(ready.replica, age),
+            cache: self.caches.state(load, cache, age),
             report: Arc::clone(&ready.node.report),
         }
     }
-}
-
-/// The requests of other gateways in a replica's report, in thousandths.
-fn requests_of_others(ready: &Ready<'_>, own: &dyn Fn(ReplicaId, Duration) -> u32) -> u64 {
-    let LoadReport { queued, active, .. } = ready.replica.load;
-    let own = own(ready.replica.fence.replica, ready.node.total_age());
-    (u64::from(queued) + u64::from(active)).saturating_sub(u64::from(own)) * PERMILLE
 }
 
 /// Orders versions from old to new: as they were added. Those of earlier releases come first, as numbers if both are numbers,

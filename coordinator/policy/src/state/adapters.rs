@@ -2,14 +2,20 @@
 
 use std::collections::BTreeSet;
 
-use helixflow_model::{AdapterWeights, DeploymentSpec, Epoch, ModelId, ReplicaTemplate, TenantId};
+use helixflow_model::{
+    AdapterLoad, AdapterWeights, DeploymentSpec, Epoch, ModelId, ReplicaTemplate, TenantId,
+};
 use serde::{Deserialize, Serialize};
 
 use super::members::check_limit;
 use super::models::{is_sha256, is_source_valid};
 use super::{
-    ClusterState, CommandRefusal, DeploymentChange, Field, MAX_MODELS, MAX_SOURCE_BYTES, Resource, SharedMap,
+    ClusterState, CommandOutcome, CommandRefusal, DeploymentChange, Field, MAX_MODELS, MAX_REASON_BYTES,
+    MAX_SOURCE_BYTES, ModelKey, Resource, SharedMap,
 };
+
+/// The most adapters of one base that its replicas try again after a failure.
+const MAX_RETRIES: usize = 16;
 
 /// A served adapter.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -28,6 +34,24 @@ pub struct Adapter {
     pub weights: AdapterWeights,
     /// The log index of its last change.
     pub changed: Epoch,
+    /// The leader's findings on these weights.
+    #[serde(default, skip_serializing_if = "AdapterHealth::is_unknown")]
+    pub health: AdapterHealth,
+}
+
+/// The outcome of the attempts to load an adapter.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AdapterHealth {
+    /// The latest version of its base that has loaded it. With one, the adapter is in use, and each new version must load it too.
+    pub works_on: Option<String>,
+    /// The node and the error of a replica whose last attempt has failed.
+    pub failure: Option<String>,
+}
+
+impl AdapterHealth {
+    fn is_unknown(&self) -> bool {
+        *self == Self::default()
+    }
 }
 
 impl Adapter {
@@ -55,6 +79,45 @@ impl ClusterState {
     /// Returns the model whose replicas serve a name: the base of an adapter, or else the model itself.
     pub fn base_of<'a>(&'a self, id: &'a ModelId) -> &'a ModelId {
         self.adapters.get(id).map_or(id, |adapter| &adapter.base)
+    }
+
+    /// Returns the new version of an adapter's base, if the adapter is in use and that version has yet to load it.
+    pub fn untried_version(&self, adapter: &Adapter) -> Option<&str> {
+        let new = &self.deployments.get(&adapter.base).filter(|base| base.is_unproven())?.version;
+        (adapter.health.works_on.as_ref()? != new).then_some(new)
+    }
+
+    /// Returns the adapters that the replicas of a pool load without a request: the next untried ones, and those that have failed.
+    pub fn adapter_trials(&self, pool: &ModelKey) -> Vec<&Adapter> {
+        let Some(pool) = self.pool(pool).filter(|pool| pool.spec.launch.lora.is_some()) else {
+            return Vec::new();
+        };
+        let own = self.adapters.values().filter(|adapter| adapter.base == pool.version.id);
+        let (mut untried, others): (Vec<_>, Vec<_>) =
+            own.partition(|adapter| self.untried_version(adapter) == Some(&pool.version.version));
+        untried.truncate(AdapterLoad::MAX_TRIALS);
+        untried
+            .extend(others.into_iter().filter(|adapter| adapter.health.failure.is_some()).take(MAX_RETRIES));
+        untried
+    }
+
+    pub(super) fn record_adapter(
+        &mut self,
+        name: ModelId,
+        expected: Epoch,
+        health: AdapterHealth,
+    ) -> Result<CommandOutcome, CommandRefusal> {
+        if health.works_on.iter().chain(&health.failure).any(|text| text.len() > MAX_REASON_BYTES) {
+            return Err(CommandRefusal::InvalidField { field: Field::Deployment });
+        }
+        match self.adapters.get(&name).filter(|known| known.changed == expected) {
+            None => Err(CommandRefusal::DeploymentChanged { name }),
+            Some(known) if known.health == health => Ok(CommandOutcome::Unchanged),
+            Some(known) => {
+                self.adapters.insert_mut(name, Adapter { health, ..known.clone() });
+                Ok(CommandOutcome::Applied)
+            }
+        }
     }
 
     pub(super) fn put_adapter(
@@ -85,7 +148,9 @@ impl ClusterState {
         }
         self.check_names(name, &aliases)?;
         check_limit(self.adapters.size(), MAX_MODELS, Resource::Models)?;
+        let same = before.filter(|before| (&before.base, &before.weights) == (&base, weights));
         let mut adapter = Adapter {
+            health: same.map(|before| before.health.clone()).unwrap_or_default(),
             name: name.clone(),
             base,
             model: template.model,

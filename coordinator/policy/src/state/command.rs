@@ -267,6 +267,15 @@ pub enum Command {
         /// The proposer's time.
         now: UnixMillis,
     },
+    /// Records whether replicas can load an adapter.
+    RecordAdapter {
+        /// The adapter.
+        name: ModelId,
+        /// Compare and set: the adapter's last change.
+        expected: Epoch,
+        /// The findings.
+        health: super::AdapterHealth,
+    },
     /// Adds, replaces or removes a recipe.
     SetRecipe {
         /// The recipe's name.
@@ -516,6 +525,8 @@ pub enum MoveReason {
     GroupRestarted,
     /// It is a prefill replica, and its zone has no decode replica of its version.
     NoDecoder,
+    /// A decode replica gives way to the prefill replica that its model cannot answer without.
+    NoPrefill,
 }
 
 impl fmt::Display for MoveReason {
@@ -528,6 +539,9 @@ impl fmt::Display for MoveReason {
             Self::GpusDrain { node } => write!(f, "the GPUs of {node} are draining"),
             Self::GpusShared { node } => write!(f, "it shared GPUs with another replica on {node}"),
             Self::GpusChanged { node } => write!(f, "the configuration of {node} changed"),
+            Self::NoPrefill => {
+                f.write_str("its model cannot answer without a prefill replica, which needs its place")
+            }
             Self::NoDecoder => f.write_str("its zone has no decode replica"),
             Self::GroupRestarted => f.write_str("a member has ended, so all start again"),
             Self::Preempted => f.write_str("a model with a higher priority needs its place"),

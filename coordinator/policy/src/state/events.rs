@@ -197,6 +197,20 @@ impl ClusterState {
                 let message = format!("version {version} failed {error}");
                 return Some(ClusterEvent::of_model("StartFailed", name, message).warning_if(true));
             }
+            Command::RecordAdapter { name, health, .. } => {
+                match (&self.adapters.get(name)?.health.failure, &health.failure) {
+                    (None, Some(error)) => {
+                        let message = format!("the adapter cannot be loaded {error}");
+                        return Some(ClusterEvent::of_model("AdapterFailed", name, message).warning_if(true));
+                    }
+                    (Some(_), None) => (
+                        "AdapterRecovered",
+                        name,
+                        "no replica fails to load the adapter any longer".to_owned(),
+                    ),
+                    _ => return None,
+                }
+            }
             Command::BlockRequest { request: Some(request), .. } => {
                 let message = format!(
                     "a request has crashed engines of version {}, and is refused for an hour: `helixflow logs` shows their errors",

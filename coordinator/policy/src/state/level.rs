@@ -38,7 +38,8 @@ const AUTOSCALING: FeatureLevel = FeatureLevel(10);
 const RELEASE_0_1_4: FeatureLevel = FeatureLevel(11);
 /// Rollouts follow scaling, deployments record their starts, and replicas move to make room.
 pub(super) const SCALED_ROLLOUTS: FeatureLevel = RELEASE_0_1_4;
-/// The level of release 0.1.5: requests that crash engines, uploads and the details of batches, and recipes.
+/// The level of release 0.1.5: requests that crash engines, uploads and the details of batches, recipes, the health of adapters,
+/// and features on any shape.
 const RELEASE_0_1_5: FeatureLevel = FeatureLevel(12);
 /// Further pools are stored apart from the versions.
 pub(super) const POOLS: FeatureLevel = RELEASE_0_1_5;
@@ -55,7 +56,8 @@ impl Command {
                 Some(_) => OPERATOR_SETTINGS,
                 None => BASE,
             }),
-            Self::SetRecipe { .. } | Self::BlockRequest { .. } => RELEASE_0_1_5,
+            Self::SetRecipe { .. } | Self::BlockRequest { .. } | Self::RecordAdapter { .. } => RELEASE_0_1_5,
+            Self::ApplyPlan { moves, .. } if moves.iter().any(yields_to_prefill) => RELEASE_0_1_5,
             Self::ChangeBatches { change, .. } if change.has_details() => RELEASE_0_1_5,
             Self::EraseTenant { .. }
             | Self::RecordStart { .. }
@@ -127,8 +129,12 @@ fn level_of_change(DeploymentChange { spec, version, .. }: &DeploymentChange) ->
 
 fn level_of_launch(launch: &LaunchOptions) -> FeatureLevel {
     let has_features = launch.sleep || launch.lora.is_some() || launch.prefill.is_some() || launch.is_prefill;
+    let has_new_pool = launch
+        .prefill
+        .as_ref()
+        .is_some_and(|pool| launch.sleep || launch.lora.is_some() || !pool.parallelism.is_empty());
     match launch.tool_call_parser.as_deref() {
-        _ if launch.trust_remote_code.is_some() => RELEASE_0_1_5,
+        _ if has_new_pool || launch.trust_remote_code.is_some() => RELEASE_0_1_5,
         parser if has_features || parser == Some("python") => RELEASE_0_1_4,
         _ if launch.is_empty() => BASE,
         _ => DEPLOYMENTS,
@@ -148,6 +154,10 @@ const fn restarts_group_or_makes_room(step: &Move) -> bool {
     )
 }
 
+const fn yields_to_prefill(step: &Move) -> bool {
+    matches!(step, Move::RemoveReplica { reason: MoveReason::NoPrefill, .. })
+}
+
 const fn is_yield(step: &Move) -> bool {
     matches!(step, Move::RemoveReplica { reason: MoveReason::Yielded { .. }, .. })
 }
@@ -163,7 +173,11 @@ const fn is_preemption(step: &Move) -> bool {
 fn level_of_spec(spec: &ModelSpec) -> FeatureLevel {
     let is_in_store = spec.sources.iter().any(|source| matches!(source, ModelSource::Store(_)));
     let has_experts = spec.profile.is_some_and(|profile| profile.needs_cpu || profile.inactive_weights.0 > 0);
-    let own = if spec.recipe.is_some() || spec.sizing.as_ref().is_some_and(|sizing| sizing.fits_context) {
+    let has_shaped_pool = spec.launch.prefill.is_some() && spec.parallelism.is_some();
+    let own = if has_shaped_pool
+        || spec.recipe.is_some()
+        || spec.sizing.as_ref().is_some_and(|sizing| sizing.fits_context)
+    {
         RELEASE_0_1_5
     } else if spec.sizing.is_some() || spec.parallelism.is_some() || has_experts {
         RELEASE_0_1_4
@@ -199,6 +213,11 @@ impl ClusterState {
 
     /// Whether every coordinator can store the recipe of a version.
     pub fn stores_recipes(&self) -> bool {
+        self.feature_level() >= RELEASE_0_1_5
+    }
+
+    /// Whether every coordinator knows the health of adapters, and decode replicas that yield to prefill replicas.
+    pub(crate) fn judges_whole_models(&self) -> bool {
         self.feature_level() >= RELEASE_0_1_5
     }
 

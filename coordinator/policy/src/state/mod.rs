@@ -50,7 +50,7 @@ use helixflow_model::{
 use serde::{Deserialize, Serialize};
 
 pub use access_tokens::{AccessTokens, MAX_ACCESS_TOKEN_LIFE, SigningKey};
-pub use adapters::Adapter;
+pub use adapters::{Adapter, AdapterHealth};
 pub use batches::{
     BATCH_RETENTION_MS, BatchBacklog, BatchChange, BatchEnd, BatchFile, BatchRecord, BatchResults, BatchStep,
     BatchTable, BatchUsage, FileKind, FileParts, LineProblem, ResultDetails, StoreClaim, StoredContent,
@@ -238,6 +238,7 @@ impl ClusterState {
             Command::StepRollout { name, expected, step } => self.step_rollout(&name, expected, step),
             Command::RollBack { name, expected, reason } => self.roll_back(&name, expected, reason),
             Command::Autoscale { name, expected, step } => self.autoscale(&name, expected, &step),
+            Command::RecordAdapter { name, expected, health } => self.record_adapter(name, expected, health),
             Command::RecordStart { name, version, error } => self.record_start(&name, &version, error),
             Command::ApplyPlan { based_on, moves } => self.apply_plan(based_on, moves),
             Command::PutTenant { tenant, display_name, expected } => {

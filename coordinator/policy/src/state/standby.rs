@@ -7,12 +7,15 @@ use helixflow_model::{Fence, Generation, LayerRange, ModelId, NodeId, Permille, 
 use super::{ClusterState, MAX_HOLDERS, ModelKey, Replica, ReplicaPool};
 
 impl ClusterState {
-    /// Returns the version of each model whose engines may sleep on a node. A drained node keeps none.
+    /// Returns the version of each pool whose engines may sleep on a node. A drained node keeps none.
     pub fn may_sleep(&self, node: NodeId) -> BTreeMap<ModelId, String> {
         let keeps_engines = self.node_setting(node).keeps_shards();
+        let is_current = |version: &ModelKey| {
+            self.deployments.get(&version.id).is_some_and(|known| known.version == version.version)
+        };
         let sleeping =
-            self.deployments.iter().filter(|(_, known)| keeps_engines && known.spec.template.launch.sleep);
-        sleeping.map(|(name, known)| (name.clone(), known.version.clone())).collect()
+            self.pools().filter(|pool| keeps_engines && pool.spec.launch.sleep && is_current(pool.version));
+        sleeping.map(|pool| (pool.key.id.clone(), pool.key.version.clone())).collect()
     }
 
     /// Returns whether a node is live, and has the region, the labels and the kind of GPUs that a version requires.

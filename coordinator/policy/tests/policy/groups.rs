@@ -3,19 +3,19 @@
 use std::time::Duration;
 
 use helixflow_model::{
-    FeatureLevel, ModelSpec, NodeId, NodeInventory, NodeReport, RankReport, ReplicaId, ReplicaShape,
-    SchedulingState, ShardPhase, ShardReport, Zone,
+    Bytes, FeatureLevel, ModelSpec, NodeId, NodeInventory, NodeReport, Permille, RankReport, ReplicaId,
+    ReplicaShape, SchedulingState, ShardPhase, ShardReport, Sleeper, StandbyReport, Zone,
 };
 use helixflow_policy::placement::{FailureLog, PlacementInputs, plan};
 use helixflow_policy::state::{ClusterState, Command, CommandOutcome, NodeHealth};
 
-use crate::gpu_fleet::{GPU_MEMORY, add, fence, fleet, rank_server, running, server, settle, step};
+use crate::gpu_fleet::{GPU_MEMORY, add, fence, fleet, gpu, rank_server, running, server, settle, step};
 use crate::support::{
     add_version, apply, apply_move, model, place, region, register, set_health, spec, whole,
 };
 
 /// Adds a model that fills two nodes.
-fn add_group(state: &mut ClusterState, name: &str, replicas: u32) {
+pub(crate) fn add_group(state: &mut ClusterState, name: &str, replicas: u32) {
     let spec = spec(name, 12 * GPU_MEMORY, replicas).with_parallelism(ReplicaShape {
         nodes: 2,
         tensor: 8,
@@ -169,4 +169,28 @@ fn a_node_registers_that_it_runs_ranks_once_all_coordinators_can_store_that() {
     assert_eq!(level(&state), FeatureLevel(6));
     register(&mut state, 1, "a");
     assert_eq!(level(&state), FeatureLevel(11));
+}
+
+#[test]
+fn a_group_is_placed_in_the_order_in_which_all_its_members_sleep() {
+    let placed = |asleep: &[u64]| {
+        let mut state = fleet(&vec![rank_server(8); 4]);
+        add_group(&mut state, "m", 1);
+        let sleeper = Sleeper {
+            model: model("m"),
+            version: "1".to_owned(),
+            gpus: (0..8).map(gpu).collect(),
+            members: vec![NodeId(4), NodeId(2)],
+            host_memory: Bytes(1),
+            gpu_memory: Permille(25),
+        };
+        let report = StandbyReport { sleepers: vec![sleeper], ..Default::default() };
+        let observed = PlacementInputs {
+            standby: asleep.iter().map(|node| (NodeId(*node), report.clone())).collect(),
+            ..running(&state)
+        };
+        step(&mut state, &observed);
+        groups(&state).remove(0).1
+    };
+    assert_eq!([placed(&[]), placed(&[2, 4])], [[1, 2], [4, 2]]);
 }

@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use helixflow_model::{
-    Autoscaling, DeploymentSpec, FeatureLevel, NodeId, NodeReport, PrefillScaling, ReplicaId,
+    Autoscaling, DataRank, DeploymentSpec, FeatureLevel, NodeId, NodeReport, ParallelismRequest,
+    PrefillScaling, ReplicaId,
 };
 use helixflow_policy::placement::PlacementInputs;
 use helixflow_policy::routing::{
@@ -35,7 +36,7 @@ fn serving(gpus: &[u32], spec: DeploymentSpec) -> Fleet {
     fleet
 }
 
-fn table(fleet: &Fleet, edit: impl Fn(&mut NodeReport)) -> RoutingTable {
+pub(crate) fn table(fleet: &Fleet, edit: impl Fn(&mut NodeReport)) -> RoutingTable {
     let timed = |(node, mut report)| {
         edit(&mut report);
         (node, TimedReport { report: Arc::new(report), age: Duration::ZERO })
@@ -132,6 +133,48 @@ fn the_last_gpu_goes_to_a_decode_replica() {
 }
 
 #[test]
+fn a_spare_decode_replica_yields_only_to_a_prefill_replica_that_the_engine_needs() {
+    for (version, expected) in [("split", ["m", "m"]), ("split-sglang", ["m", "m:prefill"])] {
+        let mut fleet = serving(&[1, 1, 1], roles(version, 2, 1));
+        let prefill = fleet.state.replicas().values().find(|replica| replica.model.id == model("m:prefill"));
+        let node = prefill.unwrap().shards[0].node.0;
+        set_health(&mut fleet.state, node, NodeHealth::Lost);
+        fleet.run(30);
+        assert_eq!(fleet.engines.values().map(|engine| engine.key.id.as_str()).collect::<Vec<_>>(), expected);
+        let before = fleet.state.replicas().clone();
+        fleet.run(900);
+        assert!(*fleet.state.replicas() == before, "{:#?}", fleet.events());
+        set_health(&mut fleet.state, node, NodeHealth::Live);
+        assert_eq!(fleet.run(30), "2 m, 1 m:prefill");
+    }
+    assert_eq!(serving(&[1, 1], roles("split-sglang", 2, 1)).run(30), "1 m, 1 m:prefill");
+    assert_eq!(serving(&[1], roles("split-sglang", 1, 1)).run(30), "1 m");
+}
+
+#[test]
+fn a_version_whose_prefill_replicas_cannot_start_is_rolled_back() {
+    let mut fleet = serving(&[4, 4], roles("split", 2, 1));
+    fleet.deploy("m", roles("split-crashes", 2, 1));
+    assert_eq!(fleet.settle(), "1 m:prefill@split, 2 m@split");
+    assert!(fleet.deployment().rollback_reason.unwrap().contains("failed to start in its prefill replica"));
+}
+
+#[test]
+fn a_pool_has_a_shape_of_its_own() {
+    let mut spec = roles("split", 1, 1);
+    spec.template.launch.prefill.as_mut().unwrap().parallelism =
+        ParallelismRequest { nodes: Some(2), tensor: Some(4), ..Default::default() };
+    let fleet = serving(&[4, 4], spec);
+    let gpus = fleet
+        .state
+        .replicas()
+        .values()
+        .map(|replica| replica.shards.iter().map(|shard| shard.gpus.set.count()).collect());
+    assert_eq!(gpus.collect::<Vec<Vec<_>>>(), [vec![1], vec![2, 2]]);
+    assert!(round_trip(&fleet.state) == fleet.state);
+}
+
+#[test]
 fn a_rollout_without_a_spare_gpu_always_has_a_pair_that_answers() {
     for (new, prefill) in [("split2", 1), ("split2-sglang", 2)] {
         let mut fleet = serving(&[2, prefill], roles(&new.replace('2', ""), 2, prefill));
@@ -172,6 +215,7 @@ fn a_prompt_is_separated_only_when_that_pays_or_the_engine_needs_it() {
             let decoder = table.ready(&model("m")).next()?;
             let (settings, prefix) = Default::default();
             let mut query = PrefillQuery {
+                adapter: None,
                 decoder,
                 tokens: 9000,
                 uncached: 9000,
@@ -182,7 +226,7 @@ fn a_prompt_is_separated_only_when_that_pays_or_the_engine_needs_it() {
                 random: 1,
             };
             edit(&mut query);
-            let own = |replica| InFlight {
+            let own = |DataRank { replica, .. }| InFlight {
                 prompt_tokens: if replica == ReplicaId(2) { backlog } else { 0 },
                 ..Default::default()
             };

@@ -7,6 +7,7 @@ use proptest::prelude::*;
 
 use crate::deploy::settings;
 use crate::gpu_fleet::{self, GPU_MEMORY, add, register, running, server, settle};
+use crate::groups::add_group;
 use crate::serving_fleet::Fleet;
 use crate::support::{self, apply, cluster, model};
 
@@ -55,6 +56,21 @@ fn the_fewest_replicas_move_and_each_serves_until_its_replacement_is_ready_whene
                 format!("remove replica-3: {why}")
             ]
         );
+    }
+}
+
+#[test]
+fn small_replicas_leave_all_nodes_that_a_group_needs_or_none() {
+    for (sizes, expected, moved) in
+        [([1, 2, 4], "1 a, 1 b, 1 large, 1 m", 2), ([2, 4, 4], "1 a, 1 b, 1 m", 0)]
+    {
+        let mut fleet = scattered(3, &[("m", 1, sizes[0]), ("a", 2, sizes[1]), ("b", 3, sizes[2])]);
+        add_group(&mut fleet.state, "large", 1);
+        fleet.fewest_ready = 1;
+        fleet.tick();
+        fleet.elect();
+        assert_eq!((fleet.run(30).as_str(), fleet.fewest_ready), (expected, 1));
+        assert_eq!(moves(&fleet).len(), 2 * moved, "{:#?}", fleet.events());
     }
 }
 

@@ -7,7 +7,8 @@ use std::{
 };
 
 use helixflow_model::{
-    Epoch, Fence, Generation, LoadReport, ModelSpec, NodeId, Region, RegionStatus, ReplicaId, ShardPhase,
+    DataRank, Epoch, Fence, Generation, LoadReport, ModelSpec, NodeId, Region, RegionStatus, ReplicaId,
+    ShardPhase,
 };
 use helixflow_policy::{
     routing::{InFlight, NoReplica, PickContext, RoutingTable, SlowStart, pick},
@@ -103,7 +104,7 @@ fn a_burst_between_two_reports_spreads() {
     let mut own = BTreeMap::new();
     for random in numbers().take(300) {
         let context = PickContext::new(&here, random);
-        let under_way = |replica: ReplicaId| own.get(&replica).copied().unwrap_or_default();
+        let under_way = |DataRank { replica, .. }| own.get(&replica).copied().unwrap_or_default();
         let replica = pick(&table, &model("m"), None, &context, under_way).unwrap().candidate.fence.replica;
         own.entry(replica).or_insert_with(InFlight::default).requests += 1;
     }
@@ -115,7 +116,7 @@ fn under_way(requests: u32) -> InFlight {
 }
 
 /// The node of every pick, which must not depend on the random number.
-fn picked_with(table: &RoutingTable, own: impl Fn(ReplicaId) -> InFlight) -> NodeId {
+fn picked_with(table: &RoutingTable, own: impl Fn(DataRank) -> InFlight) -> NodeId {
     let here = region("a");
     let node = |random| {
         let context = PickContext::new(&here, random);
@@ -152,12 +153,12 @@ fn own_requests_that_the_report_contains_count_once() {
     let mut reports = all_ready(&state);
     load_of(&mut reports, 1).active = 4;
     load_of(&mut reports, 2).active = 7;
-    let reported = |replica, _| if replica == ReplicaId(1) { 4 } else { 0 };
+    let reported = |DataRank { replica, .. }, _| if replica == ReplicaId(1) { 4 } else { 0 };
     let table = RoutingTable::build(&state, &reports, reported);
     let here = region("a");
     for random in numbers().take(100) {
         let context = PickContext::new(&here, random);
-        let own = |replica: ReplicaId| under_way(if replica == ReplicaId(1) { 4 } else { 0 });
+        let own = |DataRank { replica, .. }| under_way(if replica == ReplicaId(1) { 4 } else { 0 });
         assert_eq!(pick(&table, &model("m"), None, &context, own).unwrap().candidate.node, NodeId(1));
     }
 }
@@ -168,7 +169,7 @@ fn a_long_prompt_counts_before_the_next_report_and_once_after_it() {
     let mut reports = all_ready(&state);
     load_of(&mut reports, 2).active = 4;
     let picked = |reports: &_, prompt_tokens| {
-        let own = |replica: ReplicaId| match replica {
+        let own = |DataRank { replica, .. }| match replica {
             ReplicaId(1) => InFlight { awaiting_first_token: 1, prompt_tokens, ..under_way(1) },
             _ => under_way(4),
         };
@@ -187,10 +188,13 @@ fn a_free_slot_in_the_batch_is_worth_more_than_a_faster_token() {
     reports.values_mut().for_each(|timed| timed.age = Duration::ZERO);
     *load_of(&mut reports, 1) = LoadReport { active: 12, sequences: 16, ..LoadReport::default() };
     *load_of(&mut reports, 2) = LoadReport { active: 7, sequences: 8, ..LoadReport::default() };
-    let reported = |replica, _| if replica == ReplicaId(2) { 7 } else { 0 };
+    let reported = |DataRank { replica, .. }, _| if replica == ReplicaId(2) { 7 } else { 0 };
     let table = RoutingTable::build(&state, &reports, reported);
-    let picked =
-        |sent| picked_with(&table, |replica| under_way(if replica == ReplicaId(2) { sent } else { 0 }));
+    let picked = |sent| {
+        picked_with(&table, |DataRank { replica, .. }| {
+            under_way(if replica == ReplicaId(2) { sent } else { 0 })
+        })
+    };
     assert_eq!((picked(7), picked(8)), (NodeId(2), NodeId(1)));
 }
 
@@ -203,8 +207,10 @@ fn a_stream_returns_to_its_replica_unless_that_is_overloaded_silent_tried_or_far
         *load_of(&mut reports, 2) = LoadReport { active: 2, queued, ..LoadReport::default() };
         let table = table(&state, &reports);
         let context = PickContext { exclude, ..PickContext::new(&here, 0) };
-        let own =
-            |replica| InFlight { is_silent: is_silent && replica == ReplicaId(2), ..InFlight::default() };
+        let own = |DataRank { replica, .. }| InFlight {
+            is_silent: is_silent && replica == ReplicaId(2),
+            ..InFlight::default()
+        };
         let picked = pick(&table, &m, None, &context, own).unwrap();
         picked.or_earlier(ReplicaId(earlier), &table, &m, &context, own).candidate.node.0
     };
@@ -358,7 +364,8 @@ fn an_older_version_replaces_one_that_does_not_answer_but_not_one_that_is_busy()
     let table = table(&state, &all_ready(&state));
     let here = region("a");
     let picked = |silent: &[u64], exclude: &[ReplicaId]| {
-        let own = |replica: ReplicaId| InFlight { is_silent: silent.contains(&replica.0), ..under_way(0) };
+        let own =
+            |DataRank { replica, .. }| InFlight { is_silent: silent.contains(&replica.0), ..under_way(0) };
         let context = PickContext { exclude, ..PickContext::new(&here, 0) };
         pick(&table, &model("m"), None, &context, own).map(|pick| pick.version)
     };

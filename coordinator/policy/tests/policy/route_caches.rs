@@ -3,7 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use helixflow_model::{CacheLosses, Eviction, LoadReport, NodeId, ReplicaId, UsedPrefix};
+use helixflow_model::{
+    CacheLosses, DataRank, DataRankReport, Eviction, LoadReport, NodeId, ReplicaId, UsedPrefix,
+};
 use helixflow_policy::routing::{
     ExpectedHit, InFlight, KnownPrefix, PickContext, PrefixHashes, PrefixMemory, TimedReport, pick,
 };
@@ -39,13 +41,15 @@ impl Gateway {
     /// One that has sent this prompt to a replica a minute ago.
     fn after(prompt: &PrefixHashes, replica: u64) -> Self {
         let (state, memory) = (served(&["a", "a", "a", "b"]), PrefixMemory::default());
-        memory.record(prompt, ReplicaId(replica), 0, NOW - Duration::from_secs(60));
+        memory.record(prompt, ReplicaId(replica).into(), 0, NOW - Duration::from_secs(60));
         Self { reports: all_ready(&state), state, memory, at_second: InFlight::default() }
     }
 
     fn picks(&self, prompt: &PrefixHashes) -> Vec<(u64, ExpectedHit)> {
         let (table, here) = (table(&self.state, &self.reports), region("a"));
-        let own = |replica| if replica == ReplicaId(2) { self.at_second } else { InFlight::default() };
+        let own = |DataRank { replica, .. }| {
+            if replica == ReplicaId(2) { self.at_second } else { InFlight::default() }
+        };
         let picked = |random| {
             let prefix = KnownPrefix::new(&self.memory, prompt, NOW);
             let context =
@@ -90,7 +94,7 @@ fn an_overloaded_replica_gives_sessions_to_an_empty_one_but_not_to_a_full_one() 
 #[test]
 fn a_new_session_goes_where_there_is_room_and_otherwise_to_its_system_prompt() {
     let (mut gateway, new) = (Gateway::after(&chat("a", 5, None), 2), chat("b", 1, None));
-    gateway.memory.record(&chat("a", 6, None), ReplicaId(2), 20_000, NOW);
+    gateway.memory.record(&chat("a", 6, None), ReplicaId(2).into(), 20_000, NOW);
     (1..=4).for_each(|node| replica_of(&mut gateway.reports, node).cache.working_set = 100_000);
     assert_eq!(
         gateway.picks(&new)[0],
@@ -142,6 +146,36 @@ fn a_sessions_id_breaks_ties_but_outweighs_neither_a_cache_nor_a_long_queue() {
     load_of(&mut gateway.reports, 2).queued = 50;
     assert_eq!(gateway.nodes(&prompt), [1, 3].into());
     load_of(&mut gateway.reports, 2).queued = 0;
-    gateway.memory.record(&chat("a", 1, None), ReplicaId(3), 0, NOW);
+    gateway.memory.record(&chat("a", 1, None), ReplicaId(3).into(), 0, NOW);
     assert_eq!(gateway.nodes(&prompt), [3].into());
+}
+
+#[test]
+fn each_data_parallel_rank_has_its_own_cache_and_its_own_queue() {
+    let (state, memory, here) = (served(&["a"]), PrefixMemory::default(), region("a"));
+    let mut reports = all_ready(&state);
+    let mut ranks = vec![DataRankReport::default(); 3];
+    ranks[0].load.queued = 50;
+    ranks[2].cache.recent = chat("a", 50, None)
+        .prefixes()
+        .map(|prefix| UsedPrefix { hash: prefix.hash, idle: Duration::ZERO })
+        .collect();
+    replica_of(&mut reports, 1).data_ranks = ranks;
+    memory.learn(&reports[&NodeId(1)].report, NOW);
+    let table = table(&state, &reports);
+    let picked = |prefix| {
+        let one = |random| {
+            let context = PickContext { prefix, ..PickContext::new(&here, random) };
+            pick(&table, &model("m"), None, &context, |_| InFlight::default())
+                .unwrap()
+                .candidate
+                .rank
+                .index
+                .unwrap()
+        };
+        numbers().take(100).map(one).collect::<BTreeSet<_>>()
+    };
+    let next = chat("a", 51, None);
+    assert_eq!(picked(KnownPrefix::new(&memory, &next, NOW)), [2].into());
+    assert_eq!(picked(KnownPrefix::default()), [1, 2].into());
 }

@@ -3,8 +3,8 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use helixflow_model::{
-    Band, ClockControl, DeviceKind, GpuAssessment, GpuId, GpuInfo, GpuLimits, GpuReading, GpuReport,
-    LoadReport, MilliCelsius, MilliWatts, NodeId, NodeReport, Permille, RankReport, ReplicaId,
+    Band, ClockControl, DataRank, DeviceKind, GpuAssessment, GpuId, GpuInfo, GpuLimits, GpuReading,
+    GpuReport, LoadReport, MilliCelsius, MilliWatts, NodeId, NodeReport, Permille, RankReport, ReplicaId,
     SchedulingState, SensorValue, ShardPhase,
 };
 use helixflow_policy::{
@@ -102,7 +102,8 @@ fn shares_of_a_rising_load(table: &RoutingTable, picks: usize) -> BTreeMap<Repli
     for random in numbers().take(picks) {
         let context = PickContext::new(&here, random);
         let count = |replica: ReplicaId| own.get(&replica).copied().unwrap_or(0);
-        let under_way = |replica| InFlight { requests: count(replica), ..InFlight::default() };
+        let under_way =
+            |DataRank { replica, .. }| InFlight { requests: count(replica), ..InFlight::default() };
         let replica = pick(table, &model("m"), None, &context, under_way).unwrap().candidate.fence.replica;
         *own.entry(replica).or_default() += 1;
     }

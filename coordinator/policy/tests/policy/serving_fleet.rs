@@ -3,13 +3,14 @@
 //!
 //! The name of a version, or else of its model, gives its fault: `crashes…` fails to start, `errs…` fails every second request,
 //! `hangs…` answers none, and `flaky` fails its first two starts. One that ends in `sglang` needs its prefill replicas.
+//! `rejects…` refuses every adapter, `offline…` cannot download one, and the prefill replicas of `split-crashes…` fail to start.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use helixflow_model::{
-    CoordinatorId, DeploymentSpec, Fence, LoadReport, ModelId, NodeId, NodeReport, PowerReport, RankReport,
-    ReplicaRole, RequestCounts, ShardPhase, ShardReport,
+    AdapterFailure, AdapterLoad, CoordinatorId, DeploymentSpec, Fence, LoadReport, ModelId, NodeId,
+    NodeReport, PowerReport, RankReport, ReplicaRole, RequestCounts, ShardPhase, ShardReport, WeightsId,
 };
 use helixflow_policy::autoscale::{DemandReport, GatewayDemand, ScalingMonitor};
 use helixflow_policy::check::check;
@@ -36,6 +37,8 @@ pub(crate) struct Engine {
     pub(crate) counts: RequestCounts,
     /// Whether the replica is a group that has lost a member.
     pub(crate) awaits_generation: bool,
+    /// The adapters that requests or the leader have asked for.
+    adapters: BTreeSet<WeightsId>,
 }
 
 impl Engine {
@@ -46,6 +49,7 @@ impl Engine {
     fn run(&mut self, fence: Fence, start_ticks: u32) {
         self.age += 1;
         let fails = self.has_fault("crashes")
+            || (self.has_fault("split-crashes") && self.key.id.as_str().ends_with(":prefill"))
             || (self.has_fault("flaky") && fence.replica.0 == 1 && fence.generation.0 <= 2);
         if self.awaits_generation {
             (self.phase, self.requests) = (ShardPhase::Fetching, Vec::new());
@@ -88,6 +92,11 @@ impl Engine {
             sequences: SEQUENCES,
             ..Default::default()
         };
+        let is_refusal = self.has_fault("rejects");
+        let failure = (is_refusal || self.has_fault("offline"))
+            .then(|| AdapterFailure { error: "no such module".to_owned(), is_refusal });
+        let loads =
+            self.adapters.iter().map(|weights| AdapterLoad { weights: *weights, failure: failure.clone() });
         ShardReport {
             fence,
             version: self.key.version.clone(),
@@ -95,6 +104,7 @@ impl Engine {
             detail: if self.phase == ShardPhase::Failed { "out of memory".to_owned() } else { String::new() },
             load,
             requests: self.counts,
+            adapter_loads: Some(loads.collect()),
             role,
             ..ShardReport::fixture(self.key.id.clone(), fence.replica)
         }
@@ -229,10 +239,19 @@ impl Fleet {
                 requests: Vec::new(),
                 counts: RequestCounts::default(),
                 awaits_generation: false,
+                adapters: BTreeSet::new(),
             });
             engine.awaits_generation |=
                 replica.shards.iter().any(|shard| self.state.is_node_lost(shard.node));
             engine.run(fence, self.start_ticks);
+            let in_use = self.state.adapters().values().filter(|adapter| {
+                adapter.base == engine.key.id
+                    && !engine.requests.is_empty()
+                    && self.state.untried_version(adapter) != Some(&engine.key.version)
+            });
+            engine.adapters.extend(
+                in_use.chain(self.state.adapter_trials(&engine.key)).map(|adapter| adapter.weights.id()),
+            );
             self.engines.insert(fence, engine);
         }
         for Engine { key, requests, .. } in before.values() {
@@ -338,6 +357,7 @@ impl Fleet {
         let shards =
             reports.values().flat_map(|report| report.replicas.iter().map(|shard| (shard, report.node)));
         let awaiting_generation = shards.clone().filter_map(|(shard, _)| shard.restart_request()).collect();
+        let decode_only = shards.clone().filter(|(shard, _)| shard.role == Some(ReplicaRole::DecodeOnly));
         let ready = shards.filter(|(shard, _)| shard.phase == ShardPhase::Ready);
         let nodes = PoweredNode::all(&self.state, |node| Some((reports.get(&node)?, Duration::ZERO)));
         let mut inputs = PlacementInputs {
@@ -345,6 +365,7 @@ impl Fleet {
             live: reports.keys().copied().collect(),
             ready: ready.map(|(shard, node)| (shard.fence, node)).collect(),
             awaiting_generation,
+            decode_only: decode_only.map(|(shard, _)| shard.fence.replica).collect(),
             failures: self.failures.recent(self.now),
             backing_off: self.failures.backing_off(self.now),
             ..Default::default()

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use helixflow_model::{Fence, ModelSpec, NodeId, ReplicaId, SchedulingState};
+use helixflow_model::{DataRank, Fence, ModelSpec, NodeId, SchedulingState};
 use helixflow_policy::{
     placement::{PlacementInputs, explain, plan},
     routing::{InFlight, PickContext, pick},
@@ -164,7 +164,8 @@ fn two_versions(traffic: Traffic) -> ClusterState {
 /// How many of 3,000 requests without a version each one gets, while these replicas are silent.
 fn requests(state: &ClusterState, silent: &[u64]) -> BTreeMap<String, u32> {
     let (table, here) = (table(state, &all_ready(state)), region("a"));
-    let own = |id: ReplicaId| InFlight { is_silent: silent.contains(&id.0), ..InFlight::default() };
+    let own =
+        |rank: DataRank| InFlight { is_silent: silent.contains(&rank.replica.0), ..InFlight::default() };
     let mut requests = BTreeMap::new();
     for random in numbers().take(3000) {
         let context = PickContext::new(&here, random);

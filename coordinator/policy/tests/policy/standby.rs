@@ -20,6 +20,7 @@ use crate::support::{apply, apply_move, cluster, model, place, region, spec, ten
 
 fn sleeping(sleepers: &[(&str, usize, u16)]) -> StandbyReport {
     let sleeper = |(name, index, share): &(&str, usize, u16)| Sleeper {
+        members: Vec::new(),
         model: model(name),
         version: "1".to_owned(),
         gpus: [gpu(*index)].into(),

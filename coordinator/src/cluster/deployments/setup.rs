@@ -5,7 +5,9 @@ use helixflow_model::{
 };
 use helixflow_policy::deployment_setup::choices;
 use helixflow_policy::engine_check::{common_tuning, weigh};
-use helixflow_policy::model_setup::{EngineOffer, ModelChoices, ModelSetup, check_pool, set_up};
+use helixflow_policy::model_setup::{
+    EngineOffer, ModelChoices, ModelSetup, check_pool, check_pool_shape, set_up,
+};
 use helixflow_policy::placement::memory_estimates;
 use helixflow_policy::state::ClusterState;
 use tonic::Status;
@@ -37,18 +39,18 @@ impl Resolver<'_> {
         };
         let offers = self.offers(state, name, &model, &choices).await?;
         let ModelSetup { spec, mut notes } = set_up(state, &model, &choices, &offers).map_err(refuse)?;
-        if let Err(InvalidSetting { key, problem }) = Capabilities::ALL.check(&spec) {
-            // The notes say why a replica has several nodes.
-            return Err(refuse(InvalidSetting::new(key, [vec![problem], notes].concat().join("\n"))));
-        }
+        Capabilities::ALL.check(&spec).map_err(refuse)?;
         let Some(engine) = spec.requires.engine().map(str::to_owned) else {
             return Ok((spec, Findings { notes, ..Findings::default() }));
         };
+        check_pool_shape(state, &spec, &choices).map_err(refuse)?;
         if let Some(pool) = spec.prefill_pool() {
+            let is_plain = pool.shape().is_plain();
             let choices = ModelChoices { gpus: pool.gpus, ..choices.clone() };
             let offers =
                 self.offers(state, name, &InspectedModel { spec: pool, ..model.clone() }, &choices).await?;
-            check_pool(&choices, &offers).map_err(refuse)?;
+            check_pool(&ModelChoices { gpus: choices.gpus.filter(|_| is_plain), ..choices }, &offers)
+                .map_err(refuse)?;
             weigh(&offers, self.skips_engine_check, &mut notes).map_err(refuse)?;
         }
         // Only the nodes know which combinations their engine has, and the sizes are complete only now.
@@ -63,7 +65,8 @@ impl Resolver<'_> {
         if let Some(refusal) = refusals.and_then(|mut all| all.pop()) {
             return Err(refuse(InvalidSetting::new(
                 template.parallelism.first_key().unwrap_or("engine"),
-                refusal,
+                // The notes say why a replica has several nodes.
+                [vec![refusal], notes].concat().join("\n"),
             )));
         }
         let offers = weigh(&offers, self.skips_engine_check, &mut notes).map_err(refuse)?;

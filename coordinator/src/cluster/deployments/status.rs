@@ -69,7 +69,9 @@ impl<'a> Sources<'a> {
             Some(status)
         };
         let adapters = self.state.adapters().iter().map(|(name, adapter)| {
+            let failure = adapter.health.failure.as_ref().filter(|_| adapter.health.works_on.is_none());
             let problem = check_base(self.state, &adapter.base, &adapter.weights.traits).err();
+            let problem = problem.or_else(|| Some(format!("{name} cannot be loaded {}", failure?)));
             DeploymentStatus {
                 deployment: Some(deployment_to_wire(name, adapter.spec())),
                 version: adapter.weights.version().to_owned(),
@@ -149,6 +151,17 @@ impl<'a> Sources<'a> {
         self.shortfall(&start, side, error.as_deref())
     }
 
+    /// Returns the failure of an adapter that holds up the rollout of its base.
+    fn awaited_adapter(&self, base: &ModelId) -> Option<String> {
+        self.state.adapters().values().filter(|adapter| adapter.base == *base).find_map(|adapter| {
+            let (version, failure) = (self.state.untried_version(adapter)?, adapter.health.failure.as_ref()?);
+            Some(format!(
+                "{base} version {version} waits for the adapter {}, which cannot be loaded {failure}",
+                adapter.name
+            ))
+        })
+    }
+
     /// Returns the lasting shortfall with this beginning, and the errors of its replicas.
     fn shortfall(&self, start: &str, side: &Replicas<'_>, error: Option<&str>) -> Option<String> {
         let is_lasting = |text: &&String| {
@@ -189,7 +202,7 @@ impl<'a> Sources<'a> {
             previous_version: deployment.previous.map(|previous| previous.version).unwrap_or_default(),
             rollout: rollout.into(),
             is_settled,
-            obstacle: obstacle.unwrap_or_default(),
+            obstacle: obstacle.or_else(|| self.awaited_adapter(name)).unwrap_or_default(),
             rollback_reason: deployment.rollback_reason.unwrap_or_default(),
         }
     }

@@ -1,7 +1,4 @@
 //! The LoRA adapters of one engine: loads each with its first request, and unloads the longest idle ones.
-//!
-//! vLLM keys its prefix cache by an adapter's name and path, so both contain the hash of its files. They also contain a serial number,
-//! so that a load never meets the unload of an earlier copy.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -10,10 +7,11 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
-use helixflow_actors::ShardError;
-use helixflow_control::{RetryPolicy, adapters_to_unload};
-use helixflow_model::{ModelId, WeightsId};
+use helixflow_actors::Followers;
+use helixflow_control::{AdapterLog, adapters_to_unload};
+use helixflow_model::{AdapterFailure, AdapterLoad, ModelId, WeightsId};
 use helixflow_proto::error::{Reason, status};
+use helixflow_proto::v1::StageAdapterRequest;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::runtime::Handle;
@@ -22,6 +20,7 @@ use tokio::time::{Instant, timeout};
 use tonic::Status;
 
 use super::EngineClient;
+use super::adapter_copies::{GROUP_FOLDER, LoadError, copy_name, stage};
 use crate::attached::config::EngineConfig;
 use crate::attached::dialect::kind::EngineKind;
 use crate::attached::error::EngineError;
@@ -33,12 +32,11 @@ use crate::weights::StagingFolder;
 const RETRY_PAUSE: Duration = Duration::from_secs(10);
 const MAX_CONCURRENT_LOADS: usize = 8;
 
-type Failure = (Reason, String);
-
 struct Entry {
     name: String,
-    load: Shared<BoxFuture<'static, Result<Arc<StagingFolder>, Failure>>>,
-    failed: Arc<OnceLock<(Instant, Failure)>>,
+    serial: u64,
+    load: Shared<BoxFuture<'static, Result<Arc<StagingFolder>, LoadError>>>,
+    failed: Arc<OnceLock<(Instant, LoadError)>>,
     last_used: Mutex<Instant>,
 }
 
@@ -49,6 +47,10 @@ pub(crate) struct AdapterSet {
     /// The engine's name for the base.
     base: String,
     folder: Arc<StagingFolder>,
+    /// `None` in a group of one. A group has others after each sleep.
+    pub(crate) followers: Mutex<Option<Followers>>,
+    log: Mutex<AdapterLog>,
+    origin: Instant,
     max_loaded: usize,
     call_limit: Duration,
     is_asleep: Arc<tokio::sync::Mutex<bool>>,
@@ -63,6 +65,7 @@ pub(crate) struct AdapterSet {
 /// Keeps an adapter loaded for one request.
 pub(crate) struct AdapterUse {
     entry: Arc<Entry>,
+    set: Arc<AdapterSet>,
     adapter: ModelId,
     /// The `model` of requests to the engine.
     pub(crate) model: String,
@@ -73,8 +76,25 @@ impl AdapterUse {
         self.entry.load.clone().await.map(drop).map_err(|failure| self.error(&failure))
     }
 
-    fn error(&self, (reason, problem): &Failure) -> Status {
-        status(*reason, format!("the adapter {} cannot be loaded: {problem}", self.adapter))
+    /// Returns the status of a request that has failed because the engine no longer has the adapter. The next request loads it again.
+    pub(in crate::attached) async fn check_loss(&self, error: &EngineError) -> Option<Status> {
+        let name = &self.entry.name;
+        let is_likely = matches!(error, EngineError::NotFound(_)) || error.to_string().contains(name);
+        if !is_likely || self.set.client.ask("/v1/models").await?.to_string().contains(&format!("{name}\"")) {
+            return None;
+        }
+        tracing::warn!(adapter = %self.adapter, "the engine has lost an adapter; loading it again");
+        self.set.entries.lock().retain(|_, entry| !Arc::ptr_eq(entry, &self.entry));
+        Some(
+            self.error(&LoadError::new(
+                Reason::UnknownAdapter,
+                "the engine has lost it: send the request again",
+            )),
+        )
+    }
+
+    fn error(&self, LoadError { reason, message, .. }: &LoadError) -> Status {
+        status(*reason, format!("the adapter {} cannot be loaded: {message}", self.adapter))
     }
 }
 
@@ -85,7 +105,7 @@ impl Drop for AdapterUse {
 }
 
 impl AdapterSet {
-    pub(crate) fn new(
+    pub(in crate::attached) fn new(
         config: &EngineConfig,
         client: EngineClient,
         base: String,
@@ -102,6 +122,9 @@ impl AdapterSet {
             call_limit: config.stall_limit(),
             is_asleep,
             entries: Mutex::default(),
+            followers: Mutex::default(),
+            log: Mutex::default(),
+            origin: Instant::now(),
             serial: AtomicU64::new(0),
             turns: Semaphore::new(MAX_CONCURRENT_LOADS),
             runtime: Handle::current(),
@@ -115,6 +138,30 @@ impl AdapterSet {
             .filter(|(_, entry)| entry.failed.get().is_none())
             .map(|(hash, _)| WeightsId::of_hash(hash))
             .collect()
+    }
+
+    pub(crate) fn loads(&self) -> Vec<AdapterLoad> {
+        self.log.lock().loads().to_vec()
+    }
+
+    /// Loads an adapter for which there is no request, unless the outcome is known.
+    pub(crate) fn try_out(self: &Arc<Self>, adapter: &AdapterRequest) {
+        let is_due = self.log.lock().needs_trial(WeightsId::of_hash(&adapter.sha256), self.origin.elapsed());
+        if is_due && self.acquire(adapter).is_ok_and(|used| matches!(used.entry.load.peek(), Some(Ok(_)))) {
+            self.record(adapter, None);
+        }
+    }
+
+    /// The end of the replica says nothing about the adapter.
+    fn record(&self, adapter: &AdapterRequest, error: Option<&LoadError>) {
+        if error.is_none_or(|error| error.reason != Reason::Draining) {
+            let failure = error
+                .map(|error| AdapterFailure { error: error.message.clone(), is_refusal: error.is_refusal });
+            self.log.lock().record(
+                AdapterLoad { weights: WeightsId::of_hash(&adapter.sha256), failure },
+                self.origin.elapsed(),
+            );
+        }
     }
 
     /// Starts to load an adapter unless the engine has it. The load goes on if its request leaves.
@@ -135,7 +182,7 @@ impl AdapterSet {
             self.runtime.spawn(Arc::clone(self).unload(entry));
         }
         let model = (self.kind.adapter_model)(&self.base, &entry.name);
-        let used = AdapterUse { entry, adapter: adapter.name.clone(), model };
+        let used = AdapterUse { entry, set: Arc::clone(self), adapter: adapter.name.clone(), model };
         match used.entry.failed.get() {
             Some((_, failure)) => Err(used.error(failure)),
             None => Ok(used),
@@ -143,50 +190,65 @@ impl AdapterSet {
     }
 
     fn begin_load(self: &Arc<Self>, adapter: AdapterRequest) -> Arc<Entry> {
-        let (name, failed) = (
-            format!("lora-{}-{}", adapter.sha256, self.serial.fetch_add(1, Relaxed)),
-            Arc::new(OnceLock::new()),
-        );
-        let (set, own_name, own_failed) = (Arc::clone(self), name.clone(), Arc::clone(&failed));
+        let serial = self.serial.fetch_add(1, Relaxed);
+        let (name, failed) = (copy_name(&adapter, serial), Arc::new(OnceLock::new()));
+        let (set, own_failed) = (Arc::clone(self), Arc::clone(&failed));
         let task = self.runtime.spawn(async move {
-            set.load(&own_name, &adapter).await.map(Arc::new).inspect_err(|failure| {
-                tracing::warn!(adapter = %adapter.name, error = failure.1, "adapter cannot be loaded");
+            let outcome = set.load(&adapter, serial).await;
+            set.record(&adapter, outcome.as_ref().err());
+            outcome.map(Arc::new).inspect_err(|failure| {
+                tracing::warn!(adapter = %adapter.name, error = failure.message, "adapter cannot be loaded");
                 own_failed.get_or_init(|| (Instant::now(), failure.clone()));
             })
         });
-        let load = task.map(|ended| ended.unwrap_or_else(|_| Err(stopping()))).boxed().shared();
+        let load = task.map(|ended| ended.unwrap_or_else(|_| Err(LoadError::stopping()))).boxed().shared();
         // Its result must be known even if no request waits any more.
         self.runtime.spawn(load.clone());
-        Arc::new(Entry { name, load, failed, last_used: Instant::now().into() })
+        Arc::new(Entry { name, serial, load, failed, last_used: Instant::now().into() })
     }
 
-    async fn load(&self, name: &str, adapter: &AdapterRequest) -> Result<StagingFolder, Failure> {
-        let unfetched = |error: ShardError| {
-            (
-                if error.retry_policy() == RetryPolicy::Retry {
-                    Reason::ModelLoading
-                } else {
-                    Reason::UnknownAdapter
-                },
-                error.to_string(),
-            )
-        };
+    async fn load(&self, adapter: &AdapterRequest, serial: u64) -> Result<StagingFolder, LoadError> {
         let _turn = self.turns.acquire().await;
-        let (source, _pin) = (adapter.fetch)().await.map_err(unfetched)?;
-        let (folder, own_name, files) = (Arc::clone(&self.folder), name.to_owned(), adapter.files.clone());
-        let staged =
-            background::run(move || folder.stage(&own_name, &source, &files)).await.ok_or_else(stopping)?;
-        let staged = staged.map_err(|error| unfetched(error.into()))?;
-        self.call(
-            self.kind.adapter_routes[0],
-            json!({ "lora_name": name, "lora_path": staged.path.to_string_lossy() }),
-        )
-        .await?;
+        // The head fetches first, so that its followers can take the files from it.
+        let (staged, name) = (stage(&self.folder, adapter, serial).await?, copy_name(adapter, serial));
+        let followers = self.followers.lock().clone();
+        let path = match followers {
+            Some(followers) => {
+                self.stage_on(followers, adapter, serial).await.map(|()| format!("{GROUP_FOLDER}/{name}"))?
+            }
+            None => staged.path.to_string_lossy().into_owned(),
+        };
+        self.call(self.kind.adapter_routes[0], json!({ "lora_name": name, "lora_path": path })).await?;
         Ok(staged)
     }
 
+    async fn stage_on(
+        &self,
+        followers: Followers,
+        adapter: &AdapterRequest,
+        serial: u64,
+    ) -> Result<(), LoadError> {
+        let kept_serials = self
+            .entries
+            .lock()
+            .values()
+            .filter(|entry| entry.failed.get().is_none())
+            .map(|entry| entry.serial)
+            .collect();
+        let request =
+            StageAdapterRequest { fence: None, adapter: Some(adapter.wire.clone()), serial, kept_serials };
+        followers.stage_adapter(request).await.map_err(|(node, error)| {
+            let reason = Reason::of(&error).and_then(|name| name.parse().ok());
+            let reason = reason.filter(|reason| matches!(reason, Reason::UnknownAdapter | Reason::Draining));
+            LoadError::new(
+                reason.unwrap_or(Reason::ModelLoading),
+                format!("its member on {node} lacks the files: {}", error.message()),
+            )
+        })
+    }
+
     async fn unload(self: Arc<Self>, entry: Arc<Entry>) {
-        if let Err((_, error)) =
+        if let Err(LoadError { message: error, .. }) =
             self.call(self.kind.adapter_routes[1], json!({ "lora_name": entry.name })).await
         {
             tracing::info!(error, "adapter was not unloaded");
@@ -195,26 +257,23 @@ impl AdapterSet {
     }
 
     /// The error of an engine that still answers is the adapter's, and must not count against the replica.
-    async fn call(&self, route: &str, body: Value) -> Result<(), Failure> {
+    async fn call(&self, route: &str, body: Value) -> Result<(), LoadError> {
         let is_asleep = self.is_asleep.lock().await;
         if *is_asleep {
-            return Err(stopping());
+            return Err(LoadError::stopping());
         }
         match timeout(self.call_limit, self.client.command(route, &body)).await {
             Ok(Ok(())) => Ok(()),
             Ok(Err(error @ EngineError::AdminUnauthorized)) => {
-                Err((Reason::UnknownAdapter, error.to_string()))
+                Err(LoadError::new(Reason::UnknownAdapter, error.to_string()))
             }
             Ok(Err(error)) if self.client.get("/v1/models").await.is_some() => {
                 let error = error.to_string().replace(&*self.folder.path.to_string_lossy(), "…");
-                Err((Reason::UnknownAdapter, format!("{error}; correct its files, and add it again")))
+                let message = format!("{error}; correct its files, and add it again");
+                Err(LoadError { reason: Reason::UnknownAdapter, message, is_refusal: true })
             }
-            Ok(Err(error)) => Err((Reason::NoReplica, error.to_string())),
-            Err(_) => Err((Reason::ModelLoading, "the engine took too long: retry later".to_owned())),
+            Ok(Err(error)) => Err(LoadError::new(Reason::NoReplica, error.to_string())),
+            Err(_) => Err(LoadError::new(Reason::ModelLoading, "the engine took too long: retry later")),
         }
     }
-}
-
-fn stopping() -> Failure {
-    (Reason::Draining, "the replica has stopped: send the request again".to_owned())
 }

@@ -1,5 +1,6 @@
 //! The HTTP client for an attached engine: requests and streamed events.
 
+pub(super) mod adapter_copies;
 pub(super) mod adapters;
 pub(super) mod crash_watch;
 pub(super) mod served_model;

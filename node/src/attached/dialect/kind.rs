@@ -26,6 +26,8 @@ pub(crate) struct EngineKind {
     pub(crate) counts_free_memory: bool,
     /// Returns the arguments for a version's features, given the other flags.
     pub(crate) arguments: fn(&ModelSpec, &EngineFlags<'_>) -> Vec<String>,
+    /// Returns the further ones for the head of a group, or for the only member.
+    pub(crate) head_arguments: fn(&ModelSpec) -> &'static [&'static str],
     /// Returns the environment variables for those features, given the longest time that a start may take.
     pub(crate) variables: fn(&ModelSpec, Duration) -> Vec<(&'static str, String)>,
     /// Returns how the engine can pool an embedding model; `None` if that is unknown, or if its flags decide.
@@ -36,6 +38,8 @@ pub(crate) struct EngineKind {
     pub(crate) sleep_routes: [&'static str; 2],
     /// The routes that load and unload an adapter.
     pub(crate) adapter_routes: [&'static str; 2],
+    /// Whether the requests for the base need one of the places for the adapters of a batch.
+    pub(crate) base_takes_adapter_place: bool,
     /// Returns the `model` of a request, from the names of the base and the adapter.
     pub(crate) adapter_model: fn(&str, &str) -> String,
     pub(crate) transfer: TransferProtocol,

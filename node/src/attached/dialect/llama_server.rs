@@ -13,7 +13,7 @@ use crate::attached::error::EngineError;
 
 /// Without capabilities, the remaining fields are never used.
 pub(super) const KIND: EngineKind = EngineKind {
-    capabilities: Capabilities(&[]),
+    capabilities: Capabilities::NONE,
     format: WeightFormat::Gguf,
     reserve: None,
     ..vllm::ASSUMED

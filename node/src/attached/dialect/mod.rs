@@ -2,6 +2,8 @@
 
 pub(super) mod chat;
 pub(super) mod embeddings;
+#[cfg(test)]
+mod feature_tables;
 pub(super) mod flags;
 pub(super) mod kind;
 mod llama_server;

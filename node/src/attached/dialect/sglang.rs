@@ -1,7 +1,8 @@
 //! SGLang, and its OpenAI-compatible server, which names the alternatives of a token by their text.
 
 use helixflow_model::{
-    Bytes, Capabilities, Capability, LoraLimits, ModelSpec, ModelTraits, Priority, ReserveTier, WeightFormat,
+    Bytes, Capabilities, Conflict, Feature, LoraLimits, ModelSpec, ModelTraits, Priority, ReserveTier,
+    WeightFormat,
 };
 use serde_json::{Value, json};
 
@@ -14,19 +15,40 @@ const TIERS: [(u64, u64); 4] = [(0, 4112), (20, 7488), (60, 14_336), (160, 26_62
 /// The further reserve for each GPU of a replica.
 const RESERVE: u64 = 128 * MIB;
 
+const UNTESTED_TRANSFER: &str =
+    "SGLang transfers KV caches only between GPUs, where this combination has not been tested";
+
 pub(super) const KIND: EngineKind = EngineKind {
     package: Some("sglang"),
-    capabilities: Capabilities(&[Capability::Sleep, Capability::Adapters, Capability::Prefill]),
+    capabilities: Capabilities::except(&[
+        Conflict(
+            Feature::Data,
+            Feature::Nodes,
+            "SGLang keeps the ranks of plain data parallelism on one node",
+        ),
+        Conflict(
+            Feature::Adapters,
+            Feature::Data,
+            "SGLang loads adapters at run time only without plain data parallelism",
+        ),
+        Conflict(Feature::Sleep, Feature::Prefill, UNTESTED_TRANSFER),
+        Conflict(Feature::Adapters, Feature::Prefill, UNTESTED_TRANSFER),
+        Conflict(Feature::Prefill, Feature::Nodes, UNTESTED_TRANSFER),
+        Conflict(Feature::Prefill, Feature::Pipeline, UNTESTED_TRANSFER),
+        Conflict(Feature::Prefill, Feature::Data, UNTESTED_TRANSFER),
+    ]),
     format: WeightFormat::Safetensors,
     reserve: Some(|_, fraction, _| reserve(fraction)),
     counts_free_memory: true,
     arguments: |spec, _| adapter_arguments(spec),
+    head_arguments: |_| &[],
     // By default, SGLang applies the temperature to the log-probabilities that it returns.
     variables: |_, _| vec![("SGLANG_RETURN_ORIGINAL_LOGPROB", "1".to_owned())],
     pooler: |traits, _| Some(pooler(traits)),
     admin_key: Some(AdminKeySettings { flag: "--admin-api-key", variable: "SGLANG_ADMIN_API_KEY" }),
     sleep_routes: ["/release_memory_occupation", "/resume_memory_occupation"],
     adapter_routes: ["/load_lora_adapter", "/unload_lora_adapter"],
+    base_takes_adapter_place: true,
     adapter_model: |base, adapter| format!("{base}:{adapter}"),
     transfer: TransferProtocol::Bootstrap,
 };
@@ -47,8 +69,7 @@ fn reserve(fraction: Option<f64>) -> EngineReserve {
 
 fn adapter_arguments(spec: &ModelSpec) -> Vec<String> {
     let Some(LoraLimits { max_rank, max_per_batch, .. }) = spec.launch.lora else { return Vec::new() };
-    // Requests for the base take a place too.
-    let places = max_per_batch + 1;
+    let places = max_per_batch + u32::from(KIND.base_takes_adapter_place);
     let arguments = format!(
         "--enable-lora --max-lora-rank={max_rank} --max-device-loras={places} --lora-target-modules=all"
     );

@@ -25,6 +25,7 @@ pub(crate) struct Transfer {
     pub(crate) is_prefill: bool,
     pub(crate) protocol: TransferProtocol,
     pub(crate) lease: Duration,
+    pub(crate) may_sleep: bool,
     /// The address at which other engines reach this one.
     pub(crate) address: SocketAddr,
 }
@@ -52,12 +53,16 @@ impl Transfer {
         match self {
             Self { protocol: TransferProtocol::Nixl, .. } => {
                 // The node repeats a request whose transfer has failed, and so knows of the failure.
-                let config = json!({
+                let mut config = json!({
                     "kv_connector": "NixlConnector",
                     "kv_role": if self.is_prefill { "kv_producer" } else { "kv_consumer" },
                     "kv_load_failure_policy": "fail",
                     "kv_connector_extra_config": { "kv_lease_duration": self.lease.as_secs() },
                 });
+                // NIXL registers its memory once. Sleep gives the KV cache other pages, which RDMA would not follow, but keeps a host buffer.
+                if self.may_sleep {
+                    config["kv_buffer_device"] = json!("cpu");
+                }
                 vec!["--kv-transfer-config".to_owned(), config.to_string()]
             }
             Self { is_prefill: false, .. } => vec!["--disaggregation-mode=decode".to_owned()],
@@ -137,6 +142,7 @@ mod tests {
                 is_prefill,
                 protocol: TransferProtocol::Nixl,
                 lease: Duration::ZERO,
+                may_sleep: false,
                 address: ([127, 0, 0, 1], 1).into(),
             };
             assert!(

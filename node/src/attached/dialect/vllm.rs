@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use helixflow_model::{
-    Bytes, Capabilities, EngineVersion, LoraLimits, ModelSpec, ModelTraits, Priority, ReserveTier,
-    WeightFormat,
+    Bytes, Capabilities, Conflict, EngineVersion, Feature, LoraLimits, ModelSpec, ModelTraits, Priority,
+    ReserveTier, WeightFormat,
 };
 use serde_json::{Value, json};
 
@@ -31,16 +31,22 @@ pub(super) const ASSUMED: EngineKind =
 
 pub(super) const KIND: EngineKind = EngineKind {
     package: Some("vllm"),
-    capabilities: Capabilities::ALL,
+    capabilities: Capabilities::except(&[Conflict(
+        Feature::Prefill,
+        Feature::Pipeline,
+        "vLLM's NIXL connector pulls a KV cache only between engines with one stage",
+    )]),
     format: WeightFormat::Safetensors,
     reserve: Some(reserve),
     counts_free_memory: false,
     arguments,
+    head_arguments,
     variables,
     pooler,
     admin_key: None,
     sleep_routes: ["/sleep?level=1", "/wake_up"],
     adapter_routes: ["/v1/load_lora_adapter", "/v1/unload_lora_adapter"],
+    base_takes_adapter_place: false,
     adapter_model: |_, adapter| adapter.to_owned(),
     transfer: TransferProtocol::Nixl,
 };
@@ -70,6 +76,11 @@ fn arguments(spec: &ModelSpec, flags: &EngineFlags<'_>) -> Vec<String> {
         .into_iter()
         .chain(adapter_arguments(spec))
         .collect()
+}
+
+/// By default, vLLM starts an API server for each data-parallel rank, but only a single one can load adapters.
+fn head_arguments(spec: &ModelSpec) -> &'static [&'static str] {
+    if spec.launch.lora.is_some() && spec.shape().data > 1 { &["--api-server-count=1"] } else { &[] }
 }
 
 fn adapter_arguments(spec: &ModelSpec) -> Vec<String> {

@@ -84,7 +84,13 @@ pub(super) struct LaunchPlan {
 /// Returns the settings for KV transfers at an address, if the version has prefill replicas.
 pub(super) fn transfer(config: &EngineConfig, spec: &ModelSpec, address: SocketAddr) -> Option<Transfer> {
     let (lease, protocol) = (spec.launch.prefill.as_ref()?.lease(), config.kind().transfer);
-    Some(Transfer { is_prefill: spec.launch.is_prefill, protocol, lease, address })
+    Some(Transfer {
+        is_prefill: spec.launch.is_prefill,
+        may_sleep: spec.launch.sleep,
+        protocol,
+        lease,
+        address,
+    })
 }
 
 /// Returns the plan, or the name of an unknown placeholder in the engine's command.
@@ -152,6 +158,9 @@ pub(super) fn arguments(
     arguments.extend(config.sleep_arguments.iter().filter(|_| spec.launch.sleep).cloned());
     let flags = EngineFlags::new(arguments.iter().chain(&spec.launch.engine_args));
     arguments.extend((config.kind().arguments)(spec, &flags));
+    if values.member == 0 {
+        arguments.extend((config.kind().head_arguments)(spec).iter().map(ToString::to_string));
+    }
     arguments.extend(transfer.into_iter().flat_map(Transfer::arguments));
     // A deployment's arguments get no placeholders, which would reveal the engine's key.
     arguments.extend_from_slice(&spec.launch.engine_args);

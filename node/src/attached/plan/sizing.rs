@@ -1,7 +1,8 @@
 //! The memory of a model on each GPU, as vLLM and SGLang allocate it with their flags. Pure.
 
 use helixflow_model::{
-    Bytes, CacheSplit, GpuScaling, GpuSizing, KvProfile, ModelLayout, ModelSpec, Permille, TensorSplit,
+    AdapterLayout, Bytes, CacheSplit, GpuScaling, GpuSizing, KvProfile, ModelLayout, ModelSpec, Permille,
+    TensorSplit,
 };
 
 use crate::attached::config::EngineConfig;
@@ -36,15 +37,20 @@ pub(crate) fn sizing(config: &EngineConfig, spec: &ModelSpec, layout: &ModelLayo
     let is_possible = |split: &&CacheSplit| {
         split.gpus.is_multiple_of(context_parallel) && fixed.is_none_or(|gpus| gpus == split.gpus)
     };
-    let split = |split: &CacheSplit| {
-        let kv = cache(split, &flags);
-        TensorSplit {
-            gpus: split.gpus,
-            weights: Bytes((weights / u64::from(split.gpus)).saturating_sub(offloaded as u64)),
-            reserve: Bytes(reserve(split.gpus.into())),
-            kv: KvProfile { per_token: Bytes(kv.per_token.0.div_ceil(context_parallel.into())), ..kv },
-        }
-    };
+    let split =
+        |split: &CacheSplit| {
+            let kv = cache(split, &flags);
+            TensorSplit {
+                gpus: split.gpus,
+                weights: Bytes(
+                    (weights / u64::from(split.gpus))
+                        .saturating_sub(offloaded as u64)
+                        .saturating_add(adapters(config, spec, layout.adapter, split.gpus.into())),
+                ),
+                reserve: Bytes(reserve(split.gpus.into())),
+                kv: KvProfile { per_token: Bytes(kv.per_token.0.div_ceil(context_parallel.into())), ..kv },
+            }
+        };
     let splits: Vec<TensorSplit> = layout.splits.iter().filter(is_possible).map(split).collect();
     (!splits.is_empty()).then(|| GpuSizing {
         splits,
@@ -80,6 +86,30 @@ fn weights(spec: &ModelSpec, layout: &ModelLayout, flags: &EngineFlags<'_>) -> u
     embedding.saturating_mul(plain).saturating_add((values - embedding).saturating_mul(quantized)) / 8
 }
 
+/// Returns the bytes that the engine reserves for the adapters of one batch on each GPU.
+fn adapters(config: &EngineConfig, spec: &ModelSpec, layout: AdapterLayout, gpus: u64) -> u64 {
+    let (Some(limits), flags) = (spec.launch.lora, config.flags(spec)) else { return 0 };
+    let copies = if flags.has("--fully-sharded-loras") { 1 } else { gpus };
+    let expert_groups = if flags.has("--enable-expert-parallel") {
+        gpus
+    } else {
+        flags.number(&["--ep-size"]).unwrap_or(1).max(1)
+    };
+    let values = [
+        (layout.divided, 1),
+        (layout.replicated, copies),
+        (layout.replicated_in_experts, copies.div_ceil(expert_groups)),
+    ];
+    let values = values
+        .into_iter()
+        .map(|(count, copies)| count.saturating_mul(copies) / gpus)
+        .fold(0, u64::saturating_add);
+    let places = u64::from(limits.max_per_batch) + u64::from(config.kind().base_takes_adapter_place);
+    [places, limits.max_rank.into(), if has_32_bits(&flags) { 4 } else { 2 }]
+        .into_iter()
+        .fold(values, u64::saturating_mul)
+}
+
 /// Formats with fewer than 8 bits count as 8.
 fn cache(CacheSplit { kv, kv_8bit, .. }: &CacheSplit, flags: &EngineFlags<'_>) -> KvProfile {
     let widen = |half: Bytes, byte: Bytes| {
@@ -107,7 +137,7 @@ mod tests {
         spec.launch.engine_args = arguments.iter().map(ToString::to_string).collect();
         let [kv, kv_8bit] = [1000, 500].map(|bytes| KvProfile::dense(Bytes(bytes)));
         let splits = [1, 2, 4].map(|gpus| CacheSplit { gpus, kv, kv_8bit }).into();
-        let layout = ModelLayout { splits, value_bytes: 2, embedding_values: GIB };
+        let layout = ModelLayout { splits, value_bytes: 2, embedding_values: GIB, ..ModelLayout::default() };
         sizing(&EngineConfig::known(engine).unwrap()[0], &spec, &layout).unwrap()
     }
 
@@ -127,6 +157,31 @@ mod tests {
         }
         assert_eq!(sized("vllm", &["--decode-context-parallel-size=2"], "").split(1), None);
         assert_eq!(sized("vllm", &["--max-num-seqs=1024"], "").sequences, 1024);
+    }
+
+    #[test]
+    fn adapters_take_their_places_on_each_gpu() {
+        let layout = AdapterLayout { divided: 4000, replicated: 100, replicated_in_experts: 40 };
+        for (engine, flag, places, values) in [
+            ("vllm", "--seed=1", 8, 1140),
+            ("vllm", "--enable-expert-parallel", 8, 1110),
+            ("vllm", "--fully-sharded-loras", 8, 1035),
+            ("sglang", "--ep-size=2", 9, 1120),
+        ] {
+            let mut spec = ModelSpec::fixture("m".parse().unwrap(), Bytes(GIB));
+            spec.launch.engine_args = vec![flag.to_owned()];
+            let layout = ModelLayout {
+                splits: vec![CacheSplit { gpus: 4, ..CacheSplit::default() }],
+                adapter: layout,
+                ..ModelLayout::default()
+            };
+            let weights = |spec: &ModelSpec| {
+                sizing(&EngineConfig::known(engine).unwrap()[0], spec, &layout).unwrap().splits[0].weights.0
+            };
+            let plain = weights(&spec);
+            spec.launch.lora = Some(helixflow_model::LoraLimits::new(None, None, None));
+            assert_eq!(weights(&spec) - plain, places * 16 * values * 2, "{flag}");
+        }
     }
 
     #[test]

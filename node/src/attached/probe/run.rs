@@ -133,7 +133,7 @@ impl Probe<'_> {
         environment.extend(config.environment.clone());
         let home: Option<PathBuf> = user.as_ref().map(|user| user.prepare_home(data_dir)).transpose()?;
         let arguments = python.into_iter().chain(words.map(str::to_owned)).collect();
-        let engine = EngineInvocation { arguments, environment, user, home };
+        let engine = EngineInvocation { arguments, environment, user, home, directory: None };
         let Some(runtime) = runtime else { return engine.on_machine() };
         let place = ContainerPlace {
             runtime,

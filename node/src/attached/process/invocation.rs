@@ -31,6 +31,8 @@ pub(crate) struct EngineInvocation {
     pub(crate) user: Option<EngineUser>,
     /// The home directory of that user.
     pub(crate) home: Option<PathBuf>,
+    /// The working directory, in place of that of the node or the image.
+    pub(crate) directory: Option<PathBuf>,
 }
 
 /// The surroundings of a container.
@@ -56,12 +58,13 @@ pub(crate) struct Invocation {
     pub(crate) arguments: Vec<String>,
     pub(crate) base_environment: Vec<(OsString, OsString)>,
     pub(crate) environment: Vec<(String, OsString)>,
+    pub(crate) directory: Option<PathBuf>,
     pub(crate) container: Option<LabelledContainers>,
 }
 
 impl EngineInvocation {
     pub(crate) fn on_machine(self) -> io::Result<Invocation> {
-        let Self { arguments, environment, user, home } = self;
+        let Self { arguments, environment, user, home, directory } = self;
         let path = environment.get("PATH").map_or_else(node_path, OsString::from);
         let path = search_path(arguments.first().map_or("", String::as_str), &path)?;
         let variables = environment.into_iter().map(|(name, value)| (name, value.into()));
@@ -73,6 +76,7 @@ impl EngineInvocation {
                 .map_or_else(|| std::env::vars_os().collect(), |(user, home)| user.environment(home)),
             environment: variables.chain([("PATH".to_owned(), path)]).collect(),
             container: None,
+            directory,
         })
     }
 
@@ -82,7 +86,7 @@ impl EngineInvocation {
         config: &EngineConfig,
         place: ContainerPlace<'_>,
     ) -> io::Result<Invocation> {
-        let Self { arguments, mut environment, user, home } = self;
+        let Self { arguments, mut environment, user, home, directory } = self;
         let ContainerPlace { data_dir, gpu_kind, transfers, .. } = place;
         let uses_infiniband = (place.is_in_group || transfers) && Path::new(INFINIBAND).exists();
         let transfers_on_gpus = transfers && gpu_kind == Some(DeviceKind::Nvidia);
@@ -103,6 +107,7 @@ impl EngineInvocation {
             user: user.as_ref(),
             home,
             mounts,
+            directory,
             gpu_kind,
             cdi_devices: place.cdi_devices,
             uses_infiniband,
@@ -116,6 +121,7 @@ impl EngineInvocation {
             base_environment: std::env::vars_os().filter(|(name, _)| name != "NOTIFY_SOCKET").collect(),
             environment: environment.into_iter().map(|(name, value)| (name, value.into())).collect(),
             container: Some(container),
+            directory: None,
         })
     }
 }

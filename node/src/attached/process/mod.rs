@@ -93,13 +93,17 @@ impl EngineProcess {
         held: Held,
         stopping: Stopping,
     ) -> io::Result<Self> {
-        let Invocation { guard, arguments, base_environment, environment, .. } = invocation;
+        let Invocation { guard, arguments, base_environment, environment, directory, .. } = invocation;
         let guard = DriverProgram::this_binary(&guard.iter().map(String::as_str).collect::<Vec<_>>())?;
         // A log that cannot be shortened now is tried again.
         let _ = disk::rotate_log(&log);
         let output = disk::open_for_append(&log)?;
         let run_log = EngineLog::begin(log.clone(), redactor.clone());
-        let child = Command::new(&guard.path)
+        let mut command = Command::new(&guard.path);
+        if let Some(directory) = directory {
+            command.current_dir(directory);
+        }
+        let child = command
             .args(&guard.arguments)
             .args(arguments.iter().map(OsString::from))
             .env_clear()

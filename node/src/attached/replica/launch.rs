@@ -6,7 +6,7 @@ use std::io;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
-use helixflow_actors::{GpuWatch, GroupLink, ShardError, ShardStatusText};
+use helixflow_actors::{GpuWatch, GroupLink, MemberOffer, ShardError, ShardStatusText};
 use helixflow_control::QueueLimits;
 use helixflow_model::{ModelSpec, ModelTask, ShardAssignment};
 
@@ -17,6 +17,7 @@ use super::member::{Member, in_group};
 use super::ranks::Ranks;
 use super::readiness::StartupProbe;
 use super::spawn::Start;
+use crate::attached::client::adapter_copies::FollowerCopies;
 use crate::attached::client::adapters::AdapterSet;
 use crate::attached::client::served_model::{ExpectedModel, ModelCheck, NameFile};
 use crate::attached::config::EngineConfig;
@@ -46,13 +47,21 @@ pub(crate) enum Launched {
     Follower(Arc<GroupLink>, Member),
 }
 
+/// A group whose members are all ready to start their engines, or to wake them.
+pub(crate) struct Assembly {
+    place: MemberPlace,
+    /// `None` for a group of one.
+    pub(crate) link: Option<Arc<GroupLink>>,
+}
+
 impl AttachedEngines {
-    /// Starts the engine and waits until the head of its group has generated a token.
+    /// Starts the engine and waits until the head of its group has generated a token. The group has assembled already if it tried to wake.
     pub(crate) async fn launch(
         &self,
         config: &EngineConfig,
         shard: LaunchRequest<'_>,
         assignment: &ShardAssignment,
+        assembly: Option<Assembly>,
         gpus: &GpuWatch,
         notes: &ShardStatusText,
     ) -> Result<Launched, ShardError> {
@@ -76,7 +85,10 @@ impl AttachedEngines {
         let limit = self.sequence_limits.lock().get(&spec.id).cloned();
         let limit = limit.filter(|(version, _)| *version == spec.version);
         let sequences = limit.map_or(config.sequences_for(&spec), |(_, limit)| limit);
-        let (place, link) = self.assemble(assignment, sequences, notes).await?;
+        let Assembly { place, link } = match assembly {
+            Some(assembly) => assembly,
+            None => self.assemble(assignment, sequences, None, notes).await?,
+        };
         config.sequences = place.rendezvous.sequences;
         let start =
             Start { config, transfer, staging: staging.map(Arc::new), shard, gpus, notes, place, link };
@@ -84,25 +96,55 @@ impl AttachedEngines {
         outcome.inspect_err(|error| self.note_sequence_limit(&start, error))
     }
 
+    /// Assembles the group of a member with a sleeping engine; `None` for a group of one.
+    pub(crate) async fn reassemble(
+        &self,
+        sleeper: &Member,
+        assignment: &ShardAssignment,
+        notes: &ShardStatusText,
+    ) -> Result<Option<Assembly>, ShardError> {
+        let Some(former) = sleeper.link() else { return Ok(None) };
+        self.assemble(
+            assignment,
+            former.rendezvous().sequences,
+            former.attempt().filter(|_| sleeper.is_alive()),
+            notes,
+        )
+        .await
+        .map(Some)
+    }
+
     /// Waits until all members may start their engines. The head's `sequences` count for all of them.
     async fn assemble(
         &self,
         assignment: &ShardAssignment,
         sequences: u32,
+        sleeper: Option<u64>,
         notes: &ShardStatusText,
-    ) -> Result<(MemberPlace, Option<Arc<GroupLink>>), ShardError> {
+    ) -> Result<Assembly, ShardError> {
         let Some(group) = &assignment.group else {
             let rendezvous = self.groups.rendezvous(Ipv4Addr::LOCALHOST.into(), sequences).await;
             let rendezvous = rendezvous.map_err(ShardError::transient)?;
-            return Ok((MemberPlace { index: 0, rendezvous, interface: None }, None));
+            return Ok(Assembly { place: MemberPlace { index: 0, rendezvous, interface: None }, link: None });
         };
         let peer = group.members.get(usize::from(group.rank == 0)).map(|member| member.address.clone());
         let interface = self.find_interface(peer.unwrap_or_default()).await.map_err(ShardError::transient)?;
         // An earlier engine must be gone before the others begin to wait for this one.
         self.stopping.wait().await;
-        let link = self.groups.assemble(assignment.fence, group, interface.address, sequences, notes).await?;
+        let link = self
+            .groups
+            .assemble(
+                assignment.fence,
+                group,
+                MemberOffer { host: interface.address, sequences, sleeper },
+                notes,
+            )
+            .await?;
         let (index, rendezvous) = (group.rank, link.rendezvous().clone());
-        Ok((MemberPlace { index, rendezvous, interface: Some(interface) }, Some(Arc::new(link))))
+        Ok(Assembly {
+            place: MemberPlace { index, rendezvous, interface: Some(interface) },
+            link: Some(Arc::new(link)),
+        })
     }
 
     /// Remembers the sequences for which an engine has said that it has memory, if its next start can use that.
@@ -147,7 +189,9 @@ impl AttachedEngines {
             return Ok(None);
         }
         let interface = self.find_interface(self.node.grpc.advertised(self.node.grpc.listen)).await?;
-        Ok(transfer(config, spec, (interface.address, self.free_port().await?).into()))
+        // vLLM adds the number of each data-parallel rank to the port.
+        let port = self.groups.free_ports(interface.address, spec.shape().data as u16).await?;
+        Ok(transfer(config, spec, (interface.address, port).into()))
     }
 
     /// Returns the configured interface, or else the one that leads to `host:port`.
@@ -170,6 +214,7 @@ impl AttachedEngines {
             link.wait_until_serving().await?;
             // The head passes on the requests of clients, which the log may then quote.
             member.process.iter().for_each(|process| process.note_request());
+            member.copies = start.staging.clone().map(FollowerCopies::new);
             return Ok(Launched::Follower(link, member));
         }
         let calls = new_calls(config, shard, client, self.traffic(start, KvCache::default())).await;
@@ -182,7 +227,6 @@ impl AttachedEngines {
         })?;
         let (info, is_asleep) = (identify(config.dialect, spec, &mut calls).await, Arc::default());
         let traffic: Vec<_> = caches.into_iter().map(|cache| self.traffic(start, cache)).collect();
-        member.serve(traffic.clone());
         let adapters = start.staging.clone().zip(spec.launch.lora).map(|(folder, limits)| {
             let (client, base) = (calls.client.clone(), calls.model.clone());
             Arc::new(AdapterSet::new(config, client, base, folder, limits.max_loaded, Arc::clone(&is_asleep)))
@@ -191,19 +235,20 @@ impl AttachedEngines {
         let arguments: Vec<String> = spec.launch.engine_args.iter().cloned().chain(sizes).collect();
         let (gpu, takes_images) =
             (shard.gpu.map(DeviceAllocation::traits), info.takes_images.unwrap_or(shard.input.takes_images));
-        Ok(Launched::Head(Arc::new(AttachedReplica {
+        let replica = AttachedReplica {
             member,
             ranks: Ranks::new(&calls, traffic, Arc::clone(&is_asleep)),
             adapters,
-            sleep_routes: spec.launch.sleep.then_some(config.kind().sleep_routes),
+            sleep_routes: config.kind().sleep_routes,
             is_asleep,
             context: info.context(task, spec.context),
             hangs_when_full: info.hangs_when_full,
             numerics: numerics::class(config, &arguments, info.version.as_deref(), gpu),
-            stall_limit: config.stall_limit(),
             task,
             chat_route: parsers::chat_route(config, calls.api, spec, takes_images),
-        })))
+        };
+        replica.lead();
+        Ok(Launched::Head(Arc::new(replica)))
     }
 
     /// Returns the port for the engine's KV events and the cache of each data-parallel rank, if it is to publish them.

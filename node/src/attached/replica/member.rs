@@ -4,10 +4,12 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use helixflow_actors::{EngineActivity, GroupLink, ShardError};
+use helixflow_actors::{EngineActivity, GpuLease, GroupLink, ShardError};
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
+use crate::attached::client::adapter_copies::FollowerCopies;
 use crate::attached::config::EngineConfig;
 use crate::attached::process::EngineProcess;
 use crate::attached::process::table::{is_stopped, tree};
@@ -20,10 +22,20 @@ const SCAN_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A member whose engine has been started. Dropping it ends the engine and the group.
 pub(crate) struct Member {
-    /// `None` in a group of one.
-    pub(crate) link: Option<Arc<GroupLink>>,
+    name: String,
+    scan_interval: Duration,
+    /// The longest time that the engine may take to sleep or to wake.
+    pub(super) stall_limit: Duration,
+    /// `None` in a group of one. A sleeper joins a new group when it wakes.
+    group: Mutex<Option<Membership>>,
     /// `None` for an engine that somebody else runs.
     pub(super) process: Option<Arc<EngineProcess>>,
+    /// The adapters of a follower, if the replica takes any.
+    pub(crate) copies: Option<FollowerCopies>,
+}
+
+struct Membership {
+    link: Arc<GroupLink>,
     tasks: Vec<AbortOnDropHandle<()>>,
 }
 
@@ -46,18 +58,50 @@ impl Member {
         link: Option<Arc<GroupLink>>,
         process: Option<Arc<EngineProcess>>,
     ) -> Self {
-        let scan_interval = SCAN_INTERVAL.min(config.start_stall_limit() / 10);
-        let watch = link.clone().zip(process.as_ref().map(Arc::downgrade));
-        let watch = watch.map(|(link, process)| {
-            tokio::spawn(watch_process(config.name.clone(), link, process, scan_interval))
+        let member = Self {
+            name: config.name.clone(),
+            scan_interval: SCAN_INTERVAL.min(config.start_stall_limit() / 10),
+            stall_limit: config.stall_limit(),
+            group: Mutex::default(),
+            process,
+            copies: None,
+        };
+        member.join(link);
+        member
+    }
+
+    /// Joins a group, and leaves the earlier one.
+    pub(crate) fn join(&self, link: Option<Arc<GroupLink>>) {
+        *self.group.lock() = link.map(|link| {
+            let watch =
+                |process| watch_process(self.name.clone(), Arc::clone(&link), process, self.scan_interval);
+            let watches = self.process.iter().map(Arc::downgrade).map(watch);
+            Membership { tasks: watches.map(tokio::spawn).map(AbortOnDropHandle::new).collect(), link }
         });
-        Self { link, process, tasks: watch.map(AbortOnDropHandle::new).into_iter().collect() }
+    }
+
+    pub(crate) fn link(&self) -> Option<Arc<GroupLink>> {
+        self.group.lock().as_ref().map(|group| Arc::clone(&group.link))
+    }
+
+    /// Returns whether neither the engine nor the group has ended.
+    pub(crate) fn is_alive(&self) -> bool {
+        self.process.iter().all(|process| process.ended().is_none())
+            && self.link().is_none_or(|link| link.failure().is_none())
+    }
+
+    /// Sets the lease of the engine's GPUs, which lasts until it exits. Without one, other replicas can start on them.
+    pub(crate) fn set_lease(&self, lease: Option<Arc<GpuLease>>) {
+        if let Some(process) = &self.process {
+            process.set_lease(lease);
+        }
     }
 
     /// Begins to serve as the head, with the requests of each data-parallel rank.
-    pub(super) fn serve(&mut self, traffic: Vec<Arc<Traffic>>) {
-        let Some(link) = self.link.clone() else { return };
-        self.tasks.push(AbortOnDropHandle::new(tokio::spawn(async move {
+    pub(super) fn serve(&self, traffic: Vec<Arc<Traffic>>) {
+        let Some(Membership { link, tasks }) = &mut *self.group.lock() else { return };
+        let link = Arc::clone(link);
+        tasks.push(AbortOnDropHandle::new(tokio::spawn(async move {
             while link.failure().is_none() {
                 link.serve(
                     traffic.iter().any(|rank| rank.load().active > 0),

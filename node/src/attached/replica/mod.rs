@@ -16,13 +16,13 @@ use futures::FutureExt;
 use helixflow_engine::kv::CacheSalt;
 use helixflow_engine::schedule::RequestLimits;
 use helixflow_engine::{EngineProgress, check_texts};
-use helixflow_model::{CacheLosses, LoadReport, ModelTask, ReplicaRole, TokenId, WeightsId};
+use helixflow_model::{CacheLosses, LoadReport, ModelTask, ReplicaRole, TokenId};
 use helixflow_proto::error::{Reason, invalid_argument, status};
 use helixflow_proto::v1::{ShardTranscribeRequest, Transcription};
 use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
 
-use crate::attached::client::adapters::AdapterSet;
+use crate::attached::client::adapters::{AdapterSet, AdapterUse};
 use crate::attached::dialect::rerank;
 use crate::attached::dialect::transfer::Transfer;
 use crate::attached::error::error_status;
@@ -30,9 +30,9 @@ use crate::attached::request::calls::Calls;
 use crate::attached::request::serve::serve;
 use crate::attached::traffic::{OpenSequences, Rejection};
 use crate::backend::{
-    Backend, BackendCall, BackendRequest, Caller, ChatRoute, EmbeddingSender, EngineChat, PrefillJob,
-    RequestSink, RerankTexts, RunningRequest, TicketStream, refusal_status, text_status, wrong_role,
-    wrong_task,
+    AdapterRequest, Backend, BackendCall, BackendRequest, Caller, ChatRoute, EmbeddingSender, EngineChat,
+    PrefillJob, RequestSink, RerankTexts, RunningRequest, TicketStream, refusal_status, text_status,
+    wrong_role, wrong_task,
 };
 use member::Member;
 use ranks::Ranks;
@@ -41,9 +41,10 @@ use ranks::Ranks;
 pub(crate) struct AttachedReplica {
     pub(crate) member: Member,
     ranks: Ranks,
-    adapters: Option<Arc<AdapterSet>>,
-    /// The routes for sleeping and for waking, if the version may sleep.
-    sleep_routes: Option<[&'static str; 2]>,
+    /// `None` if the replica takes none.
+    pub(crate) adapters: Option<Arc<AdapterSet>>,
+    /// The routes for sleeping and for waking.
+    sleep_routes: [&'static str; 2],
     /// Calls that a sleeping engine would never answer hold this lock.
     is_asleep: Arc<tokio::sync::Mutex<bool>>,
     context: usize,
@@ -51,7 +52,6 @@ pub(crate) struct AttachedReplica {
     hangs_when_full: bool,
     /// The numerics class, without the part that names the model.
     numerics: String,
-    stall_limit: Duration,
     task: ModelTask,
     pub(crate) chat_route: ChatRoute,
 }
@@ -63,11 +63,7 @@ impl AttachedReplica {
     }
 
     /// Admits a request, and returns the calls to its rank.
-    fn enter(
-        &self,
-        caller: Caller,
-        generation: Option<&BackendRequest>,
-    ) -> Result<(Calls, OpenSequences), Status> {
+    fn enter(&self, caller: Caller, sequences: u32) -> Result<(Calls, OpenSequences), Status> {
         if self.failure().is_some() {
             return Err(status(
                 Reason::NoReplica,
@@ -77,7 +73,7 @@ impl AttachedReplica {
         if let (Some(process), Some(_)) = (&self.member.process, caller.tenant) {
             process.note_request();
         }
-        self.ranks.enter(caller, generation).map_err(|rejection| {
+        self.ranks.enter(caller, sequences).map_err(|rejection| {
             let is_full = matches!(rejection, Rejection::Full { .. });
             status(if is_full { Reason::QueueFull } else { Reason::NoReplica }, rejection.to_string())
         })
@@ -90,13 +86,14 @@ impl AttachedReplica {
 
     /// Starts to compute a prompt for a decode replica.
     pub(crate) fn prefill(&self, job: PrefillJob) -> Result<TicketStream, Status> {
-        let (calls, open) = self.enter(Caller::of(job.tenant, false), None)?;
-        calls.prefill(open, job)
+        let (calls, open) =
+            self.enter(Caller { rank: Some(job.rank), ..Caller::of(job.tenant, false) }, 1)?;
+        calls.prefill(open, self.acquire(job.adapter.as_ref())?, job)
     }
 
     /// Returns the token ids of a chat as the engine renders it.
     pub(crate) async fn tokenize(&self, chat: EngineChat, tenant: CacheSalt) -> Result<Vec<TokenId>, Status> {
-        let (calls, _open) = self.enter(Caller::of(tenant, false), None)?;
+        let (calls, _open) = self.enter(Caller::of(tenant, false), 1)?;
         calls.tokenize(chat).await
     }
 
@@ -109,7 +106,7 @@ impl AttachedReplica {
         caller: Caller,
     ) -> Result<RunningRequest, Status> {
         refuse_unsupported(rerank::unsupported(self.engine().api, &texts))?;
-        let ((calls, open), context) = (self.enter(caller, None)?, self.context);
+        let ((calls, open), context) = (self.enter(caller, 1)?, self.context);
         Ok(spawn(calls.in_slot(open, caller, move |calls| calls.rerank(texts, pairs, context, sender))))
     }
 
@@ -120,17 +117,31 @@ impl AttachedReplica {
         tenant: CacheSalt,
     ) -> Result<BackendCall<'static, Transcription>, Status> {
         let caller = Caller::of(tenant, request.is_suspect);
-        let (calls, open) = self.enter(caller, None)?;
+        let (calls, open) = self.enter(caller, 1)?;
         Ok(calls.in_slot(open, caller, |calls| calls.transcription(request)).boxed())
     }
 
-    /// Returns the loaded adapters; `None` if the replica takes none.
-    pub(crate) fn adapters(&self) -> Option<Vec<WeightsId>> {
-        self.adapters.as_ref().map(|set| set.loaded())
+    fn acquire(&self, adapter: Option<&AdapterRequest>) -> Result<Option<AdapterUse>, Status> {
+        self.adapters.as_ref().zip(adapter).map(|(set, adapter)| set.acquire(adapter)).transpose()
     }
 
-    pub(crate) fn cache_losses(&self) -> CacheLosses {
-        self.ranks.cache_losses()
+    /// Returns the data-parallel rank for a request, given the one that it names.
+    pub(crate) fn choose_rank(&self, named: Option<u32>) -> usize {
+        self.ranks.choose(named.map(|rank| rank as usize))
+    }
+
+    /// Returns the load of a rank, and what its cache has lost.
+    pub(crate) fn rank_state(&self, rank: usize) -> (LoadReport, CacheLosses) {
+        let traffic = &self.ranks.calls[rank].traffic;
+        (traffic.load(), traffic.queue.cache.losses())
+    }
+
+    /// Begins to serve as the head of its current group.
+    fn lead(&self) {
+        self.member.serve(self.ranks.traffic().cloned().collect());
+        if let Some(set) = &self.adapters {
+            *set.followers.lock() = self.member.link().map(|link| link.followers().clone());
+        }
     }
 
     fn check_request(&self, request: &BackendRequest) -> Result<(), Status> {
@@ -190,9 +201,8 @@ impl Backend for AttachedReplica {
     fn submit(&self, request: BackendRequest, sink: Box<dyn RequestSink>) -> Result<RunningRequest, Status> {
         self.check_request(&request)?;
         let BackendRequest { tenant, is_suspect, rank, .. } = request;
-        let (calls, open) = self.enter(Caller { tenant, is_suspect, rank }, Some(&request))?;
-        let adapter = self.adapters.as_ref().zip(request.adapter.as_ref());
-        let adapter = adapter.map(|(set, adapter)| set.acquire(adapter)).transpose()?;
+        let (calls, open) = self.enter(Caller { tenant, is_suspect, rank }, request.sampling.choices)?;
+        let adapter = self.acquire(request.adapter.as_ref())?;
         Ok(spawn(serve(calls, self.context, request, adapter, sink, open)))
     }
 
@@ -214,7 +224,7 @@ impl Backend for AttachedReplica {
     ) -> Result<RunningRequest, Status> {
         let vocab_size = self.engine().partial.vocab_size as usize;
         check_texts(&texts, self.context, vocab_size).map_err(|refusal| text_status(&refusal))?;
-        let (calls, open) = self.enter(caller, None)?;
+        let (calls, open) = self.enter(caller, 1)?;
         Ok(spawn(calls.in_slot(open, caller, |calls| calls.embed(texts, sender))))
     }
 
@@ -234,7 +244,7 @@ impl Backend for AttachedReplica {
     }
 
     fn stall_limit(&self) -> Duration {
-        self.stall_limit
+        self.member.stall_limit
     }
 
     fn drain(&self) {

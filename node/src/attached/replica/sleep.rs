@@ -1,50 +1,56 @@
 //! Sleep mode of vLLM and SGLang: the engine moves its weights to host memory, and discards its KV cache.
 //!
-//! A sleeping vLLM accepts requests and never answers them, so the node sends it nothing but the call that wakes it.
+//! A sleeping vLLM accepts requests and never answers them, so the node sends it nothing but the call that wakes it. In a group,
+//! the head's engine passes both calls on to the others.
 
-use std::sync::Arc;
-
-use helixflow_actors::GpuLease;
+use helixflow_actors::ShardError;
 use tokio::time::timeout;
 
 use super::AttachedReplica;
+use super::member::{Member, in_group};
 
 impl AttachedReplica {
-    pub(crate) const fn can_sleep(&self) -> bool {
-        self.sleep_routes.is_some()
-    }
-
     /// Puts an engine to sleep that has drained.
-    pub(crate) async fn sleep(&self) -> Result<(), String> {
+    pub(crate) async fn sleep(&self) -> Result<(), ShardError> {
         *self.is_asleep.lock().await = true;
-        self.switch(0).await
-    }
-
-    /// Sets the lease of the engine's GPUs, which lasts until it exits. Without one, other replicas can start on them.
-    pub(crate) fn set_lease(&self, lease: Option<Arc<GpuLease>>) {
-        if let Some(process) = &self.member.process {
-            process.set_lease(lease);
-        }
-    }
-
-    /// Wakes the engine on the GPUs of a lease.
-    pub(crate) async fn wake(&self, lease: Option<Arc<GpuLease>>) -> Result<(), String> {
-        self.set_lease(lease);
-        self.switch(1).await?;
-        self.ranks.traffic().for_each(|traffic| traffic.reopen());
-        *self.is_asleep.lock().await = false;
+        self.switch(self.sleep_routes[0]).await?;
+        self.member.link().inspect(|link| link.announce_sleep());
         Ok(())
     }
 
-    async fn switch(&self, route: usize) -> Result<(), String> {
-        let (routes, process) =
-            self.sleep_routes.zip(self.member.process.as_ref()).ok_or("the engine has no sleep mode")?;
+    pub(crate) async fn wake(&self) -> Result<(), ShardError> {
+        self.switch(self.sleep_routes[1]).await?;
+        self.ranks.traffic().for_each(|traffic| traffic.reopen());
+        *self.is_asleep.lock().await = false;
+        self.lead();
+        Ok(())
+    }
+
+    async fn switch(&self, route: &str) -> Result<(), ShardError> {
         // Engines that were stopped for this one must have freed their memory.
-        process.stopping.wait().await;
-        let (route, limit) = (routes[route], self.stall_limit);
-        let late =
-            |_| format!("{route} took more than {} s: raise the engine's stall_limit_s", limit.as_secs());
-        let outcome = timeout(limit, self.engine().client.command(route, &serde_json::json!({}))).await;
-        outcome.map_err(late)?.map_err(|error| error.to_string())
+        if let Some(process) = &self.member.process {
+            process.stopping.wait().await;
+        }
+        let limit = self.member.stall_limit;
+        let late = |_| {
+            ShardError::transient(format!(
+                "{route} took more than {} s: raise the engine's stall_limit_s",
+                limit.as_secs()
+            ))
+        };
+        let call = async {
+            let outcome = timeout(limit, self.engine().client.command(route, &serde_json::json!({}))).await;
+            outcome.map_err(late)?.map_err(ShardError::transient)
+        };
+        in_group(self.member.link().as_deref(), call).await
+    }
+}
+
+impl Member {
+    /// Waits until the head has put the engine of this follower to sleep. The head may first have to wait for the load of an adapter.
+    pub(crate) async fn wait_until_asleep(&self) -> Result<(), ShardError> {
+        let Some(link) = self.link() else { return Ok(()) };
+        let late = |_| ShardError::transient("the head has not put its group to sleep");
+        timeout(self.stall_limit.saturating_mul(2), link.wait_until_asleep()).await.map_err(late)?
     }
 }

@@ -93,7 +93,9 @@ impl AttachedEngines {
         let (data_dir, weights_dir) = (&self.node.data_dir, self.node.weights_dir());
         let home = user.as_ref().map(|user| user.prepare(data_dir, &weights_dir, &readable)).transpose()?;
         let environment = devices.into_iter().chain(environment).collect();
-        let engine = EngineInvocation { arguments, environment, user, home };
+        let directory =
+            staging.as_ref().filter(|_| shard.spec.shape().is_group()).map(|folder| folder.path.clone());
+        let engine = EngineInvocation { directory, arguments, environment, user, home };
         let mut invocation = match ContainerRuntime::of(config) {
             Some(runtime) => {
                 let place = ContainerPlace {
@@ -123,7 +125,7 @@ impl AttachedEngines {
     }
 
     /// Returns a port that is free now. If another program takes it first, the engine ends and is started again.
-    pub(super) async fn free_port(&self) -> io::Result<u16> {
+    async fn free_port(&self) -> io::Result<u16> {
         let any = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
         Ok(self.env.network.bind(any).await?.local_addr().port())
     }

@@ -9,6 +9,7 @@ use tonic::Status;
 use super::handoff::Handoff;
 use crate::attached::choice::partial_tokens::PartialTokens;
 use crate::attached::client::EngineClient;
+use crate::attached::client::adapters::AdapterUse;
 use crate::attached::client::crash_watch::{CrashWatch, Turn};
 use crate::attached::dialect::EngineApi;
 use crate::attached::dialect::token_names::TokenNames;
@@ -38,7 +39,22 @@ pub(crate) struct Calls {
     pub(crate) handoff: Option<Arc<Handoff>>,
 }
 
+/// Returns the status of a failed request if the engine has lost its adapter.
+pub(super) async fn lost_adapter(adapter: Option<&AdapterUse>, error: &EngineError) -> Option<Status> {
+    Box::pin(adapter?.check_loss(error)).await
+}
+
 impl Calls {
+    /// Waits until the engine has a request's adapter, which the calls then name.
+    pub(super) async fn use_adapter(&mut self, adapter: Option<&AdapterUse>) -> Result<(), Status> {
+        let Some(adapter) = adapter else { return Ok(()) };
+        self.model.clone_from(&adapter.model);
+        tokio::select! {
+            loaded = adapter.wait_until_loaded() => loaded,
+            error = self.traffic.stopped() => Err(error_status(&error, "model", false)),
+        }
+    }
+
     /// Returns the cached tokens of a prompt, if the engine reports them and the node has rendered it.
     pub(crate) fn cached_tokens(&self, request: &BackendRequest) -> Option<u32> {
         request

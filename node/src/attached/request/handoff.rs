@@ -46,6 +46,8 @@ impl Handoff {
         let tokens = parts.concat().into_iter().map(|token| token.0).collect();
         PrefillRequest {
             fence: peer.fence,
+            data_rank: peer.data_rank,
+            adapter: self.peers.adapter.clone(),
             incarnation: self.peers.incarnation,
             prefixes: self.peers.prefixes.clone(),
             uncached_tokens: self.tokens.saturating_sub(peer.expected_cached_tokens),

@@ -5,10 +5,9 @@ use std::sync::Arc;
 use helixflow_control::QueuedRequest;
 use helixflow_engine::schedule::RequestEvent;
 
-use super::calls::Calls;
+use super::calls::{Calls, lost_adapter};
 use super::handoff::Handoff;
 use crate::attached::client::adapters::AdapterUse;
-use crate::attached::error::error_status;
 use crate::attached::traffic::OpenSequences;
 use crate::backend::{BackendRequest, RequestSink};
 
@@ -21,15 +20,8 @@ pub(crate) async fn serve(
     mut sink: Box<dyn RequestSink>,
     _place: OpenSequences,
 ) {
-    if let Some(adapter) = &adapter {
-        calls.model.clone_from(&adapter.model);
-        let loaded = tokio::select! {
-            loaded = adapter.wait_until_loaded() => loaded,
-            error = calls.traffic.stopped() => Err(error_status(&error, "model", false)),
-        };
-        if let Err(status) = loaded {
-            return sink.fail(status);
-        }
+    if let Err(status) = calls.use_adapter(adapter.as_ref()).await {
+        return sink.fail(status);
     }
     request.cache_epoch = calls.traffic.cache_epoch();
     calls.handoff =
@@ -70,7 +62,10 @@ pub(crate) async fn serve(
                 BackendRequest { json_schema: Some(_), .. } => "response_format",
                 _ => "prompt",
             };
-            sink.fail(calls.failure_status(&error, field, is_continued).await);
+            sink.fail(match lost_adapter(adapter.as_ref(), &error).await {
+                Some(status) => status,
+                None => calls.failure_status(&error, field, is_continued).await,
+            });
         }
     }
     calls.traffic.queue.cache.release(request.salt(), &request.prompt);

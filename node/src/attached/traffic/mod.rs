@@ -224,6 +224,10 @@ impl Traffic {
         self.state.lock().stop_error()
     }
 
+    pub(super) fn is_full(&self) -> bool {
+        self.state.lock().open >= self.limit
+    }
+
     pub(super) fn is_stopped(&self) -> bool {
         self.stopped.is_cancelled()
     }

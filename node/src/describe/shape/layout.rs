@@ -4,7 +4,7 @@
 
 use std::num::Saturating;
 
-use helixflow_model::{CacheSplit, ModelLayout, NodeInventory};
+use helixflow_model::{AdapterLayout, CacheSplit, ModelLayout, NodeInventory};
 use serde_json::Value;
 
 use super::config::{Config, HEADS, HIDDEN_SIZE, size};
@@ -12,8 +12,8 @@ use super::kv::{self, CacheFormat, KV_HEADS};
 use super::{HALF, ShapeError, Size};
 
 /// Names of the number of experts.
-const EXPERTS: &[&str] =
-    &["num_experts", "num_local_experts", "n_routed_experts", "moe_num_experts", "moe_intermediate_size"];
+const EXPERTS: &[&str] = &["num_experts", "num_local_experts", "n_routed_experts", "moe_num_experts"];
+const EXPERT_WIDTH: &str = "moe_intermediate_size";
 /// Names of the numbers of heads in recurrent layers.
 const RECURRENT_HEADS: [&str; 3] = ["linear_num_key_heads", "linear_num_value_heads", "mamba_num_heads"];
 
@@ -32,8 +32,28 @@ pub(super) fn read(config: &Config, layers: u32) -> Result<ModelLayout, ShapeErr
     Ok(ModelLayout {
         splits: sizes.map(split).collect::<Result<_, ShapeError>>()?,
         value_bytes: value_bytes(config),
+        adapter: adapter(config, Saturating(layers.into())),
         embedding_values: if is_tied { embedding } else { embedding + embedding }.0,
     })
+}
+
+/// Each linear layer gets a vector as long as its input, and one as long as its output. Tensor parallelism divides the side that is not
+/// the hidden state. Latent and recurrent layers count as ordinary attention, and experts dwarf the difference.
+fn adapter(config: &Config, layers: Size) -> AdapterLayout {
+    let ([one, two, three, four], size) = ([1, 2, 3, 4].map(Saturating), |names| config.size(names));
+    let (hidden, heads) = (size(HIDDEN_SIZE).unwrap_or_default(), size(HEADS).unwrap_or(one).max(one));
+    let attention =
+        two * (heads + size(KV_HEADS).unwrap_or(heads)) * size(&["head_dim"]).unwrap_or(hidden / heads);
+    let (width, experts) =
+        (size(&["intermediate_size"]).unwrap_or(four * hidden), size(EXPERTS).unwrap_or_default());
+    let sparse = layers - size(&["first_k_dense_replace"]).unwrap_or_default();
+    let in_experts = sparse * experts * three;
+    AdapterLayout {
+        divided: (layers * (attention + three * width) + in_experts * size(&[EXPERT_WIDTH]).unwrap_or(width))
+            .0,
+        replicated: (layers * (four + three) * hidden).0,
+        replicated_in_experts: (in_experts * hidden).0,
+    }
 }
 
 fn divides(config: &Config, gpus: u64) -> bool {
@@ -42,7 +62,9 @@ fn divides(config: &Config, gpus: u64) -> bool {
     // Each GPU gets whole blocks of an FP8 checkpoint.
     let block =
         config.anywhere("quantization_config").and_then(|keys| size(keys.pointer("/weight_block_size/0")?));
-    let width = config.size(&["intermediate_size"]).filter(|_| !config.has_any(EXPERTS));
+    let width = config
+        .size(&["intermediate_size"])
+        .filter(|_| !config.has_any(EXPERTS) && !config.has_any(&[EXPERT_WIDTH]));
     let blocks = width.map(|width| Saturating(width.0.div_ceil(block.map_or(1, |block| block.0))));
     is_even(config.size(HEADS))
         && (is_even(kv_heads) || kv_heads.is_some_and(|heads| gpus.is_multiple_of(heads.0)))

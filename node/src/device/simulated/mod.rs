@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use futures::future::BoxFuture;
-use helixflow_actors::{ClockError, Gpu, GpuAccessError};
+use helixflow_actors::{ClockError, Gpu, GpuAccessError, GpuLost};
 use helixflow_control::ClockLimitMethod;
 use helixflow_model::{
     Bytes, DeviceId, DeviceKind, DeviceReading, GpuId, GpuInfo, GpuReading, InvalidName, MegaHertz, Partition,
@@ -142,7 +142,7 @@ impl Gpu for SimulatedGpu {
                 Ok(reading) => Ok(reading),
                 // Like a hanging driver: the caller has a timeout.
                 Err(SensorReadError::Blocked) => std::future::pending().await,
-                Err(lost) => Err(lost.into()),
+                Err(lost) => Err(GpuLost(lost.into()).into()),
             }
         })
     }

@@ -2,6 +2,7 @@
 
 mod error;
 pub(super) mod sleepers;
+mod sleeping_engine;
 
 use std::num::NonZeroU16;
 use std::sync::Arc;
@@ -14,7 +15,7 @@ use helixflow_engine::tensors::TensorSource;
 use helixflow_engine::{Embedder, Engine, EngineOptions, EngineStartError, KernelSet};
 use helixflow_model::{Bytes, GpuUse, LaunchOptions, LayerRange, ModelSpec, ModelTask, NodeInventory};
 
-use crate::attached::{AttachedEngines, EngineConfig, LaunchRequest, Launched};
+use crate::attached::{Assembly, AttachedEngines, EngineConfig, LaunchRequest, Launched};
 use crate::background;
 use crate::config::Processor;
 use crate::device::{DeviceAllocation, DeviceAllocator};
@@ -22,6 +23,7 @@ use crate::shard::built_in::gpu::ShardDevices;
 use crate::shard::built_in::layer_shard::LayerShard;
 use crate::shard::prefetch::{WeightKeeper, verify};
 use crate::shard::running::engine_shard::{AttachedModel, EngineShard};
+use crate::shard::running::follower::FollowerShard;
 use crate::shard::running::node_shard::NodeShard;
 use crate::shard::text::ModelText;
 use crate::shard::text::model_input::ModelInput;
@@ -62,9 +64,7 @@ impl ShardHost for ShardLoader {
     }
 
     fn retire(&self, shard: &NodeShard, gpus: &GpuWatch) {
-        if let NodeShard::Engine(shard) = shard {
-            self.sleepers.admit(shard, gpus);
-        }
+        self.sleepers.admit(shard, gpus);
     }
 
     fn standby(&self) -> StandbyLink {
@@ -80,22 +80,27 @@ impl ShardHost for ShardLoader {
     ) -> Result<NodeShard, ShardError> {
         let engine = self.engines.find(assignment)?;
         let mut gpu = self.allocate(assignment, engine, gpus, notes).await?;
-        if let Some(sleeper) =
-            self.sleepers.take_for(assignment, &gpu.as_ref().map(DeviceAllocation::gpus).unwrap_or_default())
-        {
+        let own = gpu.as_ref().map(DeviceAllocation::gpus).unwrap_or_default();
+        let (sleeper, mut assembly) = (self.sleepers.take_for(assignment, &own), None);
+        if let Some(sleeper) = &sleeper {
+            assembly = self.engines.reassemble(sleeper.member(), &assignment.replica, notes).await?;
+        }
+        let link = assembly.as_ref().and_then(|group| group.link.clone());
+        if let Some(sleeper) = sleeper.filter(|_| link.as_ref().is_none_or(|link| link.wakes())) {
             notes.set("waking the engine");
-            match wake(sleeper, assignment, gpu).await {
-                Ok(shard) => return Ok(NodeShard::Engine(Box::new(shard))),
-                Err(error) => {
+            match sleeper.wake(assignment.clone(), link, gpu, Arc::clone(&self.weights)).await {
+                // A group starts again only in its next generation.
+                Err(error) if assembly.is_none() => {
                     tracing::warn!(model = %assignment.spec.id, %error, "engine did not wake; starting a new one");
                 }
+                outcome => return outcome,
             }
             gpu = self.allocate(assignment, engine, gpus, notes).await?;
         }
         let verified = verify(weights.take_check(), |text| notes.set(text));
         if let Some(config) = engine {
             verified.await?;
-            return self.attach(config, assignment, weights, gpu, gpus, notes).await;
+            return self.attach(config, (assignment, assembly), weights, gpu, gpus, notes).await;
         }
         let pace = gpu.as_ref().and_then(DeviceAllocation::pace);
         let context = usize::try_from(assignment.spec.context).unwrap_or(usize::MAX);
@@ -162,7 +167,7 @@ impl ShardLoader {
     async fn attach(
         &self,
         config: &EngineConfig,
-        assignment: &DesiredShard,
+        (assignment, assembly): (&DesiredShard, Option<Assembly>),
         weights: ShardFiles,
         gpu: Option<DeviceAllocation>,
         gpus: &GpuWatch,
@@ -180,8 +185,14 @@ impl ShardLoader {
         }
         let request =
             LaunchRequest { spec: &assignment.spec, model, input: input.traits(), gpu: gpu.as_ref() };
-        match self.engines.launch(config, request, &assignment.replica, gpus, notes).await? {
-            Launched::Follower(link, member) => Ok(NodeShard::Follower { link, gpu, _member: member }),
+        match self.engines.launch(config, request, &assignment.replica, assembly, gpus, notes).await? {
+            Launched::Follower(link, member) => Ok(NodeShard::Follower(FollowerShard {
+                assignment: Arc::new(assignment.clone()),
+                link,
+                member: Arc::new(member),
+                gpu,
+                weights: Arc::clone(&self.weights),
+            })),
             Launched::Head(replica) => {
                 let model = AttachedModel { replica, input: Arc::new(input) };
                 Ok(NodeShard::Engine(Box::new(EngineShard::attach(assignment.clone(), model, gpu).await?)))
@@ -198,18 +209,6 @@ async fn load_while<T: Send + 'static>(
     let (verified, loaded) = tokio::join!(verified, background::run(load));
     verified?;
     Ok(loaded.ok_or(ModelLoadError::Panicked)??)
-}
-
-async fn wake(
-    sleeper: AttachedModel,
-    assignment: &DesiredShard,
-    gpu: Option<DeviceAllocation>,
-) -> Result<EngineShard, ShardError> {
-    let lease = gpu.as_ref().and_then(DeviceAllocation::lease);
-    sleeper.replica.wake(lease).await.map_err(ShardError::transient)?;
-    let mut shard = EngineShard::attach(assignment.clone(), sleeper, gpu).await?;
-    shard.was_woken = true;
-    Ok(shard)
 }
 
 /// Loads a shard's layers. The node with the first ones also has the output layer, because logits are much larger than the

@@ -1,4 +1,5 @@
 //! The sleeping engines of a node. An engine falls asleep when its replica has drained, and the next replica on its GPUs wakes it.
+//! The sleepers of a group keep their heartbeats, so all end when one does.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,8 +11,8 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-use crate::backend::Backend;
-use crate::shard::running::engine_shard::{AttachedModel, EngineShard};
+use super::sleeping_engine::SleepingEngine;
+use crate::shard::running::node_shard::NodeShard;
 
 /// A sleeper's share of a GPU that is simulated or shared, where it cannot be measured: 2 of 80 GiB.
 const ASSUMED_GPU_MEMORY: Permille = Permille(25);
@@ -21,7 +22,7 @@ struct Entry {
     id: Arc<()>,
     sleeper: Sleeper,
     /// `None` while the engine falls asleep.
-    engine: Option<AttachedModel>,
+    engine: Option<SleepingEngine>,
 }
 
 /// The sleepers of a node.
@@ -75,14 +76,15 @@ impl Sleepers {
     }
 
     /// Puts the engine of a drained shard to sleep, if it may sleep and fits.
-    pub(super) fn admit(self: &Arc<Self>, shard: &EngineShard, gpus: &GpuWatch) {
-        let Some((DesiredShard { spec, replica }, engine)) = shard.retire() else { return };
+    pub(super) fn admit(self: &Arc<Self>, shard: &NodeShard, gpus: &GpuWatch) {
+        let Some((DesiredShard { spec, replica }, engine)) = SleepingEngine::of(shard) else { return };
         let sleeper = Sleeper {
             model: spec.id.clone(),
             version: spec.version.clone(),
             gpus: shard.gpus().into_iter().collect(),
             host_memory: Sleeper::host_memory_of(spec),
             gpu_memory: Permille(0),
+            members: replica.members(),
         };
         if self.closed.is_cancelled() || !self.link.orders.borrow().keeps(&sleeper) {
             return;
@@ -97,11 +99,11 @@ impl Sleepers {
     }
 
     /// Takes the sleeper that a shard can wake, and stops those that keep too much of the shard's GPUs.
-    pub(super) fn take_for(&self, shard: &DesiredShard, gpus: &[GpuId]) -> Option<AttachedModel> {
+    pub(super) fn take_for(&self, shard: &DesiredShard, gpus: &[GpuId]) -> Option<SleepingEngine> {
         self.change(|entries| {
             let is_own = |entry: &mut Entry| {
                 entry.engine.is_some()
-                    && entry.sleeper.runs(&shard.spec)
+                    && wakes(shard, &entry.sleeper)
                     && entry.sleeper.gpus == gpus.iter().cloned().collect()
             };
             let own = entries.extract_if(.., is_own).next();
@@ -122,7 +124,7 @@ struct Keeper {
 }
 
 impl Keeper {
-    async fn run(self, engine: AttachedModel, owns_gpus: bool) {
+    async fn run(self, engine: SleepingEngine, owns_gpus: bool) {
         let keep = async {
             let since = Instant::now();
             if self.may_stay() {
@@ -146,15 +148,15 @@ impl Keeper {
     /// A quarantined GPU cannot be reset while a process has it open.
     fn may_stay(&self) -> bool {
         let is_alive =
-            |entry: &Entry| entry.engine.as_ref().is_none_or(|retired| retired.replica.failure().is_none());
+            |entry: &Entry| entry.engine.as_ref().is_none_or(|retired| retired.member().is_alive());
         let is_listed = self.all.entries.lock().iter().any(|entry| self.is_own(entry) && is_alive(entry));
         is_listed
             && self.all.link.orders.borrow().keeps(&self.sleeper)
             && self.gpus.first_unavailable(&Vec::from_iter(self.sleeper.gpus.clone())).is_none()
     }
 
-    async fn fall_asleep(&self, engine: AttachedModel, owns_gpus: bool) -> Result<(), String> {
-        engine.replica.sleep().await?;
+    async fn fall_asleep(&self, engine: SleepingEngine, owns_gpus: bool) -> Result<(), String> {
+        engine.fall_asleep().await.map_err(|error| error.to_string())?;
         let measured = if owns_gpus { self.measure().await } else { None };
         let kept = measured.unwrap_or(ASSUMED_GPU_MEMORY);
         if kept > Sleeper::MAX_GPU_MEMORY {
@@ -165,7 +167,7 @@ impl Keeper {
         }
         self.all.change(|entries| {
             let Some(entry) = entries.iter_mut().find(|entry| self.is_own(entry)) else { return };
-            engine.replica.set_lease(None);
+            engine.member().set_lease(None);
             (entry.sleeper.gpu_memory, entry.engine) = (kept, Some(engine));
             tracing::info!(model = %self.sleeper.model, "engine sleeps");
             // A shard that waits for a GPU applies its own allowance, after it has taken its sleeper.

@@ -18,12 +18,13 @@ pub(crate) fn adapter_request(
     base: Arc<DesiredShard>,
     keeper: Arc<WeightKeeper>,
 ) -> Result<AdapterRequest, Status> {
-    let name = ModelId::new(wire.name).map_err(|error| invalid_argument("adapter", error.to_string()))?;
+    let name = ModelId::new(&wire.name).map_err(|error| invalid_argument("adapter", error.to_string()))?;
     let source =
         parse_source(&wire.source).map_err(|error| invalid_argument("adapter", error.to_string()))?;
     let files: Vec<_> = wire
         .files
-        .into_iter()
+        .iter()
+        .cloned()
         .map(|file| FolderFile { path: file.path, size: Bytes(file.size_bytes), sha256: file.sha256 })
         .collect();
     if manifest_sha256(&files) != wire.sha256
@@ -54,5 +55,5 @@ pub(crate) fn adapter_request(
         }
         .boxed()
     };
-    Ok(AdapterRequest { name, sha256: wire.sha256, files, fetch: Arc::new(fetch) })
+    Ok(AdapterRequest { name, sha256: wire.sha256.clone(), wire, files, fetch: Arc::new(fetch) })
 }

@@ -8,7 +8,8 @@ use helixflow_actors::{RunningShard, ShardError};
 use helixflow_control::DesiredShard;
 use helixflow_engine::kv::CacheSalt;
 use helixflow_model::{
-    CacheReport, GpuId, LoadReport, ModelTask, NumericsClass, ReplicaRole, TenantId, TokenId, WeightsId,
+    AdapterLoad, CacheReport, DataRankReport, GpuId, LoadReport, ModelTask, NumericsClass, ReplicaRole,
+    TenantId, TokenId, WeightsId,
 };
 use ring::digest::{SHA256, digest};
 use tokio::sync::watch;
@@ -25,6 +26,8 @@ use crate::shard::text::model_input::ModelInput;
 
 /// Digits of the model file's hash in a numerics class.
 const FILE_DIGITS: usize = 16;
+/// The most prefixes that all ranks of a replica report together.
+const MAX_REPORTED_PREFIXES: usize = 8 * CacheReport::MAX_RECENT;
 /// Interval at which a drain checks whether all requests have ended.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -35,7 +38,8 @@ pub(crate) struct EngineShard {
     pub(crate) input: Arc<ModelInput>,
     health_check: HealthCheck,
     pub(crate) metrics: ReplicaMetrics,
-    pub(crate) prefixes: UsedPrefixes,
+    /// By data-parallel rank.
+    pub(crate) prefixes: Vec<UsedPrefixes>,
     /// The GPUs that the shard runs on; `None` on a machine without any.
     gpu: Option<DeviceAllocation>,
     /// Notifies subscribers of each new request.
@@ -66,11 +70,11 @@ impl EngineShard {
         let metrics = ReplicaMetrics::new(&assignment.spec.id);
         Ok(Self {
             assignment: Arc::new(assignment),
+            prefixes: (0..engine.ranks()).map(|_| UsedPrefixes::new()).collect(),
             engine,
             input,
             health_check,
             metrics,
-            prefixes: UsedPrefixes::new(),
             gpu,
             request_notifier: watch::Sender::default(),
             attached: None,
@@ -86,17 +90,29 @@ impl EngineShard {
         gpu: Option<DeviceAllocation>,
     ) -> Result<Self, ShardError> {
         let start = Self::start(assignment, Arc::clone(&replica) as _, input, gpu);
-        let mut shard = in_group(replica.member.link.as_deref(), start).await?;
+        let mut shard = in_group(replica.member.link().as_deref(), start).await?;
         shard.attached = Some(replica);
         Ok(shard)
     }
 
-    /// Hands over the engine of a drained shard, if it can sleep.
-    pub(crate) fn retire(&self) -> Option<(&DesiredShard, AttachedModel)> {
-        let replica =
-            self.attached.clone().filter(|replica| replica.can_sleep() && replica.failure().is_none())?;
+    /// Hands over the engine of a drained shard.
+    pub(crate) fn retire(&self) -> Option<AttachedModel> {
+        let replica = self.attached.clone()?;
         self.is_retired.store(true, SeqCst);
-        Some((&self.assignment, AttachedModel { replica, input: Arc::clone(&self.input) }))
+        Some(AttachedModel { replica, input: Arc::clone(&self.input) })
+    }
+
+    /// Returns the data-parallel rank for a request, given the one that it names.
+    pub(super) fn choose_rank(&self, named: Option<u32>) -> usize {
+        self.attached.as_ref().map_or(0, |replica| replica.choose_rank(named))
+    }
+
+    fn rank_report(&self, rank: usize) -> DataRankReport {
+        let (load, losses) =
+            self.attached.as_ref().map(|replica| replica.rank_state(rank)).unwrap_or_default();
+        let mut cache = self.prefixes[rank].report(losses);
+        cache.recent.truncate(MAX_REPORTED_PREFIXES / self.prefixes.len());
+        DataRankReport { load, cache }
     }
 
     /// Returns the model's tokenizer and chat template, unless only its engine has them.
@@ -141,7 +157,12 @@ impl RunningShard for EngineShard {
     }
 
     fn cache(&self) -> CacheReport {
-        self.prefixes.report(self.attached.as_ref().map(|replica| replica.cache_losses()).unwrap_or_default())
+        if self.prefixes.len() == 1 { self.rank_report(0).cache } else { CacheReport::default() }
+    }
+
+    fn data_ranks(&self) -> Vec<DataRankReport> {
+        let count = self.prefixes.len();
+        (0..count).filter(|_| count > 1).map(|rank| self.rank_report(rank)).collect()
     }
 
     fn role(&self) -> Option<ReplicaRole> {
@@ -149,7 +170,11 @@ impl RunningShard for EngineShard {
     }
 
     fn adapters(&self) -> Option<Vec<WeightsId>> {
-        self.attached.as_ref()?.adapters()
+        Some(self.attached.as_ref()?.adapters.as_ref()?.loaded())
+    }
+
+    fn adapter_loads(&self) -> Option<Vec<AdapterLoad>> {
+        Some(self.attached.as_ref()?.adapters.as_ref()?.loads())
     }
 
     fn gpus(&self) -> Vec<GpuId> {
@@ -165,8 +190,8 @@ impl RunningShard for EngineShard {
     }
 
     async fn check(&self) -> Result<(), ShardError> {
-        let link = self.attached.as_ref().and_then(|replica| replica.member.link.as_deref());
-        in_group(link, self.health_check.check(self.engine.as_ref())).await
+        let link = self.attached.as_ref().and_then(|replica| replica.member.link());
+        in_group(link.as_deref(), self.health_check.check(self.engine.as_ref())).await
     }
 
     async fn wait_until_idle(&self) {

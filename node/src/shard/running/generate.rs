@@ -49,6 +49,7 @@ pub(crate) struct ValidatedRequest {
     pub(crate) tenant: TenantId,
     pub(crate) priority: Priority,
     pub(crate) is_suspect: bool,
+    pub(crate) data_rank: Option<u32>,
     /// The gateway's hashes of the prompt.
     pub(crate) prefixes: Vec<PromptPrefix>,
     pub(crate) cache_hint: CacheHint,
@@ -74,6 +75,7 @@ impl EngineShard {
         let sink = ChunkSink::new(choices, sender, Arc::clone(&overflowed), self.metrics.clone());
         let accepted = CancellationToken::new();
         let verdict_timeout = prompt.engine_chat.as_ref().map(EngineChat::verdict_timeout);
+        let rank = self.choose_rank(request.data_rank);
         let backend_request = BackendRequest {
             prompt: prompt.tokens,
             chat: prompt.engine_chat,
@@ -85,7 +87,7 @@ impl EngineShard {
             tenant: Some(cache_salt(&request.tenant)),
             priority: request.priority,
             is_suspect: request.is_suspect,
-            rank: None,
+            rank: Some(rank),
             cache_hint: request.cache_hint,
             cache_epoch: 0,
             prefill: request.prefill,
@@ -98,7 +100,7 @@ impl EngineShard {
             accepted: accepted.clone(),
         };
         let handle = self.engine.submit(backend_request, Box::new(sink))?;
-        let handle = Box::new((handle, self.prefixes.begin(request.prefixes)));
+        let handle = Box::new((handle, self.prefixes[rank].begin(request.prefixes)));
         self.request_notifier.send_replace(());
         start.prompt_hash = hash.compute().await;
         let stream = ResponseStream::new(start, receiver, overflowed, request.deadline, handle);

@@ -2,15 +2,18 @@
 
 use std::sync::Arc;
 
-use helixflow_actors::{GroupLink, RunningShard, ShardError};
+use helixflow_actors::{RunningShard, ShardError};
 use helixflow_engine::compute::cpu::NUMERICS_CLASS;
-use helixflow_model::{CacheReport, GpuId, LoadReport, NumericsClass, ReplicaRole, WeightsId};
+use helixflow_model::{
+    AdapterLoad, CacheReport, DataRankReport, GpuId, LoadReport, NumericsClass, ReplicaRole, WeightsId,
+};
 use helixflow_proto::error::{Reason, status};
+use helixflow_proto::v1::StageAdapterRequest;
 use tokio::sync::watch;
 use tonic::Status;
 
 use super::engine_shard::EngineShard;
-use crate::attached::Member;
+use super::follower::FollowerShard;
 use crate::device::DeviceAllocation;
 use crate::shard::built_in::layer_shard::LayerShard;
 
@@ -20,8 +23,8 @@ pub(crate) enum NodeShard {
     Engine(Box<EngineShard>),
     /// Has later layers and computes batches for the node with the first ones.
     Layers(Arc<LayerShard>),
-    /// A member of a group other than the head. Its engine computes for the head's.
-    Follower { link: Arc<GroupLink>, gpu: Option<DeviceAllocation>, _member: Member },
+    /// A member of a group other than the head.
+    Follower(FollowerShard),
 }
 
 impl NodeShard {
@@ -29,7 +32,7 @@ impl NodeShard {
     pub(crate) fn engine(&self) -> Result<&EngineShard, Status> {
         match self {
             Self::Engine(shard) => Ok(shard),
-            Self::Layers(_) | Self::Follower { .. } => {
+            Self::Layers(_) | Self::Follower(_) => {
                 let problem =
                     "this node does not run the first layers of the replica; refresh the routing table";
                 Err(status(Reason::StaleGeneration, problem))
@@ -41,7 +44,7 @@ impl NodeShard {
     pub(crate) fn layers(&self) -> Result<&Arc<LayerShard>, Status> {
         match self {
             Self::Layers(shard) => Ok(shard),
-            Self::Engine(_) | Self::Follower { .. } => {
+            Self::Engine(_) | Self::Follower(_) => {
                 Err(status(Reason::StaleGeneration, "this node runs the first layers of the replica"))
             }
         }
@@ -52,7 +55,7 @@ impl RunningShard for NodeShard {
     fn numerics(&self) -> NumericsClass {
         match self {
             Self::Engine(shard) => shard.numerics(),
-            Self::Follower { .. } => NumericsClass(String::new()),
+            Self::Follower(_) => NumericsClass(String::new()),
             Self::Layers(_) => NumericsClass(NUMERICS_CLASS.to_owned()),
         }
     }
@@ -69,7 +72,7 @@ impl RunningShard for NodeShard {
     fn gpus(&self) -> Vec<GpuId> {
         match self {
             Self::Engine(shard) => shard.gpus(),
-            Self::Follower { gpu, .. } => gpu.as_ref().map(DeviceAllocation::gpus).unwrap_or_default(),
+            Self::Follower(shard) => shard.gpu.as_ref().map(DeviceAllocation::gpus).unwrap_or_default(),
             Self::Layers(shard) => shard.gpus(),
         }
     }
@@ -86,10 +89,25 @@ impl RunningShard for NodeShard {
         if let Self::Engine(shard) = self { shard.adapters() } else { None }
     }
 
+    fn adapter_loads(&self) -> Option<Vec<AdapterLoad>> {
+        if let Self::Engine(shard) = self { shard.adapter_loads() } else { None }
+    }
+
+    async fn stage_adapter(&self, request: StageAdapterRequest) -> Result<(), Status> {
+        let Self::Follower(shard) = self else {
+            return Err(status(Reason::StaleGeneration, "this node is no follower of the replica"));
+        };
+        shard.stage_adapter(request).await
+    }
+
+    fn data_ranks(&self) -> Vec<DataRankReport> {
+        if let Self::Engine(shard) = self { shard.data_ranks() } else { Vec::new() }
+    }
+
     fn requests(&self) -> watch::Receiver<()> {
         match self {
             Self::Engine(shard) => shard.requests(),
-            Self::Follower { link, .. } => link.requests(),
+            Self::Follower(shard) => shard.link.requests(),
             Self::Layers(shard) => shard.requests(),
         }
     }
@@ -97,7 +115,7 @@ impl RunningShard for NodeShard {
     fn progress(&self) -> u64 {
         match self {
             Self::Engine(shard) => shard.progress(),
-            Self::Follower { link, .. } => link.steps(),
+            Self::Follower(shard) => shard.link.steps(),
             Self::Layers(shard) => shard.batches(),
         }
     }
@@ -105,7 +123,7 @@ impl RunningShard for NodeShard {
     async fn check(&self) -> Result<(), ShardError> {
         match self {
             Self::Engine(shard) => shard.check().await,
-            Self::Follower { link, .. } => link.failure().map_or(Ok(()), Err),
+            Self::Follower(shard) => shard.link.failure().map_or(Ok(()), Err),
             Self::Layers(shard) => shard.check(),
         }
     }
@@ -113,7 +131,7 @@ impl RunningShard for NodeShard {
     async fn wait_until_idle(&self) {
         match self {
             Self::Engine(shard) => shard.wait_until_idle().await,
-            Self::Follower { link, .. } => link.wait_until_idle().await,
+            Self::Follower(shard) => shard.link.wait_until_idle().await,
             Self::Layers(shard) => shard.wait_until_idle().await,
         }
     }

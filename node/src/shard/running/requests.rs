@@ -114,20 +114,26 @@ impl EngineShard {
         &self,
         request: v1::PrefillRequest,
         context: &CallContext,
+        keeper: &Arc<WeightKeeper>,
         random: u64,
     ) -> Result<TicketStream, Status> {
-        let v1::PrefillRequest { prefixes, uncached_tokens: uncached, body, tokens, .. } = request;
+        let v1::PrefillRequest {
+            prefixes, uncached_tokens: uncached, body, tokens, adapter, data_rank, ..
+        } = request;
         let body = offload(body.len(), move || serde_json::from_str(&body)).await;
+        let rank = self.choose_rank(data_rank);
         let messages = self.attached.as_ref().ok_or_else(wrong_role)?.prefill(PrefillJob {
             body: Value::Object(body.map_err(|_| invalid_argument("body", "body: send a JSON object"))?),
             tokens: tokens.into_iter().map(TokenId).collect(),
             tenant: cache_salt(&context.tenant),
             priority: context.priority,
             uncached,
+            adapter: adapter.map(|wire| self.adapter(wire, keeper)).transpose()?,
+            rank,
             random,
         })?;
         self.request_notifier.send_replace(());
-        let used = self.prefixes.begin(prefixes.into_iter().map(Into::into).collect());
+        let used = self.prefixes[rank].begin(prefixes.into_iter().map(Into::into).collect());
         Ok(messages
             .inspect(move |_| {
                 let _ = &used;

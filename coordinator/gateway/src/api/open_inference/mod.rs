@@ -76,9 +76,9 @@ impl OpenInference {
         let start = async move {
             let start = async {
                 let request = request.map_err(|error| explain(&error).unwrap_or(error))?;
-                request::read(request)?.start(&inference, ticket.clone()).await
+                Box::pin(request::read(request)?.start(&inference, ticket.clone())).await
             };
-            let started = Box::pin(start).await;
+            let started = start.await;
             if let Some(reason) = started.as_ref().err().map(|error: &RequestError| error.reason) {
                 inference.record_refusal(&ticket, reason).await;
             }
@@ -156,7 +156,7 @@ impl GrpcInferenceService for OpenInference {
         let ticket = take_ticket(&mut request)?;
         let request = request::read(request.into_inner())?;
         request.expect_one_reply()?;
-        let mut replies = std::pin::pin!(request.start(&self.inference, ticket).await?);
+        let mut replies = std::pin::pin!(Box::pin(request.start(&self.inference, ticket)).await?);
         let reply = replies.try_next().await?;
         let missing =
             || RequestError::new(Reason::Internal, "the request ended without a reply; report this");

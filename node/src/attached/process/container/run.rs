@@ -39,6 +39,8 @@ pub(crate) struct ContainerRun<'a> {
     pub(crate) user: Option<&'a EngineUser>,
     /// The folder for kernel caches.
     pub(crate) home: PathBuf,
+    /// The working directory, in place of the image's.
+    pub(crate) directory: Option<PathBuf>,
     /// The read-only mounts, by their paths in the container.
     pub(crate) mounts: BTreeMap<PathBuf, PathBuf>,
     pub(crate) gpu_kind: Option<DeviceKind>,
@@ -83,6 +85,7 @@ impl ContainerRun<'_> {
             // The image's own list of users does not have it.
             environment.entry("USER".to_owned()).or_insert_with(|| user.name().to_owned());
         }
+        command.extend(self.directory.iter().map(|path| format!("--workdir={}", path.display())));
         command.push(mount(&self.home, &self.home));
         command
             .extend(self.mounts.iter().map(|(target, source)| format!("{},readonly", mount(source, target))));
@@ -152,6 +155,7 @@ mod tests {
             ..EngineConfig::known("vllm").unwrap().remove(0)
         };
         let run = ContainerRun {
+            directory: None,
             config: &config,
             runtime: ContainerRuntime(vec![runtime.to_owned()]),
             name: "one".to_owned(),

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use helixflow_env::net::grpc::{ChannelOptions, ExpectedServer};
 use helixflow_proto::context::attach;
+use helixflow_proto::error::Reason;
 use helixflow_proto::v1::prefill_service_client::PrefillServiceClient;
 use helixflow_proto::v1::{PrefillPeer, PrefillRequest, PrefillResponse};
 use serde_json::Value;
@@ -78,8 +79,9 @@ async fn promptly<T>(
 }
 
 fn error_of(status: &Status) -> EngineError {
+    let lacks_adapter = Reason::of(status).is_some_and(|name| name == Reason::UnknownAdapter.as_str());
     match status.code() {
-        Code::InvalidArgument => EngineError::Refused(status.message().to_owned()),
+        Code::InvalidArgument if !lacks_adapter => EngineError::Refused(status.message().to_owned()),
         Code::ResourceExhausted => EngineError::Busy(status.message().to_owned()),
         _ => EngineError::Failed(format!("the prefill replica has failed: {}", status.message())),
     }

@@ -11,27 +11,39 @@ use tokio::time::{sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
 
+use crate::attached::client::adapters::AdapterUse;
 use crate::attached::dialect::chat;
 use crate::attached::dialect::transfer::{Transfer, prefill_body, read_ticket};
 use crate::attached::error::EngineError;
 use crate::attached::error::error_status;
-use crate::attached::request::calls::Calls;
+use crate::attached::request::calls::{Calls, lost_adapter};
 use crate::attached::traffic::OpenSequences;
 use crate::backend::{PrefillJob, TicketStream, wrong_role};
 
 type TicketSender = mpsc::Sender<Result<PrefillResponse, Status>>;
 
 impl Calls {
-    pub(crate) fn prefill(self, open: OpenSequences, job: PrefillJob) -> Result<TicketStream, Status> {
+    pub(crate) fn prefill(
+        mut self,
+        open: OpenSequences,
+        adapter: Option<AdapterUse>,
+        job: PrefillJob,
+    ) -> Result<TicketStream, Status> {
         let transfer = self.transfer.filter(|transfer| transfer.is_prefill).ok_or_else(wrong_role)?;
         // It has room for the ticket and an error.
         let (sender, receiver) = mpsc::channel(2);
         let task = AbortOnDropHandle::new(tokio::spawn(async move {
             let _open = open;
+            if let Err(status) = self.use_adapter(adapter.as_ref()).await {
+                return drop(sender.try_send(Err(status)));
+            }
             match self.compute_prompt(transfer, job, &sender).await {
                 // The request stays open, so that a drain does not end the engine before the transfer.
                 Ok(()) => sleep(transfer.lease).await,
-                Err(error) => drop(sender.try_send(Err(error_status(&error, "prompt", false)))),
+                Err(error) => {
+                    let lost = lost_adapter(adapter.as_ref(), &error).await;
+                    drop(sender.try_send(Err(lost.unwrap_or_else(|| error_status(&error, "prompt", false)))));
+                }
             }
         }));
         let messages = unfold((receiver, task), |(mut receiver, task)| async move {
@@ -47,7 +59,7 @@ impl Calls {
         job: PrefillJob,
         sender: &TicketSender,
     ) -> Result<(), EngineError> {
-        let PrefillJob { body, tokens, tenant, priority, uncached, random } = job;
+        let PrefillJob { body, tokens, tenant, priority, uncached, random, .. } = job;
         let queued = QueuedRequest { priority, sequences: 1, uncached, ..QueuedRequest::default() };
         let pending = self.traffic.begin_prefill(self.traffic.wait_for_turn(Some(tenant), queued).await);
         let issue =
