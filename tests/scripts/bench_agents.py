@@ -159,7 +159,7 @@ def main() -> None:
         "--variant", action="append", default=[], help="also HelixFlow with this key, as session_hold_s=0"
     )
     arguments = parser.parse_args()
-    arguments.model = arguments.work / MODEL
+    arguments.model = arguments.work.resolve() / MODEL
     agent_routers.write_model(arguments.model)
     results: dict[str, dict[str, list[float]]] = collections.defaultdict(lambda: collections.defaultdict(list))
     for gateways in sorted({ROWS[row][1] for row in arguments.rows}):

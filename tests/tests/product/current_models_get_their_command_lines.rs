@@ -137,10 +137,14 @@ fn ten_models_get_their_documented_rows() -> Result<()> {
     )?;
     let python = stand_in_facts::python_of(folder.path());
     let fleet = Fleet::start(folder, &python)?;
-    for (key, value) in [("sleep", json!(true)), ("lora", json!({})), ("prefill", json!({}))] {
+    for (key, value, flag) in [
+        ("sleep", json!(true), "--enable-sleep-mode"),
+        ("lora", json!({ "max_per_batch": 1 }), "--enable-lora"),
+        ("prefill", json!({}), "--kv-transfer-config"),
+    ] {
         let keys = json!({ "model": "moonshotai/Kimi-K3", "engine": "vllm", key: value });
-        let error = fleet.plan(&keys).err().context("a model that becomes a group was accepted")?.to_string();
-        assert!(error.contains(&format!("deployments.m.{key}:")) && error.contains("on 2 nodes"), "{error}");
+        let command = fleet.plan(&keys).context(key)?.0["command"].to_string();
+        assert!(command.contains("--nnodes") && command.contains(flag), "{command}");
     }
     fleet.command_lines(false).map(drop)
 }

@@ -307,7 +307,13 @@ fn data_parallel_ranks_keep_their_conversations_and_each_is_probed() -> Result<(
     assert!(ranks.iter().any(|rank| *rank != ranks[0]), "{ranks:?}");
     assert_eq!(turn(20_000)?, ranks);
     let head = groups.cluster.process(&groups.process_of(before[0].1[0])?)?.http.context("metrics")?;
-    assert_eq!(scrape::metrics(&head)?.matches("\nhelixflow_rank_queue_depth{").count(), 4);
+    let metrics = scrape::metrics(&head)?;
+    for name in
+        ["queue_depth", "active_sequences", "kv_pages_free", "prefill_backlog_tokens", "working_set_tokens"]
+    {
+        assert_eq!(metrics.matches(&format!("\nhelixflow_rank_{name}{{")).count(), 4, "{name}");
+        assert!(metrics.contains(&format!("# HELP helixflow_rank_{name} ")), "{name}");
+    }
 
     groups.order("wedged-rank-3")?;
     groups

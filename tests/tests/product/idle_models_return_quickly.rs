@@ -122,6 +122,26 @@ fn two_models_take_turns_on_the_gpus_without_a_start_and_a_failed_wake_becomes_o
 }
 
 #[test]
+fn gpus_that_all_fall_off_the_bus_are_quarantined_and_lose_their_sleeper() -> Result<()> {
+    let fleet = Fleet::start()?;
+    stdout_of(fleet.cluster.run(&["model", "remove", "tiny"])?)?;
+    fleet.apply("m", json!({ "engine": "vllm", "sleep": true }))?;
+    wait_for_sleepers(&fleet.cluster, 1)?;
+    let node = fleet.cluster.process("node-1")?.http.context("an HTTP port")?;
+    for gpu in 0..2 {
+        assert_eq!(
+            http::put_json(&node, &format!("/simulated/simulated-{gpu}"), r#"{"faults": ["bus"]}"#)?.0,
+            200
+        );
+    }
+    fleet.cluster.wait_for("the quarantine", |cluster| {
+        let status = cluster.run(&["status"]).and_then(stdout_of).unwrap_or_default();
+        status.lines().filter(|line| line.contains("node-1 GPU") && line.contains("quarantine")).count() == 2
+    })?;
+    fleet.wait_for_engines(0)
+}
+
+#[test]
 fn a_fallback_answers_under_its_own_name_and_its_request_starts_the_model() -> Result<()> {
     let fleet = Fleet::start()?;
     let keys = |fallback: &str| json!({ "engine": "vllm", "fallback": fallback });
