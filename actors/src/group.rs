@@ -62,7 +62,7 @@ pub struct GroupLink {
 /// The terms on which a member joins its group.
 #[derive(Clone, Copy, Debug)]
 pub struct MemberOffer {
-    /// Its address on the engines' network.
+    /// The member's address on the engines' network.
     pub host: IpAddr,
     /// The size of the batch. That of the head counts for all members.
     pub sequences: u32,

@@ -71,7 +71,7 @@ pub trait RunningShard: Send + Sync + 'static {
         CacheReport::default()
     }
 
-    /// Returns its data-parallel ranks, if it has several.
+    /// Returns the shard's data-parallel ranks, if it has several.
     fn data_ranks(&self) -> Vec<DataRankReport> {
         Vec::new()
     }
@@ -96,7 +96,7 @@ pub trait RunningShard: Send + Sync + 'static {
         None
     }
 
-    /// Returns its latest attempts to load adapters; `None` if it takes none.
+    /// Returns the shard's latest attempts to load adapters; `None` if it takes none.
     fn adapter_loads(&self) -> Option<Vec<AdapterLoad>> {
         None
     }

@@ -26,7 +26,7 @@ impl Feature {
     pub const ALL: [Self; 7] =
         [Self::Sleep, Self::Adapters, Self::Prefill, Self::Nodes, Self::Tensor, Self::Pipeline, Self::Data];
 
-    /// Returns its key in a deployment file.
+    /// Returns the feature's key in a deployment file.
     pub const fn key(self) -> &'static str {
         match self {
             Self::Sleep => "sleep",
@@ -66,7 +66,7 @@ impl Capabilities {
     /// The default.
     pub const NONE: Self = Self(None);
 
-    /// Returns those of an engine that has every feature, but not in these combinations.
+    /// Returns the capabilities of an engine that has every feature, but not in these combinations.
     pub const fn except(conflicts: &'static [Conflict]) -> Self {
         Self(Some(conflicts))
     }

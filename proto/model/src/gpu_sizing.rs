@@ -26,11 +26,11 @@ pub struct ModelLayout {
 /// The number of weights of a LoRA adapter of rank 1 that changes every linear layer, which is what engines reserve memory for.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct AdapterLayout {
-    /// Those that tensor parallelism divides among the GPUs.
+    /// The adapter weights that tensor parallelism divides among the GPUs.
     pub divided: u64,
-    /// Those that each GPU has.
+    /// The adapter weights that are replicated on each GPU.
     pub replicated: u64,
-    /// Further ones that each GPU has, unless it has only some of the experts.
+    /// The adapter weights of experts that are replicated on each GPU, unless it has only some of the experts.
     pub replicated_in_experts: u64,
 }
 

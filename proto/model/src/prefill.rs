@@ -15,7 +15,7 @@ const POOL_SUFFIX: &str = ":prefill";
 pub struct PrefillOptions {
     /// The GPUs of each prefill replica, if they differ from those of a decode replica.
     pub gpus: Option<GpuRequest>,
-    /// Their parallel sizes and nodes, in place of `gpus`.
+    /// The parallel sizes and nodes of each prefill replica, in place of `gpus`.
     #[serde(default, skip_serializing_if = "ParallelismRequest::is_empty")]
     pub parallelism: ParallelismRequest,
     /// Arguments after those of the deployment.

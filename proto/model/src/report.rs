@@ -132,7 +132,7 @@ pub struct ShardReport {
     /// The adapters that its engine has loaded or is loading; `None` if it takes none.
     #[serde(default)]
     pub adapters: Option<Vec<WeightsId>>,
-    /// Its latest attempts to load adapters, the newest first; `None` if it takes none, or its release does not report them.
+    /// The shard's latest attempts to load adapters, the newest first; `None` if it takes none, or its release does not report them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub adapter_loads: Option<Vec<AdapterLoad>>,
     /// Its role, while it runs in a deployment with prefill replicas.
@@ -141,7 +141,7 @@ pub struct ShardReport {
     /// Its prefix cache. Only gateways get it, so no status page shows the hashes of prompts.
     #[serde(skip)]
     pub cache: CacheReport,
-    /// Its data-parallel ranks, if it has several. `load` is then their sum, and `cache` is empty.
+    /// The shard's data-parallel ranks, if it has several. `load` is then their sum, and `cache` is empty.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub data_ranks: Vec<DataRankReport>,
 }
@@ -149,9 +149,9 @@ pub struct ShardReport {
 /// The state of one data-parallel rank.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DataRankReport {
-    /// Its load.
+    /// The rank's load.
     pub load: LoadReport,
-    /// Its prefix cache.
+    /// The rank's prefix cache.
     #[serde(skip)]
     pub cache: CacheReport,
 }
