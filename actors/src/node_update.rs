@@ -35,9 +35,9 @@ fn is_valid(address: &str) -> bool {
 /// Decodes the standby orders that have come with a desired state.
 pub(crate) fn standby_orders(wire: Option<v1::StandbyOrders>, desired: &DesiredState) -> StandbyOrders {
     let deployed = wire.as_ref().map(|wire| wire.deployed_weights.iter().copied().map(WeightsId).collect());
-    let v1::StandbyOrders { may_sleep, prefetches, .. } = wire.unwrap_or_default();
+    let v1::StandbyOrders { may_sleep, prefetches, kv_cache_quotas, .. } = wire.unwrap_or_default();
     let prefetches = prefetches.into_iter().filter_map(|shard| decode_shard(shard).ok()).collect();
-    StandbyOrders { assigned: desired.shards.clone(), prefetches, deployed, may_sleep }
+    StandbyOrders { assigned: desired.shards.clone(), prefetches, deployed, may_sleep, kv_cache_quotas }
 }
 
 /// Decodes an assignment with its model.

@@ -4,7 +4,7 @@ title := "Every caller proves its rights"
 
 controls := ["SOC 2 CC6.1", "SOC 2 CC6.2", "GDPR Art. 32(1)(b)"]
 
-evidence := ["coordinators", "join_tokens"]
+evidence := ["coordinators", "join_tokens", "kv_cache_disks"]
 
 violations contains sprintf("%s lets anybody do anything: run `helixflow cluster secure`", [coordinator.name]) if {
 	some coordinator in input.coordinators
@@ -19,4 +19,9 @@ violations contains sprintf("%s serves programs on its machine without credentia
 violations contains sprintf("a join token for the role %s is valid for too long: revoke it with `helixflow token revoke`", [token.role]) if {
 	some token in input.join_tokens
 	token.expires_unix_ms > input.cluster.now_unix_ms + (data.settings.max_join_token_days * 86400000)
+}
+
+violations contains sprintf("%s is open to other users of the machine: set the mode of its folders to 700", [disk.name]) if {
+	some disk in input.kv_cache_disks
+	disk.exposed
 }

@@ -4,7 +4,7 @@ title := "Nothing is kept for longer than it may be"
 
 controls := ["SOC 2 C1.2", "SOC 2 P4.2", "GDPR Art. 5(1)(e)"]
 
-evidence := ["record_stores", "backup_stores", "coordinators"]
+evidence := ["record_stores", "backup_stores", "coordinators", "kv_cache_disks"]
 
 day := 86400000
 
@@ -27,4 +27,15 @@ violations contains sprintf("%s caches answers for too long: lower answer_cache.
 	some coordinator in input.coordinators
 	coordinator.answer_lifetime_s != null
 	coordinator.answer_lifetime_s * 1000 > data.settings.max_retention_days * day
+}
+
+violations contains sprintf("%s keeps prompts for too long: lower kv_cache_max_age_s", [disk.name]) if {
+	some disk in input.kv_cache_disks
+	disk.max_age_s * 1000 > data.settings.max_retention_days * day
+}
+
+violations contains sprintf("%s has files that are older than kv_cache_max_age_s: see the node's log", [disk.name]) if {
+	some disk in input.kv_cache_disks
+	disk.oldest_unix_ms != null
+	disk.oldest_unix_ms < (input.cluster.now_unix_ms - (disk.max_age_s * 1000)) - day
 }

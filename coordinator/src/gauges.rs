@@ -192,6 +192,7 @@ fn set_models(state: &ClusterState, table: &RoutingTable) {
 fn set_shortfall(Shortfall { model, missing, reason, .. }: &Shortfall) {
     let reason = match reason {
         ShortfallReason::NoPower => "no-power",
+        ShortfallReason::NoHostMemory { .. } => "no-host-memory",
         ShortfallReason::NoDecoder => "no-decoder",
         // The old replicas serve meanwhile, so a long download must not raise an alert.
         ShortfallReason::AwaitsWeights => return,

@@ -74,7 +74,16 @@ pub struct NodeConfig {
     /// refuses no download for that.
     #[serde(default)]
     pub weights_reserve_percent: Option<u8>,
-    /// The host memory for the weights of sleeping engines. The default is half of the machine's memory, and 0 lets no engine sleep.
+    /// The directory that gets the folder `kv-cache`, for KV caches on disk. Nodes must not share it. The default is `data_dir`.
+    #[serde(default, deserialize_with = "config::path")]
+    pub kv_cache_dir: Option<PathBuf>,
+    /// Seconds after its last use at which a block of a KV cache is deleted from disk.
+    #[serde(default = "default_kv_cache_max_age")]
+    pub kv_cache_max_age_s: u32,
+    /// The host memory for KV caches and sleeping engines together. The default is half of the machine's memory, or `sleep_memory` if that is more.
+    #[serde(default)]
+    pub host_memory: Option<Bytes>,
+    /// The part of `host_memory` that sleeping engines may take. The default is all of it, and 0 lets no engine sleep.
     #[serde(default)]
     pub sleep_memory: Option<Bytes>,
     /// Seconds after which a sleeping engine is stopped.
@@ -148,6 +157,10 @@ const fn default_sleep_timeout() -> u32 {
     259_200
 }
 
+const fn default_kv_cache_max_age() -> u32 {
+    86_400
+}
+
 const fn default_drain_timeout() -> u32 {
     DEFAULT_DRAIN_TIMEOUT_S
 }
@@ -160,6 +173,12 @@ impl NodeConfig {
         Ok(config)
     }
 
+    pub(crate) fn host_memory(&self) -> Bytes {
+        self.host_memory.unwrap_or_else(|| {
+            Bytes(crate::device::machine_memory().0 / 2).max(self.sleep_memory.unwrap_or_default())
+        })
+    }
+
     /// Checks each value.
     pub fn check(&self) -> Result<(), ConfigError> {
         let value = |key, problem: String| Err(ConfigError::Value { key, problem });
@@ -168,6 +187,9 @@ impl NodeConfig {
         }
         if let Err(error) = self.coordinators.iter().try_for_each(|endpoint| check_endpoint(endpoint)) {
             return value("coordinators", error.to_string());
+        }
+        if self.kv_cache_max_age_s == 0 {
+            return value("kv_cache_max_age_s", "is 0: use at least 1".to_owned());
         }
         if let Some(threads) = self.threads.filter(|threads| !(1..=MAX_THREADS).contains(threads)) {
             return value("threads", format!("{threads} is not in the range 1 to {MAX_THREADS}"));

@@ -29,7 +29,7 @@ use tokio::task::{JoinError, JoinSet};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::attached::{AttachedEngines, EngineConfig, remove_containers};
+use crate::attached::{AttachedEngines, EngineConfig, SharedMemory, remove_containers};
 use crate::config::{NodeConfig, Processor};
 use crate::device::{ActiveClockLimit, DriverProgram, HardwareGpus, NodeGpus, Timeouts};
 use crate::error::NodeError;
@@ -96,7 +96,7 @@ async fn run_until(
     let inspection =
         InspectionGrpcService::new(weights.cache.settings.clone(), Arc::clone(engines), *gpu_memory);
     let mut actors = NodeActors::start(plan).await?;
-    let _probes = spawn_scoped(Arc::clone(engines).ask_engines());
+    let _engines = spawn_scoped(Arc::clone(engines).run(weights.link().orders.subscribe()));
     let (leaving, stop) = (CancellationToken::new(), CancellationToken::new());
     let registered = register(&config, &env, &grpc, &http, actors.draining(), leaving.clone());
     let _keeper = spawn_scoped(Arc::clone(weights).run(leaving.clone().cancelled_owned()));
@@ -148,9 +148,10 @@ fn raise_limits() {
     }
 }
 
-/// Removes the adapters and containers of an earlier process. A runtime that is down keeps only its engines from starting, not the node.
+/// Removes the adapters, shared memory and containers of an earlier process. A runtime that is down keeps only its engines from starting, not the node.
 async fn remove_leftovers(config: &NodeConfig) {
     StagingFolder::clear(&config.data_dir);
+    SharedMemory::remove_leftovers(&config.data_dir);
     if config.engines.iter().all(|engine| engine.image.is_none()) {
         return;
     }
@@ -277,6 +278,7 @@ fn inventory(config: &NodeConfig, gpus: &NodeGpus, memory: Bytes) -> NodeInvento
         engines: config.engines.iter().map(EngineConfig::profile).collect(),
         built_in_uses_gpus: config.processor != Processor::Cpu,
         labels: config.labels.clone(),
+        host_memory: Some(config.host_memory()),
     }
 }
 
@@ -376,14 +378,9 @@ fn node_plan(
             hello: Hello::new(config.cluster.clone()),
         },
     };
-    let sleep_memory = config.sleep_memory.unwrap_or_else(|| Bytes(device::machine_memory().0 / 2));
     let loader = ShardLoader {
         weights: Arc::new(WeightKeeper::new(cache, Arc::clone(&engines))),
-        sleepers: Arc::new(Sleepers::new(
-            sleep_memory,
-            Duration::from_secs(config.sleep_timeout_s.into()),
-            standby,
-        )),
+        sleepers: Arc::new(Sleepers::new(config, standby)),
         processor: config.processor,
         threads: config.threads(),
         queue_length: config.queue_length,

@@ -177,9 +177,9 @@ verify-idle: release model ## Measure an idle cluster for a minute; expect less 
 	$(PRODUCT_TESTS) an_idle_cluster_uses_no_cpu:: -- --nocapture
 
 verify-vllm: export HELIXFLOW_TEST_VLLM := $(VLLM)/bin/python
-verify-vllm: build model $(DEPLOYMENT)/installed $(VLLM)/installed ## Serve text, tool calls, images, speech, a reranker, a group and prefill replicas with the real vLLM on the CPU, of which six gigabytes are installed
+verify-vllm: build model $(DEPLOYMENT)/installed $(VLLM)/installed ## Serve text, tool calls, images, speech, a reranker, a group, prefill replicas and cache tiers with the real vLLM on the CPU, of which six gigabytes are installed
 	$(call CONTRACT,vllm)
-	$(PRODUCT_TESTS) -- vllm_embeds vllm_groups_give vllm_computes_for_nodes:: vllm_runs_on_several_nodes:: vllm_separates_prefill:: groups_start_and_fail_together:: models_are_sized_as_vllm_does:: --ignored --nocapture --test-threads 1
+	$(PRODUCT_TESTS) -- vllm_embeds vllm_groups_give vllm_offloads vllm_computes_for_nodes:: vllm_runs_on_several_nodes:: vllm_separates_prefill:: groups_start_and_fail_together:: models_are_sized_as_vllm_does:: --ignored --nocapture --test-threads 1
 
 verify-sglang: export SGLANG_HOST_IP := 127.0.0.1
 verify-sglang: export PYTHONDONTWRITEBYTECODE :=

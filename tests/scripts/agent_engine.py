@@ -1,8 +1,9 @@
-"""A stand-in for vLLM with its prefix cache, its metrics and its KV events, for long conversations.
+"""A stand-in for vLLM with its prefix cache, its tiers, its metrics and its KV events, for long conversations.
 
 It computes one prompt at a time, and gives every running request a token in each step. The blocks of running requests
 stay in the cache, and a request waits until there are enough of the others. Those are evicted from the end of the least
-recently used prompt. A router may send token ids or messages, whose text costs nothing to tokenize.
+recently used prompt. Blocks are loaded from a tier while other prompts are computed.
+A router may send token ids or messages, whose text costs nothing to tokenize.
 
 Usage: agent_engine.py SETTINGS.json [vLLM's arguments]. Each request is appended to SETTINGS.log.
 """
@@ -18,6 +19,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from stand_in_cache import PrefixCache, Publisher, block_keys
+from stand_in_tiers import Tiers
 
 BLOCK = 64
 
@@ -26,6 +28,10 @@ BLOCK = 64
 class Settings:
     cache_tokens: int = 300_000
     prefill_tokens_per_second: float = 50_000
+    bytes_per_token: int = 256
+    host_tokens_per_second: float = 1_000_000
+    disk_tokens_per_second: float = 150_000
+    version: str = "stand-in"
     step_seconds: float = 0.02
     characters_per_token: float = 4.0
     # The token of every answer, and its text.
@@ -46,6 +52,8 @@ class Rank:
         self.log = arguments.settings.with_suffix(".log")
         events = arguments.kv_events_config
         self.cache = PrefixCache(self.settings.cache_tokens // BLOCK, BLOCK, events and Publisher(events, index))
+        self.tiers = Tiers(arguments.kv_transfer_config, BLOCK * self.settings.bytes_per_token, self.cache.publisher)
+        self.admission, self.loading = asyncio.Lock(), asyncio.Lock()
         self.prefill, self.released, self.open, self.running = asyncio.Lock(), asyncio.Event(), 0, 0
 
     def event(self, choices: list[dict[str, Any]], **members: Any) -> bytes:
@@ -63,23 +71,36 @@ class Rank:
         with contextlib.ExitStack() as stack:
             self.open += 1
             stack.callback(lambda: setattr(self, "open", self.open - 1))
-            async with self.prefill:
+            async with self.admission:
                 while not self.cache.has_room(keys):
                     self.released.clear()
                     await self.released.wait()
-                hits = self.cache.acquire(keys, prompt, salt)
+                loaded, read = self.tiers.load(keys[self.cache.hits(keys) :])
+                hits = self.cache.acquire(keys, prompt, salt) + loaded
+                self.tiers.store(keys)
+                stack.callback(self.tiers.store, keys)
                 stack.callback(self.released.set)
                 self.running += 1
                 stack.callback(lambda: setattr(self, "running", self.running - 1))
                 stack.callback(self.cache.release, keys)
                 cached = min(hits, (tokens - 1) // BLOCK) * BLOCK
-                await asyncio.sleep((tokens - cached) / settings.prefill_tokens_per_second)
+                if not loaded:
+                    await self.compute(tokens - cached)
+            if loaded:
+                async with self.loading:
+                    await asyncio.sleep(BLOCK * read / settings.disk_tokens_per_second)
+                    await asyncio.sleep(BLOCK * loaded / settings.host_tokens_per_second)
+                await self.compute(tokens - cached)
             entry = {"arrival": arrival, "tokens": tokens, "cached": cached, "port": self.port, "open": self.open}
             with self.log.open("a") as log:
                 print(json.dumps({**entry, "rank": self.index, "priority": request.get("priority", 0)}), file=log)
             await self.decode(request, body, writer)
         usage = {"prompt_tokens": tokens, "prompt_tokens_details": {"cached_tokens": cached}}
         writer.write(chunk(self.event([], usage=usage)) + chunk(b"[DONE]") + b"0\r\n\r\n")
+
+    async def compute(self, tokens: int) -> None:
+        async with self.prefill:
+            await asyncio.sleep(tokens / self.settings.prefill_tokens_per_second)
 
     async def decode(self, request: dict[str, Any], body: bytes, writer: asyncio.StreamWriter) -> None:
         text, step = self.settings.text, self.settings.step_seconds
@@ -111,7 +132,7 @@ class Engine:
     def page(self, path: str) -> str | None:
         return {
             "/health": "{}",
-            "/version": '{"version": "stand-in"}',
+            "/version": json.dumps({"version": self.ranks[0].settings.version}),
             "/v1/models": json.dumps({"data": [{"id": self.name, "object": "model", "owned_by": "vllm"}]}),
             "/metrics": "".join(rank.metrics() for rank in self.ranks),
         }.get(path)
@@ -138,6 +159,7 @@ async def main() -> None:
     parser.add_argument("--port", type=int)
     parser.add_argument("--served-model-name")
     parser.add_argument("--kv-events-config")
+    parser.add_argument("--kv-transfer-config")
     parser.add_argument("--data-parallel-size", type=int, default=1)
     arguments = parser.parse_known_args()[0]
     server = await asyncio.start_server(Engine(arguments).serve, "127.0.0.1", arguments.port, backlog=1024)

@@ -11,7 +11,7 @@ import sys
 import time
 import urllib.request
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 REPLICAS = 4
@@ -19,6 +19,17 @@ MODEL = "agent"
 TOKENIZER = "ibm-granite/granite-4.0-350m"
 ENGINE = [sys.executable, str(pathlib.Path(__file__).with_name("agent_engine.py"))]
 START_SECONDS = 120
+
+
+@dataclass(frozen=True)
+class Engines:
+    """The stand-ins' settings where they differ from the defaults, and the bytes of each one's host tier."""
+
+    settings: dict[str, float] = field(default_factory=dict)
+    host_tier: int = 0
+
+
+DEFAULT_ENGINES = Engines()
 
 
 @dataclass
@@ -113,16 +124,23 @@ def write_settings(folder: pathlib.Path, **settings: float) -> pathlib.Path:
 
 @contextlib.contextmanager
 def helixflow(
-    binary: str, model: pathlib.Path, folder: pathlib.Path, gateways: int, extra: str, ranks: int = 1
+    binary: str,
+    model: pathlib.Path,
+    folder: pathlib.Path,
+    gateways: int,
+    extra: str,
+    ranks: int = 1,
+    *,
+    engines: Engines = DEFAULT_ENGINES,
 ) -> Iterator[Router]:
     """`extra` are further keys of the engine's configuration. With data-parallel `ranks`, there are fewer replicas."""
-    settings, data, engines = write_settings(folder), folder / "cluster", folder / "engines.toml"
+    settings, data, file = write_settings(folder, **engines.settings), folder / "cluster", folder / "engines.toml"
     flags = ["--port", "{port}", "--served-model-name", "{name}", "--max-num-seqs", "{sequences}"]
     if ranks > 1:
         flags += ["--tensor-parallel-size", "{gpus}"]
         extra += '\nenvironment = { VLLM_TARGET_DEVICE = "cpu" }'
     command = json.dumps([*ENGINE, str(settings), *flags])
-    engines.write_text(f'[[engines]]\nextends = "vllm"\ncommand = {command}\n{extra}\n')
+    file.write_text(f'[[engines]]\nextends = "vllm"\ncommand = {command}\n{extra}\n')
     shape = ["--coordinators", gateways, "--nodes", 1, "--gpus", REPLICAS, "--port", 0, "--no-example"]
 
     def run(*words: str) -> str:
@@ -132,10 +150,13 @@ def helixflow(
         nodes = json.loads(run("status", "--json"))["nodes"]
         return [one["phase"] for node in nodes for one in node["replicas"]] == ["ready"] * (REPLICAS // ranks)
 
-    with running([binary, "up", "--data-dir", data, "--engine", engines, "--model", model, *shape], folder) as up:
+    with running([binary, "up", "--data-dir", data, "--engine", file, "--model", model, *shape], folder) as up:
         wait_until(lambda: "/v1" in (folder / "output").read_text() and (data / "cluster.json").exists(), folder)
-        if ranks > 1:
-            keys = {"model": str(model), "engine": "vllm", "tensor_parallel_size": 1, "data_parallel_size": ranks}
+        keys: dict[str, object] = {"tensor_parallel_size": 1, "data_parallel_size": ranks} if ranks > 1 else {}
+        if engines.host_tier:
+            keys["kv_cache"] = {"host": engines.host_tier}
+        if keys:
+            keys |= {"model": str(model), "engine": "vllm"}
             (folder / "models.json").write_text(json.dumps({"deployments": {MODEL: keys}}))
             run("model", "remove", MODEL)
             run("apply", "-f", str(folder / "models.json"), "--wait")
@@ -148,13 +169,16 @@ def helixflow(
 
 
 @contextlib.contextmanager
-def smg(binary: str, folder: pathlib.Path, gateways: int, characters_per_token: float) -> Iterator[Router]:
-    router = Router([], [], write_settings(folder, characters_per_token=characters_per_token))
+def smg(
+    binary: str, folder: pathlib.Path, gateways: int, characters_per_token: float, engines: Engines = DEFAULT_ENGINES
+) -> Iterator[Router]:
+    router = Router([], [], write_settings(folder, characters_per_token=characters_per_token, **engines.settings))
+    tier = ["--kv-transfer-config", json.dumps({"kv_connector_extra_config": {"cpu_bytes_to_use": engines.host_tier}})]
     ports = [free_port() for _ in range(REPLICAS)]
     with contextlib.ExitStack() as stack:
         for port in ports:
             stack.enter_context(
-                running([*ENGINE, router.settings, "--port", port, "--served-model-name", MODEL], folder)
+                running([*ENGINE, router.settings, "--port", port, "--served-model-name", MODEL, *tier], folder)
             )
         for port in ports:
             wait_until(Router([port], [], router.settings).answers, folder)

@@ -5,8 +5,11 @@ turn      the next turn of a conversation of 400 kB: the time from the client to
 sessions  24 sessions of 12 turns with one system prompt, which fit into the caches of four replicas
 overload  64 such sessions, which do not
 gateways  24 sessions whose turns reach any of three gateways
+fits      28 users who replay the recorded conversations of --conversations, which fit into the GPUs' caches
+crowded   64 such users, whose conversations do not
 
-HelixFlow runs twice: with four replicas, and with two replicas of two data-parallel ranks.
+In the first five rows, HelixFlow also runs with two replicas of two data-parallel ranks. In the last two, each router
+runs with and without a host tier. Their prefill ratio is the computed prompt tokens, divided by those that were new.
 The routers take turns in each round, and the table has the median of the rounds. HelixFlow's figures include
 tokenizing. SMG leaves that to the engine, where the stand-in charges nothing for it.
 """
@@ -16,6 +19,7 @@ import asyncio
 import collections
 import contextlib
 import functools
+import itertools
 import json
 import pathlib
 import random
@@ -28,13 +32,13 @@ from collections.abc import Callable, Coroutine
 from typing import Any
 
 import agent_routers
-from agent_engine import Settings
+import agent_traces
+from agent_client import WORD, Message, chat
 from agent_routers import MODEL, Router
 
 Figures = dict[str, float]
-Message = dict[str, str]
+Measure = Callable[[Router, int], Coroutine[Any, Any, Figures]]
 TIMEOUT = 300
-WORD = Settings.text
 
 
 @functools.cache
@@ -48,25 +52,6 @@ def message(role: str, rng: random.Random, characters: int) -> Message:
     """Returns a message with source code, as a tool reads it. No two begin alike."""
     start = rng.randrange(len(corpus()) - characters)
     return {"role": role, "content": f"{rng.random()}\n{corpus()[start : start + characters]}"}
-
-
-async def chat(port: int, messages: list[Message], tokens: int) -> tuple[float, float]:
-    """Appends the answer, and returns the times of the request and of the first token."""
-    body = json.dumps({"model": MODEL, "messages": messages, "max_tokens": tokens, "stream": True}).encode()
-    head = f"POST /v1/chat/completions HTTP/1.1\r\nhost: 127.0.0.1:{port}\r\ncontent-type: application/json\r\n"
-    reader, writer = await asyncio.open_connection("127.0.0.1", port)
-    with contextlib.closing(writer):
-        sent, first, received = time.monotonic(), 0.0, bytearray()
-        writer.write(f"{head}content-length: {len(body)}\r\n\r\n".encode() + body)
-        while b"[DONE]" not in received[-100:]:
-            received += (data := await reader.read(1 << 16))
-            if not data or not received.startswith(b"HTTP/1.1 200"):
-                sys.exit(f"a request has failed: {received[:200]!r} … {received[-500:]!r}")
-            first = first or (time.monotonic() if WORD.encode() in received else 0.0)
-    if received.count(WORD.encode()) != tokens:
-        sys.exit(f"an answer lacks tokens: {received[-500:]!r}")
-    messages.append({"role": "assistant", "content": WORD * tokens})
-    return sent, first
 
 
 async def tokens(router: Router, seed: int) -> Figures:
@@ -121,13 +106,15 @@ async def sessions(router: Router, seed: int, count: int = 24) -> Figures:
 
 
 # Each row's measurement and its number of gateways.
-ROWS: dict[str, tuple[Callable[[Router, int], Coroutine[Any, Any, Figures]], int]] = {
+ROWS: dict[str, tuple[Measure, int]] = {
     "tokens": (tokens, 1),
     "turn": (turn, 1),
     "sessions": (sessions, 1),
     "overload": (functools.partial(sessions, count=64), 1),
     "gateways": (sessions, 3),
 }
+# The users of each row with recorded conversations.
+RECORDED_ROWS = {"fits": 28, "crowded": 64}
 
 
 def start(arguments: argparse.Namespace, gateways: int, stack: contextlib.ExitStack) -> dict[str, Router]:
@@ -147,35 +134,69 @@ def start(arguments: argparse.Namespace, gateways: int, stack: contextlib.ExitSt
     return routers
 
 
+def start_with_tiers(arguments: argparse.Namespace, stack: contextlib.ExitStack) -> dict[str, Router]:
+    folder = pathlib.Path(stack.enter_context(tempfile.TemporaryDirectory()))
+    routers = {}
+    for tier, engines in agent_traces.ENGINES.items():
+        for extra in ["", *arguments.variant]:
+            name = (extra or "HelixFlow") + tier
+            own = agent_routers.helixflow(
+                arguments.helixflow, arguments.model, folder / name, 1, extra, engines=engines
+            )
+            routers[name] = stack.enter_context(own)
+        if arguments.smg:
+            name, width = f"SMG{tier}", agent_traces.CHARACTERS_PER_TOKEN
+            routers[name] = stack.enter_context(agent_routers.smg(arguments.smg, folder / name, 1, width, engines))
+    return routers
+
+
+def measure(rows: dict[str, Measure], routers: dict[str, Router], rounds: int) -> dict[str, dict[str, list[float]]]:
+    """Prints the medians, and returns the figures of each round."""
+    results: dict[str, dict[str, list[float]]] = collections.defaultdict(lambda: collections.defaultdict(list))
+    for (number, row), round_, name in itertools.product(enumerate(rows), range(rounds), routers):
+        work = asyncio.wait_for(rows[row](routers[name], 100 * number + round_), TIMEOUT)
+        figures = {figure: round(value, 2) for figure, value in asyncio.run(work).items()}
+        print(f"{row}, round {round_ + 1} of {rounds}: {name}: {figures}", file=sys.stderr)
+        for figure, value in figures.items():
+            results[f"{row}: {figure}"][name].append(value)
+    print(f"{'':40}" + "".join(f"{name:>20}" for name in routers))
+    for figure, values in results.items():
+        print(f"{figure:40}" + "".join(f"{statistics.median(each):20.2f}" for each in values.values()))
+    return results
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("helixflow")
     parser.add_argument("--smg", help="SMG's program")
     parser.add_argument("--work", type=pathlib.Path, required=True, help="folder for the model's files")
     parser.add_argument("--output", type=pathlib.Path, required=True, help="file for the figures of each round")
-    parser.add_argument("--rows", nargs="+", choices=ROWS, default=list(ROWS))
+    parser.add_argument("--rows", nargs="+", choices=[*ROWS, *RECORDED_ROWS])
+    parser.add_argument("--conversations", type=agent_traces.read, metavar="FILE", help="see agent_traces.py")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument(
         "--variant", action="append", default=[], help="also HelixFlow with this key, as session_hold_s=0"
     )
     arguments = parser.parse_args()
+    chosen = arguments.rows or [*ROWS, *(RECORDED_ROWS if arguments.conversations else [])]
+    recorded: dict[str, Measure] = {
+        row: functools.partial(agent_traces.replay, arguments.conversations, users)
+        for row, users in RECORDED_ROWS.items()
+        if row in chosen
+    }
+    if recorded and not arguments.conversations:
+        parser.error("the rows fits and crowded need --conversations")
     arguments.model = arguments.work.resolve() / MODEL
     agent_routers.write_model(arguments.model)
-    results: dict[str, dict[str, list[float]]] = collections.defaultdict(lambda: collections.defaultdict(list))
-    for gateways in sorted({ROWS[row][1] for row in arguments.rows}):
+    results: dict[str, dict[str, list[float]]] = {}
+    for gateways in sorted({ROWS[row][1] for row in chosen if row in ROWS}):
+        rows = {row: work for row, (work, own) in ROWS.items() if row in chosen and own == gateways}
         with contextlib.ExitStack() as stack:
-            routers = start(arguments, gateways, stack)
-            for number, row in enumerate(row for row in ROWS if row in arguments.rows and ROWS[row][1] == gateways):
-                for round_ in range(arguments.rounds):
-                    for name, router in routers.items():
-                        print(f"{row}, round {round_ + 1} of {arguments.rounds}: {name}", file=sys.stderr)
-                        work = asyncio.wait_for(ROWS[row][0](router, 100 * number + round_), TIMEOUT)
-                        for figure, value in asyncio.run(work).items():
-                            results[f"{row}: {figure}"][name].append(round(value, 1))
+            results |= measure(rows, start(arguments, gateways, stack), arguments.rounds)
+    if recorded:
+        with contextlib.ExitStack() as stack:
+            results |= measure(recorded, start_with_tiers(arguments, stack), arguments.rounds)
     arguments.output.write_text(json.dumps(results, indent=2))
-    print(f"{'':40}" + "".join(f"{name:>20}" for name in routers))
-    for figure, values in results.items():
-        print(f"{figure:40}" + "".join(f"{statistics.median(rounds):20.1f}" for rounds in values.values()))
 
 
 if __name__ == "__main__":

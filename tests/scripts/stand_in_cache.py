@@ -5,6 +5,7 @@ import itertools
 import json
 import socket
 import struct
+import zlib
 from collections.abc import Sequence
 from typing import Any
 
@@ -42,7 +43,8 @@ class Publisher:
 
 def block_keys(prompt: Sequence[Any], width: int, salt: str) -> list[int]:
     """Returns a hash for each full block of a text or of token ids, which also covers the blocks before it."""
-    key, blocks = hash(salt), (prompt[start : start + width] for start in range(0, len(prompt) - width + 1, width))
+    key = zlib.crc32(salt.encode())
+    blocks = (prompt[start : start + width] for start in range(0, len(prompt) - width + 1, width))
     return [key := hash((key, one if isinstance(one, str) else tuple(one))) % 2**64 for one in blocks]
 
 
@@ -58,9 +60,12 @@ class PrefixCache:
     def has_room(self, keys: list[int]) -> bool:
         return not self.used or len(self.used) + sum(key not in self.used for key in keys) <= self.size
 
+    def hits(self, keys: list[int]) -> int:
+        return sum(1 for _ in itertools.takewhile(lambda key: key in self.used or key in self.idle, keys))
+
     def acquire(self, keys: list[int], prompt: Sequence[Any], salt: str) -> int:
         """Returns the number of blocks that were cached."""
-        hits = sum(1 for _ in itertools.takewhile(lambda key: key in self.used or key in self.idle, keys))
+        hits = self.hits(keys)
         for key in keys:
             self.idle.pop(key, None)
         self.used.update(keys)

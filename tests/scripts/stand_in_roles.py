@@ -21,6 +21,7 @@ from stand_in_engine import FOLDER, IS_SGLANG
 
 FLAGS = dict(one.split("=", 1) for one in sys.argv if one.startswith("--") and "=" in one)
 CONFIG: dict[str, Any] = next((json.loads(one) for one in sys.argv if "kv_connector" in one), {})
+CONFIG = CONFIG.get("kv_connector_extra_config", {}).get("connectors", [CONFIG])[0]
 IS_PREFILL = CONFIG.get("kv_role") == "kv_producer" or FLAGS.get("--disaggregation-mode") == "prefill"
 LEASE = CONFIG.get("kv_connector_extra_config", {}).get("kv_lease_duration", 300)
 steps, poisoned = threading.Lock(), set[str]()

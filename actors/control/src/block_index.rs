@@ -1,4 +1,4 @@
-//! The blocks in an engine's prefix cache, from its KV events. It keeps hashes only.
+//! The blocks in one tier of an engine's prefix cache, from its KV events. It keeps hashes only.
 //!
 //! The engine's hashes depend on its version and its settings, so each block also gets a key that the node can compute from a prompt.
 
@@ -9,6 +9,8 @@ use helixflow_model::{CacheLosses, Eviction, TokenId};
 
 /// Sixteen million tokens in vLLM's smallest blocks, and one million in SGLang's. Further blocks are not indexed.
 const MAX_BLOCKS: usize = 1 << 20;
+/// The same for a tier below the GPUs: several terabytes of blocks, whose index takes about 400 MB.
+const MAX_COPIED_BLOCKS: usize = 1 << 22;
 
 /// A change of the cache. It holds a prompt's tokens and salt, and so has no `Debug`.
 pub enum KvEvent {
@@ -29,7 +31,7 @@ pub enum KvEvent {
     Cleared,
 }
 
-/// The cached blocks of one engine or data-parallel rank.
+/// The cached blocks of one tier.
 #[derive(Debug, Default)]
 pub struct BlockIndex {
     /// By the engine's hash.
@@ -48,7 +50,7 @@ struct Block {
     key: u64,
     /// The tokens before it.
     offset: u32,
-    /// Requests that compute a block at the same time get one each, and an offloaded block is stored again.
+    /// Requests that compute a block at the same time get one each.
     copies: u32,
 }
 
@@ -60,6 +62,11 @@ struct Content {
 }
 
 impl BlockIndex {
+    /// Returns the index of a tier that is empty now.
+    pub fn new(now: Duration) -> Self {
+        Self { cleared: now, ..Self::default() }
+    }
+
     /// Applies an event.
     pub fn apply(&mut self, event: &KvEvent, now: Duration) {
         match event {
@@ -67,7 +74,7 @@ impl BlockIndex {
                 self.store(hashes, *parent, tokens, *salt, now);
             }
             KvEvent::Removed(hashes) => self.evict(hashes),
-            KvEvent::Cleared => *self = Self { cleared: now, ..Self::default() },
+            KvEvent::Cleared => *self = Self::new(now),
         }
     }
 
@@ -129,36 +136,52 @@ impl BlockIndex {
         Some((last_use, offset))
     }
 
+    /// Adds a block that another tier knows, and returns whether that tier does.
+    pub(crate) fn copy(&mut self, hash: u64, source: &Self, now: Duration) -> bool {
+        let Some(block) = source.blocks.get(&hash) else { return false };
+        self.block_tokens = source.block_tokens;
+        if self.blocks.len() < MAX_COPIED_BLOCKS
+            && self.blocks.insert(hash, Block { copies: 1, ..*block }).is_none()
+        {
+            let content = self.contents.entry(block.key).or_default();
+            *content = Content { last_use: now, blocks: content.blocks + 1 };
+        }
+        true
+    }
+
+    pub(crate) fn has_hash(&self, hash: u64) -> bool {
+        self.blocks.contains_key(&hash)
+    }
+
+    pub(crate) fn has_key(&self, key: u64) -> bool {
+        self.contents.contains_key(&key)
+    }
+
+    pub(crate) const fn block_tokens(&self) -> usize {
+        self.block_tokens
+    }
+
+    /// Returns the last use of a block, and the number of tokens before it.
+    pub fn last_use(&self, hash: u64) -> Option<(Duration, u32)> {
+        let block = self.blocks.get(&hash)?;
+        Some((self.contents.get(&block.key)?.last_use, block.offset))
+    }
+
     /// Returns whether the engine has sent events, and the index has had room for all its blocks.
-    pub const fn can_predict(&self) -> bool {
+    pub(crate) const fn can_predict(&self) -> bool {
         self.block_tokens > 0 && !self.has_overflowed
     }
 
-    /// Returns the tokens of a prompt that the engine would take from its cache. It always computes the last one.
-    pub fn cached_tokens(&self, salt: u128, prompt: &[TokenId]) -> u32 {
-        let reusable = prompt.split_last().map_or(prompt, |(_, rest)| rest);
-        u32::try_from(self.cached_keys(salt, reusable).len() * self.block_tokens).unwrap_or(u32::MAX)
+    /// Returns those of a prompt's keys that the tier has. An engine evicts a prompt from its end.
+    pub(crate) fn prefix<'a>(&self, keys: &'a [u64]) -> &'a [u64] {
+        &keys[..keys.partition_point(|key| self.has_key(*key))]
     }
 
-    /// Records that a request has ended, after which the engine may evict its prompt. A cache hit has no event.
-    pub fn release(&mut self, salt: u128, prompt: &[TokenId], now: Duration) {
-        if let Some(key) = self.cached_keys(salt, prompt).pop() {
-            self.contents.entry(key).and_modify(|content| content.last_use = now);
+    /// Records a use of some blocks. A cache hit has no event.
+    pub(crate) fn touch<'a>(&mut self, keys: impl IntoIterator<Item = &'a u64>, now: Duration) {
+        for key in keys {
+            self.contents.entry(*key).and_modify(|content| content.last_use = now);
         }
-    }
-
-    fn cached_keys(&self, salt: u128, prompt: &[TokenId]) -> Vec<u64> {
-        if self.contents.is_empty() {
-            return Vec::new();
-        }
-        let next = |key: &mut u64, tokens| {
-            *key = chain(*key, tokens);
-            Some(*key)
-        };
-        let mut keys: Vec<u64> = prompt.chunks_exact(self.block_tokens).scan(root(salt), next).collect();
-        // A prompt is evicted from its end.
-        keys.truncate(keys.partition_point(|key| self.contents.contains_key(key)));
-        keys
     }
 
     /// Returns what the cache has lost.
@@ -169,7 +192,21 @@ impl BlockIndex {
             age: Some(now.saturating_sub(self.cleared)),
             has_events: self.block_tokens > 0,
             eviction,
+            ..CacheLosses::default()
         }
+    }
+}
+
+/// Returns the keys of a prompt's full blocks; none if their size is unknown.
+pub(crate) fn block_keys(salt: u128, prompt: &[TokenId], block_tokens: usize) -> Vec<u64> {
+    let next = |key: &mut u64, tokens| {
+        *key = chain(*key, tokens);
+        Some(*key)
+    };
+    if block_tokens == 0 {
+        Vec::new()
+    } else {
+        prompt.chunks_exact(block_tokens).scan(root(salt), next).collect()
     }
 }
 
@@ -193,6 +230,13 @@ mod tests {
     use super::*;
 
     const BLOCK: usize = 2;
+
+    impl BlockIndex {
+        fn cached_tokens(&self, salt: u128, prompt: &[TokenId]) -> u32 {
+            (self.prefix(&block_keys(salt, &prompt[..prompt.len() - 1], self.block_tokens)).len()
+                * self.block_tokens) as u32
+        }
+    }
 
     /// A cache with vLLM's rules, whose blocks are their salts and prefixes.
     #[derive(Default)]
@@ -252,8 +296,11 @@ mod tests {
         let (mut index, at) = (BlockIndex::default(), Duration::from_secs);
         let prompt: Vec<TokenId> = (0..13).map(TokenId).collect();
         index.apply(&stored(&[1, 2, 3], 12), at(1));
-        index.release(7, &prompt, at(5));
-        assert_eq!(index.losses(at(6)), CacheLosses { age: Some(at(6)), has_events: true, eviction: None });
+        index.touch(block_keys(7, &prompt, 4).last(), at(5));
+        assert_eq!(
+            index.losses(at(6)),
+            CacheLosses { age: Some(at(6)), has_events: true, ..CacheLosses::default() }
+        );
         index.apply(&KvEvent::Removed(vec![3, 2, 99]), at(8));
         assert_eq!(index.losses(at(9)).eviction, Some(Eviction { idle: at(4), remaining: 4 }));
         index.apply(&KvEvent::Cleared, at(10));

@@ -49,7 +49,7 @@ pub struct QueuedRequest {
 pub struct CachePressure {
     /// Whether requests wait in the engine for memory.
     pub is_full: bool,
-    /// The time since the last use of the prompt that it has evicted last.
+    /// The time since the last use of the prompt that has left all its tiers last.
     pub evicted_idle: Option<Duration>,
 }
 

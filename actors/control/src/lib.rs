@@ -8,8 +8,10 @@
 
 mod adapter_log;
 mod block_index;
+mod cache_tiers;
 mod condition_timer;
 mod desired_state;
+mod disk_quota;
 mod engine_queue;
 mod eviction;
 mod faults;
@@ -17,6 +19,7 @@ mod gpu;
 mod group;
 mod lifecycle;
 mod load;
+mod load_times;
 mod power_limiter;
 mod prefix_log;
 mod rejoin;
@@ -28,7 +31,9 @@ mod thermal;
 
 pub use adapter_log::AdapterLog;
 pub use block_index::{BlockIndex, KvEvent};
+pub use cache_tiers::TieredIndex;
 pub use desired_state::{AcceptedState, DesiredShard, DesiredState, ShardChange, StaleState};
+pub use disk_quota::{BlockAge, DiskLimits};
 pub use engine_queue::{CachePressure, EngineQueue, QueueLimits, QueuedRequest};
 pub use eviction::{CachedFile, Shortage, SpaceRequest, WeightUse, adapters_to_unload};
 pub use faults::{Consequence, xid};
@@ -39,6 +44,7 @@ pub use gpu::{
 pub use group::{GROUP_LOSS_TIMEOUT, GroupFailure, GroupMemberStatus, GroupMonitor, GroupStep, MemberState};
 pub use lifecycle::{Lifecycle, LifecycleAction, LifecycleEvent, RetryPolicy, ShardRole, Stage};
 pub use load::{LoadEstimate, least_busy};
+pub use load_times::{CachedTokens, LoadTimes};
 pub use power_limiter::{PowerLimiter, PowerSample, PoweredReplica};
 pub use prefix_log::PrefixLog;
 pub use rejoin::{RejoinGate, UnreadyReplicas};

@@ -17,6 +17,8 @@ pub struct StandbyOrders {
     pub deployed: Option<BTreeSet<WeightsId>>,
     /// The version of each model whose engines may sleep.
     pub may_sleep: BTreeMap<String, String>,
+    /// The bytes that the KV cache of each model may take on disk.
+    pub kv_cache_quotas: BTreeMap<String, u64>,
 }
 
 impl StandbyOrders {
@@ -29,6 +31,21 @@ impl StandbyOrders {
         } else {
             WeightUse::Removed
         }
+    }
+
+    /// Returns the host memory that the KV caches of the shards leave to sleepers. A sleeper that is about to wake has its cache already.
+    pub fn left_to_sleepers<'a>(
+        &self,
+        host_memory: Bytes,
+        sleepers: &(impl Iterator<Item = &'a Sleeper> + Clone),
+    ) -> Bytes {
+        let awake =
+            self.assigned.iter().filter(|shard| !sleepers.clone().any(|sleeper| wakes(shard, sleeper)));
+        Bytes(
+            awake
+                .filter_map(|shard| shard.spec.host_tier())
+                .fold(host_memory.0, |left, tier| left.saturating_sub(tier.0)),
+        )
     }
 
     /// Returns whether a sleeper's version may sleep.

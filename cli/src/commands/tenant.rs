@@ -51,6 +51,9 @@ pub(crate) enum Command {
         holder: QuotaHolder,
         #[command(flatten)]
         limits: Limits,
+        /// Percentage at which cached prompt tokens count towards all token limits of the tenant; 100 by default
+        #[arg(long, value_name = "PERCENT", value_parser = clap::value_parser!(u32).range(..=100))]
+        cached_token_percent: Option<u32>,
         #[command(flatten)]
         target: Target,
     },
@@ -145,7 +148,7 @@ pub(crate) fn run(command: Command) -> anyhow::Result<ExitCode> {
             session.wait(session.client.restrict_tenant(request))?;
             terminal::line(format_args!("requests of {tenant} are served in {place}"))?;
         }
-        Command::Quota { tenant, holder, limits, target } => {
+        Command::Quota { tenant, holder, limits, cached_token_percent, target } => {
             let session = target.open()?;
             let known = session.wait(session.client.tenants())?;
             let Some(known) = known.into_iter().find(|known| known.tenant == tenant.as_str()) else {
@@ -157,7 +160,8 @@ pub(crate) fn run(command: Command) -> anyhow::Result<ExitCode> {
                 QuotaHolder::EachUser => &mut quotas.each_user,
                 QuotaHolder::EachKey => &mut quotas.each_key,
             };
-            if limits.apply_to(quota.get_or_insert_default()) {
+            if limits.apply_to(quota.get_or_insert_default()) || cached_token_percent.is_some() {
+                quotas.cached_token_percent = cached_token_percent.or(quotas.cached_token_percent);
                 let request = SetQuotasRequest { tenant: tenant.to_string(), quotas: Some(quotas) };
                 session.wait(session.client.set_quotas(request))?;
             }
@@ -198,7 +202,8 @@ fn describe(quotas: Option<&TenantQuotas>, tokens_this_month: u64) -> String {
         let limits: Vec<String> = limits.into_iter().flatten().collect();
         (!limits.is_empty()).then(|| format!("{holder}{}", limits.join(", ")))
     };
-    let described: Vec<String> = holders.into_iter().filter_map(describe).collect();
+    let cached = quotas.cached_token_percent.map(|percent| format!("cached tokens count {percent} %"));
+    let described: Vec<String> = holders.into_iter().filter_map(describe).chain(cached).collect();
     if described.is_empty() { "no quotas".to_owned() } else { described.join("; ") }
 }
 
@@ -221,12 +226,14 @@ fn to_json(tenant: TenantSummary) -> Value {
         quotas,
         max_priority,
     } = tenant;
-    let TenantQuotas { tenant: whole, each_user, each_key } = quotas.unwrap_or_default();
+    let TenantQuotas { tenant: whole, each_user, each_key, cached_token_percent } =
+        quotas.unwrap_or_default();
     let [whole, each_user, each_key] = [whole, each_user, each_key].map(quota_to_json);
     json!({
         "tenant": tenant, "display_name": display_name, "regions": regions,
         "max_staleness_s": max_staleness_s, "max_priority": max_priority, "tokens_this_month": tokens_this_month,
         "quotas": { "tenant": whole, "each_user": each_user, "each_key": each_key },
+        "cached_token_percent": cached_token_percent.unwrap_or(100),
     })
 }
 

@@ -90,6 +90,7 @@ fn inventory(node: u64) -> Outcome<NodeInventory> {
     };
     let gpus = (0..GPUS as u32).map(gpu).collect::<Result<_, _>>()?;
     Ok(NodeInventory {
+        host_memory: None,
         host: format!("node-{node}"),
         gpus,
         engines: vec![engine],

@@ -69,9 +69,14 @@ pub(super) fn restrict(request: RestrictTenantRequest, state: &ClusterState) -> 
 }
 
 pub(super) fn set_quotas(request: SetQuotasRequest) -> Result<Command, Status> {
-    let v1::TenantQuotas { tenant: whole, each_user, each_key } = request.quotas.unwrap_or_default();
+    let v1::TenantQuotas { tenant: whole, each_user, each_key, cached_token_percent } =
+        request.quotas.unwrap_or_default();
+    if cached_token_percent > Some(100) {
+        return Err(invalid_argument("cached_token_percent", "cached_token_percent: use 0 to 100"));
+    }
+    let cached_token_percent = cached_token_percent.filter(|percent| *percent < 100);
     let [whole, each_user, each_key] = [whole, each_user, each_key].map(quota);
-    let quotas = TenantQuotas { tenant: whole, each_user, each_key };
+    let quotas = TenantQuotas { tenant: whole, each_user, each_key, cached_token_percent };
     Ok(Command::SetQuotas { tenant: tenant(request.tenant)?, quotas })
 }
 
@@ -110,6 +115,7 @@ pub(super) fn summaries(state: &ClusterState, now_unix_ms: i64) -> Vec<TenantSum
                 tenant: quota_to_wire(quotas.tenant),
                 each_user: quota_to_wire(quotas.each_user),
                 each_key: quota_to_wire(quotas.each_key),
+                cached_token_percent: quotas.cached_token_percent,
             }),
             tokens_this_month: state.used_in(month, &Consumer::Tenant(id.clone())),
         }

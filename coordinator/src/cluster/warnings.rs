@@ -6,6 +6,7 @@ use std::time::Duration;
 use helixflow_gateway::telemetry::NodeReports;
 use helixflow_model::{Bytes, CoordinatorId};
 use helixflow_policy::failover::{Advice, fragility};
+use helixflow_policy::routing::cache_advice;
 use helixflow_policy::state::{ClusterState, NodeHealth, StartStatus};
 use helixflow_policy::validation::{Problem, problems};
 use helixflow_proto::v1::CoordinatorStorage;
@@ -66,7 +67,7 @@ pub(super) fn storage_warnings(
     })
 }
 
-/// Warns of nodes that are unreachable, duplicated or short of disk space.
+/// Warns of nodes that are unreachable, duplicated or short of disk space, and of caches that are too small.
 pub(super) fn node_warnings(state: &ClusterState, reports: &NodeReports, now: Instant) -> Vec<String> {
     let duplicates = reports.duplicates(now).map(|duplicate| duplicate.to_string());
     let full = reports.iter().filter(|(id, _)| !state.is_node_lost(*id)).filter_map(|(id, received)| {
@@ -76,7 +77,9 @@ pub(super) fn node_warnings(state: &ClusterState, reports: &NodeReports, now: In
             Bytes(free)
         ))
     });
-    let listed = duplicates.take(MAX_LISTED).chain(full.take(MAX_LISTED));
+    let shards = reports.iter().flat_map(|(_, received)| &received.report.replicas);
+    let caches = cache_advice(shards.filter(|shard| state.replicas().contains_key(&shard.fence.replica)));
+    let listed = duplicates.take(MAX_LISTED).chain(full.take(MAX_LISTED)).chain(caches.take(MAX_LISTED));
     unreachable_nodes(state, reports).into_iter().chain(listed).collect()
 }
 

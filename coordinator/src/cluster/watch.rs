@@ -97,6 +97,7 @@ fn desired_state(state: &ClusterState, node: NodeId, complete: impl Fn(&mut Shar
             .collect(),
         prefetches: prefetches.filter_map(completed).collect(),
         adapter_trials: adapter_trials(state, node),
+        kv_cache_quotas: state.disk_tier_quotas(node),
     };
     let assignments = state.assignments(node);
     let priorities = assignments.iter().map(|shard| (shard.fence.replica.0, state.priority(&shard.model)));
@@ -155,7 +156,11 @@ fn to_wire(state: &ClusterState, assignment: ShardAssignment) -> Option<Assignme
         gpu_share,
         group,
     } = assignment;
-    let (model, details) = model_to_wire(state.pool(&ModelKey { id: model, version })?.spec.clone());
+    let mut spec = state.pool(&ModelKey { id: model, version })?.spec.clone();
+    if let Some(tiers) = &mut spec.launch.kv_cache {
+        tiers.host = tiers.host.or_else(|| state.host_tier(fence.replica));
+    }
+    let (model, details) = model_to_wire(spec);
     Some(Assignment {
         fence: Some(fence.into()),
         epoch: epoch.0,

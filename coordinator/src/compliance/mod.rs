@@ -3,9 +3,11 @@
 //! ```text
 //! service       the calls of operators, as steps at each coordinator in turn
 //! tenant_data   the steps that search and erase
+//! disk_tiers    the steps at the nodes that keep KV caches on disk
 //! evidence      the step that describes this coordinator and its stores, and the description of the state
 //! ```
 
+mod disk_tiers;
 mod evidence;
 mod service;
 mod tenant_data;

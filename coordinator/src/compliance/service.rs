@@ -86,7 +86,7 @@ struct Round {
 }
 
 impl Round {
-    /// Has each coordinator do a step. The leader is first, because it writes the backups.
+    /// Has each coordinator do a step, and then the nodes. The leader is first, because it writes the backups.
     async fn ask_all(&self, mut request: InspectRequest) -> Vec<Finding> {
         let mut coordinators: Vec<_> = self.state.coordinators().iter().collect();
         let leader = self.stores.raft.status().leader;
@@ -101,6 +101,7 @@ impl Round {
             request.skip.dedup();
             all.extend(findings);
         }
+        all.extend(Box::pin(self.stores.visit_disk_tiers(&self.state, &request, &self.context)).await);
         all
     }
 

@@ -52,6 +52,10 @@ pub(crate) const HELP: HelpTexts = &[
     ),
     ("helixflow_gateway_held_requests", "Requests of this gateway that wait until their model has started."),
     ("helixflow_gateway_generated_tokens_total", "Tokens sent in requests that have ended."),
+    (
+        "helixflow_gateway_cache_miss_tokens_total",
+        "Prompt tokens that were computed, by the reason why they were not cached.",
+    ),
     ("helixflow_gateway_stream_moves_total", "Streams that moved to another replica as planned."),
     ("helixflow_gateway_ignored_fields_total", "HTTP requests with a field that was ignored, by field."),
     ("helixflow_gateway_forwarded_calls_total", "Calls forwarded for gateways of other regions."),

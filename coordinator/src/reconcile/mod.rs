@@ -227,6 +227,9 @@ impl<L: ReplicatedLog> Round<'_, L> {
         if is_health_current && are_regions_current {
             self.place_replicas(monitor, leadership, last_plan).await;
         }
+        if self.state.is_cache_secret_due() {
+            self.propose(Command::SetCacheSecret { secret: self.draw_secret() }).await;
+        }
         if let Some(after) = self.state.due_stream_key() {
             self.propose(Command::AddStreamKey { secret: self.draw_secret(), after }).await;
         }

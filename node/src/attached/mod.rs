@@ -7,6 +7,7 @@
 //! dialect  the differences between engines: capabilities, flags, requests and responses; pure
 //! config   a node's `[[engines]]`, their secrets, and the arguments that they allow
 //! process  an engine's process or container, with its guard, its user and its log
+//! disk     the disk tier of the KV caches: its folders, its quotas and its erasure
 //! probe    asks an engine for its version, flags, architectures and parsers
 //! recipes  the settings that a family of models needs; pure
 //! plan     the engine that runs a model, its memory and its command line; pure
@@ -25,6 +26,7 @@ mod choice;
 mod client;
 mod config;
 mod dialect;
+mod disk;
 mod error;
 mod plan;
 mod probe;
@@ -39,6 +41,7 @@ pub(crate) use check::trial::try_engines;
 pub use config::{EngineConfig, RendererChoice, VersionArguments, VersionRange};
 pub(crate) use config::{check_engines, read_engines};
 pub use dialect::Dialect;
+pub(crate) use disk::DiskTier;
 pub(crate) use plan::LaunchRequest;
 pub(crate) use plan::interface::Interface;
 pub(crate) use plan::parsers::InputTraits;
@@ -47,6 +50,7 @@ pub use process::container::LabelledContainers;
 pub(crate) use process::container::{INFINIBAND, remove_containers};
 pub use process::guard::run_engine_guard;
 pub(crate) use process::log_reader::LogReader;
+pub(crate) use process::shared_memory::SharedMemory;
 pub use process::user::{DEFAULT_ENGINE_USER, EngineUser};
 pub use recipes::{SHIPPED_RECIPES, shipped_recipes};
 pub(crate) use replica::AttachedReplica;

@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
+use helixflow_control::CachedTokens;
 use helixflow_engine::schedule::SinkResponse;
 use helixflow_engine::{EngineProgress, Sink};
 use helixflow_model::{LoadReport, ModelTask, ReplicaId, TokenId};
@@ -46,7 +47,7 @@ pub(crate) trait RequestSink: Sink {
     fn fail(&mut self, status: Status);
 
     /// Records the prompt tokens that the engine's KV events show as cached.
-    fn expect_cached(&mut self, _: u32) {}
+    fn expect_cached(&mut self, _: CachedTokens) {}
 
     /// Records which of the request's prefill replicas has computed its prompt, if any has.
     fn record_handoff(&mut self, _: Option<ReplicaId>) {}

@@ -31,8 +31,10 @@ pub(crate) struct BackendRequest {
     pub(crate) is_seeded: bool,
     /// The model's end-of-sequence tokens.
     pub(crate) eos: Vec<TokenId>,
-    /// The tenant's salt for the prefix cache. A health probe has no tenant, and is admitted while the engine is full.
+    /// The hash of the tenant's name. A health probe has no tenant, and is admitted while the engine is full.
     pub(crate) tenant: Option<CacheSalt>,
+    /// The secret part of the tenant's salt; 0 from a gateway that has none.
+    pub(crate) secret_salt: u128,
     pub(crate) priority: Priority,
     /// Whether an engine has crashed while it had this request.
     pub(crate) is_suspect: bool,
@@ -76,7 +78,12 @@ impl BackendRequest {
             .adapter
             .as_ref()
             .and_then(|adapter| u128::from_str_radix(adapter.sha256.get(..32)?, 16).ok());
-        CacheSalt(self.tenant.unwrap_or_default().0 ^ adapter.unwrap_or(0) ^ u128::from(self.cache_epoch))
+        CacheSalt(
+            self.tenant.unwrap_or_default().0
+                ^ self.secret_salt
+                ^ adapter.unwrap_or(0)
+                ^ u128::from(self.cache_epoch),
+        )
     }
 
     /// Returns the length of the prompt; an estimate if the engine renders it.

@@ -68,6 +68,10 @@ pub(crate) const HELP: HelpTexts = &[
     ("helixflow_replica_prompt_tokens_total", "Prompt tokens."),
     ("helixflow_replica_cached_tokens_total", "Prompt tokens found in the prefix cache."),
     (
+        "helixflow_replica_loaded_tokens_total",
+        "Predicted cached tokens that came from host memory or from disk.",
+    ),
+    (
         "helixflow_replica_predicted_cached_tokens_total",
         "Prompt tokens that the engine's KV events showed as cached.",
     ),

@@ -1,8 +1,9 @@
 //! The gRPC server of a node. Gateways call it to generate and tokenize; other nodes call it to compute layers and prompts, to lead groups and to read
-//! model files; coordinators call it to inspect models, to read engine logs and to manage cached weights.
+//! model files; coordinators call it to inspect models, to read engine logs and to manage cached weights and KV caches.
 
 mod counted;
 mod inspection;
+mod kv_cache;
 mod logs;
 mod pipeline;
 mod service;
@@ -24,6 +25,7 @@ use helixflow_proto::hello::{Hello, HelloLayer};
 use helixflow_proto::v1::engine_log_service_server::EngineLogServiceServer;
 use helixflow_proto::v1::group_service_server::GroupServiceServer;
 use helixflow_proto::v1::inspection_service_server::InspectionServiceServer;
+use helixflow_proto::v1::kv_cache_service_server::KvCacheServiceServer;
 use helixflow_proto::v1::pipeline_service_server::PipelineServiceServer;
 use helixflow_proto::v1::prefill_service_server::PrefillServiceServer;
 use helixflow_proto::v1::shard_service_server::ShardServiceServer;
@@ -37,6 +39,7 @@ use tonic::service::Routes;
 
 use crate::shard::{MAX_BATCH_BYTES, NodeShard, WeightKeeper};
 pub(crate) use inspection::InspectionGrpcService;
+use kv_cache::KvCacheGrpcService;
 use logs::LogGrpcService;
 use pipeline::PipelineGrpcService;
 use service::ShardGrpcService;
@@ -100,6 +103,7 @@ pub(crate) async fn serve(
         .add_service(GroupServiceServer::new(groups))
         .add_service(WeightServiceServer::new(weights))
         .add_service(WeightCacheServiceServer::new(WeightCacheGrpcService(keeper)))
+        .add_service(KvCacheServiceServer::new(KvCacheGrpcService(Arc::clone(&inspection.engines.disk))))
         .add_service(InspectionServiceServer::new(inspection))
         .add_service(EngineLogServiceServer::new(logs));
     let threads = threads()?;

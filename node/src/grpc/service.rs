@@ -87,6 +87,7 @@ impl ShardService for ShardGrpcService {
             json_schema: read_schema(&request.json_schema)?,
             seed: request.seed,
             tenant: context.tenant,
+            secret_salt: request.cache_salt.try_into().map_or(0, u128::from_le_bytes),
             priority: context.priority,
             is_suspect: request.is_suspect,
             data_rank: request.data_rank,

@@ -38,6 +38,7 @@ pub(crate) use response::replica_metrics::record_everything;
 pub(crate) use response::stream::ResponseStream;
 pub(crate) use response::transcription::TranscriptionStream;
 pub(crate) use running::adapter_trials::try_adapters;
+pub(crate) use running::engine_shard::tenant_hash;
 pub(crate) use running::generate::ValidatedRequest;
 pub(crate) use running::node_shard::NodeShard;
 pub(crate) use schema::read_schema;

@@ -124,6 +124,9 @@ fn config(weights_dir: PathBuf) -> NodeConfig {
     NodeConfig {
         power_limit_watts: None,
         sleep_memory: Default::default(),
+        host_memory: None,
+        kv_cache_dir: None,
+        kv_cache_max_age_s: 60,
         sleep_timeout_s: Default::default(),
         weights_reserve_percent: Default::default(),
         engine_user: None,

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use crate::Permille;
+
 /// A prefix of a prompt, as a gateway has hashed it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PromptPrefix {
@@ -29,15 +31,61 @@ pub struct Eviction {
     pub remaining: u32,
 }
 
+/// A tier of a prefix cache, the fastest first.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum CacheTier {
+    /// The memory in which the engine computes.
+    #[default]
+    Gpu,
+    /// Host memory.
+    Host,
+    /// Files.
+    Disk,
+}
+
+/// The state of one tier.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct TierReport {
+    /// The time since the tier was last empty.
+    pub age: Duration,
+    /// The latest eviction since then.
+    pub eviction: Option<Eviction>,
+    /// The time to load a token, in thousandths of the time to compute one.
+    pub load_permille: u32,
+}
+
 /// What an engine's prefix cache has lost.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CacheLosses {
-    /// The time since the cache was last empty; `None` if that is unknown.
+    /// The time since the GPUs' cache was last empty; `None` if that is unknown.
     pub age: Option<Duration>,
     /// Whether the engine reports its evictions.
     pub has_events: bool,
-    /// The latest of them since then.
+    /// The latest eviction from the GPUs since then.
     pub eviction: Option<Eviction>,
+    /// The host tier, once it has stored a block.
+    pub host: Option<TierReport>,
+    /// The disk tier, once it has stored a block.
+    pub disk: Option<TierReport>,
+    /// The share of the recently computed tokens that had been evicted before.
+    pub recomputed: Permille,
+}
+
+impl CacheLosses {
+    /// Returns the tiers, the fastest first.
+    pub fn tiers(&self) -> impl Iterator<Item = (CacheTier, TierReport)> {
+        let gpu =
+            TierReport { age: self.age.unwrap_or(Duration::MAX), eviction: self.eviction, load_permille: 0 };
+        let tiers = [(CacheTier::Gpu, Some(gpu)), (CacheTier::Host, self.host), (CacheTier::Disk, self.disk)];
+        tiers.into_iter().filter_map(|(tier, report)| Some((tier, report?)))
+    }
+
+    /// Returns the idle time beyond which every tier has evicted a prompt; `None` while a tier has room. A tier that loads more slowly
+    /// than the engine computes is no room.
+    pub fn evicted_idle(&self) -> Option<Duration> {
+        let mut useful = self.tiers().filter(|(_, tier)| tier.load_permille < Permille::WHOLE.0.into());
+        useful.try_fold(Duration::ZERO, |longest, (_, tier)| Some(longest.max(tier.eviction?.idle)))
+    }
 }
 
 /// The prefix cache of a replica.
@@ -58,7 +106,9 @@ impl CacheReport {
     /// Returns whether both are the same, except for the times that grow by themselves.
     pub fn is_like(&self, other: &Self) -> bool {
         let ageless = |Self { working_set, losses, .. }: &Self| {
-            (*working_set, losses.has_events, losses.eviction.map(|eviction| eviction.remaining))
+            let remaining = |eviction: Option<Eviction>| eviction.map(|last| last.remaining);
+            let lower = [losses.host, losses.disk].map(|tier| tier.map(|tier| remaining(tier.eviction)));
+            (*working_set, losses.has_events, remaining(losses.eviction), lower)
         };
         self.recent == other.recent && ageless(self) == ageless(other)
     }

@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Capabilities, GpuRequest, LaunchOptions, LoraLimits, ModelId, ModelSpec, ModelTask, NodeLabels,
-    ParallelismRequest, PrefillScaling, Quantization, Region, TenantId, check_labels,
+    Capabilities, GpuRequest, KvCacheOptions, LaunchOptions, LoraLimits, ModelId, ModelSpec, ModelTask,
+    NodeLabels, ParallelismRequest, PrefillScaling, Quantization, Region, TenantId, check_labels,
 };
 
 const MAX_MODEL_BYTES: usize = 4096;
@@ -174,6 +174,7 @@ impl DeploymentSpec {
         let capabilities = if engine.is_some() { Capabilities::ALL } else { Capabilities::default() };
         capabilities.check_features(launch, parallelism.smallest(), ModelTask::Generate)?;
         check_engine_args("engine_args", &launch.engine_args)?;
+        launch.check_cache_flags()?;
         launch
             .prefill
             .iter()
@@ -274,6 +275,7 @@ impl DeploymentSpec {
         let problem = "name the whole commit whose code you trust: `helixflow model add --dry-run` shows it";
         require(launch.trust_remote_code.as_ref().is_none_or(is_revision), "trust_remote_code", problem)?;
         self.check_prefill_limits()?;
+        launch.kv_cache.map_or(Ok(()), KvCacheOptions::check_limits)?;
         require(regions.len() <= MAX_REGIONS, "regions", format!("use at most {MAX_REGIONS}"))?;
         check_labels(node_selector).map_err(|problem| InvalidSetting::new("node_selector", problem))?;
         let (count, bytes) = (ModelSpec::MAX_ALIASES, ModelSpec::MAX_ALIAS_BYTES);

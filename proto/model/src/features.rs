@@ -11,6 +11,10 @@ pub enum Feature {
     Adapters,
     /// Disaggregated prefill, in either role.
     Prefill,
+    /// A KV cache in host memory.
+    HostTier,
+    /// A KV cache on disk.
+    DiskTier,
     /// Several nodes.
     Nodes,
     /// Tensor parallelism.
@@ -23,8 +27,17 @@ pub enum Feature {
 
 impl Feature {
     /// Every feature.
-    pub const ALL: [Self; 7] =
-        [Self::Sleep, Self::Adapters, Self::Prefill, Self::Nodes, Self::Tensor, Self::Pipeline, Self::Data];
+    pub const ALL: [Self; 9] = [
+        Self::Sleep,
+        Self::Adapters,
+        Self::Prefill,
+        Self::HostTier,
+        Self::DiskTier,
+        Self::Nodes,
+        Self::Tensor,
+        Self::Pipeline,
+        Self::Data,
+    ];
 
     /// Returns the feature's key in a deployment file.
     pub const fn key(self) -> &'static str {
@@ -32,6 +45,8 @@ impl Feature {
             Self::Sleep => "sleep",
             Self::Adapters => "lora",
             Self::Prefill => "prefill",
+            Self::HostTier => "kv_cache.host",
+            Self::DiskTier => "kv_cache.disk",
             Self::Nodes => "nodes",
             Self::Tensor => "tensor_parallel_size",
             Self::Pipeline => "pipeline_parallel_size",
@@ -39,11 +54,13 @@ impl Feature {
         }
     }
 
-    const fn is_used(self, launch: &LaunchOptions, shape: ReplicaShape) -> bool {
+    fn is_used(self, launch: &LaunchOptions, shape: ReplicaShape) -> bool {
         match self {
             Self::Sleep => launch.sleep,
             Self::Adapters => launch.lora.is_some(),
             Self::Prefill => launch.prefill.is_some(),
+            Self::HostTier => launch.kv_cache.is_some(),
+            Self::DiskTier => launch.kv_cache.is_some_and(|tiers| tiers.disk.is_some()),
             Self::Nodes => shape.is_group(),
             Self::Tensor => shape.tensor > 1,
             Self::Pipeline => shape.pipeline > 1,
@@ -52,11 +69,11 @@ impl Feature {
     }
 }
 
-/// Two features that an engine cannot combine, and its reason.
+/// Two features that an engine cannot combine, and its reason. A feature that the engine lacks is named twice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Conflict(pub Feature, pub Feature, pub &'static str);
 
-/// The capabilities of an engine. The default has neither sleep, nor adapters, nor prefill replicas.
+/// The capabilities of an engine. The default has no sleep, adapters, prefill replicas or cache tiers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Capabilities(Option<&'static [Conflict]>);
 
@@ -89,13 +106,20 @@ impl Capabilities {
         };
         let Some(conflicts) = self.0 else {
             let problem = "needs a vLLM or SGLang that the node starts: name one as the engine";
-            let missing = [Feature::Sleep, Feature::Adapters, Feature::Prefill].into_iter().find(is_used);
+            let missing =
+                [Feature::Sleep, Feature::Adapters, Feature::Prefill, Feature::DiskTier, Feature::HostTier]
+                    .into_iter()
+                    .find(is_used);
             return missing.map_or(Ok(()), |feature| refuse(feature, problem));
         };
-        if is_used(&Feature::Prefill) && task != ModelTask::Generate {
-            return refuse(Feature::Prefill, "needs a model that generates: remove this key");
+        let generative = [Feature::Prefill, Feature::DiskTier, Feature::HostTier].into_iter().find(is_used);
+        if let Some(feature) = generative.filter(|_| task != ModelTask::Generate) {
+            return refuse(feature, "needs a model that generates: remove this key");
         }
         match conflicts.iter().find(|Conflict(one, other, _)| is_used(one) && is_used(other)) {
+            Some(Conflict(one, other, reason)) if one == other => {
+                refuse(*one, &format!("is not available, because {reason}: remove this key"))
+            }
             Some(Conflict(one, other, reason)) => refuse(
                 *one,
                 &format!("does not work with `{}`, because {reason}: use only one of them", other.key()),

@@ -41,6 +41,9 @@ pub struct NodeInventory {
     /// The labels from the node's configuration, by which deployments select nodes.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub labels: NodeLabels,
+    /// The host memory for KV caches and sleeping engines; `None` before release 0.1.5.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub host_memory: Option<Bytes>,
 }
 
 /// One GPU of a node.

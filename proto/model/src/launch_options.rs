@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::{LoraLimits, PrefillOptions};
+use crate::{KvCacheOptions, LoraLimits, PrefillOptions};
 
 /// The engine arguments and parser overrides of a model version.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -29,6 +29,9 @@ pub struct LaunchOptions {
     /// The revision of the model at which the engine may run the repository's code.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub trust_remote_code: Option<String>,
+    /// The tiers of the KV cache below the GPUs.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub kv_cache: Option<KvCacheOptions>,
 }
 
 impl LaunchOptions {

@@ -15,6 +15,7 @@ mod gpu_request;
 mod gpu_sizing;
 mod inspected_model;
 mod inventory;
+mod kv_cache;
 mod launch_options;
 mod model_profile;
 mod model_spec;
@@ -32,7 +33,7 @@ mod standby;
 
 pub use adapter::{AdapterFailure, AdapterLoad, AdapterTraits, AdapterWeights, LoraLimits};
 pub use backoff::Backoff;
-pub use cache_report::{CacheLosses, CacheReport, Eviction, PromptPrefix, UsedPrefix};
+pub use cache_report::{CacheLosses, CacheReport, CacheTier, Eviction, PromptPrefix, TierReport, UsedPrefix};
 pub use deployment::{Autoscaling, DeploymentSpec, InvalidSetting, ReplicaTemplate, RolloutStrategy};
 #[expect(deprecated, reason = "programs of earlier releases import these names")]
 pub use deprecated::{
@@ -50,6 +51,7 @@ pub use inventory::{
     EngineGpus, EngineProfile, GpuScaling, GpuUse, InventoryGpu, NodeInventory, NodeLabels, WeightFormat,
     check_labels,
 };
+pub use kv_cache::KvCacheOptions;
 pub use launch_options::LaunchOptions;
 pub use model_profile::{KvProfile, ModelProfile};
 pub use model_spec::{FolderFile, ModelSource, ModelSpec, NumericsClass, WeightChunk};

@@ -69,7 +69,7 @@ pub struct Sleeper {
     pub version: String,
     /// The only GPUs on which it can wake.
     pub gpus: BTreeSet<GpuId>,
-    /// The size of its weights in host memory.
+    /// The size of its weights and its KV cache in host memory.
     pub host_memory: Bytes,
     /// The share of each GPU's memory that it keeps, for its CUDA context and its graphs.
     pub gpu_memory: Permille,
@@ -84,10 +84,12 @@ impl Sleeper {
     /// The context that an engine creates before it checks the free memory.
     const STARTUP_MEMORY: Permille = Permille(10);
 
-    /// Returns the host memory of a version's sleeper on each node. Each data-parallel rank has a copy of the weights.
+    /// Returns the host memory of a version's sleeper on each node. Each data-parallel rank has a copy of the weights, and the
+    /// host tier stays allocated.
     pub fn host_memory_of(spec: &ModelSpec) -> Bytes {
         let (weights, shape) = (spec.effective_profile().weights, spec.shape());
-        Bytes(weights.0.saturating_mul(shape.data.into()).div_ceil(shape.nodes.max(1).into()))
+        let weights = weights.0.saturating_mul(shape.data.into()).div_ceil(shape.nodes.max(1).into());
+        Bytes(weights.saturating_add(spec.host_tier().unwrap_or_default().0))
     }
 
     /// Returns the share of a GPU that sleepers may keep beside a replica of this version.

@@ -37,7 +37,7 @@ const fn row(service: &'static str, callers: &'static [Caller], methods: &'stati
 }
 
 #[rustfmt::skip]
-const TABLE: [Row; 40] = [
+const TABLE: [Row; 41] = [
     row("helixflow.v1.InferenceService", CLIENTS, &["Generate", "Chat", "Resume", "Tokenize", "Embed", "Rerank", "Explain"]),
     row("inference.GRPCInferenceService", CLIENTS, &["ModelInfer", "ModelStreamInfer", "ModelReady", "ModelMetadata", "RepositoryIndex"]),
     row("inference.GRPCInferenceService", ANYBODY, &["ServerLive", "ServerReady", "ServerMetadata"]),
@@ -53,7 +53,8 @@ const TABLE: [Row; 40] = [
     row("helixflow.v1.PrefillService", &[Node], &["Prefill"]),
     row("helixflow.v1.GroupService", &[Node], &["Sync", "StageAdapter"]),
     row("helixflow.v1.WeightService", &[Node], &["Read", "Locate"]),
-    row("helixflow.v1.WeightCacheService", &[Coordinator], &["List", "Fetch", "Prune"]),
+    row("helixflow.v1.KvCacheService", &[Coordinator], &["Describe", "Erase"]),
+row("helixflow.v1.WeightCacheService", &[Coordinator], &["List", "Fetch", "Prune"]),
     row("helixflow.v1.TelemetryService", &[Node], &["Report"]),
     row("helixflow.v1.DigestService", &[Coordinator], &["Tell", "ListSilence"]),
     row("helixflow.v1.QuotaService", &[Coordinator], &["ShareQuotas"]),

@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::str::FromStr;
 
 use helixflow_model::{
-    Autoscaling, DeploymentSpec, GpuRequest, InvalidName, InvalidSetting, LaunchOptions, LoraLimits, ModelId,
-    ParallelismRequest, PrefillOptions, PrefillScaling, Quantization, ReplicaShape, ReplicaTemplate,
-    RolloutStrategy, prefill_pool_id,
+    Autoscaling, Bytes, DeploymentSpec, GpuRequest, InvalidName, InvalidSetting, KvCacheOptions,
+    LaunchOptions, LoraLimits, ModelId, ParallelismRequest, PrefillOptions, PrefillScaling, Quantization,
+    ReplicaShape, ReplicaTemplate, RolloutStrategy, prefill_pool_id,
 };
 
 use super::{InvalidMessage, parse_gpu_request, parse_quantization};
@@ -193,6 +193,7 @@ impl From<LaunchOptions> for v1::LaunchOptions {
             prefill,
             is_prefill,
             trust_remote_code,
+            kv_cache,
         }: LaunchOptions,
     ) -> Self {
         Self {
@@ -200,6 +201,10 @@ impl From<LaunchOptions> for v1::LaunchOptions {
             tool_call_parser: tool_call_parser.unwrap_or_default(),
             reasoning_parser: reasoning_parser.unwrap_or_default(),
             trust_remote_code: trust_remote_code.unwrap_or_default(),
+            kv_cache: kv_cache.map(|KvCacheOptions { host, disk }| v1::KvCacheOptions {
+                host_bytes: host.map(|size| size.0),
+                disk_bytes: disk.map(|size| size.0),
+            }),
             is_prefill,
             prefill: prefill.map(|PrefillOptions { gpus, parallelism, engine_args, lease_s }| {
                 v1::PrefillOptions {
@@ -230,6 +235,7 @@ impl From<v1::LaunchOptions> for LaunchOptions {
             prefill,
             is_prefill,
             trust_remote_code,
+            kv_cache,
         }: v1::LaunchOptions,
     ) -> Self {
         Self {
@@ -237,6 +243,10 @@ impl From<v1::LaunchOptions> for LaunchOptions {
             tool_call_parser: given(tool_call_parser),
             reasoning_parser: given(reasoning_parser),
             trust_remote_code: given(trust_remote_code),
+            kv_cache: kv_cache.map(|wire| KvCacheOptions {
+                host: wire.host_bytes.map(Bytes),
+                disk: wire.disk_bytes.map(Bytes),
+            }),
             is_prefill,
             prefill: prefill.map(
                 |v1::PrefillOptions { gpu_thousandths, parallelism, engine_args, lease_s }| PrefillOptions {

@@ -12,13 +12,16 @@ convert_enums! {
 }
 
 impl From<NodeInventory> for v1::NodeInventory {
-    fn from(NodeInventory { host, gpus, engines, built_in_uses_gpus, labels }: NodeInventory) -> Self {
+    fn from(
+        NodeInventory { host, gpus, engines, built_in_uses_gpus, labels, host_memory }: NodeInventory,
+    ) -> Self {
         Self {
             host,
             gpus: gpus.into_iter().map(Into::into).collect(),
             engines: engines.into_iter().map(Into::into).collect(),
             built_in_uses_gpus,
             labels,
+            host_memory_bytes: host_memory.unwrap_or_default().0,
         }
     }
 }
@@ -33,6 +36,7 @@ impl TryFrom<v1::NodeInventory> for NodeInventory {
             engines: wire.engines.into_iter().map(TryInto::try_into).collect::<Result<_, _>>()?,
             built_in_uses_gpus: wire.built_in_uses_gpus,
             labels: wire.labels,
+            host_memory: Some(Bytes(wire.host_memory_bytes)).filter(|memory| memory.0 > 0),
         })
     }
 }

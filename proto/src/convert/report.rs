@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use helixflow_model::{
     AdapterFailure, AdapterLoad, Bytes, CacheLosses, CacheReport, DataRankReport, Epoch, Eviction,
-    FailedAttempts, GpuReport, LoadReport, ModelId, NodeId, NodeReport, NumericsClass, ProcessReport,
-    PromptPrefix, RankReport, Region, ReplicaShape, RequestCounts, ShardPhase, ShardReport, UsedPrefix,
-    WeightsId, Zone,
+    FailedAttempts, GpuReport, LoadReport, ModelId, NodeId, NodeReport, NumericsClass, Permille,
+    ProcessReport, PromptPrefix, RankReport, Region, ReplicaShape, RequestCounts, ShardPhase, ShardReport,
+    TierReport, UsedPrefix, WeightsId, Zone,
 };
 
 use super::InvalidMessage;
@@ -149,6 +149,29 @@ impl From<v1::DataRankReport> for DataRankReport {
     }
 }
 
+impl From<TierReport> for v1::CacheTierReport {
+    fn from(TierReport { age, eviction, load_permille }: TierReport) -> Self {
+        Self {
+            age_ms: millis(age),
+            evicted_idle_ms: eviction.map(|last| millis(last.idle)),
+            evicted_remaining_tokens: eviction.map_or(0, |last| last.remaining),
+            load_permille,
+        }
+    }
+}
+
+impl From<v1::CacheTierReport> for TierReport {
+    fn from(wire: v1::CacheTierReport) -> Self {
+        let eviction =
+            |idle| Eviction { idle: Duration::from_millis(idle), remaining: wire.evicted_remaining_tokens };
+        Self {
+            age: Duration::from_millis(wire.age_ms),
+            eviction: wire.evicted_idle_ms.map(eviction),
+            load_permille: wire.load_permille,
+        }
+    }
+}
+
 impl From<CacheReport> for v1::CacheReport {
     fn from(CacheReport { recent, working_set, losses }: CacheReport) -> Self {
         Self {
@@ -162,6 +185,9 @@ impl From<CacheReport> for v1::CacheReport {
             has_events: losses.has_events,
             evicted_idle_ms: losses.eviction.map(|eviction| millis(eviction.idle)),
             evicted_remaining_tokens: losses.eviction.map_or(0, |eviction| eviction.remaining),
+            host: losses.host.map(Into::into),
+            disk: losses.disk.map(Into::into),
+            recomputed_permille: losses.recomputed.0.into(),
         }
     }
 }
@@ -177,6 +203,9 @@ impl From<v1::CacheReport> for CacheReport {
                 age: wire.age_ms.map(Duration::from_millis),
                 has_events: wire.has_events,
                 eviction: wire.evicted_idle_ms.map(eviction),
+                host: wire.host.map(Into::into),
+                disk: wire.disk.map(Into::into),
+                recomputed: Permille::clamped(wire.recomputed_permille),
             },
             recent: wire
                 .recent_hashes
@@ -222,6 +251,25 @@ mod tests {
     use helixflow_model::{Prefetch, PrefetchPhase, Sleeper, StandbyReport};
 
     use super::*;
+
+    fn cache() -> CacheReport {
+        CacheReport {
+            recent: vec![UsedPrefix { hash: u64::MAX, idle: Duration::from_millis(20) }],
+            working_set: 21,
+            losses: CacheLosses {
+                age: Some(Duration::from_millis(22)),
+                has_events: true,
+                eviction: Some(Eviction { idle: Duration::from_millis(23), remaining: 24 }),
+                host: Some(TierReport::default()),
+                disk: Some(TierReport {
+                    age: Duration::from_millis(25),
+                    eviction: Some(Eviction { idle: Duration::from_millis(26), remaining: 27 }),
+                    load_permille: 28,
+                }),
+                recomputed: Permille(29),
+            },
+        }
+    }
 
     fn power() -> helixflow_model::PowerReport {
         helixflow_model::PowerReport {
@@ -281,15 +329,7 @@ mod tests {
                 data_ranks: vec![DataRankReport::default(); 2],
                 adapters: Some(vec![WeightsId(9)]),
                 role: Some(helixflow_model::ReplicaRole::Decode),
-                cache: CacheReport {
-                    recent: vec![UsedPrefix { hash: u64::MAX, idle: Duration::from_millis(20) }],
-                    working_set: 21,
-                    losses: CacheLosses {
-                        age: Some(Duration::from_millis(22)),
-                        has_events: true,
-                        eviction: Some(Eviction { idle: Duration::from_millis(23), remaining: 24 }),
-                    },
-                },
+                cache: cache(),
                 fence: Fence { replica: ReplicaId(1), generation: Generation(1) },
                 epoch: Epoch(7),
                 model: ModelId::new("m").expect("a valid name"),

@@ -132,13 +132,13 @@ fn a_schema_is_migrated_once_and_whole_and_keeps_its_rows() -> Result<()> {
     wait_for_rows(&database, "new ok 0, old ok 0")?;
     assert_eq!(
         database.query("SELECT string_agg(version::text, ' ' ORDER BY version) FROM helixflow.migrations")?,
-        "1 2 3"
+        "1 2 3 4"
     );
     let partitions = "SELECT tableoid::regclass::text ~ '_other', to_regclass('helixflow.usage_2020_01') FROM helixflow.usage ORDER BY began";
     let is_kept = || database.query(partitions).is_ok_and(|rows| rows == "t|\nf|");
     wait_until("a partition for this month, and none for an expired one", is_kept)?;
     drop(writers);
-    database.query("INSERT INTO helixflow.migrations VALUES (4)")?;
+    database.query("INSERT INTO helixflow.migrations VALUES (5)")?;
     assert!(idle.earlier_keys().is_err_and(|error| error.contains("update HelixFlow")));
     Ok(())
 }
@@ -157,6 +157,7 @@ fn entries_wait_for_a_database_come_back_whole_and_follow_a_new_key() -> Result<
         (entry.prompt_tokens, entry.first_token_us, entry.began_unix_ms) =
             (u32::MAX, Some(0), entry.began_unix_ms - 40 * DAY_MS);
         entry.other_numerics_from = Some(7);
+        (entry.cache_miss, entry.changed_message) = (Some("changed".to_owned()), Some(0));
         written = RecordEntry { user: entry.user.replace('\0', "\u{fffd}"), ..entry.clone() };
     });
     database.start()?;

@@ -81,7 +81,8 @@ impl Fleet {
             "nodes": 1, "tensor_parallel_size": 1 + u32::from(only_nodes), "pipeline_parallel_size": 1,
         } });
         for feature in features {
-            file["m"][feature.key()] = match feature {
+            *feature.key().split('.').fold(&mut file["m"], |keys, key| &mut keys[key]) = match feature {
+                Feature::HostTier | Feature::DiskTier => json!("8MiB"),
                 Feature::Sleep => json!(true),
                 Feature::Adapters => json!({}),
                 Feature::Prefill => json!({ "replicas": 2, "min_tokens": 10 }),
@@ -173,13 +174,22 @@ impl Fleet {
 }
 
 #[test]
-fn refused_pairs_name_their_reason_and_five_features_work_at_once() -> Result<()> {
+fn refused_pairs_name_their_reason_and_six_features_work_at_once() -> Result<()> {
     let (fleet, refused) = (Fleet::start()?, pairs("no")?);
     assert_eq!(refused.len() + pairs("yes")?.len(), Feature::ALL.len() * (Feature::ALL.len() - 1));
     for case in &refused {
-        check_refusal(&fleet.apply(case, 1)?, 1, &[case.1[0].key(), case.1[1].key(), "because"])?;
+        let is_missing = case.0 == "sglang" && case.1.contains(&Feature::DiskTier);
+        let [one, other] = if is_missing { [Feature::DiskTier; 2] } else { [case.1[0], case.1[1]] };
+        check_refusal(&fleet.apply(case, 1)?, 1, &[one.key(), other.key(), "because"])?;
     }
-    let features = vec![Feature::Sleep, Feature::Adapters, Feature::Prefill, Feature::Nodes, Feature::Data];
+    let features = vec![
+        Feature::Sleep,
+        Feature::Adapters,
+        Feature::Prefill,
+        Feature::HostTier,
+        Feature::Nodes,
+        Feature::Data,
+    ];
     fleet.check(&("vllm".to_owned(), features)).map(drop)
 }
 

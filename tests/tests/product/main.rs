@@ -15,6 +15,8 @@ mod an_idle_cluster_uses_no_cpu;
 mod attached_engines_fail_safely;
 mod batches_survive_failures;
 mod bench_agrees_with_aiperf;
+mod cache_misses_have_reasons;
+mod cache_tiers_keep_prompts;
 mod certificates_are_renewed_under_load;
 mod chaos_experiments_give_verdicts;
 mod checkpoints_are_kept_in_an_object_store;

@@ -102,6 +102,9 @@ fn node(data_dir: PathBuf, configured: &str) -> Result<Running<NodeError>> {
     let config = NodeConfig {
         power_limit_watts: None,
         sleep_memory: Default::default(),
+        host_memory: None,
+        kv_cache_dir: None,
+        kv_cache_max_age_s: 60,
         sleep_timeout_s: Default::default(),
         weights_reserve_percent: Default::default(),
         engine_user: None,

@@ -15,13 +15,13 @@ use helixflow_tests::{http, python, workspace_root};
 use serde_json::{Value, json};
 
 /// Several report intervals, and more than the gateways' uncertainty about the time of a use.
-const REPORT_DELAY: Duration = Duration::from_millis(1500);
+pub(crate) const REPORT_DELAY: Duration = Duration::from_millis(1500);
 
 /// A conversation whose first message has about 700 tokens.
 pub(crate) struct Session {
     model: &'static str,
     name: String,
-    messages: Vec<Value>,
+    pub(crate) messages: Vec<Value>,
 }
 
 impl Session {
@@ -30,12 +30,12 @@ impl Session {
         Self { model, name: name.to_owned(), messages: vec![json!({ "role": "user", "content": content })] }
     }
 
-    fn request_id(&self) -> String {
+    pub(crate) fn request_id(&self) -> String {
         format!("{}-{}", self.name, self.messages.len())
     }
 
     /// Sends the next turn with these header lines, and returns its prompt tokens and the cached ones.
-    fn ask(&mut self, cluster: &TestCluster, gateway: &str, headers: &str) -> Result<[u64; 2]> {
+    pub(crate) fn ask(&mut self, cluster: &TestCluster, gateway: &str, headers: &str) -> Result<[u64; 2]> {
         let api = cluster.process(gateway)?.api.context("an HTTP API")?;
         let body =
             json!({ "model": self.model, "messages": self.messages, "max_tokens": 8, "temperature": 0 })

@@ -18,6 +18,11 @@ const REPOSITORY: &str = "openai-community/gpt2";
 const WAITS: usize = 4;
 
 pub(crate) fn start() -> Result<Groups> {
+    start_with_cache(2, 128 << 20)
+}
+
+/// Starts nodes whose workers have a KV cache of so many bytes.
+pub(crate) fn start_with_cache(nodes: u32, bytes: u64) -> Result<Groups> {
     let python = std::env::var("HELIXFLOW_TEST_VLLM")
         .context("HELIXFLOW_TEST_VLLM is not set: use make verify-vllm")?;
     let command = json!([
@@ -40,7 +45,8 @@ pub(crate) fn start() -> Result<Groups> {
         "--dtype",
         "float32",
         "--kv-cache-memory-bytes",
-        "134217728",
+        bytes.to_string(),
+        "--enable-prompt-tokens-details",
         // Without a compilation mode, the CPU worker skips the warm-up that gives a later stage its input buffer.
         "--compilation-config",
         r#"{"mode":2,"backend":"eager"}"#,
@@ -51,7 +57,7 @@ pub(crate) fn start() -> Result<Groups> {
     });
     // The allocator of sleep mode needs a GPU.
     Groups::start_real(
-        2,
+        nodes,
         json!({ "command": command, "environment": environment, "sequences": 4, "sleep_arguments": [] }),
     )
 }

@@ -53,7 +53,7 @@ impl PrefixCache {
             idle: now.saturating_sub(used),
             remaining: index as u32 * BLOCK_TOKENS,
         };
-        CacheLosses { age: None, has_events: true, eviction: self.evicted.map(eviction) }
+        CacheLosses { has_events: true, eviction: self.evicted.map(eviction), ..CacheLosses::default() }
     }
 }
 

@@ -25,6 +25,9 @@ const LISTS: [&str; 9] = [
     "restricted_usage",
 ];
 
+/// The list of the disk tiers, which reports before release 0.1.5 lack.
+const DISK_TIERS: &str = "kv_cache_disks";
+
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Evidence {
     pub(super) cluster: Cluster,
@@ -49,7 +52,8 @@ impl Evidence {
             (target.open()?, Progress::new("collecting evidence", "{spinner} {prefix} {elapsed}"));
         let request = CollectEvidenceRequest { since_unix_ms, previous_report };
         let mut findings = session.wait(session.client.collect_evidence(request))?;
-        let mut lists: BTreeMap<String, Vec<Value>> = LISTS.map(|name| (name.to_owned(), Vec::new())).into();
+        let mut lists: BTreeMap<String, Vec<Value>> =
+            LISTS.into_iter().chain([DISK_TIERS]).map(|name| (name.to_owned(), Vec::new())).collect();
         while let Some(Finding { place, problem, section, documents, .. }) = session.wait(findings.next())? {
             if !problem.is_empty() {
                 lists
@@ -73,8 +77,9 @@ impl Evidence {
         let read = || {
             let mut report: BTreeMap<String, Value> =
                 serde_json::from_str(&config::decode(disk.read(path)?)?)?;
-            let evidence: Self =
+            let mut evidence: Self =
                 serde_json::from_value(report.remove("evidence").context("it has no evidence")?)?;
+            evidence.lists.entry(DISK_TIERS.to_owned()).or_default();
             match LISTS.into_iter().find(|name| !evidence.lists.contains_key(*name)) {
                 Some(missing) => anyhow::bail!("its evidence lacks {missing}"),
                 None => Ok(evidence),

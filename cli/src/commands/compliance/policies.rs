@@ -209,6 +209,7 @@ mod tests {
                 "connections": [{ "to": "Redis", "encrypted": true, "local": false }, { "to": "Consul", "encrypted": false, "local": true }],
             }],
             "join_tokens": [{ "role": "node", "expires_unix_ms": NOW + 30 * DAY }],
+            "kv_cache_disks": [{ "name": "node-1", "max_age_s": 86_400, "oldest_unix_ms": NOW - DAY, "exposed": false }],
             "problems": [],
             "record_stores": [
                 { "name": "database", "retention_days": 400, "oldest_unix_ms": NOW - 401 * DAY, "key_since_unix_ms": NOW, "warnings": [] },
@@ -262,6 +263,9 @@ mod tests {
             ("/record_stores/0/retention_days", json!(401), "retention"),
             ("/record_stores/0/oldest_unix_ms", json!(NOW - 403 * DAY), "retention"),
             ("/backup_stores/0/oldest_unix_ms", json!(NOW - 33 * DAY), "retention"),
+            ("/kv_cache_disks/0/exposed", json!(true), "access"),
+            ("/kv_cache_disks/0/max_age_s", json!(401 * 86_400), "retention"),
+            ("/kv_cache_disks/0/oldest_unix_ms", json!(NOW - 3 * DAY), "retention"),
             ("/coordinators/0/answer_lifetime_s", json!(401 * 86_400), "retention"),
         ] {
             let mut evidence = sound();

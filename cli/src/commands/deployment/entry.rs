@@ -12,6 +12,7 @@ use helixflow_proto::v1::{
 use serde::de::{Error, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
+use super::kv_cache::KvCacheKeys;
 use super::scalar::{optional_scalar, scalar};
 
 /// The keys of a deployment. Those with their default value are not written.
@@ -72,6 +73,8 @@ pub(super) struct Entry {
     lora: Option<LoraKeys>,
     #[serde(skip_serializing_if = "is_default")]
     prefill: Option<PrefillKeys>,
+    #[serde(skip_serializing_if = "is_default")]
+    kv_cache: Option<KvCacheKeys>,
     #[serde(skip_serializing_if = "is_default")]
     rollout: Option<RolloutKeys>,
 }
@@ -236,9 +239,14 @@ fn unless_default<T: Default + PartialEq>(value: T) -> Option<T> {
 impl Entry {
     /// Returns the keys that turn a feature on, and that have no value here.
     pub(super) fn unset_features(&self) -> impl Iterator<Item = &'static str> {
-        let unset =
-            [self.autoscaling.is_none(), self.lora.is_none(), self.prefill.is_none(), self.sleep.is_none()];
-        ["autoscaling", "lora", "prefill", "sleep"]
+        let unset = [
+            self.autoscaling.is_none(),
+            self.lora.is_none(),
+            self.prefill.is_none(),
+            self.sleep.is_none(),
+            self.kv_cache.is_none(),
+        ];
+        ["autoscaling", "lora", "prefill", "sleep", "kv_cache"]
             .into_iter()
             .zip(unset)
             .filter_map(|(key, is_unset)| is_unset.then_some(key))
@@ -277,6 +285,7 @@ impl Entry {
                 sleep: self.sleep.unwrap_or_default(),
                 prefill: prefill_options,
                 is_prefill: false,
+                kv_cache: self.kv_cache.map(Into::into),
                 trust_remote_code: self.trust_remote_code.unwrap_or_default(),
                 lora: self.lora.map(|keys| LoraLimits {
                     max_rank: keys.rank,
@@ -326,6 +335,7 @@ impl From<Deployment> for Entry {
             lora,
             prefill,
             trust_remote_code,
+            kv_cache,
             ..
         } = deployment.launch.unwrap_or_default();
         let RolloutStrategy { max_unavailable, canary_percent, canary_replicas } =
@@ -365,6 +375,7 @@ impl From<Deployment> for Entry {
                 loaded: limits.max_loaded,
             }),
             sleep: unless_default(sleep),
+            kv_cache: kv_cache.map(Into::into),
             prefill: prefill.map(|options| PrefillKeys::new(options, deployment.prefill.unwrap_or_default())),
             fallback: unless_default(deployment.fallback),
             rollout: unless_default(RolloutKeys { max_unavailable, canary_percent, canary_replicas }),

@@ -2,6 +2,7 @@
 
 mod entry;
 mod file;
+mod kv_cache;
 pub(crate) mod report;
 mod scalar;
 pub(crate) mod wait;

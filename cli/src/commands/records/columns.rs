@@ -33,6 +33,8 @@ pub(super) const REQUESTS: &[Column] = &[
     ("coordinator", false, |record| record.coordinator.into()),
     ("id", false, |record| record.id.as_str().into()),
     ("other_numerics_from", false, |record| record.other_numerics_from.into()),
+    ("cache_miss", false, |record| record.cache_miss.as_deref().into()),
+    ("changed_message", false, |record| record.changed_message.into()),
 ];
 
 pub(super) const ACTIONS: &[Column] = &[
@@ -75,6 +77,8 @@ pub(crate) enum Grouping {
     Region,
     Operation,
     Outcome,
+    #[value(alias = "cache_miss")]
+    CacheMiss,
     Day,
     Month,
 }
@@ -90,6 +94,7 @@ impl Grouping {
             Self::Region => "region",
             Self::Operation => "operation",
             Self::Outcome => "outcome",
+            Self::CacheMiss => "cache_miss",
             Self::Day => "day",
             Self::Month => "month",
         }
@@ -106,6 +111,7 @@ impl Grouping {
             Self::Region => record.region.clone(),
             Self::Operation => record.operation.clone(),
             Self::Outcome => record.outcome.clone(),
+            Self::CacheMiss => record.cache_miss().to_owned(),
             Self::Day => date("YYYY-MM-DD"),
             Self::Month => date("YYYY-MM"),
         }

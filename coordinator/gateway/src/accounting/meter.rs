@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use helixflow_policy::routing::{CacheMiss, MissReason};
 use helixflow_proto::v1::shard_generate_request::Prompt;
 use helixflow_proto::v1::{StreamStart, Usage};
 use helixflow_records::Receipt;
@@ -69,6 +70,17 @@ impl Meter {
     pub(crate) fn set_usage(&mut self, told: &Usage) {
         if let Some(usage) = &mut self.usage {
             usage.set_usage(told);
+        }
+    }
+
+    /// Records why prompt tokens were computed.
+    pub(crate) fn set_miss(&mut self, miss: CacheMiss) {
+        self.usage.iter_mut().for_each(|usage| usage.set_miss(miss.reason));
+        for (reason, tokens) in [(MissReason::New, miss.new), (miss.reason, miss.recomputed)]
+            .into_iter()
+            .filter(|(_, tokens)| *tokens > 0)
+        {
+            metrics::counter!("helixflow_gateway_cache_miss_tokens_total", "model" => self.model.clone(), "reason" => reason.as_str()).increment(tokens.into());
         }
     }
 

@@ -6,7 +6,7 @@ use std::fmt::Write;
 use std::sync::Arc;
 use std::time::Duration;
 
-use helixflow_model::{DataRank, NodeId, RequestId, TenantId};
+use helixflow_model::{CacheTier, DataRank, NodeId, RequestId, TenantId};
 use helixflow_policy::routing::{Candidate, Compared, ExpectedHit, Pick};
 use helixflow_proto::context::CallContext;
 use helixflow_proto::v1::{ExplainResponse, RequestStep};
@@ -110,6 +110,10 @@ fn text(step: &Step) -> String {
     let mut text = format!("{rank} on {node} is picked, version {version}");
     if hit.cached > 0 {
         let _ = write!(text, "; {} % of the prompt is probably cached there", 100 - hit.uncached(100));
+    }
+    if hit.tier != CacheTier::Gpu {
+        let tier = if hit.tier == CacheTier::Host { "host memory" } else { "disk" };
+        let _ = write!(text, ", and loads from {tier} in the time of {} tokens", hit.loading);
     }
     for (index, one) in compared.iter().enumerate() {
         let separator = if index == 0 { "; expected times:" } else { "," };

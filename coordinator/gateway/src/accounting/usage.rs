@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use helixflow_model::TenantId;
+use helixflow_policy::routing::MissReason;
 use helixflow_policy::state::ClusterState;
 use helixflow_proto::context::CallContext;
 use helixflow_proto::v1::{RecordEntry, RecordKind, Usage};
@@ -146,6 +147,11 @@ impl RequestUsage {
         (entry.prompt_tokens, entry.cached_tokens) = (usage.prompt_tokens, usage.cached_tokens);
         (entry.generated_tokens, entry.other_numerics_from) =
             (usage.generated_tokens, usage.other_numerics_from);
+    }
+
+    pub(crate) fn set_miss(&mut self, reason: MissReason) {
+        self.entry.cache_miss = Some(reason.as_str().to_owned());
+        self.entry.changed_message = if let MissReason::Changed(message) = reason { message } else { None };
     }
 
     pub(crate) fn end(mut self, outcome: String, age: Duration) -> Receipt {

@@ -358,9 +358,11 @@ impl LinePool {
     /// Gives a request its result, and charges the tokens of its record.
     fn add(&mut self, task: &Task, outcome: Result<&Answer, (&str, &str)>, usage: Option<RecordEntry>) {
         let context = context(&self.results.batch, task.line);
-        let tokens = usage
-            .as_ref()
-            .map_or(0, |entry| u64::from(entry.prompt_tokens) + u64::from(entry.generated_tokens));
+        let tokens = usage.as_ref().map_or(0, |entry| {
+            let state = &self.runner.dispatch.current.load().state;
+            u64::from(state.charged_prompt_tokens(&context.tenant, entry.prompt_tokens, entry.cached_tokens))
+                + u64::from(entry.generated_tokens)
+        });
         if tokens > 0 {
             self.runner.dispatch.quotas.charge_line(&context, tokens);
         }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use helixflow_policy::routing::{PrefixHashes, StreamFailover};
+use helixflow_policy::routing::StreamFailover;
 use helixflow_proto::context::CallContext;
 use helixflow_proto::error::Reason;
 use helixflow_proto::v1::shard_generate_request::Prompt;
@@ -10,16 +10,11 @@ use helixflow_proto::v1::{ChatInput, ShardGenerateRequest};
 
 use super::Dispatch;
 use super::attempts::{Attempts, Retries};
+use super::prompt_cache::PromptCache;
 use crate::accounting::footprint::Footprint;
 use crate::accounting::request_log::{RequestRecord, Step};
-use crate::request::chat::ASSISTANT;
 use crate::request::error::RequestError;
 use crate::request::target::Target;
-
-/// The number of token ids that are hashed together.
-const IDS_AT_ONCE: usize = 64;
-/// The last bytes of an image stand for it. All of them would count as a very long prefix.
-const IMAGE_SAMPLE: usize = 1024;
 
 /// A request with everything that a replica needs to start or to continue it.
 pub(crate) struct ClientRequest {
@@ -28,8 +23,7 @@ pub(crate) struct ClientRequest {
     pub(crate) requested: Option<Box<(Target, AfterLoss)>>,
     /// The message that all replicas get.
     pub(crate) message: ShardGenerateRequest,
-    /// The prefixes of its prompt, which replicas may have in their caches.
-    pub(crate) prefix: PrefixHashes,
+    pub(crate) cache: PromptCache,
     pub(crate) context: CallContext,
     pub(crate) after_loss: AfterLoss,
     /// Whether its client leaves the answer to chance, so that an earlier one does as well.
@@ -52,42 +46,6 @@ pub(crate) struct AfterLoss {
     pub(crate) is_unseeded: bool,
 }
 
-/// Hashes the prefixes of a prompt. A chat that goes on keeps those of its earlier messages.
-pub(crate) fn prefix_hashes(target: &Target, context: &CallContext, prompt: &Prompt) -> PrefixHashes {
-    let scope = [context.tenant.as_str(), target.adapter_sha256()].concat();
-    let mut hashes = PrefixHashes::new(&target.model, &scope, context.session.as_deref());
-    match prompt {
-        Prompt::Text(text) => hashes.push(text.as_bytes()),
-        Prompt::Infill(texts) => {
-            [&texts.prefix, &texts.suffix].into_iter().for_each(|text| hashes.push(text.as_bytes()));
-        }
-        Prompt::ChatInput(chat) => {
-            let tools = chat.tools.iter().flat_map(|tool| [&tool.name, tool.description(), &tool.parameters]);
-            tools.for_each(|text| hashes.push(text.as_bytes()));
-            for turn in &chat.messages {
-                if turn.role == ASSISTANT {
-                    hashes.end_turn();
-                }
-                let calls = turn.tool_calls.iter().flat_map(|call| [&call.name, &call.arguments]);
-                let images = turn
-                    .images
-                    .iter()
-                    .map(|image| &image.data[image.data.len().saturating_sub(IMAGE_SAMPLE)..]);
-                let texts = [&turn.role, &turn.content].into_iter().chain(calls).map(String::as_bytes);
-                texts.chain(images).for_each(|part| hashes.push(part));
-            }
-        }
-        Prompt::Tokens(tokens) => tokens.ids.chunks(IDS_AT_ONCE).for_each(|ids| {
-            let mut bytes = [[0; size_of::<u32>()]; IDS_AT_ONCE];
-            bytes.iter_mut().zip(ids).for_each(|(to, id)| *to = id.to_le_bytes());
-            hashes.push(bytes.get(..ids.len()).unwrap_or_default().as_flattened());
-        }),
-        // The deprecated forms, which no gateway writes.
-        _ => {}
-    }
-    hashes
-}
-
 impl ClientRequest {
     pub(crate) fn retries<'a>(&'a self, dispatch: &'a Dispatch) -> Retries<'a> {
         let Self { target, context, message, attempts, .. } = self;
@@ -102,7 +60,8 @@ impl ClientRequest {
             "the fallback refuses with {reason}: the request goes to model {model}"
         )));
         ((self.target, self.after_loss), self.attempts) = (*requested, Attempts::default());
-        self.prefix = prefix_hashes(&self.target, &self.context, self.message.prompt.as_ref()?);
+        self.cache =
+            PromptCache::new(self.cache.salt, &self.target, &self.context, self.message.prompt.as_ref()?);
         Some(self)
     }
 
@@ -138,7 +97,7 @@ impl ClientRequest {
             may_be_cached: false,
             may_recur: true,
             requested: None,
-            prefix: PrefixHashes::new(&target.model, "", None),
+            cache: PromptCache::new(Default::default(), &target, &context, &Prompt::Text(String::new())),
             target,
             message: Default::default(),
             context,

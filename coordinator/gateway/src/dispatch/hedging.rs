@@ -247,7 +247,10 @@ where
             permitted: snapshot.permitted_regions(&self.context.tenant),
             exclude: &self.tried.lock(),
             adapter: adapter.as_ref(),
-            prefix: self.request.map(|request| dispatch.prefixes.find(&request.prefix)).unwrap_or_default(),
+            prefix: self
+                .request
+                .map(|request| dispatch.prefixes.find(&request.cache.prefix))
+                .unwrap_or_default(),
             random: dispatch.random.next_u64(),
         };
         let model = &self.target.model;
@@ -371,7 +374,7 @@ where
         let error = match outcome {
             Ok(Ok(answer)) => {
                 if let Some(request) = self.request {
-                    self.dispatch.prefixes.record(&request.prefix, candidate.rank, hit);
+                    self.dispatch.prefixes.record(&request.cache.prefix, candidate.rank, hit);
                 }
                 return Ok(answer);
             }

@@ -20,6 +20,7 @@ pub(crate) mod crash_memory;
 pub(crate) mod embeddings;
 pub(crate) mod hedging;
 pub(crate) mod model_name;
+pub(crate) mod prompt_cache;
 pub(crate) mod rerank;
 pub(crate) mod semantic_cache;
 mod transcription;

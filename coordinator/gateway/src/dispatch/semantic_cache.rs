@@ -355,7 +355,7 @@ mod tests {
     use helixflow_policy::state::Adapter;
 
     use super::*;
-    use crate::dispatch::client_request::prefix_hashes;
+    use crate::dispatch::prompt_cache::PromptCache;
 
     #[test]
     fn other_weights_of_an_adapter_share_neither_answers_nor_prefixes() {
@@ -374,7 +374,13 @@ mod tests {
                     changed: Epoch(0),
                 })
             });
-            let prefixes = prefix_hashes(&request.target, &request.context, &Prompt::Text("x".repeat(5000)));
+            let prefixes = PromptCache::new(
+                request.cache.salt,
+                &request.target,
+                &request.context,
+                &Prompt::Text("x".repeat(5000)),
+            )
+            .prefix;
             (scope(&ClusterState::default(), &request, &[], &request.target.model), format!("{prefixes:?}"))
         });
         assert!(old == again && [base, new].iter().all(|other| other.0 != old.0 && other.1 != old.1));

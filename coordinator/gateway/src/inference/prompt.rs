@@ -10,8 +10,9 @@ use helixflow_proto::v1::{
 
 use crate::accounting::footprint::Footprint;
 use crate::dispatch::Dispatch;
-use crate::dispatch::client_request::{AfterLoss, ClientRequest, prefix_hashes};
+use crate::dispatch::client_request::{AfterLoss, ClientRequest};
 use crate::dispatch::model_name::ModelName;
+use crate::dispatch::prompt_cache::{PromptCache, TenantSalt};
 use crate::request::chat::EnforcedSchema;
 use crate::request::error::RequestError;
 use crate::request::target::Target;
@@ -120,7 +121,8 @@ impl ClientPrompt {
     ) -> Result<ClientRequest, RequestError> {
         let after_loss = self.after_loss(&target, context, dispatch);
         let sampling = check_sampling(self.sampling.unwrap_or_default())?;
-        let prefix = prefix_hashes(&target, context, &self.prompt);
+        let salt = TenantSalt::of(&dispatch.current.load().state, &context.tenant);
+        let cache = PromptCache::new(salt, &target, context, &self.prompt);
         let message = ShardGenerateRequest {
             stream_id: stream.stream_id.clone(),
             prompt: Some(self.prompt),
@@ -139,7 +141,7 @@ impl ClientPrompt {
             record,
             target,
             message,
-            prefix,
+            cache,
             context: context.clone(),
             after_loss,
             may_be_cached: self.seed.is_none() && !context.no_cache,

@@ -1,9 +1,12 @@
 //! The gateway's memory of where prompts are cached, with its clock.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use helixflow_model::DataRank;
-use helixflow_policy::routing::{ExpectedHit, KnownPrefix, PrefixHashes, PrefixMemory};
+use helixflow_policy::routing::{
+    Ancestry, ExpectedHit, KnownPrefix, MessageHashes, MessageMemory, PrefixHashes, PrefixMemory,
+};
 use tokio::time::Instant;
 
 use super::telemetry::NodeReports;
@@ -11,23 +14,38 @@ use super::telemetry::NodeReports;
 /// The prefixes that this gateway has sent to replicas, and those that nodes have reported.
 pub(crate) struct Prefixes {
     memory: PrefixMemory,
+    messages: MessageMemory,
     origin: Instant,
 }
 
 impl Default for Prefixes {
     fn default() -> Self {
-        Self { memory: PrefixMemory::default(), origin: Instant::now() }
+        Self { memory: PrefixMemory::default(), messages: MessageMemory::default(), origin: Instant::now() }
     }
 }
 
 impl Prefixes {
     pub(crate) fn find<'a>(&'a self, prompt: &'a PrefixHashes) -> KnownPrefix<'a> {
-        KnownPrefix::new(&self.memory, prompt, self.origin.elapsed())
+        KnownPrefix::new(&self.memory, prompt, self.now())
+    }
+
+    pub(crate) fn now(&self) -> Duration {
+        self.origin.elapsed()
+    }
+
+    /// Returns how a prompt relates to earlier ones, before it is recorded.
+    pub(crate) fn trace(
+        &self,
+        prompt: &PrefixHashes,
+        messages: &MessageHashes,
+        replica: DataRank,
+    ) -> Ancestry {
+        self.messages.trace(&self.memory, (prompt, messages), replica, self.now())
     }
 
     /// Remembers that a replica has accepted a prompt.
     pub(crate) fn record(&self, prompt: &PrefixHashes, replica: DataRank, hit: ExpectedHit) {
-        self.memory.record(prompt, replica, hit.cached, self.origin.elapsed());
+        self.memory.record(prompt, replica, hit.cached, self.now());
     }
 
     /// Learns from the reports that have arrived since those `before`.

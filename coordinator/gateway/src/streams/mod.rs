@@ -11,6 +11,7 @@
 //! tags            prove to any coordinator what a stream has sent
 //! ```
 
+mod cache_miss;
 mod prefill;
 mod received;
 pub(crate) mod relay;

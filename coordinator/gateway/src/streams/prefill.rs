@@ -20,8 +20,12 @@ impl Dispatch {
     ) -> (Vec<PrefillPeer>, Option<InFlightGuard>) {
         let count = |candidate, uncached| snapshot.count_request(candidate, uncached, &request.footprint);
         let uncached = hit.uncached(tokens);
+        let locally = || {
+            self.trace_prompt(request, decoder);
+            (Vec::new(), count(decoder, uncached))
+        };
         if decoder.role().is_none() {
-            return (Vec::new(), count(decoder, uncached));
+            return locally();
         }
         let scores_prompt =
             request.message.sampling.as_ref().is_some_and(|sampling| sampling.prompt_logprobs.is_some());
@@ -36,7 +40,7 @@ impl Dispatch {
             settings: deployment.map(|known| known.spec.prefill).unwrap_or_default(),
             is_repeated,
             is_plain: request.choices() == 1 && !request.has_images() && !scores_prompt,
-            prefix: self.prefixes.find(&request.prefix),
+            prefix: self.prefixes.find(&request.cache.prefix),
             random: self.random.next_u64(),
         };
         let tell = |text| request.record.add(Step::Told(text));
@@ -45,7 +49,7 @@ impl Dispatch {
             .inspect_err(|why| tell(format!("it computes the prompt itself: {why}")))
             .unwrap_or_default();
         let Some(Pick { candidate: first, hit, .. }) = picks.first() else {
-            return (Vec::new(), count(decoder, uncached));
+            return locally();
         };
         tell(format!(
             "{} on {} is picked for prefill, about {} tokens",
@@ -53,7 +57,8 @@ impl Dispatch {
             first.node,
             hit.uncached(tokens)
         ));
-        self.prefixes.record(&request.prefix, first.rank, *hit);
+        self.trace_prompt(request, first);
+        self.prefixes.record(&request.cache.prefix, first.rank, *hit);
         let peer = |Pick { candidate, hit, .. }: &Pick<'_>| {
             Some(PrefillPeer {
                 fence: Some(candidate.fence.into()),

@@ -14,8 +14,8 @@ use futures::{FutureExt, Stream, StreamExt, TryFutureExt, TryStreamExt};
 use helixflow_model::{Fence, NodeId, ReplicaId};
 use helixflow_proto::context::OTHER_NUMERICS_FROM;
 use helixflow_proto::error::Reason;
-use helixflow_proto::v1::GenerateResponse;
 use helixflow_proto::v1::generate_response::Event;
+use helixflow_proto::v1::{GenerateResponse, Usage};
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 use tonic::metadata::MetadataMap;
@@ -428,23 +428,30 @@ impl Relay {
                 self.permits.admission.spend(chunk.token_ids.len() as u64, now);
             }
             Some(Event::End(end)) => {
-                let prompt_tokens = end.usage.as_ref().map_or(0, |usage| usage.prompt_tokens);
-                self.permits.admission.spend_prompt(prompt_tokens);
-                if self.current.iter().flat_map(|current| &current.in_flight).any(|guard| guard.has_prefill) {
-                    self.tell(match end.usage.as_ref().map_or(0, |usage| usage.prefill_replica) {
-                        0 => "the decode replica has computed the prompt itself: its node's log says why"
-                            .to_owned(),
-                        replica => format!(
-                            "{} has computed the prompt and transferred its KV cache",
-                            ReplicaId(replica)
-                        ),
-                    });
-                }
+                end.usage.iter().for_each(|usage| self.record_usage(usage));
                 self.tell(format!("the answer is complete after {} tokens", self.transcript.sent_tokens()));
-                end.usage.iter().for_each(|usage| self.meter.set_usage(usage));
             }
             Some(Event::Start(_)) if self.has_tags => self.begin_tags(),
             Some(Event::Start(_) | Event::ChoiceEnd(_)) | None => {}
+        }
+    }
+
+    fn record_usage(&mut self, usage: &Usage) {
+        self.permits.admission.spend_prompt(usage.prompt_tokens, usage.cached_tokens);
+        self.meter.set_usage(usage);
+        let Some(ReplicaStream { fence, in_flight, .. }) = &self.current else { return };
+        if in_flight.as_ref().is_some_and(|guard| guard.has_prefill) {
+            self.tell(match usage.prefill_replica {
+                0 => "the decode replica has computed the prompt itself: its node's log says why".to_owned(),
+                replica => {
+                    format!("{} has computed the prompt and transferred its KV cache", ReplicaId(replica))
+                }
+            });
+        }
+        if let Some(miss) =
+            self.dispatch.explain_miss(&self.request, usage, fence.replica, self.transcript.is_attached())
+        {
+            self.meter.set_miss(miss);
         }
     }
 

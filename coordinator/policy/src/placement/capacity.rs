@@ -6,7 +6,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use helixflow_model::{Bytes, Fence, NodeId, NodeInventory, Region, ReplicaId, StandbyReport};
 
 use super::{ElasticDemand, PlacementInputs, gpu_pool::GpuPool};
-use crate::state::{ClusterState, GpuClaim, GpuSet, Heat, ModelKey, Node, Replica, Shard};
+use crate::state::{
+    ClusterState, GpuClaim, GpuSet, Heat, ModelKey, Node, Replica, Shard, reserved_host_memory,
+};
 
 /// Load is compared in millionths of a node's memory.
 const MILLION: u128 = 1_000_000;
@@ -33,6 +35,8 @@ pub(super) struct NodeCapacity<'a> {
     /// The number of its shards that use GPUs which are not known yet.
     pub(super) unknown_shards: usize,
     committed: u64,
+    /// The host memory that the KV caches of its shards take.
+    host_tiers: u64,
 }
 
 /// The GPUs of a shard where they differ from its claim in the state.
@@ -96,6 +100,19 @@ impl NodeCapacity<'_> {
         Bytes(self.node.capacity.memory.0.saturating_sub(self.committed))
     }
 
+    /// Returns the host memory that is left for KV caches. Sleeping engines yield to those.
+    pub(super) fn free_host_memory(&self) -> Bytes {
+        Bytes(self.node.inventory.host_memory.unwrap_or_default().0.saturating_sub(self.host_tiers))
+    }
+
+    fn host_tier(&self, state: &ClusterState, key: &ModelKey, shard: &Shard) -> u64 {
+        state
+            .pool(key)
+            .and_then(|pool| reserved_host_memory(pool.spec, &self.node.inventory, shard.gpus))
+            .unwrap_or_default()
+            .0
+    }
+
     /// The share of the node's memory that would be used, in millionths.
     pub(super) fn load_with(&self, more: Bytes) -> u128 {
         (u128::from(self.committed) + u128::from(more.0)) * MILLION
@@ -134,6 +151,7 @@ impl<'a> FreeCapacity<'a> {
                 standby: observed.standby.get(id),
                 unknown_shards: 0,
                 committed: 0,
+                host_tiers: 0,
             });
         }
         let mut capacity = Self {
@@ -213,6 +231,7 @@ impl<'a> FreeCapacity<'a> {
         let Some(index) = self.index_of(shard.node) else { return };
         let (node, [claim, other]) = (&mut self.nodes[index], claims(shard, actual));
         node.committed = node.committed.saturating_add(self.state.model_memory(key).of(shard.layers).0);
+        node.host_tiers = node.host_tiers.saturating_add(node.host_tier(self.state, key, shard));
         node.unknown_shards += usize::from(matches!(actual, Some(ActualGpus::Unknown)));
         node.gpus.add(claim);
         node.gpus.add(other);
@@ -223,6 +242,7 @@ impl<'a> FreeCapacity<'a> {
         let Some(index) = self.index_of(shard.node) else { return };
         let (node, [claim, other]) = (&mut self.nodes[index], claims(shard, actual));
         node.committed = node.committed.saturating_sub(self.state.model_memory(key).of(shard.layers).0);
+        node.host_tiers = node.host_tiers.saturating_sub(node.host_tier(self.state, key, shard));
         node.unknown_shards =
             node.unknown_shards.saturating_sub(matches!(actual, Some(ActualGpus::Unknown)).into());
         node.gpus.remove(claim);

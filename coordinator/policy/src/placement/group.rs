@@ -80,7 +80,9 @@ impl Search<'_> {
             |obstacle: &&Obstacle| matches!(obstacle, Obstacle::GpusUnknown | Obstacle::NoFreeGpus { .. });
         match obstacles.iter().copied().max() {
             nearest if found == 0 => nearest.unwrap_or(Obstacle::NotLive).into_reason(self.spec),
-            Some(Obstacle::NoPower) => ShortfallReason::NoPower,
+            Some(nearest @ (Obstacle::NoPower | Obstacle::NoHostMemory { .. })) => {
+                nearest.into_reason(self.spec)
+            }
             Some(Obstacle::Failed) => ShortfallReason::FailedEverywhere,
             _ => ShortfallReason::TooFewNodes {
                 needed,

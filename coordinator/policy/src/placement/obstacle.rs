@@ -63,6 +63,13 @@ pub enum Obstacle {
         /// What it has left.
         free: Bytes,
     },
+    /// The node has too little host memory for the KV cache.
+    NoHostMemory {
+        /// Whether the KV caches of other replicas take that memory.
+        is_crowded: bool,
+        /// The host memory that is left.
+        free: Bytes,
+    },
     /// Its power limit or a budget cannot feed further GPUs.
     NoPower,
 }
@@ -72,6 +79,7 @@ impl Obstacle {
     pub(super) fn into_reason(self, spec: &ModelSpec) -> ShortfallReason {
         match self {
             Self::NotLive => ShortfallReason::NoLiveNode,
+            Self::NoHostMemory { is_crowded, free } => ShortfallReason::NoHostMemory { is_crowded, free },
             Self::NoPower => ShortfallReason::NoPower,
             Self::OutsideRegions => ShortfallReason::OutsideRegions,
             Self::WrongLabels => ShortfallReason::WrongLabels,
@@ -99,6 +107,7 @@ impl Obstacle {
 impl fmt::Display for Obstacle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
+            Self::NoHostMemory { free, .. } => write!(f, "has only {free} of host memory free"),
             Self::NoPower => f.write_str("has no power for further GPUs"),
             Self::NotLive => f.write_str("does not report"),
             Self::OutsideRegions => f.write_str("is outside the model's regions"),

@@ -88,8 +88,9 @@ fn possible_sizes(spec: &ModelSpec, request: ParallelismRequest) -> impl Iterato
             && spec.sizing.as_ref().is_none_or(|sizing| sizing.split(*tensor).is_some())
     };
     let data = request.data.unwrap_or(1);
-    // No engine transfers a KV cache between pipelines, so none is derived for a model with prefill replicas.
-    let stages = request.pipeline.or(spec.launch.prefill.as_ref().map(|_| 1));
+    // No engine transfers a KV cache between pipelines, and vLLM cannot offload that of a pipeline.
+    let moves_cache = spec.launch.prefill.is_some() || spec.launch.kv_cache.is_some();
+    let stages = request.pipeline.or(moves_cache.then_some(1));
     let all = range(request.tensor, ReplicaShape::MAX_SIZE).filter(divides).flat_map(move |tensor| {
         range(request.nodes, ReplicaShape::MAX_NODES).flat_map(move |nodes| {
             range(stages, nodes).map(move |pipeline| ReplicaShape { nodes, tensor, pipeline, data })

@@ -250,6 +250,16 @@ pub enum ShortfallReason {
         /// The largest free memory of a remaining node.
         free: Bytes,
     },
+    /// The remaining nodes have too little host memory for the KV cache.
+    #[error(
+        "its KV cache needs more host memory than the {free} that a node has free: lower kv_cache.host, or raise host_memory on nodes of 0.1.5 or later"
+    )]
+    NoHostMemory {
+        /// Whether the KV caches of other replicas take that memory.
+        is_crowded: bool,
+        /// The free host memory of the best node.
+        free: Bytes,
+    },
     /// The remaining nodes have free GPUs, but no power for them.
     #[error(
         "the power budget cannot feed further GPUs: raise it (`helixflow power list`), or scale another model down"
@@ -285,7 +295,9 @@ impl ShortfallReason {
         matches!(
             self,
             Self::NoFurtherNode | Self::NoPower | Self::NoFreeGpus { .. } | Self::NotEnoughMemory { .. }
-        ) || matches!(self, Self::TooFewNodes { is_crowded: true, .. })
-            || self.is_temporary()
+        ) || matches!(
+            self,
+            Self::TooFewNodes { is_crowded: true, .. } | Self::NoHostMemory { is_crowded: true, .. }
+        ) || self.is_temporary()
     }
 }

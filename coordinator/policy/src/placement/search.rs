@@ -13,7 +13,7 @@ use super::{
     roles::RoleZones,
     standby::{NodeStandby, SleeperEffect},
 };
-use crate::state::{GpuSet, ModelKey, ModelMemory, Shard, VersionSettings};
+use crate::state::{GpuSet, ModelKey, ModelMemory, Shard, VersionSettings, reserved_host_memory};
 
 /// A model that fails on this many sets of a node's GPUs, and runs on none, is not tried on the others.
 const MAX_FAILURES: u32 = 2;
@@ -39,7 +39,7 @@ pub(super) struct Rank {
     /// Whether some of the model's files are not on the node's disk.
     is_uncached: bool,
     sleepers: SleeperEffect,
-    lacks_sleep_memory: bool,
+    lacks_host_memory: bool,
     fragmentation: Fragmentation,
     /// Replicas of the model on the node.
     replicas: usize,
@@ -137,7 +137,12 @@ impl<'a> Search<'a> {
         let node = &self.capacity.nodes[index];
         let GpuNeeds::OneOf(needs) = self.needs(node) else { return None };
         let is_full = node.is_usable
-            && matches!(self.fit(index), Err(Obstacle::NoFreeGpus { .. } | Obstacle::NotEnoughMemory { .. }));
+            && matches!(
+                self.fit(index),
+                Err(Obstacle::NoFreeGpus { .. }
+                    | Obstacle::NotEnoughMemory { .. }
+                    | Obstacle::NoHostMemory { is_crowded: true, .. })
+            );
         needs.iter().map(|need| need.count * u32::from(need.share.0)).min().filter(|_| is_full)
     }
 
@@ -221,7 +226,8 @@ impl<'a> Search<'a> {
             lacks_prefill: !self.zones.contain(node),
             is_cold_start: sleepers != SleeperEffect::Wakes,
             sleepers,
-            lacks_sleep_memory: standby.is_some_and(|standby| standby.lacks_host_memory()),
+            lacks_host_memory: standby
+                .is_some_and(|standby| standby.lacks_host_memory(choice.claim, node.free_host_memory())),
             has_failed: presence.failures > 0,
             demand: self.demand_at(node),
             around: self.shards.around(node),
@@ -251,8 +257,14 @@ impl<'a> Search<'a> {
         let needs = self.needs(node);
         self.check_node(index, *needs == GpuNeeds::Unassigned)?;
         let choice = self.choose_gpus(index, needs)?;
+        let host_tier = reserved_host_memory(self.spec, &node.node.inventory, choice.claim);
         if self.spec.node_memory() > node.free() {
             Err(Obstacle::NotEnoughMemory { free: node.free() })
+        } else if host_tier > Some(node.free_host_memory()) {
+            Err(Obstacle::NoHostMemory {
+                is_crowded: host_tier <= node.node.inventory.host_memory,
+                free: node.free_host_memory(),
+            })
         } else if !self.capacity.can_feed(&[self.whole_shard(index, choice)], self.spec.shape().nodes) {
             Err(Obstacle::NoPower)
         } else {

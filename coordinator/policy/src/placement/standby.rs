@@ -1,11 +1,13 @@
 //! The effect of cached weights and sleeping engines on placement.
 
-use helixflow_model::{GpuId, ModelSpec, NodeInventory, PrefetchPhase, Sleeper, StandbyReport, WeightsId};
+use helixflow_model::{
+    Bytes, GpuId, ModelSpec, NodeInventory, PrefetchPhase, Sleeper, StandbyReport, WeightsId,
+};
 
 use super::gpu_needs::GpuNeed;
 use super::gpu_pool::{GpuChoice, GpuPool, ModelGpus};
 use super::planner::Planner;
-use crate::state::{GpuSet, Replica};
+use crate::state::{GpuClaim, GpuSet, Replica, reserved_host_memory};
 
 /// The standby resources of one node, as a new replica of a version sees them.
 pub(super) struct NodeStandby<'a> {
@@ -69,9 +71,19 @@ impl NodeStandby<'_> {
         }
     }
 
-    /// Returns whether the replica could later sleep only by stopping another sleeper, or not at all.
-    pub(super) fn lacks_host_memory(&self) -> bool {
-        self.spec.launch.sleep && Sleeper::host_memory_of(self.spec) > self.report.free_sleep_memory
+    /// Returns whether the replica's host tier would stop a sleeper, or whether it could later sleep only by stopping one. Without
+    /// GPUs, this is the best case.
+    pub(super) fn lacks_host_memory(&self, claim: GpuClaim, free: Bytes) -> bool {
+        let tier = if claim.set.is_empty() {
+            self.spec.host_tier()
+        } else {
+            reserved_host_memory(self.spec, self.inventory, claim)
+        };
+        let with_sleepers = |tier: Bytes| {
+            self.report.sleepers.iter().map(|one| one.host_memory.0).fold(tier.0, u64::saturating_add)
+        };
+        tier.is_some_and(|tier| with_sleepers(tier) > free.0)
+            || (self.spec.launch.sleep && Sleeper::host_memory_of(self.spec) > self.report.free_sleep_memory)
     }
 
     /// Chooses the GPUs with the best effect. A replica does not accept a slower interconnect to spare a sleeper.

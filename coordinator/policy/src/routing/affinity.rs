@@ -1,10 +1,11 @@
-//! The cost of a prompt at each replica, in prompt tokens: those that it computes, those that they evict, and the room that a new
+//! The cost of a prompt at each replica, in prompt tokens: those that it computes or loads, those that they evict, and the room that a new
 //! session will need.
 
 use std::time::Duration;
 
-use helixflow_model::{DataRank, PromptPrefix};
+use helixflow_model::{CacheTier, DataRank, PromptPrefix};
 
+use super::cache_state::Retained;
 use super::prefix_memory::ENTRIES;
 use super::table::Version;
 use super::{Candidate, InFlight, PERMILLE, PrefixHashes, PrefixMemory};
@@ -48,6 +49,10 @@ pub struct ExpectedHit {
     pub prompt: u32,
     /// Whether it is an earlier turn of the same conversation.
     pub continues_session: bool,
+    /// The slowest tier from which the replica has to load a part.
+    pub tier: CacheTier,
+    /// The time of that load, in computed tokens.
+    pub loading: u32,
 }
 
 impl ExpectedHit {
@@ -102,11 +107,13 @@ impl Affinity {
         {
             let mut count = 0;
             for (index, idle) in users(hash) {
-                let Some(cached) = version.ready.get(index).and_then(|one| one.cache.retained(tokens, idle))
+                let Some(retained) =
+                    version.ready.get(index).and_then(|one| one.cache.retained(tokens, idle))
                 else {
                     continue;
                 };
-                found.add(index, cached, is_turn && cached > tokens / 2);
+                let cached = retained.tokens;
+                found.add(index, retained, is_turn && cached > tokens / 2);
                 if cached >= found.longest {
                     found.is_popular = idle < POPULAR_IDLE || (found.is_popular && cached == found.longest);
                     found.longest = cached;
@@ -132,14 +139,16 @@ impl Affinity {
         found
     }
 
-    fn add(&mut self, index: usize, cached: u32, continues_session: bool) {
+    fn add(&mut self, index: usize, retained: Retained, continues_session: bool) {
         let Some(slot) = self.holders.iter_mut().find(|slot| slot.is_none_or(|(known, _)| known == index))
         else {
             return;
         };
         let (_, hit) =
             slot.get_or_insert((index, ExpectedHit { prompt: self.prompt, ..ExpectedHit::default() }));
-        hit.cached = hit.cached.max(cached);
+        if retained.tokens > hit.cached {
+            (hit.cached, hit.loading, hit.tier) = (retained.tokens, retained.loading, retained.tier);
+        }
         hit.continues_session |= continues_session;
     }
 
@@ -156,7 +165,8 @@ impl Affinity {
 
     /// Returns the time that the prompt costs at a candidate, beyond that at an idle one with its longest cached prefix.
     pub(super) fn cost(&self, index: usize, candidate: &Candidate, own: InFlight) -> Duration {
-        let (prompt, cached) = (u64::from(self.prompt), u64::from(self.hit(index).cached));
+        let hit = self.hit(index);
+        let (prompt, cached) = (u64::from(self.prompt), u64::from(hit.cached));
         let lost = u64::from(self.longest).saturating_sub(cached);
         let time = |tokens: u64| candidate.prefill_time(u32::try_from(tokens).unwrap_or(u32::MAX));
         let patience = self.backlog.min(time(lost * BACKLOG_PATIENCE));
@@ -172,6 +182,6 @@ impl Affinity {
         } else {
             0
         };
-        time((lost + evicted + room + unhinted) / PERMILLE) + patience
+        time((lost + evicted + room + unhinted) / PERMILLE + u64::from(hit.loading)) + patience
     }
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use helixflow_model::{CacheLosses, CacheReport, LoadReport};
+use helixflow_model::{CacheLosses, CacheReport, CacheTier, LoadReport, TierReport};
 
 use super::PERMILLE;
 
@@ -21,6 +21,16 @@ pub(super) struct CacheState {
     excess: u64,
     /// The mean working set of its version.
     mean: u64,
+}
+
+/// The part of a prefix that a replica still has.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Retained {
+    pub(super) tokens: u32,
+    /// The time to load them onto the GPUs, in computed tokens.
+    pub(super) loading: u32,
+    /// The slowest tier that is needed.
+    pub(super) tier: CacheTier,
 }
 
 /// The caches of all ready replicas of a version.
@@ -57,25 +67,48 @@ fn mean(values: impl Iterator<Item = u64>) -> u64 {
 }
 
 impl CacheState {
-    /// Returns the cached tokens of a prefix that was last used this long ago; `None` if its whole prompt is gone.
-    pub(super) fn retained(&self, tokens: u32, idle: Duration) -> Option<u32> {
+    /// Returns the cached part of a prefix that was last used this long ago; `None` if its whole prompt is gone.
+    pub(super) fn retained(&self, tokens: u32, idle: Duration) -> Option<Retained> {
         // At the time of the report.
         let idle = idle.saturating_sub(self.age);
-        match self.losses {
-            CacheLosses { age: Some(age), .. } if idle > age.saturating_add(SLACK) => None,
-            CacheLosses { eviction: Some(last), .. } if idle > last.idle.saturating_add(SLACK) => None,
-            CacheLosses { eviction: Some(last), .. } if idle + SLACK > last.idle => {
-                Some(tokens.min(last.remaining))
+        let mut found: Option<Retained> = None;
+        for (tier, TierReport { age, eviction, load_permille }) in self.losses.tiers() {
+            let kept = match eviction {
+                _ if idle > age.saturating_add(SLACK) => continue,
+                Some(last) if idle > last.idle.saturating_add(SLACK) => continue,
+                Some(last) if idle + SLACK > last.idle => tokens.min(last.remaining),
+                _ => tokens,
+            };
+            let faster = found.get_or_insert_default();
+            if kept > faster.tokens {
+                let loading = u64::from(kept - faster.tokens) * u64::from(load_permille) / PERMILLE
+                    + u64::from(faster.loading);
+                *faster =
+                    Retained { tokens: kept, loading: u32::try_from(loading).unwrap_or(u32::MAX), tier };
             }
-            _ => Some(tokens),
         }
+        found
+    }
+
+    /// Returns whether the GPUs' cache has been empty within this time.
+    pub(super) fn was_reset_within(&self, time: Duration) -> bool {
+        self.losses.age.is_some_and(|age| age.saturating_add(self.age).saturating_add(SLACK) < time)
+    }
+
+    /// Returns whether the cache may have evicted a prompt of this idle time, with a margin for late reports.
+    pub(super) fn may_have_evicted(&self, idle: Duration) -> bool {
+        let is_near = |tier: TierReport| tier.eviction.is_some_and(|last| last.idle < idle * 2 + HALF_LIFE);
+        !self.losses.has_events || self.losses.tiers().all(|(_, tier)| is_near(tier))
+    }
+
+    pub(super) const fn has_events(&self) -> bool {
+        self.losses.has_events
     }
 
     /// Returns the tokens that have to be computed again for each one that is added, in thousandths.
     pub(super) fn eviction_cost(&self) -> u64 {
-        let Some(last) = self.losses.eviction else { return 0 };
-        (u128::from(PERMILLE) * HALF_LIFE.as_millis() / (HALF_LIFE.as_millis() + last.idle.as_millis()))
-            as u64
+        let Some(idle) = self.losses.evicted_idle() else { return 0 };
+        (u128::from(PERMILLE) * HALF_LIFE.as_millis() / (HALF_LIFE.as_millis() + idle.as_millis())) as u64
     }
 
     /// Returns by how much it is fuller than the emptiest cache, in thousandths of the mean with a prompt of this length. `added`

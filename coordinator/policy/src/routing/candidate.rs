@@ -57,7 +57,8 @@ impl Candidate {
         &self.report.advertise
     }
 
-    pub(super) fn shard(&self) -> Option<&ShardReport> {
+    /// Returns the report of the replica.
+    pub fn shard(&self) -> Option<&ShardReport> {
         self.report.replicas.iter().find(|shard| shard.fence == self.fence)
     }
 

@@ -13,6 +13,9 @@
 //! prefix_memory which replicas have used a prefix, and when
 //! cache_state   which of these prefixes a replica still has, and how much room its cache has
 //! affinity      the cost of a prompt at each replica
+//! conversation  finds the previous turn of a prompt, and the first changed message
+//! cache_miss    the reason for a prompt's computed tokens
+//! cache_advice  whether a cache tier would help a model
 //! adapter       the replicas that can serve a LoRA adapter, and the cost of loading it
 //! prefill       whether a prefill replica computes a prompt, and which
 //! energy        what a replica draws, and the share of each request
@@ -45,8 +48,11 @@ mod adapter;
 mod admission;
 mod affinity;
 mod availability;
+mod cache_advice;
+mod cache_miss;
 mod cache_state;
 mod candidate;
+mod conversation;
 pub(crate) mod curve;
 mod energy;
 mod estimate;
@@ -69,7 +75,10 @@ use helixflow_model::NodeReport;
 pub use adapter::WantedAdapter;
 pub use admission::{GatewayPosition, admit, check_region};
 pub use affinity::{ExpectedHit, KnownPrefix};
+pub use cache_advice::cache_advice;
+pub use cache_miss::{CacheMiss, MissReason, SentPrompt};
 pub use candidate::{Candidate, PriorityTier};
+pub use conversation::{Ancestry, MessageHashes, MessageMemory};
 pub use energy::{EnergyCounter, PowerDraw};
 pub use estimate::InFlight;
 pub use fallback::{FallbackCause, FallbackRequest, fallback};

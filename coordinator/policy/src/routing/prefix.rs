@@ -60,8 +60,12 @@ impl PrefixHashes {
     /// Records that an answer follows, so that the parts so far were the prompt of an earlier turn.
     pub fn end_turn(&mut self) {
         self.turns.rotate_right(1);
-        // Unlike the hash at a fixed length, it says that a prompt ended here.
-        self.turns[0] = (self.count > 0).then_some(PromptPrefix { hash: !self.state, tokens: self.tokens() });
+        self.turns[0] = (self.count > 0).then_some(self.end());
+    }
+
+    /// Returns the prefix that ends here. Unlike the hash at a fixed length, its hash says that a prompt or a message ended.
+    pub(super) const fn end(&self) -> PromptPrefix {
+        PromptPrefix { hash: !self.state, tokens: self.tokens() }
     }
 
     /// The estimated length of the prompt.
@@ -73,7 +77,7 @@ impl PrefixHashes {
     /// prompt last.
     pub fn prefixes(&self) -> impl Iterator<Item = PromptPrefix> {
         let session = self.session.map(|hash| PromptPrefix { hash, tokens: 0 });
-        let whole = (self.count > 0).then_some(PromptPrefix { hash: !self.state, tokens: self.tokens() });
+        let whole = (self.count > 0).then_some(self.end());
         session.into_iter().chain(self.fixed()).chain(whole)
     }
 
@@ -100,7 +104,7 @@ impl PrefixHashes {
 
 /// Continues a hash with these bytes: sixteen at a time are multiplied into it, as in wyhash (Wang Yi, 2019). It is no
 /// secret and resists no attack; a collision only sends a request to a replica without its prefix.
-fn hash(state: u64, bytes: &[u8]) -> u64 {
+pub(super) fn hash(state: u64, bytes: &[u8]) -> u64 {
     let (words, rest) = bytes.as_chunks::<16>();
     let mut last = [0; 16];
     last.iter_mut().zip(rest).for_each(|(to, from)| *to = *from);

@@ -61,7 +61,7 @@ impl PrefixMemory {
         }
     }
 
-    fn insert(&self, hash: u64, rank: DataRank, at: Duration) {
+    pub(super) fn insert(&self, hash: u64, rank: DataRank, at: Duration) {
         let Some(Set { keys, used }) = self.sets.get(hash as usize % SETS) else { return };
         // A later replica than a cluster will ever have is taken for another one, which then gets a request too many.
         let key = (hash >> 32 << 32) | u64::from(pack(rank));

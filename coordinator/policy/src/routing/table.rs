@@ -192,6 +192,11 @@ impl RoutingTable {
         self.models.values().flatten().flat_map(|version| &version.ready)
     }
 
+    /// Returns a rank of a pool, if it is ready.
+    pub(super) fn candidate(&self, pool: &ModelId, rank: DataRank) -> Option<&Candidate> {
+        self.versions(pool)?.iter().find_map(|version| version.ready.get(version.index_of(rank)?))
+    }
+
     /// The ranks of a model's ready replicas, those of the newest version first.
     pub fn ready<'a>(&'a self, model: &ModelId) -> impl Iterator<Item = &'a Candidate> {
         self.versions(model).unwrap_or_default().iter().flat_map(|version| &version.ready)

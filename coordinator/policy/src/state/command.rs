@@ -283,6 +283,11 @@ pub enum Command {
         /// `None` removes it.
         recipe: Option<helixflow_model::Recipe>,
     },
+    /// Sets the secret from which the tenants' cache salts are derived, unless there is one.
+    SetCacheSecret {
+        /// Drawn at random by the leader.
+        secret: StreamSecret,
+    },
     /// Adds a key for the tags of streams.
     AddStreamKey {
         /// Drawn at random by the leader.

@@ -39,7 +39,7 @@ const RELEASE_0_1_4: FeatureLevel = FeatureLevel(11);
 /// Rollouts follow scaling, deployments record their starts, and replicas move to make room.
 pub(super) const SCALED_ROLLOUTS: FeatureLevel = RELEASE_0_1_4;
 /// The level of release 0.1.5: requests that crash engines, uploads and the details of batches, recipes, the health of adapters,
-/// and features on any shape.
+/// features on any shape, cache tiers and secret cache salts.
 const RELEASE_0_1_5: FeatureLevel = FeatureLevel(12);
 /// Further pools are stored apart from the versions.
 pub(super) const POOLS: FeatureLevel = RELEASE_0_1_5;
@@ -56,7 +56,11 @@ impl Command {
                 Some(_) => OPERATOR_SETTINGS,
                 None => BASE,
             }),
-            Self::SetRecipe { .. } | Self::BlockRequest { .. } | Self::RecordAdapter { .. } => RELEASE_0_1_5,
+            Self::SetRecipe { .. }
+            | Self::BlockRequest { .. }
+            | Self::RecordAdapter { .. }
+            | Self::SetCacheSecret { .. } => RELEASE_0_1_5,
+            Self::SetQuotas { quotas, .. } if quotas.cached_token_percent.is_some() => RELEASE_0_1_5,
             Self::ApplyPlan { moves, .. } if moves.iter().any(yields_to_prefill) => RELEASE_0_1_5,
             Self::ChangeBatches { change, .. } if change.has_details() => RELEASE_0_1_5,
             Self::EraseTenant { .. }
@@ -64,7 +68,7 @@ impl Command {
             | Self::ChangeBatches { .. }
             | Self::SetPowerBudgets { .. }
             | Self::SetPowerShares { .. } => RELEASE_0_1_4,
-            Self::RegisterInventory { inventory, .. } if runs_ranks(inventory) => RELEASE_0_1_4,
+            Self::RegisterInventory { inventory, .. } => level_of_inventory(inventory),
             Self::ApplyPlan { moves, .. } if moves.iter().any(restarts_group_or_makes_room) => RELEASE_0_1_4,
             Self::Autoscale { .. } => AUTOSCALING,
             Self::ApplyPlan { moves, .. } if moves.iter().any(is_yield) => AUTOSCALING,
@@ -75,8 +79,6 @@ impl Command {
             Self::RestrictTenant { settings, .. } if !settings.max_priority.is_normal() => ACCESS_LIMITS,
             Self::StepRollout { .. } | Self::RollBack { .. } => DEPLOYMENTS,
             Self::ApplyPlan { moves, .. } if moves.iter().any(is_preemption) => DEPLOYMENTS,
-            Self::RegisterInventory { inventory, .. } if !inventory.labels.is_empty() => DEPLOYMENTS,
-            Self::RegisterInventory { .. } => GPU_OWNERSHIP,
             Self::ApplyPlan { moves, .. } if moves.to_old().is_none() => GPU_OWNERSHIP,
             Self::Bootstrap { .. }
             | Self::RegisterCoordinator { .. }
@@ -134,15 +136,23 @@ fn level_of_launch(launch: &LaunchOptions) -> FeatureLevel {
         .as_ref()
         .is_some_and(|pool| launch.sleep || launch.lora.is_some() || !pool.parallelism.is_empty());
     match launch.tool_call_parser.as_deref() {
-        _ if has_new_pool || launch.trust_remote_code.is_some() => RELEASE_0_1_5,
+        _ if has_new_pool || launch.trust_remote_code.is_some() || launch.kv_cache.is_some() => RELEASE_0_1_5,
         parser if has_features || parser == Some("python") => RELEASE_0_1_4,
         _ if launch.is_empty() => BASE,
         _ => DEPLOYMENTS,
     }
 }
 
-fn runs_ranks(inventory: &NodeInventory) -> bool {
-    inventory.engines.iter().filter_map(|engine| engine.gpus).any(|gpus| gpus.runs_ranks)
+fn level_of_inventory(inventory: &NodeInventory) -> FeatureLevel {
+    if inventory.host_memory.is_some() {
+        RELEASE_0_1_5
+    } else if inventory.engines.iter().filter_map(|engine| engine.gpus).any(|gpus| gpus.runs_ranks) {
+        RELEASE_0_1_4
+    } else if inventory.labels.is_empty() {
+        GPU_OWNERSHIP
+    } else {
+        DEPLOYMENTS
+    }
 }
 
 const fn restarts_group_or_makes_room(step: &Move) -> bool {
@@ -226,8 +236,14 @@ impl ClusterState {
         self.feature_level() >= RELEASE_0_1_5
     }
 
+    /// Whether every coordinator knows cache tiers and secret cache salts.
+    pub(super) fn knows_cache_tiers(&self) -> bool {
+        self.feature_level() >= RELEASE_0_1_5
+    }
+
     /// Returns the part of a node's inventory that every coordinator can store, so that an upgraded node keeps getting GPUs.
     pub fn storable_inventory(&self, mut inventory: NodeInventory) -> NodeInventory {
+        inventory.host_memory.take_if(|_| !self.knows_cache_tiers());
         for gpus in inventory.engines.iter_mut().filter_map(|engine| engine.gpus.as_mut()) {
             gpus.runs_ranks &= self.feature_level() >= RELEASE_0_1_4;
         }

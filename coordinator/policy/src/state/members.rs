@@ -127,6 +127,7 @@ impl ClusterState {
         self.replicas.retain(|_, replica| !replica.runs_on(id));
         self.settings.nodes.remove(&id);
         self.power.shares.remove(&id);
+        self.kv_cache.disks.remove(&id);
         self.settings.forced_drains.remove(&id);
         self.forget_empty_regions();
         self.mark_changed();

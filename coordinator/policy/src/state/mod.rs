@@ -15,6 +15,7 @@ mod deployments;
 mod events;
 mod gpus;
 mod heat;
+mod kv_cache;
 mod legacy;
 mod level;
 mod limits;
@@ -64,6 +65,8 @@ pub use deployment::{
 pub use events::{ClusterEvent, MAX_EVENTS};
 pub use gpus::{GpuClaim, GpuSet};
 pub use heat::{Heat, HeatRecord};
+use kv_cache::KvCacheRecords;
+pub(crate) use kv_cache::reserved_host_memory;
 pub use legacy::{LegacyCommand, LegacyOutcome, LegacyStateV3, LegacyStateV4};
 pub use level::{FEATURE_LEVEL, NAMED_FIELDS, PREVIOUS_LEVEL};
 use limits::MAX_HOLDERS;
@@ -184,6 +187,8 @@ pub struct ClusterState {
     pub(crate) recipes: SharedMap<String, helixflow_model::Recipe>,
     #[serde(default, with = "shared", skip_serializing_if = "BTreeMap::is_empty")]
     pools: Arc<BTreeMap<ModelKey, FurtherPool>>,
+    #[serde(default, skip_serializing_if = "KvCacheRecords::is_empty")]
+    kv_cache: KvCacheRecords,
 }
 
 impl ClusterState {
@@ -212,6 +217,7 @@ impl ClusterState {
         let outcome = outcome.unwrap_or_else(|reason| CommandOutcome::Refused { reason });
         if self.changed == self.epoch {
             self.resize_pools();
+            self.record_disk_tiers();
         }
         if matches!(outcome, CommandOutcome::Applied | CommandOutcome::Joined { .. }) {
             self.record_events(events);
@@ -244,8 +250,8 @@ impl ClusterState {
             Command::PutTenant { tenant, display_name, expected } => {
                 self.put_tenant(tenant, display_name, expected)
             }
-            Command::RemoveTenant { tenant } => self.remove_tenant(&tenant),
-            Command::EraseTenant { tenant } => self.erase_tenant(&tenant),
+            Command::RemoveTenant { tenant } => Ok(self.remove_tenant(&tenant)),
+            Command::EraseTenant { tenant } => Ok(self.erase_tenant(&tenant)),
             Command::PutKey { id, key } => self.put_key(id, key),
             Command::RemoveKey { id } => self.remove_key(&id),
             Command::AdmitCoordinator { id, coordinator, voting } => {
@@ -266,6 +272,7 @@ impl ClusterState {
             Command::SetRegionStatus { region, status, expected } => {
                 self.set_region_status(region, status, expected)
             }
+            Command::SetCacheSecret { secret } => Ok(self.set_cache_secret(secret)),
             Command::AddStreamKey { secret, after } => Ok(self.add_stream_key(secret, after)),
             Command::AddAuthority { certificate, key, certificate_life_ms, after } => {
                 self.add_authority(certificate, key, certificate_life_ms, after)

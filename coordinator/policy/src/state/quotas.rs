@@ -45,6 +45,9 @@ pub struct TenantQuotas {
     pub each_user: Quota,
     /// For those of each API key.
     pub each_key: Quota,
+    /// The percentage at which cached prompt tokens count towards the token limits; 100 by default.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cached_token_percent: Option<u32>,
 }
 
 /// Who uses a quota. The order of the variants is part of the state's format.
@@ -124,6 +127,13 @@ impl ClusterState {
         let key = key.map(|key| (Consumer::Key(tenant.clone(), key.clone()), quotas.each_key));
         let all = [Some((Consumer::Tenant(tenant.clone()), quotas.tenant)), user, key];
         all.into_iter().flatten().filter(|(_, quota)| *quota != Quota::default()).collect()
+    }
+
+    /// Returns the tokens that a prompt counts for in a tenant's limits, given how many of them were cached.
+    pub fn charged_prompt_tokens(&self, tenant: &TenantId, prompt: u32, cached: u32) -> u32 {
+        let percent =
+            self.quotas.tenants.get(tenant).and_then(|quotas| quotas.cached_token_percent).unwrap_or(100);
+        prompt - (u64::from(cached.min(prompt)) * u64::from(100_u32.saturating_sub(percent)) / 100) as u32
     }
 
     /// The quota of a consumer.

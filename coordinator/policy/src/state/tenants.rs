@@ -117,7 +117,8 @@ impl ClusterState {
     /// Returns a copy in which nothing names a tenant, for a backup. Raft must never apply this: it also drops sessions.
     pub fn without_tenant(&self, id: &TenantId) -> Self {
         let mut state = self.clone();
-        let _ = state.erase_tenant(id);
+        state.remove_from_deployments(id);
+        state.remove_records_of(id);
         let names_it = |outcome: &CommandOutcome| {
             use CommandRefusal::{RevisionDiffers, UnknownTenant};
             matches!(outcome, CommandOutcome::Refused { reason: RevisionDiffers { tenant, .. } | UnknownTenant { tenant } } if tenant == id)
@@ -145,7 +146,15 @@ impl ClusterState {
         if erasure.level() <= self.feature_level() { erasure } else { Command::RemoveTenant { tenant } }
     }
 
-    pub(super) fn erase_tenant(&mut self, id: &TenantId) -> Result<CommandOutcome, CommandRefusal> {
+    /// The tenant of an external issuer has no records, but has a salt.
+    pub(super) fn erase_tenant(&mut self, id: &TenantId) -> CommandOutcome {
+        let changes =
+            [self.remove_from_deployments(id), self.remove_records_of(id), self.retire_cache_salt(id)];
+        if changes.contains(&true) { CommandOutcome::Applied } else { CommandOutcome::Unchanged }
+    }
+
+    /// Returns whether a deployment had named the tenant.
+    fn remove_from_deployments(&mut self, id: &TenantId) -> bool {
         let names: Vec<ModelId> = self.deployments_allowing(id).cloned().collect();
         for name in &names {
             let model = self.deployments.get_mut(name).map(|one| (&mut one.spec.tenants, &mut one.changed));
@@ -158,7 +167,7 @@ impl ClusterState {
             // A change that was prepared before the erasure must not bring the name back.
             *changed = self.epoch;
         }
-        self.remove_tenant(id).map(|outcome| if names.is_empty() { outcome } else { CommandOutcome::Applied })
+        !names.is_empty()
     }
 
     pub(super) fn put_tenant(
@@ -182,17 +191,26 @@ impl ClusterState {
         Ok(CommandOutcome::Put { revision })
     }
 
-    pub(super) fn remove_tenant(&mut self, id: &TenantId) -> Result<CommandOutcome, CommandRefusal> {
+    pub(super) fn remove_tenant(&mut self, id: &TenantId) -> CommandOutcome {
+        if !self.remove_records_of(id) {
+            return CommandOutcome::Unchanged;
+        }
+        self.retire_cache_salt(id);
+        CommandOutcome::Applied
+    }
+
+    /// Returns whether the tenant had any records.
+    fn remove_records_of(&mut self, id: &TenantId) -> bool {
         let had_batches = self.batches.remove_tenant(id);
         let had_blocks = self.blocked_requests().any(|request| request.tenant == *id);
         super::retain(&mut self.blocked_requests, |request| request.tenant != *id);
         if !self.tenants.remove_mut(id) && !had_batches && !had_blocks {
-            return Ok(CommandOutcome::Unchanged);
+            return false;
         }
         self.keys.remove_of(id);
         self.settings.tenants.remove_mut(id);
         self.remove_quotas(id);
-        Ok(CommandOutcome::Applied)
+        true
     }
 
     pub(super) fn put_key(&mut self, id: KeyId, key: Key) -> Result<CommandOutcome, CommandRefusal> {

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use helixflow_model::{
-    Autoscaling, DeploymentSpec, Epoch, LaunchOptions, ModelSpec, ParallelismRequest, ReplicaShape,
-    ReplicaTemplate,
+    Autoscaling, Bytes, DeploymentSpec, Epoch, KvCacheOptions, LaunchOptions, ModelSpec, ParallelismRequest,
+    ReplicaShape, ReplicaTemplate,
 };
 use helixflow_policy::state::{ClusterState, Command, CommandOutcome, DeploymentChange, TargetVersion};
 
@@ -19,6 +19,8 @@ pub(crate) fn settings(version: &str, replicas: u32, gpus: u32) -> DeploymentSpe
         engine: (is_pair || version.starts_with("split")).then(|| "vllm".to_owned()),
         launch: LaunchOptions {
             prefill: version.starts_with("split").then(Default::default),
+            kv_cache: (version == "split2")
+                .then_some(KvCacheOptions { host: None, disk: Some(Bytes(1 << 40)) }),
             ..Default::default()
         },
         gpus: gpus.to_string().parse().ok().filter(|_| !is_pair),

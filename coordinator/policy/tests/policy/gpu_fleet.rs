@@ -48,6 +48,7 @@ pub(crate) fn server(gpus: u32) -> NodeInventory {
         engines: vec![engine],
         built_in_uses_gpus: false,
         labels: Default::default(),
+        host_memory: None,
     }
 }
 
@@ -105,9 +106,10 @@ pub(crate) fn settle(state: &mut ClusterState) -> Vec<String> {
     step(state, &observed)
 }
 
-/// The same server with an engine that runs ranks of groups.
+/// The same server with an engine that runs ranks of groups, and a terabyte of host memory.
 pub(crate) fn rank_server(gpus: u32) -> NodeInventory {
     let mut inventory = server(gpus);
     inventory.engines[0].gpus.iter_mut().for_each(|gpus| gpus.runs_ranks = true);
+    inventory.host_memory = Some(Bytes(1_000_000_000_000));
     inventory
 }

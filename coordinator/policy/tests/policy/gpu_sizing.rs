@@ -1,8 +1,8 @@
 //! Tests of sizing by the memory on each GPU: the GPUs, the context and the notes that a new model gets.
 
 use helixflow_model::{
-    Bytes, GpuSizing, InspectedModel, KvProfile, ModelProfile, ModelSpec, NodeInventory, ParallelismRequest,
-    Permille, TensorSplit, engine_feature,
+    Bytes, GpuSizing, InspectedModel, KvCacheOptions, KvProfile, ModelProfile, ModelSpec, NodeInventory,
+    ParallelismRequest, Permille, TensorSplit, engine_feature,
 };
 use helixflow_policy::model_setup::{EngineOffer, ModelChoices, ModelSetup, set_up};
 use helixflow_policy::placement::memory_estimates;
@@ -41,10 +41,21 @@ fn sized(
     kv_heads: u32,
     choices: &ModelChoices,
 ) -> Result<ModelSetup, String> {
+    sized_with(state, weights, kv_heads, choices, None)
+}
+
+fn sized_with(
+    state: &ClusterState,
+    weights: u64,
+    kv_heads: u32,
+    choices: &ModelChoices,
+    tiers: Option<KvCacheOptions>,
+) -> Result<ModelSetup, String> {
     let kv = |gpus: u32| KvProfile::dense(Bytes(8 / u64::from(gpus.min(kv_heads))));
     let profile = ModelProfile { weights: Bytes(weights), kv: kv(1), ..ModelProfile::default() };
-    let spec =
+    let mut spec =
         ModelSpec { context: 1 << 20, profile: Some(profile), ..spec("m", profile.memory(1 << 20).0, 1) };
+    spec.launch.kv_cache = tiers;
     let model = InspectedModel { built_in: Err(String::new()), ..spec.into() };
     let split = |gpus: u32| TensorSplit {
         gpus,
@@ -184,4 +195,15 @@ fn a_model_that_fits_no_machine_gets_a_pipeline_and_unset_sizes_are_derived() {
     assert!(
         sized(&fleet(2), GPU, 8, &choices).is_err_and(|error| error.contains("no live node can run groups"))
     );
+}
+
+#[test]
+fn a_model_with_a_host_tier_gets_a_pipeline_only_on_request() {
+    let (state, tiers) = (fleet_of(2, rank_server(8)), Some(KvCacheOptions { host: None, disk: None }));
+    let stages = [None, Some(2)].map(|pipeline| {
+        let parallelism = ParallelismRequest { nodes: Some(2), pipeline, ..Default::default() };
+        let choices = ModelChoices { parallelism, ..replicas(1) };
+        sized_with(&state, GPU, 8, &choices, tiers).unwrap().spec.shape().pipeline
+    });
+    assert_eq!(stages, [1, 2]);
 }

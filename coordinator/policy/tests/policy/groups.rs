@@ -162,13 +162,15 @@ fn a_draining_group_is_replaced_first_or_else_stops_only_while_another_serves() 
 #[test]
 fn a_node_registers_that_it_runs_ranks_once_all_coordinators_can_store_that() {
     let mut state = fleet(&[server(8)]);
-    let level = |state: &ClusterState| {
-        Command::RegisterInventory { node: NodeId(1), inventory: state.storable_inventory(rank_server(8)) }
-            .level()
+    let levels = |state: &ClusterState| {
+        [NodeInventory { host_memory: None, ..rank_server(8) }, rank_server(8)].map(|inventory| {
+            Command::RegisterInventory { node: NodeId(1), inventory: state.storable_inventory(inventory) }
+                .level()
+        })
     };
-    assert_eq!(level(&state), FeatureLevel(6));
+    assert_eq!(levels(&state), [FeatureLevel(6); 2]);
     register(&mut state, 1, "a");
-    assert_eq!(level(&state), FeatureLevel(11));
+    assert_eq!(levels(&state), [11, 12].map(FeatureLevel));
 }
 
 #[test]

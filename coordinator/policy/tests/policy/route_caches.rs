@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use helixflow_model::{
-    CacheLosses, DataRank, DataRankReport, Eviction, LoadReport, NodeId, ReplicaId, UsedPrefix,
+    CacheLosses, CacheTier, DataRank, DataRankReport, Eviction, LoadReport, NodeId, ReplicaId, TierReport,
+    UsedPrefix,
 };
 use helixflow_policy::routing::{
     ExpectedHit, InFlight, KnownPrefix, PickContext, PrefixHashes, PrefixMemory, TimedReport, pick,
@@ -68,7 +69,7 @@ impl Gateway {
 #[test]
 fn a_long_session_stays_unless_the_wait_costs_more_than_its_cache() {
     let (mut gateway, next) = (Gateway::after(&chat("a", 50, None), 2), chat("a", 51, None));
-    let hit = ExpectedHit { cached: 110_000, prompt: 112_000, continues_session: true };
+    let hit = ExpectedHit { cached: 110_000, prompt: 112_000, continues_session: true, ..Default::default() };
     assert_eq!(gateway.picks(&next)[0], (2, hit));
     replica_of(&mut gateway.reports, 2).cache.working_set = 900_000;
     load_of(&mut gateway.reports, 2).active = 30;
@@ -98,7 +99,7 @@ fn a_new_session_goes_where_there_is_room_and_otherwise_to_its_system_prompt() {
     (1..=4).for_each(|node| replica_of(&mut gateway.reports, node).cache.working_set = 100_000);
     assert_eq!(
         gateway.picks(&new)[0],
-        (2, ExpectedHit { cached: 8192, prompt: 12_000, continues_session: false })
+        (2, ExpectedHit { cached: 8192, prompt: 12_000, ..Default::default() })
     );
     replica_of(&mut gateway.reports, 2).cache.working_set = 200_000;
     assert_eq!(gateway.nodes(&new), [1, 3].into());
@@ -115,13 +116,36 @@ fn a_gateway_learns_of_evictions_and_restarts() {
         let mut gateway = Gateway::after(&chat("a", 50, None), 2);
         let eviction =
             eviction.map(|(idle, remaining)| Eviction { idle: Duration::from_secs(idle), remaining });
-        let losses = CacheLosses { age: Some(Duration::from_secs(age)), has_events: true, eviction };
+        let losses = CacheLosses {
+            age: Some(Duration::from_secs(age)),
+            has_events: true,
+            eviction,
+            ..Default::default()
+        };
         replica_of(&mut gateway.reports, 2).cache.losses = losses;
         gateway.picks(&chat("a", 51, None)).iter().map(|(_, hit)| hit.cached).max()
     };
     assert_eq!([cached(900, None), cached(900, Some((90, 0)))], [Some(110_000); 2]);
     assert_eq!(cached(900, Some((60, 70_000))), Some(70_000), "its end is gone");
     assert_eq!([cached(900, Some((30, 70_000))), cached(10, None)], [Some(0); 2]);
+}
+
+#[test]
+fn a_session_returns_to_a_tier_unless_loading_takes_longer_than_computing_elsewhere() {
+    let picked = |host_idle, load_permille| {
+        let mut gateway = Gateway::after(&chat("a", 50, None), 2);
+        let [eviction, of_host] =
+            [5, host_idle].map(|idle| Some(Eviction { idle: Duration::from_secs(idle), remaining: 0 }));
+        let disk = Some(TierReport { age: NOW, eviction: None, load_permille });
+        let host = Some(TierReport { age: NOW, eviction: of_host, load_permille: 50 });
+        replica_of(&mut gateway.reports, 2).cache.losses =
+            CacheLosses { eviction, host, disk, ..Default::default() };
+        let picks = gateway.picks(&chat("a", 51, None)).into_iter();
+        picks.map(|(node, hit)| (node == 2).then_some((hit.tier, hit.loading))).collect::<BTreeSet<_>>()
+    };
+    assert_eq!(picked(90, 3000), [Some((CacheTier::Host, 5500))].into());
+    assert_eq!(picked(30, 400), [Some((CacheTier::Disk, 44_000))].into());
+    assert_eq!(picked(30, 3000), [None].into());
 }
 
 #[test]

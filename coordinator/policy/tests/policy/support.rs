@@ -249,6 +249,7 @@ fn any_setting() -> impl Strategy<Value = Command> {
             recipe: model_type.map(|one| crate::recipes::recipe(&one)),
         }),
         1 => any_tenant().prop_map(|tenant| Command::EraseTenant { tenant }),
+        1 => any::<[u8; 32]>().prop_map(|secret| Command::SetCacheSecret { secret: StreamSecret(secret) }),
         1 => (0..=FEW).prop_map(|node| Command::ForceDrain { node: NodeId(node) }),
         1 => (0..=FEW).prop_map(|node| Command::RemoveNode { node: NodeId(node) }),
         2 => (0..=FEW, any_heat())

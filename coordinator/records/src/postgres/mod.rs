@@ -38,10 +38,11 @@ pub use status::{DatabaseStatus, status};
 pub use tables::read;
 
 /// The changes of the schema in their order. One that was released never changes.
-const MIGRATIONS: [&str; 3] = [
+const MIGRATIONS: [&str; 4] = [
     include_str!("migrations/1_tables.sql"),
     include_str!("migrations/2_partitions.sql"),
     include_str!("migrations/3_continuations.sql"),
+    include_str!("migrations/4_cache_misses.sql"),
 ];
 
 /// Why a database cannot be used.

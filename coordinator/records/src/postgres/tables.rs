@@ -39,7 +39,7 @@ pub(super) const TABLES: [Table; 2] = [
         name: "usage",
         kind: RecordKind::Usage,
         plain: ", model, model_version, served_in, prompt_tokens, cached_tokens, generated_tokens, first_token_us, microjoules, cached, \
-                other_numerics_from",
+                other_numerics_from, cache_miss, changed_message",
         encrypted: &["tenant", "user", "api_key"],
         anonymous: r#"{"tenant": null, "user": null, "api_key": null, "request_id": ""}"#,
     },

@@ -2,7 +2,9 @@
 
 use std::path::Path;
 
-use helixflow_model::{Capabilities, Feature, LaunchOptions, LoraLimits, ModelTask, ReplicaShape};
+use helixflow_model::{
+    Capabilities, Feature, KvCacheOptions, LaunchOptions, LoraLimits, ModelTask, ReplicaShape,
+};
 
 use super::{sglang, vllm};
 
@@ -15,6 +17,8 @@ fn refusal(engine: Capabilities, pair: [Feature; 2]) -> Option<String> {
         sleep: has(Feature::Sleep),
         lora: has(Feature::Adapters).then(|| LoraLimits::new(None, None, None)),
         prefill: has(Feature::Prefill).then(Default::default),
+        kv_cache: (has(Feature::HostTier) || has(Feature::DiskTier))
+            .then(|| KvCacheOptions { host: None, disk: has(Feature::DiskTier).then(Default::default) }),
         ..LaunchOptions::default()
     };
     let [nodes, tensor, pipeline, data] = [Feature::Nodes, Feature::Tensor, Feature::Pipeline, Feature::Data]

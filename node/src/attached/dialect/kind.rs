@@ -2,10 +2,13 @@
 
 use std::time::Duration;
 
-use helixflow_model::{Capabilities, EngineVersion, ModelSpec, ModelTraits, ReserveTier, WeightFormat};
+use helixflow_model::{
+    Capabilities, EngineVersion, ModelSpec, ModelTraits, ReplicaShape, ReserveTier, WeightFormat,
+};
 
 use super::flags::EngineFlags;
-use super::transfer::TransferProtocol;
+use super::offload::Offload;
+use super::transfer::{Transfer, TransferProtocol};
 
 pub(crate) const MIB: u64 = 1 << 20;
 pub(crate) const GIB: u64 = 1 << 30;
@@ -43,6 +46,10 @@ pub(crate) struct EngineKind {
     /// Returns the `model` of a request, from the names of the base and the adapter.
     pub(crate) adapter_model: fn(&str, &str) -> String,
     pub(crate) transfer: TransferProtocol,
+    /// Returns the arguments for the tiers of the KV cache, together with those for transfers.
+    pub(crate) offload_arguments: fn(&Offload, ReplicaShape, Option<Transfer>) -> Vec<String>,
+    /// Whether the host tier is a file in `/dev/shm`.
+    pub(crate) offloads_to_shared_memory: bool,
 }
 
 /// The ways in which an engine turns a model's hidden states into an embedding, by their names in sentence-transformers.

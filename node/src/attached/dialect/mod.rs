@@ -7,6 +7,7 @@ mod feature_tables;
 pub(super) mod flags;
 pub(super) mod kind;
 mod llama_server;
+pub(super) mod offload;
 mod openai;
 pub(super) mod prompt_json;
 pub(super) mod rerank;

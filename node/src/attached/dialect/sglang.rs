@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::kind::{AdminKeySettings, EngineKind, EngineReserve, GIB, MIB, Pooler};
 use super::transfer::TransferProtocol;
-use super::{ChoiceRequest, EngineApi, EngineInfo, EngineLoad, mean, openai, vllm};
+use super::{ChoiceRequest, EngineApi, EngineInfo, EngineLoad, mean, offload, openai, vllm};
 
 /// The reserve in MiB for GPUs from a number of GiB on. It follows from the default sizes of prefill chunks and CUDA graphs.
 const TIERS: [(u64, u64); 4] = [(0, 4112), (20, 7488), (60, 14_336), (160, 26_624)];
@@ -21,6 +21,7 @@ const UNTESTED_TRANSFER: &str =
 pub(super) const KIND: EngineKind = EngineKind {
     package: Some("sglang"),
     capabilities: Capabilities::except(&[
+        Conflict(Feature::DiskTier, Feature::DiskTier, "nodes manage only the files of vLLM"),
         Conflict(
             Feature::Data,
             Feature::Nodes,
@@ -51,6 +52,8 @@ pub(super) const KIND: EngineKind = EngineKind {
     base_takes_adapter_place: true,
     adapter_model: |base, adapter| format!("{base}:{adapter}"),
     transfer: TransferProtocol::Bootstrap,
+    offload_arguments: offload::sglang_arguments,
+    offloads_to_shared_memory: false,
 };
 
 fn reserve(fraction: Option<f64>) -> EngineReserve {

@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 
 /// SGLang's marker for a request without a transfer. It is compared, and never connected to.
 const NO_TRANSFER_HOST: &str = "2.2.2.2";
+pub(super) const CONNECTOR_FLAG: &str = "--kv-transfer-config";
 const PARAMETERS: &str = "kv_transfer_params";
 
 /// The way in which an engine transfers a KV cache.
@@ -49,21 +50,26 @@ impl Transfer {
         (self.protocol == TransferProtocol::Nixl).then_some(self.lease)
     }
 
+    /// Returns the configuration of vLLM's connector.
+    pub(super) fn connector(self) -> Value {
+        // The node repeats a request whose transfer has failed, and so knows of the failure.
+        let mut config = json!({
+            "kv_connector": "NixlConnector",
+            "kv_role": if self.is_prefill { "kv_producer" } else { "kv_consumer" },
+            "kv_load_failure_policy": "fail",
+            "kv_connector_extra_config": { "kv_lease_duration": self.lease.as_secs() },
+        });
+        // NIXL registers its memory once. Sleep gives the KV cache other pages, which RDMA would not follow, but keeps a host buffer.
+        if self.may_sleep {
+            config["kv_buffer_device"] = json!("cpu");
+        }
+        config
+    }
+
     pub(crate) fn arguments(self) -> Vec<String> {
         match self {
             Self { protocol: TransferProtocol::Nixl, .. } => {
-                // The node repeats a request whose transfer has failed, and so knows of the failure.
-                let mut config = json!({
-                    "kv_connector": "NixlConnector",
-                    "kv_role": if self.is_prefill { "kv_producer" } else { "kv_consumer" },
-                    "kv_load_failure_policy": "fail",
-                    "kv_connector_extra_config": { "kv_lease_duration": self.lease.as_secs() },
-                });
-                // NIXL registers its memory once. Sleep gives the KV cache other pages, which RDMA would not follow, but keeps a host buffer.
-                if self.may_sleep {
-                    config["kv_buffer_device"] = json!("cpu");
-                }
-                vec!["--kv-transfer-config".to_owned(), config.to_string()]
+                vec![CONNECTOR_FLAG.to_owned(), self.connector().to_string()]
             }
             Self { is_prefill: false, .. } => vec!["--disaggregation-mode=decode".to_owned()],
             // The bootstrap server listens on the host of the API, which the node calls on loopback.

@@ -11,7 +11,9 @@ use serde_json::{Value, json};
 use super::flags::{EngineFlags, MEMORY_FRACTION};
 use super::kind::{EngineKind, EngineReserve, GIB, MIB, Pooler};
 use super::transfer::TransferProtocol;
-use super::{ChoiceRequest, EngineApi, EngineInfo, EngineLoad, Parsers, mean, openai, series, total};
+use super::{
+    ChoiceRequest, EngineApi, EngineInfo, EngineLoad, Parsers, mean, offload, openai, series, total,
+};
 
 /// The parser that reads a model's `response_template`.
 const TEMPLATE_PARSER: &str = "hf";
@@ -25,17 +27,25 @@ const MEASURES: EngineVersion = EngineVersion([0, 34, 0]);
 /// margin is 1 GiB, or three quarters of the peak.
 const TIERS: [(u64, u32, u64); 2] = [(0, 2048, 1536), (70, 8192, 4096)];
 
+const UNEVEN_STAGES: &str =
+    "each stage of vLLM sizes the host tier by its own layers, and unequal stages copy blocks out of bounds";
+
 /// An unnamed engine, which is treated like vLLM but is neither asked nor given a memory limit.
 pub(super) const ASSUMED: EngineKind =
     EngineKind { package: None, arguments: |spec, _| adapter_arguments(spec), pooler: |_, _| None, ..KIND };
 
 pub(super) const KIND: EngineKind = EngineKind {
     package: Some("vllm"),
-    capabilities: Capabilities::except(&[Conflict(
-        Feature::Prefill,
-        Feature::Pipeline,
-        "vLLM's NIXL connector pulls a KV cache only between engines with one stage",
-    )]),
+    capabilities: Capabilities::except(&[
+        Conflict(
+            Feature::Prefill,
+            Feature::Pipeline,
+            "vLLM's NIXL connector pulls a KV cache only between engines with one stage",
+        ),
+        Conflict(Feature::DiskTier, Feature::Nodes, "vLLM writes only the head's part of each block to disk"),
+        Conflict(Feature::DiskTier, Feature::Pipeline, UNEVEN_STAGES),
+        Conflict(Feature::HostTier, Feature::Pipeline, UNEVEN_STAGES),
+    ]),
     format: WeightFormat::Safetensors,
     reserve: Some(reserve),
     counts_free_memory: false,
@@ -49,6 +59,8 @@ pub(super) const KIND: EngineKind = EngineKind {
     base_takes_adapter_place: false,
     adapter_model: |_, adapter| adapter.to_owned(),
     transfer: TransferProtocol::Nixl,
+    offload_arguments: offload::vllm_arguments,
+    offloads_to_shared_memory: true,
 };
 
 fn reserve(flags: &EngineFlags<'_>, fraction: Option<f64>, version: Option<EngineVersion>) -> EngineReserve {

@@ -19,6 +19,7 @@ use crate::attached::config::EngineConfig;
 use crate::attached::config::api_key::EngineKey;
 use crate::attached::config::placeholders::{Placeholders, served_name};
 use crate::attached::dialect::flags::EngineFlags;
+use crate::attached::dialect::offload::Offload;
 use crate::attached::dialect::transfer::Transfer;
 use crate::device::DeviceAllocation;
 use interface::Interface;
@@ -53,6 +54,7 @@ pub(super) struct Resources<'a> {
     pub(super) free: Option<Permille>,
     pub(super) place: &'a MemberPlace,
     pub(super) transfer: Option<Transfer>,
+    pub(super) offload: Option<&'a Offload>,
 }
 
 /// The place of this node's engine among those of its replica.
@@ -112,7 +114,7 @@ pub(super) fn plan(
         free: resources.free,
         ..placeholders(config, spec, spec.shape_on(config.gpus as u32))
     };
-    let arguments = arguments(config, spec, &shard.input, &values, resources.transfer)?;
+    let arguments = arguments(config, spec, &shard.input, &values, resources.transfer, resources.offload)?;
     let features = (config.kind().variables)(spec, StartTimeout::ceiling(config.start_limit()));
     let interface = resources.place.interface.as_ref();
     let network = interface.into_iter().flat_map(Interface::variables);
@@ -152,6 +154,7 @@ pub(super) fn arguments(
     input: &InputTraits,
     values: &Placeholders,
     transfer: Option<Transfer>,
+    offload: Option<&Offload>,
 ) -> Result<Vec<String>, String> {
     let mut arguments = config.command(spec.task(), values)?;
     arguments.extend(parsers::arguments(config, spec, input));
@@ -161,7 +164,14 @@ pub(super) fn arguments(
     if values.member == 0 {
         arguments.extend((config.kind().head_arguments)(spec).iter().map(ToString::to_string));
     }
-    arguments.extend(transfer.into_iter().flat_map(Transfer::arguments));
+    match offload {
+        Some(tiers) => arguments.extend((config.kind().offload_arguments)(
+            tiers,
+            spec.shape_on(values.gpus as u32),
+            transfer,
+        )),
+        None => arguments.extend(transfer.into_iter().flat_map(Transfer::arguments)),
+    }
     // A deployment's arguments get no placeholders, which would reveal the engine's key.
     arguments.extend_from_slice(&spec.launch.engine_args);
     Ok(arguments)
@@ -218,6 +228,7 @@ mod tests {
                 free: None,
                 place,
                 transfer: None,
+                offload: None,
             },
         )
         .unwrap()

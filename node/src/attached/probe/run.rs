@@ -145,6 +145,7 @@ impl Probe<'_> {
             cdi_devices,
             is_in_group: false,
             transfers: false,
+            offload: None,
         };
         engine.in_container(config, place)
     }

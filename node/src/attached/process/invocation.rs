@@ -15,6 +15,7 @@ use super::guard::guard_arguments;
 use super::search_path::search_path;
 use super::user::{EngineUser, create_home};
 use crate::attached::config::EngineConfig;
+use crate::attached::dialect::offload::Offload;
 
 /// The search path for programs if the node has no `PATH`.
 const DEFAULT_PATH: &str = "/usr/local/bin:/usr/bin:/bin";
@@ -49,6 +50,7 @@ pub(crate) struct ContainerPlace<'a> {
     pub(crate) is_in_group: bool,
     /// Whether the engine sends or receives KV caches.
     pub(crate) transfers: bool,
+    pub(crate) offload: Option<&'a Offload>,
 }
 
 /// The command that a guard runs.
@@ -110,6 +112,7 @@ impl EngineInvocation {
             directory,
             gpu_kind,
             cdi_devices: place.cdi_devices,
+            offload: place.offload,
             uses_infiniband,
             uses_cuda_ipc: transfers_on_gpus && config.container_cuda_ipc,
         };

@@ -7,6 +7,7 @@ pub(super) mod invocation;
 pub(super) mod log_names;
 pub(super) mod log_reader;
 pub(super) mod search_path;
+pub(super) mod shared_memory;
 mod start_progress;
 pub(super) mod start_turns;
 pub(super) mod table;
@@ -16,8 +17,8 @@ use std::ffi::OsString;
 use std::io;
 use std::path::PathBuf;
 use std::process::{ExitStatus, Stdio};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use helixflow_actors::GpuLease;
@@ -34,6 +35,7 @@ use container::LabelledContainers;
 use engine_log::EngineLog;
 use invocation::Invocation;
 use log_names::LogName;
+use shared_memory::SharedMemory;
 use start_progress::StartProgress;
 
 /// How often the length of the log is checked.
@@ -47,13 +49,20 @@ type SharedLease = Arc<Mutex<Option<Arc<GpuLease>>>>;
 /// The resources of an engine, which are kept until it has exited, since it writes its log and fills its GPUs until then.
 pub(super) struct Held {
     pub(super) _log: LogName,
+    /// The folder of the disk tier, which is not deleted while an engine has it.
+    pub(super) _disk: Box<dyn Send>,
     pub(super) gpus: SharedLease,
     pub(super) container: Option<LabelledContainers>,
+    pub(super) shared_memory: Option<Arc<SharedMemory>>,
 }
 
 impl Held {
     /// Frees the engine's resources. A guard that was killed has left its container behind, which must go before the GPUs do.
     async fn release(mut self, has_lost_guard: bool) {
+        // Freeing hundreds of gigabytes takes many seconds.
+        if let Some(memory) = self.shared_memory.take() {
+            background::run(move || drop(memory)).await;
+        }
         let Some(container) = self.container.take().filter(|_| has_lost_guard) else { return };
         if let Some(Err(error)) = background::run(move || container.remove()).await {
             tracing::warn!(%error, "container of an engine is still there");
@@ -72,6 +81,7 @@ pub(super) struct EngineProcess {
     stop: CancellationToken,
     pub(super) stopping: Stopping,
     gpus: SharedLease,
+    shared_memory: Weak<SharedMemory>,
 }
 
 /// Counts engines that were told to end but still run. They may hold the memory that the next one needs.
@@ -119,6 +129,7 @@ impl EngineProcess {
         let (stop, (reason, ended)) = (CancellationToken::new(), watch::channel(None));
         let guard = child.id().and_then(|id| i32::try_from(id).ok());
         let (has_served, gpus) = (Arc::default(), Arc::clone(&held.gpus));
+        let shared_memory = held.shared_memory.as_ref().map(Arc::downgrade).unwrap_or_default();
         tokio::spawn(supervise(
             child,
             run_log,
@@ -128,11 +139,16 @@ impl EngineProcess {
             reason,
             stopping.clone(),
         ));
-        Ok(Self { ended, has_served, guard, log, redactor, stop, stopping, gpus })
+        Ok(Self { ended, has_served, guard, log, redactor, stop, stopping, gpus, shared_memory })
     }
 
     pub(super) fn set_lease(&self, lease: Option<Arc<GpuLease>>) {
         *self.gpus.lock() = lease;
+    }
+
+    /// Unlinks the host tier of an engine that has generated.
+    pub(super) fn unlink_shared_memory(&self) {
+        self.shared_memory.upgrade().inspect(|memory| memory.unlink());
     }
 
     /// Begins to observe the progress of its start.

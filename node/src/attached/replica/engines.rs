@@ -4,15 +4,17 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use helixflow_actors::{GroupLinks, ShardError};
-use helixflow_control::DesiredShard;
+use helixflow_control::{DesiredShard, StandbyOrders};
 use helixflow_env::Env;
 use helixflow_model::{GpuId, InventoryGpu, LayerRange, ModelId, ModelSpec};
 use helixflow_proto::v1::ReadLogsRequest;
 use parking_lot::Mutex;
+use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::attached::check::assessment::{Assessment, Candidate, Machine, assess};
 use crate::attached::config::EngineConfig;
+use crate::attached::disk::DiskTier;
 use crate::attached::plan::selection::{self, EngineChoice, select};
 use crate::attached::probe::EngineProbes;
 use crate::attached::process::Stopping;
@@ -34,6 +36,7 @@ pub(crate) struct AttachedEngines {
     pub(super) turns: StartTurns,
     pub(super) log_names: LogNames,
     pub(crate) groups: GroupLinks,
+    pub(crate) disk: Arc<DiskTier>,
     /// By model: a version whose engine had memory for fewer sequences than configured, and that number. Its restarts use it.
     pub(super) sequence_limits: Mutex<BTreeMap<ModelId, (String, u32)>>,
 }
@@ -45,6 +48,7 @@ impl AttachedEngines {
             probes: EngineProbes::new(config, &env),
             gpus,
             groups: GroupLinks::new(env.clone(), config.cluster.clone(), config.region.clone()),
+            disk: Arc::new(DiskTier::new(config, &env)),
             sequence_limits: Mutex::default(),
             env,
             stopping: Stopping::default(),
@@ -77,9 +81,9 @@ impl AttachedEngines {
         Some(user.into_access(config.image.is_some()))
     }
 
-    /// Asks the engines about themselves in advance.
-    pub(crate) async fn ask_engines(self: Arc<Self>) {
-        self.probes.ask_all().await;
+    /// Asks the engines about themselves in advance, and keeps the disk tier within its limits.
+    pub(crate) async fn run(self: Arc<Self>, orders: watch::Receiver<StandbyOrders>) {
+        tokio::join!(self.probes.ask_all(), Arc::clone(&self.disk).run(orders));
     }
 
     /// Judges a model on the engine that would run it. An engine that has not answered by the deadline causes a warning.

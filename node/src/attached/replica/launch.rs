@@ -82,6 +82,7 @@ impl AttachedEngines {
         });
         let staging = staging.transpose().map_err(|error| LaunchError::Start(config.name.clone(), error))?;
         let transfer = self.prepare_transfer(&config, &spec).await.map_err(ShardError::transient)?;
+        let disk = self.open_disk_tier(&config, &shard).await.map_err(ShardError::transient)?;
         let limit = self.sequence_limits.lock().get(&spec.id).cloned();
         let limit = limit.filter(|(version, _)| *version == spec.version);
         let sequences = limit.map_or(config.sequences_for(&spec), |(_, limit)| limit);
@@ -90,8 +91,19 @@ impl AttachedEngines {
             None => self.assemble(assignment, sequences, None, notes).await?,
         };
         config.sequences = place.rendezvous.sequences;
-        let start =
-            Start { config, transfer, staging: staging.map(Arc::new), shard, gpus, notes, place, link };
+        let offload = self.offload(&spec, disk.as_deref(), link.as_deref());
+        let start = Start {
+            config,
+            transfer,
+            offload,
+            disk,
+            staging: staging.map(Arc::new),
+            shard,
+            gpus,
+            notes,
+            place,
+            link,
+        };
         let outcome = in_group(start.link.as_deref(), Box::pin(self.attach(&start))).await;
         outcome.inspect_err(|error| self.note_sequence_limit(&start, error))
     }
@@ -207,17 +219,18 @@ impl AttachedEngines {
         let Start { config, shard: shard @ LaunchRequest { spec, .. }, notes, place, link, .. } = start;
         notes.set(format!("starting the engine {}", config.name));
         let (events_port, mut caches) = self.listen_for_events(start).await?;
-        caches.resize_with(spec.shape().data as usize, KvCache::default);
+        caches.resize_with(spec.shape().data as usize, || KvCache::new(start.disk.as_ref()));
         let (client, process) = self.connect(start, events_port).await?;
         let mut member = Member::new(config, link.clone(), process);
         if let Some(link) = link.clone().filter(|_| place.index > 0) {
             link.wait_until_serving().await?;
+            member.process.iter().for_each(|process| process.unlink_shared_memory());
             // The head passes on the requests of clients, which the log may then quote.
             member.process.iter().for_each(|process| process.note_request());
             member.copies = start.staging.clone().map(FollowerCopies::new);
             return Ok(Launched::Follower(link, member));
         }
-        let calls = new_calls(config, shard, client, self.traffic(start, KvCache::default())).await;
+        let calls = new_calls(config, shard, client, self.traffic(start, KvCache::new(None))).await;
         let mut calls = calls.map_err(|error| LaunchError::Start(config.name.clone(), error))?;
         calls.transfer = start.transfer;
         let task = self.wait_until_ready(start, &mut calls, member.process.as_deref()).await;
@@ -226,6 +239,12 @@ impl AttachedEngines {
             (_, error) => error.into(),
         })?;
         let (info, is_asleep) = (identify(config.dialect, spec, &mut calls).await, Arc::default());
+        member.process.iter().for_each(|process| process.unlink_shared_memory());
+        if let Some(folder) = &start.disk {
+            self.disk
+                .check_version(folder, info.version.as_deref().unwrap_or_default())
+                .map_err(ShardError::transient)?;
+        }
         let traffic: Vec<_> = caches.into_iter().map(|cache| self.traffic(start, cache)).collect();
         let adapters = start.staging.clone().zip(spec.launch.lora).map(|(folder, limits)| {
             let (client, base) = (calls.client.clone(), calls.model.clone());
@@ -258,7 +277,9 @@ impl AttachedEngines {
         {
             return Ok((None, Vec::new()));
         }
-        let listening = KvCache::listen(self.env.network.as_ref(), start.shard.spec.shape().data).await;
+        let listening =
+            KvCache::listen(self.env.network.as_ref(), start.shard.spec.shape().data, start.disk.as_ref())
+                .await;
         let (port, caches) =
             listening.map_err(|error| LaunchError::Start(start.config.name.clone(), error))?;
         Ok((Some(port), caches))

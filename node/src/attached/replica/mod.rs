@@ -8,6 +8,7 @@ mod ranks;
 mod readiness;
 mod sleep;
 mod spawn;
+mod tiers;
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -12,11 +12,14 @@ use crate::attached::client::EngineClient;
 use crate::attached::config::EngineConfig;
 use crate::attached::config::api_key::EngineKey;
 use crate::attached::config::redaction::Redactor;
+use crate::attached::dialect::offload::Offload;
 use crate::attached::dialect::transfer::Transfer;
+use crate::attached::disk::DiskFolder;
 use crate::attached::error::LaunchError;
 use crate::attached::plan::{LaunchPlan, LaunchRequest, MemberPlace, Resources, plan};
 use crate::attached::process::container::{ContainerRuntime, cdi_devices};
 use crate::attached::process::invocation::{ContainerPlace, EngineInvocation};
+use crate::attached::process::shared_memory::SharedMemory;
 use crate::attached::process::user::EngineUser;
 use crate::attached::process::{EngineProcess, Held};
 use crate::device::DeviceAllocation;
@@ -33,6 +36,8 @@ pub(super) struct Start<'a> {
     /// The folder for the engine's adapters, if it takes any.
     pub(super) staging: Option<Arc<StagingFolder>>,
     pub(super) transfer: Option<Transfer>,
+    pub(super) offload: Option<Offload>,
+    pub(super) disk: Option<Arc<DiskFolder>>,
 }
 
 impl AttachedEngines {
@@ -58,8 +63,17 @@ impl AttachedEngines {
         let cdi_devices = cdi_devices(config, shard.gpu.map(|gpus| gpus.traits().kind)).await;
         let port = self.free_port().await.map_err(failed)?;
         let (threads, transfer) = (self.node.threads(), start.transfer);
-        let resources =
-            Resources { port, events_port, key: &key, admin_key: &admin_key, threads, free, place, transfer };
+        let resources = Resources {
+            port,
+            events_port,
+            key: &key,
+            admin_key: &admin_key,
+            threads,
+            free,
+            place,
+            transfer,
+            offload: start.offload.as_ref(),
+        };
         let plan = plan(config, shard, &resources);
         let plan =
             plan.map_err(|unknown| failed(io::Error::other(format!("unknown placeholder {{{unknown}}}"))))?;
@@ -83,7 +97,7 @@ impl AttachedEngines {
     /// Carries out a plan: prepares the engine's user and its log, and starts its program or its container through its guard.
     fn start(
         &self,
-        Start { config, shard, staging, .. }: &Start<'_>,
+        Start { config, shard, staging, offload, disk, .. }: &Start<'_>,
         plan: LaunchPlan,
         key: &EngineKey,
         cdi_devices: BTreeSet<String>,
@@ -108,6 +122,7 @@ impl AttachedEngines {
                     cdi_devices,
                     is_in_group: shard.spec.shape().is_group(),
                     transfers: shard.spec.launch.prefill.is_some(),
+                    offload: offload.as_ref(),
                 };
                 engine.in_container(config, place)?
             }
@@ -120,7 +135,20 @@ impl AttachedEngines {
         let name = self.log_names.take(&log_stem, shard.spec.id.clone(), redactor.clone());
         let log = data_dir.join(&name.file);
         let gpus = Arc::new(shard.gpu.and_then(DeviceAllocation::lease).into());
-        let held = Held { _log: name, gpus, container: invocation.container.take() };
+        // A container has a `/dev/shm` of its own.
+        let in_shared_memory = offload
+            .as_ref()
+            .filter(|_| config.kind().offloads_to_shared_memory && invocation.container.is_none());
+        let shared_memory = in_shared_memory
+            .map(|tiers| SharedMemory::reserve(data_dir, &tiers.engine_id, tiers.host).map(Arc::new))
+            .transpose()?;
+        let held = Held {
+            _log: name,
+            _disk: Box::new(disk.clone()),
+            gpus,
+            shared_memory,
+            container: invocation.container.take(),
+        };
         EngineProcess::start(invocation, (log, redactor), held, self.stopping.clone())
     }
 

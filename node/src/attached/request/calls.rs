@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use helixflow_control::CachedTokens;
 use helixflow_proto::error::EngineFault;
 use tonic::Status;
 
@@ -56,7 +57,7 @@ impl Calls {
     }
 
     /// Returns the cached tokens of a prompt, if the engine reports them and the node has rendered it.
-    pub(crate) fn cached_tokens(&self, request: &BackendRequest) -> Option<u32> {
+    pub(crate) fn cached_tokens(&self, request: &BackendRequest) -> Option<CachedTokens> {
         request
             .chat
             .is_none()

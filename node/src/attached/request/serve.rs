@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use helixflow_control::QueuedRequest;
+use helixflow_control::{CachedTokens, QueuedRequest};
 use helixflow_engine::schedule::RequestEvent;
 
 use super::calls::{Calls, lost_adapter};
@@ -28,7 +28,7 @@ pub(crate) async fn serve(
         request.prefill.take().map(|peers| Arc::new(Handoff::new(peers, request.prompt_tokens())));
     let (cached, request) = (calls.cached_tokens(&request), Arc::new(request));
     cached.into_iter().for_each(|tokens| sink.expect_cached(tokens));
-    let mut queued = queued(&request, cached);
+    let mut queued = queued(&request, cached.map(CachedTokens::total));
     if calls.handoff.is_some() {
         queued.uncached = 0;
     }
@@ -52,7 +52,15 @@ pub(crate) async fn serve(
     };
     calls.handoff.iter().for_each(|handoff| sink.record_handoff(handoff.computed_by()));
     match outcome {
-        Ok(Some(usage)) => drop(sink.emit(RequestEvent::End { usage })),
+        Ok(Some(usage)) => {
+            // An engine's first prompt has no prediction. With speculative decoding, engines take a block less than they have.
+            let is_right = |cached: &CachedTokens| cached.total().abs_diff(usage.cached) <= usage.cached / 50;
+            let cached = Some(cached.unwrap_or_default())
+                .filter(is_right)
+                .filter(|_| calls.handoff.is_none() && !queued.is_resumed);
+            traffic.queue.cache.record_prefill(usage.prompt, cached, pending.own_time());
+            let _ = sink.emit(RequestEvent::End { usage });
+        }
         // The client is gone.
         Ok(None) => {}
         Err(error) => {

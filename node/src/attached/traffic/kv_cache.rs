@@ -5,16 +5,17 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use helixflow_control::{BlockIndex, KvEvent};
+use helixflow_control::{BlockIndex, CachedTokens, KvEvent, TieredIndex};
 use helixflow_engine::kv::CacheSalt;
 use helixflow_env::net::{Connection, Listener, Network};
-use helixflow_model::{CacheLosses, TokenId};
+use helixflow_model::{CacheLosses, CacheTier, TokenId};
 use parking_lot::Mutex;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::kv_events::{EventMessage, EventReader};
 use super::zmq::Subscription;
+use crate::attached::disk::{CacheClock, DiskFolder, TenantUse};
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
@@ -23,20 +24,39 @@ const MAX_BIND_ATTEMPTS: usize = 16;
 
 /// The cached blocks. Without events, only the time of the engine's start is known.
 pub(crate) struct KvCache {
-    index: Arc<Mutex<BlockIndex>>,
-    origin: Instant,
+    blocks: Arc<Blocks>,
     _subscriber: Option<AbortOnDropHandle<()>>,
 }
 
-impl Default for KvCache {
-    fn default() -> Self {
-        Self { index: Arc::default(), origin: Instant::now(), _subscriber: None }
+struct Blocks {
+    index: Mutex<TieredIndex>,
+    folder: Option<Arc<DiskFolder>>,
+    clock: CacheClock,
+}
+
+impl Blocks {
+    /// Calls `work` with the index of the tiers in memory, that of the disk tier, and the time.
+    fn with<T>(&self, work: impl FnOnce(&mut TieredIndex, &mut BlockIndex, Duration) -> T) -> T {
+        let (mut index, mut disk) =
+            (self.index.lock(), self.folder.as_ref().map(|folder| folder.index.lock()));
+        work(&mut index, disk.as_deref_mut().unwrap_or(&mut BlockIndex::default()), self.clock.now())
     }
 }
 
 impl KvCache {
+    /// Returns a cache that gets no events.
+    pub(in crate::attached) fn new(folder: Option<&Arc<DiskFolder>>) -> Self {
+        let clock = folder.map_or_else(|| CacheClock::starting_at(Duration::ZERO), |folder| folder.clock);
+        let index = Mutex::new(TieredIndex::new(folder.is_some(), clock.now()));
+        Self { blocks: Arc::new(Blocks { index, folder: folder.cloned(), clock }), _subscriber: None }
+    }
+
     /// Listens for the events of each rank, and returns the first port. The engine adds a rank's number to it.
-    pub(crate) async fn listen(network: &dyn Network, ranks: u32) -> io::Result<(u16, Vec<Self>)> {
+    pub(in crate::attached) async fn listen(
+        network: &dyn Network,
+        ranks: u32,
+        folder: Option<&Arc<DiskFolder>>,
+    ) -> io::Result<(u16, Vec<Self>)> {
         let mut listeners = bind(network, ranks).await;
         for _ in 1..MAX_BIND_ATTEMPTS {
             if listeners.is_err() {
@@ -46,34 +66,44 @@ impl KvCache {
         let listeners = listeners?;
         let port = listeners.first().map_or(0, |first| first.local_addr().port());
         let subscribed = |listener| {
-            let Self { index, origin, .. } = Self::default();
-            let task = tokio::spawn(subscribe(listener, Arc::clone(&index), origin));
-            Self { index, origin, _subscriber: Some(AbortOnDropHandle::new(task)) }
+            let Self { blocks, .. } = Self::new(folder);
+            let task = tokio::spawn(subscribe(listener, Arc::clone(&blocks)));
+            Self { blocks, _subscriber: Some(AbortOnDropHandle::new(task)) }
         };
         Ok((port, listeners.into_iter().map(subscribed).collect()))
     }
 
     /// Returns the tokens of a prompt that are cached; `None` if the engine's events do not tell.
-    pub(crate) fn cached_tokens(&self, salt: CacheSalt, prompt: &[TokenId]) -> Option<u32> {
-        let index = self.index.lock();
-        index.can_predict().then(|| index.cached_tokens(salt.0, prompt))
+    pub(crate) fn cached_tokens(&self, salt: CacheSalt, prompt: &[TokenId]) -> Option<CachedTokens> {
+        self.blocks.with(|index, disk, _| index.cached_tokens(salt.0, prompt, disk))
+    }
+
+    /// Records a tenant's request for the erasure of the disk tier, until the result is dropped.
+    pub(crate) fn begin_use(&self, tenant: Option<CacheSalt>) -> Option<TenantUse> {
+        Some(self.blocks.folder.as_ref()?.begin_use(tenant?))
+    }
+
+    /// Records the time to the first token of a prompt that the engine has computed alone.
+    pub(crate) fn record_prefill(&self, prompt: u32, cached: Option<CachedTokens>, took: Option<Duration>) {
+        if let Some((cached, took)) = cached.zip(took) {
+            self.blocks.index.lock().times.record(prompt, cached, took);
+        }
     }
 
     /// Records the end of a request with this prompt.
     pub(crate) fn release(&self, salt: CacheSalt, prompt: &[TokenId]) {
-        self.index.lock().release(salt.0, prompt, self.origin.elapsed());
+        self.blocks.with(|index, disk, now| index.release(salt.0, prompt, disk, now));
     }
 
-    /// Records that the cache is empty. The engine's own event comes only with its next step, if it sends any.
+    /// Records that the tiers in memory are empty. The engine's own event comes only with its next step, if it sends any.
     pub(crate) fn clear(&self) {
-        let mut index = self.index.lock();
-        if index.losses(Duration::ZERO).has_events {
-            index.apply(&KvEvent::Cleared, self.origin.elapsed());
+        if self.losses().has_events {
+            self.blocks.with(|index, disk, now| index.apply(CacheTier::Gpu, &KvEvent::Cleared, disk, now));
         }
     }
 
     pub(crate) fn losses(&self) -> CacheLosses {
-        self.index.lock().losses(self.origin.elapsed())
+        self.blocks.with(|index, disk, now| index.losses(disk, now))
     }
 }
 
@@ -88,21 +118,16 @@ async fn bind(network: &dyn Network, count: u32) -> io::Result<Vec<Listener>> {
 }
 
 /// Reads one connection at a time. The engine connects again by itself.
-async fn subscribe(mut listener: Listener, index: Arc<Mutex<BlockIndex>>, origin: Instant) {
+async fn subscribe(mut listener: Listener, blocks: Arc<Blocks>) {
     let mut reader = EventReader::default();
     loop {
-        let outcome = async { read(listener.accept().await?, &mut reader, &index, origin).await }.await;
+        let outcome = async { read(listener.accept().await?, &mut reader, &blocks).await }.await;
         tracing::debug!(?outcome, "the connection for an engine's KV events has ended");
         sleep(ACCEPT_PAUSE).await;
     }
 }
 
-async fn read(
-    connection: Connection,
-    reader: &mut EventReader,
-    index: &Mutex<BlockIndex>,
-    origin: Instant,
-) -> io::Result<()> {
+async fn read(connection: Connection, reader: &mut EventReader, blocks: &Blocks) -> io::Result<()> {
     let mut subscription = timeout(HANDSHAKE_TIMEOUT, Subscription::start(connection)).await??;
     let mut has_warned = false;
     loop {
@@ -114,10 +139,11 @@ async fn read(
             }
             continue;
         };
-        let mut index = index.lock();
-        if follows_gap {
-            index.forget();
-        }
-        events.iter().for_each(|event| index.apply(event, origin.elapsed()));
+        blocks.with(|index, disk, now| {
+            if follows_gap {
+                index.forget();
+            }
+            events.iter().for_each(|(tier, event)| index.apply(*tier, event, disk, now));
+        });
     }
 }

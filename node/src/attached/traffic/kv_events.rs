@@ -1,7 +1,7 @@
 //! Reads the KV events of vLLM and SGLang. They hold the tokens of prompts and the salts of tenants, so no error quotes them. Pure.
 
 use helixflow_control::KvEvent;
-use helixflow_model::TokenId;
+use helixflow_model::{CacheTier, TokenId};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
@@ -20,6 +20,7 @@ struct WireEvent {
     block_hashes: Vec<BlockHash>,
     parent_block_hash: Option<BlockHash>,
     token_ids: Vec<WireToken>,
+    medium: Option<String>,
     /// SGLang's field for the salt.
     cache_salt: Option<String>,
     /// The storage backend of SGLang that has the blocks, if the engine itself does not.
@@ -28,6 +29,19 @@ struct WireEvent {
     extra_keys: Option<Vec<Option<Vec<ExtraKey>>>>,
     group_idx: Option<u32>,
     kv_cache_spec_kind: Option<String>,
+}
+
+impl WireEvent {
+    /// Returns the tier of the blocks; `None` for a store outside the engine.
+    fn tier(&self) -> Option<CacheTier> {
+        match self.medium.as_deref() {
+            _ if self.ownership.is_some() => None,
+            None | Some("GPU") => Some(CacheTier::Gpu),
+            Some("CPU" | "CPU_PINNED") => Some(CacheTier::Host),
+            Some("STORAGE" | "DISK") => Some(CacheTier::Disk),
+            Some(_) => None,
+        }
+    }
 }
 
 #[derive(Deserialize)]
@@ -79,7 +93,7 @@ pub(crate) struct EventReader {
 
 /// The content of a message.
 pub(crate) struct EventMessage {
-    pub(crate) events: Vec<KvEvent>,
+    pub(crate) events: Vec<(CacheTier, KvEvent)>,
     /// Whether earlier messages were lost.
     pub(crate) follows_gap: bool,
 }
@@ -92,18 +106,28 @@ impl EventReader {
         let Batch(_, events, _) = rmp_serde::from_slice(batch).ok()?;
         let follows_gap = number != std::mem::replace(&mut self.next_number, number.wrapping_add(1));
         Some(EventMessage {
-            events: events.into_iter().filter_map(|event| self.event(event)).collect(),
+            events: events
+                .into_iter()
+                .filter_map(|event| {
+                    let tier = event.tier()?;
+                    Some((tier, self.event(tier, event)?))
+                })
+                .collect(),
             follows_gap,
         })
     }
 
-    fn event(&mut self, event: WireEvent) -> Option<KvEvent> {
+    fn event(&mut self, tier: CacheTier, event: WireEvent) -> Option<KvEvent> {
         let (group, hashes) =
             (event.group_idx.unwrap_or(0), event.block_hashes.iter().map(u64::from).collect());
         match event.kind.as_str() {
-            _ if event.ownership.is_some() => None,
             "AllBlocksCleared" => Some(KvEvent::Cleared),
             "BlockRemoved" if self.group == Some(group) => Some(KvEvent::Removed(hashes)),
+            // vLLM describes no offloaded block, not even its kind of layer.
+            "BlockStored" if tier != CacheTier::Gpu => self
+                .group
+                .is_none_or(|counted| counted == group)
+                .then_some(KvEvent::Stored { hashes, parent: None, tokens: Vec::new(), salt: 0 }),
             "BlockStored" => {
                 let is_full =
                     event.kv_cache_spec_kind.as_deref().is_none_or(|kind| FULL_ATTENTION.contains(&kind));
@@ -151,9 +175,9 @@ mod tests {
         ]);
         let events = EventReader::default().read(&message(0, &events)).unwrap().events;
         let [
-            KvEvent::Stored { hashes, parent: None, tokens, salt: 255 },
-            KvEvent::Removed(removed),
-            KvEvent::Cleared,
+            (CacheTier::Gpu, KvEvent::Stored { hashes, parent: None, tokens, salt: 255 }),
+            (CacheTier::Gpu, KvEvent::Removed(removed)),
+            (_, KvEvent::Cleared),
         ] = &events[..]
         else {
             panic!("{} other events", events.len());
@@ -172,11 +196,25 @@ mod tests {
                 { "type": "BlockRemoved", "block_hashes": [2], "medium": "EXTERNAL", "ownership": "mooncake" },
             ]);
             let events = EventReader::default().read(&message(0, &events)).unwrap().events;
-            let [KvEvent::Stored { hashes, parent: None, tokens, salt: 255 }] = &events[..] else {
+            let [(CacheTier::Gpu, KvEvent::Stored { hashes, parent: None, tokens, salt: 255 })] = &events[..]
+            else {
                 panic!("{} other events", events.len());
             };
             assert_eq!((&hashes[..], &tokens[..]), (&[u64::MAX, 2][..], &[TokenId(5), TokenId(6)][..]));
         }
+    }
+
+    #[test]
+    fn the_media_of_both_engines_are_tiers() {
+        let events = ["GPU", "CPU", "CPU_PINNED", "STORAGE", "EXTERNAL"]
+            .map(|medium| json!({ "type": "BlockStored", "medium": medium }));
+        let events = EventReader::default().read(&message(0, &json!(events))).unwrap().events;
+        assert!(events.iter().map(|(tier, _)| *tier).eq([
+            CacheTier::Gpu,
+            CacheTier::Host,
+            CacheTier::Host,
+            CacheTier::Disk
+        ]));
     }
 
     #[test]

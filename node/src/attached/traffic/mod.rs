@@ -6,8 +6,7 @@ pub(super) mod queue;
 mod zmq;
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use helixflow_control::QueuedRequest;
@@ -21,6 +20,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::attached::dialect::EngineLoad;
+use crate::attached::disk::TenantUse;
 use crate::attached::error::EngineError;
 use queue::{Place, RequestQueue};
 
@@ -90,6 +90,7 @@ pub(super) struct OpenSequences {
     traffic: Arc<Traffic>,
     count: u32,
     _places: Option<FairPermit<CacheSalt>>,
+    _disk: Option<TenantUse>,
 }
 
 /// A request's place in the prefill backlog, which it leaves with its first token.
@@ -98,7 +99,10 @@ pub(super) struct PendingPrompt<'a> {
     serial: u64,
     /// `None` for a health check.
     place: Option<Place<'a>>,
-    has_ended: AtomicBool,
+    /// Whether no other prompt was before it in the engine.
+    is_first: bool,
+    /// The time until it has left the backlog.
+    took: OnceLock<Duration>,
 }
 
 impl Traffic {
@@ -148,7 +152,13 @@ impl Traffic {
             state.last = Instant::now();
         }
         state.open += count;
-        Ok(OpenSequences { traffic: Arc::clone(self), count, _places: places })
+        drop(state);
+        Ok(OpenSequences {
+            traffic: Arc::clone(self),
+            count,
+            _places: places,
+            _disk: self.queue.cache.begin_use(tenant),
+        })
     }
 
     /// Waits until it is a request's turn, or the engine has stopped. A health check has no tenant, and never waits.
@@ -175,7 +185,13 @@ impl Traffic {
         let serial = state.requests;
         state.requests += 1;
         state.prefilling.insert(serial, Instant::now());
-        PendingPrompt { traffic: self, serial, place, has_ended: AtomicBool::new(false) }
+        PendingPrompt {
+            traffic: self,
+            serial,
+            place,
+            is_first: state.prefilling.len() == 1,
+            took: OnceLock::new(),
+        }
     }
 
     /// Counts a sign that the engine has computed a further part of a prompt.
@@ -312,10 +328,16 @@ impl Drop for OpenSequences {
 impl PendingPrompt<'_> {
     /// Leaves the backlog.
     pub(super) fn end(&self) {
-        if !self.has_ended.swap(true, Relaxed) {
-            self.traffic.state.lock().prefilling.remove(&self.serial);
+        self.took.get_or_init(|| {
+            let began = self.traffic.state.lock().prefilling.remove(&self.serial);
             self.place.iter().for_each(Place::end_prefill);
-        }
+            began.map(|began| began.elapsed()).unwrap_or_default()
+        });
+    }
+
+    /// Returns the time to the first token, unless that includes other prompts.
+    pub(super) fn own_time(&self) -> Option<Duration> {
+        self.took.get().copied().filter(|_| self.is_first)
     }
 
     /// Returns if the prefix cache of this epoch is abandoned before the request's first token.
@@ -324,7 +346,7 @@ impl PendingPrompt<'_> {
             .traffic
             .cache_epoch
             .subscribe()
-            .wait_for(|now| *now != epoch && !self.has_ended.load(Relaxed))
+            .wait_for(|now| *now != epoch && self.took.get().is_none())
             .await;
         EngineError::Failed(
             "the engine has hung during the transfer of a KV cache; send the request again".to_owned(),
@@ -353,7 +375,7 @@ impl Drop for PendingPrompt<'_> {
 impl Traffic {
     pub(super) fn fixture(sequences: u32) -> Self {
         let limits = helixflow_control::QueueLimits { sequences: Some(sequences), ..Default::default() };
-        Self::new(sequences, None, RequestQueue::new(limits, Default::default()))
+        Self::new(sequences, None, RequestQueue::new(limits, kv_cache::KvCache::new(None)))
     }
 }
 

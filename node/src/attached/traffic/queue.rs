@@ -73,7 +73,7 @@ impl RequestQueue {
 
     /// Changes the state, and admits the requests that fit then.
     fn update<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
-        let evicted_idle = self.cache.losses().eviction.map(|eviction| eviction.idle);
+        let evicted_idle = self.cache.losses().evicted_idle();
         let state = &mut *self.state.lock();
         let changed = change(state);
         let pressure = CachePressure { is_full: state.is_full, evicted_idle };

@@ -104,6 +104,7 @@ impl Backend for Embedder {
 }
 
 fn engine_request(request: BackendRequest) -> Request {
+    let salt = request.salt();
     let BackendRequest { prompt, generated, sampling, constraints, seed, eos, tenant, priority, .. } =
         request;
     let priority = match (tenant, priority) {
@@ -113,16 +114,7 @@ fn engine_request(request: BackendRequest) -> Request {
         (_, Priority::Normal) => 1,
         (_, Priority::High) => 2,
     };
-    Request {
-        prompt,
-        generated,
-        sampling,
-        constraints,
-        seed,
-        eos,
-        salt: tenant.unwrap_or_default(),
-        priority,
-    }
+    Request { prompt, generated, sampling, constraints, seed, eos, salt, priority }
 }
 
 /// Returns the gRPC status for a request that the engine refused.

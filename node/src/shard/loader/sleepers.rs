@@ -12,6 +12,7 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use super::sleeping_engine::SleepingEngine;
+use crate::config::NodeConfig;
 use crate::shard::running::node_shard::NodeShard;
 
 /// A sleeper's share of a GPU that is simulated or shared, where it cannot be measured: 2 of 80 GiB.
@@ -30,15 +31,22 @@ pub(crate) struct Sleepers {
     /// The most recently used one first.
     entries: Mutex<Vec<Entry>>,
     host_memory: Bytes,
+    sleep_memory: Bytes,
     timeout: Duration,
     link: StandbyLink,
     closed: CancellationToken,
 }
 
 impl Sleepers {
-    pub(crate) fn new(host_memory: Bytes, timeout: Duration, link: StandbyLink) -> Self {
-        let sleepers =
-            Self { entries: Mutex::default(), host_memory, timeout, link, closed: CancellationToken::new() };
+    pub(crate) fn new(config: &NodeConfig, link: StandbyLink) -> Self {
+        let sleepers = Self {
+            entries: Mutex::default(),
+            host_memory: config.host_memory(),
+            sleep_memory: config.sleep_memory.unwrap_or(Bytes(u64::MAX)),
+            timeout: Duration::from_secs(config.sleep_timeout_s.into()),
+            link,
+            closed: CancellationToken::new(),
+        };
         sleepers.change(|_| {});
         sleepers
     }
@@ -56,7 +64,10 @@ impl Sleepers {
             let report = report.get_or_insert_default();
             report.sleepers = entries.iter().map(|entry| entry.sleeper.clone()).collect();
             report.free_sleep_memory = Bytes(
-                self.host_memory.0.saturating_sub(report.sleepers.iter().map(|one| one.host_memory.0).sum()),
+                self.host_memory
+                    .min(self.sleep_memory)
+                    .0
+                    .saturating_sub(report.sleepers.iter().map(|one| one.host_memory.0).sum()),
             );
         });
         result
@@ -66,10 +77,9 @@ impl Sleepers {
     fn enforce_limits(&self, entries: &mut Vec<Entry>, allowance: impl Fn(&GpuId) -> Permille) {
         let orders = self.link.orders.borrow();
         entries.sort_by_key(|entry| !orders.assigned.iter().any(|shard| wakes(shard, &entry.sleeper)));
-        for index in sleepers_to_stop(entries.iter().map(|entry| &entry.sleeper), self.host_memory, allowance)
-            .into_iter()
-            .rev()
-        {
+        let sleepers = entries.iter().map(|entry| &entry.sleeper);
+        let memory = orders.left_to_sleepers(self.host_memory, &sleepers).min(self.sleep_memory);
+        for index in sleepers_to_stop(sleepers, memory, allowance).into_iter().rev() {
             let Sleeper { model, host_memory, gpu_memory, .. } = entries.remove(index).sleeper;
             tracing::info!(%model, %host_memory, gpu_permille = gpu_memory.0, "sleeping engine stopped for lack of host or GPU memory");
         }

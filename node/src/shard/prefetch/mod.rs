@@ -64,7 +64,7 @@ impl WeightKeeper {
         }
     }
 
-    pub(super) const fn link(&self) -> &StandbyLink {
+    pub(crate) const fn link(&self) -> &StandbyLink {
         &self.cache.directory.standby
     }
 

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use helixflow_control::CachedTokens;
 use helixflow_model::{ModelId, Usage};
 use metrics::{Counter, Histogram};
 
@@ -14,6 +15,8 @@ pub(crate) struct ReplicaMetrics {
     prompt: Counter,
     cached: Counter,
     predicted: Counter,
+    /// From host memory, and from disk.
+    loaded: [Counter; 2],
     transfers: Counter,
     failed_transfers: Counter,
 }
@@ -30,7 +33,7 @@ impl ReplicaMetrics {
             cached: counter("helixflow_replica_cached_tokens_total"),
             transfers: counter("helixflow_replica_kv_transfers_total"),
             failed_transfers: counter("helixflow_replica_kv_transfer_failures_total"),
-            predicted: counter("helixflow_replica_predicted_cached_tokens_total"),
+            predicted: counter("helixflow_replica_predicted_cached_tokens_total"),loaded: ["host", "disk"].map(|tier| metrics::counter!("helixflow_replica_loaded_tokens_total", "model" => model.to_string(), "tier" => tier)),
         }
     }
 
@@ -58,8 +61,12 @@ impl ReplicaMetrics {
     }
 
     /// Records the tokens of a finished request that were cached at its arrival, according to the engine's KV events.
-    pub(crate) fn record_prediction(&self, tokens: u32) {
-        self.predicted.increment(tokens.into());
+    pub(crate) fn record_prediction(&self, tokens: CachedTokens) {
+        self.predicted.increment(tokens.total().into());
+        self.loaded
+            .iter()
+            .zip([tokens.host, tokens.disk])
+            .for_each(|(counter, tokens)| counter.increment(tokens.into()));
     }
 }
 

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use helixflow_control::CachedTokens;
 use helixflow_engine::Sink;
 use helixflow_engine::schedule::{RequestEvent, RequestFailure, SinkResponse};
 use helixflow_model::{FinishReason, ReplicaId, Sampling};
@@ -38,7 +39,7 @@ pub(crate) struct ChunkSink {
     started_at: Instant,
     /// When each choice got its latest token.
     last_token_at: Vec<Option<Instant>>,
-    expected_cached: u32,
+    expected_cached: CachedTokens,
     prefill_replica: u64,
     hold: Option<StreamHold>,
 }
@@ -58,7 +59,7 @@ impl ChunkSink {
             metrics,
             started_at: Instant::now(),
             last_token_at,
-            expected_cached: 0,
+            expected_cached: CachedTokens::default(),
             prefill_replica: 0,
             hold: StreamHold::if_ordered(),
         }
@@ -133,7 +134,7 @@ impl RequestSink for ChunkSink {
         let _ = self.send(Err(status));
     }
 
-    fn expect_cached(&mut self, tokens: u32) {
+    fn expect_cached(&mut self, tokens: CachedTokens) {
         self.expected_cached = tokens;
     }
 

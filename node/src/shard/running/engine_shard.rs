@@ -225,8 +225,8 @@ fn probe_prompt(input: &ModelInput, task: ModelTask) -> Vec<TokenId> {
     pair.and_then(Result::ok).unwrap_or_else(|| vec![text.tokenizer.bos().unwrap_or_default()])
 }
 
-/// Returns a salt that keeps tenants from sharing cached prefixes.
-pub(crate) fn cache_salt(tenant: &TenantId) -> CacheSalt {
+/// Returns the hash by which the node tells tenants apart. A cache salt also has a secret part, which comes from the gateway.
+pub(crate) fn tenant_hash(tenant: &TenantId) -> CacheSalt {
     let digest = digest(&SHA256, tenant.as_str().as_bytes());
     CacheSalt(
         digest.as_ref().iter().take(size_of::<u128>()).fold(0, |salt, byte| (salt << 8) | u128::from(*byte)),

@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
-use super::engine_shard::{EngineShard, cache_salt};
+use super::engine_shard::{EngineShard, tenant_hash};
 use crate::backend::{AdapterRequest, BackendRequest, CacheHint, Continuation, EngineChat, PrefillPeers};
 use crate::shard::prompt::encoded::EncodedPrompt;
 use crate::shard::prompt::hash::PromptHash;
@@ -47,6 +47,7 @@ pub(crate) struct ValidatedRequest {
     /// Whether an attached engine gets the seed.
     pub(crate) is_seeded: bool,
     pub(crate) tenant: TenantId,
+    pub(crate) secret_salt: u128,
     pub(crate) priority: Priority,
     pub(crate) is_suspect: bool,
     pub(crate) data_rank: Option<u32>,
@@ -84,7 +85,8 @@ impl EngineShard {
             seed,
             is_seeded,
             eos: self.text().iter().flat_map(|text| text.tokenizer.ends()).copied().collect(),
-            tenant: Some(cache_salt(&request.tenant)),
+            tenant: Some(tenant_hash(&request.tenant)),
+            secret_salt: request.secret_salt,
             priority: request.priority,
             is_suspect: request.is_suspect,
             rank: Some(rank),
@@ -123,7 +125,7 @@ impl EngineShard {
         let schemas = match text.zip(request.json_schema.as_ref()) {
             Some((text, json_schema)) => {
                 let open = request.generated.iter().map(|tokens| open_json(guide, tokens).to_vec()).collect();
-                schema::states_after(&text.schemas, json_schema, open, cache_salt(&request.tenant)).await?
+                schema::states_after(&text.schemas, json_schema, open, tenant_hash(&request.tenant)).await?
             }
             None => Vec::new(),
         };
@@ -182,7 +184,7 @@ impl EngineShard {
             guide,
             generated,
             sampling.choices,
-            cache_salt(&request.tenant),
+            tenant_hash(&request.tenant),
         )
         .await
     }

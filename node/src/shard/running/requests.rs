@@ -13,7 +13,7 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tonic::Status;
 
-use super::engine_shard::{EngineShard, cache_salt};
+use super::engine_shard::{EngineShard, tenant_hash};
 use crate::backend::{AdapterRequest, Caller, PrefillJob, TicketStream, wrong_role, wrong_task};
 use crate::offload::offload;
 use crate::shard::prefetch::WeightKeeper;
@@ -33,14 +33,14 @@ impl EngineShard {
         tenant: &TenantId,
     ) -> Result<EncodedPrompt, Status> {
         let route = self.attached.as_ref().map(|replica| replica.chat_route);
-        prompt.tokenize(&self.input, route, limit, cache_salt(tenant)).await
+        prompt.tokenize(&self.input, route, limit, tenant_hash(tenant)).await
     }
 
     /// Returns the token ids of a prompt, from the engine if that would render it.
     pub(crate) async fn tokenize(&self, prompt: Prompt, tenant: &TenantId) -> Result<Vec<TokenId>, Status> {
         let encoded = self.encode(prompt, usize::MAX, tenant).await?;
         match encoded.engine_chat.zip(self.attached.as_ref()) {
-            Some((chat, replica)) => replica.tokenize(chat, cache_salt(tenant)).await,
+            Some((chat, replica)) => replica.tokenize(chat, tenant_hash(tenant)).await,
             None => Ok(encoded.tokens),
         }
     }
@@ -70,7 +70,7 @@ impl EngineShard {
     ) -> Result<EmbeddingStream, Status> {
         self.for_task(input.task())?;
         let (text, rerank) = (self.text()?, input.rerank_texts());
-        let tenant = cache_salt(tenant);
+        let tenant = tenant_hash(tenant);
         let texts = input.tokenize(text, self.context(), tenant).await?;
         let (count, tokens) = (texts.len(), texts.iter().map(Vec::len).sum::<usize>());
         let unknown = text.tokenizer.unknown();
@@ -104,7 +104,7 @@ impl EngineShard {
         }
         let replica =
             self.attached.as_ref().ok_or_else(|| wrong_task(self.engine.task(), ModelTask::Transcribe))?;
-        let work = replica.transcribe(request, cache_salt(tenant))?;
+        let work = replica.transcribe(request, tenant_hash(tenant))?;
         self.request_notifier.send_replace(());
         Ok(transcription::messages(self.model().1, work, deadline))
     }
@@ -125,7 +125,7 @@ impl EngineShard {
         let messages = self.attached.as_ref().ok_or_else(wrong_role)?.prefill(PrefillJob {
             body: Value::Object(body.map_err(|_| invalid_argument("body", "body: send a JSON object"))?),
             tokens: tokens.into_iter().map(TokenId).collect(),
-            tenant: cache_salt(&context.tenant),
+            tenant: tenant_hash(&context.tenant),
             priority: context.priority,
             uncached,
             adapter: adapter.map(|wire| self.adapter(wire, keeper)).transpose()?,

@@ -28,7 +28,7 @@ const LAYERS: [(&str, &[&str]); 5] = [
     (
         "node/src/attached",
         &[
-            "error", "dialect", "config", "process", "probe", "recipes", "plan", "check", "client",
+            "error", "dialect", "config", "process", "disk", "probe", "recipes", "plan", "check", "client",
             "traffic", "choice", "request", "replica",
         ],
     ),

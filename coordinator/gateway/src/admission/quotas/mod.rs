@@ -299,11 +299,16 @@ impl Admission {
     }
 
     /// Counts the tokens of the prompt, unless it was counted by the coordinator that began the answer.
-    pub(crate) fn spend_prompt(&mut self, tokens: u32) {
+    pub(crate) fn spend_prompt(&mut self, tokens: u32, cached: u32) {
         if let Some(admitted) = &mut self.0
             && std::mem::take(&mut admitted.prompt_tokens) > 0
+            && let Some((consumer, _)) = admitted.quotas.first()
         {
-            admitted.unspent += u64::from(tokens);
+            admitted.unspent += u64::from(admitted.by.state.borrow().charged_prompt_tokens(
+                consumer.tenant(),
+                tokens,
+                cached,
+            ));
         }
     }
 

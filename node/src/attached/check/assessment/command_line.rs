@@ -2,11 +2,12 @@
 
 use std::net::Ipv4Addr;
 
-use helixflow_model::{ModelTask, Permille};
+use helixflow_model::{Bytes, ModelTask, Permille};
 use helixflow_proto::v1::Rendezvous;
 
 use crate::attached::config::placeholders::Placeholders;
 use crate::attached::dialect::flags::flag_of;
+use crate::attached::dialect::offload::Offload;
 use crate::attached::plan::parsers::InputTraits;
 use crate::attached::plan::{arguments, placeholders, transfer};
 use crate::attached::recipes::Adapted;
@@ -14,6 +15,8 @@ use crate::attached::recipes::Adapted;
 /// The endings of the flags whose values are not shown.
 const SECRET_ENDINGS: [&str; 4] = ["-key", "-token", "-secret", "-password"];
 const HIDDEN: &str = "[hidden]";
+/// The size that stands for `auto`, which only placement knows.
+const EXAMPLE_HOST_TIER: Bytes = Bytes(100_000_000_000);
 
 /// Returns the command line of a replica's first node; empty for an engine that the node does not start.
 pub(super) fn example(Adapted { config, spec, .. }: &Adapted, input: &InputTraits) -> Vec<String> {
@@ -30,7 +33,12 @@ pub(super) fn example(Adapted { config, spec, .. }: &Adapted, input: &InputTrait
         ..placeholders(config, spec, spec.shape_on(gpus))
     };
     let transfer = transfer(config, spec, (Ipv4Addr::LOCALHOST, 5600).into());
-    arguments(config, spec, input, &values, transfer)
+    let offload = spec.launch.kv_cache.map(|tiers| Offload {
+        host: tiers.host.unwrap_or(EXAMPLE_HOST_TIER),
+        folder: spec.disk_tier().map(|_| "/path/to/kv-cache".into()),
+        engine_id: "ID".to_owned(),
+    });
+    arguments(config, spec, input, &values, transfer, offload.as_ref())
         .ok()
         .filter(|_| config.address.is_none())
         .unwrap_or_default()

@@ -7,20 +7,21 @@ use helixflow_model::DeviceKind;
 
 use super::runtime::{ContainerRuntime, LabelledContainers};
 use crate::attached::config::EngineConfig;
+use crate::attached::dialect::offload::Offload;
 use crate::attached::process::user::EngineUser;
 
-/// The options of every container. The engine listens on the machine's loopback address, its workers talk through shared memory, and the
-/// node keeps its log.
-const OPTIONS: [&str; 8] = [
+/// The options of every container. The engine listens on the machine's loopback address, and the node keeps its log.
+const OPTIONS: [&str; 7] = [
     "run",
     "--rm",
     "--network=host",
-    "--shm-size=16g",
     "--cap-drop=ALL",
     "--security-opt=no-new-privileges",
     "--log-driver=none",
     "--stop-timeout=0",
 ];
+/// The GiB of shared memory through which an engine's workers talk. A host tier comes on top.
+const WORKER_MEMORY_GIB: u64 = 16;
 /// Prefixes of the variables that would also change the runtime's own command. Their values are arguments; all others may be secrets,
 /// and are passed in that command's environment.
 const RUNTIME_VARIABLES: [&str; 8] =
@@ -49,6 +50,7 @@ pub(crate) struct ContainerRun<'a> {
     pub(crate) uses_infiniband: bool,
     /// Whether the container uses CUDA IPC, which needs the GPUs and the process namespace of its peers.
     pub(crate) uses_cuda_ipc: bool,
+    pub(crate) offload: Option<&'a Offload>,
 }
 
 impl ContainerRun<'_> {
@@ -66,6 +68,10 @@ impl ContainerRun<'_> {
         let mut command = self.runtime.0.clone();
         command.extend(OPTIONS.map(str::to_owned));
         command.extend([
+            format!(
+                "--shm-size={}g",
+                WORKER_MEMORY_GIB + self.offload.map_or(0, |tiers| tiers.host.0.div_ceil(1 << 30))
+            ),
             format!("--name={}", self.name),
             format!("--label={}", self.node_label),
             format!("--label={}", self.container().label),
@@ -87,6 +93,8 @@ impl ContainerRun<'_> {
         }
         command.extend(self.directory.iter().map(|path| format!("--workdir={}", path.display())));
         command.push(mount(&self.home, &self.home));
+        command
+            .extend(self.offload.and_then(|tiers| tiers.folder.as_ref()).map(|folder| mount(folder, folder)));
         command
             .extend(self.mounts.iter().map(|(target, source)| format!("{},readonly", mount(source, target))));
         environment.entry("HOME".to_owned()).or_insert_with(|| self.home.to_string_lossy().into_owned());
@@ -154,7 +162,13 @@ mod tests {
             container_arguments: vec!["--shm-size=1g".to_owned()],
             ..EngineConfig::known("vllm").unwrap().remove(0)
         };
+        let offload = Offload {
+            host: helixflow_model::Bytes(200_000_000_000),
+            folder: Some("/kv".into()),
+            engine_id: String::new(),
+        };
         let run = ContainerRun {
+            offload: Some(&offload),
             directory: None,
             config: &config,
             runtime: ContainerRuntime(vec![runtime.to_owned()]),
@@ -190,6 +204,10 @@ mod tests {
                 "{command}"
             );
             assert!(command.contains("--device=/dev/infiniband --ulimit=memlock=-1:-1"), "{command}");
+            assert!(
+                command.contains("--shm-size=203g ") && command.contains("source=/kv,target=/kv "),
+                "{command}"
+            );
             assert!(command.ends_with("--entrypoint=vllm --shm-size=1g vllm:1 serve"), "{command}");
         }
     }

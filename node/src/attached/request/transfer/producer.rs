@@ -3,6 +3,7 @@
 use futures::StreamExt;
 use futures::stream::unfold;
 use helixflow_control::QueuedRequest;
+use helixflow_engine::kv::CacheSalt;
 use helixflow_model::HEARTBEAT_INTERVAL;
 use helixflow_proto::v1::PrefillResponse;
 use serde_json::Value;
@@ -62,6 +63,11 @@ impl Calls {
         let PrefillJob { body, tokens, tenant, priority, uncached, random, .. } = job;
         let queued = QueuedRequest { priority, sequences: 1, uncached, ..QueuedRequest::default() };
         let pending = self.traffic.begin_prefill(self.traffic.wait_for_turn(Some(tenant), queued).await);
+        let salt = CacheSalt(
+            body["cache_salt"].as_str().and_then(|text| u128::from_str_radix(text, 16).ok()).unwrap_or(0),
+        );
+        let cache = &self.traffic.queue.cache;
+        let cached = cache.cached_tokens(salt, &tokens);
         let issue =
             |ticket: &Value| drop(sender.try_send(Ok(PrefillResponse { ticket: ticket.to_string() })));
         let early_ticket = transfer.early_ticket(random).inspect(issue);
@@ -79,6 +85,9 @@ impl Calls {
             answer = call => answer,
         }?;
         self.traffic.count_token();
+        pending.end();
+        cache.record_prefill(tokens.len() as u32, cached, pending.own_time());
+        cache.release(salt, &tokens);
         if !is_issued {
             let missing = || {
                 EngineError::Failed("the engine has returned no kv_transfer_params: upgrade it".to_owned())

@@ -1,0 +1,113 @@
+//! The speed of a cache's tiers, from the times to the first token of prompts that did not wait for others.
+
+use std::time::Duration;
+
+use helixflow_model::CacheTier;
+
+/// Fewer tokens take less time than the overhead of a request.
+const MIN_TOKENS: u32 = 512;
+/// The weight that earlier samples keep at each new one.
+const DECAY: f64 = 0.9;
+/// A tier counts as at most this many times slower than a computation.
+const MAX_RATIO: f64 = 8.0;
+
+/// The tokens of a prompt that come from each tier.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct CachedTokens {
+    /// The tokens on the GPUs.
+    pub gpu: u32,
+    /// The further tokens in host memory.
+    pub host: u32,
+    /// The further tokens on disk.
+    pub disk: u32,
+}
+
+impl CachedTokens {
+    /// Returns the tokens of all tiers.
+    pub const fn total(self) -> u32 {
+        self.gpu + self.host + self.disk
+    }
+}
+
+/// Decaying sums of samples.
+#[derive(Clone, Copy, Debug, Default)]
+struct Rate {
+    seconds: f64,
+    tokens: f64,
+}
+
+impl Rate {
+    fn add(&mut self, seconds: f64, tokens: u32) {
+        *self = Self {
+            seconds: self.seconds * DECAY + seconds.max(0.0),
+            tokens: self.tokens * DECAY + f64::from(tokens),
+        };
+    }
+
+    fn per_token(self) -> Option<f64> {
+        (self.tokens > 0.0).then(|| self.seconds / self.tokens)
+    }
+}
+
+/// The measured times to compute a token, and to load one from each tier.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct LoadTimes {
+    compute: Rate,
+    host: Rate,
+    disk: Rate,
+}
+
+impl LoadTimes {
+    /// Records the time to the first token of a prompt. It counts for the slowest tier, after the known parts are subtracted.
+    pub fn record(&mut self, prompt: u32, cached: CachedTokens, took: Duration) {
+        let (computed, seconds) = (prompt.saturating_sub(cached.total()), took.as_secs_f64());
+        let enough = computed.max(MIN_TOKENS);
+        if cached.host + cached.disk == 0 && computed >= MIN_TOKENS {
+            return self.compute.add(seconds, computed);
+        }
+        let Some(compute) = self.compute.per_token() else { return };
+        let loading = seconds - f64::from(computed) * compute;
+        if cached.disk >= enough {
+            let from_host = f64::from(cached.host) * compute * self.ratio(CacheTier::Host);
+            self.disk.add(loading - from_host, cached.disk);
+        } else if cached.host >= enough && cached.disk == 0 {
+            self.host.add(loading, cached.host);
+        }
+    }
+
+    fn ratio(&self, tier: CacheTier) -> f64 {
+        let (rate, assumed) = match tier {
+            CacheTier::Gpu => return 0.0,
+            CacheTier::Host => (self.host, 0.1),
+            CacheTier::Disk => (self.disk, 0.5),
+        };
+        rate.per_token()
+            .zip(self.compute.per_token())
+            .map_or(assumed, |(load, compute)| (load / compute).min(MAX_RATIO))
+    }
+
+    /// Returns the time to load a token from a tier, in thousandths of the time to compute one.
+    pub fn load_permille(&self, tier: CacheTier) -> u32 {
+        (self.ratio(tier) * 1000.0).round() as u32
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn the_speed_of_each_tier_is_found_from_mixed_prompts(host in 1..500_u32, disk in 1..5000_u32, new in 0..9000_u32) {
+            let mut times = LoadTimes::default();
+            for (computed, from_host, from_disk) in [(20_000, 0, 0), (new, 50_000, 0), (new, 10_000, 90_000)] {
+                let cached = CachedTokens { gpu: 9600, host: from_host, disk: from_disk };
+                let took = Duration::from_nanos(60) * (computed * 1000 + from_host * host + from_disk * disk);
+                times.record(cached.total() + computed, cached, took);
+            }
+            prop_assert_eq!([CacheTier::Host, CacheTier::Disk].map(|tier| times.load_permille(tier)), [host, disk]);
+        }
+    }
+}

@@ -1,0 +1,73 @@
+//! The arguments by which vLLM and SGLang keep their KV caches in host memory and on disk. Pure.
+
+use std::path::PathBuf;
+
+use helixflow_model::{Bytes, ReplicaShape};
+use serde_json::json;
+
+use super::transfer::{CONNECTOR_FLAG, Transfer};
+
+/// The tiers of one engine.
+pub(crate) struct Offload {
+    /// The host memory on this node.
+    pub(crate) host: Bytes,
+    pub(crate) folder: Option<PathBuf>,
+    /// The name of this start, which all members of a group share. vLLM names its shared memory after it.
+    pub(crate) engine_id: String,
+}
+
+/// Returns vLLM's arguments for the tiers and for transfers, which are connectors in one flag.
+pub(super) fn vllm_arguments(
+    offload: &Offload,
+    shape: ReplicaShape,
+    transfer: Option<Transfer>,
+) -> Vec<String> {
+    // Each data-parallel rank maps a whole region on each of its nodes.
+    let bytes = offload.host.0 / u64::from(shape.data.div_ceil(shape.nodes));
+    // An answer is a part of the next turn's prompt.
+    let mut tiers = json!({ "cpu_bytes_to_use": bytes, "offload_prompt_only": false });
+    if let Some(folder) = &offload.folder {
+        tiers["spec_name"] = json!("TieringOffloadingSpec");
+        tiers["secondary_tiers"] =
+            json!([{ "type": "fs", "root_dir": folder.to_string_lossy(), "enable_kv_events": true }]);
+    }
+    let mut config = json!({ "kv_connector": "OffloadingConnector", "kv_role": "kv_both", "kv_connector_extra_config": tiers });
+    if let Some(mut both) = transfer.map(Transfer::connector) {
+        // The first connector with a hit loads it, and a ticket must be used so that its blocks are freed.
+        both["kv_connector_extra_config"] = json!({ "connectors": [both, config] });
+        both["kv_connector"] = json!("MultiConnector");
+        config = both;
+    }
+    config["engine_id"] = json!(offload.engine_id);
+    vec![CONNECTOR_FLAG.to_owned(), config.to_string()]
+}
+
+/// Returns SGLang's arguments for HiCache and for transfers. The size is in whole gigabytes for each GPU. A decode replica has no prefix cache.
+pub(super) fn sglang_arguments(
+    offload: &Offload,
+    shape: ReplicaShape,
+    transfer: Option<Transfer>,
+) -> Vec<String> {
+    let gigabytes = (offload.host.0 / u64::from(shape.gpus_per_node()) / 1_000_000_000).max(1);
+    let own = ["--enable-hierarchical-cache".to_owned(), format!("--hicache-size={gigabytes}")];
+    let own = own.into_iter().filter(|_| transfer.is_none_or(|transfer| transfer.is_prefill));
+    own.chain(transfer.into_iter().flat_map(Transfer::arguments)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_host_memory_of_a_node_is_divided_between_its_ranks() {
+        let offload = Offload { host: Bytes(800_000_000_000), folder: None, engine_id: "a".to_owned() };
+        for (nodes, tensor, data, gigabytes) in
+            [(1, 8, 1, 800), (1, 2, 4, 200), (2, 16, 1, 800), (2, 1, 16, 100)]
+        {
+            let shape = ReplicaShape { nodes, tensor, pipeline: 1, data };
+            let config = vllm_arguments(&offload, shape, None).remove(1);
+            assert!(config.contains(&format!("\"cpu_bytes_to_use\":{gigabytes}000000000,")), "{config}");
+            assert_eq!(sglang_arguments(&offload, shape, None)[1], "--hicache-size=100");
+        }
+    }
+}

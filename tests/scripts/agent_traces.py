@@ -1,0 +1,144 @@
+"""Replays recorded conversations of coding agents. The file has their lengths, pauses and branches, but no text.
+
+Each line of the file is {"requests": [[PAUSE, PARENT, KEPT, NEW, OUTPUT], ...]}. After PAUSE seconds, a request sends
+the first KEPT blocks of the request with the index PARENT and NEW further ones, and gets OUTPUT tokens. A block has 64
+tokens. A file whose name ends in .xz is decompressed.
+"""
+
+import asyncio
+import functools
+import json
+import lzma
+import pathlib
+import random
+import statistics
+import sys
+import time
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from agent_client import Message, chat
+from agent_engine import BLOCK, Settings
+from agent_routers import Engines, Router
+
+# Engines and users run this many times as fast as real ones. The figures are scaled back.
+SPEEDUP = 5
+WARM_UP_SECONDS, MEASURED_SECONDS, MAX_PAUSE_SECONDS = 225, 550, 300
+DECODE_TOKENS_PER_SECOND, MAX_STEPS = 60, 400
+# The tools and instructions that all conversations begin with.
+SYSTEM_BLOCKS = 150
+# A user joins its first conversation at any request but the last ten.
+LAST_REQUESTS = 10
+CHARACTERS_PER_TOKEN = 4
+
+# MiniMax M2.5 on four H200s, with all bytes divided by 1,000. docs/measurements.md gives the sources.
+KV_BYTES_PER_TOKEN = 254
+SETTINGS = {
+    "cache_tokens": 1_200_000,
+    "bytes_per_token": KV_BYTES_PER_TOKEN,
+    "prefill_tokens_per_second": 15_000 * SPEEDUP,
+    "host_tokens_per_second": 50e6 / KV_BYTES_PER_TOKEN * SPEEDUP,
+}
+ENGINES = {"": Engines(SETTINGS), " + host": Engines(SETTINGS, host_tier=800_000_000)}
+
+
+class Request(NamedTuple):
+    pause: float
+    parent: int
+    kept: int
+    new: int
+    output: int
+
+
+# The blocks of each message of a prompt, by the offset of its text in the filler.
+Prompt = dict[int, int]
+
+
+def read(path: str) -> list[list[Request]]:
+    try:
+        data = pathlib.Path(path).read_bytes()
+        lines = (lzma.decompress(data) if path.endswith(".xz") else data).splitlines()
+        found = [[Request(*one) for one in json.loads(line)["requests"]] for line in lines if line.strip()]
+    except (OSError, ValueError, KeyError, TypeError, lzma.LZMAError) as error:
+        sys.exit(f"cannot read {path}: {error!r}; tests/scripts/agent_traces.py describes the format")
+    return [one for one in found if one] or sys.exit(f"{path} has no conversation")
+
+
+@functools.cache
+def filler() -> str:
+    """Returns words that have one token and four characters each, so that every router sees the same lengths."""
+    words = [" def", " int", " let", " map", " get", " set", " add", " run", " key", " log", " end", " try"]
+    return "".join(random.Random(0).choices(words, k=1 << 22))
+
+
+def unfold(requests: list[Request], rng: random.Random) -> list[Prompt]:
+    prompts: list[Prompt] = []
+    for request in requests:
+        prompt: Prompt = {}
+        left, new = request.kept, request.new
+        for offset, blocks in prompts[request.parent].items() if left else ():
+            if left:
+                prompt[offset] = min(blocks, left)
+                left -= prompt[offset]
+        if not prompt and new > SYSTEM_BLOCKS:
+            prompt, new = {0: SYSTEM_BLOCKS}, new - SYSTEM_BLOCKS
+        if new:
+            prompt[rng.randrange(CHARACTERS_PER_TOKEN, len(filler()) * 3 // 4, CHARACTERS_PER_TOKEN)] = new
+        prompts.append(prompt)
+    return prompts
+
+
+def render(prompt: Prompt) -> list[Message]:
+    messages = []
+    for offset, blocks in prompt.items():
+        text = filler()[offset : offset + blocks * BLOCK * CHARACTERS_PER_TOKEN]
+        messages += [{"role": "user", "content": text}, {"role": "assistant", "content": "Next."}]
+    return messages[:-1]
+
+
+@dataclass
+class Replay:
+    router: Router
+    conversations: list[list[Request]]
+    # The end of the warm-up.
+    start: float
+    waits: list[float] = field(default_factory=list)
+    new_tokens: int = 0
+
+    async def converse(self, rng: random.Random, is_under_way: bool) -> bool:
+        """Replays a conversation, and returns whether time is left."""
+        requests, sent_blocks = rng.choice(self.conversations), {0: SYSTEM_BLOCKS}
+        first = rng.randrange(max(1, len(requests) - LAST_REQUESTS)) if is_under_way else 0
+        for index, prompt in enumerate(unfold(requests, rng)[first:], first):
+            pause = min(requests[index].pause, MAX_PAUSE_SECONDS) / SPEEDUP if index > first else 0
+            if time.monotonic() + pause > self.start + MEASURED_SECONDS / SPEEDUP:
+                return False
+            await asyncio.sleep(pause)
+            steps = round(requests[index].output / DECODE_TOKENS_PER_SECOND / SPEEDUP / Settings.step_seconds)
+            asked, answered = await chat(self.router.ports[0], render(prompt), min(max(steps, 2), MAX_STEPS))
+            before = sum(sent_blocks.values())
+            sent_blocks.update((offset, max(blocks, sent_blocks.get(offset, 0))) for offset, blocks in prompt.items())
+            if answered >= self.start:
+                self.waits.append((answered - asked) * SPEEDUP)
+                self.new_tokens += (sum(sent_blocks.values()) - before) * BLOCK
+        return True
+
+    async def user(self, rng: random.Random) -> None:
+        await asyncio.sleep(rng.uniform(0, WARM_UP_SECONDS / 2 / SPEEDUP))
+        has_time = await self.converse(rng, is_under_way=True)
+        while has_time:
+            has_time = await self.converse(rng, is_under_way=False)
+
+
+async def replay(conversations: list[list[Request]], users: int, router: Router, seed: int) -> dict[str, float]:
+    filler()
+    run = Replay(router, conversations, time.monotonic() + WARM_UP_SECONDS / SPEEDUP)
+    asyncio.get_running_loop().call_at(run.start, router.requests)
+    await asyncio.gather(*(run.user(random.Random(f"{users} {seed} {number}")) for number in range(users)))
+    computed = sum(request["tokens"] - request["cached"] for request in router.requests())
+    percentiles = statistics.quantiles(run.waits, n=100)
+    return {
+        "prefill ratio": computed / run.new_tokens,
+        "requests": len(run.waits),
+        **{f"first token p{rank}, s": percentiles[rank - 1] for rank in (50, 95, 99)},
+    }

@@ -1,0 +1,86 @@
+//! `explain`, `usage` and the metrics name the reason for each cache miss, `status` advises a tier, and limits discount cache hits.
+#![expect(clippy::disallowed_methods, reason = "a test starts real processes with real files")]
+
+use std::thread;
+
+use anyhow::{Context, Result, ensure};
+use helixflow_tests::cluster::TestCluster;
+use helixflow_tests::program::stdout_of;
+use helixflow_tests::scrape;
+use serde_json::json;
+
+use crate::cache_tiers_keep_prompts::{Subject, kill_engine, total_with};
+use crate::sessions_stay_with_their_caches::{REPORT_DELAY, Session};
+
+const GATEWAY: &str = "coordinator-1";
+
+/// Returns a session of about 9,000 tokens.
+fn long_session(name: &str) -> Session {
+    let mut session = Session::new("m", name);
+    session.messages.push(json!({ "role": "user", "content": "snow".repeat(2000) }));
+    session
+}
+
+/// Sends the next turn, and checks its reason everywhere.
+fn check(cluster: &TestCluster, session: &mut Session, reason: &str, explanation: &str) -> Result<()> {
+    let (id, address) = (session.request_id(), cluster.process(GATEWAY)?.http.context("a metrics port")?);
+    let counted = || {
+        scrape::metrics(&address)
+            .map(|all| total_with(&all, "helixflow_gateway_cache_miss_tokens_total", reason))
+    };
+    let before = counted()?;
+    let [prompt, cached] = session.ask(cluster, GATEWAY, "")?;
+    let (explained, tokens) = (stdout_of(cluster.run(&["explain", &id])?)?, counted()? - before);
+    ensure!(
+        explained.contains(explanation) && tokens.abs_diff(prompt - cached) < 100,
+        "{tokens} tokens: {explained}"
+    );
+    let records = cluster.json(&["usage", "--requests", "--json"])?;
+    let record = records
+        .as_array()
+        .into_iter()
+        .flatten()
+        .find(|record| record["request_id"] == id)
+        .context("a record")?;
+    ensure!(
+        record["cache_miss"] == reason && (record["changed_message"] == 2) == (reason == "changed"),
+        "{record}"
+    );
+    Ok(())
+}
+
+#[test]
+fn each_reason_is_shown_and_a_cached_token_counts_for_its_fraction() -> Result<()> {
+    let subject = Subject::with_stand_in(10_000)?;
+    subject.deploy(0, json!({}))?;
+    let (cluster, run) = (&subject.groups.cluster, |line| subject.run(line));
+    let (mut session, mut other) = (long_session("a"), long_session("b"));
+    thread::sleep(REPORT_DELAY);
+    check(cluster, &mut session, "new", "were new\n")?;
+    check(cluster, &mut session, "new", "were new\n")?;
+    session.messages[1]["content"] = json!("rain".repeat(2000));
+    check(cluster, &mut session, "changed", "the client has changed message 2")?;
+    let key = format!("authorization: Bearer {}\r\n", subject.key);
+    run("tenant quota acme --tokens-per-month 1000000 --cached-token-percent 10")?;
+    let ([first, _], [second, cached]) =
+        (other.ask(cluster, GATEWAY, &key)?, other.ask(cluster, GATEWAY, &key)?);
+    assert!(cached > 8000 && !run("status")?.contains("kv_cache"));
+    thread::sleep(REPORT_DELAY);
+    check(cluster, &mut session, "evicted", "the replica has evicted them")?;
+    cluster.wait_for("the advice", |_| {
+        run("status").is_ok_and(|status| status.contains("`kv_cache: {host: auto}`"))
+    })?;
+    thread::sleep(REPORT_DELAY);
+    kill_engine(cluster)?;
+    check(cluster, &mut session, "restarted", "the engine has restarted")?;
+    run("model scale m 0")?;
+    cluster.wait_for("no replica", |_| {
+        cluster.status().is_ok_and(|status| status["nodes"][0]["replicas"][0].is_null())
+    })?;
+    run("model scale m 1")?;
+    cluster.wait_for("a replica", |_| Session::new("m", "c").ask(cluster, GATEWAY, "").is_ok())?;
+    check(cluster, &mut session, "moved", "the conversation has moved from replica-")?;
+    assert!(run("usage --by cache-miss")?.contains("restarted"));
+    let charged = format!("({} used); cached tokens count 10 %", first + second + 16 - cached * 9 / 10);
+    cluster.wait_for(&charged, |_| run("tenant quota acme").is_ok_and(|quotas| quotas.contains(&charged)))
+}
