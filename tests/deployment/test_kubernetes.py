@@ -318,9 +318,10 @@ def test_the_mesh_gives_each_caller_the_rights_that_a_closed_cluster_gives() -> 
         assert allowed <= callers, path
         if "Client" in callers:
             assert {"Client", "Operator"} <= allowed, path
-        # Nodes serve the first seven, and the mesh takes the place of the last.
+        # Nodes serve the first eight, and the mesh takes the place of the last.
         elif not re.search(
-            "(EngineLog|Group|Inspection|Pipeline|Prefill|Weight|WeightCache)Service|IdentityService/(?!.*AccessToken)",
+            "(EngineLog|Group|Inspection|KvCache|Pipeline|Prefill|Weight|WeightCache)Service"
+            "|IdentityService/(?!.*AccessToken)",
             path,
         ):
             assert allowed == callers, path
