@@ -172,7 +172,7 @@ impl BlockIndex {
         self.block_tokens > 0 && !self.has_overflowed
     }
 
-    /// Returns those of a prompt's keys that the tier has. An engine evicts a prompt from its end.
+    /// Returns a prompt's block keys that the tier has. An engine evicts a prompt from its end.
     pub(crate) fn prefix<'a>(&self, keys: &'a [u64]) -> &'a [u64] {
         &keys[..keys.partition_point(|key| self.has_key(*key))]
     }
