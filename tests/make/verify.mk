@@ -80,9 +80,9 @@ verify-batches: build model ## Run batches through random faults and with 50,000
 	cargo test --workspace --locked --lib batch_faults:: -- --ignored
 	$(PRODUCT_TESTS) batches_survive_failures:: -- --ignored --nocapture --test-threads 1
 
-verify-containers: build ## As root, serve from a real container, and kill its node and its guard. Installs podman and runc if they are missing
+verify-containers: build ## As root, serve from a real container, kill its node and its guard, and use the cache tiers as engine_user. Installs podman and runc if they are missing
 	podman --version && runc --version || apt-get install --yes podman runc python3
-	$(PRODUCT_TESTS) engines_run_in_containers:: -- --ignored
+	$(PRODUCT_TESTS) -- engines_run_in_containers:: confined_engines --ignored --test-threads 1
 
 verify-studies: export HELIXFLOW_FULL_COUNTS := 1
 verify-studies: ## Run the whole-cluster simulations of `make test` with their full samples, and the routing study

@@ -18,13 +18,14 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from agent_client import Message, chat
-from agent_engine import BLOCK, Settings
+from agent_engine import BLOCK
 from agent_routers import Engines, Router
 
-# Engines and users run this many times as fast as real ones. The figures are scaled back.
+# By default, engines and users run this many times as fast as real ones. The figures are scaled back, which also
+# multiplies the CPU time of the routers and of the stand-ins.
 SPEEDUP = 5
 WARM_UP_SECONDS, MEASURED_SECONDS, MAX_PAUSE_SECONDS = 225, 550, 300
-DECODE_TOKENS_PER_SECOND, MAX_STEPS = 60, 400
+DECODE_TOKENS_PER_SECOND, STEP_SECONDS, MAX_STEPS = 60, 0.1, 400
 # The tools and instructions that all conversations begin with.
 SYSTEM_BLOCKS = 150
 # A user joins its first conversation at any request but the last ten.
@@ -33,13 +34,18 @@ CHARACTERS_PER_TOKEN = 4
 
 # MiniMax M2.5 on four H200s, with all bytes divided by 1,000. docs/measurements.md gives the sources.
 KV_BYTES_PER_TOKEN = 254
-SETTINGS = {
-    "cache_tokens": 1_200_000,
-    "bytes_per_token": KV_BYTES_PER_TOKEN,
-    "prefill_tokens_per_second": 15_000 * SPEEDUP,
-    "host_tokens_per_second": 50e6 / KV_BYTES_PER_TOKEN * SPEEDUP,
-}
-ENGINES = {"": Engines(SETTINGS), " + host": Engines(SETTINGS, host_tier=800_000_000)}
+
+
+def engines(speedup: int) -> dict[str, Engines]:
+    """Returns the engines without and with a host tier, by the suffix of their column."""
+    settings = {
+        "cache_tokens": 1_200_000,
+        "bytes_per_token": KV_BYTES_PER_TOKEN,
+        "prefill_tokens_per_second": 15_000 * speedup,
+        "host_tokens_per_second": 50e6 / KV_BYTES_PER_TOKEN * speedup,
+        "step_seconds": STEP_SECONDS / speedup,
+    }
+    return {"": Engines(settings), " + host": Engines(settings, host_tier=800_000_000)}
 
 
 class Request(NamedTuple):
@@ -100,6 +106,7 @@ def render(prompt: Prompt) -> list[Message]:
 class Replay:
     router: Router
     conversations: list[list[Request]]
+    speedup: int
     # The end of the warm-up.
     start: float
     waits: list[float] = field(default_factory=list)
@@ -110,29 +117,31 @@ class Replay:
         requests, sent_blocks = rng.choice(self.conversations), {0: SYSTEM_BLOCKS}
         first = rng.randrange(max(1, len(requests) - LAST_REQUESTS)) if is_under_way else 0
         for index, prompt in enumerate(unfold(requests, rng)[first:], first):
-            pause = min(requests[index].pause, MAX_PAUSE_SECONDS) / SPEEDUP if index > first else 0
-            if time.monotonic() + pause > self.start + MEASURED_SECONDS / SPEEDUP:
+            pause = min(requests[index].pause, MAX_PAUSE_SECONDS) / self.speedup if index > first else 0
+            if time.monotonic() + pause > self.start + MEASURED_SECONDS / self.speedup:
                 return False
             await asyncio.sleep(pause)
-            steps = round(requests[index].output / DECODE_TOKENS_PER_SECOND / SPEEDUP / Settings.step_seconds)
+            steps = round(requests[index].output / DECODE_TOKENS_PER_SECOND / STEP_SECONDS)
             asked, answered = await chat(self.router.ports[0], render(prompt), min(max(steps, 2), MAX_STEPS))
             before = sum(sent_blocks.values())
             sent_blocks.update((offset, max(blocks, sent_blocks.get(offset, 0))) for offset, blocks in prompt.items())
             if answered >= self.start:
-                self.waits.append((answered - asked) * SPEEDUP)
+                self.waits.append((answered - asked) * self.speedup)
                 self.new_tokens += (sum(sent_blocks.values()) - before) * BLOCK
         return True
 
     async def user(self, rng: random.Random) -> None:
-        await asyncio.sleep(rng.uniform(0, WARM_UP_SECONDS / 2 / SPEEDUP))
+        await asyncio.sleep(rng.uniform(0, WARM_UP_SECONDS / 2 / self.speedup))
         has_time = await self.converse(rng, is_under_way=True)
         while has_time:
             has_time = await self.converse(rng, is_under_way=False)
 
 
-async def replay(conversations: list[list[Request]], users: int, router: Router, seed: int) -> dict[str, float]:
+async def replay(
+    conversations: list[list[Request]], users: int, speedup: int, router: Router, seed: int
+) -> dict[str, float]:
     filler()
-    run = Replay(router, conversations, time.monotonic() + WARM_UP_SECONDS / SPEEDUP)
+    run = Replay(router, conversations, speedup, time.monotonic() + WARM_UP_SECONDS / speedup)
     asyncio.get_running_loop().call_at(run.start, router.requests)
     await asyncio.gather(*(run.user(random.Random(f"{users} {seed} {number}")) for number in range(users)))
     computed = sum(request["tokens"] - request["cached"] for request in router.requests())

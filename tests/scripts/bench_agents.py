@@ -39,6 +39,7 @@ from agent_routers import MODEL, Router
 Figures = dict[str, float]
 Measure = Callable[[Router, int], Coroutine[Any, Any, Figures]]
 TIMEOUT = 300
+REAL_TIME_TIMEOUT = TIMEOUT * agent_traces.SPEEDUP
 
 
 @functools.cache
@@ -137,7 +138,7 @@ def start(arguments: argparse.Namespace, gateways: int, stack: contextlib.ExitSt
 def start_with_tiers(arguments: argparse.Namespace, stack: contextlib.ExitStack) -> dict[str, Router]:
     folder = pathlib.Path(stack.enter_context(tempfile.TemporaryDirectory()))
     routers = {}
-    for tier, engines in agent_traces.ENGINES.items():
+    for tier, engines in agent_traces.engines(arguments.speedup).items():
         for extra in ["", *arguments.variant]:
             name = (extra or "HelixFlow") + tier
             own = agent_routers.helixflow(
@@ -150,15 +151,25 @@ def start_with_tiers(arguments: argparse.Namespace, stack: contextlib.ExitStack)
     return routers
 
 
-def measure(rows: dict[str, Measure], routers: dict[str, Router], rounds: int) -> dict[str, dict[str, list[float]]]:
+async def run_together(work: Measure, routers: list[Router], seed: int) -> list[Figures]:
+    return await asyncio.gather(*(work(router, seed) for router in routers))
+
+
+def measure(
+    rows: dict[str, Measure], routers: dict[str, Router], rounds: int, is_real_time: bool = False
+) -> dict[str, dict[str, list[float]]]:
     """Prints the medians, and returns the figures of each round."""
     results: dict[str, dict[str, list[float]]] = collections.defaultdict(lambda: collections.defaultdict(list))
-    for (number, row), round_, name in itertools.product(enumerate(rows), range(rounds), routers):
-        work = asyncio.wait_for(rows[row](routers[name], 100 * number + round_), TIMEOUT)
-        figures = {figure: round(value, 2) for figure, value in asyncio.run(work).items()}
-        print(f"{row}, round {round_ + 1} of {rounds}: {name}: {figures}", file=sys.stderr)
-        for figure, value in figures.items():
-            results[f"{row}: {figure}"][name].append(value)
+    # In real time the load is low, and taking turns would last for hours.
+    turns = [list(routers)] if is_real_time else [[name] for name in routers]
+    for (number, row), round_, names in itertools.product(enumerate(rows), range(rounds), turns):
+        work = run_together(rows[row], [routers[name] for name in names], 100 * number + round_)
+        found = asyncio.run(asyncio.wait_for(work, REAL_TIME_TIMEOUT if is_real_time else TIMEOUT))
+        for name, exact in zip(names, found, strict=True):
+            figures = {figure: round(value, 2) for figure, value in exact.items()}
+            print(f"{row}, round {round_ + 1} of {rounds}: {name}: {figures}", file=sys.stderr)
+            for figure, value in figures.items():
+                results[f"{row}: {figure}"][name].append(value)
     print(f"{'':40}" + "".join(f"{name:>20}" for name in routers))
     for figure, values in results.items():
         print(f"{figure:40}" + "".join(f"{statistics.median(each):20.2f}" for each in values.values()))
@@ -173,14 +184,20 @@ def main() -> None:
     parser.add_argument("--output", type=pathlib.Path, required=True, help="file for the figures of each round")
     parser.add_argument("--rows", nargs="+", choices=[*ROWS, *RECORDED_ROWS])
     parser.add_argument("--conversations", type=agent_traces.read, metavar="FILE", help="see agent_traces.py")
+    parser.add_argument(
+        "--real-time",
+        action="store_true",
+        help="replay the conversations without a speed-up, through all routers at once",
+    )
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument(
         "--variant", action="append", default=[], help="also HelixFlow with this key, as session_hold_s=0"
     )
     arguments = parser.parse_args()
+    arguments.speedup = 1 if arguments.real_time else agent_traces.SPEEDUP
     chosen = arguments.rows or [*ROWS, *(RECORDED_ROWS if arguments.conversations else [])]
     recorded: dict[str, Measure] = {
-        row: functools.partial(agent_traces.replay, arguments.conversations, users)
+        row: functools.partial(agent_traces.replay, arguments.conversations, users, arguments.speedup)
         for row, users in RECORDED_ROWS.items()
         if row in chosen
     }
@@ -195,7 +212,7 @@ def main() -> None:
             results |= measure(rows, start(arguments, gateways, stack), arguments.rounds)
     if recorded:
         with contextlib.ExitStack() as stack:
-            results |= measure(recorded, start_with_tiers(arguments, stack), arguments.rounds)
+            results |= measure(recorded, start_with_tiers(arguments, stack), arguments.rounds, arguments.real_time)
     arguments.output.write_text(json.dumps(results, indent=2))
 
 

@@ -15,6 +15,7 @@ use helixflow_tests::{python, scrape, tool, workspace_root};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
+use crate::engines_run_in_containers::{Image, OPTIONS};
 use crate::groups_start_and_fail_together::Groups;
 use crate::stored_responses_belong_to_their_tenant::call;
 use crate::vllm_runs_on_several_nodes::{engine_processes, start_with_cache};
@@ -67,31 +68,68 @@ pub(crate) struct Subject {
     pub(crate) groups: Groups,
     folder: TempDir,
     pub(crate) key: String,
+    /// The disk tier.
+    root: PathBuf,
+    is_in_container: bool,
+}
+
+/// Writes the stand-in's settings, and returns its command.
+fn stand_in(python: &Path, scripts: &Path, folder: &Path, cache_tokens: u64) -> Result<Value> {
+    let (settings, script) = (folder.join("settings.json"), scripts.join("agent_engine.py"));
+    let keys = json!({ "cache_tokens": cache_tokens, "bytes_per_token": PROMPT_BYTES / TOKENS, "token": 3, "step_seconds": 0.002, "version": "one" });
+    fs::write(&settings, keys.to_string())?;
+    Ok(json!([python, "-B", script, settings, "--port", "{port}", "--served-model-name", "{name}"]))
 }
 
 impl Subject {
     fn new(groups: Groups, folder: TempDir) -> Result<Self> {
-        let subject = Self { groups, folder, key: String::new() };
+        let root = groups.cluster.data_dir().join("node-1/kv-cache");
+        let subject = Self { groups, folder, key: String::new(), root, is_in_container: false };
         Ok(Self { key: subject.run("key create acme")?, ..subject })
     }
 
     pub(crate) fn with_stand_in(cache_tokens: u64) -> Result<Self> {
         let folder = tempfile::tempdir()?;
-        let (settings, script) =
-            (folder.path().join("settings.json"), workspace_root().join("tests/scripts/agent_engine.py"));
-        let keys = json!({ "cache_tokens": cache_tokens, "bytes_per_token": PROMPT_BYTES / TOKENS, "token": 3, "step_seconds": 0.002, "version": "one" });
-        fs::write(&settings, keys.to_string())?;
         let command =
-            json!([python()?, "-B", script, settings, "--port", "{port}", "--served-model-name", "{name}"]);
+            stand_in(&python()?, &workspace_root().join("tests/scripts"), folder.path(), cache_tokens)?;
         Self::new(Groups::start_real(1, json!({ "command": command }))?, folder)
+    }
+
+    /// Runs the stand-in as `nobody`, with a `kv_cache_dir` that the node creates under the umask of its systemd unit.
+    fn with_engine_user(image: Option<&Image>) -> Result<Self> {
+        let folder = tempfile::tempdir()?;
+        let (shared, drive) = (folder.path().join("stand-in"), folder.path().join("nvme/helixflow"));
+        fs::create_dir(&shared)?;
+        for name in ["agent_engine.py", "stand_in_cache.py", "stand_in_tiers.py"] {
+            fs::copy(workspace_root().join("tests/scripts").join(name), shared.join(name))?;
+        }
+        let mut keys =
+            json!({ "command": stand_in("/usr/bin/python3".as_ref(), &shared, &shared, TOKENS * 3 / 2)? });
+        fs::write(shared.join("settings.log"), "")?;
+        fs::set_permissions(shared.join("settings.log"), fs::Permissions::from_mode(0o666))?;
+        if let Some(image) = image {
+            let volume = format!("--volume={0}:{0}", shared.display());
+            keys["container_arguments"] = OPTIONS.into_iter().chain([volume.as_str()]).collect();
+            (keys["image"], keys["container_runtime"]) = (json!(image.0), json!("podman"));
+        }
+        let umask = rustix::process::umask(0o077.into());
+        let groups = Groups::start_real(1, keys)?;
+        rustix::process::umask(umask);
+        for path in [folder.path(), groups.cluster.data_dir()] {
+            fs::set_permissions(path, fs::Permissions::from_mode(0o755))?;
+        }
+        groups
+            .cluster
+            .configure("node-1", &format!("engine_user = \"nobody\"\nkv_cache_dir = {}", json!(drive)))?;
+        Ok(Self {
+            root: drive.join("kv-cache"),
+            is_in_container: image.is_some(),
+            ..Self::new(groups, folder)?
+        })
     }
 
     pub(crate) fn run(&self, line: &str) -> Result<String> {
         Ok(stdout_of(self.groups.cluster.run(&line.split(' ').collect::<Vec<_>>())?)?.trim().to_owned())
-    }
-
-    fn root(&self) -> PathBuf {
-        self.groups.cluster.data_dir().join("node-1/kv-cache")
     }
 
     /// Deploys one of several weights that differ in a bit of each layer.
@@ -166,19 +204,20 @@ impl Subject {
     }
 
     fn wait_for_bytes(&self, holds: impl Fn(u64) -> bool) -> Result<()> {
-        self.groups.cluster.wait_for("the size of the disk tier", |_| holds(block_bytes(&self.root())))
+        self.groups.cluster.wait_for("the size of the disk tier", |_| holds(block_bytes(&self.root)))
     }
 
     /// Returns the shared memory that the engine has created.
     fn shared_memory(&self) -> Result<PathBuf> {
-        let note = entries(&self.root().with_file_name("shared-memory")).pop().context("a note")?;
+        let note =
+            entries(&self.groups.cluster.data_dir().join("node-1/shared-memory")).pop().context("a note")?;
         Ok(format!("/dev/shm/vllm_offload_{}.mmap", note.file_name().unwrap_or_default().display()).into())
     }
 
     fn check_tiers(mut self) -> Result<()> {
         self.deploy_with_disk(0)?;
         let (text, hit) = self.ask()?;
-        assert!(hit == MISS && !self.shared_memory()?.exists());
+        assert!(hit == MISS && (self.is_in_container || !self.shared_memory()?.exists()));
         assert_eq!(self.ask_after(1..3)?, (text.clone(), FROM_HOST));
         assert_eq!(self.ask_after(3..8)?, (text.clone(), FROM_DISK));
         self.ask_after(8..12)?;
@@ -188,20 +227,33 @@ impl Subject {
         assert_eq!(self.ask_as(&self.key, 1)?.1, MISS, "the quota has taken the least recently used prompt");
         assert_eq!(self.ask_as(&self.run("key create globex")?, 0)?, (text.clone(), MISS));
         assert!(self.run("tenant erase acme --yes")?.contains("node-1: KV cache on disk"));
-        assert_eq!(block_bytes(&self.root()), 0);
+        assert_eq!(block_bytes(&self.root), 0);
         self.key = self.run("key create acme")?;
         assert_eq!(self.ask()?, (text, MISS), "a new tenant with the same name");
         self.wait_for_bytes(|bytes| bytes == PROMPT_BYTES)?;
         self.deploy_with_disk(1)?;
         assert_eq!(self.ask()?.1, MISS, "other weights");
         self.run("model remove m")?;
-        self.groups.cluster.wait_for("an empty tier", |_| entries(&self.root()).is_empty())
+        self.groups.cluster.wait_for("an empty tier", |_| entries(&self.root).is_empty())
     }
 }
 
 #[test]
 fn a_prompt_outlives_its_eviction_and_its_engine_but_not_its_tenant() -> Result<()> {
     Subject::with_stand_in(TOKENS * 3 / 2)?.check_tiers()
+}
+
+#[test]
+#[ignore = "needs root and Debian's Python: make verify-containers"]
+fn confined_engines_use_the_tiers_as_their_own_user() -> Result<()> {
+    Subject::with_engine_user(None)?.check_tiers()
+}
+
+#[test]
+#[ignore = "needs root and Podman: make verify-containers"]
+fn confined_engines_use_the_tiers_in_a_container() -> Result<()> {
+    let image = Image::import("tiers")?;
+    Subject::with_engine_user(Some(&image))?.check_tiers()
 }
 
 #[test]
@@ -255,9 +307,9 @@ fn the_files_outlive_their_node_and_an_erasure_waits_for_it() -> Result<()> {
     wait_for_new_engine(cluster, &old)?;
     assert!(subject.ask()?.1[0] == TOKENS && !memory.exists());
     subject.run("tenant erase globex --yes")?;
-    assert_eq!(block_bytes(&subject.root()), 0);
+    assert_eq!(block_bytes(&subject.root), 0);
 
-    let folder = entries(&subject.root())
+    let folder = entries(&subject.root)
         .into_iter()
         .find(|path| path.extension().is_some())
         .context("a version")?

@@ -27,16 +27,23 @@ const ENGINE: &str = r#"
     exec /usr/bin/python3 /stand_in_engine.py $0 $HOME
 "#;
 /// Options with which Podman also works in a virtual machine without privileges to raise limits.
-const OPTIONS: [&str; 3] = ["--runtime=runc", "--ulimit=nofile=4096:4096", "--ulimit=nproc=4096:4096"];
+pub(crate) const OPTIONS: [&str; 3] =
+    ["--runtime=runc", "--ulimit=nofile=4096:4096", "--ulimit=nproc=4096:4096"];
 
 fn podman(arguments: &[&str]) -> Result<String> {
     stdout_of(Command::new("podman").args(arguments).output()?)
 }
 
 /// An image of this test. Its containers go with it.
-struct Image(String);
+pub(crate) struct Image(pub(crate) String);
 
 impl Image {
+    pub(crate) fn import(purpose: &str) -> Result<Self> {
+        let image = Self(format!("localhost/helixflow-{purpose}-{}", std::process::id()));
+        let script = workspace_root().join("tests/scripts/stand_in_image.sh");
+        stdout_of(Command::new(script).arg(&image.0).output()?).map(|_| image)
+    }
+
     fn containers(&self) -> Vec<String> {
         let listed = podman(&["ps", "--all", "--quiet", "--filter", &format!("ancestor={}", self.0)]);
         listed.map_or_else(|error| vec![error.to_string()], |ids| ids.lines().map(str::to_owned).collect())
@@ -104,11 +111,7 @@ fn kill_guards(cluster: &TestCluster) -> Result<()> {
 #[test]
 #[ignore = "needs root and Podman: make verify-containers"]
 fn a_container_serves_and_is_gone_after_its_node_or_its_guard_is_killed() -> Result<()> {
-    let (image, hub) =
-        (Image(format!("localhost/helixflow-test-{}", std::process::id())), StandInHub::start()?);
-    stdout_of(
-        Command::new(workspace_root().join("tests/scripts/stand_in_image.sh")).arg(&image.0).output()?,
-    )?;
+    let (image, hub) = (Image::import("test")?, StandInHub::start()?);
     hub.publish("owner/tiny", tiny_repository());
     let cluster = start(&image, &hub)?;
     let log = |model: &str| {

@@ -76,7 +76,8 @@ pub(super) struct Affinity {
     longest: u32,
     /// Whether that is popular, and no earlier turn of this conversation.
     is_popular: bool,
-    /// The wait for other prompts at the replica with the longest prefix, unless that is popular or the replica overloaded.
+    /// The wait for other prompts at the replica with the longest prefix, unless that is popular. At an overloaded replica, only a
+    /// session waits.
     backlog: Duration,
     /// Whether it needs a new home: it has no prefix of its own anywhere, or only at overloaded replicas.
     needs_room: bool,
@@ -131,11 +132,13 @@ impl Affinity {
             .iter()
             .flatten()
             .filter(|(_, hit)| hit.cached == found.longest && !found.is_popular);
-        let homes = homes.filter_map(|(index, _)| version.ready.get(*index));
-        let sound = homes.filter(|home| !home.is_overloaded());
-        let backlog = sound.map(|home| home.backlog_time(own(home.rank))).min();
-        found.needs_room = backlog.is_none() && prompt.fixed().next().is_some();
-        found.backlog = backlog.unwrap_or_default();
+        let homes = homes.filter_map(|(index, hit)| Some((version.ready.get(*index)?, hit)));
+        found.needs_room =
+            homes.clone().all(|(home, _)| home.is_overloaded()) && prompt.fixed().next().is_some();
+        // In a crowded fleet, a few long prompts form a queue at one replica after the other. A session that left each such queue
+        // would be computed again, and cause the next one.
+        let awaited = homes.filter(|(home, hit)| hit.continues_session || !home.is_overloaded());
+        found.backlog = awaited.map(|(home, _)| home.backlog_time(own(home.rank))).min().unwrap_or_default();
         found
     }
 

@@ -93,6 +93,20 @@ fn an_overloaded_replica_gives_sessions_to_an_empty_one_but_not_to_a_full_one() 
 }
 
 #[test]
+fn a_session_waits_behind_a_few_long_prompts_if_the_other_caches_are_as_full() {
+    let (mut gateway, next) = (Gateway::after(&chat("a", 50, None), 2), chat("a", 51, None));
+    (1..=4).for_each(|node| replica_of(&mut gateway.reports, node).cache.working_set = 1_000_000);
+    *load_of(&mut gateway.reports, 2) =
+        LoadReport { active: 6, queued: 2, sequences: 64, ..LoadReport::default() };
+    gateway.at_second =
+        InFlight { requests: 8, awaiting_first_token: 4, prompt_tokens: 400_000, is_silent: false };
+    assert_eq!(gateway.nodes(&next), [2].into());
+    assert_eq!(gateway.nodes(&chat("new", 51, None)), [1, 3].into());
+    replica_of(&mut gateway.reports, 3).cache.working_set = 0;
+    assert!(gateway.nodes(&next).contains(&3), "an empty replica relieves it");
+}
+
+#[test]
 fn a_new_session_goes_where_there_is_room_and_otherwise_to_its_system_prompt() {
     let (mut gateway, new) = (Gateway::after(&chat("a", 5, None), 2), chat("b", 1, None));
     gateway.memory.record(&chat("a", 6, None), ReplicaId(2).into(), 20_000, NOW);

@@ -135,7 +135,7 @@ impl DiskTier {
         let (user, mut folders) = (self.engine_user()?, self.folders.lock());
         let owner = user.as_ref().map(|user| (user.ids().0, user.ids().1));
         let name = format!("{}-{}", short_hash(pool.as_str()), short_hash(&format!("{layout} {owner:?}")));
-        let path = self.create(&name, owner).map_err(|error| {
+        let path = self.create(&name, user.as_ref()).map_err(|error| {
             io::Error::other(format!("{}: {error}: check the node's kv_cache_dir", self.root.display()))
         })?;
         let index = Mutex::new(BlockIndex::new(self.clock.now()));
@@ -146,12 +146,16 @@ impl DiskTier {
         Ok(folder)
     }
 
-    fn create(&self, name: &str, owner: Option<(u32, u32)>) -> io::Result<PathBuf> {
+    fn create(&self, name: &str, user: Option<&EngineUser>) -> io::Result<PathBuf> {
+        // Sweeps run as the engines' user, so an engine in a container needs this too.
+        if let Some((user, parent)) = user.zip(self.root.parent()) {
+            user.create_traversable(parent)?;
+        }
         fs::create_dir_all(&self.root)?;
         fs::set_permissions(&self.root, Permissions::from_mode(0o711))?;
         let path = self.root.canonicalize()?.join(name);
         create_private(&path)?;
-        let (uid, gid) = owner.unzip();
+        let (uid, gid) = user.map(EngineUser::ids).map(|(uid, gid, _)| (uid, gid)).unzip();
         lchown(&path, uid, gid).map(|()| path)
     }
 

@@ -7,6 +7,7 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt, chown, lchow
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use rustix::fs::{Access, access};
 use rustix::process::{Gid, Uid, geteuid};
 use rustix::thread::{set_no_new_privs, set_thread_groups, set_thread_res_gid, set_thread_res_uid};
 
@@ -141,6 +142,22 @@ impl EngineUser {
         Ok(home)
     }
 
+    /// Creates a directory of the node and lets the user pass through it, whatever the umask. The existing directories above it
+    /// belong to the admin, so a closed one is an error.
+    pub(crate) fn create_traversable(&self, directory: &Path) -> io::Result<()> {
+        let directory = std::path::absolute(directory)?;
+        let own = 1 + directory.ancestors().skip(1).take_while(|above| !above.exists()).count();
+        DirBuilder::new().recursive(true).create(&directory)?;
+        directory.ancestors().take(own).try_for_each(|path| add_permissions(path, TRAVERSE))?;
+        let directory = directory.canonicalize()?;
+        let is_closed = |path: &&Path| access(*path, Access::EXEC_OK).is_err();
+        self.run(|| Ok(directory.ancestors().filter(is_closed).last()))?.map_or(Ok(()), |closed| {
+            let text =
+                format!("{} cannot enter {}, which `chmod o+x` would allow", self.name, closed.display());
+            Err(io::Error::new(io::ErrorKind::PermissionDenied, text))
+        })
+    }
+
     /// Returns the base environment of an engine that runs outside a container.
     pub(crate) fn environment(&self, home: PathBuf) -> Vec<(OsString, OsString)> {
         let is_inherited = |name: &OsString| {
@@ -198,4 +215,25 @@ pub(crate) fn create_home(data_dir: &Path, uid: u32) -> io::Result<PathBuf> {
 fn add_permissions(path: &Path, bits: u32) -> io::Result<()> {
     let mode = path.metadata()?.mode();
     if mode & bits == bits { Ok(()) } else { fs::set_permissions(path, Permissions::from_mode(mode | bits)) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_user_passes_through_the_nodes_directories_and_a_closed_one_above_them_is_named() {
+        if !geteuid().is_root() {
+            return eprintln!("skipped: only root can switch users");
+        }
+        // As in the systemd unit. Each test has its own process.
+        rustix::process::umask(0o077.into());
+        let (user, drive) = (EngineUser::find("nobody").unwrap(), tempfile::tempdir().unwrap());
+        let (above, directory) = (drive.path().canonicalize().unwrap(), drive.path().join("new/cache"));
+        let error = user.create_traversable(&directory).unwrap_err().to_string();
+        assert!(error.starts_with(&format!("nobody cannot enter {},", above.display())), "{error}");
+        add_permissions(&above, TRAVERSE).unwrap();
+        user.create_traversable(&directory).unwrap();
+        assert!(user.run(|| fs::read_dir(&directory).map(drop)).is_err(), "the user cannot list it");
+    }
 }
