@@ -28,13 +28,7 @@ fn an_old_coordinator_gets_no_answer_from_the_nodes_of_the_restored_cluster() ->
         ["coordinator-1", "coordinator-3"].map(|id| cluster.process(id).map(|one| one.grpc));
     let (restored, old) = (restored?, old?);
     let ask = |endpoint: &str| run(&[&REQUEST[..], &["--endpoint", endpoint]].concat());
-    // A coordinator that has just started learns only from a report that the replica is ready.
-    let first_answer = |endpoint: &str| {
-        stdout_of(cluster.wait_for_some("a ready replica", |_| {
-            ask(endpoint).ok().filter(|output| !stderr_of(output).contains("is still loading"))
-        })?)
-    };
-    let answer = first_answer(&old)?;
+    let answer = cluster.wait_for_some("a first answer", |_| ask(&old).and_then(stdout_of).ok())?;
     let backup = cluster.data_dir().join("state.backup");
     let backup = backup.to_str().context("the temporary path is not UTF-8")?;
     stdout_of(cluster.run(&["cluster", "backup", backup])?)?;
@@ -51,7 +45,11 @@ fn an_old_coordinator_gets_no_answer_from_the_nodes_of_the_restored_cluster() ->
         actors
             .is_ok_and(|actors| actors.contains("of incarnation ") && !actors.contains("of incarnation 1\""))
     })?;
-    assert_eq!(first_answer(&restored)?, answer);
+    // A coordinator that has just started learns only from a report that the replica is ready.
+    let again = cluster.wait_for_some("a ready replica", |_| {
+        ask(&restored).ok().filter(|output| !stderr_of(output).contains("is still loading"))
+    })?;
+    assert_eq!(stdout_of(again)?, answer);
     let status: Value = serde_json::from_str(&stdout_of(run(&["status", "--json", "--endpoint", &old])?)?)?;
     assert_eq!(status["nodes"][0]["replicas"][0]["phase"], "ready", "the old coordinator knows the replica");
     check_refusal(&ask(&old)?, 1, &["send the request again"])
