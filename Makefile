@@ -24,7 +24,7 @@ include $(addprefix tests/make/,tools.mk generate.mk verify.mk bench.mk)
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help help-all up install release dist deb build build-selected check test test-rust test-deployment test-tools verify fmt lint lint-python docs audit prune clean
+.PHONY: help help-all up install release dist deb build build-selected cache-dependencies check test test-rust test-deployment test-tools verify fmt lint lint-python docs audit prune clean
 
 help: FILES := Makefile
 help-all: FILES := $(MAKEFILE_LIST)
@@ -59,8 +59,13 @@ deb: $(BIN)/cargo-deb ## Build a package for Debian and Ubuntu with that binary 
 	    --output $(CARGO_TARGET_DIR)/helixflow.deb
 
 # Builds the whole workspace because cargo would rebuild a smaller selection with other features.
+BUILD := cargo build --workspace --lib --bins --tests --locked
 build: ## Build the debug binary and all tests
-	cargo build --workspace --lib --bins --tests --locked
+	$(BUILD)
+
+# The next .ci/run on this machine starts with these dependencies, also in another checkout.
+cache-dependencies: build
+	python3 -B tests/scripts/dependency_cache.py save $(BUILD)
 
 # Cargo's options for the packages and the targets of `test-rust`.
 export TEST_SELECTION := --workspace $(patsubst --test=lib,--lib --bins,$(if $(TEST),$(addprefix --test=,$(TEST)),--tests))
@@ -79,7 +84,8 @@ check: ## Format and lint everything, and run the quick tests of the changed cra
 test: ## Install what the tests need, and run them all
 test-rust: ## Only the Rust tests; TEST selects programs, and ARGS goes to cargo-nextest: make test-rust TEST=policy ARGS=quotas
 test-deployment: ## Only the tests of alerts, dashboards, the Helm chart, Terraform and the build scripts; ARGS goes to pytest
-test test-deployment: build
+test: cache-dependencies
+test-deployment: build
 test-rust: $(if $(filter --tests,$(TEST_SELECTION)),build,build-selected)
 test test-rust test-deployment: model test-tools
 	$(PYTHON) -B tests/scripts/run_tests.py $(@:test-%=%) $(ARGS)

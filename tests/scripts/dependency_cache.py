@@ -1,4 +1,4 @@
-"""Keeps the built dependencies of CI outside the checkout, for the next run on the same machine.
+"""Keeps the built dependencies outside the checkout, for the next run of CI on the same machine.
 
     dependency_cache.py restore
     dependency_cache.py save CARGO_BUILD_COMMAND…

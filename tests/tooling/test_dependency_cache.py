@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -13,15 +14,21 @@ ROOT = Path(__file__).resolve().parents[2]
 BUILD = ["cargo", "build", "--offline"]
 # This dependency has a build script, and the workspace has downloaded it.
 MANIFEST = '[package]\nname = "own"\nedition = "2024"\n[dependencies]\nlibc = "0.2"\n'
+# The workspace's profile, as far as it applies to all dependencies.
+PROFILE = '[profile.dev]\ndebug = "line-tables-only"\n[profile.dev.package]\n"*".debug = false\n'
+BUILD_SETTING = r"CARGO_PROFILE_\w+|CARGO_INCREMENTAL"
 
 
-def run_ci(checkout: Path, cache: Path) -> set[str]:
+def run_ci(checkout: Path, cache: Path, **settings: str) -> set[str]:
     """Builds a new checkout as .ci/run does, and returns the crates that were compiled."""
     (checkout / "src").mkdir(parents=True)
-    (checkout / "Cargo.toml").write_text(MANIFEST)
+    (checkout / "Cargo.toml").write_text(MANIFEST + PROFILE)
     (checkout / "src/lib.rs").write_text("pub use libc::c_int;")
     shutil.copy(ROOT / "rust-toolchain.toml", checkout)
-    environment = os.environ | {"CARGO_TARGET_DIR": str(checkout / "target"), "HELIXFLOW_CI_CACHE": str(cache)}
+    inherited = {name: value for name, value in os.environ.items() if not re.fullmatch(BUILD_SETTING, name)}
+    environment = (
+        inherited | settings | {"CARGO_TARGET_DIR": str(checkout / "target"), "HELIXFLOW_CI_CACHE": str(cache)}
+    )
 
     def run(*command: str) -> str:
         return subprocess.check_output(command, cwd=checkout, env=environment, text=True)
@@ -44,3 +51,10 @@ def test_dependencies_are_built_once_unless_the_cache_is_damaged_or_unusable(tmp
     assert run_ci(tmp_path / "third", cache) == everything
     assert run_ci(tmp_path / "fourth", cache) == {"own"}
     assert run_ci(tmp_path / "fifth", archive / "no-folder") == everything
+
+
+def test_ci_reuses_the_dependencies_of_a_developers_build(tmp_path: Path) -> None:
+    settings = dict(re.findall(rf"({BUILD_SETTING})=(\w+)", (ROOT / ".ci/run").read_text()))
+    assert settings
+    assert "libc" in run_ci(tmp_path / "developer", tmp_path / "cache")
+    assert run_ci(tmp_path / "ci", tmp_path / "cache", **settings) == {"own"}
