@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use helixflow_model::{Fence, GpuId, Incarnation, ShardPhase};
+use helixflow_model::{CoordinatorId, Fence, GpuId, Incarnation, ShardPhase};
 use helixflow_proto::error::{Reason, invalid_argument, status, with_metadata};
 use helixflow_proto::v1;
 use tonic::Status;
@@ -19,6 +19,35 @@ pub fn find_shard<R: RunningShard>(
     incarnation: u64,
     unavailable_reason: impl FnOnce(&[GpuId]) -> Option<String>,
 ) -> Result<Arc<R>, Status> {
+    serving(find_slot(roster, fence, incarnation)?, false, unavailable_reason)
+}
+
+/// Does the same for a request to generate, which a draining shard takes if it is a turn of a conversation that awaits its handover.
+pub fn find_generating_shard<R: RunningShard>(
+    roster: &ShardTable<R>,
+    request: &v1::ShardGenerateRequest,
+    unavailable_reason: impl FnOnce(&[GpuId]) -> Option<String>,
+) -> Result<Arc<R>, Status> {
+    let slot = find_slot(roster, request.fence, request.incarnation)?;
+    let is_awaited = request.kept_by > 0 && slot.handover.admit_turn(CoordinatorId(request.kept_by));
+    serving(slot, is_awaited && request.warm_up.is_none(), unavailable_reason)
+}
+
+/// Records a gateway's progress with the handover of a shard's conversations.
+pub fn update_handover<R>(
+    roster: &ShardTable<R>,
+    request: v1::UpdateHandoverRequest,
+) -> Result<v1::UpdateHandoverResponse, Status> {
+    let slot = find_slot(roster, request.fence, request.incarnation)?;
+    slot.handover.update(CoordinatorId(request.coordinator), request.progress.unwrap_or_default().into());
+    Ok(v1::UpdateHandoverResponse {})
+}
+
+fn find_slot<R>(
+    roster: &ShardTable<R>,
+    fence: Option<v1::Fence>,
+    incarnation: u64,
+) -> Result<&ShardSlot<R>, Status> {
     let fence: Fence = fence
         .ok_or_else(|| invalid_argument("fence", "the fence is missing; set replica and generation"))?
         .into();
@@ -30,15 +59,28 @@ pub fn find_shard<R: RunningShard>(
     if slot.desired.fence() != fence {
         return Err(stale_generation(fence, slot));
     }
-    let shard = slot.running.as_ref().map(Arc::clone);
+    Ok(slot)
+}
+
+fn serving<R: RunningShard>(
+    slot: &ShardSlot<R>,
+    may_be_draining: bool,
+    unavailable_reason: impl FnOnce(&[GpuId]) -> Option<String>,
+) -> Result<Arc<R>, Status> {
+    let (shard, fence) = (slot.running.as_ref().map(Arc::clone), slot.desired.fence());
     let refuse = |reason, problem: &str| Err(status(reason, format!("{} {problem}", fence.replica)));
     match (slot.phase, shard) {
-        (ShardPhase::Ready, Some(shard)) => match unavailable_reason(&shard.gpus()) {
-            None => Ok(shard),
-            Some(cause) => {
-                refuse(Reason::NoReplica, &format!("is not accepting requests: {cause}; try another replica"))
+        (ShardPhase::Ready | ShardPhase::Draining, Some(shard))
+            if slot.phase == ShardPhase::Ready || may_be_draining =>
+        {
+            match unavailable_reason(&shard.gpus()) {
+                None => Ok(shard),
+                Some(cause) => refuse(
+                    Reason::NoReplica,
+                    &format!("is not accepting requests: {cause}; try another replica"),
+                ),
             }
-        },
+        }
         (ShardPhase::Draining, _) => refuse(Reason::Draining, "is draining; try another replica"),
         (ShardPhase::Failed, _) => refuse(Reason::NoReplica, "has failed on this node; try another replica"),
         _ => refuse(Reason::ModelLoading, "is still loading; try another replica, or retry shortly"),
@@ -135,6 +177,8 @@ mod tests {
             rank: None,
             failures: Default::default(),
             requests: Arc::default(),
+            handover: Arc::default(),
+            start_time: None,
             desired: Arc::new(assignment),
             incarnation: Incarnation(5),
             phase: ShardPhase::Ready,

@@ -201,6 +201,11 @@ impl GroupLink {
         self.member.view.send_modify(|view| view.work = Some((is_busy, steps)));
     }
 
+    /// Keeps draining followers from ending between the turns of conversations. Only for the head.
+    pub(crate) fn hold_followers(&self, is_held: bool) {
+        self.member.view.send_modify(|view| view.is_held = is_held);
+    }
+
     /// Returns how much the group has computed, according to the head.
     pub fn steps(&self) -> u64 {
         self.member.view.borrow().order.as_ref().map_or(0, |order| order.steps)

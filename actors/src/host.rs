@@ -1,6 +1,7 @@
 //! The interface between the actors and whatever runs the shards: fetch, load, check and drain.
 
 use std::error::Error;
+use std::sync::Arc;
 
 use helixflow_control::{DesiredShard, RetryPolicy, StandbyOrders};
 use helixflow_model::{
@@ -13,6 +14,7 @@ use tokio::sync::watch;
 use tonic::Status;
 
 use crate::gpu::GpuWatch;
+use crate::group::GroupLink;
 
 /// Fetches and loads shards. Every future may be dropped at any await, which ends its work.
 pub trait ShardHost: Send + Sync + 'static {
@@ -79,6 +81,11 @@ pub trait RunningShard: Send + Sync + 'static {
     /// Returns the GPUs that the shard computes on; an empty list means all of the node's.
     fn gpus(&self) -> Vec<GpuId> {
         Vec::new()
+    }
+
+    /// Returns its group, if the shard is the head of one.
+    fn group(&self) -> Option<Arc<GroupLink>> {
+        None
     }
 
     /// Returns whether its engine was woken from sleep.

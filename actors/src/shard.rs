@@ -10,8 +10,10 @@ use std::time::Duration;
 use helixflow_control::DesiredShard;
 use helixflow_model::Fence;
 use ractor::{Actor, ActorProcessingErr, ActorRef};
+use tokio::time::Instant;
 
 use crate::gpu::GpuWatch;
+use crate::handover::Handover;
 use crate::host::{RunningShard, ShardError, ShardHost, ShardStatusText};
 use crate::mailbox::{Envelope, Mailbox};
 use crate::power::NodePower;
@@ -28,8 +30,8 @@ pub(crate) enum ShardMessage {
     Start,
     /// Check that the shard still makes progress.
     Check,
-    /// Finish the running requests, then end.
-    Drain,
+    /// Wait for the handover until this time at the latest, finish the running requests, then end.
+    Drain(Arc<Handover>, Instant),
 }
 
 /// What a shard reports to its supervisor.
@@ -76,8 +78,8 @@ impl<H: ShardHost> Actor for ShardActor<H> {
         let outcome = match envelope.open() {
             ShardMessage::Start => state.start().await,
             ShardMessage::Check => state.check().await,
-            ShardMessage::Drain => {
-                state.drain().await;
+            ShardMessage::Drain(handover, deadline) => {
+                state.drain(&handover, deadline).await;
                 myself.stop(None);
                 return Ok(());
             }
@@ -116,8 +118,15 @@ impl<H: ShardHost> ShardState<H> {
     }
 
     /// Waits until the requests have ended. Those of an engine that fails meanwhile must not wait for the drain timeout.
-    async fn drain(&self) {
+    async fn drain(&self, handover: &Handover, deadline: Instant) {
         let Some(shard) = &self.running else { return };
+        let idle = async {
+            let (group, gpus) = (shard.group(), shard.gpus());
+            group.iter().for_each(|group| group.hold_followers(handover.takes_turns()));
+            handover.wait(deadline, || self.gpus.is_any_critical(&gpus)).await;
+            group.into_iter().for_each(|group| group.hold_followers(false));
+            shard.wait_until_idle().await;
+        };
         let failure = async {
             loop {
                 tokio::time::sleep(CHECK_INTERVAL).await;
@@ -128,7 +137,7 @@ impl<H: ShardHost> ShardState<H> {
         };
         tokio::select! {
             biased;
-            () = shard.wait_until_idle() => self.host.retire(shard, &self.gpus),
+            () = idle => self.host.retire(shard, &self.gpus),
             error = failure => tracing::warn!(replica = %self.desired.fence().replica, %error, "shard failed while it drained"),
         }
     }

@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::Duration;
 
 use helixflow_control::DesiredShard;
 use helixflow_model::{
@@ -12,6 +13,7 @@ use helixflow_model::{
     ShardPhase, ShardReport,
 };
 
+use crate::handover::Handover;
 use crate::host::{RunningShard, ShardStatusText};
 
 /// Every shard that this node runs or is to run.
@@ -36,6 +38,10 @@ pub struct ShardSlot<R> {
     pub failures: FailedAttempts,
     /// Its place in its group.
     pub rank: Option<RankReport>,
+    /// The gateways that keep its conversations.
+    pub handover: Arc<Handover>,
+    /// The time that its last start took, without the download.
+    pub start_time: Option<Duration>,
 }
 
 /// Outcome of a request; see [`RequestCounts`].
@@ -87,6 +93,9 @@ impl<R: RunningShard> ShardSlot<R> {
             requests: self.requests.counts(),
             failures: self.failures.clone(),
             rank: self.rank,
+            awaits_handover: self.phase == ShardPhase::Draining && self.handover.takes_turns(),
+            handover: self.handover.progress(),
+            start_time: self.start_time,
             role: running.and_then(RunningShard::role),
             adapters: running.and_then(RunningShard::adapters),
             adapter_loads: running.and_then(RunningShard::adapter_loads),

@@ -3,18 +3,21 @@
 //!
 //! Coordinators are the product's, from Raft to the gateway; nodes are its actors, with stand-ins for GPUs and the engine.
 //! Network, disks, clocks and random numbers are simulated, so a seed repeats its run. Runner, recorder and checks are those of
-//! [experiments](crate::experiment); in addition, the replicated state and the use of GPUs are checked, and a panic fails its seed.
+//! [experiments](crate::experiment); in addition, the replicated state, the use of GPUs and handovers are checked, and a panic fails
+//! its seed.
 //!
 //! ```text
 //! schedule   draws the experiment        machine   starts a process again whenever it ends
 //! cluster    the testbed                 crash     cuts a process off from its network and disk
 //! node       the actors of a node        states    checks the replicated state
 //! panics     notices them in any task    gpus      engines that are slow to leave their GPUs
+//! handovers  agents, and their checks    member    a member of a group
 //! ```
 
 mod cluster;
 mod crash;
 mod gpus;
+mod handovers;
 mod machine;
 mod member;
 mod node;
@@ -67,6 +70,8 @@ enum PlantedBug {
     StuckReplacement,
     /// An engine starts without waiting for the previous owner of its GPUs to exit.
     NoGpuLease,
+    /// A node gives a handover the whole time of its drain.
+    LongHandover,
 }
 
 /// What has happened in all simulated hours. JSON keys are added, never renamed.
@@ -154,7 +159,9 @@ async fn run_and_check(
     bug: Option<PlantedBug>,
 ) -> Result<(RunResult, usize), ChaosError> {
     let mut cluster = SimulatedCluster::start(experiment, seed, bug).await?;
+    let agents = cluster.start_agents(&experiment.load.regions).await?;
     let mut result = Box::pin(experiment::run(&mut cluster, experiment, seed)).await?;
+    drop(agents);
     let limit = experiment.steady_state.within_s;
     if timeout(Duration::from_secs_f64(limit), cluster.wait_for_replacement()).await.is_err() {
         let text = format!("a coordinator is still being replaced {limit} s after the run");
@@ -163,5 +170,8 @@ async fn run_and_check(
     let (checked, violation) = cluster.states().outcome();
     result.failures.extend(violation.map(|violation| ("replicated state".to_owned(), violation)));
     result.failures.extend(cluster.gpu_conflict().map(|conflict| ("GPU ownership".to_owned(), conflict)));
+    let handovers = cluster.handovers();
+    let violation = handovers.late_stop().or_else(|| handovers.escape(&experiment.load.regions));
+    result.failures.extend(violation.map(|violation| ("handover".to_owned(), violation)));
     Ok((result, checked))
 }

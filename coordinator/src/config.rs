@@ -14,7 +14,9 @@ use helixflow_env::net::{GrpcPort, HttpPort, TlsConfig, check_endpoint};
 use helixflow_env::sentry::SentryConfig;
 use helixflow_env::service::DEFAULT_DRAIN_TIMEOUT_S;
 use helixflow_gateway::quotas::RedisConfig;
-use helixflow_gateway::{CorsConfig, DEFAULT_HOLD_TIMEOUT_S, ImagesConfig, ResponsesConfig};
+use helixflow_gateway::{
+    CorsConfig, DEFAULT_HANDOVER_TIMEOUT_S, DEFAULT_HOLD_TIMEOUT_S, ImagesConfig, ResponsesConfig,
+};
 use helixflow_model::{ClusterId, CoordinatorId, Identity, Region};
 pub use helixflow_raft::Timings;
 use helixflow_records::RecordsConfig;
@@ -59,6 +61,10 @@ pub struct CoordinatorConfig {
     /// Seconds that a request for a model with autoscaling may wait for a replica to start.
     #[serde(default = "default_hold_timeout")]
     pub hold_timeout_s: u32,
+    /// Seconds for which conversations stay on a replica that is about to stop, while other replicas are warmed up with them. With 0,
+    /// the gateway keeps no conversations, and hands none over.
+    #[serde(default = "default_handover_timeout")]
+    pub handover_timeout_s: u32,
     /// Seconds for which running streams may finish after SIGTERM. Those on the built-in engine resume elsewhere at once if their
     /// clients can.
     #[serde(default = "default_drain_timeout")]
@@ -113,6 +119,10 @@ pub struct CoordinatorConfig {
 
 const fn default_reflection() -> bool {
     true
+}
+
+const fn default_handover_timeout() -> u32 {
+    DEFAULT_HANDOVER_TIMEOUT_S
 }
 
 const fn default_hold_timeout() -> u32 {

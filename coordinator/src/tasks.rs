@@ -12,7 +12,8 @@ use helixflow_env::{Env, Randomness};
 use helixflow_gateway::quotas::{Quotas, RedisCounters};
 use helixflow_gateway::telemetry::Telemetry;
 use helixflow_gateway::{
-    ActiveRequests, Batches, Gateway, GatewayCache, GatewaySetup, ResponseStore, RoutingView,
+    ActiveRequests, Batches, Gateway, GatewayCache, GatewaySetup, RecentConversations, ResponseStore,
+    RoutingView,
 };
 use helixflow_model::{RequestId, Role};
 use helixflow_policy::failover::Advice;
@@ -139,6 +140,10 @@ impl Tasks {
         Ok(Stores {
             batches: batches::open(&config, &env, &raft, threads.records.handle().clone())?,
             responses,
+            conversations: RecentConversations::new(
+                config.id,
+                Duration::from_secs(config.handover_timeout_s.into()),
+            ),
             config,
             env,
             raft,
@@ -320,6 +325,7 @@ impl Tasks {
     fn run_gateway(&mut self, gateway: Gateway, runtimes: &[DedicatedRuntime]) {
         if let Some(last) = runtimes.last() {
             self.running.spawn_on(gateway.run_batches(runtimes.len() - 1).map(Ok), last.handle());
+            self.running.spawn_on(gateway.run_handovers(runtimes.len() - 1).map(Ok), last.handle());
         }
         self.run_until(self.drained.clone(), gateway.keep_current());
     }
@@ -396,6 +402,7 @@ impl Tasks {
             recorder: self.recorder.clone(),
             cache: stores.cache.clone(),
             responses: Arc::clone(&stores.responses),
+            conversations: Arc::clone(&stores.conversations),
             batches: Arc::clone(&stores.batches),
             queue_timeout: self.config.queue_timeout_s.map(|limit| Duration::from_secs(limit.get().into())),
             hold_timeout: Duration::from_secs(self.config.hold_timeout_s.into()),

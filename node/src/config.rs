@@ -14,6 +14,7 @@ use helixflow_env::net::{GrpcPort, HttpPort, TlsConfig, check_endpoint};
 use helixflow_env::sentry::SentryConfig;
 use helixflow_env::service::DEFAULT_DRAIN_TIMEOUT_S;
 use helixflow_model::{Bytes, ClusterId, Region, Zone, check_labels};
+use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
 use crate::attached::{EngineConfig, check_engines, read_engines};
@@ -80,6 +81,10 @@ pub struct NodeConfig {
     /// Seconds after its last use at which a block of a KV cache is deleted from disk.
     #[serde(default = "default_kv_cache_max_age")]
     pub kv_cache_max_age_s: u32,
+    /// The private network, such as `10.1.0.0/16`, in which engines with a host tier pull KV caches from each other. Pulls are neither
+    /// authenticated nor encrypted, so they are off by default.
+    #[serde(default, deserialize_with = "private_network")]
+    pub kv_pull_network: Option<IpNet>,
     /// The host memory for KV caches and sleeping engines together. The default is half of the machine's memory, or `sleep_memory` if that is more.
     #[serde(default)]
     pub host_memory: Option<Bytes>,
@@ -150,6 +155,23 @@ pub struct NodeConfig {
     /// Simulated GPUs for a machine without GPUs.
     #[serde(default)]
     pub simulated: SimulatedConfig,
+}
+
+/// The private ranges of IPv4, the one that carriers and overlay networks share, and loopback. vLLM's peers have no IPv6.
+const PRIVATE_NETWORKS: [&str; 5] =
+    ["10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10", "127.0.0.0/8"];
+
+fn private_network<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Option<IpNet>, D::Error> {
+    let text = String::deserialize(from)?;
+    let is_private = |network: &IpNet| {
+        PRIVATE_NETWORKS.iter().flat_map(|all| all.parse::<IpNet>()).any(|all| all.contains(network))
+    };
+    let problem = || {
+        format!(
+            "{text:?} is not a private IPv4 network: name one that only the nodes reach, such as \"10.1.0.0/16\""
+        )
+    };
+    text.parse().ok().filter(is_private).map(Some).ok_or_else(|| serde::de::Error::custom(problem()))
 }
 
 /// Three days outlast a weekend.

@@ -132,6 +132,8 @@ pub struct ShownReplica {
     pub tokens_per_second: f64,
     /// Queued and active requests, smoothed over some seconds.
     pub busy: f64,
+    /// The progress of the handover of its conversations; null if there is none.
+    pub handover: Option<helixflow_model::HandoverProgress>,
     /// Ids of its GPUs.
     #[serde(rename = "boards")]
     pub gpus: Vec<String>,
@@ -309,6 +311,7 @@ impl From<v1::ReplicaReport> for ShownReplica {
             prefill_backlog_tokens: load.prefill_backlog,
             tokens_per_second: load.millitokens_per_second as f64 / 1000.0,
             busy: f64::from(load.busy_milli) / 1000.0,
+            handover: wire.handover.map(Into::into),
             gpus: wire.boards,
         }
     }

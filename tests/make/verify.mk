@@ -91,7 +91,7 @@ verify-studies: ## Run the whole-cluster simulations of `make test` with their f
 
 verify-faults: build model $(VENV)/installed ## Run further variants of the faults of `make test`: partitions, kills and rollouts, with adapters and prefill replicas
 	$(PRODUCT_TESTS) -- --ignored --test-threads 2 a_cut_off_coordinator_serves_current_replicas:: adapters_are_served_as_models:: \
-	    models_are_served_by_command:: prefill_replicas_compute_prompts::
+	    models_are_served_by_command:: prefill_replicas_compute_prompts:: a_turn_is_answered_after_its_source a_full_fleet_warms a_drain_pulls_a_chat
 
 verify-features: build model $(VENV)/installed ## Take each pair of docs/features.md through a rollout and a killed node, with stand-in engines
 	$(PRODUCT_TESTS) features_work_in_pairs:: -- --include-ignored --nocapture --test-threads 1
@@ -177,9 +177,9 @@ verify-idle: release model ## Measure an idle cluster for a minute; expect less 
 	$(PRODUCT_TESTS) an_idle_cluster_uses_no_cpu:: -- --nocapture
 
 verify-vllm: export HELIXFLOW_TEST_VLLM := $(VLLM)/bin/python
-verify-vllm: build model $(DEPLOYMENT)/installed $(VLLM)/installed ## Serve text, tool calls, images, speech, a reranker, a group, prefill replicas and cache tiers with the real vLLM on the CPU, of which six gigabytes are installed
+verify-vllm: build model $(DEPLOYMENT)/installed $(VLLM)/installed ## Serve text, tool calls, images, speech, a reranker, a group, prefill replicas, cache tiers and handovers with the real vLLM on the CPU, of which six gigabytes are installed
 	$(call CONTRACT,vllm)
-	$(PRODUCT_TESTS) -- vllm_embeds vllm_groups_give vllm_offloads vllm_computes_for_nodes:: vllm_runs_on_several_nodes:: vllm_separates_prefill:: groups_start_and_fail_together:: models_are_sized_as_vllm_does:: --ignored --nocapture --test-threads 1
+	$(PRODUCT_TESTS) -- vllm_embeds vllm_groups_give vllm_offloads vllm_pulls vllm_computes_for_nodes:: vllm_runs_on_several_nodes:: vllm_separates_prefill:: groups_start_and_fail_together:: models_are_sized_as_vllm_does:: --ignored --nocapture --test-threads 1
 
 verify-sglang: export SGLANG_HOST_IP := 127.0.0.1
 verify-sglang: export PYTHONDONTWRITEBYTECODE :=

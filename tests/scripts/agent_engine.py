@@ -31,6 +31,8 @@ class Settings:
     bytes_per_token: int = 256
     host_tokens_per_second: float = 1_000_000
     disk_tokens_per_second: float = 150_000
+    peer_tokens_per_second: float = 250_000
+    start_seconds: float = 0
     version: str = "stand-in"
     step_seconds: float = 0.02
     characters_per_token: float = 4.0
@@ -64,6 +66,9 @@ class Rank:
         arrival, request, settings = time.monotonic(), json.loads(body), self.settings
         writer.write(b"HTTP/1.1 200 OK\r\ncontent-type: text/event-stream\r\ntransfer-encoding: chunked\r\n\r\n")
         prompt = request.get("prompt") or "".join(message["content"] for message in request["messages"])
+        if isinstance(prompt, str) and self.cache.publisher:
+            # KV events have token ids.
+            prompt = list(prompt.encode())
         width = round(BLOCK * settings.characters_per_token) if isinstance(prompt, str) else BLOCK
         salt = request.get("cache_salt", "")
         keys = block_keys(prompt, width, salt)
@@ -71,6 +76,9 @@ class Rank:
         with contextlib.ExitStack() as stack:
             self.open += 1
             stack.callback(lambda: setattr(self, "open", self.open - 1))
+            if source := request.get("kv_transfer_params", {}).get("remote_kv_source"):
+                rate = settings.peer_tokens_per_second / BLOCK
+                await self.tiers.pull(source, keys[self.cache.hits(keys) :], rate)
             async with self.admission:
                 while not self.cache.has_room(keys):
                     self.released.clear()
@@ -162,7 +170,11 @@ async def main() -> None:
     parser.add_argument("--kv-transfer-config")
     parser.add_argument("--data-parallel-size", type=int, default=1)
     arguments = parser.parse_known_args()[0]
-    server = await asyncio.start_server(Engine(arguments).serve, "127.0.0.1", arguments.port, backlog=1024)
+    engine = Engine(arguments)
+    await asyncio.sleep(engine.ranks[0].settings.start_seconds)
+    for rank in engine.ranks:
+        await rank.tiers.listen(rank.index)
+    server = await asyncio.start_server(engine.serve, "127.0.0.1", arguments.port, backlog=1024)
     await server.serve_forever()
 
 

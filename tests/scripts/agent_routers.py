@@ -4,6 +4,7 @@ import contextlib
 import json
 import os
 import pathlib
+import signal
 import socket
 import struct
 import subprocess
@@ -37,6 +38,12 @@ class Router:
     ports: list[int]
     processes: list[int]
     settings: pathlib.Path
+    # HelixFlow's program, and the options that name its cluster.
+    command: Sequence[str] = ()
+
+    def run(self, *words: str) -> str:
+        line = [self.command[0], *words, *self.command[1:]]
+        return subprocess.run(line, check=True, capture_output=True, text=True).stdout
 
     def requests(self) -> list[dict[str, Any]]:
         """Returns the requests that its engines have computed since the last call, without health probes."""
@@ -59,17 +66,29 @@ class Router:
         return b"[DONE]" in self.post("/v1/chat/completions", body)
 
 
+def children(process: int) -> list[int]:
+    found = []
+    for task in pathlib.Path(f"/proc/{process}").glob("task/*/children"):
+        with contextlib.suppress(OSError):
+            found += [int(child) for child in task.read_text().split()]
+    return found
+
+
+def is_engine(process: int) -> bool:
+    return pathlib.Path(f"/proc/{process}/cmdline").read_text().split("\0")[:2] == ENGINE
+
+
+def engine_processes(process: int) -> list[int]:
+    """Returns the engines among the descendants of a process."""
+    return [process] if is_engine(process) else [one for child in children(process) for one in engine_processes(child)]
+
+
 def cpu_seconds(process: int) -> float:
     """Returns the CPU time of a process and its descendants, with that of ended threads and without the engines."""
-    folder = pathlib.Path(f"/proc/{process}")
-    if (folder / "cmdline").read_text().split("\0")[:2] == ENGINE:
+    if is_engine(process):
         return 0
-    children = []
-    for task in folder.glob("task/*/children"):
-        with contextlib.suppress(OSError):
-            children += task.read_text().split()
     # Linux's id of a process's CPU clock.
-    return time.clock_gettime((~process << 3) | 2) + sum(cpu_seconds(int(child)) for child in children)
+    return time.clock_gettime((~process << 3) | 2) + sum(map(cpu_seconds, children(process)))
 
 
 def write_model(folder: pathlib.Path) -> None:
@@ -122,6 +141,21 @@ def write_settings(folder: pathlib.Path, **settings: float) -> pathlib.Path:
     return folder / "settings.json"
 
 
+def configure(data: pathlib.Path, lines: dict[str, str]) -> None:
+    """Adds a line to the configuration of each process of a role, and restarts it."""
+
+    def changed() -> dict[str, int]:
+        processes = json.loads((data / "cluster.json").read_text())["processes"]
+        return {one["id"]: one["pid"] for one in processes if lines[one["role"]]}
+
+    before = changed()
+    for name, process in before.items():
+        file = data / name / "config.toml"
+        file.write_text(f"{lines[name.split('-')[0]]}\n{file.read_text()}")
+        os.kill(process, signal.SIGKILL)
+    wait_until(lambda: not changed().items() & before.items(), data.parent)
+
+
 @contextlib.contextmanager
 def helixflow(
     binary: str,
@@ -132,8 +166,12 @@ def helixflow(
     ranks: int = 1,
     *,
     engines: Engines = DEFAULT_ENGINES,
+    own_nodes: tuple[str, str] | None = None,
 ) -> Iterator[Router]:
-    """`extra` are further keys of the engine's configuration. With data-parallel `ranks`, there are fewer replicas."""
+    """`extra` are further keys of the engine's configuration. With data-parallel `ranks`, there are fewer replicas.
+
+    With `own_nodes`, each replica has a node, and those are further keys of the coordinators and of the nodes.
+    """
     settings, data, file = write_settings(folder, **engines.settings), folder / "cluster", folder / "engines.toml"
     flags = ["--port", "{port}", "--served-model-name", "{name}", "--max-num-seqs", "{sequences}"]
     if ranks > 1:
@@ -141,10 +179,10 @@ def helixflow(
         extra += '\nenvironment = { VLLM_TARGET_DEVICE = "cpu" }'
     command = json.dumps([*ENGINE, str(settings), *flags])
     file.write_text(f'[[engines]]\nextends = "vllm"\ncommand = {command}\n{extra}\n')
-    shape = ["--coordinators", gateways, "--nodes", 1, "--gpus", REPLICAS, "--port", 0, "--no-example"]
-
-    def run(*words: str) -> str:
-        return subprocess.run([binary, *words, "--data-dir", data], check=True, capture_output=True, text=True).stdout
+    nodes = REPLICAS if own_nodes else 1
+    shape = ["--coordinators", gateways, "--nodes", nodes, "--gpus", REPLICAS // nodes, "--port", 0, "--no-example"]
+    router = Router([], [], settings, [binary, "--data-dir", str(data)])
+    run = router.run
 
     def is_ready() -> bool:
         nodes = json.loads(run("status", "--json"))["nodes"]
@@ -153,6 +191,9 @@ def helixflow(
     with running([binary, "up", "--data-dir", data, "--engine", file, "--model", model, *shape], folder) as up:
         wait_until(lambda: "/v1" in (folder / "output").read_text() and (data / "cluster.json").exists(), folder)
         keys: dict[str, object] = {"tensor_parallel_size": 1, "data_parallel_size": ranks} if ranks > 1 else {}
+        if own_nodes:
+            configure(data, dict(zip(("coordinator", "node"), own_nodes, strict=True)))
+            keys["gpus"] = 1
         if engines.host_tier:
             keys["kv_cache"] = {"host": engines.host_tier}
         if keys:
@@ -163,7 +204,8 @@ def helixflow(
         run("model", "scale", MODEL, str(REPLICAS // ranks))
         wait_until(is_ready, folder)
         processes = json.loads((data / "cluster.json").read_text())["processes"]
-        router = Router([int(one["api"].rsplit(":", 1)[1]) for one in processes if one.get("api")], [up], settings)
+        router.ports += [int(one["api"].rsplit(":", 1)[1]) for one in processes if one.get("api")]
+        router.processes.append(up)
         wait_until(router.answers, folder)
         yield router
 

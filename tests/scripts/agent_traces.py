@@ -43,6 +43,7 @@ def engines(speedup: int) -> dict[str, Engines]:
         "bytes_per_token": KV_BYTES_PER_TOKEN,
         "prefill_tokens_per_second": 15_000 * speedup,
         "host_tokens_per_second": 50e6 / KV_BYTES_PER_TOKEN * speedup,
+        "peer_tokens_per_second": 12.5e6 / KV_BYTES_PER_TOKEN * speedup,
         "step_seconds": STEP_SECONDS / speedup,
     }
     return {"": Engines(settings), " + host": Engines(settings, host_tier=800_000_000)}

@@ -7,8 +7,10 @@ overload  64 such sessions, which do not
 gateways  24 sessions whose turns reach any of three gateways
 fits      28 users who replay the recorded conversations of --conversations, which fit into the GPUs' caches
 crowded   64 such users, whose conversations do not
+undisturbed, rollout, drain, killed
+          28 such users of HelixFlow alone, before and after handovers and pulls are turned on
 
-In the first five rows, HelixFlow also runs with two replicas of two data-parallel ranks. In the last two, each router
+In the first five rows, HelixFlow also runs with two replicas of two data-parallel ranks. In the others, each router
 runs with and without a host tier. Their prefill ratio is the computed prompt tokens, divided by those that were new.
 The routers take turns in each round, and the table has the median of the rounds. HelixFlow's figures include
 tokenizing. SMG leaves that to the engine, where the stand-in charges nothing for it.
@@ -28,9 +30,10 @@ import sys
 import sysconfig
 import tempfile
 import time
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterable
 from typing import Any
 
+import agent_moves
 import agent_routers
 import agent_traces
 from agent_client import WORD, Message, chat
@@ -151,23 +154,57 @@ def start_with_tiers(arguments: argparse.Namespace, stack: contextlib.ExitStack)
     return routers
 
 
+def start_with_nodes(arguments: argparse.Namespace, row: str, stack: contextlib.ExitStack) -> dict[str, Router]:
+    folder = pathlib.Path(stack.enter_context(tempfile.TemporaryDirectory()))
+    routers = {}
+    for (tier, engines), column in itertools.product(
+        agent_traces.engines(arguments.speedup).items(), ["after"] if row == "undisturbed" else agent_moves.COLUMNS
+    ):
+        own = agent_routers.helixflow(
+            arguments.helixflow,
+            arguments.model,
+            folder / (column + tier),
+            1,
+            "",
+            engines=engines,
+            own_nodes=agent_moves.COLUMNS[column],
+        )
+        routers[column + tier] = router = stack.enter_context(own)
+        later_starts = {"start_seconds": agent_moves.START_SECONDS / arguments.speedup}
+        router.settings.write_text(json.dumps({**engines.settings, **later_starts}))
+    return routers
+
+
+def measure_moves(arguments: argparse.Namespace, row: str) -> dict[str, dict[str, list[float]]]:
+    """Each round needs new clusters, since it changes them."""
+    work = functools.partial(agent_moves.replay, row, arguments.model, arguments.conversations, arguments.speedup)
+    results: dict[str, dict[str, list[float]]] = {}
+    for round_ in range(arguments.rounds):
+        with contextlib.ExitStack() as stack:
+            found = measure({row: work}, start_with_nodes(arguments, row, stack), [round_], arguments.real_time)
+        for figure, columns in found.items():
+            for name, values in columns.items():
+                results.setdefault(figure, {}).setdefault(name, []).extend(values)
+    return results
+
+
 async def run_together(work: Measure, routers: list[Router], seed: int) -> list[Figures]:
     return await asyncio.gather(*(work(router, seed) for router in routers))
 
 
 def measure(
-    rows: dict[str, Measure], routers: dict[str, Router], rounds: int, is_real_time: bool = False
+    rows: dict[str, Measure], routers: dict[str, Router], rounds: Iterable[int], is_real_time: bool = False
 ) -> dict[str, dict[str, list[float]]]:
     """Prints the medians, and returns the figures of each round."""
     results: dict[str, dict[str, list[float]]] = collections.defaultdict(lambda: collections.defaultdict(list))
     # In real time the load is low, and taking turns would last for hours.
     turns = [list(routers)] if is_real_time else [[name] for name in routers]
-    for (number, row), round_, names in itertools.product(enumerate(rows), range(rounds), turns):
+    for (number, row), round_, names in itertools.product(enumerate(rows), rounds, turns):
         work = run_together(rows[row], [routers[name] for name in names], 100 * number + round_)
         found = asyncio.run(asyncio.wait_for(work, REAL_TIME_TIMEOUT if is_real_time else TIMEOUT))
         for name, exact in zip(names, found, strict=True):
             figures = {figure: round(value, 2) for figure, value in exact.items()}
-            print(f"{row}, round {round_ + 1} of {rounds}: {name}: {figures}", file=sys.stderr)
+            print(f"{row}, round {round_ + 1}: {name}: {figures}", file=sys.stderr)
             for figure, value in figures.items():
                 results[f"{row}: {figure}"][name].append(value)
     print(f"{'':40}" + "".join(f"{name:>20}" for name in routers))
@@ -182,7 +219,7 @@ def main() -> None:
     parser.add_argument("--smg", help="SMG's program")
     parser.add_argument("--work", type=pathlib.Path, required=True, help="folder for the model's files")
     parser.add_argument("--output", type=pathlib.Path, required=True, help="file for the figures of each round")
-    parser.add_argument("--rows", nargs="+", choices=[*ROWS, *RECORDED_ROWS])
+    parser.add_argument("--rows", nargs="+", choices=[*ROWS, *RECORDED_ROWS, *agent_moves.ROWS])
     parser.add_argument("--conversations", type=agent_traces.read, metavar="FILE", help="see agent_traces.py")
     parser.add_argument(
         "--real-time",
@@ -195,24 +232,29 @@ def main() -> None:
     )
     arguments = parser.parse_args()
     arguments.speedup = 1 if arguments.real_time else agent_traces.SPEEDUP
-    chosen = arguments.rows or [*ROWS, *(RECORDED_ROWS if arguments.conversations else [])]
+    chosen = arguments.rows or [*ROWS, *([*RECORDED_ROWS, *agent_moves.ROWS] if arguments.conversations else [])]
     recorded: dict[str, Measure] = {
         row: functools.partial(agent_traces.replay, arguments.conversations, users, arguments.speedup)
         for row, users in RECORDED_ROWS.items()
         if row in chosen
     }
-    if recorded and not arguments.conversations:
-        parser.error("the rows fits and crowded need --conversations")
+    moves = [row for row in agent_moves.ROWS if row in chosen]
+    if (recorded or moves) and not arguments.conversations:
+        parser.error(f"the rows {', '.join([*recorded, *moves])} need --conversations")
     arguments.model = arguments.work.resolve() / MODEL
     agent_routers.write_model(arguments.model)
     results: dict[str, dict[str, list[float]]] = {}
     for gateways in sorted({ROWS[row][1] for row in chosen if row in ROWS}):
         rows = {row: work for row, (work, own) in ROWS.items() if row in chosen and own == gateways}
         with contextlib.ExitStack() as stack:
-            results |= measure(rows, start(arguments, gateways, stack), arguments.rounds)
+            results |= measure(rows, start(arguments, gateways, stack), range(arguments.rounds))
     if recorded:
         with contextlib.ExitStack() as stack:
-            results |= measure(recorded, start_with_tiers(arguments, stack), arguments.rounds, arguments.real_time)
+            results |= measure(
+                recorded, start_with_tiers(arguments, stack), range(arguments.rounds), arguments.real_time
+            )
+    for row in moves:
+        results |= measure_moves(arguments, row)
     arguments.output.write_text(json.dumps(results, indent=2))
 
 

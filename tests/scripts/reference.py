@@ -25,6 +25,7 @@ SCALARS = {
     "path": ["PathBuf"],
     "bytes": ["Bytes"],
     "IP:port": ["SocketAddr"],
+    "IP/prefix": ["IpNet"],
 }
 
 CONFIGURATION = """# Configuration reference

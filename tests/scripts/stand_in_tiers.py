@@ -1,15 +1,21 @@
-"""The host and disk tiers of vLLM's offloading connector, for a stand-in engine.
+"""The host, disk and peer tiers of vLLM's offloading connector, for a stand-in engine.
 
 As in vLLM, the host tier also holds the blocks that are on the GPU, and its events have no tokens. Files are never
 touched or deleted, their names depend on the prompt and its salt alone, and an exit leaves the shared memory behind.
+A pull goes from one host tier to another, and its request waits a long time for a source that is dead or hangs.
 """
 
+import asyncio
 import collections
 import contextlib
+import itertools
 import json
 import pathlib
+from typing import Any
 
 from stand_in_cache import Publisher
+
+DEAD_SOURCE_SECONDS, HANGING_SOURCE_SECONDS = 5, 30
 
 
 class Tiers:
@@ -17,12 +23,42 @@ class Tiers:
         config = json.loads(flag or "{}")
         options = config.get("kv_connector_extra_config", {})
         self.size, self.block_bytes = options.get("cpu_bytes_to_use", 0) // block_bytes, block_bytes
-        self.roots = [pathlib.Path(tier["root_dir"]) for tier in options.get("secondary_tiers", [])]
+        secondary = options.get("secondary_tiers", [])
+        self.roots = [pathlib.Path(tier["root_dir"]) for tier in secondary if tier["type"] == "fs"]
+        self.peer = next((tier for tier in secondary if tier["type"] == "p2p"), None)
+        self.network = asyncio.Lock()
         self.publisher = publisher
         # The least recently used block comes first.
         self.host: collections.OrderedDict[int, None] = collections.OrderedDict()
         if "engine_id" in config:
             pathlib.Path(f"/dev/shm/vllm_offload_{config['engine_id']}.mmap").touch()
+
+    async def listen(self, rank: int) -> None:
+        async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+            with contextlib.closing(writer):
+                keys = json.loads(await reader.read())
+                writer.write(b"%d" % sum(1 for _ in itertools.takewhile(self.host.__contains__, keys)))
+
+        if self.peer:
+            self.server = await asyncio.start_server(answer, self.peer["host"], self.peer["port"] + rank)
+
+    async def pull(self, source: dict[str, Any], keys: list[int], blocks_per_second: float) -> None:
+        """Copies the blocks that follow its own ones from another engine."""
+        missing = list(itertools.dropwhile(self.host.__contains__, keys[: self.size]))
+        if not missing or not self.peer:
+            return
+        try:
+            reader, writer = await asyncio.open_connection(source["remote_host"], source["remote_port"])
+            with contextlib.closing(writer):
+                writer.write(json.dumps(missing).encode())
+                writer.write_eof()
+                found = int(await asyncio.wait_for(reader.read(), HANGING_SOURCE_SECONDS))
+        except (OSError, ValueError):
+            await asyncio.sleep(DEAD_SOURCE_SECONDS)
+            return
+        async with self.network:
+            await asyncio.sleep(found / blocks_per_second)
+        self.keep(missing[:found])
 
     def files(self, key: int) -> list[pathlib.Path]:
         return [root / f"model_r0/{key % 4096:03x}/00_g0/{key:064x}.bin" for root in self.roots]

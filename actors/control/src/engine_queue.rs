@@ -42,6 +42,8 @@ pub struct QueuedRequest {
     pub is_resumed: bool,
     /// Whether it is the next turn of a conversation that the engine has in its cache.
     pub continues_session: bool,
+    /// Whether it is a slice of a warm-up. It is no load, and runs only while no other request waits for its first token.
+    pub is_background: bool,
 }
 
 /// The state of the engine's KV cache.
@@ -76,7 +78,9 @@ impl EngineQueue {
 
     /// Adds a request.
     pub fn push(&mut self, id: u64, request: QueuedRequest, now: Duration) {
-        self.sessions = self.sessions << 1 | u64::from(request.continues_session);
+        if !request.is_background {
+            self.sessions = self.sessions << 1 | u64::from(request.continues_session);
+        }
         self.waiting.insert(id, (request, now));
     }
 
@@ -98,13 +102,18 @@ impl EngineQueue {
 
     /// Returns the number of waiting sequences.
     pub fn waiting(&self) -> u32 {
-        self.waiting.values().map(|(request, _)| request.sequences).sum()
+        self.live().map(|request| request.sequences).sum()
+    }
+
+    fn live(&self) -> impl Iterator<Item = &QueuedRequest> {
+        self.waiting.values().map(|(request, _)| request).filter(|request| !request.is_background)
     }
 
     /// Returns the uncached tokens of all requests without a first token, at least one for each.
     pub fn backlog(&self) -> u32 {
-        let tokens =
-            self.waiting.values().map(|(request, _)| &request.uncached).chain(self.prefilling.values());
+        let is_live = |id: &u64| self.admitted.get(id).is_some_and(|request| !request.is_background);
+        let prefilling = self.prefilling.iter().filter(|(id, _)| is_live(id)).map(|(_, tokens)| tokens);
+        let tokens = self.live().map(|request| &request.uncached).chain(prefilling);
         tokens.map(|tokens| (*tokens).max(1)).fold(0, u32::saturating_add)
     }
 
@@ -112,7 +121,13 @@ impl EngineQueue {
     /// fewest sequences, and then by arrival.
     pub fn admit(&mut self, pressure: CachePressure, now: Duration) -> Option<u64> {
         let running: u32 = self.running.values().sum();
+        let is_quiet = self.prefilling.is_empty() && !pressure.is_full && self.live().next().is_none();
         let candidates = self.waiting.iter().filter(|(_, (request, arrival))| {
+            if request.is_background {
+                // A slot stays free for the next live request.
+                return is_quiet
+                    && self.limits.sequences.is_none_or(|limit| running == 0 || running + 1 < limit);
+            }
             running == 0 || !self.would_evict_sessions(request, now.saturating_sub(*arrival), pressure)
         });
         let (&id, &(request, _)) = candidates.min_by_key(|(id, (request, _))| {
@@ -206,6 +221,21 @@ mod tests {
         queue.push(4, request(2, 500), Duration::ZERO);
         queue.end_prefill(0);
         assert_eq!(admitted(&mut queue), [4, 3]);
+    }
+
+    #[test]
+    fn a_warm_up_runs_only_between_the_prompts_of_live_requests_and_is_no_load() {
+        let slice = QueuedRequest { is_background: true, ..request(2, 8192) };
+        let mut queue = queue(Some(3), [slice, request(1, 500)]);
+        assert_eq!((admitted(&mut queue), queue.waiting(), queue.backlog()), (vec![1], 0, 500));
+        queue.end_prefill(1);
+        assert_eq!((admitted(&mut queue), queue.backlog()), (vec![0], 0));
+        queue.push(2, slice, Duration::ZERO);
+        queue.push(3, request(1, 200_000), Duration::ZERO);
+        assert_eq!(admitted(&mut queue), [3]);
+        queue.remove(0);
+        queue.end_prefill(3);
+        assert!(admitted(&mut queue).is_empty(), "the last slot stays free");
     }
 
     #[test]

@@ -17,6 +17,7 @@ mod eviction;
 mod faults;
 mod gpu;
 mod group;
+mod handover;
 mod lifecycle;
 mod load;
 mod load_times;
@@ -28,6 +29,7 @@ mod shared_download;
 mod standby;
 mod start_timeout;
 mod thermal;
+mod warm_up;
 
 pub use adapter_log::AdapterLog;
 pub use block_index::{BlockIndex, KvEvent};
@@ -42,6 +44,7 @@ pub use gpu::{
     ReadingOutcome, used_memory,
 };
 pub use group::{GROUP_LOSS_TIMEOUT, GroupFailure, GroupMemberStatus, GroupMonitor, GroupStep, MemberState};
+pub use handover::HandoverLeases;
 pub use lifecycle::{Lifecycle, LifecycleAction, LifecycleEvent, RetryPolicy, ShardRole, Stage};
 pub use load::{LoadEstimate, least_busy};
 pub use load_times::{CachedTokens, LoadTimes};
@@ -53,3 +56,4 @@ pub use shared_download::{CopyFailure, FileState, Origin, PeerFiles, SharedDownl
 pub use standby::{StandbyOrders, sleepers_to_stop, wakes};
 pub use start_timeout::{StartLimit, StartTimeout};
 pub use thermal::ClockOrder;
+pub use warm_up::{WarmUpRoom, WarmUpSlices};

@@ -10,6 +10,16 @@ const MIN_TOKENS: u32 = 512;
 const DECAY: f64 = 0.9;
 /// A tier counts as at most this many times slower than a computation.
 const MAX_RATIO: f64 = 8.0;
+/// The assumed time of a pull from another replica, as a share of the time to compute the tokens.
+const PULL_RATIO: f64 = 0.25;
+/// A pull must save more than the engine's steps in which it asks its peer.
+const PULL_OVERHEAD_SECONDS: f64 = 0.1;
+/// While pulls are slower than computations, one of so many is tried, which measures them again.
+const PULL_TRIAL_INTERVAL: u32 = 16;
+/// A pull is given up when a computation would have ended, but not before this time.
+const MIN_PULL_TIMEOUT: Duration = Duration::from_secs(3);
+/// The limit of a pull while the speed of the engine is unknown.
+const FIRST_PULL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The tokens of a prompt that come from each tier.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -55,6 +65,9 @@ pub struct LoadTimes {
     compute: Rate,
     host: Rate,
     disk: Rate,
+    pull: Rate,
+    /// The pulls that were not made since the last one.
+    skipped_pulls: u32,
 }
 
 impl LoadTimes {
@@ -73,6 +86,40 @@ impl LoadTimes {
         } else if cached.host >= enough && cached.disk == 0 {
             self.host.add(loading, cached.host);
         }
+    }
+
+    /// Records the time to the first token of a prompt of which `offered` tokens were to be pulled, and `rest` computed. A pull that
+    /// has failed counts as a slow one.
+    pub fn record_pull(&mut self, offered: u32, rest: u32, took: Duration) {
+        if let Some(compute) = self.compute.per_token() {
+            let longest = f64::from(offered) * compute * MAX_RATIO;
+            self.pull.add((took.as_secs_f64() - f64::from(rest) * compute).min(longest), offered);
+        }
+    }
+
+    /// Decides whether a live request pulls so many tokens from another replica, instead of computing them.
+    pub fn decide_pull(&mut self, tokens: u32) -> bool {
+        let Some(compute) = self.compute.per_token().filter(|_| tokens >= MIN_TOKENS) else {
+            return tokens >= MIN_TOKENS;
+        };
+        let pays = |per_token: f64| f64::from(tokens) * (compute - per_token) > PULL_OVERHEAD_SECONDS;
+        let is_promising = pays(compute * PULL_RATIO);
+        self.skipped_pulls += u32::from(is_promising);
+        let is_faster = self.pull.per_token().map_or(is_promising, pays);
+        let pulls = is_faster || (is_promising && self.skipped_pulls >= PULL_TRIAL_INTERVAL);
+        if pulls {
+            self.skipped_pulls = 0;
+        }
+        pulls
+    }
+
+    /// Returns the time after which a prompt with so many uncached tokens is sent again without its pull.
+    pub fn pull_timeout(&self, tokens: u32) -> Duration {
+        let computation = |compute| Duration::try_from_secs_f64(f64::from(tokens) * compute).ok();
+        self.compute
+            .per_token()
+            .and_then(computation)
+            .map_or(FIRST_PULL_TIMEOUT, |time| time.max(MIN_PULL_TIMEOUT))
     }
 
     fn ratio(&self, tier: CacheTier) -> f64 {
@@ -97,6 +144,19 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+
+    #[test]
+    fn a_prompt_is_pulled_only_if_that_is_faster_and_a_slow_network_is_measured_again() {
+        let mut times = LoadTimes::default();
+        assert_eq!([511, 512].map(|tokens| times.decide_pull(tokens)), [false, true]);
+        times.record(10_000, CachedTokens::default(), Duration::from_secs(1));
+        assert_eq!([1000, 2000].map(|tokens| times.decide_pull(tokens)), [false, true]);
+        assert_eq!([1000, 205_000].map(|tokens| times.pull_timeout(tokens).as_secs()), [3, 20]);
+        times.record_pull(100_000, 10_000, Duration::from_secs(13));
+        assert_eq!((0..32).filter(|_| times.decide_pull(100_000)).count(), 2);
+        times.record_pull(100_000, 0, Duration::from_secs(1));
+        assert!(times.decide_pull(100_000));
+    }
 
     proptest! {
         #[test]

@@ -12,6 +12,8 @@ const WORKING_SET: Duration = Duration::from_secs(60);
 /// After this idle time a prefix counts half, after twice that a third, and so on. At full weight, a long session that has ended would
 /// outweigh several new ones, and those would crowd on the replica that was emptiest before.
 const DISCOUNT_STEP: Duration = Duration::from_secs(5);
+/// A prefix is remembered for as long as gateways keep a conversation, unless the log is half full.
+const MEMORY: Duration = Duration::from_secs(300);
 const MAX_ENTRIES: usize = 1 << 14;
 
 /// The uses of prefixes, by their hashes.
@@ -26,6 +28,12 @@ struct Use {
     longer: usize,
     requests: u32,
     ended: Duration,
+}
+
+impl Use {
+    const fn idle(&self, now: Duration) -> Duration {
+        if self.requests > 0 { Duration::ZERO } else { now.saturating_sub(self.ended) }
+    }
 }
 
 impl PrefixLog {
@@ -53,19 +61,26 @@ impl PrefixLog {
         }
     }
 
-    /// Returns the report for gateways, and forgets the prefixes that have left the working set.
+    /// Returns the estimated tokens of the prompts that were used within some time. A shared prefix counts once.
+    pub fn tokens_within(&self, time: Duration, now: Duration) -> u64 {
+        self.0.values().filter(|entry| entry.idle(now) < time).map(|entry| u64::from(entry.tokens)).sum()
+    }
+
+    /// Returns the report for gateways, and forgets old prefixes.
     pub fn report(&mut self, losses: CacheLosses, now: Duration) -> CacheReport {
-        let idle =
-            |entry: &Use| if entry.requests > 0 { Duration::ZERO } else { now.saturating_sub(entry.ended) };
-        self.0.retain(|_, entry| idle(entry) < WORKING_SET);
+        let idle = |entry: &Use| entry.idle(now);
+        let memory = if self.0.len() < MAX_ENTRIES / 2 { MEMORY } else { WORKING_SET };
+        self.0.retain(|_, entry| idle(entry) < memory);
         let mut recent: Vec<_> = self.0.iter().filter(|(_, entry)| idle(entry) < RECENT).collect();
         recent.sort_by_key(|(_, entry)| entry.longer);
         let recent = recent.into_iter().take(CacheReport::MAX_RECENT);
         let weight = |entry: &Use| entry.tokens / (1 + idle(entry).div_duration_f32(DISCOUNT_STEP) as u32);
+        let working_set = self.0.values().filter(|entry| idle(entry) < WORKING_SET);
         CacheReport {
             recent: recent.map(|(hash, entry)| UsedPrefix { hash: *hash, idle: idle(entry) }).collect(),
-            working_set: self.0.values().map(weight).fold(0, u32::saturating_add),
+            working_set: working_set.map(weight).fold(0, u32::saturating_add),
             losses,
+            ..CacheReport::default()
         }
     }
 }
@@ -94,6 +109,8 @@ mod tests {
         assert_eq!(at(603), (vec![0; 3], 5000));
         assert_eq!([at(605).1, at(615).1], [4000, 3500]);
         assert_eq!(at(660), (vec![0; 3], 3000));
+        let within = |seconds| log.tokens_within(Duration::from_secs(seconds), Duration::from_secs(660));
+        assert_eq!([within(60), within(61)], [3000, 5000]);
     }
 
     #[test]

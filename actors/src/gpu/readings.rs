@@ -66,6 +66,15 @@ impl GpuWatch {
         Some(Permille(Permille::WHOLE.0 - used_memory(&latest.reading)?.0))
     }
 
+    /// Returns whether one of these GPUs is at its temperature limit or quarantined; of all GPUs of the node where the list is empty.
+    pub(crate) fn is_any_critical(&self, gpus: &[GpuId]) -> bool {
+        self.0.borrow().iter().any(|(gpu, AssessedReading { assessment, .. })| {
+            (gpus.is_empty() || gpus.contains(gpu))
+                && (assessment.band == Band::Critical
+                    || assessment.scheduling == SchedulingState::Quarantined)
+        })
+    }
+
     /// Returns why the first of these GPUs takes no requests, if one does not; of all GPUs of the node where the list
     /// is empty.
     ///

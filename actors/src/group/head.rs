@@ -117,7 +117,8 @@ impl Head {
             self.notes.set(format!("waiting for {}{separator}{detail}", self.member.name(index)));
         }
         order.is_asleep = self.member.view.borrow().is_asleep;
-        let (is_busy, steps) = work.unwrap_or_default();
+        let (has_requests, steps) = work.unwrap_or_default();
+        let is_busy = has_requests || self.member.view.borrow().is_held;
         self.order.send_replace(GroupOrder { step: step.into(), is_busy, steps, ..order });
         Ok(())
     }

@@ -35,6 +35,8 @@ pub(super) struct MemberView {
     pub(super) idle_heartbeats: u32,
     /// On the head: whether it has requests, and its steps so far; `None` until it has generated.
     pub(super) work: Option<(bool, u64)>,
+    /// On the head: whether further requests may come although the group drains.
+    pub(super) is_held: bool,
     /// On the head: whether it has put the engines to sleep.
     pub(super) is_asleep: bool,
     /// On the head: the conclusions of the group monitor.

@@ -13,6 +13,7 @@ use helixflow_model::{
 };
 use ractor::ActorId;
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 use crate::host::ShardStatusText;
 use crate::mailbox::Mailbox;
@@ -36,6 +37,8 @@ struct SupervisedShard {
     actor: Option<Mailbox<ShardMessage>>,
     /// A newer generation, which waits until this one has freed its memory.
     successor: Option<DesiredShard>,
+    /// The beginning of the load that is under way.
+    loading_since: Option<Instant>,
 }
 
 /// All shards of the node.
@@ -132,9 +135,12 @@ impl<R> Shards<R> {
             status_text: ShardStatusText::default(),
             actor: None,
             successor: None,
+            loading_since: None,
         };
         let slot = ShardSlot {
             requests: Arc::default(),
+            handover: Arc::default(),
+            start_time: None,
             failures,
             rank,
             desired: Arc::clone(&shard.desired),
@@ -162,6 +168,9 @@ impl<R> Shards<R> {
         if phase == ShardPhase::Ready {
             shard.status_text.set("");
         }
+        let loading_since = shard.loading_since.take();
+        shard.loading_since =
+            (phase == ShardPhase::Loading).then(|| loading_since.unwrap_or_else(Instant::now));
         // Dropping a running shard may take a moment, so it is dropped after the table is unlocked.
         let mut stopped = None;
         self.table.send_modify(|table| {
@@ -175,6 +184,7 @@ impl<R> Shards<R> {
             }
             if phase == ShardPhase::Ready {
                 slot.failures = FailedAttempts::default();
+                slot.start_time = loading_since.map(|since| since.elapsed()).or(slot.start_time);
             }
             if shard.actor.is_none() {
                 stopped = slot.running.take();
@@ -252,10 +262,12 @@ impl<R> Shards<R> {
         }
     }
 
-    /// Lets the shard finish its streams. Those that still run at the timeout end with it, and continue on another replica.
+    /// Lets the shard finish its streams. Those that still run at the timeout end with it, and continue on another replica. A handover
+    /// gets half of that time, so that the last turns which it admits have the other half.
     pub(super) fn drain(&self, fence: Fence) {
-        if let Some(actor) = self.actor(fence) {
-            actor.send(ShardMessage::Drain);
+        let handover = self.table.borrow().get(&fence.replica).map(|slot| Arc::clone(&slot.handover));
+        if let Some((actor, handover)) = self.actor(fence).zip(handover) {
+            actor.send(ShardMessage::Drain(handover, Instant::now() + self.drain_timeout / 2));
             ractor::time::kill_after(self.drain_timeout, actor.actor());
         }
     }

@@ -6,12 +6,15 @@ use std::time::Duration;
 
 use helixflow_client::{Client, ClientOptions};
 use helixflow_env::{Env, ManualClock, WallClock};
-use helixflow_model::Fence;
+use helixflow_model::{Fence, Region};
 use helixflow_proto::v1::{ModelSpec, RestrictTenantRequest};
 use metrics_exporter_prometheus::PrometheusBuilder;
+use parking_lot::MutexGuard;
+use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 use super::PlantedBug;
+use super::handovers::{HandoverLog, start_agents};
 use super::machine::{Machine, World};
 use super::schedule::MEMORY_MIB;
 use super::states::StateChecker;
@@ -77,6 +80,7 @@ impl SimulatedCluster {
             restarts: 0.into(),
             served: Vec::new().into(),
             gpu_conflicts: Vec::new().into(),
+            handovers: HandoverLog::default().into(),
             replacement: ().into(),
             env,
             endpoints,
@@ -103,6 +107,14 @@ impl SimulatedCluster {
 
     pub(super) fn states(&self) -> &StateChecker {
         &self.world.states
+    }
+
+    pub(super) async fn start_agents(&self, regions: &[Region]) -> Result<JoinSet<()>, ChaosError> {
+        start_agents(&self.world, &self.members, regions).await
+    }
+
+    pub(super) fn handovers(&self) -> MutexGuard<'_, HandoverLog> {
+        self.world.handovers.lock()
     }
 
     /// Describes the first engine that started on a GPU that was in use.

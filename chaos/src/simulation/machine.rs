@@ -20,6 +20,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::crash::CrashGuard;
+use super::handovers::HandoverLog;
 use super::states::StateChecker;
 use super::{PlantedBug, node};
 use crate::experiment::Member;
@@ -47,6 +48,7 @@ pub(super) struct World {
     pub(super) served: Mutex<Vec<(Instant, Fence)>>,
     /// The replicas whose engines started on a GPU that was in use.
     pub(super) gpu_conflicts: Mutex<Vec<Fence>>,
+    pub(super) handovers: Mutex<HandoverLog>,
     /// The highest id of a coordinator so far.
     pub(super) last_id: AtomicU64,
     /// Held while a coordinator is replaced: operators replace one at a time.

@@ -1,17 +1,20 @@
 //! A simulated node: the product's actors, ledger and fencing around an engine whose tokens are a hash of the seed and the token before.
 
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use futures::stream::{self, BoxStream, StreamExt};
 use helixflow_actors::{
-    GpuWatch, GroupGrpcService, GroupLinks, NodeActors, NodeIdentity, NodePlan, RunningShard, ShardError,
-    ShardHost, ShardStatusText, ShardTable, find_shard,
+    GpuWatch, GroupGrpcService, GroupLink, GroupLinks, NodeActors, NodeIdentity, NodePlan, RunningShard,
+    ShardError, ShardHost, ShardStatusText, ShardTable, find_generating_shard, update_handover,
 };
-use helixflow_control::DesiredShard;
+use helixflow_control::{DesiredShard, PrefixLog};
 use helixflow_env::net::grpc;
 use helixflow_env::{Env, Randomness, SeededRandom};
-use helixflow_model::{Bytes, ClusterId, GpuId, LoadReport, NumericsClass, Region, ShardAssignment};
+use helixflow_model::{
+    Bytes, CacheLosses, CacheReport, ClusterId, GpuId, LoadReport, NumericsClass, PromptPrefix, Region,
+    ShardAssignment, ShardPhase,
+};
 use helixflow_proto::error::{Reason, status};
 use helixflow_proto::hello::{Hello, HelloLayer};
 use helixflow_proto::v1::generate_response::Event;
@@ -20,8 +23,9 @@ use helixflow_proto::v1::shard_service_server::{ShardService, ShardServiceServer
 use helixflow_proto::v1::{
     ChoiceEnd, GenerateResponse, ShardEmbedRequest, ShardEmbedResponse, ShardGenerateRequest,
     ShardTokenizeRequest, ShardTranscribeRequest, ShardTranscribeResponse, StreamEnd, StreamStart,
-    TokenChunk, TokenizeResponse, Usage,
+    TokenChunk, TokenizeResponse, UpdateHandoverRequest, UpdateHandoverResponse, Usage,
 };
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
@@ -30,11 +34,13 @@ use tonic::{Request, Response, Status};
 
 use super::PlantedBug;
 use super::gpus::{self, Engine, Engines};
+use super::handovers::DRAIN_TIMEOUT;
 use super::machine::{CLUSTER, Machine, ProcessError, World};
 use super::member::SimulatedMember;
 use super::schedule::MEMORY_MIB;
 
 const LOAD_TIME: Duration = Duration::from_secs(2);
+const WARM_UP_TIME: Duration = Duration::from_secs(1);
 /// Shorter than the interval of heartbeats, so that none is needed between two tokens.
 const TOKEN_TIME: Duration = Duration::from_millis(200);
 
@@ -68,7 +74,8 @@ pub(super) async fn run(
             links: links.clone(),
         }),
     );
-    let drain_timeout = Duration::from_secs(helixflow_env::service::DEFAULT_DRAIN_TIMEOUT_S.into());
+    let drain_timeout = DRAIN_TIMEOUT * (1 + u32::from(bug == Some(PlantedBug::LongHandover)));
+    let region = identity.region.clone();
     let plan = NodePlan {
         power_limit: None,
         identity,
@@ -80,8 +87,12 @@ pub(super) async fn run(
         env,
     };
     let mut actors = NodeActors::start(plan).await?;
-    let service =
-        ShardServiceServer::new(Service { shards: actors.shards(), world: Arc::clone(&machine.world) });
+    let service = ShardServiceServer::new(Service {
+        shards: actors.shards(),
+        world: Arc::clone(&machine.world),
+        region,
+    });
+    let _drains = AbortOnDropHandle::new(tokio::spawn(time_drains(actors.shards())));
     let groups = GroupServiceServer::new(GroupGrpcService { links, shards: actors.shards() });
     let server =
         grpc::server().layer(HelloLayer::new(Hello::new(cluster))).add_service(service).add_service(groups);
@@ -90,6 +101,15 @@ pub(super) async fn run(
     actors.shut_down();
     actors.wait_until_ended().await;
     Ok(())
+}
+
+/// Tells each shard when its drain begins.
+async fn time_drains(mut shards: watch::Receiver<ShardTable<Shard>>) {
+    while shards.changed().await.is_ok() {
+        for slot in shards.borrow_and_update().values().filter(|slot| slot.phase == ShardPhase::Draining) {
+            slot.running.iter().for_each(|shard| _ = shard.draining_since.get_or_init(Instant::now));
+        }
+    }
 }
 
 struct Host {
@@ -130,6 +150,10 @@ impl ShardHost for Host {
             streams,
             member,
             requests: watch::Sender::new(()),
+            world: Arc::clone(&self.world),
+            prefixes: Mutex::default(),
+            started: Instant::now(),
+            draining_since: OnceLock::new(),
         })
     }
 }
@@ -141,6 +165,10 @@ struct Shard {
     /// Each stream holds a receiver.
     streams: watch::Sender<()>,
     requests: watch::Sender<()>,
+    world: Arc<World>,
+    prefixes: Mutex<PrefixLog>,
+    started: Instant,
+    draining_since: OnceLock<Instant>,
 }
 
 impl RunningShard for Shard {
@@ -160,6 +188,16 @@ impl RunningShard for Shard {
         self.requests.subscribe()
     }
 
+    fn cache(&self) -> CacheReport {
+        let age = self.started.elapsed();
+        let losses = CacheLosses { age: Some(age), has_events: true, ..CacheLosses::default() };
+        CacheReport { can_warm_up: true, ..self.prefixes.lock().report(losses, age) }
+    }
+
+    fn group(&self) -> Option<Arc<GroupLink>> {
+        self.member.as_ref().map(|member| Arc::clone(&member.link)).filter(|link| link.index() == 0)
+    }
+
     /// Only GPUs ask for it.
     fn progress(&self) -> u64 {
         0
@@ -170,6 +208,9 @@ impl RunningShard for Shard {
     }
 
     async fn wait_until_idle(&self) {
+        if let Some(began) = self.draining_since.get() {
+            self.world.handovers.lock().record_wait(self.assignment.fence, *began);
+        }
         match self.member.as_ref().filter(|member| member.link.index() > 0) {
             Some(follower) => follower.link.wait_until_idle().await,
             None => self.streams.closed().await,
@@ -178,6 +219,22 @@ impl RunningShard for Shard {
 }
 
 impl Shard {
+    fn cache_prompt(&self, request: &ShardGenerateRequest) {
+        let prefixes: Vec<PromptPrefix> = request.prefixes.iter().copied().map(Into::into).collect();
+        let mut log = self.prefixes.lock();
+        log.begin(&prefixes);
+        log.end(&prefixes, self.started.elapsed());
+    }
+
+    async fn warm_up(self: Arc<Self>, request: ShardGenerateRequest) -> Result<GenerateResponse, Status> {
+        let is_stuck = self.world.handovers.lock().is_stuck;
+        let shard = Arc::downgrade(&self);
+        drop(self);
+        sleep(if is_stuck { DRAIN_TIMEOUT * 10 } else { WARM_UP_TIME }).await;
+        shard.upgrade().ok_or_else(|| status(Reason::NoReplica, "it has stopped"))?.cache_prompt(&request);
+        Ok(GenerateResponse { event: Some(Event::End(StreamEnd { usage: Some(Usage::default()) })) })
+    }
+
     /// Returns the events of an answer after the tokens that it has already.
     fn answer(&self, request: ShardGenerateRequest, bug: Option<PlantedBug>) -> Vec<Event> {
         let ShardGenerateRequest { stream_id, seed, render_time_unix_ms, sampling, mut generated, .. } =
@@ -222,6 +279,7 @@ impl Shard {
 struct Service {
     shards: watch::Receiver<ShardTable<Shard>>,
     world: Arc<World>,
+    region: Region,
 }
 
 #[tonic::async_trait]
@@ -235,9 +293,19 @@ impl ShardService for Service {
         request: Request<ShardGenerateRequest>,
     ) -> Result<Response<Self::GenerateStream>, Status> {
         let request = request.into_inner();
-        let shard = find_shard(&self.shards.borrow(), request.fence, request.incarnation, |_| None)?;
+        let shard = find_generating_shard(&self.shards.borrow(), &request, |_| None)?;
         shard.requests.send_replace(());
         self.world.served.lock().push((Instant::now(), shard.assignment.fence));
+        if request.kept_by > 0 || request.warm_up.is_some() {
+            let mut log = self.world.handovers.lock();
+            log.regions.insert(self.region.clone());
+            log.warm_ups += usize::from(request.warm_up.is_some());
+            log.cold_turns += usize::from(request.warm_up.is_none() && request.expected_cached_tokens == 0);
+        }
+        if request.warm_up.is_some() {
+            return Ok(Response::new(stream::once(shard.warm_up(request)).boxed()));
+        }
+        shard.cache_prompt(&request);
         let mut events: Vec<_> = shard.answer(request, self.world.bug).into_iter().map(Some).collect();
         // One heartbeat tells the gateway that silence means a loss.
         events.insert(1, None);
@@ -259,6 +327,13 @@ impl ShardService for Service {
         Ok(Response::new(
             stream::unfold((events.into_iter(), shard.streams.subscribe()), send).map(unless_lost).boxed(),
         ))
+    }
+
+    async fn update_handover(
+        &self,
+        request: Request<UpdateHandoverRequest>,
+    ) -> Result<Response<UpdateHandoverResponse>, Status> {
+        update_handover(&self.shards.borrow(), request.into_inner()).map(Response::new)
     }
 
     async fn tokenize(&self, _: Request<ShardTokenizeRequest>) -> Result<Response<TokenizeResponse>, Status> {

@@ -6,8 +6,9 @@ use helixflow_client::{Client, ClientOptions};
 use helixflow_env::net::grpc::{ChannelOptions, dial};
 use helixflow_env::{Randomness, SeededRandom};
 use helixflow_proto::v1::cluster_service_client::ClusterServiceClient;
-use helixflow_proto::v1::{AddModelRequest, ModelDetails, ModelSpec, WatchNodeRequest};
+use helixflow_proto::v1::{AddModelRequest, Duty, ModelDetails, ModelSpec, WatchNodeRequest};
 
+use super::handovers::{DRAIN_TIMEOUT, HandoverLog};
 use super::*;
 use crate::experiment::{ActiveFault, Direction, Fault, FaultKind, FaultTarget, Testbed};
 use crate::load::{RequestOutcome, prompts, send};
@@ -206,4 +207,38 @@ fn a_gpu_changes_hands_only_after_its_engine_has_exited() {
         assert!(conflict.is_none() && placed > 12, "seed {seed}: {conflict:?} with {placed} replicas");
     }
     assert!(run(1, Some(PlantedBug::NoGpuLease)).0.is_some_and(|conflict| conflict.contains("in use")));
+}
+
+/// Drains the nodes of the region in which the agents' conversations are, and returns what the nodes have seen.
+fn drain_region(seed: u64, is_stuck: bool, bug: Option<PlantedBug>) -> HandoverLog {
+    let run = async {
+        let cluster = SimulatedCluster::start(&crashes(), seed, bug).await.unwrap();
+        let _agents = cluster.start_agents(&crashes().cluster.regions[..2]).await.unwrap();
+        tokio::time::sleep(Duration::from_secs(20)).await;
+        let home = cluster.handovers().regions.first().unwrap().to_string();
+        *cluster.handovers() = HandoverLog { is_stuck, ..Default::default() };
+        let endpoint = [cluster.members()[0].grpc.clone()];
+        let client = Client::new(cluster.env(), &endpoint, ClientOptions::default()).unwrap();
+        for node in client.status().await.unwrap().nodes.iter().filter(|node| node.region == home) {
+            client.set_scheduling(node.node, Duty::Drain).await.unwrap();
+        }
+        tokio::time::sleep(Duration::from_secs(if is_stuck { 50 } else { 25 })).await;
+        std::mem::take(&mut *cluster.handovers())
+    };
+    let mut runtime = Builder::new_current_thread();
+    runtime.enable_time().start_paused(true).rng_seed(RngSeed::from_bytes(&seed.to_le_bytes()));
+    runtime.build().unwrap().block_on(run)
+}
+
+#[test]
+fn a_handover_stays_in_the_regions_of_its_tenant_and_within_the_deadline_of_its_stop() {
+    let regions = crashes().cluster.regions;
+    for seed in 1..=if full_counts() { 20 } else { 1 } {
+        let log = drain_region(seed, false, None);
+        assert!(log.warm_ups >= 3 && log.cold_turns == 0, "seed {seed}: {log:?}");
+        assert!(log.escape(&regions[..2]).is_none() && log.escape(&regions[..1]).is_some(), "{log:?}");
+        let log = drain_region(seed, true, None);
+        assert_eq!(log.waits.values().max(), Some(&(DRAIN_TIMEOUT / 2)), "seed {seed}: {log:?}");
+    }
+    assert!(!full_counts() || drain_region(1, true, Some(PlantedBug::LongHandover)).late_stop().is_some());
 }

@@ -52,11 +52,11 @@ pub(crate) fn to_json(plan: &PlanResponse) -> serde_json::Value {
         json!({ "summary": model.summary, "nodes": model.obstacles.iter().map(node).collect::<Vec<_>>() })
     };
     let blocked: Vec<_> = plan.blocked.iter().map(blocked).collect();
-    json!({ "moves": plan.moves, "blocked": blocked, "autoscaling": plan.autoscaling })
+    json!({ "moves": plan.moves, "blocked": blocked, "autoscaling": plan.autoscaling, "rollouts": plan.rollouts })
 }
 
-/// Renders the moves, then each blocked model with the nodes that cannot take it, then the autoscaler's figures.
-pub(crate) fn render(PlanResponse { moves, blocked, autoscaling }: &PlanResponse) -> String {
+/// Renders the moves, then each blocked model with the nodes that cannot take it, then the rollouts and the autoscaler's figures.
+pub(crate) fn render(PlanResponse { moves, blocked, autoscaling, rollouts }: &PlanResponse) -> String {
     let mut text = String::new();
     if moves.is_empty() {
         text.push_str("  move nothing\n");
@@ -74,6 +74,9 @@ pub(crate) fn render(PlanResponse { moves, blocked, autoscaling }: &PlanResponse
         for (reason, nodes) in nodes {
             let _ = writeln!(text, "  {} {reason}", list(&nodes));
         }
+    }
+    if !rollouts.is_empty() {
+        let _ = writeln!(text, "\nduring the rollout\n  {}", rollouts.join("\n  "));
     }
     if !autoscaling.is_empty() {
         let _ = writeln!(text, "\nautoscaling\n  {}", autoscaling.join("\n  "));

@@ -7,6 +7,7 @@
 //! api          gRPC, the Open Inference Protocol, and OpenAI's and Anthropic's HTTP interfaces
 //! batches      files of requests, and the jobs that run them
 //! inference    the request core: the operations that all APIs share
+//! handover     warms up other replicas with the conversations of one that stops
 //! streams      relays tokens, and continues a stream on another replica
 //! dispatch     picks a replica and calls it, with retries and hedged requests
 //! admission    the memory budget, rate limits, and the queue of requests for a model that starts
@@ -28,6 +29,7 @@ mod admission;
 mod api;
 mod batches;
 mod dispatch;
+mod handover;
 mod inference;
 mod nodes;
 mod request;
@@ -44,6 +46,7 @@ use futures::stream::BoxStream;
 use helixflow_env::Env;
 use helixflow_env::net::{Connection, grpc};
 use helixflow_model::{CoordinatorId, Region};
+use helixflow_policy::routing::HandoverDeadlines;
 use helixflow_policy::state::ClusterState;
 use helixflow_proto::context::{ContextLayer, OnRefusal};
 use helixflow_proto::hello::{Hello, HelloLayer};
@@ -81,6 +84,7 @@ use batches::line::Execute;
 use batches::runner::Runner;
 use dispatch::crash_memory::CrashMemory;
 use dispatch::{Dispatch, MAX_PLACES};
+use handover::Handovers;
 use inference::Inference;
 use nodes::catch_up::CatchUp;
 use nodes::channels::Channels;
@@ -98,6 +102,7 @@ pub use api::grpc::server::WINDOW;
 pub use api::http::cors::CorsConfig;
 pub use api::http::stored_responses::{ResponseStore, ResponsesConfig};
 pub use batches::{BatchSetup, Batches, DiskObjects, Objects};
+pub use dispatch::conversations::{DEFAULT_HANDOVER_TIMEOUT_S, RecentConversations};
 pub use dispatch::crash_memory::Propose;
 pub use dispatch::semantic_cache::GatewayCache;
 pub use nodes::catch_up::ConfirmState;
@@ -139,6 +144,8 @@ pub struct GatewaySetup {
     pub cache: Option<Arc<GatewayCache>>,
     /// This coordinator's stored responses.
     pub responses: Arc<ResponseStore>,
+    /// The conversations that this coordinator keeps for handovers.
+    pub conversations: Arc<RecentConversations>,
     /// The files and batches.
     pub batches: Arc<Batches>,
     /// The hosts from which images are downloaded.
@@ -201,6 +208,7 @@ impl Gateway {
             stop.clone(),
         );
         dispatch.cache.clone_from(&setup.cache);
+        dispatch.conversations = Arc::clone(&setup.conversations);
         (dispatch.queue_timeout, dispatch.drain_timeout) = (setup.queue_timeout, setup.drain_timeout);
         dispatch.wake_queue = Arc::new(WakeQueue::new(setup.hold_timeout));
         dispatch.images = Arc::new(ImageLoader::new(&setup.images));
@@ -326,6 +334,14 @@ impl Gateway {
         })
     }
 
+    /// Hands conversations over on one thread, until the process stops.
+    pub fn run_handovers(&self, thread: usize) -> BoxFuture<'static, ()> {
+        let (handovers, stop) = (Handovers::new(self.dispatch.on_thread(thread)), self.setup.stop.clone());
+        Box::pin(async move {
+            stop.run_until_cancelled(Box::pin(handovers.run())).await;
+        })
+    }
+
     /// Keeps the snapshot current for as long as it is polled: the last streams of a process that stops may still lose their replicas. The health
     /// status is not serving from the stop on.
     pub fn keep_current(self) -> BoxFuture<'static, ()> {
@@ -344,7 +360,9 @@ impl Gateway {
         let channels = Channels::new(env.network, hello, region);
         let own = || self.current.load().requests();
         let health = Mutex::new(Some(self.health));
-        let keep = table::keep_current(id, state, reports, &self.dispatch.prefixes, own, |table, state| {
+        let (prefixes, handovers) =
+            (&self.dispatch.prefixes, HandoverDeadlines::new(self.dispatch.conversations.timeout));
+        let keep = table::keep_current(id, state, reports, prefixes, handovers, own, |table, state| {
             let next = Snapshot::next(&self.current.load(), table, state, quorum_age(), &channels);
             let now = statuses(next.is_ready(), false);
             self.current.store(next);

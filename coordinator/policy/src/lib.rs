@@ -4,7 +4,7 @@
 //! the commands of admins; [`placement`] plans moves of
 //! replicas; [`rollout`] replaces versions; [`autoscale`] computes the number of replicas that a demand needs;
 //! [`failover`] decides which nodes are lost; [`power`] divides power budgets; [`batch`] paces batches;
-//! [`attempts`] decides when a request is given up;
+//! [`attempts`] decides when a request is given up; [`handover`] records handovers;
 //! [`heat`] selects the thermal changes to record; [`routing`]
 //! picks a replica for a request; [`quotas`] limits who may send how many. Nothing here does IO, reads a clock or draws a random number: indexes, ages and
 //! random numbers are arguments. The same arguments give the same decision on every coordinator and in every
@@ -18,6 +18,7 @@ pub mod check;
 pub mod deployment_setup;
 pub mod engine_check;
 pub mod failover;
+pub mod handover;
 pub mod heat;
 pub mod model_setup;
 pub mod placement;

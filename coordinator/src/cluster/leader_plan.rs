@@ -8,10 +8,11 @@ use std::time::Duration;
 use helixflow_env::net::grpc::{self, ChannelOptions};
 use helixflow_env::{Env, Network};
 use helixflow_gateway::telemetry::NodeReports;
-use helixflow_model::{ClusterId, CoordinatorId};
+use helixflow_model::{ClusterId, CoordinatorId, ModelId};
 use helixflow_policy::autoscale::DemandReport;
 use helixflow_policy::placement::{BlockedModel, PlacementInputs, explain};
 use helixflow_policy::power::supply_limits;
+use helixflow_policy::rollout::forecast;
 use helixflow_policy::state::{ClusterState, Command, CommandOutcome};
 use helixflow_proto::context::{CallContext, attach};
 use helixflow_proto::error::{Reason, invalid_argument, status};
@@ -40,6 +41,8 @@ const MAX_CHANGES: usize = 64;
 /// Maximum number of nodes that are named for a blocked model, and of such models with nodes.
 const MAX_OBSTACLES: usize = 1000;
 const MAX_EXPLAINED: usize = 16;
+/// Maximum number of rollouts that a dry run describes. Each takes dozens of plans.
+const MAX_FORECASTS: usize = 8;
 
 /// Reads the leader's plan, and serves it to the other coordinators while this one leads.
 #[derive(Clone)]
@@ -169,7 +172,8 @@ impl LeaderPlan {
     async fn plan_here(&self, commands: Vec<Command>, deadline: Instant) -> Result<PlanResponse, Status> {
         let LastPlan { mut inputs, autoscaling, .. } =
             self.last(deadline).await.map_err(|error| status(Reason::NoQuorum, error))?;
-        let mut state = ClusterState::clone(&self.raft.state().borrow());
+        let before = Arc::clone(&self.raft.state().borrow());
+        let mut state = ClusterState::clone(&before);
         // The figures describe the present deployments.
         let autoscaling = if commands.is_empty() { autoscaling } else { Vec::new() };
         for command in commands {
@@ -179,7 +183,8 @@ impl LeaderPlan {
         }
         let reports = Arc::clone(&self.reports.borrow());
         inputs.power = supply_limits(state.power(), &power::nodes(&state, &reports, Instant::now()));
-        Ok(PlanResponse { autoscaling, ..response(&state, &inputs) })
+        let rollouts = forecasts((&before, &state), &inputs, &reports);
+        Ok(PlanResponse { autoscaling, rollouts, ..response(&state, &inputs) })
     }
 
     fn check_leads(&self) -> Result<(), Status> {
@@ -268,6 +273,27 @@ fn response(state: &ClusterState, inputs: &PlacementInputs) -> PlanResponse {
     PlanResponse {
         moves: plan.moves.iter().map(ToString::to_string).collect(),
         blocked: blocked.into_iter().enumerate().map(describe).collect(),
-        autoscaling: Vec::new(),
+        ..PlanResponse::default()
     }
+}
+
+/// Describes the rollouts that a change would start.
+fn forecasts(
+    (before, after): (&ClusterState, &ClusterState),
+    inputs: &PlacementInputs,
+    reports: &NodeReports,
+) -> Vec<String> {
+    let changed = after.deployments().iter().filter(|(name, deployment)| {
+        deployment.rollout.is_some()
+            && before.deployment(name).is_some_and(|known| known.version != deployment.version)
+    });
+    let describe = |(name, _): (&ModelId, _)| {
+        let shards = reports.iter().flat_map(|(_, received)| &received.report.replicas);
+        let cold_starts = shards.filter(|shard| shard.model == *name && !shard.was_woken);
+        Some(
+            forecast(after, inputs, name, cold_starts.filter_map(|shard| shard.start_time).max())?
+                .to_string(),
+        )
+    };
+    changed.take(MAX_FORECASTS).filter_map(describe).collect()
 }

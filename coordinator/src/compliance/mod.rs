@@ -17,7 +17,7 @@ use std::sync::Arc;
 
 use helixflow_env::Env;
 use helixflow_gateway::quotas::RedisCounters;
-use helixflow_gateway::{Batches, GatewayCache, ResponseStore};
+use helixflow_gateway::{Batches, GatewayCache, RecentConversations, ResponseStore};
 use helixflow_proto::v1::Finding;
 use helixflow_raft::Handle;
 use helixflow_records::Recorder;
@@ -41,6 +41,7 @@ pub(crate) struct Stores {
     pub(crate) recorder: Recorder,
     pub(crate) cache: Option<Arc<GatewayCache>>,
     pub(crate) responses: Arc<ResponseStore>,
+    pub(crate) conversations: Arc<RecentConversations>,
     pub(crate) batches: Arc<Batches>,
     pub(crate) redis: Option<Arc<RedisCounters>>,
     pub(crate) backups: Option<Arc<BackupStore>>,

@@ -1,6 +1,7 @@
 //! Finds and erases a tenant's data in the stores that one coordinator can reach.
 
 use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::fmt::Display;
 use std::io::ErrorKind::{IsADirectory, NotFound};
 use std::path::Path;
@@ -23,6 +24,7 @@ const MIN_SEARCHED_BYTES: usize = 4;
 const RAFT: &str = "Raft log and snapshot";
 const RECORDS: &str = "records";
 const BATCH_FILES: &str = "batch files";
+const CONVERSATIONS: &str = "recent conversations";
 const RESPONSES: &str = "stored responses";
 
 fn counted(place: String, count: Result<u64, impl Display>, is_erased: bool) -> Finding {
@@ -51,6 +53,7 @@ impl Stores {
         }
         let found = self.responses.responses_of(tenant).len() as u64;
         findings.push(Finding { place: self.own(RESPONSES), found, ..Finding::default() });
+        findings.push(self.find_conversations(tenant, false));
         findings.extend(self.find_batch_files(tenant, false, false).await);
         findings.extend(self.find_in_shared(tenant, false, is_left).await);
         for issuer in &self.config.issuers {
@@ -73,8 +76,17 @@ impl Stores {
             erased: self.responses.erase(tenant),
             ..Finding::default()
         });
+        findings.push(self.find_conversations(tenant, true));
         findings.extend(self.find_batch_files(tenant, false, true).await);
         findings
+    }
+
+    fn find_conversations(&self, tenant: &TenantId, erases: bool) -> Finding {
+        counted(
+            self.own(CONVERSATIONS),
+            Ok::<_, Infallible>(self.conversations.find_tenant(tenant, erases)),
+            erases,
+        )
     }
 
     async fn find_batch_files(&self, tenant: &TenantId, is_shared: bool, erases: bool) -> Option<Finding> {

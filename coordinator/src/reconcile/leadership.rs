@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use helixflow_model::CoordinatorId;
 use helixflow_policy::autoscale::{DemandReport, ScalingMonitor};
 use helixflow_policy::failover::{GroupView, VoterView, successor};
+use helixflow_policy::handover::HandoverMonitor;
 use helixflow_policy::power::PowerBalancer;
 use helixflow_raft::{GroupStatus, MembershipChange};
 use tokio::sync::mpsc;
@@ -22,6 +23,7 @@ pub(super) struct Leadership {
     /// The observations for autoscaling, whose times count from `began`.
     pub(super) scaling: ScalingMonitor,
     pub(super) power: PowerBalancer,
+    pub(super) handovers: HandoverMonitor,
     /// When it began to lead, or last tried to transfer leadership.
     settled: Instant,
     /// Whether the voters were in a joint configuration in the last round. If they still are, the next round finishes the
@@ -36,6 +38,7 @@ impl Leadership {
             began: now,
             scaling: ScalingMonitor::default(),
             power: PowerBalancer::default(),
+            handovers: HandoverMonitor::default(),
             settled: now,
             was_joint: false,
         }

@@ -289,7 +289,7 @@ impl<L: ReplicatedLog> Round<'_, L> {
         }
     }
 
-    /// Plans placement, publishes the plan, and proposes its moves and the steps of rollouts and of autoscaling.
+    /// Plans placement, publishes the plan, and proposes its moves and the steps of rollouts and of autoscaling, and the events of handovers.
     async fn place_replicas(
         &self,
         monitor: &mut NodeMonitor,
@@ -310,6 +310,10 @@ impl<L: ReplicatedLog> Round<'_, L> {
         log_moves(&plan);
         let mut steps = monitor.rollout_steps(self.state, (&inputs, &plan), self.reports, self.now);
         steps.extend(scaling.steps(self.state, &plan, led_for));
+        let live = self.reports.iter().filter(|(node, _)| inputs.live.contains(node));
+        steps.extend(
+            leadership.handovers.steps(self.state, live.map(|(_, received)| received.report.as_ref())),
+        );
         let shortfalls = plan.shortfalls.iter().map(ToString::to_string).collect();
         let (autoscaling, start_errors) = (scaling.describe(self.state), scaling.errors());
         last_plan.send_replace(Some(LastPlan { inputs, shortfalls, autoscaling, start_errors }));

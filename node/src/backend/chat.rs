@@ -87,6 +87,33 @@ impl EngineChat {
         members
     }
 
+    /// Returns the prompts of its turns, the whole chat last: the number of messages of each, and its estimated tokens.
+    pub(crate) fn turns(&self) -> Vec<(usize, u32)> {
+        let messages = self.members.get("messages").and_then(Value::as_array).map_or(&[][..], Vec::as_slice);
+        let (mut bytes, mut turns) = (self.bytes, vec![(messages.len(), self.estimated_tokens)]);
+        for (index, pair) in messages.windows(2).enumerate().rev() {
+            bytes = bytes.saturating_sub(pair[1].to_string().len() + 1);
+            if pair[1]["role"] == "assistant" && matches!(pair[0]["role"].as_str(), Some("user" | "tool")) {
+                let tokens = u64::from(self.estimated_tokens) * bytes as u64 / self.bytes.max(1) as u64;
+                turns.push((index + 1, tokens as u32));
+            }
+        }
+        turns.reverse();
+        turns
+    }
+
+    /// Returns the members of the turn that had so many messages.
+    pub(crate) fn until(&self, count: usize) -> Map<String, Value> {
+        let mut members = self.members.clone();
+        let messages = members.get_mut("messages").and_then(Value::as_array_mut);
+        if let Some(messages) = messages.filter(|messages| count < messages.len()) {
+            messages.truncate(count);
+            members.insert("add_generation_prompt".to_owned(), true.into());
+            members.insert("continue_final_message".to_owned(), false.into());
+        }
+        members
+    }
+
     /// Returns how long the start of the stream waits for the engine's verdict. vLLM answers once it has rendered the chat, but
     /// other engines only with the first token, and after a little longer the gateway would ask another node.
     pub(crate) fn verdict_timeout(&self) -> Duration {
@@ -103,5 +130,31 @@ fn append_text(content: &mut Value, text: &str) {
             None => parts.push(json!({ "type": "text", "text": text })),
         },
         _ => *content = text.into(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_chat_is_cut_only_where_a_turn_has_ended() {
+        let roles = ["system", "assistant", "user", "assistant", "tool", "tool", "assistant", "user"];
+        let messages = roles.map(|role| json!({ "role": role, "content": "x".repeat(1000 - role.len()) }));
+        let members = Map::from_iter([("messages".to_owned(), json!(messages))]);
+        let chat = EngineChat {
+            bytes: json!(members).to_string().len(),
+            members,
+            renderer: ChatRenderer::Engine,
+            hash: Vec::new(),
+            estimated_tokens: 800,
+            has_images: false,
+            prompt_end: None,
+        };
+        assert_eq!(chat.turns(), [(3, 300), (6, 600), (8, 800)]);
+        assert_eq!(
+            (&chat.until(3)["messages"], chat.until(8)),
+            (&json!(messages[..3]), chat.members.clone())
+        );
     }
 }

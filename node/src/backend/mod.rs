@@ -27,6 +27,7 @@ pub(crate) use chat::{ChatRoute, EngineChat};
 pub(crate) use refusals::{context_overflow, refusal_status, text_status, wrong_role, wrong_task};
 pub(crate) use request::{
     AdapterRequest, BackendRequest, CacheHint, Caller, Continuation, PrefillJob, PrefillPeers, RerankTexts,
+    WarmUp,
 };
 
 /// Work that ends with one result.
@@ -48,6 +49,9 @@ pub(crate) trait RequestSink: Sink {
 
     /// Records the prompt tokens that the engine's KV events show as cached.
     fn expect_cached(&mut self, _: CachedTokens) {}
+
+    /// Records the prompt tokens that the engine has pulled from another replica.
+    fn record_pull(&mut self, _: u32) {}
 
     /// Records which of the request's prefill replicas has computed its prompt, if any has.
     fn record_handoff(&mut self, _: Option<ReplicaId>) {}

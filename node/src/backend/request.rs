@@ -5,9 +5,10 @@ use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use helixflow_actors::ShardError;
+use helixflow_control::WarmUpRoom;
 use helixflow_engine::kv::CacheSalt;
 use helixflow_engine::sampling::TokenConstraint;
-use helixflow_model::{FolderFile, ModelId, Priority, Sampling, TokenId};
+use helixflow_model::{FolderFile, KvPeer, ModelId, Permille, Priority, Sampling, TokenId};
 use helixflow_proto::context::CallContext;
 use helixflow_proto::v1::{self, ChatRenderer, SentText};
 use helixflow_text::{SchemaGuide, Tokenizer};
@@ -171,6 +172,29 @@ pub(crate) struct CacheHint {
     pub(crate) cached_tokens: u32,
     /// Whether they are an earlier turn of the same conversation.
     pub(crate) continues_session: bool,
+    /// Another engine, and the part of the prompt that it has.
+    pub(crate) source: Option<(KvPeer, Permille)>,
+}
+
+impl From<&v1::ShardGenerateRequest> for CacheHint {
+    fn from(request: &v1::ShardGenerateRequest) -> Self {
+        let source = request.kv_source.clone().and_then(|v1::KvSource { peer, cached_permille }| {
+            Some((peer?.try_into().ok()?, Permille::clamped(cached_permille)))
+        });
+        Self {
+            cached_tokens: request.expected_cached_tokens,
+            continues_session: request.continues_session,
+            source,
+        }
+    }
+}
+
+/// The limits of a warm-up.
+#[derive(Clone, Copy)]
+pub(crate) struct WarmUp {
+    pub(crate) room: WarmUpRoom,
+    /// The tokens of the prompts that it must not evict.
+    pub(crate) protected_tokens: u64,
 }
 
 /// The state of a request whose answer so far is prefilled.

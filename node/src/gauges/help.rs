@@ -67,6 +67,7 @@ pub(crate) const HELP: HelpTexts = &[
     ("helixflow_replica_generated_tokens_total", "Tokens generated."),
     ("helixflow_replica_prompt_tokens_total", "Prompt tokens."),
     ("helixflow_replica_cached_tokens_total", "Prompt tokens found in the prefix cache."),
+    ("helixflow_replica_pulled_tokens_total", "Cached tokens that were pulled from another replica."),
     (
         "helixflow_replica_loaded_tokens_total",
         "Predicted cached tokens that came from host memory or from disk.",

@@ -1,8 +1,11 @@
 //! `ShardService` and `PrefillService`: validate a request, submit it to the shard that its fence names, and stream the response.
 
 use std::sync::Arc;
+use std::time::Duration;
 
-use helixflow_actors::{GpuWatch, RunningShard, ShardTable, find_shard};
+use helixflow_actors::{
+    GpuWatch, RunningShard, ShardTable, find_generating_shard, find_shard, update_handover,
+};
 use helixflow_env::Randomness;
 use helixflow_model::{ModelTask, NumericsClass, ReplicaId, Sampling, StreamId, TokenId};
 use helixflow_proto::context::{BodyNamesSpan, CallContext};
@@ -56,8 +59,9 @@ impl ShardService for ShardGrpcService {
     ) -> Result<Response<Self::GenerateStream>, Status> {
         let context = CallContext::of(&request)?.clone();
         let mut request = request.into_inner();
-        let shard = self.shard(request.fence, request.incarnation)?;
-        let shard = shard.engine()?.for_task(ModelTask::Generate)?;
+        let shard =
+            find_generating_shard(&self.roster.borrow(), &request, |gpus| self.gpus.first_unavailable(gpus))?;
+        let (shard, cache_hint) = (shard.engine()?.for_task(ModelTask::Generate)?, CacheHint::from(&request));
         let generated = generated_tokens(&request, &shard.numerics())?;
         let prompt = Prompt::take(&mut request)?;
         let stream_id = StreamId::new(request.stream_id)
@@ -73,7 +77,7 @@ impl ShardService for ShardGrpcService {
             prefixes: request.prefixes.clone(),
             adapter: request.adapter.clone(),
         });
-        let stream = shard.submit(ValidatedRequest {
+        let validated = ValidatedRequest {
             prefill,
             prompt,
             generated,
@@ -92,21 +96,29 @@ impl ShardService for ShardGrpcService {
             is_suspect: request.is_suspect,
             data_rank: request.data_rank,
             prefixes: request.prefixes.into_iter().map(Into::into).collect(),
-            cache_hint: CacheHint {
-                cached_tokens: request.expected_cached_tokens,
-                continues_session: request.continues_session,
-            },
+            cache_hint,
             deadline: context.deadline,
             stream_id: stream_id.into(),
             request_id: context.request_id.into(),
             render_time_unix_ms: request.render_time_unix_ms,
-        });
-        let open = self.begin_request(request.fence);
-        let stream = with_deadline(context.deadline, stream).await;
+        };
+        // A warm-up is no request of a client, and so says nothing about a canary.
+        let open = self.begin_request(request.fence.filter(|_| request.warm_up.is_none()));
+        let stream = match request.warm_up {
+            Some(v1::WarmUp { idle_ms }) => shard.warm_up(validated, Duration::from_millis(idle_ms.into())),
+            None => with_deadline(context.deadline, shard.submit(validated)).await,
+        };
         let stream = stream.map(|stream| if request.heartbeats { stream.with_heartbeats() } else { stream });
         let mut response = Response::new(open.follow(stream)?);
         response.extensions_mut().insert(BodyNamesSpan);
         Ok(response)
+    }
+
+    async fn update_handover(
+        &self,
+        request: Request<v1::UpdateHandoverRequest>,
+    ) -> Result<Response<v1::UpdateHandoverResponse>, Status> {
+        update_handover(&self.roster.borrow(), request.into_inner()).map(Response::new)
     }
 
     async fn tokenize(

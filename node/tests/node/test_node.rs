@@ -126,6 +126,7 @@ fn config(weights_dir: PathBuf) -> NodeConfig {
         sleep_memory: Default::default(),
         host_memory: None,
         kv_cache_dir: None,
+        kv_pull_network: None,
         kv_cache_max_age_s: 60,
         sleep_timeout_s: Default::default(),
         weights_reserve_percent: Default::default(),

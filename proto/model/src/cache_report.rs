@@ -1,5 +1,6 @@
 //! What nodes and gateways tell each other about prefix caches. It has hashes and lengths, and never a prompt's tokens or salt.
 
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use crate::Permille;
@@ -88,6 +89,15 @@ impl CacheLosses {
     }
 }
 
+/// An engine that sends blocks of its KV cache to other engines.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct KvPeer {
+    /// The address at which it listens.
+    pub address: SocketAddr,
+    /// A hash of all that the content of the blocks depends on.
+    pub layout: u64,
+}
+
 /// The prefix cache of a replica.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CacheReport {
@@ -97,6 +107,10 @@ pub struct CacheReport {
     pub working_set: u32,
     /// What it has lost.
     pub losses: CacheLosses,
+    /// Whether the replica caches prompts in the background, and so takes part in handovers.
+    pub can_warm_up: bool,
+    /// Present if other engines can pull from this cache.
+    pub peer: Option<KvPeer>,
 }
 
 impl CacheReport {

@@ -74,6 +74,9 @@ impl ShardReport {
             data_ranks: Vec::new(),
             role: None,
             cache: crate::CacheReport::default(),
+            awaits_handover: false,
+            handover: None,
+            start_time: None,
         }
     }
 }

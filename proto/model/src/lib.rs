@@ -13,6 +13,7 @@ mod features;
 mod fixtures;
 mod gpu_request;
 mod gpu_sizing;
+mod handover;
 mod inspected_model;
 mod inventory;
 mod kv_cache;
@@ -33,7 +34,9 @@ mod standby;
 
 pub use adapter::{AdapterFailure, AdapterLoad, AdapterTraits, AdapterWeights, LoraLimits};
 pub use backoff::Backoff;
-pub use cache_report::{CacheLosses, CacheReport, CacheTier, Eviction, PromptPrefix, TierReport, UsedPrefix};
+pub use cache_report::{
+    CacheLosses, CacheReport, CacheTier, Eviction, KvPeer, PromptPrefix, TierReport, UsedPrefix,
+};
 pub use deployment::{Autoscaling, DeploymentSpec, InvalidSetting, ReplicaTemplate, RolloutStrategy};
 #[expect(deprecated, reason = "programs of earlier releases import these names")]
 pub use deprecated::{
@@ -45,6 +48,7 @@ pub use engine_version::EngineVersion;
 pub use features::{Capabilities, Conflict, Feature};
 pub use gpu_request::{GpuRequest, InvalidGpuRequest};
 pub use gpu_sizing::{AdapterLayout, CacheSplit, GpuSizing, ModelLayout, ReserveTier, TensorSplit};
+pub use handover::HandoverProgress;
 pub use helixflow_base::*;
 pub use inspected_model::InspectedModel;
 pub use inventory::{

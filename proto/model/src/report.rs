@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{AdapterFailure, AdapterLoad, CacheReport, DataRank};
+use crate::{AdapterFailure, AdapterLoad, CacheReport, DataRank, HandoverProgress};
 use crate::{
     Band, Bytes, ClockControl, Epoch, Fence, GpuId, GpuInfo, GpuReading, LoadReport, MegaHertz, MilliCelsius,
     ModelId, NodeId, NumericsClass, Permille, Region, ReplicaRole, SchedulingState, ShardPhase,
@@ -144,6 +144,15 @@ pub struct ShardReport {
     /// The shard's data-parallel ranks, if it has several. `load` is then their sum, and `cache` is empty.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub data_ranks: Vec<DataRankReport>,
+    /// Whether it takes the next turns of its conversations while it drains.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub awaits_handover: bool,
+    /// Present while gateways hand its conversations over.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub handover: Option<HandoverProgress>,
+    /// The time that its last start took, without the download.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub start_time: Option<Duration>,
 }
 
 /// The state of one data-parallel rank.

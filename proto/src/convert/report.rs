@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use helixflow_model::{
     AdapterFailure, AdapterLoad, Bytes, CacheLosses, CacheReport, DataRankReport, Epoch, Eviction,
-    FailedAttempts, GpuReport, LoadReport, ModelId, NodeId, NodeReport, NumericsClass, Permille,
-    ProcessReport, PromptPrefix, RankReport, Region, ReplicaShape, RequestCounts, ShardPhase, ShardReport,
-    TierReport, UsedPrefix, WeightsId, Zone,
+    FailedAttempts, GpuReport, HandoverProgress, KvPeer, LoadReport, ModelId, NodeId, NodeReport,
+    NumericsClass, Permille, ProcessReport, PromptPrefix, RankReport, Region, ReplicaShape, RequestCounts,
+    ShardPhase, ShardReport, TierReport, UsedPrefix, WeightsId, Zone,
 };
 
 use super::InvalidMessage;
@@ -69,6 +69,9 @@ impl From<ShardReport> for v1::ReplicaReport {
             takes_adapters: report.adapters.is_some(),
             adapters: report.adapters.into_iter().flatten().map(|adapter| adapter.0).collect(),
             was_woken: report.was_woken,
+            awaits_handover: report.awaits_handover,
+            handover: report.handover.map(Into::into),
+            start_ms: report.start_time.map(millis),
             adapter_loads: report
                 .adapter_loads
                 .map(|loads| v1::AdapterLoads { loads: loads.into_iter().map(Into::into).collect() }),
@@ -102,6 +105,9 @@ impl TryFrom<v1::ReplicaReport> for ShardReport {
             role: v1::ReplicaRole::try_from(wire.role).ok().and_then(|role| role.try_into().ok()),
             adapters: wire.takes_adapters.then(|| wire.adapters.into_iter().map(WeightsId).collect()),
             was_woken: wire.was_woken,
+            awaits_handover: wire.awaits_handover,
+            handover: wire.handover.map(Into::into),
+            start_time: wire.start_ms.map(Duration::from_millis),
             adapter_loads: wire.adapter_loads.map(|all| all.loads.into_iter().map(Into::into).collect()),
             data_ranks: wire
                 .data_ranks
@@ -173,8 +179,10 @@ impl From<v1::CacheTierReport> for TierReport {
 }
 
 impl From<CacheReport> for v1::CacheReport {
-    fn from(CacheReport { recent, working_set, losses }: CacheReport) -> Self {
+    fn from(CacheReport { recent, working_set, losses, can_warm_up, peer }: CacheReport) -> Self {
         Self {
+            can_warm_up,
+            peer: peer.map(Into::into),
             recent_hashes: recent.iter().map(|prefix| prefix.hash).collect(),
             recent_idle_ms: recent
                 .iter()
@@ -199,6 +207,8 @@ impl From<v1::CacheReport> for CacheReport {
             |idle| Eviction { idle: Duration::from_millis(idle), remaining: wire.evicted_remaining_tokens };
         Self {
             working_set: wire.working_set_tokens,
+            can_warm_up: wire.can_warm_up,
+            peer: wire.peer.and_then(|peer| peer.try_into().ok()),
             losses: CacheLosses {
                 age: wire.age_ms.map(Duration::from_millis),
                 has_events: wire.has_events,
@@ -215,6 +225,20 @@ impl From<v1::CacheReport> for CacheReport {
                 .map(used)
                 .collect(),
         }
+    }
+}
+
+impl From<KvPeer> for v1::KvPeer {
+    fn from(KvPeer { address, layout }: KvPeer) -> Self {
+        Self { address: address.to_string(), layout }
+    }
+}
+
+impl TryFrom<v1::KvPeer> for KvPeer {
+    type Error = InvalidMessage;
+
+    fn try_from(v1::KvPeer { address, layout }: v1::KvPeer) -> Result<Self, InvalidMessage> {
+        Ok(Self { address: address.parse().map_err(|error| InvalidMessage::new("address", error))?, layout })
     }
 }
 
@@ -241,6 +265,7 @@ convert_structs! {
     }
     RequestCounts { succeeded, failed, abandoned }
     FailedAttempts { count, last_error }
+    HandoverProgress { pending, warm, cold, tokens, computed_tokens }
     AdapterFailure { error, is_refusal }
     ProcessReport { started_unix_ms, disk_free_bytes }
 }
@@ -256,6 +281,8 @@ mod tests {
         CacheReport {
             recent: vec![UsedPrefix { hash: u64::MAX, idle: Duration::from_millis(20) }],
             working_set: 21,
+            can_warm_up: true,
+            peer: Some(KvPeer { address: "[fd00::1]:30".parse().unwrap(), layout: 31 }),
             losses: CacheLosses {
                 age: Some(Duration::from_millis(22)),
                 has_events: true,
@@ -322,6 +349,15 @@ mod tests {
             }),
             replicas: vec![ShardReport {
                 was_woken: true,
+                awaits_handover: true,
+                handover: Some(HandoverProgress {
+                    pending: 1,
+                    warm: 2,
+                    cold: 3,
+                    tokens: 5,
+                    computed_tokens: 4,
+                }),
+                start_time: Some(Duration::from_secs(1800)),
                 adapter_loads: Some(vec![AdapterLoad {
                     weights: WeightsId(9),
                     failure: Some(AdapterFailure { error: "why".to_owned(), is_refusal: true }),

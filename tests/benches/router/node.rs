@@ -202,6 +202,13 @@ impl ShardService for Service {
         Ok(Response::new(events.map(|event| Ok(GenerateResponse { event: Some(event) })).boxed()))
     }
 
+    async fn update_handover(
+        &self,
+        _: Request<helixflow_proto::v1::UpdateHandoverRequest>,
+    ) -> Result<Response<helixflow_proto::v1::UpdateHandoverResponse>, Status> {
+        Err(Status::unimplemented("its replicas cannot be warmed up"))
+    }
+
     async fn tokenize(
         &self,
         request: Request<ShardTokenizeRequest>,

@@ -47,6 +47,9 @@ fn replica(fence: Fence, gpu: String, noise: &mut Noise) -> ReplicaReport {
     // Throughput grows with the batch, but less than linearly.
     let speed = 1_000_000 * u64::from(active) / (16 + u64::from(active));
     ReplicaReport {
+        awaits_handover: false,
+        handover: None,
+        start_ms: Some(1_800_000),
         role: 0,
         takes_adapters: false,
         adapters: Vec::new(),

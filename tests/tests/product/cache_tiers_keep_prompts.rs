@@ -66,7 +66,7 @@ fn block_bytes(path: &Path) -> u64 {
 /// The model `m`, and the key of the tenant `acme`.
 pub(crate) struct Subject {
     pub(crate) groups: Groups,
-    folder: TempDir,
+    pub(crate) folder: TempDir,
     pub(crate) key: String,
     /// The disk tier.
     root: PathBuf,
@@ -82,17 +82,21 @@ fn stand_in(python: &Path, scripts: &Path, folder: &Path, cache_tokens: u64) -> 
 }
 
 impl Subject {
-    fn new(groups: Groups, folder: TempDir) -> Result<Self> {
+    pub(crate) fn new(groups: Groups, folder: TempDir) -> Result<Self> {
         let root = groups.cluster.data_dir().join("node-1/kv-cache");
         let subject = Self { groups, folder, key: String::new(), root, is_in_container: false };
         Ok(Self { key: subject.run("key create acme")?, ..subject })
     }
 
     pub(crate) fn with_stand_in(cache_tokens: u64) -> Result<Self> {
+        Self::on_nodes(1, cache_tokens)
+    }
+
+    pub(crate) fn on_nodes(nodes: u32, cache_tokens: u64) -> Result<Self> {
         let folder = tempfile::tempdir()?;
         let command =
             stand_in(&python()?, &workspace_root().join("tests/scripts"), folder.path(), cache_tokens)?;
-        Self::new(Groups::start_real(1, json!({ "command": command }))?, folder)
+        Self::new(Groups::start_real(nodes, json!({ "command": command }))?, folder)
     }
 
     /// Runs the stand-in as `nobody`, with a `kv_cache_dir` that the node creates under the umask of its systemd unit.
@@ -132,8 +136,12 @@ impl Subject {
         Ok(stdout_of(self.groups.cluster.run(&line.split(' ').collect::<Vec<_>>())?)?.trim().to_owned())
     }
 
-    /// Deploys one of several weights that differ in a bit of each layer.
-    pub(crate) fn deploy(&self, weights: u8, mut keys: Value) -> Result<()> {
+    pub(crate) fn deploy(&self, weights: u8, keys: Value) -> Result<()> {
+        self.apply(weights, keys, &["--wait"]).map(drop)
+    }
+
+    /// Applies one of several weights that differ in a bit of each layer.
+    pub(crate) fn apply(&self, weights: u8, mut keys: Value, flags: &[&str]) -> Result<String> {
         let folder = self.folder.path().join(format!("weights-{weights}"));
         for (name, mut content) in fs::create_dir(&folder).into_iter().flat_map(|()| tiny_repository()) {
             content
@@ -151,7 +159,7 @@ impl Subject {
         (keys["model"], keys["engine"], keys["engine_args"]) =
             (json!(folder), json!("vllm"), json!(["--enforce-eager"]));
         let file = json!({ "deployments": { "m": keys } }).to_string();
-        stdout_of(self.groups.cluster.run_with_input(&["apply", "-f", "-", "--wait"], &file)?).map(drop)
+        stdout_of(self.groups.cluster.run_with_input(&[&["apply", "-f", "-"], flags].concat(), &file)?)
     }
 
     fn deploy_with_host(&self, weights: u8, mut keys: Value) -> Result<()> {

@@ -26,6 +26,7 @@ mod clusters_keep_their_own_weights;
 mod coding_agents_work;
 mod commands_refuse_bad_input;
 mod compliance_policies_fail_for_planted_causes;
+mod conversations_are_handed_over;
 mod coordinators_are_found_through_consul_and_dns;
 mod current_models_get_their_command_lines;
 mod databases_agree_on_records;

@@ -57,6 +57,7 @@ impl Running {
             images: None,
             queue_timeout_s: None,
             hold_timeout_s: 600,
+            handover_timeout_s: 300,
             drain_timeout_s: 60,
             responses: Default::default(),
             issuers: Vec::new(),

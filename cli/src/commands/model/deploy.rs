@@ -89,6 +89,9 @@ pub(crate) struct RolloutArgs {
     /// Replicas that may stop before their replacements are ready, if no GPU is spare [default: a quarter, and never the only one]
     #[arg(long, value_name = "N")]
     max_unavailable: Option<u32>,
+    /// Show the first moves, and the capacity that the rollout leaves, without changing anything
+    #[arg(long)]
+    dry_run: bool,
     #[command(flatten)]
     target: Target,
 }
@@ -241,10 +244,14 @@ pub(super) fn roll_out(args: &RolloutArgs) -> anyhow::Result<ExitCode> {
     }
     let request = ApplyDeploymentsRequest {
         update_recipe: true,
+        dry_run: args.dry_run,
         ..session.wait(args.source.request(deployment, local))?
     };
-    let version =
-        only(&session.wait(args.source.apply(client, request))?.map_err(refusal)?)?.version_after.clone();
+    let answer = session.wait(args.source.apply(client, request))?.map_err(refusal)?;
+    let version = only(&answer)?.version_after.clone();
+    if let Some(plan) = &answer.plan {
+        return plan::print_dry_run(plan).map(|()| ExitCode::SUCCESS);
+    }
     session.wait(follow(client, &name, version, &args.target))
 }
 

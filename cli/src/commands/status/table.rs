@@ -34,6 +34,12 @@ pub(crate) fn render(status: &ShownStatus) -> String {
     for power in status.power.iter().filter_map(ShownPower::summary) {
         let _ = writeln!(text, "\npower: {power}");
     }
+    for node in status.nodes.iter().filter(|node| node.health == "live") {
+        for (replica, progress) in node.replicas.iter().filter_map(|one| Some((one, one.handover?))) {
+            let (id, model) = (replica.id, escape(&replica.model));
+            let _ = writeln!(text, "\nhandover: replica-{id} of {model} on node-{}: {progress}", node.id);
+        }
+    }
     for ShownBatches { model, reason, batches, requests } in &status.batches {
         let waiting = reason.as_ref().map(|reason| format!("; waiting, because {reason}"));
         let work = model.as_ref().map_or_else(

@@ -6,6 +6,7 @@
 //! client_request      a request to generate, as all its replicas get it
 //! hedging             picks a replica from the snapshot and calls its node, with retries and hedged requests
 //! attempts            the retry budget of a request
+//! conversations       the last requests of recent conversations, for handovers
 //! crash_memory        the requests that may crash engines
 //! semantic_cache      answers a request with the cached answer to a similar one
 //! embeddings, rerank  have texts embedded, or documents scored, by a replica
@@ -16,6 +17,7 @@
 mod admit;
 pub(crate) mod attempts;
 pub(crate) mod client_request;
+pub(crate) mod conversations;
 pub(crate) mod crash_memory;
 pub(crate) mod embeddings;
 pub(crate) mod hedging;
@@ -30,7 +32,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::TryStreamExt;
-use helixflow_model::{FairLimit, Region, TenantId};
+use helixflow_model::{CoordinatorId, FairLimit, Region, TenantId};
 use helixflow_proto::context::CallContext;
 use helixflow_proto::convert::BYTES_PER_TOKEN;
 use helixflow_proto::v1::{ChatInput, ShardTokenizeRequest, TokenizeResponse};
@@ -42,6 +44,7 @@ use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 use self::attempts::BatchLine;
+use self::conversations::RecentConversations;
 use self::crash_memory::CrashMemory;
 use self::hedging::{Call, HedgedCall};
 use self::semantic_cache::GatewayCache;
@@ -83,6 +86,7 @@ pub(crate) struct Dispatch {
     pub(crate) log: Arc<RequestLog>,
     /// Which replicas probably have the beginning of a prompt in their caches.
     pub(crate) prefixes: Arc<Prefixes>,
+    pub(crate) conversations: Arc<RecentConversations>,
     pub(crate) quotas: Arc<Quotas>,
     pub(crate) crashes: Arc<CrashMemory>,
     pub(crate) recorder: Recorder,
@@ -123,6 +127,7 @@ impl Dispatch {
             decompressor: Arc::default(),
             log: Arc::default(),
             prefixes: Arc::default(),
+            conversations: RecentConversations::new(CoordinatorId(0), Duration::ZERO),
             quotas,
             crashes: Arc::new(crashes),
             recorder,

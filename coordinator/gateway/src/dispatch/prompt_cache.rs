@@ -18,7 +18,7 @@ const IMAGE_SAMPLE: usize = 1024;
 
 /// A tenant's secret salt: one half for the engines, and one for the gateways' hashes, which are not cryptographic. It is `None`
 /// until the cluster has a secret.
-#[derive(Clone, Copy, Default)]
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct TenantSalt(Option<[[u8; 16]; 2]>);
 
 impl TenantSalt {

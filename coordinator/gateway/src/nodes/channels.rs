@@ -14,7 +14,8 @@ use helixflow_proto::context::{CallContext, attach};
 use helixflow_proto::hello::{Handshake, Hello};
 use helixflow_proto::v1::{
     GenerateResponse, ShardEmbedRequest, ShardEmbedResponse, ShardGenerateRequest, ShardTokenizeRequest,
-    ShardTranscribeRequest, ShardTranscribeResponse, TokenizeResponse,
+    ShardTranscribeRequest, ShardTranscribeResponse, TokenizeResponse, UpdateHandoverRequest,
+    UpdateHandoverResponse,
 };
 use http::header::{CONTENT_TYPE, TE};
 use http::uri::PathAndQuery;
@@ -57,6 +58,11 @@ impl NodeRequest for ShardEmbedRequest {
 impl NodeRequest for ShardTranscribeRequest {
     const PATH: &'static str = "/helixflow.v1.ShardService/Transcribe";
     type Reply = ShardTranscribeResponse;
+}
+
+impl NodeRequest for UpdateHandoverRequest {
+    const PATH: &'static str = "/helixflow.v1.ShardService/UpdateHandover";
+    type Reply = UpdateHandoverResponse;
 }
 
 /// The gateways of each other region.

@@ -48,6 +48,11 @@ impl Prefixes {
         self.memory.record(prompt, replica, hit.cached, self.now());
     }
 
+    /// Remembers that a warm-up has cached a prompt on a replica.
+    pub(crate) fn record_cached(&self, prompt: &PrefixHashes, replica: DataRank) {
+        self.memory.record(prompt, replica, prompt.tokens(), self.now());
+    }
+
     /// Learns from the reports that have arrived since those `before`.
     pub(super) fn learn(&self, reports: &NodeReports, before: &NodeReports) {
         for (node, received) in reports.iter() {

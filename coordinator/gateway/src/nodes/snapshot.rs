@@ -171,7 +171,7 @@ impl Connections {
         let is_in_use = |(_, link): &(&DataRank, &ReplicaLink)| Arc::strong_count(&link.counts) > 1;
         let in_use = before.replicas.iter().filter(is_in_use);
         let mut replicas: BTreeMap<_, _> = in_use.map(|(id, link)| (*id, link.clone())).collect();
-        for candidate in table.candidates() {
+        for candidate in table.callable() {
             let (id, address) = (candidate.rank, candidate.advertise());
             let Some(Node { uuid, region, .. }) = state.nodes().get(&candidate.node) else { continue };
             let link = || {
@@ -189,9 +189,9 @@ impl Connections {
     }
 }
 
-/// Returns each ready replica with its node and the address.
+/// Returns each callable replica with its node and the address.
 fn endpoints(table: &RoutingTable) -> impl Iterator<Item = (DataRank, NodeId, &str)> {
-    table.candidates().map(|candidate| (candidate.rank, candidate.node, candidate.advertise()))
+    table.callable().map(|candidate| (candidate.rank, candidate.node, candidate.advertise()))
 }
 
 impl Snapshot {
@@ -222,7 +222,7 @@ impl Snapshot {
         let busy =
             self.connections.replicas.iter().filter(|(_, link)| link.counts.in_flight.load(Relaxed) > 0);
         let busy: BTreeMap<_, _> = busy.collect();
-        for candidate in self.table.candidates() {
+        for candidate in self.table.callable() {
             if let Some(link) = busy.get(&candidate.rank) {
                 link.counts.read_energy(Some(self.table.power(candidate)));
             }

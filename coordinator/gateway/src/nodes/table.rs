@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use helixflow_model::{CoordinatorId, DataRank, NodeId};
-use helixflow_policy::routing::{RoutingTable, SlowStart, TimedReport};
+use helixflow_policy::routing::{HandoverDeadlines, RoutingTable, SlowStart, TimedReport};
 use helixflow_policy::state::ClusterState;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
@@ -31,6 +31,7 @@ pub(crate) async fn keep_current(
     mut state: watch::Receiver<Arc<ClusterState>>,
     mut reports: watch::Receiver<Arc<NodeReports>>,
     prefixes: &Prefixes,
+    mut handovers: HandoverDeadlines,
     requests: impl Fn() -> Vec<(DataRank, u32)>,
     mut publish: impl FnMut(RoutingTable, Arc<ClusterState>),
 ) {
@@ -47,6 +48,7 @@ pub(crate) async fn keep_current(
         learned = Arc::clone(&latest);
         let mut table = build(&current, &latest, &own, started);
         slow_start.apply(&mut table, &current, started - origin);
+        handovers.apply(&mut table, started - origin);
         publish(table, current);
         let took = started.elapsed();
         metrics::histogram!("helixflow_routing_table_seconds").record(took.as_secs_f64());

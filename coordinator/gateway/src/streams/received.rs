@@ -1,16 +1,15 @@
-//! The state from which a replica continues a stream, and the call that sends it with the request.
+//! The state from which a replica continues a stream, and the part of the request that carries it.
 
-use helixflow_model::{DataRank, Fence, ReplicaId};
-use helixflow_policy::routing::ExpectedHit;
+use helixflow_model::ReplicaId;
+use helixflow_policy::routing::{Candidate, ExpectedHit, pick_source};
 use helixflow_proto::v1::{
-    ChatRenderer, GenerateResponse, PrefillPeer, Sampling, SentText, ShardGenerateRequest, TokenIds,
+    ChatRenderer, KvSource, PrefillPeer, Sampling, SentText, ShardGenerateRequest, TokenIds,
 };
-use tonic::Status;
 
 use super::transcript::Transcript;
+use crate::dispatch::Dispatch;
 use crate::dispatch::client_request::{AfterLoss, ClientRequest};
-use crate::nodes::channels::NodeChannel;
-use crate::nodes::replies::Replies;
+use crate::nodes::snapshot::Snapshot;
 
 /// The state from which a replica continues a stream; empty for a new one.
 #[derive(Clone, Default)]
@@ -67,24 +66,50 @@ impl Received {
     }
 }
 
-impl ClientRequest {
-    /// Sends the request to a replica.
-    pub(super) async fn send(
+impl Dispatch {
+    /// Returns the part of a request that names one replica, and tells it about the prefix caches.
+    pub(crate) fn addressed_to(
         &self,
-        channel: NodeChannel,
-        (fence, rank): (Fence, DataRank),
-        incarnation: u64,
+        snapshot: &Snapshot,
+        request: &ClientRequest,
+        chosen @ (candidate, hit): (&Candidate, ExpectedHit),
+    ) -> ShardGenerateRequest {
+        let ClientRequest { cache, target, .. } = request;
+        // vLLM's hashes cover the path of an adapter, which differs for each engine.
+        let source = pick_source(&snapshot.table, &target.model, self.prefixes.find(&cache.prefix), chosen)
+            .filter(|_| target.adapter.is_none());
+        let is_kept = self.batch_line.is_none() && self.conversations.would_keep(request, candidate);
+        ShardGenerateRequest {
+            fence: Some(candidate.fence.into()),
+            data_rank: candidate.rank.index.map(Into::into),
+            incarnation: snapshot.incarnation(),
+            cache_salt: cache.salt.for_engines(),
+            prefixes: cache.prefix.prefixes().map(Into::into).collect(),
+            expected_cached_tokens: hit.cached,
+            continues_session: hit.continues_session,
+            kept_by: if is_kept { self.conversations.coordinator.0 } else { 0 },
+            kv_source: source.map(|source| KvSource {
+                peer: Some(source.peer.into()),
+                cached_permille: source.cached.0.into(),
+            }),
+            ..Default::default()
+        }
+    }
+}
+
+impl ClientRequest {
+    /// Returns the part of the request that only one replica gets.
+    pub(super) fn own_part(
+        &self,
+        addressed: ShardGenerateRequest,
         received: Received,
-        hit: ExpectedHit,
         prefill_peers: Vec<PrefillPeer>,
-    ) -> Result<Replies<GenerateResponse>, Status> {
+    ) -> ShardGenerateRequest {
         let AfterLoss { failover, is_unseeded, .. } = self.after_loss;
         let any_numerics = failover.allows_prefill() && !received.is_planned && received.has_tokens();
         let is_plain = received.ended_choices.is_empty() && self.message.json_schema.is_empty();
         let Received { generated, sent_text, ended_choices, default_sampling, numerics_class, .. } = received;
-        let own = ShardGenerateRequest {
-            fence: Some(fence.into()),
-            data_rank: rank.index.map(Into::into),
+        ShardGenerateRequest {
             // It is merged into the request's parameters. The start of a resumed stream is the client's word, and takes no defaults.
             sampling: default_sampling.filter(|_| self.message.unset_sampling.is_some()),
             generated,
@@ -94,16 +119,10 @@ impl ClientRequest {
             extends_prompt: any_numerics && is_plain && received.has_token_prompt,
             ended_choices,
             is_unseeded: is_unseeded && !received.is_planned,
-            cache_salt: self.cache.salt.for_engines(),
-            prefixes: self.cache.prefix.prefixes().map(Into::into).collect(),
-            expected_cached_tokens: hit.cached,
-            continues_session: hit.continues_session,
             heartbeats: true,
             is_suspect: received.is_suspect,
             prefill_peers,
-            incarnation,
-            ..Default::default()
-        };
-        channel.call([&self.message, &own], &self.context).await
+            ..addressed
+        }
     }
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use futures::Stream;
-use helixflow_model::{Fence, NodeId};
+use helixflow_model::{DataRank, Fence, NodeId};
 use helixflow_proto::error::Reason;
 use helixflow_proto::v1::GenerateResponse;
 use helixflow_proto::v1::generate_response::Event;
@@ -26,6 +26,8 @@ pub(crate) struct ReplicaStream {
     rest: Replies<GenerateResponse>,
     pub(crate) node: NodeId,
     pub(crate) fence: Fence,
+    /// Its rank, if the gateway has told the node that it keeps the conversation.
+    pub(super) kept_at: Option<DataRank>,
     silence_timer: SilenceTimer,
     /// Dropped when the stream ends, since a client may keep the finished stream for longer.
     pub(crate) in_flight: Option<InFlightGuard>,
@@ -47,6 +49,7 @@ impl ReplicaStream {
             rest,
             node,
             fence,
+            kept_at: None,
             silence_timer: SilenceTimer::start(link),
             in_flight,
             span: Span::current(),

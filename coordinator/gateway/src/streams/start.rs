@@ -73,6 +73,9 @@ impl Dispatch {
                 return Err(error);
             }
         };
+        if let Source::Replica(ReplicaStream { kept_at: Some(home), .. }, _) = &source {
+            self.conversations.keep(&request, *home);
+        }
         let can_resume = request.after_loss.resumes && !self.current.load().state.stream_keys().is_empty();
         // A resume begins a new request, which an attached engine does not continue exactly.
         let is_attached = matches!(&source, Source::Replica(stream, _) if stream.starts_attached());
@@ -153,10 +156,12 @@ impl Dispatch {
             if target.numerics_class.is_empty() {
                 candidate.numerics_class().clone_into(&mut received.numerics_class);
             }
-            let (id, rank, incarnation) = (candidate.node, candidate.rank, snapshot.incarnation());
+            let (id, addressed) = (candidate.node, self.addressed_to(snapshot, request, (candidate, hit)));
+            let kept_at = (addressed.kept_by > 0).then_some(candidate.rank);
+            let own = request.own_part(addressed, received, peers);
             async move {
-                let mut rest =
-                    request.send(channel, (fence, rank), incarnation, received, hit, peers).await?;
+                let mut rest = channel.call([&request.message, &own], &request.context).await?;
+                drop(own);
                 let first = rest.try_next().await?.ok_or_else(|| lost(id))?;
                 if matches!(&first.event, Some(Event::Start(start)) if start.adapter_sha256 != target.adapter_sha256())
                 {
@@ -166,7 +171,9 @@ impl Dispatch {
                     )
                     .into());
                 }
-                Ok(ReplicaStream::new(first, rest, id, fence, node, in_flight))
+                let mut stream = ReplicaStream::new(first, rest, id, fence, node, in_flight);
+                stream.kept_at = kept_at;
+                Ok(stream)
             }
         };
         let hedged = HedgedCall::new(self, target, &request.context, Some(request), tokens, call);

@@ -172,6 +172,7 @@ impl TestGateway {
             batches: Arc::clone(&batches),
             propose: propose(&sender),
             responses: crate::ResponseStore::new(&Default::default(), id),
+            conversations: crate::RecentConversations::new(id, Duration::ZERO),
             images: Default::default(),
             queue_timeout: None,
             hold_timeout: HOLD_TIMEOUT,

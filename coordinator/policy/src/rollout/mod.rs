@@ -7,6 +7,7 @@
 mod adapters;
 mod availability;
 mod division;
+mod forecast;
 mod health;
 mod monitor;
 mod prefill;
@@ -14,4 +15,5 @@ mod step;
 mod verdict;
 
 pub use availability::Availability;
+pub use forecast::{RolloutForecast, forecast};
 pub use monitor::RolloutMonitor;

@@ -77,7 +77,7 @@ fn record_start(name: &ModelId, deployment: &Deployment, health: VersionHealth) 
     Some(Command::RecordStart { name: name.clone(), version: deployment.version.clone(), error })
 }
 
-fn is_blocked(plan: &PlacementPlan, name: &ModelId, deployment: &Deployment) -> bool {
+pub(super) fn is_blocked(plan: &PlacementPlan, name: &ModelId, deployment: &Deployment) -> bool {
     let key = ModelKey { id: name.clone(), version: deployment.version.clone() };
     let places_one = |step: &Move| matches!(step, Move::PlaceReplica { model, version, .. } if (model, version) == (name, &key.version));
     plan.shortfalls.iter().any(|shortfall| shortfall.model == key && !shortfall.reason.is_temporary())

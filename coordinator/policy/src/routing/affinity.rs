@@ -31,7 +31,7 @@ const HINT_DIVISOR: u64 = 4;
 
 /// A prompt, and the gateway's memory of earlier ones. The default is a call without a prompt.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct KnownPrefix<'a>(Option<(&'a PrefixMemory, &'a PrefixHashes, Duration)>);
+pub struct KnownPrefix<'a>(pub(super) Option<(&'a PrefixMemory, &'a PrefixHashes, Duration)>);
 
 impl<'a> KnownPrefix<'a> {
     /// Looks a prompt up at this time of the memory.

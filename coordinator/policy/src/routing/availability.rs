@@ -109,6 +109,58 @@ pub(super) fn unknown_replicas<'a>(
     )
 }
 
+/// Returns the replicas that are to stop, and take the next turns of their conversations meanwhile.
+pub(super) fn stopping_replicas<'a>(
+    state: &ClusterState,
+    reports: &'a BTreeMap<NodeId, TimedReport>,
+) -> impl Iterator<Item = Ready<'a>> {
+    let shards =
+        || reports.values().flat_map(|node| node.report.replicas.iter().map(move |shard| (node, shard)));
+    shards().filter(|(node, shard)| is_stopping(state, node, shard)).filter_map(move |(node, replica)| {
+        let members: Vec<_> = match replica.rank {
+            Some(_) => {
+                shards().filter(|(_, other)| other.fence == replica.fence && other.is_follower()).collect()
+            }
+            None => Vec::new(),
+        };
+        let is_awaited =
+            members.iter().chain([&(node, replica)]).any(|(node, shard)| is_awaited(node, shard));
+        let further_gpus = members.iter().flat_map(|(node, shard)| gpus(&node.report, shard)).collect();
+        match ready(node, replica, further_gpus) {
+            ReplicaAvailability::Ready(ready) if !is_awaited => Some(ready),
+            _ => None,
+        }
+    })
+}
+
+fn is_stopping(state: &ClusterState, node: &TimedReport, shard: &ShardReport) -> bool {
+    if shard.is_follower() || !shard.ranks().any(|(.., cache)| cache.can_warm_up) {
+        return false;
+    }
+    let id = shard.fence.replica;
+    let placed = state.replicas().get(&id);
+    let is_stopping = match shard.phase {
+        ShardPhase::Draining => shard.awaits_handover,
+        // A gateway may learn of a removal before the node does.
+        ShardPhase::Ready if placed.is_none() => shard.epoch <= state.epoch(),
+        ShardPhase::Ready => state.is_scaling_away(&shard.model, id),
+        _ => false,
+    };
+    is_stopping
+        && placed.is_none_or(|placed| placed.generation == shard.fence.generation)
+        && node.total_age() <= MAX_AGE_OF_LOST
+        && !state.is_node_lost(node.report.node)
+}
+
+/// Whether another model has been given the GPUs of a shard. Its requests may have no replica at all, so it waits for no handover.
+fn is_awaited(node: &TimedReport, shard: &ShardReport) -> bool {
+    node.report.replicas.iter().any(|other| {
+        other.model != shard.model
+            && matches!(other.phase, ShardPhase::Fetching | ShardPhase::Loading)
+            && other.gpus.iter().any(|gpu| shard.gpus.contains(gpu))
+    })
+}
+
 /// The availability of a replica according to its node alone.
 pub(super) fn reported_availability<'a>(
     node: &'a TimedReport,

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use helixflow_model::{CacheLosses, CacheReport, CacheTier, LoadReport, TierReport};
+use helixflow_model::{CacheLosses, CacheReport, CacheTier, KvPeer, LoadReport, TierReport};
 
 use super::PERMILLE;
 
@@ -21,6 +21,8 @@ pub(super) struct CacheState {
     excess: u64,
     /// The mean working set of its version.
     mean: u64,
+    pub(super) can_warm_up: bool,
+    pub(super) peer: Option<KvPeer>,
 }
 
 /// The part of a prefix that a replica still has.
@@ -51,7 +53,14 @@ impl FleetCaches {
 
     pub(super) fn state(&self, load: &LoadReport, cache: &CacheReport, age: Duration) -> CacheState {
         let excess = working_set(load, cache, self.pages).saturating_sub(self.smallest);
-        CacheState { losses: cache.losses, age, excess, mean: self.mean }
+        CacheState {
+            losses: cache.losses,
+            age,
+            excess,
+            mean: self.mean,
+            can_warm_up: cache.can_warm_up,
+            peer: cache.peer,
+        }
     }
 }
 

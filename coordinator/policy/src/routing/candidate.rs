@@ -21,6 +21,17 @@ pub enum PriorityTier {
     LastResort,
 }
 
+/// How long a replica is expected to serve.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Tenure {
+    /// No stop is planned.
+    Lasting,
+    /// Its node is being drained, and it serves as usual until its replacement is ready.
+    Limited,
+    /// It gets new conversations only if no other replica can answer.
+    Ending,
+}
+
 /// A ready replica, or one of its data-parallel ranks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Candidate {
@@ -42,6 +53,7 @@ pub struct Candidate {
     /// What that depends on.
     pub(super) estimate: Estimate,
     pub(super) cache: CacheState,
+    pub(super) tenure: Tenure,
     /// The node's report. It is shared, so that a table of ten thousand replicas copies no text.
     pub(super) report: Arc<NodeReport>,
 }
@@ -65,6 +77,11 @@ impl Candidate {
     /// Its role in a deployment with prefill replicas.
     pub fn role(&self) -> Option<ReplicaRole> {
         self.shard()?.role
+    }
+
+    /// Whether its conversations can be handed over, and it can take those of other replicas.
+    pub const fn can_hand_over(&self) -> bool {
+        self.cache.can_warm_up
     }
 
     /// Its numerics class; empty if it is not reported.

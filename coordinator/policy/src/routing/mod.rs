@@ -13,6 +13,8 @@
 //! prefix_memory which replicas have used a prefix, and when
 //! cache_state   which of these prefixes a replica still has, and how much room its cache has
 //! affinity      the cost of a prompt at each replica
+//! holders       the replicas with a prompt in all versions, and the source of a pull
+//! handover      keeps a conversation on a stopping replica until it is warm on its successor
 //! conversation  finds the previous turn of a prompt, and the first changed message
 //! cache_miss    the reason for a prompt's computed tokens
 //! cache_advice  whether a cache tier would help a model
@@ -57,7 +59,9 @@ pub(crate) mod curve;
 mod energy;
 mod estimate;
 mod fallback;
+mod handover;
 mod heat;
+mod holders;
 mod no_replica;
 mod pick;
 mod pool;
@@ -82,6 +86,8 @@ pub use conversation::{Ancestry, MessageHashes, MessageMemory};
 pub use energy::{EnergyCounter, PowerDraw};
 pub use estimate::InFlight;
 pub use fallback::{FallbackCause, FallbackRequest, fallback};
+pub use handover::{HandoverDeadlines, HandoverNeed, handover_need, pick_successor};
+pub use holders::{KvSource, pick_source};
 pub use no_replica::NoReplica;
 pub use pick::{Compared, ComparedReplica, Pick, PickContext, pick};
 pub use prefill::{LocalPrefill, PrefillQuery, pick_prefill};

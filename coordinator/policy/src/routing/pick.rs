@@ -15,6 +15,7 @@ use helixflow_model::{DataRank, ModelId, Region, ReplicaId};
 use super::{
     Candidate, ExpectedHit, InFlight, KnownPrefix, NoReplica, RoutingTable, WantedAdapter,
     affinity::Affinity,
+    handover::{Home, Versions},
     pool::{Draws, Pool},
     table::Version,
 };
@@ -57,6 +58,21 @@ impl<'a> PickContext<'a> {
     /// Returns the context of a pick without constraints or a prompt.
     pub fn new(region: &'a Region, random: u64) -> Self {
         Self { region, permitted: None, exclude: &[], prefix: KnownPrefix::default(), adapter: None, random }
+    }
+
+    fn permits(&self, candidate: &Candidate) -> bool {
+        self.permitted.is_none_or(|regions| regions.contains(candidate.region()))
+    }
+
+    fn can_use(&self, candidate: &Candidate) -> bool {
+        self.permits(candidate) && self.adapter.is_none_or(|adapter| adapter.can_run_on(candidate))
+    }
+
+    /// Whether a candidate may get the request, and is expected to answer it.
+    pub(super) fn expects_answer(&self, candidate: &Candidate, own: InFlight) -> bool {
+        !own.is_silent
+            && self.can_use(candidate)
+            && self.adapter.is_none_or(|adapter| !adapter.may_fail_on(candidate))
     }
 }
 
@@ -143,23 +159,9 @@ pub fn pick<'a>(
     context: &PickContext<'_>,
     own: impl Fn(DataRank) -> InFlight,
 ) -> Result<Pick<'a>, NoReplica> {
-    let unknown = || NoReplica::UnknownModel { model: model.clone() };
-    let mut versions = table.versions(model).ok_or_else(unknown)?;
-    if let Some(name) = version {
-        let named = versions.iter().find(|version| version.name == name).map(std::slice::from_ref);
-        versions = named
-            .ok_or_else(|| NoReplica::UnknownVersion { model: model.clone(), version: name.to_owned() })?;
-    }
-    let is_permitted =
-        |candidate: &Candidate| context.permitted.is_none_or(|regions| regions.contains(candidate.region()));
-    let is_able = |candidate: &Candidate| {
-        is_permitted(candidate) && context.adapter.is_none_or(|adapter| adapter.can_run_on(candidate))
-    };
-    let answers = |candidate: &Candidate| {
-        !own(candidate.rank).is_silent
-            && is_able(candidate)
-            && context.adapter.is_none_or(|adapter| !adapter.may_fail_on(candidate))
-    };
+    let versions = named_versions(table, model, version)?;
+    let is_able = |candidate: &Candidate| context.can_use(candidate);
+    let answers = |candidate: &Candidate| context.expects_answer(candidate, own(candidate.rank));
     let choose = |version: &'a Version, may_be_silent: bool| {
         let is_eligible = |candidate: &Candidate| {
             !context.exclude.contains(&candidate.fence.replica)
@@ -177,13 +179,17 @@ pub fn pick<'a>(
     };
     // A version that answers but is busy is not replaced by an older one.
     let answering = || versions.iter().filter(|version| version.ready.iter().any(answers));
-    let mut draws = Draws::from(!context.random);
-    let newest = answering()
-        .find(|version| draws.percent() < version.traffic.0)
-        .or_else(|| answering().rev().max_by_key(|version| version.traffic));
+    let drawn = Versions::draw(table, versions, context, &answers);
+    let newest = drawn.as_ref().map(|drawn| drawn.wanted);
+    let at_home = drawn.and_then(|drawn| match drawn.home(context)? {
+        Home::Replica(version, candidate, hit) => {
+            Some(Pick { candidate, version: &version.name, compared: Compared::default(), hit })
+        }
+        Home::Version(version) => choose(version, false),
+    });
     let picked = match newest {
         // While versions share the traffic, a request that one has refused may go to another.
-        Some(version) => choose(version, false).or_else(|| {
+        Some(version) => at_home.or_else(|| choose(version, false)).or_else(|| {
             answering().next().filter(|first| (1..Traffic::ALL.0).contains(&first.traffic.0))?;
             answering().find_map(|version| choose(version, false))
         }),
@@ -194,14 +200,27 @@ pub fn pick<'a>(
         let mut all = versions.iter().flat_map(|version| &version.ready).peekable();
         if all.peek().is_some() && !all.clone().any(is_able) {
             let model = model.clone();
-            return if all.any(is_permitted) {
+            return if all.any(|candidate| context.permits(candidate)) {
                 NoReplica::NoAdapter { model }
             } else {
                 NoReplica::OtherRegions { model }
             };
         }
+        let unknown = || NoReplica::UnknownModel { model: model.clone() };
         newest.or_else(ready).or(versions.first()).map_or_else(unknown, |v| no_replica(v, model))
     })
+}
+
+/// Returns the versions of a model, or only the named one.
+pub(super) fn named_versions<'a>(
+    table: &'a RoutingTable,
+    model: &ModelId,
+    version: Option<&str>,
+) -> Result<&'a [Version], NoReplica> {
+    let versions = table.versions(model).ok_or_else(|| NoReplica::UnknownModel { model: model.clone() })?;
+    let Some(name) = version else { return Ok(versions) };
+    let named = versions.iter().find(|version| version.name == name).map(std::slice::from_ref);
+    named.ok_or_else(|| NoReplica::UnknownVersion { model: model.clone(), version: name.to_owned() })
 }
 
 /// Whether the candidate's region is returning, and this request is not one of those that it gets already.

@@ -23,6 +23,10 @@ pub struct PrefixHashes {
     count: usize,
     /// The prompts of the earlier turns, the latest first.
     turns: [Option<PromptPrefix>; TURNS],
+    /// The number of earlier turns.
+    answers: u32,
+    /// The hash of the second turn's prompt, once that has been answered.
+    origin: u64,
     session: Option<u64>,
     state: u64,
     bytes: u32,
@@ -39,7 +43,16 @@ impl PrefixHashes {
     pub fn new(model: &ModelId, tenant: &str, session: Option<&str>) -> Self {
         let state = hash(hash(KEYS[0], model.as_str().as_bytes()), tenant.as_bytes());
         let session = session.filter(|id| !id.is_empty()).map(|id| hash(!state, id.as_bytes()));
-        Self { hashes: [0; LENGTHS], count: 0, turns: [None; TURNS], session, state, bytes: 0 }
+        Self {
+            hashes: [0; LENGTHS],
+            count: 0,
+            turns: [None; TURNS],
+            answers: 0,
+            origin: 0,
+            session,
+            state,
+            bytes: 0,
+        }
     }
 
     /// Adds the next part of the prompt.
@@ -59,6 +72,10 @@ impl PrefixHashes {
 
     /// Records that an answer follows, so that the parts so far were the prompt of an earlier turn.
     pub fn end_turn(&mut self) {
+        self.answers = self.answers.saturating_add(1);
+        if self.answers == 2 {
+            self.origin = self.state;
+        }
         self.turns.rotate_right(1);
         self.turns[0] = (self.count > 0).then_some(self.end());
     }
@@ -66,6 +83,22 @@ impl PrefixHashes {
     /// Returns the prefix that ends here. Unlike the hash at a fixed length, its hash says that a prompt or a message ended.
     pub(super) const fn end(&self) -> PromptPrefix {
         PromptPrefix { hash: !self.state, tokens: self.tokens() }
+    }
+
+    /// Returns a hash that all turns of a conversation share, from the second on; `None` for any other prompt, and for a short one.
+    /// Many conversations have the same first turn, but hardly the same first answer.
+    pub const fn conversation(&self) -> Option<u64> {
+        match self.answers {
+            _ if self.count == 0 => None,
+            0 => None,
+            1 => Some(self.state),
+            _ => Some(self.origin),
+        }
+    }
+
+    /// Returns the hashes of the whole prompt and of the prompts of its last turns, the longest first.
+    pub fn turn_hashes(&self) -> impl Iterator<Item = u64> {
+        self.earlier_prompts().map(|prefix| prefix.hash)
     }
 
     /// The estimated length of the prompt.

@@ -18,11 +18,15 @@ use helixflow_model::{
 
 use super::{
     Candidate, InFlight, PERMILLE, PriorityTier, TimedReport,
-    availability::{Ready, ReplicaAvailability, availability, reported_availability, unknown_replicas},
+    availability::{
+        Ready, ReplicaAvailability, availability, reported_availability, stopping_replicas, unknown_replicas,
+    },
     cache_state::FleetCaches,
+    candidate::Tenure,
     curve::Curve,
     energy::{PowerDraw, shard_power},
     estimate::{Estimate, aged_count, overdue},
+    handover::VersionStage,
     heat::{penalty, speed, weighted_penalty},
     pool::TierPool,
 };
@@ -31,7 +35,9 @@ use crate::state::{ClusterState, ModelKey, Traffic};
 /// The replicas that can answer for each model; immutable once built.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RoutingTable {
-    models: BTreeMap<ModelId, Vec<Version>>,
+    pub(super) models: BTreeMap<ModelId, Vec<Version>>,
+    /// Whether the gateway hands conversations over, so that they may stay where they are cached until then.
+    pub(super) hands_over: bool,
     /// The replicas that finish their streams before they end.
     draining: BTreeSet<Fence>,
     /// The milliwatts of each split replica on its nodes after the first one.
@@ -66,7 +72,10 @@ pub(super) struct Version {
     pub(super) traffic: Traffic,
     /// By tier, then by region.
     pub(super) ready: Vec<Candidate>,
-    /// The index of each of them, by its id.
+    /// The replicas that await the handover of their conversations. Some of them may also be ready.
+    pub(super) leaving: Vec<Candidate>,
+    pub(super) stage: VersionStage,
+    /// The index of each ready one, by its id.
     indexes: Vec<(DataRank, usize)>,
     /// The candidates of each tier, the best tier first.
     pub(super) tiers: Vec<TierPool>,
@@ -119,10 +128,17 @@ impl RoutingTable {
                 .add(reported_availability(node, replica));
         }
         wait_for_prefill(&mut drafts);
+        for ready in stopping_replicas(state, reports) {
+            let key = ModelKey { id: ready.replica.model.clone(), version: ready.replica.version.clone() };
+            if let Some(draft) = drafts.get_mut(&key) {
+                draft.stopping.push(ready);
+            }
+        }
         let shards = reports.values().flat_map(|node| &node.report.replicas);
         let draining = shards.filter(|shard| shard.phase == ShardPhase::Draining).map(|shard| shard.fence);
         Self {
-            models: Self::collect(drafts, &own),
+            models: Self::collect(state, drafts, &own),
+            hands_over: false,
             draining: draining.collect(),
             further_power: further_power(state, reports),
             returning: BTreeMap::new(),
@@ -130,12 +146,13 @@ impl RoutingTable {
     }
 
     fn collect(
+        state: &ClusterState,
         drafts: BTreeMap<ModelKey, Draft<'_>>,
         own: &dyn Fn(DataRank, Duration) -> u32,
     ) -> BTreeMap<ModelId, Vec<Version>> {
         let mut models: BTreeMap<ModelId, Vec<Version>> = BTreeMap::new();
         for (ModelKey { id, version }, draft) in drafts {
-            models.entry(id).or_default().push(draft.finish(version, own));
+            models.entry(id).or_default().push(draft.finish(state, version, own));
         }
         for versions in models.values_mut() {
             versions.sort_by(|one, other| compare_versions(other, one));
@@ -146,6 +163,11 @@ impl RoutingTable {
     /// Whether a replica is to end once its streams have, so that they are better continued elsewhere.
     pub fn is_draining(&self, fence: Fence) -> bool {
         self.draining.contains(&fence)
+    }
+
+    /// Whether a replica awaits the handover of its conversations.
+    pub fn is_leaving(&self, fence: Fence) -> bool {
+        self.models.values().flatten().flat_map(|version| &version.leaving).any(|one| one.fence == fence)
     }
 
     /// What the GPUs of a candidate draw.
@@ -192,6 +214,11 @@ impl RoutingTable {
         self.models.values().flatten().flat_map(|version| &version.ready)
     }
 
+    /// Every rank that may be called: the ready ones, and then those that await a handover.
+    pub fn callable(&self) -> impl Iterator<Item = &Candidate> {
+        self.candidates().chain(self.models.values().flatten().flat_map(|version| &version.leaving))
+    }
+
     /// Returns a rank of a pool, if it is ready.
     pub(super) fn candidate(&self, pool: &ModelId, rank: DataRank) -> Option<&Candidate> {
         self.versions(pool)?.iter().find_map(|version| version.ready.get(version.index_of(rank)?))
@@ -235,7 +262,9 @@ fn further_power(state: &ClusterState, reports: &BTreeMap<NodeId, TimedReport>) 
 struct Draft<'a> {
     added: Epoch,
     traffic: Traffic,
+    stage: VersionStage,
     ready: Vec<Ready<'a>>,
+    stopping: Vec<Ready<'a>>,
     loading: usize,
     draining: usize,
     quarantined: usize,
@@ -246,7 +275,7 @@ struct Draft<'a> {
 impl<'a> Draft<'a> {
     fn of(state: &ClusterState, key: &ModelKey) -> Self {
         let traffic = state.version_settings(key).traffic;
-        Self { added: state.added(key), traffic, ..Self::default() }
+        Self { added: state.added(key), traffic, stage: VersionStage::of(state, key), ..Self::default() }
     }
 
     /// A version that this state does not contain yet: it was added later, perhaps only as a trial.
@@ -265,19 +294,36 @@ impl<'a> Draft<'a> {
         }
     }
 
-    fn finish(self, name: String, own: &dyn Fn(DataRank, Duration) -> u32) -> Version {
-        let Self { added, traffic, mut ready, loading, draining, quarantined, failed, failure } = self;
+    fn finish(self, state: &ClusterState, name: String, own: &dyn Fn(DataRank, Duration) -> u32) -> Version {
+        let Self {
+            added,
+            traffic,
+            stage,
+            mut ready,
+            stopping,
+            loading,
+            draining,
+            quarantined,
+            failed,
+            failure,
+        } = self;
         ready.sort_by(|one, other| sort_key(one).cmp(&sort_key(other)));
-        let ranks = ready.iter().flat_map(|ready| {
-            ready.replica.ranks().map(move |(rank, load, cache)| {
-                let all = u64::from(load.queued) + u64::from(load.active);
-                let others = all.saturating_sub(own(rank, ready.node.total_age()).into()) * PERMILLE;
-                ReadyRank { ready, rank, load, cache, others }
-            })
+        let candidates = estimate(&ready, own, |one| match one.tier {
+            PriorityTier::Open if stage != VersionStage::Retiring => {
+                if state.node_setting(one.node.report.node).keeps_shards() {
+                    Tenure::Lasting
+                } else {
+                    Tenure::Limited
+                }
+            }
+            _ => Tenure::Ending,
         });
-        let ranks: Vec<ReadyRank<'_>> = ranks.collect();
-        let fleet = Fleet::of(&ranks);
-        let candidates: Vec<Candidate> = ranks.iter().map(|rank| fleet.candidate(rank)).collect();
+        let ending = candidates.iter().filter(|one| one.tenure == Tenure::Ending).cloned();
+        let mut leaving: Vec<Candidate> =
+            ending.chain(estimate(&stopping, own, |_| Tenure::Ending)).collect();
+        leaving.retain(|one| {
+            one.can_hand_over() && one.tier != PriorityTier::LastResort && stage != VersionStage::Rejected
+        });
         let tiers = tiers(&candidates);
         let ids = candidates.iter().map(|candidate| candidate.rank);
         let mut indexes: Vec<(DataRank, usize)> = ids.zip(0..).collect();
@@ -288,6 +334,8 @@ impl<'a> Draft<'a> {
             added,
             traffic,
             ready: candidates,
+            leaving,
+            stage,
             replicas: ready.len(),
             indexes,
             tiers,
@@ -298,6 +346,27 @@ impl<'a> Draft<'a> {
             failure,
         }
     }
+}
+
+/// Returns the candidates of some replicas, which are compared with each other.
+fn estimate(
+    replicas: &[Ready<'_>],
+    own: &dyn Fn(DataRank, Duration) -> u32,
+    tenure: impl Fn(&Ready<'_>) -> Tenure,
+) -> Vec<Candidate> {
+    if replicas.is_empty() {
+        return Vec::new();
+    }
+    let ranks = replicas.iter().flat_map(|ready| {
+        ready.replica.ranks().map(move |(rank, load, cache)| {
+            let all = u64::from(load.queued) + u64::from(load.active);
+            let others = all.saturating_sub(own(rank, ready.node.total_age()).into()) * PERMILLE;
+            ReadyRank { ready, rank, load, cache, others }
+        })
+    });
+    let ranks: Vec<ReadyRank<'_>> = ranks.collect();
+    let fleet = Fleet::of(&ranks);
+    ranks.iter().map(|rank| fleet.candidate(rank, tenure(rank.ready))).collect()
 }
 
 /// Candidates are sorted by tier and region; equal ones stay in the order of their ids.
@@ -359,7 +428,11 @@ impl Fleet {
         }
     }
 
-    fn candidate(&self, &ReadyRank { ready, rank, load, cache, others }: &ReadyRank<'_>) -> Candidate {
+    fn candidate(
+        &self,
+        &ReadyRank { ready, rank, load, cache, others }: &ReadyRank<'_>,
+        tenure: Tenure,
+    ) -> Candidate {
         let age = ready.node.total_age();
         let penalty = weighted_penalty(ready.gpus(), self.mean_penalty, age);
         let slowness = self.curve.slowness(load, speed(ready.gpus()));
@@ -373,6 +446,7 @@ impl Fleet {
             load: *load,
             age,
             tier: ready.tier,
+            tenure,
             expected: estimate.completion(InFlight::default()),
             estimate,
             cache: self.caches.state(load, cache, age),

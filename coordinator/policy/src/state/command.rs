@@ -276,6 +276,11 @@ pub enum Command {
         /// The findings.
         health: super::AdapterHealth,
     },
+    /// Records the beginning or the end of a handover as an event, and changes nothing else.
+    RecordHandover {
+        /// The handover.
+        record: super::HandoverRecord,
+    },
     /// Adds, replaces or removes a recipe.
     SetRecipe {
         /// The recipe's name.

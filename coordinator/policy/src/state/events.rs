@@ -3,7 +3,9 @@
 //! Events are derived from the commands that take effect, so every coordinator has the same history without further writes. They
 //! never name tenants or keys, which belong in the audit log.
 
-use helixflow_model::{ModelId, NodeId, RegionStatus, SchedulingState, UnixMillis};
+use helixflow_model::{
+    HandoverProgress, ModelId, NodeId, RegionStatus, ReplicaId, SchedulingState, UnixMillis,
+};
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -31,6 +33,36 @@ pub struct ClusterEvent {
     pub nodes: Vec<NodeId>,
     /// What happened, and why.
     pub message: String,
+}
+
+/// The beginning or the end of a handover. It has only counts, and nothing of a conversation.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HandoverRecord {
+    /// The replica that is about to stop.
+    pub replica: ReplicaId,
+    /// Its model.
+    pub model: ModelId,
+    /// Its node.
+    pub node: NodeId,
+    /// Its conversations.
+    pub progress: HandoverProgress,
+    /// Whether the handover has ended.
+    pub has_ended: bool,
+}
+
+impl HandoverRecord {
+    fn event(&self) -> ClusterEvent {
+        let Self { replica, model, node, progress, has_ended } = self;
+        let event = if *has_ended {
+            ClusterEvent::of_model("HandoverEnded", model, format!("{replica}: {progress}"))
+                .warning_if(progress.cold > 0)
+        } else {
+            let message =
+                format!("{replica} is about to stop; conversations to hand over: {}", progress.total());
+            ClusterEvent::of_model("HandoverStarted", model, message)
+        };
+        ClusterEvent { nodes: vec![*node], ..event }
+    }
 }
 
 impl ClusterEvent {
@@ -191,6 +223,7 @@ impl ClusterState {
             Command::RemoveModel { model, version } => {
                 ("ModelRemoved", model, format!("an admin removed version {version}"))
             }
+            Command::RecordHandover { record } => return Some(record.event()),
             Command::StepRollout { name, step, .. } => return self.rollout_event(name, step),
             Command::Autoscale { name, step, .. } => return self.scaling_event(name, step),
             Command::RecordStart { name, version, error: Some(error) } => {

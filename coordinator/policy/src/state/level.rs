@@ -39,7 +39,7 @@ const RELEASE_0_1_4: FeatureLevel = FeatureLevel(11);
 /// Rollouts follow scaling, deployments record their starts, and replicas move to make room.
 pub(super) const SCALED_ROLLOUTS: FeatureLevel = RELEASE_0_1_4;
 /// The level of release 0.1.5: requests that crash engines, uploads and the details of batches, recipes, the health of adapters,
-/// features on any shape, cache tiers and secret cache salts.
+/// features on any shape, cache tiers, secret cache salts and the events of handovers.
 const RELEASE_0_1_5: FeatureLevel = FeatureLevel(12);
 /// Further pools are stored apart from the versions.
 pub(super) const POOLS: FeatureLevel = RELEASE_0_1_5;
@@ -59,6 +59,7 @@ impl Command {
             Self::SetRecipe { .. }
             | Self::BlockRequest { .. }
             | Self::RecordAdapter { .. }
+            | Self::RecordHandover { .. }
             | Self::SetCacheSecret { .. } => RELEASE_0_1_5,
             Self::SetQuotas { quotas, .. } if quotas.cached_token_percent.is_some() => RELEASE_0_1_5,
             Self::ApplyPlan { moves, .. } if moves.iter().any(yields_to_prefill) => RELEASE_0_1_5,

@@ -62,7 +62,7 @@ pub use command::{Command, Move, MoveReason};
 pub use deployment::{
     Deployment, DeploymentChange, Revision, Rollout, RolloutPhase, RolloutStep, StartStatus, TargetVersion,
 };
-pub use events::{ClusterEvent, MAX_EVENTS};
+pub use events::{ClusterEvent, HandoverRecord, MAX_EVENTS};
 pub use gpus::{GpuClaim, GpuSet};
 pub use heat::{Heat, HeatRecord};
 use kv_cache::KvCacheRecords;
@@ -245,6 +245,7 @@ impl ClusterState {
             Command::RollBack { name, expected, reason } => self.roll_back(&name, expected, reason),
             Command::Autoscale { name, expected, step } => self.autoscale(&name, expected, &step),
             Command::RecordAdapter { name, expected, health } => self.record_adapter(name, expected, health),
+            Command::RecordHandover { .. } => Ok(CommandOutcome::Applied),
             Command::RecordStart { name, version, error } => self.record_start(&name, &version, error),
             Command::ApplyPlan { based_on, moves } => self.apply_plan(based_on, moves),
             Command::PutTenant { tenant, display_name, expected } => {
@@ -254,9 +255,7 @@ impl ClusterState {
             Command::EraseTenant { tenant } => Ok(self.erase_tenant(&tenant)),
             Command::PutKey { id, key } => self.put_key(id, key),
             Command::RemoveKey { id } => self.remove_key(&id),
-            Command::AdmitCoordinator { id, coordinator, voting } => {
-                self.admit_coordinator(id, coordinator, voting)
-            }
+            Command::AdmitCoordinator { id, coordinator: c, voting } => self.admit_coordinator(id, c, voting),
             Command::RemoveCoordinator { id } => self.remove_coordinator(id),
             Command::SetLeaderRegions { regions } => self.set_leader_regions(regions),
             Command::OpenSession => self.open_session(),

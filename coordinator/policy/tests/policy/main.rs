@@ -19,6 +19,7 @@ mod gpu_properties;
 mod gpu_sizing;
 mod group;
 mod groups;
+mod handover;
 mod heat;
 mod judge;
 mod kv_cache;

@@ -18,7 +18,7 @@ use crate::support::{model, region};
 const NOW: Duration = Duration::from_secs(1000);
 
 /// A system prompt of 10,000 tokens, and turns of 2,000 that the letter fills.
-fn chat(letter: &str, turns: usize, session: Option<&str>) -> PrefixHashes {
+pub(crate) fn chat(letter: &str, turns: usize, session: Option<&str>) -> PrefixHashes {
     let mut prompt = PrefixHashes::new(&model("m"), "tenant", session);
     prompt.push(&[b'-'; 40_000]);
     for turn in 0..turns {

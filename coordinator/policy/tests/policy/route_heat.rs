@@ -18,7 +18,7 @@ use crate::{
     support::{model, region},
 };
 
-const COOL: GpuAssessment = GpuAssessment {
+pub(crate) const COOL: GpuAssessment = GpuAssessment {
     band: Band::Cool,
     scheduling: SchedulingState::Active,
     control: ClockControl::Governed,
@@ -45,7 +45,7 @@ fn report_of(reports: &mut BTreeMap<NodeId, TimedReport>, node: u64) -> &mut Nod
 }
 
 /// Puts the replica of a node on GPUs with these assessments.
-fn runs_on(reports: &mut BTreeMap<NodeId, TimedReport>, node: u64, assessments: &[GpuAssessment]) {
+pub(crate) fn runs_on(reports: &mut BTreeMap<NodeId, TimedReport>, node: u64, assessments: &[GpuAssessment]) {
     let report = report_of(reports, node);
     report.gpus =
         (0..).zip(assessments).map(|(n, assessment)| gpu(&format!("gpu-{n}"), *assessment)).collect();

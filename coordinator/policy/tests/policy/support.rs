@@ -9,9 +9,9 @@ use helixflow_model::{
 };
 use helixflow_policy::state::{
     BatchChange, BlockedRequest, Capacity, ClusterState, Command, CommandOutcome, Consumer, Coordinator,
-    FEATURE_LEVEL, Heat, JoinToken, Key, KeyDigest, ModelKey, Month, Move, MoveReason, NodeHealth, NodeUuid,
-    PrivateKey, Quota, Shard, StreamSecret, TenantQuotas, TenantSettings, Traffic, Upload, VersionSettings,
-    Voting,
+    FEATURE_LEVEL, HandoverRecord, Heat, JoinToken, Key, KeyDigest, ModelKey, Month, Move, MoveReason,
+    NodeHealth, NodeUuid, PrivateKey, Quota, Shard, StreamSecret, TenantQuotas, TenantSettings, Traffic,
+    Upload, VersionSettings, Voting,
 };
 use proptest::prelude::*;
 
@@ -249,6 +249,9 @@ fn any_setting() -> impl Strategy<Value = Command> {
             recipe: model_type.map(|one| crate::recipes::recipe(&one)),
         }),
         1 => any_tenant().prop_map(|tenant| Command::EraseTenant { tenant }),
+        1 => (any_model_name(), 0..=FEW, any::<bool>()).prop_map(|(name, id, has_ended)| Command::RecordHandover {
+            record: HandoverRecord { replica: ReplicaId(id), model: model(&name), node: NodeId(id), progress: Default::default(), has_ended },
+        }),
         1 => any::<[u8; 32]>().prop_map(|secret| Command::SetCacheSecret { secret: StreamSecret(secret) }),
         1 => (0..=FEW).prop_map(|node| Command::ForceDrain { node: NodeId(node) }),
         1 => (0..=FEW).prop_map(|node| Command::RemoveNode { node: NodeId(node) }),

@@ -50,6 +50,8 @@ pub(crate) struct EngineKind {
     pub(crate) offload_arguments: fn(&Offload, ReplicaShape, Option<Transfer>) -> Vec<String>,
     /// Whether the host tier is a file in `/dev/shm`.
     pub(crate) offloads_to_shared_memory: bool,
+    /// The first release whose engines are known to pull from each other's host tiers.
+    pub(crate) pulls_since: Option<EngineVersion>,
 }
 
 /// The ways in which an engine turns a model's hidden states into an embedding, by their names in sentence-transformers.

@@ -1,11 +1,12 @@
 //! The arguments by which vLLM and SGLang keep their KV caches in host memory and on disk. Pure.
 
+use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use helixflow_model::{Bytes, ReplicaShape};
-use serde_json::json;
+use serde_json::{Value, json};
 
-use super::transfer::{CONNECTOR_FLAG, Transfer};
+use super::transfer::{CONNECTOR_FLAG, PARAMETERS, Transfer};
 
 /// The tiers of one engine.
 pub(crate) struct Offload {
@@ -14,6 +15,26 @@ pub(crate) struct Offload {
     pub(crate) folder: Option<PathBuf>,
     /// The name of this start, which all members of a group share. vLLM names its shared memory after it.
     pub(crate) engine_id: String,
+    pub(crate) pulls: Option<PullEndpoint>,
+}
+
+/// The place at which other engines pull from the host tier.
+pub(crate) struct PullEndpoint {
+    /// vLLM adds the number of each data-parallel rank to the port.
+    pub(crate) address: SocketAddr,
+    pub(crate) interface: String,
+}
+
+impl Offload {
+    /// Returns the variable that keeps the transport of pulls from listening on every interface.
+    pub(crate) fn variable(&self) -> Option<(String, String)> {
+        Some(("UCX_NET_DEVICES".to_owned(), self.pulls.as_ref()?.interface.clone()))
+    }
+}
+
+/// Returns the members of a request whose cached blocks vLLM pulls from another engine. `id` must be new to that engine.
+pub(crate) fn pull_members(source: SocketAddr, id: &str) -> Value {
+    json!({ PARAMETERS: { "remote_kv_source": { "kv_request_id": id, "remote_host": source.ip(), "remote_port": source.port() } } })
 }
 
 /// Returns vLLM's arguments for the tiers and for transfers, which are connectors in one flag.
@@ -26,10 +47,17 @@ pub(super) fn vllm_arguments(
     let bytes = offload.host.0 / u64::from(shape.data.div_ceil(shape.nodes));
     // An answer is a part of the next turn's prompt.
     let mut tiers = json!({ "cpu_bytes_to_use": bytes, "offload_prompt_only": false });
-    if let Some(folder) = &offload.folder {
+    let files = offload.folder.iter().map(
+        |folder| json!({ "type": "fs", "root_dir": folder.to_string_lossy(), "enable_kv_events": true }),
+    );
+    let peers = offload
+        .pulls
+        .iter()
+        .map(|own| json!({ "type": "p2p", "host": own.address.ip(), "port": own.address.port() }));
+    let secondary: Vec<Value> = files.chain(peers).collect();
+    if !secondary.is_empty() {
         tiers["spec_name"] = json!("TieringOffloadingSpec");
-        tiers["secondary_tiers"] =
-            json!([{ "type": "fs", "root_dir": folder.to_string_lossy(), "enable_kv_events": true }]);
+        tiers["secondary_tiers"] = secondary.into();
     }
     let mut config = json!({ "kv_connector": "OffloadingConnector", "kv_role": "kv_both", "kv_connector_extra_config": tiers });
     if let Some(mut both) = transfer.map(Transfer::connector) {
@@ -60,7 +88,8 @@ mod tests {
 
     #[test]
     fn the_host_memory_of_a_node_is_divided_between_its_ranks() {
-        let offload = Offload { host: Bytes(800_000_000_000), folder: None, engine_id: "a".to_owned() };
+        let offload =
+            Offload { host: Bytes(800_000_000_000), folder: None, engine_id: "a".to_owned(), pulls: None };
         for (nodes, tensor, data, gigabytes) in
             [(1, 8, 1, 800), (1, 2, 4, 200), (2, 16, 1, 800), (2, 1, 16, 100)]
         {

@@ -54,6 +54,7 @@ pub(super) const KIND: EngineKind = EngineKind {
     transfer: TransferProtocol::Bootstrap,
     offload_arguments: offload::sglang_arguments,
     offloads_to_shared_memory: false,
+    pulls_since: None,
 };
 
 fn reserve(fraction: Option<f64>) -> EngineReserve {

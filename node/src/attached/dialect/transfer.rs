@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 /// SGLang's marker for a request without a transfer. It is compared, and never connected to.
 const NO_TRANSFER_HOST: &str = "2.2.2.2";
 pub(super) const CONNECTOR_FLAG: &str = "--kv-transfer-config";
-const PARAMETERS: &str = "kv_transfer_params";
+pub(super) const PARAMETERS: &str = "kv_transfer_params";
 
 /// The way in which an engine transfers a KV cache.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

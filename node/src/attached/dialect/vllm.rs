@@ -61,6 +61,7 @@ pub(super) const KIND: EngineKind = EngineKind {
     transfer: TransferProtocol::Nixl,
     offload_arguments: offload::vllm_arguments,
     offloads_to_shared_memory: true,
+    pulls_since: Some(EngineVersion([0, 32, 0])),
 };
 
 fn reserve(flags: &EngineFlags<'_>, fraction: Option<f64>, version: Option<EngineVersion>) -> EngineReserve {

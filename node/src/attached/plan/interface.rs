@@ -3,6 +3,8 @@
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs};
 
+use ipnet::IpNet;
+
 /// An interface with one of its addresses.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Interface {
@@ -22,6 +24,15 @@ impl Interface {
             io::Error::other(format!(
                 "network_interface: {name:?} does not exist or has no address: use one of {}",
                 names.join(", ")
+            ))
+        })
+    }
+
+    /// Returns an interface with an address in the network for pulls.
+    pub(crate) fn within(network: IpNet) -> io::Result<Self> {
+        all()?.into_iter().find(|one| network.contains(&one.address)).ok_or_else(|| {
+            io::Error::other(format!(
+                "kv_pull_network: no interface has an address in {network}: correct the key, or remove it"
             ))
         })
     }
@@ -84,6 +95,8 @@ mod tests {
             (loopback.clone(), loopback)
         );
         let error = Interface::named("ib9").unwrap_err().to_string();
+        assert_eq!(Interface::within("127.0.0.0/8".parse().unwrap())?.name, "lo");
+        assert!(Interface::within("127.9.0.0/16".parse().unwrap()).is_err());
         assert!(error.contains("\"ib9\" does not exist") && error.contains("lo"), "{error}");
         Ok(())
     }

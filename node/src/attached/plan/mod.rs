@@ -130,6 +130,7 @@ pub(super) fn plan(
         environment: network
             .chain(features.into_iter().map(|(name, value)| (name.to_owned(), value)))
             .chain(resources.transfer.into_iter().flat_map(Transfer::variables))
+            .chain(resources.offload.and_then(Offload::variable))
             .chain(config.environment.clone())
             .chain(resources.key.variables())
             .chain(admin.map(|key| (key.variable.to_owned(), resources.admin_key.as_str().to_owned())))
@@ -213,8 +214,13 @@ mod tests {
         let allocator =
             DeviceAllocator::new(["GPU-a", "GPU-b"].map(|id| (id.parse().unwrap(), traits.clone(), None)));
         let gpu = allocator.allocate(&Requirements::default(), 2, Bytes(1), |_| true);
-        let input =
-            InputTraits { tokenizer: None, support, takes_images: false, has_response_template: false };
+        let input = InputTraits {
+            tokenizer: None,
+            support,
+            takes_images: false,
+            has_response_template: false,
+            has_long_rope: false,
+        };
         let request = LaunchRequest { spec, model: "/models/my model".into(), input, gpu: gpu.as_ref() };
         plan(
             &config,

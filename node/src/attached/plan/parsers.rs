@@ -18,6 +18,8 @@ pub(crate) struct InputTraits {
     pub(crate) takes_images: bool,
     /// Whether the model describes the format of its answers, so that an engine needs no parser for the family.
     pub(crate) has_response_template: bool,
+    /// Whether the model uses LongRoPE, whose keys depend on the context that the engine is started with.
+    pub(crate) has_long_rope: bool,
 }
 
 fn names_parser(arguments: &[String]) -> bool {

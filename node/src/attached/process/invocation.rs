@@ -90,7 +90,8 @@ impl EngineInvocation {
     ) -> io::Result<Invocation> {
         let Self { arguments, mut environment, user, home, directory } = self;
         let ContainerPlace { data_dir, gpu_kind, transfers, .. } = place;
-        let uses_infiniband = (place.is_in_group || transfers) && Path::new(INFINIBAND).exists();
+        let pulls = place.offload.is_some_and(|tiers| tiers.pulls.is_some());
+        let uses_infiniband = (place.is_in_group || transfers || pulls) && Path::new(INFINIBAND).exists();
         let transfers_on_gpus = transfers && gpu_kind == Some(DeviceKind::Nvidia);
         if transfers_on_gpus && !uses_infiniband && !config.container_cuda_ipc {
             tracing::warn!(

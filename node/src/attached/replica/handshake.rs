@@ -39,6 +39,8 @@ pub(super) async fn new_calls(
         crash_watch: Arc::default(),
         transfer: None,
         handoff: None,
+        pull_site: None,
+        pull: None,
     })
 }
 

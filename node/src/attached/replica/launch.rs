@@ -91,7 +91,8 @@ impl AttachedEngines {
             None => self.assemble(assignment, sequences, None, notes).await?,
         };
         config.sequences = place.rendezvous.sequences;
-        let offload = self.offload(&spec, disk.as_deref(), link.as_deref());
+        let pulls = self.open_pulls(&config, &spec).await.map_err(ShardError::lasting)?;
+        let offload = self.offload(&spec, disk.as_deref(), link.as_deref(), pulls);
         let start = Start {
             config,
             transfer,
@@ -254,7 +255,10 @@ impl AttachedEngines {
         let arguments: Vec<String> = spec.launch.engine_args.iter().cloned().chain(sizes).collect();
         let (gpu, takes_images) =
             (shard.gpu.map(DeviceAllocation::traits), info.takes_images.unwrap_or(shard.input.takes_images));
+        let numerics = numerics::class(config, &arguments, info.version.as_deref(), gpu);
+        calls.pull_site = self.pull_site(start, &numerics);
         let replica = AttachedReplica {
+            can_warm_up: events_port.is_some() && start.transfer.is_none(),
             member,
             ranks: Ranks::new(&calls, traffic, Arc::clone(&is_asleep)),
             adapters,
@@ -262,7 +266,7 @@ impl AttachedEngines {
             is_asleep,
             context: info.context(task, spec.context),
             hangs_when_full: info.hangs_when_full,
-            numerics: numerics::class(config, &arguments, info.version.as_deref(), gpu),
+            numerics,
             task,
             chat_route: parsers::chat_route(config, calls.api, spec, takes_images),
         };

@@ -17,7 +17,7 @@ use futures::FutureExt;
 use helixflow_engine::kv::CacheSalt;
 use helixflow_engine::schedule::RequestLimits;
 use helixflow_engine::{EngineProgress, check_texts};
-use helixflow_model::{CacheLosses, LoadReport, ModelTask, ReplicaRole, TokenId};
+use helixflow_model::{CacheReport, LoadReport, ModelTask, ReplicaRole, TokenId, Usage};
 use helixflow_proto::error::{Reason, invalid_argument, status};
 use helixflow_proto::v1::{ShardTranscribeRequest, Transcription};
 use tokio_util::task::AbortOnDropHandle;
@@ -32,7 +32,7 @@ use crate::attached::request::serve::serve;
 use crate::attached::traffic::{OpenSequences, Rejection};
 use crate::backend::{
     AdapterRequest, Backend, BackendCall, BackendRequest, Caller, ChatRoute, EmbeddingSender, EngineChat,
-    PrefillJob, RequestSink, RerankTexts, RunningRequest, TicketStream, refusal_status, text_status,
+    PrefillJob, RequestSink, RerankTexts, RunningRequest, TicketStream, WarmUp, refusal_status, text_status,
     wrong_role, wrong_task,
 };
 use member::Member;
@@ -55,6 +55,8 @@ pub(crate) struct AttachedReplica {
     numerics: String,
     task: ModelTask,
     pub(crate) chat_route: ChatRoute,
+    /// Whether it caches prompts in the background. That needs the engine's KV events, and would stall a decode replica.
+    can_warm_up: bool,
 }
 
 impl AttachedReplica {
@@ -90,6 +92,22 @@ impl AttachedReplica {
         let (calls, open) =
             self.enter(Caller { rank: Some(job.rank), ..Caller::of(job.tenant, false) }, 1)?;
         calls.prefill(open, self.acquire(job.adapter.as_ref())?, job)
+    }
+
+    /// Admits a warm-up, which counts as no sequence, and returns the work.
+    pub(crate) fn warm_up(
+        &self,
+        request: BackendRequest,
+        terms: WarmUp,
+    ) -> Result<BackendCall<'static, Usage>, Status> {
+        if !self.can_warm_up {
+            return Err(status(Reason::Refused, "the replica cannot cache this prompt in the background"));
+        }
+        self.check_request(&request)?;
+        let (calls, open) =
+            self.enter(Caller { tenant: request.tenant, is_suspect: false, rank: request.rank }, 0)?;
+        let adapter = self.acquire(request.adapter.as_ref())?;
+        Ok(calls.warm_up(request, terms, adapter, open).boxed())
     }
 
     /// Returns the token ids of a chat as the engine renders it.
@@ -131,10 +149,14 @@ impl AttachedReplica {
         self.ranks.choose(named.map(|rank| rank as usize))
     }
 
-    /// Returns the load of a rank, and what its cache has lost.
-    pub(crate) fn rank_state(&self, rank: usize) -> (LoadReport, CacheLosses) {
-        let traffic = &self.ranks.calls[rank].traffic;
-        (traffic.load(), traffic.queue.cache.losses())
+    /// Returns the load of a rank, and the engine's part of the report on its cache.
+    pub(crate) fn rank_state(&self, rank: usize) -> (LoadReport, CacheReport) {
+        let Calls { traffic, pull_site, .. } = &self.ranks.calls[rank];
+        let (losses, peer) = (traffic.queue.cache.losses(), pull_site.map(|site| site.own));
+        (
+            traffic.load(),
+            CacheReport { losses, peer, can_warm_up: self.can_warm_up, ..CacheReport::default() },
+        )
     }
 
     /// Begins to serve as the head of its current group.

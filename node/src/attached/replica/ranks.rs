@@ -35,7 +35,12 @@ impl Ranks {
         let client = |rank| if is_single { engine.client.clone() } else { engine.client.of_rank(rank) };
         let calls: Vec<_> = (0..)
             .zip(traffic)
-            .map(|(rank, traffic)| Calls { client: client(rank), traffic, ..engine.clone() })
+            .map(|(rank, traffic)| Calls {
+                client: client(rank),
+                traffic,
+                pull_site: engine.pull_site.map(|site| site.of_rank(rank)),
+                ..engine.clone()
+            })
             .collect();
         let metrics = AbortOnDropHandle::new(tokio::spawn(read_metrics(calls.clone(), is_asleep)));
         Self { calls, turn: AtomicUsize::new(0), _metrics: metrics }

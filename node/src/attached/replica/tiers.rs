@@ -1,17 +1,22 @@
 //! The tiers of the KV cache for one start of an engine.
 
 use std::io;
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use helixflow_actors::GroupLink;
-use helixflow_model::ModelSpec;
+use helixflow_model::{EngineVersion, KvPeer, ModelSpec};
 use serde_json::json;
+use sha2::{Digest, Sha256};
 
 use super::engines::AttachedEngines;
+use super::spawn::Start;
 use crate::attached::config::EngineConfig;
-use crate::attached::dialect::offload::Offload;
+use crate::attached::dialect::offload::{Offload, PullEndpoint};
 use crate::attached::disk::DiskFolder;
+use crate::attached::plan::interface::Interface;
 use crate::attached::plan::{LaunchRequest, numerics};
+use crate::attached::request::pull::PullSite;
 use crate::device::DeviceAllocation;
 
 impl AttachedEngines {
@@ -37,11 +42,64 @@ impl AttachedEngines {
         self.disk.open(&spec.id, &layout.to_string(), quota).map(Some)
     }
 
+    /// Returns the place at which other engines may pull from a replica. The head of a group has only its own part of each block,
+    /// and the prefill replicas of a deployment have transfers of their own.
+    pub(super) async fn open_pulls(
+        &self,
+        config: &EngineConfig,
+        spec: &ModelSpec,
+    ) -> io::Result<Option<PullEndpoint>> {
+        let is_possible =
+            spec.host_tier().is_some() && !spec.shape().is_group() && spec.launch.prefill.is_none();
+        let Some((network, since)) =
+            self.node.kv_pull_network.zip(config.kind().pulls_since).filter(|_| is_possible)
+        else {
+            return Ok(None);
+        };
+        let facts = self.probes.answer(config).await.and_then(Result::ok);
+        if facts
+            .and_then(|facts| EngineVersion::reported(&facts.version))
+            .is_some_and(|version| version < since)
+        {
+            tracing::warn!(engine = config.name, %since, "the engine is too old for kv_pull_network: upgrade it");
+            return Ok(None);
+        }
+        let Interface { name, address } = Interface::within(network)?;
+        let port = self.groups.free_ports(address, spec.shape().data as u16).await?;
+        Ok(Some(PullEndpoint { address: SocketAddr::new(address, port), interface: name }))
+    }
+
+    /// Returns the terms on which a started engine pulls. Blocks fit wherever they would fit on disk, and also across contexts. vLLM
+    /// refuses a peer that has the model at another path.
+    pub(super) fn pull_site(
+        &self,
+        Start { config, shard, offload, .. }: &Start<'_>,
+        numerics: &str,
+    ) -> Option<PullSite> {
+        let (LaunchRequest { spec, gpu, input, model }, address) =
+            (shard, offload.as_ref()?.pulls.as_ref()?.address);
+        let overrides_rope =
+            config.command.iter().chain(&spec.launch.engine_args).any(|one| one.contains("long_factor"));
+        let context = (input.has_long_rope || overrides_rope).then_some(spec.context);
+        let product = self.gpu_name(gpu.and_then(|gpus| gpus.gpus().pop()).as_ref());
+        let layout = json!([
+            spec.sha256,
+            numerics,
+            config.generate_arguments,
+            context,
+            product,
+            model.to_string_lossy()
+        ]);
+        let layout = u64::from_le_bytes(*Sha256::digest(layout.to_string()).first_chunk()?);
+        Some(PullSite { own: KvPeer { address, layout }, network: self.node.kv_pull_network? })
+    }
+
     pub(super) fn offload(
         &self,
         spec: &ModelSpec,
         folder: Option<&DiskFolder>,
         link: Option<&GroupLink>,
+        pulls: Option<PullEndpoint>,
     ) -> Option<Offload> {
         let host = spec.host_tier()?;
         let start = link.and_then(GroupLink::attempt).unwrap_or_else(|| self.env.random.next_u64());
@@ -49,6 +107,7 @@ impl AttachedEngines {
             host,
             folder: folder.map(|folder| folder.path.clone()),
             engine_id: format!("helixflow-{start:016x}"),
+            pulls,
         })
     }
 }

@@ -8,6 +8,7 @@ use helixflow_proto::error::EngineFault;
 use tonic::Status;
 
 use super::handoff::Handoff;
+use super::pull::{Pull, PullSite};
 use crate::attached::choice::partial_tokens::PartialTokens;
 use crate::attached::client::EngineClient;
 use crate::attached::client::adapters::AdapterUse;
@@ -38,6 +39,10 @@ pub(crate) struct Calls {
     pub(crate) transfer: Option<Transfer>,
     /// Present in the calls of a request that has been given some.
     pub(crate) handoff: Option<Arc<Handoff>>,
+    /// Present if the engine can pull blocks from others.
+    pub(crate) pull_site: Option<PullSite>,
+    /// Present in the calls of a request that does.
+    pub(crate) pull: Option<Arc<Pull>>,
 }
 
 /// Returns the status of a failed request if the engine has lost its adapter.

@@ -4,6 +4,8 @@ pub(super) mod calls;
 mod chat;
 mod generation;
 mod handoff;
+pub(super) mod pull;
 mod routes;
 pub(super) mod serve;
 mod transfer;
+mod warm_up;

@@ -1,12 +1,14 @@
 //! The life of a generate request at an engine: it waits for its adapter and its turn, and then streams its tokens to the sink.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use helixflow_control::{CachedTokens, QueuedRequest};
 use helixflow_engine::schedule::RequestEvent;
 
 use super::calls::{Calls, lost_adapter};
 use super::handoff::Handoff;
+use super::pull::Pull;
 use crate::attached::client::adapters::AdapterUse;
 use crate::attached::traffic::OpenSequences;
 use crate::backend::{BackendRequest, RequestSink};
@@ -29,6 +31,8 @@ pub(crate) async fn serve(
     let (cached, request) = (calls.cached_tokens(&request), Arc::new(request));
     cached.into_iter().for_each(|tokens| sink.expect_cached(tokens));
     let mut queued = queued(&request, cached.map(CachedTokens::total));
+    let own_tokens = cached.map_or(request.cache_hint.cached_tokens, CachedTokens::total);
+    calls.pull = plan_pull(&calls, &request, own_tokens).map(Arc::new);
     if calls.handoff.is_some() {
         queued.uncached = 0;
     }
@@ -58,7 +62,8 @@ pub(crate) async fn serve(
             let cached = Some(cached.unwrap_or_default())
                 .filter(is_right)
                 .filter(|_| calls.handoff.is_none() && !queued.is_resumed);
-            traffic.queue.cache.record_prefill(usage.prompt, cached, pending.own_time());
+            record_time(&calls, usage.prompt, (own_tokens, cached), pending.own_time());
+            calls.pull.iter().for_each(|_| sink.record_pull(usage.cached.saturating_sub(own_tokens)));
             let _ = sink.emit(RequestEvent::End { usage });
         }
         // The client is gone.
@@ -79,6 +84,33 @@ pub(crate) async fn serve(
     calls.traffic.queue.cache.release(request.salt(), &request.prompt);
 }
 
+/// Records the time to a prompt's first token as that of its pull, or else of its tiers and its computation.
+fn record_time(
+    calls: &Calls,
+    prompt: u32,
+    (own, tiers): (u32, Option<CachedTokens>),
+    took: Option<Duration>,
+) {
+    let cache = &calls.traffic.queue.cache;
+    match calls.pull.as_deref().zip(took) {
+        Some((Pull { tokens, .. }, took)) => {
+            let rest = prompt.saturating_sub(own).saturating_sub(*tokens);
+            cache.times(|times| times.record_pull(*tokens, rest, took));
+        }
+        None => cache.record_prefill(prompt, tiers.filter(|_| calls.pull.is_none()), took),
+    }
+}
+
+/// Returns the pull of a prompt's further tokens from another replica, if that is faster than computing them.
+fn plan_pull(calls: &Calls, request: &BackendRequest, own_tokens: u32) -> Option<Pull> {
+    let (source, tokens) = calls.pull_site?.source(request)?;
+    let (gain, uncached) =
+        (tokens.saturating_sub(own_tokens), request.prompt_tokens().saturating_sub(own_tokens));
+    let cache = &calls.traffic.queue.cache;
+    cache
+        .times(|times| times.decide_pull(gain).then(|| Pull::new(source, gain, times.pull_timeout(uncached))))
+}
+
 /// Describes a request for the queue. `cached` is known from the engine's events, and otherwise the gateway's estimate counts.
 fn queued(request: &BackendRequest, cached: Option<u32>) -> QueuedRequest {
     let (hint, tokens) = (request.cache_hint, request.prompt_tokens());
@@ -90,5 +122,6 @@ fn queued(request: &BackendRequest, cached: Option<u32>) -> QueuedRequest {
         is_resumed: request.generated.iter().any(|tokens| !tokens.is_empty()),
         continues_session: hint.continues_session
             && cached.is_none_or(|cached| cached > hint.cached_tokens / 2),
+        is_background: false,
     }
 }

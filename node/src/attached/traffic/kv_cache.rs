@@ -5,7 +5,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use helixflow_control::{BlockIndex, CachedTokens, KvEvent, TieredIndex};
+use helixflow_control::{BlockIndex, CachedTokens, KvEvent, LoadTimes, TieredIndex};
 use helixflow_engine::kv::CacheSalt;
 use helixflow_env::net::{Connection, Listener, Network};
 use helixflow_model::{CacheLosses, CacheTier, TokenId};
@@ -88,6 +88,11 @@ impl KvCache {
         if let Some((cached, took)) = cached.zip(took) {
             self.blocks.index.lock().times.record(prompt, cached, took);
         }
+    }
+
+    /// Calls `work` with the measured speeds of the engine, of its tiers and of pulls.
+    pub(crate) fn times<T>(&self, work: impl FnOnce(&mut LoadTimes) -> T) -> T {
+        work(&mut self.blocks.index.lock().times)
     }
 
     /// Records the end of a request with this prompt.

@@ -244,6 +244,15 @@ impl Traffic {
         self.state.lock().open >= self.limit
     }
 
+    pub(super) fn is_draining(&self) -> bool {
+        self.state.lock().is_draining
+    }
+
+    /// Returns the size of the KV cache on the GPUs; 0 if the engine has not reported it.
+    pub(super) fn kv_tokens(&self) -> u64 {
+        self.state.lock().engine.kv_tokens.unwrap_or_default() as u64
+    }
+
     pub(super) fn is_stopped(&self) -> bool {
         self.stopped.is_cancelled()
     }

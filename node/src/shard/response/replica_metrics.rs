@@ -17,6 +17,7 @@ pub(crate) struct ReplicaMetrics {
     predicted: Counter,
     /// From host memory, and from disk.
     loaded: [Counter; 2],
+    pulled: Counter,
     transfers: Counter,
     failed_transfers: Counter,
 }
@@ -25,6 +26,7 @@ impl ReplicaMetrics {
     pub(crate) fn new(model: &ModelId) -> Self {
         let histogram = |name: &'static str| metrics::histogram!(name, "model" => model.to_string());
         let counter = |name: &'static str| metrics::counter!(name, "model" => model.to_string());
+        let loaded = |tier: &'static str| metrics::counter!("helixflow_replica_loaded_tokens_total", "model" => model.to_string(), "tier" => tier);
         Self {
             first_token: histogram("helixflow_replica_time_to_first_token_seconds"),
             next_token: histogram("helixflow_replica_inter_token_seconds"),
@@ -33,7 +35,9 @@ impl ReplicaMetrics {
             cached: counter("helixflow_replica_cached_tokens_total"),
             transfers: counter("helixflow_replica_kv_transfers_total"),
             failed_transfers: counter("helixflow_replica_kv_transfer_failures_total"),
-            predicted: counter("helixflow_replica_predicted_cached_tokens_total"),loaded: ["host", "disk"].map(|tier| metrics::counter!("helixflow_replica_loaded_tokens_total", "model" => model.to_string(), "tier" => tier)),
+            predicted: counter("helixflow_replica_predicted_cached_tokens_total"),
+            pulled: counter("helixflow_replica_pulled_tokens_total"),
+            loaded: ["host", "disk"].map(loaded),
         }
     }
 
@@ -52,6 +56,11 @@ impl ReplicaMetrics {
     /// Records a request that was given a prefill replica.
     pub(crate) fn record_handoff(&self, is_transferred: bool) {
         if is_transferred { &self.transfers } else { &self.failed_transfers }.increment(1);
+    }
+
+    /// Records the prompt tokens of a request that the engine has pulled from another replica.
+    pub(crate) fn record_pull(&self, tokens: u32) {
+        self.pulled.increment(tokens.into());
     }
 
     /// Records the token usage of a finished request.

@@ -138,6 +138,10 @@ impl RequestSink for ChunkSink {
         self.expected_cached = tokens;
     }
 
+    fn record_pull(&mut self, tokens: u32) {
+        self.metrics.record_pull(tokens);
+    }
+
     fn record_handoff(&mut self, computed_by: Option<ReplicaId>) {
         self.metrics.record_handoff(computed_by.is_some());
         self.prefill_replica = computed_by.map_or(0, |replica| replica.0);

@@ -108,9 +108,9 @@ impl EngineShard {
     }
 
     fn rank_report(&self, rank: usize) -> DataRankReport {
-        let (load, losses) =
+        let (load, cache) =
             self.attached.as_ref().map(|replica| replica.rank_state(rank)).unwrap_or_default();
-        let mut cache = self.prefixes[rank].report(losses);
+        let mut cache = self.prefixes[rank].report(cache);
         cache.recent.truncate(MAX_REPORTED_PREFIXES / self.prefixes.len());
         DataRankReport { load, cache }
     }

@@ -204,7 +204,7 @@ impl EngineShard {
     }
 
     /// Applies the model's default sampling, and returns the first message without the prompt's hash.
-    fn begin_stream(&self, request: &mut ValidatedRequest) -> v1::StreamStart {
+    pub(super) fn begin_stream(&self, request: &mut ValidatedRequest) -> v1::StreamStart {
         // A continuation has the parameters with which its stream began.
         let unset = if request.generated.is_empty() { request.unset_sampling } else { Default::default() };
         let default_sampling = self.input.sampling.apply(unset, &mut request.sampling);

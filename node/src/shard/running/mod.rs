@@ -8,3 +8,4 @@ mod health_check;
 pub(super) mod node_shard;
 mod requests;
 mod used_prefixes;
+mod warm_up;

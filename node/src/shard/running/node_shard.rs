@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use helixflow_actors::{RunningShard, ShardError};
+use helixflow_actors::{GroupLink, RunningShard, ShardError};
 use helixflow_engine::compute::cpu::NUMERICS_CLASS;
 use helixflow_model::{
     AdapterLoad, CacheReport, DataRankReport, GpuId, LoadReport, NumericsClass, ReplicaRole, WeightsId,
@@ -75,6 +75,10 @@ impl RunningShard for NodeShard {
             Self::Follower(shard) => shard.gpu.as_ref().map(DeviceAllocation::gpus).unwrap_or_default(),
             Self::Layers(shard) => shard.gpus(),
         }
+    }
+
+    fn group(&self) -> Option<Arc<GroupLink>> {
+        if let Self::Engine(shard) = self { shard.attached.as_ref()?.member.link() } else { None }
     }
 
     fn was_woken(&self) -> bool {

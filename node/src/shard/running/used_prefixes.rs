@@ -1,6 +1,7 @@
 //! The prefixes that a shard's requests use, for its reports.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use helixflow_control::PrefixLog;
 use helixflow_model::{CacheLosses, CacheReport, PromptPrefix};
@@ -15,6 +16,8 @@ const MAX_PREFIXES: usize = 64;
 pub(crate) struct UsedPrefixes {
     log: Arc<Mutex<PrefixLog>>,
     origin: Instant,
+    /// Warm-ups take turns, so that each finds the room that the last one has left.
+    pub(crate) warm_up_turn: Arc<tokio::sync::Mutex<()>>,
 }
 
 /// A request's use of its prefixes, which ends when this is dropped.
@@ -25,7 +28,7 @@ pub(crate) struct PrefixUse {
 
 impl UsedPrefixes {
     pub(crate) fn new() -> Self {
-        Self { log: Arc::default(), origin: Instant::now() }
+        Self { log: Arc::default(), origin: Instant::now(), warm_up_turn: Arc::default() }
     }
 
     pub(crate) fn begin(&self, mut prefixes: Vec<PromptPrefix>) -> PrefixUse {
@@ -34,12 +37,16 @@ impl UsedPrefixes {
         PrefixUse { used: self.clone(), prefixes }
     }
 
-    /// Returns the report. No cache is older than its shard.
-    pub(crate) fn report(&self, losses: CacheLosses) -> CacheReport {
+    /// Returns the tokens of the prompts that were used within some time, as gateways estimate them.
+    pub(crate) fn tokens_within(&self, time: Duration) -> u64 {
+        self.log.lock().tokens_within(time, self.origin.elapsed())
+    }
+
+    /// Completes the engine's part of the report. No cache is older than its shard.
+    pub(crate) fn report(&self, CacheReport { losses, can_warm_up, peer, .. }: CacheReport) -> CacheReport {
         let now = self.origin.elapsed();
-        self.log
-            .lock()
-            .report(CacheLosses { age: Some(losses.age.map_or(now, |age| age.min(now))), ..losses }, now)
+        let losses = CacheLosses { age: Some(losses.age.map_or(now, |age| age.min(now))), ..losses };
+        CacheReport { can_warm_up, peer, ..self.log.lock().report(losses, now) }
     }
 }
 

@@ -34,12 +34,20 @@ pub(crate) struct ModelInput {
     pub(crate) takes_images: bool,
     /// Whether `tokenizer_config.json` describes the format of answers, so that an engine needs no parser for the family.
     pub(crate) has_response_template: bool,
+    /// True unless `config.json` shows that the model does not use LongRoPE.
+    has_long_rope: bool,
 }
 
 impl From<ModelText> for ModelInput {
     fn from(text: ModelText) -> Self {
         let sampling = text.sampling.clone();
-        Self { text: Ok(Arc::new(text)), sampling, takes_images: false, has_response_template: false }
+        Self {
+            text: Ok(Arc::new(text)),
+            sampling,
+            takes_images: false,
+            has_response_template: false,
+            has_long_rope: true,
+        }
     }
 }
 
@@ -60,6 +68,7 @@ impl ModelInput {
         Ok(Self {
             takes_images: VISION_KEYS.into_iter().any(has_key),
             has_response_template: has_key(("tokenizer_config.json", "response_template")),
+            has_long_rope: has_key(("config.json", "long_factor")),
             ..Self::new(ModelText::from_folder(files, options), || DefaultSampling::from_folder(files))?
         })
     }
@@ -79,6 +88,7 @@ impl ModelInput {
                 sampling: sampling(),
                 takes_images: false,
                 has_response_template: false,
+                has_long_rope: true,
             }),
             text => text.map(Self::from),
         }
@@ -106,6 +116,7 @@ impl ModelInput {
             support: self.support(),
             takes_images: self.takes_images,
             has_response_template: self.has_response_template,
+            has_long_rope: self.has_long_rope,
         }
     }
 

@@ -19,6 +19,7 @@ const LAYERS: [(&str, &[&str]); 5] = [
             "admission",
             "dispatch",
             "streams",
+            "handover",
             "inference",
             "batches",
             "api",

@@ -37,6 +37,7 @@ pub(super) fn example(Adapted { config, spec, .. }: &Adapted, input: &InputTrait
         host: tiers.host.unwrap_or(EXAMPLE_HOST_TIER),
         folder: spec.disk_tier().map(|_| "/path/to/kv-cache".into()),
         engine_id: "ID".to_owned(),
+        pulls: None,
     });
     arguments(config, spec, input, &values, transfer, offload.as_ref())
         .ok()

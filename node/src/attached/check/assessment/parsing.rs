@@ -28,6 +28,7 @@ pub(super) fn input(Adapted { config, spec, .. }: &Adapted, traits: Option<&Mode
         support,
         takes_images: traits.is_some_and(|traits| traits.takes_images) && !config.flags(spec).is_text_only(),
         has_response_template: traits.is_some_and(|traits| traits.has_response_template),
+        has_long_rope: false,
     }
 }
 

@@ -166,6 +166,7 @@ mod tests {
             host: helixflow_model::Bytes(200_000_000_000),
             folder: Some("/kv".into()),
             engine_id: String::new(),
+            pulls: None,
         };
         let run = ContainerRun {
             offload: Some(&offload),

@@ -1,9 +1,9 @@
-//! The decode replica's side: sends a request to the engine, with a ticket if a prefill replica issues one.
+//! The receiving side: sends a request to the engine, with a ticket if a prefill replica issues one, or with the source of a pull.
 
 use std::sync::atomic::Ordering::Relaxed;
 
 use serde_json::Value;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, timeout, timeout_at};
 
 use super::lease::Lease;
 use super::peer::PrefillCall;
@@ -26,8 +26,25 @@ impl Calls {
             (Some(transfer), None) if transfer.always_needs_ticket() => {
                 self.send(with_members(body, probe_ticket()), input).await
             }
+            _ if self.pull.is_some() => Box::pin(self.pull_or_compute(body, input)).await,
             _ => self.send(body, input).await,
         }
+    }
+
+    /// The engine computes what its source lacks, but waits up to half a minute for one that hangs. A second call loses nothing, since
+    /// the blocks of the first stay in the cache.
+    async fn pull_or_compute(&self, body: Value, input: EngineInput<'_>) -> Result<Events, EngineError> {
+        if let Some((pull, site)) = self.pull.as_ref().zip(self.pull_site)
+            && let Some(members) = pull.take_members(site)
+        {
+            match timeout(pull.timeout, self.first_events(with_members(body.clone(), members), input)).await {
+                Ok(Ok(events)) => return Ok(events),
+                outcome => {
+                    tracing::debug!(is_late = outcome.is_err(), "a prompt is sent again without its pull");
+                }
+            }
+        }
+        self.send(body, input).await
     }
 
     async fn send(&self, body: Value, input: EngineInput<'_>) -> Result<Events, EngineError> {
