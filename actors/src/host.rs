@@ -83,7 +83,7 @@ pub trait RunningShard: Send + Sync + 'static {
         Vec::new()
     }
 
-    /// Returns its group, if the shard is the head of one.
+    /// Returns the link to the shard's group, if the shard is its head.
     fn group(&self) -> Option<Arc<GroupLink>> {
         None
     }

@@ -42,7 +42,8 @@ pub struct QueuedRequest {
     pub is_resumed: bool,
     /// Whether it is the next turn of a conversation that the engine has in its cache.
     pub continues_session: bool,
-    /// Whether it is a slice of a warm-up. It is no load, and runs only while no other request waits for its first token.
+    /// Whether the request is a slice of a warm-up. A slice is not counted as load, and starts only while no live request is in prefill
+    /// or queued.
     pub is_background: bool,
 }
 

@@ -23,7 +23,7 @@ const TURNS: usize = 20;
 const PAUSE: Duration = Duration::from_secs(5);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// What the nodes have seen of conversations.
+/// The turns, warm-ups and handover waits that the simulated nodes have recorded.
 #[derive(Debug, Default)]
 pub(super) struct HandoverLog {
     /// The regions that got a turn or a warm-up.

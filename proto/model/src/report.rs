@@ -144,7 +144,7 @@ pub struct ShardReport {
     /// The shard's data-parallel ranks, if it has several. `load` is then their sum, and `cache` is empty.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub data_ranks: Vec<DataRankReport>,
-    /// Whether it takes the next turns of its conversations while it drains.
+    /// Whether the replica accepts the next turns of its conversations while it drains.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub awaits_handover: bool,
     /// Present while gateways hand its conversations over.

@@ -26,7 +26,7 @@ pub(crate) struct ReplicaStream {
     rest: Replies<GenerateResponse>,
     pub(crate) node: NodeId,
     pub(crate) fence: Fence,
-    /// Its rank, if the gateway has told the node that it keeps the conversation.
+    /// The data-parallel rank that serves the stream, if the gateway keeps the conversation for a handover.
     pub(super) kept_at: Option<DataRank>,
     silence_timer: SilenceTimer,
     /// Dropped when the stream ends, since a client may keep the finished stream for longer.

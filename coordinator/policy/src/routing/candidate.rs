@@ -26,7 +26,7 @@ pub enum PriorityTier {
 pub(super) enum Tenure {
     /// No stop is planned.
     Lasting,
-    /// Its node is being drained, and it serves as usual until its replacement is ready.
+    /// The replica's node is being drained. The replica serves as usual until its replacement is ready.
     Limited,
     /// It gets new conversations only if no other replica can answer.
     Ending,
@@ -79,7 +79,7 @@ impl Candidate {
         self.shard()?.role
     }
 
-    /// Whether its conversations can be handed over, and it can take those of other replicas.
+    /// Whether the replica can be the source and the target of a handover.
     pub const fn can_hand_over(&self) -> bool {
         self.cache.can_warm_up
     }

@@ -81,7 +81,7 @@ pub(super) enum Home<'a> {
     Version(&'a Version),
 }
 
-/// What a conversation needs at the replica of its last turn.
+/// The handover state of a conversation at the replica of its last turn.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum HandoverNeed<'a> {
     /// It can stay.

@@ -26,7 +26,7 @@ pub(super) struct Holder<'a> {
 pub struct KvSource {
     /// The replica.
     pub rank: DataRank,
-    /// Its engine.
+    /// The address and the block layout of the replica's engine.
     pub peer: KvPeer,
     /// The estimated part of the prompt that it has.
     pub cached: Permille,

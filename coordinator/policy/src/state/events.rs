@@ -40,11 +40,11 @@ pub struct ClusterEvent {
 pub struct HandoverRecord {
     /// The replica that is about to stop.
     pub replica: ReplicaId,
-    /// Its model.
+    /// The replica's model.
     pub model: ModelId,
-    /// Its node.
+    /// The replica's node.
     pub node: NodeId,
-    /// Its conversations.
+    /// The counts of the replica's conversations.
     pub progress: HandoverProgress,
     /// Whether the handover has ended.
     pub has_ended: bool,

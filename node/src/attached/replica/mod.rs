@@ -55,7 +55,7 @@ pub(crate) struct AttachedReplica {
     numerics: String,
     task: ModelTask,
     pub(crate) chat_route: ChatRoute,
-    /// Whether it caches prompts in the background. That needs the engine's KV events, and would stall a decode replica.
+    /// Whether the replica accepts warm-ups. They need the engine's KV events, and would stall a decode replica.
     can_warm_up: bool,
 }
 
