@@ -32,7 +32,7 @@ use std::sync::mpsc::channel;
 use std::time::Duration;
 
 use serde::Serialize;
-use tokio::runtime::{Builder, RngSeed};
+use tokio::runtime::{Builder, RngSeed, Runtime};
 use tokio::time::timeout;
 
 use crate::experiment::{self, Experiment, Measure, RunResult};
@@ -136,12 +136,16 @@ fn simulate_all(
     summary
 }
 
+/// Returns a runtime in simulated time. The seed also decides the branches of `select!`, without which no run could be repeated.
+fn seeded_runtime(seed: u64) -> std::io::Result<Runtime> {
+    let seed = RngSeed::from_bytes(&seed.to_le_bytes());
+    Builder::new_current_thread().enable_time().start_paused(true).rng_seed(seed).build()
+}
+
 /// Returns the run with the number of checked states.
 fn simulate_one(experiment: &Experiment, seed: u64, bug: Option<PlantedBug>) -> (RunResult, usize) {
-    let mut runtime = Builder::new_current_thread();
-    runtime.enable_time().start_paused(true).rng_seed(RngSeed::from_bytes(&seed.to_le_bytes()));
     let (outcome, panic) = panics::catch(|| {
-        let runtime = runtime.build().map_err(|error| ChaosError::Experiment(error.to_string()))?;
+        let runtime = seeded_runtime(seed).map_err(|error| ChaosError::Experiment(error.to_string()))?;
         runtime.block_on(Box::pin(run_and_check(experiment, seed, bug)))
     });
     let (mut result, checked) = match outcome {

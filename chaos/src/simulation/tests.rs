@@ -112,8 +112,12 @@ fn a_failure_is_told_before_its_hour_counts_as_done() {
     assert!(lines[0].starts_with("seed 2: memory"), "{lines:?}");
 }
 
-#[tokio::test(start_paused = true)]
-async fn the_tokens_of_a_stream_that_fails_are_recorded() {
+#[test]
+fn the_tokens_of_a_stream_that_fails_are_recorded() {
+    seeded_runtime(1).unwrap().block_on(miss_a_deadline());
+}
+
+async fn miss_a_deadline() {
     let cluster = SimulatedCluster::start(&crashes(), 1, None).await.unwrap();
     tokio::time::sleep(Duration::from_secs(10)).await;
     let (endpoint, deadline) = ([cluster.members()[0].grpc.clone()], Duration::from_secs(1));
@@ -124,9 +128,17 @@ async fn the_tokens_of_a_stream_that_fails_are_recorded() {
 }
 
 /// A node ignored such a state as stale. The current one had the same content, so it was never sent, and the node kept one from in between.
-#[tokio::test(start_paused = true)]
-async fn a_coordinator_that_lags_behind_sends_a_node_no_old_desired_state() {
-    let mut cluster = SimulatedCluster::start(&crashes(), 1, None).await.unwrap();
+#[test]
+fn a_coordinator_that_lags_behind_sends_a_node_no_old_desired_state() {
+    for seed in if full_counts() { 60..130 } else { 65..66 } {
+        seeded_runtime(seed).unwrap().block_on(watch_at_a_distant_follower(seed));
+    }
+}
+
+async fn watch_at_a_distant_follower(seed: u64) {
+    let mut cluster = SimulatedCluster::start(&crashes(), seed, None).await.unwrap();
+    // A node's stream ends when its GPUs are registered, which may follow its join.
+    tokio::time::sleep(Duration::from_secs(5)).await;
     let (env, members) = (cluster.env().clone(), cluster.members().to_vec());
     let client = |index: usize| {
         Client::new(&env, std::slice::from_ref(&members[index].grpc), ClientOptions::default()).unwrap()
@@ -142,7 +154,8 @@ async fn a_coordinator_that_lags_behind_sends_a_node_no_old_desired_state() {
     let channel = dial(&env.network, &follower.grpc, &ChannelOptions::default()).unwrap();
     let mut states =
         ClusterServiceClient::new(channel).watch_node(WatchNodeRequest { node: 1 }).await.unwrap();
-    assert!(states.get_mut().message().await.unwrap().unwrap().epoch >= written);
+    let first = states.get_mut().message().await.unwrap().map(|state| state.epoch);
+    assert!(first >= Some(written), "seed {seed}: {first:?}");
 }
 
 /// A coordinator that knew no keys yet took the tenant for anonymous, and served it in any region once it had joined.
@@ -197,11 +210,7 @@ async fn compete_for_gpus(seed: u64, bug: Option<PlantedBug>) -> (Option<String>
 
 #[test]
 fn a_gpu_changes_hands_only_after_its_engine_has_exited() {
-    let run = |seed: u64, bug| {
-        let mut runtime = Builder::new_current_thread();
-        runtime.enable_time().start_paused(true).rng_seed(RngSeed::from_bytes(&seed.to_le_bytes()));
-        runtime.build().unwrap().block_on(compete_for_gpus(seed, bug))
-    };
+    let run = |seed: u64, bug| seeded_runtime(seed).unwrap().block_on(compete_for_gpus(seed, bug));
     for seed in 1..=if full_counts() { 20 } else { 1 } {
         let (conflict, placed) = run(seed, None);
         assert!(conflict.is_none() && placed > 12, "seed {seed}: {conflict:?} with {placed} replicas");
@@ -225,9 +234,7 @@ fn drain_region(seed: u64, is_stuck: bool, bug: Option<PlantedBug>) -> HandoverL
         tokio::time::sleep(Duration::from_secs(if is_stuck { 50 } else { 25 })).await;
         std::mem::take(&mut *cluster.handovers())
     };
-    let mut runtime = Builder::new_current_thread();
-    runtime.enable_time().start_paused(true).rng_seed(RngSeed::from_bytes(&seed.to_le_bytes()));
-    runtime.build().unwrap().block_on(run)
+    seeded_runtime(seed).unwrap().block_on(run)
 }
 
 #[test]
