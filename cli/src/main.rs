@@ -108,6 +108,8 @@ enum Command {
     Generate(generate::Args),
     /// Chat with a model
     Chat(chat::Args),
+    /// Start a coding agent with a model of the cluster, or print its settings
+    Connect(commands::connect::Args),
     /// Show the cluster: coordinators, nodes, models and load
     Status(status::Args),
     /// Watch the cluster live: temperatures, clocks, queues and the leader
@@ -240,6 +242,7 @@ fn run(command: Command, verbose: u8) -> anyhow::Result<ExitCode> {
         Command::Certificate { command } => certificate::run(command),
         Command::Generate(args) => generate::run(args),
         Command::Chat(args) => chat::run(args),
+        Command::Connect(args) => commands::connect::run(&args),
         Command::Status(args) => status::run(&args),
         Command::Top(args) => top::run(&args),
         Command::Apply(args) => deployment::apply(&args),

@@ -51,6 +51,9 @@ pub struct CoordinatorConfig {
     /// Lets web pages of other origins call the HTTP API from a browser. Without it, none may.
     #[serde(default)]
     pub cors: Option<CorsConfig>,
+    /// Gives HTTP errors OpenAI's codes, such as `context_length_exceeded`, in place of reasons such as `PROMPT_TOO_LONG`.
+    #[serde(default)]
+    pub openai_error_codes: bool,
     /// Lets requests name images by URL. Without it, they must send data URLs.
     #[serde(default)]
     pub images: Option<ImagesConfig>,

@@ -407,6 +407,7 @@ impl Tasks {
             queue_timeout: self.config.queue_timeout_s.map(|limit| Duration::from_secs(limit.get().into())),
             hold_timeout: Duration::from_secs(self.config.hold_timeout_s.into()),
             drain_timeout: self.config.drain_timeout(),
+            openai_error_codes: self.config.openai_error_codes,
             images: self.config.images.clone().unwrap_or_default(),
             stop: self.stop.clone(),
         })

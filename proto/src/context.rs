@@ -3,6 +3,7 @@
 //! A server layer reads it from the metadata of a call; each hop forwards it, and each log line contains it. The layer also checks that the
 //! caller may make the call. The tenant of a client is that of its API key, or else `anonymous`.
 
+mod agent_hints;
 mod layer;
 mod metadata;
 mod permissions;

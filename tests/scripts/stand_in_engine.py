@@ -8,7 +8,8 @@ a fault orders it: the first engine that comes to the place of the fault removes
 `model` and `key` replace its model's name and its API key while they exist. In the names of files, the engine notes its
 sequences, its key, and each request's `max_tokens` with the cache salt. The file `script` dictates answers: it holds a
 JSON object, and the first key that occurs in the prompt selects its value. A prompt that ends with the beginning of
-that answer gets the rest. Such an answer stops for good before the byte at position N if there is a file `hold-N`,
+that answer gets the rest. If the file `prompts` exists, each prompt is noted there, and a list gives its answers in
+turn. A scripted answer stops for good before the byte at position N if there is a file `hold-N`,
 which becomes `held-NODE`; from then on, the bytes before N come out differently. The file `constrained` is the answer
 to any other schema. With the file `own-gpus`, the engine notes its GPUs and arguments, locks the GPUs unless it has a
 share, notes a start beside another one, and takes a while to exit. With the argument `--crash` it never starts, and
@@ -131,6 +132,16 @@ def is_deterministic() -> bool:
 def overlap(prompt: bytes, answer: bytes) -> int:
     """Returns the length of the answer's beginning with which the prompt ends."""
     return next(length for length in range(len(answer), -1, -1) if prompt.endswith(answer[:length]))
+
+
+def next_answer(key: str, answers: str | list[str], prompt: bytes) -> str:
+    """Notes the prompt with the key of the script that it matches. The earlier notes tell whose turn it is."""
+    turn, file = 0, FOLDER / "prompts"
+    if file.exists():
+        with file.open("r+") as notes:
+            turn = sum(line.startswith(f"[{json.dumps(key)},") for line in notes)
+            notes.write(json.dumps([key, prompt.decode().replace("\u2581", " ")]) + "\n")
+    return answers if isinstance(answers, str) else answers[min(turn, len(answers) - 1)]
 
 
 def sampled_again(steps: list[Step], start: int) -> list[Step]:
@@ -484,7 +495,7 @@ class Handler(BaseHTTPRequestHandler):
         for key, answer in json.loads(setting("script", "{}")).items():
             # SentencePiece writes a space as this character.
             if key.replace(" ", "\u2581").encode() in prompt:
-                return self.say(request, answer, prompt)
+                return self.say(request, next_answer(key, answer, prompt), prompt)
         prefill(prompt)
         seed = request.get("seed", random.getrandbits(63)) + (0 if is_deterministic() else os.getpid())
         for position in range(request["max_tokens"]):

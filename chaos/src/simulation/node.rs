@@ -237,8 +237,15 @@ impl Shard {
 
     /// Returns the events of an answer after the tokens that it has already.
     fn answer(&self, request: ShardGenerateRequest, bug: Option<PlantedBug>) -> Vec<Event> {
-        let ShardGenerateRequest { stream_id, seed, render_time_unix_ms, sampling, mut generated, .. } =
-            request;
+        let ShardGenerateRequest {
+            stream_id,
+            seed,
+            render_time_unix_ms,
+            sampling,
+            mut generated,
+            kept_by,
+            ..
+        } = request;
         let ShardAssignment { fence, model, version, .. } = &self.assignment;
         let mut events = vec![Event::Start(StreamStart {
             stream_id,
@@ -249,6 +256,8 @@ impl Shard {
             numerics_class: self.numerics().0,
             replica: fence.replica.0,
             generation: fence.generation.0,
+            // Only attached engines have handovers, and their streams stay on a draining replica.
+            is_attached: kept_by > 0,
             ..StreamStart::default()
         })];
         let (earlier, count) =

@@ -2,7 +2,7 @@
 //! `deployment` has `apply` and `export`.
 //!
 //! - Set-up: `up`, `install`, `check`, `init`, `join`, `completion`.
-//! - Inference: `generate`, `chat`, `model`, `deployment`.
+//! - Inference: `generate`, `chat`, `connect`, `model`, `deployment`.
 //! - Monitoring: `status`, `top`, `logs`, `events`, `plan`, `explain`, `records`.
 //! - Operations: `cluster`, `coordinator`, `node`, `region`, `weights`, `database`.
 //! - Access and compliance: `token`, `key`, `certificate`, `tenant`, `compliance`.
@@ -18,6 +18,7 @@ pub(crate) mod cluster;
 pub(crate) mod completion;
 #[cfg(feature = "compliance")]
 pub(crate) mod compliance;
+pub(crate) mod connect;
 pub(crate) mod coordinator;
 #[cfg(feature = "postgres")]
 pub(crate) mod database;

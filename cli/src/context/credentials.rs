@@ -16,7 +16,7 @@ use crate::output::terminal::message;
 /// The environment variable with the file of a certificate.
 const IDENTITY: &str = "HELIXFLOW_IDENTITY";
 /// The environment variable with an API key.
-const API_KEY: &str = "HELIXFLOW_API_KEY";
+pub(crate) const API_KEY: &str = "HELIXFLOW_API_KEY";
 /// The environment variable with the file of the CAs to trust.
 const AUTHORITIES: &str = "HELIXFLOW_AUTHORITIES";
 
@@ -46,8 +46,11 @@ impl Credentials {
 
     /// Returns these credentials, or `others` if there are none.
     pub(crate) fn or(self, others: Self) -> Self {
-        let is_empty = self.identity.is_none() && self.api_key.is_none() && self.authorities.is_none();
-        if is_empty { others } else { self }
+        if self.is_empty() { others } else { self }
+    }
+
+    pub(crate) const fn is_empty(&self) -> bool {
+        self.identity.is_none() && self.api_key.is_none() && self.authorities.is_none()
     }
 
     /// Reads the files. Without any credentials nothing is encrypted.

@@ -59,8 +59,8 @@ struct ClientConfig {
 /// A cluster that options, the environment or the client's configuration file name.
 #[derive(Debug)]
 pub(crate) struct ConfiguredCluster {
-    endpoints: Vec<String>,
-    credentials: Credentials,
+    pub(super) endpoints: Vec<String>,
+    pub(super) credentials: Credentials,
 }
 
 /// A client of the cluster, and the runtime that its calls run on.

@@ -23,7 +23,7 @@ const NODE_PORT: u16 = 7400;
 /// The distance between the ports of one process.
 const PORT_STEP: u16 = 100;
 /// The distance of the port for the HTTP interface, so that it is 8000 by default, like that of other inference servers.
-const API_STEP: u16 = 900;
+pub(super) const API_STEP: u16 = 900;
 
 /// Options of the commands that prepare a machine.
 #[derive(Clone, Debug, clap::Args)]

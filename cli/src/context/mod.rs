@@ -10,6 +10,7 @@ pub(crate) mod credentials;
 pub(crate) mod data_dir;
 pub(crate) mod endpoint;
 pub(crate) mod environment;
+pub(crate) mod http_api;
 pub(crate) mod interrupt;
 pub(crate) mod machine;
 pub(crate) mod node_setup;

@@ -150,6 +150,8 @@ pub struct GatewaySetup {
     pub batches: Arc<Batches>,
     /// The hosts from which images are downloaded.
     pub images: ImagesConfig,
+    /// Whether HTTP errors have OpenAI's codes in place of their reasons.
+    pub openai_error_codes: bool,
     /// The longest wait of a request for its first token.
     pub queue_timeout: Option<Duration>,
     /// The longest wait of a request for its model to start.
@@ -315,6 +317,7 @@ impl Gateway {
             Arc::clone(&self.setup.batches),
             ClusterServiceClient::new(cluster),
             self.health.subscribe(),
+            self.setup.openai_error_codes,
         )
     }
 

@@ -156,6 +156,7 @@ impl Cluster {
             api: None,
             cors: None,
             images: None,
+            openai_error_codes: false,
             queue_timeout_s: None,
             hold_timeout_s: 600,
             handover_timeout_s: 300,

@@ -37,7 +37,7 @@ pub use answer::{
 pub use chat::{
     ChatError, ChatPrompt, ChatTemplate, Conversation, Ending, MAX_MESSAGES, MAX_TEMPLATE_BYTES, Message,
     RenderOptions, RenderTime, Rendering, TemplateInterpreter, TemplateJob, TemplateRunner, TemplateSource,
-    TemplateSupport, with_printable_tools,
+    TemplateSupport, append_system_to_results, with_printable_tools,
 };
 pub use detokenize::{Detokenizer, TextDelta};
 pub use encoding::{EncodeError, MAX_TEXT_BYTES, Proceed};

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use tonic::metadata::{Ascii, MetadataMap, MetadataValue};
 
 use super::trace::{TRACEPARENT, inject_current_span};
-use super::{CallContext, MAX_DEADLINE, Priority};
+use super::{CallContext, MAX_DEADLINE, Priority, agent_hints};
 
 const REQUEST_ID: &str = "x-request-id";
 const TENANT: &str = "helixflow-tenant";
@@ -34,7 +34,8 @@ pub fn read(headers: &HeaderMap, new_id: impl FnOnce() -> RequestId) -> CallCont
     let request_id = headers.get(REQUEST_ID).and_then(|id| RequestId::cleaned(id.as_bytes()));
     let mut context = CallContext::new(request_id.unwrap_or_else(new_id));
     context.tenant = parse(headers, TENANT).unwrap_or_default();
-    context.priority = parse(headers, PRIORITY).unwrap_or_default();
+    context.priority =
+        parse(headers, PRIORITY).or_else(|| agent_hints::priority(headers)).unwrap_or_default();
     context.deadline =
         timeout(headers).and_then(|timeout| Instant::now().checked_add(timeout.min(MAX_DEADLINE)));
     context.traceparent = parse(headers, TRACEPARENT);

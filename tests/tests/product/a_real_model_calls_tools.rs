@@ -35,7 +35,33 @@ fn granite_completes_a_tool_loop_in_each_api_and_makes_two_required_calls() -> R
         "--model",
         MODEL,
     ])?;
+    let [listed, deferred, found] = tokens_of_a_hundred_tools(&cluster)?;
+    println!(
+        "prompt tokens with 100 tools: {listed} listed, {deferred} deferred, {found} after a search for one"
+    );
+    assert!(deferred < found && found * 10 < listed);
     check_tool_loops(&cluster)
+}
+
+fn tokens_of_a_hundred_tools(cluster: &TestCluster) -> Result<[u64; 3]> {
+    let address = cluster.process("coordinator-1")?.api.context("an HTTP interface")?;
+    let search = json!([
+        { "role": "user", "content": "When is low water?" },
+        { "role": "assistant", "content": [{ "type": "tool_use", "id": "1", "name": "port_0", "input": {} }] },
+        { "role": "user", "content": [{ "type": "tool_result", "tool_use_id": "1", "content": [{ "type": "tool_reference", "tool_name": "port_7" }] }] },
+    ]);
+    let count = |is_deferred: bool, messages: &Value| {
+        let schema = json!({ "type": "object", "properties": { "day": { "type": "integer", "description": "The day of the month." } } });
+        let tool = |number| {
+            let (name, text) = (format!("port_{number}"), format!("Returns the tides of port {number}."));
+            json!({ "name": name, "description": text, "input_schema": schema, "defer_loading": is_deferred && number > 0 })
+        };
+        let request =
+            json!({ "model": MODEL, "messages": messages, "tools": Value::from_iter((0..=100).map(tool)) });
+        let (_, body) = http::post_json(&address, "/v1/messages/count_tokens", &request.to_string())?;
+        body.parse::<Value>()?["input_tokens"].as_u64().context(body)
+    };
+    Ok([count(false, &json!([search[0]]))?, count(true, &json!([search[0]]))?, count(true, &search)?])
 }
 
 pub(crate) fn check_tool_loops(cluster: &TestCluster) -> Result<()> {

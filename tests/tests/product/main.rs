@@ -23,6 +23,7 @@ mod checkpoints_are_kept_in_an_object_store;
 mod client_libraries_work;
 mod clock_limits_of_a_killed_node_are_released;
 mod clusters_keep_their_own_weights;
+mod coding_agents_are_connected;
 mod coding_agents_work;
 mod commands_refuse_bad_input;
 mod compliance_policies_fail_for_planted_causes;

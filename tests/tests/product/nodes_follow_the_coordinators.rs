@@ -72,6 +72,7 @@ async fn coordinator(id: u64, folder: &Path) -> Result<(Addresses, Running<Coord
         api: None,
         cors: None,
         images: None,
+        openai_error_codes: false,
         queue_timeout_s: None,
         hold_timeout_s: 600,
         handover_timeout_s: 300,

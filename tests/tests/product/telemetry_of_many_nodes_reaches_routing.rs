@@ -55,6 +55,7 @@ impl Running {
             api: None,
             cors: None,
             images: None,
+            openai_error_codes: false,
             queue_timeout_s: None,
             hold_timeout_s: 600,
             handover_timeout_s: 300,

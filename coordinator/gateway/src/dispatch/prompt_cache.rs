@@ -63,7 +63,8 @@ fn hash_prompt(prompt: &Prompt, hashes: &mut PrefixHashes, messages: &mut Messag
             [&texts.prefix, &texts.suffix].into_iter().for_each(|text| hashes.push(text.as_bytes()));
         }
         Prompt::ChatInput(chat) => {
-            let tools = chat.tools.iter().flat_map(|tool| [&tool.name, tool.description(), &tool.parameters]);
+            let listed = chat.tools.iter().filter(|tool| !tool.deferred);
+            let tools = listed.flat_map(|tool| [&tool.name, tool.description(), &tool.parameters]);
             tools.for_each(|text| hashes.push(text.as_bytes()));
             messages.end_message(hashes, &[]);
             for turn in &chat.messages {

@@ -31,6 +31,8 @@ pub(crate) struct RequestError {
     pub(crate) setback: Option<Setback>,
     /// Whether no other replica may be tried, whatever the reason.
     pub(crate) is_final: bool,
+    /// Whether the HTTP API gives it OpenAI's code in place of its reason.
+    pub(crate) has_openai_code: bool,
 }
 
 /// A quota that a request exceeds.
@@ -54,6 +56,7 @@ impl RequestError {
             is_stall: false,
             setback: None,
             is_final: false,
+            has_openai_code: false,
         }
     }
 

@@ -27,7 +27,7 @@ pub(super) fn call(index: u32, name: &str, arguments: &[&str]) -> Vec<Kind> {
 fn request(mut members: Value) -> Value {
     let question = json!([{"role": "user", "content": "x"}]);
     for (name, value) in
-        [("model", json!("m")), ("messages", question), ("input", json!("x")), ("max_tokens", json!(9))]
+        [("model", json!("m")), ("messages", question), ("input", json!("x")), ("max_tokens", json!(2))]
     {
         members.as_object_mut().unwrap().entry(name).or_insert(value);
     }

@@ -67,7 +67,7 @@ const TABLE: [(&str, Kind, &[&str]); 34] = [
     ("/helixflow.v1.BatchService/", Kind::Collection, &["CreateBatch"]),
     ("/helixflow.v1.OperationsService/", Kind::Cluster, &["ListAllBatches", "CancelAnyBatch", "AdoptBatchFiles"]),
     ("GET ", Kind::CatalogView, &["/v1/models"]),
-    ("GET ", Kind::Catalog, &["/v1/models/{id}"]),
+    ("GET ", Kind::Catalog, &["/v1/models/{id}", "/v1/codex/models"]),
     ("/helixflow.v1.InferenceService/", Kind::Work, &["Generate", "Chat", "Resume", "Tokenize", "Embed", "Rerank"]),
     ("/helixflow.v1.InferenceService/", Kind::Explain, &["Explain"]),
     ("/inference.GRPCInferenceService/", Kind::Work, &["ModelInfer", "ModelStreamInfer"]),

@@ -23,12 +23,12 @@ async fn send(gateway: &TestGateway, path: &str, request: Value) -> (u16, String
 async fn unknown_fields_are_ignored_and_named_at_any_depth() {
     let gateway = TestGateway::start([ANSWER]).await;
     let cached = json!([{"type": "text", "text": "x", "cache_control": {"type": "ephemeral"}}]);
-    let tool = json!({"name": "f", "input_schema": {"x-free": null}, "defer_loading": true});
+    let tool = json!({"name": "f", "input_schema": {"x-free": null}, "input_examples": []});
     let request = json!({
         "model": "m", "max_tokens": 2, "stop_sequences": null, "messages": [{"role": "user", "content": cached}],
         "context_management": {"edits": []}, "tools": [tool],
     });
-    let expected = "context_management, messages.content.cache_control, tools.defer_loading";
+    let expected = "context_management, messages.content.cache_control, tools.input_examples";
     assert_eq!(send(&gateway, "/v1/messages", request).await, (200, expected.to_owned()));
     let sent = format!("{:?}", gateway.nodes[0].requests()[0].0.prompt);
     assert!(sent.contains(r#"{\"x-free\":null}"#), "a schema is left as it is: {sent}");

@@ -2,6 +2,7 @@
 //! reports set by the test. Time is tokio's paused clock, so nothing really waits.
 
 mod adapters;
+mod agents;
 mod bad_input;
 mod batch_faults;
 mod batch_storage;
@@ -100,6 +101,7 @@ struct TestGateway {
     channel: Channel,
     routes: GatewayRoutes,
     http: Router,
+    http_with_openai_codes: Router,
     on_refusal: OnRefusal,
     recorder: Recorder,
     writer: JoinSet<()>,
@@ -166,7 +168,7 @@ impl TestGateway {
             Recorder::new(RecordsConfig::default(), env.clone(), folder.as_ref(), id, region.clone())
                 .expect("no database");
         writer.spawn(recorder.clone().write());
-        let gateway = Gateway::new(GatewaySetup {
+        let mut gateway = Gateway::new(GatewaySetup {
             recorder: recorder.clone(),
             cache: None,
             batches: Arc::clone(&batches),
@@ -174,6 +176,7 @@ impl TestGateway {
             responses: crate::ResponseStore::new(&Default::default(), id),
             conversations: crate::RecentConversations::new(id, Duration::ZERO),
             images: Default::default(),
+            openai_error_codes: false,
             queue_timeout: None,
             hold_timeout: HOLD_TIMEOUT,
             drain_timeout: DRAIN_TIMEOUT,
@@ -192,6 +195,7 @@ impl TestGateway {
         let routes = gateway.add_to(Routes::default(), 0).expect("good descriptors");
         let (requests, http) =
             (gateway.requests(), gateway.http_api(0, Routes::default()).router(&Default::default()));
+        let http_with_openai_codes = with_openai_codes(&mut gateway);
         let (address, server) = serve(&env, &gateway).await;
         let (wake_queue, on_refusal) = (gateway.wake_queue(), gateway.on_refusal());
         let batch_task = tokio::spawn(gateway.run_batches(0));
@@ -211,6 +215,7 @@ impl TestGateway {
             channel,
             routes,
             http,
+            http_with_openai_codes,
             on_refusal,
             recorder,
             writer,
@@ -301,6 +306,13 @@ impl TestGateway {
     fn request_count(&self) -> usize {
         self.nodes.iter().map(FakeNode::request_count).sum()
     }
+}
+
+fn with_openai_codes(gateway: &mut Gateway) -> Router {
+    gateway.setup.openai_error_codes = true;
+    let router = gateway.http_api(0, Routes::default()).router(&Default::default());
+    gateway.setup.openai_error_codes = false;
+    router
 }
 
 fn propose(state: &watch::Sender<Arc<ClusterState>>) -> Propose {

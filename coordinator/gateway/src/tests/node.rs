@@ -58,6 +58,8 @@ pub(super) enum Behavior {
     AnswerAtPace(&'static [&'static str]),
     /// Refuses with a reason.
     Refuse(Reason),
+    /// The same with this message.
+    RefuseWith(Reason, &'static str),
     /// Fails with a reason after its first message.
     Fail(Reason),
     /// Streams a token, and then reports that its engine has stalled.
@@ -277,6 +279,7 @@ impl ShardService for Service {
         let events: BoxStream<'static, Option<Event>> = match behavior {
             Behavior::Hang => std::future::pending().await,
             Behavior::Refuse(reason) => return Err(refusal(reason)),
+            Behavior::RefuseWith(reason, message) => return Err(status(reason, message)),
             Behavior::Fail(reason) => return Ok(fail_after(started(&[]), refusal(reason))),
             Behavior::EngineStalls => {
                 return Ok(fail_after(started(&["a"]), stall_status(Reason::NoReplica, "stalled")));

@@ -124,8 +124,9 @@ async fn the_items_of_a_coding_agent_become_messages_and_its_tools_functions() {
     let call = |id, name, arguments| json!({"id": id, "type": "function", "function": {"name": name, "arguments": arguments}});
     let calls =
         [call("call00001", "mcp__find", json!({})), call("call00002", "patch", json!({"input": "+a"}))];
+    let note = "These tools are not available: web_search. If a task needs one, tell the user so, and never claim to have used it.";
     let expected = json!([
-        {"role": "system", "content": "Be brief.\n\nRules"},
+        {"role": "system", "content": format!("Be brief.\n\nRules\n\n{note}")},
         {"role": "user", "content": "Fix it."},
         {"role": "assistant", "content": "Yes.", "reasoning_content": "Hm.", "tool_calls": calls},
         {"role": "tool", "content": r#"{"found":1}"#, "tool_call_id": "call00001", "name": "mcp__find"},

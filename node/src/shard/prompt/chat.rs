@@ -8,7 +8,7 @@ use helixflow_proto::error::{Reason, invalid_argument, invalid_argument_because,
 use helixflow_proto::v1::{self, ChatRenderer};
 use helixflow_text::{
     AnswerOptions, ChatError, ChatPrompt, ChatTemplate, Conversation, Ending, Message, Opening,
-    RenderOptions, RenderTime, SchemaScope, with_printable_tools,
+    RenderOptions, RenderTime, SchemaScope, append_system_to_results, with_printable_tools,
 };
 use serde_json::Value;
 use tonic::Status;
@@ -62,9 +62,15 @@ struct TypedChat {
 }
 
 impl TypedChat {
+    /// Returns the conversation for a template, which does not list the deferred tools.
+    fn adapted(&self, template: &ChatTemplate) -> Result<Conversation, Status> {
+        let (mut conversation, mut tools) = (conversation(&self.input)?, self.input.tools.iter());
+        conversation.tools.retain(|_| tools.next().is_some_and(|tool| !tool.deferred));
+        Ok(template.adapt(conversation, self.schema == SchemaScope::Answer))
+    }
+
     fn render(self, template: &ChatTemplate, tokenize: Tokenize<'_>) -> Result<EncodedPrompt, Status> {
-        let Conversation { messages, mut tools } =
-            template.adapt(conversation(&self.input)?, self.schema == SchemaScope::Answer);
+        let Conversation { messages, mut tools } = self.adapted(template)?;
         let prompt =
             with_printable_tools(&mut tools, |tools| template.render(&messages, tools, self.options.clone()));
         let prompt = prompt.map_err(|error| chat_status(&error))?;
@@ -89,7 +95,7 @@ impl TypedChat {
         }
         let image_tokens = self.input.images().count() * TOKENS_PER_IMAGE;
         let images = MarkedImages::take(&mut self.input);
-        let mut conversation = template.adapt(conversation(&self.input)?, self.schema == SchemaScope::Answer);
+        let mut conversation = self.adapted(template)?;
         let rendered = with_printable_tools(&mut conversation.tools, |tools| {
             template.render_like_engine(&conversation.messages, tools, &self.options)
         });
@@ -107,10 +113,13 @@ impl TypedChat {
         Ok(EncodedPrompt { tokens, answer: Some(answer), engine_chat: Some(chat) })
     }
 
+    /// The engine lists the deferred tools too, because its parser needs them.
     fn for_engine(mut self) -> Result<EncodedPrompt, Status> {
         let estimate = self.input.estimated_tokens();
         let images = MarkedImages::take(&mut self.input);
-        let (conversation, variables) = (conversation(&self.input)?, self.options.variables_for(""));
+        let (mut conversation, variables) = (conversation(&self.input)?, self.options.variables_for(""));
+        // The engine's template cannot be probed.
+        conversation.messages = append_system_to_results(conversation.messages);
         let chat = MarkedChat { input: &self.input, conversation, images, variables };
         let chat = chat.into_request(ChatRenderer::Engine, self.schema, estimate)?;
         Ok(EncodedPrompt { engine_chat: Some(chat), ..Vec::new().into() })

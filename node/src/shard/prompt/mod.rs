@@ -135,9 +135,12 @@ impl Prompt {
             }
             Self::Chat(chat) => chat.encode(model, route, &|prompt| {
                 let text = model.text()?;
-                text.tokenizer
-                    .encode_chat(prompt, Some(text.token_cache.of(tenant.0)), proceed)
-                    .map_err(refusal)
+                // An agent shortens its history by the excess that the refusal names, so counting goes on beyond the limit.
+                let proceed = &|tokens: usize| proceed(tokens / 2);
+                match text.tokenizer.encode_chat(prompt, Some(text.token_cache.of(tenant.0)), proceed) {
+                    Ok(ids) if ids.len() >= limit => Err(context_overflow(ids.len(), limit)),
+                    encoded => encoded.map_err(refusal),
+                }
             }),
         }
     }

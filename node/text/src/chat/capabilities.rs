@@ -21,11 +21,13 @@ pub(super) enum Capability {
     UserAfterResult,
     System,
     LaterSystem,
+    /// A system message after a tool result stays in its place, and leaves the earlier reasoning as it is.
+    SystemAfterResult,
     RepeatedRoles,
 }
 
 impl Capability {
-    const ALL: [Self; 9] = [
+    const ALL: [Self; 10] = [
         Self::Tools,
         Self::ToolsWithoutDescription,
         Self::Calls,
@@ -34,18 +36,24 @@ impl Capability {
         Self::UserAfterResult,
         Self::System,
         Self::LaterSystem,
+        Self::SystemAfterResult,
         Self::RepeatedRoles,
     ];
 
     /// Returns the capabilities of a template. `render` returns `None` if the template fails.
     pub(super) fn detect(render: impl Fn(&Conversation) -> Option<String>) -> BTreeSet<Self> {
         let passes = |capability: &Self| {
-            let probe = capability.probe();
+            let mut probe = capability.probe();
             let Some(prompt) = render(&probe) else { return false };
             let mut has_all = true;
             visit_texts(&probe.messages, &probe.tools, &mut |text| {
                 has_all &= !MARKERS.contains(&text) || prompt.contains(text);
             });
+            if *capability == Self::SystemAfterResult {
+                probe.messages.pop();
+                let before = render(&probe).unwrap_or_default();
+                has_all &= before.split_once(MARKERS[0]).is_some_and(|(start, _)| prompt.starts_with(start));
+            }
             has_all
         };
         Self::ALL.into_iter().filter(passes).collect()
@@ -73,6 +81,11 @@ impl Capability {
             Self::System => (vec![system(first), user("?")], Vec::new()),
             Self::LaterSystem => {
                 (vec![system(first), user("?"), assistant("!"), system(second), user("?")], Vec::new())
+            }
+            Self::SystemAfterResult => {
+                let mut call = calls(&["a"]);
+                call.members.insert("reasoning_content".to_owned(), json!("r"));
+                with_tool(vec![system("s"), user("?"), call, result(0, first), system(second)])
             }
             Self::RepeatedRoles => {
                 (vec![user(first), user(second), assistant("!"), assistant("!"), user("?")], Vec::new())

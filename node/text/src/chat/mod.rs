@@ -23,6 +23,7 @@ mod values;
 pub use error::ChatError;
 pub use interpreter::{Rendering, TemplateInterpreter, TemplateJob, TemplateRunner, TemplateSource};
 pub use options::{Ending, RenderOptions};
+pub use polyfills::append_system_to_results;
 pub use prompt::{ChatPrompt, Conversation, Message, RenderTime};
 pub use support::TemplateSupport;
 pub use template::{ChatTemplate, MAX_MESSAGES, MAX_TEMPLATE_BYTES};

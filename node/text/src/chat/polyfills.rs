@@ -22,9 +22,10 @@ const TOOLS_PROMPT: &str = r#"To call a tool, answer with JSON of the form {"nam
 type Polyfill = fn(Vec<Message>) -> Vec<Message>;
 
 /// In the order of their use: the earlier ones can produce what the later ones remove.
-const POLYFILLS: [(Capability, Polyfill); 7] = [
+const POLYFILLS: [(Capability, Polyfill); 8] = [
     (Capability::Calls, write_calls_as_text),
     (Capability::ParallelCalls, split_parallel_calls),
+    (Capability::SystemAfterResult, append_system_to_results),
     (Capability::ResultsWithoutCall, |messages| give_to_user(messages, is_result_without_call)),
     (Capability::System, |messages| give_to_user(messages, |_, message| message.role == SYSTEM)),
     (Capability::LaterSystem, |messages| {
@@ -99,6 +100,21 @@ fn split_parallel_calls(messages: Vec<Message>) -> Vec<Message> {
         split.extend(first.into_iter().chain(results));
     }
     split
+}
+
+/// Appends each system message that follows a tool result to that result. As a message of the user it would end the task, and many
+/// templates write only the reasoning of the running task.
+pub fn append_system_to_results(messages: Vec<Message>) -> Vec<Message> {
+    let mut changed: Vec<Message> = Vec::with_capacity(messages.len());
+    for message in messages {
+        match changed.last_mut().filter(|last| last.role == TOOL && message.role == SYSTEM) {
+            Some(result) => {
+                append(result, &format!("<system-reminder>\n{}\n</system-reminder>", text(&message)));
+            }
+            None => changed.push(message),
+        }
+    }
+    changed
 }
 
 fn is_result_without_call(last: Option<&Message>, message: &Message) -> bool {

@@ -63,9 +63,34 @@ fn tools() -> [Value; 1] {
 #[test]
 fn a_strict_template_gets_each_message_in_its_place() {
     let prompt = render(&template(STRICT), &conversation("suucttsu", &tools()), false).unwrap();
-    let expected = "weather[system] <0>[user] <1>\n\n<2>[assistant] (<3>x)[tool] <4>[assistant] (<3>y)[tool] <5>\
-                    [assistant] OK.[user] <6>\n\n<7>";
+    let expected = "weather[system] <0>[user] <1>\n\n<2>[assistant] (<3>x)[tool] <4>[assistant] (<3>y)[tool] <5>\n\n\
+                    <system-reminder>\n<6>\n</system-reminder>[assistant] OK.[user] <7>";
     assert_eq!(prompt, expected);
+}
+
+#[test]
+fn a_system_message_after_a_result_keeps_the_reasoning_and_the_prefix() {
+    const TURN: &str = "[{{ m.role }}] {{ m.reasoning_content if loop.index0 > last.turn }}{{ m.content }}{{ m.tool_calls | tojson if m.tool_calls }}";
+    const SYSTEM_ON_TOP: &str = "{% for m in messages if m.role == 'system' %}{{ m.content }}{% endfor %}";
+    // The roles that end a task, the text before the messages, the messages that are written, and whether the role stays.
+    for (ends, top, filter, stays) in [
+        ("['user']", "", "true", true),
+        ("['user', 'system']", "", "true", false),
+        ("['user']", "", "m.role != 'system' or loop.first", false),
+        ("['user']", SYSTEM_ON_TOP, "m.role != 'system'", false),
+    ] {
+        let template = template(&format!(
+            "{{% set last = namespace(turn=0) %}}{{% for m in messages %}}{{% if m.role in {ends} %}}{{% set last.turn = loop.index0 %}}\
+             {{% endif %}}{{% endfor %}}{top}{{% for m in messages %}}{{% if {filter} %}}{TURN}{{% endif %}}{{% endfor %}}"
+        ));
+        let [before, after] = ["suctt", "sucttctts"].map(|roles| {
+            let mut conversation = conversation(roles, &[]);
+            conversation.messages[2].members.insert("reasoning_content".to_owned(), json!("Plan"));
+            render(&template, &conversation, false).unwrap()
+        });
+        assert!(before.contains("Plan") && after.starts_with(&before) && after.contains("<8>"), "{after}");
+        assert_eq!(after.ends_with("[system] <8>"), stays, "{after}");
+    }
 }
 
 #[test]

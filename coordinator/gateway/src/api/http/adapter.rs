@@ -2,14 +2,17 @@
 
 use axum::Json;
 use axum::response::{IntoResponse, Response};
+use futures::TryStreamExt;
 use helixflow_proto::v1::shard_generate_request::Prompt;
 use helixflow_proto::v1::{ChatInput, Sampling};
 use serde::Serialize;
 
+use super::HttpApi;
 use super::deltas::{self, ChatAnswer, ChatEvent};
 use super::events::{self, Convert};
+use super::wording::{ChatApi, reword};
 use crate::admission::ticket::Ticket;
-use crate::inference::{ClientPrompt, Inference};
+use crate::inference::ClientPrompt;
 use crate::request::chat;
 use crate::request::error::RequestError;
 use crate::request::ignored_fields::IgnoredFields;
@@ -25,31 +28,36 @@ pub(super) struct Chat {
 
 /// Writes the responses of one API: as events for a stream, or as one object.
 pub(super) trait Adapter: Convert<ChatEvent> {
+    const API: ChatApi;
+
     fn whole(self, answer: ChatAnswer) -> impl Serialize;
 }
 
 impl Chat {
-    pub(super) async fn serve(
+    pub(super) async fn serve<A: Adapter>(
         self,
-        inference: &Inference,
+        api: &HttpApi,
         ticket: Ticket,
         ignored: &IgnoredFields,
-        adapter: impl Adapter,
+        adapter: A,
     ) -> Result<Response, RequestError> {
         let Self { model, mut input, sampling, seed, is_stream } = self;
-        let schema = chat::prepare(&mut input, ignored)?;
+        let (has_images, has_openai_code) = (input.images().next().is_some(), api.has_openai_codes);
+        let worded = move |error| RequestError { has_openai_code, ..reword(error, A::API, has_images) };
+        let schema = chat::prepare(&mut input, ignored).map_err(worded)?;
         let prompt = ClientPrompt::with_model_defaults(model, Prompt::ChatInput(input), sampling);
         let prompt = ClientPrompt { seed, schema, ..prompt };
-        let may_wake = is_stream && inference.may_wake(&prompt.model, &ticket.context);
-        let inference = inference.clone();
+        let may_wake = is_stream && api.inference.may_wake(&prompt.model, &ticket.context);
+        let inference = api.inference.clone();
         let request = async move {
             let relay = inference.run(prompt, &ticket).await;
             // Images may fail to load after the response has begun, when the route no longer sees the refusal.
             if let Some(reason) = relay.as_ref().err().map(|error| error.reason) {
                 inference.record_refusal(&ticket, reason).await;
             }
-            let relay = relay?;
-            Ok((relay.quota_headers().into_headers(), deltas::events(relay.messages(is_stream))))
+            let relay = relay.map_err(worded)?;
+            let quota_headers = relay.quota_headers().into_headers();
+            Ok((quota_headers, deltas::events(relay.messages(is_stream).map_err(worded))))
         };
         let (quota_headers, deltas) = events::start(may_wake, Box::pin(request)).await?;
         let response = if is_stream {

@@ -5,17 +5,18 @@ use axum::response::Response;
 use helixflow_proto::v1::{self, AnswerSchema, ChatInput};
 use schemars::JsonSchema;
 use serde::Deserialize;
-use serde_json::Value;
+use serde_json::{Map, Value};
 
 use super::adapter::Chat;
 use super::chat_reply::ChatAdapter;
+use super::chat_tools::ChatTools;
 use super::content::Content;
 use super::error::ApiError;
 use super::intake::Admitted;
 use super::json_body::BodyKind;
 use super::parameters::{self, SamplingOptions};
 use super::template_options::TemplateOptions;
-use super::tools::{self, Tool, ToolMode};
+use super::tools::{Tool, ToolMode};
 use super::turns::{self, Turn};
 use super::{HttpApi, unsupported};
 use crate::request::chat::NO_TOKEN_LIMIT;
@@ -56,6 +57,9 @@ pub(super) struct ChatRequest {
     /// `false` allows one call at most.
     #[serde(default)]
     parallel_tool_calls: Option<bool>,
+    /// Web search is not available, and the model is told so.
+    #[serde(default)]
+    web_search_options: Option<Map<String, Value>>,
 }
 
 /// How an answer is streamed.
@@ -176,9 +180,7 @@ impl TryFrom<ChatTurn> for Turn {
         turn.push_reasoning(
             reasoning_content.as_deref().or(reasoning.as_ref().and_then(Value::as_str)).unwrap_or_default(),
         );
-        if let Some(content) = content {
-            content.append_to(&mut turn);
-        }
+        Content::fill(content, &mut turn);
         Ok(turn)
     }
 }
@@ -191,15 +193,16 @@ pub(super) fn read_input(
     ignored: &IgnoredFields,
 ) -> Result<ChatInput, RequestError> {
     let messages = turns::finish(messages.into_iter().map(Turn::try_from).collect::<Result<_, _>>()?)?;
-    let tools = tools::definitions(tools.into_iter().flatten(), ignored)?;
-    let mut input = ChatInput { messages, tools, ..ChatInput::default() };
+    let mut chat_tools = ChatTools::default();
+    tools.into_iter().flatten().try_for_each(|tool| tool.add_to(&mut chat_tools, false, ignored))?;
+    let mut input = chat_tools.into_chat(messages, "");
     template.apply(&mut input)?;
     Ok(input)
 }
 
 impl ChatRequest {
     fn into_chat(
-        self,
+        mut self,
         options: SamplingOptions,
         template: TemplateOptions,
         ignored: &IgnoredFields,
@@ -209,6 +212,10 @@ impl ChatRequest {
             Some(ToolChoice::Mode(mode)) => (mode.into(), String::new()),
             None => Default::default(),
         };
+        if self.web_search_options.is_some() {
+            ignored.add("web_search_options");
+            self.tools.get_or_insert_default().push(Tool::hosted("web_search"));
+        }
         let input = ChatInput {
             tool_choice: tool_choice.into(),
             required_tool,
@@ -230,5 +237,5 @@ pub(super) async fn create(State(api): State<HttpApi>, request: Request) -> Resu
         parameters::read_chat::<ChatRequest>(body, unsupported::FOR_CHATS, &ignored)?;
     let adapter = ChatAdapter::new(request.stream_options.unwrap_or_default().include_usage);
     let chat = request.into_chat(options, template, &ignored)?;
-    Ok(chat.serve(&api.inference, ticket, &ignored, adapter).await?)
+    Ok(chat.serve(&api, ticket, &ignored, adapter).await?)
 }

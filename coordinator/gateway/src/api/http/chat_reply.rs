@@ -12,6 +12,7 @@ use super::adapter::Adapter;
 use super::deltas::{ChatAnswer, ChatAnswerChoice, ChatEvent, ChatUsage, Finish};
 use super::events::{self, Convert};
 use super::reply::{self, Head, UsageObject};
+use super::wording::ChatApi;
 
 const ID: &str = "chatcmpl";
 /// The JSON of a [`ChatChunk`] after its choice.
@@ -265,6 +266,8 @@ impl Convert<ChatEvent> for ChatAdapter {
 }
 
 impl Adapter for ChatAdapter {
+    const API: ChatApi = ChatApi::Completions;
+
     fn whole(self, answer: ChatAnswer) -> impl Serialize {
         let choice = |(index, ChatAnswerChoice { reasoning, text, logprobs, calls, finish })| {
             let content = (calls.is_empty() || !text.is_empty()).then_some(text);

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use axum::Json;
-use axum::http::header::RETRY_AFTER;
+use axum::http::header::{CONTENT_LENGTH, RETRY_AFTER};
 use axum::http::{HeaderName, HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
 use helixflow_proto::error::Reason;
@@ -11,6 +11,7 @@ use schemars::JsonSchema;
 use serde::Serialize;
 use tonic::Code;
 
+use super::wording::{CONTEXT_OVERFLOW, with_overflow_phrases};
 use crate::request::error::RequestError;
 
 /// OpenAI's own libraries prefer it to `Retry-After`, which has only whole seconds.
@@ -18,9 +19,6 @@ const RETRY_AFTER_MS: HeaderName = HeaderName::from_static("retry-after-ms");
 
 /// Tells OpenAI's and Anthropic's libraries not to send the request again.
 const SHOULD_RETRY: HeaderName = HeaderName::from_static("x-should-retry");
-
-/// OpenAI's error code for a prompt that exceeds the context.
-const CONTEXT_OVERFLOW: &str = "context_length_exceeded";
 
 /// OpenAI's error code for a failed response whose request must not be repeated.
 const INVALID_PROMPT: &str = "invalid_prompt";
@@ -44,7 +42,7 @@ struct ErrorObject {
     kind: &'static str,
     /// The parameter that is wrong.
     param: Option<String>,
-    /// The reason, the same as by gRPC.
+    /// The reason, the same as by gRPC, unless the coordinator has `openai_error_codes`.
     code: &'static str,
     #[serde(skip_serializing_if = "Option::is_none")]
     details: Option<ErrorDetails>,
@@ -57,7 +55,7 @@ struct ErrorDetails {
 }
 
 /// A refused or failed request.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct ApiError {
     code: StatusCode,
     error: RequestError,
@@ -68,7 +66,8 @@ pub(super) struct ApiError {
 impl ApiError {
     /// Answers with another code than that of the reason.
     pub(super) fn with_code(code: StatusCode, error: RequestError) -> Self {
-        Self { code, name: error.reason.as_str(), error }
+        let name = openai_code(error.reason).filter(|_| error.has_openai_code);
+        Self { code, name: name.unwrap_or(error.reason.as_str()), error }
     }
 
     pub(super) fn thread_not_found() -> Self {
@@ -112,8 +111,7 @@ impl ApiError {
     pub(super) fn body(&self) -> ErrorBody {
         let RequestError { reason, message, .. } = &self.error;
         let message = match reason {
-            // Agents look for the words of Anthropic or the code of OpenAI, and then compact their history.
-            Reason::PromptTooLong => format!("prompt is too long: {message} ({CONTEXT_OVERFLOW})"),
+            Reason::PromptTooLong => with_overflow_phrases(message),
             _ => message.clone(),
         };
         let error = ErrorObject {
@@ -138,6 +136,7 @@ impl IntoResponse for ApiError {
         let mut reply = (self.code, Json(self.body())).into_response();
         // For the record of the refusal.
         reply.extensions_mut().insert(self.error.reason);
+        reply.extensions_mut().insert(self.clone());
         let retry_after = self.error.retry_after();
         if let Some(quota) = self.error.quota {
             reply.headers_mut().extend(quota.headers.into_headers());
@@ -151,6 +150,26 @@ impl IntoResponse for ApiError {
             reply.headers_mut().insert(RETRY_AFTER_MS, HeaderValue::from(after.as_millis() as u64));
         }
         reply
+    }
+}
+
+/// With `has_openai_codes`, gives a refusal OpenAI's code for its reason, if there is one.
+pub(super) fn with_codes(mut response: Response, has_openai_codes: bool) -> Response {
+    let error = response.extensions_mut().remove::<ApiError>().filter(|_| has_openai_codes);
+    if let Some((name, error)) = error.and_then(|error| Some((openai_code(error.error.reason)?, error))) {
+        response.headers_mut().remove(CONTENT_LENGTH);
+        *response.body_mut() = Json(error.named(name).body()).into_response().into_body();
+    }
+    response
+}
+
+const fn openai_code(reason: Reason) -> Option<&'static str> {
+    match reason {
+        Reason::PromptTooLong => Some(CONTEXT_OVERFLOW),
+        Reason::UnknownModel => Some("model_not_found"),
+        Reason::RateLimitExceeded => Some("rate_limit_exceeded"),
+        Reason::InsufficientQuota => Some("insufficient_quota"),
+        _ => None,
     }
 }
 

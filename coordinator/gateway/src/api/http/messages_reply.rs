@@ -11,6 +11,7 @@ use super::adapter::Adapter;
 use super::deltas::{ChatAnswer, ChatAnswerChoice, ChatEvent, Finish};
 use super::events::{Convert, named};
 use super::surrogates::parse_json;
+use super::wording::ChatApi;
 
 /// Clients drop a thinking block without a signature instead of sending it back. Nothing checks it.
 const SIGNATURE: &str = "aGVsaXhmbG93";
@@ -62,9 +63,10 @@ impl From<Usage> for MessageUsage {
 }
 
 /// Names why an answer ended.
-const fn stop_reason(finish: &Finish) -> &'static str {
+const fn stop_reason(finish: &Finish, usage: &Usage, max_tokens: u32) -> &'static str {
     match finish.reason {
         _ if finish.has_calls => "tool_use",
+        FinishReason::Length if usage.generated_tokens < max_tokens => "model_context_window_exceeded",
         FinishReason::Length => "max_tokens",
         FinishReason::Stop => "stop_sequence",
         FinishReason::EndOfSequence | FinishReason::Unspecified => "end_turn",
@@ -91,8 +93,8 @@ impl MessageObject {
 }
 
 /// Writes the responses of the Messages API.
-#[derive(Default)]
 pub(super) struct MessagesAdapter {
+    max_tokens: u32,
     /// The open block, as it began.
     open: Option<ContentBlock>,
     /// The number of blocks that have ended.
@@ -101,6 +103,10 @@ pub(super) struct MessagesAdapter {
 }
 
 impl MessagesAdapter {
+    pub(super) fn new(max_tokens: u32) -> Self {
+        Self { max_tokens, open: None, blocks: 0, finish: Finish::default() }
+    }
+
     fn delta(&self, delta: &Value) -> ServerEvent {
         named("content_block_delta", json!({ "index": self.blocks, "delta": delta }))
     }
@@ -157,8 +163,8 @@ impl Convert<ChatEvent> for MessagesAdapter {
                 self.stop_block()
             }
             ChatEvent::End(usage) => {
-                let delta =
-                    json!({ "stop_reason": stop_reason(&self.finish), "stop_sequence": self.finish.stop });
+                let reason = stop_reason(&self.finish, &usage.tokens, self.max_tokens);
+                let delta = json!({ "stop_reason": reason, "stop_sequence": self.finish.stop });
                 let mut stop = json!({});
                 if let Some(tokens) = usage.tokens.other_numerics_from {
                     stop["other_numerics_from"] = tokens.into();
@@ -174,6 +180,8 @@ impl Convert<ChatEvent> for MessagesAdapter {
 }
 
 impl Adapter for MessagesAdapter {
+    const API: ChatApi = ChatApi::Messages;
+
     fn whole(self, ChatAnswer { start, choices, usage }: ChatAnswer) -> impl Serialize {
         let ChatAnswerChoice { reasoning, text, calls, finish, .. } =
             choices.into_values().next().unwrap_or_default();
@@ -187,7 +195,7 @@ impl Adapter for MessagesAdapter {
         };
         MessageObject {
             content: thinking.into_iter().chain(text).chain(calls.into_iter().map(call)).collect(),
-            stop_reason: Some(stop_reason(&finish)),
+            stop_reason: Some(stop_reason(&finish, &usage.tokens, self.max_tokens)),
             stop_sequence: finish.stop,
             usage: usage.tokens.into(),
             other_numerics_from: usage.tokens.other_numerics_from,

@@ -8,7 +8,7 @@
 //! transcriptions                speech to text
 //! batches                       files of requests that run on spare capacity
 //! truncation                    what these two do with a text that is too long
-//! models                        what is served
+//! models, codex_catalog         what is served
 //! health, status                this process for proxies, and the cluster for operators
 //! page                          shows it to people, and lets them chat
 //! intake                        admits a request, and records its refusal
@@ -17,6 +17,8 @@
 //! known_fields, ignored         find and report unknown fields
 //! unsupported                   the parameters that are rejected
 //! turns, content, tools         the messages and tools of a chat
+//! message_blocks, message_tools the same in the Messages API
+//! chat_tools                    deferred and hosted tools
 //! template_options              the fields that switch reasoning or continue a message
 //! tokenize                      texts and chats to tokens, and back
 //! openapi                       describes all of it
@@ -25,6 +27,7 @@
 //! unread_body                   reads the rest of a request that is refused early
 //! events                        server-sent events
 //! error                         errors, in a form that both kinds of client read
+//! wording                       the words of those on which agents act
 //! ```
 
 mod adapter;
@@ -32,6 +35,8 @@ pub(crate) mod batches;
 mod body;
 mod chat;
 mod chat_reply;
+mod chat_tools;
+mod codex_catalog;
 mod completions;
 mod completions_reply;
 mod content;
@@ -46,6 +51,8 @@ mod ignored;
 mod intake;
 mod json_body;
 mod known_fields;
+mod message_blocks;
+mod message_tools;
 mod messages;
 mod messages_reply;
 mod models;
@@ -66,13 +73,14 @@ mod truncation;
 mod turns;
 pub(crate) mod unread_body;
 mod unsupported;
+mod wording;
 
 use std::sync::Arc;
 
 use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::http::{HeaderName, HeaderValue, Response as HttpResponse};
-use axum::middleware::{Next, from_fn, from_fn_with_state};
+use axum::middleware::{Next, from_fn, from_fn_with_state, map_response};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Json, Router};
@@ -104,6 +112,7 @@ pub(crate) struct HttpApi {
     responses: Arc<ResponseFinder>,
     cluster: ClusterServiceClient<Routes>,
     health: watch::Receiver<Statuses>,
+    has_openai_codes: bool,
 }
 
 impl HttpApi {
@@ -114,13 +123,15 @@ impl HttpApi {
         batches: Arc<Batches>,
         cluster: ClusterServiceClient<Routes>,
         health: watch::Receiver<Statuses>,
+        has_openai_codes: bool,
     ) -> Self {
-        Self { inference, current, batches, responses, cluster, health }
+        Self { inference, current, batches, responses, cluster, health, has_openai_codes }
     }
 
     pub(crate) fn router(self, cors: &CorsConfig) -> Router {
         let forms = from_fn_with_state(cors.clone(), refuse_foreign_forms);
         let stored = get(responses::stored::retrieve).delete(responses::stored::delete);
+        let has_openai_codes = self.has_openai_codes;
         Router::new()
             .route("/v1/chat/completions", post(chat::create))
             .route("/v1/completions", post(completions::create))
@@ -142,6 +153,7 @@ impl HttpApi {
             .route("/v2/rerank", post(rerank::create))
             .route("/rerank", post(rerank::create))
             .route("/v1/models", get(models::list))
+            .route("/v1/codex/models", get(codex_catalog::list))
             .route("/openapi.json", get(async || Json(openapi::document())))
             .route("/v1/models/{*id}", get(models::find))
             .route("/health", get(health::check))
@@ -157,6 +169,9 @@ impl HttpApi {
                 ))
             })
             .layer(from_fn_with_state(self.inference.clone(), intake::track))
+            .layer(map_response(move |response| {
+                std::future::ready(error::with_codes(response, has_openai_codes))
+            }))
             .layer(from_fn(ignored::report))
             .layer(from_fn(name_answer))
             .with_state(self)

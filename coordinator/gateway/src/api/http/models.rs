@@ -20,20 +20,20 @@ use crate::request::error::RequestError;
 /// A served model, with the fields that both OpenAI's and Anthropic's clients expect.
 #[derive(Clone, Debug, Serialize, JsonSchema)]
 pub(super) struct ModelObject {
-    id: String,
+    pub(super) id: String,
     object: &'static str,
     /// Always 0: clusters do not record when a model was added, and clients expect a number.
     created: u64,
     owned_by: &'static str,
     /// The context length in tokens, as vLLM names it.
-    max_model_len: Option<u32>,
+    pub(super) max_model_len: Option<u32>,
     /// As the model's files name it.
     architecture: Option<String>,
     /// `generate`, `embed` or `rerank`.
     #[schemars(with = "Option<String>")]
-    task: Option<ModelTask>,
+    pub(super) task: Option<ModelTask>,
     /// Other names by which it can be requested.
-    aliases: Vec<String>,
+    pub(super) aliases: Vec<String>,
     /// The base model of a LoRA adapter, if the tenant may use it.
     parent: Option<String>,
     #[serde(rename = "type")]
@@ -84,7 +84,11 @@ pub(super) async fn find(
 }
 
 /// Describes each model that a tenant may use by this version, or else by its newest one.
-fn models(snapshot: &Snapshot, tenant: &TenantId, version: Option<&str>) -> BTreeMap<ModelId, ModelObject> {
+pub(super) fn models(
+    snapshot: &Snapshot,
+    tenant: &TenantId,
+    version: Option<&str>,
+) -> BTreeMap<ModelId, ModelObject> {
     let mut models = BTreeMap::new();
     for served in snapshot.table.served().filter(|served| version.is_none_or(|name| served.version == name)) {
         let id = served.model;

@@ -236,6 +236,7 @@ pub(super) fn document() -> Value {
         "/detokenize": create("detokenize", "Convert tokens to text", &schemas.of::<DetokenizeRequest>(), &text),
         "/v1/models": read("listModels", "The served models", &schemas.answer::<ModelList>()),
         "/v1/models/{id}": model,
+        "/v1/codex/models": read("listCodexModels", "The served models as a catalog for Codex", &json!({ "type": "object" })),
     });
     add_batches(&mut paths, &mut schemas);
     json!({

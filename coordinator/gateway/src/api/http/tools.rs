@@ -5,13 +5,14 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
+use super::chat_tools::ChatTools;
 use crate::request::error::RequestError;
 use crate::request::ignored_fields::IgnoredFields;
 
 /// A tool that the model may call.
 #[derive(Debug, Deserialize, JsonSchema)]
 pub(super) struct Tool {
-    /// `function`. Tools that a provider hosts, such as `web_search`, are skipped.
+    /// `function`. Tools that a provider hosts, such as `web_search`, are not available, and the model is told so.
     #[serde(rename = "type")]
     pub(super) kind: String,
     #[serde(default)]
@@ -46,6 +47,7 @@ impl From<ToolFunction> for ToolDefinition {
             description,
             parameters: Value::Object(parameters).to_string(),
             strict: strict.unwrap_or_default(),
+            deferred: false,
         }
     }
 }
@@ -68,21 +70,27 @@ impl From<ToolMode> for ToolChoice {
     }
 }
 
-/// Returns the tools without those that a provider would have to run, which are reported.
-pub(super) fn definitions(
-    tools: impl IntoIterator<Item = Tool>,
-    ignored: &IgnoredFields,
-) -> Result<Vec<ToolDefinition>, RequestError> {
-    let mut definitions = Vec::new();
-    for Tool { kind, function } in tools {
-        match kind.as_str() {
-            _ if !function.name.is_empty() => definitions.push(function.into()),
+impl Tool {
+    pub(super) fn hosted(kind: &str) -> Self {
+        Self { kind: kind.to_owned(), function: ToolFunction::default() }
+    }
+
+    pub(super) fn add_to(
+        self,
+        tools: &mut ChatTools,
+        deferred: bool,
+        ignored: &IgnoredFields,
+    ) -> Result<(), RequestError> {
+        match self.kind.as_str() {
+            _ if !self.function.name.is_empty() => {
+                tools.add(ToolDefinition { deferred, ..self.function.into() });
+            }
             "function" | "custom" => {
                 let text = "a tool is not a function with a name: see /openapi.json";
                 return Err(RequestError::invalid("tools", text));
             }
-            hosted => ignored.add(&format!("tools.{hosted}")),
+            hosted => tools.add_hosted(hosted, ignored),
         }
+        Ok(())
     }
-    Ok(definitions)
 }

@@ -23,6 +23,16 @@ pub(super) struct Turn {
     message: ChatTurn,
     /// The type of a part that is neither text nor an image.
     media_type: Option<String>,
+    /// Whether the content was missing, `null` or an empty list.
+    pub(super) lacks_content: bool,
+}
+
+/// The labels of a document or a search result.
+pub(super) struct Document {
+    pub(super) tag: &'static str,
+    pub(super) title: Option<String>,
+    pub(super) source: Option<String>,
+    pub(super) context: Option<String>,
 }
 
 impl Deref for Turn {
@@ -43,7 +53,7 @@ impl Turn {
     pub(super) fn new(role: &str) -> Self {
         // Templates do not know the newer name of the system role.
         let role = if role == "developer" { SYSTEM } else { role }.to_owned();
-        Self { message: ChatTurn { role, ..ChatTurn::default() }, media_type: None }
+        Self { message: ChatTurn { role, ..ChatTurn::default() }, media_type: None, lacks_content: false }
     }
 
     pub(super) fn tool_result(call_id: String) -> Self {
@@ -58,6 +68,17 @@ impl Turn {
             text = text.split_once('\n').map_or("", |(_, rest)| rest);
         }
         append_part(&mut self.content, text);
+    }
+
+    /// Appends a document between tags. `push_content` appends its parts.
+    pub(super) fn push_document(&mut self, document: &Document, push_content: impl FnOnce(&mut Self)) {
+        let Document { tag, title, source, context } = document;
+        self.push_text(&format!("<{tag}>"));
+        for (label, text) in [("title", title), ("source", source), ("context", context)] {
+            text.iter().for_each(|text| self.push_text(&format!("{label}: {text}\n")));
+        }
+        push_content(self);
+        self.push_text(&format!("</{tag}>"));
     }
 
     pub(super) fn push_reasoning(&mut self, text: &str) {
@@ -109,11 +130,15 @@ pub(super) fn finish(turns: Vec<Turn>) -> Result<Vec<ChatTurn>, RequestError> {
     Ok(turns.into_iter().map(|turn| turn.message).collect())
 }
 
-/// Rejects other media than images in the user's new message: an answer that has not seen them would be wrong. Media that follow a tool result
-/// come from the tool.
+/// Rejects a new message of the user that has no content, or other media than images: an answer that has not seen them would be wrong. Media
+/// that follow a tool result come from the tool.
 fn check_question(turns: &[Turn]) -> Result<(), RequestError> {
     let mut latest = turns.iter().rev().filter(|turn| turn.role != SYSTEM);
-    let kind = latest.next().filter(|turn| turn.role == USER).and_then(|turn| turn.media_type.as_ref());
+    let question = latest.next().filter(|turn| turn.role == USER);
+    if question.is_some_and(|turn| turn.lacks_content) {
+        return Err(RequestError::invalid("messages", "the user's message has no content: give it a text"));
+    }
+    let kind = question.and_then(|turn| turn.media_type.as_ref());
     match kind.filter(|_| latest.next().is_none_or(|before| before.role != TOOL)) {
         Some(kind) => Err(RequestError::invalid(
             "messages",

@@ -18,6 +18,13 @@ const CALL_ID_LENGTH: usize = 9;
 /// Bounds the work for a result, which nearly always answers the first open call.
 const MAX_SEARCHED_CALLS: usize = 256;
 
+/// The tags around the texts that agents add to a running task, in the role of the user.
+const REMINDER_TAGS: [[&str; 2]; 3] = [
+    ["<system-reminder>", "</system-reminder>"],
+    ["<environment_context>", "</environment_context>"],
+    ["<subagent_notification>", "</subagent_notification>"],
+];
+
 /// Brings the messages into the form that most templates accept.
 pub(super) fn repair(turns: &mut Vec<ChatTurn>) {
     // An interrupted response leaves an empty message behind.
@@ -25,7 +32,34 @@ pub(super) fn repair(turns: &mut Vec<ChatTurn>) {
     turns.retain(|turn| turn.role != ASSISTANT || !turn.content.is_empty() || !turn.tool_calls.is_empty());
     turns.extend(last);
     merge_leading_system_messages(turns);
+    append_reminders_to_results(turns);
     link_calls(turns);
+}
+
+/// Many templates write only the reasoning after the user's last message, so a reminder as such a message would erase the task's
+/// reasoning, and with it most of the cached prompt.
+fn append_reminders_to_results(turns: &mut Vec<ChatTurn>) {
+    turns.dedup_by(|turn, last| {
+        let is_appended = last.role == TOOL
+            && turn.role == USER
+            && turn.images.is_empty()
+            && is_only_reminders(&turn.content);
+        if is_appended {
+            last.content.extend(["\n\n", &turn.content]);
+        }
+        is_appended
+    });
+}
+
+fn is_only_reminders(mut text: &str) -> bool {
+    loop {
+        let after = |[open, close]: [&str; 2]| text.trim_start().strip_prefix(open)?.split_once(close);
+        match REMINDER_TAGS.into_iter().find_map(after) {
+            Some((_, rest)) if rest.trim_start().is_empty() => return true,
+            Some((_, rest)) => text = rest,
+            None => return false,
+        }
+    }
 }
 
 fn merge_leading_system_messages(turns: &mut Vec<ChatTurn>) {

@@ -164,7 +164,7 @@ mod tests {
             name: name.to_owned(),
             parameters: json!({ "title": "Arguments", "required": ["x"] }).to_string(),
             strict,
-            description: None,
+            ..ToolDefinition::default()
         };
         let mut input = ChatInput {
             tools: vec![tool("a", false), tool("b", is_strict)],

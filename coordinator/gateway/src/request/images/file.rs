@@ -65,6 +65,13 @@ pub(super) fn decode(url: &str) -> Result<Vec<u8>, ImageProblem> {
     BASE64.decode(data).or_else(|_| BASE64.decode(repaired())).map_err(|_| ImageProblem::Encoding)
 }
 
+/// Returns the text in a data URL of plain text, source code or JSON.
+pub(crate) fn decode_text(url: &str) -> Option<String> {
+    let (kind, _) = url.strip_prefix("data:")?.split_once(";base64,")?;
+    let is_text = kind.starts_with("text/") || kind.starts_with("application/json");
+    String::from_utf8(is_text.then(|| decode(url))?.ok()?).ok()
+}
+
 /// Returns the media type of a file that is within the limits.
 pub(super) fn media_type(data: &[u8]) -> Result<&'static str, ImageProblem> {
     if data.len() > MAX_IMAGE_BYTES {

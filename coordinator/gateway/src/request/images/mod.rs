@@ -14,6 +14,7 @@ use helixflow_proto::v1::{ChatImage, ChatInput};
 pub use download::ImagesConfig;
 use download::{Downloader, Downloads};
 use file::ImageProblem;
+pub(crate) use file::decode_text;
 
 use super::chat::{TOOL, USER};
 use super::error::RequestError;

@@ -5,13 +5,15 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::stored::GONE;
-use super::tools::{CUSTOM_INPUT, ResponseTool, qualified_name};
+use super::tools::{CUSTOM_INPUT, ResponseTool, ToolSet, qualified_name};
+use crate::api::http::chat_tools::TOOL_SEARCH;
 use crate::api::http::content::Content;
 use crate::api::http::turns::Turn;
-use crate::request::chat::{ASSISTANT, SYSTEM, USER};
+use crate::request::chat::{ASSISTANT, SYSTEM, TOOL, USER};
 use crate::request::error::RequestError;
 use crate::request::ignored_fields::IgnoredFields;
 
+const ADDED_TOOLS: &str = "additional_tools";
 const ROLES: [&str; 4] = [USER, ASSISTANT, SYSTEM, "developer"];
 
 /// A message of the user, or the items of a conversation.
@@ -29,7 +31,7 @@ pub(super) enum ResponseInput {
 #[derive(Debug, Deserialize, JsonSchema)]
 pub(super) struct InputItem {
     /// `message` (the default), `reasoning`, `function_call`, `function_call_output`, `custom_tool_call`,
-    /// `custom_tool_call_output`, `additional_tools` or `item_reference`.
+    /// `custom_tool_call_output`, `tool_search_call`, `tool_search_output`, `additional_tools`, `agent_message` or `item_reference`.
     #[serde(default, rename = "type")]
     kind: Option<String>,
     #[serde(default)]
@@ -44,6 +46,9 @@ pub(super) struct InputItem {
     summary: Option<Content>,
     #[serde(default)]
     call_id: String,
+    /// `server` for a tool search that OpenAI has run.
+    #[serde(default)]
+    execution: Option<String>,
     /// The tool that was called.
     #[serde(default)]
     name: String,
@@ -71,13 +76,23 @@ impl InputItem {
 
     fn is_call(&self) -> bool {
         matches!(self.kind(), "function_call" | "custom_tool_call")
+            || (self.kind() == "tool_search_call" && !self.is_hosted())
+    }
+
+    fn is_hosted(&self) -> bool {
+        self.execution.as_deref() == Some("server")
     }
 
     fn into_call(self) -> Turn {
-        let arguments =
-            if self.kind() == "function_call" { self.arguments } else { json!({ CUSTOM_INPUT: self.input }) };
+        let name = if self.kind() == "tool_search_call" { TOOL_SEARCH } else { &self.name };
+        let name = qualified_name(self.namespace.as_deref(), name);
+        let arguments = if self.kind() == "custom_tool_call" {
+            json!({ CUSTOM_INPUT: self.input })
+        } else {
+            self.arguments
+        };
         let mut turn = Turn::new(ASSISTANT);
-        turn.push_call(self.call_id, qualified_name(self.namespace.as_deref(), &self.name), arguments);
+        turn.push_call(self.call_id, name, arguments);
         turn
     }
 
@@ -99,7 +114,7 @@ impl InputItem {
             ));
         };
         let mut turn = Turn::new(&role);
-        self.content.into_iter().for_each(|content| content.append_to(&mut turn));
+        Content::fill(self.content, &mut turn);
         Ok(turn)
     }
 
@@ -115,28 +130,45 @@ impl InputItem {
     }
 }
 
-/// Returns the messages, and the tools that the items add.
+/// Returns the messages, and the request's tools with those that the items add.
 pub(super) fn read(
     instructions: Option<&str>,
     input: ResponseInput,
+    mut tools: Vec<ResponseTool>,
     ignored: &IgnoredFields,
-) -> Result<(Vec<Turn>, Vec<ResponseTool>), RequestError> {
+) -> Result<(Vec<Turn>, ToolSet), RequestError> {
     let instructions = instructions.filter(|text| !text.is_empty()).map(|text| text_turn(SYSTEM, text));
-    let (mut turns, mut tools) = (Vec::from_iter(instructions), Vec::new());
+    let mut turns = Vec::from_iter(instructions);
     let mut items = match input {
         ResponseInput::Text(text) => {
             turns.push(text_turn(USER, &text));
-            return Ok((turns, tools));
+            return Ok((turns, ToolSet::new(tools, ignored)?));
         }
-        ResponseInput::Items(items) => items.into_iter().peekable(),
+        ResponseInput::Items(items) => items,
     };
+    // Before the first answer, no cached prompt keeps added tools from being listed.
+    let is_opening = |item: &&mut InputItem| {
+        ["message", ADDED_TOOLS].contains(&item.kind()) && item.role.as_deref() != Some(ASSISTANT)
+    };
+    items.iter_mut().take_while(is_opening).for_each(|item| tools.append(&mut item.tools));
+    let (mut tools, mut items) = (ToolSet::new(tools, ignored)?, items.into_iter().peekable());
     while let Some(item) = items.next() {
         match item.kind() {
             "message" => push(&mut turns, item.into_message()?),
             "reasoning" => push(&mut turns, item.into_reasoning()),
             _ if item.is_call() => push(&mut turns, item.into_call()),
             "function_call_output" | "custom_tool_call_output" => turns.push(item.into_result()),
-            "additional_tools" => tools.extend(item.tools),
+            "tool_search_output" if !item.is_hosted() => {
+                let (mut turn, text) =
+                    (Turn::tool_result(item.call_id), tools.introduce(&item.tools, ignored)?);
+                turn.push_text(if text.is_empty() { "No tool was found." } else { &text });
+                turns.push(turn);
+            }
+            ADDED_TOOLS => {
+                let text = tools.introduce(&item.tools, ignored)?;
+                turns.extend((!text.is_empty()).then(|| text_turn(SYSTEM, &text)));
+            }
+            "agent_message" => push_agent_message(&mut turns, item.content),
             // Before a call, the reference stands only for the sentence that announces the call.
             "item_reference" if !items.peek().is_some_and(InputItem::is_call) => {
                 let text = format!(
@@ -160,6 +192,15 @@ fn text_turn(role: &str, text: &str) -> Turn {
     let mut turn = Turn::new(role);
     turn.push_text(text);
     turn
+}
+
+/// Appends a task or an answer of another agent. In a running task it joins the last tool result, as a reminder does.
+fn push_agent_message(turns: &mut Vec<Turn>, content: Option<Content>) {
+    // Codex interrupts a response for such a message, and keeps its reasoning.
+    turns.pop_if(|last| last.role == ASSISTANT && last.is_empty());
+    let mut turn = turns.pop_if(|last| last.role == TOOL).unwrap_or_else(|| Turn::new(USER));
+    Content::fill(content, &mut turn);
+    turns.push(turn);
 }
 
 /// Appends a message. The reasoning, the text and the calls of one response are separate items, but one message for a template.

@@ -9,7 +9,7 @@ mod tools;
 
 use axum::extract::{Request, State};
 use axum::response::Response;
-use helixflow_proto::v1::{AnswerSchema, ChatInput};
+use helixflow_proto::v1::AnswerSchema;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
@@ -31,7 +31,7 @@ use input::ResponseInput;
 pub(super) use object::ResponseObject;
 use object::ResponseSettings;
 use stream::ResponsesAdapter;
-use tools::{ResponseTool, ResponseToolChoice, ToolSet};
+use tools::{ResponseTool, ResponseToolChoice};
 
 /// The entry of `include` that asks for log-probabilities.
 const LOGPROBS: &str = "message.output_text.logprobs";
@@ -138,17 +138,10 @@ impl ResponsesRequest {
         ignored: &IgnoredFields,
     ) -> Result<(Chat, ResponsesAdapter), RequestError> {
         check_metadata(&self.metadata)?;
-        let (messages, more_tools) = input::read(self.instructions.as_deref(), self.input, ignored)?;
-        let mut tools = ToolSet::new(self.tools.into_iter().chain(more_tools), ignored)?;
-        let mut input = ChatInput {
-            messages: turns::finish(messages)?,
-            tools: tools.functions(),
-            ..ChatInput::default()
-        };
+        let (messages, mut tools) =
+            input::read(self.instructions.as_deref(), self.input, self.tools, ignored)?;
+        let mut input = tools.take_chat(turns::finish(messages)?, self.tool_choice.as_ref())?;
         template.apply(&mut input)?;
-        if let Some(choice) = &self.tool_choice {
-            input.tool_choice = tools.choose(choice, &mut input)?.into();
-        }
         let seed = options.seed();
         let mut sampling = options.into_sampling(NO_TOKEN_LIMIT);
         sampling.max_tokens = self.max_output_tokens.or(sampling.max_tokens);
@@ -205,7 +198,7 @@ pub(super) async fn create(State(api): State<HttpApi>, request: Request) -> Resu
         parameters::read_chat::<ResponsesRequest>(body, unsupported::FOR_RESPONSES, &ignored)?;
     let (chat, adapter) =
         request.into_chat(options, template, pending, &ticket, &ignored).map_err(translate)?;
-    chat.serve(&api.inference, ticket, &ignored, adapter).await.map_err(translate)
+    chat.serve(&api, ticket, &ignored, adapter).await.map_err(translate)
 }
 
 fn translate(mut error: RequestError) -> ApiError {

@@ -6,7 +6,7 @@ use schemars::JsonSchema;
 use serde::Serialize;
 use serde_json::{Map, Value};
 
-use super::tools::ToolSet;
+use super::tools::{CallKind, ToolSet};
 use crate::api::http::chat_reply::TokenObject;
 use crate::api::http::deltas::{ChatUsage, Finish};
 use crate::request::chat::NO_TOKEN_LIMIT;
@@ -165,6 +165,14 @@ pub(super) enum OutputItem {
         head: CallHead,
         input: String,
     },
+    ToolSearchCall {
+        id: String,
+        status: ResponseStatus,
+        call_id: String,
+        /// Always `client`.
+        execution: &'static str,
+        arguments: Map<String, Value>,
+    },
 }
 
 #[derive(Clone, Debug, Serialize, JsonSchema)]
@@ -172,7 +180,7 @@ pub(super) struct CallHead {
     pub(super) id: String,
     pub(super) status: ResponseStatus,
     /// The item with the tool's output repeats it.
-    call_id: String,
+    pub(super) call_id: String,
     pub(super) name: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     namespace: Option<String>,
@@ -282,14 +290,15 @@ impl ResponseObject {
         }
     }
 
-    /// Returns the beginning of a call, and whether its tool is a custom tool.
-    pub(super) fn call(&self, call: ToolCallStart, tools: &ToolSet) -> (CallHead, bool) {
+    /// Returns the beginning of a call, and its kind.
+    pub(super) fn call(&self, call: ToolCallStart, tools: &ToolSet) -> (CallHead, CallKind) {
         let tool = tools.find(call.name);
-        let id = self.item_id(if tool.is_custom { "ctc" } else { "fc" });
+        let id = self.item_id(match tool.kind {
+            CallKind::Function => "fc",
+            CallKind::Custom => "ctc",
+            CallKind::ToolSearch => "tsc",
+        });
         let status = ResponseStatus::InProgress;
-        (
-            CallHead { id, status, call_id: call.id, name: tool.name, namespace: tool.namespace },
-            tool.is_custom,
-        )
+        (CallHead { id, status, call_id: call.id, name: tool.name, namespace: tool.namespace }, tool.kind)
     }
 }

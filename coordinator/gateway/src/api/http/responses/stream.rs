@@ -11,7 +11,7 @@ use super::object::{
     CallHead, OutputItem, OutputText, ReasoningText, ResponseError, ResponseObject, ResponseSettings,
     ResponseStatus,
 };
-use super::tools::ToolSet;
+use super::tools::{CallKind, ToolSet};
 use crate::admission::ticket::MemoryPermit;
 use crate::api::http::adapter::Adapter;
 use crate::api::http::chat_reply::TokenObject;
@@ -19,6 +19,7 @@ use crate::api::http::deltas::{ChatAnswer, ChatEvent, ChatUsage, Finish};
 use crate::api::http::error::ApiError;
 use crate::api::http::events::{Convert, named};
 use crate::api::http::stored_responses::PendingResponse;
+use crate::api::http::wording::ChatApi;
 use crate::request::error::RequestError;
 
 /// The item that is being generated.
@@ -30,29 +31,38 @@ enum OpenItem {
 
 struct OpenCall {
     head: CallHead,
-    is_custom: bool,
+    kind: CallKind,
     arguments: String,
     /// The bytes of the arguments from which a custom tool's input has been sent.
     read: usize,
 }
 
 impl OpenCall {
-    /// Returns the prefix of its events, and the field that they fill.
-    const fn names(&self) -> (&'static str, &'static str) {
-        if self.is_custom {
-            ("response.custom_tool_call_input", "input")
-        } else {
-            ("response.function_call_arguments", "arguments")
+    /// Returns the prefix of the call's events, and the field that they fill. A tool search has no such events.
+    const fn names(&self) -> Option<(&'static str, &'static str)> {
+        match self.kind {
+            CallKind::Function => Some(("response.function_call_arguments", "arguments")),
+            CallKind::Custom => Some(("response.custom_tool_call_input", "input")),
+            CallKind::ToolSearch => None,
         }
+    }
+
+    /// Returns the type and the data of the event for a part of the arguments.
+    fn delta(&self, text: &str) -> Option<(String, Value)> {
+        Some((format!("{}.delta", self.names()?.0), json!({ "item_id": self.head.id, "delta": text })))
     }
 
     fn item(&self, status: ResponseStatus, text: String) -> OutputItem {
         let mut head = self.head.clone();
         head.status = status;
-        if self.is_custom {
-            OutputItem::CustomToolCall { head, input: text }
-        } else {
-            OutputItem::FunctionCall { head, arguments: text }
+        match self.kind {
+            CallKind::Function => OutputItem::FunctionCall { head, arguments: text },
+            CallKind::Custom => OutputItem::CustomToolCall { head, input: text },
+            CallKind::ToolSearch => {
+                let (CallHead { id, call_id, .. }, arguments) =
+                    (head, serde_json::from_str(&text).unwrap_or_default());
+                OutputItem::ToolSearchCall { id, status, call_id, execution: "client", arguments }
+            }
         }
     }
 }
@@ -158,8 +168,8 @@ impl ResponsesAdapter {
 
     fn open_call(&mut self, call: ToolCallStart) {
         self.close_item(ResponseStatus::Completed);
-        let (head, is_custom) = self.response.call(call, &self.tools);
-        let call = OpenCall { head, is_custom, arguments: String::new(), read: 0 };
+        let (head, kind) = self.response.call(call, &self.tools);
+        let call = OpenCall { head, kind, arguments: String::new(), read: 0 };
         self.begin_item(|_| call.item(ResponseStatus::InProgress, String::new()));
         self.open = Some(OpenItem::Call(call));
     }
@@ -167,11 +177,12 @@ impl ResponsesAdapter {
     fn add_arguments(&mut self, json: String) {
         let Some(OpenItem::Call(call)) = &mut self.open else { return };
         call.arguments.push_str(&json);
-        let text =
-            if call.is_custom { custom_input::next_part(&call.arguments, &mut call.read) } else { json };
-        if !text.is_empty() {
-            let (kind, data) =
-                (format!("{}.delta", call.names().0), json!({ "item_id": call.head.id, "delta": text }));
+        let text = if call.kind == CallKind::Custom {
+            custom_input::next_part(&call.arguments, &mut call.read)
+        } else {
+            json
+        };
+        if let Some((kind, data)) = call.delta(&text).filter(|_| !text.is_empty()) {
             self.emit_item(&kind, data);
         }
     }
@@ -194,14 +205,15 @@ impl ResponsesAdapter {
                 self.response.reasoning(status, Some(part))
             }
             Some(OpenItem::Call(call)) => {
-                let (events, field) = call.names();
-                let text = if call.is_custom {
+                let text = if call.kind == CallKind::Custom {
                     custom_input::whole(&call.arguments)
                 } else {
                     call.arguments.clone()
                 };
-                let done = json!({ "item_id": call.head.id, "name": call.head.name, field: text });
-                self.emit_item(&format!("{events}.done"), done);
+                if let Some((events, field)) = call.names() {
+                    let done = json!({ "item_id": call.head.id, "name": call.head.name, field: text });
+                    self.emit_item(&format!("{events}.done"), done);
+                }
                 call.item(status, text)
             }
         };
@@ -265,9 +277,9 @@ impl Convert<ChatEvent> for ResponsesAdapter {
             Some(OpenItem::Message(_)) => self.add_text("", Vec::new()),
             Some(OpenItem::Reasoning(_)) => self.add_reasoning(""),
             Some(OpenItem::Call(call)) => {
-                let (kind, data) =
-                    (format!("{}.delta", call.names().0), json!({ "item_id": call.head.id, "delta": "" }));
-                self.emit_item(&kind, data);
+                if let Some((kind, data)) = call.delta("") {
+                    self.emit_item(&kind, data);
+                }
             }
         }
         std::mem::take(&mut self.events)
@@ -308,6 +320,8 @@ impl Convert<ChatEvent> for ResponsesAdapter {
 }
 
 impl Adapter for ResponsesAdapter {
+    const API: ChatApi = ChatApi::Responses;
+
     fn whole(mut self, ChatAnswer { start, choices, usage }: ChatAnswer) -> impl Serialize {
         let choice = choices.into_values().next().unwrap_or_default();
         self.begin(start);

@@ -3,11 +3,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use helixflow_proto::v1::{ChatInput, ToolChoice, ToolDefinition};
+use helixflow_proto::v1::{ChatInput, ChatTurn, ToolChoice, ToolDefinition};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
+use crate::api::http::chat_tools::{ChatTools, TOOL_SEARCH};
 use crate::api::http::tools::{ToolFunction, ToolMode};
 use crate::request::error::RequestError;
 use crate::request::ignored_fields::IgnoredFields;
@@ -23,10 +24,10 @@ const MAX_NAMESPACE_BYTES: usize = 256;
 /// A tool that the model may call.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 pub(super) struct ResponseTool {
-    /// `function`, `custom` or `namespace`. Tools that OpenAI hosts or defines, such as `web_search`, are skipped.
+    /// `function`, `custom`, `namespace` or `tool_search`. Tools that OpenAI hosts or defines, such as `web_search`, are not available.
     #[serde(default, rename = "type")]
     kind: String,
-    #[serde(default)]
+    #[serde(default, skip_serializing_if = "String::is_empty")]
     name: String,
     #[serde(default)]
     description: Option<String>,
@@ -42,6 +43,12 @@ pub(super) struct ResponseTool {
     /// The members of a namespace.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     tools: Vec<ResponseTool>,
+    /// `client` for a `tool_search` that the client runs.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    execution: Option<String>,
+    /// Keeps the tool out of the prompt until the client's `tool_search` has found it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    defer_loading: Option<bool>,
 }
 
 /// `none`, `auto`, `required`, the tool that the model must call, or the tools that it may call.
@@ -65,12 +72,20 @@ pub(super) struct ChosenTools {
     tools: Vec<ChosenTools>,
 }
 
+/// The type of the item that calls a tool.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum CallKind {
+    Function,
+    Custom,
+    ToolSearch,
+}
+
 /// A tool as the client knows it.
 #[derive(Clone, Debug)]
 pub(super) struct ClientTool {
     pub(super) name: String,
     pub(super) namespace: Option<String>,
-    pub(super) is_custom: bool,
+    pub(super) kind: CallKind,
 }
 
 /// The tools of a request, without the skipped ones.
@@ -79,6 +94,7 @@ pub(super) struct ToolSet {
     tools: Vec<ResponseTool>,
     /// By the name that the model sees.
     callable: BTreeMap<String, ClientTool>,
+    for_model: ChatTools,
 }
 
 /// Returns the name by which the model calls a tool.
@@ -88,11 +104,24 @@ pub(super) fn qualified_name(namespace: Option<&str>, name: &str) -> String {
 }
 
 impl ResponseTool {
-    /// Returns the functions and custom tools, each with its namespace.
+    fn call_kind(&self) -> Option<CallKind> {
+        match self.kind.as_str() {
+            FUNCTION => Some(CallKind::Function),
+            CUSTOM => Some(CallKind::Custom),
+            TOOL_SEARCH if self.execution.as_deref() == Some("client") => Some(CallKind::ToolSearch),
+            _ => None,
+        }
+    }
+
+    fn name(&self) -> &str {
+        if self.kind == TOOL_SEARCH { TOOL_SEARCH } else { &self.name }
+    }
+
+    /// Returns the tools that the client runs, each with its namespace.
     fn members(&self) -> impl Iterator<Item = (Option<&str>, &Self)> {
         let members =
             self.tools.iter().filter(|_| self.kind == NAMESPACE).map(|tool| (Some(self.name.as_str()), tool));
-        members.chain([(None, self)]).filter(|(_, tool)| tool.kind == FUNCTION || tool.kind == CUSTOM)
+        members.chain([(None, self)]).filter(|(_, tool)| tool.call_kind().is_some())
     }
 
     fn function(&self, namespace: Option<&str>) -> ToolFunction {
@@ -101,7 +130,7 @@ impl ResponseTool {
         } else {
             self.parameters.clone().unwrap_or_default()
         };
-        let name = qualified_name(namespace, &self.name);
+        let name = qualified_name(namespace, self.name());
         ToolFunction { name, description: self.description.clone(), parameters, strict: self.strict }
     }
 
@@ -121,42 +150,60 @@ impl ResponseTool {
 }
 
 impl ToolSet {
-    pub(super) fn new(
-        tools: impl Iterator<Item = ResponseTool>,
-        ignored: &IgnoredFields,
-    ) -> Result<Self, RequestError> {
+    /// Tools are deferred only if the client can search for them.
+    pub(super) fn new(tools: Vec<ResponseTool>, ignored: &IgnoredFields) -> Result<Self, RequestError> {
+        let can_search = tools.iter().any(|tool| tool.call_kind() == Some(CallKind::ToolSearch));
         let mut set = Self::default();
         for tool in tools {
-            if tool.kind.is_empty() || tool.members().any(|(_, member)| member.name.is_empty()) {
-                let text = r#"a tool needs a type and a name at its top level, as in {"type": "function", "name": "…"}"#;
-                return Err(RequestError::invalid("tools", text));
+            for function in set.register(&tool, ignored)? {
+                set.for_model.add(ToolDefinition { deferred: function.deferred && can_search, ..function });
             }
-            if tool.kind == NAMESPACE && tool.name.len() > MAX_NAMESPACE_BYTES {
-                let text =
-                    format!("the name of a namespace is too long: use at most {MAX_NAMESPACE_BYTES} bytes");
-                return Err(RequestError::invalid("tools", text));
-            }
-            for (namespace, member) in tool.members() {
-                let (name, is_custom) = (member.name.clone(), member.kind == CUSTOM);
-                let client = ClientTool { name, namespace: namespace.map(str::to_owned), is_custom };
-                set.callable.insert(qualified_name(namespace, &member.name), client);
-            }
-            if tool.members().next().is_some() {
-                set.tools.push(tool);
-            } else {
-                ignored.add(&format!("tools.{}", tool.kind));
-            }
+            set.tools.extend(Some(tool).filter(|tool| tool.members().next().is_some()));
         }
         Ok(set)
     }
 
-    /// Returns the tools as a chat template gets them.
-    pub(super) fn functions(&self) -> Vec<ToolDefinition> {
-        self.tools
-            .iter()
-            .flat_map(ResponseTool::members)
-            .map(|(namespace, tool)| tool.function(namespace).into())
-            .collect()
+    /// Adds the tools of an input item, and returns the text that defines them.
+    pub(super) fn introduce(
+        &mut self,
+        tools: &[ResponseTool],
+        ignored: &IgnoredFields,
+    ) -> Result<String, RequestError> {
+        let mut texts = Vec::new();
+        for tool in tools {
+            let functions = self.register(tool, ignored)?;
+            texts.extend(functions.into_iter().map(|function| self.for_model.introduce(function)));
+        }
+        Ok(texts.join("\n"))
+    }
+
+    /// Notes how the client knows the members of a tool, and returns them as functions.
+    fn register(
+        &mut self,
+        tool: &ResponseTool,
+        ignored: &IgnoredFields,
+    ) -> Result<Vec<ToolDefinition>, RequestError> {
+        if tool.kind.is_empty() || tool.members().any(|(_, member)| member.name().is_empty()) {
+            let text =
+                r#"a tool needs a type and a name at its top level, as in {"type": "function", "name": "…"}"#;
+            return Err(RequestError::invalid("tools", text));
+        }
+        if tool.kind == NAMESPACE && tool.name.len() > MAX_NAMESPACE_BYTES {
+            let text =
+                format!("the name of a namespace is too long: use at most {MAX_NAMESPACE_BYTES} bytes");
+            return Err(RequestError::invalid("tools", text));
+        }
+        if tool.kind != NAMESPACE && tool.call_kind().is_none() {
+            self.for_model.add_hosted(&tool.kind, ignored);
+        }
+        let register = |(namespace, member): (Option<&str>, &ResponseTool)| {
+            let (function, kind) = (member.function(namespace), member.call_kind()?);
+            let client =
+                ClientTool { name: member.name().to_owned(), namespace: namespace.map(str::to_owned), kind };
+            self.callable.insert(function.name.clone(), client);
+            Some(ToolDefinition { deferred: member.defer_loading.unwrap_or_default(), ..function.into() })
+        };
+        Ok(tool.members().filter_map(register).collect())
     }
 
     /// Returns the tools as the response repeats them, and keeps only their names.
@@ -166,37 +213,44 @@ impl ToolSet {
 
     /// Returns the tool that the model has called.
     pub(super) fn find(&self, name: String) -> ClientTool {
-        self.callable.get(&name).cloned().unwrap_or(ClientTool { name, namespace: None, is_custom: false })
+        self.callable.get(&name).cloned().unwrap_or(ClientTool {
+            name,
+            namespace: None,
+            kind: CallKind::Function,
+        })
     }
 
-    /// Applies `tool_choice`, and removes the functions that it does not allow.
-    pub(super) fn choose(
-        &self,
-        choice: &ResponseToolChoice,
-        input: &mut ChatInput,
-    ) -> Result<ToolChoice, RequestError> {
-        let chosen = match choice {
-            ResponseToolChoice::Mode(mode) => return Ok((*mode).into()),
-            ResponseToolChoice::Tools(chosen) => chosen,
-        };
-        match chosen.kind.as_str() {
-            FUNCTION | CUSTOM => {
+    /// Returns a chat with these messages, and with the functions that `tool_choice` allows.
+    pub(super) fn take_chat(
+        &mut self,
+        messages: Vec<ChatTurn>,
+        choice: Option<&ResponseToolChoice>,
+    ) -> Result<ChatInput, RequestError> {
+        let (mut required, mut allowed) = (String::new(), None);
+        let mode = match choice {
+            None => ToolMode::Auto,
+            Some(ResponseToolChoice::Mode(mode)) => *mode,
+            Some(ResponseToolChoice::Tools(chosen)) if [FUNCTION, CUSTOM].contains(&chosen.kind.as_str()) => {
                 let member =
                     self.callable.iter().find(|(_, tool)| tool.name == chosen.name).map(|(name, _)| name);
-                let name =
-                    member.filter(|_| !self.callable.contains_key(&chosen.name)).unwrap_or(&chosen.name);
-                input.required_tool.clone_from(name);
-                Ok(ToolChoice::Required)
+                required.clone_from(
+                    member.filter(|_| !self.callable.contains_key(&chosen.name)).unwrap_or(&chosen.name),
+                );
+                ToolMode::Required
             }
-            "allowed_tools" => {
-                let allowed: BTreeSet<&str> = chosen.tools.iter().map(|tool| tool.name.as_str()).collect();
-                input.tools.retain(|tool| allowed.contains(self.find(tool.name.clone()).name.as_str()));
-                Ok(chosen.mode.unwrap_or(ToolMode::Auto).into())
+            Some(ResponseToolChoice::Tools(chosen)) if chosen.kind == "allowed_tools" => {
+                allowed = Some(chosen.tools.iter().map(|tool| tool.name.as_str()).collect::<BTreeSet<_>>());
+                chosen.mode.unwrap_or(ToolMode::Auto)
             }
-            _ => Err(RequestError::invalid(
-                "tool_choice",
-                "hosted tools are not supported: choose a function or a custom tool",
-            )),
+            Some(ResponseToolChoice::Tools(_)) => {
+                let text = "hosted tools are not supported: choose a function or a custom tool";
+                return Err(RequestError::invalid("tool_choice", text));
+            }
+        };
+        let mut input = std::mem::take(&mut self.for_model).into_chat(messages, &required);
+        if let Some(allowed) = allowed {
+            input.tools.retain(|tool| allowed.contains(self.find(tool.name.clone()).name.as_str()));
         }
+        Ok(ChatInput { tool_choice: ToolChoice::from(mode).into(), required_tool: required, ..input })
     }
 }

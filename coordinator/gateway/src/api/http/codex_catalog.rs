@@ -1,0 +1,57 @@
+//! `GET /v1/codex/models`: the served models as Codex reads them from a provider's `model_catalog_url`.
+//!
+//! Codex gives a model that is in no catalog neither its editing tool nor tool search, and does not know its context.
+
+use axum::extract::State;
+use axum::{Extension, Json};
+use helixflow_model::ModelTask;
+use helixflow_proto::context::CallContext;
+use serde_json::{Value, json};
+
+use super::HttpApi;
+use super::models::models;
+
+/// The system prompt, which Codex takes from the catalog.
+const INSTRUCTIONS: &str = include_str!("codex_instructions.txt");
+/// Codex truncates the output of a tool to this many tokens, and to an eighth of a small context.
+const MAX_OUTPUT_TOKENS: u32 = 10_000;
+
+pub(super) async fn list(
+    State(api): State<HttpApi>,
+    Extension(context): Extension<CallContext>,
+) -> Json<Value> {
+    let mut entries = Vec::new();
+    for model in models(&api.current.load(), &context.tenant, None).into_values() {
+        let Some(tokens) = model.max_model_len.filter(|_| model.task == Some(ModelTask::Generate)) else {
+            continue;
+        };
+        entries.push(entry(&model.id, tokens, "list"));
+        entries.extend(model.aliases.iter().map(|alias| entry(alias, tokens, "hide")));
+    }
+    Json(json!({ "models": entries }))
+}
+
+/// Without a default effort, the chat template decides how a model reasons. Only a node knows whether a model takes images, so it refuses them.
+fn entry(name: &str, context: u32, visibility: &str) -> Value {
+    let levels = [("low", "Brief reasoning"), ("medium", "Ordinary reasoning"), ("high", "Long reasoning")];
+    json!({
+        "slug": name,
+        "display_name": name,
+        "description": "Served by HelixFlow",
+        "visibility": visibility,
+        "priority": 0,
+        "supported_in_api": true,
+        "context_window": context,
+        "max_context_window": context,
+        "truncation_policy": { "mode": "tokens", "limit": MAX_OUTPUT_TOKENS.min(context / 8) },
+        "supported_reasoning_levels": levels.map(|(effort, text)| json!({ "effort": effort, "description": text })),
+        "input_modalities": ["text", "image"],
+        "shell_type": "unified_exec",
+        "apply_patch_tool_type": "freeform",
+        "supports_search_tool": true,
+        "multi_agent_version": "v2",
+        "support_verbosity": false,
+        "experimental_supported_tools": [],
+        "base_instructions": INSTRUCTIONS,
+    })
+}
