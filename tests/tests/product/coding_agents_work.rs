@@ -29,6 +29,8 @@ const TEMPLATE: &str = "{% set last = namespace(user=0) %}{% for m in messages %
 /// Words from each agent's request for a summary.
 const COMPACTIONS: [&str; 3] =
     ["Respond with TEXT ONLY", "CONTEXT CHECKPOINT COMPACTION", "Here is the conversation so far"];
+/// Every chat has this text, and the probes of an idle engine do not.
+const TURN: &str = "[assistant]";
 const SUMMARY: &str = "<summary>Some pages are read.</summary>";
 const ANSWER: &str = "Low water is at 06:15.";
 /// Variables that keep the agents from calling their makers.
@@ -81,7 +83,7 @@ impl Desk {
         Ok(fs::write(path, text)?)
     }
 
-    /// Runs an agent against a model that gives these answers in turn. Returns the prompts of its task, split at each compaction.
+    /// Runs an agent, which options of `connect` may follow, against a model that gives these answers in turn. Returns the prompts of its task, split at each compaction.
     fn run(
         &self,
         agent: &str,
@@ -93,7 +95,7 @@ impl Desk {
             COMPACTIONS.iter().map(|key| ((*key).to_owned(), json!(SUMMARY))).collect();
         script.insert("You are a title generator".to_owned(), json!("Tides"));
         script.insert("Payload:\nFind-the-flood".to_owned(), json!("Flood-at-noon"));
-        script.insert(String::new(), [answers, &[ANSWER.to_owned()]].concat().into());
+        script.insert(TURN.to_owned(), [answers, &[ANSWER.to_owned()]].concat().into());
         fs::write(self.engine.path().join("script"), Value::Object(script).to_string())?;
         fs::write(self.engine.path().join("prompts"), "")?;
         self.write("input", input)?;
@@ -101,9 +103,7 @@ impl Desk {
         let key = stdout_of(self.cluster.run(&["key", "create", "agents"])?)?;
         let programs = workspace_root().join("target/tools/coding-agents/node_modules/.bin");
         let mut command = Command::new("timeout");
-        command.arg("300").arg(binary()?).args([
-            "connect",
-            agent,
+        command.arg("300").arg(binary()?).arg("connect").args(agent.split(' ')).args([
             &format!("--url=https://{address}"),
             "--authorities=ca.pem",
             "--",
@@ -122,7 +122,7 @@ impl Desk {
         for line in fs::read_to_string(self.engine.path().join("prompts"))?.lines() {
             let (key, prompt): (String, String) = serde_json::from_str(line)?;
             runs.extend(COMPACTIONS.contains(&key.as_str()).then(Vec::new));
-            runs.last_mut().context("a run")?.extend(key.is_empty().then_some(prompt));
+            runs.last_mut().context("a run")?.extend((key == TURN).then_some(prompt));
         }
         Ok(runs)
     }
@@ -210,6 +210,10 @@ fn claude_code_completes_a_task_and_goes_on_after_a_refused_image() -> Result<()
     check(&prompt, &["Use-metres.", "web_search is not available"])?;
     println!("turns between compactions: {turns:?}");
     assert_eq!(fs::read_to_string(desk.path(".claude/settings.json"))?, settings);
+    assert!(
+        desk.run("claude --no-tool-search", &[&servers, "--print", "Hello."], &[], "")?[0][0]
+            .contains("berth8")
+    );
 
     let image =
         json!([{ "type": "image", "source": { "type": "base64", "media_type": "image/png", "data": PNG } }]);
@@ -243,6 +247,8 @@ fn codex_completes_a_task_with_a_patch_and_another_agent() -> Result<()> {
     check(&prompt, &["You are a coding agent in Codex", "Flood-at-noon"])?;
     println!("turns between compactions: {turns:?}");
     assert_eq!(fs::read_to_string(desk.path("harbour/depth.txt"))?, "ten\n");
+    let runs = desk.run("codex --no-tool-search", &[&CODEX[..], &["Hello."]].concat(), &[], "")?;
+    assert!(runs[0][0].contains("berth8"));
     Ok(())
 }
 

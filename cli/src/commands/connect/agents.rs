@@ -38,6 +38,8 @@ pub(super) struct Provider<'a> {
     pub(super) url: &'a str,
     pub(super) model: &'a str,
     pub(super) context: u32,
+    /// Whether tools stay out of the prompt until the model searches for them.
+    pub(super) can_search: bool,
 }
 
 /// The arguments and variables that start an agent.
@@ -133,14 +135,14 @@ impl Agent {
     }
 }
 
-fn claude_variables(Provider { url, model, context }: &Provider<'_>) -> Vec<(String, String)> {
+fn claude_variables(Provider { url, model, context, can_search }: &Provider<'_>) -> Vec<(String, String)> {
     let context = context.to_string();
     let variables = [
         ("ANTHROPIC_BASE_URL", *url),
         ("ANTHROPIC_MODEL", model),
         ("CLAUDE_CODE_MAX_CONTEXT_TOKENS", &context),
         ("CLAUDE_CODE_GATEWAY_HINT_HEADERS", "1"),
-        ("ENABLE_TOOL_SEARCH", "true"),
+        ("ENABLE_TOOL_SEARCH", if *can_search { "true" } else { "false" }),
     ];
     // Background work and sub-agents ask for a model by its class.
     let classes = ["HAIKU", "SONNET", "OPUS", "FABLE"]
@@ -148,7 +150,10 @@ fn claude_variables(Provider { url, model, context }: &Provider<'_>) -> Vec<(Str
     variables.into_iter().map(|(name, value)| (name.to_owned(), value.to_owned())).chain(classes).collect()
 }
 
-fn codex_settings(Provider { url, model, context }: &Provider<'_>) -> [(&'static str, toml::Value); 8] {
+fn codex_settings(
+    Provider { url, model, context, can_search }: &Provider<'_>,
+) -> [(&'static str, toml::Value); 8] {
+    let query = if *can_search { "" } else { "?tool_search=false" };
     [
         ("model", (*model).into()),
         ("model_provider", "helixflow".into()),
@@ -157,12 +162,12 @@ fn codex_settings(Provider { url, model, context }: &Provider<'_>) -> [(&'static
         ("web_search", "disabled".into()),
         ("model_providers.helixflow.name", "HelixFlow".into()),
         ("model_providers.helixflow.base_url", format!("{url}/v1").into()),
-        ("model_providers.helixflow.model_catalog_url", format!("{url}/v1/codex/models").into()),
+        ("model_providers.helixflow.model_catalog_url", format!("{url}/v1/codex/models{query}").into()),
         ("model_providers.helixflow.env_key", API_KEY.into()),
     ]
 }
 
-fn opencode_config(Provider { url, model, context }: &Provider<'_>) -> Value {
+fn opencode_config(Provider { url, model, context, .. }: &Provider<'_>) -> Value {
     let (name, key) = (format!("helixflow/{model}"), format!("{{env:{API_KEY}}}"));
     let entry = json!({
         "limit": { "context": context, "output": OPENCODE_OUTPUT_TOKENS.min(context / 4) },

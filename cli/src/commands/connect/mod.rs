@@ -44,6 +44,9 @@ pub(crate) struct Args {
     /// Model to use [default: the only one that generates text]
     #[arg(long)]
     model: Option<String>,
+    /// List all tools in the prompt, for a model that does not call the tools that it has searched for
+    #[arg(long)]
+    no_tool_search: bool,
     /// Print the agent's settings, without the key, instead of starting it
     #[arg(long, conflicts_with = "arguments")]
     print: bool,
@@ -64,7 +67,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     }
     let trusted = trusted.filter(|_| !access.authorities.is_empty());
     let bundle = trusted.map(|text| write_bundle(&env, &access.url, agent, &text)).transpose()?;
-    let provider = Provider { url: &access.url, model: &model, context };
+    let provider = Provider { url: &access.url, model: &model, context, can_search: !args.no_tool_search };
     if args.print {
         return print(agent, &provider, bundle.as_deref(), access.key.is_some());
     }

@@ -333,4 +333,6 @@ async fn the_catalog_of_codex_has_the_context_and_the_editing_tool() {
     let fields = ["slug", "context_window", "apply_patch_tool_type"].map(|name| entry[name].clone());
     assert_eq!(fields, [json!("m"), listed, json!("freeform")]);
     assert!(entry["base_instructions"].as_str().unwrap().contains("*** Begin Patch"));
+    let other = gateway.call_http("/v1/codex/models?tool_search=false&client_version=1", None).await.1;
+    assert_eq!([&entry["supports_search_tool"], &other["models"][0]["supports_search_tool"]], [true, false]);
 }

@@ -2,7 +2,7 @@
 //!
 //! Codex gives a model that is in no catalog neither its editing tool nor tool search, and does not know its context.
 
-use axum::extract::State;
+use axum::extract::{RawQuery, State};
 use axum::{Extension, Json};
 use helixflow_model::ModelTask;
 use helixflow_proto::context::CallContext;
@@ -19,20 +19,22 @@ const MAX_OUTPUT_TOKENS: u32 = 10_000;
 pub(super) async fn list(
     State(api): State<HttpApi>,
     Extension(context): Extension<CallContext>,
+    RawQuery(query): RawQuery,
 ) -> Json<Value> {
+    let can_search = !query.unwrap_or_default().split('&').any(|pair| pair == "tool_search=false");
     let mut entries = Vec::new();
     for model in models(&api.current.load(), &context.tenant, None).into_values() {
         let Some(tokens) = model.max_model_len.filter(|_| model.task == Some(ModelTask::Generate)) else {
             continue;
         };
-        entries.push(entry(&model.id, tokens, "list"));
-        entries.extend(model.aliases.iter().map(|alias| entry(alias, tokens, "hide")));
+        entries.push(entry(&model.id, tokens, "list", can_search));
+        entries.extend(model.aliases.iter().map(|alias| entry(alias, tokens, "hide", can_search)));
     }
     Json(json!({ "models": entries }))
 }
 
 /// Without a default effort, the chat template decides how a model reasons. Only a node knows whether a model takes images, so it refuses them.
-fn entry(name: &str, context: u32, visibility: &str) -> Value {
+fn entry(name: &str, context: u32, visibility: &str, can_search: bool) -> Value {
     let levels = [("low", "Brief reasoning"), ("medium", "Ordinary reasoning"), ("high", "Long reasoning")];
     json!({
         "slug": name,
@@ -48,7 +50,7 @@ fn entry(name: &str, context: u32, visibility: &str) -> Value {
         "input_modalities": ["text", "image"],
         "shell_type": "unified_exec",
         "apply_patch_tool_type": "freeform",
-        "supports_search_tool": true,
+        "supports_search_tool": can_search,
         "multi_agent_version": "v2",
         "support_verbosity": false,
         "experimental_supported_tools": [],
