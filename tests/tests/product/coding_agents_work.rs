@@ -148,7 +148,8 @@ impl Desk {
             let same = pair[0].bytes().zip(pair[1].bytes()).take_while(|(one, other)| one == other).count();
             let [before, after] =
                 [0, 1].map(|index| String::from_utf8_lossy(&pair[index].as_bytes()[same..]));
-            ensure!(before.is_empty(), "after {same} bytes, {before:.300}\nbecame {after:.300}");
+            // Codex drops an answer that has begun when a message of another agent arrives.
+            ensure!(before.is_empty() || before == TURN, "after {same} bytes, {before:.300}\nbecame {after:.300}");
         }
         let last = runs[0].last().context("a prompt")?;
         ensure!(
