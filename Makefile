@@ -24,7 +24,7 @@ include $(addprefix tests/make/,tools.mk generate.mk verify.mk bench.mk)
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help help-all up install release dist deb build build-selected cache-dependencies check test test-rust test-deployment test-tools verify fmt lint lint-python docs audit prune clean
+.PHONY: help help-all up install release dist deb artifacts build build-selected cache-dependencies check test test-rust test-deployment test-tools verify fmt lint lint-python docs audit prune clean
 
 help: FILES := Makefile
 help-all: FILES := $(MAKEFILE_LIST)
@@ -44,19 +44,32 @@ release:
 	cargo build --profile $(PROFILE) --locked --package helixflow
 
 # The build script does not notice a new commit by itself.
-ifneq ($(filter dist deb,$(MAKECMDGOALS) $(PROFILE)),)
+ifneq ($(filter dist deb artifacts,$(MAKECMDGOALS) $(PROFILE)),)
 export HELIXFLOW_COMMIT ?= $(shell git --git-dir=.git describe --always --abbrev=8 --exclude='*' --dirty 2>/dev/null)
 endif
 
 dist: ## Build target/dist/helixflow with link-time optimisation, for the package and the container image
 	cargo build --profile dist --locked --package helixflow
 
-# The package has the profile dist, unless the command line names another.
+# The package and the files of a release have the profile dist, unless the command line names another.
 DEB_PROFILE := $(if $(filter command line,$(origin PROFILE)),$(PROFILE),dist)
 deb: $(if $(filter dev,$(DEB_PROFILE)),build,$(if $(filter dist,$(DEB_PROFILE)),dist,release))
 deb: $(BIN)/cargo-deb ## Build a package for Debian and Ubuntu with that binary and the systemd units; PROFILE=dev or release is quicker
 	$(BIN)/cargo-deb --no-build --profile $(DEB_PROFILE) $(if $(filter dev,$(DEB_PROFILE)),--strip --fast) --package helixflow \
 	    --output $(CARGO_TARGET_DIR)/helixflow.deb
+
+ARTIFACTS := $(CARGO_TARGET_DIR)/artifacts
+TRIPLE    := $(shell uname -m)-unknown-linux-gnu
+
+# Zig compiles and links against an old glibc, whichever this machine has.
+artifacts: export PATH := $(PACKAGING)/bin:$(PATH)
+artifacts: $(PACKAGING)/installed $(BIN)/cargo-deb $(BIN)/helm ## Build the files of a release into target/artifacts, for glibc 2.28 and later; PROFILE=dev or release is quicker
+	CARGO_PROFILE_DEV_DEBUG=0 CARGO_PROFILE_DEV_STRIP=true CARGO_INCREMENTAL=0 \
+	    cargo zigbuild --profile $(DEB_PROFILE) --locked --package helixflow --target $(TRIPLE).2.28
+	rm -rf $(ARTIFACTS) && mkdir $(ARTIFACTS)
+	$(BIN)/cargo-deb --no-build --no-strip --variant portable --profile $(DEB_PROFILE) --target $(TRIPLE) --package helixflow \
+	    $(if $(filter dev,$(DEB_PROFILE)),--fast) --output $(ARTIFACTS)/
+	tests/scripts/make_artifacts.sh $(CARGO_TARGET_DIR)/$(TRIPLE)/$(patsubst dev,debug,$(DEB_PROFILE))/helixflow $(ARTIFACTS)
 
 # Builds the whole workspace because cargo would rebuild a smaller selection with other features.
 BUILD := cargo build --workspace --lib --bins --tests --locked

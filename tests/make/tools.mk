@@ -18,6 +18,7 @@ SMG           := $(TOOLS)/smg
 HF_CLI        := $(TOOLS)/hf
 BROWSER       := $(TOOLS)/browser
 AIPERF        := $(TOOLS)/aiperf
+PACKAGING     := $(TOOLS)/packaging
 SDK_GENERATOR := $(TOOLS)/sdk
 NODE          := $(TOOLS)/node
 SCHEMAS       := $(TOOLS)/schemas
@@ -68,8 +69,9 @@ $(SMG)/installed: tests/scripts/smg_requirements.txt
 $(HF_CLI)/installed: tests/scripts/hf_requirements.txt
 $(BROWSER)/installed: tests/scripts/page_requirements.txt
 $(AIPERF)/installed: tests/scripts/aiperf_requirements.txt
+$(PACKAGING)/installed: tests/scripts/packaging_requirements.txt
 $(SDK_GENERATOR)/installed: tests/sdk/requirements.txt
-$(addsuffix /installed,$(VENV) $(DEPLOYMENT) $(LITELLM) $(SMG) $(HF_CLI) $(BROWSER) $(AIPERF) $(SDK_GENERATOR)):
+$(addsuffix /installed,$(VENV) $(DEPLOYMENT) $(LITELLM) $(SMG) $(HF_CLI) $(BROWSER) $(AIPERF) $(PACKAGING) $(SDK_GENERATOR)):
 	python3 -m venv --clear $(@D)
 	$(@D)/bin/pip install --quiet --disable-pip-version-check --no-compile --no-deps --only-binary :all: --require-hashes -r $<
 	touch $@
@@ -185,13 +187,14 @@ $(ETCD):
 MICROMAMBA ?= $(firstword $(foreach conda,micromamba mamba conda,$(shell command -v $(conda))) micromamba)
 FROM_CONDA  = $(MICROMAMBA) create --yes --quiet --override-channels --channel conda-forge --prefix
 
+$(BIN)/actionlint: PACKAGE := actionlint=1.7.12
 $(BIN)/cargo-deny: PACKAGE := cargo-deny=0.19.0
 $(BIN)/consul: PACKAGE := consul=1.7.3
 $(BIN)/helm: PACKAGE := kubernetes-helm=4.2.0
 $(BIN)/rclone: PACKAGE := rclone=1.73.3
 $(BIN)/terraform: PACKAGE := terraform=1.15.5
 $(BIN)/tflint: PACKAGE := tflint=0.62.1
-$(addprefix $(BIN)/,cargo-deny consul helm rclone terraform tflint):
+$(addprefix $(BIN)/,actionlint cargo-deny consul helm rclone terraform tflint):
 	@mkdir -p $(BIN) && rm -rf $(TOOLS)/conda/$(@F)
 	@if command -v $(MICROMAMBA) >/dev/null; then \
 	    $(FROM_CONDA) $(TOOLS)/conda/$(@F) $(PACKAGE) && ln -s ../conda/$(@F)/bin/$(@F) $@; \

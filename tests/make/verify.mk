@@ -1,7 +1,7 @@
 # Long verifications: the tests of `make test` with their full counts, and checks that need root, a GPU or large downloads.
 # `make verify` runs them in this order, and tests/scripts/verify_all.py says what each one needs.
 
-.PHONY: verify-batches verify-package verify-install verify-terraform verify-discovery verify-engine verify-gemma verify-gpu simulate \
+.PHONY: verify-batches verify-artifacts verify-package verify-install verify-terraform verify-discovery verify-engine verify-gemma verify-gpu simulate \
         verify-simulation verify-random verify-saturation verify-stress verify-restarts verify-kills verify-quorum \
         verify-streams verify-join verify-certificates verify-deaths verify-regions verify-reaction verify-quotas \
         verify-records verify-answer-cache verify-idle verify-vllm verify-page verify-clients verify-sdk chaos verify-chaos \
@@ -277,6 +277,13 @@ verify-measurements: build model $(VENV)/installed ## Run the measurements among
 
 verify-package: deb model ## As root, install the package in a Debian of its own, ask it a question, and purge it without a trace
 	tests/scripts/verify_package.sh $(CARGO_TARGET_DIR)/helixflow.deb $(CARGO_TARGET_DIR)/debian $(MODEL)
+
+verify-artifacts: export PATH := $(PACKAGING)/bin:$(PATH)
+verify-artifacts: model $(BIN)/actionlint ## As root, lint the workflows, build a release's files without optimisation, install each, and ask it a question
+	actionlint
+	$(MAKE) --no-print-directory artifacts PROFILE=dev
+	tests/scripts/verify_artifacts.sh $(ARTIFACTS) $(MODEL)
+	tests/scripts/verify_package.sh $(ARTIFACTS)/*.deb $(CARGO_TARGET_DIR)/debian $(MODEL)
 
 # Debian 12 has systemd 252, and Debian 11 has 247. Ubuntu 22.04 is between them.
 SUITES := bookworm bullseye

@@ -24,6 +24,7 @@ CONDA = "micromamba or mamba or conda"
 # What a verification needs and `make` cannot install: root, a variable of make, or programs on the PATH.
 NEEDS = {
     "fuzz": ["c++"],
+    "verify-artifacts": ["root", "debootstrap", "objdump", CONDA],
     "verify-clients": ["npm"],
     "verify-containers": ["root", "podman", "runc"],
     "verify-discovery": [f"consul or {CONDA}"],

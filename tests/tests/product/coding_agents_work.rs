@@ -149,7 +149,10 @@ impl Desk {
             let [before, after] =
                 [0, 1].map(|index| String::from_utf8_lossy(&pair[index].as_bytes()[same..]));
             // Codex drops an answer that has begun when a message of another agent arrives.
-            ensure!(before.is_empty() || before == TURN, "after {same} bytes, {before:.300}\nbecame {after:.300}");
+            ensure!(
+                before.is_empty() || before == TURN,
+                "after {same} bytes, {before:.300}\nbecame {after:.300}"
+            );
         }
         let last = runs[0].last().context("a prompt")?;
         ensure!(
