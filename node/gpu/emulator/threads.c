@@ -1,18 +1,35 @@
 /* Runs the threads of a kernel as fibers, in the least helpful orders that a GPU may choose: blocks, warps and lanes in an order drawn from a
  * seed, and each warp as far ahead of the others as barriers allow. Shared memory is NaN until it is written, and during a copy. */
 
+/* The fortified longjmp refuses to jump to another stack. */
+#undef _FORTIFY_SOURCE
+
+#include <setjmp.h>
 #include <stdlib.h>
 #include <string.h>
 #include <ucontext.h>
 
 #include "../kernels/device.h"
 
+/* swapcontext() would make a system call each time. Clang, with which Zig builds a release, lacks GCC's built-ins on ARM. */
+#ifdef __clang__
+typedef jmp_buf Context;
+#define SAVE(context) _setjmp(context)
+#define RESUME(context) _longjmp(context, 1)
+#define OPAQUE __attribute__((noinline))
+#else
+typedef void *Context[5];
+#define SAVE(context) __builtin_setjmp(context)
+#define RESUME(context) __builtin_longjmp(context, 1)
+#define OPAQUE __attribute__((noipa))
+#endif
+
 enum { MAX_THREADS = 256, MAX_COPIES = 16, COPY_BYTES = 16, POISON = 0xff };
 /* No multiple of a page, so that the stacks' tops do not compete for the same lines of the cache. */
 enum { STACK_BYTES = (32 << 10) + 320 };
 
 typedef struct {
-    void *context[5];
+    Context context;
     Wait wait;
     u32 number, value, copies; /* number: of its barrier, or the mask of its shuffle */
     Octet weights[2], input;
@@ -25,7 +42,7 @@ struct Processor {
     _Alignas(16) u8 shared[SHARED_BYTES];
     u8 stacks[MAX_THREADS][STACK_BYTES];
     Fiber fibers[MAX_THREADS];
-    void *context[5];
+    Context context;
     u64 random;
     u32 omitted, is_poisoned;
     const EmulatedKernel *kernel;
@@ -37,10 +54,10 @@ static __thread Processor *running;
 
 static Fiber *own(void) { return &running->fibers[THREAD]; }
 
-/* swapcontext() would make a system call each time. The two built-ins must be in different functions. */
-__attribute__((noipa)) static void jump(void **to) { __builtin_longjmp(to, 1); }
-__attribute__((noipa)) static void switch_context(void **from, void **to) {
-    if (!__builtin_setjmp(from)) jump(to);
+/* The two built-ins must be in different functions. */
+OPAQUE static void jump(Context to) { RESUME(to); }
+OPAQUE static void switch_context(Context from, Context to) {
+    if (!SAVE(from)) jump(to);
 }
 
 static void suspend(Wait wait, u32 number) {
@@ -50,7 +67,7 @@ static void suspend(Wait wait, u32 number) {
 }
 
 /* Not inlined: each launch may come from another thread, with other thread-local variables. */
-__attribute__((noipa)) static void run_thread(void) {
+OPAQUE static void run_thread(void) {
     if (running->kernel) running->kernel->entry(running->arguments);
     own()->copies = 0;
     suspend(AT_END, 0);
@@ -60,13 +77,13 @@ static void run_fiber(void) {
     for (;;) run_thread();
 }
 
-__attribute__((noipa)) static void start_fiber(void) {
+OPAQUE static void start_fiber(void) {
     ucontext_t start;
     getcontext(&start);
     start.uc_stack = (stack_t){.ss_sp = running->stacks[THREAD], .ss_size = STACK_BYTES};
     start.uc_link = 0;
     makecontext(&start, run_fiber, 0);
-    if (!__builtin_setjmp(running->context)) setcontext(&start);
+    if (!SAVE(running->context)) setcontext(&start);
 }
 
 Processor *emulated_processor(u64 seed, u32 omitted) {
