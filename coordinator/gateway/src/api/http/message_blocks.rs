@@ -38,7 +38,7 @@ pub(super) enum Block {
         #[schemars(!default)]
         input: Value,
     },
-    /// What a tool answered.
+    /// The result of a tool call.
     ToolResult {
         tool_use_id: String,
         #[serde(default)]
