@@ -2,6 +2,7 @@
 //!
 //! The members are recorded in the Raft log, not here: a cluster is created once, by an explicit bootstrap.
 
+use std::net::IpAddr;
 use std::num::NonZeroU32;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -25,6 +26,7 @@ use serde::Deserialize;
 use crate::access::TokenIssuer;
 use crate::backups::BackupConfig;
 use crate::batches::BatchConfig;
+use crate::certificates::{MAX_FURTHER_HOSTS, hosts};
 
 /// The configuration of one coordinator.
 #[derive(Clone, Debug, Deserialize)]
@@ -109,6 +111,13 @@ pub struct CoordinatorConfig {
     /// The coordinator's certificate for mTLS. Without it, anyone who can reach the ports has admin permissions.
     #[serde(default)]
     pub tls: Option<TlsConfig>,
+    /// Further names and IP addresses for a certificate from the built-in CA, such as that of a load balancer.
+    #[serde(default)]
+    pub certificate_hosts: Vec<String>,
+    /// A folder with the files `coordinator`, `node` and `operator`. Whoever has the secret in one gets a certificate for that role
+    /// without a join token.
+    #[serde(default, deserialize_with = "config::path")]
+    pub enrollment_secrets: Option<PathBuf>,
     /// The OTLP collector that receives traces, as `http://HOST:PORT`. Without it, no traces are exported.
     #[serde(default)]
     pub otlp_endpoint: Option<String>,
@@ -153,6 +162,11 @@ impl CoordinatorConfig {
         Identity::coordinator(self.id, self.region.clone())
     }
 
+    /// The names and addresses in its certificate, if it advertises this `host:port`.
+    pub fn hosts(&self, advertised: &str) -> Vec<String> {
+        [hosts(advertised), self.certificate_hosts.clone()].concat()
+    }
+
     /// Checks each value, and values against each other.
     pub fn check(&self) -> Result<(), ConfigError> {
         let value = |key, problem: String| Err(ConfigError::Value { key, problem });
@@ -164,6 +178,17 @@ impl CoordinatorConfig {
         }
         if let Err(error) = self.join.iter().try_for_each(|endpoint| check_endpoint(endpoint)) {
             return value("join", error.to_string());
+        }
+        let is_name =
+            |host: &str| host.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-.*".contains(&byte));
+        let is_host = |host: &String| !host.is_empty() && (is_name(host) || host.parse::<IpAddr>().is_ok());
+        if self.certificate_hosts.len() > MAX_FURTHER_HOSTS || !self.certificate_hosts.iter().all(is_host) {
+            let problem =
+                format!("give at most {MAX_FURTHER_HOSTS} host names or IP addresses, without ports");
+            return value("certificate_hosts", problem);
+        }
+        if self.enrollment_secrets.is_some() && self.tls.is_none() {
+            return value("enrollment_secrets", "enrollment needs mTLS: also set tls.certificate".to_owned());
         }
         self.consul.iter().try_for_each(ConsulConfig::check)?;
         self.cors.iter().try_for_each(CorsConfig::check)?;
@@ -247,6 +272,8 @@ mod tests {
                 "answer_cache.threshold",
             ),
             ("id = 1", "id = 1\nanswer_cache = { embedding_model = 'e', qdrant.url = 'q:1' }", "qdrant.url"),
+            ("id = 1", "id = 1\ncertificate_hosts = ['llm.example:8000']", "certificate_hosts"),
+            ("id = 1", "id = 1\nenrollment_secrets = '/run/helixflow'", "enrollment_secrets"),
             ("id = 1", "id = 1\ncolour = 3", "colour"),
             ("heartbeat_ms = 50", "heartbeat_ms = 0", "timings.heartbeat_ms"),
             ("heartbeat_ms = 50", "heartbeat_ms = 200", "timings.election_min_ms"),

@@ -120,9 +120,9 @@ impl CoordinatorServer {
             Tasks { config, env, raft, advice: latest_advice, stop, drained, running, recorder, recording };
         tasks.keep_records(&threads);
         let exposition = Exposition::new(&tasks.env, &tasks.config.data_dir, tls.clone(), gauges::HELP);
-        let trust = tasks.keep_certificate(tls, &addresses);
+        let certificates = tasks.keep_certificate(tls, &addresses);
         tasks.serve_raft(raft_port, routes, threads.raft.handle());
-        let (gauges, requests) = tasks.serve_clients(grpc, api, &threads, trust)?;
+        let (gauges, requests) = tasks.serve_clients(grpc, api, &threads, certificates)?;
         let routing = gauges.routing.clone();
         tasks.serve_http(http, metrics, gauges, exposition);
         tasks.join(&addresses);

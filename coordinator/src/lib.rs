@@ -37,7 +37,7 @@ mod threads;
 
 pub use access::TokenIssuer;
 pub use backups::BackupConfig;
-pub use certificates::hosts;
+pub use certificates::{EnrollmentSecret, EnrollmentSecretError, binary_path, hosts};
 pub use config::CoordinatorConfig;
 pub use coordinator::{CoordinatorServer, run};
 pub use error::CoordinatorError;

@@ -7,7 +7,7 @@ use helixflow_env::net::{Tls, TlsConfig};
 use helixflow_policy::state::{Coordinator, FEATURE_LEVEL};
 use helixflow_raft::{OfflineDataDir, OfflineSetup, StoreCertificate};
 
-use crate::certificates::{Issuer, hosts};
+use crate::certificates::Issuer;
 use crate::config::CoordinatorConfig;
 use crate::coordinator::lock_data_dir;
 use crate::error::CoordinatorError;
@@ -24,7 +24,7 @@ impl CoordinatorConfig {
         };
         let store_certificate = self.own_certificate().map(|path| -> StoreCertificate {
             let issuer = Issuer { cluster: self.cluster.clone(), env: env.clone() };
-            let (identity, hosts) = (self.identity(), hosts(&registration.grpc));
+            let (identity, hosts) = (self.identity(), self.hosts(&registration.grpc));
             Box::new(move |state| issuer.store_own(state, &identity, &hosts, &path))
         });
         Ok(OfflineDataDir::new(OfflineSetup {

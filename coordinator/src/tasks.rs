@@ -24,7 +24,6 @@ use helixflow_proto::v1::cluster_service_server::ClusterServiceServer;
 use helixflow_proto::v1::compliance_service_server::ComplianceServiceServer;
 use helixflow_proto::v1::deployment_service_server::DeploymentServiceServer;
 use helixflow_proto::v1::digest_service_server::DigestServiceServer;
-use helixflow_proto::v1::identity_service_server::IdentityServiceServer;
 use helixflow_proto::v1::model_service_server::ModelServiceServer;
 use helixflow_proto::v1::operations_service_server::OperationsServiceServer;
 use helixflow_proto::v1::placement_service_server::PlacementServiceServer;
@@ -44,7 +43,7 @@ use tonic::service::Routes;
 
 use crate::access::Access;
 use crate::backups::{BackupSchedule, BackupStore};
-use crate::certificates::{self, CertificateKeeper, Issuer};
+use crate::certificates::{self, CertificateKeeper, Enrollment, Issuer, OwnBinary};
 use crate::cluster::LeaderPlan;
 use crate::cluster::confirm_state;
 use crate::compliance::{self, Stores};
@@ -198,13 +197,14 @@ impl Tasks {
         });
     }
 
-    /// Renews the certificate, and returns whom to trust.
+    /// Renews the certificate, and returns the service that issues those of others.
     pub(crate) fn keep_certificate(
         &mut self,
         tls: Option<Arc<Tls>>,
         addresses: &Addresses,
-    ) -> watch::Receiver<TrustUpdate> {
+    ) -> certificates::Service {
         let (updates, trust) = watch::channel(TrustUpdate::default());
+        let enrollment = Enrollment::new(&self.config, &self.env, tls.clone());
         if let Some(tls) = tls.clone() {
             self.run_until_stopped(async move { tls.keep_current().await });
         }
@@ -212,12 +212,21 @@ impl Tasks {
             issuer: self.issuer(),
             tls,
             first: (self.config.identity(), Tls::first_certificate(&self.config.data_dir)),
-            hosts: certificates::hosts(&addresses.grpc),
+            hosts: self.config.hosts(&addresses.grpc),
+            may_lack_hosts: !self.config.certificate_hosts.is_empty(),
             state: self.raft.state(),
             updates,
         };
         self.run_until_stopped(keeper.run());
-        trust
+        certificates::Service {
+            issuer: self.issuer(),
+            raft: self.raft.clone(),
+            updates: trust,
+            stop: self.stop.clone(),
+            enrollment,
+            binary: OwnBinary::default(),
+            address: addresses.grpc.clone(),
+        }
     }
 
     /// Returns what finds out who clients are.
@@ -260,7 +269,7 @@ impl Tasks {
         port: Listener,
         api: Option<Listener>,
         threads: &Threads,
-        trust: watch::Receiver<TrustUpdate>,
+        certificates: certificates::Service,
     ) -> Result<(Gauges, ActiveRequests), CoordinatorError> {
         let (telemetry, runtimes) = (Telemetry::default(), &threads.gateways);
         self.run_until(self.drained.clone(), telemetry.clone().publish());
@@ -291,8 +300,9 @@ impl Tasks {
         let members = self.member_routes(&telemetry, liveness, ledger);
         let operations = self.operations_service(gateway.routing(), Arc::clone(&stores.batches));
         let routes = self.add_record_routes(members, &auditor, stores, threads);
+        let routes = certificates.add_to(routes, &auditor);
         let (other_routes, cluster) =
-            self.add_operator_routes(routes, &telemetry, plan, trust, &auditor, operations);
+            self.add_operator_routes(routes, &telemetry, plan, &auditor, operations);
         let find_client = self.find_client();
         if let Some(api) = api {
             self.serve_api(api, runtimes, &gateway, &find_client, &cluster);
@@ -462,7 +472,6 @@ impl Tasks {
         routes: Routes,
         telemetry: &Telemetry,
         leader_plan: LeaderPlan,
-        trust: watch::Receiver<TrustUpdate>,
         auditor: &Arc<Auditor>,
         operations: operations::Service,
     ) -> (Routes, Routes) {
@@ -476,12 +485,6 @@ impl Tasks {
             self.stop.clone(),
         )
         .with_storage(operations.storage.clone());
-        let certificates = certificates::Service {
-            issuer: self.issuer(),
-            raft: self.raft.clone(),
-            updates: trust,
-            stop: self.stop.clone(),
-        };
         let deployments = cluster::Deployments {
             plan: leader_plan.clone(),
             models: self.model_service(),
@@ -492,10 +495,6 @@ impl Tasks {
         let cluster = Offloaded::new(Audited(ClusterServiceServer::new(cluster), Arc::clone(auditor)), &here);
         let for_http = Routes::new(cluster.clone());
         let routes = routes
-            .add_service(Offloaded::new(
-                Audited(IdentityServiceServer::new(certificates), Arc::clone(auditor)),
-                &here,
-            ))
             .add_service(Offloaded::new(PlacementServiceServer::new(leader_plan), &here))
             .add_service(Offloaded::new(ModelServiceServer::new(self.model_service()), &here))
             .add_service(Offloaded::new(deployments, &here))

@@ -1,4 +1,4 @@
-"""Renders the charts, in five configurations and as Argo CD would."""
+"""Renders the charts, in six configurations and as Argo CD would."""
 
 import functools
 import json
@@ -29,8 +29,10 @@ nodes:
   hostPath: ""
   pools: {nvidia: {gpus: 8, config: "threads = 1"}, amd: {gpus: 8, groups: [44, 109]}}
 """
+BUILT_IN = "identity: {provider: built-in}"
 CONFIGURATIONS = {
     "default": ["{}"],
+    "built-in": [BUILT_IN, "deployments: {chat: {model: Qwen/Qwen3-8B}}"],
     "unprivileged": [UNPRIVILEGED],
     "istio": [f"identity: {{provider: istio, istio: {{clients: [{CLIENT}], operators: [{OPERATOR}]}}}}"],
     "further region": [

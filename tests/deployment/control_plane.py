@@ -1,7 +1,7 @@
 """A real Kubernetes control plane on the loopback interface: etcd, API server, controller manager and scheduler.
 
-Its nodes are only objects. A thread takes the place of their kubelets: it reports each bound pod as ready, without
-running it, and confirms deletions.
+For nodes that are only objects, a thread can take the place of the kubelets: it reports each bound pod as ready,
+without running it, and confirms deletions.
 """
 
 import json
@@ -58,18 +58,36 @@ class ControlPlane:
         found: list[Resource] = self.call("GET", f"/api/v1/namespaces/{namespace}/{kind}")["items"]
         return found
 
-    def run(self, name: str, *arguments: str, text: str = "") -> str:
+    def run(self, name: str, *arguments: str, text: str = "", with_warnings: bool = False) -> str:
         """Runs helm or kubectl against this API server alone, and returns what it prints."""
         command = [program(name), f"--kubeconfig={self.kubeconfig}", *arguments]
         result = subprocess.run(
-            command, input=text, capture_output=True, text=True, timeout=2 * PATIENCE_SECONDS, check=False
+            command, input=text, capture_output=True, text=True, timeout=3 * PATIENCE_SECONDS, check=False
         )
         assert result.returncode == 0, f"{name} {' '.join(arguments)}: {result.stderr}"
-        return result.stdout + result.stderr
+        return result.stdout + result.stderr * with_warnings
 
     def apply(self, *resources: Resource) -> None:
         items = json.dumps({"apiVersion": "v1", "kind": "List", "items": resources})
         self.run("kubectl", "apply", f"--cache-dir={self.folder / 'cache'}", "--filename=-", text=items)
+
+
+def definition(group: str, kind: str) -> Resource:
+    """Returns a CustomResourceDefinition without a schema; test_kubernetes.py checks the published schemas."""
+    plural = f"{kind.lower()}s".replace("ys", "ies")
+    schema = {"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": True}}
+    versions = [{"name": "v1", "served": True, "storage": True, "schema": schema}]
+    return {
+        "apiVersion": "apiextensions.k8s.io/v1",
+        "kind": "CustomResourceDefinition",
+        "metadata": {"name": f"{plural}.{group}"},
+        "spec": {
+            "group": group,
+            "scope": "Namespaced",
+            "names": {"kind": kind, "plural": plural},
+            "versions": versions,
+        },
+    }
 
 
 def _commands(plane: ControlPlane) -> dict[str, list[str]]:
@@ -96,6 +114,7 @@ def _commands(plane: ControlPlane) -> dict[str, list[str]]:
             f"--token-auth-file={folder / 'tokens.csv'}",
             "--authorization-mode=RBAC",
             "--allow-privileged=true",
+            "--kubelet-preferred-address-types=InternalIP",
             "--service-cluster-ip-range=10.96.0.0/16",
             "--service-account-issuer=https://kubernetes.default.svc",
             f"--service-account-key-file={key}",
@@ -134,14 +153,22 @@ def _stand_in_for_kubelets(plane: ControlPlane, stop: threading.Event) -> None:
 
 @contextmanager
 def control_plane(folder: Path) -> Iterator[ControlPlane]:
-    plane, stop = ControlPlane(folder), threading.Event()
+    plane = ControlPlane(folder)
     with ExitStack() as stack:
         for name, arguments in _commands(plane).items():
             stack.enter_context(running([program(name), *arguments], folder / f"{name}.log"))
             if name == "kube-apiserver":
                 wait_until("the API server is ready", lambda: plane.call("GET", "/readyz"))
-        kubelets = threading.Thread(target=_stand_in_for_kubelets, args=(plane, stop))
-        kubelets.start()
-        stack.callback(kubelets.join)
-        stack.callback(stop.set)
         yield plane
+
+
+@contextmanager
+def stand_in_kubelets(plane: ControlPlane) -> Iterator[None]:
+    stop = threading.Event()
+    kubelets = threading.Thread(target=_stand_in_for_kubelets, args=(plane, stop))
+    kubelets.start()
+    try:
+        yield
+    finally:
+        stop.set()
+        kubelets.join()

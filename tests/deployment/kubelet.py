@@ -1,9 +1,11 @@
 """Runs the pods of a rendered chart as local processes, with their own commands, variables, files and probes.
 
 Each pod has a loopback address in place of its names, and a folder for each volume. Certificates are issued as
-cert-manager would. Images, security contexts, network policies and sidecars have no effect here.
+cert-manager would. Images, security contexts, network policies and sidecars have no effect here. It covers what one
+real node cannot show, such as several regions, and what must be checked without root; verify_pods.py has the rest.
 """
 
+import base64
 import datetime
 import functools
 import itertools
@@ -104,6 +106,9 @@ class Release:
     def apply(self, resources: list[Resource]) -> None:
         """Takes new ConfigMaps, and renews all certificates."""
         self.files = {found["metadata"]["name"]: found["data"] for found in of_kind(resources, "ConfigMap")}
+        for found in of_kind(resources, "Secret"):
+            data = {key: base64.b64decode(value).decode() for key, value in found["data"].items()}
+            self.secrets.setdefault(found["metadata"]["name"], data)
         for spec in [found["spec"] for found in of_kind(resources, "Certificate") if not found["spec"].get("isCA")]:
             self.secrets[spec["secretName"]] = self.world.authority.issue(spec)
         for pod in self.pods:
@@ -125,6 +130,8 @@ class Pod:
         self.release, self.name = release, name
         self.spec = workload["spec"]["template"]["spec"]
         (self.container,) = self.spec["containers"]
+        containers = [*self.spec.get("initContainers", []), self.container]
+        self.mounts = {one["mountPath"]: one["name"] for each in containers for one in each.get("volumeMounts", [])}
         self.address = next(_addresses)
         self.folder = release.world.folder / workload["metadata"]["name"] / name
         self.log = self.folder / "log"
@@ -133,15 +140,15 @@ class Pod:
 
     def local(self, text: str) -> str:
         """Replaces the paths, names and addresses of the pod by those on this machine."""
-        known = {mount["mountPath"]: str(self.folder / mount["name"]) for mount in self.container["volumeMounts"]}
+        known = {path: str(self.folder / name) for path, name in self.mounts.items()}
         # The test's own files may be below a mount path.
         known = {str(self.release.world.folder): str(self.release.world.folder)} | known
         known |= self.release.world.hosts | dict.fromkeys(["0.0.0.0", "127.0.0.1", "[::]"], self.address)
         return re.sub("|".join(map(re.escape, known)), lambda found: known[found[0]], text)
 
     def write_volumes(self) -> None:
-        for mount in self.container["volumeMounts"]:
-            (self.folder / mount["name"]).mkdir(parents=True, exist_ok=True)
+        for name in self.mounts.values():
+            (self.folder / name).mkdir(parents=True, exist_ok=True)
         for volume in self.spec["volumes"]:
             for name, text in self.release.content(volume).items():
                 path = self.folder / volume["name"] / name

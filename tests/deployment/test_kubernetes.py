@@ -111,6 +111,10 @@ def test_the_schemas_refuse_planted_mistakes() -> None:
         ("join: ['host:7100']", "networkPolicy.regions is empty"),
         ("{join: ['host:7100'], networkPolicy: {enabled: false}}", "issuerRef is missing"),
         ("{identity: {provider: istio}, coordinators: {expose: {domain: a.example}}}", "bypass the mesh"),
+        (
+            "{identity: {provider: built-in}, join: ['a:7100'], networkPolicy: {enabled: false}}",
+            "secretName is missing",
+        ),
         ("identity: {provider: istio, hours: 2161}", "at most 2160"),
         ("{identity: {provider: istio}, service: {type: NodePort}}", "gateway of Istio"),
         ("service: {type: LoadBalancer}", "add an ipBlock"),
@@ -125,6 +129,21 @@ def test_the_schemas_refuse_planted_mistakes() -> None:
 def test_bad_values_are_refused(values: str, complaint: str) -> None:
     with pytest.raises(ValueError, match=complaint):
         render(values)
+
+
+def test_the_built_in_ca_needs_only_kubernetes_and_no_engine_can_read_its_secrets() -> None:
+    resources = render(*CONFIGURATIONS["built-in"])
+    assert {one["apiVersion"] for one in resources} <= BUILT_IN
+    assert len(set(named(resources, "Secret", "helixflow-enrollment")["data"].values())) == 3
+    for workload, role in [("DaemonSet", "node"), ("Job", "operator")]:
+        pod = of_kind(resources, workload)[0]["spec"]["template"]["spec"]
+        (secret,) = [one["secret"] for one in pod["volumes"] if "secret" in one]
+        assert [item["key"] for item in secret["items"]] == [role]
+        assert role != "node" or "enrollment" not in json.dumps(pod["containers"])
+    # Argo CD compares one rendering with the next.
+    own = render(*CONFIGURATIONS["built-in"], "identity: {builtIn: {secretName: ours}}")
+    assert of_kind(own, "Secret") == []
+    assert "helixflow-enrollment" not in json.dumps(own)
 
 
 def test_nodes_run_where_the_gpu_operators_label_and_are_privileged_only_to_set_clocks() -> None:
@@ -316,12 +335,12 @@ def test_the_mesh_gives_each_caller_the_rights_that_a_closed_cluster_gives() -> 
         port = 7200 if "RaftService" in path else 7100
         allowed = {caller for caller, principal in principals.items() if is_allowed(policy, principal, port, path)}
         assert allowed <= callers, path
-        if "Client" in callers:
+        if "Client" in callers and "AuthorityService" not in path:
             assert {"Client", "Operator"} <= allowed, path
-        # Nodes serve the first eight, and the mesh takes the place of the last.
+        # Nodes serve the first eight, and the mesh takes the place of the last two.
         elif not re.search(
             "(EngineLog|Group|Inspection|KvCache|Pipeline|Prefill|Weight|WeightCache)Service"
-            "|IdentityService/(?!.*AccessToken)",
+            "|AuthorityService|IdentityService/(?!.*AccessToken)",
             path,
         ):
             assert allowed == callers, path

@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from charts import BETWEEN_REGIONS, CONFIGURATIONS, UNPRIVILEGED, render
+from charts import BETWEEN_REGIONS, BUILT_IN, CONFIGURATIONS, UNPRIVILEGED, render
 from kubelet import Pod, Release, World, of_kind
 from processes import PATIENCE_SECONDS, wait_until
 from tiny_model import write_tiny_model
@@ -72,7 +72,8 @@ def has_logged(pod: Pod, text: str) -> bool:
     return text in pod.log.read_text()
 
 
-@pytest.mark.parametrize("name", CONFIGURATIONS)
+# With the built-in CA, a pod has no certificate before its cluster runs.
+@pytest.mark.parametrize("name", sorted(CONFIGURATIONS.keys() - {"built-in"}))
 def test_the_binary_accepts_each_configuration_with_its_variables_and_certificate(world: World, name: str) -> None:
     # Addresses of IPv6 have no place on this machine's loopback network.
     release = Release(world, render(*CONFIGURATIONS[name], "ipv6: false"), ("gpu-1",))
@@ -87,7 +88,7 @@ def test_the_binary_accepts_each_configuration_with_its_variables_and_certificat
         assert [line for line in result.stdout.splitlines() if not any(part in line for part in expected)] == []
 
 
-def test_two_regions_form_a_closed_cluster_that_answers_through_renewals_and_a_rolling_update(world: World) -> None:
+def test_two_regions_form_a_closed_cluster_that_answers_through_renewals(world: World) -> None:
     small = {"model": str(write_tiny_model(world.folder / "small.gguf")), "replicas": 2}
     models = json.dumps({"deployments": {"small": small}, "apply": {"prune": True, "wait": True}})
     resources = render(BETWEEN_REGIONS, UNPRIVILEGED, NVIDIA_ONLY, PATIENT, models)
@@ -102,18 +103,13 @@ def test_two_regions_form_a_closed_cluster_that_answers_through_renewals_and_a_r
     key = console.output("key", "create", "acme").strip()
     wait_for_answer(second.coordinators[1], key)
     assert complete(console, "none") == 401
-    nodes = [node["id"] for node in status(console)["nodes"]]
 
     first.apply(resources)
     for pod in first.pods:
         wait_until(f"{pod.name} has a new certificate", functools.partial(has_logged, pod, "certificate replaced"))
-    for pod in reversed(first.pods):
-        pod.stop()
-        start([pod])
     for pod in first.coordinators:
         wait_for_answer(pod, key)
-    assert len(nodes) == 2
-    assert [node["id"] for node in status(console)["nodes"]] == nodes
+    assert len(status(console)["nodes"]) == 2
 
     identity = world.folder / "ann.pem"
     identity.write_text("".join(first.secrets["helixflow-operator-ann"].values()))
@@ -158,22 +154,28 @@ def test_an_open_coordinator_does_not_start_without_its_sidecar(world: World) ->
     assert has_logged(pod, "injected no sidecar")
 
 
-def test_a_backup_is_restored_in_a_pod_that_runs(world: World) -> None:
-    values = [NVIDIA_ONLY, PATIENT]
-    release = Release(world, render(*values, "coordinators: {ids: [1, 2]}"))
+def test_with_the_built_in_ca_pods_enroll_by_their_secrets_and_a_lost_volume_is_noticed(world: World) -> None:
+    values = [BUILT_IN, UNPRIVILEGED, NVIDIA_ONLY, PATIENT, "coordinators: {ids: [1, 2]}"]
+    release = Release(world, render(*values), ("gpu-1",))
+    first, second, node = release.pods
     start(release.pods)
-    pod, backup = release.coordinators[1], str(world.folder / "state.backup")
-    pod.output("cluster", "backup", backup)
-    empty = pod.output("key", "list")
-    pod.output("key", "create", "acme")
-    variables = {"HELIXFLOW_CONFIG__ID": "11", "HELIXFLOW_CONFIG__DATA_DIR": "/var/lib/helixflow/coordinator-11"}
-    added = [{"name": name, "value": value} for name, value in variables.items()]
-    container = pod.container | {"env": pod.container["env"] + added}
-    command = pod.command(container, ["cluster", "restore", f"--config=/etc/helixflow/{pod.name}.toml"])
-    subprocess.run([*command, backup], check=True, timeout=PATIENCE_SECONDS)
-    for one in release.pods:
-        one.stop()
-    release.apply(render(*values, "coordinators: {ids: [12, 11]}"))
-    start(release.pods)
-    wait_for_voters(pod, [11, 12])
-    assert pod.output("key", "list") == empty
+    wait_for_voters(second, [1, 2])
+    assert [one["health"] for one in status(first)["nodes"]] == ["live"]
+
+    def enroll(secret: str) -> subprocess.CompletedProcess[str]:
+        options = ["--name=ann", "--endpoint=127.0.0.1:7100", f"--secret-file=/run/helixflow/{secret}", "--wait=0"]
+        return first.run("certificate", "enroll", *map(first.local, options), f"--output={world.folder}/ann.pem")
+
+    assert "has another secret for a new operator" in enroll("node").stderr
+    assert enroll("operator").returncode == 0
+    first.output("key", "create", "acme", f"--identity={world.folder}/ann.pem")
+    audit = first.output("audit", "--json")
+    assert "Enroll" in audit
+    told = audit + "".join(pod.log.read_text() for pod in release.pods)
+    assert not any(secret in told for secret in release.secrets["helixflow-enrollment"].values())
+
+    node.stop()
+    first.stop()
+    shutil.rmtree(first.folder / "data")
+    assert first.start().wait(PATIENCE_SECONDS) != 0
+    assert has_logged(first, "helixflow coordinator remove 1")

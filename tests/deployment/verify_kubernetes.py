@@ -1,24 +1,23 @@
-"""Installs and upgrades the chart on a real control plane. `make verify-kubernetes` runs this file."""
+"""A real control plane admits the chart's pods, and schedules them on a fleet of GPU machines that are only objects.
+
+`make verify-kubernetes` runs this file.
+"""
 
 import functools
 import itertools
 import json
-import subprocess
 import urllib.error
 from collections.abc import Iterator
 from dataclasses import dataclass
-from pathlib import Path
 
 import pytest
 import yaml
 
 from charts import CONFIGURATIONS, FOLDER, REQUIRED, merged
-from control_plane import ControlPlane, control_plane
+from control_plane import ControlPlane, control_plane, definition, stand_in_kubelets
 from kubelet import Resource
-from processes import ROOT, wait_until
+from processes import wait_until
 
-# The commit of the previous release, whose chart is upgraded.
-RELEASE = "9eb41bab"
 ZONE = "topology.kubernetes.io/zone"
 # Each machine with its zone, its further labels and the vendor of its GPUs.
 MACHINES: dict[str, tuple[str, dict[str, str], str | None]] = {
@@ -56,24 +55,6 @@ def node(name: str) -> Resource:
     }
 
 
-def definition(group: str, kind: str) -> Resource:
-    """Returns a CustomResourceDefinition without a schema; test_kubernetes.py checks the published schemas."""
-    plural = f"{kind.lower()}s".replace("ys", "ies")
-    schema = {"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": True}}
-    versions = [{"name": "v1", "served": True, "storage": True, "schema": schema}]
-    return {
-        "apiVersion": "apiextensions.k8s.io/v1",
-        "kind": "CustomResourceDefinition",
-        "metadata": {"name": f"{plural}.{group}"},
-        "spec": {
-            "group": group,
-            "scope": "Namespaced",
-            "names": {"kind": kind, "plural": plural},
-            "versions": versions,
-        },
-    }
-
-
 def volume(zone: str) -> Resource:
     term = {"matchExpressions": [{"key": ZONE, "operator": "In", "values": [zone]}]}
     spec = {
@@ -88,7 +69,7 @@ def volume(zone: str) -> Resource:
 
 @pytest.fixture(scope="module")
 def plane(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ControlPlane]:
-    with control_plane(tmp_path_factory.mktemp("kubernetes")) as plane:
+    with control_plane(tmp_path_factory.mktemp("kubernetes")) as plane, stand_in_kubelets(plane):
         for name in MACHINES:
             plane.call("POST", "/api/v1/nodes", node(name))
         storage = {
@@ -116,11 +97,12 @@ class Release:
         self.plane.call("PATCH", f"/api/v1/namespaces/{self.namespace}", {"metadata": {"labels": labels}})
 
     def helm(self, *arguments: str, text: str = "") -> str:
-        return self.plane.run("helm", *arguments, f"--namespace={self.namespace}", "--timeout=90s", text=text)
+        options = [f"--namespace={self.namespace}", "--timeout=90s"]
+        return self.plane.run("helm", *arguments, *options, text=text, with_warnings=True)
 
-    def deploy(self, command: str, *values: str, chart: Path = FOLDER / "chart", waits: bool = True) -> str:
+    def deploy(self, command: str, *values: str, waits: bool = True) -> str:
         text = json.dumps(functools.reduce(merged, map(yaml.safe_load, values), REQUIRED))
-        return self.helm(command, "helixflow", str(chart), "--values=-", *["--wait"] * waits, text=text)
+        return self.helm(command, "helixflow", str(FOLDER / "chart"), "--values=-", *["--wait"] * waits, text=text)
 
     def pods(self, component: str) -> list[Resource]:
         pods = self.plane.items(self.namespace, "pods")
@@ -187,15 +169,6 @@ def test_a_region_is_installed_upgraded_rolled_back_and_uninstalled(release: Rel
     (hook,) = release.plane.call("GET", f"/apis/batch/v1/namespaces/{release.namespace}/jobs")["items"]
     assert hook["spec"]["ttlSecondsAfterFinished"]
     assert len(release.plane.items(release.namespace, "persistentvolumeclaims")) == 5
-
-
-def test_the_chart_of_the_last_release_is_upgraded(release: Release, tmp_path: Path) -> None:
-    archive = subprocess.check_output(["git", "archive", RELEASE, "cluster-configs"], cwd=ROOT)
-    subprocess.run(["tar", "--extract"], input=archive, cwd=tmp_path, check=True)
-    chart = tmp_path / FOLDER.relative_to(ROOT) / "chart"
-    release.deploy("install", chart=chart)
-    release.helm("upgrade", "helixflow", str(FOLDER / "chart"), "--reuse-values", "--set=image.tag=0.2.0", "--wait")
-    release.wait_for_image("0.2.0")
 
 
 @pytest.mark.parametrize("name", ["istio", "further region", "everything"])

@@ -210,9 +210,17 @@ $(BIN)/postgres-18:
 KUBERNETES_VERSION := 1.34.3
 KUBERNETES         := $(TOOLS)/kubernetes-$(KUBERNETES_VERSION)
 
-$(KUBERNETES)/installed:
-	rm -rf $(@D)
-	$(FROM_CONDA) $(@D) kubernetes-server=$(KUBERNETES_VERSION) kubernetes-client=$(KUBERNETES_VERSION)
+$(KUBERNETES)/bin/kubelet:
+	rm -rf $(KUBERNETES)
+	$(FROM_CONDA) $(KUBERNETES) $(foreach part,server node client,kubernetes-$(part)=$(KUBERNETES_VERSION)) coredns
+
+# Unpacked and not installed, since their packages would start services.
+CONTAINERS     := $(TOOLS)/containers
+CONTAINER_HOST := $(CURDIR)/tests/scripts/container_host.sh $(CONTAINERS)
+
+$(CONTAINERS)/installed:
+	tests/scripts/unpack_debian.sh $(TOOLS) $(@D) install \
+	    busybox-static containerd containernetworking-plugins docker.io iproute2 iptables podman runc
 	touch $@
 
 $(PROVIDERS)/installed:

@@ -17,8 +17,10 @@ verify-terraform: export HELIXFLOW_TEST_PROVIDERS := $(PROVIDERS)/plugins
 verify-terraform: deployment-tools $(PROVIDERS)/installed ## Check the Terraform modules with the clouds' providers, of which two gigabytes are installed
 	$(PYTEST) tests/deployment/test_terraform.py -k provider
 
-verify-kubernetes: $(DEPLOYMENT)/installed $(KUBERNETES)/installed $(ETCD) $(BIN)/helm $(BIN)/openssl ## Install and upgrade the Helm chart on a real control plane without kubelets; KUBERNETES_VERSION selects its version
-	PATH="$(KUBERNETES)/bin:$(dir $(ETCD)):$$PATH" $(PYTEST) tests/deployment/verify_kubernetes.py $(ARGS)
+ON_KUBERNETES = PATH="$(KUBERNETES)/bin:$(dir $(ETCD)):$$PATH" $(CONTAINER_HOST) $(PYTEST)
+
+verify-kubernetes: build $(DEPLOYMENT)/installed $(KUBERNETES)/bin/kubelet $(CONTAINERS)/installed $(ETCD) $(BIN)/helm $(BIN)/openssl ## As root, run the Helm chart on a real kubelet, and schedule it on a fleet; KUBERNETES_VERSION selects its version
+	$(ON_KUBERNETES) tests/deployment/verify_pods.py tests/deployment/verify_kubernetes.py $(ARGS)
 
 verify-discovery: export HELIXFLOW_FULL_COUNTS := 1
 verify-discovery: build model $(BIN)/consul ## Expect a drain to leave Consul within a second, and a killed process to be removed
@@ -80,9 +82,8 @@ verify-batches: build model ## Run batches through random faults and with 50,000
 	cargo test --workspace --locked --lib batch_faults:: -- --ignored
 	$(PRODUCT_TESTS) batches_survive_failures:: -- --ignored --nocapture --test-threads 1
 
-verify-containers: build ## As root, serve from a real container, kill its node and its guard, and use the cache tiers as engine_user. Installs podman and runc if they are missing
-	podman --version && runc --version || apt-get install --yes podman runc python3
-	$(PRODUCT_TESTS) -- engines_run_in_containers:: confined_engines --ignored --test-threads 1
+verify-containers: build $(CONTAINERS)/installed ## As root, serve from containers of Docker and Podman, kill their node and guard, and use the cache tiers as engine_user
+	$(PRODUCT_TESTS) --config 'target."cfg(all())".runner="$(CONTAINER_HOST)"' -- engines_run_in_containers:: confined_engines --ignored --test-threads 1
 
 verify-studies: export HELIXFLOW_FULL_COUNTS := 1
 verify-studies: ## Run the whole-cluster simulations of `make test` with their full samples, and the routing study
@@ -134,8 +135,8 @@ verify-streams: release model ## Compare 1,000 streams while processes are kille
 verify-failover: build model $(VENV)/installed ## Kill and drain llama.cpp under long streams, chats and JSON; roll back a version that fails late
 	$(PRODUCT_TESTS) -- --ignored --nocapture --test-threads=1 survive_kills_and_drains fails_late_is_rolled_back
 
-verify-join: build ## As root, let six machines with networks of their own form a cluster by the commands of the README
-	$(PRODUCT_TESTS) machines_in_networks_of_their_own_join:: -- --ignored --nocapture
+verify-join: build $(BIN)/curl ## As root, let machines with networks of their own form a cluster: by commands, and by one pasted line
+	$(PRODUCT_TESTS) machines_in_networks_of_their_own_join:: -- --ignored --nocapture --test-threads 1
 
 verify-certificates: export HELIXFLOW_FULL_COUNTS := 1
 verify-certificates: build model ## Let every process renew its certificate under load for three minutes, and replace the CA

@@ -1,6 +1,7 @@
-//! `helixflow certificate`: revokes mTLS certificates, and prints or rotates the CA.
+//! `helixflow certificate`: enrolls for and revokes mTLS certificates, and prints or rotates the CA.
 
 mod emergency;
+mod enroll;
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -39,6 +40,8 @@ pub(crate) enum Command {
         #[command(flatten)]
         target: Target,
     },
+    /// Get the certificate of a node or an admin for a standing secret, in place of a join token
+    Enroll(enroll::Args),
     /// Rotate the certificate authority (CA) without downtime
     #[command(
         after_help = "The new CA starts issuing once every machine has renewed its certificate; the old CA is removed when \
@@ -81,6 +84,7 @@ pub(crate) fn run(command: Command) -> anyhow::Result<ExitCode> {
             let session = target.open()?;
             terminal::write(session.wait(session.client.authorities())?)?;
         }
+        Command::Enroll(args) => enroll::run(args)?,
         Command::Rotate { config: Some(config), yes, .. } => return emergency::run(&config, yes),
         Command::Rotate { target, .. } => {
             let session = target.open()?;
@@ -100,7 +104,8 @@ fn check_admin_exists(name: &str, target: &Target) -> anyhow::Result<()> {
     let mut admins = BTreeSet::new();
     visit_actions(target, |action| {
         admins.extend(action.operator.strip_prefix("operator ").map(str::to_owned));
-        if action.outcome == OK && ["Join", "CreateJoinToken"].contains(&action.operation.as_str()) {
+        if action.outcome == OK && ["Join", "Enroll", "CreateJoinToken"].contains(&action.operation.as_str())
+        {
             let details: Value = serde_json::from_str(&action.details).unwrap_or_default();
             admins.extend(details["name"].as_str().map(str::to_owned));
         }

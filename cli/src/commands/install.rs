@@ -15,6 +15,7 @@ const BINARY: &str = "/usr/local/bin/helixflow";
 const UNITS: &str = "/etc/systemd/system";
 /// A unit that only the package installs.
 const PACKAGED_UNIT: &str = "/usr/lib/systemd/system/helixflow-coordinator.service";
+const PACKAGED: &str = "the package has installed the binary and the units already";
 
 /// What runs on this machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -39,7 +40,7 @@ pub(crate) struct Args {
 }
 
 impl Service {
-    const fn name(self) -> &'static str {
+    pub(super) const fn name(self) -> &'static str {
         match self {
             Self::Coordinator => "coordinator",
             Self::Node => "node",
@@ -151,27 +152,53 @@ impl Args {
     }
 }
 
+impl Service {
+    const fn on_this_machine(self) -> Args {
+        Args { service: self, dry_run: false, root: None }
+    }
+
+    /// Installs this program and the units, unless a package has: files in `/etc` would hide its upgrades.
+    pub(super) fn install_unless_packaged(self, env: &Env) -> anyhow::Result<()> {
+        if env.disk.exists(PACKAGED_UNIT.as_ref()) {
+            return terminal::line(PACKAGED);
+        }
+        install_files(&self.on_this_machine(), env, &program()?)
+    }
+
+    /// Starts the service, now and at every boot.
+    pub(super) fn enable(self) -> anyhow::Result<()> {
+        self.on_this_machine().call("systemctl", &["enable", "--now", &format!("helixflow-{}", self.name())])
+    }
+}
+
+fn program() -> anyhow::Result<PathBuf> {
+    std::env::current_exe().context("finding the path of this program")
+}
+
 pub(crate) fn install(args: &Args) -> anyhow::Result<ExitCode> {
-    let env = Env::real();
-    let program = std::env::current_exe().context("finding the path of this program")?;
+    let (env, program) = (Env::real(), program()?);
     // A package has put it elsewhere, with units of its own.
     if program.starts_with("/usr/bin") && env.disk.exists(&args.path(PACKAGED_UNIT)) {
-        terminal::line("the package has installed the binary and the units already")?;
-        return print_next_steps(args, &env);
+        terminal::line(PACKAGED)?;
+    } else {
+        install_files(args, &env, &program)?;
     }
-    args.check_data_dir(&env)?;
+    print_next_steps(args, &env)
+}
+
+fn install_files(args: &Args, env: &Env, program: &Path) -> anyhow::Result<()> {
+    args.check_data_dir(env)?;
     if program != args.path(BINARY) {
-        let bytes = env.disk.read(&program).with_context(|| format!("reading {}", program.display()))?;
-        args.write(&env, BINARY, &bytes, 0o755)?;
+        let bytes = env.disk.read(program).with_context(|| format!("reading {}", program.display()))?;
+        args.write(env, BINARY, &bytes, 0o755)?;
     }
     for (path, text) in args.service.own_files().into_iter().chain(shared_files()) {
         let text = text.replace("=helixflow ", &format!("={BINARY} "));
-        args.write(&env, &path, text.as_bytes(), 0o644)?;
+        args.write(env, &path, text.as_bytes(), 0o644)?;
     }
     args.call("systemd-sysusers", &["/etc/sysusers.d/helixflow.conf"])?;
     args.call("systemd-tmpfiles", &["--create", "/etc/tmpfiles.d/helixflow.conf"])?;
-    args.call("systemctl", &["daemon-reload"])?;
-    print_next_steps(args, &env)
+    args.call("systemctl", &["daemon-reload"])
 }
 
 fn print_next_steps(args: &Args, env: &Env) -> anyhow::Result<ExitCode> {

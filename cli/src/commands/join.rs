@@ -12,6 +12,7 @@ use helixflow_node::{NodeConfig, machine_uuid, named_uuid};
 use helixflow_proto::convert::role;
 use helixflow_proto::v1::{JoinRequest, JoinResponse};
 
+use crate::commands::install::Service;
 use crate::context::ca;
 use crate::context::endpoint::{parse_endpoint, runtime};
 use crate::context::machine::{MachineFiles, MachineOptions, Member};
@@ -45,6 +46,9 @@ pub(crate) struct Args {
     /// Name of a node's machine, unique in its region. A reinstalled machine with the same name returns as the same node
     #[arg(long, value_name = "NAME", requires = "region", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     machine_name: Option<String>,
+    /// Also install this binary and the systemd units, and start the service
+    #[arg(long, conflicts_with = "dir")]
+    install: bool,
     #[command(flatten)]
     machine: MachineOptions,
     #[command(flatten)]
@@ -84,8 +88,8 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     let env = Env::real();
     let token = Token::parse(&args.token)?;
     let is_operator = token.role == Role::Operator;
-    if is_operator && (args.machine.is_given() || args.region.is_some()) {
-        bail!("the token is for an admin: omit --dir, --advertise, --port and --region");
+    if is_operator && (args.machine.is_given() || args.region.is_some() || args.install) {
+        bail!("the token is for an admin: omit --dir, --advertise, --port, --region and --install");
     }
     if !is_operator && args.name.is_some() {
         bail!("the token is for a new {}: omit --name", token.role);
@@ -101,8 +105,8 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     }
     match token.role {
         Role::Operator => join_operator(&env, args, token)?,
-        Role::Coordinator => join_machine(&env, args, token, "coordinator")?,
-        Role::Node => join_machine(&env, args, token, "node")?,
+        Role::Coordinator => join_machine(&env, args, token, Service::Coordinator)?,
+        Role::Node => join_machine(&env, args, token, Service::Node)?,
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -141,8 +145,8 @@ fn join_operator(env: &Env, args: &Args, token: Token) -> anyhow::Result<()> {
     ))
 }
 
-fn join_machine(env: &Env, args: &Args, token: Token, process: &'static str) -> anyhow::Result<()> {
-    let files = args.machine.files(process);
+fn join_machine(env: &Env, args: &Args, token: Token, service: Service) -> anyhow::Result<()> {
+    let files = args.machine.files(service.name());
     let is_node = token.role == Role::Node;
     let mut request = JoinRequest { region: text(args.region.as_ref()), ..Default::default() };
     // A node that was off for longer than its certificate was valid gets another one, and keeps everything else.
@@ -180,6 +184,10 @@ fn join_machine(env: &Env, args: &Args, token: Token, process: &'static str) -> 
     } else {
         request.hosts = helixflow_coordinator::hosts(&format!("{host}:1"));
     }
+    if args.install {
+        // It may fail, so it comes before the token is used up. It also creates the user of the engines.
+        service.install_unless_packaged(env)?;
+    }
     let (certificate, joined) = exchange(env, &args.coordinator, token, request)?;
     ca::write(env, &files.certificate(), &certificate)?;
     if !returns {
@@ -188,11 +196,18 @@ fn join_machine(env: &Env, args: &Args, token: Token, process: &'static str) -> 
         }
         files.write(env, &config(args, &files, &host, &joined, keys)?)?;
     }
-    terminal::line(format_args!(
-        "this machine is in cluster {}. Start it:\n  {}",
-        joined.cluster,
-        files.start_command()
-    ))
+    let joined = format!("this machine is in cluster {}", joined.cluster);
+    if !args.install {
+        return terminal::line(format_args!("{joined}. Start it:\n  {}", files.start_command()));
+    }
+    let name = service.name();
+    let failed = || {
+        format!(
+            "{joined}, but its service has not started: see `helixflow check` and `journalctl -u helixflow-{name}`"
+        )
+    };
+    service.enable().with_context(failed)?;
+    terminal::line(format_args!("{joined}, and its {name} is running: `helixflow check` tests it"))
 }
 
 fn text(region: Option<&Region>) -> String {

@@ -1,7 +1,10 @@
 //! `helixflow token`: creates, lists and revokes join tokens, and issues access tokens to clients.
 
+mod join_line;
+
 use std::process::ExitCode;
 
+use anyhow::ensure;
 use helixflow_model::{Region, Role, TenantId};
 use helixflow_proto::convert::role;
 use helixflow_proto::v1::{CreateJoinTokenRequest, JoinToken};
@@ -17,8 +20,12 @@ pub(crate) enum Command {
     /// Create a join token and print it; it is shown only once
     Create {
         /// Role that the token grants: `coordinator`, `node` or `operator` (admin)
-        #[arg(long, value_parser = role)]
-        role: Role,
+        #[arg(long, value_parser = role, required_unless_present = "command")]
+        role: Option<Role>,
+        /// Print a shell command that installs the coordinator's binary on a new machine, joins it and starts its service. By default
+        /// the machine becomes a node in the coordinator's region
+        #[arg(long)]
+        command: bool,
         /// Restrict the token to this region
         #[arg(long, value_name = "NAME")]
         region: Option<Region>,
@@ -72,16 +79,21 @@ pub(crate) enum Command {
 
 pub(crate) fn run(command: Command) -> anyhow::Result<ExitCode> {
     match command {
-        Command::Create { role, region, name, uses, minutes, target } => {
-            let session = target.open()?;
-            let token = session.client.create_join_token_with(CreateJoinTokenRequest {
-                role: role.to_string(),
+        Command::Create { role, command, region, name, uses, minutes, target } => {
+            let request = CreateJoinTokenRequest {
+                role: role.unwrap_or(Role::Node).to_string(),
                 region: region.map(|region| region.to_string()).unwrap_or_default(),
                 name: name.unwrap_or_default(),
                 uses,
                 life_s: minutes * 60,
-            });
-            terminal::line(session.wait(token)?)?;
+            };
+            if command {
+                ensure!(role != Some(Role::Operator), "an admin runs no service: omit --command");
+                print_command(request, &target)?;
+            } else {
+                let session = target.open()?;
+                terminal::line(session.wait(session.client.create_join_token_with(request))?)?;
+            }
         }
         Command::List { json, target } => {
             let session = target.open()?;
@@ -109,6 +121,21 @@ pub(crate) fn run(command: Command) -> anyhow::Result<ExitCode> {
         }
     }
     Ok(ExitCode::SUCCESS)
+}
+
+fn print_command(mut request: CreateJoinTokenRequest, target: &Target) -> anyhow::Result<()> {
+    let session = target.open()?;
+    let binary = session.wait(session.client.describe_binary())?;
+    if request.region.is_empty() {
+        request.region.clone_from(&binary.region);
+    }
+    let token = session.wait(session.client.create_join_token_with(request.clone()))?;
+    let CreateJoinTokenRequest { role, region, .. } = request;
+    let example = if role == Role::Node.to_string() { "--engine vllm" } else { "--observer" };
+    terminal::message(format_args!(
+        "Run this on the new {role} in region {region}. Append any options of `helixflow join`, such as {example}:"
+    ));
+    terminal::line(join_line::render(&binary, &token))
 }
 
 fn list(tokens: Vec<JoinToken>, as_json: bool) -> anyhow::Result<()> {

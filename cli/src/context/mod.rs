@@ -2,13 +2,14 @@
 //!
 //! - `endpoint` finds the cluster, and `credentials` authenticates to it.
 //! - `data_dir`, `machine` and `operator` have the files of a local cluster, of a daemon and of an admin.
-//! - `ca` issues bootstrap certificates.
+//! - `ca` issues bootstrap certificates, and `enrollment` gets one for a standing secret.
 //! - `environment` reads environment variables, and `interrupt` receives shutdown signals.
 
 pub(crate) mod ca;
 pub(crate) mod credentials;
 pub(crate) mod data_dir;
 pub(crate) mod endpoint;
+pub(crate) mod enrollment;
 pub(crate) mod environment;
 pub(crate) mod http_api;
 pub(crate) mod interrupt;

@@ -97,10 +97,17 @@ apply:
   wait: false
 
 identity:
-  # Who issues the certificates: cert-manager or istio.
+  # Who issues the certificates: cert-manager, istio, or built-in, the cluster's own CA, which needs nothing else. A release cannot
+  # change to built-in or from it.
   provider: cert-manager
-  # How long a certificate is valid. It is replaced in time, without a restart.
+  # How long a certificate is valid. It is replaced in time, without a restart. The built-in CA keeps the value of the install.
   hours: 168
+  builtIn:
+    # A Secret with the keys coordinator, node and operator, of 32 random characters or more each. Argo CD and several regions need
+    # one. Default: one that the chart makes.
+    secretName: ""
+    # Further names at which clients call the coordinators.
+    dnsNames: []
   certManager:
     # The same CA must issue in all regions. Default: one that the chart makes, for a single region.
     issuerRef: {}

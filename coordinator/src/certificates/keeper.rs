@@ -28,6 +28,8 @@ pub(crate) struct CertificateKeeper {
     pub(crate) first: (Identity, PathBuf),
     /// The names and addresses at which clients reach this coordinator.
     pub(crate) hosts: Vec<String>,
+    /// Whether the certificate may lack some of them, because the configuration has changed since it was issued.
+    pub(crate) may_lack_hosts: bool,
     pub(crate) state: watch::Receiver<Arc<ClusterState>>,
     pub(crate) updates: watch::Sender<TrustUpdate>,
 }
@@ -48,8 +50,8 @@ impl CertificateKeeper {
             if self.tls.is_none() {
                 self.store_first(&state);
             }
-            if let Some(tls) = &self.tls {
-                self.update(tls, &state);
+            if let Some(tls) = self.tls.clone() {
+                self.update(&tls, &state);
                 pause =
                     tls.time_to_renewal(self.issuer.env.wall_clock.now_unix_ms()).clamp(MIN_PAUSE, MAX_PAUSE);
             }
@@ -82,7 +84,7 @@ impl CertificateKeeper {
         tls.time_to_renewal(now).is_zero() || tls.is_early(now)
     }
 
-    fn update(&self, tls: &Tls, state: &ClusterState) {
+    fn update(&mut self, tls: &Tls, state: &ClusterState) {
         let trust = state.trust();
         if trust.is_closed() {
             tls.close();
@@ -90,7 +92,7 @@ impl CertificateKeeper {
         tls.revoke(trust.revoked().clone());
         let authorities = authorities(trust);
         // The others have removed a coordinator whose certificate is revoked.
-        let is_due = self.is_due(tls) && !tls.is_revoked();
+        let is_due = (self.may_lack_hosts || self.is_due(tls)) && !tls.is_revoked();
         if !tls.is_issued_by(&authorities) || (!is_due && tls.trusts(&authorities)) {
             return;
         }
@@ -100,7 +102,10 @@ impl CertificateKeeper {
             tls.replace(certificate.as_deref(), &authorities).map_err(|error| error.to_string())
         });
         match replaced {
-            Ok(()) if is_due => tracing::info!("certificate renewed"),
+            Ok(()) if is_due => {
+                self.may_lack_hosts = false;
+                tracing::info!("certificate renewed");
+            }
             Ok(()) => {}
             Err(error) => {
                 tracing::warn!(error, "certificate cannot be replaced; the present one stays in use");

@@ -2,6 +2,8 @@
 //!
 //! Its private key is a part of the replicated state, so any coordinator can issue, also without a quorum.
 
+mod binary;
+mod enrollment;
 mod keeper;
 mod service;
 
@@ -19,11 +21,17 @@ use helixflow_proto::v1::{IssuedCertificate, Revocation, TrustUpdate};
 use ring::digest::{SHA256, digest};
 use tonic::Status;
 
+pub(crate) use binary::OwnBinary;
+pub use binary::binary_path;
+pub(crate) use enrollment::Enrollment;
+pub use enrollment::{EnrollmentSecret, EnrollmentSecretError};
 pub(crate) use keeper::CertificateKeeper;
 pub(crate) use service::Service;
 
 /// The most names and addresses of a coordinator in one certificate.
-const MAX_HOSTS: usize = 16;
+const MAX_HOSTS: usize = MAX_FURTHER_HOSTS + 4;
+/// The most of them that a configuration adds to those of [`hosts`].
+pub(crate) const MAX_FURTHER_HOSTS: usize = 28;
 
 /// Issues certificates in the name of a cluster.
 #[derive(Clone)]

@@ -14,25 +14,30 @@ use helixflow_policy::state::{
 use helixflow_proto::context::CallContext;
 use helixflow_proto::convert::role;
 use helixflow_proto::error::{Reason, invalid_argument, status};
-use helixflow_proto::v1::identity_service_server::IdentityService;
+use helixflow_proto::v1::authority_service_server::AuthorityServiceServer;
+use helixflow_proto::v1::identity_service_server::{IdentityService, IdentityServiceServer};
 use helixflow_proto::v1::{
     self, AddAuthorityRequest, AddAuthorityResponse, CloseClusterRequest, CloseClusterResponse,
-    CreateJoinTokenRequest, CreateJoinTokenResponse, IssueAccessTokenRequest, IssueAccessTokenResponse,
-    IssuedCertificate, JoinRequest, JoinResponse, ListJoinTokensRequest, ListJoinTokensResponse,
-    RenewRequest, RevokeAccessTokenRequest, RevokeAccessTokenResponse, RevokeCertificatesRequest,
-    RevokeCertificatesResponse, RevokeJoinTokenRequest, RevokeJoinTokenResponse, TrustUpdate,
-    WatchTrustRequest,
+    CreateJoinTokenRequest, CreateJoinTokenResponse, DescribeBinaryRequest, DescribeBinaryResponse,
+    EnrollRequest, IssueAccessTokenRequest, IssueAccessTokenResponse, IssuedCertificate, JoinRequest,
+    JoinResponse, ListJoinTokensRequest, ListJoinTokensResponse, RenewRequest, RevokeAccessTokenRequest,
+    RevokeAccessTokenResponse, RevokeCertificatesRequest, RevokeCertificatesResponse, RevokeJoinTokenRequest,
+    RevokeJoinTokenResponse, TrustUpdate, WatchTrustRequest,
 };
 use helixflow_raft::{AppliedWrite, Consistency, Handle};
+use tokio::runtime::Handle as Runtime;
 use tokio::sync::watch;
 use tokio::time::timeout;
 use tokio_stream::wrappers::WatchStream;
 use tokio_util::sync::CancellationToken;
+use tonic::service::Routes;
 use tonic::{Request, Response, Status};
 
-use super::{Issuer, digest_of};
+use super::{Enrollment, Issuer, OwnBinary, binary, digest_of};
 use crate::access;
 use crate::cluster::{check_outcome, context, refusal_status, unexpected_outcome};
+use crate::offload::Offloaded;
+use crate::records::{Audited, Auditor};
 
 /// The longest life of a join token.
 const MAX_TOKEN_LIFE: Duration = Duration::from_secs(30 * 24 * 60 * 60);
@@ -50,9 +55,24 @@ pub(crate) struct Service {
     pub(crate) updates: watch::Receiver<TrustUpdate>,
     /// Ends the streams.
     pub(crate) stop: CancellationToken,
+    pub(crate) enrollment: Enrollment,
+    pub(crate) binary: OwnBinary,
+    /// The gRPC address of this coordinator.
+    pub(crate) address: String,
 }
 
 impl Service {
+    /// Adds this service, and the routes for callers that know no CA yet.
+    pub(crate) fn add_to(self, routes: Routes, auditor: &Arc<Auditor>) -> Routes {
+        let (service, here) = (Arc::new(self), Runtime::current());
+        let identities = Audited(IdentityServiceServer::from_arc(Arc::clone(&service)), Arc::clone(auditor));
+        let routes = routes
+            .add_service(Offloaded::new(identities, &here))
+            .add_service(Offloaded::new(AuthorityServiceServer::new(service.enrollment.clone()), &here));
+        let download = axum::routing::get(binary::download).with_state(service);
+        routes.into_axum_router().route("/binary/{hash}", download).into()
+    }
+
     async fn write(&self, command: Command, context: CallContext) -> Result<AppliedWrite, Status> {
         check_outcome(self.raft.propose(command, context).await?)
     }
@@ -151,6 +171,26 @@ impl IdentityService for Service {
             identity: Some(identity.into()),
             coordinators: state.coordinators().values().map(|known| known.grpc.clone()).collect(),
         }))
+    }
+
+    async fn enroll(&self, request: Request<EnrollRequest>) -> Result<Response<IssuedCertificate>, Status> {
+        let state = self.state(&context(&request)?).await?;
+        let request = request.get_ref();
+        let identity = self.enrollment.admit(&state, request)?;
+        // The next index is after every revocation so far, and any later one covers it.
+        let index = Epoch(state.epoch().0.saturating_add(1));
+        let certificate = self.issuer.issue(&state, index, &identity, &request.request, &request.hosts)?;
+        tracing::info!(%identity, "enrolled with a secret");
+        Ok(Response::new(certificate))
+    }
+
+    async fn describe_binary(
+        &self,
+        _: Request<DescribeBinaryRequest>,
+    ) -> Result<Response<DescribeBinaryResponse>, Status> {
+        let (coordinator, region) = (self.address.clone(), self.enrollment.region.to_string());
+        let binary = self.binary.describe(&self.issuer.env.disk).await?;
+        Ok(Response::new(DescribeBinaryResponse { coordinator, region, ..binary }))
     }
 
     async fn renew(&self, request: Request<RenewRequest>) -> Result<Response<IssuedCertificate>, Status> {

@@ -72,6 +72,7 @@ const ACTIONS: &[(&str, Describe)] = actions! {
     "SetLeaderRegions", r: SetLeaderRegionsRequest => Action::new(json!({ "regions": r.regions }));
     "Backup", _r: BackupRequest => Action::default();
     "Join", r: JoinRequest => Action::new(json!({ "name": r.name, "region": r.region }));
+    "Enroll", r: EnrollRequest => Action::new(json!({ "role": r.role, "name": r.name, "region": r.region }));
     "CreateJoinToken", r: CreateJoinTokenRequest => Action::new(json!({ "role": r.role, "region": r.region, "uses": r.uses, "life_s": r.life_s, "name": r.name }));
     "RevokeJoinToken", r: RevokeJoinTokenRequest => Action::new(json!({ "token": shorten(&r.id, TOKEN_ID_BYTES) }));
     "IssueAccessToken", r: IssueAccessTokenRequest => Action::new(json!({ "user": r.user, "life_s": r.life_s })).of(r.tenant);
@@ -156,7 +157,8 @@ mod tests {
     use super::*;
 
     /// What changes nothing, and what nodes and coordinators call by themselves.
-    const NO_ACTIONS: [&str; 21] = [
+    const NO_ACTIONS: [&str; 22] = [
+        "DescribeBinary",
         "ListAllBatches",
         "ListEvents",
         "ListWeights",

@@ -171,6 +171,8 @@ impl Cluster {
             reflection: true,
             join: Vec::new(),
             observer: false,
+            certificate_hosts: Vec::new(),
+            enrollment_secrets: None,
             tls: None,
             otlp_endpoint: None,
             sentry: None,

@@ -1,10 +1,12 @@
 //! Join tokens, mTLS certificates and the CA.
 
 use helixflow_model::{Identity, Role};
+use helixflow_proto::v1::authority_service_client::AuthorityServiceClient;
 use helixflow_proto::v1::identity_service_client::IdentityServiceClient;
 use helixflow_proto::v1::{
-    AddAuthorityRequest, CloseClusterRequest, CreateJoinTokenRequest, IssueAccessTokenRequest,
-    IssuedCertificate, JoinRequest, JoinResponse, JoinToken, ListJoinTokensRequest, RenewRequest,
+    AddAuthorityRequest, CloseClusterRequest, CreateJoinTokenRequest, DescribeBinaryRequest,
+    DescribeBinaryResponse, EnrollRequest, IssueAccessTokenRequest, IssuedCertificate, JoinRequest,
+    JoinResponse, JoinToken, ListJoinTokensRequest, ProveAuthoritiesRequest, ProvenAuthorities, RenewRequest,
     RevokeAccessTokenRequest, RevokeCertificatesRequest, RevokeJoinTokenRequest, WatchTrustRequest,
 };
 
@@ -17,6 +19,29 @@ impl Client {
     pub async fn join(&self, request: JoinRequest) -> Result<JoinResponse, ClientError> {
         let call = async |channel, request| IdentityServiceClient::new(channel).join(request).await;
         Ok(self.call(request, CallKind::UnnumberedWrite, call).await?.0)
+    }
+
+    /// Returns the CAs of a coordinator with their HMAC, which the caller must verify before it enrolls.
+    pub async fn prove_authorities(
+        &self,
+        request: ProveAuthoritiesRequest,
+    ) -> Result<ProvenAuthorities, ClientError> {
+        let call =
+            async |channel, request| AuthorityServiceClient::new(channel).prove_authorities(request).await;
+        Ok(self.call(request, CallKind::ReadOnly, call).await?.0)
+    }
+
+    /// Returns a certificate in exchange for the standing secret of a role.
+    pub async fn enroll(&self, request: EnrollRequest) -> Result<IssuedCertificate, ClientError> {
+        let call = async |channel, request| IdentityServiceClient::new(channel).enroll(request).await;
+        Ok(self.call(request, CallKind::ReadOnly, call).await?.0)
+    }
+
+    /// Describes the binary of a coordinator, which a machine with a join token may download.
+    pub async fn describe_binary(&self) -> Result<DescribeBinaryResponse, ClientError> {
+        let call =
+            async |channel, request| IdentityServiceClient::new(channel).describe_binary(request).await;
+        Ok(self.call(DescribeBinaryRequest {}, CallKind::ReadOnly, call).await?.0)
     }
 
     /// Returns the next certificate of this client, for the key of a certificate request in PEM. Without mTLS it is for

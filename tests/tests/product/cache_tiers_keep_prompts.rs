@@ -15,7 +15,7 @@ use helixflow_tests::{python, scrape, tool, workspace_root};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::engines_run_in_containers::{Image, OPTIONS};
+use crate::engines_run_in_containers::{Image, OPTIONS, RUNTIMES};
 use crate::groups_start_and_fail_together::Groups;
 use crate::stored_responses_belong_to_their_tenant::call;
 use crate::vllm_runs_on_several_nodes::{engine_processes, start_with_cache};
@@ -114,7 +114,7 @@ impl Subject {
         if let Some(image) = image {
             let volume = format!("--volume={0}:{0}", shared.display());
             keys["container_arguments"] = OPTIONS.into_iter().chain([volume.as_str()]).collect();
-            (keys["image"], keys["container_runtime"]) = (json!(image.0), json!("podman"));
+            (keys["image"], keys["container_runtime"]) = (json!(image.name), json!(image.runtime));
         }
         let umask = rustix::process::umask(0o077.into());
         let groups = Groups::start_real(1, keys)?;
@@ -258,10 +258,12 @@ fn confined_engines_use_the_tiers_as_their_own_user() -> Result<()> {
 }
 
 #[test]
-#[ignore = "needs root and Podman: make verify-containers"]
+#[ignore = "needs root, Docker and Podman: make verify-containers"]
 fn confined_engines_use_the_tiers_in_a_container() -> Result<()> {
-    let image = Image::import("tiers")?;
-    Subject::with_engine_user(Some(&image))?.check_tiers()
+    RUNTIMES.into_iter().try_for_each(|runtime| {
+        let image = Image::import(runtime, "tiers")?;
+        Subject::with_engine_user(Some(&image))?.check_tiers().context(runtime)
+    })
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! An engine in a real container of Podman serves requests, sees only its model, keeps its caches, and does not outlive its node.
+//! An engine in a real container of Docker or Podman serves requests, sees only its model, keeps its caches, and does not outlive its node.
 #![expect(clippy::disallowed_methods, reason = "a test starts real processes with real files")]
 
 use std::fs::{self, Permissions};
@@ -26,33 +26,38 @@ const ENGINE: &str = r#"
     : > $HOME/kernels
     exec /usr/bin/python3 /stand_in_engine.py $0 $HOME
 "#;
-/// Options with which Podman also works in a virtual machine without privileges to raise limits.
+/// Options with which a container also works in a virtual machine without privileges to raise limits.
 pub(crate) const OPTIONS: [&str; 3] =
     ["--runtime=runc", "--ulimit=nofile=4096:4096", "--ulimit=nproc=4096:4096"];
 
-fn podman(arguments: &[&str]) -> Result<String> {
-    stdout_of(Command::new("podman").args(arguments).output()?)
-}
+pub(crate) const RUNTIMES: [&str; 2] = ["docker", "podman"];
 
 /// An image of this test. Its containers go with it.
-pub(crate) struct Image(pub(crate) String);
+pub(crate) struct Image {
+    pub(crate) runtime: &'static str,
+    pub(crate) name: String,
+}
 
 impl Image {
-    pub(crate) fn import(purpose: &str) -> Result<Self> {
-        let image = Self(format!("localhost/helixflow-{purpose}-{}", std::process::id()));
+    pub(crate) fn import(runtime: &'static str, purpose: &str) -> Result<Self> {
+        let image = Self { runtime, name: format!("localhost/helixflow-{purpose}-{}", std::process::id()) };
         let script = workspace_root().join("tests/scripts/stand_in_image.sh");
-        stdout_of(Command::new(script).arg(&image.0).output()?).map(|_| image)
+        stdout_of(Command::new(script).args([runtime, &image.name]).output()?).map(|_| image)
+    }
+
+    fn run(&self, arguments: &[&str]) -> Result<String> {
+        stdout_of(Command::new(self.runtime).args(arguments).output()?)
     }
 
     fn containers(&self) -> Vec<String> {
-        let listed = podman(&["ps", "--all", "--quiet", "--filter", &format!("ancestor={}", self.0)]);
+        let listed = self.run(&["ps", "--all", "--quiet", "--filter", &format!("ancestor={}", self.name)]);
         listed.map_or_else(|error| vec![error.to_string()], |ids| ids.lines().map(str::to_owned).collect())
     }
 }
 
 impl Drop for Image {
     fn drop(&mut self) {
-        let _ = podman(&["rmi", "--force", &self.0]);
+        let _ = self.run(&["rmi", "--force", &self.name]);
     }
 }
 
@@ -62,7 +67,7 @@ fn start(image: &Image, hub: &StandInHub) -> Result<TestCluster> {
     fs::set_permissions(&model, Permissions::from_mode(0o666))?;
     let engine = json!({
         "name": "boxed", "dialect": "vllm", "command": ["/bin/sh", "-c", ENGINE, "{port}", "{model}"], "models": ["tiny"],
-        "image": image.0, "container_runtime": "podman", "container_arguments": OPTIONS, "python": python_that_names_its_user(),
+        "image": image.name, "container_runtime": image.runtime, "container_arguments": OPTIONS, "python": python_that_names_its_user(),
     });
     fs::write(&file, toml::to_string(&json!({ "engines": [engine] }))?)?;
     let options = [
@@ -109,9 +114,13 @@ fn kill_guards(cluster: &TestCluster) -> Result<()> {
 }
 
 #[test]
-#[ignore = "needs root and Podman: make verify-containers"]
+#[ignore = "needs root, Docker and Podman: make verify-containers"]
 fn a_container_serves_and_is_gone_after_its_node_or_its_guard_is_killed() -> Result<()> {
-    let (image, hub) = (Image::import("test")?, StandInHub::start()?);
+    RUNTIMES.into_iter().try_for_each(|runtime| serve_and_kill(runtime).context(runtime))
+}
+
+fn serve_and_kill(runtime: &'static str) -> Result<()> {
+    let (image, hub) = (Image::import(runtime, "test")?, StandInHub::start()?);
     hub.publish("owner/tiny", tiny_repository());
     let cluster = start(&image, &hub)?;
     let log = |model: &str| {

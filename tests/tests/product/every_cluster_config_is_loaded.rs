@@ -32,6 +32,7 @@ const CHECKED_BY_PYTEST: &[&str] = &[
     "cluster-configs/kubernetes/chart/templates/certificates.yaml",
     "cluster-configs/kubernetes/chart/templates/checks.yaml",
     "cluster-configs/kubernetes/chart/templates/coordinators.yaml",
+    "cluster-configs/kubernetes/chart/templates/enrollment.yaml",
     "cluster-configs/kubernetes/chart/templates/istio.yaml",
     "cluster-configs/kubernetes/chart/templates/monitoring.yaml",
     "cluster-configs/kubernetes/chart/templates/network-policies.yaml",

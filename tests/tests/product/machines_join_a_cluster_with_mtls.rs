@@ -2,6 +2,7 @@
 //! too.
 #![expect(clippy::disallowed_methods, reason = "a test starts real processes and waits for them")]
 
+mod download;
 mod emergency_rotation;
 mod restore;
 

@@ -87,6 +87,8 @@ async fn coordinator(id: u64, folder: &Path) -> Result<(Addresses, Running<Coord
         reflection: false,
         join: Vec::new(),
         observer: false,
+        certificate_hosts: Vec::new(),
+        enrollment_secrets: None,
         tls: None,
         otlp_endpoint: None,
         sentry: None,

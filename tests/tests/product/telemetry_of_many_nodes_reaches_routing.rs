@@ -70,6 +70,8 @@ impl Running {
             reflection: false,
             join: Vec::new(),
             observer: false,
+            certificate_hosts: Vec::new(),
+            enrollment_secrets: None,
             tls: None,
             otlp_endpoint: None,
             sentry: None,

@@ -12,6 +12,7 @@ use std::time::Duration;
 use clap::ValueHint;
 use helixflow_coordinator::CoordinatorConfig;
 use helixflow_coordinator::raft::DisasterRecovery;
+use helixflow_env::certificates::CERTIFICATE_LIFE;
 use helixflow_env::config::expand_path;
 use helixflow_proto::v1::CoordinatorMember;
 
@@ -35,7 +36,8 @@ pub(crate) enum Command {
     /// Create a cluster before its first coordinator starts, unless the cluster already exists
     #[command(
         after_help = "For schedulers such as Kubernetes, which may run it before every start of every coordinator. It does \
-            nothing if the\nconfiguration has `join`, or if data_dir has a log. The cluster gets no built-in CA."
+            nothing if\ndata_dir has a log, and creates no cluster if the configuration has `join`. With `enrollment_secrets` there, the \
+            cluster\ngets a built-in CA, and a coordinator that joins gets its certificate."
     )]
     Found {
         /// Configuration of the coordinator
@@ -47,6 +49,9 @@ pub(crate) enum Command {
         /// How long to wait for the other coordinators to start
         #[arg(long, value_name = "SECONDS", default_value_t = 300)]
         wait: u32,
+        /// Lifetime of the certificates of a built-in CA, in hours
+        #[arg(long, value_name = "HOURS", default_value_t = CERTIFICATE_LIFE.as_secs() / 3600, value_parser = clap::value_parser!(u64).range(1..=8760))]
+        certificate_hours: u64,
     },
     /// Enable mTLS and authentication on a running cluster
     #[command(
@@ -87,8 +92,13 @@ pub(crate) enum Command {
 pub(crate) fn run(command: Command) -> anyhow::Result<ExitCode> {
     match command {
         Command::Bootstrap { raft, target } => bootstrap(raft, &target)?,
-        Command::Found { config, others, wait } => {
-            found::run(&config, &others, Duration::from_secs(wait.into()))?;
+        Command::Found { config, others, wait, certificate_hours } => {
+            found::run(
+                &config,
+                &others,
+                Duration::from_secs(wait.into()),
+                Duration::from_secs(certificate_hours * 3600),
+            )?;
         }
         Command::Secure { target } => return secure::run(&target),
         Command::Backup { file, target } => backups::take(&file, &target)?,

@@ -19,6 +19,13 @@
 {{ toJson $addresses }}
 {{- end }}
 
+{{/* The names at which clients call the Service, as a list in JSON and TOML. Takes (list $ FURTHER_NAMES). */}}
+{{- define "helixflow.serviceNames" -}}
+{{- $ := first . -}}
+{{- $service := printf "%s.%s" $.Release.Name $.Release.Namespace -}}
+{{ concat (list $.Release.Name $service (print $service ".svc") (print $service ".svc." $.Values.clusterDomain)) (last .) | toJson }}
+{{- end }}
+
 {{- define "helixflow.everyInterface" -}}
 {{ ternary "[::]" "0.0.0.0" .Values.ipv6 }}
 {{- end }}
@@ -155,6 +162,25 @@ metadata:
 {{- if eq .Values.identity.provider "cert-manager" }}
 - {name: certificates, mountPath: /run/helixflow, readOnly: true}
 {{- end }}
+{{- end }}
+
+{{- define "helixflow.enrollmentSecret" -}}
+{{ dig "builtIn" "secretName" "" .Values.identity | default (print .Release.Name "-enrollment") }}
+{{- end }}
+
+{{/* The volume with the enrollment secret of one role. Only an init container mounts it, so no engine can read it. Takes (list $ ROLE). */}}
+{{- define "helixflow.enrollmentVolume" -}}
+name: enrollment
+secret:
+  secretName: {{ include "helixflow.enrollmentSecret" (first .) | quote }}
+  defaultMode: 0440
+  items: [{key: {{ last . }}, path: {{ last . }}}]
+{{- end }}
+
+{{- define "helixflow.enrollmentMounts" -}}
+{{- if eq .Values.identity.provider "built-in" -}}
+- {name: enrollment, mountPath: /run/helixflow, readOnly: true}
+{{- end -}}
 {{- end }}
 
 {{/* The table `tls` of a configuration. Takes a folder. */}}

@@ -32,9 +32,7 @@ spec:
 {{- end }}
 
 {{- $region := printf "region/%s" .Values.region }}
-{{- $service := printf "%s.%s" .Release.Name .Release.Namespace }}
-{{- $names := list .Release.Name $service (print $service ".svc") (print $service ".svc." .Values.clusterDomain) }}
-{{- $names = concat $names .Values.identity.certManager.dnsNames }}
+{{- $names := include "helixflow.serviceNames" (list . .Values.identity.certManager.dnsNames) | fromJsonArray }}
 {{- /* The pods of a DaemonSet cannot have a Secret each, so the nodes of a region share a certificate. */}}
 {{- $holders := list (dict "name" (print .Release.Name "-node") "path" (print $region "/node/any")) }}
 {{- range $ordinal, $id := .Values.coordinators.ids }}

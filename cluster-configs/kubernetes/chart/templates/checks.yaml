@@ -1,5 +1,6 @@
 {{- /* Mistakes in the values that values.schema.json cannot name. This file renders nothing. */ -}}
 {{- $inMesh := eq .Values.identity.provider "istio" -}}
+{{- $isBuiltIn := eq .Values.identity.provider "built-in" -}}
 {{- $isExposed := .Values.coordinators.expose.domain -}}
 {{- if not .Values.region -}}
 {{- fail "region is missing: name this region, as in --set region=eu-1" -}}
@@ -27,7 +28,16 @@
 {{- if and .Values.networkPolicy.enabled (or .Values.join $isExposed) (not .Values.networkPolicy.regions) -}}
 {{- fail "networkPolicy.regions is empty, so no other region could connect: add their addresses" -}}
 {{- end -}}
-{{- if and (not $inMesh) (or .Values.join $isExposed) (not .Values.identity.certManager.issuerRef.name) -}}
+{{- if and $isBuiltIn (or .Values.join $isExposed) (not (dig "builtIn" "secretName" "" .Values.identity)) -}}
+{{- fail "identity.builtIn.secretName is missing: name a Secret whose key `coordinator` is the same in all regions" -}}
+{{- end -}}
+{{- /* The volumes of the coordinators hold the CA, or none. Without a cluster to ask, as in `helm template`, this finds nothing. */ -}}
+{{- with (lookup "v1" "ConfigMap" .Release.Namespace (include "helixflow.coordinators" .)).data -}}
+{{- if ne $isBuiltIn (contains "enrollment_secrets" (toJson .)) -}}
+{{- fail "identity.provider cannot change to built-in or from it: keep this release's provider, or install a new cluster" -}}
+{{- end -}}
+{{- end -}}
+{{- if and (not $inMesh) (not $isBuiltIn) (or .Values.join $isExposed) (not .Values.identity.certManager.issuerRef.name) -}}
 {{- fail "identity.certManager.issuerRef is missing: name an issuer whose authority is the same in all regions" -}}
 {{- end -}}
 {{- $drainKey := "(?m)^\\s*drain_timeout_s\\s*=" -}}

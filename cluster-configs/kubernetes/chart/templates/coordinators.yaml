@@ -1,6 +1,8 @@
 {{- $name := include "helixflow.coordinators" . -}}
 {{- $ids := .Values.coordinators.ids -}}
-{{- $hasCertificates := eq .Values.identity.provider "cert-manager" -}}
+{{- $provider := .Values.identity.provider -}}
+{{- $hasCertificates := ne $provider "istio" -}}
+{{- $furtherNames := dig "builtIn" "dnsNames" list .Values.identity -}}
 {{- $listen := include "helixflow.everyInterface" . -}}
 {{- $selector := include "helixflow.selector" (list . "coordinator") -}}
 {{ include "helixflow.serviceAccount" (list . "coordinator" .Values.coordinators) }}
@@ -35,8 +37,14 @@ data:
     raft = { listen = "{{ $listen }}:7200", advertise = "{{ $host }}:7200" }
     http = { listen = "{{ $listen }}:7300" }
     api = { listen = "{{ $listen }}:8000" }
-    {{- if $hasCertificates }}
+    {{- if eq $provider "cert-manager" }}
     {{- include "helixflow.tls" (printf "/run/helixflow/%d" $ordinal) | nindent 4 }}
+    {{- else if eq $provider "built-in" }}
+    enrollment_secrets = "/run/helixflow"
+    certificate_hosts = {{ include "helixflow.serviceNames" (list $ $furtherNames) }}
+    tls.certificate = "/var/lib/helixflow/coordinator-{{ int $id }}/certificate.pem"
+    {{- end }}
+    {{- if $hasCertificates }}
     tls.local_plaintext = true
     {{- end }}
     {{- $.Values.coordinators.config | nindent 4 }}
@@ -58,7 +66,7 @@ spec:
   template:
     metadata:
       {{- /* Without the ids: the replacement of one coordinator must not restart the others. */}}
-      {{- $config := toJson (list .Values.cluster .Values.ipv6 .Values.coordinators.config .Chart.Version) }}
+      {{- $config := toJson (concat (list .Values.cluster .Values.ipv6 .Values.coordinators.config .Chart.Version) $furtherNames) }}
       {{- include "helixflow.podMetadata" (list . "coordinator" 7300 $config) | nindent 6 }}
     spec:
       {{- include "helixflow.podSpec" (list . "coordinator") | nindent 6 }}
@@ -106,6 +114,9 @@ spec:
             - cluster
             - found
             - --config=/etc/helixflow/$(POD_NAME).toml
+            {{- if eq $provider "built-in" }}
+            - --certificate-hours={{ int .Values.identity.hours }}
+            {{- end }}
             {{- include "helixflow.addresses" . | fromJsonArray | toYaml | nindent 12 }}
           {{- include "helixflow.coordinatorContainer" . | nindent 10 }}
       containers:
@@ -139,7 +150,9 @@ spec:
       volumes:
         - {name: config, configMap: {name: {{ $name }}}}
         - {name: tmp, emptyDir: {}}
-        {{- if $hasCertificates }}
+        {{- if eq $provider "built-in" }}
+        - {name: enrollment, secret: {secretName: {{ include "helixflow.enrollmentSecret" . | quote }}, defaultMode: 0440}}
+        {{- else if eq $provider "cert-manager" }}
         {{- /* All pods of a StatefulSet have the same volumes, and a mount of a subPath would not see renewals. */}}
         - name: certificates
           projected:
@@ -233,7 +246,7 @@ resources: {{ toJson .Values.coordinators.resources }}
 securityContext:
   {{- include "helixflow.unprivileged" . | nindent 2 }}
 volumeMounts:
-  {{- include "helixflow.volumeMounts" (list . .Values.coordinators list) | nindent 2 }}
+  {{- include "helixflow.volumeMounts" (list . .Values.coordinators (include "helixflow.enrollmentMounts" . | fromYamlArray)) | nindent 2 }}
 {{- end }}
 
 {{- define "helixflow.coordinatorEnv" -}}

@@ -1,10 +1,10 @@
 {{- if .Values.deployments }}
 {{- $name := print .Release.Name "-deployer" }}
-{{- $hasCertificates := eq .Values.identity.provider "cert-manager" }}
+{{- $provider := .Values.identity.provider }}
 {{- $file := toYaml (dict "deployments" .Values.deployments) }}
-{{- $apply := list "apply" "--file=/etc/helixflow/deployments.yaml" }}
-{{- $apply = append $apply (print "--endpoint=" (include "helixflow.addresses" . | fromJsonArray | join ",")) }}
-{{- $apply = concat $apply (ternary (list "--identity=/tmp/identity.pem") list $hasCertificates) }}
+{{- $endpoint := print "--endpoint=" (include "helixflow.addresses" . | fromJsonArray | join ",") }}
+{{- $apply := list "apply" "--file=/etc/helixflow/deployments.yaml" $endpoint }}
+{{- $apply = concat $apply (ternary (list "--identity=/tmp/identity.pem") list (ne $provider "istio")) }}
 {{- $apply = concat $apply (ternary (list "--prune") list .Values.apply.prune) }}
 apiVersion: v1
 kind: ServiceAccount
@@ -51,7 +51,12 @@ spec:
       tolerations: {{ toJson . }}
       {{- end }}
       initContainers:
-        {{- if $hasCertificates }}
+        {{- if eq $provider "built-in" }}
+        - name: identity
+          command: [helixflow]
+          args: [certificate, enroll, --name=helm, {{ quote $endpoint }}, --secret-file=/run/helixflow/operator, --output=/tmp/identity.pem]
+          {{- include "helixflow.deployerContainer" . | nindent 10 }}
+        {{- else if eq $provider "cert-manager" }}
         - name: identity
           command: [sh, -c]
           args: ["umask 077 && cd /run/helixflow && cat tls.crt tls.key ca.crt > /tmp/identity.pem"]
@@ -70,7 +75,9 @@ spec:
         - {name: config, configMap: {name: {{ $name }}}}
         - {name: data, emptyDir: {}}
         - {name: tmp, emptyDir: {}}
-        {{- if $hasCertificates }}
+        {{- if eq $provider "built-in" }}
+        - {{ include "helixflow.enrollmentVolume" (list . "operator") | indent 10 | trim }}
+        {{- else if eq $provider "cert-manager" }}
         - {name: certificates, secret: {secretName: {{ $name }}, defaultMode: 0440}}
         {{- end }}
         {{- with .Values.volumes }}
@@ -86,5 +93,5 @@ resources: {requests: {cpu: 100m, memory: 256Mi}}
 securityContext:
   {{- include "helixflow.unprivileged" . | nindent 2 }}
 volumeMounts:
-  {{- include "helixflow.volumeMounts" (list . dict list) | nindent 2 }}
+  {{- include "helixflow.volumeMounts" (list . dict (include "helixflow.enrollmentMounts" . | fromYamlArray)) | nindent 2 }}
 {{- end }}

@@ -1,4 +1,4 @@
-{{- $hasCertificates := eq .Values.identity.provider "cert-manager" -}}
+{{- $provider := .Values.identity.provider -}}
 {{- $selector := include "helixflow.selector" (list . "node") -}}
 {{- /* A machine needs one of its vendor's labels. AMD has another one for the virtual functions of a GPU. */ -}}
 {{- $operatorLabels := dict
@@ -28,12 +28,14 @@
 {{- with $pool.rdma }}
 {{- $resources = merge $resources (dict "limits" (dict . "1")) }}
 {{- end }}
+{{- $image := $pool.image | default (include "helixflow.image" $) }}
+{{- $env := include "helixflow.env" (list $ $.Values.nodes (include "helixflow.nodeEnv" (list $ $pool) | fromYamlArray)) }}
 {{- $metadata := include "helixflow.podMetadata" (list $ "node" 7500 $config) | fromYaml }}
 {{- $_ := set $metadata.labels "helixflow/pool" $poolName }}
 {{- with $pool.networks }}
 {{- $_ := set $metadata.annotations "k8s.v1.cni.cncf.io/networks" (join "," .) }}
 {{- end }}
-{{- if and $.Values.nodes.multiNode (not $hasCertificates) }}
+{{- if and $.Values.nodes.multiNode (eq $provider "istio") }}
 {{- /* Engines pick their ports at random, and the mesh admits only known ones. */}}
 {{- $_ := set $metadata.annotations "traffic.sidecar.istio.io/includeInboundPorts" "7400" }}
 {{- end }}
@@ -94,13 +96,32 @@ spec:
         {{- with $pool.groups }}
         supplementalGroups: {{ toJson . }}
         {{- end }}
+      {{- if eq $provider "built-in" }}
+      initContainers:
+        - name: enroll
+          image: {{ quote $image }}
+          command: [helixflow]
+          args: [certificate, enroll, --config=/etc/helixflow/node.toml, --secret-file=/run/helixflow/node]
+          env:
+            {{- $env | nindent 12 }}
+          resources: {{ toJson $resources }}
+          securityContext:
+            {{- $context := include "helixflow.unprivileged" $ | fromYaml }}
+            {{- if $.Values.nodes.setClocks }}
+            {{- /* The machine's folder belongs to root. */}}
+            {{- $_ := set (set $context "runAsNonRoot" false) "runAsUser" 0 }}
+            {{- end }}
+            {{- toYaml $context | nindent 12 }}
+          volumeMounts:
+            {{- include "helixflow.volumeMounts" (list $ $.Values.nodes (include "helixflow.enrollmentMounts" $ | fromYamlArray)) | nindent 12 }}
+      {{- end }}
       containers:
         - name: node
-          image: {{ $pool.image | default (include "helixflow.image" $) | quote }}
+          image: {{ quote $image }}
           command: [helixflow]
           args: [node, run, --config=/etc/helixflow/node.toml]
           env:
-            {{- include "helixflow.env" (list $ $.Values.nodes (include "helixflow.nodeEnv" (list $ $pool) | fromYamlArray)) | nindent 12 }}
+            {{- $env | nindent 12 }}
           resources: {{ toJson $resources }}
           securityContext:
             {{- if $.Values.nodes.setClocks }}
@@ -149,7 +170,9 @@ spec:
         {{- else }}
         - {name: data, emptyDir: {}}
         {{- end }}
-        {{- if $hasCertificates }}
+        {{- if eq $provider "built-in" }}
+        - {{ include "helixflow.enrollmentVolume" (list $ "node") | indent 10 | trim }}
+        {{- else if eq $provider "cert-manager" }}
         - {name: certificates, secret: {secretName: {{ $.Release.Name }}-node, defaultMode: 0440}}
         {{- end }}
         {{- with concat ($.Values.volumes | default list) ($.Values.nodes.volumes | default list) }}
@@ -170,6 +193,8 @@ grpc = { listen = "{{ $listen }}:7400" }
 http = { listen = "{{ $listen }}:7500" }
 {{- if eq $.Values.identity.provider "cert-manager" }}
 {{ include "helixflow.tls" "/run/helixflow" }}
+{{- else if eq $.Values.identity.provider "built-in" }}
+tls.certificate = "/var/lib/helixflow/node-{{ $.Values.cluster }}/certificate.pem"
 {{- end }}
 {{ (last .).config | default "" }}
 {{- end }}
