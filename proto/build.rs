@@ -5,7 +5,7 @@ use std::{env, fs};
 
 use protox::prost::Message;
 
-const FILES: [&str; 19] = [
+const FILES: [&str; 20] = [
     "helixflow/v1/inference.proto",
     "helixflow/v1/shard.proto",
     "helixflow/v1/pipeline.proto",
@@ -24,12 +24,26 @@ const FILES: [&str; 19] = [
     "helixflow/v1/compliance.proto",
     "helixflow/v1/responses.proto",
     "helixflow/v1/batches.proto",
+    "helixflow/v1/console.proto",
     "inference/open_inference.proto",
 ];
 
 /// Messages that become JSON in their own form.
-const SERIALIZED: [&str; 7] =
-    ["EccErrors", "RowRemapping", "PcieLink", "FaultEvent", "Usage", "Quota", "TenantQuotas"];
+const SERIALIZED: [&str; 13] = [
+    "EccErrors",
+    "RowRemapping",
+    "PcieLink",
+    "FaultEvent",
+    "Usage",
+    "Quota",
+    "TenantQuotas",
+    "TenantSummary",
+    "PersonSummary",
+    "MemoryEstimate",
+    "LogBatch",
+    "ClusterEvent",
+    "BatchProgress",
+];
 
 #[expect(clippy::disallowed_methods, reason = "a build script writes files; no simulation runs it")]
 fn main() -> Result<(), Box<dyn std::error::Error>> {

@@ -110,6 +110,8 @@ enum Command {
     Chat(chat::Args),
     /// Start a coding agent with a model of the cluster, or print its settings
     Connect(commands::connect::Args),
+    /// Print a link that signs in to the web console, and list and revoke its users
+    Console(commands::console::Args),
     /// Show the cluster: coordinators, nodes, models and load
     Status(status::Args),
     /// Watch the cluster live: temperatures, clocks, queues and the leader
@@ -243,6 +245,7 @@ fn run(command: Command, verbose: u8) -> anyhow::Result<ExitCode> {
         Command::Generate(args) => generate::run(args),
         Command::Chat(args) => chat::run(args),
         Command::Connect(args) => commands::connect::run(&args),
+        Command::Console(args) => commands::console::run(args),
         Command::Status(args) => status::run(&args),
         Command::Top(args) => top::run(&args),
         Command::Apply(args) => deployment::apply(&args),

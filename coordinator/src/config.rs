@@ -27,6 +27,7 @@ use crate::access::TokenIssuer;
 use crate::backups::BackupConfig;
 use crate::batches::BatchConfig;
 use crate::certificates::{MAX_FURTHER_HOSTS, hosts};
+use crate::console::ConsoleConfig;
 
 /// The configuration of one coordinator.
 #[derive(Clone, Debug, Deserialize)]
@@ -53,6 +54,9 @@ pub struct CoordinatorConfig {
     /// Lets web pages of other origins call the HTTP API from a browser. Without it, none may.
     #[serde(default)]
     pub cors: Option<CorsConfig>,
+    /// The web console: its address, its sign-ins and its identity provider.
+    #[serde(default)]
+    pub console: ConsoleConfig,
     /// Gives HTTP errors OpenAI's codes, such as `context_length_exceeded`, in place of reasons such as `PROMPT_TOO_LONG`.
     #[serde(default)]
     pub openai_error_codes: bool,
@@ -193,6 +197,7 @@ impl CoordinatorConfig {
         self.consul.iter().try_for_each(ConsulConfig::check)?;
         self.cors.iter().try_for_each(CorsConfig::check)?;
         self.images.iter().try_for_each(ImagesConfig::check)?;
+        self.console.check()?;
         self.responses.check()?;
         TokenIssuer::check_all(&self.issuers)?;
         self.redis.iter().try_for_each(RedisConfig::check)?;
@@ -274,6 +279,12 @@ mod tests {
             ("id = 1", "id = 1\nanswer_cache = { embedding_model = 'e', qdrant.url = 'q:1' }", "qdrant.url"),
             ("id = 1", "id = 1\ncertificate_hosts = ['llm.example:8000']", "certificate_hosts"),
             ("id = 1", "id = 1\nenrollment_secrets = '/run/helixflow'", "enrollment_secrets"),
+            ("id = 1", "id = 1\nconsole.url = 'llm.example'", "console.url"),
+            (
+                "id = 1",
+                "id = 1\nconsole.oidc = { issuer = 'http://a', client_id = 'b', groups = [] }",
+                "oidc.issuer",
+            ),
             ("id = 1", "id = 1\ncolour = 3", "colour"),
             ("heartbeat_ms = 50", "heartbeat_ms = 0", "timings.heartbeat_ms"),
             ("heartbeat_ms = 50", "heartbeat_ms = 200", "timings.election_min_ms"),

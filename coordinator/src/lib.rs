@@ -7,12 +7,14 @@
 //! membership correct. [`CoordinatorConfig::open_offline`] opens the data directory of a stopped coordinator.
 
 mod access;
+pub mod agent_settings;
 mod backups;
 mod batches;
 mod certificates;
 mod cluster;
 mod compliance;
 pub mod config;
+mod console;
 mod coordinator;
 mod digests;
 mod error;
@@ -39,6 +41,7 @@ pub use access::TokenIssuer;
 pub use backups::BackupConfig;
 pub use certificates::{EnrollmentSecret, EnrollmentSecretError, binary_path, hosts};
 pub use config::CoordinatorConfig;
+pub use console::ConsoleConfig;
 pub use coordinator::{CoordinatorServer, run};
 pub use error::CoordinatorError;
 pub use helixflow_cache::SemanticCacheConfig;

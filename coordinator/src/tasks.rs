@@ -22,6 +22,7 @@ use helixflow_proto::context::{ContextLayer, FindClient, OnRefusal, Trust};
 use helixflow_proto::hello::{Hello, HelloLayer};
 use helixflow_proto::v1::cluster_service_server::ClusterServiceServer;
 use helixflow_proto::v1::compliance_service_server::ComplianceServiceServer;
+use helixflow_proto::v1::console_service_server::ConsoleServiceServer;
 use helixflow_proto::v1::deployment_service_server::DeploymentServiceServer;
 use helixflow_proto::v1::digest_service_server::DigestServiceServer;
 use helixflow_proto::v1::model_service_server::ModelServiceServer;
@@ -48,6 +49,7 @@ use crate::cluster::LeaderPlan;
 use crate::cluster::confirm_state;
 use crate::compliance::{self, Stores};
 use crate::config::CoordinatorConfig;
+use crate::console::{Console, UsageCache};
 use crate::digests::{Exchange, MAX_DIGEST_BYTES, Others, PeerLiveness};
 use crate::error::CoordinatorError;
 use crate::gauges::Gauges;
@@ -143,6 +145,7 @@ impl Tasks {
                 config.id,
                 Duration::from_secs(config.handover_timeout_s.into()),
             ),
+            usage: Arc::new(UsageCache::new(self.recorder.clone(), env.clone(), config.region.clone())),
             config,
             env,
             raft,
@@ -249,14 +252,14 @@ impl Tasks {
         runtimes: &[DedicatedRuntime],
         gateway: &Gateway,
         find_client: &FindClient,
-        cluster: &Routes,
+        routes: &(Routes, axum::Router),
     ) {
         let cors = self.config.cors.clone().unwrap_or_default();
         let incoming = grpc::incoming_by_turns(port, runtimes.len());
         for (thread, (runtime, incoming)) in runtimes.iter().zip(incoming).enumerate() {
             let context = context_layer(Trust::Clients, Arc::clone(&self.env.random));
             let context = context.with_keys(Arc::clone(find_client)).on_refusal(gateway.on_refusal());
-            let server = gateway.serve_http(thread, cluster.clone(), &cors, context, incoming);
+            let server = gateway.serve_http(thread, routes.clone(), &cors, context, incoming);
             let serve =
                 async move { server.await.map_err(|source| server_error("HTTP interface's", source)) };
             self.running.spawn_on(serve, runtime.handle());
@@ -299,13 +302,16 @@ impl Tasks {
         let auditor = Auditor::new(self.recorder.clone(), self.raft.state(), Arc::clone(&random));
         let members = self.member_routes(&telemetry, liveness, ledger);
         let operations = self.operations_service(gateway.routing(), Arc::clone(&stores.batches));
-        let routes = self.add_record_routes(members, &auditor, stores, threads);
+        let console = self.console(&stores, &auditor, &certificates.address, api.as_ref(), &telemetry);
+        let routes = self.add_record_routes(members, &auditor, stores, threads, api.is_some());
         let routes = certificates.add_to(routes, &auditor);
-        let (other_routes, cluster) =
-            self.add_operator_routes(routes, &telemetry, plan, &auditor, operations);
+        let routes = routes
+            .add_service(Audited(ConsoleServiceServer::from_arc(Arc::clone(&console)), Arc::clone(&auditor)));
+        let other_routes = self.add_operator_routes(routes, &telemetry, plan, &auditor, operations);
         let find_client = self.find_client();
         if let Some(api) = api {
-            self.serve_api(api, runtimes, &gateway, &find_client, &cluster);
+            let routes = (other_routes.clone(), console.router(other_routes.clone()));
+            self.serve_api(api, runtimes, &gateway, &find_client, &routes);
         }
         let (lease, started) = (self.config.timings.node_lease, Instant::now());
         let gauges = Gauges {
@@ -329,6 +335,31 @@ impl Tasks {
         }
         self.run_gateway(gateway, runtimes);
         Ok(views)
+    }
+
+    fn console(
+        &mut self,
+        stores: &Stores,
+        auditor: &Arc<Auditor>,
+        address: &str,
+        api: Option<&Listener>,
+        telemetry: &Telemetry,
+    ) -> Arc<Console> {
+        let console = Console {
+            config: self.config.clone(),
+            env: self.env.clone(),
+            raft: self.raft.clone(),
+            auditor: Arc::clone(auditor),
+            usage: Arc::clone(&stores.usage),
+            history: Arc::default(),
+            address: address.to_owned(),
+            api_port: api.map(|port| port.local_addr().port()),
+            stop: self.stop.clone(),
+        };
+        if api.is_some() {
+            self.run_until_stopped(Arc::clone(&console.history).record(self.env.clone(), telemetry.watch()));
+        }
+        Arc::new(console)
     }
 
     /// Starts the gateway's tasks besides its ports.
@@ -446,11 +477,12 @@ impl Tasks {
 
     /// Adds the services for records and compliance.
     fn add_record_routes(
-        &self,
+        &mut self,
         routes: Routes,
         auditor: &Arc<Auditor>,
         stores: Stores,
         threads: &Threads,
+        has_console: bool,
     ) -> Routes {
         let records = records::Service::new(
             self.recorder.clone(),
@@ -460,13 +492,17 @@ impl Tasks {
             Hello::new(self.config.cluster.clone()),
             threads.records.handle().clone(),
         );
+        if has_console {
+            let sums = Arc::clone(&stores.usage).keep_current(records.clone(), self.raft.state());
+            self.recording.spawn_on(Box::pin(sums), threads.records.handle());
+        }
         let compliance = compliance::Service::new(stores, threads.records.handle().clone());
         routes
             .add_service(Audited(RecordServiceServer::new(records), Arc::clone(auditor)))
             .add_service(Audited(ComplianceServiceServer::new(compliance), Arc::clone(auditor)))
     }
 
-    /// Adds the other services that operators call. Returns them with the one that the HTTP interface calls.
+    /// Adds the other services that operators call.
     fn add_operator_routes(
         &mut self,
         routes: Routes,
@@ -474,7 +510,7 @@ impl Tasks {
         leader_plan: LeaderPlan,
         auditor: &Arc<Auditor>,
         operations: operations::Service,
-    ) -> (Routes, Routes) {
+    ) -> Routes {
         let cluster = cluster::Service::new(
             self.config.cluster.clone(),
             telemetry.clone(),
@@ -493,8 +529,7 @@ impl Tasks {
         let deployments = Audited(DeploymentServiceServer::new(deployments), Arc::clone(auditor));
         let here = Runtime::current();
         let cluster = Offloaded::new(Audited(ClusterServiceServer::new(cluster), Arc::clone(auditor)), &here);
-        let for_http = Routes::new(cluster.clone());
-        let routes = routes
+        routes
             .add_service(Offloaded::new(PlacementServiceServer::new(leader_plan), &here))
             .add_service(Offloaded::new(ModelServiceServer::new(self.model_service()), &here))
             .add_service(Offloaded::new(deployments, &here))
@@ -502,8 +537,7 @@ impl Tasks {
                 Audited(OperationsServiceServer::new(operations), Arc::clone(auditor)),
                 &here,
             ))
-            .add_service(cluster);
-        (routes, for_http)
+            .add_service(cluster)
     }
 
     fn operations_service(&mut self, routing: RoutingView, batches: Arc<Batches>) -> operations::Service {

@@ -21,6 +21,7 @@ AIPERF        := $(TOOLS)/aiperf
 PACKAGING     := $(TOOLS)/packaging
 SDK_GENERATOR := $(TOOLS)/sdk
 NODE          := $(TOOLS)/node
+OIDC_PROVIDER := $(TOOLS)/oidc-provider
 SCHEMAS       := $(TOOLS)/schemas
 PROVIDERS     := $(TOOLS)/providers
 
@@ -130,7 +131,8 @@ $(BIN)/envoy: | $(VENV)/installed
 $(NODE)/installed: tests/scripts/node/package-lock.json
 $(SCHEMAS)/installed: tests/deployment/schemas/package-lock.json
 $(NODE_CLIENTS)/installed: tests/scripts/client_packages/package-lock.json
-$(NODE)/installed $(SCHEMAS)/installed $(NODE_CLIENTS)/installed:
+$(OIDC_PROVIDER)/installed: tests/scripts/provider_packages/package-lock.json
+$(NODE)/installed $(SCHEMAS)/installed $(NODE_CLIENTS)/installed $(OIDC_PROVIDER)/installed:
 	@command -v npm >/dev/null || { echo "npm is missing: install Node.js 20 or later"; exit 1; }
 	mkdir -p $(@D) && cp $(<D)/package.json $(<D)/package-lock.json $(@D)
 	cd $(@D) && npm ci --ignore-scripts --no-audit --no-fund

@@ -230,9 +230,10 @@ PICTURES := $(CARGO_TARGET_DIR)/page
 
 verify-page: export HELIXFLOW_TEST_BROWSER_PYTHON := $(BROWSER)/bin/python
 verify-page: export HELIXFLOW_TEST_PICTURES := $(PICTURES)
-verify-page: build model $(BROWSER)/installed ## Use the page of a coordinator in Chromium, which must be installed; pictures in target/page
+verify-page: export HELIXFLOW_TEST_PROVIDER := $(OIDC_PROVIDER)
+verify-page: build model $(BROWSER)/installed $(OIDC_PROVIDER)/installed $(BIN)/curl ## Use the console in Chromium, which must be installed, and time its views; pictures in target/page
 	mkdir -p $(PICTURES)
-	$(PRODUCT_TESTS) the_page_works_in_a_browser:: -- --ignored --nocapture
+	$(PRODUCT_TESTS) the_page_works_in_a_browser::$(ARGS) -- --ignored --nocapture --test-threads 1
 
 verify-clients: build $(addsuffix /installed,$(VENV) $(CLIENTS) $(NODE_CLIENTS) $(CODING_AGENTS)) ## Run the libraries and coding agents of docs/clients.md; downloads seven gigabytes of weights
 	$(PRODUCT_TESTS) -- client_libraries_work:: coding_agents_work:: --ignored --nocapture --test-threads 1

@@ -86,7 +86,11 @@ def operate(browser: Browser, api: str, node: str, folder: Path) -> None:
     heat(node)
     expect(page.locator(".band").first).to_have_text("critical")
     expect(page.locator("#announcement")).to_contain_text("node-1 simulated-0 is")
+    page.emulate_media(color_scheme="dark")
+    look(page, DESKTOP, folder / "heat-dark.png")
 
+    page.get_by_role("link", name="Chat").press("Enter")
+    expect(page.locator("#model option")).not_to_have_count(0)
     ask(page, "What color is the sky? <b>Answer</b>")
     expect(page.locator("#conversation b")).to_have_count(0)
     expect(page.locator("#send")).to_have_text("Send")
@@ -127,7 +131,7 @@ def read_an_answer(browser: Browser, api: str, folder: Path) -> None:
     deltas = [{"reasoning_content": "The tide <i>is</i> low."}, *({"content": letter} for letter in ANSWER)]
     events = "".join(f"data: {json.dumps({'choices': [{'delta': delta}]})}\n\n" for delta in deltas)
     page.route("**/v1/chat/completions", lambda route: route.fulfill(body=events, content_type="text/event-stream"))
-    page.goto(f"http://{api}/")
+    page.goto(f"http://{api}/#chat")
     expect(page.locator("#model option")).not_to_have_count(0)
     ask(page, "How deep?")
     answer = page.locator(".assistant")
@@ -168,8 +172,9 @@ def lose_the_coordinator(browser: Browser, api: str) -> None:
 def visit_with_a_key(browser: Browser, api: str, key: str) -> None:
     """A client chats, and is told why it does not see the cluster."""
     page = browser.new_page(ignore_https_errors=True)
-    page.goto(f"https://{api}/")
-    expect(page.locator("#freshness")).to_contain_text("Only operators see the cluster")
+    page.goto(f"https://{api}/#cluster")
+    expect(page.locator("#view")).to_contain_text("Only admins see the cluster")
+    page.get_by_role("link", name="Chat").click()
     for secret, answer in (("wrong", "is not valid"), (key, "")):
         page.get_by_label("API key").fill(secret)
         page.keyboard.press("Enter")

@@ -32,7 +32,7 @@ NEEDS = {
     "verify-kubernetes": ["root", "apt-get", "strip", CONDA],
     "verify-nftables": ["root", "nft"],
     "verify-package": ["root", "debootstrap"],
-    "verify-page": ["chromium"],
+    "verify-page": ["chromium", "npm"],
     "verify-sdk": ["npm", "go", "javac"],
     "verify-systemd": ["root", "debootstrap", "qemu-system-x86_64", "mke2fs"],
     "verify-terraform": [CONDA],

@@ -5,7 +5,7 @@
 //! - Inference: `generate`, `chat`, `connect`, `model`, `deployment`.
 //! - Monitoring: `status`, `top`, `logs`, `events`, `plan`, `explain`, `records`.
 //! - Operations: `cluster`, `coordinator`, `node`, `region`, `weights`, `database`.
-//! - Access and compliance: `token`, `key`, `certificate`, `tenant`, `compliance`.
+//! - Access and compliance: `console`, `token`, `key`, `certificate`, `tenant`, `compliance`.
 //! - Testing: `bench`, `chaos`.
 
 pub(crate) mod batch;
@@ -19,6 +19,7 @@ pub(crate) mod completion;
 #[cfg(feature = "compliance")]
 pub(crate) mod compliance;
 pub(crate) mod connect;
+pub(crate) mod console;
 pub(crate) mod coordinator;
 #[cfg(feature = "postgres")]
 pub(crate) mod database;

@@ -16,7 +16,7 @@ use crate::output::terminal::message;
 /// The environment variable with the file of a certificate.
 const IDENTITY: &str = "HELIXFLOW_IDENTITY";
 /// The environment variable with an API key.
-pub(crate) const API_KEY: &str = "HELIXFLOW_API_KEY";
+pub(crate) const API_KEY: &str = helixflow_coordinator::agent_settings::API_KEY;
 /// The environment variable with the file of the CAs to trust.
 const AUTHORITIES: &str = "HELIXFLOW_AUTHORITIES";
 

@@ -102,7 +102,7 @@ fn default_url(endpoint: &str, has_tls: bool) -> Option<String> {
 }
 
 /// People also copy the base URL of an OpenAI client, which ends with `/v1`.
-fn parse_url(given: &str) -> anyhow::Result<String> {
+pub(crate) fn parse_url(given: &str) -> anyhow::Result<String> {
     let url = given.trim().trim_end_matches('/').trim_end_matches("/v1");
     let is_plain = !url.contains(['@', '?', '#', '{']) && host(url).is_some();
     match url.split_once("://") {

@@ -288,17 +288,17 @@ impl Gateway {
         Ok(Box::pin(server::serve(service, incoming, self.setup.stop.clone())))
     }
 
-    /// Serves the HTTP API on one thread; the status comes from the `ClusterService` in `cluster`. The server is tonic's: it serves any
+    /// Serves the HTTP API and the console's routes on one thread; the status comes from the `ClusterService` in `cluster`. The server is tonic's: it serves any
     /// router, with the bounds of all ports.
     pub fn serve_http(
         &self,
         thread: usize,
-        cluster: Routes,
+        (cluster, console): (Routes, axum::Router),
         cors: &CorsConfig,
         context: ContextLayer,
         incoming: Connections,
     ) -> BoxFuture<'static, Result<(), tonic::transport::Error>> {
-        let router = self.http_api(thread, cluster).router(cors);
+        let router = self.http_api(thread, cluster).router(cors).merge(console);
         let server = grpc::server()
             .accept_http1(true)
             .layer(tower::layer::layer_fn(unread_body::DiscardUnread))

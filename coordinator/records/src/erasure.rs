@@ -11,7 +11,7 @@ use crate::frame;
 use crate::log::RecordLog;
 
 /// Removes what the tenant or its users have chosen, and what points to them.
-pub(crate) fn anonymise(entry: &mut RecordEntry) {
+pub fn anonymise(entry: &mut RecordEntry) {
     let request_id = (entry.kind() == RecordKind::Usage).then_some(&mut entry.request_id);
     let names = [&mut entry.tenant, &mut entry.user, &mut entry.api_key, &mut entry.details];
     names.into_iter().chain(request_id).for_each(String::clear);

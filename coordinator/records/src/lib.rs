@@ -40,6 +40,7 @@ use helixflow_proto::v1::{ReadRecordsRequest, RecordEntry, RecordKind};
 use parking_lot::RwLock;
 
 pub use config::{DatabaseConfig, PostgresConfig, RecordsConfig, ReplicationSslMode};
+pub use erasure::anonymise;
 pub use log::Receipt;
 use log::RecordLog;
 pub use merge::{interleave, to_records, widen};
@@ -160,6 +161,11 @@ impl Recorder {
             return;
         }
         files.await;
+    }
+
+    /// Whether an entry is from before a recent erasure of its tenant, which other coordinators may not have finished.
+    pub fn is_erased(&self, entry: &RecordEntry) -> bool {
+        self.0.erased.read().get(&entry.tenant).is_some_and(|at| entry.began_unix_ms <= *at)
     }
 
     /// Whether entries wait in memory for a disk that hangs, fails or is full.

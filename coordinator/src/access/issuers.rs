@@ -104,28 +104,33 @@ impl TokenIssuer {
         (self.tenants.is_empty() || self.tenants.contains(&tenant)).then_some(tenant)
     }
 
-    /// Returns the address of its keys if they are no file. Without encryption, only this machine is trusted.
+    /// Returns the address of its keys if they are no file.
     fn url(&self) -> Option<Uri> {
-        let uri: Uri = self.keys.parse().ok()?;
-        uri.host()?;
-        let is_secure =
-            uri.scheme_str() == Some("https") || (uri.scheme_str() == Some("http") && is_loopback(&uri));
-        is_secure.then_some(uri)
+        secure_url(&self.keys)
     }
 }
 
-fn is_loopback(uri: &Uri) -> bool {
+/// Parses a URL that has TLS. Without encryption, only this machine is trusted.
+pub(crate) fn secure_url(text: &str) -> Option<Uri> {
+    let uri: Uri = text.parse().ok()?;
+    uri.host()?;
+    let is_secure =
+        uri.scheme_str() == Some("https") || (uri.scheme_str() == Some("http") && is_loopback(&uri));
+    is_secure.then_some(uri)
+}
+
+pub(crate) fn is_loopback(uri: &Uri) -> bool {
     let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);
     host == "localhost" || host.parse().is_ok_and(|ip: std::net::IpAddr| ip.is_loopback())
 }
 
 /// The keys of an issuer, by their ids.
 #[derive(Clone, Default)]
-pub(super) struct PublicKeys(BTreeMap<String, DecodingKey>);
+pub(crate) struct PublicKeys(BTreeMap<String, DecodingKey>);
 
 impl PublicKeys {
     /// Returns the key that a token names. One that names none has the only key there is.
-    pub(super) fn find(&self, id: Option<&str>) -> Option<&DecodingKey> {
+    pub(crate) fn find(&self, id: Option<&str>) -> Option<&DecodingKey> {
         match id {
             Some(id) => self.0.get(id),
             None if self.0.len() == 1 => self.0.values().next(),
@@ -133,7 +138,7 @@ impl PublicKeys {
         }
     }
 
-    fn read(json: &[u8]) -> Result<Self, BoxError> {
+    pub(crate) fn read(json: &[u8]) -> Result<Self, BoxError> {
         let keys: JwkSet = serde_json::from_slice(json)?;
         let key = |(index, key): (usize, &jsonwebtoken::jwk::Jwk)| {
             let id = key.common.key_id.clone().unwrap_or_else(|| index.to_string());

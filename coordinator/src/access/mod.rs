@@ -1,4 +1,4 @@
-//! Client authentication: by API key, or by an access token (JWT) from this cluster or from a configured issuer. The check
+//! Client authentication: by API key, by a session of the console, or by an access token (JWT) from this cluster or from a configured issuer. The check
 //! needs only the replicated state and the known keys.
 
 mod issuers;
@@ -12,7 +12,7 @@ use std::time::Duration;
 use futures::future::{BoxFuture, join_all};
 use helixflow_env::Env;
 use helixflow_model::{ClusterId, CoordinatorId, Epoch, TenantId, UnixMillis};
-use helixflow_policy::state::{ClusterState, Consumer, PrivateKey, SigningKey};
+use helixflow_policy::state::{ClusterState, Consumer, KeyDigest, Person, PrivateKey, SigningKey};
 use helixflow_proto::context::{ClientIdentity, Credential};
 use helixflow_proto::error::invalid_argument;
 use jsonwebtoken::dangerous::insecure_decode_claims;
@@ -28,9 +28,14 @@ use tonic::Status;
 
 pub use issuers::TokenIssuer;
 use issuers::{KnownIssuer, MAX_LEEWAY};
+pub(crate) use issuers::{PublicKeys, is_loopback, secure_url};
+pub(crate) use signature::install as install_signatures;
 
 use crate::certificates::digest_of;
+use crate::console::SESSION_PREFIX;
 
+/// How long an unknown session may take to be replicated from the coordinator that has begun it.
+const REPLICATION_WAIT: Duration = Duration::from_secs(1);
 /// For whom the tokens of a cluster are.
 const AUDIENCE: &str = "helixflow";
 /// The claim with the tenant in the tokens of a cluster.
@@ -107,7 +112,7 @@ impl Access {
         state: watch::Receiver<Arc<ClusterState>>,
         issuers: Vec<TokenIssuer>,
     ) -> Self {
-        signature::install();
+        install_signatures();
         let issuers = issuers.into_iter().map(KnownIssuer::new).collect();
         Self { cluster, coordinator, env, state, issuers, own_keys: Mutex::default() }
     }
@@ -126,6 +131,9 @@ impl Access {
         }
         if let Some(client) = self.holder_of_key(secret) {
             return Credential::Of(client);
+        }
+        if secret.starts_with(SESSION_PREFIX) {
+            return self.find_session(digest_of(secret));
         }
         let (Ok(header), Ok(Claimed { iss })) = (decode_header(secret), insecure_decode_claims(secret))
         else {
@@ -160,15 +168,41 @@ impl Access {
         })
     }
 
+    fn now(&self) -> UnixMillis {
+        UnixMillis(u64::try_from(self.env.wall_clock.now_unix_ms()).unwrap_or(0))
+    }
+
+    /// A session permits what a key of its person does, whatever the person's role.
+    fn find_session(&self, digest: KeyDigest) -> Credential {
+        let (now, mut states) = (self.now(), self.state.clone());
+        let holder = move |state: &ClusterState| {
+            let Person { name, tenant, .. } = state.console_session(digest, now)?.person.clone();
+            Some(ClientIdentity {
+                max_priority: state.max_priority(&tenant),
+                tenant,
+                user: Some(name),
+                key: None,
+                is_viewer: false,
+            })
+        };
+        if let Some(client) = holder(&self.state.borrow()) {
+            return Credential::Of(client);
+        }
+        Credential::Pending(Box::pin(async move {
+            let arrival = states.wait_for(|state| state.sign_ins().contains_key(&digest));
+            holder(&*tokio::time::timeout(REPLICATION_WAIT, arrival).await.ok()?.ok()?)
+        }))
+    }
+
     fn holder_of_key(&self, secret: &str) -> Option<ClientIdentity> {
-        let now = UnixMillis(u64::try_from(self.env.wall_clock.now_unix_ms()).unwrap_or(0));
+        let now = self.now();
         let state = self.state.borrow();
         let (id, key) = state.key_by_digest(digest_of(secret))?;
         let is_valid = key.expires.is_none_or(|end| now < end);
         let (tenant, max_priority) = (key.tenant.clone(), state.max_priority(&key.tenant));
         is_valid.then(|| ClientIdentity {
             tenant,
-            user: None,
+            user: key.owner.as_ref().map(|owner| owner.name.clone()),
             key: Some(id.clone()),
             max_priority,
             is_viewer: key.read_only,
@@ -230,7 +264,7 @@ impl Access {
     }
 }
 
-fn validation(issuer: &str, audience: &str, leeway_s: u64) -> Validation {
+pub(crate) fn validation(issuer: &str, audience: &str, leeway_s: u64) -> Validation {
     let mut validation = Validation::new(Algorithm::RS256);
     validation.set_issuer(&[issuer]);
     validation.set_audience(&[audience]);

@@ -15,7 +15,7 @@ static PROVIDER: CryptoProvider = CryptoProvider {
 };
 
 /// Makes the library use it.
-pub(super) fn install() {
+pub(crate) fn install() {
     // It fails if it was done before.
     let _ = PROVIDER.install_default();
 }

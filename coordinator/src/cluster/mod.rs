@@ -28,4 +28,4 @@ pub(crate) use freshness::confirm_state;
 pub(crate) use leader_plan::LeaderPlan;
 pub(crate) use service::Service;
 pub(crate) use watch::prefetch_order;
-pub(crate) use writes::{check_outcome, context, refusal_status, unexpected_outcome};
+pub(crate) use writes::{check_outcome, context, refusal_status, unexpected_outcome, write_context};

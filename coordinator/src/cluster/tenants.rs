@@ -44,7 +44,7 @@ pub(super) fn put_key(request: PutKeyRequest) -> Result<Command, Status> {
     let expires = expires_unix_ms.map(UnixMillis);
     Ok(Command::PutKey {
         id: key(id)?,
-        key: Key { tenant: tenant(owner)?, digest: KeyDigest(digest), expires, read_only },
+        key: Key { tenant: tenant(owner)?, digest: KeyDigest(digest), expires, read_only, owner: None },
     })
 }
 

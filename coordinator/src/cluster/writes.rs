@@ -22,7 +22,7 @@ pub(crate) fn context<T>(request: &Request<T>) -> Result<CallContext, Status> {
 
 /// Returns the context of one write of a call. Its deadline is a little before the caller's, so that the caller still gets
 /// the reason of a failure.
-pub(super) fn write_context(context: &CallContext) -> CallContext {
+pub(crate) fn write_context(context: &CallContext) -> CallContext {
     let now = Instant::now();
     let latest = now + WRITE_DEADLINE;
     let early = |deadline: Instant| deadline - RESPONSE_TIME.min(deadline.saturating_duration_since(now) / 4);

@@ -39,6 +39,7 @@ pub(crate) struct Stores {
     pub(crate) env: Env,
     pub(crate) raft: Handle,
     pub(crate) recorder: Recorder,
+    pub(crate) usage: Arc<crate::console::UsageCache>,
     pub(crate) cache: Option<Arc<GatewayCache>>,
     pub(crate) responses: Arc<ResponseStore>,
     pub(crate) conversations: Arc<RecentConversations>,

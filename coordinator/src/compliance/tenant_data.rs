@@ -60,6 +60,12 @@ impl Stores {
             let note = "its access tokens for the tenant stay valid: revoke them at the issuer".to_owned();
             findings.push(Finding { place: format!("issuer {}", issuer.issuer), note, ..Finding::default() });
         }
+        let groups = self.config.console.oidc.iter().flat_map(|oidc| &oidc.groups);
+        for group in groups.filter(|group| group.tenant == *tenant) {
+            let note =
+                "its next sign-in creates the tenant again: remove it from console.oidc.groups".to_owned();
+            findings.push(Finding { place: format!("group {}", group.name), note, ..Finding::default() });
+        }
         findings
     }
 
@@ -68,6 +74,7 @@ impl Stores {
         let mentions = self.search_raft(tenant).found;
         let mut findings = vec![counted(self.own(RAFT), self.raft.scrub().await.map(|()| mentions), true)];
         findings.push(counted(self.own(RECORDS), self.recorder.find_tenant(tenant, true).await, true));
+        self.usage.forget();
         if let Some(cache) = &self.cache {
             findings.push(counted(self.cache_place(), cache.erase(tenant).await, true));
         }

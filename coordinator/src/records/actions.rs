@@ -78,6 +78,8 @@ const ACTIONS: &[(&str, Describe)] = actions! {
     "IssueAccessToken", r: IssueAccessTokenRequest => Action::new(json!({ "user": r.user, "life_s": r.life_s })).of(r.tenant);
     "RevokeAccessToken", r: RevokeAccessTokenRequest => Action::new(json!({ "token": access_token_id(&r.token) }));
     "RevokeCertificates", r: RevokeCertificatesRequest => Action::new(json!({ "role": r.role, "name": r.name }));
+    "CreateSignInLink", r: CreateSignInLinkRequest => Action::new(json!({ "user": r.name, "role": r.role })).of(r.tenant);
+    "RevokePerson", r: RevokePersonRequest => Action::new(json!({ "user_sha256": sha256(&r.name) }));
     "CloseCluster", _r: CloseClusterRequest => Action::default();
     "AddAuthority", r: AddAuthorityRequest => Action::new(json!({ "own": !r.certificate.is_empty(), "certificate_life_s": r.certificate_life_s }));
     "ReadRecords", r: ReadRecordsRequest => read_records(r);
@@ -97,9 +99,9 @@ pub(super) fn find(path: &str) -> Option<(&'static str, Describe)> {
     ACTIONS.iter().find(|(name, _)| *name == method).copied()
 }
 
-/// Whoever knows the name of an erased tenant can find its erasure by this.
-fn sha256(tenant: &str) -> String {
-    format!("{:?}", crate::certificates::digest_of(tenant))
+/// Whoever knows the name of an erased tenant or of one of its users can find the action by this.
+fn sha256(name: &str) -> String {
+    format!("{:?}", crate::certificates::digest_of(name))
 }
 
 fn add_model(request: v1::AddModelRequest) -> Action {
@@ -157,7 +159,8 @@ mod tests {
     use super::*;
 
     /// What changes nothing, and what nodes and coordinators call by themselves.
-    const NO_ACTIONS: [&str; 22] = [
+    const NO_ACTIONS: [&str; 23] = [
+        "ListPeople",
         "DescribeBinary",
         "ListAllBatches",
         "ListEvents",
@@ -189,6 +192,7 @@ mod tests {
         let audited = services.filter(|service| {
             [
                 "ClusterService",
+                "ConsoleService",
                 "DeploymentService",
                 "IdentityService",
                 "OperationsService",

@@ -98,6 +98,21 @@ impl Auditor {
         }
     }
 
+    /// Records a change that no gRPC method makes, once it is done.
+    pub(crate) async fn record_done(
+        &self,
+        method: &str,
+        operator: String,
+        context: &CallContext,
+        tenant: &TenantId,
+        details: serde_json::Value,
+    ) {
+        let action = Action { tenant: tenant.to_string(), details, is_numbered: false };
+        let mut entry =
+            RecordEntry { operator, outcome: OK.to_owned(), ..self.begin(method, context, &action, &[]) };
+        self.recorder.append(&mut entry).wait().await;
+    }
+
     fn refuse(&self, mut entry: RecordEntry, context: &CallContext) {
         if !matches!(context.peer, Peer::Certified { .. }) {
             let mut second = self.refusals.lock();
@@ -212,6 +227,10 @@ fn outcome(status: &Status) -> String {
 
 /// Names who calls, as far as the connection and its credentials prove that.
 fn caller(context: &CallContext) -> String {
+    // The console calls the services within the process.
+    if let (Peer::Unchecked, Some(user)) = (&context.peer, &context.user) {
+        return format!("user {user}");
+    }
     match (&context.peer, &context.key) {
         (Peer::Certified { identity, .. }, _) => identity.to_string(),
         (Peer::Local { same_user: true }, _) => "the coordinator's own user".to_owned(),

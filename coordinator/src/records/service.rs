@@ -39,6 +39,7 @@ const MAX_WARNINGS: usize = 32;
 
 type Batches = BoxStream<'static, Result<RecordBatch, Status>>;
 
+#[derive(Clone)]
 pub(crate) struct Service {
     recorder: Recorder,
     us: CoordinatorId,
@@ -92,6 +93,31 @@ impl Service {
             stream::iter(warnings.into_iter().map(Err).chain(entries.into_iter().map(Ok)))
         };
         batches.flat_map(entries).boxed()
+    }
+
+    /// Returns a function that reads the records of all coordinators and databases. Its stream blocks its thread.
+    pub(crate) fn read_cluster(
+        &self,
+        request: ReadRecordsRequest,
+        context: &CallContext,
+    ) -> Result<impl FnOnce() -> Entries + Send + use<>, Status> {
+        let state = Arc::clone(&self.state.borrow());
+        if !state.has_added(self.us) {
+            return Err(status(
+                Reason::WrongCoordinator,
+                "this coordinator does not know the others yet: try another one",
+            ));
+        }
+        let (wider, recorder) = (widen(&request), self.recorder.clone());
+        let others = state.coordinators().iter().filter(|(id, _)| **id != self.us);
+        let mut sources: Vec<Entries> = others
+            .map(|(id, other)| self.read_other(*id, other.grpc.clone(), wider.clone(), context))
+            .collect();
+        Ok(move || {
+            sources.push(recorder.read_files(&wider));
+            sources.extend(recorder.read_databases(&wider));
+            to_records(interleave(sources), request)
+        })
     }
 
     /// Sends what a read yields, in one of some places.
@@ -160,23 +186,7 @@ impl RecordService for Service {
         let (context, request) = (CallContext::of(&request)?.clone(), request.into_inner());
         RecordKind::try_from(request.kind)
             .map_err(|_| invalid_argument("kind", "kind: give USAGE or AUDIT"))?;
-        let state = Arc::clone(&self.state.borrow());
-        if !state.has_added(self.us) {
-            return Err(status(
-                Reason::WrongCoordinator,
-                "this coordinator does not know the others yet: try another one",
-            ));
-        }
-        let (wider, recorder) = (widen(&request), self.recorder.clone());
-        let others = state.coordinators().iter().filter(|(id, _)| **id != self.us);
-        let mut sources: Vec<Entries> = others
-            .map(|(id, other)| self.read_other(*id, other.grpc.clone(), wider.clone(), &context))
-            .collect();
-        self.send(&self.readers, move || {
-            sources.push(recorder.read_files(&wider));
-            sources.extend(recorder.read_databases(&wider));
-            to_records(interleave(sources), request)
-        })
+        self.send(&self.readers, self.read_cluster(request, &context)?)
     }
 
     async fn read_entries(&self, request: Request<ReadRecordsRequest>) -> Result<Response<Batches>, Status> {

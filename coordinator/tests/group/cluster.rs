@@ -173,6 +173,7 @@ impl Cluster {
             observer: false,
             certificate_hosts: Vec::new(),
             enrollment_secrets: None,
+            console: Default::default(),
             tls: None,
             otlp_endpoint: None,
             sentry: None,

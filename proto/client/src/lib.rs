@@ -11,6 +11,7 @@ mod backup;
 mod batches;
 mod cluster;
 mod compliance;
+mod console;
 mod coordinators;
 mod deployments;
 mod endpoints;

@@ -37,7 +37,7 @@ const fn row(service: &'static str, callers: &'static [Caller], methods: &'stati
 }
 
 #[rustfmt::skip]
-const TABLE: [Row; 42] = [
+const TABLE: [Row; 43] = [
     row("helixflow.v1.InferenceService", CLIENTS, &["Generate", "Chat", "Resume", "Tokenize", "Embed", "Rerank", "Explain"]),
     row("inference.GRPCInferenceService", CLIENTS, &["ModelInfer", "ModelStreamInfer", "ModelReady", "ModelMetadata", "RepositoryIndex"]),
     row("inference.GRPCInferenceService", ANYBODY, &["ServerLive", "ServerReady", "ServerMetadata"]),
@@ -77,6 +77,7 @@ const TABLE: [Row; 42] = [
     row("helixflow.v1.EngineLogService", &[Coordinator], &["Read"]),
     row("helixflow.v1.ModelService", &[Operator], &["Describe"]),
     row("helixflow.v1.DeploymentService", &[Operator], &["ApplyDeployments", "ListDeployments", "RollBackDeployment", "SetRecipe", "ListRecipes"]),
+    row("helixflow.v1.ConsoleService", &[Operator], &["CreateSignInLink", "ListPeople", "RevokePerson"]),
     row("helixflow.v1.AuthorityService", ANYBODY, &["ProveAuthorities"]),
     row("helixflow.v1.IdentityService", &[Anonymous, Operator], &["Join", "Enroll"]),
     row("helixflow.v1.IdentityService", HOLDERS_OF_CERTIFICATES, &["Renew", "WatchTrust"]),
@@ -166,8 +167,8 @@ fn callers(path: &str) -> Option<&'static [Caller]> {
     let (service, method) = path.strip_prefix('/')?.split_once('/')?;
     // The HTTP interface itself knows which paths it has.
     match (service, method) {
-        // The path of a binary names a join token, which its handler checks.
-        ("page" | "binary", _) => return Some(ANYBODY),
+        // The handlers of the last two check a join token and a session.
+        ("page" | "binary" | "console", _) => return Some(ANYBODY),
         ("v1", "status") => return Some(&[Operator, Coordinator]),
         ("v1", _) => return Some(CLIENTS),
         _ => {}

@@ -102,6 +102,7 @@ mod streams_survive_many_deaths;
 mod telemetry_of_many_nodes_reaches_routing;
 mod tenants_are_isolated;
 mod tenants_keep_to_their_quotas;
+mod the_console_guards_its_routes;
 mod the_page_works_in_a_browser;
 mod the_semantic_cache_answers;
 mod the_service_refuses_bad_requests;

@@ -89,6 +89,7 @@ async fn coordinator(id: u64, folder: &Path) -> Result<(Addresses, Running<Coord
         observer: false,
         certificate_hosts: Vec::new(),
         enrollment_secrets: None,
+        console: Default::default(),
         tls: None,
         otlp_endpoint: None,
         sentry: None,

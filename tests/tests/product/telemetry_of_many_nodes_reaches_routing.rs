@@ -72,6 +72,7 @@ impl Running {
             observer: false,
             certificate_hosts: Vec::new(),
             enrollment_secrets: None,
+            console: Default::default(),
             tls: None,
             otlp_endpoint: None,
             sentry: None,

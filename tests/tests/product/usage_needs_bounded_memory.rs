@@ -22,15 +22,20 @@ const REQUESTS_PER_MS: u32 = 2;
 const MAX_GROWTH_MIB: u64 = 128;
 
 /// Writes the two entries of each request, as a gateway does.
-async fn write_records(data_dir: &Path, count: u32) -> Result<()> {
+pub(crate) async fn write_records(
+    data_dir: &Path,
+    count: u32,
+    age_ms: impl Fn(u32) -> i64,
+    vary: impl Fn(u32, &mut RecordEntry),
+) -> Result<()> {
     let clock = Arc::new(ManualClock::default());
-    let start = Env::real().wall_clock.now_unix_ms() - 3_600_000;
+    let now = Env::real().wall_clock.now_unix_ms();
     let env = Env { wall_clock: clock.clone(), ..Env::real() };
     let recorder =
         Recorder::new(RecordsConfig::default(), env, data_dir, CoordinatorId(1), "local".parse()?)?;
     let writer = tokio::spawn(recorder.clone().write());
     for number in 0..count {
-        clock.set(start + i64::from(number / REQUESTS_PER_MS));
+        clock.set(now - age_ms(number));
         let id = record_id(&[&number.to_le_bytes()]);
         let mut entry = RecordEntry {
             request_id: id[..16].to_owned(),
@@ -43,6 +48,7 @@ async fn write_records(data_dir: &Path, count: u32) -> Result<()> {
             prompt_tokens: 1000,
             ..recorder.begin(RecordKind::Usage, id)
         };
+        vary(number, &mut entry);
         recorder.append(&mut entry);
         let receipt =
             recorder.append(&mut RecordEntry { outcome: OK.to_owned(), generated_tokens: 100, ..entry });
@@ -67,7 +73,8 @@ async fn the_totals_of_many_records_are_exact() -> Result<()> {
         let model = write_tiny_model(folder.path())?;
         let options = ["--coordinators", "1", "--nodes", "1", "--model", &model];
         let cluster = TestCluster::start_in(folder, &options, &[])?;
-        write_records(&cluster.data_dir().join("coordinator-1"), count).await?;
+        let age_ms = |number| 3_600_000 - i64::from(number / REQUESTS_PER_MS);
+        write_records(&cluster.data_dir().join("coordinator-1"), count, age_ms, |_, _| ()).await?;
         let coordinator = cluster.process("coordinator-1")?.pid;
         let (before, began, mut own_peak) = (peak_mib(coordinator).context("a process")?, Instant::now(), 0);
         let mut command = Command::new(binary()?);

@@ -1,11 +1,5 @@
 //! `helixflow connect`: starts a coding agent with a model of the cluster, or prints its settings.
-//!
-//! ```text
-//! agents   the settings of each agent
-//! models   asks the HTTP API for the model and its context
-//! ```
 
-mod agents;
 mod models;
 
 use std::ffi::OsString;
@@ -15,11 +9,12 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 
 use anyhow::{Context, bail};
+use clap::builder::{PossibleValuesParser, TypedValueParser};
+use helixflow_coordinator::agent_settings::{Agent, AgentProvider, CLAUDE_TOKEN};
 use helixflow_env::Env;
 use helixflow_env::certificates::fingerprint;
 use pem::{EncodeConfig, LineEnding, Pem};
 
-use self::agents::{Agent, Provider};
 use crate::context::ca;
 use crate::context::credentials::API_KEY;
 use crate::context::environment::{user_dir, variable};
@@ -40,6 +35,7 @@ const NO_KEY: &str = "none";
 )]
 pub(crate) struct Args {
     /// Agent to start; it must be installed
+    #[arg(value_parser = agent_parser())]
     agent: Agent,
     /// Model to use [default: the only one that generates text]
     #[arg(long)]
@@ -57,6 +53,11 @@ pub(crate) struct Args {
     arguments: Vec<OsString>,
 }
 
+fn agent_parser() -> impl TypedValueParser<Value = Agent> {
+    let names = PossibleValuesParser::new(Agent::ALL.map(Agent::program));
+    names.try_map(|name| Agent::ALL.into_iter().find(|agent| agent.program() == name).ok_or("unknown agent"))
+}
+
 pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     let (env, agent) = (Env::real(), args.agent);
     let access = args.target.resolve(env.disk.as_ref())?;
@@ -67,7 +68,8 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     }
     let trusted = trusted.filter(|_| !access.authorities.is_empty());
     let bundle = trusted.map(|text| write_bundle(&env, &access.url, agent, &text)).transpose()?;
-    let provider = Provider { url: &access.url, model: &model, context, can_search: !args.no_tool_search };
+    let provider =
+        AgentProvider { url: &access.url, model: &model, context, can_search: !args.no_tool_search };
     if args.print {
         return print(agent, &provider, bundle.as_deref(), access.key.is_some());
     }
@@ -116,7 +118,7 @@ fn write_bundle(env: &Env, url: &str, agent: Agent, text: &str) -> anyhow::Resul
 
 fn print(
     agent: Agent,
-    provider: &Provider<'_>,
+    provider: &AgentProvider<'_>,
     bundle: Option<&Path>,
     has_key: bool,
 ) -> anyhow::Result<ExitCode> {
@@ -135,7 +137,7 @@ fn print(
         None => {
             let token =
                 if has_key { format!("\"${{{API_KEY}:?set it to your key}}\"") } else { NO_KEY.to_owned() };
-            terminal::write(format_args!("{settings}export {}={token}\n{ca}", agents::CLAUDE_TOKEN))?;
+            terminal::write(format_args!("{settings}export {CLAUDE_TOKEN}={token}\n{ca}"))?;
         }
     }
     Ok(ExitCode::SUCCESS)

@@ -60,10 +60,24 @@ pub(super) fn export(tenant: &TenantId, target: &Target) -> anyhow::Result<ExitC
     let keys = session.wait(session.client.keys())?.into_iter().filter(|key| key.tenant == tenant.as_str());
     let keys: Vec<_> =
         keys.map(|key| json!({ "id": key.id, "expires_unix_ms": key.expires_unix_ms })).collect();
+    let mut people = match session.wait(session.client.people()) {
+        // A coordinator of an earlier release has no console.
+        Err(error)
+            if error
+                .status()
+                .is_some_and(|status| status.code() == helixflow_client::Code::Unimplemented) =>
+        {
+            Vec::new()
+        }
+        people => people?,
+    };
+    people.retain(|person| person.tenant == tenant.as_str());
     let request = FindTenantRequest { tenant: tenant.to_string(), export_answers: true };
     let mut findings = session.wait(session.client.find_tenant(request))?;
-    let (settings, keys) = (json!(known.map(super::to_json)), json!(keys));
-    terminal::write(format_args!("{{\"settings\":{settings},\n\"api_keys\":{keys},\n\"cached_answers\":["))?;
+    let (settings, keys, people) = (json!(known.map(super::to_json)), json!(keys), json!(people));
+    terminal::write(format_args!(
+        "{{\"settings\":{settings},\n\"api_keys\":{keys},\n\"people\":{people},\n\"cached_answers\":["
+    ))?;
     let (mut separator, mut is_complete, mut responses) = ("", true, Vec::new());
     // The batches come last.
     let mut before_batches = Some("],\n\"batches\":[");

@@ -129,7 +129,7 @@ spec:
               - /grpc.reflection.v1alpha.ServerReflection/*
         - operation:
             ports: ["8000"]
-            paths: [/, /health, /page/*, /openapi.json, /v1/*, /v2/rerank, /rerank, /tokenize, /detokenize]
+            paths: [/, /health, /page/*, /console/*, /openapi.json, /v1/*, /v2/rerank, /rerank, /tokenize, /detokenize]
             notPaths: [/v1/status*]
     {{- end }}
     {{- with $istio.operators }}
@@ -139,6 +139,7 @@ spec:
             ports: ["7100"]
             paths:
               - /helixflow.v1.ClusterService/*
+              - /helixflow.v1.ConsoleService/*
               - /helixflow.v1.ModelService/*
               - /helixflow.v1.DeploymentService/*
               - /helixflow.v1.OperationsService/ListEvents

@@ -154,7 +154,13 @@ fn a_model_under_the_key_of_another_is_found() {
 fn a_key_without_a_tenant_or_with_a_duplicate_secret_is_found() {
     let id = |name| KeyId::new(name).unwrap();
     let owner = TenantId::new("t").unwrap();
-    let key = || Key { tenant: owner.clone(), digest: KeyDigest([1; 32]), expires: None, read_only: false };
+    let key = || Key {
+        tenant: owner.clone(),
+        digest: KeyDigest([1; 32]),
+        expires: None,
+        read_only: false,
+        owner: None,
+    };
     let put = |state: &mut ClusterState| {
         let tenant = Tenant { display_name: String::new(), revision: state.changed };
         state.tenants.insert_mut(owner.clone(), tenant);

@@ -350,6 +350,11 @@ pub enum Command {
         /// The region in which the machine is; `None` for an operator.
         region: Option<Region>,
     },
+    /// Changes the sign-ins of the console, or the keys of its users.
+    ChangePeople {
+        /// The change.
+        change: Box<super::PeopleChange>,
+    },
     /// Refuses everybody without a certificate in a cluster that was open.
     CloseCluster,
     /// Sets where, and by which coordinators, the requests of a tenant are served.

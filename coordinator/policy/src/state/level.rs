@@ -39,7 +39,7 @@ const RELEASE_0_1_4: FeatureLevel = FeatureLevel(11);
 /// Rollouts follow scaling, deployments record their starts, and replicas move to make room.
 pub(super) const SCALED_ROLLOUTS: FeatureLevel = RELEASE_0_1_4;
 /// The level of release 0.1.5: requests that crash engines, uploads and the details of batches, recipes, the health of adapters,
-/// features on any shape, cache tiers, secret cache salts and the events of handovers.
+/// features on any shape, cache tiers, secret cache salts, the events of handovers, and the people of the console.
 const RELEASE_0_1_5: FeatureLevel = FeatureLevel(12);
 /// Further pools are stored apart from the versions.
 pub(super) const POOLS: FeatureLevel = RELEASE_0_1_5;
@@ -51,15 +51,14 @@ impl Command {
             Self::ApplyDeployments { changes, .. } => {
                 changes.values().map(level_of_change).fold(DEPLOYMENTS, Ord::max)
             }
-            Self::AddVersion { spec, settings } => level_of_spec(spec).max(match settings {
-                Some(settings) if !settings.node_selector.is_empty() => DEPLOYMENTS,
-                Some(_) => OPERATOR_SETTINGS,
-                None => BASE,
-            }),
+            Self::AddVersion { spec, settings } => {
+                settings.iter().map(|one| level_of_settings(one)).fold(level_of_spec(spec), Ord::max)
+            }
             Self::SetRecipe { .. }
             | Self::BlockRequest { .. }
             | Self::RecordAdapter { .. }
             | Self::RecordHandover { .. }
+            | Self::ChangePeople { .. }
             | Self::SetCacheSecret { .. } => RELEASE_0_1_5,
             Self::SetQuotas { quotas, .. } if quotas.cached_token_percent.is_some() => RELEASE_0_1_5,
             Self::ApplyPlan { moves, .. } if moves.iter().any(yields_to_prefill) => RELEASE_0_1_5,
@@ -75,6 +74,7 @@ impl Command {
             Self::ApplyPlan { moves, .. } if moves.iter().any(is_yield) => AUTOSCALING,
             Self::ForceDrain { .. } | Self::RemoveNode { .. } => FLEET_OPERATIONS,
             Self::ApplyPlan { moves, .. } if moves.iter().any(is_eviction) => FLEET_OPERATIONS,
+            Self::PutKey { key, .. } if key.owner.is_some() => RELEASE_0_1_5,
             Self::PutKey { key, .. } if key.read_only => ACCESS_LIMITS,
             Self::AddJoinToken { token, .. } if token.name.is_some() => ACCESS_LIMITS,
             Self::RestrictTenant { settings, .. } if !settings.max_priority.is_normal() => ACCESS_LIMITS,
@@ -116,6 +116,10 @@ impl Command {
             | Self::RecordUsage { .. } => OPERATOR_SETTINGS,
         }
     }
+}
+
+fn level_of_settings(settings: &super::VersionSettings) -> FeatureLevel {
+    if settings.node_selector.is_empty() { OPERATOR_SETTINGS } else { DEPLOYMENTS }
 }
 
 fn level_of_change(DeploymentChange { spec, version, .. }: &DeploymentChange) -> FeatureLevel {

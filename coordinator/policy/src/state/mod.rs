@@ -24,6 +24,7 @@ mod model_memory;
 mod models;
 mod moves;
 mod outcome;
+mod people;
 mod pools;
 mod power;
 mod proposal;
@@ -79,6 +80,7 @@ pub use limits::{
 pub use model_memory::ModelMemory;
 pub(crate) use models::is_same_model;
 pub use outcome::{CommandOutcome, CommandRefusal, Field, Resource};
+pub use people::{ConsoleRole, KeyOwner, PeopleChange, Person, SignIn};
 use pools::FurtherPool;
 pub use pools::ReplicaPool;
 pub use power::{PowerBudgets, PowerShare, ShareChanges};
@@ -189,6 +191,8 @@ pub struct ClusterState {
     pools: Arc<BTreeMap<ModelKey, FurtherPool>>,
     #[serde(default, skip_serializing_if = "KvCacheRecords::is_empty")]
     kv_cache: KvCacheRecords,
+    #[serde(default, skip_serializing_if = "SharedMap::is_empty")]
+    sign_ins: SharedMap<KeyDigest, SignIn>,
 }
 
 impl ClusterState {
@@ -285,6 +289,7 @@ impl ClusterState {
             Command::ChangeBatches { change, now } => self.change_batches(*change, now),
             Command::SetRecipe { name, recipe } => self.set_recipe(name, recipe),
             Command::BlockRequest { request, now } => Ok(self.block_request(request.map(|one| *one), now)),
+            Command::ChangePeople { change } => self.change_people(*change),
             Command::CloseCluster => self.close_cluster(),
             Command::RestrictTenant { tenant, settings } => self.restrict_tenant(tenant, settings),
             Command::AddSigningKey { key, after } => self.add_signing_key(key, after),

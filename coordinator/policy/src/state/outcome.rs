@@ -100,6 +100,12 @@ pub enum CommandRefusal {
         /// The reason, and the next step.
         advice: String,
     },
+    /// A sign-in or a person's key cannot be changed.
+    #[error("{advice}")]
+    Console {
+        /// The reason, and the next step.
+        advice: String,
+    },
     /// The node is not a member.
     #[error("{node} is not a member: start it with this cluster's coordinators")]
     UnknownNode {

@@ -43,6 +43,9 @@ pub struct Key {
     /// Whether it permits reading the state of the cluster instead of inference.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub read_only: bool,
+    /// The person who has created it in the console.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub owner: Option<super::KeyOwner>,
 }
 
 /// The SHA-256 of a key's secret.
@@ -80,8 +83,8 @@ impl KeyTable {
         self.by_id.remove_mut(id)
     }
 
-    fn remove_of(&mut self, tenant: &TenantId) {
-        let owned = self.by_id.iter().filter(|(_, key)| key.tenant == *tenant).map(|(id, _)| id.clone());
+    pub(super) fn remove_if(&mut self, is_removed: impl Fn(&Key) -> bool) {
+        let owned = self.by_id.iter().filter(|(_, key)| is_removed(key)).map(|(id, _)| id.clone());
         for id in owned.collect::<Vec<_>>() {
             self.remove(&id);
         }
@@ -207,7 +210,8 @@ impl ClusterState {
         if !self.tenants.remove_mut(id) && !had_batches && !had_blocks {
             return false;
         }
-        self.keys.remove_of(id);
+        self.keys.remove_if(|key| key.tenant == *id);
+        super::retain(&mut self.sign_ins, |known| known.person.tenant != *id);
         self.settings.tenants.remove_mut(id);
         self.remove_quotas(id);
         true

@@ -159,6 +159,7 @@ impl ClusterState {
     pub fn replace_secrets(mut self, certificate: String, key: PrivateKey) -> Self {
         self.access_tokens.keys.clear();
         self.stream_keys.clear();
+        self.sign_ins = super::SharedMap::default();
         let Some(newest) = self.trust.authorities.first() else { return self };
         let (certificate_life_ms, added) = (newest.certificate_life_ms, self.certificate_number(self.epoch));
         let authority = Authority { certificate, key, certificate_life_ms, added, since: self.clock };

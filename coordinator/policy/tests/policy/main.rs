@@ -29,6 +29,7 @@ mod model_setup;
 mod models;
 mod operator;
 mod operator_steps;
+mod people;
 mod plan;
 mod plan_text;
 mod power;

@@ -294,6 +294,31 @@ fn any_change_of_trust() -> impl Strategy<Value = Command> {
     ]
 }
 
+fn any_change_of_people() -> impl Strategy<Value = Command> {
+    use helixflow_policy::state::{PeopleChange, Person, SignIn};
+    let digest = || (0..3_u8).prop_map(|secret| KeyDigest([secret; 32]));
+    (0..8_u8, digest(), digest(), any_tenant(), any_key_id(), "[ab]").prop_map(
+        |(kind, one, other, tenant, id, name)| {
+            let expires = UnixMillis(u64::MAX);
+            let change = match kind {
+                0..3 => PeopleChange::Add(
+                    one,
+                    SignIn {
+                        person: Person { name, tenant, role: Default::default() },
+                        expires,
+                        is_link: kind == 0,
+                    },
+                ),
+                3 => PeopleChange::UseLink { link: one, session: other, expires },
+                4 => PeopleChange::SignOut(one),
+                5 => PeopleChange::Revoke(name),
+                _ => PeopleChange::AddKey { session: one, id, digest: other, label: name, expires },
+            };
+            Command::ChangePeople { change: Box::new(change) }
+        },
+    )
+}
+
 fn any_rule_for_tenants() -> impl Strategy<Value = Command> {
     let quota = prop::option::of(0..3_u64)
         .prop_map(|tokens_per_month| Quota { tokens_per_month, ..Quota::default() });
@@ -332,7 +357,7 @@ fn any_rule_for_tenants() -> impl Strategy<Value = Command> {
         };
         Command::ChangeBatches { change: Box::new(change), now: expires }
     });
-    prop_oneof![3 => quotas, 3 => usage, 3 => places, 1 => blocks, 2 => uploads]
+    prop_oneof![3 => quotas, 3 => usage, 3 => places, 1 => blocks, 2 => uploads, 5 => any_change_of_people()]
 }
 
 /// Any command; most of them are almost valid.
@@ -374,7 +399,7 @@ pub(crate) fn any_command() -> impl Strategy<Value = Command> {
         3 => any_rule_for_tenants(),
         2 => (any_key_id(), any_tenant(), 0..3_u8).prop_map(|(id, tenant, secret)| Command::PutKey {
             id,
-            key: Key { tenant, digest: KeyDigest([secret; 32]), expires: None, read_only: false },
+            key: Key { tenant, digest: KeyDigest([secret; 32]), expires: None, read_only: false, owner: None },
         }),
         1 => any_key_id().prop_map(|id| Command::RemoveKey { id }),
         1 => Just(Command::OpenSession),

@@ -21,8 +21,13 @@ fn put(state: &mut ClusterState, id: &TenantId, name: &str, expected: Option<u64
 }
 
 fn put_key(state: &mut ClusterState, id: &str, of: &str, secret: [u8; 32]) -> CommandOutcome {
-    let key =
-        Key { tenant: tenant(of), digest: KeyDigest(secret), expires: Some(UnixMillis(1)), read_only: false };
+    let key = Key {
+        tenant: tenant(of),
+        digest: KeyDigest(secret),
+        expires: Some(UnixMillis(1)),
+        read_only: false,
+        owner: None,
+    };
     apply(state, Command::PutKey { id: KeyId::new(id).unwrap(), key })
 }
 

@@ -1,4 +1,4 @@
-//! The web UI at `/`: a few static files. It fetches all its data from `/v1`, with the visitor's permissions.
+//! The web console at `/`: static files without a build step. They fetch all their data from `/v1` and `/console`.
 
 use axum::Router;
 use axum::http::HeaderName;
@@ -7,25 +7,27 @@ use axum::http::header::{
 };
 use axum::routing::get;
 
+macro_rules! files {
+    ($($kind:literal: $($name:literal),+;)+) => {
+        &[("/", "text/html", include_str!("page/index.html")), $($((concat!("/page/", $name), $kind, include_str!(concat!("page/", $name)))),+),+]
+    };
+}
+
 /// Each file with its path and type.
-const FILES: [(&str, &str, &str); 9] = [
-    ("/", "text/html", include_str!("page/index.html")),
-    ("/page/page.css", "text/css", include_str!("page/page.css")),
-    ("/page/api.js", "text/javascript", include_str!("page/api.js")),
-    ("/page/dom.js", "text/javascript", include_str!("page/dom.js")),
-    ("/page/cluster.js", "text/javascript", include_str!("page/cluster.js")),
-    ("/page/overview.js", "text/javascript", include_str!("page/overview.js")),
-    ("/page/chat.js", "text/javascript", include_str!("page/chat.js")),
-    ("/page/markdown.js", "text/javascript", include_str!("page/markdown.js")),
-    ("/page/icon.svg", "image/svg+xml", include_str!("page/icon.svg")),
-];
+#[rustfmt::skip]
+const FILES: &[(&str, &str, &str)] = files! {
+    "image/svg+xml": "icon.svg";
+    "text/css": "console.css", "page.css";
+    "text/javascript": "account.js", "api.js", "app.js", "charts.js", "chat.js", "cluster.js", "dialog.js",
+        "dom.js", "fleet.js", "logs.js", "markdown.js", "models.js", "overview.js", "sign-in.js", "totals.js", "widgets.js";
+};
 
 /// The page loads nothing from elsewhere, runs no script but its own, takes text only as text, and is in no frame.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
                       base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'";
 
 pub(super) fn router<S: Clone + Send + Sync + 'static>() -> Router<S> {
-    FILES.into_iter().fold(Router::new(), |router, (path, kind, text)| {
+    FILES.iter().fold(Router::new(), |router, &(path, kind, text)| {
         let headers: [(HeaderName, String); 5] = [
             (CONTENT_TYPE, format!("{kind}; charset=utf-8")),
             (CONTENT_SECURITY_POLICY, POLICY.to_owned()),

@@ -106,7 +106,7 @@ freeze_enums! {
         | Self::ForceDrain { .. } | Self::RemoveNode { .. } | Self::Autoscale { .. } | Self::EraseTenant { .. }
         | Self::RecordAdapter { .. } | Self::RecordHandover { .. }
         | Self::RecordStart { .. } | Self::SetPowerBudgets { .. } | Self::SetPowerShares { .. } | Self::ChangeBatches { .. }
-        | Self::BlockRequest { .. } | Self::SetRecipe { .. } | Self::SetCacheSecret { .. } => None,
+        | Self::BlockRequest { .. } | Self::SetRecipe { .. } | Self::SetCacheSecret { .. } | Self::ChangePeople { .. } => None,
         Self::AddVersion { spec, settings: Some(settings) } => Some(Old::AddVersion(spec.to_old()?, settings.to_old()?)),
         Self::AddVersion { spec, settings: None } => {
             UnconstrainedSpec::of(spec).map(Old::AddModel).or_else(|| spec.to_old().map(Old::AddModelRequiring))
@@ -170,7 +170,7 @@ freeze_enums! {
     }
     to_old {
         Self::NameTaken { .. } | Self::CoordinatorTooOld { .. } | Self::GpuUnavailable { .. } | Self::DeploymentChanged { .. }
-        | Self::MissingBase { .. } | Self::PrefillPool { .. } | Self::Batch { .. }
+        | Self::MissingBase { .. } | Self::PrefillPool { .. } | Self::Batch { .. } | Self::Console { .. }
         | Self::NoPreviousVersion { .. } | Self::NodeNotLost { .. } | Self::RecipeOverlaps { .. } | Self::TooManyPowerBudgets { .. } => None,
     };
     Resource {

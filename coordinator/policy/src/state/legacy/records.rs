@@ -32,7 +32,7 @@ copy_of_struct! {
         last_coordinator: u64, observers: BTreeSet<CoordinatorId>, leader_regions: Vec<Region>,
         sessions: SharedMap<SessionId, WriterSession>, clock: UnixMillis,
     }
-    newer { settings, stream_keys, regions, trust, access_tokens, quotas, deployments, events, adapters, power, batches, blocked_requests, recipes, pools, kv_cache }
+    newer { settings, stream_keys, regions, trust, access_tokens, quotas, deployments, events, adapters, power, batches, blocked_requests, recipes, pools, kv_cache, sign_ins }
 }
 
 copy_of_struct! {
@@ -47,7 +47,7 @@ copy_of_struct! {
         settings: OperatorSettings, stream_keys: Vec<StreamKey>, regions: BTreeMap<Region, RegionRecord>,
         trust: ClusterTrust, access_tokens: AccessTokens, quotas: Quotas,
     }
-    newer { deployments, events, adapters, power, batches, blocked_requests, recipes, pools, kv_cache }
+    newer { deployments, events, adapters, power, batches, blocked_requests, recipes, pools, kv_cache, sign_ins }
 }
 
 // Members.
@@ -91,7 +91,7 @@ freeze_structs! {
 // Tenants and sessions.
 freeze_structs! {
     Tenant { display_name: String, revision: Epoch };
-    Key { tenant: TenantId, digest: KeyDigest, expires: Option<UnixMillis> } newer { read_only };
+    Key { tenant: TenantId, digest: KeyDigest, expires: Option<UnixMillis> } newer { read_only, owner };
     TenantSettings { regions: BTreeSet<Region>, max_staleness_s: Option<u32> } newer { max_priority };
     Quotas { tenants: SharedMap<TenantId, TenantQuotas>, month: Month, used: SharedMap<Consumer, u64> };
     TenantQuotas { tenant: Quota, each_user: Quota, each_key: Quota } newer { cached_token_percent };

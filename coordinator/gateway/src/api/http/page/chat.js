@@ -1,11 +1,11 @@
 // A conversation with a model. It is kept in memory only: whoever reloads the page starts anew.
 
-import { Refusal, call, explain, hasKey, useKey } from "./api.js";
+import { Refusal, call, chatModels, explain, hasKey, parts, useKey } from "./api.js";
 import { become, element, say } from "./dom.js";
 import { markdown } from "./markdown.js";
 
-const [access, key, conversation, problem, question, model, text, send, restart] =
-  ["access", "key", "conversation", "problem", "question", "model", "text", "send", "restart"].map((id) => document.getElementById(id));
+const [view, access, key, conversation, problem, question, model, text, send, restart] =
+  ["chat-view", "access", "key", "conversation", "problem", "question", "model", "text", "send", "restart"].map((id) => document.getElementById(id));
 
 const RETRY_MS = 5000;
 /** An answer is rendered again as a whole, so not for each token. */
@@ -18,7 +18,7 @@ let retry;
 /** Asks for an API key, or says where one can be entered: a key that is sent without encryption is lost. */
 function askForKey(refusal) {
   access.hidden = location.protocol !== "https:";
-  say("access-text", hasKey() ? refusal.message : "To chat, enter an API key.");
+  say("access-text", hasKey() ? refusal.message : "To chat, sign in or enter an API key.");
   if (access.hidden) {
     const address = `https://${location.host}/`;
     problem.replaceChildren("This cluster takes API keys only over TLS: open ", element("a", { href: address }, address));
@@ -28,8 +28,9 @@ function askForKey(refusal) {
 /** Fills the list of models, and tries again later if there is none. */
 async function listModels() {
   clearTimeout(retry);
+  if (view.hidden) return;
   try {
-    const models = (await (await call("/v1/models")).json()).data.filter(({ task }) => (task ?? "generate") === "generate");
+    const models = await chatModels();
     const chosen = model.value;
     model.replaceChildren(...models.map(({ id }) => element("option", { selected: id === chosen }, id)));
     access.hidden = true;
@@ -88,17 +89,9 @@ class Answer {
 
 /** Returns the data of each server-sent event. */
 async function* events(body) {
-  const reader = body.pipeThrough(new TextDecoderStream()).getReader();
-  let rest = "";
-  for (;;) {
-    const { done, value } = await reader.read();
-    if (done) return;
-    const parts = (rest + value).split("\n\n");
-    rest = parts.pop();
-    for (const part of parts) {
-      const data = part.split("\n").filter((line) => line.startsWith("data:")).map((line) => line.slice(5).trimStart());
-      if (data.length > 0 && data[0] !== "[DONE]") yield JSON.parse(data.join("\n"));
-    }
+  for await (const part of parts(body, "\n\n")) {
+    const data = part.split("\n").filter((line) => line.startsWith("data:")).map((line) => line.slice(5).trimStart());
+    if (data.length > 0 && data[0] !== "[DONE]") yield JSON.parse(data.join("\n"));
   }
 }
 
@@ -186,4 +179,12 @@ access.addEventListener("submit", async (event) => {
 });
 
 document.addEventListener("visibilitychange", () => document.hidden || listModels());
-listModels();
+
+export const chat = {
+  title: "Chat",
+  run({ signal }) {
+    view.hidden = false;
+    signal.addEventListener("abort", () => (view.hidden = true));
+    listModels();
+  },
+};

@@ -1,49 +1,62 @@
-// Keeps the view of the cluster current while the page is visible, and says how old it is when the coordinator does not answer.
+// The views of the whole cluster and of its nodes.
 
-import { Refusal, call, explain, next } from "./api.js";
-import { become, element, say } from "./dom.js";
+import { Refusal, get, post } from "./api.js";
+import { ask } from "./dialog.js";
+import { element, say } from "./dom.js";
 import { alarms, overview, remember } from "./overview.js";
+import { actions, alarm, button, command, empty, table } from "./widgets.js";
 
-const PAUSE_MS = 2000;
-const TIMEOUT_MS = 5000;
+const DUTIES = { "no-new-shards": "cordoned", drain: "draining" };
 
-const place = document.getElementById("overview");
-let updated;
+export const cluster = {
+  title: "Overview",
+  async load({ me, signal }) {
+    try {
+      return await get(me ? "/console/status" : "/v1/status", signal);
+    } catch (error) {
+      if (error instanceof Refusal && [401, 403].includes(error.status)) return undefined;
+      throw error;
+    }
+  },
+  render(status) {
+    if (!status) return [empty("Only admins see the cluster. ", element("a", { href: "#sign-in" }, "Sign in"), ", or enter a read-only key in the chat.")];
+    remember(status);
+    say("name", status.cluster);
+    say("announcement", alarms(status));
+    return overview(status);
+  },
+};
 
-const pause = () => new Promise((resolve) => setTimeout(resolve, PAUSE_MS));
-
-function show(status) {
-  updated = new Date();
-  remember(status);
-  become(place, element("div", { id: "overview" }, ...overview(status)));
-  say("name", status.cluster);
-  say("announcement", alarms(status));
-  say("freshness", "");
-  document.body.classList.remove("old");
+function state(node) {
+  const duty = node.operator_duty === "drain" && node.replicas.length === 0 ? "drained" : DUTIES[node.operator_duty];
+  return node.health === "live" && !duty ? "live" : alarm([node.health !== "live" && node.health, duty].filter(Boolean).join(", "));
 }
 
-/** Shows why there is no view, or that it is old. */
-async function fail(error) {
-  if (error instanceof Refusal && [401, 403].includes(error.status)) {
-    place.replaceChildren();
-    updated = undefined;
-    say("name", "");
-    say("freshness", "Only operators see the cluster. Clients can chat with its models.");
-    return next("new-key");
-  }
-  const since = updated && `This is the cluster at ${updated.toLocaleTimeString()}. No news since then`;
-  document.body.classList.add("old");
-  say("freshness", `${since ?? "The cluster is not known yet"}: ${explain(error)}.`);
-  return pause();
-}
+const change = (verb, title, text, done) => (id) => ask({
+  title: `${title} node-${id}`,
+  text,
+  submit: title,
+  command: () => command(["node", verb, `node-${id}`]),
+  run: () => post(`/console/nodes/${verb}`, { node: Number(id) }).then(() => `node-${id} ${done}.`),
+});
 
-for (;;) {
-  while (document.hidden) await next("visibilitychange");
-  try {
-    const answer = await call("/v1/status", { signal: AbortSignal.timeout(TIMEOUT_MS) });
-    show(await answer.json());
-    await pause();
-  } catch (error) {
-    await fail(error);
-  }
-}
+export const nodes = {
+  title: "Nodes",
+  load: ({ signal }) => get("/console/status", signal),
+  render: (status) => [
+    table([
+      ["Node", (node) => `node-${node.id}`],
+      ["Host", (node) => node.host ?? "–"],
+      ["Region", (node) => [node.region, node.zone].filter(Boolean).join(" / ")],
+      ["State", state],
+      ["GPUs", ({ boards }) => (boards.length > 0 ? `${boards.length} × ${boards[0].name}` : "none")],
+      ["Models", (node) => [...new Set(node.replicas.map((replica) => replica.model))].join(", ") || "none"],
+      ["Actions", (node) => actions(`node-${node.id}`,
+        node.operator_duty !== "drain" && button("Drain", "drain", node.id), node.operator_duty in DUTIES && button("Uncordon", "uncordon", node.id))],
+    ], status.nodes, "The cluster has no nodes. The command helixflow token create --command prints a line that adds one."),
+  ],
+  actions: {
+    drain: change("drain", "Drain", "Its replicas move to other nodes, each once its successor is ready. A replica that fits nowhere else stays.", "is draining"),
+    uncordon: change("uncordon", "Uncordon", "The node takes replicas again.", "takes replicas again"),
+  },
+};

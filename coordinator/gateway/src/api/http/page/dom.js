@@ -1,6 +1,6 @@
 // Makes elements, and brings those on the page up to date. Text is only ever set as text.
 
-const DRAWN = new Set(["svg", "line", "polyline"]);
+const DRAWN = new Set(["svg", "line", "path", "polyline", "rect", "title"]);
 
 /** Makes an element. Children that are false or undefined are left out. */
 export function element(name, attributes, ...children) {
@@ -12,9 +12,9 @@ export function element(name, attributes, ...children) {
   return made;
 }
 
-/** Turns an element into another of the same name. What is equal stays, and with it the focus and the selected text. */
+/** Turns an element into another of the same name. What is equal stays, and with it the focus, the selected text and open details. */
 export function become(shown, wanted) {
-  for (const { name } of [...shown.attributes]) if (!wanted.hasAttribute(name)) shown.removeAttribute(name);
+  for (const { name } of [...shown.attributes]) if (!wanted.hasAttribute(name) && name !== "open") shown.removeAttribute(name);
   for (const { name, value } of wanted.attributes) {
     if (shown.getAttribute(name) !== value) shown.setAttribute(name, value);
   }

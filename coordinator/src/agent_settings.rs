@@ -1,14 +1,14 @@
-//! The settings with which each coding agent calls a cluster. Pure.
+//! The settings with which each coding agent calls a cluster, for `helixflow connect` and the console. Pure.
 //!
 //! They reach the agent as arguments and variables that take precedence over the user's files. The key is in none of them: each agent
 //! reads it from the environment.
 
 use serde_json::{Map, Value, json};
 
-use crate::context::credentials::API_KEY;
-use crate::output::terminal::shell_word;
-
-pub(super) const CLAUDE_TOKEN: &str = "ANTHROPIC_AUTH_TOKEN";
+/// The variable with a client's API key.
+pub const API_KEY: &str = "HELIXFLOW_API_KEY";
+/// The variable from which Claude Code reads its key.
+pub const CLAUDE_TOKEN: &str = "ANTHROPIC_AUTH_TOKEN";
 /// The variables with which Claude Code would call another provider, or send the key of one.
 const CLAUDE_OTHER_PROVIDERS: [&str; 9] = [
     CLAUDE_TOKEN,
@@ -25,31 +25,44 @@ const CLAUDE_OTHER_PROVIDERS: [&str; 9] = [
 const OPENCODE_OUTPUT_TOKENS: u32 = 32_000;
 
 /// A coding agent.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-pub(super) enum Agent {
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Agent {
+    /// Claude Code.
     Claude,
+    /// Codex.
     Codex,
+    /// OpenCode.
     Opencode,
 }
 
 /// The cluster as an agent sees it.
-pub(super) struct Provider<'a> {
+#[derive(Debug)]
+pub struct AgentProvider<'a> {
     /// Without `/v1`.
-    pub(super) url: &'a str,
-    pub(super) model: &'a str,
-    pub(super) context: u32,
+    pub url: &'a str,
+    /// The name of the model in requests.
+    pub model: &'a str,
+    /// The model's context length.
+    pub context: u32,
     /// Whether tools stay out of the prompt until the model searches for them.
-    pub(super) can_search: bool,
+    pub can_search: bool,
 }
 
 /// The arguments and variables that start an agent.
-pub(super) struct Launch {
-    pub(super) arguments: Vec<String>,
-    pub(super) variables: Vec<(String, String)>,
+#[derive(Debug)]
+pub struct AgentLaunch {
+    /// The arguments before the user's own.
+    pub arguments: Vec<String>,
+    /// The names and values of environment variables.
+    pub variables: Vec<(String, String)>,
 }
 
 impl Agent {
-    pub(super) const fn program(self) -> &'static str {
+    /// All agents.
+    pub const ALL: [Self; 3] = [Self::Claude, Self::Codex, Self::Opencode];
+
+    /// Returns the name of its command.
+    pub const fn program(self) -> &'static str {
         match self {
             Self::Claude => "claude",
             Self::Codex => "codex",
@@ -57,7 +70,8 @@ impl Agent {
         }
     }
 
-    pub(super) const fn package(self) -> &'static str {
+    /// Returns the name of its npm package.
+    pub const fn package(self) -> &'static str {
         match self {
             Self::Claude => "@anthropic-ai/claude-code",
             Self::Codex => "@openai/codex",
@@ -66,7 +80,7 @@ impl Agent {
     }
 
     /// Returns the variable that names a file with the CAs for this agent.
-    pub(super) const fn ca_variable(self) -> &'static str {
+    pub const fn ca_variable(self) -> &'static str {
         match self {
             Self::Claude | Self::Opencode => "NODE_EXTRA_CA_CERTS",
             Self::Codex => "CODEX_CA_CERTIFICATE",
@@ -74,15 +88,15 @@ impl Agent {
     }
 
     /// Returns the variables for the key. Claude Code needs its own if the user's `--settings` replace those of [`Self::launch`].
-    pub(super) const fn key_variables(self) -> &'static [&'static str] {
+    pub const fn key_variables(self) -> &'static [&'static str] {
         match self {
             Self::Claude => &[API_KEY, CLAUDE_TOKEN],
             Self::Codex | Self::Opencode => &[API_KEY],
         }
     }
 
-    /// Claude Code reserves about 33,000 tokens, and gives up when it has to compact after every call.
-    pub(super) fn context_warning(self, model: &str, context: u32) -> Option<String> {
+    /// Returns a warning if the context is too short. Claude Code reserves about 33,000 tokens, and gives up when it has to compact after every call.
+    pub fn context_warning(self, model: &str, context: u32) -> Option<String> {
         let least = if self == Self::Claude { 65_536 } else { 32_768 };
         (context < least).then(|| {
             format!(
@@ -92,7 +106,8 @@ impl Agent {
         })
     }
 
-    pub(super) fn launch(self, provider: &Provider<'_>) -> Launch {
+    /// Returns the arguments and variables that override the user's own settings.
+    pub fn launch(self, provider: &AgentProvider<'_>) -> AgentLaunch {
         match self {
             Self::Claude => {
                 let mut variables = claude_variables(provider);
@@ -101,23 +116,23 @@ impl Agent {
                 let env: Map<String, Value> =
                     variables.iter().map(|(name, value)| (name.clone(), json!(value))).collect();
                 let settings = json!({ "env": env, "apiKeyHelper": format!("printenv {API_KEY}") });
-                Launch { arguments: vec![format!("--settings={settings}")], variables }
+                AgentLaunch { arguments: vec![format!("--settings={settings}")], variables }
             }
             Self::Codex => {
                 let arguments = codex_settings(provider)
                     .into_iter()
                     .map(|(key, value)| format!("--config={key}={value}"));
-                Launch { arguments: arguments.collect(), variables: Vec::new() }
+                AgentLaunch { arguments: arguments.collect(), variables: Vec::new() }
             }
             Self::Opencode => {
                 let config = ("OPENCODE_CONFIG_CONTENT".to_owned(), opencode_config(provider).to_string());
-                Launch { arguments: Vec::new(), variables: vec![config] }
+                AgentLaunch { arguments: Vec::new(), variables: vec![config] }
             }
         }
     }
 
     /// Returns the file in which a user keeps the settings, or none for a shell's variables, and their text.
-    pub(super) fn settings(self, provider: &Provider<'_>) -> (Option<&'static str>, String) {
+    pub fn settings(self, provider: &AgentProvider<'_>) -> (Option<&'static str>, String) {
         match self {
             Self::Claude => {
                 let exports = claude_variables(provider)
@@ -135,7 +150,15 @@ impl Agent {
     }
 }
 
-fn claude_variables(Provider { url, model, context, can_search }: &Provider<'_>) -> Vec<(String, String)> {
+/// Returns a text as one word for a shell.
+pub fn shell_word(text: &str) -> String {
+    let is_plain = |c: char| c.is_alphanumeric() || "/._-+=:@%".contains(c);
+    if text.chars().all(is_plain) { text.to_owned() } else { format!("'{}'", text.replace('\'', r"'\''")) }
+}
+
+fn claude_variables(
+    AgentProvider { url, model, context, can_search }: &AgentProvider<'_>,
+) -> Vec<(String, String)> {
     let context = context.to_string();
     let variables = [
         ("ANTHROPIC_BASE_URL", *url),
@@ -151,7 +174,7 @@ fn claude_variables(Provider { url, model, context, can_search }: &Provider<'_>)
 }
 
 fn codex_settings(
-    Provider { url, model, context, can_search }: &Provider<'_>,
+    AgentProvider { url, model, context, can_search }: &AgentProvider<'_>,
 ) -> [(&'static str, toml::Value); 8] {
     let query = if *can_search { "" } else { "?tool_search=false" };
     [
@@ -167,7 +190,7 @@ fn codex_settings(
     ]
 }
 
-fn opencode_config(Provider { url, model, context, .. }: &Provider<'_>) -> Value {
+fn opencode_config(AgentProvider { url, model, context, .. }: &AgentProvider<'_>) -> Value {
     let (name, key) = (format!("helixflow/{model}"), format!("{{env:{API_KEY}}}"));
     let entry = json!({
         "limit": { "context": context, "output": OPENCODE_OUTPUT_TOKENS.min(context / 4) },

@@ -1,0 +1,93 @@
+//! `helixflow console`: prints a link that signs in to the web console, and lists and revokes its users.
+
+use std::process::ExitCode;
+
+use helixflow_model::TenantId;
+use helixflow_proto::v1::{CreateSignInLinkRequest, PersonSummary};
+
+use crate::commands::deployment::with_upgrade_advice;
+use crate::context::endpoint::Target;
+use crate::context::http_api::parse_url;
+use crate::output::terminal;
+
+/// Options of `console`.
+#[derive(Debug, clap::Args)]
+#[command(args_conflicts_with_subcommands = true, after_help = "The link works once, and for five minutes.")]
+pub(crate) struct Args {
+    #[command(subcommand)]
+    command: Option<Command>,
+    /// Name of the person who signs in [default: that in your certificate, else admin]
+    #[arg(long)]
+    name: Option<String>,
+    /// Tenant of the person's keys and chats; created if it does not exist
+    #[arg(long, default_value = "admins")]
+    tenant: TenantId,
+    /// Role of the person; a member manages only their own keys
+    #[arg(long, default_value = "admin", value_parser = ["admin", "member"])]
+    role: String,
+    /// URL at which the browser reaches a coordinator [default: its `console.url`, else its own address]
+    #[arg(long, value_parser = parse_url)]
+    url: Option<String>,
+    #[command(flatten)]
+    target: Target,
+}
+
+#[derive(Debug, clap::Subcommand)]
+enum Command {
+    /// List the people who have a sign-in or a key
+    List {
+        /// Print JSON; its keys are stable
+        #[arg(long)]
+        json: bool,
+        #[command(flatten)]
+        target: Target,
+    },
+    /// Sign a person out everywhere, and revoke their keys
+    Revoke {
+        /// Name of the person, as shown by `helixflow console list`
+        name: String,
+        #[command(flatten)]
+        target: Target,
+    },
+}
+
+pub(crate) fn run(Args { command, name, tenant, role, url, target }: Args) -> anyhow::Result<ExitCode> {
+    match command {
+        None => {
+            let session = target.open()?;
+            let request = CreateSignInLinkRequest {
+                name: name.unwrap_or_default(),
+                tenant: tenant.to_string(),
+                role: role.clone(),
+            };
+            let link =
+                session.wait(session.client.create_sign_in_link(request)).map_err(with_upgrade_advice)?;
+            terminal::message(format_args!(
+                "Open this within five minutes to sign in as {} ({role}, tenant {tenant}):",
+                link.name
+            ));
+            terminal::line(format_args!("{}/#link={}", url.unwrap_or(link.url), link.secret))?;
+        }
+        Some(Command::List { json, target }) => {
+            let session = target.open()?;
+            list(session.wait(session.client.people()).map_err(with_upgrade_advice)?, json)?;
+        }
+        Some(Command::Revoke { name, target }) => {
+            let session = target.open()?;
+            session.wait(session.client.revoke_person(name.clone())).map_err(with_upgrade_advice)?;
+            terminal::line(format_args!("{name} is signed out, and has no keys any more"))?;
+        }
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn list(people: Vec<PersonSummary>, as_json: bool) -> anyhow::Result<()> {
+    if as_json {
+        return terminal::line(serde_json::to_string_pretty(&people)?);
+    }
+    let mut table = terminal::table(&["person", "tenant", "role", "sign-ins", "keys"]);
+    for PersonSummary { name, tenant, role, sign_ins, keys } in people {
+        table.add_row([name, tenant, role, sign_ins.to_string(), keys.join(", ")]);
+    }
+    terminal::line(table)
+}

@@ -1,0 +1,272 @@
+//! An admin's views of models, and the actions of `helixflow model` and `helixflow logs`.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::body::Body;
+use axum::response::IntoResponse;
+use futures::StreamExt;
+use helixflow_proto::error::{Reason, invalid_argument, status};
+use helixflow_proto::v1::cluster_service_client::ClusterServiceClient;
+use helixflow_proto::v1::deployment_service_client::DeploymentServiceClient;
+use helixflow_proto::v1::operations_service_client::OperationsServiceClient;
+use helixflow_proto::v1::planned_change::Change;
+use helixflow_proto::v1::{
+    ApplyDeploymentsRequest, ApplyDeploymentsResponse, Consistency, Deployment, DeploymentStatus,
+    ListDeploymentsRequest, LogBatch, PlanRequest, PlannedChange, ReadLogsRequest, RemoveModelRequest,
+    RollBackDeploymentRequest, ScaleModelRequest,
+};
+use http::header::CONTENT_TYPE;
+use serde::Deserialize;
+use serde_json::{Value, json};
+use tokio::time::sleep;
+use tonic::Status;
+
+use super::routes::{Answer, Call, answer};
+
+/// The existing lines of each log that a reader gets.
+const LOG_TAIL: u32 = 500;
+/// How often a stream of logs checks that its reader is still signed in.
+const SESSION_CHECK: Duration = Duration::from_secs(1);
+
+/// The options of `model add` and `model rollout` that the console has. None of them trusts a repository's code.
+#[derive(Default, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+struct ModelForm {
+    name: String,
+    model: String,
+    engine: Option<String>,
+    gpus: Option<String>,
+    context: Option<u32>,
+    replicas: Option<u32>,
+    traffic: Option<u32>,
+    engine_args: Vec<String>,
+    dry_run: bool,
+}
+
+#[derive(Deserialize)]
+struct Named {
+    name: String,
+}
+
+impl ModelForm {
+    /// Returns the request that applies these options on top of a deployment.
+    fn apply_to(self, mut deployment: Deployment) -> Result<ApplyDeploymentsRequest, Status> {
+        if self
+            .engine_args
+            .iter()
+            .any(|argument| argument.to_lowercase().replace('_', "-").contains("remote-code"))
+        {
+            return Err(status(
+                Reason::NotAllowed,
+                "the console cannot trust code: use `helixflow model add --trust-remote-code`",
+            ));
+        }
+        let launch = deployment.launch.get_or_insert_default();
+        if deployment.model != self.model {
+            launch.trust_remote_code.clear();
+        }
+        if let Some(engine) = self.engine.filter(|engine| *engine != deployment.engine) {
+            (deployment.engine, deployment.quantization, launch.engine_args) =
+                (engine, String::new(), Vec::new());
+        }
+        if !self.engine_args.is_empty() {
+            launch.engine_args = self.engine_args;
+        }
+        if let Some(gpus) = self.gpus {
+            let gpus = gpus
+                .parse::<helixflow_model::GpuRequest>()
+                .map_err(|error| invalid_argument("gpus", format!("gpus: {error}")))?;
+            (deployment.gpu_thousandths, deployment.parallelism) = (gpus.thousandths(), None);
+        }
+        if self.replicas.is_some() {
+            (deployment.replicas, deployment.autoscaling) = (self.replicas, None);
+        }
+        deployment.rollout.get_or_insert_default().canary_percent =
+            self.traffic.filter(|percent| *percent != 100);
+        (deployment.name, deployment.model, deployment.context) =
+            (self.name, self.model, self.context.or(deployment.context));
+        Ok(ApplyDeploymentsRequest {
+            deployments: vec![deployment],
+            dry_run: self.dry_run,
+            update_revision: true,
+            update_recipe: true,
+            ..Default::default()
+        })
+    }
+}
+
+impl Call {
+    async fn deployments(&self, consistency: Consistency) -> Result<Vec<DeploymentStatus>, Status> {
+        let request = self.request(ListDeploymentsRequest { consistency: consistency.into() });
+        Ok(DeploymentServiceClient::new(self.services.clone())
+            .list_deployments(request)
+            .await?
+            .into_inner()
+            .deployments)
+    }
+
+    async fn deployment(&self, name: &str) -> Result<Option<DeploymentStatus>, Status> {
+        let all = self.deployments(Consistency::Confirmed).await?;
+        Ok(all.into_iter().find(|known| known.deployment.as_ref().is_some_and(|known| known.name == name)))
+    }
+
+    async fn served(&self, name: &str) -> Result<DeploymentStatus, Status> {
+        self.deployment(name)
+            .await?
+            .ok_or_else(|| status(Reason::UnknownModel, format!("{name} is not served: reload the page")))
+    }
+
+    async fn apply(&self, mut request: ApplyDeploymentsRequest) -> Answer {
+        let mut client = DeploymentServiceClient::new(self.services.clone());
+        let has_arguments =
+            |one: &&Deployment| one.launch.as_ref().is_some_and(|launch| !launch.engine_args.is_empty());
+        // Arguments belong to an engine, which a dry run without them finds.
+        if let Some(one) =
+            request.deployments.first().filter(|one| one.engine.is_empty()).filter(has_arguments)
+        {
+            let deployments = vec![Deployment { launch: None, ..one.clone() }];
+            let question = ApplyDeploymentsRequest {
+                deployments,
+                dry_run: true,
+                skip_engine_check: true,
+                ..request.clone()
+            };
+            let found = client.apply_deployments(self.request(question)).await?.into_inner().deployments;
+            request.deployments.iter_mut().zip(found).for_each(|(one, found)| one.engine = found.engine);
+        }
+        answer(describe(client.apply_deployments(self.request(request)).await?.into_inner()))
+    }
+}
+
+fn describe(ApplyDeploymentsResponse { mut deployments, plan }: ApplyDeploymentsResponse) -> Value {
+    let (applied, plan) = (deployments.pop().unwrap_or_default(), plan.unwrap_or_default());
+    let blocked: Vec<String> = plan.blocked.into_iter().map(|model| model.summary).collect();
+    json!({
+        "version": applied.version_after, "is_new_version": applied.version_before != applied.version_after, "notes": applied.notes,
+        "estimates": applied.estimates, "command": applied.command, "moves": plan.moves, "rollouts": plan.rollouts, "blocked": blocked,
+    })
+}
+
+pub(super) async fn list(call: Call) -> Answer {
+    let row = |known: DeploymentStatus| {
+        let rollout = known.rollout().as_str_name().trim_start_matches("ROLLOUT_PHASE_").to_lowercase();
+        let deployment = known.deployment.unwrap_or_default();
+        json!({
+            "name": deployment.name, "model": deployment.model, "base": deployment.base, "engine": deployment.engine,
+            "replicas": deployment.replicas.unwrap_or(1), "is_autoscaled": deployment.autoscaling.is_some(),
+            "ready_replicas": known.ready_replicas, "version": known.version, "previous_version": known.previous_version,
+            "rollout": (known.rollout != 0).then_some(rollout), "obstacle": known.obstacle, "rollback_reason": known.rollback_reason,
+        })
+    };
+    answer(
+        json!({ "models": call.deployments(Consistency::Stale).await?.into_iter().map(row).collect::<Vec<_>>() }),
+    )
+}
+
+pub(super) async fn add(call: Call) -> Answer {
+    let form: ModelForm = call.visit.parameters()?;
+    if call.deployment(&form.name).await?.is_some() {
+        return Err(status(
+            Reason::Refused,
+            format!("{} is served already: roll it out, or choose another name", form.name),
+        ));
+    }
+    call.apply(form.apply_to(Deployment::default())?).await
+}
+
+pub(super) async fn roll_out(call: Call) -> Answer {
+    let form: ModelForm = call.visit.parameters()?;
+    let known = call.served(&form.name).await?.deployment.unwrap_or_default();
+    call.apply(form.apply_to(known)?).await
+}
+
+pub(super) async fn scale(call: Call) -> Answer {
+    #[derive(Deserialize)]
+    struct Scaling {
+        name: String,
+        replicas: u32,
+    }
+    let Scaling { name, replicas } = call.visit.parameters()?;
+    let version = call.served(&name).await?.version;
+    let request = call.request(ScaleModelRequest { model: name, version, replicas, write: None });
+    ClusterServiceClient::new(call.services).scale_model(request).await?;
+    answer(json!({}))
+}
+
+pub(super) async fn roll_back(call: Call) -> Answer {
+    let Named { name } = call.visit.parameters()?;
+    let request = call.request(RollBackDeploymentRequest { name });
+    DeploymentServiceClient::new(call.services).roll_back_deployment(request).await?;
+    answer(json!({}))
+}
+
+pub(super) async fn remove(call: Call) -> Answer {
+    let Named { name } = call.visit.parameters()?;
+    let mut versions: Vec<_> = call.state.models().keys().filter(|key| key.id.as_str() == name).collect();
+    versions.sort_by_key(|key| call.state.added(key));
+    let mut versions: Vec<String> = versions.into_iter().map(|key| key.version.clone()).collect();
+    if versions.is_empty() {
+        // An adapter has no version among the models.
+        versions.push(call.served(&name).await?.version);
+    }
+    let removals =
+        versions.into_iter().map(|version| RemoveModelRequest { model: name.clone(), version, write: None });
+    let (removals, mut client) =
+        (removals.collect::<Vec<_>>(), ClusterServiceClient::new(call.services.clone()));
+    // If the last version must stay, so do the others.
+    if removals.len() > 1 {
+        let changes = removals
+            .iter()
+            .map(|one| PlannedChange { change: Some(Change::RemoveModel(one.clone())) })
+            .collect();
+        client.plan(call.request(PlanRequest { changes })).await?;
+    }
+    for removal in removals {
+        client.remove_model(call.request(removal)).await?;
+    }
+    answer(json!({}))
+}
+
+/// Streams one line of JSON for each batch of lines, until the session ends.
+pub(super) async fn logs(call: Call) -> Answer {
+    let Named { name } = call.visit.parameters()?;
+    let request = call.request(ReadLogsRequest { model: name, node: None, tail: LOG_TAIL, follow: true });
+    let batches = OperationsServiceClient::new(call.services).read_logs(request).await?.into_inner();
+    let (console, session) = (Arc::clone(&call.visit.console), call.session);
+    let ended = async move {
+        while console.state().console_session(session, console.now()).is_some()
+            && !console.stop.is_cancelled()
+        {
+            sleep(SESSION_CHECK).await;
+        }
+    };
+    let lines = batches.take_until(ended).map(|batch| {
+        let batch = batch
+            .unwrap_or_else(|error| LogBatch { warning: error.message().to_owned(), ..Default::default() });
+        Ok::<_, Infallible>(format!("{}\n", json!(batch)))
+    });
+    Ok(([(CONTENT_TYPE, "application/x-ndjson")], Body::from_stream(lines)).into_response())
+}
+
+#[cfg(test)]
+mod tests {
+    use helixflow_proto::v1::LaunchOptions;
+
+    use super::*;
+
+    #[test]
+    fn no_form_trusts_code_and_another_repository_loses_the_trust() {
+        let launch = Some(LaunchOptions { trust_remote_code: "commit".to_owned(), ..Default::default() });
+        let known = Deployment { model: "owner/a".to_owned(), launch, ..Default::default() };
+        let trust = |form: Value| {
+            let request = serde_json::from_value::<ModelForm>(form).ok()?.apply_to(known.clone()).ok()?;
+            Some(request.deployments[0].launch.clone()?.trust_remote_code)
+        };
+        assert_eq!(trust(json!({ "model": "owner/a", "context": 8 })).as_deref(), Some("commit"));
+        assert_eq!(trust(json!({ "model": "owner/b" })).as_deref(), Some(""));
+        assert_eq!(trust(json!({ "model": "owner/b", "trust_remote_code": "commit" })), None);
+        assert_eq!(trust(json!({ "model": "owner/b", "engine_args": ["--trust_remote_code"] })), None);
+    }
+}

@@ -1,0 +1,111 @@
+//! `ConsoleService`: sign-in links, and the list and revocation of people.
+
+use std::collections::BTreeMap;
+
+use helixflow_model::{Peer, TenantId, UnixMillis};
+use helixflow_policy::state::{ClusterState, CommandOutcome, ConsoleRole, PeopleChange, Person};
+use helixflow_proto::error::{Reason, invalid_argument, status};
+use helixflow_proto::v1::console_service_server::ConsoleService;
+use helixflow_proto::v1::{
+    CreateSignInLinkRequest, ListPeopleRequest, ListPeopleResponse, PersonSummary, RevokePersonRequest,
+    RevokePersonResponse, SignInLink,
+};
+use helixflow_raft::Consistency;
+use tonic::{Request, Response, Status};
+
+use super::{Console, sign_in};
+use crate::access::is_loopback;
+use crate::cluster::context;
+
+const LINK_LIFE_MS: u64 = 5 * 60 * 1000;
+
+/// Returns the people who have a valid sign-in or key.
+pub(super) fn summaries(state: &ClusterState, now: UnixMillis) -> Vec<PersonSummary> {
+    let mut people: BTreeMap<(&str, &TenantId), PersonSummary> = BTreeMap::new();
+    for sign_in in state.sign_ins().values().filter(|known| now < known.expires) {
+        let Person { name, tenant, role } = &sign_in.person;
+        let summary = people.entry((name, tenant)).or_default();
+        summary.sign_ins += 1;
+        if summary.role.is_empty() || *role == ConsoleRole::Admin {
+            role.as_str().clone_into(&mut summary.role);
+        }
+    }
+    for (id, key) in state.keys().iter().filter(|(_, key)| key.expires.is_none_or(|end| now < end)) {
+        if let Some(owner) = &key.owner {
+            people.entry((&owner.name, &key.tenant)).or_default().keys.push(id.to_string());
+        }
+    }
+    let named = people.into_iter().map(|((name, tenant), summary)| PersonSummary {
+        name: name.to_owned(),
+        tenant: tenant.to_string(),
+        ..summary
+    });
+    named.collect()
+}
+
+impl Console {
+    fn url(&self) -> Result<String, Status> {
+        let off = "this coordinator has no HTTP API: add the table `api` to its configuration";
+        let port = self.api_port.ok_or_else(|| status(Reason::Refused, off))?;
+        let host = self.address.rsplit_once(':').map_or(self.address.as_str(), |(host, _)| host);
+        let plain = format!("http://{host}:{port}");
+        // A browser does not know the cluster's CA, so it goes without TLS where that is allowed.
+        let is_plain = match &self.config.tls {
+            Some(tls) => tls.local_plaintext && plain.parse().is_ok_and(|uri| is_loopback(&uri)),
+            None => !self.state().trust().is_closed(),
+        };
+        Ok(self.config.console.origin().unwrap_or(if is_plain {
+            plain
+        } else {
+            format!("https://{host}:{port}")
+        }))
+    }
+}
+
+#[tonic::async_trait]
+impl ConsoleService for Console {
+    async fn create_sign_in_link(
+        &self,
+        request: Request<CreateSignInLinkRequest>,
+    ) -> Result<Response<SignInLink>, Status> {
+        let (context, url) = (context(&request)?, self.url()?);
+        let CreateSignInLinkRequest { name, tenant, role } = request.into_inner();
+        let name = match &context.peer {
+            _ if !name.is_empty() => name,
+            Peer::Certified { identity, .. } => identity.name.clone(),
+            _ => "admin".to_owned(),
+        };
+        let tenant = TenantId::new(tenant).map_err(|error| invalid_argument("tenant", error.to_string()))?;
+        let role = [ConsoleRole::Admin, ConsoleRole::Member].into_iter().find(|known| known.as_str() == role);
+        let role = role.ok_or_else(|| invalid_argument("role", "role: give admin or member"))?;
+        let (secret, expires) = (self.draw_secret(""), self.state().time_after(self.now(), LINK_LIFE_MS));
+        self.change(
+            sign_in::add(&secret, Person { name: name.clone(), tenant, role }, expires, true),
+            &context,
+        )
+        .await?;
+        Ok(Response::new(SignInLink { url, secret, name }))
+    }
+
+    async fn list_people(
+        &self,
+        request: Request<ListPeopleRequest>,
+    ) -> Result<Response<ListPeopleResponse>, Status> {
+        let state = self.raft.read(Consistency::Confirmed, context(&request)?).await?.state;
+        Ok(Response::new(ListPeopleResponse { people: summaries(&state, self.now()) }))
+    }
+
+    async fn revoke_person(
+        &self,
+        request: Request<RevokePersonRequest>,
+    ) -> Result<Response<RevokePersonResponse>, Status> {
+        let context = context(&request)?;
+        match self.change(PeopleChange::Revoke(request.into_inner().name), &context).await?.outcome {
+            CommandOutcome::Applied => Ok(Response::new(RevokePersonResponse {})),
+            _ => Err(status(
+                Reason::Refused,
+                "nobody with this name has a sign-in or a key: see `helixflow console list`",
+            )),
+        }
+    }
+}
