@@ -21,8 +21,8 @@ pub struct BlockAge {
 /// The limits of one model's files, in bytes.
 #[derive(Clone, Copy, Debug)]
 pub struct DiskLimits {
-    /// The deployment's quota.
-    pub quota: u64,
+    /// The deployment's quota. A restarted node does not know it at first; no engine writes then, so only the age counts.
+    pub quota: Option<u64>,
     /// The size of the file system.
     pub capacity: u64,
     /// The free space of the file system.
@@ -36,8 +36,10 @@ impl DiskLimits {
     pub fn cutoff(self, blocks: &mut [(BlockAge, u64)]) -> Option<BlockAge> {
         blocks.sort_unstable();
         let mut used: u64 = blocks.iter().map(|(_, size)| size).sum();
-        let reserve = self.quota.min(self.capacity / 100 * RESERVE_PERCENT);
-        let limit = self.quota.min(used.saturating_add(self.free).saturating_sub(reserve));
+        let limit = self.quota.map_or(u64::MAX, |quota| {
+            let reserve = quota.min(self.capacity / 100 * RESERVE_PERCENT);
+            quota.min(used.saturating_add(self.free).saturating_sub(reserve))
+        });
         let target = if used > limit { limit / 100 * LOW_WATERMARK_PERCENT } else { limit };
         let must_go = |(age, size): &(BlockAge, u64)| {
             let is_over = used > target;
@@ -57,10 +59,12 @@ mod tests {
         let age = |used, offset| BlockAge { used: Duration::from_secs(used), offset: Reverse(offset) };
         let mut blocks: Vec<_> =
             [2, 1].into_iter().flat_map(|used| (0..10).map(move |offset| (age(used, offset), 100))).collect();
-        let roomy = DiskLimits { quota: 2000, capacity: 10_000, free: 500, expiry: Duration::from_secs(1) };
+        let roomy =
+            DiskLimits { quota: Some(2000), capacity: 10_000, free: 500, expiry: Duration::from_secs(1) };
         assert_eq!(roomy.cutoff(&mut blocks), None);
-        assert_eq!(DiskLimits { quota: 1900, ..roomy }.cutoff(&mut blocks), Some(age(1, 7)));
+        assert_eq!(DiskLimits { quota: Some(1900), ..roomy }.cutoff(&mut blocks), Some(age(1, 7)));
         assert_eq!(DiskLimits { free: 0, ..roomy }.cutoff(&mut blocks), Some(age(1, 3)));
+        assert_eq!(DiskLimits { quota: None, free: 0, ..roomy }.cutoff(&mut blocks), None);
         assert_eq!(
             DiskLimits { expiry: Duration::from_secs(2), ..roomy }.cutoff(&mut blocks),
             Some(age(1, 0))

@@ -315,7 +315,11 @@ fn the_files_outlive_their_node_and_an_erasure_waits_for_it() -> Result<()> {
     cluster.hold_restarts(false)?;
     check_refusal(&refused?, 1, &["not erased everywhere"])?;
     wait_for_new_engine(cluster, &old)?;
-    assert!(subject.ask()?.1[0] == TOKENS && !memory.exists());
+    assert_eq!(
+        (subject.ask()?.1[0], memory.exists()),
+        (TOKENS, false),
+        "cached tokens, and the shared memory"
+    );
     subject.run("tenant erase globex --yes")?;
     assert_eq!(block_bytes(&subject.root), 0);
 

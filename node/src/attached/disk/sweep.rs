@@ -84,10 +84,7 @@ impl DiskTier {
         self.delete_trash()?;
         for (pool, names) in &pools {
             let last = || names.iter().filter_map(|name| Some(self.folders.lock().get(name)?.1.0)).max();
-            sweep.limit(
-                names,
-                quotas.and_then(|quotas| quotas.get(pool).copied()).or_else(last).unwrap_or(u64::MAX),
-            )?;
+            sweep.limit(names, quotas.and_then(|quotas| quotas.get(pool).copied()).or_else(last))?;
         }
         self.delete_trash()?;
         let _no_new_folder = self.folders.lock();
@@ -126,7 +123,7 @@ fn block_hash(path: &Path) -> Option<u64> {
 
 impl Sweep<'_> {
     /// Applies one quota to the folders of a pool. The files are read twice, since the paths of millions would take gigabytes.
-    fn limit(&mut self, names: &[String], quota: u64) -> io::Result<()> {
+    fn limit(&mut self, names: &[String], quota: Option<u64>) -> io::Result<()> {
         let mut blocks = Vec::new();
         for name in names {
             let own = self.scan(name, None)?;
