@@ -72,6 +72,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .btree_map(".helixflow.v1.ListRecipesResponse")
         .btree_map(".helixflow.v1.StandbyOrders")
         .btree_map(".helixflow.v1.NodePart")
+        .btree_map(".helixflow.v1.ProcessDescription")
         .btree_map(".helixflow.v1.SetPowerBudgetsRequest")
         .btree_map(".helixflow.v1.ReportDemandRequest")
         .btree_map(".helixflow.v1.ReportDemandResponse")

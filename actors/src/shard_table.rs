@@ -4,7 +4,6 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use helixflow_control::DesiredShard;
@@ -12,6 +11,7 @@ use helixflow_model::{
     FailedAttempts, Fence, Incarnation, LoadReport, NumericsClass, RankReport, ReplicaId, RequestCounts,
     ShardPhase, ShardReport,
 };
+use parking_lot::Mutex;
 
 use crate::handover::Handover;
 use crate::host::{RunningShard, ShardStatusText};
@@ -57,18 +57,28 @@ pub enum RequestEnd {
 
 /// Counts the finished requests of a shard.
 #[derive(Debug, Default)]
-pub struct RequestCounter([AtomicU64; 3]);
+pub struct RequestCounter(Mutex<RequestCounts>);
 
 impl RequestCounter {
     /// Counts a request.
     pub fn record(&self, outcome: RequestEnd) {
-        self.0[outcome as usize].fetch_add(1, Relaxed);
+        let RequestCounts { succeeded, failed, abandoned, .. } = &mut *self.0.lock();
+        *match outcome {
+            RequestEnd::Succeeded => succeeded,
+            RequestEnd::Failed => failed,
+            RequestEnd::Abandoned => abandoned,
+        } += 1;
+    }
+
+    /// Adds the tool calls and the speed of an answer.
+    pub fn add(&self, answer: RequestCounts) {
+        let mut counts = self.0.lock();
+        *counts = counts.plus(answer);
     }
 
     /// Returns the counts so far.
     pub fn counts(&self) -> RequestCounts {
-        let [succeeded, failed, abandoned] = self.0.each_ref().map(|count| count.load(Relaxed));
-        RequestCounts { succeeded, failed, abandoned }
+        *self.0.lock()
     }
 }
 

@@ -7,8 +7,10 @@
 //! energy        reads the power of the GPUs meanwhile
 //! report        the results, with confidence intervals, as JSON
 //! comparison    statistically significant differences between two reports
+//! agents        the closed-loop benchmark with the conversations of coding agents
 //! ```
 
+pub mod agents;
 mod comparison;
 mod energy;
 mod load;

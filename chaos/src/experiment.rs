@@ -34,6 +34,7 @@ pub use fault::{Direction, Fault, FaultKind};
 pub(crate) use groups::form_groups;
 pub use measures::Measure;
 pub(crate) use recorder::{FLOOD_TENANT, TENANT, remove_tenant};
+pub(crate) use report::escape_markup;
 pub use report::report_files;
 pub use results::{Baseline, ExperimentResult, RunResult};
 pub use runner::check_targets;

@@ -35,11 +35,13 @@ use daemon::telemetry;
 use output::exit_code::{OUTPUT_CLOSED, REMOVED};
 use output::terminal::OutputClosed;
 
+const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), " (", env!("HELIXFLOW_COMMIT"), ")");
+
 /// Turns a fleet of GPU machines into one inference service
 #[derive(Debug, Parser)]
 #[command(
     name = "helixflow",
-    version = concat!(env!("CARGO_PKG_VERSION"), " (", env!("HELIXFLOW_COMMIT"), ")"),
+    version = VERSION,
     about,
     max_term_width = 110,
     after_help = "Start with `helixflow up`: it runs a local cluster and shows what to try next.\n\n\
@@ -138,13 +140,15 @@ enum Command {
     },
     /// Show the logs of the attached engines of a model or a node
     Logs(logs::Args),
+    /// Write an archive for a bug report: versions, GPUs, configurations, events and engine logs, without keys and prompts
+    SupportBundle(commands::support_bundle::Args),
     /// List what the cluster did, and why
     Events(events::Args),
     /// Deploy the models of a file, and roll out its changes
     Apply(deployment::ApplyArgs),
     /// Print the served models as a file for `apply`
     Export(deployment::ExportArgs),
-    /// List, add, scale, replace and remove models, and fetch, push and pull model files
+    /// List, add, test, scale, replace and remove models, and fetch, push and pull model files
     Model {
         #[command(subcommand)]
         command: model::Command,
@@ -228,6 +232,7 @@ fn run(command: Command, verbose: u8) -> anyhow::Result<ExitCode> {
         Command::Recipe { command } => commands::recipe::run(&command).map(|()| ExitCode::SUCCESS),
         Command::Weights { command } => commands::weights::run(command),
         Command::Logs(args) => logs::run(&args),
+        Command::SupportBundle(args) => commands::support_bundle::run(&args, VERSION),
         Command::Events(args) => events::run(&args),
         Command::Check(args) => check::run(&args),
         Command::Install(args) => install::install(&args),

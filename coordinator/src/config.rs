@@ -131,6 +131,9 @@ pub struct CoordinatorConfig {
     /// Registers this process with a Consul agent.
     #[serde(default)]
     pub consul: Option<ConsulConfig>,
+    /// Not a key: this configuration as TOML without its secrets, for support bundles.
+    #[serde(skip)]
+    pub masked_text: String,
 }
 
 const fn default_reflection() -> bool {

@@ -367,6 +367,9 @@ impl Tasks {
         if let Some(last) = runtimes.last() {
             self.running.spawn_on(gateway.run_batches(runtimes.len() - 1).map(Ok), last.handle());
             self.running.spawn_on(gateway.run_handovers(runtimes.len() - 1).map(Ok), last.handle());
+            let raft = self.raft.clone();
+            let is_leader = Box::new(move || raft.status().role == helixflow_raft::RaftRole::Leader);
+            self.running.spawn_on(gateway.run_checks(runtimes.len() - 1, is_leader).map(Ok), last.handle());
         }
         self.run_until(self.drained.clone(), gateway.keep_current());
     }
@@ -549,8 +552,14 @@ impl Tasks {
             network: Arc::clone(&self.env.network),
             hello: hello.clone(),
         };
+        let diagnostics = operations::DiagnosticsRelay {
+            state: self.raft.state(),
+            network: Arc::clone(&self.env.network),
+            hello: hello.clone(),
+            configuration: self.config.masked_text.clone(),
+        };
         let logs = LogRelay::new(self.raft.state(), Arc::clone(&self.env.network), hello, self.stop.clone());
-        operations::Service { raft: self.raft.clone(), routing, logs, storage, weights, batches }
+        operations::Service { raft: self.raft.clone(), routing, logs, diagnostics, storage, weights, batches }
     }
 
     fn model_service(&self) -> models::Service {

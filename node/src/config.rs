@@ -155,6 +155,9 @@ pub struct NodeConfig {
     /// Simulated GPUs for a machine without GPUs.
     #[serde(default)]
     pub simulated: SimulatedConfig,
+    /// Not a key: this configuration as TOML without its secrets, for support bundles.
+    #[serde(skip)]
+    pub masked_text: String,
 }
 
 /// The private ranges of IPv4, the one that carriers and overlay networks share, and loopback. vLLM's peers have no IPv6.

@@ -24,13 +24,14 @@ pub mod weights;
 
 pub use attached::{
     DEFAULT_ENGINE_USER, Dialect, EngineConfig, EngineUser, LabelledContainers, RendererChoice,
-    SHIPPED_RECIPES, VersionArguments, VersionRange, run_engine_guard, shipped_recipes,
+    SHIPPED_RECIPES, UNKNOWN_KV_PAGES, VersionArguments, VersionRange, run_engine_guard, shipped_recipes,
 };
 pub use config::{NodeConfig, Processor};
 pub use describe::{DescribeError, ModelDescription, describe, describe_on_hub};
 pub use device::SimulatedConfig;
 pub use error::NodeError;
 pub use helixflow_actors::{ActorKind, ActorReport, ActorState, CertificateKeeper, Restarts};
+pub use helixflow_engine::compute::PAGE_POSITIONS;
 pub use helixflow_gpu::serve_device;
 pub use identity::{IdentityError, machine_uuid, named_uuid};
 pub use preflight::{MachineReport, check_machine};

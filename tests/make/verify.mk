@@ -7,7 +7,7 @@
         verify-records verify-answer-cache verify-idle verify-vllm verify-page verify-clients verify-sdk chaos verify-chaos \
         verify-nftables verify-cluster-simulation verify-transformers verify-upgrade verify-studies verify-aiperf verify-usage \
         verify-systemd verify-kubernetes verify-failover verify-request-memory verify-deployments verify-containers fuzz \
-        verify-measurements verify-faults verify-features verify-sglang
+        verify-measurements verify-faults verify-features verify-sglang verify-model-test
 
 PRODUCT_TESTS := cargo test --workspace --locked --test product
 # The contract for engines, on the one that is named.
@@ -181,6 +181,9 @@ verify-vllm: export HELIXFLOW_TEST_VLLM := $(VLLM)/bin/python
 verify-vllm: build model $(DEPLOYMENT)/installed $(VLLM)/installed ## Serve text, tool calls, images, speech, a reranker, a group, prefill replicas, cache tiers and handovers with the real vLLM on the CPU, of which six gigabytes are installed
 	$(call CONTRACT,vllm)
 	$(PRODUCT_TESTS) -- vllm_embeds vllm_groups_give vllm_offloads vllm_pulls vllm_computes_for_nodes:: vllm_runs_on_several_nodes:: vllm_separates_prefill:: groups_start_and_fail_together:: models_are_sized_as_vllm_does:: --ignored --nocapture --test-threads 1
+
+verify-model-test: build $(VENV)/installed ## Run `model test` on each fault of a stand-in and on Granite, and `bench --agents` on a known capacity
+	$(PRODUCT_TESTS) -- a_team_proves_its_model:: --ignored --nocapture --test-threads 1
 
 verify-sglang: export SGLANG_HOST_IP := 127.0.0.1
 verify-sglang: export PYTHONDONTWRITEBYTECODE :=

@@ -282,7 +282,11 @@ impl TestCluster {
         let data_dir = self.data_dir.to_str().context("the temporary path is not UTF-8")?;
         let (own, for_engine) =
             arguments.split_at(arguments.iter().position(|one| *one == "--").unwrap_or(arguments.len()));
-        program::run_with_input(&[own, &["--data-dir", data_dir], for_engine].concat(), input)
+        program::run_with(
+            &[own, &["--data-dir", data_dir], for_engine].concat(),
+            input,
+            &[("XDG_DATA_HOME", data_dir)],
+        )
     }
 
     /// Runs a command with `--json` against this cluster and returns its output.

@@ -1,5 +1,7 @@
 //! Finds the statistically significant differences between two benchmark reports.
 
+use std::collections::BTreeMap;
+
 use super::{BenchmarkReport, Figure, FigureKind};
 
 /// How a figure has changed.
@@ -32,7 +34,14 @@ pub struct Difference {
 /// confidence intervals have nothing in common.
 #[must_use]
 pub fn compare(before: &BenchmarkReport, after: &BenchmarkReport) -> Vec<Difference> {
-    let both = before.figures.iter().filter_map(|(kind, one)| Some((*kind, *one, *after.figures.get(kind)?)));
+    compare_figures(&before.figures, &after.figures)
+}
+
+pub(super) fn compare_figures(
+    before: &BTreeMap<FigureKind, Figure>,
+    after: &BTreeMap<FigureKind, Figure>,
+) -> Vec<Difference> {
+    let both = before.iter().filter_map(|(kind, one)| Some((*kind, *one, *after.get(kind)?)));
     let is_below = |one: Figure, other: Figure| Some(one.high? < other.low?);
     both.map(|(kind, before, after)| {
         let verdict = match (is_below(before, after), is_below(after, before)) {

@@ -20,7 +20,7 @@ use super::measurement::{BenchmarkOptions, MeasuredAnswer, Outcome, PARTS};
 use crate::ExperimentProgress;
 
 /// The words of the prompts.
-const WORDS: [&str; 32] = [
+pub(super) const WORDS: [&str; 32] = [
     "apple", "river", "stone", "cloud", "paper", "green", "seven", "light", "north", "table", "music",
     "horse", "glass", "bread", "storm", "clock", "ocean", "smile", "wheel", "tiger", "piano", "lemon",
     "candle", "garden", "winter", "silver", "bridge", "forest", "mirror", "rocket", "island", "letter",

@@ -18,12 +18,18 @@ const NORMAL: f64 = 1.96;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum FigureKind {
+    /// The most agents that meet the latency targets.
+    Agents,
     /// The median of the time to first token.
     FirstTokenP50,
+    /// Its 90th percentile.
+    FirstTokenP90,
     /// Its 99th percentile.
     FirstTokenP99,
     /// The median of the mean time between two tokens of an answer.
     PerTokenP50,
+    /// Its 90th percentile.
+    PerTokenP90,
     /// Its 99th percentile.
     PerTokenP99,
     /// The median of the time to the end of an answer.
@@ -44,6 +50,9 @@ impl FigureKind {
     pub const fn title(self) -> &'static str {
         match self {
             Self::FirstTokenP50 => "first token, p50 (ms)",
+            Self::Agents => "agents",
+            Self::FirstTokenP90 => "first token, p90 (ms)",
+            Self::PerTokenP90 => "time per token, p90 (ms)",
             Self::FirstTokenP99 => "first token, p99 (ms)",
             Self::PerTokenP50 => "time per token, p50 (ms)",
             Self::PerTokenP99 => "time per token, p99 (ms)",
@@ -58,7 +67,7 @@ impl FigureKind {
     /// Whether a higher value is better.
     #[must_use]
     pub const fn is_better_higher(self) -> bool {
-        matches!(self, Self::Tokens | Self::GoodRequests)
+        matches!(self, Self::Agents | Self::Tokens | Self::GoodRequests)
     }
 }
 
@@ -173,7 +182,7 @@ fn figures(
 }
 
 /// Returns a quantile of sorted values, not empty. Its interval lies between two of them, whatever their distribution.
-fn quantile(sorted: &[f64], share: f64) -> Figure {
+pub(super) fn quantile(sorted: &[f64], share: f64) -> Figure {
     let last = sorted.len() - 1;
     let middle = last as f64 * share;
     let half = NORMAL * (sorted.len() as f64 * share * (1.0 - share)).sqrt();

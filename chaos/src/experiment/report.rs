@@ -9,6 +9,7 @@ use super::results::{MIN_RUNS_TO_COMPARE, MIN_RUNS_TO_FAIL, TOLERANCE, summary};
 use super::{ExperimentResult, Measure};
 use crate::ChaosError;
 use crate::benchmark::Verdict;
+pub(crate) use document::escape as escape_markup;
 use document::{Block, escape};
 
 /// Returns the name and the content of each file of a report.

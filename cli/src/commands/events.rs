@@ -99,7 +99,7 @@ fn cells(event: &ClusterEvent) -> [String; 5] {
     [time.as_str(), kind(event), &event.reason, model, &event.message].map(terminal::escape)
 }
 
-fn to_json(event: &ClusterEvent) -> Value {
+pub(super) fn to_json(event: &ClusterEvent) -> Value {
     let ClusterEvent { serial, time_unix_ms, reason, model, nodes, message, .. } = event;
     let (time, model) =
         (time::format(time_unix_ms.cast_signed()), Some(model).filter(|model| !model.is_empty()));

@@ -3,7 +3,7 @@
 //!
 //! - Set-up: `up`, `install`, `check`, `init`, `join`, `completion`.
 //! - Inference: `generate`, `chat`, `connect`, `model`, `deployment`.
-//! - Monitoring: `status`, `top`, `logs`, `events`, `plan`, `explain`, `records`.
+//! - Monitoring: `status`, `top`, `logs`, `events`, `plan`, `explain`, `records`, `support_bundle`.
 //! - Operations: `cluster`, `coordinator`, `node`, `region`, `weights`, `database`.
 //! - Access and compliance: `console`, `token`, `key`, `certificate`, `tenant`, `compliance`.
 //! - Testing: `bench`, `chaos`.
@@ -40,6 +40,7 @@ pub(crate) mod recipe;
 pub(crate) mod records;
 pub(crate) mod region;
 pub(crate) mod status;
+pub(crate) mod support_bundle;
 pub(crate) mod tenant;
 pub(crate) mod token;
 pub(crate) mod top;

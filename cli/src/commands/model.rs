@@ -6,6 +6,7 @@ mod list;
 mod scale;
 mod source;
 mod store;
+mod trial;
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -89,6 +90,8 @@ pub(crate) enum Command {
             `helixflow model list` shows the replicas while they load, and `helixflow plan` why one cannot be placed."
     )]
     Add(deploy::AddArgs),
+    /// Check a served model as its clients use it: chats, tools, long prompts and caches
+    Test(trial::Args),
     /// Set the number of replicas of a served model, or let it follow the demand
     #[command(after_help = "  helixflow model scale coder 4                 four replicas\n  \
             helixflow model scale coder --min 0 --max 4   up to four, and none while the model is idle")]
@@ -140,6 +143,7 @@ pub(crate) fn run(command: Command) -> anyhow::Result<ExitCode> {
                 .block_on(async { fetch(&newest(find(&id, None).await?, true)?.model.spec, &to).await });
         }
         Command::Add(args) => deploy::add(&args)?,
+        Command::Test(args) => return trial::run(&args),
         Command::Scale(args) => scale::run(&args)?,
         Command::Rollout(args) => return deploy::roll_out(&args),
         Command::Rollback { id, target } => return deploy::roll_back(&id, &target),

@@ -16,6 +16,7 @@ use tokio::runtime::Runtime;
 use crate::context::credentials::{Credentials, OpenCredentials};
 use crate::context::data_dir::{self, DataDirOption};
 use crate::context::environment;
+use crate::context::http_api::{HttpAccess, default_url, host};
 
 /// The environment variable with the coordinators to call.
 const ENDPOINT: &str = "HELIXFLOW_ENDPOINT";
@@ -100,6 +101,33 @@ impl Target {
         };
         let given = Credentials { identity: self.identity.clone(), ..Credentials::default() };
         Ok((endpoints, given.or(Credentials::from_environment()).or(known)))
+    }
+
+    /// Returns the way to the HTTP API of the same cluster.
+    pub(crate) fn http_access(
+        &self,
+        env: &Env,
+        url: Option<String>,
+        authorities: Option<PathBuf>,
+    ) -> anyhow::Result<HttpAccess> {
+        let (disk, (endpoints, mut known)) = (env.disk.as_ref(), self.resolve(env)?);
+        // A saved key must not go to another host.
+        known
+            .api_key
+            .take_if(|_| url.as_ref().is_some_and(|url| endpoints.iter().all(|one| host(one) != host(url))));
+        let local = || {
+            let cluster = self.data_dir.resolve().ok()?.running_cluster(disk).ok()?;
+            let is_called = cluster.coordinators().iter().any(|one| endpoints.contains(one));
+            cluster
+                .processes
+                .into_iter()
+                .find_map(|process| process.api)
+                .filter(|_| is_called)
+                .map(|address| format!("http://{address}"))
+        };
+        let url = url.or_else(local).or_else(|| default_url(endpoints.first()?, !known.is_empty()));
+        let url = url.context("the address of the HTTP API is unknown: name it with --url")?;
+        HttpAccess::new(disk, url, authorities, Credentials::from_environment(), known)
     }
 
     /// Returns the time limit of a call, if one was given.

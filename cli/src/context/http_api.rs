@@ -61,10 +61,21 @@ impl HttpTarget {
                 (format!("http://{address}"), Credentials::default())
             }
         };
-        let (file, identity) = (
-            self.authorities.clone().or(given.authorities).or(saved.authorities),
-            given.identity.or(saved.identity),
-        );
+        HttpAccess::new(disk, url, self.authorities.clone(), given, saved)
+    }
+}
+
+impl HttpAccess {
+    /// Takes each of the CAs and the key from the first source that has it.
+    pub(super) fn new(
+        disk: &dyn Disk,
+        url: String,
+        authorities: Option<PathBuf>,
+        given: Credentials,
+        saved: Credentials,
+    ) -> anyhow::Result<Self> {
+        let (file, identity) =
+            (authorities.or(given.authorities).or(saved.authorities), given.identity.or(saved.identity));
         let authorities = match (file, identity) {
             _ if url.starts_with("http:") => Vec::new(),
             (Some(file), _) => certificates(disk, &file)?,
@@ -73,7 +84,7 @@ impl HttpTarget {
             (None, None) => Vec::new(),
         };
         let key = given.api_key.or(saved.api_key).map(|key| key.trim().to_owned());
-        Ok(HttpAccess { url, key, authorities })
+        Ok(Self { url, key, authorities })
     }
 }
 
@@ -90,12 +101,12 @@ pub(crate) fn certificates(disk: &dyn Disk, path: &std::path::Path) -> anyhow::R
     Ok(blocks)
 }
 
-fn host(address: &str) -> Option<String> {
+pub(super) fn host(address: &str) -> Option<String> {
     Some(address.parse::<Uri>().ok()?.host()?.to_lowercase())
 }
 
 /// Returns the URL that `init` and `join` give a coordinator with this gRPC address.
-fn default_url(endpoint: &str, has_tls: bool) -> Option<String> {
+pub(super) fn default_url(endpoint: &str, has_tls: bool) -> Option<String> {
     let (host, port) = endpoint.rsplit_once(':').filter(|(host, _)| !host.contains("://"))?;
     let port = port.parse::<u16>().ok()?.checked_add(API_STEP)?;
     Some(format!("{}://{host}:{port}", if has_tls { "https" } else { "http" }))

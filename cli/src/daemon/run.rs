@@ -16,6 +16,7 @@ use metrics_exporter_prometheus::PrometheusHandle;
 use rustix::process::{Pid, Signal, getppid, set_parent_process_death_signal};
 
 use crate::context::interrupt::Interrupt;
+use crate::context::secrets::masked_config;
 use crate::daemon::config_error::hide_keys;
 use crate::daemon::service::{Daemon, Origin, Service};
 use crate::daemon::telemetry;
@@ -51,7 +52,8 @@ impl DaemonArgs {
 pub(crate) fn coordinator(args: &DaemonArgs, verbose: u8) -> anyhow::Result<ExitCode> {
     exit_with_parent(args.parent)?;
     let (env, _faults) = args.env()?;
-    let config = CoordinatorConfig::load(env.disk.as_ref(), &args.config).map_err(hide_keys)?;
+    let mut config = CoordinatorConfig::load(env.disk.as_ref(), &args.config).map_err(hide_keys)?;
+    config.masked_text = masked_config(env.disk.as_ref(), &args.config);
     let (instance, daemon) = (config.id.to_string(), Daemon::Coordinator(config.id));
     let service = Service {
         name: "helixflow-coordinator",
@@ -68,7 +70,8 @@ pub(crate) fn coordinator(args: &DaemonArgs, verbose: u8) -> anyhow::Result<Exit
 pub(crate) fn node(args: &DaemonArgs, verbose: u8) -> anyhow::Result<ExitCode> {
     exit_with_parent(args.parent)?;
     let (env, _faults) = args.env()?;
-    let config = NodeConfig::load(env.disk.as_ref(), &args.config).map_err(hide_keys)?;
+    let mut config = NodeConfig::load(env.disk.as_ref(), &args.config).map_err(hide_keys)?;
+    config.masked_text = masked_config(env.disk.as_ref(), &args.config);
     // The cluster assigns the node's id later; until then its address identifies it.
     let instance = config.grpc.advertise.clone().unwrap_or_else(|| config.grpc.listen.to_string());
     let daemon = Daemon::Node { data_dir: config.data_dir.clone() };

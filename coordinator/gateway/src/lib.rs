@@ -7,6 +7,7 @@
 //! api          gRPC, the Open Inference Protocol, and OpenAI's and Anthropic's HTTP interfaces
 //! batches      files of requests, and the jobs that run them
 //! inference    the request core: the operations that all APIs share
+//! checks       the quick checks by which a rollout judges a version
 //! handover     warms up other replicas with the conversations of one that stops
 //! streams      relays tokens, and continues a stream on another replica
 //! dispatch     picks a replica and calls it, with retries and hedged requests
@@ -28,6 +29,7 @@ mod accounting;
 mod admission;
 mod api;
 mod batches;
+mod checks;
 mod dispatch;
 mod handover;
 mod inference;
@@ -342,6 +344,20 @@ impl Gateway {
         let (handovers, stop) = (Handovers::new(self.dispatch.on_thread(thread)), self.setup.stop.clone());
         Box::pin(async move {
             stop.run_until_cancelled(Box::pin(handovers.run())).await;
+        })
+    }
+
+    /// Runs the quick checks of model versions on one thread whenever this coordinator leads, until the process stops.
+    pub fn run_checks(
+        &self,
+        thread: usize,
+        is_leader: Box<dyn Fn() -> bool + Send + Sync>,
+    ) -> BoxFuture<'static, ()> {
+        let GatewaySetup { propose, env, stop, .. } = &self.setup;
+        let (dispatch, stop) = (self.dispatch.on_thread(thread), stop.clone());
+        let checks = checks::Checks { dispatch, propose: Arc::clone(propose), env: env.clone() };
+        Box::pin(async move {
+            stop.run_until_cancelled(Box::pin(checks.run(is_leader))).await;
         })
     }
 

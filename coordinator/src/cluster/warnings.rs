@@ -30,6 +30,12 @@ pub(super) fn warnings(state: &ClusterState, raft: &RaftStatus, advice: Option<A
         let reason = deployment.rollback_reason.as_ref()?;
         Some(format!("{name} was rolled back, because {reason}; correct the deployment and apply it again"))
     });
+    let regressions = state.deployments().iter().map(|(name, deployment)| {
+        let regression = deployment.findings.regression.as_ref()?;
+        Some(format!(
+            "{name} {regression}; `helixflow model rollback {name}` returns to that version, and applying it again dismisses this"
+        ))
+    });
     let failures = state.deployments().iter().map(|(name, deployment)| {
         let StartStatus::Failed(error) = &deployment.start else { return None };
         // While a replica is placed, the status shows its error.
@@ -45,6 +51,7 @@ pub(super) fn warnings(state: &ClusterState, raft: &RaftStatus, advice: Option<A
     [missing_quorum(raft), even_voters(raft), fragile, advice]
         .into_iter()
         .chain(rollbacks)
+        .chain(regressions)
         .chain(failures)
         .chain(invalid)
         .flatten()

@@ -158,6 +158,7 @@ pub(super) async fn list(call: Call) -> Answer {
             "replicas": deployment.replicas.unwrap_or(1), "is_autoscaled": deployment.autoscaling.is_some(),
             "ready_replicas": known.ready_replicas, "version": known.version, "previous_version": known.previous_version,
             "rollout": (known.rollout != 0).then_some(rollout), "obstacle": known.obstacle, "rollback_reason": known.rollback_reason,
+            "regression": known.regression,
         })
     };
     answer(
@@ -232,7 +233,13 @@ pub(super) async fn remove(call: Call) -> Answer {
 /// Streams one line of JSON for each batch of lines, until the session ends.
 pub(super) async fn logs(call: Call) -> Answer {
     let Named { name } = call.visit.parameters()?;
-    let request = call.request(ReadLogsRequest { model: name, node: None, tail: LOG_TAIL, follow: true });
+    let request = call.request(ReadLogsRequest {
+        model: name,
+        node: None,
+        tail: LOG_TAIL,
+        follow: true,
+        before_requests: false,
+    });
     let batches = OperationsServiceClient::new(call.services).read_logs(request).await?.into_inner();
     let (console, session) = (Arc::clone(&call.visit.console), call.session);
     let ended = async move {

@@ -149,6 +149,9 @@ fn check(state: &ClusterState, request: &ReadLogsRequest) -> Result<(), Status> 
         (Some(node), _) if !state.nodes().contains_key(&node) => {
             refused(format!("there is no {node}: `helixflow status` lists the nodes"))
         }
+        _ if *follow && request.before_requests => {
+            Err(invalid_argument("follow", "follow: the start of a log cannot be followed"))
+        }
         (Some(_), _) => Ok(()),
         (None, _) if model.is_empty() => Err(invalid_argument("model", "model: name a model or a node")),
         (None, _) if state.adapters().keys().any(|name| name.as_str() == model) => {

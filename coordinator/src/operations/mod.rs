@@ -1,5 +1,6 @@
-//! `OperationsService`: events, engine logs, cached weights, power budgets, batches, the removal of nodes, unready models, and the state of the coordinators' disks.
+//! `OperationsService`: events, engine logs, diagnostics, cached weights, power budgets, batches, the removal of nodes, unready models, and the state of the coordinators' disks.
 
+mod diagnostics;
 mod logs;
 pub(crate) mod storage;
 mod weights;
@@ -15,14 +16,16 @@ use helixflow_proto::context::CallContext;
 use helixflow_proto::v1::operations_service_server::OperationsService;
 use helixflow_proto::v1::{
     AdoptBatchFilesRequest, AdoptBatchFilesResponse, BatchProgress, BatchRequest, ClusterEvent,
-    CoordinatorStorage, DescribeStorageRequest, ListBatchesRequest, ListBatchesResponse, ListEventsRequest,
-    ListEventsResponse, ListUnreadyModelsRequest, ListUnreadyModelsResponse, ReadLogsRequest,
+    CoordinatorStorage, DescribeProcessRequest, DescribeStorageRequest, KillEngineRequest,
+    KillEngineResponse, ListBatchesRequest, ListBatchesResponse, ListEventsRequest, ListEventsResponse,
+    ListUnreadyModelsRequest, ListUnreadyModelsResponse, ProcessDescription, ReadLogsRequest,
     RemoveNodeRequest, RemoveNodeResponse, SetPowerBudgetsRequest, SetPowerBudgetsResponse, UnreadyModel,
     WeightsRequest, WeightsResponse,
 };
 use helixflow_raft::Handle;
 use tonic::{Request, Response, Status};
 
+pub(crate) use self::diagnostics::DiagnosticsRelay;
 pub(crate) use self::logs::LogRelay;
 pub(crate) use self::storage::StorageMonitor;
 use self::weights::CacheAction;
@@ -34,6 +37,7 @@ pub(crate) struct Service {
     pub(crate) raft: Handle,
     pub(crate) routing: RoutingView,
     pub(crate) logs: LogRelay,
+    pub(crate) diagnostics: DiagnosticsRelay,
     pub(crate) storage: StorageMonitor,
     pub(crate) weights: WeightsRelay,
     pub(crate) batches: Arc<Batches>,
@@ -57,6 +61,20 @@ impl OperationsService for Service {
     async fn read_logs(&self, request: Request<ReadLogsRequest>) -> Result<Response<logs::Batches>, Status> {
         let context = CallContext::of(&request)?.clone();
         self.logs.read(request.into_inner(), context).map(Response::new)
+    }
+
+    async fn describe_process(
+        &self,
+        request: Request<DescribeProcessRequest>,
+    ) -> Result<Response<ProcessDescription>, Status> {
+        self.diagnostics.describe(request).await
+    }
+
+    async fn kill_engine(
+        &self,
+        request: Request<KillEngineRequest>,
+    ) -> Result<Response<KillEngineResponse>, Status> {
+        self.diagnostics.kill_engine(request).await
     }
 
     async fn list_weights(

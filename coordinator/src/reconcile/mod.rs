@@ -358,6 +358,9 @@ fn log_step(command: &Command) {
         Command::Autoscale { name, step, .. } if !step.reason.is_empty() => {
             tracing::info!(model = %name, replicas = step.replicas, reason = step.reason, "model is scaled");
         }
+        Command::RecordFinding { name, finding, .. } => {
+            tracing::warn!(model = %name, ?finding, "new version is worse than the old one");
+        }
         Command::RollBack { name, reason, .. } => {
             tracing::warn!(model = %name, reason, "rollout is rolled back");
         }

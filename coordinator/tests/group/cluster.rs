@@ -178,6 +178,7 @@ impl Cluster {
             otlp_endpoint: None,
             sentry: None,
             consul: None,
+            masked_text: String::new(),
         }
     }
 

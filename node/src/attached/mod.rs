@@ -57,3 +57,4 @@ pub(crate) use replica::AttachedReplica;
 pub(crate) use replica::engines::AttachedEngines;
 pub(crate) use replica::launch::{Assembly, Launched};
 pub(crate) use replica::member::{Member, in_group};
+pub use traffic::UNKNOWN_KV_PAGES;

@@ -13,6 +13,8 @@ use helixflow_proto::v1::{GenerateResponse, PrefillResponse, ShardEmbedResponse,
 use tokio::time::Instant;
 use tonic::Status;
 
+use super::answer_tally::AnswerTally;
+
 /// Pause in an answer after which a client that leaves has given up, rather than read enough.
 const MIN_SILENCE: Duration = Duration::from_secs(1);
 
@@ -20,11 +22,20 @@ const MIN_SILENCE: Duration = Duration::from_secs(1);
 pub(super) trait EngineOutput {
     /// Whether the engine has computed it. The first message and heartbeats also come from an engine that hangs.
     fn is_output(&self) -> bool;
+
+    /// Returns its event, if it belongs to a generated answer.
+    fn event(&self) -> Option<&Event> {
+        None
+    }
 }
 
 impl EngineOutput for GenerateResponse {
     fn is_output(&self) -> bool {
         !matches!(self.event, None | Some(Event::Start(_)))
+    }
+
+    fn event(&self) -> Option<&Event> {
+        self.event.as_ref()
     }
 }
 
@@ -64,7 +75,7 @@ impl OpenRequest {
     /// Counts a request that was refused, or wraps the stream of an accepted one.
     pub(super) fn follow<S>(mut self, started: Result<S, Status>) -> Result<Counted<S>, Status> {
         let stream = started.inspect_err(|error| self.end_with(error))?;
-        Ok(Counted { stream, request: self })
+        Ok(Counted { stream, request: self, answer: AnswerTally::default() })
     }
 
     fn end(&mut self, outcome: Option<RequestEnd>) {
@@ -98,19 +109,26 @@ impl Drop for OpenRequest {
 pub(super) struct Counted<S> {
     stream: S,
     request: OpenRequest,
+    answer: AnswerTally,
 }
 
 impl<T: EngineOutput, S: Stream<Item = Result<T, Status>> + Unpin> Stream for Counted<S> {
     type Item = S::Item;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<S::Item>> {
-        let (polled, request) = (self.stream.poll_next_unpin(cx), &mut self.request);
+        let Self { stream, request, answer } = &mut *self;
+        let polled = stream.poll_next_unpin(cx);
         match &polled {
             Poll::Pending => {
                 request.waiting_since.get_or_insert_with(Instant::now);
             }
             Poll::Ready(Some(Ok(message))) if message.is_output() => {
-                (request.has_output, request.waiting_since) = (true, None);
+                request.has_output = true;
+                let waited = request.waiting_since.take().map(|since| since.elapsed()).unwrap_or_default();
+                let counts = message.event().and_then(|event| answer.record(event, waited));
+                if let Some((counter, counts)) = request.counter.as_ref().zip(counts) {
+                    counter.add(counts);
+                }
             }
             Poll::Ready(Some(Ok(_))) => {}
             Poll::Ready(Some(Err(error))) => request.end_with(error),
@@ -153,7 +171,10 @@ mod tests {
         assert!(
             OpenRequest::begin(Arc::clone(&counter)).follow::<()>(Err(status(Reason::Internal, ""))).is_err()
         );
-        assert_eq!(counter.counts(), RequestCounts { succeeded: 1, failed: 3, abandoned: 1 });
+        assert_eq!(
+            counter.counts(),
+            RequestCounts { succeeded: 1, failed: 3, abandoned: 1, ..Default::default() }
+        );
     }
 
     #[tokio::test(start_paused = true)]

@@ -1,7 +1,9 @@
 //! The gRPC server of a node. Gateways call it to generate and tokenize; other nodes call it to compute layers and prompts, to lead groups and to read
-//! model files; coordinators call it to inspect models, to read engine logs and to manage cached weights and KV caches.
+//! model files; coordinators call it to inspect models, to diagnose engines and to manage cached weights and KV caches.
 
+mod answer_tally;
 mod counted;
+mod diagnostics;
 mod inspection;
 mod kv_cache;
 mod logs;
@@ -26,6 +28,7 @@ use helixflow_proto::v1::engine_log_service_server::EngineLogServiceServer;
 use helixflow_proto::v1::group_service_server::GroupServiceServer;
 use helixflow_proto::v1::inspection_service_server::InspectionServiceServer;
 use helixflow_proto::v1::kv_cache_service_server::KvCacheServiceServer;
+use helixflow_proto::v1::node_diagnostics_service_server::NodeDiagnosticsServiceServer;
 use helixflow_proto::v1::pipeline_service_server::PipelineServiceServer;
 use helixflow_proto::v1::prefill_service_server::PrefillServiceServer;
 use helixflow_proto::v1::shard_service_server::ShardServiceServer;
@@ -38,6 +41,7 @@ use tokio_util::task::AbortOnDropHandle;
 use tonic::service::Routes;
 
 use crate::shard::{MAX_BATCH_BYTES, NodeShard, WeightKeeper};
+use diagnostics::DiagnosticsGrpcService;
 pub(crate) use inspection::InspectionGrpcService;
 use kv_cache::KvCacheGrpcService;
 use logs::LogGrpcService;
@@ -87,6 +91,11 @@ pub(crate) async fn serve(
         .max_decoding_message_size(MAX_BATCH_BYTES)
         .max_encoding_message_size(MAX_BATCH_BYTES);
     let groups = GroupGrpcService { links: inspection.engines.groups.clone(), shards: roster.clone() };
+    let diagnostics = DiagnosticsGrpcService {
+        engines: Arc::clone(&inspection.engines),
+        roster: roster.clone(),
+        disk: Arc::clone(&env.disk),
+    };
     let shards =
         ShardGrpcService { roster, gpus, weights: Arc::clone(&keeper), random: Arc::clone(&env.random) };
     let prefill = PrefillServiceServer::new(shards.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES);
@@ -105,6 +114,7 @@ pub(crate) async fn serve(
         .add_service(WeightCacheServiceServer::new(WeightCacheGrpcService(keeper)))
         .add_service(KvCacheServiceServer::new(KvCacheGrpcService(Arc::clone(&inspection.engines.disk))))
         .add_service(InspectionServiceServer::new(inspection))
+        .add_service(NodeDiagnosticsServiceServer::new(diagnostics))
         .add_service(EngineLogServiceServer::new(logs));
     let threads = threads()?;
     let servers = threads.iter().zip(incoming_by_turns(listener, threads.len())).map(|(thread, incoming)| {

@@ -102,8 +102,9 @@ impl ShardService for ShardGrpcService {
             request_id: context.request_id.into(),
             render_time_unix_ms: request.render_time_unix_ms,
         };
-        // A warm-up is no request of a client, and so says nothing about a canary.
-        let open = self.begin_request(request.fence.filter(|_| request.warm_up.is_none()));
+        // A warm-up or a check is no request of a client.
+        let open =
+            self.begin_request(request.fence.filter(|_| request.warm_up.is_none() && !request.is_check));
         let stream = match request.warm_up {
             Some(v1::WarmUp { idle_ms }) => shard.warm_up(validated, Duration::from_millis(idle_ms.into())),
             None => with_deadline(context.deadline, shard.submit(validated)).await,

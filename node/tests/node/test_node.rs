@@ -156,6 +156,7 @@ fn config(weights_dir: PathBuf) -> NodeConfig {
         otlp_endpoint: None,
         sentry: None,
         consul: None,
+        masked_text: String::new(),
         engines: Vec::new(),
         simulated: SimulatedConfig::default(),
     }

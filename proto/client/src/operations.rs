@@ -1,12 +1,13 @@
-//! Events, engine logs, cached weights, power budgets, forced drains and the removal of nodes.
+//! Events, engine logs, diagnostics, cached weights, power budgets, forced drains and the removal of nodes.
 
 use std::collections::BTreeMap;
 
 use helixflow_proto::v1::cluster_service_client::ClusterServiceClient;
 use helixflow_proto::v1::operations_service_client::OperationsServiceClient;
 use helixflow_proto::v1::{
-    Duty, ListEventsRequest, ListEventsResponse, LogBatch, NodeWeights, ReadLogsRequest, RemoveNodeRequest,
-    SetPowerBudgetsRequest, SetSchedulingRequest, WeightsRequest,
+    DescribeProcessRequest, Duty, KillEngineRequest, ListEventsRequest, ListEventsResponse, LogBatch,
+    NodeWeights, ProcessDescription, ReadLogsRequest, RemoveNodeRequest, SetPowerBudgetsRequest,
+    SetSchedulingRequest, WeightsRequest,
 };
 use tonic::Streaming;
 
@@ -25,6 +26,19 @@ impl Client {
         let call = async |channel, request| OperationsServiceClient::new(channel).read_logs(request).await;
         let (batches, endpoint) = self.call(request, CallKind::Download, call).await?;
         Ok(LogStream { batches, endpoint })
+    }
+
+    /// Returns the versions and the configuration of a node, or else of the coordinator that answers.
+    pub async fn describe_process(&self, node: Option<u64>) -> Result<ProcessDescription, ClientError> {
+        let call =
+            async |channel, request| OperationsServiceClient::new(channel).describe_process(request).await;
+        Ok(self.call(DescribeProcessRequest { node }, CallKind::ReadOnly, call).await?.0)
+    }
+
+    /// Kills the attached engine of a replica, as a crash would. Its node starts it again.
+    pub async fn kill_engine(&self, replica: u64) -> Result<(), ClientError> {
+        let call = async |channel, request| OperationsServiceClient::new(channel).kill_engine(request).await;
+        self.call(KillEngineRequest { replica }, CallKind::UnnumberedWrite, call).await.map(drop)
     }
 
     /// Lists the weights on the disks of nodes.

@@ -85,6 +85,12 @@ pub struct RolloutStrategy {
     pub canary_percent: Option<u32>,
     /// The number of replicas of the canary.
     pub canary_replicas: Option<u32>,
+    /// Whether a version that is worse for agents is rolled back. Otherwise that is a warning.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub rollback_on_regression: bool,
+    /// How much longer the canary's time per output token may be.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub max_slowdown_percent: Option<u32>,
 }
 
 /// The limits and targets of autoscaling.
@@ -288,6 +294,11 @@ impl DeploymentSpec {
         require(tenants.len() <= MAX_TENANTS, "tenants", format!("use at most {MAX_TENANTS}"))?;
         self.autoscaling.as_ref().map_or(Ok(()), Autoscaling::check_limits)?;
         require(is_within(rollout.canary_percent, 99), "rollout.canary_percent", "use 1 to 99")?;
+        require(
+            is_within(rollout.max_slowdown_percent, 1000),
+            "rollout.max_slowdown_percent",
+            "use 1 to 1000",
+        )?;
         let problem = format!("use 1 to {MAX_REPLICAS}");
         require(is_within(rollout.canary_replicas, MAX_REPLICAS), "rollout.canary_replicas", problem)
     }

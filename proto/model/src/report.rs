@@ -50,17 +50,37 @@ pub struct GpuAssessment {
 
 /// The requests that a replica has ended since it was assigned to its node. Invalid ones do not count.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct RequestCounts {
     /// The requests that it answered, to their end or until their clients left.
     pub succeeded: u64,
     /// The requests that failed by a fault of its engine.
     pub failed: u64,
     /// The requests whose clients gave up while they waited for output.
-    #[serde(default)]
     pub abandoned: u64,
+    /// The answers with tool calls that the model has ended by itself.
+    pub tool_calls: u64,
+    /// Those of them with a malformed call.
+    pub broken_tool_calls: u64,
+    /// The answers whose time per output token is known.
+    pub timed: u64,
+    /// The sum of the logarithms of those times in microseconds, each multiplied by [`Self::LOG_SCALE`]. A few stalled answers would
+    /// decide a plain sum.
+    pub log_token_time: u64,
+    /// The sum of their squares.
+    pub log_token_time_squares: u64,
 }
 
 impl RequestCounts {
+    /// The factor that makes a logarithm a whole number, to a percent of the time.
+    pub const LOG_SCALE: f64 = 100.0;
+
+    /// Returns the counts of one answer's time per output token.
+    pub fn timing(per_token: Duration) -> Self {
+        let log = ((per_token.as_secs_f64() * 1e6).max(1.0).ln() * Self::LOG_SCALE).round() as u64;
+        Self { timed: 1, log_token_time: log, log_token_time_squares: log * log, ..Self::default() }
+    }
+
     /// Returns the sum of all outcomes.
     pub const fn total(self) -> u64 {
         self.succeeded.saturating_add(self.failed).saturating_add(self.abandoned)
@@ -83,6 +103,11 @@ impl RequestCounts {
             succeeded: with(self.succeeded, other.succeeded),
             failed: with(self.failed, other.failed),
             abandoned: with(self.abandoned, other.abandoned),
+            tool_calls: with(self.tool_calls, other.tool_calls),
+            broken_tool_calls: with(self.broken_tool_calls, other.broken_tool_calls),
+            timed: with(self.timed, other.timed),
+            log_token_time: with(self.log_token_time, other.log_token_time),
+            log_token_time_squares: with(self.log_token_time_squares, other.log_token_time_squares),
         }
     }
 }

@@ -13,7 +13,7 @@ use super::{InvalidMessage, parse_gpu_request, parse_quantization};
 use crate::v1;
 
 convert_structs! {
-    RolloutStrategy { max_unavailable, canary_percent, canary_replicas }
+    RolloutStrategy { max_unavailable, canary_percent, canary_replicas, rollback_on_regression, max_slowdown_percent }
     Autoscaling { min, max, queue_time_ms, time_per_token_ms, scale_down_delay_s }
 }
 

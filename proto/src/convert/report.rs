@@ -263,7 +263,9 @@ convert_structs! {
     LoadReport {
         queued, active, kv_pages_free, kv_pages_total, prefill_backlog, millitokens_per_second, busy_milli, sequences,
     }
-    RequestCounts { succeeded, failed, abandoned }
+    RequestCounts {
+        succeeded, failed, abandoned, tool_calls, broken_tool_calls, timed, log_token_time, log_token_time_squares,
+    }
     FailedAttempts { count, last_error }
     HandoverProgress { pending, warm, cold, tokens, computed_tokens }
     AdapterFailure { error, is_refusal }

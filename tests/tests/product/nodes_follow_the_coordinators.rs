@@ -94,6 +94,7 @@ async fn coordinator(id: u64, folder: &Path) -> Result<(Addresses, Running<Coord
         otlp_endpoint: None,
         sentry: None,
         consul: None,
+        masked_text: String::new(),
     };
     let coordinator = CoordinatorServer::start(config, Env::real(), metrics()).await?;
     let addresses = coordinator.addresses().clone();
@@ -140,6 +141,7 @@ fn node(data_dir: PathBuf, configured: &str) -> Result<Running<NodeError>> {
         otlp_endpoint: None,
         sentry: None,
         consul: None,
+        masked_text: String::new(),
         engines: Vec::new(),
     };
     let (stop, stopped) = oneshot::channel();

@@ -77,6 +77,7 @@ impl Running {
             otlp_endpoint: None,
             sentry: None,
             consul: None,
+            masked_text: String::new(),
         };
         let metrics = PrometheusBuilder::new().build_recorder().handle();
         let coordinator = CoordinatorServer::start(config, Env::real(), metrics).await?;

@@ -240,6 +240,13 @@ fn vllm_keeps_sampled_streams_chats_and_json_through_kills_and_drains() -> Resul
 
 #[test]
 #[ignore = "needs vLLM: make verify-vllm"]
+fn vllm_passes_the_model_test_with_granite() -> Result<()> {
+    let cluster = start("1", &[TOOL_MODEL], "")?;
+    crate::a_team_proves_its_model::check_granite(&cluster, &["--disrupt=kill", "--yes"])
+}
+
+#[test]
+#[ignore = "needs vLLM: make verify-vllm"]
 fn vllm_completes_tool_loops_and_keeps_calls_to_their_schemas() -> Result<()> {
     if !can_download(TOOL_MODEL)? {
         return Ok(());

@@ -23,7 +23,7 @@ pub(super) enum Block {
 }
 
 /// Escapes text for HTML and XML, which has no way to write most control characters.
-pub(super) fn escape(text: &str) -> String {
+pub(crate) fn escape(text: &str) -> String {
     let text = text.replace(|letter: char| letter.is_control() && letter != '\n', " ");
     text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('"', "&quot;")
 }

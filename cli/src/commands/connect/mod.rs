@@ -1,6 +1,6 @@
 //! `helixflow connect`: starts a coding agent with a model of the cluster, or prints its settings.
 
-mod models;
+pub(crate) mod models;
 
 use std::ffi::OsString;
 use std::io::ErrorKind;

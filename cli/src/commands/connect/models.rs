@@ -41,6 +41,23 @@ pub(super) fn find(
     choose(listed.map_err(|_| anyhow!("{url} does not answer: check --url"))??, name)
 }
 
+/// Returns the same for `helixflow model test`, whose options differ.
+pub(crate) fn find_for_test(
+    access: &HttpAccess,
+    trusted: Option<&str>,
+    name: &str,
+) -> anyhow::Result<(String, u32)> {
+    find(access, trusted, Some(name)).map_err(|error| {
+        let text = format!("{error:#}").replace(" with --model", "");
+        anyhow!(
+            text.replace(
+                "`helixflow key create TENANT`",
+                "`helixflow key create TENANT`, or name a --tenant"
+            )
+        )
+    })
+}
+
 async fn list(
     HttpAccess { url, key, .. }: &HttpAccess,
     trusted: Option<&str>,

@@ -88,6 +88,10 @@ struct RolloutKeys {
     canary_percent: Option<u32>,
     #[serde(skip_serializing_if = "is_default", deserialize_with = "optional_scalar")]
     canary_replicas: Option<u32>,
+    #[serde(skip_serializing_if = "is_default", deserialize_with = "scalar")]
+    rollback_on_regression: bool,
+    #[serde(skip_serializing_if = "is_default", deserialize_with = "optional_scalar")]
+    max_slowdown_percent: Option<u32>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -261,8 +265,13 @@ impl Entry {
             );
             return Err(InvalidSetting::new("tenants", problem));
         }
-        let RolloutKeys { max_unavailable, canary_percent, canary_replicas } =
-            self.rollout.unwrap_or_default();
+        let RolloutKeys {
+            max_unavailable,
+            canary_percent,
+            canary_replicas,
+            rollback_on_regression,
+            max_slowdown_percent,
+        } = self.rollout.unwrap_or_default();
         Ok(Deployment {
             model: self.model.unwrap_or_else(|| name.clone()),
             name,
@@ -303,7 +312,13 @@ impl Entry {
             any_numerics: self.any_numerics,
             base: self.base.unwrap_or_default(),
             fallback: self.fallback.unwrap_or_default(),
-            rollout: Some(RolloutStrategy { max_unavailable, canary_percent, canary_replicas }),
+            rollout: Some(RolloutStrategy {
+                max_unavailable,
+                canary_percent,
+                canary_replicas,
+                rollback_on_regression,
+                max_slowdown_percent,
+            }),
         })
     }
 
@@ -338,8 +353,13 @@ impl From<Deployment> for Entry {
             kv_cache,
             ..
         } = deployment.launch.unwrap_or_default();
-        let RolloutStrategy { max_unavailable, canary_percent, canary_replicas } =
-            deployment.rollout.unwrap_or_default();
+        let RolloutStrategy {
+            max_unavailable,
+            canary_percent,
+            canary_replicas,
+            rollback_on_regression,
+            max_slowdown_percent,
+        } = deployment.rollout.unwrap_or_default();
         let Parallelism { nodes, tensor_parallel_size, pipeline_parallel_size, data_parallel_size } =
             deployment.parallelism.unwrap_or_default();
         Self {
@@ -378,7 +398,13 @@ impl From<Deployment> for Entry {
             kv_cache: kv_cache.map(Into::into),
             prefill: prefill.map(|options| PrefillKeys::new(options, deployment.prefill.unwrap_or_default())),
             fallback: unless_default(deployment.fallback),
-            rollout: unless_default(RolloutKeys { max_unavailable, canary_percent, canary_replicas }),
+            rollout: unless_default(RolloutKeys {
+                max_unavailable,
+                canary_percent,
+                canary_replicas,
+                rollback_on_regression,
+                max_slowdown_percent,
+            }),
         }
     }
 }

@@ -267,7 +267,7 @@ deployments:
     max_staleness_s: 0
     any_numerics: false
     fallback: small
-    rollout: {max_unavailable: 0, canary_percent: 10, canary_replicas: 2}
+    rollout: {max_unavailable: 0, canary_percent: 10, canary_replicas: 2, rollback_on_regression: true, max_slowdown_percent: 20}
   copy:
     <<: *shared
     aliases: []

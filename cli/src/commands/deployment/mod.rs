@@ -185,10 +185,13 @@ fn has_same_template(one: &Deployment, other: &Deployment) -> bool {
 
 pub(crate) fn export(args: &ExportArgs) -> anyhow::Result<ExitCode> {
     let session = args.target.open()?;
-    let (deployments, budgets) =
-        (session.wait(current(&session.client))?, session.wait(session.client.power_budgets())?);
-    terminal::write(file::render(deployments, budgets, args.json)?)?;
+    terminal::write(session.wait(exported(&session.client, args.json))?)?;
     Ok(ExitCode::SUCCESS)
+}
+
+/// Returns the served models as a file for `apply`.
+pub(crate) async fn exported(client: &Client, as_json: bool) -> anyhow::Result<String> {
+    file::render(current(client).await?, client.power_budgets().await?, as_json)
 }
 
 async fn current(client: &Client) -> anyhow::Result<Vec<Deployment>> {

@@ -146,9 +146,9 @@ pub(super) fn activity(status: &DeploymentStatus) -> &'static str {
     }
 }
 
-/// Describes a rollout that is in progress or was rolled back; `None` if there is none.
+/// Describes a rollout that is in progress, was rolled back or has brought a regression; `None` if there is none.
 pub(crate) fn rollout_line(status: &DeploymentStatus) -> Option<String> {
-    let DeploymentStatus { version, ready_replicas, obstacle, rollback_reason, .. } = status;
+    let DeploymentStatus { version, ready_replicas, obstacle, rollback_reason, regression, .. } = status;
     let deployment = status.deployment.as_ref()?;
     let (name, replicas) = (&deployment.name, deployment.replicas());
     if !rollback_reason.is_empty() {
@@ -158,7 +158,9 @@ pub(crate) fn rollout_line(status: &DeploymentStatus) -> Option<String> {
     let line = format!(
         "{name} is rolling out version {version}, {ready_replicas} of {replicas} replicas ready: {doing}"
     );
-    (status.rollout() != RolloutPhase::Unspecified).then_some(line)
+    let warning = (!regression.is_empty()).then(|| format!("{name} {regression}"));
+    let lines = (status.rollout() != RolloutPhase::Unspecified).then_some(line).into_iter().chain(warning);
+    lines.reduce(|line, warning| format!("{line}; {warning}"))
 }
 
 /// Describes the autoscaling of a deployment; `None` if it has none.

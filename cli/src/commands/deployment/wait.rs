@@ -59,7 +59,10 @@ async fn poll(client: &Client, versions: BTreeMap<String, String>) -> anyhow::Re
                     .map(|(name, version)| find(&all, name, version))
                     .collect::<Result<_, _>>()?;
                 let open: Vec<_> = awaited.iter().copied().filter(|status| !status.is_settled).collect();
-                let Some(first) = open.first() else { return Ok(()) };
+                let Some(first) = open.first() else {
+                    awaited.into_iter().for_each(warn_of_regression);
+                    return Ok(());
+                };
                 if open.iter().any(|status| status.obstacle.is_empty()) {
                     advanced = answered;
                 } else if advanced.elapsed() > OBSTACLE_TIMEOUT {
@@ -75,6 +78,12 @@ async fn poll(client: &Client, versions: BTreeMap<String, String>) -> anyhow::Re
             }
         }
         sleep(POLL).await;
+    }
+}
+
+fn warn_of_regression(DeploymentStatus { deployment, regression, .. }: &DeploymentStatus) {
+    if let Some(deployment) = deployment.as_ref().filter(|_| !regression.is_empty()) {
+        terminal::message(format_args!("warning: {} {}", deployment.name, terminal::escape(regression)));
     }
 }
 

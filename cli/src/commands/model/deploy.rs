@@ -42,6 +42,9 @@ struct Source {
     /// Run a safetensors model on the built-in engine, with its weights in this format [default there: q8_0]
     #[arg(long, value_name = "FORMAT", conflicts_with = "engine", value_parser = quantization_parser())]
     quantize: Option<Quantization>,
+    /// From now on, roll a new version back if it fails a quick check or breaks more tool calls; otherwise that is a warning
+    #[arg(long)]
+    rollback_on_regression: bool,
     #[command(flatten)]
     engine_options: EngineOptions,
 }
@@ -57,7 +60,7 @@ pub(crate) struct AddArgs {
     #[command(flatten)]
     limits: LimitArgs,
     /// Serve MODEL as a LoRA adapter on the replicas of this model
-    #[arg(long, value_name = "ID", conflicts_with_all = ["engine", "engine_args", "tune", "trust_remote_code", "gpus", "context", "quantize", "replicas", "regions", "max_lora_rank"])]
+    #[arg(long, value_name = "ID", conflicts_with_all = ["engine", "engine_args", "tune", "trust_remote_code", "gpus", "context", "quantize", "replicas", "regions", "max_lora_rank", "rollback_on_regression"])]
     base: Option<String>,
     /// Let the replicas load LoRA adapters up to this rank; needs vLLM or SGLang as --engine
     #[arg(long, value_name = "RANK")]
@@ -125,6 +128,9 @@ impl Source {
         deployment.model =
             if local.is_some() { &self.model } else { self.model.split('?').next().unwrap_or_default() }
                 .to_owned();
+        if self.rollback_on_regression {
+            deployment.rollout.get_or_insert_default().rollback_on_regression = true;
+        }
         deployment.context = self.context.or(deployment.context);
         deployment.gpu_thousandths = self.gpus.map_or(deployment.gpu_thousandths, GpuRequest::thousandths);
         deployment.parallelism.take_if(|_| self.gpus.is_some() || self.quantize.is_some());

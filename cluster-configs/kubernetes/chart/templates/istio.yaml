@@ -144,6 +144,8 @@ spec:
               - /helixflow.v1.DeploymentService/*
               - /helixflow.v1.OperationsService/ListEvents
               - /helixflow.v1.OperationsService/ReadLogs
+              - /helixflow.v1.OperationsService/DescribeProcess
+              - /helixflow.v1.OperationsService/KillEngine
               - /helixflow.v1.OperationsService/RemoveNode
               - /helixflow.v1.OperationsService/SetPowerBudgets
               - /helixflow.v1.OperationsService/ListWeights

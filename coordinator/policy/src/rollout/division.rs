@@ -25,6 +25,8 @@ pub(super) struct Division<'a> {
     pub(super) others: Vec<Version<'a>>,
     /// Their sum.
     pub(super) old: VersionHealth,
+    /// Whether the canary has yet to pass its checks.
+    pub(super) awaits_checks: bool,
 }
 
 impl Division<'_> {
@@ -45,6 +47,7 @@ impl Division<'_> {
         }
         let by_capacity = self.limits.percent_of_new(self.new.health.serving(), older);
         let share = match (phase, self.deployment.paused_at()) {
+            _ if self.awaits_checks => 0,
             (_, Some(percent)) => percent,
             (RolloutPhase::Draining | RolloutPhase::Finishing, _) => 100,
             _ if self.deployment.is_unproven() => by_capacity,

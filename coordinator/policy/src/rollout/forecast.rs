@@ -65,7 +65,8 @@ pub fn forecast(
         let is_at_rest = deployment.rollout.is_none()
             || (deployment.paused_at().is_some() && versions.get(version).is_some_and(|new| new.ready > 0));
         let is_blocked = is_blocked(&planned, model, deployment);
-        let step = RolloutInputs { versions, parts: PartsHealth::Sound, is_blocked, elapsed: Duration::MAX };
+        let (parts, elapsed) = (PartsHealth::Sound, Duration::MAX);
+        let step = RolloutInputs { versions, parts, is_blocked, awaits_checks: false, elapsed, age: elapsed };
         let command = planned.into_command().or_else(|| next_step(&state, model, &step));
         if command.is_some_and(|command| state.apply(state.epoch().0 + 1, command) == CommandOutcome::Applied)
         {

@@ -11,6 +11,7 @@ mod forecast;
 mod health;
 mod monitor;
 mod prefill;
+mod regression;
 mod step;
 mod verdict;
 

@@ -8,6 +8,7 @@ use helixflow_model::{Epoch, ModelId, NodeId, NodeReport};
 use super::adapters::AdapterLoads;
 use super::health::{RequestHistory, VersionHealth};
 use super::prefill;
+use super::regression::Comparison;
 use super::step::{RolloutInputs, bounded, next_step};
 use crate::placement::{PlacementInputs, PlacementPlan};
 use crate::state::{ClusterState, Command, Deployment, ModelKey, Move, RolloutPhase, StartStatus};
@@ -17,6 +18,8 @@ use crate::state::{ClusterState, Command, Deployment, ModelKey, Move, RolloutPha
 struct Observation {
     changed: Epoch,
     phase: Option<RolloutPhase>,
+    /// The beginning of the observation, and that of its phase.
+    began: Duration,
     since: Duration,
     history: RequestHistory,
 }
@@ -46,10 +49,13 @@ impl RolloutMonitor {
                 continue;
             }
             let known = known.remove(name).filter(|known| known.changed == changed && phase.is_some());
-            let mut observation = known.unwrap_or_else(|| Observation { changed, ..Observation::default() });
+            let mut observation =
+                known.unwrap_or_else(|| Observation { changed, began: now, ..Observation::default() });
             let versions = observation.history.observe(state, name, observed, &reports);
             let current = versions.get(&deployment.version).cloned().unwrap_or_default();
-            let is_canary_starting = phase == Some(RolloutPhase::Canary) && current.ready == 0;
+            let awaits_checks = Comparison::new(deployment, &versions).awaits_checks(state, name);
+            let is_canary_starting =
+                phase == Some(RolloutPhase::Canary) && (current.ready == 0 || awaits_checks);
             if std::mem::replace(&mut observation.phase, phase) != phase || is_canary_starting {
                 observation.since = now;
             }
@@ -57,7 +63,12 @@ impl RolloutMonitor {
                 (is_blocked(plan, name, deployment), now.saturating_sub(observation.since));
             let key = ModelKey { id: name.clone(), version: deployment.version.clone() };
             let parts = prefill::judge(state, &key, (observed, plan), &reports).max(adapters.judge(name));
-            let step = next_step(state, name, &RolloutInputs { versions, parts, is_blocked, elapsed });
+            let age = now.saturating_sub(observation.began);
+            let step = next_step(
+                state,
+                name,
+                &RolloutInputs { versions, parts, is_blocked, awaits_checks, elapsed, age },
+            );
             if state.scales_rollouts() && !matches!(step, Some(Command::RollBack { .. })) {
                 steps.extend(record_start(name, deployment, current));
             }

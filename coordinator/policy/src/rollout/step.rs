@@ -7,13 +7,16 @@ use helixflow_model::ModelId;
 
 use super::division::{Division, Version};
 use super::health::{PartsHealth, VersionHealth};
+use super::regression::Comparison;
 use super::{Availability, verdict};
-use crate::state::{ClusterState, Command, MAX_REASON_BYTES, RolloutPhase, RolloutStep};
+use crate::state::{ClusterState, Command, Finding, MAX_REASON_BYTES, RolloutPhase, RolloutStep};
 
 /// The time in which every gateway learns that the old version gets no more requests.
 const MIN_DRAIN: Duration = Duration::from_secs(1);
 /// Streams that take longer are ended.
 const MAX_DRAIN: Duration = Duration::from_secs(600);
+/// The longest wait for the checks of an old version that the canary may displace. A replica that drains still finishes them.
+const MAX_BASELINE_WAIT: Duration = Duration::from_secs(10);
 
 /// Inputs of a step, beside the state.
 pub(super) struct RolloutInputs {
@@ -23,11 +26,15 @@ pub(super) struct RolloutInputs {
     pub(super) parts: PartsHealth,
     /// Whether placement has no room for a further replica of the new version.
     pub(super) is_blocked: bool,
+    /// Whether the canary has yet to pass its checks.
+    pub(super) awaits_checks: bool,
     /// The time in this phase; for a canary, since it is ready.
     pub(super) elapsed: Duration,
+    /// The time for which this leader has observed the rollout.
+    pub(super) age: Duration,
 }
 
-/// Returns the command that advances the rollout of a deployment or rolls it back; `None` while there is nothing to do.
+/// Returns the command that advances the rollout of a deployment, warns of it or rolls it back; `None` while there is nothing to do.
 pub(super) fn next_step(state: &ClusterState, name: &ModelId, inputs: &RolloutInputs) -> Option<Command> {
     let deployment = state.deployments().get(name)?;
     let (rollout, expected) = (deployment.rollout?, deployment.changed);
@@ -48,12 +55,26 @@ pub(super) fn next_step(state: &ClusterState, name: &ModelId, inputs: &RolloutIn
         PartsHealth::Defective(defect) if deployment.is_unproven() => Some(defect.clone()),
         _ => verdict::defect(&new.health, &old, inputs.elapsed),
     };
+    let comparison = Comparison::new(deployment, &inputs.versions);
+    let regression = comparison.regression().filter(|_| state.judges_regressions());
+    let describe = |defect: String| bounded(format!("version {} {defect}", deployment.version));
+    let defect = defect.or_else(|| regression.clone().filter(|_| comparison.is_binding()));
     if let Some(defect) = defect.filter(|_| can_return) {
-        let reason = Some(bounded(format!("version {} {defect}", deployment.version)));
-        return Some(Command::RollBack { name: name.clone(), expected, reason });
+        return Some(Command::RollBack { name: name.clone(), expected, reason: Some(describe(defect)) });
     }
-    let division = Division { deployment, limits: Availability::new(deployment, rollout), new, others, old };
-    let phase = next_phase(&division, rollout.phase, inputs);
+    if let Some(regression) = regression.filter(|_| deployment.findings.regression.is_none()) {
+        let (version, finding) = (deployment.version.clone(), Finding::Regression(describe(regression)));
+        return Some(Command::RecordFinding { name: name.clone(), version, finding });
+    }
+    let limits = Availability::new(deployment, rollout);
+    let may_lose_baseline = new.replicas == 0 && limits.floor(0) == 0 && inputs.age < MAX_BASELINE_WAIT;
+    if may_lose_baseline && comparison.lacks_baseline(state, name) {
+        return None;
+    }
+    let awaits_checks = inputs.awaits_checks;
+    let is_held = awaits_checks || comparison.awaits_answers(inputs.elapsed);
+    let division = Division { deployment, limits, new, others, old, awaits_checks };
+    let phase = next_phase(&division, rollout.phase, inputs, is_held);
     let versions = phase.map(|phase| division.targets(phase)).unwrap_or_default();
     let is_current =
         |version: &Version<'_>| versions.get(version.name) == Some(&(version.replicas, version.traffic));
@@ -73,7 +94,12 @@ pub(super) fn bounded(mut text: String) -> String {
 }
 
 /// Returns `None` when the rollout is complete.
-fn next_phase(division: &Division<'_>, phase: RolloutPhase, inputs: &RolloutInputs) -> Option<RolloutPhase> {
+fn next_phase(
+    division: &Division<'_>,
+    phase: RolloutPhase,
+    inputs: &RolloutInputs,
+    is_held: bool,
+) -> Option<RolloutPhase> {
     let Division { deployment, limits, new: Version { health: new, .. }, old, .. } = division;
     let (size, elapsed) = (deployment.spec.replicas, inputs.elapsed);
     let is_doubtful =
@@ -90,7 +116,7 @@ fn next_phase(division: &Division<'_>, phase: RolloutPhase, inputs: &RolloutInpu
         _ if size == 0 => return None,
         RolloutPhase::Draining if new.serving() == 0 && !is_alone => RolloutPhase::Replacing,
         phase if is_doubtful => phase,
-        RolloutPhase::Canary if !verdict::has_passed(new, old, elapsed) => RolloutPhase::Canary,
+        RolloutPhase::Canary if is_held || !verdict::has_passed(new, old, elapsed) => RolloutPhase::Canary,
         RolloutPhase::Finishing if is_complete || is_stuck => return None,
         _ if is_alone => RolloutPhase::Finishing,
         RolloutPhase::Canary => RolloutPhase::Replacing,

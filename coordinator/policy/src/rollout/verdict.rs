@@ -108,7 +108,7 @@ mod tests {
     use super::*;
 
     fn version([succeeded, failed, abandoned, open]: [u64; 4]) -> VersionHealth {
-        let requests = RequestCounts { succeeded, failed, abandoned };
+        let requests = RequestCounts { succeeded, failed, abandoned, ..RequestCounts::default() };
         VersionHealth { ready: 1, open, requests, lifetime: requests, ..VersionHealth::default() }
     }
 

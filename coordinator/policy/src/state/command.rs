@@ -276,6 +276,15 @@ pub enum Command {
         /// The findings.
         health: super::AdapterHealth,
     },
+    /// Records an attempt at a quick check, or a regression.
+    RecordFinding {
+        /// The deployment.
+        name: ModelId,
+        /// The version that it concerns.
+        version: String,
+        /// The finding.
+        finding: super::Finding,
+    },
     /// Records the beginning or the end of a handover as an event, and changes nothing else.
     RecordHandover {
         /// The handover.

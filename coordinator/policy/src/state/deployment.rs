@@ -8,7 +8,7 @@ use helixflow_model::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::{ClusterState, ModelKey, NOBODY, ScalingRecord, SharedMap, Traffic};
+use super::{ClusterState, ModelKey, NOBODY, RolloutFindings, ScalingRecord, SharedMap, Traffic};
 
 /// The desired state of one model name.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -31,6 +31,9 @@ pub struct Deployment {
     /// Whether the version can start.
     #[serde(default, skip_serializing_if = "StartStatus::is_ready")]
     pub start: StartStatus,
+    /// How its versions work for agents.
+    #[serde(default, skip_serializing_if = "RolloutFindings::is_empty")]
+    pub findings: RolloutFindings,
 }
 
 /// Result of the latest start of a deployment's version. It outlives the replicas, which autoscaling or another model may remove.
@@ -258,6 +261,7 @@ impl ClusterState {
             changed: Epoch(0),
             scaling: ScalingRecord::default(),
             start: StartStatus::Ready,
+            findings: RolloutFindings::default(),
         })
     }
 

@@ -6,8 +6,8 @@ use helixflow_model::{DeploymentSpec, Epoch, ModelId, ModelSpec};
 
 use super::{
     ClusterState, CommandOutcome, CommandRefusal, Deployment, DeploymentChange, Field, MAX_REASON_BYTES,
-    ModelKey, Revision, Rollout, RolloutPhase, RolloutStep, ScalingRecord, StartStatus, TargetVersion,
-    Traffic, VersionSettings, replicas_after_change,
+    ModelKey, Revision, Rollout, RolloutFindings, RolloutPhase, RolloutStep, ScalingRecord, StartStatus,
+    TargetVersion, Traffic, VersionSettings, replicas_after_change,
 };
 
 type Outcome = Result<CommandOutcome, CommandRefusal>;
@@ -87,8 +87,10 @@ impl ClusterState {
             changed: self.epoch,
             scaling: ScalingRecord::default(),
             start: self.before_first_start(),
+            findings: RolloutFindings::default(),
         };
-        if let Some(before) = before {
+        if let Some(mut before) = before {
+            before.findings.regression = None;
             if (&before.spec, &before.version) == (&next.spec, &next.version) {
                 if before.changed > Epoch(0) {
                     self.deployments.insert_mut(name.clone(), Deployment { rollback_reason: None, ..before });
@@ -104,7 +106,7 @@ impl ClusterState {
     fn continue_from(&self, before: Deployment, next: &mut Deployment) {
         if before.version == next.version {
             (next.previous, next.rollout) = (before.previous, before.rollout);
-            (next.scaling, next.start) = (before.scaling, before.start);
+            (next.scaling, next.start, next.findings) = (before.scaling, before.start, before.findings);
             let size = std::mem::replace(&mut next.spec.replicas, before.spec.replicas);
             return self.resize(next, size);
         }
@@ -122,6 +124,7 @@ impl ClusterState {
         }
         next.rollout = Some(Rollout { phase, old_replicas: previous.replicas, is_rollback });
         next.previous = Some(previous);
+        next.findings = before.findings.before_rollout_to(&next.version);
     }
 
     /// Returns the revision that a rollback leaves.
@@ -186,6 +189,7 @@ impl ClusterState {
             && (old_replicas > 0 || deployment.rollout.is_some_and(is_finishing));
         let is_needed = is_replacing || (deployment.is_unproven() && self.scales_rollouts());
         deployment.scaling.draining.clear();
+        deployment.prune_findings();
         let first = Rollout { phase: RolloutPhase::Canary, old_replicas, is_rollback: false };
         deployment.rollout = is_needed.then(|| deployment.rollout.unwrap_or(first));
         if self.versions(name).first().is_none_or(|(newest, _)| **newest != target)
@@ -278,7 +282,7 @@ impl ClusterState {
         deployment.restore(Revision { replicas, ..previous });
         deployment.start = self.before_first_start();
         deployment.previous = reason.is_none().then_some(left);
-        deployment.rollback_reason = reason;
+        (deployment.rollback_reason, deployment.findings.regression) = (reason, None);
         deployment.spec.rollout.canary_percent = None;
         self.all_or_nothing(|draft| draft.put_deployment(name, deployment))
     }

@@ -224,6 +224,11 @@ impl ClusterState {
                 ("ModelRemoved", model, format!("an admin removed version {version}"))
             }
             Command::RecordHandover { record } => return Some(record.event()),
+            Command::RecordFinding { name, version, finding } => {
+                let after = self.with_finding(name, version, finding.clone()).ok()?.findings.regression;
+                let message = after.filter(|_| self.deployments[name].findings.regression.is_none())?;
+                return Some(ClusterEvent::of_model("Regression", name, message).warning_if(true));
+            }
             Command::StepRollout { name, step, .. } => return self.rollout_event(name, step),
             Command::Autoscale { name, step, .. } => return self.scaling_event(name, step),
             Command::RecordStart { name, version, error: Some(error) } => {

@@ -39,7 +39,7 @@ const RELEASE_0_1_4: FeatureLevel = FeatureLevel(11);
 /// Rollouts follow scaling, deployments record their starts, and replicas move to make room.
 pub(super) const SCALED_ROLLOUTS: FeatureLevel = RELEASE_0_1_4;
 /// The level of release 0.1.5: requests that crash engines, uploads and the details of batches, recipes, the health of adapters,
-/// features on any shape, cache tiers, secret cache salts, the events of handovers, and the people of the console.
+/// features on any shape, cache tiers, secret cache salts, the events of handovers, the people of the console, and the regressions of rollouts.
 const RELEASE_0_1_5: FeatureLevel = FeatureLevel(12);
 /// Further pools are stored apart from the versions.
 pub(super) const POOLS: FeatureLevel = RELEASE_0_1_5;
@@ -58,10 +58,11 @@ impl Command {
             | Self::BlockRequest { .. }
             | Self::RecordAdapter { .. }
             | Self::RecordHandover { .. }
+            | Self::RecordFinding { .. }
             | Self::ChangePeople { .. }
             | Self::SetCacheSecret { .. } => RELEASE_0_1_5,
             Self::SetQuotas { quotas, .. } if quotas.cached_token_percent.is_some() => RELEASE_0_1_5,
-            Self::ApplyPlan { moves, .. } if moves.iter().any(yields_to_prefill) => RELEASE_0_1_5,
+            Self::ApplyPlan { moves, .. } => level_of_plan(moves),
             Self::ChangeBatches { change, .. } if change.has_details() => RELEASE_0_1_5,
             Self::EraseTenant { .. }
             | Self::RecordStart { .. }
@@ -69,25 +70,19 @@ impl Command {
             | Self::SetPowerBudgets { .. }
             | Self::SetPowerShares { .. } => RELEASE_0_1_4,
             Self::RegisterInventory { inventory, .. } => level_of_inventory(inventory),
-            Self::ApplyPlan { moves, .. } if moves.iter().any(restarts_group_or_makes_room) => RELEASE_0_1_4,
             Self::Autoscale { .. } => AUTOSCALING,
-            Self::ApplyPlan { moves, .. } if moves.iter().any(is_yield) => AUTOSCALING,
             Self::ForceDrain { .. } | Self::RemoveNode { .. } => FLEET_OPERATIONS,
-            Self::ApplyPlan { moves, .. } if moves.iter().any(is_eviction) => FLEET_OPERATIONS,
             Self::PutKey { key, .. } if key.owner.is_some() => RELEASE_0_1_5,
             Self::PutKey { key, .. } if key.read_only => ACCESS_LIMITS,
             Self::AddJoinToken { token, .. } if token.name.is_some() => ACCESS_LIMITS,
             Self::RestrictTenant { settings, .. } if !settings.max_priority.is_normal() => ACCESS_LIMITS,
             Self::StepRollout { .. } | Self::RollBack { .. } => DEPLOYMENTS,
-            Self::ApplyPlan { moves, .. } if moves.iter().any(is_preemption) => DEPLOYMENTS,
-            Self::ApplyPlan { moves, .. } if moves.to_old().is_none() => GPU_OWNERSHIP,
             Self::Bootstrap { .. }
             | Self::RegisterCoordinator { .. }
             | Self::JoinNode { .. }
             | Self::SetNodeHealth { .. }
             | Self::ScaleModel { .. }
-            | Self::RemoveModel { .. }
-            | Self::ApplyPlan { .. } => BASE,
+            | Self::RemoveModel { .. } => BASE,
             Self::PutTenant { .. }
             | Self::RemoveTenant { .. }
             | Self::PutKey { .. }
@@ -118,13 +113,29 @@ impl Command {
     }
 }
 
+fn level_of_plan(moves: &[Move]) -> FeatureLevel {
+    let level_of_move = |step: &Move| match step {
+        _ if yields_to_prefill(step) => RELEASE_0_1_5,
+        _ if restarts_group_or_makes_room(step) => RELEASE_0_1_4,
+        _ if is_yield(step) => AUTOSCALING,
+        _ if is_eviction(step) => FLEET_OPERATIONS,
+        _ if is_preemption(step) => DEPLOYMENTS,
+        _ if step.to_old().is_none() => GPU_OWNERSHIP,
+        _ => BASE,
+    };
+    moves.iter().map(level_of_move).fold(BASE, Ord::max)
+}
+
 fn level_of_settings(settings: &super::VersionSettings) -> FeatureLevel {
     if settings.node_selector.is_empty() { OPERATOR_SETTINGS } else { DEPLOYMENTS }
 }
 
 fn level_of_change(DeploymentChange { spec, version, .. }: &DeploymentChange) -> FeatureLevel {
     let has_new_keys = spec.any_numerics.is_some() || spec.fallback.is_some() || spec.base.is_some();
+    let judges_regressions =
+        spec.rollout.rollback_on_regression || spec.rollout.max_slowdown_percent.is_some();
     let own = match spec.autoscaling {
+        _ if judges_regressions => RELEASE_0_1_5,
         _ if has_new_keys || !spec.template.parallelism.is_empty() => RELEASE_0_1_4,
         Some(_) => AUTOSCALING,
         None => DEPLOYMENTS,
@@ -233,6 +244,11 @@ impl ClusterState {
 
     /// Whether every coordinator knows the health of adapters, and decode replicas that yield to prefill replicas.
     pub(crate) fn judges_whole_models(&self) -> bool {
+        self.feature_level() >= RELEASE_0_1_5
+    }
+
+    /// Whether every coordinator can store the findings about a deployment.
+    pub(crate) fn judges_regressions(&self) -> bool {
         self.feature_level() >= RELEASE_0_1_5
     }
 

@@ -13,6 +13,7 @@ mod coordinators;
 mod deployment;
 mod deployments;
 mod events;
+mod findings;
 mod gpus;
 mod heat;
 mod kv_cache;
@@ -64,6 +65,7 @@ pub use deployment::{
     Deployment, DeploymentChange, Revision, Rollout, RolloutPhase, RolloutStep, StartStatus, TargetVersion,
 };
 pub use events::{ClusterEvent, HandoverRecord, MAX_EVENTS};
+pub use findings::{CHECK_ATTEMPTS, DueCheck, Finding, QuickCheck, RolloutFindings};
 pub use gpus::{GpuClaim, GpuSet};
 pub use heat::{Heat, HeatRecord};
 use kv_cache::KvCacheRecords;
@@ -217,7 +219,11 @@ impl ClusterState {
 
     fn apply_command(&mut self, command: Command) -> CommandOutcome {
         let events = self.events_of(&command);
-        let outcome = self.check_spares_pools(&command).and_then(|()| self.dispatch(command));
+        let outcome = if self.identity.is_some() || matches!(command, Command::Bootstrap { .. }) {
+            self.check_spares_pools(&command).and_then(|()| self.dispatch(command))
+        } else {
+            Err(CommandRefusal::NotBootstrapped)
+        };
         let outcome = outcome.unwrap_or_else(|reason| CommandOutcome::Refused { reason });
         if self.changed == self.epoch {
             self.resize_pools();
@@ -232,7 +238,6 @@ impl ClusterState {
     fn dispatch(&mut self, command: Command) -> Result<CommandOutcome, CommandRefusal> {
         match command {
             Command::Bootstrap { cluster, incarnation } => self.bootstrap(cluster, incarnation),
-            _ if self.identity.is_none() => Err(CommandRefusal::NotBootstrapped),
             Command::RegisterCoordinator { id, coordinator } => self.register_coordinator(id, coordinator),
             Command::JoinNode { uuid, region, advertise, capacity } => {
                 self.join_node(uuid, region, advertise, capacity)
@@ -249,6 +254,7 @@ impl ClusterState {
             Command::RollBack { name, expected, reason } => self.roll_back(&name, expected, reason),
             Command::Autoscale { name, expected, step } => self.autoscale(&name, expected, &step),
             Command::RecordAdapter { name, expected, health } => self.record_adapter(name, expected, health),
+            Command::RecordFinding { name, version, finding } => self.record_finding(name, &version, finding),
             Command::RecordHandover { .. } => Ok(CommandOutcome::Applied),
             Command::RecordStart { name, version, error } => self.record_start(&name, &version, error),
             Command::ApplyPlan { based_on, moves } => self.apply_plan(based_on, moves),

@@ -38,6 +38,7 @@ mod prefill;
 mod quotas;
 mod recipes;
 mod regions;
+mod regressions;
 mod relief;
 mod replicas_agree;
 mod reporting;

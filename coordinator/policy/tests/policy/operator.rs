@@ -9,7 +9,7 @@ use helixflow_model::{
 };
 use helixflow_policy::deployment_setup::change_to;
 use helixflow_policy::state::{
-    ClusterState, Command, CommandOutcome, Deployment, ModelKey, NodeHealth, TargetVersion,
+    ClusterState, Command, CommandOutcome, Deployment, ModelKey, NodeHealth, RolloutPhase, TargetVersion,
 };
 use helixflow_policy::validation::{Problem, problems};
 use proptest::prelude::*;
@@ -17,7 +17,7 @@ use proptest::test_runner::{RngSeed, TestRunner};
 
 use crate::adapters::adapter_of;
 use crate::deploy::settings;
-use crate::operator_steps::{Action, BROKEN, GOOD, MODELS, Size, Step, any_step};
+use crate::operator_steps::{Action, BROKEN, GOOD, MODELS, REGRESSED, Size, Step, any_step};
 use crate::power::feed;
 use crate::serving_fleet::{Engine, Fleet};
 use crate::support::{apply, model, set_health, tenant};
@@ -50,6 +50,8 @@ struct Asked {
     adapter: Option<u8>,
     /// Whether the leader has ever rolled it back.
     has_failed: bool,
+    /// Whether the rollout has had the opt-in and a good stable replica in every tick so far.
+    is_guarded: bool,
 }
 
 struct Trial {
@@ -234,6 +236,7 @@ impl Trial {
             ),
             None => (asked.spec.replicas, asked.spec.autoscaling),
         };
+        asked.is_guarded |= version != asked.version() && !asked.accepted.contains(&version);
         let before = self.fleet.state.deployment(&model(name)).map(|known| known.spec.replicas);
         asked.size = match autoscaling {
             None if version == asked.version() && before != Some(replicas) => Some(replicas),
@@ -266,6 +269,7 @@ impl Trial {
                 let (id, fleet) = (model(name), &self.fleet);
                 let now = fleet.state.deployments().get(&id).unwrap();
                 check_settings(name, asked, now)?;
+                check_guard(fleet, &id, asked, now)?;
                 check_promotion(fleet, &id, asked, now)?;
                 check_traffic(fleet, &id, asked)?;
                 check_adapter(fleet, name, asked)?;
@@ -278,12 +282,16 @@ impl Trial {
     fn check_export(&self) -> Result<(), String> {
         let (before, mut after) = (&self.fleet.state, self.fleet.state.clone());
         let outcome = propose(&mut after, exported(before))?;
-        // Applying a deployment again also dismisses the reason of its rollback.
+        // Applying a deployment again also dismisses the reason of its rollback, and its regression.
         let without_reasons = |state: &ClusterState| -> Vec<_> {
             state
                 .deployments()
                 .values()
-                .map(|known| Deployment { rollback_reason: None, ..known.clone() })
+                .map(|known| {
+                    let mut known = Deployment { rollback_reason: None, ..known.clone() };
+                    known.findings.regression = None;
+                    known
+                })
                 .collect()
         };
         let is_same = (
@@ -419,8 +427,9 @@ fn may_run(spec: &DeploymentSpec) -> bool {
 /// Checks that only an admin or a rollback of a broken version changes the settings.
 fn check_settings(name: &str, asked: &mut Asked, now: &Deployment) -> Result<(), String> {
     if now.version != asked.version() {
+        let is_refused = REGRESSED.contains(&asked.version()) && asked.spec.rollout.rollback_on_regression;
         ensure(
-            BROKEN.contains(&asked.version()) && now.rollback_reason.is_some(),
+            (BROKEN.contains(&asked.version()) || is_refused) && now.rollback_reason.is_some(),
             "the weights change unasked",
             name,
         )?;
@@ -430,6 +439,20 @@ fn check_settings(name: &str, asked: &mut Asked, now: &Deployment) -> Result<(),
     let replicas = now.spec.autoscaling.map_or(asked.spec.replicas, |limits| limits.clamp(now.spec.replicas));
     ensure(now.spec.replicas == replicas, "a rollback undoes later scaling", name)?;
     ensure(now.spec == DeploymentSpec { replicas, ..asked.spec.clone() }, "settings change unasked", name)
+}
+
+/// Checks that a version which fails a check does not get past its canary while the stable one could answer instead.
+fn check_guard(fleet: &Fleet, id: &ModelId, asked: &mut Asked, now: &Deployment) -> Result<(), String> {
+    let stable = ModelKey { id: id.clone(), version: asked.stable.clone() };
+    let is_plain = ["a", "b", "wide"].contains(&asked.stable.as_str());
+    asked.is_guarded &=
+        now.spec.rollout.rollback_on_regression && is_plain && fleet.serving(&stable).next().is_some();
+    let is_canary = now.rollout.is_some_and(|rollout| rollout.phase == RolloutPhase::Canary);
+    ensure(
+        !asked.is_guarded || now.version != "toolless" || is_canary,
+        "a version without tool calls advances",
+        id.as_str(),
+    )
 }
 
 fn check_adapter(fleet: &Fleet, name: &str, asked: &Asked) -> Result<(), String> {

@@ -7,6 +7,8 @@ use proptest::prelude::*;
 pub(crate) const MODELS: [&str; 3] = ["x", "y", "z"];
 pub(crate) const GOOD: [&str; 6] = ["a", "b", "wide", "pair", "split", "split2"];
 pub(crate) const BROKEN: [&str; 3] = ["crashes", "hangs", "errs"];
+/// They answer, and are worse for agents.
+pub(crate) const REGRESSED: [&str; 2] = ["toolless", "garbles"];
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Size {
@@ -50,7 +52,7 @@ pub(crate) enum Action {
 pub(crate) type Step = (Action, &'static str, u32);
 
 pub(crate) fn any_step() -> impl Strategy<Value = Step> {
-    let version = prop_oneof![3 => prop::sample::select(&GOOD[..]), 2 => prop::sample::select(&BROKEN[..])];
+    let version = prop_oneof![3 => prop::sample::select(&GOOD[..]), 2 => prop::sample::select(&BROKEN[..]), 1 => prop::sample::select(&REGRESSED[..])];
     let size = prop_oneof![
         (0..4_u32).prop_map(Size::Fixed),
         (0..2_u32, 1..4_u32).prop_map(|(min, max)| Size::Between(min, max))
@@ -58,11 +60,13 @@ pub(crate) fn any_step() -> impl Strategy<Value = Step> {
     let strategy = (
         prop::option::weighted(0.4, prop::sample::select(&[10, 50][..])),
         prop::option::weighted(0.3, 0..2_u32),
+        any::<bool>(),
     )
-        .prop_map(|(canary_percent, max_unavailable)| RolloutStrategy {
+        .prop_map(|(canary_percent, max_unavailable, rollback_on_regression)| RolloutStrategy {
             canary_percent,
             max_unavailable,
-            canary_replicas: None,
+            rollback_on_regression,
+            ..RolloutStrategy::default()
         });
     let apply = (prop::option::weighted(0.8, version), prop::option::of(size), strategy, 0..2)
         .prop_map(|(version, size, strategy, priority)| Action::Apply { version, size, strategy, priority });

@@ -4,6 +4,8 @@
 //! The name of a version, or else of its model, gives its fault: `crashes…` fails to start, `errs…` fails every second request,
 //! `hangs…` answers none, and `flaky` fails its first two starts. One that ends in `sglang` needs its prefill replicas.
 //! `rejects…` refuses every adapter, `offline…` cannot download one, and the prefill replicas of `split-crashes…` fail to start.
+//! `toolless…` fails the check of tool calls, `babbles…` that of chats, and `shaky…` two attempts at each. `garbles…` breaks half of its
+//! tool calls, and `slow…` takes twice the time for a token.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -17,7 +19,9 @@ use helixflow_policy::check::check;
 use helixflow_policy::placement::{FailureLog, PlacementInputs, plan};
 use helixflow_policy::power::{PoweredNode, supply_limits};
 use helixflow_policy::rollout::RolloutMonitor;
-use helixflow_policy::state::{ClusterState, Command, CommandOutcome, Deployment, ModelKey};
+use helixflow_policy::state::{
+    ClusterState, Command, CommandOutcome, Deployment, DueCheck, ModelKey, QuickCheck,
+};
 
 use crate::deploy::deploy;
 use crate::gpu_fleet::{fleet, rank_server};
@@ -46,6 +50,23 @@ impl Engine {
         self.key.version.starts_with(fault) || self.key.id.as_str().starts_with(fault)
     }
 
+    /// Counts the tool call and the speed of an answer, given two random numbers below 1,000.
+    fn answer(&mut self, broken_permille: u64, [call, speed]: [u64; 2]) {
+        let is_broken = call < if self.has_fault("garbles") { 500 } else { broken_permille };
+        let micros =
+            10_000.0 * 4_f64.powf(speed as f64 / 1000.0) * if self.has_fault("slow") { 2.0 } else { 1.0 };
+        let timing = RequestCounts::timing(Duration::from_micros(micros as u64));
+        self.counts =
+            self.counts.plus(RequestCounts { tool_calls: 1, broken_tool_calls: is_broken.into(), ..timing });
+    }
+
+    fn check(&self, due: &DueCheck) -> Option<String> {
+        let fault = if due.check == QuickCheck::Chat { "babbles" } else { "toolless" };
+        let fails =
+            self.has_fault(fault) || self.has_fault("hangs") || (self.has_fault("shaky") && due.attempt < 2);
+        fails.then(|| "it wrote text".to_owned())
+    }
+
     fn run(&mut self, fence: Fence, start_ticks: u32) {
         self.age += 1;
         let fails = self.has_fault("crashes")
@@ -64,7 +85,7 @@ impl Engine {
         self.requests.retain(|ticks| *ticks > 0);
         for _ in self.requests.len()..open {
             let fails = self.has_fault("errs") && self.counts.total().is_multiple_of(2);
-            let RequestCounts { succeeded, failed, abandoned } = &mut self.counts;
+            let RequestCounts { succeeded, failed, abandoned, .. } = &mut self.counts;
             *(if hangs {
                 abandoned
             } else if fails {
@@ -111,6 +132,12 @@ impl Engine {
     }
 }
 
+/// Returns a number below 1,000 from a linear congruential generator.
+fn draw(state: &mut u64) -> u64 {
+    *state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+    (*state >> 33) % 1000
+}
+
 /// The clients of one model.
 #[derive(Default)]
 pub(crate) struct Clients {
@@ -144,6 +171,10 @@ pub(crate) struct Fleet {
     pub(crate) cut_off: usize,
     /// The fewest ready replicas of `m` since the test last set this.
     pub(crate) fewest_ready: u32,
+    /// The state of the random numbers of answers.
+    pub(crate) noise: u64,
+    /// The share of broken tool calls of a healthy version.
+    pub(crate) broken_permille: u64,
 }
 
 impl Fleet {
@@ -244,6 +275,9 @@ impl Fleet {
             engine.awaits_generation |=
                 replica.shards.iter().any(|shard| self.state.is_node_lost(shard.node));
             engine.run(fence, self.start_ticks);
+            for _ in engine.counts.timed..engine.counts.succeeded {
+                engine.answer(self.broken_permille, [(); 2].map(|()| draw(&mut self.noise)));
+            }
             let in_use = self.state.adapters().values().filter(|adapter| {
                 adapter.base == engine.key.id
                     && !engine.requests.is_empty()
@@ -347,6 +381,19 @@ impl Fleet {
         reports
     }
 
+    /// Makes one attempt at each due check whose version has a replica that answers.
+    fn run_checks(&mut self) {
+        for due in self.state.due_checks().collect::<Vec<_>>() {
+            let is_heard = |(fence, _): &(&Fence, &Engine)| {
+                !self.silent.contains(&self.state.replicas()[&fence.replica].shards[0].node)
+            };
+            let failure = self.serving(&due.version).find(is_heard).map(|(_, engine)| engine.check(&due));
+            if let Some(failure) = failure {
+                assert_eq!(apply(&mut self.state, due.outcome(failure)), CommandOutcome::Applied);
+            }
+        }
+    }
+
     pub(crate) fn tick(&mut self) {
         self.now += TICK;
         self.run_engines();
@@ -384,5 +431,6 @@ impl Fleet {
             assert!(command.level() <= self.state.feature_level(), "{command:?}");
             has_rolled_back |= matches!(command, Command::RollBack { .. });
         }
+        self.run_checks();
     }
 }

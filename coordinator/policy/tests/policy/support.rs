@@ -252,6 +252,11 @@ fn any_setting() -> impl Strategy<Value = Command> {
         1 => (any_model_name(), 0..=FEW, any::<bool>()).prop_map(|(name, id, has_ended)| Command::RecordHandover {
             record: HandoverRecord { replica: ReplicaId(id), model: model(&name), node: NodeId(id), progress: Default::default(), has_ended },
         }),
+        1 => any_model_name().prop_map(|name| Command::RecordFinding {
+            name: model(&name),
+            version: "1".to_owned(),
+            finding: helixflow_policy::state::Finding::Regression(name),
+        }),
         1 => any::<[u8; 32]>().prop_map(|secret| Command::SetCacheSecret { secret: StreamSecret(secret) }),
         1 => (0..=FEW).prop_map(|node| Command::ForceDrain { node: NodeId(node) }),
         1 => (0..=FEW).prop_map(|node| Command::RemoveNode { node: NodeId(node) }),

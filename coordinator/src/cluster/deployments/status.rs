@@ -183,7 +183,11 @@ impl<'a> Sources<'a> {
         replicas: &Replicas<'_>,
         others: &Replicas<'_>,
     ) -> DeploymentStatus {
-        let is_settled = deployment.is_settled(replicas.ready, others.ready);
+        let awaits_checks = deployment.paused_at().is_some()
+            && deployment.spec.rollout.rollback_on_regression
+            && replicas.ready > 0
+            && self.state.due_checks_of(name).next().is_some();
+        let is_settled = deployment.is_settled(replicas.ready, others.ready) && !awaits_checks;
         let (rollout, advances_by_itself) = match deployment.rollout.map(|rollout| rollout.phase) {
             None => (v1::RolloutPhase::Unspecified, false),
             Some(RolloutPhase::Canary) => {
@@ -204,6 +208,7 @@ impl<'a> Sources<'a> {
             is_settled,
             obstacle: obstacle.or_else(|| self.awaited_adapter(name)).unwrap_or_default(),
             rollback_reason: deployment.rollback_reason.unwrap_or_default(),
+            regression: deployment.findings.regression.unwrap_or_default(),
         }
     }
 }

@@ -91,9 +91,6 @@ impl EngineLog {
     /// Returns the output since the last call, or its end if it is long.
     pub(crate) fn take_new(&mut self) -> String {
         let length = self.path.metadata().map_or(0, |metadata| metadata.len());
-        if length < self.start {
-            self.start = 0;
-        }
         let output = self.read().unwrap_or_default();
         self.start = length;
         output
@@ -120,15 +117,19 @@ impl EngineLog {
         format!("{advice}the last error in its log {path} is: {error}")
     }
 
+    /// Returns the output of this run, or its end if it is long.
     #[expect(clippy::disallowed_methods, reason = "a child process writes its log to the real disk")]
-    fn read(&self) -> io::Result<String> {
+    pub(super) fn read(&self) -> io::Result<String> {
         let mut file = File::open(&self.path)?;
-        let first = self.start.max(file.metadata()?.len().saturating_sub(SEARCHED_BYTES));
+        let length = file.metadata()?.len();
+        // The file is shorter once it has been rotated.
+        let start = if length < self.start { 0 } else { self.start };
+        let first = start.max(length.saturating_sub(SEARCHED_BYTES));
         file.seek(SeekFrom::Start(first))?;
         let mut bytes = Vec::new();
         file.take(SEARCHED_BYTES).read_to_end(&mut bytes)?;
         // The first word may be the rest of a secret.
-        let cut = bytes.iter().position(u8::is_ascii_whitespace).filter(|_| first > self.start);
+        let cut = bytes.iter().position(u8::is_ascii_whitespace).filter(|_| first > start);
         Ok(self.redactor.text(&bytes[cut.unwrap_or(0)..]))
     }
 }

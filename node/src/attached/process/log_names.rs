@@ -1,11 +1,13 @@
 //! The names of engine logs: one file for each engine process that runs, and no more files than processes ran at once.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::path::Path;
+use std::sync::{Arc, OnceLock};
 
 use helixflow_model::ModelId;
 use parking_lot::Mutex;
 
+use super::engine_log::EngineLog;
 use crate::attached::config::redaction::Redactor;
 
 /// The logs that engines have written since the node started.
@@ -17,25 +19,63 @@ pub(crate) struct LogNames(Arc<Mutex<BTreeMap<String, LogWriter>>>);
 pub(crate) struct LogWriter {
     pub(crate) model: ModelId,
     pub(crate) redactor: Redactor,
+    pub(super) start: Arc<StartLog>,
     is_running: bool,
+}
+
+/// The part of a log that precedes the engine's first request, and so quotes no prompt.
+pub(super) struct StartLog {
+    /// The same of the run before, which may have failed.
+    earlier: String,
+    run: EngineLog,
+    /// It is kept in memory, since the file is rotated.
+    complete: OnceLock<String>,
+}
+
+impl StartLog {
+    /// Ends it. Call this before the engine gets a request.
+    pub(super) fn end(&self) {
+        self.complete.get_or_init(|| self.run.read().unwrap_or_default());
+    }
+
+    pub(super) fn has_ended(&self) -> bool {
+        self.complete.get().is_some()
+    }
+
+    fn own(&self) -> String {
+        // The first request may arrive during this read.
+        let so_far = if self.has_ended() { String::new() } else { self.run.read().unwrap_or_default() };
+        self.complete.get().cloned().unwrap_or(so_far)
+    }
+
+    pub(super) fn text(&self) -> String {
+        format!("{}\n{}", self.earlier, self.own())
+    }
 }
 
 /// The name of one process's log. Dropping it frees the name.
 pub(crate) struct LogName {
     names: LogNames,
     pub(crate) file: String,
+    pub(super) start: Arc<StartLog>,
 }
 
 impl LogNames {
     /// Returns the first free name of `STEM.log`, `STEM.2.log` and so on.
-    pub(crate) fn take(&self, stem: &str, model: ModelId, redactor: Redactor) -> LogName {
+    pub(crate) fn take(&self, folder: &Path, stem: &str, model: ModelId, redactor: Redactor) -> LogName {
         let (mut known, mut file, mut number) = (self.0.lock(), format!("{stem}.log"), 1);
         while known.get(&file).is_some_and(|writer| writer.is_running) {
             number += 1;
             file = format!("{stem}.{number}.log");
         }
-        known.insert(file.clone(), LogWriter { model, redactor, is_running: true });
-        LogName { names: self.clone(), file }
+        let start = Arc::new(StartLog {
+            earlier: known.get(&file).map(|writer| writer.start.own()).unwrap_or_default(),
+            run: EngineLog::begin(folder.join(&file), redactor.clone()),
+            complete: OnceLock::new(),
+        });
+        known
+            .insert(file.clone(), LogWriter { model, redactor, start: Arc::clone(&start), is_running: true });
+        LogName { names: self.clone(), file, start }
     }
 
     pub(crate) fn all(&self) -> BTreeMap<String, LogWriter> {

@@ -38,7 +38,12 @@ impl LogReader {
     /// Returns the tail of a log at the first call, and its new lines afterwards; `None` if there are none.
     pub(crate) fn read(&mut self, file: &str) -> Option<LogBatch> {
         let (is_new, writer) = (!self.offsets.contains_key(file), self.names.all().remove(file)?);
-        let batch = match self.read_lines(file, &writer.redactor) {
+        let lines = if self.request.before_requests {
+            Ok(self.tail(&writer.start.text(), 0))
+        } else {
+            self.read_lines(file, &writer.redactor)
+        };
+        let batch = match lines {
             Ok(lines) if lines.is_empty() => return None,
             Ok(lines) => LogBatch { lines, ..Default::default() },
             Err(_) if !is_new => return None,
@@ -46,7 +51,7 @@ impl LogReader {
                 LogBatch { warning: format!("{file} cannot be read: {error}"), ..Default::default() }
             }
         };
-        Some(LogBatch { file: file.to_owned(), ..batch })
+        Some(LogBatch { file: file.to_owned(), is_before_requests: self.request.before_requests, ..batch })
     }
 
     #[expect(clippy::disallowed_methods, reason = "a child process writes its log to the real disk")]
@@ -71,14 +76,18 @@ impl LogReader {
         }
         *offset = start + bytes.len() as u64;
         let text = redactor.text(&bytes);
-        // Progress bars end their lines with a carriage return.
-        let lines = text.split(['\n', '\r']).skip(usize::from(known.is_none() && start > 0));
-        let mut lines: Vec<String> = lines.filter(|line| !line.is_empty()).map(str::to_owned).collect();
-        if known.is_none() {
-            lines.drain(..lines.len().saturating_sub(self.request.tail as usize));
-        }
-        Ok(lines)
+        Ok(if known.is_none() { self.tail(&text, usize::from(start > 0)) } else { lines_of(&text, 0) })
     }
+
+    fn tail(&self, text: &str, skipped: usize) -> Vec<String> {
+        let mut lines = lines_of(text, skipped);
+        lines.split_off(lines.len().saturating_sub(self.request.tail as usize))
+    }
+}
+
+/// Progress bars end their lines with a carriage return.
+fn lines_of(text: &str, skipped: usize) -> Vec<String> {
+    text.split(['\n', '\r']).skip(skipped).filter(|line| !line.is_empty()).map(str::to_owned).collect()
 }
 
 #[cfg(test)]
@@ -95,7 +104,7 @@ mod tests {
         let mut log = open_for_append(&folder.path().join("a.log"))?;
         let request = ReadLogsRequest { tail: 2, follow: true, ..Default::default() };
         let names = LogNames::default();
-        let _name = names.take("a", "m".parse().unwrap(), Redactor::fixture("secret"));
+        let _name = names.take(folder.path(), "a", "m".parse().unwrap(), Redactor::fixture("secret"));
         let mut reader = LogReader::new(names, folder.path().to_owned(), request);
         let mut read = || reader.read("a.log").map(|batch| batch.lines.join("|"));
         write!(log, "one\ntwo\r\n50%\rkey=sec")?;
@@ -105,6 +114,27 @@ mod tests {
         log.set_len(0)?;
         writeln!(log, "rotated")?;
         assert_eq!(read().as_deref(), Some("rotated"));
+        Ok(())
+    }
+
+    #[test]
+    fn the_start_of_a_log_has_nothing_that_an_engine_wrote_after_its_first_request() -> io::Result<()> {
+        let (folder, names) = (tempfile::tempdir()?, LogNames::default());
+        let mut log = open_for_append(&folder.path().join("a.log"))?;
+        writeln!(log, "a prompt before the node's restart")?;
+        let request = ReadLogsRequest { tail: 9, before_requests: true, ..Default::default() };
+        let mut reader = LogReader::new(names.clone(), folder.path().to_owned(), request);
+        for (run, expected) in
+            [(1, "1 [redacted]"), (2, "1 [redacted]|2 [redacted]"), (3, "2 [redacted]|3 [redacted]")]
+        {
+            let name = names.take(folder.path(), "a", "m".parse().unwrap(), Redactor::fixture("secret"));
+            writeln!(log, "{run} secret")?;
+            assert_eq!(reader.read("a.log").unwrap().lines.join("|"), expected);
+            name.start.end();
+            log.set_len(if run == 2 { 0 } else { log.metadata()?.len() })?;
+            writeln!(log, "a prompt")?;
+            assert_eq!(reader.read("a.log").unwrap().lines.join("|"), expected);
+        }
         Ok(())
     }
 }

@@ -17,13 +17,13 @@ use std::ffi::OsString;
 use std::io;
 use std::path::PathBuf;
 use std::process::{ExitStatus, Stdio};
-use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use helixflow_actors::GpuLease;
 use helixflow_env::disk;
 use parking_lot::Mutex;
+use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::{Child, Command};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -34,7 +34,7 @@ use crate::device::DriverProgram;
 use container::LabelledContainers;
 use engine_log::EngineLog;
 use invocation::Invocation;
-use log_names::LogName;
+use log_names::{LogName, StartLog};
 use shared_memory::SharedMemory;
 use start_progress::StartProgress;
 
@@ -48,7 +48,7 @@ type SharedLease = Arc<Mutex<Option<Arc<GpuLease>>>>;
 
 /// The resources of an engine, which are kept until it has exited, since it writes its log and fills its GPUs until then.
 pub(super) struct Held {
-    pub(super) _log: LogName,
+    pub(super) log: LogName,
     /// The folder of the disk tier, which is not deleted while an engine has it.
     pub(super) _disk: Box<dyn Send>,
     pub(super) gpus: SharedLease,
@@ -74,7 +74,7 @@ impl Held {
 pub(super) struct EngineProcess {
     /// The cause of the engine's exit; `None` while it runs.
     ended: watch::Receiver<Option<String>>,
-    has_served: Arc<AtomicBool>,
+    start_log: Arc<StartLog>,
     pub(super) guard: Option<i32>,
     log: PathBuf,
     pub(super) redactor: Redactor,
@@ -128,18 +128,10 @@ impl EngineProcess {
             .spawn()?;
         let (stop, (reason, ended)) = (CancellationToken::new(), watch::channel(None));
         let guard = child.id().and_then(|id| i32::try_from(id).ok());
-        let (has_served, gpus) = (Arc::default(), Arc::clone(&held.gpus));
+        let (start_log, gpus) = (Arc::clone(&held.log.start), Arc::clone(&held.gpus));
         let shared_memory = held.shared_memory.as_ref().map(Arc::downgrade).unwrap_or_default();
-        tokio::spawn(supervise(
-            child,
-            run_log,
-            Arc::clone(&has_served),
-            held,
-            stop.clone(),
-            reason,
-            stopping.clone(),
-        ));
-        Ok(Self { ended, has_served, guard, log, redactor, stop, stopping, gpus, shared_memory })
+        tokio::spawn(supervise(child, run_log, held, stop.clone(), reason, stopping.clone()));
+        Ok(Self { ended, start_log, guard, log, redactor, stop, stopping, gpus, shared_memory })
     }
 
     pub(super) fn set_lease(&self, lease: Option<Arc<GpuLease>>) {
@@ -158,7 +150,14 @@ impl EngineProcess {
 
     /// Notes that its log may quote a client's request from now on.
     pub(super) fn note_request(&self) {
-        self.has_served.store(true, SeqCst);
+        self.start_log.end();
+    }
+
+    /// Kills the engine's processes, and returns whether there were any. The guard lives on and cleans up, as after a crash.
+    pub(super) fn kill(&self) -> bool {
+        let processes = self.guard.filter(|_| self.ended().is_none()).map(table::tree).unwrap_or_default();
+        let engines = processes.into_iter().skip(1).filter_map(Pid::from_raw);
+        engines.filter(|pid| kill_process(*pid, Signal::KILL).is_ok()).count() > 0
     }
 
     /// Returns how the engine has ended; `None` while it runs.
@@ -177,7 +176,6 @@ impl Drop for EngineProcess {
 async fn supervise(
     mut guard: Child,
     mut log: EngineLog,
-    has_served: Arc<AtomicBool>,
     held: Held,
     stop: CancellationToken,
     reason: watch::Sender<Option<String>>,
@@ -198,7 +196,7 @@ async fn supervise(
         }
     };
     let has_lost_guard = !status.as_ref().is_ok_and(|status| status.code().is_some());
-    reason.send_replace(Some(description(status, &log.explain(has_served.load(SeqCst)))));
+    reason.send_replace(Some(description(status, &log.explain(held.log.start.has_ended()))));
     stop.cancelled().await;
     held.release(has_lost_guard).await;
     stopping.0.send_modify(|count| *count -= 1);

@@ -57,6 +57,19 @@ impl AttachedEngines {
         }
     }
 
+    pub(crate) const fn config(&self) -> &NodeConfig {
+        &self.node
+    }
+
+    /// Returns the version of an engine, unless it cannot be asked or has not answered by the deadline.
+    pub(crate) async fn version_by(
+        &self,
+        engine: &EngineConfig,
+        deadline: tokio::time::Instant,
+    ) -> Option<String> {
+        Some(self.probes.answer_by(engine, Some(deadline)).await?.ok()?.version)
+    }
+
     pub(crate) fn read_logs(&self, request: ReadLogsRequest) -> LogReader {
         LogReader::new(self.log_names.clone(), self.node.data_dir.clone(), request)
     }

@@ -87,6 +87,11 @@ impl AttachedReplica {
         self.engine().transfer.map(Transfer::role)
     }
 
+    /// Kills the engine, and returns whether the node has started one.
+    pub(crate) fn kill(&self) -> bool {
+        self.member.process.as_ref().is_some_and(|process| process.kill())
+    }
+
     /// Starts to compute a prompt for a decode replica.
     pub(crate) fn prefill(&self, job: PrefillJob) -> Result<TicketStream, Status> {
         let (calls, open) =

@@ -132,7 +132,7 @@ impl AttachedEngines {
             invocation.base_environment.iter().map(|(name, value)| (name.as_ref(), value.as_ref()));
         let own = invocation.environment.iter().map(|(name, value)| (name.as_ref(), value.as_os_str()));
         let redactor = Redactor::new(Some(key), inherited.chain(own));
-        let name = self.log_names.take(&log_stem, shard.spec.id.clone(), redactor.clone());
+        let name = self.log_names.take(data_dir, &log_stem, shard.spec.id.clone(), redactor.clone());
         let log = data_dir.join(&name.file);
         let gpus = Arc::new(shard.gpu.and_then(DeviceAllocation::lease).into());
         // A container has a `/dev/shm` of its own.
@@ -143,7 +143,7 @@ impl AttachedEngines {
             .map(|tiers| SharedMemory::reserve(data_dir, &tiers.engine_id, tiers.host).map(Arc::new))
             .transpose()?;
         let held = Held {
-            _log: name,
+            log: name,
             _disk: Box::new(disk.clone()),
             gpus,
             shared_memory,

@@ -28,7 +28,7 @@ use queue::{Place, RequestQueue};
 const WAITING: u32 = 4;
 
 /// The pages of a KV cache whose size the engine does not report.
-const KV_PARTS: u32 = 1000;
+pub const UNKNOWN_KV_PAGES: u32 = 1000;
 /// Above this KV cache usage, an engine with a queue counts as full. A long prompt may need the rest.
 const FULL_CACHE: f64 = 0.7;
 
@@ -307,7 +307,8 @@ impl Traffic {
         let batch = running.filter(|_| waiting.is_some_and(|waiting| waiting > 0.0));
         let batch = batch.map_or(self.sequences, |running| (running as u32).max(1).min(self.sequences));
         let active = state.open.saturating_sub(held).min(batch);
-        let pages = kv_tokens.map_or(KV_PARTS, |tokens| ((tokens / PAGE_POSITIONS as f64) as u32).max(1));
+        let pages =
+            kv_tokens.map_or(UNKNOWN_KV_PAGES, |tokens| ((tokens / PAGE_POSITIONS as f64) as u32).max(1));
         let kv_free = kv_usage.map(|share| ((1.0 - share.clamp(0.0, 1.0)) * f64::from(pages)) as u32);
         LoadReport {
             queued: state.open - active,

@@ -20,6 +20,7 @@ const LAYERS: [(&str, &[&str]); 5] = [
             "dispatch",
             "streams",
             "handover",
+            "checks",
             "inference",
             "batches",
             "api",

@@ -70,6 +70,7 @@ function progress(model, reports) {
     ...[...distinct].slice(0, 3).map(([text, isFailure]) => (isFailure ? alarm(text) : text)),
     model.obstacle && distinct.size === 0 && alarm(model.obstacle),
     model.rollback_reason && alarm(`Rolled back: ${model.rollback_reason}`),
+    model.regression && alarm(`Regression: ${model.regression}`),
   ].filter(Boolean);
   const usual = model.base ? `adapter of ${model.base}` : model.ready_replicas > 0 ? "ready" : model.replicas === 0 ? "stopped" : "starting";
   return notes.length > 0 ? notes.map((note) => element("p", { class: "progress" }, note)) : usual;

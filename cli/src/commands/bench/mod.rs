@@ -1,19 +1,21 @@
 //! `helixflow bench`: benchmarks a running cluster, and compares two benchmark reports.
 
+mod agents;
+mod compare;
+
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use anyhow::{Context, ensure};
 use clap::ValueHint;
 use helixflow_chaos::ExperimentProgress;
-use helixflow_chaos::benchmark::{
-    BenchmarkOptions, BenchmarkReport, Figure, Verdict, compare, run_benchmark,
-};
-use helixflow_env::Env;
+use helixflow_chaos::benchmark::{BenchmarkOptions, BenchmarkReport, Figure, run_benchmark};
+use helixflow_env::Disk;
 use helixflow_env::config::expand_path;
 
 use crate::commands::generate::served_model;
 use crate::context::endpoint::Target;
+use crate::context::reports;
 use crate::output::exit_code::INTERRUPTED;
 use crate::output::progress::Progress;
 use crate::output::terminal;
@@ -34,9 +36,9 @@ const INTERVAL_LIMIT: &str = "Latency and goodput intervals assume independent r
 #[derive(Debug, clap::Args)]
 #[command(
     args_conflicts_with_subcommands = true,
-    after_help = "The load is open-loop: requests arrive at random times, at --rate on average. A request without an answer \
+    after_help = "Without --agents, the load is open-loop: requests arrive at random times, at --rate on average. A request without an answer \
                   within --timeout, or else 300 seconds, has failed and counts as the slowest. The interval of a p99 needs 400 requests.\n\n\
-                  Example:  helixflow bench --rate 4 --duration 120 --output before.json"
+                  Examples:\n  helixflow bench --rate 4 --duration 120 --output before.json\n  helixflow bench --agents --model coder --output agents.json"
 )]
 pub(crate) struct Args {
     #[command(subcommand)]
@@ -47,11 +49,11 @@ pub(crate) struct Args {
     /// Requests per second
     #[arg(long, value_name = "N", default_value_t = 1.0, value_parser = rate)]
     rate: f64,
-    /// Duration of the measurement in seconds
-    #[arg(long, value_name = "SECONDS", default_value_t = 60, value_parser = clap::value_parser!(u32).range(1..=86_400))]
+    /// Duration of the measurement in seconds; with --agents, 300 for each number of agents
+    #[arg(long, value_name = "SECONDS", default_value_t = 60, default_value_if("agents", "true", "300"), value_parser = clap::value_parser!(u32).range(1..=86_400))]
     duration: u32,
-    /// Warm-up time in seconds; its requests are not measured
-    #[arg(long, value_name = "SECONDS", default_value_t = 5, value_parser = clap::value_parser!(u32).range(0..=3600))]
+    /// Warm-up time in seconds; its requests are not measured; 30 with --agents
+    #[arg(long, value_name = "SECONDS", default_value_t = 5, default_value_if("agents", "true", "30"), value_parser = clap::value_parser!(u32).range(0..=3600))]
     warm_up: u32,
     /// Words in each prompt
     #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=100_000))]
@@ -59,11 +61,11 @@ pub(crate) struct Args {
     /// Tokens in each answer
     #[arg(long, value_name = "N", default_value_t = 64, value_parser = clap::value_parser!(u32).range(1..=100_000))]
     tokens: u32,
-    /// Goodput limit for the time to first token (TTFT), in milliseconds
-    #[arg(long, value_name = "MS", default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..))]
+    /// Goodput limit for the time to first token (TTFT), in milliseconds; 5000 with --agents
+    #[arg(long, value_name = "MS", default_value_t = 1000, default_value_if("agents", "true", "5000"), value_parser = clap::value_parser!(u32).range(1..))]
     first_token_limit: u32,
-    /// Goodput limit for the time per output token (TPOT), in milliseconds
-    #[arg(long, value_name = "MS", default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..))]
+    /// Goodput limit for the time per output token (TPOT), in milliseconds; 50 with --agents
+    #[arg(long, value_name = "MS", default_value_t = 100, default_value_if("agents", "true", "50"), value_parser = clap::value_parser!(u32).range(1..))]
     token_limit: u32,
     /// Seed for the prompts and their arrival times
     #[arg(long, value_name = "N", default_value_t = 1)]
@@ -76,6 +78,8 @@ pub(crate) struct Args {
     output: Option<PathBuf>,
     #[command(flatten)]
     target: Target,
+    #[command(flatten)]
+    search: agents::AgentArgs,
 }
 
 /// Subcommands of `bench`.
@@ -99,9 +103,12 @@ fn rate(text: &str) -> Result<f64, String> {
 
 pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     if let Some(Command::Compare { before, after }) = &args.command {
-        return print_comparison(&read(before)?, &read(after)?);
+        return compare::run(before, after);
     }
     args.check()?;
+    if args.search.agents {
+        return agents::run(args);
+    }
     let session = args.target.open()?;
     let report = session.wait(async {
         let options = args.options(served_model(args.model.as_deref(), &session.client).await?);
@@ -114,24 +121,40 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     })?;
     let Some(report) = report else { return Ok(ExitCode::from(INTERRUPTED)) };
     let text = serde_json::to_string_pretty(&report).context("encoding the report")?;
-    let printed = if args.json { terminal::line(&text) } else { print(&report) };
-    if let Some(path) = &args.output {
-        let written = session.env.disk.write_durably(path, text.as_bytes());
-        if written.is_err() && !args.json {
-            terminal::line(&text)?;
-        }
-        written.with_context(|| format!("the report above could not be written to {}", path.display()))?;
-    }
-    printed?;
+    reports::keep(session.env.disk.as_ref(), "bench", &report.options.model, &text);
+    args.publish(session.env.disk.as_ref(), &text, || print(&report))?;
     Ok(if report.failures() == report.requests { ExitCode::FAILURE } else { ExitCode::SUCCESS })
 }
 
 impl Args {
+    /// Prints a report and saves its JSON, so that it is not lost if either fails.
+    fn publish(
+        &self,
+        disk: &dyn Disk,
+        text: &str,
+        print: impl FnOnce() -> anyhow::Result<()>,
+    ) -> anyhow::Result<()> {
+        let printed = if self.json { terminal::line(text) } else { print() };
+        if let Some(path) = &self.output {
+            let written = disk.write_durably(path, text.as_bytes());
+            if written.is_err() && !self.json {
+                terminal::line(text)?;
+            }
+            written
+                .with_context(|| format!("the report above could not be written to {}", path.display()))?;
+        }
+        printed
+    }
+
+    fn timeout(&self) -> u32 {
+        self.target.timeout().map_or(TIMEOUT, |limit| limit.as_secs() as u32)
+    }
+
     /// Refuses what would show only after a long run.
     fn check(&self) -> anyhow::Result<()> {
         let requests = self.rate * f64::from(self.duration);
         ensure!(
-            requests >= MIN_REQUESTS,
+            requests >= MIN_REQUESTS || self.search.agents,
             "{requests:.1} requests are too few to measure anything: raise --rate or --duration"
         );
         let Some(path) = &self.output else { return Ok(()) };
@@ -154,17 +177,10 @@ impl Args {
             answer_tokens: self.tokens,
             first_token_limit: self.first_token_limit,
             token_limit: self.token_limit,
-            timeout: self.target.timeout().map_or(TIMEOUT, |limit| limit.as_secs() as u32),
+            timeout: self.timeout(),
             seed: self.seed,
         }
     }
-}
-
-fn read(path: &Path) -> anyhow::Result<BenchmarkReport> {
-    let shown = path.display();
-    let text = Env::real().disk.read(path).with_context(|| format!("cannot read {shown}"))?;
-    serde_json::from_slice(&text)
-        .with_context(|| format!("{shown} is not a report of `helixflow bench --output`"))
 }
 
 fn print(report: &BenchmarkReport) -> anyhow::Result<()> {
@@ -182,33 +198,6 @@ fn print(report: &BenchmarkReport) -> anyhow::Result<()> {
         table.add_row([kind.title().to_owned(), number(Some(figure.value)), interval(figure)]);
     }
     terminal::line(format_args!("{table}\n{INTERVAL_LIMIT}"))
-}
-
-/// Shows both reports. Only benchmarks with equal options tell whether a cluster has changed.
-fn print_comparison(before: &BenchmarkReport, after: &BenchmarkReport) -> anyhow::Result<ExitCode> {
-    let is_fair = before.options == after.options;
-    let differences = compare(before, after);
-    let mut table = terminal::table(&["", "before", "after", "beyond chance"]);
-    let failed = |report: &BenchmarkReport| format!("{} of {}", report.failures(), report.requests);
-    table.add_row(["failed requests", &failed(before), &failed(after), ""]);
-    for one in &differences {
-        let verdict = match one.verdict {
-            _ if !is_fair => "",
-            Verdict::Same => "",
-            Verdict::Better => "better",
-            Verdict::Worse => "worse",
-            Verdict::Unknown => "too few requests",
-        };
-        let cell = |figure: &Figure| format!("{} ({})", number(Some(figure.value)), interval(figure));
-        table.add_row([one.kind.title(), &cell(&one.before), &cell(&one.after), verdict]);
-    }
-    terminal::line(format_args!("{table}\n{INTERVAL_LIMIT}"))?;
-    ensure!(
-        is_fair,
-        "the two benchmarks had different options and are not comparable: repeat one with the other's options"
-    );
-    let is_worse = differences.iter().any(|one| one.verdict == Verdict::Worse);
-    Ok(if is_worse { ExitCode::FAILURE } else { ExitCode::SUCCESS })
 }
 
 fn interval(figure: &Figure) -> String {

@@ -1,0 +1,284 @@
+//! `helixflow support-bundle`: writes one archive with what a bug report needs, without keys and prompts.
+
+use std::collections::BTreeMap;
+use std::io::{Cursor, Write};
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use clap::ValueHint;
+use futures::{StreamExt, stream};
+use helixflow_client::{Client, ClientError, ClientOptions};
+use helixflow_env::config::expand_path;
+use helixflow_env::{Disk, Env};
+use helixflow_model::Recipe;
+use helixflow_proto::shown::ShownStatus;
+use helixflow_proto::v1::{LogBatch, ProcessDescription, ReadLogsRequest};
+use serde_json::{Value, json};
+use tokio::time::timeout;
+use zip::ZipWriter;
+use zip::write::SimpleFileOptions;
+
+use crate::commands::deployment::{self, with_upgrade_advice};
+use crate::commands::events;
+use crate::context::endpoint::{ClusterConnection, Target};
+use crate::context::reports;
+use crate::context::secrets::{mask_text, mask_values};
+use crate::output::terminal;
+
+/// The time limit of a call. A bundle is mostly wanted when something hangs.
+const CALL_TIMEOUT: Duration = Duration::from_secs(20);
+const NODES_AT_ONCE: usize = 16;
+const LOG_LINES: u32 = 10_000;
+const PROMPTS: &str = "the engine logs are complete, and may quote the prompts and answers of your users";
+
+/// Options of `support-bundle`.
+#[derive(Debug, clap::Args)]
+#[command(
+    after_help = "The archive has the names of hosts, models and tenants. The exit code is 1 if the cluster does not answer."
+)]
+pub(crate) struct Args {
+    /// The archive [default: helixflow-support-TIME.zip]
+    #[arg(short, long, value_name = "FILE.zip", value_hint = ValueHint::FilePath, value_parser = expand_path)]
+    output: Option<PathBuf>,
+    /// Also include what engines have logged since their first request, which may quote prompts
+    #[arg(long)]
+    full_logs: bool,
+    /// Print the contents as JSON; its keys are stable
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    target: Target,
+}
+
+/// The files of an archive, and what it lacks.
+#[derive(Default)]
+struct Bundle {
+    /// By their paths, each with its description.
+    files: BTreeMap<String, (&'static str, String)>,
+    missing: Vec<String>,
+    versions: BTreeMap<String, Value>,
+}
+
+async fn call<T>(work: impl Future<Output = Result<T, ClientError>>) -> anyhow::Result<T> {
+    timeout(CALL_TIMEOUT, work).await.context("there was no answer")?.map_err(with_upgrade_advice)
+}
+
+impl Bundle {
+    /// Returns the value, or notes why the bundle lacks it.
+    fn found<T>(&mut self, what: &str, outcome: anyhow::Result<T>) -> Option<T> {
+        outcome.inspect_err(|error| self.missing.push(mask_text(&format!("{what}: {error:#}")))).ok()
+    }
+
+    fn add_json(&mut self, path: &str, description: &'static str, value: anyhow::Result<Value>) {
+        if let Some(mut value) = self.found(path, value) {
+            mask_values(&mut value);
+            self.files.insert(path.to_owned(), (description, format!("{value:#}\n")));
+        }
+    }
+
+    fn add_process(&mut self, name: &str, found: anyhow::Result<ProcessDescription>) {
+        if let Some(ProcessDescription { versions, configuration }) = self.found(name, found) {
+            self.versions.insert(name.to_owned(), json!(versions));
+            self.files.insert(
+                format!("configurations/{name}.toml"),
+                ("the configuration, without secrets", configuration),
+            );
+        }
+    }
+
+    fn add_logs(&mut self, node: &str, batches: anyhow::Result<Vec<LogBatch>>, is_full: bool) {
+        let what = format!("the engine logs of {node}");
+        for LogBatch { file, lines, warning, is_before_requests, .. } in
+            self.found(&what, batches).unwrap_or_default()
+        {
+            if !warning.is_empty() {
+                self.missing.push(format!("{what}: {warning}"));
+            } else if is_full || is_before_requests {
+                let (folder, description) = match is_before_requests {
+                    true => ("starts", "the engine's last two starts, each up to its first request"),
+                    false => ("logs", "the end of the engine's log, which may quote prompts"),
+                };
+                let path = format!("{folder}/{node}/{}", file.replace(['/', '\\'], "_"));
+                self.files.insert(path, (description, mask_text(&(lines.join("\n") + "\n"))));
+            } else {
+                self.missing.push(format!(
+                    "{what}: before release 0.1.5, a log cannot be ended at the first request"
+                ));
+            }
+        }
+    }
+
+    /// Returns whether the cluster has answered.
+    async fn add_cluster(&mut self, session: &ClusterConnection, args: &Args) -> bool {
+        let client = &session.client;
+        let Some(status) = self.found("the cluster", call(client.status()).await).map(ShownStatus::from)
+        else {
+            return false;
+        };
+        self.add_json("status.json", "coordinators, nodes, replicas and warnings", Ok(json!(status)));
+        let gpus = status.nodes.iter().map(|node| (format!("node-{}", node.id), json!(node.gpus)));
+        self.add_json("gpus.json", "each GPU with its readings, limits and faults", Ok(gpus.collect()));
+        let events =
+            call(client.events(0)).await.map(|found| found.events.iter().map(events::to_json).collect());
+        self.add_json("events.json", "what the cluster did, and why", events);
+        let export =
+            timeout(CALL_TIMEOUT, deployment::exported(client, true)).await.context("there was no answer");
+        self.add_json(
+            "deployments.json",
+            "the deployments and power budgets",
+            export.and_then(|text| Ok(serde_json::from_str(&text?)?)),
+        );
+        let recipes = call(client.recipes())
+            .await
+            .map(|all| all.into_iter().map(|(name, one)| (name, json!(Recipe::from(one)))).collect());
+        self.add_json("recipes.json", "the recipes that admins have added", recipes);
+        for coordinator in &status.coordinators {
+            let describe = async {
+                call(
+                    session
+                        .client_of(coordinator.grpc.clone(), ClientOptions::default())?
+                        .describe_process(None),
+                )
+                .await
+            };
+            self.add_process(&format!("coordinator-{}", coordinator.id), describe.await);
+        }
+        let visit = async |node: u64| {
+            (
+                node,
+                call(client.describe_process(Some(node))).await,
+                call(logs(client, node, args.full_logs)).await,
+            )
+        };
+        let mut nodes =
+            stream::iter(status.nodes.iter().map(|node| node.id)).map(visit).buffered(NODES_AT_ONCE);
+        while let Some((node, description, batches)) = nodes.next().await {
+            self.add_process(&format!("node-{node}"), description);
+            self.add_logs(&format!("node-{node}"), batches, args.full_logs);
+        }
+        true
+    }
+
+    fn add_reports(&mut self, disk: &dyn Disk) {
+        let files = reports::folder().and_then(|folder| disk.list(&folder).ok()).unwrap_or_default();
+        if files.is_empty() {
+            self.missing.push(
+                "reports: `helixflow model test` and `helixflow bench` have not run on this machine"
+                    .to_owned(),
+            );
+        }
+        for file in files.iter().filter(|file| file.extension().is_some_and(|extension| extension == "json"))
+        {
+            let report =
+                disk.read(file).map_err(Into::into).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?));
+            let path = format!("reports/{}", file.file_name().unwrap_or_default().display());
+            self.add_json(&path, "the latest test or benchmark of a model from this machine", report);
+        }
+    }
+
+    fn contents(&self, has_prompts: bool) -> String {
+        let mut table = terminal::table(&["file", "content"]);
+        table.add_rows(
+            self.files
+                .iter()
+                .map(|(path, (description, _))| [terminal::escape(path), (*description).to_owned()]),
+        );
+        let missing = self.missing.iter().map(|text| format!("not included: {}", terminal::escape(text)));
+        let lines = [table.trim_fmt()]
+            .into_iter()
+            .chain(missing)
+            .chain(has_prompts.then(|| format!("warning: {PROMPTS}")));
+        lines.collect::<Vec<_>>().join("\n") + "\n"
+    }
+
+    fn write(&self, disk: &dyn Disk, path: &Path, contents: &str) -> anyhow::Result<()> {
+        let mut archive = ZipWriter::new(Cursor::new(Vec::new()));
+        let files = self.files.iter().map(|(path, (_, text))| (path.as_str(), text.as_str()));
+        for (path, text) in [("CONTENTS.txt", contents)].into_iter().chain(files) {
+            archive.start_file(format!("helixflow-support/{path}"), SimpleFileOptions::default())?;
+            archive.write_all(text.as_bytes())?;
+        }
+        Ok(disk.write_durably(path, &archive.finish()?.into_inner())?)
+    }
+}
+
+async fn logs(client: &Client, node: u64, is_full: bool) -> Result<Vec<LogBatch>, ClientError> {
+    let mut batches = Vec::new();
+    for before_requests in [true, false].into_iter().take(1 + usize::from(is_full)) {
+        let request =
+            ReadLogsRequest { node: Some(node), tail: LOG_LINES, before_requests, ..Default::default() };
+        let mut stream = client.logs(request).await?;
+        while let Some(batch) = stream.next().await? {
+            batches.push(batch);
+        }
+    }
+    batches.dedup();
+    Ok(batches)
+}
+
+pub(crate) fn run(args: &Args, version: &str) -> anyhow::Result<ExitCode> {
+    let (env, mut bundle) = (Env::real(), Bundle::default());
+    let now = jiff::Timestamp::from_millisecond(env.wall_clock.now_unix_ms())?;
+    let path = args
+        .output
+        .clone()
+        .unwrap_or_else(|| now.strftime("helixflow-support-%Y%m%d-%H%M%S.zip").to_string().into());
+    ensure!(!path.is_dir(), "{} is a folder: name a file in it", path.display());
+    bundle.versions.insert(
+        "command".to_owned(),
+        json!({ "helixflow": version, "architecture": std::env::consts::ARCH }),
+    );
+    let session = bundle.found("the cluster", args.target.open());
+    let has_answered = session.is_some_and(|session| session.wait(bundle.add_cluster(&session, args)));
+    bundle.add_reports(env.disk.as_ref());
+    bundle.add_json(
+        "versions.json",
+        "HelixFlow, engines, drivers and operating systems",
+        Ok(json!(bundle.versions)),
+    );
+    let contents = bundle.contents(args.full_logs);
+    bundle
+        .write(env.disk.as_ref(), &path, &contents)
+        .with_context(|| format!("writing {}", path.display()))?;
+    if args.json {
+        let files: Vec<_> = bundle.files.keys().collect();
+        terminal::line(format_args!(
+            "{:#}",
+            json!({ "archive": path.to_string_lossy(), "files": files, "missing": bundle.missing })
+        ))?;
+    } else {
+        terminal::line(format_args!(
+            "{}Wrote {}. Read it before you share it.",
+            bundle.contents(false),
+            path.display()
+        ))?;
+    }
+    if args.full_logs {
+        terminal::message(format_args!("warning: {PROMPTS}"));
+    }
+    Ok(ExitCode::from(u8::from(!has_answered)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_log_of_a_node_that_cannot_end_it_is_left_out() {
+        let batch = LogBatch {
+            file: "../a.log".to_owned(),
+            lines: vec!["a prompt".to_owned()],
+            ..Default::default()
+        };
+        let mut bundle = Bundle::default();
+        bundle.add_logs("node-1", Ok(vec![batch.clone()]), false);
+        assert!(
+            bundle.files.is_empty()
+                && bundle.contents(false).contains("not included: the engine logs of node-1")
+        );
+        bundle.add_logs("node-1", Ok(vec![batch]), true);
+        assert_eq!(Vec::from_iter(bundle.files.keys()), ["logs/node-1/.._a.log"]);
+    }
+}

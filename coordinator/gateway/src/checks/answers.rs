@@ -1,0 +1,139 @@
+//! The requests of the quick checks, and the verdicts on their answers.
+
+use helixflow_policy::state::QuickCheck;
+use helixflow_proto::v1::chat_delta::Kind;
+use helixflow_proto::v1::generate_response::Event;
+use helixflow_proto::v1::shard_generate_request::Prompt;
+use helixflow_proto::v1::{ChatInput, ChatTurn, Sampling, ShardGenerateRequest, ToolDefinition};
+use serde_json::{Value, json};
+
+const TOOL: &str = "get_weather";
+const CITY: &str = "paris";
+/// Enough for a model that reasons although it is asked not to.
+const MAX_TOKENS: u32 = 1024;
+/// A model that has written this much text without a call or the answer will not come to it.
+const MAX_TEXT_BYTES: usize = 400;
+/// The characters of a wrong answer that a failure quotes.
+const QUOTED: usize = 80;
+
+/// Returns the part of a check's request that is the same for all replicas. Sampling is greedy.
+pub(super) fn request_of(check: QuickCheck) -> ShardGenerateRequest {
+    let parameters =
+        json!({ "type": "object", "properties": { "city": { "type": "string" } }, "required": ["city"] });
+    let tool = ToolDefinition {
+        name: TOOL.to_owned(),
+        description: Some("Returns the current weather in a city.".to_owned()),
+        parameters: parameters.to_string(),
+        ..ToolDefinition::default()
+    };
+    // The call is not forced, since a grammar would hide a wrong template or parser.
+    let (question, tools) = match check {
+        QuickCheck::Chat => ("What is the capital of France?", Vec::new()),
+        QuickCheck::ToolCall => ("What is the weather in Paris?", vec![tool]),
+    };
+    let messages =
+        vec![ChatTurn { role: "user".to_owned(), content: question.to_owned(), ..ChatTurn::default() }];
+    ShardGenerateRequest {
+        prompt: Some(Prompt::ChatInput(ChatInput {
+            messages,
+            tools,
+            thinking: Some(false),
+            ..ChatInput::default()
+        })),
+        sampling: Some(Sampling { max_tokens: Some(MAX_TOKENS), ..Sampling::default() }),
+        is_unseeded: true,
+        ..ShardGenerateRequest::default()
+    }
+}
+
+/// The answer to a check, as far as it has arrived.
+pub(super) struct CheckAnswer {
+    check: QuickCheck,
+    text: String,
+    /// The name and the arguments of the latest call.
+    call: Option<(String, String)>,
+    is_malformed: bool,
+}
+
+impl CheckAnswer {
+    pub(super) const fn new(check: QuickCheck) -> Self {
+        Self { check, text: String::new(), call: None, is_malformed: false }
+    }
+
+    /// Returns the verdict if the rest of the answer cannot change it.
+    pub(super) fn read(&mut self, event: Event) -> Option<Result<(), String>> {
+        let deltas = match event {
+            Event::Chunk(chunk) => chunk.deltas,
+            Event::ChoiceEnd(end) => end.deltas,
+            Event::Start(_) | Event::End(_) => return None,
+        };
+        for kind in deltas.into_iter().filter_map(|delta| delta.kind) {
+            match kind {
+                Kind::Text(text) => self.text.push_str(&text),
+                Kind::Call(call) => self.call = Some((call.name, String::new())),
+                Kind::Arguments(part) => self.call.iter_mut().for_each(|(_, all)| all.push_str(&part)),
+                Kind::MalformedCall(_) => self.is_malformed = true,
+                Kind::Reasoning(_) => {}
+            }
+        }
+        let has_answered = self.check == QuickCheck::Chat && self.verdict().is_ok();
+        (has_answered || self.text.len() > MAX_TEXT_BYTES).then(|| self.verdict())
+    }
+
+    pub(super) fn verdict(&self) -> Result<(), String> {
+        let quote = |text: &str| format!("{:?}", text.trim().chars().take(QUOTED).collect::<String>());
+        let names_city = |text: &str| text.to_lowercase().contains(CITY);
+        match (self.check, &self.call) {
+            (QuickCheck::Chat, _) if names_city(&self.text) => Ok(()),
+            (QuickCheck::Chat, _) => Err(format!("it gave {} as the capital of France", quote(&self.text))),
+            _ if self.is_malformed => Err(format!("its call was malformed: {}", quote(&self.text))),
+            (_, None) => Err(format!("it wrote {} instead of a call", quote(&self.text))),
+            (_, Some((name, arguments))) => {
+                let parsed: Value = serde_json::from_str(arguments).unwrap_or_default();
+                let is_right = name == TOOL && parsed["city"].as_str().is_some_and(names_city);
+                is_right
+                    .then_some(())
+                    .ok_or_else(|| format!("it called {} with {}", quote(name), quote(arguments)))
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use helixflow_proto::v1::{TokenChunk, ToolCallStart};
+
+    use super::*;
+
+    fn judge(check: QuickCheck, kinds: Vec<Kind>) -> String {
+        let mut answer = CheckAnswer::new(check);
+        let chunk = |kind: Kind| Event::Chunk(TokenChunk { deltas: vec![kind.into()], ..Default::default() });
+        let early = kinds.into_iter().find_map(|kind| answer.read(chunk(kind)));
+        early.unwrap_or_else(|| answer.verdict()).err().unwrap_or_default()
+    }
+
+    #[test]
+    fn only_the_answer_or_a_sound_call_passes() {
+        let text = |text: &str| Kind::Text(text.to_owned());
+        assert_eq!(judge(QuickCheck::Chat, vec![text("It is PA"), text("RIS.")]), "");
+        assert_eq!(
+            judge(QuickCheck::Chat, vec![Kind::Reasoning("Paris".to_owned()), text("!!\n!")]),
+            r#"it gave "!!\n!" as the capital of France"#
+        );
+        let call = |name: &str, arguments: &str| {
+            let start = ToolCallStart { name: name.to_owned(), ..Default::default() };
+            vec![Kind::Call(start), Kind::Arguments(arguments.to_owned())]
+        };
+        let paris = r#"{"city": "Paris, France"}"#;
+        assert_eq!(judge(QuickCheck::ToolCall, call(TOOL, paris)), "");
+        for (kinds, failure) in [
+            (call("weather", paris), "it called \"weather\""),
+            (call(TOOL, "{}"), "with \"{}\""),
+            ([call(TOOL, paris), vec![Kind::MalformedCall(true)]].concat(), "malformed"),
+            (vec![text("<tool_call>Paris")], "instead of a call"),
+            ([vec![text(&"a".repeat(500))], call(TOOL, paris)].concat(), "instead of a call"),
+        ] {
+            assert!(judge(QuickCheck::ToolCall, kinds).contains(failure), "{failure}");
+        }
+    }
+}

@@ -1,0 +1,104 @@
+//! Follows the first choice of an answer for its tool calls and its time per token, by which the leader judges a canary.
+
+use std::time::Duration;
+
+use helixflow_model::RequestCounts;
+use helixflow_proto::v1::chat_delta::Kind;
+use helixflow_proto::v1::generate_response::Event;
+use helixflow_proto::v1::{ChatDelta, FinishReason};
+
+/// The time per token of a shorter answer is mostly noise.
+const MIN_TIMED_TOKENS: u32 = 8;
+
+/// What an answer has had so far.
+#[derive(Default)]
+pub(super) struct AnswerTally {
+    has_call: bool,
+    has_broken_call: bool,
+    has_token: bool,
+    /// The tokens after the first chunk, and the time for which the stream has waited for them.
+    tokens: u32,
+    waited: Duration,
+}
+
+impl AnswerTally {
+    /// Records an event that the stream has waited for. Returns the answer's counts at its end.
+    pub(super) fn record(&mut self, event: &Event, waited: Duration) -> Option<RequestCounts> {
+        self.waited += if self.has_token { waited } else { Duration::ZERO };
+        match event {
+            Event::Chunk(chunk) if chunk.choice == 0 => {
+                self.read(&chunk.deltas);
+                self.tokens += if self.has_token { chunk.token_ids.len() as u32 } else { 0 };
+                self.has_token |= !chunk.token_ids.is_empty();
+                None
+            }
+            Event::ChoiceEnd(end) if end.choice == 0 => {
+                self.read(&end.deltas);
+                // A limit or a stop string of the client says nothing about the model's calls.
+                let has_call = self.has_call && end.reason() != FinishReason::Length && end.stop.is_empty();
+                let calls = RequestCounts {
+                    tool_calls: has_call.into(),
+                    broken_tool_calls: (has_call && self.has_broken_call).into(),
+                    ..RequestCounts::default()
+                };
+                let is_timed = self.tokens >= MIN_TIMED_TOKENS;
+                Some(if is_timed {
+                    calls.plus(RequestCounts::timing(self.waited / self.tokens))
+                } else {
+                    calls
+                })
+            }
+            _ => None,
+        }
+    }
+
+    fn read(&mut self, deltas: &[ChatDelta]) {
+        for delta in deltas {
+            self.has_call |= matches!(delta.kind, Some(Kind::Call(_)));
+            self.has_broken_call |= matches!(delta.kind, Some(Kind::MalformedCall(_)));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use helixflow_proto::v1::{ChoiceEnd, TokenChunk, ToolCallStart};
+
+    use super::*;
+
+    fn tally(kinds: &[Kind], reason: FinishReason, stop: &str) -> RequestCounts {
+        let mut tally = AnswerTally::default();
+        for (index, kind) in kinds.iter().enumerate() {
+            let chunk =
+                TokenChunk { token_ids: vec![1; 4], deltas: vec![kind.clone().into()], ..Default::default() };
+            let waited = if index == 0 { Duration::from_secs(90) } else { Duration::from_millis(80) };
+            assert_eq!(tally.record(&Event::Chunk(chunk), waited), None);
+        }
+        let end = ChoiceEnd { reason: reason.into(), stop: stop.to_owned(), ..Default::default() };
+        tally.record(&Event::ChoiceEnd(end), Duration::ZERO).unwrap()
+    }
+
+    #[test]
+    fn calls_that_a_limit_or_a_stop_string_has_cut_off_do_not_count() {
+        let (call, broken) = (Kind::Call(ToolCallStart::default()), Kind::MalformedCall(true));
+        for (kinds, reason, stop, expected) in [
+            (vec![Kind::Text("a".to_owned())], FinishReason::EndOfSequence, "", (0, 0)),
+            (vec![call.clone(), call.clone()], FinishReason::EndOfSequence, "", (1, 0)),
+            (vec![call.clone(), broken.clone()], FinishReason::EndOfSequence, "", (1, 1)),
+            (vec![call.clone(), broken.clone()], FinishReason::Length, "", (0, 0)),
+            (vec![call, broken], FinishReason::Stop, "}", (0, 0)),
+        ] {
+            let counts = tally(&kinds, reason, stop);
+            assert_eq!(
+                (counts.tool_calls, counts.broken_tool_calls, counts.timed),
+                (expected.0, expected.1, 0)
+            );
+        }
+    }
+
+    #[test]
+    fn the_wait_for_the_first_token_is_no_part_of_the_time_per_token() {
+        let counts = tally(&vec![Kind::Text("a".to_owned()); 3], FinishReason::Length, "");
+        assert_eq!(counts, RequestCounts::timing(Duration::from_millis(20)));
+    }
+}
