@@ -24,7 +24,7 @@ include $(addprefix tests/make/,tools.mk generate.mk verify.mk bench.mk)
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help help-all up install release dist deb artifacts build build-selected cache-dependencies check test test-rust test-deployment test-tools verify fmt lint lint-python docs audit prune clean
+.PHONY: help help-all up install release dist deb artifacts build build-selected cache-dependencies check test test-rust test-deployment test-tools verify fmt lint lint-python docs site audit prune clean
 
 help: FILES := Makefile
 help-all: FILES := $(MAKEFILE_LIST)
@@ -104,7 +104,7 @@ test test-rust test-deployment: model test-tools
 	$(PYTHON) -B tests/scripts/run_tests.py $(@:test-%=%) $(ARGS)
 
 # The tests of a program that cannot be installed are skipped.
-test-tools: $(VENV)/installed $(DEPLOYMENT)/installed $(BIN)/cargo-nextest
+test-tools: $(VENV)/installed $(DEPLOYMENT)/installed $(SITE_BUILDER)/installed $(BIN)/cargo-nextest
 	-@$(MAKE) --no-print-directory --silent --keep-going tools stores deployment-tools litellm
 
 verify: ## Run every long verification that this machine can run; a stopped run goes on. ARGS=--help lists the options
@@ -125,8 +125,11 @@ lint-python: $(DEPLOYMENT)/installed
 	$(DEPLOYMENT)/bin/mypy
 
 # With the examples, dependencies have the same features as for `lint`, and are not checked again.
-docs: ## Build the documentation with warnings denied
+docs: ## Build the documentation of the crates with warnings denied
 	RUSTDOCFLAGS="--cfg tokio_unstable --deny warnings" cargo doc --workspace --lib --bins --examples --no-deps --locked
+
+site: $(SITE_BUILDER)/installed ## Build the manual into target/site, with warnings denied; SOURCE_URL is where its links to source files lead
+	PYTHONPATH=tests/scripts $(SITE_BUILDER)/bin/python -B -m zensical build --clean --strict
 
 audit: $(BIN)/cargo-deny ## Check the dependencies for bans, licences, sources and, with network access, security advisories
 	cargo fetch --locked

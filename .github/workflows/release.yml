@@ -1,4 +1,4 @@
-# Publishes the files of `make artifacts` and the container image for a tag such as v0.1.5. docs/building.md has the settings.
+# Publishes the files of `make artifacts` and the container image for a tag such as v0.1.5. docs/develop/releases.md has the settings.
 name: Release
 
 on:

@@ -7,6 +7,18 @@
 mod commands;
 mod context;
 mod daemon;
+mod help;
+#[cfg(test)]
+#[cfg(all(
+    feature = "cloud-storage",
+    feature = "compliance",
+    feature = "postgres",
+    feature = "qdrant",
+    feature = "redis",
+    feature = "sentry",
+    feature = "simulation"
+))]
+mod manual;
 mod output;
 #[cfg(test)]
 #[cfg(all(
@@ -22,7 +34,7 @@ mod reference;
 
 use std::process::ExitCode;
 
-use clap::{CommandFactory, Parser, Subcommand};
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use helixflow_coordinator::CoordinatorError;
 use helixflow_node::device::DriverProgram;
 
@@ -37,14 +49,15 @@ use output::terminal::OutputClosed;
 
 const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), " (", env!("HELIXFLOW_COMMIT"), ")");
 
-/// Turns a fleet of GPU machines into one inference service
+/// HelixFlow serves large models on your own GPU machines, for coding agents and other clients. It runs vLLM, SGLang or llama.cpp on
+/// them, offers the APIs of OpenAI and Anthropic, and keeps serving through heat, crashes and the loss of a region.
 #[derive(Debug, Parser)]
 #[command(
     name = "helixflow",
     version = VERSION,
-    about,
     max_term_width = 110,
-    after_help = "Start with `helixflow up`: it runs a local cluster and shows what to try next.\n\n\
+    after_help = "Start with `helixflow up` to try it, or with `helixflow init --node` on a GPU machine. \
+                  `helixflow COMMAND --help` describes a command.\n\n\
                   Commands use the first of these settings to find the coordinators, or else the local cluster:\n  \
                   --endpoint HOST:PORT, or --data-dir DIR of a local cluster\n  \
                   HELIXFLOW_ENDPOINT=HOST:PORT in the environment, or HELIXFLOW_DATA_DIR=DIR\n  \
@@ -60,17 +73,19 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Start a local cluster: coordinators, GPU nodes and a model
+    /// Start a cluster on this computer, to try HelixFlow
     Up(up::Args),
     /// Install the binary and the systemd units on this machine
     Install(install::Args),
-    /// Check a configuration: its values, its certificate, the connection to the cluster, and a node's engines and GPU driver
+    /// Check a configuration and the machine that it is for
+    ///
+    /// Checks its values, its certificate, the connection to the cluster, and a node's engines and GPU driver.
     Check(check::Args),
-    /// Remove the files that `install` created; configuration and data are kept
+    /// Remove what `install` added, but no configuration or data
     Uninstall(install::Args),
     /// Create a cluster with this machine as its first coordinator
     Init(init::Args),
-    /// Join a cluster with a token, as a coordinator, a node or an admin
+    /// Join a cluster as a node, a coordinator or an admin
     Join(join::Args),
     /// Create, list and revoke join tokens, and issue access tokens
     Token {
@@ -82,7 +97,7 @@ enum Command {
         #[command(subcommand)]
         command: key::Command,
     },
-    /// List, restrict, export and erase tenants, and set their rate limits and quotas
+    /// List, restrict, export and erase tenants, and set quotas
     Tenant {
         #[command(subcommand)]
         command: tenant::Command,
@@ -91,12 +106,12 @@ enum Command {
     Usage(records::UsageArgs),
     /// Show the audit log of admin actions
     Audit(records::Selection),
-    /// Check the cluster against policies for SOC 2 and the GDPR, and verify the reports
+    /// Check the cluster against policies for SOC 2 and the GDPR
     Compliance {
         #[command(subcommand)]
         command: compliance::Command,
     },
-    /// Replicate and inspect the PostgreSQL databases that store usage and audit records
+    /// Replicate and inspect the PostgreSQL databases of the records
     Database {
         #[command(subcommand)]
         command: database::Command,
@@ -110,13 +125,13 @@ enum Command {
     Generate(generate::Args),
     /// Chat with a model
     Chat(chat::Args),
-    /// Start a coding agent with a model of the cluster, or print its settings
+    /// Start a coding agent with a model, or print its settings
     Connect(commands::connect::Args),
-    /// Print a link that signs in to the web console, and list and revoke its users
+    /// Sign in to the web console, and list and revoke its users
     Console(commands::console::Args),
     /// Show the cluster: coordinators, nodes, models and load
     Status(status::Args),
-    /// Watch the cluster live: temperatures, clocks, queues and the leader
+    /// Watch temperatures, clocks, queues and the leader live
     Top(top::Args),
     /// Run a file of requests on spare capacity
     Batch {
@@ -128,19 +143,21 @@ enum Command {
         #[command(subcommand)]
         command: commands::power::Command,
     },
-    /// List, show, add and remove recipes: the parsers, arguments and tuning of model families
+    /// Manage the parsers, arguments and tuning of model families
     Recipe {
         #[command(subcommand)]
         command: commands::recipe::Command,
     },
-    /// List, prefetch and delete the model weights on the disks of nodes
+    /// List, prefetch and delete the weights on the disks of nodes
     Weights {
         #[command(subcommand)]
         command: commands::weights::Command,
     },
     /// Show the logs of the attached engines of a model or a node
     Logs(logs::Args),
-    /// Write an archive for a bug report: versions, GPUs, configurations, events and engine logs, without keys and prompts
+    /// Write an archive for a bug report, without keys and prompts
+    ///
+    /// It has versions, GPUs, configurations, events and engine logs.
     SupportBundle(commands::support_bundle::Args),
     /// List what the cluster did, and why
     Events(events::Args),
@@ -148,12 +165,12 @@ enum Command {
     Apply(deployment::ApplyArgs),
     /// Print the served models as a file for `apply`
     Export(deployment::ExportArgs),
-    /// List, add, test, scale, replace and remove models, and fetch, push and pull model files
+    /// Add, list, test, scale, roll out and remove models
     Model {
         #[command(subcommand)]
         command: model::Command,
     },
-    /// Show the planned replica moves, and why a replica cannot be placed
+    /// Show planned replica moves, and why a replica is not placed
     Plan(plan::Args),
     /// Bootstrap, back up and restore a cluster
     Cluster {
@@ -165,21 +182,21 @@ enum Command {
         #[command(subcommand)]
         command: coordinator::Command,
     },
-    /// Run GPU nodes, inspect them, and take them out of service
+    /// Drain, inspect, remove and run GPU nodes
     Node {
         #[command(subcommand)]
         command: node::Command,
     },
-    /// Show how a request was routed, and where its stream was migrated
+    /// Show how a request was routed, and where its stream has moved
     Explain(explain::Args),
-    /// List, drain, fail over and restore regions, and run failover drills
+    /// List, drain, fail over and restore regions, and run drills
     Region {
         #[command(subcommand)]
         command: region::Command,
     },
-    /// Benchmark a running cluster, and compare two benchmark reports
+    /// Benchmark a running cluster, and compare two reports
     Bench(bench::Args),
-    /// Run chaos experiments on a local cluster or in a simulated fleet
+    /// Run chaos experiments on a local or a simulated cluster
     Chaos {
         #[command(subcommand)]
         command: chaos::Command,
@@ -189,7 +206,8 @@ enum Command {
 }
 
 fn main() -> ExitCode {
-    let Cli { verbose, command } = Cli::parse();
+    let matches = help::with_groups(Cli::command()).get_matches();
+    let Cli { verbose, command } = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     match run(command, verbose) {
         Ok(code) => code,
         Err(error) if error.is::<OutputClosed>() => ExitCode::from(OUTPUT_CLOSED),

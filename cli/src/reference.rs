@@ -1,4 +1,4 @@
-//! Renders the CLI reference, `docs/cli.md`, from the clap definitions, and tests that the file is current.
+//! Renders the CLI reference, `docs/reference/cli.md`, from the clap definitions, and tests that the file is current.
 
 use std::path::Path;
 
@@ -7,6 +7,7 @@ use clap::{Arg, Args, Command, CommandFactory};
 
 use crate::Cli;
 use crate::context::endpoint::Target;
+use crate::help::GROUPS;
 use crate::output::exit_code::{INTERRUPTED, OUTPUT_CLOSED, REMOVED};
 
 /// `make reference` sets it.
@@ -37,9 +38,12 @@ fn page() -> String {
         "The commands that call a cluster share these options.".to_owned(),
         table(&shared),
         "## Commands".to_owned(),
-        index(&cli),
     ]);
-    for command in subcommands(&cli) {
+    let named = |names: &'static [&str]| names.iter().filter_map(|name| cli.find_subcommand(name));
+    for (heading, names) in GROUPS {
+        blocks.extend([format!("### {heading}"), index(&cli, named(names))]);
+    }
+    for command in GROUPS.into_iter().flat_map(|(_, names)| named(names)) {
         blocks.extend(section(command, cli.get_name(), &shared));
     }
     blocks.join("\n\n") + "\n"
@@ -58,10 +62,10 @@ fn exit_codes() -> String {
     format!("| Code | Meaning |\n|---|---|\n{}", rows.join("\n"))
 }
 
-/// Renders a table of the top-level commands, with links to them and to their subcommands.
-fn index(cli: &Command) -> String {
+/// Renders a table of top-level commands, with links to them and to their subcommands.
+fn index<'a>(cli: &Command, commands: impl Iterator<Item = &'a Command>) -> String {
     let mut lines = vec!["| Command | Description | Subcommands |\n|---|---|---|".to_owned()];
-    for command in subcommands(cli) {
+    for command in commands {
         let name = command.get_name();
         let anchor = format!("#{}-{name}", cli.get_name());
         let links: Vec<String> =
@@ -172,7 +176,7 @@ fn code_list(items: impl Iterator<Item = String>) -> String {
 /// Escapes what Markdown would read as HTML or emphasis, except in code spans.
 fn escape(text: &str) -> String {
     let parts = text.split('`').enumerate().map(|(number, part)| {
-        if number % 2 == 1 { part.to_owned() } else { part.replace('<', "\\<").replace('*', "\\*") }
+        if number % 2 == 1 { part.to_owned() } else { part.replace('<', "&lt;").replace('*', "\\*") }
     });
     parts.collect::<Vec<_>>().join("`")
 }
@@ -185,11 +189,11 @@ fn cell(text: &str) -> String {
 #[test]
 #[expect(clippy::disallowed_methods, reason = "the test compares a file of the repository")]
 fn the_cli_reference_is_current() {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/cli.md");
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference/cli.md");
     let current = page();
     if std::env::var_os(WRITE).is_some() {
         std::fs::write(&path, &current).expect("a file that can be written");
     }
     let known = std::fs::read_to_string(&path).unwrap_or_default();
-    assert!(known == current, "docs/cli.md is out of date: run make reference");
+    assert!(known == current, "docs/reference/cli.md is out of date: run make reference");
 }

@@ -1,4 +1,4 @@
-# Recording and alert rules for Prometheus; docs/observability.md says what to do about each alert.
+# Recording and alert rules for Prometheus; docs/operate/observability.md says what to do about each alert.
 #
 # Targets need the labels `job` (helixflow-coordinator or helixflow-node), `cluster`, `region` and `instance`.
 # `severity: critical` should wake somebody; `severity: warning` can wait for the next working day.

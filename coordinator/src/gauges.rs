@@ -1,5 +1,5 @@
 //! A coordinator's gauges: its view of Raft, nodes, regions and models. They are computed at each scrape, so they cost nothing in
-//! between and no series outlives its subject. `docs/metrics.md` lists every metric; a test compares it with what is exported.
+//! between and no series outlives its subject. `docs/reference/metrics.md` lists every metric; a test compares it with what is exported.
 //!
 //! No label is called `cluster`, `region`, `instance` or `node`: scrapers set those.
 
@@ -288,7 +288,7 @@ mod tests {
     /// `tests/deployment/test_observability.py` compares the page with what a running coordinator exports.
     #[test]
     fn exactly_the_documented_metrics_have_a_help_text() {
-        let page = include_str!("../../docs/metrics.md");
+        let page = include_str!("../../docs/reference/metrics.md");
         let section = page.split("\n## ").find(|section| section.starts_with("Coordinators"));
         let rows = section.expect("a section on coordinators").lines();
         let documented: BTreeSet<&str> =

@@ -1,7 +1,7 @@
 //! A node's metrics: gauges of the latest report, which are set at each scrape, and counters over all reports.
 //!
 //! Gauges cost nothing between two scrapes. Throttled time, energy and faults between them must not be lost, so they
-//! are counted with every report ([`NodeMetrics::count_all`]). `docs/metrics.md` lists every metric; a test compares it with
+//! are counted with every report ([`NodeMetrics::count_all`]). `docs/reference/metrics.md` lists every metric; a test compares it with
 //! what is exported.
 
 mod counters;

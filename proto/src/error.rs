@@ -84,7 +84,7 @@ pub enum Reason {
     WrongCluster,
     /// The caller and the server have no protocol version in common, the caller sent none, or its release is too old.
     ///
-    /// Next step: upgrade the older process, as `docs/upgrading.md` describes.
+    /// Next step: upgrade the older process, as `docs/operate/upgrading.md` describes.
     ProtocolMismatch,
     /// The model has no ready replica.
     ///
@@ -164,7 +164,7 @@ pub enum Reason {
     DeadlineExceeded,
     /// The method or extension is not supported.
     ///
-    /// Next step: see `docs/api.md` for what is supported.
+    /// Next step: see `docs/reference/api.md` for what is supported.
     NotServed,
     /// The caller sent no valid certificate, API key or access token.
     ///

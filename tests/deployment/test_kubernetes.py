@@ -354,8 +354,16 @@ def test_the_mesh_gives_each_caller_the_rights_that_a_closed_cluster_gives() -> 
     }
 
 
+def test_the_chart_takes_the_values_in_its_guide() -> None:
+    blocks = (ROOT / "docs/operate/kubernetes.md").read_text().split("```")
+    examples = [block.removeprefix("yaml") for block in blocks if block.startswith("yaml")]
+    assert len(examples) >= 3
+    for example in examples:
+        assert problems(render(example)) == [], example
+
+
 def test_the_chart_takes_the_deployment_file_of_the_docs_and_its_job_may_only_deploy() -> None:
-    file = (ROOT / "docs/deployments.md").read_text().split("```")[1].removeprefix("yaml")
+    file = (ROOT / "docs/serve/deployments.md").read_text().split("```")[1].removeprefix("yaml")
     file += "  owner/without-settings:\n  large: {context: 1048576, gpus: 0.25}\n"
     plain, resources = render(*CONFIGURATIONS["istio"]), render(*CONFIGURATIONS["istio"], file)
     assert problems(resources) == []

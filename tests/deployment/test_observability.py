@@ -65,7 +65,7 @@ def succeed(*command: str | Path) -> str:
 
 
 def documented_metrics() -> set[str]:
-    return set(re.findall(r"^\| `(\w+)`", (ROOT / "docs/metrics.md").read_text(), re.MULTILINE))
+    return set(re.findall(r"^\| `(\w+)`", (ROOT / "docs/reference/metrics.md").read_text(), re.MULTILINE))
 
 
 def untested(all_rules: list[Any], tests: Any) -> list[str]:
@@ -105,7 +105,9 @@ def test_a_rule_without_unit_tests_is_found() -> None:
 
 def test_the_manual_and_the_inhibition_name_the_alerts_that_there_are() -> None:
     severities = {rule["alert"]: rule["labels"]["severity"] for rule in rules(load(RULES)) if "alert" in rule}
-    rows = re.findall(r"^\| `(HelixFlow\w+)` \| (\w+) ", (ROOT / "docs/observability.md").read_text(), re.MULTILINE)
+    rows = re.findall(
+        r"^\| `(HelixFlow\w+)` \| (\w+) ", (ROOT / "docs/operate/observability.md").read_text(), re.MULTILINE
+    )
     assert dict(rows) == severities
     for start, endings in re.findall(r"(HelixFlow\w*)(?:\(([\w|]+)\))?", ALERTMANAGER.read_text()):
         assert {start + ending for ending in endings.split("|")} <= severities.keys()

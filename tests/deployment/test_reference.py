@@ -16,7 +16,7 @@ def test_the_reference_pages_are_current() -> None:
 
 @pytest.mark.parametrize("role", ["coordinator", "node"])
 def test_every_key_of_the_example_is_in_the_reference(role: str) -> None:
-    section = (ROOT / "docs/configuration.md").read_text().split(f"## {role.title()}\n")[1].split("\n## ")[0]
+    section = (ROOT / "docs/reference/configuration.md").read_text().split(f"## {role.title()}\n")[1].split("\n## ")[0]
     known = {key.split(".")[-1] for key in re.findall(r"^\| `(\S+)`", section, re.MULTILINE)}
     used = re.findall(r"^(?:# )?([a-z_]+) = ", (ROOT / f"cluster-configs/{role}.toml").read_text(), re.MULTILINE)
     assert len(used) > 10

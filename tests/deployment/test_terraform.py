@@ -20,7 +20,7 @@ from processes import ROOT, program, skip_without, wait_until
 
 MODULES = ROOT / "cluster-configs/terraform"
 CLOUDS = ["aws", "azure", "gcp"]
-MANUAL = (ROOT / "docs/terraform.md").read_text()
+MANUAL = (ROOT / "docs/operate/terraform.md").read_text()
 # The variables of every cloud, then the regions of each.
 EXAMPLES = re.findall(r"```hcl\n(.*?)```", MANUAL, re.DOTALL)
 # The first validation of AWS's provider takes the longest.

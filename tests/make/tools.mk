@@ -19,6 +19,7 @@ HF_CLI        := $(TOOLS)/hf
 BROWSER       := $(TOOLS)/browser
 AIPERF        := $(TOOLS)/aiperf
 PACKAGING     := $(TOOLS)/packaging
+SITE_BUILDER  := $(TOOLS)/site
 SDK_GENERATOR := $(TOOLS)/sdk
 NODE          := $(TOOLS)/node
 OIDC_PROVIDER := $(TOOLS)/oidc-provider
@@ -71,8 +72,9 @@ $(HF_CLI)/installed: tests/scripts/hf_requirements.txt
 $(BROWSER)/installed: tests/scripts/page_requirements.txt
 $(AIPERF)/installed: tests/scripts/aiperf_requirements.txt
 $(PACKAGING)/installed: tests/scripts/packaging_requirements.txt
+$(SITE_BUILDER)/installed: tests/scripts/site_requirements.txt
 $(SDK_GENERATOR)/installed: tests/sdk/requirements.txt
-$(addsuffix /installed,$(VENV) $(DEPLOYMENT) $(LITELLM) $(SMG) $(HF_CLI) $(BROWSER) $(AIPERF) $(PACKAGING) $(SDK_GENERATOR)):
+$(addsuffix /installed,$(VENV) $(DEPLOYMENT) $(LITELLM) $(SMG) $(HF_CLI) $(BROWSER) $(AIPERF) $(PACKAGING) $(SITE_BUILDER) $(SDK_GENERATOR)):
 	python3 -m venv --clear $(@D)
 	$(@D)/bin/pip install --quiet --disable-pip-version-check --no-compile --no-deps --only-binary :all: --require-hashes -r $<
 	touch $@

@@ -94,7 +94,7 @@ verify-faults: build model $(VENV)/installed ## Run further variants of the faul
 	$(PRODUCT_TESTS) -- --ignored --test-threads 2 a_cut_off_coordinator_serves_current_replicas:: adapters_are_served_as_models:: \
 	    models_are_served_by_command:: prefill_replicas_compute_prompts:: a_turn_is_answered_after_its_source a_full_fleet_warms a_drain_pulls_a_chat
 
-verify-features: build model $(VENV)/installed ## Take each pair of docs/features.md through a rollout and a killed node, with stand-in engines
+verify-features: build model $(VENV)/installed ## Take each pair of docs/reference/features.md through a rollout and a killed node, with stand-in engines
 	$(PRODUCT_TESTS) features_work_in_pairs:: -- --include-ignored --nocapture --test-threads 1
 
 # These tests measure time or need throughput, so they run the optimised binary. The others reuse the debug build.
@@ -238,7 +238,7 @@ verify-page: build model $(BROWSER)/installed $(OIDC_PROVIDER)/installed $(BIN)/
 	mkdir -p $(PICTURES)
 	$(PRODUCT_TESTS) the_page_works_in_a_browser::$(ARGS) -- --ignored --nocapture --test-threads 1
 
-verify-clients: build $(addsuffix /installed,$(VENV) $(CLIENTS) $(NODE_CLIENTS) $(CODING_AGENTS)) ## Run the libraries and coding agents of docs/clients.md; downloads seven gigabytes of weights
+verify-clients: build $(addsuffix /installed,$(VENV) $(CLIENTS) $(NODE_CLIENTS) $(CODING_AGENTS)) ## Run the libraries and coding agents of docs/start/clients.md; downloads seven gigabytes of weights
 	$(PRODUCT_TESTS) -- client_libraries_work:: coding_agents_work:: --ignored --nocapture --test-threads 1
 
 verify-aiperf: export HELIXFLOW_TEST_BINARY := $(RELEASE)

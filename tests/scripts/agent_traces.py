@@ -32,7 +32,7 @@ SYSTEM_BLOCKS = 150
 LAST_REQUESTS = 10
 CHARACTERS_PER_TOKEN = 4
 
-# MiniMax M2.5 on four H200s, with all bytes divided by 1,000. docs/measurements.md gives the sources.
+# MiniMax M2.5 on four H200s, with all bytes divided by 1,000. docs/reference/measurements.md gives the sources.
 KV_BYTES_PER_TOKEN = 254
 
 

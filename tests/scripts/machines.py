@@ -1,4 +1,4 @@
-"""A cluster with mTLS, formed as docs/operations.md says, in which each process can run another binary."""
+"""A cluster with mTLS, formed as docs/operate/cluster.md says, in which each process can run another binary."""
 
 import json
 import os

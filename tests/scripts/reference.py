@@ -1,4 +1,4 @@
-"""Generates docs/configuration.md and docs/troubleshooting.md from the Rust types that define their content.
+"""Generates the configuration reference and the troubleshooting page from the Rust types that define their content.
 
 `make reference` runs it. It reads source that rustfmt has formatted, and fails on what it cannot parse.
 """
@@ -35,23 +35,32 @@ Configuration files are TOML, and unknown keys are errors. `helixflow init` and 
 `HELIXFLOW_CONFIG__GRPC__ADVERTISE` is `grpc.advertise`. A required key in an optional table is required only if
 the table is present. `[]` marks an array of tables."""
 FILES = {
-    "Coordinator": ("CoordinatorConfig", "[Example](../cluster-configs/coordinator.toml)."),
+    "Coordinator": ("CoordinatorConfig", "[Example](../../cluster-configs/coordinator.toml)."),
     "Node": (
         "NodeConfig",
-        "[Example](../cluster-configs/node.toml). [engines.md](engines.md#configuration) lists the placeholders.",
+        "[Example](../../cluster-configs/node.toml). Engines take [placeholders](attached-engines.md#configuration).",
     ),
     "Command line": ("ClientConfig", "`~/.config/helixflow/config.toml`."),
 }
 
 TROUBLESHOOTING = """# Troubleshooting
 
+Begin with `helixflow status`, whose warnings name the next step.
+
 | question | command |
 |---|---|
-| Which coordinators, nodes or replicas are unhealthy? | `helixflow status` |
+| Why has a replica failed? | `helixflow status` and `helixflow model list` show its last error |
+| What did the engine print? | `helixflow logs MODEL`: the last MiB, for admins only, since logs may quote prompts |
+| What did the cluster do, and why? | `helixflow events`: the last 1,000, which survive restarts |
 | Why is a replica not placed? | `helixflow plan` |
 | What happened to a request? | `helixflow explain REQUEST_ID` |
 | Why does a process not start or join? | `helixflow check CONFIG_FILE` |
-| What does an alert mean? | see [observability.md](observability.md#what-to-alert-on) |
+| Does a node's actor hang or restart? | `helixflow node inspect` |
+| Which features work with a model? | [`helixflow model test MODEL`](../serve/testing-a-model.md) |
+| What belongs into a bug report? | [`helixflow support-bundle`](../serve/testing-a-model.md#report-a-problem) |
+| What does an alert mean? | see the [list of alerts](observability.md#what-to-alert-on) |
+
+The built-in engine writes to the node's own log: `journalctl -u helixflow-node`.
 
 ## A replica is not ready
 
@@ -67,11 +76,11 @@ The replica's detail in `helixflow status` says why it has failed, or what it is
 | A local model file is missing or has changed. | Copy it to the same path on each node, or roll out the new file. |
 | The node's disk is full. | Free space in its `weights_dir`. |
 | The model does not fit into memory. | Lower `--context`, or raise `gpus` for an attached engine. |
-| The built-in engine does not support the model. | [Attach vLLM, SGLang or llama.cpp](engines.md). |
-| An attached engine has exited. | Read [its log](engines.md#when-an-engine-fails). |
+| The built-in engine does not support the model. | [Attach another engine](../serve/engines.md). |
+| An attached engine has exited. | Read [its log](../serve/engines.md#when-an-engine-fails). |
 | An attached engine generates no token in time. | If it is only slow, raise the limit that the error names. |
-| An attached engine rejects the API key. | Correct [`api_key_file`](engines.md#api-keys). |
-| An attached engine serves another model. | Restart it with [the right one](engines.md#externally-managed-engines). |
+| An attached engine rejects the API key. | Correct [`api_key_file`]({engines}#api-keys). |
+| An attached engine serves another model. | Restart it with [the right one]({engines}#externally-managed-engines). |
 
 A node restarts a failed replica at most five times in ten minutes, and not at all if it cannot support the model.
 After three failed starts that took two minutes together, it waits for ten minutes.
@@ -238,6 +247,7 @@ def troubleshooting() -> str:
     quoted = [re.split(r'(?<!\\)"', shortfall.attributes)[1] for shortfall in item("ShortfallReason").members]
     messages = [text.replace('\\"', '"') for text in quoted]
     return TROUBLESHOOTING.format(
+        engines="../reference/attached-engines.md",
         phases=table(["phase", "meaning"], phases),
         shortfalls="\n".join("- " + re.sub(r"\{\w*\}", "…", re.sub(r"\\\s+", "", text)) for text in messages),
         reasons=table(["reason", "symptom", "cause", "next step"], list(reasons())),
@@ -245,7 +255,7 @@ def troubleshooting() -> str:
 
 
 def pages() -> dict[Path, str]:
-    texts = {"configuration.md": configuration(), "troubleshooting.md": troubleshooting()}
+    texts = {"reference/configuration.md": configuration(), "operate/troubleshooting.md": troubleshooting()}
     return {ROOT / "docs" / name: f"{MARKER}\n\n{text}\n" for name, text in texts.items()}
 
 

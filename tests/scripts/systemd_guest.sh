@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Runs at each boot of the virtual machine of verify_systemd.sh: forms a cluster as the README says, and breaks it.
+# Runs at each boot of the virtual machine of verify_systemd.sh: forms a cluster as docs/operate/cluster.md says, and breaks it.
 # On bookworm the units come from the package. On bullseye, `helixflow install` writes them.
 set -euo pipefail
 UNITS=(helixflow-coordinator helixflow-node)

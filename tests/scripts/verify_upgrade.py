@@ -1,4 +1,4 @@
-"""Upgrades a cluster one process at a time under load, as docs/upgrading.md says, and expects no failed request.
+"""Upgrades a cluster under load, one process at a time as its guide says, and expects no failed request.
 
     python verify_upgrade.py OLD_HELIXFLOW NEW_HELIXFLOW
 

@@ -18,7 +18,7 @@ def selected(*files: str) -> set[str]:
 @pytest.mark.parametrize(
     ("file", "expected"),
     [
-        ("docs/api.md", ""),
+        ("docs/reference/api.md", ""),
         ("tests/scripts/run_tests.py", ""),
         ("proto/model/src/lib.rs", "--package=helixflow-model"),
         ("proto/helixflow/v1/shard.proto", "--package=helixflow-proto"),

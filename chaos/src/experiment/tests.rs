@@ -255,7 +255,7 @@ fn every_file_is_shipped_with_a_baseline_and_the_manual_has_its_words() {
     let kinds =
         experiments.iter().flat_map(|one| &one.faults).map(|fault| <&str>::from(fault.kind).to_owned());
     for word in kinds.chain(Measure::VARIANTS.iter().map(ToString::to_string)) {
-        assert!(include_str!("../../../docs/chaos.md").contains(&format!("`{word}`")), "{word}");
+        assert!(include_str!("../../../docs/develop/chaos.md").contains(&format!("`{word}`")), "{word}");
     }
 }
 

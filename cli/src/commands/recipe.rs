@@ -33,7 +33,7 @@ pub(crate) enum Command {
     },
     /// Add or replace a recipe; models that are deployed keep theirs until `helixflow model rollout`
     Add {
-        /// Recipe file in TOML; docs/recipes.md lists the keys
+        /// Recipe file in TOML; docs/serve/recipes.md lists the keys
         #[arg(value_name = "FILE", value_hint = ValueHint::FilePath, value_parser = expand_path)]
         file: PathBuf,
         /// Name of the recipe; that of a shipped one replaces it [default: the name of the file]

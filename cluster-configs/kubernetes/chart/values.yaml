@@ -1,4 +1,4 @@
-# One release is one region of a cluster. docs/kubernetes.md explains the steps.
+# One release is one region of a cluster. docs/operate/kubernetes.md explains the steps.
 
 # The name of the cluster, the same in all regions. It cannot be changed later.
 cluster: helixflow
@@ -63,7 +63,7 @@ nodes:
   maxUnavailable: 1
   # How long the streams of a stopping replica may finish on its engine, before they continue on another one.
   drainTimeoutSeconds: 600
-  # Whether nodes may reach each other on all ports, which a replica on several machines needs (docs/multi-node.md). That traffic is
+  # Whether nodes may reach each other on all ports, which a replica on several machines needs (docs/serve/multi-node.md). That traffic is
   # neither encrypted nor authenticated.
   multiNode: false
   priorityClassName: ""
@@ -87,7 +87,7 @@ nodes:
     nvidia: {vendor: nvidia}
     amd: {vendor: amd}
 
-# The models to serve, as in the file for `helixflow apply` (docs/deployments.md), so `--values` takes that file. A Job applies them
+# The models to serve, as in the file for `helixflow apply` (docs/serve/deployments.md), so `--values` takes that file. A Job applies them
 # after each install and upgrade. Give them to one region only.
 deployments: {}
 apply:

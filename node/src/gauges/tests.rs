@@ -137,7 +137,7 @@ fn every_documented_metric_is_exported_and_every_exported_one_is_documented() {
     let text = scrape(&[(Duration::ZERO, report(1, vec![gpu()]))], Duration::ZERO);
     let exported: BTreeSet<&str> =
         text.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split(' ').next()).collect();
-    let page = include_str!("../../../docs/metrics.md");
+    let page = include_str!("../../../docs/reference/metrics.md");
     let section = page.split("\n## ").find(|section| section.starts_with("Nodes"));
     let rows = section.expect("a section on nodes").lines();
     let documented: BTreeSet<&str> =
@@ -150,7 +150,7 @@ fn every_documented_metric_is_exported_and_every_exported_one_is_documented() {
 #[test]
 fn every_label_value_is_documented() {
     let text = scrape(&[(Duration::ZERO, report(1, vec![gpu()]))], Duration::ZERO);
-    let page = include_str!("../../../docs/metrics.md");
+    let page = include_str!("../../../docs/reference/metrics.md");
     for label in ["reason", "band", "duty", "control", "state", "kind"] {
         let start = format!(",{label}=\"");
         let values: BTreeSet<&str> =

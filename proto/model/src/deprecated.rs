@@ -1,4 +1,4 @@
-//! Names that earlier releases exported. `docs/upgrading.md` lists the renamed fields.
+//! Names that earlier releases exported. `docs/operate/upgrading.md` lists the renamed fields.
 #![expect(deprecated, reason = "it implements a deprecated type")]
 
 use std::fmt;

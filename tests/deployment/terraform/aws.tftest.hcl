@@ -1,4 +1,4 @@
-# Checks the module for AWS with the example of docs/terraform.md. Only the mock is ever applied.
+# Checks the module for AWS with the example of docs/operate/terraform.md. Only the mock is ever applied.
 
 mock_provider "aws" {}
 

@@ -1,4 +1,4 @@
-# Checks the module for Azure with the example of docs/terraform.md. Only the mock is ever applied.
+# Checks the module for Azure with the example of docs/operate/terraform.md. Only the mock is ever applied.
 # Terraform 1.15 crashes when it prints a failed assertion about a machine, whose user data is sensitive; the run that failed is named above that.
 
 # The provider checks the form of every id.

@@ -1,5 +1,5 @@
 //! A batch has one result and one usage record for each line, whichever process is killed, and goes with its tenant.
-#![expect(clippy::print_stderr, reason = "the figures are for docs/measurements.md")]
+#![expect(clippy::print_stderr, reason = "the figures are for docs/reference/measurements.md")]
 #![expect(clippy::disallowed_methods, reason = "real processes read the files")]
 
 use std::collections::BTreeSet;

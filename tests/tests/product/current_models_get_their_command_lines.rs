@@ -1,4 +1,4 @@
-//! Ten current models get the GPUs, the context, the parsers and the arguments that `docs/recipes.md` lists, by their names alone.
+//! Ten current models get the GPUs, the context, the parsers and the arguments that `docs/serve/recipes.md` lists, by their names alone.
 #![expect(clippy::disallowed_methods, reason = "a test starts real processes with real files")]
 
 use std::fs;
@@ -63,7 +63,7 @@ impl Fleet {
     /// Compares each model with its documented row, and returns its command lines. With `tunes`, also those with its tuning.
     fn command_lines(&self, tunes: bool) -> Result<Vec<Value>> {
         let (page, mut lines, mut wrong) =
-            (fs::read_to_string(workspace_root().join("docs/recipes.md"))?, Vec::new(), String::new());
+            (fs::read_to_string(workspace_root().join("docs/serve/recipes.md"))?, Vec::new(), String::new());
         for model in coding_models() {
             let mut keys = json!({ "model": model.repo });
             let (mut planned, mut notes) = self.plan(&keys)?;
@@ -84,7 +84,7 @@ impl Fleet {
                 lines.push(self.plan(&keys)?.0["command"].clone());
             }
         }
-        ensure!(wrong.is_empty(), "docs/recipes.md lacks these rows:\n{wrong}");
+        ensure!(wrong.is_empty(), "docs/serve/recipes.md lacks these rows:\n{wrong}");
         Ok(lines)
     }
 }

@@ -77,7 +77,7 @@ fn the_file_in_the_docs_fills_sixteen_gpus_and_is_applied_again_without_a_change
     for repository in ["Qwen/Qwen3-32B", "openai/gpt-oss-120b", "Qwen/Qwen3-8B"] {
         hub.publish(repository, tiny_repository());
     }
-    let docs = fs::read_to_string(workspace_root().join("docs/deployments.md"))?;
+    let docs = fs::read_to_string(workspace_root().join("docs/serve/deployments.md"))?;
     let file = docs.split("```").find_map(|block| block.strip_prefix("yaml\n")).context("no example")?;
     let cluster = start(folder.path(), &hub, &["--coordinators=1", "--gpus=8", "--memory=4096"])?;
     let export = || stdout_of(cluster.run(&["export"])?);

@@ -1,4 +1,4 @@
-//! Each pair of features in `docs/features.md` is refused by `apply`, or answers through a rollout and a killed node.
+//! Each pair of features in `docs/reference/features.md` is refused by `apply`, or answers through a rollout and a killed node.
 #![expect(clippy::disallowed_methods, reason = "a test starts real processes with real files")]
 
 use std::process::Output;
@@ -23,7 +23,8 @@ type Case = (String, Vec<Feature>);
 
 /// Returns the pairs whose cells begin with a word.
 fn pairs(word: &str) -> Result<Vec<Case>> {
-    let (page, mut cases) = (fs::read_to_string(workspace_root().join("docs/features.md"))?, Vec::new());
+    let (page, mut cases) =
+        (fs::read_to_string(workspace_root().join("docs/reference/features.md"))?, Vec::new());
     for section in page.split_once("-->").context("the tables")?.1.split("## ").skip(1) {
         let engine = section.lines().next().context("a heading")?.to_lowercase();
         for (index, row) in section.lines().filter(|line| line.starts_with("| `")).enumerate() {

@@ -14,8 +14,8 @@ use helixflow_tests::{http, python, workspace_root};
 use serde_json::{Value, json};
 
 const MODEL: &str = "smollm2-135m-instruct";
-/// The coordinator's address in the README's example.
-const README_ADDRESS: &str = "127.0.0.1:8000";
+/// The coordinator's address in the manual's example.
+const DOCUMENTED_ADDRESS: &str = "127.0.0.1:8000";
 const ANSWER: &str = "The sky is a beautiful shade of blue. It's a";
 
 static CLUSTER: SharedCluster = SharedCluster::new("http-clients", &["--coordinators", "1", "--nodes", "1"]);
@@ -136,18 +136,21 @@ fn check_messages(results: &Value) {
     assert_eq!(results["unknown_model"]["class"], "NotFoundError");
 }
 
-/// Returns the first Python program of the README with the given address.
-fn readme_program(address: &str) -> Result<String> {
-    let readme = include_str!("../../../README.md");
-    let (_, program) = readme.split_once("```python\n").context("the README has no Python program")?;
-    let (program, _) = program.split_once("```").context("the README's program has no end")?;
-    ensure!(program.contains(README_ADDRESS), "the README's program does not connect to {README_ADDRESS}");
-    Ok(program.replace(README_ADDRESS, address))
+/// Returns the first Python program of the manual with the given address.
+fn documented_program(address: &str) -> Result<String> {
+    let page = include_str!("../../../docs/start/local.md");
+    let (_, program) = page.split_once("```python\n").context("the manual has no Python program")?;
+    let (program, _) = program.split_once("```").context("the manual's program has no end")?;
+    ensure!(
+        program.contains(DOCUMENTED_ADDRESS),
+        "the manual's program does not connect to {DOCUMENTED_ADDRESS}"
+    );
+    Ok(program.replace(DOCUMENTED_ADDRESS, address))
 }
 
 #[test]
-fn the_python_program_of_the_readme_works() -> Result<()> {
-    let output = Command::new(python()?).arg("-c").arg(readme_program(&api()?)?).output()?;
+fn the_python_program_of_the_manual_works() -> Result<()> {
+    let output = Command::new(python()?).arg("-c").arg(documented_program(&api()?)?).output()?;
     let (text, errors) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
     ensure!(output.status.success() && text.contains("blue"), "it printed {text:?} and {errors}");
     Ok(())

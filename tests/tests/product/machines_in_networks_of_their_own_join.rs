@@ -1,5 +1,5 @@
 //! Six machines, each with its own network namespace and an empty folder, form a cluster of three coordinators and three
-//! nodes with the commands of `docs/operations.md`. A machine without HelixFlow joins by one pasted line.
+//! nodes with the commands of `docs/operate/cluster.md`. A machine without HelixFlow joins by one pasted line.
 #![expect(clippy::disallowed_methods, reason = "a test starts real processes and waits for them")]
 
 use std::fs;

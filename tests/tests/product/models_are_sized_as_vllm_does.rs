@@ -1,4 +1,5 @@
-//! Published models get the GPUs, the context and the KV cache that `docs/measurements.md` lists, and those agree with vLLM's own formulas.
+//! Published models get the GPUs, the context and the KV cache that `docs/reference/measurements.md` lists, and those agree with vLLM's
+//! own formulas.
 #![expect(clippy::disallowed_methods, reason = "a test starts real processes with real files")]
 
 use std::fs;
@@ -71,7 +72,7 @@ fn estimates(cluster: &TestCluster) -> Result<Vec<Value>> {
 /// Returns the estimate for each model, after comparing it with this column of the documented table.
 fn documented_estimates(cluster: &TestCluster, column: usize) -> Result<Vec<Value>> {
     let (page, estimates) =
-        (fs::read_to_string(workspace_root().join("docs/measurements.md"))?, estimates(cluster)?);
+        (fs::read_to_string(workspace_root().join("docs/reference/measurements.md"))?, estimates(cluster)?);
     for (repo, one) in MODELS.into_iter().zip(&estimates) {
         let cells = page.lines().find_map(|line| line.strip_prefix(&format!("| {repo} |"))).context(repo)?;
         let cell = format!("{} / {} / {}", one["gpus"], one["context"], one["kv_tokens"]);
@@ -98,7 +99,7 @@ fn ten_models_get_the_documented_gpus_and_a_count_that_vllm_refuses_is_refused()
 fn the_documented_file_and_the_bare_name_put_a_model_on_two_machines() -> Result<()> {
     let hub = hub()?;
     let cluster = machines(&hub, 2, GPU_MIB[0])?;
-    let page = fs::read_to_string(workspace_root().join("docs/multi-node.md"))?;
+    let page = fs::read_to_string(workspace_root().join("docs/serve/multi-node.md"))?;
     let documented = page.split("```").find_map(|block| block.strip_prefix("yaml")).context("a file")?;
     let file = cluster.data_dir().join("models.yaml");
     for (name, text) in

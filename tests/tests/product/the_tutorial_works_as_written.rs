@@ -1,5 +1,5 @@
-//! The commands of `docs/tutorial.md` run as they are written, and print what it shows, on a machine with stand-ins for the driver, Docker,
-//! systemd, the hub and vLLM.
+//! The commands of `docs/start/tutorial.md` run as they are written, and print what it shows, on a machine with stand-ins for the driver,
+//! Docker, systemd, the hub and vLLM.
 #![expect(clippy::disallowed_methods, reason = "a test starts real processes with real files")]
 
 use std::fs;
@@ -105,7 +105,7 @@ fn follow_the_page(folder: PathBuf) -> Result<()> {
     set_gpus(&folder, 0)?;
     stand_in_facts::install(&folder, "0.36.0", &[("MiniMaxM2ForCausalLM", "minimax_m2")], "")?;
     let shell = Shell { folder, hub: hub.endpoint.clone() };
-    let steps = steps(&fs::read_to_string(workspace_root().join("docs/tutorial.md"))?);
+    let steps = steps(&fs::read_to_string(workspace_root().join("docs/start/tutorial.md"))?);
     ensure!(steps.len() >= 10, "{steps:?}");
     for (command, shown) in &steps {
         shell.run(command, shown)?;

@@ -59,6 +59,10 @@ pub(crate) fn start_with(
     models: &[&str],
     edit: impl FnOnce(String) -> String,
 ) -> Result<TestCluster> {
+    start_fleet(&["--nodes", nodes], models, edit)
+}
+
+fn start_fleet(fleet: &[&str], models: &[&str], edit: impl FnOnce(String) -> String) -> Result<TestCluster> {
     let python = path("HELIXFLOW_TEST_VLLM")?;
     let data_dir = tempfile::tempdir()?;
     let file = data_dir.path().join("engine.toml");
@@ -70,14 +74,12 @@ pub(crate) fn start_with(
         "--gpus=4",
         "--threads=1",
         "--context=1024",
-        "--nodes",
-        nodes,
         "--engine",
         &file,
         "--model",
         models[0],
     ];
-    let cluster = TestCluster::start_in(data_dir, &options, &[])?;
+    let cluster = TestCluster::start_in(data_dir, &[&options, fleet].concat(), &[])?;
     models[1..].iter().try_for_each(|model| cluster.add_model(&[model]))?;
     Ok(cluster)
 }
@@ -241,7 +243,10 @@ fn vllm_keeps_sampled_streams_chats_and_json_through_kills_and_drains() -> Resul
 #[test]
 #[ignore = "needs vLLM: make verify-vllm"]
 fn vllm_passes_the_model_test_with_granite() -> Result<()> {
-    let cluster = start("1", &[TOOL_MODEL], "")?;
+    // On the CPU, a variable sizes vLLM's cache. It gets the 2 GiB that the model leaves of a simulated GPU.
+    let cluster = start_fleet(&["--nodes=1", "--memory=23600"], &[TOOL_MODEL], |file| {
+        file.replace("KVCACHE_SPACE = \"1\"", "KVCACHE_SPACE = \"2\"")
+    })?;
     crate::a_team_proves_its_model::check_granite(&cluster, &["--disrupt=kill", "--yes"])
 }
 

@@ -1,4 +1,4 @@
-//! Tests of the source tree: its style, and the dependencies between its crates and modules.
+//! Tests of the source tree: its style, its links, and the dependencies between its crates and modules.
 //!
 //! This crate depends on no other one of the workspace, so `make check` can run it after every change without a long build.
 
@@ -8,6 +8,8 @@ mod architecture;
 mod checkout;
 #[cfg(test)]
 mod features;
+#[cfg(test)]
+mod links;
 #[cfg(test)]
 mod profiles;
 pub mod rules;

@@ -7,7 +7,7 @@ use std::path::Path;
 use anyhow::{Context, Result};
 
 /// The names of folders without source files of the project, at any depth.
-const EXCLUDED_FOLDERS: [&str; 3] = [".git", "target", ".venv"];
+const EXCLUDED_FOLDERS: [&str; 4] = [".cache", ".git", "target", ".venv"];
 
 /// One text file of the checkout.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -38,7 +38,7 @@ pub(super) fn run(config: &Path, yes: bool) -> anyhow::Result<ExitCode> {
     let details = json!({ "last_index": last_index, "incarnation": recovery.incarnation });
     runtime.block_on(record_offline(&env, &config, "EmergencyRotation", &details))?;
     terminal::line(format_args!(
-        "The keys are replaced. Start {id}, and let the others join as \"Emergency rotation\" in docs/security.md describes."
+        "The keys are replaced. Start {id}, and let the others join as \"Emergency rotation\" in docs/operate/security.md describes."
     ))?;
     Ok(ExitCode::SUCCESS)
 }

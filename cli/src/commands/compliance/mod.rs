@@ -1,7 +1,7 @@
 //! `helixflow compliance`: evaluates policies over the evidence of a cluster, and keeps the results as signed reports.
 
 mod evidence;
-mod policies;
+pub(crate) mod policies;
 mod reports;
 
 use std::path::PathBuf;

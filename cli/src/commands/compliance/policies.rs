@@ -33,7 +33,7 @@ const SETTINGS: (&str, &str) = built_in!["settings.toml"][0];
 /// A package below this one is a policy; others are libraries.
 const PACKAGE: &str = "data.helixflow.";
 
-pub(super) struct Policies {
+pub(crate) struct Policies {
     engine: Engine,
     names: BTreeSet<String>,
     /// The SHA-256 of each file, by its name.
@@ -80,7 +80,7 @@ pub(super) struct PolicyResult {
 
 impl Policies {
     /// Returns the built-in policies and settings, with those of a folder over them.
-    pub(super) fn load(disk: &dyn Disk, folder: Option<&Path>) -> anyhow::Result<Self> {
+    pub(crate) fn load(disk: &dyn Disk, folder: Option<&Path>) -> anyhow::Result<Self> {
         let mut files: BTreeMap<String, String> =
             BUILT_IN.map(|(name, text)| (name.into(), text.into())).into();
         let mut settings: toml::Table = SETTINGS.1.parse()?;
@@ -180,7 +180,9 @@ fn rule<T: DeserializeOwned>(engine: &mut Engine, policy: &str, rule: &str) -> a
         Ok(serde_json::from_str(&value.to_json_str()?)?)
     };
     read().with_context(|| {
-        format!("the rule `{rule}` of the policy {policy} has no valid result: see docs/compliance.md")
+        format!(
+            "the rule `{rule}` of the policy {policy} has no valid result: see docs/operate/compliance.md"
+        )
     })
 }
 

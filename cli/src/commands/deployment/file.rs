@@ -34,7 +34,7 @@ struct Document {
 
 /// A valid deployment file.
 #[derive(Debug)]
-pub(super) struct DeploymentFile {
+pub(crate) struct DeploymentFile {
     pub(super) deployments: Vec<Deployment>,
     /// `None` leaves the budgets alone, even with `--prune`.
     pub(super) power_budgets: Option<BTreeMap<String, Watts>>,
@@ -46,7 +46,7 @@ pub(super) struct DeploymentFile {
 
 impl DeploymentFile {
     /// Parses YAML or JSON, and checks all that can be checked without a cluster.
-    pub(super) fn parse(name: &str, bytes: Vec<u8>) -> anyhow::Result<Self> {
+    pub(crate) fn parse(name: &str, bytes: Vec<u8>) -> anyhow::Result<Self> {
         ensure!(
             bytes.len() <= MAX_BYTES,
             "{name} is larger than 1 MiB, which no deployment file is: check the path"

@@ -1,7 +1,7 @@
 //! `helixflow apply` and `helixflow export`: deployments from and to a file.
 
 mod entry;
-mod file;
+pub(crate) mod file;
 mod kv_cache;
 pub(crate) mod report;
 mod scalar;
@@ -32,7 +32,7 @@ use crate::output::terminal;
 /// Options of `apply`.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "The file has one entry for each model, under the name that requests use; docs/deployments.md lists the keys:\n\n  \
+    after_help = "The file has one entry for each model, under the name that requests use. docs/serve/deployments.md lists the keys:\n\n  \
     deployments:\n    coder:\n      model: Qwen/Qwen3-32B\n      replicas: 2\n      gpus: 2"
 )]
 pub(crate) struct ApplyArgs {

@@ -6,7 +6,7 @@
 {{- fail "region is missing: name this region, as in --set region=eu-1" -}}
 {{- end -}}
 {{- if not .Values.image.repository -}}
-{{- fail "image.repository is missing: build and push the image as docs/kubernetes.md shows, and name it" -}}
+{{- fail "image.repository is missing: build and push the image as docs/operate/kubernetes.md shows, and name it" -}}
 {{- end -}}
 {{- if gt (len (include "helixflow.coordinators" .)) 52 -}}
 {{- fail "release and region have more than 39 characters together, too many for the names of pods: shorten one" -}}

@@ -195,7 +195,7 @@ pub enum CommandRefusal {
         found: Epoch,
     },
     /// The tenant does not exist.
-    #[error("{tenant} does not exist: put the tenant first")]
+    #[error("{tenant} does not exist: `helixflow key create {tenant}` creates the tenant")]
     UnknownTenant {
         /// The tenant named.
         tenant: TenantId,
@@ -480,7 +480,7 @@ impl Field {
                  lower-case hexadecimal digits"
             }
             Self::Aliases => "at most 16 for each version, of 1 to 512 bytes without control characters",
-            Self::Deployment => "the ranges in docs/deployments.md",
+            Self::Deployment => "the ranges in docs/serve/deployments.md",
             Self::Inventory => {
                 "at most 64 GPUs with distinct ids and 16 engines, with names of at most 259 bytes"
             }

@@ -1,4 +1,4 @@
-//! Generates the tables of `docs/features.md` from the validation of deployments.
+//! Generates the tables of `docs/reference/features.md` from the validation of deployments.
 
 use std::path::Path;
 
@@ -55,12 +55,12 @@ fn table(name: &str, engine: Capabilities) -> String {
 #[test]
 #[expect(clippy::disallowed_methods, reason = "the test compares a file of the repository")]
 fn the_feature_reference_is_current() {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/features.md");
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference/features.md");
     let page = std::fs::read_to_string(&path).unwrap();
     let (introduction, known) = page.split_once(MARKER).unwrap();
     let current = table("vLLM", vllm::KIND.capabilities) + &table("SGLang", sglang::KIND.capabilities);
     if std::env::var_os("HELIXFLOW_WRITE_REFERENCE").is_some() {
         return std::fs::write(&path, [introduction, MARKER, &current].concat()).unwrap();
     }
-    assert!(known == current, "docs/features.md is out of date: run make reference");
+    assert!(known == current, "docs/reference/features.md is out of date: run make reference");
 }

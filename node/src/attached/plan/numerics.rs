@@ -66,7 +66,7 @@ mod tests {
     use super::*;
 
     /// A change of a shipped command also changes its class. Strict streams then cannot move between the two releases, which
-    /// `docs/upgrading.md` must say.
+    /// `docs/operate/upgrading.md` must say.
     #[test]
     fn the_shipped_engines_have_the_classes_of_the_previous_release() {
         let features = ["fp8", "bf16"].map(|name| name.parse().unwrap()).into();

@@ -167,7 +167,7 @@ fn the_documented_query_logs_no_key_and_the_status_warns_of_a_server_that_does_o
     let writer = Writer::start("eu", &[("eu", database.url())])?;
     writer.append("a", ends("ok", 7));
     wait_for_rows(&database, "a ok 7")?;
-    let manual = std::fs::read_to_string(workspace_root().join("docs/records.md"))?;
+    let manual = std::fs::read_to_string(workspace_root().join("docs/operate/records.md"))?;
     let example =
         manual.split("```sql\n").nth(1).and_then(|rest| rest.split("```").next()).context("an example")?;
     let example = example.replace("/etc/helixflow/record-keys", "keys").replace("2026-12-01", "2000-01-01");

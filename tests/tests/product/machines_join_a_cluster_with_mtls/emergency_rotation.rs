@@ -1,4 +1,4 @@
-//! Follows the runbook for stolen keys in `docs/security.md`, command by command.
+//! Follows the runbook for stolen keys in `docs/operate/security.md`, command by command.
 
 use helixflow_env::Env;
 use helixflow_env::net::grpc::ExpectedServer;
@@ -13,7 +13,7 @@ struct Runbook(Vec<&'static str>);
 
 impl Runbook {
     fn read() -> Result<Self> {
-        let manual = include_str!("../../../../docs/security.md");
+        let manual = include_str!("../../../../docs/operate/security.md");
         let section = manual
             .split("\n## ")
             .find(|section| section.starts_with("Emergency rotation"))

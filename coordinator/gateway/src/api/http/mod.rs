@@ -187,7 +187,7 @@ fn unknown_path(path: &str) -> ApiError {
 }
 
 fn not_served(what: &str) -> ApiError {
-    RequestError::new(Reason::NotServed, format!("{what}: docs/api.md lists the endpoints")).into()
+    RequestError::new(Reason::NotServed, format!("{what}: docs/reference/api.md lists the endpoints")).into()
 }
 
 /// Keeps web pages from posting a form to a server that needs no key on this machine.

@@ -20,7 +20,7 @@ pub(super) const FOR_EMBEDDINGS: Unsupported = &[POOLING, PLAIN_TEXT];
 
 const OMIT: &str = "leave it out";
 const USE_PENALTY: &str = "leave it out, or use repetition_penalty";
-const USE_SCHEMA: &str = "send a JSON schema in this endpoint's own field, which docs/api.md names";
+const USE_SCHEMA: &str = "send a JSON schema in this endpoint's own field, which docs/reference/api.md names";
 const USE_TOOLS: &str = "use tools and tool_choice, in a chat";
 const USE_SYSTEM_MESSAGE: &str = "send the text as a system message";
 

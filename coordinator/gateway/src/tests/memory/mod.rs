@@ -21,7 +21,7 @@ use super::routes::{Outcome, sample};
 use crate::admission::ticket::MEMORY_BUDGET;
 use crate::request::limits::MAX_REQUEST;
 
-/// The peak memory of a request is at most this many times its decoded body, plus [`BASE_BYTES`]. docs/api.md states both.
+/// The peak memory of a request is at most this many times its decoded body, plus [`BASE_BYTES`]. docs/reference/api.md states both.
 const MULTIPLE: usize = 40;
 const BASE_BYTES: usize = 64 << 20;
 /// The number of fields that are grown unless `HELIXFLOW_FULL_COUNTS` is set.

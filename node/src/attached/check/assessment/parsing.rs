@@ -53,7 +53,7 @@ pub(super) fn notes(
         .unwrap_or_default();
     let nobody = |what: &str, result: &str, key: &str| {
         let next =
-            format!("add a recipe with the {key} for {}; docs/recipes.md shows how", spec.architecture);
+            format!("add a recipe with the {key} for {}; docs/serve/recipes.md shows how", spec.architecture);
         format!(
             "warning: nobody can parse its {what}{cause}, so {result}: {}",
             if cause.is_empty() { &next } else { "correct that first" }
