@@ -77,6 +77,13 @@ fn each_planted_bug_is_found() {
     }
 }
 
+/// With this seed, six nodes join before the first leader knows the level of the third coordinator.
+#[test]
+fn the_gpus_of_nodes_that_join_a_new_cluster_at_once_are_recorded() {
+    let (result, _) = simulate_one(&schedule::draw(3, 0.0), 3, None);
+    assert!(result.failures.is_empty(), "{:?}", result.failures);
+}
+
 /// Whichever nodes the groups are on, their members lose power, are cut off and crash again and again.
 #[test]
 fn groups_start_again_after_each_fault_and_use_no_gpu_twice() {

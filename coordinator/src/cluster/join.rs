@@ -70,7 +70,9 @@ fn check_unique(
     claim.map_err(|duplicate| refuse_duplicate(&duplicate))
 }
 
-/// Records the kinds of a node's GPUs and its inventory, if they have changed. Returns whether the inventory is pending.
+/// Records the kinds of a node's GPUs and its inventory, if they have changed. Returns whether either is pending.
+///
+/// The level can rise between the two writes, since a new leader learns the levels of the others one by one.
 async fn describe_node(
     raft: &Handle,
     node: NodeId,
@@ -79,11 +81,11 @@ async fn describe_node(
     context: CallContext,
 ) -> Result<bool, Status> {
     let known = raft.state().borrow().nodes().get(&node).cloned();
-    if !gpus.is_empty() && known.as_ref().is_none_or(|known| known.gpus != gpus) {
-        write_if_supported(raft, Command::DescribeGpus { node, gpus }, context.clone()).await?;
-    }
+    let has_gpus = gpus.is_empty()
+        || known.as_ref().is_some_and(|known| known.gpus == gpus)
+        || write_if_supported(raft, Command::DescribeGpus { node, gpus }, context.clone()).await?;
     let storable = raft.state().borrow().storable_inventory(inventory.clone());
-    let is_partial = storable != inventory;
+    let is_partial = !has_gpus || storable != inventory;
     if *known.map(|known| known.inventory).unwrap_or_default() == storable {
         return Ok(is_partial);
     }

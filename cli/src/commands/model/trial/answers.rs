@@ -196,8 +196,8 @@ pub(super) async fn prefix_cache(caller: &Caller) -> Outcome {
 }
 
 pub(super) async fn long_context(caller: &Caller) -> Outcome {
-    let (code, answer_tokens) =
-        (10_000 + caller.salt % 90_000, caller.answer_tokens().min(caller.context / 16));
+    // A small model that has found a longer number often writes only its first token.
+    let (code, answer_tokens) = (100 + caller.salt % 900, caller.answer_tokens().min(caller.context / 16));
     // The margin is for the question, and for the error of the estimate.
     let notes =
         filler(caller, 2, (caller.context - answer_tokens).saturating_sub(caller.context / 20 + 100)).await?;
