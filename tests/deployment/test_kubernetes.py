@@ -337,9 +337,9 @@ def test_the_mesh_gives_each_caller_the_rights_that_a_closed_cluster_gives() -> 
         assert allowed <= callers, path
         if "Client" in callers and "AuthorityService" not in path:
             assert {"Client", "Operator"} <= allowed, path
-        # Nodes serve the first eight, and the mesh takes the place of the last two.
+        # Nodes serve the first nine, and the mesh takes the place of the last two.
         elif not re.search(
-            "(EngineLog|Group|Inspection|KvCache|Pipeline|Prefill|Weight|WeightCache)Service"
+            "(EngineLog|Group|Inspection|KvCache|NodeDiagnostics|Pipeline|Prefill|Weight|WeightCache)Service"
             "|AuthorityService|IdentityService/(?!.*AccessToken)",
             path,
         ):

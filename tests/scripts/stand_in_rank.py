@@ -88,6 +88,15 @@ def follow() -> None:
         hang()
 
 
+def log_the_wait() -> None:
+    """Falls silent two seconds after a follower that never joins, however late that one has started."""
+    while any(FOLDER.glob("never-joins-*")):
+        print("Waiting for the other ranks", flush=True)
+        time.sleep(0.5)
+    time.sleep(2)
+    print("Waiting for the other ranks", flush=True)
+
+
 def gather() -> None:
     server = socket.create_server(("", HEAD[1]))
     while len(followers) < NODES - 1:
@@ -108,8 +117,7 @@ def main() -> None:
     if "--headless" in sys.argv or (IS_SGLANG and RANK > 0):
         follow()
     if NODES > 1:
-        # A rank that waits for the others logs for a while, and then falls silent too.
-        threading.Timer(2, lambda: print("Waiting for the other ranks", flush=True)).start()
+        threading.Thread(target=log_the_wait).start()
         gather()
     engine.main(RankWithRole if roles.CONFIG or flag("--disaggregation-mode") else RankHandler)
 

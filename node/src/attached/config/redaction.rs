@@ -35,8 +35,15 @@ impl Redactor {
                 secret.replace('\\', "\\\\").replace('"', "\\\""),
             ]
         };
-        let mut secrets: Vec<String> =
-            key.map(EngineKey::as_str).into_iter().chain(variables).flat_map(forms).collect();
+        Self::hiding(key.map(EngineKey::as_str).into_iter().chain(variables).flat_map(forms).collect())
+    }
+
+    /// Returns one that hides the secrets of all of these.
+    pub(crate) fn union(all: &[Self]) -> Self {
+        Self::hiding(all.iter().flat_map(|one| one.0.iter().cloned()).collect())
+    }
+
+    fn hiding(mut secrets: Vec<String>) -> Self {
         // One secret may contain another.
         secrets.sort_by(|one, other| (other.len(), other).cmp(&(one.len(), one)));
         secrets.dedup();

@@ -10,6 +10,9 @@ use parking_lot::Mutex;
 use super::engine_log::EngineLog;
 use crate::attached::config::redaction::Redactor;
 
+/// The runs in one log whose secrets stay hidden. Each run has a new API key, which is worthless after the run.
+const MAX_REDACTED_RUNS: usize = 64;
+
 /// The logs that engines have written since the node started.
 #[derive(Clone, Default)]
 pub(crate) struct LogNames(Arc<Mutex<BTreeMap<String, LogWriter>>>);
@@ -18,7 +21,8 @@ pub(crate) struct LogNames(Arc<Mutex<BTreeMap<String, LogWriter>>>);
 #[derive(Clone)]
 pub(crate) struct LogWriter {
     pub(crate) model: ModelId,
-    pub(crate) redactor: Redactor,
+    /// One for each run, the latest first.
+    pub(crate) redactors: Vec<Redactor>,
     pub(super) start: Arc<StartLog>,
     is_running: bool,
 }
@@ -73,8 +77,12 @@ impl LogNames {
             run: EngineLog::begin(folder.join(&file), redactor.clone()),
             complete: OnceLock::new(),
         });
-        known
-            .insert(file.clone(), LogWriter { model, redactor, start: Arc::clone(&start), is_running: true });
+        let earlier = known.remove(&file).into_iter().flat_map(|writer| writer.redactors);
+        let redactors = [redactor].into_iter().chain(earlier).take(MAX_REDACTED_RUNS).collect();
+        known.insert(
+            file.clone(),
+            LogWriter { model, redactors, start: Arc::clone(&start), is_running: true },
+        );
         LogName { names: self.clone(), file, start }
     }
 

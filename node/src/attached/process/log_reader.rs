@@ -41,7 +41,7 @@ impl LogReader {
         let lines = if self.request.before_requests {
             Ok(self.tail(&writer.start.text(), 0))
         } else {
-            self.read_lines(file, &writer.redactor)
+            self.read_lines(file, &Redactor::union(&writer.redactors))
         };
         let batch = match lines {
             Ok(lines) if lines.is_empty() => return None,
@@ -114,6 +114,20 @@ mod tests {
         log.set_len(0)?;
         writeln!(log, "rotated")?;
         assert_eq!(read().as_deref(), Some("rotated"));
+        Ok(())
+    }
+
+    #[test]
+    fn the_key_of_an_engine_stays_hidden_after_its_restart() -> io::Result<()> {
+        let (folder, names) = (tempfile::tempdir()?, LogNames::default());
+        let mut log = open_for_append(&folder.path().join("a.log"))?;
+        for key in ["first", "second"] {
+            let _name = names.take(folder.path(), "a", "m".parse().unwrap(), Redactor::fixture(key));
+            writeln!(log, "key {key}")?;
+        }
+        let request = ReadLogsRequest { tail: 9, ..Default::default() };
+        let mut reader = LogReader::new(names, folder.path().to_owned(), request);
+        assert_eq!(reader.read("a.log").unwrap().lines, ["key [redacted]"; 2]);
         Ok(())
     }
 
