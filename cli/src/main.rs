@@ -157,7 +157,7 @@ enum Command {
     Logs(logs::Args),
     /// Write an archive for a bug report, without keys and prompts
     ///
-    /// It has versions, GPUs, configurations, events and engine logs.
+    /// The archive has versions, GPUs, configurations, events and engine logs.
     SupportBundle(commands::support_bundle::Args),
     /// List what the cluster did, and why
     Events(events::Args),

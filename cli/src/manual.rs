@@ -32,12 +32,12 @@ const PLACEHOLDERS: [(&str, &str); 7] = [
     ("TENANT", "acme"),
 ];
 
-/// What stands before a command in a line of a shell, and the rest of that line.
+/// The start of a `helixflow` command in a shell line. The group captures the rest of the line.
 static START: LazyLock<Regex> = LazyLock::new(|| {
     Regex::new(r"(?:^(?:\$ )?(?:\w+=(?:\$\(.*\)|\S*) )*|\$\(|&& |while |release/|-- | {4})helixflow (.*)")
         .unwrap()
 });
-/// What follows a command: a comment, a pipe, a redirection or another command.
+/// The end of a command: a comment, a pipe, a redirection or another command.
 static END: LazyLock<Regex> = LazyLock::new(|| Regex::new(r"( #| [|>&]|[;)]).*").unwrap());
 
 /// A code block with its language, or a code span.

@@ -16,8 +16,8 @@ shift 2
 mount_files() {
   local folder
   for folder in etc usr; do
-    mkdir -p "$scratch"/{upper,work}/$folder
-    mount -t overlay overlay -o "lowerdir=$packages/$folder:/$folder,upperdir=$scratch/upper/$folder,workdir=$scratch/work/$folder" /$folder
+    mkdir -p "$scratch"/{upper,staging}/$folder
+    mount -t overlay overlay -o "lowerdir=$packages/$folder:/$folder,upperdir=$scratch/upper/$folder,workdir=$scratch/staging/$folder" /$folder
   done
   # /tmp comes last, since it may hide the scratch folder.
   for folder in /opt /run /var/lib /var/log /var/tmp /tmp; do

@@ -22,19 +22,19 @@ pub enum FigureKind {
     Agents,
     /// The median of the time to first token.
     FirstTokenP50,
-    /// Its 90th percentile.
+    /// The 90th percentile of the time to first token.
     FirstTokenP90,
-    /// Its 99th percentile.
+    /// The 99th percentile of the time to first token.
     FirstTokenP99,
     /// The median of the mean time between two tokens of an answer.
     PerTokenP50,
-    /// Its 90th percentile.
+    /// The 90th percentile of the time per output token.
     PerTokenP90,
-    /// Its 99th percentile.
+    /// The 99th percentile of the time per output token.
     PerTokenP99,
     /// The median of the time to the end of an answer.
     CompletionP50,
-    /// Its 99th percentile.
+    /// The 99th percentile of the time to the end of an answer.
     CompletionP99,
     /// Tokens that arrived per second.
     Tokens,
@@ -45,7 +45,7 @@ pub enum FigureKind {
 }
 
 impl FigureKind {
-    /// What it is, with its unit.
+    /// Returns the figure's name, with its unit.
     #[must_use]
     pub const fn title(self) -> &'static str {
         match self {

@@ -59,7 +59,7 @@ pub fn shipped() -> Result<Vec<Experiment>, ConfigError> {
         .collect()
 }
 
-/// Returns their figures from `make chaos` on the machine of docs/reference/measurements.md.
+/// Returns the figures of the shipped experiments, from `make chaos` on the machine of docs/reference/measurements.md.
 ///
 /// # Errors
 /// Never: a test reads it.

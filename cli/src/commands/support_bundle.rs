@@ -55,7 +55,7 @@ pub(crate) struct Args {
 /// The files of an archive, and what it lacks.
 #[derive(Default)]
 struct Bundle {
-    /// By their paths, each with its description.
+    /// The description and the text of each file, by its path.
     files: BTreeMap<String, (&'static str, String)>,
     missing: Vec<String>,
     versions: BTreeMap<String, Value>,

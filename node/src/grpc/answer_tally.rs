@@ -10,7 +10,7 @@ use helixflow_proto::v1::{ChatDelta, FinishReason};
 /// The time per token of a shorter answer is mostly noise.
 const MIN_TIMED_TOKENS: u32 = 8;
 
-/// What an answer has had so far.
+/// The tool calls and token times of an answer so far.
 #[derive(Default)]
 pub(super) struct AnswerTally {
     has_call: bool,

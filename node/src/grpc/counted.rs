@@ -23,7 +23,7 @@ pub(super) trait EngineOutput {
     /// Whether the engine has computed it. The first message and heartbeats also come from an engine that hangs.
     fn is_output(&self) -> bool;
 
-    /// Returns its event, if it belongs to a generated answer.
+    /// Returns the message's event, if it belongs to a generated answer.
     fn event(&self) -> Option<&Event> {
         None
     }

@@ -60,14 +60,14 @@ pub struct RequestCounts {
     pub abandoned: u64,
     /// The answers with tool calls that the model has ended by itself.
     pub tool_calls: u64,
-    /// Those of them with a malformed call.
+    /// The answers in `tool_calls` that have a malformed call.
     pub broken_tool_calls: u64,
     /// The answers whose time per output token is known.
     pub timed: u64,
     /// The sum of the logarithms of those times in microseconds, each multiplied by [`Self::LOG_SCALE`]. A few stalled answers would
     /// decide a plain sum.
     pub log_token_time: u64,
-    /// The sum of their squares.
+    /// The sum of the squares of those logarithms.
     pub log_token_time_squares: u64,
 }
 

@@ -16,7 +16,7 @@ const TURNS: Distribution = &[(0.0, 20.0), (0.25, 42.0), (0.5, 71.0), (0.9, 170.
 /// The first prompt beyond the system prompt. A resumed conversation begins with a long one.
 const FIRST_TOKENS: Distribution =
     &[(0.0, 300.0), (0.5, 5000.0), (0.75, 26_000.0), (0.9, 80_000.0), (1.0, 120_000.0)];
-/// What a turn adds: the last answer, and the results of its tools.
+/// The tokens that a turn adds: the last answer, and the results of its tools.
 const NEW_TOKENS: Distribution =
     &[(0.0, 64.0), (0.1, 190.0), (0.5, 640.0), (0.9, 3300.0), (0.99, 14_000.0), (1.0, 40_000.0)];
 const ANSWER_TOKENS: Distribution = &[

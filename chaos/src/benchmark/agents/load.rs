@@ -31,7 +31,7 @@ pub enum AgentsError {
     /// The first request has failed.
     #[error(transparent)]
     Call(#[from] ClientError),
-    /// It got no answer in time.
+    /// The first request got no answer in time.
     #[error("the first request got no answer within {0} s: look at `helixflow status`, or raise --timeout")]
     Silent(u32),
     /// The model is too small for the trace.
@@ -39,7 +39,7 @@ pub enum AgentsError {
     NothingFits(u32),
 }
 
-/// What the agents of one level share.
+/// The client, options and prompt writer that the agents of one level share.
 struct Load {
     client: Client,
     options: AgentOptions,

@@ -13,8 +13,8 @@ use crate::experiment::escape_markup;
 
 /// Width and height of a plot, in pixels.
 const SIZE: (u32, u32) = (520, 320);
-const STYLE: &str =
-    "body{font-family:sans-serif;max-width:1100px;margin:2em auto}td,th{padding:.2em .7em;text-align:right}";
+const STYLE: &str = "body{font-family:sans-serif;max-width:1100px;margin:2em auto;padding:0 1em}\
+    td,th{padding:.2em .7em;text-align:right}";
 
 /// A curve with its label.
 type Series = (&'static str, Vec<(f64, f64)>);

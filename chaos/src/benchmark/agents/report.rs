@@ -14,7 +14,7 @@ const TARGET: f64 = 0.9;
 /// The search ends when the levels around the capacity differ by at most this part of it.
 const RESOLUTION: u32 = 10;
 
-/// What to send, and what counts as a good answer.
+/// The workload of a search, and its latency targets.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AgentOptions {
     /// The model.
@@ -23,11 +23,11 @@ pub struct AgentOptions {
     pub trace: Option<String>,
     /// The number of agents with which the search begins.
     pub first_agents: u32,
-    /// The number beyond which it does not go.
+    /// The most agents that the search tries.
     pub max_agents: u32,
     /// The measured seconds of each level.
     pub duration: u32,
-    /// The seconds before them, once the caches are filled.
+    /// The seconds of warm-up before each measurement, once the caches are filled.
     pub warm_up: u32,
     /// A good answer begins within this many milliseconds.
     pub first_token_limit: u32,
@@ -46,7 +46,7 @@ pub(super) struct Sample {
     pub(super) first_token: Duration,
     pub(super) last_token: Duration,
     pub(super) tokens: u32,
-    /// Those of them that arrived in the measured time.
+    /// The tokens that arrived in the measured time.
     pub(super) measured_tokens: u32,
     pub(super) usage: Usage,
     pub(super) failure: Option<String>,
@@ -151,7 +151,7 @@ impl AgentLevel {
         "failed",
     ];
 
-    /// Returns its row in a table.
+    /// Returns the level's row in the table of results.
     #[must_use]
     pub fn cells(&self) -> [String; 8] {
         let figure = |kind| {
@@ -175,17 +175,17 @@ impl AgentLevel {
 /// The results of a search. JSON keys are added, never renamed.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct AgentReport {
-    /// What was sent.
+    /// The workload and the latency targets.
     pub options: AgentOptions,
     /// The model's context in tokens.
     pub context: u32,
-    /// The requests of the trace that exceed it.
+    /// The requests of the trace that exceed the context.
     pub skipped_requests: usize,
     /// The most agents that have met the targets.
     pub agents: u32,
-    /// The fewest that have missed them.
+    /// The fewest agents that have missed the targets.
     pub too_many_agents: Option<u32>,
-    /// By their number of agents.
+    /// The measured levels, sorted by their number of agents.
     pub levels: Vec<AgentLevel>,
 }
 

@@ -20,12 +20,12 @@ pub enum TraceError {
         "line {line}: {problem}; each line needs `input_length`, `output_length` and `hash_ids`, as in Mooncake's traces"
     )]
     Line {
-        /// Its number.
+        /// The line number.
         line: usize,
-        /// What is wrong with it.
+        /// The reason why the line was refused.
         problem: String,
     },
-    /// It is empty.
+    /// The file has no requests.
     #[error("it has no requests")]
     Empty,
 }

@@ -41,7 +41,7 @@ pub(super) fn find(
     choose(listed.map_err(|_| anyhow!("{url} does not answer: check --url"))??, name)
 }
 
-/// Returns the same for `helixflow model test`, whose options differ.
+/// Returns a model's name and context for `helixflow model test`, whose errors name other options.
 pub(crate) fn find_for_test(
     access: &HttpAccess,
     trusted: Option<&str>,

@@ -22,7 +22,7 @@ const SUSPICIOUS_G: f64 = 6.0;
 const CLEAR_Z: f64 = 4.0;
 /// The answers from which a rate or a speed is known.
 const ENOUGH_ANSWERS: u64 = 20;
-/// The longest wait for that many. Agents' answers take minutes.
+/// The longest wait for enough answers. Agents' answers take minutes.
 const MAX_OBSERVATION: Duration = Duration::from_secs(600);
 
 /// The two sides of a rollout.
@@ -149,7 +149,7 @@ struct Speeds {
     new_ms: f64,
     old_ms: f64,
     limit: u32,
-    /// How clearly their ratio is beyond the limit.
+    /// The z-score by which the ratio of the means exceeds the limit.
     z_score: f64,
 }
 

@@ -280,7 +280,7 @@ pub enum Command {
     RecordFinding {
         /// The deployment.
         name: ModelId,
-        /// The version that it concerns.
+        /// The version that the finding concerns.
         version: String,
         /// The finding.
         finding: super::Finding,

@@ -31,7 +31,7 @@ pub struct Deployment {
     /// Whether the version can start.
     #[serde(default, skip_serializing_if = "StartStatus::is_ready")]
     pub start: StartStatus,
-    /// How its versions work for agents.
+    /// The results of quick checks and regression tests of the deployment's versions.
     #[serde(default, skip_serializing_if = "RolloutFindings::is_empty")]
     pub findings: RolloutFindings,
 }

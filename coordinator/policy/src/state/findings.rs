@@ -1,4 +1,4 @@
-//! What the leader has found out about a deployment's versions: the results of their quick checks, and a regression.
+//! The leader's findings about a deployment's versions: the results of their quick checks, and a regression.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -68,7 +68,7 @@ pub enum Finding {
         check: QuickCheck,
         /// Compare and set: the number of earlier attempts.
         attempt: u8,
-        /// `None` if it has passed.
+        /// The reason of the failure, or `None` if the check has passed.
         failure: Option<String>,
     },
     /// The version is worse than the previous one, and is not rolled back for it.
@@ -89,7 +89,7 @@ pub struct DueCheck {
 impl DueCheck {
     /// Returns the command that records the attempt.
     pub fn outcome(self, mut failure: Option<String>) -> Command {
-        // The rest is for the sentence of a regression around it.
+        // A regression's reason quotes the failure, and needs the other half of the bytes.
         failure.iter_mut().for_each(|text| text.truncate(text.floor_char_boundary(MAX_REASON_BYTES / 2)));
         let Self { version: ModelKey { id, version }, check, attempt } = self;
         Command::RecordFinding { name: id, version, finding: Finding::Check { check, attempt, failure } }
@@ -157,7 +157,7 @@ impl ClusterState {
         self.deployments.keys().flat_map(|name| self.due_checks_of(name))
     }
 
-    /// Returns those of one deployment.
+    /// Returns the checks of one deployment that are to run next.
     pub fn due_checks_of<'a>(&'a self, name: &'a ModelId) -> impl Iterator<Item = DueCheck> {
         let open = self.deployments.get(name).into_iter().flat_map(Deployment::open_checks);
         let due = open.map(|(version, check, record)| DueCheck {

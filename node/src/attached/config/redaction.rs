@@ -38,7 +38,7 @@ impl Redactor {
         Self::hiding(key.map(EngineKey::as_str).into_iter().chain(variables).flat_map(forms).collect())
     }
 
-    /// Returns one that hides the secrets of all of these.
+    /// Returns a redactor that hides the secrets of all the given redactors.
     pub(crate) fn union(all: &[Self]) -> Self {
         Self::hiding(all.iter().flat_map(|one| one.0.iter().cloned()).collect())
     }

@@ -29,15 +29,15 @@ pub(crate) struct LogWriter {
 
 /// The part of a log that precedes the engine's first request, and so quotes no prompt.
 pub(super) struct StartLog {
-    /// The same of the run before, which may have failed.
+    /// The start log of the previous run, which may have failed.
     earlier: String,
     run: EngineLog,
-    /// It is kept in memory, since the file is rotated.
+    /// The complete text is kept in memory, since the file is rotated.
     complete: OnceLock<String>,
 }
 
 impl StartLog {
-    /// Ends it. Call this before the engine gets a request.
+    /// Ends the start log. Call this before the engine gets a request.
     pub(super) fn end(&self) {
         self.complete.get_or_init(|| self.run.read().unwrap_or_default());
     }

@@ -9,7 +9,7 @@ use super::{Miss, Outcome, failed, skipped};
 
 const QUESTION: &str = "What is the capital of France?";
 const TOOL: &str = "get_weather";
-/// What only the tool's result has.
+/// The temperature in the tool's result. No other message contains it.
 const DEGREES: &str = "23";
 /// Parts of the markers with which the families of models enclose reasoning and calls.
 const REASONING_MARKERS: [&str; 6] = ["think>", "think▷", "THINK]", "<|channel", "thought>", "<|think"];

@@ -35,13 +35,13 @@ pub(super) struct ReceivedCall {
 pub(super) struct ReceivedAnswer {
     pub(super) text: String,
     pub(super) reasoning: String,
-    /// Only the first one.
+    /// The first tool call.
     pub(super) call: Option<ReceivedCall>,
     calls: usize,
     pub(super) has_ended: bool,
-    /// Whether it has reached its limit of tokens.
+    /// Whether the answer has reached its token limit.
     pub(super) is_cut: bool,
-    /// Only from Chat Completions.
+    /// The token counts, which only Chat Completions answers fill in.
     pub(super) prompt_tokens: u64,
     pub(super) cached_tokens: u64,
 }

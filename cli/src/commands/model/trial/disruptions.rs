@@ -24,7 +24,7 @@ const STREAM_TOKENS: u32 = 1024;
 /// A budget that no GPU can keep, so that all go to their lowest clocks.
 const LOW_WATTS: u32 = 1;
 
-/// A check that disturbs.
+/// A check that disturbs the model's other users.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub(super) enum Disruption {
     /// Kill an engine during a stream

@@ -85,13 +85,13 @@ pub(crate) struct Args {
 /// Why a check has not passed.
 #[derive(Debug)]
 enum Miss {
-    /// What is wrong, and the next step.
+    /// The problem that the check found, and the next step.
     Failed(String, String),
-    /// Why it does not apply.
+    /// The reason why the check does not apply.
     Skipped(String),
 }
 
-/// What a check has seen.
+/// The result of a check. A passed check has a summary for the report.
 type Outcome = Result<String, Miss>;
 
 fn failed(problem: impl Into<String>, next_step: impl Into<String>) -> Miss {

@@ -82,7 +82,7 @@ impl Replicas<'_> {
         Ok(self.client.status().await?.into())
     }
 
-    /// Returns what `find` has seen in the status within the limit. Errors are ignored, since a leader may change meanwhile.
+    /// Polls the status until `find` returns a value or the limit passes. Errors are ignored, since a leader may change meanwhile.
     pub(super) async fn watch<T>(
         &self,
         limit: Duration,
