@@ -211,7 +211,11 @@ async fn leader(folder: &Path) -> Raft {
     let wait = first.wait(Some(ELECTION_TIMEOUT));
     let elected = wait.metrics(|m| m.current_leader.is_some(), "a leader").await.expect("an election");
     let leader = elected.current_leader.expect("a leader");
-    members.0.lock()[&leader].clone()
+    let leader = members.0.lock()[&leader].clone();
+    // A new leader refuses writes until a quorum has answered it.
+    let wait = leader.wait(Some(ELECTION_TIMEOUT));
+    wait.metrics(|m| m.last_quorum_acked.is_some(), "a lease").await.expect("a quorum");
+    leader
 }
 
 /// Returns the writes per second of this number of closed-loop writers.
