@@ -22,6 +22,7 @@ from processes import wait_until
 from tiny_safetensors import write_tiny_adapter
 
 NAMES = os.environ.get("HELIXFLOW_TEST_ENGINES", "").split() or sorted(set(SUBJECTS) - {"vllm", "sglang"})
+# The path at which each engine describes itself and the field of its version, in the order in which a node asks.
 INFO = {
     "vllm": ("/version", "version"),
     "sglang": ("/server_info", "version"),
@@ -75,11 +76,14 @@ def test_keys_protect_generation_but_not_the_health_check(engine: Engine) -> Non
 
 
 def test_keys_open_a_description_that_identifies_the_engine(engine: Engine) -> None:
-    path, field = INFO[engine.dialect]
-    assert [other for other, _ in INFO.values() if engine.call(other).status == 200] == [path]
-    assert engine.call(path).json()[field]
+    path, _ = INFO[engine.dialect]
+    answers = {other: answer for other, _ in INFO.values() if (answer := engine.call(other)).status == 200}
+    # A node takes the first path that answers. The order matters, since vLLM in development mode has SGLang's path too.
+    assert next(iter(answers)) == path
+    assert [other for other, name in INFO.values() if other in answers and answers[other].json().get(name)] == [path]
     assert engine.call(path, key="wrong").status == (200 if engine.dialect == "vllm" else 401)
-    assert ADMIN_KEY not in engine.call(path).text
+    assert not any(ADMIN_KEY in answer.text for answer in answers.values())
+    assert not any(KEY in engine.call(other, key="wrong").text for other in answers)
 
 
 def test_keys_of_clients_do_not_open_the_admin_routes_on_sglang(engine: Engine) -> None:

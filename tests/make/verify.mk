@@ -7,8 +7,10 @@
         verify-records verify-answer-cache verify-idle verify-vllm verify-page verify-clients verify-sdk chaos verify-chaos \
         verify-nftables verify-cluster-simulation verify-transformers verify-upgrade verify-studies verify-aiperf verify-usage \
         verify-systemd verify-kubernetes verify-failover verify-request-memory verify-deployments verify-containers fuzz \
-        verify-measurements verify-faults verify-features verify-sglang verify-model-test
+        verify-measurements verify-faults verify-features verify-sglang verify-model-test verify-vllm-versions product-tools
 
+# The tests of `product` start the binary, the NVML stub, the default model and stand-ins in Python, none of which cargo provides.
+product-tools: build model $(VENV)/installed $(BIN)/kill
 PRODUCT_TESTS := cargo test --workspace --locked --test product
 # The contract for engines, on the one that is named.
 CONTRACT = HELIXFLOW_TEST_ENGINES=$(1) $(PYTEST) -o 'pythonpath=tests/deployment tests/scripts' tests/contract
@@ -23,20 +25,20 @@ verify-kubernetes: build $(DEPLOYMENT)/installed $(KUBERNETES)/bin/kubelet $(CON
 	$(ON_KUBERNETES) tests/deployment/verify_pods.py tests/deployment/verify_kubernetes.py $(ARGS)
 
 verify-discovery: export HELIXFLOW_FULL_COUNTS := 1
-verify-discovery: build model $(BIN)/consul ## Expect a drain to leave Consul within a second, and a killed process to be removed
+verify-discovery: product-tools $(BIN)/consul ## Expect a drain to leave Consul within a second, and a killed process to be removed
 	$(PRODUCT_TESTS) coordinators_are_found_through_consul_and_dns:: -- --nocapture --test-threads=1
 
 ENGINE_TESTS := engine_agrees_with_a_plain_reference engine_keeps_the_quality_of_f32 engine_is_exact \
                 engine_reads_every_tensor_type
 
 verify-engine: export HELIXFLOW_FULL_COUNTS := 1
-verify-engine: model $(VENV)/installed ## Compare the engine with its references on full texts, and test every split of layers
+verify-engine: product-tools ## Compare the engine with its references on full texts, and test every split of layers
 	$(PRODUCT_TESTS) -- --nocapture $(ENGINE_TESTS:%=%::)
 	cargo test --workspace --locked --test computing encoder::
 
 verify-gemma: export HELIXFLOW_FULL_COUNTS := 1
 verify-gemma: export HELIXFLOW_TEST_MODEL := $(GEMMA)
-verify-gemma: $(GEMMA) ## Compare the predictions for Gemma 3 270M with f32 activations and with llama.cpp
+verify-gemma: product-tools $(GEMMA) ## Compare the predictions for Gemma 3 270M with f32 activations and with llama.cpp
 	$(PRODUCT_TESTS) engine_keeps_the_quality_of_f32:: -- --nocapture
 
 # The name has no default, and must not come from the environment.
@@ -45,7 +47,7 @@ DEVICE :=
 ON_DEVICE = HELIXFLOW_FULL_COUNTS=1 $(if $(DEVICE),HELIXFLOW_TEST_DEVICE=$(DEVICE) RUST_TEST_THREADS=1) cargo test --workspace --locked
 GPU_LOG  := $(CARGO_TARGET_DIR)/verify-gpu.log
 
-verify-gpu: build model $(GEMMA) ## Compare whole models on the emulated device with the CPU; with DEVICE=cuda or hip, on a GPU
+verify-gpu: product-tools $(GEMMA) ## Compare whole models on the emulated device with the CPU; with DEVICE=cuda or hip, on a GPU
 	$(ON_DEVICE) --test computing gpu::
 	HELIXFLOW_TEST_MODEL=$(MODEL) $(ON_DEVICE) --test product gpus_answer_as_cpus_do::
 	HELIXFLOW_TEST_MODEL=$(GEMMA) $(ON_DEVICE) --test product real_model -- --show-output >$(GPU_LOG) || { cat $(GPU_LOG); exit 1; }
@@ -78,11 +80,11 @@ verify-random: build model ## Test the Raft log, decoding, the state machine, sc
 verify-deployments: ## Run 10,000 sequences of admin commands, demand and faults against rollouts, autoscaling and priorities
 	cargo test --workspace --locked --test policy operator:: -- --ignored
 
-verify-batches: build model ## Run batches through random faults and with 50,000 lines, and measure other requests beside a batch
+verify-batches: product-tools ## Run batches through random faults and with 50,000 lines, and measure other requests beside a batch
 	cargo test --workspace --locked --lib batch_faults:: -- --ignored
 	$(PRODUCT_TESTS) batches_survive_failures:: -- --ignored --nocapture --test-threads 1
 
-verify-containers: build $(CONTAINERS)/installed ## As root, serve from containers of Docker and Podman, kill their node and guard, and use the cache tiers as engine_user
+verify-containers: product-tools $(CONTAINERS)/installed ## As root, serve from containers of Docker and Podman, kill their node and guard, and use the cache tiers as engine_user
 	$(PRODUCT_TESTS) --config 'target."cfg(all())".runner="$(CONTAINER_HOST)"' -- engines_run_in_containers:: confined_engines --ignored --test-threads 1
 
 verify-studies: export HELIXFLOW_FULL_COUNTS := 1
@@ -90,11 +92,11 @@ verify-studies: ## Run the whole-cluster simulations of `make test` with their f
 	$(MAKE) --no-print-directory test-rust ARGS="-E 'package(helixflow-chaos) & test(/^simulation::tests::/)'"
 	cargo test --workspace --locked --test studies route:: -- --ignored
 
-verify-faults: build model $(VENV)/installed ## Run further variants of the faults of `make test`: partitions, kills and rollouts, with adapters and prefill replicas
+verify-faults: product-tools ## Run further variants of the faults of `make test`: partitions, kills and rollouts, with adapters and prefill replicas
 	$(PRODUCT_TESTS) -- --ignored --test-threads 2 a_cut_off_coordinator_serves_current_replicas:: adapters_are_served_as_models:: \
 	    models_are_served_by_command:: prefill_replicas_compute_prompts:: a_turn_is_answered_after_its_source a_full_fleet_warms a_drain_pulls_a_chat
 
-verify-features: build model $(VENV)/installed ## Take each pair of docs/reference/features.md through a rollout and a killed node, with stand-in engines
+verify-features: product-tools ## Take each pair of docs/reference/features.md through a rollout and a killed node, with stand-in engines
 	$(PRODUCT_TESTS) features_work_in_pairs:: -- --include-ignored --nocapture --test-threads 1
 
 # These tests measure time or need throughput, so they run the optimised binary. The others reuse the debug build.
@@ -102,7 +104,7 @@ verify-saturation verify-idle verify-kills verify-quorum verify-streams verify-d
 verify-saturation verify-idle: export HELIXFLOW_WINDOW_SECONDS := 60
 
 verify-saturation: export HELIXFLOW_FULL_COUNTS := 1
-verify-saturation: release model ## Saturate gateways and engines for a minute; expect no election and no lost node
+verify-saturation: product-tools release ## Saturate gateways and engines for a minute; expect no election and no lost node
 	$(PRODUCT_TESTS) a_saturated_cluster_holds_no_election:: -- --nocapture
 	cargo test --workspace --locked --test processes busy -- --ignored --nocapture
 
@@ -124,49 +126,49 @@ verify-kills: release ## Kill the leader 1,000 times under write load; an interr
 	mv $(HELIXFLOW_KILLS_RECORD) $(VERIFY)/kills-done.json
 
 verify-quorum: export HELIXFLOW_FULL_COUNTS := 1
-verify-quorum: release model ## Answer requests while 50 leaders are killed, and without a quorum for a minute
+verify-quorum: product-tools release ## Answer requests while 50 leaders are killed, and without a quorum for a minute
 	$(PRODUCT_TESTS) requests_go_on_without_leader_or_quorum:: -- --nocapture --test-threads=1
 
 verify-streams: export HELIXFLOW_STREAMS ?= 1000
-verify-streams: release model ## Compare 1,000 streams while processes are killed, frozen and stopped, with the same without faults
+verify-streams: product-tools release ## Compare 1,000 streams while processes are killed, frozen and stopped, with the same without faults
 	$(PRODUCT_TESTS) streams_survive_lost_processes:: -- --nocapture --test-threads=1
 	$(PRODUCT_TESTS) other_streams_keep_their_pace:: -- --ignored --nocapture
 
-verify-failover: build model $(VENV)/installed ## Kill and drain llama.cpp under long streams, chats and JSON; roll back a version that fails late
+verify-failover: product-tools ## Kill and drain llama.cpp under long streams, chats and JSON; roll back a version that fails late
 	$(PRODUCT_TESTS) -- --ignored --nocapture --test-threads=1 survive_kills_and_drains fails_late_is_rolled_back
 
-verify-join: build $(BIN)/curl ## As root, let machines with networks of their own form a cluster: by commands, and by one pasted line
+verify-join: product-tools $(BIN)/curl ## As root, let machines with networks of their own form a cluster: by commands, and by one pasted line
 	$(PRODUCT_TESTS) machines_in_networks_of_their_own_join:: -- --ignored --nocapture --test-threads 1
 
 verify-certificates: export HELIXFLOW_FULL_COUNTS := 1
-verify-certificates: build model ## Let every process renew its certificate under load for three minutes, and replace the CA
+verify-certificates: product-tools ## Let every process renew its certificate under load for three minutes, and replace the CA
 	$(PRODUCT_TESTS) certificates_are_renewed_under_load:: -- --nocapture
 
 verify-deaths: export HELIXFLOW_FULL_COUNTS := 1
 verify-deaths: export HELIXFLOW_DEATHS ?= 10000
-verify-deaths: release model ## Kill 10,000 nodes and coordinators, each while it serves a stream, in about an hour
+verify-deaths: product-tools release ## Kill 10,000 nodes and coordinators, each while it serves a stream, in about an hour
 	$(PRODUCT_TESTS) streams_survive_many_deaths:: -- --ignored --nocapture
 
 verify-regions: export HELIXFLOW_FULL_COUNTS := 1
 verify-regions: export HELIXFLOW_REGION_LOSSES ?= 10
-verify-regions: release model ## Lose one of three distant regions ten times; expect no lost write and no request that fails after two seconds
+verify-regions: product-tools release ## Lose one of three distant regions ten times; expect no lost write and no request that fails after two seconds
 	$(PRODUCT_TESTS) distant_regions_take_over:: -- --ignored --nocapture
 
 # The eight nodes share the machine's cores with the coordinator, which makes the measured times longer.
 verify-reaction: export HELIXFLOW_REACTION_NODES := 8
-verify-reaction: release model ## Heat one GPU after another and measure how long it still gets requests
+verify-reaction: product-tools release ## Heat one GPU after another and measure how long it still gets requests
 	$(PRODUCT_TESTS) a_critical_gpu_gets_no_requests:: -- --nocapture
 
 verify-quotas: $(BIN)/redis-server ## Let 50 clients use up a quota for two minutes; expect at most 1 % more in any minute
 	cargo test --workspace --locked --test group no_minute_has_more -- --ignored --nocapture
 
 verify-usage: export HELIXFLOW_FULL_COUNTS := 1
-verify-usage: build model ## Sum 250,000 and 2.5 million records, with time and peak memory; HELIXFLOW_TEST_BINARY selects another build
+verify-usage: product-tools ## Sum 250,000 and 2.5 million records, with time and peak memory; HELIXFLOW_TEST_BINARY selects another build
 	$(PRODUCT_TESTS) -- --nocapture usage_needs_bounded_memory::
 
 verify-records: export HELIXFLOW_FULL_COUNTS := 1
 verify-records: export HELIXFLOW_TEST_BINARY := $(RELEASE)
-verify-records: release model $(BIN)/postgres ## Send 100,000 requests while processes and databases are killed; expect one record of each
+verify-records: product-tools release $(BIN)/postgres ## Send 100,000 requests while processes and databases are killed; expect one record of each
 	$(PRODUCT_TESTS) -- --include-ignored --nocapture --test-threads=1 records_survive_lost_databases:: requests_and_actions_are_recorded::each_request
 
 # With the package of the binary, the dependencies have the same features as for `make release`, and are compiled once.
@@ -174,20 +176,20 @@ verify-answer-cache: export HELIXFLOW_FULL_COUNTS := 1
 verify-answer-cache: ## Measure recall, memory and lookup time of the semantic cache at 10,000 and 100,000 entries
 	cargo test --profile $(PROFILE) --locked --package helixflow --package helixflow-cache --test recall -- --nocapture
 
-verify-idle: release model ## Measure an idle cluster for a minute; expect less than 1 % of a core per process
+verify-idle: product-tools release ## Measure an idle cluster for a minute; expect less than 1 % of a core per process
 	$(PRODUCT_TESTS) an_idle_cluster_uses_no_cpu:: -- --nocapture
 
 verify-vllm: export HELIXFLOW_TEST_VLLM := $(VLLM)/bin/python
-verify-vllm: build model $(DEPLOYMENT)/installed $(VLLM)/installed ## Serve text, tool calls, images, speech, a reranker, a group, prefill replicas, cache tiers and handovers with the real vLLM on the CPU, of which six gigabytes are installed
+verify-vllm: product-tools $(DEPLOYMENT)/installed $(VLLM)/installed ## Serve text, tool calls, images, speech, a reranker, a group, prefill replicas, cache tiers and handovers with the real vLLM on the CPU, of which six gigabytes are installed
 	$(call CONTRACT,vllm)
 	$(PRODUCT_TESTS) -- vllm_embeds vllm_groups_give vllm_offloads vllm_pulls vllm_computes_for_nodes:: vllm_runs_on_several_nodes:: vllm_separates_prefill:: groups_start_and_fail_together:: models_are_sized_as_vllm_does:: --ignored --nocapture --test-threads 1
 
-verify-model-test: build $(VENV)/installed ## Run `model test` on each fault of a stand-in and on Granite, and `bench --agents` on a known capacity
+verify-model-test: product-tools ## Run `model test` on each fault of a stand-in and on Granite, and `bench --agents` on a known capacity
 	$(PRODUCT_TESTS) -- a_team_proves_its_model:: --ignored --nocapture --test-threads 1
 
 verify-sglang: export SGLANG_HOST_IP := 127.0.0.1
 verify-sglang: export PYTHONDONTWRITEBYTECODE :=
-verify-sglang: build model $(VENV)/installed $(DEPLOYMENT)/installed $(SGLANG)/shimmed ## Serve text, tool calls, adapters, embeddings and a group with the real SGLang on the CPU, of which seven gigabytes are installed
+verify-sglang: product-tools $(DEPLOYMENT)/installed $(SGLANG)/shimmed ## Serve text, tool calls, adapters, embeddings and a group with the real SGLang on the CPU, of which seven gigabytes are installed
 	PATH="$(SGLANG)/bin:$$PATH" $(call CONTRACT,sglang)
 	PATH="$(SGLANG)/bin:$$PATH" $(PRODUCT_TESTS) -- sglang_embeds sglang_groups_give sglang_computes_for_nodes:: --ignored --nocapture --test-threads 1
 
@@ -195,7 +197,7 @@ verify-sglang: build model $(VENV)/installed $(DEPLOYMENT)/installed $(SGLANG)/s
 ON_EACH_VLLM := vllm_serves_a_repository vllm_renders_chats_itself vllm_completes_tool_loops vllm_has_the_cached_tokens vllm_is_asked_before_a_download::
 
 verify-vllm-versions: export HELIXFLOW_TEST_VLLM_NEWEST := $(VLLM_NEWEST)/bin/python
-verify-vllm-versions: build model $(VLLM)/installed $(VLLM_OLDEST)/installed $(VLLM_NEWEST)/installed ## Serve with the oldest supported vLLM and the newest for the CPU, and check the command lines of ten models with the newest; installs 20 GB
+verify-vllm-versions: product-tools $(VLLM)/installed $(VLLM_OLDEST)/installed $(VLLM_NEWEST)/installed ## Serve with the oldest supported vLLM and the newest for the CPU, and check the command lines of ten models with the newest; installs 20 GB
 	$(PRODUCT_TESTS) -- current_models_get_their_command_lines:: --ignored --nocapture
 	HELIXFLOW_TEST_VLLM=$(VLLM_OLDEST)/bin/python $(PRODUCT_TESTS) -- $(ON_EACH_VLLM) --ignored --nocapture --test-threads 1
 	HELIXFLOW_TEST_VLLM=$(VLLM)/bin/python $(PRODUCT_TESTS) -- $(ON_EACH_VLLM) --ignored --nocapture --test-threads 1
@@ -220,7 +222,7 @@ fuzz-%: $(BIN)/cargo-fuzz
 verify-transformers verify-upgrade: export PYTHONPATH := $(CURDIR)/tests/deployment
 verify-transformers verify-upgrade: export PYTHONPYCACHEPREFIX := $(CARGO_TARGET_DIR)/pycache
 
-verify-transformers: build $(BUILD_BINARY) $(TRANSFORMERS)/installed ## Compare tokens, perplexity, embeddings and reranking with transformers, of which four gigabytes are installed
+verify-transformers: product-tools $(BUILD_BINARY) $(TRANSFORMERS)/installed ## Compare tokens, perplexity, embeddings and reranking with transformers, of which four gigabytes are installed
 	$(PRODUCT_TESTS) engine_agrees_with_transformers:: -- --ignored --nocapture
 	$(TRANSFORMERS)/bin/python tests/scripts/verify_transformers.py $(BINARY)
 
@@ -234,19 +236,19 @@ PICTURES := $(CARGO_TARGET_DIR)/page
 verify-page: export HELIXFLOW_TEST_BROWSER_PYTHON := $(BROWSER)/bin/python
 verify-page: export HELIXFLOW_TEST_PICTURES := $(PICTURES)
 verify-page: export HELIXFLOW_TEST_PROVIDER := $(OIDC_PROVIDER)
-verify-page: build model $(BROWSER)/installed $(OIDC_PROVIDER)/installed $(BIN)/curl ## Use the console in Chromium, which must be installed, and time its views; pictures in target/page
+verify-page: product-tools $(BROWSER)/installed $(OIDC_PROVIDER)/installed $(BIN)/curl ## Use the console in Chromium, which must be installed, and time its views; pictures in target/page
 	mkdir -p $(PICTURES)
 	$(PRODUCT_TESTS) the_page_works_in_a_browser::$(ARGS) -- --ignored --nocapture --test-threads 1
 
-verify-clients: build $(addsuffix /installed,$(VENV) $(CLIENTS) $(NODE_CLIENTS) $(CODING_AGENTS)) ## Run the libraries and coding agents of docs/start/clients.md; downloads seven gigabytes of weights
+verify-clients: product-tools $(addsuffix /installed,$(CLIENTS) $(NODE_CLIENTS) $(CODING_AGENTS)) ## Run the libraries and coding agents of docs/start/clients.md; downloads seven gigabytes of weights
 	$(PRODUCT_TESTS) -- client_libraries_work:: coding_agents_work:: --ignored --nocapture --test-threads 1
 
 verify-aiperf: export HELIXFLOW_TEST_BINARY := $(RELEASE)
 verify-aiperf: export HELIXFLOW_TEST_AIPERF := $(AIPERF)/bin/aiperf
-verify-aiperf: release model $(AIPERF)/installed ## Measure a cluster with AIPerf, of which a gigabyte is installed, and with `helixflow bench`
+verify-aiperf: product-tools release $(AIPERF)/installed ## Measure a cluster with AIPerf, of which a gigabyte is installed, and with `helixflow bench`
 	$(PRODUCT_TESTS) bench_agrees_with_aiperf:: -- --ignored --nocapture
 
-verify-sdk: build model $(VENV)/installed $(NODE)/installed sdk ## Call a cluster with each generated client; needs Node, Go and a JDK
+verify-sdk: product-tools $(NODE)/installed sdk ## Call a cluster with each generated client; needs Node, Go and a JDK
 	$(PRODUCT_TESTS) generated_clients_work:: -- --ignored
 
 CHAOS := $(CARGO_TARGET_DIR)/chaos
@@ -274,7 +276,7 @@ verify-request-memory: ## Grow every field of every API's request to the size li
 	cargo test --workspace --locked --lib whichever_field_grows -- --nocapture
 
 # Benchmarks that are written as tests. Their figures mean little in a debug build; this only shows that they still run.
-verify-measurements: build model $(VENV)/installed ## Run the measurements among the ignored tests once
+verify-measurements: product-tools ## Run the measurements among the ignored tests once
 	mkdir -p $(VERIFY)
 	HELIXFLOW_BARE_WRITERS=1,16 HELIXFLOW_BARE_MILLISECONDS=500 HELIXFLOW_BARE_FOLDER=$(VERIFY) HELIXFLOW_BARE_OUTPUT=$(VERIFY)/raft-bare.json \
 	    cargo test --workspace --locked --lib --test text --test product -- --ignored --nocapture \

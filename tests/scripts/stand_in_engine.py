@@ -350,6 +350,8 @@ class Handler(BaseHTTPRequestHandler):
             known["/server_info"] = {"version": "stand-in", "max_total_num_tokens": SGLANG_TOKENS, **limits}
         else:
             known["/version"] = {"version": "stand-in"}
+            if "VLLM_SERVER_DEV_MODE" in os.environ:
+                known["/server_info"] = {"vllm_config": "", "vllm_env": {}, "system_env": {}}
         self.answer(200 if self.path in known else 404, known.get(self.path, {}))
 
     def do_POST(self) -> None:
