@@ -96,7 +96,7 @@ class Engine:
     dialect: str
     port: int
     subscriber: "zmq.Socket[bytes]"
-    next_message: int = 0
+    next_message: int | None = None
 
     def call(self, path: str, body: Any = None, key: str = KEY, timeout: float = PATIENCE_SECONDS) -> Answer:
         headers = {"Authorization": f"Bearer {key}", "Content-Type": "application/json"}
@@ -129,8 +129,9 @@ class Engine:
         events = []
         while self.subscriber.poll(0):
             _topic, number, batch = self.subscriber.recv_multipart()
-            assert int.from_bytes(number) == self.next_message
-            self.next_message += 1
+            # A publisher drops the messages that it sends before the subscription arrives. No later one may be missing.
+            assert self.next_message in (None, int.from_bytes(number))
+            self.next_message = int.from_bytes(number) + 1
             _time, some, _rank = msgpack.unpackb(batch)
             events += some
         return events

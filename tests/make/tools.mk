@@ -162,10 +162,11 @@ $(BIN)/kill:
 $(addprefix $(BIN)/,curl haproxy jq openssl pgbouncer strace):
 	$(FROM_DEBIAN) $(@F) $(@F)
 
-# Only these packages are unpacked: their dependencies are scripts and web pages that the tests do not use.
+# Only these packages are unpacked, since the tests do not use their dependencies.
 $(TOOLS)/prometheus/installed: PACKAGES := prometheus prometheus-alertmanager
 $(TOOLS)/cloud-init/installed: PACKAGES := cloud-init
-$(TOOLS)/prometheus/installed $(TOOLS)/cloud-init/installed:
+$(TOOLS)/httpmime/installed: PACKAGES := libhttpmime-java
+$(addprefix $(TOOLS)/,prometheus/installed cloud-init/installed httpmime/installed):
 	tests/scripts/unpack_debian.sh $(TOOLS) $(@D) download $(PACKAGES)
 	touch $@
 

@@ -248,7 +248,7 @@ verify-aiperf: export HELIXFLOW_TEST_AIPERF := $(AIPERF)/bin/aiperf
 verify-aiperf: product-tools release $(AIPERF)/installed ## Measure a cluster with AIPerf, of which a gigabyte is installed, and with `helixflow bench`
 	$(PRODUCT_TESTS) bench_agrees_with_aiperf:: -- --ignored --nocapture
 
-verify-sdk: product-tools $(NODE)/installed sdk ## Call a cluster with each generated client; needs Node, Go and a JDK
+verify-sdk: product-tools $(NODE)/installed $(TOOLS)/httpmime/installed sdk ## Call a cluster with each generated client; needs Node, Go and a JDK
 	$(PRODUCT_TESTS) generated_clients_work:: -- --ignored
 
 CHAOS := $(CARGO_TARGET_DIR)/chaos

@@ -33,7 +33,7 @@ NEEDS = {
     "verify-nftables": ["root", "nft"],
     "verify-package": ["root", "debootstrap"],
     "verify-page": ["chromium", "npm"],
-    "verify-sdk": ["npm", "go", "javac"],
+    "verify-sdk": ["npm", "go", "javac", "apt-get"],
     "verify-systemd": ["root", "debootstrap", "qemu-system-x86_64", "mke2fs"],
     "verify-terraform": [CONDA],
     "verify-upgrade": ["FROM"],

@@ -26,10 +26,10 @@ case $language in
     ;;
   java)
     needs javac "a JDK, version 11 or later"
-    # The generator contains the library that its client needs, Jackson.
-    jar=$(echo "$tools"/sdk/lib/python*/site-packages/openapi_generator_cli/openapi-generator.jar)
-    find "$client/src/main" -name '*.java' -exec javac -nowarn -d "$client/classes" -cp "$jar" tests/sdk/Chat.java {} +
-    exec java -cp "$client/classes:$jar" Chat "$address"
+    # The generator contains the libraries that its client needs, Jackson and HttpCore, but not HttpMime for uploads.
+    jars=$(echo "$tools"/sdk/lib/python*/site-packages/openapi_generator_cli/openapi-generator.jar):$tools/httpmime/usr/share/java/httpmime.jar
+    find "$client/src/main" -name '*.java' -exec javac -nowarn -d "$client/classes" -cp "$jars" tests/sdk/Chat.java {} +
+    exec java -cp "$client/classes:$jars" Chat "$address"
     ;;
   *) echo "there is no client for $language" >&2; exit 2 ;;
 esac

@@ -8,3 +8,6 @@ additionalProperties:
   packageName: helixflow
   # Without it, the client needs a package that validates unions.
   useOneOfDiscriminatorLookup: true
+# The constants of all enums share one package, and the value `none` of ToolMode has this name.
+enumNameMappings:
+  NONE: TRUNCATE_NONE

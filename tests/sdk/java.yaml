@@ -10,11 +10,13 @@ additionalProperties:
   apiPackage: helixflow.client.api
   modelPackage: helixflow.client.model
   openApiNullable: false
-# The generator writes code that does not compile for unions with a list.
+# The generator writes code that does not compile for unions with a list or a map.
 schemaMappings:
   Blocks: Object
   Content: Object
   EncodedEmbedding: Object
   Prompts: Object
+  RerankDocument: Object
+  ResponseInput: Object
   ResultContent: Object
   Stop: Object

@@ -8,3 +8,6 @@ additionalProperties:
   modelPropertyNaming: original
 nameMappings:
   function: function
+# The client's own class for a failed request has this name.
+modelNameMappings:
+  ResponseError: ResponseFailure
