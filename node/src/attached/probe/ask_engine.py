@@ -16,13 +16,18 @@ from typing import Any
 MARKER = "HELIXFLOW_ENGINE_FACTS "
 
 
+def removed_flags_of(parser: argparse.ArgumentParser) -> list[str]:
+    """SGLang keeps a removed flag in its parser, with an action that only reports an error."""
+    return [flag for flag, action in parser._option_string_actions.items() if getattr(action, "error_message", None)]
+
+
 def flags_of(parser: argparse.ArgumentParser) -> dict[str, list[str]]:
     """Returns each flag with its values, or with none if it takes any."""
+    removed = removed_flags_of(parser)
     return {
         flag: [str(choice) for choice in action.choices or ()]
         for flag, action in parser._option_string_actions.items()
-        # SGLang keeps a removed flag in its parser, with an action that only reports an error.
-        if flag.startswith("--") and not getattr(action, "error_message", None)
+        if flag.startswith("--") and flag not in removed
     }
 
 
@@ -65,7 +70,7 @@ def ask_sglang() -> dict[str, Any]:
         return {name for file in files for name in re.findall(pattern, file.read_text(errors="replace"), re.MULTILINE)}
 
     types = find(r'model_type\b[^=\n]*= *"([\w.-]+)"', "configs", "models", "utils")
-    return {"flags": flags, **models(find(r"^class (\w+)", "models"), types)}
+    return {"flags": flags, "removed_flags": removed_flags_of(parser), **models(find(r"^class (\w+)", "models"), types)}
 
 
 def models(architectures: Iterable[str], own_types: Iterable[str]) -> dict[str, list[str]]:

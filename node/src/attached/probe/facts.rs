@@ -21,6 +21,9 @@ pub(crate) struct EngineFacts {
     pub(crate) version: String,
     /// Each flag with its values, or with none if it takes any. The parsers are the values of their flags.
     pub(crate) flags: BTreeMap<String, Vec<String>>,
+    /// The flags that the engine's parser still knows, and refuses.
+    #[serde(default)]
+    pub(crate) removed_flags: BTreeSet<String>,
     /// The classes of models that the engine implements.
     pub(crate) architectures: BTreeSet<String>,
     /// The model types whose configuration it reads without the repository's code.
@@ -109,11 +112,12 @@ impl EngineFacts {
         )
     }
 
-    /// Python's parser also accepts the beginning of a flag, if no other flag has it.
+    /// Python's parser also accepts the beginning of a flag, if no other flag has it. A removed flag counts as another one.
     fn values_of(&self, flag: &str) -> Option<&Vec<String>> {
         let mut longer =
             self.flags.iter().filter(|(known, _)| known.starts_with(flag)).map(|(_, values)| values);
-        self.flags.get(flag).or_else(|| longer.next().filter(|_| longer.next().is_none()))
+        let is_removed = || self.removed_flags.iter().any(|removed| removed.starts_with(flag));
+        self.flags.get(flag).or_else(|| longer.next().filter(|_| longer.next().is_none() && !is_removed()))
     }
 
     pub(crate) fn implementation(&self, model_type: &str, traits: &ModelTraits) -> Implementation {
@@ -183,6 +187,25 @@ mod tests {
         ] {
             let words: Vec<String> = line.split(' ').map(str::to_owned).collect();
             assert_eq!(facts.unknown_argument(&config, &words).as_deref(), expected, "{line}");
+        }
+    }
+
+    #[test]
+    fn a_removed_flag_is_no_abbreviation_of_a_longer_one() {
+        let config = EngineConfig::known("sglang").unwrap().remove(0);
+        let facts = EngineFacts {
+            flags: [("--disable-cuda-graph-padding".to_owned(), Vec::new())].into(),
+            removed_flags: ["--disable-cuda-graph".to_owned()].into(),
+            ..EngineFacts::default()
+        };
+        for (flag, is_refused) in [
+            ("--disable-cuda-graph", true),
+            ("--disable-cuda", true),
+            ("--disable-cuda-graph-pad", false),
+            ("--disable-cuda-graph-padding", false),
+        ] {
+            let expected = is_refused.then(|| format!("has no flag {flag}"));
+            assert_eq!(facts.unknown_argument(&config, &[flag.to_owned()]), expected);
         }
     }
 
