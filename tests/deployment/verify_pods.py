@@ -84,13 +84,15 @@ class RunningRelease:
         return [member["id"] for member in members if member["role"] in ["leader", "voter"]]
 
     def pods(self, components: str = "coordinator,node") -> set[str]:
-        selector = f"--selector=app.kubernetes.io/component in ({components})"
-        return set(self.tool("kubectl", "get", "pods", selector, "--output=jsonpath={.items[*].metadata.uid}").split())
+        output = "--output=jsonpath={.items[*].metadata.uid}"
+        return set(self.tool("kubectl", "get", "pods", selector(components), output).split())
 
     def replace(self, components: str) -> None:
         """Deletes pods at the same time, and waits for their successors."""
         old = self.pods(components)
-        self.tool("kubectl", "delete", "pods", f"--selector=app.kubernetes.io/component in ({components})")
+        # kubectl can take a StatefulSet's new pod for the old one, and wait forever.
+        self.tool("kubectl", "delete", "pods", selector(components), "--wait=false")
+        wait_until("the old pods are gone", lambda: not old & self.pods(), 3 * PATIENCE_SECONDS)
 
         def are_ready() -> bool:
             pods = self.plane.items(self.namespace, "pods")
@@ -98,7 +100,6 @@ class RunningRelease:
             return sum(one["ready"] for one in states if one["name"] in components) == len(old)
 
         wait_until("the new pods are ready", are_ready, 2 * PATIENCE_SECONDS)
-        assert not old & self.pods()
 
     @functools.cached_property
     def address(self) -> str:
@@ -142,6 +143,10 @@ class RunningRelease:
             sender.join()
         print(f"\nrequests by outcome: {dict(outcomes)}")
         assert set(outcomes) == {"200"}
+
+
+def selector(components: str) -> str:
+    return f"--selector=app.kubernetes.io/component in ({components})"
 
 
 def volume(folder: Path) -> Resource:
