@@ -203,7 +203,7 @@ fn plant(measure: Measure, run: &mut Recording) {
         }
         Measure::RestrictedNodes => node(run, 5).is_restricted = true,
         Measure::PeakCelsius => node(run, 5).celsius = Some(110.0),
-        Measure::SlowestClockMhz => node(run, 2).clock_mhz = Some(900),
+        Measure::SlowestClockMhz => node(run, 2).clock_mhz = Some(1800),
         Measure::FlatTemperatureS => (5..15).for_each(|second| node(run, second).celsius = Some(40.0)),
         Measure::OldestReportS => node(run, 15).reported = Some(at(5)),
         Measure::ClockSpreadS => run.requests[2].stream.began_unix_ms = Some(302_000),

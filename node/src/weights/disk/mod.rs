@@ -6,3 +6,4 @@ pub(super) mod files;
 pub(super) mod in_place;
 pub(super) mod manifest;
 pub(super) mod staging;
+pub(super) mod writeback;

@@ -10,6 +10,7 @@ use helixflow_model::FolderFile;
 
 use super::files::{self, Sha256};
 use super::in_place::grant_read;
+use super::writeback::Writeback;
 use crate::weights::error::FetchError;
 
 const ROOT: &str = "adapters";
@@ -46,13 +47,15 @@ impl StagingFolder {
         for FolderFile { path, size, sha256 } in manifest {
             let (from, to) = (source.join(path), folder.path.join(path));
             let (mut copy, mut digest) = (files::open_partial(&to, false, size.0)?, Sha256::new());
+            let mut writeback = Writeback::default();
             let unwritable = |error| FetchError::write(&to, size.0, error);
             files::read_blocks(
                 files::open(&from)?,
                 |error| FetchError::file("read", &from, error),
                 |block| {
                     digest.update(block);
-                    copy.write_all(block).map_err(unwritable)
+                    copy.write_all(block).map_err(unwritable)?;
+                    writeback.record(&copy, block.len() as u64).map_err(unwritable)
                 },
             )?;
             if digest.finish() != *sha256 {

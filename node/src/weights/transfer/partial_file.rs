@@ -12,6 +12,7 @@ use super::connections::Connections;
 use crate::weights::disk::checksums::{ChecksumCache, FileVersion};
 use crate::weights::disk::files::{self, Sha256, WeightPaths};
 use crate::weights::disk::in_place::grant_read;
+use crate::weights::disk::writeback::Writeback;
 use crate::weights::error::FetchError;
 use crate::weights::progress::{FetchStage, ProgressReporter};
 
@@ -50,6 +51,7 @@ impl FetchJob {
 pub(crate) struct PartialFile<'j> {
     job: &'j FetchJob,
     file: File,
+    writeback: Writeback,
     digest: Sha256,
     pub(crate) written: u64,
     /// Whether the content comes from several responses, which may belong to different versions of the file.
@@ -60,7 +62,14 @@ impl<'j> PartialFile<'j> {
     /// Creates an empty partial file. An existing one is truncated.
     pub(crate) fn create(job: &'j FetchJob) -> Result<Self, FetchError> {
         let file = files::open_partial(&job.paths.partial, false, job.disk_space)?;
-        Ok(Self { job, file, digest: Sha256::new(), written: 0, is_resumed: false })
+        Ok(Self {
+            job,
+            file,
+            writeback: Writeback::default(),
+            digest: Sha256::new(),
+            written: 0,
+            is_resumed: false,
+        })
     }
 
     /// Resumes the partial file of an earlier fetch, if it is not too long.
@@ -71,7 +80,7 @@ impl<'j> PartialFile<'j> {
         }
         let file = files::open_partial(path, true, job.disk_space)?;
         let (digest, written) = files::hash(&file, path, &job.reporter)?;
-        Ok(Self { job, file, digest, written, is_resumed: written > 0 })
+        Ok(Self { job, file, writeback: Writeback::default(), digest, written, is_resumed: written > 0 })
     }
 
     /// Returns whether the file has its full size.
@@ -107,7 +116,8 @@ impl<'j> PartialFile<'j> {
             while self.written < *size {
                 reporter.check_cancelled()?;
                 // The kernel copies, or shares the blocks where the file system can.
-                let copied = io::copy(&mut (&file).take(COPY_BYTES), &mut self.file);
+                let copied = io::copy(&mut (&file).take(COPY_BYTES), &mut self.file)
+                    .and_then(|bytes| self.writeback.record(&self.file, bytes).map(|()| bytes));
                 match copied.map_err(|error| FetchError::write(&paths.partial, *disk_space, error))? {
                     0 => break,
                     bytes => self.written += bytes,
@@ -159,7 +169,8 @@ impl<'j> PartialFile<'j> {
         if written > *size {
             return Err(FetchError::SizeMismatch { expected: *size, actual: written });
         }
-        let result = self.file.write_all(bytes);
+        let result =
+            self.file.write_all(bytes).and_then(|()| self.writeback.record(&self.file, bytes.len() as u64));
         result.map_err(|error| FetchError::write(&paths.partial, *disk_space, error))?;
         self.digest.update(bytes);
         self.written = written;
@@ -178,7 +189,39 @@ mod tests {
     use tokio::sync::watch;
 
     use super::*;
+    use crate::weights::disk::writeback::SYNC_BYTES;
     use crate::weights::progress::{FetchProgress, run_on_thread};
+
+    fn job(paths: WeightPaths, sha256: String, size: u64, reporter: ProgressReporter) -> FetchJob {
+        FetchJob {
+            connections: Default::default(),
+            reader_group: Default::default(),
+            checksums: ChecksumCache::default(),
+            paths,
+            sha256,
+            is_range: false,
+            size,
+            offset: 0,
+            model_size: size,
+            disk_space: size,
+            reporter,
+        }
+    }
+
+    #[tokio::test]
+    async fn a_download_is_synced_while_it_is_written() {
+        let (dir, sha256) = (tempfile::tempdir().unwrap(), Sha256::of(b""));
+        let (paths, size) = (WeightPaths::new(dir.path(), &sha256), 3 * SYNC_BYTES);
+        // This device accepts writes and refuses syncs, so each sync shows as an error.
+        std::os::unix::fs::symlink("/dev/null", &paths.partial).unwrap();
+        let download = move |reporter| async move {
+            let (job, half) = (job(paths, sha256, size, reporter), vec![0; SYNC_BYTES as usize / 2]);
+            let mut partial = PartialFile::create(&job)?;
+            Ok::<_, FetchError>([(); 4].map(|()| partial.append(&half, FetchStage::Downloading).is_err()))
+        };
+        let synced = run_on_thread(&watch::channel(FetchProgress::default()).0, Bytes(size), download).await;
+        assert_eq!(synced.unwrap(), [false, true, false, true]);
+    }
 
     #[tokio::test]
     async fn a_source_whose_timestamps_have_changed_is_judged_by_its_checksum() {
@@ -189,20 +232,7 @@ mod tests {
             let version = FileVersion::of(&source).unwrap();
             std::fs::write(&source, content).unwrap();
             let copy = move |reporter| async move {
-                let (checksums, size) = (ChecksumCache::default(), 5);
-                let job = FetchJob {
-                    connections: Default::default(),
-                    reader_group: Default::default(),
-                    paths,
-                    sha256,
-                    is_range: false,
-                    size,
-                    offset: 0,
-                    model_size: size,
-                    disk_space: size,
-                    checksums,
-                    reporter,
-                };
+                let job = job(paths, sha256, 5, reporter);
                 PartialFile::create(&job)?.copy_verified(&source, &version)
             };
             let copied = run_on_thread(&watch::channel(FetchProgress::default()).0, Bytes(5), copy).await;
