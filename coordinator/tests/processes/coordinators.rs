@@ -25,6 +25,8 @@ const CHILD: &str = "HELIXFLOW_TEST_COORDINATOR";
 pub(crate) const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// A coordinator that lacks fewer entries counts as caught up: under load they all lack some.
 const MAX_LAG: u64 = 500;
+/// The limit of the audit records, small enough for the restart test to reach it.
+pub(crate) const RECORDS_MIB: u64 = 32;
 /// Time limit of one call before it is repeated.
 const CALL_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -54,7 +56,8 @@ impl CoordinatorProcess {
         let [grpc, raft, http] = [0, 1, 2].map(|port: usize| ports[port].to_string());
         let text = format!(
             "cluster = \"alpha\"\nid = {id}\nregion = \"eu-1\"\ndata_dir = {:?}\n\
-             grpc = {{ listen = {grpc:?} }}\nraft = {{ listen = {raft:?} }}\nhttp = {{ listen = {http:?} }}\n",
+             grpc = {{ listen = {grpc:?} }}\nraft = {{ listen = {raft:?} }}\nhttp = {{ listen = {http:?} }}\n\
+             records = {{ max_mib = {RECORDS_MIB} }}\n",
             data_dir(folder, id),
         );
         let config = folder.join(format!("{id}.toml"));

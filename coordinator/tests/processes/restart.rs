@@ -9,7 +9,7 @@ use futures::{StreamExt, stream};
 use helixflow_proto::v1::PutTenantRequest;
 use tokio::time::sleep;
 
-use crate::coordinators::{Cluster, CoordinatorProcess};
+use crate::coordinators::{Cluster, CoordinatorProcess, RECORDS_MIB};
 
 /// Restarts in a row.
 const RESTARTS: usize = 100;
@@ -17,6 +17,8 @@ const RESTARTS: usize = 100;
 const WRITES_BETWEEN: usize = 2_000;
 /// The log keeps some 7,000 entries in at most two segments; a third is preallocated, and there is a snapshot.
 const MAX_DISK_KIB: u64 = 3 * 8 * 1024 + 1024;
+/// Each write has an audit record. The file that is being written, of about 4 MiB, comes on top of their limit.
+const MAX_RECORDS_KIB: u64 = (RECORDS_MIB + 5) * 1024;
 /// Writes while one coordinator is down: the entries that it lacks are compacted twice meanwhile.
 const WRITES_WHILE_DOWN: usize = 12_000;
 /// How long it stays down after them: the leader retries every half second, finds the entries compacted and prepares a
@@ -63,7 +65,9 @@ async fn write(cluster: &Cluster, writes: usize) {
 #[derive(Clone, Copy, Debug)]
 struct Footprint {
     memory: u64,
+    /// Everything in the data directory but the records.
     disk: u64,
+    records: u64,
 }
 
 impl Footprint {
@@ -73,15 +77,18 @@ impl Footprint {
             std::fs::read_to_string(format!("/proc/{}/status", process.pid())).expect("a running process");
         let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).expect("its memory");
         let memory = line.trim_end_matches("kB").trim().parse().expect("a number of KiB");
-        Self { memory, disk: bytes_under(&process.data_dir()) / 1024 }
+        let records = process.data_dir().join("records");
+        let disk = bytes_under(&process.data_dir(), Some(&records)) / 1024;
+        Self { memory, disk, records: bytes_under(&records, None) / 1024 }
     }
 }
 
 /// Returns the bytes of all files in a folder; one that is deleted meanwhile counts as empty.
-fn bytes_under(folder: &Path) -> u64 {
+fn bytes_under(folder: &Path, except: Option<&Path>) -> u64 {
     let Ok(entries) = std::fs::read_dir(folder) else { return 0 };
     let size = |entry: std::fs::DirEntry| match entry.metadata() {
-        Ok(metadata) if metadata.is_dir() => bytes_under(&entry.path()),
+        _ if except == Some(&entry.path()) => 0,
+        Ok(metadata) if metadata.is_dir() => bytes_under(&entry.path(), except),
         Ok(metadata) => metadata.len(),
         Err(_) => 0,
     };
@@ -101,11 +108,14 @@ fn assert_no_growth(who: &str, sizes: &[Footprint]) {
     let (early, late) = (&sizes[quarter..2 * quarter], &sizes[sizes.len() - quarter..]);
     let (before, after) = (median(early), median(late));
     let disk = sizes.iter().map(|size| size.disk).max().expect("sizes");
+    let records = sizes.iter().map(|size| size.records).max().expect("sizes");
     println!(
-        "{who}: {before} KiB of memory in the second quarter, {after} KiB in the last; {disk} KiB on disk at most"
+        "{who}: {before} KiB of memory in the second quarter, {after} KiB in the last; \
+         at most {disk} KiB on disk, and {records} KiB of records"
     );
     assert!(after <= before * MAX_GROWTH, "{who}: the memory grows");
     assert!(disk <= MAX_DISK_KIB, "{who}: the log is not compacted");
+    assert!(records <= MAX_RECORDS_KIB, "{who}: old records are not removed");
 }
 
 #[tokio::test(flavor = "multi_thread")]
