@@ -17,8 +17,9 @@ const RESTARTS: usize = 100;
 const WRITES_BETWEEN: usize = 2_000;
 /// The log keeps some 7,000 entries in at most two segments; a third is preallocated, and there is a snapshot.
 const MAX_DISK_KIB: u64 = 3 * 8 * 1024 + 1024;
-/// Each write has an audit record. The file that is being written, of about 4 MiB, comes on top of their limit.
-const MAX_RECORDS_KIB: u64 = (RECORDS_MIB + 5) * 1024;
+/// Each write has an audit record. Old files are removed a second after a new one has begun, so the records exceed their
+/// limit by an amount that depends on the rate of writes. Without removal, they would take five times the limit.
+const MAX_RECORDS_KIB: u64 = 2 * RECORDS_MIB * 1024;
 /// Writes while one coordinator is down: the entries that it lacks are compacted twice meanwhile.
 const WRITES_WHILE_DOWN: usize = 12_000;
 /// How long it stays down after them: the leader retries every half second, finds the entries compacted and prepares a
