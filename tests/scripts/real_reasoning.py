@@ -41,5 +41,7 @@ def messages() -> tuple[str, str]:
 if __name__ == "__main__":
     for api in [chat, responses, messages]:
         reasoning, answer = api()
-        assert all([len(reasoning) > 20, "Paris" in answer, "think>" not in reasoning + answer]), (reasoning, answer)
+        # After a badly closed reasoning, the model begins another turn, which may name Paris too.
+        is_answer = answer.strip("*.") == "Paris"
+        assert all([len(reasoning) > 20, is_answer, "think>" not in reasoning]), (reasoning, answer)
         print(f"ok     {api.__name__}: {len(reasoning)} characters of reasoning, then {answer!r}", flush=True)

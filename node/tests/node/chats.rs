@@ -14,7 +14,11 @@ const TEMPLATE: &str = "{{ tools | tojson }}{% for m in messages %}{{ m.content 
                         {% if enable_thinking %}<think>{% endif %}";
 
 async fn start() -> TestNode {
-    let node = TestNode::start(model::writer(TEMPLATE).to_bytes(), model::LAYERS).await;
+    start_with(TEMPLATE).await
+}
+
+async fn start_with(template: &str) -> TestNode {
+    let node = TestNode::start(model::writer(template).to_bytes(), model::LAYERS).await;
     node.coordinator.wait_for_phase(ShardPhase::Ready).await;
     node
 }
@@ -128,6 +132,31 @@ async fn the_reasoning_ends_after_its_budget_with_and_without_a_schema() {
     };
     assert_eq!(ids(&node.generate(free).await.unwrap())[5..13], tokens("</think>"));
     assert_eq!(ids(&node.generate(request).await.unwrap())[5..18], tokens("</think>\"yes\""));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stream_continues_whether_or_not_its_budget_has_ended_with_a_line_break() {
+    let node = start_with(&TEMPLATE.replace("<think>", r"{{ '<think>\n' }}")).await;
+    let schema = json!({ "anyOf": [{ "const": { "name": "f", "arguments": {} } }] });
+    let request = with_input(chat(Some(true), &schema), |input| {
+        input.set_tool_choice(v1::ToolChoice::Required);
+        input.parallel_tool_calls = None;
+        input.thinking_budget = Some(3);
+    });
+    // The last three are from a node of an earlier release.
+    for (sent, rest) in [
+        ("ab", "\n</think>"),
+        ("ab\n", "</think>"),
+        ("ab\n</th", "ink>"),
+        ("abc", "\n</think>"),
+        ("abc</th", "ink>"),
+        ("abc</think>", ""),
+    ] {
+        let response = after(&node, &request, tokens(sent)).await;
+        let ids = Vec::from_iter(response.chunks.iter().flat_map(|chunk| chunk.token_ids.clone()));
+        assert!(ids.starts_with(&tokens(&format!("{rest}<tool_call>"))), "{sent:?}: {:?}", response.text(0));
+        assert_eq!(parts(&response)[2], "f {}", "{sent:?}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

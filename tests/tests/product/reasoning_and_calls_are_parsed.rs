@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 pub(crate) const MODEL: &str = "bytes";
-pub(crate) const TEMPLATE: &str = "{# <think> <function= <parameter= #}{{ tools | tojson }}{% for m in messages %}{{ m.content }}{% endfor %}";
+pub(crate) const TEMPLATE: &str = "{# <think>\n<function= <parameter= #}{{ tools | tojson }}{% for m in messages %}{{ m.content }}{% endfor %}";
 pub(crate) const ANSWER: &str = "<think>\nThe tide is low.\n</think>\n\nLet me look.\n\n<tool_call>\n<function=depth>\n<parameter=port>\nVík\n\
                       </parameter>\n<parameter=berth>\n3\n</parameter>\n</function>\n</tool_call>";
 
@@ -33,7 +33,7 @@ pub(crate) fn start_with(more: &[&str], gguf: &[u8]) -> Result<(TestCluster, Tem
     let (data_dir, folder) = (new_data_dir()?, tempfile::tempdir()?);
     let (corrected, call) =
         (ANSWER.replace('3', "7"), &ANSWER[ANSWER.find("<function=").context("a call")?..]);
-    let script = json!({ "berth>\n7": corrected, "The</think>": "Nine.", "harbour": ANSWER, "plain<": call, "plain": "No." });
+    let script = json!({ "berth>\n7": corrected, "The\n</think>": "Nine.", "harbour": ANSWER, "plain<": call, "plain": "No." });
     fs::write(folder.path().join("script"), script.to_string())?;
     let (model, file) = (data_dir.path().join("bytes.gguf"), data_dir.path().join("engine.toml"));
     fs::write(&model, gguf)?;
@@ -98,7 +98,7 @@ fn check_schemas(cluster: &TestCluster) -> Result<()> {
         let message = ask(question, "response_format", format.clone())?;
         assert_eq!((&message["reasoning_content"], &message["content"]), (&reasoning, &json!("\"yes\"")));
     }
-    let message = ask("harbour", "thinking_token_budget", json!(4))?;
+    let message = ask("harbour", "thinking_token_budget", json!(5))?;
     assert_eq!([&message["reasoning_content"], &message["content"]], ["The", "Nine."]);
     Ok(())
 }

@@ -166,7 +166,7 @@ impl Segments {
     }
 
     fn add(&mut self, token: TokenId) -> Verdict {
-        let is_forced = self.forced().is_some_and(|(_, forced)| forced == token);
+        let is_forced = self.guide.as_ref().is_some_and(|guide| guide.is_forced(token));
         self.forced += usize::from(is_forced);
         let (verdict, has_schema) = match &mut self.guide {
             Some(guide) if guide.rejects(token) => {

@@ -6,12 +6,13 @@ use std::sync::Arc;
 
 use helixflow_base::TokenId;
 
+use super::budget::{ThinkingBudget, encode_forced};
 use super::formats::Marker;
 use super::machine::{Constraint, State};
 use super::markers::Symbol;
 use super::parser::{AnswerOptions, AnswerParser, Opening, SchemaScope};
 use crate::detokenize::Detokenizer;
-use crate::tokenizer::{EncodeOptions, Tokenizer};
+use crate::tokenizer::Tokenizer;
 
 /// The constraint on the next token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,9 +32,7 @@ pub enum Guidance {
 pub struct SchemaGuide {
     text: Detokenizer,
     pub(super) parser: AnswerParser,
-    reasoning_tokens: u32,
-    /// The tokens that end the reasoning, and how many of them have been forced.
-    reasoning_end: (Vec<TokenId>, usize),
+    budget: Option<ThinkingBudget>,
     /// The tokens that begin a required call and have not been written yet.
     call_start: Vec<TokenId>,
     /// Whether the model may still begin to reason instead.
@@ -44,16 +43,12 @@ impl SchemaGuide {
     /// Creates a guide at the end of the prompt.
     pub fn new(tokenizer: &Arc<Tokenizer>, options: Arc<AnswerOptions>) -> Self {
         let text = Detokenizer::new(Arc::clone(tokenizer), &[], 0);
-        let encode = |text| {
-            tokenizer.encode(text, EncodeOptions { add_special: false, parse_special: true }, &|_| true).ok()
-        };
-        let end =
-            options.thinking_budget.and(options.format.reasoning_end()).and_then(encode).unwrap_or_default();
-        let call_start =
-            options.format.call_start.filter(|_| options.requires_call).and_then(encode).unwrap_or_default();
+        let budget = ThinkingBudget::new(tokenizer, &options);
+        let call_start = options.format.call_start.filter(|_| options.requires_call);
+        let call_start = call_start.map(|text| encode_forced(tokenizer, text)).unwrap_or_default();
         let may_reason = options.opening == Opening::Turn && options.format.has(Marker::ReasoningOpen);
         let parser = AnswerParser::new(Arc::clone(tokenizer), options);
-        Self { text, parser, reasoning_tokens: 0, reasoning_end: (end, 0), call_start, may_reason }
+        Self { text, parser, budget, call_start, may_reason }
     }
 
     /// Returns the model's tokenizer.
@@ -67,9 +62,16 @@ impl SchemaGuide {
         if !self.is_reasoning() {
             return self.call_start.first().copied().filter(|_| !self.may_reason);
         }
-        let (machine, (end, forced)) = (&self.parser.machine, &self.reasoning_end);
-        let is_due = self.reasoning_tokens >= machine.options.thinking_budget?;
-        end.get(*forced).copied().filter(|_| is_due && machine.tentative.is_none())
+        self.active_budget()?.forced()
+    }
+
+    /// Whether this next token comes from a node and not from the model. A node of an earlier release closes the reasoning without a line break.
+    pub fn is_forced(&self, token: TokenId) -> bool {
+        [self.forced(), self.active_budget().and_then(ThinkingBudget::marker_token)].contains(&Some(token))
+    }
+
+    fn active_budget(&self) -> Option<&ThinkingBudget> {
+        self.budget.as_ref().filter(|_| self.is_reasoning() && self.parser.machine.tentative.is_none())
     }
 
     /// Whether the next token must begin either reasoning or the required call.
@@ -87,7 +89,8 @@ impl SchemaGuide {
         self.may_reason = false;
     }
 
-    const fn is_reasoning(&self) -> bool {
+    /// Whether the next token belongs to the reasoning.
+    pub const fn is_reasoning(&self) -> bool {
         matches!(self.parser.machine.state, State::Reasoning { .. })
     }
 
@@ -177,20 +180,23 @@ impl SchemaGuide {
         if self.constrains(token) {
             self.parser.machine.constraint = Constraint::Active;
         }
-        let is_forced = self.forced() == Some(token);
+        let is_forced = self.is_forced(token);
         let is_chosen =
             self.is_choosing() && self.call_start.first() == Some(&token) && !self.may_open_reasoning(token);
         if self.is_reasoning() {
-            self.reasoning_end.1 += usize::from(is_forced);
+            if let Some(budget) = &mut self.budget {
+                budget.spend(&self.parser.tokenizer, token, is_forced);
+            }
         } else if is_forced || is_chosen {
             self.call_start.remove(0);
             self.may_reason = false;
         }
-        self.reasoning_tokens = self.reasoning_tokens.saturating_add(self.is_reasoning().into());
         let text = self.text.push(token).unwrap_or_default();
         self.parser.push(token, &text);
-        if !self.is_reasoning() {
-            self.reasoning_end.1 = 0;
+        if !self.is_reasoning()
+            && let Some(budget) = &mut self.budget
+        {
+            budget.end_reasoning();
         }
         match self.parser.machine.state {
             State::Start => {}

@@ -44,6 +44,8 @@ pub struct AnswerFormat {
     markers: Vec<SpelledMarker>,
     /// The marker with which the template begins calls; `None` if they usually have none.
     pub(crate) call_start: Option<&'static str>,
+    /// Whether the template puts line breaks between the reasoning and its markers.
+    pub(super) closes_reasoning_on_new_line: bool,
 }
 
 impl AnswerFormat {
@@ -78,7 +80,11 @@ impl AnswerFormat {
             .iter()
             .filter(|(marker, _)| matches!(marker, Marker::SectionOpen | Marker::CallOpen));
         let call_start = opens.map(|(_, text)| *text).find(has).filter(|_| !calls.has_bare_calls);
-        Self { calls, reasoning, markers, call_start }
+        let lines = template_text.replace("\\n", "\n");
+        let closes_reasoning_on_new_line = reasoning.last().is_some_and(|(open, close)| {
+            lines.contains(&format!("{open}\n")) || lines.contains(&format!("\n{close}"))
+        });
+        Self { calls, reasoning, markers, call_start, closes_reasoning_on_new_line }
     }
 
     /// Returns the name of the format of calls, such as `qwen-xml`.

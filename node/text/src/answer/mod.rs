@@ -18,9 +18,11 @@
 //! typed_value    converts an unquoted value to the type that the tool's schema gives it
 //! mending        corrects arguments whose types contradict that schema
 //! guide          tells an engine where the request's JSON schema applies, and where the reasoning must end
+//! budget         counts the tokens of the reasoning, and closes it
 //! grammar        keeps strict and required calls to their schemas
 //! ```
 
+mod budget;
 mod call;
 mod deltas;
 mod elements;

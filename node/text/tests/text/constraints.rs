@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use helixflow_text::{AnswerOptions, EncodeOptions, SchemaGuide, SchemaScope};
+use helixflow_text::{AnswerOptions, ChatTemplate, EncodeOptions, SchemaGuide, SchemaScope};
 use serde_json::json;
 
 use crate::answer_formats::{Family, Model};
@@ -41,8 +41,9 @@ fn with_forced(model: &Model, options: AnswerOptions, text: &str) -> String {
 #[test]
 fn reasoning_is_closed_after_its_budget_but_not_inside_a_call() {
     for (family, budget, expected) in [
-        ("json", 3, "<think>abc«</think>»def"),
-        ("json", 0, "<think>«</think>»abc"),
+        ("json", 3, "<think>ab«\n</think>»def"),
+        ("json", 3, "<think>a\n«</think>»def"),
+        ("json", 0, "<think>«\n</think>»abc"),
         ("json", 20, "<think>abc</think>a long answer, which does not count"),
         ("json", 20, &format!("<think>a<tool_call>{CALL}</tool_call>")),
         ("mistral", 1, "[THINK]a«[/THINK]»b[THINK]«[/THINK]»c"),
@@ -52,6 +53,23 @@ fn reasoning_is_closed_after_its_budget_but_not_inside_a_call() {
         let model = Family::named(family).model(true);
         let options = AnswerOptions { thinking_budget: Some(budget), ..model.options(tools()) };
         assert_eq!(with_forced(&model, options, &wanted), expected);
+    }
+}
+
+#[test]
+fn reasoning_is_closed_on_a_new_line_if_the_template_gives_its_markers_their_own_lines() {
+    let (on_new_line, on_same_line) = ("<think>ab«\n</think>»d", "<think>abc«</think>»d");
+    for (source, expected) in [
+        (r"{% if no_think %}{{ '<think>\n\n</think>' }}{% endif %}", on_new_line),
+        (r"{{ '<think>r' ~ '\n' ~ '</think>' }}", on_new_line),
+        (r"{{ '<think>' ~ '\n' }}", on_new_line),
+        (r"{{ '\n<think>r</think>\n' }}", on_same_line),
+    ] {
+        let model = Family::named("json").model(true);
+        let format = Arc::clone(ChatTemplate::new(source, &model.tokenizer).unwrap().answer_format());
+        let options = AnswerOptions { thinking_budget: Some(3), ..AnswerOptions::new(format) };
+        let wanted: String = expected.split(['«', '»']).step_by(2).collect();
+        assert_eq!(with_forced(&model, options, &wanted), expected, "{source}");
     }
 }
 
