@@ -8,6 +8,7 @@ pub mod cpu;
 mod error;
 pub mod gpu;
 pub(crate) mod hyperparameters;
+mod layer_counter;
 mod layout;
 mod pipeline;
 pub(crate) mod rotation;
@@ -20,6 +21,7 @@ use helixflow_gpu::GpuError;
 pub use self::architecture::Architecture;
 pub use self::error::LoadError;
 pub use self::hyperparameters::Hyperparameters;
+pub use self::layer_counter::LayerCounter;
 pub use self::pipeline::Pipeline;
 pub use self::weights::reads_tensor;
 
@@ -182,6 +184,11 @@ pub trait Compute: Send {
         input: Input<'_>,
         output: &mut Output,
     ) -> Result<(), ComputeError>;
+
+    /// Returns the counter of the layers computed on this machine's CPU. A GPU's worker process has its own time limit instead.
+    fn layer_counter(&self) -> LayerCounter {
+        LayerCounter::default()
+    }
 
     /// How many batches may be under way at the same time: more than one if the layers are on a GPU or on several machines.
     fn depth(&self) -> usize {

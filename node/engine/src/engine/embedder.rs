@@ -19,8 +19,8 @@ use super::pace::{Throttle, Unthrottled, delay_after_step};
 use super::rate::TokenRate;
 use super::worker::now;
 use super::{EngineProgress, SubmitError};
-use crate::compute::ComputeError;
 use crate::compute::cpu::{Encoder, EncoderParameters, STEP_TEXTS};
+use crate::compute::{ComputeError, LayerCounter};
 use crate::kv::CacheSalt;
 use crate::lower_priority;
 use crate::schedule::{RequestFailure, RequestNumber, StepStats};
@@ -138,6 +138,7 @@ pub struct Embedder {
     parameters: EncoderParameters,
     /// The longest text in tokens.
     context: usize,
+    computed: LayerCounter,
     thread: Mutex<Option<JoinHandle<()>>>,
 }
 
@@ -147,7 +148,7 @@ impl Embedder {
     pub fn start(encoder: Encoder, context: usize, pace: Option<Box<dyn Throttle>>) -> io::Result<Self> {
         let (commands, received) = channel();
         let (state, parameters) = (Arc::<Mutex<State>>::default(), encoder.parameters().clone());
-        let context = context.min(parameters.context);
+        let (context, computed) = (context.min(parameters.context), encoder.layer_counter());
         let pace = pace.unwrap_or_else(|| Box::new(Unthrottled));
         let worker = Worker {
             encoder,
@@ -163,7 +164,8 @@ impl Embedder {
             worker.run();
         })?;
         let (requests, tokens) = (FairLimit::new(MAX_REQUESTS), FairLimit::new(MAX_TOKENS));
-        Ok(Self { commands, state, requests, tokens, parameters, context, thread: Mutex::new(Some(thread)) })
+        let thread = Mutex::new(Some(thread));
+        Ok(Self { commands, state, requests, tokens, parameters, context, computed, thread })
     }
 
     /// Queues a request. A health check has no tenant, and is admitted while the engine is full.
@@ -225,7 +227,7 @@ impl Embedder {
 
     /// Returns the progress since the start.
     pub fn progress(&self) -> EngineProgress {
-        self.state.lock().progress
+        EngineProgress { layers: self.computed.get(), ..self.state.lock().progress }
     }
 
     /// Returns why the thread has stopped, or `None` while it runs.

@@ -19,7 +19,7 @@ use std::thread::JoinHandle;
 use helixflow_base::{LayerRange, LoadReport};
 use parking_lot::Mutex;
 
-use crate::compute::Compute;
+use crate::compute::{Compute, LayerCounter};
 use crate::schedule::{
     Budget, NgramDrafter, Request, RequestEvent, RequestFailure, RequestLimits, RequestNumber,
     RequestRefusal, Scheduler, SinkResponse,
@@ -124,6 +124,8 @@ pub struct EngineProgress {
     pub steps: u64,
     /// Tokens generated.
     pub tokens: u64,
+    /// Layers computed on the CPU, including those of the running step.
+    pub layers: u64,
 }
 
 /// The handle of a submitted request. Dropping it cancels the request: it ends with [`RequestFailure::Cancelled`] within
@@ -144,6 +146,7 @@ impl Drop for RequestHandle {
 pub struct Engine {
     commands: Arc<CommandQueue>,
     bounds: RequestLimits,
+    computed: LayerCounter,
     thread: Mutex<Option<JoinHandle<()>>>,
 }
 
@@ -175,9 +178,10 @@ impl Engine {
         if options.speculation {
             scheduler.speculate(Box::<NgramDrafter>::default());
         }
+        let computed = compute.layer_counter();
         let worker = Worker::new(Arc::clone(&commands), compute, scheduler, pace);
         let thread = worker::spawn(worker).map_err(EngineStartError::Thread)?;
-        Ok(Self { commands, bounds, thread: Mutex::new(Some(thread)) })
+        Ok(Self { commands, bounds, computed, thread: Mutex::new(Some(thread)) })
     }
 
     /// Queues a request. Its events are sent to `sink`.
@@ -200,7 +204,7 @@ impl Engine {
 
     /// Returns the progress since the start.
     pub fn progress(&self) -> EngineProgress {
-        self.commands.progress()
+        EngineProgress { layers: self.computed.get(), ..self.commands.progress() }
     }
 
     /// Returns why the engine has stopped, or `None` while it runs.

@@ -140,7 +140,8 @@ impl Worker {
         let duration;
         (duration, self.next_step_at) = delay_after_step(&mut *self.pace, step, started, now());
         self.rate.observe(tokens, duration);
-        let progress = EngineProgress { steps: u64::from(step.rows > 0), tokens };
+        let progress =
+            EngineProgress { steps: u64::from(step.rows > 0), tokens, ..EngineProgress::default() };
         publish(&self.commands, &self.scheduler, &self.rate, progress);
         Ok(())
     }

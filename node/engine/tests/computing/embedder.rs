@@ -44,6 +44,16 @@ fn a_request_with_many_texts_does_not_hold_up_a_short_one() {
 }
 
 #[test]
+fn the_progress_counts_each_layer() {
+    let encoder = load(TensorType::Q8_0, MEAN, 2, KernelSet::best());
+    let layers = u64::from(encoder.parameters().num_hidden_layers);
+    let embedder = Embedder::start(encoder, 200, None).unwrap();
+    let (_handle, embeddings) = embed(&embedder, vec![text(9, 0)]);
+    embeddings.recv_timeout(TIMEOUT).unwrap().unwrap();
+    assert_eq!((embedder.progress().steps, embedder.progress().layers), (1, layers));
+}
+
+#[test]
 fn dropping_the_handle_cancels_the_rest() {
     let embedder = embedder();
     let (handle, embeddings) = embed(&embedder, (0..2000).map(|index| text(120, index)).collect());

@@ -5,12 +5,14 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::Duration;
 
 use helixflow_base::{LayerRange, TokenId};
+use helixflow_engine::compute::cpu::CpuOptions;
 use helixflow_engine::compute::{Batch, Compute, ComputeError, Input, Limits, Output, Shape};
 use helixflow_engine::kv::CacheSalt;
 use helixflow_engine::schedule::{Request, RequestEvent, RequestFailure, RequestRefusal, SinkResponse};
-use helixflow_engine::{Engine, EngineOptions, EngineStartError, Sink, SubmitError};
+use helixflow_engine::{Engine, EngineOptions, EngineProgress, EngineStartError, Sink, SubmitError};
 
 use crate::oracle::streams;
+use crate::synthetic::{LAYERS, whole};
 use crate::test_scheduler::{AMPLE_LIMITS, RecordedEvents, prompt, request, warm};
 use crate::toy_model::{ERROR_TOKEN, PANIC_TOKEN, ToyModel};
 
@@ -233,6 +235,34 @@ fn a_compute_error_ends_every_stream_with_its_cause() {
     let lost = RequestFailure::Compute(ComputeError::Lost);
     assert!(events.iter().all(|events| events.end == Some(Err(lost.clone()))));
     assert_eq!(engine.failure(), Some(lost));
+}
+
+/// Keeps a step open at its first token, until the test drops the other end of `release`.
+struct BlockingSink {
+    reached: Sender<()>,
+    release: Receiver<()>,
+}
+
+impl Sink for BlockingSink {
+    fn emit(&mut self, event: RequestEvent) -> SinkResponse {
+        if matches!(event, RequestEvent::Token { .. }) {
+            let _ = self.reached.send(());
+            let _ = self.release.recv();
+        }
+        SinkResponse::Continue
+    }
+}
+
+#[test]
+fn progress_shows_before_a_step_on_the_cpu_ends() {
+    let compute = whole(&CpuOptions { threads: 2, ..CpuOptions::default() });
+    let engine = Engine::start(compute, &EngineOptions::default()).expect("it starts");
+    let before = engine.progress();
+    let ((reached, first_token), (_release, release)) = (channel(), channel());
+    let sink = Box::new(BlockingSink { reached, release });
+    let _handle = engine.submit(request(prompt(1, 5), warm(1)), sink).expect("the request is accepted");
+    first_token.recv_timeout(TIMEOUT).expect("a token");
+    assert_eq!(engine.progress(), EngineProgress { layers: LAYERS.into(), ..before });
 }
 
 /// Panics at its first event.

@@ -296,7 +296,7 @@ impl Traffic {
 
     pub(super) fn progress(&self) -> EngineProgress {
         let state = self.state.lock();
-        EngineProgress { steps: state.tokens + state.prefill_steps, tokens: state.tokens }
+        EngineProgress { steps: state.tokens + state.prefill_steps, tokens: state.tokens, layers: 0 }
     }
 
     pub(super) fn load(&self) -> LoadReport {

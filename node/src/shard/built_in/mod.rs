@@ -19,7 +19,7 @@ use crate::backend::{
     text_status, wrong_task,
 };
 
-/// On a busy machine, the built-in engine computes a full batch of long prompts before the health check's token.
+/// The time for one layer of a full batch on a busy machine. A whole step may take much longer.
 const STALL_LIMIT: Duration = Duration::from_secs(30);
 
 /// The methods of [`Backend`] that both engines have under the same names.

@@ -16,7 +16,7 @@ use futures::{Stream, StreamExt, ready};
 use helixflow_actors::{ShardError, ShardStatusText};
 use helixflow_control::DesiredShard;
 use helixflow_engine::compute::{
-    Batch, Compute, ComputeError, Input, Limits, LocalLayers, Output, Shape, TokenDraw,
+    Batch, Compute, ComputeError, Input, LayerCounter, Limits, LocalLayers, Output, Shape, TokenDraw,
 };
 use helixflow_env::net::grpc::{ChannelOptions, ExpectedServer, KeepAlive, Windows};
 use helixflow_model::{LayerRange, Role, ShardAssignment};
@@ -198,6 +198,10 @@ impl Compute for PipelineParallelModel {
 
     fn limits(&self) -> Limits {
         self.limits
+    }
+
+    fn layer_counter(&self) -> LayerCounter {
+        self.own.layer_counter()
     }
 
     fn depth(&self) -> usize {

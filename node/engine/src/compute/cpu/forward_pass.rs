@@ -9,6 +9,7 @@ use super::cache::Cache;
 use super::split_attention::SplitBuffers;
 use super::strips::{Strips, write};
 use super::team::TeamMember;
+use crate::compute::LayerCounter;
 use crate::compute::step::Step;
 use crate::compute::weights::Weights;
 use crate::kernels::{Activations, Kernels, LANES, Needs, RmsNorm};
@@ -23,6 +24,7 @@ pub(super) struct Layers {
     pub(super) weights: Weights,
     pub(super) cache: Cache,
     pub(super) step: RwLock<Step>,
+    pub(super) computed: LayerCounter,
     /// The residual stream: input and output of each layer.
     pub(super) residual: Strips,
     /// Queries, keys and values next to each other, each padded to whole groups.
@@ -65,6 +67,7 @@ impl Layers {
             prepared: (0..threads).map(|_| RwLock::default()).collect(),
             split: (0..threads).map(|_| SplitBuffers::default()).collect(),
             step: RwLock::default(),
+            computed: LayerCounter::default(),
             hyper,
             kernels,
             weights,

@@ -60,6 +60,9 @@ impl ForwardPass<'_> {
             self.attention_half(index, weights, rows, kept)?;
             rows = kept.len();
             self.feed_forward_half(weights, rows)?;
+            if self.member.thread == 0 {
+                layers.computed.increment();
+            }
         }
         match &layers.weights.head {
             Some(head) if layers.computes_logits(self.step) => self.head(head, rows),

@@ -30,8 +30,8 @@ use self::forward_pass::Layers;
 use self::team::Team;
 pub use self::weight_rate::measure_weight_rate;
 use super::{
-    Batch, Compute, ComputeError, Hyperparameters, Input, Limits, LoadError, LocalLayers, Output,
-    OutputLayer, Shape, step,
+    Batch, Compute, ComputeError, Hyperparameters, Input, LayerCounter, Limits, LoadError, LocalLayers,
+    Output, OutputLayer, Shape, step,
 };
 use crate::compute::layout::MemoryLayout;
 use crate::compute::weights::{EXPERTS, Weights};
@@ -180,6 +180,10 @@ impl Compute for CpuModel {
 
     fn limits(&self) -> Limits {
         self.limits
+    }
+
+    fn layer_counter(&self) -> LayerCounter {
+        self.team.program().computed.clone()
     }
 
     fn forward(

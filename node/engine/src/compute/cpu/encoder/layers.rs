@@ -22,7 +22,7 @@ use crate::compute::cpu::barrier::TeamFailed;
 use crate::compute::cpu::strips::{read, write};
 use crate::compute::cpu::team::{Program, TeamMember, share};
 use crate::compute::weights::needs;
-use crate::compute::{LoadError, PAGE_POSITIONS, PageId};
+use crate::compute::{LayerCounter, LoadError, PAGE_POSITIONS, PageId};
 use crate::kernels::{
     ActivationRow, Activations, Attend, Gelu, Kernels, LayerNorm, MatMul, Stage, StoreHead, Write,
 };
@@ -83,6 +83,7 @@ pub(super) struct EncoderLayers {
     kernels: Kernels,
     pub(super) weights: EncoderWeights,
     pub(super) step: RwLock<EncoderStep>,
+    pub(super) computed: LayerCounter,
     /// The activations of each thread's rows.
     pub(super) hidden: Vec<RwLock<Vec<f32>>>,
     /// The queries, keys and values of each thread's rows.
@@ -109,7 +110,8 @@ impl EncoderLayers {
         let buffers = || (0..threads).map(|_| RwLock::default()).collect();
         let pages = (0..u32::try_from(pages).unwrap_or(u32::MAX)).map(PageId).collect();
         let (hidden, qkv) = (buffers(), buffers());
-        Ok(Self { parameters, kernels, weights, step: RwLock::default(), hidden, qkv, heads, pages })
+        let (step, computed) = (RwLock::default(), LayerCounter::default());
+        Ok(Self { parameters, kernels, weights, step, computed, hidden, qkv, heads, pages })
     }
 }
 
@@ -175,6 +177,9 @@ impl EncoderPass<'_> {
             self.add(&attended, &layer.attention_output, &layer.attention_norm, hidden);
             self.local.attended = attended;
             self.feed_forward(layer, hidden);
+            if self.member.thread == 0 {
+                layers.computed.increment();
+            }
         }
         Ok(())
     }

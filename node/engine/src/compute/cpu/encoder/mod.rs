@@ -24,9 +24,9 @@ use self::weights::EncoderWeights;
 use super::barrier::TeamFailed;
 use super::team::{Team, share};
 use super::{MAX_THREADS, strips};
-use crate::compute::ComputeError;
 use crate::compute::error::LoadError;
 use crate::compute::layout::MemoryLayout;
+use crate::compute::{ComputeError, LayerCounter};
 use crate::kernels::{KernelSet, Kernels};
 use crate::tensors::TensorSource;
 
@@ -72,6 +72,11 @@ impl Encoder {
     /// Returns the parameters of the model.
     pub fn parameters(&self) -> &EncoderParameters {
         &self.parameters
+    }
+
+    /// Returns the counter of computed layers.
+    pub(crate) fn layer_counter(&self) -> LayerCounter {
+        self.team.program().computed.clone()
     }
 
     /// Returns whether one step can compute this many texts, which have so many tokens together.
