@@ -22,6 +22,11 @@ def has(fault: str) -> bool:
     return fault in f"{setting('faults', '')} {setting('faults-' + flag('--max-model-len'), '')}".split()
 
 
+def text_of(request: dict[str, Any]) -> str:
+    data = bytes(one - FIRST_BYTE for one in request["prompt"] if 0 <= one - FIRST_BYTE < 256)
+    return data.decode(errors="replace").replace("\u2581", " ")
+
+
 def call(prompt: str) -> str:
     if has("unparsed-calls"):
         return '[TOOL_CALLS]get_weather{"city": "Paris"}'
@@ -47,11 +52,11 @@ class Model(Handler):
         super().do_GET()
 
     def complete(self, request: dict[str, Any]) -> None:
-        super().complete({**request, "cache_salt": str(time.time())} if has("no-prefix-cache") else request)
+        is_missed = has("no-prefix-cache") or (has("misses-second-turns") and text_of(request).count("Go on.") == 1)
+        super().complete({**request, "cache_salt": str(time.time())} if is_missed else request)
 
     def stream(self, request: dict[str, Any]) -> None:
-        data = bytes(one - FIRST_BYTE for one in request["prompt"] if 0 <= one - FIRST_BYTE < 256)
-        prompt = data.decode(errors="replace").replace("\u2581", " ")
+        prompt = text_of(request)
         print(f"Received request: {prompt!r}", flush=True)
         if "response_format" in request:
             answer = {"capital": "Paris"} if has("ignores-schemas") else {"city_name": "Paris", "is_capital": True}

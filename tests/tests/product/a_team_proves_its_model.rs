@@ -219,7 +219,11 @@ impl Team {
 #[test]
 fn the_faults_of_a_model_are_named_and_their_bundle_has_no_secrets() -> Result<()> {
     let team = Team::start(1, json!({}))?;
-    team.check_faults(&[])?;
+    // A healthy model also misses once if the second turn goes to another replica.
+    fs::write(team.file("faults"), "misses-second-turns")?;
+    let checks = test_model(&team.groups.cluster, &["m", "--timeout=10"])?;
+    assert!(checks.values().all(|text| text.starts_with("passed")), "{checks:#?}");
+    assert!(checks["prefix cache"].contains("cached in turn 3"), "{checks:#?}");
     let quick = FAULTS[..8].iter().copied().filter(|(fault, ..)| *fault != "ignores-cancellation");
     team.check_faults(&quick.collect::<Vec<_>>())?;
     check_refusal(

@@ -1,5 +1,5 @@
-//! The health check of an engine: step counts prove that a busy engine makes progress, a probe request that an idle
-//! one works.
+//! The health check of an engine: counts of steps and layers prove that a busy engine makes progress, a probe request
+//! that an idle one works.
 
 use std::time::Duration;
 
@@ -43,7 +43,7 @@ enum ProbeError {
 pub(crate) struct HealthCheck {
     /// The prompt of a probe.
     prompt: Vec<TokenId>,
-    /// The latest step counts of each rank, and since when it has had them.
+    /// The latest progress of each rank, and since when it is unchanged.
     last_progress: Mutex<Vec<(EngineProgress, Instant)>>,
 }
 
@@ -85,7 +85,7 @@ impl HealthCheck {
         Ok(())
     }
 
-    /// Returns the time since the step counts of a rank last changed.
+    /// Returns the time since a rank last made progress.
     fn idle_time(&self, engine: &dyn Backend, rank: usize) -> Duration {
         let (progress, last) = (engine.progress(rank), &mut self.last_progress.lock()[rank]);
         if last.0 != progress {

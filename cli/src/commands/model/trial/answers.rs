@@ -18,6 +18,8 @@ const CALL_MARKERS: [&str; 5] = ["tool_call", "TOOL_CALL", "<function", "invoke"
 const QUOTED: usize = 120;
 /// The length of the first turn for the prefix cache. Hybrid models cache in blocks of some thousand tokens.
 const CACHED_TOKENS: u32 = 16_000;
+/// The most turns for the prefix cache. One miss proves nothing, since routing moves a turn away from a busy replica.
+const CACHE_TURNS: u32 = 4;
 /// The sentences with which the tokenizer is measured.
 const SAMPLE_SENTENCES: u64 = 8;
 
@@ -172,25 +174,26 @@ pub(super) async fn filler(caller: &Caller, seed: u64, tokens: u32) -> Result<St
 pub(super) async fn prefix_cache(caller: &Caller) -> Outcome {
     let notes = filler(caller, 1, CACHED_TOKENS.min(caller.context / 2)).await?;
     let mut messages = vec![user(&format!("Notes: {notes}"))];
-    // The session's name keeps both turns on one replica, even if a small context makes them too short to be recognized.
+    // The session's name is a hint for routing, since a small context makes the turns too short to be recognized.
     let turn = |messages: &[Value]| {
         let mut request = Api::ChatCompletions.request(messages, 1);
         request["prompt_cache_key"] = json!(format!("model-test-{}", caller.salt));
         caller.ask(Api::ChatCompletions, request)
     };
     let first = turn(&messages).await?;
-    messages.extend([json!({ "role": "assistant", "content": "Noted." }), user("Go on.")]);
-    let second = turn(&messages).await?;
-    let detail = format!(
-        "{} of the first turn's {} tokens were cached in the second",
-        second.cached_tokens.min(first.prompt_tokens),
-        first.prompt_tokens
-    );
-    if second.cached_tokens * 2 >= first.prompt_tokens {
-        return Ok(detail);
+    let (tokens, mut most_cached) = (first.prompt_tokens, 0);
+    for number in 2..=CACHE_TURNS {
+        messages.extend([json!({ "role": "assistant", "content": "Noted." }), user("Go on.")]);
+        let cached = turn(&messages).await?.cached_tokens.min(tokens);
+        if cached * 2 >= tokens {
+            return Ok(format!("{cached} of the first turn's {tokens} tokens were cached in turn {number}"));
+        }
+        most_cached = most_cached.max(cached);
     }
     Err(failed(
-        detail,
+        format!(
+            "at most {most_cached} of the first turn's {tokens} tokens were cached in turns 2 to {CACHE_TURNS}"
+        ),
         "remove any argument that turns the engine's prefix cache off; `helixflow explain` gives the reason of a miss",
     ))
 }
