@@ -146,7 +146,7 @@ verify-certificates: product-tools ## Let every process renew its certificate un
 
 verify-deaths: export HELIXFLOW_FULL_COUNTS := 1
 verify-deaths: export HELIXFLOW_DEATHS ?= 10000
-verify-deaths: product-tools release ## Kill 10,000 nodes and coordinators, each while it serves a stream, in one to two hours; HELIXFLOW_DEATHS=5000 runs half
+verify-deaths: product-tools release ## Kill 10,000 nodes and coordinators, each while it serves a stream, in 40 minutes to two hours; HELIXFLOW_DEATHS=5000 runs half
 	$(PRODUCT_TESTS) streams_survive_many_deaths:: -- --ignored --nocapture
 
 verify-regions: export HELIXFLOW_FULL_COUNTS := 1
