@@ -305,7 +305,8 @@ async fn each_engine_gets_its_own_random_key_in_place_of_an_inherited_one() -> R
     let fleet = Fleet::start_with("vllm", &[("VLLM_API_KEY", "inherited")]).await?;
     fleet.read().await?;
     let keys = fleet.noted("key-")?;
-    assert!(keys.len() >= 2 && keys.iter().all(|key| key.len() == 64), "{keys:?}");
+    let is_generated = |key: &String| key.strip_prefix("hfe_").is_some_and(|digits| digits.len() == 64);
+    assert!(keys.len() >= 2 && keys.iter().all(is_generated), "{keys:?}");
     Ok(())
 }
 

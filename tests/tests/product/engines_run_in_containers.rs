@@ -148,7 +148,7 @@ fn serve_and_kill(runtime: &'static str) -> Result<()> {
     let seen = log("owner-tiny");
     assert!(
         seen.starts_with("user nobody, GPUs sim")
-            && seen.contains("secret [], key of 64\ncan read the model\ncannot change"),
+            && seen.contains("secret [], key of 68\ncan read the model\ncannot change"),
         "{seen}"
     );
     assert!(

@@ -7,6 +7,9 @@ use helixflow_env::{Disk, Randomness, config};
 
 /// The variables from which vLLM and llama-server read their key. SGLang takes it only as an argument.
 const VARIABLES: [&str; 2] = ["VLLM_API_KEY", "LLAMA_API_KEY"];
+/// The prefix of generated keys. Logs outlive the node's process, so a node must recognise keys that it no longer knows.
+const PREFIX: &str = "hfe_";
+const RANDOM_BYTES: usize = 32;
 
 /// An engine's API key. It has no `Debug`, so it cannot be logged by accident.
 #[derive(Clone)]
@@ -15,7 +18,21 @@ pub(crate) struct EngineKey(String);
 impl EngineKey {
     /// Returns a key of 256 random bits.
     pub(crate) fn generate(random: &dyn Randomness) -> Self {
-        Self((0..4).map(|_| hex::encode(random.next_u64().to_le_bytes())).collect())
+        let words = (0..RANDOM_BYTES / size_of::<u64>()).map(|_| random.next_u64().to_le_bytes());
+        Self(format!("{PREFIX}{}", words.map(hex::encode).collect::<String>()))
+    }
+
+    /// Replaces every generated key in a text, whichever process generated it.
+    pub(super) fn replace_generated(text: &str, replacement: &str) -> String {
+        let (mut replaced, mut rest) = (String::with_capacity(text.len()), text);
+        while let Some((before, after)) = rest.split_once(PREFIX) {
+            let key = after.split_at_checked(2 * RANDOM_BYTES);
+            let key = key.filter(|(digits, _)| digits.bytes().all(|byte| byte.is_ascii_hexdigit()));
+            replaced.push_str(before);
+            replaced.push_str(if key.is_some() { replacement } else { PREFIX });
+            rest = key.map_or(after, |(_, behind)| behind);
+        }
+        replaced + rest
     }
 
     /// Reads a file that contains only the key.
@@ -45,6 +62,20 @@ mod tests {
     use helixflow_env::Env;
 
     use super::*;
+
+    #[test]
+    fn generated_keys_are_replaced_and_the_text_around_them_is_kept() {
+        let key = EngineKey::generate(Env::simulated(1).random.as_ref()).0;
+        let (umlauts, letters) = (format!("hfe_a{}", "ä".repeat(40)), format!("hfe_{}", "z".repeat(64)));
+        for other in ["", "hfe_", "hfe_0f", "0f", &umlauts, &letters] {
+            assert_eq!(EngineKey::replace_generated(other, "*"), other);
+            assert_eq!(
+                EngineKey::replace_generated(&[other; 3].join(&key), "*"),
+                [other; 3].join("*"),
+                "{other}"
+            );
+        }
+    }
 
     #[test]
     fn a_key_file_is_read_as_editors_save_it_and_errors_do_not_quote_it() {

@@ -52,9 +52,9 @@ impl Redactor {
 
     /// Returns output as text without the secrets. Cut it only afterwards, since a part of a secret is not recognised.
     pub(crate) fn text(&self, output: &[u8]) -> String {
-        self.0
-            .iter()
-            .fold(String::from_utf8_lossy(output).into_owned(), |text, secret| text.replace(secret, REDACTED))
+        let text = String::from_utf8_lossy(output).into_owned();
+        let text = self.0.iter().fold(text, |text, secret| text.replace(secret, REDACTED));
+        EngineKey::replace_generated(&text, REDACTED)
     }
 }
 

@@ -94,9 +94,11 @@ fn lines_of(text: &str, skipped: usize) -> Vec<String> {
 mod tests {
     use std::io::Write;
 
+    use helixflow_env::Env;
     use helixflow_env::disk::open_for_append;
 
     use super::*;
+    use crate::attached::config::api_key::EngineKey;
 
     #[test]
     fn a_reader_gets_the_tail_and_then_each_whole_line_once() -> io::Result<()> {
@@ -128,6 +130,23 @@ mod tests {
         let request = ReadLogsRequest { tail: 9, ..Default::default() };
         let mut reader = LogReader::new(names, folder.path().to_owned(), request);
         assert_eq!(reader.read("a.log").unwrap().lines, ["key [redacted]"; 2]);
+        Ok(())
+    }
+
+    #[test]
+    fn the_key_of_an_engine_stays_hidden_after_a_restart_of_the_node() -> io::Result<()> {
+        let (folder, names, env) = (tempfile::tempdir()?, LogNames::default(), Env::simulated(1));
+        let [earlier, current] = [(); 2].map(|()| EngineKey::generate(env.random.as_ref()));
+        let (earlier, hash) = (earlier.as_str(), "0f".repeat(32));
+        let mut log = open_for_append(&folder.path().join("a.log"))?;
+        writeln!(log, "api_key='{earlier}', sha256={hash}, VLLM_API_KEY={earlier}")?;
+        let _name = names.take(folder.path(), "a", "m".parse().unwrap(), Redactor::new(Some(&current), []));
+        let request = ReadLogsRequest { tail: 9, ..Default::default() };
+        let mut reader = LogReader::new(names, folder.path().to_owned(), request);
+        assert_eq!(
+            reader.read("a.log").unwrap().lines,
+            [format!("api_key='[redacted]', sha256={hash}, VLLM_API_KEY=[redacted]")]
+        );
         Ok(())
     }
 
