@@ -1,6 +1,7 @@
 //! Simulation tests: determinism per seed, detection of injected bugs, and regression seeds.
 
 use std::cell::RefCell;
+use std::collections::BTreeSet;
 
 use helixflow_client::{Client, ClientOptions};
 use helixflow_env::net::grpc::{ChannelOptions, dial};
@@ -163,6 +164,48 @@ async fn watch_at_a_distant_follower(seed: u64) {
         ClusterServiceClient::new(channel).watch_node(WatchNodeRequest { node: 1 }).await.unwrap();
     let first = states.get_mut().message().await.unwrap().map(|state| state.epoch);
     assert!(first >= Some(written), "seed {seed}: {first:?}");
+}
+
+/// The writes of such a coordinator reached the new leader as soon as the partition ended, before any node had reported again.
+#[test]
+fn a_coordinator_that_was_cut_off_declares_no_running_node_lost() {
+    let mut failures = Vec::new();
+    for seed in 1..=if full_counts() { 10 } else { 1 } {
+        for (regions, coordinators) in [(1, 1), (3, 1), (1, 3)] {
+            let lost = seeded_runtime(seed).unwrap().block_on(cut_off(seed, regions, coordinators));
+            failures.extend((!lost.is_empty()).then_some((seed, regions, coordinators, lost)));
+        }
+    }
+    assert!(failures.is_empty(), "{failures:?}");
+}
+
+/// Cuts off each of so many coordinators, the leader first. Returns the nodes that have been declared lost.
+async fn cut_off(seed: u64, regions: usize, coordinators: usize) -> BTreeSet<u64> {
+    let mut experiment = crashes();
+    experiment.cluster.regions.truncate(regions);
+    let mut cluster = SimulatedCluster::start(&experiment, seed, None).await.unwrap();
+    let (env, members) = (cluster.env().clone(), cluster.members().to_vec());
+    let client = |index: usize| {
+        Client::new(&env, std::slice::from_ref(&members[index].grpc), ClientOptions::default()).unwrap()
+    };
+    let leader = client(0).status().await.unwrap().leader as usize - 1;
+    let partition = |index: usize| ActiveFault {
+        kind: FaultKind::Partition { direction: Direction::Both },
+        targets: [members[index % 3].id.clone()].into(),
+    };
+    cluster.apply(&(leader..leader + coordinators).map(partition).collect::<Vec<_>>()).await.unwrap();
+    tokio::time::sleep(Duration::from_millis(33_000 + 300 * seed)).await;
+    cluster.apply(&[]).await.unwrap();
+    tokio::time::sleep(Duration::from_secs(15)).await;
+    // The status would also show the nodes of a failed region as lost.
+    let history = client((leader + 1) % 3).events(0).await.unwrap();
+    assert!(history.recording);
+    history
+        .events
+        .into_iter()
+        .filter(|event| event.reason == "NodeLost")
+        .flat_map(|event| event.nodes)
+        .collect()
 }
 
 /// A coordinator that knew no keys yet took the tenant for anonymous, and served it in any region once it had joined.

@@ -19,7 +19,9 @@ use helixflow_env::Randomness;
 use helixflow_gateway::telemetry::NodeReports;
 use helixflow_model::{ModelId, RequestId, UnixMillis};
 use helixflow_policy::autoscale::DemandReport;
-use helixflow_policy::failover::{HealthScope, Leases, MAX_ROUND_INTERVAL, doubtful, judge, judge_regions};
+use helixflow_policy::failover::{
+    HealthScope, Leases, MAX_ROUND_INTERVAL, doubtful, is_isolated, judge, judge_regions,
+};
 use helixflow_policy::placement::{PlacementInputs, PlacementPlan, plan};
 use helixflow_policy::power::supply_limits;
 use helixflow_policy::state::{ClusterState, Command, CommandOutcome, StreamSecret};
@@ -156,7 +158,9 @@ impl<L: ReplicatedLog> Reconciler<L> {
                 leadership = None;
                 self.last_plan.send_if_modified(|last| last.take().is_some());
             }
-            let scope = HealthScope::of(&state, status.id, leads, *self.is_reporter.borrow());
+            let is_reporter = *self.is_reporter.borrow();
+            let is_isolated = is_isolated(status.quorum_age, self.lease);
+            let scope = HealthScope::of(&state, status.id, leads, is_reporter);
             if !leads && scope.is_empty() {
                 monitor = None;
                 continue;
@@ -166,6 +170,9 @@ impl<L: ReplicatedLog> Reconciler<L> {
             let mut leases = monitor.update_leases(&state, &reports, now);
             let silent = doubtful(&state, &leases, self.lease, &scope);
             if !silent.is_empty() {
+                if is_isolated {
+                    monitor.record_cut_off(&mut leases);
+                }
                 leases.elsewhere = self.others.silence(&silent, &state, status.id).await;
             }
             monitor.log_doubt(&silent, &leases);
@@ -191,7 +198,10 @@ impl<L: ReplicatedLog> Reconciler<L> {
                     u64::try_from(self.others.env.wall_clock.now_unix_ms()).unwrap_or_default(),
                 ),
             };
-            round.run(&scope, monitor, leadership.as_mut(), &self.last_plan).instrument(span).await;
+            // An isolated leader may have a successor, to which its writes would be forwarded when the partition ends.
+            let leadership = leadership.as_mut().filter(|_| !is_isolated);
+            let scope = HealthScope::of(&state, status.id, leadership.is_some(), is_reporter);
+            round.run(&scope, monitor, leadership, &self.last_plan).instrument(span).await;
         }
     }
 }

@@ -48,6 +48,10 @@ impl NodeMonitor {
         }
     }
 
+    pub(super) const fn record_cut_off(&mut self, leases: &mut Leases) {
+        self.report_times.record_cut_off(leases);
+    }
+
     /// Processes the reports since the last round and returns how long each node has been silent.
     pub(super) fn update_leases(
         &mut self,

@@ -31,8 +31,8 @@ struct Change {
 /// listening for as long. It is live again after a time of steady reports, which grows with each recent recovery.
 /// Neither time counts from before the last recorded change of the node's health, which another judge may have made. If no node
 /// reports at all, or if other coordinators were asked about the [`doubtful`] ones and none could tell, the judge may be cut off
-/// itself and waits longer. At most [`MAX_CHANGES`] changes are returned at once; the next
-/// round returns the others.
+/// itself and waits longer. While it is [cut off](Leases::since_cut_off), and for a lease afterwards, it declares no node lost. At most
+/// [`MAX_CHANGES`] changes are returned at once; the next round returns the others.
 pub fn judge(
     state: &ClusterState,
     leases: &Leases,
@@ -82,6 +82,10 @@ pub fn doubtful(
 }
 
 fn lost(state: &ClusterState, leases: &Leases, lease: Duration, scope: &HealthScope<'_>) -> Vec<Change> {
+    // The write would take effect as soon as the partition ends, while the nodes are still connecting again, one after the other.
+    if leases.since_cut_off.is_some_and(|since| since < lease) {
+        return Vec::new();
+    }
     let is_in_scope = |id: &NodeId| state.nodes().get(id).is_some_and(|node| scope.includes(&node.region));
     let are_all_silent = !leases.live(lease).iter().any(is_in_scope);
     let doubtful_lease = DOUBTFUL_LEASE.max(lease);

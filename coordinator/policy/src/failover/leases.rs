@@ -13,6 +13,12 @@ use helixflow_model::NodeId;
 /// Streams do not wait for it, because gateways retry on another replica when a call fails.
 pub const NODE_LEASE: Duration = Duration::from_secs(10);
 
+/// Whether a coordinator is isolated, given the time since its last contact with a quorum. The limit is half a lease, so that a
+/// judge knows of its isolation before the lease of any node ends because of it.
+pub fn is_isolated(quorum_age: Option<Duration>, lease: Duration) -> bool {
+    quorum_age.is_none_or(|age| age >= lease / 2)
+}
+
 /// The reports of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Lease {
@@ -36,6 +42,9 @@ pub struct HealthRecord {
 pub struct Leases {
     /// The time for which this coordinator has been judging without a pause. Silence from before does not count.
     pub tenure: Duration,
+    /// The time since this coordinator was last cut off, that is, [isolated](is_isolated) while nodes were [`doubtful`](super::doubtful).
+    /// `None` if it has not been since it began to judge.
+    pub since_cut_off: Option<Duration>,
     /// The nodes that have reported; an absent one has been silent for the whole tenure.
     pub nodes: BTreeMap<NodeId, Lease>,
     /// The silence of the nodes as other coordinators know it, once the judge has asked them; a node that nobody could tell of is absent.

@@ -26,7 +26,7 @@ pub use digest::condense;
 pub use duplicates::{CLAIM_TIMEOUT, Claimant, is_duplicate};
 pub use judge::{MAX_CHANGES, doubtful, judge};
 pub use leadership::{GroupView, MAX_LAG, MAX_SILENCE, TRANSFER_INTERVAL, VoterView, successor};
-pub use leases::{HealthRecord, Lease, Leases, NODE_LEASE};
+pub use leases::{HealthRecord, Lease, Leases, NODE_LEASE, is_isolated};
 pub use region_judge::{RegionContact, judge_regions};
 pub use regions::{Fragility, fragility};
 pub use report_times::{MAX_ROUND_INTERVAL, ReportTimes};

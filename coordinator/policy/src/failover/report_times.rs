@@ -31,6 +31,7 @@ pub struct ReportTimes {
     lease: Duration,
     started_at: Duration,
     last_round: Duration,
+    cut_off_at: Option<Duration>,
     members: BTreeSet<NodeId>,
     reports: BTreeMap<NodeId, Times>,
     health: HealthHistory,
@@ -42,7 +43,15 @@ impl ReportTimes {
         let members = state.nodes().keys().copied().collect();
         let mut health = HealthHistory::default();
         health.update(state, now);
-        Self { lease, started_at: now, last_round: now, members, reports: BTreeMap::new(), health }
+        Self {
+            lease,
+            started_at: now,
+            last_round: now,
+            cut_off_at: None,
+            members,
+            reports: BTreeMap::new(),
+            health,
+        }
     }
 
     /// Records that a node reported.
@@ -52,6 +61,12 @@ impl ReportTimes {
             times.first = now;
         }
         times.last = now;
+    }
+
+    /// Records that this coordinator is [cut off](Leases::since_cut_off) in the current round, also in the leases of that round.
+    pub const fn record_cut_off(&mut self, leases: &mut Leases) {
+        self.cut_off_at = Some(self.last_round);
+        leases.since_cut_off = Some(Duration::ZERO);
     }
 
     /// The leases for a round of judging. A node that joined since the last round counts as if it had just reported.
@@ -74,6 +89,7 @@ impl ReportTimes {
         };
         Leases {
             tenure: now.saturating_sub(self.started_at),
+            since_cut_off: self.cut_off_at.map(|at| now.saturating_sub(at)),
             nodes: self.reports.iter().map(|(node, times)| (*node, lease(times))).collect(),
             health: self.health.records(now),
             elsewhere: None,

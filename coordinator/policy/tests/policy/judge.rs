@@ -5,7 +5,9 @@ use std::time::Duration;
 use helixflow_model::{CoordinatorId, NodeId};
 use helixflow_policy::{
     check::check,
-    failover::{HealthScope, Lease, Leases, MAX_CHANGES, NODE_LEASE, ReportTimes, doubtful, judge},
+    failover::{
+        HealthScope, Lease, Leases, MAX_CHANGES, NODE_LEASE, ReportTimes, doubtful, is_isolated, judge,
+    },
     state::{ClusterState, Command, CommandOutcome, NodeHealth},
 };
 use proptest::prelude::*;
@@ -87,6 +89,29 @@ fn a_judge_asks_others_about_several_silent_nodes_and_believes_them() {
     assert_eq!(health_changes(&state, &known), lost, "nobody could tell of the third one for too long");
     known.elsewhere = None;
     assert_eq!(health_changes(&state, &known).len(), 3, "there is no other coordinator");
+}
+
+#[test]
+fn a_judge_that_was_cut_off_declares_no_node_lost_for_a_lease() {
+    let state = cluster(&[("a", 1), ("a", 1)]);
+    let mut times = ReportTimes::begin(NODE_LEASE, &state, seconds(0));
+    let first_loss = (0..100).find_map(|second| {
+        if second > 60 {
+            times.record(NodeId(1), seconds(second));
+        }
+        let mut leases = times.leases(&state, seconds(second));
+        if second <= 60 {
+            times.record_cut_off(&mut leases);
+        }
+        Some((second, *health_changes(&state, &leases).first()?))
+    });
+    assert_eq!(first_loss, Some((70, (2, NodeHealth::Lost))), "only the node that has not come back");
+}
+
+#[test]
+fn a_coordinator_is_isolated_after_half_a_lease_without_a_quorum() {
+    let ages = [Some(seconds(4)), Some(seconds(5)), None];
+    assert_eq!(ages.map(|age| is_isolated(age, NODE_LEASE)), [false, true, true]);
 }
 
 #[test]
