@@ -25,7 +25,7 @@ from real_node import MACHINE, REPOSITORY, build_image, real_node
 from tiny_model import write_tiny_model
 
 CHART = FOLDER / "chart"
-# The commit of release 0.1.4.
+# The commit of release 0.1.4, the last one whose chart has no built-in identity provider.
 PREVIOUS_RELEASE = "406b8cb1"
 SMALL = {"requests": {"cpu": "50m", "memory": "100Mi"}}
 WITHOUT_PRIVILEGES = "nodes: {setClocks: false, hostPath: ''}"

@@ -8,6 +8,7 @@ use helixflow_model::{CoordinatorId, FeatureLevel, LaunchOptions, ModelSource, M
 use super::{ClusterState, Command, DeploymentChange, Move, MoveReason, TargetVersion, legacy::Frozen};
 
 /// The level of this build. A new command, or a new field or variant inside a command, needs a level that no release has.
+/// Release 0.1.5 has level 12, so the next such change adds level 13.
 pub const FEATURE_LEVEL: FeatureLevel = RELEASE_0_1_5;
 
 /// The level of 0.1.3, the oldest release with a rolling upgrade. A coordinator does not start beside one below it.
