@@ -25,6 +25,7 @@ pub use random::{OsRandom, Randomness, SeededRandom};
 
 /// Everything that a process gets from outside. All clones share one environment.
 #[derive(Clone, Debug)]
+#[warn(missing_docs)]
 pub struct Env {
     /// Calendar time, for display and chat templates; never for timeouts or ages.
     pub wall_clock: Arc<dyn WallClock>,

@@ -57,6 +57,7 @@ impl EngineFault {
 /// The reason why a call failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, strum::IntoStaticStr, strum::EnumString)]
 #[strum(serialize_all = "SCREAMING_SNAKE_CASE")]
+#[warn(missing_docs)]
 pub enum Reason {
     /// No model with this name or version is served.
     ///

@@ -11,7 +11,6 @@ pub mod shown;
 
 /// Messages and services of `helixflow.v1`, generated from the .proto files.
 #[expect(
-    missing_docs,
     clippy::allow_attributes,
     clippy::allow_attributes_without_reason,
     clippy::large_enum_variant,
@@ -23,7 +22,6 @@ pub mod v1 {
 
 /// Messages and service of the Open Inference Protocol, generated from the .proto file.
 #[expect(
-    missing_docs,
     clippy::allow_attributes,
     clippy::allow_attributes_without_reason,
     clippy::disallowed_types,

@@ -1,7 +1,6 @@
 //! The view model of the cluster status, shared by `status`, `top`, the HTTP API and the web page.
 //!
 //! As JSON, keys are added, never renamed.
-#![expect(missing_docs, reason = "the keys of the JSON say what they hold; those that do not are explained")]
 
 mod gpu;
 mod power;

@@ -32,7 +32,6 @@ pub struct Fault {
 #[derive(Clone, Copy, Debug, PartialEq, Deserialize, strum::IntoStaticStr)]
 #[serde(tag = "kind", rename_all = "kebab-case", deny_unknown_fields)]
 #[strum(serialize_all = "kebab-case")]
-#[expect(missing_docs, reason = "docs/develop/chaos.md describes each of them, and a test sees to that")]
 pub enum FaultKind {
     Kill {},
     Terminate {},

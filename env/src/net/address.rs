@@ -5,6 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 /// An address that is not `host:port`, or that no other machine can connect to.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{address:?} is not the host:port of a machine: {mistake}")]
+#[warn(missing_docs)]
 pub struct InvalidAddress {
     /// The address as given.
     pub address: String,

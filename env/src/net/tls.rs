@@ -41,6 +41,7 @@ const RELOAD_INTERVAL: Duration = Duration::from_secs(2);
 /// Where a process has its certificate: the table `tls` of a configuration. All files are PEM.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[warn(missing_docs)]
 pub struct TlsConfig {
     /// The certificate chain, in PEM.
     #[serde(deserialize_with = "config::path")]
@@ -81,6 +82,7 @@ impl TlsConfig {
 pub type Revocations = BTreeMap<Identity, u64>;
 
 /// The certificate of this process, and whom it trusts.
+#[warn(missing_docs)]
 pub struct Tls {
     config: TlsConfig,
     disk: Arc<dyn Disk>,

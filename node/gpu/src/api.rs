@@ -121,7 +121,6 @@ macro_rules! functions {
             $($name: Function),*
         }
 
-        #[expect(clippy::too_many_arguments, reason = "as the drivers have them")]
         impl Api {
             pub(crate) fn load(api: ComputeApi) -> Result<Self, libloading::Error> {
                 let library = api.library()?;

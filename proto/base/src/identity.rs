@@ -10,6 +10,7 @@ use crate::{ClusterId, CoordinatorId, InvalidName, Region};
 /// What the holder of a certificate is in the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
+#[warn(missing_docs)]
 pub enum Role {
     /// A member of the Raft group.
     Coordinator,
@@ -41,6 +42,7 @@ impl fmt::Display for Role {
 /// The holder of a certificate. The certificate contains it as a SPIFFE id: `spiffe://CLUSTER/region/REGION/ROLE/NAME`, without the
 /// region for an operator.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[warn(missing_docs)]
 pub struct Identity {
     /// Its role.
     pub role: Role,

@@ -7,6 +7,9 @@
 //! and no tonic of a matching version. The messages are in [`v1`]; build them with `..Default::default()`, because releases add
 //! fields. The other crates of the workspace are internal.
 
+// The types that are re-exported below carry this attribute too.
+#![warn(missing_docs)]
+
 mod backup;
 mod batches;
 mod cluster;

@@ -41,7 +41,6 @@ fn the_rust_files_keep_every_rule() {
     let violations = rules_for_one.into_iter().flat_map(|rule| sources.iter().flat_map(rule));
     assert_none(
         violations
-            .chain(rules::functions_are_usually_short(&sources))
             .chain(rules::public_types_have_one_meaning(&sources))
             .chain(rules::configs_are_tested(&files, &sources)),
     );

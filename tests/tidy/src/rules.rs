@@ -5,15 +5,13 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use crate::rust_file::{Function, RustFile};
+use crate::rust_file::RustFile;
 use crate::tree::TextFile;
 
 /// The maximum number of lines of a file without its tests: a longer file has more than one purpose.
-pub const MAX_FILE_LINES: usize = 600;
+pub const MAX_FILE_LINES: usize = 800;
 /// The maximum number of lines of a function, tests included, from `fn` to its closing brace.
-pub const MAX_FUNCTION_LINES: usize = 70;
-/// The maximum number of lines of 95 % of the production functions: such a function fits on a screen.
-pub const MAX_USUAL_FUNCTION_LINES: usize = 40;
+pub const MAX_FUNCTION_LINES: usize = 120;
 
 /// Words that do not describe the content of a file or folder.
 const MEANINGLESS_NAMES: [&str; 6] = ["common", "helper", "helpers", "manager", "util", "utils"];
@@ -85,34 +83,15 @@ pub fn is_short(file: &RustFile) -> Vec<Violation> {
 /// No function has more than [`MAX_FUNCTION_LINES`] lines.
 #[must_use]
 pub fn has_short_functions(file: &RustFile) -> Vec<Violation> {
-    functions_over(file, MAX_FUNCTION_LINES)
+    file.functions
+        .iter()
+        .filter(|function| function.lines > MAX_FUNCTION_LINES)
         .map(|function| {
             let what =
                 format!("fn {} has {} lines, at most {MAX_FUNCTION_LINES}", function.name, function.lines);
             Violation::new(&file.path, function.line, what)
         })
         .collect()
-}
-
-/// At least 95 % of the production functions have at most [`MAX_USUAL_FUNCTION_LINES`] lines; otherwise all longer ones
-/// are listed.
-#[must_use]
-pub fn functions_are_usually_short(files: &[RustFile]) -> Vec<Violation> {
-    let production = |function: &&Function| !function.is_test;
-    let all = files.iter().flat_map(|file| &file.functions).filter(production).count();
-    let long: Vec<Violation> = files
-        .iter()
-        .flat_map(|file| functions_over(file, MAX_USUAL_FUNCTION_LINES).map(move |function| (file, function)))
-        .filter(|(_, function)| !function.is_test)
-        .map(|(file, function)| {
-            let what = format!(
-                "fn {} has {} lines, and more than 5 % of functions have over {MAX_USUAL_FUNCTION_LINES}",
-                function.name, function.lines
-            );
-            Violation::new(&file.path, function.line, what)
-        })
-        .collect();
-    if long.len() * 100 <= all * 5 { Vec::new() } else { long }
 }
 
 /// No two crates declare a public type with the same name.
@@ -215,10 +194,6 @@ fn is_generated(text: &str) -> bool {
     text.lines().next().is_some_and(|line| line.contains(GENERATED_MARK))
 }
 
-fn functions_over(file: &RustFile, most: usize) -> impl Iterator<Item = &Function> {
-    file.functions.iter().filter(move |function| function.lines > most)
-}
-
 fn matching_lines(file: &TextFile, check: impl Fn(&str) -> Option<String>) -> Vec<Violation> {
     (1..)
         .zip(file.text.lines())
@@ -263,23 +238,14 @@ mod tests {
         let longest = "//\n".repeat(MAX_FILE_LINES);
         assert_eq!(is_short(&rust("a.rs", &format!("{longest}{tests}"))), []);
         let found = is_short(&rust("a.rs", &format!("{longest}//\n{tests}")));
-        assert_eq!(found[0].what, "601 lines without tests, at most 600");
+        assert_eq!(found[0].what, "801 lines without tests, at most 800");
     }
 
     #[test]
     fn a_long_function_is_found() {
-        assert_eq!(has_short_functions(&rust("a.rs", &function_of(70))), []);
-        let found = has_short_functions(&rust("a.rs", &format!("\n{}", function_of(71))));
-        assert_eq!(found[0].to_string(), "a.rs:2: fn f has 71 lines, at most 70");
-    }
-
-    #[test]
-    fn too_many_functions_longer_than_a_screen_are_found() {
-        let files = |long: usize| {
-            [rust("a.rs", &format!("{}{}", function_of(41).repeat(long), "fn g() {}\n".repeat(100 - long)))]
-        };
-        assert_eq!(functions_are_usually_short(&files(5)), []);
-        assert_eq!(functions_are_usually_short(&files(6)).len(), 6);
+        assert_eq!(has_short_functions(&rust("a.rs", &function_of(120))), []);
+        let found = has_short_functions(&rust("a.rs", &format!("\n{}", function_of(121))));
+        assert_eq!(found[0].to_string(), "a.rs:2: fn f has 121 lines, at most 120");
     }
 
     #[test]

@@ -19,8 +19,6 @@ pub struct Function {
     pub line: usize,
     /// The number of lines from `fn` to the closing brace, both included.
     pub lines: usize,
-    /// Whether it is test code.
-    pub is_test: bool,
 }
 
 /// A type, trait or alias that is declared `pub`.
@@ -69,9 +67,6 @@ impl RustFile {
             test_items: Vec::new(),
         };
         measured.walk(tokens);
-        for index in 0..measured.functions.len() {
-            measured.functions[index].is_test = measured.is_test_line(measured.functions[index].line);
-        }
         let types = std::mem::take(&mut measured.public_types);
         measured.public_types =
             types.into_iter().filter(|found| !measured.is_test_line(found.line)).collect();
@@ -126,7 +121,7 @@ fn function(keyword: &TokenTree, after: &[TokenTree]) -> Option<Function> {
     let Some(TokenTree::Ident(name)) = after.first() else { return None };
     let end = body_end(after)?;
     let line = line_of(keyword);
-    Some(Function { name: name.to_string(), line, lines: end + 1 - line, is_test: false })
+    Some(Function { name: name.to_string(), line, lines: end + 1 - line })
 }
 
 /// Returns the type that `pub` declares; `None` for other items and for restricted visibility (`pub(crate)`).
@@ -187,8 +182,8 @@ mod tests {
         RustFile::measure(&TextFile { path: path.into(), text: text.into() }).unwrap()
     }
 
-    fn lengths(file: &RustFile) -> Vec<(&str, usize, usize, bool)> {
-        file.functions.iter().map(|f| (f.name.as_str(), f.line, f.lines, f.is_test)).collect()
+    fn lengths(file: &RustFile) -> Vec<(&str, usize, usize)> {
+        file.functions.iter().map(|f| (f.name.as_str(), f.line, f.lines)).collect()
     }
 
     #[test]
@@ -197,7 +192,7 @@ mod tests {
             "a/src/b.rs",
             "fn one() {}\nimpl A {\n    pub fn two(&self) -> [u8; 2] {\n        x\n    }\n}\nproptest! {\n    fn three(a in 0..9) {\n    }\n}\n",
         );
-        assert_eq!(lengths(&file), [("one", 1, 1, false), ("two", 3, 3, false), ("three", 8, 2, false)]);
+        assert_eq!(lengths(&file), [("one", 1, 1), ("two", 3, 3), ("three", 8, 2)]);
     }
 
     #[test]
@@ -213,7 +208,8 @@ mod tests {
             "a/src/b.rs",
             "fn one() {}\n#[cfg(test)]\nmod tests {\n    #[test]\n    fn two() {}\n}\n#[cfg(not(test))]\nfn three() {}\n",
         );
-        assert_eq!(lengths(&file), [("one", 1, 1, false), ("two", 5, 1, true), ("three", 8, 1, false)]);
+        assert_eq!(lengths(&file), [("one", 1, 1), ("two", 5, 1), ("three", 8, 1)]);
+        assert_eq!([1, 5, 8].map(|line| file.is_test_line(line)), [false, true, false]);
         assert_eq!(file.lines_without_tests(), 3);
     }
 

@@ -68,6 +68,7 @@ pub fn tls_without_name_check(authorities: &str) -> Result<ClientConfig, TlsErro
 
 /// How a client without a certificate knows that it has reached the right cluster.
 #[derive(Clone, Debug)]
+#[warn(missing_docs)]
 pub struct ClientTls(Arc<ClientConfig>);
 
 impl ClientTls {

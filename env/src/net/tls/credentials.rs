@@ -26,6 +26,7 @@ const HTTP_1: &[u8] = b"http/1.1";
 
 /// Files that make no certificate.
 #[derive(Debug, thiserror::Error)]
+#[warn(missing_docs)]
 pub enum TlsError {
     /// A file cannot be read or written.
     #[error("the certificate's file {path} cannot be used: check the path and its permissions")]
