@@ -12,8 +12,8 @@ use helixflow_env::{Env, Randomness};
 use helixflow_gateway::quotas::{Quotas, RedisCounters};
 use helixflow_gateway::telemetry::Telemetry;
 use helixflow_gateway::{
-    ActiveRequests, Batches, Gateway, GatewayCache, GatewaySetup, RecentConversations, ResponseStore,
-    RoutingView,
+    ActiveRequests, Batches, ConsoleRouters, Gateway, GatewayCache, GatewaySetup, RecentConversations,
+    ResponseStore, RoutingView,
 };
 use helixflow_model::{RequestId, Role};
 use helixflow_policy::failover::Advice;
@@ -252,14 +252,16 @@ impl Tasks {
         runtimes: &[DedicatedRuntime],
         gateway: &Gateway,
         find_client: &FindClient,
-        routes: &(Routes, axum::Router),
+        cluster: &Routes,
+        console: &ConsoleRouters,
     ) {
         let cors = self.config.cors.clone().unwrap_or_default();
         let incoming = grpc::incoming_by_turns(port, runtimes.len());
         for (thread, (runtime, incoming)) in runtimes.iter().zip(incoming).enumerate() {
             let context = context_layer(Trust::Clients, Arc::clone(&self.env.random));
             let context = context.with_keys(Arc::clone(find_client)).on_refusal(gateway.on_refusal());
-            let server = gateway.serve_http(thread, routes.clone(), &cors, context, incoming);
+            let server =
+                gateway.serve_http(thread, cluster.clone(), console.clone(), &cors, context, incoming);
             let serve =
                 async move { server.await.map_err(|source| server_error("HTTP interface's", source)) };
             self.running.spawn_on(serve, runtime.handle());
@@ -310,8 +312,8 @@ impl Tasks {
         let other_routes = self.add_operator_routes(routes, &telemetry, plan, &auditor, operations);
         let find_client = self.find_client();
         if let Some(api) = api {
-            let routes = (other_routes.clone(), console.router(other_routes.clone()));
-            self.serve_api(api, runtimes, &gateway, &find_client, &routes);
+            let console = console.routers(other_routes.clone());
+            self.serve_api(api, runtimes, &gateway, &find_client, &other_routes, &console);
         }
         let (lease, started) = (self.config.timings.node_lease, Instant::now());
         let gauges = Gauges {

@@ -195,6 +195,15 @@ pub struct Gateway {
     setup: GatewaySetup,
 }
 
+/// The routes of the web console, which shares the port of the HTTP API.
+#[derive(Clone)]
+pub struct ConsoleRouters {
+    /// The static files, at `/` and below `/page/`.
+    pub page: axum::Router,
+    /// The JSON routes below `/console/`.
+    pub api: axum::Router,
+}
+
 impl Gateway {
     /// Creates a gateway that serves no port yet.
     pub fn new(setup: GatewaySetup) -> Self {
@@ -295,12 +304,13 @@ impl Gateway {
     pub fn serve_http(
         &self,
         thread: usize,
-        (cluster, console): (Routes, axum::Router),
+        cluster: Routes,
+        console: ConsoleRouters,
         cors: &CorsConfig,
         context: ContextLayer,
         incoming: Connections,
     ) -> BoxFuture<'static, Result<(), tonic::transport::Error>> {
-        let router = self.http_api(thread, cluster).router(cors).merge(console);
+        let router = self.http_api(thread, cluster).router(cors, console.page).merge(console.api);
         let server = grpc::server()
             .accept_http1(true)
             .layer(tower::layer::layer_fn(unread_body::DiscardUnread))

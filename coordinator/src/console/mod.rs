@@ -1,6 +1,7 @@
-//! The server side of the web console: JSON routes below `/console/` on the HTTP API's port. The gateway serves the page itself.
+//! The web console: its page, and the JSON routes below `/console/`. Both are served on the HTTP API's port.
 //!
 //! ```text
+//! page            the static files
 //! routes          the table of routes, and the guards that each request passes
 //! sign_in, oidc   sessions from a link or from an identity provider
 //! account         a person's own keys, usage and agent settings
@@ -16,6 +17,7 @@ mod fleet;
 mod history;
 mod models;
 mod oidc;
+mod page;
 mod routes;
 mod service;
 mod sign_in;

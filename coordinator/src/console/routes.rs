@@ -14,6 +14,7 @@ use axum::{Json, Router};
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
+use helixflow_gateway::ConsoleRouters;
 use helixflow_model::Peer;
 use helixflow_policy::state::{ClusterState, ConsoleRole, KeyDigest, Person};
 use helixflow_proto::context::CallContext;
@@ -31,7 +32,7 @@ use tonic::Status;
 use tonic::service::Routes;
 use tracing::Instrument;
 
-use super::{Console, account, fleet, models, sign_in};
+use super::{Console, account, fleet, models, page, sign_in};
 use crate::certificates::digest_of;
 use crate::cluster::write_context;
 
@@ -140,7 +141,7 @@ pub(super) fn answer(value: Value) -> Answer {
 impl Console {
     /// Returns the routes. Their handlers run on the caller's runtime, apart from the threads that relay tokens, and go on if the browser
     /// leaves.
-    pub(crate) fn router(self: Arc<Self>, services: Routes) -> Router {
+    pub(crate) fn routers(self: Arc<Self>, services: Routes) -> ConsoleRouters {
         let runtime = Runtime::current();
         let handle = move |request: Request| {
             let served = runtime.spawn(serve(Arc::clone(&self), services.clone(), request).in_current_span());
@@ -156,7 +157,8 @@ impl Console {
                 ([(CACHE_CONTROL, "no-store"), (X_CONTENT_TYPE_OPTIONS, "nosniff")], response)
             }
         };
-        Router::new().route("/console/{*path}", axum::routing::any(handle))
+        let api = Router::new().route("/console/{*path}", axum::routing::any(handle));
+        ConsoleRouters { page: page::router(), api }
     }
 
     /// Returns the request's origin, if it names one. A name that this coordinator does not know may be that of a foreign page, which has

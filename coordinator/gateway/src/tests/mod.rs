@@ -193,8 +193,10 @@ impl TestGateway {
             stop: stop.clone(),
         });
         let routes = gateway.add_to(Routes::default(), 0).expect("good descriptors");
-        let (requests, http) =
-            (gateway.requests(), gateway.http_api(0, Routes::default()).router(&Default::default()));
+        let (requests, http) = (
+            gateway.requests(),
+            gateway.http_api(0, Routes::default()).router(&Default::default(), axum::Router::new()),
+        );
         let http_with_openai_codes = with_openai_codes(&mut gateway);
         let (address, server) = serve(&env, &gateway).await;
         let (wake_queue, on_refusal) = (gateway.wake_queue(), gateway.on_refusal());
@@ -310,7 +312,7 @@ impl TestGateway {
 
 fn with_openai_codes(gateway: &mut Gateway) -> Router {
     gateway.setup.openai_error_codes = true;
-    let router = gateway.http_api(0, Routes::default()).router(&Default::default());
+    let router = gateway.http_api(0, Routes::default()).router(&Default::default(), axum::Router::new());
     gateway.setup.openai_error_codes = false;
     router
 }

@@ -10,7 +10,6 @@
 //! truncation                    what these two do with a text that is too long
 //! models, codex_catalog         what is served
 //! health, status                this process for proxies, and the cluster for operators
-//! page                          shows it to people, and lets them chat
 //! intake                        admits a request, and records its refusal
 //! body, json_body, surrogates   read and parse it within bounds
 //! parameters                    reads its fields, and defines the sampling parameters
@@ -57,7 +56,6 @@ mod messages;
 mod messages_reply;
 mod models;
 mod openapi;
-mod page;
 mod parameters;
 mod reply;
 mod rerank;
@@ -128,7 +126,8 @@ impl HttpApi {
         Self { inference, current, batches, responses, cluster, health, has_openai_codes }
     }
 
-    pub(crate) fn router(self, cors: &CorsConfig) -> Router {
+    /// `page` serves the console's files. They share the API's request ids and its errors for a wrong method.
+    pub(crate) fn router(self, cors: &CorsConfig, page: Router) -> Router {
         let forms = from_fn_with_state(cors.clone(), refuse_foreign_forms);
         let stored = get(responses::stored::retrieve).delete(responses::stored::delete);
         let has_openai_codes = self.has_openai_codes;
@@ -159,7 +158,7 @@ impl HttpApi {
             .route("/health", get(health::check))
             .route("/v1/health", get(health::check))
             .route("/v1/status", get(status::show))
-            .merge(page::router())
+            .merge(page.with_state(()))
             .fallback(async |request: Request| unknown_path(request.uri().path()))
             .method_not_allowed_fallback(async |request: Request| {
                 not_served(&format!(

@@ -1,11 +1,11 @@
 //! The web console at `/`: static files without a build step. They fetch all their data from `/v1` and `/console`.
 
 use axum::Router;
-use axum::http::HeaderName;
-use axum::http::header::{
+use axum::routing::get;
+use http::HeaderName;
+use http::header::{
     CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, REFERRER_POLICY, X_CONTENT_TYPE_OPTIONS,
 };
-use axum::routing::get;
 
 macro_rules! files {
     ($($kind:literal: $($name:literal),+;)+) => {
@@ -26,7 +26,7 @@ const FILES: &[(&str, &str, &str)] = files! {
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
                       base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'";
 
-pub(super) fn router<S: Clone + Send + Sync + 'static>() -> Router<S> {
+pub(super) fn router() -> Router {
     FILES.iter().fold(Router::new(), |router, &(path, kind, text)| {
         let headers: [(HeaderName, String); 5] = [
             (CONTENT_TYPE, format!("{kind}; charset=utf-8")),
