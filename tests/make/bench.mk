@@ -5,6 +5,7 @@
 
 BENCH := $(CARGO_TARGET_DIR)/bench
 BENCH_WORK := $(BENCH)/work
+BENCHMARK = cargo bench --profile $(PROFILE) --locked --package helixflow-tests --bench benchmarks --
 
 GGUF        :=
 LLAMA_BENCH := llama-batched-bench
@@ -63,14 +64,14 @@ bench-raft: release ## Compare writes on three coordinators with etcd; also writ
 	HELIXFLOW_BARE_WRITERS=1,16,64,256 HELIXFLOW_BARE_MILLISECONDS=4000 HELIXFLOW_BARE_FOLDER=$(BENCH_WORK) \
 	    HELIXFLOW_BARE_OUTPUT=$(BENCH)/raft-bare.json \
 	    cargo test --profile $(PROFILE) --locked --package helixflow-raft --lib bare_openraft -- --ignored
-	cargo bench --profile $(PROFILE) --locked --package helixflow-tests --bench raft -- --helixflow $(RELEASE) --etcd $(ETCD) \
+	$(BENCHMARK) raft --helixflow $(RELEASE) --etcd $(ETCD) \
 	    --bare $(BENCH)/raft-bare.json --work $(BENCH_WORK) --output $(BENCH)/raft.json $(ARGS)
 
 bench-router: release model ## Compare the gateway's cost for each request and token with Envoy, HAProxy and LiteLLM
 	@$(MAKE) --no-print-directory --keep-going $(BIN)/envoy $(BIN)/haproxy $(LITELLM)/installed || echo "NOT COMPARED WITH a proxy that cannot be fetched"
 	mkdir -p $(BENCH)
 	HELIXFLOW_TEST_BINARY=$(RELEASE) HELIXFLOW_TEST_MODEL=$(MODEL) \
-	    cargo bench --profile $(PROFILE) --locked --package helixflow-tests --bench router -- \
+	    $(BENCHMARK) router \
 	    --envoy $(BIN)/envoy --haproxy $(BIN)/haproxy --litellm $(LITELLM)/bin/litellm --output $(BENCH)/router.json $(ARGS)
 
 bench-agents: release $(SMG)/installed ## Compare cache hits, time to first token and CPU time under coding agents with the router SMG
@@ -80,7 +81,7 @@ bench-agents: release $(SMG)/installed ## Compare cache hits, time to first toke
 bench-attached: release model $(VENV)/installed ## Compare llama.cpp behind HelixFlow with llama.cpp alone
 	mkdir -p $(BENCH)
 	HELIXFLOW_TEST_BINARY=$(RELEASE) HELIXFLOW_TEST_MODEL=$(MODEL) HELIXFLOW_TEST_PYTHON=$(PYTHON) \
-	    cargo bench --profile $(PROFILE) --locked --package helixflow-tests --bench attached -- --output $(BENCH)/attached.json $(ARGS)
+	    $(BENCHMARK) attached --output $(BENCH)/attached.json $(ARGS)
 
 # The engine takes nearly all of the time, so the debug binary does.
 bench-failover: build model $(VENV)/installed ## Compare the pause after a kill at token 1,000 on llama.cpp: strict replay, continuation and a bare prefill
@@ -89,12 +90,12 @@ bench-failover: build model $(VENV)/installed ## Compare the pause after a kill 
 bench-tls: release model ## Compare a cluster that encrypts with one that does not
 	mkdir -p $(BENCH)
 	HELIXFLOW_TEST_BINARY=$(RELEASE) HELIXFLOW_TEST_MODEL=$(MODEL) \
-	    cargo bench --profile $(PROFILE) --locked --package helixflow-tests --bench tls -- --output $(BENCH)/tls.json $(ARGS)
+	    $(BENCHMARK) tls --output $(BENCH)/tls.json $(ARGS)
 
 bench-records: release model ## Compare a cluster that records its requests with one that does not
 	mkdir -p $(BENCH)
 	HELIXFLOW_TEST_BINARY=$(RELEASE) HELIXFLOW_TEST_MODEL=$(MODEL) \
-	    cargo bench --profile $(PROFILE) --locked --package helixflow-tests --bench records -- --output $(BENCH)/records.json $(ARGS)
+	    $(BENCHMARK) records --output $(BENCH)/records.json $(ARGS)
 
 bench-placement: ## Measure plans for a thousand nodes of eight GPUs, and the GPUs that they leave stranded
 	mkdir -p $(BENCH)
@@ -106,5 +107,5 @@ bench-pipeline: release model ## Compare a model on one node with the same one s
 
 bench-telemetry: release ## Measure ten thousand nodes reporting to one coordinator; also writes target/bench/telemetry.json
 	mkdir -p $(BENCH_WORK)
-	cargo bench --profile $(PROFILE) --locked --package helixflow-tests --bench telemetry -- --helixflow $(RELEASE) \
+	$(BENCHMARK) telemetry --helixflow $(RELEASE) \
 	    --work $(BENCH_WORK) --output $(BENCH)/telemetry.json $(ARGS)

@@ -1,9 +1,9 @@
 //! A hundred simulated nodes, each with its own connection, are routed to, and all reconnect after the coordinator
 //! restarts. `make bench-telemetry` does the same with ten thousand nodes.
 
-#[path = "../../benches/telemetry/fleet.rs"]
+#[path = "../../benches/benchmarks/telemetry/fleet.rs"]
 mod fleet;
-#[path = "../../benches/telemetry/node_report.rs"]
+#[path = "../../benches/benchmarks/telemetry/node_report.rs"]
 mod node_report;
 
 use std::collections::BTreeSet;

@@ -3,7 +3,7 @@
 use comfy_table::{CellAlignment, Table, presets};
 use helixflow_tests::bench::{BenchRow, Better, median};
 
-use crate::steps::{Figures, Step};
+use super::steps::{Figures, Step};
 
 /// The required values: maximums where lower is better, else minimums. CPU and memory must grow linearly with the number of
 /// nodes (R² near 1). The coordinator publishes ten routing tables per second; the count may include one more.

@@ -15,7 +15,7 @@
 mod http;
 mod load;
 mod node;
-mod pass_through;
+pub(crate) mod pass_through;
 mod picks;
 mod proxies;
 
@@ -23,19 +23,19 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::Result;
-use clap::Parser;
+use clap::Args;
 use comfy_table::{CellAlignment, Table, presets};
 use helixflow_tests::bench::{Bench, BenchMachine, BenchRow, Better, median};
 
-use crate::http::{HttpProxy, HttpServer};
-use crate::load::{Load, Measured};
-use crate::node::Node;
-use crate::pass_through::ARGUMENT as PASS_THROUGH;
-use crate::proxies::{Gateway, Proxy};
+use self::http::{HttpProxy, HttpServer};
+use self::load::{Load, Measured};
+use self::node::Node;
+use self::pass_through::ARGUMENT as PASS_THROUGH;
+use self::proxies::{Gateway, Proxy};
 
 /// Compare the gateway with Envoy and HAProxy
-#[derive(Debug, Parser)]
-struct Options {
+#[derive(Debug, Args)]
+pub(crate) struct Options {
     /// Rounds in which every proxy has its turn
     #[arg(long, default_value_t = 5)]
     rounds: usize,
@@ -54,9 +54,6 @@ struct Options {
     /// Output file for the JSON
     #[arg(long)]
     output: PathBuf,
-    /// Ignored; `cargo bench` always passes it
-    #[arg(long, hide = true)]
-    bench: bool,
 }
 
 /// What was measured through one proxy, one value a round.
@@ -75,12 +72,7 @@ impl Figures {
     }
 }
 
-fn main() -> Result<()> {
-    pass_through::run_if_asked()?;
-    tokio::runtime::Runtime::new()?.block_on(compare(&Options::parse()))
-}
-
-async fn compare(options: &Options) -> Result<()> {
+pub(crate) async fn run(options: Options) -> Result<()> {
     let (machine, measured) = (BenchMachine::current()?, Duration::from_secs_f64(options.seconds));
     let gateway = Gateway::start()?;
     let node = Node::start(&gateway).await?;

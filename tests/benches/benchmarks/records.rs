@@ -7,7 +7,7 @@
 use std::path::PathBuf;
 
 use anyhow::Result;
-use clap::Parser;
+use clap::Args;
 use comfy_table::Table;
 use futures::future::try_join_all;
 use helixflow_client::{Client, ClientOptions};
@@ -22,17 +22,14 @@ use tokio::time::Instant;
 const SHAPE: [&str; 4] = ["--coordinators", "1", "--nodes", "1"];
 
 /// Compare a cluster that records its requests with one that does not
-#[derive(Debug, Parser)]
-struct Options {
+#[derive(Debug, Args)]
+pub(crate) struct Options {
     /// Rounds in which both clusters have their turn
     #[arg(long, default_value_t = 15)]
     rounds: usize,
     /// Output file for the JSON
     #[arg(long)]
     output: PathBuf,
-    /// Ignored; `cargo bench` always passes it
-    #[arg(long, hide = true)]
-    bench: bool,
 }
 
 /// The requests of one turn.
@@ -118,9 +115,8 @@ async fn compare(load: &Load, rounds: usize) -> Result<Vec<BenchRow>> {
         .collect())
 }
 
-#[tokio::main]
-async fn main() -> Result<()> {
-    let (options, mut rows) = (Options::parse(), Vec::new());
+pub(crate) async fn run(options: Options) -> Result<()> {
+    let mut rows = Vec::new();
     for load in &LOADS {
         rows.extend(compare(load, options.rounds).await?);
     }

@@ -11,8 +11,8 @@ use tonic::Status;
 use tonic::client::Grpc;
 use tonic::transport::Channel;
 
-use crate::cluster::Ports;
-use crate::load::unary;
+use super::cluster::Ports;
+use super::load::unary;
 
 /// The region of all coordinators.
 const REGION: &str = "eu-1";

@@ -7,10 +7,10 @@ use std::time::Duration;
 use anyhow::Result;
 use helixflow_tests::bench::{BenchRow, Better, median};
 
-use crate::cluster::Cluster;
-use crate::disk::{self, Rates};
-use crate::load::{Measured, Target, load};
-use crate::syncs;
+use super::cluster::Cluster;
+use super::disk::{self, Rates};
+use super::load::{Measured, Target, load};
+use super::syncs;
 
 /// The extent of the benchmark.
 pub(crate) struct Plan {

@@ -18,7 +18,7 @@ use std::process::{Child, Command};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use clap::Parser;
+use clap::Args;
 use comfy_table::Table;
 use futures::future::try_join_all;
 use helixflow_env::{Randomness, SeededRandom};
@@ -41,17 +41,14 @@ const TINY_ROUNDS: u32 = 50;
 const START_LIMIT: Duration = Duration::from_secs(120);
 
 /// Compare an engine with the same engine behind HelixFlow
-#[derive(Debug, Parser)]
-struct Options {
+#[derive(Debug, Args)]
+pub(crate) struct Options {
     /// How often both are measured
     #[arg(long, default_value_t = 7)]
     rounds: u32,
     /// Output file for the JSON
     #[arg(long)]
     output: PathBuf,
-    /// Ignored; `cargo bench` always passes it
-    #[arg(long, hide = true)]
-    bench: bool,
 }
 
 /// The llama.cpp server. It ends with the benchmark.
@@ -210,9 +207,8 @@ async fn compare(path: &Path, tokens: Range<u32>, length: u32, rounds: u32) -> R
     ])
 }
 
-#[tokio::main]
-async fn main() -> Result<()> {
-    let (options, folder) = (Options::parse(), tempfile::tempdir()?);
+pub(crate) async fn run(options: Options) -> Result<()> {
+    let folder = tempfile::tempdir()?;
     let tiny = folder.path().join("tiny.gguf");
     std::fs::write(&tiny, byte_model::gguf_file())?;
     let [_, first_token] =

@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep};
 use tonic::client::Grpc;
 use tonic::transport::Channel;
 
-use crate::{etcd, helixflow};
+use super::{etcd, helixflow};
 
 /// The number of members of each cluster.
 pub(crate) const MEMBERS: usize = 3;

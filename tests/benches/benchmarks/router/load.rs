@@ -21,8 +21,8 @@ use tokio::time::Instant;
 use tonic::Streaming;
 use tonic::transport::Channel;
 
-use crate::node::{MODEL, now_micros};
-use crate::proxies::{Gateway, cluster};
+use super::node::{MODEL, now_micros};
+use super::proxies::{Gateway, cluster};
 
 /// Callers at the same time, which share some connections as the clients of an application do.
 const CALLERS: usize = 64;

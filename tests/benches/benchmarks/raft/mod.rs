@@ -28,15 +28,15 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
-use clap::Parser;
+use clap::Args;
 use helixflow_tests::bench::{Bench, BenchMachine};
 
-use crate::cluster::Cluster;
-use crate::plan::{Pair, Plan};
+use self::cluster::Cluster;
+use self::plan::{Pair, Plan};
 
 /// Compare linearizable writes on three local coordinators with etcd
-#[derive(Debug, Parser)]
-struct Options {
+#[derive(Debug, Args)]
+pub(crate) struct Options {
     /// Number of measured rounds, after one round of warm-up
     #[arg(long, default_value_t = 3)]
     rounds: usize,
@@ -61,14 +61,9 @@ struct Options {
     /// JSON file with the writes per second of bare openraft on the same log, by number of writers
     #[arg(long)]
     bare: Option<PathBuf>,
-    /// Ignored; `cargo bench` always passes it
-    #[arg(long, hide = true)]
-    bench: bool,
 }
 
-#[tokio::main]
-async fn main() -> Result<ExitCode> {
-    let options = Options::parse();
+pub(crate) async fn run(options: Options) -> Result<ExitCode> {
     if options.rounds == 0 || options.seconds <= 0.0 {
         bail!("--rounds and --seconds must be greater than 0");
     }

@@ -11,8 +11,8 @@ use tonic::transport::Channel;
 use tonic::{Request, Status};
 use tonic_prost::ProstCodec;
 
-use crate::cluster::{Cluster, MEMBERS, Side};
-use crate::{etcd, helixflow};
+use super::cluster::{Cluster, MEMBERS, Side};
+use super::{etcd, helixflow};
 
 /// The size of a value.
 const VALUE_BYTES: usize = 256;

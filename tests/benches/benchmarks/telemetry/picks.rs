@@ -16,7 +16,7 @@ use metrics_exporter_prometheus::PrometheusBuilder;
 use rustix::time::{ClockId, clock_gettime};
 use serde::{Deserialize, Serialize};
 
-use crate::node_report::{MODEL, REGION};
+use super::node_report::{MODEL, REGION};
 
 /// The number of picking threads.
 const THREADS: u64 = 4;

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 
-use crate::cluster::Cluster;
-use crate::load::{Target, load};
+use super::cluster::Cluster;
+use super::load::{Target, load};
 
 /// The system calls that make data durable.
 const CALLS: &str = "trace=fsync,fdatasync,msync,sync_file_range,sync,syncfs";

@@ -8,8 +8,8 @@ use tonic::Status;
 use tonic::client::Grpc;
 use tonic::transport::Channel;
 
-use crate::cluster::Ports;
-use crate::load::unary;
+use super::cluster::Ports;
+use super::load::unary;
 
 #[derive(Clone, PartialEq, prost::Message)]
 struct PutRequest {

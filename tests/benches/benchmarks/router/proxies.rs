@@ -13,7 +13,7 @@ use serde_json::json;
 use tempfile::TempDir;
 use tokio::time::{Instant, sleep};
 
-use crate::pass_through;
+use super::pass_through;
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 

@@ -27,18 +27,18 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use clap::Parser;
+use clap::Args;
 use helixflow_env::limits::raise_open_file_limit;
 use helixflow_tests::bench::{Bench, BenchMachine};
 
-use crate::steps::Plan;
+use self::steps::Plan;
 
 /// The number of open files other than the connections of the nodes.
 const OTHER_FILES: u64 = 200;
 
 /// Measure ten thousand nodes that report to one coordinator
-#[derive(Debug, Parser)]
-struct Options {
+#[derive(Debug, Args)]
+pub(crate) struct Options {
     /// Numbers of nodes, in ascending order
     #[arg(long, value_delimiter = ',', default_value = "1000,2500,5000,10000")]
     nodes: Vec<usize>,
@@ -57,14 +57,9 @@ struct Options {
     /// Run the coordinator with this configuration and measure picks; the benchmark starts itself with this option
     #[arg(long, hide = true)]
     picks: Option<PathBuf>,
-    /// Ignored; `cargo bench` always passes it
-    #[arg(long, hide = true)]
-    bench: bool,
 }
 
-#[tokio::main]
-async fn main() -> Result<ExitCode> {
-    let options = Options::parse();
+pub(crate) async fn run(options: Options) -> Result<ExitCode> {
     let measured = Duration::from_secs_f64(options.seconds);
     let most = options.nodes.iter().copied().max().context("--nodes needs at least one number")?;
     if let Some(config) = &options.picks {

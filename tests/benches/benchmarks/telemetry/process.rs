@@ -16,7 +16,7 @@ use helixflow_tests::usage::cpu_time;
 use tempfile::TempDir;
 use tokio::time::{Instant, sleep};
 
-use crate::node_report::REGION;
+use super::node_report::REGION;
 
 /// The cluster's name.
 pub(crate) const CLUSTER: &str = "bench";

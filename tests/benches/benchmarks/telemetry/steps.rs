@@ -8,9 +8,9 @@ use anyhow::{Context, Result, bail, ensure};
 use helixflow_model::ClusterId;
 use tokio::time::sleep;
 
-use crate::fleet::Fleet;
-use crate::picks::PickStats;
-use crate::process::{CLUSTER, CoordinatorSetup, Running, Usage};
+use super::fleet::Fleet;
+use super::picks::PickStats;
+use super::process::{CLUSTER, CoordinatorSetup, Running, Usage};
 
 /// The pause before each measurement, so that the work caused by the new nodes does not count.
 const SETTLE_TIME: Duration = Duration::from_secs(5);
@@ -125,7 +125,7 @@ impl Plan {
     /// Measures picks in another process of this benchmark, which runs the coordinator itself.
     async fn picks(&self, setup: &CoordinatorSetup, nodes: usize) -> Result<PickStats> {
         let mut command = Command::new(std::env::current_exe()?);
-        command.arg("--picks").arg(setup.config()).args(["--nodes", &nodes.to_string()]);
+        command.args(["telemetry", "--picks"]).arg(setup.config()).args(["--nodes", &nodes.to_string()]);
         command.args(["--seconds", &self.measured.as_secs_f64().to_string()]);
         let mut picking = setup.spawn(&command, Stdio::piped())?;
         let printed = tokio::task::spawn_blocking(move || picking.output()).await??;

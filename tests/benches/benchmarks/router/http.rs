@@ -20,7 +20,7 @@ use tempfile::TempDir;
 use tokio::time::{Instant, sleep};
 use tonic::codegen::http::Request;
 
-use crate::node::{MODEL, TOKENS};
+use super::node::{MODEL, TOKENS};
 
 const CALLERS: usize = 64;
 const KEY: &str = "sk-bench";
@@ -102,7 +102,7 @@ impl HttpProxy {
         let mut command = Command::new("setpriv");
         command.args(["--pdeathsig", "KILL"]).arg(program).current_dir(folder.path());
         if name == "envoy" {
-            let config = crate::proxies::envoy(&address.to_string(), api, "HTTP1")?.to_string();
+            let config = super::proxies::envoy(&address.to_string(), api, "HTTP1")?.to_string();
             command.args(["--disable-hot-restart", "--log-level", "error", "--config-yaml", &config]);
         } else {
             let target = json!({ "model": format!("text-completion-openai/{MODEL}"), "api_base": format!("http://{api}/v1"), "api_key": "none" });

@@ -26,7 +26,7 @@ use tokio_stream::wrappers::IntervalStream;
 use tonic::transport::Server;
 use tonic::{Request, Response, Status};
 
-use crate::proxies::Gateway;
+use super::proxies::Gateway;
 
 pub(crate) const MODEL: &str = "simulated";
 /// Only this node is in the region, and only its model may run there.

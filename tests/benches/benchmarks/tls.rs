@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use clap::Parser;
+use clap::Args;
 use comfy_table::Table;
 use futures::future::try_join_all;
 use helixflow_client::{Client, ClientOptions};
@@ -27,8 +27,8 @@ const STREAMS: usize = 8;
 const TOKENS: u32 = 128;
 
 /// Compare a cluster that encrypts with one that does not
-#[derive(Debug, Parser)]
-struct Options {
+#[derive(Debug, Args)]
+pub(crate) struct Options {
     /// Rounds in which both clusters have their turn
     #[arg(long, default_value_t = 5)]
     rounds: usize,
@@ -38,9 +38,6 @@ struct Options {
     /// Output file for the JSON
     #[arg(long)]
     output: PathBuf,
-    /// Ignored; `cargo bench` always passes it
-    #[arg(long, hide = true)]
-    bench: bool,
 }
 
 /// One of the clusters, with what was measured on it in each round.
@@ -116,9 +113,7 @@ impl Side {
     }
 }
 
-#[tokio::main]
-async fn main() -> Result<()> {
-    let options = Options::parse();
+pub(crate) async fn run(options: Options) -> Result<()> {
     let (mut closed, mut open) = (Side::start(true)?, Side::start(false)?);
     for round in 0..options.rounds {
         eprintln!("round {} of {}", round + 1, options.rounds);
