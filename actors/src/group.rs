@@ -109,7 +109,8 @@ impl GroupLinks {
                 self.clone(),
                 followers.clone(),
                 Arc::clone(&member),
-                (host, sequences),
+                host,
+                sequences,
                 notes.clone(),
             )
         });

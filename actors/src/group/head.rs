@@ -23,8 +23,10 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(250);
 pub(super) struct Head {
     links: GroupLinks,
     member: Arc<Member>,
-    /// The head's address, and the batch size of every member.
-    offer: (IpAddr, u32),
+    /// The head's address.
+    host: IpAddr,
+    /// The batch size of every member.
+    sequences: u32,
     notes: ShardStatusText,
     order: watch::Sender<GroupOrder>,
     followers: Followers,
@@ -35,7 +37,8 @@ impl Head {
         links: GroupLinks,
         followers: Followers,
         member: Arc<Member>,
-        offer: (IpAddr, u32),
+        host: IpAddr,
+        sequences: u32,
         notes: ShardStatusText,
     ) -> Self {
         let order = GroupOrder {
@@ -43,7 +46,7 @@ impl Head {
             attempt: links.env.random.next_u64(),
             ..GroupOrder::default()
         };
-        Self { links, member, offer, notes, order: watch::Sender::new(order), followers }
+        Self { links, member, host, sequences, notes, order: watch::Sender::new(order), followers }
     }
 
     /// Leads the group until it has failed.
@@ -108,7 +111,7 @@ impl Head {
             order.wakes = answers
                 .iter()
                 .all(|answer| answer.sleeper.is_some() && answer.sleeper == self.member.sleeper);
-            order.rendezvous = Some(self.links.rendezvous(self.offer.0, self.offer.1).await?);
+            order.rendezvous = Some(self.links.rendezvous(self.host, self.sequences).await?);
         }
         if let Some((index, GroupMemberStatus { detail, .. })) =
             monitor.awaited().filter(|_| step < v1::GroupStep::Start)

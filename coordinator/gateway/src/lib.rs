@@ -212,11 +212,13 @@ impl Gateway {
         let GatewaySetup { env, region, quotas, recorder, stop, .. } = &setup;
         let (random, region) = (Arc::clone(&env.random), region.clone());
         let mut dispatch = Dispatch::new(
-            (Arc::clone(&current), CatchUp::new(Arc::clone(&setup.confirm_state), setup.state.clone())),
+            Arc::clone(&current),
+            CatchUp::new(Arc::clone(&setup.confirm_state), setup.state.clone()),
             Arc::clone(&streams),
             region,
             random,
-            (Arc::clone(quotas), CrashMemory::new(setup.state.clone(), Arc::clone(&env.wall_clock))),
+            Arc::clone(quotas),
+            CrashMemory::new(setup.state.clone(), Arc::clone(&env.wall_clock)),
             recorder.clone(),
             stop.clone(),
         );

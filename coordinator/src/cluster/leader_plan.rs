@@ -183,7 +183,7 @@ impl LeaderPlan {
         }
         let reports = Arc::clone(&self.reports.borrow());
         inputs.power = supply_limits(state.power(), &power::nodes(&state, &reports, Instant::now()));
-        let rollouts = forecasts((&before, &state), &inputs, &reports);
+        let rollouts = forecasts(&before, &state, &inputs, &reports);
         Ok(PlanResponse { autoscaling, rollouts, ..response(&state, &inputs) })
     }
 
@@ -279,7 +279,8 @@ fn response(state: &ClusterState, inputs: &PlacementInputs) -> PlanResponse {
 
 /// Describes the rollouts that a change would start.
 fn forecasts(
-    (before, after): (&ClusterState, &ClusterState),
+    before: &ClusterState,
+    after: &ClusterState,
     inputs: &PlacementInputs,
     reports: &NodeReports,
 ) -> Vec<String> {

@@ -318,7 +318,7 @@ impl<L: ReplicatedLog> Round<'_, L> {
         );
         let plan = plan(self.state, &inputs);
         log_moves(&plan);
-        let mut steps = monitor.rollout_steps(self.state, (&inputs, &plan), self.reports, self.now);
+        let mut steps = monitor.rollout_steps(self.state, &inputs, &plan, self.reports, self.now);
         steps.extend(scaling.steps(self.state, &plan, led_for));
         let live = self.reports.iter().filter(|(node, _)| inputs.live.contains(node));
         steps.extend(

@@ -112,12 +112,13 @@ impl NodeMonitor {
     pub(super) fn rollout_steps(
         &mut self,
         state: &ClusterState,
-        placement: (&PlacementInputs, &PlacementPlan),
+        inputs: &PlacementInputs,
+        plan: &PlacementPlan,
         reports: &NodeReports,
         now: Instant,
     ) -> Vec<Command> {
         let report = |node| reports.get(node).map(|received| received.report.as_ref());
-        self.rollouts.steps(state, placement, report, now.saturating_duration_since(self.started))
+        self.rollouts.steps(state, inputs, plan, report, now.saturating_duration_since(self.started))
     }
 
     /// Returns what the planner needs beyond the state.

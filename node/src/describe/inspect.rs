@@ -88,7 +88,7 @@ pub(super) fn gguf(
         Ok(built_in) => built_in,
         Err(refusal) => {
             return Ok(InspectedModel {
-                spec: spec(weights, (&shape.architecture, shape.layers, shape.context), attached),
+                spec: spec(weights, &shape.architecture, shape.layers, shape.context, attached),
                 built_in: Err(refusal),
                 gpu_refusal: None,
                 adapter: None,
@@ -103,7 +103,7 @@ pub(super) fn gguf(
     // runs only on the CPU also requires an attached engine where there is one.
     if shape.kv.window > 0 || profile.needs_cpu {
         return Ok(InspectedModel {
-            spec: spec(weights, (&shape.architecture, shape.layers, shape.context), attached),
+            spec: spec(weights, &shape.architecture, shape.layers, shape.context, attached),
             built_in: Ok(Some(profile)),
             gpu_refusal,
             adapter: None,
@@ -112,7 +112,7 @@ pub(super) fn gguf(
             notes,
         });
     }
-    let mut spec = spec(weights, (&shape.architecture, shape.layers, shape.context), profile);
+    let mut spec = spec(weights, &shape.architecture, shape.layers, shape.context, profile);
     // Coordinators of earlier releases can store a model without a profile, but infer one only for the architectures that they know.
     let inferred = ModelSpec { profile: None, ..spec.clone() }.effective_profile();
     spec.profile =
@@ -182,7 +182,7 @@ impl FolderContents {
             ModelProfile { task: shape.task, weights: size, kv: shape.kv, ..ModelProfile::default() };
         let spec = ModelSpec {
             quantization,
-            ..spec(weights, (&shape.architecture, shape.layers, shape.context), attached)
+            ..spec(weights, &shape.architecture, shape.layers, shape.context, attached)
         };
         InspectedModel {
             spec,
@@ -202,13 +202,15 @@ pub(super) fn adapter(weights: ModelWeights, traits: AdapterTraits) -> Inspected
     InspectedModel {
         adapter: Some(traits),
         notes: unchecked.into_iter().collect(),
-        ..spec(weights, ("lora", 1, 1), ModelProfile::default()).into()
+        ..spec(weights, "lora", 1, 1, ModelProfile::default()).into()
     }
 }
 
 fn spec(
     weights: ModelWeights,
-    (architecture, layers, context): (&str, u32, u32),
+    architecture: &str,
+    layers: u32,
+    context: u32,
     profile: ModelProfile,
 ) -> ModelSpec {
     let ModelWeights { id, sha256, size, source, files } = weights;

@@ -65,7 +65,14 @@ fn glm_flash() -> Family {
 }
 
 /// Returns the language model of a Qwen in which three of four layers are gated delta networks.
-fn qwen_text(model_type: &str, [layers, width, heads, kv_heads, value_heads]: [usize; 5]) -> Value {
+fn qwen_text(
+    model_type: &str,
+    layers: usize,
+    width: usize,
+    heads: usize,
+    kv_heads: usize,
+    value_heads: usize,
+) -> Value {
     json!({
         "model_type": model_type, "num_hidden_layers": layers, "hidden_size": width, "num_attention_heads": heads,
         "num_key_value_heads": kv_heads, "head_dim": 256, "max_position_embeddings": 262_144, "vocab_size": 248_320,
@@ -75,7 +82,7 @@ fn qwen_text(model_type: &str, [layers, width, heads, kv_heads, value_heads]: [u
 }
 
 fn qwen_3_8() -> Family {
-    let text = qwen_text("qwen3_5_text", [64, 5120, 24, 4, 48]);
+    let text = qwen_text("qwen3_5_text", 64, 5120, 24, 4, 48);
     Family::new(
         "Qwen3.8",
         "Qwen/Qwen3.8-27B",
@@ -88,7 +95,7 @@ fn qwen_3_8() -> Family {
 
 /// vLLM's kernels give it the shape of Qwen3.6-35B-A3B. Its prompts are built by code, so it has no chat template.
 fn qwen_4() -> Family {
-    let text = qwen_text("qwen4_moe_text", [40, 2048, 16, 2, 32]);
+    let text = qwen_text("qwen4_moe_text", 40, 2048, 16, 2, 32);
     Family::new(
         "Qwen4",
         "Qwen/Qwen4-35B-A3B",

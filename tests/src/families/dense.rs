@@ -116,7 +116,7 @@ fn llama_3() -> Family {
 }
 
 /// Returns a repository with the configuration and the weights in both the Hugging Face format and Mistral's.
-fn mistral(repo: &'static str, model_type: &str, [layers, width, context]: [u32; 3]) -> Family {
+fn mistral(repo: &'static str, model_type: &str, layers: u32, width: u32, context: u32) -> Family {
     let config = json!({
         "architectures": ["Mistral3ForConditionalGeneration"], "model_type": "mistral3",
         "text_config": {
@@ -134,7 +134,7 @@ fn mistral(repo: &'static str, model_type: &str, [layers, width, context]: [u32;
 }
 
 fn ministral_3() -> Family {
-    mistral("mistralai/Ministral-3-8B-Instruct-2512", "ministral3", [34, 4096, 262_144])
+    mistral("mistralai/Ministral-3-8B-Instruct-2512", "ministral3", 34, 4096, 262_144)
         .byte_level(ByteLevel::new(&[TEKKEN], ["<s>", "</s>"]).adding_start())
         .template_file()
         .shards(3, 10_420 * MB)
@@ -145,7 +145,7 @@ fn ministral_3() -> Family {
 
 /// Its only tokenizer is `tekken.json`, and it has no chat template.
 fn mistral_small() -> Family {
-    mistral("mistralai/Mistral-Small-3.2-24B-Instruct-2506", "mistral", [40, 5120, 131_072])
+    mistral("mistralai/Mistral-Small-3.2-24B-Instruct-2506", "mistral", 40, 5120, 131_072)
         .json("generation_config.json", &json!({"bos_token_id": 1, "eos_token_id": 2, "temperature": 0.15}))
         .shards(10, 48_023 * MB)
         .copy("consolidated.safetensors")

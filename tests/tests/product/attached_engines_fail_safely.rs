@@ -41,11 +41,12 @@ impl Fleet {
     }
 
     async fn start_with(imitated: &str, variables: &[(&str, &str)]) -> Result<Self> {
-        Self::of_size(["1", "2"], imitated, variables).await
+        Self::of_size("1", "2", imitated, variables).await
     }
 
     async fn of_size(
-        [coordinators, nodes]: [&str; 2],
+        coordinators: &str,
+        nodes: &str,
         imitated: &str,
         variables: &[(&str, &str)],
     ) -> Result<Self> {
@@ -199,7 +200,7 @@ async fn every_answer_is_whole_whatever_its_engine_does() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_request_that_crashes_engines_takes_neither_the_model_nor_other_streams() -> Result<()> {
-    let fleet = Fleet::of_size(["3", "3"], "vllm", &[]).await?;
+    let fleet = Fleet::of_size("3", "3", "vllm", &[]).await?;
     // No engine returns in time to help, as with a large model.
     std::fs::write(fleet.faults.path().join("start-s"), "600")?;
     let complete = |coordinator: usize, prompt: String| {

@@ -134,7 +134,8 @@ impl Desk {
         agent: &str,
         arguments: &[&str],
         first: &[String],
-        (shell, argument): (&str, &str),
+        shell: &str,
+        argument: &str,
     ) -> Result<(String, Vec<usize>)> {
         let reads = (0..PAGES).map(|page| call(shell, &json!({ argument: format!("cat {page}.txt") })));
         let answers: Vec<String> = first.iter().cloned().chain(reads).collect();
@@ -210,7 +211,7 @@ fn claude_code_completes_a_task_and_goes_on_after_a_refused_image() -> Result<()
         call("WebSearch", &json!({ "query": "low water" })),
     ];
     let arguments = [&servers, "--allowedTools=Bash,Read,WebSearch,mcp__ports", "--print"];
-    let (prompt, turns) = desk.work("claude", &arguments, &calls, ("Bash", "command"))?;
+    let (prompt, turns) = desk.work("claude", &arguments, &calls, "Bash", "command")?;
     check(&prompt, &["Use-metres.", "web_search is not available"])?;
     println!("turns between compactions: {turns:?}");
     assert_eq!(fs::read_to_string(desk.path(".claude/settings.json"))?, settings);
@@ -247,7 +248,7 @@ fn codex_completes_a_task_with_a_patch_and_another_agent() -> Result<()> {
         ),
         call("collaboration__wait_agent", &json!({ "timeout_ms": 10_000 })),
     ];
-    let (prompt, turns) = desk.work("codex", &CODEX, &calls, ("exec_command", "cmd"))?;
+    let (prompt, turns) = desk.work("codex", &CODEX, &calls, "exec_command", "cmd")?;
     check(&prompt, &["You are a coding agent in Codex", "Flood-at-noon"])?;
     println!("turns between compactions: {turns:?}");
     assert_eq!(fs::read_to_string(desk.path("harbour/depth.txt"))?, "ten\n");
@@ -261,7 +262,7 @@ fn codex_completes_a_task_with_a_patch_and_another_agent() -> Result<()> {
 fn opencode_completes_a_task() -> Result<()> {
     let desk = Desk::start()?;
     let read = call("read", &json!({ "filePath": desk.path("harbour/depth.txt") }));
-    let (prompt, turns) = desk.work("opencode", &["run"], &[read], ("bash", "command"))?;
+    let (prompt, turns) = desk.work("opencode", &["run"], &[read], "bash", "command")?;
     assert!(prompt.contains("Use-metres."));
     println!("turns between compactions: {turns:?}");
     Ok(())

@@ -24,7 +24,8 @@ fn run(
     gpus: &[PowerSample],
     replicas: &[PoweredReplica],
     limit: u32,
-    (exponent, window): (i32, usize),
+    exponent: i32,
+    window: usize,
 ) -> (Vec<f64>, Vec<f64>) {
     let mut limiter = PowerLimiter::new(gpus.iter().map(|_| IDLE));
     let (mut clocks, mut draws, mut past) =
@@ -45,16 +46,16 @@ fn run(
 }
 
 fn ceilings(gpus: &[PowerSample], replicas: &[PoweredReplica], limit: u32) -> Vec<f64> {
-    run(gpus, replicas, limit, (2, 1)).0
+    run(gpus, replicas, limit, 2, 1).0
 }
 
 #[test]
 fn the_draw_settles_just_below_the_limit_for_any_curve_and_sensor() {
     for limit in (900..2300).step_by(35) {
-        for plant in
+        for plant @ (exponent, window) in
             [1, 2, 3].into_iter().flat_map(|exponent| [1, 3, 5, 8, 10].map(|window| (exponent, window)))
         {
-            let ((_, draws), limit) = (run(&[BUSY; 4], &[], limit, plant), f64::from(limit));
+            let ((_, draws), limit) = (run(&[BUSY; 4], &[], limit, exponent, window), f64::from(limit));
             assert!(
                 draws[50..].windows(20).all(|draws| draws.iter().any(|draw| *draw <= limit)),
                 "{limit} {plant:?}: {draws:.0?}"
@@ -94,6 +95,6 @@ fn idle_gpus_lend_their_watts_and_wait_at_a_safe_clock() {
 
 #[test]
 fn the_others_make_up_for_a_gpu_whose_clock_cannot_be_set() {
-    let (_, draws) = run(&[BUSY, PowerSample { is_governed: false, ..BUSY }], &[], 900, (2, 1));
+    let (_, draws) = run(&[BUSY, PowerSample { is_governed: false, ..BUSY }], &[], 900, 2, 1);
     assert!(draws[50..].iter().all(|draw| *draw <= 900.0), "{draws:?}");
 }

@@ -62,7 +62,8 @@ pub(super) struct ElasticFleet<'a> {
 impl Engine {
     fn new(
         leader: &SimulatedLeader,
-        (id, replica): (ReplicaId, &Replica),
+        id: ReplicaId,
+        replica: &Replica,
         spec: &EngineSpec,
         ready_at: u32,
     ) -> Self {
@@ -128,7 +129,7 @@ impl<'a> ElasticFleet<'a> {
     /// The replicas that are placed already are ready.
     pub(super) fn new(spec: &'a EngineSpec, leader: &SimulatedLeader, start: StartTimes) -> Self {
         let engine =
-            |(id, replica): (&ReplicaId, &Replica)| (*id, Engine::new(leader, (*id, replica), spec, 0));
+            |(id, replica): (&ReplicaId, &Replica)| (*id, Engine::new(leader, *id, replica, spec, 0));
         let mut fleet = Self {
             spec,
             start,
@@ -212,7 +213,7 @@ impl<'a> ElasticFleet<'a> {
                 });
                 let wake = sleeper.and(self.start.wake);
                 let mut engine =
-                    Engine::new(leader, (*id, replica), self.spec, second + wake.unwrap_or(self.start.cold));
+                    Engine::new(leader, *id, replica, self.spec, second + wake.unwrap_or(self.start.cold));
                 engine.shard.was_woken = wake.is_some();
                 engine
             });

@@ -149,7 +149,7 @@ impl SimulatedLeader {
             plan(&self.state, &inputs)
         };
         let report_of = |node| reports.clone().find(|report| report.node == node);
-        let mut steps = self.rollouts.steps(&self.state, (&inputs, &plan), report_of, now);
+        let mut steps = self.rollouts.steps(&self.state, &inputs, &plan, report_of, now);
         steps.extend(self.monitor.steps(&self.state, &plan, now));
         plan.into_command().into_iter().chain(steps).for_each(|command| self.apply(command));
     }

@@ -49,11 +49,11 @@ impl Checks {
                 let key = (due.version.clone(), due.check);
                 if running.len() < MAX_RUNNING
                     && !running.contains(&key)
-                    && let Some(call) = self.address(&snapshot, &due)
+                    && let Some((channel, request)) = self.address(&snapshot, &due)
                 {
                     running.insert(key.clone());
                     attempts.push(async move {
-                        self.attempt(due, call).await;
+                        self.attempt(due, channel, request).await;
                         key
                     });
                 }
@@ -98,7 +98,7 @@ impl Checks {
         Some((snapshot.channel(candidate, snapshot.node(candidate)?, self.dispatch.thread)?, request))
     }
 
-    async fn attempt(&self, due: DueCheck, (channel, request): (NodeChannel, ShardGenerateRequest)) {
+    async fn attempt(&self, due: DueCheck, channel: NodeChannel, request: ShardGenerateRequest) {
         let deadline = Instant::now() + TIMEOUT;
         let context = CallContext {
             tenant: TenantId::new(NOBODY).unwrap_or_default(),

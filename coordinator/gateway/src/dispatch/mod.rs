@@ -107,11 +107,13 @@ pub(crate) struct Dispatch {
 impl Dispatch {
     /// Each request takes one of `streams`. New ones are refused once `stop` is cancelled.
     pub(crate) fn new(
-        (current, catch_up): (Arc<CurrentSnapshot>, CatchUp),
+        current: Arc<CurrentSnapshot>,
+        catch_up: CatchUp,
         streams: Arc<Semaphore>,
         region: Region,
         random: Arc<dyn helixflow_env::Randomness>,
-        (quotas, crashes): (Arc<Quotas>, CrashMemory),
+        quotas: Arc<Quotas>,
+        crashes: CrashMemory,
         recorder: Recorder,
         stop: CancellationToken,
     ) -> Self {

@@ -112,8 +112,14 @@ impl Handovers {
         for (idle, conversation) in &kept {
             let (Conversation { id, home, .. }, request) = (&**conversation, &conversation.request);
             let need = self.route(&snapshot, request, &[], |context| {
-                let model = (&request.target.model, request.target.version.as_deref());
-                handover_need(&snapshot.table, model, *home, context, |rank| snapshot.in_flight(rank))
+                handover_need(
+                    &snapshot.table,
+                    &request.target.model,
+                    request.target.version.as_deref(),
+                    *home,
+                    context,
+                    |rank| snapshot.in_flight(rank),
+                )
             });
             let known =
                 before.remove(id).filter(|known| known.from == *home || known.successor() == Some(*home));
@@ -125,7 +131,7 @@ impl Handovers {
                 _ => continue,
             };
             if attempts.is_due() {
-                self.start(&snapshot, (conversation, *idle), &mut attempts, &mut busy);
+                self.start(&snapshot, conversation, *idle, &mut attempts, &mut busy);
             }
             if let HandoverNeed::Stopping(replica) = need {
                 self.tallies.entry(replica.fence).or_default().add(*id);
@@ -178,7 +184,8 @@ impl Handovers {
     fn start(
         &self,
         snapshot: &Snapshot,
-        (conversation, idle): (&Arc<Conversation>, Duration),
+        conversation: &Arc<Conversation>,
+        idle: Duration,
         attempts: &mut Move,
         busy: &mut BTreeSet<DataRank>,
     ) {
@@ -190,7 +197,7 @@ impl Handovers {
             InFlight { prompt_tokens: live.prompt_tokens.saturating_add(warming), ..live }
         };
         let successor = self.route(snapshot, &conversation.request, &attempts.refused_by, |context| {
-            pick_successor(&snapshot.table, (&target.model, target.version.as_deref()), context, own)
+            pick_successor(&snapshot.table, &target.model, target.version.as_deref(), context, own)
         });
         let Some(successor) = successor.filter(|_| attempts.refused_by.len() < MAX_REFUSALS) else {
             if attempts.had_successor.elapsed() >= PATIENCE
@@ -205,7 +212,8 @@ impl Handovers {
             let cancel = conversation.forgotten.child_token();
             self.warm_ups.push(self.dispatch.warm_up(
                 snapshot,
-                (Arc::clone(conversation), idle),
+                Arc::clone(conversation),
+                idle,
                 &successor,
                 cancel.clone(),
             ));

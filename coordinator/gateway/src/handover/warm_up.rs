@@ -32,14 +32,15 @@ impl Dispatch {
     pub(super) fn warm_up(
         &self,
         snapshot: &Snapshot,
-        (conversation, idle): (Arc<Conversation>, Duration),
+        conversation: Arc<Conversation>,
+        idle: Duration,
         &Pick { candidate, hit, .. }: &Pick<'_>,
         cancel: CancellationToken,
     ) -> BoxFuture<'static, WarmUpEnd> {
         let (request, successor) = (&conversation.request, candidate.rank);
         let own = ShardGenerateRequest {
             warm_up: Some(WarmUp { idle_ms: u32::try_from(idle.as_millis()).unwrap_or(u32::MAX) }),
-            ..self.addressed_to(snapshot, request, (candidate, hit))
+            ..self.addressed_to(snapshot, request, candidate, hit)
         };
         let deadline = Instant::now() + self.conversations.timeout;
         let context = CallContext {

@@ -40,7 +40,7 @@ impl Prefixes {
         messages: &MessageHashes,
         replica: DataRank,
     ) -> Ancestry {
-        self.messages.trace(&self.memory, (prompt, messages), replica, self.now())
+        self.messages.trace(&self.memory, prompt, messages, replica, self.now())
     }
 
     /// Remembers that a replica has accepted a prompt.

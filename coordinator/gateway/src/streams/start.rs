@@ -156,7 +156,7 @@ impl Dispatch {
             if target.numerics_class.is_empty() {
                 candidate.numerics_class().clone_into(&mut received.numerics_class);
             }
-            let (id, addressed) = (candidate.node, self.addressed_to(snapshot, request, (candidate, hit)));
+            let (id, addressed) = (candidate.node, self.addressed_to(snapshot, request, candidate, hit));
             let kept_at = (addressed.kept_by > 0).then_some(candidate.rank);
             let own = request.own_part(addressed, received, peers);
             async move {

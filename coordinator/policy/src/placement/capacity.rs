@@ -282,7 +282,8 @@ impl<'a> FreeCapacity<'a> {
     pub(super) fn dispensability(
         &self,
         shards: &ShardsByPlace,
-        (demand, min): (&ElasticDemand, u32),
+        demand: &ElasticDemand,
+        min: u32,
         id: ReplicaId,
         replica: &Replica,
     ) -> (bool, Reverse<(usize, i32)>) {

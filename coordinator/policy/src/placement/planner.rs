@@ -224,7 +224,7 @@ impl<'a> Planner<'a> {
         let expendability = |(id, replica): &(&ReplicaId, &&'a Replica)| {
             let unused = demand
                 .elastic
-                .map(|share| self.capacity.dispensability(&shards, (share.demand, share.min), **id, replica));
+                .map(|share| self.capacity.dispensability(&shards, share.demand, share.min, **id, replica));
             (
                 !self.is_ready(**id, replica),
                 self.state.is_scaling_away(&demand.key.id, **id),

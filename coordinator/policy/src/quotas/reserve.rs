@@ -57,7 +57,8 @@ impl Lines {
         quota: &Quota,
         used: Consumption,
         tokens: u64,
-        (month, now): (Month, Duration),
+        month: Month,
+        now: Duration,
     ) -> Option<LineLimit> {
         let share = |limit: u64, reserve: u64| (limit - limit.div_ceil(reserve)).max(1);
         let (is_alone, needed) = (self.running == 0, self.expected_tokens.saturating_add(tokens));
@@ -100,11 +101,12 @@ impl LineLedger {
         (consumer, quota): &(Consumer, Quota),
         used: Consumption,
         tokens: u64,
-        time: (Month, Duration),
+        month: Month,
+        now: Duration,
     ) -> Option<LineLimit> {
         match self.0.get_mut(consumer) {
-            Some(lines) => lines.limit(quota, used, tokens, time),
-            None => Lines::default().limit(quota, used, tokens, time),
+            Some(lines) => lines.limit(quota, used, tokens, month, now),
+            None => Lines::default().limit(quota, used, tokens, month, now),
         }
     }
 
@@ -117,13 +119,7 @@ impl LineLedger {
     }
 
     /// Counts the tokens of a result. `recorded` are those of the month in the state, which lacks them.
-    pub fn charge(
-        &mut self,
-        consumer: &Consumer,
-        tokens: u64,
-        recorded: u64,
-        (month, now): (Month, Duration),
-    ) {
+    pub fn charge(&mut self, consumer: &Consumer, tokens: u64, recorded: u64, month: Month, now: Duration) {
         let lines = self.0.entry(consumer.clone()).or_default();
         lines.tokens.add(tokens, now);
         lines.month = Some((month, lines.used_in(month, recorded).saturating_add(tokens)));

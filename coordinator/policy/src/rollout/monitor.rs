@@ -34,7 +34,8 @@ impl RolloutMonitor {
     pub fn steps<'r>(
         &mut self,
         state: &ClusterState,
-        (observed, plan): (&PlacementInputs, &PlacementPlan),
+        observed: &PlacementInputs,
+        plan: &PlacementPlan,
         reports: impl Fn(NodeId) -> Option<&'r NodeReport>,
         now: Duration,
     ) -> Vec<Command> {
@@ -62,7 +63,7 @@ impl RolloutMonitor {
             let (is_blocked, elapsed) =
                 (is_blocked(plan, name, deployment), now.saturating_sub(observation.since));
             let key = ModelKey { id: name.clone(), version: deployment.version.clone() };
-            let parts = prefill::judge(state, &key, (observed, plan), &reports).max(adapters.judge(name));
+            let parts = prefill::judge(state, &key, observed, plan, &reports).max(adapters.judge(name));
             let age = now.saturating_sub(observation.began);
             let step = next_step(
                 state,

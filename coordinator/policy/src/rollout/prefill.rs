@@ -11,7 +11,8 @@ use crate::state::{ClusterState, ModelKey, Move};
 pub(super) fn judge<'r>(
     state: &ClusterState,
     version: &ModelKey,
-    (observed, plan): (&PlacementInputs, &PlacementPlan),
+    observed: &PlacementInputs,
+    plan: &PlacementPlan,
     reports: &impl Fn(NodeId) -> Option<&'r NodeReport>,
 ) -> PartsHealth {
     let Some(pool) = state.pool_of(version, PoolRole::Prefill).map(|pool| pool.key) else {

@@ -91,7 +91,8 @@ impl MessageMemory {
     pub fn trace(
         &self,
         prefixes: &PrefixMemory,
-        (prompt, messages): (&PrefixHashes, &MessageHashes),
+        prompt: &PrefixHashes,
+        messages: &MessageHashes,
         rank: DataRank,
 
         now: Duration,

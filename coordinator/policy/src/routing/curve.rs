@@ -38,8 +38,9 @@ pub(crate) struct Curve {
     base: u64,
     /// The addition for each request.
     per_request: u64,
-    /// The GPU speeds of the fitted replicas, in thousandths: their sum and their number.
-    speeds: (u64, u64),
+    /// The sum of the GPU speeds of the fitted replicas, in thousandths.
+    total_speed: u64,
+    replicas: u64,
 }
 
 /// One replica's measurement.
@@ -69,7 +70,7 @@ impl Curve {
         let mut points: Vec<Point> = replicas.filter_map(|(load, speed)| Point::of(load, speed)).collect();
         let median = points.len() / 2;
         if points.is_empty() {
-            return Self::through(0, DEFAULT_TIME_PER_TOKEN, None, (PERMILLE, 1));
+            return Self::through(0, DEFAULT_TIME_PER_TOKEN, None, PERMILLE, 1);
         }
         let (_, median, _) = points.select_nth_unstable_by_key(median, |point| point.time);
         let usual = median.time / OUTLIER_FACTOR..=median.time.saturating_mul(OUTLIER_FACTOR);
@@ -77,16 +78,16 @@ impl Curve {
         let count = points.len() as u64;
         let sum = |value: fn(&Point) -> u64| points.iter().map(value).sum::<u64>();
         let (requests, time) = (sum(|point| point.requests) / count, sum(|point| point.time) / count);
-        Self::through(requests, time, slope(&points, requests, time), (sum(|point| point.speed), count))
+        Self::through(requests, time, slope(&points, requests, time), sum(|point| point.speed), count)
     }
 
     /// A line through the means, with the measured slope if it is known and plausible: nanoseconds for each request.
-    fn through(requests: u64, time: u64, slope: Option<u64>, speeds: (u64, u64)) -> Self {
+    fn through(requests: u64, time: u64, slope: Option<u64>, total_speed: u64, replicas: u64) -> Self {
         let slope_for = |doubling: u64| time.saturating_mul(PERMILLE) / (doubling * PERMILLE + requests);
         let [steepest, flattest] = DOUBLING_RANGE.map(slope_for);
         let per_request = slope.unwrap_or(slope_for(DEFAULT_DOUBLING)).clamp(flattest, steepest);
         let base = time.saturating_sub(per_request.saturating_mul(requests) / PERMILLE);
-        Self { base, per_request, speeds }
+        Self { base, per_request, total_speed, replicas }
     }
 
     /// The time per token, in nanoseconds, for a number of requests in thousandths.
@@ -97,8 +98,7 @@ impl Curve {
     /// The slowness of a replica relative to the line, in thousandths, from its measured speed or from the speed of
     /// its GPUs, whichever is worse.
     pub(super) fn slowness(&self, load: &LoadReport, speed: u64) -> u64 {
-        let (sum, count) = self.speeds;
-        let by_gpus = sum * PERMILLE / (count * speed);
+        let by_gpus = self.total_speed * PERMILLE / (self.replicas * speed);
         let measured = Point::of(load, speed)
             .map(|point| point.time * PERMILLE / self.time_per_token(point.requests).max(1));
         let without_noise = |slowness: u64| match slowness {

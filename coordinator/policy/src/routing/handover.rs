@@ -190,7 +190,8 @@ fn stopping(version: &Version, rank: DataRank) -> HandoverNeed<'_> {
 /// Returns what a conversation needs whose last turn ran at `home`. The other arguments are those of its [`pick()`](super::pick()).
 pub fn handover_need<'a>(
     table: &'a RoutingTable,
-    (model, version): (&ModelId, Option<&str>),
+    model: &ModelId,
+    version: Option<&str>,
     home: DataRank,
     context: &PickContext<'_>,
     own: impl Fn(DataRank) -> InFlight,
@@ -210,7 +211,8 @@ pub fn handover_need<'a>(
 /// Picks the replica that is to be warmed up with a conversation: one that its next turn could reach, and that will last.
 pub fn pick_successor<'a>(
     table: &'a RoutingTable,
-    (model, version): (&ModelId, Option<&str>),
+    model: &ModelId,
+    version: Option<&str>,
     context: &PickContext<'_>,
     own: impl Fn(DataRank) -> InFlight,
 ) -> Option<Pick<'a>> {

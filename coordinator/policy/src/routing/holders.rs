@@ -86,7 +86,8 @@ pub fn pick_source(
     table: &RoutingTable,
     model: &ModelId,
     prefix: KnownPrefix<'_>,
-    (chosen, own): (&Candidate, ExpectedHit),
+    chosen: &Candidate,
+    own: ExpectedHit,
 ) -> Option<KvSource> {
     let layout = chosen.cache.peer?.layout;
     let is_usable = |Holder { candidate, hit, .. }: &Holder<'_>| {

@@ -253,15 +253,15 @@ proptest! {
         }
         let (quota, mut ends, mut started, mut last) = ((consumer.clone(), quota), Vec::new(), 0_u64, None);
         for tick in 0..500 {
-            let time = (Month(1), Duration::from_millis(100 * tick as u64));
+            let now = Duration::from_millis(100 * tick as u64);
             for _ in ends.extract_if(.., |end| *end == tick) {
-                ledger.charge(&consumer, tokens, 0, time);
+                ledger.charge(&consumer, tokens, 0, Month(1), now);
                 ledger.end(&consumer, tokens);
             }
             for _ in 0..50 {
-                last = ledger.limit(&quota, Consumption::default(), tokens, time);
+                last = ledger.limit(&quota, Consumption::default(), tokens, Month(1), now);
                 if last.is_none() {
-                    ledger.begin(&consumer, tokens, time.1);
+                    ledger.begin(&consumer, tokens, now);
                     ends.push(tick + ticks);
                     started += 1;
                 }

@@ -21,7 +21,7 @@ fn send(prefixes: &PrefixMemory, gateway: &MessageMemory, chat: &str) -> Ancestr
         prompt.push(&[letter; 4000]);
         messages.end_message(&prompt, &[letter; 4000]);
     }
-    let ancestry = gateway.trace(prefixes, (&prompt, &messages), ReplicaId(1).into(), Duration::ZERO);
+    let ancestry = gateway.trace(prefixes, &prompt, &messages, ReplicaId(1).into(), Duration::ZERO);
     prefixes.record(&prompt, ReplicaId(1).into(), 0, Duration::ZERO);
     ancestry
 }

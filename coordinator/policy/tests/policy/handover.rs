@@ -90,7 +90,7 @@ impl Gateway {
 
     fn successors(&self, prompt: &PrefixHashes) -> Vec<u64> {
         self.nodes(prompt, |table, context| {
-            Some(pick_successor(table, (&model("m"), None), context, |_| InFlight::default())?.candidate.node)
+            Some(pick_successor(table, &model("m"), None, context, |_| InFlight::default())?.candidate.node)
         })
     }
 }
@@ -154,8 +154,8 @@ fn a_source_has_the_same_layout_and_region_and_reports() {
         }
         gateway.reports.get_mut(&NodeId(1)).unwrap().age = Duration::from_secs(age);
         gateway.nodes(&chat("a", 50, None), |table, context| {
-            let chosen = pick_successor(table, (&model("m"), None), context, |_| InFlight::default())?;
-            let source = pick_source(table, &model("m"), context.prefix, (chosen.candidate, chosen.hit))?;
+            let chosen = pick_successor(table, &model("m"), None, context, |_| InFlight::default())?;
+            let source = pick_source(table, &model("m"), context.prefix, chosen.candidate, chosen.hit)?;
             Some(NodeId(source.rank.replica.0)).filter(|_| source.cached.0 == 1000)
         })
     };

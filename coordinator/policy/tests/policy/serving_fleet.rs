@@ -420,7 +420,7 @@ impl Fleet {
         self.monitor.observe(&self.state, &mut inputs, reports.values(), self.now);
         let planned = plan(&self.state, &inputs);
         let mut steps =
-            self.rollouts.steps(&self.state, (&inputs, &planned), |node| reports.get(&node), self.now);
+            self.rollouts.steps(&self.state, &inputs, &planned, |node| reports.get(&node), self.now);
         steps.extend(self.monitor.steps(&self.state, &planned, self.now));
         let mut has_rolled_back = false;
         for command in planned.into_command().into_iter().chain(steps) {

@@ -145,7 +145,7 @@ impl Resolver<'_> {
                     let mut model = model.clone();
                     // A later commit with the same files keeps the trust in the earlier one.
                     model.spec.sources.clone_from(&known.sources);
-                    return Ok(match self.set_up(state, (name, deployment), model).await {
+                    return Ok(match self.set_up(state, name, deployment, model).await {
                         Ok((spec, findings)) if has_new_recipe(known, &spec, &findings) => {
                             (described(&spec), findings)
                         }
@@ -165,7 +165,7 @@ impl Resolver<'_> {
         }
         let mut first_refusal = None;
         for model in models {
-            match self.set_up(state, (name, deployment), model).await {
+            match self.set_up(state, name, deployment, model).await {
                 Ok((spec, findings)) => return Ok((described(&spec), findings)),
                 Err(refusal) => first_refusal = first_refusal.or(Some(refusal)),
             }

@@ -28,7 +28,8 @@ impl Resolver<'_> {
     pub(super) async fn set_up(
         &self,
         state: &ClusterState,
-        (name, DeploymentSpec { template, replicas, .. }): (&ModelId, &DeploymentSpec),
+        name: &ModelId,
+        DeploymentSpec { template, replicas, .. }: &DeploymentSpec,
         mut model: InspectedModel,
     ) -> Result<(ModelSpec, Findings), Status> {
         let refuse = |error: InvalidSetting| invalid(name.as_str(), &error);

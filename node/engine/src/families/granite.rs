@@ -28,7 +28,7 @@ const SHARED_MLP: TensorNames = &[
 
 /// Needs no operation for the residual multiplier: the stream is kept divided by it. Only RMS norms read the stream, and they give the
 /// same result if their epsilon is divided by its square.
-fn set_multipliers(hyper: &mut Hyperparameters, [embedding, attention, residual, logits]: [f32; 4]) {
+fn set_multipliers(hyper: &mut Hyperparameters, embedding: f32, attention: f32, residual: f32, logits: f32) {
     hyper.embedding_scale = embedding / residual;
     hyper.epsilon /= residual * residual;
     hyper.query_scale = attention;
@@ -41,7 +41,7 @@ pub(super) fn read_gguf(keys: Keys<'_>, hyper: &mut Hyperparameters) -> Result<(
     require(!keys.metadata.contains(&switch) || keys.metadata.boolean(&switch)?, switch, false, "true")?;
     let [embedding, attention, residual, logits] =
         ["embedding_scale", "attention.scale", "residual_scale", "logit_scale"].map(|key| keys.positive(key));
-    set_multipliers(hyper, [embedding?, attention?, residual?, logits?]);
+    set_multipliers(hyper, embedding?, attention?, residual?, logits?);
     Ok(())
 }
 
@@ -58,7 +58,7 @@ pub(super) fn read(text: &Settings, hyper: &mut Hyperparameters) -> Result<(), S
     let [embedding, attention, residual, logits] =
         ["embedding_multiplier", "attention_multiplier", "residual_multiplier", "logits_scaling"]
             .map(|key| text.positive(key));
-    set_multipliers(hyper, [embedding?, attention?, residual?, logits?]);
+    set_multipliers(hyper, embedding?, attention?, residual?, logits?);
     Ok(())
 }
 

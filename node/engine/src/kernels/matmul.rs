@@ -209,11 +209,11 @@ impl<'a> MatMul<'a> {
                 for part in 0..I::PARTS {
                     let mut at = 0;
                     if I::TILE >= 8 {
-                        at = self.plain_tiles::<I, F, 8>(isa, [group, part, first], at);
+                        at = self.plain_tiles::<I, F, 8>(isa, group, part, first, at);
                     }
-                    at = self.plain_tiles::<I, F, 4>(isa, [group, part, first], at);
-                    at = self.plain_tiles::<I, F, 2>(isa, [group, part, first], at);
-                    self.plain_tiles::<I, F, 1>(isa, [group, part, first], at);
+                    at = self.plain_tiles::<I, F, 4>(isa, group, part, first, at);
+                    at = self.plain_tiles::<I, F, 2>(isa, group, part, first, at);
+                    self.plain_tiles::<I, F, 1>(isa, group, part, first, at);
                 }
             }
         }
@@ -224,7 +224,9 @@ impl<'a> MatMul<'a> {
     fn plain_tiles<I: Isa, F: PlainFormat, const M: usize>(
         &mut self,
         isa: I,
-        [group, part, first]: [usize; 3],
+        group: usize,
+        part: usize,
+        first: usize,
         mut at: usize,
     ) -> usize {
         for rows in self.rows[at..].as_chunks::<M>().0 {

@@ -99,7 +99,8 @@ impl Stopping {
 impl EngineProcess {
     pub(super) fn start(
         invocation: Invocation,
-        (log, redactor): (PathBuf, Redactor),
+        log: PathBuf,
+        redactor: Redactor,
         held: Held,
         stopping: Stopping,
     ) -> io::Result<Self> {

@@ -149,7 +149,7 @@ impl AttachedEngines {
             shared_memory,
             container: invocation.container.take(),
         };
-        EngineProcess::start(invocation, (log, redactor), held, self.stopping.clone())
+        EngineProcess::start(invocation, log, redactor, held, self.stopping.clone())
     }
 
     /// Returns a port that is free now. If another program takes it first, the engine ends and is started again.

@@ -62,7 +62,7 @@ pub(crate) async fn serve(
             let cached = Some(cached.unwrap_or_default())
                 .filter(is_right)
                 .filter(|_| calls.handoff.is_none() && !queued.is_resumed);
-            record_time(&calls, usage.prompt, (own_tokens, cached), pending.own_time());
+            record_time(&calls, usage.prompt, own_tokens, cached, pending.own_time());
             calls.pull.iter().for_each(|_| sink.record_pull(usage.cached.saturating_sub(own_tokens)));
             let _ = sink.emit(RequestEvent::End { usage });
         }
@@ -85,12 +85,7 @@ pub(crate) async fn serve(
 }
 
 /// Records the time to a prompt's first token as that of its pull, or else of its tiers and its computation.
-fn record_time(
-    calls: &Calls,
-    prompt: u32,
-    (own, tiers): (u32, Option<CachedTokens>),
-    took: Option<Duration>,
-) {
+fn record_time(calls: &Calls, prompt: u32, own: u32, tiers: Option<CachedTokens>, took: Option<Duration>) {
     let cache = &calls.traffic.queue.cache;
     match calls.pull.as_deref().zip(took) {
         Some((Pull { tokens, .. }, took)) => {

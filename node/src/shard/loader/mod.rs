@@ -100,7 +100,7 @@ impl ShardHost for ShardLoader {
         let verified = verify(weights.take_check(), |text| notes.set(text));
         if let Some(config) = engine {
             verified.await?;
-            return self.attach(config, (assignment, assembly), weights, gpu, gpus, notes).await;
+            return self.attach(config, assignment, assembly, weights, gpu, gpus, notes).await;
         }
         let pace = gpu.as_ref().and_then(DeviceAllocation::pace);
         let context = usize::try_from(assignment.spec.context).unwrap_or(usize::MAX);
@@ -167,7 +167,8 @@ impl ShardLoader {
     async fn attach(
         &self,
         config: &EngineConfig,
-        (assignment, assembly): (&DesiredShard, Option<Assembly>),
+        assignment: &DesiredShard,
+        assembly: Option<Assembly>,
         weights: ShardFiles,
         gpu: Option<DeviceAllocation>,
         gpus: &GpuWatch,

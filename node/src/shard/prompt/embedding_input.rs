@@ -185,7 +185,7 @@ fn encode_pair(
         tokenizer.encode(text, options, &|_| true).map_err(|error| encode_status(&error))
     };
     let (query, document) = (alone(&rerank.query)?, alone(document)?);
-    cut_pair(&encode(None)?, (&query, max_query), (&document, max_document), limit).ok_or_else(|| {
+    cut_pair(&encode(None)?, &query, max_query, &document, max_document, limit).ok_or_else(|| {
         let text =
             "this model's tokenizer cannot truncate a query or a document alone: use truncate_prompt_tokens";
         status(Reason::InvalidParameter, text)
@@ -196,8 +196,10 @@ fn encode_pair(
 /// contain the parts.
 fn cut_pair(
     pair: &[TokenId],
-    (query, max_query): (&[TokenId], usize),
-    (document, max_document): (&[TokenId], usize),
+    query: &[TokenId],
+    max_query: usize,
+    document: &[TokenId],
+    max_document: usize,
     limit: usize,
 ) -> Option<Vec<TokenId>> {
     let special = pair.len().checked_sub(query.len() + document.len())?;
@@ -234,15 +236,11 @@ mod tests {
             (99, 1, 7, "[abc|u]"),
             (99, 5, 7, "[ab|uv]"),
         ] {
-            let cut = cut_pair(
-                &ids("[abcd|uvwxyz]"),
-                (&ids("abcd"), max_query),
-                (&ids("uvwxyz"), max_document),
-                limit,
-            );
+            let cut =
+                cut_pair(&ids("[abcd|uvwxyz]"), &ids("abcd"), max_query, &ids("uvwxyz"), max_document, limit);
             assert_eq!(cut, Some(ids(expected)), "{expected}");
         }
-        assert_eq!(cut_pair(&ids("[ab|]"), (&ids("ab"), 1), (&[], 1), 9), Some(ids("[a|]")));
+        assert_eq!(cut_pair(&ids("[ab|]"), &ids("ab"), 1, &[], 1, 9), Some(ids("[a|]")));
     }
 
     #[test]

@@ -90,9 +90,9 @@ impl Swarm {
             let answers = join_all(self.holders.iter().map(|holder| holder.locate(&hashes))).await;
             near = near_peers(&answers, &near);
             for (index, origin) in download.step(&near, start.elapsed()) {
+                let (fetcher, job) = jobs[index].clone();
                 transfers.push(
-                    self.transfer(jobs[index].clone(), index, origin, &answers)
-                        .map(move |outcome| (index, outcome)),
+                    self.transfer(fetcher, job, index, origin, &answers).map(move |outcome| (index, outcome)),
                 );
             }
             publish(&download);
@@ -110,7 +110,8 @@ impl Swarm {
 
     fn transfer(
         &self,
-        (fetcher, job): (Fetcher, FetchJob),
+        fetcher: Fetcher,
+        job: FetchJob,
         index: usize,
         origin: Origin,
         answers: &[Holdings],

@@ -46,7 +46,8 @@ impl Caller {
         access: HttpAccess,
         trusted: Option<&str>,
         model: String,
-        (context, timeout): (u32, Duration),
+        context: u32,
+        timeout: Duration,
         salt: u64,
     ) -> anyhow::Result<Self> {
         let client = HttpClient::with_authorities(

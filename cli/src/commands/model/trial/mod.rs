@@ -153,9 +153,9 @@ fn open_caller(args: &Args, session: &ClusterConnection) -> anyhow::Result<Calle
     }
     let trusted = (!access.authorities.is_empty()).then(|| pem::encode_many(&access.authorities));
     let (model, context) = models::find_for_test(&access, trusted.as_deref(), &args.model)?;
-    let limits =
-        (args.context.map_or(context, |limit| limit.min(context)), args.target.timeout().unwrap_or(TIMEOUT));
-    Caller::new(access, trusted.as_deref(), model, limits, session.env.random.next_u64())
+    let context = args.context.map_or(context, |limit| limit.min(context));
+    let timeout = args.target.timeout().unwrap_or(TIMEOUT);
+    Caller::new(access, trusted.as_deref(), model, context, timeout, session.env.random.next_u64())
 }
 
 pub(super) fn run(args: &Args) -> anyhow::Result<ExitCode> {

@@ -25,7 +25,7 @@ impl Quotas {
         self.of(context).iter().find_map(|quota| {
             let recorded = self.state.borrow().used_in(month, &quota.0);
             let used = Consumption { month: recorded, ..self.shares.lock().consumption(&quota.0) };
-            self.lines.lock().limit(quota, used, tokens, (month, now))
+            self.lines.lock().limit(quota, used, tokens, month, now)
         })
     }
 
@@ -46,7 +46,7 @@ impl Quotas {
         let (quotas, month) = (self.of(context), self.month());
         for (consumer, _) in quotas.iter() {
             let recorded = self.state.borrow().used_in(month, consumer);
-            self.lines.lock().charge(consumer, tokens, recorded, (month, self.now()));
+            self.lines.lock().charge(consumer, tokens, recorded, month, self.now());
         }
         self.shares.lock().spend(&quotas, tokens);
         self.redis.iter().for_each(|redis| redis.miss(&quotas, Used { requests: 0, tokens }));

@@ -165,11 +165,12 @@ impl ResponsesRequest {
             ..ResponseSettings::new(&sampling)
         };
         (input.answer_schema, input.parallel_tool_calls) = (format.into_schema(), Some(parallel_calls));
-        let early_names = (ticket.context.request_id.to_string(), self.model.clone());
+        let stream_id = ticket.context.request_id.to_string();
+        let model = self.model.clone();
         let chat =
             Chat { model: self.model, input, sampling, seed, is_stream: self.stream.unwrap_or_default() };
         let memory = ticket.reserve(settings.kept_bytes())?;
-        Ok((chat, ResponsesAdapter::new(settings, tools, pending, memory, early_names)))
+        Ok((chat, ResponsesAdapter::new(settings, tools, pending, memory, stream_id, model)))
     }
 }
 

@@ -78,7 +78,7 @@ pub(super) struct ResponsesAdapter {
     events: Vec<Event>,
     sequence_number: u64,
     /// The id and the model of a response that must begin before its stream has started.
-    early_names: Option<(String, String)>,
+    early_start: Option<StreamStart>,
     /// For the settings of the response.
     _memory: MemoryPermit,
 }
@@ -89,7 +89,8 @@ impl ResponsesAdapter {
         tools: ToolSet,
         pending: Option<PendingResponse>,
         memory: MemoryPermit,
-        early_names: (String, String),
+        stream_id: String,
+        model: String,
     ) -> Self {
         Self {
             response: ResponseObject::new(settings),
@@ -98,7 +99,7 @@ impl ResponsesAdapter {
             open: None,
             events: Vec::new(),
             sequence_number: 0,
-            early_names: Some(early_names),
+            early_start: Some(StreamStart { stream_id, model, ..StreamStart::default() }),
             _memory: memory,
         }
     }
@@ -268,8 +269,8 @@ impl Convert<ChatEvent> for ResponsesAdapter {
 
     /// Inside an item it is an empty delta, since SDKs replace their copy of the response with that of `response.in_progress`.
     fn keep_alive(&mut self) -> Vec<Event> {
-        if let Some((stream_id, model)) = self.early_names.take() {
-            self.begin(StreamStart { stream_id, model, ..StreamStart::default() });
+        if let Some(start) = self.early_start.take() {
+            self.begin(start);
             self.emit_response("response.created");
         }
         match &self.open {
@@ -289,7 +290,7 @@ impl Convert<ChatEvent> for ResponsesAdapter {
         match event {
             ChatEvent::Start(start) => {
                 self.begin(*start);
-                if self.early_names.take().is_some() {
+                if self.early_start.take().is_some() {
                     self.emit_response("response.created");
                 }
                 self.emit_response("response.in_progress");
