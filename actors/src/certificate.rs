@@ -55,7 +55,9 @@ struct Known {
 impl<C: Fn(usize) -> Option<String>> CertificateKeeper<C> {
     /// Asks one coordinator after the other.
     pub async fn run(self) -> Infallible {
-        let (mut reconnect, mut attempt, mut known) = (Reconnect::default(), 0_usize, Known::default());
+        let mut reconnect = Reconnect::default();
+        let mut attempt = 0_usize;
+        let mut known = Known::default();
         loop {
             let started = Instant::now();
             if let Some(address) = (self.coordinators)(attempt) {
@@ -158,7 +160,8 @@ pub async fn store_first_certificate(
     identity: &Identity,
     path: &Path,
 ) -> Infallible {
-    let (mut reconnect, mut attempt) = (Reconnect::default(), 0_usize);
+    let mut reconnect = Reconnect::default();
+    let mut attempt = 0_usize;
     loop {
         let stored = Tls::open(TlsConfig::new(path.to_owned()), Arc::clone(&env.disk));
         if stored.is_ok_and(|tls| !tls.time_to_renewal(env.wall_clock.now_unix_ms()).is_zero()) {
@@ -215,12 +218,15 @@ mod tests {
 
     #[test]
     fn a_coordinator_that_lags_behind_takes_nothing_back() -> Result<(), Box<dyn std::error::Error>> {
-        let (env, cluster, now) = (Env::simulated(1), ClusterId::new("a")?, 1_780_000_000_000);
+        let env = Env::simulated(1);
+        let cluster = ClusterId::new("a")?;
+        let now = 1_780_000_000_000;
         let identity = Identity::node("0a1b", Region::new("eu-1")?);
         let life = Duration::from_secs(3600);
         let subject = Subject { cluster: &cluster, identity: &identity, hosts: &[], issued_at: 5, life };
         let [old, new] = [(); 2].map(|()| CertificateAuthority::create(&cluster, now));
-        let (old, new) = (old?, new?);
+        let old = old?;
+        let new = new?;
         let own = CertificateAuthority::open(&old)?.issue_with_key(&subject, now, 1)?;
         let path = Path::new("/certificate.pem");
         env.disk.write_durably(path, format!("{own}{}", old.certificate).as_bytes())?;

@@ -67,7 +67,8 @@ fn serving<R: RunningShard>(
     may_be_draining: bool,
     unavailable_reason: impl FnOnce(&[GpuId]) -> Option<String>,
 ) -> Result<Arc<R>, Status> {
-    let (shard, fence) = (slot.running.as_ref().map(Arc::clone), slot.desired.fence());
+    let shard = slot.running.as_ref().map(Arc::clone);
+    let fence = slot.desired.fence();
     let refuse = |reason, problem: &str| Err(status(reason, format!("{} {problem}", fence.replica)));
     match (slot.phase, shard) {
         (ShardPhase::Ready | ShardPhase::Draining, Some(shard))

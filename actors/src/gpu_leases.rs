@@ -126,7 +126,9 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_shard_waits_until_all_its_gpus_have_room() {
-        let (leases, notes, both) = (GpuLeases::default(), ShardStatusText::default(), gpus(&["a", "b"]));
+        let leases = GpuLeases::default();
+        let notes = ShardStatusText::default();
+        let both = gpus(&["a", "b"]);
         let first = leases.acquire(&both[1..], Permille(500), &notes).await.expect("a free GPU");
         let second = leases.acquire(&both[1..], Permille(500), &notes).await.expect("its other half");
         assert!(leases.acquire(&both, Permille::WHOLE, &notes).await.is_err());
@@ -142,8 +144,9 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_shard_outwaits_the_drain_of_the_previous_one() {
-        let (drain_timeout, notes, gpu) =
-            (Duration::from_secs(600), ShardStatusText::default(), gpus(&["a"]));
+        let drain_timeout = Duration::from_secs(600);
+        let notes = ShardStatusText::default();
+        let gpu = gpus(&["a"]);
         let leases = GpuLeases::new(drain_timeout);
         let draining = leases.acquire(&gpu, Permille::WHOLE, &notes).await.expect("a free GPU");
         let mut waiting = pin!(leases.acquire(&gpu, Permille::WHOLE, &notes));
@@ -154,7 +157,9 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn an_unassigned_shard_delays_the_owner_but_does_not_lock_it_out() {
-        let (leases, notes, gpu) = (GpuLeases::default(), ShardStatusText::default(), gpus(&["a"]));
+        let leases = GpuLeases::default();
+        let notes = ShardStatusText::default();
+        let gpu = gpus(&["a"]);
         let _unassigned = leases.occupy(&gpu);
         let mut waiting = pin!(leases.acquire(&gpu, Permille::WHOLE, &notes));
         assert!(timeout(EXIT_TIME / 2, &mut waiting).await.is_err());

@@ -114,7 +114,8 @@ impl GroupLinks {
                 notes.clone(),
             )
         });
-        let (own, network) = (Arc::clone(&member), Arc::clone(&self.env.network));
+        let own = Arc::clone(&member);
+        let network = Arc::clone(&self.env.network);
         let task = AbortOnDropHandle::new(tokio::spawn(async move {
             let lead = async {
                 if let Some(head) = head {
@@ -129,8 +130,8 @@ impl GroupLinks {
 
     /// Returns a rendezvous on this machine, with ports that are free now.
     pub async fn rendezvous(&self, host: IpAddr, sequences: u32) -> io::Result<Rendezvous> {
-        let (port, rpc_port) =
-            (self.free_ports(host, 1).await?.into(), self.free_ports(host, 1).await?.into());
+        let port = self.free_ports(host, 1).await?.into();
+        let rpc_port = self.free_ports(host, 1).await?.into();
         Ok(Rendezvous { host: host.to_string(), port, rpc_port, sequences })
     }
 

@@ -64,7 +64,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_gateway_holds_a_drain_until_its_deadline_or_until_a_gpu_is_critical() {
         for (critical_at, expected) in [(0, 0), (20, 20), (1000, 300)] {
-            let (handover, began) = (Handover::default(), Instant::now());
+            let handover = Handover::default();
+            let began = Instant::now();
             let hold = async {
                 loop {
                     handover.update(CoordinatorId(1), HandoverProgress { pending: 1, ..Default::default() });

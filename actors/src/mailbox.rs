@@ -62,7 +62,8 @@ impl<M: 'static> Mailbox<M> {
         depth: &Depth,
         wrap: impl Fn(M) -> A + Send + Sync + 'static,
     ) -> Self {
-        let (receiver, depth) = (actor.clone(), depth.clone());
+        let receiver = actor.clone();
+        let depth = depth.clone();
         let send = Box::new(move |message| {
             if receiver.cast(depth.envelope(wrap(message))).is_err() {
                 tracing::debug!(message = std::any::type_name::<M>(), "message dropped: its actor has ended");
@@ -90,7 +91,8 @@ mod tests {
     #[test]
     fn a_message_is_counted_until_it_is_opened_or_dropped() {
         let depth = Depth::default();
-        let (read, dropped) = (depth.envelope("read"), depth.envelope("dropped"));
+        let read = depth.envelope("read");
+        let dropped = depth.envelope("dropped");
         assert_eq!(depth.get(), 2);
         assert_eq!(read.open(), "read");
         assert_eq!(depth.get(), 1);

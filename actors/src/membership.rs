@@ -61,7 +61,8 @@ impl Membership {
     /// Asks one coordinator after the other.
     pub(crate) async fn run(self) -> Infallible {
         let mut reconnect = Reconnect::default();
-        let (mut attempt, mut failures) = (0_usize, 0_u32);
+        let mut attempt = 0_usize;
+        let mut failures = 0_u32;
         loop {
             let started = Instant::now();
             let coordinator = self.coordinators.borrow().for_attempt(attempt).cloned();

@@ -94,11 +94,13 @@ impl<H: ShardHost> NodeActors<H> {
         let status = tree.status(ActorKind::Supervisor, "");
         let mailbox = status.mailbox.clone();
         let shard_table = watch::Sender::new(ShardTable::new());
-        let (reports, readings) = (watch::Sender::new(None), watch::Sender::new(Readings::new()));
+        let reports = watch::Sender::new(None);
+        let readings = watch::Sender::new(Readings::new());
         // Nothing is ever sent: the channel closes when every sender is dropped.
         let (release_sender, mut releases) = mpsc::channel(1);
         let shards = shard_table.subscribe();
-        let (gpus_watch, reports_watch) = (GpuWatch(readings.subscribe()), Reports(reports.subscribe()));
+        let gpus_watch = GpuWatch(readings.subscribe());
+        let reports_watch = Reports(reports.subscribe());
         let coordinators = watch::Sender::new(coordinators);
         let coordinators_watch = coordinators.subscribe();
         let (draining, draining_watch) = watch::channel(false);
@@ -121,8 +123,8 @@ impl<H: ShardHost> NodeActors<H> {
             tree: tree.clone(),
             running: RunningServices::default(),
         };
-        let (supervised, pending) =
-            (Shards::new(shard_table, tree.clone(), drain_timeout), PendingOrders::default());
+        let supervised = Shards::new(shard_table, tree.clone(), drain_timeout);
+        let pending = PendingOrders::default();
         let state = SupervisorState {
             host,
             ledger,
@@ -187,7 +189,8 @@ impl<H: ShardHost> NodeActors<H> {
 
     /// Returns a readiness probe for rolling updates.
     pub fn rejoin_probe(&self, env: Env, cluster: ClusterId) -> RejoinProbe {
-        let (gate, coordinators) = (self.rejoin_gate.clone(), self.coordinators.clone());
+        let gate = self.rejoin_gate.clone();
+        let coordinators = self.coordinators.clone();
         RejoinProbe { gate, env, cluster, coordinators, started: self.tree.started, attempt: 0 }
     }
 

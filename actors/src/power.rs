@@ -102,7 +102,9 @@ impl NodePower {
             state.limiter.set_limit(self.configured.into_iter().chain(orders.watts).min());
             state.orders = orders.clone();
         });
-        let (epoch, disk, path) = (orders.share_epoch, Arc::clone(&self.disk), self.path.clone());
+        let epoch = orders.share_epoch;
+        let disk = Arc::clone(&self.disk);
+        let path = self.path.clone();
         if epoch == self.state.borrow().acknowledged {
             return;
         }
@@ -121,7 +123,8 @@ impl NodePower {
 
     /// Returns the share of its highest clock that a GPU may run at; `None` without a limit.
     pub(crate) fn ceiling<R: RunningShard>(&self, gpu: &GpuId, shards: &ShardTable<R>) -> Option<f64> {
-        let (index, mut ceiling) = (self.index(gpu)?, None);
+        let index = self.index(gpu)?;
+        let mut ceiling = None;
         self.state.send_if_modified(|State { limiter, orders, .. }| {
             ceiling = limiter
                 .limit()
@@ -185,7 +188,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_share_outlasts_restarts_and_lagging_coordinators() {
-        let (disk, folder): (Arc<dyn Disk>, _) = (Arc::new(MemoryDisk::default()), Path::new("/node"));
+        let disk: Arc<dyn Disk> = Arc::new(MemoryDisk::default());
+        let folder = Path::new("/node");
         disk.create_dir_all(folder).unwrap();
         let open = || NodePower::open(Arc::clone(&disk), folder, &[], Some(900)).unwrap();
         for (epoch, watts, limit) in [

@@ -121,7 +121,8 @@ impl<H: ShardHost> ShardState<H> {
     async fn drain(&self, handover: &Handover, deadline: Instant) {
         let Some(shard) = &self.running else { return };
         let idle = async {
-            let (group, gpus) = (shard.group(), shard.gpus());
+            let group = shard.group();
+            let gpus = shard.gpus();
             group.iter().for_each(|group| group.hold_followers(handover.takes_turns()));
             handover.wait(deadline, || self.gpus.is_any_critical(&gpus)).await;
             group.into_iter().for_each(|group| group.hold_followers(false));

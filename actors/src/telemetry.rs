@@ -103,7 +103,8 @@ impl<R: RunningShard> TelemetryState<R> {
     /// Publishes a report if it is urgent, if it differs from the last one, or if that one is old.
     fn publish_report(&mut self, is_urgent: bool) {
         let now = Instant::now();
-        let (gpus, replicas) = (self.gpus(now), self.shards(now));
+        let gpus = self.gpus(now);
+        let replicas = self.shards(now);
         let Some(node) = self.node else { return };
         let is_due = self.reports.borrow().as_ref().is_none_or(|TimedReport { report, at }| {
             now.saturating_duration_since(*at) >= REPORT_INTERVAL

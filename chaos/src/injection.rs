@@ -132,7 +132,8 @@ mod tests {
             sleep(Duration::from_secs(60)).await;
             faults.send_replace(InjectedFaults::default());
         });
-        let (began, mut bytes) = (Instant::now(), [0; 1000]);
+        let began = Instant::now();
+        let mut bytes = [0; 1000];
         client.write_all(&bytes).await.unwrap();
         port.accept().await.unwrap().read_exact(&mut bytes).await.unwrap();
         (began.elapsed().as_millis(), bytes.iter().map(|byte| byte.count_ones()).sum())
@@ -157,9 +158,14 @@ mod tests {
     async fn injects_disk_and_clock_faults() {
         let faults = watch::Sender::new(InjectedFaults::default());
         let env = inject(Env::simulated(1), faults.subscribe());
-        let (mut file, before) = (env.disk.open(Path::new("/log")).unwrap(), env.wall_clock.now_unix_ms());
+        let mut file = env.disk.open(Path::new("/log")).unwrap();
+        let before = env.wall_clock.now_unix_ms();
         file.write_at(0, b"ab").unwrap();
-        faults.send_modify(|all| (all.is_disk_full, all.sync_delay_ms, all.clock_offset_s) = (true, 70, -5));
+        faults.send_modify(|all| {
+            all.is_disk_full = true;
+            all.sync_delay_ms = 70;
+            all.clock_offset_s = -5;
+        });
         assert_eq!(env.wall_clock.now_unix_ms(), before - 5000);
         file.write_at(0, b"cd").expect("its blocks are allocated");
         assert_eq!(file.write_at(1, b"ef").unwrap_err().kind(), io::ErrorKind::StorageFull);

@@ -17,7 +17,9 @@ pub(crate) fn run_parallel<J: Sync, R: Send>(
     let (sender, results) = channel();
     std::thread::scope(|scope| {
         for _ in 0..threads.clamp(1, jobs.len().max(1)) {
-            let (sender, next, run) = (sender.clone(), &next, &run);
+            let sender = sender.clone();
+            let next = &next;
+            let run = &run;
             scope.spawn(move || {
                 loop {
                     let index = next.fetch_add(1, Ordering::Relaxed);

@@ -104,7 +104,8 @@ fn summarize(workload: &'static str, runs: &[Run]) -> ScaleResults {
     let sum = |scaler, figure: fn(ScaleOutcome) -> u64| {
         runs.iter().map(|run| figure(of(run, scaler))).sum::<u64>() as f64
     };
-    let (requests, count) = (runs.iter().map(|(requests, _)| requests).sum::<u64>(), runs.len() as f64);
+    let requests = runs.iter().map(|(requests, _)| requests).sum::<u64>();
+    let count = runs.len() as f64;
     let rule = |scaler: Scaler| RuleResults {
         rule: scaler.name(),
         within_target: sum(scaler, |one| one.within_target) / requests.max(1) as f64,

@@ -117,7 +117,8 @@ fn simulate_all(
         let RunResult { measures, failures, timeline, .. } = result;
         (seed, measures, failures, (timeline.seconds, timeline.faults.len(), states))
     };
-    let (threads, mut done) = (std::thread::available_parallelism().map_or(1, usize::from), 0);
+    let threads = std::thread::available_parallelism().map_or(1, usize::from);
+    let mut done = 0;
     let results = run_parallel(&runs, threads, run, &mut |_| {
         failure_lines.try_iter().for_each(&mut *on_failure);
         done += 1;

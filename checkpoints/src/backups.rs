@@ -175,7 +175,8 @@ mod tests {
     #[tokio::test]
     async fn a_backup_with_an_insertion_uploads_the_blocks_around_it() {
         let folder = tempfile::tempdir().unwrap();
-        let (backups, first) = (open(&folder), noise(1, 64 << 10));
+        let backups = open(&folder);
+        let first = noise(1, 64 << 10);
         let second = [&first[..1 << 20], b"a new tenant", &first[1 << 20..]].concat();
         let whole = backups.put(1, first.clone().into()).await.unwrap();
         let added = backups.put(2, second.clone().into()).await.unwrap();
@@ -203,7 +204,8 @@ mod tests {
     #[tokio::test]
     async fn a_manual_backup_is_withdrawn_if_an_erasure_has_taken_its_blocks_or_still_runs() {
         let folder = tempfile::tempdir().unwrap();
-        let (backups, content) = (open(&folder), Bytes::from(noise(1, 10)));
+        let backups = open(&folder);
+        let content = Bytes::from(noise(1, 10));
         let blocks = [Block::of(&content)];
         backups.upload(&blocks, std::slice::from_ref(&content), &[]).await.unwrap();
         backups.remove_unused().await.unwrap();
@@ -220,7 +222,8 @@ mod tests {
     #[tokio::test]
     async fn a_damaged_block_is_refused_and_the_next_backup_replaces_it() {
         let folder = tempfile::tempdir().unwrap();
-        let (backups, content) = (open(&folder), Bytes::from(noise(1, 10)));
+        let backups = open(&folder);
+        let content = Bytes::from(noise(1, 10));
         backups.put(1, content.clone()).await.unwrap();
         backups.0.within("blocks").put(Block::of(&content).name(), "other".into()).await.unwrap();
         assert!(matches!(backups.get(1).await, Err(StoreError::Damaged(_))));

@@ -45,7 +45,8 @@ impl Store {
         model: &PushedModel<'_>,
         mut on_progress: impl FnMut(u64),
     ) -> Result<Uploaded, StoreError> {
-        let (mut bytes, mut start) = (0, 0);
+        let mut bytes = 0;
+        let mut start = 0;
         for chunk in model.chunks {
             if model.verify || !self.within("chunks").contains(&chunk.sha256).await? {
                 bytes += self.push_chunk(model, chunk, start, &mut on_progress).await?;
@@ -70,7 +71,8 @@ impl Store {
         start: u64,
         on_progress: &mut impl FnMut(u64),
     ) -> Result<u64, StoreError> {
-        let (mut file, mut hash) = ((model.open)(start).map_err(StoreError::Read)?, Context::new(&SHA256));
+        let mut file = (model.open)(start).map_err(StoreError::Read)?;
+        let mut hash = Context::new(&SHA256);
         let read = |size: usize| {
             let mut content = vec![0; size];
             let read = file.read_exact(&mut content);
@@ -83,9 +85,12 @@ impl Store {
         let mut uploads = stream::iter(block_sizes(start..start + chunk.size.0, model.tensors))
             .map(read)
             .buffered(TRANSFERS);
-        let (mut blocks, mut bytes, mut done) = (Vec::new(), 0, start);
+        let mut blocks = Vec::new();
+        let mut bytes = 0;
+        let mut done = start;
         while let Some((block, uploaded)) = uploads.try_next().await? {
-            (bytes, done) = (bytes + uploaded.bytes, done + block.size);
+            bytes += uploaded.bytes;
+            done += block.size;
             blocks.push(block);
             on_progress(done);
         }
@@ -97,7 +102,8 @@ impl Store {
     }
 
     async fn push_block(&self, content: Bytes, verify: bool) -> Result<(Block, Uploaded), StoreError> {
-        let (shared, blocks) = (content.clone(), self.within("blocks"));
+        let shared = content.clone();
+        let blocks = self.within("blocks");
         let block = off_thread(move || Ok(Block::of(&shared)))
             .await
             .map_err(|error| StoreError::Read(error.into()))?;
@@ -174,7 +180,8 @@ mod tests {
         fn blocks_cover_their_range_and_cross_no_border_of_a_tensor(
             tensors in prop::collection::btree_set(0..40_u64 << 20, 0..6), start in 0..20_u64 << 20, length in 0..20_u64 << 20,
         ) {
-            let (tensors, mut at): (Vec<u64>, _) = (tensors.into_iter().collect(), start);
+            let tensors: Vec<u64> = tensors.into_iter().collect();
+            let mut at = start;
             for size in block_sizes(start..start + length, &tensors) {
                 let inside = at + 1..at + size as u64;
                 prop_assert!(size <= MAX_BLOCK_BYTES && !tensors.iter().any(|tensor| inside.contains(tensor)));

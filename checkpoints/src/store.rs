@@ -196,7 +196,8 @@ impl Store {
     }
 
     fn failed(&self, error: &object_store::Error) -> StoreError {
-        let (address, cause) = (self.address.clone(), without_body(&error.to_string()));
+        let address = self.address.clone();
+        let cause = without_body(&error.to_string());
         match error {
             // Without the permission to list, S3 also answers so for an object that does not exist.
             object_store::Error::PermissionDenied { .. } => StoreError::Denied { address, cause },
@@ -296,7 +297,8 @@ impl Store {
 
     /// Returns the content of a block, which is verified.
     pub async fn get_block(&self, block: &Block) -> Result<Bytes, StoreError> {
-        let (path, block) = (self.within("blocks").path(block.name()), block.clone());
+        let path = self.within("blocks").path(block.name());
+        let block = block.clone();
         self.get(&path, MAX_BLOCK_BYTES, move |content| block.is(&content).then(|| content.into())).await
     }
 }

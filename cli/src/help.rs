@@ -21,13 +21,15 @@ pub(crate) const GROUPS: [(&str, &[&str]); 7] = [
 /// Returns the command with a help that has the headings of [`GROUPS`].
 pub(crate) fn with_groups(command: Command) -> Command {
     let styles = command.get_styles();
-    let (header, literal) = (styles.get_header(), styles.get_literal());
+    let header = styles.get_header();
+    let literal = styles.get_literal();
     let width = command.get_subcommands().map(|child| child.get_name().len()).max().unwrap_or(0);
     let mut template = "{about-with-newline}\n{usage-heading} {usage}\n".to_owned();
     for (heading, names) in GROUPS {
         let _ = writeln!(template, "\n{header}{heading}:{header:#}");
         for child in names.iter().filter_map(|name| command.find_subcommand(name)) {
-            let (name, about) = (child.get_name(), child.get_about().cloned().unwrap_or_default());
+            let name = child.get_name();
+            let about = child.get_about().cloned().unwrap_or_default();
             let _ = writeln!(template, "  {literal}{name:width$}{literal:#}  {about}");
         }
     }

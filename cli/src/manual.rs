@@ -66,8 +66,8 @@ fn examples() -> Result<Vec<Example>> {
 }
 
 fn examples_of(page: &str, text: &str) -> Vec<Example> {
-    let (mut all, mut events) =
-        (Vec::new(), Parser::new_ext(text, Options::ENABLE_TABLES).into_offset_iter());
+    let mut all = Vec::new();
+    let mut events = Parser::new_ext(text, Options::ENABLE_TABLES).into_offset_iter();
     while let Some((event, range)) = events.next() {
         let (language, code) = match event {
             Event::Code(code) => (None, code.into_string()),
@@ -136,8 +136,10 @@ fn merge(base: &mut Table, part: Table) {
 
 /// Accepts a whole recipe or experiment, or a part of a daemon's configuration.
 fn check_toml(place: &str, text: &str) -> Result<()> {
-    let (folder, disk) = (tempfile::tempdir()?, Env::real().disk);
-    let (disk, file) = (disk.as_ref(), folder.path().join("settings.toml"));
+    let folder = tempfile::tempdir()?;
+    let disk = Env::real().disk;
+    let disk = disk.as_ref();
+    let file = folder.path().join("settings.toml");
     let within = |example: &str| {
         let mut whole: Table = fs::read_to_string(root().join(example))?.parse()?;
         merge(&mut whole, text.parse()?);
@@ -168,7 +170,8 @@ fn check_toml(place: &str, text: &str) -> Result<()> {
 
 /// Returns the outcome for each command line and each file of the examples. The values of the Helm chart have tests of their own.
 fn check_all(examples: &[Example]) -> Vec<Result<()>> {
-    let (mut cli, mut outcomes) = (Cli::command(), Vec::new());
+    let mut cli = Cli::command();
+    let mut outcomes = Vec::new();
     for example @ Example { place, language, text } in examples {
         for line in command_lines(example, &cli) {
             // That variable takes the place of a required option.

@@ -191,7 +191,8 @@ fn codex_settings(
 }
 
 fn opencode_config(AgentProvider { url, model, context, .. }: &AgentProvider<'_>) -> Value {
-    let (name, key) = (format!("helixflow/{model}"), format!("{{env:{API_KEY}}}"));
+    let name = format!("helixflow/{model}");
+    let key = format!("{{env:{API_KEY}}}");
     let entry = json!({
         "limit": { "context": context, "output": OPENCODE_OUTPUT_TOKENS.min(context / 4) },
         "modalities": { "input": ["text", "image"], "output": ["text"] },

@@ -90,7 +90,8 @@ impl BackupStore {
     ) -> Result<u64, AnyError> {
         // A backup that is being uploaded may have the tenant.
         drop(self.writing.lock().await);
-        let (mut count, mut unreadable) = (0, None);
+        let mut count = 0;
+        let mut unreadable = None;
         for time in self.backups.times().await? {
             let _writing = self.writing.lock().await;
             let Backup { taken_unix_ms, state } = match self.read(time).await {

@@ -71,7 +71,8 @@ pub(crate) fn open(
 
 pub(crate) fn propose(raft: Handle, env: Env) -> Propose {
     Arc::new(move |command| {
-        let (raft, context) = (raft.clone(), CallContext::new(RequestId::from_random(env.random.next_u64())));
+        let raft = raft.clone();
+        let context = CallContext::new(RequestId::from_random(env.random.next_u64()));
         let context = CallContext { deadline: Some(Instant::now() + WRITE_DEADLINE), ..context };
         Box::pin(async move { Ok(Epoch(check_outcome(raft.propose(command, context).await?)?.index)) })
     })

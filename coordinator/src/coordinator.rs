@@ -114,10 +114,21 @@ impl CoordinatorServer {
         };
         let (raft, routes) = start_raft(setup, threads.raft.handle()).await?;
         check_cluster(&raft, &config, &env, tls.is_some()).await?;
-        let (stop, drained, running, recording) = Default::default();
+        let stop = Default::default();
+        let drained = Default::default();
+        let recording = Default::default();
         let (advice, latest_advice) = watch::channel(None);
-        let mut tasks =
-            Tasks { config, env, raft, advice: latest_advice, stop, drained, running, recorder, recording };
+        let mut tasks = Tasks {
+            config,
+            env,
+            raft,
+            advice: latest_advice,
+            stop,
+            drained,
+            running: Default::default(),
+            recorder,
+            recording,
+        };
         tasks.keep_records(&threads);
         let exposition = Exposition::new(&tasks.env, &tasks.config.data_dir, tls.clone(), gauges::HELP);
         let certificates = tasks.keep_certificate(tls, &addresses);

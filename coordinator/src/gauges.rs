@@ -246,7 +246,8 @@ mod tests {
         let cluster = ClusterId::new("alpha").expect("a valid name");
         apply(&mut state, Command::Bootstrap { cluster, incarnation: Incarnation(1) });
         for number in 1..=2 {
-            let (uuid, advertise) = (NodeUuid(number), format!("gpu-{number}:7400"));
+            let uuid = NodeUuid(number);
+            let advertise = format!("gpu-{number}:7400");
             let capacity = Capacity { gpus: 1, memory: Bytes(1) };
             apply(&mut state, Command::JoinNode { uuid, region: region(), advertise, capacity });
         }

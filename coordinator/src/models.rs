@@ -59,7 +59,8 @@ impl ModelService for Service {
     ) -> Result<Response<DescribeModelResponse>, Status> {
         let context = CallContext::of(&request)?.clone();
         let request = request.into_inner();
-        let (mut choices, state) = (choices(&request)?, Arc::clone(&self.state.borrow()));
+        let mut choices = choices(&request)?;
+        let state = Arc::clone(&self.state.borrow());
         let nodes = self.live_nodes(&state, &choices.placement());
         let model = match request.model {
             Some(Model::Inspected(model)) => model.try_into()?,
@@ -147,7 +148,8 @@ impl Service {
             recipes,
             stores_recipes: state.stores_recipes(),
         };
-        let (patient, brief) = (within(context, ENGINE_TIMEOUT), within(context, FURTHER_TIMEOUT));
+        let patient = within(context, ENGINE_TIMEOUT);
+        let brief = within(context, FURTHER_TIMEOUT);
         let groups = groups.values().take(MAX_ENGINE_SETS);
         let further = groups.clone().flat_map(|nodes| nodes.chunks(1).skip(1)).take(MAX_FURTHER_NODES);
         let (required, optional) = join(
@@ -205,7 +207,8 @@ pub(crate) fn node_channel(
     hello: &Hello,
     node: &Node,
 ) -> Option<HelloClient<Channel>> {
-    let (interval, timeout) = (Duration::from_secs(5), Duration::from_secs(5));
+    let interval = Duration::from_secs(5);
+    let timeout = Duration::from_secs(5);
     let options = ChannelOptions {
         connect_timeout: Some(Duration::from_secs(2)),
         keep_alive: Some(KeepAlive { interval, timeout, while_idle: false }),

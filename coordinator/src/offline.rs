@@ -24,7 +24,8 @@ impl CoordinatorConfig {
         };
         let store_certificate = self.own_certificate().map(|path| -> StoreCertificate {
             let issuer = Issuer { cluster: self.cluster.clone(), env: env.clone() };
-            let (identity, hosts) = (self.identity(), self.hosts(&registration.grpc));
+            let identity = self.identity();
+            let hosts = self.hosts(&registration.grpc);
             Box::new(move |state| issuer.store_own(state, &identity, &hosts, &path))
         });
         Ok(OfflineDataDir::new(OfflineSetup {

@@ -50,12 +50,14 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn only_another_member_of_a_low_level_that_runs_without_the_method_is_refused() {
-        let (env, hello) = (Env::simulated(1), Hello::new(ClusterId::new("alpha").unwrap()));
+        let env = Env::simulated(1);
+        let hello = Hello::new(ClusterId::new("alpha").unwrap());
         let port = env.network.bind(RUNNING.parse().unwrap()).await.unwrap();
         let server = grpc::server().layer(HelloLayer::new(hello.clone())).add_routes(Routes::default());
         tokio::spawn(server.serve_with_incoming(grpc::incoming(port)));
         let outcome = async |id, level, address: &str| {
-            let (region, grpc) = ("eu-1".parse().unwrap(), address.to_owned());
+            let region = "eu-1".parse().unwrap();
+            let grpc = address.to_owned();
             let members = [(CoordinatorId(id), Coordinator { region, grpc, raft: String::new(), level })];
             check(&env, &hello, CoordinatorId(1), &members.into()).await.map_err(|error| error.to_string())
         };

@@ -93,7 +93,8 @@ impl Tasks {
             .layer(context_layer(Trust::Members, Arc::clone(&self.env.random)))
             .add_routes(routes)
             .serve_with_incoming(grpc::incoming(port));
-        let (stop, raft) = (self.stop.clone(), self.raft.clone());
+        let stop = self.stop.clone();
+        let raft = self.raft.clone();
         let serve = async move {
             tokio::select! {
                 ended = server => return ended.map_err(|source| server_error("Raft port's", source)),
@@ -112,7 +113,8 @@ impl Tasks {
         gauges: Gauges,
         text: Exposition,
     ) {
-        let (raft, stop) = (self.raft.clone(), self.stop.clone());
+        let raft = self.raft.clone();
+        let stop = self.stop.clone();
         let state = HttpState { raft, metrics, gauges, exposition: text, stop };
         let serve = http::serve(port, state, self.drained.clone());
         self.running.spawn(async move { serve.await.map_err(|source| server_error("HTTP", source)) });
@@ -125,7 +127,9 @@ impl Tasks {
 
     /// Opens the stores that the configuration names, and starts what looks after them.
     fn open_stores(&mut self, threads: &Threads) -> Result<Stores, CoordinatorError> {
-        let (config, env, raft) = (self.config.clone(), self.env.clone(), self.raft.clone());
+        let config = self.config.clone();
+        let env = self.env.clone();
+        let raft = self.raft.clone();
         let backups =
             config.backups.clone().map(|backups| BackupStore::open(backups, &config.cluster)).transpose()?;
         if let Some(store) = backups.clone() {
@@ -193,7 +197,8 @@ impl Tasks {
             http: addresses.http,
             api: addresses.api,
         };
-        let (env, stop) = (self.env.clone(), self.stop.clone().cancelled_owned());
+        let env = self.env.clone();
+        let stop = self.stop.clone().cancelled_owned();
         self.running.spawn(async move {
             Box::pin(consul::keep_registered(env, agent, instance, watch::channel(false).1, stop)).await;
             Ok(())
@@ -234,7 +239,8 @@ impl Tasks {
 
     /// Returns what finds out who clients are.
     fn find_client(&mut self) -> FindClient {
-        let (cluster, issuers) = (self.config.cluster.clone(), self.config.issuers.clone());
+        let cluster = self.config.cluster.clone();
+        let issuers = self.config.issuers.clone();
         let access =
             Arc::new(Access::new(cluster, self.config.id, self.env.clone(), self.raft.state(), issuers));
         self.run_until_stopped(Arc::clone(&access).keep_current());
@@ -276,13 +282,14 @@ impl Tasks {
         threads: &Threads,
         certificates: certificates::Service,
     ) -> Result<(Gauges, ActiveRequests), CoordinatorError> {
-        let (telemetry, runtimes) = (Telemetry::default(), &threads.gateways);
+        let telemetry = Telemetry::default();
+        let runtimes = &threads.gateways;
         self.run_until(self.drained.clone(), telemetry.clone().publish());
         self.run_until_stopped(telemetry::forget_removed(telemetry.clone(), self.raft.state()));
         let random = Arc::clone(&self.env.random);
         let (liveness, is_reporter) = self.exchange_digests(&telemetry);
-        let ((last_plan, planned), (to_leader, demand)) =
-            (watch::channel(None), mpsc::channel(MAX_DEMAND_REPORTS));
+        let (last_plan, planned) = watch::channel(None);
+        let (to_leader, demand) = mpsc::channel(MAX_DEMAND_REPORTS);
         let reconciler = Reconciler {
             raft: self.raft.clone(),
             reports: telemetry.watch(),
@@ -298,7 +305,8 @@ impl Tasks {
         let stores = self.open_stores(threads)?;
         let (quotas, ledger) = self.keep_quotas(stores.redis.clone());
         let gateway = self.gateway(&telemetry, quotas, &stores);
-        let (raft, name) = (self.raft.clone(), self.config.cluster.clone());
+        let raft = self.raft.clone();
+        let name = self.config.cluster.clone();
         let plan = LeaderPlan::new(raft, telemetry.watch(), planned.clone(), to_leader, &self.env, name);
         self.run_until_stopped(cluster::report_demand(plan.clone(), gateway.wake_queue()));
         let auditor = Auditor::new(self.recorder.clone(), self.raft.state(), Arc::clone(&random));
@@ -315,7 +323,8 @@ impl Tasks {
             let console = console.routers(other_routes.clone());
             self.serve_api(api, runtimes, &gateway, &find_client, &other_routes, &console);
         }
-        let (lease, started) = (self.config.timings.node_lease, Instant::now());
+        let lease = self.config.timings.node_lease;
+        let started = Instant::now();
         let gauges = Gauges {
             routing: gateway.routing(),
             wake_queue: gateway.wake_queue(),
@@ -411,7 +420,8 @@ impl Tasks {
         let Some(redis) = self.config.redis.clone() else { return Ok(None) };
         let (counters, work) =
             RedisCounters::new(redis, Arc::clone(&self.env.disk), self.env.random.as_ref())?;
-        let (stop, drain_timeout) = (self.stop.clone(), self.config.drain_timeout());
+        let stop = self.stop.clone();
+        let drain_timeout = self.config.drain_timeout();
         // The last requests still have to give back their places.
         tokio::spawn(async move {
             tokio::select! {
@@ -424,7 +434,8 @@ impl Tasks {
 
     /// Starts what admits requests within the quotas. Returns it with the ledger that it uses as the leader.
     fn keep_quotas(&mut self, redis: Option<Arc<RedisCounters>>) -> (Arc<Quotas>, Arc<QuotaLedger>) {
-        let (hello, ledger) = (Hello::new(self.config.cluster.clone()), Arc::default());
+        let hello = Hello::new(self.config.cluster.clone());
+        let ledger = Arc::default();
         let (quotas, exchange) =
             quotas::Exchange::new(self.raft.clone(), &self.env, hello, Arc::clone(&ledger), redis);
         self.run_until_stopped(exchange.run());

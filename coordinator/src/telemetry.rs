@@ -188,7 +188,8 @@ impl ReportStream {
         let connection = timeout(CONNECT_TIMEOUT, self.network.connect(report.advertise.clone())).await;
         let is_reachable = matches!(connection, Ok(Ok(_)));
         if !is_reachable {
-            let (node, address) = (report.node, &report.advertise);
+            let node = report.node;
+            let address = &report.advertise;
             tracing::warn!(%node, address, "no connection to a node that reports; correct its grpc.advertise");
         }
         self.telemetry.record_contacts([(report.node, is_reachable)]);

@@ -104,7 +104,8 @@ fn read_with<T: DeserializeOwned>(
     let text = decode(bytes).map_err(|source| ConfigError::Read { path: path.to_owned(), source })?;
     let variables: Vec<String> = overrides.iter().map(|(keys, _)| variable(keys)).collect();
     override_keys(text, overrides).and_then(|text| toml::from_str(&text)).map_err(|source| {
-        let (path, source) = (path.to_owned(), Box::new(source));
+        let path = path.to_owned();
+        let source = Box::new(source);
         if let Some(key) = misplaced_key::<T>(&source).filter(|_| variables.is_empty()) {
             return ConfigError::Misplaced { path, key };
         }
@@ -219,7 +220,8 @@ mod tests {
         #[serde(deny_unknown_fields)]
         struct Inner {}
 
-        let (env, path) = (crate::Env::simulated(1), Path::new("/a.toml"));
+        let env = crate::Env::simulated(1);
+        let path = Path::new("/a.toml");
         let is_misplaced = |text: &str| {
             env.disk.write_durably(path, text.as_bytes()).expect("a disk that works");
             matches!(read::<Level>(env.disk.as_ref(), path), Err(ConfigError::Misplaced { .. }))

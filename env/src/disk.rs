@@ -121,7 +121,8 @@ mod tests {
     }
 
     fn check_writes_in_place(disk: &dyn Disk, root: &Path) {
-        let (new, named) = (root.join("a/new"), root.join("a/named"));
+        let new = root.join("a/new");
+        let named = root.join("a/named");
         let mut open = disk.open(&new).expect("a new file");
         open.write_at(2, b"cd").expect("a write");
         open.write_at(0, b"ab").expect("a write");

@@ -62,7 +62,8 @@ pub(crate) async fn serve(
     extra: Router,
     stop: CancellationToken,
 ) -> io::Result<()> {
-    let (meter, reports) = (state.meter.clone(), state.reports.clone().stream());
+    let meter = state.meter.clone();
+    let reports = state.reports.clone().stream();
     let router = Router::new()
         .route("/metrics", get(metrics_text))
         .route("/healthz", get(async || "ok\n"))

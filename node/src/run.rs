@@ -77,7 +77,8 @@ async fn run_until(
     raise_limits();
     let uuid = identity::named_uuid(&env, &config.data_dir, &config.region, config.machine_name.as_deref())?;
     let tls = open_certificate(&config, &env, &uuid)?;
-    let (own, first_certificate) = (holder(&config, &uuid), Tls::first_certificate(&config.data_dir));
+    let own = holder(&config, &uuid);
+    let first_certificate = Tls::first_certificate(&config.data_dir);
     let env =
         tls.iter().fold(env.with_consul(config.consul.as_ref()), |env, tls| env.with_tls(Arc::clone(tls)));
     let _lock = lock(&config, &env)?;
@@ -97,7 +98,8 @@ async fn run_until(
         InspectionGrpcService::new(weights.cache.settings.clone(), Arc::clone(engines), *gpu_memory);
     let mut actors = NodeActors::start(plan).await?;
     let _engines = spawn_scoped(Arc::clone(engines).run(weights.link().orders.subscribe()));
-    let (leaving, stop) = (CancellationToken::new(), CancellationToken::new());
+    let leaving = CancellationToken::new();
+    let stop = CancellationToken::new();
     let registered = register(&config, &env, &grpc, &http, actors.draining(), leaving.clone());
     let _keeper = spawn_scoped(Arc::clone(weights).run(leaving.clone().cancelled_owned()));
     let mut servers = JoinSet::from_iter(registered);
@@ -155,7 +157,8 @@ async fn remove_leftovers(config: &NodeConfig) {
     if config.engines.iter().all(|engine| engine.image.is_none()) {
         return;
     }
-    let (engines, data_dir) = (config.engines.clone(), config.data_dir.clone());
+    let engines = config.engines.clone();
+    let data_dir = config.data_dir.clone();
     match background::run(move || remove_containers(&engines, &data_dir)).await {
         Some(Ok(0)) | None => {}
         Some(Ok(containers)) => tracing::info!(containers, "containers of an earlier run are removed"),
@@ -229,7 +232,8 @@ fn keep_certificate(
     identity: Identity,
     first_certificate: PathBuf,
 ) -> AbortOnDropHandle<()> {
-    let (env, coordinators) = (env.clone(), actors.coordinators());
+    let env = env.clone();
+    let coordinators = actors.coordinators();
     AbortOnDropHandle::new(tokio::spawn(async move {
         match tls {
             Some(tls) => {
@@ -284,7 +288,8 @@ fn inventory(config: &NodeConfig, gpus: &NodeGpus, memory: Bytes) -> NodeInvento
 
 async fn measure_weight_rate(config: &NodeConfig, gpus: &NodeGpus) -> Result<Bytes, NodeError> {
     let gpu = gpus.allocator().allocate(&Requirements::default(), 1, Bytes(0), |_| true);
-    let (devices, threads) = (ShardDevices::of(config.processor, gpu.as_ref())?, config.threads());
+    let devices = ShardDevices::of(config.processor, gpu.as_ref())?;
+    let threads = config.threads();
     let measure =
         move || devices.map_or_else(|| Ok(cpu::measure_weight_rate(threads)), |devices| devices.measure());
     match background::run(measure).await.unwrap_or(Ok(Bytes(0))) {
@@ -359,10 +364,8 @@ fn node_plan(
     identity: NodeIdentity,
     gpus: &NodeGpus,
 ) -> NodePlan<ShardLoader> {
-    let (engines, standby) = (
-        Arc::new(AttachedEngines::new(config, env.clone(), identity.inventory.gpus.clone())),
-        StandbyLink::default(),
-    );
+    let engines = Arc::new(AttachedEngines::new(config, env.clone(), identity.inventory.gpus.clone()));
+    let standby = StandbyLink::default();
     let cache = WeightCache {
         directory: CacheDirectory {
             path: config.weights_dir(),

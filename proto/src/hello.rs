@@ -134,7 +134,10 @@ impl Hello {
     /// Checks the handshake in the headers of a call or reply; `side` names the other process in the error.
     pub fn check(&self, headers: &HeaderMap, side: &'static str) -> Result<(), HelloMismatch> {
         let text = |name| headers.get(name).and_then(|v| v.to_str().ok());
-        let (Some(cluster), Some(protocol)) = (text(CLUSTER), text(PROTOCOL)) else {
+        let Some(cluster) = text(CLUSTER) else {
+            return Err(HelloMismatch::Missing { side });
+        };
+        let Some(protocol) = text(PROTOCOL) else {
             return Err(HelloMismatch::Missing { side });
         };
         if cluster != self.cluster.as_str() {

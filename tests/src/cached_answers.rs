@@ -80,7 +80,8 @@ impl Asker {
     /// # Errors
     /// When the request is refused.
     pub fn post(&self, path: &str, headers: &str, body: &Value) -> Result<String> {
-        let (key, body) = (&self.key, body.to_string());
+        let key = &self.key;
+        let body = body.to_string();
         let head = format!(
             "Host: {}\r\nAuthorization: Bearer {key}\r\nContent-Type: application/json\r\n{headers}",
             self.api

@@ -110,7 +110,8 @@ pub fn new_data_dir() -> Result<TempDir> {
 ///
 /// Clusters must not share the directory itself: on a nearly full disk, each would evict the files of the others.
 pub(crate) fn link_default_model(data_dir: &Path) -> Result<()> {
-    let (file, weights) = (model_file()?.canonicalize()?, data_dir.join("models"));
+    let file = model_file()?.canonicalize()?;
+    let weights = data_dir.join("models");
     let checksums = file.with_file_name("checksums");
     std::fs::create_dir_all(&weights)?;
     for target in [file, checksums].into_iter().filter(|target| target.exists()) {
@@ -181,7 +182,8 @@ impl TestCluster {
         if watchdog.is_err() {
             up.kill()?;
         }
-        let (path, up_pid) = (data_dir.path().to_owned(), up.id());
+        let path = data_dir.path().to_owned();
+        let up_pid = up.id();
         Self { data_dir: path, up_pid, owner: Some(Owner { data_dir, up, watchdog: watchdog? }) }.ready()
     }
 

@@ -73,7 +73,8 @@ fn continued_streams(
     departure: Departure,
 ) -> Result<usize> {
     wait_for_two_replicas(cluster)?;
-    let (held, begun) = (HeldStreams::after(cluster, 2 * EVENTS_BEFORE_FAULT)?, AtomicUsize::new(0));
+    let held = HeldStreams::after(cluster, 2 * EVENTS_BEFORE_FAULT)?;
+    let begun = AtomicUsize::new(0);
     let read = |number: usize| {
         let counts = number % 4 < 2;
         let beginning = if counts { numbers(1..=COUNTED) } else { " Once upon a time".to_owned() };
@@ -152,12 +153,11 @@ pub fn chats_survive(cluster: &TestCluster, model: &str) -> Result<()> {
 pub fn measure_pauses(cluster: &TestCluster, model: &str, tokens: usize) -> Result<[Duration; 3]> {
     let pause = |any_numerics: bool| {
         wait_for_two_replicas(cluster)?;
-        let (request, header) = (
-            sampled(model, "Once upon a time", tokens + 100),
-            format!("helixflow-any-numerics: {any_numerics}"),
-        );
+        let request = sampled(model, "Once upon a time", tokens + 100);
+        let header = format!("helixflow-any-numerics: {any_numerics}");
         let held = HeldStreams::after(cluster, tokens + 50)?;
-        let (mut longest, mut last) = (Duration::ZERO, Instant::now());
+        let mut longest = Duration::ZERO;
+        let mut last = Instant::now();
         EventStream::open(cluster, "/v1/completions", &request, &[&header])?.completion(|events| {
             longest = if events > tokens { longest.max(last.elapsed()) } else { longest };
             if events == tokens {
@@ -168,7 +168,8 @@ pub fn measure_pauses(cluster: &TestCluster, model: &str, tokens: usize) -> Resu
         })?;
         anyhow::Ok(longest)
     };
-    let (replay, prefill) = (pause(false)?, pause(true)?);
+    let replay = pause(false)?;
+    let prefill = pause(true)?;
     wait_for_two_replicas(cluster)?;
     let request = json!({ "model": model, "prompt": Vec::from_iter(1000..1004 + tokens), "max_tokens": 1 });
     let began = Instant::now();

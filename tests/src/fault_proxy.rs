@@ -85,7 +85,8 @@ impl FaultProxy {
         let listener = TcpListener::bind(("127.0.0.1", 0)).context("opening a port of the proxy")?;
         listener.set_nonblocking(true)?;
         let address = listener.local_addr()?;
-        let (process, rule) = (Arc::from(process), self.rule.subscribe());
+        let process = Arc::from(process);
+        let rule = self.rule.subscribe();
         self.runtime.handle().spawn(serve(listener, target, process, rule));
         Ok(address)
     }

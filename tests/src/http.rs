@@ -59,7 +59,8 @@ pub fn post_form(address: &str, path: &str, fields: &[(&str, &[u8])]) -> Result<
         body.extend([*value, b"\r\n"].concat());
     }
     body.extend(b"--part--\r\n");
-    let (kind, length) = ("multipart/form-data; boundary=part", body.len());
+    let kind = "multipart/form-data; boundary=part";
+    let length = body.len();
     let head = format!(
         "POST {path} HTTP/1.0\r\nHost: {address}\r\nContent-Type: {kind}\r\nContent-Length: {length}\r\n\r\n"
     );

@@ -79,9 +79,13 @@ impl SentRequests {
         mut fault: impl FnMut(usize) -> Result<()>,
     ) -> Result<Self> {
         let (requests, faults) = if full_counts() { (REQUESTS.1, FAULTS.1) } else { (REQUESTS.0, FAULTS.0) };
-        let (runtime, random) = (tokio::runtime::Runtime::new()?, SeededRandom::new(1));
-        let (answers, stop) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicBool::new(false)));
-        let (mut endpoints, mut clients, mut sent) = (cluster.endpoints()?, Vec::new(), Self::default());
+        let runtime = tokio::runtime::Runtime::new()?;
+        let random = SeededRandom::new(1);
+        let answers = Arc::new(AtomicUsize::new(0));
+        let stop = Arc::new(AtomicBool::new(false));
+        let mut endpoints = cluster.endpoints()?;
+        let mut clients = Vec::new();
+        let mut sent = Self::default();
         // A local client without TLS would be served as anonymous by a coordinator that does not know its key yet.
         let authorities = stdout_of(cluster.run(&["certificate", "authorities"])?)?;
         let env = Env::real().with_client_tls(ClientTls::new(Some(&authorities))?);

@@ -60,7 +60,8 @@ impl SharedCluster {
             Ok(run) => (parent_id(), std::env::temp_dir().join(format!("helixflow-{}-{run}", self.name))),
             Err(_) => (std::process::id(), tempfile::tempdir()?.keep()),
         };
-        let (data_dir, pid_file) = (folder.join("cluster"), folder.join("up.pid"));
+        let data_dir = folder.join("cluster");
+        let pid_file = folder.join("up.pid");
         std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&folder)?;
         let _lock = lock(&folder.join("starting"))?;
         let users = File::create(folder.join("users"))?;

@@ -24,7 +24,8 @@ impl EventStream {
     /// When there is no response.
     pub fn open(cluster: &TestCluster, path: &str, request: &Value, headers: &[&str]) -> Result<Self> {
         let address = cluster.process("coordinator-1")?.api.context("an HTTP interface")?;
-        let (mut stream, body) = (TcpStream::connect(&address)?, request.to_string());
+        let mut stream = TcpStream::connect(&address)?;
+        let body = request.to_string();
         stream.set_read_timeout(Some(TIMEOUT))?;
         let headers: String = headers.iter().flat_map(|header| [header, "\r\n"]).collect();
         let head = format!(
@@ -72,14 +73,17 @@ impl EventStream {
         &mut self,
         mut after_event: impl FnMut(usize) -> Result<()>,
     ) -> Result<(String, Value)> {
-        let (mut text, mut last, mut count) = (String::new(), Value::Null, 0);
+        let mut text = String::new();
+        let mut last = Value::Null;
+        let mut count = 0;
         while let Some(event) = self.next_event()? {
             ensure!(event["error"].is_null(), "{event} after {text:?}");
             let choice = &event["choices"][0];
             text.push_str(
                 choice["text"].as_str().or(choice["delta"]["content"].as_str()).unwrap_or_default(),
             );
-            (last, count) = (event, count + 1);
+            last = event;
+            count += 1;
             after_event(count)?;
         }
         Ok((text, last))

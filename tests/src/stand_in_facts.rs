@@ -30,7 +30,8 @@ pub fn install(folder: &Path, version: &str, models: &[(&str, &str)], without: &
         .chain(["--trust-remote-code"])
         .filter(|word| word.starts_with("--") && *word != without);
     let (classes, types): (Vec<&str>, Vec<&str>) = models.iter().copied().unzip();
-    let (file, new) = (folder.join("facts"), folder.join("facts.new"));
+    let file = folder.join("facts");
+    let new = folder.join("facts.new");
     let facts = json!({
         "version": version, "flags": flags.map(|flag| (flag, json!([]))).collect::<BTreeMap<_, _>>(), "architectures": classes,
         "config_types": types, "transformers_types": [], "paths": [file],

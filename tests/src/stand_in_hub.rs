@@ -107,7 +107,8 @@ impl StandInHub {
 }
 
 fn listen(state: &Arc<Mutex<HubState>>) -> Result<String> {
-    let (listener, state) = (TcpListener::bind("127.0.0.1:0")?, Arc::clone(state));
+    let listener = TcpListener::bind("127.0.0.1:0")?;
+    let state = Arc::clone(state);
     let address = format!("http://{}", listener.local_addr()?);
     std::thread::spawn(move || {
         for stream in listener.incoming().flatten() {
@@ -158,7 +159,8 @@ impl HubState {
         else {
             return HubResponse::error(403, "Unknown");
         };
-        let (repo, file) = (format!("{owner}/{name}"), inside.concat());
+        let repo = format!("{owner}/{name}");
+        let file = inside.concat();
         let is_locked = self.gated.contains(&repo) && token != Some(TOKEN);
         let denied = |status| if token.is_some() { status } else { 401 };
         let Some(files) = self.repositories.get(&repo) else {

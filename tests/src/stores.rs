@@ -241,7 +241,8 @@ impl TestBucket {
     /// # Errors
     /// When it does not start.
     pub fn start() -> Result<Self> {
-        let (folder, address) = (tempfile::tempdir()?, format!("127.0.0.1:{}", free_port()?));
+        let folder = tempfile::tempdir()?;
+        let address = format!("127.0.0.1:{}", free_port()?);
         std::fs::create_dir(folder.path().join("bucket"))?;
         let mut server = Command::new(tool("rclone")?);
         server.args(["serve", "s3", "--config=", "--quiet", "--auth-key=tester,secret", "--addr", &address]);
@@ -269,7 +270,8 @@ impl TestBucket {
     /// # Errors
     /// When they cannot be listed.
     pub fn objects(&self, folder: &str) -> Result<Vec<(PathBuf, u64)>> {
-        let (mut folders, mut objects) = (vec![self.folder.path().join("bucket").join(folder)], Vec::new());
+        let mut folders = vec![self.folder.path().join("bucket").join(folder)];
+        let mut objects = Vec::new();
         while let Some(folder) = folders.pop() {
             for entry in std::fs::read_dir(folder)? {
                 let entry = entry?;
@@ -302,7 +304,8 @@ impl TestRedis {
     /// # Errors
     /// When it does not start.
     pub fn start() -> Result<Self> {
-        let (mut server, port) = (Self::command("redis-server")?, free_port()?.to_string());
+        let mut server = Self::command("redis-server")?;
+        let port = free_port()?.to_string();
         server.args(["--bind", "127.0.0.1", "--port", &port, "--save", ""]).stdout(Stdio::null());
         let redis = Self { _server: TestProcess::start(&mut server)?, port };
         wait_until("Redis", || redis.keys().is_ok())?;
@@ -339,7 +342,8 @@ impl TestQdrant {
     /// When it does not start.
     pub fn start() -> Result<Self> {
         const KEY: &str = "a-key";
-        let (folder, ports) = (tempfile::tempdir()?, pick_free_ports(&Env::real(), 2)?);
+        let folder = tempfile::tempdir()?;
+        let ports = pick_free_ports(&Env::real(), 2)?;
         let [port, http_port] = [0, 1].map(|place| ports[place].port());
         std::fs::write(folder.path().join("key"), format!("{KEY}\r\n"))?;
         issue_certificate(folder.path(), Some("IP:127.0.0.1"))?;

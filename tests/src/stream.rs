@@ -50,7 +50,9 @@ impl Answer {
         stream: &mut TokenStream,
         mut after_chunk: impl FnMut(&Self, u64),
     ) -> Result<(Self, Usage)> {
-        let (mut answer, mut replica, mut usage) = (Self::default(), 0, Usage::default());
+        let mut answer = Self::default();
+        let mut replica = 0;
+        let mut usage = Usage::default();
         while let Some(event) = stream.next().await? {
             match event {
                 Event::Start(start) => {
@@ -118,7 +120,8 @@ pub async fn survives_the_death_of_its_node(
     request: GenerateRequest,
 ) -> Result<()> {
     let (expected, _) = Answer::read(client, request.clone(), |_, _| ()).await?;
-    let (held, mut killed) = (HeldStreams::after(cluster, 10)?, None);
+    let held = HeldStreams::after(cluster, 10)?;
+    let mut killed = None;
     let reading = Answer::read(client, request, |answer, _| {
         if killed.is_none() && answer.token_count() >= 10 {
             killed = Some(held.kill_node());

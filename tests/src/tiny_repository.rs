@@ -73,9 +73,11 @@ fn repository(has_experts: bool, vocabulary: usize) -> BTreeMap<String, Vec<u8>>
     let tokenizer = json!({
         "added_tokens": [], "pre_tokenizer": bytes, "decoder": bytes, "model": { "type": "BPE", "vocab": vocab, "merges": [] },
     });
-    let (mut files, mut index) = (BTreeMap::new(), Map::new());
+    let mut files = BTreeMap::new();
+    let mut index = Map::new();
     for part in 0..=TINY_LAYERS {
-        let (path, tensors) = (format!("model-{part}.safetensors"), tensors(part, has_experts, vocabulary));
+        let path = format!("model-{part}.safetensors");
+        let tensors = tensors(part, has_experts, vocabulary);
         index.extend(tensors.iter().map(|(name, _)| (name.clone(), json!(path))));
         files.insert(path, safetensors(&tensors, part as u32));
     }
@@ -98,7 +100,8 @@ fn tensors(layer: usize, has_experts: bool, vocabulary: usize) -> Vec<(String, V
         return all.map(|(name, shape)| (format!("{name}.weight"), shape)).collect();
     }
     let attention = ["q", "k", "v", "o"].map(|name| format!("self_attn.{name}_proj"));
-    let (mut mlps, mut others) = (vec!["mlp".to_owned()], Vec::new());
+    let mut mlps = vec!["mlp".to_owned()];
+    let mut others = Vec::new();
     if has_experts {
         mlps = (0..EXPERTS).map(|expert| format!("mlp.experts.{expert}")).collect();
         others.extend(["q", "k"].map(|name| (format!("self_attn.{name}_norm"), vec![HIDDEN / HEADS])));
@@ -115,7 +118,8 @@ fn tensors(layer: usize, has_experts: bool, vocabulary: usize) -> Vec<(String, V
 }
 
 fn safetensors(tensors: &[(String, Vec<usize>)], mut random: u32) -> Vec<u8> {
-    let (mut header, mut data) = (Map::new(), Vec::new());
+    let mut header = Map::new();
+    let mut data = Vec::new();
     for (name, shape) in tensors {
         let start = data.len();
         for _ in 0..shape.iter().product() {

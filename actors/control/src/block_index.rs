@@ -97,7 +97,8 @@ impl BlockIndex {
         let mut contents =
             tokens.chunks_exact(block_tokens.max(1)).filter(|_| block_tokens == self.block_tokens);
         for hash in hashes {
-            let (content, has_room) = (contents.next(), self.blocks.len() < MAX_BLOCKS);
+            let content = contents.next();
+            let has_room = self.blocks.len() < MAX_BLOCKS;
             self.has_overflowed |= !has_room;
             let known = self.blocks.get(hash).map(|block| Block { copies: block.copies + 1, ..*block });
             let new = |((key, offset), tokens)| Block { key: chain(key, tokens), offset, copies: 1 };
@@ -273,7 +274,8 @@ mod tests {
         fn the_prediction_is_what_an_lru_cache_finds(
             requests in prop::collection::vec((0..2_u128, prop::collection::vec((0..2_u32).prop_map(TokenId), 1..10)), 1..60),
         ) {
-            let (mut engine, mut index) = (Engine::default(), BlockIndex::default());
+            let mut engine = Engine::default();
+            let mut index = BlockIndex::default();
             for (salt, prompt) in requests {
                 let (cached, events) = engine.run(salt, &prompt);
                 prop_assert_eq!(index.cached_tokens(salt, &prompt) as usize, cached);
@@ -293,7 +295,8 @@ mod tests {
 
     #[test]
     fn an_eviction_tells_when_its_prompt_was_last_used_and_what_is_left() {
-        let (mut index, at) = (BlockIndex::default(), Duration::from_secs);
+        let mut index = BlockIndex::default();
+        let at = Duration::from_secs;
         let prompt: Vec<TokenId> = (0..13).map(TokenId).collect();
         index.apply(&stored(&[1, 2, 3], 12), at(1));
         index.touch(block_keys(7, &prompt, 4).last(), at(5));
@@ -324,7 +327,8 @@ mod tests {
 
     #[test]
     fn a_cache_that_outgrows_the_index_is_not_predicted() {
-        let (mut index, hashes) = (BlockIndex::default(), Vec::from_iter(1..=MAX_BLOCKS as u64));
+        let mut index = BlockIndex::default();
+        let hashes = Vec::from_iter(1..=MAX_BLOCKS as u64);
         let events = [stored(&hashes, MAX_BLOCKS as u32), stored(&[0], 1), KvEvent::Cleared, stored(&[0], 1)];
         let predicts = events.map(|event| {
             index.apply(&event, Duration::ZERO);
@@ -335,7 +339,8 @@ mod tests {
 
     #[test]
     fn tokens_under_two_hashes_stay_cached_until_both_are_evicted() {
-        let (mut index, prompt) = (BlockIndex::default(), Vec::from_iter((0..5).map(TokenId)));
+        let mut index = BlockIndex::default();
+        let prompt = Vec::from_iter((0..5).map(TokenId));
         let events = [stored(&[1], 4), stored(&[2], 4), KvEvent::Removed(vec![1]), KvEvent::Removed(vec![2])];
         let cached = events.map(|event| {
             index.apply(&event, Duration::ZERO);
@@ -346,7 +351,8 @@ mod tests {
 
     #[test]
     fn a_second_copy_and_a_partial_block_are_no_eviction() {
-        let (mut index, prompt) = (BlockIndex::default(), Vec::from_iter((0..5).map(TokenId)));
+        let mut index = BlockIndex::default();
+        let prompt = Vec::from_iter((0..5).map(TokenId));
         for event in [
             stored(&[1], 4),
             stored(&[1], 4),

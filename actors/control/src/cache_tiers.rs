@@ -112,7 +112,9 @@ impl TieredIndex {
         let described = if self.gpu.block_tokens() == 0 { disk } else { &self.gpu };
         let block_tokens = described.can_predict().then_some(described.block_tokens())?;
         let keys = block_keys(salt, prompt.split_last().map_or(prompt, |(_, rest)| rest), block_tokens);
-        let [mut host, mut on_disk, gpu] = [0, 0, self.gpu.prefix(&keys).len()];
+        let mut host = 0;
+        let mut on_disk = 0;
+        let gpu = self.gpu.prefix(&keys).len();
         for &key in &keys[gpu..] {
             if self.host.has_key(key) {
                 host += 1;

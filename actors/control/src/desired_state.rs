@@ -138,7 +138,8 @@ impl AcceptedState {
 
 /// Returns whether the running shard stays: its generation is the desired one, or a newer one of the same incarnation.
 fn keeps_running(running: &DesiredShard, desired: &DesiredShard, is_new_incarnation: bool) -> bool {
-    let (running, desired) = (running.fence().generation, desired.fence().generation);
+    let running = running.fence().generation;
+    let desired = desired.fence().generation;
     running == desired || (running > desired && !is_new_incarnation)
 }
 

@@ -241,8 +241,8 @@ mod tests {
 
     #[test]
     fn a_full_cache_keeps_requests_out_of_the_engines_queue() {
-        let (mut queue, full) =
-            (queue(Some(256), [request(1, 10); 9]), CachePressure { is_full: true, evicted_idle: None });
+        let mut queue = queue(Some(256), [request(1, 10); 9]);
+        let full = CachePressure { is_full: true, evicted_idle: None };
         assert_eq!(admit_all(&mut queue, full, Duration::ZERO), [0, 1]);
         assert_eq!(admitted(&mut queue).len(), 7);
     }
@@ -270,7 +270,8 @@ mod tests {
             let requests = requests.into_iter().map(|(tenant, sequences, uncached, continues_session)| {
                 QueuedRequest { sequences, continues_session, ..request(tenant, uncached) }
             });
-            let (mut queue, mut open) = (queue(Some(5), requests), Vec::new());
+            let mut queue = queue(Some(5), requests);
+            let mut open = Vec::new();
             loop {
                 open.extend(admit_all(&mut queue, CachePressure { is_full, evicted_idle: Some(Duration::ZERO) }, Duration::ZERO));
                 prop_assert!(open.len() <= 1 || queue.running.values().sum::<u32>() <= 5);

@@ -78,7 +78,8 @@ impl SpaceRequest {
     /// Returns the indices of the files to evict. Nothing is evicted in vain.
     pub fn evictions(&self, files: &[CachedFile]) -> Result<Vec<usize>, Shortage> {
         let up_to = |most| files.iter().filter(|file| file.usage <= most).map(|file| file.size).sum::<u64>();
-        let (all, removable) = (up_to(WeightUse::Loading), up_to(self.may_evict));
+        let all = up_to(WeightUse::Loading);
+        let removable = up_to(self.may_evict);
         let over_limit = |growth: u64| (all + self.stored).saturating_add(growth).saturating_sub(self.limit);
         let over_disk = |growth: u64, reserve: u64| growth.saturating_add(reserve).saturating_sub(self.free);
         let excess = |growth| over_limit(growth).max(over_disk(growth, self.hard_reserve));

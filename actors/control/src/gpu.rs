@@ -167,7 +167,8 @@ impl GpuControl {
     fn scheduling(&mut self, band: Band, now: Duration) -> SchedulingState {
         let faults = self.faults.required_state(now);
         let is_fenced = self.history.is_fenced();
-        let (is_blind, is_fresh) = (self.thermal.is_blind, self.thermal.is_fresh);
+        let is_blind = self.thermal.is_blind;
+        let is_fresh = self.thermal.is_fresh;
         self.health.update(&HealthSignals { band, is_blind, is_fresh, faults, is_fenced, now })
     }
 

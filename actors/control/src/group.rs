@@ -95,7 +95,11 @@ pub struct GroupMonitor {
 impl GroupMonitor {
     /// Returns the monitor of a group with this many members.
     pub fn new(size: usize) -> Self {
-        let (status, furthest, heard, changed, progressed) = Default::default();
+        let status = Default::default();
+        let furthest = Default::default();
+        let heard = Default::default();
+        let changed = Default::default();
+        let progressed = Default::default();
         Self {
             members: vec![MemberHistory { status, furthest, heard, changed, progressed }; size],
             step: GroupStep::Gather,
@@ -154,8 +158,8 @@ impl GroupMonitor {
     pub fn failure(&self, now: Duration) -> Option<GroupFailure> {
         let limit = if self.step == GroupStep::Start { GROUP_LOSS_TIMEOUT } else { JOIN_TIMEOUT };
         self.members.iter().enumerate().rev().find_map(|(index, member)| {
-            let (GroupMemberStatus { state, detail, .. }, is_silent) =
-                (&member.status, now.saturating_sub(member.heard) >= limit);
+            let GroupMemberStatus { state, detail, .. } = &member.status;
+            let is_silent = now.saturating_sub(member.heard) >= limit;
             Some(match state {
                 MemberState::Ended => GroupFailure::Ended(index, detail.clone()),
                 MemberState::Frozen if is_silent => GroupFailure::Frozen(index, limit),

@@ -182,7 +182,8 @@ impl Lifecycle {
     }
 
     const fn start(&mut self, now: Duration) -> Option<LifecycleAction> {
-        (self.restart_scheduled, self.started_at) = (false, now);
+        self.restart_scheduled = false;
+        self.started_at = now;
         self.enter(Stage::Fetching, Some(LifecycleAction::Start))
     }
 
@@ -196,8 +197,8 @@ impl Lifecycle {
         self.restart_scheduled = true;
         let (count, time) = &mut self.failed_starts;
         if self.stage != Stage::Ready {
-            (*count, *time) =
-                (count.saturating_add(1), time.saturating_add(now.saturating_sub(self.started_at)));
+            *count = count.saturating_add(1);
+            *time = time.saturating_add(now.saturating_sub(self.started_at));
         }
         let cannot_start = *count >= MAX_FAILED_STARTS && *time >= FAILED_START_TIME;
         let (stage, pause) = match self.budget.decide(now) {

@@ -53,7 +53,8 @@ impl LoadEstimate {
 /// Returns `last`, moved towards `value` by `step / (step + half_time)` of the difference. The division rounds the move
 /// up, so that a constant value is reached in the end.
 fn smooth(last: u64, value: u64, step: Duration, half_time: Duration) -> u64 {
-    let (step, half_time) = (step.as_nanos(), half_time.as_nanos());
+    let step = step.as_nanos();
+    let half_time = half_time.as_nanos();
     let difference = u128::from(last.abs_diff(value));
     let change = difference.saturating_mul(step).div_ceil(step.saturating_add(half_time));
     // No more than the difference, which is a `u64`.

@@ -73,7 +73,8 @@ pub struct LoadTimes {
 impl LoadTimes {
     /// Records the time to the first token of a prompt. It counts for the slowest tier, after the known parts are subtracted.
     pub fn record(&mut self, prompt: u32, cached: CachedTokens, took: Duration) {
-        let (computed, seconds) = (prompt.saturating_sub(cached.total()), took.as_secs_f64());
+        let computed = prompt.saturating_sub(cached.total());
+        let seconds = took.as_secs_f64();
         let enough = computed.max(MIN_TOKENS);
         if cached.host + cached.disk == 0 && computed >= MIN_TOKENS {
             return self.compute.add(seconds, computed);

@@ -128,7 +128,8 @@ impl PowerLimiter {
         let Some(gpu) = self.gpus.get_mut(index) else { return };
         let step = now.saturating_sub(gpu.sampled).as_secs_f64();
         let smooth = |value: &mut f64, new: f64, time: f64| *value += (new - *value) * step / (step + time);
-        (gpu.sample, gpu.sampled) = (sample, now);
+        gpu.sample = sample;
+        gpu.sampled = now;
         smooth(&mut gpu.draw, sample.watts, FAST);
         smooth(&mut gpu.sensed, relative_draw(sample.clock), SENSOR_LAG);
         if sample.is_busy {
@@ -137,7 +138,8 @@ impl PowerLimiter {
             smooth(&mut gpu.full_draw, full, FAST);
             smooth(&mut gpu.usual_full_draw, full, SLOW);
         } else if !gpu.is_busy() {
-            (gpu.full_draw, gpu.usual_full_draw) = (sample.rated_watts, sample.rated_watts);
+            gpu.full_draw = sample.rated_watts;
+            gpu.usual_full_draw = sample.rated_watts;
         }
     }
 
@@ -242,8 +244,8 @@ impl PowerLimiter {
                 max_clock: permille(gpu.sample.max_clock),
             };
             let members = || gpus.iter().map(|index| &self.gpus[*index]);
-            let (demand, is_busy) =
-                (members().map(demand).reduce(PowerDemand::with)?, members().any(Gpu::is_busy));
+            let demand = members().map(demand).reduce(PowerDemand::with)?;
+            let is_busy = members().any(Gpu::is_busy);
             Some(ClockDomain { demand, is_busy, has_replica: !own.is_empty(), gpus })
         };
         sets.into_iter().filter_map(domain).collect()
@@ -252,7 +254,8 @@ impl PowerLimiter {
 
 /// Returns the occupied share of a batch. Long prompts fill it with few requests, which shows in the queue.
 fn occupancy(load: &LoadReport) -> f64 {
-    let (active, queued) = (f64::from(load.active), f64::from(load.queued));
+    let active = f64::from(load.active);
+    let queued = f64::from(load.queued);
     ((active + queued) / f64::from(load.sequences.max(1))).max(queued / active.max(1.0))
 }
 

@@ -46,8 +46,8 @@ impl PrefixLog {
                 let entry = self.0.entry(prefix.hash).or_default();
                 // The last one is the whole prompt, whose end the next turn's prefixes cover again.
                 entry.tokens = if longer == 0 { 0 } else { added };
-                (entry.longer, entry.requests) =
-                    (if prefix.tokens == 0 { 0 } else { longer }, entry.requests + 1);
+                entry.longer = if prefix.tokens == 0 { 0 } else { longer };
+                entry.requests += 1;
             }
         }
     }
@@ -56,7 +56,8 @@ impl PrefixLog {
     pub fn end(&mut self, prefixes: &[PromptPrefix], now: Duration) {
         for prefix in prefixes {
             if let Some(entry) = self.0.get_mut(&prefix.hash) {
-                (entry.requests, entry.ended) = (entry.requests.saturating_sub(1), now);
+                entry.requests = entry.requests.saturating_sub(1);
+                entry.ended = now;
             }
         }
     }

@@ -148,12 +148,15 @@ impl SharedDownload {
         is_shared: bool,
         now: Duration,
     ) -> Option<Origin> {
-        let (patience, file) = (self.patience(index), &mut self.files[index]);
+        let patience = self.patience(index);
+        let file = &mut self.files[index];
         if file.transfer.is_some() || file.state == FileState::Stored {
             return None;
         }
         let was_claimed = std::mem::replace(&mut file.state, FileState::Wanted) == FileState::Claimed;
-        let (mut holders, mut is_taken, mut is_contested) = (Vec::new(), false, false);
+        let mut holders = Vec::new();
+        let mut is_taken = false;
+        let mut is_contested = false;
         for PeerFiles { peer, ticket, files } in peers.iter().filter(|one| !file.skipped.contains(&one.peer))
         {
             match files.get(index).copied().unwrap_or(FileState::Absent) {
@@ -213,7 +216,8 @@ impl SharedDownload {
 
     /// Records the end of a transfer. One from outside cannot fail without ending the whole download.
     pub fn finish(&mut self, index: usize, outcome: Result<(), CopyFailure>, now: Duration) {
-        let (patience, file) = (self.patience(index), &mut self.files[index]);
+        let patience = self.patience(index);
+        let file = &mut self.files[index];
         let Some((origin, start)) = file.transfer.take() else { return };
         file.state = if outcome.is_ok() { FileState::Stored } else { FileState::Wanted };
         match (origin, outcome) {

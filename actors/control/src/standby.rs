@@ -67,7 +67,9 @@ pub fn sleepers_to_stop<'a>(
     host_memory: Bytes,
     allowance: impl Fn(&GpuId) -> Permille,
 ) -> Vec<usize> {
-    let (mut free, mut kept, mut stopped) = (host_memory.0, BTreeMap::<&GpuId, u16>::new(), Vec::new());
+    let mut free = host_memory.0;
+    let mut kept = BTreeMap::<&GpuId, u16>::new();
+    let mut stopped = Vec::new();
     for (index, sleeper) in sleepers.enumerate() {
         let fits = |gpu| kept.get(gpu).unwrap_or(&0) + sleeper.gpu_memory.0 <= allowance(gpu).0;
         if sleeper.host_memory.0 <= free && sleeper.gpus.iter().all(fits) {

@@ -92,7 +92,8 @@ impl Thermal {
 
     /// Records that no reading came; `is_blind` says whether that has lasted so long that the GPU counts as hot.
     pub(crate) const fn record_missing(&mut self, is_blind: bool) {
-        (self.is_blind, self.is_fresh) = (is_blind, false);
+        self.is_blind = is_blind;
+        self.is_fresh = false;
     }
 
     /// Fits the models to the last reading, if it is new.
@@ -164,7 +165,8 @@ impl Thermal {
         if fits(LEVELS) {
             return LEVELS;
         }
-        let (mut low, mut high) = (0, LEVELS);
+        let mut low = 0;
+        let mut high = LEVELS;
         while high - low > 1 {
             let middle = u32::midpoint(low, high);
             if fits(middle) { low = middle } else { high = middle }

@@ -70,7 +70,8 @@ impl WarmUpSlices {
         let computed = length.saturating_sub(cached);
         let was_loaded = computed <= added / 2;
         self.step = if was_loaded { self.step.saturating_mul(2) } else { SLICE_TOKENS };
-        (self.done, self.computed) = (length, self.computed.saturating_add(computed.min(added)));
+        self.done = length;
+        self.computed = self.computed.saturating_add(computed.min(added));
         was_loaded
     }
 }
@@ -104,7 +105,8 @@ mod tests {
         fn no_slice_computes_more_than_one_step_beyond_what_was_pulled(
             prompt in 0..300_000_u32, own in 0..50_000_u32, source in 0..300_000_u32,
         ) {
-            let (mut slices, mut count) = (WarmUpSlices::new(prompt, own), 0);
+            let mut slices = WarmUpSlices::new(prompt, own);
+            let mut count = 0;
             while let Some((length, added)) = slices.peek() {
                 let cached = source.clamp(length - added, length);
                 prop_assert!(length - cached <= SLICE_TOKENS + 2 * source.saturating_sub(own));

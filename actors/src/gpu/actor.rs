@@ -175,9 +175,11 @@ impl<R: RunningShard> GpuState<R> {
         if assessment.control == ClockControl::Foreign {
             self.clock.yield_clock();
         }
-        let (info, is_missing) = (self.gpu.info().clone(), self.failure.is_some());
+        let info = self.gpu.info().clone();
+        let is_missing = self.failure.is_some();
         self.publish(AssessedReading { info, reading, assessment, at: self.last_reading, is_missing });
-        let (actor, mailbox) = (myself.clone(), self.plan.status.mailbox.clone());
+        let actor = myself.clone();
+        let mailbox = self.plan.status.mailbox.clone();
         self.clock.step(order, move |outcome| {
             // An actor that has ended needs no answer.
             let _ = actor.cast(mailbox.envelope(GpuMessage::ClockSet(outcome)));
@@ -216,7 +218,8 @@ impl<R: RunningShard> GpuState<R> {
     async fn read(&mut self) -> Option<GpuReading> {
         let failure = match tokio::time::timeout(READING_DEADLINE, self.gpu.read()).await {
             Ok(Ok(reading)) => {
-                (self.last_reading, self.failure) = (Instant::now(), None);
+                self.last_reading = Instant::now();
+                self.failure = None;
                 return Some(reading);
             }
             Ok(Err(error)) => ReadFailure::Error(error),
@@ -267,7 +270,8 @@ impl<R: RunningShard> GpuState<R> {
         request: impl Future<Output = ()> + Send + 'static,
         myself: &ActorRef<Envelope<GpuMessage>>,
     ) {
-        let (actor, mailbox) = (myself.clone(), self.plan.status.mailbox.clone());
+        let actor = myself.clone();
+        let mailbox = self.plan.status.mailbox.clone();
         // The clone still has an alarm that came during the reading.
         let mut alarms = self.alarms.clone();
         self.alarms.mark_unchanged();
@@ -299,7 +303,9 @@ impl<R: RunningShard> GpuState<R> {
     fn log_faults(&self, reading: &GpuReading) {
         let gpu = &self.gpu.info().gpu;
         for fault in &reading.faults {
-            let ((consequence, name), code, count) = (xid(fault.code), fault.code, fault.count);
+            let (consequence, name) = xid(fault.code);
+            let code = fault.code;
+            let count = fault.count;
             if consequence == Consequence::Ignore {
                 tracing::info!(%gpu, code, count, "driver reports a fault: {name}");
             } else {

@@ -132,7 +132,9 @@ impl ClockLimitGuard {
         };
         let clock = Arc::clone(&self.clock);
         let task = tokio::spawn(async move { done(clock.limit(order.limit()).await) });
-        (self.applying, self.next, self.is_uncertain) = (Some((order, task)), NextOrder::Idle, true);
+        self.applying = Some((order, task));
+        self.next = NextOrder::Idle;
+        self.is_uncertain = true;
     }
 
     /// Has the present limit set again where the driver may have forgotten it.
@@ -163,11 +165,14 @@ impl ClockLimitGuard {
         let gpu = self.clock.gpu();
         match outcome {
             Ok(_) => {
-                (self.limit, self.is_uncertain, self.failures) = (order.limit(), false, 0);
+                self.limit = order.limit();
+                self.is_uncertain = false;
+                self.failures = 0;
             }
             Err(ClockError::NotPermitted { why }) => {
                 tracing::warn!(%gpu, reason = why, "clock limits are not permitted; the GPU is only monitored");
-                (self.is_uncertain, self.next) = (false, NextOrder::Idle);
+                self.is_uncertain = false;
+                self.next = NextOrder::Idle;
                 return true;
             }
             Err(error @ ClockError::Failed(_)) => {
@@ -189,7 +194,8 @@ impl ClockLimitGuard {
         if self.next != NextOrder::Foreign {
             tracing::warn!(gpu = %self.clock.gpu(), "another program limits the clock; not overriding it");
             if self.applying.is_none() {
-                (self.limit, self.is_uncertain) = (None, false);
+                self.limit = None;
+                self.is_uncertain = false;
                 self.clock.gpu.forget_clock_limit();
             }
         }
@@ -200,7 +206,8 @@ impl ClockLimitGuard {
     pub(super) async fn release(&mut self) {
         self.abort_order();
         if self.needs_release() && self.clock.release().await.is_ok() {
-            (self.limit, self.is_uncertain) = (None, false);
+            self.limit = None;
+            self.is_uncertain = false;
         }
     }
 
@@ -219,8 +226,11 @@ impl Drop for ClockLimitGuard {
     /// Starts the release where the actor has not done it, and once more where that has failed.
     fn drop(&mut self) {
         self.abort_order();
-        if let (true, Ok(runtime)) = (self.needs_release(), Handle::try_current()) {
-            let (clock, releases) = (Arc::clone(&self.clock), self.releases.clone());
+        if self.needs_release()
+            && let Ok(runtime) = Handle::try_current()
+        {
+            let clock = Arc::clone(&self.clock);
+            let releases = self.releases.clone();
             runtime.spawn(async move {
                 // A failure is logged where it happens.
                 let _ = clock.release().await;

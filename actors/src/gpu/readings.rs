@@ -58,7 +58,8 @@ impl GpuWatch {
 
     /// Returns the free share of a real GPU's memory at its next reading, or at its last one if none comes in time.
     pub async fn free_memory(&self, gpu: &GpuId) -> Option<Permille> {
-        let (mut readings, asked) = (self.0.clone(), Instant::now());
+        let mut readings = self.0.clone();
+        let asked = Instant::now();
         let next = readings.wait_for(|readings| readings.get(gpu).is_some_and(|reading| reading.at > asked));
         drop(tokio::time::timeout(NEXT_READING, next).await);
         let readings = self.0.borrow();

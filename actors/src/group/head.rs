@@ -51,8 +51,10 @@ impl Head {
 
     /// Leads the group until it has failed.
     pub(super) async fn run(self) {
-        let (began, size) = (Instant::now(), self.member.group.members.len());
-        let (mut monitor, mut answers) = (GroupMonitor::new(size), vec![v1::RankStatus::default(); size]);
+        let began = Instant::now();
+        let size = self.member.group.members.len();
+        let mut monitor = GroupMonitor::new(size);
+        let mut answers = vec![v1::RankStatus::default(); size];
         let mut heartbeats = stream::select_all((0..size).map(|index| self.heartbeats(index)));
         while let Some((index, answer)) = heartbeats.next().await {
             let now = began.elapsed();
@@ -67,8 +69,9 @@ impl Head {
                 return self.fail(failure, &answers);
             }
             self.member.view.send_modify(|view| {
-                (view.is_suspect, view.group_progress, view.least_active) =
-                    (monitor.is_suspect(now), monitor.progress(), monitor.least_active());
+                view.is_suspect = monitor.is_suspect(now);
+                view.group_progress = monitor.progress();
+                view.least_active = monitor.least_active();
             });
             if let Err(error) = self.update_order(&monitor, &answers).await {
                 return self.member.fail(error.to_string(), None);
@@ -97,7 +100,8 @@ impl Head {
     }
 
     async fn update_order(&self, monitor: &GroupMonitor, answers: &[v1::RankStatus]) -> std::io::Result<()> {
-        let (mut order, work) = (self.order.borrow().clone(), self.member.view.borrow().work);
+        let mut order = self.order.borrow().clone();
+        let work = self.member.view.borrow().work;
         let step = match monitor.step() {
             GroupStep::Gather => v1::GroupStep::Gather,
             GroupStep::Check => v1::GroupStep::Check,

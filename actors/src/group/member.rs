@@ -85,8 +85,9 @@ impl Member {
         self.view.send_if_modified(|view| {
             let is_first = view.failure.is_none();
             if is_first {
-                (view.status.state, view.status.detail, view.failure) =
-                    (MemberState::Ended, cause, Some(error));
+                view.status.state = MemberState::Ended;
+                view.status.detail = cause;
+                view.failure = Some(error);
             }
             is_first
         });
@@ -126,7 +127,8 @@ impl Member {
             Some((_, step)) if order.step() < step => {}
             _ => self.view.send_modify(|view| {
                 view.idle_heartbeats = if order.is_busy { 0 } else { view.idle_heartbeats.saturating_add(1) };
-                (view.order, view.heartbeats) = (Some(order), view.heartbeats + 1);
+                view.order = Some(order);
+                view.heartbeats += 1;
             }),
         }
         let view = self.view.borrow();
@@ -222,7 +224,8 @@ mod tests {
     async fn a_failed_check_names_the_pair_and_blames_the_other_node() {
         let network = Env::real().network;
         let listener = network.bind(([127, 0, 0, 1], 0).into()).await.expect("a port");
-        let (own, member) = (listener.local_addr().to_string(), follower(listener.local_addr()));
+        let own = listener.local_addr().to_string();
+        let member = follower(listener.local_addr());
         // Nothing can listen on port 0.
         let probe_addresses = vec![own.clone(), own, "127.0.0.1:0".to_owned()];
         member.receive(GroupOrder {

@@ -58,7 +58,8 @@ impl<R: RunningShard> GroupService for GroupGrpcService<R> {
             ..v1::RankStatus::default()
         };
         let absent = || answer(v1::RankState::Absent, "it has not been assigned this generation".to_owned());
-        let (shards, member) = (self.shards.borrow(), self.links.members.borrow().get(&fence).cloned());
+        let shards = self.shards.borrow();
+        let member = self.links.members.borrow().get(&fence).cloned();
         // A sleeper outlives its shard.
         if shards.get(&fence.replica).is_none_or(|slot| slot.desired.fence() != fence)
             && let Some(sleeper) = member.as_ref().and_then(Weak::upgrade)
@@ -66,7 +67,8 @@ impl<R: RunningShard> GroupService for GroupGrpcService<R> {
             return Ok(Response::new(sleeper.receive(order)));
         }
         let Some(slot) = shards.get(&fence.replica) else { return Ok(Response::new(absent())) };
-        let (own, report) = (slot.desired.fence().generation, slot.rank.unwrap_or_default());
+        let own = slot.desired.fence().generation;
+        let report = slot.rank.unwrap_or_default();
         if own > fence.generation {
             return Err(status(
                 Reason::StaleGeneration,

@@ -37,7 +37,8 @@ impl PendingOrders {
     pub(super) fn set_update(&mut self, update: NodeUpdate) {
         match &self.update {
             Some(pending) if update.desired.is_older_than(&pending.desired) => {
-                let (epoch, pending) = (update.desired.epoch, pending.desired.epoch);
+                let epoch = update.desired.epoch;
+                let pending = pending.desired.epoch;
                 tracing::info!(%epoch, %pending, "stale desired state ignored");
             }
             _ => self.update = Some(update),
@@ -103,7 +104,8 @@ mod tests {
     use super::*;
 
     fn update(incarnation: u64, epoch: u64) -> NodeUpdate {
-        let (incarnation, epoch) = (Incarnation(incarnation), Epoch(epoch));
+        let incarnation = Incarnation(incarnation);
+        let epoch = Epoch(epoch);
         NodeUpdate {
             desired: DesiredState { incarnation, epoch, shards: Vec::new() },
             coordinators: Vec::new(),

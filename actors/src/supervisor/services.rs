@@ -223,7 +223,8 @@ impl<R: RunningShard> Services<R> {
     ) {
         let task = tokio::spawn(run);
         self.running.tasks.insert(service.clone(), ServiceTask(task.abort_handle()));
-        let (supervisor, depth) = (myself.clone(), self.supervisor_depth());
+        let supervisor = myself.clone();
+        let depth = self.supervisor_depth();
         tokio::spawn(async move {
             let Err(error) = task.await;
             if error.is_panic() {
@@ -254,7 +255,8 @@ impl<R: RunningShard> Services<R> {
     }
 
     fn end_links_except(&mut self, targets: &BTreeSet<String>) {
-        let (running, tree) = (&mut self.running, &self.tree);
+        let running = &mut self.running;
+        let tree = &self.tree;
         running.tasks.retain(|service, _| {
             let Service::Link(address) = service else { return true };
             let is_kept = targets.contains(address);

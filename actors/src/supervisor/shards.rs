@@ -127,7 +127,9 @@ impl<R> Shards<R> {
             Some(RankReport { rank: 0, .. }) => ShardRole::Head,
             Some(_) => ShardRole::Follower,
         };
-        let (replica, generation, model) = (fence.replica, fence.generation, &desired.spec.id);
+        let replica = fence.replica;
+        let generation = fence.generation;
+        let model = &desired.spec.id;
         tracing::info!(%replica, %generation, %model, "shard assigned");
         let shard = SupervisedShard {
             lifecycle: earlier.unwrap_or(Lifecycle::new(SHARD_RESTARTS)).next_generation(role),

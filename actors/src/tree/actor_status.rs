@@ -46,7 +46,8 @@ impl ActorStatus {
             if (record.state, &record.doing) != (state, &doing) {
                 record.since = Instant::now();
             }
-            (record.state, record.doing) = (state, doing);
+            record.state = state;
+            record.doing = doing;
         });
     }
 

@@ -147,7 +147,8 @@ async fn a_failed_order_is_retried() {
 async fn a_gpu_whose_readings_wait_for_our_own_order_is_not_fenced() {
     let env = Env::simulated(14);
     let (host, _log) = FakeHost::new(Behavior::Healthy);
-    let (gpu, other) = (FakeGpu::new("hot"), FakeGpu::new("other"));
+    let gpu = FakeGpu::new("hot");
+    let other = FakeGpu::new("other");
     let node = start_with(&env, &host, [&gpu, &other]).await;
     wait_for_orders(&gpu, 1).await;
     gpu.clock_behavior.send_replace(ClockBehavior::DelaysReadings(Duration::from_millis(1900)));
@@ -160,7 +161,8 @@ async fn a_gpu_whose_readings_wait_for_our_own_order_is_not_fenced() {
     // Orders that keep failing are no excuse for missing readings.
     gpu.clock_behavior.send_replace(ClockBehavior::DelaysReadings(Duration::from_secs(3600)));
     gpu.read_behavior.send_replace(ReadBehavior::Degrees(COOL));
-    let (since, mut reads) = (Instant::now(), gpu.reads.subscribe());
+    let since = Instant::now();
+    let mut reads = gpu.reads.subscribe();
     in_time(async {
         while node.gpus().first_unavailable(&[]).is_none() {
             reads.changed().await.expect("the GPU exists");
@@ -273,7 +275,8 @@ async fn a_node_that_ends_because_of_a_failed_service_drains_its_shards_and_rele
     let env = Env::simulated(9);
     let coordinator = Coordinator::start(&env).await;
     let (host, mut log) = FakeHost::new(Behavior::Healthy);
-    let (broken, held) = (FakeGpu::new("broken"), hot("held"));
+    let broken = FakeGpu::new("broken");
+    let held = hot("held");
     let mut node = start_with(&env, &host, [&broken, &held]).await;
     coordinator.assign(5, &[(1, 1)]);
     coordinator.phase(1, 1, ShardPhase::Ready).await;

@@ -51,7 +51,8 @@ impl Coordinator {
     }
 
     pub(crate) async fn start_at(env: &Env, address: &str) -> Self {
-        let (updates, reports) = (watch::Sender::new(None), watch::Sender::new(None));
+        let updates = watch::Sender::new(None);
+        let reports = watch::Sender::new(None);
         let this = Self { updates, reports, streams: watch::Sender::new(0) };
         let listener = env.network.bind(address.parse().expect("an address")).await.expect("a free port");
         let services = tonic::transport::Server::builder()

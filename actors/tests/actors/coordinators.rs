@@ -11,7 +11,8 @@ const ADDED: &str = "127.0.0.1:7001";
 #[tokio::test(start_paused = true)]
 async fn a_coordinator_that_was_added_gets_reports_and_a_removed_one_gets_none() {
     let env = Env::simulated(1);
-    let (first, added) = (Coordinator::start(&env).await, Coordinator::start_at(&env, ADDED).await);
+    let first = Coordinator::start(&env).await;
+    let added = Coordinator::start_at(&env, ADDED).await;
     let (host, _log) = FakeHost::new(Behavior::Healthy);
     let _node = start(&env, &host).await;
     first.streams(1).await;
@@ -29,7 +30,8 @@ async fn a_coordinator_that_was_added_gets_reports_and_a_removed_one_gets_none()
 #[tokio::test(start_paused = true)]
 async fn a_node_whose_cluster_names_no_coordinators_reports_to_the_configured_ones() {
     let env = Env::simulated(2);
-    let (first, added) = (Coordinator::start(&env).await, Coordinator::start_at(&env, ADDED).await);
+    let first = Coordinator::start(&env).await;
+    let added = Coordinator::start_at(&env, ADDED).await;
     let (host, _log) = FakeHost::new(Behavior::Healthy);
     let _node = start(&env, &host).await;
     first.name_coordinators(5, &[ADDED]);
@@ -43,7 +45,8 @@ async fn a_node_whose_cluster_names_no_coordinators_reports_to_the_configured_on
 #[tokio::test(start_paused = true)]
 async fn a_node_whose_configured_coordinators_are_gone_returns_to_one_that_the_cluster_named() {
     let env = Env::simulated(3);
-    let (first, added) = (Coordinator::start(&env).await, Coordinator::start_at(&env, ADDED).await);
+    let first = Coordinator::start(&env).await;
+    let added = Coordinator::start_at(&env, ADDED).await;
     let (host, _log) = FakeHost::new(Behavior::Healthy);
     let mut node = start(&env, &host).await;
     first.name_coordinators(5, &[ADDRESS, ADDED]);

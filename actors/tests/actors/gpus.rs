@@ -25,7 +25,8 @@ async fn a_blocked_gpu_is_detected_within_two_readings_and_delays_no_other() {
     let env = Env::simulated(1);
     let coordinator = Coordinator::start(&env).await;
     let (host, _log) = FakeHost::new(Behavior::Healthy);
-    let (blocked, healthy) = (FakeGpu::new("blocked"), FakeGpu::new("healthy"));
+    let blocked = FakeGpu::new("blocked");
+    let healthy = FakeGpu::new("healthy");
     let node = start_with(&env, &host, [&blocked, &healthy]).await;
     coordinator.report(|report| report.gpus.len() == 2).await;
 
@@ -83,7 +84,8 @@ async fn late_readings_fence_their_gpu_only_once_it_stops_computing_and_no_other
     let env = Env::simulated(2);
     let coordinator = Coordinator::start(&env).await;
     let (host, _log) = FakeHost::new(Behavior::Healthy);
-    let (blocked, healthy) = (FakeGpu::new("blocked"), FakeGpu::new("healthy"));
+    let blocked = FakeGpu::new("blocked");
+    let healthy = FakeGpu::new("healthy");
     let node = start_with(&env, &host, [&blocked, &healthy]).await;
     coordinator.assign(5, &[(1, 1)]);
     coordinator.phase(1, 1, ShardPhase::Ready).await;
@@ -206,7 +208,8 @@ async fn when_a_gpu_blocks_the_others_are_read_at_once() {
     let env = Env::simulated(6);
     let coordinator = Coordinator::start(&env).await;
     let (host, _log) = FakeHost::new(Behavior::Healthy);
-    let (blocked, healthy) = (FakeGpu::new("blocked"), FakeGpu::new("healthy"));
+    let blocked = FakeGpu::new("blocked");
+    let healthy = FakeGpu::new("healthy");
     let _node = start_with(&env, &host, [&blocked, &healthy]).await;
     coordinator.report(|report| report.gpus.len() == 2).await;
     let blocked_at = in_time(blocked.next_blocked_read()).await;

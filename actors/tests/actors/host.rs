@@ -101,7 +101,9 @@ impl ShardHost for FakeHost {
             Behavior::LoadUnsupported => return Err(ShardError::permanent("half a model is not served")),
             _ => {}
         }
-        let (behavior, requests, log) = (self.behavior.subscribe(), self.requests.clone(), self.log.clone());
+        let behavior = self.behavior.subscribe();
+        let requests = self.requests.clone();
+        let log = self.log.clone();
         Ok(FakeReplica { name: name(assignment), computed: AtomicU64::new(0), behavior, requests, log })
     }
 }

@@ -125,7 +125,8 @@ async fn however_many_updates_come_while_the_disk_is_full_one_retry_is_scheduled
         coordinator.assign(epoch, &[(1, 1)]);
         sequence = coordinator.report(|_| disk.failure_count() > before).await.sequence;
     }
-    let (before, began) = (disk.failure_count(), Instant::now());
+    let before = disk.failure_count();
+    let began = Instant::now();
     coordinator.report(|report| report.sequence > sequence + 30).await;
     let most = began.elapsed().as_secs() / WRITE_RETRY_AFTER.as_secs() + 1;
     let tried = disk.failure_count() - before;

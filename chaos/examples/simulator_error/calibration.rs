@@ -50,9 +50,12 @@ pub(crate) fn fit(steps: &[MeasuredStep], sequences: usize) -> Option<StepTime> 
 fn knot_weights(rows: usize) -> [f64; KNOTS.len()] {
     let mut knot_weights = [0.0; KNOTS.len()];
     let above = KNOTS.partition_point(|knot| *knot < rows);
-    if let (Some(before), Some(knot)) = (above.checked_sub(1), KNOTS.get(above)) {
+    if let Some(before) = above.checked_sub(1)
+        && let Some(knot) = KNOTS.get(above)
+    {
         let share = (rows - KNOTS[before]) as f64 / (knot - KNOTS[before]) as f64;
-        (knot_weights[before], knot_weights[above]) = (1.0 - share, share);
+        knot_weights[before] = 1.0 - share;
+        knot_weights[above] = share;
     } else {
         knot_weights[above.min(KNOTS.len() - 1)] = 1.0;
     }

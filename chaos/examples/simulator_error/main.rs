@@ -96,7 +96,10 @@ fn arguments() -> Outcome<Arguments> {
     let mut arguments = Arguments { model, threads: 2, clock: Clock::Wall, requests: 200, output: None };
     while let Some(word) = words.next() {
         match word.as_str() {
-            "--cpu-clock" => (arguments.clock, arguments.threads) = (Clock::Thread, 1),
+            "--cpu-clock" => {
+                arguments.clock = Clock::Thread;
+                arguments.threads = 1;
+            }
             "--threads" => arguments.threads = words.next().ok_or(usage)?.parse()?,
             "--requests" => arguments.requests = words.next().ok_or(usage)?.parse()?,
             "--output" => arguments.output = Some(words.next().ok_or(usage)?.into()),
@@ -113,7 +116,8 @@ fn trace_of(rate: f64, requests: usize, seed: u64) -> Vec<SimulatedRequest> {
 }
 
 fn simulate(spec: &EngineSpec, trace: &[SimulatedRequest]) -> Vec<CompletedRequest> {
-    let (mut engine, mut completed) = (SimulatedEngine::new(spec, 0.0), Vec::new());
+    let mut engine = SimulatedEngine::new(spec, 0.0);
+    let mut completed = Vec::new();
     for request in trace {
         engine.advance(spec, request.arrival, 1.0, &mut |one| completed.push(one));
         engine.submit(spec, *request);

@@ -117,7 +117,8 @@ impl RealEngine {
 
     /// Estimates the requests per second of a full batch.
     pub(crate) fn full_batch_rate(&mut self, requests: &Requests) -> Outcome<f64> {
-        let (prompt, answer) = (requests.prompt.median as u32, requests.answer.median as u32);
+        let prompt = requests.prompt.median as u32;
+        let answer = requests.answer.median as u32;
         let count = 2 * self.budget.sequences;
         let all = vec![SimulatedRequest { arrival: 0.0, prompt, answer, ..Default::default() }; count];
         let completed = self.run(&all)?;
@@ -130,7 +131,9 @@ impl RealEngine {
     pub(crate) fn run(&mut self, trace: &[SimulatedRequest]) -> Outcome<Vec<CompletedRequest>> {
         let bounds = RequestLimits::new(self.layers.shape(), self.layers.limits());
         let mut scheduler = Scheduler::new(bounds, self.budget);
-        let (mut now, mut open, mut completed) = (0.0, BTreeMap::new(), Vec::new());
+        let mut now = 0.0;
+        let mut open = BTreeMap::new();
+        let mut completed = Vec::new();
         let mut coming = trace.iter().peekable();
         loop {
             while let Some(one) = coming.next_if(|one| one.arrival <= now) {

@@ -70,7 +70,10 @@ pub(crate) fn clusters<'a, K, V: Ord + Debug>(
         }
     }
     for operation in operations {
-        let (RegisterAction::Read(value), Some(returned)) = (&operation.action, operation.returned) else {
+        let RegisterAction::Read(value) = &operation.action else {
+            continue;
+        };
+        let Some(returned) = operation.returned else {
             continue;
         };
         let read = || format!("the read that ended at {returned} returned {value:?}");

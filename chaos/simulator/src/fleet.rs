@@ -121,7 +121,8 @@ impl Fleet<'_> {
         let mut arrivals = arrivals.peekable();
         let Range { start, end } = self.gateway.measured;
         let ticks = ((end + self.drain_time() - run_start) / TICK).round() as u64;
-        let (mut tokens_before, mut tokens_after) = (0, None);
+        let mut tokens_before = 0;
+        let mut tokens_after = None;
         for tick in 0..ticks {
             let now = run_start + tick as f64 * TICK;
             let since_start = TICK_DURATION * u32::try_from(tick).unwrap_or(u32::MAX);
@@ -151,7 +152,8 @@ impl Fleet<'_> {
 
     /// Seconds to simulate after the measured time, so that its last requests can still meet the objective.
     fn drain_time(&self) -> f64 {
-        let (longest_answer, objective) = (self.scenario.requests.answer.most, self.gateway.objective);
+        let longest_answer = self.scenario.requests.answer.most;
+        let objective = self.gateway.objective;
         objective.time_to_first_token + f64::from(longest_answer) * objective.time_per_token
     }
 
@@ -160,7 +162,8 @@ impl Fleet<'_> {
         let is_measured = u64::from(self.gateway.measured.contains(&request.arrival));
         self.gateway.outcome.requests += is_measured;
         let picked = self.gateway.routing.pick(&self.gpus);
-        let (gpus, gateway) = (&mut self.gpus, &mut self.gateway);
+        let gpus = &mut self.gpus;
+        let gateway = &mut self.gateway;
         let accepted = picked
             .filter(|gpu| gpus.submit(self.serving, *gpu, request, &mut gateway.completion_recorder(*gpu)));
         match accepted {

@@ -99,7 +99,8 @@ impl Leader {
         let now = TICK * tick;
         for (node, (report, at)) in nodes.iter_mut().zip(&mut self.reports).skip(is_partitioned.into()) {
             if tick.is_multiple_of(TICKS_PER_REPORT) {
-                (report.power, *at) = (Some(node.report()), now);
+                report.power = Some(node.report());
+                *at = now;
             }
             node.accept(self.state.shares.get(&report.node));
         }
@@ -125,9 +126,11 @@ pub fn serve_within_budget(
     seconds: f64,
     seed: u64,
 ) -> Result<PowerOutcome, InvalidName> {
-    let (serving, gpus) = (Serving::of(ProductName::H100, &REQUESTS), NODES_PER_MODEL * GPUS_PER_SERVER);
+    let serving = Serving::of(ProductName::H100, &REQUESTS);
+    let gpus = NODES_PER_MODEL * GPUS_PER_SERVER;
     let at = |share: f64| WARM_UP + share * seconds;
-    let (measured, swap) = (WARM_UP..at(1.0), at(0.45)..at(0.55));
+    let measured = WARM_UP..at(1.0);
+    let swap = at(0.45)..at(0.55);
     let loads = [(first, second), (second, first)]
         .map(|(from, to)| Curve(vec![(swap.start / HOUR, from), (swap.end / HOUR, to)]));
     let mut models = Vec::new();
@@ -144,7 +147,8 @@ pub fn serve_within_budget(
     let mut nodes: Vec<_> = (0..NODES)
         .map(|number| Node::new(&serving.engine, bits(seed, Stream::Physics, number as u64)))
         .collect();
-    let (mut leader, mut outcome) = (Leader::new()?, PowerOutcome::default());
+    let mut leader = Leader::new()?;
+    let mut outcome = PowerOutcome::default();
     for tick in 0..((measured.end + WARM_UP) / TICK.as_secs_f64()) as u32 {
         let now = (TICK * tick).as_secs_f64();
         if now >= WARM_UP {

@@ -31,7 +31,8 @@ pub(crate) struct ProductionRouting {
 impl ProductionRouting {
     /// Routing for this many GPUs of a product, with a replica on each of them.
     pub(crate) fn new(gpus: usize, product: &Parameters) -> Result<Self, InvalidName> {
-        let (model, region) = (ModelId::new("simulated")?, Region::new("room")?);
+        let model = ModelId::new("simulated")?;
+        let region = Region::new("room")?;
         let mut reports = BTreeMap::new();
         for first in (0..gpus).step_by(GPUS_PER_SERVER) {
             let node = NodeId((first / GPUS_PER_SERVER) as u64);
@@ -74,7 +75,8 @@ impl ProductionRouting {
             |number, _, replica| {
                 replica.role = Some(ReplicaRole::Decode);
                 if number < prefill {
-                    (replica.model, replica.role) = (pool.clone(), Some(ReplicaRole::Prefill));
+                    replica.model = pool.clone();
+                    replica.role = Some(ReplicaRole::Prefill);
                 }
             },
         );

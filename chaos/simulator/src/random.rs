@@ -40,7 +40,8 @@ pub(crate) fn unit(seed: u64, stream: Stream, index: u64) -> f64 {
 
 /// A standard normal number (Box and Muller).
 pub(crate) fn normal(seed: u64, stream: Stream, index: u64) -> f64 {
-    let (one, other) = (unit(seed, stream, 2 * index), unit(seed, stream, 2 * index + 1));
+    let one = unit(seed, stream, 2 * index);
+    let other = unit(seed, stream, 2 * index + 1);
     (-2.0 * libm::log(one)).sqrt() * libm::cos(std::f64::consts::TAU * other)
 }
 

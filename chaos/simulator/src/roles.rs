@@ -121,7 +121,8 @@ pub fn serve_with_roles(
 
 fn requests(mix: PromptMix, seed: u64) -> impl Iterator<Item = SimulatedRequest> {
     (0..u32::MAX).scan(0.0, move |arrival, number| {
-        let ([short, long, answer], draw) = (LENGTHS, |stream| unit(seed, stream, number.into()));
+        let [short, long, answer] = LENGTHS;
+        let draw = |stream| unit(seed, stream, number.into());
         *arrival -= libm::log(draw(Stream::InterarrivalTimes)) / mix.rate;
         let prompt = if draw(Stream::Thinning) <= mix.long_share { long } else { short };
         let [prompt, answer] = [(prompt, Stream::Prompts), (answer, Stream::Answers)]
@@ -185,7 +186,8 @@ impl Fleet {
                     let time = f64::from(one.request.prompt) * BITS_PER_TOKEN / (gigabits * 1e9);
                     return self.transfers.push((one.last_token + time, one.request.number as usize));
                 }
-                let (first, each) = (one.time_to_first_token(), one.time_per_token().unwrap_or_default());
+                let first = one.time_to_first_token();
+                let each = one.time_per_token().unwrap_or_default();
                 self.outcome.first_token.add(first);
                 self.outcome.per_token.add(each);
                 self.outcome.good +=

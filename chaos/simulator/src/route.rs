@@ -89,7 +89,8 @@ pub fn route(
         outcome: RouteOutcome::default(),
         open: 0,
     };
-    let (mut next, mut tick) = (0, 0_u64);
+    let mut next = 0;
+    let mut tick = 0_u64;
     while next < requests.len() || simulation.open > 0 {
         let now = start + tick as f64 * TICK;
         if tick.is_multiple_of(TICKS_PER_REPORT) {
@@ -124,7 +125,8 @@ impl Simulation<'_> {
     }
 
     fn submit(&mut self, number: usize) {
-        let (Some(request), gateway) = (self.requests.get(number), self.gateway(number)) else { return };
+        let Some(request) = self.requests.get(number) else { return };
+        let gateway = self.gateway(number);
         let is_measured = request.arrival >= self.start + self.fleet.warm_up;
         let picked = self.gateways.pick(
             gateway,

@@ -128,14 +128,17 @@ fn simulate(
     let mut fleet = ElasticFleet::new(spec, &leader, start);
     let mut peers: Vec<_> = schedules.iter().map(|_| (Hpa::default(), Knative::default())).collect();
     let end = requests.last().map_or(0, |last| last.request.arrival as u32 + 1);
-    let (mut rest, mut second) = (requests, 0);
+    let mut rest = requests;
+    let mut second = 0;
     while second < end || fleet.has_requests() {
         let (arrivals, later) =
             rest.split_at(rest.partition_point(|one| one.request.arrival < f64::from(second + 1)));
         fleet.run_second(&leader, second, arrivals, second < end);
-        (rest, second) = (later, second + 1);
+        rest = later;
+        second += 1;
         for (model, (hpa, knative)) in peers.iter_mut().enumerate() {
-            let (replicas, load) = (leader.replicas(model), || fleet.load(model));
+            let replicas = leader.replicas(model);
+            let load = || fleet.load(model);
             let wanted = match scaler {
                 Scaler::HelixFlow | Scaler::Peak => continue,
                 Scaler::Hpa => hpa.decide(second, replicas, load()),

@@ -114,7 +114,8 @@ impl Serving {
     /// The engine of a product for requests of these lengths.
     pub fn of(product: ProductName, requests: &Requests) -> Self {
         let profile = profile(product);
-        let (prompt, answer) = (length_moments(&requests.prompt), length_moments(&requests.answer));
+        let prompt = length_moments(&requests.prompt);
+        let answer = length_moments(&requests.answer);
         // Long answers stay in the batch longer, so the mean over running requests weights each by its length.
         let attended = prompt.mean + answer.mean_square / answer.mean / 2.0;
         let batch = profile.sequences as f64;
@@ -150,7 +151,8 @@ mod tests {
             let Serving { engine: spec, capacity, .. } = Serving::of(product, &REQUESTS);
             let mut engine = SimulatedEngine::new(&spec, 0.0);
             let request = SimulatedRequest { prompt: 1200, answer: 1000, ..Default::default() };
-            let (mut done, seconds) = (0, 2000);
+            let mut done = 0;
+            let seconds = 2000;
             for second in 0..seconds {
                 let now = f64::from(second);
                 while engine.load(&spec).queued < 8

@@ -50,7 +50,8 @@ fn every_policy_gets_the_same_requests_and_loses_none() {
     assert!(arrived > 1000, "{arrived} requests are too few");
     for policy in Policy::ALL {
         let outcome = outcome(20.0, policy, 3);
-        let (refused, completed) = (outcome.refused, outcome.time_to_first_token.count());
+        let refused = outcome.refused;
+        let completed = outcome.time_to_first_token.count();
         assert_eq!((outcome.requests, refused + completed), (arrived, arrived), "{policy:?}");
     }
 }

@@ -21,7 +21,8 @@ pub(super) async fn measure_power(
     duration: Duration,
 ) -> Option<[f64; PARTS]> {
     let interval = duration / (PARTS as u32 * READINGS);
-    let (mut parts, mut due) = ([0.0; PARTS], start + interval / 2);
+    let mut parts = [0.0; PARTS];
+    let mut due = start + interval / 2;
     for part in &mut parts {
         for _ in 0..READINGS {
             sleep_until(due).await;

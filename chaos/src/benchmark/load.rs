@@ -80,10 +80,12 @@ async fn send_all(
     on_progress: &mut dyn FnMut(ExperimentProgress),
 ) -> Vec<Outcome> {
     let options = &shared.options;
-    let (began, warm_up) =
-        (shared.start - Duration::from_secs(options.warm_up.into()), f64::from(options.warm_up));
+    let began = shared.start - Duration::from_secs(options.warm_up.into());
+    let warm_up = f64::from(options.warm_up);
     let steps = options.warm_up as usize + options.duration as usize;
-    let (mut open, mut outcomes, mut awaited) = (JoinSet::new(), Vec::new(), 0);
+    let mut open = JoinSet::new();
+    let mut outcomes = Vec::new();
+    let mut awaited = 0;
     let mut at = next_arrival(0.0, options.rate, random);
     'arrivals: while at < steps as f64 || awaited > 0 {
         let due = began + Duration::from_secs_f64(at);
@@ -171,13 +173,14 @@ async fn read(
     count: impl Fn(Instant, u32),
 ) -> Result<MeasuredAnswer, ClientError> {
     let millis = |now: Instant| now.saturating_duration_since(due).as_secs_f64() * 1000.0;
-    let (mut answer, mut last) = (MeasuredAnswer::default(), 0.0);
+    let mut answer = MeasuredAnswer::default();
+    let mut last = 0.0;
     let mut stream = client.generate(request).await?;
     while let Some(event) = stream.next().await? {
         match event {
             Event::Chunk(chunk) if !chunk.token_ids.is_empty() => {
-                let (now, tokens) =
-                    (Instant::now(), u32::try_from(chunk.token_ids.len()).unwrap_or(u32::MAX));
+                let now = Instant::now();
+                let tokens = u32::try_from(chunk.token_ids.len()).unwrap_or(u32::MAX);
                 count(now, tokens);
                 last = millis(now);
                 if answer.tokens == 0 {
@@ -203,7 +206,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn the_first_request_has_the_time_limit_of_all_others() {
-        let (env, address) = (Env::simulated(1), "127.0.0.1:1".to_owned());
+        let env = Env::simulated(1);
+        let address = "127.0.0.1:1".to_owned();
         let _silent = env.network.bind(address.parse().unwrap()).await.unwrap();
         let client = Client::new(&env, &[address], ClientOptions::default()).unwrap();
         let options = BenchmarkOptions { timeout: 1, ..crate::benchmark::report::tests::options() };

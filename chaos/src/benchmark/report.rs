@@ -157,8 +157,9 @@ fn figures(
         times.sort_by(f64::total_cmp);
         times
     };
-    let (first, per_token, completion) =
-        (times(|answer| answer.first_token), times(|answer| answer.per_token), times(|answer| answer.total));
+    let first = times(|answer| answer.first_token);
+    let per_token = times(|answer| answer.per_token);
+    let completion = times(|answer| answer.total);
     let is_good = |answer: &&MeasuredAnswer| {
         answer.tokens > 0
             && answer.first_token <= options.first_token_limit.into()
@@ -196,7 +197,8 @@ pub(super) fn quantile(sorted: &[f64], share: f64) -> Figure {
 
 /// Returns the share of `count` in `all`, times `factor`, with Wilson's interval.
 fn share(count: usize, all: usize, factor: f64) -> Figure {
-    let (all, share) = (all as f64, count as f64 / all as f64);
+    let all = all as f64;
+    let share = count as f64 / all;
     let square = NORMAL * NORMAL;
     let middle = (share + square / (2.0 * all)) / (1.0 + square / all);
     let half =

@@ -38,7 +38,8 @@ pub(super) const INVARIANTS: [Invariant; 8] = [
 
 fn exact_streams(_: &Experiment, recording: &Recording) -> Option<String> {
     recording.requests.iter().find_map(|request| {
-        let (expected, partial) = (recording.references.get(request.prompt), &request.stream.partial);
+        let expected = recording.references.get(request.prompt);
+        let partial = &request.stream.partial;
         let begins_so = |whole: &CompleteAnswer| {
             whole.tokens.starts_with(&partial.tokens) && whole.text.starts_with(&partial.text)
         };
@@ -77,7 +78,8 @@ fn linearizable(_: &Experiment, recording: &Recording) -> Option<String> {
 /// A node that is cut off may serve a removed replica until it learns of that. So a replica is fenced once its node reports its end, or has had
 /// the time to end it.
 fn fencing(_: &Experiment, recording: &Recording) -> Option<String> {
-    let (stopped, overdue) = (stopped_replicas(recording), overdue_replicas(recording));
+    let stopped = stopped_replicas(recording);
+    let overdue = overdue_replicas(recording);
     let served = recording.services().find_map(|(at, fence)| {
         let since = stopped.get(&fence).into_iter().chain(overdue.get(&fence)).find(|since| at > **since)?;
         Some(format!("{} was fenced at {since:.1?}, and served the request of {at:.1?}", fence.replica))
@@ -93,7 +95,8 @@ fn fencing(_: &Experiment, recording: &Recording) -> Option<String> {
 
 /// Returns when each removed replica must have ended: after [`FENCING_GRACE`] without a fault or a recovery from one.
 fn overdue_replicas(recording: &Recording) -> BTreeMap<Fence, Duration> {
-    let (samples, disruptions) = (&recording.samples, recording.disruptions());
+    let samples = &recording.samples;
+    let disruptions = recording.disruptions();
     let mut last_seen = BTreeMap::new();
     for (index, sample) in samples.iter().enumerate() {
         last_seen.extend(sample.shards.iter().map(|shard| (shard.fence, index)));
@@ -113,7 +116,8 @@ fn overdue_replicas(recording: &Recording) -> BTreeMap<Fence, Duration> {
 
 /// Returns when the node of each removed replica was first seen without it.
 fn stopped_replicas(recording: &Recording) -> BTreeMap<Fence, Duration> {
-    let (mut running, mut fenced) = (BTreeMap::new(), BTreeMap::<Fence, Duration>::new());
+    let mut running = BTreeMap::new();
+    let mut fenced = BTreeMap::<Fence, Duration>::new();
     for sample in &recording.samples {
         // Only the first shard of a replica takes requests.
         for shard in sample.shards.chunk_by(|one, next| one.fence == next.fence).filter_map(<[_]>::first) {
@@ -177,7 +181,8 @@ fn valid_state(_: &Experiment, recording: &Recording) -> Option<String> {
 }
 
 fn recovery(experiment: &Experiment, recording: &Recording) -> Option<String> {
-    let (limit, (took, from)) = (experiment.steady_state.within_s, recording.longest_recovery());
+    let limit = experiment.steady_state.within_s;
+    let (took, from) = recording.longest_recovery();
     if took.as_secs_f64() > limit {
         return Some(format!(
             "the cluster was not steady within {limit} s after the fault that ended at {from:.1?}"

@@ -136,7 +136,8 @@ impl FaultKind {
 
     /// Whether it needs the injection layer in the processes.
     pub(crate) fn is_injected(self) -> bool {
-        let (mut own, mut link) = (InjectedFaults::default(), LinkFaults::default());
+        let mut own = InjectedFaults::default();
+        let mut link = LinkFaults::default();
         self.add_to_process(&mut own);
         self.add_to_link(&mut link, Direction::In);
         self.add_to_link(&mut link, Direction::Out);
@@ -158,7 +159,10 @@ impl FaultKind {
         match self {
             Self::Partition { direction } => link.is_cut |= [Direction::Both, leads].contains(&direction),
             Self::PowerLoss => link.is_cut = true,
-            Self::Delay { ms, jitter_ms } => (link.delay_ms, link.jitter_ms) = (ms, jitter_ms),
+            Self::Delay { ms, jitter_ms } => {
+                link.delay_ms = ms;
+                link.jitter_ms = jitter_ms;
+            }
             Self::Loss { percent } => link.loss_percent = percent,
             Self::Throttle { kbit } => link.kbit = kbit,
             Self::Corrupt { percent } => link.corrupt_percent = percent,

@@ -192,12 +192,14 @@ fn placed_replicas(samples: &[Sample]) -> f64 {
 }
 
 fn flat_temperature(samples: &[Sample]) -> Duration {
-    let (mut last_changes, mut longest) = (BTreeMap::new(), Duration::ZERO);
+    let mut last_changes = BTreeMap::new();
+    let mut longest = Duration::ZERO;
     for Sample { at, nodes, .. } in samples {
         for (id, celsius) in nodes.iter().filter_map(|(id, node)| Some((id, node.celsius?.to_bits()))) {
             let (value, since) = last_changes.entry(id).or_insert((celsius, *at));
             if *value != celsius {
-                (*value, *since) = (celsius, *at);
+                *value = celsius;
+                *since = *at;
             }
             longest = longest.max(at.saturating_sub(*since));
         }

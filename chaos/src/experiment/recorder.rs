@@ -100,7 +100,8 @@ impl<'a> Recorder<'a> {
     /// Records the answers without faults, and starts the clients. The experiment's time begins here.
     pub(super) async fn start_load(&mut self, seed: u64) -> Result<LoadGenerator, ChaosError> {
         let load = &self.experiment.load;
-        let (callers, prompts) = (self.create_tenant().await?, prompts(seed, PROMPTS, load.tokens));
+        let callers = self.create_tenant().await?;
+        let prompts = prompts(seed, PROMPTS, load.tokens);
         let model = self.writers[0].models().await?.pop_first().unwrap_or_default();
         let ask = |prompt| send(&callers[0], &model, prompt, REQUEST_TIMEOUT);
         for record in join_all(prompts.iter().map(ask)).await {
@@ -117,7 +118,8 @@ impl<'a> Recorder<'a> {
 
     /// Creates the tenant, and returns its clients.
     async fn create_tenant(&self) -> Result<Vec<Client>, ChaosError> {
-        let (load, operator) = (&self.experiment.load, &self.writers[0]);
+        let load = &self.experiment.load;
+        let operator = &self.writers[0];
         let regions: Vec<String> = load.regions.iter().map(ToString::to_string).collect();
         let permitted =
             self.coordinators.iter().filter(|one| regions.is_empty() || regions.contains(&one.region));

@@ -132,11 +132,13 @@ fn junit(results: &[ExperimentResult]) -> String {
             }
             (None, None) => String::new(),
         };
-        let (name, time) =
-            (escape(&result.name), result.runs.iter().fold(0.0, |sum, run| sum + run.timeline.seconds));
+        let name = escape(&result.name);
+        let time = result.runs.iter().fold(0.0, |sum, run| sum + run.timeline.seconds);
         format!("  <testcase classname=\"chaos\" name=\"{name}\" time=\"{time:.1}\">{outcome}</testcase>\n")
     };
-    let (tests, failures, skipped) = (results.len(), count(results, "FAILED"), count(results, "skipped"));
+    let tests = results.len();
+    let failures = count(results, "FAILED");
+    let skipped = count(results, "skipped");
     format!(
         "<?xml version=\"1.0\" encoding=\"UTF-8\"?>\n\
          <testsuite name=\"chaos\" tests=\"{tests}\" failures=\"{failures}\" errors=\"0\" skipped=\"{skipped}\">\n{}</testsuite>\n",

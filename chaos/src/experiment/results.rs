@@ -112,10 +112,15 @@ impl ExperimentResult {
     /// Compares a measure with the baseline.
     pub(super) fn change(&self, measure: Measure) -> Verdict {
         let enough = |values: &[f64]| Median::of(values).filter(|_| values.len() >= MIN_RUNS_TO_COMPARE);
-        let (now, before) =
-            (enough(&self.values(measure)), self.baseline.get(&measure).and_then(|values| enough(values)));
-        let (Some(now), Some(before), Some(is_better_higher)) = (now, before, measure.is_better_higher())
-        else {
+        let now = enough(&self.values(measure));
+        let before = self.baseline.get(&measure).and_then(|values| enough(values));
+        let Some(now) = now else {
+            return Verdict::Unknown;
+        };
+        let Some(before) = before else {
+            return Verdict::Unknown;
+        };
+        let Some(is_better_higher) = measure.is_better_higher() else {
             return Verdict::Unknown;
         };
         match (now.exceeds(&before), before.exceeds(&now)) {

@@ -89,7 +89,8 @@ impl<'a> ActiveFaults<'a> {
         members: &[Member],
         samples: &[Sample],
     ) -> Result<FaultTarget, ChaosError> {
-        let (fault, limit) = (&self.experiment.faults[index], self.experiment.blast_radius.processes);
+        let fault = &self.experiment.faults[index];
+        let limit = self.experiment.blast_radius.processes;
         let now = samples.iter().rfind(|sample| sample.leader.is_some()).cloned().unwrap_or_default();
         let targets =
             fault.target.select(members, &now, self.random.next_u64()).map_err(ChaosError::Experiment)?;
@@ -164,7 +165,8 @@ fn pin(
     samples: &[Sample],
     seed: u64,
 ) -> Result<Experiment, ChaosError> {
-    let (mut pinned, mut active) = (experiment.clone(), ActiveFaults::new(experiment, seed));
+    let mut pinned = experiment.clone();
+    let mut active = ActiveFaults::new(experiment, seed);
     for (_, step, index) in schedule(experiment) {
         match step {
             Step::Begin => pinned.faults[index].target = active.add(index, members, samples)?,
@@ -257,8 +259,8 @@ impl<T: Testbed> Runner<'_, T> {
     }
 
     async fn execute(&mut self, step: Step, index: usize) -> Result<(), ChaosError> {
-        let (Recorder { recording, origin, .. }, kind) =
-            (self.recorder, self.active.experiment.faults[index].kind);
+        let Recorder { recording, origin, .. } = self.recorder;
+        let kind = self.active.experiment.faults[index].kind;
         if step == Step::Begin {
             let mut recording = recording.lock();
             let description =

@@ -62,7 +62,8 @@ fn sound() -> Recording {
         outcome: RequestOutcome::Answered(answer.clone()),
     };
     let operation = |half: u64| {
-        let (value, invoked) = ((half / 2).to_string(), half * 500_000);
+        let value = (half / 2).to_string();
+        let invoked = half * 500_000;
         let action = if half.is_multiple_of(2) {
             RegisterAction::Write(value)
         } else {
@@ -105,13 +106,17 @@ type Plant = fn(&mut Recording);
 #[test]
 fn each_invariant_finds_its_mistakes_and_no_others() {
     let mut experiment = Experiment::default();
-    (experiment.cluster.memory_mib, experiment.load.regions) = (Some(1), vec![Region::new("a").unwrap()]);
+    experiment.cluster.memory_mib = Some(1);
+    experiment.load.regions = vec![Region::new("a").unwrap()];
     let planted: [(&str, Plant); 18] = [
         ("exact streams", |run| run.references[0].tokens[1] = 3),
         ("exact streams", |run| break_off(run, 2, "a")),
         ("exact streams", |run| break_off(run, 1, "b")),
         ("availability", |run| run.requests[2].outcome = RequestOutcome::Hung),
-        ("availability", |run| (run.requests[2].outcome, run.requests[2].end) = (LOST, at(62))),
+        ("availability", |run| {
+            run.requests[2].outcome = LOST;
+            run.requests[2].end = at(62);
+        }),
         ("availability", |run| run.requests[9].outcome = LOST),
         ("linearizable writes", |run| run.operations[9].action = RegisterAction::Read(Some("3".to_owned()))),
         ("fencing", |run| {
@@ -152,14 +157,22 @@ fn each_invariant_finds_its_mistakes_and_no_others() {
         |_| {},
         // A failure during a fault, or soon after it, is a matter of bounds.
         |run| break_off(run, 1, "a"),
-        |run| (run.requests[2].outcome, run.requests[2].end) = (LOST, at(15)),
+        |run| {
+            run.requests[2].outcome = LOST;
+            run.requests[2].end = at(15);
+        },
         // A node that is cut off does not know of a removal, even if its reports arrive.
         |run| {
             remove_replica(run);
             run.faults.push(FaultRecord { description: String::new(), during: at(30)..at(80) });
         },
         // Coordinators that lag behind do not know the replica yet.
-        |run| run.samples[5..].iter_mut().for_each(|old| (old.applied, old.shards) = (0, Vec::new())),
+        |run| {
+            run.samples[5..].iter_mut().for_each(|old| {
+                old.applied = 0;
+                old.shards = Vec::new();
+            })
+        },
         // The last report of a node that is gone for good stays.
         |run| {
             remove_replica(run);
@@ -236,8 +249,8 @@ fn every_bound_of_every_shipped_experiment_can_fail() {
         let without_effect = failures(&experiment, |_| {});
         assert!(!without_effect.is_empty(), "{} passes without any effect of its faults", experiment.name);
         for (measure, bound) in &experiment.bounds {
-            let (name, with_mistake) =
-                (measure.to_string(), failures(&experiment, |run| plant(*measure, run)));
+            let name = measure.to_string();
+            let with_mistake = failures(&experiment, |run| plant(*measure, run));
             assert_eq!(without_effect.contains(&name), bound.min.is_some(), "{}: {name}", experiment.name);
             assert_eq!(with_mistake.contains(&name), bound.max.is_some(), "{}: {name}", experiment.name);
         }
@@ -300,7 +313,8 @@ fn a_partition_in_one_direction_holds_back_only_what_its_targets_receive_from_ot
 #[test]
 fn targets_must_fit_the_cluster_and_no_restart_may_end_another_fault() {
     shipped().unwrap().iter().for_each(|experiment| check_targets(experiment).unwrap());
-    let (kill, pause) = (FaultKind::Kill {}, FaultKind::Pause {});
+    let kill = FaultKind::Kill {};
+    let pause = FaultKind::Pause {};
     let check = |faults: &[(f64, FaultKind, &str)]| {
         let fault = |&(at_s, kind, target): &(f64, FaultKind, &str)| Fault {
             at_s,

@@ -119,7 +119,8 @@ impl Timeline {
         let mut builder = ChartBuilder::on(area);
         builder.margin(6).margin_right(LEGEND_WIDTH).x_label_area_size(22).y_label_area_size(60);
         let mut chart = builder.build_cartesian_2d(0.0..self.seconds.max(1.0), 0.0..top)?;
-        let (seconds, whole) = (|at: &f64| format!("{at} s"), |value: &f64| format!("{value:.0}"));
+        let seconds = |at: &f64| format!("{at} s");
+        let whole = |value: &f64| format!("{value:.0}");
         let mut axes = chart.configure_mesh();
         axes.disable_mesh().y_desc(title).y_labels(5).label_style(FONT);
         axes.x_label_formatter(&seconds).y_label_formatter(&whole).draw()?;
@@ -139,7 +140,8 @@ impl Timeline {
             } else {
                 chart.draw_series(points.iter().map(|point| Circle::new(*point, 3, colour.filled())))?;
             }
-            let (x, y) = ((SIZE.0 - LEGEND_WIDTH) as i32 + 16, 14 + 16 * row);
+            let x = (SIZE.0 - LEGEND_WIDTH) as i32 + 16;
+            let y = 14 + 16 * row;
             area.draw(&Circle::new((x, y), 4, colour.filled()))?;
             area.draw(&Text::new(name.as_str(), (x + 10, y - 5), FONT))?;
         }

@@ -121,7 +121,8 @@ pub(super) fn median_ratio(ours: &[f64], theirs: &[f64]) -> Option<f64> {
 pub(super) fn median(values: &[f64]) -> Option<f64> {
     let mut sorted = values.to_vec();
     sorted.sort_by(f64::total_cmp);
-    let (low, high) = (sorted.get(sorted.len().saturating_sub(1) / 2)?, sorted.get(sorted.len() / 2)?);
+    let low = sorted.get(sorted.len().saturating_sub(1) / 2)?;
+    let high = sorted.get(sorted.len() / 2)?;
     let median = f64::midpoint(*low, *high);
     median.is_finite().then_some(median)
 }
@@ -141,7 +142,8 @@ mod tests {
 
     #[test]
     fn paired_differences_cancel_what_the_pairs_have_in_common() {
-        let (ours, theirs) = ([11.0, 101.0, 1001.0], [10.0, 100.0, 1000.0]);
+        let ours = [11.0, 101.0, 1001.0];
+        let theirs = [10.0, 100.0, 1000.0];
         assert_eq!(Interval::of_pairs(&ours, &theirs), Interval { mean: 1.0, low: 1.0, high: 1.0 });
         assert!(median_ratio(&ours, &theirs).is_some_and(|ratio| (ratio - 1.01).abs() < 1e-9));
         assert_eq!(median_ratio(&[0.0], &[0.0]), None);

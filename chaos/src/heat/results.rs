@@ -177,7 +177,8 @@ impl PolicyRuns {
 /// Evaluates the runs of a stage; `None` where the baseline or HelixFlow is missing.
 pub(super) fn evaluate(stage: &Stage, all: &[PolicyRuns]) -> Option<StageResults> {
     let of = |policy: Policy| all.iter().find(|runs| runs.setting.policy == policy);
-    let (baseline, helixflow) = (of(Policy::LeastLoaded)?, of(Policy::HelixFlow)?);
+    let baseline = of(Policy::LeastLoaded)?;
+    let helixflow = of(Policy::HelixFlow)?;
     let gpus = stage.spans.first()?.gpus;
     let mut hours: Vec<_> = stage.spans.iter().map(|span| (span.from, span.to)).collect();
     hours.sort_by(|(one, _), (other, _)| one.total_cmp(other));
@@ -236,7 +237,8 @@ fn reduction(
     baseline: &PolicyRuns,
 ) -> Check {
     let sum = |runs: &PolicyRuns| runs.values(metric).iter().sum::<f64>();
-    let (ours, theirs) = (sum(helixflow), sum(baseline));
+    let ours = sum(helixflow);
+    let theirs = sum(baseline);
     let reduction = if theirs > 0.0 { 1.0 - ours / theirs } else { 0.0 };
     Check {
         criterion: format!("{} at least {:.0} % below baseline (b)", metric.name(), wanted * 100.0),
@@ -278,7 +280,8 @@ mod tests {
     fn outcome(throttled: f64, good: u64, peak_rise: f64) -> FleetOutcome {
         let mut outcome =
             FleetOutcome { seconds: 100.0, good, requests: good, peak_rise, ..FleetOutcome::default() };
-        (outcome.clock_limits.thermal, outcome.clock_limits.total) = (throttled, 1000.0);
+        outcome.clock_limits.thermal = throttled;
+        outcome.clock_limits.total = 1000.0;
         outcome.clock_limits_under_load = outcome.clock_limits;
         outcome
     }

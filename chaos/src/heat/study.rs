@@ -118,7 +118,8 @@ pub fn study(
     on_progress: &mut dyn FnMut(ExperimentProgress),
 ) -> Result<Study, StudyError> {
     let Options { seeds, scale, threads, .. } = *options;
-    let (machine, start) = (Machine::here(disk), Instant::now());
+    let machine = Machine::here(disk);
+    let start = Instant::now();
     let mut plans = Vec::new();
     for name in &options.scenarios {
         let scenario = scenarios::load(name)?;

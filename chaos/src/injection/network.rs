@@ -62,8 +62,10 @@ impl Network for FaultyNetwork {
                 link.wait_for_arrival(Instant::now() + link.delay(link.current())).await;
             }
             let server = self.inner.connect(address.clone()).await?;
-            let (local, (client, proxy)) = (server.local_address(), duplex(PACKET_BYTES));
-            let ((from_client, to_client), (from_server, to_server)) = (split(proxy), split(server));
+            let local = server.local_address();
+            let (client, proxy) = duplex(PACKET_BYTES);
+            let (from_client, to_client) = split(proxy);
+            let (from_server, to_server) = split(server);
             tokio::spawn(there.relay(from_client, to_server));
             tokio::spawn(back.relay(from_server, to_client));
             Ok(Connection::new(client, local, address.parse().ok()))
@@ -122,9 +124,11 @@ impl Link {
         mut from: impl AsyncRead + Unpin,
         sent: mpsc::Sender<(Instant, Vec<u8>)>,
     ) -> io::Result<()> {
-        let (mut buffer, mut busy_until) = (vec![0; PACKET_BYTES], Instant::now());
+        let mut buffer = vec![0; PACKET_BYTES];
+        let mut busy_until = Instant::now();
         while let Ok(length @ 1..) = from.read(&mut buffer).await {
-            let (faults, mut packet) = (self.current(), buffer[..length].to_vec());
+            let faults = self.current();
+            let mut packet = buffer[..length].to_vec();
             if self.happens(faults.corrupt_percent) {
                 let bit = self.random.next_u64() as usize % (length * 8);
                 packet[bit / 8] ^= 1 << (bit % 8);

@@ -64,7 +64,8 @@ struct Experiment<'a> {
 
 impl Experiment<'_> {
     fn report_progress(&mut self, activity: impl Into<String>) {
-        let (done, steps) = (self.history.kills.len(), self.plan.steps.len());
+        let done = self.history.kills.len();
+        let steps = self.plan.steps.len();
         (self.on_progress)(ExperimentProgress { done, steps, activity: activity.into() });
     }
 

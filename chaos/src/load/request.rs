@@ -87,7 +87,8 @@ impl ResponseReader {
 fn failure(error: &ClientError, response_started: bool) -> RequestOutcome {
     let status = error.status();
     if let Some((status, reason)) = status.and_then(|status| Some((status, Reason::of(status)?))) {
-        let (code, message) = (format!("{:?}", status.code()), status.message().to_owned());
+        let code = format!("{:?}", status.code());
+        let message = status.message().to_owned();
         return RequestOutcome::Refused { code, reason, message };
     }
     let endpoint = match error {

@@ -91,7 +91,8 @@ impl SimulatedCluster {
             let inside = members.iter().filter(|member| member.region == region.as_str());
             ActiveFault { kind: DISTANCE, targets: inside.map(|member| member.id.clone()).collect() }
         });
-        let (machines, lasting) = (members.iter().zip(numbers).map(start).collect(), distances.collect());
+        let machines = members.iter().zip(numbers).map(start).collect();
+        let lasting = distances.collect();
         let mut cluster = Self { world, members, machines, lasting };
         cluster.apply(&[]).await?;
         sleep(START).await;

@@ -78,7 +78,8 @@ struct Socket {
 
 impl Socket {
     fn open(connection: Connection, crashed: &CancellationToken) -> Connection {
-        let (local, crash) = (connection.local_address(), Box::pin(crashed.clone().cancelled_owned()));
+        let local = connection.local_address();
+        let crash = Box::pin(crashed.clone().cancelled_owned());
         Connection::new(Self { connection: Some(connection), crash }, local, None)
     }
 

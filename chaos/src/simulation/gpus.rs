@@ -84,8 +84,9 @@ impl Engines {
 
 impl Drop for Engine {
     fn drop(&mut self) {
-        let (gpus, in_use, lease) =
-            (std::mem::take(&mut self.gpus), Arc::clone(&self.in_use), self.lease.take());
+        let gpus = std::mem::take(&mut self.gpus);
+        let in_use = Arc::clone(&self.in_use);
+        let lease = self.lease.take();
         // The runtime is gone when the simulation has ended.
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
         runtime.spawn(async move {

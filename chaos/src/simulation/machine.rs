@@ -96,7 +96,8 @@ impl Machine {
         let (number, disk) = self.installation.lock().clone();
         let env =
             inject(Env { disk: Arc::new(disk.clone()), ..self.world.env.clone() }, self.faults.subscribe());
-        let ((alive, env), stop) = (CrashGuard::new(&env), CancellationToken::new());
+        let (alive, env) = CrashGuard::new(&env);
+        let stop = CancellationToken::new();
         let mut process = Box::pin(async {
             match &self.member.raft {
                 Some(raft) => self.run_coordinator(number, raft, env, &stop).await,
@@ -127,7 +128,8 @@ impl Machine {
         env: Env,
         stop: &CancellationToken,
     ) -> Result<(), ProcessError> {
-        let (Member { region, grpc, .. }, world) = (&self.member, Arc::clone(&self.world));
+        let Member { region, grpc, .. } = &self.member;
+        let world = Arc::clone(&self.world);
         let is_founder = id <= world.endpoints.len() as u64;
         let config = serde_json::from_value(json!({
             "cluster": CLUSTER, "id": id, "region": region, "data_dir": "/data", "reflection": false,

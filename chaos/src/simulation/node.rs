@@ -51,7 +51,8 @@ pub(super) async fn run(
     env: Env,
     stop: &CancellationToken,
 ) -> Result<(), ProcessError> {
-    let (cluster, bug) = (ClusterId::new(CLUSTER)?, machine.world.bug);
+    let cluster = ClusterId::new(CLUSTER)?;
+    let bug = machine.world.bug;
     let port = env.network.bind(machine.member.grpc.parse()?).await?;
     let inventory = gpus::inventory(Bytes(u64::from(MEMORY_MIB) << 20))?;
     let identity = NodeIdentity {
@@ -66,14 +67,12 @@ pub(super) async fn run(
         inventory,
     };
     let links = GroupLinks::new(env.clone(), cluster.clone(), identity.region.clone());
-    let (coordinators, host) = (
-        machine.world.endpoints.clone(),
-        Arc::new(Host {
-            world: Arc::clone(&machine.world),
-            engines: Engines::default(),
-            links: links.clone(),
-        }),
-    );
+    let coordinators = machine.world.endpoints.clone();
+    let host = Arc::new(Host {
+        world: Arc::clone(&machine.world),
+        engines: Engines::default(),
+        links: links.clone(),
+    });
     let drain_timeout = DRAIN_TIMEOUT * (1 + u32::from(bug == Some(PlantedBug::LongHandover)));
     let region = identity.region.clone();
     let plan = NodePlan {
@@ -260,8 +259,8 @@ impl Shard {
             is_attached: kept_by > 0,
             ..StreamStart::default()
         })];
-        let (earlier, count) =
-            (generated.pop().unwrap_or_default().ids, sampling.unwrap_or_default().max_tokens());
+        let earlier = generated.pop().unwrap_or_default().ids;
+        let count = sampling.unwrap_or_default().max_tokens();
         let mut token = earlier
             .last()
             .copied()
@@ -269,7 +268,9 @@ impl Shard {
             .unwrap_or_default();
         for index in earlier.len() as u32..count {
             token = SeededRandom::new(seed ^ u64::from(token)).next_u64() as u32;
-            let (token_ids, text, text_offset) = (vec![token], (token % 10).to_string(), index.into());
+            let token_ids = vec![token];
+            let text = (token % 10).to_string();
+            let text_offset = index.into();
             events.push(Event::Chunk(TokenChunk {
                 index,
                 token_ids,

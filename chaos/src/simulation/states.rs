@@ -55,7 +55,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn every_state_that_lasts_for_any_time_is_checked() {
-        let (checker, (publisher, states)) = (StateChecker::default(), watch::channel(Arc::default()));
+        let checker = StateChecker::default();
+        let (publisher, states) = watch::channel(Arc::default());
         let publish = async move {
             for _ in 0..100 {
                 publisher.send_replace(Arc::default());

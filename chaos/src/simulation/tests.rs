@@ -128,7 +128,8 @@ fn the_tokens_of_a_stream_that_fails_are_recorded() {
 async fn miss_a_deadline() {
     let cluster = SimulatedCluster::start(&crashes(), 1, None).await.unwrap();
     tokio::time::sleep(Duration::from_secs(10)).await;
-    let (endpoint, deadline) = ([cluster.members()[0].grpc.clone()], Duration::from_secs(1));
+    let endpoint = [cluster.members()[0].grpc.clone()];
+    let deadline = Duration::from_secs(1);
     let client = Client::new(cluster.env(), &endpoint, ClientOptions { timeout: Some(deadline) }).unwrap();
     let result = send(&client, "simulated", &prompts(1, 1, 16)[0], deadline).await;
     assert!(!matches!(result.outcome, RequestOutcome::Answered(_)), "{result:?}");
@@ -147,7 +148,8 @@ async fn watch_at_a_distant_follower(seed: u64) {
     let mut cluster = SimulatedCluster::start(&crashes(), seed, None).await.unwrap();
     // A node's stream ends when its GPUs are registered, which may follow its join.
     tokio::time::sleep(Duration::from_secs(5)).await;
-    let (env, members) = (cluster.env().clone(), cluster.members().to_vec());
+    let env = cluster.env().clone();
+    let members = cluster.members().to_vec();
     let client = |index: usize| {
         Client::new(&env, std::slice::from_ref(&members[index].grpc), ClientOptions::default()).unwrap()
     };
@@ -184,7 +186,8 @@ async fn cut_off(seed: u64, regions: usize, coordinators: usize) -> BTreeSet<u64
     let mut experiment = crashes();
     experiment.cluster.regions.truncate(regions);
     let mut cluster = SimulatedCluster::start(&experiment, seed, None).await.unwrap();
-    let (env, members) = (cluster.env().clone(), cluster.members().to_vec());
+    let env = cluster.env().clone();
+    let members = cluster.members().to_vec();
     let client = |index: usize| {
         Client::new(&env, std::slice::from_ref(&members[index].grpc), ClientOptions::default()).unwrap()
     };
@@ -226,7 +229,8 @@ fn a_coordinator_that_is_joining_keeps_to_the_regions_of_a_tenant() {
 /// Scales models that want more GPUs than there are up and down, while processes crash. Returns a conflict, and the replicas placed.
 async fn compete_for_gpus(seed: u64, bug: Option<PlantedBug>) -> (Option<String>, u64) {
     let mut cluster = SimulatedCluster::start(&crashes(), seed, bug).await.unwrap();
-    let (members, random) = (cluster.members().to_vec(), SeededRandom::new(seed));
+    let members = cluster.members().to_vec();
+    let random = SeededRandom::new(seed);
     let endpoints: Vec<String> =
         members.iter().filter(|one| one.raft.is_some()).map(|one| one.grpc.clone()).collect();
     let client = Client::new(cluster.env(), &endpoints, ClientOptions::default()).unwrap();
@@ -243,7 +247,8 @@ async fn compete_for_gpus(seed: u64, bug: Option<PlantedBug>) -> (Option<String>
         if cluster.gpu_conflict().is_some() {
             break;
         }
-        let (id, replicas) = (["a", "b", "c"][round % 3], random.next_u64() % 2 * 8);
+        let id = ["a", "b", "c"][round % 3];
+        let replicas = random.next_u64() % 2 * 8;
         // A write may fail while the leader restarts.
         let _ = client.scale_model(id, "1", replicas as u32).await;
         if round % 5 == 4 {

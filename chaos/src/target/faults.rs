@@ -96,7 +96,9 @@ impl LocalTestbed {
     /// # Errors
     /// When its record or a configuration cannot be read.
     pub fn new(cluster: LocalCluster) -> Result<Self, ChaosError> {
-        let (mut members, mut pids, mut is_encrypted) = (Vec::new(), BTreeSet::new(), true);
+        let mut members = Vec::new();
+        let mut pids = BTreeSet::new();
+        let mut is_encrypted = true;
         for ProcessRecord { id, role, region, grpc, pid, .. } in cluster.processes()? {
             let mut raft = None;
             if role == ProcessRole::Coordinator {
@@ -256,7 +258,8 @@ impl Testbed for LocalTestbed {
     async fn apply(&mut self, active: &[ActiveFault]) -> Result<(), ChaosError> {
         self.pressure.retain(|(kind, _)| active.iter().any(|fault| fault.kind == *kind));
         self.floods.retain(|(kind, _)| active.iter().any(|fault| fault.kind == *kind));
-        let (mut outcome, mut rules) = (Ok(()), String::new());
+        let mut outcome = Ok(());
+        let mut rules = String::new();
         for process in self.cluster.processes()? {
             let Some(member) = self.members.iter().find(|member| member.id == process.id) else { continue };
             let own =
@@ -338,7 +341,8 @@ fn write_faults(
     process: &ProcessRecord,
     faults: &InjectedFaults,
 ) -> Result<(), ChaosError> {
-    let (disk, path) = (&cluster.env().disk, cluster.data_dir().join(&process.id).join(FAULT_FILE));
+    let disk = &cluster.env().disk;
+    let path = cluster.data_dir().join(&process.id).join(FAULT_FILE);
     let outcome = if *faults != InjectedFaults::default() {
         serde_json::to_vec(faults).map_err(io::Error::from).and_then(|text| disk.write_durably(&path, &text))
     } else if disk.exists(&path) {
@@ -352,7 +356,8 @@ fn write_faults(
 async fn set_gpu(env: &Env, node: &ProcessRecord, faults: &GpuFaults) -> io::Result<()> {
     let address =
         node.http.clone().filter(|address| is_loopback(address)).ok_or(io::ErrorKind::AddrNotAvailable)?;
-    let (mut connection, body) = (env.network.connect(address).await?, serde_json::to_string(faults)?);
+    let mut connection = env.network.connect(address).await?;
+    let body = serde_json::to_string(faults)?;
     let request =
         format!("PUT /simulated/simulated-0 HTTP/1.0\r\nContent-Length: {}\r\n\r\n{body}", body.len());
     connection.write_all(request.as_bytes()).await?;
@@ -373,7 +378,8 @@ pub async fn heal(env: &Env, data_dir: &Path) -> Result<(), ChaosError> {
     let cluster = LocalCluster { env: env.clone(), data_dir: data_dir.to_owned() };
     let all =
         ProcessFaults { is_paused: true, lacks_files: true, is_engine_wedged: true, ..Default::default() };
-    let (none, mut outcome) = (ProcessFaults::default(), Ok(()));
+    let none = ProcessFaults::default();
+    let mut outcome = Ok(());
     for process in cluster.processes()? {
         outcome = outcome.and(write_faults(&cluster, &process, &none.injected));
         outcome = outcome.and(unless_ended(change(&cluster, &process, &all, &none).await));

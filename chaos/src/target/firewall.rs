@@ -20,7 +20,8 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Removes the cuts and losses from the faults of a member, and returns them as rules.
 pub(super) fn take_rules(member: &Member, faults: &mut InjectedFaults) -> String {
-    let (source, mut rules) = (source_address(&member.id), String::new());
+    let source = source_address(&member.id);
+    let mut rules = String::new();
     for (address, links) in &mut faults.links {
         let port = address.rsplit(':').next().unwrap_or_default();
         for (link, (own, other)) in links.iter_mut().zip([("saddr", "dport"), ("daddr", "sport")]) {

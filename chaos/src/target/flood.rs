@@ -184,8 +184,8 @@ impl Caller {
     async fn begin_stream(&self) -> Result<ResumeRequest, Status> {
         let request = self.generation("Once upon a time".to_owned());
         let mut client = InferenceServiceClient::new(self.grpc.clone());
-        let (mut stream, mut start) =
-            (client.generate(self.request(request.clone())).await?.into_inner(), None);
+        let mut stream = client.generate(self.request(request.clone())).await?.into_inner();
+        let mut start = None;
         while let Some(GenerateResponse { event }) = stream.message().await? {
             match event {
                 Some(Event::Start(first)) => start = Some(first),
@@ -209,7 +209,8 @@ impl Caller {
     }
 
     async fn call(&self, route: Route, text: String) -> Result<(), Status> {
-        let (mut client, model) = (InferenceServiceClient::new(self.grpc.clone()), self.model.clone());
+        let mut client = InferenceServiceClient::new(self.grpc.clone());
+        let model = self.model.clone();
         match route {
             Route::Generate => drain(client.generate(self.request(self.generation(text))).await?).await,
             Route::Chat => {
@@ -253,7 +254,8 @@ impl Caller {
                     bytes_contents: vec![text.into_bytes()],
                     ..Default::default()
                 });
-                let (name, datatype) = ("text_input".to_owned(), "BYTES".to_owned());
+                let name = "text_input".to_owned();
+                let datatype = "BYTES".to_owned();
                 let inputs =
                     vec![InferInputTensor { name, datatype, shape: vec![1], contents, ..Default::default() }];
                 let request =
@@ -270,7 +272,10 @@ impl Caller {
         match path {
             "/v1/completions" | "/tokenize" => body["prompt"] = json!(text),
             "/v1/responses" | "/v1/embeddings" => body["input"] = json!(text),
-            "/v1/rerank" => (body["query"], body["documents"]) = (json!(text), json!([text])),
+            "/v1/rerank" => {
+                body["query"] = json!(text);
+                body["documents"] = json!([text]);
+            }
             _ => body["messages"] = json!([{ "role": "user", "content": text }]),
         }
         let mut request = http::Request::post(path).body(Body::new(body.to_string())).ok()?;

@@ -14,7 +14,8 @@ pub(super) async fn set_power_cuts(
     cluster: &LocalCluster,
     cuts: &BTreeMap<String, u32>,
 ) -> Result<(), ChaosError> {
-    let (disk, path) = (&cluster.env().disk, cluster.data_dir().join("power-budgets-before.json"));
+    let disk = &cluster.env().disk;
+    let path = cluster.data_dir().join("power-budgets-before.json");
     if cuts.is_empty() && !disk.exists(&path) {
         return Ok(());
     }

@@ -26,7 +26,8 @@ impl Pressure {
         };
         let pressure = Self(Arc::new(()));
         for _ in 0..threads {
-            let (lasts, spent) = (Arc::downgrade(&pressure.0), Arc::clone(spent));
+            let lasts = Arc::downgrade(&pressure.0);
+            let spent = Arc::clone(spent);
             Builder::new().name("pressure".to_owned()).spawn(move || {
                 let mut memory = vec![0_u8; (mib as usize) << 20];
                 while lasts.strong_count() > 0 {

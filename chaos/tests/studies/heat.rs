@@ -31,7 +31,8 @@ fn a_small_study_finds_throttling_in_every_scenario_and_writes_its_report() {
         assert_eq!(stage.policies.iter().map(|policy| policy.letter).collect::<String>(), "abcdefl");
     }
     let folder = tempfile::tempdir().unwrap();
-    let (report, rows) = (folder.path().join("heat"), folder.path().join("bench"));
+    let report = folder.path().join("heat");
+    let rows = folder.path().join("bench");
     make_folders(&RealDisk, &report, &rows).unwrap();
     write(&study, &RealDisk, &report, &rows).unwrap();
 

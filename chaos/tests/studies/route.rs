@@ -29,7 +29,8 @@ fn routing_is_never_slower_than_two_choices_and_finds_cached_prompts() {
             let p99 = |one: &PolicyTimes| {
                 [one.ttft_p99, one.completion_p99].map(|time| time.unwrap_or(f64::INFINITY))
             };
-            let (ours, theirs) = (of("helixflow"), of("two-choices"));
+            let ours = of("helixflow");
+            let theirs = of("two-choices");
             for (ours, theirs) in p99(ours).into_iter().zip(p99(theirs)) {
                 assert!(ours <= theirs * (1.0 + NOISE), "{workload:#?}");
             }

@@ -54,8 +54,10 @@ pub(crate) fn run(command: Command) -> anyhow::Result<ExitCode> {
     let env = Env::real();
     match command {
         Command::Replicate { config, administrator: user, prune } => {
-            let (config, password) = (load(&env, &config)?, std::env::var("PGPASSWORD").ok());
-            let (runtime, administrator) = (runtime()?, Administrator { user, password });
+            let config = load(&env, &config)?;
+            let password = std::env::var("PGPASSWORD").ok();
+            let runtime = runtime()?;
+            let administrator = Administrator { user, password };
             if prune {
                 for (region, name) in
                     runtime.block_on(postgres::prune(&config, &administrator, env.disk.as_ref()))?
@@ -92,10 +94,9 @@ fn status(env: &Env, config: &PostgresConfig, as_json: bool) -> anyhow::Result<E
     let is_sound = statuses
         .iter()
         .all(|status| status.as_ref().is_ok_and(|status| status.lag_bytes.values().all(Option::is_some)));
-    let (mut table, mut rows) = (
-        terminal::table(&["database", "requests", "actions", "earlier keys", "lag of the others"]),
-        Vec::new(),
-    );
+    let mut table =
+        terminal::table(&["database", "requests", "actions", "earlier keys", "lag of the others"]);
+    let mut rows = Vec::new();
     for (region, status) in config.databases.iter().map(|database| &database.region).zip(statuses) {
         match status {
             Ok(status) => {

@@ -62,7 +62,8 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
         print_all(&first.events.iter().filter(|event| args.selects(event)).collect::<Vec<_>>(), args.json)?;
         return Ok(ExitCode::SUCCESS);
     }
-    let (mut events, mut last) = (first.events, 0);
+    let mut events = first.events;
+    let mut last = 0;
     loop {
         for event in events.iter().filter(|event| args.selects(event)) {
             terminal::line(if args.json { to_json(event).to_string() } else { cells(event).join("  ") })?;
@@ -101,7 +102,7 @@ fn cells(event: &ClusterEvent) -> [String; 5] {
 
 pub(super) fn to_json(event: &ClusterEvent) -> Value {
     let ClusterEvent { serial, time_unix_ms, reason, model, nodes, message, .. } = event;
-    let (time, model) =
-        (time::format(time_unix_ms.cast_signed()), Some(model).filter(|model| !model.is_empty()));
+    let time = time::format(time_unix_ms.cast_signed());
+    let model = Some(model).filter(|model| !model.is_empty());
     json!({ "serial": serial, "time": time, "type": kind(event), "reason": reason, "model": model, "nodes": nodes, "message": message })
 }

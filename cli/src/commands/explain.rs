@@ -74,7 +74,8 @@ async fn ask(session: &ClusterConnection, args: &Args) -> anyhow::Result<Answers
     let mut asked = JoinSet::new();
     for member in status.coordinators.into_iter().filter_map(|coordinator| coordinator.member) {
         let CoordinatorMember { id, grpc, .. } = member;
-        let (client, request) = (session.client_of(grpc, options)?, args.request_id.clone());
+        let client = session.client_of(grpc, options)?;
+        let request = args.request_id.clone();
         asked.spawn(async move { (id, client.explain(&request).await) });
     }
     let mut answers = Answers::default();

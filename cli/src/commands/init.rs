@@ -45,12 +45,14 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     let env = Env::real();
     ensure!(args.node || !args.setup.is_given(), "{} configure a node: add --node", NodeSetup::NAMES);
     let machine = if args.node { args.machine.or_host_name() } else { args.machine.clone() };
-    let (files, node_files) = (machine.files("coordinator"), args.node.then(|| machine.files("node")));
+    let files = machine.files("coordinator");
+    let node_files = args.node.then(|| machine.files("node"));
     std::iter::once(&files).chain(&node_files).try_for_each(|files| files.check_unused(&env))?;
     let keys = node_files.as_ref().map(|files| args.setup.keys(files)).transpose()?;
     let region = args.region.clone().map_or_else(|| Region::new("default"), Ok)?;
     let cluster = args.cluster.clone().unwrap_or_else(|| ClusterId::from_random(env.random.next_u64()));
-    let (id, host) = (CoordinatorId(1), machine.host(None)?);
+    let id = CoordinatorId(1);
+    let host = machine.host(None)?;
     let life = Duration::from_secs(args.certificate_hours * 3600);
     let authority = CertificateAuthority::create(&cluster, env.wall_clock.now_unix_ms())?;
     let issuer = Issuer {

@@ -124,7 +124,8 @@ impl Args {
 
     /// Refuses a coordinator of an earlier release whose data is where the service must not write.
     fn check_data_dir(&self, env: &Env) -> anyhow::Result<()> {
-        let (file, wanted) = (self.config(), "/var/lib/helixflow/coordinator");
+        let file = self.config();
+        let wanted = "/var/lib/helixflow/coordinator";
         let known = env.disk.read(&file).and_then(decode).ok();
         let known = known.and_then(|text| text.parse::<toml::Table>().ok()).unwrap_or_default();
         match known.get("data_dir").and_then(toml::Value::as_str) {
@@ -176,7 +177,8 @@ fn program() -> anyhow::Result<PathBuf> {
 }
 
 pub(crate) fn install(args: &Args) -> anyhow::Result<ExitCode> {
-    let (env, program) = (Env::real(), program()?);
+    let env = Env::real();
+    let program = program()?;
     // A package has put it elsewhere, with units of its own.
     if program.starts_with("/usr/bin") && env.disk.exists(&args.path(PACKAGED_UNIT)) {
         terminal::line(PACKAGED)?;
@@ -221,7 +223,8 @@ fn print_next_steps(args: &Args, env: &Env) -> anyhow::Result<ExitCode> {
 
 pub(crate) fn uninstall(args: &Args) -> anyhow::Result<ExitCode> {
     let env = Env::real();
-    let (name, unit) = (args.service.name(), args.path(&args.service.unit()));
+    let name = args.service.name();
+    let unit = args.path(&args.service.unit());
     if !env.disk.exists(&unit) {
         bail!("{} does not exist: there is nothing to remove", unit.display());
     }

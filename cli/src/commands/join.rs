@@ -70,7 +70,9 @@ impl Token {
         // A terminal may have broken the line.
         let text: String = text.split_whitespace().collect();
         let mut parts = text.split('.').map(str::to_owned);
-        let (kind, secret, authorities) = (parts.next(), parts.next(), parts.collect::<Vec<_>>());
+        let kind = parts.next();
+        let secret = parts.next();
+        let authorities = parts.collect::<Vec<_>>();
         let is_whole =
             |part: &String| part.len() == PART_DIGITS && part.bytes().all(|b| b.is_ascii_hexdigit());
         match (kind.and_then(|kind| role(&kind).ok()), secret) {
@@ -166,7 +168,8 @@ fn join_machine(env: &Env, args: &Args, token: Token, service: Service) -> anyho
         }
         args.machine.check_kept(&files.config, &known.grpc)?;
         args.node.apply_to_kept(env, &files, &known)?;
-        (request.cluster, request.region) = (known.cluster.to_string(), known.region.to_string());
+        request.cluster = known.cluster.to_string();
+        request.region = known.region.to_string();
         named = known.machine_name.map(|name| (known.region, name));
     } else {
         files.check_unused(env)?;
@@ -225,7 +228,8 @@ fn config(
     let identity: Identity = joined.identity.clone().unwrap_or_default().try_into()?;
     let cluster = ClusterId::new(joined.cluster.as_str())?;
     let region = identity.region.context("the coordinator named no region: upgrade it")?;
-    let (coordinators, observer) = (joined.coordinators.as_slice(), *observer);
+    let coordinators = joined.coordinators.as_slice();
+    let observer = *observer;
     let member = Member { cluster: &cluster, region: &region, host, coordinators, observer };
     match identity.role {
         Role::Node => machine.node(files, &member, machine_name.as_deref(), keys),

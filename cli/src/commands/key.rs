@@ -76,7 +76,8 @@ pub(crate) fn run(command: Command) -> anyhow::Result<ExitCode> {
 fn create(tenant: &TenantId, days: Option<u64>, read_only: bool, target: &Target) -> anyhow::Result<()> {
     let env = Env::real();
     let [id, high, low] = [(); 3].map(|()| env.random.next_u64());
-    let (id, secret) = (format!("{id:016x}"), format!("hfk_{high:016x}{low:016x}"));
+    let id = format!("{id:016x}");
+    let secret = format!("hfk_{high:016x}{low:016x}");
     let now = u64::try_from(env.wall_clock.now_unix_ms()).unwrap_or(0);
     let life = |days| Duration::from_secs(days * 24 * 60 * 60).as_millis() as u64;
     let expires = days.map(|days| now.saturating_add(life(days)));

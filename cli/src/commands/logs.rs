@@ -45,7 +45,8 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
             anyhow::bail!("--node selects among the logs of a model: omit it, or name a model")
         }
     };
-    let (session, sequences) = (args.target.open()?, Regex::new(ESCAPE_SEQUENCE)?);
+    let session = args.target.open()?;
+    let sequences = Regex::new(ESCAPE_SEQUENCE)?;
     let request =
         ReadLogsRequest { model, node, tail: args.tail, follow: args.follow, before_requests: false };
     let mut logs = session.wait(session.client.logs(request)).map_err(with_upgrade_advice)?;

@@ -219,7 +219,8 @@ async fn logs(client: &Client, node: u64, is_full: bool) -> Result<Vec<LogBatch>
 }
 
 pub(crate) fn run(args: &Args, version: &str) -> anyhow::Result<ExitCode> {
-    let (env, mut bundle) = (Env::real(), Bundle::default());
+    let env = Env::real();
+    let mut bundle = Bundle::default();
     let now = jiff::Timestamp::from_millisecond(env.wall_clock.now_unix_ms())?;
     let path = args
         .output

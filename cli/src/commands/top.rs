@@ -101,7 +101,8 @@ async fn watch(
 ) -> anyhow::Result<ExitCode> {
     let mut keys = Keys::listen()?;
     let mut interrupt = Interrupt::listen()?;
-    let (mut due, mut redraw) = (interval(every), interval(REDRAW_EVERY));
+    let mut due = interval(every);
+    let mut redraw = interval(REDRAW_EVERY);
     due.set_missed_tick_behavior(MissedTickBehavior::Delay);
     redraw.set_missed_tick_behavior(MissedTickBehavior::Delay);
     // At most one request is in flight.

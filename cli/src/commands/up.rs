@@ -170,7 +170,8 @@ async fn up(args: Args) -> anyhow::Result<ExitCode> {
     let memory = args.memory.map(|mib| Bytes(mib << 20)).or_else(|| earlier.as_ref()?.memory);
     let authority = LocalAuthority::open(&env, &dir, &layout, &args).await?;
     let processor = args.processor.or(earlier.map(|config| config.processor)).unwrap_or_default();
-    let (speculation, is_secure) = (!args.no_speculation, authority.is_some());
+    let speculation = !args.no_speculation;
+    let is_secure = authority.is_some();
     let options = NodeOptions { processor, threads, speculation, memory, engines, simulated, is_secure };
     configs::write(&env, &dir, &layout, &options, &args.allow_origin)?;
     let tls = authority.as_ref().map(|authority| authority.issue_all(&env, &dir, &layout)).transpose()?;
@@ -214,7 +215,8 @@ async fn run_cluster(
         }
     };
     supervisor.update_record();
-    let (layout, dir) = (supervisor.current_layout(), supervisor.dir().clone());
+    let layout = supervisor.current_layout();
+    let dir = supervisor.dir().clone();
     let welcome = async {
         let example = if args.no_example {
             Ok(served.generating().next().cloned())

@@ -116,7 +116,8 @@ pub(crate) fn run(command: Command) -> anyhow::Result<ExitCode> {
             scope.print(&fetch(&scope, &model, !no_wait)?, |_| format!("{verb} the weights of {model}"))
         }
         Command::Prune { model, all, scope } => {
-            let (session, request) = (scope.target.open()?, WeightsRequest { all, ..scope.request(model) });
+            let session = scope.target.open()?;
+            let request = WeightsRequest { all, ..scope.request(model) };
             let nodes = session.wait(session.client.prune_weights(request)).map_err(with_upgrade_advice)?;
             scope.print(&nodes, |one| format!("{} deleted, {}", Bytes(one.freed_bytes), space(one)))
         }
@@ -132,7 +133,8 @@ fn fetch(scope: &Scope, model: &str, waits: bool) -> anyhow::Result<Vec<NodeWeig
     let (running, mut ended): (Vec<_>, Vec<_>) =
         started.into_iter().partition(|one| waits && one.error.is_empty());
     let mut missed: std::collections::BTreeMap<u64, u32> = running.iter().map(|one| (one.node, 0)).collect();
-    let (bar, mut polls) = (progress::bar("{msg}"), 0);
+    let bar = progress::bar("{msg}");
+    let mut polls = 0;
     while !missed.is_empty() {
         let request = WeightsRequest { nodes: missed.keys().copied().collect(), ..WeightsRequest::default() };
         let mut lines = Vec::new();

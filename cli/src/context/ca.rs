@@ -30,7 +30,8 @@ impl Issuer<'_> {
     ) -> anyhow::Result<()> {
         let Self { cluster, authority, trusted, issued_at, life } = *self;
         let subject = Subject { cluster, identity, hosts, issued_at, life };
-        let (now, random) = (env.wall_clock.now_unix_ms(), env.random.next_u64());
+        let now = env.wall_clock.now_unix_ms();
+        let random = env.random.next_u64();
         let own = CertificateAuthority::open(authority)?.issue_with_key(&subject, now, random)?;
         write(env, path, &format!("{own}{trusted}"))
     }

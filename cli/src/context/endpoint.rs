@@ -110,7 +110,8 @@ impl Target {
         url: Option<String>,
         authorities: Option<PathBuf>,
     ) -> anyhow::Result<HttpAccess> {
-        let (disk, (endpoints, mut known)) = (env.disk.as_ref(), self.resolve(env)?);
+        let disk = env.disk.as_ref();
+        let (endpoints, mut known) = self.resolve(env)?;
         // A saved key must not go to another host.
         known
             .api_key

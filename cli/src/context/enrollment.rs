@@ -67,10 +67,12 @@ impl Applicant<'_> {
         let now = self.env.wall_clock.now_unix_ms();
         let kept = Tls::open(TlsConfig::new(file.to_owned()), self.env.disk.clone()).ok();
         let kept = kept.filter(|tls| self.role == Role::Node && !tls.has_ended(now));
-        let (deadline, mut shown) = (Instant::now() + wait, Vec::new());
+        let deadline = Instant::now() + wait;
+        let mut shown = Vec::new();
         loop {
             // Until a coordinator has answered, the certificate may be that of a deleted cluster.
-            let (mut problems, mut is_usable) = (Vec::new(), false);
+            let mut problems = Vec::new();
+            let mut is_usable = false;
             for coordinator in coordinators {
                 let attempt = async {
                     let authorities = self.authorities(coordinator).await?;
@@ -109,7 +111,8 @@ impl Applicant<'_> {
         request: &EnrollRequest,
     ) -> anyhow::Result<String> {
         let CertificateRequest { key, request: public } = CertificateRequest::new()?;
-        let (role, secret) = (self.role.to_string(), self.secret()?.expose().to_owned());
+        let role = self.role.to_string();
+        let secret = self.secret()?.expose().to_owned();
         let env = self.env.clone().with_client_tls(ClientTls::by_fingerprints(fingerprints(authorities))?);
         let request = EnrollRequest { role, secret, request: public, ..request.clone() };
         let issued = client(&env, coordinator)?.enroll(request).await?;

@@ -74,8 +74,8 @@ impl HttpAccess {
         given: Credentials,
         saved: Credentials,
     ) -> anyhow::Result<Self> {
-        let (file, identity) =
-            (authorities.or(given.authorities).or(saved.authorities), given.identity.or(saved.identity));
+        let file = authorities.or(given.authorities).or(saved.authorities);
+        let identity = given.identity.or(saved.identity);
         let authorities = match (file, identity) {
             _ if url.starts_with("http:") => Vec::new(),
             (Some(file), _) => certificates(disk, &file)?,

@@ -82,7 +82,8 @@ impl MachineFiles {
 
     /// Refuses to replace a configuration, or the certificate of a coordinator that has data.
     pub(crate) fn check_unused(&self, env: &Env) -> anyhow::Result<()> {
-        let (config, data) = (self.config.display(), self.data_dir.display());
+        let config = self.config.display();
+        let data = self.data_dir.display();
         if env.disk.exists(&self.config) {
             bail!(
                 "{config} exists already: start it with `{}`. If its cluster has removed it, move {config} and {data} away",
@@ -129,7 +130,8 @@ impl MachineOptions {
             Some(dir) => (dir.as_path(), dir.as_path()),
             None => (Path::new("/etc/helixflow"), Path::new("/var/lib/helixflow")),
         };
-        let (config, data_dir) = (config.join(format!("{process}.toml")), data.join(process));
+        let config = config.join(format!("{process}.toml"));
+        let data_dir = data.join(process);
         MachineFiles { process, is_service: self.dir.is_none(), config, data_dir }
     }
 
@@ -218,7 +220,9 @@ impl MachineOptions {
             "http": { "listen": format!("127.0.0.1:{}", port + PORT_STEP) },
             "tls": files.tls(),
         });
-        if let (Some(file), Value::Object(keys)) = (file.as_object_mut(), keys) {
+        if let Some(file) = file.as_object_mut()
+            && let Value::Object(keys) = keys
+        {
             file.extend(keys);
         }
         if let Some(name) = name {

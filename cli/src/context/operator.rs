@@ -26,7 +26,8 @@ impl OperatorFolder {
 
     /// Makes a cluster the one that commands call, unless they call another one. Returns what to tell the user.
     pub(crate) fn save(&self, env: &Env, cluster: &str, endpoints: &[String]) -> anyhow::Result<String> {
-        let (file, identity) = (self.0.join("config.toml"), self.certificate(cluster));
+        let file = self.0.join("config.toml");
+        let identity = self.certificate(cluster);
         let known = env.disk.read(&file).and_then(decode).ok();
         let known = known.and_then(|text| text.parse::<toml::Table>().ok());
         let is_same =
@@ -52,13 +53,15 @@ impl OperatorFolder {
         cluster: &str,
         present: &[String],
     ) -> anyhow::Result<()> {
-        let (file, identity) = (self.0.join("config.toml"), self.certificate(cluster));
+        let file = self.0.join("config.toml");
+        let identity = self.certificate(cluster);
         let Ok(text) = env.disk.read(&file).and_then(decode) else { return Ok(()) };
         let known: toml::Table = text.parse()?;
         let value = |key: &str| known.get(key).and_then(toml::Value::as_str);
-        let (Some(endpoint), true) = (value("endpoint"), value("identity") == identity.to_str()) else {
+        let Some(endpoint) = value("endpoint") else { return Ok(()) };
+        if value("identity") != identity.to_str() {
             return Ok(());
-        };
+        }
         let are_members = endpoint.split(',').all(|one| present.iter().any(|member| member == one.trim()));
         let next = present.join(",");
         if !are_members || endpoint == next {

@@ -54,7 +54,8 @@ pub(crate) fn coordinator(args: &DaemonArgs, verbose: u8) -> anyhow::Result<Exit
     let (env, _faults) = args.env()?;
     let mut config = CoordinatorConfig::load(env.disk.as_ref(), &args.config).map_err(hide_keys)?;
     config.masked_text = masked_config(env.disk.as_ref(), &args.config);
-    let (instance, daemon) = (config.id.to_string(), Daemon::Coordinator(config.id));
+    let instance = config.id.to_string();
+    let daemon = Daemon::Coordinator(config.id);
     let service = Service {
         name: "helixflow-coordinator",
         instance,
@@ -110,7 +111,9 @@ where
     let shutdown = Box::pin(async move { interrupt.requested().await });
     let telemetry = telemetry::init_daemon(service, verbose)?;
     let outcome = runtime.block_on(run(telemetry.metrics.clone(), shutdown));
-    if let (Err(error), Some(errors)) = (&outcome, &telemetry.errors) {
+    if let Err(error) = &outcome
+        && let Some(errors) = &telemetry.errors
+    {
         errors.report_exit(error);
     }
     outcome?;

@@ -39,11 +39,17 @@ pub(crate) fn start(service: &Service) -> anyhow::Result<Option<SdkTracerProvide
     if let Some(authority) = pem(&CERTIFICATE)? {
         tls = tls.ca_certificate(Certificate::from_pem(authority));
     }
-    if let (Some(certificate), Some(key)) = (pem(&CLIENT_CERTIFICATE)?, pem(&CLIENT_KEY)?) {
+    let certificate = pem(&CLIENT_CERTIFICATE)?;
+    let key = pem(&CLIENT_KEY)?;
+    if let Some(certificate) = certificate
+        && let Some(key) = key
+    {
         tls = tls.identity(Identity::from_pem(certificate, key));
     }
     let mut exporter = opentelemetry_otlp::SpanExporter::builder().with_tonic().with_tls_config(tls);
-    if let (None, Some(endpoint)) = (first(variable, &ENDPOINT), &service.otlp_endpoint) {
+    if first(variable, &ENDPOINT).is_none()
+        && let Some(endpoint) = &service.otlp_endpoint
+    {
         exporter = exporter.with_endpoint(endpoint);
     }
     let exporter =
@@ -112,7 +118,8 @@ struct WarningExporter {
 impl SpanExporter for WarningExporter {
     async fn export(&self, batch: Vec<SpanData>) -> OTelSdkResult {
         let sent = self.exporter.export(batch).await;
-        if let (Err(error), false) = (&sent, self.is_failing.swap(sent.is_err(), Ordering::Relaxed)) {
+        let was_failing = self.is_failing.swap(sent.is_err(), Ordering::Relaxed);
+        if !was_failing && let Err(error) = &sent {
             tracing::warn!(
                 target: LOG_TARGET,
                 %error,

@@ -28,7 +28,8 @@ fn scale_to_one(embedding: &[f32]) -> impl Iterator<Item = f32> {
 }
 
 pub(crate) fn dot(a: &[f32], b: &[f32]) -> f32 {
-    let ((a, a_rest), (b, b_rest)) = (a.as_chunks::<FLOAT_LANES>(), b.as_chunks::<FLOAT_LANES>());
+    let (a, a_rest) = a.as_chunks::<FLOAT_LANES>();
+    let (b, b_rest) = b.as_chunks::<FLOAT_LANES>();
     let mut sums = [0.0; FLOAT_LANES];
     for (a, b) in a.iter().zip(b) {
         sums.iter_mut().zip(a.iter().zip(b)).for_each(|(sum, (a, b))| *sum += a * b);
@@ -44,6 +45,7 @@ pub(crate) fn quantized_dot(stored: &[i8], query: &[i16]) -> i32 {
     let dot = |a: &[i8], b: &[i16]| {
         a.iter().zip(b).fold(0_i32, |sum, (a, b)| sum.wrapping_add(i32::from(*a).wrapping_mul(i32::from(*b))))
     };
-    let ((a, a_rest), (b, b_rest)) = (stored.as_chunks::<BYTE_LANES>(), query.as_chunks::<BYTE_LANES>());
+    let (a, a_rest) = stored.as_chunks::<BYTE_LANES>();
+    let (b, b_rest) = query.as_chunks::<BYTE_LANES>();
     a.iter().zip(b).fold(dot(a_rest, b_rest), |sum, (a, b)| sum.wrapping_add(dot(a, b)))
 }

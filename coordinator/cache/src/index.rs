@@ -149,7 +149,8 @@ mod tests {
             removals in prop::collection::vec(any::<prop::sample::Index>(), 0..20),
             is_quantized: bool,
         ) {
-            let (query, mut index) = (embeddings.pop().unwrap(), FlatIndex::new(DIMENSIONS, is_quantized));
+            let query = embeddings.pop().unwrap();
+            let mut index = FlatIndex::new(DIMENSIONS, is_quantized);
             let mut labels: Vec<usize> = (0..embeddings.len()).collect();
             for (label, embedding) in embeddings.iter().enumerate() {
                 prop_assert_eq!(index.push(label, embedding).unwrap(), label);

@@ -30,8 +30,13 @@ pub(crate) struct MemoryStore {
 
 impl MemoryStore {
     pub(crate) fn new(max_bytes: usize, is_quantized: bool) -> Self {
-        let (scopes, writer, bytes) = Default::default();
-        Self { scopes, writer, bytes, max_bytes, is_quantized }
+        Self {
+            scopes: Default::default(),
+            writer: Default::default(),
+            bytes: Default::default(),
+            max_bytes,
+            is_quantized,
+        }
     }
 
     pub(crate) fn nearest(
@@ -125,9 +130,11 @@ mod tests {
         fn an_answer_is_found_only_by_its_tenant_in_its_scope_until_it_expires_or_is_erased(
             steps in prop::collection::vec((0..8_u8, 0..3_u8, 0..2_u8, 0..4_u32), 1..120), is_quantized: bool,
         ) {
-            let (store, mut kept) = (MemoryStore::new(usize::MAX, is_quantized), BTreeMap::<(u8, u8, u32), i64>::new());
+            let store = MemoryStore::new(usize::MAX, is_quantized);
+            let mut kept = BTreeMap::<(u8, u8, u32), i64>::new();
             for (now, (action, tenant, scope, direction)) in (0..).zip(steps) {
-                let (asked, owner) = (question(tenant, scope, direction), format!("{tenant} {scope}"));
+                let asked = question(tenant, scope, direction);
+                let owner = format!("{tenant} {scope}");
                 kept.retain(|_, expires| *expires > now);
                 match action {
                     0 => {

@@ -52,7 +52,8 @@ impl PooledStore {
         work: impl FnOnce(&MemoryStore) -> T + Send + 'static,
     ) -> Result<T, CacheError> {
         // The semaphores are never closed.
-        let (permit, store) = (Arc::clone(permits).acquire_owned().await, Arc::clone(&self.store));
+        let permit = Arc::clone(permits).acquire_owned().await;
+        let store = Arc::clone(&self.store);
         let task = tokio::task::spawn_blocking(move || {
             let _permit = permit;
             work(&store)
@@ -71,7 +72,8 @@ mod tests {
     /// The runtime has one thread, so the second read runs only if the first one does not block that thread.
     #[tokio::test]
     async fn a_long_scan_blocks_neither_the_runtime_nor_another_scan() {
-        let (store, (sender, receiver)) = (PooledStore::new(MemoryStore::new(1, true)), mpsc::channel());
+        let store = PooledStore::new(MemoryStore::new(1, true));
+        let (sender, receiver) = mpsc::channel();
         let long = store.read(move |_| receiver.recv_timeout(Duration::from_secs(60)));
         let (long, short) = tokio::join!(biased; long, store.read(move |_| sender.send(())));
         assert!(long.unwrap().is_ok() && short.is_ok());

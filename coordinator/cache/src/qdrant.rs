@@ -157,7 +157,8 @@ impl QdrantStore {
 
     /// Removes the points that meet a condition, and returns their number.
     async fn remove(&self, condition: Condition) -> Result<u64, CacheError> {
-        let (filter, mut removed) = (Filter::must([condition]), 0);
+        let filter = Filter::must([condition]);
+        let mut removed = 0;
         for name in self.collections().await? {
             let count = CountPointsBuilder::new(&name).filter(filter.clone()).exact(true);
             removed += self

@@ -59,7 +59,8 @@ fn question(id: usize, embedding: &[f32]) -> Question {
 async fn fill(entries: &[Vec<f32>], quantization: bool) -> Result<(SemanticCache, usize)> {
     let config = serde_json::json!({ "embedding_model": "e", "threshold": 0.01, "max_mib": 4096, "quantization": quantization });
     let config: SemanticCacheConfig = serde_json::from_value(config)?;
-    let (cache, before) = (SemanticCache::open(&config, Env::simulated(1).disk.as_ref())?, resident_bytes()?);
+    let cache = SemanticCache::open(&config, Env::simulated(1).disk.as_ref())?;
+    let before = resident_bytes()?;
     for (number, entry) in entries.iter().enumerate() {
         let answer = CachedAnswer { text: number.to_string(), expires_unix_ms: 1, ..CachedAnswer::default() };
         cache.insert(question(number, entry), answer).await?;
@@ -91,9 +92,11 @@ async fn measure(count: usize, lookups: usize) -> Result<(Vec<Vec<f32>>, [Semant
     let topics: Vec<_> = (0..count / 50).map(|_| pick(&fields, 0.6)).collect();
     let entries: Vec<_> = (0..count).map(|_| pick(&topics, 0.9)).collect();
     let caches = [("quantized", fill(&entries, true).await?), ("float", fill(&entries, false).await?)];
-    let (mut times, mut found) = ([(); 3].map(|()| Vec::new()), [0; 2]);
+    let mut times = [(); 3].map(|()| Vec::new());
+    let mut found = [0; 2];
     for _ in 0..lookups {
-        let (asked, began) = (question(0, &pick(&entries, 0.95)), Instant::now());
+        let asked = question(0, &pick(&entries, 0.95));
+        let began = Instant::now();
         let scores = entries.iter().map(|entry| dot(entry, &asked.embedding)).enumerate();
         let nearest = scores.max_by(|a, b| a.1.total_cmp(&b.1)).ok_or("no entries")?.0.to_string();
         times[2].push(began.elapsed());

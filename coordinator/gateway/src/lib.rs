@@ -207,10 +207,12 @@ pub struct ConsoleRouters {
 impl Gateway {
     /// Creates a gateway that serves no port yet.
     pub fn new(setup: GatewaySetup) -> Self {
-        let (current, streams) = (Arc::default(), Arc::new(Semaphore::new(MAX_PLACES)));
+        let current = Arc::default();
+        let streams = Arc::new(Semaphore::new(MAX_PLACES));
         let health = watch::channel(statuses(false, false)).0;
         let GatewaySetup { env, region, quotas, recorder, stop, .. } = &setup;
-        let (random, region) = (Arc::clone(&env.random), region.clone());
+        let random = Arc::clone(&env.random);
+        let region = region.clone();
         let mut dispatch = Dispatch::new(
             Arc::clone(&current),
             CatchUp::new(Arc::clone(&setup.confirm_state), setup.state.clone()),
@@ -224,10 +226,12 @@ impl Gateway {
         );
         dispatch.cache.clone_from(&setup.cache);
         dispatch.conversations = Arc::clone(&setup.conversations);
-        (dispatch.queue_timeout, dispatch.drain_timeout) = (setup.queue_timeout, setup.drain_timeout);
+        dispatch.queue_timeout = setup.queue_timeout;
+        dispatch.drain_timeout = setup.drain_timeout;
         dispatch.wake_queue = Arc::new(WakeQueue::new(setup.hold_timeout));
         dispatch.images = Arc::new(ImageLoader::new(&setup.images));
-        let (store, hello) = (Arc::clone(&setup.responses), setup.hello.clone());
+        let store = Arc::clone(&setup.responses);
+        let hello = setup.hello.clone();
         let responses =
             ResponseFinder::new(store, Arc::clone(&current), setup.region.clone(), env.clone(), hello);
         Self { current, streams, dispatch, health, responses: Arc::new(responses), setup }
@@ -264,7 +268,8 @@ impl Gateway {
         let GatewaySetup { env, stop, .. } = &self.setup;
         let dispatch = Arc::new(self.dispatch.on_thread(thread));
         let inference = Inference::new(Arc::clone(&dispatch), env.clone());
-        let (current, health) = (Arc::clone(&self.current), self.health.subscribe());
+        let current = Arc::clone(&self.current);
+        let health = self.health.subscribe();
         let open = OpenInference::new(inference.clone(), current, health, stop.clone());
         let native = InferenceServiceServer::new(inference.clone()).max_decoding_message_size(MAX_REQUEST);
         let open = GrpcInferenceServiceServer::new(open).max_decoding_message_size(MAX_REQUEST);
@@ -337,11 +342,9 @@ impl Gateway {
 
     /// Runs batches and looks after their files on one thread, until the process stops.
     pub fn run_batches(&self, thread: usize) -> BoxFuture<'static, ()> {
-        let (api, batches, stop) = (
-            self.http_api(thread, Routes::default()),
-            Arc::clone(&self.setup.batches),
-            self.setup.stop.clone(),
-        );
+        let api = self.http_api(thread, Routes::default());
+        let batches = Arc::clone(&self.setup.batches);
+        let stop = self.setup.stop.clone();
         let execute: Execute =
             Box::new(move |call| Box::pin(api::http::batches::line::run(api.clone(), call)));
         let runner = Runner::run(Arc::clone(&batches), self.dispatch.on_thread(thread), execute);
@@ -353,7 +356,8 @@ impl Gateway {
 
     /// Hands conversations over on one thread, until the process stops.
     pub fn run_handovers(&self, thread: usize) -> BoxFuture<'static, ()> {
-        let (handovers, stop) = (Handovers::new(self.dispatch.on_thread(thread)), self.setup.stop.clone());
+        let handovers = Handovers::new(self.dispatch.on_thread(thread));
+        let stop = self.setup.stop.clone();
         Box::pin(async move {
             stop.run_until_cancelled(Box::pin(handovers.run())).await;
         })
@@ -366,7 +370,8 @@ impl Gateway {
         is_leader: Box<dyn Fn() -> bool + Send + Sync>,
     ) -> BoxFuture<'static, ()> {
         let GatewaySetup { propose, env, stop, .. } = &self.setup;
-        let (dispatch, stop) = (self.dispatch.on_thread(thread), stop.clone());
+        let dispatch = self.dispatch.on_thread(thread);
+        let stop = stop.clone();
         let checks = checks::Checks { dispatch, propose: Arc::clone(propose), env: env.clone() };
         Box::pin(async move {
             stop.run_until_cancelled(Box::pin(checks.run(is_leader))).await;
@@ -376,7 +381,8 @@ impl Gateway {
     /// Keeps the snapshot current for as long as it is polled: the last streams of a process that stops may still lose their replicas. The health
     /// status is not serving from the stop on.
     pub fn keep_current(self) -> BoxFuture<'static, ()> {
-        let (crashes, propose) = (Arc::clone(&self.dispatch.crashes), Arc::clone(&self.setup.propose));
+        let crashes = Arc::clone(&self.dispatch.crashes);
+        let propose = Arc::clone(&self.setup.propose);
         Box::pin(async move {
             tokio::select! {
                 biased;
@@ -391,8 +397,8 @@ impl Gateway {
         let channels = Channels::new(env.network, hello, region);
         let own = || self.current.load().requests();
         let health = Mutex::new(Some(self.health));
-        let (prefixes, handovers) =
-            (&self.dispatch.prefixes, HandoverDeadlines::new(self.dispatch.conversations.timeout));
+        let prefixes = &self.dispatch.prefixes;
+        let handovers = HandoverDeadlines::new(self.dispatch.conversations.timeout);
         let keep = table::keep_current(id, state, reports, prefixes, handovers, own, |table, state| {
             let next = Snapshot::next(&self.current.load(), table, state, quorum_age(), &channels);
             let now = statuses(next.is_ready(), false);

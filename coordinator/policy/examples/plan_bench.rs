@@ -100,10 +100,12 @@ fn inventory(node: u64) -> Outcome<NodeInventory> {
 }
 
 fn fleet(nodes: u64, regions: u64) -> Outcome<ClusterState> {
-    let (mut state, cluster) = (ClusterState::default(), ClusterId::new("bench")?);
+    let mut state = ClusterState::default();
+    let cluster = ClusterId::new("bench")?;
     apply(&mut state, Command::Bootstrap { cluster, incarnation: Incarnation(1) })?;
-    let (region, grpc, raft) =
-        (Region::new("region-0")?, "coordinator:1".to_owned(), "coordinator:2".to_owned());
+    let region = Region::new("region-0")?;
+    let grpc = "coordinator:1".to_owned();
+    let raft = "coordinator:2".to_owned();
     let coordinator = Coordinator { region, grpc, raft, level: FEATURE_LEVEL };
     apply(&mut state, Command::RegisterCoordinator { id: CoordinatorId(1), coordinator })?;
     for node in 0..nodes {
@@ -124,7 +126,8 @@ fn fleet(nodes: u64, regions: u64) -> Outcome<ClusterState> {
 
 /// Adds a model whose memory needs a drawn number of GPUs. Returns that number for each replica.
 fn add_model(state: &mut ClusterState, random: &mut Random, most_replicas: u64) -> Outcome<Vec<u64>> {
-    let (number, gpus) = (state.models().len(), SIZES[usize::try_from(random.range(0, SIZES.len() as u64))?]);
+    let number = state.models().len();
+    let gpus = SIZES[usize::try_from(random.range(0, SIZES.len() as u64))?];
     let replicas = u32::try_from(random.range(1, most_replicas + 1))?;
     let spec = ModelSpec {
         layers: 80,
@@ -210,10 +213,14 @@ fn optimum_keeping(placed: &[u64], mut wanted: Vec<u64>, nodes: u64) -> u64 {
 /// Returns the share of all GPUs that small fleets leave stranded, against the best packing and against the best one that stops no
 /// replica. Models are added until they want every GPU.
 fn stranded(places_each_model: bool) -> Outcome<[f64; 2]> {
-    let (mut stranded, mut by_layout, mut all) = (0, 0, 0);
+    let mut stranded = 0;
+    let mut by_layout = 0;
+    let mut all = 0;
     for seed in 0..SMALL_FLEETS {
         let nodes = 2 + seed % 5;
-        let (mut state, random, mut wanted) = (fleet(nodes, 1)?, &mut Random(seed), Vec::new());
+        let mut state = fleet(nodes, 1)?;
+        let random = &mut Random(seed);
+        let mut wanted = Vec::new();
         while wanted.iter().sum::<u64>() < nodes * GPUS {
             wanted.extend(add_model(&mut state, random, 4)?);
             if places_each_model {
@@ -242,7 +249,8 @@ fn main() -> Outcome<ExitCode> {
         .map(|row| (row, Vec::new()));
     let empty = fleet(NODES, REGIONS)?;
     for seed in 0..FLEETS {
-        let (mut state, random) = (empty.clone(), &mut Random(seed));
+        let mut state = empty.clone();
+        let random = &mut Random(seed);
         // The models want about 85 % of the GPUs, so that the loss of a region leaves too few.
         for _ in 0..MODELS {
             add_model(&mut state, random, 17)?;
@@ -261,7 +269,8 @@ fn main() -> Outcome<ExitCode> {
         println!("{row:22} {value:7.1} ms   bar {BAR} ms   goal {GOAL} ms");
         rows.push(format!("{{\"row\":\"{row}\",\"ms\":{value:.2}}}"));
     }
-    let ([at_once, _], [one_by_one, by_layout]) = (stranded(false)?, stranded(true)?);
+    let [at_once, _] = stranded(false)?;
+    let [one_by_one, by_layout] = stranded(true)?;
     for (row, share) in [
         ("stranded-at-once", at_once),
         ("stranded-one-by-one", one_by_one),

@@ -35,7 +35,8 @@ fn check(
     name: Option<&ModelId>,
     adapter: &AdapterTraits,
 ) -> Result<(), String> {
-    let (id, AdapterTraits { rank, trained_on, layers }) = (&base.id, adapter);
+    let id = &base.id;
+    let AdapterTraits { rank, trained_on, layers } = adapter;
     let enough = LoraLimits::RANKS.into_iter().find(|limit| limit >= rank).unwrap_or(*rank);
     Err(match base.launch.lora {
         _ if base.task() != ModelTask::Generate => {

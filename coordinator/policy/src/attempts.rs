@@ -63,7 +63,8 @@ impl AttemptBudget {
 
     /// Records a message for the client, after which earlier losses of machines no longer count.
     pub const fn record_progress(&mut self) {
-        (self.disconnections, self.losses) = (0, 0);
+        self.disconnections = 0;
+        self.losses = 0;
     }
 
     /// Whether the request gets no further attempt.

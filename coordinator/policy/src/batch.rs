@@ -52,7 +52,8 @@ impl Pacer {
         let sum = |value: fn(&LoadReport) -> u32| load.reports.iter().map(value).fold(0, u32::saturating_add);
         self.own.insert(load.own, now);
         self.own.retain(|_, at| now.saturating_sub(*at) < REPORT_LAG);
-        let (slots, active) = (sum(sequences), sum(|one| one.active));
+        let slots = sum(sequences);
+        let active = sum(|one| one.active);
         let recent = self.own.keys().next_back().copied().unwrap_or(0);
         let others = active
             .saturating_add(sum(|one| one.queued))
@@ -61,7 +62,8 @@ impl Pacer {
         if others > 0 {
             self.busy_until = now + QUIET_TIME;
         }
-        let (free, pages) = (sum(|one| one.kv_pages_free), sum(|one| one.kv_pages_total));
+        let free = sum(|one| one.kv_pages_free);
+        let pages = sum(|one| one.kv_pages_total);
         let window = match now < self.busy_until && !is_urgent {
             _ if free < pages / 4 => 1,
             true => slots.div_ceil(4),
@@ -132,7 +134,8 @@ impl LineSizes {
 
     /// Returns the tokens that a request is expected to be charged. It rounds up, or many small requests would take from a reserve.
     pub fn expected_tokens(&self, bytes: usize, max_tokens: Option<u32>) -> u64 {
-        let (bytes, limit) = (bytes as u64, max_tokens.map(u64::from));
+        let bytes = bytes as u64;
+        let limit = max_tokens.map(u64::from);
         let mean = |sum: u64, count: u64| (count > 0).then(|| sum.div_ceil(count));
         let prompt =
             mean(bytes.saturating_mul(self.prompt_tokens), self.bytes).unwrap_or(bytes / BYTES_PER_TOKEN);

@@ -20,11 +20,14 @@ impl HandoverMonitor {
         state: &ClusterState,
         reports: impl Iterator<Item = &'r NodeReport>,
     ) -> Vec<Command> {
-        let (mut before, mut records) = (std::mem::take(&mut self.0), Vec::new());
+        let mut before = std::mem::take(&mut self.0);
+        let mut records = Vec::new();
         for report in reports {
             for shard in &report.replicas {
                 let Some(progress) = shard.handover else { continue };
-                let (replica, model, node) = (shard.fence.replica, shard.model.clone(), report.node);
+                let replica = shard.fence.replica;
+                let model = shard.model.clone();
+                let node = report.node;
                 let record = HandoverRecord { replica, model, node, progress, has_ended: false };
                 if before.remove(&shard.fence).is_none() {
                     if records.len() >= MAX_RECORDS {

@@ -93,7 +93,8 @@ pub fn set_up(
     model.check_is_whole().map_err(|problem| InvalidSetting::new("model", problem))?;
     let mut model = model.clone();
     if let Some(id) = choices.id.clone() {
-        (model.spec.id, model.spec.aliases) = (id, BTreeSet::new());
+        model.spec.id = id;
+        model.spec.aliases = BTreeSet::new();
     }
     let id = model.spec.id.clone();
     model.spec.aliases.retain(|alias| state.resolve_model(alias).is_none_or(|owner| *owner == id));
@@ -246,7 +247,9 @@ fn check_gpus(choices: &ModelChoices, offers: &[EngineOffer]) -> Result<(), Stri
 
 /// Placement also compares a model's memory with that of the whole node, so that must shrink with the engine's flags too.
 fn apply_sizing(spec: &mut ModelSpec, sizing: GpuSizing) {
-    if let (Some(profile), Some(split)) = (&mut spec.profile, sizing.splits.first()) {
+    if let Some(profile) = &mut spec.profile
+        && let Some(split) = sizing.splits.first()
+    {
         let sum = |each: Bytes| Bytes(each.0.saturating_mul(split.gpus.into()));
         profile.weights = profile.weights.min(sum(split.weights));
         profile.kv.per_token = profile.kv.per_token.min(sum(split.kv.per_token));
@@ -258,7 +261,8 @@ fn apply_sizing(spec: &mut ModelSpec, sizing: GpuSizing) {
 
 /// Returns the sizing with ample room, unless that leaves fewer of the requested replicas a place.
 fn choose_room(state: &ClusterState, spec: &ModelSpec, choices: &ModelChoices) -> Option<GpuSizing> {
-    let (observed, settings) = (all_live(state), choices.placement());
+    let observed = all_live(state);
+    let settings = choices.placement();
     let with_room = |(conversations, conversation_tokens)| {
         let sizing =
             spec.sizing.clone().map(|sizing| GpuSizing { conversations, conversation_tokens, ..sizing });
@@ -267,7 +271,8 @@ fn choose_room(state: &ClusterState, spec: &ModelSpec, choices: &ModelChoices) -
         let trial = spec.clone().within_context(choices.context.or_else(longest));
         (placeable_replicas(state, &observed, &trial, &settings, choices.replaces_versions), sizing)
     };
-    let (ample, least) = (with_room(AMPLE_ROOM), with_room(LEAST_ROOM));
+    let ample = with_room(AMPLE_ROOM);
+    let least = with_room(LEAST_ROOM);
     if least.0 > ample.0 { least.1 } else { ample.1 }
 }
 
@@ -352,7 +357,8 @@ fn fit_context(
     limit: Option<Bytes>,
     notes: &mut Vec<String>,
 ) -> Option<u32> {
-    let (observed, own) = (all_live(state), spec.context);
+    let observed = all_live(state);
+    let own = spec.context;
     let fit = longest_context(state, &observed, spec, &choices.placement(), choices.replaces_versions, limit);
     let context = match fit {
         Ok(context) => context,
@@ -396,6 +402,8 @@ pub fn keep_known_settings(state: &ClusterState, spec: &mut ModelSpec) {
     };
     spec.recipe.clone_from(&known.recipe);
     if known.sizing != spec.sizing {
-        (spec.profile, spec.memory, spec.sizing) = (known.profile, known.memory, known.sizing.clone());
+        spec.profile = known.profile;
+        spec.memory = known.memory;
+        spec.sizing = known.sizing.clone();
     }
 }

@@ -63,7 +63,8 @@ where
 async fn next_batch<I, A>(
     queue: &mut mpsc::Receiver<Waiting<I, A>>,
 ) -> Option<(Vec<I>, Vec<oneshot::Sender<A>>)> {
-    let (mut items, mut callers) = (Vec::new(), Vec::new());
+    let mut items = Vec::new();
+    let mut callers = Vec::new();
     let mut bytes: usize = 0;
     let mut waiting = queue.recv().await;
     while let Some(first) = waiting {

@@ -82,7 +82,8 @@ pub(super) async fn bootstrap<R: Platform>(
         let raft = member.registration.raft.clone();
         (*id, Member { raft, disk: member.disk })
     });
-    let (members, us): (BTreeMap<_, _>, _) = (members.collect(), group.identity().id);
+    let members: BTreeMap<_, _> = members.collect();
+    let us = group.identity().id;
     let all = || found.values().cloned().collect();
     if group.raft().is_initialized().await.map_err(|_| BootstrapError::Stopped)? {
         return same_members(group, &members).map(|()| all());
@@ -115,7 +116,8 @@ async fn identify_all<R: Platform>(
             identify(group, address).await.map_err(|error| BootstrapError::NotFound(Box::new(error)))?;
         let id = member.id;
         if let Some(other) = found.insert(id, member) {
-            let (first, second) = (other.registration.raft, address.clone());
+            let first = other.registration.raft;
+            let second = address.clone();
             return Err(BootstrapError::Twice { id, first, second });
         }
     }

@@ -105,7 +105,8 @@ pub(super) fn describe_self<R: Platform>(
     request: &DescribeRequest,
     has_log: bool,
 ) -> DescribeResponse {
-    let (us, Coordinator { region, grpc, raft, level }) = (group.identity(), group.registration().clone());
+    let us = group.identity();
+    let Coordinator { region, grpc, raft, level } = group.registration().clone();
     let state = group.state();
     DescribeResponse {
         coordinator: us.id.0,

@@ -282,7 +282,8 @@ impl OfflineDataDir {
         let disk = self.write_log(at).await?;
         self.write_snapshot(at, disk, &state).await.map_err(|error| self.failed(error))?;
         self.store_certificate(&state).map_err(|error| self.failed(error))?;
-        let (in_progress, complete) = (self.0.data_dir.join(IN_PROGRESS), self.0.data_dir.join(COMPLETE));
+        let in_progress = self.0.data_dir.join(IN_PROGRESS);
+        let complete = self.0.data_dir.join(COMPLETE);
         self.0.env.disk.rename_durably(&in_progress, &complete).map_err(|error| self.failed(error))?;
         Ok(DisasterRecovery { incarnation, next_coordinator: next })
     }

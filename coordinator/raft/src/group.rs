@@ -66,8 +66,9 @@ impl<R: Platform> Group<R> {
     ) -> Self {
         let commit = GroupCommit::new(raft.clone());
         let forwarder = Forwarder::new(Arc::clone(&local.peers), state.clone());
-        let (leader_contact, unreadable, misdirected) =
-            (Mutex::default(), watch::Sender::new(None), Mutex::default());
+        let leader_contact = Mutex::default();
+        let unreadable = watch::Sender::new(None);
+        let misdirected = Mutex::default();
         Self { local, raft, state, leader_contact, unreadable, misdirected, commit, forwarder, stream_ended }
     }
 

@@ -284,7 +284,8 @@ impl Handle {
 
     /// Takes what the state no longer has out of the log and the snapshot of this coordinator.
     pub async fn scrub(&self) -> Result<(), String> {
-        let (consensus, scrubber) = (Arc::clone(&self.consensus), self.scrubber.clone());
+        let consensus = Arc::clone(&self.consensus);
+        let scrubber = self.scrubber.clone();
         let work = async move { consensus.scrub(&scrubber).await };
         let done =
             self.runtime.spawn(async { timeout(SCRUB_TIMEOUT, work).await }).await.ok().and_then(Result::ok);

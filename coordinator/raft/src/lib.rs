@@ -238,7 +238,8 @@ impl Launcher {
         state_machine: R::StateMachine,
         state: watch::Receiver<Arc<ClusterState>>,
     ) -> Result<(Arc<Group<R>>, Handle), RaftStartError> {
-        let (id, peers) = (self.member.identity.id, &self.member.peers);
+        let id = self.member.identity.id;
+        let peers = &self.member.peers;
         let network = Network::new(Arc::clone(peers), first_index);
         let raft = openraft::Raft::new(id, self.config, network, storage, state_machine)
             .await

@@ -156,7 +156,8 @@ impl<R: AsyncRuntime> RaftSnapshotBuilder<TypeConfig<R>> for Builder {
     type SnapshotData = bytes::Bytes;
 
     async fn build_snapshot(&mut self) -> io::Result<OpenraftSnapshot> {
-        let (state, meta) = (Arc::clone(&self.state), self.meta.clone());
+        let state = Arc::clone(&self.state);
+        let meta = self.meta.clone();
         let encoded = move || Ok(encode(&StateRecord(state.as_ref().clone()))?.into());
         let Snapshot { meta, data } = self.snapshots.create(meta, encoded).await?;
         Ok(OpenraftSnapshot { meta, snapshot: data })

@@ -30,7 +30,8 @@ pub(crate) const ANONYMOUS: i64 = 1 << 40;
 
 /// Returns how far it got: success counts most, then tokens, then any end.
 pub(crate) fn progress(entry: &RecordEntry) -> i64 {
-    let (is_ok, is_finished) = (entry.outcome == OK, entry.outcome != UNFINISHED);
+    let is_ok = entry.outcome == OK;
+    let is_finished = entry.outcome != UNFINISHED;
     let tokens = i64::from(entry.prompt_tokens) + i64::from(entry.generated_tokens);
     (i64::from(entry.tenant.is_empty()) * ANONYMOUS)
         | (i64::from(is_ok) << 34)

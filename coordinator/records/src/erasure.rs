@@ -44,7 +44,8 @@ impl RecordLog {
 
     /// Each frame is overwritten by one of the same length, so the writer and the shipper keep their places.
     async fn find_in_segment(&self, path: &Path, tenant: &str, erases: bool) -> io::Result<u64> {
-        let (disk, is_complete) = (&self.segments().env.disk, !self.is_open(path));
+        let disk = &self.segments().env.disk;
+        let is_complete = !self.is_open(path);
         let changes = changes(&disk.read(path)?, tenant, is_complete);
         if erases && !changes.is_empty() {
             let mut file = disk.open(path)?;
@@ -63,7 +64,8 @@ fn changes(bytes: &[u8], tenant: &str, is_complete: bool) -> Vec<(usize, Vec<u8>
         let rest = bytes.get(start..gap.end)?;
         rest.windows(tenant.len()).any(|text| text == tenant.as_bytes()).then(|| (start, vec![0; rest.len()]))
     };
-    let (mut changes, mut end) = (Vec::new(), 0);
+    let mut changes = Vec::new();
+    let mut end = 0;
     for (place, mut entry) in frame::frames(bytes) {
         changes.extend(wipe(end..place.start));
         end = place.end;
@@ -96,7 +98,8 @@ mod tests {
         for (offset, new) in changes(&bytes, "acme", true) {
             bytes[offset..offset + new.len()].copy_from_slice(&new);
         }
-        let (text, after) = (String::from_utf8_lossy(&bytes), frame::decode(&bytes));
+        let text = String::from_utf8_lossy(&bytes);
+        let after = frame::decode(&bytes);
         assert!(
             text.matches("acme").count() == 1
                 && !["anna", "bert", "carl"].iter().any(|user| text.contains(user))

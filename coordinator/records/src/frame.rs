@@ -112,7 +112,8 @@ mod tests {
     proptest! {
         #[test]
         fn an_anonymised_entry_takes_the_place_of_the_original(tenant in "[a-z]{1,64}", user in "\\PC{0,80}", kind in 0..2) {
-            let (mut entry, mut original) = (RecordEntry { tenant, user, kind, ..Default::default() }, Vec::new());
+            let mut entry = RecordEntry { tenant, user, kind, ..Default::default() };
+            let mut original = Vec::new();
             encode(&entry, &mut original);
             crate::erasure::anonymise(&mut entry);
             let entries = vec![RecordEntry { kind, ..Default::default() }];

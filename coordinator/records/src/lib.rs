@@ -104,9 +104,11 @@ impl Recorder {
         region: Region,
     ) -> Result<Self, DatabaseError> {
         config.postgres.iter().try_for_each(|postgres| postgres::check_files(postgres, env.disk.as_ref()))?;
-        let (folder, max_bytes) = (data_dir.join("records"), u64::from(config.max_mib) << 20);
+        let folder = data_dir.join("records");
+        let max_bytes = u64::from(config.max_mib) << 20;
         let [usage, audit] = KINDS.map(|kind| LogPair::new(&env, &folder, kind, max_bytes));
-        let (imports, erased) = (folder.join("imported"), RwLock::default());
+        let imports = folder.join("imported");
+        let erased = RwLock::default();
         Ok(Self(Arc::new(Logs { config, env, coordinator, region, imports, usage, audit, erased })))
     }
 
@@ -191,7 +193,8 @@ impl Recorder {
         });
         let logs = [accepted, refused].into_iter().chain(&imported);
         let sources = logs.map(|log| log.segments().read(request.since_unix_ms)).collect();
-        let (request, coordinator) = (request.clone(), self.0.coordinator);
+        let request = request.clone();
+        let coordinator = self.0.coordinator;
         let entries = stream::iter(problems).map(Err).chain(interleave(sources)).filter_map(move |entry| {
             future::ready(match entry {
                 Ok(entry) => entry::matches(&entry, &request).then_some(Ok(entry)),
@@ -205,7 +208,8 @@ impl Recorder {
     /// that of [`Self::maintain`].
     pub async fn find_tenant(&self, tenant: &TenantId, erases: bool) -> io::Result<u64> {
         if erases {
-            let (now, mut erased) = (self.0.env.wall_clock.now_unix_ms(), self.0.erased.write());
+            let now = self.0.env.wall_clock.now_unix_ms();
+            let mut erased = self.0.erased.write();
             erased.retain(|_, at| *at > now - ERASURE_MEMORY_MS);
             erased.insert(tenant.to_string(), now);
         }

@@ -241,7 +241,8 @@ impl RecordLog {
             if let Err(error) = self.segments.expire(retention, |path| self.is_open(path)) {
                 tracing::warn!(folder = %self.segments.folder.display(), %error, "old records cannot be removed");
             }
-            let (open, until) = (self.open.lock().clone(), Instant::now() + SEGMENT_LIFE);
+            let open = self.open.lock().clone();
+            let until = Instant::now() + SEGMENT_LIFE;
             while *self.open.lock() == open && timeout_at(until, self.written.notified()).await.is_ok() {
                 self.sync().await;
                 sleep(SYNC_INTERVAL).await;

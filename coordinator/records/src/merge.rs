@@ -121,7 +121,8 @@ impl Merger {
         let ended = (entry.outcome != UNFINISHED).then_some(now);
         let mut hasher = DefaultHasher::new();
         entry.id.hash(&mut hasher);
-        let (id, began) = (hasher.finish(), entry.began_unix_ms);
+        let id = hasher.finish();
+        let began = entry.began_unix_ms;
         let window =
             (id, began.saturating_sub(REPEAT_WINDOW_MS))..=(id, began.saturating_add(REPEAT_WINDOW_MS));
         let key = if let Some((key, known)) = self.waiting.range_mut(window).next() {
@@ -199,11 +200,14 @@ mod tests {
             border in 0..20 * REPEAT_WINDOW_MS,
         ) {
             // The last one is a database, which has a copy of each entry.
-            let (mut files, mut expected) = (vec![Vec::new(); 4], Vec::new());
+            let mut files = vec![Vec::new(); 4];
+            let mut expected = Vec::new();
             for (id, (first, attempts)) in requests.into_iter().enumerate() {
-                let (mut now, mut entries) = (first, Vec::new());
+                let mut now = first;
+                let mut entries = Vec::new();
                 for (number, (file, pause, duration, generated_tokens, outcome)) in (0..).zip(attempts) {
-                    let (id, began_unix_ms) = (format!("{id:02}"), first + number * REPEAT_WINDOW_MS / 3);
+                    let id = format!("{id:02}");
+                    let began_unix_ms = first + number * REPEAT_WINDOW_MS / 3;
                     let begun = RecordEntry {
                         id, began_unix_ms, written_unix_ms: now + pause, outcome: UNFINISHED.into(), ..Default::default()
                     };
@@ -224,7 +228,9 @@ mod tests {
     #[test]
     fn a_request_that_is_repeated_all_the_time_is_a_new_record_after_each_window() {
         let repetition = |minute: i64| {
-            let (id, outcome, time) = ("same".to_owned(), OK.to_owned(), minute * 60_000);
+            let id = "same".to_owned();
+            let outcome = OK.to_owned();
+            let time = minute * 60_000;
             RecordEntry { id, outcome, began_unix_ms: time, written_unix_ms: time, ..Default::default() }
         };
         assert_eq!(read(&[(0..15).map(repetition).collect()], 0, None), [0, 6, 12].map(repetition));
@@ -237,7 +243,8 @@ mod tests {
             outcome: outcome.into(),
             ..Default::default()
         };
-        let (mut merger, count) = (Merger::default(), 3 * MAX_WHOLE);
+        let mut merger = Merger::default();
+        let count = 3 * MAX_WHOLE;
         let first = (0..count).map(|id| entry(id, [OK, CANCELLED][id % 2]));
         let mut records: Vec<_> = first.flat_map(|entry| merger.add(entry)).collect();
         assert_eq!(
@@ -254,7 +261,8 @@ mod tests {
     fn a_record_leaves_the_memory_after_the_window() {
         let mut merger = Merger::default();
         for second in 0..1000 {
-            let (id, outcome) = (second.to_string(), OK.to_owned());
+            let id = second.to_string();
+            let outcome = OK.to_owned();
             merger.add(RecordEntry { id, outcome, written_unix_ms: second * 1000, ..Default::default() });
         }
         assert_eq!(merger.waiting.len(), 301);

@@ -64,7 +64,8 @@ impl Segments {
     /// Removes the segments that are too old or too many, but for the open one.
     pub(crate) fn expire(&self, retention: Duration, is_open: impl Fn(&Path) -> bool) -> io::Result<()> {
         let oldest = self.env.wall_clock.now_unix_ms() - (retention + SEGMENT_LIFE).as_millis() as i64;
-        let (mut total, mut next_began) = (0, self.env.wall_clock.now_unix_ms());
+        let mut total = 0;
+        let mut next_began = self.env.wall_clock.now_unix_ms();
         let mut lost_until = None;
         self.forget_losses(|period| *period.end() < oldest)?;
         for (began, path) in self.list()?.into_iter().rev() {

@@ -82,7 +82,8 @@ async fn an_entry_survives_its_process_at_once_and_its_machine_after_a_second() 
 
 #[tokio::test(start_paused = true)]
 async fn a_full_disk_holds_nobody_up_and_loses_nothing() {
-    let (machine, began) = (Machine::default(), Instant::now());
+    let machine = Machine::default();
+    let began = Instant::now();
     let process = machine.start();
     process.append("before").await;
     machine.disk.set_faults(DiskFaults { full: true, ..Default::default() });
@@ -144,7 +145,8 @@ async fn entries_that_overflow_the_queue_are_reported_for_their_period() {
 
 #[tokio::test(start_paused = true)]
 async fn entries_are_found_by_their_time_until_they_expire() {
-    let (machine, day) = (Machine::default(), Duration::from_hours(24));
+    let machine = Machine::default();
+    let day = Duration::from_hours(24);
     let process = machine.start();
     process.append("first").await;
     machine.pass(day).await;

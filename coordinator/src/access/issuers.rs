@@ -97,7 +97,9 @@ impl TokenIssuer {
 
     /// Returns the tenant of a token with this value in its tenant claim; `None` if the issuer may not name it.
     pub(super) fn tenant(&self, claimed: Option<&Value>) -> Option<TenantId> {
-        if let (None, [only]) = (claimed, self.tenants.as_slice()) {
+        if claimed.is_none()
+            && let [only] = self.tenants.as_slice()
+        {
             return Some(only.clone());
         }
         let tenant = TenantId::new(claimed?.as_str()?).ok()?;

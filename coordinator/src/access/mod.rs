@@ -135,8 +135,10 @@ impl Access {
         if secret.starts_with(SESSION_PREFIX) {
             return self.find_session(digest_of(secret));
         }
-        let (Ok(header), Ok(Claimed { iss })) = (decode_header(secret), insecure_decode_claims(secret))
-        else {
+        let Ok(header) = decode_header(secret) else {
+            return Credential::Unknown;
+        };
+        let Ok(Claimed { iss }) = insecure_decode_claims(secret) else {
             return Credential::Unknown;
         };
         if iss == self.cluster.as_str() {
@@ -174,7 +176,8 @@ impl Access {
 
     /// A session permits what a key of its person does, whatever the person's role.
     fn find_session(&self, digest: KeyDigest) -> Credential {
-        let (now, mut states) = (self.now(), self.state.clone());
+        let now = self.now();
+        let mut states = self.state.clone();
         let holder = move |state: &ClusterState| {
             let Person { name, tenant, .. } = state.console_session(digest, now)?.person.clone();
             Some(ClientIdentity {
@@ -199,7 +202,8 @@ impl Access {
         let state = self.state.borrow();
         let (id, key) = state.key_by_digest(digest_of(secret))?;
         let is_valid = key.expires.is_none_or(|end| now < end);
-        let (tenant, max_priority) = (key.tenant.clone(), state.max_priority(&key.tenant));
+        let tenant = key.tenant.clone();
+        let max_priority = state.max_priority(&key.tenant);
         is_valid.then(|| ClientIdentity {
             tenant,
             user: key.owner.as_ref().map(|owner| owner.name.clone()),
@@ -331,7 +335,8 @@ pub(crate) fn issue(
 ) -> Option<String> {
     let private = EncodingKey::from_rsa_der(pem::parse(&key.key.0).ok()?.contents());
     let header = Header { kid: Some(key.added.0.to_string()), ..Header::new(Algorithm::RS256) };
-    let (iat, exp) = (now.0 / 1000, ends.0 / 1000);
+    let iat = now.0 / 1000;
+    let exp = ends.0 / 1000;
     let claims = OwnClaims { iss: cluster.as_str(), aud: AUDIENCE, sub: user, tenant, jti: id, iat, exp };
     encode(&header, &claims, &private).ok()
 }

@@ -103,7 +103,8 @@ impl TestAccess {
     }
 
     fn join(&self) {
-        let (region, address) = (Region::new("eu-1").expect("a valid name"), "127.0.0.1:1".to_owned());
+        let region = Region::new("eu-1").expect("a valid name");
+        let address = "127.0.0.1:1".to_owned();
         let coordinator = Coordinator { region, grpc: address.clone(), raft: address, level: FEATURE_LEVEL };
         self.apply(Command::RegisterCoordinator { id: US, coordinator });
     }

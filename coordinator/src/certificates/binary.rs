@@ -61,7 +61,8 @@ fn describe(binary: &[u8]) -> Option<DescribeBinaryResponse> {
 /// Returns the oldest glibc whose loader accepts a binary; empty if it needs none.
 fn oldest_glibc(binary: &[u8]) -> object::Result<Vec<u32>> {
     let header = FileHeader64::<Endianness>::parse(binary)?;
-    let (endian, mut oldest) = (header.endian()?, Vec::new());
+    let endian = header.endian()?;
+    let mut oldest = Vec::new();
     let sections = header.sections(endian, binary)?;
     let Some((mut libraries, names)) = sections.gnu_verneed(endian, binary)? else { return Ok(oldest) };
     let names = sections.strings(endian, binary, names)?;
@@ -80,7 +81,8 @@ fn oldest_glibc(binary: &[u8]) -> object::Result<Vec<u32>> {
 /// Sends the binary to whoever knows the hash of a join token that is still valid.
 #[expect(clippy::disallowed_methods, reason = "the binary is no file of the simulated disk")]
 pub(super) async fn download(State(service): State<Arc<Service>>, Path(hash): Path<String>) -> Response {
-    let (state, now) = (Arc::clone(&service.raft.state().borrow()), service.issuer.now());
+    let state = Arc::clone(&service.raft.state().borrow());
+    let now = service.issuer.now();
     let mut valid = state.trust().tokens().iter().filter(|(_, token)| token.expires > now);
     if !valid.any(|(known, _)| digest_of(&format!("{known:?}")) == digest_of(&hash)) {
         return (StatusCode::FORBIDDEN, "the join token is used up, expired or revoked\n").into_response();

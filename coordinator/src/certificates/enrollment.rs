@@ -91,7 +91,8 @@ pub(crate) struct Enrollment {
 
 impl Enrollment {
     pub(crate) fn new(config: &CoordinatorConfig, env: &Env, tls: Option<Arc<Tls>>) -> Self {
-        let (cluster, region) = (config.cluster.clone(), config.region.clone());
+        let cluster = config.cluster.clone();
+        let region = config.region.clone();
         Self { disk: Arc::clone(&env.disk), secrets: config.enrollment_secrets.clone(), cluster, region, tls }
     }
 
@@ -202,7 +203,8 @@ mod tests {
             env.disk.write_durably(&Path::new("/").join(role), (secret(role) + "\n").as_bytes()).unwrap();
         }
         env.disk.write_durably("/operator".as_ref(), b"short").unwrap();
-        let (cluster, region) = (ClusterId::new("alpha").unwrap(), Region::new("eu-1").unwrap());
+        let cluster = ClusterId::new("alpha").unwrap();
+        let region = Region::new("eu-1").unwrap();
         let enrollment = Enrollment { disk: env.disk, secrets: Some("/".into()), cluster, region, tls: None };
         let refusal = |role: &str, secret: String, region: &str, cluster: &str| {
             let name = if role == "node" { "5e0c7a1e-0000-4000-8000-000000000001" } else { "2" };

@@ -70,7 +70,8 @@ impl Issuer {
             issued_at: state.certificate_number(index),
             life: std::time::Duration::from_millis(*certificate_life_ms),
         };
-        let (now, random) = (self.env.wall_clock.now_unix_ms(), self.env.random.next_u64());
+        let now = self.env.wall_clock.now_unix_ms();
+        let random = self.env.random.next_u64();
         let issued = CertificateAuthority::open(&files)
             .and_then(|authority| authority.issue(request, &subject, now, random))
             .map_err(|error| match error {
@@ -198,7 +199,8 @@ mod tests {
         let mut state = ClusterState::default();
         let cluster = ClusterId::new("alpha").expect("a valid name");
         state.apply(1, Command::Bootstrap { cluster, incarnation: Incarnation(1) });
-        let (advertise, capacity) = ("node:7400".to_owned(), Capacity { gpus: 1, memory: Bytes(1) });
+        let advertise = "node:7400".to_owned();
+        let capacity = Capacity { gpus: 1, memory: Bytes(1) };
         state.apply(2, Command::JoinNode { uuid: NodeUuid(1), region: region("eu-1"), advertise, capacity });
         let may = |name: &str, of: &str, uuid: u128| {
             let peer = Peer::Certified { identity: Identity::node(name, region(of)), issued_at: 1 };

@@ -64,7 +64,8 @@ pub(crate) struct Service {
 impl Service {
     /// Adds this service, and the routes for callers that know no CA yet.
     pub(crate) fn add_to(self, routes: Routes, auditor: &Arc<Auditor>) -> Routes {
-        let (service, here) = (Arc::new(self), Runtime::current());
+        let service = Arc::new(self);
+        let here = Runtime::current();
         let identities = Audited(IdentityServiceServer::from_arc(Arc::clone(&service)), Arc::clone(auditor));
         let routes = routes
             .add_service(Offloaded::new(identities, &here))
@@ -147,7 +148,8 @@ impl IdentityService for Service {
             let problem = format!("the machine is in cluster {cluster}: remove its configuration first");
             return Err(status(Reason::WrongCluster, problem));
         }
-        let (digest, region) = (digest_of(&secret), region(&place)?);
+        let digest = digest_of(&secret);
+        let region = region(&place)?;
         let state = self.state(&context).await?;
         // Only a valid token costs a write, and only a request that can succeed costs a token.
         let invalid = || refusal_status(&CommandRefusal::InvalidJoinToken);
@@ -159,7 +161,9 @@ impl IdentityService for Service {
         let CommandOutcome::Admitted { role, coordinator } = applied.outcome else {
             return Err(unexpected_outcome(&applied.outcome));
         };
-        if let (Role::Coordinator, Some(region)) = (role, region) {
+        if let Role::Coordinator = role
+            && let Some(region) = region
+        {
             identity = Identity::coordinator(coordinator, region);
         }
         // Who was revoked before may join again.
@@ -188,7 +192,8 @@ impl IdentityService for Service {
         &self,
         _: Request<DescribeBinaryRequest>,
     ) -> Result<Response<DescribeBinaryResponse>, Status> {
-        let (coordinator, region) = (self.address.clone(), self.enrollment.region.to_string());
+        let coordinator = self.address.clone();
+        let region = self.enrollment.region.to_string();
         let binary = self.binary.describe(&self.issuer.env.disk).await?;
         Ok(Response::new(DescribeBinaryResponse { coordinator, region, ..binary }))
     }
@@ -320,7 +325,8 @@ impl IdentityService for Service {
             state = self.state_at(applied.index).await?;
         }
         let key = state.access_tokens().signer().ok_or_else(failed)?;
-        let (id, now) = (self.draw_secret(), self.issuer.now());
+        let id = self.draw_secret();
+        let now = self.issuer.now();
         let ends = UnixMillis(now.0.saturating_add(life_s * 1000));
         let token = access::issue(key, &self.issuer.cluster, &tenant, &user, &id, now, ends);
         Ok(Response::new(IssueAccessTokenResponse { token: token.ok_or_else(failed)?, id }))

@@ -63,7 +63,8 @@ pub(super) fn set_region_status(request: SetRegionStatusRequest) -> Result<Comma
 
 /// Returns the command that cordons or drains a node, or ends that.
 pub(super) fn set_scheduling(request: SetSchedulingRequest) -> Result<Command, Status> {
-    let (node, scheduling) = (NodeId(request.node), request.duty().try_into()?);
+    let node = NodeId(request.node);
+    let scheduling = request.duty().try_into()?;
     match (request.force, scheduling) {
         (false, _) => Ok(Command::SetScheduling { node, scheduling }),
         (true, SchedulingState::Draining) => Ok(Command::ForceDrain { node }),

@@ -24,7 +24,8 @@ const MAX_WITHOUT_LEADER: Duration = Duration::from_secs(30);
 
 /// Runs for as long as it is polled, and sends nothing while there are no requests.
 pub(crate) async fn report_demand(plan: LeaderPlan, queue: Arc<WakeQueue>) {
-    let (mut leader, mut failing_since) = (None, None);
+    let mut leader = None;
+    let mut failing_since = None;
     queue.wait_for_news().await;
     loop {
         let report = DemandReport { coordinator: plan.raft.status().id, models: queue.take_demand() };

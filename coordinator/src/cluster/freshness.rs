@@ -41,7 +41,8 @@ pub(super) fn freshness(reading: &ReadResult) -> v1::Freshness {
 /// Returns the gateway's confirmed read. A coordinator that has long been cut off answers at once.
 pub(crate) fn confirm_state(raft: Handle, random: Arc<dyn Randomness>) -> ConfirmState {
     Arc::new(move || {
-        let (raft, context) = (raft.clone(), CallContext::new(RequestId::from_random(random.next_u64())));
+        let raft = raft.clone();
+        let context = CallContext::new(RequestId::from_random(random.next_u64()));
         Box::pin(async move {
             if raft.status().quorum_age.is_some_and(|age| age > READ_DEADLINE) {
                 return None;

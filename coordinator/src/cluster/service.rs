@@ -81,7 +81,9 @@ impl Service {
         stop: CancellationToken,
     ) -> Self {
         let raft = plan.raft.clone();
-        let (state, reports, started) = (raft.state(), telemetry.watch(), Instant::now());
+        let state = raft.state();
+        let reports = telemetry.watch();
+        let started = Instant::now();
         Self {
             cluster,
             state,
@@ -124,7 +126,8 @@ impl ClusterService for Service {
         let context = context(&request)?;
         let consistency = freshness::consistency(request.get_ref().consistency, Consistency::Stale)?;
         let reading = self.raft.read(consistency, context.clone()).await?;
-        let (mut shortfalls, mut unknown) = (Vec::new(), None);
+        let mut shortfalls = Vec::new();
+        let mut unknown = None;
         if reading.state.identity().is_some() {
             match self.plan.shortfalls(&context).await {
                 Ok(known) => shortfalls = known,
@@ -174,7 +177,8 @@ impl ClusterService for Service {
         let unknown = || status(Reason::Refused, CommandRefusal::UnknownNode { node }.to_string());
         check_node(&peer, &uuid.ok_or_else(unknown)?.to_string(), &reading.state)?;
         let updates = desired_states(self.state.clone(), node);
-        let (stop, raft) = (self.stop.clone(), self.raft.clone());
+        let stop = self.stop.clone();
+        let raft = self.raft.clone();
         let updates = updates.take_until(async move {
             stop.run_until_cancelled(quorum_lost(&raft)).await;
         });

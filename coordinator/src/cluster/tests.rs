@@ -32,7 +32,8 @@ fn context() -> CallContext {
 
 async fn start_alone(env: &Env) -> (Handle, Coordinator) {
     let port = env.network.bind(([127, 0, 0, 1], 0).into()).await.expect("a port");
-    let (address, region) = (port.local_addr().to_string(), Region::new("eu-1").expect("a valid name"));
+    let address = port.local_addr().to_string();
+    let region = Region::new("eu-1").expect("a valid name");
     let registration =
         Coordinator { region, grpc: address.clone(), raft: address.clone(), level: FEATURE_LEVEL };
     env.disk.create_dir_all("/data".as_ref()).expect("a folder");
@@ -68,8 +69,10 @@ async fn a_model_of_a_new_architecture_waits_until_every_coordinator_is_upgraded
         &env,
         cluster(),
     );
-    let (reports, advice) = (Telemetry::default(), watch::channel(None).1);
-    let (lease, clock) = (Timings::default().node_lease, Arc::clone(&env.wall_clock));
+    let reports = Telemetry::default();
+    let advice = watch::channel(None).1;
+    let lease = Timings::default().node_lease;
+    let clock = Arc::clone(&env.wall_clock);
     let service = Service::new(cluster(), reports, plan, advice, lease, clock, CancellationToken::new());
     let add_at = async |level, architecture: &str| {
         let coordinator = Coordinator { level, ..registration.clone() };

@@ -154,7 +154,9 @@ impl Stores {
     ) -> Vec<Finding> {
         let state = self.raft.state().borrow().clone();
         let settings = |tenant: &str| state.tenant_settings().get(&TenantId::new(tenant).ok()?);
-        let (mut groups, mut warnings, mut count) = (BTreeMap::<_, u64>::new(), Vec::new(), 0_u64);
+        let mut groups = BTreeMap::<_, u64>::new();
+        let mut warnings = Vec::new();
+        let mut count = 0_u64;
         for kind in [RecordKind::Usage, RecordKind::Audit] {
             let mut entries =
                 read(&ReadRecordsRequest { kind: kind.into(), since_unix_ms, ..Default::default() });
@@ -185,7 +187,9 @@ impl Stores {
             })
         });
         let groups = documents(&place, "restricted_usage", groups);
-        (facts["name"], facts["entries"], facts["warnings"]) = (json!(place), json!(count), json!(warnings));
+        facts["name"] = json!(place);
+        facts["entries"] = json!(count);
+        facts["warnings"] = json!(warnings);
         facts["retention_days"] = json!(self.config.records.retention_days);
         [documents(&place, "record_stores", [facts]), groups].concat()
     }

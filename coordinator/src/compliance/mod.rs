@@ -71,7 +71,9 @@ fn problem(place: String, problem: impl Display) -> Finding {
 /// Returns documents in as many findings as they need, and at least in one.
 fn documents(place: &str, section: &str, documents: impl IntoIterator<Item = Value>) -> Vec<Finding> {
     let empty = Finding { place: place.to_owned(), section: section.to_owned(), ..Finding::default() };
-    let (mut findings, mut last, mut bytes) = (Vec::new(), empty.clone(), 0);
+    let mut findings = Vec::new();
+    let mut last = empty.clone();
+    let mut bytes = 0;
     for document in documents.into_iter().map(|document| document.to_string()) {
         if bytes > MESSAGE_BYTES {
             findings.push(std::mem::replace(&mut last, empty.clone()));

@@ -214,8 +214,8 @@ impl ComplianceService for Service {
     }
 
     async fn erase_tenant(&self, request: Request<EraseTenantRequest>) -> Result<Response<Findings>, Status> {
-        let (context, tenant) =
-            (CallContext::of(&request)?.clone(), read_tenant(request.into_inner().tenant)?);
+        let context = CallContext::of(&request)?.clone();
+        let tenant = read_tenant(request.into_inner().tenant)?;
         let removal = self.stores.raft.state().borrow().erasure(tenant.clone());
         check_outcome(self.stores.raft.propose(removal, context.clone()).await?)?;
         let findings = self.run(self.round(context).await?.erase(tenant))?;
@@ -227,7 +227,8 @@ impl ComplianceService for Service {
         request: Request<CollectEvidenceRequest>,
     ) -> Result<Response<Findings>, Status> {
         let round = self.round(CallContext::of(&request)?.clone()).await?;
-        let (step, since_unix_ms) = (Step::CollectEvidence.into(), request.into_inner().since_unix_ms);
+        let step = Step::CollectEvidence.into();
+        let since_unix_ms = request.into_inner().since_unix_ms;
         self.run(async move {
             let now = round.stores.env.wall_clock.now_unix_ms();
             let mut findings = evidence::of_state(&round.state, now, since_unix_ms);
@@ -238,7 +239,8 @@ impl ComplianceService for Service {
     }
 
     async fn inspect(&self, request: Request<InspectRequest>) -> Result<Response<Findings>, Status> {
-        let (context, stores) = (CallContext::of(&request)?.clone(), Arc::clone(&self.stores));
+        let context = CallContext::of(&request)?.clone();
+        let stores = Arc::clone(&self.stores);
         self.run(async move { stores.inspect(request.into_inner(), context).await })
     }
 }

@@ -172,8 +172,10 @@ impl Stores {
 
     /// Searches the bytes of the files, and so depends on nothing that an erasure does.
     fn search_raft(&self, tenant: &TenantId) -> Finding {
-        let (place, state) = (self.own(RAFT), self.raft.state().borrow().clone());
-        let (name, is_in_state) = (stored_name(tenant, &state), state.without_tenant(tenant) != *state);
+        let place = self.own(RAFT);
+        let state = self.raft.state().borrow().clone();
+        let name = stored_name(tenant, &state);
+        let is_in_state = state.without_tenant(tenant) != *state;
         let files = match self.files_with(name.as_deref()) {
             Ok(files) => files,
             Err(error) => return problem(place, error),
@@ -205,7 +207,9 @@ impl Stores {
 
     /// Returns the files of Raft that contain some bytes, and how often. Without any, it returns those that no erasure reaches.
     fn files_with(&self, name: Option<&[u8]>) -> Result<BTreeMap<String, u64>, String> {
-        let (disk, folder, mut files) = (&self.env.disk, &self.config.data_dir, BTreeMap::new());
+        let disk = &self.env.disk;
+        let folder = &self.config.data_dir;
+        let mut files = BTreeMap::new();
         let list =
             |folder: &Path| disk.list(folder).map_err(|error| format!("{}: {error}", folder.display()));
         for file in [list(folder)?, list(&folder.join("log"))?].concat() {

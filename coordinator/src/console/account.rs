@@ -20,7 +20,8 @@ impl Call {
 }
 
 pub(super) async fn describe(call: Call) -> Answer {
-    let (console, Person { name, tenant, role }) = (&call.visit.console, &call.person);
+    let console = &call.visit.console;
+    let Person { name, tenant, role } = &call.person;
     let user = Consumer::User(tenant.clone(), name.clone());
     answer(json!({
         "name": name, "tenant": tenant, "role": role, "cluster": console.config.cluster,
@@ -42,15 +43,16 @@ pub(super) async fn create_key(call: Call) -> Answer {
         name: String,
         days: u32,
     }
-    let (console, NewKey { name, days }) = (&call.visit.console, call.visit.parameters()?);
+    let console = &call.visit.console;
+    let NewKey { name, days } = call.visit.parameters()?;
     let longest = console.config.console.max_key_days;
     if !(1..=longest).contains(&days) {
         return Err(invalid_argument("days", format!("a key is valid for 1 to {longest} days")));
     }
     let id = KeyId::new(format!("{:016x}", console.env.random.next_u64()))
         .map_err(|error| status(Reason::Internal, error.to_string()))?;
-    let (secret, expires) =
-        (console.draw_secret("hfk_"), call.state.time_after(console.now(), u64::from(days) * DAY_MS));
+    let secret = console.draw_secret("hfk_");
+    let expires = call.state.time_after(console.now(), u64::from(days) * DAY_MS);
     let change = PeopleChange::AddKey {
         session: call.session,
         id: id.clone(),
@@ -78,7 +80,8 @@ pub(super) async fn revoke_key(call: Call) -> Answer {
 }
 
 pub(super) async fn usage(call: Call) -> Answer {
-    let (console, period) = (&call.visit.console, call.visit.parameters::<Period>()?);
+    let console = &call.visit.console;
+    let period = call.visit.parameters::<Period>()?;
     let mut usage = console.usage.sums(period, Some(&call.person)).await;
     let regions = call.state.tenant_settings().get(&call.person.tenant).map(|settings| &settings.regions);
     if regions.is_some_and(|regions| !regions.is_empty() && !regions.contains(&console.config.region)) {

@@ -31,7 +31,8 @@ pub(super) async fn show_status(call: Call) -> Answer {
 pub(super) async fn history(call: Call) -> Answer {
     let console = &call.visit.console;
     let mut history = console.usage.last_hour().await;
-    (history["samples"], history["now_unix_ms"]) = (json!(console.history.samples()), json!(console.now()));
+    history["samples"] = json!(console.history.samples());
+    history["now_unix_ms"] = json!(console.now());
     answer(history)
 }
 

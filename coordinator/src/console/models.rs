@@ -68,8 +68,9 @@ impl ModelForm {
             launch.trust_remote_code.clear();
         }
         if let Some(engine) = self.engine.filter(|engine| *engine != deployment.engine) {
-            (deployment.engine, deployment.quantization, launch.engine_args) =
-                (engine, String::new(), Vec::new());
+            deployment.engine = engine;
+            deployment.quantization = String::new();
+            launch.engine_args = Vec::new();
         }
         if !self.engine_args.is_empty() {
             launch.engine_args = self.engine_args;
@@ -78,15 +79,18 @@ impl ModelForm {
             let gpus = gpus
                 .parse::<helixflow_model::GpuRequest>()
                 .map_err(|error| invalid_argument("gpus", format!("gpus: {error}")))?;
-            (deployment.gpu_thousandths, deployment.parallelism) = (gpus.thousandths(), None);
+            deployment.gpu_thousandths = gpus.thousandths();
+            deployment.parallelism = None;
         }
         if self.replicas.is_some() {
-            (deployment.replicas, deployment.autoscaling) = (self.replicas, None);
+            deployment.replicas = self.replicas;
+            deployment.autoscaling = None;
         }
         deployment.rollout.get_or_insert_default().canary_percent =
             self.traffic.filter(|percent| *percent != 100);
-        (deployment.name, deployment.model, deployment.context) =
-            (self.name, self.model, self.context.or(deployment.context));
+        deployment.name = self.name;
+        deployment.model = self.model;
+        deployment.context = self.context.or(deployment.context);
         Ok(ApplyDeploymentsRequest {
             deployments: vec![deployment],
             dry_run: self.dry_run,
@@ -141,7 +145,8 @@ impl Call {
 }
 
 fn describe(ApplyDeploymentsResponse { mut deployments, plan }: ApplyDeploymentsResponse) -> Value {
-    let (applied, plan) = (deployments.pop().unwrap_or_default(), plan.unwrap_or_default());
+    let applied = deployments.pop().unwrap_or_default();
+    let plan = plan.unwrap_or_default();
     let blocked: Vec<String> = plan.blocked.into_iter().map(|model| model.summary).collect();
     json!({
         "version": applied.version_after, "is_new_version": applied.version_before != applied.version_after, "notes": applied.notes,
@@ -214,8 +219,8 @@ pub(super) async fn remove(call: Call) -> Answer {
     }
     let removals =
         versions.into_iter().map(|version| RemoveModelRequest { model: name.clone(), version, write: None });
-    let (removals, mut client) =
-        (removals.collect::<Vec<_>>(), ClusterServiceClient::new(call.services.clone()));
+    let removals = removals.collect::<Vec<_>>();
+    let mut client = ClusterServiceClient::new(call.services.clone());
     // If the last version must stay, so do the others.
     if removals.len() > 1 {
         let changes = removals
@@ -241,7 +246,8 @@ pub(super) async fn logs(call: Call) -> Answer {
         before_requests: false,
     });
     let batches = OperationsServiceClient::new(call.services).read_logs(request).await?.into_inner();
-    let (console, session) = (Arc::clone(&call.visit.console), call.session);
+    let console = Arc::clone(&call.visit.console);
+    let session = call.session;
     let ended = async move {
         while console.state().console_session(session, console.now()).is_some()
             && !console.stop.is_cancelled()

@@ -283,7 +283,8 @@ mod tests {
             encode(&Header::new(Algorithm::RS256), &claims, &EncodingKey::from_rsa_der(&der)).unwrap()
         };
         let is_accepted = |token: &str| verify(&config(), &keys, token, "ours").is_ok();
-        let (good, other) = (token("sub", json!("ann")), token("sub", json!("eve")));
+        let good = token("sub", json!("ann"));
+        let other = token("sub", json!("eve"));
         assert!(is_accepted(&good));
         assert!(!is_accepted(&format!(
             "{}.{}",

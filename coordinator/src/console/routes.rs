@@ -126,7 +126,8 @@ impl Call {
     /// Returns a request to one of the services, which the audit log records under the person's name.
     pub(super) fn request<T>(&self, message: T) -> tonic::Request<T> {
         let mut context = CallContext::new(self.visit.context.request_id.clone());
-        (context.user, context.address) = (Some(self.person.name.clone()), self.visit.context.address);
+        context.user = Some(self.person.name.clone());
+        context.address = self.visit.context.address;
         let mut request = tonic::Request::new(message);
         request.extensions_mut().insert(context);
         request
@@ -222,7 +223,8 @@ async fn serve(console: Arc<Console>, services: Routes, request: Request) -> Ans
 async fn authenticate(visit: Visit, head: &Parts, services: Routes) -> Result<Call, Status> {
     let secret =
         head.headers.get(AUTHORIZATION).and_then(|value| value.to_str().ok()?.strip_prefix("Bearer "));
-    let (console, session) = (&visit.console, digest_of(secret.unwrap_or_default()));
+    let console = &visit.console;
+    let session = digest_of(secret.unwrap_or_default());
     let person = |state: &ClusterState| {
         let known = state.console_session(session, console.now()).map(|known| known.person.clone());
         known.ok_or_else(|| {

@@ -68,7 +68,8 @@ impl ConsoleService for Console {
         &self,
         request: Request<CreateSignInLinkRequest>,
     ) -> Result<Response<SignInLink>, Status> {
-        let (context, url) = (context(&request)?, self.url()?);
+        let context = context(&request)?;
+        let url = self.url()?;
         let CreateSignInLinkRequest { name, tenant, role } = request.into_inner();
         let name = match &context.peer {
             _ if !name.is_empty() => name,
@@ -78,7 +79,8 @@ impl ConsoleService for Console {
         let tenant = TenantId::new(tenant).map_err(|error| invalid_argument("tenant", error.to_string()))?;
         let role = [ConsoleRole::Admin, ConsoleRole::Member].into_iter().find(|known| known.as_str() == role);
         let role = role.ok_or_else(|| invalid_argument("role", "role: give admin or member"))?;
-        let (secret, expires) = (self.draw_secret(""), self.state().time_after(self.now(), LINK_LIFE_MS));
+        let secret = self.draw_secret("");
+        let expires = self.state().time_after(self.now(), LINK_LIFE_MS);
         self.change(
             sign_in::add(&secret, Person { name: name.clone(), tenant, role }, expires, true),
             &context,

@@ -54,18 +54,22 @@ pub(super) async fn options(visit: Visit) -> Answer {
 
 /// The browser keeps the state and the verifier, so any coordinator can complete the sign-in.
 pub(super) async fn begin(visit: Visit) -> Answer {
-    let (console, (provider, redirect)) = (&visit.console, visit.provider().await?);
-    let (state, verifier) = (console.draw_secret(""), console.draw_secret(&console.draw_secret("")));
+    let console = &visit.console;
+    let (provider, redirect) = visit.provider().await?;
+    let state = console.draw_secret("");
+    let verifier = console.draw_secret(&console.draw_secret(""));
     answer(
         json!({ "url": provider.authorization_url(&redirect, &state, &verifier)?, "state": state, "verifier": verifier }),
     )
 }
 
 pub(super) async fn complete(visit: Visit) -> Answer {
-    let (console, context) = (&visit.console, &visit.context);
+    let console = &visit.console;
+    let context = &visit.context;
     let secret = console.draw_secret(SESSION_PREFIX);
     let life_ms = u64::from(console.config.console.sign_in_hours) * HOUR_MS;
-    let (session, expires) = (digest_of(&secret), console.state().time_after(console.now(), life_ms));
+    let session = digest_of(&secret);
+    let expires = console.state().time_after(console.now(), life_ms);
     let (person, way) = match visit.parameters()? {
         Proof::Link { link } => {
             let link = digest_of(&link);

@@ -65,7 +65,8 @@ pub(super) struct HourlyTally {
 
 impl HourlyTally {
     pub(super) fn add(&mut self, record: RecordEntry) {
-        let (hour, totals) = (record.began_unix_ms.div_euclid(HOUR_MS) * HOUR_MS, Totals::of(&record));
+        let hour = record.began_unix_ms.div_euclid(HOUR_MS) * HOUR_MS;
+        let totals = Totals::of(&record);
         let spender =
             Spender { tenant: record.tenant, user: record.user, key: record.api_key, model: record.model };
         self.add_sums(spender, [(hour, totals)]);
@@ -91,8 +92,8 @@ impl HourlyTally {
 
 /// Returns the totals since a time by hour, model, key and person: those of one tenant's user, or else all.
 pub(super) fn report(tallies: [&HourlyTally; 2], since_unix_ms: i64, only: Option<(&str, &str)>) -> Value {
-    let (mut hours, mut tables) =
-        (BTreeMap::<i64, Totals>::new(), <[BTreeMap<[&str; 2], Totals>; 3]>::default());
+    let mut hours = BTreeMap::<i64, Totals>::new();
+    let mut tables = <[BTreeMap<[&str; 2], Totals>; 3]>::default();
     let all = tallies.into_iter().flat_map(|tally| &tally.sums);
     for (spender, sums) in
         all.filter(|(one, _)| only.is_none_or(|only| only == (one.tenant.as_str(), one.user.as_str())))
@@ -135,7 +136,8 @@ impl MinuteTally {
     pub(super) fn report(&self) -> Value {
         let minutes = self.0.iter().map(|(minute, (totals, histogram))| {
             let [p50, p95] = [50, 95].map(|percent| {
-                let (rank, mut below) = ((histogram.values().sum::<u64>() * percent).div_ceil(100), 0);
+                let rank = (histogram.values().sum::<u64>() * percent).div_ceil(100);
+                let mut below = 0;
                 let (bucket, _) = histogram.iter().find(|(_, count)| {
                     below += **count;
                     below >= rank

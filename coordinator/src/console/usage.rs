@@ -138,7 +138,8 @@ impl UsageCache {
             if !tokio::select! { () = self.is_wanted.notified() => true, is_used = is_used => is_used } {
                 return;
             }
-            let (began, had_sums) = (Instant::now(), self.sums.lock().1.is_some());
+            let began = Instant::now();
+            let had_sums = self.sums.lock().1.is_some();
             idle = if self.refresh(&records).await.is_some() { PAUSE.1 } else { Duration::ZERO };
             // An open page takes at most a fifth of a core.
             sleep(if had_sums { (began.elapsed() * 4).clamp(PAUSE.0, PAUSE.1) } else { PAUSE.0 }).await;
@@ -146,7 +147,8 @@ impl UsageCache {
     }
 
     async fn refresh(&self, records: &records::Service) -> Option<()> {
-        let (now, read) = (self.env.wall_clock.now_unix_ms(), Instant::now());
+        let now = self.env.wall_clock.now_unix_ms();
+        let read = Instant::now();
         let (erasures, known_until) = {
             let (erasures, sums) = &*self.sums.lock();
             let life =
@@ -161,8 +163,9 @@ impl UsageCache {
             ReadRecordsRequest { kind: RecordKind::Usage.into(), since_unix_ms, ..Default::default() };
         let context = CallContext::new(RequestId::from_random(self.env.random.next_u64()));
         let mut entries = records.read_cluster(request, &context).ok()?();
-        let (mut settled, mut recent, mut minutes) =
-            (Part::default(), Part::default(), MinuteTally::default());
+        let mut settled = Part::default();
+        let mut recent = Part::default();
+        let mut minutes = MinuteTally::default();
         let mut until_unix_ms = since_unix_ms.max(now - SETTLED_MS);
         let mut newly_settled = HourlyTally::default();
         while let Some(entry) = entries.next().await {
@@ -185,10 +188,14 @@ impl UsageCache {
             if record.began_unix_ms < until_unix_ms { &mut newly_settled } else { &mut recent.tally }
                 .add(record);
         }
-        let (mut guard, mut built) = (self.sums.lock(), read);
+        let mut guard = self.sums.lock();
+        let mut built = read;
         (guard.0 == erasures).then_some(())?;
         match guard.1.take().filter(|_| known_until.is_some()) {
-            Some(known) => (settled, built) = (known.settled, known.built),
+            Some(known) => {
+                settled = known.settled;
+                built = known.built;
+            }
             None => settled.warnings.clone_from(&recent.warnings),
         }
         // Records that a silent coordinator withholds must not fall between the two parts.

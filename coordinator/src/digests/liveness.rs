@@ -39,7 +39,8 @@ impl PeerLiveness {
     /// Starts to observe: earlier silence does not count.
     pub(super) fn start(&self, now: Instant) {
         let mut heartbeats = self.0.lock();
-        (heartbeats.started, heartbeats.last_round) = (Some(now), Some(now));
+        heartbeats.started = Some(now);
+        heartbeats.last_round = Some(now);
     }
 
     /// Records a heartbeat.
@@ -121,7 +122,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_late_round_starts_the_observation_over() {
-        let (liveness, started) = (PeerLiveness::default(), Instant::now());
+        let liveness = PeerLiveness::default();
+        let started = Instant::now();
         liveness.start(started);
         liveness.record(CoordinatorId(1), started);
         let peers = liveness.snapshot(after(started, 2));
@@ -134,7 +136,8 @@ mod tests {
     #[tokio::test]
     async fn a_region_is_silent_from_its_last_digest_on_and_unknown_after_a_stall() {
         let state = state_with_regions(&["eu-1", "us-1"]);
-        let (liveness, started) = (PeerLiveness::default(), Instant::now());
+        let liveness = PeerLiveness::default();
+        let started = Instant::now();
         let contact = |seconds: u64, name: &str| {
             let led_for = Duration::from_secs(seconds);
             let known = liveness.regions(&state, &region("eu-1"), led_for, after(started, seconds));
@@ -166,7 +169,8 @@ mod tests {
         let bootstrap = Command::Bootstrap { cluster, incarnation: Incarnation(1) };
         let register = |(id, name): (u64, &&str)| {
             let address = format!("127.0.0.1:{id}");
-            let (grpc, raft) = (address.clone(), address);
+            let grpc = address.clone();
+            let raft = address;
             let coordinator = Coordinator { region: region(name), grpc, raft, level: FEATURE_LEVEL };
             Command::RegisterCoordinator { id: CoordinatorId(id), coordinator }
         };
@@ -179,7 +183,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_peer_that_was_silent_for_a_lease_is_removed() {
-        let (liveness, started) = (PeerLiveness::default(), Instant::now());
+        let liveness = PeerLiveness::default();
+        let started = Instant::now();
         liveness.record(CoordinatorId(1), started);
         liveness.record(CoordinatorId(2), started + REPORTER_LEASE / 2);
         let peers = liveness.snapshot(started + REPORTER_LEASE);

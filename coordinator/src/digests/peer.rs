@@ -110,7 +110,9 @@ struct Delivery {
 
 impl Delivery {
     fn succeed(&mut self, round_trip: Duration) {
-        (self.latency, self.is_refused, self.failures) = (round_trip / 2, false, 0);
+        self.latency = round_trip / 2;
+        self.is_refused = false;
+        self.failures = 0;
     }
 
     /// Records an error that the peer itself answered with, not the network.
@@ -222,12 +224,13 @@ mod tests {
 
     /// Starts a proxy at `near` that forwards open the coordinator at `far` with the latency of a long path.
     async fn start_slow_proxy(env: &Env, near: &str, far: &'static str) {
-        let (mut port, network) = (listen(env, near).await, Arc::clone(&env.network));
+        let mut port = listen(env, near).await;
+        let network = Arc::clone(&env.network);
         tokio::spawn(async move {
             while let Ok(client) = port.accept().await {
                 let server = network.connect(far.to_owned()).await.expect("a coordinator");
-                let ((client_read, client_write), (server_read, server_write)) =
-                    (split(client), split(server));
+                let (client_read, client_write) = split(client);
+                let (server_read, server_write) = split(server);
                 tokio::spawn(copy_late(client_read, server_write));
                 tokio::spawn(copy_late(server_read, client_write));
             }

@@ -93,7 +93,8 @@ impl DigestService for Service {
         &self,
         request: Request<ListSilenceRequest>,
     ) -> Result<Response<ListSilenceResponse>, Status> {
-        let (now, reports) = (Instant::now(), Arc::clone(&self.telemetry.watch().borrow()));
+        let now = Instant::now();
+        let reports = Arc::clone(&self.telemetry.watch().borrow());
         let silence = |node| {
             let silence = reports.age(NodeId(node), now)?;
             Some(NodeSilence { node, silent_ms: u64::try_from(silence.as_millis()).unwrap_or(u64::MAX) })

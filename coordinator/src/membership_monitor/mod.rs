@@ -92,7 +92,8 @@ impl MembershipMonitor {
     /// Fails if another member knows that this coordinator was removed.
     fn check_membership(&self, peer: &CoordinatorIdentity) -> Result<(), CoordinatorError> {
         let ours = self.raft.state().borrow().identity().map_or(Incarnation(0), |known| known.incarnation);
-        let (by, id) = (peer.id, self.raft.identity().0);
+        let by = peer.id;
+        let id = self.raft.identity().0;
         if ours.0 > 0 && peer.incarnation > ours {
             return Err(CoordinatorError::Overtaken { id, by, ours, theirs: peer.incarnation });
         }

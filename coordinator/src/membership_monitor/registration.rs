@@ -31,7 +31,8 @@ impl MembershipMonitor {
     }
 
     async fn register(&self) {
-        let (id, coordinator) = (self.raft.identity().0, self.about.clone());
+        let id = self.raft.identity().0;
+        let coordinator = self.about.clone();
         let command = Command::RegisterCoordinator { id, coordinator };
         match self.raft.propose(command, self.context()).await {
             Ok(applied) => match applied.outcome {

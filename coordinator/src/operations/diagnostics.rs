@@ -58,7 +58,8 @@ impl DiagnosticsRelay {
         &self,
         request: Request<KillEngineRequest>,
     ) -> Result<Response<KillEngineResponse>, Status> {
-        let (state, replica) = (Arc::clone(&self.state.borrow()), ReplicaId(request.get_ref().replica));
+        let state = Arc::clone(&self.state.borrow());
+        let replica = ReplicaId(request.get_ref().replica);
         let node =
             state.replicas().get(&replica).and_then(|known| known.head()).ok_or_else(|| unknown(replica))?;
         let channel =

@@ -90,8 +90,11 @@ impl LogRelay {
 
 impl Read {
     async fn run(&self) {
-        let (mut streams, mut ticks) = (FuturesUnordered::new(), interval(RETRY_INTERVAL));
-        let (mut called, mut open, mut warned) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
+        let mut streams = FuturesUnordered::new();
+        let mut ticks = interval(RETRY_INTERVAL);
+        let mut called = BTreeSet::new();
+        let mut open = BTreeSet::new();
+        let mut warned = BTreeSet::new();
         let mut is_first = true;
         while is_first || self.request.follow || !streams.is_empty() {
             tokio::select! {

@@ -51,8 +51,8 @@ impl OperationsService for Service {
         &self,
         request: Request<ListEventsRequest>,
     ) -> Result<Response<ListEventsResponse>, Status> {
-        let (state, first) =
-            (Arc::clone(&self.raft.state().borrow()), request.get_ref().after.saturating_add(1));
+        let state = Arc::clone(&self.raft.state().borrow());
+        let first = request.get_ref().after.saturating_add(1);
         let events =
             state.events().range(first..).map(|(serial, event)| to_wire(*serial, event.clone())).collect();
         Ok(Response::new(ListEventsResponse { events, recording: state.records_events() }))

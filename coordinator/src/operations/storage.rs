@@ -40,7 +40,8 @@ pub(crate) struct StorageMonitor {
 
 impl StorageMonitor {
     pub(crate) fn new(config: &CoordinatorConfig, env: Env, recorder: Recorder) -> Self {
-        let (data_dir, has_database) = (config.data_dir.clone(), config.records.postgres.is_some());
+        let data_dir = config.data_dir.clone();
+        let has_database = config.records.postgres.is_some();
         Self { id: config.id, data_dir, has_database, env, recorder, others: watch::Sender::default() }
     }
 

@@ -52,7 +52,9 @@ impl WeightsRelay {
         } else {
             Arc::clone(&self.raft.state().borrow())
         };
-        let (state, context, request) = (&*state, CallContext::of(&request)?, request.get_ref());
+        let state = &*state;
+        let context = CallContext::of(&request)?;
+        let request = request.get_ref();
         let version =
             (action == CacheAction::Fetch).then(|| current_version(state, &request.model)).transpose()?;
         let calls = nodes(state, request, version.as_ref())?.into_iter().map(|id| {

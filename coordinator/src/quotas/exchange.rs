@@ -170,7 +170,8 @@ impl Exchange {
                 (self.ledger.settle_alone(self.raft.status().id, &report, &state), Source::Alone)
             }
         };
-        let (mut shares, now) = (self.quotas.shares(), self.quotas.now());
+        let mut shares = self.quotas.shares();
+        let now = self.quotas.now();
         for ((consumer, _), grant) in report.into_iter().zip(grants) {
             shares.accept(consumer, grant, source, now);
         }
@@ -248,7 +249,8 @@ impl Exchange {
         if records.is_empty() {
             return;
         }
-        let (raft, random) = (self.raft.clone(), Arc::clone(&self.random));
+        let raft = self.raft.clone();
+        let random = Arc::clone(&self.random);
         tokio::spawn(async move {
             for command in records {
                 let context = CallContext::new(RequestId::from_random(random.next_u64()));

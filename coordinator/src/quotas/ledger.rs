@@ -68,7 +68,8 @@ impl QuotaLedger {
 
     /// Notes a report that came before this coordinator may grant anything.
     pub(super) fn note(&self, from: CoordinatorId, usages: &[(Consumer, QuotaReport)]) {
-        let (mut inner, now) = (self.inner.lock(), self.origin.elapsed());
+        let mut inner = self.inner.lock();
+        let now = self.origin.elapsed();
         usages.iter().for_each(|(consumer, usage)| inner.accounts.note(from, consumer, usage, now));
     }
 
@@ -81,7 +82,8 @@ impl QuotaLedger {
     ) -> Vec<Grant> {
         let mut inner = self.inner.lock();
         let Inner { accounts, unrecorded, .. } = &mut *inner;
-        let (now, count) = (self.origin.elapsed(), state.coordinators().len() as u32);
+        let now = self.origin.elapsed();
+        let count = state.coordinators().len() as u32;
         let settle = |(consumer, usage): &(Consumer, QuotaReport)| {
             let quota = state.quota(consumer);
             if quota.tokens_per_month.is_some() && usage.tokens > 0 {
@@ -101,7 +103,8 @@ impl QuotaLedger {
         state: &ClusterState,
     ) -> Vec<Grant> {
         let mut inner = self.inner.lock();
-        let (now, count) = (self.origin.elapsed(), state.coordinators().len().max(1) as u32);
+        let now = self.origin.elapsed();
+        let count = state.coordinators().len().max(1) as u32;
         let accounts = inner.alone.get_or_insert_with(|| {
             let mut accounts = Accounts::default();
             accounts.begin_term(now);
@@ -152,7 +155,8 @@ impl QuotaService for Service {
         if raft.role != RaftRole::Leader {
             return Err(status(Reason::Refused, format!("{} is not the leader: ask the leader", raft.id)));
         }
-        let (from, grants_from) = (CoordinatorId(coordinator), self.ledger.lead());
+        let from = CoordinatorId(coordinator);
+        let grants_from = self.ledger.lead();
         if Instant::now() < grants_from {
             self.ledger.note(from, &usages);
             sleep_until(grants_from).await;

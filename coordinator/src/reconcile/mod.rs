@@ -291,7 +291,8 @@ impl<L: ReplicatedLog> Round<'_, L> {
     }
 
     async fn balance_power(&self, leadership: &mut Leadership) {
-        let (budgets, nodes) = (self.state.power(), power::nodes(self.state, self.reports, self.now));
+        let budgets = self.state.power();
+        let nodes = power::nodes(self.state, self.reports, self.now);
         let shares =
             leadership.power.step(budgets, &nodes, self.now.saturating_duration_since(leadership.began));
         if !shares.is_empty() {
@@ -306,8 +307,8 @@ impl<L: ReplicatedLog> Round<'_, L> {
         leadership: &mut Leadership,
         last_plan: &watch::Sender<Option<LastPlan>>,
     ) {
-        let (led_for, scaling) =
-            (self.now.saturating_duration_since(leadership.began), &mut leadership.scaling);
+        let led_for = self.now.saturating_duration_since(leadership.began);
+        let scaling = &mut leadership.scaling;
         let mut inputs = monitor.placement_inputs(self.reports, &self.leases, self.now);
         inputs.power = supply_limits(self.state.power(), &power::nodes(self.state, self.reports, self.now));
         scaling.observe(
@@ -325,7 +326,8 @@ impl<L: ReplicatedLog> Round<'_, L> {
             leadership.handovers.steps(self.state, live.map(|(_, received)| received.report.as_ref())),
         );
         let shortfalls = plan.shortfalls.iter().map(ToString::to_string).collect();
-        let (autoscaling, start_errors) = (scaling.describe(self.state), scaling.errors());
+        let autoscaling = scaling.describe(self.state);
+        let start_errors = scaling.errors();
         last_plan.send_replace(Some(LastPlan { inputs, shortfalls, autoscaling, start_errors }));
         if let Some(command) = plan.into_command() {
             self.propose(command).await;

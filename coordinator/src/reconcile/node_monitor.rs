@@ -231,7 +231,9 @@ mod tests {
 
     #[tokio::test]
     async fn the_planner_gets_the_ready_shards_even_while_no_gpu_is_drained() {
-        let (state, node, now) = (ClusterState::default(), NodeId(1), Instant::now());
+        let state = ClusterState::default();
+        let node = NodeId(1);
+        let now = Instant::now();
         let reports = reports(node);
         let mut monitor = NodeMonitor::start(Duration::from_secs(10), &state, now);
         let leases = monitor.update_leases(&state, &reports, now);

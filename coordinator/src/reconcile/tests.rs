@@ -106,7 +106,8 @@ fn state() -> ClusterState {
 async fn is_detected_after_election(ignores_deadlines: bool) -> bool {
     let started = Instant::now();
     let elected = started + NODE_LEASE + WRITE_DEADLINE + Duration::from_secs(1);
-    let (dead, live) = (NodeId(1), NodeId(2));
+    let dead = NodeId(1);
+    let live = NodeId(2);
     let telemetry = Telemetry::default();
     tokio::spawn(telemetry.clone().publish());
     let states = watch::channel(Arc::new(state())).0;

@@ -228,7 +228,9 @@ fn outcome(status: &Status) -> String {
 /// Names who calls, as far as the connection and its credentials prove that.
 fn caller(context: &CallContext) -> String {
     // The console calls the services within the process.
-    if let (Peer::Unchecked, Some(user)) = (&context.peer, &context.user) {
+    if let Peer::Unchecked = &context.peer
+        && let Some(user) = &context.user
+    {
         return format!("user {user}");
     }
     match (&context.peer, &context.key) {
@@ -264,7 +266,8 @@ where
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        let (inner, auditor) = (self.0.clone(), Arc::clone(&self.1));
+        let inner = self.0.clone();
+        let auditor = Arc::clone(&self.1);
         let Some((method, describe)) = actions::find(request.uri().path()) else {
             return inner.oneshot(request).boxed();
         };

@@ -73,8 +73,9 @@ impl Service {
         message: ReadRecordsRequest,
         context: &CallContext,
     ) -> Entries {
-        let (network, hello, mut request) =
-            (Arc::clone(&self.env.network), self.hello.clone(), Request::new(message));
+        let network = Arc::clone(&self.env.network);
+        let hello = self.hello.clone();
+        let mut request = Request::new(message);
         attach(context, request.metadata_mut());
         let batches = async move {
             let channel = grpc::dial(&network, &address, &CHANNEL_OPTIONS)
@@ -108,7 +109,8 @@ impl Service {
                 "this coordinator does not know the others yet: try another one",
             ));
         }
-        let (wider, recorder) = (widen(&request), self.recorder.clone());
+        let wider = widen(&request);
+        let recorder = self.recorder.clone();
         let others = state.coordinators().iter().filter(|(id, _)| **id != self.us);
         let mut sources: Vec<Entries> = others
             .map(|(id, other)| self.read_other(*id, other.grpc.clone(), wider.clone(), context))
@@ -135,7 +137,8 @@ impl Service {
         let place = Arc::clone(places).try_acquire_owned().map_err(busy)?;
         let (sender, batches) = mpsc::channel(1);
         let task = AbortOnDropHandle::new(self.runtime.spawn(async move {
-            let (_place, mut warned) = (place, BTreeSet::new());
+            let _place = place;
+            let mut warned = BTreeSet::new();
             let mut chunks = read().ready_chunks(BATCH_ENTRIES);
             while let Some(chunk) = chunks.next().await {
                 sender.send_timeout(to_batch(chunk, &mut warned), IDLE_TIMEOUT).await.ok()?;
@@ -183,14 +186,16 @@ impl RecordService for Service {
     type ReadEntriesStream = Batches;
 
     async fn read_records(&self, request: Request<ReadRecordsRequest>) -> Result<Response<Batches>, Status> {
-        let (context, request) = (CallContext::of(&request)?.clone(), request.into_inner());
+        let context = CallContext::of(&request)?.clone();
+        let request = request.into_inner();
         RecordKind::try_from(request.kind)
             .map_err(|_| invalid_argument("kind", "kind: give USAGE or AUDIT"))?;
         self.send(&self.readers, self.read_cluster(request, &context)?)
     }
 
     async fn read_entries(&self, request: Request<ReadRecordsRequest>) -> Result<Response<Batches>, Status> {
-        let (request, recorder) = (request.into_inner(), self.recorder.clone());
+        let request = request.into_inner();
+        let recorder = self.recorder.clone();
         self.send(&self.peers, move || recorder.read_files(&request))
     }
 }

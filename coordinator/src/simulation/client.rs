@@ -55,8 +55,16 @@ pub(super) struct Shared {
 
 impl Shared {
     pub(super) fn new(seed: u64, coordinators: u64, events: Events, stale_reads: bool) -> Self {
-        let (machines, history, served_ms, stop) = Default::default();
-        Self { seed, coordinators, events, machines, stale_reads, history, served_ms, stop }
+        Self {
+            seed,
+            coordinators,
+            events,
+            machines: Default::default(),
+            stale_reads,
+            history: Default::default(),
+            served_ms: Default::default(),
+            stop: Default::default(),
+        }
     }
 
     fn record_served(&self, coordinator: u64) {
@@ -132,8 +140,10 @@ impl Client {
     fn write(&mut self, coordinator: u64, key: &str) -> impl Future<Output = ()> + use<> {
         self.written += 1;
         let value = format!("{}-{}", self.number, self.written);
-        let (mut client, key) = (self.client(coordinator), key.to_owned());
-        let (number, shared) = (self.number, self.shared.clone());
+        let mut client = self.client(coordinator);
+        let key = key.to_owned();
+        let number = self.number;
+        let shared = self.shared.clone();
         async move {
             let request =
                 PutTenantRequest { tenant: key.clone(), display_name: value.clone(), ..Default::default() };

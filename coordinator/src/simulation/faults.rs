@@ -119,7 +119,8 @@ impl Draw {
     }
 
     fn fault(&mut self) -> Fault {
-        let (one, (a, b)) = (self.one(), self.two());
+        let one = self.one();
+        let (a, b) = self.two();
         match self.below(20) {
             0..=2 => Fault::Kill(one),
             3..=6 => Fault::PowerCut(one),

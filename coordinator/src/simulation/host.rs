@@ -90,10 +90,9 @@ impl Host {
         // Far worse than real clocks: 10 % fast or slow, a wall clock wrong by minutes.
         let clock_rate = 0.9 + 0.2 * (random.next_u64() % 1000) as f64 / 1000.0;
         let wall_clock_offset_ms = i64::try_from(random.next_u64() % 400_000).unwrap_or_default() - 200_000;
-        let (disk, boots, refusals, process) = Default::default();
         Self {
             id,
-            disk,
+            disk: Default::default(),
             bug,
             events,
             starts_outdated,
@@ -101,9 +100,9 @@ impl Host {
             wall_clock_offset_ms,
             seed,
             machines,
-            boots,
-            refusals,
-            process,
+            boots: Default::default(),
+            refusals: Default::default(),
+            process: Default::default(),
         }
     }
 
@@ -188,8 +187,8 @@ impl Host {
         let (handle, peers) = simulation::start(setup, self.bug, level).await?;
         self.log(&format!("starts, boot {boot}"));
         let clients = Routes::new(ClusterServiceServer::new(service(&handle, &env)));
-        let (peers, clients) =
-            (port(&env, RAFT_PORT, Trust::Members, peers), port(&env, CLIENT_PORT, Trust::Clients, clients));
+        let peers = port(&env, RAFT_PORT, Trust::Members, peers);
+        let clients = port(&env, CLIENT_PORT, Trust::Clients, clients);
         let monitor = MembershipMonitor {
             raft: handle.clone(),
             about,

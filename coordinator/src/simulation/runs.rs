@@ -66,7 +66,8 @@ fn the_runs_in_the_environment_are_simulated() {
             let path = format!("{folder}/{seed}-{run}");
             RealDisk.write_durably(path.as_ref(), events.as_bytes()).expect("a file of events");
         }
-        let (simulated, recovered) = (simulated.as_millis(), recovered.as_millis());
+        let simulated = simulated.as_millis();
+        let recovered = recovered.as_millis();
         println!("end {seed} {simulated} {operations} {recovered} {}", violation.unwrap_or("ok".to_owned()));
     }
 }
@@ -85,7 +86,10 @@ impl Outcome {
     fn parse(line: &str) -> Option<(u64, Self)> {
         let mut words = line.strip_prefix("end ")?.splitn(5, ' ');
         let mut number = || words.next()?.parse().ok();
-        let (seed, simulated_ms, operations, recovered_ms) = (number()?, number()?, number()?, number()?);
+        let seed = number()?;
+        let simulated_ms = number()?;
+        let operations = number()?;
+        let recovered_ms = number()?;
         Some((seed, Self { simulated_ms, operations, recovered_ms, verdict: words.next()?.to_owned() }))
     }
 }

@@ -126,21 +126,20 @@ impl World<'_> {
         let mut planned_faults = if faults { plan(seed, coordinators, SAFETY_MS) } else { Vec::new() };
         planned_faults.reverse();
         let phase = if faults { Phase::Safety } else { Phase::BeforeLoss };
-        let (checker, active_faults, restarts, corrupted, recovered) = Default::default();
         let random = SeededRandom::new(seed ^ 0xd15c);
         Self {
             run,
             sim,
             hosts,
             shared,
-            checker,
+            checker: Default::default(),
             random,
             phase,
-            recovered,
+            recovered: Default::default(),
             planned_faults,
-            active_faults,
-            restarts,
-            corrupted,
+            active_faults: Default::default(),
+            restarts: Default::default(),
+            corrupted: Default::default(),
         }
     }
 

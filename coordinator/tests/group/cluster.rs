@@ -57,7 +57,9 @@ impl Cluster {
     /// Starts them in this environment.
     pub(crate) async fn start_in(env: Env, count: u64) -> Self {
         let folder = tempfile::tempdir().expect("a temporary folder");
-        let (running, ports, regions) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
+        let running = BTreeMap::new();
+        let ports = BTreeMap::new();
+        let regions = BTreeMap::new();
         let mut cluster = Self { env, folder, running, ports, regions, timings: timings(), redis: None };
         for id in 1..=count {
             cluster.start_one(id).await;
@@ -130,7 +132,8 @@ impl Cluster {
         let coordinator =
             CoordinatorServer::start(config, self.env.clone(), metrics()).await.expect("a start");
         let (stop, stopped) = oneshot::channel();
-        let (addresses, raft) = (coordinator.addresses().clone(), coordinator.raft().clone());
+        let addresses = coordinator.addresses().clone();
+        let raft = coordinator.raft().clone();
         let routing = coordinator.routing().clone();
         let serve = coordinator.serve(async move {
             let _ = stopped.await;
@@ -140,7 +143,8 @@ impl Cluster {
 
     /// Returns the configuration of a coordinator; it has ports after its first start.
     pub(crate) fn config(&self, id: u64) -> CoordinatorConfig {
-        let (grpc, raft) = (NO_PORT.to_owned(), NO_PORT.to_owned());
+        let grpc = NO_PORT.to_owned();
+        let raft = NO_PORT.to_owned();
         let none = || Addresses { grpc, raft, http: socket(NO_PORT), api: None };
         let ports = self.ports.get(&id).cloned().unwrap_or_else(none);
         let port = |address: &str| GrpcPort { listen: socket(address), advertise: None };

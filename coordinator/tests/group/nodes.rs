@@ -83,7 +83,8 @@ fn idle(node: u64, sequence: u64) -> NodeReport {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_same_node_gets_the_same_id_wherever_it_joins() {
     let cluster = Cluster::bootstrapped(3).await;
-    let (a, b) = ("0".repeat(31) + "a", "0".repeat(31) + "b");
+    let a = "0".repeat(31) + "a";
+    let b = "0".repeat(31) + "b";
     let first = join(&cluster, 1, &a).await;
     assert_ne!(join(&cluster, 2, &b).await, first);
     assert_eq!(join(&cluster, 3, &a).await, first);
@@ -95,7 +96,8 @@ async fn the_same_node_gets_the_same_id_wherever_it_joins() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_before_the_previous_release_is_refused_by_name_when_it_joins_and_when_it_reports() {
     let cluster = Cluster::bootstrapped(1).await;
-    let (region, advertise) = ("eu-1".to_owned(), "old-host:7400".to_owned());
+    let region = "eu-1".to_owned();
+    let advertise = "old-host:7400".to_owned();
     let old = JoinNodeRequest { uuid: "1".repeat(32), region, advertise, ..JoinNodeRequest::default() };
     let joined = cluster.client(1).join_node(old).await.expect_err("a refusal");
 
@@ -272,7 +274,8 @@ fn ready(node: u64, sequence: u64, fence: Fence, band: Band) -> NodeReport {
 
 /// Returns the nodes that many random picks choose now.
 fn picked(cluster: &Cluster) -> BTreeSet<u64> {
-    let (region, m) = (Region::new("eu-1").expect("a name"), ModelId::new("m").expect("a name"));
+    let region = Region::new("eu-1").expect("a name");
+    let m = ModelId::new("m").expect("a name");
     let numbers = (0..100_u64).map(|n| n.wrapping_mul(0x9e37_79b9_7f4a_7c15));
     let node = |random| {
         let context = PickContext {

@@ -69,10 +69,12 @@ fn inference(cluster: &Cluster, id: u64) -> InferenceServiceClient<Channel> {
 
 /// Lets many clients send requests, one after the other, until each was refused a few times since `may_end`. Returns how many were admitted.
 async fn hammer(cluster: &Cluster, may_end: Arc<AtomicBool>) -> u32 {
-    let (mut clients, admitted) = (JoinSet::new(), Arc::new(AtomicU32::new(0)));
+    let mut clients = JoinSet::new();
+    let admitted = Arc::new(AtomicU32::new(0));
     for number in 0..CLIENTS {
         let mut client = inference(cluster, 1 + number % cluster.running.len() as u64);
-        let (admitted, may_end) = (Arc::clone(&admitted), Arc::clone(&may_end));
+        let admitted = Arc::clone(&admitted);
+        let may_end = Arc::clone(&may_end);
         clients.spawn(async move {
             let mut refusals = 0;
             while refusals < REFUSALS {
@@ -173,7 +175,8 @@ async fn a_redis_cluster_counts_exactly_and_may_lose_a_master() {
 
 /// Lets many clients send requests for two minutes and a little more. Returns when each admitted one was sent, and when it was answered.
 async fn admitted_in_two_minutes(cluster: &Cluster) -> Vec<(Duration, Duration)> {
-    let (mut clients, began) = (JoinSet::new(), Instant::now());
+    let mut clients = JoinSet::new();
+    let began = Instant::now();
     for number in 0..CLIENTS {
         let mut client = inference(cluster, 1 + number % cluster.running.len() as u64);
         clients.spawn(async move {
@@ -206,8 +209,8 @@ async fn expect_exact_minutes(cluster: Cluster) -> (usize, usize) {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes two minutes; `make verify-quotas` runs it"]
 async fn no_minute_has_more_than_the_quota() {
-    let (sentinels, masters) =
-        (Redis::with_sentinels(&Env::real()).await, Redis::cluster(&Env::real()).await);
+    let sentinels = Redis::with_sentinels(&Env::real()).await;
+    let masters = Redis::cluster(&Env::real()).await;
     let counted = tokio::join!(
         expect_exact_minutes(Cluster::bootstrapped(3).await),
         expect_exact_minutes(with_redis(&sentinels, OnRedisFailure::Closed).await),

@@ -106,7 +106,8 @@ async fn a_log_entry_of_an_unknown_version_stops_a_coordinator_with_an_error_tha
     let disk = leader.describe(DescribeRequest::default()).await.expect("an answer").into_inner().disk;
     // An append request of version 2: the vote of coordinator-2 in term 9, nothing before, one entry, nothing committed.
     // The entry, the seventh of term 9, is two bytes of version 99.
-    let (vote, entry) = ([9, 2, 1], [9, 2, 7, 2, 99, 0]);
+    let vote = [9, 2, 1];
+    let entry = [9, 2, 7, 2, 99, 0];
     let body: Vec<u8> = [&[2][..], &vote, &[0], &[1], &entry, &[0]].concat();
     let frame = RaftFrame { from: 2, to: 1, body: body.into(), to_disk: disk.into() };
     let refused = leader.append(futures::stream::iter([frame])).await.err();

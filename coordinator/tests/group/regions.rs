@@ -62,7 +62,8 @@ impl Node {
         let (report, reports) = watch::channel(report);
         let (targets, coordinators) = watch::channel(Vec::new());
         let updates = cluster.client(at).watch_node(WatchNodeRequest { node: id }).await.expect("a watch");
-        let (network, latest) = (cluster.env.network.clone(), report.clone());
+        let network = cluster.env.network.clone();
+        let latest = report.clone();
         let task = tokio::spawn(async move {
             let mut updates = updates.into_inner();
             let mut links: BTreeMap<String, ReportTask> = BTreeMap::new();
@@ -106,7 +107,8 @@ impl ReportTask {
                 let ours = Hello::new(ClusterId::new("alpha").expect("a valid name"));
                 let channel = grpc::dial(&network, &address, &ChannelOptions::default()).expect("an address");
                 let mut client = TelemetryServiceClient::new(HelloClient::new(channel, ours));
-                let (latest, sequence) = (reports.clone(), Mutex::new(0));
+                let latest = reports.clone();
+                let sequence = Mutex::new(0);
                 let node = reports.clone();
                 let ticks = IntervalStream::new(tokio::time::interval(REPORT_INTERVAL));
                 // The stream outlives the task that opened it, so it must end with the node.

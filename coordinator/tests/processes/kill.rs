@@ -31,7 +31,8 @@ async fn nothing_acknowledged_is_lost_or_applied_twice_when_leaders_are_killed()
         run_part(1, SAMPLE_KILLS).await.print();
         return;
     };
-    let (env, started) = (Env::real(), Instant::now());
+    let env = Env::real();
+    let started = Instant::now();
     let mut tally = long.resume(&env);
     while tally.kills() < long.wanted && started.elapsed() < MAX_RUN {
         tally.add(run_part(tally.parts + 1, KILLS).await);

@@ -106,8 +106,10 @@ fn median(sizes: &[Footprint]) -> f64 {
 fn assert_no_growth(who: &str, sizes: &[Footprint]) {
     let quarter = sizes.len() / 4;
     // The first quarter fills the log up to its first compactions.
-    let (early, late) = (&sizes[quarter..2 * quarter], &sizes[sizes.len() - quarter..]);
-    let (before, after) = (median(early), median(late));
+    let early = &sizes[quarter..2 * quarter];
+    let late = &sizes[sizes.len() - quarter..];
+    let before = median(early);
+    let after = median(late);
     let disk = sizes.iter().map(|size| size.disk).max().expect("sizes");
     let records = sizes.iter().map(|size| size.records).max().expect("sizes");
     println!(
@@ -125,7 +127,8 @@ async fn a_hundred_restarts_leave_memory_and_disk_flat() {
     let mut cluster = Cluster::start().await;
     let leader = cluster.settled().await;
     let followers: Vec<usize> = (0..cluster.coordinators.len()).filter(|index| *index != leader).collect();
-    let (mut restarted, mut stayed) = (Vec::new(), Vec::new());
+    let mut restarted = Vec::new();
+    let mut stayed = Vec::new();
     for round in 0..RESTARTS {
         write(&cluster, WRITES_BETWEEN).await;
         let index = followers[round % followers.len()];

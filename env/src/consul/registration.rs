@@ -122,7 +122,9 @@ impl Registration {
                 (true, false) => self.deregister().await,
                 (false, is_registered) => self.renew(is_registered).await,
             };
-            if let (Err(error), None | Some(true)) = (&outcome, has_succeeded) {
+            if let Err(error) = &outcome
+                && let None | Some(true) = has_succeeded
+            {
                 tracing::warn!(%error, "registration in Consul is not current; trying again");
             }
             has_succeeded = Some(outcome.is_ok());
@@ -132,7 +134,8 @@ impl Registration {
 
     /// Updates the check. An agent that refuses may have lost the service; its versions differ in how they say so.
     async fn renew(&self, is_registered: bool) -> io::Result<()> {
-        let (path, update) = (format!("/v1/agent/check/update/service:{}", self.id), self.readiness().await);
+        let path = format!("/v1/agent/check/update/service:{}", self.id);
+        let update = self.readiness().await;
         if is_registered && self.agent.call(Method::PUT, &path, update.clone()).await.is_ok() {
             return Ok(());
         }

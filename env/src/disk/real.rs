@@ -28,7 +28,8 @@ impl Disk for RealDisk {
     }
 
     fn read_from(&self, path: &Path, offset: usize) -> io::Result<Vec<u8>> {
-        let (mut file, mut bytes) = (File::open(path)?, Vec::new());
+        let mut file = File::open(path)?;
+        let mut bytes = Vec::new();
         file.seek(SeekFrom::Start(offset as u64))?;
         file.read_to_end(&mut bytes)?;
         Ok(bytes)

@@ -43,7 +43,8 @@ pub async fn resolve_all(network: &dyn Network, endpoints: &[String]) -> Vec<Opt
 
 /// Connects to the first address that answers. A silent one delays the next one by [`CONNECT_STAGGER`].
 pub(crate) async fn connect_any(network: &dyn Network, addresses: Vec<String>) -> io::Result<Connection> {
-    let (mut waiting, mut attempts) = (addresses.into_iter(), FuturesUnordered::new());
+    let mut waiting = addresses.into_iter();
+    let mut attempts = FuturesUnordered::new();
     let mut failure = io::Error::from(io::ErrorKind::NotFound);
     loop {
         if let Some(address) = waiting.next() {
@@ -111,7 +112,8 @@ fn resolver(server: Option<SocketAddr>) -> io::Result<TokioResolver> {
         None => TokioResolver::builder_tokio().map_err(io::Error::other)?,
     };
     let options = builder.options_mut();
-    (options.timeout, options.attempts) = (QUERY_TIMEOUT, 1);
+    options.timeout = QUERY_TIMEOUT;
+    options.attempts = 1;
     options.use_hosts_file = ResolveHosts::Never;
     // Without it Consul answers with three records at most.
     options.edns0 = true;
@@ -129,7 +131,8 @@ async fn targets(resolver: &TokioResolver, name: &str, is_named: bool) -> Result
     let mut lookups = Vec::new();
     for record in found.answers() {
         if let RData::SRV(SRV { target, port, .. }) = &record.data {
-            let (target, port) = (target.to_ascii(), *port);
+            let target = target.to_ascii();
+            let port = *port;
             lookups.push(async move {
                 let known = if is_named { addresses(resolver, &target, port).await.ok() } else { None };
                 known.unwrap_or_else(|| vec![format!("{}:{port}", target.trim_end_matches('.'))])

@@ -68,7 +68,8 @@ mod tests {
 
     #[test]
     fn both_methods_find_the_owner_of_an_established_connection_and_of_no_other_socket() {
-        let (disk, own) = (Env::real().disk, Some(getuid().as_raw()));
+        let disk = Env::real().disk;
+        let own = Some(getuid().as_raw());
         let is_own = |caller, called| {
             [
                 sock_diag::owner(caller, called).ok().flatten() == own,

@@ -51,7 +51,10 @@ fn field<const N: usize>(reply: &[u8], offset: usize) -> io::Result<[u8; N]> {
 fn request(local: SocketAddr, remote: SocketAddr) -> Vec<u8> {
     // An IPv6 socket with a mapped address is found by the IPv4 one.
     let family = if local.ip().to_canonical().is_ipv4() { AF_INET } else { AF_INET6 };
-    let (sequence_and_port, all_states, any_interface, no_cookie) = ([0; 8], [0xff; 4], [0; 4], [0xff; 8]);
+    let sequence_and_port = [0; 8];
+    let all_states = [0xff; 4];
+    let any_interface = [0; 4];
+    let no_cookie = [0xff; 8];
     [
         &REQUEST_BYTES.to_ne_bytes()[..],
         &SOCK_DIAG_BY_FAMILY.to_ne_bytes(),

@@ -90,6 +90,7 @@ async fn accept(listener: &TcpListener) -> io::Result<Connection> {
 
 fn wrap(stream: TcpStream) -> io::Result<Connection> {
     stream.set_nodelay(true)?;
-    let (local, remote) = (stream.local_addr().ok(), stream.peer_addr().ok());
+    let local = stream.local_addr().ok();
+    let remote = stream.peer_addr().ok();
     Ok(Connection::new(stream, local, remote))
 }

@@ -138,8 +138,15 @@ impl Tls {
     ) -> Result<Arc<Self>, TlsError> {
         let current = ArcSwap::from_pointee(Credentials::read(&config, disk.as_ref())?);
         let closed = watch::Sender::new(marker.as_ref().is_none_or(|marker| disk.exists(marker)));
-        let (revoked, distrusted) = Default::default();
-        Ok(Arc::new(Self { config, disk, current, revoked, distrusted, closed, marker }))
+        Ok(Arc::new(Self {
+            config,
+            disk,
+            current,
+            revoked: Default::default(),
+            distrusted: Default::default(),
+            closed,
+            marker,
+        }))
     }
 
     /// Refuses everybody without a certificate from now on, also after a restart.
@@ -163,7 +170,8 @@ impl Tls {
 
     /// Refuses a certificate that names another cluster or another holder than the configuration.
     pub fn check_holder(&self, cluster: &ClusterId, identity: &Identity) -> Result<(), TlsError> {
-        let (found, wanted) = (self.identity().to_uri(&self.cluster()), identity.to_uri(cluster));
+        let found = self.identity().to_uri(&self.cluster());
+        let wanted = identity.to_uri(cluster);
         if found == wanted { Ok(()) } else { Err(TlsError::OtherHolder { found, wanted }) }
     }
 
@@ -180,7 +188,8 @@ impl Tls {
     /// Whether the cluster with these CAs, in PEM, has issued the certificate, and so renews it. Others renew what they keep in several
     /// files.
     pub fn is_issued_by(&self, authorities: &str) -> bool {
-        let (known, current) = (fingerprints(&self.authorities()), fingerprints(authorities));
+        let known = fingerprints(&self.authorities());
+        let current = fingerprints(authorities);
         let is_one_file = self.config.key.is_none() && self.config.authorities.is_none();
         is_one_file && known.iter().any(|authority| current.contains(authority))
     }
@@ -269,7 +278,8 @@ impl Tls {
 
     /// Reads the files again and again, since other programs may replace them, and stores what could not be stored before.
     pub async fn keep_current(&self) {
-        let (mut read, mut last_error) = (self.current.load_full(), String::new());
+        let mut read = self.current.load_full();
+        let mut last_error = String::new();
         loop {
             tokio::time::sleep(RELOAD_INTERVAL).await;
             match Credentials::read(&self.config, self.disk.as_ref()).map(Arc::new) {

@@ -65,7 +65,8 @@ async fn serve_grpc(port: Listener) {
 #[tokio::test(start_paused = true)]
 async fn a_connection_that_never_finishes_its_first_request_is_closed() {
     let env = Env::simulated(1);
-    let (http, grpc) = (serve(&env, serve_http).await, serve(&env, serve_grpc).await);
+    let http = serve(&env, serve_http).await;
+    let grpc = serve(&env, serve_grpc).await;
     for (address, start) in [
         (&http, "GET /healthz HTTP/1.1\r\n"),
         (&http, ""),

@@ -12,7 +12,8 @@ async fn a_full_port_refuses_connections_and_leaves_half_of_the_open_files_to_ot
     setrlimit(Resource::Nofile, limit).expect("a lower limit");
     let env = Env::simulated(1);
     let port = env.network.bind(([127, 0, 0, 1], 0).into()).await.expect("a free port");
-    let (address, mut incoming) = (port.local_addr().to_string(), grpc::incoming(port));
+    let address = port.local_addr().to_string();
+    let mut incoming = grpc::incoming(port);
     let connect = async || env.network.connect(address.clone()).await.expect("a connection");
     let mut held = Vec::new();
     for _ in 0..32 {

@@ -64,7 +64,9 @@ fn costs(file: &GgufFile, hyper: &Hyperparameters, kernels: KernelSet) -> String
     let kv_bytes = hyper.page_bytes(hyper.all_layers()) / PAGE_POSITIONS;
     let attention = 2 * hyper.num_attention_heads * hyper.head_dim * hyper.num_hidden_layers as usize;
     let own_head = file.find_tensor("output.weight").is_some();
-    let (mut bytes, mut layers, mut head) = (0, 0, 0);
+    let mut bytes = 0;
+    let mut layers = 0;
+    let mut head = 0;
     for (name, info) in file.tensors() {
         let products = if info.dimensions.len() > 1 { info.dimensions.iter().product::<usize>() } else { 0 };
         match (name, own_head) {

@@ -96,7 +96,8 @@ fn measure(
     max_tokens: u32,
     salt: CacheSalt,
 ) -> Outcome<Duration> {
-    let ((sender, ends), began) = (channel(), Instant::now());
+    let (sender, ends) = channel();
+    let began = Instant::now();
     let submit = |sequence: u32| {
         let request = Request {
             prompt: (0..prompt).map(|position| TokenId(10 + (sequence + 37 * position) % 240)).collect(),

@@ -122,7 +122,8 @@ fn main() -> Result<(), Box<dyn Error>> {
         "q8_0" => (Q8_0, Q8_0),
         _ => return Err(USAGE.into()),
     };
-    let (layers, mut model) = (layers.parse()?, ModelWriter { file: GgufWriter::new(), random: 1 });
+    let layers = layers.parse()?;
+    let mut model = ModelWriter { file: GgufWriter::new(), random: 1 };
     let architecture = if widths.has_experts { "qwen3moe" } else { "llama" };
     let key = |name: &str| format!("{architecture}.{name}");
     model.file.string("general.architecture", architecture).u32(&key("block_count"), layers);

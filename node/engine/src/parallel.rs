@@ -16,7 +16,8 @@ pub(crate) fn try_for_each<T: Send, E: Send>(
     after_own: &mut dyn FnMut(),
 ) -> Result<(), E> {
     let threads = thread::available_parallelism().map_or(1, NonZero::get).min(MAX_THREADS).min(items.len());
-    let (items, errors) = (Mutex::new(items.enumerate()), Mutex::new(Vec::new()));
+    let items = Mutex::new(items.enumerate());
+    let errors = Mutex::new(Vec::new());
     let next = || {
         let has_failed = !errors.lock().is_empty();
         if has_failed { None } else { items.lock().next() }

@@ -70,7 +70,8 @@ impl DriverDevice {
     /// Loads the driver and the kernels.
     pub fn open(wanted: ComputeApi) -> Result<Self, GpuError> {
         let api = Api::load(wanted).map_err(|error| GpuError::NoDriver(error.to_string()))?;
-        let (images, mut name) = (wanted.images(), [0_u8; 256]);
+        let images = wanted.images();
+        let mut name = [0_u8; 256];
         // SAFETY: each call gets the objects that those before it have created, and buffers of the lengths that it is told.
         unsafe {
             let device = api.initialize(0).and_then(|()| output(|device| api.device(device, 0)));
@@ -86,7 +87,6 @@ impl DriverDevice {
             let load = |image: &Vec<u64>| output(|module| api.load_module(module, image.as_ptr()));
             let module = first_module(images.iter().map(load), &description)?;
             let stream = output(|stream| api.create_stream(stream, NON_BLOCKING))?;
-            let (memory, graphs, uploads, downloads, received) = Default::default();
             Ok(Self {
                 api,
                 description,
@@ -95,11 +95,11 @@ impl DriverDevice {
                 module,
                 _images: images,
                 stream,
-                memory,
-                graphs,
-                uploads,
-                downloads,
-                received,
+                memory: Default::default(),
+                graphs: Default::default(),
+                uploads: Default::default(),
+                downloads: Default::default(),
+                received: Default::default(),
             })
         }
     }
@@ -117,7 +117,8 @@ impl DriverDevice {
 
     /// Returns a transfer of this length whose memory is not in use: an earlier one, if there is any.
     fn transfer(&self, earlier: Option<Transfer>, length: usize) -> Result<Transfer, GpuError> {
-        let (api, mut transfer) = (self.current()?, Transfer { length, ..earlier.unwrap_or_default() });
+        let api = self.current()?;
+        let mut transfer = Transfer { length, ..earlier.unwrap_or_default() };
         // SAFETY: memory is freed only after the event that follows its last copy.
         unsafe {
             if transfer.event.is_null() {
@@ -182,7 +183,9 @@ impl ComputeDevice for DriverDevice {
     }
 
     fn record(&mut self, graph: usize, kernels: Vec<KernelLaunch>) -> Result<(), GpuError> {
-        let (replaced, api, stream) = (self.graphs.remove(&graph), self.current()?, self.stream);
+        let replaced = self.graphs.remove(&graph);
+        let api = self.current()?;
+        let stream = self.stream;
         // SAFETY: names end with a zero, the driver copies the arguments during the call, and a graph is destroyed only when it is idle.
         unsafe {
             if let Some(replaced) = replaced {

@@ -15,7 +15,8 @@ fn main() {
             let mut gpu = ThermalModel::new(product, Airflow { inlet, fans }, 1);
             let mut work = 0.0;
             let mut hottest = f64::MIN;
-            let (mut thermal, mut capped) = (0.0, 0.0);
+            let mut thermal = 0.0;
+            let mut capped = 0.0;
             let start = Instant::now();
             for step in 0..STEPS {
                 let busy = 0.7 + 0.3 * f64::from(step % 7) / 6.0;

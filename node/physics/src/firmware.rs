@@ -146,16 +146,19 @@ impl Firmware {
         let at = |index| (index, OperatingPoint::busy(parameters, clock(parameters, index), conditions.work));
         let highest = if is_same_work && self.current.0 == max { self.current } else { at(max) };
         if fits(&highest.1) || max == 0 {
-            (self.current, self.next_higher) = (highest, None);
+            self.current = highest;
+            self.next_higher = None;
             return false;
         }
         // A binary search, since power grows with the clock. The lowest clock is always allowed.
-        let (mut low, mut high) = (at(0), highest);
+        let mut low = at(0);
+        let mut high = highest;
         while high.0 - low.0 > 1 {
             let middle = at(u32::midpoint(low.0, high.0));
             if fits(&middle.1) { low = middle } else { high = middle }
         }
-        (self.current, self.next_higher) = (low, Some(high));
+        self.current = low;
+        self.next_higher = Some(high);
         true
     }
 
@@ -177,7 +180,8 @@ impl Firmware {
         add_if(conditions.power_brake, BRAKE_REASONS);
         if conditions.work.busy > 0.0 {
             let max = parameters.clocks.max;
-            let (requested, thermal) = (self.clock_limit, self.thermal_limit);
+            let requested = self.clock_limit;
+            let thermal = self.thermal_limit;
             let is_thermal = thermal < requested.min(max) && thermal < hardware_limit && !is_capped;
             add_if(is_thermal || excess > 0.0, ClockReasons::SOFTWARE_THERMAL);
             add_if(is_capped, ClockReasons::POWER_CAP);

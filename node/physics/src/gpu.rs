@@ -97,7 +97,8 @@ impl ThermalModel {
         let step = TimeStep::new(&self.parameters.thermal, self.air_conductance(), factor, length);
         let inlet = self.inlet();
         // The throttle reasons seldom change, so their time is added only when they do.
-        let (mut reasons, mut seconds_of_reasons) = (self.firmware.reasons, 0.0);
+        let mut reasons = self.firmware.reasons;
+        let mut seconds_of_reasons = 0.0;
         let mut clock = 0.0;
         for _ in 0..count {
             self.advance_once(length, &step, inlet, work);
@@ -106,7 +107,8 @@ impl ThermalModel {
             totals.work += work.busy * self.point.speed * length;
             if self.firmware.reasons != reasons {
                 totals.add(seconds_of_reasons, reasons);
-                (reasons, seconds_of_reasons) = (self.firmware.reasons, 0.0);
+                reasons = self.firmware.reasons;
+                seconds_of_reasons = 0.0;
             }
             seconds_of_reasons += length;
         }
@@ -129,7 +131,8 @@ impl ThermalModel {
     fn advance_once(&mut self, seconds: f64, step: &TimeStep, inlet: f64, work: Work) {
         let leakage = leakage(&self.parameters.power, self.temperatures.die);
         let sources = if self.turned_off {
-            (self.power, self.point.speed) = (0.0, 0.0);
+            self.power = 0.0;
+            self.point.speed = 0.0;
             self.firmware.reasons = ClockReasons(0);
             HeatSources { die: 0.0, memory: 0.0, sink: 0.0 }
         } else {
@@ -176,7 +179,9 @@ impl ThermalModel {
 
     /// Sets the temperatures to those of an idle GPU in thermal equilibrium.
     fn settle(&mut self) {
-        let (air, inlet, power) = (self.air_conductance(), self.inlet(), self.parameters.power);
+        let air = self.air_conductance();
+        let inlet = self.inlet();
+        let power = self.parameters.power;
         let path = self.parameters.thermal;
         for _ in 0..IDLE_ITERATIONS {
             let leakage = leakage(&power, self.temperatures.die);

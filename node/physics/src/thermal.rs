@@ -31,7 +31,8 @@ struct Coefficients {
 
 impl Coefficients {
     fn new(capacity: f64, resistance: f64, per_half: f64) -> Self {
-        let (inertia, conductance) = (capacity * per_half, 1.0 / resistance);
+        let inertia = capacity * per_half;
+        let conductance = 1.0 / resistance;
         let gain = 1.0 / (inertia + conductance);
         Self { inertia, gain, conducted: conductance * gain }
     }

@@ -90,7 +90,8 @@ impl EngineChat {
     /// Returns the prompts of its turns, the whole chat last: the number of messages of each, and its estimated tokens.
     pub(crate) fn turns(&self) -> Vec<(usize, u32)> {
         let messages = self.members.get("messages").and_then(Value::as_array).map_or(&[][..], Vec::as_slice);
-        let (mut bytes, mut turns) = (self.bytes, vec![(messages.len(), self.estimated_tokens)]);
+        let mut bytes = self.bytes;
+        let mut turns = vec![(messages.len(), self.estimated_tokens)];
         for (index, pair) in messages.windows(2).enumerate().rev() {
             bytes = bytes.saturating_sub(pair[1].to_string().len() + 1);
             if pair[1]["role"] == "assistant" && matches!(pair[0]["role"].as_str(), Some("user" | "tool")) {

@@ -73,7 +73,8 @@ pub(super) fn gguf(
     weights: ModelWeights,
     has_chunks: bool,
 ) -> Result<InspectedModel, DescribeError> {
-    let (model, size) = (weights.id.clone(), weights.size);
+    let model = weights.id.clone();
+    let size = weights.size;
     let outside = file.tensors().filter(|(name, _)| reads_tensor(LayerRange { first: 0, end: 0 }, name));
     let built_in =
         BuiltInModel::check(file, size, Bytes(outside.map(|(_, tensor)| tensor.range.len() as u64).sum()));
@@ -98,7 +99,8 @@ pub(super) fn gguf(
             });
         }
     };
-    (shape.layers, shape.context) = (layers, context);
+    shape.layers = layers;
+    shape.context = context;
     // The built-in engine keeps the whole context also in layers with a sliding window, and llama.cpp does not. A model that it
     // runs only on the CPU also requires an attached engine where there is one.
     if shape.kv.window > 0 || profile.needs_cpu {
@@ -174,7 +176,8 @@ impl FolderContents {
     pub(super) fn into_model(self, weights: ModelWeights) -> InspectedModel {
         let Self { mut shape, built_in, quantization, traits } = self;
         if let Ok(BuiltInModel { layers, context, .. }) = &built_in {
-            (shape.layers, shape.context) = (*layers, shape.context.min(*context));
+            shape.layers = *layers;
+            shape.context = shape.context.min(*context);
         }
         let sizes = weights.files.iter().filter(|file| is_weights(&file.path)).map(|file| file.size.0);
         let size = Bytes(sizes.fold(0, u64::saturating_add));

@@ -85,7 +85,8 @@ pub async fn describe(
     if !path.is_dir() {
         return describe_file(path, quantization, settings, progress).await;
     }
-    let (folder, id) = (ModelFolder::on_disk(path, ChecksumCache::new(None, settings))?, folder_id(path)?);
+    let folder = ModelFolder::on_disk(path, ChecksumCache::new(None, settings))?;
+    let id = folder_id(path)?;
     if !folder.has_safetensors() && !folder.is_adapter() {
         let first = folder.select_gguf(None)?.into_iter().next().unwrap_or_default();
         return describe_file(&path.join(first), quantization, settings, progress).await;
@@ -100,7 +101,8 @@ pub async fn describe_on_hub(
     quantization: Option<Quantization>,
     settings: &FetchSettings,
 ) -> Result<InspectedModel, DescribeError> {
-    let (HubName { repo, revision, folder, gguf, id, aliases }, settings) = (name.clone(), settings.clone());
+    let HubName { repo, revision, folder, gguf, id, aliases } = name.clone();
+    let settings = settings.clone();
     let work = async move |reporter| {
         let folder = ModelFolder::on_hub(&repo, &revision, &folder, &settings).await?;
         if gguf.is_none() && (folder.has_safetensors() || folder.is_adapter()) {
@@ -151,7 +153,8 @@ async fn describe_remote_gguf(
     let name = id.to_string();
     let weights = match files.as_slice() {
         [file] => {
-            let (sha256, source) = (file.sha256.clone(), folder.source(Some(&file.path)));
+            let sha256 = file.sha256.clone();
+            let source = folder.source(Some(&file.path));
             ModelWeights { id, sha256, size: file.size, source, files: Vec::new() }
         }
         _ => folder_weights(id, folder.source(None), files),

@@ -85,7 +85,8 @@ impl DeviceAllocator {
         let lease = self.leases.acquire(&shard.gpus, shard.gpu_share, notes).await?;
         let mut allocation = DeviceAllocation::new(gpus, memory);
         if let Some(allocation) = &mut allocation {
-            (allocation.assigned, allocation.lease) = (Some(shard.gpu_share), Some(Arc::new(lease)));
+            allocation.assigned = Some(shard.gpu_share);
+            allocation.lease = Some(Arc::new(lease));
         }
         Ok(allocation)
     }
@@ -213,7 +214,9 @@ mod tests {
         let allocator = DeviceAllocator::new([id(0), id(1)]);
         let allocate = || allocator.allocate(&any, 1, Bytes(1), |_| true).expect("a GPU");
         let gpu_of = |allocation: &DeviceAllocation| allocation.gpus()[0].to_string();
-        let (first, second, third) = (allocate(), allocate(), allocate());
+        let first = allocate();
+        let second = allocate();
+        let third = allocate();
         assert_eq!([gpu_of(&first), gpu_of(&second), gpu_of(&third)], ["GPU-0", "GPU-1", "GPU-0"]);
         assert!(first.pace().is_none(), "a real GPU needs no simulated pace");
         drop((first, third));

@@ -224,7 +224,8 @@ fn expect_done(response: Response) -> Result<(), SetError> {
 fn power_limit_for(limits: &GpuLimits, original: MilliWatts, max: MegaHertz) -> Option<MilliWatts> {
     let max_power = limits.max_power?.0.min(original.0);
     let min_power = limits.min_power?.0.min(max_power);
-    let (min_clock, max_clock) = (limits.min_clock?.0, limits.max_clock?.0);
+    let min_clock = limits.min_clock?.0;
+    let max_clock = limits.max_clock?.0;
     let clock_range = u64::from(max_clock.checked_sub(min_clock).filter(|range| *range > 0)?);
     let above_min = u64::from(max.0.clamp(min_clock, max_clock) - min_clock);
     let power = u64::from(min_power) + u64::from(max_power - min_power) * above_min / clock_range;
@@ -261,7 +262,8 @@ mod tests {
         ) {
             let original = limits.max_power.expect("a limit");
             let power = |clock| power_limit_for(&limits, original, MegaHertz(clock)).expect("whole limits");
-            let (low, high) = (power(one.min(other)), power(one.max(other)));
+            let low = power(one.min(other));
+            let high = power(one.max(other));
             prop_assert!(low <= high);
             prop_assert!(limits.min_power <= Some(low) && Some(high) <= limits.max_power);
         }
@@ -278,7 +280,8 @@ mod tests {
 
         #[test]
         fn a_power_limit_is_whole_watts_wherever_the_range_has_one(limits in limits(), clock in 0_u32..4_000) {
-            let (least, most) = (limits.min_power.expect("a limit"), limits.max_power.expect("a limit"));
+            let least = limits.min_power.expect("a limit");
+            let most = limits.max_power.expect("a limit");
             let power = power_limit_for(&limits, most, MegaHertz(clock)).expect("whole limits");
             let has_a_whole_watt = least.0.div_ceil(WATT) <= most.0 / WATT;
             prop_assert_eq!(power.0.is_multiple_of(WATT), has_a_whole_watt);

@@ -108,7 +108,8 @@ pub(super) struct Journal {
 impl Journal {
     /// Reads the journal in the node's data folder, without changing it. If there is no file, nothing is set.
     pub(super) fn open(disk: Arc<dyn Disk>, folder: &Path) -> Result<Self, JournalError> {
-        let (path, boot_id) = (folder.join(NAME), boot_id(disk.as_ref()));
+        let path = folder.join(NAME);
+        let boot_id = boot_id(disk.as_ref());
         let file = match disk.read(&path) {
             Ok(bytes) => {
                 parse(&bytes).map_err(|source| JournalError::Damaged { path: path.clone(), source })?
@@ -211,7 +212,8 @@ mod tests {
 
     #[test]
     fn a_setting_is_known_to_the_next_start_until_it_is_cleared() {
-        let (disk, gpu) = (disk(), GpuId::new("GPU-1").expect("a valid id"));
+        let disk = disk();
+        let gpu = GpuId::new("GPU-1").expect("a valid id");
         let setting =
             Setting::PowerLimit { original: MilliWatts(700_000), applied: vec![MilliWatts(500_000)] };
         open(&disk).expect("an empty journal").record(&gpu, setting.clone()).expect("a write");
@@ -223,7 +225,8 @@ mod tests {
 
     #[test]
     fn the_file_keeps_its_format() {
-        let (disk, gpu) = (disk(), GpuId::new("GPU-1").expect("a valid id"));
+        let disk = disk();
+        let gpu = GpuId::new("GPU-1").expect("a valid id");
         boot_as(&disk, "one\n");
         let setting = Setting::PowerLimit { original: MilliWatts(7), applied: vec![MilliWatts(5)] };
         open(&disk).expect("an empty journal").record(&gpu, setting).expect("a write");

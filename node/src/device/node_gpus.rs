@@ -31,7 +31,8 @@ impl NodeGpus {
     /// Returns the GPUs if there are any, else the simulated GPUs of the configuration. It reads each once, so it must be called
     /// before their actors start, which must get every later reading.
     pub(crate) async fn detect(hardware: Option<&HardwareGpus>, config: &SimulatedConfig) -> Self {
-        let (mut all, mut simulated) = (hardware.map(HardwareGpus::gpus).unwrap_or_default(), Vec::new());
+        let mut all = hardware.map(HardwareGpus::gpus).unwrap_or_default();
+        let mut simulated = Vec::new();
         let links = match hardware.filter(|_| !all.is_empty()) {
             Some(hardware) => all.iter().map(|gpu| hardware.links(&gpu.info().gpu)).collect(),
             None => {

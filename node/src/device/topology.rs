@@ -18,7 +18,8 @@ pub(super) fn groups(gpus: &[GpuLinks]) -> Vec<(u32, u32)> {
     let mut nvlink: Vec<usize> = (0..gpus.len()).collect();
     for (one, other) in (0..gpus.len()).flat_map(|one| (0..one).map(move |other| (one, other))) {
         if !gpus[one].fabric.is_disjoint(&gpus[other].fabric) {
-            let (kept, merged) = (nvlink[one].min(nvlink[other]), nvlink[one].max(nvlink[other]));
+            let kept = nvlink[one].min(nvlink[other]);
+            let merged = nvlink[one].max(nvlink[other]);
             nvlink.iter_mut().filter(|group| **group == merged).for_each(|group| *group = kept);
         }
     }

@@ -124,7 +124,9 @@ impl GpuCounters {
                 *time += elapsed;
             }
         }
-        if let (Some(energy), Some(power)) = (&mut self.energy, previous.power.live()) {
+        if let Some(energy) = &mut self.energy
+            && let Some(power) = previous.power.live()
+        {
             *energy += f64::from(power.0) / 1000.0 * elapsed.as_secs_f64();
         }
         // A reading that is reported again is identical, and older.

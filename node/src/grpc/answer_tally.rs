@@ -80,7 +80,8 @@ mod tests {
 
     #[test]
     fn calls_that_a_limit_or_a_stop_string_has_cut_off_do_not_count() {
-        let (call, broken) = (Kind::Call(ToolCallStart::default()), Kind::MalformedCall(true));
+        let call = Kind::Call(ToolCallStart::default());
+        let broken = Kind::MalformedCall(true);
         for (kinds, reason, stop, expected) in [
             (vec![Kind::Text("a".to_owned())], FinishReason::EndOfSequence, "", (0, 0)),
             (vec![call.clone(), call.clone()], FinishReason::EndOfSequence, "", (1, 0)),

@@ -179,7 +179,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_client_that_leaves_has_given_up_unless_output_was_flowing() {
-        let (short, long) = (MIN_SILENCE / 2, MIN_SILENCE * 2);
+        let short = MIN_SILENCE / 2;
+        let long = MIN_SILENCE * 2;
         for (is_output, waits, reads, expected) in [
             (false, short, true, (0, 1)),
             (true, long, true, (0, 1)),

@@ -53,7 +53,8 @@ impl NodeDiagnosticsService for DiagnosticsGrpcService {
         &self,
         _: Request<DescribeProcessRequest>,
     ) -> Result<Response<ProcessDescription>, Status> {
-        let (config, deadline) = (self.engines.config(), Instant::now() + VERSION_TIMEOUT);
+        let config = self.engines.config();
+        let deadline = Instant::now() + VERSION_TIMEOUT;
         let engines = config.engines.iter().map(async |engine| {
             let version = self.engines.version_by(engine, deadline).await;
             (format!("engine {}", engine.name), version.unwrap_or_else(|| "unknown".to_owned()))

@@ -62,7 +62,8 @@ impl InspectionService for InspectionGrpcService {
             CallContext::of(&request).ok().and_then(|context| context.deadline?.checked_sub(RESPONSE_TIME));
         let FindEngineRequest { model, details, layout, traits, recipes, stores_recipes } =
             request.into_inner();
-        let (spec, layout) = (model_from_wire(model, details)?, layout.map(TryInto::try_into).transpose()?);
+        let spec = model_from_wire(model, details)?;
+        let layout = layout.map(TryInto::try_into).transpose()?;
         let traits = traits.map(Into::into);
         let recipes =
             stores_recipes.then(|| recipes.into_iter().map(|(name, recipe)| (name, recipe.into())).collect());

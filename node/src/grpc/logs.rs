@@ -42,8 +42,8 @@ impl EngineLogService for LogGrpcService {
     async fn read(&self, request: Request<ReadLogsRequest>) -> Result<Response<Self::ReadStream>, Status> {
         let busy = |_| status(Reason::QueueFull, "too many logs are being read on this node: wait");
         let place = Arc::clone(&self.readers).try_acquire_owned().map_err(busy)?;
-        let (follow, (output, batches)) =
-            (request.get_ref().follow && !request.get_ref().before_requests, mpsc::channel(1));
+        let follow = request.get_ref().follow && !request.get_ref().before_requests;
+        let (output, batches) = mpsc::channel(1);
         let reader = self.engines.read_logs(request.into_inner());
         tokio::spawn(self.stop.clone().run_until_cancelled_owned(async move {
             send(reader, follow, &output).await;

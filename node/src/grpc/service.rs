@@ -61,7 +61,8 @@ impl ShardService for ShardGrpcService {
         let mut request = request.into_inner();
         let shard =
             find_generating_shard(&self.roster.borrow(), &request, |gpus| self.gpus.first_unavailable(gpus))?;
-        let (shard, cache_hint) = (shard.engine()?.for_task(ModelTask::Generate)?, CacheHint::from(&request));
+        let shard = shard.engine()?.for_task(ModelTask::Generate)?;
+        let cache_hint = CacheHint::from(&request);
         let generated = generated_tokens(&request, &shard.numerics())?;
         let prompt = Prompt::take(&mut request)?;
         let stream_id = StreamId::new(request.stream_id)
@@ -128,7 +129,8 @@ impl ShardService for ShardGrpcService {
     ) -> Result<Response<v1::TokenizeResponse>, Status> {
         let context = CallContext::of(&request)?.clone();
         let request = request.into_inner();
-        let (shard, with_pieces) = (self.shard(request.fence, request.incarnation)?, request.with_pieces);
+        let shard = self.shard(request.fence, request.incarnation)?;
+        let with_pieces = request.with_pieces;
         let shard = shard.engine()?;
         let ids = with_deadline(context.deadline, shard.tokenize(request.into(), &context.tenant)).await?;
         let (model, model_version) = shard.model();
@@ -148,9 +150,11 @@ impl ShardService for ShardGrpcService {
         let CallContext { tenant, deadline, .. } = CallContext::of(&request)?.clone();
         let request = request.into_inner();
         let shard = self.shard(request.fence, request.incarnation)?;
-        let (fence, is_suspect, input) =
-            (request.fence, request.is_suspect, EmbeddingInput::from_proto(request)?);
-        let (engine, open) = (shard.engine()?, self.begin_request(fence));
+        let fence = request.fence;
+        let is_suspect = request.is_suspect;
+        let input = EmbeddingInput::from_proto(request)?;
+        let engine = shard.engine()?;
+        let open = self.begin_request(fence);
         open.follow(with_deadline(deadline, engine.embed(input, is_suspect, &tenant, deadline)).await)
             .map(Response::new)
     }
@@ -162,7 +166,8 @@ impl ShardService for ShardGrpcService {
         let CallContext { tenant, deadline, .. } = CallContext::of(&request)?.clone();
         let request = request.into_inner();
         let shard = self.shard(request.fence, request.incarnation)?;
-        let (engine, open) = (shard.engine()?, self.begin_request(request.fence));
+        let engine = shard.engine()?;
+        let open = self.begin_request(request.fence);
         open.follow(engine.transcribe(request, &tenant, deadline)).map(Response::new)
     }
 }
@@ -178,7 +183,8 @@ impl PrefillService for ShardGrpcService {
         let context = CallContext::of(&request)?.clone();
         let request = request.into_inner();
         let shard = self.shard(request.fence, request.incarnation)?;
-        let (engine, open) = (shard.engine()?, self.begin_request(request.fence));
+        let engine = shard.engine()?;
+        let open = self.begin_request(request.fence);
         open.follow(engine.prefill(request, &context, &self.weights, self.random.next_u64()).await)
             .map(Response::new)
     }

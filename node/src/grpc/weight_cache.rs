@@ -30,7 +30,8 @@ impl WeightCacheService for WeightCacheGrpcService {
 
     async fn fetch(&self, request: Request<Assignment>) -> Result<Response<NodeWeights>, Status> {
         let shard = decode_shard(request.into_inner())?;
-        let (weights, model) = (WeightsId::of(&shard.spec), shard.spec.id.to_string());
+        let weights = WeightsId::of(&shard.spec);
+        let model = shard.spec.id.to_string();
         self.0.prefetch(shard, false);
         let mut answer = self.describe(model).await?;
         answer.prefetches.retain(|prefetch| prefetch.weights == weights.0);

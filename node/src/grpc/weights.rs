@@ -61,7 +61,8 @@ impl WeightService for WeightGrpcService {
         &self,
         request: Request<LocateWeightsRequest>,
     ) -> Result<Response<LocateWeightsResponse>, Status> {
-        let (peer, dir) = (CallContext::of(&request)?.peer.clone(), self.dir.clone());
+        let peer = CallContext::of(&request)?.peer.clone();
+        let dir = self.dir.clone();
         // The board is read before the disk, so that a download which ends meanwhile shows in one of them.
         let hashes = request.into_inner().sha256.into_iter().take(WeightChunk::MAX_COUNT);
         let files: Vec<_> =

@@ -69,7 +69,8 @@ pub async fn check_machine(
     drivers: DriverProgram,
     model: Option<&InspectedModel>,
 ) -> MachineReport {
-    let (mut report, disk) = (MachineReport::default(), env.disk.as_ref());
+    let mut report = MachineReport::default();
+    let disk = env.disk.as_ref();
     let user = config.engine_user.as_deref().map(EngineUser::find).transpose();
     let user = user.unwrap_or_else(|error| {
         report.problems.push(error.to_string());

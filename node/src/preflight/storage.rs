@@ -56,7 +56,8 @@ pub(super) fn check_readable(
 ) {
     let absolute =
         |path: &Path| path.canonicalize().or_else(|_| std::path::absolute(path)).unwrap_or_default();
-    let (data_dir, weights_dir) = (absolute(&config.data_dir), absolute(&config.weights_dir()));
+    let data_dir = absolute(&config.data_dir);
+    let weights_dir = absolute(&config.weights_dir());
     let is_closed = |folder: &&Path| folder.exists() && view.access(folder, Access::EXEC_OK).is_err();
     let above = weights_dir.ancestors().skip(1).filter(|folder| !folder.starts_with(&data_dir));
     match above.chain(data_dir.ancestors().skip(1)).filter(is_closed).min() {

@@ -78,7 +78,9 @@ where
     E: From<FetchError> + Send + 'static,
     W: Future<Output = Result<T, E>>,
 {
-    let (progress, own, all) = (progress.clone(), Arc::default(), Arc::default());
+    let progress = progress.clone();
+    let own = Arc::default();
+    let all = Arc::default();
     ProgressReporter { progress, cancellation: CancellationToken::new(), own, all, total }
         .on_thread(work)
         .await

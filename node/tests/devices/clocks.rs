@@ -225,7 +225,8 @@ async fn a_recorded_clock_lock_of_a_gpu_without_clock_locks_is_removed_from_the_
 async fn a_clock_lock_from_before_a_reboot_is_not_released() {
     let machine = Machine::new(json!([{}]));
     let disk: Arc<dyn Disk> = Arc::new(MemoryDisk::default());
-    let (node, random) = (Path::new("/node"), Path::new("/proc/sys/kernel/random"));
+    let node = Path::new("/node");
+    let random = Path::new("/proc/sys/kernel/random");
     for folder in [node, random] {
         disk.create_dir_all(folder).expect("a folder");
     }

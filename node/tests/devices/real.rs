@@ -32,7 +32,8 @@ async fn the_gpus_of_this_machine_are_read_if_there_are_any() {
                 assert!(device.memory_used <= device.memory_total, "{device:?}");
             }
         }
-        let (info, reading) = (gpu.info(), read(&gpu).await.expect("a reading"));
+        let info = gpu.info();
+        let reading = read(&gpu).await.expect("a reading");
         if info.kind == DeviceKind::Nvidia {
             assert!(info.limits.slowdown.is_some() && info.limits.max_clock.is_some(), "{info:?}");
         }

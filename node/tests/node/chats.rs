@@ -72,7 +72,8 @@ fn parts(response: &GeneratedResponse) -> [String; 3] {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_schema_leaves_the_reasoning_free_and_constrains_what_follows() {
-    let (node, schema) = (start().await, json!({ "const": "yes" }));
+    let node = start().await;
+    let schema = json!({ "const": "yes" });
     let thinks = chat(Some(true), &schema);
     let response = node.generate(thinks.clone()).await.unwrap();
     let [reasoning, text, _] = parts(&response);
@@ -161,14 +162,16 @@ async fn a_stream_continues_whether_or_not_its_budget_has_ended_with_a_line_brea
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_required_call_may_be_followed_by_others_unless_the_client_wants_one() {
-    let (node, call) = (start().await, json!({ "name": "f", "arguments": {} }));
+    let node = start().await;
+    let call = json!({ "name": "f", "arguments": {} });
     let request = |parallel| {
         with_input(chat(None, &json!({ "anyOf": [{ "const": call }] })), |input| {
             input.set_tool_choice(v1::ToolChoice::Required);
             input.parallel_tool_calls = parallel;
         })
     };
-    let (first, mut several) = (format!("<tool_call>{call}</tool_call><tool_call>"), request(None));
+    let first = format!("<tool_call>{call}</tool_call><tool_call>");
+    let mut several = request(None);
     for seed in 0..8 {
         let response = node.generate(v1::ShardGenerateRequest { seed, ..several.clone() }).await.unwrap();
         assert_eq!(parts(&response)[2], "f {}", "{:?}", response.text(0));

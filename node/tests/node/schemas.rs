@@ -99,7 +99,9 @@ async fn node_with_real_model() -> TestNode {
     let file = std::fs::read(file).expect("the default model: fetch it with `make model`");
     let node = TestNode::start_in(Env::simulated(1), file, |assignment| {
         let model = assignment.model.get_or_insert_default();
-        (model.layers, model.context, assignment.end_layer) = (30, 2048, 30);
+        model.layers = 30;
+        model.context = 2048;
+        assignment.end_layer = 30;
     });
     let node = node.await;
     node.coordinator.wait_for_phase(ShardPhase::Ready).await;

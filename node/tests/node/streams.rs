@@ -29,7 +29,8 @@ async fn a_stream_has_a_start_tokens_with_their_text_and_an_end() {
     let tokens = response.tokens(0);
     assert_eq!(tokens.len(), 40);
     assert_eq!(response.text(0), String::from_utf8_lossy(&bytes(&tokens)));
-    let (mut index, mut offset) = (0, 0);
+    let mut index = 0;
+    let mut offset = 0;
     for chunk in &response.chunks {
         assert_eq!((chunk.index, chunk.text_offset), (index, offset));
         index += chunk.token_ids.len() as u32;
@@ -46,7 +47,8 @@ async fn the_requested_choices_and_logprobs_are_returned() {
     let node = TestNode::ready().await;
     let mut request = request("abc", 8);
     let sampling = request.sampling.get_or_insert_default();
-    (sampling.n, sampling.logprobs) = (Some(3), Some(2));
+    sampling.n = Some(3);
+    sampling.logprobs = Some(2);
     let response = node.generate(request).await.expect("a response");
     for choice in 0..3 {
         assert_eq!(response.tokens(choice).len(), 8);

@@ -92,7 +92,8 @@ async fn a_node_fetches_only_the_chunks_with_its_layers() {
     let chunks = chunks(&file).await;
     let wire = chunks.iter().cloned().map(Into::into).collect();
     let node = TestNode::start_in(Env::simulated(1), file.clone(), |assignment| {
-        (assignment.first_layer, assignment.chunks) = (1, wire);
+        assignment.first_layer = 1;
+        assignment.chunks = wire;
     })
     .await;
     node.coordinator.wait_for_phase(ShardPhase::Ready).await;
@@ -121,7 +122,8 @@ async fn a_node_fetches_only_the_chunks_with_its_layers() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn another_node_gives_the_chunks_of_a_file_that_is_gone() {
-    let (env, file) = (Env::simulated(1), model::gguf_file());
+    let env = Env::simulated(1);
+    let file = model::gguf_file();
     let chunks = chunks(&file).await;
     start_holder(&env, contents(&file, &chunks)).await;
     let node = TestNode::start_in(env, file, |assignment| {
@@ -135,7 +137,8 @@ async fn another_node_gives_the_chunks_of_a_file_that_is_gone() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn wrong_bytes_of_another_node_are_discarded_and_read_from_the_source() {
-    let (env, file) = (Env::simulated(1), model::gguf_file());
+    let env = Env::simulated(1);
+    let file = model::gguf_file();
     let chunks = chunks(&file).await;
     let mut wrong = contents(&file, &chunks);
     wrong.values_mut().for_each(|bytes| bytes.reverse());
@@ -177,7 +180,8 @@ async fn a_model_in_several_files_is_served_like_one() {
     assert_eq!(described.model.spec.id.as_str(), "m");
     let node = TestNode::start_in(Env::simulated(1), Vec::new(), |assignment| {
         let (model, details) = helixflow_proto::convert::model_to_wire(described.model.spec);
-        (assignment.model, assignment.details) = (Some(model), details);
+        assignment.model = Some(model);
+        assignment.details = details;
         assignment.chunks = described.chunks.into_iter().map(Into::into).collect();
     })
     .await;

@@ -57,7 +57,8 @@ impl CharacterBpe {
     pub(crate) fn new(vocabulary: &Vocabulary) -> Result<Self, VocabularyError> {
         let ids = plain_tokens(vocabulary);
         let longest = ids.keys().map(String::len).max().unwrap_or_default();
-        let (neighbours, mut config) = (Neighbours::new(ids.keys()), config(vocabulary, ids)?);
+        let neighbours = Neighbours::new(ids.keys());
+        let mut config = config(vocabulary, ids)?;
         config.byte_fallback = true;
         let model = Pipeline::bpe(config).map_err(VocabularyError::Library)?;
         Ok(Self { model, lines: compile(r"\n+")?, neighbours, longest })

@@ -76,7 +76,8 @@ impl Tokenizer {
             }
             id.filter(|_| is_added == Some(true))
         };
-        let (added_bos, added_eos) = (added("bos", add_bos, bos), added("eos", add_eos, eos));
+        let added_bos = added("bos", add_bos, bos);
+        let added_eos = added("eos", add_eos, eos);
         let mut framing = Framing::around_each(Vec::from_iter(added_bos), Vec::from_iter(added_eos));
         if vocabulary.model == word_piece::MODEL {
             // BERT has only `[SEP]` between the texts of a pair.

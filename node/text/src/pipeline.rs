@@ -35,7 +35,8 @@ impl Pipeline {
     }
 
     pub(crate) fn encode(&self, text: &str) -> Result<impl Iterator<Item = TokenId> + use<>, EncodeError> {
-        let (options, mut tokens) = (tokenizers::EncodeOptions::no_specials(), Vec::new());
+        let options = tokenizers::EncodeOptions::no_specials();
+        let mut tokens = Vec::new();
         self.0.encode_into(text, &options, &mut tokens).map_err(EncodeError::Library)?;
         Ok(tokens.into_iter().map(|token| TokenId(token.id())))
     }

@@ -150,8 +150,10 @@ impl<'a> Merger<'a> {
 
     /// Adds a merge candidate if the concatenation of two neighbours is a token.
     fn push_candidate(&mut self, left: Option<usize>, right: Option<usize>) {
-        let (Some(left), Some(right)) = (left, right) else { return };
-        let (Some(first), Some(second)) = (self.symbols.get(left), self.symbols.get(right)) else { return };
+        let Some(left) = left else { return };
+        let Some(right) = right else { return };
+        let Some(first) = self.symbols.get(left) else { return };
+        let Some(second) = self.symbols.get(right) else { return };
         let bytes = first.bytes + second.bytes;
         let concatenation = self.text.get(first.start..first.start + bytes);
         if let Some((_, score)) = concatenation.and_then(|concatenation| self.tokens.get(concatenation)) {
@@ -160,9 +162,10 @@ impl<'a> Merger<'a> {
     }
 
     fn merge(&mut self, candidate: &MergeCandidate) {
-        let (Some(&left), Some(&right)) =
-            (self.symbols.get(candidate.left), self.symbols.get(candidate.right))
-        else {
+        let Some(&left) = self.symbols.get(candidate.left) else {
+            return;
+        };
+        let Some(&right) = self.symbols.get(candidate.right) else {
             return;
         };
         if left.bytes == 0 || right.bytes == 0 || left.bytes + right.bytes != candidate.bytes {

@@ -123,8 +123,8 @@ impl TenantTokenCache<'_> {
     }
 
     pub(crate) fn insert(self, text: &str, ids: &[TokenId]) {
-        let (hash, entry) =
-            (self.hash(text), Entry { tenant: self.tenant, text: text.into(), ids: ids.into() });
+        let hash = self.hash(text);
+        let entry = Entry { tenant: self.tenant, text: text.into(), ids: ids.into() };
         self.cache.lock().insert(hash, Arc::new(entry), self.cache.limit);
     }
 }

@@ -40,7 +40,8 @@ pub(crate) fn complete(vocabulary: &mut Vocabulary) {
     vocabulary.bos = vocabulary.bos.or(start);
     vocabulary.eos = end.or(vocabulary.eos);
     vocabulary.unk = vocabulary.unk.or(unknown);
-    (vocabulary.add_bos, vocabulary.add_eos) = (Some(true), Some(true));
+    vocabulary.add_bos = Some(true);
+    vocabulary.add_eos = Some(true);
 }
 
 impl WordPiece {
@@ -91,7 +92,8 @@ impl WordPiece {
 
     /// Returns the tokens of a word; `None` if it does not consist of any.
     fn tokens(&self, word: &str, output: &Output<'_>) -> Result<Option<Vec<TokenId>>, EncodeError> {
-        let (mut tokens, mut rest) = (Vec::new(), word);
+        let mut tokens = Vec::new();
+        let mut rest = word;
         while !rest.is_empty() {
             // A word may have a million letters.
             output.expect("", 1)?;

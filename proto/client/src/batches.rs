@@ -27,7 +27,8 @@ impl Client {
         endpoint: &str,
         content: Vec<u8>,
     ) -> Result<BatchProgress, ClientError> {
-        let (size, content) = (content.len() as u64, Bytes::from(content));
+        let size = content.len() as u64;
+        let content = Bytes::from(content);
         let first = CreateBatchRequest {
             filename: filename.to_owned(),
             endpoint: endpoint.to_owned(),
@@ -64,7 +65,8 @@ impl Client {
 
     /// Returns a batch that [`Self::create_batch`] has made of this content, and that has neither ended nor been cancelled.
     pub async fn running_batch_of(&self, content: &[u8]) -> Result<Option<BatchProgress>, ClientError> {
-        let (batches, sha256) = (self.batches().await?, sha256(content));
+        let batches = self.batches().await?;
+        let sha256 = sha256(content);
         Ok(batches
             .into_iter()
             .find(|batch| batch.sha256 == sha256 && !batch.has_ended && batch.status != "cancelling"))

@@ -82,7 +82,8 @@ impl Client {
 
     /// Changes the number of replicas of a version of a model; returns the log index of the change.
     pub async fn scale_model(&self, model: &str, version: &str, replicas: u32) -> Result<u64, ClientError> {
-        let (model, version) = (model.to_owned(), version.to_owned());
+        let model = model.to_owned();
+        let version = version.to_owned();
         let request = ScaleModelRequest { model, version, replicas, write: None };
         let call = async |channel, request| ClusterServiceClient::new(channel).scale_model(request).await;
         Ok(self.call(request, CallKind::UnnumberedWrite, call).await?.0.epoch)
@@ -90,7 +91,8 @@ impl Client {
 
     /// Changes the percentage of a model's requests that a version gets; returns the log index of the change.
     pub async fn set_traffic(&self, model: &str, version: &str, percent: u32) -> Result<u64, ClientError> {
-        let (model, version) = (model.to_owned(), version.to_owned());
+        let model = model.to_owned();
+        let version = version.to_owned();
         let request = SetTrafficRequest { model, version, percent, write: None };
         let call = async |channel, request| ClusterServiceClient::new(channel).set_traffic(request).await;
         Ok(self.call(request, CallKind::UnnumberedWrite, call).await?.0.epoch)

@@ -166,7 +166,8 @@ impl Coordinator {
             grpc::dial_at(network, endpoint, address, options)
                 .map_err(|source| ClientError::BadEndpoint { address: endpoint.to_owned(), source })
         };
-        let (channel, stream_channel) = (dial(&OPTIONS)?, dial(&STREAM_OPTIONS)?);
+        let channel = dial(&OPTIONS)?;
+        let stream_channel = dial(&STREAM_OPTIONS)?;
         Ok(Self { endpoint: endpoint.to_owned(), address: address.to_owned(), channel, stream_channel })
     }
 }

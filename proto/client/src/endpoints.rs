@@ -38,7 +38,8 @@ impl Client {
         if addresses.is_empty() {
             return Err(ClientError::NoEndpoint);
         }
-        let (coordinators, env) = (Coordinators::new(&env.network, addresses)?, env.clone());
+        let coordinators = Coordinators::new(&env.network, addresses)?;
+        let env = env.clone();
         Ok(Self { coordinators, options, any_numerics: None, authorization: None, env })
     }
 

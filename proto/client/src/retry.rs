@@ -90,7 +90,9 @@ mod tests {
         let unreachable = Status::unavailable("connection refused");
         let steps: Vec<NextStep> =
             (1..=6).map(|attempts| next_step(&unreachable, CallKind::UnnumberedWrite, attempts, 3)).collect();
-        let (now, first, second) = (Duration::ZERO, PAUSE.first, PAUSE.first * 2);
+        let now = Duration::ZERO;
+        let first = PAUSE.first;
+        let second = PAUSE.first * 2;
         let expected = [now, now, first, now, now, second].map(NextStep::Retry);
         assert_eq!(steps, expected);
         assert_eq!(next_step(&unreachable, CallKind::UnnumberedWrite, 12, 3), NextStep::GiveUp);

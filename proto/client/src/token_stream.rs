@@ -151,7 +151,8 @@ impl TokenStream {
         self.breaks += 1;
         self.client.leave(&self.endpoint);
         let resumed = if self.start.is_some() {
-            let (request, start) = (Some(self.request.clone()), self.start.clone());
+            let request = Some(self.request.clone());
+            let start = self.start.clone();
             let request = ResumeRequest { request, start, choices: self.choices.clone() };
             let call = async |channel, request| InferenceServiceClient::new(channel).resume(request).await;
             self.client.call_within(&self.context, request, CallKind::Continuation, call).await
@@ -161,7 +162,8 @@ impl TokenStream {
         };
         match resumed {
             Ok((messages, endpoint)) => {
-                (self.messages, self.endpoint) = (messages, endpoint);
+                self.messages = messages;
+                self.endpoint = endpoint;
                 Ok(true)
             }
             // An earlier release, which cannot continue streams.
@@ -179,8 +181,8 @@ async fn send(
     request: &Begun,
 ) -> Result<(Streaming<GenerateResponse>, String), ClientError> {
     let call = async |channel, request: Request<Begun>| {
-        let (mut service, (metadata, extensions, request)) =
-            (InferenceServiceClient::new(channel), request.into_parts());
+        let mut service = InferenceServiceClient::new(channel);
+        let (metadata, extensions, request) = request.into_parts();
         match request {
             Begun::Generate(request) => {
                 service.generate(Request::from_parts(metadata, extensions, request)).await

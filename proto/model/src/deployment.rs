@@ -198,7 +198,8 @@ impl DeploymentSpec {
     }
 
     fn check_prefill_limits(&self) -> Result<(), InvalidSetting> {
-        let (launch, PrefillScaling { replicas, autoscaling, .. }) = (&self.template.launch, self.prefill);
+        let launch = &self.template.launch;
+        let PrefillScaling { replicas, autoscaling, .. } = self.prefill;
         require(!launch.is_prefill, "launch.is_prefill", "only coordinators set it: remove it")?;
         let Some(options) = &launch.prefill else {
             return require(self.prefill.is_default(), "prefill", "set `launch.prefill` too");
@@ -284,7 +285,8 @@ impl DeploymentSpec {
         launch.kv_cache.map_or(Ok(()), KvCacheOptions::check_limits)?;
         require(regions.len() <= MAX_REGIONS, "regions", format!("use at most {MAX_REGIONS}"))?;
         check_labels(node_selector).map_err(|problem| InvalidSetting::new("node_selector", problem))?;
-        let (count, bytes) = (ModelSpec::MAX_ALIASES, ModelSpec::MAX_ALIAS_BYTES);
+        let count = ModelSpec::MAX_ALIASES;
+        let bytes = ModelSpec::MAX_ALIAS_BYTES;
         let problem = format!("use at most {count} names, each one line of 1 to {bytes} bytes");
         require(
             aliases.len() <= count && aliases.iter().all(|alias| is_text(alias, bytes)),

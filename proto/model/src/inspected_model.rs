@@ -62,7 +62,8 @@ impl InspectedModel {
         let profile = self.built_in.clone().map_err(|refusal| self.needs_engine(&refusal))?;
         let mut spec = self.spec.clone();
         if let Some(profile) = profile {
-            (spec.profile, spec.memory) = (Some(profile), profile.memory(spec.context));
+            spec.profile = Some(profile);
+            spec.memory = profile.memory(spec.context);
         }
         // The quantization also keeps attached engines from claiming a model that was placed with this profile.
         if spec.has_safetensors() && (profile.is_some() || spec.quantization.is_some()) {

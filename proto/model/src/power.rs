@@ -140,7 +140,8 @@ impl PowerDemand {
     /// Returns the clock at which a further watt saves as much weighted time as in every other replica of the priority. Compute time falls
     /// as 1 / clock, so the condition is quadratic in the square of the clock.
     fn worthwhile_clock(&self, progress: f64) -> f64 {
-        let (odds, [_, linear, cubic]) = (progress / (1.0 - progress), CURVE);
+        let odds = progress / (1.0 - progress);
+        let [_, linear, cubic] = CURVE;
         let weight = f64::from(self.gpus) * (BASE_WEIGHT + fraction(self.load));
         let value = odds * odds * odds * odds * weight / f64::from(self.watts.max(1));
         (((linear * linear + 12.0 * cubic * value).sqrt() - linear).max(0.0) / (6.0 * cubic)).sqrt()
@@ -164,7 +165,8 @@ impl PowerSupply {
 
     /// Returns the highest level at which `draw` is at most `watts`, or else the lowest.
     pub fn within(watts: f64, draw: impl Fn(Self) -> f64) -> Self {
-        let (mut low, mut high) = (Self::NONE, Self::FULL);
+        let mut low = Self::NONE;
+        let mut high = Self::FULL;
         if draw(high) <= watts {
             return high;
         }

@@ -33,7 +33,9 @@ impl PrefillOptions {
     }
 
     pub(crate) fn check_sizes(&self) -> Result<(), InvalidSetting> {
-        if let (Some(key), Some(_)) = (self.parallelism.first_key(), self.gpus) {
+        if let Some(key) = self.parallelism.first_key()
+            && let Some(_) = self.gpus
+        {
             let problem =
                 format!("the parallel sizes decide it beside `{key}`: write tensor_parallel_size instead");
             return Err(InvalidSetting::new("prefill.gpus", problem));

@@ -127,11 +127,19 @@ impl VersionRecipe {
     /// Returns the stored form of a recipe. Tuning is left out, because a deployment that takes it has it in its own arguments.
     pub fn new(name: &str, recipe: &Recipe, host_memory: Bytes) -> Self {
         let stored = recipe.settings.iter().cloned().filter_map(|all| {
-            let (host_tensors, tuning, variants) = Default::default();
-            let section = RecipeSettings { host_tensors, tuning, variants, ..all };
-            let (gpus, repositories, since, before) = Default::default();
-            (RecipeSettings { gpus, repositories, since, before, ..section.clone() }
-                != RecipeSettings::default())
+            let section = RecipeSettings {
+                host_tensors: Default::default(),
+                tuning: Default::default(),
+                variants: Default::default(),
+                ..all
+            };
+            (RecipeSettings {
+                gpus: Default::default(),
+                repositories: Default::default(),
+                since: Default::default(),
+                before: Default::default(),
+                ..section.clone()
+            } != RecipeSettings::default())
             .then_some(section)
         });
         Self { name: name.to_owned(), settings: stored.collect(), host_memory }

@@ -87,7 +87,8 @@ impl Sleeper {
     /// Returns the host memory of a version's sleeper on each node. Each data-parallel rank has a copy of the weights, and the
     /// host tier stays allocated.
     pub fn host_memory_of(spec: &ModelSpec) -> Bytes {
-        let (weights, shape) = (spec.effective_profile().weights, spec.shape());
+        let weights = spec.effective_profile().weights;
+        let shape = spec.shape();
         let weights = weights.0.saturating_mul(shape.data.into()).div_ceil(shape.nodes.max(1).into());
         Bytes(weights.saturating_add(spec.host_tier().unwrap_or_default().0))
     }

@@ -100,7 +100,8 @@ impl ContextLayer {
 
     /// Returns whose credential a call has, if it has one.
     fn credential(&self, headers: &HeaderMap, peer: &Peer) -> Result<Option<Credential>, Status> {
-        let (Some(find), Some(secret)) = (&self.find_client, secret(headers)) else { return Ok(None) };
+        let Some(find) = &self.find_client else { return Ok(None) };
+        let Some(secret) = secret(headers) else { return Ok(None) };
         if *peer == Peer::Unencrypted {
             let problem =
                 "the API key was sent without encryption: revoke it, create another one, and call with TLS";
@@ -178,8 +179,11 @@ impl<S> ContextService<S> {
         let checked = client.and_then(|client| {
             let has_key = client.is_some();
             if let Some(client) = client {
-                (context.tenant, context.user, context.key) = (client.tenant, client.user, client.key);
-                (context.max_priority, context.is_viewer) = (client.max_priority, client.is_viewer);
+                context.tenant = client.tenant;
+                context.user = client.user;
+                context.key = client.key;
+                context.max_priority = client.max_priority;
+                context.is_viewer = client.is_viewer;
                 context.priority = context.priority.min(client.max_priority);
             }
             if context.is_viewer {

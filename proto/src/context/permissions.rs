@@ -225,12 +225,15 @@ mod tests {
         let node = certified(Identity::node("0a", region()));
         let coordinator = certified(Identity::coordinator(CoordinatorId(1), region()));
         let operator = certified(Identity::operator("ann").expect("a valid name"));
-        let (owner, other) = (Peer::Local { same_user: true }, Peer::Local { same_user: false });
+        let owner = Peer::Local { same_user: true };
+        let other = Peer::Local { same_user: false };
         let generate = "/helixflow.v1.InferenceService/Generate";
         let add_model = "/helixflow.v1.ClusterService/AddModel";
         let append = "/helixflow.v1.RaftService/Append";
         let health = "/grpc.health.v1.Health/Check";
-        let (page, chat, status) = ("/", "/v1/chat/completions", "/v1/status");
+        let page = "/";
+        let chat = "/v1/chat/completions";
+        let status = "/v1/status";
         for (peer, has_key, may) in [
             (&Peer::Unchecked, false, vec![generate, add_model, append, health, page, chat, status]),
             (&operator, false, vec![generate, add_model, health, page, chat, status]),

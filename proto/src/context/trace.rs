@@ -48,7 +48,9 @@ struct HeadersMut<'a>(&'a mut HeaderMap);
 
 impl Injector for HeadersMut<'_> {
     fn set(&mut self, key: &str, value: String) {
-        if let (Ok(key), Ok(value)) = (key.parse::<HeaderName>(), value.parse::<HeaderValue>()) {
+        if let Ok(key) = key.parse::<HeaderName>()
+            && let Ok(value) = value.parse::<HeaderValue>()
+        {
             self.0.insert(key, value);
         }
     }
@@ -90,7 +92,8 @@ mod tests {
         let tracer = SdkTracerProvider::builder().build().tracer("test");
         let traced = tracing_subscriber::registry().with(tracing_opentelemetry::layer().with_tracer(tracer));
         let (sender, receiver) = tracing::subscriber::with_default(traced, || {
-            let (sender, receiver) = (tracing::info_span!("sender"), tracing::info_span!("receiver"));
+            let sender = tracing::info_span!("sender");
+            let receiver = tracing::info_span!("receiver");
             let traceparent = sender.in_scope(|| context().current_traceparent());
             set_parent(&receiver, traceparent.as_deref());
             [sender, receiver].map(|span| span.context().span().span_context().clone()).into()

@@ -114,7 +114,8 @@ impl v1::ChatTurn {
         if self.images.is_empty() {
             return;
         }
-        let (text, mut copied) = (std::mem::take(&mut self.content), 0);
+        let text = std::mem::take(&mut self.content);
+        let mut copied = 0;
         for mut image in std::mem::take(&mut self.images) {
             let offset = text.floor_char_boundary(image.offset as usize).max(copied);
             append_part(&mut self.content, &text[std::mem::replace(&mut copied, offset)..offset]);
@@ -165,15 +166,16 @@ mod tests {
 
     #[test]
     fn a_replaced_image_moves_the_later_ones_and_any_offset_is_safe() {
-        let (mut message, mut notes) =
-            (turn("user", "a \u{e9} b", &[0, 3, 1, 99]), [Some("1"), None, Some("3"), None].into_iter());
+        let mut message = turn("user", "a \u{e9} b", &[0, 3, 1, 99]);
+        let mut notes = [Some("1"), None, Some("3"), None].into_iter();
         message.replace_images(|_| notes.next().flatten().map(str::to_owned));
         assert_eq!(message, turn("user", "1\na 3\n\u{e9} b", &[4, 10]));
     }
 
     #[test]
     fn only_an_image_in_the_new_question_cannot_be_omitted() {
-        let (image, text) = (|role| turn(role, "", &[0]), |role| turn(role, "a", &[]));
+        let image = |role| turn(role, "", &[0]);
+        let text = |role| turn(role, "a", &[]);
         let omit = |messages| {
             let mut input = v1::ChatInput { messages, ..Default::default() };
             input

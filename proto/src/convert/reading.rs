@@ -51,7 +51,8 @@ impl From<GpuReading> for v1::BoardReading {
             missing: Vec::new(),
             frozen: Vec::new(),
         };
-        (wire.missing, wire.frozen) = (faults.missing, faults.frozen);
+        wire.missing = faults.missing;
+        wire.frozen = faults.frozen;
         wire
     }
 }
@@ -84,7 +85,8 @@ impl TryFrom<v1::BoardReading> for GpuReading {
         };
         // Some sensors report more than 100 %, which must not invalidate the report.
         let fraction = |value: Option<u32>| value.map(Permille::clamped);
-        let (utilization, fan) = (fraction(wire.utilization_permille), fraction(wire.fan_permille));
+        let utilization = fraction(wire.utilization_permille);
+        let fan = fraction(wire.fan_permille);
         let pcie = wire.pcie.map(PcieLink::try_from).transpose()?;
         Ok(Self {
             core: listed.read(Sensor::Core, wire.core_millicelsius).map(MilliCelsius),

@@ -86,8 +86,8 @@ mod tests {
     #[test]
     fn a_chunk_is_cut_between_characters_and_outside_of_names() {
         let call = Kind::Call(v1::ToolCallStart { name: "add".to_owned(), ..Default::default() });
-        let [reasoning, arguments] =
-            [Kind::Reasoning("a\u{e9}".to_owned()), Kind::Arguments("{}".to_owned())];
+        let reasoning = Kind::Reasoning("a\u{e9}".to_owned());
+        let arguments = Kind::Arguments("{}".to_owned());
         let whole = chunk(2, &[7, 8], 10, &[reasoning, call.clone(), arguments.clone()]);
         let after = |tokens, bytes| whole.clone().after(tokens, bytes);
         assert_eq!(after(1, 9), Some(whole.clone()));

@@ -92,7 +92,8 @@ impl Engine {
         let mut stream = TcpStream::connect(address)?;
         stream.set_nodelay(true)?;
         write!(stream, "POST /completion HTTP/1.0\r\nContent-Length: {}\r\n\r\n{body}", body.len())?;
-        let (mut first, mut tokens) = (None, 0);
+        let mut first = None;
+        let mut tokens = 0;
         for line in BufReader::new(stream).lines() {
             if line?.contains("\"stop\":false") {
                 first.get_or_insert_with(|| began.elapsed());
@@ -151,7 +152,8 @@ fn start_cluster(engine: &Engine, path: &Path, model: &str) -> Result<TestCluste
         engine.address
     );
     std::fs::write(&file, config)?;
-    let (file, context) = (file.to_string_lossy().into_owned(), CONTEXT.to_string());
+    let file = file.to_string_lossy().into_owned();
+    let context = CONTEXT.to_string();
     let up = [
         "--coordinators",
         "1",
@@ -175,7 +177,8 @@ async fn compare(path: &Path, tokens: Range<u32>, length: u32, rounds: u32) -> R
     let cluster = start_cluster(&engine, path, &model)?;
     let endpoint = cluster.endpoints()?.pop().context("a coordinator")?;
     let client = InferenceServiceClient::connect(format!("http://{endpoint}")).await?;
-    let (mut ours, mut theirs) = ((Vec::new(), Vec::new()), (Vec::new(), Vec::new()));
+    let mut ours = (Vec::new(), Vec::new());
+    let mut theirs = (Vec::new(), Vec::new());
     // Half of the tiny model's tokens are no text by themselves, and the engine holds those back.
     let is_answered = |prompt: &Vec<u32>| length > 1 || Engine::ask(&engine.address, prompt, 1).is_ok();
     let count = 2 * CLIENTS * rounds;

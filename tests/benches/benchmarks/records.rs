@@ -74,7 +74,8 @@ impl Side {
     }
 
     async fn measure(&self, load: &Load) -> Result<[f64; 3]> {
-        let (before, began) = (self.cpu_micros()?, Instant::now());
+        let before = self.cpu_micros()?;
+        let began = Instant::now();
         let callers = (0..load.callers).map(async |_| {
             for _ in 0..load.requests {
                 Answer::read(&self.client, request(load.model, load.tokens), |_, _| ()).await?;
@@ -82,8 +83,8 @@ impl Side {
             anyhow::Ok(())
         });
         try_join_all(callers).await?;
-        let (latency, after) =
-            (began.elapsed().as_secs_f64() * 1e6 / f64::from(load.requests), self.cpu_micros()?);
+        let latency = began.elapsed().as_secs_f64() * 1e6 / f64::from(load.requests);
+        let after = self.cpu_micros()?;
         let [node, coordinator] =
             [0, 1].map(|index| (after[index] - before[index]) / f64::from(load.callers * load.requests));
         Ok([latency, node + coordinator, coordinator])
@@ -92,7 +93,8 @@ impl Side {
 
 async fn compare(load: &Load, rounds: usize) -> Result<Vec<BenchRow>> {
     eprintln!("{}", load.name);
-    let (mut on, mut off) = (Side::start(load, true)?, Side::start(load, false)?);
+    let mut on = Side::start(load, true)?;
+    let mut off = Side::start(load, false)?;
     for round in 0..=rounds {
         // Neither side is always the first.
         for side in if round % 2 == 0 { [&mut on, &mut off] } else { [&mut off, &mut on] } {

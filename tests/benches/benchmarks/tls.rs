@@ -69,7 +69,8 @@ impl Side {
     async fn measure(&mut self, window: Duration) -> Result<()> {
         let end = Instant::now() + window;
         let writers = (0..CALLERS).map(async |number| {
-            let (mut session, mut done) = (self.client.open_session().await?, 0_u32);
+            let mut session = self.client.open_session().await?;
+            let mut done = 0_u32;
             while Instant::now() < end {
                 session.put_tenant(&format!("tenant-{number}"), "a tenant", None).await?;
                 done += 1;
@@ -79,7 +80,8 @@ impl Side {
         let writes: u32 = try_join_all(writers).await?.into_iter().sum();
         self.writes.push(f64::from(writes) / window.as_secs_f64());
 
-        let (before, end) = (self.cpu_micros()?, Instant::now() + window);
+        let before = self.cpu_micros()?;
+        let end = Instant::now() + window;
         let callers = (0..CALLERS).map(async |_| {
             let mut done = 0_u32;
             while Instant::now() < end {
@@ -114,7 +116,8 @@ impl Side {
 }
 
 pub(crate) async fn run(options: Options) -> Result<()> {
-    let (mut closed, mut open) = (Side::start(true)?, Side::start(false)?);
+    let mut closed = Side::start(true)?;
+    let mut open = Side::start(false)?;
     for round in 0..options.rounds {
         eprintln!("round {} of {}", round + 1, options.rounds);
         // Neither side is always the first.

@@ -112,7 +112,8 @@ mod tests {
 
     #[test]
     fn the_relative_difference_is_relative_to_the_second_argument() {
-        let (a, b) = (Rows::new(2, vec![3.3, 4.4]), Rows::new(2, vec![3.0, 4.0]));
+        let a = Rows::new(2, vec![3.3, 4.4]);
+        let b = Rows::new(2, vec![3.0, 4.0]);
         assert!((relative_difference(&a, &b) - 0.1).abs() < 1e-6);
     }
 

@@ -101,10 +101,12 @@ impl Arithmetic for AsEngine {
         let scores: Vec<f32> = keys.iter().map(score).collect();
         let largest = scores.iter().copied().fold(f32::NEG_INFINITY, f32::max);
         let positions: Vec<_> = (first..).zip(scores.iter().zip(values)).collect();
-        let (mut total, mut attended) = (0.0, vec![0.0; query.len()]);
+        let mut total = 0.0;
+        let mut attended = vec![0.0; query.len()];
         for chain in positions.chunk_by(|(one, _), (next, _)| one / CHAIN_POSITIONS == next / CHAIN_POSITIONS)
         {
-            let (mut sums, mut outputs) = ([0.0; PARTIAL_SUMS], vec![0.0; query.len()]);
+            let mut sums = [0.0; PARTIAL_SUMS];
+            let mut outputs = vec![0.0; query.len()];
             for (position, (score, value)) in chain {
                 let weight = exp(*score - largest);
                 sums[position % PARTIAL_SUMS] += weight;

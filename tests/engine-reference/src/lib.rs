@@ -115,10 +115,8 @@ impl Pass<'_> {
         let name = |tensor: &str| format!("blk.{layer}.{tensor}.weight");
         let normal = self.normalize(residual, &name("attn_norm"))?;
         let [mut queries, mut keys, mut values] = if self.file.find_tensor(&name("attn_qkv")).is_some() {
-            let (all, keys) = (
-                self.multiply(&normal, &name("attn_qkv"))?,
-                self.shape.num_key_value_heads * self.shape.head_dim,
-            );
+            let all = self.multiply(&normal, &name("attn_qkv"))?;
+            let keys = self.shape.num_key_value_heads * self.shape.head_dim;
             let queries = all.width() - 2 * keys;
             [columns(&all, 0, queries), columns(&all, queries, keys), columns(&all, queries + keys, keys)]
         } else {

@@ -91,9 +91,12 @@ impl Shape {
                         (pair, pair + pairs)
                     };
                     let (sine, cosine) = libm::sincos(position as f64 * frequency);
-                    let (sine, cosine) = (sine as f32 * self.magnitude, cosine as f32 * self.magnitude);
-                    let (x, y) = (head[a], head[b]);
-                    (head[a], head[b]) = (x * cosine - y * sine, x * sine + y * cosine);
+                    let sine = sine as f32 * self.magnitude;
+                    let cosine = cosine as f32 * self.magnitude;
+                    let x = head[a];
+                    let y = head[b];
+                    head[a] = x * cosine - y * sine;
+                    head[b] = x * sine + y * cosine;
                 }
                 head.iter_mut().for_each(|x| *x *= scale);
             }

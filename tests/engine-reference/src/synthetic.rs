@@ -155,7 +155,8 @@ struct Weights {
 
 impl Weights {
     fn layer(&mut self, architecture: &str, layer: u32) {
-        let (queries, keys) = (NUM_ATTENTION_HEADS * HEAD_DIM, NUM_KEY_VALUE_HEADS * HEAD_DIM);
+        let queries = NUM_ATTENTION_HEADS * HEAD_DIM;
+        let keys = NUM_KEY_VALUE_HEADS * HEAD_DIM;
         for name in ["attn_norm", "ffn_norm"] {
             self.norm(&format!("blk.{layer}.{name}"), HIDDEN_SIZE);
         }

@@ -48,7 +48,9 @@ static MODEL: LazyLock<Option<Model>> = LazyLock::new(|| {
     let ordinary = (0..=u8::MAX).filter_map(letter).map(String::from).chain(["th".to_owned()]);
     let controls = CONTROL.map(|text| (text.to_owned(), TokenType::Control));
     let (tokens, token_types) = ordinary.map(|text| (text, TokenType::Normal)).chain(controls).unzip();
-    let (model, pre, merges) = ("gpt2".to_owned(), "smollm".to_owned(), vec!["t h".to_owned()]);
+    let model = "gpt2".to_owned();
+    let pre = "smollm".to_owned();
+    let merges = vec!["t h".to_owned()];
     let tokenizer =
         Tokenizer::new(&Vocabulary { model, pre, tokens, token_types, merges, ..Vocabulary::default() })
             .ok()?;
@@ -66,8 +68,8 @@ static MODEL: LazyLock<Option<Model>> = LazyLock::new(|| {
 /// # Panics
 /// If the deltas are out of order, or such a call's arguments are not a JSON object.
 pub fn exercise(input: &[u8]) -> Option<usize> {
-    let (Model { tokenizer, formats }, ([format, flags], text)) =
-        (MODEL.as_ref()?, input.split_first_chunk()?);
+    let Model { tokenizer, formats } = MODEL.as_ref()?;
+    let ([format, flags], text) = input.split_first_chunk()?;
     let has = |bit: u8| flags >> bit & 1 == 1;
     let optional = json!({ "type": ["object", "string", "null"] });
     let properties = json!({ "a": { "type": "string" }, "n": { "type": "integer" }, "l": { "type": "array" }, "o": optional });
@@ -89,7 +91,8 @@ pub fn exercise(input: &[u8]) -> Option<usize> {
     let encoding = EncodeOptions { add_special: false, parse_special: !has(5) };
     let tokens = tokenizer.encode(&String::from_utf8_lossy(text), encoding, &|_| true).ok()?;
     let mut text = Detokenizer::new(Arc::clone(tokenizer), &[], 0);
-    let (mut parser, mut deltas) = (AnswerParser::new(Arc::clone(tokenizer), Arc::new(options)), Vec::new());
+    let mut parser = AnswerParser::new(Arc::clone(tokenizer), Arc::new(options));
+    let mut deltas = Vec::new();
     for token in tokens {
         deltas.extend(parser.push(token, &text.push(token).ok()?));
     }
@@ -106,7 +109,8 @@ pub fn exercise(input: &[u8]) -> Option<usize> {
 }
 
 fn calls_to_run(deltas: Vec<AnswerDelta>) -> Vec<String> {
-    let (mut calls, mut is_open) = (Vec::<String>::new(), false);
+    let mut calls = Vec::<String>::new();
+    let mut is_open = false;
     for delta in deltas {
         let continues_call = matches!(delta, AnswerDelta::Arguments(_) | AnswerDelta::MalformedCall);
         assert!(is_open || !continues_call, "{delta:?} outside a call");

@@ -30,7 +30,8 @@ pub fn seeds() -> Vec<Vec<u8>> {
 }
 
 fn seed(architecture: &str, kind: TensorType) -> Vec<u8> {
-    let (mut writer, key) = (GgufWriter::new(), |name: &str| format!("{architecture}.{name}"));
+    let mut writer = GgufWriter::new();
+    let key = |name: &str| format!("{architecture}.{name}");
     writer.string("general.architecture", architecture).u32("general.alignment", 32);
     writer.strings("tokenizer.ggml.tokens", &["a", "b"]).floats("tokenizer.ggml.scores", &[0.0, 1.0]);
     writer.signed_integers("tokenizer.ggml.token_type", &[1, 3]).string(&key("rope.scaling.type"), "none");

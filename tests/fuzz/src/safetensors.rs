@@ -46,12 +46,14 @@ pub fn exercise(input: &[u8]) -> Option<()> {
 
 /// Returns the header with offsets for its tensors; `None` if it has some, or is invalid.
 fn with_offsets(json: &[u8]) -> Option<Vec<u8>> {
-    let (mut header, mut end): (Map<String, Value>, u64) = (serde_json::from_slice(json).ok()?, 0);
+    let mut header: Map<String, Value> = serde_json::from_slice(json).ok()?;
+    let mut end: u64 = 0;
     for tensor in header.values_mut() {
         let tensor = tensor.as_object_mut().filter(|tensor| !tensor.contains_key("data_offsets"))?;
         let element: u64 = if tensor.get("dtype")? == "F32" { 4 } else { 2 };
         let mut shape = tensor.get("shape")?.as_array()?.iter();
-        let (start, bytes) = (end, shape.try_fold(element, |bytes, size| bytes.checked_mul(size.as_u64()?))?);
+        let start = end;
+        let bytes = shape.try_fold(element, |bytes, size| bytes.checked_mul(size.as_u64()?))?;
         end = start.checked_add(bytes)?;
         tensor.insert("data_offsets".to_owned(), json!([start, end]));
     }

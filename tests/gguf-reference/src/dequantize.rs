@@ -60,7 +60,8 @@ fn element(kind: u32, block: &[u8], index: usize) -> f32 {
         }
         8 => half_at(block, 0) * f32::from(block[2 + index].cast_signed()),
         10 => {
-            let (scale, minimum) = (f32::from(block[index / 16] & 15), f32::from(block[index / 16] >> 4));
+            let scale = f32::from(block[index / 16] & 15);
+            let minimum = f32::from(block[index / 16] >> 4);
             half_at(block, 80) * scale * f32::from(two_bits(&block[16..], index))
                 - half_at(block, 82) * minimum
         }
@@ -136,8 +137,10 @@ fn k_scale_minimum(block: &[u8], sub_block: usize) -> (f32, f32) {
 
 /// Q6_K: four bits in the first 128 bytes, two in the next 64; each half of the block has its own part of both.
 fn six_bits(block: &[u8], index: usize) -> u8 {
-    let (half, within) = (index / 128, index % 128);
-    let (quarter, lane) = (within / 32, within % 32);
+    let half = index / 128;
+    let within = index % 128;
+    let quarter = within / 32;
+    let lane = within % 32;
     let low = block[half * 64 + (quarter % 2) * 32 + lane];
     let low = if quarter < 2 { low & 15 } else { low >> 4 };
     let high = (block[128 + half * 32 + lane] >> (2 * quarter)) & 3;

@@ -94,7 +94,8 @@ impl Script {
     /// Returns the GPU or instance of a handle.
     pub(crate) fn gpu(&self, handle: nvmlDevice_t) -> Option<Gpu<'_>> {
         let handle = handle.addr();
-        let (index, instance) = (handle >> INSTANCE_BITS, handle & ((1 << INSTANCE_BITS) - 1));
+        let index = handle >> INSTANCE_BITS;
+        let instance = handle & ((1 << INSTANCE_BITS) - 1);
         let gpu = self.gpus().get(index.checked_sub(1)?)?;
         let instance = instance.checked_sub(1).map(|index| &gpu["mig"][index]);
         Some(Gpu { gpu, instance })

@@ -99,10 +99,13 @@ unsafe extern "C" fn nvmlDeviceGetMemoryInfo_v2(
     memory: *mut nvmlMemory_v2_t,
 ) -> nvmlReturn_t {
     stub_gpu_call("nvmlDeviceGetMemoryInfo_v2", device, |gpu| {
-        let (total, used) = (gpu.number("total", 80 << 30) as u64, gpu.number("used", 10 << 30) as u64);
+        let total = gpu.number("total", 80 << 30) as u64;
+        let used = gpu.number("used", 10 << 30) as u64;
         // SAFETY: the caller passes a pointer to a valid struct.
         let memory = unsafe { &mut *memory };
-        (memory.total, memory.used, memory.free) = (total, used, total.saturating_sub(used));
+        memory.total = total;
+        memory.used = used;
+        memory.free = total.saturating_sub(used);
         nvmlReturn_enum_NVML_SUCCESS
     })
 }

@@ -33,7 +33,8 @@ impl Family {
     fn table(mut self, tensor: &str, bytes: u64) -> Self {
         const INDEX: &str = "model.safetensors.index.json";
         let index = self.small_files.get(INDEX).and_then(|bytes| serde_json::from_slice(bytes).ok());
-        let (mut index, file): (Value, _) = (index.unwrap_or_default(), format!("{tensor}.safetensors"));
+        let mut index: Value = index.unwrap_or_default();
+        let file = format!("{tensor}.safetensors");
         index["weight_map"][tensor] = json!(file);
         self.weight_files.push((file, bytes));
         self.weight_bytes += bytes;

@@ -65,7 +65,9 @@ fn nemotron(repo: &'static str, mut config: Value) -> Family {
         "ssm_state_size": 128, "mamba_ssm_cache_dtype": "float32", "chunk_size": 128, "sliding_window": null,
         "vocab_size": 131_072,
     });
-    if let (Some(keys), Value::Object(shared)) = (config.as_object_mut(), shared) {
+    if let Some(keys) = config.as_object_mut()
+        && let Value::Object(shared) = shared
+    {
         keys.extend(shared);
     }
     // Python writes an infinite float without quotes, which is not JSON.

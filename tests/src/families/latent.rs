@@ -27,7 +27,9 @@ fn like_v3(changes: Value) -> Value {
         "quantization_config": {"quant_method": "fp8", "weight_block_size": [128, 128]},
         "n_routed_experts": 256, "num_nextn_predict_layers": 1, "vocab_size": 129_280, "torch_dtype": "bfloat16",
     });
-    if let (Some(keys), Value::Object(changes)) = (config.as_object_mut(), changes) {
+    if let Some(keys) = config.as_object_mut()
+        && let Value::Object(changes) = changes
+    {
         keys.extend(changes);
     }
     config

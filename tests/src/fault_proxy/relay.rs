@@ -61,7 +61,8 @@ pub(super) async fn relay(mut caller: TcpStream, target: SocketAddr, there: Link
     };
     let _ = (caller.set_nodelay(true), target.set_nodelay(true));
     let is_reset = {
-        let ((from_caller, to_caller), (from_target, to_target)) = (caller.split(), target.split());
+        let (from_caller, to_caller) = caller.split();
+        let (from_target, to_target) = target.split();
         tokio::select! {
             _ = async { tokio::join!(pass(from_caller, to_target, &there), pass(from_target, to_caller, &back)) } => false,
             () = there.wait_for(|fault| fault == LinkFault::Reset) => true,
@@ -81,7 +82,8 @@ async fn pass(from: ReadHalf<'_>, to: WriteHalf<'_>, link: &Link) {
 
 /// Reads bytes and gives them the time of their arrival.
 async fn read(mut from: ReadHalf<'_>, sent: mpsc::Sender<(Instant, Vec<u8>)>, link: &Link) {
-    let (mut buffer, mut is_broken) = (vec![0; CHUNK_BYTES], false);
+    let mut buffer = vec![0; CHUNK_BYTES];
+    let mut is_broken = false;
     while let Ok(length @ 1..) = from.read(&mut buffer).await {
         is_broken |= link.fault() == LinkFault::Lose;
         let arrival = Instant::now() + link.delay();

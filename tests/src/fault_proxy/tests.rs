@@ -13,7 +13,8 @@ const SOON: Duration = Duration::from_millis(200);
 /// Starts a proxy before a server that sends back what it gets.
 async fn echo() -> (FaultProxy, SocketAddr) {
     let server = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-    let (proxy, target) = (FaultProxy::start().expect("a proxy"), server.local_addr().expect("an address"));
+    let proxy = FaultProxy::start().expect("a proxy");
+    let target = server.local_addr().expect("an address");
     tokio::spawn(async move {
         while let Ok((mut connection, _)) = server.accept().await {
             tokio::spawn(async move {

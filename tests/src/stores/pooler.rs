@@ -23,7 +23,8 @@ impl TestPooler {
     /// # Errors
     /// When it does not start.
     pub fn start(database: &TestDatabase) -> Result<Self> {
-        let (port, folder) = (free_port()?, database.folder());
+        let port = free_port()?;
+        let folder = database.folder();
         std::fs::write(folder.join("users"), format!("\"helixflow\" \"{PASSWORD}\"\n"))?;
         let settings = format!(
             "[databases]\nhelixflow = host=127.0.0.1 port={}\n[pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = {port}\n\

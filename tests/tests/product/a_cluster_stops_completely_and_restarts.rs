@@ -23,7 +23,8 @@ struct DurableState {
 }
 
 fn durable_state(cluster: &TestCluster) -> Result<DurableState> {
-    let (record, status) = (cluster.record()?, cluster.status()?);
+    let record = cluster.record()?;
+    let status = cluster.status()?;
     let nodes = status["nodes"].as_array().context("nodes")?;
     Ok(DurableState {
         cluster: record.cluster,
@@ -40,7 +41,8 @@ fn path(dir: &TempDir) -> Result<&str> {
 #[test]
 fn a_cluster_stops_completely_and_restarts_with_its_state() -> Result<()> {
     let cluster = TestCluster::start_tiny(&OPTIONS)?;
-    let (first, record) = (durable_state(&cluster)?, cluster.record()?);
+    let first = durable_state(&cluster)?;
+    let record = cluster.record()?;
     let regions: Vec<&str> = record.processes.iter().map(|process| process.region.as_str()).collect();
     assert_eq!(
         regions,
@@ -102,7 +104,8 @@ fn model_with_context(tokens: u32) -> Result<Vec<u8>> {
 
 #[test]
 fn a_model_that_does_not_fit_is_refused_at_once_and_disturbs_no_later_start() -> Result<()> {
-    let (folder, dir) = (tempfile::tempdir()?, tempfile::tempdir()?);
+    let folder = tempfile::tempdir()?;
+    let dir = tempfile::tempdir()?;
     // A model is known by its content, whatever its name ends with.
     let file = folder.path().join("long.bin");
     RealDisk.write_durably(&file, &model_with_context(16_000_000)?)?;

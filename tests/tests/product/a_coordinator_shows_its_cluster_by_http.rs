@@ -21,7 +21,8 @@ fn address() -> Result<String> {
 #[test]
 fn the_page_and_its_files_may_load_and_run_nothing_else() -> Result<()> {
     let address = address()?;
-    let (mut waiting, mut checked) = (vec!["/".to_owned()], Vec::new());
+    let mut waiting = vec!["/".to_owned()];
+    let mut checked = Vec::new();
     while let Some(path) = waiting.pop() {
         let request = format!("GET {path} HTTP/1.0\r\nHost: {address}\r\n\r\n");
         let (head, body) = exchange(&address, &request)?;
@@ -94,8 +95,8 @@ fn keys(value: &Value) -> Value {
 fn the_status_is_that_of_the_command() -> Result<()> {
     let (code, body) = get(&address()?, "/v1/status")?;
     assert_eq!(code, 200, "{body}");
-    let (mut shown, mut printed): (Value, Value) =
-        (serde_json::from_str(&body)?, READ_ONLY_CLUSTER.get()?.status()?);
+    let mut shown: Value = serde_json::from_str(&body)?;
+    let mut printed: Value = READ_ONLY_CLUSTER.get()?.status()?;
     // The free disk space changes between two readings.
     for status in [&mut shown, &mut printed] {
         assert!(status["coordinators"][0]["disk_free_bytes"].take().is_u64());

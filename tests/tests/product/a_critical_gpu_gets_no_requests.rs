@@ -87,12 +87,14 @@ async fn send_until(
     let sending = async {
         let send = || async { (Instant::now(), generate_one(client).await) };
         let mut running: FuturesUnordered<_> = (0..concurrency).map(|_| send()).collect();
-        let (mut count, mut last_mismatch) = (MatchCount::default(), None);
+        let mut count = MatchCount::default();
+        let mut last_mismatch = None;
         while let Some((began, replica)) = running.next().await {
             if matches(replica?) {
                 count = MatchCount { total: count.total + 1, consecutive: count.consecutive + 1 };
             } else {
-                (count.consecutive, last_mismatch) = (0, last_mismatch.max(Some(began)));
+                count.consecutive = 0;
+                last_mismatch = last_mismatch.max(Some(began));
             }
             if is_enough(count) {
                 break;
@@ -114,7 +116,8 @@ struct MatchCount {
 fn print_reactions(reactions: &[Duration]) {
     let mut sorted = reactions.to_vec();
     sorted.sort_unstable();
-    let (median, longest) = (sorted.get(sorted.len() / 2), sorted.last());
+    let median = sorted.get(sorted.len() / 2);
+    let longest = sorted.last();
     println!("the last request to a heated GPU began after {median:?} (median), {longest:?} (longest)");
     println!("all {} in order: {reactions:?}", reactions.len());
 }
@@ -128,7 +131,8 @@ async fn a_critical_gpu_gets_no_request_until_it_is_cool_again() -> Result<()> {
     let status = cluster.status()?;
     let mut reactions = Vec::new();
     for node in 1..nodes {
-        let (heated, remaining) = (replica_of(&status, node)?, nodes + 1 - node);
+        let heated = replica_of(&status, node)?;
+        let remaining = nodes + 1 - node;
         let concurrency = CLIENTS_PER_NODE * remaining;
         let is_used = |count: MatchCount| count.total >= CONSECUTIVE_REQUESTS;
         send_until(&client, concurrency, |replica| replica == heated, is_used).await?;

@@ -64,7 +64,8 @@ async fn answer(endpoint: &str, max_tokens: u32) -> Result<(u64, u64, usize)> {
         ..Default::default()
     };
     let mut stream = client.generate(request).await?;
-    let (mut replica, mut tokens) = (None, 0);
+    let mut replica = None;
+    let mut tokens = 0;
     while let Some(event) = stream.next().await? {
         match event {
             Event::Start(start) => replica = Some((start.replica, start.generation)),
@@ -84,7 +85,8 @@ async fn a_replaced_replica_answers_nobody() -> Result<()> {
     cluster.wait_for("the nodes to follow a coordinator", |cluster| watched(cluster).is_ok())?;
     let watched = watched(&cluster)?;
     let [cut_off, other] = [watched, watched % 3 + 1].map(|id| cluster.process(&format!("coordinator-{id}")));
-    let (cut_off, other) = (cut_off?, other?.grpc);
+    let cut_off = cut_off?;
+    let other = other?.grpc;
     stdout_of(cluster.run(&["model", "scale", MODEL, "1"])?)?;
     cluster.wait_for("one replica", |_| replicas(&other).is_ok_and(|all| all.len() == 1))?;
     let (old, generation, node) = replicas(&other)?[0];

@@ -40,7 +40,9 @@ async fn tokens_are_streamed_with_their_positions() -> Result<()> {
     let Some(Event::Start(start)) = stream.next().await? else { panic!("the first event is not the start") };
     assert_eq!((start.model.as_str(), start.model_version.as_str()), (MODEL, "1"));
     assert!(!start.stream_id.is_empty() && !start.request_id.is_empty() && start.prompt_hash.len() == 32);
-    let (mut tokens, mut bytes, mut chunks) = (0, 0, 0);
+    let mut tokens = 0;
+    let mut bytes = 0;
+    let mut chunks = 0;
     while let Some(event) = stream.next().await? {
         let Event::Chunk(chunk) = event else { continue };
         assert_eq!((chunk.index, chunk.text_offset), (tokens, bytes));
@@ -105,7 +107,8 @@ fn the_same_seed_gives_the_same_tokens_through_every_coordinator() -> Result<()>
 
 #[test]
 fn chat_answers_one_question_and_generate_says_that_it_does_not() -> Result<()> {
-    let (cluster, question) = (CLUSTER.get()?, "What color is the sky?");
+    let cluster = CLUSTER.get()?;
+    let question = "What color is the sky?";
     let text = stdout_of(cluster.run(&["chat", question, "--max-tokens", "24"])?)?;
     assert!(text.contains("blue"), "{text}");
     let piped =
@@ -165,7 +168,9 @@ fn a_prompt_may_come_through_a_pipe() -> Result<()> {
 fn status_lists_all_processes_and_the_kind_of_their_gpus() -> Result<()> {
     let status = CLUSTER.get()?.status()?;
     let list = |key: &str| status[key].as_array().cloned().with_context(|| format!("{key}: {status}"));
-    let (coordinators, nodes, models) = (list("coordinators")?, list("nodes")?, list("models")?);
+    let coordinators = list("coordinators")?;
+    let nodes = list("nodes")?;
+    let models = list("models")?;
     assert_eq!((coordinators.len(), nodes.len(), models.len()), (3, 3, 1));
     assert_eq!(coordinators.iter().filter(|c| c["role"] == "leader").count(), 1);
     assert!(status["leader"].as_u64() > Some(0));

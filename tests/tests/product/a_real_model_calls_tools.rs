@@ -53,7 +53,8 @@ fn tokens_of_a_hundred_tools(cluster: &TestCluster) -> Result<[u64; 3]> {
     let count = |is_deferred: bool, messages: &Value| {
         let schema = json!({ "type": "object", "properties": { "day": { "type": "integer", "description": "The day of the month." } } });
         let tool = |number| {
-            let (name, text) = (format!("port_{number}"), format!("Returns the tides of port {number}."));
+            let name = format!("port_{number}");
+            let text = format!("Returns the tides of port {number}.");
             json!({ "name": name, "description": text, "input_schema": schema, "defer_loading": is_deferred && number > 0 })
         };
         let request =

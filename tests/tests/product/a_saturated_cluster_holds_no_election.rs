@@ -74,7 +74,8 @@ async fn a_saturated_cluster_holds_no_election_and_loses_no_node() -> Result<()>
         ensure!(failed.is_none(), "a request failed: {failed:?}");
         answered += requests.len();
     }
-    let (votes_after, silence) = (vote_requests(&cluster)?, longest_silence(&cluster)?);
+    let votes_after = vote_requests(&cluster)?;
+    let silence = longest_silence(&cluster)?;
     println!("{answered} requests in {:?}, {idle:.2} cores idle, term {term} throughout", window());
     println!("longest silence of the leader {silence:.3} s; oldest view of a quorum {oldest_quorum:?}");
     println!("vote and pre-vote requests: {votes_before:?} before, {votes_after:?} after");

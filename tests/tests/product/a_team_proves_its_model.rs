@@ -82,7 +82,8 @@ pub(crate) fn check_granite(cluster: &TestCluster, arguments: &[&str]) -> Result
 
 impl Team {
     fn start(nodes: u32, keys: Value) -> Result<Self> {
-        let (folder, script) = (tempfile::tempdir()?, workspace_root().join("tests/scripts/model_engine.py"));
+        let folder = tempfile::tempdir()?;
+        let script = workspace_root().join("tests/scripts/model_engine.py");
         let command = json!([
             python()?,
             "-B",
@@ -122,8 +123,9 @@ impl Team {
 
     /// Versions differ in their contexts.
     fn apply(&self, context: u32, mut keys: Value, flags: &[&str]) -> Result<Output> {
-        (keys["model"], keys["engine"], keys["context"]) =
-            (json!(self.file("m.gguf")), json!("vllm"), json!(context));
+        keys["model"] = json!(self.file("m.gguf"));
+        keys["engine"] = json!("vllm");
+        keys["context"] = json!(context);
         self.groups.cluster.run_with_input(
             &[&["apply", "-f", "-"], flags].concat(),
             &json!({ "deployments": { "m": keys } }).to_string(),
@@ -175,7 +177,8 @@ impl Team {
     }
 
     fn check_bundle(&self) -> Result<()> {
-        let (cluster, key) = (&self.groups.cluster, self.text(&["key", "create", "acme"])?.trim().to_owned());
+        let cluster = &self.groups.cluster;
+        let key = self.text(&["key", "create", "acme"])?.trim().to_owned();
         self.ask(&key, &format!("planted prompt with {key}"))?;
         let log = self.text(&["logs", "m"])?;
         assert!(log.contains("planted prompt") && log.contains(&key), "{log}");
@@ -183,7 +186,8 @@ impl Team {
             .flatten()
             .find_map(|file| Some(file.file_name().to_str()?.strip_prefix("key-")?.to_owned()));
         let secrets = [key.as_str(), HUB_TOKEN, &engine_key.context("the engine's key")?];
-        let (bundle, full) = (self.bundle(&[])?, self.bundle(&["--full-logs"])?);
+        let bundle = self.bundle(&[])?;
+        let full = self.bundle(&["--full-logs"])?;
         assert!(secrets.iter().all(|secret| !bundle.contains(secret) && !full.contains(secret)), "{full}");
         assert!(
             !bundle.contains("planted prompt")
@@ -250,7 +254,8 @@ fn each_fault_fails_only_its_own_check() -> Result<()> {
 #[ignore = "takes minutes: make verify-model-test"]
 fn each_disruption_passes_puts_its_settings_back_and_fails_for_its_fault() -> Result<()> {
     let team = Team::start(1, json!({ "sleep": true, "autoscaling": { "min": 2, "max": 2 }, "gpus": 1 }))?;
-    let (cluster, before) = (&team.groups.cluster, team.text(&["export"])?);
+    let cluster = &team.groups.cluster;
+    let before = team.text(&["export"])?;
     let disrupt = |kinds: &str| test_model(cluster, &["m", "--yes", "--timeout=30", kinds]);
     let checks = disrupt("--disrupt")?;
     assert!(checks.len() == 17 && checks.values().all(|text| text.starts_with("passed")), "{checks:#?}");
@@ -296,10 +301,8 @@ fn granite_passes_on_the_built_in_engine() -> Result<()> {
 
 #[test]
 fn a_version_whose_tool_calls_break_is_rolled_back_once_the_deployment_opts_in() -> Result<()> {
-    let (team, strict) = (
-        Team::start(1, json!({ "gpus": 1 }))?,
-        json!({ "gpus": 1, "rollout": { "rollback_on_regression": true } }),
-    );
+    let team = Team::start(1, json!({ "gpus": 1 }))?;
+    let strict = json!({ "gpus": 1, "rollout": { "rollback_on_regression": true } });
     fs::write(team.file("faults-1000"), "unparsed-calls")?;
     let reason =
         "failed the tool call check 3 times, which the version before it passed: it wrote \"[TOOL_CALLS]";
@@ -308,7 +311,8 @@ fn a_version_whose_tool_calls_break_is_rolled_back_once_the_deployment_opts_in()
 
     // This version passes the checks.
     fs::write(team.file("faults-1008"), "broken-calls")?;
-    let (cluster, key) = (&team.groups.cluster, team.text(&["key", "create", "acme"])?.trim().to_owned());
+    let cluster = &team.groups.cluster;
+    let key = team.text(&["key", "create", "acme"])?.trim().to_owned();
     let paused = json!({ "gpus": 1, "rollout": { "rollback_on_regression": true, "canary_percent": 50 } });
     stdout_of(team.apply(1008, paused, &["--wait"])?)?;
     let turn = std::cell::Cell::new(0);
@@ -357,7 +361,8 @@ fn two_searches_for_agents_are_compared() -> Result<()> {
     let report = bench(&subject, "a.json", &format!("{flags} --max-agents 3"))?;
     assert!(report["agents"] == 3 && report["levels"][0]["cached_share"].as_f64() > Some(0.9), "{report}");
     let mut worse = report;
-    (worse["agents"], worse["too_many_agents"]) = (json!(1), json!(2));
+    worse["agents"] = json!(1);
+    worse["too_many_agents"] = json!(2);
     let [before, after] =
         ["a.json", "b.json"].map(|name| subject.folder.path().join(name).to_string_lossy().into_owned());
     fs::write(&after, worse.to_string())?;

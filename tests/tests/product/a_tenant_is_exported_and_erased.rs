@@ -25,13 +25,16 @@ struct Stores {
 
 impl Stores {
     fn start() -> Result<Self> {
-        let (database, bucket, redis) = (TestDatabase::create()?, TestBucket::start()?, TestRedis::start()?);
+        let database = TestDatabase::create()?;
+        let bucket = TestBucket::start()?;
+        let redis = TestRedis::start()?;
         let cluster =
             start_cluster_with_embeddings(&["--coordinators", "3", "--nodes", "1"], &bucket.variables())?;
         let region = cluster.status()?["nodes"][0]["region"].as_str().context("a region")?.to_owned();
         let postgres = postgres_table(cluster.data_dir(), KEY, &[(&region, database.url())])?;
         let backups = "backups = { store = 's3://bucket', interval_s = 3 }";
-        let (cache, url) = (cache_settings(), redis.url());
+        let cache = cache_settings();
+        let url = redis.url();
         cluster.configure_coordinators(&format!(
             "records.postgres = {postgres}\n{backups}\nredis.urls = [{url:?}]\n{cache}"
         ))?;
@@ -92,7 +95,8 @@ fn an_erasure_reaches_every_store_says_when_it_does_not_and_leaves_the_others() 
         asker.fill(cluster, QUESTION)?;
         anyhow::Ok(asker)
     });
-    let (erased, kept) = (erased?, kept?);
+    let erased = erased?;
+    let kept = kept?;
     let everywhere = ["Raft", "records", "database", "backups", "Redis"];
     let is_everywhere = |asker: &Asker, tenant| {
         asker.ask(QUESTION, &json!({})).is_ok() && stores.with(tenant).is_ok_and(|found| found == everywhere)

@@ -26,13 +26,16 @@ struct Fleet {
 
 impl Fleet {
     fn start(nodes: &str) -> Result<Self> {
-        let (folder, python, hub) = (tempfile::tempdir()?, python()?, StandInHub::start()?);
+        let folder = tempfile::tempdir()?;
+        let python = python()?;
+        let hub = StandInHub::start()?;
         let script = workspace_root().join("tests/scripts/stand_in_engine.py");
         let engines = ["vllm", "sglang", "llama-server"].map(|name| {
             let command = json!([python, script, "{port}", folder.path(), "8", name]);
             json!({ "name": name, "dialect": name, "command": command, "models": if name == "llama-server" { vec!["gguf"] } else { Vec::new() } })
         });
-        let (file, model) = (folder.path().join("engine.toml"), write_tiny_model(folder.path())?);
+        let file = folder.path().join("engine.toml");
+        let model = write_tiny_model(folder.path())?;
         fs::write(&file, toml::to_string(&json!({ "engines": engines }))?)?;
         fs::write(folder.path().join("own-gpus"), "")?;
         let options = [
@@ -106,7 +109,8 @@ fn an_adapter_is_checked_first_loaded_on_demand_and_fails_alone() -> Result<()> 
     assert!(fleet.hub.state().downloads.iter().all(|(_, range)| range.end < 1000), "only headers are read");
 
     for base in ["vllm", "sglang"] {
-        let (broken, own) = (format!("broken/{base}"), format!("own-{base}"));
+        let broken = format!("broken/{base}");
+        let own = format!("own-{base}");
         stdout_of(fleet.add(&broken, base, &json!({}))?)?;
         for _ in 0..8 {
             let error = fleet.ask(&broken).unwrap_err().to_string();
@@ -191,15 +195,16 @@ fn no_command_leaves_a_cluster_whose_export_is_refused() -> Result<()> {
 fn a_hundred_adapters_survive_a_killed_node_and_a_rollout_of_their_base() -> Result<()> {
     let fleet = Fleet::start("--nodes=2")?;
     let base = |rank: u32| json!({ "m": { "model": fleet.model, "engine": "vllm", "replicas": 2, "lora": { "max_rank": rank } } });
-    let (name, answer) =
-        (|number: u32| format!("o/a{number}"), |number: u32| format!("<{number}-and-{number}>"));
+    let name = |number: u32| format!("o/a{number}");
+    let answer = |number: u32| format!("<{number}-and-{number}>");
     let mut file = base(8);
     for number in 0..ADAPTERS {
         fleet.hub.publish(&name(number), tiny_adapter(32, number, &json!({ "answer": answer(number) })));
         file[name(number)] = json!({ "base": "m" });
     }
     stdout_of(fleet.apply(&file)?)?;
-    let (sent, is_over) = (AtomicU32::new(0), AtomicBool::new(false));
+    let sent = AtomicU32::new(0);
+    let is_over = AtomicBool::new(false);
     let client = || {
         let mut faults = Vec::new();
         while !is_over.load(Relaxed) {

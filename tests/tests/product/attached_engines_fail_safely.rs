@@ -50,7 +50,8 @@ impl Fleet {
         imitated: &str,
         variables: &[(&str, &str)],
     ) -> Result<Self> {
-        let (data_dir, faults) = (new_data_dir()?, tempfile::tempdir()?);
+        let data_dir = new_data_dir()?;
+        let faults = tempfile::tempdir()?;
         let model = data_dir.path().join("bytes.gguf");
         std::fs::write(&model, byte_model::gguf_file())?;
         let engine = data_dir.path().join("engine.toml");
@@ -119,7 +120,8 @@ impl Fleet {
     /// Waits for a text in the replicas' details, then for both replicas.
     #[expect(clippy::print_stderr, reason = "the time is told, not asserted")]
     fn recover(&self, reason: &str) -> Result<()> {
-        let (what, began) = (format!("the reason {reason:?}"), Instant::now());
+        let what = format!("the reason {reason:?}");
+        let began = Instant::now();
         self.cluster.wait_for(&what, |_| self.details().contains(reason))?;
         self.cluster.wait_for("both replicas", |_| self.is_complete())?;
         eprintln!("after {reason:?}, the engine served again within {:.1?}", began.elapsed());
@@ -170,7 +172,8 @@ async fn every_answer_is_whole_whatever_its_engine_does() -> Result<()> {
         ensure!(!order.exists(), "no engine had the fault {fault}");
     }
 
-    let (held, mut stopped) = (HeldStreams::after(&fleet.cluster, 10)?, None);
+    let held = HeldStreams::after(&fleet.cluster, 10)?;
+    let mut stopped = None;
     let (answer, _) = Answer::read(&fleet.client()?, fleet.request(), |_, _| {
         stopped
             .get_or_insert_with(|| fleet.cluster.terminate("node-1").and(fleet.cluster.terminate("node-2")));
@@ -287,7 +290,8 @@ async fn requests_stay_within_what_vllm_and_sglang_accept() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn each_tenant_has_its_own_cache_salt() -> Result<()> {
-    let (fleet, mut salts) = (Fleet::start().await?, Vec::new());
+    let fleet = Fleet::start().await?;
+    let mut salts = Vec::new();
     // The length tells the requests apart at the engine. Each request has its own API key.
     for (tenant, length) in [("acme", 11), ("globex", 12), ("acme", 13)] {
         let key = stdout_of(fleet.cluster.run(&["key", "create", tenant])?)?;
@@ -377,10 +381,12 @@ async fn requests_prefer_the_engine_that_is_measured_to_be_faster() -> Result<()
         ..fleet.request()
     };
     fleet.order("slow")?;
-    let (mut replicas, mut streams) = (Vec::new(), tokio::task::JoinSet::new());
+    let mut replicas = Vec::new();
+    let mut streams = tokio::task::JoinSet::new();
     for measured_after in [80, 400] {
-        let (client, request, (progress, mut seen)) =
-            (fleet.client()?, of_length(8000), tokio::sync::watch::channel((0, 0)));
+        let client = fleet.client()?;
+        let request = of_length(8000);
+        let (progress, mut seen) = tokio::sync::watch::channel((0, 0));
         let tell = move |answer: &Answer, replica| {
             progress.send_modify(|latest| *latest = (answer.token_count(), replica));
         };
@@ -388,7 +394,8 @@ async fn requests_prefer_the_engine_that_is_measured_to_be_faster() -> Result<()
         replicas.push(seen.wait_for(|(tokens, _)| *tokens >= measured_after).await?.1);
     }
     assert_ne!(replicas[0], replicas[1]);
-    let (client, mut at_the_faster) = (fleet.client()?, 0);
+    let client = fleet.client()?;
+    let mut at_the_faster = 0;
     for _ in 0..40 {
         let mut picked = 0;
         Answer::read(&client, of_length(1), |_, replica| picked = replica).await?;

@@ -65,8 +65,8 @@ fn each_line_has_one_result_and_one_record_through_a_killed_leader_and_node() ->
 
 #[test]
 fn the_command_runs_a_file_that_is_kept_in_the_object_store() -> Result<()> {
-    let (cluster, store) =
-        (TestCluster::start_tiny(&["--coordinators=1", "--nodes=1"])?, tempfile::tempdir()?);
+    let cluster = TestCluster::start_tiny(&["--coordinators=1", "--nodes=1"])?;
+    let store = tempfile::tempdir()?;
     cluster
         .configure_coordinators(&format!("batches = {{ store = \"file://{}\" }}", store.path().display()))?;
     let line = |id: &str| json!({ "custom_id": id, "url": "/v1/completions", "body": { "model": TINY_MODEL, "prompt": ["Confidential", "b"], "max_tokens": 2 } });
@@ -133,7 +133,8 @@ fn ten_times_the_lines_take_about_the_same_memory() -> Result<()> {
         let cluster = TestCluster::start_tiny(&["--coordinators=1", "--nodes=1"])?;
         run_client(&cluster, "coordinator-1", &["run", lines])?["peak_mib"].as_f64().context("the memory")
     };
-    let (small, large) = (peak("5000")?, peak("50000")?);
+    let small = peak("5000")?;
+    let large = peak("50000")?;
     assert!(large < 1.25 * small, "{small} MiB and {large} MiB");
     Ok(())
 }

@@ -46,7 +46,8 @@ fn median(folder: &Path, metric: &str) -> Result<[f64; 3]> {
     let mut values: Vec<f64> = records.lines().filter_map(value).collect();
     ensure!(values.len() > 50, "AIPerf has {} values of {metric}", values.len());
     values.sort_by(f64::total_cmp);
-    let (middle, half) = (values.len() / 2, (0.98 * (values.len() as f64).sqrt()).ceil() as usize);
+    let middle = values.len() / 2;
+    let half = (0.98 * (values.len() as f64).sqrt()).ceil() as usize;
     Ok([middle - half, middle, middle + half].map(|index| values[index]))
 }
 

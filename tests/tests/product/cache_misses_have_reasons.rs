@@ -23,14 +23,16 @@ fn long_session(name: &str) -> Session {
 
 /// Sends the next turn, and checks its reason everywhere.
 fn check(cluster: &TestCluster, session: &mut Session, reason: &str, explanation: &str) -> Result<()> {
-    let (id, address) = (session.request_id(), cluster.process(GATEWAY)?.http.context("a metrics port")?);
+    let id = session.request_id();
+    let address = cluster.process(GATEWAY)?.http.context("a metrics port")?;
     let counted = || {
         scrape::metrics(&address)
             .map(|all| total_with(&all, "helixflow_gateway_cache_miss_tokens_total", reason))
     };
     let before = counted()?;
     let [prompt, cached] = session.ask(cluster, GATEWAY, "")?;
-    let (explained, tokens) = (stdout_of(cluster.run(&["explain", &id])?)?, counted()? - before);
+    let explained = stdout_of(cluster.run(&["explain", &id])?)?;
+    let tokens = counted()? - before;
     ensure!(
         explained.contains(explanation) && tokens.abs_diff(prompt - cached) < 100,
         "{tokens} tokens: {explained}"
@@ -53,8 +55,10 @@ fn check(cluster: &TestCluster, session: &mut Session, reason: &str, explanation
 fn each_reason_is_shown_and_a_cached_token_counts_for_its_fraction() -> Result<()> {
     let subject = Subject::with_stand_in(10_000)?;
     subject.deploy(0, json!({}))?;
-    let (cluster, run) = (&subject.groups.cluster, |line| subject.run(line));
-    let (mut session, mut other) = (long_session("a"), long_session("b"));
+    let cluster = &subject.groups.cluster;
+    let run = |line| subject.run(line);
+    let mut session = long_session("a");
+    let mut other = long_session("b");
     thread::sleep(REPORT_DELAY);
     check(cluster, &mut session, "new", "were new\n")?;
     check(cluster, &mut session, "new", "were new\n")?;
@@ -62,8 +66,8 @@ fn each_reason_is_shown_and_a_cached_token_counts_for_its_fraction() -> Result<(
     check(cluster, &mut session, "changed", "the client has changed message 2")?;
     let key = format!("authorization: Bearer {}\r\n", subject.key);
     run("tenant quota acme --tokens-per-month 1000000 --cached-token-percent 10")?;
-    let ([first, _], [second, cached]) =
-        (other.ask(cluster, GATEWAY, &key)?, other.ask(cluster, GATEWAY, &key)?);
+    let [first, _] = other.ask(cluster, GATEWAY, &key)?;
+    let [second, cached] = other.ask(cluster, GATEWAY, &key)?;
     assert!(cached > 8000 && !run("status")?.contains("kv_cache"));
     thread::sleep(REPORT_DELAY);
     check(cluster, &mut session, "evicted", "the replica has evicted them")?;

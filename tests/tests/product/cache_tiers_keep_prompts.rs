@@ -75,7 +75,8 @@ pub(crate) struct Subject {
 
 /// Writes the stand-in's settings, and returns its command.
 fn stand_in(python: &Path, scripts: &Path, folder: &Path, cache_tokens: u64) -> Result<Value> {
-    let (settings, script) = (folder.join("settings.json"), scripts.join("agent_engine.py"));
+    let settings = folder.join("settings.json");
+    let script = scripts.join("agent_engine.py");
     let keys = json!({ "cache_tokens": cache_tokens, "bytes_per_token": PROMPT_BYTES / TOKENS, "token": 3, "step_seconds": 0.002, "version": "one" });
     fs::write(&settings, keys.to_string())?;
     Ok(json!([python, "-B", script, settings, "--port", "{port}", "--served-model-name", "{name}"]))
@@ -102,7 +103,8 @@ impl Subject {
     /// Runs the stand-in as `nobody`, with a `kv_cache_dir` that the node creates under the umask of its systemd unit.
     fn with_engine_user(image: Option<&Image>) -> Result<Self> {
         let folder = tempfile::tempdir()?;
-        let (shared, drive) = (folder.path().join("stand-in"), folder.path().join("nvme/helixflow"));
+        let shared = folder.path().join("stand-in");
+        let drive = folder.path().join("nvme/helixflow");
         fs::create_dir(&shared)?;
         for name in ["agent_engine.py", "stand_in_cache.py", "stand_in_tiers.py"] {
             fs::copy(workspace_root().join("tests/scripts").join(name), shared.join(name))?;
@@ -114,7 +116,8 @@ impl Subject {
         if let Some(image) = image {
             let volume = format!("--volume={0}:{0}", shared.display());
             keys["container_arguments"] = OPTIONS.into_iter().chain([volume.as_str()]).collect();
-            (keys["image"], keys["container_runtime"]) = (json!(image.name), json!(image.runtime));
+            keys["image"] = json!(image.name);
+            keys["container_runtime"] = json!(image.runtime);
         }
         let umask = rustix::process::umask(0o077.into());
         let groups = Groups::start_real(1, keys)?;
@@ -156,14 +159,16 @@ impl Subject {
         if !template.exists() {
             fs::write(template, "{% for message in messages %}{{ message.content }}{% endfor %}")?;
         }
-        (keys["model"], keys["engine"], keys["engine_args"]) =
-            (json!(folder), json!("vllm"), json!(["--enforce-eager"]));
+        keys["model"] = json!(folder);
+        keys["engine"] = json!("vllm");
+        keys["engine_args"] = json!(["--enforce-eager"]);
         let file = json!({ "deployments": { "m": keys } }).to_string();
         stdout_of(self.groups.cluster.run_with_input(&[&["apply", "-f", "-"], flags].concat(), &file)?)
     }
 
     fn deploy_with_host(&self, weights: u8, mut keys: Value) -> Result<()> {
-        (keys["context"], keys["kv_cache"]["host"]) = (json!(1280), json!("32MiB"));
+        keys["context"] = json!(1280);
+        keys["kv_cache"]["host"] = json!("32MiB");
         self.deploy(weights, keys)
     }
 
@@ -173,7 +178,8 @@ impl Subject {
 
     /// Returns the greedy text for one of several prompts, and where the prompt was cached.
     fn ask_as(&self, key: &str, number: u64) -> Result<(Value, Hit)> {
-        let (cluster, loaded) = (&self.groups.cluster, "helixflow_replica_loaded_tokens_total");
+        let cluster = &self.groups.cluster;
+        let loaded = "helixflow_replica_loaded_tokens_total";
         let predicted = || -> Result<[u64; 3]> {
             let all = scrape::metrics(&cluster.process("node-1")?.http.context("a metrics port")?)?;
             let series = [
@@ -187,11 +193,9 @@ impl Subject {
             (0..=TOKENS).map(|position| (position * position / (7 + number)) % 26).collect();
         let request =
             json!({ "model": "m", "prompt": prompt, "max_tokens": 12, "temperature": 0, "ignore_eos": true });
-        let (before, answer, after) = (
-            predicted()?,
-            call(cluster, "coordinator-1", key, "POST /v1/completions", &request)?,
-            predicted()?,
-        );
+        let before = predicted()?;
+        let answer = call(cluster, "coordinator-1", key, "POST /v1/completions", &request)?;
+        let after = predicted()?;
         let cached = answer["usage"]["prompt_tokens_details"]["cached_tokens"]
             .as_u64()
             .with_context(|| answer.to_string())?;
@@ -302,11 +306,13 @@ fn vllm_offloads_on_groups_and_on_prefill_replicas() -> Result<()> {
 #[test]
 fn the_files_outlive_their_node_and_an_erasure_waits_for_it() -> Result<()> {
     let subject = Subject::with_stand_in(TOKENS * 3 / 2)?;
-    let (cluster, globex) = (&subject.groups.cluster, subject.run("key create globex")?);
+    let cluster = &subject.groups.cluster;
+    let globex = subject.run("key create globex")?;
     subject.deploy_with_disk(0)?;
     subject.ask()?;
     subject.ask_as(&globex, 0)?;
-    let (old, memory) = (engine_processes(cluster), subject.shared_memory()?);
+    let old = engine_processes(cluster);
+    let memory = subject.shared_memory()?;
     // An engine that is still starting has this file.
     fs::write(&memory, "")?;
     cluster.hold_restarts(true)?;

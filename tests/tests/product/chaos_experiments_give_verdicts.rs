@@ -39,7 +39,8 @@ fn experiment(keys: &str, seconds: u32, faults: &[(&str, &str)]) -> String {
 #[test]
 fn what_holds_passes_and_what_does_not_is_aborted_and_fails() -> Result<()> {
     let folder = tempfile::tempdir()?;
-    let (dir, output) = (folder.path(), folder.path().to_string_lossy());
+    let dir = folder.path();
+    let output = folder.path().to_string_lossy();
     let model = write(dir, "tiny.gguf", byte_model::gguf_file())?;
     let sound = experiment("bounds = { elections = { min = 1 } }", 4, &[("partition", "leader")]);
     // As an editor on Windows saves it.
@@ -69,8 +70,8 @@ fn what_holds_passes_and_what_does_not_is_aborted_and_fails() -> Result<()> {
 
     fs::remove_file(dir.join("report.html"))?;
     assert_eq!(run(&["chaos", "report", &output])?.status.code(), Some(1));
-    let (page, junit) =
-        (fs::read_to_string(dir.join("report.html"))?, fs::read_to_string(dir.join("junit.xml"))?);
+    let page = fs::read_to_string(dir.join("report.html"))?;
+    let junit = fs::read_to_string(dir.join("junit.xml"))?;
     assert!(
         page.matches("<svg").count() == 2 && page.contains("a &lt; b") && page.contains("an election begins")
     );
@@ -97,7 +98,8 @@ fn faults(cluster: &TestCluster) -> Result<[bool; 4]> {
 fn a_running_cluster_is_touched_only_after_a_confirmation_and_keeps_no_fault_of_a_killed_harness()
 -> Result<()> {
     let folder = tempfile::tempdir()?;
-    let (dir, output) = (folder.path(), folder.path().to_string_lossy());
+    let dir = folder.path();
+    let output = folder.path().to_string_lossy();
     let model = write(dir, "tiny.gguf", byte_model::gguf_file())?;
     let cluster =
         TestCluster::start(&["--coordinators", "1", "--nodes", "2", "--model", &model, "--allow-faults"])?;
@@ -195,7 +197,8 @@ fn the_wedged_engine_of_its_own_cluster_ends_with_a_killed_harness() -> Result<(
 
 #[test]
 fn a_wrong_experiment_is_refused_with_what_to_write() -> Result<()> {
-    let (folder, valid) = (tempfile::tempdir()?, experiment("", 1, &[("pause", "node")]));
+    let folder = tempfile::tempdir()?;
+    let valid = experiment("", 1, &[("pause", "node")]);
     for (text, hint) in [
         (valid.replace("\"pause\"", "\"freeze\""), "`pause`"),
         (valid.replace("\"node\"", "\"gpu\""), "region:NAME"),
@@ -221,7 +224,8 @@ fn a_wrong_experiment_is_refused_with_what_to_write() -> Result<()> {
 #[test]
 fn a_baseline_is_not_overwritten_and_what_it_lacks_is_named() -> Result<()> {
     let folder = tempfile::tempdir()?;
-    let (output, baseline) = (folder.path().to_string_lossy(), write(folder.path(), "baseline.toml", "")?);
+    let output = folder.path().to_string_lossy();
+    let baseline = write(folder.path(), "baseline.toml", "")?;
     write(folder.path(), "results.json", "[]")?;
     check_refusal(&run(&["chaos", "report", &output, "--baseline", &baseline])?, 1, &["overwrite"])?;
     let dry_run = ["chaos", "run", "node-killed", "--dry-run", "--baseline", &baseline];

@@ -41,9 +41,11 @@ fn write_second_version(to: &Path) -> Result<usize> {
 
 #[test]
 fn a_second_version_uploads_and_downloads_about_the_tensor_that_differs() -> Result<()> {
-    let (bucket, folder) = (TestBucket::start()?, tempfile::tempdir()?);
-    let (first, second, pulled) =
-        (model_file()?, folder.path().join("second.gguf"), folder.path().join("pulled"));
+    let bucket = TestBucket::start()?;
+    let folder = tempfile::tempdir()?;
+    let first = model_file()?;
+    let second = folder.path().join("second.gguf");
+    let pulled = folder.path().join("pulled");
     let tensor = write_second_version(&second)? as u64;
     let push = |file: &Path, options: &[&str]| -> Result<Value> {
         let arguments = ["model", "push", text(file)?, STORE, "--name", "team/assistant", "--json"];
@@ -57,7 +59,8 @@ fn a_second_version_uploads_and_downloads_about_the_tensor_that_differs() -> Res
     };
     let stored = || -> Result<u64> { Ok(bucket.objects("")?.iter().map(|(_, size)| size).sum()) };
     let first_address = push(&first, &[])?["address"].as_str().context("an address")?.to_owned();
-    let (before, first_blocks) = (stored()?, bucket.objects("a folder/blocks")?);
+    let before = stored()?;
+    let first_blocks = bucket.objects("a folder/blocks")?;
     let pushed = push(&second, &[])?;
     let added = stored()? - before;
     eprintln!("the first version takes {before} bytes; a tensor of {tensor} bytes adds {added}");
@@ -107,8 +110,8 @@ fn restore(cluster: &TestCluster, bucket: &TestBucket, config: &Path, at: &str) 
 fn a_cluster_that_is_restored_to_an_earlier_time_serves_a_model_from_the_store() -> Result<()> {
     let bucket = TestBucket::start()?;
     let cluster = start_cluster(&["--coordinators", "1", "--nodes", "1"], &bucket.variables())?;
-    let (config, file) =
-        (cluster.data_dir().join("coordinator-1/config.toml"), cluster.data_dir().join("other.gguf"));
+    let config = cluster.data_dir().join("coordinator-1/config.toml");
+    let file = cluster.data_dir().join("other.gguf");
     let operate =
         |command: &[&str]| run(&bucket, &[command, &["--data-dir", text(cluster.data_dir())?]].concat());
     let backups = || run(&bucket, &["cluster", "backups", STORE, "--config", text(&config)?]);

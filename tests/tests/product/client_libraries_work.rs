@@ -38,7 +38,8 @@ fn run(model: &str, scripts: &[(&Path, &str)], prepare: fn(&TestCluster) -> Resu
 
 /// Replaces the model by a copy whose default temperature is 0. The libraries send none, and sampled answers would make the test flaky.
 fn make_greedy(cluster: &TestCluster) -> Result<()> {
-    let (prefix, copy) = (format!("{}@", MODEL.replace('/', "--")), cluster.data_dir().join("greedy"));
+    let prefix = format!("{}@", MODEL.replace('/', "--"));
+    let copy = cluster.data_dir().join("greedy");
     let mut cached = std::fs::read_dir(cluster.data_dir().join("models"))?.flatten();
     let folder = cached.find(|entry| entry.file_name().to_string_lossy().starts_with(&prefix));
     std::fs::create_dir(&copy)?;

@@ -15,8 +15,8 @@ const AGENT: &str = "#!/bin/sh\necho \"$*\"\nenv\ncat \"${NODE_EXTRA_CA_CERTS:-$
 
 #[test]
 fn each_agent_gets_its_settings_and_both_kinds_of_ca_but_no_key_as_an_argument() -> Result<()> {
-    let (cluster, home) =
-        (TestCluster::start_tiny(&["--coordinators=1", "--nodes=1"])?, tempfile::tempdir()?);
+    let cluster = TestCluster::start_tiny(&["--coordinators=1", "--nodes=1"])?;
+    let home = tempfile::tempdir()?;
     let path = |name: &str| home.path().join(name).display().to_string();
     let own = stdout_of(cluster.run(&["certificate", "authorities"])?)?;
     let public = CertificateAuthority::create(&"public".parse()?, 0)?.certificate;
@@ -28,9 +28,11 @@ fn each_agent_gets_its_settings_and_both_kinds_of_ca_but_no_key_as_an_argument()
     }
     let key = stdout_of(cluster.run(&["key", "create", "acme"])?)?.trim().to_owned();
     let address = cluster.process("coordinator-1")?.api.context("an HTTP interface")?;
-    let (url, authorities) =
-        (format!("--url=https://{address}/v1"), format!("--authorities={}", path("own.pem")));
-    let (folder, programs, system) = (path(""), format!("{}:/usr/bin:/bin", path("")), path("system.pem"));
+    let url = format!("--url=https://{address}/v1");
+    let authorities = format!("--authorities={}", path("own.pem"));
+    let folder = path("");
+    let programs = format!("{}:/usr/bin:/bin", path(""));
+    let system = path("system.pem");
     let connect = |arguments: &[&str], more: &[(&str, &str)]| -> Result<Output> {
         let homes = ["HOME", "XDG_CONFIG_HOME", "XDG_CACHE_HOME", "XDG_STATE_HOME"]
             .map(|name| (name, folder.as_str()));

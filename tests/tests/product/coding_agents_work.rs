@@ -233,7 +233,8 @@ fn claude_code_completes_a_task_and_goes_on_after_a_refused_image() -> Result<()
 #[test]
 #[ignore = "needs the agents: make verify-clients"]
 fn codex_completes_a_task_with_a_patch_and_another_agent() -> Result<()> {
-    let (desk, mut server) = (Desk::start()?, mcp_server()?);
+    let desk = Desk::start()?;
+    let mut server = mcp_server()?;
     server["default_tools_approval_mode"] = json!("approve");
     let config = toml::to_string(&json!({ "model": "another", "mcp_servers": { "ports": server } }))?;
     desk.write(".codex/config.toml", &config)?;

@@ -98,7 +98,8 @@ fn the_refusal_of_an_unknown_configuration_key_names_the_key() -> Result<()> {
 #[test]
 fn a_data_directory_or_a_backup_that_cannot_be_used_is_refused_before_anything_is_written() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let (config, home) = (dir.path().join("c.toml"), dir.path().join("home"));
+    let config = dir.path().join("c.toml");
+    let home = dir.path().join("home");
     let text_of = |port: u16| {
         let listen = format!("{{ listen = \"127.0.0.1:{port}\" }}");
         format!(
@@ -124,7 +125,8 @@ fn a_configuration_is_read_as_people_write_it_and_each_mistake_is_named() -> Res
     let written = |data_dir: &str, advertise: &str| {
         let port = |rest: &str| format!("{{\tlisten = \"127.0.0.1:7100\"{rest} }}\r\n");
         let grpc = port(&format!(", advertise = {advertise:?}"));
-        let (raft, keys) = (port(""), "cluster = \"a\"\r\nid = 1\r\nregion = \"eu-1\"\r\n");
+        let raft = port("");
+        let keys = "cluster = \"a\"\r\nid = 1\r\nregion = \"eu-1\"\r\n";
         format!("\u{feff}{keys}data_dir = {data_dir:?}\r\ngrpc = {grpc}raft = {raft}http = {raft}")
     };
     let read = |bytes: &[u8]| {
@@ -133,7 +135,8 @@ fn a_configuration_is_read_as_people_write_it_and_each_mistake_is_named() -> Res
         run_with(&recover, "", &[("HOME", text(dir.path())?)])
     };
     let place = format!("{}/data has no log", text(dir.path())?);
-    let (good, place) = (written("~/data", "host:7100"), place.as_str());
+    let good = written("~/data", "host:7100");
+    let place = place.as_str();
     check_refusal(&read(good.as_bytes())?, 1, &[place])?;
     let utf16: Vec<u8> = good.encode_utf16().flat_map(u16::to_le_bytes).collect();
     check_refusal(&read(&utf16)?, 1, &[place])?;

@@ -55,7 +55,8 @@ fn configure(cluster: &TestCluster, change: impl Fn(String) -> String) -> Result
 
 /// Signs reports, and lets OpenSSL check a signature too.
 fn check_reports(cluster: &TestCluster, home: &Path) -> Result<()> {
-    let (reports, variables) = (home.join("my reports"), [("XDG_CONFIG_HOME", text(home)?)]);
+    let reports = home.join("my reports");
+    let variables = [("XDG_CONFIG_HOME", text(home)?)];
     let compliance = |arguments: &[&str]| run_with(&[&["compliance"], arguments].concat(), "", &variables);
     let check = ["check", "--json", "--reports", text(&reports)?, "--data-dir", text(cluster.data_dir())?];
     for _ in 0..3 {
@@ -94,13 +95,14 @@ fn damage(folder: &Path) -> Result<()> {
 
 #[test]
 fn each_policy_fails_when_its_cause_is_planted_in_a_real_cluster() -> Result<()> {
-    let (mut database, folder) = (TestDatabase::create()?, tempfile::tempdir()?);
+    let mut database = TestDatabase::create()?;
+    let folder = tempfile::tempdir()?;
     let cluster = start_cluster(&["--coordinators", "1", "--nodes", "1"], &[])?;
     let operate = |arguments: &[&str]| stdout_of(cluster.run(arguments)?);
     expect(&cluster, &[("access", "local_plaintext"), ("backups", "takes no backups")])?;
     // The database is in another region than the coordinator.
-    let (postgres, store) =
-        (postgres_table(folder.path(), KEY, &[("us-9", database.url())])?, folder.path().join("store"));
+    let postgres = postgres_table(folder.path(), KEY, &[("us-9", database.url())])?;
+    let store = folder.path().join("store");
     let sound = format!(
         "records.postgres = {postgres}\nbackups = {{ store = 'file://{}', interval_s = 1 }}\n",
         text(&store)?
@@ -109,8 +111,8 @@ fn each_policy_fails_when_its_cause_is_planted_in_a_real_cluster() -> Result<()>
     expect(&cluster, &[])?;
     let generate =
         ["generate", "Hi", "--model", MODEL, "--max-tokens", "1", "--endpoint", &cluster.endpoints()?[0]];
-    let (key, authorities) =
-        (operate(&["key", "create", "acme", "--days", "30"])?, folder.path().join("authorities.pem"));
+    let key = operate(&["key", "create", "acme", "--days", "30"])?;
+    let authorities = folder.path().join("authorities.pem");
     std::fs::write(&authorities, operate(&["certificate", "authorities"])?)?;
     let client = [("HELIXFLOW_API_KEY", key.trim()), ("HELIXFLOW_AUTHORITIES", text(&authorities)?)];
     wait_until("an answer", || run_with(&generate, "", &client).is_ok_and(|output| output.status.success()))?;

@@ -100,7 +100,8 @@ fn drain(chat: &Conversation<'_>) -> Result<()> {
 #[test]
 fn a_drain_pulls_a_conversation_and_a_rollout_computes_it_in_the_background() -> Result<()> {
     let subject = with_pulls(Subject::on_nodes(2, 8192)?, 1)?;
-    let (cluster, mut chat) = (&subject.groups.cluster, Conversation::begin(&subject, 0)?);
+    let cluster = &subject.groups.cluster;
+    let mut chat = Conversation::begin(&subject, 0)?;
     std::thread::scope(|scope| {
         let draining = scope.spawn(|| drain(&chat));
         cluster.wait_for("its progress", |_| {
@@ -158,7 +159,8 @@ fn vllm_pulls_a_chat_that_it_renders_itself() -> Result<()> {
 #[test]
 #[ignore = "waits for a replica with room: make verify-faults"]
 fn a_full_fleet_warms_nothing_up_that_would_evict_an_active_conversation() -> Result<()> {
-    let (subject, keys) = (Subject::with_stand_in(CACHED * 2)?, json!({ "replicas": 2, "context": 2304 }));
+    let subject = Subject::with_stand_in(CACHED * 2)?;
+    let keys = json!({ "replicas": 2, "context": 2304 });
     subject.deploy(0, keys.clone())?;
     Conversation::begin(&subject, 0)?;
     Conversation::begin(&subject, 1)?;

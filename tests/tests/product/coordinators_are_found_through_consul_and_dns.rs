@@ -110,7 +110,8 @@ async fn stand_in(env: &Env, token_file: &Path) -> Result<(watch::Sender<AgentSt
 }
 
 async fn serve(connection: Connection, agent: watch::Sender<AgentState>) -> Result<()> {
-    let (mut connection, mut head) = (BufReader::new(connection), String::new());
+    let mut connection = BufReader::new(connection);
+    let mut head = String::new();
     while !head.ends_with("\r\n\r\n") {
         ensure!(connection.read_line(&mut head).await? > 0, "the request is incomplete");
     }
@@ -139,7 +140,8 @@ async fn until(
     what: &str,
     holds: impl Fn(&AgentState) -> bool,
 ) -> Result<Duration> {
-    let (began, mut state) = (Instant::now(), agent.subscribe());
+    let began = Instant::now();
+    let mut state = agent.subscribe();
     timeout(TIMEOUT, state.wait_for(holds)).await.with_context(|| format!("waiting for {what}"))??;
     Ok(began.elapsed())
 }
@@ -191,7 +193,8 @@ impl Machines {
 
     /// Runs `init` or `join` for a machine that listens only at `host`, and returns its configuration.
     fn prepare(&self, command: &[&str], role: Role, host: &str, port: u16) -> Result<Value> {
-        let (dir, port) = (self.path(&format!("{role}-{host}")), port.to_string());
+        let dir = self.path(&format!("{role}-{host}"));
+        let port = port.to_string();
         let place =
             ["--region", "eu-1", "--advertise", host, "--port", &port, "--dir", &dir.to_string_lossy()];
         self.run(&[command, &place].concat())?;
@@ -203,7 +206,8 @@ impl Machines {
 
     /// Starts a daemon. What it logs is in `NAME.log`.
     fn start(&self, name: &str, role: Role, config: &Value) -> Result<TestProcess> {
-        let (file, log) = (self.path(&format!("{name}.toml")), self.path(&format!("{name}.log")));
+        let file = self.path(&format!("{name}.toml"));
+        let log = self.path(&format!("{name}.log"));
         std::fs::write(&file, toml::to_string(config)?)?;
         let log = File::options().append(true).create(true).open(log)?;
         let mut command = Command::new(binary()?);
@@ -268,7 +272,8 @@ async fn check_before_the_bootstrap(
 
 /// Makes the calls of `helixflow node drain` and `uncordon`.
 async fn drain_and_uncordon(agent: &watch::Sender<AgentState>, client: &Client) -> Result<()> {
-    let (node, began) = (client.status().await?.nodes[0].node, Instant::now());
+    let node = client.status().await?.nodes[0].node;
+    let began = Instant::now();
     client.set_scheduling(node, Duty::Drain).await?;
     until(agent, "the drain", |state| state.named(NODE).is_none()).await?;
     report_leaving("node drain", began.elapsed())?;
@@ -284,7 +289,10 @@ async fn outlast_the_agent(
 ) -> Result<()> {
     let both = |state: &AgentState| state.has(COORDINATOR, "passing") && state.has(NODE, "passing");
     for failure in [Failure::Error, Failure::Silence] {
-        agent.send_modify(|state| (state.failure, state.failed) = (Some(failure), 0));
+        agent.send_modify(|state| {
+            state.failure = Some(failure);
+            state.failed = 0;
+        });
         until(agent, "failed calls", |state| state.failed >= 4).await?;
         assert_eq!(client.status().await?.nodes[0].health, "live");
     }
@@ -304,8 +312,8 @@ async fn processes_stay_registered_through_faults_of_the_agent_and_find_a_coordi
     let token_file = machines.path("token");
     let (agent, consul) = stand_in(&Env::real(), &token_file).await?;
     let [grpc, moved, raft] = free_addresses()?;
-    let (table, any) =
-        (json!({ "address": consul.address, "token_file": token_file }), json!({ "listen": "127.0.0.1:0" }));
+    let table = json!({ "address": consul.address, "token_file": token_file });
+    let any = json!({ "listen": "127.0.0.1:0" });
     let mut config = json!({
         "cluster": "alpha", "id": 1, "region": "eu-1", "data_dir": machines.path("coordinator"), "consul": table,
         "grpc": { "listen": grpc }, "raft": { "listen": raft }, "http": any,
@@ -368,10 +376,12 @@ struct RealAgent {
 
 impl RealAgent {
     async fn start(machines: &Machines) -> Result<Self> {
-        let (cluster, now) = (ClusterId::new("consul")?, Env::real().wall_clock.now_unix_ms());
+        let cluster = ClusterId::new("consul")?;
+        let now = Env::real().wall_clock.now_unix_ms();
         let files = CertificateAuthority::create(&cluster, now)?;
         let identity = Identity::coordinator(CoordinatorId(1), Region::new("eu-1")?);
-        let (hosts, life) = (["127.0.0.1".to_owned()], Duration::from_secs(3600));
+        let hosts = ["127.0.0.1".to_owned()];
+        let life = Duration::from_secs(3600);
         let subject = Subject { cluster: &cluster, identity: &identity, hosts: &hosts, issued_at: 0, life };
         let [own, authority, file, log] =
             ["agent.pem", "ca.pem", "agent.json", "agent.log"].map(|name| machines.path(name));
@@ -430,7 +440,8 @@ async fn form(
         machines.start(&format!("{role}-{host}"), role, &config)
     };
     let first = machines.prepare(&["init", "--cluster", "alpha"], Role::Coordinator, "127.0.0.1", port)?;
-    let (mut coordinators, mut nodes) = (vec![start(Role::Coordinator, "127.0.0.1", first)?], Vec::new());
+    let mut coordinators = vec![start(Role::Coordinator, "127.0.0.1", first)?];
+    let mut nodes = Vec::new();
     agent.wait_for(&format!("{COORDINATOR}?passing"), 1).await?;
     let [_, srv, dns] = agent.endpoints(port);
     let by_table = format!("consul://{COORDINATOR}");
@@ -442,13 +453,14 @@ async fn form(
         coordinators.push(start(Role::Coordinator, host, config)?);
         agent.wait_for(&format!("{COORDINATOR}?passing"), coordinators.len()).await?;
     }
-    let (token, node_port) =
-        (machines.run(&["token", "create", "--role", "node", "--uses", "3"])?, free_ports()?);
+    let token = machines.run(&["token", "create", "--role", "node", "--uses", "3"])?;
+    let node_port = free_ports()?;
     let hosts = [("127.0.0.1", &by_table), ("127.0.0.2", &srv), ("127.0.0.3", &dns)];
     for ((host, own), called) in hosts.into_iter().zip(agent.endpoints(port)) {
         let command = ["join", called.as_str(), "--token", token.as_str()];
         let mut config = machines.prepare(&command, Role::Node, host, node_port)?;
-        (config["coordinators"], config["threads"]) = (json!(own), json!(1));
+        config["coordinators"] = json!(own);
+        config["threads"] = json!(1);
         nodes.push(start(Role::Node, host, config)?);
     }
     agent.wait_for(&format!("{NODE}?passing"), nodes.len()).await?;
@@ -457,13 +469,14 @@ async fn form(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_closed_cluster_and_its_clients_find_the_coordinators_through_the_real_agent() -> Result<()> {
-    let (machines, port) = (Machines(tempfile::tempdir()?), free_ports()?);
+    let machines = Machines(tempfile::tempdir()?);
+    let port = free_ports()?;
     let agent = RealAgent::start(&machines).await?;
     let (coordinators, nodes) = form(&machines, &agent, port).await?;
     let model = model_file()?.to_string_lossy().into_owned();
     machines.run(&["model", "add", &model, "--name", MODEL, "--context", "512", "--replicas", "1"])?;
-    let (key, authorities) =
-        (machines.run(&["key", "create", "acme"])?, machines.run(&["certificate", "authorities"])?);
+    let key = machines.run(&["key", "create", "acme"])?;
+    let authorities = machines.run(&["certificate", "authorities"])?;
     let file = machines.path("authorities.pem").to_string_lossy().into_owned();
     std::fs::write(&file, &authorities)?;
     let variables = [("HELIXFLOW_API_KEY", key.as_str()), ("HELIXFLOW_AUTHORITIES", file.as_str())];

@@ -28,7 +28,8 @@ struct Fleet {
 
 impl Fleet {
     fn start(folder: TempDir, python: &Value) -> Result<Self> {
-        let (hub, file) = (StandInHub::start()?, folder.path().join("vllm.toml"));
+        let hub = StandInHub::start()?;
+        let file = folder.path().join("vllm.toml");
         coding_models().iter().for_each(|model| hub.publish(model.repo, repository(model)));
         let shipped = fs::read_to_string(workspace_root().join("cluster-configs/engines/vllm.toml"))?;
         let keys = format!("python = {python}\nallow_remote_code = true\nsequences =");
@@ -36,7 +37,8 @@ impl Fleet {
             &file,
             shipped.replace(r#""vllm", "serve""#, r#""false", "serve""#).replace("sequences =", &keys),
         )?;
-        let (engine, memory) = (format!("--engine={}", file.display()), format!("--memory={MEMORY}"));
+        let engine = format!("--engine={}", file.display());
+        let memory = format!("--memory={MEMORY}");
         let cluster =
             start(&hub, &["--coordinators=1", "--nodes=2", "--threads=1", "--gpus=8", &memory, &engine])?;
         stdout_of(cluster.run(&["model", "remove", "tiny"])?)?;
@@ -62,8 +64,9 @@ impl Fleet {
 
     /// Compares each model with its documented row, and returns its command lines. With `tunes`, also those with its tuning.
     fn command_lines(&self, tunes: bool) -> Result<Vec<Value>> {
-        let (page, mut lines, mut wrong) =
-            (fs::read_to_string(workspace_root().join("docs/serve/recipes.md"))?, Vec::new(), String::new());
+        let page = fs::read_to_string(workspace_root().join("docs/serve/recipes.md"))?;
+        let mut lines = Vec::new();
+        let mut wrong = String::new();
         for model in coding_models() {
             let mut keys = json!({ "model": model.repo });
             let (mut planned, mut notes) = self.plan(&keys)?;
@@ -80,7 +83,8 @@ impl Fleet {
             let tuning: Vec<&Value> =
                 planned["tuning"]["arguments"].as_object().context("a tuning")?.values().collect();
             if tunes && !tuning.is_empty() {
-                (keys["engine"], keys["engine_args"]) = (json!("vllm"), json!(tuning));
+                keys["engine"] = json!("vllm");
+                keys["engine_args"] = json!(tuning);
                 lines.push(self.plan(&keys)?.0["command"].clone());
             }
         }
@@ -98,7 +102,8 @@ fn row(repo: &str, planned: &Value) -> Result<String> {
     };
     let own = command.iter().skip_while(|word| !word.contains("enable_kv_cache_events")).filter(is_own);
     let arguments: Vec<String> = own.map(|word| format!("`{word}`")).collect();
-    let (tuning, estimate) = (&planned["tuning"], &planned["estimates"][0]);
+    let tuning = &planned["tuning"];
+    let estimate = &planned["estimates"][0];
     let variant = (tuning["variant"] != "").then_some("smaller variant");
     let offered: Vec<&str> = tuning["arguments"]
         .as_object()

@@ -54,7 +54,8 @@ impl Writer {
     /// Appends an entry of the request with this name.
     fn append(&self, name: &str, change: impl FnOnce(&mut RecordEntry)) {
         let mut entry = self.recorder.begin(RecordKind::Usage, record_id(&[name.as_bytes()]));
-        (entry.request_id, entry.tenant) = (name.to_owned(), "acme".to_owned());
+        entry.request_id = name.to_owned();
+        entry.tenant = "acme".to_owned();
         change(&mut entry);
         self.runtime.block_on(async { self.recorder.append(&mut entry).wait().await });
     }
@@ -102,7 +103,10 @@ fn wait_for_durable_sync(database: &TestDatabase) -> Result<()> {
 }
 
 fn ends(outcome: &str, tokens: u32) -> impl FnOnce(&mut RecordEntry) {
-    move |entry| (entry.outcome, entry.generated_tokens) = (outcome.to_owned(), tokens)
+    move |entry| {
+        entry.outcome = outcome.to_owned();
+        entry.generated_tokens = tokens;
+    }
 }
 
 #[test]
@@ -150,14 +154,17 @@ fn entries_wait_for_a_database_come_back_whole_and_follow_a_new_key() -> Result<
     let writer = Writer::start("eu", &[("eu", database.url())])?;
     let mut written = RecordEntry::default();
     writer.append("a", |entry| {
-        (entry.user, entry.api_key, entry.model) =
-            ("=Zoë\n'\"\\ \0".to_owned(), "key".to_owned(), "m".to_owned());
-        (entry.served_in, entry.permitted_regions) =
-            (vec!["eu".to_owned(), "us".to_owned()], vec!["eu".to_owned()]);
-        (entry.prompt_tokens, entry.first_token_us, entry.began_unix_ms) =
-            (u32::MAX, Some(0), entry.began_unix_ms - 40 * DAY_MS);
+        entry.user = "=Zoë\n'\"\\ \0".to_owned();
+        entry.api_key = "key".to_owned();
+        entry.model = "m".to_owned();
+        entry.served_in = vec!["eu".to_owned(), "us".to_owned()];
+        entry.permitted_regions = vec!["eu".to_owned()];
+        entry.prompt_tokens = u32::MAX;
+        entry.first_token_us = Some(0);
+        entry.began_unix_ms -= 40 * DAY_MS;
         entry.other_numerics_from = Some(7);
-        (entry.cache_miss, entry.changed_message) = (Some("changed".to_owned()), Some(0));
+        entry.cache_miss = Some("changed".to_owned());
+        entry.changed_message = Some(0);
         written = RecordEntry { user: entry.user.replace('\0', "\u{fffd}"), ..entry.clone() };
     });
     database.start()?;
@@ -169,7 +176,8 @@ fn entries_wait_for_a_database_come_back_whole_and_follow_a_new_key() -> Result<
     };
     check();
 
-    let (keys, second) = (writer.folder.path().join("keys"), "the-second-encryption-key-0123456789");
+    let keys = writer.folder.path().join("keys");
+    let second = "the-second-encryption-key-0123456789";
     let set_keys = |text: String| Env::real().disk.write_durably(&keys, text.as_bytes());
     set_keys(second.to_owned())?;
     assert!(
@@ -192,9 +200,11 @@ fn entries_wait_for_a_database_come_back_whole_and_follow_a_new_key() -> Result<
 
 #[test]
 fn regions_agree_on_what_both_have_changed_and_keep_restricted_records_to_themselves() -> Result<()> {
-    let (mut eu, us) = (TestDatabase::create()?, TestDatabase::create()?);
+    let mut eu = TestDatabase::create()?;
+    let us = TestDatabase::create()?;
     let databases = [("eu", eu.url()), ("us", us.url())];
-    let (in_eu, in_us) = (Writer::start("eu", &databases)?, Writer::start("us", &databases)?);
+    let in_eu = Writer::start("eu", &databases)?;
+    let in_us = Writer::start("us", &databases)?;
     let restricted = |entry: &mut RecordEntry| entry.permitted_regions = vec!["eu".to_owned()];
     for (name, first, second) in
         [("a", ends("ok", 9), ends("cancelled", 10)), ("b", ends("unfinished", 3), ends("draining", 7))]
@@ -236,7 +246,8 @@ fn regions_agree_on_what_both_have_changed_and_keep_restricted_records_to_themse
 
 #[test]
 fn an_erasure_reaches_a_database_that_was_lost_and_no_entry_brings_the_name_back() -> Result<()> {
-    let (eu, mut us) = (TestDatabase::create()?, TestDatabase::create()?);
+    let eu = TestDatabase::create()?;
+    let mut us = TestDatabase::create()?;
     let writer = Writer::start("eu", &[("eu", eu.url()), ("us", us.url())])?;
     writer.replicate()?;
     writer.append("a", ends("ok", 1));
@@ -246,7 +257,9 @@ fn an_erasure_reaches_a_database_that_was_lost_and_no_entry_brings_the_name_back
     writer.append("b", ends("unfinished", 2));
     writer.append("c", |entry| entry.tenant = "globex".to_owned());
     wait_for_rows(&eu, "a ok 1, b unfinished 2, c unfinished 0")?;
-    let (config, disk, tenant) = (&writer.config, Env::real().disk, "acme".parse()?);
+    let config = &writer.config;
+    let disk = Env::real().disk;
+    let tenant = "acme".parse()?;
     let find = |place: usize, erases| {
         writer.runtime.block_on(find_tenant(config, &config.databases[place], disk.as_ref(), &tenant, erases))
     };
@@ -268,7 +281,8 @@ fn an_erasure_reaches_a_database_that_was_lost_and_no_entry_brings_the_name_back
 /// slot for ever, while the subscription looks healthy.
 #[test]
 fn a_first_copy_that_a_crash_has_interrupted_is_reported_and_repaired() -> Result<()> {
-    let (eu, mut us) = (TestDatabase::create()?, TestDatabase::create()?);
+    let eu = TestDatabase::create()?;
+    let mut us = TestDatabase::create()?;
     let databases = [("eu", eu.url()), ("us", us.url())];
     let writer = Writer::start("eu", &databases)?;
     let reader = Writer::new("us", &databases[1..], |_| ())?;

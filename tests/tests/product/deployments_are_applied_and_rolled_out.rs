@@ -29,9 +29,11 @@ fn start(folder: &Path, hub: &StandInHub, options: &[&str]) -> Result<TestCluste
         "command": [python()?, script, "{port}", folder, "16", "vllm", "{name}", "{gpus}"],
         "allowed_flags": ["--kv-cache-dtype", "--crash", "--fail"],
     });
-    let (file, dir) = (folder.join("engine.toml"), tempfile::tempdir()?);
+    let file = folder.join("engine.toml");
+    let dir = tempfile::tempdir()?;
     fs::write(&file, toml::to_string(&json!({ "engines": [engine] }))?)?;
-    let (model, home) = (write_tiny_model(folder)?, dir.path().join("hf").display().to_string());
+    let model = write_tiny_model(folder)?;
+    let home = dir.path().join("hf").display().to_string();
     let variables = [("HF_ENDPOINT", hub.endpoint.as_str()), ("HF_TOKEN", TOKEN), ("HF_HOME", &home)];
     let own = ["--nodes=2", "--model", &model, &format!("--engine={}", file.display())];
     TestCluster::start_in(dir, &[options, &own].concat(), &variables)
@@ -73,7 +75,8 @@ fn complete(cluster: &TestCluster, model: &str) -> Result<u16> {
 
 #[test]
 fn the_file_in_the_docs_fills_sixteen_gpus_and_is_applied_again_without_a_change() -> Result<()> {
-    let (folder, hub) = (tempfile::tempdir()?, StandInHub::start()?);
+    let folder = tempfile::tempdir()?;
+    let hub = StandInHub::start()?;
     for repository in ["Qwen/Qwen3-32B", "openai/gpt-oss-120b", "Qwen/Qwen3-8B"] {
         hub.publish(repository, tiny_repository());
     }
@@ -127,7 +130,8 @@ fn check_short_forms_and_the_client(cluster: &TestCluster) -> Result<()> {
     let mut expected = settings()?;
     stdout_of(cluster.run(&["model", "add", "Qwen/Qwen3-32B", "--name=coder", "--replicas=2"])?)?;
     stdout_of(cluster.run(&["model", "rollout", "Qwen/Qwen3-32B", "--name=coder", "--context=1024"])?)?;
-    (expected["coder"]["replicas"], expected["coder"]["context"]) = (json!(2), json!(1024));
+    expected["coder"]["replicas"] = json!(2);
+    expected["coder"]["context"] = json!(1024);
     assert_eq!(settings()?, expected);
 
     tokio::runtime::Runtime::new()?.block_on(async {
@@ -175,7 +179,8 @@ fn full_fleet(
     hub: &StandInHub,
     coordinators: &str,
 ) -> Result<(TestCluster, impl Fn(&str) -> String)> {
-    let (cluster, model) = (start(folder, hub, &[coordinators, "--gpus=2"])?, write_tiny_model(folder)?);
+    let cluster = start(folder, hub, &[coordinators, "--gpus=2"])?;
+    let model = write_tiny_model(folder)?;
     let file = move |arguments: &str| {
         format!(
             "deployments:\n  m: {{model: {model:?}, replicas: 4, engine: vllm, engine_args: [{arguments}]}}"
@@ -191,7 +196,8 @@ fn placed(cluster: &TestCluster) -> Result<Vec<usize>> {
 
 #[test]
 fn a_rollout_on_a_full_fleet_fails_no_request_although_the_leader_is_killed() -> Result<()> {
-    let (folder, hub) = (tempfile::tempdir()?, StandInHub::start()?);
+    let folder = tempfile::tempdir()?;
+    let hub = StandInHub::start()?;
     let (cluster, file) = full_fleet(folder.path(), &hub, "--coordinators=3")?;
     let answers = under_load(&cluster, || {
         let changed = file("--kv-cache-dtype=fp8");
@@ -214,7 +220,8 @@ fn a_rollout_on_a_full_fleet_fails_no_request_although_the_leader_is_killed() ->
 
 #[test]
 fn a_version_that_fails_its_requests_or_does_not_start_is_rolled_back() -> Result<()> {
-    let (folder, hub) = (tempfile::tempdir()?, StandInHub::start()?);
+    let folder = tempfile::tempdir()?;
+    let hub = StandInHub::start()?;
     let (cluster, file) = full_fleet(folder.path(), &hub, "--coordinators=1")?;
     let before = stdout_of(cluster.run(&["export"])?)?;
     let roll_out = |argument, reason: &[&str]| {

@@ -116,7 +116,8 @@ async fn ask_until(stop: watch::Receiver<bool>, endpoints: Vec<String>) -> Resul
 async fn write_until(stop: watch::Receiver<bool>, endpoints: Vec<String>, round: u64) -> Result<Vec<String>> {
     let client =
         Client::new(&Env::real(), &endpoints, ClientOptions { timeout: Some(Duration::from_secs(10)) })?;
-    let (mut session, mut acknowledged) = (None, Vec::new());
+    let mut session = None;
+    let mut acknowledged = Vec::new();
     for number in 0.. {
         if *stop.borrow() {
             break;
@@ -174,7 +175,8 @@ async fn lose_region(cluster: &TestCluster, round: u64) -> Result<Loss> {
     let lost = placed(&endpoints[0])?[RESTRICTED.0][0].clone();
     let number = REGIONS.iter().position(|region| *region == lost).context("a region")?;
     endpoints.rotate_left(number);
-    let (home, survivor) = (endpoints[0].clone(), endpoints[1].clone());
+    let home = endpoints[0].clone();
+    let survivor = endpoints[1].clone();
     let (stop, stopped) = watch::channel(false);
     let mut clients = JoinSet::new();
     for _ in 0..CLIENTS {
@@ -255,7 +257,8 @@ async fn a_lost_region_costs_no_acknowledged_write_and_its_clients_go_on() -> Re
     stdout_of(cluster.run(&["model", "add", file, "--regions", &REGIONS[..2].join(",")])?)?;
     let endpoint = cluster.endpoints()?.remove(0);
 
-    let (mut takeovers, mut failed) = (Vec::new(), 0);
+    let mut takeovers = Vec::new();
+    let mut failed = 0;
     for round in 0..losses {
         cluster.wait_for("three healthy regions", |_| {
             let is_healthy =
@@ -271,7 +274,8 @@ async fn a_lost_region_costs_no_acknowledged_write_and_its_clients_go_on() -> Re
         failed += few;
     }
     takeovers.sort_unstable();
-    let (median, longest) = (takeovers[takeovers.len() / 2], takeovers[takeovers.len() - 1]);
+    let median = takeovers[takeovers.len() / 2];
+    let longest = takeovers[takeovers.len() - 1];
     eprintln!(
         "{losses} lost regions: clients served elsewhere after {median:.2?} (median), {longest:.2?} (longest); {failed} requests failed"
     );

@@ -166,7 +166,8 @@ fn llamacpp_computes_embeddings_for_a_node() -> Result<()> {
     std::fs::write(&engines, toml::to_string(&json!({ "engines": [engine] }))?)?;
     let texts_file = data_dir.path().join("texts.json");
     std::fs::write(&texts_file, serde_json::to_vec(&texts())?)?;
-    let (file, engines) = (embedding_model_file()?, engines.to_string_lossy().into_owned());
+    let file = embedding_model_file()?;
+    let engines = engines.to_string_lossy().into_owned();
     let options = ["--coordinators", "1", "--nodes", "1", "--threads", "1", "--engine", &engines];
     let model = file.to_string_lossy();
     let cluster = TestCluster::start_in(data_dir, &[&options[..], &["--model", &model]].concat(), &[])?;

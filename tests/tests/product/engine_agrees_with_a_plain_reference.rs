@@ -45,7 +45,8 @@ fn every_logit_is_identical_to_the_reference() -> Result<()> {
     })?;
     println!("{} kernels, {positions} positions", KernelSet::best());
     for (text, (agreement, difference)) in texts.iter().zip(outcomes) {
-        let (name, positions) = (&text.name, text.tokens.len());
+        let name = &text.name;
+        let positions = text.tokens.len();
         println!(
             "{name:8} {positions:4} positions: agreement {agreement:.4}, largest difference {difference}"
         );

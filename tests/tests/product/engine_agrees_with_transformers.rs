@@ -46,7 +46,8 @@ fn load(folder: &Path, quantization: Quantization) -> Result<SafetensorsModel> {
 
 /// Returns by how much the engine's log-probability of each token exceeds the reference.
 fn differences(reference: &Reference, quantization: Quantization) -> Result<Vec<f64>> {
-    let (model, mut differences) = (load(&reference.folder, quantization)?, Vec::new());
+    let model = load(&reference.folder, quantization)?;
+    let mut differences = Vec::new();
     for text in &reference.texts {
         let tokens: Vec<TokenId> = text.tokens.iter().copied().map(TokenId).collect();
         let logits = teacher_forced::logits(&model, &CpuOptions::default(), &tokens)?;
@@ -77,12 +78,11 @@ fn the_perplexity_is_within_one_percent() -> Result<()> {
             let mean = |value: fn(&f64) -> f64| {
                 differences.iter().map(value).sum::<f64>() / differences.len() as f64
             };
-            let (change, distance) = (mean(|one| -one).exp_m1(), mean(|one| one.abs()));
-            let (name, count, percent) = (
-                format!("{} with {}", reference.name, quantization.as_str()),
-                differences.len(),
-                change * 100.0,
-            );
+            let change = mean(|one| -one).exp_m1();
+            let distance = mean(|one| one.abs());
+            let name = format!("{} with {}", reference.name, quantization.as_str());
+            let count = differences.len();
+            let percent = change * 100.0;
             eprintln!(
                 "{name}, {count} tokens: perplexity {percent:+.3} %, mean difference of a log-probability {distance:.4}"
             );

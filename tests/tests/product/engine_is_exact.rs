@@ -113,7 +113,8 @@ fn check_together(engine: &Engine, requests: &[Request], expected: &[Answer], wh
 
 #[test]
 fn an_answer_depends_only_on_its_request() -> Result<()> {
-    let (file, requests) = (default_model::open()?, requests()?);
+    let file = default_model::open()?;
+    let requests = requests()?;
     let expected = run_alone(&file, &requests)?;
     for set in KernelSet::available() {
         let sample = if set == KernelSet::Scalar && !full_counts() { SCALAR_SAMPLE } else { REQUESTS };
@@ -131,7 +132,8 @@ fn an_answer_depends_only_on_its_request() -> Result<()> {
 
 #[test]
 fn an_answer_does_not_depend_on_the_split_of_layers() -> Result<()> {
-    let (file, requests) = (default_model::open()?, requests()?);
+    let file = default_model::open()?;
+    let requests = requests()?;
     let expected = run_alone(&file, &requests)?;
     let mut splits = vec![vec![0, 1, 29, LAYERS]];
     if full_counts() {

@@ -62,8 +62,10 @@ fn print_misses(tokenizer: &Tokenizer, text: &Text, outcome: &Outcome) -> Result
     };
     for (position, (ours, exact)) in outcome.ours.iter().zip(&outcome.exact).enumerate() {
         if ours.token != exact.token {
-            let (name, margin) = (&text.name, exact.margin);
-            let (ours, exact) = (show(ours.token)?, show(exact.token)?);
+            let name = &text.name;
+            let margin = exact.margin;
+            let ours = show(ours.token)?;
+            let exact = show(exact.token)?;
             println!("  miss at {name} {position}: {ours} for {exact}, which leads by {margin:.3}");
         }
     }
@@ -88,9 +90,11 @@ impl Tally {
     fn add(&mut self, name: &str, outcome: &Outcome, theirs: &[usize]) {
         let Outcome { ours, exact, our_perplexity, exact_perplexity } = outcome;
         let deviation = our_perplexity / exact_perplexity - 1.0;
-        let (mut we_agree, mut they_agree) = (0, 0);
+        let mut we_agree = 0;
+        let mut they_agree = 0;
         for ((ours, theirs), exact) in ours.iter().zip(theirs).zip(exact) {
-            let (us, them) = (ours.token == exact.token, *theirs == exact.token);
+            let us = ours.token == exact.token;
+            let them = *theirs == exact.token;
             we_agree += u32::from(us);
             they_agree += u32::from(them);
             self.better += u32::from(us && !them);
@@ -116,7 +120,8 @@ impl Tally {
 
 #[test]
 fn perplexity_equals_f32_and_predictions_are_as_good_as_llamacpps() -> Result<()> {
-    let (file, path) = (default_model::open()?, model_file()?);
+    let file = default_model::open()?;
+    let path = model_file()?;
     let tokenizer = Tokenizer::new(&default_model::vocabulary(file.metadata())?)?;
     let mut texts = default_model::full_texts(&tokenizer)?;
     if !full_counts() {
@@ -130,7 +135,8 @@ fn perplexity_equals_f32_and_predictions_are_as_good_as_llamacpps() -> Result<()
         tally.add(&text.name, &outcome, &theirs);
         print_misses(&tokenizer, text, &outcome)?;
     }
-    let (deviation, chance) = (tally.deviation(), sign_test(tally.better, tally.worse));
+    let deviation = tally.deviation();
+    let chance = sign_test(tally.better, tally.worse);
     let Tally { positions, better, worse, same, largest_deviation, .. } = tally;
     println!("all {positions} positions: perplexity deviates by {:+.2} %", 100.0 * deviation);
     println!("the same token as llama.cpp at {same} positions");

@@ -91,15 +91,16 @@ fn ours(model: Synthetic, kernels: KernelSet, tokens: &[TokenId]) -> Result<Rows
 
 #[test]
 fn llamacpp_and_the_reference_agree_on_every_architecture_tensor_type_and_rope_variant() -> Result<()> {
-    let (models, tokens) = (models(), tokens());
+    let models = models();
+    let tokens = tokens();
     let folder = tempfile::tempdir()?;
     let theirs = llamacpp_logits(&write_models(&folder, &models)?, &tokens)?;
     let mut failures = Vec::new();
     for (model, theirs) in models.iter().zip(theirs) {
         let ours = ours(*model, KernelSet::best(), &tokens)?;
         let plain = reference::logits(&GgufFile::from_bytes(model.to_gguf())?, &tokens, &Plain)?;
-        let (from_theirs, from_plain) =
-            (relative_difference(&ours, &theirs), relative_difference(&ours, &plain));
+        let from_theirs = relative_difference(&ours, &theirs);
+        let from_plain = relative_difference(&ours, &plain);
         println!("{model:?}: from llama.cpp {from_theirs:.5}, from plain floats {from_plain:.5}");
         let (to_theirs, to_plain) = bounds(model.kind);
         if !(from_theirs <= to_theirs && from_plain <= to_plain) {
@@ -125,7 +126,8 @@ fn every_tensor_type_is_decoded_exactly_as_the_gguf_package_does() -> Result<()>
     let script = workspace_root().join("tests/scripts/gguf_dequantize.py");
     stdout_of(Command::new(python()?).arg(script).args(&paths).output()?)?;
     for path in paths {
-        let (file, theirs) = (GgufFile::open(&path)?, std::fs::read(path.with_extension("f32"))?);
+        let file = GgufFile::open(&path)?;
+        let theirs = std::fs::read(path.with_extension("f32"))?;
         let (info, bytes) = file.tensor("token_embd.weight")?;
         let mut ours = vec![0.0; info.dimensions.iter().product()];
         dequantize(info.kind as u32, bytes, &mut ours);

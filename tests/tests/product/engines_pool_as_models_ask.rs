@@ -49,7 +49,8 @@ fn check(
     ask_for(accepted)?;
     cluster.add_model(&[&model, "--name=built-in"])?;
     cluster.add_model(&[&model, "--name=attached", "--engine", engine])?;
-    let (expected, found) = (embed(cluster, "built-in", longest)?, embed(cluster, "attached", -1)?);
+    let expected = embed(cluster, "built-in", longest)?;
+    let found = embed(cluster, "attached", -1)?;
     let least = expected.iter().zip(&found).map(|(one, other)| similarity(one, other)).fold(1.0, f64::min);
     println!("{engine}, {accepted}: the least cosine of {} texts is {least:.6}", found.len());
     assert!(found.len() == texts().len() && found != expected && least > 0.999);

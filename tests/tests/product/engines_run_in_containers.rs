@@ -63,7 +63,8 @@ impl Drop for Image {
 
 fn start(image: &Image, hub: &StandInHub) -> Result<TestCluster> {
     let folder = tempfile::tempdir()?;
-    let (model, file) = (write_tiny_model(folder.path())?, folder.path().join("engine.toml"));
+    let model = write_tiny_model(folder.path())?;
+    let file = folder.path().join("engine.toml");
     fs::set_permissions(&model, Permissions::from_mode(0o666))?;
     let engine = json!({
         "name": "boxed", "dialect": "vllm", "command": ["/bin/sh", "-c", ENGINE, "{port}", "{model}"], "models": ["tiny"],
@@ -120,7 +121,8 @@ fn a_container_serves_and_is_gone_after_its_node_or_its_guard_is_killed() -> Res
 }
 
 fn serve_and_kill(runtime: &'static str) -> Result<()> {
-    let (image, hub) = (Image::import(runtime, "test")?, StandInHub::start()?);
+    let image = Image::import(runtime, "test")?;
+    let hub = StandInHub::start()?;
     hub.publish("owner/tiny", tiny_repository());
     let cluster = start(&image, &hub)?;
     let log = |model: &str| {

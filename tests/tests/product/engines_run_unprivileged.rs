@@ -35,11 +35,14 @@ fn an_engine_reads_its_model_and_nothing_else_of_the_node() -> Result<()> {
         eprintln!("skipped: only root can switch users");
         return Ok(());
     }
-    let (hub, folder) = (StandInHub::start()?, tempfile::tempdir()?);
+    let hub = StandInHub::start()?;
+    let folder = tempfile::tempdir()?;
     hub.publish("owner/tiny", tiny_repository());
     fs::set_permissions(folder.path(), Permissions::from_mode(0o755))?;
-    let (root, model) = (folder.path().to_owned(), write_tiny_model(folder.path())?);
-    let (node, file) = (root.join("node-1"), root.join("engine.toml"));
+    let root = folder.path().to_owned();
+    let model = write_tiny_model(folder.path())?;
+    let node = root.join("node-1");
+    let file = root.join("engine.toml");
     let command = json!(["sh", "-c", PROBE, "{port}", "{model}", node]);
     let engine = json!({ "name": "probe", "dialect": "vllm", "command": command, "python": python_that_names_its_user(), "models": ["owner/tiny"] });
     fs::write(&file, toml::to_string(&json!({ "engines": [engine] }))?)?;

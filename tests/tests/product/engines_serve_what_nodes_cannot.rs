@@ -49,8 +49,8 @@ pub(crate) fn write_model(parent: &Path, name: &str) -> Result<String> {
         "vision" => config["vision_config"] = json!({}),
         "reranker" => config["architectures"] = json!(["LlamaForSequenceClassification"]),
         "speech" => {
-            (config["architectures"], config["num_mel_bins"]) =
-                (json!(["WhisperForConditionalGeneration"]), json!(80));
+            config["architectures"] = json!(["WhisperForConditionalGeneration"]);
+            config["num_mel_bins"] = json!(80);
         }
         _ => {}
     }
@@ -136,7 +136,8 @@ impl Fleet {
 #[test]
 fn a_model_without_a_tokenizer_answers_through_kills_unless_its_call_changes() -> Result<()> {
     let fleet = Fleet::start("2", &["unknown"])?;
-    let (folder, arguments) = (&fleet.1, r#"{"port":"Vík","berth":3}"#);
+    let folder = &fleet.1;
+    let arguments = r#"{"port":"Vík","berth":3}"#;
     let parsed = json!([
         ["reasoning", "The tide is low."],
         ["content", "Let me look."],
@@ -207,7 +208,8 @@ pub(crate) fn questions(model: &str, text: &str, base64: &str) -> [(&'static str
 
 #[test]
 fn an_engine_that_ignores_token_ids_continues_the_text() -> Result<()> {
-    let (fleet, text) = (Fleet::start("2", &["unknown"])?, "The tide is low at noon.");
+    let fleet = Fleet::start("2", &["unknown"])?;
+    let text = "The tide is low at noon.";
     fs::write(fleet.1.path().join("parsed"), json!([["content", text]]).to_string())?;
     fs::write(fleet.1.path().join("ignores-ids"), "")?;
     let request =
@@ -228,7 +230,8 @@ fn an_answer_about_an_image_continues_in_its_reasoning_and_in_its_call() -> Resu
     let positions =
         [ANSWER.find("is low").context("reasoning")?, ANSWER.find("berth").context("an argument")? + 2];
     let mut stream = fleet.kill_at(&positions, || EventStream::open(&fleet.0, path, &request, &[]))?;
-    let (mut all, mut last) = (String::new(), Value::Null);
+    let mut all = String::new();
+    let mut last = Value::Null;
     while let Some(event) = stream.next_event()? {
         let parts = ["reasoning_content", "content", "tool_calls/0/function/arguments"];
         all.extend(
@@ -263,7 +266,8 @@ fn check_images(fleet: &Fleet) -> Result<()> {
     // The node parses the answer, so the engine needs no parser.
     let [(path, mut request), ..] = questions("vision", "harbour", GIF_BASE64);
     request["tools"] = json!([{ "type": "function", "function": { "name": "depth" } }]);
-    let (answer, sent) = (fleet.post(path, &request)?.1, fleet.last_chat()?);
+    let answer = fleet.post(path, &request)?.1;
+    let sent = fleet.last_chat()?;
     let message = &answer["choices"][0]["message"];
     assert_eq!(
         [&message["reasoning_content"], &message["tool_calls"][0]["function"]["name"]],
@@ -285,7 +289,8 @@ fn check_images(fleet: &Fleet) -> Result<()> {
 
 fn check_downloads(fleet: &Fleet) -> Result<()> {
     let server = TcpListener::bind("127.0.0.1:0")?;
-    let (host, [(path, mut request), ..]) = (server.local_addr()?, questions("vision", "harbour", ""));
+    let host = server.local_addr()?;
+    let [(path, mut request), ..] = questions("vision", "harbour", "");
     request["messages"][0]["content"][0]["image_url"] = json!(format!("http://{host}/a.gif"));
     fleet.check_refusal(path, &request, "images.allowed_hosts")?;
     fleet.0.configure_coordinators(&format!("images = {{ allowed_hosts = [\"{host}\"] }}"))?;
@@ -370,7 +375,8 @@ fn images_audio_and_documents_reach_their_engines_within_limits() -> Result<()> 
 
 #[test]
 fn a_chat_that_could_hang_sglang_is_refused() -> Result<()> {
-    let (fleet, path) = (Fleet::start_as("sglang", "1", &["unknown"])?, "/v1/chat/completions");
+    let fleet = Fleet::start_as("sglang", "1", &["unknown"])?;
+    let path = "/v1/chat/completions";
     let mut request = json!({ "model": "unknown", "messages": [{ "role": "user", "content": "harbour" }], "max_tokens": 100 });
     let (status, answer) = fleet.post(path, &request)?;
     assert_eq!(status, 200, "{answer}");

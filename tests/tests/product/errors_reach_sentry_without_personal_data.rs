@@ -31,7 +31,8 @@ struct Machine {
 impl Machine {
     fn new(keys: &str) -> Result<Self> {
         let folder = tempfile::Builder::new().prefix("jane-doe").tempdir()?;
-        let (config, data_dir) = (folder.path().join("config.toml"), folder.path().join("data"));
+        let config = folder.path().join("config.toml");
+        let data_dir = folder.path().join("data");
         let shared = format!(
             "cluster = 'alpha'\nregion = 'eu-1'\ndata_dir = {data_dir:?}\nhttp.listen = '{ANY_PORT}'"
         );
@@ -66,7 +67,8 @@ fn tags<'a, const N: usize>(event: &'a Value, names: [&str; N]) -> [&'a str; N] 
 fn an_error_of_a_node_arrives_with_its_context() -> Result<()> {
     let server = SentryServer::start(0)?;
     let ports = pick_free_ports(&Env::real(), 2)?;
-    let (grpc, raft) = (ports[0].to_string(), ports[1].to_string());
+    let grpc = ports[0].to_string();
+    let raft = ports[1].to_string();
     let coordinator = Machine::coordinator(&grpc, &raft, "")?;
     let sentry = format!("sentry = {{ dsn = {{ eu-1 = {:?} }}, environment = 'staging' }}", server.dsn);
     let node = Machine::new(&format!(
@@ -114,7 +116,8 @@ fn an_error_of_a_node_arrives_with_its_context() -> Result<()> {
 
 #[test]
 fn the_error_with_which_a_daemon_ends_goes_to_the_dsn_of_its_region() -> Result<()> {
-    let (own, other) = (SentryServer::start(0)?, SentryServer::start(0)?);
+    let own = SentryServer::start(0)?;
+    let other = SentryServer::start(0)?;
     let table = format!("{{ ap-1 = {1:?}, eu-1 = {0:?}, us-1 = {1:?} }}", own.dsn, other.dsn);
     let of_file = format!("{table}\n");
     for variable in

@@ -59,19 +59,22 @@ const CHECKED_BY_PYTEST: &[&str] = &[
 ];
 
 fn coordinator(text: &str) -> Result<CoordinatorConfig> {
-    let (disk, path) = (MemoryDisk::default(), Path::new("/coordinator.toml"));
+    let disk = MemoryDisk::default();
+    let path = Path::new("/coordinator.toml");
     disk.write_durably(path, text.as_bytes())?;
     Ok(CoordinatorConfig::load(&disk, path)?)
 }
 
 fn node(text: &str) -> Result<NodeConfig> {
-    let (disk, path) = (MemoryDisk::default(), Path::new("/node.toml"));
+    let disk = MemoryDisk::default();
+    let path = Path::new("/node.toml");
     disk.write_durably(path, text.as_bytes())?;
     Ok(NodeConfig::load(&disk, path)?)
 }
 
 fn engines(text: &str) -> Result<()> {
-    let (disk, path) = (MemoryDisk::default(), Path::new("/engines.toml"));
+    let disk = MemoryDisk::default();
+    let path = Path::new("/engines.toml");
     disk.write_durably(path, text.as_bytes())?;
     ensure!(EngineConfig::load(&disk, path)?.len() == 1, "an example has one engine");
     Ok(())

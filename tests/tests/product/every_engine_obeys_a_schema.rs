@@ -68,7 +68,8 @@ fn attached_engines_get_the_schema() -> Result<()> {
     let folder = tempfile::tempdir()?;
     let model = folder.path().join("bytes.gguf");
     std::fs::write(&model, byte_model::gguf_file())?;
-    let (folder, model) = (folder.path().to_string_lossy(), model.to_string_lossy());
+    let folder = folder.path().to_string_lossy();
+    let model = model.to_string_lossy();
     let stand_in = with_engine("stand_in_engine.py", "completions", &["{port}", &folder], &model)?;
     assert_eq!(answer(&stand_in, "bytes", &json!({ "const": "yes" }))?, "yes");
     Ok(())

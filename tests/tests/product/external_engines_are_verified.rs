@@ -34,7 +34,8 @@ fn wait_until_unready(cluster: &TestCluster, reason: &str) -> Result<()> {
 
 #[test]
 fn another_model_or_key_makes_the_replica_unready_until_it_is_corrected() -> Result<()> {
-    let (folder, port) = (tempfile::tempdir()?, free_ports()?);
+    let folder = tempfile::tempdir()?;
+    let port = free_ports()?;
     let file = |name: &str| folder.path().join(name);
     for (name, content) in [("no-worker", ""), ("key", "first"), ("node-key", "first\n")] {
         fs::write(file(name), content)?;

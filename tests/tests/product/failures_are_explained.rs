@@ -35,7 +35,8 @@ const VERBOSE_ENGINE: &str = r#"
 /// Starts a cluster whose engine `slow` runs a script with the data directory as its argument. Also returns the path of a model.
 fn start_with_script(script: &str) -> Result<(TestCluster, String)> {
     let folder = new_data_dir()?;
-    let (root, model) = (folder.path().to_owned(), write_tiny_model(folder.path())?);
+    let root = folder.path().to_owned();
+    let model = write_tiny_model(folder.path())?;
     let command = json!(["sh", "-c", script, "{port}", root]);
     let engine = json!({ "name": "slow", "dialect": "completions", "command": command, "models": ["m"] });
     let file = root.join("engine.toml").display().to_string();
@@ -142,7 +143,8 @@ fn check_looks_for_the_program_the_user_and_the_driver() -> Result<()> {
 
 /// Writes the configuration of a node in `folder` with these further keys.
 fn write_node(folder: &Path, keys: &str) -> Result<String> {
-    let (file, data_dir) = (folder.join("node.toml"), folder.join("node"));
+    let file = folder.join("node.toml");
+    let data_dir = folder.join("node");
     let ports = "grpc.listen = '127.0.0.1:0'\nhttp.listen = '127.0.0.1:0'\ncoordinators = '127.0.0.1:1'";
     fs::write(&file, format!("cluster = 'c'\nregion = 'r'\ndata_dir = {data_dir:?}\n{ports}\n{keys}"))?;
     Ok(file.display().to_string())
@@ -150,8 +152,10 @@ fn write_node(folder: &Path, keys: &str) -> Result<String> {
 
 #[test]
 fn check_tests_the_toolkit_and_the_way_to_the_weights_as_the_user_of_the_engines() -> Result<()> {
-    let (hub, folder) = (StandInHub::start()?, tempfile::tempdir()?);
-    let (root, script) = (folder.path(), folder.path().join("nvml.json"));
+    let hub = StandInHub::start()?;
+    let folder = tempfile::tempdir()?;
+    let root = folder.path();
+    let script = folder.path().join("nvml.json");
     fs::write(&script, r#"{"gpus": [{"uuid": "GPU-0"}]}"#)?;
     let check = |release: &str, mode: u32| {
         for program in ["vllm", "nvcc"] {
@@ -168,7 +172,8 @@ fn check_tests_the_toolkit_and_the_way_to_the_weights_as_the_user_of_the_engines
                 "engine_user = 'nobody'\nengines = [{{ extends = 'vllm', environment.PATH = {root:?} }}]"
             ),
         )?;
-        let (stub, script) = (nvml_stub()?.display().to_string(), script.display().to_string());
+        let stub = nvml_stub()?.display().to_string();
+        let script = script.display().to_string();
         let variables = [
             ("HELIXFLOW_NVML_LIBRARY", stub.as_str()),
             ("HELIXFLOW_NVML_STUB", &script),

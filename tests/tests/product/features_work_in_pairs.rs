@@ -23,8 +23,8 @@ type Case = (String, Vec<Feature>);
 
 /// Returns the pairs whose cells begin with a word.
 fn pairs(word: &str) -> Result<Vec<Case>> {
-    let (page, mut cases) =
-        (fs::read_to_string(workspace_root().join("docs/reference/features.md"))?, Vec::new());
+    let page = fs::read_to_string(workspace_root().join("docs/reference/features.md"))?;
+    let mut cases = Vec::new();
     for section in page.split_once("-->").context("the tables")?.1.split("## ").skip(1) {
         let engine = section.lines().next().context("a heading")?.to_lowercase();
         for (index, row) in section.lines().filter(|line| line.starts_with("| `")).enumerate() {
@@ -49,13 +49,15 @@ struct Fleet {
 
 impl Fleet {
     fn start() -> Result<Self> {
-        let (folder, python, script) =
-            (tempfile::tempdir()?, python()?, workspace_root().join("tests/scripts/stand_in_rank.py"));
+        let folder = tempfile::tempdir()?;
+        let python = python()?;
+        let script = workspace_root().join("tests/scripts/stand_in_rank.py");
         let engines = ["vllm", "sglang"].map(|name| {
             let command = json!([python, "-B", script, "{port}", folder.path(), "8", name, "{gpus}"]);
             json!({ "extends": name, "command": command, "allowed_flags": ["--label"], "environment": { "VLLM_TARGET_DEVICE": "cpu" } })
         });
-        let (file, model) = (folder.path().join("engine.toml"), write_tiny_model(folder.path())?);
+        let file = folder.path().join("engine.toml");
+        let model = write_tiny_model(folder.path())?;
         fs::write(&file, toml::to_string(&json!({ "engines": engines }))?)?;
         fs::write(folder.path().join("deterministic"), "")?;
         let keys = json!({ "answer": ADAPTER_ANSWER, "target_modules": ["o_proj"] });
@@ -125,8 +127,9 @@ impl Fleet {
 
     /// Returns the number of requests, none of which has failed.
     fn check(&self, case: &Case) -> Result<usize> {
-        let (has, sent, is_over) =
-            (|feature| case.1.contains(&feature), AtomicUsize::new(1), AtomicBool::new(false));
+        let has = |feature| case.1.contains(&feature);
+        let sent = AtomicUsize::new(1);
+        let is_over = AtomicBool::new(false);
         stdout_of(self.apply(case, 1)?)?;
         let base = self.cluster.wait_for_some("a first answer", |_| self.ask("m", 0).ok())?;
         let ask = || {
@@ -176,7 +179,8 @@ impl Fleet {
 
 #[test]
 fn refused_pairs_name_their_reason_and_six_features_work_at_once() -> Result<()> {
-    let (fleet, refused) = (Fleet::start()?, pairs("no")?);
+    let fleet = Fleet::start()?;
+    let refused = pairs("no")?;
     assert_eq!(refused.len() + pairs("yes")?.len(), Feature::ALL.len() * (Feature::ALL.len() - 1));
     for case in &refused {
         let is_missing = case.0 == "sglang" && case.1.contains(&Feature::DiskTier);
@@ -197,7 +201,8 @@ fn refused_pairs_name_their_reason_and_six_features_work_at_once() -> Result<()>
 #[test]
 #[ignore = "starts a cluster for each pair: make verify-features"]
 fn each_accepted_pair_answers_through_a_rollout_and_a_killed_node() -> Result<()> {
-    let (cases, next) = (pairs("yes")?, AtomicUsize::new(0));
+    let cases = pairs("yes")?;
+    let next = AtomicUsize::new(0);
     let fails = |case: &&Case| {
         let outcome = Fleet::start().and_then(|fleet| fleet.check(case));
         println!("{case:?}: {outcome:?}");

@@ -46,10 +46,12 @@ fn spec((id, sha256, size): (&str, &str, u64), source: ModelSource) -> Result<Mo
 #[tokio::test]
 async fn a_repository_is_fetched_and_verified_and_then_needs_no_hub() -> Result<()> {
     for folder in FOLDERS {
-        let (hub, home, repo) = (StandInHub::start()?, tempfile::tempdir()?, format!("owner/{}", folder.0));
+        let hub = StandInHub::start()?;
+        let home = tempfile::tempdir()?;
+        let repo = format!("owner/{}", folder.0);
         let source = ModelSource::Hf { repo: repo.clone(), revision: COMMIT.to_owned(), file: String::new() };
-        let (spec, settings) =
-            (spec(folder, source)?, FetchSettings { hub: hub.endpoint.clone(), ..FetchSettings::default() });
+        let spec = spec(folder, source)?;
+        let settings = FetchSettings { hub: hub.endpoint.clone(), ..FetchSettings::default() };
         let fetched = async || -> Result<PathBuf> {
             Ok(fetch(&spec, home.path(), &settings, &watch::Sender::default()).await?)
         };
@@ -78,7 +80,8 @@ fn start(folder: &Path) -> Result<TestCluster> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_local_folder_is_served_until_it_changes() -> Result<()> {
-    let (engine, model) = (tempfile::tempdir()?, tempfile::tempdir()?);
+    let engine = tempfile::tempdir()?;
+    let model = tempfile::tempdir()?;
     files(FOLDERS[0].0)?
         .into_iter()
         .try_for_each(|(name, content)| fs::write(model.path().join(name), content))?;

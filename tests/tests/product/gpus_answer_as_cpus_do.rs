@@ -72,10 +72,8 @@ fn requests(prompts: &[u32], max_tokens: u32) -> Vec<Request> {
 
 /// Lets the device answer all requests, and continue the first one after a token from the CPU.
 fn compare(file: &GgufFile, api: ComputeApi, mut requests: Vec<Request>) -> Result<()> {
-    let (layers, options) = (
-        Hyperparameters::read(file)?.all_layers(),
-        CpuOptions { max_batched_tokens: 160, logit_rows: 160, ..Default::default() },
-    );
+    let layers = Hyperparameters::read(file)?.all_layers();
+    let options = CpuOptions { max_batched_tokens: 160, logit_rows: 160, ..Default::default() };
     let engine = EngineOptions { sequences: 160, queue: 1000, prefill_rows: 160, ..EngineOptions::default() };
     let cpu = Engine::start(Box::new(CpuModel::load(file, layers, &options, &mut |_, _| {})?), &engine)?;
     let mut expected: Vec<_> =
@@ -131,7 +129,8 @@ fn a_process_that_fails_or_hangs_gives_an_error_from_then_on() -> Result<()> {
     process.launch(7)?;
     assert_eq!(process.allocate(1), Err(GpuError::NotBegun));
 
-    let (file, mut command) = (tempfile::NamedTempFile::new()?, Command::new("sh"));
+    let file = tempfile::NamedTempFile::new()?;
+    let mut command = Command::new("sh");
     command.args(["-c", r#"printf $$ >"$1"; exec "$0" node run-device"#]).arg(binary()?).arg(file.path());
     let mut process = DeviceProcess::start(command, api(0)?, Duration::from_millis(200))?;
     let pid = fs::read_to_string(&file)?.parse()?;
@@ -147,7 +146,8 @@ fn a_process_that_fails_or_hangs_gives_an_error_from_then_on() -> Result<()> {
 /// Starts a node that computes on the GPUs of this script for the stub, which also takes the place of CUDA's driver. Returns its output
 /// until it listens or ends, and whether it has ended with an error.
 async fn start_node(script: &Value) -> Result<(String, bool)> {
-    let (folder, stub) = (tempfile::tempdir()?, nvml_stub()?);
+    let folder = tempfile::tempdir()?;
+    let stub = nvml_stub()?;
     let path = |name| folder.path().join(name);
     // It never answers.
     let coordinator = Env::real().network.bind(([127, 0, 0, 1], 0).into()).await?;
@@ -173,7 +173,8 @@ async fn start_node(script: &Value) -> Result<(String, bool)> {
             .stdout(writer.try_clone()?)
             .stderr(writer),
     )?;
-    let (mut output, mut text) = (BufReader::new(output), String::new());
+    let mut output = BufReader::new(output);
+    let mut text = String::new();
     while output.read_line(&mut text)? > 0 {
         if text.contains("listening") {
             return Ok((text, false));
@@ -264,7 +265,8 @@ fn wait_for_gpus(cluster: &TestCluster, earlier: &[u32]) -> Result<u64> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stream_goes_on_at_a_cpu_when_the_process_of_its_gpu_dies() -> Result<()> {
     let cluster = start_mixed_cluster()?;
-    let (on_gpus, processes) = (wait_for_gpus(&cluster, &[])?, gpu_processes(&cluster)?);
+    let on_gpus = wait_for_gpus(&cluster, &[])?;
+    let processes = gpu_processes(&cluster)?;
     let client = Client::new(&Env::real(), &cluster.endpoints()?, ClientOptions::default())?;
     let request = v1::GenerateRequest {
         model: "tiny".to_owned(),
@@ -278,9 +280,12 @@ async fn a_stream_goes_on_at_a_cpu_when_the_process_of_its_gpu_dies() -> Result<
         seed: Some(1),
         ..Default::default()
     };
-    let (mut moved, mut on_cpu, mut is_killed) = (None, None, false);
+    let mut moved = None;
+    let mut on_cpu = None;
+    let mut is_killed = false;
     for _ in 0..100 {
-        let (held, mut began) = (HeldStreams::after(&cluster, 10)?, 0);
+        let held = HeldStreams::after(&cluster, 10)?;
+        let mut began = 0;
         let reading = Answer::read(&client, request.clone(), |answer, replica| {
             began = replica;
             if answer.token_count() >= 10 {

@@ -173,13 +173,15 @@ impl Groups {
             (busy.len() == 1).then(|| busy[0].clone())
         };
         self.order("hold-ranks")?;
-        let (mut stream, hit) = (self.stream("a", TOKENS)?, std::cell::RefCell::new(None));
+        let mut stream = self.stream("a", TOKENS)?;
+        let hit = std::cell::RefCell::new(None);
         self.cluster
             .wait_for("one busy group", |_| hit.replace(busy()).is_some() && hit.borrow().is_some())?;
         let hit = hit.into_inner().context("a busy group")?;
         fault(&hit.1)?;
         fs::remove_file(self.folder.path().join("hold-ranks"))?;
-        let (mut longest, mut last) = (Duration::ZERO, Instant::now());
+        let mut longest = Duration::ZERO;
+        let mut last = Instant::now();
         let (text, _) = stream.completion(|_| {
             longest = longest.max(std::mem::replace(&mut last, Instant::now()).elapsed());
             Ok(())
@@ -200,7 +202,8 @@ fn a_group_starts_again_after_a_member_never_joins_or_dies_while_loading() -> Re
     stdout_of(groups.apply(json!({ "tensor_parallel_size": 4, "pipeline_parallel_size": 1 }))?)?;
     let ready = groups.wait_for("the group", |ready| ready.len() == 1)?;
     assert!(ready[0].0 >= 3, "{ready:?}");
-    let (log, follower) = (groups.log_of(ready[0].1[0])?, format!("member 1 on node-{}", ready[0].1[1]));
+    let log = groups.log_of(ready[0].1[0])?;
+    let follower = format!("member 1 on node-{}", ready[0].1[1]);
     assert!(
         ["has not joined", "has ended"].iter().all(|how| log.contains(&format!("{follower} {how}"))),
         "{log}"
@@ -338,8 +341,10 @@ fn the_chaos_experiment_is_skipped_with_an_engine_that_runs_no_groups() -> Resul
 #[test]
 fn the_chaos_experiment_with_lost_ranks_passes() -> Result<()> {
     let folder = tempfile::tempdir()?;
-    let (model, engine) = (write_tiny_model(folder.path())?, stand_in(folder.path(), json!({}))?);
-    let (engine, output) = (engine.to_string_lossy(), folder.path().to_string_lossy());
+    let model = write_tiny_model(folder.path())?;
+    let engine = stand_in(folder.path(), json!({}))?;
+    let engine = engine.to_string_lossy();
+    let output = folder.path().to_string_lossy();
     let ran = run(&[
         "chaos",
         "run",

@@ -28,7 +28,8 @@ const ATTACKS: [(&str, &str); 4] = [
 
 fn start(hub: &StandInHub) -> Result<TestCluster> {
     let folder = tempfile::tempdir()?;
-    let (model, cache) = (write_tiny_model(folder.path())?, folder.path().join("hub").display().to_string());
+    let model = write_tiny_model(folder.path())?;
+    let cache = folder.path().join("hub").display().to_string();
     let variables = [("HF_ENDPOINT", hub.endpoint.as_str()), ("HF_HUB_CACHE", &cache)];
     TestCluster::start_in(folder, &["--coordinators", "1", "--nodes", "1", "--model", &model], &variables)
 }

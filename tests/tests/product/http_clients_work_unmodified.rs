@@ -151,7 +151,8 @@ fn documented_program(address: &str) -> Result<String> {
 #[test]
 fn the_python_program_of_the_manual_works() -> Result<()> {
     let output = Command::new(python()?).arg("-c").arg(documented_program(&api()?)?).output()?;
-    let (text, errors) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+    let text = String::from_utf8_lossy(&output.stdout);
+    let errors = String::from_utf8_lossy(&output.stderr);
     ensure!(output.status.success() && text.contains("blue"), "it printed {text:?} and {errors}");
     Ok(())
 }
@@ -327,8 +328,8 @@ fn start_litellm(cluster: &TestCluster, key: &str) -> Result<(TestProcess, Strin
         .env("LITELLM_MASTER_KEY", key)
         .env("LITELLM_TELEMETRY_DISABLED", "true")
         .envs(lists.map(|list| (format!("LITELLM_LOCAL_{list}"), "True")));
-    let (process, address) =
-        (TestProcess::start(&mut proxy).context("install it with `make litellm`")?, address.to_string());
+    let process = TestProcess::start(&mut proxy).context("install it with `make litellm`")?;
+    let address = address.to_string();
     cluster.wait_for("LiteLLM to answer", |_| {
         http::get(&address, "/health/liveliness").is_ok_and(|(status, _)| status == 200)
     })?;
@@ -366,8 +367,8 @@ fn a_call_is_forced_among_a_hundred_described_tools() -> Result<()> {
         });
         json!({ "type": "function", "function": { "name": number.to_string(), "parameters": parameters, "strict": true } })
     };
-    let (messages, tools) =
-        ([json!({ "role": "user", "content": "Hi" })], (0..100).map(tool).collect::<Value>());
+    let messages = [json!({ "role": "user", "content": "Hi" })];
+    let tools = (0..100).map(tool).collect::<Value>();
     let request =
         json!({ "model": "counter", "messages": messages, "tools": tools, "tool_choice": "required" });
     let address = cluster.process("coordinator-1")?.api.context("an HTTP interface")?;

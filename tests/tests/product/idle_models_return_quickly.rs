@@ -18,7 +18,8 @@ struct Fleet {
 
 impl Fleet {
     fn start() -> Result<Self> {
-        let (folder, python) = (tempfile::tempdir()?, python()?);
+        let folder = tempfile::tempdir()?;
+        let python = python()?;
         let script = workspace_root().join("tests/scripts/stand_in_engine.py");
         let engines = ["vllm", "sglang"].map(|name| {
             let command = json!([python, script, "{port}", folder.path(), "2", name, "{gpus}"]);
@@ -47,10 +48,8 @@ impl Fleet {
 
     /// Returns the model that answers.
     fn ask(&self, model: &str, prompt: &Value) -> Result<Value> {
-        let (api, request) = (
-            self.cluster.process("coordinator-1")?.api.context("an API")?,
-            json!({ "model": model, "prompt": prompt, "max_tokens": 2 }),
-        );
+        let api = self.cluster.process("coordinator-1")?.api.context("an API")?;
+        let request = json!({ "model": model, "prompt": prompt, "max_tokens": 2 });
         let (status, body) = http::post_json_within(TIMEOUT, &api, "/v1/completions", &request.to_string())?;
         ensure!(status == 200, "{body}");
         Ok(serde_json::from_str::<Value>(&body)?["model"].take())
@@ -99,7 +98,8 @@ pub(crate) fn put_to_sleep(cluster: &TestCluster, model: &str) -> Result<()> {
 
 #[test]
 fn two_models_take_turns_on_the_gpus_without_a_start_and_a_failed_wake_becomes_one() -> Result<()> {
-    let (fleet, text) = (Fleet::start()?, json!("a"));
+    let fleet = Fleet::start()?;
+    let text = json!("a");
     for (count, engine) in (1..).zip(["vllm", "sglang"]) {
         fleet.apply(engine, json!({ "engine": engine, "gpus": 2, "sleep": true }))?;
         wait_for_sleepers(&fleet.cluster, count)?;

@@ -7,7 +7,8 @@ use helixflow_tests::stand_in_hub::StandInHub;
 #[test]
 fn the_proxy_gets_a_tunnel_request_for_each_issuer_that_is_not_exempt() -> Result<()> {
     // Any server that records its requests will do as the proxy.
-    let (proxy, data_dir) = (StandInHub::start()?, new_data_dir()?);
+    let proxy = StandInHub::start()?;
+    let data_dir = new_data_dir()?;
     let model = write_tiny_model(data_dir.path())?;
     let variables =
         [("https_proxy", ""), ("HTTPS_PROXY", proxy.endpoint.as_str()), ("NO_PROXY", "direct.invalid")];

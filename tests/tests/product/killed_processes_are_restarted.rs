@@ -41,7 +41,9 @@ fn is_healthy(cluster: &TestCluster) -> Result<bool> {
 
 /// Kills a process and checks that it restarts with its identity and without effect on the others.
 fn check_restart(cluster: &TestCluster, id: &str) -> Result<()> {
-    let (record, status, answer) = (cluster.record()?, cluster.status()?, generate(cluster)?);
+    let record = cluster.record()?;
+    let status = cluster.status()?;
+    let answer = generate(cluster)?;
     let killed = cluster.kill(id)?;
     cluster.wait_for(&format!("{id} to run again"), |c| {
         c.process(id).is_ok_and(|now| now.pid != killed.pid && is_alive(now.pid))

@@ -78,7 +78,8 @@ async fn answers_have_every_token_and_obey_the_request(cluster: &TestCluster) ->
 
     let mut several = request("Once upon a time", 2);
     if let Some(sampling) = &mut several.sampling {
-        (sampling.n, sampling.stop) = (Some(2), vec![".".to_owned()]);
+        sampling.n = Some(2);
+        sampling.stop = vec![".".to_owned()];
     }
     let several = read(several).await?;
     assert_eq!(several.texts.len(), 2);
@@ -115,7 +116,8 @@ impl BuiltInNode {
         let folder = tempfile::tempdir()?;
         let token = stdout_of(cluster.run(&["token", "create", "--role", "node"])?)?;
         let coordinator = cluster.endpoints()?.pop().context("a coordinator")?;
-        let (dir, port) = (folder.path().to_string_lossy().into_owned(), free_ports()?.to_string());
+        let dir = folder.path().to_string_lossy().into_owned();
+        let port = free_ports()?.to_string();
         let join =
             ["join", &coordinator, "--token", &token, "--region", "local", "--dir", &dir, "--port", &port];
         stdout_of(run(&join)?)?;
@@ -142,7 +144,8 @@ async fn a_model_has_replicas_with_both_engines(cluster: &TestCluster) -> Result
     stdout_of(cluster.run(&["model", "scale", MODEL, "3"])?)?;
     let is_mixed = |cluster: &TestCluster| cluster.status().is_ok_and(|status| numerics(&status).len() == 2);
     cluster.wait_for("replicas with both engines", is_mixed)?;
-    let (client, mut replicas) = (client(cluster)?, BTreeSet::new());
+    let client = client(cluster)?;
+    let mut replicas = BTreeSet::new();
     for seed in 0..100 {
         let reading = Answer::read(&client, request("One", seed), |_, replica| {
             replicas.insert(replica);
@@ -236,7 +239,8 @@ async fn two_replicas_run_on_one_node() -> Result<()> {
     };
     cluster.wait_for("replicas on two GPUs", |cluster| ready(cluster).len() == 2)?;
     assert!(numerics(&cluster.status()?).iter().all(|class| class.contains("llama.cpp")));
-    let (client, asked) = (client(&cluster)?, std::cell::RefCell::new(BTreeSet::new()));
+    let client = client(&cluster)?;
+    let asked = std::cell::RefCell::new(BTreeSet::new());
     let ask = |seed| {
         Answer::read(&client, request("One", seed), |_, replica| {
             asked.borrow_mut().insert(replica);

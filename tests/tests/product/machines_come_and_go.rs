@@ -58,8 +58,11 @@ fn a_node_of_a_full_fleet_is_drained_and_removed() -> Result<()> {
 #[test]
 fn a_clone_is_reported_and_the_original_returns_after_it() -> Result<()> {
     let cluster = TestCluster::start_tiny(&["--coordinators", "1", "--nodes", "1"])?;
-    let (original, root, port) = (cluster.process("node-1")?, cluster.data_dir(), free_ports()?);
-    let (address, probes) = (format!("127.0.0.1:{port}"), format!("127.0.0.1:{}", port + 100));
+    let original = cluster.process("node-1")?;
+    let root = cluster.data_dir();
+    let port = free_ports()?;
+    let address = format!("127.0.0.1:{port}");
+    let probes = format!("127.0.0.1:{}", port + 100);
     let original_probes = original.http.context("an HTTP port")?;
     ensure!(Command::new("cp").current_dir(root).args(["-r", "node-1", "clone"]).status()?.success());
     let file = root.join("clone/config.toml");

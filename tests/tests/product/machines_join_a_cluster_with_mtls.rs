@@ -108,7 +108,8 @@ impl Machines {
     /// Joins a machine with a new token and starts it.
     fn join(&mut self, machine: &str, role: &str, coordinator: &str, options: &[&str]) -> Result<String> {
         let token = self.create(&["token", "create", "--role", role])?;
-        let (dir, port) = (self.path(machine), free_ports()?.to_string());
+        let dir = self.path(machine);
+        let port = free_ports()?.to_string();
         let place = ["--region", "eu-1", "--dir", &dir, "--port", &port];
         self.run(&[&["join", coordinator, "--token", &token], &place[..], options].concat())?;
         self.start(machine, role)?;
@@ -177,7 +178,8 @@ fn a_client_with_a_key_generates_and_no_more(machines: &Machines, first: &str) -
     let key = machines.create(&["key", "create", "acme"])?;
     let authorities: PathBuf = machines.folder.path().join("authorities.pem");
     std::fs::write(&authorities, machines.run(&["certificate", "authorities"])?)?;
-    let (key, authorities) = (key.as_str(), authorities.to_string_lossy().into_owned());
+    let key = key.as_str();
+    let authorities = authorities.to_string_lossy().into_owned();
     let client = [("HELIXFLOW_API_KEY", key), ("HELIXFLOW_AUTHORITIES", authorities.as_str())];
     let generate = ["generate", "--endpoint", first, "--model", MODEL, "--max-tokens", "4", "One"];
     ensure!(!stdout_of(machines.run_as("client", &generate, &client)?)?.trim().is_empty(), "no text");
@@ -230,8 +232,9 @@ fn an_admin_gets_the_name_in_the_token(machines: &Machines, first: &str) -> Resu
 
 /// A backup keeps a cluster closed, also for a configuration that says nothing about certificates.
 fn a_restored_cluster_is_closed(machines: &mut Machines) -> Result<()> {
-    let (backup, dir, config) =
-        (machines.path("backup"), machines.path("restored"), machines.path("restored/coordinator.toml"));
+    let backup = machines.path("backup");
+    let dir = machines.path("restored");
+    let config = machines.path("restored/coordinator.toml");
     machines.run(&["cluster", "backup", &backup])?;
     let known: toml::Table = std::fs::read_to_string(machines.path("first/coordinator.toml"))?.parse()?;
     let [grpc, raft, http] =
@@ -256,7 +259,8 @@ fn a_restored_cluster_is_closed(machines: &mut Machines) -> Result<()> {
 
 /// A certificate that is in use is not overwritten, and no option is ignored.
 fn machines_are_not_changed_by_mistake(machines: &Machines, first: &str) -> Result<()> {
-    let (config, saved) = (machines.path("third/coordinator.toml"), machines.path("third/saved.toml"));
+    let config = machines.path("third/coordinator.toml");
+    let saved = machines.path("third/saved.toml");
     std::fs::rename(&config, &saved)?;
     let again = ["init", "--region", "eu-1", "--advertise", "127.0.0.1", "--dir", &machines.path("third")];
     check_refusal(&machines.run_as("ann", &again, &[])?, 1, &["has the data of a coordinator"])?;
@@ -282,7 +286,8 @@ fn a_configuration_is_checked(machines: &Machines) -> Result<()> {
 /// Private keys are only in files that nobody else can read, and logs and records contain neither them nor tokens and API keys.
 fn secrets_are_kept(machines: &Machines) -> Result<()> {
     let mut secrets = machines.secrets.borrow().clone();
-    let (mut logs, mut folders) = (Vec::new(), vec![machines.folder.path().to_owned()]);
+    let mut logs = Vec::new();
+    let mut folders = vec![machines.folder.path().to_owned()];
     while let Some(folder) = folders.pop() {
         for entry in std::fs::read_dir(folder)? {
             let path = entry?.path();

@@ -139,7 +139,13 @@ fn a_damaged_safetensors_header_is_refused_before_any_download() -> Result<()> {
         (|file| file.size = 5, "truncated"),
         (|file| file.size = 200, "truncated"),
         (|file| file.size -= 1, "truncated"),
-        (|file| (file.start[4], file.size) = (1, 1 << 40), "header"),
+        (
+            |file| {
+                file.start[4] = 1;
+                file.size = 1 << 40;
+            },
+            "header",
+        ),
         (|file| file.start[8] = b'!', "is invalid; fetch the file again"),
     ];
     for (damage, text) in cases {

@@ -31,7 +31,8 @@ const VLLM: &str = "[[engines]]\nname = \"vllm\"\ndialect = \"completions\"\ncom
 /// Starts a cluster with the tiny GGUF model and a weights directory of its own, whose nodes use this hub.
 pub(crate) fn start(hub: &StandInHub, options: &[&str]) -> Result<TestCluster> {
     let dir = tempfile::tempdir()?;
-    let (model, home) = (write_tiny_model(dir.path())?, dir.path().join("hf").display().to_string());
+    let model = write_tiny_model(dir.path())?;
+    let home = dir.path().join("hf").display().to_string();
     let variables = [("HF_ENDPOINT", hub.endpoint.as_str()), ("HF_TOKEN", TOKEN), ("HF_HOME", &home)];
     TestCluster::start_in(dir, &[options, &["--model", &model]].concat(), &variables)
 }
@@ -123,7 +124,8 @@ pub(crate) fn repository(family: &Family) -> Vec<(String, HubFile)> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_popular_family_is_added_for_vllm_without_reading_its_weights() -> Result<()> {
-    let (hub, folder) = (StandInHub::start()?, tempfile::tempdir()?);
+    let hub = StandInHub::start()?;
+    let folder = tempfile::tempdir()?;
     let engine = folder.path().join("vllm.toml");
     fs::write(&engine, VLLM)?;
     let cluster = start(&hub, &[&SMALL[..], &["--engine", engine.to_str().context("a path")?]].concat())?;
@@ -180,7 +182,8 @@ async fn any_client_has_a_model_described_with_the_longest_context_that_fits() -
     hub.publish("owner/long", long);
     let request =
         DescribeModelRequest { model: Some(Model::Name("owner/long".to_owned())), ..Default::default() };
-    let (client, notes) = (client(&cluster)?, "instead of 1000000, the longest that fits");
+    let client = client(&cluster)?;
+    let notes = "instead of 1000000, the longest that fits";
     let described = Box::pin(client.describe_model(request)).await?;
     let spec = described.model.context("no model")?;
     // A token takes 4 KiB in the KV cache.
@@ -232,10 +235,12 @@ fn each_form_of_a_name_is_added_rolled_out_and_requested() -> Result<()> {
 /// Reads a sampled stream. With `kills`, a node is killed in its middle.
 async fn read_stream(cluster: &TestCluster, kills: bool) -> Result<Answer> {
     let sampling = Sampling { temperature: Some(1.0), max_tokens: Some(1000), ..Default::default() };
-    let (prompt, sampling) = (Some(Prompt::Text("a b c".to_owned())), Some(sampling));
+    let prompt = Some(Prompt::Text("a b c".to_owned()));
+    let sampling = Some(sampling);
     let request =
         GenerateRequest { model: REPO.to_owned(), prompt, sampling, seed: Some(7), ..Default::default() };
-    let (held, mut killed) = (HeldStreams::after(cluster, 8)?, None);
+    let held = HeldStreams::after(cluster, 8)?;
+    let mut killed = None;
     let (answer, replayed) = Answer::read(&client(cluster)?, request, |answer, _| {
         if answer.token_count() >= 8 {
             killed = killed.take().or_else(|| kills.then(|| cluster.kill("node-2")));
@@ -272,7 +277,8 @@ async fn a_split_model_gives_the_same_stream_through_a_kill_and_no_node_fetches_
 
 #[test]
 fn a_local_folder_is_not_served_after_it_has_changed() -> Result<()> {
-    let (cluster, parent) = (TestCluster::start_tiny(&SMALL)?, tempfile::tempdir()?);
+    let cluster = TestCluster::start_tiny(&SMALL)?;
+    let parent = tempfile::tempdir()?;
     let folder = parent.path().join("tuned-1.5");
     fs::create_dir(&folder)?;
     tiny_repository().into_iter().try_for_each(|(path, content)| fs::write(folder.join(path), content))?;

@@ -40,7 +40,8 @@ fn machines(hub: &StandInHub, count: u32, gpu_mib: u64) -> Result<TestCluster> {
     let shipped = fs::read_to_string(workspace_root().join("cluster-configs/engines/vllm.toml"))?;
     let file = folder.path().join("vllm.toml");
     fs::write(&file, shipped.replace(r#""vllm", "serve""#, r#""false""#))?;
-    let (engine, memory) = (format!("--engine={}", file.display()), format!("--memory={}", 8 * gpu_mib));
+    let engine = format!("--engine={}", file.display());
+    let memory = format!("--memory={}", 8 * gpu_mib);
     let cluster = start(
         hub,
         &["--coordinators=1", &format!("--nodes={count}"), "--threads=1", "--gpus=8", &memory, &engine],
@@ -71,8 +72,8 @@ fn estimates(cluster: &TestCluster) -> Result<Vec<Value>> {
 
 /// Returns the estimate for each model, after comparing it with this column of the documented table.
 fn documented_estimates(cluster: &TestCluster, column: usize) -> Result<Vec<Value>> {
-    let (page, estimates) =
-        (fs::read_to_string(workspace_root().join("docs/reference/measurements.md"))?, estimates(cluster)?);
+    let page = fs::read_to_string(workspace_root().join("docs/reference/measurements.md"))?;
+    let estimates = estimates(cluster)?;
     for (repo, one) in MODELS.into_iter().zip(&estimates) {
         let cells = page.lines().find_map(|line| line.strip_prefix(&format!("| {repo} |"))).context(repo)?;
         let cell = format!("{} / {} / {}", one["gpus"], one["context"], one["kv_tokens"]);
@@ -126,7 +127,8 @@ fn the_documented_file_and_the_bare_name_put_a_model_on_two_machines() -> Result
 #[test]
 #[ignore = "needs vLLM: make verify-vllm"]
 fn the_estimates_agree_with_the_formulas_of_vllm_within_a_tenth() -> Result<()> {
-    let (hub, mut cases) = (hub()?, Vec::new());
+    let hub = hub()?;
+    let mut cases = Vec::new();
     for (column, gpu_mib) in GPU_MIB.into_iter().enumerate() {
         let fitting = MODELS
             .into_iter()

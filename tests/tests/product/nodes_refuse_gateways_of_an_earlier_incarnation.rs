@@ -26,7 +26,8 @@ fn an_old_coordinator_gets_no_answer_from_the_nodes_of_the_restored_cluster() ->
     let proxy = FaultProxy::between(&cluster, |_| ())?;
     let [restored, old] =
         ["coordinator-1", "coordinator-3"].map(|id| cluster.process(id).map(|one| one.grpc));
-    let (restored, old) = (restored?, old?);
+    let restored = restored?;
+    let old = old?;
     let ask = |endpoint: &str| run(&[&REQUEST[..], &["--endpoint", endpoint]].concat());
     let answer = cluster.wait_for_some("a first answer", |_| ask(&old).and_then(stdout_of).ok())?;
     let backup = cluster.data_dir().join("state.backup");

@@ -64,7 +64,8 @@ async fn certificates_of_others_for_other_calls_or_out_of_date_are_refused() -> 
     let cluster = TestCluster::start_tiny(&["--coordinators", "1", "--nodes", "1", "--threads", "1"])?;
     let address = cluster.endpoints()?.pop().context("a coordinator")?;
     let authority = Authority::of(&cluster)?;
-    let (region, operator) = (Region::new("local")?, Identity::operator("ann")?);
+    let region = Region::new("local")?;
+    let operator = Identity::operator("ann")?;
     status(&authority.issue(&operator, 3600)?, &address).await.context("an operator's call")?;
 
     let expired = status(&authority.issue(&operator, -10)?, &address).await;
@@ -143,7 +144,8 @@ fn the_clients_of_a_local_reverse_proxy_need_keys() -> Result<()> {
 #[tokio::test]
 async fn weights_are_not_sent_to_a_node_outside_the_regions_of_their_model() -> Result<()> {
     let cluster = TestCluster::start_tiny(&["--coordinators", "1", "--nodes", "1", "--threads", "1"])?;
-    let (address, authority) = (cluster.process("node-1")?.grpc, Authority::of(&cluster)?);
+    let address = cluster.process("node-1")?.grpc;
+    let authority = Authority::of(&cluster)?;
     let file = cluster.data_dir().join("tiny.gguf");
     let sha256 = hex::encode(digest(&SHA256, &Env::real().disk.read(&file)?));
     let can_read = async |region: &str| {

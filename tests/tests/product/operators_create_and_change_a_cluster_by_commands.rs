@@ -188,12 +188,14 @@ async fn a_created_cluster_serves_models_by_command() -> Result<()> {
     let _nodes =
         [start_node(folder.path(), "node-1", &all).await?, start_node(folder.path(), "node-2", &all).await?];
     let at = &all[1];
-    let (first, second) = (folder.path().join("assistant.gguf"), folder.path().join("tuned.gguf"));
+    let first = folder.path().join("assistant.gguf");
+    let second = folder.path().join("tuned.gguf");
     let disk = Env::real().disk;
     disk.write_durably(&first, &disk.read(&model_file()?)?)?;
     std::os::unix::fs::symlink(model_file()?, &second)?;
     let path = |path: &Path| path.to_str().map(str::to_owned).context("the temporary path is not UTF-8");
-    let (first, second) = (path(&first)?, path(&second)?);
+    let first = path(&first)?;
+    let second = path(&second)?;
 
     let added = run_until_success(at, &["model", "add", &first]).await?;
     assert!(added.starts_with("assistant version "), "{added}");

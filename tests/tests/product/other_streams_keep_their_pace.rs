@@ -130,7 +130,8 @@ async fn disturb(
     let is_complete = |cluster: &TestCluster| replicas(cluster).is_ok_and(|ready| ready.len() == REPLICAS);
     cluster.wait_for("all replicas", is_complete)?;
     let (stop, stopped) = watch::channel(false);
-    let (mut clients, endpoints) = (JoinSet::new(), cluster.endpoints()?);
+    let mut clients = JoinSet::new();
+    let endpoints = cluster.endpoints()?;
     for (client, endpoint) in (0..CLIENTS).zip(endpoints.iter().cycle()) {
         clients.spawn(ask_until(stopped.clone(), endpoint.clone(), client));
     }
@@ -169,8 +170,10 @@ async fn a_lost_or_drained_node_hardly_disturbs_other_streams() -> Result<()> {
         std::env::var("HELIXFLOW_STREAMS").ok().and_then(|streams| streams.parse().ok()).unwrap_or(50);
     let cluster = TestCluster::start(&["--nodes", "4", "--threads", "1"])?;
     stdout_of(cluster.run(&["model", "scale", MODEL, &REPLICAS.to_string()])?)?;
-    let (mut before, mut during) = (Pace::default(), Pace::default());
-    let (mut moved, mut stayed) = (Vec::new(), Vec::new());
+    let mut before = Pace::default();
+    let mut during = Pace::default();
+    let mut moved = Vec::new();
+    let mut stayed = Vec::new();
     for _ in 0..(streams / 50).max(1) {
         disturb(&cluster, &mut before, &mut during, &mut moved, &mut stayed).await?;
     }

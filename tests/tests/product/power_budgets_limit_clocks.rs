@@ -41,7 +41,8 @@ fn start(folder: &Path) -> Result<TestCluster> {
     let script = workspace_root().join("tests/scripts/stand_in_roles.py");
     let copy = r#"cp "$0/nvml.log" "$0/copy" && mv "$0/copy" "$0/at-start.log"; exec "$@""#;
     let command = json!(["sh", "-c", copy, folder, python()?, "-B", script, "{port}", folder, "8", "vllm"]);
-    let (engine, model) = (folder.join("engine.toml"), write_tiny_model(folder)?);
+    let engine = folder.join("engine.toml");
+    let model = write_tiny_model(folder)?;
     fs::write(
         &engine,
         toml::to_string(&json!({ "engines": [{ "name": "vllm", "dialect": "vllm", "command": command }] }))?,
@@ -78,7 +79,8 @@ fn the_budget_of_a_file_holds_for_the_models_of_that_file() -> Result<()> {
 #[test]
 fn a_budget_holds_the_gpus_of_a_replica_at_one_clock_and_outlasts_a_restart() -> Result<()> {
     let folder = tempfile::tempdir()?;
-    let (cluster, log) = (start(folder.path())?, folder.path().join("nvml.log"));
+    let cluster = start(folder.path())?;
+    let log = folder.path().join("nvml.log");
     let region = cluster.status()?["nodes"][0]["region"].as_str().unwrap_or_default().to_owned();
     let settle = |watts: std::ops::Range<u32>| {
         cluster.wait_for(&format!("a draw of {watts:?} W at one clock"), |_| {

@@ -24,12 +24,13 @@ struct Fleet {
 
 impl Fleet {
     fn start(engine: &'static str, nodes: &str) -> Result<Self> {
-        let (folder, script) =
-            (tempfile::tempdir()?, workspace_root().join("tests/scripts/stand_in_roles.py"));
+        let folder = tempfile::tempdir()?;
+        let script = workspace_root().join("tests/scripts/stand_in_roles.py");
         let command = json!([python()?, "-B", script, "{port}", folder.path(), "8", engine]);
         let config =
             json!({ "name": engine, "dialect": engine, "command": command, "allowed_flags": ["--label"] });
-        let (file, model) = (folder.path().join("engine.toml"), write_tiny_model(folder.path())?);
+        let file = folder.path().join("engine.toml");
+        let model = write_tiny_model(folder.path())?;
         fs::write(&file, toml::to_string(&json!({ "engines": [config] }))?)?;
         let cluster = TestCluster::start(&[
             "--coordinators=1",
@@ -70,7 +71,8 @@ impl Fleet {
     }
 
     fn explain(&self, length: u32) -> Result<String> {
-        let (api, body) = (self.api()?, request(0, length));
+        let api = self.api()?;
+        let body = request(0, length);
         let headers = format!("Host: {api}\r\nx-request-id: mine\r\nContent-Type: application/json");
         http::exchange(
             &api,
@@ -141,7 +143,8 @@ fn a_long_prompt_is_separated_and_stays_right_when_its_transfer_is_late_or_lost(
 fn check_faults_under_load(engine: &'static str) -> Result<()> {
     let fleet = Fleet::start(engine, "--nodes=3")?;
     stdout_of(fleet.apply(1, 2, &[])?)?;
-    let (sent, is_over) = (AtomicU32::new(0), AtomicBool::new(false));
+    let sent = AtomicU32::new(0);
+    let is_over = AtomicBool::new(false);
     let client = || {
         let mut faults = Vec::new();
         while !is_over.load(Relaxed) {

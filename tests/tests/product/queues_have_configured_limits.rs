@@ -11,9 +11,10 @@ use tempfile::TempDir;
 
 /// Starts a cluster whose engine computes one sequence at a time. Also returns the folder that orders its faults.
 fn start() -> Result<(TestCluster, TempDir)> {
-    let (folder, faults) = (new_data_dir()?, tempfile::tempdir()?);
-    let (model, file) =
-        (write_tiny_model(folder.path())?, folder.path().join("engine.toml").display().to_string());
+    let folder = new_data_dir()?;
+    let faults = tempfile::tempdir()?;
+    let model = write_tiny_model(folder.path())?;
+    let file = folder.path().join("engine.toml").display().to_string();
     let command = json!([
         python()?,
         workspace_root().join("tests/scripts/stand_in_engine.py"),

@@ -54,9 +54,11 @@ impl<'a> Subject<'a> {
     }
 
     fn deploy(&self, mut keys: Value) -> Result<()> {
-        (keys["model"], keys["engine"], keys["context"]) =
-            (json!(self.folder.path().join("m")), json!(self.engine), json!(512));
-        (keys["sleep"], keys["lora"]) = (json!(true), json!({ "max_rank": 8, "max_per_batch": 1 }));
+        keys["model"] = json!(self.folder.path().join("m"));
+        keys["engine"] = json!(self.engine);
+        keys["context"] = json!(512);
+        keys["sleep"] = json!(true);
+        keys["lora"] = json!({ "max_rank": 8, "max_per_batch": 1 });
         if self.engine == "vllm" && keys["pipeline_parallel_size"] != 2 {
             keys["engine_args"] = json!(["--enforce-eager"]);
         }
@@ -90,9 +92,11 @@ impl<'a> Subject<'a> {
     }
 
     fn check_answers(&self, keys: &Value) -> Result<()> {
-        let (before, answers) = (self.transferred(), self.answers()?);
+        let before = self.transferred();
+        let answers = self.answers()?;
         ensure!(answers == self.expected, "{answers:?} instead of {:?}", self.expected);
-        let (transferred, all) = (self.transferred() - before, f64::from(2 * PROMPTS * PROMPT_TOKENS));
+        let transferred = self.transferred() - before;
+        let all = f64::from(2 * PROMPTS * PROMPT_TOKENS);
         ensure!(
             keys["prefill"].is_null() || transferred >= all,
             "{transferred} of {all} tokens were transferred"

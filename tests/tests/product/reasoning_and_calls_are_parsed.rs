@@ -30,12 +30,14 @@ fn start(nodes: &str) -> Result<(TestCluster, TempDir)> {
 }
 
 pub(crate) fn start_with(more: &[&str], gguf: &[u8]) -> Result<(TestCluster, TempDir)> {
-    let (data_dir, folder) = (new_data_dir()?, tempfile::tempdir()?);
-    let (corrected, call) =
-        (ANSWER.replace('3', "7"), &ANSWER[ANSWER.find("<function=").context("a call")?..]);
+    let data_dir = new_data_dir()?;
+    let folder = tempfile::tempdir()?;
+    let corrected = ANSWER.replace('3', "7");
+    let call = &ANSWER[ANSWER.find("<function=").context("a call")?..];
     let script = json!({ "berth>\n7": corrected, "The\n</think>": "Nine.", "harbour": ANSWER, "plain<": call, "plain": "No." });
     fs::write(folder.path().join("script"), script.to_string())?;
-    let (model, file) = (data_dir.path().join("bytes.gguf"), data_dir.path().join("engine.toml"));
+    let model = data_dir.path().join("bytes.gguf");
+    let file = data_dir.path().join("engine.toml");
     fs::write(&model, gguf)?;
     let command = json!([
         python()?,

@@ -40,7 +40,8 @@ struct Fleet {
 
 impl Fleet {
     fn start(coordinators: &str) -> Result<Self> {
-        let (hub, folder) = (StandInHub::start()?, tempfile::tempdir()?);
+        let hub = StandInHub::start()?;
+        let folder = tempfile::tempdir()?;
         stand_in_facts::install(folder.path(), "0.36.0", &KNOWN, "")?;
         let script = workspace_root().join("tests/scripts/stand_in_engine.py");
         let command = json!([
@@ -57,7 +58,8 @@ impl Fleet {
         ]);
         let engine = json!({ "extends": "vllm", "command": command, "python": stand_in_facts::python_of(folder.path()) });
         let mut trusting = engine.clone();
-        (trusting["name"], trusting["allow_remote_code"]) = (json!("trusting"), json!(true));
+        trusting["name"] = json!("trusting");
+        trusting["allow_remote_code"] = json!(true);
         let file = folder.path().join("engine.toml");
         fs::write(&file, toml::to_string(&json!({ "engines": [engine, trusting] }))?)?;
         fs::write(folder.path().join("parsed"), json!([["name", "depth"], ["arguments", "{}"]]).to_string())?;
@@ -80,7 +82,8 @@ impl Fleet {
     fn publish(&self, repo: &str, keys: &Value) -> Result<()> {
         let mut files = tiny_repository();
         let mut config: Value = serde_json::from_slice(&files["config.json"])?;
-        (config["model_type"], config["architectures"]) = (json!(KNOWN[0].1), json!([KNOWN[0].0]));
+        config["model_type"] = json!(KNOWN[0].1);
+        config["architectures"] = json!([KNOWN[0].0]);
         config.as_object_mut().context("keys")?.extend(keys.as_object().cloned().unwrap_or_default());
         files.extend([
             ("config.json".to_owned(), config.to_string().into()),
@@ -210,8 +213,10 @@ fn tuning_is_offered_and_one_option_takes_it() -> Result<()> {
 #[test]
 fn a_model_on_which_the_engine_would_fail_is_refused_unless_it_is_deployed_or_the_check_is_skipped()
 -> Result<()> {
-    let (fleet, next) = (Fleet::start("1")?, "owner/next");
-    let (cluster, folder) = (&fleet.cluster, fleet.folder.path());
+    let fleet = Fleet::start("1")?;
+    let next = "owner/next";
+    let cluster = &fleet.cluster;
+    let folder = fleet.folder.path();
     fleet.publish(next, &json!({ "model_type": "next", "architectures": ["NextForCausalLM"] }))?;
     let texts = ["vllm 0.36.0 cannot load the architecture NextForCausalLM", "--skip-engine-check"];
     check_refusal(&cluster.run(&["model", "add", next])?, 1, &texts)?;
@@ -250,7 +255,8 @@ fn a_model_on_which_the_engine_would_fail_is_refused_unless_it_is_deployed_or_th
 
 #[test]
 fn code_is_trusted_at_one_commit_and_only_where_the_node_permits_it() -> Result<()> {
-    let (fleet, other) = (Fleet::start("1")?, "f".repeat(40));
+    let fleet = Fleet::start("1")?;
+    let other = "f".repeat(40);
     fleet
         .publish(REPO, &json!({ "model_type": "custom", "auto_map": { "AutoConfig": "harbour.Config" } }))?;
     let add = |more: &[&str]| fleet.cluster.run(&[&["model", "add", REPO], more].concat());

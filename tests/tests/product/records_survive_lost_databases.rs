@@ -45,7 +45,8 @@ fn each_request_is_one_row_in_both_regions_and_no_name_is_in_their_files() -> Re
     assert!(stdout_of(database(&["replicate"])?)?.starts_with("nothing was missing"));
 
     let key = stdout_of(cluster.run(&["key", "create", TENANT])?)?;
-    let (mut faults, mut lost) = (0, None::<usize>);
+    let mut faults = 0;
+    let mut lost = None::<usize>;
     let sent = SentRequests::under_faults(&cluster, key.trim(), |random| {
         // Each database in turn is away for two of three faults.
         if faults % 3 == 0 {

@@ -36,8 +36,10 @@ fn ask(folder: &Path, port: u16, command: &str) -> Result<String> {
 
 #[test]
 fn in_each_mode() -> Result<()> {
-    let (folder, data_dir) = (tempfile::tempdir()?, new_data_dir()?);
-    let (folder, ports) = (folder.path(), pick_free_ports(&Env::real(), 4)?);
+    let folder = tempfile::tempdir()?;
+    let data_dir = new_data_dir()?;
+    let folder = folder.path();
+    let ports = pick_free_ports(&Env::real(), 4)?;
     let [single, sentinel, shard, bus] = [0, 1, 2, 3].map(|place| ports[place].port());
     issue_certificate(folder, Some("IP:127.0.0.1"))?;
     let server = "save ''\nrequirepass for-servers";

@@ -57,15 +57,16 @@ fn other_regions_take_over_and_requests_go_on() -> Result<()> {
 
     // The first region has both a coordinator and, after the drill, a replica.
     assert_eq!(region(&cluster, "east")?.1, 1);
-    let (acme, mut others) =
-        (KeyClient::new(&cluster, "acme", &["--regions", "east"])?, cluster.endpoints()?);
+    let acme = KeyClient::new(&cluster, "acme", &["--regions", "east"])?;
+    let mut others = cluster.endpoints()?;
     let here = others.remove(0);
     assert_eq!(stdout_of(acme.run(&REQUEST, &here)?)?, expected);
     let is_refused =
         |endpoint: &String| check_refusal(&acme.run(&REQUEST, endpoint)?, 1, &["served only in east"]);
     others.iter().try_for_each(is_refused)?;
     ["coordinator-1", "node-1"].iter().try_for_each(|id| cluster.freeze(id, true))?;
-    let (lost, mut longest) = (Instant::now(), Duration::ZERO);
+    let lost = Instant::now();
+    let mut longest = Duration::ZERO;
     while region(&cluster, "east")?.0 != "failed" {
         for endpoint in &others {
             let began = Instant::now();

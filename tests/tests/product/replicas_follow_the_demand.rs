@@ -24,7 +24,8 @@ struct Fleet {
 impl Fleet {
     /// Starts one node with the engines `works` and `crashes`, whose batches have two places.
     fn start(coordinators: u32, gpus: u32) -> Result<Self> {
-        let (folder, python) = (tempfile::tempdir()?, python()?);
+        let folder = tempfile::tempdir()?;
+        let python = python()?;
         let script = workspace_root().join("tests/scripts/stand_in_engine.py");
         let engine = |name: &str, flag: &str| {
             let command = json!([python, script, "{port}", folder.path(), "2", "vllm", flag]);
@@ -92,7 +93,9 @@ fn five_times_the_load_adds_replicas_and_its_end_removes_them_while_leaders_are_
     let fleet = Fleet::start(3, 4)?;
     // A long queue time leaves no reserve, so that one client needs one replica however slow the machine is.
     fleet.apply(&["m"], &json!({ "max": 4, "queue_time_ms": 60_000, "scale_down_delay_s": 3 }))?;
-    let (api, clients, failures) = (RwLock::new(fleet.api(1)?), AtomicUsize::new(1), Mutex::new(Vec::new()));
+    let api = RwLock::new(fleet.api(1)?);
+    let clients = AtomicUsize::new(1);
+    let failures = Mutex::new(Vec::new());
     let client = |number: usize| {
         while clients.load(Relaxed) > 0 {
             if number >= clients.load(Relaxed) {
@@ -131,7 +134,8 @@ fn five_times_the_load_adds_replicas_and_its_end_removes_them_while_leaders_are_
 #[test]
 fn a_hundred_requests_wake_one_replica_and_are_all_answered() -> Result<()> {
     let fleet = Fleet::start(1, 2)?;
-    let (api, run) = (fleet.api(1)?, |arguments: &[&str]| stdout_of(fleet.cluster.run(arguments)?));
+    let api = fleet.api(1)?;
+    let run = |arguments: &[&str]| stdout_of(fleet.cluster.run(arguments)?);
     let limits = json!({ "min": 0, "max": 2, "scale_down_delay_s": 2 });
     fleet.apply(&["m"], &limits)?;
     fleet.wait_for_replicas(|count| count == 0)?;
@@ -165,7 +169,8 @@ fn a_hundred_requests_wake_one_replica_and_are_all_answered() -> Result<()> {
 #[test]
 fn requests_with_a_wrong_key_or_above_their_rate_limit_wake_no_model() -> Result<()> {
     let fleet = Fleet::start(1, 2)?;
-    let (api, run) = (fleet.api(1)?, |arguments: &[&str]| stdout_of(fleet.cluster.run(arguments)?));
+    let api = fleet.api(1)?;
+    let run = |arguments: &[&str]| stdout_of(fleet.cluster.run(arguments)?);
     fleet.apply(&["m", "refused"], &json!({ "min": 0, "max": 1, "scale_down_delay_s": 2 }))?;
     let key = run(&["key", "create", "acme"])?;
     run(&["tenant", "quota", "acme", "--requests-per-minute", "1"])?;
@@ -200,9 +205,12 @@ fn status_with_key(api: &str, model: &str, key: &str) -> Result<u16> {
 
 #[test]
 fn ten_busy_models_take_turns_on_two_gpus() -> Result<()> {
-    let (fleet, names) = (Fleet::start(1, 2)?, ["a", "b", "c", "d", "e", "f", "g", "h", "i", "j"]);
+    let fleet = Fleet::start(1, 2)?;
+    let names = ["a", "b", "c", "d", "e", "f", "g", "h", "i", "j"];
     fleet.apply(&names, &json!({ "min": 0, "max": 1 }))?;
-    let (api, answered, failures) = (fleet.api(1)?, Mutex::new(BTreeSet::new()), Mutex::new(Vec::new()));
+    let api = fleet.api(1)?;
+    let answered = Mutex::new(BTreeSet::new());
+    let failures = Mutex::new(Vec::new());
     let is_over = || answered.lock().unwrap().len() == names.len() || !failures.lock().unwrap().is_empty();
     // No client pauses, so a model gets a GPU only by ending another one's turn.
     let client = |name: &'static str| {

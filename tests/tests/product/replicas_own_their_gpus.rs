@@ -66,14 +66,16 @@ fn engines(folder: &Path) -> Result<Vec<Value>> {
 #[test]
 fn models_fill_sixteen_gpus_and_none_is_used_twice() -> Result<()> {
     let folder = tempfile::tempdir()?;
-    let (cluster, file) = (start(folder.path())?, write_tiny_model(folder.path())?);
+    let cluster = start(folder.path())?;
+    let file = write_tiny_model(folder.path())?;
     let add = |name: &str, options: &[&str]| {
         cluster.run(&[&["model", "add", &file, "--engine=stand-in", "--name", name], options].concat())
     };
     for (name, option) in [("one", "--replicas=10"), ("four", "--gpus=4"), ("two", "--gpus=2")] {
         stdout_of(add(name, &[option])?)?;
     }
-    let (replicas, notes) = (wait_for_replicas(&cluster, 12)?, engines(folder.path())?);
+    let replicas = wait_for_replicas(&cluster, 12)?;
+    let notes = engines(folder.path())?;
     let mut seen: Vec<String> = notes
         .iter()
         .map(|note| format!("{} {} {}", note["arguments"][0], note["node"], note["gpus"]))

@@ -37,7 +37,8 @@ fn check_usage(cluster: &TestCluster, key: &str) -> Result<()> {
     let answer = complete(cluster, key, MODEL)?;
     complete(cluster, key, MODEL)?;
     complete(cluster, key, "unknown")?;
-    let (prompt, generated) = (&answer["usage"]["prompt_tokens"], &answer["usage"]["completion_tokens"]);
+    let prompt = &answer["usage"]["prompt_tokens"];
+    let generated = &answer["usage"]["completion_tokens"];
     let requests = cluster.json(&["usage", "--requests", "--tenant", "acme", "--json"])?;
     let served = json!(["acme", MODEL, "text_completion", "ok", prompt, generated, ["local"]]);
     let names = ["tenant", "model", "operation", "outcome", "prompt_tokens", "generated_tokens", "served_in"];
@@ -94,7 +95,8 @@ fn check_exports(cluster: &TestCluster) -> Result<()> {
 }
 
 fn check_audit(cluster: &TestCluster) -> Result<()> {
-    let (endpoint, client) = (cluster.process("coordinator-3")?.grpc, KeyClient::new(cluster, "other", &[])?);
+    let endpoint = cluster.process("coordinator-3")?.grpc;
+    let client = KeyClient::new(cluster, "other", &[])?;
     let operator = cluster.data_dir().join("operator.pem");
     let restrict = |tenant| {
         [

@@ -11,7 +11,8 @@ use crate::every_engine_obeys_a_schema::{SMALL, with_engine};
 fn post(cluster: &TestCluster, path: &str, mut request: Value) -> Result<(u16, Value)> {
     let address = cluster.process("coordinator-1")?.api.context("an HTTP interface")?;
     let model = cluster.status()?["models"][0]["id"].take();
-    (request["model"], request["temperature"]) = (model, json!(0));
+    request["model"] = model;
+    request["temperature"] = json!(0);
     let (status, answer) = http::post_json(&address, path, &request.to_string())?;
     Ok((status, serde_json::from_str(&answer)?))
 }
@@ -28,11 +29,12 @@ fn tokens(cluster: &TestCluster, text: &str) -> Result<Value> {
 
 pub(crate) fn check_sampling(cluster: &TestCluster) -> Result<()> {
     let text = |prompt: &str, mut request: Value| {
-        (request["prompt"], request["max_tokens"]) = (json!(prompt), json!(12));
+        request["prompt"] = json!(prompt);
+        request["max_tokens"] = json!(12);
         anyhow::Ok(choices(cluster, request)?[0]["text"].as_str().context("a text")?.to_owned())
     };
-    let (days, friday) =
-        ("The days of the week are Monday, Tuesday, Wednesday,", tokens(cluster, " Friday")?[0].take());
+    let days = "The days of the week are Monday, Tuesday, Wednesday,";
+    let friday = tokens(cluster, " Friday")?[0].take();
     assert!(text(days, json!({}))?.starts_with(" Thursday, Friday"));
     assert_eq!(text(days, json!({ "stop_token_ids": [friday], "ignore_eos": true }))?, " Thursday,");
     assert_eq!(text(days, json!({ "logit_bias": { friday.to_string(): 100 } }))?, " Friday".repeat(12));

@@ -9,7 +9,8 @@ use serde_json::{Value, json};
 
 /// Returns what the script says of a change to the document.
 fn judge(change: impl Fn(&mut Value)) -> Result<String> {
-    let (disk, folder) = (Env::real().disk, tempfile::tempdir()?);
+    let disk = Env::real().disk;
+    let folder = tempfile::tempdir()?;
     let old = disk.read(&workspace_root().join("docs/openapi.json"))?;
     let mut new: Value = serde_json::from_slice(&old)?;
     change(&mut new);

@@ -123,7 +123,8 @@ impl Service {
 #[test]
 fn a_coordinator_tells_when_it_is_ready_makes_progress_and_stops() -> Result<()> {
     let folder = tempfile::tempdir()?;
-    let (dir, port) = (folder.path().to_string_lossy().into_owned(), free_ports()?);
+    let dir = folder.path().to_string_lossy().into_owned();
+    let port = free_ports()?;
     let port_text = port.to_string();
     let init = ["init", "--region", "eu-1", "--dir", &dir, "--advertise", "127.0.0.1", "--port", &port_text];
     stdout_of(run_with(&init, "", &[("HOME", &dir), ("XDG_CONFIG_HOME", "")])?)?;

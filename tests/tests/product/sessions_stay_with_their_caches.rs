@@ -79,12 +79,14 @@ pub(crate) fn predictions_agree_with_the_engine(
     let mut sessions = ["a", "b", "c", "d", "e", "f"].map(|name| Session::new(model, name));
     let mut shares = Vec::new();
     for number in [0, 0, 1, 2, 3, 4, 5, 0, 5, 2] {
-        let (id, before) = (sessions[number].request_id(), predicted()?);
+        let id = sessions[number].request_id();
+        let before = predicted()?;
         let [prompt, cached] = sessions[number].ask(cluster, "coordinator-1", "")?;
         let explained = stdout_of(cluster.run(&["explain", &id])?)?;
         let expected =
             explained.split_once(" % of the prompt").and_then(|(before, _)| before.rsplit(' ').next());
-        let (expected, share) = (expected.map_or(Ok(0), str::parse::<u64>)?, 100 * cached / prompt);
+        let expected = expected.map_or(Ok(0), str::parse::<u64>)?;
+        let share = 100 * cached / prompt;
         ensure!(
             predicted()? - before == cached,
             "{id}: the node predicted {} of {cached}",
@@ -106,16 +108,15 @@ pub(crate) fn predictions_agree_with_the_engine(
 
 /// Starts a cluster with one replica. Also returns the file in which its engines log their requests.
 fn start(coordinators: &str, cache_tokens: u32) -> Result<(TestCluster, PathBuf)> {
-    let (folder, scripts) = (new_data_dir()?, workspace_root().join("tests/scripts"));
+    let folder = new_data_dir()?;
+    let scripts = workspace_root().join("tests/scripts");
     let [model, settings, file] =
         ["agent", "settings.json", "engine.toml"].map(|name| folder.path().join(name));
     let write = "import agent_routers, pathlib, sys; agent_routers.write_model(pathlib.Path(sys.argv[1]))";
     stdout_of(Command::new(python()?).current_dir(&scripts).args(["-B", "-c", write]).arg(&model).output()?)?;
     fs::write(&settings, json!({ "cache_tokens": cache_tokens }).to_string())?;
-    let (script, flags) = (
-        scripts.join("agent_engine.py"),
-        ["--port", "{port}", "--served-model-name", "{name}", "{sequences}"],
-    );
+    let script = scripts.join("agent_engine.py");
+    let flags = ["--port", "{port}", "--served-model-name", "{name}", "{sequences}"];
     let command: Vec<Value> = [json!(python()?), json!(script), json!(settings)]
         .into_iter()
         .chain(flags.map(Value::from))
@@ -143,7 +144,8 @@ fn evictions_are_known_and_a_backlog_waits_in_the_node_with_its_priority() -> Re
     predictions_agree_with_the_engine(&cluster, "agent", 0)?;
     fs::write(&log, "")?;
     thread::scope(|scope| {
-        let (cluster, low) = (&cluster, "helixflow-priority: low\r\n");
+        let cluster = &cluster;
+        let low = "helixflow-priority: low\r\n";
         let ask = |name| scope.spawn(move || Session::new("agent", name).ask(cluster, "coordinator-1", low));
         ["1", "2", "3", "4", "5", "6", "7", "8"]
             .map(ask)

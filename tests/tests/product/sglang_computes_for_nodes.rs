@@ -28,8 +28,8 @@ const CHAT: &str = "/v1/chat/completions";
 /// Starts a cluster without models, whose engines have KV caches of this size.
 pub(crate) fn start(nodes: &str, kv_tokens: &str) -> Result<TestCluster> {
     let folder = tempfile::tempdir()?;
-    let (file, model) =
-        (folder.path().join("engine.toml"), helixflow_tests::cluster::write_tiny_model(folder.path())?);
+    let file = folder.path().join("engine.toml");
+    let model = helixflow_tests::cluster::write_tiny_model(folder.path())?;
     // The memory saver needs a GPU.
     fs::write(&file, "[[engines]]\nextends = 'sglang'\nsleep_arguments = ['--enable-weights-cpu-backup']\n")?;
     let engine = format!("--engine={}", file.display());
@@ -50,7 +50,8 @@ pub(crate) fn start(nodes: &str, kv_tokens: &str) -> Result<TestCluster> {
 }
 
 fn deploy(cluster: &TestCluster, name: &str, mut keys: Value) -> Result<()> {
-    (keys["engine"], keys["context"]) = (json!("sglang"), json!(1024));
+    keys["engine"] = json!("sglang");
+    keys["context"] = json!(1024);
     let file = json!({ "deployments": { name: keys } }).to_string();
     stdout_of(cluster.run_with_input(&["apply", "-f", "-", "--wait"], &file)?).map(drop)
 }
@@ -93,7 +94,8 @@ impl Engine {
 
     fn post(&self, path: &str, body: &Value) -> Result<Value> {
         let key = self.setting(if path.starts_with("/v1") { "--api-key" } else { "SGLANG_ADMIN_API_KEY" })?;
-        let (address, body) = (format!("127.0.0.1:{}", self.setting("--port")?), body.to_string());
+        let address = format!("127.0.0.1:{}", self.setting("--port")?);
+        let body = body.to_string();
         let headers =
             format!("host: {address}\r\nauthorization: Bearer {key}\r\ncontent-type: application/json");
         let request =
@@ -118,7 +120,8 @@ fn check_the_end_of_the_cache(cluster: &TestCluster) -> Result<()> {
 fn the_greedy_text_is_that_of_sglang_itself_also_after_a_kill() -> Result<()> {
     let cluster = start("2", "600")?;
     deploy(&cluster, REPOSITORY, json!({ "model": REPOSITORY, "replicas": 2 }))?;
-    let (engine, mut story) = (Engine::of(&cluster, "node-1")?, greedy(REPOSITORY, "Once upon a time", 40));
+    let engine = Engine::of(&cluster, "node-1")?;
+    let mut story = greedy(REPOSITORY, "Once upon a time", 40);
     let mut chat = question("What is the capital of France?");
     chat["max_tokens"] = json!(16);
     assert_eq!(text(&post(&cluster, CHAT, &chat)?)?, text(&engine.post(CHAT, &chat)?)?);
@@ -131,7 +134,8 @@ fn the_greedy_text_is_that_of_sglang_itself_also_after_a_kill() -> Result<()> {
     tenants_share_no_cached_tokens(&cluster, question(&LONG_TEXT.repeat(10)))?;
     let logprob = |temperature: f64| {
         let mut request = greedy(REPOSITORY, "The capital of France is", 1);
-        (request["temperature"], request["logprobs"]) = (json!(temperature), json!(2));
+        request["temperature"] = json!(temperature);
+        request["logprobs"] = json!(2);
         let answer = post(&cluster, COMPLETIONS, &request)?;
         answer["choices"][0]["logprobs"]["top_logprobs"][0][" Paris"]
             .as_f64()
@@ -139,7 +143,8 @@ fn the_greedy_text_is_that_of_sglang_itself_also_after_a_kill() -> Result<()> {
     };
     assert!((logprob(0.0)? - logprob(0.5)?).abs() < 1e-3);
 
-    (story["stream"], story["stream_options"]) = (json!(true), json!({ "include_usage": true }));
+    story["stream"] = json!(true);
+    story["stream_options"] = json!({ "include_usage": true });
     let mut held = Some(HeldStreams::after(&cluster, 10)?);
     let (continued, last) = EventStream::open(&cluster, COMPLETIONS, &story, &[])?.completion(|events| {
         let Some(held) = held.take_if(|_| events >= 5) else { return Ok(()) };
@@ -161,7 +166,8 @@ fn granite_completes_tool_loops_in_each_api() -> Result<()> {
 #[test]
 #[ignore = "needs SGLang: make verify-sglang"]
 fn cached_tokens_are_predicted_and_two_adapters_answer_before_and_after_sleep() -> Result<()> {
-    let (cluster, folder) = (start("1", "3072")?, tempfile::tempdir()?);
+    let cluster = start("1", "3072")?;
+    let folder = tempfile::tempdir()?;
     let keys = json!({ "model": REPOSITORY, "sleep": true, "lora": { "max_rank": 8 } });
     deploy(&cluster, REPOSITORY, keys.clone())?;
     println!(
@@ -205,10 +211,12 @@ fn cached_tokens_are_predicted_and_two_adapters_answer_before_and_after_sleep() 
 #[test]
 #[ignore = "needs SGLang: make verify-sglang"]
 fn a_model_on_two_nodes_gives_the_text_of_one_engine() -> Result<()> {
-    let (cluster, folder) = (start("2", "2048")?, tempfile::tempdir()?);
+    let cluster = start("2", "2048")?;
+    let folder = tempfile::tempdir()?;
     tiny_repository().iter().try_for_each(|(name, content)| fs::write(folder.path().join(name), content))?;
     let answer = |tensor: u32, pipeline: u32| {
-        let (name, nodes) = (format!("m{tensor}{pipeline}"), tensor * pipeline);
+        let name = format!("m{tensor}{pipeline}");
+        let nodes = tensor * pipeline;
         let keys = json!({ "model": folder.path(), "nodes": nodes, "tensor_parallel_size": tensor, "pipeline_parallel_size": pipeline });
         deploy(&cluster, &name, keys)?;
         let answer = text(&post(&cluster, COMPLETIONS, &greedy(&name, "the tide is low", 32))?)?;

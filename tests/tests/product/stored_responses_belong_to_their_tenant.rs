@@ -14,7 +14,8 @@ pub(crate) fn call(
     method_and_path: &str,
     body: &Value,
 ) -> Result<Value> {
-    let (address, body) = (cluster.process(coordinator)?.api.context("an HTTP interface")?, body.to_string());
+    let address = cluster.process(coordinator)?.api.context("an HTTP interface")?;
+    let body = body.to_string();
     let headers =
         format!("Host: {address}\r\nAuthorization: Bearer {}\r\nContent-Type: application/json", key.trim());
     let request =
@@ -28,7 +29,8 @@ fn a_response_is_continued_elsewhere_and_says_when_it_is_gone() -> Result<()> {
     const GONE: &str = "previous_response_not_found";
     let cluster = TestCluster::start_tiny(&["--coordinators", "3", "--nodes", "1"])?;
     let key = |tenant| stdout_of(cluster.run(&["key", "create", tenant])?);
-    let (acme, other) = (key("acme-corp")?, key("other")?);
+    let acme = key("acme-corp")?;
+    let other = key("other")?;
     let create = |coordinator, key: &str, previous: &Value| {
         let request = json!({ "model": TINY_MODEL, "input": "A secret", "max_output_tokens": 2, "previous_response_id": previous["id"] });
         call(&cluster, coordinator, key, "POST /v1/responses", &request)

@@ -37,8 +37,10 @@ struct Fleet {
 impl Fleet {
     /// `keys` are further keys of the engine.
     fn start(mut keys: Value) -> Result<Self> {
-        let (data_dir, folder) = (new_data_dir()?, tempfile::tempdir()?);
-        let (model, file) = (data_dir.path().join("bytes.gguf"), data_dir.path().join("engine.toml"));
+        let data_dir = new_data_dir()?;
+        let folder = tempfile::tempdir()?;
+        let model = data_dir.path().join("bytes.gguf");
+        let file = data_dir.path().join("engine.toml");
         fs::write(&model, byte_model::gguf_file())?;
         keys["command"] = json!([
             python()?,
@@ -46,7 +48,9 @@ impl Fleet {
             "{port}",
             folder.path()
         ]);
-        (keys["name"], keys["dialect"], keys["models"]) = (json!("stand-in"), json!("vllm"), json!([MODEL]));
+        keys["name"] = json!("stand-in");
+        keys["dialect"] = json!("vllm");
+        keys["models"] = json!([MODEL]);
         fs::write(&file, toml::to_string(&json!({ "engines": [keys] }))?)?;
         let [model, file] = [&model, &file].map(|path| path.to_string_lossy().into_owned());
         let options = ["--coordinators=1", "--nodes=2", "--model", &model, "--engine", &file];
@@ -150,7 +154,8 @@ fn a_choice_that_has_ended_stays_so_while_the_other_one_continues() -> Result<()
     fleet.order("deterministic", "")?;
     let held = HeldStreams::after(&fleet.cluster, TOKENS)?;
     let mut stream = fleet.open(&json!({ "prompt": "harbour", "n": 2 }), &[])?;
-    let (mut texts, mut ends) = ([String::new(), String::new()], Vec::new());
+    let mut texts = [String::new(), String::new()];
+    let mut ends = Vec::new();
     while let Some(event) = stream.next_event()? {
         let choice = &event["choices"][0];
         let index = choice["index"].as_u64().with_context(|| event.to_string())? as usize;

@@ -111,14 +111,17 @@ struct FaultCost {
 
 async fn read(endpoints: Vec<String>, number: u64) -> Result<Reading> {
     let client = Client::new(&Env::real(), &endpoints, ClientOptions::default())?;
-    let (mut stream, mut longest, mut last) = (client.generate(request(number)).await?, Duration::ZERO, None);
+    let mut stream = client.generate(request(number)).await?;
+    let mut longest = Duration::ZERO;
+    let mut last = None;
     let reading = Answer::read_from(&mut stream, |answer, _| {
         let pause = last.replace(Instant::now()).map(|last: Instant| last.elapsed()).unwrap_or_default();
         if answer.prompt_tokens + answer.token_count() <= REPLAYED {
             longest = longest.max(pause);
         }
     });
-    let ((answer, _), ended) = (reading.await?, Instant::now());
+    let (answer, _) = reading.await?;
+    let ended = Instant::now();
     // The coordinator may have been killed since.
     let steps = client.explain(stream.request_id()).await.unwrap_or_default().steps;
     let mut after_loss = steps.iter().skip_while(|step| !step.text.contains("is lost"));
@@ -163,7 +166,9 @@ async fn pause_of_lone_stream(cluster: &TestCluster, fault: Fault, round: u32) -
         held.release();
         anyhow::Ok(())
     };
-    let (mut killed, mut longest, mut last) = (None, Duration::ZERO, None);
+    let mut killed = None;
+    let mut longest = Duration::ZERO;
+    let mut last = None;
     let reading = Answer::read_from(&mut stream, |answer, _| {
         longest =
             longest.max(last.replace(Instant::now()).map(|last: Instant| last.elapsed()).unwrap_or_default());
@@ -235,12 +240,14 @@ async fn run_with(
     expected: &BTreeMap<u64, Answer>,
 ) -> Result<FaultCost> {
     let mut endpoints = cluster.endpoints()?;
-    let (held, mut running) = (HeldStreams::after(cluster, MAX_TOKENS as usize / 2)?, JoinSet::new());
+    let held = HeldStreams::after(cluster, MAX_TOKENS as usize / 2)?;
+    let mut running = JoinSet::new();
     let readers = Arc::new(());
     for stream in streams {
         endpoints.rotate_left(1);
-        let (endpoints, number, reader) =
-            (endpoints.clone(), stream % expected.len() as u64, Arc::clone(&readers));
+        let endpoints = endpoints.clone();
+        let number = stream % expected.len() as u64;
+        let reader = Arc::clone(&readers);
         running.spawn(async move {
             let _reader = reader;
             (number, read(endpoints, number).await)
@@ -253,7 +260,8 @@ async fn run_with(
         let have_ended = Arc::strong_count(&readers) == 1;
         held.nodes().pop_first().or_else(|| have_ended.then(|| "node-1".to_owned()))
     })?;
-    let (began, mut cost) = (Instant::now(), FaultCost::default());
+    let began = Instant::now();
+    let mut cost = FaultCost::default();
     cause(cluster, proxy, fault, round * 7, &node)?;
     held.release();
     if matches!(fault, Fault::FreezeNode | Fault::CutOffNode) {
@@ -278,7 +286,8 @@ fn print_times(what: &str, times: impl IntoIterator<Item = Duration>) {
     let mut times = Vec::from_iter(times);
     times.sort_unstable();
     if let Some(longest) = times.last() {
-        let (median, faults) = (times[times.len() / 2], times.len());
+        let median = times[times.len() / 2];
+        let faults = times.len();
         eprintln!("{what}: median {median:.2?}, maximum {longest:.2?}, {faults} faults");
     }
 }

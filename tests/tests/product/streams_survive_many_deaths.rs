@@ -106,7 +106,8 @@ async fn lose(killer: &Killer, number: u64, turn: OwnedSemaphorePermit) -> Resul
     endpoints.rotate_left(number as usize % count);
     let client = Client::new(&Env::real(), &endpoints, ClientOptions::default())?;
     let nodes = nodes_of_replicas(&client).await?;
-    let (mut outcome, after) = (None, (number * 7919 % (u64::from(MAX_TOKENS) / 4)) as usize);
+    let mut outcome = None;
+    let after = (number * 7919 % (u64::from(MAX_TOKENS) / 4)) as usize;
     let asked = request(&killer.model, number % request_count());
     let mut turn = Some(turn);
     killer.state().running.insert(number);
@@ -134,7 +135,8 @@ async fn start(nodes: u64) -> Result<Killer> {
     let data_dir = new_data_dir()?;
     let file = data_dir.path().join("bytes.gguf");
     std::fs::write(&file, byte_model::gguf_file())?;
-    let (file, nodes) = (file.to_str().context("a path in UTF-8")?, nodes.to_string());
+    let file = file.to_str().context("a path in UTF-8")?;
+    let nodes = nodes.to_string();
     let options = ["--threads", "1", "--model", file, "--nodes", &nodes];
     let cluster = TestCluster::start_in(data_dir, &options, &[])?;
     let client = Client::new(&Env::real(), &cluster.endpoints()?, ClientOptions::default())?;
@@ -154,17 +156,21 @@ async fn every_stream_survives_the_death_of_its_node() -> Result<()> {
     for number in 0..request_count() {
         expected.insert(number, Answer::read(&client, request(&killer.model, number), |_, _| ()).await?.0);
     }
-    let (mut running, limit) = (JoinSet::new(), Arc::new(Semaphore::new(STREAMS_AT_ONCE)));
+    let mut running = JoinSet::new();
+    let limit = Arc::new(Semaphore::new(STREAMS_AT_ONCE));
     // While kills wait for a slow machine, further streams would only slow it down more.
     let turns = Arc::new(Semaphore::new(nodes as usize / 4));
     let mut ticks = interval(LIFE / nodes as u32);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let (mut streams, mut killed, mut moved) = (0, 0, 0);
+    let mut streams = 0;
+    let mut killed = 0;
+    let mut moved = 0;
     // A kill misses a stream that its node has sent already. So the run goes on until enough streams have moved.
     while killed < deaths || (moved * 2 <= deaths && killed < 4 * deaths) {
         tokio::select! {
             _ = ticks.tick() => {
-                let (killer, permit) = (killer.clone(), limit.clone().acquire_owned().await?);
+                let killer = killer.clone();
+                let permit = limit.clone().acquire_owned().await?;
                 let turn = turns.clone().acquire_owned().await?;
                 running.spawn(async move {
                     let outcome = lose(&killer, streams, turn).await;

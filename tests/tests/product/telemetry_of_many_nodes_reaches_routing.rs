@@ -102,7 +102,8 @@ impl Running {
             ensure!(began.elapsed() < TIMEOUT, "not every node is in the table");
             sleep(Duration::from_millis(20)).await;
         }
-        let (region, model) = (Region::new(node_report::REGION)?, ModelId::new(node_report::MODEL)?);
+        let region = Region::new(node_report::REGION)?;
+        let model = ModelId::new(node_report::MODEL)?;
         let picks = (0..NODES as u64 * 50).map(|n| {
             let random = n.wrapping_mul(0x9e37_79b9_7f4a_7c15);
             let context = PickContext::new(&region, random);

@@ -39,7 +39,8 @@ impl Tenant {
     }
 
     fn request<T>(&self, message: T, headers: &[(&'static str, &str)]) -> Result<Request<T>> {
-        let (mut request, bearer) = (Request::new(message), format!("Bearer {}", self.key));
+        let mut request = Request::new(message);
+        let bearer = format!("Bearer {}", self.key);
         for (name, value) in headers.iter().chain(&[("authorization", bearer.as_str())]) {
             request.metadata_mut().insert(*name, value.parse()?);
         }
@@ -142,7 +143,8 @@ async fn requests_without_generation_count_towards_the_rate_limit() -> Result<()
 #[tokio::test]
 async fn a_request_is_explained_only_to_its_tenant_and_to_admins() -> Result<()> {
     let cluster = TestCluster::start_tiny(&SMALL)?;
-    let (acme, other) = (Tenant::create(&cluster, "acme")?, Tenant::create(&cluster, "other")?);
+    let acme = Tenant::create(&cluster, "acme")?;
+    let other = Tenant::create(&cluster, "other")?;
     acme.generate(&[("x-request-id", "order-7")]).await?;
     assert_eq!(other.explain("order-7").await?, Err(Code::NotFound));
     let explained = acme.explain("order-7").await?;

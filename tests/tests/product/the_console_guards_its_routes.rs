@@ -77,7 +77,8 @@ fn every_route_has_a_row_and_admits_only_its_role_and_its_own_origin() -> Result
     let source = std::fs::read_to_string(workspace_root().join("coordinator/src/console/routes.rs"))?;
     let routes = source.lines().filter_map(|line| {
         let mut words = line.split_whitespace();
-        let (method, path) = (words.next()?, words.next()?.strip_prefix('"')?.strip_suffix('"')?);
+        let method = words.next()?;
+        let path = words.next()?.strip_prefix('"')?.strip_suffix('"')?;
         path.starts_with("/console/").then(|| format!("{method} {path}"))
     });
     assert_eq!(routes.collect::<BTreeSet<_>>(), rows.clone().map(|(_, route)| route).collect());
@@ -97,7 +98,8 @@ fn every_route_has_a_row_and_admits_only_its_role_and_its_own_origin() -> Result
         (Caller::Member, sign_in(&cluster, "bob", "member")?),
         (Caller::Admin, sign_in(&cluster, "ann", "admin")?),
     ];
-    let (api, admin) = (api(&cluster, 1)?, &callers[5].1);
+    let api = api(&cluster, 1)?;
+    let admin = &callers[5].1;
     for (least, route) in rows {
         for headers in [
             "Origin: http://chat.example\r\n",
@@ -124,7 +126,8 @@ fn every_route_has_a_row_and_admits_only_its_role_and_its_own_origin() -> Result
 #[test]
 fn a_persons_keys_share_their_limits_outlive_a_leader_and_end_with_them() -> Result<()> {
     let cluster = TestCluster::start_tiny(&["--coordinators=3", "--nodes=1"])?;
-    let [ann, bob] = [sign_in(&cluster, "<b>ann</b>", "member")?, sign_in(&cluster, "bob-of-acme", "admin")?];
+    let ann = sign_in(&cluster, "<b>ann</b>", "member")?;
+    let bob = sign_in(&cluster, "bob-of-acme", "admin")?;
     let leader = u8::try_from(cluster.status()?["leader"].as_u64().context("a leader")?)?;
     let api = api(&cluster, leader % 3 + 1)?;
     let post = |path: &str, secret: &str, body: Value| {
@@ -143,7 +146,9 @@ fn a_persons_keys_share_their_limits_outlive_a_leader_and_end_with_them() -> Res
         )
         .map(|(status, _)| status)
     };
-    let [first, second, other] = [new_key(&ann, 1)?.1, new_key(&ann, 90)?.1, new_key(&bob, 1)?.1];
+    let first = new_key(&ann, 1)?.1;
+    let second = new_key(&ann, 90)?.1;
+    let other = new_key(&bob, 1)?.1;
     assert_eq!([new_key(&ann, 0)?.0, new_key(&ann, 91)?.0], [400; 2]);
     assert_eq!(post("/console/keys/revoke", &ann, json!({ "id": other["id"] }))?.0, 409);
     assert_eq!(

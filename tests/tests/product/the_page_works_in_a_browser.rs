@@ -52,8 +52,8 @@ fn use_console(task: &str, cluster: &TestCluster) -> Result<()> {
 #[test]
 #[ignore = "needs Chromium: make verify-page"]
 fn visitors_see_the_cluster_and_chat() -> Result<()> {
-    let (python, pictures) =
-        (variable("HELIXFLOW_TEST_BROWSER_PYTHON")?, variable("HELIXFLOW_TEST_PICTURES")?);
+    let python = variable("HELIXFLOW_TEST_BROWSER_PYTHON")?;
+    let pictures = variable("HELIXFLOW_TEST_PICTURES")?;
     let cluster = TestCluster::start(&["--coordinators", "1", "--nodes", "2", "--regions", "a,b"])?;
     let key = stdout_of(cluster.run(&["key", "create", "acme"])?)?;
     let api = cluster.process("coordinator-1")?.api.context("the coordinator has no HTTP interface")?;
@@ -70,8 +70,9 @@ fn visitors_see_the_cluster_and_chat() -> Result<()> {
 #[test]
 #[ignore = "needs Chromium: make verify-page"]
 fn people_sign_in_make_keys_and_deploy_models() -> Result<()> {
-    let (hub, folder, scripts) =
-        (StandInHub::start()?, new_data_dir()?, workspace_root().join("tests/scripts"));
+    let hub = StandInHub::start()?;
+    let folder = new_data_dir()?;
+    let scripts = workspace_root().join("tests/scripts");
     for name in ["good", "better", "broken"] {
         let mut files = tiny_repository();
         let mut config: serde_json::Value = serde_json::from_slice(&files["config.json"])?;
@@ -127,10 +128,8 @@ fn join_nodes(cluster: &TestCluster, count: u32) -> Result<Vec<TestProcess>> {
         &format!("--uses={count}"),
     ])?)?;
     let join = |number| {
-        let (dir, port) = (
-            cluster.data_dir().join(format!("further-{number}")).display().to_string(),
-            free_ports()?.to_string(),
-        );
+        let dir = cluster.data_dir().join(format!("further-{number}")).display().to_string();
+        let port = free_ports()?.to_string();
         stdout_of(run(&[
             "join",
             &cluster.endpoints()?[0],
@@ -160,9 +159,12 @@ async fn the_views_of_a_large_cluster_are_timed() -> Result<()> {
     write_records(&folder.path().join("coordinator-1"), RECORDS, age_ms, |number, entry| {
         // Each of 200 people has two keys, and a model for each.
         let key = number.wrapping_mul(2_654_435_761) % 400;
-        (entry.tenant, entry.user) = (format!("tenant-{}", key % 10), format!("user-{}", key % 200));
-        (entry.api_key, entry.model) = (format!("{key:016x}"), format!("model-{}", key / 4));
-        (entry.cached_tokens, entry.first_token_us) = (number % 1000, Some(u64::from(key) * 3000));
+        entry.tenant = format!("tenant-{}", key % 10);
+        entry.user = format!("user-{}", key % 200);
+        entry.api_key = format!("{key:016x}");
+        entry.model = format!("model-{}", key / 4);
+        entry.cached_tokens = number % 1000;
+        entry.first_token_us = Some(u64::from(key) * 3000);
     })
     .await?;
     let file = folder.path().join("models.json").display().to_string();

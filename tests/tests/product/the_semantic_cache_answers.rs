@@ -24,7 +24,8 @@ fn metric(cluster: &TestCluster, name: &str, label: &str) -> Result<f64> {
 
 /// What holds for both stores. Returns the tenant whose question has an answer.
 fn check_hits_and_misses(cluster: &TestCluster) -> Result<Asker> {
-    let (acme, globex) = (Asker::create(cluster, "acme")?, Asker::create(cluster, "globex")?);
+    let acme = Asker::create(cluster, "acme")?;
+    let globex = Asker::create(cluster, "globex")?;
     let first = acme.fill(cluster, QUESTION)?;
     let again = acme.ask(SAME, &json!({}))?;
     assert_eq!((&again["cached"], &again["choices"]), (&json!(true), &first["choices"]));

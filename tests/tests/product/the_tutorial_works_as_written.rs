@@ -69,7 +69,8 @@ impl Shell {
             "[ -e variables ] && . ./variables; set -e; exec 2>&1\n{}\nexport -p > variables",
             command.replace("hf_...", TOKEN)
         );
-        let (began, is_repeated) = (Instant::now(), command.starts_with("helixflow status"));
+        let began = Instant::now();
+        let is_repeated = command.starts_with("helixflow status");
         loop {
             let mut shell = Command::new("bash");
             let path = format!("{}:{}", binary()?.with_file_name("").display(), std::env::var("PATH")?);
@@ -98,8 +99,8 @@ impl Shell {
 }
 
 fn follow_the_page(folder: PathBuf) -> Result<()> {
-    let (hub, mut model) =
-        (StandInHub::start()?, families().into_iter().find(|one| one.repo == MODEL).context(MODEL)?);
+    let hub = StandInHub::start()?;
+    let mut model = families().into_iter().find(|one| one.repo == MODEL).context(MODEL)?;
     hub.publish(MODEL, repository(&model));
     hub.state().gated.push(MODEL.to_owned());
     set_gpus(&folder, 0)?;

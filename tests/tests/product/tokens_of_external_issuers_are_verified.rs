@@ -52,8 +52,10 @@ fn sign(folder: &Path, mut claims: Value) -> Result<String> {
 
 #[test]
 fn keys_need_the_ca_file_and_tokens_of_entra_id_and_auth0_can_be_revoked() -> Result<()> {
-    let (folder, data_dir) = (tempfile::tempdir()?, new_data_dir()?);
-    let (folder, model) = (folder.path(), write_tiny_model(data_dir.path())?);
+    let folder = tempfile::tempdir()?;
+    let data_dir = new_data_dir()?;
+    let folder = folder.path();
+    let model = write_tiny_model(data_dir.path())?;
     let (_server, keys) = start_issuer(folder)?;
     let cluster =
         TestCluster::start_in(data_dir, &["--coordinators", "1", "--nodes", "1", "--model", &model], &[])?;

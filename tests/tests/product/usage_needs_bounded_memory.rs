@@ -76,7 +76,9 @@ async fn the_totals_of_many_records_are_exact() -> Result<()> {
         let age_ms = |number| 3_600_000 - i64::from(number / REQUESTS_PER_MS);
         write_records(&cluster.data_dir().join("coordinator-1"), count, age_ms, |_, _| ()).await?;
         let coordinator = cluster.process("coordinator-1")?.pid;
-        let (before, began, mut own_peak) = (peak_mib(coordinator).context("a process")?, Instant::now(), 0);
+        let before = peak_mib(coordinator).context("a process")?;
+        let began = Instant::now();
+        let mut own_peak = 0;
         let mut command = Command::new(binary()?);
         let mut usage = command
             .args(["usage", "--json", "--data-dir"])
@@ -87,7 +89,8 @@ async fn the_totals_of_many_records_are_exact() -> Result<()> {
             own_peak = own_peak.max(peak_mib(usage.id()).unwrap_or(0));
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
-        let (time, peak) = (began.elapsed(), peak_mib(coordinator).context("a process")?);
+        let time = began.elapsed();
+        let peak = peak_mib(coordinator).context("a process")?;
         eprintln!(
             "{count} records: {time:.1?}; peak memory: coordinator {peak} MiB ({before} before), command {own_peak} MiB"
         );

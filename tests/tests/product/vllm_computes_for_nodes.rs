@@ -189,7 +189,8 @@ async fn story(cluster: &TestCluster, client: &Client, kills: bool) -> Result<(S
         ..Default::default()
     };
     let mut held = kills.then(|| HeldStreams::after(cluster, 20)).transpose()?;
-    let (mut stream, mut text) = (client.chat(request).await?, String::new());
+    let mut stream = client.chat(request).await?;
+    let mut text = String::new();
     while let Some(event) = stream.next().await? {
         match event {
             Event::Start(start) => ensure!(start.renderer() == ChatRenderer::Engine),
@@ -210,7 +211,9 @@ async fn vllm_renders_chats_itself_and_they_survive_the_death_of_their_node() ->
     let cluster = start("2", &[REPOSITORY], "chat_renderer = \"engine\"\n")?;
     let mut request = question("What is the capital of France? Answer in English.");
     let counted = post(&cluster, "/v1/messages/count_tokens", &request)?;
-    (request["max_tokens"], request["logprobs"], request["stop"]) = (json!(1020), json!(true), json!("."));
+    request["max_tokens"] = json!(1020);
+    request["logprobs"] = json!(true);
+    request["stop"] = json!(".");
     let answer = post(&cluster, "/v1/chat/completions", &request)?;
     let choice = &answer["choices"][0];
     assert!(choice["message"]["content"].as_str().is_some_and(|text| text.ends_with("Paris")), "{answer}");
@@ -221,8 +224,8 @@ async fn vllm_renders_chats_itself_and_they_survive_the_death_of_their_node() ->
     tenants_share_no_cached_tokens(&cluster, question(&LONG_TEXT.repeat(60)))?;
 
     let client = Client::new(&Env::real(), &cluster.endpoints()?, ClientOptions::default())?;
-    let ((expected, _), (text, replayed)) =
-        (story(&cluster, &client, false).await?, story(&cluster, &client, true).await?);
+    let (expected, _) = story(&cluster, &client, false).await?;
+    let (text, replayed) = story(&cluster, &client, true).await?;
     assert!(text == expected && replayed > 10, "{replayed} tokens were replayed: {text:?} and {expected:?}");
     Ok(())
 }
@@ -287,8 +290,9 @@ fn vllm_names_the_colour_of_a_picture_in_each_api() -> Result<()> {
             questions(VISION_MODEL, "What color is this image?", image).into_iter().zip(texts)
         {
             let limit = if path == "/v1/responses" { "max_output_tokens" } else { "max_tokens" };
-            (request[limit], request["temperature"], request["thinking_token_budget"]) =
-                (json!(16), json!(0), json!(8));
+            request[limit] = json!(16);
+            request["temperature"] = json!(0);
+            request["thinking_token_budget"] = json!(8);
             let answer = post(&cluster, path, &request)?;
             let text = answer.pointer(text).and_then(Value::as_str).unwrap_or_default();
             ensure!(text.to_lowercase().contains(colour), "{answer}");
@@ -308,8 +312,8 @@ fn vllm_hears_speech_and_reranks() -> Result<()> {
     let keys = format!("models = {}\n", json!([SPEECH_MODEL, RERANKER]));
     let cluster = start("1", &[SPEECH_MODEL, RERANKER], &keys)?;
 
-    let (address, audio) =
-        (cluster.process("coordinator-1")?.api.context("an HTTP interface")?, std::fs::read(speech)?);
+    let address = cluster.process("coordinator-1")?.api.context("an HTTP interface")?;
+    let audio = std::fs::read(speech)?;
     let fields = [("model", SPEECH_MODEL.as_bytes()), ("file", &audio), ("response_format", b"text")];
     assert_eq!(http::post_form(&address, "/v1/audio/transcriptions", &fields)?.1.trim(), SENTENCE);
     let (status, _) =
@@ -387,7 +391,8 @@ fn vllm_sleeps_and_wakes_with_the_same_answer() -> Result<()> {
 #[test]
 #[ignore = "needs vLLM, of which five gigabytes are installed: make verify-vllm"]
 fn vllm_answers_with_the_current_weights_of_each_adapter() -> Result<()> {
-    let (folder, prompt) = (tempfile::tempdir()?, LONG_TEXT.repeat(60) + "\n\nOnce upon a time,");
+    let folder = tempfile::tempdir()?;
+    let prompt = LONG_TEXT.repeat(60) + "\n\nOnce upon a time,";
     let write = |name: &str, seed| {
         write_adapter(&folder.path().join(name), 576, seed, &json!({ "base_model_name_or_path": REPOSITORY }))
     };

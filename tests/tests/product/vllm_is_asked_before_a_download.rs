@@ -22,7 +22,9 @@ const RENAMED: &str = "--disable-log-requests";
 #[test]
 #[ignore = "needs vLLM: make verify-vllm-versions"]
 fn an_architecture_that_vllm_cannot_load_and_a_renamed_flag_are_refused() -> Result<()> {
-    let (hub, folder, python) = (StandInHub::start()?, tempfile::tempdir()?, path("HELIXFLOW_TEST_VLLM")?);
+    let hub = StandInHub::start()?;
+    let folder = tempfile::tempdir()?;
+    let python = path("HELIXFLOW_TEST_VLLM")?;
     coding_models()
         .iter()
         .filter(|model| model.repo == NEW_MODEL)

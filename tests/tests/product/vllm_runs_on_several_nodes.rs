@@ -89,7 +89,8 @@ pub(crate) fn engine_processes(cluster: &TestCluster) -> BTreeSet<u32> {
 }
 
 fn deploy(groups: &Groups, mut sizes: Value) -> Result<u64> {
-    (sizes["model"], sizes["context"]) = (json!(REPOSITORY), json!(512));
+    sizes["model"] = json!(REPOSITORY);
+    sizes["context"] = json!(512);
     stdout_of(groups.apply(sizes)?)?;
     wait_until_ready(groups, 0)
 }

@@ -101,7 +101,8 @@ fn answers_stay_right_with_a_transfer_after_its_lease_and_without_the_prefill_re
     }
     let expected =
         (0..TOPICS.len()).map(|topic| ask(&cluster, "single", topic)).collect::<Result<Vec<_>>>()?;
-    let (prefill, decode) = (Engine::find(&cluster, "kv_producer")?, Engine::find(&cluster, "kv_consumer")?);
+    let prefill = Engine::find(&cluster, "kv_producer")?;
+    let decode = Engine::find(&cluster, "kv_consumer")?;
     let transferred = || decode.metric("vllm:prompt_tokens_by_source_total", "external_kv_transfer");
     for (topic, expected) in expected.iter().enumerate().take(2) {
         let before = transferred()?;

@@ -33,7 +33,8 @@ fn start(hub: &StandInHub, model: &str) -> Result<TestCluster> {
 
 #[test]
 fn nodes_share_a_download_and_a_damaged_copy_is_not_passed_on() -> Result<()> {
-    let (hub, folder) = (StandInHub::start()?, tempfile::tempdir()?);
+    let hub = StandInHub::start()?;
+    let folder = tempfile::tempdir()?;
     let tiny = write_tiny_model(folder.path())?;
     let mut content = fs::read(&tiny)?;
     content.resize(SIZE, 7);

@@ -265,7 +265,8 @@ fn libraries_of_the_binary(options: &[&str]) -> Result<String> {
 
 #[test]
 fn the_integrations_and_tokios_test_util_are_in_the_binary_only_with_their_features() -> Result<()> {
-    let (all, small) = (libraries_of_the_binary(&[])?, libraries_of_the_binary(&["--no-default-features"])?);
+    let all = libraries_of_the_binary(&[])?;
+    let small = libraries_of_the_binary(&["--no-default-features"])?;
     for part in [
         "aws-base",
         "\nqdrant-client ",

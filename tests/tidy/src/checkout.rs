@@ -35,6 +35,7 @@ fn the_rust_files_keep_every_rule() {
         rules::opens_with_docs,
         rules::is_short,
         rules::has_short_functions,
+        rules::binds_one_thing_in_each_let,
         rules::confines_unsafe_code,
         rules::is_marked_when_generated,
     ];

@@ -13,7 +13,8 @@ const SAMPLES: [&str; 2] =
 
 /// Returns the anchors of a page's headings, as GitHub forms them.
 fn anchors(text: &str) -> BTreeSet<String> {
-    let (mut all, mut title) = (BTreeSet::new(), String::new());
+    let mut all = BTreeSet::new();
+    let mut title = String::new();
     for event in Parser::new(text) {
         match event {
             Event::Start(Tag::Heading { .. }) => title.clear(),

@@ -94,6 +94,13 @@ pub fn has_short_functions(file: &RustFile) -> Vec<Violation> {
         .collect()
 }
 
+/// No `let` packs several values into a tuple only to take it apart again.
+#[must_use]
+pub fn binds_one_thing_in_each_let(file: &RustFile) -> Vec<Violation> {
+    let what = "`let (a, b) = (x, y)` binds several things: give each a `let` of its own";
+    file.tuple_let_lines.iter().map(|line| Violation::new(&file.path, *line, what)).collect()
+}
+
 /// No two crates declare a public type with the same name.
 #[must_use]
 pub fn public_types_have_one_meaning(files: &[RustFile]) -> Vec<Violation> {
@@ -246,6 +253,35 @@ mod tests {
         assert_eq!(has_short_functions(&rust("a.rs", &function_of(120))), []);
         let found = has_short_functions(&rust("a.rs", &format!("\n{}", function_of(121))));
         assert_eq!(found[0].to_string(), "a.rs:2: fn f has 121 lines, at most 120");
+    }
+
+    #[test]
+    fn a_let_with_a_tuple_on_both_sides_is_found() {
+        for statement in [
+            "let (a, mut b) = (x, Vec::new());",
+            "let (a, b): (u8, Vec<u8>) = (x, y);",
+            "let (Some(a), Some(b)) = (x, y) else { return };",
+            "if let (Some(a), true) = (x, y) {}",
+            "select! { () = f() => { let (a, b) = (x, y); } }",
+        ] {
+            let file = rust("a.rs", &format!("fn f() {{\n{statement}\n}}\n"));
+            assert_eq!(lines(&binds_one_thing_in_each_let(&file)), [2], "{statement}");
+        }
+    }
+
+    #[test]
+    fn a_let_may_take_apart_a_tuple_that_it_has_not_built() {
+        for statement in [
+            "let (sender, receiver) = channel(x, y);",
+            "let (sine, cosine) = (x * y).sin_cos();",
+            "let (a, b) = if c { (x, y) } else { (y, x) };",
+            "let (a, b) = (x, y).into();",
+            "let (a, b); c = (x, y);",
+            "let pair = (x, y);",
+        ] {
+            let file = rust("a.rs", &format!("fn f() {{\n{statement}\n}}\n"));
+            assert_eq!(binds_one_thing_in_each_let(&file), [], "{statement}");
+        }
     }
 
     #[test]

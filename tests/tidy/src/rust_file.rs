@@ -1,4 +1,4 @@
-//! Finds the functions, public types, test modules and unsafe code of a Rust file for the style rules.
+//! Finds the functions, public types, test modules, unsafe code and tuple `let`s of a Rust file for the style rules.
 //!
 //! It reads the file's tokens, not a syntax tree, so that functions inside a macro's braces (`proptest! { … }`) count as
 //! well. Names and types are not resolved.
@@ -43,6 +43,8 @@ pub struct RustFile {
     pub public_types: Vec<PublicType>,
     /// The lines with the keyword `unsafe`, counted from 1.
     pub unsafe_lines: Vec<usize>,
+    /// The lines with a `let` whose pattern and value are both tuple literals, counted from 1.
+    pub tuple_let_lines: Vec<usize>,
     /// The line ranges of items with `#[cfg(test)]`, attribute included.
     test_items: Vec<RangeInclusive<usize>>,
 }
@@ -64,6 +66,7 @@ impl RustFile {
             functions: Vec::new(),
             public_types: Vec::new(),
             unsafe_lines: Vec::new(),
+            tuple_let_lines: Vec::new(),
             test_items: Vec::new(),
         };
         measured.walk(tokens);
@@ -102,6 +105,9 @@ impl RustFile {
             let after = &tokens[index + 1..];
             match token {
                 TokenTree::Ident(word) if word == "unsafe" => self.unsafe_lines.push(line_of(token)),
+                TokenTree::Ident(word) if word == "let" && binds_tuple_literal(after) => {
+                    self.tuple_let_lines.push(line_of(token));
+                }
                 TokenTree::Ident(word) if word == "pub" => {
                     self.public_types.extend(public_type(token, after));
                 }
@@ -150,6 +156,37 @@ fn body_end(after: &[TokenTree]) -> Option<usize> {
         opened_angle = matches!(token, TokenTree::Punct(mark) if mark.as_char() == '<');
     }
     None
+}
+
+/// Returns whether the tokens after a `let` are `(a, b) = (x, y)`, with or without a type.
+fn binds_tuple_literal(after_let: &[TokenTree]) -> bool {
+    if !after_let.first().is_some_and(is_tuple) {
+        return false;
+    }
+
+    let statement = after_let.split(|token| is_punctuation(token, ';')).next().unwrap_or_default();
+    let Some(equals_sign) = statement.iter().position(|token| is_punctuation(token, '=')) else {
+        return false;
+    };
+
+    // A tuple that goes on, as in `(x, y).into()`, is only the start of the value.
+    match &statement[equals_sign + 1..] {
+        [value, next, ..] => is_tuple(value) && !is_punctuation(next, '.'),
+        [value] => is_tuple(value),
+        [] => false,
+    }
+}
+
+/// Returns whether the token is a pair of parentheses with a comma directly inside.
+fn is_tuple(token: &TokenTree) -> bool {
+    let TokenTree::Group(group) = token else { return false };
+
+    group.delimiter() == Delimiter::Parenthesis
+        && group.stream().into_iter().any(|inner| is_punctuation(&inner, ','))
+}
+
+fn is_punctuation(token: &TokenTree, character: char) -> bool {
+    matches!(token, TokenTree::Punct(mark) if mark.as_char() == character)
 }
 
 fn opens_test_item(after_hash: &[TokenTree]) -> bool {

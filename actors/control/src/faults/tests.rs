@@ -72,7 +72,8 @@ fn a_pending_row_remapping_has_no_effect_and_a_failed_one_quarantines() {
 
 #[test]
 fn a_recovery_action_counts_for_as_long_as_the_driver_asks_for_it() {
-    let (drain, reset) = (recovery(RecoveryAction::Drain), recovery(RecoveryAction::Reset));
+    let drain = recovery(RecoveryAction::Drain);
+    let reset = recovery(RecoveryAction::Reset);
     assert_eq!(after([drain.clone()]), SchedulingState::Draining);
     assert_eq!(after([drain, reset.clone()]), SchedulingState::Quarantined);
     assert_eq!(after([event(154), reset, recovery(RecoveryAction::None)]), SchedulingState::Active);

@@ -115,7 +115,8 @@ mod tests {
 
     #[test]
     fn four_missing_readings_of_ten_fence_a_gpu_and_three_do_not() {
-        let (missing, read) = ((false, DriverState::Healthy), (true, DriverState::Healthy));
+        let missing = (false, DriverState::Healthy);
+        let read = (true, DriverState::Healthy);
         assert!(!after(&[missing, read, missing, read, missing]).is_fenced());
         assert!(after(&[missing, read, missing, read, missing, read, missing]).is_fenced());
     }

@@ -88,7 +88,8 @@ proptest! {
     fn engines_start_only_after_every_member_has_checked_the_network(
         answers in prop::collection::vec((0..3_usize, prop::sample::select(&[Absent, Preparing, Waiting, Waiting, Checked, Checked][..])), 0..200),
     ) {
-        let (mut monitor, mut latest) = (GroupMonitor::new(3), [Absent; 3]);
+        let mut monitor = GroupMonitor::new(3);
+        let mut latest = [Absent; 3];
         for (member, state) in answers {
             let before = monitor.step();
             latest[member] = state;

@@ -94,7 +94,8 @@ fn a_failure_that_a_restart_cannot_cure_is_final() {
 
 #[test]
 fn consecutive_slow_starts_are_a_failure_and_a_successful_one_resets_the_count() {
-    let (mut lifecycle, mut now) = (Lifecycle::new(POLICY), NOW);
+    let mut lifecycle = Lifecycle::new(POLICY);
+    let mut now = NOW;
     lifecycle.step(LifecycleEvent::Assigned, now);
     let failed = [false, false, true, false, false, false, false].map(|becomes_ready| {
         lifecycle.step(LifecycleEvent::Fetched, now);
@@ -128,7 +129,8 @@ proptest! {
     #[test]
     fn at_most_one_actor_runs(events in prop::collection::vec((any_event(), 0u64..30), 0..100)) {
         let mut lifecycle = Lifecycle::new(POLICY);
-        let (mut now, mut is_running) = (NOW, false);
+        let mut now = NOW;
+        let mut is_running = false;
         for (event, gap) in events {
             now += Duration::from_secs(gap);
             // Only an actor that runs can crash or end.
@@ -180,7 +182,8 @@ fn a_rank_starts_once_and_the_head_counts_failures_across_generations() {
         assert_eq!(lifecycle.step(LifecycleEvent::Unassigned, NOW), Some(LifecycleAction::Remove));
         stage
     };
-    let (mut head, mut follower) = (Lifecycle::new(POLICY), Lifecycle::new(POLICY));
+    let mut head = Lifecycle::new(POLICY);
+    let mut follower = Lifecycle::new(POLICY);
     assert_eq!(
         [(); 3].map(|()| generation(&mut head, ShardRole::Head)),
         [Stage::Backoff, Stage::Backoff, Stage::Failed]

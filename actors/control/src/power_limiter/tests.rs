@@ -28,8 +28,9 @@ fn run(
     window: usize,
 ) -> (Vec<f64>, Vec<f64>) {
     let mut limiter = PowerLimiter::new(gpus.iter().map(|_| IDLE));
-    let (mut clocks, mut draws, mut past) =
-        (vec![1.0_f64; gpus.len()], Vec::new(), vec![Vec::new(); gpus.len()]);
+    let mut clocks = vec![1.0_f64; gpus.len()];
+    let mut draws = Vec::new();
+    let mut past = vec![Vec::new(); gpus.len()];
     for tick in 0..220 {
         let now = Duration::from_millis(100 * tick);
         limiter.set_limit((tick >= 20).then_some(limit));
@@ -55,7 +56,8 @@ fn the_draw_settles_just_below_the_limit_for_any_curve_and_sensor() {
         for plant @ (exponent, window) in
             [1, 2, 3].into_iter().flat_map(|exponent| [1, 3, 5, 8, 10].map(|window| (exponent, window)))
         {
-            let ((_, draws), limit) = (run(&[BUSY; 4], &[], limit, exponent, window), f64::from(limit));
+            let (_, draws) = run(&[BUSY; 4], &[], limit, exponent, window);
+            let limit = f64::from(limit);
             assert!(
                 draws[50..].windows(20).all(|draws| draws.iter().any(|draw| *draw <= limit)),
                 "{limit} {plant:?}: {draws:.0?}"

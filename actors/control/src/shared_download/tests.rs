@@ -16,7 +16,8 @@ fn run(turns: Vec<(usize, bool)>, death: usize) -> (usize, usize) {
     // These tickets all begin at the same file.
     let mut nodes: Vec<_> =
         (0..NODES).map(|node| (download((node * FILES) as u64), Vec::new(), Vec::new())).collect();
-    let (mut downloads, mut lost) = (0, 0);
+    let mut downloads = 0;
+    let mut lost = 0;
     for (turn, (node, finishes)) in
         turns.into_iter().chain((0..4000).map(|turn| (turn % NODES, turn % 2 == 0))).enumerate()
     {
@@ -30,7 +31,8 @@ fn run(turns: Vec<(usize, bool)>, death: usize) -> (usize, usize) {
                     })
                     .count();
         }
-        let (peer, is_dead) = (nodes[node].1.len(), |node| node == 0 && turn >= death);
+        let peer = nodes[node].1.len();
+        let is_dead = |node| node == 0 && turn >= death;
         let answer = PeerFiles {
             peer,
             ticket: nodes[peer].0.ticket,
@@ -68,8 +70,8 @@ proptest! {
 
 #[test]
 fn a_lying_peer_is_asked_for_one_file() {
-    let (mut own, peers) =
-        (download(0), [PeerFiles { peer: 7, ticket: 1, files: vec![FileState::Stored; FILES] }]);
+    let mut own = download(0);
+    let peers = [PeerFiles { peer: 7, ticket: 1, files: vec![FileState::Stored; FILES] }];
     assert_eq!(own.step(&peers, Duration::ZERO), [(0, Origin::Peer(7))]);
     own.finish(0, Err(CopyFailure::Faulty), Duration::ZERO);
     assert_eq!(own.step(&peers, Duration::ZERO), [0, 1, 2, 3].map(|file| (file, Origin::Outside)));
@@ -78,7 +80,8 @@ fn a_lying_peer_is_asked_for_one_file() {
 #[test]
 fn the_files_of_a_peer_that_never_finishes_are_taken_over() {
     for state in [FileState::Claimed, FileState::Downloading] {
-        let (mut own, peers) = (download(8), [PeerFiles { peer: 0, ticket: 1, files: vec![state; FILES] }]);
+        let mut own = download(8);
+        let peers = [PeerFiles { peer: 0, ticket: 1, files: vec![state; FILES] }];
         let started = [0, 29, 30, 31, 31].map(|second| own.step(&peers, Duration::from_secs(second)).len());
         assert_eq!(started, [0, 0, 0, 0, 1]);
     }
@@ -88,7 +91,8 @@ fn the_files_of_a_peer_that_never_finishes_are_taken_over() {
 fn a_node_that_still_copies_takes_over_nothing() {
     let mut files = vec![FileState::Downloading; FILES];
     files[0] = FileState::Stored;
-    let (mut own, peers) = (download(0), [PeerFiles { peer: 0, ticket: 1, files }]);
+    let mut own = download(0);
+    let peers = [PeerFiles { peer: 0, ticket: 1, files }];
     assert_eq!([0, 90, 90].map(|second| own.step(&peers, Duration::from_secs(second)).len()), [1, 0, 0]);
     own.finish(0, Ok(()), Duration::from_secs(90));
     assert_eq!(

@@ -133,7 +133,8 @@ mod tests {
 
         #[test]
         fn decay_falls_with_time(step in 0f64..1e6, more in 0f64..1e6, constant in 0.1f64..1e3) {
-            let (sooner, later) = (decay(step, constant), decay(step + more, constant));
+            let sooner = decay(step, constant);
+            let later = decay(step + more, constant);
             prop_assert!(later <= sooner && sooner <= 1.0 && later >= 0.0);
         }
     }

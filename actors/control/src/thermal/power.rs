@@ -114,7 +114,8 @@ impl PowerCurve {
         let is_busy = utilization.map(|busy| busy >= BUSY).or(is_above_idle).unwrap_or(true);
         let limit = reading.power_limit.live().map(|limit| f64::from(limit.0) / 1000.0);
         let lagged = share + (self.last.share - share) * decay(step, POWER_LAG);
-        let (is_steady, share) = ((lagged - share).abs() < STEADY_CHANGE, share.max(lagged));
+        let is_steady = (lagged - share).abs() < STEADY_CHANGE;
+        let share = share.max(lagged);
         self.last = Sample { watts, utilization, share, is_steady, step, is_busy, limit };
         let activity = match (watts, is_busy) {
             (_, false) => 0.0,

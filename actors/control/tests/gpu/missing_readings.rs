@@ -110,7 +110,8 @@ proptest! {
 
     #[test]
     fn with_a_suspect_driver_only_a_gpu_whose_shards_do_not_compute_is_fenced(missing_readings in 10usize..200) {
-        let [mut progressing, mut stuck] = [Gpu::new(), Gpu::new()];
+        let mut progressing = Gpu::new();
+        let mut stuck = Gpu::new();
         for _ in 0..missing_readings {
             let outcome = progressing.miss(DriverState::Suspect { progressing: true });
             prop_assert_eq!((outcome.assessment.scheduling, outcome.assessment.band), (SchedulingState::Active, Band::Cool));

@@ -155,7 +155,8 @@ impl Plant {
     }
 
     fn reading(&mut self) -> GpuReading {
-        let (heat, power) = (self.noise() * 0.4, 1.0 + self.noise() * 0.01);
+        let heat = self.noise() * 0.4;
+        let power = 1.0 + self.noise() * 0.01;
         GpuReading {
             core: SensorValue::Live(MilliCelsius((self.die + heat).round() as i32 * 1000)),
             power: SensorValue::Live(MilliWatts((self.watts * power * 1000.0) as u32)),

@@ -113,7 +113,8 @@ impl<P: SimulatedGpu> Rig<P> {
 
     /// Runs for some seconds; work and inlet are functions of the seconds since the start.
     pub fn run(&mut self, seconds: f64, work: impl Fn(f64) -> f64, inlet: impl Fn(f64) -> f64) -> Record {
-        let (start, before) = (self.now, self.plant.sums());
+        let start = self.now;
+        let before = self.plant.sums();
         let mut record = Record { highest_temperature: f64::MIN, ..Record::default() };
         let mut possible_work = 0.0;
         let mut clock = ClockDirection::default();
@@ -132,7 +133,8 @@ impl<P: SimulatedGpu> Rig<P> {
             record.outcome = Some(outcome);
         }
         let [throttled, halved, work_done] = self.plant.sums();
-        (record.throttled, record.halved) = (throttled - before[0], halved - before[1]);
+        record.throttled = throttled - before[0];
+        record.halved = halved - before[1];
         record.speed = if possible_work > 0.0 { (work_done - before[2]) / possible_work } else { 1.0 };
         record
     }

@@ -34,7 +34,8 @@ impl StepTime {
 
     /// The duration of prompt rows, starting at a position.
     fn of_prompt(&self, from: u32, rows: u32) -> f64 {
-        let (from, rows) = (f64::from(from), f64::from(rows));
+        let from = f64::from(from);
+        let rows = f64::from(rows);
         rows * (self.prompt_row + self.prompt_position * (from + (rows + 1.0) / 2.0))
     }
 }
@@ -62,8 +63,9 @@ impl Step {
         prompt_row_limit: usize,
         prompts: impl Iterator<Item = (u32, u32)>,
     ) -> Option<Self> {
-        let (mut rows_left, mut prompt_rows, mut prompt_time) =
-            (u32::try_from(prompt_row_limit).unwrap_or(u32::MAX), 0, 0.0);
+        let mut rows_left = u32::try_from(prompt_row_limit).unwrap_or(u32::MAX);
+        let mut prompt_rows = 0;
+        let mut prompt_time = 0.0;
         for (computed, pending) in prompts {
             let rows = pending.min(rows_left);
             if rows == 0 {

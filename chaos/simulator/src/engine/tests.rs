@@ -40,8 +40,12 @@ struct PlainSequence {
 
 /// Runs requests (in order of arrival) to completion, one step at a time.
 fn run_plain(spec: &EngineSpec, requests: &[SimulatedRequest], speed: f64) -> (Vec<CompletedRequest>, usize) {
-    let (mut now, mut next, mut refused) = (0.0, 0, 0);
-    let (mut waiting, mut batch, mut completed) = (VecDeque::new(), Vec::<PlainSequence>::new(), Vec::new());
+    let mut now = 0.0;
+    let mut next = 0;
+    let mut refused = 0;
+    let mut waiting = VecDeque::new();
+    let mut batch = Vec::<PlainSequence>::new();
+    let mut completed = Vec::new();
     loop {
         while let Some(request) = requests.get(next).filter(|request| request.arrival <= now) {
             next += 1;
@@ -74,7 +78,8 @@ fn run_plain(spec: &EngineSpec, requests: &[SimulatedRequest], speed: f64) -> (V
             } else {
                 one.computed += rows;
                 if one.computed == one.request.prompt {
-                    (one.generated, one.first) = (1, now);
+                    one.generated = 1;
+                    one.first = now;
                 }
             }
         }
@@ -106,7 +111,8 @@ fn plain_spans(spec: &EngineSpec, batch: &[PlainSequence]) -> Vec<u32> {
 }
 
 fn plain_time(spec: &EngineSpec, batch: &[PlainSequence], spans: &[u32]) -> f64 {
-    let (mut time, mut generating) = (0.0, 0);
+    let mut time = 0.0;
+    let mut generating = 0;
     for (one, rows) in batch.iter().zip(spans) {
         if one.computed == one.request.prompt {
             generating += 1;
@@ -126,7 +132,9 @@ fn run_engine(
     speed: f64,
     tick: f64,
 ) -> (Vec<CompletedRequest>, usize) {
-    let (mut engine, mut completed, mut refused) = (SimulatedEngine::new(spec, 0.0), Vec::new(), 0);
+    let mut engine = SimulatedEngine::new(spec, 0.0);
+    let mut completed = Vec::new();
+    let mut refused = 0;
     let mut now = 0.0;
     for request in requests {
         while now + tick < request.arrival {
@@ -163,9 +171,11 @@ proptest! {
             now += gap;
             SimulatedRequest { arrival: now, prompt, answer, ..Default::default() }
         }).collect();
-        let ((plain, refused), (simulated, also_refused)) = (run_plain(&spec, &requests, speed), run_engine(&spec, &requests, speed, tick));
+        let (plain, refused) = run_plain(&spec, &requests, speed);
+        let (simulated, also_refused) = run_engine(&spec, &requests, speed, tick);
         prop_assert_eq!(refused, also_refused);
-        let (plain, simulated) = (sorted(plain), sorted(simulated));
+        let plain = sorted(plain);
+        let simulated = sorted(simulated);
         prop_assert_eq!(plain.len(), simulated.len());
         for (one, other) in plain.into_iter().zip(simulated) {
             prop_assert!((one.1 - other.1).abs() < 1e-6 && (one.2 - other.2).abs() < 1e-6, "{one:?} {other:?}");
@@ -177,14 +187,20 @@ proptest! {
         drawn in prop::collection::vec((0.0f64..0.05, 2u32..60, 1u32..40), 1..80),
     ) {
         let spec = spec();
-        let (mut engine, mut completed, mut refused, mut tokens, mut now) = (SimulatedEngine::new(&spec, 0.0), 0, 0, 0, 0.0);
+        let mut engine = SimulatedEngine::new(&spec, 0.0);
+        let mut completed = 0;
+        let mut refused = 0;
+        let mut tokens = 0;
+        let mut now = 0.0;
         for (n, (gap, prompt, answer)) in drawn.iter().enumerate() {
             now += gap;
-            engine.advance(&spec, now, 0.8, &mut |one| (completed, tokens) = (completed + 1, tokens + u64::from(one.request.answer)));
+            engine.advance(&spec, now, 0.8, &mut |one| { completed += 1;
+            tokens += u64::from(one.request.answer); });
             refused += usize::from(!engine.submit(&spec, SimulatedRequest { arrival: now, prompt: *prompt, answer: *answer, ..Default::default() }));
             prop_assert_eq!(completed + refused + open_requests(&engine), n + 1);
         }
-        engine.advance(&spec, now + 1e4, 0.8, &mut |one| (completed, tokens) = (completed + 1, tokens + u64::from(one.request.answer)));
+        engine.advance(&spec, now + 1e4, 0.8, &mut |one| { completed += 1;
+        tokens += u64::from(one.request.answer); });
         prop_assert_eq!((completed + refused, open_requests(&engine)), (drawn.len(), 0));
         prop_assert_eq!((engine.tokens(), engine.load(&spec).kv_pages_free, engine.context), (tokens, spec.pages, 0));
     }
@@ -194,7 +210,8 @@ proptest! {
 fn a_slower_clock_stretches_all_times_equally() {
     let request = SimulatedRequest { arrival: 0.0, prompt: 20, answer: 30, ..Default::default() };
     let alone = |speed| run_engine(&spec(), &[request], speed, 0.1).0[0];
-    let (fast, slow) = (alone(1.0), alone(0.5));
+    let fast = alone(1.0);
+    let slow = alone(0.5);
     assert!(
         (slow.first_token / fast.first_token - 2.0).abs() < 1e-9
             && (slow.last_token / fast.last_token - 2.0).abs() < 1e-9
@@ -203,7 +220,8 @@ fn a_slower_clock_stretches_all_times_equally() {
 
 #[test]
 fn nothing_progresses_while_the_gpu_is_off() {
-    let (spec, mut completed) = (spec(), 0);
+    let spec = spec();
+    let mut completed = 0;
     let mut engine = SimulatedEngine::new(&spec, 0.0);
     engine.submit(&spec, SimulatedRequest { arrival: 0.0, prompt: 4, answer: 4, ..Default::default() });
     engine.advance(&spec, 100.0, 0.0, &mut |_| completed += 1);
@@ -223,7 +241,8 @@ fn generating_waits_for_memory_and_computing_prompts_does_not() {
         engine.advance(&spec, 0.04, 1.0, &mut |_| {});
         engine.take_activity()
     };
-    let (generating, prompting) = (activity(2, 20), activity(100, 2));
+    let generating = activity(2, 20);
+    let prompting = activity(100, 2);
     assert!((generating.busy - 1.0).abs() < 1e-9 && (prompting.busy - 1.0).abs() < 1e-9);
     assert!(generating.memory_wait > 0.6 && prompting.memory_wait < 0.4, "{generating:?} {prompting:?}");
 }

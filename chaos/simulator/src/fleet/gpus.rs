@@ -165,7 +165,8 @@ impl Gpu {
     fn apply(&mut self, Setting { policy, cap }: Setting) {
         let parameters = self.model.parameters();
         self.governor = policy.control().map(|control| Governor::new(parameters.limits(), control));
-        let (highest_clock, watts) = (parameters.clocks.max, parameters.power.max);
+        let highest_clock = parameters.clocks.max;
+        let watts = parameters.power.max;
         match cap {
             None => {}
             Some(Cap::Clock(share)) => {

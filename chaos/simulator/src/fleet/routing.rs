@@ -125,7 +125,8 @@ impl InFlightCounts {
 
 /// Picks two random GPUs and returns the one with fewer requests.
 pub(crate) fn pick_of_two(counts: &[u32], random: u64) -> Option<usize> {
-    let (first, second) = (below(random >> 32, counts.len()), below(random & 0xffff_ffff, counts.len() - 1));
+    let first = below(random >> 32, counts.len());
+    let second = below(random & 0xffff_ffff, counts.len() - 1);
     let second = if second >= first { second + 1 } else { second };
     match (counts.get(first), counts.get(second)) {
         (Some(of_first), Some(of_second)) if of_second < of_first => Some(second),

@@ -39,7 +39,8 @@ impl Gpu {
     }
 
     pub(super) fn describe(&self, gpu: &mut GpuReport, shard: &mut ShardReport) {
-        (gpu.assessment, shard.load) = (self.assessment.unwrap_or(gpu.assessment), self.load);
+        gpu.assessment = self.assessment.unwrap_or(gpu.assessment);
+        shard.load = self.load;
     }
 }
 
@@ -91,7 +92,8 @@ impl<'a> Node<'a> {
         until: Duration,
         on_completed: &mut impl FnMut(CompletedRequest),
     ) -> f64 {
-        let (seconds, mut joules) = (TICK.as_secs_f64(), 0.0);
+        let seconds = TICK.as_secs_f64();
+        let mut joules = 0.0;
         for index in 0..self.gpus.len() {
             let ceiling = self.limiter.ceiling(index, || replicas(&self.gpus), until);
             let gpu = &mut self.gpus[index];

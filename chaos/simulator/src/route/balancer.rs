@@ -195,7 +195,8 @@ impl Gateways {
         let Some(gateway) = self.gateways.get_mut(gateway) else { return };
         gateway.counts.change(replica, 1);
         if let Some((requests, tokens)) = gateway.unanswered.get_mut(replica) {
-            (*requests, *tokens) = (*requests + 1, *tokens + gateway.uncached.get(&number).unwrap_or(&0));
+            *requests += 1;
+            *tokens += gateway.uncached.get(&number).unwrap_or(&0);
         }
     }
 
@@ -203,7 +204,8 @@ impl Gateways {
     pub(super) fn request_answered(&mut self, gateway: usize, replica: usize, number: usize) {
         let Some(gateway) = self.gateways.get_mut(gateway) else { return };
         if let Some((requests, tokens)) = gateway.unanswered.get_mut(replica) {
-            (*requests, *tokens) = (*requests - 1, *tokens - gateway.uncached.remove(&number).unwrap_or(0));
+            *requests -= 1;
+            *tokens -= gateway.uncached.remove(&number).unwrap_or(0);
         }
     }
 

@@ -64,7 +64,9 @@ pub fn shared_hit_ratio(requests: &[TracedRequest], from: f64, replicas: usize) 
 }
 
 fn hit_ratio(requests: &[TracedRequest], from: f64, blocks: usize) -> f64 {
-    let (mut cache, mut cached, mut all) = (PrefixCache::default(), 0, 0);
+    let mut cache = PrefixCache::default();
+    let mut cached = 0;
+    let mut all = 0;
     for request in requests {
         let hits = cache.cached(request.reusable());
         cache.insert(&request.blocks, blocks, Duration::ZERO);
@@ -163,7 +165,9 @@ pub const CODING_AGENTS: Conversations = Conversations {
 impl Conversations {
     /// The requests of conversations that begin within some seconds, at `rate` requests per second.
     pub fn requests(&self, rate: f64, seconds: f64, seed: u64) -> Result<Vec<TracedRequest>, InvalidName> {
-        let (mut requests, mut began, mut conversation) = (Vec::new(), 0.0, 0);
+        let mut requests = Vec::new();
+        let mut began = 0.0;
+        let mut conversation = 0;
         loop {
             began -= libm::log(unit(seed, Stream::InterarrivalTimes, conversation)) / (rate / self.turns);
             if began > seconds {
@@ -192,7 +196,8 @@ impl Conversations {
         let mut at = began;
         // Geometrically distributed.
         let mut turn = 0;
-        let (mut prefix, mut hashed) = (no_prefix()?, 0);
+        let mut prefix = no_prefix()?;
+        let mut hashed = 0;
         loop {
             let draw = conversation << 8 | turn;
             prompt += self.question * libm::exp(0.8 * normal(seed, Stream::Prompts, draw));

@@ -87,8 +87,8 @@ impl Engine {
     }
 
     fn fall_asleep(self, standby: &mut BTreeMap<NodeId, StandbyReport>) {
-        let (ShardReport { model, version, .. }, sleepers) =
-            (self.shard, &mut standby.entry(self.node).or_default().sleepers);
+        let ShardReport { model, version, .. } = self.shard;
+        let sleepers = &mut standby.entry(self.node).or_default().sleepers;
         sleepers.insert(
             0,
             Sleeper {
@@ -173,7 +173,8 @@ impl<'a> ElasticFleet<'a> {
         for ((name, held), arrived) in leader.models.iter().zip(&self.held).zip(&mut self.arrived) {
             if *arrived > 0 || !held.is_empty() {
                 let waited = held.front().map_or(0.0, |first| f64::from(second) - first.arrival);
-                let (arrived, held) = (std::mem::take(arrived), held.len() as u32);
+                let arrived = std::mem::take(arrived);
+                let held = held.len() as u32;
                 models.insert(
                     name.clone(),
                     GatewayDemand {
@@ -196,7 +197,8 @@ impl<'a> ElasticFleet<'a> {
         arrivals: &[ModelRequest],
         is_measured: bool,
     ) {
-        let (placed, now) = (leader.state.replicas(), f64::from(second));
+        let placed = leader.state.replicas();
+        let now = f64::from(second);
         let ended = self
             .engines
             .extract_if(.., |id, engine| !placed.contains_key(id) && engine.engine.open_requests() == 0);
@@ -259,7 +261,8 @@ impl<'a> ElasticFleet<'a> {
         let mut tried = Vec::new();
         while tried.len() < MAX_ATTEMPTS {
             self.picks += 1;
-            let (random, prefix) = (bits(0, Stream::Picks, self.picks), KnownPrefix::default());
+            let random = bits(0, Stream::Picks, self.picks);
+            let prefix = KnownPrefix::default();
             let context = PickContext { exclude: &tried, prefix, ..PickContext::new(&leader.region, random) };
             let in_flight = |rank: DataRank| {
                 self.engines.get(&rank.replica).map(|engine| engine.in_flight(self.spec)).unwrap_or_default()

@@ -47,7 +47,8 @@ impl SimulatedLeader {
         };
         leader
             .apply(Command::Bootstrap { cluster: ClusterId::new("simulated")?, incarnation: Incarnation(1) });
-        let (grpc, raft) = ("coordinator:1".to_owned(), "coordinator:2".to_owned());
+        let grpc = "coordinator:1".to_owned();
+        let raft = "coordinator:2".to_owned();
         let coordinator = Coordinator { region, grpc, raft, level: FEATURE_LEVEL };
         leader.apply(Command::RegisterCoordinator { id: COORDINATOR, coordinator });
         for (number, (replicas, max)) in sizes.enumerate() {

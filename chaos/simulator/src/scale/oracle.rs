@@ -24,9 +24,11 @@ impl Schedule {
     pub(super) fn of(requests: &[SimulatedRequest], spec: &EngineSpec, start_seconds: u32) -> Self {
         let windows = requests.last().map_or(0, |last| last.arrival as u32 / WINDOW + 1);
         let from = |second: f64| requests.partition_point(|one| one.arrival < second);
-        let (mut by_window, mut replicas) = (Vec::new(), 1);
+        let mut by_window = Vec::new();
+        let mut replicas = 1;
         for begin in (0..windows).map(|window| f64::from(window * WINDOW)) {
-            let (first, end) = (from(begin), from(begin + f64::from(WINDOW)));
+            let first = from(begin);
+            let end = from(begin + f64::from(WINDOW));
             if first == end {
                 by_window.push(0);
                 continue;
@@ -60,7 +62,8 @@ impl Schedule {
 /// Returns how many requests from `begin` on miss the target, if each goes to the replica with the least work ahead of it.
 fn missed(requests: &[SimulatedRequest], begin: f64, replicas: u32, spec: &EngineSpec) -> f64 {
     let mut engines = vec![SimulatedEngine::new(spec, begin - WARM_UP); replicas as usize];
-    let (mut late, mut refused) = (0_u32, 0_u32);
+    let mut late = 0_u32;
+    let mut refused = 0_u32;
     let mut count =
         |one: CompletedRequest| late += u32::from(one.request.arrival >= begin && !is_within_target(&one));
     for request in requests {

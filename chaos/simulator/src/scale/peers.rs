@@ -65,7 +65,8 @@ impl Knative {
             let mean = f64::from(recent.clone().sum::<u32>()) / recent.count() as f64;
             (mean / (sequences as f64 * Self::UTILIZATION)).ceil() as u32
         };
-        let (stable, panic) = (replicas_for(Self::STABLE_SECONDS), replicas_for(Self::PANIC_SECONDS));
+        let stable = replicas_for(Self::STABLE_SECONDS);
+        let panic = replicas_for(Self::PANIC_SECONDS);
         if f64::from(panic) >= Self::PANIC_THRESHOLD * f64::from(load.ready.max(1)) {
             self.panic_until = second + Self::STABLE_SECONDS;
         }

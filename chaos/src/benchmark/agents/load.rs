@@ -107,19 +107,21 @@ impl Load {
         agents: Vec<Turns>,
         on_progress: &mut dyn FnMut(ExperimentProgress),
     ) -> Vec<Vec<Sample>> {
-        let (options, count) = (&self.options, agents.len());
+        let options = &self.options;
+        let count = agents.len();
         let mut show = |activity: &str, done, steps| {
             on_progress(ExperimentProgress { done, steps, activity: format!("{count} agents, {activity}") });
         };
-        let (mut prefills, mut ready) =
-            (stream::iter(agents).map(|turns| self.prefill(turns)).buffered(PREFILLS_AT_ONCE), Vec::new());
+        let mut prefills = stream::iter(agents).map(|turns| self.prefill(turns)).buffered(PREFILLS_AT_ONCE);
+        let mut ready = Vec::new();
         while let Some(turns) = prefills.next().await {
             ready.push(turns);
             show("filling the caches", ready.len(), count);
         }
-        let (began, seconds) = (Instant::now(), |seconds: u32| Duration::from_secs(seconds.into()));
-        let (start, end) =
-            (began + seconds(options.warm_up), began + seconds(options.warm_up + options.duration));
+        let began = Instant::now();
+        let seconds = |seconds: u32| Duration::from_secs(seconds.into());
+        let start = began + seconds(options.warm_up);
+        let end = began + seconds(options.warm_up + options.duration);
         let window = Window {
             start,
             end,
@@ -189,11 +191,13 @@ impl Load {
         while let Some(event) = stream.next().await? {
             match event {
                 Event::Chunk(chunk) if !chunk.token_ids.is_empty() => {
-                    let (now, count) = (Instant::now(), chunk.token_ids.len() as u32);
+                    let now = Instant::now();
+                    let count = chunk.token_ids.len() as u32;
                     if sample.tokens == 0 {
                         sample.first_token = now - sent;
                     }
-                    (sample.last_token, sample.tokens) = (now - sent, sample.tokens + count);
+                    sample.last_token = now - sent;
+                    sample.tokens += count;
                     if window.is_some_and(|window| (window.start..window.end).contains(&now)) {
                         sample.measured_tokens += count;
                     }

@@ -67,10 +67,8 @@ impl AgentReport {
             )
         };
         let rows: String = self.levels.iter().map(|level| row("td", level.cells())).collect();
-        let (title, head) = (
-            format!("Agents on {}", escape_markup(&options.model)),
-            row("th", AgentLevel::COLUMNS.map(str::to_owned)),
-        );
+        let title = format!("Agents on {}", escape_markup(&options.model));
+        let head = row("th", AgentLevel::COLUMNS.map(str::to_owned));
         Ok(format!(
             "<!DOCTYPE html>\n<html lang=\"en\"><meta charset=\"utf-8\"><title>{title}</title><style>{STYLE}</style>\n\
              <h1>{title}</h1>\n<p>{}</p>\n{plots}<table>\n{head}{rows}</table></html>\n",

@@ -127,7 +127,8 @@ impl AgentLevel {
             .iter()
             .filter_map(|sample| sample.failure.clone())
             .for_each(|reason| *failed.entry(reason).or_default() += 1);
-        let (good_share, prompts) = (good_share(options, agents), sum(|sample| sample.usage.prompt_tokens));
+        let good_share = good_share(options, agents);
+        let prompts = sum(|sample| sample.usage.prompt_tokens);
         Self {
             agents: agents.len() as u32,
             meets_targets: good_share.is_none_or(|share| share >= TARGET),
@@ -214,7 +215,8 @@ impl AgentReport {
 
     /// Doubles the agents until they miss the targets, and then bisects. `None` once the search is complete.
     pub(super) fn next_level(&self) -> Option<u32> {
-        let (met, AgentOptions { first_agents, max_agents, .. }) = (self.agents, &self.options);
+        let met = self.agents;
+        let AgentOptions { first_agents, max_agents, .. } = &self.options;
         match self.too_many_agents {
             None => (met < *max_agents).then(|| (met * 2).max(*first_agents).min(*max_agents)),
             Some(missed) => (missed - met > (met / RESOLUTION).max(1)).then(|| met.midpoint(missed)),
@@ -260,7 +262,8 @@ impl AgentReport {
                 .unwrap_or_default();
             // Agents wait for their answers, so the throughput follows from their number.
             figures.remove(&FigureKind::Tokens);
-            let (value, high) = (f64::from(report.agents), report.too_many_agents.map(f64::from));
+            let value = f64::from(report.agents);
+            let high = report.too_many_agents.map(f64::from);
             figures.insert(FigureKind::Agents, Figure { value, low: Some(value), high });
             figures
         });

@@ -88,8 +88,8 @@ impl AgentTrace {
     pub(super) fn turns(&self, agent: u32, agents: u32) -> Turns {
         let all = Arc::clone(&self.0);
         Box::new((agent as usize..).step_by(agents as usize).flat_map(move |number| {
-            let (mut turns, salt) =
-                (all[number % all.len()].clone(), ((number / all.len()) as u64).wrapping_mul(SPREAD));
+            let mut turns = all[number % all.len()].clone();
+            let salt = ((number / all.len()) as u64).wrapping_mul(SPREAD);
             turns.iter_mut().flat_map(|turn| &mut turn.prompt).for_each(|part| part.id ^= salt);
             turns
         }))
@@ -99,10 +99,13 @@ impl AgentTrace {
 /// A request continues the conversation of its session, or else the one whose last prompt it repeats. The last block of that prompt was
 /// not full, so it has another id by now. One common block is only a system prompt.
 fn chain(rows: &[Row], block: u32) -> Vec<Vec<Turn>> {
-    let (mut conversations, mut pauses) = (Vec::<Vec<Turn>>::new(), Vec::new());
-    let (mut sessions, mut ends) = (BTreeMap::new(), BTreeMap::new());
+    let mut conversations = Vec::<Vec<Turn>>::new();
+    let mut pauses = Vec::new();
+    let mut sessions = BTreeMap::new();
+    let mut ends = BTreeMap::new();
     for row in rows {
-        let (ids, session) = (&row.hash_ids[..], row.session_id.as_ref().map(Value::to_string));
+        let ids = &row.hash_ids[..];
+        let session = row.session_id.as_ref().map(Value::to_string);
         let known = match &session {
             Some(session) => sessions.get(session).copied(),
             None => (2..=ids.len()).rev().find_map(|length| ends.remove(&ids[..length])),

@@ -51,7 +51,8 @@ pub(super) struct Writer {
 impl Writer {
     /// Returns messages whose roles alternate, as some templates require, and end with the user's.
     pub(super) fn messages(self, prompt: &[Part]) -> Vec<ChatTurn> {
-        let (mut texts, mut filled) = (vec![String::new()], 0);
+        let mut texts = vec![String::new()];
+        let mut filled = 0;
         for part in prompt {
             if filled >= MESSAGE_TOKENS {
                 texts.push(String::new());
@@ -83,7 +84,8 @@ mod tests {
     fn a_longer_prompt_begins_with_the_messages_of_the_shorter_one() {
         let writer = Writer { salt: 1, tokens_per_word: 2.0 };
         let parts: Vec<_> = (0..9).map(|id| Part { id, tokens: 256 }).collect();
-        let (short, long) = (writer.messages(&parts[..4]), writer.messages(&parts));
+        let short = writer.messages(&parts[..4]);
+        let long = writer.messages(&parts);
         assert_eq!(
             (short.len(), &short[..2], long[0].content.split_whitespace().count()),
             (3, &long[..2], 256)

@@ -65,7 +65,8 @@ fn day(area: &Area<'_>, scenario: &ScenarioResults) -> Drawn {
         let hours = (0..=POINTS).map(|n| f64::from(n) * 24.0 / f64::from(POINTS));
         hours.map(|hour| (hour, value(hour))).collect()
     };
-    let (inlet, load) = (&scenario.scenario.inlet.celsius, &scenario.scenario.load.share);
+    let inlet = &scenario.scenario.inlet.celsius;
+    let load = &scenario.scenario.load.share;
     let series = vec![
         ("inlet, °C".to_owned(), curve(&|hour| inlet.at(hour))),
         ("load, %".to_owned(), curve(&|hour| load.at(hour) * 100.0)),

@@ -141,7 +141,8 @@ mod tests {
     }
 
     fn refused(reason: &str) -> RequestOutcome {
-        let (code, reason) = ("Unavailable".to_owned(), reason.to_owned());
+        let code = "Unavailable".to_owned();
+        let reason = reason.to_owned();
         RequestOutcome::Refused { code, reason, message: String::new() }
     }
 
@@ -160,7 +161,9 @@ mod tests {
 
     #[test]
     fn only_failures_that_a_kill_explains_may_follow_it() {
-        let (node, coordinator, soon) = (ProcessRole::Node, ProcessRole::Coordinator, Duration::from_secs(1));
+        let node = ProcessRole::Node;
+        let coordinator = ProcessRole::Coordinator;
+        let soon = Duration::from_secs(1);
         assert_eq!(violations(node, refused("NO_REPLICA"), soon), 0);
         assert_eq!(violations(node, refused("INTERNAL"), soon), 1);
         assert_eq!(violations(coordinator, refused("NO_REPLICA"), soon), 1);

@@ -12,7 +12,9 @@ use crate::target::{NodeView, Snapshot};
 pub(crate) const ADDRESS: &str = "127.0.0.1:1";
 
 pub(crate) fn process(id: &str, role: ProcessRole) -> ProcessRecord {
-    let (id, region, grpc) = (id.to_owned(), "a".to_owned(), ADDRESS.to_owned());
+    let id = id.to_owned();
+    let region = "a".to_owned();
+    let grpc = ADDRESS.to_owned();
     ProcessRecord { id, role, region, pid: 7, grpc, http: None, api: None }
 }
 

@@ -56,8 +56,8 @@ fn reason(batch: &BatchProgress) -> Option<&str> {
 
 fn cells(batch: &BatchProgress) -> [String; 8] {
     let BatchProgress { id, tenant, model, status, completed, total, failed, .. } = batch;
-    let (answered, created) =
-        (format!("{completed}/{total}"), time::format(batch.created_unix_ms.cast_signed()));
+    let answered = format!("{completed}/{total}");
+    let created = time::format(batch.created_unix_ms.cast_signed());
     let model = if model.is_empty() { "–" } else { model };
     [
         id.as_str(),

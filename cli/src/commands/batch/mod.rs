@@ -141,10 +141,9 @@ fn adopt(is_confirmed: bool, target: &Target) -> anyhow::Result<ExitCode> {
 }
 
 fn read(path: &Path) -> anyhow::Result<String> {
-    let (input, mut bytes): (Box<dyn Read>, _) = (
-        if path == Path::new("-") { Box::new(io::stdin()) } else { Box::new(File::open(path)?) },
-        Vec::new(),
-    );
+    let input: Box<dyn Read> =
+        if path == Path::new("-") { Box::new(io::stdin()) } else { Box::new(File::open(path)?) };
+    let mut bytes = Vec::new();
     ensure!(
         input.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes)? as u64 <= MAX_FILE_BYTES,
         "it is larger than 200 MiB: split it"
@@ -174,7 +173,8 @@ fn submit(file: &Path, again: bool, options: &Options) -> anyhow::Result<String>
     };
     let (line, endpoint) =
         (1..).zip(text.lines()).find_map(url).unwrap_or_else(|| (1, "/v1/chat/completions".to_owned()));
-    let (session, name) = (options.target.open()?, file.file_name().unwrap_or_default().to_string_lossy());
+    let session = options.target.open()?;
+    let name = file.file_name().unwrap_or_default().to_string_lossy();
     let running =
         match (!again).then(|| session.wait(session.client.running_batch_of(text.as_bytes()))).transpose() {
             Err(error) if has_code(&error, &[Code::Unimplemented]) => None,
@@ -218,7 +218,9 @@ fn finish(id: &str, options: &Options) -> anyhow::Result<ExitCode> {
 async fn wait(client: &Client, id: &str, limit: Option<Duration>) -> anyhow::Result<BatchProgress> {
     let mut progress =
         Progress::new("batch", "{spinner} {msg} {wide_bar} {human_pos}/{human_len} requests, {eta} left");
-    let (began, mut answered, mut has_warned) = (Instant::now(), None, false);
+    let began = Instant::now();
+    let mut answered = None;
+    let mut has_warned = false;
     loop {
         match client.batch(id).await {
             Ok(batch) => {

@@ -16,9 +16,11 @@ use crate::output::terminal;
 pub(super) fn run(config: &Path, yes: bool) -> anyhow::Result<ExitCode> {
     let env = Env::real();
     let config = CoordinatorConfig::load(env.disk.as_ref(), config).map_err(hide_keys)?;
-    let (offline, runtime) = (config.open_offline(&env)?, runtime()?);
+    let offline = config.open_offline(&env)?;
+    let runtime = runtime()?;
     let survivor = runtime.block_on(offline.survivor())?;
-    let (id, last_index) = (config.id, survivor.last_index);
+    let id = config.id;
+    let last_index = survivor.last_index;
     let certificates = if survivor.backup.state.trust().authorities().is_empty() {
         "This cluster has no built-in CA, so its certificates stay valid."
     } else {

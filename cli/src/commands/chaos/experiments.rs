@@ -84,7 +84,8 @@ pub(crate) struct RunArgs {
 }
 
 pub(super) fn list(as_json: bool) -> anyhow::Result<ExitCode> {
-    let (mut table, mut entries) = (terminal::table(&["experiment", "hypothesis"]), Vec::new());
+    let mut table = terminal::table(&["experiment", "hypothesis"]);
+    let mut entries = Vec::new();
     for ExperimentResult { name, hypothesis, faults, bounds, .. } in
         shipped()?.iter().map(ExperimentResult::new)
     {
@@ -218,7 +219,9 @@ impl RunArgs {
                 runs.extend(self.seeds().map(|seed| (index, seed)));
             }
         }
-        let (steps, machine, mut show) = (runs.len(), RwLock::new(()), super::show_progress());
+        let steps = runs.len();
+        let machine = RwLock::new(());
+        let mut show = super::show_progress();
         let run = async |(index, seed): (usize, u64)| {
             let experiment = &experiments[index];
             let is_alone = experiment.faults.iter().any(|fault| fault.kind.needs_machine());

@@ -90,7 +90,8 @@ async fn plan(
     seeds: &[u64],
     experiments: &[Experiment],
 ) -> anyhow::Result<Vec<PlannedRun>> {
-    let (testbed, mut runs) = (LocalTestbed::new(cluster.clone())?, Vec::new());
+    let testbed = LocalTestbed::new(cluster.clone())?;
+    let mut runs = Vec::new();
     for (index, experiment) in experiments.iter().enumerate() {
         let is_final =
             experiment.faults.iter().any(|fault| matches!(fault.kind, FaultKind::RevokeCertificate {}));
@@ -119,7 +120,8 @@ async fn run_in_turn(
     runs: &[PlannedRun],
     results: &mut [ExperimentResult],
 ) -> anyhow::Result<()> {
-    let (mut show, mut has_failed) = (super::show_progress(), false);
+    let mut show = super::show_progress();
+    let mut has_failed = false;
     for (done, (index, seed, experiment)) in runs.iter().enumerate() {
         let result = &mut results[*index];
         if has_failed {

@@ -33,7 +33,8 @@ pub(crate) struct ReportArgs {
 }
 
 pub(super) fn run(args: &ReportArgs) -> anyhow::Result<ExitCode> {
-    let (env, path) = (Env::real(), args.folder.join(RESULTS));
+    let env = Env::real();
+    let path = args.folder.join(RESULTS);
     let unusable =
         || format!("{} cannot be read: name the --output of `helixflow chaos run`", path.display());
     let text = env.disk.read(&path).with_context(unusable)?;

@@ -40,14 +40,16 @@ pub(super) fn run(args: &SimulateArgs) -> anyhow::Result<ExitCode> {
 
     use crate::output::terminal;
 
-    let (began, first) = (Instant::now(), u64::from(args.seed));
+    let began = Instant::now();
+    let first = u64::from(args.seed);
     let summary = simulate(first, args.hours, &mut super::show_progress(), &mut terminal::message);
-    let (last, speed) =
-        (first + args.hours.ceil() as u64 - 1, summary.hours / began.elapsed().as_secs_f64() * 60.0);
+    let last = first + args.hours.ceil() as u64 - 1;
+    let speed = summary.hours / began.elapsed().as_secs_f64() * 60.0;
     if args.json {
         let mut all = json!(summary);
-        (all["first_seed"], all["last_seed"], all["hours_per_minute"]) =
-            (first.into(), last.into(), speed.into());
+        all["first_seed"] = first.into();
+        all["last_seed"] = last.into();
+        all["hours_per_minute"] = speed.into();
         terminal::line(format_args!("{all:#}"))?;
     } else {
         let mut table = terminal::table(&["seeds", &format!("{first} to {last}")]);

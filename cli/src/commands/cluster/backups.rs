@@ -22,7 +22,8 @@ pub(super) fn store(place: &Path) -> anyhow::Result<Option<Store>> {
 }
 
 pub(super) fn take(file: &Path, target: &Target) -> anyhow::Result<()> {
-    let (store, session) = (store(file)?, target.open()?);
+    let store = store(file)?;
+    let session = target.open()?;
     let bar = bar(TEMPLATE);
     let bytes = session.wait(session.client.backup(|read, total| {
         bar.set_length(total);
@@ -30,7 +31,9 @@ pub(super) fn take(file: &Path, target: &Target) -> anyhow::Result<()> {
     }))?;
     bar.finish_and_clear();
     let backup = Backup::from_bytes(&bytes).context("the received backup is damaged; try again")?;
-    if let (Some(store), Some((cluster, _))) = (store, backup.identity()) {
+    if let Some(store) = store
+        && let Some((cluster, _)) = backup.identity()
+    {
         session.wait(store.backups(cluster).put_manual(backup.taken_unix_ms, bytes.into()))?;
         return terminal::line(format_args!(
             "{} at {}: {}",
@@ -64,7 +67,8 @@ pub(super) fn list(store: &str, config: &Path, as_json: bool) -> anyhow::Result<
 
 /// A one-line summary of a backup.
 pub(super) fn summary(backup: &Backup) -> String {
-    let (state, cluster) = (&backup.state, backup.identity().map(|(cluster, _)| cluster.as_str()));
+    let state = &backup.state;
+    let cluster = backup.identity().map(|(cluster, _)| cluster.as_str());
     format!(
         "cluster {}, log index {}, {} coordinators, {} nodes, {} models, {} replicas",
         cluster.unwrap_or("unknown"),

@@ -30,7 +30,8 @@ const RETRY_PAUSE: Duration = Duration::from_millis(500);
 pub(super) fn run(config: &Path, others: &[String], wait: Duration, life: Duration) -> anyhow::Result<()> {
     let env = Env::real();
     let config = CoordinatorConfig::load(env.disk.as_ref(), config).map_err(hide_keys)?;
-    let (id, cluster) = (config.id, &config.cluster);
+    let id = config.id;
+    let cluster = &config.cluster;
     let secret_file =
         config.enrollment_secrets.as_ref().map(|folder| folder.join(Role::Coordinator.to_string()));
     if !config.join.is_empty() && secret_file.is_none() {
@@ -99,7 +100,9 @@ async fn check_unused(
     wait: Duration,
     is_member: impl AsyncFn(&str) -> anyhow::Result<bool>,
 ) -> anyhow::Result<()> {
-    let (us, own, deadline) = (config.id, config.grpc.advertised(config.grpc.listen), Instant::now() + wait);
+    let us = config.id;
+    let own = config.grpc.advertised(config.grpc.listen);
+    let deadline = Instant::now() + wait;
     for other in others.iter().filter(|other| **other != own) {
         terminal::line(format_args!("asking {other} whether it is in a cluster"))?;
         let is_in_cluster = loop {

@@ -64,11 +64,13 @@ pub(super) fn run(args: &Args) -> anyhow::Result<()> {
 
 /// Restores a cluster on a machine that has no configuration.
 fn restore_machine(env: &Env, args: &Args) -> anyhow::Result<()> {
-    let (files, host) = (args.machine.files("coordinator"), args.machine.host(None)?);
+    let files = args.machine.files("coordinator");
+    let host = args.machine.host(None)?;
     files.check_unused(env).context("restoring without --config")?;
     let backup = read(env, args, args.cluster.as_ref())?;
     let cluster = backup.identity().context("the backup contains no cluster")?.0.clone();
-    let (state, now) = (backup.state.clone(), UnixMillis(env.wall_clock.now_unix_ms().cast_unsigned()));
+    let state = backup.state.clone();
+    let now = UnixMillis(env.wall_clock.now_unix_ms().cast_unsigned());
     let authority = state.trust().issuer(now).filter(|_| state.trust().is_closed());
     let authority = authority.context(
         "this cluster has no built-in CA, or no mTLS: write its configuration, and name it with --config",
@@ -125,7 +127,8 @@ fn restore_machine(env: &Env, args: &Args) -> anyhow::Result<()> {
 }
 
 fn restore(env: &Env, config: &CoordinatorConfig, backup: Backup) -> anyhow::Result<DisasterRecovery> {
-    let (summary, taken) = (summary(&backup), time::format(backup.taken_unix_ms));
+    let summary = summary(&backup);
+    let taken = time::format(backup.taken_unix_ms);
     let offline = config.open_offline(env)?;
     let recovery = runtime()?.block_on(offline.restore(backup))?;
     let details = json!({ "taken": taken, "incarnation": recovery.incarnation });

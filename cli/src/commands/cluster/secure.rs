@@ -56,8 +56,8 @@ async fn secure(session: &ClusterConnection) -> anyhow::Result<ExitCode> {
     let named = |wanted: fn(&Check) -> bool| {
         found.iter().filter(|one| wanted(one)).map(|one| format!("\n  {}", one.process)).collect::<String>()
     };
-    let (unreachable, missing) =
-        (named(|one| !one.is_reachable), named(|one| one.is_reachable && !one.has_certificate));
+    let unreachable = named(|one| !one.is_reachable);
+    let missing = named(|one| one.is_reachable && !one.has_certificate);
     if !missing.is_empty() {
         terminal::line(format_args!(
             "These processes must be restarted, one at a time, to use their new certificates:{missing}\n\

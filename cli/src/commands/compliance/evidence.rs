@@ -48,8 +48,8 @@ impl Evidence {
         since_unix_ms: i64,
         previous_report: String,
     ) -> anyhow::Result<Self> {
-        let (session, _progress) =
-            (target.open()?, Progress::new("collecting evidence", "{spinner} {prefix} {elapsed}"));
+        let session = target.open()?;
+        let _progress = Progress::new("collecting evidence", "{spinner} {prefix} {elapsed}");
         let request = CollectEvidenceRequest { since_unix_ms, previous_report };
         let mut findings = session.wait(session.client.collect_evidence(request))?;
         let mut lists: BTreeMap<String, Vec<Value>> =

@@ -139,7 +139,8 @@ fn verify(VerifyArgs { reports, mut public_key, includes }: VerifyArgs) -> anyho
             "no report has the SHA-256 {wanted}: the newest ones were removed, or this is another chain"
         );
     }
-    let (count, newest) = (digests.len(), digests.last().map_or("", String::as_str));
+    let count = digests.len();
+    let newest = digests.last().map_or("", String::as_str);
     terminal::line(format_args!(
         "reports 1 to {count} of the cluster {cluster} are unmodified; the newest has the SHA-256 {newest}"
     ))?;

@@ -107,7 +107,8 @@ impl Policies {
             }
         }
         let digests = files.iter().map(|(file, text)| (file.clone(), sha256(text.as_bytes()))).collect();
-        let (mut engine, mut names) = (Engine::new(), BTreeSet::new());
+        let mut engine = Engine::new();
+        let mut names = BTreeSet::new();
         for (file, text) in files {
             let package =
                 engine.add_policy(file.clone(), text).with_context(|| format!("{file} is not valid Rego"))?;
@@ -226,7 +227,8 @@ mod tests {
 
     /// Returns the policies that fail with these files of an operator.
     fn failed(evidence: Value, files: &[(&str, &str)]) -> anyhow::Result<String> {
-        let (env, folder) = (Env::simulated(1), Path::new("/policies"));
+        let env = Env::simulated(1);
+        let folder = Path::new("/policies");
         env.disk.create_dir_all(folder)?;
         files
             .iter()

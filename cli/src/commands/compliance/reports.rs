@@ -110,7 +110,8 @@ impl<'a> ReportChain<'a> {
 
     /// Links, signs and writes a report. Returns what to tell about it.
     pub(super) fn append(self, report: &mut Value, key: &SigningKey) -> anyhow::Result<String> {
-        let (number, public_key) = (self.last + 1, key.public_key());
+        let number = self.last + 1;
+        let public_key = key.public_key();
         if let Some(other) = self.cluster.filter(|earlier| *earlier != cluster_of(report)) {
             bail!(
                 "{} has the reports of the cluster {other}: give each cluster a folder of its own",
@@ -119,7 +120,8 @@ impl<'a> ReportChain<'a> {
         }
         report["chain"] =
             json!({ "number": number, "previous_sha256": self.newest, "public_key": public_key });
-        let (bytes, path) = (serde_json::to_vec_pretty(report)?, file(self.folder, number, "json"));
+        let bytes = serde_json::to_vec_pretty(report)?;
+        let path = file(self.folder, number, "json");
         // The signature comes first: without its report it is simply replaced.
         self.disk
             .write_durably(&file(self.folder, number, "sig"), key.0.sign(&bytes).as_ref())
@@ -142,13 +144,15 @@ pub(super) fn verify(
     let read_key = |key: &String| hex::decode(key.trim()).ok().filter(|key| key.len() == 32);
     let keys: Option<Vec<_>> = public_keys.iter().map(read_key).collect();
     let keys = keys.context("--public-key: give 64 hexadecimal digits")?;
-    let (mut cluster, mut digests) = (String::new(), Vec::<String>::new());
+    let mut cluster = String::new();
+    let mut digests = Vec::<String>::new();
     for number in 1..=last_number(disk, folder)? {
         let read = |ending| {
             let path = file(folder, number, ending);
             disk.read(&path).with_context(|| format!("{} was removed, or cannot be read", path.display()))
         };
-        let (bytes, signature) = (read("json")?, read("sig")?);
+        let bytes = read("json")?;
+        let signature = read("sig")?;
         let is_signed =
             keys.iter().any(|key| UnparsedPublicKey::new(&ED25519, key).verify(&bytes, &signature).is_ok());
         ensure!(is_signed, "report {number} was changed, or another key has signed it");
@@ -181,7 +185,9 @@ mod tests {
 
     #[test]
     fn a_changed_removed_or_replaced_report_shows() {
-        let (env, ours, others) = (Env::simulated(1), Path::new("/ours"), Path::new("/others"));
+        let env = Env::simulated(1);
+        let ours = Path::new("/ours");
+        let others = Path::new("/others");
         let disk = env.disk.as_ref();
         for (folder, passed) in [(ours, false), (others, true)].repeat(3) {
             ReportChain::open(disk, folder)

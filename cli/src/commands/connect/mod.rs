@@ -59,7 +59,8 @@ fn agent_parser() -> impl TypedValueParser<Value = Agent> {
 }
 
 pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
-    let (env, agent) = (Env::real(), args.agent);
+    let env = Env::real();
+    let agent = args.agent;
     let access = args.target.resolve(env.disk.as_ref())?;
     let trusted = trusted(&env, &access, agent)?;
     let (model, context) = models::find(&access, trusted.as_deref(), args.model.as_deref())?;
@@ -73,7 +74,8 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     if args.print {
         return print(agent, &provider, bundle.as_deref(), access.key.is_some());
     }
-    let (mut command, launch) = (Command::new(agent.program()), agent.launch(&provider));
+    let mut command = Command::new(agent.program());
+    let launch = agent.launch(&provider);
     command.args(launch.arguments).args(&args.arguments).envs(launch.variables);
     let key = access.key.as_deref().unwrap_or(NO_KEY);
     command.envs(agent.key_variables().iter().map(|name| (name, key)));

@@ -154,10 +154,8 @@ impl PrefillKeys {
         PrefillOptions { gpu_thousandths, engine_args, lease_s, parallelism }: PrefillOptions,
         PrefillScaling { replicas, autoscaling, min_tokens }: PrefillScaling,
     ) -> Self {
-        let (gpus, replicas) = (
-            GpuRequest::from_thousandths(gpu_thousandths).ok().map(Gpus),
-            replicas.filter(|_| autoscaling.is_none()),
-        );
+        let gpus = GpuRequest::from_thousandths(gpu_thousandths).ok().map(Gpus);
+        let replicas = replicas.filter(|_| autoscaling.is_none());
         let Parallelism { nodes, tensor_parallel_size, pipeline_parallel_size, data_parallel_size } =
             parallelism.unwrap_or_default();
         Self {

@@ -358,7 +358,8 @@ deployments:
 
     #[test]
     fn long_texts_are_not_multiplied() {
-        let (long, mut lines) = ("k".repeat(60_000), BTreeMap::new());
+        let long = "k".repeat(60_000);
+        let mut lines = BTreeMap::new();
         let text = format!("a: 1\n? {long}\n: {{b: 1, c: 1}}\n");
         serde_saphyr::from_str::<KeyLines>(&text).unwrap().flatten("", &mut lines);
         assert_eq!(lines, [("a".to_owned(), 1)].into());

@@ -73,7 +73,8 @@ pub(crate) fn apply(args: &ApplyArgs) -> anyhow::Result<ExitCode> {
     let name = if is_piped { "standard input".to_owned() } else { args.file.display().to_string() };
     let bytes = read(&args.file, is_piped)
         .with_context(|| format!("{name} cannot be read: check the path and its permissions"))?;
-    let (file, session) = (DeploymentFile::parse(&name, bytes)?, args.target.open()?);
+    let file = DeploymentFile::parse(&name, bytes)?;
+    let session = args.target.open()?;
     let budgets = session.wait(changed_budgets(&session.client, &file, args.prune))?;
     let ApplyDeploymentsResponse { deployments, plan } =
         session.wait(send(&session.client, &file, &budgets, args))?;
@@ -118,7 +119,8 @@ async fn send(
     budgets: &BTreeMap<String, u32>,
     args: &ApplyArgs,
 ) -> anyhow::Result<ApplyDeploymentsResponse> {
-    let (known, folder) = (current(client).await?, args.file.parent().unwrap_or(Path::new("")));
+    let known = current(client).await?;
+    let folder = args.file.parent().unwrap_or(Path::new(""));
     let mut request = ApplyDeploymentsRequest {
         prune: args.prune,
         dry_run: args.dry_run,
@@ -163,7 +165,8 @@ async fn changed_budgets(
     prune: bool,
 ) -> anyhow::Result<BTreeMap<String, u32>> {
     let Some(wanted) = &file.power_budgets else { return Ok(BTreeMap::new()) };
-    let (present, status) = (client.power_budgets().await?, client.confirmed_status().await?);
+    let present = client.power_budgets().await?;
+    let status = client.confirmed_status().await?;
     for scope in wanted.keys() {
         power::check_scope(&status, scope)
             .map_err(|error| file.error(&format!("power_budgets.{scope}"), &error.to_string()))?;

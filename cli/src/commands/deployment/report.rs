@@ -150,7 +150,8 @@ pub(super) fn activity(status: &DeploymentStatus) -> &'static str {
 pub(crate) fn rollout_line(status: &DeploymentStatus) -> Option<String> {
     let DeploymentStatus { version, ready_replicas, obstacle, rollback_reason, regression, .. } = status;
     let deployment = status.deployment.as_ref()?;
-    let (name, replicas) = (&deployment.name, deployment.replicas());
+    let name = &deployment.name;
+    let replicas = deployment.replicas();
     if !rollback_reason.is_empty() {
         return Some(format!("{name} was rolled back to version {version}, because {rollback_reason}"));
     }
@@ -166,7 +167,8 @@ pub(crate) fn rollout_line(status: &DeploymentStatus) -> Option<String> {
 /// Describes the autoscaling of a deployment; `None` if it has none.
 pub(crate) fn autoscaling_line(status: &DeploymentStatus) -> Option<String> {
     let deployment = status.deployment.as_ref()?;
-    let (name, limits) = (&deployment.name, deployment.autoscaling?);
+    let name = &deployment.name;
+    let limits = deployment.autoscaling?;
     let state = match status.obstacle.as_str() {
         _ if !is_stopped(status) => String::new(),
         "" => ", and starts with its next request".to_owned(),

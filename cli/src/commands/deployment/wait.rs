@@ -46,8 +46,9 @@ async fn poll(client: &Client, versions: BTreeMap<String, String>) -> anyhow::Re
     } else {
         format!("{} models", versions.len())
     };
-    let (mut progress, mut answered, mut advanced) =
-        (Progress::new(&title, PROGRESS), Instant::now(), Instant::now());
+    let mut progress = Progress::new(&title, PROGRESS);
+    let mut answered = Instant::now();
+    let mut advanced = Instant::now();
     loop {
         match client.deployments().await {
             Err(error) if answered.elapsed() > CLUSTER_TIMEOUT => return Err(error.into()),

@@ -15,7 +15,8 @@ fn parts(event: &Event, is_parsed: bool) -> (String, String) {
         Event::ChoiceEnd(end) if is_parsed => &end.deltas,
         _ => &[],
     };
-    let (mut reasoning, mut text) = (String::new(), String::new());
+    let mut reasoning = String::new();
+    let mut text = String::new();
     for delta in deltas {
         match &delta.kind {
             Some(Kind::Reasoning(part)) => reasoning.push_str(part),

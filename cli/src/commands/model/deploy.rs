@@ -186,7 +186,8 @@ impl Source {
 
 pub(super) fn add(args: &AddArgs) -> anyhow::Result<()> {
     let session = args.target.open()?;
-    let (client, (name, local)) = (&session.client, session.wait(args.source.find())?);
+    let client = &session.client;
+    let (name, local) = session.wait(args.source.find())?;
     let known = session.wait(current(client, &name)).map_err(with_upgrade_advice)?;
     let mut deployment = known.unwrap_or(Deployment { name, ..Default::default() });
     set_replicas(&mut deployment, args.replicas);
@@ -206,7 +207,8 @@ pub(super) fn add(args: &AddArgs) -> anyhow::Result<()> {
     }
     let kept = (local.is_none() && args.source.repeats(&deployment.model)).then(|| deployment.model.clone());
     let mut request = session.wait(args.source.request(deployment, local))?;
-    (request.dry_run, request.update_revision) = (args.dry_run, kept.is_none());
+    request.dry_run = args.dry_run;
+    request.update_revision = kept.is_none();
     if let Some((model, deployment)) = kept.zip(request.deployments.first_mut()) {
         deployment.model = model;
     }
@@ -229,13 +231,15 @@ pub(super) fn add(args: &AddArgs) -> anyhow::Result<()> {
 /// A fixed number of replicas turns autoscaling off.
 fn set_replicas(deployment: &mut Deployment, replicas: Option<u32>) {
     if replicas.is_some() {
-        (deployment.replicas, deployment.autoscaling) = (replicas, None);
+        deployment.replicas = replicas;
+        deployment.autoscaling = None;
     }
 }
 
 pub(super) fn roll_out(args: &RolloutArgs) -> anyhow::Result<ExitCode> {
     let session = args.target.open()?;
-    let (client, (name, local)) = (&session.client, session.wait(args.source.find())?);
+    let client = &session.client;
+    let (name, local) = session.wait(args.source.find())?;
     let known = session.wait(current(client, &name)).map_err(with_upgrade_advice)?;
     let mut deployment = known.with_context(|| {
         format!("{name} has no other version to replace: `helixflow model add` serves a model")

@@ -60,12 +60,13 @@ async fn tune(
         // A variant that is deployed already keeps its commit.
         let is_deployed =
             current(client, &deployment.name).await?.is_some_and(|known| known.model == variant);
-        (deployment.model, request.update_revision) =
-            (variant.clone(), request.update_recipe || !is_deployed);
+        deployment.model = variant.clone();
+        request.update_revision = request.update_recipe || !is_deployed;
         offer = dry_run(client, request, deployment).await?;
     }
     let tuning = Tuning { variant, ..offer.tuning.unwrap_or_default() };
-    let (name, lines) = (&deployment.name, tuning_lines(&tuning));
+    let name = &deployment.name;
+    let lines = tuning_lines(&tuning);
     if lines.is_empty() {
         terminal::message(format_args!("{name}: no further tuning is known for it on these GPUs"));
     }

@@ -54,8 +54,8 @@ impl LimitArgs {
             return Ok(());
         }
         let limits = deployment.autoscaling.get_or_insert(Autoscaling { min: 1, ..Default::default() });
-        (limits.min, limits.max) =
-            (self.min_replicas.unwrap_or(limits.min), self.max_replicas.unwrap_or(limits.max));
+        limits.min = self.min_replicas.unwrap_or(limits.min);
+        limits.max = self.max_replicas.unwrap_or(limits.max);
         let Autoscaling { min, max, .. } = *limits;
         ensure!(max > 0, "autoscaling needs a maximum: add --max-replicas");
         ensure!(

@@ -42,7 +42,9 @@ pub(super) async fn push(
         on_this_machine(newest(find(model, None).await?, true)?).await?;
     let mut spec = model.for_built_in().unwrap_or(model.spec);
     spec.id = name.unwrap_or(spec.id);
-    let (id, version, size) = (&spec.id, &spec.version, spec.size);
+    let id = &spec.id;
+    let version = &spec.version;
+    let size = spec.size;
     let (progress, latest) = watch::channel(FetchProgress::default());
     let push = weights::push(&spec, &chunks, &file, &store, verify, &progress);
     let uploaded = follow_fetch(id.as_str(), latest, push).await?;

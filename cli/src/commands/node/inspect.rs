@@ -47,7 +47,8 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     let env = Env::real();
     let targets = targets(args, &env)?;
     let runtime = runtime()?;
-    let (mut nodes, mut last_error) = (Vec::new(), None);
+    let mut nodes = Vec::new();
+    let mut last_error = None;
     for (name, http) in targets {
         match runtime.block_on(fetch_actors(&env, &http)) {
             Ok(actors) => nodes.push(Node { name, http, actors }),

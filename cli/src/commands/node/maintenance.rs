@@ -98,7 +98,9 @@ pub(crate) async fn wait_until_empty(
     undo: &str,
 ) -> anyhow::Result<()> {
     let mut progress = Progress::new(names, PROGRESS);
-    let (mut most, mut last, mut changed) = (0, None, Instant::now());
+    let mut most = 0;
+    let mut last = None;
+    let mut changed = Instant::now();
     loop {
         let status = session.client.status().await?;
         let placed = placed_on(&status, nodes);
@@ -115,7 +117,8 @@ pub(crate) async fn wait_until_empty(
         progress.show("replicas moved", most - left, most);
         let now = (left, status.models.clone());
         if last.as_ref() != Some(&now) {
-            (last, changed) = (Some(now), Instant::now());
+            last = Some(now);
+            changed = Instant::now();
         }
         if placed > 0 && changed.elapsed() > GIVE_UP {
             let plan = session.client.plan(Vec::new()).await?;

@@ -123,7 +123,8 @@ fn to_csv(rows: &[Vec<Value>]) -> anyhow::Result<String> {
 
 /// Puts an apostrophe before what could begin a formula. A spreadsheet that expects other separators begins a cell after each of them too.
 fn as_text(text: &str) -> String {
-    let (mut safe, mut may_begin_cell) = (String::new(), true);
+    let mut safe = String::new();
+    let mut may_begin_cell = true;
     for c in text.chars() {
         if may_begin_cell && "=+-@＝＋－＠".contains(c) {
             safe.push('\'');

@@ -84,13 +84,15 @@ pub(crate) fn visit_actions(target: &Target, mut visit: impl FnMut(&RecordEntry)
 
 /// Prints all records of a tenant as a list in JSON.
 pub(crate) fn print_all_of(tenant: &TenantId, kind: RecordKind, target: &Target) -> anyhow::Result<ExitCode> {
-    let (tenant, target) = (Some(tenant.clone()), target.clone());
+    let tenant = Some(tenant.clone());
+    let target = target.clone();
     let selection = Selection { since: 0, until: None, tenant, format: Format::JSON, target };
     list(&selection, kind, if kind == RecordKind::Usage { REQUESTS } else { ACTIONS })
 }
 
 fn list(selection: &Selection, kind: RecordKind, columns: &[Column]) -> anyhow::Result<ExitCode> {
-    let (reader, is_table) = (Reader::open(selection, kind)?, selection.format.is_table());
+    let reader = Reader::open(selection, kind)?;
+    let is_table = selection.format.is_table();
     let columns: Vec<_> = columns.iter().filter(|(_, in_tables, _)| *in_tables || !is_table).collect();
     let mut export = Export::begin(selection.format, columns.iter().map(|(name, ..)| *name).collect())?;
     let row = |record: &RecordEntry| columns.iter().map(|(.., value)| value(record)).collect();
@@ -133,7 +135,8 @@ impl Reader {
         shows_count: bool,
         mut take: impl FnMut(&[RecordEntry]) -> anyhow::Result<()>,
     ) -> anyhow::Result<Vec<String>> {
-        let (count, mut warnings) = (shows_count.then(|| bar("{human_pos} records")), Vec::new());
+        let count = shows_count.then(|| bar("{human_pos} records"));
+        let mut warnings = Vec::new();
         let mut is_empty = true;
         while let Some(batch) = self.session.wait(self.records.next())? {
             take(&batch.entries)?;

@@ -46,7 +46,8 @@ pub(super) fn notes(status: &ShownStatus) -> Vec<String> {
     let mut products: BTreeMap<String, (usize, usize)> = BTreeMap::new();
     for (node, gpu) in gpus() {
         let (all, in_use) = products.entry(product(gpu)).or_default();
-        (*all, *in_use) = (*all + 1, *in_use + usize::from(gpu_cell::is_in_use(node, gpu)));
+        *all += 1;
+        *in_use += usize::from(gpu_cell::is_in_use(node, gpu));
     }
     let mut lines: Vec<String> =
         products.iter().map(|(name, (all, in_use))| format!("{all} × {name}, {in_use} in use")).collect();

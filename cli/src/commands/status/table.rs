@@ -18,10 +18,8 @@ const WIDTH: usize = 100;
 pub(crate) fn render(status: &ShownStatus) -> String {
     let leader = status.leader.map_or_else(|| "none".to_owned(), |id| format!("coordinator-{id}"));
     let ShownStatus { cluster, term, applied_index, .. } = status;
-    let (title, consistency) = (
-        format!("cluster {cluster}   leader {leader}   term {term}   log index {applied_index}"),
-        consistency(status),
-    );
+    let title = format!("cluster {cluster}   leader {leader}   term {term}   log index {applied_index}");
+    let consistency = consistency(status);
     let gap = if title.len() + consistency.len() + 3 > WIDTH { "\n" } else { "   " };
     let notes: String = notes(status).iter().flat_map(|note| [" ", note, "\n"]).collect();
     let tables = [coordinators(status), nodes(status), replicas(status)].map(|table| table.trim_fmt());
@@ -36,7 +34,8 @@ pub(crate) fn render(status: &ShownStatus) -> String {
     }
     for node in status.nodes.iter().filter(|node| node.health == "live") {
         for (replica, progress) in node.replicas.iter().filter_map(|one| Some((one, one.handover?))) {
-            let (id, model) = (replica.id, escape(&replica.model));
+            let id = replica.id;
+            let model = escape(&replica.model);
             let _ = writeln!(text, "\nhandover: replica-{id} of {model} on node-{}: {progress}", node.id);
         }
     }

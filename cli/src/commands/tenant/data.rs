@@ -74,11 +74,15 @@ pub(super) fn export(tenant: &TenantId, target: &Target) -> anyhow::Result<ExitC
     people.retain(|person| person.tenant == tenant.as_str());
     let request = FindTenantRequest { tenant: tenant.to_string(), export_answers: true };
     let mut findings = session.wait(session.client.find_tenant(request))?;
-    let (settings, keys, people) = (json!(known.map(super::to_json)), json!(keys), json!(people));
+    let settings = json!(known.map(super::to_json));
+    let keys = json!(keys);
+    let people = json!(people);
     terminal::write(format_args!(
         "{{\"settings\":{settings},\n\"api_keys\":{keys},\n\"people\":{people},\n\"cached_answers\":["
     ))?;
-    let (mut separator, mut is_complete, mut responses) = ("", true, Vec::new());
+    let mut separator = "";
+    let mut is_complete = true;
+    let mut responses = Vec::new();
     // The batches come last.
     let mut before_batches = Some("],\n\"batches\":[");
     while let Some(Finding { place, problem, section, mut documents, .. }) = session.wait(findings.next())? {
@@ -146,7 +150,8 @@ pub(super) fn erase(args: &EraseArgs) -> anyhow::Result<ExitCode> {
 
 /// Refuses a name that is probably mistyped: one without settings, data or an earlier erasure. Returns whether the tenant is listed.
 fn check_existed(args: &EraseArgs) -> anyhow::Result<bool> {
-    let (session, name) = (args.target.open()?, args.tenant.as_str());
+    let session = args.target.open()?;
+    let name = args.tenant.as_str();
     let tenants = session.wait(session.client.tenants())?;
     let is_listed = tenants.iter().any(|known| known.tenant == name);
     let may_have_data = |place: &Place| place.found > 0 || place.problem.is_some() || place.note.is_some();
@@ -156,7 +161,8 @@ fn check_existed(args: &EraseArgs) -> anyhow::Result<bool> {
     {
         return Ok(is_listed);
     }
-    let (hash, mut was_erased) = (hex::encode(digest(&SHA256, name.as_bytes())), false);
+    let hash = hex::encode(digest(&SHA256, name.as_bytes()));
+    let mut was_erased = false;
     records::visit_actions(&args.target, |action| {
         was_erased |= action.operation == "EraseTenant" && action.details.contains(&hash);
     })?;
@@ -171,7 +177,8 @@ fn check_existed(args: &EraseArgs) -> anyhow::Result<bool> {
 
 fn visit_places(EraseArgs { tenant, target, .. }: &EraseArgs, dry_run: bool) -> anyhow::Result<Vec<Place>> {
     let title = if dry_run { "searching" } else { "erasing" };
-    let (session, _progress) = (target.open()?, Progress::new(title, "{spinner} {prefix} {elapsed}"));
+    let session = target.open()?;
+    let _progress = Progress::new(title, "{spinner} {prefix} {elapsed}");
     let mut findings = if dry_run {
         let request = FindTenantRequest { tenant: tenant.to_string(), export_answers: false };
         session.wait(session.client.find_tenant(request))?
@@ -190,7 +197,8 @@ fn visit_places(EraseArgs { tenant, target, .. }: &EraseArgs, dry_run: bool) -> 
             Err(error) => return Err(error.into()),
         };
         let all = places.entry(place.clone()).or_insert(Place { place, ..Place::default() });
-        (all.erased, all.found) = (all.erased + erased, all.found + found);
+        all.erased += erased;
+        all.found += found;
         all.problem = all.problem.take().or((!problem.is_empty()).then_some(problem));
         all.note = all.note.take().or((!note.is_empty()).then_some(note));
     }

@@ -12,7 +12,8 @@ pub(super) fn render(binary: &DescribeBinaryResponse, token: &str) -> String {
     let DescribeBinaryResponse { sha256, size_bytes, architecture, glibc, coordinator, .. } = binary;
     let secret = token.split('.').nth(1).unwrap_or_default();
     let url = shell_word(&format!("https://{coordinator}{}", binary_path(secret)));
-    let (coordinator, token) = (shell_word(coordinator), shell_word(token));
+    let coordinator = shell_word(coordinator);
+    let token = shell_word(token);
     let check_glibc = format!(
         r#"g=$(getconf GNU_LIBC_VERSION 2>/dev/null) && printf "%s\n" "glibc {glibc}" "$g" | sort -VC || fail "this machine has ${{g:-no glibc}}, but the binary needs glibc {glibc}: {OTHERWISE}""#
     );

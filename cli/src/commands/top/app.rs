@@ -55,7 +55,9 @@ impl App {
     /// Replaces the status.
     pub(super) fn update_status(&mut self, status: ShownStatus, now: Instant) {
         self.history.add(&status);
-        (self.status, self.received, self.outage) = (status, now, None);
+        self.status = status;
+        self.received = now;
+        self.outage = None;
     }
 
     /// Records a failed request. The last status stays and ages.
@@ -97,7 +99,8 @@ impl App {
 
     /// Returns the visible range of `lines` on a page of this height. Scrolling beyond the end is corrected.
     pub(super) fn visible_lines(&mut self, lines: usize, page: usize) -> std::ops::Range<usize> {
-        (self.lines, self.page) = (lines, page);
+        self.lines = lines;
+        self.page = page;
         self.offset = self.offset.min(self.last_offset());
         self.offset..lines.min(self.offset + page)
     }

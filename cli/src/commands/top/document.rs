@@ -53,7 +53,8 @@ pub(super) fn lines(
 /// Adds an empty line, the header, and a row for each node with a cell for each of its GPUs.
 fn node_section(lines: &mut Vec<Line<'static>>, rows: &[NodeRow<'_>], width: u16) {
     let Some(most) = rows.iter().map(|row| row.node.gpus.len()).max() else { return };
-    let (columns, cells) = (nodes(), most.clamp(2, FEW_GPUS));
+    let columns = nodes();
+    let cells = most.clamp(2, FEW_GPUS);
     let visible = fit(&columns, width.saturating_sub((cells * CELL_WIDTH) as u16));
     let mut title = header(&visible);
     let indent = " ".repeat(title.width());

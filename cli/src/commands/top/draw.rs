@@ -26,7 +26,8 @@ pub(super) fn draw(frame: &mut Frame<'_>, app: &mut App, is_coloured: bool, now:
     let [head, body, foot] = Layout::vertical(parts).areas(frame.area());
     frame.render_widget(Paragraph::new(summary), head);
     let mut lines = document::lines(app.status(), &app.view(now), app.shows_all_gpus(), body.width);
-    let (all, visible) = (lines.len(), app.visible_lines(lines.len(), usize::from(body.height)));
+    let all = lines.len();
+    let visible = app.visible_lines(lines.len(), usize::from(body.height));
     let position = if visible.len() < all {
         format!("  {}–{} of {all}", visible.start + 1, visible.end)
     } else {
@@ -42,13 +43,15 @@ pub(super) fn draw(frame: &mut Frame<'_>, app: &mut App, is_coloured: bool, now:
 
 /// The cluster summary, then the error or an empty line.
 fn summary(app: &App, width: u16, now: Instant) -> Vec<Line<'static>> {
-    let (status, width) = (app.status(), usize::from(width));
+    let status = app.status();
+    let width = usize::from(width);
     let mut lines = vec![
         Line::styled(truncate(&leader(status), width), TITLE),
         Line::from(truncate(&totals(status), width)),
     ];
     let outage = app.outage(now).map_or_else(Vec::new, |(error, since)| {
-        let (since, age) = (short_duration(since), short_duration(app.status_age(now)));
+        let since = short_duration(since);
+        let age = short_duration(app.status_age(now));
         wrap(&format!("NO ANSWER for {since}, showing the status of {age} ago: {error}"), width)
     });
     lines.extend(outage.into_iter().take(MAX_ERROR_LINES).map(|line| Line::styled(line, ERROR)));

@@ -248,7 +248,8 @@ fn phase(row: &ReplicaRow<'_>) -> Span<'static> {
 
 /// The used share of the KV cache.
 fn pages_in_use(row: &ReplicaRow<'_>) -> Span<'static> {
-    let (free, total) = (row.replica.kv_pages_free, row.replica.kv_pages_total);
+    let free = row.replica.kv_pages_free;
+    let total = row.replica.kv_pages_total;
     share((total > 0).then(|| f64::from(total.saturating_sub(free)) / f64::from(total)))
 }
 

@@ -179,7 +179,7 @@ fn hottest_of<'a>(row: &ReplicaRow<'a>) -> Option<&'a ShownGpu> {
 
 /// Orders the hotter GPU first, and a missing one last.
 fn hotter_first(one: Option<&ShownGpu>, other: Option<&ShownGpu>) -> Ordering {
-    let (Some(one), Some(other)) = (one, other) else { return other.is_some().cmp(&one.is_some()) };
+    let Some((one, other)) = one.zip(other) else { return other.is_some().cmp(&one.is_some()) };
     let headroom = |gpu: &ShownGpu| gpu.headroom_celsius.unwrap_or(f64::INFINITY);
     let celsius = |gpu: &ShownGpu| gpu.temperature_celsius.unwrap_or(f64::NEG_INFINITY);
     severity(other.band)
@@ -240,7 +240,8 @@ mod tests {
     use crate::commands::status::samples;
 
     fn order(wire: StatusResponse, sort: Sort) -> Vec<(u64, Option<String>)> {
-        let (status, history) = (ShownStatus::from(wire), History::default());
+        let status = ShownStatus::from(wire);
+        let history = History::default();
         let view = View::of(&status, &history, sort, Duration::ZERO);
         view.gpus.iter().map(|row| (row.node.id, row.gpu.map(|gpu| gpu.id.clone()))).collect()
     }
@@ -270,7 +271,8 @@ mod tests {
     fn a_gpu_has_the_load_of_the_replicas_that_run_on_it() {
         let mut wire = samples::fleet();
         wire.nodes[1].boards.push(samples::cool_gpu("other", 40_000));
-        let (status, history) = (ShownStatus::from(wire), History::default());
+        let status = ShownStatus::from(wire);
+        let history = History::default();
         let view = View::of(&status, &history, Sort::Name, Duration::ZERO);
         let loads: Vec<u32> = view.gpus.iter().map(|row| row.load.requests()).collect();
         assert_eq!(loads, [0, 5, 0, 0]);
@@ -278,7 +280,8 @@ mod tests {
 
     #[test]
     fn ages_grow_while_no_status_arrives() {
-        let (status, history) = (ShownStatus::from(samples::fleet()), History::default());
+        let status = ShownStatus::from(samples::fleet());
+        let history = History::default();
         let view = View::of(&status, &history, Sort::Name, Duration::from_secs(4));
         assert_eq!(view.gpus[1].age, Some(Duration::from_millis(4000 + 250 + 120)));
         assert_eq!(view.replicas[1].age, Some(Duration::from_millis(4000 + 250)));
@@ -289,7 +292,8 @@ mod tests {
     fn the_age_of_a_report_includes_its_age_on_arrival() {
         let mut wire = samples::fleet();
         wire.nodes[1].report_own_age_ms = 3_000;
-        let (status, history) = (ShownStatus::from(wire), History::default());
+        let status = ShownStatus::from(wire);
+        let history = History::default();
         let view = View::of(&status, &history, Sort::Name, Duration::ZERO);
         assert_eq!(view.gpus[1].age, Some(Duration::from_millis(250 + 3_000 + 120)));
         assert_eq!(view.replicas[1].age, Some(Duration::from_millis(250 + 3_000)));
@@ -297,7 +301,8 @@ mod tests {
 
     #[test]
     fn a_region_has_its_coordinators_nodes_and_hottest_gpu() {
-        let (status, history) = (ShownStatus::from(samples::fleet()), History::default());
+        let status = ShownStatus::from(samples::fleet());
+        let history = History::default();
         let view = View::of(&status, &history, Sort::Heat, Duration::ZERO);
         let [eu, us] = &view.regions[..] else { panic!("two regions") };
         assert_eq!((eu.name, eu.coordinators.as_str()), ("eu-1", "leader 1, follower 2"));
@@ -310,7 +315,8 @@ mod tests {
     fn sums(change: impl FnOnce(&mut NodeStatus)) -> (u32, u32, f64) {
         let mut wire = samples::fleet();
         change(&mut wire.nodes[1]);
-        let (status, history) = (ShownStatus::from(wire), History::default());
+        let status = ShownStatus::from(wire);
+        let history = History::default();
         let Load { active, queued, tokens_per_second } =
             View::of(&status, &history, Sort::Heat, Duration::ZERO).regions[0].load;
         (active, queued, tokens_per_second)

@@ -85,7 +85,8 @@ pub(crate) fn write(
 
 fn write_config(env: &Env, dir: &DataDir, name: &str, file: &Value) -> anyhow::Result<()> {
     let text = toml::to_string(file).context("encoding a configuration")?;
-    let (folder, path) = (dir.process_dir(name), dir.config(name));
+    let folder = dir.process_dir(name);
+    let path = dir.config(name);
     env.disk.create_dir_all(&folder).with_context(|| format!("creating {}", folder.display()))?;
     env.disk.write_durably(&path, text.as_bytes()).with_context(|| format!("writing {}", path.display()))
 }
@@ -101,7 +102,8 @@ mod tests {
 
     #[tokio::test]
     async fn all_nodes_get_the_same_simulated_gpus_with_different_seeds() {
-        let (env, dir) = (Env::simulated(1), DataDir::new(Path::new("/")).expect("a path"));
+        let env = Env::simulated(1);
+        let dir = DataDir::new(Path::new("/")).expect("a path");
         let shape = ClusterShape { coordinators: Some(1), nodes: Some(2), ..ClusterShape::default() };
         let (layout, _) = Layout::open(&env, &dir, &shape).await.expect("a layout");
         let hot = SimulatedConfig { product: "l4".to_owned(), inlet: 45.0, ..SimulatedConfig::default() };

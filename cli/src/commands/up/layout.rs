@@ -148,7 +148,8 @@ impl Layout {
 
     /// Claims the default port if the layout has it.
     async fn claim_port(&self, env: &Env) -> anyhow::Result<PortClaim> {
-        let (address, deadline) = (loopback(DEFAULT_API_PORT).to_string(), Instant::now() + PORT_TIMEOUT);
+        let address = loopback(DEFAULT_API_PORT).to_string();
+        let deadline = Instant::now() + PORT_TIMEOUT;
         if self.coordinators.first().is_none_or(|first| first.api != address) {
             return Ok(PortClaim::default());
         }
@@ -211,18 +212,23 @@ impl Layout {
         let cluster = ClusterId::from_random(env.random.next_u64());
         let mut layout = Self { cluster, coordinators: Vec::new(), nodes: Vec::new() };
         for (index, id) in (1..=u64::from(coordinators)).enumerate() {
-            let (grpc, raft, http, api) = (next()?, next()?, next()?, next()?);
+            let grpc = next()?;
+            let raft = next()?;
+            let http = next()?;
+            let api = next()?;
             layout.coordinators.push(CoordinatorProcess { id, region: region(index), grpc, raft, http, api });
         }
         for (index, number) in (1..=u64::from(nodes)).enumerate() {
-            let (grpc, http) = (next()?, next()?);
+            let grpc = next()?;
+            let http = next()?;
             layout.nodes.push(NodeProcess { number, region: region(index), grpc, http });
         }
         Ok(layout)
     }
 
     fn check_shape(&self, shape: &ClusterShape, dir: &DataDir) -> anyhow::Result<()> {
-        let (coordinators, nodes) = (self.coordinators.len(), self.nodes.len());
+        let coordinators = self.coordinators.len();
+        let nodes = self.nodes.len();
         let has_count = |wanted: Option<u16>, count| wanted.is_none_or(|wanted| usize::from(wanted) == count);
         let has_region = |(index, region): (usize, &Region)| {
             shape.regions.is_empty() || *region == shape.regions[index % shape.regions.len()]
@@ -360,10 +366,8 @@ mod tests {
 
     async fn api(env: &Env, folder: &str, port: Option<u16>) -> Result<String, String> {
         env.disk.create_dir_all(Path::new(folder)).expect("a folder");
-        let (dir, shape) = (
-            DataDir::new(Path::new(folder)).expect("a path"),
-            ClusterShape { port, ..ClusterShape::default() },
-        );
+        let dir = DataDir::new(Path::new(folder)).expect("a path");
+        let shape = ClusterShape { port, ..ClusterShape::default() };
         Layout::open(env, &dir, &shape)
             .await
             .map(|(layout, _)| layout.coordinators[0].api.clone())
@@ -383,7 +387,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn no_other_cluster_gets_port_8000_before_the_first_one_listens() {
         for port in [None, Some(8000)] {
-            let (env, shape) = (Env::simulated(1), ClusterShape { port, ..ClusterShape::default() });
+            let env = Env::simulated(1);
+            let shape = ClusterShape { port, ..ClusterShape::default() };
             // The first round creates the cluster, and the second starts it again.
             for other in ["/a", "/b"] {
                 let (first, _claim) = Layout::open(&env, &dir(), &shape).await.expect("a layout");

@@ -139,10 +139,12 @@ mod tests {
     #[tokio::test]
     async fn a_process_that_cannot_be_started_is_tried_again() {
         let folder = tempfile::tempdir().expect("a folder");
-        let (program, log) = (folder.path().join("program"), folder.path().join("log"));
+        let program = folder.path().join("program");
+        let log = folder.path().join("log");
         let spec =
             ProcessSpec { name: "node-1".to_owned(), program: program.clone(), arguments: vec![], log };
-        let ((events, mut received), (stop, stopped)) = (mpsc::channel(1), watch::channel(false));
+        let (events, mut received) = mpsc::channel(1);
+        let (stop, stopped) = watch::channel(false);
         let supervised = tokio::spawn(supervise(0, spec, events, stopped));
         let missing = received.recv().await;
         assert!(

@@ -63,7 +63,8 @@ impl StartProgress {
     /// Updates the status of a process.
     pub(crate) fn update(&self, index: usize, status: Status) {
         let mut current = self.current.borrow_mut();
-        let (Some(line), Some(last)) = (self.lines.get(index), current.get_mut(index)) else { return };
+        let Some(line) = self.lines.get(index) else { return };
+        let Some(last) = current.get_mut(index) else { return };
         if *last == status {
             return;
         }

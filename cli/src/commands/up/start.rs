@@ -132,14 +132,16 @@ pub(crate) async fn run(
 
 impl ClusterStart {
     fn new(env: &Env, supervisor: &Supervisor) -> anyhow::Result<Self> {
-        let (layout, dir) = (supervisor.layout().clone(), supervisor.dir().clone());
+        let layout = supervisor.layout().clone();
+        let dir = supervisor.dir().clone();
         let names: Vec<String> = layout.processes().into_iter().map(|process| process.id).collect();
         let endpoints = layout.endpoints();
         let client =
             |addresses: &[String]| Client::new(env, addresses, ClientOptions { timeout: Some(CALL_TIMEOUT) });
         let each: Result<Vec<Client>, _> =
             endpoints.iter().map(|one| client(std::slice::from_ref(one))).collect();
-        let (progress, any) = (StartProgress::new(&names), client(&endpoints)?);
+        let progress = StartProgress::new(&names);
+        let any = client(&endpoints)?;
         Ok(Self { layout, dir, progress, any, each: each?, removed: supervisor.removed() })
     }
 
@@ -258,7 +260,8 @@ impl ClusterStart {
             Some(wanted) => wanted,
         };
         let described = Box::pin(wanted.describe(&self.any, &known)).await?;
-        let (addition, model) = (described.addition(), described.spec);
+        let addition = described.addition();
+        let model = described.spec;
         self.any.add_version(addition).await.with_context(|| format!("adding {}", model.id))?;
         // It takes their memory.
         let older = known
@@ -276,7 +279,9 @@ impl ClusterStart {
 
     /// Waits until every coordinator reports the model ready; without one, all models that can be served.
     async fn wait_for_replicas(&self, wanted: Option<&ModelSpec>) -> Result<(), StepError> {
-        let (mut last, mut last_change, mut failed_since) = (Vec::new(), Instant::now(), None);
+        let mut last = Vec::new();
+        let mut last_change = Instant::now();
+        let mut failed_since = None;
         loop {
             let mut responses = Vec::new();
             let members = self.each.iter().enumerate().filter(|(index, _)| !self.is_removed(*index));
@@ -298,7 +303,8 @@ impl ClusterStart {
                 }
             }
             if last != current {
-                (last, last_change) = (current, Instant::now());
+                last = current;
+                last_change = Instant::now();
             }
             if last_change.elapsed() > PROGRESS_TIMEOUT {
                 let serves = |status: &StatusResponse| !replicas::ready_models(status).is_empty();

@@ -46,8 +46,9 @@ impl WantedModel {
             description.model.for_built_in().map_err(anyhow::Error::msg)?;
         }
         let (progress, latest) = watch::channel(FetchProgress::default());
-        let (spec, folder, settings) =
-            (&description.model.spec, dir.models(), FetchSettings::from_environment());
+        let spec = &description.model.spec;
+        let folder = dir.models();
+        let settings = FetchSettings::from_environment();
         follow_fetch(spec.id.as_str(), latest, weights::fetch(spec, &folder, &settings, &progress)).await?;
         Ok(Self { description, context, replicas: u32::try_from(replicas)? })
     }

@@ -59,9 +59,11 @@ pub(crate) fn banner(
     chats: Option<&str>,
 ) -> Result<String, fmt::Error> {
     let ServedModels { ready, are_several, warnings, .. } = served;
-    let (program, data_dir) = (program(), data_dir_option(dir));
+    let program = program();
+    let data_dir = data_dir_option(dir);
     let option = |id: &str| if *are_several { format!(" --model {}", shell_word(id)) } else { String::new() };
-    let (nodes, coordinators) = (layout.nodes.len(), layout.coordinators.len());
+    let nodes = layout.nodes.len();
+    let coordinators = layout.coordinators.len();
     let mut text = format!(
         "\n{} {} served by {} behind {}:\n",
         if ready.is_empty() { "no model".to_owned() } else { ready.join(", ") },
@@ -70,8 +72,10 @@ pub(crate) fn banner(
         count(coordinators, "coordinator")
     );
     for coordinator in &layout.coordinators {
-        let (name, grpc, http, api) =
-            (coordinator.name(), &coordinator.grpc, &coordinator.http, &coordinator.api);
+        let name = coordinator.name();
+        let grpc = &coordinator.grpc;
+        let http = &coordinator.http;
+        let api = &coordinator.api;
         writeln!(
             text,
             "  {name:16} gRPC {grpc}   OpenAI API http://{api}/v1   metrics http://{http}/metrics"

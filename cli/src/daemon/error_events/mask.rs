@@ -94,7 +94,8 @@ pub(super) fn text(text: &str) -> String {
         return literal(text);
     }
     let text = &text[..text.floor_char_boundary(MAX_TEXT_BYTES)];
-    let (mut kept, mut end) = (String::new(), 0);
+    let mut kept = String::new();
+    let mut end = 0;
     for (start, _) in text.char_indices() {
         let begins_word = start >= end && !text[..start].ends_with(char::is_alphanumeric);
         if begins_word && let Some(phrase) = leading_phrase(&text[start..]) {

@@ -125,7 +125,8 @@ impl ErrorEvents {
     /// Reports all panics from now on. The hook does not flush: a task's panic leaves the process running, and that of the main
     /// thread unwinds to the flush at the end.
     pub(crate) fn watch_panics(&self) {
-        let (events, next) = (self.clone(), std::panic::take_hook());
+        let events = self.clone();
+        let next = std::panic::take_hook();
         std::panic::set_hook(Box::new(move |panic| {
             events.report_panic(panic);
             next(panic);
@@ -199,7 +200,8 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for ErrorEvents {
     }
 
     fn on_event(&self, line: &tracing::Event<'_>, context: Context<'_, S>) {
-        let (metadata, mut fields) = (line.metadata(), Fields::default());
+        let metadata = line.metadata();
+        let mut fields = Fields::default();
         line.record(&mut fields);
         let Fields { message, mut data } = fields;
         let request = context.event_span(line).and_then(|span| request_id(&span));

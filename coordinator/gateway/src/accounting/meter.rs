@@ -122,7 +122,9 @@ impl Meter {
         }
         let now = Instant::now();
         let first = self.first.filter(|_| self.tokens > 1);
-        if let (Some(first), Ok(more)) = (first, u32::try_from(self.tokens.saturating_sub(1))) {
+        if let Some(first) = first
+            && let Ok(more) = u32::try_from(self.tokens.saturating_sub(1))
+        {
             self.record("gen_ai.server.time_per_output_token", (now - first) / more);
         }
         let mut labels = self.labels();

@@ -122,7 +122,8 @@ impl RequestUsage {
     pub(crate) fn accept(&mut self, version: &str, prompt_tokens: u32, age: Duration) {
         if self.written.is_none() {
             version.clone_into(&mut self.entry.model_version);
-            (self.entry.prompt_tokens, self.entry.generated_tokens) = (prompt_tokens, self.earlier.1);
+            self.entry.prompt_tokens = prompt_tokens;
+            self.entry.generated_tokens = self.earlier.1;
             self.write(age);
         }
     }
@@ -144,9 +145,10 @@ impl RequestUsage {
     /// Takes the numbers that are reported to the client.
     pub(crate) const fn set_usage(&mut self, usage: &Usage) {
         let entry = &mut self.entry;
-        (entry.prompt_tokens, entry.cached_tokens) = (usage.prompt_tokens, usage.cached_tokens);
-        (entry.generated_tokens, entry.other_numerics_from) =
-            (usage.generated_tokens, usage.other_numerics_from);
+        entry.prompt_tokens = usage.prompt_tokens;
+        entry.cached_tokens = usage.cached_tokens;
+        entry.generated_tokens = usage.generated_tokens;
+        entry.other_numerics_from = usage.other_numerics_from;
     }
 
     pub(crate) fn set_miss(&mut self, reason: MissReason) {

@@ -85,7 +85,8 @@ impl WakeQueue {
         if cause == FallbackCause::Overloaded {
             return self.count_arrival(model);
         }
-        let (mut models, now) = (self.models.lock(), Instant::now());
+        let mut models = self.models.lock();
+        let now = Instant::now();
         let queue = models.entry(model.clone()).or_default();
         if queue.diverted.is_none() {
             self.has_news.notify_one();
@@ -113,7 +114,8 @@ impl WakeQueue {
             );
             RequestError::new(Reason::QueueFull, text)
         })?;
-        let (mut models, since) = (self.models.lock(), Instant::now());
+        let mut models = self.models.lock();
+        let since = Instant::now();
         let held = &mut models.entry(model.clone()).or_default().held;
         if held.is_empty() {
             self.has_news.notify_one();

@@ -64,8 +64,8 @@ fn find_batch(
 
 /// Returns a batch as gRPC has it. Clients of 0.1.4 download no results if `errors` has any, so it has only those of the file's lines.
 pub(crate) fn progress(batch: &BatchRecord) -> BatchProgress {
-    let ([output_file_id, error_file_id], [completed, failed]) =
-        (batch.result_files().map(|file| Some(file?.id)), batch.results.lines);
+    let [output_file_id, error_file_id] = batch.result_files().map(|file| Some(file?.id));
+    let [completed, failed] = batch.results.lines;
     let (of_batch, of_lines): (Vec<_>, Vec<_>) = batch.problems.iter().partition(|problem| problem.line == 0);
     let reasons: Vec<&str> =
         of_batch.iter().map(|problem| problem.message.as_str()).chain(batch.obstacle.as_deref()).collect();
@@ -113,7 +113,8 @@ impl Batches {
         ticket: &Ticket,
         id: &str,
     ) -> Result<(u64, Content), RequestError> {
-        let (file, memory) = (self.file(&ticket.context.tenant, id).await?, ticket.reserve(TRANSFER_BYTES)?);
+        let file = self.file(&ticket.context.tenant, id).await?;
+        let memory = ticket.reserve(TRANSFER_BYTES)?;
         // Once the answer has begun, an error can only break it off.
         let names = file.parts.names();
         for name in names.first().into_iter().chain(names.iter().skip(1).next_back()) {
@@ -144,7 +145,8 @@ impl Batches {
             ));
         }
         let state = self.state();
-        let ((id, parts), created) = (self.new_content(&state, &context.tenant), self.now());
+        let (id, parts) = self.new_content(&state, &context.tenant);
+        let created = self.now();
         let details = state.stores_batch_details().then(|| ResultDetails {
             error_parts: self.new_content(&state, &context.tenant).1,
             ..ResultDetails::default()

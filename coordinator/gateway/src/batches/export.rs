@@ -24,10 +24,11 @@ impl Batches {
         is_shared: bool,
         erases: bool,
     ) -> Option<io::Result<u64>> {
-        let (place, prefix) =
-            (if is_shared { self.setup.shared.as_ref()? } else { &self.setup.local }, tenant_prefix(tenant));
+        let place = if is_shared { self.setup.shared.as_ref()? } else { &self.setup.local };
+        let prefix = tenant_prefix(tenant);
         let find = async {
-            let (mut names, state) = (place.list().await?, self.state());
+            let mut names = place.list().await?;
+            let state = self.state();
             names.retain(|name| name.contains(&prefix));
             let is_foreign = |name: &mut String| {
                 PartName::parse(name).is_some_and(|part| !self.may_delete(place, &state, &part))

@@ -157,7 +157,8 @@ pub(super) struct Survey {
 
 impl Survey {
     pub(super) async fn of(mut lines: Lines, endpoint: &str) -> Result<Self, RequestError> {
-        let (mut survey, mut ids) = (Self::default(), BTreeMap::new());
+        let mut survey = Self::default();
+        let mut ids = BTreeMap::new();
         while survey.problems.len() < MAX_PROBLEMS
             && survey.requests <= MAX_REQUESTS
             && let Some((number, line)) = lines.next().await?
@@ -233,7 +234,8 @@ mod tests {
 
     #[tokio::test]
     async fn files_read_the_same_however_they_are_saved_and_cut() {
-        let (a, b) = (line(1), line(2));
+        let a = line(1);
+        let b = line(2);
         for file in
             [format!("{a}\n{b}"), format!("\u{feff}{a}\r\n{b}\r\n"), format!("{a}\n\n \t\r\n\u{feff}{b}\n\n")]
         {

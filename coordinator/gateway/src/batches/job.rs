@@ -75,7 +75,8 @@ pub(super) async fn run(runner: &Arc<Runner>, id: &str) -> Result<(), RequestErr
 }
 
 async fn run_lines(runner: &Arc<Runner>, mut batch: BatchRecord) -> Result<(), RequestError> {
-    let (batches, recorder) = (Arc::clone(&runner.batches), runner.dispatch.recorder.clone());
+    let batches = Arc::clone(&runner.batches);
+    let recorder = runner.dispatch.recorder.clone();
     if let Some(model) = batch.model.clone().filter(|_| batch.started.is_some()) {
         let results = Results::open(batches, recorder, batch).await?;
         return LinePool::new(Arc::clone(runner), results, model).run().await;

@@ -162,8 +162,9 @@ impl LinePool {
 
     /// Reports the batch's need, and returns its part of the model's pace.
     fn limits(&mut self, target: &Target) -> (usize, usize) {
-        let (snapshot, batch, now) =
-            (self.runner.dispatch.current.load(), &self.results.batch, self.runner.batches.now());
+        let snapshot = self.runner.dispatch.current.load();
+        let batch = &self.results.batch;
+        let now = self.runner.batches.now();
         let regions = snapshot.permitted_regions(&batch.tenant);
         let ready = || {
             snapshot
@@ -254,7 +255,8 @@ impl LinePool {
 
     /// Starts a request, unless its tenant's limits let it wait.
     fn start(&mut self, task: Task) -> bool {
-        let (batch, request) = (&self.results.batch, &task.request);
+        let batch = &self.results.batch;
+        let request = &task.request;
         let context = context(batch, task.line);
         let tokens = self.sizes.expected_tokens(request.body.len(), request.max_tokens);
         let (body, _reservation) = match self.runner.dispatch.quotas.reserve_line(&context, tokens) {
@@ -281,7 +283,8 @@ impl LinePool {
         while self.read < self.results.batch.total
             && let Some((line, text)) = self.lines.next().await?
         {
-            let (index, batch) = (self.read, &self.results.batch);
+            let index = self.read;
+            let batch = &self.results.batch;
             self.read += 1;
             if !self.results.contains(index) {
                 let request = LineRequest::parse(&text, &batch.endpoint)
@@ -308,7 +311,8 @@ impl LinePool {
         else {
             return;
         };
-        let (mut budget, usage) = (*line.budget.lock(), line.usage.take());
+        let mut budget = *line.budget.lock();
+        let usage = line.usage.take();
         let answer = match ended {
             Ok((_, answer)) => answer,
             Err(error) if error.is_cancelled() => return self.waiting.push(Task { usage, ..task }),
@@ -345,10 +349,13 @@ impl LinePool {
             } else {
                 PAUSE
             };
-            (self.obstacle, self.paused_until) = (obstacle, self.paused_until.max(Instant::now() + pause));
+            self.obstacle = obstacle;
+            self.paused_until = self.paused_until.max(Instant::now() + pause);
             return self.waiting.push(Task { budget, ..task });
         }
-        if let (None, Some(entry)) = (answer.failure, &usage) {
+        if answer.failure.is_none()
+            && let Some(entry) = &usage
+        {
             self.answered = (self.answered.0 + began.elapsed(), self.answered.1 + 1);
             self.sizes.record(task.request.body.len(), entry.prompt_tokens, entry.generated_tokens);
         }
@@ -399,8 +406,9 @@ impl LinePool {
 
     /// Returns the record of a request that no replica has got.
     fn unserved_record(&self, line: u32, outcome: &str) -> Option<RecordEntry> {
-        let (dispatch, batch, deferred) =
-            (&self.runner.dispatch, &self.results.batch, DeferredUsage::default());
+        let dispatch = &self.runner.dispatch;
+        let batch = &self.results.batch;
+        let deferred = DeferredUsage::default();
         let operation = match batch.endpoint.as_str() {
             "/v1/completions" => "text_completion",
             "/v1/embeddings" => "embeddings",

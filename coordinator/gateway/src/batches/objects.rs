@@ -43,7 +43,8 @@ impl DiskObjects {
         if name.contains('/') {
             return Err(ErrorKind::InvalidFilename.into());
         }
-        let (disk, path) = (Arc::clone(&self.disk), self.folder.join(name));
+        let disk = Arc::clone(&self.disk);
+        let path = self.folder.join(name);
         self.runtime.spawn(async move { work(disk.as_ref(), &path) }).await?
     }
 }

@@ -28,9 +28,11 @@ impl Scrub {
 impl Batches {
     /// Fetches the parts that this coordinator should have and lacks, and those of which it has a damaged copy.
     pub(super) async fn repair(&self, scrub: &mut Scrub) -> io::Result<()> {
-        let (present, state) = (BTreeSet::from_iter(self.setup.local.list().await?), self.state());
-        let (damaged, mut peers, mut outcome) =
-            (self.find_damaged(&present, scrub).await, BTreeMap::new(), Ok(()));
+        let present = BTreeSet::from_iter(self.setup.local.list().await?);
+        let state = self.state();
+        let damaged = self.find_damaged(&present, scrub).await;
+        let mut peers = BTreeMap::new();
+        let mut outcome = Ok(());
         for content in state.batches().contents().into_values() {
             let Some(parts) = content.parts else { continue };
             let is_keeper = self.is_keeper(&state, content.tenant, &mut peers).await;
@@ -75,7 +77,8 @@ impl Batches {
 
     async fn find_damaged(&self, present: &BTreeSet<String>, scrub: &mut Scrub) -> BTreeSet<String> {
         let seconds = std::mem::replace(&mut scrub.last_time, Instant::now()).elapsed().as_secs();
-        let (mut budget, mut damaged) = (seconds * SCRUB_BYTES_PER_SECOND, BTreeSet::new());
+        let mut budget = seconds * SCRUB_BYTES_PER_SECOND;
+        let mut damaged = BTreeSet::new();
         let (done, next): (Vec<_>, Vec<_>) = present.iter().partition(|name| **name <= scrub.last_name);
         for name in next.into_iter().chain(done) {
             if budget == 0 {

@@ -106,8 +106,8 @@ impl Results {
                 }
             }
         }
-        let (BatchPart { content, errors, finished, usage: entries }, byte) =
-            (&mut self.pending, index as usize / 8);
+        let BatchPart { content, errors, finished, usage: entries } = &mut self.pending;
+        let byte = index as usize / 8;
         finished.resize(finished.len().max(byte + 1), 0);
         finished[byte] |= 1 << (index % 8);
         let text = line.to_text();
@@ -133,8 +133,8 @@ impl Results {
         }
         if let Some(details) = self.batch.results.details.as_mut().filter(|_| !self.pending.errors.is_empty())
         {
-            let (name, errors) =
-                (details.error_parts.push(self.writer), std::mem::take(&mut self.pending.errors));
+            let name = details.error_parts.push(self.writer);
+            let errors = std::mem::take(&mut self.pending.errors);
             self.put(&name, &BatchPart { errors, ..BatchPart::default() }).await?;
         }
         let name = self.batch.results.parts.push(self.writer);
@@ -150,7 +150,8 @@ impl Results {
     }
 
     async fn put(&self, name: &str, part: &BatchPart) -> Result<(), RequestError> {
-        let (data, mut attempts) = (encode(part), 0);
+        let data = encode(part);
+        let mut attempts = 0;
         loop {
             let Err(error) = self.batches.put(&self.batch.tenant, name, data.clone()).await else {
                 return Ok(());
@@ -189,9 +190,10 @@ impl Results {
 
     /// Records the usage of the last committed part. After a crash in between, the same ids are recorded again, which merges them.
     async fn close_part(&mut self) -> Result<(), RequestError> {
-        let (BatchPart { finished, usage, .. }, parts) =
-            (std::mem::take(&mut self.pending), self.batch.results.parts.count());
-        (self.pending.finished, self.committed) = (finished, Instant::now());
+        let BatchPart { finished, usage, .. } = std::mem::take(&mut self.pending);
+        let parts = self.batch.results.parts.count();
+        self.pending.finished = finished;
+        self.committed = Instant::now();
         if self.batch.recorded == parts {
             return Ok(());
         }

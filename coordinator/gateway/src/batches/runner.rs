@@ -72,17 +72,17 @@ impl Runner {
     /// Runs batches for as long as it is polled.
     pub(crate) async fn run(batches: Arc<Batches>, dispatch: Dispatch, execute: Execute) {
         let mut changes = batches.setup.state.clone();
-        let (claims, parked, crowded) = Default::default();
         let runner = Arc::new(Self {
             batches,
             dispatch,
             execute,
-            claims,
-            parked,
-            crowded,
+            claims: Default::default(),
+            parked: Default::default(),
+            crowded: Default::default(),
             memory: FairLimit::new(MEMORY_BUDGET / 4),
         });
-        let (mut leases, mut jobs) = (Leases::new(), Jobs::new());
+        let mut leases = Leases::new();
+        let mut jobs = Jobs::new();
         loop {
             runner.keep_leases(&mut leases).await;
             runner.assign_places(&mut jobs);
@@ -97,7 +97,8 @@ impl Runner {
 
     /// Starts the batches with the earliest deadlines. Those that could not run come last, and take turns.
     fn assign_places(self: &Arc<Self>, jobs: &mut Jobs) {
-        let (state, now) = (self.batches.state(), self.batches.now());
+        let state = self.batches.state();
+        let now = self.batches.now();
         let own =
             state.batches().open().filter(|batch| self.holds(&state, &regions_of(&state, &batch.tenant)));
         let own: BTreeMap<&String, &BatchRecord> = own.map(|batch| (&batch.id, batch)).collect();
@@ -113,12 +114,11 @@ impl Runner {
         waiting.sort_by_key(|batch| {
             (batch.interruption(now).is_none(), parked.get(&batch.id).copied(), batch.deadline)
         });
-        let (mut crowded, mut is_full) = (BTreeSet::new(), false);
+        let mut crowded = BTreeSet::new();
+        let mut is_full = false;
         for batch in waiting {
-            let (factor, count) = (
-                1 + usize::from(batch.interruption(now).is_some()),
-                of_tenant.entry(&batch.tenant).or_default(),
-            );
+            let factor = 1 + usize::from(batch.interruption(now).is_some());
+            let count = of_tenant.entry(&batch.tenant).or_default();
             if *count >= factor * MAX_JOBS_OF_TENANT {
                 crowded.insert(batch.tenant.clone());
             } else if jobs.len() >= factor * MAX_JOBS {
@@ -147,10 +147,10 @@ impl Runner {
         let is_crowded = self.crowded.lock().contains(&batch.tenant);
         if is_crowded {
             self.parked.lock().insert(batch.id.clone(), Instant::now());
-            self.claims
-                .lock()
-                .entry(batch.id.clone())
-                .and_modify(|(_, claim)| (claim.running, claim.hungry_since) = (0, None));
+            self.claims.lock().entry(batch.id.clone()).and_modify(|(_, claim)| {
+                claim.running = 0;
+                claim.hungry_since = None;
+            });
         }
         is_crowded
     }
@@ -161,7 +161,8 @@ impl Runner {
     }
 
     fn report_needs(&self) {
-        let (claims, mut needs) = (self.claims.lock(), BTreeMap::<&ModelId, f64>::new());
+        let claims = self.claims.lock();
+        let mut needs = BTreeMap::<&ModelId, f64>::new();
         for (model, replicas) in claims.values().filter_map(|(model, claim)| Some((model, claim.replicas?))) {
             *needs.entry(model).or_default() += replicas;
         }
@@ -185,7 +186,8 @@ impl Runner {
     }
 
     async fn keep_leases(&self, seen: &mut Leases) {
-        let (state, id) = (self.batches.state(), self.batches.setup.id);
+        let state = self.batches.state();
+        let id = self.batches.setup.id;
         let needed: BTreeSet<_> =
             state.batches().open().map(|batch| regions_of(&state, &batch.tenant)).collect();
         let before = std::mem::take(seen);
@@ -213,7 +215,8 @@ impl Runner {
 
     /// Records the claim of a job, and returns those of all on its model.
     pub(super) fn claim(&self, job: &str, model: &ModelId, claim: Claim) -> Competition {
-        let (mut claims, mut all) = (self.claims.lock(), Competition::default());
+        let mut claims = self.claims.lock();
+        let mut all = Competition::default();
         claims.insert(job.to_owned(), (model.clone(), claim));
         for (id, (_, one)) in claims.iter().filter(|(_, (other, _))| other == model) {
             let is_hungry = one.hungry_since.is_some();

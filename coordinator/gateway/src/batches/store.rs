@@ -77,7 +77,8 @@ pub(super) struct PartName<'a> {
 impl<'a> PartName<'a> {
     pub(super) fn parse(name: &'a str) -> Option<Self> {
         let (owner, _) = name.split_once('-')?;
-        let (mut fields, number) = (owner.split('_').skip(1), |digits| u64::from_str_radix(digits, 16).ok());
+        let mut fields = owner.split('_').skip(1);
+        let number = |digits| u64::from_str_radix(digits, 16).ok();
         let created = UnixMillis(number(fields.next()?.get(..TIME_DIGITS)?)?);
         let is_complete = name.bytes().all(|byte| byte.is_ascii_hexdigit() || b"_-".contains(&byte));
         Some(Self { owner, created, lineage: fields.next().and_then(number), is_complete })
@@ -135,7 +136,9 @@ impl Batches {
         if let Some(shared) = self.shared_for(tenant) {
             return self.put_at(shared, name, data).await;
         }
-        let (state, mut copies, mut is_refused) = (self.state(), 0, false);
+        let state = self.state();
+        let mut copies = 0;
+        let mut is_refused = false;
         for id in self.in_order(coordinators_in(&state, &regions_of(&state, tenant))) {
             let stored = if id == self.setup.id {
                 self.put_at(&self.setup.local, name, data.clone()).await.map_err(|_| Failure::Refused)

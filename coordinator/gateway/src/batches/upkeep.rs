@@ -57,7 +57,9 @@ impl Batches {
 
     /// `ending` has the time at which each batch was first seen to be cancelled or expired.
     async fn end_overdue(&self, ending: &mut BTreeMap<String, Instant>) -> Result<(), RequestError> {
-        let (state, now, before) = (self.state(), self.now(), std::mem::take(ending));
+        let state = self.state();
+        let now = self.now();
+        let before = std::mem::take(ending);
         let table = state.batches();
         let interrupted = || table.open().filter_map(|batch| Some((batch, batch.interruption(now)?)));
         ending.extend(interrupted().map(|(batch, _)| {
@@ -80,11 +82,14 @@ impl Batches {
     }
 
     async fn keep_parts(&self) {
-        let (mut known, mut scrub, mut next_sweep) = (Owners::default(), Scrub::new(), Instant::now());
+        let mut known = Owners::default();
+        let mut scrub = Scrub::new();
+        let mut next_sweep = Instant::now();
         loop {
             sleep(CHECK_INTERVAL).await;
             known.prefixes.append(&mut self.written.lock());
-            let (before, began) = (std::mem::replace(&mut known, Owners::of(&self.state())), Instant::now());
+            let before = std::mem::replace(&mut known, Owners::of(&self.state()));
+            let began = Instant::now();
             if began < next_sweep
                 && before.prefixes.is_subset(&known.prefixes)
                 && before.batches.is_subset(&known.batches)
@@ -112,7 +117,8 @@ impl Batches {
         }
         // This state has the owner of every listed part that still has one.
         let state = self.confirmed().await.map_err(io::Error::other)?;
-        let (contents, mut outcome) = (state.batches().contents(), Ok(()));
+        let contents = state.batches().contents();
+        let mut outcome = Ok(());
         for name in &names {
             let Some(part) = PartName::parse(name).filter(|part| self.may_delete(place, &state, part)) else {
                 continue;

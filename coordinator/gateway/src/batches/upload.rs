@@ -53,7 +53,9 @@ pub(crate) struct OpenUpload {
 impl Batches {
     /// Begins an upload. Call it before reading the body, so that an erasure meanwhile ends the upload.
     pub(crate) async fn begin_upload(self: &Arc<Self>, ticket: &Ticket) -> Result<OpenUpload, RequestError> {
-        let (tenant, key, state) = (ticket.context.tenant.clone(), ticket.context.key.clone(), self.state());
+        let tenant = ticket.context.tenant.clone();
+        let key = ticket.context.key.clone();
+        let state = self.state();
         state.batches().check_room(&tenant).map_err(|refusal| refused(&refusal))?;
         let (id, parts) = self.new_content(&state, &tenant);
         let upload = OpenUpload {
@@ -67,10 +69,8 @@ impl Batches {
             _memory: ticket.reserve(TRANSFER_BYTES)?,
         };
         if let Some(bytes) = upload.granted {
-            let (owner, expires) = (
-                upload.parts.owner.clone(),
-                UnixMillis(self.now().0 + 2 * UPLOAD_TIMEOUT.as_millis() as u64),
-            );
+            let owner = upload.parts.owner.clone();
+            let expires = UnixMillis(self.now().0 + 2 * UPLOAD_TIMEOUT.as_millis() as u64);
             self.uploads.lock().insert(owner.clone());
             self.change(BatchChange::BeginUpload(
                 Upload { owner, tenant, coordinator: self.setup.id, bytes, expires },
@@ -89,7 +89,9 @@ impl OpenUpload {
         name: &str,
         data: impl Stream<Item = Result<Bytes, RequestError>>,
     ) -> Result<BatchFile, RequestError> {
-        let (mut data, mut part, mut bytes) = (pin!(data), BatchPart::default(), 0);
+        let mut data = pin!(data);
+        let mut part = BatchPart::default();
+        let mut bytes = 0;
         let mut ended = pin!(self.wait_until_ended());
         loop {
             let piece = tokio::select! {
@@ -125,8 +127,9 @@ impl OpenUpload {
 
     /// Waits until the state no longer has the upload, and returns the client's error.
     fn wait_until_ended(&self) -> impl Future<Output = RequestError> + use<> {
-        let (mut changes, owner, is_known) =
-            (self.batches.setup.state.clone(), self.parts.owner.clone(), self.granted.is_some());
+        let mut changes = self.batches.setup.state.clone();
+        let owner = self.parts.owner.clone();
+        let is_known = self.granted.is_some();
         async move {
             loop {
                 let known = changes.borrow_and_update().batches().upload(&owner).map(drop);
@@ -151,7 +154,8 @@ impl OpenUpload {
 
     /// Makes the upload a file.
     pub(crate) async fn finish(self, file: &BatchFile) -> Result<(), RequestError> {
-        let (file, key) = (file.clone(), self.key.clone());
+        let file = file.clone();
+        let key = self.key.clone();
         if self.granted.is_none() {
             return self.batches.change(BatchChange::AddFile(file, key)).await.map(drop);
         }

@@ -42,9 +42,11 @@ pub(crate) struct Checks {
 impl Checks {
     /// Runs for as long as it is polled.
     pub(crate) async fn run(&self, is_leader: impl Fn() -> bool) {
-        let (mut running, mut attempts) = (BTreeSet::new(), FuturesUnordered::new());
+        let mut running = BTreeSet::new();
+        let mut attempts = FuturesUnordered::new();
         loop {
-            let (replaced, snapshot) = (self.dispatch.current.replaced(), self.dispatch.current.load_full());
+            let replaced = self.dispatch.current.replaced();
+            let snapshot = self.dispatch.current.load_full();
             for due in snapshot.state.due_checks().take_while(|_| is_leader()) {
                 let key = (due.version.clone(), due.check);
                 if running.len() < MAX_RUNNING
@@ -136,8 +138,8 @@ async fn ask(
     addressed: &ShardGenerateRequest,
     context: &CallContext,
 ) -> Result<Result<(), String>, Status> {
-    let (mut replies, mut answer) =
-        (channel.call([&request_of(check), addressed], context).await?, CheckAnswer::new(check));
+    let mut replies = channel.call([&request_of(check), addressed], context).await?;
+    let mut answer = CheckAnswer::new(check);
     while let Some(reply) = replies.try_next().await? {
         if let Some(verdict) = reply.event.and_then(|event| answer.read(event)) {
             return Ok(verdict);

@@ -106,7 +106,8 @@ impl Dispatch {
         model: Option<&ModelId>,
     ) -> Result<(), RequestError> {
         loop {
-            let (replaced, snapshot) = (self.current.replaced(), self.current.load_full());
+            let replaced = self.current.replaced();
+            let snapshot = self.current.load_full();
             let gateway = GatewayPosition { region: &self.region, quorum_age: snapshot.quorum_age };
             let checked = match model {
                 Some(model) => admit(&snapshot.state, gateway, &context.tenant, model),
@@ -133,8 +134,10 @@ impl Dispatch {
         if !ticket.begin_record() {
             return Receipt::default();
         }
-        let (Ticket { context, operation, .. }, model) = (ticket, ticket.model());
-        let (snapshot, name) = (self.current.load_full(), model.as_ref().map_or("", ModelId::as_str));
+        let Ticket { context, operation, .. } = ticket;
+        let model = ticket.model();
+        let snapshot = self.current.load_full();
+        let name = model.as_ref().map_or("", ModelId::as_str);
         self.log.begin(context, name).add(Step::Told(format!("the request is refused: {}", reason.as_str())));
         let id =
             || record_id(&[context.request_id.as_str().as_bytes(), &self.random.next_u64().to_le_bytes()]);

@@ -180,7 +180,8 @@ impl Retries<'_> {
             *shared = shared.carry_over(budget);
         }
         if self.dispatch.crashes.record(&self.context.tenant, self.hash(), replica, setback) {
-            let (request, model) = (&self.context.request_id, &self.target.model);
+            let request = &self.context.request_id;
+            let model = &self.target.model;
             tracing::warn!(%request, %model, %replica, "request has crashed engines, and is blocked");
             if self.other_version(&self.blocked_versions().unwrap_or_default()).is_none() {
                 return self.refusal();

@@ -55,11 +55,13 @@ impl ClientRequest {
     /// Turns a request that the fallback has not accepted to the requested model. Returns `None` for any other request.
     pub(crate) fn leave_fallback(&mut self, error: &RequestError) -> Option<&mut Self> {
         let requested = self.requested.take().filter(|_| error.reason != Reason::DeadlineExceeded)?;
-        let (reason, model) = (error.reason.as_str(), &requested.0.model);
+        let reason = error.reason.as_str();
+        let model = &requested.0.model;
         self.record.add(Step::Told(format!(
             "the fallback refuses with {reason}: the request goes to model {model}"
         )));
-        ((self.target, self.after_loss), self.attempts) = (*requested, Attempts::default());
+        (self.target, self.after_loss) = *requested;
+        self.attempts = Attempts::default();
         self.cache =
             PromptCache::new(self.cache.salt, &self.target, &self.context, self.message.prompt.as_ref()?);
         Some(self)

@@ -111,7 +111,8 @@ impl RecentConversations {
 
     /// Keeps a request in place of the earlier turn of its conversation.
     pub(crate) fn keep(&self, request: &Arc<ClientRequest>, home: DataRank) {
-        let (prefix, message) = (&request.cache.prefix, &request.message);
+        let prefix = &request.cache.prefix;
+        let message = &request.message;
         let Some(hash) = prefix.turn_hashes().next() else { return };
         let bytes = size_of::<ClientRequest>() + prost::Message::encoded_len(message) + message.list_bytes();
         let mut kept = self.kept.lock();
@@ -121,7 +122,8 @@ impl RecentConversations {
         let (id, forgotten) = earlier
             .as_ref()
             .map_or_else(|| (turn, CancellationToken::new()), |one| (one.id, one.forgotten.clone()));
-        let (request, earlier_idle) = (Arc::clone(request), Duration::ZERO);
+        let request = Arc::clone(request);
+        let earlier_idle = Duration::ZERO;
         kept.insert(Conversation { id, request, home, earlier_idle, forgotten, hash, turn, bytes });
         let evicted: Vec<_> = std::iter::from_fn(|| kept.evict()).collect();
         // Freeing a long chat takes a moment, so that happens without the lock.

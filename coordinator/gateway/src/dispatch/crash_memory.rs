@@ -54,7 +54,8 @@ impl CrashMemory {
         if !has_blocks && !self.suspects.lock().has_tenant(tenant) {
             return None;
         }
-        let (hash, now) = (hash(), self.now());
+        let hash = hash();
+        let now = self.now();
         let mut versions = self.suspects.lock().find(tenant, hash, now);
         for request in
             self.state.borrow().blocked_requests().filter(|one| one.hash == hash && one.until > now)
@@ -106,7 +107,8 @@ impl CrashMemory {
         let mut unshared = self.unshared.subscribe();
         loop {
             let _ = timeout(EXPIRY_INTERVAL, unshared.wait_for(|waiting| !waiting.is_empty())).await;
-            let (request, now) = (unshared.borrow().first().cloned().map(Box::new), self.now());
+            let request = unshared.borrow().first().cloned().map(Box::new);
+            let now = self.now();
             self.suspects.lock().expire(now);
             let has_ended = self.state.borrow().blocked_requests().any(|known| known.until <= now);
             let count = usize::from(request.is_some());

@@ -84,8 +84,8 @@ impl Dispatch {
         footprint: &Footprint,
         meter: &mut Meter,
     ) -> Result<Response<EmbedResponse>, RequestError> {
-        let (mut permits, context) =
-            (self.permit(ticket, &target, Arrival::New, &message).await?, &ticket.context);
+        let mut permits = self.permit(ticket, &target, Arrival::New, &message).await?;
+        let context = &ticket.context;
         let response =
             self.embed_all(target, message, context, footprint, &mut permits.admission, meter).await?;
         Ok(Response::from_parts(permits.admission.headers(), response, Extensions::default()))
@@ -101,7 +101,9 @@ impl Dispatch {
         meter: &mut Meter,
     ) -> Result<EmbedResponse, RequestError> {
         let mut response = EmbedResponse::default();
-        let (named, attempts, mut lost_replicas) = (target.clone(), self.begin_attempts(), Vec::new());
+        let named = target.clone();
+        let attempts = self.begin_attempts();
+        let mut lost_replicas = Vec::new();
         loop {
             let retries =
                 Retries { dispatch: self, target: &named, context, message: &message, attempts: &attempts };
@@ -156,10 +158,12 @@ impl Dispatch {
         let texts = message.texts.iter().map(|text| text_tokens(text).saturating_add(query));
         let tokens = texts.chain(ids).fold(0, u32::saturating_add);
         let call = |call: Call<'_>| {
-            let (fence, incarnation) = (Some(call.candidate.fence.into()), call.snapshot.incarnation());
+            let fence = Some(call.candidate.fence.into());
+            let incarnation = call.snapshot.incarnation();
             let own =
                 ShardEmbedRequest { fence, incarnation, is_suspect: call.is_suspect, ..Default::default() };
-            let (node, begin) = (call.candidate.node, WorkingReplica::begin(&call, tokens, footprint));
+            let node = call.candidate.node;
+            let begin = WorkingReplica::begin(&call, tokens, footprint);
             let channel = call.channel;
             async move {
                 let mut rest = channel.call([message, &own], context).await?;

@@ -91,7 +91,8 @@ where
         tokens: u32,
         call: F,
     ) -> Self {
-        let (tried, asked) = (Mutex::default(), AtomicUsize::new(0));
+        let tried = Mutex::default();
+        let asked = AtomicUsize::new(0);
         Self {
             dispatch,
             target,
@@ -142,14 +143,16 @@ where
     }
 
     async fn run_or_hold(&self) -> Result<T, RequestError> {
-        let (Dispatch { current, wake_queue, random, stop, .. }, model) = (self.dispatch, &self.target.model);
+        let Dispatch { current, wake_queue, random, stop, .. } = self.dispatch;
+        let model = &self.target.model;
         if self.tried.lock().is_empty() {
             wake_queue.count_arrival(model);
         }
         let has_no_replica = || current.load().table.ready(model).next().is_none();
         let mut held = None;
         loop {
-            let (replaced, had_no_replica) = (current.replaced(), has_no_replica());
+            let replaced = current.replaced();
+            let had_no_replica = has_no_replica();
             let error = match self.try_replicas().await {
                 Err(error) if is_retryable(&error) && self.wakes() => error,
                 outcome => return outcome,

@@ -183,7 +183,8 @@ impl Dispatch {
         salt: u64,
         footprint: &Footprint,
     ) -> Meter {
-        let (snapshot, context) = (self.current.load(), &ticket.context);
+        let snapshot = self.current.load();
+        let context = &ticket.context;
         ticket.begin_record();
         let id = || usage_id(context, target, message, salt);
         let usage = self.begin_usage(id, operation, context, target.name().as_str(), footprint);
@@ -197,17 +198,18 @@ impl Dispatch {
         request: &ShardTokenizeRequest,
         ticket: &Ticket,
     ) -> Result<TokenizeResponse, RequestError> {
-        let (_permits, context) =
-            (self.permit(ticket, target, Arrival::New, request).await?, &ticket.context);
+        let _permits = self.permit(ticket, target, Arrival::New, request).await?;
+        let context = &ticket.context;
         let tokens = request
             .chat_input
             .as_ref()
             .map_or_else(|| text_tokens(&request.text), ChatInput::estimated_tokens);
         // Tokenizing takes no slot in a batch, so it does not count as a request in flight.
         let call = |Call { snapshot, candidate, channel, .. }: Call<'_>| {
-            let (fence, incarnation) = (Some(candidate.fence.into()), snapshot.incarnation());
-            let (own, node) =
-                (ShardTokenizeRequest { fence, incarnation, ..Default::default() }, candidate.node);
+            let fence = Some(candidate.fence.into());
+            let incarnation = snapshot.incarnation();
+            let own = ShardTokenizeRequest { fence, incarnation, ..Default::default() };
+            let node = candidate.node;
             async move {
                 let mut reply = channel.call([request, &own], context).await?;
                 let answer = reply.try_next().await?.ok_or_else(|| lost(node))?;

@@ -121,7 +121,8 @@ impl GatewayCache {
     }
 
     pub(crate) async fn look_up(self: &Arc<Self>, dispatch: &Dispatch, request: &ClientRequest) -> Lookup {
-        let (ClientRequest { context, target, .. }, snapshot) = (request, dispatch.current.load_full());
+        let ClientRequest { context, target, .. } = request;
+        let snapshot = dispatch.current.load_full();
         let gateway = GatewayPosition { region: &dispatch.region, quorum_age: snapshot.quorum_age };
         let may_answer = request.may_be_cached
             && self.config.covers(&context.tenant, target.name())
@@ -163,7 +164,8 @@ impl GatewayCache {
         text: &str,
         scope: u128,
     ) -> Result<Lookup, String> {
-        let (asked, model) = (Instant::now(), self.config.embedding_model.clone());
+        let asked = Instant::now();
+        let model = self.config.embedding_model.clone();
         let embedder = Target { model, version: None, adapter: None, numerics_class: String::new() };
         let embedded = dispatch.embed_question(&embedder, text, &request.context, &request.footprint).await;
         let Some((version, embedding)) = embedded.map_err(|error| error.to_string())? else {
@@ -180,7 +182,8 @@ impl GatewayCache {
         let (found, question) =
             search.await.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?;
         let Some(answer) = found else {
-            let (cache, answer) = (Arc::clone(self), CachedAnswer::default());
+            let cache = Arc::clone(self);
+            let answer = CachedAnswer::default();
             return Ok(Lookup::Miss(Box::new(PendingAnswer { cache, question, asked, answer })));
         };
         let saved = answer.microjoules.saturating_sub(request.footprint.microjoules());
@@ -243,10 +246,8 @@ fn scope(
         request.chat().map(|chat| (chat.thinking, &*chat.reasoning_effort, &*chat.template_variables));
     let switches =
         switches.filter(|switches| *switches != (None, "", "")).map(|switches| format!("{switches:?}"));
-    let (names, sampling) = (
-        format!("{names:?}{unset}{}", switches.unwrap_or_default()),
-        message.sampling.as_ref().map(Message::encode_to_vec),
-    );
+    let names = format!("{names:?}{unset}{}", switches.unwrap_or_default());
+    let sampling = message.sampling.as_ref().map(Message::encode_to_vec);
     let mut parts =
         vec![names.as_bytes(), sampling.as_deref().unwrap_or_default(), message.json_schema.as_bytes()];
     parts.extend(instructions.iter().map(|instruction| instruction.content.as_bytes()));
@@ -292,7 +293,8 @@ impl PendingAnswer {
         let answer = &mut self.answer;
         match &message.event {
             Some(Event::Start(start)) => {
-                (answer.model, answer.model_version) = (start.model.clone(), start.model_version.clone());
+                answer.model = start.model.clone();
+                answer.model_version = start.model_version.clone();
                 answer.numerics_class.clone_from(&start.numerics_class);
             }
             Some(Event::Chunk(chunk)) if answer.text.len() <= MAX_ANSWER_BYTES => {
@@ -301,7 +303,8 @@ impl PendingAnswer {
                 add_deltas(answer, &chunk.deltas);
             }
             Some(Event::ChoiceEnd(end)) => {
-                (answer.finish_reason, answer.stop) = (end.reason, end.stop.clone());
+                answer.finish_reason = end.reason;
+                answer.stop = end.stop.clone();
                 add_deltas(answer, &end.deltas);
             }
             Some(Event::End(end)) => answer.prompt_tokens = end.usage.unwrap_or_default().prompt_tokens,
@@ -321,7 +324,8 @@ impl PendingAnswer {
         answer.expires_unix_ms =
             cache.env.wall_clock.now_unix_ms() + i64::from(cache.config.lifetime_s) * 1000;
         cache.runtime.clone().spawn(async move {
-            let (_place, erased) = (place, cache.erased.read().await);
+            let _place = place;
+            let erased = cache.erased.read().await;
             if erased.is_none_or(|erased| erased < asked)
                 && let Err(error) = cache.answers.insert(question, answer).await
             {
@@ -361,7 +365,8 @@ mod tests {
     fn other_weights_of_an_adapter_share_neither_answers_nor_prefixes() {
         let [base, old, new, again] = [None, Some(1), Some(2), Some(1)].map(|weights| {
             let mut request = ClientRequest::fixture("t");
-            let (name, base) = ("poet".parse().unwrap(), request.target.model.clone());
+            let name = "poet".parse().unwrap();
+            let base = request.target.model.clone();
             request.target.adapter = weights.map(AdapterWeights::fixture).map(|weights| {
                 Arc::new(Adapter {
                     health: Default::default(),
@@ -388,7 +393,8 @@ mod tests {
 
     #[test]
     fn a_cached_answer_keeps_its_reasoning_apart() {
-        let (reasoning, text) = (Kind::Reasoning("Hm".to_owned()), Kind::Text("Yes".to_owned()));
+        let reasoning = Kind::Reasoning("Hm".to_owned());
+        let text = Kind::Text("Yes".to_owned());
         for kinds in [vec![reasoning.clone(), text], vec![reasoning]] {
             let deltas: Vec<ChatDelta> = kinds.into_iter().map(Into::into).collect();
             let mut answer =

@@ -54,9 +54,10 @@ impl Dispatch {
         footprint: &Footprint,
         meter: &mut Meter,
     ) -> Result<Response<Transcription>, RequestError> {
-        let (mut permits, context) =
-            (self.permit(ticket, target, Arrival::New, message).await?, &ticket.context);
-        let (attempts, mut lost_replicas) = (self.begin_attempts(), Vec::new());
+        let mut permits = self.permit(ticket, target, Arrival::New, message).await?;
+        let context = &ticket.context;
+        let attempts = self.begin_attempts();
+        let mut lost_replicas = Vec::new();
         let retries = Retries { dispatch: self, target, context, message, attempts: &attempts };
         let transcription = loop {
             let (version, mut replica) =
@@ -93,14 +94,16 @@ impl Dispatch {
         let Retries { target, context, .. } = retries;
         let tokens = ((message.audio.len() / BYTES_PER_SECOND) as f64 * TOKENS_PER_SECOND) as u32;
         let call = |call: Call<'_>| {
-            let (fence, incarnation) = (Some(call.candidate.fence.into()), call.snapshot.incarnation());
+            let fence = Some(call.candidate.fence.into());
+            let incarnation = call.snapshot.incarnation();
             let own = ShardTranscribeRequest {
                 fence,
                 incarnation,
                 is_suspect: call.is_suspect,
                 ..Default::default()
             };
-            let (node, begin) = (call.candidate.node, WorkingReplica::begin(&call, tokens, footprint));
+            let node = call.candidate.node;
+            let begin = WorkingReplica::begin(&call, tokens, footprint);
             let channel = call.channel;
             async move {
                 let mut rest = channel.call([message, &own], context).await?;

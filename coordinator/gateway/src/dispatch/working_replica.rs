@@ -34,8 +34,9 @@ impl<M: Message + Default> WorkingReplica<M> {
         footprint: &Footprint,
     ) -> impl FnOnce(Replies<M>) -> Self + use<M> {
         let in_flight = call.snapshot.count_request(call.candidate, tokens, footprint);
-        let (fence, node, mut timer) =
-            (call.candidate.fence, call.candidate.node, SilenceTimer::start(call.node.clone()));
+        let fence = call.candidate.fence;
+        let node = call.candidate.node;
+        let mut timer = SilenceTimer::start(call.node.clone());
         move |rest| {
             timer.restart();
             Self { fence, node, rest, timer, _in_flight: in_flight }

@@ -71,8 +71,13 @@ struct Move {
 
 impl Handovers {
     pub(crate) fn new(dispatch: Dispatch) -> Self {
-        let (warm_ups, updates) = Default::default();
-        Self { dispatch, tallies: BTreeMap::new(), moves: BTreeMap::new(), warm_ups, updates }
+        Self {
+            dispatch,
+            tallies: BTreeMap::new(),
+            moves: BTreeMap::new(),
+            warm_ups: Default::default(),
+            updates: Default::default(),
+        }
     }
 
     /// Runs for as long as it is polled.
@@ -97,7 +102,8 @@ impl Handovers {
 
     /// Forgets the conversations that have ended, and starts the warm-ups that are due. Returns whether any conversation is kept.
     fn round(&mut self) -> bool {
-        let (snapshot, mut kept) = (self.dispatch.current.load_full(), Vec::new());
+        let snapshot = self.dispatch.current.load_full();
+        let mut kept = Vec::new();
         for conversation in self.dispatch.conversations.all() {
             match self.idle_time(&snapshot, &conversation) {
                 Some(idle) => kept.push((idle, conversation)),
@@ -106,11 +112,13 @@ impl Handovers {
         }
         // The most recent ones are the most likely to go on.
         kept.sort_by_key(|(idle, one)| (*idle, one.id));
-        let (mut before, mut pending) = (std::mem::take(&mut self.moves), BTreeSet::new());
+        let mut before = std::mem::take(&mut self.moves);
+        let mut pending = BTreeSet::new();
         let mut busy: BTreeSet<DataRank> =
             before.values().filter_map(|one| Some(one.running.as_ref()?.0)).collect();
         for (idle, conversation) in &kept {
-            let (Conversation { id, home, .. }, request) = (&**conversation, &conversation.request);
+            let Conversation { id, home, .. } = &**conversation;
+            let request = &conversation.request;
             let need = self.route(&snapshot, request, &[], |context| {
                 handover_need(
                     &snapshot.table,
@@ -147,7 +155,8 @@ impl Handovers {
     /// Returns `None` for a conversation that is over, or that its tenant could no longer continue here. An erasure and a restore
     /// change the tenant's salt.
     fn idle_time(&self, snapshot: &Snapshot, conversation: &Conversation) -> Option<Duration> {
-        let (ClientRequest { cache, context, target, .. }, state) = (&*conversation.request, &snapshot.state);
+        let ClientRequest { cache, context, target, .. } = &*conversation.request;
+        let state = &snapshot.state;
         let gateway = GatewayPosition { region: &self.dispatch.region, quorum_age: snapshot.quorum_age };
         let adapter = state.adapters().get(target.name()).map_or("", |current| &current.weights.sha256);
         let is_valid = cache.salt == TenantSalt::of(state, &context.tenant)
@@ -224,7 +233,8 @@ impl Handovers {
     fn finish(&mut self, WarmUpEnd { conversation, idle, successor, usage }: WarmUpEnd) {
         let known = self.moves.get_mut(&conversation.id).filter(|known| known.successor() == Some(successor));
         let Some(attempts) = known else { return };
-        (attempts.running, attempts.had_successor) = (None, Instant::now());
+        attempts.running = None;
+        attempts.had_successor = Instant::now();
         match usage {
             Some(usage) => {
                 attempts.given_up = None;
@@ -241,7 +251,8 @@ impl Handovers {
 
     /// Sends each stopping replica its progress.
     fn update_nodes(&mut self) {
-        let (snapshot, mut tallies) = (self.dispatch.current.load_full(), std::mem::take(&mut self.tallies));
+        let snapshot = self.dispatch.current.load_full();
+        let mut tallies = std::mem::take(&mut self.tallies);
         tallies.retain(|fence, tally| {
             let Some(replica) = snapshot.table.callable().find(|one| one.fence == *fence) else {
                 return false;

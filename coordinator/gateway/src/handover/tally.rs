@@ -57,7 +57,8 @@ mod tests {
 
     #[test]
     fn each_conversation_counts_once_and_one_that_has_ended_not_at_all() {
-        let (mut tally, now) = (Tally::default(), Instant::now());
+        let mut tally = Tally::default();
+        let now = Instant::now();
         (1..=4).for_each(|id| tally.add(id));
         for (prompt_tokens, cached_tokens) in [(1000, 600), (1100, 1000)] {
             tally.record_warm(1, &Usage { prompt_tokens, cached_tokens, ..Usage::default() });

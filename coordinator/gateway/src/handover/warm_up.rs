@@ -37,7 +37,8 @@ impl Dispatch {
         &Pick { candidate, hit, .. }: &Pick<'_>,
         cancel: CancellationToken,
     ) -> BoxFuture<'static, WarmUpEnd> {
-        let (request, successor) = (&conversation.request, candidate.rank);
+        let request = &conversation.request;
+        let successor = candidate.rank;
         let own = ShardGenerateRequest {
             warm_up: Some(WarmUp { idle_ms: u32::try_from(idle.as_millis()).unwrap_or(u32::MAX) }),
             ..self.addressed_to(snapshot, request, candidate, hit)

@@ -22,7 +22,8 @@ impl Inference {
         target: &mut Target,
         ticket: &Ticket,
     ) -> Result<Option<(Step, Box<(Target, AfterLoss)>)>, RequestError> {
-        let (dispatch, tenant) = (&self.dispatch, &ticket.context.tenant);
+        let dispatch = &self.dispatch;
+        let tenant = &ticket.context.tenant;
         let choose =
             || {
                 let snapshot = dispatch.current.load();

@@ -121,7 +121,8 @@ impl Inference {
 
     /// Runs a prompt on a replica. What can be checked without the model is checked here.
     pub(crate) async fn run(&self, mut prompt: ClientPrompt, ticket: &Ticket) -> Result<Relay, RequestError> {
-        let (mut target, context) = (self.resolve_prompt(&prompt, ticket).await?, &ticket.context);
+        let mut target = self.resolve_prompt(&prompt, ticket).await?;
+        let context = &ticket.context;
         let diversion = self.divert(&prompt, &mut target, ticket).await?;
         self.load_images(prompt.chat_mut(), &target, ticket, false).await?;
         let (id, seed) = match prompt.idempotency {
@@ -160,7 +161,8 @@ impl Inference {
         if has_tags {
             self.dispatch.wait_for_stream_keys(&ticket.context).await?;
         }
-        let (target, context) = (self.resumed_target(&prompt, &start, ticket).await?, &ticket.context);
+        let target = self.resumed_target(&prompt, &start, ticket).await?;
+        let context = &ticket.context;
         self.load_images(prompt.chat_mut(), &target, ticket, true).await?;
         // It has just shown that it can resume a stream.
         prompt.native = Some(NativeClient { resumes: true });

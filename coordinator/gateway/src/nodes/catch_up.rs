@@ -51,7 +51,8 @@ impl CatchUp {
     }
 
     async fn confirmed_epoch(&self) -> Option<Epoch> {
-        let (arrived, mut latest) = (Instant::now(), self.latest.lock().await);
+        let arrived = Instant::now();
+        let mut latest = self.latest.lock().await;
         if let Some((_, epoch)) = latest.filter(|(started, _)| *started > arrived) {
             return epoch;
         }

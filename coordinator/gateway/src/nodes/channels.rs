@@ -123,7 +123,8 @@ impl NodeChannel {
         parts: [&M; 2],
         context: &CallContext,
     ) -> Result<Replies<M::Reply>, Status> {
-        let (path, body) = (PathAndQuery::from_static(M::PATH), encode(parts)?);
+        let path = PathAndQuery::from_static(M::PATH);
+        let body = encode(parts)?;
         let forwarded = match &self.gateways {
             Some(gateways) => Box::pin(self.call_through(gateways, &path, &body, context)).await,
             None => None,
@@ -157,7 +158,8 @@ impl NodeChannel {
             }
             let mut headers = self.headers(context);
             headers.insert(NODE, self.id.0.into());
-            let (pending_call, began) = (gateway.breaker().begin_call(), Instant::now());
+            let pending_call = gateway.breaker().begin_call();
+            let began = Instant::now();
             let reply = gateway.post(self.thread, path.clone(), headers, body.clone()).await;
             pending_call.end(reply.is_ok(), began.elapsed());
             let Ok(reply) = reply else { continue };
@@ -217,7 +219,9 @@ mod tests {
     #[tokio::test]
     async fn a_request_goes_only_to_the_node_that_it_is_meant_for() -> Result<(), Box<dyn std::error::Error>>
     {
-        let (env, cluster, life) = (Env::simulated(1), ClusterId::new("a")?, Duration::from_secs(3600));
+        let env = Env::simulated(1);
+        let cluster = ClusterId::new("a")?;
+        let life = Duration::from_secs(3600);
         let now = helixflow_env::Env::real().wall_clock.now_unix_ms();
         let files = CertificateAuthority::create(&cluster, now)?;
         let certified = |node: NodeUuid| {
@@ -237,7 +241,8 @@ mod tests {
 
         let gateway =
             Channels::new(certified(NodeUuid(3))?.network, Hello::new(cluster.clone()), Region::new("eu-1")?);
-        let (request, context) = (ShardGenerateRequest::default(), CallContext::new(RequestId::new("r")?));
+        let request = ShardGenerateRequest::default();
+        let context = CallContext::new(RequestId::new("r")?);
         // This server has no methods, so an answer of its own is an error too.
         for (expected, code) in [(NodeUuid(1), Code::FailedPrecondition), (NodeUuid(2), Code::Unavailable)] {
             let node = Arc::new(gateway.node(expected, &gateway.region, &address).ok_or("an address")?);

@@ -64,7 +64,8 @@ impl CircuitBreaker {
     /// Waits until the node has sent nothing for this long. Other requests avoid it from then on.
     pub(crate) async fn wait_for_silence(&self, limit: Duration) {
         loop {
-            let (before, due) = (self.messages.load(Relaxed), Instant::now() + limit);
+            let before = self.messages.load(Relaxed);
+            let due = Instant::now() + limit;
             sleep_until(due).await;
             // A timer that fires late shows that this process was paused, not the node.
             if self.messages.load(Relaxed) == before && due.elapsed() < HEARTBEAT_INTERVAL {
@@ -149,7 +150,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_node_that_sends_something_for_anyone_is_not_silent() {
-        let (node, started) = (CircuitBreaker::default(), Instant::now());
+        let node = CircuitBreaker::default();
+        let started = Instant::now();
         let messages = async {
             for _ in 0..10 {
                 sleep(HEARTBEAT_INTERVAL).await;

@@ -43,7 +43,8 @@ mod tests {
 
     #[test]
     fn a_report_contains_the_requests_of_its_own_time() {
-        let (start, mut own) = (Instant::now(), OwnRequests::default());
+        let start = Instant::now();
+        let mut own = OwnRequests::default();
         assert_eq!(own.at(ReplicaId(1).into(), start, Duration::ZERO), 0);
         let after = |seconds| start + Duration::from_secs(seconds);
         for second in 0..=40_u32 {

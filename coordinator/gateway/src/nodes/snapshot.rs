@@ -172,7 +172,8 @@ impl Connections {
         let in_use = before.replicas.iter().filter(is_in_use);
         let mut replicas: BTreeMap<_, _> = in_use.map(|(id, link)| (*id, link.clone())).collect();
         for candidate in table.callable() {
-            let (id, address) = (candidate.rank, candidate.advertise());
+            let id = candidate.rank;
+            let address = candidate.advertise();
             let Some(Node { uuid, region, .. }) = state.nodes().get(&candidate.node) else { continue };
             let link = || {
                 let known = before.nodes.get(&candidate.node);
@@ -402,7 +403,8 @@ pub(crate) struct InFlightGuard {
 
 impl InFlightGuard {
     fn new(counts: &Arc<Counts>, prompt_tokens: u32, draw: PowerDraw, footprint: &Footprint) -> Self {
-        let (microjoules, footprint) = (counts.read_energy(Some(draw)), footprint.clone());
+        let microjoules = counts.read_energy(Some(draw));
+        let footprint = footprint.clone();
         counts.in_flight.fetch_add(1, Relaxed);
         counts.unanswered.fetch_add(1, Relaxed);
         counts.prompt_tokens.fetch_add(prompt_tokens, Relaxed);
@@ -418,7 +420,8 @@ impl InFlightGuard {
     }
 
     pub(crate) fn with_prefill(mut self, prefill: Option<Self>) -> Self {
-        (self.prefill, self.has_prefill) = (prefill.map(Box::new), true);
+        self.prefill = prefill.map(Box::new);
+        self.has_prefill = true;
         self
     }
 

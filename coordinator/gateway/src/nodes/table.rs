@@ -35,7 +35,9 @@ pub(crate) async fn keep_current(
     requests: impl Fn() -> Vec<(DataRank, u32)>,
     mut publish: impl FnMut(RoutingTable, Arc<ClusterState>),
 ) {
-    let (mut own, mut slow_start, origin) = (OwnRequests::default(), SlowStart::default(), Instant::now());
+    let mut own = OwnRequests::default();
+    let mut slow_start = SlowStart::default();
+    let origin = Instant::now();
     let mut learned: Arc<NodeReports> = Arc::default();
     loop {
         let started = Instant::now();

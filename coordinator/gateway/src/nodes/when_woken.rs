@@ -68,7 +68,8 @@ mod tests {
     async fn a_timer_is_polled_once_to_start_and_once_when_it_fires() {
         // In a task, as in the gateway.
         let polls = tokio::spawn(async {
-            let (mut polls, mut timer) = (0, Box::pin(sleep(SECOND)));
+            let mut polls = 0;
+            let mut timer = Box::pin(sleep(SECOND));
             let mut counted = WhenWoken::new(poll_fn(|cx| {
                 polls += 1;
                 timer.poll_unpin(cx)
@@ -85,7 +86,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_timer_wakes_the_task_that_has_polled_it_last() {
-        let (began, mut timer) = (Instant::now(), WhenWoken::new(Box::pin(sleep(SECOND))));
+        let began = Instant::now();
+        let mut timer = WhenWoken::new(Box::pin(sleep(SECOND)));
         assert!(timer.poll_unpin(&mut Context::from_waker(Waker::noop())).is_pending());
         timeout(3 * SECOND, timer).await.expect("the timer fires");
         assert!(began.elapsed() < 2 * SECOND);

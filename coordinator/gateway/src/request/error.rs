@@ -82,7 +82,8 @@ fn abridge(text: String, limit: usize) -> String {
     if text.len() <= limit {
         return text;
     }
-    let (start, end) = (text.floor_char_boundary(limit / 2), text.ceil_char_boundary(text.len() - limit / 2));
+    let start = text.floor_char_boundary(limit / 2);
+    let end = text.ceil_char_boundary(text.len() - limit / 2);
     format!("{}…{}", &text[..start], &text[end..])
 }
 
@@ -152,7 +153,9 @@ mod tests {
             RequestError::invalid("temperature", "temperature must be a number"),
             RequestError { reason: Reason::PromptTooLong, ..RequestError::invalid("prompt", "too long") },
         ] {
-            let (reason, field, text) = (error.reason, error.field.clone(), error.message.clone());
+            let reason = error.reason;
+            let field = error.field.clone();
+            let text = error.message.clone();
             let received = RequestError::from(Status::from(error));
             assert_eq!((received.reason, received.field, received.message), (reason, field, text));
         }

@@ -11,7 +11,8 @@ use crate::dispatch::client_request::ClientRequest;
 impl Dispatch {
     /// Notes the replica that is to compute a prompt. A further attempt keeps the ancestry, since it would find the first attempt.
     pub(super) fn trace_prompt(&self, ClientRequest { cache, .. }: &ClientRequest, replica: &Candidate) {
-        let (mut sent, rank) = (cache.sent.lock(), replica.rank);
+        let mut sent = cache.sent.lock();
+        let rank = replica.rank;
         let ancestry = sent.take().map_or_else(
             || self.prefixes.trace(&cache.prefix, &cache.messages, rank),
             |first| first.ancestry,
@@ -37,7 +38,8 @@ impl Dispatch {
         if sent.rank.replica != computed_by {
             sent.rank = computed_by.into();
         }
-        let (prompt, cached) = (usage.prompt_tokens, usage.cached_tokens);
+        let prompt = usage.prompt_tokens;
+        let cached = usage.cached_tokens;
         let miss = sent.explain(
             &Usage { prompt, cached, ..Usage::default() },
             is_attached,

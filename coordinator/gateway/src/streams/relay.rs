@@ -226,7 +226,8 @@ impl Relay {
     }
 
     fn begin_tags(&mut self) {
-        let (start, sent) = (self.transcript.start(), self.transcript.generated());
+        let start = self.transcript.start();
+        let sent = self.transcript.generated();
         self.tags = self.dispatch.stream_tags(&self.request, start, &sent);
     }
 
@@ -247,7 +248,10 @@ impl Relay {
                     return Poll::Ready(Ok(None));
                 }
                 // Once the draining replica ends, the search begins again.
-                Err(_) => (self.successor, self.stays) = (None, true),
+                Err(_) => {
+                    self.successor = None;
+                    self.stays = true;
+                }
             }
         }
         let Some(current) = &mut self.current else { return self.poll_cached() };
@@ -343,7 +347,9 @@ impl Relay {
             self.restart = Restart::Never;
         }
         self.transcript = Transcript::new(self.request.choices()).for_request(&self.request);
-        (self.current, self.successor, self.pending) = (None, None, None);
+        self.current = None;
+        self.successor = None;
+        self.pending = None;
         self.search(Received::default(), None, timeout);
     }
 
@@ -386,7 +392,8 @@ impl Relay {
     }
 
     fn search(&mut self, received: Received, leaving: Option<ReplicaId>, timeout: Duration) {
-        let (dispatch, request) = (Arc::clone(&self.dispatch), Arc::clone(&self.request));
+        let dispatch = Arc::clone(&self.dispatch);
+        let request = Arc::clone(&self.request);
         let is_planned = received.is_planned;
         let stream = async move {
             let mut stream = dispatch.continue_stream(request, received, leaving, timeout).await?;
@@ -472,8 +479,8 @@ impl Relay {
             self.request.retries(&self.dispatch).record_success();
         }
         let error = last.as_ref().err();
-        let (recorded, shared) =
-            (self.meter.end(error).wait(), self.dispatch.crashes.wait_until_shared(error));
+        let recorded = self.meter.end(error).wait();
+        let shared = self.dispatch.crashes.wait_until_shared(error);
         self.last = Some(recorded.then(|()| shared).map(|()| last).boxed());
     }
 

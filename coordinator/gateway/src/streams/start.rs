@@ -87,7 +87,8 @@ impl Dispatch {
 
     fn begin_meter(&self, request: &mut ClientRequest, transcript: &Transcript) -> Meter {
         let ClientRequest { context, target, message, footprint, may_recur, .. } = request;
-        let (snapshot, operation) = (self.current.load(), operation(message.prompt.as_ref()));
+        let snapshot = self.current.load();
+        let operation = operation(message.prompt.as_ref());
         // A repetition has another time.
         let time = std::mem::take(&mut message.render_time_unix_ms);
         let id = || {
@@ -151,12 +152,15 @@ impl Dispatch {
             let (peers, in_flight) =
                 self.assign_prefill(request, &call, tokens, was_sent.swap(true, Relaxed) || call.is_suspect);
             let Call { snapshot, candidate, node, channel, hit, is_suspect } = call;
-            let (mut received, node, fence) = (received.clone(), Arc::clone(node), candidate.fence);
+            let mut received = received.clone();
+            let node = Arc::clone(node);
+            let fence = candidate.fence;
             received.is_suspect = is_suspect;
             if target.numerics_class.is_empty() {
                 candidate.numerics_class().clone_into(&mut received.numerics_class);
             }
-            let (id, addressed) = (candidate.node, self.addressed_to(snapshot, request, candidate, hit));
+            let id = candidate.node;
+            let addressed = self.addressed_to(snapshot, request, candidate, hit);
             let kept_at = (addressed.kept_by > 0).then_some(candidate.rank);
             let own = request.own_part(addressed, received, peers);
             async move {
@@ -199,7 +203,8 @@ impl Dispatch {
         let version = received.version.clone().or_else(|| request.target.version.clone());
         let numerics_class = received.numerics_class.clone();
         let mut target = Target { version, numerics_class, ..request.target.clone() };
-        let (mut rounds, mut other_class) = (0, None);
+        let mut rounds = 0;
+        let mut other_class = None;
         let latest = Instant::now() + timeout;
         let mut exclude: Vec<ReplicaId> = left.into_iter().collect();
         loop {
@@ -207,7 +212,8 @@ impl Dispatch {
                 Ok(stream) => return Ok(stream),
                 Err(error) => error,
             };
-            let (needs_class, is_late) = (error.reason == Reason::CannotResume, Instant::now() >= latest);
+            let needs_class = error.reason == Reason::CannotResume;
+            let is_late = Instant::now() >= latest;
             let may_leave_class = !received.has_tokens()
                 || request.after_loss.failover.allows_other_class(is_attached, is_late);
             let is_class_unavailable = needs_class || ((is_attached || is_late) && is_retryable(&error));
@@ -241,7 +247,8 @@ impl Dispatch {
         received: &Received,
         error: &RequestError,
     ) -> Option<RequestError> {
-        let (version, snapshot) = (received.version.as_ref()?, self.current.load());
+        let version = received.version.as_ref()?;
+        let snapshot = self.current.load();
         let is_replaceable = || {
             let mut served = snapshot.table.served();
             served.any(|other| *other.model == named.model && other.version != version && other.ready > 0)
@@ -277,7 +284,8 @@ impl Dispatch {
         start: &StreamStart,
         choices: &[ReceivedChoice],
     ) -> Result<(), RequestError> {
-        let (snapshot, digest) = (self.current.load(), StreamDigest::of(request, start));
+        let snapshot = self.current.load();
+        let digest = StreamDigest::of(request, start);
         let is_proven = |(number, choice): (u32, &ReceivedChoice)| {
             let ReceivedChoice { token_ids, tag, .. } = choice;
             token_ids.is_empty() || digest.is_proven(snapshot.state.stream_keys(), number, token_ids, tag)

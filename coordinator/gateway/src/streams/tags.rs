@@ -83,10 +83,8 @@ mod tests {
     /// The keys of a cluster that has added these.
     fn keys(secrets: &[u8]) -> Vec<StreamKey> {
         let mut state = ClusterState::default();
-        let (cluster, incarnation) = (
-            helixflow_model::ClusterId::new("alpha").expect("a valid name"),
-            helixflow_model::Incarnation(1),
-        );
+        let cluster = helixflow_model::ClusterId::new("alpha").expect("a valid name");
+        let incarnation = helixflow_model::Incarnation(1);
         state.apply(1, Command::Bootstrap { cluster, incarnation });
         for secret in secrets {
             let after = if state.stream_keys().is_empty() { Epoch(0) } else { state.epoch() };

@@ -72,7 +72,8 @@ impl SentChoice {
         };
         let prefix = &mut self.prefix;
         prefix.tokens = u32::try_from(self.tokens.len()).unwrap_or(u32::MAX);
-        (prefix.bytes, prefix.checksum) = (self.text, checksum.0);
+        prefix.bytes = self.text;
+        prefix.checksum = checksum.0;
         prefix.content.extend(kinds().filter_map(|kind| match kind {
             Kind::Text(text) => Some(text.as_str()),
             _ => None,
@@ -127,7 +128,8 @@ impl Transcript {
             ..SentChoice::default()
         };
         let choices = choices.into_iter().map(sent).collect();
-        let (numerics_class, is_attached) = (start.numerics_class.clone(), start.is_attached);
+        let numerics_class = start.numerics_class.clone();
+        let is_attached = start.is_attached;
         let mut transcript = Self { start, choices, ended, numerics_class, is_attached, ..Self::new(0) };
         transcript.record_move(transcript.sent_tokens());
         transcript
@@ -381,7 +383,8 @@ mod tests {
             let mut transcript = Transcript { allows_prefill: true, has_answer_schema, ..Transcript::new(1) };
             transcript.start.renderer = ChatRenderer::Engine.into();
             for (index, delta) in (0..).zip(kinds.clone().map(ChatDelta::from)) {
-                let (text, token_ids) = (delta.text().to_owned(), vec![5]);
+                let text = delta.text().to_owned();
+                let token_ids = vec![5];
                 let chunk = TokenChunk {
                     index,
                     text_offset: index.into(),

@@ -14,7 +14,8 @@ use super::{TestGateway, code_and_reason, collect, prompt, region, registration,
 impl TestGateway {
     /// Starts a gateway whose model `m` takes adapters.
     pub(super) async fn with_lora(behaviors: impl IntoIterator<Item = Behavior>) -> Self {
-        let (gateway, mut base) = (Self::start(behaviors).await, spec());
+        let gateway = Self::start(behaviors).await;
+        let mut base = spec();
         base.launch.lora = Some(LoraLimits::new(None, None, None));
         gateway.state.send_replace(Arc::new(state_with(&gateway.nodes, base)));
         gateway.apply(registration(region()));
@@ -23,8 +24,8 @@ impl TestGateway {
     }
 
     pub(super) fn put_adapter(&self, name: &str, weights: u8, tenants: &[&str]) {
-        let (id, template) =
-            (ModelId::new(name).unwrap(), ReplicaTemplate { model: name.to_owned(), ..Default::default() });
+        let id = ModelId::new(name).unwrap();
+        let template = ReplicaTemplate { model: name.to_owned(), ..Default::default() };
         let tenants = tenants.iter().map(|name| name.parse().unwrap()).collect();
         let change = DeploymentChange {
             expected: self.state.borrow().adapters().get(&id).map_or(Epoch(0), |known| known.changed),

@@ -18,7 +18,8 @@ const RESPONSES: &str = "/v1/responses";
 const REMINDER: &str = "<system-reminder>\nUse metres.\n</system-reminder>";
 
 fn request(path: &str, messages: Value, mut more: Value) -> Value {
-    (more["model"], more[if path == RESPONSES { "input" } else { "messages" }]) = (json!("m"), messages);
+    more["model"] = json!("m");
+    more[if path == RESPONSES { "input" } else { "messages" }] = messages;
     if path == MESSAGES && more.get("max_tokens").is_none() {
         more["max_tokens"] = json!(2);
     }
@@ -307,7 +308,8 @@ async fn a_hosted_tool_is_declared_unavailable_and_a_request_for_it_alone_is_ref
 async fn hints_lower_the_priority_of_background_work_and_never_that_of_a_compaction() {
     use Priority::{Low, Normal};
     let gateway = TestGateway::start([ANSWER]).await;
-    let (class, codex) = ("x-claude-code-request-class", "x-codex-turn-metadata");
+    let class = "x-claude-code-request-class";
+    let codex = "x-codex-turn-metadata";
     for (headers, expected) in [
         (&[(class, "auxiliary")][..], Low),
         (&[(class, "main")], Normal),

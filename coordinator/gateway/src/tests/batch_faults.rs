@@ -47,11 +47,13 @@ impl Cluster {
     }
 
     async fn boot(&self, index: usize) -> TestGateway {
-        let (id, region) = (CoordinatorId(index as u64 + 1), self.regions[index]);
+        let id = CoordinatorId(index as u64 + 1);
+        let region = self.regions[index];
         let member =
             Member { id, region: region.parse().unwrap(), state: self.state.clone(), object_store: None };
         let gateway = TestGateway::of_member(self.env.clone(), member, false).await;
-        let (grpc, raft) = (gateway.address.clone(), format!("127.0.0.1:{}", 90 + index));
+        let grpc = gateway.address.clone();
+        let raft = format!("127.0.0.1:{}", 90 + index);
         let coordinator = Coordinator { region: region.parse().unwrap(), grpc, raft, level: FEATURE_LEVEL };
         gateway.apply(Command::RegisterCoordinator { id, coordinator });
         gateway
@@ -67,7 +69,8 @@ impl Cluster {
     }
 
     pub(super) async fn restart(&mut self, index: usize) {
-        (self.gateways[index], self.dead) = (self.boot(index).await, None);
+        self.gateways[index] = self.boot(index).await;
+        self.dead = None;
     }
 
     pub(super) async fn run(&self, seconds: u64) {
@@ -89,8 +92,9 @@ impl Cluster {
     /// Makes one random step. Calls may be refused.
     async fn step(&mut self) {
         let index = (self.dead.unwrap_or_else(|| self.draw(3)) + 1 + self.draw(2)) % 3;
-        let (gateway, tenant, state) =
-            (&self.gateways[index], TENANTS[self.draw(3)], Arc::clone(&self.state.borrow()));
+        let gateway = &self.gateways[index];
+        let tenant = TENANTS[self.draw(3)];
+        let state = Arc::clone(&self.state.borrow());
         let call = async |route: &str, body: Bytes| gateway.call(route, Some(tenant), body).await;
         let pick = |ids: Vec<&String>| {
             ids.get(self.draw(ids.len().max(1))).map_or("none".to_owned(), ToString::to_string)
@@ -188,7 +192,8 @@ async fn run(seed: u64) -> BTreeSet<&'static str> {
     }
     cluster.run(90).await;
 
-    let (state, mut counts) = (Arc::clone(&cluster.state.borrow()), BTreeMap::<String, u32>::new());
+    let state = Arc::clone(&cluster.state.borrow());
+    let mut counts = BTreeMap::<String, u32>::new();
     for record in records([0, 1, 2].map(|index| &cluster.gateways[index])).await {
         *counts.entry(record.request_id).or_default() += 1;
     }

@@ -95,8 +95,8 @@ async fn batches_run_while_a_coordinator_has_the_previous_release_and_after_its_
         .await
         .unwrap();
     let batch = gateway.after(10, &batch).await;
-    let (answers, rest) =
-        (gateway.content(&batch["output_file_id"]).await, gateway.content(&batch["error_file_id"]).await);
+    let answers = gateway.content(&batch["output_file_id"]).await;
+    let rest = gateway.content(&batch["error_file_id"]).await;
     assert_eq!((answers.len() + rest.len(), &batch["usage"]), (100, &Value::Null));
 }
 
@@ -117,7 +117,8 @@ async fn a_batch_whose_file_is_lost_fails_and_can_be_cancelled() {
             .await
             .remove(0)
     };
-    let (failed, cancelled) = (create().await, create().await);
+    let failed = create().await;
+    let cancelled = create().await;
     gateway.lines(&format!("POST /v1/batches/{}/cancel", cancelled["id"]), "").await;
     for (batch, status, code) in
         [(failed, "failed", "file_lost"), (cancelled, "cancelled", "results_incomplete")]
@@ -133,7 +134,8 @@ async fn a_batch_whose_file_is_lost_fails_and_can_be_cancelled() {
 
 #[tokio::test(start_paused = true)]
 async fn a_restored_copy_deletes_no_file_of_the_original_until_it_adopts_them() {
-    let (env, tenant) = (Env::simulated(7), "acme".parse().unwrap());
+    let env = Env::simulated(7);
+    let tenant = "acme".parse().unwrap();
     let store = objects(&env, "/store".into());
     let start = async |state: ClusterState| {
         let member = Member {
@@ -152,7 +154,8 @@ async fn a_restored_copy_deletes_no_file_of_the_original_until_it_adopts_them() 
     let backup = ClusterState::clone(&original.state.borrow());
     let coordinator = backup.coordinators()[&US].clone();
     let copy = start(backup.begin_incarnation(Incarnation(2), US, coordinator, 0).into_restored()).await;
-    let (newer, own) = (original.upload("2\n").await, copy.upload("3\n").await);
+    let newer = original.upload("2\n").await;
+    let own = copy.upload("3\n").await;
     for file in [&older, &own] {
         copy.lines(&format!("DELETE /v1/files/{file}"), "").await;
     }

@@ -111,7 +111,8 @@ async fn every_endpoint_runs_at_low_priority_and_only_its_tenant_sees_it() {
         let batch = gateway.after(3, &gateway.submit(endpoint, "m", 3).await).await;
         assert_eq!(batch["request_counts"], json!({ "total": 3, "completed": 3, "failed": 0 }), "{batch}");
         assert_eq!(batch["finalizing_at"], batch["completed_at"].as_u64().unwrap(), "{batch}");
-        let (id, file) = (&batch["id"], &batch["output_file_id"]);
+        let id = &batch["id"];
+        let file = &batch["output_file_id"];
         for route in [
             format!("GET /v1/batches/{id}"),
             format!("POST /v1/batches/{id}/cancel"),
@@ -180,8 +181,8 @@ async fn a_cancelled_or_expired_batch_keeps_its_answers_and_lists_the_rest() {
         }
         let batch = gateway.after(2, &batch).await;
         assert_eq!(batch["status"], status);
-        let (answers, rest) =
-            (gateway.content(&batch["output_file_id"]).await, gateway.content(&batch["error_file_id"]).await);
+        let answers = gateway.content(&batch["output_file_id"]).await;
+        let rest = gateway.content(&batch["error_file_id"]).await;
         let mut lines: Vec<_> =
             answers.iter().chain(&rest).map(|result| result["line"].as_u64().unwrap()).collect();
         lines.sort_unstable();
@@ -211,16 +212,20 @@ async fn running_lines_give_their_places_to_other_requests_and_run_again() {
 #[tokio::test(start_paused = true)]
 async fn other_requests_are_answered_beside_a_batch() {
     let gateway = TestGateway::start([Behavior::AnswerAtPace(&["a"; 50])]).await;
-    let (node, mut sequence) = (&gateway.nodes[0], 1);
+    let node = &gateway.nodes[0];
+    let mut sequence = 1;
     gateway.submit(COMPLETIONS, "m", 5000).await;
     // Returns the most sequences in ten seconds, of a replica that has 32.
     let mut most_sequences = async || {
         let mut most = 0;
         for _ in 0..100 {
             let mut report = report(1, &node.address, ShardPhase::Ready);
-            (sequence, most) = (sequence + 1, most.max(node.running()));
+            sequence += 1;
+            most = most.max(node.running());
             let load = &mut report.replicas[0].load;
-            (report.sequence, load.sequences, load.active) = (sequence, 32, node.running() as u32);
+            report.sequence = sequence;
+            load.sequences = 32;
+            load.active = node.running() as u32;
             gateway.telemetry.record_direct(report, 1, Instant::now()).expect("a known node");
             sleep(Duration::from_millis(100)).await;
         }
@@ -252,7 +257,8 @@ async fn batches_take_turns_at_fewer_sequences_than_they_are() {
     }
     for sequence in 2..200 {
         let mut report = report(1, &gateway.nodes[0].address, ShardPhase::Ready);
-        (report.sequence, report.replicas[0].load.sequences) = (sequence, 4);
+        report.sequence = sequence;
+        report.replicas[0].load.sequences = 4;
         gateway.telemetry.record_direct(report, 1, Instant::now()).expect("a known node");
         sleep(Duration::from_millis(50)).await;
     }
@@ -265,8 +271,8 @@ async fn batches_take_turns_at_fewer_sequences_than_they_are() {
 #[tokio::test(start_paused = true)]
 async fn lines_leave_a_tenth_of_the_monthly_quota() {
     let gateway = TestGateway::start([Behavior::Answer(&["a"])]).await;
-    let (tenant, quota) =
-        ("acme".parse().unwrap(), Quota { tokens_per_month: Some(700), ..Quota::default() });
+    let tenant = "acme".parse().unwrap();
+    let quota = Quota { tokens_per_month: Some(700), ..Quota::default() };
     gateway.apply(Command::PutTenant {
         tenant: "acme".parse().unwrap(),
         display_name: String::new(),
@@ -294,7 +300,8 @@ async fn batches_that_cannot_run_say_why_hold_no_place_and_end() {
     let env = Env { wall_clock: Arc::<ManualClock>::clone(&clock), ..Env::simulated(7) };
     let nodes = vec![FakeNode::start(&env, Behavior::Answer(&["a"])).await];
     let gateway = TestGateway::in_region(env, region(), state(&nodes), true, false).await;
-    let (gateway, mut stuck) = (TestGateway { nodes, ..gateway }, Vec::new());
+    let gateway = TestGateway { nodes, ..gateway };
+    let mut stuck = Vec::new();
     for model in ["removed", "stopped"] {
         gateway.add_model(model);
         for _ in 0..8 {

@@ -26,16 +26,16 @@ impl TestGateway {
 async fn a_request_that_crashes_two_engines_is_refused_everywhere_for_its_tenant_and_for_an_hour() {
     for route in ["POST /v1/completions", "POST /v1/embeddings"] {
         let clock = Arc::new(ManualClock::default());
-        let (env, mut nodes) =
-            (Env { wall_clock: Arc::<ManualClock>::clone(&clock), ..Env::simulated(7) }, Vec::new());
+        let env = Env { wall_clock: Arc::<ManualClock>::clone(&clock), ..Env::simulated(7) };
+        let mut nodes = Vec::new();
         for _ in 0..3 {
             nodes.push(FakeNode::start(&env, Behavior::CrashOnPoison).await);
         }
         let first = TestGateway::in_region(env.clone(), region(), state(&nodes), true, false).await;
         let member =
             Member { id: CoordinatorId(1), region: region(), state: first.state.clone(), object_store: None };
-        let (first, second) =
-            (TestGateway { nodes, ..first }, TestGateway::of_member(env, member, false).await);
+        let first = TestGateway { nodes, ..first };
+        let second = TestGateway::of_member(env, member, false).await;
         first.report(ShardPhase::Ready);
         sleep(Duration::from_secs(10)).await;
         let calls =

@@ -202,7 +202,8 @@ async fn a_burst_is_spread_evenly_over_all_replicas() {
 #[tokio::test(start_paused = true)]
 async fn a_request_at_a_coordinator_that_has_just_started_waits_for_the_first_reports() {
     let gateway = TestGateway::without_reports([ANSWER], true).await;
-    let (mut client, started) = (gateway.client(), Instant::now());
+    let mut client = gateway.client();
+    let started = Instant::now();
     let early = tokio::spawn(async move { client.generate(prompt("x")).await.map(drop) });
     tokio::time::sleep(Duration::from_secs(1)).await;
     gateway.report(ShardPhase::Ready);

@@ -109,7 +109,8 @@ fn table() -> BTreeMap<String, Kind> {
 
 /// Starts a gateway whose model `m` is private and has autoscaling, so that every request for a replica counts as demand.
 async fn start(behavior: Behavior) -> TestGateway {
-    let (gateway, model) = (TestGateway::with_lora([behavior]).await, ModelId::new("m").unwrap());
+    let gateway = TestGateway::with_lora([behavior]).await;
+    let model = ModelId::new("m").unwrap();
     let [_, abroad, limited] = ALLOWED.map(|name| {
         gateway.apply(Command::PutTenant {
             tenant: name.parse().unwrap(),
@@ -149,7 +150,9 @@ impl TestGateway {
             let all = records([self]).await.into_iter();
             all.filter(|one| one.tenant == key && one.outcome == reason.as_str().to_lowercase()).count()
         };
-        let (before, _) = (of_tenant().await, self.wake_queue.take_demand());
+        let before = of_tenant().await;
+        // Forgets the demand of earlier calls.
+        self.wake_queue.take_demand();
         let outcome = self.call(&route.replace("{id}", "r"), Some(key), body).await;
         assert_eq!(outcome.reason, reason.as_str(), "{route} for {key}: {}", outcome.text);
         assert_eq!(self.wake_queue.take_demand(), [].into(), "{route} for {key}");

@@ -139,7 +139,8 @@ async fn a_context_overflow_keeps_its_code_and_has_the_words_that_agents_look_fo
 
 #[tokio::test(start_paused = true)]
 async fn hosted_tools_are_skipped_and_parallel_calls_can_be_disabled() {
-    let (gateway, messages) = (TestGateway::start([ANSWER]).await, json!([{"role": "user", "content": "x"}]));
+    let gateway = TestGateway::start([ANSWER]).await;
+    let messages = json!([{"role": "user", "content": "x"}]);
     for is_parallel in [true, false] {
         let tools = json!([{"type": "web_search"}, {"type": "function", "function": {"name": "look", "parameters": null}}]);
         let request =

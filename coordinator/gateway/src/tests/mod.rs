@@ -158,12 +158,15 @@ impl TestGateway {
     }
 
     async fn of_member(env: Env, member: Member, reflection: bool) -> Self {
-        let (state, has_quorum) = (member.state.subscribe(), Arc::new(AtomicBool::new(true)));
+        let state = member.state.subscribe();
+        let has_quorum = Arc::new(AtomicBool::new(true));
         let batches = batches::in_memory(&env, &member, confirm_state(&state, &has_quorum));
         let Member { id, region, state: sender, .. } = member;
-        let (telemetry, stop) = (Telemetry::default(), CancellationToken::new());
+        let telemetry = Telemetry::default();
+        let stop = CancellationToken::new();
         tokio::spawn(telemetry.clone().publish());
-        let (folder, mut writer) = (format!("/{region}/{id}"), JoinSet::new());
+        let folder = format!("/{region}/{id}");
+        let mut writer = JoinSet::new();
         let recorder =
             Recorder::new(RecordsConfig::default(), env.clone(), folder.as_ref(), id, region.clone())
                 .expect("no database");
@@ -193,13 +196,12 @@ impl TestGateway {
             stop: stop.clone(),
         });
         let routes = gateway.add_to(Routes::default(), 0).expect("good descriptors");
-        let (requests, http) = (
-            gateway.requests(),
-            gateway.http_api(0, Routes::default()).router(&Default::default(), axum::Router::new()),
-        );
+        let requests = gateway.requests();
+        let http = gateway.http_api(0, Routes::default()).router(&Default::default(), axum::Router::new());
         let http_with_openai_codes = with_openai_codes(&mut gateway);
         let (address, server) = serve(&env, &gateway).await;
-        let (wake_queue, on_refusal) = (gateway.wake_queue(), gateway.on_refusal());
+        let wake_queue = gateway.wake_queue();
+        let on_refusal = gateway.on_refusal();
         let batch_task = tokio::spawn(gateway.run_batches(0));
         tokio::spawn(gateway.keep_current());
         let channel = connect(&env, &address);
@@ -320,7 +322,8 @@ fn with_openai_codes(gateway: &mut Gateway) -> Router {
 fn propose(state: &watch::Sender<Arc<ClusterState>>) -> Propose {
     let state = state.clone();
     Arc::new(move |command| {
-        let (index, mut outcome) = (state.borrow().epoch().0 + 1, Ok(()));
+        let index = state.borrow().epoch().0 + 1;
+        let mut outcome = Ok(());
         assert!(command.level() <= state.borrow().feature_level(), "{command:?}");
         state.send_modify(|state| {
             if let CommandOutcome::Refused { reason } = Arc::make_mut(state).apply(index, command) {
@@ -335,7 +338,8 @@ fn confirm_state(
     state: &watch::Receiver<Arc<ClusterState>>,
     has_quorum: &Arc<AtomicBool>,
 ) -> crate::ConfirmState {
-    let (state, has_quorum) = (state.clone(), Arc::clone(has_quorum));
+    let state = state.clone();
+    let has_quorum = Arc::clone(has_quorum);
     Arc::new(move || Box::pin(std::future::ready(has_quorum.load(Relaxed).then(|| state.borrow().epoch()))))
 }
 
@@ -344,7 +348,8 @@ fn quotas_without_shares(state: &watch::Receiver<Arc<ClusterState>>, env: &Env) 
     let (quotas, mut waiting) = Quotas::new(state.clone(), Arc::clone(&env.wall_clock), None);
     tokio::spawn(async move {
         while let Some(Waiting { quotas, answer, .. }) = waiting.recv().await {
-            let (consumer, kind) = (quotas[0].0.clone(), QuotaKind::Requests);
+            let consumer = quotas[0].0.clone();
+            let kind = QuotaKind::Requests;
             let exceeded = QuotaExceeded { consumer, kind, limit: 1, free_in: TEST_TIMEOUT, may_pass: false };
             let _ = answer.send(Err(exceeded));
         }
@@ -385,7 +390,8 @@ fn region() -> Region {
 }
 
 fn registration(region: Region) -> Command {
-    let (grpc, raft) = ("127.0.0.1:90".to_owned(), "127.0.0.1:91".to_owned());
+    let grpc = "127.0.0.1:90".to_owned();
+    let raft = "127.0.0.1:91".to_owned();
     Command::RegisterCoordinator {
         id: US,
         coordinator: Coordinator { region, grpc, raft, level: FEATURE_LEVEL },

@@ -48,7 +48,8 @@ async fn code(gateway: &TestGateway, name: &str) -> Code {
 
 #[tokio::test(start_paused = true)]
 async fn an_alias_works_in_every_api_and_records_name_the_id() {
-    let (gateway, name) = (start([], true).await, || ALIAS.to_owned());
+    let gateway = start([], true).await;
+    let name = || ALIAS.to_owned();
     generate(&gateway, ALIAS).await.expect("an answer");
     gateway.client().tokenize(TokenizeRequest { model: name(), ..Default::default() }).await.expect("tokens");
     let texts = vec!["a".to_owned()];
@@ -108,7 +109,8 @@ async fn a_model_is_found_by_a_name_with_slashes_whether_encoded_or_not() {
 
 #[tokio::test(start_paused = true)]
 async fn a_deployment_has_aliases_and_is_hidden_from_other_tenants() {
-    let (gateway, id) = (start([], true).await, ModelId::new("m").expect("a valid name"));
+    let gateway = start([], true).await;
+    let id = ModelId::new("m").expect("a valid name");
     for (tenant, expected) in [("anonymous", Code::Ok), ("acme", Code::NotFound)] {
         let mut known = gateway.state.borrow().deployment(&id).expect("a model");
         known.spec.aliases = ["prod".to_owned()].into();

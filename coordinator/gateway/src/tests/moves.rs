@@ -164,7 +164,8 @@ async fn a_stream_leaves_a_draining_replica_without_a_pause() {
     let mut begun = Begun::start(ANSWER, 5).await;
     begun.other().set_behavior(ANSWER);
     begun.drain();
-    let (mut longest, mut last) = (Duration::ZERO, Instant::now());
+    let mut longest = Duration::ZERO;
+    let mut last = Instant::now();
     while begun.next().await.expect("a message").is_none() {
         longest = longest.max(last.elapsed());
         last = Instant::now();

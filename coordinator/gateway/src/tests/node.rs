@@ -413,7 +413,8 @@ fn tokens(texts: &'static [&'static str], received: usize, is_typed: bool) -> im
 
 fn token(index: u32, text_offset: usize, text: &str, kind: Option<Kind>) -> Event {
     let deltas = Vec::from_iter(kind.map(Into::into));
-    let (token_ids, text_offset) = (vec![index], text_offset as u64);
+    let token_ids = vec![index];
+    let text_offset = text_offset as u64;
     Event::Chunk(TokenChunk {
         index,
         text_offset,

@@ -22,7 +22,8 @@ const CLOSED: &str = "127.0.0.1:9";
 async fn far_gateway(near: &TestGateway, gateways: &[&str], node: &str) -> TestGateway {
     let mut state = state(&near.nodes);
     for (id, grpc) in (1..).zip(gateways) {
-        let (grpc, raft) = ((*grpc).to_owned(), format!("127.0.0.1:{id}"));
+        let grpc = (*grpc).to_owned();
+        let raft = format!("127.0.0.1:{id}");
         let coordinator = Coordinator { region: region(), grpc, raft, level: FEATURE_LEVEL };
         state.apply(state.epoch().0 + 1, Command::RegisterCoordinator { id: CoordinatorId(id), coordinator });
     }
@@ -40,7 +41,8 @@ async fn a_coordinator_that_replays_the_log_serves_no_tenant_before_it_knows_its
     gateway.report(ShardPhase::Ready);
     let replay_the_rest = async {
         sleep(Duration::from_secs(1)).await;
-        let (tenant, elsewhere) = (TenantId::default(), Region::new("us-1").expect("a valid name"));
+        let tenant = TenantId::default();
+        let elsewhere = Region::new("us-1").expect("a valid name");
         gateway.apply(Command::PutTenant {
             tenant: tenant.clone(),
             display_name: String::new(),

@@ -32,7 +32,8 @@ fn request(members: &Value) -> Option<Value> {
 #[tokio::test(start_paused = true)]
 async fn documents_are_sorted_by_the_sigmoid_of_their_logits_and_recorded() {
     let gateway = TestGateway::start([ANSWER]).await;
-    let (long, longer) = ("x".repeat(50), "x".repeat(60));
+    let long = "x".repeat(50);
+    let longer = "x".repeat(60);
     let response = rerank(&gateway, &["a", "", &long, "b", &longer]).await.expect("a ranking");
     assert_eq!(order(&response), [4, 2, 0, 3, 1]);
     let scores: Vec<_> =

@@ -169,7 +169,8 @@ async fn a_stored_response_is_continued_by_its_id_or_its_items_until_it_expires(
     let first =
         events(&gateway, request(json!({"instructions": "Be brief."}))).await.pop().unwrap()["response"]
             .take();
-    let (id, output) = (&first["id"], &first["output"]);
+    let id = &first["id"];
+    let output = &first["output"];
     assert_eq!(gateway.call_http(&format!("{PATH}/{}", id.as_str().unwrap()), None).await.1, first);
     let result = json!({"type": "function_call_output", "call_id": output[1]["call_id"], "output": "Seen"});
     let reference = |item: &Value| json!({"type": "item_reference", "id": item["id"]});

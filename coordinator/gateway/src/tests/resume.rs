@@ -28,7 +28,8 @@ pub(super) async fn begin_with(
     tokens: usize,
 ) -> ResumeRequest {
     let mut stream = gateway.client().generate(request.clone()).await.expect("a stream").into_inner();
-    let (mut start, mut choice) = (None, ReceivedChoice::default());
+    let mut start = None;
+    let mut choice = ReceivedChoice::default();
     for _ in 0..=tokens {
         match stream.message().await.expect("a message").expect("an open stream").event {
             Some(Event::Start(first)) => start = Some(first),
@@ -160,7 +161,8 @@ async fn a_continuation_has_what_is_left_of_the_deadline() {
 async fn a_coordinator_that_may_not_or_cannot_continue_a_stream_sends_its_client_to_another() {
     let first = TestGateway::start([ANSWER]).await;
     let request = begin(&first, 1).await;
-    let (mut restricted, tenant) = (state(&first.nodes), TenantId::default());
+    let mut restricted = state(&first.nodes);
+    let tenant = TenantId::default();
     let settings = TenantSettings { regions: [region()].into(), ..Default::default() };
     for command in [
         Command::PutTenant { tenant: tenant.clone(), display_name: "Anybody".to_owned(), expected: None },
@@ -171,7 +173,8 @@ async fn a_coordinator_that_may_not_or_cannot_continue_a_stream_sends_its_client
     assert!(!restricted.tenant_settings().is_empty());
     // One without keys waits for them while it is warming up.
     for (state, seconds) in [(restricted, 0), (ClusterState::default(), 5)] {
-        let (elsewhere, began) = (Region::new("us-1").expect("a valid name"), Instant::now());
+        let elsewhere = Region::new("us-1").expect("a valid name");
+        let began = Instant::now();
         let other = TestGateway::in_region(first.env.clone(), elsewhere, state, true, true).await;
         let refused = other.client().resume(request.clone()).await.expect_err("a refusal");
         assert_eq!(code_and_reason(&refused), (Code::Unavailable, "WRONG_COORDINATOR".to_owned()));
@@ -199,7 +202,8 @@ async fn another_tenant_cannot_continue_a_stream() {
 
 #[tokio::test(start_paused = true)]
 async fn a_stream_that_a_fallback_has_begun_is_resumed_by_the_fallback() {
-    let (gateway, name) = (TestGateway::start([ANSWER]).await, ModelId::new("large").unwrap());
+    let gateway = TestGateway::start([ANSWER]).await;
+    let name = ModelId::new("large").unwrap();
     let mut spec = gateway.state.borrow().deployment(&super::spec().id).unwrap().spec;
     spec.fallback = Some(super::spec().id);
     let version = TargetVersion::Described {

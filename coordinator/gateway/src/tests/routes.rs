@@ -104,12 +104,10 @@ impl TestGateway {
         if let Some(key) = key {
             request = request.header("x-api-key", key);
         }
-        let (peer, context) = (
-            Extension(Peer::Anonymous),
-            context_layer(Trust::Clients)
-                .with_keys(Arc::new(client))
-                .on_refusal(Arc::clone(&self.on_refusal)),
-        );
+        let peer = Extension(Peer::Anonymous);
+        let context = context_layer(Trust::Clients)
+            .with_keys(Arc::new(client))
+            .on_refusal(Arc::clone(&self.on_refusal));
         let request = request.body(body).unwrap();
         let response = if route == path {
             let call =
@@ -123,7 +121,8 @@ impl TestGateway {
 }
 
 fn client(key: &str) -> Credential {
-    let (tenant, is_viewer) = (key.parse().unwrap(), key == VIEWER);
+    let tenant = key.parse().unwrap();
+    let is_viewer = key == VIEWER;
     Credential::Of(ClientIdentity {
         tenant,
         user: None,
@@ -184,7 +183,8 @@ pub(super) fn json_sample(route: &str, model: &str) -> Value {
 
 /// Returns a valid request of a gRPC method; an empty one unless the method names a model.
 pub(super) fn grpc_sample(route: &str, model: &str) -> Vec<u8> {
-    let (model, text) = (model.to_owned(), "x".to_owned());
+    let model = model.to_owned();
+    let text = "x".to_owned();
     let generate = GenerateRequest { model: model.clone(), ..prompt("x") };
     match route.rsplit('/').next().unwrap() {
         "Generate" => generate.encode_to_vec(),
@@ -214,7 +214,8 @@ pub(super) fn grpc_sample(route: &str, model: &str) -> Vec<u8> {
         "ModelInfer" | "ModelStreamInfer" => {
             let contents =
                 Some(InferTensorContents { bytes_contents: vec![text.into()], ..Default::default() });
-            let (name, datatype) = ("text_input".to_owned(), "BYTES".to_owned());
+            let name = "text_input".to_owned();
+            let datatype = "BYTES".to_owned();
             let inputs =
                 vec![InferInputTensor { name, datatype, shape: vec![1], contents, ..Default::default() }];
             ModelInferRequest { model_name: model, inputs, ..Default::default() }.encode_to_vec()

@@ -49,8 +49,8 @@ async fn a_client_learns_the_end_only_after_it_is_written_unless_the_disk_hangs(
 
 #[tokio::test(start_paused = true)]
 async fn a_stream_is_one_record_from_its_start_to_its_end_at_another_coordinator() {
-    let (first, second) =
-        (TestGateway::start([Behavior::StallAfter(&["a"])]).await, TestGateway::start([ANSWER]).await);
+    let first = TestGateway::start([Behavior::StallAfter(&["a"])]).await;
+    let second = TestGateway::start([ANSWER]).await;
     let mut running = first.client().generate(prompt("y")).await.expect("a stream").into_inner();
     running.message().await.expect("a start");
     sleep(Duration::from_secs(1)).await;
@@ -98,10 +98,12 @@ async fn only_the_same_request_with_the_same_key_is_the_same_record() {
 #[tokio::test(start_paused = true)]
 async fn the_energy_of_all_requests_is_that_of_their_gpu() {
     let gateway = TestGateway::start([Behavior::AnswerAtPace(&["a"; 40])]).await;
-    let (mut node, mut gpu) =
-        (report(1, &gateway.nodes[0].address, ShardPhase::Ready), gpu(Band::Cool, SchedulingState::Active));
+    let mut node = report(1, &gateway.nodes[0].address, ShardPhase::Ready);
+    let mut gpu = gpu(Band::Cool, SchedulingState::Active);
     gpu.reading.power = SensorValue::Live(MilliWatts(300_000));
-    (node.sequence, node.replicas[0].gpus, node.gpus) = (2, vec![gpu.info.gpu.clone()], vec![gpu]);
+    node.sequence = 2;
+    node.replicas[0].gpus = vec![gpu.info.gpu.clone()];
+    node.gpus = vec![gpu];
     gateway.telemetry.record_direct(node, 1, Instant::now()).expect("a known node");
     sleep(Duration::from_secs(1)).await;
     let began = Instant::now();

@@ -60,7 +60,8 @@ async fn with_canary(behavior: Behavior) -> TestGateway {
     gateway.apply(Command::ApplyPlan { based_on, moves });
     add(&gateway, "m", "1");
     let mut old = report(2, &nodes[1].address, ShardPhase::Ready);
-    (old.replicas[0].fence.replica.0, old.replicas[0].version) = (3, "0".to_owned());
+    old.replicas[0].fence.replica.0 = 3;
+    old.replicas[0].version = "0".to_owned();
     for report in [report(1, &nodes[0].address, ShardPhase::Ready), old] {
         gateway.telemetry.record_direct(report, 1, Instant::now()).expect("a report");
     }

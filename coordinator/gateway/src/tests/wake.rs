@@ -135,8 +135,8 @@ async fn a_held_request_keeps_its_place_while_the_new_replica_is_full() {
 async fn a_model_with_a_fixed_number_of_zero_replicas_says_how_to_start_it() {
     let gateway = starting(Behavior::Answer(&["a"])).await;
     gateway.apply(Command::ScaleModel { model: model(), version: "1".to_owned(), replicas: 0 });
-    let (based_on, fence) =
-        (gateway.state.borrow().epoch(), Fence { replica: ReplicaId(1), generation: Generation(1) });
+    let based_on = gateway.state.borrow().epoch();
+    let fence = Fence { replica: ReplicaId(1), generation: Generation(1) };
     let moves = vec![Move::RemoveReplica { fence, reason: MoveReason::AboveTarget { target: 0 } }];
     gateway.apply(Command::ApplyPlan { based_on, moves });
     sleep(MINUTE).await;

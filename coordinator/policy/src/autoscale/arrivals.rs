@@ -40,7 +40,8 @@ impl Arrivals {
     /// The arrivals are the finished requests plus the growth of the unfinished ones, so an overload does not hide them.
     pub(super) fn record(&mut self, elapsed: Duration, finished: u64, open: u64) {
         let Some(before) = self.open.replace(open) else { return };
-        let (arrived, seconds) = (real(finished) + real(open) - real(before), elapsed.as_secs_f64());
+        let arrived = real(finished) + real(open) - real(before);
+        let seconds = elapsed.as_secs_f64();
         for (rate, period) in self.rates.iter_mut().zip(PERIODS) {
             rate.add(period / (period + seconds), arrived, seconds);
         }

@@ -191,7 +191,8 @@ impl Autoscaler {
         self.need = self.need.map(|need| Need { replicas: for_others + for_batches, ..need });
         let Scaling { mut replicas, mut reason } = self.follow(rule, seen, waiting);
         if for_batches > 0.0 && (replicas == 0 || replicas > seen.replicas.max(whole(for_others))) {
-            (replicas, reason) = (replicas.max(1), ScalingReason::Batches);
+            replicas = replicas.max(1);
+            reason = ScalingReason::Batches;
         }
         let allowed = rule.clamp(replicas);
         let is_outside = !(rule.min..=rule.max).contains(&seen.replicas);
@@ -204,8 +205,8 @@ impl Autoscaler {
         let [shortest, longest] = SPARE_TIME_RANGE;
         let spare_time = seen.start_time.saturating_mul(SPARE_START_TIMES).clamp(shortest, longest);
         let delay = rule.scale_down_delay_s.map(|seconds| Duration::from_secs(seconds.into()));
-        let (spare_time, idle_time) =
-            (delay.unwrap_or(spare_time), delay.unwrap_or(spare_time * IDLE_FACTOR));
+        let idle_time = delay.unwrap_or(spare_time * IDLE_FACTOR);
+        let spare_time = delay.unwrap_or(spare_time);
         let idle = self.idle().min(self.now.saturating_sub(self.last_start));
         if seen.replicas == 0 {
             // A queue that has built up without a replica says nothing about the lasting demand.

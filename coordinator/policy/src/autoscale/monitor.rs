@@ -95,7 +95,8 @@ impl ScalingMonitor {
         for (name, deployment) in
             state.deployments().iter().filter(|(_, one)| one.spec.prefill.autoscaling.is_some())
         {
-            let (mut tracker, pool) = (known.remove(name).unwrap_or_default(), prefill_pool_id(name));
+            let mut tracker = known.remove(name).unwrap_or_default();
+            let pool = prefill_pool_id(name);
             let shards = reports
                 .iter()
                 .flat_map(|report| &report.replicas)

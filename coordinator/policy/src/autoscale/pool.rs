@@ -69,6 +69,7 @@ impl PoolTracker {
 
 /// Returns a load without a limit on the batch, so that only the need for prefill counts.
 fn only_prompts(load: &LoadReport) -> LoadReport {
-    let (active, prefill_backlog) = (load.active.saturating_add(load.queued), load.prefill_backlog);
+    let active = load.active.saturating_add(load.queued);
+    let prefill_backlog = load.prefill_backlog;
     LoadReport { active, prefill_backlog, sequences: u32::MAX, ..LoadReport::default() }
 }

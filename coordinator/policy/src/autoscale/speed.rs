@@ -90,7 +90,9 @@ impl Speed {
     }
 
     fn record_cache(&mut self, seen: &Observation<'_>) {
-        let (mut sequences, mut share, seconds) = (0.0, 0.0, seen.elapsed.as_secs_f64());
+        let mut sequences = 0.0;
+        let mut share = 0.0;
+        let seconds = seen.elapsed.as_secs_f64();
         for load in
             seen.loads.iter().filter(|load| load.active > 0 && load.kv_pages_free < load.kv_pages_total)
         {
@@ -111,7 +113,8 @@ impl Speed {
 
     /// A target that even a single request misses is ignored, because no number of replicas would meet it.
     pub(super) fn batch(&self, target: Option<Duration>) -> Option<Batch> {
-        let (limit, mean) = (self.largest_batch(), |sums: Ratio| sums.numerator / sums.denominator.max(1.0));
+        let limit = self.largest_batch();
+        let mean = |sums: Ratio| sums.numerator / sums.denominator.max(1.0);
         if self.finished == 0 || self.duration.numerator <= 0.0 {
             return None;
         }

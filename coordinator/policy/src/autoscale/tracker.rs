@@ -140,7 +140,8 @@ impl Tracker {
         sample: &Sample<'_>,
         now: Duration,
     ) -> ElasticDemand {
-        let (rule, replicas) = (deployment.spec.autoscaling.unwrap_or_default(), deployment.spec.replicas);
+        let rule = deployment.spec.autoscaling.unwrap_or_default();
+        let replicas = deployment.spec.replicas;
         let elapsed = now.saturating_sub(std::mem::replace(&mut self.observed, now));
         let finished = self.count_requests(sample, elapsed);
         self.follow_replicas(sample, now);
@@ -243,7 +244,10 @@ impl Tracker {
             let placed_at = self.starting.entry(*fence).or_insert(Some(now));
             match placed_at.take_if(|_| *is_ready).map(|at| now.saturating_sub(at)) {
                 Some(time) if sample.woken.contains(fence) => self.wake_time = Some(time),
-                Some(time) => (self.start_time, self.wake_time) = (Some(time), None),
+                Some(time) => {
+                    self.start_time = Some(time);
+                    self.wake_time = None;
+                }
                 None => {}
             }
         }
@@ -262,7 +266,8 @@ impl Tracker {
         now: Duration,
     ) -> Option<ScalingStep> {
         let deployment = state.deployments().get(name)?;
-        let (limits, size) = (deployment.spec.autoscaling?, deployment.spec.replicas);
+        let limits = deployment.spec.autoscaling?;
+        let size = deployment.spec.replicas;
         let shortfalls: Vec<_> =
             plan.shortfalls.iter().filter(|shortfall| shortfall.model.id == *name).collect();
         let desired: u32 = state.versions(name).iter().map(|(_, spec)| spec.replicas).sum();
@@ -304,7 +309,8 @@ impl Tracker {
     }
 
     pub(super) fn describe(&self, deployment: &Deployment) -> String {
-        let (limits, replicas) = (deployment.spec.autoscaling.unwrap_or_default(), deployment.spec.replicas);
+        let limits = deployment.spec.autoscaling.unwrap_or_default();
+        let replicas = deployment.spec.replicas;
         let demand = match (self.demand.waited, self.autoscaler.need()) {
             (Some(time), _) => format!("requests have waited for a replica for {} s", time.as_secs()),
             _ if self.demand.idle >= MIN_IDLE => {

@@ -43,9 +43,11 @@ impl HealthHistory {
                 entry.recoveries = 0;
             }
             if entry.since != since {
-                (entry.since, entry.changed_at) = (since, now);
+                entry.since = since;
+                entry.changed_at = now;
                 if node.health == NodeHealth::Live {
-                    (entry.recoveries, entry.recovered_at) = (entry.recoveries.saturating_add(1), now);
+                    entry.recoveries = entry.recoveries.saturating_add(1);
+                    entry.recovered_at = now;
                 }
             }
         }

@@ -22,8 +22,10 @@ pub(super) struct GpuConflicts {
 impl<'a> Planner<'a> {
     /// Adopts the reported GPUs of shards, and returns the replicas that must move instead.
     pub(super) fn adopt_gpus(&mut self) -> GpuConflicts {
-        let (state, observed) = (self.capacity.state, self.capacity.observed);
-        let (mut conflicts, mut unclaimed) = (GpuConflicts::default(), Vec::new());
+        let state = self.capacity.state;
+        let observed = self.capacity.observed;
+        let mut conflicts = GpuConflicts::default();
+        let mut unclaimed = Vec::new();
         let mut known_needs: BTreeMap<(usize, &ModelKey), GpuNeeds> = BTreeMap::new();
         let shards = state
             .replicas()
@@ -77,7 +79,8 @@ impl<'a> Planner<'a> {
     }
 
     fn needs(&self, replica: &'a Replica, shard: &Shard) -> GpuNeeds {
-        let (state, key) = (self.capacity.state, &replica.model);
+        let state = self.capacity.state;
+        let key = &replica.model;
         match state.pool(key).map(|pool| pool.spec).zip(state.nodes().get(&shard.node)) {
             Some((spec, node)) if replica.shards.len() == 1 || spec.shape().is_group() => {
                 GpuNeeds::of_replica(&node.inventory, spec, state.version_settings(key))

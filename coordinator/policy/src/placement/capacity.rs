@@ -124,7 +124,9 @@ impl<'a> FreeCapacity<'a> {
     pub(super) fn of(state: &'a ClusterState, observed: &'a PlacementInputs) -> Self {
         let regions: BTreeSet<&Region> = state.nodes().values().map(|node| &node.region).collect();
         let regions: Vec<&Region> = regions.into_iter().collect();
-        let (mut zones, mut kinds, mut inventories) = (BTreeMap::new(), BTreeMap::new(), Vec::new());
+        let mut zones = BTreeMap::new();
+        let mut kinds = BTreeMap::new();
+        let mut inventories = Vec::new();
         let mut nodes = Vec::with_capacity(state.nodes().len());
         for (id, node) in state.nodes() {
             let NodeInventory { gpus, engines, built_in_uses_gpus, .. } = &*node.inventory;
@@ -229,7 +231,8 @@ impl<'a> FreeCapacity<'a> {
 
     fn reserve_shard(&mut self, key: &'a ModelKey, shard: &Shard, actual: Option<ActualGpus>) {
         let Some(index) = self.index_of(shard.node) else { return };
-        let (node, [claim, other]) = (&mut self.nodes[index], claims(shard, actual));
+        let node = &mut self.nodes[index];
+        let [claim, other] = claims(shard, actual);
         node.committed = node.committed.saturating_add(self.state.model_memory(key).of(shard.layers).0);
         node.host_tiers = node.host_tiers.saturating_add(node.host_tier(self.state, key, shard));
         node.unknown_shards += usize::from(matches!(actual, Some(ActualGpus::Unknown)));
@@ -240,7 +243,8 @@ impl<'a> FreeCapacity<'a> {
 
     fn release_shard(&mut self, key: &'a ModelKey, shard: &Shard, actual: Option<ActualGpus>) {
         let Some(index) = self.index_of(shard.node) else { return };
-        let (node, [claim, other]) = (&mut self.nodes[index], claims(shard, actual));
+        let node = &mut self.nodes[index];
+        let [claim, other] = claims(shard, actual);
         node.committed = node.committed.saturating_sub(self.state.model_memory(key).of(shard.layers).0);
         node.host_tiers = node.host_tiers.saturating_sub(node.host_tier(self.state, key, shard));
         node.unknown_shards =

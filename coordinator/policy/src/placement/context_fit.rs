@@ -190,7 +190,8 @@ impl<'a> Trial<'a> {
             Err(_) if own > SHORTEST => self.place(SHORTEST, replicas, may_split)?,
             placed => return placed.map(|()| own),
         }
-        let (mut fits, mut too_long) = (SHORTEST / STEP, own.div_ceil(STEP));
+        let mut fits = SHORTEST / STEP;
+        let mut too_long = own.div_ceil(STEP);
         while too_long - fits > 1 {
             let middle = fits.midpoint(too_long);
             match self.place(middle * STEP, replicas, may_split) {

@@ -56,7 +56,9 @@ pub(super) struct DrainingReplica<'a> {
 impl<'a> Demand<'a> {
     pub(super) fn of(state: &ClusterState, observed: &'a PlacementInputs, pool: ReplicaPool<'a>) -> Self {
         let ReplicaPool { key, version, role, spec } = pool;
-        let (healthy, unhealthy, draining) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
+        let healthy = BTreeMap::new();
+        let unhealthy = BTreeMap::new();
+        let draining = BTreeMap::new();
         let share = |(limits, demand): (Autoscaling, &'a ElasticDemand)| ElasticShare {
             demand,
             min: limits.min,
@@ -180,8 +182,8 @@ pub(super) fn divide_among_versions(state: &ClusterState, versions: &mut [Demand
         demand.inherits_gpus = is_new(demand) && stops_old;
         let target = demand.target();
         if let Some(ElasticShare { min, need, .. }) = &mut demand.elastic {
-            (*min, *need) =
-                (min.saturating_sub(covered).min(target), need.saturating_sub(covered).min(target));
+            *min = min.saturating_sub(covered).min(target);
+            *need = need.saturating_sub(covered).min(target);
         }
         covered += target.min(demand.serving);
     }

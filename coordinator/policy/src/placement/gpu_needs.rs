@@ -82,7 +82,8 @@ impl GpuNeeds {
                 Self::Unassigned
             };
         }
-        let (mut needs, mut obstacle) = (Vec::new(), Obstacle::WrongGpus);
+        let mut needs = Vec::new();
+        let mut obstacle = Obstacle::WrongGpus;
         for product in products(inventory, spec) {
             match product.needs(spec, gpu_use, memory) {
                 Ok(more) => needs.extend(more),

@@ -104,7 +104,8 @@ impl GpuPool {
     fn update(&mut self, claim: GpuClaim, change: fn(u32, u32) -> u32) {
         for index in claim.set.indices() {
             let Some(gpu) = self.gpus.get_mut(index) else { continue };
-            (gpu.claimed, gpu.shards) = (change(gpu.claimed, claim.share.0.into()), change(gpu.shards, 1));
+            gpu.claimed = change(gpu.claimed, claim.share.0.into());
+            gpu.shards = change(gpu.shards, 1);
             let own = GpuSet::from_iter([index]);
             self.idle = if gpu.claimed == 0 { self.idle.with(own) } else { self.idle.without(own) };
         }

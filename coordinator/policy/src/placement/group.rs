@@ -19,7 +19,8 @@ impl Search<'_> {
         if let Some(shards) = former.is_empty().then(|| self.sleeping_group(nodes)).flatten() {
             return Ok(shards);
         }
-        let (mut pools, mut obstacles) = (BTreeMap::<_, Vec<_>>::new(), Vec::new());
+        let mut pools = BTreeMap::<_, Vec<_>>::new();
+        let mut obstacles = Vec::new();
         for index in self.usable() {
             let node = &self.capacity.nodes[index];
             match self.fit(index) {
@@ -60,7 +61,8 @@ impl Search<'_> {
             let shard = |node: &NodeId| {
                 let index =
                     self.capacity.index_of(*node).filter(|index| self.capacity.nodes[*index].is_usable)?;
-                let (choice, inventory) = (self.fit(index).ok()?, &self.capacity.nodes[index].node.inventory);
+                let choice = self.fit(index).ok()?;
+                let inventory = &self.capacity.nodes[index].node.inventory;
                 let gpus = choice
                     .claim
                     .set
@@ -120,7 +122,8 @@ impl<'a> Planner<'a> {
                 && replica.shards.iter().all(is_usable)
                 && self.moves.len() < MAX_MOVES
             {
-                let (shards, reason) = (replica.shards.clone(), MoveReason::GroupRestarted);
+                let shards = replica.shards.clone();
+                let reason = MoveReason::GroupRestarted;
                 self.moves.push(Move::MoveReplica { fence, shards, reason });
             }
         }

@@ -48,8 +48,8 @@ pub(crate) fn choose_parallelism(
     if request.is_empty() && (spec.gpus.is_some() || fits_one_node(context.unwrap_or(AMPLE))) {
         return Ok(None);
     }
-    let (fleet, least) =
-        (machines(state, spec, settings), spec.clone().within_context(context.or(Some(AMPLE))));
+    let fleet = machines(state, spec, settings);
+    let least = spec.clone().within_context(context.or(Some(AMPLE)));
     let ample = spec.clone().within_context(context.or(Some(LONG_CONVERSATION)));
     let options = possible_sizes(spec, request).flat_map(|sizes| {
         let large_enough = fleet.iter().filter(move |machines| machines.gpus >= sizes.gpus_per_node());
@@ -74,7 +74,8 @@ fn machines(state: &ClusterState, spec: &ModelSpec, settings: &VersionSettings) 
         for (name, gpus, gpu_memory) in group_products(&node.inventory, spec) {
             let known =
                 kinds.entry((&node.region, name, gpus)).or_insert(Machines { count: 0, gpus, gpu_memory });
-            (known.count, known.gpu_memory) = (known.count + 1, known.gpu_memory.min(gpu_memory));
+            known.count += 1;
+            known.gpu_memory = known.gpu_memory.min(gpu_memory);
         }
     }
     kinds.into_values().collect()
@@ -108,7 +109,8 @@ fn cost(least: &ModelSpec, ample: &ModelSpec, sizes: ReplicaShape, machines: Mac
         Some(sized) => sized.holds(sequences, spec.context),
         None => spec.memory <= scaled(machines.gpu_memory, sizes.tensor * sizes.pipeline, USABLE),
     };
-    let (is_tight, gpus) = (!holds(ample, CONVERSATIONS), i64::from(sizes.gpus()));
+    let is_tight = !holds(ample, CONVERSATIONS);
+    let gpus = i64::from(sizes.gpus());
     Cost {
         is_too_small: !holds(least, 1),
         lacks_nodes: machines.count < sizes.nodes,

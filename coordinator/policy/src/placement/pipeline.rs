@@ -165,7 +165,8 @@ mod tests {
             output in 0_u64..60,
             nodes in prop::collection::vec((0_u64..12, 1_u64..5), 1..5),
         ) {
-            let (model, nodes) = (model(layers, outside, output), candidates(&nodes));
+            let model = model(layers, outside, output);
+            let nodes = candidates(&nodes);
             let divided = divide(&model, &nodes);
             let best = best_time(&model, &nodes, layers, true);
             prop_assert_eq!(divided.as_ref().map(|(time, _)| *time), best);

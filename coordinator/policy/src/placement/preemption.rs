@@ -134,10 +134,8 @@ impl<'a> Planner<'a> {
             return None;
         }
         let main = demands.iter().find(|other| other.key == pool.version)?;
-        let (own, limit) = (
-            self.candidates(demands, false, |other| other.key == main.key),
-            self.spare_old_replicas(demands, main),
-        );
+        let own = self.candidates(demands, false, |other| other.key == main.key);
+        let limit = self.spare_old_replicas(demands, main);
         let old = self.candidates(demands, true, |other| {
             limit > 0 && other.key.id == main.key.id && other.key != main.key
         });
@@ -209,7 +207,8 @@ impl<'a> Planner<'a> {
     }
 
     fn victims(&self, demands: &[Demand<'a>], index: usize) -> Victims<'a> {
-        let (own, mut candidates) = (&demands[index], Vec::new());
+        let own = &demands[index];
+        let mut candidates = Vec::new();
         for (demand, other) in demands.iter().enumerate() {
             // The rests of two groups of one model may make a whole one.
             let failed = other.unhealthy.iter().filter(|(_, (_, reason))| {
@@ -278,8 +277,8 @@ impl<'a> Planner<'a> {
         own: usize,
     ) -> Vec<Victim<'a>> {
         for victim in chosen.clone() {
-            let (loser, is_chosen) =
-                (&demands[victim.demand], |id: &ReplicaId| chosen.iter().any(|one| one.id == *id));
+            let loser = &demands[victim.demand];
+            let is_chosen = |id: &ReplicaId| chosen.iter().any(|one| one.id == *id);
             let paused =
                 self.state.deployments().get(&loser.key.id).filter(|known| known.paused_at().is_some());
             let is_stable = paused
@@ -321,8 +320,8 @@ impl<'a> Planner<'a> {
     ) -> Vec<Victim<'a>> {
         let mut candidates = Vec::new();
         for (index, demand) in demands.iter().enumerate().filter(|(_, demand)| is_victim(demand)) {
-            let (oldest, deployment) =
-                (demand.healthy.keys().next(), self.state.deployments().get(&demand.key.id));
+            let oldest = demand.healthy.keys().next();
+            let deployment = self.state.deployments().get(&demand.key.id);
             let previous = deployment.and_then(|known| known.previous.as_ref());
             let is_stable = previous.is_some_and(|previous| previous.version == demand.key.version);
             let is_canary = !is_stable && deployment.is_some_and(|known| known.paused_at().is_some());

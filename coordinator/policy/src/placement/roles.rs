@@ -52,7 +52,8 @@ impl<'a> Planner<'a> {
 
     /// Removes the prefill replicas in zones without a decode replica. The zone of a silent node may be any.
     pub(super) fn remove_stranded(&mut self, pool: &mut Demand<'a>) {
-        let (PoolRole::Prefill, version) = (pool.role, pool.version) else { return };
+        let PoolRole::Prefill = pool.role else { return };
+        let version = pool.version;
         let is_stranded = |replica: &Replica| {
             let own = replica.head().and_then(|id| self.capacity.node(id)).filter(|node| node.is_usable);
             let mut decoders =

@@ -157,7 +157,8 @@ impl<'a> Planner<'a> {
         movables: &[Movable<'a>],
     ) -> Vec<Vec<Movable<'a>>> {
         let search = Search::new(&self.capacity, demands[index].key, demands[index].spec);
-        let (all_free, most_free) = (free.iter().sum::<u32>(), free.iter().copied().max().unwrap_or(0));
+        let all_free = free.iter().sum::<u32>();
+        let most_free = free.iter().copied().max().unwrap_or(0);
         let members = demands[index].spec.shape().nodes;
         let sizes: Vec<_> = (0..free.len())
             .map(|node| search.crowded_out(node).filter(|size| size * members <= all_free))
@@ -203,7 +204,8 @@ impl<'a> Planner<'a> {
             let node = &self.capacity.nodes[node];
             (node.region, node.zone, node.node.inventory.gpus.first().map(|gpu| &gpu.name))
         };
-        let (mut pools, mut seen) = (BTreeMap::<_, Vec<_>>::new(), BTreeSet::new());
+        let mut pools = BTreeMap::<_, Vec<_>>::new();
+        let mut seen = BTreeSet::new();
         for set in sets {
             let node = set.first().and_then(|first| self.capacity.index_of(first.replica.head()?));
             if let Some(node) = node.filter(|node| seen.insert(*node)) {
@@ -271,10 +273,11 @@ impl<'a> Planner<'a> {
     ) {
         let large = demands[index].key;
         for (Movable { demand, id, .. }, shard) in moves {
-            let (demand, reason) =
-                (&mut demands[demand], MoveReason::MakesRoom { replica: id, model: large.id.clone() });
+            let demand = &mut demands[demand];
+            let reason = MoveReason::MakesRoom { replica: id, model: large.id.clone() };
             demand.begin_move(id, reason.clone());
-            (demand.serving, self.replicas) = (demand.serving + 1, self.replicas + 1);
+            demand.serving += 1;
+            self.replicas += 1;
             let ModelKey { id: model, version } = demand.key.clone();
             self.moves.push(Move::PlaceReplica { model, version, shards: vec![shard], reason });
         }

@@ -104,7 +104,8 @@ impl<'a> Search<'a> {
             here.is_ruled_out |= gpus.is_empty()
                 || (here.failures == MAX_FAILURES && !is_ready_on(capacity, key, failure.node));
         }
-        let (settings, shards) = (capacity.state.version_settings(key), capacity.shards_by_place(key));
+        let settings = capacity.state.version_settings(key);
+        let shards = capacity.shards_by_place(key);
         let needs = vec![OnceCell::new(); capacity.inventories.len()];
         let has_minimum =
             |limits: Autoscaling| capacity.holders(key).len() >= (limits.min * spec.shape().nodes) as usize;
@@ -217,8 +218,9 @@ impl<'a> Search<'a> {
     }
 
     pub(super) fn rank(&self, index: usize, choice: GpuChoice) -> Rank {
-        let (node, presence, replicas) =
-            (&self.capacity.nodes[index], &self.presence[index], self.shards.nodes[index]);
+        let node = &self.capacity.nodes[index];
+        let presence = &self.presence[index];
+        let replicas = self.shards.nodes[index];
         let standby = self.standby(node);
         let sleepers = standby.as_ref().map(|standby| standby.effect(choice.claim.set)).unwrap_or_default();
         Rank {
@@ -274,7 +276,8 @@ impl<'a> Search<'a> {
 
     /// Checks the conditions that concern a node as a whole. With `is_pooled`, its GPUs count as one device.
     fn check_node(&self, index: usize, is_pooled: bool) -> Result<(), Obstacle> {
-        let (node, presence) = (&self.capacity.nodes[index], &self.presence[index]);
+        let node = &self.capacity.nodes[index];
+        let presence = &self.presence[index];
         let region = &node.node.region;
         Err(if !self.settings.permits(region) || self.region.is_some_and(|only| only != region) {
             Obstacle::OutsideRegions
@@ -298,7 +301,8 @@ impl<'a> Search<'a> {
     }
 
     fn choose_gpus(&self, index: usize, needs: &GpuNeeds) -> Result<GpuChoice, Obstacle> {
-        let (node, model) = (&self.capacity.nodes[index], self.presence[index].gpus);
+        let node = &self.capacity.nodes[index];
+        let model = self.presence[index].gpus;
         match needs {
             GpuNeeds::Unassigned => Ok(GpuChoice::default()),
             GpuNeeds::Unmet(obstacle) => Err(*obstacle),

@@ -154,7 +154,8 @@ impl<'a> SizedReplica<'a> {
     /// Returns the longest context up to `most` that safely fits; 0 if none does.
     pub(super) fn longest_context(self, most: u32) -> u32 {
         let cache = self.kv_cache().0 / 100 * CONTEXT_PERCENT;
-        let (mut fits, mut too_long) = (0, u64::from(most) + 1);
+        let mut fits = 0;
+        let mut too_long = u64::from(most) + 1;
         while cache > 0 && too_long - fits > 1 {
             let middle = u64::midpoint(fits, too_long);
             *(if self.kv.sequence(middle).0 <= cache { &mut fits } else { &mut too_long }) = middle;
@@ -163,7 +164,8 @@ impl<'a> SizedReplica<'a> {
     }
 
     pub(super) fn estimate(self, gpu: &str, context: u32) -> MemoryEstimate {
-        let (gpus, copies) = (self.shape.gpus(), self.shape.data);
+        let gpus = self.shape.gpus();
+        let copies = self.shape.data;
         let each = MemoryEstimate::of_cache(self.kv, self.kv_cache(), context);
         let sum = |each: Bytes| Bytes(each.0.saturating_mul(gpus.into()));
         MemoryEstimate {

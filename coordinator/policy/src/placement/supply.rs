@@ -49,7 +49,8 @@ impl FreeCapacity<'_> {
                 .iter()
                 .filter(|shard| shard.node == *id)
                 .fold(node.gpus.used(), |used, shard| used.with(shard.gpus.set));
-            let (used, all) = (u64::from(used.count()), node.node.inventory.gpus.len().max(1) as u64);
+            let used = u64::from(used.count());
+            let all = node.node.inventory.gpus.len().max(1) as u64;
             let each = |clock: f64| (f64::from(*rated) * relative_draw(clock)) as u64 / all;
             Some(used * each(EFFICIENT_CLOCK) + all.saturating_sub(used) * each(0.0))
         };

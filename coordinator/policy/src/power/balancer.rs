@@ -45,7 +45,8 @@ impl PowerBalancer {
                 .map(|(scope, watts)| (scope, watts.saturating_sub(sum(scope, nodes, in_use))))
                 .collect()
         };
-        let (available, mut free) = (remainder(&fixed), remainder(&covered));
+        let available = remainder(&fixed);
+        let mut free = remainder(&covered);
         let reports: Vec<_> =
             reachable.iter().filter_map(|node| Some((&node.place, node.power()?))).collect();
         let targets = divide(&available, &reports);
@@ -57,7 +58,8 @@ impl PowerBalancer {
         let may_fall = is_exceeded
             || (is_uneven && self.last_fall.is_none_or(|at| now.saturating_sub(at) >= REBALANCE_INTERVAL));
         for (node, target) in reachable.into_iter().zip(targets) {
-            let (before, mut watts) = (state.shares.get(&node.id), present(node));
+            let before = state.shares.get(&node.id);
+            let mut watts = present(node);
             let mut own: Vec<_> = free
                 .iter_mut()
                 .filter(|(scope, _)| scope.contains(&node.place))
@@ -65,7 +67,8 @@ impl PowerBalancer {
                 .collect();
             let raised = target.min(watts.saturating_add(own.iter().map(|free| **free).min().unwrap_or(0)));
             if target < watts && (may_fall || before.is_none()) {
-                (watts, self.last_fall) = (target, Some(now));
+                watts = target;
+                self.last_fall = Some(now);
             } else if raised > watts.saturating_add(watts / LEAST_RISE) {
                 own.iter_mut().for_each(|free| **free -= raised - watts);
                 watts = raised;

@@ -39,7 +39,8 @@ impl<'a> PoweredNode<'a> {
         report: impl Fn(NodeId) -> Option<(&'a NodeReport, Duration)>,
     ) -> Vec<Self> {
         let nodes = state.nodes().iter().map(|(id, node)| {
-            let (report, recorded) = (report(*id), || state.power().shares.get(id)?.zone.clone());
+            let report = report(*id);
+            let recorded = || state.power().shares.get(id)?.zone.clone();
             let zone = report.map_or_else(recorded, |(report, _)| report.zone.clone());
             Self {
                 id: *id,

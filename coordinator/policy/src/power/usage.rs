@@ -46,8 +46,8 @@ pub fn usage(state: &PowerBudgets, nodes: &[PoweredNode<'_>]) -> Vec<PowerUsage>
 impl PowerUsage {
     fn of(scope: String, budget: Option<u32>, state: &PowerBudgets, nodes: &[&PoweredNode<'_>]) -> Self {
         let silent = nodes.iter().filter(|node| budget.is_some() && node.current().is_none());
-        let (draw, reserved) =
-            (total(nodes.iter().map(|node| node.draw())), total(silent.map(|node| node.held(state))));
+        let draw = total(nodes.iter().map(|node| node.draw()));
+        let reserved = total(silent.map(|node| node.held(state)));
         let shards = nodes.iter().filter_map(|node| node.current()).flat_map(|report| &report.replicas);
         let generating =
             shards.filter(|shard| shard.load.active > 0 && shard.role != Some(ReplicaRole::Prefill));
@@ -70,7 +70,8 @@ impl PowerUsage {
 
     /// Describes a problem of the budget, with its remedy.
     pub fn warning(&self) -> Option<String> {
-        let (Self { scope, floor, reserved, .. }, budget) = (self, self.budget?);
+        let Self { scope, floor, reserved, .. } = self;
+        let budget = self.budget?;
         let silent = format!(
             "{reserved} W are reserved for nodes that do not report: bring them back, or run `helixflow node remove`"
         );

@@ -98,11 +98,13 @@ impl Account {
     /// Returns what a coordinator may use beside what the others hold. A busy one gets as much again as it has used, but at most its part of
     /// half of what is left.
     fn grant(&mut self, quota: &Quota, usage: &QuotaReport, coordinators: u32, now: Duration) -> Grant {
-        let (requests_used, tokens_used) = (self.requests.total(now), self.tokens.total(now));
+        let requests_used = self.requests.total(now);
+        let tokens_used = self.tokens.total(now);
         let sum =
             |count: fn(&Held) -> u32| self.held.values().map(|held| u64::from(count(held))).sum::<u64>();
-        let (spare, running, places) =
-            (sum(|held| held.spare_requests), sum(|held| held.running), sum(|held| held.places));
+        let spare = sum(|held| held.spare_requests);
+        let running = sum(|held| held.running);
+        let places = sum(|held| held.places);
         let left_requests = left(quota.requests_per_minute, requests_used + spare);
         let left_places = left(quota.concurrent_requests, places);
         let needed = |left: u32| {

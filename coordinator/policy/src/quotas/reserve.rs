@@ -61,7 +61,8 @@ impl Lines {
         now: Duration,
     ) -> Option<LineLimit> {
         let share = |limit: u64, reserve: u64| (limit - limit.div_ceil(reserve)).max(1);
-        let (is_alone, needed) = (self.running == 0, self.expected_tokens.saturating_add(tokens));
+        let is_alone = self.running == 0;
+        let needed = self.expected_tokens.saturating_add(tokens);
         // An estimate may exceed the whole limit.
         let fits =
             |used: u64, share: u64| used.saturating_add(needed) <= share || (is_alone && used <= share / 2);

@@ -162,7 +162,9 @@ impl Share {
         let known = self.known.filter(|(_, _, at)| now < *at + MINUTE);
         let (known_requests, known_tokens, _) = known.unwrap_or_default();
         let told = QuotaReport { known_requests, known_tokens, ..*usage };
-        (usage.requests, usage.tokens, usage.waiting) = (0, 0, 0);
+        usage.requests = 0;
+        usage.tokens = 0;
+        usage.waiting = 0;
         self.is_held = *usage != QuotaReport::default();
         told
     }
@@ -267,7 +269,8 @@ impl Shares {
         share.usage.spare_requests = share.usage.spare_requests.saturating_add(grant.requests);
         share.usage.places = grant.places;
         share.is_held |= grant.requests > 0 || grant.places > 0;
-        (share.answer, share.answered_at) = (grant, Some(now));
+        share.answer = grant;
+        share.answered_at = Some(now);
         if source == Source::Leader {
             share.known = Some((grant.requests_used, grant.tokens_used, now));
         }

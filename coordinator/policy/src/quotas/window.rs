@@ -75,7 +75,9 @@ mod tests {
         fn a_use_counts_for_a_minute_and_at_most_a_slot_longer(
             uses in prop::collection::vec((0_u64..30_000, 1_u64..100), 1..40)
         ) {
-            let (mut window, mut now, mut all) = (Window::default(), Duration::ZERO, Vec::new());
+            let mut window = Window::default();
+            let mut now = Duration::ZERO;
+            let mut all = Vec::new();
             for (pause, amount) in uses {
                 now += Duration::from_millis(pause);
                 window.add(amount, now);
@@ -83,7 +85,8 @@ mod tests {
                 let since = |age: Duration| -> u64 {
                     all.iter().filter(|(at, _)| *at + age > now).map(|(_, amount)| amount).sum()
                 };
-                let (least, most) = (since(SLOT * 240), since(SLOT * 241));
+                let least = since(SLOT * 240);
+                let most = since(SLOT * 241);
                 let total = window.total(now);
                 prop_assert!((least..=most).contains(&total), "{least} <= {total} <= {most}");
                 let free = window.free_in(total.max(1), now);

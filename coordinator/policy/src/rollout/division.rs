@@ -36,14 +36,16 @@ impl Division<'_> {
         let is_stopping = phase == RolloutPhase::Finishing || self.deployment.spec.replicas == 0;
         let mut targets = BTreeMap::new();
         // A version gets its percentage of what the newer ones leave. `most` is the highest one among the older versions that serve.
-        let (mut older, mut most) = (0, 0);
+        let mut older = 0;
+        let mut most = 0;
         for (version, count) in self.others.iter().zip(self.allot(kept, phase)) {
             let serving = count.min(version.health.serving());
             let share = if older == 0 { 100 } else { percent(serving.into(), older.into()) };
             let share = self.bounded_share(version, share, most);
             let has_streams = version.health.open > 0 && version.replicas > 0 && !is_stopping;
             targets.insert(version.name.to_owned(), (count.max(has_streams.into()), traffic(share)));
-            (older, most) = (older + serving, if serving > 0 { most.max(share) } else { most });
+            older += serving;
+            most = if serving > 0 { most.max(share) } else { most };
         }
         let by_capacity = self.limits.percent_of_new(self.new.health.serving(), older);
         let share = match (phase, self.deployment.paused_at()) {
@@ -106,7 +108,8 @@ impl Division<'_> {
     /// Divides the replicas that stay among the old versions, the stable one first: first the serving replicas, then the starting
     /// ones, whose GPUs another model would take, then the others. Beside a canary, the stable version also grows.
     fn allot(&self, kept: u32, phase: RolloutPhase) -> Vec<u32> {
-        let (mut counts, mut left) = (vec![0; self.others.len()], kept);
+        let mut counts = vec![0; self.others.len()];
+        let mut left = kept;
         let mut order: Vec<(&Version<'_>, &mut u32)> = self.others.iter().zip(&mut counts).collect();
         order.sort_by_key(|(version, _)| !self.is_stable(version));
         let limits: [fn(&Version<'_>) -> u32; 3] = [
@@ -117,7 +120,8 @@ impl Division<'_> {
         for limit in limits {
             for (version, count) in &mut order {
                 let more = limit(version).saturating_sub(**count).min(left);
-                (**count, left) = (**count + more, left - more);
+                **count += more;
+                left -= more;
             }
         }
         if let Some((_, count)) =

@@ -40,7 +40,8 @@ pub fn forecast(
     start_time: Option<Duration>,
 ) -> Option<RolloutForecast> {
     let known = state.deployments().get(model).filter(|known| known.spec.replicas > 0)?;
-    let (version, sizes) = (&known.version, [known.rollout?.old_replicas.max(1), known.spec.replicas]);
+    let version = &known.version;
+    let sizes = [known.rollout?.old_replicas.max(1), known.spec.replicas];
     let percent = |versions: &BTreeMap<String, VersionHealth>| {
         let share = |(name, health): (&String, &VersionHealth)| {
             (health.ready * 1000).div_ceil(sizes[usize::from(name == version)])
@@ -48,8 +49,8 @@ pub fn forecast(
         (versions.iter().map(share).sum::<u32>() / 10).min(100)
     };
     // Downloads delay a rollout, but the old replicas serve meanwhile.
-    let (mut state, mut inputs) =
-        (state.clone(), PlacementInputs { standby: BTreeMap::new(), ..observed.clone() });
+    let mut state = state.clone();
+    let mut inputs = PlacementInputs { standby: BTreeMap::new(), ..observed.clone() };
     let before = Some(percent(&health(&state, &inputs, model))).filter(|percent| *percent > 0)?;
     let mut found = RolloutForecast {
         model: model.clone(),
@@ -59,13 +60,16 @@ pub fn forecast(
         start_time,
     };
     for _ in 0..MAX_PLANS.min(MAX_WORK / state.nodes().len().max(1)) {
-        let (planned, versions) = (plan(&state, &inputs), health(&state, &inputs, model));
-        let (deployment, capacity) = (state.deployments().get(model)?, percent(&versions));
+        let planned = plan(&state, &inputs);
+        let versions = health(&state, &inputs, model);
+        let deployment = state.deployments().get(model)?;
+        let capacity = percent(&versions);
         let is_starting = versions.values().any(|health| health.starting > 0);
         let is_at_rest = deployment.rollout.is_none()
             || (deployment.paused_at().is_some() && versions.get(version).is_some_and(|new| new.ready > 0));
         let is_blocked = is_blocked(&planned, model, deployment);
-        let (parts, elapsed) = (PartsHealth::Sound, Duration::MAX);
+        let parts = PartsHealth::Sound;
+        let elapsed = Duration::MAX;
         let step = RolloutInputs { versions, parts, is_blocked, awaits_checks: false, elapsed, age: elapsed };
         let command = planned.into_command().or_else(|| next_step(&state, model, &step));
         if command.is_some_and(|command| state.apply(state.epoch().0 + 1, command) == CommandOutcome::Applied)
@@ -94,8 +98,8 @@ fn health(
 ) -> BTreeMap<String, VersionHealth> {
     let mut versions = BTreeMap::<String, VersionHealth>::new();
     for (id, replica) in state.replicas().iter().filter(|(_, replica)| replica.model.id == *model) {
-        let (health, is_ready) =
-            (versions.entry(replica.model.version.clone()).or_default(), inputs.is_serving(*id, replica));
+        let health = versions.entry(replica.model.version.clone()).or_default();
+        let is_ready = inputs.is_serving(*id, replica);
         health.placed += 1;
         health.ready += u32::from(is_ready);
         health.starting += u32::from(!is_ready && inputs.has_reported(replica));

@@ -77,8 +77,8 @@ impl RequestHistory {
     ) -> BTreeMap<String, VersionHealth> {
         let mut versions: BTreeMap<String, VersionHealth> = BTreeMap::new();
         for (id, replica) in state.replicas().iter().filter(|(_, replica)| replica.model.id == *name) {
-            let (fence, version) =
-                (Fence { replica: *id, generation: replica.generation }, &replica.model.version);
+            let fence = Fence { replica: *id, generation: replica.generation };
+            let version = &replica.model.version;
             let report =
                 |node| Some((node, reports(node)?.replicas.iter().find(|shard| shard.fence == fence)?));
             let shards: Vec<(NodeId, &ShardReport)> =

@@ -39,13 +39,15 @@ impl RolloutMonitor {
         reports: impl Fn(NodeId) -> Option<&'r NodeReport>,
         now: Duration,
     ) -> Vec<Command> {
-        let (mut known, mut steps) = (std::mem::take(&mut self.0), Vec::new());
+        let mut known = std::mem::take(&mut self.0);
+        let mut steps = Vec::new();
         let failed: BTreeSet<&ModelId> = observed.failures.iter().map(|failure| &failure.model.id).collect();
         let adapters =
             AdapterLoads::observe(state, |node| reports(node).filter(|_| observed.live.contains(&node)));
         steps.extend(adapters.records());
         for (name, deployment) in state.deployments() {
-            let (changed, phase) = (deployment.changed, deployment.rollout.map(|rollout| rollout.phase));
+            let changed = deployment.changed;
+            let phase = deployment.rollout.map(|rollout| rollout.phase);
             if phase.is_none() && deployment.start.is_ready() && !failed.contains(name) {
                 continue;
             }
@@ -60,8 +62,8 @@ impl RolloutMonitor {
             if std::mem::replace(&mut observation.phase, phase) != phase || is_canary_starting {
                 observation.since = now;
             }
-            let (is_blocked, elapsed) =
-                (is_blocked(plan, name, deployment), now.saturating_sub(observation.since));
+            let is_blocked = is_blocked(plan, name, deployment);
+            let elapsed = now.saturating_sub(observation.since);
             let key = ModelKey { id: name.clone(), version: deployment.version.clone() };
             let parts = prefill::judge(state, &key, observed, plan, &reports).max(adapters.judge(name));
             let age = now.saturating_sub(observation.began);

@@ -19,13 +19,16 @@ pub(super) fn judge<'r>(
         return PartsHealth::Sound;
     };
     let places_one = |step: &Move| matches!(step, Move::PlaceReplica { model, version, .. } if (model, version) == (&pool.id, &pool.version));
-    let (mut is_starting, mut is_ready) = (plan.moves.iter().any(places_one), false);
-    let (mut failure, mut requests) = (None, RequestCounts::default());
+    let mut is_starting = plan.moves.iter().any(places_one);
+    let mut is_ready = false;
+    let mut failure = None;
+    let mut requests = RequestCounts::default();
     for (id, replica) in state.replicas().iter().filter(|(_, replica)| replica.model == *pool) {
         if replica.shards.iter().any(|shard| state.is_node_lost(shard.node)) {
             continue;
         }
-        (is_starting, is_ready) = (true, is_ready || observed.is_serving(*id, replica));
+        is_starting = true;
+        is_ready = is_ready || observed.is_serving(*id, replica);
         let fence = Fence { replica: *id, generation: replica.generation };
         let report = |node| Some((node, reports(node)?.replicas.iter().find(|shard| shard.fence == fence)?));
         for (node, shard) in replica.shards.iter().filter_map(|shard| report(shard.node)) {

@@ -82,7 +82,8 @@ impl<'a> Comparison<'a> {
 
     /// Whether the canary has had too few answers for a verdict, while more are to be expected.
     pub(super) fn awaits_answers(&self, elapsed: Duration) -> bool {
-        let (new, old) = (&self.new, &self.old);
+        let new = &self.new;
+        let old = &self.old;
         let lacks_calls = old.requests.tool_calls > 0 && new.lifetime.tool_calls < ENOUGH_ANSWERS;
         let awaits_calls =
             self.is_binding() && (lacks_calls || self.evidence_of_broken_calls() >= SUSPICIOUS_G);
@@ -106,7 +107,8 @@ impl<'a> Comparison<'a> {
     }
 
     fn broken_calls(&self) -> Option<String> {
-        let (new, old) = (self.new.lifetime, self.old.lifetime);
+        let new = self.new.lifetime;
+        let old = self.old.lifetime;
         (new.broken_tool_calls >= MIN_BROKEN && self.evidence_of_broken_calls() >= CLEAR_G).then(|| {
             format!(
                 "broke the tool calls of {} of {} answers, and the version before it of {} of {}",
@@ -118,7 +120,8 @@ impl<'a> Comparison<'a> {
     /// Compares with all answers of the old replicas. The rate must also be twice that of their latest ones, since a client with
     /// difficult tools may have arrived lately.
     fn evidence_of_broken_calls(&self) -> f64 {
-        let (new, old) = (self.new.lifetime, self.old.lifetime);
+        let new = self.new.lifetime;
+        let old = self.old.lifetime;
         let rate = |counts: RequestCounts| counts.broken_tool_calls as f64 / counts.tool_calls.max(1) as f64;
         if old.tool_calls == 0 || rate(new) <= 2.0 * rate(old).max(rate(self.old.requests)) {
             return 0.0;
@@ -137,8 +140,8 @@ impl<'a> Comparison<'a> {
     /// After the canary, the two versions no longer have the same load.
     fn speeds(&self) -> Option<Speeds> {
         let limit = self.deployment.spec.rollout.max_slowdown_percent.filter(|_| self.is_canary())?;
-        let ((new, new_variance), (old, old_variance)) =
-            (mean_log_time(self.new.requests)?, mean_log_time(self.old.requests)?);
+        let (new, new_variance) = mean_log_time(self.new.requests)?;
+        let (old, old_variance) = mean_log_time(self.old.requests)?;
         let z_score = (new - old - (f64::from(limit) / 100.0).ln_1p()) / (new_variance + old_variance).sqrt();
         Some(Speeds { new_ms: new.exp() / 1000.0, old_ms: old.exp() / 1000.0, limit, z_score })
     }
@@ -161,7 +164,8 @@ fn log_likelihood(counts: RequestCounts) -> f64 {
 
 /// Returns the mean logarithm of the microseconds per token, and the variance of that mean.
 fn mean_log_time(counts: RequestCounts) -> Option<(f64, f64)> {
-    let (count, unit) = (counts.timed as f64, RequestCounts::LOG_SCALE);
+    let count = counts.timed as f64;
+    let unit = RequestCounts::LOG_SCALE;
     let mean = counts.log_token_time as f64 / unit / count;
     let squares = counts.log_token_time_squares as f64 / (unit * unit) / count;
     (counts.timed >= ENOUGH_ANSWERS).then(|| (mean, (squares - mean * mean).max(0.0) / (count - 1.0)))

@@ -37,7 +37,8 @@ pub(super) struct RolloutInputs {
 /// Returns the command that advances the rollout of a deployment, warns of it or rolls it back; `None` while there is nothing to do.
 pub(super) fn next_step(state: &ClusterState, name: &ModelId, inputs: &RolloutInputs) -> Option<Command> {
     let deployment = state.deployments().get(name)?;
-    let (rollout, expected) = (deployment.rollout?, deployment.changed);
+    let rollout = deployment.rollout?;
+    let expected = deployment.changed;
     let versions = state.versions(name).into_iter().rev().map(|(key, spec)| Version {
         name: &key.version,
         replicas: spec.replicas,
@@ -46,10 +47,9 @@ pub(super) fn next_step(state: &ClusterState, name: &ModelId, inputs: &RolloutIn
     });
     let (mut new, others): (Vec<_>, Vec<_>) =
         versions.partition(|version| version.name == deployment.version);
-    let (new, old) = (
-        new.pop()?,
-        others.iter().map(|version| &version.health).fold(VersionHealth::default(), VersionHealth::plus),
-    );
+    let new = new.pop()?;
+    let old =
+        others.iter().map(|version| &version.health).fold(VersionHealth::default(), VersionHealth::plus);
     let can_return = deployment.previous.as_ref().is_some_and(|previous| !previous.is_unproven);
     let defect = match &inputs.parts {
         PartsHealth::Defective(defect) if deployment.is_unproven() => Some(defect.clone()),
@@ -63,7 +63,8 @@ pub(super) fn next_step(state: &ClusterState, name: &ModelId, inputs: &RolloutIn
         return Some(Command::RollBack { name: name.clone(), expected, reason: Some(describe(defect)) });
     }
     if let Some(regression) = regression.filter(|_| deployment.findings.regression.is_none()) {
-        let (version, finding) = (deployment.version.clone(), Finding::Regression(describe(regression)));
+        let version = deployment.version.clone();
+        let finding = Finding::Regression(describe(regression));
         return Some(Command::RecordFinding { name: name.clone(), version, finding });
     }
     let limits = Availability::new(deployment, rollout);
@@ -101,7 +102,8 @@ fn next_phase(
     is_held: bool,
 ) -> Option<RolloutPhase> {
     let Division { deployment, limits, new: Version { health: new, .. }, old, .. } = division;
-    let (size, elapsed) = (deployment.spec.replicas, inputs.elapsed);
+    let size = deployment.spec.replicas;
+    let elapsed = inputs.elapsed;
     let is_doubtful =
         deployment.is_unproven() && (inputs.parts == PartsHealth::Pending || verdict::is_doubtful(new, old));
     let is_stuck = inputs.is_blocked && new.starting == 0 && new.ready > 0;

@@ -96,7 +96,8 @@ impl Rate {
         }
         let [new_count, new_total, old_count, old_total] =
             [self.count, self.total, old.count, old.total].map(|count| count as f64);
-        let (new_rate, old_rate) = (new_count / new_total, old_count / old_total);
+        let new_rate = new_count / new_total;
+        let old_rate = old_count / old_total;
         let pooled = (new_count + old_count) / (new_total + old_total);
         let variance = pooled * (1.0 - pooled) * (1.0 / new_total + 1.0 / old_total);
         new_rate >= 2.0 * old_rate && new_rate - old_rate >= MIN_Z_SCORE * variance.sqrt()
@@ -114,7 +115,8 @@ mod tests {
 
     #[test]
     fn unanswered_requests_hold_a_rollout_and_only_many_without_any_answer_roll_it_back() {
-        let (busy, none) = ([100, 0, 5, 8], [0; 4]);
+        let busy = [100, 0, 5, 8];
+        let none = [0; 4];
         for (new, old, seconds, expected) in [
             (none, busy, 600, (false, false)),
             ([0, 0, 0, 1], busy, 600, (true, false)),
@@ -130,7 +132,8 @@ mod tests {
             ([0, 0, 12, 0], none, 10, (true, false)),
             ([0, 0, 12, 0], none, 60, (true, true)),
         ] {
-            let (new, old) = (version(new), version(old));
+            let new = version(new);
+            let old = version(old);
             let verdict =
                 (is_doubtful(&new, &old), defect(&new, &old, Duration::from_secs(seconds)).is_some());
             assert_eq!(verdict, expected, "{new:?} beside {old:?}");

@@ -150,7 +150,9 @@ impl Affinity {
         let (_, hit) =
             slot.get_or_insert((index, ExpectedHit { prompt: self.prompt, ..ExpectedHit::default() }));
         if retained.tokens > hit.cached {
-            (hit.cached, hit.loading, hit.tier) = (retained.tokens, retained.loading, retained.tier);
+            hit.cached = retained.tokens;
+            hit.loading = retained.loading;
+            hit.tier = retained.tier;
         }
         hit.continues_session |= continues_session;
     }
@@ -169,7 +171,8 @@ impl Affinity {
     /// Returns the time that the prompt costs at a candidate, beyond that at an idle one with its longest cached prefix.
     pub(super) fn cost(&self, index: usize, candidate: &Candidate, own: InFlight) -> Duration {
         let hit = self.hit(index);
-        let (prompt, cached) = (u64::from(self.prompt), u64::from(hit.cached));
+        let prompt = u64::from(self.prompt);
+        let cached = u64::from(hit.cached);
         let lost = u64::from(self.longest).saturating_sub(cached);
         let time = |tokens: u64| candidate.prefill_time(u32::try_from(tokens).unwrap_or(u32::MAX));
         let patience = self.backlog.min(time(lost * BACKLOG_PATIENCE));

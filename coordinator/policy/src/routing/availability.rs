@@ -59,7 +59,8 @@ pub(super) fn availability<'a>(
 ) -> ReplicaAvailability<'a> {
     let mut draining = false;
     let mut loading = false;
-    let (mut head, mut further_gpus) = (None, Vec::new());
+    let mut head = None;
+    let mut further_gpus = Vec::new();
     for shard in &replica.shards {
         let node = reports.get(&shard.node);
         if state.is_node_lost(shard.node) && node.is_none_or(|node| node.age > MAX_AGE_OF_LOST) {

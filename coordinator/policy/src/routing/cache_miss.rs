@@ -88,7 +88,8 @@ impl SentPrompt {
             Ancestry::Rewrites { message, .. } => MissReason::Changed(Some(message)),
             Ancestry::Extends { rank, .. } if rank != self.rank => MissReason::Moved(rank),
             Ancestry::Extends { rank, used, .. } => {
-                let (cache, idle) = (table.candidate(&self.pool, rank)?.cache, now.saturating_sub(used));
+                let cache = table.candidate(&self.pool, rank)?.cache;
+                let idle = now.saturating_sub(used);
                 if cache.was_reset_within(idle) {
                     MissReason::Restarted
                 } else if is_attached && !cache.has_events() && usage.cached == 0 {

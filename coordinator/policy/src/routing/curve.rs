@@ -77,7 +77,8 @@ impl Curve {
         points.retain(|point| usual.contains(&point.time));
         let count = points.len() as u64;
         let sum = |value: fn(&Point) -> u64| points.iter().map(value).sum::<u64>();
-        let (requests, time) = (sum(|point| point.requests) / count, sum(|point| point.time) / count);
+        let requests = sum(|point| point.requests) / count;
+        let time = sum(|point| point.time) / count;
         Self::through(requests, time, slope(&points, requests, time), sum(|point| point.speed), count)
     }
 

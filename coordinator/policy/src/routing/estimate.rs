@@ -195,7 +195,8 @@ pub(super) fn blend(own: u64, mean: u64, weight: u64, age: Duration) -> u64 {
 
 /// `share` parts of `own`, and `mean` for the rest of `total`.
 fn mix(own: u64, mean: u64, share: u64, total: u64) -> u64 {
-    let (share, total) = (u128::from(share), u128::from(total));
+    let share = u128::from(share);
+    let total = u128::from(total);
     let sum = u128::from(own) * share + u128::from(mean) * (total - share);
     u64::try_from(sum / total).unwrap_or(u64::MAX)
 }

@@ -297,7 +297,8 @@ fn best_of_few<'a>(
     sample: impl Fn(usize) -> Option<Sample<'a>>,
     mut see: impl FnMut(&Sample<'a>),
 ) -> Option<(Sample<'a>, Duration)> {
-    let (mut best, mut least_load): (Option<Sample<'a>>, _) = (None, Duration::MAX);
+    let mut best: Option<Sample<'a>> = None;
+    let mut least_load = Duration::MAX;
     for drawn in 0..MAX_CHOICES {
         if best.as_ref().is_some_and(|best| drawn >= choices(best.candidate)) {
             break;

@@ -170,8 +170,10 @@ mod tests {
 
     #[test]
     fn a_conversation_that_goes_on_keeps_its_hashes_and_names_its_earlier_prompt() {
-        let (question, answer) = ("why? ".repeat(500), "because ".repeat(5000));
-        let (before, after) = (hashes(&[&question]), hashes(&[&question, &answer]));
+        let question = "why? ".repeat(500);
+        let answer = "because ".repeat(5000);
+        let before = hashes(&[&question]);
+        let after = hashes(&[&question, &answer]);
         assert_eq!((before.len(), after.len()), (5, 22));
         assert_eq!(before[..], after[..5]);
         assert_ne!(after[5], hashes(&[&question, &answer[1..]])[5]);

@@ -114,7 +114,9 @@ mod tests {
 
     #[test]
     fn a_set_keeps_the_latest_uses_and_a_late_report_makes_none_older() {
-        let (memory, hash, at) = (PrefixMemory::default(), u64::MAX, Duration::from_secs);
+        let memory = PrefixMemory::default();
+        let hash = u64::MAX;
+        let at = Duration::from_secs;
         (0..100).for_each(|replica| memory.insert(hash, ReplicaId(replica).into(), at(replica)));
         memory.insert(hash, ReplicaId(99).into(), at(50));
         let mut users: Vec<_> = memory.users(hash, at(100)).collect();

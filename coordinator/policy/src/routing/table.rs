@@ -289,7 +289,10 @@ impl<'a> Draft<'a> {
             ReplicaAvailability::Loading => self.loading += 1,
             ReplicaAvailability::Draining => self.draining += 1,
             ReplicaAvailability::Quarantined => self.quarantined += 1,
-            ReplicaAvailability::Failed(why) => (self.failed, self.failure) = (self.failed + 1, Some(why)),
+            ReplicaAvailability::Failed(why) => {
+                self.failed += 1;
+                self.failure = Some(why);
+            }
             ReplicaAvailability::Unavailable => {}
         }
     }

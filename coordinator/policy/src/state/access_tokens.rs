@@ -99,7 +99,8 @@ impl ClusterState {
         if id.is_empty() || id.len() > MAX_ID_BYTES {
             return Err(CommandRefusal::InvalidField { field: Field::AccessToken });
         }
-        let (revoked, now) = (&mut self.access_tokens.revoked, self.clock);
+        let revoked = &mut self.access_tokens.revoked;
+        let now = self.clock;
         revoked.retain(|_, ends| *ends > now);
         if revoked.contains_key(&id) || ends <= now {
             return Ok(CommandOutcome::Unchanged);

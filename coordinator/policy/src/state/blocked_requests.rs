@@ -39,7 +39,8 @@ impl ClusterState {
         request: Option<BlockedRequest>,
         now: UnixMillis,
     ) -> CommandOutcome {
-        let (before, blocked) = (self.blocked_requests.size(), &mut self.blocked_requests);
+        let before = self.blocked_requests.size();
+        let blocked = &mut self.blocked_requests;
         retain(blocked, |known| known.until > now);
         let Some(request) = request else {
             return if blocked.size() < before { CommandOutcome::Applied } else { CommandOutcome::Unchanged };

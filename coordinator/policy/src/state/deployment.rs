@@ -158,7 +158,9 @@ impl Deployment {
         if template.launch.prefill.is_some() != self.spec.template.launch.prefill.is_some() {
             self.spec.prefill = prefill;
         }
-        (self.spec.template, self.version, self.spec.replicas) = (template, version, replicas);
+        self.spec.template = template;
+        self.version = version;
+        self.spec.replicas = replicas;
     }
 
     /// Whether a rollout still has to prove the version.

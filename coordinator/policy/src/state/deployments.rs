@@ -77,7 +77,8 @@ impl ClusterState {
         self.add_target(&key, change)?;
         let replicas = replicas_after_change(before.as_ref(), spec, &key.version);
         let prefill = spec.prefill.after(before.as_ref().map(|known| known.spec.prefill));
-        let (spec, version) = (DeploymentSpec { replicas, prefill, ..spec.clone() }, key.version);
+        let spec = DeploymentSpec { replicas, prefill, ..spec.clone() };
+        let version = key.version;
         let mut next = Deployment {
             spec,
             version,
@@ -105,8 +106,11 @@ impl ClusterState {
     /// Sets where a rollback of the changed deployment leads, and which rollout goes on.
     fn continue_from(&self, before: Deployment, next: &mut Deployment) {
         if before.version == next.version {
-            (next.previous, next.rollout) = (before.previous, before.rollout);
-            (next.scaling, next.start, next.findings) = (before.scaling, before.start, before.findings);
+            next.previous = before.previous;
+            next.rollout = before.rollout;
+            next.scaling = before.scaling;
+            next.start = before.start;
+            next.findings = before.findings;
             let size = std::mem::replace(&mut next.spec.replicas, before.spec.replicas);
             return self.resize(next, size);
         }
@@ -153,7 +157,8 @@ impl ClusterState {
 
     /// Adds a new version without replicas and without traffic.
     fn add_target(&mut self, key: &ModelKey, change: &DeploymentChange) -> Result<(), CommandRefusal> {
-        let (known, template) = (self.models.get(key).map(|known| known.replicas), &change.spec.template);
+        let known = self.models.get(key).map(|known| known.replicas);
+        let template = &change.spec.template;
         if known.is_some() && !self.version_settings(key).has_placement_of(template) {
             return Err(CommandRefusal::ModelDiffers { model: key.clone() });
         }
@@ -282,7 +287,8 @@ impl ClusterState {
         deployment.restore(Revision { replicas, ..previous });
         deployment.start = self.before_first_start();
         deployment.previous = reason.is_none().then_some(left);
-        (deployment.rollback_reason, deployment.findings.regression) = (reason, None);
+        deployment.rollback_reason = reason;
+        deployment.findings.regression = None;
         deployment.spec.rollout.canary_percent = None;
         self.all_or_nothing(|draft| draft.put_deployment(name, deployment))
     }

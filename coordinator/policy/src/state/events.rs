@@ -134,7 +134,8 @@ impl ClusterState {
                 .iter()
                 .filter_map(|(id, heat)| {
                     let before = self.nodes.get(id)?.heat.heat.scheduling;
-                    let (now, band) = (heat.scheduling, heat.band.as_str());
+                    let now = heat.scheduling;
+                    let band = heat.band.as_str();
                     let text =
                         format!("went from {} to {}; its best GPU is {band}", before.as_str(), now.as_str());
                     (before != now).then(|| {
@@ -284,7 +285,8 @@ impl ClusterState {
                 )
             });
         }
-        let (version, replicas) = (change.version.name(), change.spec.replicas);
+        let version = change.version.name();
+        let replicas = change.spec.replicas;
         let (reason, message) = match self.deployment(name) {
             None => ("ModelAdded", format!("an admin added version {version}; desired replicas: {replicas}")),
             Some(old) if old.version != version => {

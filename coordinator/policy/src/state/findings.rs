@@ -131,7 +131,8 @@ impl Deployment {
     /// Describes a check that the previous version has passed and the current one has failed.
     pub(crate) fn failed_check(&self) -> Option<String> {
         self.required_checks().filter(|(_, record)| record.is_decided()).find_map(|(check, record)| {
-            let (times, failure) = (record.attempts, record.failure?);
+            let times = record.attempts;
+            let failure = record.failure?;
             Some(format!("failed the {check} {times} times, which the version before it passed: {failure}"))
         })
     }
@@ -195,7 +196,8 @@ impl ClusterState {
                 if !next.open_checks().any(is_due) {
                     return Err(stale());
                 }
-                let (before, record) = (next.failed_check(), CheckRecord { attempts: attempt + 1, failure });
+                let before = next.failed_check();
+                let record = CheckRecord { attempts: attempt + 1, failure };
                 next.findings.checks.entry(version.to_owned()).or_default().insert(check, record);
                 if let Some(failure) = next.failed_check().filter(|_| before.is_none()) {
                     next.findings.regression = Some(format!("version {} {failure}", next.version));

@@ -63,7 +63,8 @@ impl ClusterState {
     /// Returns the key and the message whose HMAC is a tenant's cache salt. A restore changes every salt, since the backup may be
     /// older than an erasure.
     pub fn cache_salt_input(&self, tenant: &TenantId) -> Option<(&StreamSecret, Vec<u8>)> {
-        let (secret, identity) = (self.kv_cache.secret.as_ref()?, self.identity.as_ref()?);
+        let secret = self.kv_cache.secret.as_ref()?;
+        let identity = self.identity.as_ref()?;
         let removal = self.kv_cache.removals.get(&bucket(tenant)).copied().unwrap_or_default();
         Some((
             secret,

@@ -159,7 +159,8 @@ impl ClusterState {
     }
 
     fn add_sign_in(&mut self, digest: KeyDigest, sign_in: SignIn) -> Result<(), CommandRefusal> {
-        let (person @ Person { name, tenant, .. }, now) = (&sign_in.person, self.clock);
+        let person @ Person { name, tenant, .. } = &sign_in.person;
+        let now = self.clock;
         check_text("a person's name", name, Consumer::MAX_USER_BYTES)?;
         if *tenant == TenantId::default() || tenant.as_str() == NOBODY {
             return Err(refusal("that tenant's name is reserved: choose another one"));

@@ -109,7 +109,8 @@ impl ClusterState {
 
     fn pool_size(&self, version: &ModelSpec) -> u32 {
         let Some(deployment) = self.deployments.get(&version.id) else { return version.replicas.min(1) };
-        let (spec, previous) = (&deployment.spec, deployment.previous.as_ref());
+        let spec = &deployment.spec;
+        let previous = deployment.previous.as_ref();
         let without_roles = previous.filter(|_| spec.template.launch.prefill.is_none());
         let whole = without_roles.map_or(spec.prefill, |previous| previous.prefill).replicas;
         whole.saturating_mul(version.replicas).div_ceil(spec.replicas.max(1)).min(whole)

@@ -73,7 +73,8 @@ impl ClusterState {
         if budgets == self.power.budgets {
             return Ok(CommandOutcome::Unchanged);
         }
-        (self.power.budgets, self.power.changed) = (budgets, self.mark_changed());
+        self.power.budgets = budgets;
+        self.power.changed = self.mark_changed();
         Ok(CommandOutcome::Applied)
     }
 

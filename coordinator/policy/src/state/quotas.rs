@@ -90,7 +90,8 @@ impl Month {
     pub const fn of(time: UnixMillis) -> Self {
         // Counted from a first of March, so that leap days come last. Four hundred years have as many days each time.
         let days = time.0 / (24 * 60 * 60 * 1000) + 719_468;
-        let (era, day) = (days / 146_097, days % 146_097);
+        let era = days / 146_097;
+        let day = days % 146_097;
         let year = (day - day / 1460 + day / 36_524 - day / 146_096) / 365;
         let day_of_year = day - (365 * year + year / 4 - year / 100);
         let month_from_march = (5 * day_of_year + 2) / 153;
@@ -187,7 +188,8 @@ impl ClusterState {
         }
         // Also an earlier one: a clock that was ahead once must not count for long.
         if month != *current {
-            (*current, *used) = (month, SharedMap::default());
+            *current = month;
+            *used = SharedMap::default();
         }
         for (consumer, tokens) in tokens {
             let known = used.get(&consumer).copied();

@@ -59,7 +59,8 @@ impl ClusterState {
     /// Sets the size of a deployment. The old version of a rollout and the target of a rollback follow it.
     pub(super) fn resize(&self, deployment: &mut Deployment, size: u32) {
         let Deployment { spec, previous, rollout, .. } = deployment;
-        let (before, is_elastic) = (std::mem::replace(&mut spec.replicas, size), spec.autoscaling.is_some());
+        let before = std::mem::replace(&mut spec.replicas, size);
+        let is_elastic = spec.autoscaling.is_some();
         if !self.scales_rollouts() || (size == before && !is_elastic) {
             return;
         }

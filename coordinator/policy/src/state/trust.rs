@@ -161,7 +161,8 @@ impl ClusterState {
         self.stream_keys.clear();
         self.sign_ins = super::SharedMap::default();
         let Some(newest) = self.trust.authorities.first() else { return self };
-        let (certificate_life_ms, added) = (newest.certificate_life_ms, self.certificate_number(self.epoch));
+        let certificate_life_ms = newest.certificate_life_ms;
+        let added = self.certificate_number(self.epoch);
         let authority = Authority { certificate, key, certificate_life_ms, added, since: self.clock };
         self.trust = ClusterTrust {
             authorities: vec![authority],
@@ -170,7 +171,8 @@ impl ClusterState {
         };
         // No node can connect any more, and only a lost node may join again under its uuid.
         for node in self.nodes.values_mut().filter(|node| node.health == NodeHealth::Live) {
-            (node.health, node.health_since) = (NodeHealth::Lost, self.epoch);
+            node.health = NodeHealth::Lost;
+            node.health_since = self.epoch;
         }
         self
     }

@@ -94,9 +94,10 @@ fn an_adapter_fits_only_its_base_and_copies_of_it() {
 
 #[test]
 fn requests_go_to_the_replica_with_the_adapter_until_it_is_busy() {
-    let (state, here) = (served(), region("a"));
-    let (mut reports, adapter) =
-        (all_ready(&state), WantedAdapter::new(&state, &state.adapters()[&model("poet")]));
+    let state = served();
+    let here = region("a");
+    let mut reports = all_ready(&state);
+    let adapter = WantedAdapter::new(&state, &state.adapters()[&model("poet")]);
     let picks = |table, busy: u32| {
         let own = |DataRank { replica, .. }| InFlight {
             requests: busy * u32::from(replica == ReplicaId(3)),
@@ -130,7 +131,8 @@ fn requests_go_to_the_replica_with_the_adapter_until_it_is_busy() {
 fn rolling_out(old: &str, new: &str, adapters: u8) -> Fleet {
     let with_lora = |version| {
         let mut spec = settings(version, 2, 1);
-        (spec.template.engine, spec.template.launch.lora) = (Some("vllm".to_owned()), base().launch.lora);
+        spec.template.engine = Some("vllm".to_owned());
+        spec.template.launch.lora = base().launch.lora;
         spec
     };
     let mut fleet = Fleet::new(&[2, 2]);
@@ -184,7 +186,8 @@ fn an_adapter_that_never_worked_is_reported_once_and_holds_up_no_rollout() {
 
 #[test]
 fn a_request_can_be_retried_while_only_the_rejected_version_is_ready() {
-    let (mut fleet, here) = (rolling_out("1", "rejects", 1), region("a"));
+    let mut fleet = rolling_out("1", "rejects", 1);
+    let here = region("a");
     assert!((0..100).any(|_| {
         fleet.tick();
         fleet.deployment().rollback_reason.is_some()

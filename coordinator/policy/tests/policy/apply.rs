@@ -43,7 +43,8 @@ proptest! {
 
     #[test]
     fn the_same_log_gives_the_same_state_and_outcomes_after_encoding_and_decoding(log in any_log(60)) {
-        let (mut one, mut other) = (ClusterState::default(), ClusterState::default());
+        let mut one = ClusterState::default();
+        let mut other = ClusterState::default();
         for command in log {
             let decoded: Command = round_trip(&command);
             prop_assert_eq!(&decoded, &command);

@@ -16,7 +16,8 @@ proptest! {
     fn no_order_of_setbacks_and_tokens_gives_a_request_more_engines(
         steps in prop::collection::vec((0..6_usize, any::<bool>()), 40..80),
     ) {
-        let (mut budget, mut engines) = (AttemptBudget::default(), 0);
+        let mut budget = AttemptBudget::default();
+        let mut engines = 0;
         for (kind, has_token) in steps {
             if budget.is_spent() {
                 break;
@@ -33,7 +34,8 @@ proptest! {
 
 #[test]
 fn only_crashes_that_point_at_a_request_block_it() {
-    let (own, other) = (tenant("a"), tenant("b"));
+    let own = tenant("a");
+    let other = tenant("b");
     for (setback, pause, needed) in [
         (Setback::CrashOnProbation, 0, Some(1)),
         (Setback::Stall, 5000, Some(2)),
@@ -44,8 +46,8 @@ fn only_crashes_that_point_at_a_request_block_it() {
         (Setback::Disconnection, 5000, None),
         (Setback::Loss, 5000, None),
     ] {
-        let (mut suspects, incident) =
-            (Suspects::default(), Incident { tenant: &own, hash: "h", replica: ReplicaId(1), version: "1" });
+        let mut suspects = Suspects::default();
+        let incident = Incident { tenant: &own, hash: "h", replica: ReplicaId(1), version: "1" };
         let blocked =
             (1..20).find(|count| suspects.record(incident, setback, UnixMillis(count * pause)).is_some());
         assert_eq!(blocked, needed, "{setback:?}");

@@ -92,7 +92,8 @@ impl Fleet {
             time -= self.uniform().ln();
         }
         while let Some(&arrival) = self.queue.front() {
-            let (now, tokens) = (self.now, self.uniform().mul_add(300.0, 50.0));
+            let now = self.now;
+            let tokens = self.uniform().mul_add(300.0, 50.0);
             let open = self.replicas.iter_mut().filter(|it| it.ready_at <= now && !it.is_draining);
             let Some(replica) = open.filter(|it| it.active() < SEQUENCES).min_by_key(|it| it.active()) else {
                 break;
@@ -160,7 +161,9 @@ impl Fleet {
     fn settled(rule: Autoscaling, rate: f64, seed: u64) -> Self {
         let mut fleet = Self::new(rule, 1, seed);
         fleet.run(600, rate);
-        (fleet.admitted, fleet.late, fleet.changes) = (0, 0, Vec::new());
+        fleet.admitted = 0;
+        fleet.late = 0;
+        fleet.changes = Vec::new();
         fleet
     }
 }
@@ -237,7 +240,8 @@ fn released_requests_that_both_gateway_and_replica_report_are_no_burst() {
     let mut autoscaler = Fleet::settled(RULE, 0.5, 1).autoscaler;
     let full =
         [LoadReport { queued: 84, ..Replica { tokens_left: vec![1.0; 16], ..Replica::default() }.load() }];
-    let (idle, none) = ([LoadReport::default()], []);
+    let idle = [LoadReport::default()];
+    let none = [];
     for (loads, held) in [(&none[..], 100), (&idle, 100), (&full, 100), (&full, 0), (&full, 0), (&full, 0)] {
         let seen = Observation {
             elapsed: SECOND,
@@ -272,7 +276,8 @@ fn a_new_leader_keeps_the_replicas_until_it_knows_the_demand() {
 
 /// Returns the replicas after a minute in which one replica has had this load, and has finished two requests a second.
 fn replicas_for(load: LoadReport) -> (u32, String) {
-    let (mut autoscaler, mut replicas) = (Autoscaler::default(), 1);
+    let mut autoscaler = Autoscaler::default();
+    let mut replicas = 1;
     for _ in 0..60 {
         let seen = Observation {
             elapsed: SECOND,
@@ -322,17 +327,15 @@ fn prompts_that_keep_a_replica_busy_add_replicas_although_its_batch_has_room() {
 
 #[test]
 fn many_short_prompts_add_no_replica_although_one_is_always_in_progress() {
-    let (mut autoscaler, loads) = (
-        Autoscaler::default(),
-        [LoadReport {
-            active: 40,
-            busy_milli: 40_000,
-            sequences: 256,
-            millitokens_per_second: 4_000_000,
-            prefill_backlog: 100,
-            ..Default::default()
-        }],
-    );
+    let mut autoscaler = Autoscaler::default();
+    let loads = [LoadReport {
+        active: 40,
+        busy_milli: 40_000,
+        sequences: 256,
+        millitokens_per_second: 4_000_000,
+        prefill_backlog: 100,
+        ..Default::default()
+    }];
     let seen = Observation {
         elapsed: SECOND,
         replicas: 1,
@@ -373,7 +376,8 @@ proptest! {
         let rule = Autoscaling { min, max: min + extra, queue_time_ms: target, time_per_token_ms: target, scale_down_delay_s: target };
         let mut autoscaler = Autoscaler::default();
         for (elapsed, loads, finished, held, start) in rounds {
-            let (elapsed, start_time) = (Duration::from_millis(elapsed), Duration::from_secs(start));
+            let elapsed = Duration::from_millis(elapsed);
+            let start_time = Duration::from_secs(start);
             let seen = Observation { elapsed, replicas, loads: &loads, finished, held, is_in_use: false, is_starting: false, start_time };
             if let Some(change) = autoscaler.decide(&rule, &seen) {
                 prop_assert_ne!(change.replicas, replicas);

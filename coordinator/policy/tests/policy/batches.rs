@@ -23,7 +23,8 @@ fn change(state: &mut ClusterState, change: BatchChange, now: u64) -> bool {
 }
 
 fn add_batch(state: &mut ClusterState, id: &str) -> bool {
-    let (parts, end) = (FileParts { owner: "input".to_owned(), writers: vec![(0, 1)] }, UnixMillis(HOUR));
+    let parts = FileParts { owner: "input".to_owned(), writers: vec![(0, 1)] };
+    let end = UnixMillis(HOUR);
     let batch = BatchRecord {
         id: id.to_owned(),
         tenant: tenant("t"),
@@ -164,8 +165,8 @@ fn a_batch_takes_only_free_gpus_and_gives_them_to_any_model_with_requests() {
 #[test]
 fn bytes_count_from_the_start_of_an_upload_until_no_batch_needs_them() {
     let Fleet { mut state, .. } = Fleet::new(&[]);
-    let (own, stored) =
-        (tenant("t"), |state: &ClusterState| state.batches().stored_bytes(Some(&tenant("t"))));
+    let own = tenant("t");
+    let stored = |state: &ClusterState| state.batches().stored_bytes(Some(&tenant("t")));
     for owner in ["a", "b"] {
         let upload = Upload {
             owner: owner.to_owned(),
@@ -184,7 +185,8 @@ fn bytes_count_from_the_start_of_an_upload_until_no_batch_needs_them() {
     assert!(round_trip(&state) == state && stored(&state) == 15 << 30);
 
     let parts = FileParts { owner: "b".to_owned(), writers: vec![(0, 1)] };
-    let (created, expires) = (UnixMillis(0), UnixMillis(HOUR));
+    let created = UnixMillis(0);
+    let expires = UnixMillis(HOUR);
     let file = BatchFile {
         id: "f".to_owned(),
         tenant: own.clone(),
@@ -220,8 +222,8 @@ fn bytes_count_from_the_start_of_an_upload_until_no_batch_needs_them() {
 
 #[test]
 fn a_restored_cluster_deletes_only_its_own_parts_and_those_that_nobody_can_need() {
-    let (copy, day) =
-        (StoreClaim { lineage: 7, adopted: UnixMillis(0) }, |days: u64| UnixMillis(days * 24 * HOUR));
+    let copy = StoreClaim { lineage: 7, adopted: UnixMillis(0) };
+    let day = |days: u64| UnixMillis(days * 24 * HOUR);
     let heir = StoreClaim { adopted: day(2), ..copy };
     for (claim, lineage, created, now, covers) in [
         (copy, 7, 1, 1, true),
@@ -243,7 +245,9 @@ proptest! {
     /// The counts of all requests are never updated, as if they lagged for ever.
     #[test]
     fn lines_leave_a_reserve_of_every_limit(kind in 0..4_usize, limit in 2..400_u32, tokens in 1..20_u64, ticks in 1..30_usize) {
-        let (consumer, mut ledger, mut quota) = (Consumer::Tenant(tenant("t")), LineLedger::default(), Quota::default());
+        let consumer = Consumer::Tenant(tenant("t"));
+        let mut ledger = LineLedger::default();
+        let mut quota = Quota::default();
         let budget = 40 + u64::from(limit);
         match kind {
             0 => quota.requests_per_minute = Some(limit),
@@ -251,7 +255,10 @@ proptest! {
             2 => quota.tokens_per_minute = Some(budget),
             _ => quota.tokens_per_month = Some(budget),
         }
-        let (quota, mut ends, mut started, mut last) = ((consumer.clone(), quota), Vec::new(), 0_u64, None);
+        let quota = (consumer.clone(), quota);
+        let mut ends = Vec::new();
+        let mut started = 0_u64;
+        let mut last = None;
         for tick in 0..500 {
             let now = Duration::from_millis(100 * tick as u64);
             for _ in ends.extract_if(.., |end| *end == tick) {

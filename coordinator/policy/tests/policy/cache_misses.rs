@@ -27,7 +27,8 @@ fn send(prefixes: &PrefixMemory, gateway: &MessageMemory, chat: &str) -> Ancestr
 }
 
 fn after_three_turns(chat: &str, is_same_gateway: bool) -> Ancestry {
-    let (prefixes, gateways) = (PrefixMemory::default(), <[MessageMemory; 2]>::default());
+    let prefixes = PrefixMemory::default();
+    let gateways = <[MessageMemory; 2]>::default();
     for turn in ["tsa", "tsaAb", "tsaAbBc"] {
         send(&prefixes, &gateways[1], turn);
     }
@@ -45,7 +46,8 @@ fn the_first_changed_message_is_named_and_another_conversation_is_new() {
     assert_eq!(after_three_turns("tsxAbBc", true), Ancestry::Rewrites { tokens: 5000, message: 2 });
     assert_eq!(after_three_turns("tsaAbBxCd", false), rewrites(5), "another gateway knows only the turns");
     assert_eq!(["tsx", "txa", "tsxXyYz"].map(|chat| after_three_turns(chat, true)), [Ancestry::None; 3]);
-    let (prefixes, gateway) = Default::default();
+    let prefixes = Default::default();
+    let gateway = Default::default();
     assert_eq!(
         ["taAbBc", "taAbBd", "taAxXy"].map(|chat| send(&prefixes, &gateway, chat)),
         [Ancestry::None; 3],
@@ -55,8 +57,9 @@ fn the_first_changed_message_is_named_and_another_conversation_is_new() {
 
 #[test]
 fn the_state_of_the_replica_explains_the_miss_of_an_unchanged_conversation() {
-    let (state, ancestry, minutes) =
-        (served(&["a", "a"]), after_three_turns("tsaAbBcCd", false), Duration::from_mins);
+    let state = served(&["a", "a"]);
+    let ancestry = after_three_turns("tsaAbBcCd", false);
+    let minutes = Duration::from_mins;
     let reason = |replica, cached, losses| {
         let mut reports = all_ready(&state);
         replica_of(&mut reports, 1).cache.losses = losses;

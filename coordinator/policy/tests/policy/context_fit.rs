@@ -70,7 +70,8 @@ fn a_model_is_split_for_a_longer_context_only_if_one_node_holds_less_than_32768_
 
 #[test]
 fn only_the_memory_of_what_is_replaced_counts_as_free() {
-    let (mut state, old) = (nodes(&[WEIGHTS + 8192]), sized(8192, 1, false));
+    let mut state = nodes(&[WEIGHTS + 8192]);
+    let old = sized(8192, 1, false);
     apply(&mut state, add_version(old.clone()));
     assert_eq!(longest(&state, &old), Ok(8192));
     let new = ModelSpec { version: "2".to_owned(), sha256: "f".repeat(64), ..old };
@@ -83,7 +84,8 @@ fn only_the_memory_of_what_is_replaced_counts_as_free() {
 
 #[test]
 fn regions_and_the_limit_of_an_engine_apply_and_a_refusal_says_why() {
-    let (state, spec) = (nodes(&[WEIGHTS + 8192]), sized(8192, 1, false));
+    let state = nodes(&[WEIGHTS + 8192]);
+    let spec = sized(8192, 1, false);
     let fit = |name, limit| {
         longest_context(
             &state,
@@ -114,7 +116,8 @@ proptest! {
         replicas in 1..4_u32,
         can_be_split: bool,
     ) {
-        let (state, spec) = (nodes(&memories), sized(own, replicas, can_be_split));
+        let state = nodes(&memories);
+        let spec = sized(own, replicas, can_be_split);
         let Ok(context) = longest(&state, &spec) else {
             prop_assert!(placed(&state, &spec, own).is_empty() && placed(&state, &spec, own.min(2048)).is_empty());
             return Ok(());

@@ -48,7 +48,8 @@ fn a_model_without_a_deployment_implies_one_whose_changes_keep_its_replicas() {
     let sources = vec![ModelSource::Path("/models/m.gguf".to_owned())];
     apply(&mut state, add_version(ModelSpec { sources, ..spec("m", 1, 2) }.with_context(1024)));
     settle(&mut state);
-    let (replicas, implied) = (state.replicas().clone(), state.deployment(&model("m")).unwrap());
+    let replicas = state.replicas().clone();
+    let implied = state.deployment(&model("m")).unwrap();
     let template = &implied.spec.template;
     assert_eq!(
         (template.model.as_str(), template.context, implied.spec.replicas),
@@ -74,7 +75,8 @@ proptest! {
         allowed in prop::collection::btree_set("[abc]", 0..3),
         erased in prop::collection::vec("[abc]|_nobody", 1..4),
     ) {
-        let (mut state, names) = (fleet(&[server(2)]), ["a", "b", "c", "anonymous", "_nobody"].map(tenant));
+        let mut state = fleet(&[server(2)]);
+        let names = ["a", "b", "c", "anonymous", "_nobody"].map(tenant);
         let tenants = allowed.iter().map(|name| tenant(name)).collect();
         deploy(&mut state, "m", DeploymentSpec { tenants, ..settings("1", 1, 1) });
         for erased in erased.iter().map(|name| tenant(name)) {
@@ -108,7 +110,8 @@ fn a_version_that_an_earlier_client_adds_keeps_the_allowed_tenants() {
 fn an_equal_version_is_reused_and_other_arguments_or_regions_get_a_number() {
     let mut state = fleet(&[server(2)]);
     apply(&mut state, add_version(spec("m", 1, 2)));
-    let (mut template, mut described) = (settings("1", 1, 1).template, spec("m", 1, 5));
+    let mut template = settings("1", 1, 1).template;
+    let mut described = spec("m", 1, 5);
     assert_eq!(name_version(&state, &described, &template).version, "1");
     described.launch.engine_args = vec!["--enforce-eager".to_owned()];
     let second = name_version(&state, &described, &template);
@@ -187,7 +190,8 @@ proptest! {
             register(&mut state, 1, "a");
         }
         for (kind, name, version, replicas, alias) in log {
-            let (id, before) = (model(&name), state.clone());
+            let id = model(&name);
+            let before = state.clone();
             let spec = DeploymentSpec { aliases: [alias].into(), ..settings(&version, replicas, 1) };
             let expected = state.deployment(&id).map_or(Epoch(0), |known| known.changed);
             let command = match kind {

@@ -82,7 +82,8 @@ pub(crate) fn running(state: &ClusterState) -> PlacementInputs {
         PlacementInputs { live: state.nodes().keys().copied().collect(), ..Default::default() };
     for (id, replica) in state.replicas() {
         for shard in &replica.shards {
-            let (key, inventory) = ((fence(state, id.0), shard.node), &state.nodes()[&shard.node].inventory);
+            let key = (fence(state, id.0), shard.node);
+            let inventory = &state.nodes()[&shard.node].inventory;
             observed.ready.insert(key);
             observed.running_on.insert(key, shard.gpus.set.ids(inventory).cloned().collect());
         }

@@ -163,7 +163,8 @@ fn a_draining_gpu_moves_only_its_replica_and_a_hot_one_gets_none() {
     add(&mut state, "m", 1000, 6, "");
     settle(&mut state);
     let observe = |state: &ClusterState| {
-        let (draining, hot) = (SchedulingState::Draining, Heat { band: Band::Hot, ..Heat::default() });
+        let draining = SchedulingState::Draining;
+        let hot = Heat { band: Band::Hot, ..Heat::default() };
         let heat = [(gpu(2), Heat { scheduling: draining, ..Heat::default() }), (gpu(6), hot)];
         let mut observed = PlacementInputs { gpu_heat: [(NodeId(1), heat.into())].into(), ..running(state) };
         let affected = observed.running_on.iter().filter(|(_, gpus)| gpus.contains(&gpu(2)));
@@ -202,7 +203,8 @@ fn fail(state: &mut ClusterState, log: &mut FailureLog, failed: u64) -> Vec<Stri
 #[test]
 fn a_failed_replica_tries_other_gpus_but_a_broken_model_does_not_try_them_all() {
     for (replicas, moves) in [(2, [1, 1, 1]), (1, [1, 0, 0])] {
-        let (mut state, mut log) = (fleet(&[server(8)]), FailureLog::default());
+        let mut state = fleet(&[server(8)]);
+        let mut log = FailureLog::default();
         add(&mut state, "m", 1000, replicas, "");
         settle(&mut state);
         assert_eq!([(); 3].map(|()| fail(&mut state, &mut log, 1).len()), moves, "{replicas}");
@@ -219,7 +221,8 @@ fn an_upgrade_adopts_the_reported_gpus_and_replaces_only_a_double_booked_replica
     register(&mut state, 1, server(4));
     add(&mut state, "new", 1000, 1, "");
     assert_eq!(reasons(&state), [ShortfallReason::GpusUnknown]);
-    let (mut observed, before) = (running(&state), fence(&state, 1));
+    let mut observed = running(&state);
+    let before = fence(&state, 1);
     for (id, index) in [(1, 3), (2, 0), (3, 3)] {
         observed.running_on.insert((fence(&state, id), NodeId(1)), vec![gpu(index)]);
     }

@@ -28,7 +28,10 @@ fn any_inventory() -> impl Strategy<Value = NodeInventory> {
         (0..).zip(&mut inventory.gpus).for_each(|(index, gpu)| gpu.nvlink_group = index / linked);
         match kind {
             0 => inventory = NodeInventory::default(),
-            1 => (inventory.engines, inventory.built_in_uses_gpus) = (Vec::new(), true),
+            1 => {
+                inventory.engines = Vec::new();
+                inventory.built_in_uses_gpus = true;
+            }
             2 => {
                 inventory.engines.clear();
                 inventory.gpus.iter_mut().for_each(|gpu| gpu.traits.kind = DeviceKind::Simulated);
@@ -83,7 +86,8 @@ impl World {
                 register(state, node.0, inventory);
             }
             Event::ToggleHealth(index) => {
-                let (node, known) = (node(index), &state.nodes()[&node(index)]);
+                let node = node(index);
+                let known = &state.nodes()[&node];
                 let health =
                     if known.health == NodeHealth::Live { NodeHealth::Lost } else { NodeHealth::Live };
                 apply(state, Command::SetNodeHealth { node, health, expected: known.health_since });
@@ -135,7 +139,8 @@ impl World {
     /// Plans until nothing moves. `step` checks that each plan is accepted, and that no GPU is given out twice.
     fn settle(&mut self) -> Result<(), TestCaseError> {
         for _ in 0..40 {
-            let (before, observed) = (self.state.clone(), self.observe());
+            let before = self.state.clone();
+            let observed = self.observe();
             if step(&mut self.state, &observed).is_empty() {
                 return Ok(());
             }
@@ -190,7 +195,8 @@ proptest! {
         let mut state = fleet(&sizes.iter().copied().map(server).collect::<Vec<_>>());
         for (number, (gpus, replicas)) in models.into_iter().enumerate() {
             add(&mut state, &format!("m{number}"), 1, replicas, &gpus.to_string());
-            let (before, observed) = (state.replicas().clone(), running(&state));
+            let before = state.replicas().clone();
+            let observed = running(&state);
             step(&mut state, &observed);
             prop_assert!(before.iter().all(|(id, replica)| state.replicas().get(id) == Some(replica)));
             let again = plan(&state, &running(&state));

@@ -137,7 +137,8 @@ proptest! {
     #[test]
     fn every_placed_replica_holds_its_context_on_each_gpu_as_estimated(weights in 1000..7_000_000_u64, heads in 0..4_u32, count in 1..9_u32) {
         let setup = sized(&fleet(1), weights, 1 << heads, &replicas(count)).unwrap();
-        let (gpus, estimates) = (placed(fleet(1), &setup.spec), memory_estimates(&fleet(1), &setup.spec, &VersionSettings::default()));
+        let gpus = placed(fleet(1), &setup.spec);
+        let estimates = memory_estimates(&fleet(1), &setup.spec, &VersionSettings::default());
         prop_assert!(!gpus.is_empty() && gpus.iter().all(|gpus| *gpus == estimates[0].gpus), "{gpus:?} {estimates:?}");
         let cache = u64::from(setup.spec.context) * 8 / u64::from(gpus[0].min(1 << heads));
         prop_assert!(weights / u64::from(gpus[0]) + cache <= GPU * 9 / 10);
@@ -199,7 +200,8 @@ fn a_model_that_fits_no_machine_gets_a_pipeline_and_unset_sizes_are_derived() {
 
 #[test]
 fn a_model_with_a_host_tier_gets_a_pipeline_only_on_request() {
-    let (state, tiers) = (fleet_of(2, rank_server(8)), Some(KvCacheOptions { host: None, disk: None }));
+    let state = fleet_of(2, rank_server(8));
+    let tiers = Some(KvCacheOptions { host: None, disk: None });
     let stages = [None, Some(2)].map(|pipeline| {
         let parallelism = ParallelismRequest { nodes: Some(2), pipeline, ..Default::default() };
         let choices = ModelChoices { parallelism, ..replicas(1) };

@@ -24,7 +24,8 @@ fn coordinator(in_region: &str) -> Coordinator {
 }
 
 fn admit(state: &mut ClusterState, id: u64, in_region: &str, voting: Voting) -> CommandOutcome {
-    let (id, coordinator) = (CoordinatorId(id), coordinator(in_region));
+    let id = CoordinatorId(id);
+    let coordinator = coordinator(in_region);
     apply(state, Command::AdmitCoordinator { id, coordinator, voting })
 }
 

@@ -101,7 +101,8 @@ fn only_the_head_restarts_a_group_and_only_the_lost_node_is_exchanged() {
 
 #[test]
 fn the_node_that_the_head_blames_is_exchanged() {
-    let (mut state, mut failures) = (with_groups(3, 1), FailureLog::default());
+    let mut state = with_groups(3, 1);
+    let mut failures = FailureLog::default();
     let rank = Some(RankReport { rank: 0, ranks: 2, awaits_generation: false, blamed: Some(NodeId(2)) });
     let head =
         ShardReport { phase: ShardPhase::Failed, rank, ..ShardReport::fixture(model("m"), ReplicaId(1)) };

@@ -55,7 +55,8 @@ impl Gateway {
     fn draining(regions: &[&str]) -> Self {
         let mut gateway = Self::new(served(regions));
         let first = replica_of(&mut gateway.reports, 1);
-        (first.phase, first.awaits_handover) = (ShardPhase::Draining, true);
+        first.phase = ShardPhase::Draining;
+        first.awaits_handover = true;
         gateway
     }
 
@@ -69,10 +70,12 @@ impl Gateway {
         prompt: &PrefixHashes,
         route: impl Fn(&RoutingTable, &PickContext<'_>) -> Option<NodeId>,
     ) -> Vec<u64> {
-        let (mut table, here) = (table(&self.state, &self.reports), region("a"));
+        let mut table = table(&self.state, &self.reports);
+        let here = region("a");
         let mut deadlines = HandoverDeadlines::new(LIMIT);
         [NOW, NOW + self.elapsed].into_iter().for_each(|now| deadlines.apply(&mut table, now));
-        let (prefix, permitted) = (KnownPrefix::new(&self.memory, prompt, NOW), self.permitted.as_ref());
+        let prefix = KnownPrefix::new(&self.memory, prompt, NOW);
+        let permitted = self.permitted.as_ref();
         let node =
             |random| route(&table, &PickContext { prefix, permitted, ..PickContext::new(&here, random) });
         Vec::from_iter(numbers().take(50).filter_map(node).map(|node| node.0).collect::<BTreeSet<_>>())
@@ -171,7 +174,8 @@ fn a_canary_gets_its_share_of_whole_conversations_and_each_only_when_it_is_warm(
     let mut state = served(&["a"]);
     apply(&mut state, crate::support::join(2, "a", 10));
     apply(&mut state, add_version(ModelSpec { version: "2".to_owned(), ..spec("m", 5, 1) }));
-    let (version, reason) = ("2".to_owned(), MoveReason::BelowTarget { target: 1 });
+    let version = "2".to_owned();
+    let reason = MoveReason::BelowTarget { target: 1 };
     apply_move(&mut state, Move::PlaceReplica { model: model("m"), version, shards: whole(2), reason });
     apply(
         &mut state,
@@ -194,7 +198,8 @@ fn a_canary_gets_its_share_of_whole_conversations_and_each_only_when_it_is_warm(
 
 #[test]
 fn the_beginning_and_the_end_of_a_handover_are_one_event_each() {
-    let (mut gateway, mut monitor) = (Gateway::draining(&["a", "a"]), HandoverMonitor::default());
+    let mut gateway = Gateway::draining(&["a", "a"]);
+    let mut monitor = HandoverMonitor::default();
     register(&mut gateway.state, 1, "a");
     let progress =
         |pending, warm| HandoverProgress { pending, warm, cold: 0, tokens: 900, computed_tokens: 200 };
@@ -227,9 +232,11 @@ fn the_forecast_of_a_rollout_names_the_capacity_that_it_then_has() {
         let mut fleet = Fleet::new(gpus);
         fleet.deploy("m", settings("1", replicas, 8));
         fleet.run(5);
-        let (reports, rollout) = (fleet.reports(), RolloutStrategy { max_unavailable, ..Default::default() });
+        let reports = fleet.reports();
+        let rollout = RolloutStrategy { max_unavailable, ..Default::default() };
         let ready = reports.values().flat_map(|node| node.replicas.iter().map(|one| (one.fence, node.node)));
-        let (live, ready) = (reports.keys().copied().collect(), ready.collect());
+        let live = reports.keys().copied().collect();
+        let ready = ready.collect();
         fleet.deploy("m", DeploymentSpec { rollout, ..settings("2", replicas, 8) });
         let inputs = PlacementInputs { live, ready, ..Default::default() };
         let found = forecast(&fleet.state, &inputs, &model("m"), Some(Duration::from_mins(30))).unwrap();

@@ -55,7 +55,8 @@ fn a_model_with_anything_that_the_positional_formats_lack_needs_named_fields() {
         ModelSpec { quantization: Some(Quantization::None), ..plain() },
         ModelSpec { aliases: ["other".to_owned()].into(), ..plain() },
     ] {
-        let (mut state, command) = (cluster(&[]), add_version(spec));
+        let mut state = cluster(&[]);
+        let command = add_version(spec);
         assert_eq!(command.level(), NAMED_FIELDS);
         assert_eq!(apply(&mut state, command), CommandOutcome::Applied);
         assert!(LegacyStateV3::of(&state).is_none() && LegacyStateV4::of(&state).is_none());

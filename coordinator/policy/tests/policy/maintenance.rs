@@ -58,7 +58,8 @@ fn a_forced_drain_still_waits_for_a_replacement_that_fits() {
 
 #[test]
 fn only_a_lost_node_is_removed_and_its_id_is_not_used_again() {
-    let (mut state, node) = (serving(2, 2), NodeId(2));
+    let mut state = serving(2, 2);
+    let node = NodeId(2);
     let mut remove = |node| apply(&mut state, Command::RemoveNode { node });
     assert_eq!(remove(node), CommandOutcome::Refused { reason: CommandRefusal::NodeNotLost { node } });
     assert!(matches!(

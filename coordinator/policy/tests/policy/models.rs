@@ -26,7 +26,8 @@ fn add(state: &mut ClusterState, spec: ModelSpec) -> Result<CommandOutcome, Comm
 
 #[test]
 fn a_known_version_gains_aliases_and_each_name_means_one_model() {
-    let (mut state, id) = (cluster(&[]), "unsloth/Qwen3-8B-GGUF:Q4_K_M");
+    let mut state = cluster(&[]);
+    let id = "unsloth/Qwen3-8B-GGUF:Q4_K_M";
     assert_eq!(add(&mut state, named(id, &["a@1"])), Ok(CommandOutcome::Applied));
     assert_eq!(add(&mut state, named(id, &["b"])), Ok(CommandOutcome::Applied));
     assert_eq!(add(&mut state, named(id, &["a@1"])), Ok(CommandOutcome::Unchanged));
@@ -87,7 +88,8 @@ fn a_version_that_an_earlier_release_added_can_be_added_again_with_its_descripti
 #[test]
 fn a_model_without_chunks_is_split_by_its_profile_whatever_the_size_of_its_files() {
     let mut state = cluster(&[("a", 70), ("a", 70)]);
-    let (weights, outside_layers) = (Bytes(80), Bytes(40));
+    let weights = Bytes(80);
+    let outside_layers = Bytes(40);
     let profile =
         Some(ModelProfile { can_be_split: true, weights, outside_layers, ..ModelProfile::default() });
     let architecture = "new_family".parse().unwrap();
@@ -104,7 +106,8 @@ fn the_layers_of_a_model_with_experts_are_divided_by_the_weights_that_a_token_re
     let layers_by_node = |inactive_weights| {
         let mut state = cluster(&[("a", 1000), ("a", 1000)]);
         // Twelve layers of 100 bytes, and an output layer of 40.
-        let (weights, outside_layers) = (Bytes(1240), Bytes(40));
+        let weights = Bytes(1240);
+        let outside_layers = Bytes(40);
         let profile = ModelProfile {
             can_be_split: true,
             weights,

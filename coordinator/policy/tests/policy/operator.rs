@@ -116,7 +116,8 @@ impl Trial {
     }
 
     fn act(&mut self, action: &Action, name: &'static str) {
-        let (id, state) = (model(name), &mut self.fleet.state);
+        let id = model(name);
+        let state = &mut self.fleet.state;
         match (action, state.deployment(&id).zip(self.asked.get_mut(name))) {
             (Action::Apply { version, size, strategy, priority }, _) => {
                 self.apply(name, *version, *size, *strategy, *priority);
@@ -124,7 +125,8 @@ impl Trial {
             (&Action::Scale(replicas), Some((known, asked))) => {
                 let is_change = (asked.spec.replicas, asked.spec.autoscaling) != (replicas, None);
                 apply(state, Command::ScaleModel { model: id.clone(), version: known.version, replicas });
-                (asked.spec.replicas, asked.spec.autoscaling) = (replicas, None);
+                asked.spec.replicas = replicas;
+                asked.spec.autoscaling = None;
                 asked.size =
                     if is_change && replicas != known.spec.replicas { Some(replicas) } else { asked.size };
             }
@@ -181,7 +183,8 @@ impl Trial {
     }
 
     fn remove(&mut self, name: &str) {
-        let (id, state) = (model(name), &mut self.fleet.state);
+        let id = model(name);
+        let state = &mut self.fleet.state;
         let removal = Command::ApplyDeployments { changes: [].into(), remove: [id.clone()].into() };
         let is_removed = propose(state, removal) == Ok(CommandOutcome::Applied);
         let is_needed = |(other, asked): (&&str, &Asked)| {
@@ -192,7 +195,8 @@ impl Trial {
     }
 
     fn adapt(&mut self, base: &str, weights: Option<u8>) {
-        let (state, name) = (&mut self.fleet.state, model(&format!("{base}-lora")));
+        let state = &mut self.fleet.state;
+        let name = model(&format!("{base}-lora"));
         let before = (state.deployments().clone(), state.replicas().clone());
         let version = weights.map(|weights| TargetVersion::Adapter(AdapterWeights::fixture(weights).into()));
         let changes =
@@ -251,8 +255,8 @@ impl Trial {
             Some(percent) => asked.caps.insert(version.clone(), percent),
             None => asked.caps.remove(&version),
         };
-        let (tenants, aliases) =
-            ([tenant(&format!("t{priority}"))].into(), [format!("{name}{priority}")].into());
+        let tenants = [tenant(&format!("t{priority}"))].into();
+        let aliases = [format!("{name}{priority}")].into();
         let fallback = asked.spec.fallback.take();
         asked.spec =
             DeploymentSpec { replicas, autoscaling, rollout, priority, tenants, aliases, fallback, ..base };
@@ -266,7 +270,8 @@ impl Trial {
             self.fleet.tick();
             self.ticks += 1;
             for (name, asked) in &mut self.asked {
-                let (id, fleet) = (model(name), &self.fleet);
+                let id = model(name);
+                let fleet = &self.fleet;
                 let now = fleet.state.deployments().get(&id).unwrap();
                 check_settings(name, asked, now)?;
                 check_guard(fleet, &id, asked, now)?;
@@ -280,7 +285,8 @@ impl Trial {
 
     /// Checks that the export can be applied and changes nothing, and that only an automatic rollback has left a problem.
     fn check_export(&self) -> Result<(), String> {
-        let (before, mut after) = (&self.fleet.state, self.fleet.state.clone());
+        let before = &self.fleet.state;
+        let mut after = self.fleet.state.clone();
         let outcome = propose(&mut after, exported(before))?;
         // Applying a deployment again also dismisses the reason of its rollback, and its regression.
         let without_reasons = |state: &ClusterState| -> Vec<_> {
@@ -373,7 +379,8 @@ impl Trial {
         let replicas = self.fleet.state.replicas().clone();
         self.run(20)?;
         for (name, asked) in self.asked.iter().filter(|(_, asked)| GOOD.contains(&asked.stable.as_str())) {
-            let (id, version) = (model(name), asked.version());
+            let id = model(name);
+            let version = asked.version();
             let now = &self.fleet.state.deployments()[&id];
             let own = self.fleet.engines.iter().filter(|(_, engine)| engine.key.id == id);
             let placed = own.clone().count() as u32;

@@ -22,7 +22,8 @@ fn add(number: u8, name: &str, of: &str, role: ConsoleRole, is_link: bool) -> Pe
 }
 
 fn key(session: u8, number: u8, expires: u64) -> PeopleChange {
-    let (id, label) = (KeyId::new(format!("key-{number}")).unwrap(), "laptop".to_owned());
+    let id = KeyId::new(format!("key-{number}")).unwrap();
+    let label = "laptop".to_owned();
     PeopleChange::AddKey {
         session: digest(session),
         id,

@@ -84,7 +84,8 @@ fn a_node_that_nobody_can_connect_to_gets_no_replica() {
 #[test]
 fn a_node_that_is_lost_again_and_again_is_the_last_choice_for_a_growing_time() {
     let mut state = cluster(&[("a", 10), ("a", 10)]);
-    let (mut log, second) = (LossLog::default(), Duration::from_secs(1));
+    let mut log = LossLog::default();
+    let second = Duration::from_secs(1);
     let mut lose = |state: &mut ClusterState, now: u32| {
         set_health(state, 1, NodeHealth::Lost);
         log.record(state, now * second);

@@ -85,7 +85,8 @@ fn a_pool_is_stored_as_a_model_only_while_a_coordinator_of_level_11_may_read_it(
         serving(&[8], DeploymentSpec { max_staleness_s: Some(9), ..roles("split", 1, 2) });
     for (level, names) in [(11, &["m", "m:prefill"][..]), (12, &["m"])] {
         let (id, known) = state.coordinators().first_key_value().unwrap();
-        let (id, coordinator) = (*id, Coordinator { level: FeatureLevel(level), ..known.clone() });
+        let id = *id;
+        let coordinator = Coordinator { level: FeatureLevel(level), ..known.clone() };
         apply(&mut state, Command::RegisterCoordinator { id, coordinator });
         let Stored { models, settings, pools } = read_as(&state);
         for keys in [models, settings.versions] {
@@ -213,16 +214,15 @@ fn a_prompt_is_separated_only_when_that_pays_or_the_engine_needs_it() {
         let fleet = serving(&[1, 1], roles(version, 1, 1));
         let decide = |table: &RoutingTable, edit: fn(&mut PrefillQuery<'_>), backlog| {
             let decoder = table.ready(&model("m")).next()?;
-            let (settings, prefix) = Default::default();
             let mut query = PrefillQuery {
                 adapter: None,
                 decoder,
                 tokens: 9000,
                 uncached: 9000,
-                settings,
+                settings: Default::default(),
                 is_repeated: false,
                 is_plain: true,
-                prefix,
+                prefix: Default::default(),
                 random: 1,
             };
             edit(&mut query);
@@ -232,7 +232,8 @@ fn a_prompt_is_separated_only_when_that_pays_or_the_engine_needs_it() {
             };
             Some(pick_prefill(table, &query, own).map(|picks| picks[0].candidate.fence.replica.0))
         };
-        let (all, local) = (table(&fleet, |_| ()), |why| Some(if is_needed { Ok(2) } else { Err(why) }));
+        let all = table(&fleet, |_| ());
+        let local = |why| Some(if is_needed { Ok(2) } else { Err(why) });
         assert_eq!(decide(&all, |_| (), 0), Some(Ok(2)));
         assert_eq!(decide(&all, |query| query.uncached = 100, 0), local(LocalPrefill::Short(100)));
         assert_eq!(decide(&all, |query| query.is_repeated = true, 0), local(LocalPrefill::Repeated));

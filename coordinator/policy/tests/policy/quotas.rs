@@ -37,7 +37,8 @@ impl Group {
     }
 
     fn settle(&mut self, index: usize, report: Vec<(Consumer, QuotaReport)>) {
-        let (from, count) = (CoordinatorId(index as u64), self.coordinators.len() as u32);
+        let from = CoordinatorId(index as u64);
+        let count = self.coordinators.len() as u32;
         for (consumer, usage) in report {
             let grant = self.accounts.settle(from, count, &consumer, &self.quotas[0].1, usage, self.now);
             self.coordinators[index].accept(consumer, grant, Source::Leader, self.now);
@@ -97,7 +98,8 @@ proptest! {
         let quota =
             Quota { requests_per_minute: Some(requests), concurrent_requests: Some(concurrent), ..Quota::default() };
         let mut group = Group::new(3, quota);
-        let (mut admitted, mut running) = (Vec::new(), [0_u32; 3]);
+        let mut admitted = Vec::new();
+        let mut running = [0_u32; 3];
         for event in events {
             match event {
                 Event::Send(at) if group.send(at).is_ok() => {
@@ -125,7 +127,8 @@ proptest! {
     #[test]
     fn the_whole_quota_can_be_used(requests in 1..2000_u32, coordinators in 1..5_usize) {
         let mut group = Group::new(coordinators, Quota { requests_per_minute: Some(requests), ..Quota::default() });
-        let (mut admitted, mut refused) = (0, 0);
+        let mut admitted = 0;
+        let mut refused = 0;
         // Shares that nobody uses go back with the reports.
         for _ in 0..12 {
             for _ in 0..=requests {
@@ -261,7 +264,8 @@ fn monthly(tokens: u64) -> Quota {
 #[test]
 fn a_request_counts_towards_the_quotas_of_its_tenant_its_user_and_its_key() {
     let mut state = cluster(&[]);
-    let (acme, key) = (tenant("acme"), KeyId::new("k").unwrap());
+    let acme = tenant("acme");
+    let key = KeyId::new("k").unwrap();
     let quotas = TenantQuotas { tenant: monthly(3), each_key: monthly(1), ..TenantQuotas::default() };
     let unknown = CommandRefusal::UnknownTenant { tenant: acme.clone() };
     assert_eq!(set(&mut state, quotas), CommandOutcome::Refused { reason: unknown });
@@ -291,7 +295,8 @@ fn what_was_used_in_a_month_ends_with_it_and_with_its_tenant() {
     set(&mut state, TenantQuotas { tenant: monthly(9), ..TenantQuotas::default() });
     let month = Month::of(UnixMillis(1_800_000_000_000));
     let next = Month(month.0 + 1);
-    let (whole, gone) = (Consumer::Tenant(acme.clone()), Consumer::Tenant(tenant("gone")));
+    let whole = Consumer::Tenant(acme.clone());
+    let gone = Consumer::Tenant(tenant("gone"));
     let record = |month, tokens| Command::RecordUsage {
         month,
         tokens: vec![(whole.clone(), tokens), (gone.clone(), tokens)],

@@ -20,7 +20,8 @@ pub(crate) fn recipe(model_type: &str) -> Recipe {
 }
 
 fn offer(host: &str, objection: Option<&str>) -> EngineOffer {
-    let (objection, notes) = (objection.map(str::to_owned), vec![format!("note of {host}")]);
+    let objection = objection.map(str::to_owned);
+    let notes = vec![format!("note of {host}")];
     EngineOffer {
         name: "vllm".to_owned(),
         recipe: Some(VersionRecipe::new(host, &recipe("m"), Bytes(0))),
@@ -58,7 +59,8 @@ fn a_model_is_refused_only_if_every_engine_objects_and_the_check_is_not_skipped(
         let choices = ModelChoices { replicas: 1, skips_engine_check, ..Default::default() };
         set_up(&cluster(&[("a", 1_000_000)]), &model(Err("unknown")), &choices, offers)
     };
-    let (old, new) = (offer("old", Some("too old")), offer("new", None));
+    let old = offer("old", Some("too old"));
+    let new = offer("new", None);
     let refusal = add(std::slice::from_ref(&old), false).unwrap_err().problem;
     assert!(refusal.starts_with("too old") && refusal.ends_with("--skip-engine-check"), "{refusal}");
 

@@ -134,7 +134,8 @@ fn nothing_blocks_while_the_old_replicas_are_silent() {
 fn no_rollout_of_a_healthy_version_is_rolled_back() {
     for seed in 1..=200 {
         let mut fleet = Fleet::new(&[4]);
-        (fleet.noise, fleet.broken_permille) = (seed, [2, 10, 30, 100][seed as usize % 4]);
+        fleet.noise = seed;
+        fleet.broken_permille = [2, 10, 30, 100][seed as usize % 4];
         fleet.deploy("m", settings("1", 3, 1));
         fleet.load("m", [2, 6, 12][seed as usize % 3]);
         fleet.run([4, 60][seed as usize / 4 % 2]);

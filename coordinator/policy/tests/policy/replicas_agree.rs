@@ -45,7 +45,8 @@ proptest! {
     #[test]
     fn a_snapshot_at_any_index_and_encoded_entries_give_the_same_state(log in any_log(), cut in any::<prop::sample::Index>()) {
         let cut = cut.index(log.len());
-        let (mut one, mut other) = (ClusterState::default(), ClusterState::default());
+        let mut one = ClusterState::default();
+        let mut other = ClusterState::default();
         for (at, mut proposal) in log.into_iter().enumerate() {
             let index = (at as u64 + 1) * STRIDE;
             proposal.command = with_current_epochs(&one, proposal.command);
@@ -64,13 +65,15 @@ proptest! {
     fn a_write_of_a_session_is_applied_once_however_often_it_is_proposed(
         log in any_log(), again in prop::collection::vec(0..4_usize, 60)
     ) {
-        let (mut once, mut often) = (ClusterState::default(), ClusterState::default());
+        let mut once = ClusterState::default();
+        let mut often = ClusterState::default();
         let mut index = 0;
         for (proposal, repeats) in log.into_iter().zip(again) {
             index += STRIDE;
             let outcome = once.apply(index, proposal.clone());
             prop_assert_eq!(&often.apply(index, proposal.clone()), &outcome);
-            let (tenants, models) = (often.tenants().clone(), often.models().clone());
+            let tenants = often.tenants().clone();
+            let models = often.models().clone();
             if proposal.write.is_none() {
                 continue;
             }

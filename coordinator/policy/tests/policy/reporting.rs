@@ -114,7 +114,8 @@ fn a_judge_changes_only_nodes_in_its_scope_and_ignores_reports_of_others() {
 #[test]
 fn a_forwarded_report_gets_older_and_the_ages_of_its_gpus_stay_relative_to_it() {
     let mut received = report(1, &[Heat::default()]);
-    (received.age, received.gpus[0].age) = (Duration::from_millis(40), Duration::from_millis(200));
+    received.age = Duration::from_millis(40);
+    received.gpus[0].age = Duration::from_millis(200);
     let digest = condense(&received, Duration::from_secs(3));
     assert_eq!(digest.age, Duration::from_millis(3040));
     assert_eq!(digest.gpus[0].age, Duration::from_millis(200), "the report's own age is added");

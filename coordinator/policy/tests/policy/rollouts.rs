@@ -267,7 +267,8 @@ fn the_error_of_a_version_that_never_started_outlives_its_replicas() {
 #[test]
 fn starts_of_half_an_hour_and_answers_of_ten_minutes_neither_pass_nor_fail_a_canary_early() {
     let mut fleet = serving(&[3], 2);
-    (fleet.start_ticks, fleet.request_ticks) = (3600, 1200);
+    fleet.start_ticks = 3600;
+    fleet.request_ticks = 1200;
     fleet.deploy("m", settings("2", 2, 1));
     fleet.run(1800 + 590);
     assert_eq!(fleet.deployment().rollout.map(|rollout| rollout.phase), Some(RolloutPhase::Canary));

@@ -131,7 +131,8 @@ fn picked_with(table: &RoutingTable, own: impl Fn(DataRank) -> InFlight) -> Node
 fn requests_of_a_tenant_stay_in_its_regions() {
     let state = served(&["a", "b", "b"]);
     let table = table(&state, &all_ready(&state));
-    let (here, elsewhere) = (region("a"), [region("b")].into());
+    let here = region("a");
+    let elsewhere = [region("b")].into();
     let nowhere = [region("c")].into();
     for random in numbers().take(100) {
         let context = PickContext { permitted: Some(&elsewhere), ..PickContext::new(&here, random) };
@@ -201,7 +202,8 @@ fn a_free_slot_in_the_batch_is_worth_more_than_a_faster_token() {
 #[test]
 fn a_stream_returns_to_its_replica_unless_that_is_overloaded_silent_tried_or_far() {
     let state = served(&["a", "a", "b"]);
-    let (here, m) = (region("a"), model("m"));
+    let here = region("a");
+    let m = model("m");
     let node = |earlier, queued, is_silent, exclude: &[ReplicaId]| {
         let mut reports = all_ready(&state);
         *load_of(&mut reports, 2) = LoadReport { active: 2, queued, ..LoadReport::default() };
@@ -235,14 +237,16 @@ fn the_own_region_is_preferred_until_its_queue_is_too_long() {
 #[test]
 fn requests_return_gradually_to_a_region_unless_the_others_are_overloaded() {
     let mut state = served(&["a", "b"]);
-    let (reports, mut slow_start) = (all_ready(&state), SlowStart::default());
+    let reports = all_ready(&state);
+    let mut slow_start = SlowStart::default();
     let mut tenths = |state: &ClusterState, reports: &_, seconds| {
         let mut table = table(state, reports);
         slow_start.apply(&mut table, state, Duration::from_secs(seconds));
         (shares(&table, "a").get(&1).copied().unwrap_or_default() + 150) / 300
     };
     assert_eq!(tenths(&state, &reports, 0), 10);
-    let (mut without_it, mut overloaded) = (reports.clone(), reports.clone());
+    let mut without_it = reports.clone();
+    let mut overloaded = reports.clone();
     without_it.remove(&NodeId(1));
     for (status, seconds) in [(RegionStatus::Failed, 1), (RegionStatus::Healthy, 2)] {
         apply(&mut state, Command::SetRegionStatus { region: region("a"), status, expected: None });

@@ -41,13 +41,15 @@ struct Gateway {
 impl Gateway {
     /// One that has sent this prompt to a replica a minute ago.
     fn after(prompt: &PrefixHashes, replica: u64) -> Self {
-        let (state, memory) = (served(&["a", "a", "a", "b"]), PrefixMemory::default());
+        let state = served(&["a", "a", "a", "b"]);
+        let memory = PrefixMemory::default();
         memory.record(prompt, ReplicaId(replica).into(), 0, NOW - Duration::from_secs(60));
         Self { reports: all_ready(&state), state, memory, at_second: InFlight::default() }
     }
 
     fn picks(&self, prompt: &PrefixHashes) -> Vec<(u64, ExpectedHit)> {
-        let (table, here) = (table(&self.state, &self.reports), region("a"));
+        let table = table(&self.state, &self.reports);
+        let here = region("a");
         let own = |DataRank { replica, .. }| {
             if replica == ReplicaId(2) { self.at_second } else { InFlight::default() }
         };
@@ -68,7 +70,8 @@ impl Gateway {
 
 #[test]
 fn a_long_session_stays_unless_the_wait_costs_more_than_its_cache() {
-    let (mut gateway, next) = (Gateway::after(&chat("a", 50, None), 2), chat("a", 51, None));
+    let mut gateway = Gateway::after(&chat("a", 50, None), 2);
+    let next = chat("a", 51, None);
     let hit = ExpectedHit { cached: 110_000, prompt: 112_000, continues_session: true, ..Default::default() };
     assert_eq!(gateway.picks(&next)[0], (2, hit));
     replica_of(&mut gateway.reports, 2).cache.working_set = 900_000;
@@ -83,7 +86,8 @@ fn a_long_session_stays_unless_the_wait_costs_more_than_its_cache() {
 
 #[test]
 fn an_overloaded_replica_gives_sessions_to_an_empty_one_but_not_to_a_full_one() {
-    let (mut gateway, next) = (Gateway::after(&chat("a", 50, None), 2), chat("a", 51, None));
+    let mut gateway = Gateway::after(&chat("a", 50, None), 2);
+    let next = chat("a", 51, None);
     *load_of(&mut gateway.reports, 2) =
         LoadReport { active: 8, queued: 8, sequences: 8, ..LoadReport::default() };
     (1..=4).for_each(|node| replica_of(&mut gateway.reports, node).cache.working_set = 2_000_000);
@@ -94,7 +98,8 @@ fn an_overloaded_replica_gives_sessions_to_an_empty_one_but_not_to_a_full_one() 
 
 #[test]
 fn a_session_waits_behind_a_few_long_prompts_if_the_other_caches_are_as_full() {
-    let (mut gateway, next) = (Gateway::after(&chat("a", 50, None), 2), chat("a", 51, None));
+    let mut gateway = Gateway::after(&chat("a", 50, None), 2);
+    let next = chat("a", 51, None);
     (1..=4).for_each(|node| replica_of(&mut gateway.reports, node).cache.working_set = 1_000_000);
     *load_of(&mut gateway.reports, 2) =
         LoadReport { active: 6, queued: 2, sequences: 64, ..LoadReport::default() };
@@ -108,7 +113,8 @@ fn a_session_waits_behind_a_few_long_prompts_if_the_other_caches_are_as_full() {
 
 #[test]
 fn a_new_session_goes_where_there_is_room_and_otherwise_to_its_system_prompt() {
-    let (mut gateway, new) = (Gateway::after(&chat("a", 5, None), 2), chat("b", 1, None));
+    let mut gateway = Gateway::after(&chat("a", 5, None), 2);
+    let new = chat("b", 1, None);
     gateway.memory.record(&chat("a", 6, None), ReplicaId(2).into(), 20_000, NOW);
     (1..=4).for_each(|node| replica_of(&mut gateway.reports, node).cache.working_set = 100_000);
     assert_eq!(
@@ -119,7 +125,8 @@ fn a_new_session_goes_where_there_is_room_and_otherwise_to_its_system_prompt() {
     assert_eq!(gateway.nodes(&new), [1, 3].into());
     for (node, pages) in [(1, 100), (2, 400), (3, 100)] {
         let load = load_of(&mut gateway.reports, node);
-        (load.kv_pages_total, load.kv_pages_free) = (pages, pages);
+        load.kv_pages_total = pages;
+        load.kv_pages_free = pages;
     }
     assert_eq!(gateway.nodes(&new), [2].into(), "its cache is larger");
 }
@@ -178,7 +185,8 @@ fn a_gateway_learns_where_another_has_sent_a_session() {
 fn a_sessions_id_breaks_ties_but_outweighs_neither_a_cache_nor_a_long_queue() {
     let mut earlier = PrefixHashes::new(&model("m"), "tenant", Some("id"));
     earlier.push(b"another beginning");
-    let (mut gateway, prompt) = (Gateway::after(&earlier, 2), chat("a", 2, Some("id")));
+    let mut gateway = Gateway::after(&earlier, 2);
+    let prompt = chat("a", 2, Some("id"));
     assert_eq!(gateway.nodes(&prompt), [2].into());
     assert_eq!(gateway.nodes(&chat("a", 2, Some("other"))), [1, 2, 3].into());
     load_of(&mut gateway.reports, 2).queued = 50;
@@ -190,7 +198,9 @@ fn a_sessions_id_breaks_ties_but_outweighs_neither_a_cache_nor_a_long_queue() {
 
 #[test]
 fn each_data_parallel_rank_has_its_own_cache_and_its_own_queue() {
-    let (state, memory, here) = (served(&["a"]), PrefixMemory::default(), region("a"));
+    let state = served(&["a"]);
+    let memory = PrefixMemory::default();
+    let here = region("a");
     let mut reports = all_ready(&state);
     let mut ranks = vec![DataRankReport::default(); 3];
     ranks[0].load.queued = 50;

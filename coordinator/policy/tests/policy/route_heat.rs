@@ -76,7 +76,9 @@ fn a_replica_draws_the_power_of_its_gpus_and_shares_one_by_its_requests() {
     report.gpus.iter_mut().zip(powers).for_each(|(gpu, power)| gpu.reading.power = power);
     report.replicas[0].load.active = 1;
     let mut other = report.replicas[0].clone();
-    (other.fence.replica, other.model, other.load.active) = (ReplicaId(9), model("other"), 3);
+    other.fence.replica = ReplicaId(9);
+    other.model = model("other");
+    other.load.active = 3;
     other.gpus.truncate(1);
     report.replicas.push(other);
     let table = table(&state, &reports);
@@ -197,7 +199,8 @@ fn a_request_without_an_alternative_is_not_refused_because_of_heat() {
     let state = served(&["a", "a"]);
     let reports = on_gpus(&state, &[in_band(Band::Critical), COOL]);
     let table = table(&state, &reports);
-    let (here, tried) = (region("a"), [ReplicaId(2)]);
+    let here = region("a");
+    let tried = [ReplicaId(2)];
     let context = PickContext { exclude: &tried, ..PickContext::new(&here, 7) };
     let picked = pick(&table, &model("m"), None, &context, |_| InFlight::default()).unwrap();
     assert_eq!((picked.candidate.node, picked.candidate.tier), (NodeId(1), PriorityTier::LastResort));
@@ -366,7 +369,8 @@ proptest! {
         reports.values_mut().for_each(|timed| timed.age = Duration::from_secs(3600));
         let table = table(&state, &reports);
         let times: Vec<_> = table.ready(&model("m")).map(|candidate| candidate.expected).collect();
-        let (least, most) = (times.iter().min().unwrap(), times.iter().max().unwrap());
+        let least = times.iter().min().unwrap();
+        let most = times.iter().max().unwrap();
         prop_assert!(*most <= least.mul_f64(1.05), "{:?}", times);
         prop_assert!(picked(&table, "a", random).is_ok());
     }

@@ -41,7 +41,8 @@ fn replicas_follow_the_load_down_to_zero_and_events_give_the_figures() {
 
 /// Scales `m` with this demand in the regions `a` and `b`, and returns the nodes of its replicas.
 fn scale(state: &mut ClusterState, replicas: u32, weights: [u32; 2], hottest: Option<u64>) -> Vec<u64> {
-    let (name, expected) = (model("m"), state.deployments()[&model("m")].changed);
+    let name = model("m");
+    let expected = state.deployments()[&model("m")].changed;
     let decision = ScalingStep { replicas, record: Default::default(), reason: String::new() };
     apply(state, Command::Autoscale { name: name.clone(), expected, step: decision });
     let regions = ["a", "b"].map(region).into_iter().zip(weights).collect();

@@ -73,11 +73,13 @@ impl Engine {
             || (self.has_fault("split-crashes") && self.key.id.as_str().ends_with(":prefill"))
             || (self.has_fault("flaky") && fence.replica.0 == 1 && fence.generation.0 <= 2);
         if self.awaits_generation {
-            (self.phase, self.requests) = (ShardPhase::Fetching, Vec::new());
+            self.phase = ShardPhase::Fetching;
+            self.requests = Vec::new();
         } else if self.age >= start_ticks {
             self.phase = if fails { ShardPhase::Failed } else { ShardPhase::Ready };
         }
-        let (open, hangs) = (self.requests.len(), self.has_fault("hangs"));
+        let open = self.requests.len();
+        let hangs = self.has_fault("hangs");
         self.requests
             .iter_mut()
             .take(if hangs { open } else { SEQUENCES as usize })
@@ -310,8 +312,9 @@ impl Fleet {
     }
 
     fn run_gateway(&mut self) -> DemandReport {
-        let (mut models, errors, mut all) =
-            (BTreeMap::new(), self.monitor.errors(), std::mem::take(&mut self.clients));
+        let mut models = BTreeMap::new();
+        let errors = self.monitor.errors();
+        let mut all = std::mem::take(&mut self.clients);
         for (name, clients) in &mut all {
             let id = model(name);
             let running: usize = self
@@ -320,8 +323,8 @@ impl Fleet {
                 .filter(|engine| engine.key.id == id)
                 .map(|engine| engine.requests.len())
                 .sum();
-            let (arrived, shares) =
-                (clients.concurrency.saturating_sub(clients.held.len() + running), self.shares(&id));
+            let arrived = clients.concurrency.saturating_sub(clients.held.len() + running);
+            let shares = self.shares(&id);
             clients.held.iter_mut().for_each(|age| *age += 1);
             clients.held.extend(vec![0; arrived]);
             clients.held.truncate(clients.concurrency);
@@ -397,7 +400,8 @@ impl Fleet {
     pub(crate) fn tick(&mut self) {
         self.now += TICK;
         self.run_engines();
-        let (demand, reports) = (self.run_gateway(), self.reports());
+        let demand = self.run_gateway();
+        let reports = self.reports();
         self.monitor.record(demand, self.now);
         reports.values().for_each(|report| self.failures.record(report, self.now));
         self.failures.forget_removed(&self.state);

@@ -163,7 +163,8 @@ fn two_versions(traffic: Traffic) -> ClusterState {
 
 /// How many of 3,000 requests without a version each one gets, while these replicas are silent.
 fn requests(state: &ClusterState, silent: &[u64]) -> BTreeMap<String, u32> {
-    let (table, here) = (table(state, &all_ready(state)), region("a"));
+    let table = table(state, &all_ready(state));
+    let here = region("a");
     let own =
         |rank: DataRank| InFlight { is_silent: silent.contains(&rank.replica.0), ..InFlight::default() };
     let mut requests = BTreeMap::new();

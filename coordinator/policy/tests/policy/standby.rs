@@ -32,7 +32,8 @@ fn sleeping(sleepers: &[(&str, usize, u16)]) -> StandbyReport {
 
 /// Returns the node and the GPU of a new replica of `m`, which may sleep.
 fn placed(reports: [StandbyReport; 2]) -> (u64, usize) {
-    let (mut state, mut spec) = (fleet(&[server(2), server(2)]), settings("1", 1, 1));
+    let mut state = fleet(&[server(2), server(2)]);
+    let mut spec = settings("1", 1, 1);
     spec.template.launch.sleep = true;
     deploy(&mut state, "m", spec);
     let observed = PlacementInputs { standby: (1..).map(NodeId).zip(reports).collect(), ..running(&state) };
@@ -43,10 +44,8 @@ fn placed(reports: [StandbyReport; 2]) -> (u64, usize) {
 
 #[test]
 fn a_replica_prefers_its_sleeper_then_its_weights_and_spares_other_sleepers() {
-    let (empty, cached) = (StandbyReport::default, || StandbyReport {
-        weights: [WeightsId::of(&spec("m", 1, 0))].into(),
-        ..Default::default()
-    });
+    let empty = StandbyReport::default;
+    let cached = || StandbyReport { weights: [WeightsId::of(&spec("m", 1, 0))].into(), ..Default::default() };
     assert_eq!(placed([empty(), empty()]), (1, 0));
     assert_eq!(placed([empty(), cached()]), (2, 0));
     assert_eq!(placed([cached(), sleeping(&[("m", 1, 25)])]), (2, 1));
@@ -70,10 +69,8 @@ fn an_old_replica_serves_until_its_node_has_the_new_weights_or_gives_up() {
     let weights = WeightsId::of(spec);
     apply(&mut state, Command::ApplyDeployments { changes: [(model("m"), next)].into(), remove: [].into() });
     let versions = [("1".to_owned(), (2, Traffic::ALL)), ("2".to_owned(), (1, Traffic::NONE))].into();
-    let (expected, step) = (
-        state.deployment(&model("m")).unwrap().changed,
-        RolloutStep { phase: Some(RolloutPhase::Canary), versions },
-    );
+    let expected = state.deployment(&model("m")).unwrap().changed;
+    let step = RolloutStep { phase: Some(RolloutPhase::Canary), versions };
     apply(&mut state, Command::StepRollout { name: model("m"), expected, step });
     assert_eq!(state.prefetches(NodeId(1)).len(), 1);
 
@@ -101,8 +98,8 @@ fn an_old_replica_serves_until_its_node_has_the_new_weights_or_gives_up() {
 /// Returns a cluster with `m` in the region `a`, and its fallback `f` in the region `b`.
 fn with_fallback(edit: impl FnOnce(&mut DeploymentSpec, &mut DeploymentSpec)) -> ClusterState {
     let mut state = cluster(&[("a", 100), ("b", 100)]);
-    let (mut first, mut second) =
-        (DeploymentSpec { fallback: Some(model("f")), ..settings("1", 1, 0) }, settings("1", 1, 0));
+    let mut first = DeploymentSpec { fallback: Some(model("f")), ..settings("1", 1, 0) };
+    let mut second = settings("1", 1, 0);
     edit(&mut first, &mut second);
     for (node, name, spec) in [(1, "m", first), (2, "f", second)] {
         deploy(&mut state, name, spec);

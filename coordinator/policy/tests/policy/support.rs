@@ -102,7 +102,8 @@ pub(crate) fn apply_move(state: &mut ClusterState, step: Move) -> CommandOutcome
 
 /// Registers a coordinator.
 pub(crate) fn register(state: &mut ClusterState, id: u64, in_region: &str) {
-    let (grpc, raft) = (format!("{in_region}:{}", 100 + id), format!("{in_region}:{}", 200 + id));
+    let grpc = format!("{in_region}:{}", 100 + id);
+    let raft = format!("{in_region}:{}", 200 + id);
     let coordinator = Coordinator { region: region(in_region), grpc, raft, level: FEATURE_LEVEL };
     let command = Command::RegisterCoordinator { id: CoordinatorId(id), coordinator };
     assert_eq!(apply(state, command), CommandOutcome::Applied);
@@ -343,13 +344,15 @@ fn any_rule_for_tenants() -> impl Strategy<Value = Command> {
             }
         });
     let blocks = (prop::option::of(any_tenant()), 0..9_u64).prop_map(|(tenant, time)| {
-        let (model, until) = (ModelKey { id: model("m"), version: "1".to_owned() }, UnixMillis(time + 3));
+        let model = ModelKey { id: model("m"), version: "1".to_owned() };
+        let until = UnixMillis(time + 3);
         let request =
             tenant.map(|tenant| Box::new(BlockedRequest { tenant, hash: time.to_string(), model, until }));
         Command::BlockRequest { request, now: UnixMillis(time) }
     });
     let uploads = (0..5_u8, any_tenant(), "[ab]", 0..12_u64).prop_map(|(kind, tenant, owner, size)| {
-        let (bytes, expires) = (size << 31, UnixMillis(size));
+        let bytes = size << 31;
+        let expires = UnixMillis(size);
         let change = match kind {
             0 => BatchChange::BeginUpload(
                 Upload { owner, tenant, coordinator: CoordinatorId(1), bytes, expires },

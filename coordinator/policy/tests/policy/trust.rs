@@ -104,7 +104,8 @@ fn revoked_certificates_are_those_issued_until_then() {
 
     // Many certificates were issued after the backup, and the cluster that is restored from it covers them too.
     register(&mut state, 1, "a");
-    let (id, coordinator) = (CoordinatorId(1), state.coordinators()[&CoordinatorId(1)].clone());
+    let id = CoordinatorId(1);
+    let coordinator = state.coordinators()[&CoordinatorId(1)].clone();
     let before = state.certificate_number(Epoch(state.epoch().0 + 1_000_000));
     let restored_at = Incarnation(1_780_000_000_000_000);
     let mut restored = state.begin_incarnation(restored_at, id, coordinator, 0);

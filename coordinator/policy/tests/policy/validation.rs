@@ -82,8 +82,8 @@ fn a_base_keeps_the_weights_of_its_adapter_whatever_it_is_called() {
     const BASE: &str = "north/Alder-8B";
     let from = |state: &ClusterState, repo: &str, aliases: &[&str]| {
         let mut spec = settings(repo, 1, 1);
-        (spec.template.engine, spec.template.launch.lora) =
-            (Some("vllm".to_owned()), Some(LoraLimits::new(None, None, None)));
+        spec.template.engine = Some("vllm".to_owned());
+        spec.template.launch.lora = Some(LoraLimits::new(None, None, None));
         spec.aliases = aliases.iter().map(ToString::to_string).collect();
         let mut change = change(state, BASE, spec);
         let TargetVersion::Described { spec, .. } = &mut change.version else { panic!("{change:?}") };
@@ -92,7 +92,8 @@ fn a_base_keeps_the_weights_of_its_adapter_whatever_it_is_called() {
         Command::ApplyDeployments { changes: [(model(BASE), change)].into(), remove: [].into() }
     };
     let mut state = cluster(&[("a", 10)]);
-    let (first, mut weights) = (from(&state, BASE, &[]), AdapterWeights::fixture(1));
+    let first = from(&state, BASE, &[]);
+    let mut weights = AdapterWeights::fixture(1);
     apply(&mut state, first);
     BASE.clone_into(&mut weights.traits.trained_on);
     let adapter =

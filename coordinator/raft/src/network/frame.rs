@@ -145,7 +145,8 @@ mod tests {
 
     #[test]
     fn a_frame_for_another_coordinator_or_disk_is_refused() {
-        let (us, them) = (CoordinatorId(1), CoordinatorId(2));
+        let us = CoordinatorId(1);
+        let them = CoordinatorId(2);
         let frame = Envelope { from: us, to: them, disk: DiskId(5) }.seal(&record()).expect("a small record");
         let open = |id, disk| MemberIdentity { id, disk }.open::<LogIdRecord>(&frame).map(|open| open.record);
         assert_eq!(open(them, DiskId(5)).ok(), Some(record()));

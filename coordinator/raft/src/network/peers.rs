@@ -53,7 +53,8 @@ pub(crate) struct Peers {
 impl Peers {
     /// Starts without any channel.
     pub(crate) fn new(own_id: CoordinatorId, hello: Hello, network: Arc<dyn Network>) -> Self {
-        let (channels, addresses) = (Mutex::default(), Mutex::default());
+        let channels = Mutex::default();
+        let addresses = Mutex::default();
         Self { own_id, hello, network, channels, addresses }
     }
 

@@ -52,7 +52,8 @@ fn damaged(records: Vec<Vec<u8>>) -> impl Strategy<Value = Vec<u8>> {
 fn apply_everywhere(state: &ClusterState, entry: EntryRecord) {
     let Ok(Entry { payload: EntryPayload::Normal(write), .. }) = Entry::try_from(entry) else { return };
     let proposal = write.proposal;
-    let (mut one, mut other) = (state.clone(), state.clone());
+    let mut one = state.clone();
+    let mut other = state.clone();
     let index = state.epoch().0.saturating_add(1);
     assert_eq!(one.apply(index, proposal.clone()), other.apply(index, proposal));
     assert_eq!(one, other);

@@ -358,7 +358,8 @@ async fn entries_have_named_fields_only_once_every_member_reads_them() {
     three.register(FEATURE_LEVEL).await;
     // Only the named format spells out the name of a command.
     let has_named_put = |id: u64| {
-        let (disk, log) = (Env::real().disk, three.folder.path().join(id.to_string()).join("log"));
+        let disk = Env::real().disk;
+        let log = three.folder.path().join(id.to_string()).join("log");
         let segment = disk.read(&log.join(format!("{:020}.segment", 1))).expect("the first segment");
         segment.windows(9).take(1 << 16).any(|window| window == b"PutTenant")
     };

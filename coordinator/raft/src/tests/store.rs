@@ -79,7 +79,9 @@ async fn apply(machine: &mut StateMachine, entries: impl IntoIterator<Item = Ent
 
 #[tokio::test]
 async fn one_batch_many_batches_and_a_snapshot_give_the_same_state() {
-    let (mut whole, mut single, mut installed) = (machine(), machine(), machine());
+    let mut whole = machine();
+    let mut single = machine();
+    let mut installed = machine();
     apply(&mut whole, commands()).await;
     for entry in commands() {
         apply(&mut single, [entry]).await;

@@ -37,7 +37,9 @@ fn upgrade(state: &mut ClusterState, id: CoordinatorId) {
 /// Adds a model with every field that needs names.
 fn add_described_model() -> Command {
     let kv = KvProfile { per_token: Bytes(1), per_window_token: Bytes(2), window: 3, per_sequence: Bytes(4) };
-    let (task, weights, outside_layers) = (ModelTask::Rerank, Bytes(200), Bytes(20));
+    let task = ModelTask::Rerank;
+    let weights = Bytes(200);
+    let outside_layers = Bytes(20);
     let spec = ModelSpec {
         id: "Qwen/Qwen3-8B".parse().expect("a valid name"),
         architecture: "qwen3_moe".parse().expect("a valid name"),
@@ -88,7 +90,8 @@ fn named_log() -> Vec<Entry> {
 
 #[test]
 fn the_log_of_level_4_gives_the_state_of_its_backup_and_both_are_written_back_unchanged() {
-    let (backup, mut state) = (backup_of_level_4(), ClusterState::default());
+    let backup = backup_of_level_4();
+    let mut state = ClusterState::default();
     for bytes in golden("v4-entry") {
         let entry = entry_of(&bytes);
         assert_eq!(bytes_of(&EntryRecord::from(entry.clone())), bytes);
@@ -139,8 +142,8 @@ fn a_state_of_a_higher_level_is_refused_rather_than_read_without_its_new_fields(
 #[test]
 fn forwarded_writes_and_their_answers_keep_the_format_that_level_4_reads() {
     let message = |format, command| {
-        let (request_id, write) =
-            (RequestId::new("r").expect("a valid name"), WriteRecord { write: None, command });
+        let request_id = RequestId::new("r").expect("a valid name");
+        let write = WriteRecord { write: None, command };
         bytes_of(&ProposeMessage {
             writes: vec![ForwardedWrite { request_id, traceparent: None, write }],
             format,

@@ -27,7 +27,9 @@ pub async fn find_tenant(
     let reader = Database::open(config, database, disk).await?;
     // The reader's connection is busy until its last row, and a tenant's rows may not fit into memory.
     let mut writer = if erases { Some(Database::open(config, database, disk).await?) } else { None };
-    let (secrets, mut count, mut unknown_key) = (keys.to_json(), 0, None);
+    let secrets = keys.to_json();
+    let mut count = 0;
+    let mut unknown_key = None;
     for Table { name, anonymous, .. } in &TABLES {
         let find = format!(
             "SELECT json_build_object('id', id, 'began', began)::text
@@ -74,8 +76,8 @@ pub async fn ages(
     database: &DatabaseConfig,
     disk: &dyn Disk,
 ) -> Result<DatabaseAges, DatabaseError> {
-    let (keys, mut connection) =
-        (EncryptionKeys::read(config, disk)?, Database::open(config, database, disk).await?);
+    let keys = EncryptionKeys::read(config, disk)?;
+    let mut connection = Database::open(config, database, disk).await?;
     let ages = "SELECT (extract(epoch FROM least((SELECT min(began) FROM helixflow.usage), (SELECT min(began) FROM helixflow.audit))) * 1000)::bigint,
                        (SELECT (extract(epoch FROM first_used) * 1000)::bigint FROM helixflow.encryption_keys WHERE id = $1)";
     let row = connection.query_one(ages, &[(&keys.current, Type::TEXT)]).await?;

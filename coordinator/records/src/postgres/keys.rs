@@ -59,7 +59,8 @@ mod tests {
 
     #[test]
     fn the_first_key_is_the_current_one_and_a_short_one_is_refused() {
-        let (new, old) = ("n".repeat(32), "o".repeat(44));
+        let new = "n".repeat(32);
+        let old = "o".repeat(44);
         for text in [format!("# December\r\n{new}\r\n\r\n  {old}  \r\n"), format!("{new}, {old}")] {
             let keys = EncryptionKeys::parse(&text).expect("two keys");
             assert_eq!((&keys.secrets[&keys.current], keys.secrets.len()), (&new, 2));

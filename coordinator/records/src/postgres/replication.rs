@@ -136,7 +136,8 @@ async fn has_stuck_copy(
 
 /// Lets `target` receive the rows of `source` that may be in its region. Returns false if it does already.
 async fn join(source: &ReplicationPeer, target: &ReplicationPeer) -> Result<bool, DatabaseError> {
-    let (name, region) = (channel_name(&source.region, &target.region), &target.region);
+    let name = channel_name(&source.region, &target.region);
+    let region = &target.region;
     let slot = format!("pg_replication_slots WHERE slot_name = '{name}'");
     let is_subscribed = target.has(&format!("pg_subscription WHERE subname = '{name}'")).await?;
     let connection = escape(&source.connection_string);

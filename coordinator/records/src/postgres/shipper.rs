@@ -58,17 +58,16 @@ impl Shipper {
         let own = config.databases.iter().position(|database| database.region == *region);
         config.databases.rotate_left(own.unwrap_or(0));
         let now = Instant::now();
-        let (problems, sent) = Default::default();
         Self {
             config,
             env,
             retention,
             connected: None,
-            problems,
+            problems: Default::default(),
             try_first: 0,
             next_return: now,
             maintenance: (now, Vec::new()),
-            sent,
+            sent: Default::default(),
         }
     }
 
@@ -104,7 +103,8 @@ impl Shipper {
             match Database::open(&self.config, &self.config.databases[place], self.env.disk.as_ref()).await {
                 Ok(database) => {
                     tracing::info!(region = %self.config.databases[place].region, "records are written to a database");
-                    (self.connected, self.maintenance.0) = (Some((place, database)), Instant::now());
+                    self.connected = Some((place, database));
+                    self.maintenance.0 = Instant::now();
                     self.sent.retain(|_, sent| !sent.has_gaps);
                     break;
                 }

@@ -52,7 +52,8 @@ pub async fn status(
         let count = format!("SELECT encryption_key, count(*) FROM helixflow.{table} GROUP BY 1");
         let mut counts = connection.scan(&count, &[]).await?;
         while let Some(row) = counts.try_next().await? {
-            let (key, rows): (String, i64) = (row.try_get(0)?, row.try_get(1)?);
+            let key: String = row.try_get(0)?;
+            let rows: i64 = row.try_get(1)?;
             *total += rows;
             if key != keys.current {
                 *status.earlier_keys.entry(key).or_default() += rows;

@@ -168,7 +168,8 @@ impl Database {
             );
             most = most.max(self.execute(&remove, &[]).await?);
             if !earlier.is_empty() {
-                let (statement, secrets) = (table.encrypt_anew(), keys.to_json());
+                let statement = table.encrypt_anew();
+                let secrets = keys.to_json();
                 let parameters: Parameters<'_> =
                     &[(&secrets, Type::TEXT), (&keys.current, Type::TEXT), (&earlier, Type::TEXT_ARRAY)];
                 most = most.max(self.execute(&statement, parameters).await?);
@@ -203,12 +204,16 @@ pub fn read(
     request: &ReadRecordsRequest,
 ) -> Entries {
     let name = name_errors(database);
-    let (config, database, env, request) = (config.clone(), database.clone(), env.clone(), request.clone());
+    let config = config.clone();
+    let database = database.clone();
+    let env = env.clone();
+    let request = request.clone();
     let entries = async move {
         let keys = EncryptionKeys::read(&config, env.disk.as_ref())?;
         let connection = Database::open(&config, &database, env.disk.as_ref()).await?;
         let statement = TABLES[usize::from(request.kind() == RecordKind::Audit)].select();
-        let (secrets, until) = (keys.to_json(), request.until_unix_ms.unwrap_or(i64::MAX));
+        let secrets = keys.to_json();
+        let until = request.until_unix_ms.unwrap_or(i64::MAX);
         let parameters: Parameters<'_> =
             &[(&secrets, Type::TEXT), (&request.since_unix_ms, Type::INT8), (&until, Type::INT8)];
         let rows = timeout(READ_TIMEOUT, connection.scan(&statement, parameters)).await;

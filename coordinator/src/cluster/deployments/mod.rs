@@ -39,10 +39,12 @@ impl DeploymentService for Deployments {
         &self,
         request: Request<ApplyDeploymentsRequest>,
     ) -> Result<Response<ApplyDeploymentsResponse>, Status> {
-        let (context, raft) = (CallContext::of(&request)?.clone(), &self.plan.raft);
-        let (request, state) =
-            (request.into_inner(), raft.read(Consistency::Confirmed, write_context(&context)).await?.state);
-        let (dry_run, budgets) = (request.dry_run, &request.assumed_power_budgets);
+        let context = CallContext::of(&request)?.clone();
+        let raft = &self.plan.raft;
+        let request = request.into_inner();
+        let state = raft.read(Consistency::Confirmed, write_context(&context)).await?.state;
+        let dry_run = request.dry_run;
+        let budgets = &request.assumed_power_budgets;
         let budgets = (!budgets.is_empty()).then(|| power::set_budgets(budgets)).transpose()?;
         let resolver = Resolver {
             models: &self.models,
@@ -68,10 +70,8 @@ impl DeploymentService for Deployments {
         &self,
         request: Request<ListDeploymentsRequest>,
     ) -> Result<Response<ListDeploymentsResponse>, Status> {
-        let (context, consistency) = (
-            context(&request)?,
-            freshness::consistency(request.get_ref().consistency, Consistency::Confirmed)?,
-        );
+        let context = context(&request)?;
+        let consistency = freshness::consistency(request.get_ref().consistency, Consistency::Confirmed)?;
         let state = self.plan.raft.read(consistency, context.clone()).await?.state;
         // During an election the obstacles are unknown, and the rest is still true.
         let shortfalls = self.plan.shortfalls(&context).await.unwrap_or_default();
@@ -85,7 +85,8 @@ impl DeploymentService for Deployments {
         &self,
         request: Request<RollBackDeploymentRequest>,
     ) -> Result<Response<RollBackDeploymentResponse>, Status> {
-        let (context, raft) = (context(&request)?, &self.plan.raft);
+        let context = context(&request)?;
+        let raft = &self.plan.raft;
         let name = ModelId::new(request.into_inner().name)
             .map_err(|error| invalid_argument("name", error.to_string()))?;
         let state = raft.read(Consistency::Confirmed, context.clone()).await?.state;
@@ -115,7 +116,8 @@ impl DeploymentService for Deployments {
         &self,
         request: Request<SetRecipeRequest>,
     ) -> Result<Response<SetRecipeResponse>, Status> {
-        let (context, raft) = (write_context(CallContext::of(&request)?), &self.plan.raft);
+        let context = write_context(CallContext::of(&request)?);
+        let raft = &self.plan.raft;
         let SetRecipeRequest { name, recipe } = request.into_inner();
         let recipe = recipe.map(Recipe::from);
         if let Some(Err(problem)) = recipe.as_ref().map(|recipe| recipe.check(&name)) {

@@ -61,13 +61,15 @@ impl Resolver<'_> {
         state: &ClusterState,
         request: ApplyDeploymentsRequest,
     ) -> Result<(Command, Vec<AppliedDeployment>), Status> {
-        let (prune, dry_run) = (request.prune, request.dry_run);
+        let prune = request.prune;
+        let dry_run = request.dry_run;
         let known = problems(state);
         let mut wanted = read(state, &known, request)?;
         let remove = if prune { unwanted(state, &wanted) } else { BTreeSet::new() };
         let mut applied: Vec<_> = remove.iter().map(|name| before(state, name)).collect();
         sort_as_placed(&mut wanted);
-        let (mut draft, mut changes) = (state.clone(), BTreeMap::new());
+        let mut draft = state.clone();
+        let mut changes = BTreeMap::new();
         // Adapters leave the draft, so that one can move away from a base that is pruned.
         let adapters =
             wanted.iter().filter(|one| one.spec.base.is_some() && state.adapters().contains_key(&one.name));
@@ -79,9 +81,10 @@ impl Resolver<'_> {
                 Some(_) => adapter_version(state, &one.name, models)?,
                 None => self.version(&draft, &one, models).await?,
             };
-            let (name, change) = (one.name.clone(), change_to(state, &one.name, one.spec, version));
-            let (after, version_after) =
-                (Some(deployment_to_wire(&name, change.spec.clone())), change.version.name().to_owned());
+            let name = one.name.clone();
+            let change = change_to(state, &one.name, one.spec, version);
+            let after = Some(deployment_to_wire(&name, change.spec.clone()));
+            let version_after = change.version.name().to_owned();
             let tuning = tuning.map(Into::into);
             applied.push(AppliedDeployment {
                 after,

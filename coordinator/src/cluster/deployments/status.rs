@@ -48,7 +48,8 @@ impl<'a> Sources<'a> {
         let names: BTreeSet<&ModelId> = self.state.models().keys().map(|key| &key.id).collect();
         let status = |name: &ModelId| {
             let deployment = self.state.deployment(name)?;
-            let (mut own, mut others) = (Replicas::default(), Replicas::default());
+            let mut own = Replicas::default();
+            let mut others = Replicas::default();
             for (key, _) in self.state.versions(name) {
                 let side = if key.version == deployment.version { &mut own } else { &mut others };
                 replicas.get(key).into_iter().for_each(|version| side.add(version));
@@ -85,7 +86,8 @@ impl<'a> Sources<'a> {
     }
 
     fn replicas(&self) -> BTreeMap<&'a ModelKey, Replicas<'a>> {
-        let (now, mut all) = (Instant::now(), BTreeMap::<_, Replicas<'_>>::new());
+        let now = Instant::now();
+        let mut all = BTreeMap::<_, Replicas<'_>>::new();
         for (id, replica) in self.state.replicas() {
             let fence = Fence { replica: *id, generation: replica.generation };
             let report = |shard: &Shard| {
@@ -122,10 +124,8 @@ impl<'a> Sources<'a> {
         own: &Replicas<'_>,
         others: &Replicas<'_>,
     ) -> Option<String> {
-        let (key, is_paused) = (
-            ModelKey { id: name.clone(), version: deployment.version.clone() },
-            deployment.paused_at().is_some(),
-        );
+        let key = ModelKey { id: name.clone(), version: deployment.version.clone() };
+        let is_paused = deployment.paused_at().is_some();
         let error = if let StartStatus::Failed(error) = &deployment.start {
             Some(format!("{key} failed {error}"))
         } else {
@@ -154,7 +154,8 @@ impl<'a> Sources<'a> {
     /// Returns the failure of an adapter that holds up the rollout of its base.
     fn awaited_adapter(&self, base: &ModelId) -> Option<String> {
         self.state.adapters().values().filter(|adapter| adapter.base == *base).find_map(|adapter| {
-            let (version, failure) = (self.state.untried_version(adapter)?, adapter.health.failure.as_ref()?);
+            let version = self.state.untried_version(adapter)?;
+            let failure = adapter.health.failure.as_ref()?;
             Some(format!(
                 "{base} version {version} waits for the adapter {}, which cannot be loaded {failure}",
                 adapter.name

@@ -107,7 +107,8 @@ impl AddCoordinator {
                 return Ok(group);
             }
             if matched > highest {
-                (highest, advanced) = (matched, Instant::now());
+                highest = matched;
+                advanced = Instant::now();
             }
             if advanced.elapsed() > STALL_TIMEOUT {
                 let message = format!(

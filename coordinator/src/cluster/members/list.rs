@@ -23,7 +23,8 @@ pub(in crate::cluster) async fn list(
     warnings: Vec<String>,
 ) -> ListCoordinatorsResponse {
     let group = raft.change(MembershipChange::ReadStatus, context_within(context, LEADER_TIMEOUT)).await.ok();
-    let (status, state) = (raft.status(), raft.state().borrow().clone());
+    let status = raft.status();
+    let state = raft.state().borrow().clone();
     let ids: BTreeSet<CoordinatorId> = match &group {
         Some(group) => state.coordinators().keys().chain(group.members.keys()).copied().collect(),
         None => state.coordinators().keys().chain(status.members.keys()).copied().collect(),

@@ -139,7 +139,8 @@ impl Credentials {
             return Err(TlsError::NoAuthority);
         }
         let private = PrivateKeyDer::try_from(key.contents().to_vec()).map_err(|_| TlsError::NoKey)?;
-        let (trusted, provider) = (Arc::new(trusted), Arc::new(ring::default_provider()));
+        let trusted = Arc::new(trusted);
+        let provider = Arc::new(ring::default_provider());
         let chain_der: Vec<_> = chain.iter().map(der).collect();
         // A machine that joins has only the fingerprint of a CA, and needs its certificate.
         let with_roots = chain_der.iter().cloned().chain(roots.iter().map(der)).collect();

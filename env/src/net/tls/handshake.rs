@@ -87,7 +87,8 @@ impl Tls {
         if !expected.is(&identity) {
             return Err(refused(&format!("the certificate belongs to {identity}")));
         }
-        let (holder, mut revoked) = (identity.anywhere(), self.revoked.subscribe());
+        let holder = identity.anywhere();
+        let mut revoked = self.revoked.subscribe();
         let is_revoked =
             move |revoked: &Arc<Revocations>| revoked.get(&holder).is_some_and(|last| issued_at <= *last);
         if is_revoked(&revoked.borrow_and_update()) {

@@ -95,7 +95,8 @@ async fn call(
 
 #[tokio::test]
 async fn both_ends_know_each_other_by_their_certificates() {
-    let (env, alpha) = (Env::simulated(1), Authority::new("alpha"));
+    let env = Env::simulated(1);
+    let alpha = Authority::new("alpha");
     let (server, _) = alpha.issue(&env, &coordinator(), 1);
     for identity in [node(), operator(), coordinator()] {
         let (client, _) = alpha.issue(&env, &identity, 1);
@@ -108,7 +109,9 @@ async fn both_ends_know_each_other_by_their_certificates() {
 
 #[tokio::test]
 async fn another_clusters_or_another_roles_certificate_is_refused() {
-    let (env, alpha, beta) = (Env::simulated(1), Authority::new("alpha"), Authority::new("beta"));
+    let env = Env::simulated(1);
+    let alpha = Authority::new("alpha");
+    let beta = Authority::new("beta");
     let (client, _) = alpha.issue(&env, &node(), 1);
     let [eu, us] = ["eu-1", "us-1"].map(|name| Region::new(name).expect("a valid name"));
     let shared = |region: &Region| alpha.issue(&env, &Identity::node(grpc::ANY_NODE, region.clone()), 1).0;
@@ -132,7 +135,8 @@ async fn another_clusters_or_another_roles_certificate_is_refused() {
 
 #[tokio::test]
 async fn an_expired_certificate_is_refused_by_both_ends() {
-    let (env, alpha) = (Env::simulated(1), Authority::new("alpha"));
+    let env = Env::simulated(1);
+    let alpha = Authority::new("alpha");
     let (server, _) = alpha.issue(&env, &coordinator(), 1);
     let (client, _) = alpha.issue(&env, &node(), 1);
     let hour = Duration::from_secs(3600);
@@ -148,7 +152,8 @@ async fn an_expired_certificate_is_refused_by_both_ends() {
 
 #[tokio::test]
 async fn a_revoked_certificate_ends_its_connections_and_a_newer_one_is_accepted() {
-    let (env, alpha) = (Env::simulated(1), Authority::new("alpha"));
+    let env = Env::simulated(1);
+    let alpha = Authority::new("alpha");
     let (server, trust) = alpha.issue(&env, &coordinator(), 1);
     let (client, _) = alpha.issue(&env, &node(), 5);
     let (_opened, mut accepted) =
@@ -181,7 +186,8 @@ async fn connections_survive_a_gradual_rotation_and_end_when_all_authorities_are
 
 #[tokio::test]
 async fn a_certificate_is_replaced_on_disk_and_in_use() {
-    let (env, alpha) = (Env::simulated(1), Authority::new("alpha"));
+    let env = Env::simulated(1);
+    let alpha = Authority::new("alpha");
     let (server, _) = alpha.issue(&env, &coordinator(), 1);
     let (client, tls) = alpha.issue(&env, &operator(), 1);
     let due = tls.time_to_renewal(NOW);
@@ -200,11 +206,13 @@ async fn a_certificate_is_replaced_on_disk_and_in_use() {
 
 #[tokio::test(start_paused = true)]
 async fn a_certificate_is_renewed_while_the_disk_is_full() {
-    let (disk, alpha) = (MemoryDisk::default(), Authority::new("alpha"));
+    let disk = MemoryDisk::default();
+    let alpha = Authority::new("alpha");
     let env = Env { disk: Arc::new(disk.clone()), ..Env::simulated(1) };
     let (_, tls) = alpha.issue(&env, &node(), 1);
     let renewed = alpha.issue(&env, &operator(), 2).1.current.load().own.clone();
-    let (reloaded, pause) = (Arc::clone(&tls), 3 * RELOAD_INTERVAL);
+    let reloaded = Arc::clone(&tls);
+    let pause = 3 * RELOAD_INTERVAL;
     let reloading = tokio::spawn(async move { reloaded.keep_current().await });
     tokio::time::sleep(pause).await;
     disk.set_faults(DiskFaults { full: true, ..Default::default() });
@@ -231,7 +239,9 @@ async fn only_a_newer_certificate_survives_a_revocation() {
 
 #[tokio::test]
 async fn a_machine_that_joins_knows_a_coordinator_by_the_fingerprint_of_its_authority() {
-    let (env, alpha, beta) = (Env::simulated(1), Authority::new("alpha"), Authority::new("beta"));
+    let env = Env::simulated(1);
+    let alpha = Authority::new("alpha");
+    let beta = Authority::new("beta");
     let trusted = fingerprints(&alpha.1.certificate);
     let joining = env.clone().with_client_tls(ClientTls::by_fingerprints(trusted).expect("a client"));
     let (server, _) = alpha.issue(&env, &coordinator(), 1);
@@ -244,7 +254,9 @@ async fn a_machine_that_joins_knows_a_coordinator_by_the_fingerprint_of_its_auth
 
 #[tokio::test]
 async fn clients_that_call_a_public_name_get_its_certificate() {
-    let (env, alpha, public) = (Env::simulated(1), Authority::new("alpha"), Authority::new("public"));
+    let env = Env::simulated(1);
+    let alpha = Authority::new("alpha");
+    let public = Authority::new("public");
     let authority = CertificateAuthority::open(&public.1).expect("an authority");
     let CertificateRequest { key, request } = CertificateRequest::new().expect("a request");
     let hosts = ["*.acme.example".to_owned()];
@@ -254,7 +266,8 @@ async fn clients_that_call_a_public_name_get_its_certificate() {
     env.disk.write_durably(Path::new("/public.pem"), certificate.as_bytes()).expect("a write");
     env.disk.write_durably(Path::new("/public.key"), key.as_bytes()).expect("a write");
     let own = alpha.issue(&env, &coordinator(), 1).1.config.clone();
-    let (certificate, key) = (Some("/public.pem".into()), Some("/public.key".into()));
+    let certificate = Some("/public.pem".into());
+    let key = Some("/public.key".into());
     let config = TlsConfig { public_certificate: certificate, public_key: key, ..own };
     let tls = Tls::open(config.clone(), Arc::clone(&env.disk)).expect("both certificates");
     let server = env.clone().with_tls(Arc::clone(&tls));
@@ -283,7 +296,9 @@ async fn a_client_knows_a_coordinator_by_any_name_only_from_the_clusters_own_aut
     params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
     let certificate = params.self_signed(&key).expect("an authority").pem();
     let shared = Authority(cluster("alpha"), AuthorityFiles { key: key.serialize_pem(), certificate });
-    let (env, alpha, beta) = (Env::simulated(1), Authority::new("alpha"), Authority::new("beta"));
+    let env = Env::simulated(1);
+    let alpha = Authority::new("alpha");
+    let beta = Authority::new("beta");
     for (case, trusted, issuer, holder, is_right) in [
         ("a coordinator", &alpha, &alpha, coordinator(), true),
         ("a node", &alpha, &alpha, node(), false),
@@ -300,7 +315,8 @@ async fn a_client_knows_a_coordinator_by_any_name_only_from_the_clusters_own_aut
 
 #[tokio::test(start_paused = true)]
 async fn a_certificate_that_another_program_renews_is_read_again() {
-    let (env, alpha) = (Env::simulated(1), Authority::new("alpha"));
+    let env = Env::simulated(1);
+    let alpha = Authority::new("alpha");
     let (_, tls) = alpha.issue(&env, &node(), 1);
     let path = tls.config.certificate.clone();
     let keeper = Arc::clone(&tls);

@@ -39,7 +39,8 @@ mod tests {
     fn of_several_certificates_the_one_that_ends_first_counts() {
         let cluster = ClusterId::new("alpha").expect("a valid name");
         let made_at = |unix_ms| CertificateAuthority::create(&cluster, unix_ms).expect("an authority");
-        let (older, newer) = (made_at(1_000_000), made_at(9_000_000));
+        let older = made_at(1_000_000);
+        let newer = made_at(9_000_000);
         let text = format!("{}{}{}", newer.key, newer.certificate, older.certificate);
         assert_eq!(first_to_end(&text), Some((1000 - 300, 1000 + 10 * 365 * 24 * 60 * 60)));
         assert_eq!(first_to_end(""), None);

@@ -68,7 +68,8 @@ impl ServerCertVerifier for ServerVerifier {
         if roots.is_empty() {
             return Err(CertificateError::UnknownIssuer.into());
         }
-        let (parsed, algorithms) = (ParsedCertificate::try_from(end_entity)?, self.algorithms.all);
+        let parsed = ParsedCertificate::try_from(end_entity)?;
+        let algorithms = self.algorithms.all;
         verify_server_cert_signed_by_trust_anchor(&parsed, &roots, intermediates, now, algorithms)?;
         is_right.then(ServerCertVerified::assertion).ok_or(CertificateError::NotValidForName.into())
     }

@@ -88,8 +88,8 @@ impl Hyperparameters {
     /// Reads the hyperparameters together with the frequency factors of RoPE, which GGUF stores as a tensor.
     pub(super) fn load(source: &dyn TensorSource) -> Result<Self, LoadError> {
         let mut hyper = Self::read(source)?;
-        if let (Some(factors), Some(global)) =
-            (hyper.factors(&MemoryLayout::new(source))?, hyper.attention.first_mut())
+        if let Some(factors) = hyper.factors(&MemoryLayout::new(source))?
+            && let Some(global) = hyper.attention.first_mut()
         {
             let is_valid = factors.iter().all(|factor| *factor > 0.0);
             require(
@@ -311,7 +311,8 @@ fn attention(keys: Keys<'_>, head_dim: usize) -> Result<Attention, LoadError> {
     let window = keys.size_or("attention.sliding_window", 0, usize::MAX, 0)?;
     let rotated = keys.size_or(DIMENSIONS, 0, head_dim, head_dim)?;
     require(rotated.is_multiple_of(2), keys.name(DIMENSIONS), rotated, "an even number")?;
-    let (pairs, base) = (rotated / 2, keys.positive_or("rope.freq_base", 10_000.0)?);
+    let pairs = rotated / 2;
+    let base = keys.positive_or("rope.freq_base", 10_000.0)?;
     let scaling = Scaling { linear: linear_factor(keys)?, ..Scaling::none(pairs) };
     Ok(Attention { window: (window > 0).then_some(window), rotation: Rotation::new(pairs, base, &scaling) })
 }

@@ -100,7 +100,8 @@ impl MemoryLayout<'_> {
         order: Option<PairOrder>,
     ) -> Result<PackedMatrix, LoadError> {
         let kind = self.find(tensor, dimensions)?;
-        let (columns, rows) = (dimensions[0], dimensions[1..].iter().product());
+        let columns = dimensions[0];
+        let rows = dimensions[1..].iter().product();
         let overflow = || GgufError::BadTensor { tensor: tensor.to_owned(), reason: "its size overflows" };
         let start = self.bytes.checked_next_multiple_of(ALIGNMENT).ok_or_else(overflow)?;
         let bytes = packed_bytes(kind, rows, columns).ok_or_else(overflow)?;
@@ -113,15 +114,19 @@ impl MemoryLayout<'_> {
     /// Allocates the memory and packs the matrices. `progress` is called with the packed bytes and their total.
     pub(super) fn pack(self, progress: &mut dyn FnMut(u64, u64)) -> Result<Region<u8>, LoadError> {
         let mut memory = allocate(self.bytes)?;
-        let (mut rest, mut start, mut matrices) = (&mut memory[..], 0, Vec::new());
+        let mut rest = &mut memory[..];
+        let mut start = 0;
+        let mut matrices = Vec::new();
         for one in &self.matrices {
             let (own, later) = rest.split_at_mut(one.matrix.range.end - start);
             matrices.push((one, &mut own[one.matrix.range.start - start..]));
-            (rest, start) = (later, one.matrix.range.end);
+            rest = later;
+            start = one.matrix.range.end;
         }
         // A matrix is in memory twice while it is packed, so the largest come first, while most memory is untouched.
         matrices.sort_by_key(|(_, packed)| Reverse(packed.len()));
-        let (done, total) = (AtomicU64::new(0), self.bytes as u64);
+        let done = AtomicU64::new(0);
+        let total = self.bytes as u64;
         let pack = |(one, packed): (&LaidOutMatrix, &mut [u8])| {
             self.pack_matrix(one, packed).map(|()| _ = done.fetch_add(packed.len() as u64, Relaxed))
         };
@@ -132,7 +137,8 @@ impl MemoryLayout<'_> {
 
     /// Packs one of the matrices into zeroed memory of its size.
     pub(super) fn pack_matrix(&self, one: &LaidOutMatrix, packed: &mut [u8]) -> Result<(), LoadError> {
-        let (raw, matrix) = (self.source.read(&one.tensor, one.matrix.kind)?, &one.matrix);
+        let raw = self.source.read(&one.tensor, one.matrix.kind)?;
+        let matrix = &one.matrix;
         match one.order {
             Some(order) => matrix.pack(&order.reorder(&raw, raw.len() / matrix.rows.max(1)), packed),
             None => matrix.pack(&raw, packed),

@@ -33,7 +33,8 @@ pub(super) struct PairOrder {
 impl PairOrder {
     /// Returns the index in the file of row `row`.
     const fn source(self, row: usize) -> usize {
-        let (head, within) = (row / self.head_dim, row % self.head_dim);
+        let head = row / self.head_dim;
+        let within = row % self.head_dim;
         let is_rotated = head < self.heads && within < 2 * self.pairs;
         head * self.head_dim + if is_rotated { within / 2 + within % 2 * self.pairs } else { within }
     }
@@ -130,7 +131,8 @@ mod tests {
 
     #[test]
     fn a_factor_slows_its_own_pair_alone() {
-        let (plain, scaled) = (rotations(1.0, vec![1.0; 2], 6), rotations(1.0, vec![1.0, 2.0], 6));
+        let plain = rotations(1.0, vec![1.0; 2], 6);
+        let scaled = rotations(1.0, vec![1.0, 2.0], 6);
         assert_eq!(plain[0], scaled[0]);
         assert_eq!(rotations(1.0, vec![1.0; 2], 3)[1], scaled[1]);
     }

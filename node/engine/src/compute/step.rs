@@ -77,7 +77,8 @@ pub(super) fn validate(
     shape: &Shape,
     limits: Limits,
 ) -> Result<(), ComputeError> {
-    let (rows, logit_rows) = (batch.rows.len(), logit_rows(batch).count());
+    let rows = batch.rows.len();
+    let logit_rows = logit_rows(batch).count();
     if rows > limits.max_batched_tokens || logit_rows > limits.logit_rows {
         return Err(ComputeError::TooLarge { rows, logit_rows, limits });
     }

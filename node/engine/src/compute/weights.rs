@@ -133,7 +133,8 @@ impl Weights {
 impl MemoryLayout<'_> {
     fn layer(&mut self, hyper: &Hyperparameters, layer: u32) -> Result<LayerWeights, LoadError> {
         let name = |tensor: &str| format!("blk.{layer}.{tensor}.weight");
-        let (hidden_size, has) = (hyper.hidden_size, |tensor: &str| hyper.family.has_tensor(tensor));
+        let hidden_size = hyper.hidden_size;
+        let has = |tensor: &str| hyper.family.has_tensor(tensor);
         Ok(LayerWeights {
             attention: hyper.layer_attention[layer as usize],
             attention_norm: self.vector(&name("attn_norm"), hidden_size)?,
@@ -153,7 +154,9 @@ impl MemoryLayout<'_> {
     }
 
     fn qkv(&mut self, hyper: &Hyperparameters, layer: u32) -> Result<[PackedMatrix; 3], LoadError> {
-        let (queries, keys, order) = (hyper.query_size(), hyper.key_size(), hyper.pair_order());
+        let queries = hyper.query_size();
+        let keys = hyper.key_size();
+        let order = hyper.pair_order();
         let mut matrix = |tensor: &str, rows, order| {
             self.stack(&format!("blk.{layer}.{tensor}.weight"), &[hyper.hidden_size, rows], order)
         };
@@ -188,7 +191,8 @@ impl MemoryLayout<'_> {
         suffix: &str,
         stacked: Option<usize>,
     ) -> Result<Vec<Mlp>, LoadError> {
-        let (hidden_size, inner) = (hyper.hidden_size, hyper.intermediate_size);
+        let hidden_size = hyper.hidden_size;
+        let inner = hyper.intermediate_size;
         let name = |module: &str| format!("blk.{layer}.{module}.weight");
         let fused = hyper.family.fused_gate_up.filter(|module| self.source.contains(&name(module)));
         let mut stack = |module: &str, rows, columns| {

@@ -147,8 +147,10 @@ impl Embedder {
     /// that `pace` returns.
     pub fn start(encoder: Encoder, context: usize, pace: Option<Box<dyn Throttle>>) -> io::Result<Self> {
         let (commands, received) = channel();
-        let (state, parameters) = (Arc::<Mutex<State>>::default(), encoder.parameters().clone());
-        let (context, computed) = (context.min(parameters.context), encoder.layer_counter());
+        let state = Arc::<Mutex<State>>::default();
+        let parameters = encoder.parameters().clone();
+        let context = context.min(parameters.context);
+        let computed = encoder.layer_counter();
         let pace = pace.unwrap_or_else(|| Box::new(Unthrottled));
         let worker = Worker {
             encoder,
@@ -163,7 +165,8 @@ impl Embedder {
             lower_priority();
             worker.run();
         })?;
-        let (requests, tokens) = (FairLimit::new(MAX_REQUESTS), FairLimit::new(MAX_TOKENS));
+        let requests = FairLimit::new(MAX_REQUESTS);
+        let tokens = FairLimit::new(MAX_TOKENS);
         let thread = Mutex::new(Some(thread));
         Ok(Self { commands, state, requests, tokens, parameters, context, computed, thread })
     }
@@ -334,7 +337,8 @@ impl Worker {
 
     /// Takes texts for one step: one of each request in turn.
     fn take_texts(&mut self) -> Vec<(RequestNumber, Vec<TokenId>)> {
-        let (mut taken, mut tokens) = (Vec::new(), 0);
+        let mut taken = Vec::new();
+        let mut tokens = 0;
         while let Some((number, mut texts)) = self.waiting.pop_front() {
             tokens += texts.front().map_or(0, Vec::len);
             if !Encoder::fits_in_step(taken.len() + 1, tokens) {

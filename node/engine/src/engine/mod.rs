@@ -162,8 +162,10 @@ impl Engine {
         options: &EngineOptions,
         pace: Box<dyn Throttle>,
     ) -> Result<Self, EngineStartError> {
-        let (shape, limits) = (compute.shape(), compute.limits());
-        let (layers, model_layers) = (shape.layers, shape.model_layers);
+        let shape = compute.shape();
+        let limits = compute.limits();
+        let layers = shape.layers;
+        let model_layers = shape.model_layers;
         if layers != (LayerRange { first: 0, end: model_layers }) {
             return Err(EngineStartError::PartialModel { layers, model_layers });
         }

@@ -27,7 +27,8 @@ impl TokenRate {
         let sample = u64::try_from(sample).unwrap_or(u64::MAX / WEIGHT);
         self.smoothed =
             if self.smoothed == 0 { sample } else { (self.smoothed * (WEIGHT - 1) + sample) / WEIGHT };
-        (self.tokens, self.worked) = (0, Duration::ZERO);
+        self.tokens = 0;
+        self.worked = Duration::ZERO;
     }
 
     /// Returns the rate in thousandths of a token per second; 0 before the first sample.

@@ -43,7 +43,8 @@ impl Worker {
         scheduler: Scheduler,
         pace: Box<dyn Throttle>,
     ) -> Self {
-        let (sinks, rate) = (BTreeMap::new(), TokenRate::default());
+        let sinks = BTreeMap::new();
+        let rate = TokenRate::default();
         Self { commands, compute, scheduler, sinks, rate, pace, next_step_at: None }
     }
 

@@ -43,7 +43,8 @@ fn read_gguf(_: Keys<'_>, hyper: &mut Hyperparameters) -> Result<(), LoadError> 
     if hyper.num_hidden_layers == LAYERS_OF_27B {
         hyper.query_scale = 1.0 / ((hyper.hidden_size / hyper.num_attention_heads) as f32).sqrt();
     }
-    let (window, pairs) = (hyper.attention[0].window.take(), hyper.pairs());
+    let window = hyper.attention[0].window.take();
+    let pairs = hyper.pairs();
     let rotation = Rotation::new(pairs, LOCAL_BASE, &Scaling::none(pairs));
     hyper.set_attention(Attention { window, rotation }, |layer| !(layer + 1).is_multiple_of(GLOBAL_EVERY));
     Ok(())

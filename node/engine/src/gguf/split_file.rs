@@ -71,7 +71,10 @@ impl JoinedLayout {
     pub(super) fn of(parts: &[GgufFile]) -> Result<Self, GgufError> {
         let first = parts.first().ok_or(GgufError::Corrupt { field: "the number of parts" })?;
         let too_large = || GgufError::Corrupt { field: "the total size of the parts" };
-        let (mut tensors, mut count, mut offsets, mut end) = (Vec::new(), 0_u64, Vec::new(), 0_usize);
+        let mut tensors = Vec::new();
+        let mut count = 0_u64;
+        let mut offsets = Vec::new();
+        let mut end = 0_usize;
         for part in parts {
             let offset = end;
             let next = offset.checked_add(part.data_range().len());

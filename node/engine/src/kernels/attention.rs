@@ -186,7 +186,8 @@ impl<'a> Attend<'a> {
     /// `H` query heads of each row, from `first` on.
     #[inline(always)]
     fn heads<I: Isa, const H: usize>(&mut self, isa: I, first: usize) {
-        let (size, rows) = (self.shape.size, self.positions);
+        let size = self.shape.size;
+        let rows = self.positions;
         let width = self.queries.len() / rows.len();
         let start = rows.iter().map(|positions| positions.start).min().unwrap_or(0);
         let end = rows.iter().map(|positions| positions.end).max().unwrap_or(0);
@@ -226,8 +227,10 @@ impl<'a> Attend<'a> {
         stride: usize,
         inverses: &[[f32; H]],
     ) {
-        let (size, rows) = (self.shape.size, self.positions);
-        let (width, length) = (self.queries.len() / rows.len(), scratch.len() / rows.len());
+        let size = self.shape.size;
+        let rows = self.positions;
+        let width = self.queries.len() / rows.len();
+        let length = scratch.len() / rows.len();
         for page in start / PAGE_POSITIONS..end.div_ceil(PAGE_POSITIONS) {
             let values = [self.shape.values(self.page(page)), self.shape.values(self.page(page + 1))];
             for (state, positions) in scratch.chunks_exact_mut(length).zip(rows) {
@@ -237,7 +240,8 @@ impl<'a> Attend<'a> {
         for (row, state) in scratch.chunks_exact_mut(length).enumerate() {
             let totals = RowState::new::<H>(state, stride).total.chunks_exact(2 * I::LANES);
             for (index, total) in totals.enumerate().filter(|(index, _)| index / H * 2 * I::LANES < size) {
-                let (dimension, head) = (index / H * 2 * I::LANES, index % H);
+                let dimension = index / H * 2 * I::LANES;
+                let head = index % H;
                 let out = &mut self.out[row * width + (first + head) * size..][dimension..size];
                 store_scaled(isa, [isa.load(total), isa.load(&total[I::LANES..])], inverses[row][head], out);
             }
@@ -288,8 +292,8 @@ impl RowState<'_> {
         first: usize,
         inverses: &mut [f32],
     ) {
-        let (start, end) =
-            (positions.start / KEY_BLOCK * KEY_BLOCK, positions.end.next_multiple_of(KEY_BLOCK));
+        let start = positions.start / KEY_BLOCK * KEY_BLOCK;
+        let end = positions.end.next_multiple_of(KEY_BLOCK);
         for ((head, inverse), scores) in
             (first..).zip(inverses).zip(self.weights.chunks_exact_mut(self.stride))
         {
@@ -317,8 +321,10 @@ impl RowState<'_> {
         page: usize,
         positions: &Range<usize>,
     ) {
-        let (first, padded) = (page * PAGE_POSITIONS, values.len() / PAGE_POSITIONS);
-        let (start, end) = (positions.start.max(first), positions.end.min(first + PAGE_POSITIONS));
+        let first = page * PAGE_POSITIONS;
+        let padded = values.len() / PAGE_POSITIONS;
+        let start = positions.start.max(first);
+        let end = positions.end.min(first + PAGE_POSITIONS);
         if start >= end {
             return;
         }
@@ -334,7 +340,8 @@ impl RowState<'_> {
             for (index, values) in (start - first..PAGE_POSITIONS).zip(values.chunks_exact(padded)) {
                 prefetch(next, 2 * (dimension * PAGE_POSITIONS + index * 2 * I::LANES), 1);
                 let values = &values[dimension..dimension + 2 * I::LANES];
-                let (near, far) = (isa.load_halves(values), isa.load_halves(&values[I::LANES..]));
+                let near = isa.load_halves(values);
+                let far = isa.load_halves(&values[I::LANES..]);
                 for (sum, weights) in sums.iter_mut().zip(weights) {
                     let weight = isa.splat(weights[index % PAGE_POSITIONS]);
                     *sum = [isa.fma(weight, near, sum[0]), isa.fma(weight, far, sum[1])];
@@ -370,7 +377,8 @@ fn largest_score<I: Isa>(isa: I, scores: &[f32]) -> f32 {
 #[inline(always)]
 fn softmax_weights<I: Isa>(isa: I, scores: &mut [f32], start: usize, largest: f32) -> f32 {
     let largest = isa.splat(largest);
-    let (mut from, mut sum) = (0, 0.0);
+    let mut from = 0;
+    let mut sum = 0.0;
     while from < scores.len() {
         let to = (from + CHAIN - (start + from) % CHAIN).min(scores.len());
         sum += exponentials(isa, &mut scores[from..to], largest);

@@ -154,7 +154,9 @@ proptest! {
     #[test]
     fn products_are_those_of_plain_arithmetic(seed: u64) {
         let numbers = &mut Numbers(seed);
-        let (rows, inputs, columns) = (19, 3, MORE_THAN_A_CHAIN);
+        let rows = 19;
+        let inputs = 3;
+        let columns = MORE_THAN_A_CHAIN;
         for kind in TensorType::ALL {
             let raw = tame(kind, raw_matrix(numbers, kind, rows, columns));
             let values = numbers.floats(inputs * columns, false);
@@ -168,7 +170,8 @@ proptest! {
                 let input = plain_inputs(&ready.row(input), kind);
                 for (row, weights) in weights.chunks_exact(columns).enumerate() {
                     let products = || weights.iter().zip(&input).map(|(&weight, &input)| f64::from(weight) * input);
-                    let (exact, size) = (2.0 * products().sum::<f64>(), products().map(f64::abs).sum::<f64>());
+                    let exact = 2.0 * products().sum::<f64>();
+                    let size = products().map(f64::abs).sum::<f64>();
                     let error = (f64::from(out[row]) - exact).abs();
                     prop_assert!(error <= 1e-5 * size, "{} row {}: off by {:e} of {:e}", kind, row, error, size);
                 }
@@ -255,7 +258,8 @@ proptest! {
                 kernels.run(StoreHead { shape, page, slot: position % PAGE_POSITIONS, key, value });
             }
             let attend = |positions: &[Range<usize>], queries: &[f32]| {
-                let (scratch, mut out) = (&mut vec![f32::NAN; 50_000], vec![0.0; queries.len()]);
+                let scratch = &mut vec![f32::NAN; 50_000];
+                let mut out = vec![0.0; queries.len()];
                 kernels.run(Attend { shape, cache: &cache, table: &table, positions, queries, stage: Stage::Whole, scratch, out: &mut out });
                 out
             };

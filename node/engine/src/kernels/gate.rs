@@ -67,7 +67,8 @@ impl Kernel for Gelu<'_> {
 
     #[inline(always)]
     fn run<I: Isa>(self, isa: I) {
-        let (zero, one) = (isa.splat(0.0), isa.splat(1.0));
+        let zero = isa.splat(0.0);
+        let one = isa.splat(1.0);
         for lanes in self.0.chunks_exact_mut(I::LANES) {
             let x = isa.load(lanes);
             let size = isa.max(isa.sub(zero, x), x);

@@ -90,7 +90,8 @@ impl<'a> MatMul<'a> {
     #[inline(always)]
     fn chain<F: Format>(&self, group: usize, first: usize) -> (&'a [u8], usize) {
         let bytes = |columns: usize| columns / F::COLUMNS * F::BYTES;
-        let (columns, group_bytes) = (self.matrix.columns, bytes(self.matrix.columns));
+        let columns = self.matrix.columns;
+        let group_bytes = bytes(self.matrix.columns);
         let start = self.matrix.range.start + group * group_bytes + bytes(first);
         (&self.weights[start..start + bytes(CHAIN_COLUMNS.min(columns - first))], group_bytes)
     }
@@ -120,7 +121,8 @@ impl<'a> MatMul<'a> {
     /// Multiplies the groups in [`STREAMS`] runs side by side, and then the remaining ones.
     #[inline(always)]
     fn few_rows<I: Isa, F: QuantFormat, const M: usize>(&mut self, isa: I) {
-        let (Range { start, end }, run) = (self.groups.clone(), self.groups.len() / STREAMS);
+        let Range { start, end } = self.groups.clone();
+        let run = self.groups.len() / STREAMS;
         let together = (start..start + run).map(|group| (group, STREAMS));
         for (group, streams) in together.chain((start + STREAMS * run..end).map(|group| (group, 1))) {
             for first in (0..self.matrix.columns).step_by(CHAIN_COLUMNS) {
@@ -165,7 +167,8 @@ impl<'a> MatMul<'a> {
     /// Multiplies all groups by some rows. `inputs` gets the rows' blocks in the order in which they are read.
     #[inline(always)]
     fn panel<I: Isa, O: Operands<I>>(&mut self, isa: I, rows: Range<usize>, inputs: &mut Vec<O::Input>) {
-        let (count, sub_blocks) = (rows.len(), O::Format::SUB_BLOCKS);
+        let count = rows.len();
+        let sub_blocks = O::Format::SUB_BLOCKS;
         let mut sums = [[isa.splat(0.0); MAX_PARTS]; PANEL_ROWS];
         for first in (0..self.matrix.columns).step_by(CHAIN_COLUMNS) {
             inputs.clear();
@@ -230,7 +233,8 @@ impl<'a> MatMul<'a> {
         mut at: usize,
     ) -> usize {
         for rows in self.rows[at..].as_chunks::<M>().0 {
-            let (mut even, mut odd) = ([isa.splat(0.0); M], [isa.splat(0.0); M]);
+            let mut even = [isa.splat(0.0); M];
+            let mut odd = [isa.splat(0.0); M];
             // Widths are multiples of 32, so columns come in pairs.
             for (pair, packed) in self.chain::<F>(group, first).0.chunks_exact(2 * F::BYTES).enumerate() {
                 // Only the first tile has to wait for memory.
@@ -270,7 +274,8 @@ fn tiles<'a, I: Isa, O: Operands<I>, const M: usize>(
     weights: &O,
     (inputs, sums): Rows<'a, I, O>,
 ) -> Rows<'a, I, O> {
-    let ((inputs, other_inputs), (sums, other_sums)) = (inputs.as_chunks::<M>(), sums.as_chunks_mut::<M>());
+    let (inputs, other_inputs) = inputs.as_chunks::<M>();
+    let (sums, other_sums) = sums.as_chunks_mut::<M>();
     for (inputs, sums) in inputs.iter().zip(sums) {
         weights.add_products(isa, inputs, sums);
     }

@@ -179,7 +179,8 @@ impl<I: Isa, F: QuantFormat> Operands<I> for Words<I, F> {
     fn add_products<const M: usize>(&self, isa: I, inputs: &[WordBlock; M], sums: &mut [Sums<I>; M]) {
         let mut dots = [[isa.splat_int(0); MAX_PARTS]; M];
         each_below!(QUADS, quad => { each_below!(@ 0 1, 2, odd => {
-            let (pair, weights) = (2 * quad + odd, &self.pairs[2 * quad + odd]);
+            let pair = 2 * quad + odd;
+            let weights = &self.pairs[pair];
             each_below!(M, row => {
                 let input = isa.splat_int(bytemuck::cast(inputs[row].quants.as_chunks::<2>().0[pair]));
                 for part in 0..I::PARTS {

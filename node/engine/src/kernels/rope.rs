@@ -19,7 +19,8 @@ impl Kernel for Rotate<'_> {
     #[inline(always)]
     fn run<I: Isa>(self, _isa: I) {
         for ([x, y], [cosine, sine]) in self.head.as_chunks_mut::<2>().0.iter_mut().zip(self.rotations) {
-            let (a, b) = (*x, *y);
+            let a = *x;
+            let b = *y;
             *x = a * cosine - b * sine;
             *y = a * sine + b * cosine;
         }

@@ -46,7 +46,9 @@ impl Settings {
 
     /// Adds the keys of an object that are missing. A null stays, since it switches a feature off.
     pub(crate) fn with_defaults(mut self, defaults: Value) -> Self {
-        if let (Value::Object(values), Value::Object(defaults)) = (&mut self.values, defaults) {
+        if let Value::Object(values) = &mut self.values
+            && let Value::Object(defaults) = defaults
+        {
             for (key, default) in defaults {
                 values.entry(key).or_insert(default);
             }
@@ -57,7 +59,8 @@ impl Settings {
     pub(crate) fn refusal(&self, key: &str, expected: &str) -> SafetensorsError {
         let value = self.values.get(key).map_or_else(|| "missing".to_owned(), Value::to_string);
         let value = value.chars().take(QUOTED_CHARACTERS).collect();
-        let (key, expected) = (key.to_owned(), expected.to_owned());
+        let key = key.to_owned();
+        let expected = expected.to_owned();
         SafetensorsError::UnsupportedSetting { file: self.file.clone(), key, value, expected }
     }
 

@@ -26,7 +26,8 @@ pub(super) fn hyperparameters(
     vocab_size: usize,
 ) -> Result<Hyperparameters, SafetensorsError> {
     refuse_features(text, family.activation)?;
-    let (layers, hidden_size) = (text.size("num_hidden_layers", MAX_LAYERS)?, text.width("hidden_size")?);
+    let layers = text.size("num_hidden_layers", MAX_LAYERS)?;
+    let hidden_size = text.width("hidden_size")?;
     let heads = text.size("num_attention_heads", MAX_SIZE)?;
     let kv_heads = text.optional_size("num_key_value_heads", MAX_SIZE)?.unwrap_or(heads);
     text.require(heads.is_multiple_of(kv_heads), "num_key_value_heads", "a divisor of num_attention_heads")?;
@@ -90,8 +91,8 @@ pub(crate) fn local_layers(
     hyper: &Hyperparameters,
     usual: impl Fn(usize) -> Result<bool, SafetensorsError>,
 ) -> Result<Vec<bool>, SafetensorsError> {
-    let (layers, expected) =
-        (hyper.layer_attention.len(), "full_attention or sliding_attention for each layer");
+    let layers = hyper.layer_attention.len();
+    let expected = "full_attention or sliding_attention for each layer";
     let is_local = |kind: &Value| (*kind == LOCAL || *kind == GLOBAL).then(|| *kind == LOCAL);
     text.list("layer_types", layers, is_local, expected)?.map_or_else(|| (0..layers).map(usual).collect(), Ok)
 }
@@ -128,7 +129,8 @@ pub(crate) fn rope_settings(text: &Settings, kind: &str, takes_shared: bool, bas
         let is_nested = all.get(GLOBAL).or(all.get(LOCAL)).is_some();
         if is_nested { all.object(kind) } else { takes_shared.then_some(all) }
     };
-    let (scaling, parameters) = (of_kind("rope_scaling"), of_kind("rope_parameters"));
+    let scaling = of_kind("rope_scaling");
+    let parameters = of_kind("rope_parameters");
     let mut rope = scaling.unwrap_or_else(|| Settings { file: text.file.clone(), values: json!({}) });
     if let Some(kind) = rope.get("type").cloned() {
         rope = rope.with_defaults(json!({ "rope_type": kind }));
@@ -162,8 +164,10 @@ pub(crate) fn rotation(rope: &Settings, head_dim: usize) -> Result<Rotation, Saf
 /// turn seldom, and an interpolation between them (`_compute_llama3_parameters` of transformers).
 fn llama3_factors(rope: &Settings, base: f32, pairs: usize) -> Result<Vec<f32>, SafetensorsError> {
     let number = |key| rope.positive(key).map(f64::from);
-    let (factor, context) = (number("factor")?, number("original_max_position_embeddings")?);
-    let (low, high) = (number("low_freq_factor")?, number("high_freq_factor")?);
+    let factor = number("factor")?;
+    let context = number("original_max_position_embeddings")?;
+    let low = number("low_freq_factor")?;
+    let high = number("high_freq_factor")?;
     rope.require(low < high, "high_freq_factor", "more than low_freq_factor")?;
     let divisor = |pair| {
         let turns = context * libm::pow(base.into(), -(pair as f64) / pairs as f64) / TAU;

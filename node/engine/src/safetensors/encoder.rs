@@ -36,7 +36,8 @@ pub(super) fn parameters(
     for (key, expected) in [("hidden_act", "gelu"), ("position_embedding_type", "absolute")] {
         config.require(config.text(key) == expected, key, expected)?;
     }
-    let (hidden_size, heads) = (config.width("hidden_size")?, config.size("num_attention_heads", MAX_SIZE)?);
+    let hidden_size = config.width("hidden_size")?;
+    let heads = config.size("num_attention_heads", MAX_SIZE)?;
     let fits = hidden_size.is_multiple_of(heads * HEAD_STEP);
     config.require(fits, "num_attention_heads", "a number that makes the head size a multiple of 8")?;
     let positions = config.size("max_position_embeddings", MAX_CONTEXT)?;

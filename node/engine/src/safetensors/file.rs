@@ -120,7 +120,8 @@ impl SafetensorsFile {
 
     /// Maps a file that holds a byte range of this one. A tensor is present if one chunk holds all of it.
     pub fn add_chunk(&mut self, range: Range<u64>, path: &Path) -> Result<(), SafetensorsError> {
-        let (content, Range { start, end }) = (map(path)?, range);
+        let content = map(path)?;
+        let Range { start, end } = range;
         if end.checked_sub(start) != Some(content.len() as u64) || end > self.size {
             return Err(SafetensorsError::BadChunk {
                 file: self.name.clone(),

@@ -215,7 +215,8 @@ impl TensorSource for SafetensorsModel {
 
     fn read(&self, name: &str, kind: TensorType) -> Result<Cow<'_, [u8]>, LoadError> {
         let tensor = self.tensor(name)?;
-        let (dtype, raw) = (tensor.dtype()?, self.data(tensor)?);
+        let dtype = tensor.dtype()?;
+        let raw = self.data(tensor)?;
         let has_offset = self.norm_offset != 0.0 && name.ends_with("norm.weight");
         let bytes = match (dtype, kind) {
             _ if has_offset => convert(dtype, raw, self.norm_offset, kind).map(Cow::Owned),
@@ -239,9 +240,10 @@ type Decoder = (&'static Family, &'static ModelType);
 
 /// Returns the family of a model and the form of its configuration; `None` for BERT.
 fn decoder_type(config: &Settings) -> Result<Option<Decoder>, SafetensorsError> {
-    let (name, bert) = (config.text("model_type"), Architecture::Bert.as_str());
-    let (decoder, known) =
-        (Family::of_model_type(name), Vec::from_iter(Family::all_model_types()).join(", "));
+    let name = config.text("model_type");
+    let bert = Architecture::Bert.as_str();
+    let decoder = Family::of_model_type(name);
+    let known = Vec::from_iter(Family::all_model_types()).join(", ");
     config.require(decoder.is_some() || name == bert, "model_type", &format!("{known} or {bert}"))?;
     Ok(decoder)
 }

@@ -68,7 +68,8 @@ pub(super) fn in_engine(architecture: Architecture, stored: &str) -> Option<Stri
         };
         modules.iter().find(|(known, _)| *known == module).map(|(_, name)| format!("{name}.{part}"))
     };
-    let ((outside, layer_prefix), stored) = (frame(architecture), unwrapped(stored));
+    let (outside, layer_prefix) = frame(architecture);
+    let stored = unwrapped(stored);
     let Some(numbered) = stored.strip_prefix(layer_prefix) else { return translate(outside, stored) };
     let (layer, tensor) = numbered.split_once('.')?;
     let name = match architecture {

@@ -77,7 +77,8 @@ pub(super) fn convert(dtype: Dtype, raw: &[u8], offset: f32, kind: TensorType) -
     let mut converted = vec![0; kind.row_bytes(raw.len() / dtype.bytes())?];
     let pieces = raw.chunks(PIECE * dtype.bytes()).zip(converted.chunks_mut(kind.row_bytes(PIECE)?));
     let convert_piece = |(raw, out): (&[u8], &mut [u8])| {
-        let (mut values, mut is_finite) = (Vec::new(), true);
+        let mut values = Vec::new();
+        let mut is_finite = true;
         dtype.decode(raw, &mut values);
         for value in &mut values {
             is_finite &= value.is_finite();
@@ -90,7 +91,8 @@ pub(super) fn convert(dtype: Dtype, raw: &[u8], offset: f32, kind: TensorType) -
 }
 
 fn encode(values: &[f32], kind: TensorType, out: &mut [u8]) {
-    let (blocks, outs) = (values.as_chunks::<BLOCK>().0, out.chunks_exact_mut(kind.block_bytes()));
+    let blocks = values.as_chunks::<BLOCK>().0;
+    let outs = out.chunks_exact_mut(kind.block_bytes());
     match kind {
         TensorType::Q8_0 => blocks.iter().zip(outs).for_each(|(block, out)| q8_0(block, out)),
         TensorType::Q4K => blocks.as_chunks().0.iter().zip(outs).for_each(|(block, out)| q4_k(block, out)),
@@ -136,7 +138,8 @@ impl Levels {
         let (lowest, highest) =
             values.iter().fold((0.0_f32, f32::MIN), |(low, high), x| (low.min(*x), high.max(*x)));
         let mut levels = Self { scale: (highest - lowest) / 15.0, minimum: 0.0 - lowest };
-        let (count, total) = (BLOCK as f32, dot(values, &[1.0; BLOCK]));
+        let count = BLOCK as f32;
+        let total = dot(values, &[1.0; BLOCK]);
         for _ in 0..FITTING_ROUNDS {
             let numbers = levels.numbers(values).map(f32::from);
             let sum = dot(&numbers, &[1.0; BLOCK]);
@@ -182,15 +185,16 @@ fn q4_k(sub_blocks: &[[f32; BLOCK]; SUB_BLOCKS], out: &mut [u8]) {
     out[..2].copy_from_slice(&scale.to_le_bytes());
     out[2..4].copy_from_slice(&minimum.to_le_bytes());
     let numbers = |index: usize| {
-        let (scale, minimum) =
-            (scale.to_f32() * f32::from(scales[index]), minimum.to_f32() * f32::from(minimums[index]));
+        let scale = scale.to_f32() * f32::from(scales[index]);
+        let minimum = minimum.to_f32() * f32::from(minimums[index]);
         Levels { scale, minimum }.numbers(&sub_blocks[index])
     };
     for index in 0..SUB_BLOCKS / 2 {
         out[4 + index] = scales[index] | (scales[index + 4] >> 4 << 6);
         out[8 + index] = minimums[index] | (minimums[index + 4] >> 4 << 6);
         out[12 + index] = (scales[index + 4] & 15) | (minimums[index + 4] << 4);
-        let (low, high) = (numbers(2 * index), numbers(2 * index + 1));
+        let low = numbers(2 * index);
+        let high = numbers(2 * index + 1);
         let both: [u8; BLOCK] = from_fn(|column| low[column] | (high[column] << 4));
         out[16 + index * BLOCK..][..BLOCK].copy_from_slice(&both);
     }

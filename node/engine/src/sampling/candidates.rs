@@ -75,7 +75,9 @@ impl Candidates {
     /// Keeps the first tokens of the ranking until their weights sum to `target`.
     fn keep_until(&mut self, target: f64) {
         self.kept.clear();
-        let (mut sum, mut ranked, mut next_count) = (0.0, 0, FIRST_RANKED);
+        let mut sum = 0.0;
+        let mut ranked = 0;
+        let mut next_count = FIRST_RANKED;
         while sum < target && self.kept.len() < self.ranks.len() {
             if self.kept.len() == ranked {
                 rank_front(&mut self.ranks[ranked..], next_count);

@@ -152,7 +152,8 @@ mod tests {
     #[test]
     fn only_allowed_tokens_are_sampled_and_their_logprobs_are_those_of_the_model() {
         let mut logits = vec![0.0; 70];
-        (logits[69], logits[40]) = (9.0, 1.0);
+        logits[69] = 9.0;
+        logits[40] = 1.0;
         let context = SamplingContext {
             sampling: &Sampling { logprobs: Some(1), ..Sampling::default() },
             earlier: &EarlierTokens::default(),

@@ -71,8 +71,10 @@ impl Scheduler {
 
     /// Moves a sequence into the batch. Returns false if there are not enough free pages.
     pub(super) fn try_admit(&mut self, key: SequenceKey) -> bool {
-        let (Some(history), Some(request)) = (self.waiting.get(&key), self.requests.get_mut(&key.request))
-        else {
+        let Some(history) = self.waiting.get(&key) else {
+            return true;
+        };
+        let Some(request) = self.requests.get_mut(&key.request) else {
             return true;
         };
         let positions = positions(history.prompt(), &request.stop_conditions)
@@ -82,7 +84,8 @@ impl Scheduler {
         let Some(history) = self.waiting.remove(&key) else { return true };
         let running = Running::new(history, table, self.drafter.as_ref().map(|drafter| drafter.fresh()));
         let cached = running.computed;
-        let (prompt, generated) = (running.history.prompt(), running.history.generated());
+        let prompt = running.history.prompt();
+        let generated = running.history.generated();
         if !running.history.is_preempted {
             if key.choice == 0 {
                 request.usage.cached = count(cached.min(prompt));

@@ -136,7 +136,8 @@ mod tests {
 
     #[test]
     fn drafts_stop_where_matches_keep_misleading() {
-        let (mut drafter, mut tokens) = (NgramDrafter::default(), Vec::new());
+        let mut drafter = NgramDrafter::default();
+        let mut tokens = Vec::new();
         let mut drafted = Vec::new();
         for number in 0..40 {
             tokens.extend(ids("abcd"));

@@ -24,8 +24,10 @@ impl Scheduler {
 
     /// Scores the next prompt token with the logits of the row before it.
     pub(super) fn score(&mut self, key: SequenceKey, logits: &[f32]) -> Option<()> {
-        let (request, running) = (self.requests.get_mut(&key.request)?, self.running.get(&key)?);
-        let (scored, alternatives) = (request.scored.as_mut()?, request.sampling.prompt_logprobs?);
+        let request = self.requests.get_mut(&key.request)?;
+        let running = self.running.get(&key)?;
+        let scored = request.scored.as_mut()?;
+        let alternatives = request.sampling.prompt_logprobs?;
         let token = *running.history.tokens().get(scored.len())?;
         scored.push(SampledToken {
             token,

@@ -115,7 +115,8 @@ impl RequestLimits {
         sampling: &Sampling,
     ) -> Result<(), RequestRefusal> {
         sampling.validate()?;
-        let (prompt, context) = (tokens.len(), self.context);
+        let prompt = tokens.len();
+        let context = self.context;
         if prompt == 0 {
             return Err(RequestRefusal::EmptyPrompt);
         }

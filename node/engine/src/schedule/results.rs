@@ -14,8 +14,10 @@ impl Scheduler {
     /// Samples a token for each complete sequence, and one more after each right token of its draft. Returns the number of new tokens.
     pub(super) fn process_results(&mut self, batch: &[SequenceRows], deliver: Deliver<'_>) -> usize {
         let output = std::mem::take(&mut self.output);
-        let (mut tokens, vocab_size) = (0, self.bounds.vocab_size);
-        let (mut drawn, mut logits) = (output.tokens.iter().copied(), output.logits.chunks_exact(vocab_size));
+        let mut tokens = 0;
+        let vocab_size = self.bounds.vocab_size;
+        let mut drawn = output.tokens.iter().copied();
+        let mut logits = output.logits.chunks_exact(vocab_size);
         for SequenceRows { span: Span { key, complete, .. }, draft, scored } in batch {
             for row in logits.by_ref().take(*scored) {
                 drawn.next();
@@ -52,7 +54,8 @@ impl Scheduler {
 
     /// Returns how the token `ahead` places after the next one of a sequence is chosen, unless that needs the sampler.
     pub(super) fn draw(&self, key: SequenceKey, ahead: usize) -> Option<TokenDraw> {
-        let (request, history) = (self.requests.get(&key.request)?, &self.running.get(&key)?.history);
+        let request = self.requests.get(&key.request)?;
+        let history = &self.running.get(&key)?.history;
         let Sampling { temperature, min_p, top_k, top_p, logprobs, .. } = request.sampling;
         let is_ranked = temperature > 0.0 && (top_k > 0 || top_p < 1.0);
         let index = history.generated() + ahead;
@@ -64,8 +67,10 @@ impl Scheduler {
     }
 
     fn sample(&mut self, key: SequenceKey, logits: &[f32]) -> Result<Option<SampledToken>, RequestFailure> {
-        let (Some(request), Some(running)) = (self.requests.get(&key.request), self.running.get_mut(&key))
-        else {
+        let Some(request) = self.requests.get(&key.request) else {
+            return Ok(None);
+        };
+        let Some(running) = self.running.get_mut(&key) else {
             return Ok(None);
         };
         let allowed = running.history.allowed()?;
@@ -84,9 +89,10 @@ impl Scheduler {
 
     /// Appends a token to its sequence, or ends the choice. Returns whether the token was appended.
     fn append_token(&mut self, key: SequenceKey, sampled: SampledToken, deliver: Deliver<'_>) -> bool {
-        let (Some(request), Some(running)) =
-            (self.requests.get_mut(&key.request), self.running.get_mut(&key))
-        else {
+        let Some(request) = self.requests.get_mut(&key.request) else {
+            return false;
+        };
+        let Some(running) = self.running.get_mut(&key) else {
             return false;
         };
         if request.stop_conditions.is_end(sampled.token) {
@@ -122,7 +128,8 @@ impl Scheduler {
         }
         let Some(request) = self.requests.get_mut(&number) else { return };
         request.open.remove(&key);
-        let (last, usage) = (request.open.is_empty(), request.usage);
+        let last = request.open.is_empty();
+        let usage = request.usage;
         if deliver(number, RequestEvent::ChoiceEnd { choice: key.choice, finish })
             == SinkResponse::Disconnected
         {

@@ -130,7 +130,8 @@ impl Scheduler {
             * sampling.choices as usize;
         let is_new = generated.iter().all(Vec::is_empty);
         let turn = if is_new { self.turns.entry(priority).or_default().take(salt, tokens) } else { 0 };
-        let (mut open, mut constraints) = (BTreeSet::new(), constraints.into_iter());
+        let mut open = BTreeSet::new();
+        let mut constraints = constraints.into_iter();
         for choice in 0..sampling.choices {
             let key = SequenceKey { priority: Reverse(priority), turn, request: number, choice };
             let generated_tokens = generated.get(choice as usize).map_or(&[][..], Vec::as_slice);
@@ -176,7 +177,8 @@ impl Scheduler {
 
     /// Returns the number of these requests that each tenant has.
     pub fn waiting_by_tenant(&self) -> BTreeMap<CacheSalt, usize> {
-        let (mut last, mut counts) = (None, BTreeMap::new());
+        let mut last = None;
+        let mut counts = BTreeMap::new();
         for key in self.waiting.keys().filter(|key| last.replace(key.request) != Some(key.request)) {
             if let Some(request) = self.requests.get(&key.request) {
                 *counts.entry(request.salt).or_default() += 1;
@@ -255,7 +257,8 @@ impl Scheduler {
     }
 
     fn draft(&mut self, key: SequenceKey, limit: usize, least_chance: f32) -> Option<Vec<TokenId>> {
-        let (request, running) = (self.requests.get(&key.request)?, self.running.get_mut(&key)?);
+        let request = self.requests.get(&key.request)?;
+        let running = self.running.get_mut(&key)?;
         let tokens = running.history.tokens();
         let room = positions(running.history.prompt(), &request.stop_conditions).saturating_sub(tokens.len());
         let draft = running.drafter.as_mut()?.draft(tokens, limit.min(room), least_chance);
@@ -274,10 +277,12 @@ impl Scheduler {
             }
         }
         let mut rows = Vec::with_capacity(self.budget.max_batched_tokens);
-        let (mut tables, mut draws): (Vec<&[PageId]>, _) = (Vec::with_capacity(batch.len()), Vec::new());
+        let mut tables: Vec<&[PageId]> = Vec::with_capacity(batch.len());
+        let mut draws = Vec::new();
         for SequenceRows { span, draft, scored } in batch {
             let Some(running) = self.running.get(&span.key) else { continue };
-            let (tokens, first) = (running.history.tokens(), running.computed);
+            let tokens = running.history.tokens();
+            let first = running.computed;
             let next = (first..).zip(tokens[first..first + span.rows].iter().chain(draft));
             rows.extend(next.map(|(position, &token)| BatchRow {
                 token,

@@ -61,7 +61,8 @@ impl Scheduler {
     /// Records whose prompt comes first in a step.
     pub(super) fn record_prefill(&mut self, spans: &[Span<SequenceKey>]) {
         let Some(first) = spans.iter().find(|span| span.rows > 1 || !span.complete) else { return };
-        let (served, mut order) = (self.tenant(first.key), std::mem::take(&mut self.prefilled));
+        let served = self.tenant(first.key);
+        let mut order = std::mem::take(&mut self.prefilled);
         order.retain(|tenant| {
             *tenant != served && self.running.keys().any(|key| self.tenant(*key) == *tenant)
         });

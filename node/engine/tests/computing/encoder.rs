@@ -130,8 +130,10 @@ fn the_embeddings_have_the_golden_bits_of_this_revision() {
 
 #[test]
 fn the_first_and_the_last_token_see_the_whole_text() {
-    let (mut one, mut other) = (text(CONTEXT, 0), text(CONTEXT, 0));
-    (one[150], other[150]) = (TokenId(1), TokenId(2));
+    let mut one = text(CONTEXT, 0);
+    let mut other = text(CONTEXT, 0);
+    one[150] = TokenId(1);
+    other[150] = TokenId(2);
     for pooling in [FIRST, LAST] {
         let mut encoder = load(TensorType::F32, pooling, 2, KernelSet::best());
         let [one, other] = [&one, &other].map(|text| encoder.embed(&[text]).unwrap().concat());

@@ -41,7 +41,8 @@ fn qwen3_moe() -> Folder {
 }
 
 fn logits_of_stacked_experts(folder: Folder) -> Vec<u32> {
-    let (architecture, key) = (folder.architecture, |name| format!("{}.{name}", folder.architecture));
+    let architecture = folder.architecture;
+    let key = |name| format!("{}.{name}", folder.architecture);
     let keys = [key("expert_count"), key("expert_used_count"), key("expert_feed_forward_length")];
     let stack = |folder: Folder, name| folder.joined(&[name], "", &format!("{name}_exps"), Some(EXPERTS));
     logits(&["ffn_gate", "ffn_up", "ffn_down"].into_iter().fold(folder, stack).gguf(|writer| {
@@ -96,7 +97,8 @@ fn smollm3_has_no_rope_in_the_layers_that_it_lists() {
 
 #[test]
 fn phi3_uses_the_long_factors_only_beyond_its_original_context() {
-    let (short, long) = ([1.0, 1.0, 1.5, 1.5, 2.0, 2.0], [1.0, 2.0, 4.0, 8.0, 16.0, 32.0]);
+    let short = [1.0, 1.0, 1.5, 1.5, 2.0, 2.0];
+    let long = [1.0, 2.0, 4.0, 8.0, 16.0, 32.0];
     let both = [(64, (7.0_f64 / 6.0).sqrt() as f32), (128, 1.0)].map(|(original, magnitude)| {
         let expected = logits(&phi3().gguf(|writer| {
             writer

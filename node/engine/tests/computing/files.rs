@@ -227,7 +227,8 @@ proptest! {
 fn a_model_in_several_files_is_read_as_one() {
     let dir = tempfile::tempdir().unwrap();
     let path = |part| dir.path().join(format!("m-{part:05}-of-00002.gguf"));
-    let (first, second) = (vec![1; 4 * 5], vec![2; 4 * 96]);
+    let first = vec![1; 4 * 5];
+    let second = vec![2; 4 * 96];
     let writer = |part, name: &str, data: &[u8]| {
         let mut writer = GgufWriter::new();
         writer.u32("split.count", 2).u32("split.no", part).string("general.name", "both");

@@ -73,7 +73,9 @@ impl Folder {
     }
 
     fn decoder_layer(&mut self, layer: u32) {
-        let (architecture, queries, keys) = (self.architecture, HEADS * HEAD_DIM, KV_HEADS * HEAD_DIM);
+        let architecture = self.architecture;
+        let queries = HEADS * HEAD_DIM;
+        let keys = KV_HEADS * HEAD_DIM;
         let mut add = |name: &str, gguf: &str, shape: &[usize], has_bias| {
             self.add(
                 &format!("model.layers.{layer}.{name}"),
@@ -146,7 +148,8 @@ impl Folder {
             let mut numbers = Numbers(self.weights.len() as u64);
             let mut value = || bf16::from_f32(middle + (numbers.float() * 500.0).round() / 4096.0).to_f32();
             let values = (0..shape.iter().product()).map(|_| value()).collect();
-            let (name, gguf_name) = (format!("{name}.{part}"), format!("{gguf}.{part}"));
+            let name = format!("{name}.{part}");
+            let gguf_name = format!("{gguf}.{part}");
             self.weights.push(Weight { name, gguf_name, shape: shape.to_vec(), values });
         }
     }
@@ -188,7 +191,8 @@ impl Folder {
     /// Returns the content of so many safetensors files, by their names.
     pub(crate) fn shards(&self, count: usize) -> BTreeMap<String, Vec<u8>> {
         let shard = |weights: &[Weight]| {
-            let (mut header, mut data) = (json!({ "__metadata__": { "format": "pt" } }), Vec::new());
+            let mut header = json!({ "__metadata__": { "format": "pt" } });
+            let mut data = Vec::new();
             for Weight { name, shape, values, .. } in weights {
                 let start = data.len();
                 data.extend(encode(self.dtype, values));
@@ -226,7 +230,8 @@ impl Folder {
 
     /// Returns the model in F32 as GGUF, with further metadata or tensors.
     pub(crate) fn gguf(&self, more: impl FnOnce(&mut GgufWriter) -> &mut GgufWriter) -> GgufFile {
-        let (mut writer, key) = (GgufWriter::new(), |name: &str| format!("{}.{name}", self.architecture));
+        let mut writer = GgufWriter::new();
+        let key = |name: &str| format!("{}.{name}", self.architecture);
         writer.string("general.architecture", self.architecture).u32(&key("block_count"), self.layers);
         writer
             .f32(&key("attention.layer_norm_rms_epsilon"), 1e-6)

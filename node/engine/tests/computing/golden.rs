@@ -60,8 +60,8 @@ fn the_results_have_the_golden_bits_of_this_revision() {
 
 #[test]
 fn so_do_those_of_experts() {
-    let (file, layers) =
-        (SyntheticModel::with_experts(TensorType::Q8_0).file(), LayerRange { first: 0, end: 3 });
+    let file = SyntheticModel::with_experts(TensorType::Q8_0).file();
+    let layers = LayerRange { first: 0, end: 3 };
     let found = hash(&bits(&in_chunks(&mut [load(&file, layers, &options())], &tokens(100), 100)));
     assert_eq!(found, 0x9b25_8655_4d26_c894, "{found:#018x}");
 }

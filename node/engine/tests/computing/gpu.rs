@@ -94,11 +94,12 @@ fn every_tensor_type_gives_the_bits_of_the_cpu() {
 #[test]
 fn attention_gives_them_over_several_chains_through_windows_and_in_any_batch() {
     for (seed, window) in (0..).zip([None, Some(270), Some(20)]) {
-        let (file, tokens) =
-            (SyntheticModel { window, frequency_factors: true, ..small() }.file(), tokens(310));
+        let file = SyntheticModel { window, frequency_factors: true, ..small() }.file();
+        let tokens = tokens(310);
         let expected = bits(&in_chunks(&mut [load(&file, ONE_LAYER, &options())], &tokens, 100));
         for api in devices(seed) {
-            let (model, vocab_size) = (&mut on(api, &file), small().vocab_size);
+            let model = &mut on(api, &file);
+            let vocab_size = small().vocab_size;
             assert!(bits(&in_chunks(model, &tokens, 127)) == expected, "{window:?} on {api:?}");
             assert!(expected.ends_with(&bits(&last_of_prompt(model, &tokens, 103))), "{window:?} on {api:?}");
             // With room for so few rows, attention is computed in parts.
@@ -111,11 +112,11 @@ fn attention_gives_them_over_several_chains_through_windows_and_in_any_batch() {
 
 #[test]
 fn more_sizes_of_batches_than_graphs_are_kept_give_them() {
-    let (file, tokens) = (
-        SyntheticModel { num_attention_heads: 4, num_key_value_heads: 1, head_dim: 8, ..small() }.file(),
-        tokens(300),
-    );
-    let (cpu, gpu) = (&mut [load(&file, ONE_LAYER, &options())], &mut on(devices(1)[0], &file));
+    let file =
+        SyntheticModel { num_attention_heads: 4, num_key_value_heads: 1, head_dim: 8, ..small() }.file();
+    let tokens = tokens(300);
+    let cpu = &mut [load(&file, ONE_LAYER, &options())];
+    let gpu = &mut on(devices(1)[0], &file);
     assert_eq!(last_of_prompt(cpu, &tokens, 100), last_of_prompt(gpu, &tokens, 100));
     let counts = [0, 1, 2, 3, 5, 9, 17, 33];
     for (end, distance) in [(70, 1), (70, 2), (300, 1), (300, 2), (70, 1)] {
@@ -136,16 +137,15 @@ fn more_sizes_of_batches_than_graphs_are_kept_give_them() {
 /// Activations of every size, among them those that vanish or overflow.
 #[test]
 fn any_activations_give_them() {
-    let (file, numbers) = (SyntheticModel { num_hidden_layers: 3, ..small() }.file(), &mut Numbers(1));
+    let file = SyntheticModel { num_hidden_layers: 3, ..small() }.file();
+    let numbers = &mut Numbers(1);
     let sizes = (-150..130).step_by(3).map(|exponent| 2_f64.powi(exponent) as f32).chain([f32::NAN]);
     let hidden: Vec<f32> = sizes.flat_map(|size| [size; 64]).map(|size| size * numbers.float()).collect();
-    let (rows, middle) = (
-        Vec::from_iter((0..hidden.len() / 64).map(|position| row(0, position, 0))),
-        LayerRange { first: 1, end: 2 },
-    );
+    let rows = Vec::from_iter((0..hidden.len() / 64).map(|position| row(0, position, 0)));
+    let middle = LayerRange { first: 1, end: 2 };
     let compute = |model: &mut dyn Compute| {
-        let (batch, mut output) =
-            (Batch { rows: &rows, tables: &[&[PageId(3), PageId(1)]] }, Output::default());
+        let batch = Batch { rows: &rows, tables: &[&[PageId(3), PageId(1)]] };
+        let mut output = Output::default();
         model.forward(&batch, Input::Hidden(&hidden), &mut output).map(|()| bits(&output.hidden))
     };
     let expected = compute(&mut load(&file, middle, &options())).unwrap();
@@ -175,7 +175,8 @@ fn layers_on_several_devices_give_them() {
             options().limits(),
         ))
     };
-    let (mut model, mut output) = (Pipeline::join((0..3).map(range).collect()).unwrap(), Output::default());
+    let mut model = Pipeline::join((0..3).map(range).collect()).unwrap();
+    let mut output = Output::default();
     model.forward(&Batch { rows: &rows, tables: &[&[PageId(0)]] }, Input::Tokens, &mut output).unwrap();
     model.logits(&output.hidden.clone(), &mut output).unwrap();
     assert_eq!(bits(&output.logits), bits(&expected));
@@ -186,18 +187,20 @@ fn layers_on_several_devices_give_them() {
 
 /// Returns whether the device gives the sampler's tokens, and the CPU's logits for every fifth row.
 fn chooses_as_the_cpu(api: ComputeApi, model: &SyntheticModel, count: usize) -> bool {
-    let (file, mut output) = (model.file(), Output::default());
+    let file = model.file();
+    let mut output = Output::default();
     let rows: Vec<_> =
         tokens(count).into_iter().enumerate().map(|(position, token)| row(0, position, token)).collect();
-    let (mut draws, mut tokens, mut logits) = (Vec::new(), Vec::<Option<TokenId>>::new(), Vec::new());
+    let mut draws = Vec::new();
+    let mut tokens = Vec::<Option<TokenId>>::new();
+    let mut logits = Vec::new();
     for (index, row) in
         step(&mut [load(&file, ONE_LAYER, &options())], &rows).chunks(model.vocab_size).enumerate()
     {
-        let (temperature, min_p) = ([1.0, 0.3, 0.0, 1e-3][index % 4], [0.0, 0.2, 0.0][index % 3]);
-        let (sampling, random_key) = (
-            &Sampling { temperature, min_p, ..Sampling::default() },
-            RandomKey { seed: 1, choice: 0, index: index as u32 },
-        );
+        let temperature = [1.0, 0.3, 0.0, 1e-3][index % 4];
+        let min_p = [0.0, 0.2, 0.0][index % 3];
+        let sampling = &Sampling { temperature, min_p, ..Sampling::default() };
+        let random_key = RandomKey { seed: 1, choice: 0, index: index as u32 };
         let context = SamplingContext {
             sampling,
             earlier: &Default::default(),

@@ -159,7 +159,8 @@ fn only_the_first_range_accepts_tokens() {
     let file = model_spec().file();
     let mut first = load(&file, LayerRange { first: 0, end: 1 }, &options());
     let mut last = load(&file, LayerRange { first: 1, end: 3 }, &options());
-    let (rows, table) = ([row(0, 0, 1)], [PageId(0)]);
+    let rows = [row(0, 0, 1)];
+    let table = [PageId(0)];
     for result in [
         forward(&mut first, &rows, &table, Input::Hidden(&[0.0; 256])),
         forward(&mut last, &rows, &table, Input::Tokens),

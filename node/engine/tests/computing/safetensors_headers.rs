@@ -88,7 +88,8 @@ fn any_value_of_a_setting_is_accepted_or_refused_without_panic() {
         "architectures",
     ];
     for mut folder in [Folder::decoder("gemma3"), Folder::bert()] {
-        let (shards, config) = (folder.shards(1), folder.json["config.json"].clone());
+        let shards = folder.shards(1);
+        let config = folder.json["config.json"].clone();
         for key in config.as_object().unwrap().keys().map(String::as_str).chain(more) {
             for value in &values {
                 folder.json.insert("config.json", config.clone());

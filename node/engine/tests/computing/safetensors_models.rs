@@ -136,9 +136,11 @@ fn a_tied_model_uses_its_embedding_as_output_layer() {
 #[test]
 fn shards_that_have_only_their_byte_ranges_give_the_logits_of_the_whole_model() {
     let folder = Folder::decoder("qwen2");
-    let (shards, mut fetched) = (folder.shards(3), 0);
+    let shards = folder.shards(3);
+    let mut fetched = 0;
     let mut stages = [(0, OutputLayer::Here), (1, OutputLayer::Elsewhere)].map(|(first, output)| {
-        let (layers, mut files) = (LayerRange { first, end: first + 1 }, headers(&shards));
+        let layers = LayerRange { first, end: first + 1 };
+        let mut files = headers(&shards);
         let ranges = folder.model(headers(&shards), Quantization::Q8_0).unwrap().byte_ranges(layers);
         assert!(ranges.len() <= 3, "{ranges:?}");
         for (name, range) in ranges {
@@ -159,7 +161,8 @@ fn shards_that_have_only_their_byte_ranges_give_the_logits_of_the_whole_model() 
     assert_eq!(fetched, folder.weights.iter().map(|weight| 2 * weight.values.len() as u64).sum::<u64>());
     let rows: Vec<_> =
         tokens(20).into_iter().enumerate().map(|(position, token)| row(0, position, token)).collect();
-    let (hidden, mut output) = (output_of_step(&mut stages, &rows).hidden, Output::default());
+    let hidden = output_of_step(&mut stages, &rows).hidden;
+    let mut output = Output::default();
     stages[0].logits(&hidden, &mut output).unwrap();
     assert!(bits(&output.logits) == logits(&folder.open(1, Quantization::Q8_0)));
 }
@@ -177,7 +180,8 @@ fn quantized_weights_are_close_to_the_stored_ones_and_have_the_golden_bits() {
     let found = [(Quantization::Q8_0, 0.004), (Quantization::Q4K, 0.065)].map(|(quantization, limit)| {
         let model = folder.open(1, quantization);
         let kind = model.loaded_type("token_embd.weight").unwrap();
-        let (bytes, mut values) = (model.read("token_embd.weight", kind).unwrap(), vec![0.0; weights.len()]);
+        let bytes = model.read("token_embd.weight", kind).unwrap();
+        let mut values = vec![0.0; weights.len()];
         dequantize(kind as u32, &bytes, &mut values);
         let error: f32 = values.iter().zip(&weights).map(|(value, weight)| (value - weight).powi(2)).sum();
         let error = (error / weights.iter().map(|weight| weight * weight).sum::<f32>()).sqrt();
@@ -200,7 +204,8 @@ fn types_and_memory_follow_from_the_headers() {
     assert_eq!(kinds, [TensorType::Q8_0, TensorType::F32, TensorType::F16]);
     assert_eq!(model.outside_layers_bytes().0, 203 * (144 + 8 * 34) + 4 * 256);
     for quantization in Quantization::ALL {
-        let (model, mut packed) = (folder.headers(quantization).unwrap(), 0);
+        let model = folder.headers(quantization).unwrap();
+        let mut packed = 0;
         let layers = CpuModel::check(&model).unwrap().all_layers();
         CpuModel::load(&folder.open(1, quantization), layers, &options(), &mut |_, total| packed = total)
             .unwrap();
@@ -221,7 +226,8 @@ fn bf16_weights_outside_the_range_of_f16_become_f32() {
 fn a_weight_that_is_not_finite_is_refused_by_name() {
     let mut folder = Folder::decoder("llama");
     for (dtype, value) in [("BF16", f32::NAN), ("F16", f32::INFINITY), ("F32", f32::NEG_INFINITY)] {
-        (folder.dtype, folder.weight(UP)[1000]) = (dtype, value);
+        folder.dtype = dtype;
+        folder.weight(UP)[1000] = value;
         for quantization in Quantization::ALL {
             let model = folder.open(1, quantization);
             let layers = Hyperparameters::read(&model).unwrap().all_layers();
@@ -233,7 +239,8 @@ fn a_weight_that_is_not_finite_is_refused_by_name() {
 
 #[test]
 fn what_the_engine_does_not_compute_is_refused_with_the_cause() {
-    let (llama, bert) = (Folder::decoder("llama"), Folder::bert());
+    let llama = Folder::decoder("llama");
+    let bert = Folder::bert();
     let mut dense = bert.clone();
     dense
         .json
@@ -267,7 +274,8 @@ fn what_the_engine_does_not_compute_is_refused_with_the_cause() {
 
 #[test]
 fn bert_gives_the_embeddings_of_its_gguf_file_with_the_pooling_of_sentence_transformers() {
-    let (folder, text) = (Folder::bert(), text(30, 0));
+    let folder = Folder::bert();
+    let text = text(30, 0);
     let old_name = |name: &str| {
         format!("bert.{name}").replace("Norm.weight", "Norm.gamma").replace("Norm.bias", "Norm.beta")
     };

@@ -83,8 +83,8 @@ impl SyntheticModel {
         let mut writer = GgufWriter::new();
         self.metadata(&mut writer);
         let numbers = &mut Numbers(self.seed);
-        let (queries, keys) =
-            (self.num_attention_heads * self.head_dim, self.num_key_value_heads * self.head_dim);
+        let queries = self.num_attention_heads * self.head_dim;
+        let keys = self.num_key_value_heads * self.head_dim;
         self.matrix(&mut writer, numbers, "token_embd", self.vocab_size, self.hidden_size);
         for layer in 0..self.num_hidden_layers {
             let name = |tensor: &str| format!("blk.{layer}.{tensor}");
@@ -109,7 +109,8 @@ impl SyntheticModel {
     }
 
     fn feed_forward(&self, writer: &mut GgufWriter, numbers: &mut Numbers, layer: usize) {
-        let (hidden, inner) = (self.hidden_size, self.intermediate_size);
+        let hidden = self.hidden_size;
+        let inner = self.intermediate_size;
         let suffix = self.experts.map_or("", |_| "_exps");
         for (name, dimensions) in
             [("gate", [hidden, inner]), ("up", [hidden, inner]), ("down", [inner, hidden])]

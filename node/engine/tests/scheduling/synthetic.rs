@@ -54,7 +54,8 @@ fn norm(writer: &mut GgufWriter, bytes: &mut Bytes, name: &str) {
 }
 
 fn file(has_experts: bool) -> GgufFile {
-    let (mut writer, architecture) = (GgufWriter::new(), if has_experts { "granitemoe" } else { "llama" });
+    let mut writer = GgufWriter::new();
+    let architecture = if has_experts { "granitemoe" } else { "llama" };
     let key = |name: &str| format!("{architecture}.{name}");
     writer
         .string("general.architecture", architecture)
@@ -167,7 +168,8 @@ impl Compute for Split {
         _: &[Option<TokenDraw>],
         _: &mut Output,
     ) -> Result<(), ComputeError> {
-        let (mut first, mut last) = (Output::default(), Output::default());
+        let mut first = Output::default();
+        let mut last = Output::default();
         self.front.forward(batch, Input::Tokens, &mut first)?;
         self.back.forward(batch, Input::Hidden(&first.hidden), &mut last)?;
         self.under_way.push_back(last.hidden);

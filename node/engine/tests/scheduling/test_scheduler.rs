@@ -154,7 +154,8 @@ impl TestScheduler {
     }
 
     pub(crate) fn try_step(&mut self) -> Result<StepStats, StepError> {
-        let (behaviors, events) = (&self.behaviors, &mut self.events);
+        let behaviors = &self.behaviors;
+        let events = &mut self.events;
         let mut deliver = |number: RequestNumber, event: RequestEvent| {
             let (behavior, from) = &behaviors[&number];
             let events = events.get_mut(&number).expect("a known request");

@@ -258,7 +258,8 @@ fn progress_shows_before_a_step_on_the_cpu_ends() {
     let compute = whole(&CpuOptions { threads: 2, ..CpuOptions::default() });
     let engine = Engine::start(compute, &EngineOptions::default()).expect("it starts");
     let before = engine.progress();
-    let ((reached, first_token), (_release, release)) = (channel(), channel());
+    let (reached, first_token) = channel();
+    let (_release, release) = channel();
     let sink = Box::new(BlockingSink { reached, release });
     let _handle = engine.submit(request(prompt(1, 5), warm(1)), sink).expect("the request is accepted");
     first_token.recv_timeout(TIMEOUT).expect("a token");

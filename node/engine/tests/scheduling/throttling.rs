@@ -85,7 +85,8 @@ fn speed(delay: Duration) -> u64 {
 fn the_reported_speed_includes_the_delays() {
     // The toy model is fast, so the delays determine the speed: at most 50 and 25 tokens per second. A busy
     // machine can only make that less.
-    let (fast, slow) = (speed(Duration::from_millis(20)), speed(Duration::from_millis(40)));
+    let fast = speed(Duration::from_millis(20));
+    let slow = speed(Duration::from_millis(40));
     assert!(fast > 0 && fast <= 50_000, "{fast}");
     assert!(slow > 0 && slow <= 25_000, "{slow}");
 }

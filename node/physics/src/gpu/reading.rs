@@ -34,7 +34,8 @@ impl ThermalModel {
         let core = degrees(die + self.noise(0) * amplitude);
         let memory = degrees(memory + self.noise(1) * amplitude);
         let margin = MilliCelsius((parameters.limits.operating * 1000.0) as i32 - core.0);
-        let (corrected, uncorrected) = (self.corrected_errors(), self.uncorrected_errors());
+        let corrected = self.corrected_errors();
+        let uncorrected = self.uncorrected_errors();
         Ok(GpuReading {
             core: SensorValue::Live(core),
             memory: live_if(parameters.has_memory_temperature, memory),

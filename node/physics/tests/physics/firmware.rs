@@ -53,7 +53,8 @@ proptest! {
 
     #[test]
     fn a_clock_limit_is_kept_and_never_makes_a_gpu_faster_or_hotter(product in product(), work in work(), share in 0.0..=1.0f64) {
-        let (mut slow, mut free) = (gpu(product, 25.0), gpu(product, 25.0));
+        let mut slow = gpu(product, 25.0);
+        let mut free = gpu(product, 25.0);
         let limit = product.clocks.min + share * (product.clocks.max - product.clocks.min);
         slow.set_clock_limit(Some(MegaHertz(limit as u32)));
         run(&mut slow, 300, work);
@@ -97,7 +98,8 @@ fn at_the_highest_clock_the_speed_is_exactly_one() {
 #[test]
 fn the_software_slowdown_does_not_depend_on_the_length_of_steps() {
     for product in PRODUCTS.map(with_heatproof_memory) {
-        let (mut short, mut long) = (gpu(product, 60.0), gpu(product, 60.0));
+        let mut short = gpu(product, 60.0);
+        let mut long = gpu(product, 60.0);
         let mut slowest = f64::MAX;
         for _ in 0..300 {
             (0..20).for_each(|_| _ = short.step(0.05, FULL));

@@ -10,7 +10,8 @@ proptest! {
 
     #[test]
     fn more_work_never_leaves_a_gpu_cooler(product in product(), work in work(), less in 0.0..=1.0f64, inlet in 10.0..35.0f64) {
-        let (mut hot, mut cool) = (gpu(product, inlet), gpu(product, inlet));
+        let mut hot = gpu(product, inlet);
+        let mut cool = gpu(product, inlet);
         run(&mut hot, SETTLED, work);
         run(&mut cool, SETTLED, Work { busy: work.busy * less, ..work });
         // Half a degree: both may be throttled at the same limit, each at its own clock.
@@ -19,7 +20,8 @@ proptest! {
 
     #[test]
     fn warmer_air_never_leaves_a_gpu_cooler(product in product(), work in work(), inlet in 10.0..35.0f64, more in 0.0..15.0f64) {
-        let (mut warm, mut cool) = (gpu(product, inlet + more), gpu(product, inlet));
+        let mut warm = gpu(product, inlet + more);
+        let mut cool = gpu(product, inlet);
         run(&mut warm, SETTLED, work);
         run(&mut cool, SETTLED, work);
         prop_assert!(warm.die_temperature() >= cool.die_temperature() - 0.5, "{} {}", warm.die_temperature(), cool.die_temperature());
@@ -48,7 +50,9 @@ proptest! {
         let mut gpu = gpu(product, inlet);
         run(&mut gpu, SETTLED, work);
         // At a limit the clock alternates between steps, so the power of one moment says little.
-        let (mut emitted, mut drawn, cooling) = (0.0, 0.0, product.cooling);
+        let mut emitted = 0.0;
+        let mut drawn = 0.0;
+        let cooling = product.cooling;
         for _ in 0..300 {
             drawn += gpu.step(1.0, work).joules;
             let truth = gpu.true_state();
@@ -60,8 +64,10 @@ proptest! {
 
     #[test]
     fn steps_of_a_tenth_of_a_second_and_of_a_second_give_the_same_result(product in product(), loads in prop::collection::vec(work(), 1..60), inlet in 15.0..45.0f64) {
-        let (mut fine, mut coarse) = (gpu(product, inlet), gpu(product, inlet));
-        let (mut fine_work, mut coarse_work) = (0.0, 0.0);
+        let mut fine = gpu(product, inlet);
+        let mut coarse = gpu(product, inlet);
+        let mut fine_work = 0.0;
+        let mut coarse_work = 0.0;
         for work in loads {
             (0..10).for_each(|_| fine_work += fine.step(0.1, work).work);
             coarse_work += coarse.step(1.0, work).work;
@@ -74,7 +80,8 @@ proptest! {
     #[test]
     fn the_same_seed_gives_the_same_run(product in product(), seed: u64, loads in prop::collection::vec(work(), 1..40)) {
         let surroundings = Airflow::default();
-        let (mut one, mut other) = (ThermalModel::new(product, surroundings, seed), ThermalModel::new(product, surroundings, seed));
+        let mut one = ThermalModel::new(product, surroundings, seed);
+        let mut other = ThermalModel::new(product, surroundings, seed);
         for work in loads {
             prop_assert_eq!(one.step(0.7, work), other.step(0.7, work));
             prop_assert_eq!(one.reading(), other.reading());
@@ -85,7 +92,8 @@ proptest! {
 #[test]
 fn a_long_step_equals_many_short_ones() {
     for product in PRODUCTS {
-        let (mut one, mut many) = (gpu(product, 25.0), gpu(product, 25.0));
+        let mut one = gpu(product, 25.0);
+        let mut many = gpu(product, 25.0);
         let work = Work { busy: 0.9, memory_bound: 0.5 };
         let whole = one.step(600.0, work);
         let parts: f64 = (0..600).map(|_| many.step(1.0, work).joules).sum();

@@ -91,7 +91,8 @@ impl EngineConfig {
         view: &EngineView<'_>,
         warnings: &mut Vec<String>,
     ) -> Result<String, String> {
-        let (image, command) = (self.image.as_deref().unwrap_or_default(), runtime.0.join(" "));
+        let image = self.image.as_deref().unwrap_or_default();
+        let command = runtime.0.join(" ");
         let unit = if runtime.is_podman() { "podman.socket" } else { "docker" };
         runtime
             .call(&["ps", "--quiet", "--filter=label=helixflow.node"])

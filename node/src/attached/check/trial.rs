@@ -23,13 +23,15 @@ pub(crate) async fn try_engines(
     model: Option<&InspectedModel>,
     report: &mut MachineReport,
 ) {
-    let (mut objections, mut has_engine) = (Vec::new(), false);
+    let mut objections = Vec::new();
+    let mut has_engine = false;
     for engine in engines {
         let gpu = view.gpu.filter(|_| engine.needs_gpu());
         let answer = engine.ask(env, view, gpu).await;
         answer.iter().for_each(|answer| engine.report_answer(answer, gpu, report));
         let Some(model) = model.filter(|model| engine.serves(&model.spec)) else { continue };
-        let (spec, recipes) = (&model.spec, BTreeMap::new());
+        let spec = &model.spec;
+        let recipes = BTreeMap::new();
         let candidate = Candidate {
             spec,
             layout: model.layout.as_ref(),
@@ -67,7 +69,8 @@ impl EngineConfig {
             // The check changes nothing, so the engine's caches go into a folder that is removed.
             let folder =
                 tempfile::tempdir().map_err(|error| format!("no temporary folder can be made: {error}"))?;
-            let (user, number) = (view.user.clone(), env.random.next_u64());
+            let user = view.user.clone();
+            let number = env.random.next_u64();
             Probe {
                 config: self,
                 python,

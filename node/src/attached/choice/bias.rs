@@ -19,7 +19,8 @@ pub(crate) fn with_frequency_penalty(sampling: &Sampling, prefilled: &[TokenId])
         let count = counts.entry(*token).or_default();
         *count = count.saturating_add(1);
     }
-    let (mut counts, mut all) = (Vec::from_iter(counts), sampling.logit_bias.clone());
+    let mut counts = Vec::from_iter(counts);
+    let mut all = sampling.logit_bias.clone();
     counts.sort_by_key(|(_, count)| Reverse(*count));
     for (token, count) in counts {
         if all.len() < MAX_BIASED_TOKENS || all.contains_key(&token) {

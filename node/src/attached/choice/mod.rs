@@ -127,7 +127,9 @@ impl ChoiceState {
             // The prompt ends with the beginning of the answer.
             self.ready.push_back(Step::Prompt(tokens.saturating_sub(self.options.first_index)));
         }
-        if let (Some((text, total)), Some((last, _))) = (&event.completed, event.tokens.last()) {
+        if let Some((text, total)) = &event.completed
+            && let Some((last, _)) = event.tokens.last()
+        {
             self.add_left_out(text, *total, event.tokens.len(), *last)?;
         }
         for (token, logprobs) in event.tokens {

@@ -174,7 +174,8 @@ impl ParsedChoice {
             if let Some(name) = function.name.filter(|name| is_new && !name.is_empty()) {
                 kinds.extend(self.end_call(false));
                 kinds.push(Kind::Call(ToolCallStart { index: self.calls, name, id: String::new() }));
-                (self.calls, self.call) = (self.calls + 1, Some((index, String::new())));
+                self.calls += 1;
+                self.call = Some((index, String::new()));
             }
             if let Some(((_, all), part)) = self.call.as_mut().zip(function.arguments) {
                 all.push_str(&part);
@@ -237,7 +238,8 @@ mod tests {
 
     /// Runs an answer of one token for each character, in events of these sizes.
     fn run(mut choice: ParsedChoice, answer: &str, sizes: &[usize]) -> Result<Vec<TokenChunk>, EngineError> {
-        let (mut rest, mut chunks) = (answer.chars().zip(0_u32..).peekable(), Vec::new());
+        let mut rest = answer.chars().zip(0_u32..).peekable();
+        let mut chunks = Vec::new();
         for size in sizes.iter().cycle() {
             let (text, ids): (String, Vec<u32>) = rest.by_ref().take(*size).unzip();
             let finish = rest.peek().is_none().then_some("stop");
@@ -280,7 +282,8 @@ mod tests {
     }
 
     fn prefilled(content: &str, prefill: impl FnOnce(AnswerPrefix) -> Prefill) -> ParsedChoice {
-        let (bytes, checksum) = (content.len() as u64, TextChecksum::default().with(content.as_bytes()).0);
+        let bytes = content.len() as u64;
+        let checksum = TextChecksum::default().with(content.as_bytes()).0;
         let prefix = AnswerPrefix { tokens: 1, bytes, checksum, content: content.to_owned() };
         let sent = SentText { bytes, checksum: Some(checksum), prefix: None };
         ParsedChoice::new(0, vec![TokenId(9)], &sent).after(Some(prefill(prefix)))

@@ -45,7 +45,8 @@ impl SchemaCheck {
             self.allowed = self.schema.allowed().map_err(lost)?;
             return self.reject(&[token]);
         }
-        (self.banned, self.rejections) = (Vec::new(), 0);
+        self.banned = Vec::new();
+        self.rejections = 0;
         Ok(true)
     }
 

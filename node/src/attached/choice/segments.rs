@@ -111,12 +111,14 @@ impl Segments {
 
     /// Returns the sampling parameters of the segment.
     pub(crate) fn sampling(&self, request: &Sampling) -> Sampling {
-        let (mut sampling, (appended, _)) = (request.clone(), self.tokens());
+        let mut sampling = request.clone();
+        let (appended, _) = self.tokens();
         sampling.min_tokens =
             request.min_tokens.saturating_sub(u32::try_from(appended.len()).unwrap_or(u32::MAX));
         if let Some(check) = self.correction().filter(|_| self.takes_bias) {
             // The penalty divides logits, so with a large bias it would ban every token that has occurred.
-            (sampling.logit_bias, sampling.repetition_penalty) = (check.correction(), 1.0);
+            sampling.logit_bias = check.correction();
+            sampling.repetition_penalty = 1.0;
         } else if self.carries_penalties && self.takes_bias {
             sampling.logit_bias = with_frequency_penalty(request, appended);
         }

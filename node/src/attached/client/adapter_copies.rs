@@ -58,7 +58,9 @@ pub(super) async fn stage(
     serial: u64,
 ) -> Result<StagingFolder, LoadError> {
     let (source, _pin) = (adapter.fetch)().await?;
-    let (folder, name, files) = (Arc::clone(folder), copy_name(adapter, serial), adapter.files.clone());
+    let folder = Arc::clone(folder);
+    let name = copy_name(adapter, serial);
+    let files = adapter.files.clone();
     let staged = background::run(move || folder.stage(&name, &source, &files)).await;
     Ok(staged.ok_or_else(LoadError::stopping)?.map_err(ShardError::from)?)
 }

@@ -191,8 +191,10 @@ impl AdapterSet {
 
     fn begin_load(self: &Arc<Self>, adapter: AdapterRequest) -> Arc<Entry> {
         let serial = self.serial.fetch_add(1, Relaxed);
-        let (name, failed) = (copy_name(&adapter, serial), Arc::new(OnceLock::new()));
-        let (set, own_failed) = (Arc::clone(self), Arc::clone(&failed));
+        let name = copy_name(&adapter, serial);
+        let failed = Arc::new(OnceLock::new());
+        let set = Arc::clone(self);
+        let own_failed = Arc::clone(&failed);
         let task = self.runtime.spawn(async move {
             let outcome = set.load(&adapter, serial).await;
             set.record(&adapter, outcome.as_ref().err());
@@ -210,7 +212,8 @@ impl AdapterSet {
     async fn load(&self, adapter: &AdapterRequest, serial: u64) -> Result<StagingFolder, LoadError> {
         let _turn = self.turns.acquire().await;
         // The head fetches first, so that its followers can take the files from it.
-        let (staged, name) = (stage(&self.folder, adapter, serial).await?, copy_name(adapter, serial));
+        let staged = stage(&self.folder, adapter, serial).await?;
+        let name = copy_name(adapter, serial);
         let followers = self.followers.lock().clone();
         let path = match followers {
             Some(followers) => {

@@ -118,7 +118,8 @@ mod tests {
     #[tokio::test]
     async fn a_second_crash_is_the_fault_of_the_one_suspect_on_probation() {
         let watch = Arc::<CrashWatch>::default();
-        let (other, passed) = (watch.begin(None, 1), watch.begin(watch.wait_for_turn().await, 2));
+        let other = watch.begin(None, 1);
+        let passed = watch.begin(watch.wait_for_turn().await, 2);
         let [mut second, mut third] = [(); 2].map(|()| Box::pin(watch.wait_for_turn()));
         for _ in 0..2 * PROBATION_STEPS {
             assert!(poll!(&mut second).is_pending() && poll!(&mut third).is_pending());

@@ -274,7 +274,8 @@ pub(super) struct Events {
 
 impl Events {
     fn new(body: HttpBody, client: &EngineClient) -> Self {
-        let (redactor, attempt) = (client.redactor.clone(), client.attempt.clone());
+        let redactor = client.redactor.clone();
+        let attempt = client.attempt.clone();
         Self { body, unread: Bytes::new(), begun: Vec::new(), peeked: VecDeque::new(), redactor, attempt }
     }
 

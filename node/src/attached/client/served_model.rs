@@ -113,7 +113,8 @@ mod tests {
         let text = format!(
             "name = 'e'\ndialect = 'completions'\naddress = 'host:1'\nmodels = ['m:Q8', 'b']\n{keys}"
         );
-        let (config, id) = (toml::from_str(&text).unwrap(), "m:Q8".parse().unwrap());
+        let config = toml::from_str(&text).unwrap();
+        let id = "m:Q8".parse().unwrap();
         let expected = ExpectedModel { config: &config, id: &id, pinned: pinned.map(str::to_owned) };
         let listed: Vec<String> = listed.iter().map(|name| (*name).to_owned()).collect();
         expected.choose(&listed).map_err(|error| error.to_string())

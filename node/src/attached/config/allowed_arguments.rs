@@ -91,7 +91,8 @@ fn is_plain(value: &Value) -> bool {
 
 /// Returns the first argument that is neither a flag nor its value. A flag without `=` may take one value, or a list of numbers.
 fn positional(launch: &LaunchOptions) -> Option<&str> {
-    let (mut flags, mut values) = (launch.flags().peekable(), None);
+    let mut flags = launch.flags().peekable();
+    let mut values = None;
     launch.engine_args.iter().map(String::as_str).find(|argument| {
         if flags.next_if(|flag| argument.split('=').next() == Some(flag)).is_some() {
             values = (!argument.contains('=')).then_some(0);

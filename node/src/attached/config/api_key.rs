@@ -24,7 +24,8 @@ impl EngineKey {
 
     /// Replaces every generated key in a text, whichever process generated it.
     pub(super) fn replace_generated(text: &str, replacement: &str) -> String {
-        let (mut replaced, mut rest) = (String::with_capacity(text.len()), text);
+        let mut replaced = String::with_capacity(text.len());
+        let mut rest = text;
         while let Some((before, after)) = rest.split_once(PREFIX) {
             let key = after.split_at_checked(2 * RANDOM_BYTES);
             let key = key.filter(|(digits, _)| digits.bytes().all(|byte| byte.is_ascii_hexdigit()));
@@ -66,7 +67,8 @@ mod tests {
     #[test]
     fn generated_keys_are_replaced_and_the_text_around_them_is_kept() {
         let key = EngineKey::generate(Env::simulated(1).random.as_ref()).0;
-        let (umlauts, letters) = (format!("hfe_a{}", "ä".repeat(40)), format!("hfe_{}", "z".repeat(64)));
+        let umlauts = format!("hfe_a{}", "ä".repeat(40));
+        let letters = format!("hfe_{}", "z".repeat(64));
         for other in ["", "hfe_", "hfe_0f", "0f", &umlauts, &letters] {
             assert_eq!(EngineKey::replace_generated(other, "*"), other);
             assert_eq!(
@@ -80,7 +82,8 @@ mod tests {
     #[test]
     fn a_key_file_is_read_as_editors_save_it_and_errors_do_not_quote_it() {
         let read = |content: &[u8]| {
-            let (disk, path) = (Env::simulated(1).disk, Path::new("/key"));
+            let disk = Env::simulated(1).disk;
+            let path = Path::new("/key");
             disk.write_durably(path, content).unwrap();
             EngineKey::read(disk.as_ref(), path).map(|key| key.0).map_err(|error| error.to_string())
         };

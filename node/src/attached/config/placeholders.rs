@@ -70,7 +70,8 @@ impl Placeholders {
 
     /// Replaces each placeholder in an argument, or returns the name of one that does not exist. Other braces stay, as in JSON.
     pub(crate) fn fill(&self, argument: &str) -> Result<String, String> {
-        let (mut filled, mut rest) = (String::with_capacity(argument.len()), argument);
+        let mut filled = String::with_capacity(argument.len());
+        let mut rest = argument;
         while let Some(start) = rest.find('{') {
             let (before, after) = rest.split_at(start);
             filled.push_str(before);

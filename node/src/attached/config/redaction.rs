@@ -22,7 +22,8 @@ impl Redactor {
         environment: impl IntoIterator<Item = (&'a OsStr, &'a OsStr)>,
     ) -> Self {
         let variables = environment.into_iter().filter_map(|(name, value)| {
-            let (name, value) = (name.to_str()?.to_ascii_uppercase(), value.to_str()?);
+            let name = name.to_str()?.to_ascii_uppercase();
+            let value = value.to_str()?;
             let is_secret =
                 name.split('_').any(|word| SECRET_WORDS.iter().any(|secret| word.ends_with(secret)));
             (is_secret && value.len() >= MIN_SECRET_BYTES && !value.starts_with('/')).then_some(value)

@@ -127,10 +127,8 @@ fn a_name_is_enough_for_a_known_engine() {
 fn two_versions_extend_one_known_engine() {
     let text = "[[engines]]\nextends = \"vllm\"\nimage = \"vllm:1\"\n\
                 [[engines]]\nextends = \"vllm\"\nname = \"next\"\nimage = \"vllm:2\"\nenvironment = { A = \"1\" }";
-    let (engines, mut known) = (
-        toml::from_str::<EnginesFile>(text).unwrap().engines,
-        EngineConfig::known("vllm").unwrap().remove(0),
-    );
+    let engines = toml::from_str::<EnginesFile>(text).unwrap().engines;
+    let mut known = EngineConfig::known("vllm").unwrap().remove(0);
     assert!(check_engines(&engines).is_ok());
     assert_eq!(engines[0], EngineConfig { image: Some("vllm:1".to_owned()), ..known.clone() });
     known.environment.insert("A".to_owned(), "1".to_owned());

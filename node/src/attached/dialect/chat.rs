@@ -29,7 +29,8 @@ pub(crate) fn body(
         members.retain(|name, _| !["n_predict", "n_probs", "return_token_ids"].contains(&name.as_str()));
         members.extend(chat.clone());
     }
-    (body["model"], body["max_tokens"]) = (json!(request.model), json!(request.max_tokens));
+    body["model"] = json!(request.model);
+    body["max_tokens"] = json!(request.max_tokens);
     body["stream_options"] = json!({ "include_usage": true });
     if api.returns_chat_token_ids {
         body["return_token_ids"] = json!(true);
@@ -37,7 +38,8 @@ pub(crate) fn body(
         body["stream_options"]["continuous_usage_stats"] = json!(true);
     }
     if let Some(count) = request.sampling.logprobs {
-        (body["logprobs"], body["top_logprobs"]) = (json!(true), json!(count));
+        body["logprobs"] = json!(true);
+        body["top_logprobs"] = json!(count);
         body["return_tokens_as_token_ids"] = json!(!is_parsed);
     }
     if is_parsed && !sampling.stop.is_empty() {

@@ -32,7 +32,8 @@ fn refusal(engine: Capabilities, pair: [Feature; 2]) -> Option<String> {
 }
 
 fn table(name: &str, engine: Capabilities) -> String {
-    let (keys, mut reasons) = (Feature::ALL.map(|feature| format!("`{}`", feature.key())), Vec::new());
+    let keys = Feature::ALL.map(|feature| format!("`{}`", feature.key()));
+    let mut reasons = Vec::new();
     let mut lines = vec![
         format!("\n## {name}\n"),
         format!("| | {} |", keys.join(" | ")),

@@ -13,7 +13,8 @@ const ECHO_KEY: &[u8] = br#""prompt_token_ids":"#;
 
 /// The three digits of each number below 1,000, with the first in the lowest byte.
 static DIGITS: [u32; 1000] = {
-    let (mut digits, mut number) = ([0; 1000], 0_u32);
+    let mut digits = [0; 1000];
+    let mut number = 0_u32;
     while number < 1000 {
         digits[number as usize] = (number / 100) | (number / 10 % 10) << 8 | (number % 10) << 16;
         number += 1;

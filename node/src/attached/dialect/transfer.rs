@@ -82,7 +82,8 @@ impl Transfer {
     }
 
     pub(crate) fn variables(self) -> Vec<(String, String)> {
-        let (host, port) = (self.address.ip().to_string(), self.address.port().to_string());
+        let host = self.address.ip().to_string();
+        let port = self.address.port().to_string();
         if self.protocol == TransferProtocol::Bootstrap {
             return vec![("SGLANG_HOST_IP".to_owned(), host)];
         }
@@ -131,7 +132,9 @@ pub(crate) fn read_ticket(mut answer: Value, is_chat: bool) -> Option<Value> {
 }
 
 pub(crate) fn with_members(mut body: Value, more: Value) -> Value {
-    if let (Value::Object(members), Value::Object(more)) = (&mut body, more) {
+    if let Value::Object(members) = &mut body
+        && let Value::Object(more) = more
+    {
         members.extend(more);
     }
     body

@@ -160,7 +160,8 @@ fn read_load(metrics: &str) -> EngineLoad {
 
 fn parser_arguments(mut parsers: Parsers<'_>) -> Vec<String> {
     if parsers.has_response_template && parsers.tool_calls.or(parsers.reasoning).is_none() {
-        (parsers.tool_calls, parsers.reasoning) = (Some(TEMPLATE_PARSER), Some(TEMPLATE_PARSER));
+        parsers.tool_calls = Some(TEMPLATE_PARSER);
+        parsers.reasoning = Some(TEMPLATE_PARSER);
     }
     let auto_choice = parsers.tool_calls.map(|_| "--enable-auto-tool-choice".to_owned());
     parsers.flags().into_iter().chain(auto_choice).collect()

@@ -132,7 +132,8 @@ impl DiskTier {
 
     /// Returns the folder for a pool's engines. `layout` has everything that the bytes of a block depend on.
     pub(super) fn open(&self, pool: &ModelId, layout: &str, quota: Bytes) -> io::Result<Arc<DiskFolder>> {
-        let (user, mut folders) = (self.engine_user()?, self.folders.lock());
+        let user = self.engine_user()?;
+        let mut folders = self.folders.lock();
         let owner = user.as_ref().map(|user| (user.ids().0, user.ids().1));
         let name = format!("{}-{}", short_hash(pool.as_str()), short_hash(&format!("{layout} {owner:?}")));
         let path = self.create(&name, user.as_ref()).map_err(|error| {
@@ -225,7 +226,8 @@ impl DiskTier {
         if self.tenants.requests(tenant)?.is_none() {
             return Ok(0);
         }
-        let (this, settled) = (Arc::clone(self), self.tenants.wait_for_writes(tenant).await);
+        let this = Arc::clone(self);
+        let settled = self.tenants.wait_for_writes(tenant).await;
         let erase = move || {
             let _deleting = this.deleting.lock();
             this.list()?.into_iter().try_for_each(|name| this.empty(&this.root.join(name)))?;

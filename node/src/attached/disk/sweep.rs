@@ -44,8 +44,10 @@ impl DiskTier {
             self.opened.notified().await;
         }
         loop {
-            let (began, this, stop, quotas) =
-                (Instant::now(), Arc::clone(&self), stop.clone(), quotas(&orders.borrow()));
+            let began = Instant::now();
+            let this = Arc::clone(&self);
+            let stop = stop.clone();
+            let quotas = quotas(&orders.borrow());
             let swept = background::run(move || this.sweep(quotas.as_ref(), &stop)).await;
             let swept = swept
                 .unwrap_or_else(|| Err(io::ErrorKind::Interrupted.into()))
@@ -74,7 +76,8 @@ impl DiskTier {
         let owner = sweep.user.as_ref().map_or(geteuid().as_raw(), |user| user.ids().0);
         let mut pools = BTreeMap::<String, Vec<String>>::new();
         for name in self.list()? {
-            let (pool, metadata) = (&name[..name.len() / 2], self.root.join(&name).symlink_metadata()?);
+            let pool = &name[..name.len() / 2];
+            let metadata = self.root.join(&name).symlink_metadata()?;
             let is_wanted = metadata.uid() == owner && quotas.is_none_or(|quotas| quotas.contains_key(pool));
             if is_wanted || !self.remove_if_unused(&name)? {
                 sweep.kept.is_exposed |= metadata.mode() & 0o077 != 0;
@@ -97,7 +100,8 @@ impl DiskTier {
 
     /// Discards a folder unless an engine has it, and returns whether it has done so.
     fn remove_if_unused(&self, name: &str) -> io::Result<bool> {
-        let (mut folders, path) = (self.folders.lock(), self.root.join(name));
+        let mut folders = self.folders.lock();
+        let path = self.root.join(name);
         if folders.get(name).is_some_and(|(folder, _)| Arc::strong_count(folder) > 1) {
             return Ok(false);
         }
@@ -139,7 +143,8 @@ impl Sweep<'_> {
         let cutoff = DiskLimits { quota, capacity, free, expiry }.cutoff(&mut blocks);
         for (age, size) in blocks.into_iter().filter(|(age, _)| Some(*age) > cutoff) {
             let KvCacheDisk { files, bytes, oldest_unix_ms, .. } = &mut self.kept;
-            (*files, *bytes) = (*files + 1, *bytes + size);
+            *files += 1;
+            *bytes += size;
             *oldest_unix_ms = Some(oldest_unix_ms.unwrap_or(i64::MAX).min(age.used.as_millis() as i64));
         }
         names.iter().filter(|_| cutoff.is_some()).try_for_each(|name| self.scan(name, cutoff).map(drop))

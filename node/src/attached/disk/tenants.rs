@@ -86,8 +86,8 @@ impl Tenants {
 impl Drop for TenantUse {
     fn drop(&mut self) {
         if let Some(activity) = self.0.known.lock().get_mut(&self.1) {
-            (activity.running, activity.last_end) =
-                (activity.running.saturating_sub(1), Some(Instant::now()));
+            activity.running = activity.running.saturating_sub(1);
+            activity.last_end = Some(Instant::now());
         }
     }
 }

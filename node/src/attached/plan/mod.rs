@@ -85,7 +85,8 @@ pub(super) struct LaunchPlan {
 
 /// Returns the settings for KV transfers at an address, if the version has prefill replicas.
 pub(super) fn transfer(config: &EngineConfig, spec: &ModelSpec, address: SocketAddr) -> Option<Transfer> {
-    let (lease, protocol) = (spec.launch.prefill.as_ref()?.lease(), config.kind().transfer);
+    let lease = spec.launch.prefill.as_ref()?.lease();
+    let protocol = config.kind().transfer;
     Some(Transfer {
         is_prefill: spec.launch.is_prefill,
         may_sleep: spec.launch.sleep,
@@ -144,7 +145,9 @@ pub(super) fn plan(
 pub(super) fn placeholders(config: &EngineConfig, spec: &ModelSpec, shape: ReplicaShape) -> Placeholders {
     let ReplicaShape { nodes, tensor, pipeline, data } = shape;
     let name = config.served_model_name.clone().unwrap_or_else(|| served_name(&spec.id));
-    let (context, sequences, gpus) = (spec.context, config.sequences, tensor as usize);
+    let context = spec.context;
+    let sequences = config.sequences;
+    let gpus = tensor as usize;
     Placeholders { name, context, sequences, gpus, pipeline, data, nodes, ..Placeholders::default() }
 }
 
@@ -347,8 +350,8 @@ mod tests {
     fn a_vllm_that_sleeps_leaves_memory_for_other_sleepers_unless_it_has_a_fraction() {
         let fractions = |engine, sleep, arguments: &[&str]| {
             let mut spec = kimi();
-            (spec.launch.sleep, spec.launch.engine_args) =
-                (sleep, arguments.iter().map(ToString::to_string).collect());
+            spec.launch.sleep = sleep;
+            spec.launch.engine_args = arguments.iter().map(ToString::to_string).collect();
             let all = shipped(engine, &spec, TemplateSupport::Full).arguments;
             all.into_iter().filter(|one| one.starts_with("--gpu-memory")).collect::<Vec<_>>()
         };

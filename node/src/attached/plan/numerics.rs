@@ -29,8 +29,9 @@ pub(crate) fn class(
             .filter(|(name, _)| *name != UNHASHED)
             .map(|(name, value)| format!("{}: {}", quoted(name), quoted(value))),
     );
-    let (version, count, gpu) =
-        (version.unwrap_or("unknown"), config.gpus, gpu.map_or_else(|| "None".to_owned(), gpu_text));
+    let version = version.unwrap_or("unknown");
+    let count = config.gpus;
+    let gpu = gpu.map_or_else(|| "None".to_owned(), gpu_text);
     let renderer = if config.chat_renderer == RendererChoice::Engine { " engine" } else { "" };
     let image = config.image.as_deref().map(quoted).unwrap_or_default();
     let text = format!("{version} ([{command}], {{{environment}}}, {count}, {gpu}){renderer}{image}");

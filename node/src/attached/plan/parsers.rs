@@ -41,7 +41,8 @@ pub(crate) fn chat_route(
 /// Returns the arguments that select the engine's parsers. A model that the node parses gets none: with a reasoning parser, vLLM
 /// enforces no schema until the reasoning has ended.
 pub(crate) fn arguments(config: &EngineConfig, spec: &ModelSpec, input: &InputTraits) -> Vec<String> {
-    let (api, model_type) = (config.dialect.api(), spec.architecture.as_str());
+    let api = config.dialect.api();
+    let model_type = spec.architecture.as_str();
     let is_needed = spec.task() == ModelTask::Generate
         && chat_route(config, api, spec, input.takes_images).needs_parsers(input.support);
     if !is_needed || names_parser(&config.command) || names_parser(&spec.launch.engine_args) {

@@ -75,7 +75,8 @@ impl EngineConfig {
 
     /// Returns what placement needs to know about the engine.
     pub(crate) fn profile(&self) -> EngineProfile {
-        let (format, is_elastic) = (self.kind().format, self.kind().reserve.is_none());
+        let format = self.kind().format;
+        let is_elastic = self.kind().reserve.is_none();
         let scaling = match (is_elastic, self.has_placeholder("{gpus}") || self.has_placeholder("{boards}")) {
             (true, _) => GpuScaling::Any,
             (false, true) => GpuScaling::PowerOfTwo,
@@ -259,7 +260,8 @@ mod tests {
     #[test]
     fn a_listed_model_goes_only_to_an_engine_that_can_read_it() {
         let listed = "models = [\"owner/name:Q4_K_M\"]";
-        let (engines, safetensors) = (both(listed), spec("llama", WeightFormat::Safetensors));
+        let engines = both(listed);
+        let safetensors = spec("llama", WeightFormat::Safetensors);
         assert_eq!(choose(&engines, &spec("bert", WeightFormat::Gguf)).name.as_deref(), Some("llama"));
         assert_eq!(choose(&engines, &safetensors).name.as_deref(), Some("vllm"));
         assert_eq!(choose(&engines[..1], &safetensors).name, None);

@@ -29,8 +29,8 @@ pub(crate) fn sizing(config: &EngineConfig, spec: &ModelSpec, layout: &ModelLayo
         config.version.filter(|_| config.needs_gpu() && !spec.launch.sleep && spec.launch.prefill.is_none());
     let EngineReserve { usable, tiers, by_gpus: reserve, is_measured } =
         config.kind().reserve?(&flags, fraction, version);
-    let (weights, offloaded) =
-        (weights(spec, layout, &flags), flags.number(&["--cpu-offload-gb"]).unwrap_or(0.0) * GIB as f64);
+    let weights = weights(spec, layout, &flags);
+    let offloaded = flags.number(&["--cpu-offload-gb"]).unwrap_or(0.0) * GIB as f64;
     let context_parallel = flags.number(&["--decode-context-parallel-size", "-dcp"]).unwrap_or(1_u32).max(1);
     let is_fixed = config.profile().gpus.is_none_or(|gpus| gpus.scaling == GpuScaling::Fixed);
     let fixed = is_fixed.then(|| spec.gpus.map_or(config.gpus as u32, |gpus| gpus.count()));
@@ -88,7 +88,8 @@ fn weights(spec: &ModelSpec, layout: &ModelLayout, flags: &EngineFlags<'_>) -> u
 
 /// Returns the bytes that the engine reserves for the adapters of one batch on each GPU.
 fn adapters(config: &EngineConfig, spec: &ModelSpec, layout: AdapterLayout, gpus: u64) -> u64 {
-    let (Some(limits), flags) = (spec.launch.lora, config.flags(spec)) else { return 0 };
+    let Some(limits) = spec.launch.lora else { return 0 };
+    let flags = config.flags(spec);
     let copies = if flags.has("--fully-sharded-loras") { 1 } else { gpus };
     let expert_groups = if flags.has("--enable-expert-parallel") {
         gpus
@@ -133,7 +134,8 @@ mod tests {
     /// Returns the sizing of a model with 16 GiB of 16-bit weights, an eighth of them embeddings, and a latent cache.
     fn sized(engine: &str, arguments: &[&str], gpus: &str) -> GpuSizing {
         let mut spec = ModelSpec::fixture("m".parse().unwrap(), Bytes(16 * GIB));
-        (spec.size, spec.gpus) = (Bytes(16 * GIB), gpus.parse().ok());
+        spec.size = Bytes(16 * GIB);
+        spec.gpus = gpus.parse().ok();
         spec.launch.engine_args = arguments.iter().map(ToString::to_string).collect();
         let [kv, kv_8bit] = [1000, 500].map(|bytes| KvProfile::dense(Bytes(bytes)));
         let splits = [1, 2, 4].map(|gpus| CacheSplit { gpus, kv, kv_8bit }).into();
@@ -187,7 +189,8 @@ mod tests {
     #[test]
     fn each_engine_keeps_its_own_reserve() {
         let percent = |engine, arguments: &[&str], gpus: &str| {
-            let (sizing, share) = (sized(engine, arguments, gpus), if gpus.is_empty() { 1000 } else { 250 });
+            let sizing = sized(engine, arguments, gpus);
+            let share = if gpus.is_empty() { 1000 } else { 250 };
             sizing.budget(&sizing.splits[0], Bytes(80 * GIB), Permille(share)).0 * 100 / (80 * GIB)
         };
         assert_eq!([percent("vllm", &[], ""), percent("sglang", &[], "")], [89, 82]);

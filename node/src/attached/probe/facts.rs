@@ -171,8 +171,8 @@ mod tests {
 
     #[test]
     fn a_command_line_is_read_as_the_engine_reads_it() {
-        let (mut facts, config) =
-            (EngineFacts::fixture("0.36.0"), EngineConfig::known("vllm").unwrap().remove(0));
+        let mut facts = EngineFacts::fixture("0.36.0");
+        let config = EngineConfig::known("vllm").unwrap().remove(0);
         facts.flags.insert("--moe-backend".to_owned(), vec!["deep_gemm".to_owned(), "marlin".to_owned()]);
         for (line, expected) in [
             ("numactl --interleave=all /opt/bin/vllm serve m --max_num_seqs 4 --enforce-eag", None),

@@ -98,7 +98,8 @@ impl EngineProbes {
 
 impl Slot {
     async fn answer(self: Arc<Self>) -> Answer {
-        let (mut failure, disk) = (self.failure.lock().await, self.env.disk.as_ref());
+        let mut failure = self.failure.lock().await;
+        let disk = self.env.disk.as_ref();
         let python = self.config.find_python(disk, &node_path()).ok_or(UNKNOWN_PYTHON)?;
         let file = self.data_dir.join(format!("engine-{}.json", self.config.name));
         let stored =
@@ -111,7 +112,8 @@ impl Slot {
         if let Some((problem, _)) = failure.as_ref().filter(|(_, retry)| Instant::now() < *retry) {
             return Err(problem.clone());
         }
-        let (began, engine) = (Instant::now(), self.config.name.as_str());
+        let began = Instant::now();
+        let engine = self.config.name.as_str();
         *self.began.lock() = Some(began);
         let answer = self.ask(python.clone()).await;
         *self.began.lock() = None;
@@ -135,7 +137,9 @@ impl Slot {
     async fn ask(&self, python: Vec<String>) -> Answer {
         let user =
             self.user.as_deref().map(EngineUser::find).transpose().map_err(|error| error.to_string())?;
-        let (config, data_dir, number) = (&self.config, self.data_dir.as_path(), self.env.random.next_u64());
+        let config = &self.config;
+        let data_dir = self.data_dir.as_path();
+        let number = self.env.random.next_u64();
         let pulls = config.image.is_some() && self.image_id().await.is_none();
         Probe { config, python, pulls, path: &node_path(), user, data_dir, number, gpu: None }.run().await
     }

@@ -52,7 +52,8 @@ pub(crate) struct Probe<'a> {
 impl EngineConfig {
     /// Returns the command of the engine's Python; `None` if that is unknown, as behind a wrapper.
     pub(crate) fn find_python(&self, disk: &dyn Disk, path: &OsStr) -> Option<Vec<String>> {
-        let (package, program) = (self.package()?, self.command.first()?);
+        let package = self.package()?;
+        let program = self.command.first()?;
         let name = |word: &str| word.rsplit('/').next().unwrap_or_default().to_owned();
         let runs_module =
             self.command.windows(2).any(|pair| pair[0] == "-m" && pair[1].split('.').next() == Some(package));

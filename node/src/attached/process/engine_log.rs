@@ -99,7 +99,8 @@ impl EngineLog {
     /// Returns the last error of this run with the next step, or else its last lines. Once the engine has had a request, both may quote
     /// it, so only the type of the error is returned: read-only keys and other tenants see this text.
     pub(crate) fn explain(&self, has_served: bool) -> String {
-        let (output, path) = (self.read().unwrap_or_default(), self.path.display());
+        let output = self.read().unwrap_or_default();
+        let path = self.path.display();
         let error = match output.lines().rev().find_map(error_of) {
             Some(error) => error,
             None if has_served => return format!("its log {path} has no error; {READ_LOG}"),

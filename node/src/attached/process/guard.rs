@@ -78,7 +78,8 @@ fn spawn(command: &mut Command, user: Option<&EngineUser>) -> io::Result<Child> 
 
 /// Waits for the end of the engine, which is ended after a stop, and then ends its other processes.
 fn supervise(engine: Pid, mut container: Option<&LabelledContainers>, stopped: &Receiver<()>) -> ExitStatus {
-    let (mut grace, mut ended) = (None, None);
+    let mut grace = None;
+    let mut ended = None;
     loop {
         match wait(WaitOptions::NOHANG) {
             Ok(Some((pid, status))) => {

@@ -117,7 +117,8 @@ impl EngineInvocation {
             uses_infiniband,
             uses_cuda_ipc: transfers_on_gpus && config.container_cuda_ipc,
         };
-        let (arguments, container) = (run.command(&arguments, &mut environment), run.container());
+        let arguments = run.command(&arguments, &mut environment);
+        let container = run.container();
         Ok(Invocation {
             guard: guard_arguments(None, Some(&container)),
             arguments,

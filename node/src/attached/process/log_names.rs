@@ -67,7 +67,9 @@ pub(crate) struct LogName {
 impl LogNames {
     /// Returns the first free name of `STEM.log`, `STEM.2.log` and so on.
     pub(crate) fn take(&self, folder: &Path, stem: &str, model: ModelId, redactor: Redactor) -> LogName {
-        let (mut known, mut file, mut number) = (self.0.lock(), format!("{stem}.log"), 1);
+        let mut known = self.0.lock();
+        let mut file = format!("{stem}.log");
+        let mut number = 1;
         while known.get(&file).is_some_and(|writer| writer.is_running) {
             number += 1;
             file = format!("{stem}.{number}.log");

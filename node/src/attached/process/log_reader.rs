@@ -29,7 +29,8 @@ impl LogReader {
 
     /// Returns the logs of the requested model, or all logs.
     pub(crate) fn files(&self) -> Vec<String> {
-        let (model, logs) = (self.request.model.as_str(), self.names.all().into_iter());
+        let model = self.request.model.as_str();
+        let logs = self.names.all().into_iter();
         logs.filter(|(_, writer)| model.is_empty() || writer.model.as_str() == model)
             .map(|(file, _)| file)
             .collect()
@@ -37,7 +38,8 @@ impl LogReader {
 
     /// Returns the tail of a log at the first call, and its new lines afterwards; `None` if there are none.
     pub(crate) fn read(&mut self, file: &str) -> Option<LogBatch> {
-        let (is_new, writer) = (!self.offsets.contains_key(file), self.names.all().remove(file)?);
+        let is_new = !self.offsets.contains_key(file);
+        let writer = self.names.all().remove(file)?;
         let lines = if self.request.before_requests {
             Ok(self.tail(&writer.start.text(), 0))
         } else {
@@ -121,7 +123,8 @@ mod tests {
 
     #[test]
     fn the_key_of_an_engine_stays_hidden_after_its_restart() -> io::Result<()> {
-        let (folder, names) = (tempfile::tempdir()?, LogNames::default());
+        let folder = tempfile::tempdir()?;
+        let names = LogNames::default();
         let mut log = open_for_append(&folder.path().join("a.log"))?;
         for key in ["first", "second"] {
             let _name = names.take(folder.path(), "a", "m".parse().unwrap(), Redactor::fixture(key));
@@ -135,9 +138,12 @@ mod tests {
 
     #[test]
     fn the_key_of_an_engine_stays_hidden_after_a_restart_of_the_node() -> io::Result<()> {
-        let (folder, names, env) = (tempfile::tempdir()?, LogNames::default(), Env::simulated(1));
+        let folder = tempfile::tempdir()?;
+        let names = LogNames::default();
+        let env = Env::simulated(1);
         let [earlier, current] = [(); 2].map(|()| EngineKey::generate(env.random.as_ref()));
-        let (earlier, hash) = (earlier.as_str(), "0f".repeat(32));
+        let earlier = earlier.as_str();
+        let hash = "0f".repeat(32);
         let mut log = open_for_append(&folder.path().join("a.log"))?;
         writeln!(log, "api_key='{earlier}', sha256={hash}, VLLM_API_KEY={earlier}")?;
         let _name = names.take(folder.path(), "a", "m".parse().unwrap(), Redactor::new(Some(&current), []));
@@ -152,7 +158,8 @@ mod tests {
 
     #[test]
     fn the_start_of_a_log_has_nothing_that_an_engine_wrote_after_its_first_request() -> io::Result<()> {
-        let (folder, names) = (tempfile::tempdir()?, LogNames::default());
+        let folder = tempfile::tempdir()?;
+        let names = LogNames::default();
         let mut log = open_for_append(&folder.path().join("a.log"))?;
         writeln!(log, "a prompt before the node's restart")?;
         let request = ReadLogsRequest { tail: 9, before_requests: true, ..Default::default() };

@@ -127,9 +127,11 @@ impl EngineProcess {
             // Its own group: Ctrl-C reaches only the node, which lets requests finish first.
             .process_group(0)
             .spawn()?;
-        let (stop, (reason, ended)) = (CancellationToken::new(), watch::channel(None));
+        let stop = CancellationToken::new();
+        let (reason, ended) = watch::channel(None);
         let guard = child.id().and_then(|id| i32::try_from(id).ok());
-        let (start_log, gpus) = (Arc::clone(&held.log.start), Arc::clone(&held.gpus));
+        let start_log = Arc::clone(&held.log.start);
+        let gpus = Arc::clone(&held.gpus);
         let shared_memory = held.shared_memory.as_ref().map(Arc::downgrade).unwrap_or_default();
         tokio::spawn(supervise(child, run_log, held, stop.clone(), reason, stopping.clone()));
         Ok(Self { ended, start_log, guard, log, redactor, stop, stopping, gpus, shared_memory })

@@ -51,7 +51,8 @@ mod tests {
     fn an_engine_finds_the_tools_of_its_virtual_environment() -> io::Result<()> {
         let folder = tempfile::tempdir()?;
         let root = folder.path().canonicalize()?;
-        let (own, system) = (root.join("venv/bin"), root.join("bin"));
+        let own = root.join("venv/bin");
+        let system = root.join("bin");
         fs::create_dir_all(&own)?;
         fs::create_dir_all(&system)?;
         for file in [root.join("venv/pyvenv.cfg"), own.join("vllm"), system.join("python3")] {

@@ -41,10 +41,8 @@ mod tests {
     fn new_lines_in_the_log_are_progress_unless_they_are_about_probes() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("engine.log");
-        let (mut file, mut progress) = (
-            open_for_append(&path).unwrap(),
-            StartProgress::new(None, EngineLog::begin(path, Default::default())),
-        );
+        let mut file = open_for_append(&path).unwrap();
+        let mut progress = StartProgress::new(None, EngineLog::begin(path, Default::default()));
         let probe = "INFO: \"GET /v1/models HTTP/1.1\" 503\n";
         let samples =
             ["Compiling\n", "", probe, "\rLoading 3/163", "INFO [vllm/v1/engine/core.py:9] Capturing\n"].map(

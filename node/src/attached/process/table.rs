@@ -16,7 +16,9 @@ pub(crate) fn parents() -> Vec<(i32, i32)> {
 
 /// Returns a process and its descendants.
 pub(crate) fn tree(root: i32) -> Vec<i32> {
-    let (mut all, mut open, mut found) = (parents(), vec![root], Vec::new());
+    let mut all = parents();
+    let mut open = vec![root];
+    let mut found = Vec::new();
     while let Some(pid) = open.pop() {
         open.extend(all.extract_if(.., |(_, parent)| *parent == pid).map(|(child, _)| child));
         found.push(pid);

@@ -111,7 +111,8 @@ impl EngineUser {
         if geteuid().as_raw() == self.uid {
             return Ok(());
         }
-        let (uid, gid) = (Uid::from_raw(self.uid), Gid::from_raw(self.gid));
+        let uid = Uid::from_raw(self.uid);
+        let gid = Gid::from_raw(self.gid);
         set_thread_groups(&self.groups.iter().copied().map(Gid::from_raw).collect::<Vec<_>>())?;
         set_thread_res_gid(gid, gid, gid)?;
         Ok(set_thread_res_uid(uid, uid, uid)?)
@@ -133,7 +134,9 @@ impl EngineUser {
     /// Only files in `weights_dir` are changed. A model elsewhere belongs to the admin, who must make it readable.
     pub(crate) fn prepare(&self, data_dir: &Path, weights_dir: &Path, model: &Path) -> io::Result<PathBuf> {
         let home = self.prepare_home(data_dir)?;
-        if let (Ok(weights_dir), Some(parent)) = (weights_dir.canonicalize(), model.parent()) {
+        if let Ok(weights_dir) = weights_dir.canonicalize()
+            && let Some(parent) = model.parent()
+        {
             // The other parts of a GGUF file are beside the first one.
             let parent = parent.canonicalize()?;
             let has_parts = model.is_file() && parent != weights_dir && parent.starts_with(&weights_dir);
@@ -228,8 +231,10 @@ mod tests {
         }
         // As in the systemd unit. Each test has its own process.
         rustix::process::umask(0o077.into());
-        let (user, drive) = (EngineUser::find("nobody").unwrap(), tempfile::tempdir().unwrap());
-        let (above, directory) = (drive.path().canonicalize().unwrap(), drive.path().join("new/cache"));
+        let user = EngineUser::find("nobody").unwrap();
+        let drive = tempfile::tempdir().unwrap();
+        let above = drive.path().canonicalize().unwrap();
+        let directory = drive.path().join("new/cache");
         let error = user.create_traversable(&directory).unwrap_err().to_string();
         assert!(error.starts_with(&format!("nobody cannot enter {},", above.display())), "{error}");
         add_permissions(&above, TRAVERSE).unwrap();

@@ -65,8 +65,13 @@ impl EngineSite<'_> {
     pub(crate) fn adapt(&self, spec: &ModelSpec) -> Adapted {
         let config =
             EngineConfig { version: self.facts.and_then(EngineFacts::release), ..self.config.clone() };
-        let (added, forbidden, missing_parsers) = Default::default();
-        let mut adapted = Adapted { config, spec: spec.clone(), added, forbidden, missing_parsers };
+        let mut adapted = Adapted {
+            config,
+            spec: spec.clone(),
+            added: Default::default(),
+            forbidden: Default::default(),
+            missing_parsers: Default::default(),
+        };
         let none = BTreeMap::new();
         let shipped = super::find(&none, self.config, spec).map_or(&[][..], |(_, recipe)| &recipe.settings);
         let shipped = self.sections(shipped, spec);
@@ -127,8 +132,8 @@ impl EngineSite<'_> {
 
     /// The deployment's own value of a flag wins, and so does the node's where recipes may not set the flag.
     fn add_arguments(&self, adapted: &mut Adapted, sections: &[&RecipeSettings]) {
-        let (own, command) =
-            (EngineFlags::new(&adapted.spec.launch.engine_args), EngineFlags::new(&self.config.command));
+        let own = EngineFlags::new(&adapted.spec.launch.engine_args);
+        let command = EngineFlags::new(&self.config.command);
         let mut accepted: Vec<String> = Vec::new();
         for argument in
             sections.iter().flat_map(|section| &section.arguments).filter(|one| !own.has(flag_of(one)))

@@ -27,7 +27,8 @@ fn version(sections: &str) -> ModelSpec {
 fn every_recipe_file_is_shipped_and_valid_and_the_shipped_engine_allows_all_of_it() {
     let folder = std::path::Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../cluster-configs/recipes"));
     assert_eq!(folder.read_dir().unwrap().count(), shipped_recipes().len());
-    let (config, spec) = (vllm(), version(""));
+    let config = vllm();
+    let spec = version("");
     let site = EngineSite { config: &config, facts: None, gpu: "" };
     for (name, recipe) in shipped_recipes() {
         assert_eq!(recipe.check(name), Ok(()));

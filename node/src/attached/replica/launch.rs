@@ -153,7 +153,8 @@ impl AttachedEngines {
                 notes,
             )
             .await?;
-        let (index, rendezvous) = (group.rank, link.rendezvous().clone());
+        let index = group.rank;
+        let rendezvous = link.rendezvous().clone();
         Ok(Assembly {
             place: MemberPlace { index, rendezvous, interface: Some(interface) },
             link: Some(Arc::new(link)),
@@ -239,7 +240,8 @@ impl AttachedEngines {
             (Some(link), error @ LaunchError::Stalled { .. }) => link.blame_stall(error.into()),
             (_, error) => error.into(),
         })?;
-        let (info, is_asleep) = (identify(config.dialect, spec, &mut calls).await, Arc::default());
+        let info = identify(config.dialect, spec, &mut calls).await;
+        let is_asleep = Arc::default();
         member.process.iter().for_each(|process| process.unlink_shared_memory());
         if let Some(folder) = &start.disk {
             self.disk
@@ -248,13 +250,14 @@ impl AttachedEngines {
         }
         let traffic: Vec<_> = caches.into_iter().map(|cache| self.traffic(start, cache)).collect();
         let adapters = start.staging.clone().zip(spec.launch.lora).map(|(folder, limits)| {
-            let (client, base) = (calls.client.clone(), calls.model.clone());
+            let client = calls.client.clone();
+            let base = calls.model.clone();
             Arc::new(AdapterSet::new(config, client, base, folder, limits.max_loaded, Arc::clone(&is_asleep)))
         });
         let sizes = spec.parallelism.map(|sizes| sizes.to_string());
         let arguments: Vec<String> = spec.launch.engine_args.iter().cloned().chain(sizes).collect();
-        let (gpu, takes_images) =
-            (shard.gpu.map(DeviceAllocation::traits), info.takes_images.unwrap_or(shard.input.takes_images));
+        let gpu = shard.gpu.map(DeviceAllocation::traits);
+        let takes_images = info.takes_images.unwrap_or(shard.input.takes_images);
         let numerics = numerics::class(config, &arguments, info.version.as_deref(), gpu);
         calls.pull_site = self.pull_site(start, &numerics);
         let replica = AttachedReplica {
@@ -308,7 +311,9 @@ impl AttachedEngines {
         process: Option<&EngineProcess>,
     ) -> Result<ModelTask, LaunchError> {
         let Start { config, shard, notes, link, .. } = start;
-        let (spec, task, disk) = (shard.spec, shard.spec.task(), self.env.disk.as_ref());
+        let spec = shard.spec;
+        let task = shard.spec.task();
+        let disk = self.env.disk.as_ref();
         let prompt = shard.input.tokenizer.as_ref().and_then(|tokenizer| tokenizer.bos()).unwrap_or_default();
         let unusable = |error| LaunchError::Start(config.name.clone(), error);
         let file = config.address.as_ref().map(|address| NameFile::new(&self.node.data_dir, address, spec));

@@ -127,13 +127,16 @@ async fn watch_process(
     else {
         return;
     };
-    let (mut progress, mut processes, mut next_scan) = (Some(progress), Vec::new(), Instant::now());
+    let mut progress = Some(progress);
+    let mut processes = Vec::new();
+    let mut next_scan = Instant::now();
     let mut was_serving = false;
     while let Some(ended) = process.upgrade().map(|process| process.ended()) {
         if let Some(how) = ended {
             return link.fail(format!("the engine {name} {how}"));
         }
-        let (mut has_progress, is_serving) = (false, link.is_serving());
+        let mut has_progress = false;
+        let is_serving = link.is_serving();
         // The engine has all its processes once it serves.
         if Instant::now() >= next_scan || std::mem::replace(&mut was_serving, is_serving) != is_serving {
             let mut sampled = progress.take().filter(|_| !is_serving);

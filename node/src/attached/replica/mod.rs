@@ -73,7 +73,9 @@ impl AttachedReplica {
                 "the engine has failed; send the request to another replica",
             ));
         }
-        if let (Some(process), Some(_)) = (&self.member.process, caller.tenant) {
+        if let Some(process) = &self.member.process
+            && let Some(_) = caller.tenant
+        {
             process.note_request();
         }
         self.ranks.enter(caller, sequences).map_err(|rejection| {
@@ -130,7 +132,8 @@ impl AttachedReplica {
         caller: Caller,
     ) -> Result<RunningRequest, Status> {
         refuse_unsupported(rerank::unsupported(self.engine().api, &texts))?;
-        let ((calls, open), context) = (self.enter(caller, 1)?, self.context);
+        let (calls, open) = self.enter(caller, 1)?;
+        let context = self.context;
         Ok(spawn(calls.in_slot(open, caller, move |calls| calls.rerank(texts, pairs, context, sender))))
     }
 
@@ -157,7 +160,8 @@ impl AttachedReplica {
     /// Returns the load of a rank, and the engine's part of the report on its cache.
     pub(crate) fn rank_state(&self, rank: usize) -> (LoadReport, CacheReport) {
         let Calls { traffic, pull_site, .. } = &self.ranks.calls[rank];
-        let (losses, peer) = (traffic.queue.cache.losses(), pull_site.map(|site| site.own));
+        let losses = traffic.queue.cache.losses();
+        let peer = pull_site.map(|site| site.own);
         (
             traffic.load(),
             CacheReport { losses, peer, can_warm_up: self.can_warm_up, ..CacheReport::default() },
@@ -239,7 +243,8 @@ impl Backend for AttachedReplica {
     }
 
     fn probe(&self, rank: usize) -> Option<BackendCall<'static, ()>> {
-        let (calls, task) = (self.ranks.calls[rank].clone(), self.task);
+        let calls = self.ranks.calls[rank].clone();
+        let task = self.task;
         let probe = async move { calls.probe(task).await.map_err(|error| error_status(&error, "", false)) };
         matches!(task, ModelTask::Rerank | ModelTask::Transcribe).then(|| probe.boxed())
     }

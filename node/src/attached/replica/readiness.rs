@@ -53,7 +53,8 @@ impl StartupProbe<'_> {
             outcome = self.retry(calls, notes, &mut last) => return outcome,
             exceeded = self.wait_for_timeout() => exceeded,
         };
-        let (name, last) = (self.model.config.name.clone(), last.to_string());
+        let name = self.model.config.name.clone();
+        let last = last.to_string();
         Err(match exceeded {
             StartLimit::Total(limit) => LaunchError::TimedOut { name, limit, last },
             StartLimit::Stall(limit) => LaunchError::Stalled { name, limit, last },
@@ -62,7 +63,8 @@ impl StartupProbe<'_> {
 
     /// Follows the engine's progress until its start has taken too long.
     async fn wait_for_timeout(&self) -> StartLimit {
-        let (config, began) = (self.model.config, Instant::now());
+        let config = self.model.config;
+        let began = Instant::now();
         let mut timeout = StartTimeout::new(config.start_limit(), config.start_stall_limit());
         let mut progress = self.process.filter(|_| self.group.is_none()).map(EngineProcess::start_progress);
         let mut group_progress = None;
@@ -93,7 +95,8 @@ impl StartupProbe<'_> {
         notes: &ShardStatusText,
         last: &mut EngineError,
     ) -> Result<ReadyEngine, LaunchError> {
-        let (name, began) = (self.model.config.name.clone(), Instant::now());
+        let name = self.model.config.name.clone();
+        let began = Instant::now();
         loop {
             if let Some(how) = self.process.and_then(EngineProcess::ended) {
                 return Err(LaunchError::Ended { name, how });

@@ -62,7 +62,8 @@ impl AttachedEngines {
         let admin_key = EngineKey::generate(self.env.random.as_ref());
         let cdi_devices = cdi_devices(config, shard.gpu.map(|gpus| gpus.traits().kind)).await;
         let port = self.free_port().await.map_err(failed)?;
-        let (threads, transfer) = (self.node.threads(), start.transfer);
+        let threads = self.node.threads();
+        let transfer = start.transfer;
         let resources = Resources {
             port,
             events_port,
@@ -104,7 +105,8 @@ impl AttachedEngines {
     ) -> io::Result<EngineProcess> {
         let LaunchPlan { arguments, devices, environment, readable, log_stem, .. } = plan;
         let user = self.node.engine_user.as_deref().map(EngineUser::find).transpose()?;
-        let (data_dir, weights_dir) = (&self.node.data_dir, self.node.weights_dir());
+        let data_dir = &self.node.data_dir;
+        let weights_dir = self.node.weights_dir();
         let home = user.as_ref().map(|user| user.prepare(data_dir, &weights_dir, &readable)).transpose()?;
         let environment = devices.into_iter().chain(environment).collect();
         let directory =

@@ -76,8 +76,8 @@ impl AttachedEngines {
         Start { config, shard, offload, .. }: &Start<'_>,
         numerics: &str,
     ) -> Option<PullSite> {
-        let (LaunchRequest { spec, gpu, input, model }, address) =
-            (shard, offload.as_ref()?.pulls.as_ref()?.address);
+        let LaunchRequest { spec, gpu, input, model } = shard;
+        let address = offload.as_ref()?.pulls.as_ref()?.address;
         let overrides_rope =
             config.command.iter().chain(&spec.launch.engine_args).any(|one| one.contains("long_factor"));
         let context = (input.has_long_rope || overrides_rope).then_some(spec.context);

@@ -84,8 +84,8 @@ impl Calls {
         let mut choices = select_all(request.open_choices().map(choice));
         let replayed =
             u32::try_from(request.generated.iter().map(Vec::len).sum::<usize>()).unwrap_or(u32::MAX);
-        let (mut usage, mut cached) =
-            (Usage { prompt: chat.estimated_tokens, replayed, ..Usage::default() }, None);
+        let mut usage = Usage { prompt: chat.estimated_tokens, replayed, ..Usage::default() };
+        let mut cached = None;
         while let Some((event, used)) = choices.try_next().await? {
             pending.end();
             if let Event::ChoiceEnd(_) = event {

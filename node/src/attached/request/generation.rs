@@ -99,8 +99,9 @@ impl Calls {
         });
         let first = self.open(body, EngineInput::Tokens(&[&request.prompt])).await?.next().await?;
         self.traffic.count_token();
-        let (first, request, names) =
-            (first.unwrap_or_default(), Arc::clone(request), Arc::clone(&self.names));
+        let first = first.unwrap_or_default();
+        let request = Arc::clone(request);
+        let names = Arc::clone(&self.names);
         offload(first.len(), move || read_scores(&first, &request.prompt, alternatives as usize, &names))
             .await
     }

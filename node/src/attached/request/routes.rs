@@ -30,7 +30,8 @@ impl Calls {
         caller: Caller,
         work: impl FnOnce(Self) -> F,
     ) -> F::Output {
-        let (turn, traffic) = (self.wait_for_probation(caller.is_suspect).await, Arc::clone(&self.traffic));
+        let turn = self.wait_for_probation(caller.is_suspect).await;
+        let traffic = Arc::clone(&self.traffic);
         let _slot = traffic.wait_for_slot(caller.tenant).await;
         self.begin_attempt(turn, 1);
         work(self).await

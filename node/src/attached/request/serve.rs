@@ -28,7 +28,8 @@ pub(crate) async fn serve(
     request.cache_epoch = calls.traffic.cache_epoch();
     calls.handoff =
         request.prefill.take().map(|peers| Arc::new(Handoff::new(peers, request.prompt_tokens())));
-    let (cached, request) = (calls.cached_tokens(&request), Arc::new(request));
+    let cached = calls.cached_tokens(&request);
+    let request = Arc::new(request);
     cached.into_iter().for_each(|tokens| sink.expect_cached(tokens));
     let mut queued = queued(&request, cached.map(CachedTokens::total));
     let own_tokens = cached.map_or(request.cache_hint.cached_tokens, CachedTokens::total);
@@ -36,7 +37,8 @@ pub(crate) async fn serve(
     if calls.handoff.is_some() {
         queued.uncached = 0;
     }
-    let (turn, traffic) = (calls.wait_for_probation(request.is_suspect).await, Arc::clone(&calls.traffic));
+    let turn = calls.wait_for_probation(request.is_suspect).await;
+    let traffic = Arc::clone(&calls.traffic);
     let pending = traffic.begin_prefill(traffic.wait_for_turn(request.tenant, queued).await);
     if request.tenant.is_some() {
         calls.begin_attempt(turn, request.sampling.choices);
@@ -99,8 +101,8 @@ fn record_time(calls: &Calls, prompt: u32, own: u32, tiers: Option<CachedTokens>
 /// Returns the pull of a prompt's further tokens from another replica, if that is faster than computing them.
 fn plan_pull(calls: &Calls, request: &BackendRequest, own_tokens: u32) -> Option<Pull> {
     let (source, tokens) = calls.pull_site?.source(request)?;
-    let (gain, uncached) =
-        (tokens.saturating_sub(own_tokens), request.prompt_tokens().saturating_sub(own_tokens));
+    let gain = tokens.saturating_sub(own_tokens);
+    let uncached = request.prompt_tokens().saturating_sub(own_tokens);
     let cache = &calls.traffic.queue.cache;
     cache
         .times(|times| times.decide_pull(gain).then(|| Pull::new(source, gain, times.pull_timeout(uncached))))
@@ -108,7 +110,8 @@ fn plan_pull(calls: &Calls, request: &BackendRequest, own_tokens: u32) -> Option
 
 /// Describes a request for the queue. `cached` is known from the engine's events, and otherwise the gateway's estimate counts.
 fn queued(request: &BackendRequest, cached: Option<u32>) -> QueuedRequest {
-    let (hint, tokens) = (request.cache_hint, request.prompt_tokens());
+    let hint = request.cache_hint;
+    let tokens = request.prompt_tokens();
     QueuedRequest {
         tenant: request.tenant.unwrap_or_default().0,
         priority: request.priority,

@@ -38,16 +38,20 @@ impl Calls {
         _place: OpenSequences,
     ) -> Result<Usage, Status> {
         self.use_adapter(adapter.as_ref()).await?;
-        let (traffic, prompt) = (Arc::clone(&self.traffic), request.prompt_tokens());
+        let traffic = Arc::clone(&self.traffic);
+        let prompt = request.prompt_tokens();
         let own = self.cached_tokens(&request).map_or(request.cache_hint.cached_tokens, CachedTokens::total);
-        let (cache, turns) = (&traffic.queue.cache, request.chat.as_ref().map(EngineChat::turns));
+        let cache = &traffic.queue.cache;
+        let turns = request.chat.as_ref().map(EngineChat::turns);
         let needed = protected_tokens + u64::from(prompt.saturating_sub(own));
         if !room.holds(needed, traffic.kv_tokens(), &cache.losses()) {
             return Err(no_room());
         }
         let mut source =
             self.pull_site.and_then(|site| site.source(&request)).filter(|(_, tokens)| *tokens > own);
-        let (mut slices, mut sent, mut found) = (WarmUpSlices::new(prompt, own), own, 0);
+        let mut slices = WarmUpSlices::new(prompt, own);
+        let mut sent = own;
+        let mut found = 0;
         while let Some((length, _)) = slices.peek() {
             if room.is_exhausted(&cache.losses()) || traffic.is_draining() {
                 return Err(no_room());
@@ -62,7 +66,8 @@ impl Calls {
                     cached = self.cache_slice(&request, messages, sent..end) => cached,
                     error = traffic.stopped() => Err(error),
                 };
-                (sent, found) = (end, cached.map_err(|error| error_status(&error, "prompt", false))?);
+                found = cached.map_err(|error| error_status(&error, "prompt", false))?;
+                sent = end;
             }
             // A source that lacks one slice lacks the later ones too.
             let was_loaded = slices.advance(found);
@@ -117,8 +122,8 @@ impl Calls {
     }
 
     async fn cache_tokens(&self, choice: &ChoiceRequest<'_>, prefix: &[TokenId]) -> Result<u32, EngineError> {
-        let (mut events, mut cached) =
-            (self.open((self.api.body)(choice), EngineInput::Tokens(&[prefix])).await?, 0);
+        let mut events = self.open((self.api.body)(choice), EngineInput::Tokens(&[prefix])).await?;
+        let mut cached = 0;
         loop {
             let data = events.next().await?.ok_or_else(EngineError::unfinished)?;
             let event = self.api.read(&data, None, &self.names)?;

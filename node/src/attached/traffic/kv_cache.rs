@@ -37,8 +37,8 @@ struct Blocks {
 impl Blocks {
     /// Calls `work` with the index of the tiers in memory, that of the disk tier, and the time.
     fn with<T>(&self, work: impl FnOnce(&mut TieredIndex, &mut BlockIndex, Duration) -> T) -> T {
-        let (mut index, mut disk) =
-            (self.index.lock(), self.folder.as_ref().map(|folder| folder.index.lock()));
+        let mut index = self.index.lock();
+        let mut disk = self.folder.as_ref().map(|folder| folder.index.lock());
         work(&mut index, disk.as_deref_mut().unwrap_or(&mut BlockIndex::default()), self.clock.now())
     }
 }

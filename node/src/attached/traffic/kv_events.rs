@@ -118,8 +118,8 @@ impl EventReader {
     }
 
     fn event(&mut self, tier: CacheTier, event: WireEvent) -> Option<KvEvent> {
-        let (group, hashes) =
-            (event.group_idx.unwrap_or(0), event.block_hashes.iter().map(u64::from).collect());
+        let group = event.group_idx.unwrap_or(0);
+        let hashes = event.block_hashes.iter().map(u64::from).collect();
         match event.kind.as_str() {
             "AllBlocksCleared" => Some(KvEvent::Cleared),
             "BlockRemoved" if self.group == Some(group) => Some(KvEvent::Removed(hashes)),

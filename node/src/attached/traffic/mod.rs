@@ -197,7 +197,8 @@ impl Traffic {
     /// Counts a sign that the engine has computed a further part of a prompt.
     pub(super) fn count_prefill_step(&self) {
         let mut state = self.state.lock();
-        (state.prefill_steps, state.last_prefill_step) = (state.prefill_steps + 1, Instant::now());
+        state.prefill_steps += 1;
+        state.last_prefill_step = Instant::now();
     }
 
     /// Counts a generated token.
@@ -206,7 +207,8 @@ impl Traffic {
         let now = Instant::now();
         let worked = now.duration_since(state.last);
         state.rate.observe(1, worked);
-        (state.last, state.tokens) = (now, state.tokens + 1);
+        state.last = now;
+        state.tokens += 1;
     }
 
     /// Records the engine's metrics. The KV cache usage grows during a long prefill, which generates no token.
@@ -225,7 +227,8 @@ impl Traffic {
         let mut state = self.state.lock();
         let onset = state.last.max(state.last_prefill_step) + STALL_ONSET;
         let oldest = state.prefilling.first_key_value().filter(|(_, arrival)| **arrival <= onset);
-        (state.stalled_on, state.has_stalled) = (oldest.map(|(serial, _)| *serial), true);
+        state.stalled_on = oldest.map(|(serial, _)| *serial);
+        state.has_stalled = true;
         self.stop();
     }
 
@@ -300,7 +303,8 @@ impl Traffic {
     }
 
     pub(super) fn load(&self) -> LoadReport {
-        let ((held, backlog), has_events) = (self.queue.backlog(), self.queue.cache.losses().has_events);
+        let (held, backlog) = self.queue.backlog();
+        let has_events = self.queue.cache.losses().has_events;
         let state = self.state.lock();
         let EngineLoad { kv_usage, kv_tokens, running, waiting } = state.engine;
         // The metrics are seconds old, so they only bound the batch, and the node's own count gives the queue.
@@ -397,7 +401,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_request_waits_for_a_slot_unless_it_is_a_health_check_or_the_engine_has_stopped() {
-        let (traffic, tenant) = (Traffic::fixture(1), Some(CacheSalt(1)));
+        let traffic = Traffic::fixture(1);
+        let tenant = Some(CacheSalt(1));
         let first = traffic.wait_for_slot(tenant).await;
         let [mut gone, mut second, mut third] = [(); 3].map(|()| Box::pin(traffic.wait_for_slot(tenant)));
         assert!(
@@ -461,7 +466,8 @@ mod tests {
 
     #[test]
     fn sequences_are_counted_until_they_end_and_no_more_are_let_in_than_may_wait() {
-        let (traffic, tenant) = (Arc::new(Traffic::fixture(2)), Some(CacheSalt(1)));
+        let traffic = Arc::new(Traffic::fixture(2));
+        let tenant = Some(CacheSalt(1));
         let all: Vec<OpenSequences> =
             (0..10).map(|_| traffic.enter(1, tenant).map_err(drop).expect("room")).collect();
         assert_eq!(traffic.enter(1, tenant).err(), Some(Rejection::Full { open: 10, limit: 10 }));

@@ -197,7 +197,8 @@ pub(in crate::describe) fn read_json(
 pub(in crate::describe) fn standard_json(bytes: &[u8]) -> Vec<u8> {
     let mut rest = bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(bytes);
     let mut json = Vec::with_capacity(rest.len());
-    let (mut is_in_string, mut is_escaped) = (false, false);
+    let mut is_in_string = false;
+    let mut is_escaped = false;
     while let Some((&byte, tail)) = rest.split_first() {
         let mut words = ["-Infinity", "Infinity", "NaN"].into_iter();
         if !is_in_string && let Some(tail) = words.find_map(|word| rest.strip_prefix(word.as_bytes())) {

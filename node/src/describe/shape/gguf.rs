@@ -89,8 +89,10 @@ impl Keys<'_> {
     /// Returns the bytes of one recurrent layer's state, as llama.cpp's `n_embd_r` and `n_embd_s` count it.
     fn state_bytes(&self, heads: Size) -> Size {
         let size = |key| self.size(key).unwrap_or_default();
-        let (one, two) = (Saturating(1), Saturating(2));
-        let (width, history) = (size("embedding_length"), size("ssm.conv_kernel") - one);
+        let one = Saturating(1);
+        let two = Saturating(2);
+        let width = size("embedding_length");
+        let history = size("ssm.conv_kernel") - one;
         let values = if let Some(head) = self.size("wkv.head_size") {
             width * (self.size("token_shift_count").unwrap_or(two) + head)
         } else if let Some(kernel) = self.size("shortconv.l_cache") {
@@ -98,7 +100,8 @@ impl Keys<'_> {
         } else if let Some(head) = self.size("kda.head_dim") {
             heads * head * (Saturating(3) * history + head)
         } else {
-            let (inner, state) = (size("ssm.inner_size"), size("ssm.state_size"));
+            let inner = size("ssm.inner_size");
+            let state = size("ssm.state_size");
             history * (inner + two * size("ssm.group_count") * state) + inner * state
         };
         values * FLOAT
@@ -142,7 +145,9 @@ impl<'a> Decoder<'a> {
         let indexer = size("attention.indexer.key_length") * HALF;
         let mut cache = CacheSize { per_sequence: self.states(layers), ..CacheSize::default() };
         for layer in (0..layers).filter(|layer| self.kv_heads(*layer).0 > 0) {
-            if let (Some(ratio), Some(_)) = (self.compress_ratios.get(layer), window) {
+            if let Some(ratio) = self.compress_ratios.get(layer)
+                && let Some(_) = window
+            {
                 // DeepSeek V4: keys double as values, and only the layers of ratio 4 have an indexer.
                 let entry = self.keys.required("attention.key_length")? * HALF;
                 let compressed = if *ratio == 4 { entry + indexer } else { entry };

@@ -40,12 +40,14 @@ pub(super) fn read(config: &Config, layers: u32) -> Result<ModelLayout, ShapeErr
 /// Each linear layer gets a vector as long as its input, and one as long as its output. Tensor parallelism divides the side that is not
 /// the hidden state. Latent and recurrent layers count as ordinary attention, and experts dwarf the difference.
 fn adapter(config: &Config, layers: Size) -> AdapterLayout {
-    let ([one, two, three, four], size) = ([1, 2, 3, 4].map(Saturating), |names| config.size(names));
-    let (hidden, heads) = (size(HIDDEN_SIZE).unwrap_or_default(), size(HEADS).unwrap_or(one).max(one));
+    let [one, two, three, four] = [1, 2, 3, 4].map(Saturating);
+    let size = |names| config.size(names);
+    let hidden = size(HIDDEN_SIZE).unwrap_or_default();
+    let heads = size(HEADS).unwrap_or(one).max(one);
     let attention =
         two * (heads + size(KV_HEADS).unwrap_or(heads)) * size(&["head_dim"]).unwrap_or(hidden / heads);
-    let (width, experts) =
-        (size(&["intermediate_size"]).unwrap_or(four * hidden), size(EXPERTS).unwrap_or_default());
+    let width = size(&["intermediate_size"]).unwrap_or(four * hidden);
+    let experts = size(EXPERTS).unwrap_or_default();
     let sparse = layers - size(&["first_k_dense_replace"]).unwrap_or_default();
     let in_experts = sparse * experts * three;
     AdapterLayout {

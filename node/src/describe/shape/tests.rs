@@ -39,7 +39,8 @@ fn four_keys_are_enough() {
     let shape = read(
         &json!({"num_hidden_layers": 1, "max_position_embeddings": 512, "hidden_size": 32, "num_attention_heads": 1}),
     );
-    let (architecture, kv) = ("other".to_owned(), KvProfile::dense(Bytes(128)));
+    let architecture = "other".to_owned();
+    let kv = KvProfile::dense(Bytes(128));
     assert_eq!(
         shape,
         ModelShape {

@@ -173,7 +173,8 @@ impl Driver for Card {
     }
 
     fn read(&mut self) -> GpuReading {
-        let (reasons, devices) = (self.throttle_reasons(), self.devices());
+        let reasons = self.throttle_reasons();
+        let devices = self.devices();
         GpuReading {
             core: self.hwmon.read_labelled(self.core_label, "input").map(temperature),
             memory: self.hwmon.read_labelled("mem", "input").map(temperature),

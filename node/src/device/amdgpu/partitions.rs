@@ -83,7 +83,9 @@ impl PciAddress {
     fn parse(address: &str) -> Option<Self> {
         let (slot, _function) = address.rsplit_once('.')?;
         let mut numbers = slot.split(':').map(|number| u64::from_str_radix(number, 16).ok());
-        let (domain, bus, device) = (numbers.next()??, numbers.next()??, numbers.next()??);
+        let domain = numbers.next()??;
+        let bus = numbers.next()??;
+        let device = numbers.next()??;
         Some(Self { domain, bus_and_device: bus << 5 | device })
     }
 

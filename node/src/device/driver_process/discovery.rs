@@ -64,7 +64,8 @@ impl Discovery {
             states.extend((1..).map(|number| (index, number)).zip(names.map(State::Opening)));
         });
         for (number, gpu) in (1..).zip(gpus) {
-            let (name, shared) = (gpu.name.clone(), Arc::clone(self));
+            let name = gpu.name.clone();
+            let shared = Arc::clone(self);
             let thread = Builder::new().name(name.clone()).spawn(move || shared.serve((index, number), gpu));
             if let Err(error) = thread {
                 self.set(

@@ -32,8 +32,8 @@ fn or_deprecated<T>(
 /// Returns the temperature of the core in degrees.
 pub(super) fn temperature(device: &Device<'static>) -> Result<i64, NvmlError> {
     let current = nvml_sym(device.nvml().lib().nvmlDeviceGetTemperatureV.as_ref()).and_then(|call| {
-        let (version, sensor) =
-            (struct_version::<sys::nvmlTemperature_v1_t>(1), TemperatureSensor::Gpu.as_c());
+        let version = struct_version::<sys::nvmlTemperature_v1_t>(1);
+        let sensor = TemperatureSensor::Gpu.as_c();
         let mut reading = sys::nvmlTemperature_v1_t { version, sensorType: sensor, temperature: 0 };
         // SAFETY: symbol and handle are from the same library; the struct carries its version.
         nvml_try(unsafe { call(device.handle(), &raw mut reading) })?;
@@ -98,7 +98,10 @@ fn saturate(number: u64) -> i64 {
 /// Returns the memory rows that were remapped to spare ones.
 pub(super) fn remapped_rows(device: &Device<'static>) -> Result<RowRemapping, NvmlError> {
     let call = nvml_sym(device.nvml().lib().nvmlDeviceGetRemappedRows.as_ref())?;
-    let (mut corrected, mut uncorrected, mut pending, mut failed) = (0, 0, 0, 0);
+    let mut corrected = 0;
+    let mut uncorrected = 0;
+    let mut pending = 0;
+    let mut failed = 0;
     // SAFETY: symbol and handle are from the same library; each pointer is to a number that outlives the call.
     nvml_try(unsafe {
         call(device.handle(), &raw mut corrected, &raw mut uncorrected, &raw mut pending, &raw mut failed)

@@ -68,8 +68,12 @@ impl NvidiaGpu {
     /// Adds the reason [`ClockReasons::REQUESTED`] where a busy GPU runs slowly for no other one: its clock is locked.
     /// NVML reports no locks. Its reason with this bit means application clocks, and later drivers never set it (nvml.h).
     fn with_lock(&mut self, mut reading: GpuReading) -> GpuReading {
-        let (clock, busy) = (reading.core_clock.live(), reading.utilization.live());
-        if let (Some(clock), Some(busy), Some(reasons)) = (clock, busy, reading.reasons.live()) {
+        let clock = reading.core_clock.live();
+        let busy = reading.utilization.live();
+        if let Some(clock) = clock
+            && let Some(busy) = busy
+            && let Some(reasons) = reading.reasons.live()
+        {
             self.highest_clock = self.highest_clock.max(clock.0);
             let has_other_reason = reasons.0 & !ClockReasons::REQUESTED.0 != 0;
             let is_slow = clock.0.saturating_add(LOCKED_BELOW) < self.highest_clock;

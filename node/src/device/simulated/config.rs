@@ -41,7 +41,8 @@ impl SimulatedConfig {
             ));
         }
         if !INLET_RANGE.contains(&self.inlet) {
-            let (min, max) = (INLET_RANGE.start(), INLET_RANGE.end());
+            let min = INLET_RANGE.start();
+            let max = INLET_RANGE.end();
             return Err(("simulated.inlet", format!("{} °C is not in the range {min} to {max}", self.inlet)));
         }
         if !(1..=MAX_GPUS).contains(&self.gpus) {

@@ -261,9 +261,11 @@ mod tests {
 
     #[test]
     fn a_gpu_has_one_call_in_flight_and_other_gpus_do_not_wait_for_it() {
-        let (mut calls, now) = (Calls::default(), Instant::now());
-        let (_first, mut second, _other) =
-            (call(&mut calls, "a"), call(&mut calls, "a"), call(&mut calls, "b"));
+        let mut calls = Calls::default();
+        let now = Instant::now();
+        let _first = call(&mut calls, "a");
+        let mut second = call(&mut calls, "a");
+        let _other = call(&mut calls, "b");
         let sent = [calls.next_request(now, any), calls.next_request(now, any)]
             .map(|request| request.map(|request| (request.id, request.gpu)));
         assert_eq!(sent, [Some((1, gpu("a"))), Some((2, gpu("b")))]);
@@ -277,7 +279,8 @@ mod tests {
 
     #[test]
     fn faults_of_a_reading_whose_caller_has_given_up_are_delivered_by_the_next_one() {
-        let (mut calls, now) = (Calls::default(), Instant::now());
+        let mut calls = Calls::default();
+        let now = Instant::now();
         let with_fault = |code| Response::Reading(Box::new(reading([(code, 1)])));
         for (id, code) in [(1, 79), (2, 48)] {
             let given_up = call(&mut calls, "a");
@@ -312,7 +315,8 @@ mod tests {
 
     #[test]
     fn a_gpu_that_does_not_accept_calls_yet_keeps_its_call() {
-        let (mut calls, now) = (Calls::default(), Instant::now());
+        let mut calls = Calls::default();
+        let now = Instant::now();
         let _response = call(&mut calls, "a");
         assert_eq!(calls.next_request(now, |_| false), None);
         assert_eq!(calls.next_request(now, |open| *open == gpu("a")).map(|request| request.id), Some(1));
@@ -320,10 +324,12 @@ mod tests {
 
     #[test]
     fn all_are_late_only_when_no_gpu_has_responded() {
-        let (mut calls, start) = (Calls::default(), Instant::now());
+        let mut calls = Calls::default();
+        let start = Instant::now();
         let gpus = [gpu("a"), gpu("b")];
         let second = Duration::from_secs(1);
-        let (_a, _b) = (call(&mut calls, "a"), call(&mut calls, "b"));
+        let _a = call(&mut calls, "a");
+        let _b = call(&mut calls, "b");
         while let Some(request) = calls.next_request(start, any) {
             if request.gpu == gpu("b") {
                 calls.complete(request.id, Response::Done);
@@ -339,7 +345,8 @@ mod tests {
 
     #[test]
     fn a_gpu_that_is_never_called_does_not_keep_the_others_from_being_late() {
-        let (mut calls, start) = (Calls::default(), Instant::now());
+        let mut calls = Calls::default();
+        let start = Instant::now();
         let _a = call(&mut calls, "a");
         calls.next_request(start, any);
         calls.add_fault(gpu("new"), FaultEvent { code: 79, count: 1 });

@@ -198,7 +198,9 @@ impl DriverSupervisor {
 
     fn handle_response(&mut self, id: u64, response: Response) {
         let gpu = self.calls.complete(id, response);
-        if let (Some(gpu), State::Running(process)) = (gpu, &self.state) {
+        if let Some(gpu) = gpu
+            && let State::Running(process) = &self.state
+        {
             self.failures = 0;
             let uptime = process.started_at.elapsed();
             self.replacements.record_response(&gpu, uptime, self.timeouts.one_gpu);
@@ -219,7 +221,8 @@ impl DriverSupervisor {
         let State::Running(process) = &mut self.state else { return };
         let is_new = process.finalize_if_due(&self.timeouts, Instant::now());
         let Some(inventory) = process.final_inventory().filter(|_| is_new) else { return };
-        let (has_gpus, has_errors) = (!inventory.gpus.is_empty(), !inventory.errors.is_empty());
+        let has_gpus = !inventory.gpus.is_empty();
+        let has_errors = !inventory.errors.is_empty();
         self.inventory.send_replace(Some(inventory.clone()));
         if !has_gpus {
             self.abandon_process(&CallError::Exited);

@@ -154,7 +154,8 @@ impl FakeProcesses {
 
 /// Reads a GPU once a second for this long, as its actor does; returns the number of readings.
 async fn count_readings(client: &DriverClient, name: &str, time: Duration) -> usize {
-    let (end, mut readings) = (Instant::now() + time, 0);
+    let end = Instant::now() + time;
+    let mut readings = 0;
     while Instant::now() < end {
         let reading = timeout(Duration::from_secs(1), client.call(&gpu(name), Operation::Read)).await;
         readings += usize::from(matches!(reading, Ok(Ok(Response::Reading(_)))));
@@ -164,7 +165,8 @@ async fn count_readings(client: &DriverClient, name: &str, time: Duration) -> us
 }
 
 async fn call_both(client: &DriverClient) -> [Result<Response, CallError>; 2] {
-    let (a, b) = (gpu("a"), gpu("b"));
+    let a = gpu("a");
+    let b = gpu("b");
     let operation = Operation::LockClock(MegaHertz(1));
     let (a, b) = tokio::join!(client.call(&a, operation), client.call(&b, operation));
     [a, b]
@@ -253,7 +255,8 @@ async fn a_process_that_never_opens_the_drivers_is_replaced_with_growing_delays(
 async fn a_gpu_that_opens_slowly_does_not_delay_the_others_and_is_published_once_it_is_open() {
     let processes = FakeProcesses::healthy();
     processes.set_script(&[inventory(&["a"], &["b"]), inventory(&["a", "b"], &[])]);
-    let (client, start) = (DriverClient::start(processes.clone(), TIMEOUTS), Instant::now());
+    let client = DriverClient::start(processes.clone(), TIMEOUTS);
+    let start = Instant::now();
     let operation = Operation::LockClock(MegaHertz(1));
     assert_eq!(client.call(&gpu("a"), operation).await, Ok(Response::Done));
     assert_eq!(start.elapsed(), Duration::ZERO, "an open GPU is called at once");
@@ -281,7 +284,8 @@ async fn calls_that_wait_while_a_driver_opens_other_gpus_do_not_count_as_late() 
     let processes = FakeProcesses::healthy();
     processes.respond.store(false, Ordering::SeqCst);
     processes.set_script(&[inventory(&["a"], &["b"]), inventory(&["a", "b"], &[])]);
-    let (client, start) = (DriverClient::start(processes.clone(), TIMEOUTS), Instant::now());
+    let client = DriverClient::start(processes.clone(), TIMEOUTS);
+    let start = Instant::now();
     assert_eq!(client.call(&gpu("a"), Operation::Read).await, Err(CallError::Replaced));
     assert_eq!(start.elapsed(), MESSAGE_INTERVAL + TIMEOUTS.all_gpus, "the timeout begins once all are open");
 }

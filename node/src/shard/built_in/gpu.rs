@@ -75,8 +75,8 @@ impl ShardDevices {
     }
 
     pub(crate) fn engine_options(&self) -> EngineOptions {
-        let (Sizes { max_batched_tokens: rows, sequences, .. }, usual) =
-            (self.sizes, EngineOptions::default());
+        let Sizes { max_batched_tokens: rows, sequences, .. } = self.sizes;
+        let usual = EngineOptions::default();
         EngineOptions { sequences, prefill_rows: rows, queue: usual.queue.max(2 * sequences), ..usual }
     }
 
@@ -90,16 +90,16 @@ impl ShardDevices {
         progress: &mut dyn FnMut(u64, u64),
     ) -> Result<Box<dyn LocalLayers>, LoadError> {
         if output == OutputLayer::WithLastLayer {
-            (limits.max_batched_tokens, limits.logit_rows) =
-                (self.sizes.max_batched_tokens, self.sizes.sequences);
+            limits.max_batched_tokens = self.sizes.max_batched_tokens;
+            limits.logit_rows = self.sizes.sequences;
         }
         let gpus = layers.count().min(self.visible.len() as u32);
         let cut = |gpu: u32| layers.first + layers.count() * gpu / gpus;
         let mut ranges: Vec<Box<dyn LocalLayers>> = Vec::new();
         for gpu in 0..gpus {
             let output = if gpu > 0 && output == OutputLayer::Here { OutputLayer::Elsewhere } else { output };
-            let (device, own) =
-                (Box::new(self.start(gpu as usize)?), LayerRange { first: cut(gpu), end: cut(gpu + 1) });
+            let device = Box::new(self.start(gpu as usize)?);
+            let own = LayerRange { first: cut(gpu), end: cut(gpu + 1) };
             ranges.push(Box::new(GpuModel::load(device, source, own, output, limits, progress)?));
         }
         Pipeline::join(ranges).ok_or(LoadError::Option {

@@ -116,7 +116,8 @@ impl LayerShard {
 
     /// Waits until the node with the first layers has ended its stream, which it does after its last request.
     pub(crate) async fn wait_until_idle(&self) {
-        let (mut streams, mut batches) = (self.streams.subscribe(), self.notifier.subscribe());
+        let mut streams = self.streams.subscribe();
+        let mut batches = self.notifier.subscribe();
         let pause = async { while timeout(IDLE_TIME, batches.changed()).await.is_ok() {} };
         tokio::select! {
             _ = streams.wait_for(|streams| streams.open == 0) => {}

@@ -101,7 +101,8 @@ impl PeerNetwork {
             sleep(RETRY_INTERVAL).await;
         };
         let layers = LayerRange { first: 0, end: own.shape().model_layers };
-        let (shape, runtime) = (Shape { layers, ..own.shape().clone() }, Handle::current());
+        let shape = Shape { layers, ..own.shape().clone() };
+        let runtime = Handle::current();
         let limits = Limits { pages: usize::try_from(pages).unwrap_or(usize::MAX), ..own.limits() };
         Ok(PipelineParallelModel { own, shape, limits, depth, output: Output::default(), peers, runtime })
     }

@@ -81,7 +81,8 @@ impl ShardHost for ShardLoader {
         let engine = self.engines.find(assignment)?;
         let mut gpu = self.allocate(assignment, engine, gpus, notes).await?;
         let own = gpu.as_ref().map(DeviceAllocation::gpus).unwrap_or_default();
-        let (sleeper, mut assembly) = (self.sleepers.take_for(assignment, &own), None);
+        let sleeper = self.sleepers.take_for(assignment, &own);
+        let mut assembly = None;
         if let Some(sleeper) = &sleeper {
             assembly = self.engines.reassemble(sleeper.member(), &assignment.replica, notes).await?;
         }
@@ -104,7 +105,8 @@ impl ShardHost for ShardLoader {
         }
         let pace = gpu.as_ref().and_then(DeviceAllocation::pace);
         let context = usize::try_from(assignment.spec.context).unwrap_or(usize::MAX);
-        let (own, own_notes) = (assignment.clone(), notes.clone());
+        let own = assignment.clone();
+        let own_notes = notes.clone();
         let Self { threads, kv_memory, .. } = *self;
         if assignment.spec.task() != ModelTask::Generate {
             let load = move || load_encoder(&weights, &own.spec, threads, &own_notes);
@@ -157,7 +159,9 @@ impl ShardLoader {
         let mut chosen =
             self.gpus.allocate(&shard.spec.requires, count, Bytes(memory), |gpu| gpus.takes_shards(gpu));
         let gpu_use = self.inventory.gpu_use(&shard.spec, engine.map(EngineConfig::profile).as_ref());
-        if let (Some(chosen), GpuUse::Owned(_) | GpuUse::ByMemory) = (&mut chosen, gpu_use) {
+        if let Some(chosen) = &mut chosen
+            && let GpuUse::Owned(_) | GpuUse::ByMemory = gpu_use
+        {
             self.gpus.occupy(chosen);
         }
         Ok(chosen)
@@ -179,8 +183,8 @@ impl ShardLoader {
         let options = assignment.spec.launch.clone();
         let input = background::run(move || read_input(&weights, &options));
         let input = input.await.ok_or(ModelLoadError::Panicked)??;
-        if let (Some(problem), ModelTask::Embed | ModelTask::Rerank) =
-            (input.tokenizer_problem(), assignment.spec.task())
+        if let Some(problem) = input.tokenizer_problem()
+            && let ModelTask::Embed | ModelTask::Rerank = assignment.spec.task()
         {
             return Err(ModelLoadError::NoTokenizer(problem.to_owned()).into());
         }
@@ -222,7 +226,8 @@ fn load(
     kv_memory: Option<Bytes>,
     notes: &ShardStatusText,
 ) -> Result<(Box<dyn LocalLayers>, Option<ModelText>), ModelLoadError> {
-    let (spec, layers) = (&assignment.spec, assignment.replica.layers);
+    let spec = &assignment.spec;
+    let layers = assignment.replica.layers;
     let model = files.open()?;
     let hyper = Hyperparameters::read(tensors(&model))?;
     check_layers(hyper.num_hidden_layers, spec)?;
@@ -238,7 +243,8 @@ fn load(
         (true, false) => OutputLayer::Here,
         (false, _) => OutputLayer::Elsewhere,
     };
-    let (tensors, mut progress) = (tensors(&model), loading_progress(notes));
+    let tensors = tensors(&model);
+    let mut progress = loading_progress(notes);
     let layers = match devices {
         Some(devices) => devices.load(tensors, layers, output, options.limits(), &mut progress)?,
         None => Box::new(CpuModel::load_with(tensors, layers, output, &options, &mut progress)?),

@@ -178,7 +178,8 @@ impl Keeper {
         self.all.change(|entries| {
             let Some(entry) = entries.iter_mut().find(|entry| self.is_own(entry)) else { return };
             engine.member().set_lease(None);
-            (entry.sleeper.gpu_memory, entry.engine) = (kept, Some(engine));
+            entry.sleeper.gpu_memory = kept;
+            entry.engine = Some(engine);
             tracing::info!(model = %self.sleeper.model, "engine sleeps");
             // A shard that waits for a GPU applies its own allowance, after it has taken its sleeper.
             let shards = self.all.link.orders.borrow().assigned.clone();

@@ -32,21 +32,20 @@ pub(crate) fn adapter_request(
     {
         return Err(invalid_argument("adapter", "the adapter's files do not match its hash: add it again"));
     }
-    let (id, weights) = (
-        name.clone(),
-        AdapterWeights {
-            sha256: wire.sha256.clone(),
-            source,
-            files: files.clone(),
-            traits: Default::default(),
-        },
-    );
+    let id = name.clone();
+    let weights = AdapterWeights {
+        sha256: wire.sha256.clone(),
+        source,
+        files: files.clone(),
+        traits: Default::default(),
+    };
     let fetch = move || {
-        let (version, AdapterWeights { sha256, source, files, .. }) =
-            (weights.version().to_owned(), weights.clone());
+        let version = weights.version().to_owned();
+        let AdapterWeights { sha256, source, files, .. } = weights.clone();
         let spec =
             ModelSpec { id: id.clone(), version, sha256, sources: vec![source], files, ..base.spec.clone() };
-        let (shard, keeper) = (DesiredShard { spec, replica: base.replica.clone() }, Arc::clone(&keeper));
+        let shard = DesiredShard { spec, replica: base.replica.clone() };
+        let keeper = Arc::clone(&keeper);
         async move {
             keeper
                 .fetch(&shard, WeightUse::Deployed, drop)

@@ -21,8 +21,9 @@ pub(crate) async fn with_progress<T>(
     show: impl Fn(String),
 ) -> Result<T, ShardError> {
     let follow = async {
-        let (mut status, mut ticks, start) =
-            (FetchStatus::default(), interval(UPDATE_INTERVAL), Instant::now());
+        let mut status = FetchStatus::default();
+        let mut ticks = interval(UPDATE_INTERVAL);
+        let start = Instant::now();
         loop {
             ticks.tick().await;
             let progress = *latest.borrow();

@@ -75,7 +75,8 @@ impl WeightKeeper {
         may_evict: WeightUse,
         show: impl Fn(String),
     ) -> Result<(ShardFiles, Option<WeightsPin>), ShardError> {
-        let (engine, mut shard) = (self.engines.find(shard)?, shard.clone());
+        let engine = self.engines.find(shard)?;
+        let mut shard = shard.clone();
         if engine.is_some() {
             // An attached engine reads the whole file.
             shard.replica.chunks.clear();
@@ -135,11 +136,13 @@ impl WeightKeeper {
         let set = |phase, detail: String| {
             self.change(|jobs| {
                 let Some(job) = jobs.get_mut(&WeightsId::of(&shard.spec)) else { return };
-                (job.status.phase, job.status.detail, job.updated) =
-                    (phase, detail.chars().take(MAX_DETAIL).collect(), Instant::now());
+                job.status.phase = phase;
+                job.status.detail = detail.chars().take(MAX_DETAIL).collect();
+                job.updated = Instant::now();
             });
         };
-        let (_turn, show) = (self.turns.acquire().await, |text| set(PrefetchPhase::Running, text));
+        let _turn = self.turns.acquire().await;
+        let show = |text| set(PrefetchPhase::Running, text);
         let mut pauses = RETRY_PAUSES_S.into_iter();
         loop {
             let attempt = async {
@@ -159,7 +162,8 @@ impl WeightKeeper {
 
     /// Follows the coordinators' orders and the directory until `stop` completes.
     pub(crate) async fn run(self: Arc<Self>, stop: impl Future<Output = ()>) {
-        let (mut orders, mut stop) = (self.link().orders.subscribe(), std::pin::pin!(stop));
+        let mut orders = self.link().orders.subscribe();
+        let mut stop = std::pin::pin!(stop);
         loop {
             let current = orders.borrow_and_update().clone();
             let stays = |weights: &WeightsId, job: &mut Job| match current.usage(*weights) {

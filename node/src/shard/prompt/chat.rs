@@ -64,7 +64,8 @@ struct TypedChat {
 impl TypedChat {
     /// Returns the conversation for a template, which does not list the deferred tools.
     fn adapted(&self, template: &ChatTemplate) -> Result<Conversation, Status> {
-        let (mut conversation, mut tools) = (conversation(&self.input)?, self.input.tools.iter());
+        let mut conversation = conversation(&self.input)?;
+        let mut tools = self.input.tools.iter();
         conversation.tools.retain(|_| tools.next().is_some_and(|tool| !tool.deferred));
         Ok(template.adapt(conversation, self.schema == SchemaScope::Answer))
     }
@@ -100,7 +101,8 @@ impl TypedChat {
             template.render_like_engine(&conversation.messages, tools, &self.options)
         });
         let (prompt, variables) = rendered.map_err(|error| chat_status(&error))?;
-        let (tokens, mut answer) = (tokenize(&prompt)?, self.answer(template, &prompt, false)?);
+        let tokens = tokenize(&prompt)?;
+        let mut answer = self.answer(template, &prompt, false)?;
         if let Some(answer) = Arc::get_mut(&mut answer).filter(|answer| answer.schema == SchemaScope::Answer)
         {
             answer.opening = Opening::AfterReasoning;
@@ -117,7 +119,8 @@ impl TypedChat {
     fn for_engine(mut self) -> Result<EncodedPrompt, Status> {
         let estimate = self.input.estimated_tokens();
         let images = MarkedImages::take(&mut self.input);
-        let (mut conversation, variables) = (conversation(&self.input)?, self.options.variables_for(""));
+        let mut conversation = conversation(&self.input)?;
+        let variables = self.options.variables_for("");
         // The engine's template cannot be probed.
         conversation.messages = append_system_to_results(conversation.messages);
         let chat = MarkedChat { input: &self.input, conversation, images, variables };

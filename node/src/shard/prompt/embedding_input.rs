@@ -110,7 +110,8 @@ impl EmbeddingInput {
             None => tokenizer.encode_input(text, None, Some(limit)).map_err(|error| encode_status(&error)),
         });
         let given = self.tokens.iter().map(|tokens| read_token_ids(tokenizer, &tokens.ids, limit));
-        let (mut all, mut count) = (Vec::new(), 0);
+        let mut all = Vec::new();
+        let mut count = 0;
         for (index, ids) in plain.chain(given).enumerate() {
             let ids: Vec<TokenId> = ids?;
             if ids.len() > context {
@@ -184,7 +185,8 @@ fn encode_pair(
         let options = EncodeOptions { add_special: false, ..EncodeOptions::PROMPT };
         tokenizer.encode(text, options, &|_| true).map_err(|error| encode_status(&error))
     };
-    let (query, document) = (alone(&rerank.query)?, alone(document)?);
+    let query = alone(&rerank.query)?;
+    let document = alone(document)?;
     cut_pair(&encode(None)?, &query, max_query, &document, max_document, limit).ok_or_else(|| {
         let text =
             "this model's tokenizer cannot truncate a query or a document alone: use truncate_prompt_tokens";
@@ -211,7 +213,8 @@ fn cut_pair(
         let (rest, after) = rest.split_at_checked(rest.len().checked_sub(count)?)?;
         Some((rest.strip_suffix(document)?, after))
     })?;
-    let (room, query_tokens) = (limit.saturating_sub(special), query.len().min(max_query));
+    let room = limit.saturating_sub(special);
+    let query_tokens = query.len().min(max_query);
     let document_tokens =
         document.len().min(max_document).min(room.saturating_sub(query_tokens).max(room / 2));
     let query = query.get(..query_tokens.min(room - document_tokens))?;

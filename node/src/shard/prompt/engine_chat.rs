@@ -27,7 +27,8 @@ impl MarkedImages {
     pub(crate) fn take(chat: &mut ChatInput) -> Self {
         move_tool_images(&mut chat.messages);
         let hash = chat.messages.iter().fold(Sha256::new(), |hash, turn| hash.chain_update(&turn.content));
-        let (marker, mut images) = (hex::encode(&hash.finalize()[..size_of::<u64>()]), Vec::new());
+        let marker = hex::encode(&hash.finalize()[..size_of::<u64>()]);
+        let mut images = Vec::new();
         for turn in &mut chat.messages {
             turn.replace_images(|image| {
                 images.push(Some(std::mem::take(image)));
@@ -73,7 +74,8 @@ impl MarkedImages {
 
 /// Most templates write images only in messages of the user, so the images of tool results follow them in such a message.
 fn move_tool_images(turns: &mut Vec<ChatTurn>) {
-    let (mut rest, mut images) = (std::mem::take(turns).into_iter().peekable(), Vec::new());
+    let mut rest = std::mem::take(turns).into_iter().peekable();
+    let mut images = Vec::new();
     while let Some(mut turn) = rest.next() {
         if turn.role == "tool" {
             turn.replace_images(|image| {
@@ -107,7 +109,8 @@ impl MarkedChat<'_> {
         let Self { input, conversation: Conversation { messages, mut tools }, mut images, mut variables } =
             self;
         variables.retain(|name, _| !RESERVED_VARIABLES.contains(&name.as_str()));
-        let (mut members, has_images) = (Map::new(), !images.images.is_empty());
+        let mut members = Map::new();
+        let has_images = !images.images.is_empty();
         let mut set = |name: &str, value: Value| drop(members.insert(name.to_owned(), value));
         set("messages", messages.into_iter().map(|message| images.message(message)).collect());
         set("add_generation_prompt", (input.ending() == PromptEnding::NewTurn).into());

@@ -73,7 +73,8 @@ impl Prompt {
             (false, true) => SchemaScope::Calls,
             (false, false) => SchemaScope::Answer,
         };
-        let (render_time_unix_ms, is_continued) = (request.render_time_unix_ms, request.any_numerics);
+        let render_time_unix_ms = request.render_time_unix_ms;
+        let is_continued = request.any_numerics;
         Ok(Self::Chat(Chat { input, render_time_unix_ms, schema, is_continued }))
     }
 
@@ -91,7 +92,8 @@ impl Prompt {
             Self::Chat(_) if template_process::is_isolated() => &SHORT_CHATS,
             _ => return self.encode(model, route, limit, tenant, &|| true),
         };
-        let (bytes, model) = (self.len(), Arc::clone(model));
+        let bytes = self.len();
+        let model = Arc::clone(model);
         threads
             .run(tenant, bytes, move |is_wanted| self.encode(&model, route, limit, tenant, is_wanted))
             .await?

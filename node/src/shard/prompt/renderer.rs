@@ -20,7 +20,8 @@ pub(crate) fn choose(
         let text = "the model does not take images: send text, or use a vision model on vLLM or SGLang";
         chat.omit_images().map_err(|_| invalid_argument("messages", text))?;
     }
-    let (has_tools, has_images) = (!chat.tools.is_empty(), chat.images().next().is_some());
+    let has_tools = !chat.tools.is_empty();
+    let has_images = chat.images().next().is_some();
     match (route, support) {
         (Some(route), _) => Ok(route.renderer(support, has_tools, has_images)),
         (None, TemplateSupport::UnknownReasoning) => Err(invalid_argument(

@@ -49,7 +49,8 @@ impl ResponseStream {
     ) -> Self {
         let deadline = deadline.map(|deadline| Box::pin(tokio::time::sleep_until(deadline)));
         let opening = [response(Event::Start(start))].into();
-        let (heartbeat, sent) = (None, Instant::now());
+        let heartbeat = None;
+        let sent = Instant::now();
         Self { opening, receiver, overflowed, deadline, heartbeat, sent, request: Some(request) }
     }
 

@@ -64,7 +64,8 @@ pub(crate) struct ValidatedRequest {
 impl EngineShard {
     /// Submits a request to the engine and returns the stream of its responses.
     pub(crate) async fn submit(&self, mut request: ValidatedRequest) -> Result<ResponseStream, Status> {
-        let (mut start, hash) = (self.begin_stream(&mut request), PromptHash::new(&request.prompt));
+        let mut start = self.begin_stream(&mut request);
+        let hash = PromptHash::new(&request.prompt);
         let guide = self.guide(&mut request)?;
         let constraints = self.constraints(&request, guide.clone()).await?;
         let choices = self.choices(&request)?;

@@ -87,7 +87,8 @@ impl HealthCheck {
 
     /// Returns the time since a rank last made progress.
     fn idle_time(&self, engine: &dyn Backend, rank: usize) -> Duration {
-        let (progress, last) = (engine.progress(rank), &mut self.last_progress.lock()[rank]);
+        let progress = engine.progress(rank);
+        let last = &mut self.last_progress.lock()[rank];
         if last.0 != progress {
             *last = (progress, Instant::now());
         }
@@ -112,7 +113,8 @@ async fn probe(engine: &dyn Backend, rank: usize, prompt: &[TokenId], tokens: u3
             engine.submit(BackendRequest::probe(rank, prompt.to_vec(), tokens), sink).map_err(refused)?;
         (handle, end.map(Result::ok).boxed())
     };
-    let (limit, before) = (engine.stall_limit(), engine.progress(rank));
+    let limit = engine.stall_limit();
+    let before = engine.progress(rank);
     let outcome = tokio::time::timeout(limit, end).await;
     drop(handle);
     match outcome {

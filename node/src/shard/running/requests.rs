@@ -69,10 +69,12 @@ impl EngineShard {
         deadline: Option<Instant>,
     ) -> Result<EmbeddingStream, Status> {
         self.for_task(input.task())?;
-        let (text, rerank) = (self.text()?, input.rerank_texts());
+        let text = self.text()?;
+        let rerank = input.rerank_texts();
         let tenant = tenant_hash(tenant);
         let texts = input.tokenize(text, self.context(), tenant).await?;
-        let (count, tokens) = (texts.len(), texts.iter().map(Vec::len).sum::<usize>());
+        let count = texts.len();
+        let tokens = texts.iter().map(Vec::len).sum::<usize>();
         let unknown = text.tokenizer.unknown();
         let has_unknown_tokens = texts.iter().flatten().any(|token| Some(*token) == unknown);
         let (sender, receiver) = mpsc::channel(count.max(1));

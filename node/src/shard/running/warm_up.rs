@@ -29,9 +29,11 @@ impl EngineShard {
             .attached
             .clone()
             .ok_or_else(|| status(Reason::Refused, "the built-in engine takes no warm-ups"))?;
-        let (start, rank) = (self.begin_stream(&mut request), self.choose_rank(request.data_rank));
+        let start = self.begin_stream(&mut request);
+        let rank = self.choose_rank(request.data_rank);
         let ValidatedRequest { prompt, prefixes, deadline, .. } = request;
-        let (used, room) = (self.prefixes[rank].clone(), WarmUpRoom::for_idle(idle));
+        let used = self.prefixes[rank].clone();
+        let room = WarmUpRoom::for_idle(idle);
         let [tokens, estimated] =
             [start.prompt_tokens, prefixes.last().map_or(0, |whole| whole.tokens)].map(u64::from);
         let request = BackendRequest {

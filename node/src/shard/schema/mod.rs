@@ -90,7 +90,9 @@ pub(super) async fn constraints(
     tenant: CacheSalt,
 ) -> Result<Vec<Box<dyn TokenConstraint>>, Status> {
     check_depth(schema)?;
-    let (schemas, schema, mut generated) = (Arc::clone(schemas), schema.clone(), generated.to_vec());
+    let schemas = Arc::clone(schemas);
+    let schema = schema.clone();
+    let mut generated = generated.to_vec();
     generated.resize(choices as usize, Vec::new());
     let is_for_calls = guide.as_ref().is_some_and(SchemaGuide::is_for_calls);
     let compiler = if is_for_calls { &CALL_COMPILER } else { &COMPILER };
@@ -112,7 +114,8 @@ pub(super) async fn states_after(
     if beginnings.iter().all(Vec::is_empty) || check_depth(schema).is_err() {
         return Ok(Vec::new());
     }
-    let (schemas, schema) = (Arc::clone(schemas), schema.clone());
+    let schemas = Arc::clone(schemas);
+    let schema = schema.clone();
     let compiled = COMPILER.run(tenant, queued_bytes(&schema), move |_| {
         let start = schemas.compile(schema, Whitespace::Any).ok().map(JsonConstraint);
         let state = |tokens: &Vec<TokenId>| {

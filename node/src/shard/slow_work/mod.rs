@@ -129,8 +129,8 @@ mod tests {
             WORK.run(CacheSalt(tenant), 1 << 10, move |_| order.lock().push(tenant))
         };
         // No job ends before all have been submitted.
-        let (submitted, mut jobs) =
-            (WORK.places.acquire().await, Box::pin(join_all([1; 9].into_iter().chain([2]).map(run))));
+        let submitted = WORK.places.acquire().await;
+        let mut jobs = Box::pin(join_all([1; 9].into_iter().chain([2]).map(run)));
         assert!(futures::poll!(&mut jobs).is_pending());
         drop(submitted);
         let refused: Vec<bool> = jobs.await.iter().map(Result::is_err).collect();

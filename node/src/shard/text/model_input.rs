@@ -59,10 +59,8 @@ impl ModelInput {
     ) -> Result<Self, TextError> {
         // The files are searched as text, because Python writes numbers that JSON does not have.
         let has_key = |(file, key): (&str, &str)| {
-            let (text, key) = (
-                String::from_utf8_lossy(files.get(file).map_or(&[][..], Vec::as_slice)),
-                format!("{key:?}:"),
-            );
+            let text = String::from_utf8_lossy(files.get(file).map_or(&[][..], Vec::as_slice));
+            let key = format!("{key:?}:");
             text.split(&key).skip(1).any(|value| !value.trim_start().starts_with("null"))
         };
         Ok(Self {

@@ -60,7 +60,8 @@ struct ProcessPool {
 
 impl TemplateRunner for ProcessPool {
     fn run(&self, job: &TemplateJob<'_>) -> Result<Rendering, ChatError> {
-        let (job, niceness) = (frame(job).map_err(unavailable)?, getpriority_process(None).unwrap_or(0));
+        let job = frame(job).map_err(unavailable)?;
+        let niceness = getpriority_process(None).unwrap_or(0);
         let mut process = match self.take_idle(niceness) {
             Some(process) => process,
             None => TemplateProcess::start(self.program, &self.source, niceness).map_err(unavailable)?,

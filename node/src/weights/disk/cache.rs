@@ -67,7 +67,8 @@ impl CacheDirectory {
     async fn read(&self) -> Result<Contents, FetchError> {
         files::create_dir(&self.path)?;
         let lock = Manifests::lock(&self.path).await?;
-        let (mut models, mut usages) = (Vec::new(), BTreeMap::new());
+        let mut models = Vec::new();
+        let mut usages = BTreeMap::new();
         for (path, manifest, is_pinned) in lock.all() {
             let usage = if is_pinned { WeightUse::Loading } else { self.usage(&manifest) };
             for hash in manifest.files.keys() {
@@ -280,17 +281,17 @@ mod tests {
             reserve_percent: Some(0),
             ..Default::default()
         };
-        let ((assigned, first), second) =
-            (reserve(&cache, "a").await.unwrap(), reserve(&cache, "b").await.unwrap());
+        let (assigned, first) = reserve(&cache, "a").await.unwrap();
+        let second = reserve(&cache, "b").await.unwrap();
         assert!(matches!(reserve(&cache, "c").await, Err(FetchError::SpaceReserved)));
 
         let paths = ["a".repeat(64), "b".repeat(64), "notes".to_owned()]
             .map(|name| WeightPaths::new(dir.path(), &name).complete);
         paths.iter().for_each(|path| files::write(path, &[0; 10]).unwrap());
-        cache
-            .standby
-            .orders
-            .send_modify(|orders| (orders.assigned, orders.deployed) = (vec![assigned], Some([].into())));
+        cache.standby.orders.send_modify(|orders| {
+            orders.assigned = vec![assigned];
+            orders.deployed = Some([].into());
+        });
         assert_eq!(cache.prune("", true).await.unwrap(), 0);
         drop((first, second));
         reserve(&cache, "c").await.unwrap();

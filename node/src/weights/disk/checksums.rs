@@ -156,8 +156,8 @@ mod tests {
     #[test]
     fn an_entry_survives_a_use_but_no_change() {
         let dir = tempfile::tempdir().unwrap();
-        let (path, cache) =
-            (dir.path().join("file"), ChecksumCache::new(Some(dir.path()), &FetchSettings::default()));
+        let path = dir.path().join("file");
+        let cache = ChecksumCache::new(Some(dir.path()), &FetchSettings::default());
         let known =
             || FileVersion::of(&path).and_then(|version| cache.get(&version)).map(|known| known.sha256);
         let checksums = Checksums { sha256: "a".to_owned(), chunks: Vec::new() };

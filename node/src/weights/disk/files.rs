@@ -72,7 +72,8 @@ pub(crate) struct StoredFile {
 pub(crate) fn stored(dir: &Path) -> Result<Vec<StoredFile>, FetchError> {
     let entries = fs::read_dir(dir).map_err(|error| FetchError::file("read", dir, error))?;
     let file = |entry: fs::DirEntry| {
-        let (path, metadata) = (entry.path(), entry.metadata().ok().filter(fs::Metadata::is_file)?);
+        let path = entry.path();
+        let metadata = entry.metadata().ok().filter(fs::Metadata::is_file)?;
         let hash = path.file_stem()?.to_str()?.to_owned();
         let age = metadata.modified().ok()?.elapsed().unwrap_or_default();
         let is_marker = path.extension().is_some_and(|extension| extension == "lock" || extension == "sum");
@@ -128,7 +129,8 @@ pub(crate) fn open(path: &Path) -> Result<File, FetchError> {
 
 /// Reads a range of a file, as far as the file is long enough.
 pub(crate) fn read(path: &Path, range: Range<u64>) -> Result<Vec<u8>, FetchError> {
-    let (mut file, mut content) = (open(path)?, Vec::new());
+    let mut file = open(path)?;
+    let mut content = Vec::new();
     let read = file.seek(SeekFrom::Start(range.start));
     let read = read.and_then(|_| file.take(range.end - range.start).read_to_end(&mut content));
     read.map(|_| content).map_err(|error| FetchError::file("read", path, error))
@@ -312,7 +314,8 @@ pub(crate) fn hash(
     path: &Path,
     reporter: &ProgressReporter,
 ) -> Result<(Sha256, u64), FetchError> {
-    let (mut digest, mut read) = (Sha256::new(), 0);
+    let mut digest = Sha256::new();
+    let mut read = 0;
     let read_error = |error| FetchError::file("read", path, error);
     read_blocks(file, read_error, |block| {
         reporter.check_cancelled()?;
@@ -338,7 +341,8 @@ mod tests {
     #[test]
     fn replicas_create_and_replace_the_same_links_at_the_same_time() {
         const REPLICAS: usize = 8;
-        let (dir, together) = (tempfile::tempdir().unwrap(), std::sync::Barrier::new(REPLICAS));
+        let dir = tempfile::tempdir().unwrap();
+        let together = std::sync::Barrier::new(REPLICAS);
         let links: Vec<_> = (0..200).map(|number| dir.path().join(number.to_string())).collect();
         for target in ["old", "new"] {
             let replica = || {

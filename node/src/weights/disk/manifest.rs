@@ -116,7 +116,8 @@ impl Manifests {
     /// Returns each manifest with its path, and whether it is pinned.
     pub(crate) fn all(&self) -> impl Iterator<Item = (PathBuf, Manifest, bool)> + use<> {
         fs::read_dir(&self.folder).into_iter().flatten().flatten().filter_map(|entry| {
-            let (path, file) = (entry.path(), open(&entry.path()));
+            let path = entry.path();
+            let file = open(&entry.path());
             let is_pinned = is_locked_elsewhere(file.as_ref());
             // A child that is being forked would keep the lock beyond the close.
             drop(file.map(|file| file.unlock()));

@@ -45,8 +45,10 @@ impl StagingFolder {
         create_readable(&folder.path, self.group)
             .map_err(|error| FetchError::file("create", &folder.path, error))?;
         for FolderFile { path, size, sha256 } in manifest {
-            let (from, to) = (source.join(path), folder.path.join(path));
-            let (mut copy, mut digest) = (files::open_partial(&to, false, size.0)?, Sha256::new());
+            let from = source.join(path);
+            let to = folder.path.join(path);
+            let mut copy = files::open_partial(&to, false, size.0)?;
+            let mut digest = Sha256::new();
             let mut writeback = Writeback::default();
             let unwritable = |error| FetchError::write(&to, size.0, error);
             files::read_blocks(

@@ -61,7 +61,8 @@ impl Downloads {
             self.reporter.group(Bytes(jobs.iter().map(|(_, job)| job.size).fold(0, u64::saturating_add)));
         let paths = jobs.iter().map(|(_, job)| job.paths.complete.clone()).collect();
         let check = |(fetcher, job): (&Fetcher, FetchJob)| {
-            let (fetcher, part) = (fetcher.clone(), group.part());
+            let fetcher = fetcher.clone();
+            let part = group.part();
             part.clone().on_thread(async move |reporter| {
                 let job = FetchJob { reporter, ..job };
                 Ok::<_, FetchError>(

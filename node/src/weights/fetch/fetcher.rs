@@ -91,7 +91,8 @@ impl Fetcher {
 
     /// Returns the parameters of fetching the whole file.
     pub(super) fn whole_file(&self, reporter: ProgressReporter) -> FetchJob {
-        let (sha256, size) = (self.file.sha256.clone(), self.file.size);
+        let sha256 = self.file.sha256.clone();
+        let size = self.file.size;
         let paths = WeightPaths::new(&self.dir, &sha256);
         FetchJob {
             paths,
@@ -110,7 +111,8 @@ impl Fetcher {
 
     /// Returns the parameters of fetching a chunk, which begins at `offset`.
     pub(super) fn chunk(&self, chunk: &WeightChunk, offset: u64, reporter: ProgressReporter) -> FetchJob {
-        let (sha256, size) = (chunk.sha256.clone(), chunk.size.0);
+        let sha256 = chunk.sha256.clone();
+        let size = chunk.size.0;
         let paths = WeightPaths::chunk(&self.dir, &sha256);
         FetchJob { paths, sha256, size, offset, disk_space: size, ..self.whole_file(reporter) }
     }
@@ -254,7 +256,8 @@ impl Fetcher {
         if error.is_fatal() {
             return Err(error);
         }
-        let (model, cause) = (&self.file.id, &error as &dyn Error);
+        let model = &self.file.id;
+        let cause = &error as &dyn Error;
         if matches!(error, FetchError::Holder { .. }) {
             // Such as a node that is fetching the file itself.
             tracing::debug!(%model, %source, error = cause, "another node did not send weights");
@@ -298,7 +301,8 @@ fn is_cached(job: &FetchJob) -> Result<bool, FetchError> {
 /// process that dies.
 async fn wait_for_lock(job: &FetchJob, idle_timeout: Duration) -> Result<Lock, FetchError> {
     let FetchJob { paths, reporter, .. } = job;
-    let (mut last_bytes, mut last_growth) = (0, Instant::now());
+    let mut last_bytes = 0;
+    let mut last_growth = Instant::now();
     loop {
         match RealDisk.lock(&paths.lock) {
             Ok(lock) => return Ok(lock),
@@ -307,7 +311,8 @@ async fn wait_for_lock(job: &FetchJob, idle_timeout: Duration) -> Result<Lock, F
         }
         let bytes = files::bytes_under(&paths.partial) + files::bytes_under(&paths.scratch);
         if bytes != last_bytes {
-            (last_bytes, last_growth) = (bytes, Instant::now());
+            last_bytes = bytes;
+            last_growth = Instant::now();
         } else if last_growth.elapsed() > idle_timeout {
             return Err(FetchError::LockTimeout { lock: paths.lock.clone(), idle_timeout });
         }

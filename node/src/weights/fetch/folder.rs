@@ -47,7 +47,8 @@ pub(super) async fn fetch_folder(
     layers: Option<LayerRange>,
     downloads: &mut Downloads,
 ) -> Result<ShardFiles, FetchError> {
-    let (path, quantization) = (folder_path(model), spec.quantization.unwrap_or_default());
+    let path = folder_path(model);
+    let quantization = spec.quantization.unwrap_or_default();
     let folder =
         FolderFiles { path, paths: BTreeSet::new(), ranges: BTreeMap::new(), quantization, check: None };
     if spec.files.is_empty() {
@@ -182,7 +183,8 @@ impl<'a> FolderFetch<'a> {
         let lacking: BTreeSet<String> = lacking.map(|(path, _)| path.clone()).collect();
         self.fetch_whole_files(|path, _| !lacking.contains(path)).await?;
         for (path, fetcher) in self.fetchers.iter().filter(|(path, _)| lacking.contains(*path)) {
-            let (size, reporter) = (fetcher.file.size, self.downloads.reporter.clone());
+            let size = fetcher.file.size;
+            let reporter = self.downloads.reporter.clone();
             let prefix =
                 self.downloads.fetch(fetcher, fetcher.range(&(0..size.min(8)), reporter.clone())).await?;
             let length = header_size(path, &files::read(&prefix, 0..8)?, size)?;

@@ -52,7 +52,8 @@ pub async fn fetch(
     settings: &FetchSettings,
     progress: &watch::Sender<FetchProgress>,
 ) -> Result<PathBuf, FetchError> {
-    let (fetcher, spec) = (Fetcher::new(spec, dir, settings, None)?, spec.clone());
+    let fetcher = Fetcher::new(spec, dir, settings, None)?;
+    let spec = spec.clone();
     run_on_thread(progress, spec.size, async move |reporter| {
         if is_folder(&spec) {
             let cache = CacheDirectory {
@@ -86,10 +87,8 @@ impl WeightCache {
         may_evict: WeightUse,
         progress: &watch::Sender<FetchProgress>,
     ) -> Result<(ShardFiles, Option<WeightsPin>), FetchError> {
-        let (cache, swarm) = (
-            self.directory.clone(),
-            Swarm::new(Arc::clone(&self.board), &self.peers, &shard.replica.holders),
-        );
+        let cache = self.directory.clone();
+        let swarm = Swarm::new(Arc::clone(&self.board), &self.peers, &shard.replica.holders);
         let fetcher = Fetcher::new(&shard.spec, &cache.path, &self.settings, access)?;
         run_on_thread(progress, shard.spec.size, async move |reporter| {
             let pin = Some(Manifests::lock(&cache.path).await?.pin(&shard));
@@ -111,7 +110,8 @@ async fn fetch_shard(
     DesiredShard { spec, replica }: &DesiredShard,
     downloads: &mut Downloads,
 ) -> Result<ShardFiles, FetchError> {
-    let (chunks, layers) = (&replica.chunks, replica.layers);
+    let chunks = &replica.chunks;
+    let layers = replica.layers;
     let is_split = layers.count() < spec.layers;
     if is_folder(spec) {
         return fetch_folder(fetcher, spec, is_split.then_some(layers), downloads).await;
@@ -137,7 +137,8 @@ async fn fetch_first_chunk(
     chunks: &[WeightChunk],
     downloads: &mut Downloads,
 ) -> Result<(PathBuf, Vec<FetchJob>), FetchError> {
-    let (mut end, mut jobs) = (0, Vec::with_capacity(chunks.len()));
+    let mut end = 0;
+    let mut jobs = Vec::with_capacity(chunks.len());
     for chunk in chunks {
         jobs.push(fetcher.chunk(chunk, end, downloads.reporter.clone()));
         end = chunk.size.0.saturating_add(end);
@@ -154,7 +155,8 @@ async fn fetch_start(
     fetcher: &Fetcher,
     downloads: &mut Downloads,
 ) -> Result<(PathBuf, Vec<FetchJob>), FetchError> {
-    let (size, reporter) = (fetcher.file.size, downloads.reporter.clone());
+    let size = fetcher.file.size;
+    let reporter = downloads.reporter.clone();
     let mut ends = GGUF_HEADER_SIZES.into_iter().map(|end| end.min(size)).peekable();
     let (start, header) = loop {
         let job = fetcher.range(&(0..ends.next().unwrap_or(size)), reporter.clone());
@@ -244,7 +246,8 @@ mod tests {
         {
             writer.tensor(name, TensorType::F32 as u32, &[64], &[value; 256]);
         }
-        let (file, folder) = (writer.to_bytes(), tempfile::tempdir().expect("a temporary folder"));
+        let file = writer.to_bytes();
+        let folder = tempfile::tempdir().expect("a temporary folder");
         let (mut spec, chunks) = describe(&file, folder.path()).await;
         let (hub, ranges) = start_hub(file.clone()).await;
         let name = |text: &str| text.to_owned();

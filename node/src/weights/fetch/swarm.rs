@@ -50,7 +50,8 @@ impl DownloadBoard {
 
     /// Adds a download until the result is dropped.
     fn add(&self) -> Arc<Published> {
-        let (published, mut downloads) = (Arc::default(), self.downloads.lock());
+        let published = Arc::default();
+        let mut downloads = self.downloads.lock();
         downloads.retain(|one| one.strong_count() > 0);
         downloads.push(Arc::downgrade(&published));
         published
@@ -80,7 +81,9 @@ impl Swarm {
     pub(super) async fn fetch(&self, jobs: &[(Fetcher, FetchJob)]) -> Result<(), FetchError> {
         let hashes: Vec<String> = jobs.iter().map(|(_, job)| job.sha256.clone()).collect();
         let mut download = SharedDownload::new(jobs.iter().map(|(_, job)| job.size), self.board.ticket);
-        let (published, mut transfers, start) = (self.board.add(), FuturesUnordered::new(), Instant::now());
+        let published = self.board.add();
+        let mut transfers = FuturesUnordered::new();
+        let start = Instant::now();
         let publish = |download: &SharedDownload| {
             *published.lock() = hashes.iter().cloned().zip(download.states()).collect();
         };
@@ -116,7 +119,8 @@ impl Swarm {
         origin: Origin,
         answers: &[Holdings],
     ) -> impl Future<Output = Result<Result<(), CopyFailure>, FetchError>> + use<> {
-        let (mut distant, mut last_resort) = (Vec::new(), Vec::new());
+        let mut distant = Vec::new();
+        let mut last_resort = Vec::new();
         for (holder, answer) in self.holders.iter().zip(answers).filter(|(_, answer)| answer.may_have(index))
         {
             distant.extend(

@@ -158,7 +158,8 @@ impl ModelFolder {
     pub(crate) async fn read_gguf(&self, parts: &[String]) -> Result<GgufFile, FetchError> {
         let budget = HeaderBudget::default();
         let read = async |path: &String| {
-            let (size, mut start) = (self.size(path), Vec::new());
+            let size = self.size(path);
+            let mut start = Vec::new();
             let mut ends = GGUF_HEADER_SIZES.into_iter().map(|end| end.min(size)).peekable();
             loop {
                 let end = ends.next().unwrap_or(size);
@@ -183,9 +184,11 @@ impl ModelFolder {
     ) -> Result<Vec<FolderFile>, FetchError> {
         let paths: Vec<&String> = paths.collect();
         let total = Bytes(paths.iter().map(|path| self.size(path)).fold(0, u64::saturating_add));
-        let (reporter, mut manifest) = (reporter.group(total), Vec::with_capacity(paths.len()));
+        let reporter = reporter.group(total);
+        let mut manifest = Vec::with_capacity(paths.len());
         for path in paths {
-            let (size, listed) = (self.size(path), self.files.get(path).and_then(|file| file.sha256.clone()));
+            let size = self.size(path);
+            let listed = self.files.get(path).and_then(|file| file.sha256.clone());
             let sha256 = match (small.get(path), listed, &self.place) {
                 (Some(content), listed, _) => check_listed(Sha256::of(content), listed)?,
                 (None, Some(listed), _) => listed,
@@ -265,7 +268,8 @@ mod tests {
 
     #[tokio::test]
     async fn the_headers_of_a_model_have_a_limit_together() {
-        let (folder, length) = (tempfile::tempdir().unwrap(), 90 << 20);
+        let folder = tempfile::tempdir().unwrap();
+        let length = 90 << 20;
         let paths: BTreeSet<String> = (0..3).map(|part| format!("{part}.safetensors")).collect();
         let name = "x".repeat(length - r#"{"__metadata__":""}"#.len());
         for path in &paths {

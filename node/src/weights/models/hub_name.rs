@@ -76,7 +76,8 @@ impl HubName {
         // A deployment may name the file that a quantization stood for.
         let is_same_file = self.gguf.as_ref().is_none_or(|name| {
             earlier.gguf.as_ref().is_some_and(|file| {
-                let (file, name) = (file.to_lowercase(), name.to_lowercase());
+                let file = file.to_lowercase();
+                let name = name.to_lowercase();
                 file == name || ['-', '.'].iter().any(|mark| file.ends_with(&format!("{mark}{name}.gguf")))
             })
         });

@@ -50,7 +50,8 @@ pub async fn local_model(
     progress: &watch::Sender<FetchProgress>,
 ) -> Result<(ModelWeights, Vec<WeightChunk>), FetchError> {
     let path = files::absolute(file)?;
-    let (source, size) = (ModelSource::Path(text(&path)?.to_owned()), Bytes(files::model_size(&path)?));
+    let source = ModelSource::Path(text(&path)?.to_owned());
+    let size = Bytes(files::model_size(&path)?);
     let cuts = if cuts.len() < WeightChunk::MAX_COUNT { cuts.to_vec() } else { Vec::new() };
     let cache = ChecksumCache::new(None, settings);
     let hash = async move |reporter| {
@@ -110,8 +111,10 @@ fn read_chunks(
     reporter: &ProgressReporter,
     forward: impl Fn(&[u8]),
 ) -> Result<Vec<WeightChunk>, FetchError> {
-    let (mut read, mut chunks) = (0, Vec::new());
-    let (mut chunk, mut start) = (Sha256::new(), 0);
+    let mut read = 0;
+    let mut chunks = Vec::new();
+    let mut chunk = Sha256::new();
+    let mut start = 0;
     let push = |chunks: &mut Vec<WeightChunk>, size, digest: &mut Sha256| {
         // The first chunk is the header, which is before the first cut.
         let layer = chunks.len().checked_sub(1).and_then(|cut| cuts.get(cut)?.layer);
@@ -126,7 +129,8 @@ fn read_chunks(
             let length = usize::try_from(end - read).unwrap_or(usize::MAX).min(block.len());
             let (this, next) = block.split_at(length);
             chunk.update(this);
-            (block, read) = (next, read + length as u64);
+            block = next;
+            read += length as u64;
             if read == end {
                 push(&mut chunks, read - start, &mut chunk);
                 start = read;

@@ -54,7 +54,8 @@ impl HeaderBudget {
         if self.0.fetch_add(bytes, Relaxed) + bytes <= MAX_HEADER_BYTES {
             return Ok(());
         }
-        let (file, unit) = ("the model".to_owned(), "MiB of headers in its weight files");
+        let file = "the model".to_owned();
+        let unit = "MiB of headers in its weight files";
         Err(OversizedFile { file, limit: MAX_HEADER_BYTES >> 20, unit })
     }
 }

@@ -156,21 +156,25 @@ impl Holder {
         let response = timeout(limits.response_timeout, client.read(request)).await.map_err(silent)?;
         let mut messages = response.map_err(failed)?.into_inner();
         // Only the wait counts, since this node's own disk may be the slow part.
-        let (mut waited, mut window_start, mut asked) = (Duration::ZERO, partial.written, Instant::now());
+        let mut waited = Duration::ZERO;
+        let mut window_start = partial.written;
+        let mut asked = Instant::now();
         while let Some(message) =
             timeout(limits.idle_timeout, messages.message()).await.map_err(silent)?.map_err(failed)?
         {
             waited += asked.elapsed();
             partial.append(&message.data, FetchStage::Downloading)?;
             if partial.written - window_start >= if needs_speed { MIN_WINDOW_BYTES } else { 1 } {
-                (waited, window_start) = (Duration::ZERO, partial.written);
+                waited = Duration::ZERO;
+                window_start = partial.written;
             } else if waited > RATE_WINDOW {
                 return Err(failed(Status::deadline_exceeded("the transfer is too slow")));
             }
             asked = Instant::now();
         }
         if !partial.is_complete() {
-            let (received, size) = (partial.written, job.size);
+            let received = partial.written;
+            let size = job.size;
             return Err(FetchError::Interrupted { received, size, source: InterruptionCause::Truncated });
         }
         partial.finish().map(drop)

@@ -145,7 +145,8 @@ impl HubClient {
 
     /// Returns the error for a response that is no success.
     pub(crate) fn error(&self, url: &str, response: &Response<HttpBody>) -> FetchError {
-        let (url, status) = (url.to_owned(), response.status());
+        let url = url.to_owned();
+        let status = response.status();
         let is_limited = matches!(status, StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE);
         if let Some(wait) = retry_after(response.headers()).filter(|_| is_limited) {
             return FetchError::RateLimited { url, wait };
@@ -226,7 +227,8 @@ pub(crate) enum Wanted {
 
 /// Reads a body until it ends or `size` bytes have arrived.
 async fn read_start(mut body: HttpBody, size: u64, idle_timeout: Duration) -> Result<Vec<u8>, FetchError> {
-    let (mut bytes, limit) = (Vec::new(), usize::try_from(size).unwrap_or(usize::MAX));
+    let mut bytes = Vec::new();
+    let limit = usize::try_from(size).unwrap_or(usize::MAX);
     while bytes.len() < limit {
         let source = match timeout(idle_timeout, body.frame()).await {
             Ok(Some(Ok(frame))) => {

@@ -210,12 +210,15 @@ mod tests {
 
     #[tokio::test]
     async fn a_download_is_synced_while_it_is_written() {
-        let (dir, sha256) = (tempfile::tempdir().unwrap(), Sha256::of(b""));
-        let (paths, size) = (WeightPaths::new(dir.path(), &sha256), 3 * SYNC_BYTES);
+        let dir = tempfile::tempdir().unwrap();
+        let sha256 = Sha256::of(b"");
+        let paths = WeightPaths::new(dir.path(), &sha256);
+        let size = 3 * SYNC_BYTES;
         // This device accepts writes and refuses syncs, so each sync shows as an error.
         std::os::unix::fs::symlink("/dev/null", &paths.partial).unwrap();
         let download = move |reporter| async move {
-            let (job, half) = (job(paths, sha256, size, reporter), vec![0; SYNC_BYTES as usize / 2]);
+            let job = job(paths, sha256, size, reporter);
+            let half = vec![0; SYNC_BYTES as usize / 2];
             let mut partial = PartialFile::create(&job)?;
             Ok::<_, FetchError>([(); 4].map(|()| partial.append(&half, FetchStage::Downloading).is_err()))
         };
@@ -226,8 +229,10 @@ mod tests {
     #[tokio::test]
     async fn a_source_whose_timestamps_have_changed_is_judged_by_its_checksum() {
         for (content, is_accepted) in [("right", true), ("wrong", false)] {
-            let (dir, sha256) = (tempfile::tempdir().unwrap(), Sha256::of(b"right"));
-            let (source, paths) = (dir.path().join("source"), WeightPaths::new(dir.path(), &sha256));
+            let dir = tempfile::tempdir().unwrap();
+            let sha256 = Sha256::of(b"right");
+            let source = dir.path().join("source");
+            let paths = WeightPaths::new(dir.path(), &sha256);
             File::create(&source).unwrap().set_modified(SystemTime::UNIX_EPOCH).unwrap();
             let version = FileVersion::of(&source).unwrap();
             std::fs::write(&source, content).unwrap();

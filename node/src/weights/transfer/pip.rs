@@ -129,7 +129,8 @@ async fn wait_for(
         (child.wait().await, output)
     };
     tokio::pin!(exit);
-    let (mut last_bytes, mut last_growth) = (0, Instant::now());
+    let mut last_bytes = 0;
+    let mut last_growth = Instant::now();
     loop {
         tokio::select! {
             (status, output) = &mut exit => {
@@ -140,7 +141,8 @@ async fn wait_for(
         }
         let bytes = bytes_under(&scratch.path);
         if bytes != last_bytes {
-            (last_bytes, last_growth) = (bytes, Instant::now());
+            last_bytes = bytes;
+            last_growth = Instant::now();
         } else if last_growth.elapsed() > idle_timeout {
             return Err(FetchError::PipTimeout { requirement: requirement.to_owned(), idle_timeout });
         }

@@ -50,9 +50,11 @@ pub(crate) async fn download_ranges(
     let starts = stream::iter((partial.written..job.size).step_by(RANGE_BYTES as usize))
         .then(async |start| (start, job.connections.free.acquire().await));
     let reads = starts.map(|(start, permit)| {
-        let (file, range) = (Arc::clone(&file), start..job.size.min(start + RANGE_BYTES));
+        let file = Arc::clone(&file);
+        let range = start..job.size.min(start + RANGE_BYTES);
         let task = AbortOnDropHandle::new(tokio::spawn(async move {
-            let (began, mut bytes) = (Instant::now(), Vec::with_capacity(RANGE_BYTES as usize));
+            let began = Instant::now();
+            let mut bytes = Vec::with_capacity(RANGE_BYTES as usize);
             (file.read(range, &mut bytes).await, bytes, began.elapsed())
         }));
         async { (task.await, permit) }
@@ -73,7 +75,8 @@ pub(crate) async fn download_ranges(
 impl RemoteFile {
     /// Reads a range, with retries. Returns whether the server supports it.
     async fn read(&self, range: Range<u64>, bytes: &mut Vec<u8>) -> Result<bool, FetchError> {
-        let (mut retries, mut target) = (Retries::new(0), self.target.lock().clone());
+        let mut retries = Retries::new(0);
+        let mut target = self.target.lock().clone();
         loop {
             let is_signed = target.is_some();
             match self.attempt(target.take(), &range, bytes).await {
@@ -96,7 +99,8 @@ impl RemoteFile {
         bytes: &mut Vec<u8>,
     ) -> Result<bool, FetchError> {
         let FetchJob { offset, size, model_size, .. } = self.job;
-        let (first, length) = (offset + range.start + bytes.len() as u64, (range.end - range.start) as usize);
+        let first = offset + range.start + bytes.len() as u64;
+        let length = (range.end - range.start) as usize;
         let header = format!("bytes={first}-{}", offset + range.end - 1);
         let target = match target {
             Some(target) => target,
@@ -111,7 +115,8 @@ impl RemoteFile {
             }
             ResponseAction::Fail => return Err(self.hub.error(&self.url, &response)),
         }
-        let (mut body, limit) = (response.into_body(), self.hub.limits.idle_timeout);
+        let mut body = response.into_body();
+        let limit = self.hub.limits.idle_timeout;
         while bytes.len() < length {
             let source = match timeout(limit, body.frame()).await {
                 Ok(Some(Ok(frame))) => {

@@ -62,8 +62,10 @@ pub(crate) async fn list(
     commit: &str,
     folder: &str,
 ) -> Result<BTreeMap<String, ListedFile>, FetchError> {
-    let (url, prefix) = (hub.api_url(&format!("tree/{commit}")), join(folder, ""));
-    let (mut files, mut query) = (BTreeMap::new(), "recursive=true".to_owned());
+    let url = hub.api_url(&format!("tree/{commit}"));
+    let prefix = join(folder, "");
+    let mut files = BTreeMap::new();
+    let mut query = "recursive=true".to_owned();
     for _ in 0..MAX_PAGES {
         let (headers, entries): (_, Vec<Entry>) = ask(hub, &format!("{url}?{query}")).await?;
         for Entry { kind, path, size, lfs } in entries {

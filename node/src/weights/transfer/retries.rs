@@ -73,7 +73,8 @@ mod tests {
 
     #[test]
     fn good_progress_resets_the_retries_and_a_few_bytes_do_not() {
-        let (mut retries, limits) = (Retries::new(100), FetchLimits::default());
+        let mut retries = Retries::new(100);
+        let limits = FetchLimits::default();
         assert_eq!(pauses(&mut retries, &limits, 100 + MIN_PROGRESS_BYTES - 1).len(), 4);
         assert_eq!(pauses(&mut retries, &limits, 100 + MIN_PROGRESS_BYTES).len(), 4);
         assert_eq!(pauses(&mut retries, &limits, 100 + MIN_PROGRESS_BYTES).len(), 0);

@@ -78,7 +78,10 @@ pub async fn push(
     let mut tensors: Vec<u64> =
         GgufFile::open(file)?.tensors().map(|(_, tensor)| tensor.range.start as u64).collect();
     tensors.sort_unstable();
-    let (spec, chunks, file, store) = (spec.clone(), chunks.to_vec(), file.to_owned(), store.clone());
+    let spec = spec.clone();
+    let chunks = chunks.to_vec();
+    let file = file.to_owned();
+    let store = store.clone();
     run_on_thread(progress, spec.size, async move |reporter| {
         let open = |offset| Ok(files::open_model(&file, offset)?);
         let model = PushedModel { spec: &spec, chunks: &chunks, tensors: &tensors, open: &open, verify };

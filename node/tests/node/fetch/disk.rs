@@ -169,10 +169,12 @@ fn bytes_read() -> usize {
 async fn an_unchanged_file_is_read_for_its_checksum_only_once() {
     let mut fixture = Fixture::new();
     fixture.settings.checksums = Some(fixture.path("checksums"));
-    let (source, file) = (file_source(&fixture), fixture.path("elsewhere/my model.gguf"));
+    let source = file_source(&fixture);
+    let file = fixture.path("elsewhere/my model.gguf");
     let backdate = || std::fs::File::open(&file).and_then(|file| file.set_modified(std::time::UNIX_EPOCH));
     backdate().expect("a time");
-    let (progress, cuts) = (watch::Sender::default(), [Cut { offset: 1000, layer: Some(2) }]);
+    let progress = watch::Sender::default();
+    let cuts = [Cut { offset: 1000, layer: Some(2) }];
     let describe =
         async |cuts| local_model(&file, cuts, &fixture.settings, &progress).await.expect("a model");
     let first = describe(&cuts[..]).await;

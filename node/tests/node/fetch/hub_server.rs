@@ -54,8 +54,9 @@ impl HubServer {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let address = format!("http://{}", listener.local_addr().expect("an address"));
         let requests = Arc::new(Mutex::new(Vec::new()));
-        let (file, mut behaviors, request_log) =
-            (Arc::new(file.to_vec()), VecDeque::from(behaviors.to_vec()), requests.clone());
+        let file = Arc::new(file.to_vec());
+        let mut behaviors = VecDeque::from(behaviors.to_vec());
+        let request_log = requests.clone();
         let task = tokio::spawn(async move {
             while let Ok((mut stream, _)) = listener.accept().await {
                 let Ok((path, from)) = read_request(&mut stream).await else { continue };
@@ -159,7 +160,8 @@ fn whole(size: usize) -> String {
 }
 
 fn partial(from: usize, size: usize) -> String {
-    let (last, length) = (size - 1, size - from);
+    let last = size - 1;
+    let length = size - from;
     format!(
         "HTTP/1.1 206 Partial Content\r\ncontent-length: {length}\r\ncontent-range: bytes {from}-{last}/{size}"
     )

@@ -74,7 +74,8 @@ async fn a_stored_or_deflated_member_of_a_wheel_is_unpacked() {
 #[tokio::test]
 async fn settings_that_many_people_have_for_installs_do_not_stop_a_download() {
     let mut fixture = Fixture::new();
-    let (wheels, settings) = (fixture.path("wheels"), fixture.path("pip.conf"));
+    let wheels = fixture.path("wheels");
+    let settings = fixture.path("pip.conf");
     fixture.write(&wheels.join("tiny_model-1.0-py3-none-any.whl"), &packaged(&fixture));
     fixture.write(&fixture.path("constraints"), b"tiny-model==0.9\n");
     let text = format!(

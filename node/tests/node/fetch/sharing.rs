@@ -30,7 +30,8 @@ async fn a_cancelled_fetch_releases_its_lock_and_the_next_one_resumes() {
     let server =
         HubServer::start(&fixture.weights, &[Behavior::StallAfter(2_000_000), Behavior::Serve]).await;
     server.configure(&mut fixture.settings);
-    let (spec, dir) = (fixture.spec(vec![hub_source()]), fixture.dir());
+    let spec = fixture.spec(vec![hub_source()]);
+    let dir = fixture.dir();
     let progress = watch::Sender::new(FetchProgress::default());
     let mut updates = progress.subscribe();
     tokio::select! {

@@ -211,7 +211,9 @@ pub(super) fn push_string(text: &str, out: &mut String) {
 
 /// Returns a whole array, object or string as compact JSON.
 pub(super) fn normalize(text: &str) -> Option<String> {
-    let (mut reader, mut out, mut progress) = (JsonReader::default(), String::new(), Progress::More);
+    let mut reader = JsonReader::default();
+    let mut out = String::new();
+    let mut progress = Progress::More;
     for character in text.trim().chars() {
         if progress != Progress::More {
             return None;

@@ -110,7 +110,9 @@ impl Machine {
         if self.tentative.as_mut().is_some_and(|calls| !calls.push(symbol)) {
             self.reject_tentative_calls();
         }
-        if let (Some(text), Symbol::Char(character)) = (&mut self.opened_call, symbol) {
+        if let Some(text) = &mut self.opened_call
+            && let Symbol::Char(character) = symbol
+        {
             text.push(character);
         }
         self.pending.push_back(symbol);
@@ -263,7 +265,8 @@ impl Machine {
 
     fn begin_tentative_calls(&mut self, marker: Marker, text: &str) {
         if self.tentative.is_none() {
-            let (schema, constraint) = (SchemaScope::Nothing, Constraint::Inactive);
+            let schema = SchemaScope::Nothing;
+            let constraint = Constraint::Inactive;
             let mut machine =
                 Self { schema, constraint, is_tentative: true, ..Self::new(Arc::clone(&self.options)) };
             machine.read_marker(marker, text);
@@ -357,7 +360,8 @@ impl Machine {
         if self.trims_text && !self.has_text {
             self.spaces.clear();
         }
-        (self.state, self.is_marked) = (State::Text, false);
+        self.state = State::Text;
+        self.is_marked = false;
         match self.schema {
             SchemaScope::Answer if self.constraint == Constraint::Active => self.state = State::Verbatim,
             SchemaScope::Calls => self.constraint = Constraint::Inactive,
@@ -445,7 +449,8 @@ impl Machine {
         let recipient = words.clone().find_map(|word| word.strip_prefix(RECIPIENT));
         let may_be_unknown = |name| !tools.is_empty() && !PERSONS.contains(&name);
         let call = recipient.and_then(|name| CallReader::named(name, format, tools, may_be_unknown(name)));
-        (self.trims_text, self.is_marked) = (true, call.is_some());
+        self.trims_text = true;
+        self.is_marked = call.is_some();
         if *schema == SchemaScope::Calls && call.is_none() && recipient != Some("") {
             self.constraint = Constraint::Inactive;
         }

@@ -120,7 +120,8 @@ impl TagReader {
                 self.begin_value(key.trim(), Types::at(schema(), [key.trim()]), out);
             }
             (State::Attributes { key, attributes }, Lexeme::Marker(..)) => {
-                let (key, declared) = (std::mem::take(key), declared_types(attributes));
+                let key = std::mem::take(key);
+                let declared = declared_types(attributes);
                 self.begin_value(
                     key.trim(),
                     declared.unwrap_or_else(|| Types::at(schema(), [key.trim()])),
@@ -203,7 +204,8 @@ impl TagReader {
         self.keys.insert(key.to_owned());
         push_string(key, out);
         out.push(':');
-        let (value, has_own_lines) = (TypedValue::new(types, out), self.has_own_lines);
+        let value = TypedValue::new(types, out);
+        let has_own_lines = self.has_own_lines;
         self.state = State::Value(ValueText { value, has_own_lines, ..ValueText::default() });
     }
 

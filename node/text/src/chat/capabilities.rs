@@ -61,7 +61,8 @@ impl Capability {
 
     pub(super) fn probe(self) -> Conversation {
         let [first, second] = MARKERS;
-        let (user, assistant) = (|text| Message::new("user", text), |text| Message::new("assistant", text));
+        let user = |text| Message::new("user", text);
+        let assistant = |text| Message::new("assistant", text);
         let system = |text| Message::new("system", text);
         let with_tool = |messages| (messages, vec![tool("f", Some("d"))]);
         let (messages, tools) = match self {

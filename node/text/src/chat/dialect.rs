@@ -83,7 +83,8 @@ fn string_length(code: &str) -> Option<usize> {
 
 /// Returns the length of the bracketed group, string or character that the code begins with.
 fn group_length(code: &str) -> usize {
-    let (mut length, mut depth) = (0, 0_usize);
+    let mut length = 0;
+    let mut depth = 0_usize;
     while let Some(rest) = code.get(length..).filter(|rest| !rest.is_empty()) {
         length += string_length(rest).unwrap_or_else(|| first_length(rest));
         if rest.starts_with(['(', '[', '{']) {

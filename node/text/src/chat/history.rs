@@ -69,7 +69,8 @@ pub(super) fn probe() -> Conversation {
 
 /// Gives calls the ids that Kimi K2 writes, `functions.NAME:NUMBER`. The model imitates earlier ids, and only the id names the tool.
 pub(super) fn put_names_into_ids(messages: &mut [Message]) {
-    let (mut ids, mut count) = (BTreeMap::new(), 0_usize);
+    let mut ids = BTreeMap::new();
+    let mut count = 0_usize;
     for Message { members, .. } in messages {
         let calls = members.get_mut("tool_calls").and_then(Value::as_array_mut).into_iter().flatten();
         for call in calls {

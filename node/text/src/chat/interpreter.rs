@@ -181,7 +181,8 @@ impl TemplateInterpreter {
     /// Returns whether the template writes a message of this role in a simple chat. Some leave it out only in certain
     /// turns, as Mistral Nemo's does with the system message while it answers a tool.
     fn writes_role(&self, role: &str, mark: char, globals: &Globals) -> bool {
-        let (probe, user) = (Message::new(role, mark), Message::new("user", "?"));
+        let probe = Message::new(role, mark);
+        let user = Message::new("user", "?");
         [[probe.clone(), user.clone()], [user, probe]].iter().any(|messages| {
             let values = ChatValues::new(messages, &[], mark, &str::to_owned);
             self.render(&values, globals).is_ok_and(|text| text.contains(mark))

@@ -83,7 +83,8 @@ fn write_calls_as_text(mut messages: Vec<Message>) -> Vec<Message> {
 
 /// Gives each call a message of its own, followed by a result.
 fn split_parallel_calls(messages: Vec<Message>) -> Vec<Message> {
-    let (mut split, mut rest) = (Vec::new(), messages.into_iter().peekable());
+    let mut split = Vec::new();
+    let mut rest = messages.into_iter().peekable();
     while let Some(mut message) = rest.next() {
         let calls = take_calls(&mut message);
         let mut results: Vec<Message> =

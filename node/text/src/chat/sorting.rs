@@ -38,7 +38,8 @@ pub(super) fn dictsort(state: &State<'_, '_>, mapping: &Value, options: Kwargs) 
     if mapping.kind() != ValueKind::Map {
         return filters::dictsort(mapping, options);
     }
-    let (mut unmarked, mut names) = (Vec::new(), BTreeMap::new());
+    let mut unmarked = Vec::new();
+    let mut names = BTreeMap::new();
     for name in mapping.try_iter()? {
         state.consume_fuel(1)?;
         unmarked.push((sort_key(state, &name), mapping.get_item(&name)?));

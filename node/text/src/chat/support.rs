@@ -99,7 +99,8 @@ impl ReadBack<'_> {
         if format.has_names_in_ids() {
             history::put_names_into_ids(&mut probe.messages);
         }
-        let (prompt, whole) = ((self.render)(&question)?, (self.render)(&probe)?);
+        let prompt = (self.render)(&question)?;
+        let whole = (self.render)(&probe)?;
         let [header, whole] = [&prompt, &whole].map(|text| text.rsplit(QUESTION).next().unwrap_or_default());
         let (opening, text) = after_common_start(format.without_reasoning(header), whole);
         Ok(Sample { text: text.to_owned(), opening: opening.to_owned() })
@@ -141,7 +142,10 @@ fn after_common_start<'a>(mut first: &'a str, mut second: &'a str) -> (&'a str, 
         first = first.trim_start();
         let word = first.split_inclusive(['>', ']']).next().and_then(|tag| tag.split_whitespace().next());
         match word.and_then(|word| Some((word, second.trim_start().strip_prefix(word)?))) {
-            Some((word, rest)) => (first, second) = (&first[word.len()..], rest),
+            Some((word, rest)) => {
+                first = &first[word.len()..];
+                second = rest;
+            }
             None => return (first, second),
         }
     }

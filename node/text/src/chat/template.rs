@@ -81,7 +81,8 @@ impl ChatTemplate {
             }
         };
         let probe = |conversation: &Conversation| try_probe(conversation).ok();
-        let (capabilities, reasoning) = (Capability::detect(probe), ReasoningField::detect(probe));
+        let capabilities = Capability::detect(probe);
+        let reasoning = ReasoningField::detect(probe);
         let lists_tools = capabilities.contains(&Capability::Tools);
         let (format, support) =
             ReadBack { render: &try_probe, source, tokenizer, parsers, reasoning, lists_tools }.detect();

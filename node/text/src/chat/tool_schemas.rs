@@ -39,10 +39,8 @@ fn complete(parameters: &mut Map<String, Value>) {
 fn flatten(parameters: &mut Map<String, Value>) {
     let properties = parameters.get_mut("properties").and_then(Value::as_object_mut);
     for schema in properties.into_iter().flat_map(Map::values_mut) {
-        let (kind, mut rest) = (
-            main_type(schema).unwrap_or("string").to_owned(),
-            schema.as_object().cloned().unwrap_or_default(),
-        );
+        let kind = main_type(schema).unwrap_or("string").to_owned();
+        let mut rest = schema.as_object().cloned().unwrap_or_default();
         let mut description =
             rest.shift_remove("description").as_ref().and_then(Value::as_str).unwrap_or_default().to_owned();
         if rest.iter().any(|(keyword, value)| keyword != "type" || *value != kind) {

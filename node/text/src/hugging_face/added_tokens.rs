@@ -66,7 +66,8 @@ impl AddedTokens {
         is_allowed: &dyn Fn(&AddedToken, Range<usize>) -> bool,
         each: &mut dyn FnMut(Part) -> Result<(), EncodeError>,
     ) -> Result<(), EncodeError> {
-        let (mut emitted, mut position) = (0, 0);
+        let mut emitted = 0;
+        let mut position = 0;
         while let Some(start) = self.next_candidate(text, position) {
             position = start;
             let is_wanted = |found: &TokenPattern| {
@@ -78,8 +79,8 @@ impl AddedTokens {
                 continue;
             };
             position += found.text.len();
-            let (before, after) =
-                (text.get(..start).unwrap_or_default(), text.get(position..).unwrap_or_default());
+            let before = text.get(..start).unwrap_or_default();
+            let after = text.get(position..).unwrap_or_default();
             if found.token.single_word
                 && (self.is_word(before.chars().next_back()) || self.is_word(after.chars().next()))
             {
@@ -103,7 +104,8 @@ impl AddedTokens {
 
     /// Returns the longest wanted pattern that the bytes begin with.
     fn longest(&self, bytes: &[u8], is_wanted: impl Fn(&TokenPattern) -> bool) -> Option<&TokenPattern> {
-        let (mut candidates, mut longest) = (self.patterns.as_slice(), None);
+        let mut candidates = self.patterns.as_slice();
+        let mut longest = None;
         for (index, byte) in bytes.iter().enumerate() {
             let start = candidates.partition_point(|pattern| pattern.text.as_bytes().get(index) < Some(byte));
             let end = candidates.partition_point(|pattern| pattern.text.as_bytes().get(index) <= Some(byte));

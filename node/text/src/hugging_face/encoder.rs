@@ -60,7 +60,8 @@ impl HuggingFaceEncoder {
         added: &BTreeMap<TokenId, AddedToken>,
         texts: &[String],
     ) -> Result<Self, HuggingFaceError> {
-        let (normalizer, model) = (Normalizer::new(&file.normalizing)?, file.model());
+        let normalizer = Normalizer::new(&file.normalizing)?;
+        let model = file.model();
         let pipeline = Pipeline::from_json(&file.encoding.to_string()).map_err(invalid)?;
         // An unknown token may stand for a word of any length.
         let has_all_bytes =
@@ -140,7 +141,8 @@ impl HuggingFaceEncoder {
         offset: usize,
         control: ControlTokens<'_>,
     ) -> Result<Vec<usize>, EncodeError> {
-        let (latest, mut places) = (Cell::new(0..0), Vec::new());
+        let latest = Cell::new(0..0);
+        let mut places = Vec::new();
         let is_allowed = |token: &AddedToken, place: Range<usize>| {
             let is_allowed = control.allow(token, offset + place.start..offset + place.end);
             if is_allowed {

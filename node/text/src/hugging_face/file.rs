@@ -174,7 +174,8 @@ fn sequence(key: &str, component: Option<Value>) -> Result<Value, HuggingFaceErr
 
 /// Returns the steps of a component in their order.
 fn steps(key: &str, component: Option<Value>) -> Result<Vec<Value>, HuggingFaceError> {
-    let (mut steps, mut pending) = (Vec::new(), Vec::from_iter(component));
+    let mut steps = Vec::new();
+    let mut pending = Vec::from_iter(component);
     while let Some(mut next) = pending.pop() {
         match next.get_mut(key).and_then(Value::as_array_mut) {
             Some(members) => pending.extend(members.drain(..).rev()),

@@ -82,7 +82,8 @@ fn without_panic<T>(work: impl FnOnce() -> T) -> Result<T, String> {
 
 fn build(files: &Files) -> Result<Tokenizer, HuggingFaceError> {
     let bytes = config::content(files, TOKENIZER_FILE).ok_or(HuggingFaceError::MissingTokenizer)?;
-    let (file, config) = (TokenizerFile::read(bytes)?, TokenizerConfig::read(files)?);
+    let file = TokenizerFile::read(bytes)?;
+    let config = TokenizerConfig::read(files)?;
     let vocabulary = file.vocabulary()?;
     let mut added = added_tokens(&file.added_tokens, &config, &vocabulary);
     let texts = texts(&vocabulary, &added)?;
@@ -90,14 +91,16 @@ fn build(files: &Files) -> Result<Tokenizer, HuggingFaceError> {
         let text = config.named.get(name)?;
         added.iter().find(|(_, token)| token.content == *text).map(|(id, _)| *id)
     };
-    let (bos, eos, unknown) = (named("bos_token"), named("eos_token"), named("unk_token"));
+    let bos = named("bos_token");
+    let eos = named("eos_token");
+    let unknown = named("unk_token");
     let (end_tokens, warnings) = end_tokens(files, eos, texts.len())?;
     for (id, token) in &mut added {
         // A user's text must not end a turn, whatever the file says of an end token.
         token.special |= end_tokens.contains(id) && token.content.chars().nth(1).is_some();
     }
-    let (token_bytes, framing) =
-        (TokenDecoder::new(&file)?.token_bytes(&texts, &added)?, file.framing(texts.len())?);
+    let token_bytes = TokenDecoder::new(&file)?.token_bytes(&texts, &added)?;
+    let framing = file.framing(texts.len())?;
     Ok(Tokenizer {
         encoder: Encoder::HuggingFace(Box::new(HuggingFaceEncoder::new(&file, &added, &texts)?)),
         token_bytes,
@@ -121,7 +124,8 @@ fn added_tokens(
 ) -> BTreeMap<TokenId, AddedToken> {
     let mut known: BTreeSet<&str> = listed.iter().chain(&config.added).map(|token| &*token.content).collect();
     let special = config.special.iter().filter(|token| known.insert(&token.content));
-    let (mut added, mut ids) = (BTreeMap::new(), BTreeMap::new());
+    let mut added = BTreeMap::new();
+    let mut ids = BTreeMap::new();
     let mut next = u32::try_from(vocabulary.len()).unwrap_or(u32::MAX);
     for token in listed.iter().chain(&config.added).chain(special).filter(|token| !token.content.is_empty()) {
         let id = *ids.entry(&token.content).or_insert_with(|| {

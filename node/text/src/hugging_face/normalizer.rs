@@ -39,7 +39,8 @@ impl Normalizer {
     /// the text is normalized in parts, each after the place before it.
     pub(super) fn ends(&self, text: &str, places: &[Range<usize>]) -> Result<Vec<usize>, EncodeError> {
         let length = |part: Range<usize>| Ok(self.normalize(text.get(part).unwrap_or_default())?.len());
-        let (mut before, mut end) = (0..0, 0_usize);
+        let mut before = 0..0;
+        let mut end = 0_usize;
         let next_end = |place: &Range<usize>| {
             let before = std::mem::replace(&mut before, place.clone());
             end = (end + length(before.start..place.end)?).saturating_sub(length(before)?);

@@ -160,7 +160,8 @@ pub(crate) struct Answer {
 impl Answer {
     /// Adds deltas up as a client does. Panics if the arguments of a call that counts are not JSON.
     pub(crate) fn of(deltas: Vec<AnswerDelta>) -> Self {
-        let (mut answer, mut calls) = (Self::default(), Vec::<(String, String)>::new());
+        let mut answer = Self::default();
+        let mut calls = Vec::<(String, String)>::new();
         for delta in deltas {
             match delta {
                 AnswerDelta::Text(text) => answer.text.push_str(&text),
@@ -258,7 +259,9 @@ impl Model {
         const ORDINARY: TokenId = TokenId(100);
         let mut parser = AnswerParser::new(Arc::clone(&self.tokenizer), Arc::new(options));
         let control = |text: &str| self.controls.iter().find(|(_, control)| text.starts_with(control));
-        let (mut deltas, mut offset, mut lengths) = (Vec::new(), 0, lengths.iter().cycle());
+        let mut deltas = Vec::new();
+        let mut offset = 0;
+        let mut lengths = lengths.iter().cycle();
         while !text.is_empty() {
             let (token, piece, length) = control(text).map_or_else(
                 || {
@@ -274,7 +277,8 @@ impl Model {
             deltas.push(
                 parser.push(token, &TextDelta { text: piece.to_owned(), offset, ..TextDelta::default() }),
             );
-            (text, offset) = (&text[length..], offset + piece.len());
+            text = &text[length..];
+            offset += piece.len();
         }
         deltas.push(parser.finish(&TextDelta { offset, ..TextDelta::default() }, is_cut));
         deltas

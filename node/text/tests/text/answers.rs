@@ -164,7 +164,8 @@ fn long_answer(bytes: usize) -> Answer {
 fn an_argument_of_a_megabyte_streams_in_small_parts() {
     let whole = long_answer(1 << 20);
     for name in ["json", "qwen-xml", "gemma-4", "minimax-m3"] {
-        let (family, model) = (Family::named(name), Family::named(name).model(false));
+        let family = Family::named(name);
+        let model = Family::named(name).model(false);
         let deltas = model.stream(model.options(tools()), &family.write(&whole), &[8]).concat();
         assert!(deltas.iter().all(|delta| !matches!(delta, AnswerDelta::Arguments(text) if text.len() > 64)));
         assert!(Answer::of(deltas) == whole, "{name}");
@@ -177,7 +178,8 @@ fn an_argument_of_a_megabyte_streams_in_small_parts() {
 fn time_for_long_arguments() {
     for (family, model) in MODELS.iter().skip(1).step_by(2) {
         let times = [1 << 18, 1 << 20, 1 << 22].map(|bytes| {
-            let (text, start) = (family.write(&long_answer(bytes)), std::time::Instant::now());
+            let text = family.write(&long_answer(bytes));
+            let start = std::time::Instant::now();
             model.stream(model.options(tools()), &text, &[4]);
             start.elapsed()
         });
@@ -293,7 +295,8 @@ fn guided(family: &str, schema: SchemaScope, text: &str) -> (String, Answer) {
     let model = Family::named(family).model(true);
     let options = || AnswerOptions { schema, ..model.options(tools()) };
     let mut guide = SchemaGuide::new(&model.tokenizer, Arc::new(options()));
-    let (mut shown, mut was_constrained) = (String::new(), false);
+    let mut shown = String::new();
+    let mut was_constrained = false;
     for token in
         encode(&model.tokenizer, text, EncodeOptions { parse_special: true, add_special: false }).unwrap()
     {

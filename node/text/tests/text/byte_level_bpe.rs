@@ -111,7 +111,8 @@ fn known_end_tokens_end_a_response() {
 fn end_tokens_count_whatever_their_type_and_no_plain_text_spells_them() {
     for kind in [TokenType::Normal, TokenType::UserDefined, TokenType::Unused] {
         let mut vocabulary = byte_level("llama-bpe");
-        let (named, declared) = (vocabulary.tokens.len() as u32, vocabulary.tokens.len() as u32 + 1);
+        let named = vocabulary.tokens.len() as u32;
+        let declared = vocabulary.tokens.len() as u32 + 1;
         vocabulary.tokens.extend(["<|eot_id|>", "<my end>"].map(str::to_owned));
         vocabulary.token_types.extend([kind; 2]);
         vocabulary.eot = Some(TokenId(declared));

@@ -142,10 +142,8 @@ fn json_calls_are_constrained_on_lines_in_lists_and_without_a_marker() {
         ("llama", r#"CALL 1}}; {"name": "plan", "parameters": {"title": "", "days": 2}}"#),
         ("python", r#"[plan(days=1, title=""), plan(title="", days=2)]"#),
     ] {
-        let (model, text) = (
-            Family::named(family).model(true),
-            text.replace("CALL ", r#"{"name": "plan", "arguments": {"title": "", "days": "#),
-        );
+        let model = Family::named(family).model(true);
+        let text = text.replace("CALL ", r#"{"name": "plan", "arguments": {"title": "", "days": "#);
         let choice = Choice::new(&model, schema(), true);
         assert_eq!(
             choice.write(&text),

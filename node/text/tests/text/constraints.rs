@@ -11,7 +11,8 @@ use crate::support::encode;
 
 #[test]
 fn an_array_under_the_schema_is_calls_only_if_calls_are_required() {
-    let (model, list) = (Family::named("qwen-xml").model(true), format!("[{CALL}, {CALL}]"));
+    let model = Family::named("qwen-xml").model(true);
+    let list = format!("[{CALL}, {CALL}]");
     let read = |is_call_list| {
         let options = AnswerOptions { schema: SchemaScope::Answer, is_call_list, ..model.options(tools()) };
         model.read(options, &format!("<think>Hm</think>{list}"), &[1])
@@ -23,7 +24,8 @@ fn an_array_under_the_schema_is_calls_only_if_calls_are_required() {
 /// Returns the text of a model that wants to write `text`, with the forced tokens in «».
 fn with_forced(model: &Model, options: AnswerOptions, text: &str) -> String {
     assert!(options.needs_guide());
-    let (mut guide, mut shown) = (SchemaGuide::new(&model.tokenizer, Arc::new(options)), String::new());
+    let mut guide = SchemaGuide::new(&model.tokenizer, Arc::new(options));
+    let mut shown = String::new();
     let piece = |token| model.tokenizer.text(token).unwrap().replace('Ġ', " ").replace('Ċ', "\n");
     for token in
         encode(&model.tokenizer, text, EncodeOptions { parse_special: true, add_special: false }).unwrap()
@@ -58,7 +60,8 @@ fn reasoning_is_closed_after_its_budget_but_not_inside_a_call() {
 
 #[test]
 fn reasoning_is_closed_on_a_new_line_if_the_template_gives_its_markers_their_own_lines() {
-    let (on_new_line, on_same_line) = ("<think>ab«\n</think>»d", "<think>abc«</think>»d");
+    let on_new_line = "<think>ab«\n</think>»d";
+    let on_same_line = "<think>abc«</think>»d";
     for (source, expected) in [
         (r"{% if no_think %}{{ '<think>\n\n</think>' }}{% endif %}", on_new_line),
         (r"{{ '<think>r' ~ '\n' ~ '</think>' }}", on_new_line),

@@ -95,7 +95,8 @@ fn a_system_message_after_a_result_keeps_the_reasoning_and_the_prefix() {
 
 #[test]
 fn a_template_without_tools_gets_them_as_text_only_if_a_schema_enforces_the_call() {
-    let (template, conversation) = (template(PLAIN), conversation("su", &tools()));
+    let template = template(PLAIN);
+    let conversation = conversation("su", &tools());
     assert!(matches!(render(&template, &conversation, false), Err(ChatError::NoTools)));
     let prompt = render(&template, &conversation, true).unwrap();
     assert!(prompt.starts_with("[system] <0>\n\nTo call a tool"), "{prompt}");
@@ -104,9 +105,11 @@ fn a_template_without_tools_gets_them_as_text_only_if_a_schema_enforces_the_call
 
 #[test]
 fn any_history_renders_with_all_its_texts_and_keeps_its_prefix() {
-    let (complete, others) = (template(COMPLETE), [PLAIN, ALTERNATING, STRICT].map(template));
+    let complete = template(COMPLETE);
+    let others = [PLAIN, ALTERNATING, STRICT].map(template);
     proptest!(|(roles in "[suatc]{1,7}")| {
-        let (whole, longer) = (conversation(&roles, &tools()), conversation(&format!("{roles}au"), &tools()));
+        let whole = conversation(&roles, &tools());
+        let longer = conversation(&format!("{roles}au"), &tools());
         prop_assert_eq!(&complete.adapt(whole.clone(), true), &whole);
         for template in &others {
             let prompt = render(template, &whole, true).unwrap();

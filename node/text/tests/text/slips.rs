@@ -10,7 +10,8 @@ use crate::answers::{CALL, MODELS, answer, read, tools};
 fn calls_at_the_end_of_unclosed_reasoning_count_only_if_the_model_ends_its_turn() {
     let both = [json!({ "a": "x" }), json!({ "a": "y", "n": 3 })];
     for (family, model) in MODELS.iter().filter(|(family, _)| family.name != "harmony") {
-        let (thought, calls) = (family.write(&answer("Hm.", "", &[])), family.write(&answer("", "", &both)));
+        let thought = family.write(&answer("Hm.", "", &[]));
+        let calls = family.write(&answer("", "", &both));
         let open = format!("{}Hm.\n{calls}\n", thought.split("Hm.").next().unwrap());
         let options = || model.options(tools());
         assert_eq!(model.read(options(), &open, &[2]), answer("Hm.", "", &both), "{open}");

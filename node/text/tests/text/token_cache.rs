@@ -54,7 +54,8 @@ proptest! {
         limit in prop::sample::select(&[2000, 1 << 20][..]),
     ) {
         for (kind, tokenizer) in tokenizers().enumerate() {
-            let (template, cache) = (ChatTemplate::new(TEMPLATE, tokenizer).unwrap(), TokenCache::new(limit));
+            let template = ChatTemplate::new(TEMPLATE, tokenizer).unwrap();
+            let cache = TokenCache::new(limit);
             let mut turns = vec![("user", "ab a d".repeat(20))];
             for edit in edits.clone() {
                 let count = turns.len();
@@ -77,7 +78,8 @@ proptest! {
 #[test]
 fn a_turn_reuses_the_earlier_ones_of_its_own_tenant_only() {
     for (kind, tokenizer) in tokenizers().enumerate() {
-        let (template, cache) = (ChatTemplate::new(TEMPLATE, tokenizer).unwrap(), TokenCache::new(1 << 20));
+        let template = ChatTemplate::new(TEMPLATE, tokenizer).unwrap();
+        let cache = TokenCache::new(1 << 20);
         let turns = [("user", "ab a ".repeat(200)), ("user", "a b ".repeat(200))];
         let encode = |count, tenant| {
             let prompt = render(&template, &turns[..count]);

@@ -173,7 +173,9 @@ async fn prepare(work: &Path) -> Result<(Env, TempDir, Vec<Ports>)> {
     for id in 1..=MEMBERS {
         let mut free = pick_free_ports(&env, 3)?.into_iter();
         let mut next = || Ok::<_, anyhow::Error>(free.next().context("too few free ports")?.to_string());
-        let (grpc, raft, http) = (next()?, next()?, next()?);
+        let grpc = next()?;
+        let raft = next()?;
+        let http = next()?;
         ports.push(Ports { id, grpc, raft, http });
     }
     Ok((env, tempfile::tempdir_in(work)?, ports))

@@ -56,7 +56,8 @@ fn calls(summary: &str) -> Result<u64> {
     let mut sum = 0;
     for line in summary.lines() {
         let fields: Vec<&str> = line.split_whitespace().collect();
-        if let (Some(calls), Some(name)) = (fields.get(3), fields.last())
+        if let Some(calls) = fields.get(3)
+            && let Some(name) = fields.last()
             && names.split(',').any(|known| known == *name)
         {
             sum += calls

@@ -56,7 +56,8 @@ pub(crate) fn table(rows: &[BenchRow]) -> Table {
 /// Returns a message for each row whose ratio is below its bar.
 pub(crate) fn missed(rows: &[BenchRow]) -> Vec<String> {
     let line = |row: &BenchRow| {
-        let (bar, ratio) = (of(&BARS, &row.name)?, row.ratio?);
+        let bar = of(&BARS, &row.name)?;
+        let ratio = row.ratio?;
         (ratio < bar).then(|| format!("MISSED: {} is {ratio:.2}, its bar {bar:.1}", row.name))
     };
     rows.iter().filter_map(line).collect()

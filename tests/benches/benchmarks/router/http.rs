@@ -58,7 +58,8 @@ impl HttpServer {
 
     /// Lets many callers ask for completions, one after the other. Returns the CPU time in microseconds, and the number of answers.
     async fn load(&self, measured: Duration, tokens: u32) -> Result<(f64, f64)> {
-        let (before, began) = (cpu_time(self.pid)?, Instant::now());
+        let before = cpu_time(self.pid)?;
+        let began = Instant::now();
         let call = async |_| {
             let mut answers = 0_u32;
             while began.elapsed() < measured {

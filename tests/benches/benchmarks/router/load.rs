@@ -72,7 +72,8 @@ impl Load {
     /// One unary call after the other from each caller.
     pub(crate) async fn unary(&self, pid: u32, measured: Duration) -> Result<Measured> {
         let call = |mut client: Client| async move {
-            let (began, mut count) = (Instant::now(), 0_u32);
+            let began = Instant::now();
+            let mut count = 0_u32;
             while began.elapsed() < measured {
                 client.tokenize().await?;
                 count += 1;
@@ -89,7 +90,8 @@ impl Load {
     /// One stream after the other from each caller.
     pub(crate) async fn stream(&self, pid: u32, measured: Duration) -> Result<Measured> {
         let call = |mut client: Client| async move {
-            let (began, mut delays) = (Instant::now(), Vec::new());
+            let began = Instant::now();
+            let mut delays = Vec::new();
             while began.elapsed() < measured {
                 let mut stream = client.generate().await?;
                 while let Some(message) = stream.message().await? {

@@ -73,7 +73,8 @@ impl Figures {
 }
 
 pub(crate) async fn run(options: Options) -> Result<()> {
-    let (machine, measured) = (BenchMachine::current()?, Duration::from_secs_f64(options.seconds));
+    let machine = BenchMachine::current()?;
+    let measured = Duration::from_secs_f64(options.seconds);
     let gateway = Gateway::start()?;
     let node = Node::start(&gateway).await?;
     let mut peers = Vec::new();

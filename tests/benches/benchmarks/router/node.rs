@@ -49,7 +49,8 @@ pub(crate) fn now_micros() -> u64 {
 fn second_token() -> Instant {
     static STREAMS: AtomicU64 = AtomicU64::new(0);
     let pace = PACE.as_millis() as u64;
-    let (origin, now) = (*ORIGIN.get_or_init(Instant::now), now_micros() / 1000);
+    let origin = *ORIGIN.get_or_init(Instant::now);
+    let now = now_micros() / 1000;
     origin + Duration::from_millis(now.next_multiple_of(pace) + STREAMS.fetch_add(1, Relaxed) % pace)
 }
 
@@ -185,7 +186,8 @@ impl ShardService for Service {
         let later = IntervalStream::new(interval_at(second_token(), PACE)).map(drop);
         let tokens = stream::iter([()]).chain(later).take(count as usize).enumerate();
         let tokens = tokens.map(move |(index, ())| {
-            let (text, index) = (now_micros().to_string(), index as u32);
+            let text = now_micros().to_string();
+            let index = index as u32;
             let text_offset = offset;
             offset += text.len() as u64;
             Event::Chunk(TokenChunk {

@@ -15,11 +15,10 @@ pub(crate) const ARGUMENT: &str = "pass-through";
 /// Serves until it is killed, if this process was started for it.
 pub(crate) fn run_if_asked() -> Result<()> {
     let mut arguments = std::env::args().skip(1);
-    let (Some(ARGUMENT), Some(listen), Some(node)) =
-        (arguments.next().as_deref(), arguments.next(), arguments.next())
-    else {
+    if arguments.next().as_deref() != Some(ARGUMENT) {
         return Ok(());
-    };
+    }
+    let Some((listen, node)) = arguments.next().zip(arguments.next()) else { return Ok(()) };
     runtime::Builder::new_current_thread().enable_all().build()?.block_on(serve(&listen, &node))
 }
 

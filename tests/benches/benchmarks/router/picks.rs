@@ -18,7 +18,8 @@ const PAUSE: Duration = Duration::from_micros(500);
 
 /// Returns the 99th percentile in microseconds.
 pub(crate) fn p99() -> Result<f64> {
-    let (model, region) = (ModelId::new("m")?, Region::new("r")?);
+    let model = ModelId::new("m")?;
+    let region = Region::new("r")?;
     let reports: BTreeMap<_, _> =
         (1..=REPLICAS).map(|id| (NodeId(id), report(id, &model, &region))).collect();
     let table = RoutingTable::build(&ClusterState::default(), &reports, |_, _| 0);

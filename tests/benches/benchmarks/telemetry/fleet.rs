@@ -104,7 +104,8 @@ impl Fleet {
         // No node serves requests, but coordinators check that they can connect.
         let address = self.connector.address.clone();
         let join = |n: usize| {
-            let (mut client, advertise) = (client.clone(), address.clone());
+            let mut client = client.clone();
+            let advertise = address.clone();
             async move {
                 let request = JoinNodeRequest {
                     boards: Vec::new(),
@@ -214,7 +215,8 @@ impl Connector {
 
 impl Node {
     fn new(id: u64, advertise: String) -> Self {
-        let (sequence, acknowledged) = (AtomicU64::new(0), AtomicU64::new(0));
+        let sequence = AtomicU64::new(0);
+        let acknowledged = AtomicU64::new(0);
         Self { id, advertise, replica: OnceLock::new(), sequence, acknowledged }
     }
 }

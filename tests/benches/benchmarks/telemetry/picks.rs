@@ -92,7 +92,8 @@ fn fresh(routing: &RoutingView) -> usize {
 
 fn picks(routing: &RoutingView, seed: u64, time: Duration) -> Result<PickSamples> {
     let random = SeededRandom::new(seed);
-    let (region, model) = (Region::new(REGION)?, ModelId::new(MODEL)?);
+    let region = Region::new(REGION)?;
+    let model = ModelId::new(MODEL)?;
     let mut samples = PickSamples::default();
     let mut last_table = 0;
     let began = Instant::now();
@@ -102,10 +103,12 @@ fn picks(routing: &RoutingView, seed: u64, time: Duration) -> Result<PickSamples
         }
         std::thread::sleep(PAUSE);
         let context = PickContext::new(&region, random.next_u64());
-        let (cpu, wall) = (cpu_now(), Instant::now());
+        let cpu = cpu_now();
+        let wall = Instant::now();
         let (cpu_end, wall_end, error, table) = routing.with_table(|table, own| {
             let picked = pick(table, &model, None, &context, own).map(|pick| pick.candidate);
-            let (cpu_end, wall_end) = (cpu_now(), Instant::now());
+            let cpu_end = cpu_now();
+            let wall_end = Instant::now();
             let is_compared = n % COMPARED == 0;
             let error = picked.map(|picked| {
                 let expected = picked.expected_with_own(own(picked.rank));
@@ -130,7 +133,8 @@ fn best(table: &RoutingTable, model: &ModelId, own: &dyn Fn(DataRank) -> InFligh
 /// Returns the CPU time of this thread.
 fn cpu_now() -> Duration {
     let time = clock_gettime(ClockId::ThreadCPUTime);
-    let (seconds, nanos) = (u64::try_from(time.tv_sec), u32::try_from(time.tv_nsec));
+    let seconds = u64::try_from(time.tv_sec);
+    let nanos = u32::try_from(time.tv_nsec);
     Duration::new(seconds.unwrap_or_default(), nanos.unwrap_or_default())
 }
 
@@ -141,7 +145,9 @@ fn summary(samples: &[PickSamples], candidates: usize, time: Duration) -> Result
         all.sort_by(f64::total_cmp);
         all
     };
-    let (cpu, wall, errors) = (sorted(|s| &s.cpu), sorted(|s| &s.wall), sorted(|s| &s.errors));
+    let cpu = sorted(|s| &s.cpu);
+    let wall = sorted(|s| &s.wall);
+    let errors = sorted(|s| &s.errors);
     Ok(PickStats {
         candidates,
         picks: cpu.len(),

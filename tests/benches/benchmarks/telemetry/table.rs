@@ -68,9 +68,11 @@ impl Line {
         let count = steps.len().max(1) as f64;
         let mean = |of: &dyn Fn(&Step) -> f64| steps.iter().map(of).sum::<f64>() / count;
         let nodes = |step: &Step| step.nodes as f64;
-        let (x, y) = (mean(&nodes), mean(&of));
+        let x = mean(&nodes);
+        let y = mean(&of);
         let together = mean(&|step| (nodes(step) - x) * (of(step) - y));
-        let (spread, rise) = (mean(&|step| (nodes(step) - x).powi(2)), mean(&|step| (of(step) - y).powi(2)));
+        let spread = mean(&|step| (nodes(step) - x).powi(2));
+        let rise = mean(&|step| (of(step) - y).powi(2));
         let explained = if rise > 0.0 && spread > 0.0 { together.powi(2) / (spread * rise) } else { 1.0 };
         Self { slope: if spread > 0.0 { together / spread } else { 0.0 }, explained }
     }

@@ -26,7 +26,9 @@ fn records_are_written_read_and_erased_through_pgbouncer_and_leave_no_session_st
         "INSERT INTO helixflow.usage SELECT copy.* FROM helixflow.usage AS original, generate_series(1, 2100) AS number,
          jsonb_populate_record(original, jsonb_build_object('id', md5(number::text))) AS copy WHERE original.request_id = 'a'",
     )?;
-    let (config, disk, tenant) = (&writer.config, Env::real().disk, "acme".parse()?);
+    let config = &writer.config;
+    let disk = Env::real().disk;
+    let tenant = "acme".parse()?;
     let find = |erases| {
         writer.runtime.block_on(find_tenant(config, &config.databases[0], disk.as_ref(), &tenant, erases))
     };
@@ -45,9 +47,11 @@ fn records_are_written_read_and_erased_through_pgbouncer_and_leave_no_session_st
 
 #[test]
 fn a_server_is_verified_by_its_authority_and_unless_the_url_has_verify_ca_by_its_name() -> Result<()> {
-    let (mut database, other) = (TestDatabase::create()?, tempfile::tempdir()?);
+    let mut database = TestDatabase::create()?;
+    let other = tempfile::tempdir()?;
     issue_certificate(other.path(), None)?;
-    let (url, wrong) = (database.url(), other.path().join("ca.crt"));
+    let url = database.url();
+    let wrong = other.path().join("ca.crt");
     let check = |query: &str, authorities: Option<&std::path::Path>, expected: &str| {
         let databases = [("eu", format!("{url}?{query}"))];
         let writer =
@@ -128,7 +132,8 @@ fn regions_replicate_without_a_superuser_and_log_no_password_on_postgres_18() ->
 
 #[test]
 fn too_few_workers_are_refused_and_the_slot_of_a_removed_region_is_shown_and_pruned() -> Result<()> {
-    let (eu, mut us) = (TestDatabase::create()?, TestDatabase::create()?);
+    let eu = TestDatabase::create()?;
+    let mut us = TestDatabase::create()?;
     let both = Writer::new("eu", &[("eu", eu.url()), ("us", us.url())], |_| ())?;
     let mut set_workers = |count: u32| {
         us.administer(&format!("ALTER SYSTEM SET max_logical_replication_workers = {count}"))?;

@@ -5,7 +5,8 @@ use super::*;
 #[test]
 fn the_binary_is_served_only_for_a_valid_join_token() -> Result<()> {
     let mut machines = Machines::new(USUAL)?;
-    let (port, dir) = (free_ports()?.to_string(), machines.path("first"));
+    let port = free_ports()?.to_string();
+    let dir = machines.path("first");
     machines.run(&[
         "init",
         "--region",
@@ -32,7 +33,8 @@ fn the_binary_is_served_only_for_a_valid_join_token() -> Result<()> {
 
     let word =
         |start: &str| line.split(' ').find(|word| word.starts_with(start)).context("a word of the line");
-    let (url, secret) = (word("https://")?, word("node.")?.split('.').nth(1).context("a secret")?);
+    let url = word("https://")?;
+    let secret = word("node.")?.split('.').nth(1).context("a secret")?;
     assert!(!url.contains(secret));
     let head = |url: &str| {
         stdout_of(
@@ -41,7 +43,8 @@ fn the_binary_is_served_only_for_a_valid_join_token() -> Result<()> {
                 .output()?,
         )
     };
-    let (answer, size) = (head(url)?, binary()?.metadata()?.len());
+    let answer = head(url)?;
+    let size = binary()?.metadata()?.len();
     assert!(
         answer.starts_with("HTTP/2 200") && answer.contains(&format!("content-length: {size}")),
         "{answer}"

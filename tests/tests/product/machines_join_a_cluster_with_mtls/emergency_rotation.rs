@@ -71,8 +71,8 @@ fn wait_until_complete(machines: &Machines) -> Result<()> {
 /// Returns the new CA certificate. The first process is the node, which keeps running.
 fn follow_the_runbook(machines: &mut Machines, first: &str) -> Result<String> {
     let mut runbook = Runbook::read()?;
-    let (config, own) =
-        (machines.path("first/coordinator.toml"), machines.path("first/coordinator/certificate.pem"));
+    let config = machines.path("first/coordinator.toml");
+    let own = machines.path("first/coordinator/certificate.pem");
     let host = ("HOST:7100", first);
     machines.running.truncate(1);
     runbook.next(machines, &[("/etc/helixflow/coordinator.toml", &config)], &["--yes"])?;
@@ -86,7 +86,8 @@ fn follow_the_runbook(machines: &mut Machines, first: &str) -> Result<String> {
     runbook.next(machines, &[host, ("TOKEN", &token)], &[])?;
     let token = runbook.next(machines, &[], &[])?;
     runbook.next(machines, &[host, ("TOKEN", &token)], &["--dir", &machines.path("node")])?;
-    let (dir, port) = (machines.path("second"), free_ports()?.to_string());
+    let dir = machines.path("second");
+    let port = free_ports()?.to_string();
     std::fs::rename(&dir, machines.path("second-before"))?;
     let token = runbook.next(machines, &[], &[])?;
     runbook.next(
@@ -108,7 +109,8 @@ fn follow_the_runbook(machines: &mut Machines, first: &str) -> Result<String> {
 /// Returns two coordinators and a node with a model, and the address of the first coordinator.
 fn form() -> Result<(Machines, String)> {
     let mut machines = Machines::new(USUAL)?;
-    let (dir, port) = (machines.path("first"), free_ports()?.to_string());
+    let dir = machines.path("first");
+    let port = free_ports()?.to_string();
     machines.run(&[
         "init",
         "--advertise",
@@ -135,10 +137,11 @@ fn form() -> Result<(Machines, String)> {
 #[test]
 fn every_process_refuses_the_old_keys_after_an_emergency_rotation() -> Result<()> {
     let (mut machines, first) = form()?;
-    let (key, access) =
-        (machines.create(&["key", "create", "acme"])?, machines.create(&["token", "issue", "acme"])?);
+    let key = machines.create(&["key", "create", "acme"])?;
+    let access = machines.create(&["token", "issue", "acme"])?;
     let join_token = machines.create(&["token", "create", "--role", "operator"])?;
-    let (stolen, trusted) = (machines.path("stolen.pem"), machines.path("authorities.pem"));
+    let stolen = machines.path("stolen.pem");
+    let trusted = machines.path("authorities.pem");
     std::fs::copy(machines.path("second/coordinator/certificate.pem"), &stolen)?;
     for address in ports(&machines)? {
         assert!(accepts(&address, &stolen)?, "{address}");

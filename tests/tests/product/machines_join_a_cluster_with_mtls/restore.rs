@@ -7,9 +7,10 @@ use super::*;
 #[test]
 fn one_command_restores_a_cluster_on_an_empty_machine() -> Result<()> {
     let mut machines = Machines::new(USUAL)?;
-    let (port, backup) = (free_ports()?.to_string(), machines.path("state.backup"));
-    let (address, [first, second]) =
-        (format!("127.0.0.1:{port}"), ["first", "second"].map(|name| machines.path(name)));
+    let port = free_ports()?.to_string();
+    let backup = machines.path("state.backup");
+    let address = format!("127.0.0.1:{port}");
+    let [first, second] = ["first", "second"].map(|name| machines.path(name));
     let place = ["--advertise", "127.0.0.1", "--port", &port];
     machines.run(&[&["init", "--region", "eu-1", "--dir", &first], &place[..]].concat())?;
     machines.start("first", "coordinator")?;

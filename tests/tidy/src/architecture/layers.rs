@@ -56,7 +56,8 @@ fn add_paths(
     prefix: Option<&[String]>,
     found: &mut Vec<Vec<String>>,
 ) {
-    let (mut path, mut names) = (prefix.map(<[_]>::to_vec), Vec::new());
+    let mut path = prefix.map(<[_]>::to_vec);
+    let mut names = Vec::new();
     for token in tokens {
         match token {
             TokenTree::Punct(punct) if punct.as_char() == ':' => {}
@@ -85,7 +86,9 @@ fn add_paths(
 
 /// Returns the module of `folder` that a file belongs to, and the other ones that it imports from.
 fn imports(folder: &str, file: &str, source: &str) -> Option<(String, BTreeSet<String>)> {
-    let (folder, module, mut paths) = (module_of(folder), module_of(file), Vec::new());
+    let folder = module_of(folder);
+    let module = module_of(file);
+    let mut paths = Vec::new();
     let child = |path: &[String]| path.strip_prefix(folder.as_slice())?.first().cloned();
     let own = child(&module)?;
     add_paths(source.parse().unwrap(), &module, None, &mut paths);
@@ -107,7 +110,8 @@ fn import_graph(folder: &str, files: &[TextFile]) -> BTreeMap<String, BTreeSet<S
 
 #[test]
 fn modules_import_only_from_the_layers_below_them() {
-    let (files, mut violations) = (text_files(workspace_root()).unwrap(), Vec::new());
+    let files = text_files(workspace_root()).unwrap();
+    let mut violations = Vec::new();
     for (folder, layers) in LAYERS {
         let graph = import_graph(folder, &files);
         assert!(layers.iter().all(|layer| graph.contains_key(*layer)), "{folder} lacks a layer");

@@ -94,7 +94,8 @@ fn an_idle_gpu_a_short_time_or_a_rounded_clock_is_not_foreign() {
         assert_eq!(after(&mut ownership(), &harmless, LIMIT, SETTLING_TIME, minute), ClockControl::Governed);
     }
     let mut ownership = ownership();
-    let (above, at_limit) = (reading(900, 1980, NONE), reading(900, 1500, ClockReasons::REQUESTED));
+    let above = reading(900, 1980, NONE);
+    let at_limit = reading(900, 1500, ClockReasons::REQUESTED);
     for n in 0..30 {
         let reading = if n % 2 == 0 { &above } else { &at_limit };
         let from = SETTLING_TIME + Duration::from_secs(2) * n;
@@ -108,7 +109,8 @@ fn an_idle_gpu_a_short_time_or_a_rounded_clock_is_not_foreign() {
 #[test]
 fn evidence_from_before_a_gap_in_the_readings_is_dropped() {
     let above = reading(900, 1980, NONE);
-    let (mut ownership, moment) = (ownership(), EVIDENCE_TIME / 2);
+    let mut ownership = ownership();
+    let moment = EVIDENCE_TIME / 2;
     after(&mut ownership, &above, LIMIT, SETTLING_TIME, moment);
     assert!(
         ownership.is_disputed(SETTLING_TIME + moment)
@@ -121,7 +123,8 @@ fn evidence_from_before_a_gap_in_the_readings_is_dropped() {
 #[test]
 fn a_missing_reading_now_and_then_does_not_hide_a_foreign_limit() {
     let above = reading(900, 1980, NONE);
-    let (mut ownership, second) = (ownership(), Duration::from_secs(1));
+    let mut ownership = ownership();
+    let second = Duration::from_secs(1);
     let noticed_at = (0..).map(|n| SETTLING_TIME + second * n).find(|now| {
         ownership.record_reading(&above, LIMIT, *now);
         assert!(ownership.control == ClockControl::Foreign || ownership.is_disputed(*now + second));

@@ -69,7 +69,8 @@ fn a_gpu_gets_better_one_state_at_a_time_after_a_quiet_time() {
 #[test]
 fn a_gpu_leaves_quarantine_through_probation_and_each_quarantine_is_longer() {
     let mut gpu = Gpu::default();
-    let (fenced, second) = (HealthSignals { is_fenced: true, ..HEALTHY }, Duration::from_secs(1));
+    let fenced = HealthSignals { is_fenced: true, ..HEALTHY };
+    let second = Duration::from_secs(1);
     assert_eq!(gpu.after(fenced, Duration::ZERO), SchedulingState::Quarantined);
     assert_eq!(gpu.after(HEALTHY, QUARANTINE.first - second), SchedulingState::Quarantined);
     assert_eq!(gpu.after(HEALTHY, second), SchedulingState::Probation);

@@ -35,7 +35,8 @@ fn the_curve_is_learned_from_the_clocks_of_the_readings() {
         curve.record(&reading(drawn(0.7), 1000), 0.7, 1.0);
     }
     for share in [0.5, 0.7, 0.9, 1.0] {
-        let (expected, watts) = (drawn(share), curve.at(share));
+        let expected = drawn(share);
+        let watts = curve.at(share);
         assert!((watts - expected).abs() < 0.05 * expected, "at {share}: {watts} W for {expected} W");
     }
 }
@@ -88,7 +89,8 @@ proptest! {
             curve.record(&reading(watts, busy), share, step);
             curve.learn();
         }
-        let (less, more) = (curve.at(lower.min(higher)), curve.at(lower.max(higher)));
+        let less = curve.at(lower.min(higher));
+        let more = curve.at(lower.max(higher));
         prop_assert!(less <= more && less > 0.0 && more <= HIGHEST_POWER);
     }
 }

@@ -82,7 +82,8 @@ fn a_trained_model_forecasts_the_next_twelve_seconds_within_two_degrees() {
     for (rises, constants) in
         [((0.03, 0.045), (3.0, 40.0)), ((0.05, 0.02), (2.0, 25.0)), ((0.012, 0.06), (6.0, 90.0))]
     {
-        let (mut zone, mut bodies) = (zone(), Bodies::new(rises, constants));
+        let mut zone = zone();
+        let mut bodies = Bodies::new(rises, constants);
         train(&mut zone, &mut bodies, 1800);
         for watts in [700.0, 100.0, 400.0] {
             let forecast = zone.forecast(watts).unwrap();
@@ -102,7 +103,8 @@ fn a_trained_model_forecasts_the_next_twelve_seconds_within_two_degrees() {
 
 #[test]
 fn an_hour_of_idling_does_not_spoil_the_fit() {
-    let (mut zone, mut bodies) = (zone(), Bodies::new((0.03, 0.045), (3.0, 40.0)));
+    let mut zone = zone();
+    let mut bodies = Bodies::new((0.03, 0.045), (3.0, 40.0));
     train(&mut zone, &mut bodies, 1800);
     for _ in 0..36_000 {
         bodies.advance(80.0);
@@ -118,7 +120,8 @@ fn an_hour_of_idling_does_not_spoil_the_fit() {
 
 #[test]
 fn hotter_air_than_in_training_raises_the_forecast_at_once() {
-    let (mut zone, mut bodies) = (zone(), Bodies::new((0.03, 0.045), (3.0, 40.0)));
+    let mut zone = zone();
+    let mut bodies = Bodies::new((0.03, 0.045), (3.0, 40.0));
     train(&mut zone, &mut bodies, 900);
     let before = zone.forecast(400.0).unwrap();
     zone.record(Some(bodies.sensed() + 10.0), None, 400.0, 0.1);
@@ -127,7 +130,8 @@ fn hotter_air_than_in_training_raises_the_forecast_at_once() {
 
 #[test]
 fn a_forecast_at_the_power_budget_reaches_the_target() {
-    let (mut zone, mut bodies) = (zone(), Bodies::new((0.03, 0.045), (3.0, 40.0)));
+    let mut zone = zone();
+    let mut bodies = Bodies::new((0.03, 0.045), (3.0, 40.0));
     train(&mut zone, &mut bodies, 900);
     let forecast = zone.forecast(zone.power_budget(2.0)).unwrap();
     assert!((forecast - (LIMIT - 2.0 - zone.scatter)).abs() < 0.01, "{forecast}");
@@ -162,7 +166,8 @@ proptest! {
 
     #[test]
     fn more_power_never_forecasts_less_heat(less in 0f64..5000.0, more in 0f64..5000.0, seconds in 1u32..300) {
-        let (mut zone, mut bodies) = (zone(), Bodies::new((0.03, 0.045), (3.0, 40.0)));
+        let mut zone = zone();
+        let mut bodies = Bodies::new((0.03, 0.045), (3.0, 40.0));
         train(&mut zone, &mut bodies, seconds);
         prop_assert!(zone.forecast(less.min(more)) <= zone.forecast(less.max(more)));
     }

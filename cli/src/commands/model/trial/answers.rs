@@ -68,8 +68,8 @@ pub(super) async fn chat(caller: &Caller, api: Api) -> Outcome {
 }
 
 pub(super) async fn reasoning(caller: &Caller, api: Api) -> Outcome {
-    let (mut request, (key, value)) =
-        (api.request(&[user("What is 17 plus 25?")], caller.answer_tokens()), api.reasoning());
+    let mut request = api.request(&[user("What is 17 plus 25?")], caller.answer_tokens());
+    let (key, value) = api.reasoning();
     request[key] = value;
     let answer = caller.ask(api, request).await?;
     let text = text_of(&answer)?;
@@ -138,8 +138,8 @@ pub(super) async fn structured_output(caller: &Caller) -> Outcome {
     request["response_format"] =
         json!({ "type": "json_schema", "json_schema": { "name": "city", "strict": true, "schema": schema } });
     let answer = caller.ask(Api::ChatCompletions, request).await?;
-    let (text, next_step) =
-        (text_of(&answer)?, "try the model without speculative decoding, and check its `reasoning_parser`");
+    let text = text_of(&answer)?;
+    let next_step = "try the model without speculative decoding, and check its `reasoning_parser`";
     let value: Value = serde_json::from_str(text).unwrap_or_default();
     if matches!(value["city_name"].as_str(), Some("Paris" | "Rome")) && value["is_capital"].is_boolean() {
         return Ok(value.to_string());
@@ -165,7 +165,8 @@ pub(super) async fn filler(caller: &Caller, seed: u64, tokens: u32) -> Result<St
         caller.ask(Api::ChatCompletions, request).await.map(|answer| answer.prompt_tokens)
     };
     let samples = SAMPLE_SENTENCES.max(u64::from(tokens) / 200).min(200);
-    let (template, sample) = (count("").await?, count(&sentences(1, samples)).await?);
+    let template = count("").await?;
+    let sample = count(&sentences(1, samples)).await?;
     let count =
         u64::from(tokens).saturating_sub(template) * samples / sample.saturating_sub(template).max(samples);
     Ok(sentences(caller.salt ^ seed, count))
@@ -181,7 +182,8 @@ pub(super) async fn prefix_cache(caller: &Caller) -> Outcome {
         caller.ask(Api::ChatCompletions, request)
     };
     let first = turn(&messages).await?;
-    let (tokens, mut most_cached) = (first.prompt_tokens, 0);
+    let tokens = first.prompt_tokens;
+    let mut most_cached = 0;
     for number in 2..=CACHE_TURNS {
         messages.extend([json!({ "role": "assistant", "content": "Noted." }), user("Go on.")]);
         let cached = turn(&messages).await?.cached_tokens.min(tokens);
@@ -200,7 +202,8 @@ pub(super) async fn prefix_cache(caller: &Caller) -> Outcome {
 
 pub(super) async fn long_context(caller: &Caller) -> Outcome {
     // A small model that has found a longer number often writes only its first token.
-    let (code, answer_tokens) = (100 + caller.salt % 900, caller.answer_tokens().min(caller.context / 16));
+    let code = 100 + caller.salt % 900;
+    let answer_tokens = caller.answer_tokens().min(caller.context / 16);
     // The margin is for the question, and for the error of the estimate.
     let notes =
         filler(caller, 2, (caller.context - answer_tokens).saturating_sub(caller.context / 20 + 100)).await?;

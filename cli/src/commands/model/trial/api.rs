@@ -74,7 +74,8 @@ impl Api {
             Self::Messages => json!({ "messages": messages, "max_tokens": max_tokens }),
             Self::Responses => json!({ "input": messages, "max_output_tokens": max_tokens, "store": false }),
         };
-        (request["stream"], request["temperature"]) = (json!(true), json!(0));
+        request["stream"] = json!(true);
+        request["temperature"] = json!(0);
         request
     }
 
@@ -169,7 +170,8 @@ impl ReceivedAnswer {
     }
 
     fn read_chunk(&mut self, event: &Value) {
-        let (choice, usage) = (&event["choices"][0], &event["usage"]);
+        let choice = &event["choices"][0];
+        let usage = &event["usage"];
         self.text += text(&choice["delta"]["content"]);
         self.reasoning += text(&choice["delta"]["reasoning_content"]);
         for call in choice["delta"]["tool_calls"].as_array().into_iter().flatten() {
@@ -179,16 +181,18 @@ impl ReceivedAnswer {
             self.add_arguments(&call["function"]["arguments"]);
         }
         if let Some(reason) = choice["finish_reason"].as_str() {
-            (self.has_ended, self.is_cut) = (true, reason == "length");
+            self.has_ended = true;
+            self.is_cut = reason == "length";
         }
         if let Some(tokens) = usage["prompt_tokens"].as_u64() {
-            (self.prompt_tokens, self.cached_tokens) =
-                (tokens, usage["prompt_tokens_details"]["cached_tokens"].as_u64().unwrap_or(0));
+            self.prompt_tokens = tokens;
+            self.cached_tokens = usage["prompt_tokens_details"]["cached_tokens"].as_u64().unwrap_or(0);
         }
     }
 
     fn read_message_event(&mut self, event: &Value) {
-        let (block, delta) = (&event["content_block"], &event["delta"]);
+        let block = &event["content_block"];
+        let delta = &event["delta"];
         if block["type"] == "tool_use" {
             self.begin_call(&block["id"], &block["name"]);
         }
@@ -196,7 +200,8 @@ impl ReceivedAnswer {
         self.reasoning += text(&delta["thinking"]);
         self.add_arguments(&delta["partial_json"]);
         if let Some(reason) = delta["stop_reason"].as_str() {
-            (self.has_ended, self.is_cut) = (true, reason == "max_tokens");
+            self.has_ended = true;
+            self.is_cut = reason == "max_tokens";
         }
     }
 
@@ -211,7 +216,8 @@ impl ReceivedAnswer {
             }
             "response.function_call_arguments.delta" => self.add_arguments(&event["delta"]),
             kind @ ("response.completed" | "response.incomplete") => {
-                (self.has_ended, self.is_cut) = (true, kind == "response.incomplete");
+                self.has_ended = true;
+                self.is_cut = kind == "response.incomplete";
             }
             _ => {}
         }

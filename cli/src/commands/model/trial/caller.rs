@@ -83,7 +83,8 @@ impl Caller {
         let response = response.map_err(|error| {
             failed(format!("the HTTP API cannot be reached: {error}"), "look at `helixflow status`")
         })?;
-        let (status, body) = (response.status(), response.into_body());
+        let status = response.status();
+        let body = response.into_body();
         if status.is_success() {
             return Ok(AnswerStream {
                 caller: self,

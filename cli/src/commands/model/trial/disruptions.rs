@@ -190,7 +190,8 @@ impl<'a> Disruptor<'a> {
             .as_ref()
             .and_then(|key| client.clone().with_key(key).ok())
             .unwrap_or_else(|| client.clone());
-        let (mut replica, mut received) = (0, 0);
+        let mut replica = 0;
+        let mut received = 0;
         let streamed = caller.in_time(async {
             let mut stream = user.with_any_numerics().chat(request).await?;
             loop {
@@ -277,7 +278,8 @@ impl<'a> Disruptor<'a> {
     }
 
     async fn limit_clock(&self, served: &Served) -> Outcome {
-        let (client, status) = (self.replicas.client, self.replicas.status().await?);
+        let client = self.replicas.client;
+        let status = self.replicas.status().await?;
         let found = ready(&status, served).find_map(|(node, replica)| Some((node, replica.gpus.first()?)));
         let (node, id) = found.ok_or_else(|| skipped("no replica has a GPU"))?;
         let read = |status: &ShownStatus, find: &dyn Fn(&ShownGpu) -> Option<u32>| {

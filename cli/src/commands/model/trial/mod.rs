@@ -125,7 +125,8 @@ impl Row {
 
 /// Returns the checks in their order. None of them has begun.
 fn checks<'a>(args: &Args, disruptor: &'a Disruptor<'a>) -> Vec<(String, LocalBoxFuture<'a, Outcome>)> {
-    let (replicas, mut all) = (&disruptor.replicas, Vec::new());
+    let replicas = &disruptor.replicas;
+    let mut all = Vec::new();
     let caller = replicas.caller;
     for api in Api::ALL {
         all.push((format!("chat, {api}"), answers::chat(caller, api).boxed_local()));
@@ -165,10 +166,11 @@ pub(super) fn run(args: &Args) -> anyhow::Result<ExitCode> {
         args.disrupt.iter().for_each(|kind| terminal::message(kind.effect()));
         ensure!(terminal::confirm("disrupt")?, "nothing was tested");
     }
-    let (disruptor, mut rows) =
-        (Disruptor::new(Replicas { client: &session.client, caller: &caller }), Vec::new());
+    let disruptor = Disruptor::new(Replicas { client: &session.client, caller: &caller });
+    let mut rows = Vec::new();
     let is_complete = session.wait(unless_interrupted(async {
-        let (all, mut bar) = (checks(args, &disruptor), Progress::new("test", PROGRESS));
+        let all = checks(args, &disruptor);
+        let mut bar = Progress::new("test", PROGRESS);
         let count = all.len() as u64;
         for (title, check) in all {
             bar.show(&title, rows.len() as u64, count);

@@ -111,7 +111,8 @@ impl Replicas<'_> {
 
     /// The node forgets a cancelled request at once, so the evidence is the KV usage that the engine itself reports.
     pub(super) async fn cancellation(&self) -> Outcome {
-        let (served, request) = (self.served().await?, self.endless_request().await?);
+        let served = self.served().await?;
+        let request = self.endless_request().await?;
         let usage = |status: &ShownStatus| {
             let each = ready(status, &served)
                 .map(|(_, one)| (one.active + one.queued, one.kv_pages_total - one.kv_pages_free));
@@ -157,7 +158,8 @@ impl Replicas<'_> {
             dry_run: true,
             ..Default::default()
         };
-        let (applied, status) = (self.client.apply_deployments(request).await?, self.status().await?);
+        let applied = self.client.apply_deployments(request).await?;
+        let status = self.status().await?;
         let estimates: Vec<_> = applied.deployments.iter().flat_map(|one| &one.estimates).collect();
         let sized = ready(&status, &served)
             .filter(|(_, one)| ![0, helixflow_node::UNKNOWN_KV_PAGES].contains(&one.kv_pages_total));

@@ -219,7 +219,8 @@ fn a_flood_of_errors_is_a_few_events() -> Result<()> {
 
 #[test]
 fn a_spent_budget_leaves_room_for_a_panic_and_returns_after_a_minute() {
-    let (mut budget, now) = (Budget::default(), Instant::now());
+    let mut budget = Budget::default();
+    let now = Instant::now();
     let admitted = (0..100).filter_map(|line| budget.admit(&LIMITS, now, &line.to_string(), Level::Error));
     assert_eq!(admitted.count(), 30);
     assert_eq!(budget.admit(&LIMITS, now, "panic", Level::Fatal), Some(70));

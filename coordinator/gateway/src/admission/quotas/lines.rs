@@ -21,7 +21,8 @@ impl Quotas {
 
     /// Returns the limit whose reserve a line with this many expected tokens would take.
     pub(crate) fn line_limit(&self, context: &CallContext, tokens: u64) -> Option<LineLimit> {
-        let (month, now) = (self.month(), self.now());
+        let month = self.month();
+        let now = self.now();
         self.of(context).iter().find_map(|quota| {
             let recorded = self.state.borrow().used_in(month, &quota.0);
             let used = Consumption { month: recorded, ..self.shares.lock().consumption(&quota.0) };
@@ -36,14 +37,16 @@ impl Quotas {
         tokens: u64,
     ) -> Result<LineReservation, LineLimit> {
         self.line_limit(context, tokens).map_or(Ok(()), Err)?;
-        let (quotas, mut lines) = (self.of(context), self.lines.lock());
+        let quotas = self.of(context);
+        let mut lines = self.lines.lock();
         quotas.iter().for_each(|(consumer, _)| lines.begin(consumer, tokens, self.now()));
         Ok(LineReservation { by: Arc::clone(self), quotas, tokens })
     }
 
     /// Charges the tokens of a line's result.
     pub(crate) fn charge_line(&self, context: &CallContext, tokens: u64) {
-        let (quotas, month) = (self.of(context), self.month());
+        let quotas = self.of(context);
+        let month = self.month();
         for (consumer, _) in quotas.iter() {
             let recorded = self.state.borrow().used_in(month, consumer);
             self.lines.lock().charge(consumer, tokens, recorded, month, self.now());

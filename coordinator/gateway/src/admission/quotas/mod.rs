@@ -93,7 +93,8 @@ impl Quotas {
         redis: Option<Arc<RedisCounters>>,
     ) -> (Arc<Self>, mpsc::Receiver<Waiting>) {
         let (waiting, asked) = mpsc::channel(MAX_WAITING);
-        let (origin, places) = (Instant::now(), FairLimit::new(MAX_WAITING * 2 / 3));
+        let origin = Instant::now();
+        let places = FairLimit::new(MAX_WAITING * 2 / 3);
         (
             Arc::new(Self {
                 state,
@@ -252,7 +253,8 @@ impl Quotas {
     }
 
     fn admission_with(self: &Arc<Self>, quotas: AppliedQuotas, place: Option<Place>) -> Admission {
-        let (by, now) = (Arc::clone(self), Instant::now());
+        let by = Arc::clone(self);
+        let now = Instant::now();
         Admission(Some(Admitted {
             by,
             quotas,
@@ -368,7 +370,9 @@ fn level_headers([requests, tokens]: [Option<Level>; 2]) -> MetadataMap {
         ];
         for (which, value) in values {
             let key = AsciiMetadataKey::from_bytes(format!("x-ratelimit-{which}-{what}").as_bytes());
-            if let (Ok(key), Ok(value)) = (key, value.parse()) {
+            if let Ok(key) = key
+                && let Ok(value) = value.parse()
+            {
                 headers.insert(key, value);
             }
         }

@@ -174,7 +174,8 @@ impl RedisCounters {
             process: random.next_u64(),
             requests: AtomicU64::new(0),
         });
-        let (connecting, telling) = (Arc::clone(&counters), Arc::clone(&counters));
+        let connecting = Arc::clone(&counters);
+        let telling = Arc::clone(&counters);
         let tell = ReceiverStream::new(told).for_each_concurrent(MAX_AT_ONCE, move |news| {
             let counters = Arc::clone(&telling);
             async move { counters.tell(news).await }
@@ -308,11 +309,11 @@ impl RedisCounters {
 
     /// Returns the number of a tenant's counters, and removes them if `erases`.
     pub async fn find_tenant(&self, tenant: &TenantId, erases: bool) -> Result<u64, String> {
-        let (script, any_key) = (
-            Script::new(include_str!("redis_erase.lua")),
-            key(&Consumer::Tenant(tenant.clone()), "requests"),
-        );
-        let (mut cursor, mut count, mut failures) = (0_u64, 0, 0);
+        let script = Script::new(include_str!("redis_erase.lua"));
+        let any_key = key(&Consumer::Tenant(tenant.clone()), "requests");
+        let mut cursor = 0_u64;
+        let mut count = 0;
+        let mut failures = 0;
         loop {
             let mut call = script.key(&any_key);
             call.arg(cursor).arg(format!("helixflow:{{{tenant}}}:*")).arg(u8::from(erases));
@@ -323,11 +324,15 @@ impl RedisCounters {
             };
             match page {
                 Ok((0, found)) => return Ok(count + found),
-                Ok((next, found)) => (cursor, count) = (next, count + found),
+                Ok((next, found)) => {
+                    cursor = next;
+                    count += found;
+                }
                 Err(problem) if failures == MAX_SCAN_FAILURES => return Err(problem),
                 Err(_) => {
                     // The next server may be another one, with other cursors.
-                    (cursor, failures) = (0, failures + 1);
+                    cursor = 0;
+                    failures += 1;
                     sleep(CONNECT_TIMEOUT).await;
                 }
             }
@@ -344,7 +349,8 @@ impl RedisCounters {
         for (_, quota) in quotas.iter() {
             arguments.extend(limits(quota).map(|limit| limit.map_or(-1, |limit| limit as i64).to_string()));
         }
-        let (redis, quotas) = (Arc::clone(self), Arc::clone(quotas));
+        let redis = Arc::clone(self);
+        let quotas = Arc::clone(quotas);
         let mut place = Place { redis, quotas, id, is_taken: true, levels: [None, None] };
         let answer = self.run(&place.quotas, &arguments).await.ok_or(self.config.on_failure)?;
         match answer.as_slice() {

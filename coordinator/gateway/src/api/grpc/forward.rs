@@ -38,8 +38,13 @@ impl Forwarder {
         let (mut head, body) = request.into_parts();
         let node = head.headers.remove(NODE).and_then(|id| id.to_str().ok()?.parse().ok());
         let node = node.and_then(|id| self.0.current.load().node_in_region(NodeId(id), &self.0.region));
-        let (Some(node), Some(path), Ok(place)) = (node, head.uri.path_and_query(), self.0.take_place())
-        else {
+        let Some(node) = node else {
+            return Err(refusal());
+        };
+        let Some(path) = head.uri.path_and_query() else {
+            return Err(refusal());
+        };
+        let Ok(place) = self.0.take_place() else {
             return Err(refusal());
         };
         let body = timeout(START_TIMEOUT, Limited::new(body, FRAME_HEADER + MAX_MESSAGE).collect()).await;

@@ -47,14 +47,17 @@ impl GuardedMessages {
         if !self.read(&mut frame, FRAME_HEADER, unread).await? {
             return Ok(Some(frame.freeze()));
         }
-        let (flag, length) = (frame[0], (&frame[1..]).get_u32() as usize);
+        let flag = frame[0];
+        let length = (&frame[1..]).get_u32() as usize;
         if length > MAX_REQUEST {
             return Err(too_large(&format!("it has {length} bytes, and the limit is {MAX_REQUEST}")));
         }
         if !self.read(&mut frame, FRAME_HEADER + length, unread).await? {
             return Ok(Some(frame.freeze()));
         }
-        if let (1, Some(coding)) = (flag, self.coding) {
+        if let 1 = flag
+            && let Some(coding) = self.coding
+        {
             frame = Box::pin(self.decompress(coding, frame)).await?;
         }
         let message = &frame[FRAME_HEADER..];

@@ -85,14 +85,16 @@ impl InferenceService for Inference {
         &self,
         mut request: Request<GenerateRequest>,
     ) -> Result<Response<NativeStream>, Status> {
-        let (ticket, native) = (take_ticket(&mut request)?, Some(NativeClient::of(&request)));
+        let ticket = take_ticket(&mut request)?;
+        let native = Some(NativeClient::of(&request));
         let idempotency = idempotency(&request, &ticket.context);
         let prompt = ClientPrompt { native, idempotency, ..request.into_inner().try_into()? };
         Ok(answer(self.run(prompt, &ticket).await?))
     }
 
     async fn chat(&self, mut request: Request<ChatRequest>) -> Result<Response<NativeStream>, Status> {
-        let (ticket, native) = (take_ticket(&mut request)?, Some(NativeClient::of(&request)));
+        let ticket = take_ticket(&mut request)?;
+        let native = Some(NativeClient::of(&request));
         let idempotency = idempotency(&request, &ticket.context);
         let prompt = ClientPrompt { native, idempotency, ..request.into_inner().try_into()? };
         Ok(answer(self.run(prompt, &ticket).await?))
@@ -122,7 +124,8 @@ impl InferenceService for Inference {
     }
 
     async fn explain(&self, request: Request<ExplainRequest>) -> Result<Response<ExplainResponse>, Status> {
-        let (context, id) = (CallContext::of(&request)?, &request.get_ref().request_id);
+        let context = CallContext::of(&request)?;
+        let id = &request.get_ref().request_id;
         let unknown = || {
             let message = "this coordinator has no record of the request: ask the coordinator that served it";
             RequestError::new(Reason::UnknownRequest, message)
@@ -146,7 +149,8 @@ impl InferenceService for Inference {
 /// Hashes the idempotency key of a call together with its caller, so that the keys of others do not matter.
 fn idempotency<T>(request: &Request<T>, context: &CallContext) -> Option<u128> {
     let key = request.metadata().get(IDEMPOTENCY_KEY).filter(|key| !key.is_empty())?;
-    let (user, api_key) = (context.user.as_deref(), context.key.as_ref().map(|key| key.as_str()));
+    let user = context.user.as_deref();
+    let api_key = context.key.as_ref().map(|key| key.as_str());
     let [tenant, user, api_key] =
         [Some(context.tenant.as_str()), user, api_key].map(|name| name.unwrap_or_default().as_bytes());
     Some(digest(&[tenant, user, api_key, key.as_bytes()]))

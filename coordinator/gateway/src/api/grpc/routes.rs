@@ -39,8 +39,8 @@ pub(crate) struct GatewayRoutes {
 impl GatewayRoutes {
     /// Guards the messages of an inference service. Returns the ticket of a call whose refusal is recorded.
     fn guard(&self, request: &mut Request<Body>) -> Option<Ticket> {
-        let (kind, operation) =
-            (MessageType::of_method(request.uri().path())?, operation(request.uri().path()));
+        let kind = MessageType::of_method(request.uri().path())?;
+        let operation = operation(request.uri().path());
         let ticket =
             self.inference.ticket(operation.unwrap_or_default(), request.extensions().get().cloned()?);
         let coding = match request.headers().get("grpc-encoding").map(HeaderValue::as_bytes) {
@@ -48,7 +48,8 @@ impl GatewayRoutes {
             Some(b"deflate") => Some(ContentCoding::Deflate),
             _ => None,
         };
-        let (body, inference) = (std::mem::take(request.body_mut()), self.inference.clone());
+        let body = std::mem::take(request.body_mut());
+        let inference = self.inference.clone();
         *request.body_mut() =
             GuardedMessages { body, kind, coding, ticket: ticket.clone(), inference }.into_body();
         request.extensions_mut().insert(ticket.clone());

@@ -83,7 +83,8 @@ where
     S: Clone + Send + 'static,
     B: http_body::Body<Data = Bytes, Error = Status> + Send + 'static,
 {
-    let (peer, address) = (connection.connect_info(), connection.remote_address());
+    let peer = connection.connect_info();
+    let address = connection.remote_address();
     let call = service_fn(move |mut request: Request<Incoming>| {
         request.extensions_mut().insert(peer.clone());
         if let Some(address) = address {
@@ -102,7 +103,8 @@ where
         .initial_stream_window_size(WINDOW)
         .initial_connection_window_size(WINDOW)
         .serve_connection(TokioIo::new(connection), call);
-    let (connection, stopped) = (Box::pin(connection), WhenWoken::new(stop.cancelled_owned().boxed()));
+    let connection = Box::pin(connection);
+    let stopped = WhenWoken::new(stop.cancelled_owned().boxed());
     task.execute(async move {
         let outcome = match select(connection, stopped).await {
             Either::Left((outcome, _)) => outcome,
@@ -127,12 +129,16 @@ mod tests {
 
     #[tokio::test]
     async fn a_connection_writes_its_tokens_before_those_of_the_next_are_handled() {
-        let (tasks, steps, arrival) =
-            (TaskTracker::new(), Arc::new(Mutex::new(Vec::new())), Arc::new(Notify::new()));
+        let tasks = TaskTracker::new();
+        let steps = Arc::new(Mutex::new(Vec::new()));
+        let arrival = Arc::new(Notify::new());
         for _ in 0..2 {
-            let (task, (queue, mut queued)) = (ConnectionTask::spawn(&tasks), watch::channel(()));
+            let task = ConnectionTask::spawn(&tasks);
+            let (queue, mut queued) = watch::channel(());
             for _ in 0..2 {
-                let (steps, arrival, queue) = (Arc::clone(&steps), Arc::clone(&arrival), queue.clone());
+                let steps = Arc::clone(&steps);
+                let arrival = Arc::clone(&arrival);
+                let queue = queue.clone();
                 task.execute(async move {
                     arrival.notified().await;
                     steps.lock().push("handle");
@@ -155,7 +161,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_call_that_panics_ends_no_other() {
-        let (tasks, (sender, sent)) = (TaskTracker::new(), tokio::sync::oneshot::channel());
+        let tasks = TaskTracker::new();
+        let (sender, sent) = tokio::sync::oneshot::channel();
         let task = ConnectionTask::spawn(&tasks);
         task.execute(async { panic!("on purpose") });
         task.execute(async { sender.send(()).expect("a receiver") });

@@ -102,7 +102,8 @@ mod tests {
 
     #[test]
     fn nested_messages_are_counted_and_the_contents_of_strings_are_not() {
-        let (content, tool_calls) = ("\n\0".repeat(50), vec![ToolCall::default(); 3]);
+        let content = "\n\0".repeat(50);
+        let tool_calls = vec![ToolCall::default(); 3];
         let messages = vec![ChatTurn { content, tool_calls, ..Default::default() }; 2];
         let chat =
             ChatRequest { input: Some(ChatInput { messages, ..Default::default() }), ..Default::default() };

@@ -42,7 +42,8 @@ impl Chat {
         adapter: A,
     ) -> Result<Response, RequestError> {
         let Self { model, mut input, sampling, seed, is_stream } = self;
-        let (has_images, has_openai_code) = (input.images().next().is_some(), api.has_openai_codes);
+        let has_images = input.images().next().is_some();
+        let has_openai_code = api.has_openai_codes;
         let worded = move |error| RequestError { has_openai_code, ..reword(error, A::API, has_images) };
         let schema = chat::prepare(&mut input, ignored).map_err(worded)?;
         let prompt = ClientPrompt::with_model_defaults(model, Prompt::ChatInput(input), sampling);

@@ -41,7 +41,8 @@ pub(super) async fn read(
 
 /// Receives a body. It takes memory as it arrives, so that slow clients do not hold that of others.
 async fn receive(body: Body, limit: usize, ticket: &Ticket) -> Result<Vec<u8>, ApiError> {
-    let (mut received, mut pieces) = (Vec::new(), body.into_data_stream());
+    let mut received = Vec::new();
+    let mut pieces = body.into_data_stream();
     while let Some(piece) = pieces.next().await {
         let piece = piece
             .map_err(|error| RequestError::invalid("", format!("the request body is incomplete: {error}")))?;

@@ -173,7 +173,8 @@ impl TryFrom<ChatTurn> for Turn {
             return Err(RequestError::invalid("messages", text));
         }
         let mut turn = Self::new(&role);
-        (turn.tool_call_id, turn.name) = (tool_call_id, name);
+        turn.tool_call_id = tool_call_id;
+        turn.name = name;
         for ChatCall { id, function, .. } in tool_calls.into_iter().flatten() {
             turn.push_call(id, function.name, function.arguments);
         }

@@ -124,8 +124,9 @@ impl ChatTools {
 /// Claude Code's search tool tells the model to expect this form.
 fn definition(tool: &ToolDefinition) -> String {
     let description = tool.description.as_ref().map(|text| format!(r#""description":{},"#, json!(text)));
-    let (name, description, parameters) =
-        (json!(tool.name), description.unwrap_or_default(), &tool.parameters);
+    let name = json!(tool.name);
+    let description = description.unwrap_or_default();
+    let parameters = &tool.parameters;
     format!(
         r#"<functions><function>{{"name":{name},{description}"parameters":{parameters}}}</function></functions>"#
     )

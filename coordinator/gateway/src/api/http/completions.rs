@@ -194,8 +194,8 @@ pub(super) async fn create(State(api): State<HttpApi>, request: Request) -> Resu
     let (mut request, options) =
         parameters::read::<CompletionRequest>(body, unsupported::FOR_COMPLETIONS, &ignored)?;
     request.prompt = token_ids.unwrap_or(request.prompt);
-    let (is_stream, stream_options) =
-        (request.stream.unwrap_or_default(), request.stream_options.unwrap_or_default());
+    let is_stream = request.stream.unwrap_or_default();
+    let stream_options = request.stream_options.unwrap_or_default();
     let choices = options.choices();
     let (prompts, echo) = request.into_prompts(options, &ignored)?;
     let may_wake = is_stream

@@ -88,7 +88,8 @@ impl Completion {
     pub(super) async fn read(
         mut messages: BoxStream<'static, Result<GenerateResponse, RequestError>>,
     ) -> Result<Self, RequestError> {
-        let (mut events, mut choices) = (CompletionEvents::new(true), BTreeMap::new());
+        let mut events = CompletionEvents::new(true);
+        let mut choices = BTreeMap::new();
         while let Some(message) = messages.try_next().await? {
             if let Some(piece) = events.piece(message) {
                 let index = piece.index;
@@ -135,7 +136,8 @@ impl CompletionEvents {
                 return Some(CompletionChoice { index, text: chunk.text, logprobs, finish_reason: None });
             }
             Event::ChoiceEnd(end) => {
-                let (index, finish_reason) = (end.choice as usize, Some(finish_reason(end.reason())));
+                let index = end.choice as usize;
+                let finish_reason = Some(finish_reason(end.reason()));
                 self.lengths.entry(index).or_default();
                 self.head.other_numerics_from = self.head.other_numerics_from.or(end.other_numerics_from);
                 return Some(CompletionChoice { index, finish_reason, ..CompletionChoice::default() });

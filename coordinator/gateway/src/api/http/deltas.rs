@@ -86,7 +86,8 @@ impl EventReader {
             }
             Some(Event::ChoiceEnd(end)) => self.finish(end),
             Some(Event::End(end)) => {
-                let (tokens, reasoning_tokens) = (end.usage.unwrap_or_default(), self.reasoning_tokens);
+                let tokens = end.usage.unwrap_or_default();
+                let reasoning_tokens = self.reasoning_tokens;
                 vec![ChatEvent::End(ChatUsage { tokens, reasoning_tokens })]
             }
             None => Vec::new(),
@@ -99,14 +100,16 @@ impl EventReader {
         deltas: Vec<ChatDelta>,
         mut logprobs: Vec<TokenLogprobs>,
     ) -> Vec<ChatEvent> {
-        let (tally, mut events) = (self.tallies.entry(choice).or_default(), Vec::new());
+        let tally = self.tallies.entry(choice).or_default();
+        let mut events = Vec::new();
         for kind in deltas.into_iter().filter_map(|delta| delta.kind) {
             let tokens = std::mem::take(&mut tally.silent_tokens);
             match kind {
                 Kind::Reasoning(_) => self.reasoning_tokens += tokens,
                 Kind::Call(_) => tally.calls += 1,
                 Kind::MalformedCall(_) => {
-                    (tally.calls, tally.has_malformed_call) = (tally.calls.saturating_sub(1), true);
+                    tally.calls = tally.calls.saturating_sub(1);
+                    tally.has_malformed_call = true;
                 }
                 Kind::Text(_) | Kind::Arguments(_) => {}
             }
@@ -121,7 +124,8 @@ impl EventReader {
     }
 
     fn finish(&mut self, end: ChoiceEnd) -> Vec<ChatEvent> {
-        let (choice, reason) = (end.choice, end.reason());
+        let choice = end.choice;
+        let reason = end.reason();
         let mut events = self.deltas(choice, end.deltas, Vec::new());
         let tally = self.tallies.remove(&choice).unwrap_or_default();
         // A stream has sent the beginning of a broken call, which its client would run with the others.

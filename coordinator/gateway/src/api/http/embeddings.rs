@@ -135,7 +135,8 @@ pub(super) async fn create(State(api): State<HttpApi>, request: Request) -> Resu
     let Admitted { ticket, ignored, body, token_ids } = api.admit(request, BodyKind::Input).await?;
     let mut request: EmbeddingsRequest = parameters::read_own(body, &ignored)?;
     request.input = token_ids.unwrap_or(request.input);
-    let (format, dimensions) = (request.encoding_format.unwrap_or_default(), request.dimensions);
+    let format = request.encoding_format.unwrap_or_default();
+    let dimensions = request.dimensions;
     let response = api.inference.run_embedding(request.into_native(), &ticket, None).await?;
     let (quota_headers, response, _) = response.into_parts();
     check_dimensions(dimensions, &response)?;

@@ -55,7 +55,8 @@ pub(super) fn ticket(request: &Request) -> Result<Ticket, RequestError> {
 impl HttpApi {
     /// Reads a request, and admits it by its `model` before anything else is done with it.
     pub(super) async fn admit(&self, request: Request, kind: BodyKind) -> Result<Admitted, ApiError> {
-        let (mut ticket, ignored) = (ticket(&request)?, IgnoredFields::of(&request));
+        let mut ticket = ticket(&request)?;
+        let ignored = IgnoredFields::of(&request);
         json_body::check_type(request.headers())?;
         let bytes = body::read(request, kind.limit(), &ticket, self.inference.decompressor()).await?;
         let JsonBody { members, token_ids } = json_body::parse(bytes, kind, &ticket)?;

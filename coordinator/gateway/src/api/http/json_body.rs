@@ -88,14 +88,17 @@ pub(super) fn parse(mut json: Vec<u8>, kind: BodyKind, ticket: &Ticket) -> Resul
     if json.starts_with(BYTE_ORDER_MARK) {
         json.drain(..BYTE_ORDER_MARK.len());
     }
-    let (bytes, mut values, mut token_ids) = (json.len(), count_values(&json), None);
+    let bytes = json.len();
+    let mut values = count_values(&json);
+    let mut token_ids = None;
     if values > max_values(bytes)
         && let Some(field) = kind.find_token_ids(&json)
         && let Some(ids) = parse_token_ids(&json[field.clone()], max_values(bytes))
     {
         ticket.charge_body(2 * values * size_of::<u32>())?;
         json.splice(field, *b"[0]");
-        (values, token_ids) = (count_values(&json), Some(ids));
+        values = count_values(&json);
+        token_ids = Some(ids);
     }
     check_values(values, bytes).map_err(|error| ApiError::with_code(StatusCode::PAYLOAD_TOO_LARGE, error))?;
     ticket.charge_body(parsed_bytes(bytes, values))?;

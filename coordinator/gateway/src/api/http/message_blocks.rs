@@ -201,7 +201,8 @@ pub(super) fn turns(role: &str, content: Blocks, tools: &mut ChatTools) -> Resul
         Blocks::Text(text) => vec![Block::Text { text }],
         Blocks::List(blocks) => blocks,
     };
-    let (mut turn, mut turns) = (Turn::new(role), Vec::new());
+    let mut turn = Turn::new(role);
+    let mut turns = Vec::new();
     turn.lacks_content = blocks.is_empty();
     for block in blocks {
         match block {

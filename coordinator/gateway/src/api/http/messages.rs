@@ -175,7 +175,8 @@ pub(super) async fn create(State(api): State<HttpApi>, request: Request) -> Resu
     if !options.has_max_tokens() {
         return Err(RequestError::invalid("max_tokens", "missing required parameter: max_tokens").into());
     }
-    let (input, seed) = (request.take_input(template, is_claude_code, &ignored)?, options.seed());
+    let input = request.take_input(template, is_claude_code, &ignored)?;
+    let seed = options.seed();
     let mut sampling = options.into_sampling(NO_TOKEN_LIMIT);
     sampling.stop.extend(request.stop_sequences);
     // The API has no choices.

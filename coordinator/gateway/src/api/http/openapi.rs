@@ -155,7 +155,8 @@ fn id_parameter() -> Value {
 }
 
 fn add_batches(paths: &mut Value, schemas: &mut Schemas) {
-    let (file, batch) = (schemas.answer::<FileObject>(), schemas.answer::<BatchObject>());
+    let file = schemas.answer::<FileObject>();
+    let batch = schemas.answer::<BatchObject>();
     let binary = json!({ "type": "string", "format": "binary" });
     for (path, method, id, summary, answer) in [
         ("/v1/files", "post", "createFile", "Upload a file of requests", &file),

@@ -213,7 +213,8 @@ mod tests {
     }
 
     fn read_json(body: Value) -> Result<(Sampling, String), String> {
-        let (Value::Object(body), ignored) = (body, IgnoredFields::default()) else { panic!("no object") };
+        let Value::Object(body) = body else { panic!("no object") };
+        let ignored = IgnoredFields::default();
         let read = read::<Model>(body, unsupported::FOR_CHATS, &ignored);
         let (request, options) = read.map_err(|error| error.message)?;
         assert_eq!(request.model, "m");

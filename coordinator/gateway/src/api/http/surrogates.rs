@@ -15,7 +15,8 @@ pub(super) fn parse_json(json: &[u8]) -> serde_json::Result<Value> {
 
 /// Keeps the length, so that the position in a syntax error stays valid.
 fn replace_lone_surrogates(json: &[u8]) -> Vec<u8> {
-    let (mut repaired, mut rest) = (Vec::with_capacity(json.len()), json);
+    let mut repaired = Vec::with_capacity(json.len());
+    let mut rest = json;
     while let Some(first) = rest.first() {
         let next_unit = || rest.get(REPLACEMENT.len()..).and_then(escaped_unit);
         let (length, is_lone) = match escaped_unit(rest) {

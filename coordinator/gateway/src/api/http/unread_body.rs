@@ -109,7 +109,8 @@ mod tests {
             sleep(Duration::from_secs(1)).map(|()| Ok::<_, Status>(Frame::data(Bytes::from("a")))).await
         };
         let body = Body::new(StreamBody::new(stream::iter(0..frames).then(frame)));
-        let (request, began) = (Request::builder().version(version).body(body).unwrap(), Instant::now());
+        let request = Request::builder().version(version).body(body).unwrap();
+        let began = Instant::now();
         let refuse = service_fn(async |_: Request<Body>| Ok::<_, Infallible>(()));
         DiscardUnread(refuse).oneshot(request).await.unwrap();
         began.elapsed().as_secs()

@@ -102,7 +102,8 @@ fn find<'a>(
         ..error
     };
     let target = ModelName { name, version }.resolve(snapshot, tenant).map_err(in_name)?;
-    let (model, version) = (target.name().clone(), target.version);
+    let model = target.name().clone();
+    let version = target.version;
     let matches = |served: &ServedVersion<'_>| {
         *served.model == model && version.as_ref().is_none_or(|version| served.version == version)
     };

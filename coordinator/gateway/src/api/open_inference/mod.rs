@@ -71,8 +71,8 @@ impl OpenInference {
         request: Result<ModelInferRequest, Status>,
         call: &Ticket,
     ) -> BoxStream<'static, Result<ModelInferResponse, RequestError>> {
-        let (inference, ticket) =
-            (self.inference.clone(), self.inference.ticket(call.operation, call.context.clone()));
+        let inference = self.inference.clone();
+        let ticket = self.inference.ticket(call.operation, call.context.clone());
         let start = async move {
             let start = async {
                 let request = request.map_err(|error| explain(&error).unwrap_or(error))?;
@@ -141,7 +141,8 @@ impl GrpcInferenceService for OpenInference {
         &self,
         request: Request<ModelMetadataRequest>,
     ) -> Result<Response<ModelMetadataResponse>, Status> {
-        let (context, request) = (CallContext::of(&request)?.clone(), request.into_inner());
+        let context = CallContext::of(&request)?.clone();
+        let request = request.into_inner();
         let name = ModelName { name: request.name.clone(), version: request.version.clone() };
         match self.inference.find_model(&name, &context).await {
             Err(error) if error.reason == Reason::NoReplica => Err(error.into()),

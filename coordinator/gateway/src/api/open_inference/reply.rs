@@ -72,7 +72,8 @@ impl Replies {
 
     /// Returns the outputs that are sent once, at the end.
     fn summary(&mut self) -> Vec<(InferOutputTensor, Vec<u8>)> {
-        let (mut summary, usage) = (Vec::new(), self.answer.usage);
+        let mut summary = Vec::new();
+        let usage = self.answer.usage;
         if self.inputs.return_finish_reason {
             summary.push(bytes("finish_reason", finish_reason(self.answer.choice(0).reason)));
         }

@@ -59,7 +59,8 @@ impl InferRequest {
         let Parameters { sampling, seed, empty_final, .. } = parameters;
         let prompt = Prompt::Text(inputs.text.clone());
         let is_stream = inputs.stream;
-        let (requested, has_logprobs) = (model.clone(), sampling.logprobs.is_some());
+        let requested = model.clone();
+        let has_logprobs = sampling.logprobs.is_some();
         let prompt = ClientPrompt { sampling: Some(sampling), seed, ..ClientPrompt::new(model, prompt) };
         let relay = inference.run(prompt, &ticket).await?;
         let mut replies = Replies::new(

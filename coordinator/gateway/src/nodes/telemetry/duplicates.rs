@@ -129,9 +129,12 @@ mod tests {
 
     #[tokio::test]
     async fn a_clone_with_the_same_address_is_reported_but_a_restart_is_not() {
-        let (telemetry, start, node) = (Telemetry::default(), Instant::now(), NodeId(1));
+        let telemetry = Telemetry::default();
+        let start = Instant::now();
+        let node = NodeId(1);
         let at = |seconds| start + Duration::from_secs(seconds);
-        let (original, other) = (process(1), process(2));
+        let original = process(1);
+        let other = process(2);
         let is_refused =
             |time| telemetry.check_claim(node, &original.advertise, claimant(&other), at(time)).is_err();
         let warnings = |time| telemetry.received.lock().reports.duplicates(at(time)).count();

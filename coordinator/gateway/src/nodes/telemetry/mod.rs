@@ -79,7 +79,8 @@ impl Telemetry {
         now: Instant,
     ) -> Result<usize, TooManyNodes> {
         let mut received = self.received.lock();
-        let (mut count, mut highest) = (0, None);
+        let mut count = 0;
+        let mut highest = None;
         let result = reports.into_iter().try_for_each(|report| {
             let urgency = received.reports.record_relayed(report, delay, now)?;
             count += usize::from(urgency.is_some());

@@ -73,8 +73,8 @@ fn grow(field: &FieldDescriptorProto, size: usize, choice: usize) -> (Vec<u8>, S
 
 /// The decoder merges a field into the valid request before it.
 fn field(route: &str, fields: Vec<FieldDescriptorProto>) -> Field {
-    let (path, valid) =
-        (Vec::from_iter(fields.iter().map(FieldDescriptorProto::name)).join("."), grpc_sample(route, "m"));
+    let path = Vec::from_iter(fields.iter().map(FieldDescriptorProto::name)).join(".");
+    let valid = grpc_sample(route, "m");
     let grow = move |size, choice| {
         let (last, outer) = fields.split_last().unwrap();
         let (grown, shape) = grow(last, size, choice);

@@ -39,9 +39,11 @@ pub(super) fn parsed_shapes() -> impl Iterator<Item = usize> {
 
 /// Returns JSON of at most this size, and the name of its shape. Half of the shapes stay within the limit of values.
 pub(super) fn grow(size: usize, choice: usize, item: &str) -> (String, String) {
-    let ([start, middle, end], is_within) = (SHAPES[choice / 2 % SHAPES.len()], choice.is_multiple_of(2));
+    let [start, middle, end] = SHAPES[choice / 2 % SHAPES.len()];
+    let is_within = choice.is_multiple_of(2);
     let middle = middle.replace('*', item);
-    let (mut json, values) = (start.to_owned(), count_values(middle.as_bytes()) - 1);
+    let mut json = start.to_owned();
+    let values = count_values(middle.as_bytes()) - 1;
     let limit = (max_values(size) - 1000).checked_div(values).filter(|_| is_within).unwrap_or(usize::MAX);
     let count = limit.min((size - 2 * item.len() - 64) / (middle.len() + 6 * middle.matches('#').count()));
     if middle.contains('#') {
@@ -62,7 +64,8 @@ pub(super) async fn list(gateway: &TestGateway) -> Vec<Field> {
         let Some(content) = document.0["paths"][path]["post"]["requestBody"]["content"].as_object() else {
             continue;
         };
-        let (schema, mut holes) = (&content.values().next().unwrap()["schema"], Vec::new());
+        let schema = &content.values().next().unwrap()["schema"];
+        let mut holes = Vec::new();
         document.add_holes(schema, "", 0, &mut holes);
         let mut seen = BTreeSet::new();
         holes.retain(|hole| !hole.path.is_empty() && seen.insert(hole.value.to_string()));
@@ -78,13 +81,15 @@ pub(super) async fn list(gateway: &TestGateway) -> Vec<Field> {
 }
 
 fn field(route: &str, Hole { path, value, item, is_free_form }: Hole) -> Field {
-    let (name, mut request) = (path.split('.').nth(1).unwrap().to_owned(), json_sample(route, "m"));
+    let name = path.split('.').nth(1).unwrap().to_owned();
+    let mut request = json_sample(route, "m");
     if route == "POST /v1/completions" {
         request["prompt"] = json!(vec!["x"; 128]);
     }
     request[&name] = value[&name].clone();
-    let (request, item, is_form) =
-        (request.to_string(), item.to_string(), [TRANSCRIPTIONS, UPLOAD].contains(&route));
+    let request = request.to_string();
+    let item = item.to_string();
+    let is_form = [TRANSCRIPTIONS, UPLOAD].contains(&route);
     let grow = move |size, choice| {
         let (json, shape) = grow(size, choice, &item);
         let body = if is_form {

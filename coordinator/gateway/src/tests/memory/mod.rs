@@ -48,7 +48,8 @@ fn start() -> (TestGateway, Runtime) {
 
 /// Returns the peak memory of a request, and its response.
 fn measure(route: &str, body: &Bytes) -> (usize, Outcome) {
-    let ((gateway, runtime), mut outcome) = (start(), None);
+    let (gateway, runtime) = start();
+    let mut outcome = None;
     let call = || outcome = Some(runtime.block_on(gateway.call(route, Some("acme"), body.clone())));
     (allocation_counter::measure(call).bytes_max as usize, outcome.unwrap())
 }
@@ -57,7 +58,8 @@ fn measure(route: &str, body: &Bytes) -> (usize, Outcome) {
 fn the_memory_of_a_request_is_bounded_by_its_size_whichever_field_grows() {
     let is_full = std::env::var_os("HELIXFLOW_FULL_COUNTS").is_some();
     let seed = std::env::var("HELIXFLOW_SEED").map_or(1, |seed| seed.parse().unwrap());
-    let ((gateway, runtime), random) = (start(), SeededRandom::new(seed));
+    let (gateway, runtime) = start();
+    let random = SeededRandom::new(seed);
     let mut fields = runtime.block_on(json_fields::list(&gateway));
     fields.extend(runtime.block_on(grpc_fields::list(&gateway)));
     assert!(fields.len() > 400, "{}", fields.len());
@@ -65,7 +67,8 @@ fn the_memory_of_a_request_is_bounded_by_its_size_whichever_field_grows() {
         fields.sort_by_cached_key(|_| random.next_u64());
         fields.truncate(SAMPLE);
     }
-    let (mut exceeded, mut highest) = (Vec::new(), [(0, String::new()), (0, String::new())]);
+    let mut exceeded = Vec::new();
+    let mut highest = [(0, String::new()), (0, String::new())];
     for Field { route, path, is_free_form, grow } in &fields {
         let mut cases =
             [SMALL_BYTES, MAX_REQUEST - MARGIN].map(|size| (size, random.next_u64() as usize)).to_vec();
@@ -75,7 +78,8 @@ fn the_memory_of_a_request_is_bounded_by_its_size_whichever_field_grows() {
                 .map(|shape| (SMALL_BYTES, shape)),
         );
         for (size, shape) in cases {
-            let ((body, shape), highest) = (grow(size, shape), &mut highest[usize::from(size > SMALL_BYTES)]);
+            let (body, shape) = grow(size, shape);
+            let highest = &mut highest[usize::from(size > SMALL_BYTES)];
             let (peak, outcome) = measure(route, &body);
             let case =
                 format!("{route}, {path} as {shape}: {} KiB take {} KiB", body.len() >> 10, peak >> 10);
@@ -104,7 +108,8 @@ fn requests_that_multiply_a_field_stay_within_the_bound() {
         50
     ];
     let format = |schema| json!({ "type": "json_schema", "json_schema": { "schema": schema } });
-    let (prompts, messages) = (vec!["x"; 128], json!([{ "role": "user", "content": "x" }]));
+    let prompts = vec!["x"; 128];
+    let messages = json!([{ "role": "user", "content": "x" }]);
     for (path, mut request, complaint) in [
         ("completions", json!({ "prompt": prompts, "stop": vec!["a"; 60_000] }), "at most 64 strings"),
         (
@@ -134,7 +139,8 @@ fn requests_that_multiply_a_field_stay_within_the_bound() {
 
 #[tokio::test(start_paused = true)]
 async fn token_ids_do_not_count_as_values() {
-    let (gateway, ids) = (TestGateway::start([Behavior::Answer(&["a"])]).await, vec![7_u32; 200_000]);
+    let gateway = TestGateway::start([Behavior::Answer(&["a"])]).await;
+    let ids = vec![7_u32; 200_000];
     for (prompt, requests) in [(json!(ids), 1), (json!([ids, ids]), 3)] {
         let body = format!("\u{feff}{}", json!({ "prompt": prompt, "model": "m" }));
         assert_eq!(gateway.call("POST /v1/completions", Some("acme"), body.into()).await.reason, "");
@@ -174,7 +180,8 @@ async fn a_tenant_that_has_filled_the_budget_does_not_keep_others_out() {
 
 #[tokio::test(start_paused = true)]
 async fn the_tools_of_earlier_responses_do_not_count_for_a_request_that_refers_to_their_items() {
-    let (gateway, mut input) = (TestGateway::start([Behavior::Answer(&["a"])]).await, Vec::new());
+    let gateway = TestGateway::start([Behavior::Answer(&["a"])]).await;
+    let mut input = Vec::new();
     let tools = json!([{ "type": "function", "name": "f", "parameters": { "enum": vec![0; 30_000] } }]);
     for _ in 0..12 {
         let request = json!({ "model": "m", "input": "x", "tools": tools });

@@ -145,7 +145,8 @@ impl BatchTable {
     pub fn backlog(&self) -> Vec<BatchBacklog<'_>> {
         let mut groups = BTreeMap::new();
         for batch in self.open() {
-            let (model, obstacle) = (batch.model.as_deref(), batch.obstacle.as_deref());
+            let model = batch.model.as_deref();
+            let obstacle = batch.obstacle.as_deref();
             let group = groups.entry((model, obstacle)).or_insert(BatchBacklog {
                 model,
                 obstacle,
@@ -201,7 +202,8 @@ impl BatchTable {
         };
         match step {
             BatchStep::Start(total) if batch.started.is_none() => {
-                (batch.total, batch.started) = (total, Some(now));
+                batch.total = total;
+                batch.started = Some(now);
             }
             BatchStep::Checkpoint(results) if results.parts.count() == batch.results.parts.count() + 1 => {
                 batch.results = results;
@@ -209,12 +211,15 @@ impl BatchTable {
             BatchStep::Recorded(parts) if parts > batch.recorded => batch.recorded = parts,
             BatchStep::Cancel if batch.cancelling.is_none() => batch.cancelling = Some(now),
             BatchStep::CancelAsAdmin if batch.cancelling.is_none() => {
-                (batch.cancelling, batch.is_cancelled_by_admin) = (Some(now), true);
+                batch.cancelling = Some(now);
+                batch.is_cancelled_by_admin = true;
             }
             BatchStep::SetModel(model) if batch.model.is_none() => batch.model = Some(model),
             BatchStep::SetObstacle(obstacle) if batch.obstacle != obstacle => batch.obstacle = obstacle,
             BatchStep::End(end, problems) => {
-                (batch.ended, batch.problems, batch.obstacle) = (Some((end, now)), problems, None);
+                batch.ended = Some((end, now));
+                batch.problems = problems;
+                batch.obstacle = None;
                 batch
                     .result_files()
                     .into_iter()
@@ -262,7 +267,8 @@ impl ClusterState {
         change: BatchChange,
         now: UnixMillis,
     ) -> Result<CommandOutcome, CommandRefusal> {
-        let (table, keys) = (&mut self.batches, self.keys.by_id());
+        let table = &mut self.batches;
+        let keys = self.keys.by_id();
         let check_key = |key: Option<KeyId>| {
             ensure(key.is_none_or(|key| keys.contains_key(&key)), "the API key was revoked: use another")
         };

@@ -226,7 +226,8 @@ impl SegmentedLog {
         replay.contents.check().map_err(|gap| OpenLogError::unreadable(&active.path, gap.into()))?;
         sync_last(&location, &mut active, &last_frame).await.map_err(OpenLogError::io(&active.path))?;
         let next_sequence = replay.next_sequence.unwrap_or_default();
-        let (marks, loaded) = (replay.contents.marks, replay.contents);
+        let marks = replay.contents.marks;
+        let loaded = replay.contents;
         Ok(Self { location, loaded, marks, closed, active, spare, next_sequence, is_scrubbed: false })
     }
 
@@ -255,7 +256,8 @@ impl SegmentedLog {
     /// Closes the active segment and begins the next one.
     async fn roll(&mut self) -> io::Result<()> {
         let Header { number, disk, .. } = self.active.header;
-        let (sequence, marks) = (self.next_sequence, &self.marks);
+        let sequence = self.next_sequence;
+        let marks = &self.marks;
         let next = begin(&self.location, &mut self.spare, number + 1, disk, sequence, marks).await?;
         self.next_sequence += 1;
         let Active { path, highest, .. } = std::mem::replace(&mut self.active, next);
@@ -345,7 +347,8 @@ fn check_owner(location: &LogLocation, header: &Header) -> Result<(), OpenLogErr
     if header.owner == location.owner {
         return Ok(());
     }
-    let (found, wanted) = (header.owner.clone(), location.owner.clone());
+    let found = header.owner.clone();
+    let wanted = location.owner.clone();
     Err(OpenLogError::Owner { folder: location.folder.clone(), found, wanted })
 }
 

@@ -95,7 +95,8 @@ impl Replay {
             }
             self.apply(&frame, &mut read)?;
             self.next_sequence = Some(frame.sequence.saturating_add(1));
-            (read.last, read.end) = (read.end, frame.end);
+            read.last = read.end;
+            read.end = frame.end;
         }
         let sequence = self.next_sequence.unwrap_or_default();
         // A segment is only used once its first batch and all segments before it are durable.

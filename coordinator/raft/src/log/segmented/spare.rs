@@ -44,7 +44,9 @@ impl Spare {
 
     /// Starts to allocate the next one.
     pub(super) fn allocate(&mut self) {
-        let (disk, path, size) = (Arc::clone(&self.disk), self.path.clone(), self.size);
+        let disk = Arc::clone(&self.disk);
+        let path = self.path.clone();
+        let size = self.size;
         self.allocation = Some(self.runtime.spawn(async move { fill(disk.as_ref(), &path, size).await }));
     }
 
@@ -79,7 +81,8 @@ impl Spare {
 async fn fill(disk: &dyn Disk, path: &Path, size: usize) -> io::Result<Box<dyn DiskFile>> {
     let mut file = disk.open(path)?;
     let zeros = vec![0; FILL_BYTES.min(size)];
-    let (mut filled, size) = (file.size()?, size as u64);
+    let mut filled = file.size()?;
+    let size = size as u64;
     while filled < size {
         let next = (size - filled).min(zeros.len() as u64);
         file.write_at(filled, &zeros[..next as usize])?;

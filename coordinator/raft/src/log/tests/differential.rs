@@ -42,7 +42,8 @@ impl Run {
         let disk = MemoryDisk::default();
         let log = open(&disk).await.expect("a new log");
         let reference = RedbStore::new().expect("an empty reference");
-        let (random, expected) = (SeededRandom::new(seed), Contents::default());
+        let random = SeededRandom::new(seed);
+        let expected = Contents::default();
         Self { random, disk, log, reference, pending: Vec::new(), expected, crashes: 0 }
     }
 
@@ -128,7 +129,8 @@ impl Run {
 
 #[tokio::test(start_paused = true)]
 async fn the_segmented_log_equals_redb_after_every_crash() {
-    let (mut operations, mut crashes) = (0, 0);
+    let mut operations = 0;
+    let mut crashes = 0;
     let full = std::env::var_os("HELIXFLOW_FULL_COUNTS").is_some_and(|value| value == "1");
     let seeds = if full { SEEDS.1 } else { SEEDS.0 };
     for seed in 0..seeds {

@@ -90,7 +90,9 @@ impl RaftStateMachine<Types> for PlantedStateMachine {
     }
 
     async fn apply<S: Stream<Item = Item> + Unpin + OptionalSend>(&mut self, entries: S) -> io::Result<()> {
-        let (bug, replica, level) = (self.bug, self.replica, self.level);
+        let bug = self.bug;
+        let replica = self.replica;
+        let level = self.level;
         let altered = entries.map(move |item| alter(item, bug, replica, level));
         RaftStateMachine::<Types>::apply(&mut self.machine, altered).await
     }

@@ -78,9 +78,10 @@ impl ForwardPass<'_> {
         rows: &[usize],
         put: &mut dyn FnMut(usize, &[f32]),
     ) -> Result<(), TeamFailed> {
-        let (hyper, step) = (&self.layers.hyper, self.step);
-        let (shared, width) =
-            (hyper.num_attention_heads / hyper.num_key_value_heads, heads.len() * hyper.head_dim);
+        let hyper = &self.layers.hyper;
+        let step = self.step;
+        let shared = hyper.num_attention_heads / hyper.num_key_value_heads;
+        let width = heads.len() * hyper.head_dim;
         let mut attended = std::mem::take(&mut self.local.attention.rows);
         attended.resize(ATTENDING_ROWS * width, 0.0);
         let sequences = rows.chunk_by(|one, next| step.rows[*one].table == step.rows[*next].table);
@@ -141,7 +142,8 @@ impl ForwardPass<'_> {
         rows: &[usize],
     ) -> Result<(), TeamFailed> {
         let layers = self.layers;
-        let (hyper, weights) = (&layers.hyper, &layers.weights.layers[layer]);
+        let hyper = &layers.hyper;
+        let weights = &layers.weights.layers[layer];
         let pairs = hyper.attention[weights.attention].rotation.pairs();
         let AttentionBuffers { rotations, queries, normalized, .. } = &mut self.local.attention;
         let width = heads.len() * hyper.head_dim;
@@ -164,7 +166,8 @@ impl ForwardPass<'_> {
 
     /// Computes attention for query heads that share a KV head, for rows of one sequence.
     fn attend_heads(&mut self, layer: usize, heads: &Range<usize>, rows: &[usize]) -> Result<(), TeamFailed> {
-        let (layers, hyper) = (self.layers, &self.layers.hyper);
+        let layers = self.layers;
+        let hyper = &self.layers.hyper;
         self.prepare_queries(layer, heads, rows)?;
         let mut positions: [Range<usize>; ATTENDING_ROWS] = Default::default();
         positions.iter_mut().zip(rows).for_each(|(positions, &row)| *positions = self.positions(layer, row));

@@ -27,7 +27,8 @@ impl ForwardPass<'_> {
         norm: &[f32],
         rows: usize,
     ) -> Result<(), TeamFailed> {
-        let (layers, ExpertWeights { router, experts, .. }) = (self.layers, weights);
+        let layers = self.layers;
+        let ExpertWeights { router, experts, .. } = weights;
         let first_matrices = experts.iter().flat_map(|mlp| [&mlp.gate, &mlp.up]).chain([router]);
         self.prepare(&layers.residual, rows, Some(norm), needs(first_matrices))?;
         self.project(std::slice::from_ref(router), rows, &layers.router, Write::Store)?;
@@ -63,7 +64,8 @@ impl ForwardPass<'_> {
 
     /// Returns the choices of all rows, by expert. Each thread computes them itself, which costs less than synchronization.
     fn route(&self, weights: &ExpertWeights, rows: usize) -> Result<Vec<Choice>, TeamFailed> {
-        let (mut logits, mut choices) = (vec![0.0; weights.experts.len()], Vec::new());
+        let mut logits = vec![0.0; weights.experts.len()];
+        let mut choices = Vec::new();
         for row in 0..rows {
             self.layers.router.gather(row, 0, &mut logits)?;
             choices.extend(choose(&logits, weights.active, row));

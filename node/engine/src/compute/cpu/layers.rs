@@ -250,9 +250,11 @@ impl Layers {
         first_row: usize,
         up: &mut Vec<f32>,
     ) {
-        let (columns, weights) = (inner.columns(), &self.weights.memory);
+        let columns = inner.columns();
+        let weights = &self.weights.memory;
         for start in columns.clone().step_by(GATE_GROUPS * LANES).filter(|_| !rows.is_empty()) {
-            let (end, offset) = (columns.end.min(start + GATE_GROUPS * LANES), start - columns.start);
+            let end = columns.end.min(start + GATE_GROUPS * LANES);
+            let offset = start - columns.start;
             let multiply = |matrix, out: &mut [f32], stride| {
                 let groups = start / LANES..end / LANES;
                 self.kernels.run(MatMul { matrix, weights, groups, rows, out, stride, write: Write::Store });

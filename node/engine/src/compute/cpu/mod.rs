@@ -96,7 +96,8 @@ impl CpuModel {
 
     /// Returns the bytes of the weights that a token does not read: those of the experts that it has not chosen. Needs no tensor data.
     pub fn inactive_bytes(source: &dyn TensorSource) -> Result<u64, LoadError> {
-        let (hyper, mut layout) = (Hyperparameters::read(source)?, MemoryLayout::dry_run(source));
+        let hyper = Hyperparameters::read(source)?;
+        let mut layout = MemoryLayout::dry_run(source);
         let Some(experts) = hyper.experts else { return Ok(0) };
         Weights::plan(&mut layout, &hyper, hyper.all_layers(), OutputLayer::WithLastLayer)?;
         let of_experts = layout.matrices.iter().filter(|one| one.tensor.contains(EXPERTS));
@@ -131,7 +132,8 @@ impl CpuModel {
                 expected: "use 1 to 256",
             });
         }
-        let (hyper, limits) = (Hyperparameters::load(source)?, options.limits());
+        let hyper = Hyperparameters::load(source)?;
+        let limits = options.limits();
         let shape = hyper.shape(layers, limits)?;
         let weights = Weights::load(source, &hyper, layers, output, progress)?;
         let cache = Cache::new(&hyper, layers.count(), options.pages)?;

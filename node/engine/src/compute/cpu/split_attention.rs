@@ -35,7 +35,8 @@ fn chains(positions: &Range<usize>) -> Range<usize> {
 impl ForwardPass<'_> {
     /// Returns whether a row's context is divided among the threads.
     pub(super) fn is_split(&self, layer: usize, row: usize) -> bool {
-        let (heads, threads) = (self.layers.hyper.num_key_value_heads, self.member.threads);
+        let heads = self.layers.hyper.num_key_value_heads;
+        let threads = self.member.threads;
         let chains = chains(&self.positions(layer, row)).len();
         !heads.is_multiple_of(threads) && chains > 1 && heads * chains >= MIN_PIECES * threads
     }
@@ -47,7 +48,8 @@ impl ForwardPass<'_> {
         row: usize,
         out: &mut [f32],
     ) -> Result<(), TeamFailed> {
-        let (layers, heads) = (self.layers, self.layers.hyper.num_attention_heads);
+        let layers = self.layers;
+        let heads = self.layers.hyper.num_attention_heads;
         let own = &layers.split[self.member.thread];
         self.prepare_queries(layer, &(0..heads), &[row])?;
         let mut largest = vec![f32::NEG_INFINITY; heads];
@@ -73,16 +75,20 @@ impl ForwardPass<'_> {
         largest: &mut [f32],
         mut results: Option<&mut Vec<f32>>,
     ) -> Result<(), TeamFailed> {
-        let (layers, hyper, positions) = (self.layers, &self.layers.hyper, self.positions(layer, row));
-        let (chains, shared) = (chains(&positions), hyper.num_attention_heads / hyper.num_key_value_heads);
-        let (own, width) =
-            (self.member.share(hyper.num_key_value_heads * chains.len()), shared * hyper.head_dim);
+        let layers = self.layers;
+        let hyper = &self.layers.hyper;
+        let positions = self.positions(layer, row);
+        let chains = chains(&positions);
+        let shared = hyper.num_attention_heads / hyper.num_key_value_heads;
+        let own = self.member.share(hyper.num_key_value_heads * chains.len());
+        let width = shared * hyper.head_dim;
         let AttentionBuffers { queries, piece_scores, .. } = &mut self.local.attention;
         piece_scores.resize_with(piece_scores.len().max(own.len()), Vec::new);
         results.iter_mut().for_each(|results| results.resize(own.len() * (shared + width), 0.0));
         let mut results = results.map(|results| results.chunks_exact_mut(shared + width));
         for (piece, scratch) in own.zip(piece_scores) {
-            let (head, first) = (piece / chains.len(), (chains.start + piece % chains.len()) * CHAIN);
+            let head = piece / chains.len();
+            let first = (chains.start + piece % chains.len()) * CHAIN;
             let largest = &mut largest[head * shared..][..shared];
             let (stage, out) = match results.as_mut().and_then(Iterator::next) {
                 Some(result) => {
@@ -109,8 +115,10 @@ impl ForwardPass<'_> {
 
     /// Adds the pieces of this thread's query heads in order, and divides by the sum of their weights.
     fn add_pieces(&self, chains: usize, out: &mut [f32]) -> Result<(), TeamFailed> {
-        let (hyper, heads) = (&self.layers.hyper, self.member.share(self.layers.hyper.num_attention_heads));
-        let (size, shared) = (hyper.head_dim, hyper.num_attention_heads / hyper.num_key_value_heads);
+        let hyper = &self.layers.hyper;
+        let heads = self.member.share(self.layers.hyper.num_attention_heads);
+        let size = hyper.head_dim;
+        let shared = hyper.num_attention_heads / hyper.num_key_value_heads;
         let mut sums = vec![0.0; heads.len()];
         out.fill(0.0);
         for (thread, buffers) in self.layers.split.iter().enumerate() {

@@ -60,7 +60,8 @@ impl StepTables {
         draws: &[Option<TokenDraw>],
         limits: Limits,
     ) -> Self {
-        let ((pages, first_pages), spans) = (pages(batch), spans(batch.rows));
+        let (pages, first_pages) = pages(batch);
+        let spans = spans(batch.rows);
         let mut words = Vec::new();
         let mut put = |table: Table, content: &mut dyn Iterator<Item = u32>| {
             words.resize(table.start(limits), 0);
@@ -98,7 +99,8 @@ fn draw_words(TokenDraw { uniform, temperature, min_p }: TokenDraw) -> [u32; 4] 
 
 /// Returns the pages that the rows use, and where those of each sequence begin.
 fn pages(batch: &Batch<'_>) -> (Vec<u32>, BTreeMap<u32, u32>) {
-    let (mut pages, mut last_positions) = (Vec::new(), BTreeMap::new());
+    let mut pages = Vec::new();
+    let mut last_positions = BTreeMap::new();
     for row in batch.rows {
         let last = last_positions.entry(row.table).or_default();
         *last = row.position.max(*last);

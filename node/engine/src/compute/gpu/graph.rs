@@ -91,7 +91,8 @@ impl Graph<'_> {
     }
 
     fn embed(&mut self, embedding: &PackedMatrix) {
-        let (model, hidden_size) = (self.model, self.model.hyper.hidden_size);
+        let model = self.model;
+        let hidden_size = self.model.hyper.hidden_size;
         let scale = model.hyper.embedding_scale;
         let matrix = model.matrices + embedding.range.start as u64;
         let memory = [model.table(Table::RowCount), model.table(Table::Rows), matrix, model.buffers.residual];
@@ -139,14 +140,17 @@ impl Graph<'_> {
 
     /// Returns the number of rows, and the kernels' `Inputs`.
     fn prepare(&mut self, source: Source, columns: usize, needs_values: bool) -> (usize, [u64; 6]) {
-        let (model, DeviceModel { hyper, buffers, .. }) = (self.model, self.model);
+        let model = self.model;
+        let DeviceModel { hyper, buffers, .. } = self.model;
         let (rows, count, selection) = match source {
             Source::Selection(_) => {
                 (self.size.selected, Table::SelectionCount, model.table(Table::Selection))
             }
             _ => (self.size.rows, Table::RowCount, 0),
         };
-        let (no_gate, silu, gelu) = (0, 1, 2);
+        let no_gate = 0;
+        let silu = 1;
+        let gelu = 2;
         let (from, norm, gate) = match source {
             Source::Residual(norm) | Source::Selection(norm) => (buffers.residual, norm, no_gate),
             Source::Attention => (buffers.results, 0, no_gate),
@@ -155,7 +159,8 @@ impl Graph<'_> {
                 Activation::Gelu => (buffers.results, 0, gelu),
             },
         };
-        let (values, capacity) = (if needs_values { buffers.values } else { 0 }, rows.max(FEW_INPUTS));
+        let values = if needs_values { buffers.values } else { 0 };
+        let capacity = rows.max(FEW_INPUTS);
         let inputs =
             [model.table(count), buffers.quants, buffers.scales, values, capacity as u64, columns as u64];
         let grid = [rows, columns.div_ceil(CHAIN_COLUMNS), 1];
@@ -164,9 +169,10 @@ impl Graph<'_> {
     }
 
     fn attend(&mut self, kind: usize, layer: &DeviceLayer) {
-        let (model, DeviceModel { hyper, buffers, limits, .. }) = (self.model, self.model);
-        let (StepSize { rows, spans, span_rows, chains, .. }, attention) =
-            (self.size, &hyper.attention[kind]);
+        let model = self.model;
+        let DeviceModel { hyper, buffers, limits, .. } = self.model;
+        let StepSize { rows, spans, span_rows, chains, .. } = self.size;
+        let attention = &hyper.attention[kind];
         let memory = [model.table(Table::Rows), model.table(Table::Pages), layer.cache, buffers.queries];
         let heads = [
             memory,
@@ -205,7 +211,9 @@ impl Graph<'_> {
 
 /// Records, as graph 0, the product of one input and a matrix of any content. Returns the matrix's bytes.
 pub(super) fn record_product(device: &mut dyn ComputeDevice, rows: usize) -> Result<usize, GpuError> {
-    let (kind, columns, groups) = (TensorType::Q8_0, 4 * CHAIN_COLUMNS, rows.div_ceil(LANES));
+    let kind = TensorType::Q8_0;
+    let columns = 4 * CHAIN_COLUMNS;
+    let groups = rows.div_ceil(LANES);
     let bytes = packed_bytes(kind, rows, columns).ok_or(GpuError::OutOfMemory)?;
     let input = device.allocate(FEW_INPUTS * columns)?;
     device.upload(input, &1_u32.to_ne_bytes())?;

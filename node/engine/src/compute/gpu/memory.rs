@@ -105,7 +105,8 @@ impl DeviceModel {
         // Memory that does not suffice shows before the weights are read.
         let buffers = model.allocate_buffers(device)?;
         for one in &layout.matrices {
-            let (range, mut packed) = (one.matrix.range.clone(), vec![0; one.matrix.range.len()]);
+            let range = one.matrix.range.clone();
+            let mut packed = vec![0; one.matrix.range.len()];
             layout.pack_matrix(one, &mut packed)?;
             for (start, piece) in range.step_by(UPLOAD_BYTES).zip(packed.chunks(UPLOAD_BYTES)) {
                 device.upload(matrices + start as u64, piece)?;
@@ -116,7 +117,8 @@ impl DeviceModel {
     }
 
     fn allocate_buffers(&self, device: &mut dyn ComputeDevice) -> Result<Buffers, GpuError> {
-        let (hyper, limits) = (&self.hyper, self.limits);
+        let hyper = &self.hyper;
+        let limits = self.limits;
         let rows = limits.max_batched_tokens.max(limits.logit_rows).next_power_of_two().max(MANY_INPUTS);
         let inputs = rows * hyper.hidden_size.max(hyper.query_size()).max(hyper.intermediate_size);
         let projections = hyper.query_size() + 2 * hyper.key_size().next_multiple_of(LANES);

@@ -61,7 +61,8 @@ impl GpuModel {
 
     /// Refuses a model that [`Self::load`] would refuse on any device. Needs no tensor data.
     pub fn check(source: &dyn TensorSource) -> Result<(), LoadError> {
-        let (hyper, mut layout) = (Hyperparameters::read(source)?, MemoryLayout::dry_run(source));
+        let hyper = Hyperparameters::read(source)?;
+        let mut layout = MemoryLayout::dry_run(source);
         Weights::plan(&mut layout, &hyper, hyper.all_layers(), OutputLayer::WithLastLayer)?;
         memory::check(&hyper, &layout)
     }
@@ -189,8 +190,8 @@ impl Compute for GpuModel {
     }
 
     fn finish(&mut self, output: &mut Output) -> Result<(), ComputeError> {
-        let (results, bytes) =
-            (self.under_way.pop_front().ok_or(GpuError::NotBegun)?, self.device.receive()?);
+        let results = self.under_way.pop_front().ok_or(GpuError::NotBegun)?;
+        let bytes = self.device.receive()?;
         *output = match results {
             Results::Hidden(_) => Output { hidden: pod_collect_to_vec(&bytes), ..Output::default() },
             Results::Tokens(chosen) => {

@@ -45,9 +45,10 @@ impl Format for Q6K {
             sub_block[row] = raw[192 + 2 * index];
             sub_block[LANES + row] = raw[193 + 2 * index];
             // The first 128 raw bytes have the low four bits, the next 64 the high two; each half of the block has its own part of both.
-            let (half, quarter) = (index / 4, index % 4);
-            let (low, high) =
-                (&raw[half * 64 + quarter % 2 * BLOCK..][..BLOCK], &raw[128 + half * BLOCK..][..BLOCK]);
+            let half = index / 4;
+            let quarter = index % 4;
+            let low = &raw[half * 64 + quarter % 2 * BLOCK..][..BLOCK];
+            let high = &raw[128 + half * BLOCK..][..BLOCK];
             put_nibbles(&mut sub_block[LOW..], row, |quad| raw_quad(low, quad) >> (quarter / 2 * 4));
             for plane in 0..2 {
                 let bits = |quad| {

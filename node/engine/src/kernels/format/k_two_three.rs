@@ -66,14 +66,15 @@ impl Format for Q2K {
         put_half(&raw[80..], row, packed, 0);
         put_half(&raw[82..], row, packed, HALF_BYTES);
         for (index, sub_block) in packed[2 * HALF_BYTES..].chunks_exact_mut(Q2K_SUB_BLOCK).enumerate() {
-            (sub_block[row], sub_block[LANES + row]) = (raw[2 * index], raw[2 * index + 1]);
+            sub_block[row] = raw[2 * index];
+            sub_block[LANES + row] = raw[2 * index + 1];
             pack_low_bits(&raw[16..], index, row, sub_block);
         }
     }
 
     fn weight(packed: &[u8], row: usize, column: usize) -> f32 {
-        let (sub_block, column) =
-            (&packed[2 * HALF_BYTES + column / BLOCK * Q2K_SUB_BLOCK..], column % BLOCK);
+        let sub_block = &packed[2 * HALF_BYTES + column / BLOCK * Q2K_SUB_BLOCK..];
+        let column = column % BLOCK;
         let both = sub_block[column / HALF * LANES + row];
         let scale = half_of(packed, 0, row) * f32::from(both & 15);
         scale * f32::from(low_bits_of(sub_block, row, column))
@@ -111,11 +112,13 @@ impl Format for Q3K {
         put_half(&raw[108..], row, packed, 0);
         // Eight bytes have the low four bits of the sixteen scales, and four more their high two.
         let scale = |half: usize| {
-            let (low, high) = (raw[96 + half % 8] >> (half / 8 * 4), raw[104 + half % 4] >> (half / 4 * 2));
+            let low = raw[96 + half % 8] >> (half / 8 * 4);
+            let high = raw[104 + half % 4] >> (half / 4 * 2);
             ((low & 15) | ((high & 3) << 4)).wrapping_sub(32)
         };
         for (index, sub_block) in packed[HALF_BYTES..].chunks_exact_mut(Q3K_SUB_BLOCK).enumerate() {
-            (sub_block[row], sub_block[LANES + row]) = (scale(2 * index), scale(2 * index + 1));
+            sub_block[row] = scale(2 * index);
+            sub_block[LANES + row] = scale(2 * index + 1);
             pack_low_bits(&raw[32..], index, row, sub_block);
             let bits = (0..QUADS).map(|quad| ((raw_quad(raw, quad) >> index) & LOW_BITS) << quad);
             put_quad(&mut sub_block[HIGH..], 0, row, bits.sum());
@@ -123,7 +126,8 @@ impl Format for Q3K {
     }
 
     fn weight(packed: &[u8], row: usize, column: usize) -> f32 {
-        let (sub_block, column) = (&packed[HALF_BYTES + column / BLOCK * Q3K_SUB_BLOCK..], column % BLOCK);
+        let sub_block = &packed[HALF_BYTES + column / BLOCK * Q3K_SUB_BLOCK..];
+        let column = column % BLOCK;
         let (byte, bit) = bit_position(row, column);
         let number = low_bits_of(sub_block, row, column) | (((sub_block[HIGH + byte] >> bit) & 1) << 2);
         let factor = f32::from(sub_block[column / HALF * LANES + row].cast_signed());

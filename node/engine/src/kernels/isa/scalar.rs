@@ -177,7 +177,8 @@ impl Isa for Scalar {
     fn add_word_products(self, sum: Self::Int, weights: Self::Int, inputs: Self::Int) -> Self::Int {
         let words = |lane: i32| bytemuck::cast::<i32, [i16; 2]>(lane).map(i32::from);
         from_fn(|lane| {
-            let (weights, inputs) = (words(weights[lane]), words(inputs[lane]));
+            let weights = words(weights[lane]);
+            let inputs = words(inputs[lane]);
             sum[lane] + weights[0] * inputs[0] + weights[1] * inputs[1]
         })
     }

@@ -11,10 +11,12 @@ use crate::attached::recipes::EngineSite;
 const OVERRIDES: [&str; 2] = ["--hf-overrides", "--json-model-override-args"];
 
 pub(super) fn check(site: EngineSite<'_>, spec: &ModelSpec, traits: &ModelTraits, found: &mut Assessment) {
-    let (flags, model_type) = (site.config.flags(spec), spec.architecture.as_str());
+    let flags = site.config.flags(spec);
+    let model_type = spec.architecture.as_str();
     let facts = site.facts.filter(|_| !OVERRIDES.iter().any(|flag| flags.has(flag)));
     let implementation = facts.map(|facts| facts.implementation(model_type, traits));
-    let (engine, class) = (title(site), traits.classes.first().map_or(model_type, String::as_str));
+    let engine = title(site);
+    let class = traits.classes.first().map_or(model_type, String::as_str);
     match implementation {
         Some(Implementation::Missing) => found.objections.push(format!(
             "{engine} cannot load the architecture {class}, not even through its Transformers backend: upgrade the engine"

@@ -117,7 +117,8 @@ fn host_memory(sections: &[&RecipeSettings], traits: Option<&ModelTraits>) -> By
 }
 
 fn check_recipe(recipe: &VersionRecipe, adapted: &Adapted, memory: Bytes, found: &mut Assessment) {
-    let (VersionRecipe { name, host_memory, .. }, engine) = (recipe, &adapted.config.name);
+    let VersionRecipe { name, host_memory, .. } = recipe;
+    let engine = &adapted.config.name;
     if !adapted.added.is_empty() {
         found.notes.push(format!("the recipe {name} adds {}", adapted.added.join(" ")));
     }

@@ -141,8 +141,9 @@ fn the_notes_say_who_parses_and_warn_if_nobody_can() {
         "",
         "its tool calls, with the parser athe engine vllm will parse its reasoning, with the parser b",
     );
-    (case.traits.node_renders, case.traits.node_parses_reasoning, case.traits.node_parses_calls) =
-        (true, true, true);
+    case.traits.node_renders = true;
+    case.traits.node_parses_reasoning = true;
+    case.traits.node_parses_calls = true;
     case.check("", "HelixFlow will parse");
     case.sections = "tool_call_parser = 'a'\nengine_renders = true";
     case.check("", "with the parser a");
@@ -167,7 +168,8 @@ fn a_vllm_that_measures_its_memory_gets_more_of_it_and_fits_the_context_itself()
         let mut case = Case { answer: Ok(EngineFacts::fixture(version)), ..Case::own() };
         case.spec.launch.sleep = sleep;
         case.spec.sizing = case.assess().sizing;
-        let (sizing, command) = (case.spec.sizing.clone().unwrap(), case.assess().command);
+        let sizing = case.spec.sizing.clone().unwrap();
+        let command = case.assess().command;
         let budget = sizing.budget(&sizing.splits[0], Bytes(140 * GIB), helixflow_model::Permille::WHOLE);
         (budget.0 / GIB, EngineFlags::new(&command).value(&["--max-model-len"]).unwrap().to_owned())
     };
@@ -225,7 +227,8 @@ fn an_embedding_model_is_refused_on_an_engine_that_would_pool_it_otherwise() {
         for (engine, objection) in ["vllm", "sglang"].into_iter().zip(objections) {
             let config = EngineConfig::known(engine).unwrap().remove(0);
             let mut case = Case { config, answer: Err(String::new()), ..Case::new(model_type, class) };
-            (case.traits.pooling, case.traits.embedding_modules) = (names(modes), names(modules));
+            case.traits.pooling = names(modes);
+            case.traits.embedding_modules = names(modules);
             for (task, objection) in [(ModelTask::Embed, objection), (ModelTask::Rerank, "")] {
                 case.spec.profile = Some(ModelProfile { task, ..ModelProfile::default() });
                 case.check(objection, "");

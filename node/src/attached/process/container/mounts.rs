@@ -18,10 +18,13 @@ pub(crate) fn model_mounts(model: &Path) -> io::Result<BTreeMap<PathBuf, PathBuf
     while let Some(folder) = folders.pop() {
         for entry in fs::read_dir(&folder)? {
             let entry = entry?;
-            let (path, kind) = (entry.path(), entry.file_type()?);
+            let path = entry.path();
+            let kind = entry.file_type()?;
             if kind.is_dir() {
                 folders.push(path);
-            } else if let (true, Ok(source)) = (kind.is_symlink(), path.canonicalize()) {
+            } else if kind.is_symlink()
+                && let Ok(source) = path.canonicalize()
+            {
                 let target = without_dots(&folder.join(fs::read_link(&path)?));
                 mounts.extend((!target.starts_with(root)).then_some((target, source)));
             }

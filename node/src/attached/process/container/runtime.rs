@@ -65,8 +65,8 @@ impl ContainerRuntime {
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped());
-        let (mut child, began) =
-            (command.spawn().map_err(|error| failed(&error.to_string()))?, Instant::now());
+        let mut child = command.spawn().map_err(|error| failed(&error.to_string()))?;
+        let began = Instant::now();
         let status = loop {
             match child.try_wait()? {
                 Some(status) => break status,
@@ -98,8 +98,10 @@ pub struct LabelledContainers {
 impl LabelledContainers {
     /// Kills and removes the containers until the runtime lists none. Returns how many there were.
     pub(crate) fn remove(&self) -> io::Result<usize> {
-        let (runtime, filter) = (ContainerRuntime(self.runtime.clone()), format!("label={}", self.label));
-        let (mut found, mut error) = (0, io::Error::other("the runtime keeps listing them"));
+        let runtime = ContainerRuntime(self.runtime.clone());
+        let filter = format!("label={}", self.label);
+        let mut found = 0;
+        let mut error = io::Error::other("the runtime keeps listing them");
         for _ in 0..ATTEMPTS {
             let removed = match runtime.call(&["ps", "--all", "--quiet", "--filter", &filter]) {
                 Ok(ids) if ids.trim().is_empty() => return Ok(found),

@@ -61,7 +61,8 @@ impl Calls {
         body: Value,
         input: EngineInput<'_>,
     ) -> Result<Events, EngineError> {
-        let (mut last, epoch) = (EngineError::unfinished(), self.traffic.cache_epoch());
+        let mut last = EngineError::unfinished();
+        let epoch = self.traffic.cache_epoch();
         for peer in &handoff.peers.replicas {
             let replica = peer.fence.unwrap_or_default().replica;
             let attempt = async {

@@ -40,7 +40,8 @@ impl Lease {
 
 impl Drop for Lease {
     fn drop(&mut self) {
-        let (Some(calls), safe) = (self.calls.take(), self.safe) else { return };
+        let Some(calls) = self.calls.take() else { return };
+        let safe = self.safe;
         if Instant::now() >= safe {
             return calls.traffic.abandon_cache();
         }

@@ -71,7 +71,8 @@ impl Calls {
         let issue =
             |ticket: &Value| drop(sender.try_send(Ok(PrefillResponse { ticket: ticket.to_string() })));
         let early_ticket = transfer.early_ticket(random).inspect(issue);
-        let (is_issued, body) = (early_ticket.is_some(), prefill_body(body, &self.model, early_ticket));
+        let is_issued = early_ticket.is_some();
+        let body = prefill_body(body, &self.model, early_ticket);
         let call = async {
             if tokens.is_empty() {
                 self.client.call(chat::PATH, body).await

@@ -82,7 +82,8 @@ impl Vocabulary {
     pub(super) fn convert(tokenizer: &[u8], config: &[u8], template: Option<Vec<u8>>) -> Option<Self> {
         let file: TokenizerFile = serde_json::from_slice(tokenizer).ok()?;
         let config: Value = serde_json::from_slice(config).ok()?;
-        let (tokens, is_sentence_piece) = (file.tokens()?, file.model.byte_fallback);
+        let tokens = file.tokens()?;
+        let is_sentence_piece = file.model.byte_fallback;
         let named = |key: &str| config[key].as_str().or(config[key]["content"].as_str());
         let id = |text: Option<&str>| tokens.iter().position(|(token, _)| Some(token.as_str()) == text);
         let merges = file.model.merges.iter().filter(|_| !is_sentence_piece);
@@ -148,7 +149,8 @@ impl TokenizerFile {
     }
 
     fn scores(&self, tokens: &[(String, u32)]) -> Vec<f32> {
-        let (merges, mut ranks) = (&self.model.merges, BTreeMap::new());
+        let merges = &self.model.merges;
+        let mut ranks = BTreeMap::new();
         for (rank, merge) in merges.iter().enumerate() {
             ranks.entry(merge.join("")).or_insert(rank);
         }

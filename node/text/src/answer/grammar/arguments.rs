@@ -23,7 +23,8 @@ impl Rules<'_> {
         }
         let required =
             Vec::from_iter(schema["required"].as_array().into_iter().flatten().filter_map(Value::as_str));
-        let (properties, others) = (schema["properties"].as_object(), schema.get("additionalProperties"));
+        let properties = schema["properties"].as_object();
+        let others = schema.get("additionalProperties");
         let listed = properties.into_iter().flatten().map(|(key, value)| (key.as_str(), value));
         let unlisted = required.iter().filter(|key| schema["properties"].get(key).is_none());
         let all = Vec::from_iter(listed.chain(unlisted.map(|key| (*key, others.unwrap_or(&ANY_VALUE)))));
@@ -82,7 +83,9 @@ impl Rules<'_> {
         let [key_open, key_close, value_close, call_close] =
             [Marker::KeyOpen, Marker::KeyClose, Marker::ValueClose, Marker::CallClose]
                 .map(|marker| self.marker(marker));
-        let (key_open, key_close, value_close) = (key_open?, key_close?, value_close?);
+        let key_open = key_open?;
+        let key_close = key_close?;
+        let value_close = value_close?;
         let value_open =
             self.marker(Marker::ValueOpen).map(|open| format!("{SPACE} {open}")).unwrap_or_default();
         let line = if calls.arguments == ArgumentSyntax::TagLines { r#""\n""# } else { "" };
@@ -102,8 +105,8 @@ impl Rules<'_> {
             alternatives.push(format!("{} {value}", self.terminal(text_open)?));
         }
         if !others.is_empty() {
-            let (value, close) =
-                (self.json_variants(&others)?, self.terminal(format!("{line} {value_close}"))?);
+            let value = self.json_variants(&others)?;
+            let close = self.terminal(format!("{line} {value_close}"))?;
             alternatives.push(format!("{} {value} {close}", self.terminal(json_open)?));
         }
         Some(format!("{} {SPACE}", any_of(alternatives)?))
@@ -121,8 +124,8 @@ impl Rules<'_> {
 
     fn element(&mut self, key: &str, schema: &Value, depth: usize) -> Option<String> {
         let tag = self.marker(Marker::Element)?;
-        let (open, close) =
-            (self.terminal(format!(r#"{tag} {key} ">""#))?, format!(r#"{tag} "/" {key} ">""#));
+        let open = self.terminal(format!(r#"{tag} {key} ">""#))?;
+        let close = format!(r#"{tag} "/" {key} ">""#);
         let (texts, others) = self.split(schema, false)?;
         let mut alternatives = Vec::new();
         if let Some(texts) = &texts {
@@ -171,7 +174,9 @@ impl Rules<'_> {
         let Some(variants) = variants(schema, self.root).filter(|_| depth < MAX_DEPTH) else {
             return self.json(schema);
         };
-        let (quote, mut alternatives, mut as_json) = (self.marker(Marker::Quote), Vec::new(), Vec::new());
+        let quote = self.marker(Marker::Quote);
+        let mut alternatives = Vec::new();
+        let mut as_json = Vec::new();
         for variant in variants {
             let own = match (&quote, variant["type"].as_str()) {
                 (Some(quote), _) if is_string(&variant) => strings::text(&variant).and_then(|texts| {

@@ -121,7 +121,8 @@ impl<'a> Rules<'a> {
             1..64 => members.sort_by_key(|member| !member.is_required),
             _ => return None,
         }
-        let (member, rest) = (format!("m{}", self.text.len()), format!("n{}", self.text.len()));
+        let member = format!("m{}", self.text.len());
+        let rest = format!("n{}", self.text.len());
         let required = members.iter().filter(|member| member.is_required).count();
         let may_end = if required == 0 { String::new() } else { format!("%if is_ones([0:{required}])") };
         let may_go_on =

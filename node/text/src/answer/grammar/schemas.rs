@@ -29,7 +29,8 @@ fn target<'a>(reference: &str, root: &'a Value) -> Option<&'a Value> {
 
 /// Returns the alternatives of a schema. Each is either a `const`, or has exactly one `type`.
 pub(super) fn variants<'a>(schema: &'a Value, root: &'a Value) -> Option<Vec<Value>> {
-    let (mut open, mut found) = (vec![schema], Vec::new());
+    let mut open = vec![schema];
+    let mut found = Vec::new();
     for _ in 0..MAX_STEPS {
         let Some(schema) = open.pop() else { return Some(found) };
         let keywords = schema.as_object().map_or(0, Map::len);
@@ -84,7 +85,8 @@ pub(super) fn is_string(variant: &Value) -> bool {
 
 /// Returns a part of `root` together with the definitions that it refers to.
 pub(super) fn self_contained(schema: &Value, root: &Value) -> Option<Value> {
-    let (mut schema, mut references) = (json!({ "allOf": [schema] }), Vec::new());
+    let mut schema = json!({ "allOf": [schema] });
+    let mut references = Vec::new();
     redirect(&mut schema, &mut references)?;
     let mut definitions = BTreeMap::new();
     while let Some(reference) = references.get(definitions.len()) {

@@ -100,8 +100,8 @@ impl<'a> RedisConnector<'a> {
         let sentinel_password =
             sentinel_password.as_deref().or(in_url.and_then(RedisConnectionInfo::password));
 
-        let (addresses, master) =
-            (sentinels.iter().map(|info| info.addr().clone()), config.master.as_deref());
+        let addresses = sentinels.iter().map(|info| info.addr().clone());
+        let master = config.master.as_deref();
         let mut client =
             SentinelClientBuilder::new(addresses, master.unwrap_or_default(), SentinelServerType::Master)?;
         client =

@@ -42,7 +42,8 @@ async fn read_form(
         return Err(file_too_large());
     }
     let boundary = multer::parse_boundary(kind).map_err(|error| bad_form(&error))?;
-    let (unparsed, _memory) = (Arc::new(AtomicUsize::new(0)), ticket.reserve(MAX_UNPARSED_BYTES)?);
+    let unparsed = Arc::new(AtomicUsize::new(0));
+    let _memory = ticket.reserve(MAX_UNPARSED_BYTES)?;
     let counter = Arc::clone(&unparsed);
     // The parser reads for as long as data is ready, and fails if it gets the start and the end in one read.
     let one_by_one = futures::stream::try_unfold(request.into_body().into_data_stream(), |mut body| async {
@@ -59,8 +60,9 @@ async fn read_form(
     });
     let limits = Constraints::new()
         .size_limit(SizeLimit::new().per_field(MAX_FIELD_BYTES).for_field("file", u64::MAX));
-    let (mut form, mut file, mut seconds) =
-        (Multipart::with_constraints(pieces, boundary, limits), None, None);
+    let mut form = Multipart::with_constraints(pieces, boundary, limits);
+    let mut file = None;
+    let mut seconds = None;
     while let Some(field) = form.next_field().await.map_err(|error| bad_form(&error))? {
         let name = field.name().unwrap_or_default().to_owned();
         if name == "file" {
@@ -103,8 +105,9 @@ pub(in crate::api::http) async fn list(
     uri: Uri,
     request: Request,
 ) -> Result<Json<Page<FileObject>>, ApiError> {
-    let ((ticket, _), state, query) =
-        (admit(&api, request).await?, api.batches.confirmed().await?, ListQuery::of(&uri)?);
+    let (ticket, _) = admit(&api, request).await?;
+    let state = api.batches.confirmed().await?;
+    let query = ListQuery::of(&uri)?;
     let own = state.batches().files.iter().filter(|(_, file)| file.tenant == ticket.context.tenant);
     Ok(Json(query.page(
         own.filter(|(_, file)| query.purpose.as_deref().is_none_or(|wanted| wanted == purpose(file))),

@@ -17,7 +17,8 @@ use crate::request::ignored_fields::IgnoredFields;
 const MAX_ANSWER_BYTES: usize = 24 << 20;
 
 pub(crate) async fn run(api: HttpApi, LineCall { endpoint, context, body, line }: LineCall) -> Answer {
-    let (inference, ignored) = (api.inference.for_batch_line(line), IgnoredFields::default());
+    let inference = api.inference.for_batch_line(line);
+    let ignored = IgnoredFields::default();
     let ticket = inference.ticket(operation(&endpoint).unwrap_or_default(), context.clone());
     let api = State(HttpApi { inference: inference.clone(), ..api });
     let request = body.map(|body| {
@@ -41,7 +42,8 @@ pub(crate) async fn run(api: HttpApi, LineCall { endpoint, context, body, line }
             ApiError::from(RequestError::invalid("", "the answer is larger than 24 MiB: split the request"))
                 .into_response();
     }
-    let (status, failure) = (response.status().as_u16(), response.extensions().get().copied());
+    let status = response.status().as_u16();
+    let failure = response.extensions().get().copied();
     if let Some(reason) = failure {
         inference.record_refusal(&ticket, reason).await;
     }

@@ -71,8 +71,8 @@ impl ListQuery {
         default: usize,
         most: usize,
     ) -> Page<O> {
-        let (rises, limit) =
-            (self.order.as_deref() == Some("asc"), self.limit.unwrap_or(default).clamp(1, most));
+        let rises = self.order.as_deref() == Some("asc");
+        let limit = self.limit.unwrap_or(default).clamp(1, most);
         let mut items: Vec<_> = items
             .filter(|(id, _)| {
                 self.after
@@ -139,8 +139,8 @@ impl CreateBatchRequest {
 
 /// Admits a request that reads, cancels or deletes. Returns its ticket, and the id in its path.
 async fn admit(api: &HttpApi, request: Request) -> Result<(Ticket, String), RequestError> {
-    let (ticket, id) =
-        (intake::ticket(&request)?, request.uri().path().split('/').nth(3).unwrap_or_default().to_owned());
+    let ticket = intake::ticket(&request)?;
+    let id = request.uri().path().split('/').nth(3).unwrap_or_default().to_owned();
     api.inference.admit_management(&ticket).await.map(|()| (ticket, id))
 }
 
@@ -161,7 +161,8 @@ pub(super) async fn list(
     uri: Uri,
     request: Request,
 ) -> Result<Json<Page<BatchObject>>, ApiError> {
-    let ((ticket, _), state) = (admit(&api, request).await?, api.batches.confirmed().await?);
+    let (ticket, _) = admit(&api, request).await?;
+    let state = api.batches.confirmed().await?;
     let own = state.batches().batches.iter().filter(|(_, batch)| batch.tenant == ticket.context.tenant);
     Ok(Json(ListQuery::of(&uri)?.page(own, 20, 100)))
 }

@@ -153,8 +153,8 @@ impl From<&BatchFile> for FileObject {
 impl From<&BatchRecord> for BatchObject {
     fn from(batch: &BatchRecord) -> Self {
         let ended_as = |end: BatchEnd| batch.ended.filter(|(own, _)| *own == end).map(|(_, at)| seconds(at));
-        let ([output_file_id, error_file_id], [completed, failed]) =
-            (batch.result_files().map(|file| Some(file?.id)), batch.results.lines);
+        let [output_file_id, error_file_id] = batch.result_files().map(|file| Some(file?.id));
+        let [completed, failed] = batch.results.lines;
         let details = batch.results.details.as_ref();
         let data: Vec<_> = batch
             .problems

@@ -52,7 +52,8 @@ mod tests {
     #[test]
     fn the_parts_add_up_to_the_input_wherever_the_arguments_end() {
         let arguments = r#"{"input":"é\n\"\\u\ud83d\ude00\ud83dx\u00e9","other":"x"}"#;
-        let (mut read, ends) = (0, arguments.char_indices().map(|(end, _)| end));
+        let mut read = 0;
+        let ends = arguments.char_indices().map(|(end, _)| end);
         let parts: String = ends.map(|end| next_part(&arguments[..end], &mut read)).collect();
         assert_eq!((parts.as_str(), whole(arguments)), ("é\n\"\\u😀\u{fffd}xé", parts.clone()));
     }

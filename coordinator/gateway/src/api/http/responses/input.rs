@@ -151,7 +151,8 @@ pub(super) fn read(
         ["message", ADDED_TOOLS].contains(&item.kind()) && item.role.as_deref() != Some(ASSISTANT)
     };
     items.iter_mut().take_while(is_opening).for_each(|item| tools.append(&mut item.tools));
-    let (mut tools, mut items) = (ToolSet::new(tools, ignored)?, items.into_iter().peekable());
+    let mut tools = ToolSet::new(tools, ignored)?;
+    let mut items = items.into_iter().peekable();
     while let Some(item) = items.next() {
         match item.kind() {
             "message" => push(&mut turns, item.into_message()?),
@@ -159,8 +160,8 @@ pub(super) fn read(
             _ if item.is_call() => push(&mut turns, item.into_call()),
             "function_call_output" | "custom_tool_call_output" => turns.push(item.into_result()),
             "tool_search_output" if !item.is_hosted() => {
-                let (mut turn, text) =
-                    (Turn::tool_result(item.call_id), tools.introduce(&item.tools, ignored)?);
+                let mut turn = Turn::tool_result(item.call_id);
+                let text = tools.introduce(&item.tools, ignored)?;
                 turn.push_text(if text.is_empty() { "No tool was found." } else { &text });
                 turns.push(turn);
             }

@@ -164,7 +164,8 @@ impl ResponsesRequest {
             tools: tools.take_definitions(),
             ..ResponseSettings::new(&sampling)
         };
-        (input.answer_schema, input.parallel_tool_calls) = (format.into_schema(), Some(parallel_calls));
+        input.answer_schema = format.into_schema();
+        input.parallel_tool_calls = Some(parallel_calls);
         let stream_id = ticket.context.request_id.to_string();
         let model = self.model.clone();
         let chat =

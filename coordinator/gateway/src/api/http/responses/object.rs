@@ -256,7 +256,8 @@ impl ResponseObject {
         if self.id.is_empty() {
             self.id = id.unwrap_or_else(|| format!("resp_{}", start.stream_id));
         }
-        (self.created_at, self.model) = (start.render_time_unix_ms / 1000, start.model);
+        self.created_at = start.render_time_unix_ms / 1000;
+        self.model = start.model;
         self.cached = start.cached.then_some(true);
         self.settings.set_sampling(&start.default_sampling.unwrap_or_default());
     }

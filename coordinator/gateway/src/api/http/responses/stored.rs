@@ -120,7 +120,8 @@ async fn resolve_references(
     let is_reference = |item: &&mut Value| {
         item["type"] == "item_reference" || (item["type"].is_null() && item["role"].is_null())
     };
-    let (mut outputs, mut bytes) = (BTreeMap::<String, Vec<Value>>::new(), 0);
+    let mut outputs = BTreeMap::<String, Vec<Value>>::new();
+    let mut bytes = 0;
     for item in items.iter_mut().filter(is_reference) {
         let Some(id) = item["id"].as_str().and_then(response_id) else { continue };
         if !outputs.contains_key(&id) {

@@ -59,8 +59,8 @@ impl OpenCall {
             CallKind::Function => OutputItem::FunctionCall { head, arguments: text },
             CallKind::Custom => OutputItem::CustomToolCall { head, input: text },
             CallKind::ToolSearch => {
-                let (CallHead { id, call_id, .. }, arguments) =
-                    (head, serde_json::from_str(&text).unwrap_or_default());
+                let CallHead { id, call_id, .. } = head;
+                let arguments = serde_json::from_str(&text).unwrap_or_default();
                 OutputItem::ToolSearchCall { id, status, call_id, execution: "client", arguments }
             }
         }
@@ -121,7 +121,8 @@ impl ResponsesAdapter {
     }
 
     fn emit_part(&mut self, id_prefix: &str, kind: &str, mut data: Value) {
-        (data["item_id"], data["content_index"]) = (self.response.item_id(id_prefix).into(), 0.into());
+        data["item_id"] = self.response.item_id(id_prefix).into();
+        data["content_index"] = 0.into();
         self.emit_item(kind, data);
     }
 
@@ -305,16 +306,17 @@ impl Convert<ChatEvent> for ResponsesAdapter {
     fn fail(&mut self, error: RequestError) -> Vec<Event> {
         self.close_item(ResponseStatus::Incomplete);
         let error = ApiError::from(error).for_responses();
-        let (code, failure, error) =
-            (error.name(), error.failure_code(), json!(error.body())["error"].take());
+        let code = error.name();
+        let failure = error.failure_code();
+        let error = json!(error.body())["error"].take();
         let message = error["message"].as_str().unwrap_or_default().to_owned();
         // OpenAI's SDKs raise the nested object, its reference has the flat fields, and Codex reads only the last event.
         self.emit(
             "error",
             json!({ "code": code, "message": message, "param": error["param"], "error": error }),
         );
-        (self.response.status, self.response.error) =
-            (ResponseStatus::Failed, Some(ResponseError { code: failure, message }));
+        self.response.status = ResponseStatus::Failed;
+        self.response.error = Some(ResponseError { code: failure, message });
         self.emit_response("response.failed");
         std::mem::take(&mut self.events)
     }

@@ -197,7 +197,8 @@ impl ToolSet {
             self.for_model.add_hosted(&tool.kind, ignored);
         }
         let register = |(namespace, member): (Option<&str>, &ResponseTool)| {
-            let (function, kind) = (member.function(namespace), member.call_kind()?);
+            let function = member.function(namespace);
+            let kind = member.call_kind()?;
             let client =
                 ClientTool { name: member.name().to_owned(), namespace: namespace.map(str::to_owned), kind };
             self.callable.insert(function.name.clone(), client);
@@ -226,7 +227,8 @@ impl ToolSet {
         messages: Vec<ChatTurn>,
         choice: Option<&ResponseToolChoice>,
     ) -> Result<ChatInput, RequestError> {
-        let (mut required, mut allowed) = (String::new(), None);
+        let mut required = String::new();
+        let mut allowed = None;
         let mode = match choice {
             None => ToolMode::Auto,
             Some(ResponseToolChoice::Mode(mode)) => *mode,

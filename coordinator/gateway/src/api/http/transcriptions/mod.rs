@@ -66,7 +66,8 @@ impl TranscriptionRequest {
         let malformed =
             |error: multer::Error| RequestError::invalid("", format!("the form cannot be read: {error}"));
         let body = futures::stream::iter([Ok::<_, Infallible>(body)]);
-        let (mut form, mut request) = (Multipart::new(body, boundary), Self::default());
+        let mut form = Multipart::new(body, boundary);
+        let mut request = Self::default();
         while let Some((index, field)) = form.next_field_with_idx().await.map_err(malformed)? {
             let name = field.name().unwrap_or_default().to_owned();
             let value = field.bytes().await.map_err(malformed)?;
@@ -125,7 +126,8 @@ impl TranscriptionRequest {
 }
 
 pub(super) async fn create(State(api): State<HttpApi>, request: Request) -> Result<Response, ApiError> {
-    let (ticket, ignored) = (intake::ticket(&request)?, IgnoredFields::of(&request));
+    let ticket = intake::ticket(&request)?;
+    let ignored = IgnoredFields::of(&request);
     let kind = request.headers().get(CONTENT_TYPE).and_then(|kind| kind.to_str().ok());
     let boundary = kind.and_then(|kind| multer::parse_boundary(kind).ok()).ok_or_else(|| {
         let text = "send the audio as multipart/form-data, as with `curl -F file=@speech.wav -F model=MODEL`";

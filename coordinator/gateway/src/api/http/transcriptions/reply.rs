@@ -120,8 +120,11 @@ impl Convert<Transcription> for TranscriptionEvents {
 
 fn subtitles(segments: &[TranscriptionSegment], is_vtt: bool) -> String {
     let time = |seconds: f64| {
-        let (millis, separator) = ((seconds * 1000.0).round() as u64, if is_vtt { '.' } else { ',' });
-        let (hours, minutes, seconds) = (millis / 3_600_000, millis / 60_000 % 60, millis / 1000 % 60);
+        let millis = (seconds * 1000.0).round() as u64;
+        let separator = if is_vtt { '.' } else { ',' };
+        let hours = millis / 3_600_000;
+        let minutes = millis / 60_000 % 60;
+        let seconds = millis / 1000 % 60;
         format!("{hours:02}:{minutes:02}:{seconds:02}{separator}{:03}", millis % 1000)
     };
     let cue = |(number, segment): (usize, &TranscriptionSegment)| {

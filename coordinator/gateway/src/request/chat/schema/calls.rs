@@ -9,7 +9,8 @@ const DEFINITIONS: [&str; 2] = ["$defs", "definitions"];
 
 /// Returns the schema of a call of any of these tools, each with the schema of its arguments, or else of an answer.
 pub(in crate::request::chat) fn call_or_answer(tools: Vec<(&str, Value)>, answer: Option<Value>) -> Value {
-    let (mut whole, mut variants) = (Map::new(), Vec::new());
+    let mut whole = Map::new();
+    let mut variants = Vec::new();
     for (number, (name, mut arguments)) in tools.into_iter().enumerate() {
         embed(&mut arguments, number, "/properties/arguments", &mut whole);
         if let Some(arguments) = arguments.as_object_mut() {

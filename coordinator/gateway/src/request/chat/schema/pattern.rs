@@ -13,9 +13,11 @@ pub(super) fn relax(pattern: &str) -> Option<String> {
     if pattern.len() > MAX_PATTERN_BYTES {
         return None;
     }
-    let (mut relaxed, mut rest) = (String::new(), pattern);
+    let mut relaxed = String::new();
+    let mut rest = pattern;
     // The number of open groups, counted from the outermost lookaround.
-    let (mut depth, mut is_in_class) = (0_usize, false);
+    let mut depth = 0_usize;
+    let mut is_in_class = false;
     while let Some(token) = first_token(rest) {
         let was_skipping = depth > 0;
         match token {

@@ -161,7 +161,8 @@ impl Simplifier<'_> {
         let target = names["$ref"].as_str().and_then(|path| self.root.pointer(path.strip_prefix('#')?));
         let Some(keys) = target.unwrap_or(names)["enum"].as_array() else { return };
         let values = keywords.get("additionalProperties").cloned().unwrap_or_else(|| json!({}));
-        let (mut properties, json) = (Keywords::new(), values.to_string());
+        let mut properties = Keywords::new();
+        let json = values.to_string();
         let size = json.len().max(MIN_VALUE_BYTES * count_values(json.as_bytes()));
         for key in keys {
             let key = key.as_str().map_or_else(|| key.to_string(), str::to_owned);

@@ -109,8 +109,10 @@ impl EncoderLayers {
             .map_err(|source| LoadError::Resources { resource: "memory for keys and values", source })?;
         let buffers = || (0..threads).map(|_| RwLock::default()).collect();
         let pages = (0..u32::try_from(pages).unwrap_or(u32::MAX)).map(PageId).collect();
-        let (hidden, qkv) = (buffers(), buffers());
-        let (step, computed) = (RwLock::default(), LayerCounter::default());
+        let hidden = buffers();
+        let qkv = buffers();
+        let step = RwLock::default();
+        let computed = LayerCounter::default();
         Ok(Self { parameters, kernels, weights, step, computed, hidden, qkv, heads, pages })
     }
 }
@@ -225,7 +227,8 @@ impl EncoderPass<'_> {
     /// Stores the keys and values of all rows for one head.
     fn store(&self, head: usize) -> Result<(), TeamFailed> {
         let EncoderLayers { parameters, kernels, .. } = self.layers;
-        let (hidden_size, shape) = (parameters.hidden_size, parameters.head_shape());
+        let hidden_size = parameters.hidden_size;
+        let shape = parameters.head_shape();
         let mut pages = write(&self.layers.heads[head])?;
         for thread in 0..self.member.threads {
             let rows = share(self.step.rows.len(), thread, self.member.threads);
@@ -269,7 +272,8 @@ impl EncoderPass<'_> {
         qkv: &[f32],
     ) -> Result<(), TeamFailed> {
         let EncoderLayers { parameters, kernels, .. } = self.layers;
-        let (hidden_size, shape) = (parameters.hidden_size, parameters.head_shape());
+        let hidden_size = parameters.hidden_size;
+        let shape = parameters.head_shape();
         let columns = head * shape.size..(head + 1) * shape.size;
         let scale = 1.0 / (shape.size as f32).sqrt();
         let EncoderBuffers { queries, out, scratch, attended, .. } = &mut *self.local;
@@ -280,7 +284,8 @@ impl EncoderPass<'_> {
         }
         out.resize(queries.len(), 0.0);
         let cache = read(&self.layers.heads[head])?;
-        let (table, all) = (&self.layers.pages[pages], 0..length);
+        let table = &self.layers.pages[pages];
+        let all = 0..length;
         // All rows attend to the same positions, so they count as the heads of one.
         let positions = std::slice::from_ref(&all);
         kernels.run(Attend {

@@ -116,7 +116,8 @@ impl Encoder {
     fn collect(&self) -> Result<Vec<Vec<f32>>, TeamFailed> {
         let program = self.team.program();
         let step = strips::read(&program.step)?;
-        let (hidden_size, threads) = (self.parameters.hidden_size, program.hidden.len());
+        let hidden_size = self.parameters.hidden_size;
+        let threads = program.hidden.len();
         let mut rows = Vec::with_capacity(step.rows.len() * hidden_size);
         for (thread, hidden) in program.hidden.iter().enumerate() {
             let own = share(step.rows.len(), thread, threads).len();

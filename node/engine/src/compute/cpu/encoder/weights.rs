@@ -123,7 +123,8 @@ fn layer_weights(
     parameters: &EncoderParameters,
     layer: u32,
 ) -> Result<EncoderLayer, LoadError> {
-    let (hidden_size, inner) = (parameters.hidden_size, parameters.intermediate_size);
+    let hidden_size = parameters.hidden_size;
+    let inner = parameters.intermediate_size;
     let name = |tensor: &str| format!("blk.{layer}.{tensor}");
     Ok(EncoderLayer {
         qkv: [
