@@ -52,10 +52,12 @@ fn commit() -> Option<String> {
     if let Some(commit) = env::var("HELIXFLOW_COMMIT").ok().filter(|commit| !commit.is_empty()) {
         return Some(commit);
     }
+
     // Cargo would run this script for every build if it watched a missing file.
     for path in OTHER_INPUTS.into_iter().filter(|path| Path::new(path).exists()) {
         println!("cargo:rerun-if-changed={path}");
     }
+
     let describe = ["describe", "--always", "--abbrev=8", "--exclude=*", "--dirty"];
     let output = Command::new("git").current_dir("..").arg("--git-dir=.git").args(describe).output().ok()?;
     output.status.success().then(|| String::from_utf8_lossy(&output.stdout).trim().to_owned())
@@ -68,12 +70,14 @@ fn collect(path: &Path, phrases: &mut BTreeSet<String>) -> io::Result<()> {
     if path.is_dir() {
         return fs::read_dir(path)?.try_for_each(|entry| collect(&entry?.path(), phrases));
     }
+
     if path.extension().is_some_and(|extension| extension == "rs") {
         println!("cargo:rerun-if-changed={}", path.display());
         let source = fs::read_to_string(path)?;
         let code = source.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default();
         phrases.extend(code.lines().filter(|line| !line.trim().starts_with("//")).flat_map(phrases_of));
     }
+
     Ok(())
 }
 

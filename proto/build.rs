@@ -50,13 +50,16 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     for file in FILES {
         println!("cargo:rerun-if-changed={file}");
     }
+
     let descriptors = protox::compile(FILES, ["."])?;
     let out = PathBuf::from(env::var("OUT_DIR")?);
     fs::write(out.join("descriptors.bin"), descriptors.encode_to_vec())?;
+
     let mut build = tonic_prost_build::configure();
     for message in SERIALIZED {
         build = build.type_attribute(format!(".helixflow.v1.{message}"), "#[derive(serde::Serialize)]");
     }
+
     build
         .type_attribute(
             ".helixflow.v1.RecordEntry",
@@ -89,5 +92,6 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .bytes(".helixflow.v1.SnapshotChunk")
         .bytes(".helixflow.v1.WeightBytes")
         .compile_fds(descriptors)?;
+
     Ok(())
 }

@@ -66,6 +66,7 @@ impl<C: Fn(usize) -> Option<String>> CertificateKeeper<C> {
                     self.warn(&address, status.message(), &mut known);
                 }
             }
+
             attempt = attempt.wrapping_add(1);
             sleep(reconnect.pause(started, &self.env)).await;
         }
@@ -79,6 +80,7 @@ impl<C: Fn(usize) -> Option<String>> CertificateKeeper<C> {
             tracing::debug!(coordinator, error, "cannot fetch the trusted CAs; asking the next coordinator");
             return;
         }
+
         known.warned = Some(Instant::now());
         if self.tls.has_ended(now) {
             tracing::error!(
@@ -124,14 +126,17 @@ impl<C: Fn(usize) -> Option<String>> CertificateKeeper<C> {
         if closed {
             self.tls.close();
         }
+
         let holder = |one: helixflow_proto::v1::Revocation| {
             Ok::<_, Status>((one.identity.unwrap_or_default().try_into()?, one.issued_until))
         };
         self.tls.revoke(revoked.into_iter().map(holder).collect::<Result<_, _>>()?);
         known.renews = self.tls.is_issued_by(&authorities);
+
         if known.renews && !self.tls.trusts(&authorities) {
             self.tls.replace(None, &authorities).map_err(|error| Status::internal(error.to_string()))?;
         }
+
         known.state = (incarnation, epoch);
         Ok(())
     }
@@ -140,6 +145,7 @@ impl<C: Fn(usize) -> Option<String>> CertificateKeeper<C> {
         let failed = |error: &dyn std::error::Error| Status::internal(error.to_string());
         let CertificateRequest { key, request } =
             CertificateRequest::new().map_err(|error| failed(&error))?;
+
         // A coordinator without a certificate, in a cluster that migrates to mTLS, cannot see who calls.
         let identity = Some(self.tls.identity().into());
         let call = client.renew(internal_request(&self.env, RenewRequest { request, identity }));
@@ -168,12 +174,14 @@ pub async fn store_first_certificate(
             sleep(MAX_PAUSE).await;
             continue;
         }
+
         let started = Instant::now();
         if let Some(address) = coordinators(attempt)
             && first_certificate(env, &address, identity, path).await.is_ok()
         {
             tracing::info!("certificate stored; restart this node to use it");
         }
+
         attempt = attempt.wrapping_add(1);
         sleep(reconnect.pause(started, env)).await;
     }
@@ -192,6 +200,7 @@ async fn first_certificate(env: &Env, address: &str, identity: &Identity, path: 
         .authorities
         .is_empty()
     {}
+
     let failed = |error: &dyn std::error::Error| Status::internal(error.to_string());
     let CertificateRequest { key, request } = CertificateRequest::new().map_err(|error| failed(&error))?;
     let request = RenewRequest { request, identity: Some(identity.clone().into()) };

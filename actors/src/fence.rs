@@ -51,6 +51,7 @@ fn find_slot<R>(
     let fence: Fence = fence
         .ok_or_else(|| invalid_argument("fence", "the fence is missing; set replica and generation"))?
         .into();
+
     let slot = roster.get(&fence.replica).ok_or_else(|| unknown_replica(fence))?;
     if incarnation > 0 && Incarnation(incarnation) < slot.incarnation {
         let text = "stale incarnation: the cluster was restored or recovered; send the request to a current coordinator";
@@ -59,6 +60,7 @@ fn find_slot<R>(
     if slot.desired.fence() != fence {
         return Err(stale_generation(fence, slot));
     }
+
     Ok(slot)
 }
 
@@ -101,6 +103,7 @@ fn stale_generation<R>(fence: Fence, slot: &ShardSlot<R>) -> Status {
         ("generation".to_owned(), current.fence.generation.0.to_string()),
         ("epoch".to_owned(), current.epoch.0.to_string()),
     ]);
+
     let text = format!(
         "{} is at generation {} on this node, not {}; refresh the routing table",
         fence.replica, current.fence.generation, fence.generation
@@ -158,6 +161,7 @@ mod tests {
             sha256: "0".repeat(64),
             ..Default::default()
         };
+
         let replica = ShardAssignment {
             fence: FENCE,
             epoch: Epoch(7),
@@ -173,6 +177,7 @@ mod tests {
             gpus: Vec::new(),
             gpu_share: Default::default(),
         };
+
         let assignment = DesiredShard { replica, spec: spec.try_into().expect("a model") };
         let slot = ShardSlot {
             rank: None,
@@ -193,6 +198,7 @@ mod tests {
     fn a_replica_on_an_unavailable_gpu_refuses_requests_and_names_the_cause() {
         let fence = || Some(v1::Fence::from(FENCE));
         assert!(find_shard(&roster(), fence(), 5, |_| None).is_ok());
+
         let result = find_shard(&roster(), fence(), 5, |_| Some("its GPU is on fire".to_owned())).map(drop);
         let status = result.expect_err("a refusal");
         assert_eq!(status.code(), Code::Unavailable);

@@ -58,6 +58,7 @@ impl GpuLeases {
                 let is_blocked = waits_for_unassigned && known.unassigned > 0 && share.0 > 0;
                 !is_blocked && known.assigned + u32::from(share.0) <= u32::from(Permille::WHOLE.0)
             };
+
             let wait = async {
                 let mut changes = self.gpus.subscribe();
                 loop {
@@ -66,7 +67,9 @@ impl GpuLeases {
                     {
                         return lease;
                     }
+
                     notes.set("waiting for the previous replica to leave its GPUs");
+
                     // The sender is `self`, so it cannot be gone.
                     let _ = changes.changed().await;
                 }
@@ -75,6 +78,7 @@ impl GpuLeases {
                 return Ok(lease);
             }
         }
+
         Err(ShardError::transient(
             "the previous replica has not left the GPUs: look for a hanging engine process on the node",
         ))
@@ -132,12 +136,15 @@ mod tests {
         let first = leases.acquire(&both[1..], Permille(500), &notes).await.expect("a free GPU");
         let second = leases.acquire(&both[1..], Permille(500), &notes).await.expect("its other half");
         assert!(leases.acquire(&both, Permille::WHOLE, &notes).await.is_err());
+
         let mut waiting = pin!(leases.acquire(&both, Permille::WHOLE, &notes));
         drop(first);
         assert!(timeout(EXIT_TIME / 2, &mut waiting).await.is_err());
+
         drop(
             leases.acquire(&both[..1], Permille::WHOLE, &notes).await.expect("a waiting shard holds no GPU"),
         );
+
         drop(second);
         assert!(waiting.await.is_ok());
     }
@@ -151,6 +158,7 @@ mod tests {
         let draining = leases.acquire(&gpu, Permille::WHOLE, &notes).await.expect("a free GPU");
         let mut waiting = pin!(leases.acquire(&gpu, Permille::WHOLE, &notes));
         assert!(timeout(drain_timeout + EXIT_TIME, &mut waiting).await.is_err());
+
         drop(draining);
         assert!(waiting.await.is_ok());
     }

@@ -99,11 +99,13 @@ impl GroupLinks {
             listener.map_err(|error| ShardError::transient(format!("cannot listen on {host}: {error}")))?;
         let member = Arc::new(Member::new(group.clone(), listener.local_addr(), sleeper));
         let followers = Followers::connect(self, fence, group);
+
         self.members.send_modify(|members| {
             members.retain(|_, member| member.strong_count() > 0);
             members.insert(fence, Arc::downgrade(&member));
         });
         notes.set(format!("waiting for {}", member.name(0)));
+
         let head = (group.rank == 0).then(|| {
             head::Head::new(
                 self.clone(),
@@ -114,6 +116,7 @@ impl GroupLinks {
                 notes.clone(),
             )
         });
+
         let own = Arc::clone(&member);
         let network = Arc::clone(&self.env.network);
         let task = AbortOnDropHandle::new(tokio::spawn(async move {
@@ -124,6 +127,7 @@ impl GroupLinks {
             };
             tokio::join!(own.run(network.as_ref(), listener), lead);
         }));
+
         let rendezvous = member.wait_for(|view| view.order.as_ref()?.rendezvous.clone()).await?;
         Ok(GroupLink { member, rendezvous, followers, _task: task })
     }
@@ -147,6 +151,7 @@ impl GroupLinks {
                 return Ok(port);
             }
         }
+
         Err(io::Error::other(format!("no port from {} to {} is free", PORTS.start, PORTS.end - 1)))
     }
 }
@@ -248,6 +253,7 @@ impl GroupLink {
                 self.member.node(least_active),
             );
         }
+
         self.failure().unwrap_or(error)
     }
 

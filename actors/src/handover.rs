@@ -53,6 +53,7 @@ impl Handover {
         {
             sleep_until(deadline.min(Instant::now() + POLL_INTERVAL)).await;
         }
+
         self.leases.lock().close();
     }
 }
@@ -72,12 +73,14 @@ mod tests {
                     tokio::time::sleep(Duration::from_secs(1)).await;
                 }
             };
+
             let is_urgent = || began.elapsed().as_secs() >= critical_at;
             tokio::select! {
                 biased;
                 () = hold => {}
                 () = handover.wait(began + Duration::from_secs(300), is_urgent) => {}
             }
+
             assert_eq!(began.elapsed().as_secs(), expected);
             assert!(!handover.admit_turn(CoordinatorId(1)) && handover.progress().unwrap().cold == 1);
         }

@@ -103,6 +103,7 @@ impl Ledger {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Record::default()),
             Err(source) => return Err(self.disk_error("read", source)),
         };
+
         let damaged = |source| LedgerError::Damaged { path: self.path.clone(), source };
         let format = serde_json::from_slice::<serde_json::Value>(&bytes).map_err(damaged)?;
         match format.get("format").and_then(serde_json::Value::as_u64) {
@@ -225,6 +226,7 @@ mod tests {
                 ..ModelSpec::fixture(model, Bytes(1))
             },
         };
+
         let accepted = AcceptedState {
             incarnation: Incarnation(1),
             epoch: Epoch(7),

@@ -43,6 +43,7 @@ impl Link {
                 Ok(()) => Status::unavailable("the coordinator closed the stream"),
                 Err(status) => status,
             };
+
             let pause = reconnect.pause(started, &self.env);
             let error = error.message();
             tracing::info!(coordinator = %self.address, error, ?pause, "report stream failed; reconnecting");
@@ -58,17 +59,20 @@ impl Link {
         let reports = WatchStream::new(self.reports.clone())
             .filter_map(|latest| std::future::ready(latest.map(|latest| v1::NodeReport::from(latest.aged()))))
             .take_until(aborted);
+
         let mut client = TelemetryServiceClient::new(self.channel.clone());
         let opening = client.report(internal_request(&self.env, reports));
         let mut acks = match tokio::time::timeout(OPEN_LIMIT, opening).await {
             Ok(answer) => answer?.into_inner(),
             Err(_) => return Err(Status::deadline_exceeded(format!("no answer within {OPEN_LIMIT:?}"))),
         };
+
         tracing::info!(coordinator = %self.address, "report stream opened");
         self.status.set_running("reporting");
         while let Some(ack) = acks.message().await? {
             tracing::trace!(coordinator = %self.address, sequence = ack.sequence, "report acknowledged");
         }
+
         Ok(())
     }
 }

@@ -96,6 +96,7 @@ mod tests {
         assert_eq!(depth.get(), 2);
         assert_eq!(read.open(), "read");
         assert_eq!(depth.get(), 1);
+
         drop(dropped);
         assert_eq!(depth.get(), 0);
     }

@@ -74,17 +74,20 @@ impl Membership {
                 };
                 self.note_conflict(&error);
                 failures = if started.elapsed() > 2 * CALL_LIMIT { 0 } else { failures.saturating_add(1) };
+
                 if failures == WARN_AFTER && self.conflict.borrow().is_none() {
                     tracing::warn!(
                         error = error.message(),
                         "no coordinator accepts this node: check that they run; if the node was removed or revoked, join again with a new token"
                     );
                 }
+
                 let error = error.message();
                 tracing::info!(coordinator = %address, error, "cannot watch the desired state; asking the next coordinator");
                 self.status
                     .set_running(format!("asking the next coordinator soon; {address} failed: {error}"));
             }
+
             attempt = attempt.wrapping_add(1);
             tokio::time::sleep(reconnect.pause(started, &self.env)).await;
         }
@@ -116,13 +119,16 @@ impl Membership {
             inventory: Some(inventory.into()),
             started_unix_ms: self.started_unix_ms,
         };
+
         let joined =
             in_time(client.join_node(internal_request(&self.env, request.clone()))).await?.into_inner();
         self.conflict.send_replace(None);
         self.supervisor.send(MembershipEvent::Joined(NodeId(joined.node)));
+
         let watch = internal_request(&self.env, v1::WatchNodeRequest { node: joined.node });
         let updates = in_time(client.watch_node(watch)).await?.into_inner();
         self.status.set_running(format!("watching the desired state at {address}"));
+
         let register = async {
             let mut is_pending = joined.inventory_pending;
             while is_pending {
@@ -130,8 +136,10 @@ impl Membership {
                 let answer = in_time(client.join_node(internal_request(&self.env, request.clone()))).await;
                 is_pending = answer.map_or(true, |answer| answer.into_inner().inventory_pending);
             }
+
             std::future::pending().await
         };
+
         tokio::select! {
             biased;
             ended = self.forward(updates) => ended,
@@ -143,8 +151,10 @@ impl Membership {
         while let Some(mut update) = updates.message().await? {
             self.draining
                 .send_if_modified(|known| std::mem::replace(known, update.draining) != update.draining);
+
             // Before the shards, which must start under it.
             self.power.accept(&update).await;
+
             let standby = update.standby.take();
             match node_update::decode(update) {
                 Ok(update) => {
@@ -159,6 +169,7 @@ impl Membership {
                 }
             }
         }
+
         Ok(())
     }
 }

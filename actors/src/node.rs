@@ -88,6 +88,7 @@ impl<H: ShardHost> NodeActors<H> {
         let ledger = Ledger::open(Arc::clone(&env.disk), &folder)?;
         let record = ledger.read()?;
         coordinators.iter().try_for_each(|endpoint| check_endpoint(endpoint))?;
+
         let coordinators = Coordinators::new(coordinators, record.coordinators.clone());
         let rejoin_gate = RejoinGate::new(record.models());
         let tree = ActorTree::new();
@@ -96,6 +97,7 @@ impl<H: ShardHost> NodeActors<H> {
         let shard_table = watch::Sender::new(ShardTable::new());
         let reports = watch::Sender::new(None);
         let readings = watch::Sender::new(Readings::new());
+
         // Nothing is ever sent: the channel closes when every sender is dropped.
         let (release_sender, mut releases) = mpsc::channel(1);
         let shards = shard_table.subscribe();
@@ -103,6 +105,7 @@ impl<H: ShardHost> NodeActors<H> {
         let reports_watch = Reports(reports.subscribe());
         let coordinators = watch::Sender::new(coordinators);
         let coordinators_watch = coordinators.subscribe();
+
         let (draining, draining_watch) = watch::channel(false);
         let (conflict, conflict_watch) = watch::channel(None);
         let services = Services {
@@ -123,6 +126,7 @@ impl<H: ShardHost> NodeActors<H> {
             tree: tree.clone(),
             running: RunningServices::default(),
         };
+
         let supervised = Shards::new(shard_table, tree.clone(), drain_timeout);
         let pending = PendingOrders::default();
         let state = SupervisorState {
@@ -135,11 +139,13 @@ impl<H: ShardHost> NodeActors<H> {
             status,
             shutting_down: false,
         };
+
         let started = Supervisor::<H>::spawn(None, Supervisor(PhantomData), state).await;
         if started.is_err() {
             // GPUs that had started were killed, and now release their clock limits.
             releases.recv().await;
         }
+
         let (supervisor, task) = started?;
         Ok(Self {
             supervisor: Mailbox::new(&supervisor, &mailbox, convert::identity),

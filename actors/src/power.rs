@@ -67,10 +67,12 @@ impl NodePower {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Orders::default(),
             Err(source) => return Err(LedgerError::Disk { action: "read", path, source }),
         };
+
         let unread =
             gpus.iter().map(|gpu| GpuControl::new(gpu.info().limits, ClockControl::Governed).power_sample());
         let mut limiter = PowerLimiter::new(unread);
         limiter.set_limit(configured.into_iter().chain(orders.watts).min());
+
         let state = State { limiter, acknowledged: orders.share_epoch, orders, enforced: BTreeSet::new() };
         let gpus = gpus.iter().map(|gpu| gpu.info().gpu.clone()).collect();
         Ok(Arc::new(Self {
@@ -95,29 +97,35 @@ impl NodePower {
                 .map(|(replica, priority)| (ReplicaId(*replica), *priority))
                 .collect(),
         };
+
         if orders.version < self.state.borrow().orders.version {
             return;
         }
+
         self.state.send_modify(|state| {
             state.limiter.set_limit(self.configured.into_iter().chain(orders.watts).min());
             state.orders = orders.clone();
         });
+
         let epoch = orders.share_epoch;
         let disk = Arc::clone(&self.disk);
         let path = self.path.clone();
         if epoch == self.state.borrow().acknowledged {
             return;
         }
+
         #[expect(
             clippy::disallowed_methods,
             reason = "a download can stall the disk for seconds, and no simulation of actors has a budget"
         )]
         let saved =
             tokio::task::spawn_blocking(move || disk.write_durably(&path, &serde_json::to_vec(&orders)?));
+
         // A node that did not acknowledge would be spared further cuts.
         if let Err(error) = saved.await.unwrap_or_else(|error| Err(error.into())) {
             tracing::warn!(%error, "power share is not saved, so a restart would begin with an older one; check the disk");
         }
+
         self.state.send_modify(|state| state.acknowledged = epoch);
     }
 
@@ -131,6 +139,7 @@ impl NodePower {
                 .map(|_| limiter.ceiling(index, || self.replicas(orders, shards), self.started.elapsed()));
             false
         });
+
         ceiling
     }
 
@@ -191,6 +200,7 @@ mod tests {
         let disk: Arc<dyn Disk> = Arc::new(MemoryDisk::default());
         let folder = Path::new("/node");
         disk.create_dir_all(folder).unwrap();
+
         let open = || NodePower::open(Arc::clone(&disk), folder, &[], Some(900)).unwrap();
         for (epoch, watts, limit) in [
             (5, Some(500), 500),

@@ -34,6 +34,7 @@ impl RejoinProbe {
         if self.gate.has_settled() {
             return None;
         }
+
         let mut models = match self.unready_models().await {
             Ok(models) => models,
             Err(status) => {
@@ -41,6 +42,7 @@ impl RejoinProbe {
                 return Some(format!("no coordinator has listed the unready models: {}", status.message()));
             }
         };
+
         // The coordinator may still have the last report of this node's previous process.
         let own = report
             .replicas
@@ -50,12 +52,14 @@ impl RejoinProbe {
             let failed = u32::from(shard.phase == ShardPhase::Failed);
             UnreadyModel { model: shard.model.to_string(), starting: 1 - failed, failed }
         }));
+
         let assigned = report.replicas.iter().map(|shard| shard.model.clone());
         let unready = models.iter().map(|one| UnreadyReplicas {
             model: &one.model,
             starting: one.starting,
             failed: one.failed,
         });
+
         let UnreadyReplicas { model, starting, failed } =
             self.gate.observe(assigned, unready, self.started.elapsed())?;
         Some(format!(

@@ -55,6 +55,7 @@ mod tests {
             age: Duration::from_millis(40),
             ..NodeReport::fixture(NodeId(1), Region::new("eu-1").expect("a valid name"))
         };
+
         let reports = watch::Sender::new(Some(TimedReport { report, at: Instant::now() }));
         let latest = Reports(reports.subscribe());
         tokio::time::advance(Duration::from_secs(2)).await;

@@ -84,6 +84,7 @@ impl<H: ShardHost> Actor for ShardActor<H> {
                 return Ok(());
             }
         };
+
         match outcome {
             Ok(()) => {
                 let mailbox = state.status.mailbox.clone();
@@ -95,6 +96,7 @@ impl<H: ShardHost> Actor for ShardActor<H> {
                 state.report(ShardEvent::Failed(error));
             }
         }
+
         Ok(())
     }
 }
@@ -104,6 +106,7 @@ impl<H: ShardHost> ShardState<H> {
         let weights = self.host.fetch(&self.desired, &self.status_text).await?;
         self.report(ShardEvent::Fetched);
         self.power.wait_until_enforced(&self.desired.replica.gpus).await;
+
         let shard = Arc::new(self.host.load(&self.desired, weights, &self.gpus, &self.status_text).await?);
         self.running = Some(Arc::clone(&shard));
         self.report(ShardEvent::Loaded(shard));
@@ -128,6 +131,7 @@ impl<H: ShardHost> ShardState<H> {
             group.into_iter().for_each(|group| group.hold_followers(false));
             shard.wait_until_idle().await;
         };
+
         let failure = async {
             loop {
                 tokio::time::sleep(CHECK_INTERVAL).await;
@@ -136,6 +140,7 @@ impl<H: ShardHost> ShardState<H> {
                 }
             }
         };
+
         tokio::select! {
             biased;
             () = idle => self.host.retire(shard, &self.gpus),

@@ -79,6 +79,7 @@ impl<H: ShardHost> Actor for Supervisor<H> {
     ) -> Result<SupervisorState<H>, ActorProcessingErr> {
         state.services.start_all(&myself, state.record.node).await?;
         state.shards.set_incarnation(state.record.accepted.incarnation);
+
         // What was accepted before a restart runs again without waiting for a coordinator.
         let accepted = state.record.accepted.shards.values().cloned().map(ShardChange::Run).collect();
         state.apply_changes(&myself, accepted).await?;
@@ -109,6 +110,7 @@ impl<H: ShardHost> Actor for Supervisor<H> {
             SupervisionEvent::ActorTerminated(child, _, _) => (child.get_id(), None),
             SupervisionEvent::ActorStarted(_) | SupervisionEvent::ProcessGroupChanged(_) => return Ok(()),
         };
+
         let outcome = match state.shards.actor_ended(child, panic.as_deref()) {
             Some((fence, event)) => state.step_lifecycle(&myself, fence, event).await,
             None => {
@@ -116,6 +118,7 @@ impl<H: ShardHost> Actor for Supervisor<H> {
                 state.services.actor_ended(&myself, child, reason).map_err(Into::into)
             }
         };
+
         match outcome {
             Ok(()) => Ok(()),
             Err(error) => state.shut_down_after(&myself, error).await,
@@ -172,6 +175,7 @@ impl<H: ShardHost> SupervisorState<H> {
             self.pending.remove_written();
             self.apply_record(myself, record, changes).await?;
         }
+
         self.pending.clear_error();
         self.publish_status();
         Ok(())
@@ -188,10 +192,12 @@ impl<H: ShardHost> SupervisorState<H> {
         self.record = record;
         self.shards.set_incarnation(self.record.accepted.incarnation);
         self.services.set_coordinators(myself, self.record.coordinators.clone()).await?;
+
         if let Some(node) = joined {
             tracing::info!(%node, "joined the cluster");
             self.services.notify_telemetry(TelemetryMessage::Joined(node));
         }
+
         self.apply_changes(myself, changes).await
     }
 
@@ -240,10 +246,12 @@ impl<H: ShardHost> SupervisorState<H> {
                 None => {}
             }
         }
+
         self.services.notify_telemetry(TelemetryMessage::Changed);
         if self.shutting_down && self.shards.is_empty() {
             self.stop(myself).await;
         }
+
         Ok(())
     }
 
@@ -267,6 +275,7 @@ impl<H: ShardHost> SupervisorState<H> {
             status,
             running: None,
         };
+
         let (shard, _) =
             ShardActor::<H>::spawn_linked(None, ShardActor(PhantomData), state, myself.get_cell()).await?;
         self.shards.set_actor(fence, Mailbox::new(&shard, &mailbox, identity));
@@ -276,12 +285,15 @@ impl<H: ShardHost> SupervisorState<H> {
     async fn shut_down(&mut self, myself: &Myself<H::RunningShard>) -> Result<(), ActorProcessingErr> {
         self.shutting_down = true;
         self.status.set(ActorState::Draining, "waiting for the shards to finish");
+
         if self.shards.is_empty() {
             self.stop(myself).await;
         }
+
         for fence in self.shards.fences() {
             self.apply_changes(myself, vec![ShardChange::Stop(fence)]).await?;
         }
+
         Ok(())
     }
 
@@ -308,6 +320,7 @@ impl<H: ShardHost> SupervisorState<H> {
         if self.shutting_down {
             return;
         }
+
         let AcceptedState { incarnation, epoch, .. } = self.record.accepted;
         let state = match epoch {
             Epoch(0) => Cow::Borrowed("waiting for a desired state"),

@@ -95,6 +95,7 @@ impl<R: RunningShard> Actor for Telemetry<R> {
                 state.publish_report(true);
             }
         }
+
         Ok(())
     }
 }
@@ -106,6 +107,7 @@ impl<R: RunningShard> TelemetryState<R> {
         let gpus = self.gpus(now);
         let replicas = self.shards(now);
         let Some(node) = self.node else { return };
+
         let is_due = self.reports.borrow().as_ref().is_none_or(|TimedReport { report, at }| {
             now.saturating_duration_since(*at) >= REPORT_INTERVAL
                 || !are_same(&report.gpus, &gpus)
@@ -115,6 +117,7 @@ impl<R: RunningShard> TelemetryState<R> {
         if !(is_urgent || is_due) {
             return;
         }
+
         let NodeIdentity { region, zone, advertise, weight_rate, .. } = self.identity.clone();
         let process = self.process.report();
         let power = Some(self.power.report(&self.shards.borrow()));
@@ -149,6 +152,7 @@ impl<R: RunningShard> TelemetryState<R> {
         let now = now.saturating_duration_since(self.started);
         let shards = self.shards.borrow();
         self.loads.retain(|(fence, _), _| shards.values().any(|shard| shard.runs(*fence)));
+
         let smoothed = |shard: &ShardSlot<R>| {
             let mut report = shard.report();
             if shard.runs(report.fence) {
@@ -157,6 +161,7 @@ impl<R: RunningShard> TelemetryState<R> {
                     *load = self.loads.entry((report.fence, index)).or_default().update(*load, now);
                 }
             }
+
             report
         };
         shards.values().map(smoothed).collect()

@@ -118,6 +118,7 @@ impl ActorTree {
         if let Some(status) = self.statuses.borrow().get(&key) {
             return status.clone();
         }
+
         let status = ActorStatus::new();
         self.statuses.send_modify(|statuses| drop(statuses.insert(key, status.clone())));
         status

@@ -102,6 +102,7 @@ impl ClusterFile {
         if !disk.exists(&path) {
             return Err(ClusterFileError::NotRunning { data_dir: data_dir.to_owned() });
         }
+
         match disk.read(&path) {
             Ok(bytes) => {
                 serde_json::from_slice(&bytes).map_err(|source| ClusterFileError::Damaged { path, source })
@@ -160,9 +161,11 @@ mod tests {
                 api: Some("127.0.0.1:20003".to_owned()),
             }],
         };
+
         let disk = MemoryDisk::default();
         record.write(&disk, Path::new("/")).expect("a write");
         assert_eq!(ClusterFile::read(&disk, Path::new("/")).expect("the record"), record);
+
         let bytes = disk.read(Path::new("/cluster.json")).expect("a file");
         let json: serde_json::Value = serde_json::from_slice(&bytes).expect("JSON");
         assert_eq!(json["processes"][0]["role"], "coordinator");

@@ -88,6 +88,7 @@ pub fn follow_file(path: PathBuf) -> io::Result<(Env, DedicatedRuntime)> {
         // A process without file descriptors keeps its faults.
         Err(error) => (error.kind() == io::ErrorKind::NotFound).then(InjectedFaults::default),
     };
+
     let (sender, faults) = watch::channel(read().unwrap_or_default());
     let thread = DedicatedRuntime::single_threaded("faults")?;
     thread.handle().spawn(async move {
@@ -99,6 +100,7 @@ pub fn follow_file(path: PathBuf) -> io::Result<(Env, DedicatedRuntime)> {
             }
         }
     });
+
     Ok((inject(env, faults), thread))
 }
 
@@ -127,11 +129,13 @@ mod tests {
         let env = inject(Env::simulated(1), faults.subscribe());
         let mut port = env.network.bind(([127, 0, 0, 1], 1).into()).await.unwrap();
         let mut client = env.network.connect(port.local_addr().to_string()).await.unwrap();
+
         faults.send_modify(|faults| faults.links = [(port.local_addr().to_string(), link)].into());
         tokio::spawn(async move {
             sleep(Duration::from_secs(60)).await;
             faults.send_replace(InjectedFaults::default());
         });
+
         let began = Instant::now();
         let mut bytes = [0; 1000];
         client.write_all(&bytes).await.unwrap();
@@ -161,17 +165,21 @@ mod tests {
         let mut file = env.disk.open(Path::new("/log")).unwrap();
         let before = env.wall_clock.now_unix_ms();
         file.write_at(0, b"ab").unwrap();
+
         faults.send_modify(|all| {
             all.is_disk_full = true;
             all.sync_delay_ms = 70;
             all.clock_offset_s = -5;
         });
         assert_eq!(env.wall_clock.now_unix_ms(), before - 5000);
+
         file.write_at(0, b"cd").expect("its blocks are allocated");
         assert_eq!(file.write_at(1, b"ef").unwrap_err().kind(), io::ErrorKind::StorageFull);
+
         let began = Instant::now();
         file.sync().await.unwrap();
         assert_eq!(began.elapsed().as_millis(), 70);
+
         faults.send_modify(|all| all.is_read_only = true);
         assert_eq!(file.write_at(0, b"g").unwrap_err().kind(), io::ErrorKind::ReadOnlyFilesystem);
         assert_eq!(file.read().unwrap(), b"cd");

@@ -72,6 +72,7 @@ impl LoadGenerator {
                 ClosedLoopClient { number, client, spec: spec.clone(), origin, stop: stop_signal.clone() };
             clients.spawn(client.run(Arc::clone(&requests)));
         }
+
         Self { requests, stop, clients }
     }
 
@@ -127,6 +128,7 @@ impl ClosedLoopClient {
             let request = self.send_one(prompt).await;
             let failed = !matches!(request.outcome, RequestOutcome::Answered(_));
             requests.lock().push(request);
+
             let pause = if failed { self.spec.pause.max(RETRY_DELAY) } else { self.spec.pause };
             if !pause.is_zero() {
                 sleep(pause).await;

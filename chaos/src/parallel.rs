@@ -30,6 +30,7 @@ pub(crate) fn run_parallel<J: Sync, R: Send>(
                 }
             });
         }
+
         drop(sender);
         let mut done: Vec<(usize, R)> = Vec::with_capacity(jobs.len());
         for (index, result) in results {
@@ -38,6 +39,7 @@ pub(crate) fn run_parallel<J: Sync, R: Send>(
             }
             done.push((index, result));
         }
+
         done.sort_by_key(|(index, _)| *index);
         done.into_iter().map(|(_, result)| result).collect()
     })
@@ -53,6 +55,7 @@ mod tests {
         let mut reported = Vec::new();
         let results = run_parallel(&jobs, 3, |job| job * job, &mut |job| reported.push(*job));
         assert_eq!(results, jobs.iter().map(|job| job * job).collect::<Vec<_>>());
+
         reported.sort_unstable();
         assert_eq!(reported, jobs);
         assert!(run_parallel(&Vec::<u64>::new(), 2, |job| *job, &mut |_| {}).is_empty());

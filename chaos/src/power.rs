@@ -49,6 +49,7 @@ pub fn power_study(loads: [f64; 2], seconds: f64, seed: u64) -> Result<PowerResu
     let run = |control| serve_within_budget(loads, control, seconds, seed);
     let draw = |outcome: &PowerOutcome| outcome.served.joules / outcome.served.seconds;
     let goodput = |outcome: &PowerOutcome| outcome.served.goodput() / outcome.served.offered();
+
     let unlimited = run(PowerControl::Unlimited)?;
     let budget_watts = (CUT * draw(&unlimited)) as u32;
     let own = run(PowerControl::Budget(budget_watts))?;

@@ -68,6 +68,7 @@ pub fn scale_study(
         .into_iter()
         .flat_map(|pattern| seeds.iter().map(move |seed| (pattern, *seed)))
         .collect();
+
     let simulate = |(pattern, seed): &(DemandPattern, u64)| run(&pattern.requests(*hours, *seed), *start);
     let mut done = 0;
     let runs = run_parallel(&jobs, *threads, simulate, &mut |(pattern, _)| {
@@ -104,6 +105,7 @@ fn summarize(workload: &'static str, runs: &[Run]) -> ScaleResults {
     let sum = |scaler, figure: fn(ScaleOutcome) -> u64| {
         runs.iter().map(|run| figure(of(run, scaler))).sum::<u64>() as f64
     };
+
     let requests = runs.iter().map(|(requests, _)| requests).sum::<u64>();
     let count = runs.len() as f64;
     let rule = |scaler: Scaler| RuleResults {
@@ -113,6 +115,7 @@ fn summarize(workload: &'static str, runs: &[Run]) -> ScaleResults {
         of_oracle: sum(scaler, |one| one.gpu_seconds) / sum(Scaler::Oracle, |one| one.gpu_seconds).max(1.0),
         starts: sum(scaler, |one| one.starts) / count,
     };
+
     let is_better = |peer: &Scaler| {
         let mut pairs = runs.iter().map(|run| (of(run, *peer), of(run, Scaler::HelixFlow)));
         pairs.any(|(theirs, ours)| {
@@ -142,6 +145,7 @@ mod tests {
                     .into(),
             )
         };
+
         let runs = [
             run([(8, 5), (10, 1), (9, 6), (7, 4), (10, 1)]),
             run([(8, 5), (10, 1), (8, 4), (9, 4), (10, 4)]),

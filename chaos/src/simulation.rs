@@ -112,11 +112,13 @@ fn simulate_all(
         let seed = first_seed.wrapping_add(*hour);
         let experiment = schedule::draw(seed, (hours - *hour as f64).min(1.0) * 3600.0);
         let (result, states) = simulate_one(&experiment, seed, bug);
+
         // The receiver outlives all runs.
         let _ = result.failure_lines().try_for_each(|line| failed.send(line));
         let RunResult { measures, failures, timeline, .. } = result;
         (seed, measures, failures, (timeline.seconds, timeline.faults.len(), states))
     };
+
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
     let mut done = 0;
     let results = run_parallel(&runs, threads, run, &mut |_| {
@@ -124,16 +126,20 @@ fn simulate_all(
         done += 1;
         on_progress(ExperimentProgress { done, steps: runs.len(), activity: "simulating".to_owned() });
     });
+
     let mut summary = SimulationSummary::default();
     for (seed, measures, failures, (seconds, faults, states)) in results {
         summary.hours += seconds / 3600.0;
         summary.faults += faults;
         summary.checked_states += states;
+
         for (measure, value) in measures.into_iter().filter(|(measure, _)| COUNTS.contains(measure)) {
             *summary.counts.entry(measure).or_default() += value;
         }
+
         summary.failures.extend((!failures.is_empty()).then_some((seed, failures)));
     }
+
     summary
 }
 
@@ -149,6 +155,7 @@ fn simulate_one(experiment: &Experiment, seed: u64, bug: Option<PlantedBug>) -> 
         let runtime = seeded_runtime(seed).map_err(|error| ChaosError::Experiment(error.to_string()))?;
         runtime.block_on(Box::pin(run_and_check(experiment, seed, bug)))
     });
+
     let (mut result, checked) = match outcome {
         Some(Ok(run)) => run,
         Some(Err(error)) => (RunResult::error(seed, error.to_string()), 0),
@@ -167,14 +174,17 @@ async fn run_and_check(
     let agents = cluster.start_agents(&experiment.load.regions).await?;
     let mut result = Box::pin(experiment::run(&mut cluster, experiment, seed)).await?;
     drop(agents);
+
     let limit = experiment.steady_state.within_s;
     if timeout(Duration::from_secs_f64(limit), cluster.wait_for_replacement()).await.is_err() {
         let text = format!("a coordinator is still being replaced {limit} s after the run");
         result.failures.insert("replacement".to_owned(), text);
     }
+
     let (checked, violation) = cluster.states().outcome();
     result.failures.extend(violation.map(|violation| ("replicated state".to_owned(), violation)));
     result.failures.extend(cluster.gpu_conflict().map(|conflict| ("GPU ownership".to_owned(), conflict)));
+
     let handovers = cluster.handovers();
     let violation = handovers.late_stop().or_else(|| handovers.escape(&experiment.load.regions));
     result.failures.extend(violation.map(|violation| ("handover".to_owned(), violation)));

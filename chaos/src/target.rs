@@ -46,6 +46,7 @@ impl LocalCluster {
             }
             signals::open_verified(&cluster, &process)?;
         }
+
         Ok(cluster)
     }
 

@@ -44,20 +44,24 @@ impl Backups {
     pub async fn put(&self, unix_ms: i64, backup: Bytes) -> Result<Uploaded, StoreError> {
         // It has the key of the certificate authority.
         self.0.make_private()?;
+
         let cuts = FastCDC::new(&backup, BLOCK_BYTES / 4, BLOCK_BYTES, BLOCK_BYTES * 4);
         let contents: Vec<Bytes> =
             cuts.map(|cut| backup.slice(cut.offset..cut.offset + cut.length)).collect();
         let blocks: Vec<Block> = contents.iter().map(|content| Block::of(content)).collect();
+
         // Only the blocks of the newest one are certain not to expire meanwhile.
         let newest = match self.times().await?.last() {
             Some(time) => self.blocks(*time).await.unwrap_or_default(),
             None => Vec::new(),
         };
         let mut bytes = self.upload(&blocks, &contents, &newest).await?;
+
         if self.read(blocks.clone()).await.is_err() {
             bytes += self.upload(&blocks, &contents, &[]).await?;
             self.read(blocks.clone()).await?;
         }
+
         bytes += self.0.within("times").put_json(&name(unix_ms), &blocks).await?.bytes;
         Ok(Uploaded { bytes })
     }
@@ -77,6 +81,7 @@ impl Backups {
                 read => return read.map(drop),
             }
         }
+
         self.0.within("times").remove(&name(unix_ms)).await?;
         Err(StoreError::Erasing)
     }
@@ -91,6 +96,7 @@ impl Backups {
         let missing = blocks.iter().zip(contents).filter(|(block, _)| known.insert(block.name()));
         let missing: Vec<_> =
             missing.map(|(block, content)| (block.name().to_owned(), content.clone())).collect();
+
         let put = |(name, content): (String, Bytes)| async move {
             self.0.within("blocks").put(&name, content).await
         };
@@ -117,12 +123,14 @@ impl Backups {
     pub async fn prune(&self, keep_from_unix_ms: i64, now_unix_ms: i64) -> Result<(), StoreError> {
         // A leader that died during an erasure has left it.
         self.0.remove(ERASING).await?;
+
         let mut expired = self.times().await?;
         let kept =
             expired.split_off(expired.partition_point(|time| *time <= keep_from_unix_ms).saturating_sub(1));
         for time in expired {
             self.0.within("times").remove(&name(time)).await?;
         }
+
         self.remove_blocks(kept, now_unix_ms - UPLOAD_MS).await
     }
 
@@ -142,6 +150,7 @@ impl Backups {
             let blocks = if matches!(list, Err(StoreError::Damaged(_))) { Vec::new() } else { list? };
             needed.extend(blocks.iter().map(|block| block.name().to_owned()));
         }
+
         let blocks = self.0.within("blocks");
         for object in blocks.list().await? {
             let is_old = object.last_modified.timestamp_millis() < before_unix_ms;
@@ -149,6 +158,7 @@ impl Backups {
                 blocks.remove(name).await?;
             }
         }
+
         Ok(())
     }
 }
@@ -178,6 +188,7 @@ mod tests {
         let backups = open(&folder);
         let first = noise(1, 64 << 10);
         let second = [&first[..1 << 20], b"a new tenant", &first[1 << 20..]].concat();
+
         let whole = backups.put(1, first.clone().into()).await.unwrap();
         let added = backups.put(2, second.clone().into()).await.unwrap();
         let mode = folder.path().join("backups/eu%2Falpha").metadata().unwrap().permissions();
@@ -193,9 +204,11 @@ mod tests {
         for time in [10, 20, 30] {
             backups.put(time, noise(time as u32, 10).into()).await.unwrap();
         }
+
         let blocks = async || backups.0.within("blocks").list().await.unwrap().len();
         backups.prune(25, 0).await.unwrap();
         assert_eq!((backups.times().await.unwrap(), blocks().await), (vec![20, 30], 3), "young blocks stay");
+
         backups.prune(99, LATER).await.unwrap();
         assert_eq!((backups.times().await.unwrap(), blocks().await), (vec![30], 1));
         assert_eq!(backups.get(30).await.unwrap(), noise(30, 10));
@@ -227,6 +240,7 @@ mod tests {
         backups.put(1, content.clone()).await.unwrap();
         backups.0.within("blocks").put(Block::of(&content).name(), "other".into()).await.unwrap();
         assert!(matches!(backups.get(1).await, Err(StoreError::Damaged(_))));
+
         backups.put(2, content.clone()).await.unwrap();
         assert_eq!(backups.get(2).await.unwrap(), content);
     }

@@ -32,6 +32,7 @@ fn s3_authorities() -> object_store::Result<WithAuthorities> {
     let Some(path) = std::env::var_os(CA_BUNDLE).filter(|path| !path.is_empty()) else {
         return Ok(WithAuthorities(Vec::new()));
     };
+
     let wrong = |problem: String| object_store::Error::Generic {
         store: "S3",
         source: format!("{CA_BUNDLE}: {}: {problem}", path.display()).into(),

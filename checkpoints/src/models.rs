@@ -54,13 +54,16 @@ impl Store {
             start += chunk.size.0;
             on_progress(start);
         }
+
         let spec = ModelSpec { sources: Vec::new(), ..model.spec.clone() };
         bytes += self.within("files").put_json(&spec.sha256, &model.chunks).await?.bytes;
         let versions = self.within("models").within(spec.id.as_str());
+
         // A repair does not make an old version the one that was pushed last.
         if !(model.verify && versions.get_json::<ModelSpec>(&spec.version).await.is_ok()) {
             bytes += versions.put_json(&spec.version, &spec).await?.bytes;
         }
+
         Ok(Uploaded { bytes })
     }
 
@@ -82,9 +85,11 @@ impl Store {
                 self.push_block(content.into(), model.verify).await
             }
         };
+
         let mut uploads = stream::iter(block_sizes(start..start + chunk.size.0, model.tensors))
             .map(read)
             .buffered(TRANSFERS);
+
         let mut blocks = Vec::new();
         let mut bytes = 0;
         let mut done = start;
@@ -94,10 +99,12 @@ impl Store {
             blocks.push(block);
             on_progress(done);
         }
+
         drop(uploads);
         if hex::encode(hash.finish()) != chunk.sha256 {
             return Err(StoreError::Changed);
         }
+
         Ok(bytes + self.within("chunks").put_json(&chunk.sha256, &blocks).await?.bytes)
     }
 
@@ -135,6 +142,7 @@ impl Store {
                 None => None,
             },
         };
+
         found.filter(|spec| spec.id.as_str() == id).map(|spec| self.with_source(spec)).ok_or_else(|| {
             let wanted = version
                 .map_or_else(|| format!("model {id:?}"), |version| format!("version {version} of {id}"));
@@ -187,6 +195,7 @@ mod tests {
                 prop_assert!(size <= MAX_BLOCK_BYTES && !tensors.iter().any(|tensor| inside.contains(tensor)));
                 at = inside.end;
             }
+
             prop_assert_eq!(at, start + length);
         }
     }

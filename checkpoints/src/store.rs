@@ -166,11 +166,13 @@ impl Store {
             std::env::vars_os()
                 .filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok())),
         )?;
+
         let objects: object_store::Result<Arc<dyn ObjectStore>> = match url.scheme() {
             #[cfg(feature = "cloud-storage")]
             "s3" | "gs" | "az" => crate::cloud::open(url),
             _ => Ok(Arc::new(LocalFileSystem::new().with_fsync(true))),
         };
+
         let address = address.trim_end_matches('/').to_owned();
         match objects {
             Ok(objects) => Ok(Self { objects, folder, address }),
@@ -286,6 +288,7 @@ impl Store {
         if !self.address.starts_with("file:") {
             return Ok(());
         }
+
         let folder =
             LocalFileSystem::new().path_to_filesystem(&self.folder).map_err(|error| self.failed(&error))?;
         let made = DirBuilder::new()
@@ -328,12 +331,14 @@ fn parse(address: &str) -> Result<(Url, Path), StoreError> {
         || url.password().is_some()
         || url.query().is_some()
         || url.fragment().is_some();
+
     if has_more || url.port().is_some() || url.has_host() == (url.scheme() == "file") {
         return Err(StoreError::Address);
     }
     if url.scheme() != "file" && !cfg!(feature = "cloud-storage") {
         return Err(StoreError::MissingFeature);
     }
+
     let folder = Path::from_url_path(url.path()).map_err(|_| StoreError::Address)?;
     Ok((url, folder))
 }
@@ -360,6 +365,7 @@ mod tests {
                 && check("AWS_REGION", "eu-1")
                 && check("OTHER", "a\n")
         );
+
         assert!(
             !check("AWS_ENDPOINT", "minio:9000")
                 && !check("AWS_ENDPOINT_URL", "https://a:b@minio")
@@ -387,6 +393,7 @@ mod tests {
         {
             assert!(Store::check_address(good).is_ok(), "{good}");
         }
+
         for bad in [
             "bucket",
             "s3://",

@@ -33,6 +33,7 @@ pub(crate) fn with_groups(command: Command) -> Command {
             let _ = writeln!(template, "  {literal}{name:width$}{literal:#}  {about}");
         }
     }
+
     let _ = write!(template, "\n{header}Options:{header:#}\n{{options}}{{after-help}}");
     command.help_template(template)
 }
@@ -48,6 +49,7 @@ mod tests {
     fn each_command_is_in_one_group_and_fits_a_narrow_terminal() {
         let help = with_groups(Cli::command()).render_help().to_string();
         assert!(help.starts_with("HelixFlow serves"), "{help}");
+
         for command in Cli::command().get_subcommands() {
             let start = format!("  {} ", command.get_name());
             let lines: Vec<_> = help

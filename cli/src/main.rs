@@ -227,6 +227,7 @@ fn run(command: Command, verbose: u8) -> anyhow::Result<ExitCode> {
         Command::Coordinator { command: coordinator::Command::Run(_) }
             | Command::Node { command: node::Command::Run(_) }
     );
+
     if !is_daemon {
         // The warnings of simulated processes are intended, and `tokenizers` warns of vocabularies that are sound.
         let is_simulation = matches!(command, Command::Chaos { command: chaos::Command::Simulate(_) });
@@ -239,10 +240,12 @@ fn run(command: Command, verbose: u8) -> anyhow::Result<ExitCode> {
             verbose,
         )?;
     }
+
     // Commands that inspect a model run its template too.
     if let Ok(program) = DriverProgram::this_binary(&["node", "run-template"]) {
         helixflow_node::isolate_templates(program);
     }
+
     match command {
         Command::Up(args) => up::run(args),
         Command::Power { command } => commands::power::run(command),
@@ -296,6 +299,7 @@ mod tests {
             .split("\n## ")
             .nth(1)
             .and_then(|section| section.split(' ').next());
+
         let printed = Cli::command().render_version();
         let commit = printed
             .strip_prefix(&format!("helixflow {} (", newest.unwrap()))

@@ -62,6 +62,7 @@ fn examples() -> Result<Vec<Example>> {
             all.extend(examples_of(&page, &fs::read_to_string(root().join(&page))?));
         }
     }
+
     Ok(all)
 }
 
@@ -80,9 +81,11 @@ fn examples_of(page: &str, text: &str) -> Vec<Example> {
             }
             _ => continue,
         };
+
         let place = format!("{page}:{}", text[..range.start].matches('\n').count() + 1);
         all.push(Example { place, language, text: code });
     }
+
     all
 }
 
@@ -95,12 +98,14 @@ fn command_lines(example: &Example, cli: &clap::Command) -> Vec<String> {
         }
         Some(_) => Vec::new(),
     };
+
     let first = text
         .split_once(' ')
         .filter(|(_, rest)| rest.starts_with(|c: char| c == '-' || c.is_ascii_lowercase()));
     if example.language.is_none() && first.is_some_and(|(name, _)| cli.find_subcommand(name).is_some()) {
         found.push(text);
     }
+
     found.iter().map(|line| END.replace(line, "").replace('…', "")).collect()
 }
 
@@ -113,6 +118,7 @@ fn check_command(cli: &mut clap::Command, line: &str, is_whole: bool) -> Result<
     let Err(error) = cli.try_get_matches_from_mut(["helixflow".to_owned()].into_iter().chain(words)) else {
         return Ok(());
     };
+
     match error.kind() {
         ErrorKind::DisplayHelp | ErrorKind::DisplayVersion => Ok(()),
         ErrorKind::MissingRequiredArgument | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand
@@ -140,6 +146,7 @@ fn check_toml(place: &str, text: &str) -> Result<()> {
     let disk = Env::real().disk;
     let disk = disk.as_ref();
     let file = folder.path().join("settings.toml");
+
     let within = |example: &str| {
         let mut whole: Table = fs::read_to_string(root().join(example))?.parse()?;
         merge(&mut whole, text.parse()?);
@@ -147,11 +154,14 @@ fn check_toml(place: &str, text: &str) -> Result<()> {
         fs::write(&path, whole.to_string())?;
         anyhow::Ok(path)
     };
+
     fs::write(&file, text)?;
+
     // Policies accept any key that their code has as a word, so only their own page is read that way.
     if place.contains("compliance") {
         return Policies::load(disk, Some(folder.path())).map(drop);
     }
+
     let attempts: [Result<()>; 4] = [
         CoordinatorConfig::load(disk, &within("cluster-configs/coordinator.toml")?)
             .map(drop)
@@ -165,6 +175,7 @@ fn check_toml(place: &str, text: &str) -> Result<()> {
     if attempts.iter().all(Result::is_err) {
         bail!("{}", attempts.map(|attempt| format!("\n  {:#}", attempt.unwrap_err())).concat());
     }
+
     Ok(())
 }
 
@@ -179,6 +190,7 @@ fn check_all(examples: &[Example]) -> Vec<Result<()>> {
             let outcome = check_command(&mut cli, &line, is_whole);
             outcomes.push(outcome.with_context(|| format!("{place}: helixflow {line}")));
         }
+
         let outcome = match language.as_deref() {
             Some("toml") => check_toml(place, text),
             Some("yaml") if text.starts_with("deployments:") => {
@@ -188,6 +200,7 @@ fn check_all(examples: &[Example]) -> Vec<Result<()>> {
         };
         outcomes.push(outcome.with_context(|| place.clone()));
     }
+
     outcomes
 }
 

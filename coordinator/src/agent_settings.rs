@@ -112,6 +112,7 @@ impl Agent {
             Self::Claude => {
                 let mut variables = claude_variables(provider);
                 variables.extend(CLAUDE_OTHER_PROVIDERS.map(|name| (name.to_owned(), String::new())));
+
                 // The `env` of the user's settings.json overrides the environment, and only this argument overrides that.
                 let env: Map<String, Value> =
                     variables.iter().map(|(name, value)| (name.clone(), json!(value))).collect();
@@ -167,6 +168,7 @@ fn claude_variables(
         ("CLAUDE_CODE_GATEWAY_HINT_HEADERS", "1"),
         ("ENABLE_TOOL_SEARCH", if *can_search { "true" } else { "false" }),
     ];
+
     // Background work and sub-agents ask for a model by its class.
     let classes = ["HAIKU", "SONNET", "OPUS", "FABLE"]
         .map(|class| (format!("ANTHROPIC_DEFAULT_{class}_MODEL"), (*model).to_owned()));
@@ -197,6 +199,7 @@ fn opencode_config(AgentProvider { url, model, context, .. }: &AgentProvider<'_>
         "limit": { "context": context, "output": OPENCODE_OUTPUT_TOKENS.min(context / 4) },
         "modalities": { "input": ["text", "image"], "output": ["text"] },
     });
+
     let provider = json!({
         "name": "HelixFlow",
         "npm": "@ai-sdk/openai-compatible",

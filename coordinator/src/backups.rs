@@ -90,6 +90,7 @@ impl BackupStore {
     ) -> Result<u64, AnyError> {
         // A backup that is being uploaded may have the tenant.
         drop(self.writing.lock().await);
+
         let mut count = 0;
         let mut unreadable = None;
         for time in self.backups.times().await? {
@@ -102,13 +103,16 @@ impl BackupStore {
                     continue;
                 }
             };
+
             let others = state.without_tenant(tenant);
             count += u64::from(others != state);
             if erases && others != state {
                 self.backups.put(time, Backup { taken_unix_ms, state: others }.to_bytes()?.into()).await?;
             }
         }
+
         let _writing = self.writing.lock().await;
+
         // Only the leader knows that no backup is being uploaded. It comes first, so what another one finds in a folder is its own.
         if erases && (raft.status().role == RaftRole::Leader || (self.is_folder() && count > 0)) {
             self.backups.remove_unused().await?;
@@ -117,6 +121,7 @@ impl BackupStore {
                 "only a leader that is configured with this store removes old blocks: try again".into()
             );
         }
+
         unreadable.map_or(Ok(count), |problem| Err(problem.into()))
     }
 }
@@ -143,6 +148,7 @@ impl BackupSchedule {
                 self.newest = None;
                 continue;
             }
+
             let problem = match timeout(TIMEOUT, AssertUnwindSafe(self.back_up()).catch_unwind()).await {
                 Ok(Ok(Ok(()))) => continue,
                 Ok(Ok(Err(error))) => error.to_string(),
@@ -150,6 +156,7 @@ impl BackupSchedule {
                 Ok(Err(_)) => "the object store client panicked: check its environment variables".to_owned(),
                 Err(_) => "timed out".to_owned(),
             };
+
             metrics::counter!("helixflow_backup_errors_total").increment(1);
             tracing::error!(%problem, "backup or removal of old backups failed");
         }
@@ -160,9 +167,11 @@ impl BackupSchedule {
         let BackupStore { config, backups, writing } = &*self.store;
         let _writing = writing.lock().await;
         let now = self.env.wall_clock.now_unix_ms();
+
         if self.newest.is_none() {
             self.newest = backups.times().await?.pop();
         }
+
         // One from the future, of a wrong clock, must not hold up the next.
         let interval = 0..i64::from(config.interval_s) * 1000;
         if self.newest.is_none_or(|newest| !interval.contains(&(now - newest))) {
@@ -176,11 +185,13 @@ impl BackupSchedule {
             tracing::debug!(bytes = uploaded.bytes, "backup completed");
             self.newest = Some(taken_unix_ms);
         }
+
         metrics::gauge!("helixflow_backup_timestamp_seconds").set((self.newest.unwrap_or(0) / 1000) as f64);
         if Instant::now() >= self.next_prune {
             self.next_prune = Instant::now() + PRUNE_INTERVAL;
             backups.prune(now - i64::from(config.retention_days) * 86_400_000, now).await?;
         }
+
         Ok(())
     }
 }

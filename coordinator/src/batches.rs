@@ -51,6 +51,7 @@ pub(crate) fn open(
         .as_ref()
         .map(|backups| backups.store.as_str())
         .filter(|store| !store.starts_with("file:"));
+
     let store = config.batches.store.as_deref().or(of_backups).map(Store::open).transpose()?;
     Ok(Batches::new(BatchSetup {
         env: env.clone(),

@@ -180,12 +180,14 @@ impl CoordinatorConfig {
         if self.id.0 == 0 {
             return value("id", "0 is not a valid id: give each coordinator its own, from 1".to_owned());
         }
+
         for (key, port) in [("grpc.advertise", &self.grpc), ("raft.advertise", &self.raft)] {
             port.check().map_err(|problem| ConfigError::Value { key, problem })?;
         }
         if let Err(error) = self.join.iter().try_for_each(|endpoint| check_endpoint(endpoint)) {
             return value("join", error.to_string());
         }
+
         let is_name =
             |host: &str| host.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-.*".contains(&byte));
         let is_host = |host: &String| !host.is_empty() && (is_name(host) || host.parse::<IpAddr>().is_ok());
@@ -194,14 +196,17 @@ impl CoordinatorConfig {
                 format!("give at most {MAX_FURTHER_HOSTS} host names or IP addresses, without ports");
             return value("certificate_hosts", problem);
         }
+
         if self.enrollment_secrets.is_some() && self.tls.is_none() {
             return value("enrollment_secrets", "enrollment needs mTLS: also set tls.certificate".to_owned());
         }
+
         self.consul.iter().try_for_each(ConsulConfig::check)?;
         self.cors.iter().try_for_each(CorsConfig::check)?;
         self.images.iter().try_for_each(ImagesConfig::check)?;
         self.console.check()?;
         self.responses.check()?;
+
         TokenIssuer::check_all(&self.issuers)?;
         self.redis.iter().try_for_each(RedisConfig::check)?;
         self.records.check()?;

@@ -91,6 +91,7 @@ impl CoordinatorServer {
             .iter()
             .fold(env.with_consul(config.consul.as_ref()), |env, tls| env.with_tls(Arc::clone(tls)));
         let lock = lock_data_dir(&config, &env)?;
+
         let recorder = Recorder::new(
             config.records.clone(),
             env.clone(),
@@ -98,6 +99,7 @@ impl CoordinatorServer {
             config.id,
             config.region.clone(),
         )?;
+
         let Ports { grpc, raft: raft_port, http, api, addresses } =
             Ports::bind(&config, &env, threads.raft.handle()).await?;
         let about = addresses.coordinator_record(config.region.clone());
@@ -112,8 +114,10 @@ impl CoordinatorServer {
             log_runtime: threads.log.handle().clone(),
             disk_runtime: threads.disk.handle().clone(),
         };
+
         let (raft, routes) = start_raft(setup, threads.raft.handle()).await?;
         check_cluster(&raft, &config, &env, tls.is_some()).await?;
+
         let stop = Default::default();
         let drained = Default::default();
         let recording = Default::default();
@@ -129,21 +133,25 @@ impl CoordinatorServer {
             recorder,
             recording,
         };
+
         tasks.keep_records(&threads);
         let exposition = Exposition::new(&tasks.env, &tasks.config.data_dir, tls.clone(), gauges::HELP);
         let certificates = tasks.keep_certificate(tls, &addresses);
         tasks.serve_raft(raft_port, routes, threads.raft.handle());
+
         let (gauges, requests) = tasks.serve_clients(grpc, api, &threads, certificates)?;
         let routing = gauges.routing.clone();
         tasks.serve_http(http, metrics, gauges, exposition);
         tasks.join(&addresses);
         tasks.monitor_membership(about, advice);
         tasks.register(&addresses);
+
         let Tasks { config, raft, stop, drained, running: tasks, recorder, recording, .. } = tasks;
         tracing::info!(
             id = %config.id, cluster = %config.cluster, grpc = %addresses.grpc, raft = %addresses.raft,
             http = %addresses.http, api = addresses.api.map(tracing::field::display), "coordinator is ready"
         );
+
         Ok(Self {
             addresses,
             raft,
@@ -183,17 +191,20 @@ impl CoordinatorServer {
             ended = self.raft.wait_until_stopped() => Err(ended.into()),
             ended = self.tasks.join_next() => task_result(ended),
         };
+
         service::stopping(self.requests.drain_timeout());
         self.stop.cancel();
         if outcome.is_ok() {
             self.requests.wait_until_ended().await;
         }
+
         self.drained.cancel();
         let drain = async { while self.tasks.join_next().await.is_some() {} };
         if timeout(DRAIN_TIMEOUT, drain).await.is_err() {
             tracing::warn!("calls that were still running are aborted");
             self.tasks.abort_all();
         }
+
         self.raft.stop().await;
         self.recorder.flush().await;
         self.recording.abort_all();
@@ -214,9 +225,11 @@ async fn check_cluster(
     } else {
         outdated_peers::check(env, &Hello::new(config.cluster.clone()), config.id, state.coordinators()).await
     };
+
     if checked.is_err() {
         raft.stop().await;
     }
+
     checked
 }
 
@@ -262,6 +275,7 @@ pub(crate) fn lock_data_dir(config: &CoordinatorConfig, env: &Env) -> Result<Loc
     env.disk
         .create_dir_all(&config.data_dir)
         .map_err(|source| CoordinatorError::DataDir { path: path(), source })?;
+
     env.disk
         .lock(&config.data_dir.join("lock"))
         .map_err(|source| CoordinatorError::InUse { path: path(), source })

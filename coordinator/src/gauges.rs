@@ -54,6 +54,7 @@ impl Gauges {
         set_raft(raft);
         set_regions(state);
         set_batches(state);
+
         let reports = Arc::clone(&self.reports.borrow());
         gauge!("helixflow_duplicate_nodes").set(reports.duplicates(Instant::now()).count() as f64);
         power::usage(state, &reports, Instant::now()).iter().for_each(power::set_gauges);
@@ -62,6 +63,7 @@ impl Gauges {
             _ if reports.unreachable().contains(&id) => "unreachable",
             _ => "live",
         });
+
         self.routing.with_table(|table, in_flight| {
             set_models(state, table);
             for id in state.pools().map(|pool| &pool.key.id) {
@@ -71,6 +73,7 @@ impl Gauges {
                     .set(self.wake_queue.held(id) as f64);
             }
         });
+
         // The last plan has its shortfalls only as sentences, so the rare plan that has any is made again.
         let short = self.planned.borrow().as_ref().filter(|last| !last.shortfalls.is_empty()).cloned();
         if let Some(last) = short {
@@ -92,11 +95,13 @@ pub(crate) fn open_counters() {
     ] {
         counter!(name).increment(0);
     }
+
     counter!("helixflow_gateway_ignored_fields_total", "field" => "other").increment(0);
     for kind in [QuotaKind::Requests, QuotaKind::Tokens, QuotaKind::Concurrent, QuotaKind::Month] {
         let kind: &'static str = kind.into();
         counter!("helixflow_quota_refusals_total", "quota" => kind).increment(0);
     }
+
     gauge!("helixflow_raft_longest_leader_silence_seconds").increment(0.0);
 }
 
@@ -106,6 +111,7 @@ fn set_raft(raft: &RaftStatus) {
     gauge!("helixflow_raft_is_leader").set(u8::from(raft.role == RaftRole::Leader));
     gauge!("helixflow_raft_is_voter").set(u8::from(raft.voters.contains(&raft.id)));
     gauge!("helixflow_raft_voters").set(raft.voters.len() as f64);
+
     if let Some(age) = raft.quorum_age {
         gauge!("helixflow_raft_quorum_age_seconds").set(age.as_secs_f64());
     }
@@ -122,6 +128,7 @@ fn set_batches(state: &ClusterState) {
         let count = table.batches.values().filter(|batch| name(batch) == status).count();
         gauge!("helixflow_batches", "status" => status).set(count as f64);
     }
+
     gauge!("helixflow_batch_unfinished_requests").set(table.open().map(BatchRecord::unfinished).sum::<u32>());
     gauge!("helixflow_batch_stored_bytes").set(table.stored_bytes(None) as f64);
 }
@@ -150,6 +157,7 @@ fn set_nodes(state: &ClusterState, by_reports: impl Fn(NodeId) -> &'static str) 
             false => by_reports(*id),
         };
         *counts.entry(&node.region).or_default().entry(health).or_default() += 1;
+
         // A lost region speaks for all its nodes.
         let is_alone = state.region(&node.region).status != RegionStatus::Failed;
         if health == "lost" && is_alone {
@@ -161,6 +169,7 @@ fn set_nodes(state: &ClusterState, by_reports: impl Fn(NodeId) -> &'static str) 
             gauge!("helixflow_node_lost", &labels).set(1.0);
         }
     }
+
     for (region, counts) in counts {
         for health in HEALTHS {
             gauge!("helixflow_nodes", "region_name" => region.to_string(), "health" => health)
@@ -183,6 +192,7 @@ fn set_models(state: &ClusterState, table: &RoutingTable) {
         let ready = ready.get(&(id, version.as_str())).copied().unwrap_or(0);
         gauge!("helixflow_model_desired_replicas", &labels).set(spec.replicas);
         gauge!("helixflow_model_ready_replicas", &labels).set(ready as f64);
+
         if let Some(limits) = state.autoscaling(id) {
             gauge!("helixflow_model_min_replicas", "model" => id.to_string()).set(limits.min);
         }
@@ -245,12 +255,14 @@ mod tests {
         let mut state = ClusterState::default();
         let cluster = ClusterId::new("alpha").expect("a valid name");
         apply(&mut state, Command::Bootstrap { cluster, incarnation: Incarnation(1) });
+
         for number in 1..=2 {
             let uuid = NodeUuid(number);
             let advertise = format!("gpu-{number}:7400");
             let capacity = Capacity { gpus: 1, memory: Bytes(1) };
             apply(&mut state, Command::JoinNode { uuid, region: region(), advertise, capacity });
         }
+
         let expected = state.nodes()[&NodeId(2)].health_since;
         apply(&mut state, Command::SetNodeHealth { node: NodeId(2), health: NodeHealth::Lost, expected });
         state

@@ -40,6 +40,7 @@ pub(crate) async fn serve(
     drained: CancellationToken,
 ) -> io::Result<()> {
     open_counters();
+
     let router = Router::new()
         .route("/metrics", get(metrics_text))
         .route("/healthz", get(async || "ok\n"))
@@ -64,12 +65,14 @@ async fn rejoined(State(state): State<HttpState>) -> (StatusCode, String) {
 async fn readiness(State(state): State<HttpState>) -> (StatusCode, String) {
     const NOT_A_MEMBER: &str =
         "not a member of a cluster yet: run `helixflow cluster bootstrap` or `helixflow coordinator add`";
+
     if state.stop.is_cancelled() {
         return (StatusCode::SERVICE_UNAVAILABLE, "this coordinator is shutting down\n".to_owned());
     }
     if state.raft.state().borrow().has_added(state.raft.identity().0) {
         return (StatusCode::OK, "ok\n".to_owned());
     }
+
     let reason = state.raft.status().misdirected_message.unwrap_or_else(|| NOT_A_MEMBER.to_owned());
     (StatusCode::SERVICE_UNAVAILABLE, reason + "\n")
 }

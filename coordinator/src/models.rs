@@ -74,8 +74,10 @@ impl ModelService for Service {
             }
             None => return Err(invalid_argument("name", "name: give the model's name, such as OWNER/NAME")),
         };
+
         // Programs describe their models at every start, and a model that is served already is never refused.
         choices.skips_engine_check |= state.models().values().any(|known| known.sha256 == model.spec.sha256);
+
         let offers = self.offers(&state, &model, &choices, &context).await?;
         let setup = set_up(&state, &model, &choices, &offers);
         let ModelSetup { mut spec, notes } =
@@ -126,9 +128,11 @@ impl Service {
             gpus: choices.gpus,
             ..model.spec.clone()
         };
+
         if let Some(name) = &choices.engine {
             spec = spec.with_engine(name).map_err(|error| invalid_argument("engine", error.to_string()))?;
         }
+
         let mut groups: BTreeMap<(BTreeSet<&str>, Bytes), Vec<&Node>> = BTreeMap::new();
         let nodes = self.live_nodes(state, &choices.placement());
         for node in nodes.iter().filter(|node| spec.requires.is_met_by_any(&node.gpus)) {
@@ -137,6 +141,7 @@ impl Service {
                 groups.entry((engines, node.capacity.memory)).or_default().push(node);
             }
         }
+
         let call = |mut client: NodeClient, request| async move { client.find_engine(request).await };
         let recipes = state.recipes().into_iter().map(|(name, recipe)| (name, recipe.into())).collect();
         let (wire, details) = model_to_wire(spec);
@@ -148,6 +153,7 @@ impl Service {
             recipes,
             stores_recipes: state.stores_recipes(),
         };
+
         let patient = within(context, ENGINE_TIMEOUT);
         let brief = within(context, FURTHER_TIMEOUT);
         let groups = groups.values().take(MAX_ENGINE_SETS);
@@ -157,6 +163,7 @@ impl Service {
             join_all(further.map(|node| self.ask(node, request.clone(), &brief, call))),
         )
         .await;
+
         let required = required.into_iter().collect::<Result<Vec<_>, _>>()?;
         let answers = required.into_iter().chain(optional.into_iter().flatten()).flatten();
         answers.filter(|(_, found)| !found.name.is_empty()).map(offer).collect()
@@ -175,6 +182,7 @@ impl Service {
             let client = InspectionServiceClient::new(channel);
             let mut request = Request::new(message.clone());
             attach(context, request.metadata_mut());
+
             let answer =
                 timeout_at(context.deadline.unwrap_or_else(Instant::now), call(client, request)).await;
             let refused = |why| status(Reason::Refused, format!("the node at {} {why}", node.advertise));
@@ -197,6 +205,7 @@ impl Service {
                 }
             }
         }
+
         Ok(None)
     }
 }
@@ -239,6 +248,7 @@ fn offer((node, found): (&Node, FoundEngine)) -> Result<EngineOffer, Status> {
         tuning,
         command,
     } = found;
+
     let advice = EngineAdvice {
         host: if node.inventory.host.is_empty() { &node.advertise } else { &node.inventory.host }.clone(),
         objection: Some(objection).filter(|objection| !objection.is_empty()),
@@ -246,6 +256,7 @@ fn offer((node, found): (&Node, FoundEngine)) -> Result<EngineOffer, Status> {
         tuning: tuning.unwrap_or_default().into(),
         command,
     };
+
     Ok(EngineOffer {
         name,
         refusal: Some(refusal).filter(|refusal| !refusal.is_empty()),
@@ -264,6 +275,7 @@ fn choices(request: &DescribeModelRequest) -> Result<ModelChoices, Status> {
     if request.context == Some(0) {
         return Err(invalid_argument("context", "context: must be at least 1"));
     }
+
     Ok(ModelChoices {
         id: id.map_err(|error| invalid_argument("id", error.to_string()))?,
         engine: given(&request.engine),

@@ -16,18 +16,21 @@ impl CoordinatorConfig {
     /// Locks the data directory of this configuration, and creates it if it is missing.
     pub fn open_offline(&self, env: &Env) -> Result<OfflineDataDir, CoordinatorError> {
         self.check()?;
+
         let registration = Coordinator {
             region: self.region.clone(),
             grpc: Self::address_before_start(&self.grpc, "grpc.listen")?,
             raft: Self::address_before_start(&self.raft, "raft.listen")?,
             level: FEATURE_LEVEL,
         };
+
         let store_certificate = self.own_certificate().map(|path| -> StoreCertificate {
             let issuer = Issuer { cluster: self.cluster.clone(), env: env.clone() };
             let identity = self.identity();
             let hosts = self.hosts(&registration.grpc);
             Box::new(move |state| issuer.store_own(state, &identity, &hosts, &path))
         });
+
         Ok(OfflineDataDir::new(OfflineSetup {
             env: env.clone(),
             cluster: self.cluster.clone(),

@@ -55,12 +55,14 @@ mod tests {
         let port = env.network.bind(RUNNING.parse().unwrap()).await.unwrap();
         let server = grpc::server().layer(HelloLayer::new(hello.clone())).add_routes(Routes::default());
         tokio::spawn(server.serve_with_incoming(grpc::incoming(port)));
+
         let outcome = async |id, level, address: &str| {
             let region = "eu-1".parse().unwrap();
             let grpc = address.to_owned();
             let members = [(CoordinatorId(id), Coordinator { region, grpc, raft: String::new(), level })];
             check(&env, &hello, CoordinatorId(1), &members.into()).await.map_err(|error| error.to_string())
         };
+
         let refusal = outcome(2, FeatureLevel(4), RUNNING).await.unwrap_err();
         assert!(
             refusal.starts_with("coordinator-2 at 127.0.0.1:7100 runs a release before 0.1.3"),

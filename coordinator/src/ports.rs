@@ -53,11 +53,13 @@ impl Ports {
             Some(port) => Some(bind(env, "api.listen", port.listen).await?),
             None => None,
         };
+
         let raft_env = env.clone();
         let listen = config.raft.listen;
         let raft = raft_runtime.spawn(async move { bind(&raft_env, "raft.listen", listen).await });
         let failed = |source| CoordinatorError::Server { name: "Raft port's", source: Box::new(source) };
         let raft = raft.await.map_err(failed)??;
+
         let addresses = Addresses {
             grpc: config.grpc.advertised(grpc.local_addr()),
             raft: config.raft.advertised(raft.local_addr()),

@@ -93,6 +93,7 @@ impl Tasks {
             .layer(context_layer(Trust::Members, Arc::clone(&self.env.random)))
             .add_routes(routes)
             .serve_with_incoming(grpc::incoming(port));
+
         let stop = self.stop.clone();
         let raft = self.raft.clone();
         let serve = async move {
@@ -135,11 +136,13 @@ impl Tasks {
         if let Some(store) = backups.clone() {
             self.run_until_stopped(Box::pin(BackupSchedule::new(store, raft.clone(), env.clone()).run()));
         }
+
         let cache =
             config.answer_cache.clone().map(|cache| GatewayCache::open(cache, env.clone())).transpose()?;
         if let Some(cache) = cache.clone() {
             self.run_until_stopped(Box::pin(cache.expire()));
         }
+
         let responses = ResponseStore::new(&config.responses, config.id);
         self.run_until_stopped(Box::pin(Arc::clone(&responses).expire()));
         Ok(Stores {
@@ -181,6 +184,7 @@ impl Tasks {
             random: Arc::clone(&self.env.random),
             advice,
         };
+
         let stop = self.stop.clone();
         self.running.spawn(async move { stop.run_until_cancelled(monitor.watch()).await.unwrap_or(Ok(())) });
     }
@@ -188,6 +192,7 @@ impl Tasks {
     /// Keeps this coordinator registered in Consul, if it is to be. It drains only when it stops.
     pub(crate) fn register(&mut self, addresses: &Addresses) {
         let Some(agent) = self.config.consul.clone() else { return };
+
         let instance = ServiceInstance {
             role: Role::Coordinator,
             cluster: self.config.cluster.clone(),
@@ -197,6 +202,7 @@ impl Tasks {
             http: addresses.http,
             api: addresses.api,
         };
+
         let env = self.env.clone();
         let stop = self.stop.clone().cancelled_owned();
         self.running.spawn(async move {
@@ -216,6 +222,7 @@ impl Tasks {
         if let Some(tls) = tls.clone() {
             self.run_until_stopped(async move { tls.keep_current().await });
         }
+
         let keeper = CertificateKeeper {
             issuer: self.issuer(),
             tls,
@@ -226,6 +233,7 @@ impl Tasks {
             updates,
         };
         self.run_until_stopped(keeper.run());
+
         certificates::Service {
             issuer: self.issuer(),
             raft: self.raft.clone(),
@@ -286,6 +294,7 @@ impl Tasks {
         let runtimes = &threads.gateways;
         self.run_until(self.drained.clone(), telemetry.clone().publish());
         self.run_until_stopped(telemetry::forget_removed(telemetry.clone(), self.raft.state()));
+
         let random = Arc::clone(&self.env.random);
         let (liveness, is_reporter) = self.exchange_digests(&telemetry);
         let (last_plan, planned) = watch::channel(None);
@@ -302,6 +311,7 @@ impl Tasks {
             last_plan,
         };
         self.run_until_stopped(reconciler.run());
+
         let stores = self.open_stores(threads)?;
         let (quotas, ledger) = self.keep_quotas(stores.redis.clone());
         let gateway = self.gateway(&telemetry, quotas, &stores);
@@ -309,6 +319,7 @@ impl Tasks {
         let name = self.config.cluster.clone();
         let plan = LeaderPlan::new(raft, telemetry.watch(), planned.clone(), to_leader, &self.env, name);
         self.run_until_stopped(cluster::report_demand(plan.clone(), gateway.wake_queue()));
+
         let auditor = Auditor::new(self.recorder.clone(), self.raft.state(), Arc::clone(&random));
         let members = self.member_routes(&telemetry, liveness, ledger);
         let operations = self.operations_service(gateway.routing(), Arc::clone(&stores.batches));
@@ -318,11 +329,13 @@ impl Tasks {
         let routes = routes
             .add_service(Audited(ConsoleServiceServer::from_arc(Arc::clone(&console)), Arc::clone(&auditor)));
         let other_routes = self.add_operator_routes(routes, &telemetry, plan, &auditor, operations);
+
         let find_client = self.find_client();
         if let Some(api) = api {
             let console = console.routers(other_routes.clone());
             self.serve_api(api, runtimes, &gateway, &find_client, &other_routes, &console);
         }
+
         let lease = self.config.timings.node_lease;
         let started = Instant::now();
         let gauges = Gauges {
@@ -333,6 +346,7 @@ impl Tasks {
             lease,
             started,
         };
+
         let views = (gauges, gateway.requests());
         let incoming = grpc::incoming_by_turns(port, runtimes.len());
         for (thread, (runtime, incoming)) in runtimes.iter().zip(incoming).enumerate() {
@@ -344,6 +358,7 @@ impl Tasks {
                 .map_err(|source| server_error("gRPC", source))?;
             self.running.spawn_on(server.map(Ok), runtime.handle());
         }
+
         self.run_gateway(gateway, runtimes);
         Ok(views)
     }
@@ -367,9 +382,11 @@ impl Tasks {
             api_port: api.map(|port| port.local_addr().port()),
             stop: self.stop.clone(),
         };
+
         if api.is_some() {
             self.run_until_stopped(Arc::clone(&console.history).record(self.env.clone(), telemetry.watch()));
         }
+
         Arc::new(console)
     }
 
@@ -422,6 +439,7 @@ impl Tasks {
             RedisCounters::new(redis, Arc::clone(&self.env.disk), self.env.random.as_ref())?;
         let stop = self.stop.clone();
         let drain_timeout = self.config.drain_timeout();
+
         // The last requests still have to give back their places.
         tokio::spawn(async move {
             tokio::select! {
@@ -429,6 +447,7 @@ impl Tasks {
                 () = async { stop.cancelled().await; sleep(drain_timeout + DRAIN_TIMEOUT).await } => {}
             }
         });
+
         Ok(Some(counters))
     }
 
@@ -484,6 +503,7 @@ impl Tasks {
         let region = self.config.region.clone();
         let digests = digests::Service::new(region, telemetry.clone(), liveness, self.raft.state());
         let digests = DigestServiceServer::new(digests).max_decoding_message_size(MAX_DIGEST_BYTES);
+
         let quotas = QuotaServiceServer::new(quotas::Service { raft: self.raft.clone(), ledger });
         let here = Runtime::current();
         Routes::new(reports)
@@ -508,10 +528,12 @@ impl Tasks {
             Hello::new(self.config.cluster.clone()),
             threads.records.handle().clone(),
         );
+
         if has_console {
             let sums = Arc::clone(&stores.usage).keep_current(records.clone(), self.raft.state());
             self.recording.spawn_on(Box::pin(sums), threads.records.handle());
         }
+
         let compliance = compliance::Service::new(stores, threads.records.handle().clone());
         routes
             .add_service(Audited(RecordServiceServer::new(records), Arc::clone(auditor)))
@@ -537,11 +559,13 @@ impl Tasks {
             self.stop.clone(),
         )
         .with_storage(operations.storage.clone());
+
         let deployments = cluster::Deployments {
             plan: leader_plan.clone(),
             models: self.model_service(),
             lease: self.config.timings.node_lease,
         };
+
         let deployments = Audited(DeploymentServiceServer::new(deployments), Arc::clone(auditor));
         let here = Runtime::current();
         let cluster = Offloaded::new(Audited(ClusterServiceServer::new(cluster), Arc::clone(auditor)), &here);
@@ -560,17 +584,20 @@ impl Tasks {
         let hello = Hello::new(self.config.cluster.clone());
         let storage = StorageMonitor::new(&self.config, self.env.clone(), self.recorder.clone());
         self.run_until_stopped(storage.clone().run(self.raft.state(), hello.clone()));
+
         let weights = operations::WeightsRelay {
             raft: self.raft.clone(),
             network: Arc::clone(&self.env.network),
             hello: hello.clone(),
         };
+
         let diagnostics = operations::DiagnosticsRelay {
             state: self.raft.state(),
             network: Arc::clone(&self.env.network),
             hello: hello.clone(),
             configuration: self.config.masked_text.clone(),
         };
+
         let logs = LogRelay::new(self.raft.state(), Arc::clone(&self.env.network), hello, self.stop.clone());
         operations::Service { raft: self.raft.clone(), routing, logs, diagnostics, storage, weights, batches }
     }

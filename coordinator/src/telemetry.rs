@@ -86,6 +86,7 @@ impl TelemetryService for Service {
             node: None,
             state: self.state.clone(),
         };
+
         let acks = futures::stream::unfold(Some(stream), |stream| async move {
             let mut stream = stream?;
             match stream.next().await {
@@ -133,20 +134,24 @@ impl ReportStream {
                 format!("no report within {IDLE_TIMEOUT:?}: open another stream"),
             )
         };
+
         let Some(report) = timeout(IDLE_TIMEOUT, self.reports.message()).await.map_err(idle)?? else {
             return Ok(None);
         };
         if report.process.is_none() {
             return Err(refuse_outdated(format_args!("{} at {}", NodeId(report.node), report.advertise)));
         }
+
         let report = NodeReport::try_from(report)?;
         self.check_sender(&report)?;
         self.node = Some(report.node);
         self.check_contact(&report).await;
+
         let sequence = report.sequence;
         self.telemetry
             .record_direct(report, self.number, Instant::now())
             .map_err(|error| status(Reason::QueueFull, error.to_string()))?;
+
         metrics::counter!("helixflow_telemetry_reports_total").increment(1);
         let applied_index = self.state.borrow().epoch().0;
         Ok(Some(ReportAck { sequence, applied_index }))
@@ -159,17 +164,20 @@ impl ReportStream {
         if state.is_node_removed(report.node) {
             return Err(status(Reason::Refused, format!("{} has been removed: join again", report.node)));
         }
+
         if matches!(self.peer, Peer::Certified { .. }) {
             // It may have joined at another coordinator just now, and tries again.
             let unknown = || status(Reason::Refused, format!("{} is not known here yet", report.node));
             check_node(&self.peer, &known.ok_or_else(unknown)?.uuid.to_string(), &state)?;
         }
+
         if self.telemetry.is_displaced(report, self.number) {
             return Err(status(
                 Reason::Refused,
                 "another process has reported as this node: open another stream",
             ));
         }
+
         let Some(known) = known else { return Ok(()) };
         let claim =
             self.telemetry.check_claim(report.node, &known.advertise, claimant(report), Instant::now());
@@ -185,6 +193,7 @@ impl ReportStream {
         if self.contact.as_ref().is_some_and(is_known) {
             return;
         }
+
         let connection = timeout(CONNECT_TIMEOUT, self.network.connect(report.advertise.clone())).await;
         let is_reachable = matches!(connection, Ok(Ok(_)));
         if !is_reachable {
@@ -192,6 +201,7 @@ impl ReportStream {
             let address = &report.advertise;
             tracing::warn!(%node, address, "no connection to a node that reports; correct its grpc.advertise");
         }
+
         self.telemetry.record_contacts([(report.node, is_reachable)]);
         self.contact = Some(Contact { address: report.advertise.clone(), at: Instant::now(), is_reachable });
     }

@@ -102,6 +102,7 @@ impl CertificateAuthority {
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::DigitalSignature];
         set_validity(&mut params, unix_ms, AUTHORITY_LIFE);
+
         let certificate = params.self_signed(&key).map_err(CertificateError::Issue)?;
         Ok(AuthorityFiles { key: key.serialize_pem(), certificate: certificate.pem() })
     }
@@ -116,9 +117,11 @@ impl CertificateAuthority {
                 && has_signed_itself
                 && certificate.public_key().subject_public_key.data == key.der_bytes()
         });
+
         if !fits {
             return Err(CertificateError::Mismatch);
         }
+
         Issuer::from_ca_cert_pem(&files.certificate, key).map(Self).map_err(CertificateError::Authority)
     }
 
@@ -149,12 +152,15 @@ impl CertificateAuthority {
         params.use_authority_key_identifier_extension = true;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
+
         if identity.role != Role::Operator {
             params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
         }
+
         let number = (u128::from(*issued_at) << 64) | u128::from(random);
         params.serial_number = Some(SerialNumber::from_slice(&number.to_be_bytes()));
         set_validity(&mut params, unix_ms, *life);
+
         let uri = identity.to_uri(cluster).try_into().map(SanType::URI).map_err(CertificateError::Issue)?;
         params.subject_alt_names = vec![uri];
         for host in *hosts {
@@ -163,6 +169,7 @@ impl CertificateAuthority {
                 Err(_) => SanType::DnsName(host.as_str().try_into().map_err(CertificateError::Issue)?),
             });
         }
+
         let issued = params.signed_by(&request.public_key, &self.0);
         issued.as_ref().map(Certificate::pem).map_err(|error| CertificateError::Issue(error.clone()))
     }

@@ -109,6 +109,7 @@ fn read_with<T: DeserializeOwned>(
         if let Some(key) = misplaced_key::<T>(&source).filter(|_| variables.is_empty()) {
             return ConfigError::Misplaced { path, key };
         }
+
         match variables.join(", ") {
             none if none.is_empty() => ConfigError::Parse { path, source },
             variables => ConfigError::Overridden { path, variables, source },
@@ -137,6 +138,7 @@ fn override_keys(text: String, overrides: Vec<(String, String)>) -> Result<Strin
     if overrides.is_empty() {
         return Ok(text);
     }
+
     let mut root: Table = toml::from_str(&text)?;
     for (keys, value) in overrides {
         let value = value.parse().unwrap_or(Value::String(value));
@@ -149,8 +151,10 @@ fn override_keys(text: String, overrides: Vec<(String, String)>) -> Result<Strin
             };
             table = inner;
         }
+
         table.insert(key.to_owned(), value);
     }
+
     Ok(root.to_string())
 }
 
@@ -161,6 +165,7 @@ pub fn decode(bytes: Vec<u8>) -> io::Result<String> {
         let units = bytes.chunks(2).map(|pair| Some(unit(pair.try_into().ok()?)));
         String::from_utf16(&units.collect::<Option<Vec<u16>>>()?).ok()
     };
+
     match bytes.as_slice() {
         [0xef, 0xbb, 0xbf, text @ ..] => String::from_utf8(text.to_vec()).ok(),
         [0xff, 0xfe, text @ ..] => utf16(text, u16::from_le_bytes),
@@ -190,6 +195,7 @@ pub fn expand_path(text: &str) -> Result<PathBuf, String> {
     if text.split('$').skip(1).any(|rest| rest.starts_with(is_name)) {
         return Err(format!("{text:?} has a shell variable, which is not expanded: write the path in full"));
     }
+
     match text.strip_prefix('~') {
         Some(rest) if rest.is_empty() || rest.starts_with('/') => {
             let home = std::env::home_dir().filter(|home| home.is_absolute());
@@ -242,6 +248,7 @@ mod tests {
         ] {
             assert_eq!(decode(bytes).expect("a text"), text);
         }
+
         assert!(
             decode(b"caf\xe9".to_vec()).is_err_and(|error| error.to_string().contains("save it as UTF-8"))
         );
@@ -255,6 +262,7 @@ mod tests {
                 override_keys("id = 1\n[grpc]\nlisten = \"[::]:7100\"".to_owned(), overrides.collect());
             text.and_then(|text| toml::from_str::<Table>(&text))
         };
+
         let expected = "id = 2\nregion = \"eu-1\"\n[grpc]\nlisten = \"[::]:7100\"\nadvertise = \"host-1:7100\"\n[tls]\nlocal_plaintext = true";
         let overrides = [
             ("id", "2"),
@@ -262,6 +270,7 @@ mod tests {
             ("grpc__advertise", "host-1:7100"),
             ("tls__local_plaintext", "true"),
         ];
+
         assert_eq!(overridden(&overrides), toml::from_str(expected));
         assert!(
             overridden(&[("id__x", "1")])

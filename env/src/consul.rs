@@ -80,22 +80,26 @@ impl ConsulConfig {
         if check_address(address).is_err() {
             return value("consul.address", "write http://HOST:PORT or https://HOST:PORT".to_owned());
         }
+
         if !is_https && (self.authorities.is_some() || self.certificate.is_some()) {
             return value("consul.address", "certificates need an address with https://".to_owned());
         }
         if self.key.is_some() && self.certificate.is_none() {
             return value("consul.certificate", "missing: name the certificate of consul.key".to_owned());
         }
+
         if let Some(name) = self.service.as_ref().filter(|name| !is_service_name(name)) {
             return value(
                 "consul.service",
                 format!("{name:?} is not a DNS label: use letters, digits and '-'"),
             );
         }
+
         if self.ttl_s < SHORTEST_TTL_S {
             let problem = format!("a healthy process would turn critical: give at least {SHORTEST_TTL_S}");
             return value("consul.ttl_s", problem);
         }
+
         Ok(())
     }
 
@@ -175,6 +179,7 @@ mod tests {
         for good in ["", "address = 'https://[::1]:8501/'", "address = 'agent:8500'"] {
             check(good).expect(good);
         }
+
         for (bad, key) in [
             ("address = 'http://agent'", "consul.address"),
             ("address = 'unix:///run/consul.sock'", "consul.address"),

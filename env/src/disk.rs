@@ -101,21 +101,26 @@ mod tests {
     fn check_contract(disk: &dyn Disk, root: &Path) {
         let file = root.join("a/b/state");
         assert_eq!(disk.read(&file).map_err(|e| e.kind()), Err(io::ErrorKind::NotFound));
+
         disk.create_dir_all(&root.join("a/b")).expect("a directory");
         disk.write_durably(&file, b"one").expect("a write");
         disk.write_durably(&file, b"two").expect("a second write");
         assert_eq!(disk.read(&file).ok().as_deref(), Some(&b"two"[..]));
         assert_eq!([1, 9].map(|offset| disk.read_from(&file, offset).expect("a read")), [&b"wo"[..], b""]);
         assert_eq!(disk.list(&root.join("a/b")).ok(), Some(vec![file.clone()]));
+
         let lock = disk.lock(&root.join("lock")).expect("a free lock");
         assert_eq!(
             disk.lock(&root.join("lock")).map(|_| ()).map_err(|e| e.kind()),
             Err(io::ErrorKind::WouldBlock)
         );
+
         drop(lock);
         assert!(disk.lock(&root.join("lock")).is_ok());
+
         disk.remove_file(&file).expect("a removal");
         assert!(!disk.exists(&file));
+
         check_writes_in_place(disk, root);
         assert!(disk.free_space(root).expect("its free space") > 0);
     }
@@ -126,6 +131,7 @@ mod tests {
         let mut open = disk.open(&new).expect("a new file");
         open.write_at(2, b"cd").expect("a write");
         open.write_at(0, b"ab").expect("a write");
+
         block_on(open.sync()).expect("a sync");
         disk.sync_directory(&root.join("a")).expect("a durable name");
         disk.rename_durably(&new, &named).expect("a rename");

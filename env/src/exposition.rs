@@ -63,6 +63,7 @@ impl Exposition {
             }
             text.extend([line, "\n"]);
         }
+
         text
     }
 
@@ -72,6 +73,7 @@ impl Exposition {
             format!("# TYPE {BUILD} gauge\n{BUILD}{{version=\"{version}\"}} 1"),
             format!("# TYPE {STARTED} gauge\n{STARTED} {}", self.started),
         ];
+
         let free = self.disk.free_space(&self.data_dir).ok();
         lines.extend(free.map(|free| format!("# TYPE {DISK_FREE} gauge\n{DISK_FREE} {free}")));
         if let Some(tls) = &self.tls {
@@ -83,6 +85,7 @@ impl Exposition {
             lines.push(format!("# TYPE {VALID_UNTIL} gauge"));
             lines.extend(validities.iter().map(|(kind, _, until)| series(VALID_UNTIL, kind, *until)));
         }
+
         lines.join("\n")
     }
 }

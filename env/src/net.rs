@@ -161,6 +161,7 @@ impl AsyncRead for Connection {
         {
             return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
         }
+
         let before = buf.filled().len();
         let read = Pin::new(&mut self.io).poll_read(cx, buf);
         if let Some(opening) = &mut self.opening {
@@ -170,6 +171,7 @@ impl AsyncRead for Connection {
                 return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
             }
         }
+
         read
     }
 }

@@ -46,6 +46,7 @@ impl DedicatedRuntime {
             let _ = runtime.block_on(dropped);
             runtime.shutdown_background();
         })?;
+
         Ok(Self { handle, _shutdown: shutdown })
     }
 }

@@ -37,6 +37,7 @@ fn dsn_by_region<'de, D: Deserializer<'de>>(deserializer: D) -> Result<BTreeMap<
         Value::String(text) => text.trim().parse::<Value>().ok(),
         other => Some(other),
     };
+
     table.and_then(|table| table.try_into().ok()).ok_or_else(|| {
         D::Error::custom(
             r#"sentry.dsn needs a DSN for each region: write { eu-1 = "https://KEY@HOST/PROJECT" }"#,

@@ -9,6 +9,7 @@ fn main() {
         build.flag_if_supported("-fcf-protection=none");
         build
     };
+
     let kernels = ["32", "64"].into_iter().flat_map(|lanes| {
         let folder = format!("{}/{lanes}", std::env::var("OUT_DIR").unwrap_or_default());
         let count = format!("emulated_barriers_{lanes}");
@@ -18,6 +19,7 @@ fn main() {
             .file("kernels/kernels.c")
             .compile_intermediates()
     });
+
     // Kernels register themselves, so nothing refers to them.
     let mut all = build("32");
     all.objects(kernels)

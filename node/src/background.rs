@@ -14,6 +14,7 @@ pub(crate) async fn run<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'st
         lower_priority();
         work()
     };
+
     // A priority cannot be raised again, so the pool's thread only waits. The runtime's shutdown waits for that one.
     let wait = move || {
         scope(|scope| {

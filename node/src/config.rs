@@ -169,6 +169,7 @@ fn private_network<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Option<I
     let is_private = |network: &IpNet| {
         PRIVATE_NETWORKS.iter().flat_map(|all| all.parse::<IpNet>()).any(|all| all.contains(network))
     };
+
     let problem = || {
         format!(
             "{text:?} is not a private IPv4 network: name one that only the nodes reach, such as \"10.1.0.0/16\""
@@ -213,12 +214,14 @@ impl NodeConfig {
         if let Err(error) = self.coordinators.iter().try_for_each(|endpoint| check_endpoint(endpoint)) {
             return value("coordinators", error.to_string());
         }
+
         if self.kv_cache_max_age_s == 0 {
             return value("kv_cache_max_age_s", "is 0: use at least 1".to_owned());
         }
         if let Some(threads) = self.threads.filter(|threads| !(1..=MAX_THREADS).contains(threads)) {
             return value("threads", format!("{threads} is not in the range 1 to {MAX_THREADS}"));
         }
+
         for (key, bytes) in
             [("memory", self.memory), ("kv_memory", self.kv_memory), ("weights_limit", self.weights_limit)]
         {
@@ -229,13 +232,16 @@ impl NodeConfig {
                 );
             }
         }
+
         if let Some(percent @ 100..) = self.weights_reserve_percent {
             return value("weights_reserve_percent", format!("{percent} is not in the range 0 to 99"));
         }
+
         check_labels(&self.labels).map_err(|problem| ConfigError::Value { key: "labels", problem })?;
         self.consul.iter().try_for_each(ConsulConfig::check)?;
         check_engines(&self.engines)?;
         self.simulated.check().map_err(|(key, problem)| ConfigError::Value { key, problem })?;
+
         let value = |problem| ConfigError::Value { key: "grpc.advertise", problem };
         self.grpc.check().map_err(value)
     }
@@ -302,6 +308,7 @@ mod tests {
         let config = load(COMPLETE).expect("a good file");
         assert_eq!(config.weights_dir(), Path::new("/var/lib/helixflow/weights"));
         assert_eq!((config.threads(), config.kv_memory, config.memory), (2, Some(Bytes(1_000_000)), None));
+
         let simulated =
             SimulatedConfig { product: "l4".to_owned(), inlet: 45.0, ..SimulatedConfig::default() };
         assert_eq!(config.simulated, simulated);

@@ -78,6 +78,7 @@ fn set_replica(report: &ShardReport) {
     let is_ready = f64::from(u8::from(report.phase == ShardPhase::Ready));
     let load = report.load;
     gauge!("helixflow_replica_ready", &labels).set(is_ready);
+
     gauge!("helixflow_queue_depth", &labels).set(f64::from(load.queued));
     gauge!("helixflow_active_sequences", &labels).set(f64::from(load.active));
     gauge!("helixflow_busy_requests", &labels).set(f64::from(load.busy_milli) / 1000.0);
@@ -85,6 +86,7 @@ fn set_replica(report: &ShardReport) {
     gauge!("helixflow_kv_pages", &labels).set(f64::from(load.kv_pages_total));
     gauge!("helixflow_prefill_backlog_tokens", &labels).set(f64::from(load.prefill_backlog));
     gauge!("helixflow_tokens_per_second", &labels).set(load.millitokens_per_second as f64 / 1000.0);
+
     for (index, DataRankReport { load, cache }) in report.data_ranks.iter().enumerate() {
         let labels = [&labels[..], &[("rank", index.to_string())]].concat();
         gauge!("helixflow_rank_queue_depth", &labels).set(f64::from(load.queued));

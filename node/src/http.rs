@@ -73,6 +73,7 @@ pub(crate) async fn serve(
         .with_state(state)
         .merge(extra);
     let serving = axum::serve(listener, router).with_graceful_shutdown(stop.cancelled_owned());
+
     let counting = async {
         meter.count_all(reports).await;
         // The reports end before the port closes, and must not end the server.
@@ -86,6 +87,7 @@ pub(crate) async fn serve(
 
 async fn metrics_text(State(state): State<HttpState>) -> String {
     let report = state.reports.latest();
+
     // A recorder for this scrape alone, so that the series of a replica end with it.
     let current = PrometheusBuilder::new().build_recorder();
     metrics::with_local_recorder(&current, || {
@@ -94,6 +96,7 @@ async fn metrics_text(State(state): State<HttpState>) -> String {
         }
         export_mailbox_depths(&state.tree.latest());
     });
+
     let replicas = report.map(|report| report.replicas).unwrap_or_default();
     let is_served = |model: &str| replicas.iter().any(|replica| replica.model.as_str() == model);
     state.exposition.render(&current.handle().render(), &state.metrics.render(), is_served)
@@ -134,6 +137,7 @@ fn not_ready_because(supervisor: ActorState, report: Option<&NodeReport>) -> Opt
     if report.replicas.iter().any(|replica| replica.phase == ShardPhase::Ready) {
         return None;
     }
+
     let unready = report.replicas.first()?;
     Some(format!("{} is not ready ({:?}) {}", unready.fence.replica, unready.phase, unready.detail))
 }

@@ -55,6 +55,7 @@ fn stored_uuid(env: &Env, data_dir: &Path, bits: impl FnOnce() -> u128) -> Resul
         move |source| IdentityError::Disk { action, path, source }
     };
     env.disk.create_dir_all(data_dir).map_err(disk_error("make", data_dir))?;
+
     let path = data_dir.join("machine-uuid");
     match env.disk.read(&path) {
         Ok(bytes) => {
@@ -108,6 +109,7 @@ mod tests {
             let region = Region::new(region).expect("a valid name");
             named_uuid(&env, folder.as_ref(), &region, Some(name)).expect("a disk that works")
         };
+
         let first = uuid("/a", "eu-1", "gpu-1");
         assert!(is_uuid(&first), "{first}");
         assert_eq!(uuid("/b", "eu-1", "gpu-1"), first);

@@ -15,6 +15,7 @@ pub(crate) async fn offload<T: Send + 'static>(bytes: usize, work: impl FnOnce()
     if bytes <= SMALL_BYTES {
         return work();
     }
+
     #[expect(clippy::disallowed_methods, reason = "engines are not simulated")]
     match spawn_blocking(work).await.map_err(JoinError::try_into_panic) {
         Ok(result) => result,

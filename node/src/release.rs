@@ -23,6 +23,7 @@ pub async fn release_clocks(
     if device::count_limited_gpus(Arc::clone(&env.disk), folder)? == 0 {
         return Ok(0);
     }
+
     let _lock = run::lock(config, env)?;
     let limited = device::count_limited_gpus(Arc::clone(&env.disk), folder)?;
     let gpus = HardwareGpus::find(program, Timeouts::DEFAULT, Arc::clone(&env.disk), folder).await?;

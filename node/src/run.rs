@@ -157,6 +157,7 @@ async fn remove_leftovers(config: &NodeConfig) {
     if config.engines.iter().all(|engine| engine.image.is_none()) {
         return;
     }
+
     let engines = config.engines.clone();
     let data_dir = config.data_dir.clone();
     match background::run(move || remove_containers(&engines, &data_dir)).await {
@@ -192,6 +193,7 @@ fn register(
         http: http.local_addr(),
         api: None,
     };
+
     let registered =
         consul::keep_registered(env.clone(), agent, instance, draining, leaving.cancelled_owned());
     Some(Box::pin(async move {
@@ -268,12 +270,14 @@ async fn node_identity(
 
 fn inventory(config: &NodeConfig, gpus: &NodeGpus, memory: Bytes) -> NodeInventory {
     let mut gpus = gpus.inventory(memory);
+
     // A model requires an engine as a feature of its GPUs.
     for gpu in &mut gpus {
         gpu.traits
             .features
             .extend(config.engines.iter().filter_map(|engine| engine_feature(&engine.name).ok()));
     }
+
     let host = config.machine_name.clone();
     let host = host.unwrap_or_else(|| rustix::system::uname().nodename().to_string_lossy().into_owned());
     NodeInventory {
@@ -338,6 +342,7 @@ async fn find_gpus(
     if config.requires_gpus() {
         hardware.wait_for_all(GPU_TIMEOUT).await.map_err(NodeError::NoGpu)?;
     }
+
     Ok(Some(hardware))
 }
 
@@ -381,6 +386,7 @@ fn node_plan(
             hello: Hello::new(config.cluster.clone()),
         },
     };
+
     let loader = ShardLoader {
         weights: Arc::new(WeightKeeper::new(cache, Arc::clone(&engines))),
         sleepers: Arc::new(Sleepers::new(config, standby)),
@@ -394,6 +400,7 @@ fn node_plan(
         gpus: gpus.allocator().with_drain_timeout(config.drain_timeout()),
         inventory: identity.inventory.clone(),
     };
+
     NodePlan {
         identity,
         coordinators: config.coordinators.clone(),

@@ -274,11 +274,13 @@ pub fn with_metadata(
     if reason.is_retryable() {
         details.set_retry_info(Some(RETRY_AFTER));
     }
+
     let mut status = Status::with_error_details(reason.code(), message, details);
     if reason.code() == Code::ResourceExhausted {
         let pushback = MetadataValue::from(RETRY_AFTER.as_millis() as u64);
         status.metadata_mut().insert(PUSHBACK, pushback);
     }
+
     status
 }
 
@@ -294,11 +296,13 @@ pub fn quota_exceeded(
     let mut details = ErrorDetails::new();
     details.set_error_info(reason.as_str(), DOMAIN, unordered(BTreeMap::new()));
     details.add_quota_failure_violation(subject, message.as_str());
+
     let mut pushback = MetadataValue::from_static("-1");
     if let Some(delay) = retry_after {
         details.set_retry_info(Some(delay));
         pushback = MetadataValue::from(u64::try_from(delay.as_millis()).unwrap_or(u64::MAX));
     }
+
     let mut status = Status::with_error_details(reason.code(), message, details);
     status.metadata_mut().insert(PUSHBACK, pushback);
     status

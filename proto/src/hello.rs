@@ -121,6 +121,7 @@ impl Hello {
                 headers.insert(name, value);
             }
         };
+
         put(CLUSTER, self.cluster.to_string());
         put(PROTOCOL, format!("{}-{}", self.lowest, self.highest));
         put(BUILD, self.build.clone());
@@ -140,6 +141,7 @@ impl Hello {
         let Some(protocol) = text(PROTOCOL) else {
             return Err(HelloMismatch::Missing { side });
         };
+
         if cluster != self.cluster.as_str() {
             return Err(HelloMismatch::WrongCluster {
                 side,
@@ -147,6 +149,7 @@ impl Hello {
                 local: self.cluster.clone(),
             });
         }
+
         let versions =
             protocol.split_once('-').and_then(|(low, high)| Some((low.parse().ok()?, high.parse().ok()?)));
         let (lowest, highest) = versions.unwrap_or((0, 0));
@@ -154,6 +157,7 @@ impl Hello {
             let build = text(BUILD).unwrap_or("unknown").to_owned();
             return Err(HelloMismatch::IncompatibleProtocol { side, lowest, highest, build });
         }
+
         Ok(())
     }
 }
@@ -183,8 +187,10 @@ mod tests {
         let local = hello("alpha");
         let mut headers = HeaderMap::new();
         assert_eq!(local.check(&headers, "caller"), Err(HelloMismatch::Missing { side: "caller" }));
+
         local.write(&mut headers);
         assert_eq!(local.check(&headers, "caller"), Ok(()));
+
         let refused = hello("beta").check(&headers, "caller").map_err(|e| e.to_string());
         assert_eq!(
             refused,
@@ -201,6 +207,7 @@ mod tests {
             local.check(&headers, "server"),
             Err(HelloMismatch::IncompatibleProtocol { lowest: 2, highest: 3, .. })
         ));
+
         headers.insert(PROTOCOL, http::HeaderValue::from_static("nonsense"));
         assert!(matches!(local.check(&headers, "server"), Err(HelloMismatch::IncompatibleProtocol { .. })));
     }

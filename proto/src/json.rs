@@ -14,6 +14,7 @@ pub fn count_values(mut json: &[u8]) -> usize {
             _ => {}
         }
     }
+
     count
 }
 

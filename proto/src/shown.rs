@@ -288,6 +288,7 @@ impl From<v1::ReplicaReport> for ShownReplica {
             ReplicaPhase::Failed => "failed",
             ReplicaPhase::Unspecified => "unknown",
         };
+
         let load = wire.load.unwrap_or_default();
         let fence = wire.fence.unwrap_or_default();
         Self {
@@ -324,6 +325,7 @@ impl From<v1::ModelStatus> for ShownModel {
             let nodes = replica.parts.iter().map(|part| part.node).collect();
             PlacedReplica { id: fence.replica, generation: fence.generation, nodes, reason: replica.reason }
         };
+
         Self {
             id: spec.id,
             version: spec.version,
@@ -379,6 +381,7 @@ mod tests {
             (recorded.scheduling, recorded.band, recorded.restriction()),
             ("no-new-shards", "hot", Some("no-new-shards"))
         );
+
         let full = v1::NodeHeat { duty: v1::Duty::Full.into(), band: v1::Band::Warm.into(), since_epoch: 9 };
         assert_eq!(RecordedHeat::from(full).restriction(), None);
         assert_eq!(RecordedHeat::from(v1::NodeHeat::default()).band, "unknown");

@@ -45,6 +45,7 @@ pub fn run_requests(engine: &Engine, requests: &[Request]) -> Result<Vec<Answer>
         let sink = ChannelSink { request: number, events: events.clone() };
         handles.push(engine.submit(request.clone(), Box::new(sink))?);
     }
+
     let mut answers = vec![Answer::default(); requests.len()];
     let mut open = requests.len();
     while open > 0 {
@@ -59,5 +60,6 @@ pub fn run_requests(engine: &Engine, requests: &[Request]) -> Result<Vec<Answer>
             event => answers[number].events.push(event),
         }
     }
+
     Ok(answers)
 }

@@ -17,11 +17,13 @@ use crate::stores::wait_until;
 pub fn start_cluster_with_embeddings(options: &[&str], variables: &[(&str, &str)]) -> Result<TestCluster> {
     let cluster = start_cluster(options, variables)?;
     stdout_of(cluster.run(&["model", "add", &embedding_model_file()?.to_string_lossy()])?)?;
+
     let is_ready = |replica: &Value| replica["model"] == EMBEDDING_MODEL && replica["phase"] == "ready";
     cluster.wait_for("the model for embeddings", |cluster| {
         let status = cluster.status().unwrap_or_default();
         status["nodes"][0]["replicas"].as_array().is_some_and(|replicas| replicas.iter().any(is_ready))
     })?;
+
     Ok(cluster)
 }
 
@@ -89,6 +91,7 @@ impl Asker {
         let request = format!("POST {path} HTTP/1.0\r\n{head}Content-Length: {}\r\n\r\n{body}", body.len());
         let (head, body) = http::exchange(&self.api, &request)?;
         ensure!(head.starts_with("HTTP/1.0 200"), "{head}\n{body}");
+
         Ok(body)
     }
 
@@ -118,12 +121,14 @@ impl Asker {
     pub fn fill(&self, cluster: &TestCluster, question: &str) -> Result<Value> {
         let answer = self.ask(question, &json!({}))?;
         ensure!(answer["cached"].is_null(), "{answer}");
+
         let is_it = |kept: &Value| kept["text"] == answer["choices"][0]["message"]["content"];
         let has_it =
             |export: Value| export["cached_answers"].as_array().is_some_and(|kept| kept.iter().any(is_it));
         wait_until("the answer in the cache", || {
             cluster.json(&["tenant", "export", &self.tenant]).is_ok_and(has_it)
         })?;
+
         Ok(answer)
     }
 }

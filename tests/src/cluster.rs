@@ -93,6 +93,7 @@ pub fn free_ports() -> Result<u16> {
             return Ok(first.port());
         }
     }
+
     bail!("there are no four free ports")
 }
 
@@ -114,10 +115,12 @@ pub(crate) fn link_default_model(data_dir: &Path) -> Result<()> {
     let weights = data_dir.join("models");
     let checksums = file.with_file_name("checksums");
     std::fs::create_dir_all(&weights)?;
+
     for target in [file, checksums].into_iter().filter(|target| target.exists()) {
         let link = weights.join(target.file_name().context("the model's path has no file name")?);
         symlink(&target, link).context("linking the default model")?;
     }
+
     Ok(())
 }
 
@@ -178,10 +181,12 @@ impl TestCluster {
             .stderr(output)
             .spawn()
             .context("starting `helixflow up`")?;
+
         let watchdog = start_watchdog(up.id(), data_dir.path());
         if watchdog.is_err() {
             up.kill()?;
         }
+
         let path = data_dir.path().to_owned();
         let up_pid = up.id();
         Self { data_dir: path, up_pid, owner: Some(Owner { data_dir, up, watchdog: watchdog? }) }.ready()
@@ -221,6 +226,7 @@ impl TestCluster {
                 .filter_map(|node| node["replicas"].as_array());
             anyhow::Ok(replicas.flatten().filter(|replica| replica["phase"] == "ready").count())
         };
+
         let before = ready(self)?;
         program::stdout_of(self.run(&[&["model", "add", "--replicas", "1"], arguments].concat())?)?;
         self.wait_for("the new model", |cluster| ready(cluster).is_ok_and(|now| now > before))
@@ -400,6 +406,7 @@ impl TestCluster {
             if began.elapsed() > TIMEOUT {
                 bail!("waited {TIMEOUT:?} for {what}; `helixflow up` printed:\n{}", self.output());
             }
+
             // Many checks start a process. Without this backoff, a waiting test would use most of a core.
             std::thread::sleep((checked.elapsed() * 4).clamp(POLL, MAX_POLL));
             checked = Instant::now();
@@ -431,6 +438,7 @@ impl TestCluster {
     fn end(mut self, with: &str) -> Result<(ExitStatus, TempDir)> {
         let mut owner = self.owner.take().context("other tests share this cluster")?;
         signal(self.up_pid, with)?;
+
         let began = Instant::now();
         let status = loop {
             if let Some(status) = owner.up.try_wait()? {
@@ -439,8 +447,10 @@ impl TestCluster {
             if began.elapsed() > STOP_TIMEOUT {
                 bail!("`helixflow up` did not end within {STOP_TIMEOUT:?}; it printed:\n{}", self.output());
             }
+
             std::thread::sleep(POLL);
         };
+
         let data_dir = std::mem::replace(&mut owner.data_dir, tempfile::tempdir()?);
         Ok((status, data_dir))
     }

@@ -38,9 +38,11 @@ pub fn vocabulary(metadata: Metadata<'_>) -> Result<Vocabulary> {
     let texts = |name: &str| -> Result<Vec<String>> {
         metadata.strings(&key(name))?.map(|text| Ok(String::from_utf8(text.to_vec())?)).collect()
     };
+
     let id = |name: &str| -> Option<TokenId> {
         metadata.unsigned(&key(name)).ok().and_then(|id| u32::try_from(id).ok()).map(TokenId)
     };
+
     let types = metadata.signed_integers(&key("token_type"))?;
     let is_bpe = metadata.contains(&key("merges"));
     let has_scores = !is_bpe && metadata.contains(&key("scores"));
@@ -95,6 +97,7 @@ pub fn full_texts(tokenizer: &Tokenizer) -> Result<Vec<Text>> {
             texts.push(text(&path, tokenizer)?);
         }
     }
+
     texts.sort_by(|a, b| a.name.cmp(&b.name));
     Ok(texts)
 }

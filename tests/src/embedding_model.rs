@@ -23,5 +23,6 @@ pub fn embedding_model_file() -> Result<PathBuf> {
         let output = Command::new(python()?).arg(script).arg(&file).output()?;
         ensure!(output.status.success(), "no model: {}", String::from_utf8_lossy(&output.stderr));
     }
+
     Ok(file)
 }

@@ -82,6 +82,7 @@ fn continued_streams(
         if counts {
             request["min_p"] = json!(0.5);
         }
+
         let (text, last) =
             EventStream::open(cluster, "/v1/completions", &request, &[])?.completion(|events| {
                 begun.fetch_add(usize::from(events == EVENTS_BEFORE_FAULT), Relaxed);
@@ -89,18 +90,22 @@ fn continued_streams(
             })?;
         ensure!(last["usage"]["completion_tokens"] == tokens, "{last}");
         ensure!(!counts || numbers(COUNTED + 1..=COUNTED + tokens).starts_with(&text), "{text:?}: {last}");
+
         Ok(last["other_numerics_from"].is_u64())
     };
+
     std::thread::scope(|scope| {
         let streams: Vec<_> = (0..STREAMS).map(|number| scope.spawn(move || read(number))).collect();
         let have_begun =
             |_: &TestCluster| begun.load(Relaxed) == STREAMS || streams.iter().any(|one| one.is_finished());
         cluster.wait_for("all streams", have_begun)?;
+
         let node = held.nodes().pop_first().context("a node with streams")?;
         match departure {
             Departure::Kill => drop(cluster.kill(&node)?),
             Departure::Drain => drop(stdout_of(cluster.run(&["node", "drain", "--force", &node])?)?),
         }
+
         held.release();
         let outcomes =
             streams.into_iter().map(|stream| stream.join().map_err(|_| anyhow!("a reader has panicked"))?);
@@ -155,6 +160,7 @@ pub fn measure_pauses(cluster: &TestCluster, model: &str, tokens: usize) -> Resu
         wait_for_two_replicas(cluster)?;
         let request = sampled(model, "Once upon a time", tokens + 100);
         let header = format!("helixflow-any-numerics: {any_numerics}");
+
         let held = HeldStreams::after(cluster, tokens + 50)?;
         let mut longest = Duration::ZERO;
         let mut last = Instant::now();
@@ -166,11 +172,14 @@ pub fn measure_pauses(cluster: &TestCluster, model: &str, tokens: usize) -> Resu
             last = Instant::now();
             Ok(())
         })?;
+
         anyhow::Ok(longest)
     };
+
     let replay = pause(false)?;
     let prefill = pause(true)?;
     wait_for_two_replicas(cluster)?;
+
     let request = json!({ "model": model, "prompt": Vec::from_iter(1000..1004 + tokens), "max_tokens": 1 });
     let began = Instant::now();
     EventStream::open(cluster, "/v1/completions", &request, &[])?.completion(|_| Ok(()))?;

@@ -65,6 +65,7 @@ impl Family {
             context: 0,
             kv_bytes: 0,
         };
+
         let sampling = json!({"bos_token_id": START_ID, "eos_token_id": [END_ID], "do_sample": true, "temperature": 0.6, "top_p": 0.95});
         family
             .json("config.json", config)

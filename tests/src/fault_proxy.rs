@@ -84,6 +84,7 @@ impl FaultProxy {
     pub fn open_port(&self, process: &str, target: SocketAddr) -> Result<SocketAddr> {
         let listener = TcpListener::bind(("127.0.0.1", 0)).context("opening a port of the proxy")?;
         listener.set_nonblocking(true)?;
+
         let address = listener.local_addr()?;
         let process = Arc::from(process);
         let rule = self.rule.subscribe();

@@ -58,6 +58,7 @@ pub fn post_form(address: &str, path: &str, fields: &[(&str, &[u8])]) -> Result<
         write!(body, "--part\r\nContent-Disposition: form-data; name=\"{name}\"\r\n\r\n")?;
         body.extend([*value, b"\r\n"].concat());
     }
+
     body.extend(b"--part--\r\n");
     let kind = "multipart/form-data; boundary=part";
     let length = body.len();
@@ -94,6 +95,7 @@ pub fn exchange(address: &str, request: &str) -> Result<(String, String)> {
 fn exchange_bytes(limit: Duration, address: &str, request: &[u8]) -> Result<(String, String)> {
     let mut stream = TcpStream::connect(address).with_context(|| format!("connecting to {address}"))?;
     stream.set_read_timeout(Some(limit))?;
+
     // With HTTP/1.0 the body is not chunked and the server closes the connection after it.
     // A server may refuse a request before it has read all of it.
     let sent = stream.write_all(request);
@@ -103,6 +105,7 @@ fn exchange_bytes(limit: Duration, address: &str, request: &[u8]) -> Result<(Str
         .map(drop)
         .or_else(|error| if response.is_empty() { Err(error) } else { Ok(()) })
         .with_context(|| format!("reading the response of {address}"))?;
+
     let (head, body) = response.split_once("\r\n\r\n").context("no HTTP response")?;
     Ok((head.to_owned(), body.to_owned()))
 }

@@ -89,10 +89,12 @@ pub fn binary() -> Result<PathBuf> {
         return existing(PathBuf::from(set))
             .context("HELIXFLOW_TEST_BINARY must be the path of the binary to test");
     }
+
     let test = std::env::current_exe().context("finding the path of the running test")?;
     let Some(profile) = test.parent().and_then(Path::parent) else {
         bail!("{} is not in target/<profile>/deps: run the tests with cargo", test.display());
     };
+
     existing(profile.join("helixflow"))
         .context("the tests start the binary `helixflow`: build it with `make build`")
 }

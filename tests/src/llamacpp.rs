@@ -42,5 +42,6 @@ pub fn predict(jobs: &[Job<'_>]) -> Result<Vec<Predictions>> {
     if !output.status.success() {
         bail!("llamacpp_logits.py failed: {}", String::from_utf8_lossy(&output.stderr));
     }
+
     serde_json::from_slice(&output.stdout).context("reading the output of llamacpp_logits.py")
 }

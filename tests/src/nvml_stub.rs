@@ -14,10 +14,12 @@ pub fn nvml_stub() -> io::Result<PathBuf> {
     if let Some(built) = std::env::var_os("HELIXFLOW_TEST_NVML_STUB") {
         return Ok(built.into());
     }
+
     let test = std::env::current_exe()?;
     let missing = || io::Error::other("the test is not in target/<profile>/deps: run it with cargo");
     let folder = test.parent().and_then(Path::parent).ok_or_else(missing)?;
     let target = folder.parent().ok_or_else(missing)?;
+
     let profile = folder.file_name().and_then(|name| name.to_str()).ok_or_else(missing)?;
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let built = Command::new(cargo)
@@ -37,6 +39,7 @@ fn usable(library: PathBuf, built: &io::Result<ExitStatus>) -> io::Result<PathBu
     if !is_stale && library.is_file() {
         return Ok(library);
     }
+
     Err(io::Error::other(format!(
         "no NVML stub library at {} ({built:?}): build it with `cargo build -p helixflow-nvml-stub`",
         library.display()
@@ -55,6 +58,7 @@ mod tests {
         let ended = |status| Ok(ExitStatus::from_raw(status));
         assert!(usable(there.clone(), &ended(0)).is_ok());
         assert!(usable(there.clone(), &Err(io::ErrorKind::NotFound.into())).is_ok(), "there is no cargo");
+
         let error = usable(there, &ended(101 << 8)).expect_err("an old library").to_string();
         assert!(error.contains("cargo build -p helixflow-nvml-stub"), "{error}");
         assert!(usable("/nowhere/library.so".into(), &ended(0)).is_err());

@@ -57,20 +57,24 @@ pub fn run_with_input(arguments: &[&str], input: &str) -> Result<Output> {
 pub fn run_with(arguments: &[&str], input: &str, variables: &[(&str, &str)]) -> Result<Output> {
     let mut command = Command::new("timeout");
     command.args(["--kill-after=5", TIMEOUT]).arg(binary()?).args(arguments).envs(variables.iter().copied());
+
     for name in ["HELIXFLOW_DATA_DIR", "HELIXFLOW_ENDPOINT"] {
         if variables.iter().all(|(set, _)| *set != name) {
             command.env_remove(name);
         }
     }
+
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn().context("running the binary")?;
     if let Some(mut stdin) = child.stdin.take() {
         // A command may end without reading its input.
         let _ = stdin.write_all(input.as_bytes());
     }
+
     let output = child.wait_with_output().context("waiting for the binary")?;
     let is_late = output.status.code() == Some(TIMEOUT_EXIT_CODE);
     ensure!(!is_late, "helixflow {arguments:?} did not end within {TIMEOUT} s; its output was {output:?}");
+
     Ok(output)
 }
 

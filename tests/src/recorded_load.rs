@@ -49,6 +49,7 @@ pub fn request(model: &str, max_tokens: u32) -> GenerateRequest {
         ignore_eos: true,
         ..Default::default()
     };
+
     GenerateRequest {
         model: model.to_owned(),
         prompt: Some(Prompt::Text("Hi".to_owned())),
@@ -86,6 +87,7 @@ impl SentRequests {
         let mut endpoints = cluster.endpoints()?;
         let mut clients = Vec::new();
         let mut sent = Self::default();
+
         // A local client without TLS would be served as anonymous by a coordinator that does not know its key yet.
         let authorities = stdout_of(cluster.run(&["certificate", "authorities"])?)?;
         let env = Env::real().with_client_tls(ClientTls::new(Some(&authorities))?);
@@ -95,18 +97,21 @@ impl SentRequests {
                 send(env.clone(), endpoints.clone(), key.to_owned(), Arc::clone(&answers), Arc::clone(&stop));
             clients.push(runtime.spawn(work));
         }
+
         while answers.load(Relaxed) < requests || sent.faults < faults {
             std::thread::sleep(FAULT_INTERVAL);
             fault(random.next_u64() as usize)?;
             sent.faults += 1;
             ensure!(sent.faults < 20 * faults, "only {} requests were answered", answers.load(Relaxed));
         }
+
         stop.store(true, Relaxed);
         for client in clients {
             let own = runtime.block_on(client)??;
             sent.answered.extend(own.answered);
             sent.failed += own.failed;
         }
+
         Ok(sent)
     }
 
@@ -120,6 +125,7 @@ impl SentRequests {
             let earlier = recorded.insert(record["request_id"].as_str().context("a request id")?, record);
             ensure!(earlier.is_none(), "a request is recorded twice: {record} and {earlier:?}");
         }
+
         for (id, tokens) in &self.answered {
             let record = recorded.get(id.as_str()).with_context(|| format!("request {id} has no record"))?;
             ensure!(
@@ -127,6 +133,7 @@ impl SentRequests {
                 "{tokens} tokens were answered: {record}"
             );
         }
+
         ensure!(recorded.len() <= self.answered.len() + self.failed, "there are more records than requests");
         Ok(())
     }
@@ -149,6 +156,7 @@ async fn send(
                 let (answer, _) = Answer::read_from(&mut stream, |_, _| ()).await?;
                 anyhow::Ok((stream.request_id().to_owned(), answer.generated))
             };
+
             match read.await {
                 Ok(answer) => {
                     sent.answered.extend([answer]);
@@ -159,5 +167,6 @@ async fn send(
             }
         }
     }
+
     Ok(sent)
 }

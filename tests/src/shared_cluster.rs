@@ -63,20 +63,24 @@ impl SharedCluster {
         let data_dir = folder.join("cluster");
         let pid_file = folder.join("up.pid");
         std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&folder)?;
+
         let _lock = lock(&folder.join("starting"))?;
         let users = File::create(folder.join("users"))?;
         users.lock_shared()?;
         if !pid_file.exists() {
             std::fs::DirBuilder::new().mode(0o700).create(&data_dir)?;
             link_default_model(&data_dir)?;
+
             let mut detach = Command::new("sh");
             detach.args(["-c", DETACH, "sh", &runner.to_string()]).arg(&folder);
             detach.arg(binary()?).args(UP).arg(&data_dir).args(self.options);
             detach
                 .args(self.options.iter().all(|option| !option.starts_with("--model")).then_some(GGUF_MODEL));
+
             // The runner kills the process group of a test that fails to end.
             std::fs::write(&pid_file, stdout_of(detach.process_group(0).stdin(Stdio::null()).output()?)?)?;
         }
+
         Ok((TestCluster::attach(data_dir, std::fs::read_to_string(pid_file)?.trim().parse()?)?, users))
     }
 }

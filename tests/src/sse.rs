@@ -27,12 +27,14 @@ impl EventStream {
         let mut stream = TcpStream::connect(&address)?;
         let body = request.to_string();
         stream.set_read_timeout(Some(TIMEOUT))?;
+
         let headers: String = headers.iter().flat_map(|header| [header, "\r\n"]).collect();
         let head = format!(
             "Host: {address}\r\n{headers}Content-Type: application/json\r\nContent-Length: {}",
             body.len()
         );
         stream.write_all(format!("POST {path} HTTP/1.0\r\n{head}\r\n\r\n{body}").as_bytes())?;
+
         let mut lines = BufReader::new(stream).lines();
         let first = lines.next().context("no response")??;
         Ok(Self { status: first.split(' ').nth(1).context("no status line")?.parse()?, lines })
@@ -78,14 +80,17 @@ impl EventStream {
         let mut count = 0;
         while let Some(event) = self.next_event()? {
             ensure!(event["error"].is_null(), "{event} after {text:?}");
+
             let choice = &event["choices"][0];
             text.push_str(
                 choice["text"].as_str().or(choice["delta"]["content"].as_str()).unwrap_or_default(),
             );
+
             last = event;
             count += 1;
             after_event(count)?;
         }
+
         Ok((text, last))
     }
 }

@@ -29,6 +29,7 @@ pub fn install(folder: &Path, version: &str, models: &[(&str, &str)], without: &
         .split('"')
         .chain(["--trust-remote-code"])
         .filter(|word| word.starts_with("--") && *word != without);
+
     let (classes, types): (Vec<&str>, Vec<&str>) = models.iter().copied().unzip();
     let file = folder.join("facts");
     let new = folder.join("facts.new");

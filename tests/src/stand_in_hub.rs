@@ -116,6 +116,7 @@ fn listen(state: &Arc<Mutex<HubState>>) -> Result<String> {
             std::thread::spawn(move || serve(&stream, &state));
         }
     });
+
     Ok(address)
 }
 
@@ -152,6 +153,7 @@ impl HubState {
             let is_known = token.is_some_and(|token| [TOKEN, OTHER_TOKEN].contains(&token));
             return HubResponse::new(if is_known { 200 } else { 401 }, String::new(), &Value::Null);
         }
+
         let target = request.line.split_once(" /").unwrap_or_default().1.trim_start_matches("api/models/");
         let asked = request.headers.get("range").map_or("", String::as_str);
         let (path, query) = target.split_once('?').unwrap_or((target, ""));
@@ -159,6 +161,7 @@ impl HubState {
         else {
             return HubResponse::error(403, "Unknown");
         };
+
         let repo = format!("{owner}/{name}");
         let file = inside.concat();
         let is_locked = self.gated.contains(&repo) && token != Some(TOKEN);
@@ -166,6 +169,7 @@ impl HubState {
         let Some(files) = self.repositories.get(&repo) else {
             return HubResponse::error(denied(404), "RepoNotFound");
         };
+
         match (kind, files.get(&file).cloned()) {
             // The signature of a redirect covers the range of its request, if that had one.
             ("storage", _) if !query.is_empty() && query != asked => HubResponse::error(403, "InvalidRange"),
@@ -203,6 +207,7 @@ fn list(files: &HubFiles, query: &str, masks_hashes: bool) -> HubResponse {
         let oid = if masks_hashes { "*".repeat(64) } else { file.sha256.clone() };
         json!({ "type": "file", "path": path, "size": file.size, "lfs": is_large(path).then(|| json!({ "oid": oid })) })
     };
+
     let next = first + PAGE;
     let link = format!("link: <https://hub.test/tree?recursive=true&cursor={next}>; rel=\"next\"\r\n");
     let page = files.iter().skip(first).take(PAGE).map(entry).collect();

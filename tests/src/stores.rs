@@ -88,6 +88,7 @@ impl TestDatabase {
         let _ = std::fs::remove_dir_all(self.data());
         let password = self.folder.path().join("password");
         std::fs::write(&password, PASSWORD)?;
+
         let mut initdb = Self::command(&format!("initdb{}", self.suffix))?;
         initdb.args([
             "--no-sync",
@@ -97,6 +98,7 @@ impl TestDatabase {
             "--username=postgres",
             "--pwfile",
         ]);
+
         stdout_of(initdb.arg(password).arg(self.data()).output()?)?;
         self.start()?;
         self.administer(&format!("CREATE USER helixflow PASSWORD $${PASSWORD}$$"))?;
@@ -109,6 +111,7 @@ impl TestDatabase {
         if !rustix::process::geteuid().is_root() {
             return Ok(Command::new(program));
         }
+
         let mut command = Command::new("unshare");
         command.args(["--user", "--map-user=65534", "--map-group=65534"]).arg(program);
         Ok(command)
@@ -122,6 +125,7 @@ impl TestDatabase {
         let log = helixflow_env::disk::open_for_append(&self.folder.path().join("log"))?;
         let mut server = Self::command(&format!("postgres{}", self.suffix))?;
         server.arg("-D").arg(self.data()).args(["-h", "127.0.0.1", "-k", "", "-p", &self.port.to_string()]);
+
         // Only processes crash here, not the machine.
         server.args(["--wal_level=logical", "--wal_retrieve_retry_interval=500ms", "--fsync=off"]);
         self.server = Some(TestProcess::start(server.stdout(Stdio::null()).stderr(log))?);
@@ -218,6 +222,7 @@ pub fn postgres_table(folder: &Path, key: &str, databases: &[(&str, String)]) ->
     let [password, keys] = ["password", "keys"].map(|name| folder.join(name));
     std::fs::write(&password, format!("{PASSWORD}\r\n"))?;
     std::fs::write(&keys, format!("{key}\n"))?;
+
     let databases: Vec<_> =
         databases.iter().map(|(region, url)| format!("{{ region = {region:?}, url = {url:?} }}")).collect();
     Ok(format!(
@@ -244,10 +249,12 @@ impl TestBucket {
         let folder = tempfile::tempdir()?;
         let address = format!("127.0.0.1:{}", free_port()?);
         std::fs::create_dir(folder.path().join("bucket"))?;
+
         let mut server = Command::new(tool("rclone")?);
         server.args(["serve", "s3", "--config=", "--quiet", "--auth-key=tester,secret", "--addr", &address]);
         issue_certificate(folder.path(), Some("IP:127.0.0.1"))?;
         server.args(["--cert=server.crt", "--key=server.key", "."]).current_dir(folder.path());
+
         let server = TestProcess::start(server.stderr(Stdio::null()))?;
         wait_until("the S3 server", || http::is_open(&address))?;
         let authority = folder.path().join("ca.crt").display().to_string();
@@ -283,6 +290,7 @@ impl TestBucket {
                 }
             }
         }
+
         Ok(objects)
     }
 }
@@ -342,11 +350,13 @@ impl TestQdrant {
     /// When it does not start.
     pub fn start() -> Result<Self> {
         const KEY: &str = "a-key";
+
         let folder = tempfile::tempdir()?;
         let ports = pick_free_ports(&Env::real(), 2)?;
         let [port, http_port] = [0, 1].map(|place| ports[place].port());
         std::fs::write(folder.path().join("key"), format!("{KEY}\r\n"))?;
         issue_certificate(folder.path(), Some("IP:127.0.0.1"))?;
+
         let mut server = match std::env::var_os("HELIXFLOW_TEST_QDRANT") {
             Some(program) => Command::new(program),
             None => {
@@ -357,6 +367,7 @@ impl TestQdrant {
                 local
             }
         };
+
         server.current_dir(folder.path()).stdout(Stdio::null()).env("QDRANT__TELEMETRY_DISABLED", "true");
         server.env("QDRANT__SERVICE__ENABLE_TLS", "true");
         server.env("QDRANT__TLS__CERT", "server.crt").env("QDRANT__TLS__KEY", "server.key");
@@ -364,6 +375,7 @@ impl TestQdrant {
         server
             .env("QDRANT__SERVICE__GRPC_PORT", port.to_string())
             .env("QDRANT__SERVICE__HTTP_PORT", http_port.to_string());
+
         let server = TestProcess::start(&mut server)?;
         wait_until("Qdrant", || http::is_open(&format!("127.0.0.1:{port}")))?;
         Ok(Self { _server: server, folder, port })

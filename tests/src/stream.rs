@@ -65,9 +65,11 @@ impl Answer {
                         chunk.token_ids.is_empty() || chunk.index as usize == tokens.len(),
                         "a hole or a repetition"
                     );
+
                     tokens.extend(chunk.token_ids);
                     let text = answer.texts.entry(chunk.choice).or_default();
                     ensure!(chunk.text_offset == text.len() as u64, "a hole or a repetition in the text");
+
                     text.push_str(&chunk.text);
                     after_chunk(&answer, replica);
                 }
@@ -80,6 +82,7 @@ impl Answer {
                 }
             }
         }
+
         Ok((answer, usage))
     }
 
@@ -94,12 +97,14 @@ impl Answer {
             sampling: Some(Sampling { max_tokens: Some(16), ..Default::default() }),
             ..Default::default()
         };
+
         let mut done = 0;
         while !stop.load(Ordering::Relaxed) {
             Self::read(&client, request.clone(), |_, _| ()).await.context("a request")?;
             done += 1;
             tokio::time::sleep(crate::think_time()).await;
         }
+
         Ok(done)
     }
 
@@ -127,9 +132,11 @@ pub async fn survives_the_death_of_its_node(
             killed = Some(held.kill_node());
         }
     });
+
     let (answer, replayed) = reading.await?;
     killed.context("no node was killed")??;
     ensure!(answer == expected, "{answer:?} differs from {expected:?}");
     ensure!(replayed >= 10, "only {replayed} tokens were computed again");
+
     Ok(())
 }

@@ -35,12 +35,14 @@ pub fn tiny_adapter(hidden: usize, seed: u32, keys: &Value) -> BTreeMap<String, 
     let mut config =
         json!({ "peft_type": "LORA", "r": 8, "lora_alpha": 256, "target_modules": ["q_proj", "o_proj"] });
     keys.as_object().into_iter().flatten().for_each(|(key, value)| config[key] = value.clone());
+
     let modules = config["target_modules"].as_array().into_iter().flatten().filter_map(Value::as_str);
     let tensors = modules.flat_map(|module| {
         [("A", vec![8, hidden]), ("B", vec![hidden, 8])].map(|(side, shape)| {
             (format!("base_model.model.model.layers.0.self_attn.{module}.lora_{side}.weight"), shape)
         })
     });
+
     let files = [
         ("adapter_config.json", config.to_string().into_bytes()),
         ("adapter_model.safetensors", safetensors(&tensors.collect::<Vec<_>>(), seed)),
@@ -54,6 +56,7 @@ fn repository(has_experts: bool, vocabulary: usize) -> BTreeMap<String, Vec<u8>>
         "intermediate_size": HIDDEN, "num_attention_heads": HEADS, "vocab_size": vocabulary, "max_position_embeddings": 16_384,
         "rms_norm_eps": 1e-5, "tie_word_embeddings": false,
     });
+
     if has_experts {
         let more = json!({
             "architectures": ["Qwen3MoeForCausalLM"], "model_type": "qwen3_moe", "num_experts": EXPERTS, "num_experts_per_tok": 2,
@@ -61,6 +64,7 @@ fn repository(has_experts: bool, vocabulary: usize) -> BTreeMap<String, Vec<u8>>
         });
         more.as_object().into_iter().flatten().for_each(|(key, value)| config[key] = value.clone());
     }
+
     // The output layer is wider than the vocabulary, as Qwen's is.
     let vocab: Map<String, Value> = ('a'..='z')
         .chain(['Ġ'])
@@ -68,11 +72,13 @@ fn repository(has_experts: bool, vocabulary: usize) -> BTreeMap<String, Vec<u8>>
         .zip(0..)
         .map(|(c, id)| (c.to_string(), json!(id)))
         .collect();
+
     let bytes =
         json!({ "type": "ByteLevel", "add_prefix_space": false, "trim_offsets": false, "use_regex": true });
     let tokenizer = json!({
         "added_tokens": [], "pre_tokenizer": bytes, "decoder": bytes, "model": { "type": "BPE", "vocab": vocab, "merges": [] },
     });
+
     let mut files = BTreeMap::new();
     let mut index = Map::new();
     for part in 0..=TINY_LAYERS {
@@ -81,6 +87,7 @@ fn repository(has_experts: bool, vocabulary: usize) -> BTreeMap<String, Vec<u8>>
         index.extend(tensors.iter().map(|(name, _)| (name.clone(), json!(path))));
         files.insert(path, safetensors(&tensors, part as u32));
     }
+
     for (path, content) in [
         ("config.json", config),
         ("tokenizer.json", tokenizer),
@@ -89,6 +96,7 @@ fn repository(has_experts: bool, vocabulary: usize) -> BTreeMap<String, Vec<u8>>
     ] {
         files.insert(path.to_owned(), content.to_string().into_bytes());
     }
+
     files
 }
 
@@ -99,6 +107,7 @@ fn tensors(layer: usize, has_experts: bool, vocabulary: usize) -> Vec<(String, V
         let all = matrices.into_iter().chain([("model.norm", vec![HIDDEN])]);
         return all.map(|(name, shape)| (format!("{name}.weight"), shape)).collect();
     }
+
     let attention = ["q", "k", "v", "o"].map(|name| format!("self_attn.{name}_proj"));
     let mut mlps = vec!["mlp".to_owned()];
     let mut others = Vec::new();
@@ -107,6 +116,7 @@ fn tensors(layer: usize, has_experts: bool, vocabulary: usize) -> Vec<(String, V
         others.extend(["q", "k"].map(|name| (format!("self_attn.{name}_norm"), vec![HIDDEN / HEADS])));
         others.push(("mlp.gate".to_owned(), vec![EXPERTS, HIDDEN]));
     }
+
     let mlp = mlps.iter().flat_map(|mlp| ["gate", "up", "down"].map(|name| format!("{mlp}.{name}_proj")));
     let matrices = attention.into_iter().chain(mlp).map(|name| (name, vec![HIDDEN, HIDDEN]));
     let norms = ["input", "post_attention"].map(|name| (format!("{name}_layernorm"), vec![HIDDEN]));
@@ -128,11 +138,13 @@ fn safetensors(tensors: &[(String, Vec<usize>)], mut random: u32) -> Vec<u8> {
                 if shape.len() == 1 { 1.0 } else { (f32::from((random >> 24) as u8) - 127.5) / 1024.0 };
             data.extend(((value.to_bits() >> 16) as u16).to_le_bytes());
         }
+
         header.insert(
             name.clone(),
             json!({ "dtype": "BF16", "shape": shape, "data_offsets": [start, data.len()] }),
         );
     }
+
     [safetensors_header(&header.into()), data].concat()
 }
 

@@ -27,6 +27,7 @@ impl AdapterLog {
         if let Some(AdapterFailure { error, .. }) = &mut load.failure {
             error.truncate(error.floor_char_boundary(MAX_ERROR_BYTES));
         }
+
         self.times.insert(load.weights, now);
         self.loads.retain(|known| known.weights != load.weights);
         self.loads.insert(0, load);
@@ -38,6 +39,7 @@ impl AdapterLog {
     pub fn needs_trial(&mut self, weights: WeightsId, now: Duration) -> bool {
         let Some(index) = self.loads.iter().position(|known| known.weights == weights) else { return true };
         self.loads[..=index].rotate_right(1);
+
         let age = now.saturating_sub(self.times.get(&weights).copied().unwrap_or_default());
         self.loads[0]
             .failure
@@ -63,6 +65,7 @@ mod tests {
                 (number < 2).then(|| AdapterFailure { error: "€".repeat(999), is_refusal: number == 0 });
             log.record(AdapterLoad { weights: WeightsId(number), failure }, Duration::ZERO);
         }
+
         let mut due = |now| [0, 1, 2, 99].map(|number| log.needs_trial(WeightsId(number), now));
         assert_eq!(due(Duration::ZERO), [false, false, true, false]);
         assert_eq!(due(RETRY_PAUSE), [false, true, true, false]);

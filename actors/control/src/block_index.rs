@@ -86,11 +86,13 @@ impl BlockIndex {
 
     fn store(&mut self, hashes: &[u64], parent: Option<u64>, tokens: &[TokenId], salt: u128, now: Duration) {
         let block_tokens = tokens.len().checked_div(hashes.len()).unwrap_or(0);
+
         // Smaller ones are partial blocks, which the engine replaces without evicting anything.
         if block_tokens > self.block_tokens {
             self.forget();
             self.block_tokens = block_tokens;
         }
+
         let step = u32::try_from(self.block_tokens).unwrap_or(u32::MAX);
         let after = |block: &Block| (block.key, block.offset.saturating_add(step));
         let mut before = parent.map_or(Some((root(salt), 0)), |parent| self.blocks.get(&parent).map(after));
@@ -100,10 +102,12 @@ impl BlockIndex {
             let content = contents.next();
             let has_room = self.blocks.len() < MAX_BLOCKS;
             self.has_overflowed |= !has_room;
+
             let known = self.blocks.get(hash).map(|block| Block { copies: block.copies + 1, ..*block });
             let new = |((key, offset), tokens)| Block { key: chain(key, tokens), offset, copies: 1 };
             let block = known.or_else(|| before.zip(content).filter(|_| has_room).map(new));
             before = block.as_ref().map(after);
+
             if let Some(block) = block {
                 self.blocks.insert(*hash, block);
                 let content = self.contents.entry(block.key).or_default();
@@ -129,9 +133,11 @@ impl BlockIndex {
         let block = self.blocks.get_mut(&hash)?;
         block.copies -= 1;
         let Block { key, offset, copies: 0 } = *block else { return None };
+
         self.blocks.remove(&hash);
         let content = self.contents.get_mut(&key)?;
         content.blocks -= 1;
+
         let Content { last_use, blocks: 0 } = *content else { return None };
         self.contents.remove(&key);
         Some((last_use, offset))
@@ -147,6 +153,7 @@ impl BlockIndex {
             let content = self.contents.entry(block.key).or_default();
             *content = Content { last_use: now, blocks: content.blocks + 1 };
         }
+
         true
     }
 
@@ -257,6 +264,7 @@ mod tests {
             let hits = own.iter().take_while(|block| self.blocks.contains(block)).count();
             self.blocks.retain(|block| !own.contains(block));
             self.blocks.extend(own.iter().rev().cloned());
+
             let evicted =
                 self.blocks.drain(..self.blocks.len().saturating_sub(8)).map(|block| Self::hash(&block));
             let stored = KvEvent::Stored {
@@ -298,14 +306,17 @@ mod tests {
         let mut index = BlockIndex::default();
         let at = Duration::from_secs;
         let prompt: Vec<TokenId> = (0..13).map(TokenId).collect();
+
         index.apply(&stored(&[1, 2, 3], 12), at(1));
         index.touch(block_keys(7, &prompt, 4).last(), at(5));
         assert_eq!(
             index.losses(at(6)),
             CacheLosses { age: Some(at(6)), has_events: true, ..CacheLosses::default() }
         );
+
         index.apply(&KvEvent::Removed(vec![3, 2, 99]), at(8));
         assert_eq!(index.losses(at(9)).eviction, Some(Eviction { idle: at(4), remaining: 4 }));
+
         index.apply(&KvEvent::Cleared, at(10));
         let losses = index.losses(at(11));
         assert_eq!((losses.age, losses.eviction, index.cached_tokens(7, &prompt)), (Some(at(1)), None, 0));
@@ -362,6 +373,7 @@ mod tests {
         ] {
             index.apply(&event, Duration::ZERO);
         }
+
         assert_eq!((index.cached_tokens(7, &prompt), index.losses(Duration::ZERO).eviction), (4, None));
     }
 }

@@ -45,6 +45,7 @@ impl TieredIndex {
             (CacheTier::Gpu, KvEvent::Stored { hashes, tokens, .. }) => {
                 self.count_computed(hashes, tokens.len(), disk);
                 self.gpu.apply(event, now);
+
                 for hash in hashes.iter().filter(|hash| self.undescribed.remove(hash)) {
                     self.host.copy(*hash, &self.gpu, now);
                     if self.has_disk {
@@ -85,6 +86,7 @@ impl TieredIndex {
         if self.history.is_empty() {
             self.history = vec![0; HISTORY_SLOTS];
         }
+
         for &hash in hashes {
             let tag = (hash >> 32) as u32 | 1;
             let was_stored = std::mem::replace(&mut self.history[hash as usize % HISTORY_SLOTS], tag) == tag;
@@ -112,6 +114,7 @@ impl TieredIndex {
         let described = if self.gpu.block_tokens() == 0 { disk } else { &self.gpu };
         let block_tokens = described.can_predict().then_some(described.block_tokens())?;
         let keys = block_keys(salt, prompt.split_last().map_or(prompt, |(_, rest)| rest), block_tokens);
+
         let mut host = 0;
         let mut on_disk = 0;
         let gpu = self.gpu.prefix(&keys).len();
@@ -124,6 +127,7 @@ impl TieredIndex {
                 break;
             }
         }
+
         let [gpu, host, disk] = [gpu, host, on_disk].map(|blocks| (blocks * block_tokens) as u32);
         Some(CachedTokens { gpu, host, disk })
     }
@@ -134,6 +138,7 @@ impl TieredIndex {
         for tier in [&mut self.gpu, &mut self.host] {
             tier.touch(tier.prefix(&keys).last(), now);
         }
+
         // The node evicts from this tier itself, and so needs the last use of every block.
         if disk.can_predict() {
             disk.touch(&keys, now);
@@ -150,6 +155,7 @@ impl TieredIndex {
                 load_permille: self.times.load_permille(tier),
             })
         };
+
         let [all, again] = self.computed;
         CacheLosses {
             host: report(&self.host, CacheTier::Host),
@@ -212,8 +218,10 @@ mod tests {
         cache.evict(Gpu, &[4, 3, 2]);
         cache.evict(Host, &[4]);
         assert_eq!([cache.blocks(7), cache.blocks(8)], [[1, 2, 1], [0; 3]]);
+
         cache.apply(Gpu, &KvEvent::Cleared);
         assert_eq!(cache.blocks(7), [0, 0, 4]);
+
         cache.evict(Disk, &[2]);
         assert_eq!(cache.blocks(7), [0, 0, 1], "the blocks after a gap are useless");
     }
@@ -235,6 +243,7 @@ mod tests {
         cache.evict(Gpu, &[4, 3, 2, 1]);
         cache.store(Gpu);
         assert_eq!((cache.losses().evicted_idle(), cache.losses().recomputed), (None, Permille(0)));
+
         cache.0.release(7, &prompt(4 * BLOCK), &mut cache.1, Duration::from_secs(5));
         cache.evict(Gpu, &[4]);
         cache.evict(Host, &[4]);

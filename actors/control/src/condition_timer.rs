@@ -65,6 +65,7 @@ mod tests {
         for (holds, now, held_for) in readings {
             assert_eq!(read(&mut timer, holds, at(now)), at(held_for), "at {now} s");
         }
+
         timer.reset();
         assert_eq!(read(&mut timer, true, at(101)), Duration::ZERO, "starts again");
     }

@@ -98,6 +98,7 @@ impl AcceptedState {
                 accepted_epoch: self.epoch,
             });
         }
+
         let is_new_incarnation = incarnation > self.incarnation;
         let mut next = Self { incarnation, epoch, shards: BTreeMap::new() };
         let mut changes = Vec::new();
@@ -121,15 +122,18 @@ impl AcceptedState {
                             replica.group.clone(),
                         )
                     };
+
                     if nodes(running) != nodes(&shard) {
                         changes.push(ShardChange::Update(shard.clone()));
                     }
+
                     shard
                 }
                 Some(newer) => newer.clone(),
             };
             next.shards.insert(replica, shard);
         }
+
         let stopped = self.shards.iter().filter(|(replica, _)| !next.shards.contains_key(replica));
         changes.extend(stopped.map(|(_, shard)| ShardChange::Stop(shard.fence())));
         Ok((next, changes))

@@ -40,6 +40,7 @@ impl DiskLimits {
             let reserve = quota.min(self.capacity / 100 * RESERVE_PERCENT);
             quota.min(used.saturating_add(self.free).saturating_sub(reserve))
         });
+
         let target = if used > limit { limit / 100 * LOW_WATERMARK_PERCENT } else { limit };
         let must_go = |(age, size): &(BlockAge, u64)| {
             let is_over = used > target;
@@ -62,6 +63,7 @@ mod tests {
         let roomy =
             DiskLimits { quota: Some(2000), capacity: 10_000, free: 500, expiry: Duration::from_secs(1) };
         assert_eq!(roomy.cutoff(&mut blocks), None);
+
         assert_eq!(DiskLimits { quota: Some(1900), ..roomy }.cutoff(&mut blocks), Some(age(1, 7)));
         assert_eq!(DiskLimits { free: 0, ..roomy }.cutoff(&mut blocks), Some(age(1, 3)));
         assert_eq!(DiskLimits { quota: None, free: 0, ..roomy }.cutoff(&mut blocks), None);

@@ -94,6 +94,7 @@ impl EngineQueue {
     pub fn remove(&mut self, id: u64) {
         self.waiting.remove(&id);
         self.prefilling.remove(&id);
+
         let Some(QueuedRequest { tenant, sequences, .. }) = self.admitted.remove(&id) else { return };
         match self.running.get_mut(&tenant) {
             Some(count) if *count > sequences => *count -= sequences,
@@ -131,6 +132,7 @@ impl EngineQueue {
             }
             running == 0 || !self.would_evict_sessions(request, now.saturating_sub(*arrival), pressure)
         });
+
         let (&id, &(request, _)) = candidates.min_by_key(|(id, (request, _))| {
             (Reverse(request.priority), !request.is_resumed, self.running.get(&request.tenant), **id)
         })?;
@@ -138,6 +140,7 @@ impl EngineQueue {
         if running > 0 && !(has_slots && self.needs_prompts(running, pressure)) {
             return None;
         }
+
         self.waiting.remove(&id);
         self.admitted.insert(id, request);
         self.prefilling.insert(id, request.uncached);
@@ -211,6 +214,7 @@ mod tests {
         ];
         let mut queue = queue(Some(4), requests);
         assert_eq!((admitted(&mut queue), queue.waiting()), (vec![5, 4, 3, 1], 2));
+
         queue.remove(5);
         assert_eq!(admitted(&mut queue), [2]);
     }
@@ -229,11 +233,14 @@ mod tests {
         let slice = QueuedRequest { is_background: true, ..request(2, 8192) };
         let mut queue = queue(Some(3), [slice, request(1, 500)]);
         assert_eq!((admitted(&mut queue), queue.waiting(), queue.backlog()), (vec![1], 0, 500));
+
         queue.end_prefill(1);
         assert_eq!((admitted(&mut queue), queue.backlog()), (vec![0], 0));
+
         queue.push(2, slice, Duration::ZERO);
         queue.push(3, request(1, 200_000), Duration::ZERO);
         assert_eq!(admitted(&mut queue), [3]);
+
         queue.remove(0);
         queue.end_prefill(3);
         assert!(admitted(&mut queue).is_empty(), "the last slot stays free");
@@ -255,6 +262,7 @@ mod tests {
             let pressure = CachePressure { is_full: false, evicted_idle: Some(Duration::from_secs(idle)) };
             !admit_all(&mut queue, pressure, waited).contains(&20)
         };
+
         assert!(is_held(turn, 1, Duration::ZERO));
         assert!(!is_held(turn, 60, Duration::ZERO), "the cache evicts old prompts");
         assert!(!is_held(turn, 1, HOLD));
@@ -278,6 +286,7 @@ mod tests {
                 let Some(id) = open.pop() else { break };
                 queue.remove(id);
             }
+
             prop_assert_eq!((queue.waiting(), queue.backlog(), queue.running.len()), (0, 0, 0));
         }
     }

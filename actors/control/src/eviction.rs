@@ -81,6 +81,7 @@ impl SpaceRequest {
         let all = up_to(WeightUse::Loading);
         let removable = up_to(self.may_evict);
         let over_limit = |growth: u64| (all + self.stored).saturating_add(growth).saturating_sub(self.limit);
+
         let over_disk = |growth: u64, reserve: u64| growth.saturating_add(reserve).saturating_sub(self.free);
         let excess = |growth| over_limit(growth).max(over_disk(growth, self.hard_reserve));
         let growth = self.missing.saturating_add(self.reserved);
@@ -91,6 +92,7 @@ impl SpaceRequest {
                 lacking => Shortage::Disk(lacking),
             });
         }
+
         let mut left =
             excess(growth).max(over_disk(growth, self.soft_reserve).min(up_to(WeightUse::Deployed)));
         let mut order: Vec<usize> = (0..files.len()).collect();
@@ -100,6 +102,7 @@ impl SpaceRequest {
             left = left.saturating_sub(files[*index].size);
             is_evicted
         });
+
         Ok(order)
     }
 }

@@ -72,15 +72,19 @@ impl Faults {
         for event in &reading.faults {
             self.record_event(xid(event.code).0, event.count, now);
         }
+
         if let Some(ecc) = reading.ecc.live() {
             self.record_ecc(ecc, now);
         }
+
         if let Some(pcie) = reading.pcie.live() {
             self.record_pcie(pcie, now);
         }
+
         if let Some(remapping) = reading.remapping.live() {
             self.has_failed_row = remapping.failed;
         }
+
         self.recovery = reading.recovery;
     }
 

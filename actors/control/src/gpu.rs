@@ -89,6 +89,7 @@ impl GpuControl {
             Some(raw) => self.record_reading(raw, now),
             None => self.record_missing_reading(driver, now),
         }
+
         let band = self.bands.update(&self.thermal, now);
         let control = self.clock_control(now);
         let input = GovernorInput {
@@ -98,10 +99,12 @@ impl GpuControl {
             is_paused: self.ownership.is_disputed(now),
             now,
         };
+
         let order = self.governor.decide(&self.thermal, &input);
         if order.is_some() {
             self.ownership.record_order(now);
         }
+
         let scheduling = self.scheduling(band, now);
         let assessment = self.assess(band, scheduling, control);
         self.thermal.learn();

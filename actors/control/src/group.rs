@@ -112,13 +112,16 @@ impl GroupMonitor {
         if !matches!(status.state, MemberState::Absent | MemberState::Frozen) {
             member.heard = now;
         }
+
         if status.progress > member.status.progress {
             member.progressed = now;
         }
+
         let status = GroupMemberStatus { progress: status.progress.max(member.status.progress), ..status };
         member.changed = if status == member.status { member.changed } else { now };
         member.furthest = member.furthest.max(status.state.min(MemberState::Running));
         member.status = status;
+
         let all_are = |state| self.members.iter().all(|member| member.status.state == state);
         self.step = match self.step {
             GroupStep::Gather if all_are(MemberState::Waiting) => GroupStep::Check,

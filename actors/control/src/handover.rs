@@ -48,6 +48,7 @@ impl HandoverLeases {
         if self.progress(now).is_none() {
             self.gateways.values_mut().for_each(|earlier| *earlier = None);
         }
+
         self.record_turn(gateway);
         let before = self.gateways.get(&gateway).copied().flatten();
         let changed =
@@ -104,15 +105,19 @@ mod tests {
     fn a_drain_waits_only_for_gateways_that_keep_conversations_and_go_on_reporting() {
         let mut leases = HandoverLeases::default();
         assert!(!leases.is_awaited(BEGAN, BEGAN) && !leases.takes_turns());
+
         GATEWAYS.into_iter().for_each(|gateway| leases.record_turn(gateway));
         assert_eq!([2, 3].map(|seconds| leases.is_awaited(BEGAN, after(seconds))), [true, false]);
+
         leases.update(GATEWAYS[0], counts(2, 1, 0), after(2));
         leases.update(GATEWAYS[1], counts(1, 0, 0), after(4));
         assert_eq!(leases.progress(after(4)), Some(counts(3, 1, 0)));
         assert_eq!(leases.progress(after(6)), Some(counts(1, 1, 2)), "the first gateway is lost");
         assert!(leases.is_awaited(BEGAN, after(6)));
+
         [6, 7].into_iter().for_each(|seconds| leases.update(GATEWAYS[1], counts(0, 1, 0), after(seconds)));
         assert_eq!([7, 8].map(|seconds| leases.is_awaited(BEGAN, after(seconds))), [true, false]);
+
         leases.close();
         assert!(!leases.takes_turns());
     }

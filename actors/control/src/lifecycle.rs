@@ -194,12 +194,14 @@ impl Lifecycle {
         if self.is_spent && self.role == ShardRole::Follower && retry == RetryPolicy::Retry {
             return self.enter(Stage::AwaitsGeneration, None);
         }
+
         self.restart_scheduled = true;
         let (count, time) = &mut self.failed_starts;
         if self.stage != Stage::Ready {
             *count = count.saturating_add(1);
             *time = time.saturating_add(now.saturating_sub(self.started_at));
         }
+
         let cannot_start = *count >= MAX_FAILED_STARTS && *time >= FAILED_START_TIME;
         let (stage, pause) = match self.budget.decide(now) {
             _ if retry == RetryPolicy::Later || cannot_start => (Stage::Failed, self.budget.policy().window),

@@ -40,6 +40,7 @@ impl LoadEstimate {
                 (smooth(u64::from(last.busy_milli), busy, step, half_time), speed)
             }
         };
+
         let smoothed = LoadReport {
             busy_milli: u32::try_from(busy).unwrap_or(u32::MAX),
             millitokens_per_second: speed,

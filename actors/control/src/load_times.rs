@@ -80,6 +80,7 @@ impl LoadTimes {
             return self.compute.add(seconds, computed);
         }
         let Some(compute) = self.compute.per_token() else { return };
+
         let loading = seconds - f64::from(computed) * compute;
         if cached.disk >= enough {
             let from_host = f64::from(cached.host) * compute * self.ratio(CacheTier::Host);
@@ -103,14 +104,17 @@ impl LoadTimes {
         let Some(compute) = self.compute.per_token().filter(|_| tokens >= MIN_TOKENS) else {
             return tokens >= MIN_TOKENS;
         };
+
         let pays = |per_token: f64| f64::from(tokens) * (compute - per_token) > PULL_OVERHEAD_SECONDS;
         let is_promising = pays(compute * PULL_RATIO);
         self.skipped_pulls += u32::from(is_promising);
+
         let is_faster = self.pull.per_token().map_or(is_promising, pays);
         let pulls = is_faster || (is_promising && self.skipped_pulls >= PULL_TRIAL_INTERVAL);
         if pulls {
             self.skipped_pulls = 0;
         }
+
         pulls
     }
 
@@ -150,11 +154,14 @@ mod tests {
     fn a_prompt_is_pulled_only_if_that_is_faster_and_a_slow_network_is_measured_again() {
         let mut times = LoadTimes::default();
         assert_eq!([511, 512].map(|tokens| times.decide_pull(tokens)), [false, true]);
+
         times.record(10_000, CachedTokens::default(), Duration::from_secs(1));
         assert_eq!([1000, 2000].map(|tokens| times.decide_pull(tokens)), [false, true]);
         assert_eq!([1000, 205_000].map(|tokens| times.pull_timeout(tokens).as_secs()), [3, 20]);
+
         times.record_pull(100_000, 10_000, Duration::from_secs(13));
         assert_eq!((0..32).filter(|_| times.decide_pull(100_000)).count(), 2);
+
         times.record_pull(100_000, 0, Duration::from_secs(1));
         assert!(times.decide_pull(100_000));
     }
@@ -168,6 +175,7 @@ mod tests {
                 let took = Duration::from_nanos(60) * (computed * 1000 + from_host * host + from_disk * disk);
                 times.record(cached.total() + computed, cached, took);
             }
+
             prop_assert_eq!([CacheTier::Host, CacheTier::Disk].map(|tier| times.load_permille(tier)), [host, disk]);
         }
     }

@@ -100,6 +100,7 @@ impl PowerLimiter {
             usual_full_draw: sample.rated_watts,
             ceiling: 1.0,
         };
+
         Self {
             gpus: samples.into_iter().map(gpu).collect(),
             limit: None,
@@ -132,6 +133,7 @@ impl PowerLimiter {
         gpu.sampled = now;
         smooth(&mut gpu.draw, sample.watts, FAST);
         smooth(&mut gpu.sensed, relative_draw(sample.clock), SENSOR_LAG);
+
         if sample.is_busy {
             gpu.busy_until = now.saturating_add(BUSY_FOR);
             let full = sample.watts / gpu.sensed;
@@ -166,14 +168,17 @@ impl PowerLimiter {
         if self.limit.is_none() {
             return report;
         }
+
         let domains = self.domains(&replicas(), |gpu| gpu.usual_full_draw);
         let used: Vec<_> = domains.iter().filter(|domain| domain.is_busy || domain.has_replica).collect();
+
         // Idle replicas keep enough for their lowest clocks, and for one of them to begin a request at a usable speed.
         let largest_idle = used
             .iter()
             .filter(|domain| !domain.is_busy)
             .map(|domain| &domain.gpus)
             .max_by_key(|gpus| gpus.len());
+
         let demand = |domain: &&ClockDomain| {
             let idle = permille(if largest_idle == Some(&domain.gpus) { EFFICIENT_CLOCK } else { 0.0 });
             PowerDemand {
@@ -181,6 +186,7 @@ impl PowerLimiter {
                 ..domain.demand
             }
         };
+
         PowerReport {
             fixed: self.draw_beside(&used) as u32,
             demands: used.iter().map(demand).collect(),
@@ -196,6 +202,7 @@ impl PowerLimiter {
                 counted.iter().map(|domain| domain.demand.draw_at(domain.demand.clock(supply))).sum()
             })
         };
+
         // Idle GPUs lend their watts, and wait at the clock that they would get if all of their kind began to work.
         let supplies =
             [supply(|one| one.is_busy), supply(|one| one.is_busy || one.has_replica), supply(|_| true)];
@@ -209,10 +216,12 @@ impl PowerLimiter {
             } else {
                 all
             };
+
             let present = gpus.iter().map(|index| self.gpus[*index].ceiling).fold(1.0, f64::min);
             let ceiling = demand.clock(supply).min(if may_rise { present + MAX_RISE } else { present });
             gpus.into_iter().for_each(|index| self.gpus[index].ceiling = ceiling);
         }
+
         self.last_division = Some(now);
         if may_rise {
             self.last_rise = now;
@@ -232,6 +241,7 @@ impl PowerLimiter {
             let joined = sets.extract_if(.., |set| !set.is_disjoint(&replica.gpus)).flatten().collect();
             sets.push(joined);
         }
+
         let domain = |gpus: BTreeSet<usize>| {
             let own: Vec<_> = replicas.iter().filter(|replica| !replica.gpus.is_disjoint(&gpus)).collect();
             let demand = |gpu: &Gpu| PowerDemand {
@@ -243,6 +253,7 @@ impl PowerLimiter {
                 min_clock: permille(gpu.sample.min_clock),
                 max_clock: permille(gpu.sample.max_clock),
             };
+
             let members = || gpus.iter().map(|index| &self.gpus[*index]);
             let demand = members().map(demand).reduce(PowerDemand::with)?;
             let is_busy = members().any(Gpu::is_busy);

@@ -72,8 +72,10 @@ impl PrefixLog {
         let idle = |entry: &Use| entry.idle(now);
         let memory = if self.0.len() < MAX_ENTRIES / 2 { MEMORY } else { WORKING_SET };
         self.0.retain(|_, entry| idle(entry) < memory);
+
         let mut recent: Vec<_> = self.0.iter().filter(|(_, entry)| idle(entry) < RECENT).collect();
         recent.sort_by_key(|(_, entry)| entry.longer);
+
         let recent = recent.into_iter().take(CacheReport::MAX_RECENT);
         let weight = |entry: &Use| entry.tokens / (1 + idle(entry).div_duration_f32(DISCOUNT_STEP) as u32);
         let working_set = self.0.values().filter(|entry| idle(entry) < WORKING_SET);
@@ -102,6 +104,7 @@ mod tests {
         log.begin(&prompt(1));
         log.begin(&prompt(2));
         log.end(&prompt(1), Duration::from_secs(600));
+
         let mut at = |seconds| {
             let report = log.report(CacheLosses::default(), Duration::from_secs(seconds));
             (report.recent.iter().map(|prefix| prefix.idle.as_secs()).collect::<Vec<_>>(), report.working_set)
@@ -110,6 +113,7 @@ mod tests {
         assert_eq!(at(603), (vec![0; 3], 5000));
         assert_eq!([at(605).1, at(615).1], [4000, 3500]);
         assert_eq!(at(660), (vec![0; 3], 3000));
+
         let within = |seconds| log.tokens_within(Duration::from_secs(seconds), Duration::from_secs(660));
         assert_eq!([within(60), within(61)], [3000, 5000]);
     }

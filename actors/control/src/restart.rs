@@ -54,10 +54,12 @@ impl RestartBudget {
         while self.granted.front().is_some_and(|at| now.saturating_sub(*at) >= self.policy.window) {
             self.granted.pop_front();
         }
+
         if self.granted.len() >= self.policy.max_restarts {
             let oldest = self.granted.front().copied().unwrap_or(now);
             return Restart::Exhausted((oldest + self.policy.window).saturating_sub(now));
         }
+
         self.granted.push_back(now);
         let failures = u32::try_from(self.granted.len()).unwrap_or(u32::MAX);
         Restart::After(self.policy.backoff.pause(failures))
@@ -113,6 +115,7 @@ mod tests {
                         prop_assert!(matches!(later.decide(now + free_in), Restart::After(_)));
                     }
                 }
+
                 let recent = granted.iter().filter(|at| now - **at < POLICY.window).count();
                 prop_assert!(recent <= POLICY.max_restarts);
                 prop_assert_eq!(budget.used(now), recent);

@@ -107,6 +107,7 @@ impl SharedDownload {
             refused: BTreeMap::new(),
             skipped: BTreeSet::new(),
         };
+
         Self {
             files: sizes.map(file).collect(),
             ticket,
@@ -131,9 +132,11 @@ impl SharedDownload {
         if !self.files.iter().filter_map(|file| file.transfer).any(is_copy) {
             self.waited += elapsed;
         }
+
         let peers: Vec<&PeerFiles> = peers.iter().filter(|one| !self.faulty.contains(&one.peer)).collect();
         let is_active = |state: &FileState| !matches!(state, FileState::Absent | FileState::Stored);
         let is_shared = peers.iter().any(|one| now < GATHER_TIME || one.files.iter().any(is_active));
+
         // Peers begin at different files, so that few claims collide.
         let count = self.files.len();
         let first = if peers.is_empty() { 0 } else { self.ticket as usize % count.max(1) };
@@ -153,6 +156,7 @@ impl SharedDownload {
         if file.transfer.is_some() || file.state == FileState::Stored {
             return None;
         }
+
         let was_claimed = std::mem::replace(&mut file.state, FileState::Wanted) == FileState::Claimed;
         let mut holders = Vec::new();
         let mut is_taken = false;
@@ -171,6 +175,7 @@ impl SharedDownload {
                 FileState::Claimed | FileState::Downloading => is_taken = true,
             }
         }
+
         let origin = if !holders.is_empty() {
             Origin::Peer(self.free_holder(index, holders)?)
         } else if is_taken || !(was_claimed || self.may_download(index, is_shared)) {
@@ -206,6 +211,7 @@ impl SharedDownload {
             .filter_map(|file| Some(file.transfer?.0))
             .filter(|from| *from != Origin::Outside)
             .collect();
+
         let load = |peer: &usize| copies.iter().filter(|from| **from == Origin::Peer(*peer)).count();
         let turn = index % holders.len();
         holders.rotate_left(turn);

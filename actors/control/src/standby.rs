@@ -79,6 +79,7 @@ pub fn sleepers_to_stop<'a>(
             stopped.push(index);
         }
     }
+
     stopped
 }
 
@@ -98,6 +99,7 @@ mod tests {
             gpu_memory: Permille(30),
             members: Vec::new(),
         });
+
         let stopped = |bytes, share| sleepers_to_stop(sleepers.iter(), Bytes(bytes), |_| Permille(share));
         assert!(stopped(130, 90).is_empty());
         assert_eq!(stopped(100, 90), [2]);

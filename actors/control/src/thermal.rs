@@ -82,9 +82,11 @@ impl Thermal {
         self.is_fresh = true;
         self.is_blind = reading.is_blind();
         self.reasons = reading.reasons.live().unwrap_or_default();
+
         let share = self.clocks.record(reading, limit);
         let watts = self.power.record(reading, share, self.step);
         self.watts = watts;
+
         let margin = reading.margin.live();
         self.core.record(reading.core.live().map(degrees), margin.map(degrees), watts, self.step);
         self.memory.record(reading.memory.live().map(degrees), None, watts, self.step);
@@ -101,6 +103,7 @@ impl Thermal {
         if !self.is_fresh {
             return;
         }
+
         let is_onset = self.starts_throttling();
         let is_memory_nearer = self.memory.excess() > self.core.excess();
         self.core.learn(is_onset && !is_memory_nearer);
@@ -165,12 +168,14 @@ impl Thermal {
         if fits(LEVELS) {
             return LEVELS;
         }
+
         let mut low = 0;
         let mut high = LEVELS;
         while high - low > 1 {
             let middle = u32::midpoint(low, high);
             if fits(middle) { low = middle } else { high = middle }
         }
+
         low
     }
 

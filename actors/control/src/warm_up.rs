@@ -94,6 +94,7 @@ mod tests {
             let losses = CacheLosses { eviction: gpu, host, ..CacheLosses::default() };
             WarmUpRoom::for_idle(Duration::from_secs(idle)).holds(tokens, 1000, &losses)
         };
+
         assert_eq!([850, 851].map(|tokens| holds(0, tokens, None, None)), [true, false]);
         assert_eq!([59, 60].map(|idle| holds(0, 1, evicted(idle), None)), [false, true]);
         assert!(!holds(200, 1, evicted(100), None));
@@ -113,6 +114,7 @@ mod tests {
                 slices.advance(cached);
                 count += 1;
             }
+
             prop_assert_eq!(slices.computed, prompt.saturating_sub(own.max(source)));
             prop_assert!(source < prompt || count <= 6);
         }

@@ -119,6 +119,7 @@ impl<R: RunningShard> Actor for GpuActor<R> {
                 }
             }
         }
+
         Ok(())
     }
 
@@ -155,35 +156,43 @@ impl<R: RunningShard> GpuState<R> {
 
     async fn read_and_assess(&mut self, myself: &ActorRef<Envelope<GpuMessage>>) {
         let started = Instant::now();
+
         // Listens from here on, so that a request during the reading counts.
         let request = next_request(self.plan.shards.clone(), self.gpu.info().gpu.clone());
         let reading = self.read().await;
         let now = self.started.elapsed();
         let driver = self.driver_state(now);
         self.clock.repeat_if_forgotten();
+
         if self.clock.is_pending() {
             self.control.record_pending_order(now);
         }
         let mut outcome = self.update_control(reading, driver, now);
+
         // A simulated GPU reports the memory of the whole machine.
         if self.gpu.info().kind != DeviceKind::Simulated {
             self.plan.activity.assess(&mut outcome.assessment, &outcome.reading, now);
         }
+
         self.publish_status(&outcome);
         self.log_faults(&outcome.reading);
+
         let ReadingOutcome { reading, assessment, clock_order: order, next_read } = outcome;
         if assessment.control == ClockControl::Foreign {
             self.clock.yield_clock();
         }
+
         let info = self.gpu.info().clone();
         let is_missing = self.failure.is_some();
         self.publish(AssessedReading { info, reading, assessment, at: self.last_reading, is_missing });
+
         let actor = myself.clone();
         let mailbox = self.plan.status.mailbox.clone();
         self.clock.step(order, move |outcome| {
             // An actor that has ended needs no answer.
             let _ = actor.cast(mailbox.envelope(GpuMessage::ClockSet(outcome)));
         });
+
         // A driver that did not answer in time gets the whole pause.
         let is_late = matches!(self.failure, Some(ReadFailure::Late));
         let spent = if is_late { Duration::ZERO } else { started.elapsed() };
@@ -205,6 +214,7 @@ impl<R: RunningShard> GpuState<R> {
             known if self.clock.is_pending() => known,
             _ => PowerLimitState::Enforced,
         };
+
         self.control.set_power_ceiling(ceiling.unwrap_or(1.0));
         let outcome = self.control.update(reading, driver, now);
         self.plan.power.record(
@@ -212,6 +222,7 @@ impl<R: RunningShard> GpuState<R> {
             self.control.power_sample(),
             self.power_limit == PowerLimitState::Enforced,
         );
+
         outcome
     }
 
@@ -225,16 +236,19 @@ impl<R: RunningShard> GpuState<R> {
             Ok(Err(error)) => ReadFailure::Error(error),
             Err(_) => ReadFailure::Late,
         };
+
         let last = self.failure.as_ref().map(std::mem::discriminant);
         if last != Some(std::mem::discriminant(&failure)) {
             tracing::warn!(gpu = %self.gpu.info().gpu, error = %failure, "GPU cannot be read");
         }
+
         self.failure = Some(failure);
         if last.is_none() {
             self.plan.alarm.send_replace(());
             // Its own alarm does not concern this GPU.
             self.alarms.mark_unchanged();
         }
+
         None
     }
 
@@ -249,9 +263,11 @@ impl<R: RunningShard> GpuState<R> {
             && !is_lost
             && !is_busy
             && reads_no_gpu(&self.plan.readings.borrow(), info);
+
         if is_suspect && !self.is_driver_suspect {
             tracing::warn!(%gpu, progressing, "driver cannot read any of its GPUs");
         }
+
         self.is_driver_suspect = is_suspect;
         let work = self.progress.work(&self.plan.shards.borrow(), gpu);
         let is_excused =
@@ -272,6 +288,7 @@ impl<R: RunningShard> GpuState<R> {
     ) {
         let actor = myself.clone();
         let mailbox = self.plan.status.mailbox.clone();
+
         // The clone still has an alarm that came during the reading.
         let mut alarms = self.alarms.clone();
         self.alarms.mark_unchanged();
@@ -283,6 +300,7 @@ impl<R: RunningShard> GpuState<R> {
                 _ = requested => {}
                 _ = alarms.changed() => {}
             }
+
             let _ = actor.cast(mailbox.envelope(GpuMessage::Read));
         });
     }
@@ -296,6 +314,7 @@ impl<R: RunningShard> GpuState<R> {
             Some(failure) => format!("; it cannot be read: {failure}"),
             None => String::new(),
         };
+
         let GpuAssessment { band, scheduling, .. } = assessment;
         self.plan.status.set_running(format!("{band}, {scheduling}; read every {next_read:?}{failure}"));
     }
@@ -324,6 +343,7 @@ impl<R: RunningShard> GpuState<R> {
             let last = readings.insert(gpu, reading);
             is_urgent |= last.is_none_or(|last| (last.assessment.band, last.assessment.scheduling) != state);
         });
+
         if is_urgent && let Some(telemetry) = &*self.plan.telemetry.borrow() {
             telemetry.send(TelemetryMessage::Changed);
         }

@@ -64,6 +64,7 @@ impl Clock {
                 tracing::error!(%gpu, error = %with_causes(error), "clock limit could not be released");
             }
         }
+
         outcome
     }
 }
@@ -124,12 +125,14 @@ impl ClockLimitGuard {
         if let Some(order) = order {
             self.next = NextOrder::Pending(order);
         }
+
         let order = match self.next {
             _ if self.applying.is_some() => return,
             NextOrder::Pending(order) => order,
             NextOrder::Retrying(order, at) if Instant::now() >= at => order,
             NextOrder::Retrying(..) | NextOrder::Idle | NextOrder::Foreign => return,
         };
+
         let clock = Arc::clone(&self.clock);
         let task = tokio::spawn(async move { done(clock.limit(order.limit()).await) });
         self.applying = Some((order, task));
@@ -179,12 +182,14 @@ impl ClockLimitGuard {
                 if self.failures == 0 {
                     tracing::warn!(%gpu, ?order, error = %with_causes(error), "clock limit could not be set; retrying");
                 }
+
                 self.failures = self.failures.saturating_add(1);
                 if self.next == NextOrder::Idle {
                     self.next = NextOrder::Retrying(order, Instant::now() + RETRY.pause(self.failures));
                 }
             }
         }
+
         false
     }
 

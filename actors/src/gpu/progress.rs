@@ -34,6 +34,7 @@ impl Progress {
             .map(|(fence, shard)| (fence, shard.progress()))
             .map(|(fence, count)| (fence, (count, since(&fence, count))))
             .collect();
+
         self.counts.is_empty() || self.is_computing()
     }
 
@@ -52,6 +53,7 @@ impl Progress {
             // The node chooses its GPUs, and tells them only once it runs.
             (_, None) => Some(Permille::WHOLE),
         };
+
         let own = || table.values().filter_map(|slot| Some((slot.phase, share(slot)?)));
         GpuWork {
             claimed: Permille::clamped(own().map(|(_, share)| u32::from(share.0)).sum()),

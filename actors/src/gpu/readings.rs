@@ -62,6 +62,7 @@ impl GpuWatch {
         let asked = Instant::now();
         let next = readings.wait_for(|readings| readings.get(gpu).is_some_and(|reading| reading.at > asked));
         drop(tokio::time::timeout(NEXT_READING, next).await);
+
         let readings = self.0.borrow();
         let latest = readings.get(gpu).filter(|reading| reading.info.kind != DeviceKind::Simulated)?;
         Some(Permille(Permille::WHOLE.0 - used_memory(&latest.reading)?.0))

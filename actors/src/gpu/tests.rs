@@ -44,6 +44,7 @@ impl HotGpu {
             max_clock: Some(MegaHertz(1980)),
             ..GpuLimits::default()
         };
+
         let gpu = GpuId::new("hot").expect("a valid name");
         let info = GpuInfo { gpu, name: "hot".to_owned(), kind: DeviceKind::Simulated, limits };
         Arc::new(Self { info, set: watch::Sender::default(), handovers: watch::Sender::default() })
@@ -140,11 +141,13 @@ async fn a_killed_actor_releases_its_clock_limit() {
         telemetry: watch::Sender::default().subscribe(),
         status: ActorTree::new().status(ActorKind::Gpu, "hot"),
     };
+
     let (actor, ended) = GpuActor::spawn(None, GpuActor(PhantomData), plan).await.expect("an actor");
     gpu.set.subscribe().wait_for(|set| !set.is_empty()).await.expect("the GPU exists");
     actor.kill();
     ended.await.expect("an end");
     assert!(gpu.clock().is_some(), "the release has not run yet");
+
     all_released(releases, released).await;
     assert_eq!(gpu.clock(), None);
 }
@@ -152,6 +155,7 @@ async fn a_killed_actor_releases_its_clock_limit() {
 #[tokio::test(start_paused = true)]
 async fn an_order_that_is_being_applied_never_takes_effect_after_the_release() {
     let limit = Some(MegaHertz(1000));
+
     // Dropped before the order starts, while it is applied, and afterwards.
     for (wait, set) in [
         (None, vec![None]),
@@ -165,6 +169,7 @@ async fn an_order_that_is_being_applied_never_takes_effect_after_the_release() {
         if let Some(wait) = wait {
             tokio::time::sleep(wait).await;
         }
+
         drop(guard);
         all_released(releases, released).await;
         tokio::time::sleep(SETTING_TIME * 4).await;
@@ -184,13 +189,16 @@ async fn a_foreign_clock_is_left_once_and_an_order_that_is_being_applied_is_rele
         let (done, mut outcomes) = mpsc::channel(1);
         guard.step(Some(ClockOrder::Limit(MegaHertz(1000))), move |outcome| drop(done.try_send(outcome)));
         tokio::time::sleep(wait).await;
+
         if let Ok(outcome) = outcomes.try_recv() {
             guard.finish(&outcome);
         }
+
         guard.yield_clock();
         if let Some(outcome) = outcomes.recv().await {
             guard.finish(&outcome);
         }
+
         guard.yield_clock();
         drop(guard);
         all_released(releases, released).await;

@@ -63,16 +63,19 @@ impl Head {
                 detail: answer.detail.clone(),
                 progress: answer.progress,
             };
+
             monitor.record(index, status, now);
             answers[index] = answer;
             if let Some(failure) = monitor.failure(now) {
                 return self.fail(failure, &answers);
             }
+
             self.member.view.send_modify(|view| {
                 view.is_suspect = monitor.is_suspect(now);
                 view.group_progress = monitor.progress();
                 view.least_active = monitor.least_active();
             });
+
             if let Err(error) = self.update_order(&monitor, &answers).await {
                 return self.member.fail(error.to_string(), None);
             }
@@ -92,6 +95,7 @@ impl Head {
                 Some(Ok(client)) => call(client, order).await,
                 Some(Err(problem)) => Err(problem.clone()),
             };
+
             let answer =
                 answer.unwrap_or_else(|detail| v1::RankStatus { detail, ..v1::RankStatus::default() });
             Some(((index, answer), (orders, own, follower, HEARTBEAT_INTERVAL)))
@@ -108,21 +112,25 @@ impl Head {
             GroupStep::Start if work.is_some() => v1::GroupStep::Serve,
             GroupStep::Start => v1::GroupStep::Start,
         };
+
         if step == v1::GroupStep::Check && order.probe_addresses.is_empty() {
             order.probe_addresses = answers.iter().map(|answer| answer.probe_address.clone()).collect();
         }
+
         if step == v1::GroupStep::Start && order.rendezvous.is_none() {
             order.wakes = answers
                 .iter()
                 .all(|answer| answer.sleeper.is_some() && answer.sleeper == self.member.sleeper);
             order.rendezvous = Some(self.links.rendezvous(self.host, self.sequences).await?);
         }
+
         if let Some((index, GroupMemberStatus { detail, .. })) =
             monitor.awaited().filter(|_| step < v1::GroupStep::Start)
         {
             let separator = if detail.is_empty() { "" } else { ": " };
             self.notes.set(format!("waiting for {}{separator}{detail}", self.member.name(index)));
         }
+
         order.is_asleep = self.member.view.borrow().is_asleep;
         let (has_requests, steps) = work.unwrap_or_default();
         let is_busy = has_requests || self.member.view.borrow().is_held;
@@ -153,6 +161,7 @@ impl Head {
                 )
             }
         };
+
         // Of a pair with the head, the follower is exchanged, since the head keeps the restart budget.
         let third = answers
             .get(index)

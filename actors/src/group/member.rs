@@ -89,6 +89,7 @@ impl Member {
                 view.status.detail = cause;
                 view.failure = Some(error);
             }
+
             is_first
         });
     }
@@ -104,6 +105,7 @@ impl Member {
             if let Some(outcome) = outcome {
                 return outcome;
             }
+
             // The sender is `self`, so it cannot be gone.
             let _ = views.changed().await;
         }
@@ -131,6 +133,7 @@ impl Member {
                 view.heartbeats += 1;
             }),
         }
+
         let view = self.view.borrow();
         v1::RankStatus {
             state: state_to_wire(view.status.state).into(),
@@ -150,6 +153,7 @@ impl Member {
             )
         };
         let Ok(addresses) = self.wait_for(addresses).await else { return };
+
         let check = async {
             match reachability::first_unreachable(network, &addresses).await {
                 None => self.advance(MemberState::Checked),
@@ -159,9 +163,11 @@ impl Member {
                     self.fail(format!("{from} cannot reach {to} at {error}; {advice}"), self.node(other));
                 }
             }
+
             // The other members may still be checking.
             self.wait_for(|view| view.order.as_ref()?.rendezvous.as_ref().map(drop)).await
         };
+
         let check = async {
             tokio::select! {
                 _ = check => {}
@@ -226,6 +232,7 @@ mod tests {
         let listener = network.bind(([127, 0, 0, 1], 0).into()).await.expect("a port");
         let own = listener.local_addr().to_string();
         let member = follower(listener.local_addr());
+
         // Nothing can listen on port 0.
         let probe_addresses = vec![own.clone(), own, "127.0.0.1:0".to_owned()];
         member.receive(GroupOrder {
@@ -233,6 +240,7 @@ mod tests {
             probe_addresses,
             ..GroupOrder::default()
         });
+
         member.run(network.as_ref(), listener).await;
         let answer = member.receive(GroupOrder::default());
         assert!(
@@ -250,6 +258,7 @@ mod tests {
         for (attempt, step) in [(1, GroupStep::Gather), (2, GroupStep::Gather), (2, GroupStep::Start)] {
             assert_eq!(member.receive(order(attempt, step)).state(), v1::RankState::Waiting);
         }
+
         assert_eq!(member.receive(order(3, GroupStep::Start)).state(), v1::RankState::Ended);
     }
 }

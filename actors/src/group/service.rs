@@ -37,10 +37,12 @@ impl<R: RunningShard> GroupService for GroupGrpcService<R> {
         let running = |shards: &ShardTable<R>| {
             shards.get(&fence.replica).filter(|slot| slot.runs(fence))?.running.clone()
         };
+
         let ended = || status(Reason::Draining, "the member does not run: send the request again");
         let mut shards = self.shards.clone();
         drop(timeout(READY_DELAY, shards.wait_for(|shards| running(shards).is_some())).await);
         let shard = running(&shards.borrow()).ok_or_else(ended)?;
+
         // A download must not keep a shard that has ended on its GPUs.
         tokio::select! {
             staged = shard.stage_adapter(request) => staged.map(|()| Response::new(v1::StageAdapterResponse {})),
@@ -57,15 +59,18 @@ impl<R: RunningShard> GroupService for GroupGrpcService<R> {
             detail,
             ..v1::RankStatus::default()
         };
+
         let absent = || answer(v1::RankState::Absent, "it has not been assigned this generation".to_owned());
         let shards = self.shards.borrow();
         let member = self.links.members.borrow().get(&fence).cloned();
+
         // A sleeper outlives its shard.
         if shards.get(&fence.replica).is_none_or(|slot| slot.desired.fence() != fence)
             && let Some(sleeper) = member.as_ref().and_then(Weak::upgrade)
         {
             return Ok(Response::new(sleeper.receive(order)));
         }
+
         let Some(slot) = shards.get(&fence.replica) else { return Ok(Response::new(absent())) };
         let own = slot.desired.fence().generation;
         let report = slot.rank.unwrap_or_default();
@@ -75,6 +80,7 @@ impl<R: RunningShard> GroupService for GroupGrpcService<R> {
                 format!("{} is at generation {own} there", fence.replica),
             ));
         }
+
         Ok(Response::new(match member {
             _ if own < fence.generation && slot.phase == ShardPhase::Draining => {
                 answer(v1::RankState::Preparing, "finishing the previous generation".to_owned())

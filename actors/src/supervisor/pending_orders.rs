@@ -53,6 +53,7 @@ impl PendingOrders {
             let stops = running.map(|shard| ShardChange::Stop(shard.fence())).collect();
             return Some((Record { node: self.node, ..Record::default() }, stops));
         }
+
         let NodeUpdate { desired, coordinators } = self.update.clone()?;
         let next = match current.accepted.accept(desired) {
             Ok((accepted, changes)) => Some((Record { node: current.node, accepted, coordinators }, changes)),
@@ -61,10 +62,12 @@ impl PendingOrders {
                 None
             }
         };
+
         let next = next.filter(|(record, _)| record != current);
         if next.is_none() {
             self.update = None;
         }
+
         next
     }
 
@@ -85,6 +88,7 @@ impl PendingOrders {
                 "cannot save the desired state, retrying; free disk space, or make the folder writable"
             );
         }
+
         self.error = Some(error);
     }
 
@@ -132,6 +136,7 @@ mod tests {
             pending.set_update(update(sent.0, sent.1));
             assert_eq!(next(&mut pending, &current), Some((3, newest)), "after {sent:?}");
         }
+
         pending.remove_written();
         assert_eq!(next(&mut pending, &current), None);
     }
@@ -152,9 +157,11 @@ mod tests {
         pending.set_update(update(1, 9));
         pending.set_node(NodeId(4), Some(NodeId(3)));
         assert_eq!(next(&mut pending, &record(3, 5)), Some((4, 0)), "the update was for the old member");
+
         pending.set_update(update(1, 2));
         pending.set_node(NodeId(4), Some(NodeId(3)));
         assert_eq!(next(&mut pending, &record(3, 5)), Some((4, 0)));
+
         pending.remove_written();
         let joined = Record { node: Some(NodeId(4)), ..Record::default() };
         assert_eq!(next(&mut pending, &joined), Some((4, 2)));
@@ -167,6 +174,7 @@ mod tests {
         pending.set_update(update(1, 9));
         pending.set_node(NodeId(3), Some(NodeId(3)));
         assert_eq!(next(&mut pending, &record(3, 5)), None);
+
         pending.set_update(update(1, 6));
         pending.set_node(NodeId(3), Some(NodeId(3)));
         assert_eq!(next(&mut pending, &record(3, 5)), Some((3, 6)), "its pending update still counts");

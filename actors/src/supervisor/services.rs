@@ -114,6 +114,7 @@ impl<R: RunningShard> Services<R> {
         for service in all {
             self.start(myself, service, node).await?;
         }
+
         Ok(())
     }
 
@@ -150,6 +151,7 @@ impl<R: RunningShard> Services<R> {
             started: Instant::now(),
             loads: BTreeMap::new(),
         };
+
         let depth = state.status.mailbox.clone();
         let (actor, _) =
             Telemetry::spawn_linked(None, Telemetry(PhantomData), state, myself.get_cell()).await?;
@@ -171,6 +173,7 @@ impl<R: RunningShard> Services<R> {
             telemetry: self.running.telemetry.subscribe(),
             status: self.status(&Service::Gpu(index)),
         };
+
         let (actor, _) = GpuActor::spawn_linked(None, GpuActor(PhantomData), plan, myself.get_cell()).await?;
         self.running.actors.insert(actor.get_id(), Service::Gpu(index));
         self.running.gpus.insert(index, actor.get_cell());
@@ -199,10 +202,12 @@ impl<R: RunningShard> Services<R> {
             self.tree.remove(ActorKind::Link, address);
             return Ok(());
         }
+
         let service = Service::Link(address.to_owned());
         if self.running.tasks.contains_key(&service) {
             return Ok(());
         }
+
         let link = Link {
             address: address.to_owned(),
             channel: channel::open(&self.env, &self.identity.cluster, address)?,
@@ -223,6 +228,7 @@ impl<R: RunningShard> Services<R> {
     ) {
         let task = tokio::spawn(run);
         self.running.tasks.insert(service.clone(), ServiceTask(task.abort_handle()));
+
         let supervisor = myself.clone();
         let depth = self.supervisor_depth();
         tokio::spawn(async move {
@@ -247,10 +253,12 @@ impl<R: RunningShard> Services<R> {
             *current = coordinators;
             is_changed
         });
+
         self.end_links_except(&targets);
         for address in targets {
             self.start_link(myself, &address)?;
         }
+
         Ok(())
     }
 
@@ -265,6 +273,7 @@ impl<R: RunningShard> Services<R> {
                 running.budgets.remove(service);
                 tree.remove(ActorKind::Link, address);
             }
+
             is_kept
         });
     }
@@ -305,6 +314,7 @@ impl<R: RunningShard> Services<R> {
         let budget = budget.or_insert_with(|| RestartBudget::new(SERVICE_RESTARTS));
         let decision = budget.decide(self.tree.started.elapsed());
         status.set_budget(budget);
+
         match decision {
             Restart::After(pause) => {
                 tracing::error!(?service, reason, ?pause, "service failed; restarting it");

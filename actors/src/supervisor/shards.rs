@@ -108,6 +108,7 @@ impl<R> Shards<R> {
                     _ if shard.desired.fence() == desired.fence() => shard.desired = Arc::new(desired),
                     _ => {}
                 }
+
                 None
             }
         }
@@ -122,15 +123,18 @@ impl<R> Shards<R> {
             ranks: group.members.len() as u32,
             ..RankReport::default()
         });
+
         let role = match rank {
             None => ShardRole::Independent,
             Some(RankReport { rank: 0, .. }) => ShardRole::Head,
             Some(_) => ShardRole::Follower,
         };
+
         let replica = fence.replica;
         let generation = fence.generation;
         let model = &desired.spec.id;
         tracing::info!(%replica, %generation, %model, "shard assigned");
+
         let shard = SupervisedShard {
             lifecycle: earlier.unwrap_or(Lifecycle::new(SHARD_RESTARTS)).next_generation(role),
             desired: Arc::new(desired),
@@ -139,6 +143,7 @@ impl<R> Shards<R> {
             successor: None,
             loading_since: None,
         };
+
         let slot = ShardSlot {
             requests: Arc::default(),
             handover: Arc::default(),
@@ -164,15 +169,19 @@ impl<R> Shards<R> {
         let shard = self.shards.get_mut(&fence.replica)?;
         let action = shard.lifecycle.step(event, self.tree.started.elapsed());
         status.set_budget(shard.lifecycle.budget());
+
         let (state, doing) = actor_state(shard.lifecycle.stage());
         status.set(state, doing);
         let Some(phase) = phase(shard.lifecycle.stage()) else { return action };
+
         if phase == ShardPhase::Ready {
             shard.status_text.set("");
         }
+
         let loading_since = shard.loading_since.take();
         shard.loading_since =
             (phase == ShardPhase::Loading).then(|| loading_since.unwrap_or_else(Instant::now));
+
         // Dropping a running shard may take a moment, so it is dropped after the table is unlocked.
         let mut stopped = None;
         self.table.send_modify(|table| {
@@ -180,18 +189,22 @@ impl<R> Shards<R> {
             if slot.phase != phase {
                 tracing::info!(replica = %fence.replica, generation = %fence.generation, ?phase, "shard phase changed");
             }
+
             slot.phase = phase;
             if let Some(rank) = &mut slot.rank {
                 rank.awaits_generation = shard.lifecycle.stage() == Stage::AwaitsGeneration;
             }
+
             if phase == ShardPhase::Ready {
                 slot.failures = FailedAttempts::default();
                 slot.start_time = loading_since.map(|since| since.elapsed()).or(slot.start_time);
             }
+
             if shard.actor.is_none() {
                 stopped = slot.running.take();
             }
         });
+
         drop(stopped);
         action
     }
@@ -213,10 +226,12 @@ impl<R> Shards<R> {
                 self.record_failure(fence, &error.to_string(), error.blamed);
                 let shard =
                     self.shards.get_mut(&fence.replica).filter(|shard| shard.desired.fence() == fence);
+
                 // Taken, so that the end of the killed actor does not count as another failure.
                 if let Some(actor) = shard.and_then(|shard| shard.actor.take()) {
                     actor.actor().kill();
                 }
+
                 LifecycleEvent::Crashed(error.retry_policy())
             }
         }
@@ -245,6 +260,7 @@ impl<R> Shards<R> {
         };
         let shard = self.shards.values_mut().find(is_its)?;
         shard.actor = None;
+
         let fence = shard.desired.fence();
         let Some(panic) = panic else { return Some((fence, LifecycleEvent::Ended)) };
         self.record_failure(fence, panic, None);
@@ -289,11 +305,14 @@ impl<R> Shards<R> {
         self.find(fence)?;
         let shard = self.shards.remove(&fence.replica)?;
         self.tree.remove(ActorKind::Shard, &actor_name(fence));
+
         let mut removed = None;
         self.table.send_modify(|table| removed = table.remove(&fence.replica));
+
         // A replica that is moved to other GPUs of this node is not cured by that.
         let failures = removed.map(|slot| slot.failures).unwrap_or_default();
         let desired = shard.successor?;
+
         // Each restart of a group is a new generation, so the budget lasts as long as its nodes stay.
         let nodes = |one: &DesiredShard| {
             Some(one.replica.group.as_ref()?.members.iter().map(|member| member.node).collect::<Vec<_>>())

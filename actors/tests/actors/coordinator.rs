@@ -54,6 +54,7 @@ impl Coordinator {
         let updates = watch::Sender::new(None);
         let reports = watch::Sender::new(None);
         let this = Self { updates, reports, streams: watch::Sender::new(0) };
+
         let listener = env.network.bind(address.parse().expect("an address")).await.expect("a free port");
         let services = tonic::transport::Server::builder()
             .layer(HelloLayer::new(Hello::new(cluster())))
@@ -223,6 +224,7 @@ impl TelemetryService for Coordinator {
     ) -> Result<Response<Self::ReportStream>, Status> {
         let latest = self.reports.clone();
         self.streams.send_modify(|open| *open += 1);
+
         let open = OpenStream(self.streams.clone());
         let acks = request.into_inner().map(move |report| {
             let _open = &open;

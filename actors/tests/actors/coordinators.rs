@@ -17,6 +17,7 @@ async fn a_coordinator_that_was_added_gets_reports_and_a_removed_one_gets_none()
     let _node = start(&env, &host).await;
     first.streams(1).await;
     first.name_coordinators(5, &[ADDRESS, ADDED]);
+
     added.report(|_| true).await;
     added.streams(1).await;
     first.streams(1).await;
@@ -34,6 +35,7 @@ async fn a_node_whose_cluster_names_no_coordinators_reports_to_the_configured_on
     let added = Coordinator::start_at(&env, ADDED).await;
     let (host, _log) = FakeHost::new(Behavior::Healthy);
     let _node = start(&env, &host).await;
+
     first.name_coordinators(5, &[ADDED]);
     added.streams(1).await;
     first.streams(0).await;

@@ -13,11 +13,13 @@ async fn a_node_joins_runs_its_shard_and_reports_it() {
     let (host, mut log) = FakeHost::new(Behavior::Healthy);
     let _node = start(&env, &host).await;
     coordinator.assign(5, &[(1, 1)]);
+
     let report = coordinator.phase(1, 1, ShardPhase::Ready).await;
     let load = report.replicas[0].load;
     assert_eq!((report.node.0, load.queued, load.busy_milli), (NODE, 3, 3000));
     assert_eq!(report.replicas[0].numerics.0, "fake-1");
     assert_eq!(entries(&mut log), ["fetch replica-1 g1", "load replica-1 g1"]);
+
     let later = coordinator.report(|later| later.sequence > report.sequence && !later.gpus.is_empty()).await;
     assert_eq!(later.gpus[0].info.gpu.as_str(), "fake-0");
 }
@@ -28,6 +30,7 @@ async fn a_shard_that_is_no_longer_named_is_drained_and_dropped() {
     let coordinator = Coordinator::start(&env).await;
     let (host, mut log) = FakeHost::new(Behavior::Healthy);
     let _node = start(&env, &host).await;
+
     coordinator.assign(5, &[(1, 1), (2, 1)]);
     coordinator.phase(1, 1, ShardPhase::Ready).await;
     coordinator.phase(2, 1, ShardPhase::Ready).await;
@@ -44,6 +47,7 @@ async fn a_newer_generation_starts_once_the_older_one_has_ended() {
     let (host, mut log) = FakeHost::new(Behavior::Healthy);
     let _node = start(&env, &host).await;
     coordinator.assign(5, &[(1, 1)]);
+
     coordinator.phase(1, 1, ShardPhase::Ready).await;
     entries(&mut log);
     host.behavior.send_replace(Behavior::DrainWaits);
@@ -51,6 +55,7 @@ async fn a_newer_generation_starts_once_the_older_one_has_ended() {
     coordinator.phase(1, 1, ShardPhase::Draining).await;
     host.behavior.send_replace(Behavior::Healthy);
     coordinator.phase(1, 2, ShardPhase::Ready).await;
+
     let order = [
         "drain replica-1 g1",
         "drained replica-1 g1",
@@ -68,8 +73,10 @@ async fn a_shard_that_is_removed_while_it_is_fetched_ends_at_once() {
     let (host, mut log) = FakeHost::new(Behavior::FetchHangs);
     let _node = start(&env, &host).await;
     coordinator.assign(5, &[(1, 1)]);
+
     let report = coordinator.report(|report| report.replicas.iter().any(|r| !r.detail.is_empty())).await;
     assert_eq!(report.replicas[0].detail, "7 of 9 bytes");
+
     coordinator.assign(6, &[]);
     coordinator.report(|report| report.replicas.is_empty()).await;
     assert_eq!(entries(&mut log), ["fetch replica-1 g1"]);

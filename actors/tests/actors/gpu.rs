@@ -81,6 +81,7 @@ impl FakeGpu {
             max_clock: Some(HIGHEST_CLOCK),
             ..GpuLimits::default()
         };
+
         let gpu = GpuId::new(name).expect("a valid name");
         Arc::new(Self {
             info: GpuInfo { gpu, name: "fake".to_owned(), kind: DeviceKind::Simulated, limits },
@@ -125,6 +126,7 @@ impl Gpu for FakeGpu {
                 ReadBehavior::Fails => return Err("the GPU is lost".into()),
                 ReadBehavior::Panics => panic!("the GPU is on fire"),
             };
+
             let _ = self.busy.subscribe().wait_for(|busy| !busy).await;
             tokio::time::sleep(READING_TIME).await;
             let is_hot = degrees > COOL;
@@ -143,6 +145,7 @@ impl Gpu for FakeGpu {
     fn limit_clock(&self, clock: Option<MegaHertz>) -> BoxFuture<'_, Result<ClockLimitMethod, ClockError>> {
         let behavior = *self.clock_behavior.borrow();
         self.orders.send_modify(|orders| *orders += 1);
+
         async move {
             match behavior {
                 ClockBehavior::Works => {

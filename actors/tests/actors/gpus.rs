@@ -163,17 +163,21 @@ async fn a_gpu_without_shards_is_not_fenced_while_its_driver_reads_no_gpu() {
     let (host, _log) = FakeHost::new(Behavior::Healthy);
     let spare = FakeGpu::new("spare");
     let node = start_with(&env, &host, [&spare]).await;
+
     coordinator.report(|report| !report.gpus.is_empty()).await;
     in_time(spare.next_blocked_read()).await;
     coordinator.report(|report| gpu(report, &spare).age > Duration::from_secs(60)).await;
     assert_eq!(node.gpus().first_unavailable(&[]), None);
+
     // A new shard gets some time to make progress before its GPU is fenced.
     host.behavior.send_replace(Behavior::DoesNotCompute);
     coordinator.assign(5, &[(1, 1)]);
     coordinator.phase(1, 1, ShardPhase::Ready).await;
+
     let since = Instant::now();
     coordinator.report(|_| since.elapsed() > Duration::from_secs(10)).await;
     assert_eq!(node.gpus().first_unavailable(&[]), None);
+
     coordinator.report(|_| node.gpus().first_unavailable(&[]).is_some()).await;
 }
 
@@ -185,10 +189,12 @@ async fn a_blocked_reading_is_dropped_at_its_deadline_and_the_gpu_is_read_again(
     let blocked = FakeGpu::new("blocked");
     let _node = start_with(&env, &host, [&blocked]).await;
     coordinator.report(|report| !report.gpus.is_empty()).await;
+
     let blocked_at = in_time(blocked.next_blocked_read()).await;
     let late = coordinator.report(|report| gpu(report, &blocked).assessment.weight < Permille(1000)).await;
     // The age counts from the last answer, and goes on counting until the report is sent.
     assert!(gpu(&late, &blocked).age >= READING_DEADLINE, "{late:?}");
+
     let again = in_time(async {
         let mut reads = blocked.reads.subscribe();
         reads
@@ -198,6 +204,7 @@ async fn a_blocked_reading_is_dropped_at_its_deadline_and_the_gpu_is_read_again(
     });
     let again = again.await.expect("the GPU exists");
     assert!(again - blocked_at > READING_DEADLINE, "{:?}", again - blocked_at);
+
     blocked.read_behavior.send_replace(ReadBehavior::Degrees(50));
     coordinator.report(|report| gpu(report, &blocked).age < READING_DEADLINE).await;
     coordinator.report(|report| gpu(report, &blocked).assessment.weight == Permille(1000)).await;
@@ -212,6 +219,7 @@ async fn when_a_gpu_blocks_the_others_are_read_at_once() {
     let healthy = FakeGpu::new("healthy");
     let _node = start_with(&env, &host, [&blocked, &healthy]).await;
     coordinator.report(|report| report.gpus.len() == 2).await;
+
     let blocked_at = in_time(blocked.next_blocked_read()).await;
     let mut reads = healthy.reads.subscribe();
     let next = in_time(reads.wait_for(|reads| reads.last().is_some_and(|(at, _)| *at > blocked_at))).await;
@@ -228,6 +236,7 @@ async fn a_change_of_band_is_reported_at_once() {
     let _node = start_with(&env, &host, [&heated]).await;
     coordinator.report(|report| !report.gpus.is_empty()).await;
     heated.read_behavior.send_replace(ReadBehavior::Degrees(TOO_HOT));
+
     let report = coordinator.report(|report| gpu(report, &heated).assessment.band >= Band::Hot).await;
     let reads = heated.reads.borrow().last().expect("a reading").0;
     assert_eq!(reads.elapsed(), READING_TIME, "the report was not sent with the reading: {report:?}");

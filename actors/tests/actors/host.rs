@@ -101,6 +101,7 @@ impl ShardHost for FakeHost {
             Behavior::LoadUnsupported => return Err(ShardError::permanent("half a model is not served")),
             _ => {}
         }
+
         let behavior = self.behavior.subscribe();
         let requests = self.requests.clone();
         let log = self.log.clone();
@@ -172,6 +173,7 @@ pub(crate) async fn start_with<'b>(
         gpus: [GpuTraits { kind: DeviceKind::Simulated, features: [].into() }].into(),
         inventory: Default::default(),
     };
+
     let plan = NodePlan {
         power_limit: None,
         identity,

@@ -119,18 +119,21 @@ async fn however_many_updates_come_while_the_disk_is_full_one_retry_is_scheduled
     coordinator.assign(5, &[(1, 1)]);
     coordinator.phase(1, 1, ShardPhase::Ready).await;
     fill(&disk, true);
+
     let mut sequence = 0;
     for epoch in 6..16 {
         let before = disk.failure_count();
         coordinator.assign(epoch, &[(1, 1)]);
         sequence = coordinator.report(|_| disk.failure_count() > before).await.sequence;
     }
+
     let before = disk.failure_count();
     let began = Instant::now();
     coordinator.report(|report| report.sequence > sequence + 30).await;
     let most = began.elapsed().as_secs() / WRITE_RETRY_AFTER.as_secs() + 1;
     let tried = disk.failure_count() - before;
     assert!((1..=most).contains(&tried), "{tried} times, at most {most}");
+
     fill(&disk, false);
     coordinator.report(|_| status(&node) == "runs epoch 15 of incarnation 1").await;
 }

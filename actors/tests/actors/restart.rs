@@ -14,10 +14,13 @@ async fn a_shard_that_keeps_failing_is_reported_with_the_error_and_restarted_lat
     let (host, mut log) = FakeHost::new(Behavior::LoadFails);
     let _node = start(&env, &host).await;
     coordinator.assign(5, &[(1, 1)]);
+
     let report = coordinator.phase(1, 1, ShardPhase::Failed).await;
     assert_eq!(report.replicas[0].detail, "no memory today");
+
     let loads = |log: Vec<String>| log.iter().filter(|line| line.starts_with("load")).count();
     assert_eq!(loads(entries(&mut log)), 6, "the first start and the five restarts of the budget");
+
     host.behavior.send_replace(Behavior::Healthy);
     let report = coordinator.phase(1, 1, ShardPhase::Ready).await;
     assert_eq!(report.replicas[0].detail, "");
@@ -32,10 +35,13 @@ async fn a_shard_that_panics_is_restarted_and_its_replica_dropped() {
     coordinator.assign(5, &[(1, 1)]);
     coordinator.phase(1, 1, ShardPhase::Ready).await;
     host.behavior.send_replace(Behavior::CheckPanics);
+
     let report = coordinator.phase(1, 1, ShardPhase::Fetching).await;
     assert!(report.replicas[0].detail.contains("the engine is on fire"), "{report:?}");
+
     host.behavior.send_replace(Behavior::Healthy);
     coordinator.phase(1, 1, ShardPhase::Ready).await;
+
     let expected = [
         "fetch replica-1 g1",
         "load replica-1 g1",
@@ -53,6 +59,7 @@ async fn an_error_that_a_restart_cannot_cure_is_reported_at_once() {
     let (host, mut log) = FakeHost::new(Behavior::LoadUnsupported);
     let _node = start(&env, &host).await;
     coordinator.assign(5, &[(1, 1)]);
+
     let report = coordinator.phase(1, 1, ShardPhase::Failed).await;
     assert_eq!(report.replicas[0].detail, "half a model is not served");
     assert_eq!(entries(&mut log), ["fetch replica-1 g1", "load replica-1 g1"]);

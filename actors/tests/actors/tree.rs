@@ -27,6 +27,7 @@ async fn every_actor_is_listed_with_what_it_does() {
     coordinator.phase(2, 4, ShardPhase::Ready).await;
     coordinator.phase(1, 1, ShardPhase::Ready).await;
     coordinator.report(|report| report.gpus.len() == 2).await;
+
     let tree = node.tree().latest();
     let found: Vec<_> = tree.all().iter().map(|actor| (actor.kind, actor.name.as_str())).collect();
     let expected = [
@@ -39,8 +40,10 @@ async fn every_actor_is_listed_with_what_it_does() {
         (ActorKind::Shard, "replica-1 g1"),
         (ActorKind::Shard, "replica-2 g4"),
     ];
+
     assert_eq!(found, expected);
     assert!(tree.all().iter().all(|actor| actor.state == ActorState::Running), "{tree:#?}");
+
     for (kind, name, expected) in [
         (ActorKind::Supervisor, "", "runs epoch 5"),
         (ActorKind::Gpu, "gpu-0", "cool, full"),
@@ -103,6 +106,7 @@ async fn links_and_membership_that_panic_are_restarted_after_a_pause_that_the_tr
     let (host, _log) = FakeHost::new(Behavior::Healthy);
     let node = start(&Env { random: Arc::clone(&random) as Arc<dyn Randomness>, ..env }, &host).await;
     let services = [(ActorKind::Link, ADDRESS), (ActorKind::Membership, "")];
+
     let is_paused = |(kind, name)| {
         let tree = node.tree().latest();
         actor(&tree, kind, name).is_some_and(|actor| {
@@ -110,12 +114,14 @@ async fn links_and_membership_that_panic_are_restarted_after_a_pause_that_the_tr
             actor.state == ActorState::Pausing && is_counted && actor.doing.contains("no entropy today")
         })
     };
+
     in_time(async {
         while !services.into_iter().all(is_paused) {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     })
     .await;
+
     random.is_broken.store(false, Ordering::Relaxed);
     coordinator.assign(5, &[(1, 1)]);
     coordinator.phase(1, 1, ShardPhase::Ready).await;
@@ -134,13 +140,16 @@ async fn a_late_event_for_a_removed_shard_does_not_add_an_actor() {
             tree.all().into_iter().filter(|actor| (actor.kind, actor.state) == (ActorKind::Shard, state));
         all.map(|shard| shard.name.clone()).collect::<Vec<_>>()
     };
+
     coordinator.assign(5, &[(1, 1), (2, 1), (3, 1)]);
     coordinator.report(|_| shards(ActorState::Pausing).len() == 3).await;
     host.behavior.send_replace(Behavior::Healthy);
+
     // The first is removed and the second replaced; then the pause that all three began together is over.
     coordinator.assign(6, &[(2, 2), (3, 1)]);
     coordinator.phase(2, 2, ShardPhase::Ready).await;
     coordinator.phase(3, 1, ShardPhase::Ready).await;
+
     let all: Vec<_> =
         node.tree().latest().children.into_iter().filter(|a| a.kind == ActorKind::Shard).collect();
     let all: Vec<_> = all.iter().map(|shard| shard.name.as_str()).collect();
@@ -155,12 +164,14 @@ async fn waiting_messages_are_counted_until_they_are_handled_or_their_actor_ends
     let node = start(&env, &host).await;
     coordinator.assign(5, &[(1, 1)]);
     coordinator.phase(1, 1, ShardPhase::Ready).await;
+
     let waiting = || {
         let tree = node.tree().latest();
         let shard = actor(&tree, ActorKind::Shard, "replica-1 g1").map(|shard| shard.mailbox);
         (shard, tree.all().iter().map(|actor| actor.mailbox).sum::<usize>())
     };
     assert_eq!(waiting(), (Some(0), 0));
+
     // While it drains, the next check of the shard comes due.
     host.behavior.send_replace(Behavior::DrainWaits);
     coordinator.assign(6, &[]);

@@ -32,6 +32,7 @@ pub(crate) fn fit(steps: &[MeasuredStep], sequences: usize) -> Option<StepTime> 
         included = steps.iter().filter(|step| error(step) <= OUTLIER_FACTOR * median).collect();
         times = solve(&included)?;
     }
+
     let [.., prompt_row, prompt_position, context_position] = times;
     let generating = (0..=sequences).map(|rows| {
         let knot_weights = knot_weights(rows);
@@ -59,6 +60,7 @@ fn knot_weights(rows: usize) -> [f64; KNOTS.len()] {
     } else {
         knot_weights[above.min(KNOTS.len() - 1)] = 1.0;
     }
+
     knot_weights
 }
 
@@ -83,16 +85,19 @@ fn solve(steps: &[&MeasuredStep]) -> Option<Row> {
             sums[at][UNKNOWNS] += one * step.seconds;
         }
     }
+
     (0..UNKNOWNS).for_each(|at| sums[at][at] += REGULARIZATION * (1.0 + sums[at][at]));
     for at in 0..UNKNOWNS {
         let pivot = (at..UNKNOWNS).max_by(|a, b| sums[*a][at].abs().total_cmp(&sums[*b][at].abs()))?;
         sums.swap(at, pivot);
+
         let head = sums[at];
         for (_, line) in sums.iter_mut().enumerate().filter(|(line, _)| *line != at) {
             let factor = line[at] / head[at];
             line.iter_mut().zip(&head).for_each(|(value, head)| *value -= factor * head);
         }
     }
+
     let solved = std::array::from_fn(|at| sums[at][UNKNOWNS] / sums[at][at]);
     solved.iter().all(|time: &f64| time.is_finite()).then_some(solved)
 }

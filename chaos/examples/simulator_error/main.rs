@@ -106,6 +106,7 @@ fn arguments() -> Outcome<Arguments> {
             _ => return Err(usage.into()),
         }
     }
+
     Ok(arguments)
 }
 
@@ -122,6 +123,7 @@ fn simulate(spec: &EngineSpec, trace: &[SimulatedRequest]) -> Vec<CompletedReque
         engine.advance(spec, request.arrival, 1.0, &mut |one| completed.push(one));
         engine.submit(spec, *request);
     }
+
     engine.advance(spec, f64::MAX, 1.0, &mut |one| completed.push(one));
     completed
 }
@@ -154,10 +156,12 @@ fn report(measured: [f64; 3], simulated: [f64; 3], output: Option<&Path>) -> Out
             "better": if unit == "s" { "lower" } else { "higher" },
         }));
     }
+
     if let Some(path) = output {
         let machine = helixflow_chaos::heat::Machine::here(&helixflow_env::disk::RealDisk);
         let bench = serde_json::json!({ "bench": "simulator", "machine": machine, "rows": rows });
         std::fs::write(path, serde_json::to_string_pretty(&bench)?)?;
     }
+
     Ok(())
 }

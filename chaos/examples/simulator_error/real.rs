@@ -88,6 +88,7 @@ impl Compute for RecordingModel {
                 self.current.prompt_positions += positions;
             }
         }
+
         self.model.forward(batch, input, output)
     }
 }
@@ -123,6 +124,7 @@ impl RealEngine {
         let all = vec![SimulatedRequest { arrival: 0.0, prompt, answer, ..Default::default() }; count];
         let completed = self.run(&all)?;
         self.steps.clear();
+
         let ended = completed.iter().map(|one| one.last_token).fold(0.0, f64::max);
         Ok(count as f64 / ended)
     }
@@ -132,6 +134,7 @@ impl RealEngine {
         let bounds = RequestLimits::new(self.layers.shape(), self.layers.limits());
         let mut scheduler = Scheduler::new(bounds, self.budget);
         let mut now = 0.0;
+
         let mut open = BTreeMap::new();
         let mut completed = Vec::new();
         let mut coming = trace.iter().peekable();
@@ -141,11 +144,13 @@ impl RealEngine {
                 scheduler.submit(RequestNumber(self.request_count), request(one, self.request_count))?;
                 open.insert(RequestNumber(self.request_count), (*one, None));
             }
+
             if !scheduler.has_work() {
                 let Some(next) = coming.peek() else { return Ok(completed) };
                 now = next.arrival;
                 continue;
             }
+
             now += self.step(&mut scheduler, &mut open, &mut completed, now)?;
         }
     }
@@ -165,6 +170,7 @@ impl RealEngine {
             events.push((number, matches!(event, RequestEvent::End { .. })));
             SinkResponse::Continue
         })?;
+
         let seconds = self.clock.seconds(self.origin) - began;
         self.steps.push(MeasuredStep { seconds, ..self.layers.current });
         for (number, is_end) in events {
@@ -176,6 +182,7 @@ impl RealEngine {
                 open.remove(&number);
             }
         }
+
         Ok(seconds)
     }
 }

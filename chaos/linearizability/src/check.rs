@@ -29,8 +29,10 @@ pub fn check<K: Ord + Debug, V: Ord + Debug>(
             );
             return Err(LinearizabilityViolation { key: format!("{:?}", operation.key), problem });
         }
+
         by_key.entry(&operation.key).or_default().push(operation);
     }
+
     for (key, operations) in by_key {
         let violation = |problem| LinearizabilityViolation { key: format!("{key:?}"), problem };
         let clusters = clusters(&operations).map_err(violation)?;
@@ -38,6 +40,7 @@ pub fn check<K: Ord + Debug, V: Ord + Debug>(
             return Err(violation(format!("{first}, yet {second}: each must precede the other")));
         }
     }
+
     Ok(())
 }
 
@@ -52,6 +55,7 @@ fn interleaved<'c, 'a, V>(
     {
         return Some((one, next));
     }
+
     // Forward zones do not overlap, so only the last one that precedes a backward zone can also follow it.
     backward.into_iter().find_map(|zone| {
         let preceding = forward.partition_point(|span| span.precedes(zone));

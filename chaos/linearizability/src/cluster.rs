@@ -45,6 +45,7 @@ impl<V: Debug> fmt::Display for Cluster<'_, V> {
             Ok(at) => write!(f, "when an operation returned at {at}")?,
             Err(_) => write!(f, "from the start")?,
         }
+
         match u64::try_from(self.last_invoked) {
             Ok(at) => write!(f, " and when an operation was invoked at {at}"),
             Err(_) => Ok(()),
@@ -60,6 +61,7 @@ pub(crate) fn clusters<'a, K, V: Ord + Debug>(
     let mut found = BTreeMap::from([(None, (INITIAL, initial))]);
     for operation in operations {
         let RegisterAction::Write(value) = &operation.action else { continue };
+
         let invoked = Time::from(operation.invoked);
         let returned = operation.returned.map_or(UNKNOWN, Time::from);
         let cluster = Cluster { value: Some(value), first_returned: returned, last_invoked: invoked };
@@ -69,6 +71,7 @@ pub(crate) fn clusters<'a, K, V: Ord + Debug>(
             ));
         }
     }
+
     for operation in operations {
         let RegisterAction::Read(value) = &operation.action else {
             continue;
@@ -76,14 +79,17 @@ pub(crate) fn clusters<'a, K, V: Ord + Debug>(
         let Some(returned) = operation.returned else {
             continue;
         };
+
         let read = || format!("the read that ended at {returned} returned {value:?}");
         let (write_invoked, cluster) =
             found.get_mut(&value.as_ref()).ok_or_else(|| format!("{}, which was never written", read()))?;
         if Time::from(returned) < *write_invoked {
             return Err(format!("{}, whose write was invoked only later", read()));
         }
+
         cluster.first_returned = cluster.first_returned.min(returned.into());
         cluster.last_invoked = cluster.last_invoked.max(operation.invoked.into());
     }
+
     Ok(found.into_values().map(|(_, cluster)| cluster).collect())
 }

@@ -38,6 +38,7 @@ impl Iterator for Arrivals<'_> {
         if highest <= 0.0 || self.rate <= 0.0 {
             return None;
         }
+
         loop {
             let n = self.candidate;
             self.candidate += 1;

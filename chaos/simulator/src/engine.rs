@@ -168,6 +168,7 @@ impl SimulatedEngine {
             if !step.has_started && step.prompt_rows == 0 {
                 self.skip_identical_steps(spec, &mut step, (until - self.now) * speed, speed);
             }
+
             step.has_started = true;
             let needed = step.remaining / speed;
             let elapsed = needed.min(until - self.now);
@@ -177,9 +178,11 @@ impl SimulatedEngine {
                 self.step = Some(step);
                 break;
             }
+
             self.now += needed;
             self.complete_step(spec, &step, on_completed);
         }
+
         self.now = self.now.max(until);
     }
 
@@ -191,6 +194,7 @@ impl SimulatedEngine {
         if generating > 0 {
             rows = rows.min(spec.prefill_rows);
         }
+
         let prompts = self.prefilling.iter().map(|one| (one.computed, one.request.prompt - one.computed));
         Step::plan(&spec.step, generating, self.context, rows, prompts)
     }
@@ -201,6 +205,7 @@ impl SimulatedEngine {
             if self.active() >= spec.sequences || needed > self.pages_free {
                 break;
             }
+
             self.pages_free -= needed;
             self.queue.pop_front();
             self.prefilling.push_back(Prefill { request, computed: request.cached + request.transferred });
@@ -211,6 +216,7 @@ impl SimulatedEngine {
     /// seconds at the highest clock and before any sequence ends.
     fn skip_identical_steps(&mut self, spec: &EngineSpec, step: &mut Step, work: f64, speed: f64) {
         let Some(Reverse((end, _))) = self.generating.peek() else { return };
+
         let rows = self.generating.len() as u64;
         let growth = spec.step.context_position * rows as f64;
         let identical = step.steps_within(work, growth).min(end - self.steps);
@@ -218,6 +224,7 @@ impl SimulatedEngine {
         if skipped == 0 {
             return;
         }
+
         let elapsed = step.time_of(skipped, growth) / speed;
         self.activity.add(step.memory_wait, elapsed);
         self.now += elapsed;
@@ -237,16 +244,19 @@ impl SimulatedEngine {
         self.steps += u64::from(generating > 0);
         self.tokens += generating;
         self.context += generating;
+
         while let Some(&Reverse((end, slot))) = self.generating.peek() {
             if end > self.steps {
                 break;
             }
+
             self.generating.pop();
             let (request, first_token) = self.slots[slot as usize];
             self.free_slots.push(slot);
             self.context -= u64::from(request.prompt + request.answer);
             self.complete_request(spec, request, first_token, on_completed);
         }
+
         let mut prompt_rows = step.prompt_rows;
         while let Some(front) = self.prefilling.front_mut() {
             let rows = prompt_rows.min(front.request.prompt - front.computed);
@@ -255,6 +265,7 @@ impl SimulatedEngine {
             if front.computed < front.request.prompt {
                 break;
             }
+
             let request = front.request;
             self.prefilling.pop_front();
             self.start_generating(spec, request, on_completed);
@@ -272,6 +283,7 @@ impl SimulatedEngine {
         if request.answer <= 1 {
             return self.complete_request(spec, request, self.now, on_completed);
         }
+
         self.context += u64::from(request.prompt) + 1;
         let entry = (request, self.now);
         let slot = match self.free_slots.pop() {
@@ -314,6 +326,7 @@ impl SimulatedEngine {
             spec.step.of_generating(self.active() + 1) + spec.step.context_position * self.context as f64;
         let backlog: u32 = self.queue.iter().map(|one| one.prompt - one.cached).sum::<u32>()
             + self.prefilling.iter().map(|one| one.request.prompt - one.computed).sum::<u32>();
+
         // The batch is full until this many of its sequences have ended.
         let to_end = (self.open_requests() + 1).saturating_sub(spec.sequences);
         let mut ends: Vec<u64> = Vec::new();
@@ -321,6 +334,7 @@ impl SimulatedEngine {
             ends.extend(self.generating.iter().map(|Reverse((end, _))| end - self.steps));
             ends.sort_unstable();
         }
+
         let wait =
             to_end.checked_sub(1).map_or(0, |nth| ends.get(nth).or(ends.last()).copied().unwrap_or_default());
         step * (wait + u64::from(answer)) as f64 + f64::from(backlog + prompt) * spec.step.prompt_row

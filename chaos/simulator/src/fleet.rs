@@ -81,6 +81,7 @@ pub fn run(
     let start = span.from * HOUR - span.warm_up;
     let mut air = InletAir::new(scenario, span.gpus, seed);
     air.set_hour(start / HOUR);
+
     let gpus = Gpus::new(scenario.product.parameters(), &serving, &air, setting, start, seed);
     let mut fleet = Fleet {
         scenario,
@@ -94,6 +95,7 @@ pub fn run(
         gpus,
         air,
     };
+
     let capacity = serving.capacity * span.gpus as f64;
     fleet.run(Arrivals::new(&scenario.load.share, &scenario.requests, capacity, start, seed), start);
     Ok(fleet.gateway.outcome)
@@ -126,24 +128,30 @@ impl Fleet<'_> {
         for tick in 0..ticks {
             let now = run_start + tick as f64 * TICK;
             let since_start = TICK_DURATION * u32::try_from(tick).unwrap_or(u32::MAX);
+
             if tick % TICKS_PER_AIR_UPDATE == 0 {
                 self.air.set_hour(now / HOUR);
                 self.gpus.update_air(&self.air);
             }
+
             if tick % TICKS_PER_REPORT == 0 {
                 self.gateway.routing.update_reports(&mut self.gpus, self.serving, since_start);
             }
+
             if now <= start {
                 tokens_before = self.gpus.tokens();
             } else if now >= end && tokens_after.is_none() {
                 tokens_after = Some(self.gpus.tokens());
             }
+
             let until = now + TICK;
             while let Some(request) = arrivals.next_if(|request| request.arrival < until) {
                 self.submit(request);
             }
+
             self.advance(now, until, since_start + TICK_DURATION);
         }
+
         let outcome = &mut self.gateway.outcome;
         outcome.seconds = end - start;
         outcome.tokens = tokens_after.unwrap_or(tokens_before) - tokens_before;
@@ -161,6 +169,7 @@ impl Fleet<'_> {
     fn submit(&mut self, request: SimulatedRequest) {
         let is_measured = u64::from(self.gateway.measured.contains(&request.arrival));
         self.gateway.outcome.requests += is_measured;
+
         let picked = self.gateway.routing.pick(&self.gpus);
         let gpus = &mut self.gpus;
         let gateway = &mut self.gateway;

@@ -47,6 +47,7 @@ impl Histogram {
             }
             below += count;
         }
+
         None
     }
 }
@@ -59,6 +60,7 @@ mod tests {
     fn quantiles_are_accurate_to_one_per_cent() {
         let mut times = Histogram::default();
         assert_eq!(times.quantile(0.5), None);
+
         (1..=10_000).for_each(|n| times.add(f64::from(n) / 1000.0));
         for share in [0.5, 0.9, 0.99] {
             let quantile = times.quantile(share).unwrap();

@@ -121,12 +121,15 @@ impl FleetOutcome {
         if self.by_quarter.len() <= time.quarter {
             self.by_quarter.resize(time.quarter + 1, QuarterHour::default());
         }
+
         if let Some(quarter) = self.by_quarter.get_mut(time.quarter) {
             quarter.add(step.seconds, step.thermal);
         }
+
         if time.under_load {
             self.clock_limits_under_load.add(step);
         }
+
         self.joules += step.joules;
         self.busy += step.busy;
         self.clock += step.clock;

@@ -58,6 +58,7 @@ impl PowerOutcome {
     fn record(&mut self, watts: f64, control: PowerControl) {
         self.served.seconds += TICK.as_secs_f64();
         self.served.joules += watts * TICK.as_secs_f64();
+
         let (PowerControl::EqualLimits(budget) | PowerControl::Budget(budget)) = control else { return };
         if watts <= f64::from(budget) {
             self.met_after.get_or_insert(std::mem::take(&mut self.excess));
@@ -104,6 +105,7 @@ impl Leader {
             }
             node.accept(self.state.shares.get(&report.node));
         }
+
         let known = self.reports.iter().map(|(report, at)| PoweredNode {
             id: report.node,
             place: self.scope.clone(),
@@ -133,6 +135,7 @@ pub fn serve_within_budget(
     let swap = at(0.45)..at(0.55);
     let loads = [(first, second), (second, first)]
         .map(|(from, to)| Curve(vec![(swap.start / HOUR, from), (swap.end / HOUR, to)]));
+
     let mut models = Vec::new();
     for (number, load) in (0..).zip(&loads) {
         let arrivals = Arrivals::new(
@@ -144,9 +147,11 @@ pub fn serve_within_budget(
         );
         models.push((ProductionRouting::new(gpus, &ProductName::H100.parameters())?, arrivals.peekable()));
     }
+
     let mut nodes: Vec<_> = (0..NODES)
         .map(|number| Node::new(&serving.engine, bits(seed, Stream::Physics, number as u64)))
         .collect();
+
     let mut leader = Leader::new()?;
     let mut outcome = PowerOutcome::default();
     for tick in 0..((measured.end + WARM_UP) / TICK.as_secs_f64()) as u32 {
@@ -154,9 +159,11 @@ pub fn serve_within_budget(
         if now >= WARM_UP {
             leader.cut(control, &mut nodes);
         }
+
         if tick.is_multiple_of(TICKS_PER_ROUND) {
             leader.round(&mut nodes, swap.contains(&now), tick);
         }
+
         for ((routing, arrivals), own) in models.iter_mut().zip(nodes.chunks_mut(NODES_PER_MODEL)) {
             let mut gpus: Vec<_> = own.iter_mut().flat_map(|node| &mut node.gpus).collect();
             if tick.is_multiple_of(TICKS_PER_ROUND) {
@@ -167,6 +174,7 @@ pub fn serve_within_budget(
                     |gpu, report, shard| gpus[gpu].describe(report, shard),
                 );
             }
+
             while let Some(request) = arrivals.next_if(|request| request.arrival <= now) {
                 outcome.served.requests += u64::from(measured.contains(&request.arrival));
                 let random = bits(seed, Stream::Picks, request.arrival.to_bits());
@@ -177,6 +185,7 @@ pub fn serve_within_budget(
                 }
             }
         }
+
         let mut on_completed = |one: CompletedRequest| {
             if measured.contains(&one.request.arrival) {
                 outcome.served.record_completion(&one, &serving.objective);
@@ -187,5 +196,6 @@ pub fn serve_within_budget(
             outcome.record(watts, control);
         }
     }
+
     Ok(outcome)
 }

@@ -40,6 +40,7 @@ impl ProductionRouting {
             let report = Arc::new(first_report(node, numbers, product, &model, &region)?);
             reports.insert(node, TimedReport { report, age: Duration::ZERO });
         }
+
         let state = ClusterState::default();
         Ok(Self { state, reports, table: RoutingTable::default(), model, region })
     }
@@ -54,15 +55,18 @@ impl ProductionRouting {
     ) {
         // The old table shares the reports: once it is dropped, they are updated in place instead of copied.
         self.table = RoutingTable::default();
+
         for timed in self.reports.values_mut() {
             timed.age = age;
             let report = Arc::make_mut(&mut timed.report);
             report.sequence += 1;
+
             let first = report.node.0 as usize * GPUS_PER_SERVER;
             for (number, (gpu, replica)) in (first..).zip(report.gpus.iter_mut().zip(&mut report.replicas)) {
                 update(number, gpu, replica);
             }
         }
+
         self.table = RoutingTable::build(&self.state, &self.reports, |rank, _| own(rank.replica.0 as usize));
     }
 
@@ -136,6 +140,7 @@ fn first_report(
         sequence: 0,
         ..NodeReport::fixture(node, region.clone())
     };
+
     for number in numbers {
         let gpu = GpuId::new(format!("simulated-{number}"))?;
         report.replicas.push(ShardReport {
@@ -143,6 +148,7 @@ fn first_report(
             gpus: vec![gpu.clone()],
             ..ShardReport::fixture(model.clone(), ReplicaId(number as u64))
         });
+
         report.gpus.push(GpuReport {
             info: GpuInfo {
                 gpu,
@@ -165,5 +171,6 @@ fn first_report(
             },
         });
     }
+
     Ok(report)
 }

@@ -88,12 +88,14 @@ pub fn serve_with_roles(
         prefill_rows: BATCHED_TOKENS,
         ..Serving::engine(ProductName::H100)
     };
+
     let replica = |_| Replica {
         engine: SimulatedEngine::new(&spec, 0.0),
         rate: TokenRate::default(),
         load: LoadEstimate::default(),
         awaiting: 0,
     };
+
     let mut fleet = Fleet {
         replicas: (0..REPLICAS).map(replica).collect(),
         routing: ProductionRouting::new(REPLICAS, &ProductName::H100.parameters())?,
@@ -103,6 +105,7 @@ pub fn serve_with_roles(
         outcome: RoleOutcome::default(),
     };
     fleet.routing.assign_roles(prefill);
+
     let mut requests = requests(mix, seed).take_while(|request| request.arrival < seconds).peekable();
     let mut tick = 0_u32;
     while requests.peek().is_some() || fleet.replicas.iter().any(|one| one.open() > 0) {
@@ -113,9 +116,11 @@ pub fn serve_with_roles(
         while let Some(request) = requests.next_if(|request| request.arrival <= now) {
             fleet.submit(request, bits(seed, Stream::Picks, request.number.into()));
         }
+
         fleet.advance(now + TICK, prefill, mix.gigabits);
         tick += 1;
     }
+
     Ok(RoleOutcome { separated: fleet.separated.len() as u32, ..fleet.outcome })
 }
 
@@ -149,6 +154,7 @@ impl Fleet {
                     engine.tokens(),
                     engine.take_activity().busy * TICK * f64::from(TICKS_PER_REPORT),
                 );
+
                 let mut latest =
                     LoadReport { millitokens_per_second: rate.smoothed(), ..engine.load(&self.spec) };
                 latest.active += *awaiting;
@@ -159,6 +165,7 @@ impl Fleet {
 
     fn submit(&mut self, request: SimulatedRequest, random: u64) {
         self.outcome.requests += 1;
+
         let in_flight = |number: usize| {
             let replica = &self.replicas[number];
             InFlight {
@@ -169,6 +176,7 @@ impl Fleet {
             }
         };
         let Some((decoder, _)) = self.routing.pick(KnownPrefix::default(), in_flight, random) else { return };
+
         let prompt = SimulatedRequest { answer: 1, number: self.separated.len() as u32, ..request };
         let prefill = self.routing.pick_prefill(decoder, request.prompt, in_flight, !random);
         if prefill.is_some_and(|prefill| self.replicas[prefill].engine.submit(&self.spec, prompt)) {
@@ -186,6 +194,7 @@ impl Fleet {
                     let time = f64::from(one.request.prompt) * BITS_PER_TOKEN / (gigabits * 1e9);
                     return self.transfers.push((one.last_token + time, one.request.number as usize));
                 }
+
                 let first = one.time_to_first_token();
                 let each = one.time_per_token().unwrap_or_default();
                 self.outcome.first_token.add(first);
@@ -194,6 +203,7 @@ impl Fleet {
                     u32::from(first <= OBJECTIVE.time_to_first_token && each <= OBJECTIVE.time_per_token);
             });
         }
+
         for (_, index) in self.transfers.extract_if(.., |(end, _)| *end <= until) {
             let (request, decoder) = self.separated[index];
             self.replicas[decoder].awaiting -= 1;

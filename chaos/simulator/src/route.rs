@@ -89,6 +89,7 @@ pub fn route(
         outcome: RouteOutcome::default(),
         open: 0,
     };
+
     let mut next = 0;
     let mut tick = 0_u64;
     while next < requests.len() || simulation.open > 0 {
@@ -96,13 +97,16 @@ pub fn route(
         if tick.is_multiple_of(TICKS_PER_REPORT) {
             simulation.gateways.update_reports(&mut simulation.replicas, &simulation.spec, now - start);
         }
+
         while requests.get(next).is_some_and(|request| request.arrival < now + TICK) {
             simulation.submit(next);
             next += 1;
         }
+
         simulation.advance(now + TICK);
         tick += 1;
     }
+
     Ok(simulation.outcome)
 }
 
@@ -128,6 +132,7 @@ impl Simulation<'_> {
         let Some(request) = self.requests.get(number) else { return };
         let gateway = self.gateway(number);
         let is_measured = request.arrival >= self.start + self.fleet.warm_up;
+
         let picked = self.gateways.pick(
             gateway,
             number,
@@ -139,11 +144,13 @@ impl Simulation<'_> {
         let Some((replica, state)) = picked.and_then(|n| Some((n, self.replicas.get_mut(n)?))) else {
             return;
         };
+
         let cached = state.submit(&self.spec, number, request);
         if is_measured {
             self.outcome.prompt_tokens += u64::from(request.prompt);
             self.outcome.cached_tokens += u64::from(cached.unwrap_or_default());
         }
+
         if cached.is_some() {
             self.open += 1;
             self.gateways.request_started(gateway, replica, number);
@@ -161,6 +168,7 @@ impl Simulation<'_> {
             let Some(state) = self.replicas.get_mut(replica).filter(|state| state.is_busy()) else {
                 continue;
             };
+
             state.advance(&self.spec, until, &mut completed);
             while let Some(number) = self
                 .replicas
@@ -169,10 +177,12 @@ impl Simulation<'_> {
             {
                 self.gateways.request_answered(self.gateway(number), replica, number);
             }
+
             for one in completed.drain(..) {
                 if let Some(state) = self.replicas.get_mut(replica) {
                     state.release(&one, self.requests, now);
                 }
+
                 self.open -= 1;
                 self.gateways.request_ended(self.gateway(one.request.number as usize), replica);
                 if one.request.arrival >= self.start + self.fleet.warm_up {

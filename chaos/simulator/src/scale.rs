@@ -126,6 +126,7 @@ fn simulate(
         scaler == Scaler::HelixFlow,
     )?;
     let mut fleet = ElasticFleet::new(spec, &leader, start);
+
     let mut peers: Vec<_> = schedules.iter().map(|_| (Hpa::default(), Knative::default())).collect();
     let end = requests.last().map_or(0, |last| last.request.arrival as u32 + 1);
     let mut rest = requests;
@@ -136,6 +137,7 @@ fn simulate(
         fleet.run_second(&leader, second, arrivals, second < end);
         rest = later;
         second += 1;
+
         for (model, (hpa, knative)) in peers.iter_mut().enumerate() {
             let replicas = leader.replicas(model);
             let load = || fleet.load(model);
@@ -147,9 +149,11 @@ fn simulate(
             };
             leader.scale(model, wanted.min(most[model]));
         }
+
         let demand = fleet.take_demand(&leader, second);
         leader.run_round(fleet.reports(), &fleet.standby, demand, Duration::from_secs(second.into()));
     }
+
     Ok(fleet.outcome)
 }
 

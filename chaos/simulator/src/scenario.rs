@@ -150,6 +150,7 @@ impl Scenario {
         let rows =
             self.warmer.iter().map(|warmer| &warmer.rows).chain(self.fans.iter().map(|fans| &fans.rows));
         let fans = |fans: &FanFailure| fans.from < fans.to && fans.speed > 0.0 && fans.speed <= 1.0;
+
         let lengths =
             |one: &Lengths| one.median >= 1.0 && one.sigma >= 0.0 && f64::from(one.most) >= one.median;
         let spans = [self.peak.hours, self.peak.hour];
@@ -178,6 +179,7 @@ impl Scenario {
                 "the peak must lie within one day",
             ),
         ];
+
         match checks.into_iter().find(|(holds, _)| !holds) {
             Some((_, problem)) => Err(InvalidScenario { name: self.name.clone(), problem }),
             None => Ok(()),

@@ -100,6 +100,7 @@ impl Serving {
             prompt_position: 0.0,
             context_position: profile.position,
         };
+
         EngineSpec {
             sequences: profile.sequences,
             rows: ROWS,
@@ -116,6 +117,7 @@ impl Serving {
         let profile = profile(product);
         let prompt = length_moments(&requests.prompt);
         let answer = length_moments(&requests.answer);
+
         // Long answers stay in the batch longer, so the mean over running requests weights each by its length.
         let attended = prompt.mean + answer.mean_square / answer.mean / 2.0;
         let batch = profile.sequences as f64;
@@ -160,6 +162,7 @@ mod tests {
                 {}
                 engine.advance(&spec, now + 1.0, 1.0, &mut |_: CompletedRequest| done += 1);
             }
+
             let share = f64::from(done) / f64::from(seconds) / capacity;
             assert!((0.95..1.03).contains(&share), "{product:?} runs at {share} of its capacity");
         }

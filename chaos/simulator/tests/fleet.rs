@@ -48,6 +48,7 @@ fn every_policy_gets_the_same_requests_and_loses_none() {
     // In a cool room each request ends before the run does.
     let arrived = outcome(20.0, Policy::LeastLoaded, 3).requests;
     assert!(arrived > 1000, "{arrived} requests are too few");
+
     for policy in Policy::ALL {
         let outcome = outcome(20.0, policy, 3);
         let refused = outcome.refused;
@@ -74,6 +75,7 @@ fn heat_throttles_the_baseline_and_a_cool_room_throttles_no_policy() {
         hot.clock_limits.thermal_share() > 0.05
             && hot.by_quarter[56].throttled_share() == Some(hot.clock_limits.thermal_share())
     );
+
     for policy in Policy::ALL {
         assert_eq!(outcome(20.0, policy, 5).clock_limits.thermal, 0.0, "{policy:?}");
     }

@@ -73,7 +73,9 @@ mod tests {
             let kinds = [FigureKind::FirstTokenP99, FigureKind::PerTokenP50, FigureKind::GoodRequests];
             kinds.map(|kind| differences.iter().find(|one| one.kind == kind).unwrap().verdict)
         };
+
         use Verdict::{Better, Same, Unknown, Worse};
+
         assert_eq!(verdicts(2000.0, 2010.0, 1000), [Same; 3]);
         assert_eq!(verdicts(2000.0, 3000.0, 1000), [Worse, Same, Worse]);
         assert_eq!(verdicts(3000.0, 2000.0, 1000), [Better, Same, Better]);

@@ -31,6 +31,7 @@ pub(super) async fn measure_power(
                 / f64::from(READINGS);
         }
     }
+
     Some(parts)
 }
 

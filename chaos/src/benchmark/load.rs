@@ -84,12 +84,14 @@ async fn send_all(
     let warm_up = f64::from(options.warm_up);
     let steps = options.warm_up as usize + options.duration as usize;
     let mut open = JoinSet::new();
+
     let mut outcomes = Vec::new();
     let mut awaited = 0;
     let mut at = next_arrival(0.0, options.rate, random);
     'arrivals: while at < steps as f64 || awaited > 0 {
         let due = began + Duration::from_secs_f64(at);
         let request = request(options, random, unique);
+
         while let Some(outcome) = next_finished(&mut open, due).await {
             awaited -= outcome.iter().len();
             outcomes.extend(outcome);
@@ -97,8 +99,10 @@ async fn send_all(
                 break 'arrivals;
             }
         }
+
         let activity = "requests are sent".to_owned();
         on_progress(ExperimentProgress { done: steps.min(at as usize), steps, activity });
+
         let is_measured = at >= warm_up && at < steps as f64;
         if open.len() < MAX_OPEN {
             awaited += usize::from(is_measured);
@@ -107,8 +111,10 @@ async fn send_all(
         } else if is_measured {
             outcomes.push(Err(format!("not sent, because {MAX_OPEN} requests were open")));
         }
+
         at = next_arrival(at, options.rate, random);
     }
+
     outcomes
 }
 
@@ -130,6 +136,7 @@ impl Shared {
                 part.fetch_add(tokens.into(), Relaxed);
             }
         };
+
         let limit = Duration::from_secs(self.options.timeout.into());
         match timeout(limit, read(&self.client, request, due, count)).await {
             Ok(Ok(answer)) if answer.tokens > 0 => Ok(answer),
@@ -186,12 +193,14 @@ async fn read(
                 if answer.tokens == 0 {
                     answer.first_token = last;
                 }
+
                 answer.tokens = answer.tokens.saturating_add(tokens);
             }
             Event::End(end) => answer.prompt_tokens = end.usage.unwrap_or_default().prompt_tokens,
             _ => {}
         }
     }
+
     answer.total = millis(Instant::now());
     answer.per_token = (last - answer.first_token) / f64::from(answer.tokens.max(2) - 1);
     Ok(answer)

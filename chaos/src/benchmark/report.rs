@@ -112,6 +112,7 @@ impl BenchmarkReport {
                 failure
             })
         };
+
         let answers: Vec<_> = outcomes.into_iter().map(answer).collect();
         let sum = |count: fn(&MeasuredAnswer) -> u32| answers.iter().map(|one| u64::from(count(one))).sum();
         Self {
@@ -130,6 +131,7 @@ impl BenchmarkReport {
         let Some(watts) = watts.filter(|_| mean_tokens > 0.0) else { return self };
         let joules = watts.map(|watts| watts * f64::from(self.options.duration) / PARTS as f64);
         let value = joules.iter().sum::<f64>() / PARTS as f64 / mean_tokens;
+
         // The interval of a ratio by the delta method, since a part may have no token.
         let linearised =
             |(joules, tokens): (&f64, u64)| value + (joules - value * tokens as f64) / mean_tokens;
@@ -157,6 +159,7 @@ fn figures(
         times.sort_by(f64::total_cmp);
         times
     };
+
     let first = times(|answer| answer.first_token);
     let per_token = times(|answer| answer.per_token);
     let completion = times(|answer| answer.total);
@@ -165,6 +168,7 @@ fn figures(
             && answer.first_token <= options.first_token_limit.into()
             && answer.per_token <= options.token_limit.into()
     };
+
     let part = f64::from(options.duration) / PARTS as f64;
     let Interval { mean, low, high } = Interval::of(&tokens.map(|tokens| tokens as f64 / part));
     BTreeMap::from([
@@ -265,8 +269,10 @@ pub(super) mod tests {
         let report = BenchmarkReport::new(options(), outcomes, [40; PARTS]);
         assert_eq!(report.failed, [("QUEUE_FULL".to_owned(), 600)].into());
         assert_eq!((report.requests, report.answer_tokens, report.prompt_tokens), (1000, 1600, 800));
+
         let value = |kind| report.figures[&kind].value;
         assert_eq!((value(FigureKind::FirstTokenP50), value(FigureKind::Tokens)), (300_000.0, 4.0));
+
         let good = report.figures[&FigureKind::GoodRequests];
         assert_eq!(good.value, 0.0);
         assert!(good.low.is_some_and(|low| low.abs() < 1e-9) && good.high.is_some_and(|high| high < 0.1));

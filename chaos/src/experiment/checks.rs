@@ -64,6 +64,7 @@ fn availability(_: &Experiment, recording: &Recording) -> Option<String> {
             _ => !disruptions.iter().any(overlaps),
         }
     };
+
     let request = recording.requests.iter().find(is_wrong)?;
     Some(format!(
         "the request of {:.1?} ended at {:.1?} as {:?}",
@@ -84,6 +85,7 @@ fn fencing(_: &Experiment, recording: &Recording) -> Option<String> {
         let since = stopped.get(&fence).into_iter().chain(overdue.get(&fence)).find(|since| at > **since)?;
         Some(format!("{} was fenced at {since:.1?}, and served the request of {at:.1?}", fence.replica))
     });
+
     served.or_else(|| {
         recording.samples.iter().flat_map(|sample| &sample.nodes).find_map(|(id, node)| {
             let at = node.reported?;
@@ -101,6 +103,7 @@ fn overdue_replicas(recording: &Recording) -> BTreeMap<Fence, Duration> {
     for (index, sample) in samples.iter().enumerate() {
         last_seen.extend(sample.shards.iter().map(|shard| (shard.fence, index)));
     }
+
     let due = |(fence, index): (Fence, usize)| {
         // The sample of a coordinator that lags behind may lack a replica that was not removed.
         let mut calm = samples[index..].iter().find(|later| later.applied > samples[index].applied)?.at;
@@ -109,6 +112,7 @@ fn overdue_replicas(recording: &Recording) -> BTreeMap<Fence, Duration> {
                 calm = calm.max((*recovered)?);
             }
         }
+
         Some((fence, calm + FENCING_GRACE))
     };
     last_seen.into_iter().filter_map(due).collect()
@@ -125,6 +129,7 @@ fn stopped_replicas(recording: &Recording) -> BTreeMap<Fence, Duration> {
                 running.insert(shard.fence, (shard.node, sample));
             }
         }
+
         running.retain(|fence, (node, seen)| {
             let is_removed =
                 sample.applied > seen.applied && sample.shards.iter().all(|shard| shard.fence != *fence);
@@ -134,6 +139,7 @@ fn stopped_replicas(recording: &Recording) -> BTreeMap<Fence, Duration> {
             !is_fenced
         });
     }
+
     fenced
 }
 
@@ -148,9 +154,11 @@ fn residency(experiment: &Experiment, recording: &Recording) -> Option<String> {
                     shard.fence.replica, node.region, sample.at
                 ));
             }
+
             regions.insert(shard.fence, node.region.as_str());
         }
     }
+
     let permitted = &experiment.load.regions;
     recording.services().find_map(|(at, fence)| {
         let region = *regions.get(&fence)?;
@@ -188,6 +196,7 @@ fn recovery(experiment: &Experiment, recording: &Recording) -> Option<String> {
             "the cluster was not steady within {limit} s after the fault that ended at {from:.1?}"
         ));
     }
+
     (!has_recovered(recording))
         .then(|| format!("the cluster was not steady and writable within {limit} s after the last fault"))
 }

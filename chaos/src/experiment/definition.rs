@@ -173,6 +173,7 @@ impl Experiment {
         let Self { cluster, load, faults, .. } = &self;
         within("cluster.coordinators", cluster.coordinators, 1..=9)?;
         within("cluster.nodes", cluster.nodes, 1..=64)?;
+
         let gpus = cluster.gpus.unwrap_or(1);
         within("cluster.gpus", gpus, 1..=16)?;
         within("cluster.nodes_per_replica", cluster.nodes_per_replica, 1..=cluster.nodes.min(16))?;
@@ -181,17 +182,20 @@ impl Experiment {
             cluster.replicas,
             1..=(cluster.nodes * gpus / cluster.nodes_per_replica).min(64),
         )?;
+
         within("load.clients", load.clients, 1..=256)?;
         within("load.tokens", load.tokens, 2..=4096)?;
         within("load.pause_s", load.pause_s, 0.0..=60.0)?;
         within("steady_state.within_s", self.steady_state.within_s, 0.0..=MAX_SECONDS)?;
         within("the number of faults", faults.len(), 1..=10_000)?;
         faults.iter().try_for_each(Fault::check)?;
+
         let is_useless = |bound: &Bound| bound.min.or(bound.max).is_none_or(|limit| !bound.holds(limit));
         if let Some((measure, _)) = self.bounds.iter().find(|(_, bound)| is_useless(bound)) {
             let problem = format!("give {measure} a min, a max, or both in this order");
             return Err(ConfigError::Value { key: "bounds", problem });
         }
+
         Ok(self)
     }
 

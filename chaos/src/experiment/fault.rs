@@ -203,6 +203,7 @@ impl fmt::Display for Fault {
 impl Fault {
     pub(super) fn check(&self) -> Result<(), ConfigError> {
         use FaultKind::{Kill, RevokeCertificate, Terminate};
+
         let is_instant = matches!(self.kind, Kill {} | Terminate {} | RevokeCertificate {});
         within("faults.at_s", self.at_s, 0.0..=MAX_SECONDS)?;
         within("faults.for_s", self.for_s, if is_instant { 0.0 } else { 0.1 }..=MAX_SECONDS)?;
@@ -211,6 +212,7 @@ impl Fault {
                 "give \"machine\" for cpu-pressure and memory-pressure, and only for them".to_owned();
             return Err(ConfigError::Value { key: "faults.target", problem });
         }
+
         match self.kind {
             FaultKind::CrashLoop { every_s } => within("faults.every_s", every_s, 0.1..=self.for_s),
             FaultKind::Loss { percent } | FaultKind::Corrupt { percent } => {
@@ -241,6 +243,7 @@ pub(crate) fn injected(own: &Member, members: &[Member], active: &[ActiveFault])
         if is_target {
             kind.add_to_process(&mut faults);
         }
+
         let ways = if is_target { [Direction::Out, Direction::In] } else { [Direction::In, Direction::Out] };
         let across = members.iter().filter(|other| targets.contains(&other.id) != is_target);
         for address in across.flat_map(|other| other.raft.iter().chain([&other.grpc])) {
@@ -248,6 +251,7 @@ pub(crate) fn injected(own: &Member, members: &[Member], active: &[ActiveFault])
             links.iter_mut().zip(ways).for_each(|(link, leads)| kind.add_to_link(link, leads));
         }
     }
+
     faults.links.retain(|_, links| *links != <[LinkFaults; 2]>::default());
     faults
 }

@@ -19,23 +19,27 @@ pub(crate) async fn form_groups(
     if nodes == 1 {
         return Ok(());
     }
+
     let coordinators = testbed.members().iter().filter(|member| member.raft.is_some());
     let endpoints: Vec<String> = coordinators.map(|member| member.grpc.clone()).collect();
     let client = Client::new(testbed.env(), &endpoints, ClientOptions::default())?;
     let invalid = |error: &dyn std::error::Error| {
         ChaosError::Experiment(format!("the model cannot run in groups: {error}"))
     };
+
     for served in client.confirmed_status().await?.models {
         let mut spec = model_from_wire(served.model, served.details).map_err(|error| invalid(&error))?;
         client.remove_model(spec.id.as_str(), &spec.version).await?;
         if let Some(engine) = engine.filter(|_| spec.requires.engine().is_none()) {
             spec = spec.with_engine(engine).map_err(|error| invalid(&error))?;
         }
+
         let (model, details) =
             model_to_wire(spec.with_parallelism(ReplicaShape { nodes, tensor: 1, pipeline: nodes, data: 1 }));
         client
             .add_version(AddModelRequest { model: Some(model), details, ..AddModelRequest::default() })
             .await?;
     }
+
     Ok(())
 }

@@ -90,6 +90,7 @@ impl Measure {
         let nodes_that = |holds: fn(&NodeSample) -> bool| {
             distinct(nodes().filter(|(_, node)| holds(node)).map(|(id, _)| id))
         };
+
         match self {
             Self::AnsweredRequests => requests.iter().filter_map(tokens).count() as f64,
             Self::FailedRequests => requests.iter().filter(|one| tokens(one).is_none()).count() as f64,
@@ -166,6 +167,7 @@ fn slowest_clock(Recording { samples, faults, .. }: &Recording) -> u32 {
     for (id, node) in during.flat_map(|sample| &sample.nodes).filter(|(_, node)| node.is_busy) {
         clocks.entry(*id).or_default().extend(node.clock_mhz);
     }
+
     clocks.values_mut().for_each(|clocks| clocks.sort_unstable());
     clocks.values().filter_map(|clocks| clocks.get(clocks.len() / 2).copied()).min().unwrap_or_default()
 }
@@ -204,6 +206,7 @@ fn flat_temperature(samples: &[Sample]) -> Duration {
             longest = longest.max(at.saturating_sub(*since));
         }
     }
+
     longest
 }
 

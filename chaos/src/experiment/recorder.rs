@@ -81,6 +81,7 @@ impl<'a> Recorder<'a> {
             origin: Instant::now(),
             recording: Mutex::default(),
         };
+
         let limit =
             if experiment.cluster.nodes_per_replica > 1 { GROUP_START_TIMEOUT } else { START_TIMEOUT };
         while recorder.origin.elapsed() < limit {
@@ -94,6 +95,7 @@ impl<'a> Recorder<'a> {
             }
             sleep(MIN_PAUSE).await;
         }
+
         Err(ChaosError::NotReady { reason: "it is not in the steady state before any fault".to_owned() })
     }
 
@@ -110,6 +112,7 @@ impl<'a> Recorder<'a> {
                 other => return Err(ChaosError::NoReference { reason: format!("{other:?}") }),
             }
         }
+
         let pause = Duration::from_secs_f64(load.pause_s);
         let spec = LoadSpec { clients: load.clients, model, prompts, deadline: REQUEST_TIMEOUT, pause };
         self.origin = Instant::now();
@@ -127,12 +130,15 @@ impl<'a> Recorder<'a> {
         if endpoints.is_empty() {
             return Err(ChaosError::Experiment("no coordinator is in load.regions: name others".to_owned()));
         }
+
         // A harness that was killed may have left it.
         self.remove_tenant().await?;
+
         let secret = format!("{:016x}{:016x}", self.env.random.next_u64(), self.env.random.next_u64());
         let mut session = operator.open_session().await?;
         session.put_tenant(TENANT, TENANT, None).await?;
         session.put_key(TENANT, TENANT, &secret, None).await?;
+
         operator
             .restrict_tenant(RestrictTenantRequest {
                 tenant: TENANT.to_owned(),
@@ -140,10 +146,12 @@ impl<'a> Recorder<'a> {
                 ..Default::default()
             })
             .await?;
+
         // After a confirmed read, each coordinator knows the key.
         for observer in &self.observers {
             observer.tenant(TENANT).await?;
         }
+
         let action = RegisterAction::Write(TENANT.to_owned());
         self.recording.lock().operations.push(Operation {
             key: TENANT,
@@ -151,6 +159,7 @@ impl<'a> Recorder<'a> {
             invoked: 0,
             returned: Some(0),
         });
+
         let callers =
             clients(&self.env, &endpoints, load.clients, ClientOptions { timeout: Some(REQUEST_TIMEOUT) })?;
         let callers = callers.into_iter().map(|client| client.with_key(&secret));
@@ -194,6 +203,7 @@ impl<'a> Recorder<'a> {
             pause().await;
             session = self.write(client, session).await;
             pause().await;
+
             let invoked = self.micros();
             if let Ok(tenant) = client.tenant(TENANT).await {
                 let action = RegisterAction::Read(tenant.map(|tenant| tenant.display_name));
@@ -214,6 +224,7 @@ impl<'a> Recorder<'a> {
             invoked: self.micros(),
             returned: None,
         });
+
         let written = async {
             let mut session = match session {
                 Some(session) => session,
@@ -221,6 +232,7 @@ impl<'a> Recorder<'a> {
             };
             session.put_tenant(TENANT, &index.to_string(), None).await.map(|_| session)
         };
+
         let session = written.await.inspect_err(|error| tracing::debug!(%error, "write failed")).ok();
         let mut recording = self.recording.lock();
         recording.failed_writes += usize::from(session.is_none());

@@ -130,6 +130,7 @@ fn steady_since(status: &StatusResponse, asked: Duration, steady: SteadyState) -
         model.model.as_ref().is_some_and(|spec| model.replicas.len() == spec.replicas as usize)
             && shards(model).all(is_ready)
     };
+
     let holds = status.leader != 0
         && status.nodes.len() - live.len() <= steady.lost_nodes
         && !status.models.is_empty()
@@ -191,6 +192,7 @@ impl Recording {
             let steady = self.samples.iter().find(|sample| sample.steady_since > Some(faults.end));
             all.push(Disruption { faults, recovered: steady.map(|sample| sample.at) });
         }
+
         all
     }
 

@@ -21,17 +21,20 @@ pub fn report_files(results: &[ExperimentResult]) -> Result<Vec<(String, String)
     for result in results {
         blocks.extend(section(result)?);
     }
+
     let mut files = vec![
         ("report.html".to_owned(), document::html(&blocks)),
         ("report.md".to_owned(), document::markdown(&blocks)),
         ("junit.xml".to_owned(), junit(results)),
         ("baseline.toml".to_owned(), baseline(results)),
     ];
+
     for block in blocks {
         if let Block::Plot { file, svg } = block {
             files.push((file, svg));
         }
     }
+
     Ok(files)
 }
 
@@ -46,6 +49,7 @@ fn overview(results: &[ExperimentResult]) -> Vec<Block> {
         let about = [result.name.clone(), result.verdict().to_owned(), result.runs.len().to_string()];
         about.into_iter().chain(figures.map(|measure| result.summary(measure))).collect()
     };
+
     vec![
         Block::Text(format!("{passed} experiments passed, {failed} failed, {skipped} were skipped.")),
         Block::Text(
@@ -83,14 +87,17 @@ fn section(result: &ExperimentResult) -> Result<Vec<Block>, ChaosError> {
         Block::Text(format!("Verdict: {}", result.verdict())),
         Block::List(result.failures().into_iter().chain(result.skipped.clone()).collect()),
     ];
+
     let measured = result.runs.iter().filter(|run| !run.measures.is_empty());
     let Some(shown) = measured.min_by_key(|run| run.failures.is_empty()) else { return Ok(blocks) };
+
     let svg = shown.timeline.plot().map_err(|error| {
         ChaosError::Experiment(format!(
             "the plot of {} cannot be drawn ({error}): please report this",
             result.name
         ))
     })?;
+
     let rows = Measure::VARIANTS.iter().filter_map(|measure| measure_row(result, *measure)).collect();
     blocks.extend([
         Block::Table { header: &["measure", "value", "bound", "baseline", "change"], rows, has_links: false },
@@ -101,6 +108,7 @@ fn section(result: &ExperimentResult) -> Result<Vec<Block>, ChaosError> {
         Block::List(shown.timeline.event_lines()),
         Block::Plot { file: format!("{}.svg", result.name), svg },
     ]);
+
     Ok(blocks)
 }
 
@@ -110,13 +118,16 @@ fn measure_row(result: &ExperimentResult, measure: Measure) -> Option<Vec<String
     if bound.is_none() && result.values(measure).iter().all(|value| *value == 0.0) {
         return None;
     }
+
     let change = match result.change(measure) {
         Verdict::Same => "same",
         Verdict::Better => "better",
         Verdict::Worse => "worse",
         Verdict::Unknown => "",
     };
+
     let before = result.baseline.get(&measure).map(|values| summary(values)).unwrap_or_default();
+
     // Failures and experiment files use the name.
     let title = format!("{} ({measure})", measure.get_documentation()?);
     Some(vec![title, result.summary(measure), bound.unwrap_or_default(), before, change.to_owned()])
@@ -132,10 +143,12 @@ fn junit(results: &[ExperimentResult]) -> String {
             }
             (None, None) => String::new(),
         };
+
         let name = escape(&result.name);
         let time = result.runs.iter().fold(0.0, |sum, run| sum + run.timeline.seconds);
         format!("  <testcase classname=\"chaos\" name=\"{name}\" time=\"{time:.1}\">{outcome}</testcase>\n")
     };
+
     let tests = results.len();
     let failures = count(results, "FAILED");
     let skipped = count(results, "skipped");
@@ -155,5 +168,6 @@ fn baseline(results: &[ExperimentResult]) -> String {
             text += &format!("{measure} = {:?}\n", result.values(*measure));
         }
     }
+
     text
 }

@@ -44,6 +44,7 @@ impl RunResult {
         let violated = INVARIANTS
             .iter()
             .filter_map(|one| Some((one.name.to_owned(), (one.violation)(experiment, recording)?)));
+
         let missed = experiment.bounds.iter().filter(|(measure, bound)| !bound.holds(measures[measure]));
         let missed = missed.map(|(measure, bound)| {
             (measure.to_string(), format!("{}, and must be {bound}", measures[measure]))
@@ -117,12 +118,14 @@ impl ExperimentResult {
         let Some(now) = now else {
             return Verdict::Unknown;
         };
+
         let Some(before) = before else {
             return Verdict::Unknown;
         };
         let Some(is_better_higher) = measure.is_better_higher() else {
             return Verdict::Unknown;
         };
+
         match (now.exceeds(&before), before.exceeds(&now)) {
             (false, false) => Verdict::Same,
             (is_higher, _) if is_higher == is_better_higher => Verdict::Better,
@@ -178,6 +181,7 @@ impl Median {
             values.sort_by(f64::total_cmp);
             values[values.len() / 2].midpoint(values[(values.len() - 1) / 2])
         };
+
         let random = SeededRandom::new(1);
         let resample =
             |_| median(values.iter().map(|_| values[random.next_u64() as usize % values.len()]).collect());

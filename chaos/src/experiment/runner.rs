@@ -60,6 +60,7 @@ fn schedule(experiment: &Experiment) -> BTreeSet<(Duration, Step, usize)> {
             (begin, Step::Begin, index),
             (begin + length.max(Duration::from_millis(1)), Step::End, index),
         ]);
+
         if let FaultKind::CrashLoop { every_s } = fault.kind {
             let later = (1..)
                 .map(|count| Duration::from_secs_f64(every_s) * count)
@@ -67,6 +68,7 @@ fn schedule(experiment: &Experiment) -> BTreeSet<(Duration, Step, usize)> {
             steps.extend(later.map(|after| (begin + after, Step::Repeat, index)));
         }
     }
+
     steps
 }
 
@@ -101,12 +103,14 @@ impl<'a> ActiveFaults<'a> {
             .chain(&targets)
             .collect::<BTreeSet<_>>()
             .len();
+
         if hit > limit {
             return Err(ChaosError::Experiment(format!(
                 "{hit} processes would have a fault at {} s, and the blast radius is {limit}: raise blast_radius.processes, or name fewer",
                 fault.at_s
             )));
         }
+
         for other in
             self.faults.values().filter(|other| fault.kind.ends(other.kind) || other.kind.ends(fault.kind))
         {
@@ -117,6 +121,7 @@ impl<'a> ActiveFaults<'a> {
                 )));
             }
         }
+
         self.faults.insert(index, ActiveFault { kind: fault.kind, targets: targets.clone() });
         Ok(if targets.is_empty() { FaultTarget::Machine } else { FaultTarget::Processes(targets) })
     }
@@ -147,6 +152,7 @@ pub fn check_targets(experiment: &Experiment) -> Result<(), ChaosError> {
         ready: ready.clone(),
         ..Default::default()
     };
+
     let mut now = [Sample { nodes: (0..).zip(nodes.iter().map(node)).collect(), ..Sample::default() }];
     let mut outcome = Ok(());
     for (seed, leader) in (0..TRIALS).zip(coordinators.iter().cycle()) {
@@ -156,6 +162,7 @@ pub fn check_targets(experiment: &Experiment) -> Result<(), ChaosError> {
             Err(error) => outcome = Err(error),
         }
     }
+
     outcome
 }
 
@@ -174,6 +181,7 @@ fn pin(
             Step::Repeat => {}
         }
     }
+
     Ok(pinned)
 }
 
@@ -191,12 +199,15 @@ pub(crate) async fn run(
         never = Box::pin(recorder.record(&load)) => match never {},
         outcome = Box::pin(runner.run()) => outcome,
     };
+
     let last_requests = load.stop().await;
     if let Err(error) = recorder.remove_tenant().await {
         tracing::info!(%error, "failed to remove the experiment's tenant; it stays until the next experiment");
     }
+
     let mut recording = recorder.recording.into_inner();
     recording.requests.extend(last_requests);
+
     let since_origin = |(at, fence): (Instant, _)| Some((at.checked_duration_since(recorder.origin)?, fence));
     recording.served = testbed.served().into_iter().filter_map(since_origin).collect();
     recording.flood_refusals = testbed.flood_refusals();
@@ -217,6 +228,7 @@ impl<T: Testbed> Runner<'_, T> {
         let outcome = self.inject().await;
         self.testbed.apply(&[]).await?;
         outcome?;
+
         let ended = self.recorder.origin.elapsed();
         self.recorder
             .recording
@@ -224,10 +236,12 @@ impl<T: Testbed> Runner<'_, T> {
             .faults
             .iter_mut()
             .for_each(|fault| fault.during.end = fault.during.end.min(ended));
+
         let limit = Instant::now() + Duration::from_secs_f64(self.active.experiment.steady_state.within_s);
         while !has_recovered(&self.recorder.recording.lock()) && Instant::now() < limit {
             sleep(self.recorder.pause()).await;
         }
+
         sleep(AFTERMATH).await;
         self.recorder.recording.lock().restarts = self.testbed.restarts();
         Ok(())
@@ -242,14 +256,17 @@ impl<T: Testbed> Runner<'_, T> {
                     return Ok(());
                 }
             }
+
             self.execute(step, index).await?;
         }
+
         Ok(())
     }
 
     fn must_abort(&mut self) -> bool {
         let mut recording = self.recorder.recording.lock();
         recording.restarts = self.testbed.restarts();
+
         let exceeded =
             self.active.experiment.abort.iter().find(|(measure, limit)| measure.of(&recording) > **limit);
         let now = self.recorder.origin.elapsed();
@@ -269,16 +286,19 @@ impl<T: Testbed> Runner<'_, T> {
             self.records.insert(index, recording.faults.len());
             recording.faults.push(FaultRecord { description, during: origin.elapsed()..Duration::MAX });
         }
+
         if step == Step::End {
             self.active.faults.remove(&index);
         } else {
             self.testbed.trigger(&self.active.faults[&index]).await?;
         }
+
         self.testbed.apply(&Vec::from_iter(self.active.faults.values().cloned())).await?;
         if step == Step::End {
             tracing::info!(at = ?origin.elapsed(), %kind, "fault ends");
             recording.lock().faults[self.records[&index]].during.end = origin.elapsed();
         }
+
         Ok(())
     }
 }

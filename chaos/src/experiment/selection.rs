@@ -80,10 +80,12 @@ impl TryFrom<String> for FaultTarget {
         if let Some(region) = text.strip_prefix("region:") {
             return Ok(Self::Region(region.trim().to_owned()));
         }
+
         let ids: BTreeSet<String> = text.split(',').map(|id| id.trim().to_owned()).collect();
         if ids.iter().all(|id| id.starts_with("node-") || id.starts_with("coordinator-")) {
             return Ok(Self::Processes(ids));
         }
+
         let words = WORDS.map(|(word, _)| word).join(", ");
         Err(format!(
             "{text:?} is not a valid target: give {words}, region:NAME, or ids such as \"node-1, coordinator-2\""
@@ -122,11 +124,13 @@ impl FaultTarget {
             Self::Processes(ids) => ids.contains(&member.id),
         };
         let mut found: Vec<&Member> = members.iter().filter(fits).collect();
+
         let needed = match self {
             Self::Machine => 0,
             Self::Processes(ids) => ids.len(),
             _ => 1,
         };
+
         if found.len() < needed {
             let known =
                 Vec::from_iter(members.iter().map(|member| format!("{} in {}", member.id, member.region)));
@@ -135,12 +139,14 @@ impl FaultTarget {
                 known.join(", ")
             ));
         }
+
         if matches!(self, Self::Follower | Self::Node) {
             let first = random as usize % found.len();
             found.rotate_left(first);
             found.sort_by_key(|member| node(member).is_some_and(|node| !node.is_busy));
             found.truncate(1);
         }
+
         Ok(found.into_iter().map(|member| member.id.clone()).collect())
     }
 }

@@ -34,6 +34,7 @@ fn sample(second: u64) -> Sample {
         celsius: Some(30.0 + (second % 2) as f64),
         ..NodeSample::default()
     };
+
     Sample {
         at: at(second),
         steady_since: Some(at(second)),
@@ -61,6 +62,7 @@ fn sound() -> Recording {
         },
         outcome: RequestOutcome::Answered(answer.clone()),
     };
+
     let operation = |half: u64| {
         let value = (half / 2).to_string();
         let invoked = half * 500_000;
@@ -71,6 +73,7 @@ fn sound() -> Recording {
         };
         Operation { key: "k", action, invoked, returned: Some(invoked + 1) }
     };
+
     Recording {
         references: vec![answer.clone()],
         requests: (0..100).map(request).collect(),
@@ -108,6 +111,7 @@ fn each_invariant_finds_its_mistakes_and_no_others() {
     let mut experiment = Experiment::default();
     experiment.cluster.memory_mib = Some(1);
     experiment.load.regions = vec![Region::new("a").unwrap()];
+
     let planted: [(&str, Plant); 18] = [
         ("exact streams", |run| run.references[0].tokens[1] = 3),
         ("exact streams", |run| break_off(run, 2, "a")),
@@ -150,9 +154,11 @@ fn each_invariant_finds_its_mistakes_and_no_others() {
         ("recovery", |run| run.operations.truncate(6)),
     ];
     assert!(INVARIANTS.iter().all(|invariant| planted.iter().any(|(name, _)| *name == invariant.name)));
+
     for (name, plant) in planted {
         assert_eq!(failures(&experiment, plant), [name]);
     }
+
     let harmless: [Plant; 6] = [
         |_| {},
         // A failure during a fault, or soon after it, is a matter of bounds.
@@ -180,6 +186,7 @@ fn each_invariant_finds_its_mistakes_and_no_others() {
             run.requests.truncate(5);
         },
     ];
+
     for (index, plant) in harmless.into_iter().enumerate() {
         assert_eq!(failures(&experiment, plant), [""; 0], "{index}");
     }
@@ -248,6 +255,7 @@ fn every_bound_of_every_shipped_experiment_can_fail() {
         // A minimum tells that the fault has had an effect, so a run without one misses it.
         let without_effect = failures(&experiment, |_| {});
         assert!(!without_effect.is_empty(), "{} passes without any effect of its faults", experiment.name);
+
         for (measure, bound) in &experiment.bounds {
             let name = measure.to_string();
             let with_mistake = failures(&experiment, |run| plant(*measure, run));
@@ -265,6 +273,7 @@ fn every_file_is_shipped_with_a_baseline_and_the_manual_has_its_words() {
     let experiments = shipped().unwrap();
     assert_eq!(files, experiments.iter().map(|one| one.name.clone()).collect());
     assert_eq!(files, shipped_baseline().unwrap().into_keys().collect());
+
     let kinds =
         experiments.iter().flat_map(|one| &one.faults).map(|fault| <&str>::from(fault.kind).to_owned());
     for word in kinds.chain(Measure::VARIANTS.iter().map(ToString::to_string)) {
@@ -279,6 +288,7 @@ fn only_enough_runs_that_are_clearly_worse_than_the_baseline_fail() {
             measures: [(Measure::RecoveryS, *value)].into(),
             ..RunResult::default()
         };
+
         let baseline = [(Measure::RecoveryS, vec![2.0, 2.1, 2.2, 2.3, 2.4])].into();
         ExperimentResult {
             runs: values.iter().map(run).collect(),
@@ -287,9 +297,11 @@ fn only_enough_runs_that_are_clearly_worse_than_the_baseline_fail() {
         }
     };
     assert_eq!(result(&[4.0; 5]).verdict(), "FAILED");
+
     for values in [&[4.0; 3][..], &[2.6; 5], &[1.0; 5], &[2.0, 4.0, 4.0, 4.0, 4.0]] {
         assert_eq!(result(values).verdict(), "passed", "{values:?}");
     }
+
     // By the binomial distribution, the interval of the median of 101 values reaches ten of them to each side.
     assert_eq!(
         result(&Vec::from_iter((0..=100).map(f64::from))).summary(Measure::RecoveryS),
@@ -325,6 +337,7 @@ fn targets_must_fit_the_cluster_and_no_restart_may_end_another_fault() {
         let experiment = Experiment { faults: faults.iter().map(fault).collect(), ..Experiment::default() };
         check_targets(&experiment).err().map(|error| error.to_string()).unwrap_or_default()
     };
+
     assert!(check(&[(0.0, kill, "node-9")]).contains("not found"));
     assert!(check(&[(0.0, kill, "region:typo")]).contains("not found"));
     assert!(check(&[(0.0, kill, "followers")]).contains("blast radius"));

@@ -49,6 +49,7 @@ impl Timeline {
             let these = requests.iter().filter(move |request| tokens(request).is_some() == is_answered);
             these.map(|one| (one.end.as_secs_f64(), longest_pause(one).as_millis() as f64)).collect()
         };
+
         let writes =
             operations.iter().filter(|operation| matches!(operation.action, RegisterAction::Write(_)));
         let writes = writes
@@ -58,12 +59,14 @@ impl Timeline {
             ("write", writes.collect()),
             ("failed request", waits(false)),
         ];
+
         let mut celsius: BTreeMap<String, Vec<_>> = BTreeMap::new();
         for Sample { at, nodes, .. } in samples {
             for (id, degrees) in nodes.iter().filter_map(|(id, node)| Some((id, node.celsius?))) {
                 celsius.entry(format!("node-{id}")).or_default().push((at.as_secs_f64(), degrees));
             }
         }
+
         Self {
             seconds: requests.iter().map(|request| request.end).fold(recording.end(), Ord::max).as_secs_f64(),
             faults: faults
@@ -94,14 +97,17 @@ impl Timeline {
         let mut svg = String::new();
         let area = SVGBackend::with_string(&mut svg, SIZE).into_drawing_area();
         area.fill(&WHITE)?;
+
         let panels = [
             ("latency, ms", &self.latency_ms, false),
             ("tokens a second", &self.tokens_per_second, true),
             ("GPUs, °C", &self.celsius, true),
         ];
+
         for (panel, (title, series, is_line)) in area.split_evenly((3, 1)).into_iter().zip(panels) {
             self.draw(&panel, title, series, is_line)?;
         }
+
         area.present()?;
         drop(area);
         Ok(svg)
@@ -118,21 +124,25 @@ impl Timeline {
             series.iter().flat_map(|(_, points)| points).map(|point| point.1).fold(1.0, f64::max) * 1.25;
         let mut builder = ChartBuilder::on(area);
         builder.margin(6).margin_right(LEGEND_WIDTH).x_label_area_size(22).y_label_area_size(60);
+
         let mut chart = builder.build_cartesian_2d(0.0..self.seconds.max(1.0), 0.0..top)?;
         let seconds = |at: &f64| format!("{at} s");
         let whole = |value: &f64| format!("{value:.0}");
         let mut axes = chart.configure_mesh();
         axes.disable_mesh().y_desc(title).y_labels(5).label_style(FONT);
         axes.x_label_formatter(&seconds).y_label_formatter(&whole).draw()?;
+
         let shade =
             |(from, to): &(f64, f64)| Rectangle::new([(*from, 0.0), (*to, top)], SHADE.mix(0.15).filled());
         chart.draw_series(self.faults.iter().map(shade))?;
+
         for (number, (at, _)) in (1..=MAX_EVENTS).zip(&self.events) {
             chart.draw_series(LineSeries::new([(*at, 0.0), (*at, top)], BLACK.mix(0.25)))?;
             // Events at the same moment must not hide each other's numbers.
             let height = top * (1.0 - 0.09 * ((number - 1) % 4) as f64);
             chart.draw_series((!is_line).then(|| Text::new(number.to_string(), (*at, height), FONT)))?;
         }
+
         let shown = series.iter().zip(COLOURS.iter().cycle()).filter(|(one, _)| !one.1.is_empty());
         for (row, ((name, points), colour)) in (0..).zip(shown) {
             if is_line {
@@ -140,11 +150,13 @@ impl Timeline {
             } else {
                 chart.draw_series(points.iter().map(|point| Circle::new(*point, 3, colour.filled())))?;
             }
+
             let x = (SIZE.0 - LEGEND_WIDTH) as i32 + 16;
             let y = 14 + 16 * row;
             area.draw(&Circle::new((x, y), 4, colour.filled()))?;
             area.draw(&Text::new(name.as_str(), (x + 10, y - 5), FONT))?;
         }
+
         Ok(())
     }
 }
@@ -153,11 +165,13 @@ fn throughput(requests: &[RequestRecord], seconds: f64) -> Vec<(f64, f64)> {
     let mut points = Vec::from_iter(
         (0..(seconds / INTERVAL_S) as u32).map(|index| ((f64::from(index) + 0.5) * INTERVAL_S, 0.0)),
     );
+
     for at in requests.iter().flat_map(|one| one.stream.token_times.iter().map(|after| one.start + *after)) {
         if let Some((_, rate)) = points.get_mut((at.as_secs_f64() / INTERVAL_S) as usize) {
             *rate += 1.0 / INTERVAL_S;
         }
     }
+
     points
 }
 
@@ -168,8 +182,10 @@ fn events(recording: &Recording) -> Vec<(f64, String)> {
     for ((_, before), (at, now)) in facts.iter().zip(facts.iter().skip(1)) {
         events.extend(now.difference(before).map(|fact| (*at, fact.clone())));
     }
+
     let recoveries = recording.disruptions().into_iter().filter_map(|disruption| disruption.recovered);
     events.extend(recoveries.map(|at| (at, "the cluster is steady again".to_owned())));
+
     let mut told = BTreeSet::new();
     for request in recording.requests.iter().filter(|request| tokens(request).is_none()) {
         let why = if let RequestOutcome::Refused { message, .. } = &request.outcome {
@@ -179,6 +195,7 @@ fn events(recording: &Recording) -> Vec<(f64, String)> {
         };
         events.extend(told.insert(why).then(|| (request.end, format!("a request fails: {why}"))));
     }
+
     events.sort_by_key(|(at, _)| *at);
     events.into_iter().map(|(at, what)| (at.as_secs_f64(), what)).collect()
 }
@@ -192,9 +209,11 @@ fn facts(sample: &Sample) -> BTreeSet<String> {
             node.is_restricted.then(|| format!("a GPU of node-{id} gets less work because of its health")),
         );
     }
+
     facts.extend(sample.failed_regions.iter().map(|region| format!("region {region} is declared lost")));
     facts.extend(
         sample.shards.iter().map(|shard| format!("{} is placed on node-{}", shard.fence.replica, shard.node)),
     );
+
     facts
 }

@@ -31,6 +31,7 @@ impl Machine {
             let bytes = disk.read(Path::new(path)).unwrap_or_default();
             String::from_utf8_lossy(&bytes).trim().to_owned()
         };
+
         let memory = field(&read("/proc/meminfo"), "MemTotal").unwrap_or_default();
         let kib: f64 = memory.trim_end_matches("kB").trim().parse().unwrap_or_default();
         let load = read("/proc/loadavg");

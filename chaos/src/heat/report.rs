@@ -60,6 +60,7 @@ pub fn write(study: &Study, disk: &dyn Disk, folder: &Path, rows: &Path) -> Resu
     for plot in &plots {
         file(folder.join(&plot.file), &plot.svg)?;
     }
+
     file(folder.join("report.md"), &markdown(study, plots.iter().map(|plot| plot.file.as_str())))?;
     file(folder.join("study.json"), &serde_json::to_string_pretty(study)?)?;
     file(rows.join("heat.json"), &serde_json::to_string_pretty(&benchmark(study))?)
@@ -78,6 +79,7 @@ fn benchmark(study: &Study) -> Value {
         let (ours, theirs): (Vec<_>, Vec<_>) = pairs.into_iter().unzip();
         row(metric.name(), metric, &ours.concat(), &theirs.concat(), None)
     });
+
     let mut rows: Vec<Value> = overall.collect();
     for scenario in &study.scenarios {
         for (stage, metric) in
@@ -91,6 +93,7 @@ fn benchmark(study: &Study) -> Value {
             );
         }
     }
+
     json!({
         "bench": "heat", "scale": study.scale, "seeds": study.seeds, "machine": study.machine, "rows": rows,
     })

@@ -183,11 +183,14 @@ pub(super) fn evaluate(stage: &Stage, all: &[PolicyRuns]) -> Option<StageResults
     let mut hours: Vec<_> = stage.spans.iter().map(|span| (span.from, span.to)).collect();
     hours.sort_by(|(one, _), (other, _)| one.total_cmp(other));
     hours.dedup();
+
     let baseline_throttling = baseline.mean(|outcome| outcome.clock_limits_under_load.thermal_share());
     let mut checks = requirements(helixflow, baseline);
     checks.extend(targets(helixflow, baseline));
+
     let capped = [Policy::ClockCap, Policy::PowerCap].into_iter();
     checks.extend(capped.filter_map(|policy| Some(goodput_above(helixflow, of(policy)?))));
+
     Some(StageResults {
         key: stage.key,
         description: stage.description,
@@ -254,6 +257,7 @@ fn goodput_above(helixflow: &PolicyRuns, other: &PolicyRuns) -> Check {
     let theirs = other.mean(FleetOutcome::goodput).max(f64::MIN_POSITIVE);
     let [mean, low, high] =
         [difference.mean, difference.low, difference.high].map(|value| value / theirs * 100.0);
+
     let sum = |runs: &PolicyRuns, of: fn(&FleetOutcome) -> u64| runs.outcomes.iter().map(of).sum::<u64>();
     let missed =
         |runs: &PolicyRuns| sum(runs, |outcome| outcome.requests) - sum(runs, |outcome| outcome.good);
@@ -298,6 +302,7 @@ mod tests {
         let cap = runs(Policy::ClockCap, [0.0; 3].map(|throttled| outcome(throttled, 850, 40.0)));
         let results = evaluate(&stage, &[baseline, runs(Policy::HelixFlow, helixflow), cap]).unwrap();
         assert!(results.is_relevant && results.baseline_throttling > 0.05);
+
         results.checks.iter().map(|check| check.holds).collect()
     }
 

@@ -72,6 +72,7 @@ mod tests {
         let files = std::fs::read_dir(folder).unwrap().map(|file| file.unwrap().file_name());
         let mut found: Vec<String> = files.map(|file| file.to_str().unwrap().replace(".toml", "")).collect();
         found.sort();
+
         let mut known = names();
         known.sort_unstable();
         assert_eq!(found, known);
@@ -85,6 +86,7 @@ mod tests {
         {
             assert!(read(&text.replace(right, wrong)).is_err(), "{wrong}");
         }
+
         assert!(matches!(load("winter"), Err(StudyError::UnknownScenario { .. })));
     }
 }

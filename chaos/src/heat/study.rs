@@ -77,6 +77,7 @@ impl Study {
                 (true, true) => "met",
                 (true, false) => "MISSED",
             };
+
             let kind = if check.is_required { "requirement" } else { "target" };
             let criterion = format!("{kind}: {}", check.criterion);
             [scenario.name.clone(), stage.key.to_owned(), criterion, check.result.clone(), verdict.to_owned()]
@@ -125,6 +126,7 @@ pub fn study(
         let scenario = scenarios::load(name)?;
         plans.push(Plan { stages: stages(&scenario, scale, seeds), scenario, settings: Vec::new() });
     }
+
     choose_caps(&mut plans, threads, on_progress)?;
     let mut jobs = Vec::new();
     for Plan { scenario, stages, settings } in &plans {
@@ -134,6 +136,7 @@ pub fn study(
             jobs.extend(runs.map(|(seed, span)| Job { scenario, span: *span, setting, seed }));
         }
     }
+
     let mut outcomes = run_jobs(&jobs, threads, on_progress)?.into_iter();
     let mut results = |Plan { scenario, stages, settings }: &Plan| {
         let stages = stages.iter().filter_map(|stage| {
@@ -164,11 +167,13 @@ fn choose_caps(
             |setting: &Setting| Job { scenario: &plan.scenario, span, setting: *setting, seed: trials::SEED };
         jobs.extend(tried.iter().map(trial));
     }
+
     let mut outcomes = run_jobs(&jobs, threads, on_progress)?.into_iter();
     for plan in plans {
         let trials: Vec<_> = tried.iter().copied().zip(outcomes.by_ref()).collect();
         plan.settings = Policy::ALL.map(|policy| best_setting(policy, &trials)).into();
     }
+
     Ok(())
 }
 

@@ -46,6 +46,7 @@ mod tests {
             outcome.clock_limits.thermal = throttled;
             (clock(share), outcome)
         };
+
         let trials = [
             (0.95, 99_980, 0.0),
             (0.9, 100_000, 9.0),

@@ -56,11 +56,13 @@ impl Network for FaultyNetwork {
             faults: self.faults.clone(),
             random: Arc::clone(&self.random),
         });
+
         Box::pin(async move {
             // The handshake of TCP takes a round trip.
             for link in [&there, &back] {
                 link.wait_for_arrival(Instant::now() + link.delay(link.current())).await;
             }
+
             let server = self.inner.connect(address.clone()).await?;
             let local = server.local_address();
             let (client, proxy) = duplex(PACKET_BYTES);
@@ -114,6 +116,7 @@ impl Link {
             self.wait_for_arrival(Instant::now()).await;
             to.shutdown().await
         };
+
         // Both ends notice a broken connection themselves.
         let _ = tokio::try_join!(biased; self.send(from, sent), deliver);
     }
@@ -133,10 +136,12 @@ impl Link {
                 let bit = self.random.next_u64() as usize % (length * 8);
                 packet[bit / 8] ^= 1 << (bit % 8);
             }
+
             let micros = (length as u64 * 8000).checked_div(faults.kbit.into()).unwrap_or_default();
             busy_until = busy_until.max(Instant::now()) + Duration::from_micros(micros);
             sent.send((busy_until + self.delay(faults), packet)).await.map_err(io::Error::other)?;
         }
+
         Ok(())
     }
 }

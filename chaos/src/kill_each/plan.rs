@@ -54,6 +54,7 @@ pub fn kill_each(processes: &[ProcessRecord], rounds: u16, clients: u16, seed: u
         }
         ids.into_iter().map(move |id| Step { round, victim: id.to_owned() })
     };
+
     let prompts = prompts(seed, PROMPTS, TOKENS);
     ExperimentPlan { seed, clients, prompts, steps: (1..=rounds).flat_map(steps).collect() }
 }

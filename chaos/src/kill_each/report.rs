@@ -92,9 +92,11 @@ fn row(kill: &Kill, end: Duration, requests: &[RequestRecord]) -> FaultRow {
         recovery_ms: kill.recovery.as_ref().map(|recovery| millis(recovery.at.saturating_sub(kill.at))),
         longest_gap_ms: 0,
     };
+
     for request in requests.iter().filter(|request| request.end >= kill.at && request.end < end) {
         row.requests += 1;
         row.longest_gap_ms = row.longest_gap_ms.max(millis(request.longest_gap));
+
         if let RequestOutcome::Answered(_) = request.outcome {
             row.ok += 1;
         } else {
@@ -102,6 +104,7 @@ fn row(kill: &Kill, end: Duration, requests: &[RequestRecord]) -> FaultRow {
             row.last_failure_ms = row.last_failure_ms.max(Some(millis(request.end.saturating_sub(kill.at))));
         }
     }
+
     row
 }
 
@@ -123,6 +126,7 @@ impl fmt::Display for Report {
             "recovery",
             "longest gap",
         ]);
+
         let milliseconds = |time: Option<u64>| time.map_or_else(|| "-".to_owned(), |ms| format!("{ms} ms"));
         for row in &self.steps {
             let failed: Vec<String> =
@@ -138,11 +142,13 @@ impl fmt::Display for Report {
                 milliseconds(Some(row.longest_gap_ms)),
             ]);
         }
+
         for column in [0, 2, 3, 5, 6, 7] {
             if let Some(column) = table.column_mut(column) {
                 column.set_cell_alignment(CellAlignment::Right);
             }
         }
+
         writeln!(f, "{table}")?;
         writeln!(
             f,
@@ -152,9 +158,11 @@ impl fmt::Display for Report {
             self.requests,
             self.seed
         )?;
+
         if self.holds() {
             return writeln!(f, "every invariant held");
         }
+
         writeln!(f, "{} invariants broken:", self.broken.len())?;
         self.broken.iter().try_for_each(|broken| writeln!(f, "  {broken}"))
     }
@@ -173,6 +181,7 @@ mod tests {
         failed.outcome =
             RequestOutcome::ConnectionLost { endpoint: sample::ADDRESS.to_owned(), response_started: true };
         history.requests.push(failed);
+
         let plan = kill_each(&[history.kills[0].victim.clone()], 1, 1, 1);
         let report = Report::new(&plan, &history);
         let row = &report.steps[0];

@@ -33,6 +33,7 @@ pub async fn run(
         Experiment { cluster, plan, on_progress, origin: Instant::now(), history: History::default() };
     let model = experiment.served_model().await?;
     experiment.record_references(&model).await?;
+
     let spec = LoadSpec {
         clients: plan.clients,
         model,
@@ -40,6 +41,7 @@ pub async fn run(
         deadline: DEADLINE,
         ..LoadSpec::default()
     };
+
     let load = LoadGenerator::start(cluster.env(), &cluster.endpoints()?, &spec, experiment.origin)?;
     for step in &plan.steps {
         // Another fault before the cluster has recovered would test something else.
@@ -47,6 +49,7 @@ pub async fn run(
             break;
         }
     }
+
     experiment.report_progress("waiting for the last requests");
     experiment.wait_for_load(&load).await;
     experiment.history.requests = load.stop().await;
@@ -79,6 +82,7 @@ impl Experiment<'_> {
             }
             model = snapshot.models.into_keys().next().map(|(id, _)| id);
         }
+
         model.ok_or_else(no_coordinator)
     }
 
@@ -96,6 +100,7 @@ impl Experiment<'_> {
                 other => return Err(ChaosError::NoReference { reason: format!("{other:?}") }),
             }
         }
+
         Ok(())
     }
 
@@ -107,6 +112,7 @@ impl Experiment<'_> {
                 sleep(POLL).await;
             }
         };
+
         // Requests time out by themselves; one that does not is recorded as hung.
         let _ = timeout(DEADLINE * SETTLING_DEADLINES, all_completed).await;
     }
@@ -116,11 +122,14 @@ impl Experiment<'_> {
         let Step { round, victim } = step;
         self.report_progress(format!("round {round}: sending requests"));
         self.wait_for_load(load).await;
+
         let victim = self.process(victim)?;
         let before = self.cluster.status(&self.observer(&victim)?).await?;
         self.report_progress(format!("round {round}: killed {}, waiting for its recovery", victim.id));
+
         let at = self.origin.elapsed();
         self.cluster.signal(&victim, Signal::KILL)?;
+
         let recovery = timeout(RECOVERY_BOUND, self.wait_for_recovery(&victim, &before)).await.ok();
         let has_recovered = recovery.is_some();
         self.history.kills.push(Kill { round: *round, victim, at, before, recovery });
@@ -146,14 +155,17 @@ impl Experiment<'_> {
         let mut restarted: Option<(ProcessRecord, Instant)> = None;
         loop {
             sleep(POLL).await;
+
             // The record may lack the process until it is started again.
             let Ok(process) = self.process(&victim.id) else { continue };
             if process.pid == 0 || process.pid == victim.pid {
                 continue;
             }
+
             if restarted.as_ref().is_none_or(|(known, _)| known.pid != process.pid) {
                 restarted = Some((process.clone(), Instant::now()));
             }
+
             let uptime = restarted.as_ref().map_or(Duration::ZERO, |(_, start)| start.elapsed());
             if let Some(after) = self.confirm_recovery(&process, before, uptime).await {
                 return Recovery { at: self.origin.elapsed(), process, after };
@@ -172,6 +184,7 @@ impl Experiment<'_> {
             ProcessRole::Coordinator => vec![process.grpc.clone()],
             ProcessRole::Node => self.cluster.endpoints().ok()?,
         };
+
         let mut first = None;
         for endpoint in observers {
             let snapshot = self.cluster.status(&endpoint).await.ok()?;
@@ -180,6 +193,7 @@ impl Experiment<'_> {
             }
             first.get_or_insert(snapshot);
         }
+
         first
     }
 
@@ -196,10 +210,12 @@ impl Experiment<'_> {
                     sleep(POLL).await;
                 }
             };
+
             // The last status is recorded whether it is healthy or not.
             let _ = timeout(RECOVERY_BOUND, healthy).await;
             self.history.final_status.insert(endpoint, last);
         }
+
         Ok(())
     }
 }
@@ -242,6 +258,7 @@ mod tests {
             )]),
             ..Snapshot::default()
         };
+
         let uptime = Duration::from_secs(2);
         let has_recovered =
             |age| shows_recovery(&snapshot(Duration::from_secs(age)), &process, &Snapshot::default(), uptime);

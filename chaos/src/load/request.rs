@@ -30,6 +30,7 @@ pub(crate) async fn send(client: &Client, model: &str, prompt: &Prompt, deadline
         Ok(Err(error)) => failure(&error, response.started),
         Err(_) => RequestOutcome::Hung,
     };
+
     let stream = StreamRecord { partial: response.answer, ..response.stream };
     RequestResult { outcome, longest_gap: response.longest_gap, stream }
 }
@@ -52,6 +53,7 @@ impl ResponseReader {
             seed: Some(prompt.seed),
             ..GenerateRequest::default()
         };
+
         let sent = Instant::now();
         let mut stream: TokenStream = client.generate(request).await?;
         self.started = true;
@@ -73,6 +75,7 @@ impl ResponseReader {
                 Event::ChoiceEnd(_) => {}
             }
         }
+
         Ok(())
     }
 
@@ -91,6 +94,7 @@ fn failure(error: &ClientError, response_started: bool) -> RequestOutcome {
         let message = status.message().to_owned();
         return RequestOutcome::Refused { code, reason, message };
     }
+
     let endpoint = match error {
         ClientError::Call { endpoint, .. } | ClientError::Truncated { endpoint } => endpoint.clone(),
         ClientError::NoEndpoint => String::new(),

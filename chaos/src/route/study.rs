@@ -98,6 +98,7 @@ pub fn route_study(
         };
         Ok(times(*balancer, route(&workload.requests, &fleet, *balancer)?))
     };
+
     let mut done = 0;
     let results = run_parallel(&jobs, *threads, simulate, &mut |(workload, _)| {
         done += 1;
@@ -114,6 +115,7 @@ pub fn route_study(
             policies: results.by_ref().take(policies.len()).collect::<Result<_, _>>()?,
         })
     });
+
     let workloads = workloads.collect::<Result<_, _>>()?;
     let is_unequal = speeds.windows(2).any(|pair| pair[0] != pair[1]);
     Ok(RouteStudy {

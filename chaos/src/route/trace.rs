@@ -60,9 +60,11 @@ pub fn read_trace(bytes: &[u8], speed: f64) -> Result<Vec<TracedRequest>, Invali
         if input_length.max(output_length) > MAX_TOKENS {
             return Err(wrong(format!("a length is above {MAX_TOKENS} tokens")));
         }
+
         let arrival = timestamp as f64 / 1000.0 / speed;
         requests.push(TracedRequest::new(arrival, input_length, output_length, hash_ids)?);
     }
+
     requests.sort_by(|one, other| one.arrival.total_cmp(&other.arrival));
     if requests.is_empty() { Err(InvalidTrace::Empty) } else { Ok(requests) }
 }
@@ -88,6 +90,7 @@ mod tests {
         let plain = read_trace(LINES.join("\n").as_bytes(), 2.0).unwrap();
         assert_eq!(plain.iter().map(|one| one.arrival).collect::<Vec<_>>(), [0.0, 0.25, 1.0]);
         assert_eq!((plain[2].prompt, plain[2].answer, plain[2].blocks.len()), (1100, 5, 3));
+
         for text in
             [LINES.join("\n") + "\n", LINES.join("\r\n"), format!("\u{feff}{}\r\n\r\n", LINES.join("\r\n"))]
         {

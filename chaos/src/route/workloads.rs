@@ -59,8 +59,10 @@ pub fn own_workloads(
             WARM_UP,
         ));
     }
+
     for (name, conversations, rate) in CONVERSATIONS {
         let rate = capacity * rate;
+
         // Longer prompts take longer to simulate.
         let seconds =
             seconds(rate * (conversations.longest / AGENTS.longest).powi(2), WARM_UP_OF_CONVERSATIONS);
@@ -70,5 +72,6 @@ pub fn own_workloads(
             WARM_UP_OF_CONVERSATIONS,
         ));
     }
+
     Ok(workloads)
 }

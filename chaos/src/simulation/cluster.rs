@@ -86,11 +86,13 @@ impl SimulatedCluster {
             endpoints,
             bug,
         });
+
         let start = |(member, number): (&Member, u16)| Machine::start(member.clone(), number.into(), &world);
         let distances = experiment.cluster.regions.iter().map(|region| {
             let inside = members.iter().filter(|member| member.region == region.as_str());
             ActiveFault { kind: DISTANCE, targets: inside.map(|member| member.id.clone()).collect() }
         });
+
         let machines = members.iter().zip(numbers).map(start).collect();
         let lasting = distances.collect();
         let mut cluster = Self { world, members, machines, lasting };
@@ -98,6 +100,7 @@ impl SimulatedCluster {
         sleep(START).await;
         cluster.world.operator.bootstrap(raft).await?;
         sleep(START).await;
+
         let mut model = model(experiment.cluster.replicas);
         model.memory_bytes <<= u8::from(bug == Some(PlantedBug::OverstatedMemory));
         model.memory_bytes *= u64::from(experiment.cluster.nodes_per_replica);
@@ -139,10 +142,12 @@ impl SimulatedCluster {
             // A node applies only what it has written to its ledger.
             self.lasting.push(ActiveFault { kind: FaultKind::ReadOnly {}, ..fault.clone() });
         }
+
         if bug == Some(PlantedBug::ForgottenRestriction) {
             let anywhere = RestrictTenantRequest { tenant: TENANT.to_owned(), ..Default::default() };
             self.world.operator.restrict_tenant(anywhere).await?;
         }
+
         Ok(())
     }
 }
@@ -168,6 +173,7 @@ impl Testbed for SimulatedCluster {
                 _ => {}
             }
         }
+
         Ok(())
     }
 
@@ -180,6 +186,7 @@ impl Testbed for SimulatedCluster {
             machine.has_power.send_replace(!active.iter().any(is_off));
             machine.faults.send_replace(injected(&machine.member, &self.members, &all));
         }
+
         Ok(())
     }
 

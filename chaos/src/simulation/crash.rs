@@ -54,6 +54,7 @@ impl Network for ProcessNetwork {
             let accepted = crashed.run_until_cancelled(port.accept()).await?;
             Some((accepted.map(|connection| Socket::open(connection, &crashed)), (port, crashed)))
         };
+
         Box::pin(async move {
             let port = self.inner.bind(address).await?;
             let address = port.local_addr();

@@ -31,6 +31,7 @@ pub(super) fn inventory(memory: Bytes) -> Result<NodeInventory, InvalidName> {
             is_partitioned: false,
         })
     };
+
     let engine = EngineProfile {
         name: ENGINE.to_owned(),
         models: Vec::new(),
@@ -38,6 +39,7 @@ pub(super) fn inventory(memory: Bytes) -> Result<NodeInventory, InvalidName> {
         accepts_safetensors: false,
         gpus: Some(EngineGpus { count: 1, scaling: GpuScaling::Fixed, can_share: false, runs_ranks: true }),
     };
+
     Ok(NodeInventory {
         gpus: (0..GPUS).map(gpu).collect::<Result<_, _>>()?,
         engines: vec![engine],
@@ -75,6 +77,7 @@ impl Engines {
         } else {
             None
         };
+
         let mut in_use = self.in_use.lock();
         let has_conflict = shard.gpus.iter().any(|gpu| in_use.contains(gpu));
         in_use.extend(shard.gpus.iter().cloned());
@@ -87,6 +90,7 @@ impl Drop for Engine {
         let gpus = std::mem::take(&mut self.gpus);
         let in_use = Arc::clone(&self.in_use);
         let lease = self.lease.take();
+
         // The runtime is gone when the simulation has ended.
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
         runtime.spawn(async move {

@@ -68,9 +68,11 @@ pub(super) async fn start_agents(
     let endpoints: Vec<String> = gateways.map(|one| one.grpc.clone()).collect();
     let mut session = world.operator.open_session().await?;
     session.put_tenant(TENANT, TENANT, None).await?;
+
     let restriction = RestrictTenantRequest { tenant: TENANT.to_owned(), regions, ..Default::default() };
     world.operator.restrict_tenant(restriction).await?;
     session.put_key(TENANT, TENANT, KEY, None).await?;
+
     let client = Client::new(&world.env, &endpoints, ClientOptions { timeout: Some(REQUEST_TIMEOUT) })?;
     let client = client.with_key(KEY).map_err(|error| ChaosError::Experiment(error.to_string()))?;
     Ok((0..AGENTS).map(|agent| converse(client.clone(), agent)).collect())

@@ -104,6 +104,7 @@ impl Machine {
                 None => node::run(self, number, env, &stop).await,
             }
         });
+
         let mut killed = pin!(self.kill.notified());
         loop {
             tokio::select! {
@@ -112,11 +113,14 @@ impl Machine {
                 outcome = &mut process => return tracing::info!(process = self.member.id, ?outcome, "process has ended"),
             }
         }
+
         drop(alive);
         if !*self.has_power.borrow() {
             disk.crash(self.world.env.random.as_ref());
         }
+
         stop.cancel();
+
         // Nobody sees how it ends.
         let _ = timeout(WIND_DOWN, process).await;
     }
@@ -138,6 +142,7 @@ impl Machine {
             // As for regions that are far apart.
             "timings": { "heartbeat_ms": 400, "election_min_ms": 1200, "election_max_ms": 1800 },
         }))?;
+
         let server = CoordinatorServer::start_simulated(config, env, world.metrics.clone()).await?;
         let states = server.raft().state();
         tokio::spawn(async move { world.states.follow(states).await });
@@ -151,13 +156,16 @@ impl Machine {
         if self.world.bug == Some(PlantedBug::StuckReplacement) {
             return std::future::pending().await;
         }
+
         let old = self.installation.lock().0;
         while let Err(error) = operator.remove_coordinator(old).await {
             tracing::info!(%error, "coordinator is not removed yet");
             sleep(PAUSE).await;
         }
+
         *self.installation.lock() = (last_id.fetch_add(1, Relaxed) + 1, MemoryDisk::default());
         self.kill.notify_waiters();
+
         let is_complete = |status: StatusResponse| status.coordinators.len() == self.world.endpoints.len();
         while !operator.confirmed_status().await.is_ok_and(is_complete) {
             sleep(PAUSE).await;

@@ -40,6 +40,7 @@ impl SimulatedMember {
         );
         link.record(EngineActivity::default());
         sleep(load_time).await;
+
         let own = Arc::clone(&link);
         let serve = async move {
             loop {

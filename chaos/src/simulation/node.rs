@@ -66,6 +66,7 @@ pub(super) async fn run(
         gpus: inventory.gpus.iter().map(|gpu| gpu.traits.clone()).collect(),
         inventory,
     };
+
     let links = GroupLinks::new(env.clone(), cluster.clone(), identity.region.clone());
     let coordinators = machine.world.endpoints.clone();
     let host = Arc::new(Host {
@@ -73,6 +74,7 @@ pub(super) async fn run(
         engines: Engines::default(),
         links: links.clone(),
     });
+
     let drain_timeout = DRAIN_TIMEOUT * (1 + u32::from(bug == Some(PlantedBug::LongHandover)));
     let region = identity.region.clone();
     let plan = NodePlan {
@@ -85,17 +87,20 @@ pub(super) async fn run(
         drain_timeout,
         env,
     };
+
     let mut actors = NodeActors::start(plan).await?;
     let service = ShardServiceServer::new(Service {
         shards: actors.shards(),
         world: Arc::clone(&machine.world),
         region,
     });
+
     let _drains = AbortOnDropHandle::new(tokio::spawn(time_drains(actors.shards())));
     let groups = GroupServiceServer::new(GroupGrpcService { links, shards: actors.shards() });
     let server =
         grpc::server().layer(HelloLayer::new(Hello::new(cluster))).add_service(service).add_service(groups);
     let _server = AbortOnDropHandle::new(tokio::spawn(server.serve_with_incoming(grpc::incoming(port))));
+
     stop.run_until_cancelled(actors.wait_until_ended()).await;
     actors.shut_down();
     actors.wait_until_ended().await;
@@ -137,12 +142,14 @@ impl ShardHost for Host {
         if engine.has_conflict {
             self.world.gpu_conflicts.lock().push(desired.fence());
         }
+
         let streams = watch::Sender::new(());
         let member =
             SimulatedMember::start(&self.links, &desired.replica, LOAD_TIME, streams.clone(), notes).await?;
         if member.is_none() {
             sleep(LOAD_TIME).await;
         }
+
         Ok(Shard {
             assignment: desired.replica.clone(),
             _engine: engine,
@@ -245,6 +252,7 @@ impl Shard {
             kept_by,
             ..
         } = request;
+
         let ShardAssignment { fence, model, version, .. } = &self.assignment;
         let mut events = vec![Event::Start(StreamStart {
             stream_id,
@@ -259,6 +267,7 @@ impl Shard {
             is_attached: kept_by > 0,
             ..StreamStart::default()
         })];
+
         let earlier = generated.pop().unwrap_or_default().ids;
         let count = sampling.unwrap_or_default().max_tokens();
         let mut token = earlier
@@ -266,6 +275,7 @@ impl Shard {
             .copied()
             .filter(|_| bug != Some(PlantedBug::WrongContinuation))
             .unwrap_or_default();
+
         for index in earlier.len() as u32..count {
             token = SeededRandom::new(seed ^ u64::from(token)).next_u64() as u32;
             let token_ids = vec![token];
@@ -279,6 +289,7 @@ impl Shard {
                 ..TokenChunk::default()
             }));
         }
+
         let usage =
             Usage { generated_tokens: count, replayed_tokens: earlier.len() as u32, ..Usage::default() };
         events.extend([Event::ChoiceEnd(ChoiceEnd::default()), Event::End(StreamEnd { usage: Some(usage) })]);
@@ -306,19 +317,24 @@ impl ShardService for Service {
         let shard = find_generating_shard(&self.shards.borrow(), &request, |_| None)?;
         shard.requests.send_replace(());
         self.world.served.lock().push((Instant::now(), shard.assignment.fence));
+
         if request.kept_by > 0 || request.warm_up.is_some() {
             let mut log = self.world.handovers.lock();
             log.regions.insert(self.region.clone());
             log.warm_ups += usize::from(request.warm_up.is_some());
             log.cold_turns += usize::from(request.warm_up.is_none() && request.expected_cached_tokens == 0);
         }
+
         if request.warm_up.is_some() {
             return Ok(Response::new(stream::once(shard.warm_up(request)).boxed()));
         }
+
         shard.cache_prompt(&request);
         let mut events: Vec<_> = shard.answer(request, self.world.bug).into_iter().map(Some).collect();
+
         // One heartbeat tells the gateway that silence means a loss.
         events.insert(1, None);
+
         let link = shard.member.as_ref().map(|member| Arc::downgrade(&member.link));
         let send = async |(mut events, running): (std::vec::IntoIter<Option<Event>>, watch::Receiver<()>)| {
             let event = events.next()?;
@@ -327,6 +343,7 @@ impl ShardService for Service {
             }
             Some((GenerateResponse { event }, (events, running)))
         };
+
         // A group computes nothing without all its members.
         let unless_lost = move |response| match link.as_ref().map(Weak::upgrade) {
             Some(link) if link.as_ref().is_none_or(|link| link.is_suspect() || link.failure().is_some()) => {
@@ -334,6 +351,7 @@ impl ShardService for Service {
             }
             _ => Ok(response),
         };
+
         Ok(Response::new(
             stream::unfold((events.into_iter(), shard.streams.subscribe()), send).map(unless_lost).boxed(),
         ))

@@ -13,6 +13,7 @@ thread_local! {
 /// Returns the result of the work unless it panics itself, and the first panic in this thread meanwhile.
 pub(super) fn catch<T>(work: impl FnOnce() -> T) -> (Option<T>, Option<String>) {
     static HOOK: Once = Once::new();
+
     HOOK.call_once(|| {
         let print = panic::take_hook();
         panic::set_hook(Box::new(move |info| {
@@ -22,6 +23,7 @@ pub(super) fn catch<T>(work: impl FnOnce() -> T) -> (Option<T>, Option<String>) 
             print(info);
         }));
     });
+
     FIRST.set(None);
     (panic::catch_unwind(AssertUnwindSafe(work)).ok(), FIRST.take())
 }

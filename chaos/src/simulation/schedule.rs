@@ -25,9 +25,11 @@ const LONGEST_S: u64 = 60;
 pub(super) fn draw(seed: u64, seconds: f64) -> Experiment {
     let random = SeededRandom::new(seed);
     let regions: Vec<Region> = REGIONS.into_iter().filter_map(|name| Region::new(name).ok()).collect();
+
     // The third region has room for two of the three replicas, so one is always in the others.
     let permitted = regions[..pick(&random, &[0, 2])].to_vec();
     let coordinators = pick(&random, &[3, 3, 3, 3, 3, 3, 3, 5]);
+
     // Each region then has room for one group and a spare node.
     let has_groups = seed % GROUPS_EVERY == GROUPS_EVERY - 1;
     let mut experiment = Experiment {
@@ -46,11 +48,13 @@ pub(super) fn draw(seed: u64, seconds: f64) -> Experiment {
         blast_radius: BlastRadius { processes: usize::MAX },
         ..Experiment::default()
     };
+
     let mut begin = 10.0;
     while experiment.seconds() < seconds {
         experiment.faults.extend((0..pick(&random, &[1, 2, 3])).map(|_| fault(&random, begin)));
         begin = experiment.seconds() + RECOVERY_S + 10.0;
     }
+
     experiment
 }
 
@@ -60,6 +64,7 @@ fn pick<T: Clone>(random: &SeededRandom, all: &[T]) -> T {
 
 fn fault(random: &SeededRandom, begin: f64) -> Fault {
     use FaultTarget::{Coordinators, Follower, Followers, Leader, Nodes};
+
     // No throttling: it depends on the length of messages, and so on the real date in the headers of HTTP.
     let kinds = [
         FaultKind::Kill {},
@@ -77,6 +82,7 @@ fn fault(random: &SeededRandom, begin: f64) -> Fault {
         FaultKind::SlowSync { ms: pick(random, &[50, 2000]) },
         FaultKind::ClockJump { seconds: pick(random, &[-3600, -30, 30, 3600]) },
     ];
+
     let region = FaultTarget::Region(pick(random, &REGIONS).to_owned());
     let node = FaultTarget::Processes([format!("node-{}", 1 + random.next_u64() % u64::from(NODES))].into());
     let targets = [
@@ -91,6 +97,7 @@ fn fault(random: &SeededRandom, begin: f64) -> Fault {
         region.clone(),
         region,
     ];
+
     let kind = pick(random, &kinds);
     let target = pick(random, if kind == FaultKind::Replace { &targets[..2] } else { &targets });
     let seconds = |most: u64| (1 + random.next_u64() % (most * 1000)) as f64 / 1000.0;

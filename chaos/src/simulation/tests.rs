@@ -70,6 +70,7 @@ fn each_planted_bug_is_found() {
         (removal(), None, &[]),
         (permitted_nodes_crash(), None, &[]),
     ];
+
     // The small sample has one bug for each experiment.
     let count = if full_counts() { planted.len() } else { 3 };
     for (experiment, bug, expected) in planted.into_iter().take(count) {
@@ -96,6 +97,7 @@ fn groups_start_again_after_each_fault_and_use_no_gpu_twice() {
     ];
     let experiment = Experiment { faults, ..schedule::draw(3, 0.0) };
     assert_eq!(experiment.cluster.nodes_per_replica, 2);
+
     for seed in 1..=if full_counts() { 20 } else { 1 } {
         let (result, _) = simulate_one(&experiment, seed, None);
         assert!(result.failures.is_empty(), "seed {seed}: {:?}", result.failures);
@@ -128,6 +130,7 @@ fn the_tokens_of_a_stream_that_fails_are_recorded() {
 async fn miss_a_deadline() {
     let cluster = SimulatedCluster::start(&crashes(), 1, None).await.unwrap();
     tokio::time::sleep(Duration::from_secs(10)).await;
+
     let endpoint = [cluster.members()[0].grpc.clone()];
     let deadline = Duration::from_secs(1);
     let client = Client::new(cluster.env(), &endpoint, ClientOptions { timeout: Some(deadline) }).unwrap();
@@ -146,13 +149,16 @@ fn a_coordinator_that_lags_behind_sends_a_node_no_old_desired_state() {
 
 async fn watch_at_a_distant_follower(seed: u64) {
     let mut cluster = SimulatedCluster::start(&crashes(), seed, None).await.unwrap();
+
     // A node's stream ends when its GPUs are registered, which may follow its join.
     tokio::time::sleep(Duration::from_secs(5)).await;
+
     let env = cluster.env().clone();
     let members = cluster.members().to_vec();
     let client = |index: usize| {
         Client::new(&env, std::slice::from_ref(&members[index].grpc), ClientOptions::default()).unwrap()
     };
+
     let leader = client(0).status().await.unwrap().leader as usize - 1;
     let follower = &members[(leader + 1) % 3];
     let far = ActiveFault {
@@ -160,6 +166,7 @@ async fn watch_at_a_distant_follower(seed: u64) {
         targets: [follower.id.clone()].into(),
     };
     cluster.apply(&[far]).await.unwrap();
+
     let written = client(leader).scale_model("simulated", "1", 2).await.unwrap();
     let channel = dial(&env.network, &follower.grpc, &ChannelOptions::default()).unwrap();
     let mut states =
@@ -178,6 +185,7 @@ fn a_coordinator_that_was_cut_off_declares_no_running_node_lost() {
             failures.extend((!lost.is_empty()).then_some((seed, regions, coordinators, lost)));
         }
     }
+
     assert!(failures.is_empty(), "{failures:?}");
 }
 
@@ -185,6 +193,7 @@ fn a_coordinator_that_was_cut_off_declares_no_running_node_lost() {
 async fn cut_off(seed: u64, regions: usize, coordinators: usize) -> BTreeSet<u64> {
     let mut experiment = crashes();
     experiment.cluster.regions.truncate(regions);
+
     let mut cluster = SimulatedCluster::start(&experiment, seed, None).await.unwrap();
     let env = cluster.env().clone();
     let members = cluster.members().to_vec();
@@ -192,6 +201,7 @@ async fn cut_off(seed: u64, regions: usize, coordinators: usize) -> BTreeSet<u64
         Client::new(&env, std::slice::from_ref(&members[index].grpc), ClientOptions::default()).unwrap()
     };
     let leader = client(0).status().await.unwrap().leader as usize - 1;
+
     let partition = |index: usize| ActiveFault {
         kind: FaultKind::Partition { direction: Direction::Both },
         targets: [members[index % 3].id.clone()].into(),
@@ -200,9 +210,11 @@ async fn cut_off(seed: u64, regions: usize, coordinators: usize) -> BTreeSet<u64
     tokio::time::sleep(Duration::from_millis(33_000 + 300 * seed)).await;
     cluster.apply(&[]).await.unwrap();
     tokio::time::sleep(Duration::from_secs(15)).await;
+
     // The status would also show the nodes of a failed region as lost.
     let history = client((leader + 1) % 3).events(0).await.unwrap();
     assert!(history.recording);
+
     history
         .events
         .into_iter()
@@ -215,6 +227,7 @@ async fn cut_off(seed: u64, regions: usize, coordinators: usize) -> BTreeSet<u64
 #[test]
 fn a_coordinator_that_is_joining_keeps_to_the_regions_of_a_tenant() {
     let mut experiment = schedule::draw(886, 0.24 * 3600.0);
+
     // The small sample has only the last replacement, with the faults that overlap it.
     if !full_counts() {
         let replacement =
@@ -222,6 +235,7 @@ fn a_coordinator_that_is_joining_keeps_to_the_regions_of_a_tenant() {
         experiment.faults.retain(|fault| (fault.at_s - replacement).abs() <= 20.0);
         experiment.faults.iter_mut().for_each(|fault| fault.at_s += 30.0 - replacement);
     }
+
     let (result, _) = simulate_one(&experiment, 886, None);
     assert!(result.failures.is_empty(), "{:?}", result.failures);
 }
@@ -234,6 +248,7 @@ async fn compete_for_gpus(seed: u64, bug: Option<PlantedBug>) -> (Option<String>
     let endpoints: Vec<String> =
         members.iter().filter(|one| one.raft.is_some()).map(|one| one.grpc.clone()).collect();
     let client = Client::new(cluster.env(), &endpoints, ClientOptions::default()).unwrap();
+
     for (id, gpu_thousandths) in [("a", 0), ("b", 0), ("c", 2000)] {
         let model = ModelSpec { id: id.to_owned(), memory_bytes: 0, ..cluster::model(6) };
         let details = Some(ModelDetails { gpu_thousandths, ..Default::default() });
@@ -242,24 +257,29 @@ async fn compete_for_gpus(seed: u64, bug: Option<PlantedBug>) -> (Option<String>
             .await
             .unwrap();
     }
+
     let mut last_replica = 0;
     for round in 0..if full_counts() { 60 } else { 12 } {
         if cluster.gpu_conflict().is_some() {
             break;
         }
+
         let id = ["a", "b", "c"][round % 3];
         let replicas = random.next_u64() % 2 * 8;
         // A write may fail while the leader restarts.
         let _ = client.scale_model(id, "1", replicas as u32).await;
+
         if round % 5 == 4 {
             let targets = [members[random.next_u64() as usize % members.len()].id.clone()].into();
             cluster.trigger(&ActiveFault { kind: FaultKind::Kill {}, targets }).await.unwrap();
         }
+
         tokio::time::sleep(Duration::from_millis(500 + random.next_u64() % 3000)).await;
         let models = client.status().await.map(|status| status.models).unwrap_or_default();
         let ids = models.iter().flat_map(|model| &model.replicas).filter_map(|one| Some(one.fence?.replica));
         last_replica = ids.fold(last_replica, u64::max);
     }
+
     (cluster.gpu_conflict().or(cluster.states().outcome().1), last_replica)
 }
 
@@ -279,13 +299,16 @@ fn drain_region(seed: u64, is_stuck: bool, bug: Option<PlantedBug>) -> HandoverL
         let cluster = SimulatedCluster::start(&crashes(), seed, bug).await.unwrap();
         let _agents = cluster.start_agents(&crashes().cluster.regions[..2]).await.unwrap();
         tokio::time::sleep(Duration::from_secs(20)).await;
+
         let home = cluster.handovers().regions.first().unwrap().to_string();
         *cluster.handovers() = HandoverLog { is_stuck, ..Default::default() };
+
         let endpoint = [cluster.members()[0].grpc.clone()];
         let client = Client::new(cluster.env(), &endpoint, ClientOptions::default()).unwrap();
         for node in client.status().await.unwrap().nodes.iter().filter(|node| node.region == home) {
             client.set_scheduling(node.node, Duty::Drain).await.unwrap();
         }
+
         tokio::time::sleep(Duration::from_secs(if is_stuck { 50 } else { 25 })).await;
         std::mem::take(&mut *cluster.handovers())
     };
@@ -302,5 +325,6 @@ fn a_handover_stays_in_the_regions_of_its_tenant_and_within_the_deadline_of_its_
         let log = drain_region(seed, true, None);
         assert_eq!(log.waits.values().max(), Some(&(DRAIN_TIMEOUT / 2)), "seed {seed}: {log:?}");
     }
+
     assert!(!full_counts() || drain_region(1, true, Some(PlantedBug::LongHandover)).late_stop().is_some());
 }

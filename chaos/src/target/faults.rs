@@ -68,6 +68,7 @@ impl ProcessFaults {
             FaultKind::EccStorm {} => self.gpu.faults.push("ecc"),
             _ => {}
         }
+
         self
     }
 }
@@ -107,9 +108,11 @@ impl LocalTestbed {
                 raft = Some(config.raft.advertised(config.raft.listen));
                 is_encrypted &= config.tls.is_some();
             }
+
             members.push(Member { id, region, grpc, raft });
             pids.insert(pid);
         }
+
         Ok(Self {
             cluster,
             members,
@@ -150,6 +153,7 @@ impl LocalTestbed {
                 return Err(ChaosError::Experiment(format!("{} {obstacle}", fault.kind)));
             }
         }
+
         Ok(pinned)
     }
 
@@ -168,6 +172,7 @@ impl LocalTestbed {
             let line = disk.read(Path::new(&format!("/proc/{pid}/cmdline"))).unwrap_or_default();
             line.split(|byte| *byte == 0).any(|argument| argument == b"--allow-faults")
         };
+
         let own = ProcessFaults::default().with(kind);
         let needs_node = own.is_engine_wedged || own.gpu != GpuFaults::default();
         let hits_coordinator =
@@ -200,10 +205,12 @@ impl LocalTestbed {
                     .map(|member| (member.region.clone(), watts)),
             );
         }
+
         if cuts != self.power_cuts {
             set_power_cuts(&self.cluster, &cuts).await?;
             self.power_cuts = cuts;
         }
+
         Ok(())
     }
 
@@ -230,6 +237,7 @@ impl Testbed for LocalTestbed {
             self.pressure
                 .push((fault.kind, Pressure::start(fault.kind, &self.pressure_cpu).map_err(failed)?));
         }
+
         if let FaultKind::Flood { clients } = fault.kind {
             let mut called = self.cluster.processes()?;
             called.retain(|process| {
@@ -238,9 +246,11 @@ impl Testbed for LocalTestbed {
             if called.is_empty() {
                 return Err(ChaosError::Experiment("a flood needs coordinators as its target".to_owned()));
             }
+
             let flood = Box::pin(Flood::start(self.env(), &called, clients, &self.flood_refusals)).await?;
             self.floods.push((fault.kind, flood));
         }
+
         for process in self.cluster.processes()?.iter().filter(|process| fault.targets.contains(&process.id))
         {
             unless_ended(match fault.kind {
@@ -252,12 +262,14 @@ impl Testbed for LocalTestbed {
                 _ => Ok(()),
             })?;
         }
+
         Ok(())
     }
 
     async fn apply(&mut self, active: &[ActiveFault]) -> Result<(), ChaosError> {
         self.pressure.retain(|(kind, _)| active.iter().any(|fault| fault.kind == *kind));
         self.floods.retain(|(kind, _)| active.iter().any(|fault| fault.kind == *kind));
+
         let mut outcome = Ok(());
         let mut rules = String::new();
         for process in self.cluster.processes()? {
@@ -267,16 +279,20 @@ impl Testbed for LocalTestbed {
             let wanted =
                 ProcessFaults { injected: injected(member, &self.members, active), ..Default::default() };
             let mut wanted = own.fold(wanted, ProcessFaults::with);
+
             if self.uses_nftables {
                 rules += &firewall::take_rules(member, &mut wanted.injected);
             }
+
             let before = self.applied.insert(member.id.clone(), wanted.clone()).unwrap_or_default();
             // The faults of the others must end, whatever happens to this one.
             outcome = outcome.and(unless_ended(change(&self.cluster, &process, &before, &wanted).await));
         }
+
         if self.uses_nftables {
             firewall::set_rules(&self.members, &rules).await?;
         }
+
         outcome.and(Box::pin(self.cut_power(active)).await)
     }
 
@@ -309,12 +325,14 @@ async fn change(
     if before.injected != wanted.injected {
         write_faults(cluster, process, &wanted.injected)?;
     }
+
     if before.is_paused != wanted.is_paused {
         cluster.signal(process, signal(wanted.is_paused))?;
     }
     if before.lacks_files != wanted.lacks_files {
         cluster.exhaust_files(process, wanted.lacks_files)?;
     }
+
     if before.is_engine_wedged != wanted.is_engine_wedged {
         let engines = cluster.signal_engines(process, signal(wanted.is_engine_wedged))?;
         if engines == 0 && wanted.is_engine_wedged {
@@ -324,6 +342,7 @@ async fn change(
             )));
         }
     }
+
     if before.gpu != wanted.gpu {
         let answer = timeout(CALL_TIMEOUT, set_gpu(cluster.env(), process, &wanted.gpu)).await;
         answer.unwrap_or_else(|elapsed| Err(elapsed.into())).map_err(|error| {
@@ -333,6 +352,7 @@ async fn change(
             ))
         })?;
     }
+
     Ok(())
 }
 
@@ -361,6 +381,7 @@ async fn set_gpu(env: &Env, node: &ProcessRecord, faults: &GpuFaults) -> io::Res
     let request =
         format!("PUT /simulated/simulated-0 HTTP/1.0\r\nContent-Length: {}\r\n\r\n{body}", body.len());
     connection.write_all(request.as_bytes()).await?;
+
     let mut answer = String::new();
     connection.read_to_string(&mut answer).await?;
     match answer.split(' ').nth(1) {
@@ -378,11 +399,13 @@ pub async fn heal(env: &Env, data_dir: &Path) -> Result<(), ChaosError> {
     let cluster = LocalCluster { env: env.clone(), data_dir: data_dir.to_owned() };
     let all =
         ProcessFaults { is_paused: true, lacks_files: true, is_engine_wedged: true, ..Default::default() };
+
     let none = ProcessFaults::default();
     let mut outcome = Ok(());
     for process in cluster.processes()? {
         outcome = outcome.and(write_faults(&cluster, &process, &none.injected));
         outcome = outcome.and(unless_ended(change(&cluster, &process, &all, &none).await));
+
         // Only a running node with simulated GPUs can have faults of them, so a refusal is fine.
         let reset = timeout(CALL_TIMEOUT, set_gpu(env, &process, &none.gpu));
         if process.role == ProcessRole::Node && reset.await.is_err() {
@@ -390,6 +413,7 @@ pub async fn heal(env: &Env, data_dir: &Path) -> Result<(), ChaosError> {
             outcome = outcome.and(Err(ChaosError::Experiment(text)));
         }
     }
+
     outcome.and(clean_up(&cluster).await).and(Box::pin(set_power_cuts(&cluster, &BTreeMap::new())).await)
 }
 
@@ -402,6 +426,7 @@ async fn clean_up(cluster: &LocalCluster) -> Result<(), ChaosError> {
             sleep(CLEAN_UP_PAUSE).await;
         }
     };
+
     timeout(CLEAN_UP_TIMEOUT, Box::pin(removed)).await.map_err(|_| {
         ChaosError::Experiment(format!(
             "the tenant {TENANT} may be left with its key: remove it once the cluster answers"

@@ -33,6 +33,7 @@ pub(super) fn take_rules(member: &Member, faults: &mut InjectedFaults) -> String
             }
         }
     }
+
     rules
 }
 
@@ -56,6 +57,7 @@ pub async fn prepare_namespace() -> Result<(), ChaosError> {
             "this network namespace is in use: let --nftables make a new one".to_owned(),
         ));
     }
+
     run("ip", &["link", "set", "lo", "up"]).await?;
     run("nft", &["list", "tables"]).await.map(drop)
 }
@@ -69,6 +71,7 @@ async fn run(program: &str, arguments: &[&str]) -> Result<Vec<u8>, ChaosError> {
         Ok(output) => String::from_utf8_lossy(&output.stderr).trim().to_owned(),
         Err(error) => error.to_string(),
     };
+
     Err(ChaosError::Experiment(format!(
         "`{program}` failed ({problem}): install iproute2 and nftables, or omit --nftables"
     )))

@@ -100,6 +100,7 @@ impl Flood {
         let failed = |error: &dyn std::error::Error| {
             ChaosError::Experiment(format!("the flood cannot start: {error}"))
         };
+
         let endpoints: Vec<String> = coordinators.iter().map(|process| process.grpc.clone()).collect();
         let options = ClientOptions { timeout: Some(CALL_TIMEOUT) };
         let operator = Client::new(env, &endpoints, options)?;
@@ -107,14 +108,17 @@ impl Flood {
         let mut session = operator.open_session().await?;
         session.put_tenant(FLOOD_TENANT, FLOOD_TENANT, None).await?;
         session.put_key(&format!("{:016x}", env.random.next_u64()), FLOOD_TENANT, &secret, None).await?;
+
         let model = operator.models().await?.pop_first().unwrap_or_default();
         let connect = |address: &str| {
             dial(&env.network, address, &ChannelOptions::default()).map_err(|error| failed(&error))
         };
+
         let mut callers = Vec::new();
         for ProcessRecord { grpc, api, .. } in coordinators {
             // After a confirmed read, the coordinator knows the key.
             Client::new(env, std::slice::from_ref(grpc), options)?.tenant(FLOOD_TENANT).await?;
+
             let mut caller = Caller {
                 grpc: connect(grpc)?,
                 api: api.as_deref().map(connect).transpose()?,
@@ -125,11 +129,13 @@ impl Flood {
             caller.resume = caller.begin_stream().await.map_err(|error| failed(&error))?;
             callers.push(Arc::new(caller));
         }
+
         let mut tasks = JoinSet::new();
         let callers = callers.iter().flat_map(|caller| ROUTES.map(|route| (caller, route))).cycle();
         for (number, (caller, route)) in (0..clients).zip(callers) {
             tasks.spawn(Arc::clone(caller).run(route, number, Arc::clone(refusals)));
         }
+
         Ok(Self { _clients: tasks })
     }
 }
@@ -196,6 +202,7 @@ impl Caller {
                         text_bytes: text.len() as u64,
                         has_ended: None,
                     }];
+
                     return Ok(ResumeRequest {
                         request: Some(resume_request::Request::Generate(request)),
                         start,
@@ -205,6 +212,7 @@ impl Caller {
                 _ => {}
             }
         }
+
         Err(Status::unknown("a stream has no token"))
     }
 
@@ -254,6 +262,7 @@ impl Caller {
                     bytes_contents: vec![text.into_bytes()],
                     ..Default::default()
                 });
+
                 let name = "text_input".to_owned();
                 let datatype = "BYTES".to_owned();
                 let inputs =
@@ -278,6 +287,7 @@ impl Caller {
             }
             _ => body["messages"] = json!([{ "role": "user", "content": text }]),
         }
+
         let mut request = http::Request::post(path).body(Body::new(body.to_string())).ok()?;
         *request.headers_mut() = self.request(()).into_parts().0.into_headers();
         request.headers_mut().insert(CONTENT_TYPE, http::HeaderValue::from_static("application/json"));

@@ -24,6 +24,7 @@ impl Pressure {
             FaultKind::MemoryPressure { mib } => (1, mib),
             _ => (0, 0),
         };
+
         let pressure = Self(Arc::new(()));
         for _ in 0..threads {
             let lasts = Arc::downgrade(&pressure.0);
@@ -35,10 +36,12 @@ impl Pressure {
                     black_box(&mut memory).fill(1);
                     spin_loop();
                 }
+
                 *spent.lock() +=
                     Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default();
             })?;
         }
+
         Ok(pressure)
     }
 }

@@ -28,6 +28,7 @@ impl LocalCluster {
         let disk = self.env().disk.as_ref();
         let processes = disk.list(Path::new("/proc")).unwrap_or_default();
         let ids = processes.iter().filter_map(|path| path.file_name()?.to_str()?.parse().ok());
+
         let is_engine = |id| parent(disk, id).and_then(|guard| parent(disk, guard)) == Some(node.pid);
         let send = |id: u32| {
             let pidfd = pidfd_open(Pid::from_raw(i32::try_from(id).ok()?)?, PidfdFlags::empty()).ok()?;
@@ -70,6 +71,7 @@ pub(super) fn open_verified(cluster: &LocalCluster, process: &ProcessRecord) -> 
         pid: process.pid,
         cluster: cluster.data_dir().to_owned(),
     };
+
     let pid = i32::try_from(process.pid).ok().and_then(Pid::from_raw).ok_or_else(wrong_process)?;
     let pidfd = pidfd_open(pid, PidfdFlags::empty()).map_err(|_| wrong_process())?;
     let expected = cluster.data_dir().join(&process.id).join("config.toml");
@@ -117,19 +119,23 @@ mod tests {
     fn an_unrelated_process_with_a_recorded_process_id_is_not_killed() {
         let folder = tempfile::tempdir().expect("a folder");
         std::fs::create_dir(folder.path().join("node-1")).expect("a folder");
+
         let mut unrelated = Command::new("sleep").arg("60").spawn().expect("a process");
         let record = format!(
             r#"{{"cluster": "00ff", "processes": [
                 {{"id": "node-1", "role": "node", "region": "a", "pid": {}, "grpc": "127.0.0.1:2", "http": null}}]}}"#,
             unrelated.id()
         );
+
         let env = Env::real();
         for (name, text) in [("node-1/config.toml", ""), ("cluster.json", record.as_str())] {
             env.disk.write_durably(&folder.path().join(name), text.as_bytes()).expect("a write");
         }
+
         let opened = LocalCluster::open(&env, folder.path()).map(|_| ());
         assert!(matches!(opened, Err(ChaosError::WrongProcess { .. })), "{opened:?}");
         assert!(unrelated.try_wait().expect("a status").is_none(), "it still runs");
+
         unrelated.kill().expect("our own process");
         unrelated.wait().expect("its end");
     }

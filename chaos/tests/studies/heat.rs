@@ -15,10 +15,12 @@ fn small() -> Study {
         scale: Scale::Sample,
         threads: 2,
     };
+
     let mut done = Vec::new();
     let study =
         study(&options, &RealDisk, &mut |progress| done.push((progress.done, progress.steps))).unwrap();
     assert!(done.iter().any(|(done, steps)| done == steps && *steps == 4 * 2 * 7), "{:?}", done.last());
+
     study
 }
 
@@ -51,6 +53,7 @@ fn assert_benchmark_format(json: &[u8]) {
     let bench: Value = serde_json::from_slice(json).unwrap();
     assert_eq!(bench["bench"], "heat");
     assert!(bench["machine"]["cores"].as_u64().unwrap() > 0);
+
     let rows = bench["rows"].as_array().unwrap();
     for name in ["throttle-seconds", "peak-rise", "goodput", "p99-ttft", "energy-per-token"] {
         let row = rows.iter().find(|row| row["name"] == name).unwrap();
@@ -58,6 +61,7 @@ fn assert_benchmark_format(json: &[u8]) {
         assert_eq!((runs("ours"), runs("theirs")), (8, 8), "{name}");
         assert_eq!(row["peer"], "least-loaded");
         assert_eq!(row["better"], if name == "goodput" { "higher" } else { "lower" });
+
         for field in ["unit", "ratio", "limit", "share"] {
             assert!(row.get(field).is_some(), "{name} lacks {field}");
         }

@@ -10,11 +10,13 @@ fn prefill_replicas_pay_for_mixed_prompts_and_not_for_short_ones() {
             study.iter().find(|row| (row.workload, row.prefill_replicas) == (name, size)).unwrap()
         })
     };
+
     let [plain, roles] = pair("mixed");
     assert!(
         roles.time_per_token_p99 < 0.8 * plain.time_per_token_p99 && roles.goodput > plain.goodput,
         "{study:#?}"
     );
+
     let [plain, roles] = pair("short prompts");
     assert!(roles.separated == 0.0 && roles.goodput < plain.goodput, "{study:#?}");
 }

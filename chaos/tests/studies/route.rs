@@ -29,11 +29,13 @@ fn routing_is_never_slower_than_two_choices_and_finds_cached_prompts() {
             let p99 = |one: &PolicyTimes| {
                 [one.ttft_p99, one.completion_p99].map(|time| time.unwrap_or(f64::INFINITY))
             };
+
             let ours = of("helixflow");
             let theirs = of("two-choices");
             for (ours, theirs) in p99(ours).into_iter().zip(p99(theirs)) {
                 assert!(ours <= theirs * (1.0 + NOISE), "{workload:#?}");
             }
+
             assert!(ours.hit_ratio >= workload.ideal_hit_ratio * MIN_HITS, "{workload:#?}");
         }
     }

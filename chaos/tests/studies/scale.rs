@@ -13,6 +13,7 @@ fn sleep_shortens_the_wait_after_a_pause() {
             second * 1000
         )
     };
+
     let trace: String = (0..100).chain(2000..2100).map(line).collect();
     let trace = read_trace(trace.as_bytes(), 1.0).unwrap();
     let [cold, woken] = [None, Some(5)]
@@ -29,6 +30,7 @@ fn no_peer_has_more_requests_within_target_with_fewer_gpu_hours() {
         assert!(results.better_in_both.is_empty() && ours.gpu_hours < peak.gpu_hours, "{results:#?}");
         assert!(peak.within_target > 0.99 && oracle.within_target > 0.97, "{results:#?}");
     }
+
     for workload in ["daily-cycle", "long-prompts"] {
         let results = study.iter().find(|results| results.workload == workload).unwrap();
         assert!(results.rules[0].within_target > 0.99, "{results:#?}");
@@ -46,6 +48,7 @@ fn a_trace_with_calendar_times_a_long_pause_and_an_overlong_prompt_is_replayed()
     let trace = [(0, 100), (1, 9_000_000), (2, 100), (3600, 100)].map(line).join("\n");
     let results = scale_trace(&read_trace(trace.as_bytes(), 1.0).unwrap(), COLD).unwrap();
     let figures: Vec<_> = results.rules.iter().map(|one| (one.rule, one.within_target, one.starts)).collect();
+
     let expected = [
         ("helixflow", 0.5, 1.0),
         ("peak", 0.75, 0.0),

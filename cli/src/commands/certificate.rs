@@ -69,9 +69,11 @@ pub(crate) fn run(command: Command) -> anyhow::Result<ExitCode> {
         Command::Revoke { role, name, target } => {
             let session = target.open()?;
             session.wait(session.client.revoke_certificates(role, &name))?;
+
             if role == Role::Operator {
                 check_admin_exists(&name, &target)?;
             }
+
             terminal::line(format_args!("the certificates of {role} {name} are revoked"))?;
             if role == Role::Operator {
                 terminal::line(
@@ -96,6 +98,7 @@ pub(crate) fn run(command: Command) -> anyhow::Result<ExitCode> {
             )?;
         }
     }
+
     Ok(ExitCode::SUCCESS)
 }
 
@@ -110,9 +113,11 @@ fn check_admin_exists(name: &str, target: &Target) -> anyhow::Result<()> {
             admins.extend(details["name"].as_str().map(str::to_owned));
         }
     })?;
+
     anyhow::ensure!(
         admins.contains(name),
         "any certificate of {name} is revoked, but the audit log knows no such admin: check the name with `helixflow audit`"
     );
+
     Ok(())
 }

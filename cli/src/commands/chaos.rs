@@ -113,6 +113,7 @@ fn run_kill_each(args: &KillEachArgs) -> anyhow::Result<ExitCode> {
     } else {
         terminal::write(&report)?;
     }
+
     Ok(if report.holds() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
@@ -121,6 +122,7 @@ async fn start_and_run(args: &KillEachArgs) -> anyhow::Result<Report> {
     if !args.start {
         return run_experiment(&env, &args.data_dir, args).await;
     }
+
     let options = args.model.iter().flat_map(|model| ["--model".into(), model.into()]).collect();
     let cluster = OwnCluster::start(&env, &args.data_dir, options).await?;
     let report = run_experiment(&env, &args.data_dir, args).await;

@@ -36,6 +36,7 @@ pub(crate) fn run(args: Args) -> anyhow::Result<ExitCode> {
     let question = args.question.map(|question| prompt(Some(question))).transpose()?;
     let session = args.target.open()?;
     let model = session.wait(args.parameters.model(&session.client))?;
+
     let system = args.system.map(|content| message("system", content));
     let messages = system.into_iter().collect();
     let mut conversation =
@@ -74,6 +75,7 @@ impl Conversation {
             "Chatting with {}. Ctrl-C stops an answer, Ctrl-D exits.",
             self.model
         ));
+
         let mut editor = DefaultEditor::new().context("opening the terminal")?;
         loop {
             match editor.readline("> ") {
@@ -107,6 +109,7 @@ impl Conversation {
     fn turn(&mut self, input: String) -> anyhow::Result<Turn> {
         let mut messages = self.messages.clone();
         messages.push(message("user", input));
+
         let request = ChatRequest {
             model: self.model.clone(),
             messages: messages.clone(),
@@ -114,6 +117,7 @@ impl Conversation {
             seed: self.parameters.seed,
             ..Default::default()
         };
+
         let mut printer = if self.json { Printer::silent() } else { Printer::to_stdout() };
         let client = self.parameters.client(&self.session.client);
         let answer = self.session.wait(async {
@@ -124,9 +128,11 @@ impl Conversation {
             }
         })?;
         let Some(answer) = answer else { return Ok(Turn::Interrupted) };
+
         if self.json {
             terminal::line(serde_json::to_string_pretty(&answer).context("encoding the answer")?)?;
         }
+
         messages.push(message("assistant", answer.text().to_owned()));
         self.messages = messages;
         Ok(Turn::Answered)

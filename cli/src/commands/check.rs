@@ -63,11 +63,13 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
             .into_iter()
             .filter(|file| file.exists())
     };
+
     let files: Vec<PathBuf> = args.file.clone().map_or_else(|| installed().collect(), |file| vec![file]);
     ensure!(
         !files.is_empty(),
         "{SERVICE_FOLDER} has no configuration: run `helixflow init` or `helixflow join`, or name a file"
     );
+
     let describe = |name: &str| anyhow::Ok(newest(runtime()?.block_on(find(name, None))?, false)?.model);
     let model = args.model.as_deref().map(describe).transpose()?;
     let are_good =
@@ -82,6 +84,7 @@ fn check(file: &Path, model: Option<&InspectedModel>) -> anyhow::Result<bool> {
     let MachineReport { passed, warnings, mut problems } = checked.machine;
     passed.iter().try_for_each(|line| terminal::line(format_args!("ok       {line}")))?;
     warnings.iter().try_for_each(|line| terminal::line(format_args!("warning  {line}")))?;
+
     let tls = match Tls::of_process(checked.tls.as_ref(), &checked.data_dir, &env.disk) {
         Ok(tls) => tls,
         Err(error) => {
@@ -89,6 +92,7 @@ fn check(file: &Path, model: Option<&InspectedModel>) -> anyhow::Result<bool> {
             None
         }
     };
+
     if let Some(tls) = &tls {
         if tls.cluster() != checked.cluster {
             problems.push(format!(
@@ -97,6 +101,7 @@ fn check(file: &Path, model: Option<&InspectedModel>) -> anyhow::Result<bool> {
                 checked.cluster
             ));
         }
+
         if tls.has_ended(env.wall_clock.now_unix_ms()) {
             problems.push(match tls.identity().role {
                 Role::Coordinator => {
@@ -106,17 +111,21 @@ fn check(file: &Path, model: Option<&InspectedModel>) -> anyhow::Result<bool> {
             });
         }
     }
+
     let keys = |tls: &TlsConfig| {
         let public = tls.public_key.clone().or(tls.public_certificate.clone());
         [Some(tls.key.clone().unwrap_or(tls.certificate.clone())), public]
     };
     problems.extend(checked.tls.iter().flat_map(keys).flatten().filter_map(|file| exposed(&file)));
+
     let env = env.with_consul(checked.consul.as_ref());
     let env = tls.into_iter().fold(env, |env, tls| env.with_tls(tls));
     problems.extend(runtime()?.block_on(unreachable(&env, &checked.coordinators)));
+
     if problems.is_empty() {
         terminal::line(format_args!("{} is good", file.display()))?;
     }
+
     problems.iter().try_for_each(terminal::line)?;
     Ok(problems.is_empty())
 }
@@ -132,6 +141,7 @@ fn read(env: &Env, file: &Path, model: Option<&InspectedModel>) -> anyhow::Resul
         let mut with_file = records.postgres.iter().filter(|postgres| postgres.keys_file.is_some());
         with_file.try_for_each(|postgres| check_files(postgres, env.disk.as_ref()))?;
         sentry.map(|sentry| error_events::options(&sentry, &region)).transpose()?;
+
         return Ok(Checked {
             cluster,
             tls,
@@ -147,7 +157,9 @@ fn read(env: &Env, file: &Path, model: Option<&InspectedModel>) -> anyhow::Resul
             },
         });
     }
+
     let config = NodeConfig::load(env.disk.as_ref(), file).map_err(hide_keys)?;
+
     // A service does not have the PATH of this shell, with its virtual environment.
     let is_service = std::path::absolute(file).is_ok_and(|file| file.starts_with(SERVICE_FOLDER));
     let path = std::env::var_os("PATH").filter(|_| !is_service).unwrap_or_else(|| SERVICE_PATH.into());
@@ -178,6 +190,7 @@ async fn unreachable(env: &Env, coordinators: &[String]) -> Vec<String> {
             let connection = env.network.connect(address.clone()).await?;
             env.network.encrypt(connection, address, &ExpectedServer::Role(Role::Coordinator)).await
         };
+
         let problem = match timeout(CONNECT_TIMEOUT, connected).await {
             Ok(Ok(_)) => continue,
             Ok(Err(error)) => error.to_string(),
@@ -185,5 +198,6 @@ async fn unreachable(env: &Env, coordinators: &[String]) -> Vec<String> {
         };
         problems.push(format!("coordinator {address} cannot be called: {problem}"));
     }
+
     problems
 }

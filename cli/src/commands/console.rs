@@ -60,6 +60,7 @@ pub(crate) fn run(Args { command, name, tenant, role, url, target }: Args) -> an
                 tenant: tenant.to_string(),
                 role: role.clone(),
             };
+
             let link =
                 session.wait(session.client.create_sign_in_link(request)).map_err(with_upgrade_advice)?;
             terminal::message(format_args!(
@@ -78,6 +79,7 @@ pub(crate) fn run(Args { command, name, tenant, role, url, target }: Args) -> an
             terminal::line(format_args!("{name} is signed out, and has no keys any more"))?;
         }
     }
+
     Ok(ExitCode::SUCCESS)
 }
 
@@ -85,9 +87,11 @@ fn list(people: Vec<PersonSummary>, as_json: bool) -> anyhow::Result<()> {
     if as_json {
         return terminal::line(serde_json::to_string_pretty(&people)?);
     }
+
     let mut table = terminal::table(&["person", "tenant", "role", "sign-ins", "keys"]);
     for PersonSummary { name, tenant, role, sign_ins, keys } in people {
         table.add_row([name, tenant, role, sign_ins.to_string(), keys.join(", ")]);
     }
+
     terminal::line(table)
 }

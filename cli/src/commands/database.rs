@@ -65,14 +65,17 @@ pub(crate) fn run(command: Command) -> anyhow::Result<ExitCode> {
                     terminal::line(format_args!("dropped {name} in the database of {region}"))?;
                 }
             }
+
             let joined = runtime.block_on(postgres::replicate(&config, &administrator, env.disk.as_ref()))?;
             for (source, target) in &joined {
                 terminal::line(format_args!("{target} receives the records of {source}"))?;
             }
+
             terminal::line(format_args!(
                 "{}: `helixflow database status` shows the lag",
                 if joined.is_empty() { "nothing was missing" } else { "done" }
             ))?;
+
             Ok(ExitCode::SUCCESS)
         }
         Command::Status { config, json } => status(&env, &load(&env, &config)?, json),
@@ -94,6 +97,7 @@ fn status(env: &Env, config: &PostgresConfig, as_json: bool) -> anyhow::Result<E
     let is_sound = statuses
         .iter()
         .all(|status| status.as_ref().is_ok_and(|status| status.lag_bytes.values().all(Option::is_some)));
+
     let mut table =
         terminal::table(&["database", "requests", "actions", "earlier keys", "lag of the others"]);
     let mut rows = Vec::new();
@@ -112,6 +116,7 @@ fn status(env: &Env, config: &PostgresConfig, as_json: bool) -> anyhow::Result<E
             }
         }
     }
+
     terminal::line(if as_json { serde_json::to_string_pretty(&rows)? } else { table.to_string() })?;
     Ok(if is_sound { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }

@@ -58,16 +58,19 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     if !first.recording {
         terminal::message("helixflow: no events are recorded until all coordinators are upgraded");
     }
+
     if !args.follow {
         print_all(&first.events.iter().filter(|event| args.selects(event)).collect::<Vec<_>>(), args.json)?;
         return Ok(ExitCode::SUCCESS);
     }
+
     let mut events = first.events;
     let mut last = 0;
     loop {
         for event in events.iter().filter(|event| args.selects(event)) {
             terminal::line(if args.json { to_json(event).to_string() } else { cells(event).join("  ") })?;
         }
+
         last = events.last().map_or(last, |event| event.serial);
         let next = session.wait(async {
             sleep(POLL_INTERVAL).await;
@@ -83,10 +86,12 @@ fn print_all(events: &[&ClusterEvent], as_json: bool) -> anyhow::Result<()> {
             &events.iter().copied().map(to_json).collect::<Vec<_>>(),
         )?);
     }
+
     if events.is_empty() {
         terminal::message("no events found");
         return Ok(());
     }
+
     terminal::line(terminal::table(&COLUMNS).add_rows(events.iter().copied().map(cells)).trim_fmt())
 }
 

@@ -42,28 +42,33 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     for coordinator in &silent {
         eprintln!("{coordinator} did not answer");
     }
+
     if found.is_empty() {
         let id = &args.request_id;
         bail!("no coordinator remembers {id}: each knows its last 4,096 requests since its start");
     }
+
     if args.json {
         let answer = |(coordinator, answer): &(u64, ExplainResponse)| {
             let step = |step: &helixflow_proto::v1::RequestStep| json!({ "after_micros": step.after_micros, "text": step.text });
             let steps: Vec<_> = answer.steps.iter().map(step).collect();
             json!({ "coordinator": coordinator, "model": answer.model, "steps": steps })
         };
+
         let report = json!({
             "request_id": args.request_id, "coordinators": found.iter().map(answer).collect::<Vec<_>>(),
         });
         terminal::line(serde_json::to_string_pretty(&report).context("encoding the steps")?)?;
         return Ok(ExitCode::SUCCESS);
     }
+
     for (coordinator, ExplainResponse { model, steps }) in found {
         terminal::line(format_args!("request {} for {model} at coordinator-{coordinator}", args.request_id))?;
         for step in steps {
             terminal::line(format_args!("{:>10.1} ms  {}", step.after_micros as f64 / 1000.0, step.text))?;
         }
     }
+
     Ok(ExitCode::SUCCESS)
 }
 
@@ -78,6 +83,7 @@ async fn ask(session: &ClusterConnection, args: &Args) -> anyhow::Result<Answers
         let request = args.request_id.clone();
         asked.spawn(async move { (id, client.explain(&request).await) });
     }
+
     let mut answers = Answers::default();
     while let Some(answer) = asked.join_next().await {
         match answer? {
@@ -86,6 +92,7 @@ async fn ask(session: &ClusterConnection, args: &Args) -> anyhow::Result<Answers
             (id, Err(_)) => answers.silent.push(format!("coordinator-{id}")),
         }
     }
+
     answers.found.sort_by_key(|(id, _)| *id);
     Ok(answers)
 }

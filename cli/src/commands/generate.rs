@@ -85,9 +85,11 @@ pub(crate) async fn print_stream(mut stream: TokenStream, printer: &mut Printer)
         printer.print(&event)?;
         answer.add(event);
     }
+
     if let Some(tokens) = stream.other_numerics_from() {
         printer.note(format_args!("another replica continued the answer after {tokens} tokens"))?;
     }
+
     Ok(answer)
 }
 
@@ -100,6 +102,7 @@ pub(crate) fn prompt(argument: Option<String>) -> anyhow::Result<String> {
     if text.is_empty() {
         bail!("the prompt is empty: give some text");
     }
+
     Ok(text)
 }
 
@@ -110,11 +113,13 @@ fn read_stdin() -> anyhow::Result<String> {
             "there is no prompt: give one in quotes, for instance helixflow generate \"The capital of France is\""
         );
     }
+
     let mut bytes = Vec::new();
     stdin.take(MAX_STDIN + 1).read_to_end(&mut bytes).context("reading the prompt from standard input")?;
     if bytes.len() as u64 > MAX_STDIN {
         bail!("the prompt has more than {MAX_STDIN} bytes, more than any model's context: shorten it");
     }
+
     let text = decode(bytes).context("reading the prompt from standard input")?.replace("\r\n", "\n");
     // The line break at the end of a file, or that of `echo`, is not part of the prompt.
     Ok(text.strip_suffix('\n').unwrap_or(&text).to_owned())

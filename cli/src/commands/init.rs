@@ -44,10 +44,12 @@ pub(crate) struct Args {
 pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     let env = Env::real();
     ensure!(args.node || !args.setup.is_given(), "{} configure a node: add --node", NodeSetup::NAMES);
+
     let machine = if args.node { args.machine.or_host_name() } else { args.machine.clone() };
     let files = machine.files("coordinator");
     let node_files = args.node.then(|| machine.files("node"));
     std::iter::once(&files).chain(&node_files).try_for_each(|files| files.check_unused(&env))?;
+
     let keys = node_files.as_ref().map(|files| args.setup.keys(files)).transpose()?;
     let region = args.region.clone().map_or_else(|| Region::new("default"), Ok)?;
     let cluster = args.cluster.clone().unwrap_or_else(|| ClusterId::from_random(env.random.next_u64()));
@@ -55,6 +57,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     let host = machine.host(None)?;
     let life = Duration::from_secs(args.certificate_hours * 3600);
     let authority = CertificateAuthority::create(&cluster, env.wall_clock.now_unix_ms())?;
+
     let issuer = Issuer {
         cluster: &cluster,
         authority: &authority,
@@ -62,16 +65,20 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
         issued_at: 0,
         life,
     };
+
     // The configuration is written last: with it, the command counts as done.
     std::iter::once(&files).chain(&node_files).try_for_each(|files| files.check_writable(&env))?;
+
     let operator = OperatorFolder::find()?;
     issuer.issue(&env, &Identity::operator("first")?, &[], &operator.certificate(cluster.as_str()))?;
+
     let member =
         Member { cluster: &cluster, region: &region, host: &host, coordinators: &[], observer: false };
     let (text, endpoint) = machine.coordinator(&files, id, &member)?;
     let config: CoordinatorConfig = toml::from_str(&text).context("reading the new configuration")?;
     let data = config.open_offline(&env)?;
     runtime()?.block_on(data.create(&authority, life)).context("creating the cluster")?;
+
     let coordinators = [endpoint];
     let saved = operator.save(&env, cluster.as_str(), &coordinators)?;
     if let Some((node, keys)) = node_files.as_ref().zip(keys) {
@@ -81,6 +88,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
         let member = Member { coordinators: &coordinators, ..member };
         node.write(&env, &machine.beside_coordinator().node(node, &member, None, keys)?)?;
     }
+
     files.write(&env, &text)?;
     let (roles, start) = match &node_files {
         Some(node) => {
@@ -88,11 +96,13 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
         }
         None => ("coordinator", files.start_command()),
     };
+
     terminal::line(format_args!(
         "cluster {cluster} is created, and this machine is its first {roles}. Start it:\n  {start}\n\n\
          {saved}\
          Let other machines join, each with a token of its own:\n  \
          helixflow token create --role coordinator\n  helixflow token create --role node",
     ))?;
+
     Ok(ExitCode::SUCCESS)
 }

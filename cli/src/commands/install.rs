@@ -111,6 +111,7 @@ impl Args {
         if self.dry_run {
             return terminal::line(format_args!("run    {command}"));
         }
+
         let status = Command::new(program).args(arguments).status();
         let status =
             status.with_context(|| format!("running `{command}`: is this a system with systemd?"))?;
@@ -146,6 +147,7 @@ impl Args {
         if self.dry_run {
             return terminal::line(format_args!("write  {}", path.display()));
         }
+
         let failed = || format!("writing {}: are you root?", path.display());
         env.disk.create_dir_all(path.parent().unwrap_or(Path::new("/"))).with_context(failed)?;
         env.disk.write_durably(&path, bytes).with_context(failed)?;
@@ -179,12 +181,14 @@ fn program() -> anyhow::Result<PathBuf> {
 pub(crate) fn install(args: &Args) -> anyhow::Result<ExitCode> {
     let env = Env::real();
     let program = program()?;
+
     // A package has put it elsewhere, with units of its own.
     if program.starts_with("/usr/bin") && env.disk.exists(&args.path(PACKAGED_UNIT)) {
         terminal::line(PACKAGED)?;
     } else {
         install_files(args, &env, &program)?;
     }
+
     print_next_steps(args, &env)
 }
 
@@ -194,10 +198,12 @@ fn install_files(args: &Args, env: &Env, program: &Path) -> anyhow::Result<()> {
         let bytes = env.disk.read(program).with_context(|| format!("reading {}", program.display()))?;
         args.write(env, BINARY, &bytes, 0o755)?;
     }
+
     for (path, text) in args.service.own_files().into_iter().chain(shared_files()) {
         let text = text.replace("=helixflow ", &format!("={BINARY} "));
         args.write(env, &path, text.as_bytes(), 0o644)?;
     }
+
     args.call("systemd-sysusers", &["/etc/sysusers.d/helixflow.conf"])?;
     args.call("systemd-tmpfiles", &["--create", "/etc/tmpfiles.d/helixflow.conf"])?;
     args.call("systemctl", &["daemon-reload"])
@@ -209,15 +215,18 @@ fn print_next_steps(args: &Args, env: &Env) -> anyhow::Result<ExitCode> {
         terminal::line(format_args!("\nNext:\n  systemctl restart helixflow-{name}"))?;
         return Ok(ExitCode::SUCCESS);
     }
+
     let first = if args.service == Service::Coordinator {
         "  helixflow init --region NAME --advertise HOST      on the first machine, or\n"
     } else {
         ""
     };
+
     let engine = if args.service == Service::Node { " --engine vllm" } else { "" };
     terminal::line(format_args!(
         "\nNext:\n{first}  helixflow join HOST:PORT --token TOKEN --region NAME{engine}\n  systemctl enable --now helixflow-{name}"
     ))?;
+
     Ok(ExitCode::SUCCESS)
 }
 
@@ -228,16 +237,19 @@ pub(crate) fn uninstall(args: &Args) -> anyhow::Result<ExitCode> {
     if !env.disk.exists(&unit) {
         bail!("{} does not exist: there is nothing to remove", unit.display());
     }
+
     if args.service == Service::Coordinator {
         // It would start the service again.
         args.call("systemctl", &["disable", "--now", "helixflow-coordinator.socket"])?;
     }
+
     args.call("systemctl", &["disable", "--now", &format!("helixflow-{name}")])?;
     let mut files = args.service.own_files();
     if !env.disk.exists(&args.path(&args.service.other().unit())) {
         files.extend(shared_files());
         files.push((BINARY.to_owned(), ""));
     }
+
     for (path, _) in files {
         let path = args.path(&path);
         if args.dry_run {
@@ -246,9 +258,11 @@ pub(crate) fn uninstall(args: &Args) -> anyhow::Result<ExitCode> {
             env.disk.remove_file(&path).with_context(|| format!("removing {}", path.display()))?;
         }
     }
+
     args.call("systemctl", &["daemon-reload"])?;
     terminal::line(format_args!(
         "configuration and data stay: /etc/helixflow/{name}.toml and /var/lib/helixflow/{name}"
     ))?;
+
     Ok(ExitCode::SUCCESS)
 }

@@ -72,6 +72,7 @@ impl Token {
         let mut parts = text.split('.').map(str::to_owned);
         let kind = parts.next();
         let secret = parts.next();
+
         let authorities = parts.collect::<Vec<_>>();
         let is_whole =
             |part: &String| part.len() == PART_DIGITS && part.bytes().all(|b| b.is_ascii_hexdigit());
@@ -93,23 +94,27 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     if is_operator && (args.machine.is_given() || args.region.is_some() || args.install) {
         bail!("the token is for an admin: omit --dir, --advertise, --port, --region and --install");
     }
+
     if !is_operator && args.name.is_some() {
         bail!("the token is for a new {}: omit --name", token.role);
     }
     if args.observer && token.role != Role::Coordinator {
         bail!("the token is for a new {}: omit --observer", token.role);
     }
+
     if args.machine_name.is_some() && token.role != Role::Node {
         bail!("the token is for a new {}: omit --machine-name", token.role);
     }
     if args.node.is_given() && token.role != Role::Node {
         bail!("the token is for a new {}: omit {}", token.role, NodeSetup::NAMES);
     }
+
     match token.role {
         Role::Operator => join_operator(&env, args, token)?,
         Role::Coordinator => join_machine(&env, args, token, Service::Coordinator)?,
         Role::Node => join_machine(&env, args, token, Service::Node)?,
     }
+
     Ok(ExitCode::SUCCESS)
 }
 
@@ -137,9 +142,11 @@ fn join_operator(env: &Env, args: &Args, token: Token) -> anyhow::Result<()> {
     let request = JoinRequest { name: name.clone(), ..Default::default() };
     let (certificate, joined) = exchange(env, &args.coordinator, token, request)?;
     ca::write(env, &folder.certificate(&joined.cluster), &certificate)?;
+
     if let Some(given) = joined.identity.as_ref().filter(|given| given.name != name) {
         terminal::message(format_args!("the token gives you the name {}", given.name));
     }
+
     let saved = folder.save(env, &joined.cluster, &joined.coordinators)?;
     terminal::line(format_args!(
         "you are now an admin of cluster {}: see `helixflow status`\n{saved}",
@@ -151,6 +158,7 @@ fn join_machine(env: &Env, args: &Args, token: Token, service: Service) -> anyho
     let files = args.machine.files(service.name());
     let is_node = token.role == Role::Node;
     let mut request = JoinRequest { region: text(args.region.as_ref()), ..Default::default() };
+
     // A node that was off for longer than its certificate was valid gets another one, and keeps everything else.
     let returns = is_node && env.disk.exists(&files.config);
     let mut named = args.region.clone().zip(args.machine_name.clone());
@@ -163,9 +171,11 @@ fn join_machine(env: &Env, args: &Args, token: Token, service: Service) -> anyho
                 known.region
             );
         }
+
         if args.machine_name.is_some() && args.machine_name != known.machine_name {
             bail!("{} has another machine_name, or none: omit --machine-name", files.config.display());
         }
+
         args.machine.check_kept(&files.config, &known.grpc)?;
         args.node.apply_to_kept(env, &files, &known)?;
         request.cluster = known.cluster.to_string();
@@ -174,11 +184,13 @@ fn join_machine(env: &Env, args: &Args, token: Token, service: Service) -> anyho
     } else {
         files.check_unused(env)?;
     }
+
     files.check_writable(env)?;
     let keys = args.node.keys(&files)?;
     let found = runtime()?.block_on(env.network.connect(args.coordinator.clone()));
     let found = found.with_context(|| format!("no coordinator answers at {}", args.coordinator))?;
     let host = args.machine.host(found.local_address())?;
+
     if is_node {
         request.name = match &named {
             Some((region, name)) => named_uuid(env, &files.data_dir, region, Some(name))?,
@@ -187,10 +199,12 @@ fn join_machine(env: &Env, args: &Args, token: Token, service: Service) -> anyho
     } else {
         request.hosts = helixflow_coordinator::hosts(&format!("{host}:1"));
     }
+
     if args.install {
         // It may fail, so it comes before the token is used up. It also creates the user of the engines.
         service.install_unless_packaged(env)?;
     }
+
     let (certificate, joined) = exchange(env, &args.coordinator, token, request)?;
     ca::write(env, &files.certificate(), &certificate)?;
     if !returns {
@@ -199,10 +213,12 @@ fn join_machine(env: &Env, args: &Args, token: Token, service: Service) -> anyho
         }
         files.write(env, &config(args, &files, &host, &joined, keys)?)?;
     }
+
     let joined = format!("this machine is in cluster {}", joined.cluster);
     if !args.install {
         return terminal::line(format_args!("{joined}. Start it:\n  {}", files.start_command()));
     }
+
     let name = service.name();
     let failed = || {
         format!(
@@ -228,6 +244,7 @@ fn config(
     let identity: Identity = joined.identity.clone().unwrap_or_default().try_into()?;
     let cluster = ClusterId::new(joined.cluster.as_str())?;
     let region = identity.region.context("the coordinator named no region: upgrade it")?;
+
     let coordinators = joined.coordinators.as_slice();
     let observer = *observer;
     let member = Member { cluster: &cluster, region: &region, host, coordinators, observer };

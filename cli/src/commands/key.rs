@@ -65,11 +65,13 @@ pub(crate) fn run(command: Command) -> anyhow::Result<ExitCode> {
                 keys.iter().any(|key| key.id == id),
                 "there is no key with this id: `helixflow key list` shows the ids of all keys"
             );
+
             let removed = session.wait(async { session.client.open_session().await?.remove_key(&id).await });
             removed.context("revoking the key")?;
             terminal::line(format_args!("key {id} is revoked"))?;
         }
     }
+
     Ok(ExitCode::SUCCESS)
 }
 
@@ -79,6 +81,7 @@ fn create(tenant: &TenantId, days: Option<u64>, read_only: bool, target: &Target
     let id = format!("{id:016x}");
     let secret = format!("hfk_{high:016x}{low:016x}");
     let now = u64::try_from(env.wall_clock.now_unix_ms()).unwrap_or(0);
+
     let life = |days| Duration::from_secs(days * 24 * 60 * 60).as_millis() as u64;
     let expires = days.map(|days| now.saturating_add(life(days)));
     let session = target.open()?;
@@ -91,8 +94,10 @@ fn create(tenant: &TenantId, days: Option<u64>, read_only: bool, target: &Target
         } else {
             writes.put_key(&id, tenant.as_str(), &secret, expires).await?;
         }
+
         anyhow::Ok(())
     })?;
+
     terminal::message(format_args!("key {id} of tenant {tenant}; it is shown only now:"));
     terminal::line(secret)
 }
@@ -118,10 +123,12 @@ fn list(keys: Vec<ApiKey>, as_json: bool) -> anyhow::Result<()> {
         let row = |ApiKey { id, tenant, expires_unix_ms, read_only }| json!({ "id": id, "tenant": tenant, "expires_unix_ms": expires_unix_ms, "read_only": read_only });
         return terminal::line(serde_json::to_string_pretty(&keys.into_iter().map(row).collect::<Vec<_>>())?);
     }
+
     let mut table = terminal::table(&["key", "tenant", "valid until", "permits"]);
     for ApiKey { id, tenant, expires_unix_ms, read_only } in keys {
         let end = expires_unix_ms.map_or_else(|| "no end".to_owned(), terminal::date);
         table.add_row([id, tenant, end, if read_only { "reading" } else { "inference" }.to_owned()]);
     }
+
     terminal::line(table)
 }

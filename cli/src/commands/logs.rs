@@ -45,17 +45,20 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
             anyhow::bail!("--node selects among the logs of a model: omit it, or name a model")
         }
     };
+
     let session = args.target.open()?;
     let sequences = Regex::new(ESCAPE_SEQUENCE)?;
     let request =
         ReadLogsRequest { model, node, tail: args.tail, follow: args.follow, before_requests: false };
     let mut logs = session.wait(session.client.logs(request)).map_err(with_upgrade_advice)?;
     let mut code = ExitCode::SUCCESS;
+
     while let Some(LogBatch { node, file, lines, warning, .. }) = session.wait(logs.next())? {
         if !warning.is_empty() {
             terminal::message(format_args!("helixflow: node-{node}: {}", terminal::escape(&warning)));
             code = ExitCode::FAILURE;
         }
+
         let format = |line: &String| {
             let line = sequences.replace_all(line, "");
             if args.json {
@@ -65,5 +68,6 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
         };
         terminal::write(lines.iter().map(format).collect::<String>())?;
     }
+
     Ok(code)
 }

@@ -151,6 +151,7 @@ pub(crate) fn run(command: Command) -> anyhow::Result<ExitCode> {
             remove(&target.open()?, &id, version.as_deref(), dry_run)?;
         }
     }
+
     Ok(ExitCode::SUCCESS)
 }
 
@@ -162,6 +163,7 @@ fn remove(session: &ClusterConnection, id: &str, version: Option<&str>, dry_run:
         Some((_, version)) => vec![(version, 0)],
         None => served_versions(session, id, version)?,
     };
+
     let removal = |(version, _): &(String, u32)| {
         Change::RemoveModel(RemoveModelRequest {
             model: id.to_owned(),
@@ -173,6 +175,7 @@ fn remove(session: &ClusterConnection, id: &str, version: Option<&str>, dry_run:
     if dry_run {
         return plan::dry_run(session, removals);
     }
+
     // If the last version must stay, so do the others.
     if removals.len() > 1
         && let Err(error) = session.wait(session.client.plan(removals))
@@ -180,10 +183,12 @@ fn remove(session: &ClusterConnection, id: &str, version: Option<&str>, dry_run:
     {
         return Err(error.into());
     }
+
     for (version, _) in versions {
         session.wait(session.client.remove_model(id, &version))?;
         terminal::line(format_args!("{id} version {version} is removed"))?;
     }
+
     Ok(())
 }
 
@@ -207,6 +212,7 @@ fn served_versions(
         .filter_map(|known| known.model)
         .filter(|spec| spec.id == id)
         .map(|spec| (spec.version, spec.replicas));
+
     let versions: Vec<_> = versions.filter(|(known, _)| version.is_none_or(|named| named == known)).collect();
     if versions.is_empty() {
         if let Some((adapter, _)) =
@@ -214,9 +220,11 @@ fn served_versions(
         {
             bail!("{id} is an adapter, and has no replicas of its own: scale {}", adapter.base);
         }
+
         let named = version.map(|version| format!(" version {version}")).unwrap_or_default();
         bail!("{id}{named} is not served: `helixflow model list` shows the models and their versions");
     }
+
     Ok(versions)
 }
 

@@ -33,6 +33,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     } else {
         terminal::write(render(&plan))?;
     }
+
     Ok(ExitCode::SUCCESS)
 }
 
@@ -61,26 +62,32 @@ pub(crate) fn render(PlanResponse { moves, blocked, autoscaling, rollouts }: &Pl
     if moves.is_empty() {
         text.push_str("  move nothing\n");
     }
+
     for step in moves {
         // Writing to a String cannot fail.
         let _ = writeln!(text, "  {step}");
     }
+
     for BlockedModel { summary, obstacles } in blocked {
         let _ = writeln!(text, "\n{summary}");
         let mut nodes: BTreeMap<&str, Vec<String>> = BTreeMap::new();
         for obstacle in obstacles {
             nodes.entry(&obstacle.reason).or_default().push(format!("node-{}", obstacle.node));
         }
+
         for (reason, nodes) in nodes {
             let _ = writeln!(text, "  {} {reason}", list(&nodes));
         }
     }
+
     if !rollouts.is_empty() {
         let _ = writeln!(text, "\nduring the rollout\n  {}", rollouts.join("\n  "));
     }
+
     if !autoscaling.is_empty() {
         let _ = writeln!(text, "\nautoscaling\n  {}", autoscaling.join("\n  "));
     }
+
     text
 }
 
@@ -108,6 +115,7 @@ mod tests {
             summary: "m version 1 lacks a replica: …".to_owned(),
             obstacles: obstacles.collect(),
         };
+
         let plan =
             PlanResponse { moves: vec!["place m".to_owned()], blocked: vec![blocked], ..Default::default() };
         assert_eq!(

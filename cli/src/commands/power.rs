@@ -107,6 +107,7 @@ pub(crate) fn check_scope(status: &StatusResponse, scope: &str) -> anyhow::Resul
         has_node || has_budget(status, scope),
         "{scope} has no node: give REGION or REGION/ZONE, as `helixflow status` shows them"
     );
+
     Ok(())
 }
 
@@ -121,6 +122,7 @@ fn change(scope: &str, watts: u32, target: &Target) -> anyhow::Result<()> {
         has_budget(&status, scope) || watts > 0,
         "{scope} has no power budget: `helixflow power list` shows the budgets"
     );
+
     check_scope(&status, scope)?;
     session
         .wait(session.client.set_power_budgets([(scope.to_owned(), watts)].into()))
@@ -147,6 +149,7 @@ fn list(as_json: bool, target: &Target) -> anyhow::Result<()> {
             power.joules_per_token.map_or_else(|| "-".to_owned(), |joules| format!("{joules:.2}")),
         ]);
     }
+
     terminal::line(if as_json { serde_json::to_string_pretty(&scopes)? } else { table.trim_fmt() })?;
     Ok(())
 }

@@ -72,10 +72,12 @@ fn list(as_json: bool, target: &Target) -> anyhow::Result<()> {
             &json!({ "recipes": all.map(entry).collect::<Vec<_>>() }),
         )?);
     }
+
     let mut table = terminal::table(&["recipe", "source", "engine", "model types"]);
     for (name, source, recipe) in all {
         table.add_row([name, source, &recipe.engine, &recipe.model_types.join(", ")]);
     }
+
     terminal::line(table)
 }
 
@@ -96,10 +98,12 @@ fn add(file: &Path, name: Option<&str>, target: &Target) -> anyhow::Result<()> {
         .or_else(|| file.file_stem()?.to_str())
         .context("the file has no usable name: give one with --name")?;
     recipe.check(name).map_err(|problem| anyhow!("{}: {problem}", file.display()))?;
+
     let session = target.open()?;
     if !session.wait(session.client.set_recipe(name, Some(recipe.into()))).map_err(with_upgrade_advice)? {
         return terminal::line(format_args!("recipe {name} is unchanged"));
     }
+
     terminal::line(format_args!(
         "recipe {name} is set: new models get it, and `helixflow model rollout MODEL` gives it to a deployed one"
     ))
@@ -112,9 +116,11 @@ fn remove(name: &str, target: &Target) -> anyhow::Result<()> {
             "recipe {name} is removed; models that are deployed keep it until their next rollout"
         ));
     }
+
     if shipped_recipes().contains_key(name) {
         bail!("recipe {name} is shipped, and cannot be removed: replace it with `helixflow recipe add`");
     }
+
     Err(unknown(name))
 }
 

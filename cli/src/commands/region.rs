@@ -93,6 +93,7 @@ fn list(args: &ListArgs) -> anyhow::Result<ExitCode> {
         terminal::line(serde_json::to_string_pretty(&regions).context("encoding the regions")?)?;
         return Ok(ExitCode::SUCCESS);
     }
+
     let columns = ["region", "status", "coordinators", "nodes", "replicas"];
     let mut table = table(&columns);
     for region in &regions {
@@ -100,6 +101,7 @@ fn list(args: &ListArgs) -> anyhow::Result<ExitCode> {
             |column: &str| region[column].as_str().map_or_else(|| region[column].to_string(), str::to_owned);
         table.add_row(columns.map(cell));
     }
+
     terminal::line(table)?;
     Ok(ExitCode::SUCCESS)
 }
@@ -143,10 +145,12 @@ fn change(args: &RegionArgs, status: RegionStatus) -> anyhow::Result<ExitCode> {
         plan::dry_run(&session, vec![Change::SetRegionStatus(request)])?;
         return Ok(ExitCode::SUCCESS);
     }
+
     let before = session.wait(session.client.status())?.regions;
     let was_healthy =
         before.iter().any(|known| known.region == *region && known.status() == RegionStatus::Healthy);
     session.wait(session.client.set_region_status(region, status))?;
+
     match status {
         RegionStatus::Healthy if was_healthy => {
             terminal::line(format_args!("{region} is healthy already; nothing changed"))?;
@@ -157,6 +161,7 @@ fn change(args: &RegionArgs, status: RegionStatus) -> anyhow::Result<ExitCode> {
         ))?,
         _ => terminal::line(format_args!("{region} takes replicas again"))?,
     }
+
     Ok(ExitCode::SUCCESS)
 }
 
@@ -169,6 +174,7 @@ fn wait_for_drain(session: &ClusterConnection, region: &str) -> anyhow::Result<E
             wait_for_other_leader(session, region).await?;
             wait_until_empty(session, &nodes, &format!("the nodes of {region}"), &undo).await
         };
+
         tokio::select! {
             result = leave => result.map(|()| ExitCode::SUCCESS),
             () = interrupt.requested() => {
@@ -188,10 +194,12 @@ async fn wait_for_other_leader(session: &ClusterConnection, region: &str) -> any
         if status.leader != 0 && leader.all(|leader| leader.region != region) {
             return Ok(());
         }
+
         if began.elapsed() > LEADER_TIMEOUT {
             eprintln!("the leader stays in {region}, since no coordinator elsewhere can take over");
             return Ok(());
         }
+
         sleep(POLL).await;
     }
 }
@@ -215,6 +223,7 @@ fn drill(args: &DrillArgs) -> anyhow::Result<ExitCode> {
         "{region} counts as lost until this command ends; if it is killed, run `helixflow region restore {region}`"
     );
     session.wait(session.client.set_region_status(region, RegionStatus::Failed))?;
+
     let outcome = session.wait(async {
         let mut interrupt = Interrupt::listen()?;
         tokio::select! {
@@ -222,10 +231,12 @@ fn drill(args: &DrillArgs) -> anyhow::Result<ExitCode> {
             () = interrupt.requested() => Ok(None),
         }
     });
+
     // Whatever has happened, the region comes back.
     let restored = session.wait(session.client.set_region_status(region, RegionStatus::Healthy));
     restored
         .with_context(|| format!("{region} still counts as lost: run `helixflow region restore {region}`"))?;
+
     match outcome? {
         Some(drill) => report(&drill, region, args.json),
         None => {
@@ -244,6 +255,7 @@ fn check_drill(status: &StatusResponse, region: &str) -> anyhow::Result<()> {
     if nodes_in(status, region).len() == status.nodes.len() {
         bail!("all nodes are in {region}, so nothing could take over: start nodes in another region first");
     }
+
     Ok(())
 }
 
@@ -268,6 +280,7 @@ fn report(
             shortfalls.join("\n")
         ))?;
     }
+
     Ok(if shortfalls.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
@@ -287,9 +300,11 @@ async fn wait_for_takeover(
         if (has_left && are_ready(&status, before)) || !shortfalls.is_empty() {
             return Ok(Drill { replicas, took: began.elapsed(), shortfalls });
         }
+
         if began.elapsed() > DRILL_TIMEOUT {
             bail!("the other regions did not take over within {DRILL_TIMEOUT:?}: `helixflow plan` shows why");
         }
+
         sleep(POLL).await;
     }
 }
@@ -301,6 +316,7 @@ fn are_ready(status: &StatusResponse, before: &StatusResponse) -> bool {
         let mut replicas = node.into_iter().flat_map(|node| &node.replicas);
         replicas.any(|replica| replica.fence == fence && replica.phase() == ReplicaPhase::Ready)
     };
+
     let placed = |status: &StatusResponse| -> Vec<PlacedReplica> {
         status.models.iter().flat_map(|model| model.replicas.clone()).collect()
     };

@@ -41,15 +41,18 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     };
     let coordinators = answer.coordinators.iter().filter_map(|known| known.member.as_ref());
     let coordinators: Vec<String> = coordinators.map(|member| member.grpc.clone()).collect();
+
     // The answer matters more than a file that cannot be written.
     if let Ok(folder) = OperatorFolder::find() {
         let _ = folder.update_endpoints(&Env::real(), &answer.cluster, &coordinators);
     }
+
     let status = ShownStatus::from(answer);
     if args.json {
         terminal::line(serde_json::to_string_pretty(&status).context("encoding the status")?)?;
     } else {
         terminal::write(table::render(&status))?;
     }
+
     Ok(ExitCode::SUCCESS)
 }

@@ -117,12 +117,15 @@ impl Bundle {
         else {
             return false;
         };
+
         self.add_json("status.json", "coordinators, nodes, replicas and warnings", Ok(json!(status)));
         let gpus = status.nodes.iter().map(|node| (format!("node-{}", node.id), json!(node.gpus)));
         self.add_json("gpus.json", "each GPU with its readings, limits and faults", Ok(gpus.collect()));
+
         let events =
             call(client.events(0)).await.map(|found| found.events.iter().map(events::to_json).collect());
         self.add_json("events.json", "what the cluster did, and why", events);
+
         let export =
             timeout(CALL_TIMEOUT, deployment::exported(client, true)).await.context("there was no answer");
         self.add_json(
@@ -130,10 +133,12 @@ impl Bundle {
             "the deployments and power budgets",
             export.and_then(|text| Ok(serde_json::from_str(&text?)?)),
         );
+
         let recipes = call(client.recipes())
             .await
             .map(|all| all.into_iter().map(|(name, one)| (name, json!(Recipe::from(one)))).collect());
         self.add_json("recipes.json", "the recipes that admins have added", recipes);
+
         for coordinator in &status.coordinators {
             let describe = async {
                 call(
@@ -145,6 +150,7 @@ impl Bundle {
             };
             self.add_process(&format!("coordinator-{}", coordinator.id), describe.await);
         }
+
         let visit = async |node: u64| {
             (
                 node,
@@ -152,12 +158,14 @@ impl Bundle {
                 call(logs(client, node, args.full_logs)).await,
             )
         };
+
         let mut nodes =
             stream::iter(status.nodes.iter().map(|node| node.id)).map(visit).buffered(NODES_AT_ONCE);
         while let Some((node, description, batches)) = nodes.next().await {
             self.add_process(&format!("node-{node}"), description);
             self.add_logs(&format!("node-{node}"), batches, args.full_logs);
         }
+
         true
     }
 
@@ -169,6 +177,7 @@ impl Bundle {
                     .to_owned(),
             );
         }
+
         for file in files.iter().filter(|file| file.extension().is_some_and(|extension| extension == "json"))
         {
             let report =
@@ -185,6 +194,7 @@ impl Bundle {
                 .iter()
                 .map(|(path, (description, _))| [terminal::escape(path), (*description).to_owned()]),
         );
+
         let missing = self.missing.iter().map(|text| format!("not included: {}", terminal::escape(text)));
         let lines = [table.trim_fmt()]
             .into_iter()
@@ -200,6 +210,7 @@ impl Bundle {
             archive.start_file(format!("helixflow-support/{path}"), SimpleFileOptions::default())?;
             archive.write_all(text.as_bytes())?;
         }
+
         Ok(disk.write_durably(path, &archive.finish()?.into_inner())?)
     }
 }
@@ -214,6 +225,7 @@ async fn logs(client: &Client, node: u64, is_full: bool) -> Result<Vec<LogBatch>
             batches.push(batch);
         }
     }
+
     batches.dedup();
     Ok(batches)
 }
@@ -227,10 +239,12 @@ pub(crate) fn run(args: &Args, version: &str) -> anyhow::Result<ExitCode> {
         .clone()
         .unwrap_or_else(|| now.strftime("helixflow-support-%Y%m%d-%H%M%S.zip").to_string().into());
     ensure!(!path.is_dir(), "{} is a folder: name a file in it", path.display());
+
     bundle.versions.insert(
         "command".to_owned(),
         json!({ "helixflow": version, "architecture": std::env::consts::ARCH }),
     );
+
     let session = bundle.found("the cluster", args.target.open());
     let has_answered = session.is_some_and(|session| session.wait(bundle.add_cluster(&session, args)));
     bundle.add_reports(env.disk.as_ref());
@@ -239,10 +253,12 @@ pub(crate) fn run(args: &Args, version: &str) -> anyhow::Result<ExitCode> {
         "HelixFlow, engines, drivers and operating systems",
         Ok(json!(bundle.versions)),
     );
+
     let contents = bundle.contents(args.full_logs);
     bundle
         .write(env.disk.as_ref(), &path, &contents)
         .with_context(|| format!("writing {}", path.display()))?;
+
     if args.json {
         let files: Vec<_> = bundle.files.keys().collect();
         terminal::line(format_args!(
@@ -256,9 +272,11 @@ pub(crate) fn run(args: &Args, version: &str) -> anyhow::Result<ExitCode> {
             path.display()
         ))?;
     }
+
     if args.full_logs {
         terminal::message(format_args!("warning: {PROMPTS}"));
     }
+
     Ok(ExitCode::from(u8::from(!has_answered)))
 }
 
@@ -273,12 +291,14 @@ mod tests {
             lines: vec!["a prompt".to_owned()],
             ..Default::default()
         };
+
         let mut bundle = Bundle::default();
         bundle.add_logs("node-1", Ok(vec![batch.clone()]), false);
         assert!(
             bundle.files.is_empty()
                 && bundle.contents(false).contains("not included: the engine logs of node-1")
         );
+
         bundle.add_logs("node-1", Ok(vec![batch]), true);
         assert_eq!(Vec::from_iter(bundle.files.keys()), ["logs/node-1/.._a.log"]);
     }

@@ -114,6 +114,7 @@ impl Limits {
         fn set<T>(limit: Option<Limit<T>>, to: &mut Option<T>) -> bool {
             limit.map(|Limit(limit)| *to = limit).is_some()
         }
+
         [
             set(self.requests_per_minute, &mut quota.requests_per_minute),
             set(self.tokens_per_minute, &mut quota.tokens_per_minute),
@@ -141,10 +142,12 @@ pub(crate) fn run(command: Command) -> anyhow::Result<ExitCode> {
             if !request.regions.is_empty() || max_staleness_s.is_some() || !request.max_priority.is_empty() {
                 keep_others(&mut request, session.wait(session.client.tenants())?);
             }
+
             let mut place = places(&request.regions);
             if !request.max_priority.is_empty() {
                 place = format!("{place}, with priority {} at most", request.max_priority);
             }
+
             session.wait(session.client.restrict_tenant(request))?;
             terminal::line(format_args!("requests of {tenant} are served in {place}"))?;
         }
@@ -154,20 +157,24 @@ pub(crate) fn run(command: Command) -> anyhow::Result<ExitCode> {
             let Some(known) = known.into_iter().find(|known| known.tenant == tenant.as_str()) else {
                 anyhow::bail!("{tenant} does not exist: `helixflow key create {tenant}` creates it");
             };
+
             let mut quotas = known.quotas.unwrap_or_default();
             let quota = match holder {
                 QuotaHolder::Tenant => &mut quotas.tenant,
                 QuotaHolder::EachUser => &mut quotas.each_user,
                 QuotaHolder::EachKey => &mut quotas.each_key,
             };
+
             if limits.apply_to(quota.get_or_insert_default()) || cached_token_percent.is_some() {
                 quotas.cached_token_percent = cached_token_percent.or(quotas.cached_token_percent);
                 let request = SetQuotasRequest { tenant: tenant.to_string(), quotas: Some(quotas) };
                 session.wait(session.client.set_quotas(request))?;
             }
+
             terminal::line(format_args!("{tenant}: {}", describe(Some(&quotas), known.tokens_this_month)))?;
         }
     }
+
     Ok(ExitCode::SUCCESS)
 }
 
@@ -180,6 +187,7 @@ fn keep_others(request: &mut RestrictTenantRequest, tenants: Vec<TenantSummary>)
     if request.max_priority.is_empty() && known.max_priority != "normal" {
         request.max_priority = known.max_priority;
     }
+
     request.max_staleness_s = request.max_staleness_s.or(known.max_staleness_s);
 }
 
@@ -193,6 +201,7 @@ fn describe(quotas: Option<&TenantQuotas>, tokens_this_month: u64) -> String {
             "" => format!("{limit} tokens a month ({tokens_this_month} used)"),
             _ => format!("{limit} tokens a month"),
         });
+
         let limits = [
             quota.requests_per_minute.map(|limit| format!("{limit} requests a minute")),
             quota.tokens_per_minute.map(|limit| format!("{limit} tokens a minute")),
@@ -202,6 +211,7 @@ fn describe(quotas: Option<&TenantQuotas>, tokens_this_month: u64) -> String {
         let limits: Vec<String> = limits.into_iter().flatten().collect();
         (!limits.is_empty()).then(|| format!("{holder}{}", limits.join(", ")))
     };
+
     let cached = quotas.cached_token_percent.map(|percent| format!("cached tokens count {percent} %"));
     let described: Vec<String> = holders.into_iter().filter_map(describe).chain(cached).collect();
     if described.is_empty() { "no quotas".to_owned() } else { described.join("; ") }
@@ -226,6 +236,7 @@ fn to_json(tenant: TenantSummary) -> Value {
         quotas,
         max_priority,
     } = tenant;
+
     let TenantQuotas { tenant: whole, each_user, each_key, cached_token_percent } =
         quotas.unwrap_or_default();
     let [whole, each_user, each_key] = [whole, each_user, each_key].map(quota_to_json);
@@ -246,6 +257,7 @@ fn list(tenants: Vec<TenantSummary>, as_json: bool) -> anyhow::Result<()> {
         let rows: Vec<_> = tenants.into_iter().map(to_json).collect();
         return terminal::line(serde_json::to_string_pretty(&rows)?);
     }
+
     let mut table =
         terminal::table(&["tenant", "name", "served in", "max. staleness", "max. priority", "quotas"]);
     for summary in tenants {
@@ -254,5 +266,6 @@ fn list(tenants: Vec<TenantSummary>, as_json: bool) -> anyhow::Result<()> {
         let staleness = max_staleness_s.map_or_else(|| "any".to_owned(), |limit| format!("{limit} s"));
         table.add_row([tenant, display_name, places(&regions), staleness, max_priority, quotas]);
     }
+
     terminal::line(table)
 }

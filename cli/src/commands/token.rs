@@ -87,6 +87,7 @@ pub(crate) fn run(command: Command) -> anyhow::Result<ExitCode> {
                 uses,
                 life_s: minutes * 60,
             };
+
             if command {
                 ensure!(role != Some(Role::Operator), "an admin runs no service: omit --command");
                 print_command(request, &target)?;
@@ -120,6 +121,7 @@ pub(crate) fn run(command: Command) -> anyhow::Result<ExitCode> {
             }
         }
     }
+
     Ok(ExitCode::SUCCESS)
 }
 
@@ -129,12 +131,14 @@ fn print_command(mut request: CreateJoinTokenRequest, target: &Target) -> anyhow
     if request.region.is_empty() {
         request.region.clone_from(&binary.region);
     }
+
     let token = session.wait(session.client.create_join_token_with(request.clone()))?;
     let CreateJoinTokenRequest { role, region, .. } = request;
     let example = if role == Role::Node.to_string() { "--engine vllm" } else { "--observer" };
     terminal::message(format_args!(
         "Run this on the new {role} in region {region}. Append any options of `helixflow join`, such as {example}:"
     ));
+
     terminal::line(join_line::render(&binary, &token))
 }
 
@@ -148,10 +152,12 @@ fn list(tokens: Vec<JoinToken>, as_json: bool) -> anyhow::Result<()> {
             &tokens.into_iter().map(row).collect::<Vec<_>>(),
         )?);
     }
+
     let mut table = terminal::table(&["token", "for a new", "region", "uses left", "valid until"]);
     for JoinToken { id, role, region, uses, expires_unix_ms } in tokens {
         let region = if region.is_empty() { "any".to_owned() } else { region };
         table.add_row([id, role, region, uses.to_string(), terminal::date(expires_unix_ms)]);
     }
+
     terminal::line(table)
 }

@@ -66,11 +66,13 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
         let limit = args.target.timeout().unwrap_or(ANSWER_LIMIT);
         let first = fetch_status(session.client.clone(), limit).await?;
         let mut app = App::new(first.into(), Instant::now());
+
         // A panic restores the terminal, too, before its message is printed.
         let outcome = match ratatui::try_init().context("switching the terminal to full-screen mode") {
             Ok(terminal) => watch(&session.client, &mut app, terminal, args.interval, limit).await,
             Err(error) => Err(error),
         };
+
         // This fails only if the terminal is gone.
         let _ = ratatui::try_restore();
         outcome
@@ -88,6 +90,7 @@ fn require_terminal() -> anyhow::Result<()> {
             );
         }
     }
+
     Ok(())
 }
 
@@ -105,6 +108,7 @@ async fn watch(
     let mut redraw = interval(REDRAW_EVERY);
     due.set_missed_tick_behavior(MissedTickBehavior::Delay);
     redraw.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
     // At most one request is in flight.
     let mut request = JoinSet::new();
     let is_coloured = palette::is_coloured();

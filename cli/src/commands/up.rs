@@ -214,6 +214,7 @@ async fn run_cluster(
             return Ok(ExitCode::from(INTERRUPTED));
         }
     };
+
     supervisor.update_record();
     let layout = supervisor.current_layout();
     let dir = supervisor.dir().clone();
@@ -223,12 +224,14 @@ async fn run_cluster(
         } else {
             welcome::show_example(env, &layout, &served).await
         };
+
         let chats = example.unwrap_or_else(|error| {
             message(format_args!(
                 "helixflow: the example prompt failed, but the cluster keeps running: {error:#}"
             ));
             None
         });
+
         let banner = welcome::banner(&layout, &served, &dir, chats.as_deref());
         match terminal::write(banner.unwrap_or_default()) {
             Err(error) if error.is::<OutputClosed>() => Err(error),
@@ -239,6 +242,7 @@ async fn run_cluster(
             Ok(()) => std::future::pending().await,
         }
     };
+
     tokio::select! {
         result = welcome => result,
         never = supervisor.watch() => never,
@@ -257,6 +261,7 @@ async fn wanted_model(
     if args.model.is_none() && !is_new {
         return Ok(None);
     }
+
     let options = ModelOptions {
         name: args.model.as_deref(),
         context: args.context,
@@ -273,6 +278,7 @@ fn simulated(args: &Args, earlier: Option<&NodeConfig>) -> anyhow::Result<Simula
     simulated.product = args.gpu.clone().unwrap_or(simulated.product);
     simulated.gpus = args.gpus.unwrap_or(simulated.gpus);
     simulated.inlet = args.inlet.unwrap_or(simulated.inlet);
+
     simulated.check().map_err(|(key, problem)| {
         let option = match key {
             "simulated.product" => "--gpu",
@@ -281,6 +287,7 @@ fn simulated(args: &Args, earlier: Option<&NodeConfig>) -> anyhow::Result<Simula
         };
         anyhow::anyhow!("{option}: {problem}")
     })?;
+
     Ok(simulated)
 }
 
@@ -290,6 +297,7 @@ fn lock(env: &Env, dir: &DataDir) -> anyhow::Result<Lock> {
     let unusable =
         || format!("{path} cannot be used: check its permissions, or name another directory with --data-dir");
     env.disk.create_dir_all(dir.path()).with_context(unusable)?;
+
     match env.disk.lock(&dir.lock()) {
         Ok(lock) => Ok(lock),
         Err(error) if error.kind() == io::ErrorKind::WouldBlock => bail!(

@@ -77,6 +77,7 @@ impl Scope {
         if self.json {
             terminal::line(serde_json::to_string_pretty(&nodes.iter().map(to_json).collect::<Vec<_>>())?)?;
         }
+
         for one in nodes {
             if !one.error.is_empty() {
                 terminal::message(format_args!(
@@ -89,6 +90,7 @@ impl Scope {
                 terminal::line(format_args!("node-{}: {}", one.node, line(one)))?;
             }
         }
+
         Ok(code)
     }
 }
@@ -101,6 +103,7 @@ pub(crate) fn run(command: Command) -> anyhow::Result<ExitCode> {
             let nodes = session
                 .wait(session.client.list_weights(scope.request(model)))
                 .map_err(with_upgrade_advice)?;
+
             if !scope.json {
                 let rows =
                     nodes.iter().flat_map(|one| one.models.iter().map(|stored| cells(one.node, stored)));
@@ -109,6 +112,7 @@ pub(crate) fn run(command: Command) -> anyhow::Result<ExitCode> {
                         + "\n",
                 )?;
             }
+
             scope.print(&nodes, space)
         }
         Command::Fetch { model, no_wait, scope } => {
@@ -133,6 +137,7 @@ fn fetch(scope: &Scope, model: &str, waits: bool) -> anyhow::Result<Vec<NodeWeig
     let (running, mut ended): (Vec<_>, Vec<_>) =
         started.into_iter().partition(|one| waits && one.error.is_empty());
     let mut missed: std::collections::BTreeMap<u64, u32> = running.iter().map(|one| (one.node, 0)).collect();
+
     let bar = progress::bar("{msg}");
     let mut polls = 0;
     while !missed.is_empty() {
@@ -159,15 +164,19 @@ fn fetch(scope: &Scope, model: &str, waits: bool) -> anyhow::Result<Vec<NodeWeig
                 None if *count < MAX_MISSED_POLLS => continue,
                 None => {}
             }
+
             missed.remove(&one.node);
             ended.push(one);
         }
+
         polls += 1;
         if bar.is_hidden() && polls % POLLS_PER_LINE == 0 {
             lines.iter().for_each(terminal::message);
         }
+
         bar.set_message(lines.join("\n"));
     }
+
     bar.finish_and_clear();
     ended.sort_by_key(|one| one.node);
     Ok(ended)

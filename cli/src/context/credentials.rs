@@ -64,9 +64,11 @@ impl Credentials {
                 api_key,
             });
         }
+
         if api_key.is_none() && authorities.is_none() {
             return Ok(OpenCredentials { env: env.clone(), tls: None, api_key });
         }
+
         let read = |path: &PathBuf| {
             let text = env.disk.read(path).and_then(helixflow_env::config::decode);
             text.with_context(|| format!("reading {}", path.display()))
@@ -92,12 +94,14 @@ impl OpenCredentials {
         let is_due =
             |tls: &&Arc<Tls>| tls.identity().role == Role::Operator && tls.time_to_renewal(now).is_zero();
         let Some(tls) = self.tls.as_ref().filter(is_due) else { return };
+
         let renewed = async {
             let CertificateRequest { key, request } = CertificateRequest::new()?;
             let issued = client.renew(request, None).await?;
             tls.replace(None, &issued.authorities)?;
             anyhow::Ok(tls.renew(&format!("{key}{}", issued.certificate), now)?)
         };
+
         if let Err(error) = renewed.await {
             message(format_args!(
                 "helixflow: the certificate of {} was not renewed: {error:#}",

@@ -92,6 +92,7 @@ impl Target {
             (false, endpoints) if endpoints.is_empty() => configured_cluster(disk)?,
             (false, endpoints) => Some(ConfiguredCluster::at(endpoints, saved_cluster(disk)?)),
         };
+
         let (endpoints, known) = if let Some(ConfiguredCluster { endpoints, credentials }) = configured {
             (endpoints, credentials)
         } else {
@@ -99,6 +100,7 @@ impl Target {
             let identity = Some(dir.operator()).filter(|path| disk.exists(path));
             (dir.running_cluster(disk)?.coordinators(), Credentials { identity, ..Credentials::default() })
         };
+
         let given = Credentials { identity: self.identity.clone(), ..Credentials::default() };
         Ok((endpoints, given.or(Credentials::from_environment()).or(known)))
     }
@@ -112,10 +114,12 @@ impl Target {
     ) -> anyhow::Result<HttpAccess> {
         let disk = env.disk.as_ref();
         let (endpoints, mut known) = self.resolve(env)?;
+
         // A saved key must not go to another host.
         known
             .api_key
             .take_if(|_| url.as_ref().is_some_and(|url| endpoints.iter().all(|one| host(one) != host(url))));
+
         let local = || {
             let cluster = self.data_dir.resolve().ok()?.running_cluster(disk).ok()?;
             let is_called = cluster.coordinators().iter().any(|one| endpoints.contains(one));
@@ -148,6 +152,7 @@ impl Target {
             let _guard = runtime.enter();
             credentials.add_to(Client::new(&credentials.env, &endpoints, options)?)?
         };
+
         runtime.block_on(credentials.renew(&client));
         let env = credentials.env.clone();
         Ok(ClusterConnection { client, env, credentials, runtime })

@@ -52,6 +52,7 @@ impl Applicant<'_> {
             "{coordinator} has another secret for a new {}: give both the same one",
             self.role
         );
+
         Ok(answer.authorities)
     }
 
@@ -67,6 +68,7 @@ impl Applicant<'_> {
         let now = self.env.wall_clock.now_unix_ms();
         let kept = Tls::open(TlsConfig::new(file.to_owned()), self.env.disk.clone()).ok();
         let kept = kept.filter(|tls| self.role == Role::Node && !tls.has_ended(now));
+
         let deadline = Instant::now() + wait;
         let mut shown = Vec::new();
         loop {
@@ -80,6 +82,7 @@ impl Applicant<'_> {
                     is_usable |= kept.as_ref().is_some_and(|tls| tls.is_issued_by(&authorities));
                     self.exchange(coordinator, &authorities, request).await
                 };
+
                 match attempt.await {
                     Ok(certificate) => {
                         ca::write(self.env, file, &certificate)?;
@@ -88,6 +91,7 @@ impl Applicant<'_> {
                     Err(error) => problems.push(error.to_string()),
                 }
             }
+
             problems.dedup();
             if is_usable {
                 return terminal::line(format_args!("the certificate is kept: {}", problems.join("; ")));
@@ -95,9 +99,11 @@ impl Applicant<'_> {
             if Instant::now() >= deadline {
                 return Err(anyhow!(problems.join("; ")).context("no coordinator has issued a certificate"));
             }
+
             for problem in problems.iter().filter(|problem| !shown.contains(*problem)) {
                 terminal::message(format_args!("waiting: {problem}"));
             }
+
             shown = problems;
             sleep(RETRY_PAUSE).await;
         }

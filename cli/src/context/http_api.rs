@@ -83,6 +83,7 @@ impl HttpAccess {
             (None, Some(identity)) => certificates(disk, &identity)?.split_off(1),
             (None, None) => Vec::new(),
         };
+
         let key = given.api_key.or(saved.api_key).map(|key| key.trim().to_owned());
         Ok(Self { url, key, authorities })
     }
@@ -98,6 +99,7 @@ pub(crate) fn certificates(disk: &dyn Disk, path: &std::path::Path) -> anyhow::R
         "{} has no certificate in PEM: `helixflow certificate authorities` prints the cluster's",
         path.display()
     );
+
     Ok(blocks)
 }
 
@@ -131,6 +133,7 @@ mod tests {
         for given in ["https://a:8000", "https://a:8000/", " https://a:8000/v1/"] {
             assert_eq!(parse_url(given).unwrap(), "https://a:8000");
         }
+
         assert!(
             ["a:8000", "ftp://a", "https://", "https://me:key@a"]
                 .iter()

@@ -90,9 +90,11 @@ impl MachineFiles {
                 self.start_command()
             );
         }
+
         if OfflineDataDir::is_used(env, &self.data_dir) {
             bail!("{data} has the data of a coordinator: move it away, or name another folder with --dir");
         }
+
         Ok(())
     }
 
@@ -146,6 +148,7 @@ impl MachineOptions {
         if is_other {
             bail!("{} names {known}: omit --advertise and --port, or change it there", file.display());
         }
+
         Ok(())
     }
 
@@ -182,12 +185,14 @@ impl MachineOptions {
             "api": { "listen": listen_address(member.host, port + API_STEP) },
             "tls": files.tls(),
         });
+
         if !member.coordinators.is_empty() {
             file["join"] = json!(member.coordinators);
         }
         if member.observer {
             file["observer"] = json!(true);
         }
+
         Ok((toml::to_string(&file).context("encoding the configuration")?, grpc))
     }
 
@@ -220,17 +225,20 @@ impl MachineOptions {
             "http": { "listen": format!("127.0.0.1:{}", port + PORT_STEP) },
             "tls": files.tls(),
         });
+
         if let Some(file) = file.as_object_mut()
             && let Value::Object(keys) = keys
         {
             file.extend(keys);
         }
+
         if let Some(name) = name {
             file["machine_name"] = json!(name);
         }
         if files.is_service && EngineUser::find(DEFAULT_ENGINE_USER).is_ok() {
             file["engine_user"] = json!(DEFAULT_ENGINE_USER);
         }
+
         toml::to_string(&file).context("encoding the configuration")
     }
 }

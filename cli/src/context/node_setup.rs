@@ -74,6 +74,7 @@ impl NodeSetup {
         if self.image.as_deref().is_some_and(|image| !EngineConfig::is_image_name(image)) {
             bail!("--image: write the name of an image, such as vllm/vllm-openai:v0.36.0");
         }
+
         let mut keys = json!({
             "engines": self.engine.as_ref().map(|name| [self.engine_entry(name, files)]),
             "labels": (!labels.is_empty()).then_some(labels),

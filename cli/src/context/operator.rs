@@ -40,6 +40,7 @@ impl OperatorFolder {
                 shell_word(&identity.display().to_string())
             ));
         }
+
         let text = toml::to_string(&json!({ "endpoint": endpoints.join(","), "identity": identity }))?;
         ca::write(env, &file, &text)?;
         Ok(String::new())
@@ -56,17 +57,20 @@ impl OperatorFolder {
         let file = self.0.join("config.toml");
         let identity = self.certificate(cluster);
         let Ok(text) = env.disk.read(&file).and_then(decode) else { return Ok(()) };
+
         let known: toml::Table = text.parse()?;
         let value = |key: &str| known.get(key).and_then(toml::Value::as_str);
         let Some(endpoint) = value("endpoint") else { return Ok(()) };
         if value("identity") != identity.to_str() {
             return Ok(());
         }
+
         let are_members = endpoint.split(',').all(|one| present.iter().any(|member| member == one.trim()));
         let next = present.join(",");
         if !are_members || endpoint == next {
             return Ok(());
         }
+
         ca::write(env, &file, &text.replacen(endpoint, &next, 1))
     }
 }

@@ -94,6 +94,7 @@ mod tests {
                 "GET https://store/m?X-Amz-Signature=hunter2 failed", "-----BEGIN PRIVATE KEY-----\nhunter2\n-----END PRIVATE KEY-----",
             ],
         });
+
         mask_values(&mut value);
         assert!(!value.to_string().contains("ter2"), "{value}");
         assert_eq!(value["redis"]["url"], "redis://[redacted]@cache:6379/0");
@@ -107,6 +108,7 @@ mod tests {
             "arguments": ["--max-num-batched-tokens", "8192", "--tokenizer", "/models/a"],
             "line": "GPU KV cache size: 1,234,567 tokens, max_tokens=131072, http://10.0.0.1:8000/v1",
         });
+
         let mut masked = settings.clone();
         mask_values(&mut masked);
         assert_eq!((masked, PATTERNS.len()), (settings, 7));

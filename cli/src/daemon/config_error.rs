@@ -12,6 +12,7 @@ pub(crate) fn hide_keys(error: ConfigError) -> anyhow::Error {
     let Ok(keys) = Regex::new(r#"postgres(ql)?://[^"\s]+|[\w:%-]+@|[0-9a-f]{32}"#) else {
         return anyhow!("{error}");
     };
+
     let stars = |key: &Captures<'_>| match &key[0] {
         // The example in the advice.
         "KEY@" => "KEY@".to_owned(),

@@ -54,6 +54,7 @@ pub(crate) fn coordinator(args: &DaemonArgs, verbose: u8) -> anyhow::Result<Exit
     let (env, _faults) = args.env()?;
     let mut config = CoordinatorConfig::load(env.disk.as_ref(), &args.config).map_err(hide_keys)?;
     config.masked_text = masked_config(env.disk.as_ref(), &args.config);
+
     let instance = config.id.to_string();
     let daemon = Daemon::Coordinator(config.id);
     let service = Service {
@@ -63,6 +64,7 @@ pub(crate) fn coordinator(args: &DaemonArgs, verbose: u8) -> anyhow::Result<Exit
         origin: Origin { cluster: config.cluster.clone(), region: config.region.clone(), daemon },
         sentry: config.sentry.clone(),
     };
+
     run_daemon(&service, verbose, |metrics, shutdown| {
         helixflow_coordinator::run(config, env, metrics, shutdown)
     })
@@ -73,6 +75,7 @@ pub(crate) fn node(args: &DaemonArgs, verbose: u8) -> anyhow::Result<ExitCode> {
     let (env, _faults) = args.env()?;
     let mut config = NodeConfig::load(env.disk.as_ref(), &args.config).map_err(hide_keys)?;
     config.masked_text = masked_config(env.disk.as_ref(), &args.config);
+
     // The cluster assigns the node's id later; until then its address identifies it.
     let instance = config.grpc.advertise.clone().unwrap_or_else(|| config.grpc.listen.to_string());
     let daemon = Daemon::Node { data_dir: config.data_dir.clone() };
@@ -83,6 +86,7 @@ pub(crate) fn node(args: &DaemonArgs, verbose: u8) -> anyhow::Result<ExitCode> {
         origin: Origin { cluster: config.cluster.clone(), region: config.region.clone(), daemon },
         sentry: config.sentry.clone(),
     };
+
     let device_reader = device_reader()?;
     run_daemon(&service, verbose, |metrics, shutdown| {
         helixflow_node::run(config, env, Some(device_reader), metrics, shutdown)
@@ -111,11 +115,13 @@ where
     let shutdown = Box::pin(async move { interrupt.requested().await });
     let telemetry = telemetry::init_daemon(service, verbose)?;
     let outcome = runtime.block_on(run(telemetry.metrics.clone(), shutdown));
+
     if let Err(error) = &outcome
         && let Some(errors) = &telemetry.errors
     {
         errors.report_exit(error);
     }
+
     outcome?;
     Ok(ExitCode::SUCCESS)
 }
@@ -125,9 +131,11 @@ where
 pub(crate) fn exit_with_parent(parent: Option<i32>) -> anyhow::Result<()> {
     let Some(parent) = parent else { return Ok(()) };
     set_parent_process_death_signal(Some(Signal::KILL)).context("setting the parent-death signal")?;
+
     // The parent may have exited before that.
     if getppid() != Pid::from_raw(parent) {
         bail!("the parent process {parent} has already exited");
     }
+
     Ok(())
 }

@@ -61,18 +61,22 @@ pub(crate) fn init_daemon(service: &Service, verbose: u8) -> anyhow::Result<Tele
         Ok(traces) => (traces, None),
         Err(error) => (None, Some(error)),
     };
+
     let own_spans_layer = traces.as_ref().map(|traces| {
         // Only HelixFlow's spans: those of the exporter itself would cause an endless loop.
         let own_spans = Targets::new().with_target("helixflow", Level::INFO);
         tracing_opentelemetry::layer().with_tracer(traces.tracer("helixflow")).with_filter(own_spans).boxed()
     });
+
     let errors = error_events::start(service)?;
     let errors_layer = errors.as_ref().map(|errors| errors.layer().boxed());
     let layers = [own_spans_layer, errors_layer, Some(logs)];
     init_subscriber(layers.into_iter().flatten().collect()).context("starting the logs")?;
+
     if let Some(error) = problem {
         tracing::warn!(target: LOG_TARGET, error = format!("{error:#}"), "no traces are sent");
     }
+
     if service.sentry.is_some() && errors.is_none() {
         tracing::warn!(
             target: LOG_TARGET,
@@ -80,6 +84,7 @@ pub(crate) fn init_daemon(service: &Service, verbose: u8) -> anyhow::Result<Tele
             "no errors are sent to Sentry: add this region to sentry.dsn"
         );
     }
+
     let metrics = PrometheusBuilder::new().set_buckets(&BUCKETS).context("setting the histogram buckets")?;
     let metrics = metrics.install_recorder().context("starting the metrics")?;
     tokio::spawn(run_upkeep_loop(metrics.clone()));

@@ -35,10 +35,12 @@ pub(crate) fn start(service: &Service) -> anyhow::Result<Option<SdkTracerProvide
     if !are_wanted(variable, service.otlp_endpoint.as_deref())? {
         return Ok(None);
     }
+
     let mut tls = ClientTlsConfig::new().with_enabled_roots();
     if let Some(authority) = pem(&CERTIFICATE)? {
         tls = tls.ca_certificate(Certificate::from_pem(authority));
     }
+
     let certificate = pem(&CLIENT_CERTIFICATE)?;
     let key = pem(&CLIENT_KEY)?;
     if let Some(certificate) = certificate
@@ -46,12 +48,14 @@ pub(crate) fn start(service: &Service) -> anyhow::Result<Option<SdkTracerProvide
     {
         tls = tls.identity(Identity::from_pem(certificate, key));
     }
+
     let mut exporter = opentelemetry_otlp::SpanExporter::builder().with_tonic().with_tls_config(tls);
     if first(variable, &ENDPOINT).is_none()
         && let Some(endpoint) = &service.otlp_endpoint
     {
         exporter = exporter.with_endpoint(endpoint);
     }
+
     let exporter =
         exporter.build().context("give the collector's address as http://host:port or https://host:port")?;
     let exporter = WarningExporter { exporter, is_failing: AtomicBool::new(false) };
@@ -68,16 +72,19 @@ fn are_wanted(variable: impl Fn(&str) -> Option<String>, configured: Option<&str
     if !has_endpoint || is("OTEL_SDK_DISABLED", "true") || is("OTEL_TRACES_EXPORTER", "none") {
         return Ok(false);
     }
+
     if let Some((name, exporter)) = first(&variable, &["OTEL_TRACES_EXPORTER"])
         && exporter != "otlp"
     {
         bail!("{name}={exporter} is not supported: use otlp or none");
     }
+
     if let Some((name, protocol)) = first(&variable, &PROTOCOL)
         && protocol != "grpc"
     {
         bail!("{name}={protocol} is not supported: use grpc, and the collector's port for it, usually 4317");
     }
+
     Ok(true)
 }
 
@@ -126,6 +133,7 @@ impl SpanExporter for WarningExporter {
                 "traces do not reach the OpenTelemetry collector: check its address"
             );
         }
+
         sent
     }
 
@@ -164,6 +172,7 @@ mod tests {
             assert!(error.starts_with(&format!("{}={}", unsupported.0, unsupported.1)), "{error}");
             assert_eq!(wanted(&[unsupported], None), Ok(false), "without a collector it does not matter");
         }
+
         assert_eq!(wanted(&[endpoint, http, ("OTEL_EXPORTER_OTLP_TRACES_PROTOCOL", "grpc")], None), Ok(true));
     }
 }

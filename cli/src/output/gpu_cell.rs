@@ -35,6 +35,7 @@ pub(crate) fn host(node: &ShownNode, width: usize) -> String {
     if letters.len() <= width {
         return name.to_owned();
     }
+
     let start = width.saturating_sub(1) / 2;
     let end = width / 2;
     letters[..start].iter().chain(&['…']).chain(&letters[letters.len() - end..]).collect()

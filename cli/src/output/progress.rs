@@ -46,6 +46,7 @@ impl Progress {
             }
             return;
         }
+
         self.bar.set_message(activity.to_owned());
         self.bar.set_length(total);
         self.bar.set_position(done.min(total));

@@ -71,12 +71,14 @@ pub(crate) fn date(unix_ms: u64) -> String {
 pub(crate) fn table(columns: &[&str]) -> Table {
     let mut table = Table::new();
     table.load_preset(presets::NOTHING).set_header(columns);
+
     for part in HEADER_LINE {
         table.set_style(part, '─');
     }
     if let Some(width) = width() {
         table.set_content_arrangement(ContentArrangement::Dynamic).set_width(width);
     }
+
     table
 }
 

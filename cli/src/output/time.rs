@@ -21,6 +21,7 @@ fn parse_at(text: &str, now_unix_ms: i64) -> Option<i64> {
     {
         return Some(now_unix_ms - age);
     }
+
     let in_utc = || Offset::UTC.to_timestamp(text.parse::<DateTime>().ok()?).ok();
     Some(text.parse::<Timestamp>().ok().or_else(in_utc)?.as_millisecond())
 }
@@ -48,6 +49,7 @@ mod tests {
         ] {
             assert_eq!(parse_at(text, now).map(format).as_deref(), Some(expected), "{text}");
         }
+
         for text in ["", "yesterday", "12/01/2026", "2026-13-01", "-1d", "d"] {
             assert_eq!(parse_at(text, now), None, "{text}");
         }

@@ -78,11 +78,13 @@ impl SemanticCacheConfig {
         if !(self.threshold > 0.0 && self.threshold < 1.0) {
             return value("answer_cache.threshold", "give a similarity between 0 and 1, such as 0.95");
         }
+
         let numbers = [
             ("answer_cache.lifetime_s", self.lifetime_s),
             ("answer_cache.timeout_ms", self.timeout_ms),
             ("answer_cache.max_mib", self.max_mib),
         ];
+
         if let Some((key, _)) = numbers.into_iter().find(|(_, number)| *number == 0) {
             return value(key, "give at least 1");
         }
@@ -90,6 +92,7 @@ impl SemanticCacheConfig {
         if !cfg!(feature = "qdrant") {
             return Err(ConfigError::missing_feature("answer_cache.qdrant", "qdrant"));
         }
+
         let host = url.strip_prefix("https://").or(url.strip_prefix("http://")).unwrap_or_default();
         if host.is_empty() || host.contains(['@', ' ']) {
             return value("answer_cache.qdrant.url", "write it as https://HOST:6334");
@@ -98,6 +101,7 @@ impl SemanticCacheConfig {
         {
             return value("answer_cache.qdrant.collection", "use letters, digits, - and _");
         }
+
         Ok(())
     }
 

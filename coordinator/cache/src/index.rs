@@ -51,6 +51,7 @@ impl<L> FlatIndex<L> {
             }
             Vectors::Float(values) => push_row(values, normalize(embedding)),
         }
+
         push_row(&mut self.labels, vec![label]);
         Ok(self.labels.len() - 1)
     }
@@ -64,6 +65,7 @@ impl<L> FlatIndex<L> {
             }
             Vectors::Float(values) => swap_remove_row(values, row, self.dimensions),
         }
+
         swap_remove_row(&mut self.labels, row, 1);
         self.labels.get(row)
     }
@@ -122,6 +124,7 @@ fn swap_remove_row<T>(array: &mut Vec<T>, row: usize, width: usize) {
     for index in (row * width..(row + 1) * width).rev() {
         array.swap_remove(index);
     }
+
     let slack = array.len() / GROWTH_DIVISOR;
     if array.capacity() - array.len() > 2 * slack {
         array.shrink_to(array.len() + slack);
@@ -152,14 +155,17 @@ mod tests {
             let query = embeddings.pop().unwrap();
             let mut index = FlatIndex::new(DIMENSIONS, is_quantized);
             let mut labels: Vec<usize> = (0..embeddings.len()).collect();
+
             for (label, embedding) in embeddings.iter().enumerate() {
                 prop_assert_eq!(index.push(label, embedding).unwrap(), label);
             }
+
             for removal in removals.into_iter().take(labels.len() - 1) {
                 let row = removal.index(labels.len());
                 labels.swap_remove(row);
                 prop_assert_eq!(index.swap_remove(row), labels.get(row));
             }
+
             let best = labels.iter().map(|label| cosine(&embeddings[*label], &query)).fold(-1.0, f32::max);
             let (label, similarity) = index.nearest(&query, |_| true).unwrap().unwrap();
             let tolerance = if is_quantized { 0.01 } else { 1e-5 };

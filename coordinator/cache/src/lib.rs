@@ -135,6 +135,7 @@ impl SemanticCache {
             #[cfg(feature = "qdrant")]
             Store::Qdrant(qdrant) => qdrant.nearest(question, now_unix_ms).await?,
         };
+
         let is_hit = |(similarity, answer): &(f32, CachedAnswer)| {
             *similarity >= self.threshold && answer.expires_unix_ms > now_unix_ms
         };

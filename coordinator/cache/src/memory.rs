@@ -51,6 +51,7 @@ impl MemoryStore {
     pub(crate) fn insert(&self, question: &Question, answer: CachedAnswer) -> Result<(), CacheError> {
         let mut serial = self.writer.lock();
         *serial += 1;
+
         let new = || Arc::new(RwLock::new(Scope::new(question.embedding.len(), self.is_quantized)));
         let key = (question.tenant.clone(), question.scope);
         let scope = Arc::clone(self.scopes.write().entry(key).or_insert_with(new));
@@ -98,6 +99,7 @@ impl MemoryStore {
             let Some((serial, scope)) = oldest.min_by_key(|(serial, _)| *serial) else { break };
             scope.write().remove(serial);
         }
+
         // `scopes` keeps the dropped ones alive, so their memory is freed after this lock is released.
         let mut kept = self.scopes.write();
         kept.retain(|_, scope| scope.read().newest().is_some());
@@ -105,6 +107,7 @@ impl MemoryStore {
             let idlest = kept.values().filter_map(|scope| scope.read().newest()).min();
             kept.retain(|_, scope| scope.read().newest() != idlest);
         }
+
         self.bytes.store(kept.values().map(|scope| scope.read().bytes()).sum(), Ordering::Relaxed);
     }
 }
@@ -164,6 +167,7 @@ mod tests {
             store.insert(&question(0, 0, number), answer(format!("{number:5000}"), 1)).unwrap();
             assert!(store.bytes() <= 1 << 20);
         }
+
         let kept = store.answers_of(&question(0, 0, 0).tenant);
         assert!(kept.len() > 80 && kept[0].text.trim() == (1000 - kept.len()).to_string(), "{}", kept.len());
         assert_eq!(store.nearest(&question(0, 0, 999), 0).unwrap().unwrap().1.text.trim(), "999");
@@ -177,10 +181,12 @@ mod tests {
                 .insert(&question(0, 0, number), answer(String::new(), 1 + i64::from(number >= 1990)))
                 .unwrap();
         }
+
         let full = store.bytes();
         store.remove_expired(1);
         assert_eq!(store.answers_of(&question(0, 0, 0).tenant).len(), 10);
         assert!(store.bytes() < full / 150, "{} of {full}", store.bytes());
+
         store.remove_expired(2);
         assert_eq!(store.bytes(), 0);
     }
@@ -191,6 +197,7 @@ mod tests {
         for (direction, text) in [(1, "old"), (2, "other"), (1, "new")] {
             store.insert(&question(0, 0, direction), answer(text.to_owned(), 1)).unwrap();
         }
+
         let kept = store.answers_of(&question(0, 0, 0).tenant);
         assert_eq!(kept.iter().map(|answer| &answer.text).collect::<Vec<_>>(), ["other", "new"]);
         assert_eq!(store.nearest(&question(0, 0, 1), 0).unwrap().unwrap().1.text, "new");
@@ -202,6 +209,7 @@ mod tests {
         for tenant in 0..2 {
             store.insert(&question(tenant, 0, 1), answer(String::new(), 1)).unwrap();
         }
+
         let busy = store.select(|tenant| *tenant == question(0, 0, 1).tenant);
         let _change = (store.writer.lock(), busy[0].write());
         assert!(store.nearest(&question(1, 0, 1), 0).unwrap().is_some());
@@ -218,6 +226,7 @@ mod tests {
                 store.insert(&question(1, 0, scope), answer(String::new(), 1)).unwrap();
             }
         }
+
         assert_eq!((store.select(|_| true).len(), store.erase(&question(1, 0, 0).tenant)), (MAX_SCOPES, 16));
     }
 

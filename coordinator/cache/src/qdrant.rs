@@ -89,6 +89,7 @@ impl QdrantStore {
             )
             .limit(1)
             .with_payload(true);
+
         let points = match self.channel.points().query(query.build()).await {
             Err(error) if is_missing(&error) => return Ok(None),
             found => found?.into_inner().result,
@@ -99,21 +100,25 @@ impl QdrantStore {
     pub(crate) async fn insert(&self, question: &Question, answer: &CachedAnswer) -> Result<(), CacheError> {
         let collection = self.collection(question);
         self.prepare(&collection, question.embedding.len()).await?;
+
         let payload = Payload::from([
             ("tenant", question.tenant.to_string().into()),
             ("scope", scope(question).into()),
             ("expires", answer.expires_unix_ms.into()),
             ("answer", serde_json::json!(answer).to_string().into()),
         ]);
+
         let point = PointStruct::new(question.id, question.embedding.clone(), payload);
         let inserted = self
             .channel
             .points()
             .upsert(UpsertPointsBuilder::new(collection, [point]).wait(true).build())
             .await;
+
         if inserted.as_ref().is_err_and(is_missing) {
             *self.prepared.lock().await = None;
         }
+
         Ok(inserted.map(drop)?)
     }
 
@@ -123,15 +128,18 @@ impl QdrantStore {
         if prepared.as_deref() == Some(name) {
             return Ok(());
         }
+
         // Each search is within one scope, so a graph over all points would never be used.
         let graphs = HnswConfigDiffBuilder::default().m(0).payload_m(CONNECTIVITY);
         let vectors =
             VectorParamsBuilder::new(dimensions as u64, Distance::Cosine).on_disk(self.is_quantized);
         let mut collection = CreateCollectionBuilder::new(name).vectors_config(vectors).hnsw_config(graphs);
+
         if self.is_quantized {
             collection =
                 collection.quantization_config(ScalarQuantizationBuilder::default().always_ram(true));
         }
+
         let mut collections = self.channel.collections();
         if let Err(error) = collections.create(collection.build()).await {
             let asked = CollectionExistsRequest { collection_name: name.to_owned() };
@@ -145,12 +153,14 @@ impl QdrantStore {
                 return Err(error.into());
             }
         }
+
         let fields =
             [("tenant", FieldType::Keyword), ("scope", FieldType::Keyword), ("expires", FieldType::Integer)];
         for (field, kind) in fields {
             let index = CreateFieldIndexCollectionBuilder::new(name, field, kind).wait(true);
             self.channel.points().create_field_index(index.build()).await?;
         }
+
         *prepared = Some(name.to_owned());
         Ok(())
     }
@@ -169,9 +179,11 @@ impl QdrantStore {
                 .into_inner()
                 .result
                 .map_or(0, |result| result.count);
+
             let delete = DeletePointsBuilder::new(name).points(filter.clone()).wait(true);
             self.channel.points().delete(delete.build()).await?;
         }
+
         Ok(removed)
     }
 
@@ -199,6 +211,7 @@ impl QdrantStore {
                 }
             }
         }
+
         Ok(answers)
     }
 }

@@ -39,6 +39,7 @@ fn bytes_of(answer: &CachedAnswer) -> usize {
         &answer.reasoning,
         &answer.stop,
     ];
+
     // The nodes of a B-tree that grows at its end are half empty.
     2 * (size_of::<(Serial, Entry)>() + size_of::<(u64, Serial)>())
         + texts.into_iter().chain(&answer.content).map(String::capacity).sum::<usize>()
@@ -74,9 +75,11 @@ impl Scope {
         let row = self.index.push(label, &question.embedding)?;
         self.entry_bytes += bytes_of(&answer);
         self.entries.insert(serial, Entry { question_id: question.id, row, answer });
+
         if let Some(&earlier) = self.serials.get(&question.id) {
             self.remove(earlier);
         }
+
         self.serials.insert(question.id, serial);
         Ok(())
     }

@@ -61,10 +61,12 @@ async fn fill(entries: &[Vec<f32>], quantization: bool) -> Result<(SemanticCache
     let config: SemanticCacheConfig = serde_json::from_value(config)?;
     let cache = SemanticCache::open(&config, Env::simulated(1).disk.as_ref())?;
     let before = resident_bytes()?;
+
     for (number, entry) in entries.iter().enumerate() {
         let answer = CachedAnswer { text: number.to_string(), expires_unix_ms: 1, ..CachedAnswer::default() };
         cache.insert(question(number, entry), answer).await?;
     }
+
     Ok((cache, resident_bytes()?.saturating_sub(before)))
 }
 
@@ -72,11 +74,13 @@ async fn fill(entries: &[Vec<f32>], quantization: bool) -> Result<(SemanticCache
 async fn the_cache_finds_what_a_plain_search_finds_and_quantization_halves_the_memory() -> Result<()> {
     let (counts, lookups) =
         SIZES[usize::from(std::env::var_os("HELIXFLOW_FULL_COUNTS").is_some_and(|full| full == "1"))];
+
     // Nothing is freed until the end, so that the next cache's memory is new to the process.
     let mut measured = Vec::new();
     for count in counts {
         measured.push(measure(*count, lookups).await?);
     }
+
     Ok(())
 }
 
@@ -88,10 +92,12 @@ async fn measure(count: usize, lookups: usize) -> Result<(Vec<Vec<f32>>, [Semant
     let pick = |all: &[Vec<f32>], similarity| {
         near(&all[random.next_u64() as usize % all.len()], similarity, &random)
     };
+
     let fields: Vec<_> = (0..20).map(field).collect();
     let topics: Vec<_> = (0..count / 50).map(|_| pick(&fields, 0.6)).collect();
     let entries: Vec<_> = (0..count).map(|_| pick(&topics, 0.9)).collect();
     let caches = [("quantized", fill(&entries, true).await?), ("float", fill(&entries, false).await?)];
+
     let mut times = [(); 3].map(|()| Vec::new());
     let mut found = [0; 2];
     for _ in 0..lookups {
@@ -100,6 +106,7 @@ async fn measure(count: usize, lookups: usize) -> Result<(Vec<Vec<f32>>, [Semant
         let scores = entries.iter().map(|entry| dot(entry, &asked.embedding)).enumerate();
         let nearest = scores.max_by(|a, b| a.1.total_cmp(&b.1)).ok_or("no entries")?.0.to_string();
         times[2].push(began.elapsed());
+
         for (place, (_, (cache, _))) in caches.iter().enumerate() {
             let began = Instant::now();
             let answer = cache.find(&asked, 0).await?;
@@ -107,6 +114,7 @@ async fn measure(count: usize, lookups: usize) -> Result<(Vec<Vec<f32>>, [Semant
             found[place] += usize::from(answer.is_some_and(|answer| answer.text == nearest));
         }
     }
+
     let times = times.map(percentiles);
     eprintln!("{count} entries, {lookups} lookups; plain search: median and p99 {:.2?}", times[2]);
     for (((name, (cache, bytes)), found), times) in caches.iter().zip(found).zip(times) {
@@ -116,8 +124,10 @@ async fn measure(count: usize, lookups: usize) -> Result<(Vec<Vec<f32>>, [Semant
         );
         assert!(found * 100 >= lookups * 99, "{name}: {found} of {lookups}");
     }
+
     let caches = caches.map(|(_, (cache, _))| cache);
     let [quantized, plain] = caches.each_ref().map(SemanticCache::memory_bytes);
     assert!(quantized * 2 < plain, "{quantized} and {plain} bytes");
+
     Ok((entries, caches))
 }

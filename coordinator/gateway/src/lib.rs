@@ -210,6 +210,7 @@ impl Gateway {
         let current = Arc::default();
         let streams = Arc::new(Semaphore::new(MAX_PLACES));
         let health = watch::channel(statuses(false, false)).0;
+
         let GatewaySetup { env, region, quotas, recorder, stop, .. } = &setup;
         let random = Arc::clone(&env.random);
         let region = region.clone();
@@ -224,12 +225,14 @@ impl Gateway {
             recorder.clone(),
             stop.clone(),
         );
+
         dispatch.cache.clone_from(&setup.cache);
         dispatch.conversations = Arc::clone(&setup.conversations);
         dispatch.queue_timeout = setup.queue_timeout;
         dispatch.drain_timeout = setup.drain_timeout;
         dispatch.wake_queue = Arc::new(WakeQueue::new(setup.hold_timeout));
         dispatch.images = Arc::new(ImageLoader::new(&setup.images));
+
         let store = Arc::clone(&setup.responses);
         let hello = setup.hello.clone();
         let responses =
@@ -271,12 +274,14 @@ impl Gateway {
         let current = Arc::clone(&self.current);
         let health = self.health.subscribe();
         let open = OpenInference::new(inference.clone(), current, health, stop.clone());
+
         let native = InferenceServiceServer::new(inference.clone()).max_decoding_message_size(MAX_REQUEST);
         let open = GrpcInferenceServiceServer::new(open).max_decoding_message_size(MAX_REQUEST);
         let batches =
             BatchGrpcService { batches: Arc::clone(&self.setup.batches), inference: inference.clone() };
         let parts = BatchPartServiceServer::from_arc(Arc::clone(&self.setup.batches))
             .max_decoding_message_size(MAX_MESSAGE);
+
         // The router decompresses requests. Answers are not compressed: a token is shorter than the header of its compressed form.
         let routes = routes
             .add_service(open.accept_compressed(Gzip).accept_compressed(Deflate))
@@ -345,6 +350,7 @@ impl Gateway {
         let api = self.http_api(thread, Routes::default());
         let batches = Arc::clone(&self.setup.batches);
         let stop = self.setup.stop.clone();
+
         let execute: Execute =
             Box::new(move |call| Box::pin(api::http::batches::line::run(api.clone(), call)));
         let runner = Runner::run(Arc::clone(&batches), self.dispatch.on_thread(thread), execute);
@@ -396,6 +402,7 @@ impl Gateway {
         let GatewaySetup { env, hello, id, region, state, quorum_age, reports, stop, .. } = self.setup;
         let channels = Channels::new(env.network, hello, region);
         let own = || self.current.load().requests();
+
         let health = Mutex::new(Some(self.health));
         let prefixes = &self.dispatch.prefixes;
         let handovers = HandoverDeadlines::new(self.dispatch.conversations.timeout);
@@ -407,6 +414,7 @@ impl Gateway {
                 health.send_if_modified(|old| std::mem::replace(old, now.clone()) != now);
             }
         });
+
         let end_health = async {
             stop.cancelled().await;
             // Dropping the sender ends the clients' watches.

@@ -76,6 +76,7 @@ fn inventory(node: u64) -> Outcome<NodeInventory> {
             is_partitioned: false,
         })
     };
+
     let engine = EngineProfile {
         name: "vllm".to_owned(),
         models: Vec::new(),
@@ -88,6 +89,7 @@ fn inventory(node: u64) -> Outcome<NodeInventory> {
             runs_ranks: false,
         }),
     };
+
     let gpus = (0..GPUS as u32).map(gpu).collect::<Result<_, _>>()?;
     Ok(NodeInventory {
         host_memory: None,
@@ -103,11 +105,13 @@ fn fleet(nodes: u64, regions: u64) -> Outcome<ClusterState> {
     let mut state = ClusterState::default();
     let cluster = ClusterId::new("bench")?;
     apply(&mut state, Command::Bootstrap { cluster, incarnation: Incarnation(1) })?;
+
     let region = Region::new("region-0")?;
     let grpc = "coordinator:1".to_owned();
     let raft = "coordinator:2".to_owned();
     let coordinator = Coordinator { region, grpc, raft, level: FEATURE_LEVEL };
     apply(&mut state, Command::RegisterCoordinator { id: CoordinatorId(1), coordinator })?;
+
     for node in 0..nodes {
         let join = Command::JoinNode {
             uuid: NodeUuid(u128::from(node)),
@@ -115,12 +119,14 @@ fn fleet(nodes: u64, regions: u64) -> Outcome<ClusterState> {
             advertise: format!("node-{node}:7400"),
             capacity: Capacity { gpus: 1, memory: Bytes(GPUS * GPU_MEMORY) },
         };
+
         apply(&mut state, join)?;
         apply(
             &mut state,
             Command::RegisterInventory { node: NodeId(node + 1), inventory: inventory(node)? },
         )?;
     }
+
     Ok(state)
 }
 
@@ -158,6 +164,7 @@ fn observe(state: &ClusterState) -> PlacementInputs {
                 .insert(key, shard.gpus.set.ids(&state.nodes()[&shard.node].inventory).cloned().collect());
         }
     }
+
     inputs
 }
 
@@ -194,6 +201,7 @@ fn optimum(mut replicas: Vec<u64>, nodes: u64) -> u64 {
             *node += size;
         }
     }
+
     used.into_iter().sum()
 }
 
@@ -205,6 +213,7 @@ fn optimum_keeping(placed: &[u64], mut wanted: Vec<u64>, nodes: u64) -> u64 {
             wanted.swap_remove(index);
         }
     }
+
     wanted.sort_unstable();
     let add = |used: u64, size: u64| if used + size <= nodes * GPUS { used + size } else { used };
     wanted.into_iter().rev().fold(placed.iter().sum(), add)
@@ -227,6 +236,7 @@ fn stranded(places_each_model: bool) -> Outcome<[f64; 2]> {
                 settle(&mut state)?;
             }
         }
+
         settle(&mut state)?;
         let shards = state.replicas().values().flat_map(|replica| &replica.shards);
         let placed: Vec<u64> = shards.map(|shard| shard.gpus.set.count().into()).collect();
@@ -235,6 +245,7 @@ fn stranded(places_each_model: bool) -> Outcome<[f64; 2]> {
         stranded += optimum(wanted, nodes) - used;
         all += nodes * GPUS;
     }
+
     Ok([stranded, by_layout].map(|gpus| gpus as f64 / all as f64))
 }
 
@@ -251,10 +262,12 @@ fn main() -> Outcome<ExitCode> {
     for seed in 0..FLEETS {
         let mut state = empty.clone();
         let random = &mut Random(seed);
+
         // The models want about 85 % of the GPUs, so that the loss of a region leaves too few.
         for _ in 0..MODELS {
             add_model(&mut state, random, 17)?;
         }
+
         let figures = [
             settle(&mut state)?,
             settle(&mut state)?,
@@ -263,12 +276,14 @@ fn main() -> Outcome<ExitCode> {
         ];
         times.iter_mut().zip(figures).for_each(|((_, all), figure)| all.push(figure));
     }
+
     let times = times.map(|(row, values)| (row, p99(values)));
     let mut rows = Vec::new();
     for (row, value) in &times {
         println!("{row:22} {value:7.1} ms   bar {BAR} ms   goal {GOAL} ms");
         rows.push(format!("{{\"row\":\"{row}\",\"ms\":{value:.2}}}"));
     }
+
     let [at_once, _] = stranded(false)?;
     let [one_by_one, by_layout] = stranded(true)?;
     for (row, share) in [
@@ -279,6 +294,7 @@ fn main() -> Outcome<ExitCode> {
         println!("{row:22} {:7.2} %    goal 2 %", 100.0 * share);
         rows.push(format!("{{\"row\":\"{row}\",\"share\":{share:.5}}}"));
     }
+
     #[expect(clippy::disallowed_methods, reason = "a benchmark writes its result to the real disk")]
     std::fs::write(output, format!("[{}]\n", rows.join(",")))?;
     let missed = times.iter().any(|(_, value)| *value > BAR);

@@ -16,8 +16,10 @@ pub fn check_base(state: &ClusterState, base: &ModelId, adapter: &AdapterTraits)
     let version = state
         .deployment(base)
         .and_then(|known| state.models().get(&ModelKey { id: base.clone(), version: known.version }));
+
     let unknown =
         || format!("{base} is not served as a base model: deploy it, and use its name and not an alias");
+
     // A model from the hub keeps the name of its first repository through a rollout, so that name proves nothing.
     let is_on_hub = |(_, spec): &(_, &ModelSpec)| matches!(spec.sources[..], [ModelSource::Hf { .. }]);
     let id = Some(base).filter(|_| !state.versions(base).iter().any(is_on_hub));
@@ -66,12 +68,14 @@ fn is_trained_on(state: &ClusterState, base: &ModelSpec, id: Option<&ModelId>, n
         ModelSource::Hf { repo: place, .. } | ModelSource::Path(place) => Some(place.as_str()),
         ModelSource::Pypi { .. } | ModelSource::Store(_) => None,
     });
+
     let aliases = state
         .deployments()
         .get(&base.id)
         .into_iter()
         .flat_map(|known| &known.spec.aliases)
         .map(String::as_str);
+
     name.is_empty()
         || sources
             .chain(aliases)

@@ -142,16 +142,19 @@ impl Suspects {
             Setback::Stall => MAX_CRASHES / 2,
             Setback::CrashOnProbation => MAX_CRASHES,
         };
+
         let Incident { tenant, hash, replica, version } = incident;
         if self.find(tenant, hash, now).is_none() {
             self.make_room(tenant);
         }
+
         let suspect = self.0.entry(tenant.clone()).or_default().entry(hash.to_owned()).or_default();
         let (last_replica, at) = std::mem::replace(&mut suspect.last_crash, (Some(replica), now));
         let is_known = last_replica == Some(replica) && now.0.saturating_sub(at.0) < SAME_CRASH_MS;
         if !is_known || setback == Setback::CrashOnProbation {
             suspect.crashes += weight;
         }
+
         (suspect.crashes >= MAX_CRASHES).then(|| {
             let until = UnixMillis(now.0.saturating_add(BLOCK_TIME_MS));
             suspect.crashes = 0;
@@ -190,6 +193,7 @@ impl Suspects {
             let (hash, _) = own.iter().min_by_key(|(_, one)| (!one.blocked.is_empty(), one.last_crash.1))?;
             Some((tenant.clone(), hash.clone()))
         });
+
         if let Some((tenant, hash)) = oldest {
             self.remove(&tenant, &hash);
         }

@@ -52,6 +52,7 @@ impl Pacer {
         let sum = |value: fn(&LoadReport) -> u32| load.reports.iter().map(value).fold(0, u32::saturating_add);
         self.own.insert(load.own, now);
         self.own.retain(|_, at| now.saturating_sub(*at) < REPORT_LAG);
+
         let slots = sum(sequences);
         let active = sum(|one| one.active);
         let recent = self.own.keys().next_back().copied().unwrap_or(0);
@@ -59,9 +60,11 @@ impl Pacer {
             .saturating_add(sum(|one| one.queued))
             .saturating_sub(recent)
             .max(load.in_flight.saturating_sub(load.own));
+
         if others > 0 {
             self.busy_until = now + QUIET_TIME;
         }
+
         let free = sum(|one| one.kv_pages_free);
         let pages = sum(|one| one.kv_pages_total);
         let window = match now < self.busy_until && !is_urgent {
@@ -69,6 +72,7 @@ impl Pacer {
             true => slots.div_ceil(4),
             false => slots - slots / 4,
         };
+
         let keep = match others {
             0 => u32::MAX,
             _ if free < pages / 10 => recent / 2,

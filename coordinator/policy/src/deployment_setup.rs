@@ -17,6 +17,7 @@ pub fn check_names(state: &ClusterState, template: &ReplicaTemplate) -> Result<(
     let nodes = || state.nodes().values();
     let engines = nodes().flat_map(|node| &node.gpus).flat_map(|gpu| gpu.engines()).map(str::to_owned);
     check_known("engine", "no node has the engine", template.engine.iter().cloned(), engines)?;
+
     let regions =
         nodes().map(|node| &node.region).chain(state.coordinators().values().map(|known| &known.region));
     let wanted = template.regions.iter().map(ToString::to_string);
@@ -26,6 +27,7 @@ pub fn check_names(state: &ClusterState, template: &ReplicaTemplate) -> Result<(
         wanted,
         regions.map(ToString::to_string),
     )?;
+
     let label = |(key, value): (&String, &String)| format!("{key}={value}");
     let labels = nodes().flat_map(|node| &node.inventory.labels).map(label);
     check_known("node_selector", "no node has the label", template.node_selector.iter().map(label), labels)
@@ -42,6 +44,7 @@ pub fn check_kind(state: &ClusterState, name: &ModelId, is_adapter: bool) -> Res
         }
         _ => return Ok(()),
     };
+
     let advice = format!("run `helixflow model remove {name}` first, or use another name");
     Err(InvalidSetting::new("model", format!("{name} is {now}: {advice}")))
 }
@@ -68,6 +71,7 @@ fn check_known(
 ) -> Result<(), InvalidSetting> {
     let known: BTreeSet<String> = known.collect();
     let Some(unknown) = wanted.find(|name| !known.contains(name)) else { return Ok(()) };
+
     let advice = if known.is_empty() {
         "the cluster has none, so add it to the configuration of a node first".to_owned()
     } else {
@@ -130,6 +134,7 @@ pub fn name_version(state: &ClusterState, spec: &ModelSpec, template: &ReplicaTe
         (is_same_model(known, &same) && state.version_settings(key).has_placement_of(template))
             .then_some(same)
     };
+
     versions.iter().find_map(as_known).unwrap_or_else(|| {
         let numbered = (2..=versions.len() + 1).map(|number| format!("{}-r{number}", spec.version));
         let mut names = std::iter::once(spec.version.clone()).chain(numbered);

@@ -30,19 +30,23 @@ pub fn weigh(
 ) -> Result<Vec<EngineOffer>, InvalidSetting> {
     let mut offers = offers.to_vec();
     offers.sort_by_key(|offer| offer.advice.objection.is_some());
+
     let accepted = || offers.iter().filter(|offer| offer.refusal.is_none()).map(|offer| &offer.advice);
     let Some(best) = accepted().next() else { return Ok(offers) };
+
     if let Some(objection) = best.objection.as_ref().filter(|_| !skips_check) {
         return Err(InvalidSetting::new(
             "model",
             format!("{objection}\nTo try it anyway, use --skip-engine-check"),
         ));
     }
+
     let warning = |objection: &String| {
         let objecting = accepted().filter(|advice| advice.objection.as_ref() == Some(objection));
         let hosts = Vec::from_iter(objecting.map(|advice| advice.host.as_str()).collect::<BTreeSet<_>>());
         format!("warning: it will probably not work on {}: {objection}", hosts.join(", "))
     };
+
     let usable = accepted().filter(|advice| advice.objection.is_some() == best.objection.is_some());
     let warnings = accepted().filter_map(|advice| advice.objection.as_ref()).map(warning);
     for note in usable.flat_map(|advice| advice.notes.clone()).chain(warnings) {
@@ -50,6 +54,7 @@ pub fn weigh(
             notes.push(note);
         }
     }
+
     Ok(offers)
 }
 

@@ -29,15 +29,18 @@ impl HandoverMonitor {
                 let model = shard.model.clone();
                 let node = report.node;
                 let record = HandoverRecord { replica, model, node, progress, has_ended: false };
+
                 if before.remove(&shard.fence).is_none() {
                     if records.len() >= MAX_RECORDS {
                         continue;
                     }
                     records.push(record.clone());
                 }
+
                 self.0.insert(shard.fence, record);
             }
         }
+
         for (fence, record) in before {
             if records.len() < MAX_RECORDS {
                 records.push(HandoverRecord { progress: record.progress.ended(), has_ended: true, ..record });
@@ -45,6 +48,7 @@ impl HandoverMonitor {
                 self.0.insert(fence, record);
             }
         }
+
         let commands = records.into_iter().map(|record| Command::RecordHandover { record });
         commands.filter(|command| command.level() <= state.feature_level()).collect()
     }

@@ -33,6 +33,7 @@ pub fn changes<'a>(
     };
     let mut changed: Vec<(Heat, NodeId)> = reports.into_iter().filter_map(change).collect();
     changed.sort_unstable_by(|one, other| other.cmp(one));
+
     let changes: BTreeMap<NodeId, Heat> =
         changed.into_iter().take(MAX_HEAT_CHANGES).map(|(heat, node)| (node, heat)).collect();
     (!changes.is_empty()).then_some(Command::RecordHeat { changes })

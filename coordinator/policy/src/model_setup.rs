@@ -96,9 +96,11 @@ pub fn set_up(
         model.spec.id = id;
         model.spec.aliases = BTreeSet::new();
     }
+
     let id = model.spec.id.clone();
     model.spec.aliases.retain(|alias| state.resolve_model(alias).is_none_or(|owner| *owner == id));
     model.spec.replicas = choices.replicas;
+
     let mut notes = std::mem::take(&mut model.notes);
     let key = if choices.engine.is_some() { "engine" } else { "model" };
     let offers = &weigh(offers, choices.skips_engine_check, &mut notes)?;
@@ -108,10 +110,13 @@ pub fn set_up(
                 choices.engine.is_some() && offers.first().is_some_and(|offer| offer.refuses_arguments);
             InvalidSetting::new(if has_arguments { "engine_args" } else { key }, problem)
         })?;
+
     if engine.is_none() && lacks_cpu_node(state, &spec, choices) {
         return Err(InvalidSetting::new(key, model.refusal_on_gpus()));
     }
+
     check_gpus(choices, offers).map_err(|problem| InvalidSetting::new("gpus", problem))?;
+
     let on_engine = |spec: ModelSpec| {
         let spec = choices.gpus.into_iter().fold(spec, ModelSpec::with_gpus);
         engine
@@ -119,7 +124,9 @@ pub fn set_up(
             .try_fold(spec, ModelSpec::with_engine)
             .map_err(|error| InvalidSetting::new(key, error.to_string()))
     };
+
     adopt_offer(state, &mut spec, choices, offers.iter().filter(|offer| Some(offer.name.as_str()) == engine));
+
     let sizes = choose_parallelism(
         state,
         &on_engine(spec.clone())?,
@@ -128,16 +135,19 @@ pub fn set_up(
         choices.context,
     )?;
     notes.extend(sizes.and_then(group_note));
+
     let pinned = |spec: ModelSpec| on_engine(sizes.into_iter().fold(spec, ModelSpec::with_parallelism));
     if spec.sizing.is_some() {
         spec.sizing = choose_room(state, &pinned(spec.clone())?, choices);
     }
+
     let context = match choices.context {
         Some(context) => Some(context),
         None => {
             let limits = offers.iter().filter(|offer| offer.refusal.is_none()).map(|offer| offer.memory);
             let limit = limits.collect::<Option<Vec<Bytes>>>().and_then(|limits| limits.into_iter().max());
             let spec = pinned(spec.clone())?;
+
             // Nodes whose GPUs placement does not assign name their engine's limit themselves.
             let limit =
                 gpu_memory_limit(state, &spec, &choices.placement()).or(limit.filter(|_| engine.is_some()));
@@ -146,11 +156,13 @@ pub fn set_up(
     };
     let mut spec = pinned(spec.within_context(context))?;
     keep_known_commit(state, &mut spec);
+
     notes.extend(room_note(state, &spec, choices));
     notes.extend(
         cpu_note(state, &spec, choices)
             .filter(|_| offers.iter().all(|offer| offer.refusal.is_some()) && engine.is_none()),
     );
+
     Ok(ModelSetup { spec, notes })
 }
 
@@ -201,6 +213,7 @@ pub fn check_pool_shape(
     let Some(shape) = version.launch.prefill.as_ref().and_then(|options| options.shape(decode)) else {
         return Ok(());
     };
+
     let problem =
         match choose_parallelism(state, version, &choices.placement(), shape.into(), Some(version.context)) {
             _ if !shape.is_valid() => {
@@ -238,6 +251,7 @@ fn check_gpus(choices: &ModelChoices, offers: &[EngineOffer]) -> Result<(), Stri
     if sizing.split(gpus.count()).is_some() {
         return Ok(());
     }
+
     let counts: Vec<String> = sizing.splits.iter().map(|split| split.gpus.to_string()).collect();
     Err(format!(
         "the engine {name} cannot divide the heads and the weights of this model evenly between {gpus} GPUs: use one of {}",
@@ -256,6 +270,7 @@ fn apply_sizing(spec: &mut ModelSpec, sizing: GpuSizing) {
         profile.kv.per_window_token = profile.kv.per_window_token.min(sum(split.kv.per_window_token));
         spec.memory = profile.memory(spec.context);
     }
+
     spec.sizing = Some(sizing);
 }
 
@@ -271,6 +286,7 @@ fn choose_room(state: &ClusterState, spec: &ModelSpec, choices: &ModelChoices) -
         let trial = spec.clone().within_context(choices.context.or_else(longest));
         (placeable_replicas(state, &observed, &trial, &settings, choices.replaces_versions), sizing)
     };
+
     let ample = with_room(AMPLE_ROOM);
     let least = with_room(LEAST_ROOM);
     if least.0 > ample.0 { least.1 } else { ample.1 }
@@ -286,6 +302,7 @@ fn room_note(state: &ClusterState, spec: &ModelSpec, choices: &ModelChoices) -> 
             format!("no node's GPUs hold it with {} tokens: use a shorter --context, {advice}", spec.context)
         });
     };
+
     let MemoryEstimate { gpu, gpus, conversations, conversation_tokens, .. } = worst;
     (gpus > 0 && conversations < wanted).then(|| {
         format!(
@@ -304,6 +321,7 @@ fn cpu_note(state: &ClusterState, spec: &ModelSpec, choices: &ModelChoices) -> O
         !inventory.built_in_uses_gpus
             && inventory.gpus.iter().any(|gpu| gpu.traits.kind != DeviceKind::Simulated)
     })?;
+
     let engine = if spec.has_safetensors() { "vllm" } else { "llama-server" };
     (spec.task() == ModelTask::Generate).then(|| {
         format!(
@@ -366,6 +384,7 @@ fn fit_context(
             let unless =
                 if why.reason.is_scarcity() { ", unless other replicas move or give way" } else { "" };
             notes.push(format!("no replica can be placed now{unless}: {why}"));
+
             let waits_for_gpus = matches!(
                 why.reason,
                 ShortfallReason::NoFreeGpus { .. }
@@ -375,11 +394,13 @@ fn fit_context(
             longest_context_within(spec, limit.filter(|_| waits_for_gpus)?)?
         }
     };
+
     if context < own {
         notes.push(format!(
             "its context is {context} tokens instead of {own}, the longest that fits into memory; --context sets another"
         ));
     }
+
     Some(context)
 }
 
@@ -387,6 +408,7 @@ fn fit_context(
 fn keep_known_commit(state: &ClusterState, spec: &mut ModelSpec) {
     let is_on_hub = |spec: &ModelSpec| matches!(spec.sources[..], [ModelSource::Hf { .. }]);
     let known = state.models().get(&ModelKey::of(spec)).filter(|known| known.sha256 == spec.sha256);
+
     // Trust is given to one commit.
     let is_free = spec.launch.trust_remote_code.is_none();
     if let Some(known) = known.filter(|known| is_on_hub(known) && is_on_hub(spec) && is_free) {
@@ -400,6 +422,7 @@ pub fn keep_known_settings(state: &ClusterState, spec: &mut ModelSpec) {
     else {
         return;
     };
+
     spec.recipe.clone_from(&known.recipe);
     if known.sizing != spec.sizing {
         spec.profile = known.profile;

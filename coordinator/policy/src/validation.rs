@@ -49,6 +49,7 @@ pub fn problems(state: &ClusterState) -> Vec<Problem> {
             [(name, own, None), (name, check_fallback(state, name, &known.spec), known.spec.fallback)]
         },
     );
+
     let of_adapters = state.adapters().iter().map(|(name, adapter)| {
         let fit = check_base(state, &adapter.base, &adapter.weights.traits);
         (name, fit.map_err(|problem| InvalidSetting::new("base", problem)), Some(adapter.base.clone()))
@@ -80,6 +81,7 @@ fn check_fallback(state: &ClusterState, name: &ModelId, spec: &DeploymentSpec) -
     let generates = |model| {
         state.versions(model).first().is_some_and(|(_, version)| version.task() == ModelTask::Generate)
     };
+
     let own = &spec.template.regions;
     let problem = match state.deployment(fallback).map(|other| other.spec.template.regions) {
         _ if fallback == name => "a model cannot stand in for itself: name another one".to_owned(),

@@ -65,6 +65,7 @@ impl Backup {
         if self.state.identity().is_none() {
             return Err(BackupError::NoCluster);
         }
+
         // The command line decodes the backups that it takes, and may be older than every coordinator.
         let state = StateRecord::encode_as(&self.state, PayloadFormat::Legacy)?;
         let mut bytes = MAGIC.to_vec();
@@ -78,10 +79,12 @@ impl Backup {
         if !bytes.starts_with(MAGIC) {
             return Err(BackupError::NoBackup);
         }
+
         let (rest, checksum) = bytes.split_last_chunk::<CHECKSUM_BYTES>().ok_or(BackupError::Damaged)?;
         if crc32c::crc32c(rest) != u32::from_le_bytes(*checksum) {
             return Err(BackupError::Damaged);
         }
+
         let record = rest.strip_prefix(MAGIC).ok_or(BackupError::Damaged)?;
         let BackupRecord { taken_unix_ms, state } = decode(record)?;
         let StateRecord(state) = decode(&state)?;

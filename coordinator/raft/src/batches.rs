@@ -74,6 +74,7 @@ async fn next_batch<I, A>(
         let is_full = items.len() >= MAX_ITEMS || bytes >= MAX_BYTES;
         waiting = if is_full { None } else { queue.try_recv().ok() };
     }
+
     (!items.is_empty()).then_some((items, callers))
 }
 
@@ -126,6 +127,7 @@ mod tests {
             tokio::time::sleep(Duration::from_millis(1)).await;
             join_all((2..=9).map(|item| batches.submit(item, 1))).await
         };
+
         let releases = async {
             tokio::time::sleep(Duration::from_millis(2)).await;
             assert_eq!(*sent.batches.lock(), [[1]]);
@@ -149,6 +151,7 @@ mod tests {
             tokio::spawn(async move { batches.submit(item, 1).await });
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
+
         assert_eq!(sent.batches.lock().len(), 1);
         tokio::time::sleep(MAX_WAIT).await;
         assert_eq!(sent.batches.lock().len(), 2);
@@ -159,6 +162,7 @@ mod tests {
         let sent = Arc::<Sent>::default();
         let batches = batches(&sent);
         let items = join_all((0..6).map(|item| batches.submit(item, MAX_BYTES / 2)));
+
         let releases = async {
             for _ in 0..3 {
                 tokio::time::sleep(Duration::from_millis(1)).await;

@@ -83,17 +83,20 @@ pub(super) async fn bootstrap<R: Platform>(
         (*id, Member { raft, disk: member.disk })
     });
     let members: BTreeMap<_, _> = members.collect();
+
     let us = group.identity().id;
     let all = || found.values().cloned().collect();
     if group.raft().is_initialized().await.map_err(|_| BootstrapError::Stopped)? {
         return same_members(group, &members).map(|()| all());
     }
+
     if !found.contains_key(&us) {
         return Err(BootstrapError::NotAMember { us });
     }
     if let Some(used) = found.values().find(|member| member.has_log) {
         return Err(BootstrapError::PeerHasALog { id: used.id, address: used.registration.raft.clone() });
     }
+
     match group.raft().initialize(members.clone()).await {
         Ok(()) => Ok(all()),
         // Another call was faster: it may have made the same group.
@@ -121,6 +124,7 @@ async fn identify_all<R: Platform>(
             return Err(BootstrapError::Twice { id, first, second });
         }
     }
+
     Ok(found)
 }
 
@@ -132,6 +136,7 @@ fn same_members<R: Platform>(
     if current == *members {
         return Ok(());
     }
+
     let members: Vec<String> =
         current.iter().map(|(id, member)| format!("{id} at {}", member.raft)).collect();
     Err(BootstrapError::HasALog { us: group.identity().id, members: members.join(", ") })

@@ -136,6 +136,7 @@ impl Layout {
         if found != known {
             return Err(CodecError::Version { name, found, known });
         }
+
         let (record, read) = bincode::serde::decode_from_slice(body, config())
             .map_err(|source| CodecError::Decode { name, source: Box::new(source) })?;
         match body.len() - read {
@@ -177,6 +178,7 @@ mod tests {
         let sample = Sample { number: 7, text: "seven".to_owned() };
         let mut bytes = encode(&sample).expect("a small record");
         assert_eq!(decode::<Sample>(&bytes).ok(), Some(sample));
+
         bytes[0] = 4;
         let refused = decode::<Sample>(&bytes).map_err(|e| e.to_string());
         assert_eq!(

@@ -49,6 +49,7 @@ pub(super) async fn describe<R: Platform>(
         |_| Status::deadline_exceeded(format!("the coordinator did not answer within {DESCRIBE_TIMEOUT:?}"));
     let answer = timeout(DESCRIBE_TIMEOUT, client.describe(request)).await.map_err(late)??.into_inner();
     let region = Region::new(answer.region).map_err(|error| Status::internal(error.to_string()))?;
+
     Ok(CoordinatorIdentity {
         id: CoordinatorId(answer.coordinator),
         disk: disk_id(&answer.disk)
@@ -74,10 +75,12 @@ pub(super) async fn identify<R: Platform>(
     if found.registration.raft == address {
         return Ok(found);
     }
+
     let advertised = describe_or_explain(group, &found.registration.raft).await?;
     if (advertised.id, advertised.disk) == (found.id, found.disk) {
         return Ok(found);
     }
+
     let message = format!(
         "{} at {address} advertises {}, where {} answers: correct its raft.advertise",
         found.id, found.registration.raft, advertised.id

@@ -180,6 +180,7 @@ impl OfflineDataDir {
         for (index, command) in (1..).zip(std::iter::once(bootstrap).chain(commands)) {
             state.apply(index, Proposal { stamp, write: None, command });
         }
+
         self.begin_in_empty_dir(Backup { taken_unix_ms, state }, identity).await
     }
 
@@ -199,9 +200,11 @@ impl OfflineDataDir {
         {
             return Err(RecoveryError::OtherCluster { found: found.clone(), wanted: self.0.cluster.clone() });
         }
+
         if !self.is_interrupted() && self.has_log()? {
             return Err(RecoveryError::HasALog { path: self.0.data_dir.clone() });
         }
+
         self.begin_incarnation(backup, 1, finish).await
     }
 
@@ -213,10 +216,12 @@ impl OfflineDataDir {
         if !self.has_log()? {
             return Err(RecoveryError::NoLog { path: self.0.data_dir.clone() });
         }
+
         let mut store = self.log().await?;
         let contents = store.load().map_err(|error| self.failed(error))?;
         let snapshots = self.snapshots()?;
         let committed = contents.marks.committed.map_or(0, |at| at.index);
+
         let entries = contents.entries.into_values().map(|(record, _)| Entry::try_from(record));
         let entries = entries.collect::<Result<Vec<_>, _>>().map_err(|error| self.failed(error))?;
         let (state, membership, last) =
@@ -274,14 +279,17 @@ impl OfflineDataDir {
             self.0.registration.clone(),
             index,
         ));
+
         let next = state.next_coordinator();
         let is_retry = self.is_interrupted();
         self.write(IN_PROGRESS, b"a new life of the cluster is being made here\n")?;
         self.clear(is_retry, incarnation).map_err(|error| self.failed(error))?;
+
         let at = LogId::new(LeaderId::new(FIRST_TERM, self.0.id), index);
         let disk = self.write_log(at).await?;
         self.write_snapshot(at, disk, &state).await.map_err(|error| self.failed(error))?;
         self.store_certificate(&state).map_err(|error| self.failed(error))?;
+
         let in_progress = self.0.data_dir.join(IN_PROGRESS);
         let complete = self.0.data_dir.join(COMPLETE);
         self.0.env.disk.rename_durably(&in_progress, &complete).map_err(|error| self.failed(error))?;
@@ -299,6 +307,7 @@ impl OfflineDataDir {
                 .disk
                 .write_durably(&Tls::closed_marker(&self.0.data_dir), b"the cluster is closed\n")?;
         }
+
         match &self.0.store_certificate {
             Some(store) if !state.trust().authorities().is_empty() => Ok(store(state)?),
             _ => Ok(()),
@@ -319,6 +328,7 @@ impl OfflineDataDir {
                 disk.rename_durably(&path, Path::new(&renamed))?;
             }
         }
+
         Ok(())
     }
 
@@ -337,6 +347,7 @@ impl OfflineDataDir {
             last_log_id: Some(at),
             last_membership: StoredMembership::new(Some(at), membership),
         };
+
         let data = codec::encode(&record::StateRecord(state.clone()))?;
         let snapshots = self.snapshots().map_err(io::Error::other)?;
         snapshots.save(Snapshot { meta, data: data.into() }).await

@@ -57,6 +57,7 @@ impl DiskSpace {
             if last.at.elapsed() < MAX_AGE {
                 return last.is_low;
             }
+
             if !last.is_low {
                 // Counts as new from here, so that only one measurement runs at a time.
                 last.at = Instant::now();
@@ -64,6 +65,7 @@ impl DiskSpace {
                 return false;
             }
         }
+
         self.measure().await
     }
 
@@ -100,8 +102,10 @@ mod tests {
         let space = DiskSpace::new(Arc::new(disk.clone()), "/".into(), Handle::current());
         fill(&disk, true);
         assert!(!space.is_low().await);
+
         advance(MAX_AGE).await;
         assert!(!space.is_low().await, "this write starts the next measurement");
+
         tokio::task::yield_now().await;
         assert!(space.is_low().await);
     }
@@ -110,8 +114,10 @@ mod tests {
     async fn no_write_is_refused_for_an_old_measurement() {
         let disk = MemoryDisk::default();
         fill(&disk, true);
+
         let space = DiskSpace::new(Arc::new(disk.clone()), "/".into(), Handle::current());
         assert!(space.is_low().await);
+
         fill(&disk, false);
         advance(MAX_AGE).await;
         assert!(!space.is_low().await);
@@ -126,6 +132,7 @@ mod tests {
             advance(MAX_AGE).await;
             assert_eq!(futures::FutureExt::now_or_never(space.is_low()), Some(false));
         }
+
         runtime.shutdown_background();
     }
 }

@@ -141,6 +141,7 @@ impl<R: Platform> Group<R> {
         if !matches!(error, FrameError::WrongTarget { .. } | FrameError::WrongDisk { .. }) {
             return;
         }
+
         let mut first = self.misdirected.lock();
         if first.is_none() {
             tracing::warn!(%error, "refused a misdirected message on the Raft port; further ones are not logged");
@@ -152,6 +153,7 @@ impl<R: Platform> Group<R> {
     pub(super) fn record_leader_contact(&self, at: Instant) {
         let term = self.raft.metrics().borrow_watched().current_term;
         let mut contact = self.leader_contact.lock();
+
         // Silence across terms is no leader's: there was an election, or this coordinator led.
         if let Some((_, last)) = contact.last.filter(|(last_term, _)| *last_term == term) {
             let silence = at.saturating_duration_since(last);
@@ -160,6 +162,7 @@ impl<R: Platform> Group<R> {
                 metrics::gauge!("helixflow_raft_longest_leader_silence_seconds").set(silence.as_secs_f64());
             }
         }
+
         contact.last = Some((term, at));
     }
 
@@ -201,6 +204,7 @@ impl<R: Platform> Group<R> {
         if let Some(refusal) = self.check_level(command.level()).await? {
             return Ok(refusal);
         }
+
         let stamp = UnixMillis(u64::try_from(self.local.clock.now_unix_ms()).unwrap_or(0));
         let write = LoggedWrite { proposal: Proposal { stamp, write, command }, format: self.entry_format() };
         Ok(match self.commit.write(write).await? {
@@ -230,16 +234,19 @@ impl<R: Platform> Group<R> {
         if self.member_below(needed).is_none() {
             return Ok(None);
         }
+
         let not_leader = |leader| Ok(Some(WriteAnswer::NotLeader { leader }));
         let index = match self.read_index().await? {
             ReadIndexReply::At { index } => index,
             ReadIndexReply::NotLeader { leader } => return not_leader(leader),
             ReadIndexReply::NoQuorum => return not_leader(None),
         };
+
         let applied = self.raft.wait(Some(WRITE_DEADLINE));
         if applied.applied_index_at_least(Some(index), "a check of feature levels").await.is_err() {
             return not_leader(None);
         }
+
         Ok(self.member_below(needed).map(|(by, level)| WriteAnswer::LevelTooLow { needed, by, level }))
     }
 
@@ -309,6 +316,7 @@ impl<R: Platform> Group<R> {
         if metrics.membership_config.voter_ids().eq([self.local.identity.id]) {
             return Some(Duration::ZERO);
         }
+
         let acknowledged = metrics.last_quorum_acked.as_ref().map(|at| at.elapsed());
         let leader_contact = self.leader_contact.lock().last.map(|(_, at)| at.elapsed());
         match (acknowledged, leader_contact) {

@@ -91,6 +91,7 @@ impl Forwarder {
 async fn send(peer: Arc<Peer>, message: ProposeMessage) -> stream::Iter<std::vec::IntoIter<WriteAnswer>> {
     let count = message.writes.len();
     let propose = |mut client: PeerClient, frame| async move { client.propose(frame).await };
+
     // Each caller waits until its own deadline; none has a later one by default.
     let answers = match peer.call(&message, WRITE_DEADLINE, propose).await {
         Ok(ProposeReply { answers, .. }) => answers,

@@ -121,6 +121,7 @@ impl<R: Platform> Consensus for Group<R> {
             entry = self.wait_for_unreadable() => return RaftStopped::Unreadable(entry),
             () = core => {}
         }
+
         RaftStopped::Core(match &self.raft().metrics().borrow_watched().running_state {
             Err(fatal) => fatal.to_string(),
             Ok(()) => "openraft has stopped".to_owned(),
@@ -207,6 +208,7 @@ impl Handle {
         if bytes > MAX_COMMAND_BYTES {
             return Err(ProposeError::TooLarge { bytes, limit: MAX_COMMAND_BYTES });
         }
+
         let consensus = Arc::clone(&self.consensus);
         let work = async move {
             let _permit = permit;
@@ -231,6 +233,7 @@ impl Handle {
             };
             self.runtime.spawn(work.in_current_span()).await.unwrap_or(Err(ReadError::Stopped))?;
         }
+
         let RaftStatus { applied, quorum_age, .. } = self.status();
         let age = if consistency == Consistency::Confirmed { Some(Duration::ZERO) } else { quorum_age };
         Ok(ReadResult { state: Arc::clone(&self.state.borrow()), consistency, age, applied })

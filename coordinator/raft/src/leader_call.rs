@@ -85,6 +85,7 @@ async fn call_leader<C: LeaderCall>(
             }
         };
     }
+
     None
 }
 
@@ -125,6 +126,7 @@ impl<R: Platform> LeaderCall for WriteCall<'_, R> {
                 Err(_) => return Attempt::Finished(Err(ProposeError::OutcomeUnknown)),
             },
         };
+
         Attempt::Finished(match answer {
             WriteAnswer::Applied { outcome, .. } if self.may_be_written && outcome.is_session_expired() => {
                 Err(ProposeError::OutcomeUnknown)
@@ -154,10 +156,12 @@ impl<R: Platform> WriteCall<'_, R> {
     async fn check_level(&self) -> Option<WriteAnswer> {
         let needed = self.write.command.level();
         self.group.member_below(needed)?;
+
         // The registration of an upgraded member may not be applied here yet.
         if !matches!(timeout_at(self.deadline, confirm_read(self.group, self.context)).await, Ok(Ok(()))) {
             return Some(WriteAnswer::NotLeader { leader: None });
         }
+
         self.group.member_below(needed).map(|(by, level)| WriteAnswer::LevelTooLow { needed, by, level })
     }
 
@@ -168,6 +172,7 @@ impl<R: Platform> WriteCall<'_, R> {
         if let Some(refusal) = self.check_level().await {
             return refusal;
         }
+
         let forwarded = self.group.forwarder().write(leader, &member, self.write.clone(), self.context);
         tokio::select! {
             biased;
@@ -216,6 +221,7 @@ impl<R: Platform> LeaderCall for ReadCall<'_, R> {
                 Err(_) => return Attempt::Finished(Err(ReadError::NoQuorum)),
             },
         };
+
         match reply {
             ReadIndexReply::At { index } => Attempt::Finished(self.wait_until_applied(index).await),
             ReadIndexReply::NotLeader { leader } => Attempt::NotLeader { leader: target.only_local(leader) },
@@ -245,6 +251,7 @@ pub(super) async fn change_membership<R: Platform>(
     if group.members().is_empty() {
         return Err(MembershipChangeError::NoCluster);
     }
+
     // A coordinator whose address has changed is not reached by the leader, and learns of it from the others.
     let members = group.other_members().into_iter().cycle();
     let mut call = ChangeCall { group, step, context, deadline };
@@ -271,6 +278,7 @@ impl<R: Platform> LeaderCall for ChangeCall<'_, R> {
                 Err(_) => ChangeReply::Unknown,
             },
         };
+
         match reply {
             ChangeReply::Done(status) => Attempt::Finished(Ok(status)),
             ChangeReply::Refused(refusal) => Attempt::Finished(Err(refusal.into())),
@@ -325,6 +333,7 @@ impl<R: Platform> Group<R> {
             attach(context, request.metadata_mut());
             send(client, request)
         };
+
         let limit = deadline.saturating_duration_since(Instant::now());
         let peer = self.peers().peer(leader, &member);
         let reply = tokio::select! {
@@ -332,6 +341,7 @@ impl<R: Platform> Group<R> {
             reply = peer.call(message, limit, send) => reply,
             () = self.wait_for_other_leader(leader) => return Err(CallError::OutcomeUnknown),
         };
+
         reply.map_err(|status| {
             tracing::debug!(%leader, %status, "a call to the leader failed");
             if is_undelivered(&status) { CallError::Undelivered } else { CallError::OutcomeUnknown }

@@ -64,13 +64,16 @@ impl Candidacy {
         // it only drops the lease. If it named this coordinator, an election would start that ignores the leases of the
         // others, and only the leader itself may start one.
         let dropped = raft.handle_transfer_leader(TransferLeaderRequest::new(self.vote, self.leader, None));
+
         // It is only refused where the successor is this coordinator.
         let _ = dropped.await?;
         sleep(self.delay).await;
+
         if raft.metrics().borrow_watched().vote == self.vote {
             metrics::counter!("helixflow_raft_vacancies").increment(1);
             raft.trigger().elect(true).await?;
         }
+
         Ok(())
     }
 }
@@ -87,6 +90,7 @@ fn election_delay(
         before += u32::from(voter < us);
         is_voter |= voter == us;
     }
+
     is_voter.then(|| DETECTION_DELAY + TURN * before)
 }
 

@@ -185,6 +185,7 @@ impl LoadedMember {
             log_runtime: log,
             disk_runtime: disk,
         } = setup;
+
         let config = settings(hello.cluster.as_str(), &timings, sizes).map_err(RaftStartError::Timings)?;
         let unsegmented = data_dir.join("raft.redb");
         if env.disk.exists(&unsegmented) {
@@ -193,6 +194,7 @@ impl LoadedMember {
         if env.disk.exists(&data_dir.join(disaster_recovery::IN_PROGRESS)) {
             return Err(RaftStartError::InterruptedRecovery { path: data_dir });
         }
+
         let location = LogLocation::in_data_dir(&env, &data_dir, id, &hello.cluster, sizes.segment_bytes);
         let store = SegmentedLog::open(location, disk.clone()).await?;
         let snapshots = Snapshots::open(env.disk, data_dir.join("snapshot"), disk)?;
@@ -245,9 +247,11 @@ impl Launcher {
             .await
             .map_err(|fatal| RaftStartError::Refused(fatal.to_string()))?;
         Runtime::current().spawn(Group::<R>::follow_addresses(raft.clone(), Arc::clone(peers)));
+
         let (stream_ended, stream_ends) = watch::channel(());
         let detection = replace_crashed_leaders(id, raft.clone(), Arc::clone(peers), stream_ends);
         Runtime::current().spawn(detection);
+
         let group = Arc::new(Group::<R>::new(self.member, raft, state.clone(), stream_ended));
         let handle = Handle::new(Arc::clone(&group), state, scrubber, writer);
         Ok((group, handle))

@@ -191,6 +191,7 @@ pub(super) fn prepare(
             if known.raft == raft {
                 return Ok(Step::None);
             }
+
             check_address(group, id, &raft)?;
             let moved = BTreeMap::from([(id, Member { raft, disk })]);
             Ok(Step::Membership(ChangeMembers::SetNodes(moved), true))
@@ -243,6 +244,7 @@ pub(super) fn remove(group: &GroupStatus, id: CoordinatorId) -> Result<Step, Mem
         }
         Some(_) => {}
     }
+
     let remains = |(other, member): &(&CoordinatorId, &MemberStatus)| **other != id && member.is_voter;
     let voters = group.members.iter().filter(remains).count();
     let alive = group.members.iter().filter(remains).filter(|(_, member)| member.answers()).count();
@@ -252,6 +254,7 @@ pub(super) fn remove(group: &GroupStatus, id: CoordinatorId) -> Result<Step, Mem
     if alive <= voters / 2 {
         return Err(MembershipChangeRefusal::NoMajority { id, alive, voters });
     }
+
     Ok(Step::Membership(ChangeMembers::RemoveVoters(BTreeSet::from([id])), false))
 }
 
@@ -295,6 +298,7 @@ mod tests {
             Some(MembershipChangeRefusal::LastVoter { id: CoordinatorId(1) })
         );
         assert_eq!(refusal(&group(3, &[3]), remove(3)), None);
+
         let id = CoordinatorId(2);
         let no_majority = MembershipChangeRefusal::NoMajority { id, alive: 1, voters: 2 };
         assert_eq!(refusal(&group(3, &[3]), remove(2)), Some(no_majority));
@@ -309,11 +313,13 @@ mod tests {
             raft: raft.to_owned(),
             disk: DiskId(disk),
         };
+
         assert!(matches!(prepare(&group(3, &[]), add(3, "host:3", 3)), Ok(Step::None)));
         assert_eq!(
             refusal(&group(3, &[]), add(3, "host:3", 4)),
             Some(MembershipChangeRefusal::OtherDisk { id: CoordinatorId(3) })
         );
+
         let address_taken =
             MembershipChangeRefusal::AddressTaken { raft: "host:3".to_owned(), id: CoordinatorId(3) };
         assert_eq!(refusal(&group(3, &[]), add(4, "host:3", 4)), Some(address_taken));
@@ -324,11 +330,13 @@ mod tests {
     fn leadership_goes_to_a_voter_that_answers_and_has_the_longest_log() {
         let mut status = group(4, &[4]);
         status.members.entry(CoordinatorId(2)).and_modify(|member| member.match_index = Some(9));
+
         let to = |id| match prepare(&status, MembershipChange::TransferLeadership { to: CoordinatorId(id) }) {
             Ok(Step::TransferLeader(id)) => Ok(Some(id.0)),
             Ok(_) => Ok(None),
             Err(refusal) => Err(refusal),
         };
+
         assert_eq!(status.best_successor(), Some(CoordinatorId(3)));
         assert_eq!(to(2), Ok(Some(2)));
         assert_eq!(to(1), Ok(None));

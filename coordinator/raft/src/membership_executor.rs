@@ -35,6 +35,7 @@ pub(super) async fn execute<R: Platform>(
     let Some(before) = before else {
         return Ok(ChangeReply::NotLeader { leader: group.status().leader });
     };
+
     let is_query = matches!(change, MembershipChange::ReadStatus | MembershipChange::CheckRemoval { .. });
     let failure = match prepare(&before, change) {
         Ok(Step::None) if before.has_uniform_membership || is_query => None,
@@ -62,6 +63,7 @@ async fn status_before_removal<R: Platform>(group: &Group<R>, id: CoordinatorId)
         if remove(&status, id).is_ok() || start.elapsed() > MAX_SILENCE {
             return Some(status);
         }
+
         sleep(CONTACT_POLL).await;
     }
 }
@@ -77,6 +79,7 @@ async fn commit<R: Platform>(
         Err(RaftError::Fatal(fatal)) => return Err(fatal),
         Err(RaftError::APIError(error)) => error,
     };
+
     Ok(Some(match error {
         ClientWriteError::ForwardToLeader(to) => {
             ChangeReply::NotLeader { leader: to.leader_id.filter(|leader| *leader != group.identity().id) }
@@ -124,6 +127,7 @@ fn member_status<R: Platform>(
         let silent = metrics.heartbeat.as_ref().and_then(|all| all.get(&id)?.as_ref().map(|at| at.elapsed()));
         (matched, silent)
     };
+
     MemberStatus {
         raft: member.raft.clone(),
         disk: member.disk,

@@ -121,6 +121,7 @@ mod tests {
     fn a_tick_is_delayed_by_one_heartbeat_to_a_quarter_more() {
         let heartbeat = Duration::from_millis(100);
         SlowTickRuntime::delay_ticks(heartbeat, Arc::new(SeededRandom::new(1)));
+
         let delays: Vec<Duration> = (0..100).map(|_| TICK_DELAY.with_borrow(TickDelay::draw)).collect();
         assert!(
             delays.iter().all(|delay| (heartbeat..=heartbeat.mul_f64(1.25)).contains(delay)),
@@ -128,6 +129,7 @@ mod tests {
         );
         assert!(delays.iter().any(|delay| *delay < heartbeat.mul_f64(1.05)), "{delays:?}");
         assert!(delays.iter().any(|delay| *delay > heartbeat.mul_f64(1.2)), "{delays:?}");
+
         let on_another_thread =
             std::thread::scope(|scope| scope.spawn(|| TICK_DELAY.with_borrow(TickDelay::draw)).join());
         assert_eq!(on_another_thread.expect("no panic"), Duration::ZERO);
@@ -137,6 +139,7 @@ mod tests {
     async fn the_tick_is_delayed_and_short_sleeps_are_not() {
         let heartbeat = Duration::from_millis(100);
         SlowTickRuntime::delay_ticks(heartbeat, Arc::new(SeededRandom::new(1)));
+
         let sleep = async |duration| {
             let start = tokio::time::Instant::now();
             SlowTickRuntime::sleep_until(<SlowTickRuntime as AsyncRuntime>::Instant::now() + duration).await;

@@ -17,6 +17,7 @@ pub(super) async fn scrub<R: Platform>(group: &Group<R>, scrubber: &Scrubber) ->
     if group.disk_space().measure().await {
         return Err("its disk is nearly full: free some space".to_owned());
     }
+
     // The first one closes the files with the present entries, and the second one removes them.
     scrubber.scrub().await.map_err(|error| error.to_string())?;
     purge_all::<R>(group.raft()).await?;
@@ -36,6 +37,7 @@ async fn purge_all<R: Platform>(raft: &Raft<R>) -> Result<(), String> {
                 [&metrics.last_applied, &metrics.snapshot, &metrics.purged].map(|id| id.map(|id| id.index));
             (applied, snapshot, purged)
         };
+
         let asked = match snapshot {
             _ if purged >= last => return Ok(()),
             Some(covered) if snapshot >= last => raft.trigger().purge_log(covered).await,

@@ -95,9 +95,11 @@ impl<R: Platform> RaftService for Server<R> {
         let Some(first) = frames.message().await? else {
             return Err(status(Reason::InvalidParameter, "the append stream has no message"));
         };
+
         let first = self.open::<AppendMessage>(&first)?;
         let from = first.from;
         let first = self.group.append_request(first.record)?;
+
         // An invalid frame ends the stream: the leader misses its reply and opens a new one. An entry that cannot be
         // read ends the process.
         let stream = AppendStream(Arc::clone(&self.group));
@@ -114,6 +116,7 @@ impl<R: Platform> RaftService for Server<R> {
             })
             .take_while(|request| std::future::ready(request.is_ok()))
             .filter_map(|request| std::future::ready(request.ok()));
+
         let input = futures::stream::once(std::future::ready(first)).chain(valid);
         let group = Arc::clone(&self.group);
         let replies = group.raft().stream_append(input).map(move |result| {
@@ -134,6 +137,7 @@ impl<R: Platform> RaftService for Server<R> {
         let Some(Part::Header(header)) = next_part(&mut chunks).await? else {
             return Err(status(Reason::InvalidParameter, "the snapshot has no header"));
         };
+
         let open = self.open::<SnapshotHeader>(&header)?;
         let SnapshotHeader { vote, meta, bytes } = open.record;
         let data = receive_snapshot(&mut chunks, bytes).await?;
@@ -154,6 +158,7 @@ impl<R: Platform> RaftService for Server<R> {
     async fn propose(&self, request: Request<RaftFrame>) -> Result<Response<RaftFrame>, Status> {
         let open = self.open::<ProposeMessage>(request.get_ref())?;
         let ProposeMessage { writes, format } = open.record;
+
         // In parallel, so that they share a batch of the log.
         let writes = writes.into_iter().map(|forwarded| {
             let ForwardedWrite { request_id, traceparent, write } = forwarded;
@@ -197,6 +202,7 @@ impl<R: Platform> Group<R> {
                 answer
             })?;
         let first = request.prev_log_id.map_or(0, |previous| previous.index.saturating_add(1));
+
         // A gap in the log would lose committed entries. openraft only asserts against it, and only in debug builds.
         match (first..).zip(&request.entries).find(|(expected, entry)| *expected != entry.log_id.index) {
             Some((missing, _)) => Err(FrameError::Gap { missing }.into()),
@@ -219,6 +225,7 @@ async fn receive_snapshot(chunks: &mut Streaming<SnapshotChunk>, expected: u64) 
         );
         return Err(status(Reason::InvalidParameter, message));
     }
+
     let mut data = BytesMut::new();
     while let Some(Part::Data(chunk)) = next_part(chunks).await? {
         data.extend_from_slice(&chunk);
@@ -226,9 +233,11 @@ async fn receive_snapshot(chunks: &mut Streaming<SnapshotChunk>, expected: u64) 
             break;
         }
     }
+
     if data.len() as u64 == expected {
         return Ok(data);
     }
+
     let message = format!("{} of the {expected} bytes of the snapshot arrived: send it again", data.len());
     Err(status(Reason::InvalidParameter, message))
 }

@@ -64,6 +64,7 @@ impl Snapshots {
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
             Err(source) => return Err(SnapshotError::Io { path, source }),
         };
+
         let folder = path.parent().unwrap_or(&path).to_owned();
         let disk_space = DiskSpace::new(Arc::clone(&disk), folder, runtime.clone());
         Ok(Self { disk, path, runtime, disk_space, current: Arc::new(Mutex::new(current)) })
@@ -105,6 +106,7 @@ impl Snapshots {
         if current.as_ref().is_some_and(|newest| newest.meta.last_log_id >= snapshot.meta.last_log_id) {
             return Ok(());
         }
+
         self.disk.write_durably(&self.path, &serialize(&snapshot)?)?;
         *current = Some(snapshot);
         Ok(())
@@ -148,6 +150,7 @@ mod tests {
         let open = || Snapshots::open(Arc::clone(&env.disk), "/snapshot".into(), Handle::current());
         let snapshots = open().expect("a new file");
         assert!(snapshots.current().is_none());
+
         snapshots.save(snapshot()).await.expect("a write");
         let reopened = open().expect("the file that was written");
         assert_eq!(reopened.current().map(|s| s.data), Some(snapshot().data));
@@ -160,6 +163,7 @@ mod tests {
         let middle = bytes.len() / 2;
         bytes[middle] ^= 1;
         env.disk.write_durably("/snapshot".as_ref(), &bytes).expect("a write");
+
         let result = Snapshots::open(Arc::clone(&env.disk), "/snapshot".into(), Handle::current());
         assert!(matches!(result, Err(SnapshotError::Damaged { .. })));
     }

@@ -57,11 +57,13 @@ impl StateMachine {
             machine.applied = meta.last_log_id;
             machine.membership = meta.last_membership;
         }
+
         for entry in entries {
             if Some(entry.log_id) > machine.applied {
                 machine.apply_entry(entry);
             }
         }
+
         Ok((machine.state, machine.membership, machine.applied))
     }
 
@@ -106,10 +108,12 @@ impl<R: AsyncRuntime> RaftStateMachine<TypeConfig<R>> for StateMachine {
             let outcome = self.apply_entry(entry);
             answers.extend(responder.map(|responder| (responder, outcome)));
         }
+
         self.publish_state();
         for (responder, outcome) in answers {
             responder.send(outcome);
         }
+
         Ok(())
     }
 

@@ -59,6 +59,7 @@ impl Timings {
         if heartbeat.is_zero() {
             return value("timings.heartbeat_ms", "0 would keep every core busy: give at least 1".to_owned());
         }
+
         if election_min <= heartbeat {
             let problem = format!("{election_min:?} must be above heartbeat_ms, {heartbeat:?}");
             return value("timings.election_min_ms", problem);
@@ -67,6 +68,7 @@ impl Timings {
             let problem = format!("{election_max:?} must be above election_min_ms, {election_min:?}");
             return value("timings.election_max_ms", problem);
         }
+
         if election_max < heartbeat * HEARTBEATS_PER_LEASE {
             let least = heartbeat * HEARTBEATS_PER_LEASE;
             let problem = format!(
@@ -74,6 +76,7 @@ impl Timings {
             );
             return value("timings.election_max_ms", problem);
         }
+
         let least = SHORTEST_NODE_LEASE.max(election_max * 4);
         if node_lease < least {
             let problem = format!(
@@ -81,6 +84,7 @@ impl Timings {
             );
             return value("timings.node_lease_ms", problem);
         }
+
         Ok(())
     }
 }

@@ -102,18 +102,21 @@ impl RecordsConfig {
         if !(1..=MAX_RETENTION_DAYS).contains(&self.retention_days) {
             return value("records.retention_days", format!("give 1 to {MAX_RETENTION_DAYS}"));
         }
+
         if self.max_mib == 0 {
             return value(
                 "records.max_mib",
                 "give at least 1; `usage = false` records no requests".to_owned(),
             );
         }
+
         let Some(PostgresConfig { databases, .. }) = &self.postgres else { return Ok(()) };
         let key = "records.postgres.databases";
         let regions: BTreeSet<_> = databases.iter().map(|database| &database.region).collect();
         if databases.is_empty() || regions.len() < databases.len() {
             return value(key, "give at least one database, and at most one in each region".to_owned());
         }
+
         databases.iter().try_for_each(check_url)
     }
 

@@ -37,8 +37,10 @@ impl RecordLog {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 found => count += found?,
             }
+
             tokio::task::yield_now().await;
         }
+
         Ok(count)
     }
 
@@ -52,6 +54,7 @@ impl RecordLog {
             changes.iter().try_for_each(|(offset, bytes)| file.write_at(*offset as u64, bytes))?;
             file.sync().await?;
         }
+
         Ok(changes.len() as u64)
     }
 }
@@ -64,6 +67,7 @@ fn changes(bytes: &[u8], tenant: &str, is_complete: bool) -> Vec<(usize, Vec<u8>
         let rest = bytes.get(start..gap.end)?;
         rest.windows(tenant.len()).any(|text| text == tenant.as_bytes()).then(|| (start, vec![0; rest.len()]))
     };
+
     let mut changes = Vec::new();
     let mut end = 0;
     for (place, mut entry) in frame::frames(bytes) {
@@ -74,6 +78,7 @@ fn changes(bytes: &[u8], tenant: &str, is_complete: bool) -> Vec<(usize, Vec<u8>
             changes.push((place.start, frame::encode_padded(&entry, place.len())));
         }
     }
+
     changes.extend(wipe(end..bytes.len()).filter(|_| is_complete));
     changes
 }
@@ -91,13 +96,17 @@ mod tests {
                 &mut bytes,
             );
         }
+
         bytes[0] ^= 1;
         bytes.pop();
+
         let before = frame::decode(&bytes);
         assert_eq!(changes(&bytes, "acme", false).len(), 2);
+
         for (offset, new) in changes(&bytes, "acme", true) {
             bytes[offset..offset + new.len()].copy_from_slice(&new);
         }
+
         let text = String::from_utf8_lossy(&bytes);
         let after = frame::decode(&bytes);
         assert!(

@@ -33,6 +33,7 @@ fn encode_after(padding: &[u8], entry: &RecordEntry, to: &mut Vec<u8>) {
     to.extend([0; 4]);
     to.extend(((padding.len() + entry.encoded_len()) as u32).to_le_bytes());
     to.extend(padding);
+
     // A vector has room for everything.
     let _ = entry.encode(to);
     let checksum = crc32c::crc32c(&to[start + 4..]);
@@ -68,6 +69,7 @@ pub(crate) fn decode(bytes: &[u8]) -> Decoded {
         decoded.damaged += place.start - decoded.length;
         decoded.length = place.end;
     }
+
     let rest = &bytes[decoded.length..];
     let is_incomplete =
         rest.len() < HEADER_BYTES || frame_length(rest).is_some_and(|length| length > rest.len());
@@ -75,6 +77,7 @@ pub(crate) fn decode(bytes: &[u8]) -> Decoded {
         decoded.damaged += rest.len();
         decoded.length = bytes.len();
     }
+
     decoded
 }
 
@@ -140,6 +143,7 @@ mod tests {
             let at = at.index(ends[ends.len() - 2]);
             bytes[at] ^= 1 << bit;
             entries.remove(ends.partition_point(|end| *end <= at));
+
             let decoded = decode(&bytes);
             prop_assert!(decoded.damaged > 0);
             prop_assert_eq!(decoded.entries, entries);

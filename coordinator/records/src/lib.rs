@@ -152,6 +152,7 @@ impl Recorder {
         for counter in ["helixflow_records_write_errors_total", "helixflow_records_dropped_bytes_total"] {
             metrics::counter!(counter).increment(0);
         }
+
         let retention = self.0.config.retention();
         let files =
             future::join(join_all(self.0.all().map(|log| log.maintain(retention))), self.0.expire_imported());
@@ -162,6 +163,7 @@ impl Recorder {
             tokio::join!(files, shipper.run(self.0.all()), slots);
             return;
         }
+
         files.await;
     }
 
@@ -187,12 +189,14 @@ impl Recorder {
         if accepted.is_stalled() || refused.is_stalled() {
             problems.push("the latest records wait in memory: free disk space, or check the disk".to_owned());
         }
+
         let imported = self.0.imported(&[request.kind()]).unwrap_or_else(|error| {
             problems.push(format!("{} cannot be read: {error}", self.0.imports.display()));
             Vec::new()
         });
         let logs = [accepted, refused].into_iter().chain(&imported);
         let sources = logs.map(|log| log.segments().read(request.since_unix_ms)).collect();
+
         let request = request.clone();
         let coordinator = self.0.coordinator;
         let entries = stream::iter(problems).map(Err).chain(interleave(sources)).filter_map(move |entry| {
@@ -213,6 +217,7 @@ impl Recorder {
             erased.retain(|_, at| *at > now - ERASURE_MEMORY_MS);
             erased.insert(tenant.to_string(), now);
         }
+
         let mut count = 0;
         for log in self.0.all() {
             count += log.find_tenant(tenant.as_str(), erases).await?;
@@ -220,6 +225,7 @@ impl Recorder {
         for log in self.0.imported(&KINDS)? {
             count += log.find_in_files(tenant.as_str(), erases).await?;
         }
+
         Ok(count)
     }
 

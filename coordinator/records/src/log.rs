@@ -101,16 +101,19 @@ impl RecordLog {
         let mut queue = self.queue.lock();
         let before = queue.bytes.len();
         frame::encode(entry, &mut queue.bytes);
+
         if queue.bytes.len() > MAX_QUEUE_BYTES {
             metrics::counter!("helixflow_records_dropped_bytes_total")
                 .increment((queue.bytes.len() - before) as u64);
             queue.bytes.truncate(before);
+
             let from = queue
                 .dropped
                 .as_ref()
                 .map_or(entry.began_unix_ms, |period| entry.began_unix_ms.min(*period.start()));
             queue.dropped = Some(from..=entry.written_unix_ms);
         }
+
         self.receipt(&mut queue)
     }
 
@@ -120,6 +123,7 @@ impl RecordLog {
         if deadline <= now {
             return Receipt::default();
         }
+
         let (sender, written) = oneshot::channel();
         queue.receipts.push(sender);
         self.queued.notify_one();
@@ -148,26 +152,31 @@ impl RecordLog {
             if self.queue.lock().deadline.is_none() {
                 let _ = timeout(idle, self.queued.notified()).await;
             }
+
             let (bytes, receipts) = {
                 let mut queue = self.queue.lock();
                 (std::mem::take(&mut queue.bytes), std::mem::take(&mut queue.receipts))
             };
             self.write_batch(&mut open, &bytes, receipts).await;
+
             let dropped = self.queue.lock().dropped.take();
             if let Some(Err(error)) = dropped.map(|period| self.segments.record_loss(&period)) {
                 tracing::error!(%error, "the loss of records cannot be recorded: check the disk");
             }
+
             {
                 let mut queue = self.queue.lock();
                 let has_more = !queue.bytes.is_empty() || !queue.receipts.is_empty();
                 queue.deadline = has_more.then(|| Instant::now() + MAX_WAIT);
             }
+
             if open
                 .take_if(|open| open.length >= self.segments.segment_bytes() || open.ends <= Instant::now())
                 .is_some()
             {
                 *self.open.lock() = None;
             }
+
             // The other logs have the same thread.
             tokio::task::yield_now().await;
         }
@@ -188,11 +197,13 @@ impl RecordLog {
                 queue.deadline = Some(Instant::now());
                 queue.receipts.clear();
             }
+
             metrics::counter!("helixflow_records_write_errors_total").increment(1);
             if !std::mem::replace(&mut has_failed, true) {
                 let folder = self.segments.folder.display();
                 tracing::error!(%folder, %error, "records cannot be written and wait in memory: check the disk");
             }
+
             sleep(RETRY_PAUSE).await;
         }
     }
@@ -202,17 +213,20 @@ impl RecordLog {
         if bytes.is_empty() {
             return Ok(());
         }
+
         let segment = match open {
             Some(segment) => segment,
             None => open.insert(self.begin_segment()?),
         };
         segment.file.write_at(segment.length, bytes)?;
         segment.length += bytes.len() as u64;
+
         let mut unsynced = self.unsynced.lock();
         if !unsynced.contains(&segment.path) {
             unsynced.insert(segment.path.clone());
             self.written.notify_one();
         }
+
         Ok(())
     }
 
@@ -225,7 +239,9 @@ impl RecordLog {
                 "the remaining disk space is reserved for the Raft log",
             ));
         }
+
         let path = self.segments.next_path()?;
+
         // Before it exists, or it could be taken for a complete one and removed.
         *self.open.lock() = Some(path.clone());
         Ok(OpenSegment { file: env.disk.open(&path)?, path, length: 0, ends: Instant::now() + SEGMENT_LIFE })
@@ -237,10 +253,12 @@ impl RecordLog {
         let last = self.segments.list().unwrap_or_default().into_iter().rev().take(2);
         self.unsynced.lock().extend(last.map(|(_, path)| path));
         self.sync().await;
+
         loop {
             if let Err(error) = self.segments.expire(retention, |path| self.is_open(path)) {
                 tracing::warn!(folder = %self.segments.folder.display(), %error, "old records cannot be removed");
             }
+
             let open = self.open.lock().clone();
             let until = Instant::now() + SEGMENT_LIFE;
             while *self.open.lock() == open && timeout_at(until, self.written.notified()).await.is_ok() {

@@ -24,6 +24,7 @@ impl Segments {
     pub(crate) fn record_loss(&self, period: &Period) -> io::Result<()> {
         let path = self.folder.join(format!("{}-{}{ENDING}", period.start(), period.end()));
         self.env.disk.open(&path)?;
+
         let is_contained = |known: &Period| {
             known != period && period.contains(known.start()) && period.contains(known.end())
         };
@@ -43,6 +44,7 @@ impl Segments {
         let losses = self.losses().into_iter().map(|(period, _)| period);
         let within = losses
             .filter(|period| *period.end() >= since && until.is_none_or(|until| *period.start() < until));
+
         let describe = |period: Period| match period.start() {
             0 => format!(
                 "records before {} were removed early: use a later --since, and raise records.max_mib",

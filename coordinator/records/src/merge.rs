@@ -55,6 +55,7 @@ pub fn to_records(entries: Entries, request: ReadRecordsRequest) -> Entries {
         Some(Err(problem)) => Either::Left(stream::iter(vec![Err(problem)])),
         None => Either::Right(stream::iter(std::mem::take(&mut merger).finish().map(Ok))),
     });
+
     records
         .filter(move |record| ready(record.as_ref().ok().is_none_or(|record| matches(record, &request))))
         .boxed()
@@ -121,6 +122,7 @@ impl Merger {
         let ended = (entry.outcome != UNFINISHED).then_some(now);
         let mut hasher = DefaultHasher::new();
         entry.id.hash(&mut hasher);
+
         let id = hasher.finish();
         let began = entry.began_unix_ms;
         let window =
@@ -133,6 +135,7 @@ impl Merger {
             self.waiting.insert((id, began), Waiting { best: Best::Whole(Box::new(entry)), ended });
             (id, began)
         };
+
         let mut records = Vec::new();
         while self.ends.len() >= MAX_WAITING
             || self.ends.front().is_some_and(|(at, _)| now.saturating_sub(*at) > REPEAT_WINDOW_MS)
@@ -144,10 +147,12 @@ impl Merger {
                 );
             }
         }
+
         if let Some(at) = ended {
             records.extend(self.shrink_oldest());
             self.ends.push_back((at, key));
         }
+
         records
     }
 
@@ -211,14 +216,17 @@ mod tests {
                     let begun = RecordEntry {
                         id, began_unix_ms, written_unix_ms: now + pause, outcome: UNFINISHED.into(), ..Default::default()
                     };
+
                     now += pause + duration;
                     let ended = RecordEntry { written_unix_ms: now, generated_tokens, outcome: outcome.into(), ..begun.clone() };
                     for list in files.get_disjoint_mut([file, 3]).unwrap().into_iter().chain([&mut entries]) {
                         list.extend([begun.clone(), ended.clone()]);
                     }
                 }
+
                 expected.extend(entries.into_iter().max_by_key(precedence));
             }
+
             let mut records = [read(&files, 0, Some(border)), read(&files, border, None)].concat();
             records.sort_by_key(|record| record.id.clone());
             prop_assert_eq!(records, expected);
@@ -243,6 +251,7 @@ mod tests {
             outcome: outcome.into(),
             ..Default::default()
         };
+
         let mut merger = Merger::default();
         let count = 3 * MAX_WHOLE;
         let first = (0..count).map(|id| entry(id, [OK, CANCELLED][id % 2]));
@@ -251,6 +260,7 @@ mod tests {
             merger.waiting.values().filter(|known| matches!(known.best, Best::Whole(_))).count(),
             MAX_WHOLE
         );
+
         records.extend((0..count).flat_map(|id| merger.add(entry(id, OK))));
         records.extend(merger.finish());
         records.sort_by_key(|record| record.id.parse::<usize>().unwrap());
@@ -265,6 +275,7 @@ mod tests {
             let outcome = OK.to_owned();
             merger.add(RecordEntry { id, outcome, written_unix_ms: second * 1000, ..Default::default() });
         }
+
         assert_eq!(merger.waiting.len(), 301);
     }
 }

@@ -68,13 +68,16 @@ impl Segments {
         let mut next_began = self.env.wall_clock.now_unix_ms();
         let mut lost_until = None;
         self.forget_losses(|period| *period.end() < oldest)?;
+
         for (began, path) in self.list()?.into_iter().rev() {
             let bytes = self.size(&path)?;
             total += bytes;
+
             let ended = std::mem::replace(&mut next_began, began);
             if is_open(&path) || (began >= oldest && total <= self.max_bytes) {
                 continue;
             }
+
             self.env.disk.remove_file(&path)?;
             if began >= oldest {
                 metrics::counter!("helixflow_records_dropped_bytes_total").increment(bytes);
@@ -82,6 +85,7 @@ impl Segments {
                 lost_until = lost_until.max(Some(ended));
             }
         }
+
         lost_until.map_or(Ok(()), |until| self.record_loss(&(0..=until)))
     }
 
@@ -91,6 +95,7 @@ impl Segments {
             Ok(all) => all,
             Err(error) => return stream::iter([Err(unreadable(&self.folder, &error))]).boxed(),
         };
+
         let first = all.partition_point(|(began, _)| *began < since_unix_ms).saturating_sub(1);
         let env = self.env.clone();
         let read = move |(_, path): (i64, PathBuf)| {

@@ -34,6 +34,7 @@ impl Machine {
         let region = "eu-1".parse().expect("a valid name");
         let recorder =
             Recorder::new(config, env, Path::new("/data"), CoordinatorId(1), region).expect("no database");
+
         let mut tasks = JoinSet::new();
         tasks.spawn(recorder.clone().write());
         tasks.spawn(recorder.clone().maintain());
@@ -68,12 +69,15 @@ async fn an_entry_survives_its_process_at_once_and_its_machine_after_a_second() 
     for seed in 0..20 {
         let machine = Machine::default();
         machine.start().append("killed").await;
+
         let process = machine.start();
         assert_eq!(process.read(0).await, ["killed"]);
+
         for id in ["first", "second"] {
             process.append(id).await;
             machine.pass(Duration::from_millis(1001)).await;
         }
+
         drop(process);
         machine.disk.crash(&SeededRandom::new(seed));
         assert_eq!(machine.start().read(0).await, ["killed", "first", "second"]);
@@ -89,11 +93,13 @@ async fn a_full_disk_holds_nobody_up_and_loses_nothing() {
     machine.disk.set_faults(DiskFaults { full: true, ..Default::default() });
     process.append("full").await;
     process.append("still full").await;
+
     let read = process.read(0).await;
     assert!(
         began.elapsed().is_zero() && read[0].contains("wait in memory") && read[1..] == ["before"],
         "{read:?}"
     );
+
     machine.disk.set_faults(DiskFaults::default());
     machine.pass(Duration::from_secs(2)).await;
     assert_eq!(process.read(0).await, ["before", "full", "still full"]);
@@ -104,16 +110,20 @@ async fn the_oldest_entries_leave_at_the_bound_and_refusals_displace_none() {
     let machine = Machine::default();
     let process = machine.start();
     process.append("kept").await;
+
     for _ in 0..2000 {
         process.recorder.append_refusal(&mut process.entry("refused")).wait().await;
         machine.pass(Duration::from_millis(100)).await;
     }
+
     let ids = process.read(0).await;
     assert!(ids[0] == "kept" && (100..160).contains(&ids.len()), "{}", ids.len());
+
     for number in 0..2000 {
         process.append(&number.to_string()).await;
         machine.pass(Duration::from_millis(100)).await;
     }
+
     let numbers: Vec<u32> =
         process.read(0).await.iter().filter(|id| *id != "refused").flat_map(|id| id.parse()).collect();
     assert!(
@@ -130,6 +140,7 @@ async fn entries_that_overflow_the_queue_are_reported_for_their_period() {
     let process = machine.start();
     machine.pass(Duration::from_secs(1)).await;
     machine.disk.set_faults(DiskFaults { full: true, ..Default::default() });
+
     for _ in 0..300 {
         process
             .recorder
@@ -137,6 +148,7 @@ async fn entries_that_overflow_the_queue_are_reported_for_their_period() {
             .wait()
             .await;
     }
+
     machine.disk.set_faults(DiskFaults::default());
     machine.pass(Duration::from_secs(2)).await;
     assert!(process.read(0).await.concat().contains("were dropped while the disk was full"));
@@ -152,8 +164,10 @@ async fn entries_are_found_by_their_time_until_they_expire() {
     machine.pass(day).await;
     process.append("second").await;
     assert_eq!(process.read(machine.clock.now_unix_ms()).await, ["second"]);
+
     machine.pass(day).await;
     assert_eq!(process.read(0).await, ["first", "second"]);
+
     machine.pass(Duration::from_hours(3)).await;
     assert_eq!(process.read(0).await, ["second"]);
 }
@@ -165,10 +179,12 @@ async fn damage_is_told_and_costs_only_its_entry() -> std::io::Result<()> {
     process.append("damaged").await;
     process.append("sound").await;
     machine.disk.flip_bits(&machine.disk.list(Path::new("/data/records/usage"))?[0], 100, 1)?;
+
     let read = process.read(0).await;
     assert!(
         read[0].starts_with("coordinator-1: ") && read[0].ends_with("are damaged") && read[1..] == ["sound"],
         "{read:?}"
     );
+
     Ok(())
 }

@@ -92,6 +92,7 @@ impl TokenIssuer {
             let problem = format!("{} is above {}", self.leeway_s, MAX_LEEWAY.as_secs());
             return Err(ConfigError::Value { key: "issuers.leeway_s", problem });
         }
+
         Ok(())
     }
 
@@ -102,6 +103,7 @@ impl TokenIssuer {
         {
             return Some(only.clone());
         }
+
         let tenant = TenantId::new(claimed?.as_str()?).ok()?;
         (self.tenants.is_empty() || self.tenants.contains(&tenant)).then_some(tenant)
     }
@@ -190,7 +192,9 @@ impl KnownIssuer {
                     );
                 }
             }
+
             sleep(MIN_PAUSE).await;
+
             // It makes no difference which of them ends the pause.
             let _ = timeout(REFRESH_INTERVAL, self.is_wanted.notified()).await;
         }
@@ -200,11 +204,13 @@ impl KnownIssuer {
         let Some(uri) = self.config.url() else {
             return Ok(disk.read(Path::new(&self.config.keys))?.into());
         };
+
         let read = |path: &Path| {
             let text = disk.read(path).and_then(config::decode);
             text.map_err(|error| format!("issuers.authorities: {} cannot be read: {error}", path.display()))
         };
         let authorities = self.config.authorities.as_deref().map(read).transpose()?;
+
         let proxy = HttpClient::environment_proxy().filter(|_| !is_loopback(&uri));
         let client = HttpClient::with_authorities(FETCH_TIMEOUT, authorities.as_deref(), proxy.as_deref())?;
         let answer = async {

@@ -132,12 +132,14 @@ impl Access {
         if let Some(client) = self.holder_of_key(secret) {
             return Credential::Of(client);
         }
+
         if secret.starts_with(SESSION_PREFIX) {
             return self.find_session(digest_of(secret));
         }
         let Ok(header) = decode_header(secret) else {
             return Credential::Unknown;
         };
+
         let Ok(Claimed { iss }) = insecure_decode_claims(secret) else {
             return Credential::Unknown;
         };
@@ -147,11 +149,13 @@ impl Access {
         let Some(index) = self.issuers.iter().position(|known| known.config.issuer == iss) else {
             return Credential::Unknown;
         };
+
         if self.issuers[index].keys().find(header.kid.as_deref()).is_some() {
             return self
                 .check(&self.issuers[index], secret, &header)
                 .map_or(Credential::Unknown, Credential::Of);
         }
+
         Credential::Pending(self.check_later(index, secret.to_owned(), header))
     }
 
@@ -188,9 +192,11 @@ impl Access {
                 is_viewer: false,
             })
         };
+
         if let Some(client) = holder(&self.state.borrow()) {
             return Credential::Of(client);
         }
+
         Credential::Pending(Box::pin(async move {
             let arrival = states.wait_for(|state| state.sign_ins().contains_key(&digest));
             holder(&*tokio::time::timeout(REPLICATION_WAIT, arrival).await.ok()?.ok()?)
@@ -202,6 +208,7 @@ impl Access {
         let state = self.state.borrow();
         let (id, key) = state.key_by_digest(digest_of(secret))?;
         let is_valid = key.expires.is_none_or(|end| now < end);
+
         let tenant = key.tenant.clone();
         let max_priority = state.max_priority(&key.tenant);
         is_valid.then(|| ClientIdentity {
@@ -225,6 +232,7 @@ impl Access {
             );
             return None;
         }
+
         let Some(tenant) = config.tenant(claims.0.get(&config.tenant_claim)) else {
             tracing::info!(
                 issuer = config.issuer,
@@ -233,12 +241,14 @@ impl Access {
             );
             return None;
         };
+
         Some(holder(&claims, tenant, &self.state.borrow()))
     }
 
     fn check_own(&self, token: &str, header: &Header) -> Option<ClientIdentity> {
         let added = Epoch(header.kid.as_ref()?.parse().ok()?);
         let known = self.own_keys.lock().iter().find(|(id, _)| *id == added).map(|(_, key)| key.clone());
+
         // Keys that are no longer in the state are refused.
         let state = Arc::clone(&self.state.borrow());
         let signing = state.access_tokens().keys().iter().find(|key| key.added == added)?;
@@ -251,6 +261,7 @@ impl Access {
             }
         };
         let claims = self.decode(token, &key, &validation(self.cluster.as_str(), AUDIENCE, 0))?;
+
         // Its tokens end with a tenant, like its keys.
         let tenant = TenantId::new(claims.0.get(TENANT_CLAIM)?.as_str()?).ok()?;
         state.tenants().contains_key(&tenant).then(|| holder(&claims, tenant, &state))
@@ -301,6 +312,7 @@ pub(crate) fn id_and_end(token: String) -> Result<(String, Option<UnixMillis>), 
     if decode_header(&token).is_err() {
         return Ok((token, None));
     }
+
     let claims = insecure_decode_claims::<Claims>(&token).ok();
     let Some((id, exp)) = claims.and_then(|claims| Some((claims.id(&token), claims.0.get("exp")?.as_f64()?)))
     else {
@@ -309,6 +321,7 @@ pub(crate) fn id_and_end(token: String) -> Result<(String, Option<UnixMillis>), 
             "the token has no expiry (`exp`), so no coordinator accepts it anyway",
         ));
     };
+
     let ends = Duration::try_from_secs_f64(exp).unwrap_or_default().saturating_add(MAX_LEEWAY);
     Ok((id, Some(UnixMillis(u64::try_from(ends.as_millis()).unwrap_or(u64::MAX)))))
 }

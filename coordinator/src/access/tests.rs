@@ -70,10 +70,12 @@ fn claims(changes: Value) -> Value {
         "iss": "https://login.example", "aud": ["other", "fleet"], "exp": now + 600, "tenant": "acme", "jti": "t-1",
         "scope": "openid generate",
     });
+
     let Value::Object(changes) = changes else { panic!("an object") };
     for (name, value) in changes {
         claims[&name] = value;
     }
+
     claims.as_object_mut().expect("an object").retain(|_, value| !value.is_null());
     claims
 }
@@ -117,11 +119,13 @@ impl TestAccess {
     fn for_tenants(keys: &[(&str, usize)], tenants: &[&str]) -> Self {
         let env = Env::simulated(1);
         publish(&env, keys);
+
         let issuer = json!({ "issuer": "https://login.example", "audience": "fleet", "keys": KEYS, "scope": "generate", "role": "Generate.All", "tenants": tenants });
         let issuer = serde_json::from_value(issuer).expect("a configuration");
         let cluster = ClusterId::new("alpha").expect("a valid name");
         let mut state = ClusterState::default();
         state.apply(1, Command::Bootstrap { cluster: cluster.clone(), incarnation: Incarnation(1) });
+
         let (state, watched) = watch::channel(Arc::new(state));
         let access = Arc::new(Access::new(cluster, US, env.clone(), watched, vec![issuer]));
         let keeper = tokio::spawn(Arc::clone(&access).keep_current());
@@ -161,9 +165,11 @@ async fn a_joining_coordinator_sends_a_client_with_a_key_elsewhere_and_lets_oper
         let reply = layer.layer(inner).oneshot(request.expect("a request")).await.expect("a reply");
         Status::from_header_map(reply.headers()).map(|status| Reason::of(&status).unwrap_or_default())
     };
+
     for path in ["/helixflow.v1.InferenceService/Generate", "/v1/completions"] {
         assert_eq!(refusal(path).await.as_deref(), Some("WRONG_COORDINATOR"), "{path}");
     }
+
     assert_eq!(refusal("/helixflow.v1.ClusterService/Bootstrap").await, None);
     test.join();
     assert_eq!(refusal("/v1/completions").await, None, "a cluster without mTLS ignores an unknown key");
@@ -175,11 +181,13 @@ async fn only_valid_tokens_of_trusted_issuers_are_accepted() {
     let now = jsonwebtoken::get_current_timestamp();
     let accepted = signed(&header("a"), &claims(json!({})), by(0));
     assert_eq!(test.tenant(&accepted).await.as_deref(), Some("acme"));
+
     let other = |changes| signed(&header("a"), &claims(changes), by(0));
     let secret = |message: &[u8]| {
         let key = hmac::Key::new(hmac::HMAC_SHA256, &public(0).n);
         hmac::sign(&key, message).as_ref().to_vec()
     };
+
     let altered = accepted.replacen('.', ".e30", 1);
     let refused = BTreeMap::from([
         ("another key's signature", signed(&header("a"), &claims(json!({})), by(1))),
@@ -200,11 +208,14 @@ async fn only_valid_tokens_of_trusted_issuers_are_accepted() {
         ("an unknown key", signed(&header("b"), &claims(json!({})), by(0))),
         ("no token", "a.b.c".to_owned()),
     ]);
+
     for (why, token) in refused {
         assert_eq!(test.tenant(&token).await, None, "{why}");
     }
+
     // Clocks may differ by a minute.
     assert!(test.tenant(&other(json!({ "exp": now - 30 }))).await.is_some());
+
     test.apply(Command::RevokeAccessToken { id: "t-1".to_owned(), ends: UnixMillis(u64::MAX) });
     assert_eq!(test.tenant(&accepted).await, None, "revoked");
 }
@@ -231,9 +242,11 @@ async fn no_client_is_refused_while_an_issuer_changes_its_key() {
                 publish(&test.env, &[("b", 1), ("a", 0)]);
                 is_changed.set(true);
             }
+
             // Half of the clients go on with the tokens that they have.
             let token = if is_changed.get() && client % 2 == 0 { &new } else { &old };
             assert!(test.tenant(token).await.is_some(), "request {request} of client {client}");
+
             sleep(Duration::from_millis(10)).await;
         }
     });
@@ -246,21 +259,26 @@ async fn tokens_of_the_cluster_are_valid_until_their_end() {
     let test = TestAccess::start(&[("a", 0)]);
     let key = new_signing_key().await.expect("a key");
     test.apply(Command::AddSigningKey { key, after: Epoch(0) });
+
     let state = Arc::clone(&test.state.borrow());
     let signer = state.access_tokens().signer().expect("a key");
     let tenant = TenantId::new("acme").expect("a valid name");
     let now = jsonwebtoken::get_current_timestamp() * 1000;
+
     let issue = |id: &str, from: u64, ends| {
         issue(signer, &test.access.cluster, &tenant, "ann", id, UnixMillis(from), UnixMillis(ends))
             .expect("a token")
     };
     let token = issue("t-2", now, now + 60_000);
     assert_eq!(test.tenant(&token).await, None, "there is no such tenant");
+
     test.apply(Command::PutTenant { tenant: tenant.clone(), display_name: String::new(), expected: None });
     assert_eq!(test.tenant(&token).await.as_deref(), Some("acme"));
     assert_eq!(test.tenant(&issue("t-3", now - 60_000, now - 10_000)).await, None, "expired");
+
     let (id, ends) = id_and_end(token.clone()).expect("an id");
     assert_eq!((id.as_str(), ends), ("t-2", Some(UnixMillis(now + 60_000 + MAX_LEEWAY.as_millis() as u64))));
+
     test.apply(Command::RevokeAccessToken { id, ends: UnixMillis(u64::MAX) });
     assert_eq!(test.tenant(&token).await, None, "revoked");
     assert_eq!(id_and_end("t-3".to_owned()).expect("an id"), ("t-3".to_owned(), None));

@@ -63,6 +63,7 @@ fn oldest_glibc(binary: &[u8]) -> object::Result<Vec<u32>> {
     let header = FileHeader64::<Endianness>::parse(binary)?;
     let endian = header.endian()?;
     let mut oldest = Vec::new();
+
     let sections = header.sections(endian, binary)?;
     let Some((mut libraries, names)) = sections.gnu_verneed(endian, binary)? else { return Ok(oldest) };
     let names = sections.strings(endian, binary, names)?;
@@ -75,6 +76,7 @@ fn oldest_glibc(binary: &[u8]) -> object::Result<Vec<u32>> {
             }
         }
     }
+
     Ok(oldest)
 }
 
@@ -87,6 +89,7 @@ pub(super) async fn download(State(service): State<Arc<Service>>, Path(hash): Pa
     if !valid.any(|(known, _)| digest_of(&format!("{known:?}")) == digest_of(&hash)) {
         return (StatusCode::FORBIDDEN, "the join token is used up, expired or revoked\n").into_response();
     }
+
     let opened = async {
         let file = tokio::fs::File::open(FILE).await?;
         std::io::Result::Ok((file.metadata().await?.len(), file))

@@ -114,6 +114,7 @@ impl Enrollment {
             let problem = format!("this is cluster {}: correct `cluster` in the configuration", self.cluster);
             return Err(status(Reason::WrongCluster, problem));
         }
+
         let invalid_name = |error: &dyn std::fmt::Display| invalid_argument("name", format!("name: {error}"));
         match role {
             Role::Operator => Identity::operator(&request.name).map_err(|error| invalid_name(&error)),
@@ -147,6 +148,7 @@ fn coordinator(state: &ClusterState, request: &EnrollRequest) -> Result<Identity
         );
         return Err(status(Reason::Refused, problem));
     }
+
     Ok(Identity::coordinator(id, region))
 }
 
@@ -188,6 +190,7 @@ mod tests {
         assert!(secret.has_proven(&request, &answer));
         assert!(!EnrollmentSecret("b".repeat(32)).has_proven(&request, &answer));
         assert!(!secret.has_proven(&ProveAuthoritiesRequest { nonce: vec![2], ..request.clone() }, &answer));
+
         let as_operator = ProveAuthoritiesRequest { role: "operator".to_owned(), ..request.clone() };
         assert!(!secret.has_proven(&as_operator, &answer));
         assert!(
@@ -202,6 +205,7 @@ mod tests {
         for role in ["coordinator", "node"] {
             env.disk.write_durably(&Path::new("/").join(role), (secret(role) + "\n").as_bytes()).unwrap();
         }
+
         env.disk.write_durably("/operator".as_ref(), b"short").unwrap();
         let cluster = ClusterId::new("alpha").unwrap();
         let region = Region::new("eu-1").unwrap();
@@ -216,6 +220,7 @@ mod tests {
                 .and_then(|status| Reason::of(&status))
                 .unwrap_or_default()
         };
+
         assert_eq!(refusal("node", secret("node"), "eu-1", "alpha"), "");
         assert_eq!(refusal("coordinator", secret("coordinator"), "us-1", "alpha"), "");
         assert_eq!(refusal("coordinator", secret("node"), "eu-1", "alpha"), Reason::Unauthenticated.as_str());

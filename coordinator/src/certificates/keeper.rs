@@ -46,15 +46,18 @@ impl CertificateKeeper {
                 }
                 is_new
             });
+
             let mut pause = MAX_PAUSE;
             if self.tls.is_none() {
                 self.store_first(&state);
             }
+
             if let Some(tls) = self.tls.clone() {
                 self.update(&tls, &state);
                 pause =
                     tls.time_to_renewal(self.issuer.env.wall_clock.now_unix_ms()).clamp(MIN_PAUSE, MAX_PAUSE);
             }
+
             // The state may change often; what matters here changes seldom.
             let changed = self.state.wait_for(|new| new.trust() != state.trust());
             if matches!(timeout(pause, changed).await, Ok(Err(_))) {
@@ -73,6 +76,7 @@ impl CertificateKeeper {
         if is_valid || state.trust().authorities().is_empty() {
             return;
         }
+
         match self.issuer.store_own(state, identity, &self.hosts, path) {
             Ok(()) => tracing::info!("certificate stored; restart this coordinator to use it"),
             Err(error) => tracing::warn!(error, "first certificate cannot be stored"),
@@ -89,18 +93,22 @@ impl CertificateKeeper {
         if trust.is_closed() {
             tls.close();
         }
+
         tls.revoke(trust.revoked().clone());
         let authorities = authorities(trust);
+
         // The others have removed a coordinator whose certificate is revoked.
         let is_due = (self.may_lack_hosts || self.is_due(tls)) && !tls.is_revoked();
         if !tls.is_issued_by(&authorities) || (!is_due && tls.trusts(&authorities)) {
             return;
         }
+
         let certificate =
             is_due.then(|| self.issuer.issue_own(state, &tls.identity(), &self.hosts)).transpose();
         let replaced = certificate.and_then(|certificate| {
             tls.replace(certificate.as_deref(), &authorities).map_err(|error| error.to_string())
         });
+
         match replaced {
             Ok(()) if is_due => {
                 self.may_lack_hosts = false;

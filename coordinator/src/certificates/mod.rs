@@ -62,6 +62,7 @@ impl Issuer {
         if hosts.len() > MAX_HOSTS {
             return Err(invalid_argument("hosts", format!("hosts: give at most {MAX_HOSTS}")));
         }
+
         let files = AuthorityFiles { key: key.0.clone(), certificate: certificate.clone() };
         let subject = Subject {
             cluster: &self.cluster,
@@ -70,6 +71,7 @@ impl Issuer {
             issued_at: state.certificate_number(index),
             life: std::time::Duration::from_millis(*certificate_life_ms),
         };
+
         let now = self.env.wall_clock.now_unix_ms();
         let random = self.env.random.next_u64();
         let issued = CertificateAuthority::open(&files)
@@ -115,12 +117,14 @@ impl Issuer {
 pub fn hosts(advertised: &str) -> Vec<String> {
     let host = advertised.rsplit_once(':').map_or(advertised, |(host, _)| host).trim_matches(['[', ']']);
     let mut hosts = vec![host.to_owned()];
+
     // For clients on the same machine, and for tunnels.
     for local in ["localhost", "127.0.0.1", "::1"] {
         if host != local {
             hosts.push(local.to_owned());
         }
     }
+
     hosts
 }
 
@@ -199,9 +203,11 @@ mod tests {
         let mut state = ClusterState::default();
         let cluster = ClusterId::new("alpha").expect("a valid name");
         state.apply(1, Command::Bootstrap { cluster, incarnation: Incarnation(1) });
+
         let advertise = "node:7400".to_owned();
         let capacity = Capacity { gpus: 1, memory: Bytes(1) };
         state.apply(2, Command::JoinNode { uuid: NodeUuid(1), region: region("eu-1"), advertise, capacity });
+
         let may = |name: &str, of: &str, uuid: u128| {
             let peer = Peer::Certified { identity: Identity::node(name, region(of)), issued_at: 1 };
             check_node(&peer, &NodeUuid(uuid).to_string(), &state).is_ok()

@@ -70,6 +70,7 @@ impl Service {
         let routes = routes
             .add_service(Offloaded::new(identities, &here))
             .add_service(Offloaded::new(AuthorityServiceServer::new(service.enrollment.clone()), &here));
+
         let download = axum::routing::get(binary::download).with_state(service);
         routes.into_axum_router().route("/binary/{hash}", download).into()
     }
@@ -104,11 +105,13 @@ fn joining(state: &ClusterState, role: Role, region: Option<Region>, name: &str)
     if role == Role::Operator {
         return Identity::operator(name).map_err(|error| invalid_argument("name", error.to_string()));
     }
+
     let region =
         region.ok_or_else(|| invalid_argument("region", "region: name the region of the machine"))?;
     if role == Role::Coordinator {
         return Ok(Identity::coordinator(CoordinatorId(0), region));
     }
+
     let uuid: NodeUuid = name.parse().map_err(|error| invalid_argument("name", format!("name: {error}")))?;
     // A machine whose certificate has ended may join again, but nobody takes the place of one that runs.
     match state.node_by_uuid(uuid) {
@@ -148,27 +151,33 @@ impl IdentityService for Service {
             let problem = format!("the machine is in cluster {cluster}: remove its configuration first");
             return Err(status(Reason::WrongCluster, problem));
         }
+
         let digest = digest_of(&secret);
         let region = region(&place)?;
         let state = self.state(&context).await?;
+
         // Only a valid token costs a write, and only a request that can succeed costs a token.
         let invalid = || refusal_status(&CommandRefusal::InvalidJoinToken);
         let token = state.trust().tokens().get(&digest).ok_or_else(invalid)?;
         let region = region.or_else(|| token.region.clone());
         let mut identity = joining(&state, token.role, region.clone(), token.name.as_ref().unwrap_or(&name))?;
         self.issuer.issue(&state, state.epoch(), &identity, &request, &hosts)?;
+
         let applied = self.write(Command::UseJoinToken { digest, region: region.clone() }, context).await?;
         let CommandOutcome::Admitted { role, coordinator } = applied.outcome else {
             return Err(unexpected_outcome(&applied.outcome));
         };
+
         if let Role::Coordinator = role
             && let Some(region) = region
         {
             identity = Identity::coordinator(coordinator, region);
         }
+
         // Who was revoked before may join again.
         let certificate = self.issuer.issue(&state, Epoch(applied.index), &identity, &request, &hosts)?;
         tracing::info!(%identity, "joined with a token");
+
         Ok(Response::new(JoinResponse {
             certificate: Some(certificate),
             cluster: self.issuer.cluster.to_string(),
@@ -181,6 +190,7 @@ impl IdentityService for Service {
         let state = self.state(&context(&request)?).await?;
         let request = request.get_ref();
         let identity = self.enrollment.admit(&state, request)?;
+
         // The next index is after every revocation so far, and any later one covers it.
         let index = Epoch(state.epoch().0.saturating_add(1));
         let certificate = self.issuer.issue(&state, index, &identity, &request.request, &request.hosts)?;
@@ -217,12 +227,14 @@ impl IdentityService for Service {
                 ));
             }
         };
+
         if identity.role == Role::Node && identity.region.is_none() {
             return Err(invalid_argument("region", "region: name the region of the node"));
         }
         if identity.role == Role::Coordinator {
             return Err(status(Reason::NotAllowed, "coordinators renew their own certificates"));
         }
+
         Ok(Response::new(self.issuer.issue(&state, state.epoch(), &identity, &request, &[])?))
     }
 
@@ -250,6 +262,7 @@ impl IdentityService for Service {
                 format!("life_s: give at most {}", MAX_TOKEN_LIFE.as_secs()),
             ));
         }
+
         let state = self.state(&context).await?;
         let authorities: Vec<String> =
             state.trust().authorities().iter().flat_map(|one| fingerprints(&one.certificate)).collect();
@@ -257,12 +270,14 @@ impl IdentityService for Service {
             let problem = "this cluster has no built-in CA, so machines need no token: give them the coordinator addresses";
             return Err(status(Reason::Refused, problem));
         }
+
         let expires = state.time_after(self.issuer.now(), life_s.saturating_mul(1000));
         let kind = role(&name)?;
         let token =
             JoinToken { name: admin_name(kind, &admin)?, role: kind, region: region(&place)?, uses, expires };
         let secret = self.draw_secret();
         self.write(Command::AddJoinToken { digest: digest_of(&secret), token }, context).await?;
+
         Ok(Response::new(CreateJoinTokenResponse {
             token: format!("{kind}.{secret}.{}", authorities.join(".")),
         }))
@@ -299,6 +314,7 @@ impl IdentityService for Service {
                 format!("there is no join token {wanted:?}: `helixflow token list` shows them"),
             )
         })?;
+
         self.write(Command::RemoveJoinToken { digest }, context).await?;
         Ok(Response::new(RevokeJoinTokenResponse {}))
     }
@@ -314,16 +330,19 @@ impl IdentityService for Service {
             let problem = format!("life_s must be from 1 to {}", MAX_ACCESS_TOKEN_LIFE.as_secs());
             return Err(invalid_argument("life_s", problem));
         }
+
         let failed = || status(Reason::Internal, "the token cannot be signed: please report this");
         let mut state = self.state(&context).await?;
         if !state.tenants().contains_key(&tenant) {
             return Err(refusal_status(&CommandRefusal::UnknownTenant { tenant }));
         }
+
         if state.access_tokens().signer().is_none() {
             let key = access::new_signing_key().await.ok_or_else(failed)?;
             let applied = self.write(Command::AddSigningKey { key, after: Epoch(0) }, context).await?;
             state = self.state_at(applied.index).await?;
         }
+
         let key = state.access_tokens().signer().ok_or_else(failed)?;
         let id = self.draw_secret();
         let now = self.issuer.now();
@@ -359,6 +378,7 @@ impl IdentityService for Service {
             let problem = format!("{identity} is a member: run `helixflow coordinator remove {name}` first");
             return Err(status(Reason::Refused, problem));
         }
+
         tracing::warn!(%identity, "certificates revoked");
         self.write(Command::RevokeCertificates { identity }, context).await?;
         Ok(Response::new(RevokeCertificatesResponse {}))
@@ -384,8 +404,10 @@ impl IdentityService for Service {
             files = CertificateAuthority::create(&self.issuer.cluster, now)
                 .map_err(|error| status(Reason::Internal, error.to_string()))?;
         }
+
         CertificateAuthority::open(&files)
             .map_err(|error| invalid_argument("certificate", error.to_string()))?;
+
         let state = self.state(&context).await?;
         let present = state.trust().authorities().first().map(|authority| authority.certificate_life_ms);
         let default = present.unwrap_or(CERTIFICATE_LIFE.as_millis() as u64);
@@ -395,6 +417,7 @@ impl IdentityService for Service {
         let after = state.trust().newest_authority();
         let add = Command::AddAuthority { certificate, key: PrivateKey(key), certificate_life_ms, after };
         let applied = self.write(add, context).await?;
+
         // The caller may ask this coordinator for a certificate next.
         self.state_at(applied.index).await?;
         Ok(Response::new(AddAuthorityResponse {}))
@@ -417,6 +440,7 @@ fn holder(state: &ClusterState, role: Role, name: &str) -> Result<Identity, Stat
             state.nodes().get(&NodeId(number)).map(|node| Identity::node(node.uuid, node.region.clone()))
         }
     };
+
     found.ok_or_else(|| {
         status(
             Reason::Refused,

@@ -19,6 +19,7 @@ pub(super) fn add_model(request: AddModelRequest) -> Result<Command, Status> {
     let spec = model_from_wire(model, details)?;
     let regions: Result<BTreeSet<Region>, _> = regions.into_iter().map(Region::new).collect();
     let regions = regions.map_err(|error| invalid_argument("regions", error.to_string()))?;
+
     let traffic = traffic_percent.map(traffic).unwrap_or_default();
     let chunks = chunks.iter().map(TryFrom::try_from).collect::<Result<_, _>>()?;
     Ok(Command::AddVersion {
@@ -56,6 +57,7 @@ pub(super) fn set_region_status(request: SetRegionStatusRequest) -> Result<Comma
             "status: only the leader sets this status; give healthy, evacuating or failed",
         ));
     }
+
     let region =
         Region::new(request.region).map_err(|error| invalid_argument("region", error.to_string()))?;
     Ok(Command::SetRegionStatus { region, status, expected: None })

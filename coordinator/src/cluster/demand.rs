@@ -43,6 +43,7 @@ pub(crate) async fn report_demand(plan: LeaderPlan, queue: Arc<WakeQueue>) {
             }
             Err(error) => tracing::debug!(error, "the demand was not reported"),
         }
+
         sleep(MIN_INTERVAL).await;
         if is_last {
             failing_since = None;

@@ -31,9 +31,11 @@ pub(super) async fn join(
     } else {
         raft.state().borrow().clone()
     };
+
     check_node(&context.peer, &request.uuid, &state)?;
     check_region(&context.peer, &request.region)?;
     check_unique(telemetry, &state, &request)?;
+
     let JoinNodeRequest { uuid, region, advertise, memory_bytes, boards: gpus, inventory, started_unix_ms } =
         request;
     let uuid: NodeUuid = uuid.parse().map_err(|error| invalid_argument("uuid", format!("uuid: {error}")))?;
@@ -42,6 +44,7 @@ pub(super) async fn join(
     if inventory.is_none() && started_unix_ms == 0 {
         return Err(refuse_outdated(format_args!("the node at {advertise}")));
     }
+
     let capacity = Capacity { gpus: 1, memory: Bytes(memory_bytes) };
     let gpus = gpus.into_iter().map(GpuTraits::try_from).collect::<Result<_, _>>()?;
     let inventory = inventory.unwrap_or_default().try_into()?;
@@ -84,11 +87,13 @@ async fn describe_node(
     let has_gpus = gpus.is_empty()
         || known.as_ref().is_some_and(|known| known.gpus == gpus)
         || write_if_supported(raft, Command::DescribeGpus { node, gpus }, context.clone()).await?;
+
     let storable = raft.state().borrow().storable_inventory(inventory.clone());
     let is_partial = !has_gpus || storable != inventory;
     if *known.map(|known| known.inventory).unwrap_or_default() == storable {
         return Ok(is_partial);
     }
+
     let command = Command::RegisterInventory { node, inventory: storable };
     Ok(!write_if_supported(raft, command, context).await? || is_partial)
 }

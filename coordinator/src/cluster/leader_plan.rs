@@ -139,6 +139,7 @@ impl LeaderPlan {
             .flat_map(|last| &last.start_errors)
             .filter(|(model, _)| report.models.contains_key(*model));
         let errors = errors.map(|(model, error)| (model.to_string(), error.clone())).collect();
+
         // If the loop is behind, the gateway's next report names its held requests again.
         let _ = self.demand.try_send(report);
         errors
@@ -150,6 +151,7 @@ impl LeaderPlan {
         if leader == raft.id {
             return Ok(Leader::This);
         }
+
         let address = self.raft.state().borrow().coordinators().get(&leader).map(|known| known.grpc.clone());
         let address = address.ok_or_else(|| format!("the address of {leader} is not registered yet"))?;
         let channel = grpc::dial(&self.network, &address, &ChannelOptions::default());
@@ -174,6 +176,7 @@ impl LeaderPlan {
             self.last(deadline).await.map_err(|error| status(Reason::NoQuorum, error))?;
         let before = Arc::clone(&self.raft.state().borrow());
         let mut state = ClusterState::clone(&before);
+
         // The figures describe the present deployments.
         let autoscaling = if commands.is_empty() { autoscaling } else { Vec::new() };
         for command in commands {
@@ -181,6 +184,7 @@ impl LeaderPlan {
                 return Err(refusal_status(&reason));
             }
         }
+
         let reports = Arc::clone(&self.reports.borrow());
         inputs.power = supply_limits(state.power(), &power::nodes(&state, &reports, Instant::now()));
         let rollouts = forecasts(&before, &state, &inputs, &reports);
@@ -221,6 +225,7 @@ impl PlacementService for LeaderPlan {
     ) -> Result<Response<PlanResponse>, Status> {
         let deadline = deadline_within(CallContext::of(&request)?, LEADER_TIMEOUT);
         self.check_leads()?;
+
         let PlanCommandRequest { command_json, earlier_json } = request.into_inner();
         let commands =
             earlier_json.into_iter().chain([command_json]).map(|json| serde_json::from_slice(&json));
@@ -270,6 +275,7 @@ fn response(state: &ClusterState, inputs: &PlacementInputs) -> PlanResponse {
         let obstacles = obstacles.map(|(id, why)| NodeObstacle { node: id.0, reason: why.to_string() });
         v1::BlockedModel { summary: model.to_string(), obstacles: obstacles.collect() }
     };
+
     PlanResponse {
         moves: plan.moves.iter().map(ToString::to_string).collect(),
         blocked: blocked.into_iter().enumerate().map(describe).collect(),
@@ -288,6 +294,7 @@ fn forecasts(
         deployment.rollout.is_some()
             && before.deployment(name).is_some_and(|known| known.version != deployment.version)
     });
+
     let describe = |(name, _): (&ModelId, _)| {
         let shards = reports.iter().flat_map(|(_, received)| &received.report.replicas);
         let cold_starts = shards.filter(|shard| shard.model == *name && !shard.was_woken);

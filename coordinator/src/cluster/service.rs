@@ -128,18 +128,21 @@ impl ClusterService for Service {
         let reading = self.raft.read(consistency, context.clone()).await?;
         let mut shortfalls = Vec::new();
         let mut unknown = None;
+
         if reading.state.identity().is_some() {
             match self.plan.shortfalls(&context).await {
                 Ok(known) => shortfalls = known,
                 Err(error) => unknown = Some(error),
             }
         }
+
         let reports = Arc::clone(&self.reports.borrow());
         let storage = self.storage.as_ref().map(StorageMonitor::all).unwrap_or_default();
         let mut warnings = self.warnings();
         warnings.extend(unknown);
         warnings.extend(storage_warnings(&storage));
         warnings.extend(node_warnings(&reading.state, &reports, Instant::now()));
+
         let sources = Sources {
             cluster: &self.cluster,
             raft: &self.raft.status(),
@@ -171,11 +174,13 @@ impl ClusterService for Service {
     ) -> Result<Response<Self::WatchNodeStream>, Status> {
         let peer = CallContext::of(&request)?.peer.clone();
         let node = NodeId(request.get_ref().node);
+
         // The node ignores a state that is older than its own, and a later one with the same content would not be sent.
         let reading = self.raft.read(Consistency::Confirmed, context(&request)?).await?;
         let uuid = reading.state.nodes().get(&node).map(|node| node.uuid);
         let unknown = || status(Reason::Refused, CommandRefusal::UnknownNode { node }.to_string());
         check_node(&peer, &uuid.ok_or_else(unknown)?.to_string(), &reading.state)?;
+
         let updates = desired_states(self.state.clone(), node);
         let stop = self.stop.clone();
         let raft = self.raft.clone();

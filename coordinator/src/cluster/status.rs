@@ -77,6 +77,7 @@ impl Sources<'_> {
         if is_silent {
             replicas.iter_mut().for_each(forget_phase);
         }
+
         let health = match node.health {
             _ if self.reading.state.is_lost(node) => "lost",
             NodeHealth::Lost => "lost",
@@ -84,6 +85,7 @@ impl Sources<'_> {
             NodeHealth::Live if self.reports.unreachable().contains(&id) => "unreachable",
             NodeHealth::Live => "live",
         };
+
         NodeStatus {
             node: id.0,
             region: node.region.to_string(),
@@ -147,6 +149,7 @@ fn regions(state: &ClusterState) -> Vec<RegionState> {
     let coordinators = state.coordinators().values().map(|coordinator| &coordinator.region);
     let names: BTreeSet<&Region> =
         coordinators.chain(state.nodes().values().map(|node| &node.region)).collect();
+
     let region = |name: &Region| {
         let RegionRecord { status, since, by_operator } = state.region(name);
         let status = v1::RegionStatus::from(status).into();
@@ -166,8 +169,10 @@ fn models(state: &ClusterState) -> Vec<ModelStatus> {
             .map(|(id, replica)| placed_replica(*id, replica))
             .collect()
     };
+
     let mut models: Vec<_> = state.pools().map(|pool| (pool.key, pool.spec)).collect();
     models.sort_by_key(|(key, _)| (&key.id, state.added(key)));
+
     let status = |(key, spec): (&ModelKey, &ModelSpec)| {
         let (model, details) = model_to_wire(spec.clone());
         ModelStatus {
@@ -188,6 +193,7 @@ fn placed_replica(id: ReplicaId, replica: &Replica) -> PlacedReplica {
         first_layer: shard.layers.first,
         end_layer: shard.layers.end,
     };
+
     PlacedReplica {
         fence: Some(Fence { replica: id, generation: replica.generation }.into()),
         parts: replica.shards.iter().map(part).collect(),
@@ -217,6 +223,7 @@ mod tests {
             advertise: "127.0.0.1:7001".to_owned(),
             capacity: Capacity { gpus: 1, memory: Bytes(1) },
         };
+
         state.apply(1, bootstrap);
         state.apply(2, join);
         state
@@ -236,6 +243,7 @@ mod tests {
             quorum_age: None,
             misdirected_message: None,
         };
+
         let state = Arc::new(state(&cluster));
         let reading = ReadResult { state, consistency: Consistency::Stale, age: None, applied: 2 };
         let sources = Sources {
@@ -273,6 +281,7 @@ mod tests {
             };
             state.apply(index, Command::AddVersion { spec, settings: Some(Box::default()) });
         }
+
         let versions = models(&state).into_iter().filter_map(|status| Some(status.model?.version));
         assert_eq!(versions.collect::<Vec<_>>(), ["b", "c", "a"]);
     }

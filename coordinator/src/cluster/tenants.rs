@@ -30,6 +30,7 @@ pub(super) fn put_tenant(request: PutTenantRequest) -> Result<Command, Status> {
             format!("tenant: {NOBODY} is reserved for models that no tenant may use: choose another name");
         return Err(invalid_argument("tenant", text));
     }
+
     Ok(Command::PutTenant { tenant: tenant(name)?, display_name, expected: expected_revision.map(Epoch) })
 }
 
@@ -41,6 +42,7 @@ pub(super) fn put_key(request: PutKeyRequest) -> Result<Command, Status> {
             format!("sha256: {} bytes; give the 32 of the secret's SHA-256", bytes.len()),
         )
     })?;
+
     let expires = expires_unix_ms.map(UnixMillis);
     Ok(Command::PutKey {
         id: key(id)?,
@@ -56,12 +58,14 @@ pub(super) fn restrict(request: RestrictTenantRequest, state: &ClusterState) -> 
         max_priority.map_err(|error| invalid_argument("max_priority", format!("max_priority: {error}")))?;
     let regions = regions.into_iter().map(Region::new).collect::<Result<BTreeSet<_>, _>>();
     let regions = regions.map_err(|error| invalid_argument("regions", error.to_string()))?;
+
     let known: BTreeSet<_> = state.coordinators().values().map(|coordinator| &coordinator.region).collect();
     if let Some(unknown) = regions.iter().find(|region| !known.contains(region)) {
         let known = known.into_iter().map(Region::as_str).collect::<Vec<_>>().join(", ");
         let problem = format!("regions: no coordinator is in {unknown}, only in {known}");
         return Err(invalid_argument("regions", problem));
     }
+
     Ok(Command::RestrictTenant {
         tenant: tenant(name)?,
         settings: TenantSettings { regions, max_staleness_s, max_priority },
@@ -74,6 +78,7 @@ pub(super) fn set_quotas(request: SetQuotasRequest) -> Result<Command, Status> {
     if cached_token_percent > Some(100) {
         return Err(invalid_argument("cached_token_percent", "cached_token_percent: use 0 to 100"));
     }
+
     let cached_token_percent = cached_token_percent.filter(|percent| *percent < 100);
     let [whole, each_user, each_key] = [whole, each_user, each_key].map(quota);
     let quotas = TenantQuotas { tenant: whole, each_user, each_key, cached_token_percent };

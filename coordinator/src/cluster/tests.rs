@@ -37,6 +37,7 @@ async fn start_alone(env: &Env) -> (Handle, Coordinator) {
     let registration =
         Coordinator { region, grpc: address.clone(), raft: address.clone(), level: FEATURE_LEVEL };
     env.disk.create_dir_all("/data".as_ref()).expect("a folder");
+
     let setup = RaftSetup {
         id: US,
         registration: registration.clone(),
@@ -52,6 +53,7 @@ async fn start_alone(env: &Env) -> (Handle, Coordinator) {
     let mut server = grpc::server().layer(HelloLayer::new(Hello::new(cluster())));
     tokio::spawn(server.add_routes(routes).serve_with_incoming(grpc::incoming(port)));
     raft.bootstrap(vec![address]).await.expect("a bootstrap");
+
     let begin = Command::Bootstrap { cluster: cluster(), incarnation: Incarnation(1) };
     raft.propose(begin, context()).await.expect("a write");
     (raft, registration)
@@ -69,6 +71,7 @@ async fn a_model_of_a_new_architecture_waits_until_every_coordinator_is_upgraded
         &env,
         cluster(),
     );
+
     let reports = Telemetry::default();
     let advice = watch::channel(None).1;
     let lease = Timings::default().node_lease;
@@ -77,6 +80,7 @@ async fn a_model_of_a_new_architecture_waits_until_every_coordinator_is_upgraded
     let add_at = async |level, architecture: &str| {
         let coordinator = Coordinator { level, ..registration.clone() };
         raft.propose(Command::RegisterCoordinator { id: US, coordinator }, context()).await.expect("a write");
+
         let model = ModelSpec {
             id: "m".to_owned(),
             version: architecture.to_owned(),
@@ -90,6 +94,7 @@ async fn a_model_of_a_new_architecture_waits_until_every_coordinator_is_upgraded
         request.extensions_mut().insert(context());
         service.add_model(request).await.map(drop).map_err(|status| Reason::of(&status))
     };
+
     assert_eq!(add_at(FeatureLevel(4), "qwen3").await, Ok(()));
     assert_eq!(add_at(FeatureLevel(4), "gpt_oss").await, Err(Some(Reason::LevelTooLow.as_str().to_owned())));
     assert_eq!(add_at(FEATURE_LEVEL, "gpt_oss").await, Ok(()));

@@ -30,21 +30,25 @@ pub(super) fn warnings(state: &ClusterState, raft: &RaftStatus, advice: Option<A
         let reason = deployment.rollback_reason.as_ref()?;
         Some(format!("{name} was rolled back, because {reason}; correct the deployment and apply it again"))
     });
+
     let regressions = state.deployments().iter().map(|(name, deployment)| {
         let regression = deployment.findings.regression.as_ref()?;
         Some(format!(
             "{name} {regression}; `helixflow model rollback {name}` returns to that version, and applying it again dismisses this"
         ))
     });
+
     let failures = state.deployments().iter().map(|(name, deployment)| {
         let StartStatus::Failed(error) = &deployment.start else { return None };
         // While a replica is placed, the status shows its error.
         let is_placed = state.replicas().values().any(|replica| replica.model.id == *name);
         (!is_placed).then(|| format!("{name} has not been ready since it failed {error}"))
     });
+
     let adapters = state.adapters().values().filter_map(|adapter| {
         Some(format!("the adapter {} cannot be loaded {}", adapter.name, adapter.health.failure.as_ref()?))
     });
+
     let invalid = problems(state).into_iter().take(MAX_LISTED);
     let invalid = invalid
         .map(|Problem { name, setting, .. }| Some(format!("the deployment {name} is invalid: {setting}")));
@@ -84,6 +88,7 @@ pub(super) fn node_warnings(state: &ClusterState, reports: &NodeReports, now: In
             Bytes(free)
         ))
     });
+
     let shards = reports.iter().flat_map(|(_, received)| &received.report.replicas);
     let caches = cache_advice(shards.filter(|shard| state.replicas().contains_key(&shard.fence.replica)));
     let listed = duplicates.take(MAX_LISTED).chain(full.take(MAX_LISTED)).chain(caches.take(MAX_LISTED));
@@ -96,6 +101,7 @@ fn unreachable_nodes(state: &ClusterState, reports: &NodeReports) -> Option<Stri
     let live = unreachable.iter().filter_map(|id| Some((id, state.nodes().get(id)?)));
     let mut live = live.filter(|(_, node)| node.health == NodeHealth::Live);
     let (id, node) = live.next()?;
+
     let others = match live.count() {
         0 => String::new(),
         count => format!(" and {count} more"),
@@ -111,6 +117,7 @@ fn missing_quorum(raft: &RaftStatus) -> Option<String> {
     if raft.misdirected_message.is_some() {
         return raft.misdirected_message.clone();
     }
+
     if raft.members.is_empty() {
         return Some(
             "this coordinator belongs to no cluster yet: make one with helixflow cluster bootstrap, or add it to one with \
@@ -118,6 +125,7 @@ fn missing_quorum(raft: &RaftStatus) -> Option<String> {
                 .to_owned(),
         );
     }
+
     let voters = raft.voters.len();
     let needed = voters / 2 + 1;
     let since = match raft.quorum_age {
@@ -125,6 +133,7 @@ fn missing_quorum(raft: &RaftStatus) -> Option<String> {
         Some(age) => format!("for {} s", age.as_secs()),
         None => "since it started".to_owned(),
     };
+
     Some(format!(
         "this coordinator has had no contact with a majority ({needed} of {voters} voters) {since}, so nothing can be written: \
          start the missing ones; use helixflow coordinator recover only if they are lost for good"

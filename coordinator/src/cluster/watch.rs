@@ -37,6 +37,7 @@ pub(super) fn desired_states(
     let record = move |state: &ClusterState| {
         state.nodes().get(&node).map(|node| (node.advertise.clone(), Arc::clone(&node.inventory)))
     };
+
     let registered = record(&state.borrow());
     let is_registered = move |state: &Arc<ClusterState>| std::future::ready(record(state) == registered);
     WatchStream::new(state).take_while(is_registered).filter_map(move |state| {
@@ -81,6 +82,7 @@ fn desired_state(state: &ClusterState, node: NodeId, complete: impl Fn(&mut Shar
         complete(&mut assignment);
         to_wire(state, assignment)
     };
+
     let prefetches = state.prefetches(node).into_iter().filter_map(|key| state.prefetch_assignment(key));
     let standby = StandbyOrders {
         deployed_weights: state
@@ -99,6 +101,7 @@ fn desired_state(state: &ClusterState, node: NodeId, complete: impl Fn(&mut Shar
         adapter_trials: adapter_trials(state, node),
         kv_cache_quotas: state.disk_tier_quotas(node),
     };
+
     let assignments = state.assignments(node);
     let priorities = assignments.iter().map(|shard| (shard.fence.replica.0, state.priority(&shard.model)));
     NodePart {
@@ -157,6 +160,7 @@ fn to_wire(state: &ClusterState, assignment: ShardAssignment) -> Option<Assignme
         group,
     } = assignment;
     let mut spec = state.pool(&ModelKey { id: model, version })?.spec.clone();
+
     if let Some(tiers) = &mut spec.launch.kv_cache {
         tiers.host = tiers.host.or_else(|| state.host_tier(fence.replica));
     }

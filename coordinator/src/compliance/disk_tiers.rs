@@ -32,6 +32,7 @@ impl Stores {
         if matches!(request.step(), Step::ExportAnswers | Step::EraseShared) {
             return Vec::new();
         }
+
         let nodes = state.nodes().iter().filter(|(id, _)| state.disk_tier_nodes().contains(id));
         let visits = nodes.map(|(id, node)| async move {
             let place = format!("{id}: KV cache on disk");
@@ -57,6 +58,7 @@ impl Stores {
         let mut client = KvCacheServiceClient::new(channel.ok_or_else(|| Status::unavailable(""))?);
         let mut request = Request::new(KvCacheRequest { tenant: step.tenant.clone() });
         attach(context, request.metadata_mut());
+
         let answer = if step.step() == Step::EraseOwn {
             client.erase(request).await
         } else {

@@ -29,18 +29,22 @@ pub(super) fn of_state(state: &ClusterState, now_unix_ms: i64, since_unix_ms: i6
         .take(1)
         .chain(signers)
         .map(|(name, since)| json!({ "name": name, "since_unix_ms": since.0 }));
+
     let api_keys = state.keys().iter().map(|(id, key)| {
         json!({ "id": id, "tenant": key.tenant, "expires_unix_ms": key.expires.map(|time| time.0) })
     });
+
     let join_tokens = trust.tokens().values().map(|token| {
         json!({ "role": token.role.to_string(), "uses": token.uses, "expires_unix_ms": token.expires.0 })
     });
+
     let replicas = state.replicas().iter().map(|(id, replica)| {
         let regions: Vec<_> =
             replica.shards.iter().filter_map(|shard| Some(&state.nodes().get(&shard.node)?.region)).collect();
         let permitted = &state.version_settings(&replica.model).regions;
         json!({ "id": id.to_string(), "model": replica.model.id, "regions": regions, "permitted_regions": permitted })
     });
+
     let section = |name, all: &mut dyn Iterator<Item = Value>| documents("state", name, all);
     [
         section("cluster", &mut [cluster].into_iter()),
@@ -77,6 +81,7 @@ fn connections(config: &CoordinatorConfig) -> Vec<Value> {
     let endpoints = stores.flat_map(|store| helixflow_checkpoints::endpoints(store));
     let mut urls: Vec<(&str, String)> = endpoints.map(|url| ("the object store", url)).collect();
     urls.extend(config.redis.iter().flat_map(|redis| &redis.urls).map(|url| ("Redis", url.clone())));
+
     let qdrant = config.answer_cache.iter().flat_map(|cache| &cache.qdrant);
     urls.extend(qdrant.map(|qdrant| ("Qdrant", qdrant.url.clone())));
     urls.extend(config.otlp_endpoint.iter().map(|url| ("the collector of traces", url.clone())));
@@ -84,8 +89,10 @@ fn connections(config: &CoordinatorConfig) -> Vec<Value> {
     urls.extend(
         config.sentry.iter().flat_map(|sentry| sentry.dsn.values()).map(|dsn| ("Sentry", dsn.clone())),
     );
+
     let issuers = config.issuers.iter().filter(|issuer| issuer.keys.contains("://"));
     urls.extend(issuers.map(|issuer| ("an issuer of access tokens", issuer.keys.clone())));
+
     let databases = config.records.postgres.iter().flat_map(|postgres| &postgres.databases).map(|database| {
         let (is_encrypted, is_local) = postgres::protection(&database.url);
         let to = format!("the {}", database_place(&database.region));
@@ -102,11 +109,13 @@ impl Stores {
             .recorder
             .describe_files()
             .map(|(oldest, is_full)| json!({ "oldest_unix_ms": oldest, "full": is_full }));
+
         let read = |request: &ReadRecordsRequest| self.recorder.read_files(request);
         findings.extend(match files {
             Ok(facts) => self.survey(self.own("records"), region, facts, since_unix_ms, read).await,
             Err(error) => vec![problem(self.own("records"), error)],
         });
+
         if let Some(config) = &records.postgres {
             for database in
                 config.databases.iter().filter(|database| is_left(&database_place(&database.region)))
@@ -120,9 +129,11 @@ impl Stores {
                 });
             }
         }
+
         if let Some(store) = self.backups.as_ref().filter(|store| is_left(&self.backup_place(store))) {
             findings.extend(self.describe_backups(store).await);
         }
+
         findings
     }
 
@@ -179,6 +190,7 @@ impl Stores {
                 }
             }
         }
+
         let groups = groups.into_iter().map(|((tenant, then, served_in), entries)| {
             let now = settings(&tenant).map(|now| now.regions.clone()).unwrap_or_default();
             json!({
@@ -186,6 +198,7 @@ impl Stores {
                 "permitted_then": then, "permitted_now": now, "entries": entries,
             })
         });
+
         let groups = documents(&place, "restricted_usage", groups);
         facts["name"] = json!(place);
         facts["entries"] = json!(count);
@@ -201,6 +214,7 @@ impl Stores {
             Ok(times) => times,
             Err(error) => return vec![problem(place, error)],
         };
+
         let restore_error = match times.last() {
             Some(newest) => store.read(*newest).await.err().map(|error| error.to_string()),
             None => None,

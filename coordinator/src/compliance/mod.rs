@@ -82,6 +82,7 @@ fn documents(place: &str, section: &str, documents: impl IntoIterator<Item = Val
         bytes += document.len();
         last.documents.push(document);
     }
+
     findings.push(last);
     findings
 }

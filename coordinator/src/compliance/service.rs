@@ -91,6 +91,7 @@ impl Round {
         let mut coordinators: Vec<_> = self.state.coordinators().iter().collect();
         let leader = self.stores.raft.status().leader;
         coordinators.sort_by_key(|(id, _)| Some(**id) != leader);
+
         let mut all: Vec<Finding> = Vec::new();
         for (id, coordinator) in coordinators {
             let findings = timeout(STEP_TIMEOUT, self.ask(*id, &coordinator.grpc, request.clone())).await;
@@ -101,6 +102,7 @@ impl Round {
             request.skip.dedup();
             all.extend(findings);
         }
+
         all.extend(Box::pin(self.stores.visit_disk_tiers(&self.state, &request, &self.context)).await);
         all
     }
@@ -115,11 +117,13 @@ impl Round {
         if id == config.id {
             return Ok(Box::pin(self.stores.inspect(message, self.context.clone())).await);
         }
+
         let channel = grpc::dial(&env.network, address, &CHANNEL_OPTIONS)
             .map_err(|error| Status::unavailable(error.to_string()))?;
         let mut client =
             ComplianceServiceClient::new(HelloClient::new(channel, Hello::new(config.cluster.clone())))
                 .max_decoding_message_size(MAX_FINDING_BYTES);
+
         let mut request = Request::new(message);
         attach(&self.context, request.metadata_mut());
         client.inspect(request).await?.into_inner().try_collect().await
@@ -131,14 +135,17 @@ impl Round {
             for erasure in [Step::EraseOwn, Step::EraseShared] {
                 all.extend(self.ask_all(step(erasure, &tenant)).await);
             }
+
             let left = self.ask_all(step(Step::Search, &tenant)).await;
             let has_failed = all.iter().chain(&left).any(|finding| !finding.problem.is_empty());
             if has_failed || attempt == MAX_ERASURES || left.iter().all(|finding| finding.found == 0) {
                 all.extend(left);
                 break;
             }
+
             sleep(ERASURE_PAUSE).await;
         }
+
         all
     }
 }
@@ -181,6 +188,7 @@ impl Stores {
         if let Err(error) = self.raft.read(Consistency::Confirmed, context).await {
             return vec![problem(self.config.id.to_string(), Status::from(error).message())];
         }
+
         let is_left = |place: &String| !request.skip.contains(place);
         match (Step::try_from(request.step), read_tenant(request.tenant.clone())) {
             (Ok(Step::CollectEvidence), _) => self.evidence(request.since_unix_ms, &is_left).await,

@@ -51,21 +51,25 @@ impl Stores {
             let answers = cache.answers.answers_of(tenant).await.map(|answers| answers.len() as u64);
             findings.push(counted(self.cache_place(), answers, false));
         }
+
         let found = self.responses.responses_of(tenant).len() as u64;
         findings.push(Finding { place: self.own(RESPONSES), found, ..Finding::default() });
         findings.push(self.find_conversations(tenant, false));
         findings.extend(self.find_batch_files(tenant, false, false).await);
         findings.extend(self.find_in_shared(tenant, false, is_left).await);
+
         for issuer in &self.config.issuers {
             let note = "its access tokens for the tenant stay valid: revoke them at the issuer".to_owned();
             findings.push(Finding { place: format!("issuer {}", issuer.issuer), note, ..Finding::default() });
         }
+
         let groups = self.config.console.oidc.iter().flat_map(|oidc| &oidc.groups);
         for group in groups.filter(|group| group.tenant == *tenant) {
             let note =
                 "its next sign-in creates the tenant again: remove it from console.oidc.groups".to_owned();
             findings.push(Finding { place: format!("group {}", group.name), note, ..Finding::default() });
         }
+
         findings
     }
 
@@ -75,14 +79,17 @@ impl Stores {
         let mut findings = vec![counted(self.own(RAFT), self.raft.scrub().await.map(|()| mentions), true)];
         findings.push(counted(self.own(RECORDS), self.recorder.find_tenant(tenant, true).await, true));
         self.usage.forget();
+
         if let Some(cache) = &self.cache {
             findings.push(counted(self.cache_place(), cache.erase(tenant).await, true));
         }
+
         findings.push(Finding {
             place: self.own(RESPONSES),
             erased: self.responses.erase(tenant),
             ..Finding::default()
         });
+
         findings.push(self.find_conversations(tenant, true));
         findings.extend(self.find_batch_files(tenant, false, true).await);
         findings
@@ -128,6 +135,7 @@ impl Stores {
                 findings.push(counted(database_place(&database.region), rows, erases));
             }
         }
+
         if let Some(store) = self.backups.as_ref().filter(|store| is_left(&self.backup_place(store))) {
             findings.push(counted(
                 self.backup_place(store),
@@ -135,11 +143,13 @@ impl Stores {
                 erases,
             ));
         }
+
         // Nothing tells whether two coordinators have the same one.
         findings.extend(self.find_batch_files(tenant, true, erases).await);
         if let Some(redis) = &self.redis {
             findings.push(counted(self.own("Redis"), redis.find_tenant(tenant, erases).await, erases));
         }
+
         findings
     }
 
@@ -180,6 +190,7 @@ impl Stores {
             Ok(files) => files,
             Err(error) => return problem(place, error),
         };
+
         let leftovers: Vec<_> = files.keys().filter(|path| is_leftover(path)).cloned().collect();
         let deployments: Vec<_> = state.deployments_allowing(tenant).map(ModelId::as_str).collect();
         let note = if !leftovers.is_empty() {
@@ -197,6 +208,7 @@ impl Stores {
         } else {
             String::new()
         };
+
         Finding {
             place,
             found: files.values().sum::<u64>().max(is_in_state.into()),
@@ -223,6 +235,7 @@ impl Stores {
             };
             files.extend((count > 0).then_some((path, count)));
         }
+
         Ok(files)
     }
 }

@@ -43,16 +43,19 @@ pub(super) async fn create_key(call: Call) -> Answer {
         name: String,
         days: u32,
     }
+
     let console = &call.visit.console;
     let NewKey { name, days } = call.visit.parameters()?;
     let longest = console.config.console.max_key_days;
     if !(1..=longest).contains(&days) {
         return Err(invalid_argument("days", format!("a key is valid for 1 to {longest} days")));
     }
+
     let id = KeyId::new(format!("{:016x}", console.env.random.next_u64()))
         .map_err(|error| status(Reason::Internal, error.to_string()))?;
     let secret = console.draw_secret("hfk_");
     let expires = call.state.time_after(console.now(), u64::from(days) * DAY_MS);
+
     let change = PeopleChange::AddKey {
         session: call.session,
         id: id.clone(),
@@ -70,10 +73,12 @@ pub(super) async fn revoke_key(call: Call) -> Answer {
     struct Named {
         id: KeyId,
     }
+
     let Named { id } = call.visit.parameters()?;
     if !call.state.keys().get(&id).is_some_and(|key| call.owns(key)) {
         return Err(status(Reason::Refused, "you have no key with this id: reload the page"));
     }
+
     call.visit.console.write(Command::RemoveKey { id: id.clone() }, &call.visit.context).await?;
     call.visit.audit(&call.person, "RemoveKey", json!({ "key": id })).await;
     answer(json!({}))
@@ -88,6 +93,7 @@ pub(super) async fn usage(call: Call) -> Answer {
         usage["warnings"] =
             json!(["your tenant's usage stays in its regions: open the console of a coordinator there"]);
     }
+
     answer(usage)
 }
 
@@ -99,6 +105,7 @@ pub(super) async fn agents(call: Call) -> Answer {
         model: String,
         context: u32,
     }
+
     let Choice { url, model, context } = call.visit.parameters()?;
     let provider = AgentProvider { url: &url, model: &model, context, can_search: true };
     let agents = Agent::ALL.map(|agent| {
@@ -108,6 +115,7 @@ pub(super) async fn agents(call: Call) -> Answer {
             "ca_variable": agent.ca_variable(), "warning": agent.context_warning(&model, context),
         })
     });
+
     let authorities: String =
         call.state.trust().authorities().iter().map(|one| one.certificate.as_str()).collect();
     answer(json!({ "agents": agents, "authorities": authorities }))

@@ -96,12 +96,14 @@ impl ConsoleConfig {
                 "write scheme, host and port without a path, such as https://llm.example:8000",
             );
         }
+
         if !(1..=720).contains(&self.sign_in_hours) {
             return value("console.sign_in_hours", "give 1 to 720");
         }
         if !(1..=3650).contains(&self.max_key_days) {
             return value("console.max_key_days", "give 1 to 3650");
         }
+
         match &self.oidc {
             Some(oidc) if secure_url(&oidc.issuer).is_none() => {
                 value("console.oidc.issuer", "give a URL with https")

@@ -55,6 +55,7 @@ async fn set_duty(call: Call, duty: Duty) -> Answer {
     struct Numbered {
         node: u64,
     }
+
     let Numbered { node } = call.visit.parameters()?;
     let request = call.request(SetSchedulingRequest { node, duty: duty.into(), write: None, force: false });
     ClusterServiceClient::new(call.services).set_scheduling(request).await?;
@@ -65,6 +66,7 @@ pub(super) async fn batches(call: Call) -> Answer {
     let request = call.request(ListBatchesRequest {});
     let mut batches =
         OperationsServiceClient::new(call.services).list_all_batches(request).await?.into_inner().batches;
+
     // Those that can be cancelled must not fall off the end.
     batches.sort_by_key(|batch| batch.has_ended);
     batches.truncate(MAX_ROWS);
@@ -76,6 +78,7 @@ pub(super) async fn cancel_batch(call: Call) -> Answer {
     struct Named {
         id: String,
     }
+
     let Named { id } = call.visit.parameters()?;
     let request = call.request(BatchRequest { id });
     OperationsServiceClient::new(call.services).cancel_any_batch(request).await?;
@@ -100,6 +103,7 @@ pub(super) async fn set_quota(call: Call) -> Answer {
         EachUser,
         EachKey,
     }
+
     #[derive(Deserialize)]
     #[serde(deny_unknown_fields)]
     struct Limits {
@@ -110,6 +114,7 @@ pub(super) async fn set_quota(call: Call) -> Answer {
         concurrent_requests: Option<u32>,
         tokens_per_month: Option<u64>,
     }
+
     let Limits {
         tenant,
         holder,
@@ -118,6 +123,7 @@ pub(super) async fn set_quota(call: Call) -> Answer {
         concurrent_requests,
         tokens_per_month,
     } = call.visit.parameters()?;
+
     let known = list_tenants(&call).await?.into_iter().find(|known| known.tenant == tenant);
     let known = known
         .ok_or_else(|| status(Reason::Refused, "this tenant does not exist any more: reload the page"))?;
@@ -127,6 +133,7 @@ pub(super) async fn set_quota(call: Call) -> Answer {
         Holder::EachUser => &mut quotas.each_user,
         Holder::EachKey => &mut quotas.each_key,
     } = Some(Quota { requests_per_minute, tokens_per_minute, concurrent_requests, tokens_per_month });
+
     let request = call.request(SetQuotasRequest { tenant, quotas: Some(quotas) });
     ClusterServiceClient::new(call.services).set_quotas(request).await?;
     answer(json!({}))
@@ -144,6 +151,7 @@ pub(super) async fn revoke_person(call: Call) -> Answer {
     struct Named {
         name: String,
     }
+
     let Named { name } = call.visit.parameters()?;
     let request = call.request(RevokePersonRequest { name });
     ConsoleServiceClient::new(call.services).revoke_person(request).await?;

@@ -44,6 +44,7 @@ impl History {
             if samples.len() == MAX_SAMPLES {
                 samples.pop_front();
             }
+
             samples.push_back(sample);
         }
     }
@@ -57,6 +58,7 @@ fn sample(reports: &NodeReports, time_unix_ms: i64) -> Sample {
             .filter(|(node, _)| reports.age(*node, now) < Some(INTERVAL))
             .map(|(_, received)| &received.report)
     };
+
     let loads = || recent().flat_map(|report| &report.replicas).map(|replica| &replica.load);
     let readings = || recent().flat_map(|report| &report.gpus).map(|gpu| &gpu.reading);
     let celsius: Vec<f64> =

@@ -63,18 +63,22 @@ impl ModelForm {
                 "the console cannot trust code: use `helixflow model add --trust-remote-code`",
             ));
         }
+
         let launch = deployment.launch.get_or_insert_default();
         if deployment.model != self.model {
             launch.trust_remote_code.clear();
         }
+
         if let Some(engine) = self.engine.filter(|engine| *engine != deployment.engine) {
             deployment.engine = engine;
             deployment.quantization = String::new();
             launch.engine_args = Vec::new();
         }
+
         if !self.engine_args.is_empty() {
             launch.engine_args = self.engine_args;
         }
+
         if let Some(gpus) = self.gpus {
             let gpus = gpus
                 .parse::<helixflow_model::GpuRequest>()
@@ -82,15 +86,18 @@ impl ModelForm {
             deployment.gpu_thousandths = gpus.thousandths();
             deployment.parallelism = None;
         }
+
         if self.replicas.is_some() {
             deployment.replicas = self.replicas;
             deployment.autoscaling = None;
         }
+
         deployment.rollout.get_or_insert_default().canary_percent =
             self.traffic.filter(|percent| *percent != 100);
         deployment.name = self.name;
         deployment.model = self.model;
         deployment.context = self.context.or(deployment.context);
+
         Ok(ApplyDeploymentsRequest {
             deployments: vec![deployment],
             dry_run: self.dry_run,
@@ -126,6 +133,7 @@ impl Call {
         let mut client = DeploymentServiceClient::new(self.services.clone());
         let has_arguments =
             |one: &&Deployment| one.launch.as_ref().is_some_and(|launch| !launch.engine_args.is_empty());
+
         // Arguments belong to an engine, which a dry run without them finds.
         if let Some(one) =
             request.deployments.first().filter(|one| one.engine.is_empty()).filter(has_arguments)
@@ -140,6 +148,7 @@ impl Call {
             let found = client.apply_deployments(self.request(question)).await?.into_inner().deployments;
             request.deployments.iter_mut().zip(found).for_each(|(one, found)| one.engine = found.engine);
         }
+
         answer(describe(client.apply_deployments(self.request(request)).await?.into_inner()))
     }
 }
@@ -179,6 +188,7 @@ pub(super) async fn add(call: Call) -> Answer {
             format!("{} is served already: roll it out, or choose another name", form.name),
         ));
     }
+
     call.apply(form.apply_to(Deployment::default())?).await
 }
 
@@ -194,6 +204,7 @@ pub(super) async fn scale(call: Call) -> Answer {
         name: String,
         replicas: u32,
     }
+
     let Scaling { name, replicas } = call.visit.parameters()?;
     let version = call.served(&name).await?.version;
     let request = call.request(ScaleModelRequest { model: name, version, replicas, write: None });
@@ -212,15 +223,18 @@ pub(super) async fn remove(call: Call) -> Answer {
     let Named { name } = call.visit.parameters()?;
     let mut versions: Vec<_> = call.state.models().keys().filter(|key| key.id.as_str() == name).collect();
     versions.sort_by_key(|key| call.state.added(key));
+
     let mut versions: Vec<String> = versions.into_iter().map(|key| key.version.clone()).collect();
     if versions.is_empty() {
         // An adapter has no version among the models.
         versions.push(call.served(&name).await?.version);
     }
+
     let removals =
         versions.into_iter().map(|version| RemoveModelRequest { model: name.clone(), version, write: None });
     let removals = removals.collect::<Vec<_>>();
     let mut client = ClusterServiceClient::new(call.services.clone());
+
     // If the last version must stay, so do the others.
     if removals.len() > 1 {
         let changes = removals
@@ -229,9 +243,11 @@ pub(super) async fn remove(call: Call) -> Answer {
             .collect();
         client.plan(call.request(PlanRequest { changes })).await?;
     }
+
     for removal in removals {
         client.remove_model(call.request(removal)).await?;
     }
+
     answer(json!({}))
 }
 
@@ -245,6 +261,7 @@ pub(super) async fn logs(call: Call) -> Answer {
         follow: true,
         before_requests: false,
     });
+
     let batches = OperationsServiceClient::new(call.services).read_logs(request).await?.into_inner();
     let console = Arc::clone(&call.visit.console);
     let session = call.session;
@@ -255,6 +272,7 @@ pub(super) async fn logs(call: Call) -> Answer {
             sleep(SESSION_CHECK).await;
         }
     };
+
     let lines = batches.take_until(ended).map(|batch| {
         let batch = batch
             .unwrap_or_else(|error| LogBatch { warning: error.message().to_owned(), ..Default::default() });
@@ -277,6 +295,7 @@ mod tests {
             let request = serde_json::from_value::<ModelForm>(form).ok()?.apply_to(known.clone()).ok()?;
             Some(request.deployments[0].launch.clone()?.trust_remote_code)
         };
+
         assert_eq!(trust(json!({ "model": "owner/a", "context": 8 })).as_deref(), Some("commit"));
         assert_eq!(trust(json!({ "model": "owner/b" })).as_deref(), Some(""));
         assert_eq!(trust(json!({ "model": "owner/b", "trust_remote_code": "commit" })), None);

@@ -85,6 +85,7 @@ impl<'a> Provider<'a> {
                 shorten(&provider.metadata.issuer, 200)
             )));
         }
+
         Ok(provider)
     }
 
@@ -107,6 +108,7 @@ impl<'a> Provider<'a> {
             ("code_challenge", &hashed(verifier)),
             ("code_challenge_method", "S256"),
         ]);
+
         Ok(url.into())
     }
 
@@ -122,6 +124,7 @@ impl<'a> Provider<'a> {
         let keys =
             PublicKeys::read(&keys).map_err(|error| failure(format_args!("the provider's keys: {error}")))?;
         let mut claims = verify(self.config, &keys, &tokens.id_token, verifier).map_err(failure)?;
+
         // Many providers keep their ID tokens small.
         let lacks_claims = [&self.config.name_claim, &self.config.groups_claim]
             .iter()
@@ -132,9 +135,11 @@ impl<'a> Provider<'a> {
             if all.get("sub") != claims.get("sub") {
                 return Err(failure("the provider describes another person than its ID token"));
             }
+
             all.append(&mut claims);
             claims = all;
         }
+
         person(self.config, &claims).map_err(failure)
     }
 
@@ -147,6 +152,7 @@ impl<'a> Provider<'a> {
             ("redirect_uri", redirect),
             ("code_verifier", verifier),
         ];
+
         if let Some(file) = &self.config.client_secret_file {
             let encode = |text: &str| byte_serialize(text.trim().as_bytes()).collect::<String>();
             let pair = format!("{}:{}", encode(&self.config.client_id), encode(&self.read(file)?));
@@ -154,6 +160,7 @@ impl<'a> Provider<'a> {
         } else {
             fields.push(("client_id", &self.config.client_id));
         }
+
         let form = Serializer::new(String::new()).extend_pairs(fields).finish();
         self.json(&self.metadata.token_endpoint, request, form).await
     }
@@ -180,6 +187,7 @@ impl<'a> Provider<'a> {
         let proxy = HttpClient::environment_proxy().filter(|_| !is_loopback(&uri));
         let client = HttpClient::with_authorities(CALL_TIMEOUT, authorities.as_deref(), proxy.as_deref())
             .map_err(failure)?;
+
         let request =
             request.uri(uri).header(ACCEPT, "application/json").body(body.into()).map_err(failure)?;
         let exchange = async {
@@ -187,6 +195,7 @@ impl<'a> Provider<'a> {
             let (head, body) = client.send(request).await.ok()?.into_parts();
             Some((head.status, read_body(body, MAX_ANSWER_BYTES).await.ok()?))
         };
+
         match timeout(CALL_TIMEOUT, exchange).await.ok().flatten() {
             Some((code, body)) if code.is_success() => Ok(body),
             Some((code, body)) => {
@@ -213,6 +222,7 @@ fn verify(config: &OidcConfig, keys: &PublicKeys, token: &str, verifier: &str) -
     if !is_ours || claims.get("nonce").is_none_or(|sent| *sent != nonce(verifier)) {
         return Err("the ID token belongs to another sign-in".to_owned());
     }
+
     Ok(claims)
 }
 
@@ -222,12 +232,14 @@ fn person<'a>(config: &'a OidcConfig, claims: &Claims) -> Result<(String, Option
         .get(name_claim)
         .and_then(Value::as_str)
         .ok_or(format!("the provider sends no claim {name_claim}"))?;
+
     // Cognito sends a text, and Entra ID sends nothing.
     if name_claim == "email"
         && claims.get("email_verified").is_some_and(|value| *value == false || *value == "false")
     {
         return Err("the provider has not verified the email address".to_owned());
     }
+
     let is_member = |group: &&GroupMapping| match claims.get(groups_claim) {
         Some(Value::Array(names)) => names.iter().any(|name| *name == group.name),
         name => name.is_some_and(|name| *name == group.name),
@@ -262,9 +274,11 @@ mod tests {
         };
         assert_eq!(role(json!({ "email": "a@b", "groups": ["ml", "ops"] })), Ok(Some("admin")));
         assert_eq!(role(json!({ "email": "a@b", "groups": "ml" })), Ok(Some("member")));
+
         for groups in [json!(["sales", "ML"]), json!("ops ml"), json!(null)] {
             assert_eq!(role(json!({ "email": "a@b", "groups": groups })), Ok(None));
         }
+
         assert!(role(json!({ "groups": ["ml"] })).is_err());
         assert!(role(json!({ "email": "a@b", "email_verified": false, "groups": ["ml"] })).is_err());
     }
@@ -277,11 +291,13 @@ mod tests {
         let [n, e] = [public.n, public.e].map(|number| URL_SAFE_NO_PAD.encode(number));
         let key: Jwk = serde_json::from_value(json!({ "kty": "RSA", "n": n, "e": e })).unwrap();
         let keys = PublicKeys::read(json!({ "keys": [key] }).to_string().as_bytes()).unwrap();
+
         let token = |claim: &str, value: Value| {
             let mut claims = json!({ "iss": "https://login.example", "aud": "console", "exp": u32::MAX, "nonce": nonce("ours") });
             claims[claim] = value;
             encode(&Header::new(Algorithm::RS256), &claims, &EncodingKey::from_rsa_der(&der)).unwrap()
         };
+
         let is_accepted = |token: &str| verify(&config(), &keys, token, "ours").is_ok();
         let good = token("sub", json!("ann"));
         let other = token("sub", json!("eve"));
@@ -291,6 +307,7 @@ mod tests {
             other.rsplit_once('.').unwrap().0,
             good.rsplit_once('.').unwrap().1
         )));
+
         let changes = [
             ("iss", json!("https://x")),
             ("aud", json!("x")),
@@ -298,6 +315,7 @@ mod tests {
             ("exp", json!(1)),
             ("nonce", json!(nonce("x"))),
         ];
+
         for (claim, value) in changes {
             assert!(!is_accepted(&token(claim, value)), "{claim}");
         }

@@ -153,6 +153,7 @@ impl Console {
                         "the request has ended without an answer: please report this bug",
                     ))
                 };
+
                 // The port's last layer turns a gRPC status into JSON.
                 let response = served.await.unwrap_or_else(lost).unwrap_or_else(Status::into_http);
                 ([(CACHE_CONTROL, "no-store"), (X_CONTENT_TYPE_OPTIONS, "nosniff")], response)
@@ -170,11 +171,13 @@ impl Console {
         let host = header(HOST)
             .or_else(|| head.uri.authority().map(|one| one.as_str().to_lowercase()))
             .unwrap_or_default();
+
         let name_of =
             |text: &str| Some(text.parse::<Authority>().ok()?.host().trim_matches(['[', ']']).to_lowercase());
         let configured = self.config.console.origin();
         let mut known = self.config.hosts(&self.address);
         known.extend(configured.as_deref().and_then(|url| name_of(url.split_once("://")?.1)));
+
         let is_known = |name: String| {
             name.parse::<IpAddr>().is_ok() || known.iter().any(|one| one.eq_ignore_ascii_case(&name))
         };
@@ -182,12 +185,14 @@ impl Console {
             let problem = "the console is not served under this host name: set console.url in the coordinator's configuration";
             return Err(status(Reason::NotAllowed, problem));
         }
+
         let origin = header(ORIGIN);
         let is_own =
             |origin: &String| origin.split_once("://").is_some_and(|(_, authority)| authority == host);
         if origin.as_ref().is_some_and(|origin| !is_own(origin) && Some(origin) != configured.as_ref()) {
             return Err(status(Reason::NotAllowed, "pages of other origins may not call the console"));
         }
+
         Ok(origin)
     }
 }
@@ -197,6 +202,7 @@ async fn serve(console: Arc<Console>, services: Routes, request: Request) -> Ans
     let route = ROUTES.iter().find(|(method, path, _)| *method == head.method && *path == head.uri.path());
     let (_, _, handler) =
         route.ok_or_else(|| status(Reason::NotServed, "the console has no such route: reload the page"))?;
+
     let context: Option<CallContext> = head.extensions.get().cloned();
     let context =
         context.ok_or_else(|| status(Reason::Internal, "the call has no context: please report this bug"))?;
@@ -204,6 +210,7 @@ async fn serve(console: Arc<Console>, services: Routes, request: Request) -> Ans
     if context.peer == Peer::Unencrypted {
         return Err(status(Reason::Unauthenticated, "the console needs TLS: open it with https://"));
     }
+
     let body = timeout(BODY_TIMEOUT, to_bytes(body, MAX_BODY_BYTES)).await.ok().and_then(Result::ok);
     let body = body.ok_or_else(|| {
         status(Reason::InvalidParameter, "the request is incomplete, or larger than 64 KiB")
@@ -231,12 +238,15 @@ async fn authenticate(visit: Visit, head: &Parts, services: Routes) -> Result<Ca
             status(Reason::Unauthenticated, "this needs a sign-in: `helixflow console` prints a link")
         })
     };
+
     let mut state = console.state();
     person(&state)?;
+
     // Views also work without a quorum, but a change must know of every revocation.
     if visit.body.is_some() {
         state = console.raft.read(Consistency::Confirmed, write_context(&visit.context)).await?.state;
     }
+
     let person = person(&state)?;
     Ok(Call { visit, person, session, state, services })
 }

@@ -30,11 +30,13 @@ pub(super) fn summaries(state: &ClusterState, now: UnixMillis) -> Vec<PersonSumm
             role.as_str().clone_into(&mut summary.role);
         }
     }
+
     for (id, key) in state.keys().iter().filter(|(_, key)| key.expires.is_none_or(|end| now < end)) {
         if let Some(owner) = &key.owner {
             people.entry((&owner.name, &key.tenant)).or_default().keys.push(id.to_string());
         }
     }
+
     let named = people.into_iter().map(|((name, tenant), summary)| PersonSummary {
         name: name.to_owned(),
         tenant: tenant.to_string(),
@@ -49,11 +51,13 @@ impl Console {
         let port = self.api_port.ok_or_else(|| status(Reason::Refused, off))?;
         let host = self.address.rsplit_once(':').map_or(self.address.as_str(), |(host, _)| host);
         let plain = format!("http://{host}:{port}");
+
         // A browser does not know the cluster's CA, so it goes without TLS where that is allowed.
         let is_plain = match &self.config.tls {
             Some(tls) => tls.local_plaintext && plain.parse().is_ok_and(|uri| is_loopback(&uri)),
             None => !self.state().trust().is_closed(),
         };
+
         Ok(self.config.console.origin().unwrap_or(if is_plain {
             plain
         } else {
@@ -76,6 +80,7 @@ impl ConsoleService for Console {
             Peer::Certified { identity, .. } => identity.name.clone(),
             _ => "admin".to_owned(),
         };
+
         let tenant = TenantId::new(tenant).map_err(|error| invalid_argument("tenant", error.to_string()))?;
         let role = [ConsoleRole::Admin, ConsoleRole::Member].into_iter().find(|known| known.as_str() == role);
         let role = role.ok_or_else(|| invalid_argument("role", "role: give admin or member"))?;
@@ -86,6 +91,7 @@ impl ConsoleService for Console {
             &context,
         )
         .await?;
+
         Ok(Response::new(SignInLink { url, secret, name }))
     }
 

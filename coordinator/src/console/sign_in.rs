@@ -40,6 +40,7 @@ impl Visit {
         let config = config.ok_or_else(|| {
             status(Reason::Refused, "no identity provider is configured: use `helixflow console`")
         })?;
+
         let origin = self
             .origin
             .as_ref()
@@ -69,12 +70,15 @@ pub(super) async fn complete(visit: Visit) -> Answer {
     let secret = console.draw_secret(SESSION_PREFIX);
     let life_ms = u64::from(console.config.console.sign_in_hours) * HOUR_MS;
     let session = digest_of(&secret);
+
     let expires = console.state().time_after(console.now(), life_ms);
     let (person, way) = match visit.parameters()? {
         Proof::Link { link } => {
             let link = digest_of(&link);
+
             // Only a link that exists costs a write.
             let state = console.raft.read(Consistency::Confirmed, write_context(context)).await?.state;
+
             let used = || {
                 status(
                     Reason::Unauthenticated,
@@ -106,9 +110,11 @@ async fn identify(visit: &Visit, code: &str, verifier: &str) -> Result<Person, S
     if let Some(group) = group {
         return Ok(Person { name, tenant: group.tenant.clone(), role: group.role });
     }
+
     let known = super::service::summaries(&visit.console.state(), visit.console.now());
     for earlier in known.into_iter().filter(|known| known.name == name) {
         visit.console.change(PeopleChange::Revoke(name.clone()), &visit.context).await?;
+
         let person = Person {
             name: earlier.name,
             tenant: earlier.tenant.parse().unwrap_or_default(),
@@ -116,6 +122,7 @@ async fn identify(visit: &Visit, code: &str, verifier: &str) -> Result<Person, S
         };
         visit.audit(&person, "RevokePerson", json!({ "reason": "no group is mapped" })).await;
     }
+
     Err(status(
         Reason::NotAllowed,
         format!(

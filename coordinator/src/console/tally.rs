@@ -103,11 +103,13 @@ pub(super) fn report(tallies: [&HourlyTally; 2], since_unix_ms: i64, only: Optio
             *hours.entry(*hour).or_default() += *totals;
             sum += *totals;
         }
+
         let names = [[spender.model.as_str(), ""], [&spender.key, ""], [&spender.user, &spender.tenant]];
         for (table, names) in tables.iter_mut().zip(names).filter(|_| sum.requests > 0) {
             *table.entry(names).or_default() += sum;
         }
     }
+
     let [by_model, by_key, by_person] = tables.map(|table| {
         let mut rows = Vec::from_iter(table);
         rows.sort_by_key(|(_, totals)| std::cmp::Reverse(totals.prompt_tokens + totals.generated_tokens));
@@ -176,10 +178,12 @@ mod tests {
         [record("a", "ann", 1, 8), record("b", "ann", 1, 16)].into_iter().for_each(|one| later.add(one));
         settled.merge(later);
         recent.add(record("a", "ann", 2, 32));
+
         let own = report([&settled, &recent], HOUR_MS, Some(("a", "ann")));
         assert_eq!([0, 1].map(|hour| own["hours"][hour][1]["prompt_tokens"].clone()), [10, 32]);
         assert_eq!(own["by_model"][0]["totals"]["prompt_tokens"], 42);
         assert!(!own.to_string().contains("bob"));
+
         let all = report([&settled, &recent], 0, None);
         assert_eq!(
             [0, 1, 2].map(|row| all["by_person"][row]["totals"]["prompt_tokens"].clone()),
@@ -193,6 +197,7 @@ mod tests {
         (1..=100).for_each(|tenths| {
             tally.add(&RecordEntry { first_token_us: Some(tenths * 100_000), ..Default::default() });
         });
+
         for (key, exact) in [("first_token_p50_s", 5.0), ("first_token_p95_s", 9.5)] {
             assert!((exact..exact * 1.1).contains(&tally.report()[0][key].as_f64().unwrap()), "{key}");
         }

@@ -104,6 +104,7 @@ impl UsageCache {
         if self.sums.lock().1.as_ref().is_none_or(|sums| sums.read.elapsed() > FRESH) {
             let _ = timeout(WAIT, updated).await;
         }
+
         let guard = self.sums.lock();
         let Some(sums) = &guard.1 else { return json!({ "is_counting": true, "warnings": [] }) };
         let mut warnings: Vec<&str> =
@@ -114,10 +115,12 @@ impl UsageCache {
                 .is_full()
                 .then_some("there are too many people, keys and models: use `helixflow usage`"),
         );
+
         warnings.extend(
             (!self.recorder.records_usage())
                 .then_some("records.usage is off in this coordinator's configuration"),
         );
+
         let mut view = select(sums);
         view["warnings"] = json!(warnings);
         view
@@ -138,9 +141,11 @@ impl UsageCache {
             if !tokio::select! { () = self.is_wanted.notified() => true, is_used = is_used => is_used } {
                 return;
             }
+
             let began = Instant::now();
             let had_sums = self.sums.lock().1.is_some();
             idle = if self.refresh(&records).await.is_some() { PAUSE.1 } else { Duration::ZERO };
+
             // An open page takes at most a fifth of a core.
             sleep(if had_sums { (began.elapsed() * 4).clamp(PAUSE.0, PAUSE.1) } else { PAUSE.0 }).await;
         }
@@ -158,6 +163,7 @@ impl UsageCache {
                 sums.as_ref().filter(|sums| sums.built.elapsed() < life(sums)).map(|sums| sums.until_unix_ms),
             )
         };
+
         let since_unix_ms = known_until.unwrap_or(now - MAX_HOURS * HOUR_MS);
         let request =
             ReadRecordsRequest { kind: RecordKind::Usage.into(), since_unix_ms, ..Default::default() };
@@ -165,6 +171,7 @@ impl UsageCache {
         let mut entries = records.read_cluster(request, &context).ok()?();
         let mut settled = Part::default();
         let mut recent = Part::default();
+
         let mut minutes = MinuteTally::default();
         let mut until_unix_ms = since_unix_ms.max(now - SETTLED_MS);
         let mut newly_settled = HourlyTally::default();
@@ -176,21 +183,26 @@ impl UsageCache {
                     continue;
                 }
             };
+
             let regions = &record.permitted_regions;
             if self.recorder.is_erased(&record)
                 || !(regions.is_empty() || regions.iter().any(|one| one == self.region.as_str()))
             {
                 anonymise(&mut record);
             }
+
             if record.began_unix_ms >= now - HOUR_MS {
                 minutes.add(&record);
             }
+
             if record.began_unix_ms < until_unix_ms { &mut newly_settled } else { &mut recent.tally }
                 .add(record);
         }
+
         let mut guard = self.sums.lock();
         let mut built = read;
         (guard.0 == erasures).then_some(())?;
+
         match guard.1.take().filter(|_| known_until.is_some()) {
             Some(known) => {
                 settled = known.settled;
@@ -198,6 +210,7 @@ impl UsageCache {
             }
             None => settled.warnings.clone_from(&recent.warnings),
         }
+
         // Records that a silent coordinator withholds must not fall between the two parts.
         if known_until.is_some() && !recent.warnings.is_subset(&settled.warnings) {
             until_unix_ms = since_unix_ms;
@@ -205,6 +218,7 @@ impl UsageCache {
         } else {
             settled.tally.merge(newly_settled);
         }
+
         guard.1 = Some(Sums { settled, until_unix_ms, built, recent, minutes, read });
         self.updated.notify_waiters();
         Some(())

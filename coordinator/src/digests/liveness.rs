@@ -74,11 +74,13 @@ impl PeerLiveness {
         let with_coordinators: BTreeSet<&Region> =
             state.coordinators().values().map(|known| &known.region).collect();
         heartbeats.digests.retain(|region, _| with_coordinators.contains(region));
+
         let mut contact = |region: &Region| {
             if region == own || !with_coordinators.contains(region) {
                 // This leader hears its own nodes, and those of regions without coordinators.
                 return Some(RegionContact { silent: Duration::ZERO, steady: led_for });
             }
+
             let started = started?;
             let digests =
                 heartbeats.digests.entry(region.clone()).or_insert(Digests { first: now, last: now });
@@ -89,6 +91,7 @@ impl PeerLiveness {
                 steady: if silent < REPORTER_LEASE { steady } else { Duration::ZERO },
             })
         };
+
         let unhealthy = state.unhealthy_regions().map(|(region, _)| region);
         let regions: BTreeSet<&Region> = unhealthy.chain(with_coordinators.iter().copied()).collect();
         regions.into_iter().filter_map(|region| Some((region.clone(), contact(region)?))).collect()
@@ -101,8 +104,10 @@ impl PeerLiveness {
         if now.saturating_duration_since(previous) > MAX_ROUND_INTERVAL {
             heartbeats.started = Some(now);
         }
+
         // A peer that was silent for longer counts like one that never sent a heartbeat, and may have left the cluster.
         heartbeats.last.retain(|_, at| now.saturating_duration_since(*at) < REPORTER_LEASE);
+
         let silent = heartbeats.last.iter().map(|(id, at)| (*id, now.saturating_duration_since(*at)));
         let started = heartbeats.started.unwrap_or(now);
         RegionPeers { listening: now.saturating_duration_since(started), silent: silent.collect() }
@@ -126,6 +131,7 @@ mod tests {
         let started = Instant::now();
         liveness.start(started);
         liveness.record(CoordinatorId(1), started);
+
         let peers = liveness.snapshot(after(started, 2));
         assert_eq!(peers.listening, Duration::from_secs(2));
         assert_eq!(peers.silent[&CoordinatorId(1)], Duration::from_secs(2));
@@ -143,18 +149,22 @@ mod tests {
             let known = liveness.regions(&state, &region("eu-1"), led_for, after(started, seconds));
             known.get(&region(name)).map(|contact| (contact.silent.as_secs(), contact.steady.as_secs()))
         };
+
         assert_eq!(
             (contact(4, "eu-1"), contact(4, "us-1")),
             (Some((0, 4)), None),
             "no digests are exchanged yet"
         );
+
         liveness.start(started);
         for second in 1..=4 {
             liveness.record_digest(region("us-1"), after(started, second));
             liveness.snapshot(after(started, second));
         }
+
         assert_eq!((contact(4, "eu-1"), contact(4, "us-1")), (Some((0, 4)), Some((0, 3))));
         assert_eq!(contact(8, "us-1"), None, "this process was stalled");
+
         liveness.snapshot(after(started, 6));
         liveness.snapshot(after(started, 9));
         assert_eq!(contact(9, "us-1"), Some((5, 0)), "earlier digests do not count any more");
@@ -174,10 +184,12 @@ mod tests {
             let coordinator = Coordinator { region: region(name), grpc, raft, level: FEATURE_LEVEL };
             Command::RegisterCoordinator { id: CoordinatorId(id), coordinator }
         };
+
         let mut state = ClusterState::default();
         for command in std::iter::once(bootstrap).chain((1..).zip(names).map(register)) {
             state.apply(state.epoch().0 + 1, command);
         }
+
         state
     }
 
@@ -187,6 +199,7 @@ mod tests {
         let started = Instant::now();
         liveness.record(CoordinatorId(1), started);
         liveness.record(CoordinatorId(2), started + REPORTER_LEASE / 2);
+
         let peers = liveness.snapshot(started + REPORTER_LEASE);
         assert_eq!(peers.silent.into_keys().collect::<Vec<_>>(), [CoordinatorId(2)]);
         assert_eq!(liveness.0.lock().last.len(), 1);

@@ -68,18 +68,22 @@ impl Exchange {
         let mut ticks = interval(DIGEST_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         self.liveness.start(Instant::now());
+
         loop {
             ticks.tick().await;
+
             // Not the tick's own time, which is in the past after a stall.
             let now = Instant::now();
             let state = Arc::clone(&self.state.borrow());
             if !spans_regions(&state) {
                 return;
             }
+
             let reports = is_reporter(&state, self.us, &self.liveness.snapshot(now));
             if self.is_reporter.send_replace(reports) != reports {
                 tracing::info!(region = %self.region, is_reporter = reports, "regional reporter has changed");
             }
+
             self.send(&state, &mut peers, reports, now);
         }
     }
@@ -102,9 +106,11 @@ impl Exchange {
             true => (id > self.us).then(|| Arc::clone(&heartbeat)),
             false => digest.clone(),
         };
+
         peers.retain(|id, peer| {
             state.coordinators().get(id).is_some_and(|known| known.grpc == peer.address())
         });
+
         for (id, known) in state.coordinators() {
             if let Some(message) = message_to(*id, known) {
                 let peer =

@@ -45,6 +45,7 @@ impl Others {
         if others.is_empty() {
             return None;
         }
+
         let asked = others.into_iter().map(|address| timeout(ANSWER_TIMEOUT, self.ask(address, nodes)));
         let answers = join_all(asked).await;
         let mut shortest: BTreeMap<NodeId, Duration> = BTreeMap::new();
@@ -53,6 +54,7 @@ impl Others {
             let known = shortest.entry(NodeId(node)).or_insert(silence);
             *known = silence.min(*known);
         }
+
         Some(shortest)
     }
 

@@ -59,6 +59,7 @@ impl Peer {
             }
             Err(error) => tracing::warn!(%error, "coordinator has an invalid address and gets no digests"),
         }
+
         Self { address: address.to_owned(), latest }
     }
 
@@ -88,6 +89,7 @@ async fn send_latest(
         let nodes = message.nodes.len();
         let mut request = Request::new(message);
         attach(&CallContext::new(RequestId::from_random(random.next_u64())), request.metadata_mut());
+
         let started = Instant::now();
         match timeout(CALL_TIMEOUT, client.tell(request)).await {
             Ok(Ok(_)) => delivery.succeed(started.elapsed()),
@@ -216,6 +218,7 @@ mod tests {
                 to.write_all(&bytes).await.expect("a reader");
             }
         });
+
         let mut bytes = vec![0; 1 << 16];
         while let Ok(read @ 1..) = from.read(&mut bytes).await {
             send.send((Instant::now() + LATENCY, bytes[..read].to_vec())).expect("a writer");
@@ -249,6 +252,7 @@ mod tests {
             let digest = digests.recv().await.expect("a digest, once the previous one is answered");
             delays.push(Duration::from_millis(digest.way_ms));
         }
+
         assert_eq!(delays, [Duration::ZERO, SLOW + SLOW / 2, SLOW + SLOW / 2]);
     }
 
@@ -257,10 +261,12 @@ mod tests {
         let env = Env::simulated(1);
         let mut digests = start_coordinator(&env, "127.0.0.1:7000", Duration::ZERO).await;
         start_slow_proxy(&env, "127.0.0.1:7001", "127.0.0.1:7000").await;
+
         let node =
             NodeReport { advertise: "a".repeat(MAX_DIGEST_BYTES / MAX_NODES - 16), ..NodeReport::default() };
         let digest = Arc::new(RegionDigest { nodes: vec![node; MAX_NODES], ..RegionDigest::default() });
         let peer = Peer::open("127.0.0.1:7001", &env, &hello());
+
         // The first call opens the connection as well.
         for _ in 0..2 {
             peer.send(Arc::clone(&digest), Instant::now());

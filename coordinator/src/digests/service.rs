@@ -63,10 +63,12 @@ impl DigestService for Service {
             );
             return Err(status(Reason::Refused, text));
         }
+
         if sender_region == self.region {
             self.liveness.record(id, now);
             return Ok(Response::new(RegionDigestAck::default()));
         }
+
         self.liveness.record_digest(sender_region.clone(), now);
         let delay = Duration::from_millis(way_ms);
         let readable = nodes.into_iter().filter_map(|wire| {
@@ -78,10 +80,12 @@ impl DigestService for Service {
                 )
                 .ok()
         });
+
         let reports: Vec<NodeReport> = readable.filter(|report| report.region == sender_region).collect();
         let unreachable: BTreeSet<u64> = unreachable.into_iter().collect();
         let contact = |report: &NodeReport| (report.node, !unreachable.contains(&report.node.0));
         self.telemetry.record_contacts(reports.iter().map(contact));
+
         let nodes = self
             .telemetry
             .record_relayed(reports, delay, now)
@@ -129,6 +133,7 @@ mod tests {
             kind: DeviceKind::Nvidia,
             limits: GpuLimits::default(),
         };
+
         let celsius = MilliCelsius(87_000);
         let reading = GpuReading {
             core: SensorValue::Live(celsius),
@@ -138,6 +143,7 @@ mod tests {
             reasons: SensorValue::Live(ClockReasons(u32::MAX)),
             ..GpuReading::default()
         };
+
         let assessment = GpuAssessment {
             band: Band::Critical,
             scheduling: SchedulingState::Quarantined,
@@ -163,6 +169,7 @@ mod tests {
             busy_milli: 1_000_000,
             sequences: 256,
         };
+
         ShardReport {
             role: Default::default(),
             adapters: Some(vec![helixflow_model::WeightsId(1); 256]),
@@ -208,6 +215,7 @@ mod tests {
             replicas: (MAX_REPLICAS as u64..).take(each as usize).map(replica).collect(),
             process: Default::default(),
         };
+
         let encoded = |nodes| RegionDigest { nodes, ..RegionDigest::default() }.encoded_len();
         let bytes = encoded(vec![v1::NodeReport::from(condense(&report, Duration::from_secs(30)))]);
         assert!(bytes * MAX_NODES <= MAX_DIGEST_BYTES, "{bytes} bytes a node");

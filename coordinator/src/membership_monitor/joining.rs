@@ -30,10 +30,12 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 pub(crate) async fn join(raft: Handle, env: Env, coordinators: Vec<String>, us: AddCoordinatorRequest) {
     for coordinator in coordinators.iter().cycle() {
         let status = raft.status();
+
         // An interrupted addition leaves a member without a vote.
         if status.voters.contains(&status.id) || raft.state().borrow().observers().contains(&status.id) {
             break;
         }
+
         match ask(&env, coordinator, &us).await {
             Ok(()) => tracing::info!(by = coordinator, "this coordinator was added to the cluster"),
             Err(status) => {
@@ -44,8 +46,10 @@ pub(crate) async fn join(raft: Handle, env: Env, coordinators: Vec<String>, us: 
                 );
             }
         }
+
         sleep(RETRY_PAUSE).await;
     }
+
     std::future::pending::<()>().await;
 }
 
@@ -56,5 +60,6 @@ async fn ask(env: &Env, coordinator: &str, us: &AddCoordinatorRequest) -> Result
     attach(&CallContext::new(RequestId::from_random(env.random.next_u64())), request.metadata_mut());
     let mut progress = ClusterServiceClient::new(channel).add_coordinator(request).await?.into_inner();
     while progress.message().await?.is_some() {}
+
     Ok(())
 }

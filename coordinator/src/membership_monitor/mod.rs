@@ -58,6 +58,7 @@ impl MembershipMonitor {
                 true => None,
                 false => Some(leaderless_since.unwrap_or_else(Instant::now)),
             };
+
             let is_leaderless = leaderless_since.is_some_and(|since| since.elapsed() > LEADERLESS_LIMIT);
             self.ask_members(&status, is_leaderless, &mut round_trips, &mut asked).await?;
             self.keep_registered(&status).await;
@@ -79,13 +80,16 @@ impl MembershipMonitor {
             if !is_due || (round_trips.contains(*id) && !is_leaderless) {
                 continue;
             }
+
             asked.insert(*id, Instant::now());
             let Ok(identity) = self.raft.describe(address.clone()).await else { continue };
             self.check_membership(&identity)?;
+
             if !round_trips.contains(*id) && round_trips.measure(&self.raft, *id, address).await {
                 self.update_advice(round_trips);
             }
         }
+
         Ok(())
     }
 
@@ -100,6 +104,7 @@ impl MembershipMonitor {
         if peer.caller_was_removed {
             return Err(CoordinatorError::Removed { id, by });
         }
+
         Ok(())
     }
 
@@ -146,6 +151,7 @@ mod tests {
             quorum_age: quorum_age.map(Duration::from_millis),
             misdirected_message: None,
         };
+
         for (role, leader, quorum_age, expected) in [
             (RaftRole::Leader, Some(1), Some(9_000), true),
             (RaftRole::Follower, Some(2), Some(100), true),

@@ -21,8 +21,10 @@ impl MembershipMonitor {
             if let Err(error) = update {
                 tracing::warn!(%error, "new Raft address could not be updated in the group");
             }
+
             return;
         }
+
         // A member that is being removed has no record any more and must not create one.
         let registered = self.raft.state().borrow().coordinators().get(&id).cloned();
         if status.leader.is_some() && registered.is_some_and(|known| known != self.about) {

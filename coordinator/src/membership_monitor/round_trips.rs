@@ -41,6 +41,7 @@ impl RoundTrips {
             }
             samples.push(started.elapsed());
         }
+
         samples.sort_unstable();
         let median = samples.get(SAMPLES / 2).copied().unwrap_or_default();
         tracing::info!(peer = %id, median_us = median.as_micros() as u64, "round trip to coordinator measured");

@@ -44,6 +44,7 @@ impl DiagnosticsRelay {
                 configuration: self.configuration.clone(),
             }));
         };
+
         let channel = self
             .state
             .borrow()

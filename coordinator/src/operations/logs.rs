@@ -64,12 +64,14 @@ impl LogRelay {
 
     pub(super) fn read(&self, request: ReadLogsRequest, context: CallContext) -> Result<Batches, Status> {
         check(&self.state.borrow(), &request)?;
+
         let busy = |_| {
             status(
                 Reason::QueueFull,
                 "too many logs are being read at this coordinator: try another, or wait",
             )
         };
+
         let place = Arc::clone(&self.readers).try_acquire_owned().map_err(busy)?;
         let (output, batches) = mpsc::channel(1);
         let read = Read { relay: self.clone(), request, context, output };
@@ -84,6 +86,7 @@ impl LogRelay {
             }
             drop(place);
         });
+
         Ok(ReceiverStream::new(batches).boxed())
     }
 }
@@ -93,6 +96,7 @@ impl Read {
         let mut streams = FuturesUnordered::new();
         let mut ticks = interval(RETRY_INTERVAL);
         let mut called = BTreeSet::new();
+
         let mut open = BTreeSet::new();
         let mut warned = BTreeSet::new();
         let mut is_first = true;
@@ -126,12 +130,14 @@ impl Read {
         let mut client = EngineLogServiceClient::new(channel.ok_or_else(|| Status::unavailable(""))?);
         let mut request = Request::new(ReadLogsRequest { tail, ..self.request.clone() });
         attach(&self.context, request.metadata_mut());
+
         let opened = timeout(OPEN_TIMEOUT, client.read(request)).await;
         let mut batches = opened.map_err(|_| Status::unavailable(""))??.into_inner();
         while let Some(batch) = batches.message().await? {
             // An admin who has left ends the whole read.
             let _ = self.output.send(Ok(LogBatch { node: id.0, ..batch })).await;
         }
+
         Ok(())
     }
 }

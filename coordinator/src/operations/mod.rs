@@ -161,6 +161,7 @@ fn unready_models(table: &RoutingTable) -> Vec<UnreadyModel> {
         model.starting += version.starting as u32;
         model.failed += version.failed as u32;
     }
+
     models.into_values().collect()
 }
 

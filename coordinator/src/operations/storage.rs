@@ -69,10 +69,12 @@ impl StorageMonitor {
             channels.retain(|(id, address), _| {
                 state.coordinators().get(id).is_some_and(|known| known.grpc == *address)
             });
+
             for (id, other) in state.coordinators().iter().filter(|(id, _)| **id != self.id) {
                 let dial = || grpc::dial(&self.env.network, &other.grpc, &CHANNEL_OPTIONS).ok();
                 channels.entry((*id, other.grpc.clone())).or_insert_with(dial);
             }
+
             let open = channels.iter().filter_map(|((id, _), channel)| Some((*id, channel.clone()?)));
             let ask = |(id, channel)| {
                 describe_storage(&self.env, channel, &hello).map_ok(move |storage| (id, storage))

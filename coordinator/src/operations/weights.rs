@@ -54,6 +54,7 @@ impl WeightsRelay {
         };
         let state = &*state;
         let context = CallContext::of(&request)?;
+
         let request = request.get_ref();
         let version =
             (action == CacheAction::Fetch).then(|| current_version(state, &request.model)).transpose()?;
@@ -72,6 +73,7 @@ impl WeightsRelay {
                     CacheAction::Prune => client.prune(with_context(request.clone(), context)).await,
                 }
             };
+
             async move {
                 let error = match timeout(NODE_TIMEOUT, call).await {
                     Ok(Ok(answer)) => return NodeWeights { node: id.0, ..answer.into_inner() },
@@ -101,6 +103,7 @@ fn current_version(state: &ClusterState, name: &str) -> Result<ModelKey, Status>
             format!("{name} is an adapter: send it a request, which makes a node fetch it"),
         ));
     }
+
     let key = state
         .resolve_model(name)
         .and_then(|id| Some(ModelKey { version: state.deployment(id)?.version, id: id.clone() }));
@@ -123,6 +126,7 @@ fn nodes(
     if nodes.is_empty() {
         nodes.extend(state.nodes().keys().copied().filter(|id| !state.is_node_lost(*id)).filter(is_eligible));
     }
+
     let problem = if let Some(id) = nodes.iter().find(|id| !state.nodes().contains_key(id)) {
         format!("there is no {id}: `helixflow status` lists the nodes")
     } else if let Some(id) = nodes.iter().find(|id| !is_eligible(id)) {

@@ -105,9 +105,11 @@ impl Exchange {
                 // `Quotas` holds the other end, and this task holds `Quotas`.
                 _ = self.waiting.recv_many(&mut waiting, MAX_CONSUMERS / 4) => {}
             }
+
             if !waiting.is_empty() {
                 self.serve(waiting).await;
             }
+
             if recorded.elapsed() >= RECORD_INTERVAL {
                 recorded = Instant::now();
                 self.record();
@@ -123,6 +125,7 @@ impl Exchange {
                 self.untold.entry(consumer).or_default().1 += tokens;
             }
         }
+
         self.ledger.forget_idle();
         let leader = self.raft.status().leader;
         let is_new_leader = leader.is_some() && std::mem::replace(&mut self.reported_to, leader) != leader;
@@ -138,6 +141,7 @@ impl Exchange {
             waiting.iter().flat_map(|waiting| waiting.quotas.iter().map(|(consumer, _)| consumer));
         let report = self.quotas.shares().report_waiting(consumers, self.quotas.now());
         self.settle(report).await;
+
         for one in waiting {
             let admitted = self.quotas.shares().admit(&one.quotas, self.quotas.now());
             match admitted {
@@ -170,6 +174,7 @@ impl Exchange {
                 (self.ledger.settle_alone(self.raft.status().id, &report, &state), Source::Alone)
             }
         };
+
         let mut shares = self.quotas.shares();
         let now = self.quotas.now();
         for ((consumer, _), grant) in report.into_iter().zip(grants) {
@@ -190,16 +195,19 @@ impl Exchange {
                 usage.tokens = usage.tokens.saturating_add(tokens);
             }
         }
+
         let earlier = std::mem::take(&mut self.untold).into_iter();
         let earlier = earlier.map(|(consumer, (requests, tokens))| {
             (consumer, QuotaReport { requests, tokens, ..QuotaReport::default() })
         });
         told.extend(earlier);
+
         let answer = self.call_leader(&told, state).await;
         if answer.is_err() {
             let used = told.into_iter().filter(|(_, usage)| usage.requests > 0 || usage.tokens > 0);
             self.untold = used.map(|(consumer, usage)| (consumer, (usage.requests, usage.tokens))).collect();
         }
+
         answer
     }
 
@@ -213,6 +221,7 @@ impl Exchange {
         if self.silent.is_some_and(|(silent, until)| silent == leader && Instant::now() < until) {
             return Err("the leader recently failed to answer".to_owned());
         }
+
         if leader == raft.id {
             let grants_from = self.ledger.lead();
             if Instant::now() < grants_from {
@@ -221,6 +230,7 @@ impl Exchange {
             }
             return Ok(self.ledger.settle(raft.id, told, state));
         }
+
         let address = state.coordinators().get(&leader).map(|known| known.grpc.clone());
         let address = address.ok_or("the address of the leader is not registered yet")?;
         if self.leader.as_ref().is_none_or(|(known, _)| *known != address) {
@@ -228,6 +238,7 @@ impl Exchange {
             let client = QuotaServiceClient::new(HelloClient::new(channel, self.hello.clone()));
             self.leader = Some((address, client));
         }
+
         let Some((_, client)) = &mut self.leader else { return Err("there is no connection".to_owned()) };
         let mut grants = Vec::with_capacity(told.len());
         for part in told.chunks(MAX_CONSUMERS) {
@@ -240,6 +251,7 @@ impl Exchange {
             let answer = answer.map_err(|status| status.message().to_owned())?.into_inner();
             grants.extend(answer.grants.iter().map(grant_from_wire));
         }
+
         Ok(grants)
     }
 
@@ -249,6 +261,7 @@ impl Exchange {
         if records.is_empty() {
             return;
         }
+
         let raft = self.raft.clone();
         let random = Arc::clone(&self.random);
         tokio::spawn(async move {

@@ -110,6 +110,7 @@ impl QuotaLedger {
             accounts.begin_term(now);
             accounts
         });
+
         let settle = |(consumer, usage): &(Consumer, QuotaReport)| {
             let known_requests = usage.known_requests / u64::from(count);
             let known_tokens = usage.known_tokens / u64::from(count);
@@ -150,17 +151,20 @@ impl QuotaService for Service {
             let text = format!("usages: report at most {MAX_CONSUMERS} consumers at a time");
             return Err(invalid_argument("usages", text));
         }
+
         let usages = usages.into_iter().map(usage_from_wire).collect::<Result<Vec<_>, _>>()?;
         let raft = self.raft.status();
         if raft.role != RaftRole::Leader {
             return Err(status(Reason::Refused, format!("{} is not the leader: ask the leader", raft.id)));
         }
+
         let from = CoordinatorId(coordinator);
         let grants_from = self.ledger.lead();
         if Instant::now() < grants_from {
             self.ledger.note(from, &usages);
             sleep_until(grants_from).await;
         }
+
         let state = Arc::clone(&self.raft.state().borrow());
         let grants = self.ledger.settle(from, &usages, &state);
         Ok(Response::new(ShareQuotasResponse { grants: grants.iter().map(grant_to_wire).collect() }))

@@ -15,6 +15,7 @@ pub(super) fn usage_to_wire((consumer, usage): &(Consumer, QuotaReport)) -> Cons
         Consumer::User(_, user) => (Some(user.clone()), None),
         Consumer::Key(_, key) => (None, Some(key.to_string())),
     };
+
     ConsumerUsage {
         tenant: consumer.tenant().to_string(),
         user,
@@ -40,6 +41,7 @@ pub(super) fn usage_from_wire(wire: ConsumerUsage) -> Result<(Consumer, QuotaRep
         }
         (None, None) => Consumer::Tenant(tenant),
     };
+
     let usage = QuotaReport {
         requests: wire.requests,
         tokens: wire.tokens,

@@ -55,10 +55,12 @@ impl Leadership {
     pub(super) async fn check<L: ReplicatedLog>(&mut self, round: &Round<'_, L>) {
         let survey = round.log.change(MembershipChange::ReadStatus, round.context.clone()).await;
         let Ok(group) = survey else { return };
+
         if !group.has_uniform_membership && self.was_joint {
             tracing::warn!("completing an unfinished voter change");
             request(round, MembershipChange::FinishJointChange).await;
         }
+
         self.was_joint = !group.has_uniform_membership;
         if let Some(to) = successor(round.state, &self.view(&group, round.now)) {
             tracing::info!(%to, "leadership is transferred to a preferred region");

@@ -146,6 +146,7 @@ impl<L: ReplicatedLog> Reconciler<L> {
             if timeout(MAX_INTERVAL, state.changed()).await.is_ok() {
                 sleep(MIN_INTERVAL).await;
             }
+
             let now = Instant::now();
             let state = Arc::clone(&state.borrow_and_update());
             let status = self.raft.status();
@@ -158,6 +159,7 @@ impl<L: ReplicatedLog> Reconciler<L> {
                 leadership = None;
                 self.last_plan.send_if_modified(|last| last.take().is_some());
             }
+
             let is_reporter = *self.is_reporter.borrow();
             let is_isolated = is_isolated(status.quorum_age, self.lease);
             let scope = HealthScope::of(&state, status.id, leads, is_reporter);
@@ -165,6 +167,7 @@ impl<L: ReplicatedLog> Reconciler<L> {
                 monitor = None;
                 continue;
             }
+
             let monitor = monitor.get_or_insert_with(|| NodeMonitor::start(self.lease, &state, now));
             let reports = Arc::clone(&self.reports.borrow());
             let mut leases = monitor.update_leases(&state, &reports, now);
@@ -175,6 +178,7 @@ impl<L: ReplicatedLog> Reconciler<L> {
                 }
                 leases.elsewhere = self.others.silence(&silent, &state, status.id).await;
             }
+
             monitor.log_doubt(&silent, &leases);
             let context = CallContext {
                 deadline: Some(now + WRITE_TIMEOUT),
@@ -183,6 +187,7 @@ impl<L: ReplicatedLog> Reconciler<L> {
             let span = tracing::info_span!(
                 "reconcile", term = status.term, epoch = state.epoch().0, request_id = %context.request_id
             );
+
             let random = self.random.as_ref();
             let liveness = &self.liveness;
             let round = Round {
@@ -198,6 +203,7 @@ impl<L: ReplicatedLog> Reconciler<L> {
                     u64::try_from(self.others.env.wall_clock.now_unix_ms()).unwrap_or_default(),
                 ),
             };
+
             // An isolated leader may have a successor, to which its writes would be forwarded when the partition ends.
             let leadership = leadership.as_mut().filter(|_| !is_isolated);
             let scope = HealthScope::of(&state, status.id, leadership.is_some(), is_reporter);
@@ -231,26 +237,32 @@ impl<L: ReplicatedLog> Round<'_, L> {
     ) {
         let is_health_current = self.judge_nodes(scope, monitor).await;
         let Some(leadership) = leadership else { return };
+
         // Before placement, so that a new node has its share before its first replica.
         self.balance_power(leadership).await;
         let are_regions_current = self.judge_regions(leadership).await;
         if is_health_current && are_regions_current {
             self.place_replicas(monitor, leadership, last_plan).await;
         }
+
         if self.state.is_cache_secret_due() {
             self.propose(Command::SetCacheSecret { secret: self.draw_secret() }).await;
         }
+
         if let Some(after) = self.state.due_stream_key() {
             self.propose(Command::AddStreamKey { secret: self.draw_secret(), after }).await;
         }
+
         if let Some(after) = self.state.due_signing_key()
             && let Some(key) = access::new_signing_key().await
         {
             self.propose(Command::AddSigningKey { key, after }).await;
         }
+
         if let Some(added) = self.state.obsolete_authority(self.wall_clock) {
             self.propose(Command::RemoveAuthority { added }).await;
         }
+
         leadership.check(self).await;
     }
 
@@ -264,11 +276,13 @@ impl<L: ReplicatedLog> Round<'_, L> {
                 tracing::warn!(%node, ?health, silent_ms, "node health changes");
             }
         }
+
         let is_health_current = changes.is_empty();
         let heat = monitor.heat_changes(self.state, self.reports, scope, self.now);
         if let Some(Command::RecordHeat { changes }) = &heat {
             tracing::info!(nodes = changes.len(), "thermal bands and scheduling states change");
         }
+
         // The leader may be far away, so all proposals are sent at once.
         join_all(changes.into_iter().chain(heat).map(|command| self.propose(command))).await;
         is_health_current
@@ -281,12 +295,14 @@ impl<L: ReplicatedLog> Round<'_, L> {
         let contacts = self.liveness.regions(self.state, &own.region, led_for, self.now);
         let changes = judge_regions(self.state, &contacts);
         let are_current = changes.is_empty();
+
         for change in changes {
             if let Command::SetRegionStatus { region, status, .. } = &change {
                 tracing::warn!(%region, %status, "region status changes");
             }
             self.propose(change).await;
         }
+
         are_current
     }
 
@@ -311,27 +327,34 @@ impl<L: ReplicatedLog> Round<'_, L> {
         let scaling = &mut leadership.scaling;
         let mut inputs = monitor.placement_inputs(self.reports, &self.leases, self.now);
         inputs.power = supply_limits(self.state.power(), &power::nodes(self.state, self.reports, self.now));
+
         scaling.observe(
             self.state,
             &mut inputs,
             self.reports.iter().map(|(_, received)| received.report.as_ref()),
             led_for,
         );
+
         let plan = plan(self.state, &inputs);
         log_moves(&plan);
+
         let mut steps = monitor.rollout_steps(self.state, &inputs, &plan, self.reports, self.now);
         steps.extend(scaling.steps(self.state, &plan, led_for));
+
         let live = self.reports.iter().filter(|(node, _)| inputs.live.contains(node));
         steps.extend(
             leadership.handovers.steps(self.state, live.map(|(_, received)| received.report.as_ref())),
         );
+
         let shortfalls = plan.shortfalls.iter().map(ToString::to_string).collect();
         let autoscaling = scaling.describe(self.state);
         let start_errors = scaling.errors();
         last_plan.send_replace(Some(LastPlan { inputs, shortfalls, autoscaling, start_errors }));
+
         if let Some(command) = plan.into_command() {
             self.propose(command).await;
         }
+
         // They follow the plan, which they would make stale.
         join_all(steps.into_iter().inspect(log_step).map(|step| self.propose(step))).await;
     }

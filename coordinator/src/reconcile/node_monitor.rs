@@ -66,6 +66,7 @@ impl NodeMonitor {
                 self.failures.record(&received.report, now.saturating_duration_since(self.started));
             }
         }
+
         self.processed.retain(|node, _| reports.get(*node).is_some());
         self.failures.forget_removed(state);
         self.losses.record(state, now.saturating_duration_since(self.started));
@@ -82,6 +83,7 @@ impl NodeMonitor {
         if std::mem::replace(&mut self.heard_elsewhere, heard) == heard {
             return;
         }
+
         let Some(heard_elsewhere) = heard else { return };
         tracing::warn!(
             nodes = silent.len(),
@@ -101,6 +103,7 @@ impl NodeMonitor {
         if self.heat_proposed.is_some_and(|at| now.saturating_duration_since(at) < HEAT_RECORD_INTERVAL) {
             return None;
         }
+
         let fresh = reports.iter().filter(|(_, r)| now.saturating_duration_since(r.at) < self.lease);
         let reports = fresh.map(|(_, received)| received.report.as_ref());
         let command = heat::changes(state, reports.filter(|report| scope.includes(&report.region)))?;
@@ -248,6 +251,7 @@ mod tests {
             report.assessment.speed = Permille(speed);
             report
         };
+
         let gpus = vec![gpu("a", SchedulingState::Active, 500), gpu("b", SchedulingState::Draining, 250)];
         let shard = ShardReport { gpus: vec![gpus[1].info.gpu.clone()], ..replica(ShardPhase::Ready) };
         let report = NodeReport { weight_rate: Bytes(8000), gpus, replicas: vec![shard], ..report(1, 1) };

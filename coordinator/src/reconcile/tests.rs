@@ -58,6 +58,7 @@ impl ReplicatedLog for SlowElection {
         if deadline < self.elected {
             return Err(ProposeError::NoQuorum);
         }
+
         let mut state = self.state.borrow().as_ref().clone();
         let index = state.epoch().0 + 1;
         let outcome = state.apply(index, command);
@@ -87,18 +88,21 @@ fn state() -> ClusterState {
             Coordinator { region: region(name), grpc: address.clone(), raft: address, level: FEATURE_LEVEL };
         Command::RegisterCoordinator { id: CoordinatorId(id), coordinator }
     };
+
     let join = |uuid| Command::JoinNode {
         uuid: NodeUuid(uuid),
         region: region("eu-1"),
         advertise: "127.0.0.1:9".to_owned(),
         capacity: Capacity { gpus: 1, memory: Bytes(1 << 30) },
     };
+
     let mut state = ClusterState::default();
     let bootstrap = Command::Bootstrap { cluster, incarnation: Incarnation(1) };
     let registrations = [(1, "eu-1"), (2, "us-1")].map(register);
     for command in [bootstrap].into_iter().chain(registrations).chain([1, 2].map(join)) {
         state.apply(state.epoch().0 + 1, command);
     }
+
     state
 }
 
@@ -110,6 +114,7 @@ async fn is_detected_after_election(ignores_deadlines: bool) -> bool {
     let live = NodeId(2);
     let telemetry = Telemetry::default();
     tokio::spawn(telemetry.clone().publish());
+
     let states = watch::channel(Arc::new(state())).0;
     let reconciler = Reconciler {
         raft: SlowElection { state: states.clone(), elected, ignores_deadlines },
@@ -126,6 +131,7 @@ async fn is_detected_after_election(ignores_deadlines: bool) -> bool {
         last_plan: watch::channel(None).0,
     };
     tokio::spawn(reconciler.run());
+
     tokio::spawn(async move {
         for sequence in 1.. {
             let report = report(live.0, sequence);
@@ -133,10 +139,12 @@ async fn is_detected_after_election(ignores_deadlines: bool) -> bool {
             sleep(Duration::from_secs(1)).await;
         }
     });
+
     let mut current = states.subscribe();
     let lost = current.wait_for(|state| state.nodes()[&dead].health == NodeHealth::Lost);
     let is_detected = timeout(elected - started + NODE_LEASE / 2, lost).await.is_ok();
     assert_eq!(states.borrow().nodes()[&live].health, NodeHealth::Live);
+
     is_detected
 }
 

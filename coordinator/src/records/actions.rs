@@ -124,9 +124,11 @@ fn apply_deployments(request: &v1::ApplyDeploymentsRequest) -> Action {
             "replicas": deployment.replicas, "priority": deployment.priority, "tenants": deployment.tenants.len(),
             "engine_flags": shorten(&launch.flags().collect::<Vec<_>>().join(" "), 96),
         });
+
         if let Some(revision) = &launch.trust_remote_code {
             details["trust_remote_code"] = json!(shorten(revision, 64));
         }
+
         details
     };
     let deployments: Vec<Value> = request.deployments.iter().take(MAX_DEPLOYMENTS).map(describe).collect();
@@ -203,6 +205,7 @@ mod tests {
             ]
             .contains(&service.name())
         });
+
         let methods: Vec<_> =
             audited.flat_map(|service| &service.method).map(|method| method.name()).collect();
         for method in &methods {
@@ -213,6 +216,7 @@ mod tests {
                 "{method}: describe it, or list it as no action"
             );
         }
+
         assert_eq!(methods.len(), ACTIONS.len() + NO_ACTIONS.len());
     }
 }

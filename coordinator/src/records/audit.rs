@@ -79,6 +79,7 @@ impl Auditor {
             message,
             &attempt.to_le_bytes(),
         ]);
+
         let tenant = TenantId::new(action.tenant.as_str()).ok();
         let details = if action.details.is_null() { String::new() } else { action.details.to_string() };
         RecordEntry {
@@ -119,12 +120,14 @@ impl Auditor {
             if second.0.elapsed() >= Duration::from_secs(1) {
                 *second = (Instant::now(), 0);
             }
+
             second.1 = second.1.saturating_add(1);
             if second.1 > MAX_REFUSALS {
                 metrics::counter!("helixflow_records_unrecorded_refusals_total").increment(1);
                 return;
             }
         }
+
         self.recorder.append_refusal(&mut entry);
     }
 
@@ -144,20 +147,24 @@ impl Auditor {
             .ok_or_else(|| status(Reason::Internal, "the call has no context: please report this bug"))?;
         let (head, body) = request.into_parts();
         let body = timeout(REQUEST_TIMEOUT, Limited::new(body, MAX_REQUEST_BYTES).collect()).await;
+
         let incomplete =
             || status(Reason::InvalidParameter, "the request is incomplete, or larger than 4 MiB");
         let body = body.ok().and_then(Result::ok).ok_or_else(incomplete)?.to_bytes();
         let message = first_message(&body);
         let entry = self.begin(method, &context, &describe(message).unwrap_or_default(), message);
         let mut call = AuditedCall { auditor: self, entry, context, began: Instant::now() };
+
         if !call.is_anonymous() {
             call.auditor.recorder.append(&mut call.entry).wait().await;
         }
+
         let Ok(response) = inner.oneshot(Request::from_parts(head, Body::new(Full::new(body)))).await;
         if response.headers().contains_key(Status::GRPC_STATUS) {
             call.end(response.headers()).await;
             return Ok(response);
         }
+
         Ok(response.map(|body| call.end_with_trailers(body)))
     }
 }
@@ -198,6 +205,7 @@ impl AuditedCall {
         if self.is_anonymous() && self.entry.outcome != OK {
             return self.auditor.refuse(std::mem::take(&mut self.entry), &self.context);
         }
+
         self.auditor.recorder.append(&mut self.entry).wait().await;
     }
 
@@ -233,6 +241,7 @@ fn caller(context: &CallContext) -> String {
     {
         return format!("user {user}");
     }
+
     match (&context.peer, &context.key) {
         (Peer::Certified { identity, .. }, _) => identity.to_string(),
         (Peer::Local { same_user: true }, _) => "the coordinator's own user".to_owned(),
@@ -271,6 +280,7 @@ where
         let Some((method, describe)) = actions::find(request.uri().path()) else {
             return inner.oneshot(request).boxed();
         };
+
         auditor
             .record(method, describe, request, inner)
             .map(|reply| Ok(reply.unwrap_or_else(Status::into_http)))

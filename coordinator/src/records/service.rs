@@ -77,18 +77,21 @@ impl Service {
         let hello = self.hello.clone();
         let mut request = Request::new(message);
         attach(context, request.metadata_mut());
+
         let batches = async move {
             let channel = grpc::dial(&network, &address, &CHANNEL_OPTIONS)
                 .map_err(|error| Status::unavailable(error.to_string()))?;
             let mut client = RecordServiceClient::new(HelloClient::new(channel, hello));
             Ok::<_, Status>(client.read_entries(request).await?.into_inner())
         };
+
         let batches = stream::try_unfold(Box::pin(batches.try_flatten_stream()), |mut batches| async {
             let next = timeout(IDLE_TIMEOUT, batches.next())
                 .await
                 .map_err(|_| Status::deadline_exceeded("it is silent"))?;
             Ok::<_, Status>(next.transpose()?.map(|batch| (batch, batches)))
         });
+
         let entries = move |batch: Result<RecordBatch, Status>| {
             let RecordBatch { entries, warnings } = batch.unwrap_or_else(|error| missing(id, &error));
             stream::iter(warnings.into_iter().map(Err).chain(entries.into_iter().map(Ok)))
@@ -109,12 +112,14 @@ impl Service {
                 "this coordinator does not know the others yet: try another one",
             ));
         }
+
         let wider = widen(&request);
         let recorder = self.recorder.clone();
         let others = state.coordinators().iter().filter(|(id, _)| **id != self.us);
         let mut sources: Vec<Entries> = others
             .map(|(id, other)| self.read_other(*id, other.grpc.clone(), wider.clone(), context))
             .collect();
+
         Ok(move || {
             sources.push(recorder.read_files(&wider));
             sources.extend(recorder.read_databases(&wider));
@@ -134,6 +139,7 @@ impl Service {
                 "too many concurrent record queries at this coordinator: try another, or wait",
             )
         };
+
         let place = Arc::clone(places).try_acquire_owned().map_err(busy)?;
         let (sender, batches) = mpsc::channel(1);
         let task = AbortOnDropHandle::new(self.runtime.spawn(async move {
@@ -143,8 +149,10 @@ impl Service {
             while let Some(chunk) = chunks.next().await {
                 sender.send_timeout(to_batch(chunk, &mut warned), IDLE_TIMEOUT).await.ok()?;
             }
+
             Some(())
         }));
+
         let batches = stream::try_unfold((batches, task), |(mut batches, task)| async {
             match batches.recv().await {
                 Some(batch) => Ok(Some((batch, (batches, task)))),
@@ -168,6 +176,7 @@ fn to_batch(chunk: Vec<Result<RecordEntry, String>>, warned: &mut BTreeSet<Strin
             Err(_) => {}
         }
     }
+
     batch
 }
 

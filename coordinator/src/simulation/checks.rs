@@ -38,9 +38,11 @@ impl StateChecker {
         let Process::Running(Observation { role, term, state }) = host.process.lock().clone() else {
             return Ok(());
         };
+
         if role == RaftRole::Leader {
             self.leaders.entry((term, host.id)).or_insert(now);
         }
+
         let epoch = state.epoch().0;
         if self.epochs.insert(host.id, epoch) == Some(epoch) {
             return Ok(());
@@ -48,6 +50,7 @@ impl StateChecker {
         if let Some(violation) = check(&state).first() {
             return Err(format!("the state of {} is invalid: {}", host.id, violation.0));
         }
+
         let bytes = encode_state(state.as_ref().clone()).map_err(|error| error.to_string())?;
         let checksum = crc32c::crc32c(&bytes);
         let (other, first) = *self.states.entry(epoch).or_insert((host.id, checksum));

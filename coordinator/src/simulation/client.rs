@@ -124,6 +124,7 @@ impl Client {
                 self.read(coordinator, key).await;
             }
         }
+
         Ok(())
     }
 
@@ -141,6 +142,7 @@ impl Client {
         self.written += 1;
         let value = format!("{}-{}", self.number, self.written);
         let mut client = self.client(coordinator);
+
         let key = key.to_owned();
         let number = self.number;
         let shared = self.shared.clone();
@@ -153,6 +155,7 @@ impl Client {
             if returned.is_some() {
                 shared.record_served(coordinator);
             }
+
             let write = Operation { key, action: RegisterAction::Write(value), invoked, returned };
             shared.record(number, coordinator, write);
         }
@@ -169,6 +172,7 @@ impl Client {
             write: Some(WriteId { session, sequence: self.written }),
             ..Default::default()
         };
+
         let invoked = now_us();
         let mut returned = None;
         let mut coordinator = coordinator;
@@ -179,12 +183,15 @@ impl Client {
                 self.shared.record_served(coordinator);
                 break;
             }
+
             coordinator = 1 + self.below(self.shared.coordinators);
         }
+
         if returned.is_none() {
             // A session allows one write at a time: while this outcome is unknown, the next write needs a new session.
             self.session = None;
         }
+
         let write = Operation { key, action: RegisterAction::Write(value), invoked, returned };
         self.shared.record(self.number, coordinator, write);
     }

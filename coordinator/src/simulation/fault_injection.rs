@@ -29,12 +29,14 @@ impl World<'_> {
         if ended.is_empty() {
             return;
         }
+
         self.heal();
         for PlannedFault { fault, .. } in &ended {
             if let Some(id) = fault.stopped_host() {
                 self.restarts.insert(id, now);
             }
         }
+
         // Faults overlap: everything was repaired, so those that still last are injected again.
         for PlannedFault { fault, .. } in self.active_faults.clone() {
             if fault.stopped_host().is_none() {
@@ -117,12 +119,14 @@ impl World<'_> {
         let files = disk.list("/data/log".as_ref()).unwrap_or_default();
         let segments: Vec<&PathBuf> = files.iter().filter(|path| path.extension().is_some()).collect();
         let Some((last, closed)) = segments.split_last() else { return };
+
         let draw = |bound: u64| self.random.next_u64() % bound.max(1);
         let (path, offset) = match closed.first() {
             Some(closed) => (*closed, draw(6_000)),
             // In its header.
             None => (*last, draw(60)),
         };
+
         let mask = 1 << draw(8);
         self.log(&format!("a bit of {} flips at {offset}", path.display()));
         if disk.flip_bits(path, offset, mask).is_ok() {
@@ -145,6 +149,7 @@ impl World<'_> {
                 self.restarts.entry(id).or_insert(now + RESTART_MS);
             }
         }
+
         let is_held =
             |id: u64| self.active_faults.iter().any(|planned| planned.fault.stopped_host() == Some(id));
         let due: Vec<u64> = self
@@ -153,6 +158,7 @@ impl World<'_> {
             .filter(|(id, at)| **at <= now && !is_held(**id))
             .map(|(id, _)| *id)
             .collect();
+
         for id in due {
             self.restarts.remove(&id);
             self.shared.machines.forget(&name(id));
@@ -160,6 +166,7 @@ impl World<'_> {
                 self.sim.bounce(name(id));
             }
         }
+
         Ok(())
     }
 

@@ -82,6 +82,7 @@ pub(super) fn plan(seed: u64, coordinators: u64, end_ms: u64) -> Vec<PlannedFaul
         until_ms: UPDATE_MS + UPDATE_TAKES_MS,
         fault: Fault::Kill(id),
     };
+
     let mut planned: Vec<PlannedFault> = outdated(seed).map(update).into_iter().collect();
     let mut at = FIRST_MS;
     loop {
@@ -90,6 +91,7 @@ pub(super) fn plan(seed: u64, coordinators: u64, end_ms: u64) -> Vec<PlannedFaul
             planned.sort_by_key(|planned| planned.from_ms);
             return planned;
         }
+
         let until_ms = end_ms.min(at + SHORTEST_MS + draw.below(LONGEST_MS - SHORTEST_MS));
         planned.push(PlannedFault { from_ms: at, until_ms, fault: draw.fault() });
     }

@@ -87,6 +87,7 @@ impl Host {
         machines: Machines,
     ) -> Self {
         let random = SeededRandom::new(seed ^ (id << 48));
+
         // Far worse than real clocks: 10 % fast or slow, a wall clock wrong by minutes.
         let clock_rate = 0.9 + 0.2 * (random.next_u64() % 1000) as f64 / 1000.0;
         let wall_clock_offset_ms = i64::try_from(random.next_u64() % 400_000).unwrap_or_default() - 200_000;
@@ -123,6 +124,7 @@ impl Host {
         };
         self.log(&reason);
         *self.process.lock() = Process::Ended(reason);
+
         // The simulation stops the process later; until then it does nothing.
         std::future::pending().await
     }
@@ -156,6 +158,7 @@ impl Host {
             Some(Bug::SyncLeftOut) => Arc::new(UnsyncedDisk(self.disk.clone())),
             _ => Arc::new(self.disk.clone()),
         };
+
         let network: Arc<dyn Network> =
             Arc::new(SimulatedNetwork { us: self.name(), machines: self.machines.clone() });
         let random = Arc::new(SeededRandom::new(self.seed ^ (self.id << 32) ^ (boot << 40)));
@@ -168,6 +171,7 @@ impl Host {
         set_clock(self.clock_rate);
         let boot = self.boots.fetch_add(1, Ordering::Relaxed);
         self.refusals.store(self.disk.failure_count(), Ordering::Relaxed);
+
         let env = self.env(boot);
         let level = if self.starts_outdated && boot == 0 { FeatureLevel(1) } else { FEATURE_LEVEL };
         let about = self.registration(level);
@@ -183,9 +187,11 @@ impl Host {
             log_runtime: Runtime::current(),
             disk_runtime: Runtime::current(),
         };
+
         env.disk.create_dir_all("/data".as_ref())?;
         let (handle, peers) = simulation::start(setup, self.bug, level).await?;
         self.log(&format!("starts, boot {boot}"));
+
         let clients = Routes::new(ClusterServiceServer::new(service(&handle, &env)));
         let peers = port(&env, RAFT_PORT, Trust::Members, peers);
         let clients = port(&env, CLIENT_PORT, Trust::Clients, clients);
@@ -196,6 +202,7 @@ impl Host {
             random: Arc::clone(&env.random),
             advice: watch::channel(None).0,
         };
+
         tokio::select! {
             ended = monitor.watch() => Err(format!("it was removed from the group: {ended:?}").into()),
             never = self.observe(&handle) => match never {},
@@ -240,6 +247,7 @@ async fn port(
         .add_routes(routes)
         .serve_with_incoming(grpc::incoming(listener))
         .await?;
+
     Ok(())
 }
 

@@ -91,9 +91,11 @@ impl Network for SimulatedNetwork {
             } else {
                 TcpStream::connect(&*address).await
             };
+
             if self.machines.is_cut(&self.us, host) {
                 return std::future::pending().await;
             }
+
             Ok(Connection::new(connected?, None, None))
         })
     }

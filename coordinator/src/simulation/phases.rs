@@ -67,6 +67,7 @@ impl World<'_> {
                 others.iter().for_each(|other| self.begin(&Fault::Cut(leader, *other)));
             }
         }
+
         self.log(&format!("{:?}: {} is lost", self.run.scenario, name(leader)));
         self.phase = Phase::Lost { leader, since_ms: now };
     }
@@ -78,6 +79,7 @@ impl World<'_> {
             let served = self.shared.served_ms.lock();
             served.iter().any(|(coordinator, served)| *coordinator != leader && *served > at)
         });
+
         if resumed {
             self.recovered = Duration::from_millis(now - since_ms);
             if self.is_stopped(leader) {
@@ -86,6 +88,7 @@ impl World<'_> {
             self.end_all(now);
             return Ok(());
         }
+
         let elections = match self.run.scenario {
             Scenario::LeaderKilled => KILLED_LEADER_ELECTIONS,
             _ => SILENT_LEADER_ELECTIONS,
@@ -94,6 +97,7 @@ impl World<'_> {
         if Duration::from_millis(now - since_ms) <= limit {
             return Ok(());
         }
+
         Err(format!("no write succeeded within {limit:?} of the loss of {}", name(leader)))
     }
 
@@ -106,18 +110,22 @@ impl World<'_> {
             .copied()
             .filter(|id| served.get(id).is_none_or(|at| *at <= since_ms) && !self.is_lost(*id))
             .collect();
+
         if missing.is_empty() {
             if self.run.scenario == Scenario::Faults {
                 self.recovered = Duration::from_millis(now - since_ms);
             }
+
             self.log("every coordinator serves");
             self.shared.stop.store(true, Ordering::Relaxed);
             self.phase = Phase::Done;
             return Ok(());
         }
+
         if now <= since_ms + LIVENESS_MS {
             return Ok(());
         }
+
         Err(format!("{missing:?} do not serve {LIVENESS_MS} ms after every fault has ended"))
     }
 

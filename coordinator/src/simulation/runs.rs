@@ -66,6 +66,7 @@ fn the_runs_in_the_environment_are_simulated() {
             let path = format!("{folder}/{seed}-{run}");
             RealDisk.write_durably(path.as_ref(), events.as_bytes()).expect("a file of events");
         }
+
         let simulated = simulated.as_millis();
         let recovered = recovered.as_millis();
         println!("end {seed} {simulated} {operations} {recovered} {}", violation.unwrap_or("ok".to_owned()));
@@ -110,9 +111,11 @@ fn run_child(
         .env("RUST_BACKTRACE", "0")
         .stdout(Stdio::piped())
         .stderr(Stdio::null());
+
     if let Some(folder) = events {
         command.env(EVENTS, folder);
     }
+
     let mut child = command.spawn().expect("a process");
     let mut outcomes = BTreeMap::new();
     let mut current = None;
@@ -125,12 +128,14 @@ fn run_child(
             current = seed.parse().ok();
         }
     }
+
     if !child.wait().expect("its end").success()
         && let Some(seed) = current
     {
         let verdict = "the process died: an assertion in openraft failed".to_owned();
         outcomes.insert(seed, Outcome { verdict, ..Outcome::default() });
     }
+
     outcomes
 }
 
@@ -153,6 +158,7 @@ fn run_all(scenario: Scenario, seeds: impl Iterator<Item = u64>) -> BTreeMap<u64
             });
         }
     });
+
     let outcomes = outcomes.into_inner();
     let violated: Vec<String> = outcomes
         .iter()
@@ -161,6 +167,7 @@ fn run_all(scenario: Scenario, seeds: impl Iterator<Item = u64>) -> BTreeMap<u64
         .collect();
     assert!(violated.is_empty(), "{scenario:?}:\n{}", violated.join("\n"));
     assert_eq!(outcomes.len(), seeds.len(), "some seeds have no result");
+
     outcomes
 }
 
@@ -172,6 +179,7 @@ fn print_summary(name: &str, outcomes: &BTreeMap<u64, Outcome>, wall: std::time:
     let sum = |of: fn(&Outcome) -> u64| outcomes.values().map(of).sum::<u64>();
     let mut recovered: Vec<u64> = outcomes.values().map(|outcome| outcome.recovered_ms).collect();
     recovered.sort_unstable();
+
     // Written to standard error, because the test harness hides the output of successful tests.
     let printed = writeln!(
         std::io::stderr(),
@@ -213,17 +221,21 @@ fn the_same_seed_gives_the_same_run_in_one_process_and_in_two() {
     for folder in &folders {
         run_child(Scenario::Faults, None, seeds, Some(&folder.path().display().to_string()));
     }
+
     for (run, seed) in seeds.iter().enumerate() {
         let [here, there] = folders.each_ref().map(|folder| {
             let path = folder.path().join(format!("{seed}-{run}"));
             String::from_utf8(RealDisk.read(&path).expect("its events")).expect("text")
         });
+
         let again = folders[0].path().join(format!("{seed}-{}", run ^ 1));
         let again = String::from_utf8(RealDisk.read(&again).expect("its events")).expect("text");
         assert!(here.lines().count() > 300, "{} events", here.lines().count());
+
         for (number, (a, b)) in here.lines().zip(there.lines()).enumerate() {
             assert_eq!(a, b, "line {number} of seed {seed} in two processes");
         }
+
         assert_eq!(here, there);
         assert_eq!(here, again, "seed {seed} twice in one process");
     }
@@ -244,6 +256,7 @@ fn every_planted_bug_is_found() {
             });
         }
     });
+
     for (bug, first) in found.into_inner() {
         let (seed, violation) = first.unwrap_or_else(|| panic!("{bug:?} was not found by {BUG_SEEDS} seeds"));
         let violation: String = violation.chars().take(100).collect();

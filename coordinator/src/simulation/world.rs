@@ -113,18 +113,22 @@ impl World<'_> {
         let shared = Shared::new(seed, coordinators, events.clone(), bug == Some(Bug::StaleRead));
         let mut sim = simulator(seed);
         let mut hosts = BTreeMap::new();
+
         for id in 1..=coordinators {
             let starts_outdated = faults && outdated(seed) == Some(id);
             let host = Host::new(id, seed, starts_outdated, bug, events.clone(), shared.machines.clone());
             hosts.insert(id, host.clone());
             sim.host(name(id), move || host.clone().run());
         }
+
         sim.client("boot", bootstrap(coordinators));
         for number in 1..=CLIENT_COUNT {
             sim.client(format!("c{number}"), Client::new(number, shared.clone()).run());
         }
+
         let mut planned_faults = if faults { plan(seed, coordinators, SAFETY_MS) } else { Vec::new() };
         planned_faults.reverse();
+
         let phase = if faults { Phase::Safety } else { Phase::BeforeLoss };
         let random = SeededRandom::new(seed ^ 0xd15c);
         Self {
@@ -167,12 +171,14 @@ impl World<'_> {
             self.end_faults(now);
             self.begin_faults(now);
             self.restart(now)?;
+
             if now >= next_check {
                 next_check = now + CHECK_INTERVAL_MS;
                 self.check_replicas(now)?;
                 self.advance_phase(now)?;
             }
         }
+
         Ok(())
     }
 
@@ -181,12 +187,14 @@ impl World<'_> {
         for host in self.hosts.values() {
             self.checker.check_replica(host, now)?;
         }
+
         match self.checker.last_leader() {
             Some((term, leader)) if before != Some((term, leader)) => {
                 self.log(&format!("{} leads in term {term}", name(leader)));
             }
             _ => {}
         }
+
         Ok(())
     }
 }
@@ -211,5 +219,6 @@ async fn bootstrap(coordinators: u64) -> turmoil::Result {
     while !matches!(timeout(Duration::from_secs(1), client.bootstrap(request.clone())).await, Ok(Ok(_))) {
         sleep(Duration::from_millis(20)).await;
     }
+
     Ok(())
 }

@@ -64,6 +64,7 @@ impl Cluster {
         for id in 1..=count {
             cluster.start_one(id).await;
         }
+
         cluster
     }
 
@@ -104,6 +105,7 @@ impl Cluster {
         for id in 1..=count {
             cluster.start_one(id).await;
         }
+
         cluster.bootstrap().await
     }
 
@@ -128,10 +130,12 @@ impl Cluster {
             let [grpc, raft] = [0, 1].map(|port: usize| drawn[port].to_string());
             self.ports.insert(id, Addresses { grpc, raft, http: drawn[2], api: None });
         }
+
         let config = self.config(id);
         let coordinator =
             CoordinatorServer::start(config, self.env.clone(), metrics()).await.expect("a start");
         let (stop, stopped) = oneshot::channel();
+
         let addresses = coordinator.addresses().clone();
         let raft = coordinator.raft().clone();
         let routing = coordinator.routing().clone();
@@ -259,6 +263,7 @@ pub(crate) fn with_causes(error: &CoordinatorError) -> String {
         text += &format!(": {cause}");
         source = cause.source();
     }
+
     text
 }
 

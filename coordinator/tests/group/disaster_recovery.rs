@@ -100,28 +100,35 @@ async fn a_survivor_of_a_lost_majority_begins_a_new_incarnation_and_members_of_t
     let mut cluster = Cluster::bootstrapped(3).await;
     write(&cluster, 1, "kept").await;
     cluster.wait_for_agreement().await;
+
     for id in 1..=3 {
         cluster.stop(id).await;
     }
+
     let survivor = {
         let offline = offline(&cluster, 1);
         let survivor = offline.survivor().await.expect("a survivor");
         assert_eq!(survivor.voters.len(), 3);
         offline.recover(survivor).await.expect("a recovery")
     };
+
     cluster.start_one(1).await;
     write(&cluster, 1, "after").await;
     assert_eq!(models(&cluster, 1), ["after", "kept"]);
     assert_eq!(incarnation(&cluster, 1), Some(survivor.incarnation));
+
     // The other two still are a majority of the earlier incarnation.
     for id in 2..=3 {
         cluster.start_one(id).await;
     }
+
     for id in 2..=3 {
         let error = cluster.wait_for_exit(id).await;
         assert!(matches!(error, CoordinatorError::Overtaken { .. }), "{error}");
     }
+
     assert_eq!(cluster.leader().await, 1);
+
     eventually("the survivor as the only member", || async {
         let members = cluster.running[&1].raft.status().members;
         (members.len() == 1).then_some(())
@@ -133,12 +140,14 @@ async fn a_survivor_of_a_lost_majority_begins_a_new_incarnation_and_members_of_t
 async fn an_unfinished_recovery_does_not_start_and_the_same_command_finishes_it() {
     let mut cluster = Cluster::bootstrapped(1).await;
     write(&cluster, 1, "kept").await;
+
     let bytes = backup(&cluster, 1).await;
     cluster.stop(1).await;
     let folder = cluster.folder.path().join("1");
     for (name, bytes) in [("recovery.backup", bytes.as_slice()), ("being-made", b"")] {
         cluster.env.disk.write_durably(&folder.join(name), bytes).expect("a write");
     }
+
     let started = helixflow_coordinator::CoordinatorServer::start(
         cluster.config(1),
         cluster.env.clone(),
@@ -147,6 +156,7 @@ async fn an_unfinished_recovery_does_not_start_and_the_same_command_finishes_it(
     .await;
     let refused = started.err().map(|error| error.to_string()).unwrap_or_default();
     assert!(refused.contains("interrupted: give the same command again"), "{refused}");
+
     let again = offline(&cluster, 1);
     let survivor = again.survivor().await.expect("what was kept");
     again.recover(survivor).await.expect("a recovery");

@@ -42,5 +42,6 @@ async fn a_leader_that_has_stopped_is_replaced_before_its_lease_ends() {
     cluster.stop(old).await;
     let new = cluster.leader().await;
     assert_ne!(new, old);
+
     write(&cluster, new, "after").await;
 }

@@ -23,9 +23,11 @@ async fn a_full_disk_refuses_writes_until_there_is_space_again() {
     cluster.client(1).bootstrap(cluster.bootstrap_request()).await.expect("a bootstrap");
     put(&cluster, "before").await.expect("a write");
     disk.set_faults(DiskFaults { full: true, ..DiskFaults::default() });
+
     let refused = eventually("a refusal", async || put(&cluster, "meanwhile").await.err()).await;
     assert_eq!(refused.code(), Code::ResourceExhausted);
     assert_eq!(Reason::of(&refused).as_deref(), Some("DISK_LOW"), "{refused}");
+
     let read = GetTenantRequest { tenant: "acme".to_owned(), ..Default::default() };
     cluster.client(1).get_tenant(read).await.expect("a confirmed read");
     disk.set_faults(DiskFaults::default());

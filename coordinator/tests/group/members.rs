@@ -23,6 +23,7 @@ async fn add(
     while let Some(step) = steps.message().await? {
         last = Some(step);
     }
+
     Ok(last.expect("at least one step"))
 }
 
@@ -59,19 +60,24 @@ async fn a_coordinator_can_be_added_at_any_member_and_a_repetition_changes_nothi
     let at = if at == 4 { 1 } else { at };
     let done = add(&cluster, at, &raft(&cluster, 4), false).await.expect("an addition");
     assert!(done.done && done.role == "voter", "{done:?}");
+
     let term = cluster.running[&1].raft.status().term;
     cluster.wait_for_agreement().await;
+
     let changed = || cluster.running[&1].raft.state().borrow().changed();
     let before = changed();
     for at in 1..=4 {
         let again = add(&cluster, at, &raft(&cluster, 4), false).await.expect("the same addition");
         assert!(again.done && again.role == "voter", "{again:?}");
     }
+
     assert_eq!(changed(), before);
+
     let voters = |list: &ListCoordinatorsResponse| roles(list).iter().filter(|(_, r)| *r == "voter").count();
     let list = list(&cluster, 4).await;
     assert_eq!((list.members.len(), voters(&list)), (4, 3), "{list:?}");
     assert!(list.members.iter().all(|m| m.matched_index.is_some() && m.heard_age_ms.is_some()), "{list:?}");
+
     write(&cluster, 4, "m").await;
     assert_eq!(cluster.running[&1].raft.status().term, term, "there was an election");
 }
@@ -82,12 +88,15 @@ async fn an_observer_follows_the_log_and_never_votes() {
     let done = add(&cluster, 1, &raft(&cluster, 2), true).await.expect("an addition");
     assert_eq!(done.role, "observer");
     assert_eq!(roles(&list(&cluster, 2).await), [(1, "leader"), (2, "observer")]);
+
     write(&cluster, 2, "m").await;
     cluster.wait_for_agreement().await;
     let refused = cluster.client(1).transfer_leader(TransferLeaderRequest { to: 2 }).await;
     assert!(refused.is_err_and(|status| status.message().contains("cannot lead now")));
+
     // It becomes a voter when it is asked to.
     assert_eq!(add(&cluster, 2, &raft(&cluster, 2), false).await.expect("a promotion").role, "voter");
+
     let demoted = add(&cluster, 1, &raft(&cluster, 2), true).await.expect_err("a refusal");
     assert!(demoted.message().contains("is a voter: remove it"), "{demoted}");
 }
@@ -117,9 +126,11 @@ async fn a_leader_transfers_leadership_before_it_is_removed() {
     let leader = cluster.leader().await;
     let other = cluster.follower().await;
     assert!(remove(&cluster, other, leader).await.expect("a removal"));
+
     let list = list(&cluster, other).await;
     assert_eq!(list.members.len(), 2, "{list:?}");
     assert_ne!(list.leader, leader);
+
     write(&cluster, other, "m").await;
 }
 
@@ -128,11 +139,13 @@ async fn a_removal_that_would_end_the_quorum_is_refused() {
     let mut cluster = Cluster::bootstrapped(3).await;
     let dead = cluster.follower().await;
     cluster.stop(dead).await;
+
     let leader = cluster.leader().await;
     let alive = *cluster.running.keys().find(|id| **id != leader).expect("a follower");
     let refused = remove(&cluster, leader, alive).await.expect_err("a refusal");
     assert!(refused.message().contains("only 1 of 2 voters"), "{refused}");
     assert!(remove(&cluster, leader, dead).await.expect("a removal of the stopped one"));
+
     let single = Cluster::bootstrapped(1).await;
     single.leader().await;
     let last = remove(&single, 1, 1).await.expect_err("a refusal");
@@ -144,12 +157,15 @@ async fn a_coordinator_with_another_log_is_refused_before_anything_is_written() 
     let mut cluster = Cluster::bootstrapped(1).await;
     cluster.leader().await;
     cluster.start_one(2).await;
+
     let other = BootstrapRequest { raft: vec![raft(&cluster, 2)] };
     cluster.client(2).bootstrap(other).await.expect("a group of its own");
+
     let coordinators = || cluster.running[&1].raft.state().borrow().coordinators().clone();
     let before = coordinators();
     let foreign = add(&cluster, 1, &raft(&cluster, 2), false).await.expect_err("a refusal");
     assert!(foreign.message().contains("has the log of another group"), "{foreign}");
+
     let missing = add(&cluster, 1, "127.0.0.1:1", false).await.expect_err("a refusal");
     assert!(missing.message().contains("no coordinator of this cluster answers"), "{missing}");
     assert_eq!(coordinators(), before);
@@ -162,12 +178,15 @@ async fn leadership_is_transferred_to_the_named_coordinator_or_to_any_other() {
     let transfer = async |at, to| {
         cluster.client(at).transfer_leader(TransferLeaderRequest { to }).await.map(|r| r.into_inner().leader)
     };
+
     let to = old % 3 + 1;
     let at = to % 3 + 1;
     assert_eq!(transfer(at, to).await.expect("a transfer"), to);
     assert_eq!(transfer(at, to).await.expect("the same transfer"), to);
+
     let third = transfer(old, 0).await.expect("a transfer");
     assert_ne!(third, to);
+
     write(&cluster, at, "m").await;
     let missing = transfer(at, 9).await.expect_err("a refusal");
     assert!(missing.message().contains("coordinator-9 is not a member"), "{missing}");
@@ -180,6 +199,7 @@ async fn a_member_that_restarts_with_other_addresses_is_updated_in_the_group() {
     cluster.stop(moved).await;
     cluster.forget_ports(moved);
     cluster.start_one(moved).await;
+
     let now = cluster.running[&moved].addresses.clone();
     let leader = cluster.leader().await;
     eventually("the new addresses", || async {
@@ -188,6 +208,7 @@ async fn a_member_that_restarts_with_other_addresses_is_updated_in_the_group() {
         (member.raft == now.raft && member.grpc == now.grpc).then_some(())
     })
     .await;
+
     write(&cluster, moved, "m").await;
     cluster.wait_for_agreement().await;
 }
@@ -197,13 +218,16 @@ async fn a_group_in_two_regions_gets_a_warning_with_the_remedy() {
     let mut cluster = Cluster::start(1).await;
     cluster.set_region(2, "us-1");
     cluster.set_region(3, "us-1");
+
     for id in 2..=3 {
         cluster.start_one(id).await;
     }
+
     cluster.client(1).bootstrap(cluster.bootstrap_request()).await.expect("a bootstrap");
     cluster.wait_for_agreement().await;
     let warnings = list(&cluster, 1).await.warnings;
     assert!(warnings.iter().any(|w| w.contains("region us-1") && w.contains("witness")), "{warnings:?}");
+
     let status =
         cluster.client(3).status(helixflow_proto::v1::StatusRequest::default()).await.expect("a status");
     assert_eq!(status.into_inner().warnings, warnings);
@@ -218,6 +242,7 @@ async fn preferred_leader_regions_keep_their_order_and_are_unique() {
     };
     prefer(&["us-1", "eu-1"]).await.expect("an order");
     assert_eq!(list(&cluster, 1).await.leader_regions, ["us-1", "eu-1"]);
+
     for bad in [&["eu-1", "eu-1"][..], &["eu 1"]] {
         let refused = prefer(bad).await.expect_err("a refusal");
         assert_eq!(Reason::of(&refused).as_deref(), Some("INVALID_PARAMETER"), "{bad:?}");
@@ -261,6 +286,7 @@ async fn a_member_whose_disk_was_wiped_warns_of_it() {
     cluster.stop(wiped).await;
     std::fs::remove_dir_all(cluster.folder.path().join(wiped.to_string())).expect("its folder");
     cluster.start_one(wiped).await;
+
     eventually("a warning", async || {
         let warnings = list(&cluster, wiped).await.warnings;
         warnings.iter().any(|warning| warning.contains("its data was replaced; remove it")).then_some(())

@@ -60,6 +60,7 @@ async fn report(cluster: &Cluster, to: u64, reports: Vec<NodeReport>) -> Vec<u64
         send.send(report).await.expect("an open stream");
         acknowledged.extend(acks.message().await.expect("an answer").map(|ack| ack.sequence));
     }
+
     acknowledged
 }
 
@@ -88,6 +89,7 @@ async fn the_same_node_gets_the_same_id_wherever_it_joins() {
     let first = join(&cluster, 1, &a).await;
     assert_ne!(join(&cluster, 2, &b).await, first);
     assert_eq!(join(&cluster, 3, &a).await, first);
+
     let bad = JoinNodeRequest { uuid: "1234".to_owned(), ..JoinNodeRequest::default() };
     let refused = cluster.client(1).join_node(bad).await.expect_err("a bad uuid");
     assert_eq!(refused.code(), tonic::Code::InvalidArgument);
@@ -118,24 +120,30 @@ async fn a_node_that_reports_gets_a_replica_and_its_desired_state_at_once() {
     let mut updates = watch(&cluster, cluster.follower().await, node).await;
     let first = updates.message().await.expect("an update").expect("an open stream");
     assert_eq!((first.assignments.len(), first.incarnation), (0, 1));
+
     for id in 1..=3 {
         let late = |sequence| NodeReport { age_ms: 1_500, ..idle(node, sequence) };
         assert_eq!(report(&cluster, id, vec![late(1), late(2)]).await, [1, 2]);
     }
+
     cluster
         .client(2)
         .add_model(AddModelRequest { model: Some(model("m")), ..Default::default() })
         .await
         .expect("a model");
+
     let mut second = updates.message().await.expect("an update").expect("an open stream");
+
     // The model's weights may be announced before its replica is placed.
     if second.assignments.is_empty() {
         assert_ne!(second.standby, first.standby);
         second = updates.message().await.expect("an update").expect("an open stream");
     }
+
     let [assignment] = &second.assignments[..] else { panic!("{second:?}") };
     assert_eq!((assignment.first_layer, assignment.end_layer), (0, 4));
     assert_eq!(assignment.model.as_ref().map(|m| m.id.as_str()), Some("m"));
+
     // Only the watched coordinator is known to have applied the placement.
     let confirmed = StatusRequest { consistency: Consistency::Confirmed.into() };
     let status = cluster.client(3).status(confirmed).await.expect("a status").into_inner();
@@ -152,6 +160,7 @@ async fn a_node_that_nobody_can_connect_to_is_shown_as_that_and_gets_no_replica(
     let cluster = Cluster::bootstrapped(1).await;
     let node = join(&cluster, 1, &"1".repeat(32)).await;
     write(&cluster, 1, "m").await;
+
     let closed = pick_free_ports(&cluster.env, 1).expect("a port")[0].to_string();
     let status = eventually("a shortfall", || async {
         let report_of_node = NodeReport { advertise: closed.clone(), ..idle(node, 1) };
@@ -163,6 +172,7 @@ async fn a_node_that_nobody_can_connect_to_is_shown_as_that_and_gets_no_replica(
     .await;
     assert_eq!((status.nodes[0].health.as_str(), status.models[0].replicas.len()), ("unreachable", 0));
     assert!(status.warnings.iter().any(|warning| warning.contains("correct grpc.advertise")));
+
     report(&cluster, 1, vec![idle(node, 2)]).await;
     eventually("a replica", || async {
         report(&cluster, 1, vec![idle(node, 3)]).await;
@@ -178,17 +188,20 @@ async fn a_replica_that_failed_is_placed_elsewhere() {
     for node in nodes {
         report(&cluster, 1, vec![idle(node, 1)]).await;
     }
+
     cluster
         .client(1)
         .add_model(AddModelRequest { model: Some(model("m")), ..Default::default() })
         .await
         .expect("a model");
+
     let placed_on = || async {
         let state = cluster.running[&1].raft.state();
         let state = state.borrow();
         let (id, replica) = state.replicas().iter().next()?;
         Some((Fence { replica: *id, generation: replica.generation }, replica.head()?.0))
     };
+
     let (fence, node) = eventually("a replica", placed_on).await;
     let failed = ReplicaReport {
         fence: Some(fence.into()),
@@ -199,6 +212,7 @@ async fn a_replica_that_failed_is_placed_elsewhere() {
         ..ReplicaReport::default()
     };
     report(&cluster, 1, vec![NodeReport { replicas: vec![failed], ..idle(node, 2) }]).await;
+
     eventually("a replica on the other node", || async {
         placed_on().await.filter(|(_, elsewhere)| *elsewhere != node)
     })
@@ -216,6 +230,7 @@ async fn every_coordinator_shows_the_shortfalls_of_the_leaders_plan() {
         .add_model(AddModelRequest { model: Some(spec), ..Default::default() })
         .await
         .expect("a model");
+
     for id in 1..=3 {
         eventually("the shortfall of the leader's plan", || async {
             // Only the leader knows that the node is live: the others would find no live node.
@@ -233,11 +248,13 @@ async fn a_coordinator_that_cannot_ask_the_leader_warns_that_shortfalls_are_unkn
     let mut cluster = Cluster::bootstrapped(3).await;
     cluster.wait_for_agreement().await;
     let left = cluster.follower().await;
+
     // It stops first: while two coordinators run, it could win an election, and would then have a plan of its own.
     cluster.stop(left).await;
     for id in (1..=3).filter(|id| *id != left) {
         cluster.stop(id).await;
     }
+
     cluster.start_one(left).await;
     let status = cluster.client(left).status(StatusRequest::default()).await.expect("a status").into_inner();
     let unknown = |warning: &String| warning.contains("missing replicas are unknown");
@@ -254,12 +271,14 @@ fn ready(node: u64, sequence: u64, fence: Fence, band: Band) -> NodeReport {
         weight_permille: 1000,
         ..BoardStanding::default()
     };
+
     let gpu = BoardReport {
         board: format!("simulated-{node}"),
         kind: DeviceKind::Simulated.into(),
         standing: Some(assessment),
         ..BoardReport::default()
     };
+
     let replica = ReplicaReport {
         fence: Some(fence.into()),
         model: "m".to_owned(),
@@ -301,12 +320,14 @@ async fn a_gpu_that_turns_critical_gets_no_further_request() {
     for node in nodes {
         report(&cluster, 1, vec![idle(node, 1)]).await;
     }
+
     let spec = ModelSpec { replicas: 2, ..model("m") };
     cluster
         .client(1)
         .add_model(AddModelRequest { model: Some(spec), ..Default::default() })
         .await
         .expect("a model");
+
     let placed = || async {
         let state = cluster.running[&1].raft.state();
         let state = state.borrow();
@@ -316,11 +337,13 @@ async fn a_gpu_that_turns_critical_gets_no_further_request() {
         let placed: BTreeMap<u64, Fence> = state.replicas().iter().filter_map(of).collect();
         (placed.len() == nodes.len()).then_some(placed)
     };
+
     let placed = eventually("two replicas", placed).await;
     let ready_report = |node, sequence, band| ready(node, sequence, placed[&node], band);
     for node in nodes {
         report(&cluster, 1, vec![ready_report(node, 2, Band::Cool)]).await;
     }
+
     eventually("picks of both nodes", || async { (picked(&cluster).len() == 2).then_some(()) }).await;
     let [hot, cool] = nodes;
     report(&cluster, 1, vec![ready_report(hot, 3, Band::Critical)]).await;

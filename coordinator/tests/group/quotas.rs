@@ -37,9 +37,11 @@ async fn set_quota(cluster: &Cluster, quota: Quota) {
     let tenant = || "acme".to_owned();
     let put = PutTenantRequest { tenant: tenant(), ..Default::default() };
     client.put_tenant(put).await.expect("a tenant");
+
     let sha256 = digest(&SHA256, SECRET.as_bytes()).as_ref().to_vec();
     let key = PutKeyRequest { id: "k".to_owned(), tenant: tenant(), sha256, ..Default::default() };
     client.put_key(key).await.expect("a key");
+
     let quotas = Some(TenantQuotas { tenant: Some(quota), ..Default::default() });
     client.set_quotas(SetQuotasRequest { tenant: tenant(), quotas }).await.expect("a quota");
     cluster.wait_for_agreement().await;
@@ -55,6 +57,7 @@ async fn send(client: &mut InferenceServiceClient<Channel>) -> Result<(), Status
     let mut request =
         Request::new(GenerateRequest { model: "none".to_owned(), prompt, ..Default::default() });
     request.metadata_mut().insert("authorization", format!("Bearer {SECRET}").parse().expect("ASCII"));
+
     let refusal = client.generate(request).await.expect_err("there is no such model");
     match Reason::of(&refusal).as_deref() {
         Some("UNKNOWN_MODEL") => Ok(()),
@@ -87,9 +90,11 @@ async fn hammer(cluster: &Cluster, may_end: Arc<AtomicBool>) -> u32 {
             }
         });
     }
+
     while let Some(ended) = clients.join_next().await {
         ended.expect("a client without a panic");
     }
+
     admitted.load(Relaxed)
 }
 
@@ -102,11 +107,14 @@ async fn clients_of_all_coordinators_together_get_exactly_their_quota() {
     let cluster = Cluster::bootstrapped(3).await;
     set_quota(&cluster, requests(1000)).await;
     assert_eq!(hammer_until_refused(&cluster).await, 1000);
+
     let refusal = send(&mut inference(&cluster, 2)).await.expect_err("nothing is left");
     let wait = retry_after(&refusal).expect("a time to wait");
     assert!(wait > Duration::from_secs(20) && wait <= Duration::from_secs(61), "{wait:?}");
+
     let failure = refusal.get_details_quota_failure().expect("the quota");
     assert_eq!(failure.violations[0].subject, "tenant acme");
+
     let header = |name| refusal.metadata().get(name).and_then(|value| value.to_str().ok());
     assert_eq!(header("x-ratelimit-limit-requests"), Some("1000"));
     assert_eq!(header("x-ratelimit-remaining-requests"), Some("0"));
@@ -117,9 +125,11 @@ async fn a_new_leader_knows_what_was_used() {
     let mut cluster = Cluster::bootstrapped(3).await;
     set_quota(&cluster, requests(300)).await;
     assert_eq!(hammer_until_refused(&cluster).await, 300);
+
     let leader = cluster.leader().await;
     cluster.stop(leader).await;
     cluster.leader().await;
+
     let mut later = 0;
     for id in cluster.running.keys() {
         let mut client = inference(&cluster, *id);
@@ -127,6 +137,7 @@ async fn a_new_leader_knows_what_was_used() {
             later += 1;
         }
     }
+
     assert_eq!(later, 0);
 }
 
@@ -153,9 +164,11 @@ async fn a_master_with_sentinels_counts_exactly_and_may_fail() {
     let cluster = with_redis(&redis, OnRedisFailure::Shares).await;
     set_quota(&cluster, requests(1000)).await;
     assert_eq!(hammer_until_refused(&cluster).await, 1000);
+
     set_quota(&cluster, requests(3000)).await;
     let more = hammer_through_a_failover(&cluster, &mut redis).await;
     eprintln!("through a failover {more} requests were admitted, of a quota with 2000 left");
+
     // The leader does not know yet what the others have admitted since their last reports, half a second ago.
     assert!((1980..=2600).contains(&more), "{more}");
 }
@@ -166,9 +179,11 @@ async fn a_redis_cluster_counts_exactly_and_may_lose_a_master() {
     let cluster = with_redis(&redis, OnRedisFailure::Closed).await;
     set_quota(&cluster, requests(1000)).await;
     assert_eq!(hammer_until_refused(&cluster).await, 1000);
+
     set_quota(&cluster, requests(3000)).await;
     let more = hammer_through_a_failover(&cluster, &mut redis).await;
     eprintln!("through a failover {more} requests were admitted, of a quota with 2000 left");
+
     // What the master had not replicated is forgotten.
     assert!((1980..=2100).contains(&more), "{more}");
 }
@@ -188,9 +203,11 @@ async fn admitted_in_two_minutes(cluster: &Cluster) -> Vec<(Duration, Duration)>
                 }
                 sleep(Duration::from_millis(100)).await;
             }
+
             admitted
         });
     }
+
     clients.join_all().await.concat()
 }
 
@@ -203,6 +220,7 @@ async fn expect_exact_minutes(cluster: Cluster) -> (usize, usize) {
     };
     let most = times.iter().map(|(sent, _)| in_minute_since(*sent)).max().unwrap_or(0);
     assert!(most <= 1010 && (2970..=3030).contains(&times.len()), "{most} of {}", times.len());
+
     (most, times.len())
 }
 
@@ -216,6 +234,7 @@ async fn no_minute_has_more_than_the_quota() {
         expect_exact_minutes(with_redis(&sentinels, OnRedisFailure::Closed).await),
         expect_exact_minutes(with_redis(&masters, OnRedisFailure::Closed).await),
     );
+
     eprintln!(
         "most requests in a minute, and all, counted by coordinators, Redis, Redis Cluster: {counted:?}"
     );

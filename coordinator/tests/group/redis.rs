@@ -37,12 +37,14 @@ impl Server {
     async fn start(folder: &Path, port: u16, options: &[&str]) -> Self {
         let dir = folder.join(port.to_string());
         std::fs::create_dir(&dir).expect("a folder");
+
         let text = format!(
             "port {port}\nbind 127.0.0.1\ndir {}\nsave \"\"\nrepl-diskless-sync-delay 0\n",
             dir.display()
         );
         let config = dir.join("redis.conf");
         Env::real().disk.write_durably(&config, text.as_bytes()).expect("a configuration");
+
         let mut command = Command::new(program("redis-server"));
         let process = command.arg(config).args(options).stdout(Stdio::null()).spawn().expect("redis-server");
         let server = Self { port, process };
@@ -93,6 +95,7 @@ impl Redis {
             Server::start(folder.path(), ports[0], &[]).await,
             Server::start(folder.path(), ports[1], &["--replicaof", "127.0.0.1", &master]).await,
         ];
+
         let mut sentinels = Vec::new();
         for port in &ports[2..] {
             sentinels.push(Server::start(folder.path(), *port, &["--sentinel"]).await);
@@ -100,6 +103,7 @@ impl Redis {
             let silence = FAILOVER_AFTER_MS.to_string();
             let _ = ask(*port, &["sentinel", "set", "main", "down-after-milliseconds", &silence]);
         }
+
         let redis = Self { servers, sentinels, _folder: folder };
         eventually("a group of Sentinels", async || {
             let knows_all = |sentinel: &Server| {
@@ -113,6 +117,7 @@ impl Redis {
             redis.sentinels.iter().all(knows_all).then_some(())
         })
         .await;
+
         wait_for_replicas(&redis.servers).await;
         redis
     }
@@ -129,6 +134,7 @@ impl Redis {
                 ["--cluster-enabled", "yes", "--cluster-port", &bus, "--cluster-node-timeout", &timeout];
             servers.push(Server::start(folder.path(), port[0], &options).await);
         }
+
         let addresses: Vec<String> =
             servers.iter().map(|server| format!("127.0.0.1:{}", server.port)).collect();
         let mut create = vec!["--cluster", "create"];
@@ -136,12 +142,14 @@ impl Redis {
         create.extend(["--cluster-replicas", "1", "--cluster-yes"]);
         let said = ask(servers[0].port, &create);
         assert!(said.contains("All 16384 slots covered"), "{said}");
+
         let redis = Self { servers, sentinels: Vec::new(), _folder: folder };
         eventually("a cluster of Redis", async || {
             let info = |server: &Server| ask(server.port, &["cluster", "info"]);
             redis.servers.iter().all(|server| info(server).contains("cluster_state:ok")).then_some(())
         })
         .await;
+
         wait_for_replicas(&redis.servers).await;
         redis
     }
@@ -176,6 +184,7 @@ impl Redis {
             (self.servers.iter().filter(leads).count() == masters).then_some(())
         })
         .await;
+
         // Every coordinator has to notice it.
         sleep(Duration::from_secs(1)).await;
     }

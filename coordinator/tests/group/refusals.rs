@@ -25,6 +25,7 @@ async fn a_caller_of_another_cluster_is_refused_on_the_raft_port() {
     let channel = cluster.channel(&cluster.running[&1].addresses.raft);
     let without_hello = RaftServiceClient::new(channel.clone()).describe(DescribeRequest::default()).await;
     assert_eq!(without_hello.err().and_then(|e| Reason::of(&e)).as_deref(), Some("PROTOCOL_MISMATCH"));
+
     let client_of = |cluster: &str| {
         let hello = Hello::new(ClusterId::new(cluster).expect("a valid name"));
         RaftServiceClient::new(HelloClient::new(channel.clone(), hello))
@@ -41,6 +42,7 @@ async fn a_frame_for_another_coordinator_or_another_disk_is_refused() {
     let channel = cluster.channel(&cluster.running[&1].addresses.raft);
     let mut client = RaftServiceClient::new(HelloClient::new(channel, hello));
     let disk = client.describe(DescribeRequest::default()).await.expect("an answer").into_inner().disk;
+
     let frame =
         |to, to_disk: Vec<u8>| RaftFrame { from: 2, to, to_disk: to_disk.into(), ..RaftFrame::default() };
     for (frame, expected) in [
@@ -57,11 +59,13 @@ async fn a_data_directory_or_port_in_use_is_named() {
     let mut cluster = Cluster::start(1).await;
     let folder = start_error(&cluster, 1).await;
     assert!(folder.contains("is in use by another process"), "{folder}");
+
     let mut config = cluster.config(1);
     config.data_dir = cluster.folder.path().join("another");
     let started = CoordinatorServer::start(config, cluster.env.clone(), metrics()).await;
     let Err(CoordinatorError::Bind { key, address, .. }) = started else { panic!("the port was free") };
     assert_eq!((key, address.to_string()), ("grpc.listen", cluster.running[&1].addresses.grpc.clone()));
+
     cluster.stop(1).await;
     cluster.start_one(1).await;
 }
@@ -71,10 +75,12 @@ async fn the_data_directory_of_another_coordinator_is_refused() {
     let mut cluster = Cluster::start(2).await;
     cluster.stop(1).await;
     cluster.stop(2).await;
+
     let from = cluster.folder.path().join("1");
     let to = cluster.folder.path().join("2");
     let log = cluster.env.disk.read(&from.join(SEGMENT)).expect("a log");
     cluster.env.disk.write_durably(&to.join(SEGMENT), &log).expect("a copy");
+
     let refused = start_error(&cluster, 2).await;
     assert!(refused.contains("belongs to coordinator-1 of cluster alpha"), "{refused}");
 }
@@ -83,16 +89,22 @@ async fn the_data_directory_of_another_coordinator_is_refused() {
 async fn a_damaged_log_and_a_damaged_snapshot_are_refused() {
     let mut cluster = Cluster::start(1).await;
     cluster.stop(1).await;
+
     let folder = cluster.folder.path().join("1");
     cluster.env.disk.write_durably(&folder.join("snapshot"), b"not a snapshot").expect("a write");
+
     let snapshot = start_error(&cluster, 1).await;
     assert!(snapshot.contains("the snapshot") && snapshot.contains("is damaged"), "{snapshot}");
+
     cluster.env.disk.remove_file(&folder.join("snapshot")).expect("a removal");
     cluster.env.disk.write_durably(&folder.join("raft.redb"), b"of an earlier build").expect("a write");
+
     let earlier = start_error(&cluster, 1).await;
     assert!(earlier.contains("is the log of an earlier build"), "{earlier}");
+
     cluster.env.disk.remove_file(&folder.join("raft.redb")).expect("a removal");
     cluster.env.disk.write_durably(&folder.join(SEGMENT), b"not a log").expect("a write");
+
     let log = start_error(&cluster, 1).await;
     assert!(log.contains("the Raft log") && log.contains("is damaged"), "{log}");
 }
@@ -104,6 +116,7 @@ async fn a_log_entry_of_an_unknown_version_stops_a_coordinator_with_an_error_tha
     let channel = cluster.channel(&cluster.running[&1].addresses.raft);
     let mut leader = RaftServiceClient::new(HelloClient::new(channel, hello));
     let disk = leader.describe(DescribeRequest::default()).await.expect("an answer").into_inner().disk;
+
     // An append request of version 2: the vote of coordinator-2 in term 9, nothing before, one entry, nothing committed.
     // The entry, the seventh of term 9, is two bytes of version 99.
     let vote = [9, 2, 1];
@@ -112,6 +125,7 @@ async fn a_log_entry_of_an_unknown_version_stops_a_coordinator_with_an_error_tha
     let frame = RaftFrame { from: 2, to: 1, body: body.into(), to_disk: disk.into() };
     let refused = leader.append(futures::stream::iter([frame])).await.err();
     assert_eq!(refused.and_then(|e| Reason::of(&e)).as_deref(), Some("DRAINING"));
+
     let error = cluster.wait_for_exit_text(1).await;
     for part in ["entry 7 of term 9", "has format 99, but this build reads 3", "use the build that wrote it"]
     {

@@ -51,6 +51,7 @@ impl Node {
             started_unix_ms: 0,
         };
         let id = cluster.client(at).join_node(request).await.expect("a join").into_inner().node;
+
         let report = NodeReport {
             node: id,
             region: region.to_owned(),
@@ -62,6 +63,7 @@ impl Node {
         let (report, reports) = watch::channel(report);
         let (targets, coordinators) = watch::channel(Vec::new());
         let updates = cluster.client(at).watch_node(WatchNodeRequest { node: id }).await.expect("a watch");
+
         let network = cluster.env.network.clone();
         let latest = report.clone();
         let task = tokio::spawn(async move {
@@ -70,12 +72,15 @@ impl Node {
             while let Ok(Some(desired)) = updates.message().await {
                 latest.send_modify(|report| report.replicas = ready(&desired));
                 links.retain(|address, _| desired.coordinators.contains(address));
+
                 for address in &desired.coordinators {
                     let link = || ReportTask::start(address.clone(), network.clone(), reports.clone());
                     links.entry(address.clone()).or_insert_with(link);
                 }
+
                 targets.send_replace(desired.coordinators);
             }
+
             // Without its coordinator it continues to report to the same targets.
             std::future::pending::<()>().await;
         });
@@ -111,16 +116,19 @@ impl ReportTask {
                 let sequence = Mutex::new(0);
                 let node = reports.clone();
                 let ticks = IntervalStream::new(tokio::time::interval(REPORT_INTERVAL));
+
                 // The stream outlives the task that opened it, so it must end with the node.
                 let ticks = ticks.take_while(move |_| node.has_changed().is_ok());
                 let stream = ticks.map(move |_| {
                     *sequence.lock() += 1;
                     NodeReport { sequence: *sequence.lock(), ..latest.borrow().clone() }
                 });
+
                 if let Ok(acks) = client.report(stream).await {
                     let mut acks = acks.into_inner();
                     while let Ok(Some(_)) = acks.message().await {}
                 }
+
                 sleep(REPORT_INTERVAL).await;
             }
         }))
@@ -215,8 +223,10 @@ async fn a_node_reports_to_its_own_region_and_gateways_elsewhere_route_by_digest
     let mut targets = node.coordinators.clone();
     targets.wait_for(|targets| !targets.is_empty()).await.expect("a desired state");
     assert_eq!(*targets.borrow(), own);
+
     add(&cluster, 3, None).await;
     wait_until_routable(&cluster, 3).await;
+
     let far = node_status(&cluster, 3, node.id).await.expect("a node");
     let gpu = &far.boards[0];
     let reading = gpu.reading.as_ref().expect("a reading");
@@ -235,12 +245,14 @@ async fn when_the_regional_reporter_stops_the_next_coordinator_takes_over() {
     cluster.stop(1).await;
     node.set_heat(Duty::NoNewShards, Band::Hot);
     wait_for_heat(&cluster, 3, node.id, Duty::NoNewShards, Band::Hot).await;
+
     eventually("a digest of the next reporter", || async {
         let known = node_status(&cluster, 3, node.id).await?;
         let assessment = known.boards.first()?.standing?;
         (assessment.band() == Band::Hot).then_some(())
     })
     .await;
+
     cluster.start_one(1).await;
     node.set_heat(Duty::Full, Band::Cool);
     wait_for_heat(&cluster, 1, node.id, Duty::Full, Band::Cool).await;
@@ -254,6 +266,7 @@ async fn a_silent_node_is_declared_lost_by_its_own_region() {
     for node in [&silent, &steady] {
         eventually("a digest", || async { node_status(&cluster, 3, node.id).await?.report_age_ms }).await;
     }
+
     let id = silent.id;
     drop(silent);
     eventually("a loss", || async {
@@ -269,9 +282,11 @@ async fn other_regions_take_over_from_one_that_is_lost_as_a_whole() {
     let lost = Node::join(&cluster, 2, "a", "us-1", Vec::new()).await;
     add(&cluster, 1, None).await;
     assert_eq!(eventually("a replica", || placed_on(&cluster, 1)).await, lost.id);
+
     let other = Node::join(&cluster, 1, "b", "eu-1", Vec::new()).await;
     drop(lost);
     cluster.stop(2).await;
+
     let region = |status: &helixflow_proto::v1::StatusResponse| {
         status
             .regions
@@ -279,16 +294,19 @@ async fn other_regions_take_over_from_one_that_is_lost_as_a_whole() {
             .find(|known| known.region == "us-1")
             .map(helixflow_proto::v1::RegionState::status)
     };
+
     eventually("the loss of the region", || async {
         let status = cluster.client(1).status(StatusRequest::default()).await.ok()?.into_inner();
         (region(&status) == Some(RegionStatus::Failed)).then_some(())
     })
     .await;
+
     eventually("a replica elsewhere", || async {
         placed_on(&cluster, 1).await.filter(|node| *node == other.id)
     })
     .await;
     cluster.start_one(2).await;
+
     eventually("the return of the region", || async {
         let status = cluster.client(1).status(StatusRequest::default()).await.ok()?.into_inner();
         (region(&status) == Some(RegionStatus::Returning)).then_some(())
@@ -305,6 +323,7 @@ async fn replicas_move_away_from_a_node_whose_gpus_drain() {
             Node::join(&cluster, 1, "b", "eu-1", Vec::new()).await,
         ];
         add(&cluster, 1, None).await;
+
         let at = eventually("a replica", || placed_on(&cluster, 1)).await;
         let hot = nodes.iter().find(|node| node.id == at).expect("one of the two");
         hot.set_heat(Duty::Drain, Band::Hot);
@@ -312,6 +331,7 @@ async fn replicas_move_away_from_a_node_whose_gpus_drain() {
             placed_on(&cluster, 1).await.filter(|node| *node != at)
         })
         .await;
+
         hot.set_heat(Duty::Full, Band::Cool);
         wait_for_heat(&cluster, 1, at, Duty::Full, Band::Cool).await;
         assert_ne!(placed_on(&cluster, 1).await, Some(at), "nothing moves back");
@@ -326,12 +346,14 @@ async fn a_model_that_requires_a_gpu_waits_until_there_is_one() {
     let requires =
         Requirements { vendors: vec![DeviceKind::Nvidia.into()], features: vec!["fp8".to_owned()] };
     add(&cluster, 1, Some(requires)).await;
+
     let shortfall = eventually("a shortfall", || async {
         let status = cluster.client(1).status(StatusRequest::default()).await.ok()?.into_inner();
         status.shortfalls.into_iter().find(|why| why.contains("of nvidia with fp8"))
     })
     .await;
     assert!(shortfall.contains("no other live node has one"), "{shortfall}");
+
     let nvidia = Node::join(&cluster, 1, "b", "eu-1", vec![gpu(DeviceKind::Nvidia)]).await;
     assert_eq!(eventually("a replica", || placed_on(&cluster, 1)).await, nvidia.id);
     assert_ne!(amd.id, nvidia.id);

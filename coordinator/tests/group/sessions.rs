@@ -33,6 +33,7 @@ async fn each_write_builds_on_the_previous_one_while_leaders_fail() {
     let clients: Vec<_> = (1..=3).map(|id| cluster.client(id)).collect();
     let writer = tokio::spawn(async move {
         let mut revision = 0;
+
         // Compare-and-set detects a write that was lost or applied twice.
         for sequence in 1..=300 {
             let request = PutTenantRequest {
@@ -43,15 +44,19 @@ async fn each_write_builds_on_the_previous_one_while_leaders_fail() {
             };
             revision = put(&clients, request).await;
         }
+
         revision
     });
+
     for _ in 0..2 {
         let leader = cluster.leader().await;
         cluster.stop(leader).await;
         cluster.start_one(leader).await;
     }
+
     let revision = writer.await.expect("every write");
     cluster.wait_for_agreement().await;
+
     let state = cluster.running[&1].raft.state().borrow().clone();
     let tenants: Vec<_> = state.tenants().values().cloned().collect();
     assert_eq!((tenants[0].display_name.as_str(), tenants[0].revision.0), ("300", revision));
@@ -68,14 +73,17 @@ async fn a_repeated_write_gets_the_same_answer_and_a_write_of_an_unknown_session
         expected_revision: None,
         write: Some(WriteId { session, sequence }),
     };
+
     let first = cluster.client(1).put_tenant(put(session, 1)).await.expect("a put").into_inner();
     for id in 1..=3 {
         let again = cluster.client(id).put_tenant(put(session, 1)).await.expect("the same").into_inner();
         assert_eq!(again, first);
     }
+
     let mut client = cluster.client(2);
     let unknown = client.put_tenant(put(session + 1000, 1)).await.expect_err("an unknown session");
     assert_eq!(Reason::of(&unknown).as_deref(), Some("SESSION_EXPIRED"), "{unknown}");
+
     let unnumbered = client.put_tenant(put(session, 0)).await.expect_err("no number");
     assert!(unnumbered.message().contains("a sequence from 1"), "{unnumbered}");
 }

@@ -21,6 +21,7 @@ async fn a_write_at_a_follower_is_applied_everywhere_and_a_repetition_changes_no
     let follower = cluster.follower().await;
     cluster.client(follower).add_model(request("first")).await.expect("a write");
     cluster.wait_for_agreement().await;
+
     let changed = cluster.running[&follower].raft.state().borrow().changed();
     cluster.client(follower).add_model(request("first")).await.expect("the same write");
     cluster.wait_for_agreement().await;
@@ -28,6 +29,7 @@ async fn a_write_at_a_follower_is_applied_everywhere_and_a_repetition_changes_no
         assert_eq!(models(&cluster, id), ["first"]);
         assert_eq!(cluster.running[&id].raft.state().borrow().changed(), changed);
     }
+
     let mut other = model("first");
     other.layers += 1;
     let differs = cluster
@@ -41,10 +43,13 @@ async fn a_write_at_a_follower_is_applied_everywhere_and_a_repetition_changes_no
 async fn a_new_leader_takes_over_and_the_old_one_catches_up() {
     let mut cluster = Cluster::bootstrapped(3).await;
     cluster.client(1).add_model(request("before")).await.expect("a write");
+
     let old = cluster.leader().await;
     cluster.stop(old).await;
+
     let new = cluster.leader().await;
     assert_ne!(new, old);
+
     let survivor = cluster.follower().await;
     cluster.client(survivor).add_model(request("after")).await.expect("a write under the new leader");
     cluster.start_one(old).await;
@@ -58,19 +63,23 @@ async fn all_coordinators_restart_from_disk_with_the_same_state() {
     for id in ["one", "two", "three"] {
         cluster.client(2).add_model(request(id)).await.expect("a write");
     }
+
     cluster.wait_for_agreement().await;
     let before = cluster.running[&1].raft.state().borrow().changed();
     for id in 1..=3 {
         cluster.stop(id).await;
     }
+
     for id in 1..=3 {
         cluster.start_one(id).await;
     }
+
     cluster.wait_for_agreement().await;
     for id in 1..=3 {
         assert_eq!(models(&cluster, id), ["one", "three", "two"]);
         assert_eq!(cluster.running[&id].raft.state().borrow().changed(), before);
     }
+
     cluster.client(3).add_model(request("four")).await.expect("a write after the restart");
 }
 
@@ -79,16 +88,19 @@ async fn without_a_quorum_nothing_is_written_and_the_known_state_is_still_served
     let mut cluster = Cluster::bootstrapped(3).await;
     cluster.client(1).add_model(request("known")).await.expect("a write");
     cluster.wait_for_agreement().await;
+
     // A leader that restarts may still append a write, and then cannot tell what becomes of it.
     let lone = cluster.follower().await;
     for id in 1..=3 {
         cluster.stop(id).await;
     }
+
     cluster.start_one(lone).await;
     eventually("the state before the restart", || async {
         (models(&cluster, lone) == ["known"]).then_some(())
     })
     .await;
+
     let refused = cluster.client(lone).add_model(request("new")).await.expect_err("no quorum");
     assert_eq!(Reason::of(&refused).as_deref(), Some("NO_QUORUM"), "{refused}");
 }

@@ -97,6 +97,7 @@ impl Clients {
             all.operations.extend(recorded.operations);
             all.repeated += recorded.repeated;
         }
+
         for index in 0..cluster.coordinators.len() {
             for key in 0..KEYS {
                 let key = name(part, key);
@@ -108,6 +109,7 @@ impl Clients {
                 all.operations.push(cluster.until("a confirmed read", read).await);
             }
         }
+
         all
     }
 }
@@ -134,6 +136,7 @@ impl Client {
         if self.id.is_multiple_of(2) {
             self.session = Some(self.open_session().await);
         }
+
         while !*stopped.borrow() {
             let key = name(self.part, self.random.next_u64() % KEYS);
             let answered = if self.random.next_u64().is_multiple_of(READ_INTERVAL) {
@@ -141,10 +144,12 @@ impl Client {
             } else {
                 self.write(&key).await
             };
+
             if !answered {
                 self.coordinators.rotate_left(1);
             }
         }
+
         Recorded { operations: self.operations, repeated: self.repeated }
     }
 
@@ -166,6 +171,7 @@ impl Client {
             {
                 return opened.into_inner().session;
             }
+
             assert!(started.elapsed() < TEST_TIMEOUT, "no session within {TEST_TIMEOUT:?}");
             self.coordinators.rotate_left(1);
             sleep(RETRY_PAUSE).await;
@@ -181,11 +187,13 @@ impl Client {
             expected_revision: None,
             write: self.session.map(|session| WriteId { session, sequence: self.written }),
         };
+
         let invoked = nanoseconds(self.origin);
         let outcome = match self.session {
             Some(_) => WriteOutcome::Acknowledged(self.put_until_answered(request).await.revision),
             None => self.put_once(request).await,
         };
+
         let (returned, revision) = match outcome {
             WriteOutcome::Refused => return false,
             WriteOutcome::Unknown => (None, None),
@@ -228,10 +236,12 @@ impl Client {
                 }
                 Err(_) => {}
             }
+
             assert!(
                 started.elapsed() < TEST_TIMEOUT,
                 "a session's write without an answer for {TEST_TIMEOUT:?}"
             );
+
             is_repeated = true;
             self.coordinators.rotate_left(1);
             sleep(RETRY_PAUSE).await;
@@ -264,6 +274,7 @@ fn is_unsent(status: &Status) -> bool {
         }
         source = error.source();
     }
+
     false
 }
 

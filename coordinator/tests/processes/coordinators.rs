@@ -60,6 +60,7 @@ impl CoordinatorProcess {
              records = {{ max_mib = {RECORDS_MIB} }}\n",
             data_dir(folder, id),
         );
+
         let config = folder.join(format!("{id}.toml"));
         env.disk.write_durably(&config, text.as_bytes()).expect("a configuration");
         let child = spawn(&config);
@@ -134,16 +135,19 @@ impl Cluster {
         for id in 1..=3 {
             coordinators.push(CoordinatorProcess::start(&env, folder.path(), id).await);
         }
+
         let cluster = Self { env, coordinators, _folder: folder, _machine: machine };
         let request = BootstrapRequest {
             raft: cluster.coordinators.iter().map(|coordinator| coordinator.raft.clone()).collect(),
         };
+
         // The processes need a moment to open their ports; the same bootstrap again does no harm.
         cluster
             .until("a bootstrap", async || {
                 cluster.client(0).bootstrap(request.clone()).await.ok().map(|_| ())
             })
             .await;
+
         cluster
     }
 
@@ -179,6 +183,7 @@ impl Cluster {
             self.env.network.connect(self.coordinators[index].http.clone()).await.expect("its port");
         let request = b"GET /metrics HTTP/1.1\r\nHost: coordinator\r\nConnection: close\r\n\r\n";
         connection.write_all(request).await.expect("a request");
+
         let mut answer = String::new();
         connection.read_to_string(&mut answer).await.expect("an answer");
         let value = answer.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok());
@@ -192,7 +197,9 @@ impl Cluster {
             for index in 0..self.coordinators.len() {
                 views.push(self.status(index).await?);
             }
+
             let leader = views.iter().position(|view| view.leader == view.coordinator)?;
+
             // They are asked in order: those before the leader may lack a little, those after it may have more.
             let known = views
                 .iter()

@@ -46,12 +46,14 @@ fn applied_twice(history: &[RecordedOperation]) -> Option<String> {
             continue;
         };
         let Some(revision) = *revision else { continue };
+
         let first = *revisions.entry((&operation.key, value)).or_insert(revision);
         if first != revision {
             let key = &operation.key;
             return Some(format!("{value:?} was put to {key:?} twice, at revisions {first} and {revision}"));
         }
     }
+
     None
 }
 
@@ -64,6 +66,7 @@ fn a_value_with_two_revisions_was_applied_twice() {
         invoked: 0,
         returned: None,
     };
+
     let write = RecordedOperation { operation: write, revision: None };
     let history = |second| {
         [
@@ -73,6 +76,7 @@ fn a_value_with_two_revisions_was_applied_twice() {
         ]
     };
     assert_eq!(violation(&history(7)), None);
+
     let twice = violation(&history(8)).expect("a violation");
     assert!(twice.contains("revisions 7 and 8"), "{twice}");
 }

@@ -31,6 +31,7 @@ async fn nothing_acknowledged_is_lost_or_applied_twice_when_leaders_are_killed()
         run_part(1, SAMPLE_KILLS).await.print();
         return;
     };
+
     let env = Env::real();
     let started = Instant::now();
     let mut tally = long.resume(&env);
@@ -39,12 +40,14 @@ async fn nothing_acknowledged_is_lost_or_applied_twice_when_leaders_are_killed()
         long.save(&env, &tally);
         tally.print();
     }
+
     assert!(
         tally.kills() >= long.wanted,
         "{} of {} kills: run it again to continue",
         tally.kills(),
         long.wanted
     );
+
     let hint = "the count is saved: remove it to start over";
     assert!(tally.failover(99) < P99_LIMIT, "p99 {:?}; {hint}", tally.failover(99));
     assert!(tally.failover(100) < MAX_LIMIT, "worst {:?}; {hint}", tally.failover(100));
@@ -58,21 +61,26 @@ async fn run_part(number: u64, rounds: usize) -> Tally {
     for round in 1..=rounds {
         let leader = cluster.settled().await;
         clients.wait_for_write_after(clients.now()).await;
+
         let killed = clients.now();
         cluster.coordinators[leader].kill();
         clients.wait_for_write_after(killed).await;
+
         let written = Duration::from_nanos(clients.now() - killed);
         println!("part {number}, kill {round} of {rounds}: a write {} ms later", written.as_millis());
         cluster.coordinators[leader].restart();
         kills.push(killed);
     }
+
     cluster.settled().await;
     let Recorded { operations, repeated } = clients.finish(&cluster, number).await;
     assert_eq!(violation(&operations), None, "part {number} of {} operations", operations.len());
+
     for index in 0..cluster.coordinators.len() {
         let status = cluster.until("a status", async || cluster.status(index).await).await;
         assert_eq!(status.violations, [""; 0]);
     }
+
     Tally {
         parts: 1,
         failovers_ms: kills.iter().map(|killed| failover_ms(&operations, *killed)).collect(),

@@ -45,6 +45,7 @@ async fn write(cluster: &Cluster, writes: usize) {
             display_name: value.clone(),
             ..PutTenantRequest::default()
         };
+
         let clients = &clients;
         async move {
             cluster
@@ -87,6 +88,7 @@ impl Footprint {
 /// Returns the bytes of all files in a folder; one that is deleted meanwhile counts as empty.
 fn bytes_under(folder: &Path, except: Option<&Path>) -> u64 {
     let Ok(entries) = std::fs::read_dir(folder) else { return 0 };
+
     let size = |entry: std::fs::DirEntry| match entry.metadata() {
         _ if except == Some(&entry.path()) => 0,
         Ok(metadata) if metadata.is_dir() => bytes_under(&entry.path(), except),
@@ -110,12 +112,14 @@ fn assert_no_growth(who: &str, sizes: &[Footprint]) {
     let late = &sizes[sizes.len() - quarter..];
     let before = median(early);
     let after = median(late);
+
     let disk = sizes.iter().map(|size| size.disk).max().expect("sizes");
     let records = sizes.iter().map(|size| size.records).max().expect("sizes");
     println!(
         "{who}: {before} KiB of memory in the second quarter, {after} KiB in the last; \
          at most {disk} KiB on disk, and {records} KiB of records"
     );
+
     assert!(after <= before * MAX_GROWTH, "{who}: the memory grows");
     assert!(disk <= MAX_DISK_KIB, "{who}: the log is not compacted");
     assert!(records <= MAX_RECORDS_KIB, "{who}: old records are not removed");
@@ -137,6 +141,7 @@ async fn a_hundred_restarts_leave_memory_and_disk_flat() {
         cluster.settled().await;
         restarted.push(Footprint::of(&cluster.coordinators[index]));
         stayed.push(Footprint::of(&cluster.coordinators[leader]));
+
         if round % 10 == 9 {
             println!(
                 "{} of {RESTARTS} restarts: {:?}, and {:?} of one that stayed",
@@ -146,6 +151,7 @@ async fn a_hundred_restarts_leave_memory_and_disk_flat() {
             );
         }
     }
+
     assert_no_growth("restarted coordinators", &restarted);
     assert_no_growth("the coordinator that stayed", &stayed);
 }
@@ -156,15 +162,18 @@ async fn a_follower_that_was_down_for_long_catches_up_by_a_snapshot() {
     let leader = cluster.settled().await;
     let down = (leader + 1) % cluster.coordinators.len();
     cluster.coordinators[down].kill();
+
     write(&cluster, WRITES_WHILE_DOWN).await;
     sleep(DOWNTIME).await;
     cluster.coordinators[down].restart();
     cluster.settled().await;
     assert_eq!(cluster.metric(down, "helixflow_raft_snapshots_received").await, 1.0);
+
     // The received state survives its own restart.
     cluster.coordinators[down].kill();
     cluster.coordinators[down].restart();
     cluster.settled().await;
     assert_eq!(cluster.metric(down, "helixflow_raft_snapshots_received").await, 0.0);
+
     write(&cluster, 1).await;
 }

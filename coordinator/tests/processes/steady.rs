@@ -58,11 +58,13 @@ async fn a_machine_whose_cores_are_all_busy_holds_no_election() {
     let before = term(&cluster).await;
     let cores = std::thread::available_parallelism().map_or(2, usize::from);
     let busy: Vec<Busy> = (0..cores * 2).map(|_| Busy::start()).collect();
+
     let started = Instant::now();
     let window = window();
     while started.elapsed() < window {
         sleep(CHECK_INTERVAL.min(window.saturating_sub(started.elapsed()))).await;
         assert_eq!(term(&cluster).await, before, "the term has changed after {:?}", started.elapsed());
+
         println!(
             "{} of {} s beside {} busy loops: no election, the leader silent for {:.0} ms at most",
             started.elapsed().as_secs(),

@@ -71,6 +71,7 @@ impl Agent {
         if matches!(variable("CONSUL_HTTP_SSL").as_deref(), Some("true" | "1")) {
             address = format!("https://{}", address.rsplit("://").next().unwrap_or_default());
         }
+
         let config = ConsulConfig {
             address,
             token_file: path("CONSUL_HTTP_TOKEN_FILE"),
@@ -79,6 +80,7 @@ impl Agent {
             key: path("CONSUL_CLIENT_KEY"),
             ..ConsulConfig::default()
         };
+
         let token = variable("CONSUL_HTTP_TOKEN").and_then(|token| token_header(&token).ok());
         Self { env: Env::real(), config, token }
     }
@@ -90,6 +92,7 @@ impl Agent {
         let other = agent.filter(|agent| *agent != self.config.host_port().1).map(|agent| {
             Self::new(self.env.clone(), ConsulConfig { address: agent.to_owned(), ..ConsulConfig::default() })
         });
+
         // A stale answer needs no leader among Consul's servers.
         let path = format!("/v1/health/service/{service}?passing=true&stale&{filter}");
         let agent = other.as_ref().unwrap_or(self);
@@ -100,6 +103,7 @@ impl Agent {
                 &format!("sent an unexpected response ({error}): check the address"),
             )
         })?;
+
         let found = entries.iter().map(HealthEntry::host_port).collect();
         let found = in_random_order(found, self.env.random.as_ref());
         if found.is_empty() {
@@ -109,6 +113,7 @@ impl Agent {
             );
             return Err(agent.error(io::ErrorKind::NotFound, &problem));
         }
+
         Ok(found)
     }
 
@@ -119,6 +124,7 @@ impl Agent {
         let (status, body) = answer.map_err(|error| {
             self.error(io::ErrorKind::Other, &format!("cannot be called ({error}): check that it runs there"))
         })?;
+
         let (kind, advice) = match status {
             StatusCode::OK => return Ok(body),
             StatusCode::NOT_FOUND => (io::ErrorKind::NotFound, "check the address"),
@@ -137,10 +143,12 @@ impl Agent {
         if let Some(token) = from_file.or_else(|| self.token.clone()) {
             request = request.header("X-Consul-Token", token);
         }
+
         let mut connection = self.env.network.connect(address.to_owned()).await?;
         if is_https {
             connection = self.tls()?.connect(connection, address).await?;
         }
+
         exchange(connection, request.body(body).map_err(io::Error::other)?).await
     }
 
@@ -186,6 +194,7 @@ pub(super) async fn exchange(
         let body = Limited::new(body, MAX_ANSWER_BYTES).collect().await.map_err(io::Error::other)?;
         io::Result::Ok((head.status, String::from_utf8_lossy(&body.to_bytes()).into_owned()))
     };
+
     // The driver ends with the sender, and its errors reach the answer.
     tokio::join!(answer, driver).0
 }

@@ -63,6 +63,7 @@ pub async fn keep_registered(
             never = registration.keep(is_draining) => match never {},
         }
     }
+
     if let Err(error) = registration.deregister().await {
         tracing::warn!(%error, "not deregistered from Consul; the check turns critical after its TTL");
     }
@@ -78,18 +79,22 @@ impl ServiceInstance {
         let places = [self.cluster.to_string(), self.region.to_string()];
         let zone = self.zone.as_ref().map(ToString::to_string);
         let tags: Vec<&String> = places.iter().chain(&zone).chain(&config.tags).collect();
+
         let mut meta = json!({
             "cluster": places[0],
             "region": places[1],
             "version": env!("CARGO_PKG_VERSION"),
             "http_port": self.http.port().to_string(),
         });
+
         if let Some(zone) = &zone {
             meta["zone"] = json!(zone);
         }
+
         if let Some(api) = self.api {
             meta["api_port"] = json!(api.port().to_string());
         }
+
         // A new check is critical, so a registration that arrives after the deregistration attracts no client.
         let check = json!({
             "CheckID": format!("service:{id}"),
@@ -97,6 +102,7 @@ impl ServiceInstance {
             "TTL": format!("{}s", config.ttl_s),
             "DeregisterCriticalServiceAfter": REMOVE_AFTER,
         });
+
         let port = port.parse::<u16>().unwrap_or_default();
         let definition = json!({
             "ID": id, "Name": name, "Address": host, "Port": port, "Tags": tags, "Meta": meta, "Check": check,
@@ -122,11 +128,13 @@ impl Registration {
                 (true, false) => self.deregister().await,
                 (false, is_registered) => self.renew(is_registered).await,
             };
+
             if let Err(error) = &outcome
                 && let None | Some(true) = has_succeeded
             {
                 tracing::warn!(%error, "registration in Consul is not current; trying again");
             }
+
             has_succeeded = Some(outcome.is_ok());
             sleep(UPDATE_PAUSE).await;
         }
@@ -139,6 +147,7 @@ impl Registration {
         if is_registered && self.agent.call(Method::PUT, &path, update.clone()).await.is_ok() {
             return Ok(());
         }
+
         self.agent.call(Method::PUT, "/v1/agent/service/register", self.definition.to_string()).await?;
         self.agent.call(Method::PUT, &path, update).await?;
         tracing::info!(service = %self.id, "registered in Consul");
@@ -152,6 +161,7 @@ impl Registration {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => return Err(error),
         }
+
         Ok(())
     }
 
@@ -170,6 +180,7 @@ impl Registration {
         if own.ip().is_unspecified() {
             own.set_ip(if own.is_ipv4() { Ipv4Addr::LOCALHOST.into() } else { Ipv6Addr::LOCALHOST.into() });
         }
+
         let request = Request::get("/readyz").header(HOST, own.to_string()).body(String::new());
         let connection = self.agent.env.network.connect(own.to_string()).await?;
         exchange(connection, request.map_err(io::Error::other)?).await

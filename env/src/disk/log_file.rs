@@ -33,9 +33,11 @@ pub fn rotate_log(path: &Path) -> io::Result<()> {
     if path.metadata()?.len() < MAX_LOG_BYTES {
         return Ok(());
     }
+
     let mut old = path.as_os_str().to_owned();
     old.push(".1");
     let copied = std::fs::copy(path, old);
+
     // Without space for the copy the log is emptied all the same: it may be what has filled the disk.
     OpenOptions::new().write(true).open(path)?.set_len(0)?;
     copied.map(drop)
@@ -54,6 +56,7 @@ mod tests {
         for _ in 0..2 {
             open_for_append(&path).and_then(|mut log| log.write_all(&[b'x'; 10_000])).expect("a write");
         }
+
         open_for_append(&path).and_then(|mut log| log.write_all(b"the end")).expect("a write");
         let end = read_tail(&path).expect("the end");
         assert_eq!(end.len() as u64, TAIL_BYTES);
@@ -69,6 +72,7 @@ mod tests {
         log.set_len(MAX_LOG_BYTES).and_then(|()| rotate_log(&path)).expect("a rotation");
         log.write_all(b"new").expect("a write");
         assert_eq!(std::fs::read(&path).expect("the log"), b"new");
+
         let old = directory.path().join("log.1").metadata().expect("the old log");
         assert_eq!(old.len(), MAX_LOG_BYTES);
     }

@@ -87,6 +87,7 @@ impl Contents {
         if !path.parent().is_none_or(|parent| parent == Path::new("/") || self.directories.contains(parent)) {
             return Err(io::ErrorKind::NotFound.into());
         }
+
         self.check_space()?;
         self.last_inode += 1;
         self.files.insert(self.last_inode, Bytes::default());
@@ -118,11 +119,13 @@ impl Contents {
             if self.names.get(&path).copied() == durable || random.next_u64().is_multiple_of(2) {
                 continue;
             }
+
             match durable {
                 Some(inode) => self.names.insert(path, inode),
                 None => self.names.remove(&path),
             };
         }
+
         self.durable_names.clone_from(&self.names);
         let named: BTreeSet<Inode> = self.names.values().copied().collect();
         self.files.retain(|inode, _| named.contains(inode));

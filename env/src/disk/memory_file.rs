@@ -39,6 +39,7 @@ impl Bytes {
         if end > self.current.len() {
             self.current.resize(end, 0);
         }
+
         self.current[start..end].copy_from_slice(written);
         self.dirty.extend(start / SECTOR..end.div_ceil(SECTOR));
         Ok(())
@@ -68,12 +69,14 @@ impl Bytes {
                 1 => end,
                 _ => start + (random.next_u64() as usize) % (end - start + 1),
             };
+
             if kept > start {
                 let length = self.durable.len().max(kept);
                 self.durable.resize(length, 0);
                 self.durable[start..kept].copy_from_slice(&self.current[start..kept]);
             }
         }
+
         self.current.clone_from(&self.durable);
     }
 

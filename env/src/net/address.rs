@@ -41,6 +41,7 @@ fn parse(address: &str) -> Result<Option<IpAddr>, &'static str> {
     if address.contains(['/', '@', '?', '#', '"', '\'']) {
         return Err("give only a host and a port");
     }
+
     let (host, port) = address.rsplit_once(':').ok_or("add the port, as in 127.0.0.1:7100")?;
     if host.contains(':') && !host.starts_with('[') {
         return Err("put the IPv6 address in brackets and add the port, as in [::1]:7100");
@@ -48,6 +49,7 @@ fn parse(address: &str) -> Result<Option<IpAddr>, &'static str> {
     if !port.bytes().all(|digit| digit.is_ascii_digit()) || port.parse::<u16>().unwrap_or(0) == 0 {
         return Err("the port must be a number from 1 to 65535");
     }
+
     if let Some(host) = host.strip_prefix('[') {
         let ip: Option<Ipv6Addr> = host.strip_suffix(']').and_then(|host| host.parse().ok());
         return ip.map(|ip| Some(ip.into())).ok_or("the brackets hold no IPv6 address");
@@ -56,6 +58,7 @@ fn parse(address: &str) -> Result<Option<IpAddr>, &'static str> {
         let ip: Result<Ipv4Addr, _> = host.parse();
         return ip.map(|ip| Some(ip.into())).map_err(|_| "give a host name or a complete IP address");
     }
+
     let is_valid = host.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._".contains(&byte));
     is_valid.then_some(None).ok_or("a host name has only letters without accents, digits, '-' and '.'")
 }
@@ -69,6 +72,7 @@ mod tests {
         for good in ["127.0.0.1:20001", "localhost:1", "[::1]:20001", "coordinator-1.example:7100", "a_b:1"] {
             assert_eq!(check_advertised(good), Ok(()));
         }
+
         for (bad, mistake) in [
             ("", "add the port"),
             ("localhost", "add the port"),

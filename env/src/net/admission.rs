@@ -84,6 +84,7 @@ impl Opening {
                 _ => 0,
             };
         }
+
         self.matched == 4 && self.received >= PREFACE_LENGTH
     }
 

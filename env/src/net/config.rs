@@ -54,6 +54,7 @@ mod tests {
             listen: listen.parse().expect("an address"),
             advertise: advertise.map(str::to_owned),
         };
+
         assert_eq!(port("127.0.0.1:1", None).check(), Ok(()));
         assert_eq!(port("0.0.0.0:1", Some("node-1:1")).check(), Ok(()));
         assert!(port("0.0.0.0:1", None).check().is_err_and(|problem| problem.starts_with("missing")));

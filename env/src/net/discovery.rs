@@ -74,6 +74,7 @@ pub(super) async fn look_up(endpoint: &str) -> io::Result<Vec<String>> {
         AddressSource::Srv { server, name } => targets(&resolver(server)?, name, server.is_some()).await,
         AddressSource::Consul(query) => return Agent::of_environment().healthy_instances(query).await,
     };
+
     match found.map(|found| in_random_order(found, &OsRandom)) {
         Ok(found) if !found.is_empty() => Ok(found),
         Err(error) if !error.is_no_records_found() => {
@@ -111,10 +112,12 @@ fn resolver(server: Option<SocketAddr>) -> io::Result<TokioResolver> {
         }
         None => TokioResolver::builder_tokio().map_err(io::Error::other)?,
     };
+
     let options = builder.options_mut();
     options.timeout = QUERY_TIMEOUT;
     options.attempts = 1;
     options.use_hosts_file = ResolveHosts::Never;
+
     // Without it Consul answers with three records at most.
     options.edns0 = true;
     builder.build().map_err(io::Error::other)
@@ -139,6 +142,7 @@ async fn targets(resolver: &TokioResolver, name: &str, is_named: bool) -> Result
             });
         }
     }
+
     Ok(join_all(lookups).await.concat())
 }
 
@@ -177,6 +181,7 @@ mod tests {
             connect_any(&network, vec![first.to_owned(), LIVE.to_owned()]).await.expect("a connection");
             assert_eq!(began.elapsed(), delay);
         }
+
         let refused = connect_any(&network, vec![DEAD.to_owned(); 2]).await.expect_err("nobody listens");
         assert_eq!(refused.kind(), io::ErrorKind::ConnectionRefused);
     }

@@ -81,6 +81,7 @@ impl<'a> AddressSource<'a> {
         let (agent, service) = path.split_once('/').unwrap_or(alone);
         let agent = Some(agent).filter(|agent| !agent.is_empty());
         let service = if service.is_empty() { COORDINATOR_SERVICE } else { service };
+
         let is_filter = |one: &str| {
             one.split_once('=').is_some_and(|(key, value)| CONSUL_FILTERS.contains(&key) && is_name(value))
         };

@@ -77,9 +77,11 @@ pub fn dial_at(
             .keep_alive_timeout(timeout)
             .keep_alive_while_idle(while_idle);
     }
+
     if let Some(Windows { stream, connection }) = options.windows {
         endpoint = endpoint.initial_stream_window_size(stream).initial_connection_window_size(connection);
     }
+
     Ok(endpoint.connect_with_connector_lazy(Connector {
         network: Arc::clone(network),
         called: called.to_owned(),
@@ -128,6 +130,7 @@ pub fn incoming_by_turns(
     servers: usize,
 ) -> impl Iterator<Item = BoxStream<'static, io::Result<Connection>>> {
     let tls = listener.tls.clone();
+
     // The lock is fair, so whoever has just accepted is the last in the queue.
     let listener = Arc::new(Mutex::new(listener));
     let next = async |listener: Arc<Mutex<Listener>>| {
@@ -148,6 +151,7 @@ fn after_handshake(
         async move { tls.accept(connection).await }
     };
     let accepted = admitted.map(accept).buffer_unordered(usize::MAX);
+
     let log = |accepted: io::Result<Connection>| async {
         // Probes of the port connect and send nothing.
         let is_fault = |error: &io::Error| error.kind() != io::ErrorKind::UnexpectedEof;
@@ -188,6 +192,7 @@ impl tower::Service<Uri> for Connector {
             let connection = network.connect(address).await?;
             Ok::<_, io::Error>(TokioIo::new(network.encrypt(connection, &called, &server).await?))
         };
+
         let Some(limit) = limit else { return Box::pin(connecting) };
         let late =
             move |_| io::Error::new(io::ErrorKind::TimedOut, format!("no connection within {limit:?}"));

@@ -63,6 +63,7 @@ impl HttpClient {
             TlsError::NoAuthority => io::Error::other("the CA file has no certificate in PEM"),
             other => io::Error::other(other),
         })?;
+
         // The error of the library may contain the proxy's password.
         let proxy = proxy
             .map(Proxy::https)
@@ -90,6 +91,7 @@ impl HttpClient {
             .pool_idle_timeout(POOL_IDLE_TIMEOUT)
             // The default would end the connection to an engine that is too busy to read a long prompt.
             .tcp_user_timeout(None);
+
         proxy
             .into_iter()
             .fold(client, reqwest::ClientBuilder::proxy)
@@ -133,9 +135,11 @@ mod tests {
         let routes = Router::new().route("/a", get(Redirect::to("/b"))).route("/b", get("12345"));
         tokio::spawn(axum::serve(port, routes).into_future());
         assert!(call(format!("http://{address}/a")).await.unwrap().status().is_redirection());
+
         let body = async || call(format!("http://{address}/b")).await.unwrap().into_body();
         assert_eq!(read_body(body().await, 5).await.unwrap(), "12345");
         assert!(read_body(body().await, 4).await.is_err());
+
         let error = call(format!("https://{address}/b?signature=secret")).await.unwrap_err();
         assert!(!format!("{error} {error:?}").contains("secret"), "{error:?}");
     }

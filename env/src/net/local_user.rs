@@ -76,6 +76,7 @@ mod tests {
                 is_listed_as_own(disk.as_ref(), caller, called),
             ]
         };
+
         for (listens, calls) in
             [("127.0.0.1", "127.0.0.1"), ("::1", "::1"), ("127.0.0.1", "::ffff:127.0.0.1")]
         {
@@ -83,12 +84,14 @@ mod tests {
                 // The machine has no IPv6.
                 continue;
             }
+
             let listener = TcpListener::bind((listens, 0)).unwrap();
             let client = TcpStream::connect((calls, listener.local_addr().unwrap().port())).unwrap();
             let (server, caller) = listener.accept().unwrap();
             let called = server.local_addr().unwrap();
             assert_eq!(is_own(caller, called), [true; 2], "{calls}");
             assert_eq!(is_own(called, SocketAddr::new(caller.ip(), 1)), [false; 2], "a listener");
+
             drop(client);
             assert_eq!(is_own(caller, called), [false; 2], "a closed connection");
         }

@@ -28,14 +28,17 @@ impl MemoryNetwork {
     fn listen(&self, mut address: SocketAddr) -> io::Result<Listener> {
         let mut listeners = self.listeners.lock();
         listeners.retain(|_, connections| !connections.is_closed());
+
         if address.port() == 0 {
             let is_used = |port: &u16| listeners.contains_key(&SocketAddr::new(address.ip(), *port));
             let free = (FIRST_PORT..u16::MAX).find(|port| !is_used(port)).ok_or(io::ErrorKind::AddrInUse)?;
             address.set_port(free);
         }
+
         if listeners.contains_key(&address) {
             return Err(io::ErrorKind::AddrInUse.into());
         }
+
         let (sender, receiver) = mpsc::channel(ACCEPT_BACKLOG);
         listeners.insert(address, sender);
         let incoming = stream::unfold(receiver, |mut receiver| async {

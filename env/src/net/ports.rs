@@ -21,12 +21,14 @@ pub fn pick_free_ports(env: &Env, count: usize) -> io::Result<Vec<SocketAddr>> {
         if picked.len() == count {
             break;
         }
+
         let port = FIRST + u16::try_from(env.random.next_u64() % u64::from(END - FIRST)).unwrap_or(0);
         let address = SocketAddr::from(([127, 0, 0, 1], port));
         if !picked.contains(&address) && env.network.reserve(address).is_ok() {
             picked.insert(address);
         }
     }
+
     if picked.len() < count {
         let found = picked.len();
         return Err(io::Error::new(
@@ -36,6 +38,7 @@ pub fn pick_free_ports(env: &Env, count: usize) -> io::Result<Vec<SocketAddr>> {
             ),
         ));
     }
+
     Ok(picked.into_iter().collect())
 }
 

@@ -26,15 +26,18 @@ const USER: usize = 80;
 pub(super) fn owner(local: SocketAddr, remote: SocketAddr) -> io::Result<Option<u32>> {
     let mut socket =
         Socket::new(Domain::from(AF_NETLINK), Type::DGRAM, Some(Protocol::from(NETLINK_SOCK_DIAG)))?;
+
     // The kernel has replied when the call to send returns.
     socket.set_nonblocking(true)?;
     socket.send(&request(local, remote))?;
+
     let mut reply = [0; 512];
     let length = socket.read(&mut reply)?;
     let reply = &reply[..length];
     if u16::from_ne_bytes(field(reply, KIND)?) != SOCK_DIAG_BY_FAMILY {
         return Err(io::Error::from_raw_os_error(i32::from_ne_bytes(field(reply, ERROR)?).saturating_neg()));
     }
+
     // Without a connection, the kernel describes a listener on the local address.
     let is_established = field(reply, STATE)? == [TCP_ESTABLISHED];
     Ok(is_established.then_some(u32::from_ne_bytes(field(reply, USER)?)))
@@ -52,6 +55,7 @@ fn request(local: SocketAddr, remote: SocketAddr) -> Vec<u8> {
     // An IPv6 socket with a mapped address is found by the IPv4 one.
     let family = if local.ip().to_canonical().is_ipv4() { AF_INET } else { AF_INET6 };
     let sequence_and_port = [0; 8];
+
     let all_states = [0xff; 4];
     let any_interface = [0; 4];
     let no_cookie = [0xff; 8];

@@ -27,6 +27,7 @@ impl Network for Tcp {
                 }
                 None => TcpListener::bind(address).await?,
             };
+
             let address = listener.local_addr()?;
             let incoming = stream::unfold(listener, |listener| async {
                 let accepted = accept(&listener).await;
@@ -39,8 +40,10 @@ impl Network for Tcp {
     fn reserve(&self, address: SocketAddr) -> io::Result<()> {
         let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
         socket.bind(address)?;
+
         // It now admits a listener with the same option, which `bind` sets, but no other socket like itself.
         socket.set_reuseaddr(true)?;
+
         // Only the end of the process closes it.
         let _ = socket.into_raw_fd();
         Ok(())

@@ -113,10 +113,12 @@ impl Tls {
         if let Some(config) = config {
             return Self::open(config.clone(), Arc::clone(disk)).map(Some);
         }
+
         let certificate = Self::first_certificate(data_dir);
         if !disk.exists(&certificate) {
             return Ok(None);
         }
+
         let marker = Self::closed_marker(data_dir);
         Self::open_until(TlsConfig::new(certificate), Arc::clone(disk), Some(marker)).map(Some)
     }
@@ -154,11 +156,13 @@ impl Tls {
         if *self.closed.borrow() {
             return;
         }
+
         let stored =
             self.marker.as_ref().map(|marker| self.disk.write_durably(marker, b"the cluster is closed\n"));
         if let Some(Err(error)) = stored {
             tracing::warn!(%error, "failed to persist that mTLS is required; check the disk");
         }
+
         tracing::info!("connections without a certificate are refused from now on");
         self.closed.send_replace(true);
     }
@@ -225,6 +229,7 @@ impl Tls {
     pub fn replace(&self, certificate: Option<&str>, authorities: &str) -> Result<(), TlsError> {
         let current = self.current.load();
         let own = certificate.unwrap_or(&current.own);
+
         // Nothing is stored that could not be read again.
         let new = Credentials::parse(own, own, authorities, current.public.clone())?;
         if let Err(error) = self.store(&new) {
@@ -232,6 +237,7 @@ impl Tls {
             let path = self.config.certificate.display();
             tracing::warn!(%error, %path, "certificate is in use but cannot be stored; free the disk before a restart");
         }
+
         self.switch_to(Arc::new(new));
         Ok(())
     }
@@ -268,9 +274,11 @@ impl Tls {
             if **known == revoked {
                 return false;
             }
+
             for (identity, _) in revoked.iter().filter(|(holder, last)| known.get(holder) != Some(last)) {
                 tracing::info!(%identity, "certificate revoked; closing its holder's connections");
             }
+
             *known = Arc::new(revoked);
             true
         });

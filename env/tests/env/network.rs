@@ -13,6 +13,7 @@ async fn check_bytes_both_ways(env: Env) {
     let mut listener = env.network.bind(any).await.expect("a free port");
     let address = listener.local_addr();
     assert_ne!(address.port(), 0);
+
     let client = async {
         let mut connection = env.network.connect(address.to_string()).await.expect("a connection");
         connection.write_all(b"ping").await.expect("a write");
@@ -20,6 +21,7 @@ async fn check_bytes_both_ways(env: Env) {
         connection.read_exact(&mut reply).await.expect("a reply");
         reply
     };
+
     let server = async {
         let mut connection = listener.accept().await.expect("a client");
         let mut request = [0u8; 4];
@@ -29,8 +31,10 @@ async fn check_bytes_both_ways(env: Env) {
     };
     let (reply, request) = tokio::join!(client, server);
     assert_eq!((&request, &reply), (b"ping", b"pong"));
+
     let in_use = env.network.bind(address).await.map(|_| ()).map_err(|e| e.kind());
     assert_eq!(in_use, Err(std::io::ErrorKind::AddrInUse));
+
     drop(listener);
     assert!(env.network.connect(address.to_string()).await.is_err());
 }
@@ -89,10 +93,12 @@ async fn a_connection_that_has_made_a_request_may_be_idle() {
         let mut response = [0; 12];
         connection.read_exact(&mut response).await.expect("a response");
         assert_eq!(&response, b"HTTP/1.1 404");
+
         while !response.ends_with(b"\r\n\r\n") {
             response.rotate_left(1);
             response[11] = connection.read_u8().await.expect("the rest of the head");
         }
+
         tokio::time::sleep(Duration::from_secs(3600)).await;
     }
 }
@@ -106,5 +112,6 @@ async fn a_port_without_a_free_file_descriptor_pauses_and_then_accepts_again() {
     let start = Instant::now();
     assert!(grpc::incoming(port).next().await.is_some_and(|connection| connection.is_ok()));
     assert!(Instant::now() > start, "it tried again without a pause");
+
     drop(client);
 }

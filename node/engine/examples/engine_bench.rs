@@ -40,11 +40,13 @@ fn main() -> Outcome<()> {
         }
         _ => return Err("usage: engine_bench MODEL THREADS [KERNELS]".into()),
     };
+
     let file = GgufFile::open(Path::new(model))?;
     let options = CpuOptions { threads: threads.parse()?, kernels, ..CpuOptions::default() };
     let hyper = Hyperparameters::read(&file)?;
     let mut bench = Bench::new(CpuModel::load(&file, hyper.all_layers(), &options, &mut |_, _| {})?);
     println!("{}", costs(&file, &hyper, kernels));
+
     for work in stdin().lock().lines() {
         let work = work?;
         let (tokens, time) = match work.split_once('-').map(|(kind, size)| (kind, size.parse())) {
@@ -55,6 +57,7 @@ fn main() -> Outcome<()> {
         };
         println!("{{\"tokens\":{tokens},\"seconds\":{}}}", time.as_secs_f64());
     }
+
     Ok(())
 }
 
@@ -64,6 +67,7 @@ fn costs(file: &GgufFile, hyper: &Hyperparameters, kernels: KernelSet) -> String
     let kv_bytes = hyper.page_bytes(hyper.all_layers()) / PAGE_POSITIONS;
     let attention = 2 * hyper.num_attention_heads * hyper.head_dim * hyper.num_hidden_layers as usize;
     let own_head = file.find_tensor("output.weight").is_some();
+
     let mut bytes = 0;
     let mut layers = 0;
     let mut head = 0;
@@ -74,8 +78,10 @@ fn costs(file: &GgufFile, hyper: &Hyperparameters, kernels: KernelSet) -> String
             ("token_embd.weight", false) | ("output.weight", _) => head += products,
             _ => layers += products,
         }
+
         bytes += info.range.len();
     }
+
     serde_json::json!({
         "kernels": kernels.to_string(), "bytes": bytes, "layer_products": layers, "head_products": head,
         "layers": hyper.num_hidden_layers, "kv_bytes": kv_bytes, "attention_products": attention,

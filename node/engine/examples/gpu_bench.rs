@@ -48,6 +48,7 @@ fn serve(api: ComputeApi, file: &GgufFile) -> Outcome<()> {
     let description = DriverDevice::open(api)?.description().to_owned();
     let mut command = Command::new(std::env::current_exe()?);
     command.arg("run-device");
+
     let device = Box::new(DeviceProcess::start(command, api, TIMEOUT)?);
     let layers = Hyperparameters::read(file)?.all_layers();
     let model = GpuModel::load(device, file, layers, OutputLayer::WithLastLayer, LIMITS, &mut |_, _| {})?;
@@ -58,20 +59,24 @@ fn serve(api: ComputeApi, file: &GgufFile) -> Outcome<()> {
         speculation: false,
         ..Default::default()
     };
+
     let engine = Engine::start(Box::new(model), &options)?;
     let is_read = |name: &str| name != "token_embd.weight" || file.find_tensor("output.weight").is_none();
     let bytes: usize =
         file.tensors().filter(|(name, _)| is_read(name)).map(|(_, info)| info.range.len()).sum();
     println!("{{\"device\":{description:?},\"bytes\":{bytes}}}");
+
     for (number, line) in (0..).zip(stdin().lines()) {
         let sizes: Vec<u32> = line?.split(' ').map(str::parse).collect::<Result<_, _>>()?;
         let [sequences, prompt, max_tokens] = sizes[..] else {
             return Err("give sequences, prompt and tokens".into());
         };
+
         // With a salt of its own, no prompt is found in the cache.
         let took = measure(&engine, sequences, prompt, max_tokens, CacheSalt(number))?;
         println!("{{\"seconds\":{}}}", took.as_secs_f64());
     }
+
     Ok(())
 }
 
@@ -98,6 +103,7 @@ fn measure(
 ) -> Outcome<Duration> {
     let (sender, ends) = channel();
     let began = Instant::now();
+
     let submit = |sequence: u32| {
         let request = Request {
             prompt: (0..prompt).map(|position| TokenId(10 + (sequence + 37 * position) % 240)).collect(),

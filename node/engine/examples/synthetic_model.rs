@@ -54,11 +54,13 @@ impl ModelWriter {
         for bytes in data.chunks_mut(4) {
             bytes.copy_from_slice(&self.next_random()[..bytes.len()]);
         }
+
         for block in data.chunks_exact_mut(kind.bytes) {
             for &(offset, scale) in kind.scales {
                 block[offset..offset + 2].copy_from_slice(&f16::from_f32(scale).to_le_bytes());
             }
         }
+
         self.file.tensor(&format!("{name}.weight"), kind.number, dimensions, &data);
     }
 
@@ -79,6 +81,7 @@ impl ModelWriter {
                 self.matrix(&format!("blk.{layer}.{name}"), kind, &[columns, rows]);
             }
         }
+
         ["attn_norm", "ffn_norm"].iter().for_each(|name| self.norm(&format!("blk.{layer}.{name}"), hidden));
         if has_experts {
             ["attn_q_norm", "attn_k_norm"]
@@ -117,22 +120,26 @@ fn main() -> Result<(), Box<dyn Error>> {
         "a3b" => Widths { hidden: 2048, inner: 768, head: 128, kv_heads: 4, has_experts: true },
         _ => return Err(USAGE.into()),
     };
+
     let (usual, finer) = match mix.as_str() {
         "q4_k_m" => (Q4_K, Q6_K),
         "q8_0" => (Q8_0, Q8_0),
         _ => return Err(USAGE.into()),
     };
+
     let layers = layers.parse()?;
     let mut model = ModelWriter { file: GgufWriter::new(), random: 1 };
     let architecture = if widths.has_experts { "qwen3moe" } else { "llama" };
     let key = |name: &str| format!("{architecture}.{name}");
     model.file.string("general.architecture", architecture).u32(&key("block_count"), layers);
     model.file.f32(&key("attention.layer_norm_rms_epsilon"), 1e-5).f32(&key("rope.freq_base"), 500_000.0);
+
     let experts = [
         ("expert_count", EXPERTS),
         ("expert_used_count", ACTIVE_EXPERTS),
         ("expert_feed_forward_length", widths.inner),
     ];
+
     let sizes = [
         ("context_length", 8192),
         ("embedding_length", widths.hidden),
@@ -145,12 +152,15 @@ fn main() -> Result<(), Box<dyn Error>> {
     for (name, value) in sizes.into_iter().chain(experts.into_iter().filter(|_| widths.has_experts)) {
         model.file.u32(&key(name), u32::try_from(value)?);
     }
+
     model.vocabulary();
     model.matrix("token_embd", finer, &[widths.hidden, VOCABULARY]);
     model.norm("output_norm", widths.hidden);
+
     for layer in 0..layers {
         // Q4_K_M has the finer type in half of the sensitive matrices.
         model.layer(layer, widths, usual, if layer % 2 == 0 { finer } else { usual });
     }
+
     Ok(std::fs::write(path, model.file.to_bytes())?)
 }

@@ -21,6 +21,7 @@ pub(crate) fn map_file(path: &Path) -> io::Result<Mmap> {
     if !file.metadata()?.is_file() {
         return Err(io::Error::new(io::ErrorKind::InvalidInput, "it is not a regular file"));
     }
+
     // SAFETY: the map is private and read-only. Model files are created by a rename and never modified,
     // which is the condition for viewing them as unchanging bytes; `GgufFile::open` passes it on to its callers.
     unsafe { Mmap::map(&file) }
@@ -69,6 +70,7 @@ impl<T: Plain> Region<T> {
         let spare = if bytes < LARGE_PAGE { 64 } else { LARGE_PAGE };
         let map = MmapMut::map_anon(bytes.checked_add(spare).ok_or_else(too_large)?)?;
         let offset = map.as_ptr().align_offset(spare);
+
         #[cfg(target_os = "linux")]
         if bytes >= LARGE_PAGE {
             // Only advice: if it fails, the memory consists of slower 4 KiB pages.
@@ -76,6 +78,7 @@ impl<T: Plain> Region<T> {
             drop(map.advise_range(memmap2::Advice::NoHugePage, 0, start));
             drop(map.advise_range(memmap2::Advice::HugePage, start, map.len() - start));
         }
+
         Ok(Self { map, offset, length, element: PhantomData })
     }
 }

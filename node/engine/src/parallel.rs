@@ -22,6 +22,7 @@ pub(crate) fn try_for_each<T: Send, E: Send>(
         let has_failed = !errors.lock().is_empty();
         if has_failed { None } else { items.lock().next() }
     };
+
     let run = |after: &mut dyn FnMut()| {
         while let Some((index, item)) = next() {
             if let Err(error) = work(item) {
@@ -30,6 +31,7 @@ pub(crate) fn try_for_each<T: Send, E: Send>(
             after();
         }
     };
+
     thread::scope(|scope| {
         for _ in 1..threads {
             // If a thread cannot be started, the others do its share.
@@ -37,6 +39,7 @@ pub(crate) fn try_for_each<T: Send, E: Send>(
         }
         run(after_own);
     });
+
     errors.into_inner().into_iter().min_by_key(|(index, _)| *index).map_or(Ok(()), |(_, error)| Err(error))
 }
 
@@ -52,6 +55,7 @@ mod tests {
             Ok::<(), ()>(())
         };
         assert_eq!((try_for_each(counts.iter_mut(), count, &mut || {}), counts), (Ok(()), vec![1; 1000]));
+
         let fail = |item| if item < 500 { Ok(()) } else { Err(item) };
         assert_eq!(try_for_each(0..1000, fail, &mut || {}), Err(500));
     }

@@ -67,6 +67,7 @@ impl ComputeApi {
                 ]];
             }
         };
+
         let words = |file: &&[u8]| {
             [file, &[0; 8][..]].concat().as_chunks().0.iter().copied().map(u64::from_ne_bytes).collect()
         };

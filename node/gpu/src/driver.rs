@@ -72,6 +72,7 @@ impl DriverDevice {
         let api = Api::load(wanted).map_err(|error| GpuError::NoDriver(error.to_string()))?;
         let images = wanted.images();
         let mut name = [0_u8; 256];
+
         // SAFETY: each call gets the objects that those before it have created, and buffers of the lengths that it is told.
         unsafe {
             let device = api.initialize(0).and_then(|()| output(|device| api.device(device, 0)));
@@ -80,10 +81,12 @@ impl DriverDevice {
                 other => other,
             })?;
             api.name(name.as_mut_ptr().cast(), name.len() as c_int, device)?;
+
             let name = CStr::from_bytes_until_nul(&name).unwrap_or_default().to_string_lossy();
             let description = format!("{name}, driver {}", output(|version| api.version(version))?);
             let context = output(|context| api.retain_context(context, device))?;
             api.set_context(context)?;
+
             let load = |image: &Vec<u64>| output(|module| api.load_module(module, image.as_ptr()));
             let module = first_module(images.iter().map(load), &description)?;
             let stream = output(|stream| api.create_stream(stream, NON_BLOCKING))?;
@@ -119,11 +122,13 @@ impl DriverDevice {
     fn transfer(&self, earlier: Option<Transfer>, length: usize) -> Result<Transfer, GpuError> {
         let api = self.current()?;
         let mut transfer = Transfer { length, ..earlier.unwrap_or_default() };
+
         // SAFETY: memory is freed only after the event that follows its last copy.
         unsafe {
             if transfer.event.is_null() {
                 api.create_event(&raw mut transfer.event, DISABLE_TIMING)?;
             }
+
             api.wait_for_event(transfer.event)?;
             if transfer.capacity < length.max(1) {
                 if !transfer.memory.is_null() {
@@ -133,11 +138,13 @@ impl DriverDevice {
                 api.allocate_pinned(&raw mut transfer.memory, transfer.capacity, 0)?;
             }
         }
+
         Ok(transfer)
     }
 
     fn close(&self) -> Result<(), GpuError> {
         let api = self.current()?;
+
         // SAFETY: once the stream is idle nothing uses these objects, and each is destroyed once.
         unsafe {
             api.wait_for_stream(self.stream)?;
@@ -145,6 +152,7 @@ impl DriverDevice {
                 api.free_pinned(transfer.memory)?;
                 api.destroy_event(transfer.event)?;
             }
+
             self.graphs.values().try_for_each(|graph| api.destroy_graph(*graph))?;
             self.memory.iter().try_for_each(|memory| api.free(*memory))?;
             api.destroy_stream(self.stream)?;
@@ -172,12 +180,14 @@ impl ComputeDevice for DriverDevice {
     fn upload(&mut self, to: DeviceAddress, bytes: &[u8]) -> Result<(), GpuError> {
         let earlier = if self.uploads.len() < MAX_UPLOADS { None } else { self.uploads.pop_front() };
         let transfer = self.transfer(earlier, bytes.len())?;
+
         // SAFETY: the pinned memory has this length, and is left alone until the event.
         unsafe {
             transfer.memory.copy_from_nonoverlapping(bytes.as_ptr(), bytes.len());
             self.api.upload(to, transfer.memory, bytes.len(), self.stream)?;
             self.api.record_event(transfer.event, self.stream)?;
         }
+
         self.uploads.push_back(transfer);
         Ok(())
     }
@@ -186,17 +196,20 @@ impl ComputeDevice for DriverDevice {
         let replaced = self.graphs.remove(&graph);
         let api = self.current()?;
         let stream = self.stream;
+
         // SAFETY: names end with a zero, the driver copies the arguments during the call, and a graph is destroyed only when it is idle.
         unsafe {
             if let Some(replaced) = replaced {
                 api.wait_for_stream(stream)?;
                 api.destroy_graph(replaced)?;
             }
+
             // Finding a kernel may load it, which is not done during a capture.
             let find = |name: String| output(|kernel| api.kernel(kernel, self.module, name.as_ptr().cast()));
             let found: Vec<_> =
                 kernels.iter().map(|one| find(format!("{}\0", one.kernel))).collect::<Result<_, _>>()?;
             api.begin_capture(stream, THREAD_LOCAL)?;
+
             for (kernel, KernelLaunch { grid: [x, y, z], threads, mut arguments, .. }) in
                 found.into_iter().zip(kernels)
             {
@@ -215,6 +228,7 @@ impl ComputeDevice for DriverDevice {
                     null_mut(),
                 )?;
             }
+
             let capture = output(|capture| api.end_capture(stream, capture))?;
             self.graphs.insert(graph, output(|graph| self.api.instantiate(graph, capture, 0))?);
             self.api.destroy_capture(capture)
@@ -231,6 +245,7 @@ impl ComputeDevice for DriverDevice {
         let earlier = self.received.pop();
         let transfer = self.transfer(earlier, pieces.iter().map(|(_, length)| length).sum())?;
         let mut to = transfer.memory;
+
         // SAFETY: the pinned memory has room for all pieces, and is left alone until the event.
         unsafe {
             for (from, length) in pieces {
@@ -239,12 +254,14 @@ impl ComputeDevice for DriverDevice {
             }
             self.api.record_event(transfer.event, self.stream)?;
         }
+
         self.downloads.push_back(transfer);
         Ok(())
     }
 
     fn receive(&mut self) -> Result<Vec<u8>, GpuError> {
         let transfer = self.downloads.pop_front().ok_or(GpuError::NotBegun)?;
+
         // SAFETY: after the event, the device has written all of this length.
         let bytes = unsafe {
             self.current()?.wait_for_event(transfer.event)?;

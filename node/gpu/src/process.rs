@@ -79,6 +79,7 @@ impl DeviceProcess {
         let (ours, theirs) = UnixStream::pair()?;
         // Its own group: Ctrl-C reaches only the node, which lets requests finish first.
         let child = command.stdin(OwnedFd::from(theirs)).process_group(0).spawn()?;
+
         // The command holds the other end, which would hide the process's death.
         drop(command);
         let mut process = Self { socket: Ok(Socket(BufReader::new(ours))), child: Some(child) };
@@ -142,6 +143,7 @@ impl ComputeDevice for DeviceProcess {
 pub fn serve_device() -> io::Result<()> {
     let parent = parent_id();
     Builder::new().name("parent".to_owned()).spawn(move || end_with(parent))?;
+
     let mut socket = Socket(BufReader::new(io::stdin().as_fd().try_clone_to_owned()?.into()));
     let mut device = DriverDevice::open(socket.receive()?);
     socket.send(&device.as_ref().map(drop))?;
@@ -158,6 +160,7 @@ pub fn serve_device() -> io::Result<()> {
         };
         device = outcome.and(device);
     }
+
     Ok(())
 }
 

@@ -18,6 +18,7 @@ fn main() {
             let mut thermal = 0.0;
             let mut capped = 0.0;
             let start = Instant::now();
+
             for step in 0..STEPS {
                 let busy = 0.7 + 0.3 * f64::from(step % 7) / 6.0;
                 let totals = gpu.step(1.0, Work { busy, memory_bound: 0.5 });
@@ -26,6 +27,7 @@ fn main() {
                 capped += totals.power_cap;
                 hottest = hottest.max(gpu.die_temperature());
             }
+
             let nanoseconds = start.elapsed().as_nanos() / u128::from(STEPS);
             let share = |seconds: f64| 100.0 * seconds / f64::from(STEPS);
             println!(

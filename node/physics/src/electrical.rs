@@ -75,6 +75,7 @@ impl OperatingPoint {
         let voltage_squared = voltage * voltage;
         let work_per_cycle = work_per_cycle(share, work.memory_bound);
         let speed = share * work_per_cycle;
+
         let computing = (1.0 - work.memory_bound) * work_per_cycle;
         let switching = computing + (1.0 - computing) * STALLED_SWITCHING;
         let bandwidth = speed * (work.memory_bound + (1.0 - work.memory_bound) * COMPUTE_BOUND_BANDWIDTH);

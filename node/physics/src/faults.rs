@@ -125,9 +125,11 @@ impl ActiveFaults {
     pub(crate) fn set(&mut self, fault: GpuFault, on: bool, sensed: (f64, f64)) {
         let kind = std::mem::discriminant(&fault);
         self.list.retain(|active| std::mem::discriminant(active) != kind);
+
         if on {
             self.list.insert(self.list.partition_point(|active| *active < fault), fault);
         }
+
         if fault == GpuFault::StuckSensor {
             self.stuck_at = on.then(|| self.stuck_at.unwrap_or(sensed));
         }

@@ -117,6 +117,7 @@ impl Firmware {
         let max = parameters.clocks.max;
         if excess > 0.0 && conditions.work.busy > 0.0 {
             let step = STEP_DOWN * (1.0 + excess) * max * conditions.seconds;
+
             // The first step begins at the current clock. Later ones begin at the exact limit, which may lie between
             // two clocks: from the rounded clock, many short steps would lower it too far.
             let clock = self.current.1.clock;
@@ -143,6 +144,7 @@ impl Firmware {
         {
             return true;
         }
+
         let at = |index| (index, OperatingPoint::busy(parameters, clock(parameters, index), conditions.work));
         let highest = if is_same_work && self.current.0 == max { self.current } else { at(max) };
         if fits(&highest.1) || max == 0 {
@@ -150,6 +152,7 @@ impl Firmware {
             self.next_higher = None;
             return false;
         }
+
         // A binary search, since power grows with the clock. The lowest clock is always allowed.
         let mut low = at(0);
         let mut high = highest;
@@ -157,6 +160,7 @@ impl Firmware {
             let middle = at(u32::midpoint(low.0, high.0));
             if fits(&middle.1) { low = middle } else { high = middle }
         }
+
         self.current = low;
         self.next_higher = Some(high);
         true
@@ -176,6 +180,7 @@ impl Firmware {
                 reasons = reasons.union(reason);
             }
         };
+
         add_if(self.is_halved, THERMAL_REASONS);
         add_if(conditions.power_brake, BRAKE_REASONS);
         if conditions.work.busy > 0.0 {
@@ -185,11 +190,13 @@ impl Firmware {
             let is_thermal = thermal < requested.min(max) && thermal < hardware_limit && !is_capped;
             add_if(is_thermal || excess > 0.0, ClockReasons::SOFTWARE_THERMAL);
             add_if(is_capped, ClockReasons::POWER_CAP);
+
             let is_requested = requested < max && requested <= thermal.min(hardware_limit) && !is_capped;
             add_if(is_requested, ClockReasons::REQUESTED);
         } else {
             add_if(true, ClockReasons::IDLE);
         }
+
         reasons
     }
 }

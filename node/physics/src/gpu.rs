@@ -69,6 +69,7 @@ impl ThermalModel {
             storm_seconds: 0.0,
             reported_errors: 0,
         };
+
         gpu.settle();
         gpu
     }
@@ -78,6 +79,7 @@ impl ThermalModel {
         let mut totals = StepTotals::default();
         let work = if self.is_lost() { Work::IDLE } else { work.clamped() };
         self.busy = work.busy;
+
         let mut left = if seconds.is_finite() { seconds } else { 0.0 };
         while left > 0.0 {
             // The tolerance avoids an extra step for a rounding error.
@@ -85,6 +87,7 @@ impl ThermalModel {
             self.advance(length, work, &mut totals);
             left -= length;
         }
+
         totals
     }
 
@@ -96,6 +99,7 @@ impl ThermalModel {
         let factor = self.faults.memory_resistance_factor();
         let step = TimeStep::new(&self.parameters.thermal, self.air_conductance(), factor, length);
         let inlet = self.inlet();
+
         // The throttle reasons seldom change, so their time is added only when they do.
         let mut reasons = self.firmware.reasons;
         let mut seconds_of_reasons = 0.0;
@@ -105,17 +109,21 @@ impl ThermalModel {
             totals.joules += self.power * length;
             clock += self.point.clock * length;
             totals.work += work.busy * self.point.speed * length;
+
             if self.firmware.reasons != reasons {
                 totals.add(seconds_of_reasons, reasons);
                 reasons = self.firmware.reasons;
                 seconds_of_reasons = 0.0;
             }
+
             seconds_of_reasons += length;
         }
+
         totals.add(seconds_of_reasons, reasons);
         totals.busy += work.busy * seconds;
         totals.clock += work.busy * clock / self.parameters.clocks.max;
         self.time_steps += u64::from(count);
+
         if self.faults.has(GpuFault::EccStorm) {
             self.storm_seconds += seconds;
         }
@@ -144,6 +152,7 @@ impl ThermalModel {
             HeatSources { die, memory: self.point.memory, sink: self.parameters.power.other }
         };
         self.temperatures = step.advance(self.temperatures, sources, inlet);
+
         let limits = &self.parameters.limits;
         if self.temperatures.die >= limits.shutdown || self.temperatures.memory >= limits.memory_shutdown {
             self.turned_off = true;
@@ -187,6 +196,7 @@ impl ThermalModel {
             let leakage = leakage(&power, self.temperatures.die);
             let die = self.point.core + self.point.voltage_squared * leakage;
             self.power = power.other + die + self.point.memory;
+
             let sink = inlet + self.power / air;
             self.temperatures = Temperatures {
                 sink,

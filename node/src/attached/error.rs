@@ -209,6 +209,7 @@ mod tests {
         ] {
             assert_eq!(error_text(&error), "why", "{error}");
         }
+
         assert!(!error_text(&json!({ "error": { "state": "secret" } })).contains("secret"));
     }
 

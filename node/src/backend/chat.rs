@@ -34,6 +34,7 @@ impl ChatRoute {
             TemplateSupport::WithoutTools => !has_tools,
             TemplateSupport::Full => true,
         };
+
         match (is_supported && !self.is_preferred, has_images) {
             (true, false) => ChatRenderer::Node,
             (true, true) if self.returns_token_ids => ChatRenderer::EnginePrompt,
@@ -82,6 +83,7 @@ impl EngineChat {
             messages.extend(is_new_message.then(|| json!({ "role": "assistant" })));
             messages.last_mut().into_iter().for_each(|last| append_text(&mut last["content"], text));
         }
+
         members.insert("add_generation_prompt".to_owned(), false.into());
         members.insert("continue_final_message".to_owned(), true.into());
         members
@@ -99,6 +101,7 @@ impl EngineChat {
                 turns.push((index + 1, tokens as u32));
             }
         }
+
         turns.reverse();
         turns
     }
@@ -112,6 +115,7 @@ impl EngineChat {
             members.insert("add_generation_prompt".to_owned(), true.into());
             members.insert("continue_final_message".to_owned(), false.into());
         }
+
         members
     }
 
@@ -152,6 +156,7 @@ mod tests {
             has_images: false,
             prompt_end: None,
         };
+
         assert_eq!(chat.turns(), [(3, 300), (6, 600), (8, 800)]);
         assert_eq!(
             (&chat.until(3)["messages"], chat.until(8)),

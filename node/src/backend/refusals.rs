@@ -27,6 +27,7 @@ pub(crate) fn wrong_task(model: ModelTask, request: ModelTask) -> Status {
         ModelTask::Rerank => ("reranks documents", "Rerank or POST /v1/rerank"),
         ModelTask::Transcribe => ("transcribes speech", "POST /v1/audio/transcriptions"),
     };
+
     let needed = match request {
         ModelTask::Generate => "a generative model",
         ModelTask::Embed => "an embedding model",

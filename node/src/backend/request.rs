@@ -79,6 +79,7 @@ impl BackendRequest {
             .adapter
             .as_ref()
             .and_then(|adapter| u128::from_str_radix(adapter.sha256.get(..32)?, 16).ok());
+
         CacheSalt(
             self.tenant.unwrap_or_default().0
                 ^ self.secret_salt

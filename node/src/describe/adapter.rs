@@ -25,12 +25,14 @@ pub(super) fn traits(config: &[u8], tensors: &[String]) -> Result<AdapterTraits,
         .r
         .filter(|_| is_lora)
         .ok_or("it is not a plain LoRA adapter: merge it into its base, and serve the result")?;
+
     // A path on the machine that trained it says nothing about the weights.
     let is_repository = |name: &String| {
         name.split('/').count() == 2
             && name.starts_with(char::is_alphanumeric)
             && !name.contains(char::is_control)
     };
+
     let layer = |name: &String| {
         name.split_once("model.layers.")?.1.split('.').next()?.parse::<u32>().ok()?.checked_add(1)
     };
@@ -53,9 +55,11 @@ mod tests {
                 &["base_model.model.model.layers.11.mlp.up_proj.lora_A.weight".to_owned()],
             )
         };
+
         let found = read(r#"{"r": 8, "rank_pattern": {"up_proj": 32}, "base_model_name_or_path": "a/b"}"#);
         assert_eq!(found, Ok(AdapterTraits { rank: 32, trained_on: "a/b".to_owned(), layers: 12 }));
         assert_eq!(read(r#"{"r": 8, "base_model_name_or_path": "./out"}"#).unwrap().trained_on, "");
+
         for config in [r#"{"r": 8, "use_dora": true}"#, r#"{"peft_type": "IA3"}"#, r#"{"r": -1}"#, ""] {
             assert!(read(config).is_err(), "{config}");
         }

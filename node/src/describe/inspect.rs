@@ -37,6 +37,7 @@ impl BuiltInModel {
         let positions = |context: usize| u32::try_from(context).unwrap_or(u32::MAX);
         if EncoderParameters::fit(tensors)? {
             let encoder = Encoder::check(tensors)?;
+
             // An encoder has no KV cache, and its working memory does not depend on the requests.
             let weights = Bytes(weights.0.saturating_add(encoder.working_memory() as u64));
             let profile = ModelProfile { task: encoder.task, weights, ..ModelProfile::default() };
@@ -47,12 +48,14 @@ impl BuiltInModel {
                 gpu_refusal: None,
             });
         }
+
         let hyper = CpuModel::check(tensors)?;
         let kv = KvProfile::dense(Bytes((hyper.page_bytes(hyper.all_layers()) / PAGE_POSITIONS) as u64));
         let gpu_refusal = GpuModel::check(tensors).err().map(|error| match error {
             LoadError::NeedsCpu { feature } => format!("it has no GPU kernels for {feature}"),
             other => with_causes(&other),
         });
+
         let profile = ModelProfile {
             task: ModelTask::Generate,
             can_be_split: true,
@@ -78,6 +81,7 @@ pub(super) fn gguf(
     let outside = file.tensors().filter(|(name, _)| reads_tensor(LayerRange { first: 0, end: 0 }, name));
     let built_in =
         BuiltInModel::check(file, size, Bytes(outside.map(|(_, tensor)| tensor.range.len() as u64).sum()));
+
     let shape = ModelShape::from_gguf(file.metadata());
     let mut shape = shape.map_err(|source| DescribeError::Shape { model: name.to_owned(), source })?;
     let input = ModelInput::from_gguf(file.metadata(), &LaunchOptions::default())
@@ -85,6 +89,7 @@ pub(super) fn gguf(
     let built_in = with_tokenizer(built_in.map_err(|error| with_causes(&error)), &input);
     let attached = ModelProfile { task: shape.task, weights: size, kv: shape.kv, ..ModelProfile::default() };
     let notes = std::mem::take(&mut shape.notes);
+
     let BuiltInModel { layers, context, profile, gpu_refusal } = match built_in {
         Ok(built_in) => built_in,
         Err(refusal) => {
@@ -101,6 +106,7 @@ pub(super) fn gguf(
     };
     shape.layers = layers;
     shape.context = context;
+
     // The built-in engine keeps the whole context also in layers with a sliding window, and llama.cpp does not. A model that it
     // runs only on the CPU also requires an attached engine where there is one.
     if shape.kv.window > 0 || profile.needs_cpu {
@@ -114,11 +120,13 @@ pub(super) fn gguf(
             notes,
         });
     }
+
     let mut spec = spec(weights, &shape.architecture, shape.layers, shape.context, profile);
     // Coordinators of earlier releases can store a model without a profile, but infer one only for the architectures that they know.
     let inferred = ModelSpec { profile: None, ..spec.clone() }.effective_profile();
     spec.profile =
         spec.profile.filter(|profile| !has_chunks || profile.can_be_split != inferred.can_be_split);
+
     Ok(InspectedModel {
         spec,
         built_in: Ok(None),
@@ -160,9 +168,11 @@ impl FolderContents {
         let problem = input
             .tokenizer_problem()
             .or_else(|| input.text().ok()?.template.as_ref().err().map(String::as_str));
+
         if let Some(problem) = problem.filter(|_| shape.task == ModelTask::Generate) {
             shape.notes.push(format!("only an attached engine can render its chats: {problem}"));
         }
+
         let traits = super::traits::read(small, &headers, &input);
         let tensors = SafetensorsModel::new(small, headers, quantization.unwrap_or_default());
         let built_in = tensors.map_err(|error| with_causes(&error)).and_then(|tensors| {
@@ -179,6 +189,7 @@ impl FolderContents {
             shape.layers = *layers;
             shape.context = shape.context.min(*context);
         }
+
         let sizes = weights.files.iter().filter(|file| is_weights(&file.path)).map(|file| file.size.0);
         let size = Bytes(sizes.fold(0, u64::saturating_add));
         let attached =
@@ -187,6 +198,7 @@ impl FolderContents {
             quantization,
             ..spec(weights, &shape.architecture, shape.layers, shape.context, attached)
         };
+
         InspectedModel {
             spec,
             gpu_refusal: built_in.as_ref().ok().and_then(|built_in| built_in.gpu_refusal.clone()),

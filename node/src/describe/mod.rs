@@ -85,12 +85,14 @@ pub async fn describe(
     if !path.is_dir() {
         return describe_file(path, quantization, settings, progress).await;
     }
+
     let folder = ModelFolder::on_disk(path, ChecksumCache::new(None, settings))?;
     let id = folder_id(path)?;
     if !folder.has_safetensors() && !folder.is_adapter() {
         let first = folder.select_gguf(None)?.into_iter().next().unwrap_or_default();
         return describe_file(&path.join(first), quantization, settings, progress).await;
     }
+
     let work = async move |reporter| describe_safetensors(&folder, id, quantization, &reporter).await;
     Ok(run_on_thread(progress, Bytes(0), work).await?.into())
 }
@@ -111,8 +113,10 @@ pub async fn describe_on_hub(
         if quantization.is_some() {
             return Err(DescribeError::Quantized(id));
         }
+
         describe_remote_gguf(&folder, id, gguf.as_deref(), &reporter).await
     };
+
     let mut model = run_on_thread(&watch::Sender::default(), Bytes(0), work).await?;
     model.spec.aliases = aliases;
     Ok(model)
@@ -130,7 +134,9 @@ async fn describe_file(
     if quantization.is_some() {
         return Err(DescribeError::Quantized(weights.id));
     }
+
     let model = inspect::gguf(&gguf, &path.display().to_string(), weights, !chunks.is_empty())?;
+
     // After the hash, which shows its progress: unless the file is larger than the memory, it is not read from disk again.
     for (name, _) in gguf.tensors().filter(|_| model.built_in.is_ok()) {
         gguf.finite_tensor(name).map_err(invalid)?;
@@ -138,6 +144,7 @@ async fn describe_file(
         // So that the caller can be interrupted.
         tokio::task::yield_now().await;
     }
+
     Ok(ModelDescription { model, chunks })
 }
 
@@ -151,6 +158,7 @@ async fn describe_remote_gguf(
     let gguf = folder.read_gguf(&parts).await?;
     let files = folder.manifest(parts.iter(), &SmallFiles::new(), reporter).await?;
     let name = id.to_string();
+
     let weights = match files.as_slice() {
         [file] => {
             let sha256 = file.sha256.clone();
@@ -171,8 +179,10 @@ async fn describe_safetensors(
     if folder.is_adapter() {
         return describe_adapter(folder, id, reporter).await;
     }
+
     let paths = folder.select_safetensors().await?;
     let small = folder.read_small(paths.iter().map(String::as_str)).await?;
+
     // Before the hashes, which take minutes for a large folder on this machine.
     let contents =
         inspect::FolderContents::read(&id, &small, folder.read_headers(&paths).await?, quantization)?;
@@ -192,6 +202,7 @@ async fn describe_adapter(
             format!("it has no {tensors}, and other formats can run code: convert it to safetensors"),
         ));
     }
+
     let small = folder.read_small([config.as_str()].into_iter()).await?;
     let traits =
         adapter::traits(small.get(config).map_or(&[], Vec::as_slice), &folder.tensor_names(tensors).await?);

@@ -22,6 +22,7 @@ pub(super) fn read(small: &SmallFiles) -> Option<[Vec<String>; 2]> {
             enabled.filter_map(|(key, _)| key.strip_prefix("pooling_mode_")).collect()
         }
     };
+
     // Older versions write `cls_token` for `cls`, and `mean_sqrt_len_tokens` has the direction of the mean.
     let modes = modes.into_iter().filter_map(|mode| mode.split('_').next());
     let further = modules.map(class).filter(|class| !NEUTRAL_MODULES.contains(class));

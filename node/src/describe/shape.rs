@@ -101,16 +101,20 @@ impl ModelShape {
         if task == ModelTask::Transcribe {
             return speech::shape(&config);
         }
+
         let layers = layers::count(&config)?;
         let is_encoder = task != ModelTask::Generate && task::is_encoder(&config);
         let mut notes = Vec::new();
         let context = context::longest(&config, files, task, is_encoder, &mut notes)?;
+
         let kv = if is_encoder {
             KvProfile::default()
         } else {
             kv::profile(&config, layers, kv::CacheFormat::DEFAULT, &mut notes)?
         };
+
         let layout = (task == ModelTask::Generate).then(|| layout::read(&config, layers)).transpose()?;
+
         // Many layers give the same note.
         notes.sort();
         notes.dedup();

@@ -21,12 +21,14 @@ pub(super) fn read(small: &SmallFiles, headers: &[SafetensorsFile], input: &Mode
     let [config, tokenizer] = ["config.json", "tokenizer_config.json"]
         .map(|file| read_json(small, file).ok().flatten().unwrap_or_default());
     let classes = config["architectures"].as_array().into_iter().flatten().filter_map(Value::as_str);
+
     // A tokenizer has a slow and a fast class, of which either may be null.
     let class = |value: &Value| {
         Some(short(value.as_str().or_else(|| value.as_array()?.iter().find_map(Value::as_str))?))
     };
     let mapped = [&config, &tokenizer].into_iter().filter_map(|file| file["auto_map"].as_object()).flatten();
     let support = input.support();
+
     let bounded =
         |names: Vec<String>| names.iter().take(MAX_ENTRIES).map(|name| short(name)).collect::<Vec<_>>();
     let [pooling, embedding_modules] = super::pooling::read(small).unwrap_or_default().map(bounded);
@@ -58,6 +60,7 @@ fn tensor_bytes(headers: &[SafetensorsFile]) -> BTreeMap<String, u64> {
         let sum = kinds.entry(short(&without_indexes(name))).or_default();
         *sum = sum.saturating_add(bytes);
     }
+
     let mut kinds = Vec::from_iter(kinds);
     kinds.sort_by_key(|(_, bytes)| Reverse(*bytes));
     kinds.into_iter().take(MAX_ENTRIES).collect()

@@ -81,6 +81,7 @@ impl DeviceAllocator {
                 || ShardError::lasting(format!("this node has no GPU {id} any more: check the GPU's driver"));
             self.gpus.iter().find(|known| known.gpu == *id).cloned().ok_or_else(missing)
         };
+
         let gpus = shard.gpus.iter().map(find).collect::<Result<Vec<_>, _>>()?;
         let lease = self.leases.acquire(&shard.gpus, shard.gpu_share, notes).await?;
         let mut allocation = DeviceAllocation::new(gpus, memory);
@@ -88,6 +89,7 @@ impl DeviceAllocator {
             allocation.assigned = Some(shard.gpu_share);
             allocation.lease = Some(Arc::new(lease));
         }
+
         Ok(allocation)
     }
 
@@ -109,9 +111,11 @@ impl DeviceAllocator {
             let used = known.used.load(Ordering::Relaxed);
             (!requires.is_met_by(&known.traits), known.is_partitioned, !takes_shards(&known.gpu), used)
         };
+
         let _choosing = self.choosing.lock();
         let mut least_used: Vec<&SharedGpu> = self.gpus.iter().collect();
         least_used.sort_by_key(load);
+
         let kind = least_used.first()?.traits.kind;
         let alike = least_used.into_iter().filter(|gpu| gpu.traits.kind == kind);
         DeviceAllocation::new(alike.take(count.max(1)).cloned().collect(), memory)
@@ -243,6 +247,7 @@ mod tests {
         let mut allocator =
             DeviceAllocator::new([&divided, &whole].map(|gpu| (gpu.clone(), traits.clone(), None)));
         allocator.mark_partitioned(&divided);
+
         let allocate = |count| allocator.allocate(&Requirements::default(), count, Bytes(1), |_| true);
         let allocations = [1, 1, 2].map(|count| allocate(count).expect("GPUs"));
         assert_eq!(allocations.each_ref().map(DeviceAllocation::partitioned), [None, None, Some(&divided)]);

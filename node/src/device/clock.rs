@@ -72,6 +72,7 @@ impl ClockLimiter {
             }
             None => self.check_permission().await.map(|()| ClockLimitMethod::Clock),
         };
+
         outcome.map_err(|error| match error {
             SetError::Driver(DriverError::NotPermitted(why) | DriverError::Unsupported(why)) => {
                 ClockError::NotPermitted { why }
@@ -106,9 +107,11 @@ impl ClockLimiter {
                 outcome => return outcome.map(|()| ClockLimitMethod::Clock),
             }
         }
+
         if let Method::Unavailable(why) = self.method() {
             return Err(DriverError::NotPermitted(why).into());
         }
+
         let current = power_limit(&self.driver, &self.gpu).await?;
         let limit =
             power_limit_for(&self.limits, self.original_power_limit(current), max).ok_or_else(|| {
@@ -116,6 +119,7 @@ impl ClockLimiter {
                     "the GPU has neither a clock lock nor a range of power limits".to_owned(),
                 )
             })?;
+
         let setting = self.power_setting(current, limit)?;
         self.set(setting, Operation::SetPowerLimit(limit)).await?;
         Ok(ClockLimitMethod::Power)
@@ -159,6 +163,7 @@ impl ClockLimiter {
         let previous = self.journal.lock().setting(&self.gpu);
         self.journal.lock().record(&self.gpu, setting)?;
         let outcome = expect_done(self.driver.call(&self.gpu, operation).await?);
+
         // These two errors mean that nothing has changed. After any other the setting may be made, so the entry stays.
         if matches!(
             outcome,
@@ -170,6 +175,7 @@ impl ClockLimiter {
                 None => journal.clear(&self.gpu)?,
             }
         }
+
         outcome
     }
 }
@@ -196,6 +202,7 @@ pub(super) async fn release(
             }
         }
     }
+
     Ok(journal.lock().clear(gpu)?)
 }
 
@@ -230,6 +237,7 @@ fn power_limit_for(limits: &GpuLimits, original: MilliWatts, max: MegaHertz) -> 
     let above_min = u64::from(max.0.clamp(min_clock, max_clock) - min_clock);
     let power = u64::from(min_power) + u64::from(max_power - min_power) * above_min / clock_range;
     let rounded = whole_watts(MilliWatts(u32::try_from(power).ok()?));
+
     // Rounding down may leave the range. A range that contains no whole watt gives its upper end.
     let min_rounded = min_power.div_ceil(WATT).saturating_mul(WATT);
     Some(MilliWatts(rounded.0.max(min_rounded).min(max_power)))

@@ -60,12 +60,14 @@ pub(crate) async fn probe_drivers(
     let Some(Inventory { gpus, absent, mut errors, .. }) = inventory else {
         return (Vec::new(), vec![DriverTimeout.to_string()]);
     };
+
     if needs_gpu && gpus.is_empty() && errors.is_empty() {
         errors.push(format!(
             "this configuration needs a GPU, but none is found: install the driver ({})",
             absent.join("; ")
         ));
     }
+
     (gpus, errors)
 }
 
@@ -80,6 +82,7 @@ impl HardwareGpus {
     ) -> Result<Self, JournalError> {
         let mut journal = Journal::open(disk, folder)?;
         journal.remove_expired();
+
         let journal = Arc::new(Mutex::new(journal));
         let driver = DriverClient::start(program, timeouts);
         let inventory = timeout(timeouts.startup, driver.wait_for_inventory(|_| true)).await.ok().flatten();
@@ -90,12 +93,15 @@ impl HardwareGpus {
                 for reason in &inventory.absent {
                     tracing::info!(reason, "driver has no GPU");
                 }
+
                 for GpuInfo { gpu, name, .. } in &inventory.gpus {
                     tracing::info!(%gpu, name, "GPU found");
                 }
+
                 hardware.release_earlier_limits().await;
             }
         }
+
         Ok(hardware)
     }
 
@@ -112,6 +118,7 @@ impl HardwareGpus {
             self.inventory = self.driver.inventory();
             self.release_earlier_limits().await;
         }
+
         if self.gpus().is_empty() { Err(self.obstacles()) } else { Ok(()) }
     }
 
@@ -152,6 +159,7 @@ impl HardwareGpus {
         if inventory.is_none() {
             return std::future::pending().await;
         }
+
         self.inventory = inventory;
         self.release_earlier_limits().await;
         self.gpus()
@@ -171,6 +179,7 @@ impl HardwareGpus {
                 }
             }
         }
+
         failed
     }
 
@@ -183,6 +192,7 @@ impl HardwareGpus {
         if self.inventory.as_ref().is_none_or(is_listed) {
             return instructions;
         }
+
         let file = journal.path().display();
         format!(
             "{instructions}; no driver lists this GPU: if it was removed from the machine, stop the node and delete the GPU \

@@ -117,6 +117,7 @@ impl Journal {
             Err(error) if error.kind() == io::ErrorKind::NotFound => File::default(),
             Err(source) => return Err(JournalError::Disk { action: "read", path, source }),
         };
+
         let is_expired = boot_id.is_some() && file.boot_id.is_some() && file.boot_id != boot_id;
         let (expired, gpus) = if is_expired { (file.gpus.len(), BTreeMap::new()) } else { (0, file.gpus) };
         Ok(Self { disk, path, boot_id, gpus, expired })
@@ -128,6 +129,7 @@ impl Journal {
         if expired == 0 {
             return;
         }
+
         tracing::info!(gpus = expired, "clock limits from before the last reboot are no longer set");
         if let Err(error) = self.write(self.gpus.clone()) {
             tracing::warn!(%error, "expired entries could not be removed from the clock journal; they are ignored");
@@ -219,6 +221,7 @@ mod tests {
         open(&disk).expect("an empty journal").record(&gpu, setting.clone()).expect("a write");
         let mut next = open(&disk).expect("the same journal");
         assert_eq!((next.gpus(), next.setting(&gpu)), (vec![gpu.clone()], Some(setting)));
+
         next.clear(&gpu).expect("a write");
         assert_eq!(open(&disk).expect("an empty journal").gpus(), []);
     }
@@ -230,6 +233,7 @@ mod tests {
         boot_as(&disk, "one\n");
         let setting = Setting::PowerLimit { original: MilliWatts(7), applied: vec![MilliWatts(5)] };
         open(&disk).expect("an empty journal").record(&gpu, setting).expect("a write");
+
         let file = disk.read(Path::new("/node/clocks.json")).expect("a file");
         let file: serde_json::Value = serde_json::from_slice(&file).expect("JSON");
         let gpus = serde_json::json!({ "GPU-1": { "power-limit": { "before": 7, "ours": [5] } } });
@@ -255,11 +259,13 @@ mod tests {
     fn settings_from_before_a_reboot_are_ignored_and_removed_by_the_next_start() {
         let disk = locked_in("one\n");
         assert_eq!(open(&disk).expect("the same boot").gpus().len(), 1);
+
         boot_as(&disk, "two\n");
         let file = || disk.read(Path::new("/node/clocks.json")).expect("a file");
         let before = file();
         let mut journal = open(&disk).expect("another boot");
         assert_eq!((journal.gpus(), file()), (vec![], before), "opening changes nothing");
+
         journal.remove_expired();
         boot_as(&disk, "one\n");
         assert_eq!(open(&disk).expect("an empty journal").gpus(), [], "the file has no entry any more");

@@ -42,6 +42,7 @@ impl NodeGpus {
                 simulated::links(config)
             }
         };
+
         let readings = join_all(all.iter().map(|gpu| timeout(READ_TIMEOUT, gpu.read()))).await;
         let devices = readings.into_iter().map(|reading| Some(reading.ok()?.ok()?.devices));
         let devices = devices.map(Option::unwrap_or_default).collect();
@@ -83,9 +84,11 @@ impl NodeGpus {
         let mut allocator = DeviceAllocator::new(
             gpus.zip(simulated).map(|(info, simulated)| (info.gpu.clone(), traits(info), simulated)),
         );
+
         for (gpu, _) in self.all.iter().zip(&self.devices).filter(|(_, devices)| devices.len() > 1) {
             allocator.mark_partitioned(&gpu.info().gpu);
         }
+
         allocator
     }
 }

@@ -23,6 +23,7 @@ pub(super) fn groups(gpus: &[GpuLinks]) -> Vec<(u32, u32)> {
             nvlink.iter_mut().filter(|group| **group == merged).for_each(|group| *group = kept);
         }
     }
+
     let pcie = |gpu: &GpuLinks| gpus.iter().position(|other| other.numa_node == gpu.numa_node).unwrap_or(0);
     gpus.iter().zip(nvlink).map(|(gpu, nvlink)| (nvlink as u32, pcie(gpu) as u32)).collect()
 }

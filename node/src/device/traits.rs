@@ -26,6 +26,7 @@ pub(crate) fn traits(info: &GpuInfo) -> GpuTraits {
         (false, true) => &["bf16"],
         (false, false) => &[],
     };
+
     let features = features.iter().filter_map(|name| DeviceFeature::new(*name).ok()).collect();
     GpuTraits { kind: info.kind, features }
 }

@@ -55,6 +55,7 @@ impl Counters {
                     true
                 }
             };
+
             if is_new {
                 self.count_faults(report);
             }
@@ -78,9 +79,11 @@ impl Counters {
                 let labels = with(labels, "reason", reason);
                 counter!("helixflow_gpu_throttle_seconds_total", &labels).absolute(time.as_secs());
             }
+
             if let Some(joules) = energy {
                 counter!("helixflow_gpu_energy_joules_total", labels).absolute(*joules as u64);
             }
+
             for (code, count) in faults {
                 let labels = with(labels, "code", code);
                 counter!("helixflow_gpu_faults_total", &labels).absolute(*count);
@@ -124,11 +127,13 @@ impl GpuCounters {
                 *time += elapsed;
             }
         }
+
         if let Some(energy) = &mut self.energy
             && let Some(power) = previous.power.live()
         {
             *energy += f64::from(power.0) / 1000.0 * elapsed.as_secs_f64();
         }
+
         // A reading that is reported again is identical, and older.
         let is_new = report.reading != *previous || report.age <= self.latest.age;
         self.latest = report.clone();

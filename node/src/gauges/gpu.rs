@@ -53,15 +53,18 @@ fn set_sensors(reading: &GpuReading, labels: &Labels) {
         SensorValue::Missing | SensorValue::Frozen(_) => gauge!(name, labels).set(f64::NAN),
         SensorValue::Unsupported => {}
     };
+
     set("helixflow_gpu_temperature_celsius", reading.core.map(celsius));
     set("helixflow_gpu_memory_temperature_celsius", reading.memory.map(celsius));
     set("helixflow_gpu_slowdown_margin_celsius", reading.margin.map(celsius));
+
     set("helixflow_gpu_power_watts", reading.power.map(watts));
     set("helixflow_gpu_power_limit_watts", reading.power_limit.map(watts));
     set("helixflow_gpu_core_clock_hertz", reading.core_clock.map(hertz));
     set("helixflow_gpu_memory_clock_hertz", reading.memory_clock.map(hertz));
     set("helixflow_gpu_utilization_ratio", reading.utilization.map(ratio));
     set("helixflow_gpu_fan_ratio", reading.fan.map(ratio));
+
     let states = sensor_states(reading);
     let count = |state| states.iter().filter(|other| **other == Some(state)).count() as f64;
     gauge!("helixflow_gpu_faulty_sensors", &with(labels, "state", "missing")).set(count("missing"));
@@ -77,6 +80,7 @@ fn sensor_states(reading: &GpuReading) -> [Option<&'static str>; 13] {
             SensorValue::Unsupported | SensorValue::Live(_) => None,
         }
     }
+
     [
         state(&reading.core),
         state(&reading.memory),
@@ -99,11 +103,13 @@ fn set_memory(reading: &GpuReading, labels: &Labels) {
     let sum = |bytes: fn(&DeviceReading) -> u64| reading.devices.iter().map(bytes).sum::<u64>() as f64;
     gauge!("helixflow_gpu_memory_total_bytes", labels).set(sum(|device| device.memory_total.0));
     gauge!("helixflow_gpu_memory_used_bytes", labels).set(sum(|device| device.memory_used.0));
+
     if let Some(EccErrors { corrected, uncorrected }) = reading.ecc.live() {
         let errors = |kind| counter!("helixflow_gpu_ecc_errors_total", &with(labels, "kind", kind));
         errors("corrected").absolute(corrected);
         errors("uncorrected").absolute(uncorrected);
     }
+
     if let Some(RowRemapping { corrected, uncorrected, pending, failed }) = reading.remapping.live() {
         let rows = |kind| gauge!("helixflow_gpu_remapped_rows", &with(labels, "kind", kind));
         rows("corrected").set(f64::from(corrected));
@@ -111,6 +117,7 @@ fn set_memory(reading: &GpuReading, labels: &Labels) {
         gauge!("helixflow_gpu_row_remap_pending", labels).set(f64::from(u8::from(pending)));
         gauge!("helixflow_gpu_row_remap_failed", labels).set(f64::from(u8::from(failed)));
     }
+
     if let Some(PcieLink { generation, width, replays }) = reading.pcie.live() {
         gauge!("helixflow_gpu_pcie_generation", labels).set(f64::from(generation));
         gauge!("helixflow_gpu_pcie_lanes", labels).set(f64::from(width));
@@ -131,6 +138,7 @@ fn set_limits(report: &GpuReport, labels: &Labels) {
             gauge!("helixflow_gpu_temperature_limit_celsius", &labels).set(celsius(value));
         }
     }
+
     if let Some(most) = limits.max_clock {
         gauge!("helixflow_gpu_core_clock_max_hertz", labels).set(hertz(most));
     }
@@ -141,21 +149,26 @@ fn set_assessment(report: &GpuReport, labels: &Labels) {
     let set = |name: &'static str, label, value: &str, is_current: bool| {
         gauge!(name, &with(labels, label, value)).set(f64::from(u8::from(is_current)));
     };
+
     for band in BANDS {
         set("helixflow_gpu_band", "band", band.as_str(), band == assessment.band);
     }
+
     for state in SCHEDULING_STATES {
         set("helixflow_gpu_duty", "duty", state.as_str(), state == assessment.scheduling);
     }
     for control in CONTROLS {
         set("helixflow_gpu_clock_control", "control", control.as_str(), control == assessment.control);
     }
+
     gauge!("helixflow_gpu_speed_ratio", labels).set(ratio(assessment.speed));
     gauge!("helixflow_gpu_weight_ratio", labels).set(ratio(assessment.weight));
+
     // NaN if there is none, because the last value would look current.
     let celsius_or_nan = |value: Option<MilliCelsius>| value.map_or(f64::NAN, celsius);
     gauge!("helixflow_gpu_forecast_celsius", labels).set(celsius_or_nan(assessment.forecast));
     gauge!("helixflow_gpu_headroom_celsius", labels).set(celsius_or_nan(assessment.headroom));
+
     let target = assessment.target_clock.or(report.info.limits.max_clock);
     gauge!("helixflow_gpu_core_clock_target_hertz", labels).set(target.map_or(f64::NAN, hertz));
 }

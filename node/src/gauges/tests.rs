@@ -39,11 +39,13 @@ fn gpu() -> GpuReport {
             memory_used: Bytes(2 << 30),
         }],
     };
+
     let limits = GpuLimits {
         slowdown: Some(MilliCelsius(87_000)),
         max_clock: Some(MegaHertz(1980)),
         ..GpuLimits::default()
     };
+
     let assessment = GpuAssessment {
         band: Band::Hot,
         scheduling: SchedulingState::Cordoned,
@@ -55,6 +57,7 @@ fn gpu() -> GpuReport {
         weight: Permille(1000),
         is_occupied: false,
     };
+
     let id = GpuId::new("GPU-1").expect("a valid name");
     let info = GpuInfo { gpu: id, name: "H100".to_owned(), kind: DeviceKind::Nvidia, limits };
     GpuReport { info, reading, age: Duration::ZERO, assessment }
@@ -103,11 +106,13 @@ fn scrape(reports: &[(Duration, NodeReport)], scraped: Duration) -> String {
         for (time, report) in reports {
             meter.count(report, start + *time);
         }
+
         let (_, latest) = reports.last().expect("a report");
         meter.export(latest, start + scraped);
         export_mailbox_depths(&supervisor());
         crate::shard::record_everything(&ModelId::new("m").expect("a valid name"));
     });
+
     handle.render()
 }
 
@@ -137,6 +142,7 @@ fn every_documented_metric_is_exported_and_every_exported_one_is_documented() {
     let text = scrape(&[(Duration::ZERO, report(1, vec![gpu()]))], Duration::ZERO);
     let exported: BTreeSet<&str> =
         text.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split(' ').next()).collect();
+
     let page = include_str!("../../../docs/reference/metrics.md");
     let section = page.split("\n## ").find(|section| section.starts_with("Nodes"));
     let rows = section.expect("a section on nodes").lines();
@@ -156,6 +162,7 @@ fn every_label_value_is_documented() {
         let values: BTreeSet<&str> =
             text.lines().filter_map(|line| line.split_once(&start)?.1.split('"').next()).collect();
         assert!(!values.is_empty(), "{label}");
+
         for value in values {
             assert!(page.contains(value), "{label} {value}");
         }
@@ -189,11 +196,13 @@ fn a_missing_sensor_is_nan_and_an_unsupported_one_has_no_series() {
         gpu.reading.power = SensorValue::Frozen(MilliWatts(1));
         gpu.reading.fan = SensorValue::Unsupported;
     });
+
     let text = scrape(&[(Duration::ZERO, lost)], Duration::ZERO);
     for name in ["helixflow_gpu_temperature_celsius", "helixflow_gpu_power_watts"] {
         assert!(value(&text, name, "").is_some_and(f64::is_nan), "{name} in\n{text}");
     }
     assert_eq!(value(&text, "helixflow_gpu_fan_ratio", ""), None);
+
     for state in ["missing", "frozen"] {
         let more = format!(",state=\"{state}\"");
         assert_eq!(value(&text, "helixflow_gpu_faulty_sensors", &more), Some(1.0), "{state}");
@@ -207,6 +216,7 @@ fn throttled_time_and_energy_add_up_from_reading_to_reading() {
         gpu.reading.reasons = SensorValue::Live(ClockReasons::POWER_CAP);
         gpu.reading.power = SensorValue::Live(MilliWatts(320_000));
     });
+
     let free = changed(3, |gpu| gpu.reading.reasons = SensorValue::Live(ClockReasons::IDLE));
     let reports = [(Duration::ZERO, report(1, vec![gpu()])), (seconds(1.2), capped), (seconds(2.2), free)];
     let text = scrape(&reports, seconds(60.0));
@@ -235,6 +245,7 @@ fn a_reading_that_is_reported_again_is_counted_once() {
     let reports = [(Duration::ZERO, report(1, vec![gpu()])), (seconds(0.25), again)];
     let text = scrape(&reports, seconds(0.25));
     assert_eq!(value(&text, "helixflow_gpu_faults_total", ",code=\"63\""), Some(2.0));
+
     let next = changed(3, |gpu| gpu.age = seconds(0.1));
     let text = scrape(&[&reports[..], &[(seconds(1.1), next)]].concat(), seconds(1.1));
     assert_eq!(
@@ -263,6 +274,7 @@ async fn reports_are_counted_between_scrapes() {
         let meter = meter.clone();
         tokio::spawn(async move { meter.count_all(reports).await })
     };
+
     for sequence in 1..=3 {
         sender.unbounded_send(report(sequence, vec![gpu()])).expect("a receiver");
         let counted = || meter.0.lock().last_counted.map(|(sequence, _)| sequence);
@@ -270,6 +282,7 @@ async fn reports_are_counted_between_scrapes() {
             tokio::task::yield_now().await;
         }
     }
+
     drop(sender);
     following.await.expect("no panic");
 }

@@ -34,6 +34,7 @@ impl AnswerTally {
             }
             Event::ChoiceEnd(end) if end.choice == 0 => {
                 self.read(&end.deltas);
+
                 // A limit or a stop string of the client says nothing about the model's calls.
                 let has_call = self.has_call && end.reason() != FinishReason::Length && end.stop.is_empty();
                 let calls = RequestCounts {
@@ -41,6 +42,7 @@ impl AnswerTally {
                     broken_tool_calls: (has_call && self.has_broken_call).into(),
                     ..RequestCounts::default()
                 };
+
                 let is_timed = self.tokens >= MIN_TIMED_TOKENS;
                 Some(if is_timed {
                     calls.plus(RequestCounts::timing(self.waited / self.tokens))
@@ -74,6 +76,7 @@ mod tests {
             let waited = if index == 0 { Duration::from_secs(90) } else { Duration::from_millis(80) };
             assert_eq!(tally.record(&Event::Chunk(chunk), waited), None);
         }
+
         let end = ChoiceEnd { reason: reason.into(), stop: stop.to_owned(), ..Default::default() };
         tally.record(&Event::ChoiceEnd(end), Duration::ZERO).unwrap()
     }

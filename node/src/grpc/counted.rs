@@ -134,6 +134,7 @@ impl<T: EngineOutput, S: Stream<Item = Result<T, Status>> + Unpin> Stream for Co
             Poll::Ready(Some(Err(error))) => request.end_with(error),
             Poll::Ready(None) => request.end(Some(RequestEnd::Succeeded)),
         }
+
         polled
     }
 }
@@ -168,6 +169,7 @@ mod tests {
                 stream::iter([Ok(false)].into_iter().chain(end.map(|reason| Err(status(reason, "")))));
             OpenRequest::begin(Arc::clone(&counter)).follow(Ok(items)).unwrap().count().await;
         }
+
         assert!(
             OpenRequest::begin(Arc::clone(&counter)).follow::<()>(Err(status(Reason::Internal, ""))).is_err()
         );
@@ -191,11 +193,13 @@ mod tests {
             let items = stream::iter([Ok(is_output)]).chain(stream::pending());
             let mut counted = OpenRequest::begin(Arc::clone(&counter)).follow(Ok(items)).unwrap();
             counted.next().await;
+
             if reads {
                 timeout(waits, counted.next()).await.unwrap_err();
             } else {
                 sleep(waits).await;
             }
+
             drop(counted);
             assert_eq!(
                 (counter.counts().succeeded, counter.counts().abandoned),
@@ -203,6 +207,7 @@ mod tests {
                 "{is_output} {waits:?}"
             );
         }
+
         let counter = Arc::new(RequestCounter::default());
         drop(OpenRequest::begin(Arc::clone(&counter)));
         assert_eq!(counter.counts().abandoned, 1);

@@ -76,6 +76,7 @@ impl NodeDiagnosticsService for DiagnosticsGrpcService {
             let problem = format!("{replica} has no engine process that its node has started");
             return Err(status(Reason::Refused, problem));
         }
+
         tracing::warn!(%replica, "an admin has killed the engine");
         Ok(Response::new(KillEngineResponse {}))
     }

@@ -65,6 +65,7 @@ impl InspectionService for InspectionGrpcService {
         let spec = model_from_wire(model, details)?;
         let layout = layout.map(TryInto::try_into).transpose()?;
         let traits = traits.map(Into::into);
+
         let recipes =
             stores_recipes.then(|| recipes.into_iter().map(|(name, recipe)| (name, recipe.into())).collect());
         let model = Candidate {
@@ -73,6 +74,7 @@ impl InspectionService for InspectionGrpcService {
             traits: traits.as_ref(),
             recipes: recipes.as_ref(),
         };
+
         let EngineChoice { name, refusal, refuses_arguments, gpus } = self.engines.choose(&spec);
         let Assessment { refusal: late_refusal, objections, notes, recipe, tuning, command, sizing } =
             self.engines.assess(model, deadline).await;

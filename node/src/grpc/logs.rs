@@ -49,6 +49,7 @@ impl EngineLogService for LogGrpcService {
             send(reader, follow, &output).await;
             drop(place);
         }));
+
         Ok(Response::new(ReceiverStream::new(batches)))
     }
 }
@@ -58,6 +59,7 @@ async fn send(mut reader: LogReader, follow: bool, output: &Output) -> Option<()
     if reader.files().is_empty() {
         output.send(Ok(LogBatch { warning: NO_LOGS.to_owned(), ..Default::default() })).await.ok()?;
     }
+
     loop {
         for file in reader.files() {
             if let Some(batch) = reader.read(&file) {

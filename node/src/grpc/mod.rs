@@ -90,22 +90,26 @@ pub(crate) async fn serve(
     let pipeline = PipelineServiceServer::new(pipeline)
         .max_decoding_message_size(MAX_BATCH_BYTES)
         .max_encoding_message_size(MAX_BATCH_BYTES);
+
     let groups = GroupGrpcService { links: inspection.engines.groups.clone(), shards: roster.clone() };
     let diagnostics = DiagnosticsGrpcService {
         engines: Arc::clone(&inspection.engines),
         roster: roster.clone(),
         disk: Arc::clone(&env.disk),
     };
+
     let shards =
         ShardGrpcService { roster, gpus, weights: Arc::clone(&keeper), random: Arc::clone(&env.random) };
     let prefill = PrefillServiceServer::new(shards.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES);
     let service = ShardServiceServer::new(shards).max_decoding_message_size(MAX_MESSAGE_BYTES);
+
     let logs = LogGrpcService::new(Arc::clone(&inspection.engines), stop.clone());
     let random = Arc::clone(&env.random);
     let mut server = server()
         .max_concurrent_streams(MAX_CONCURRENT_CALLS)
         .layer(HelloLayer::new(Hello::new(cluster)))
         .layer(ContextLayer::new(Trust::Members, move || RequestId::from_random(random.next_u64())));
+
     let routes = Routes::new(service)
         .add_service(pipeline)
         .add_service(prefill)
@@ -116,6 +120,7 @@ pub(crate) async fn serve(
         .add_service(InspectionServiceServer::new(inspection))
         .add_service(NodeDiagnosticsServiceServer::new(diagnostics))
         .add_service(EngineLogServiceServer::new(logs));
+
     let threads = threads()?;
     let servers = threads.iter().zip(incoming_by_turns(listener, threads.len())).map(|(thread, incoming)| {
         let serve = server

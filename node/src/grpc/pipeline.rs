@@ -36,6 +36,7 @@ impl PipelineService for PipelineGrpcService {
         let first =
             first.ok_or_else(|| invalid_argument("fence", "the stream is empty; send a fence first"))?;
         let gpus = |gpus: &[_]| self.gpus.first_unavailable(gpus);
+
         // The first node has checked the gateway's incarnation.
         let shard = find_shard(&self.roster.borrow(), first.fence, 0, gpus)?;
         Ok(Response::new(shard.layers()?.serve(first, batches)))

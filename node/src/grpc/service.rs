@@ -63,6 +63,7 @@ impl ShardService for ShardGrpcService {
             find_generating_shard(&self.roster.borrow(), &request, |gpus| self.gpus.first_unavailable(gpus))?;
         let shard = shard.engine()?.for_task(ModelTask::Generate)?;
         let cache_hint = CacheHint::from(&request);
+
         let generated = generated_tokens(&request, &shard.numerics())?;
         let prompt = Prompt::take(&mut request)?;
         let stream_id = StreamId::new(request.stream_id)
@@ -70,6 +71,7 @@ impl ShardService for ShardGrpcService {
         let sampling = Sampling::try_from(request.sampling.unwrap_or_default())?;
         let prompt =
             with_deadline(context.deadline, shard.encode(prompt, shard.context(), &context.tenant)).await?;
+
         let prefill = (!request.prefill_peers.is_empty()).then(|| PrefillPeers {
             replicas: request.prefill_peers,
             network: self.weights.cache.peers.clone(),
@@ -78,6 +80,7 @@ impl ShardService for ShardGrpcService {
             prefixes: request.prefixes.clone(),
             adapter: request.adapter.clone(),
         });
+
         let validated = ValidatedRequest {
             prefill,
             prompt,
@@ -103,9 +106,11 @@ impl ShardService for ShardGrpcService {
             request_id: context.request_id.into(),
             render_time_unix_ms: request.render_time_unix_ms,
         };
+
         // A warm-up or a check is no request of a client.
         let open =
             self.begin_request(request.fence.filter(|_| request.warm_up.is_none() && !request.is_check));
+
         let stream = match request.warm_up {
             Some(v1::WarmUp { idle_ms }) => shard.warm_up(validated, Duration::from_millis(idle_ms.into())),
             None => with_deadline(context.deadline, shard.submit(validated)).await,
@@ -131,6 +136,7 @@ impl ShardService for ShardGrpcService {
         let request = request.into_inner();
         let shard = self.shard(request.fence, request.incarnation)?;
         let with_pieces = request.with_pieces;
+
         let shard = shard.engine()?;
         let ids = with_deadline(context.deadline, shard.tokenize(request.into(), &context.tenant)).await?;
         let (model, model_version) = shard.model();
@@ -150,6 +156,7 @@ impl ShardService for ShardGrpcService {
         let CallContext { tenant, deadline, .. } = CallContext::of(&request)?.clone();
         let request = request.into_inner();
         let shard = self.shard(request.fence, request.incarnation)?;
+
         let fence = request.fence;
         let is_suspect = request.is_suspect;
         let input = EmbeddingInput::from_proto(request)?;
@@ -194,12 +201,14 @@ impl PrefillService for ShardGrpcService {
 fn pieces(tokenizer: &Tokenizer, ids: &[TokenId]) -> Result<Vec<Vec<u8>>, Status> {
     /// What the reply needs for each token besides its bytes.
     const FRAMING: usize = 6;
+
     let mut total = 0;
     let piece = |id: &TokenId| {
         let bytes =
             tokenizer.token_bytes(*id).map_err(|error| invalid_argument("tokens", error.to_string()))?;
         let bytes = if bytes.is_empty() { tokenizer.text(*id).unwrap_or_default().as_bytes() } else { bytes };
         total += bytes.len() + FRAMING;
+
         let too_long =
             || invalid_argument("tokens", "there are too many tokens for one reply; send them in parts");
         (total <= MAX_TEXT_BYTES).then(|| bytes.to_vec()).ok_or_else(too_long)
@@ -217,6 +226,7 @@ fn generated_tokens(
     if request.generated.is_empty() {
         return Ok(Vec::new());
     }
+
     if class != own {
         let text = format!(
             "the stream began with numerics class {class:?}, and this replica has {own:?}; continue it on a replica of \
@@ -224,6 +234,7 @@ fn generated_tokens(
         );
         return Err(status(Reason::CannotResume, text));
     }
+
     let ids = |tokens: &v1::TokenIds| tokens.ids.iter().copied().map(TokenId).collect();
     Ok(request.generated.iter().map(ids).collect())
 }

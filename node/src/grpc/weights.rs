@@ -63,6 +63,7 @@ impl WeightService for WeightGrpcService {
     ) -> Result<Response<LocateWeightsResponse>, Status> {
         let peer = CallContext::of(&request)?.peer.clone();
         let dir = self.dir.clone();
+
         // The board is read before the disk, so that a download which ends meanwhile shows in one of them.
         let hashes = request.into_inner().sha256.into_iter().take(WeightChunk::MAX_COUNT);
         let files: Vec<_> =
@@ -74,6 +75,7 @@ impl WeightService for WeightGrpcService {
             }
             file => file.unwrap_or_default().0,
         };
+
         let states = spawn_blocking(|| files.into_iter().map(state).map(i32::from).collect()).await;
         let states = states.map_err(|error| status(Reason::Internal, error.to_string()))?;
         Ok(Response::new(LocateWeightsResponse {
@@ -88,10 +90,12 @@ impl WeightService for WeightGrpcService {
         if !self.may_read(&CallContext::of(&request)?.peer, &request.get_ref().sha256) {
             return Err(missing());
         }
+
         let ReadWeightsRequest { sha256, offset } = request.into_inner();
         let busy =
             |_| status(Reason::QueueFull, "this node has reached its limit of concurrent weight transfers");
         let reader = Arc::clone(&self.readers).try_acquire_owned().map_err(busy)?;
+
         let file = open_stored(&self.dir, &sha256, offset).map_err(|error| failed(&error))?;
         let file = file.ok_or_else(missing)?;
         let messages = stream::try_unfold((file, reader), |(mut file, reader)| async {

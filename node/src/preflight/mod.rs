@@ -76,34 +76,41 @@ pub async fn check_machine(
         report.problems.push(error.to_string());
         None
     });
+
     let (gpus, errors) = probe_drivers(drivers, Timeouts::DEFAULT, config.requires_gpus()).await;
     let has_nvidia_gpus = gpus.iter().any(|gpu| gpu.kind == DeviceKind::Nvidia);
     let view =
         EngineView { path, user: user.filter(|_| geteuid().is_root()), gpu: gpus.first(), has_nvidia_gpus };
     let started = || config.engines.iter().filter(|engine| engine.address.is_none());
     let on_machine = started().any(|engine| engine.image.is_none());
+
     if started().next().is_some() {
         check_devices(&gpus, on_machine.then_some(&view), &mut report);
     }
+
     let installed: Vec<_> =
         config.engines.iter().filter(|engine| engine.check_installed(disk, &view, &mut report)).collect();
     try_engines(&installed, env, &view, model, &mut report).await;
     report.problems.extend(errors);
     check_network(config, is_service, &mut report);
+
     let mut settings = config.fetch_settings();
     settings.token = settings.token.filter(|_| !is_service);
     if on_machine {
         storage::check_shared_memory(&view, &mut report);
         storage::check_readable(config, &settings, &view, &mut report);
     }
+
     if started().next().is_some() {
         storage::check_disk(config, &mut report);
     }
+
     if let Some(Err(error)) = config.hf_token_file.as_ref().map(|file| disk.read(file)) {
         report.problems.push(format!("hub: the hf_token_file cannot be read: {error}"));
     } else if started().next().is_some() || config.hf_token_file.is_some() {
         check_hub(&settings, &mut report).await;
     }
+
     report
 }
 
@@ -116,6 +123,7 @@ fn check_network(config: &NodeConfig, is_service: bool, report: &mut MachineRepo
         Some(Err(error)) => report.problems.push(error.to_string()),
         None => {}
     }
+
     let runs_ranks =
         config.engines.iter().any(|engine| engine.image.is_none() && !engine.group_arguments.is_empty());
     if runs_ranks
@@ -139,6 +147,7 @@ fn check_devices(gpus: &[GpuInfo], view: Option<&EngineView<'_>>, report: &mut M
             .find(|file| view.access(file, Access::READ_OK | Access::WRITE_OK).is_err())
             .map(|file| (view, file))
     });
+
     match closed {
         Some((view, file)) => report.problems.push(format!(
             "driver: {} cannot open {}: add the user to that file's group",

@@ -57,6 +57,7 @@ pub(super) fn check_readable(
     let absolute =
         |path: &Path| path.canonicalize().or_else(|_| std::path::absolute(path)).unwrap_or_default();
     let data_dir = absolute(&config.data_dir);
+
     let weights_dir = absolute(&config.weights_dir());
     let is_closed = |folder: &&Path| folder.exists() && view.access(folder, Access::EXEC_OK).is_err();
     let above = weights_dir.ancestors().skip(1).filter(|folder| !folder.starts_with(&data_dir));
@@ -68,6 +69,7 @@ pub(super) fn check_readable(
         )),
         None => report.passed.push(format!("weights: {} can read them", view.who())),
     }
+
     if let Some(cache) = settings.hub_cache.as_deref().filter(|cache| cache.exists()).filter(is_closed) {
         report.warnings.push(format!(
             "weights: {} cannot read {}, whose models the node uses in place: move that cache away",

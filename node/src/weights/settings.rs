@@ -52,6 +52,7 @@ impl FetchSettings {
                 .map(|value| value.trim().to_owned())
                 .find(|value| !value.is_empty())
         };
+
         let path = |names: &[&str]| first(names).and_then(|path| expand_path(&path).ok());
         let cache_home = path(&["XDG_CACHE_HOME"]).or_else(|| Some(home?.join(".cache")));
         let hf_home = path(&["HF_HOME"]).or_else(|| Some(cache_home.as_ref()?.join("huggingface")));
@@ -144,6 +145,7 @@ mod tests {
             let FetchSettings { token_file, hub_cache, .. } = settings(variables);
             [token_file, hub_cache].map(|path| path.unwrap().display().to_string())
         };
+
         assert_eq!(
             paths(&[("HF_HOME", "")]),
             ["/user/.cache/huggingface/token", "/user/.cache/huggingface/hub"]
@@ -159,6 +161,7 @@ mod tests {
             ("HTTPS_PROXY", "http://me:secret@proxy.test"),
             ("HF_ENDPOINT", "https://me:secret@mirror.test/hf"),
         ]);
+
         assert_eq!(settings.token, Some(SecretText("hf_secret".to_owned())));
         assert_eq!(settings.hub, "https://mirror.test/hf");
         assert!(!format!("{settings:?}").contains("secret"));

@@ -72,6 +72,7 @@ impl FakeSysfs {
         for (name, text) in FILES {
             tree.write(name, text.as_bytes());
         }
+
         let drm = tree.folder.path().join("class/drm");
         std::fs::create_dir_all(drm.join("card0")).expect("a folder");
         std::fs::create_dir_all(drm.join("card0-DP-1")).expect("a folder");
@@ -175,6 +176,7 @@ async fn a_card_is_read_with_its_sensors_and_limits() {
     let info = gpu.info();
     assert_eq!((info.gpu.as_str(), info.kind), ("amd-7f3cde1a90b2", DeviceKind::Amd));
     assert_eq!(info.name, "AMD Instinct MI300X");
+
     let limits = GpuLimits {
         operating: Some(MilliCelsius(100_000)),
         slowdown: None,
@@ -218,21 +220,26 @@ async fn compute_partitions_are_devices_of_their_gpu_and_change_with_it() {
         tree.node(1, 0x8500, 192);
         tree.topology("nodes/11/properties", "location_id 0\ndomain 0\n");
         tree.topology("generation_id", &format!("3{second}\n"));
+
         let amd = |number: u32, used| (format!("amd-7f3cde1a90b2-{number}"), Partition::Amd, 48, used);
         assert_eq!(devices(&hardware).await, [amd(0, 3), amd(1, 10)], "a change that is not complete yet");
+
         tree.node(11, third, 48);
         assert_eq!(devices(&hardware).await, [amd(0, 3), amd(1, 10), amd(2, 11)]);
         assert_eq!(devices(&hardware).await.len(), 3, "no further change");
+
         tree.write("mem_info_vram_used", &(8_u64 << 30).to_string().into_bytes());
         std::fs::remove_file(
             tree.folder.path().join("class/kfd/kfd/topology/nodes/10/mem_banks/0/used_memory"),
         )
         .expect("a file that was there");
+
         assert_eq!(
             devices(&hardware).await,
             [amd(0, 3), amd(1, 2), amd(2, 11)],
             "48 of 192 GiB give 2 of the 8 GiB in use"
         );
+
         tree.topology("nodes/10/mem_banks/0/properties", "?\n");
         assert_eq!(
             devices(&hardware).await,
@@ -259,8 +266,10 @@ async fn instantaneous_power_is_preferred_to_the_average() {
     let gpu = &hardware.gpus()[0];
     tree.write(&format!("{HWMON}/power1_input"), b"555000000\n");
     assert_eq!(read(gpu).await.expect("a reading").power, SensorValue::Live(MilliWatts(555_000)));
+
     tree.write(&format!("{HWMON}/power1_input"), b"no number\n");
     assert_eq!(read(gpu).await.expect("a reading").power, SensorValue::Missing);
+
     tree.remove(&format!("{HWMON}/power1_input"));
     tree.remove(&format!("{HWMON}/power1_average"));
     assert_eq!(read(gpu).await.expect("a reading").power, SensorValue::Unsupported);
@@ -287,14 +296,19 @@ async fn a_missing_or_invalid_file_affects_only_its_own_sensor() {
         let mut expected = serde_json::to_value(healthy()).expect("a reading");
         tree.write(file, b"?\n");
         expected[sensor] = "missing".into();
+
         let reading = read(gpu).await.expect("a reading");
         assert_eq!(serde_json::to_value(reading).expect("a reading"), expected, "{file} is invalid");
+
         tree.remove(file);
         expected[sensor] = "unsupported".into();
+
         let reading = read(gpu).await.expect("a reading");
         assert_eq!(serde_json::to_value(reading).expect("a reading"), expected, "{file} is missing");
+
         tree.write(file, text.as_bytes());
     }
+
     tree.write("ras/umc_err_count", b"?\n");
     assert_eq!(read(gpu).await.expect("a reading").ecc, SensorValue::Missing);
 }
@@ -303,12 +317,15 @@ async fn a_missing_or_invalid_file_affects_only_its_own_sensor() {
 async fn throttle_reasons_are_read_from_gpu_metrics_of_a_supported_version() {
     let tree = FakeSysfs::new();
     tree.metrics(1 << 36);
+
     let hardware = tree.hardware().await;
     let gpu = &hardware.gpus()[0];
     let reasons = read(gpu).await.expect("a reading").reasons;
     assert_eq!(reasons, SensorValue::Live(ClockReasons::SOFTWARE_THERMAL));
+
     tree.metrics(1);
     assert_eq!(read(gpu).await.expect("a reading").reasons, SensorValue::Live(ClockReasons::POWER_CAP));
+
     tree.write("gpu_metrics", &[8, 0, 9, 9, 0, 0, 0, 0]);
     assert_eq!(read(gpu).await.expect("a reading").reasons, SensorValue::Unsupported);
 }
@@ -319,6 +336,7 @@ async fn a_card_without_serial_number_or_junction_sensor_uses_its_pci_address_an
     tree.remove("unique_id");
     tree.remove("product_name");
     tree.remove("hwmon/hwmon5/temp2_label");
+
     let hardware = tree.hardware().await;
     let gpu = &hardware.gpus()[0];
     assert_eq!((gpu.info().gpu.as_str(), gpu.info().name.as_str()), ("amd-0000:83:00.0", "AMD GPU 0x74a1"));
@@ -343,8 +361,10 @@ async fn the_clock_is_limited_by_the_power_cap_which_the_next_start_restores() {
     let gpus = hardware.gpus();
     within(gpus[0].limit_clock(None)).await.expect("a file that may be written");
     assert_eq!(tree.text(&cap), "750000000\n", "checking the permission changes nothing");
+
     within(gpus[0].limit_clock(Some(MegaHertz(1300)))).await.expect("a limit that is set");
     assert_eq!(tree.text(&cap).trim(), "468000000");
+
     drop((hardware, gpus));
     let _next = tree.hardware().await;
     assert_eq!(tree.text(&cap).trim(), "750000000");
@@ -361,6 +381,7 @@ async fn the_lowest_power_cap_is_recognized_after_the_kernel_has_rounded_it() {
         tree.keep_whole_watts();
         assert_eq!(tree.text(&cap).trim(), watts);
     }
+
     drop((hardware, gpus));
     let _next = tree.hardware().await;
     assert_eq!(tree.text(&cap).trim(), "750000000");
@@ -386,9 +407,11 @@ async fn a_power_cap_that_the_kernel_refuses_during_a_reset_can_be_retried() {
     tree.remove(&cap);
     symlink(path, tree.device().join(&cap)).expect("a link");
     within(gpu.limit_clock(None)).await.expect("a file that may be opened");
+
     let refused = within(gpu.limit_clock(Some(MegaHertz(1300)))).await;
     let Err(ClockError::Failed(why)) = refused else { panic!("{refused:?}") };
     assert!(why.to_string().contains("not permitted"), "{why}");
+
     tree.remove(&cap);
     tree.write(&cap, b"750000000\n");
     within(gpu.limit_clock(Some(MegaHertz(1300)))).await.expect("a limit that is set after the reset");
@@ -399,11 +422,13 @@ async fn a_power_cap_that_the_kernel_refuses_during_a_reset_can_be_retried() {
 async fn a_card_without_a_power_cap_has_no_clock_limit() {
     let tree = FakeSysfs::new();
     tree.remove(&format!("{HWMON}/power1_cap"));
+
     let hardware = tree.hardware().await;
     for clock in [None, Some(MegaHertz(1300))] {
         let refused = within(hardware.gpus()[0].limit_clock(clock)).await;
         assert!(matches!(refused, Err(ClockError::NotPermitted { .. })), "{refused:?}");
     }
+
     assert!(!tree.device().join(HWMON).join("power1_cap").exists(), "the file was created");
 }
 
@@ -413,6 +438,7 @@ async fn the_graphics_of_a_processor_are_no_gpu() {
     for name in ["temp2_crit", "temp3_crit", "power1_cap", "power1_cap_min", "power1_cap_max"] {
         sysfs.remove(&format!("{HWMON}/{name}"));
     }
+
     assert!(sysfs.hardware().await.gpus().is_empty());
     sysfs.write(&format!("{HWMON}/power1_cap"), b"750000000\n");
     assert_eq!(sysfs.hardware().await.gpus().len(), 1, "a card whose power can be limited");

@@ -40,9 +40,11 @@ async fn a_clock_lock_is_recorded_set_and_released() {
     let gpus = hardware.gpus();
     let by = within(gpus[0].limit_clock(Some(MegaHertz(1200)))).await.expect("a clock that is set");
     assert_eq!(by, ClockLimitMethod::Clock);
+
     within(gpus[0].limit_clock(Some(MegaHertz(900)))).await.expect("another one");
     assert_eq!(journal(machine.folder.path()), json!({ "GPU-0": "locked-clock" }));
     within(gpus[0].limit_clock(None)).await.expect("a clock that is released");
+
     let set = [
         "SetGpuLockedClocks GPU-0 210 1200",
         "SetGpuLockedClocks GPU-0 210 900",
@@ -59,6 +61,7 @@ async fn the_next_start_releases_the_clock_lock_of_a_killed_node() {
     limit(&hardware, Some(1200)).await.expect("a clock that is set");
     kill(hardware);
     assert_eq!(journal(machine.folder.path()), json!({ "GPU-0": "locked-clock" }));
+
     let _next = machine.hardware().await;
     assert_eq!(machine.script.set(), ["SetGpuLockedClocks GPU-0 210 1200", "ResetGpuLockedClocks GPU-0"]);
     assert_eq!(journal(machine.folder.path()), json!({}));
@@ -70,11 +73,14 @@ async fn a_clock_lock_that_cannot_be_released_stays_in_the_journal() {
     let hardware = machine.hardware().await;
     limit(&hardware, Some(1200)).await.expect("a clock that is set");
     machine.change(0, "errors", json!({ "nvmlDeviceResetGpuLockedClocks": 999 }));
+
     let still_set = within(hardware.release()).await;
     assert_eq!(still_set[0].gpu.as_str(), "GPU-0");
+
     let error = still_set[0].to_string();
     assert!(error.contains("nvidia-smi -rgc -i GPU-0"), "{error}");
     assert_eq!(journal(machine.folder.path()), json!({ "GPU-0": "locked-clock" }));
+
     machine.change(0, "errors", json!({}));
     assert_eq!(within(hardware.release()).await.len(), 0);
     assert_eq!(journal(machine.folder.path()), json!({}));
@@ -87,11 +93,13 @@ async fn a_clock_lock_that_the_start_could_not_release_is_released_by_the_first_
     limit(&hardware, Some(1200)).await.expect("a clock that is set");
     kill(hardware);
     machine.change(0, "errors", json!({ "nvmlDeviceResetGpuLockedClocks": 999 }));
+
     let next = machine.hardware().await;
     machine.change(0, "errors", json!({}));
     for gpu in next.gpus() {
         within(gpu.limit_clock(None)).await.expect("clocks that may be set");
     }
+
     let set = [
         "SetGpuLockedClocks GPU-0 210 1200",
         "ResetGpuLockedClocks GPU-0",
@@ -109,7 +117,9 @@ async fn a_clock_lock_that_another_program_took_over_is_not_released_but_a_power
         within(gpu.limit_clock(Some(MegaHertz(1095)))).await.expect("a clock that is limited");
         gpu.forget_clock_limit();
     }
+
     assert_eq!(within(hardware.release()).await.len(), 0);
+
     let set = [
         "SetGpuLockedClocks GPU-0 210 1095",
         "SetPowerManagementLimit GPU-1 450000",
@@ -127,17 +137,20 @@ async fn without_permission_nothing_is_set_and_the_error_says_why() {
         ("nvmlDeviceResetGpuLockedClocks", NO_PERMISSION),
         ("nvmlDeviceSetPowerManagementLimit", NO_PERMISSION),
     ];
+
     machine.change(
         0,
         "errors",
         Value::Object(errors.map(|(call, code)| (call.into(), code.into())).into_iter().collect()),
     );
+
     let hardware = machine.hardware().await;
     for clock in [None, Some(1200)] {
         let refused = limit(&hardware, clock).await;
         let Err(ClockError::NotPermitted { why }) = refused else { panic!("{clock:?}: {refused:?}") };
         assert!(why.contains("only root"), "{why}");
     }
+
     assert_eq!((machine.script.set(), journal(machine.folder.path())), (Vec::new(), json!({})));
 }
 
@@ -162,8 +175,10 @@ async fn a_gpu_without_clock_locks_is_limited_by_its_power_limit() {
         let by = within(gpus[0].limit_clock(Some(MegaHertz(clock)))).await.expect("a limit that is set");
         assert_eq!(by, ClockLimitMethod::Power);
     }
+
     let journalled = journal(machine.folder.path());
     assert_eq!(journalled["GPU-0"]["power-limit"]["before"], 700_000);
+
     kill(hardware);
     let _next = machine.hardware().await;
     let limits: Vec<_> =
@@ -173,6 +188,7 @@ async fn a_gpu_without_clock_locks_is_limited_by_its_power_limit() {
         ["450000", "200000", "700000"],
         "the last one is the original limit, which needs no restoring"
     );
+
     assert_eq!(journal(machine.folder.path()), json!({}));
 }
 
@@ -185,6 +201,7 @@ async fn a_power_limit_that_an_operator_has_lowered_is_never_raised() {
     for clock in [1980, 1891, 1095, 210] {
         within(gpus[0].limit_clock(Some(MegaHertz(clock)))).await.expect("a limit that is set");
     }
+
     let limits = machine.script.set();
     let limits: Vec<_> = limits.iter().filter_map(|line| line.rsplit(' ').next()).collect();
     assert_eq!(limits, ["400000", "389000", "300000", "200000"], "95 % of 700 W would be 675 W");
@@ -196,6 +213,7 @@ async fn a_power_limit_is_restored_by_the_next_start() {
     let hardware = machine.hardware().await;
     limit(&hardware, Some(1095)).await.expect("a limit that is set");
     kill(hardware);
+
     let _next = machine.hardware().await;
     let set = ["SetPowerManagementLimit GPU-0 450000", "SetPowerManagementLimit GPU-0 700000"];
     assert_eq!(machine.script.set(), set);
@@ -230,21 +248,26 @@ async fn a_clock_lock_from_before_a_reboot_is_not_released() {
     for folder in [node, random] {
         disk.create_dir_all(folder).expect("a folder");
     }
+
     let boot = |id: &[u8]| disk.write_durably(&random.join("boot_id"), id).expect("a write");
     let start = async || {
         let hardware = HardwareGpus::find(machine.program(), TIMEOUTS, Arc::clone(&disk), node);
         within(hardware).await.expect("a journal that can be read")
     };
     boot(b"one\n");
+
     let hardware = start().await;
     limit(&hardware, Some(1200)).await.expect("a clock that is set");
     kill(hardware);
     boot(b"two\n");
+
     let next = start().await;
     assert_eq!(within(next.release()).await.len(), 0);
     assert_eq!(machine.script.set(), ["SetGpuLockedClocks GPU-0 210 1200"]);
+
     limit(&next, Some(1200)).await.expect("a clock that is set");
     kill(next);
+
     let _same_boot = start().await;
     assert_eq!(machine.script.set().last().map(String::as_str), Some("ResetGpuLockedClocks GPU-0"));
 }
@@ -256,10 +279,12 @@ async fn the_error_for_a_removed_gpu_says_how_to_delete_it_from_the_journal() {
     let file = machine.folder.path().join("clocks.json");
     RealDisk.write_durably(&file, written).expect("a journal");
     machine.change(0, "errors", json!({ "nvmlDeviceResetGpuLockedClocks": 999 }));
+
     let hardware = machine.hardware().await;
     let errors: Vec<String> = within(hardware.release()).await.iter().map(ToString::to_string).collect();
     let [present, removed] = &errors[..] else { panic!("two GPUs: {errors:?}") };
     assert!(!present.contains("removed from the machine"), "{present}");
+
     for text in ["removed from the machine", &file.display().to_string()] {
         assert!(removed.contains(text), "{text} in {removed}");
     }
@@ -272,11 +297,13 @@ async fn a_power_limit_of_another_program_is_neither_changed_nor_restored() {
     let gpus = hardware.gpus();
     within(gpus[0].limit_clock(Some(MegaHertz(1095)))).await.expect("a limit that is set");
     machine.change(0, "power_limit_now", json!(600_000));
+
     for _ in 0..2 {
         let refused = within(gpus[0].limit_clock(Some(MegaHertz(500)))).await;
         let Err(ClockError::NotPermitted { why }) = refused else { panic!("{refused:?}") };
         assert!(why.contains("another program"), "{why}");
     }
+
     assert_eq!(within(hardware.release()).await.len(), 0);
     assert_eq!(machine.script.set(), ["SetPowerManagementLimit GPU-0 450000"]);
 }
@@ -288,6 +315,7 @@ async fn a_clock_lock_that_fails_stays_in_the_journal_and_can_be_retried() {
     let failed = limit(&hardware, Some(1200)).await;
     assert!(matches!(failed, Err(ClockError::Failed(_))), "{failed:?}");
     assert_eq!(journal(machine.folder.path()), json!({ "GPU-0": "locked-clock" }), "the lock may be set");
+
     machine.change(0, "errors", json!({}));
     limit(&hardware, Some(1200)).await.expect("a clock that is set");
 }

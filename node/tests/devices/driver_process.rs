@@ -41,6 +41,7 @@ async fn finds_gpus_after_its_binary_was_replaced() {
     let path = std::env::current_exe().expect("this program's file");
     let folder = path.parent().expect("a folder");
     assert!(folder.starts_with(std::env::temp_dir()), "only a copy may be replaced");
+
     std::fs::remove_file(&path).expect("the old build is gone");
     std::fs::write(&path, "another build").expect("a file in its place");
     let hardware = within(HardwareGpus::find(program, TIMEOUTS, Arc::new(RealDisk), folder)).await;

@@ -35,6 +35,7 @@ async fn read_faults(gpu: &Arc<dyn Gpu>, total: u32) -> BTreeMap<u32, u32> {
         }
     })
     .await;
+
     counts
 }
 
@@ -43,8 +44,10 @@ async fn each_fault_is_delivered_once_with_its_count_and_by_its_own_gpu() {
     let machine = Machine::new(json!([{ "xids": [13] }, {}]));
     let hardware = machine.hardware().await;
     let gpus = hardware.gpus();
+
     // Only events after the process's start are delivered.
     assert_eq!(read(&gpus[0]).await.expect("a reading").faults, []);
+
     raise_faults(&machine, &[13], &[63, 48, 63]).await;
     assert_eq!(read_faults(&gpus[0], 3).await, BTreeMap::from([(48, 1), (63, 2)]));
     assert_eq!(read(&gpus[0]).await.expect("a reading").faults, []);
@@ -66,6 +69,7 @@ async fn faults_between_two_readings_keep_their_own_codes() {
     let gpus = hardware.gpus();
     read(&gpus[0]).await.expect("a reading");
     raise_faults(&machine, &[], &[48, 45]).await;
+
     assert_eq!(
         read_faults(&gpus[0], 2).await,
         BTreeMap::from([(48, 1), (45, 1)]),
@@ -81,8 +85,10 @@ async fn a_fault_in_a_reading_whose_caller_gave_up_is_delivered_by_the_next_one(
     read(&gpus[0]).await.expect("a reading");
     raise_faults(&machine, &[], &[48]).await;
     machine.change(0, "blocked", json!(["nvmlDeviceGetHandleByUUID"]));
+
     let given_up = tokio::time::timeout(Duration::from_millis(50), gpus[0].read()).await;
     assert!(given_up.is_err(), "a blocked call returned");
+
     machine.change(0, "blocked", json!([]));
     assert_eq!(read_faults(&gpus[0], 1).await, BTreeMap::from([(48, 1)]));
 }
@@ -94,11 +100,13 @@ async fn faults_during_a_hanging_call_survive_the_replacement_of_the_process() {
     let gpus = hardware.gpus();
     read(&gpus[0]).await.expect("a reading");
     machine.change(0, "blocked", json!(["nvmlDeviceGetHandleByUUID"]));
+
     let hangs = Arc::clone(&gpus[0]);
     let hangs = tokio::spawn(async move { hangs.read().await.map_err(|error| error.to_string()) });
     raise_faults(&machine, &[], &[119, 120]).await;
     let error = within(hangs).await.expect("no panic").expect_err("a call that hangs");
     assert!(error.contains("was replaced"), "{error}");
+
     machine.change(0, "blocked", json!([]));
     let faults = read_until_ok(&gpus[0]).await.faults;
     assert_eq!(faults, [119, 120].map(|code| FaultEvent { code, count: 1 }));
@@ -112,6 +120,7 @@ async fn a_fault_during_a_failed_wait_for_events_is_delivered_later() {
     let gpus = hardware.gpus();
     read(&gpus[0]).await.expect("a reading");
     machine.script.change(|script| script["errors"] = json!({ "nvmlEventSetWait_v2": 999 }));
+
     // A wait that is already in progress delivers this event; the next wait fails.
     machine.change(0, "xids", json!([119]));
     within(async {
@@ -120,6 +129,7 @@ async fn a_fault_during_a_failed_wait_for_events_is_delivered_later() {
         }
     })
     .await;
+
     machine.change(0, "xids", json!([119, 119]));
     machine.script.change(|script| script["errors"] = json!({}));
     assert_eq!(read_faults(&gpus[0], 2).await, BTreeMap::from([(119, 2)]));

@@ -49,6 +49,7 @@ impl Machine {
             let uuid = format!("GPU-{index}");
             gpu.as_object_mut().expect("a GPU").entry("uuid").or_insert(uuid.into());
         }
+
         let script = Script::new(folder.path(), json!({ "gpus": gpus }));
         Self { script, folder }
     }

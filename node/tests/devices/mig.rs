@@ -23,6 +23,7 @@ async fn the_devices_of_a_gpu_with_mig_are_its_instances() {
         .iter()
         .map(|device| (device.device.as_str(), device.partition, device.memory_total, device.memory_used))
         .collect();
+
     let expected = [
         ("MIG-a", Partition::Mig, Bytes(40 << 30), Bytes(1 << 30)),
         ("MIG-b", Partition::Mig, Bytes(20 << 30), Bytes(2 << 30)),
@@ -40,8 +41,10 @@ async fn an_error_does_not_turn_mig_off() {
     read(&gpus[0]).await.expect("a reading");
     machine.change(0, "errors", json!({ "nvmlDeviceGetMigMode": 999 }));
     assert_eq!(read(&gpus[0]).await.expect("a reading").devices.len(), 2);
+
     machine.change(0, "errors", json!({ "nvmlDeviceGetMaxMigDeviceCount": 999 }));
     assert_eq!(read(&gpus[0]).await.expect("a reading").devices, []);
+
     machine.change(0, "errors", json!({ "nvmlDeviceGetMigDeviceHandleByIndex": 999 }));
     assert_eq!(read(&gpus[0]).await.expect("a reading").devices, []);
 }

@@ -35,11 +35,13 @@ async fn wait_until_healthy(env: &Env) {
                 tokio::task::yield_now().await;
                 continue;
             };
+
             let request = b"GET /healthz HTTP/1.1\r\nhost: node\r\nconnection: close\r\n\r\n";
             let mut answer = String::new();
             connection.write_all(request).await.expect("a request");
             connection.read_to_string(&mut answer).await.expect("an answer");
             assert!(answer.ends_with("ok\n"), "{answer}");
+
             return;
         }
     })
@@ -51,6 +53,7 @@ async fn a_node_whose_driver_hangs_serves_requests_and_shuts_down() {
     let machine = Machine::new(json!([{}, {}]));
     // Only readings make this call: the drivers open, and the first reading hangs.
     machine.script.change(|script| script["held"] = json!(["nvmlDeviceGetEnforcedPowerLimit"]));
+
     let env = Env::simulated(1);
     let (stop, stopped) = oneshot::channel::<()>();
     let metrics = PrometheusBuilder::new().build_recorder().handle();
@@ -63,9 +66,11 @@ async fn a_node_whose_driver_hangs_serves_requests_and_shuts_down() {
         shutdown,
     );
     let node = tokio::spawn(run);
+
     for _ in 0..20 {
         wait_until_healthy(&env).await;
     }
+
     drop(stop);
     within(node).await.expect("no panic").expect("a graceful shutdown");
 }

@@ -79,6 +79,7 @@ async fn a_healthy_gpu_reports_every_sensor() {
     let [gpu] = hardware.gpus().try_into().unwrap_or_else(|_| panic!("one GPU"));
     let info = gpu.info();
     assert_eq!((info.gpu.as_str(), info.name.as_str()), ("GPU-0", "Stub H100"));
+
     let limits = GpuLimits {
         operating: Some(MilliCelsius(87_000)),
         slowdown: Some(MilliCelsius(89_000)),
@@ -135,6 +136,7 @@ async fn a_call_that_fails_affects_only_its_own_sensor() {
             expected[sensor] = state.into();
             assert_eq!(value(&reading), expected, "{call} with {code}");
         }
+
         for call in NO_SENSOR {
             machine.change(0, "errors", json!({ *call: code }));
             assert_eq!(read(gpu).await.expect("a reading"), healthy(), "{call} with {code}");
@@ -155,16 +157,19 @@ async fn a_call_that_serves_two_sensors_affects_both() {
     let hardware = machine.hardware().await;
     let gpu = &hardware.gpus()[0];
     machine.change(0, "errors", json!({ "nvmlDeviceGetClockInfo": UNKNOWN }));
+
     let reading = read(gpu).await.expect("a reading");
     let expected =
         GpuReading { core_clock: SensorValue::Missing, memory_clock: SensorValue::Missing, ..healthy() };
     assert_eq!(reading, expected);
+
     machine.change(0, "errors", json!({ "nvmlDeviceGetFieldValues": UNKNOWN }));
     let reading = read(gpu).await.expect("a reading");
     assert_eq!(
         reading,
         GpuReading { memory: SensorValue::Missing, power: SensorValue::Missing, ..healthy() }
     );
+
     machine.change(0, "errors", json!({ "nvmlDeviceGetMemoryInfo_v2": UNKNOWN }));
     let reading = read(gpu).await.expect("a reading");
     assert_eq!(reading, GpuReading { devices: Vec::new(), ..healthy() });
@@ -179,13 +184,16 @@ async fn a_driver_without_instantaneous_power_gives_the_average() {
         machine.change(0, "errors", json!({ "nvmlDeviceGetFieldValues:186": code }));
         assert_eq!(read(gpu).await.expect("a reading").power, SensorValue::Live(MilliWatts(300_000)));
     }
+
     machine.change(0, "errors", json!({ "nvmlDeviceGetFieldValues:186": UNKNOWN }));
     assert_eq!(read(gpu).await.expect("a reading").power, SensorValue::Missing);
+
     machine.change(
         0,
         "errors",
         json!({ "nvmlDeviceGetFieldValues:186": NOT_SUPPORTED, "nvmlDeviceGetPowerUsage": UNKNOWN }),
     );
+
     assert_eq!(read(gpu).await.expect("a reading").power, SensorValue::Missing);
 }
 
@@ -195,10 +203,12 @@ async fn a_lost_gpu_gives_missing_sensors_and_no_error() {
     let hardware = machine.hardware().await;
     let gpus = hardware.gpus();
     machine.change(0, "errors", json!({ "nvmlDeviceGetHandleByUUID": 15 }));
+
     let lost = read(&gpus[0]).await.expect("a reading");
     assert!(lost.is_blind() && lost.devices.is_empty(), "{lost:?}");
     assert_eq!((lost.power, lost.reasons), (SensorValue::Missing, SensorValue::Missing));
     assert!(!read(&gpus[1]).await.expect("a reading").is_blind());
+
     machine.change(0, "errors", json!({}));
     assert_eq!(read(&gpus[0]).await.expect("a reading"), healthy(), "it is back");
 }
@@ -214,6 +224,7 @@ async fn implausible_values_are_reported_unchanged_except_for_shares_above_one()
             "clock1": 0, "used": 90_i64 << 30, "reasons": 0x68,
         });
     });
+
     let reading = read(gpu).await.expect("a reading");
     assert_eq!(reading.core, SensorValue::Live(MilliCelsius(250_000)));
     assert_eq!(reading.margin, SensorValue::Live(MilliCelsius(-161_000)));
@@ -229,6 +240,7 @@ async fn a_clock_that_is_low_for_no_other_reason_counts_as_requested() {
     let machine = Machine::new(json!([{ "busy": 90, "reasons": 0 }]));
     let hardware = machine.hardware().await;
     let gpu = &hardware.gpus()[0];
+
     // A lock from before the start, none, a mild one, heat, a reason of a newer driver, and no work.
     for (clock, reasons, busy, expected) in [
         (1200, 0, 90, ClockReasons::REQUESTED),
@@ -260,6 +272,7 @@ async fn a_gpu_recovers_as_the_driver_and_its_chip_ask() {
         machine.change(0, "recovery_action", json!(action));
         assert_eq!(read(&gpus[0]).await.expect("a reading").recovery, expected, "{action}");
     }
+
     for (index, expected) in [(0, RecoveryAction::None), (1, RecoveryAction::Drain)] {
         machine.change(index, "rows_pending", json!(1));
         let reading = read(&gpus[index]).await.expect("a reading");

@@ -28,6 +28,7 @@ async fn limits_that_the_driver_does_not_return_are_unknown() {
         "nvmlDeviceGetSupportedMemoryClocks",
         "nvmlDeviceGetMaxClockInfo",
     ];
+
     for call in calls {
         // Without the margin, the limits relative to it are unknown as well.
         let errors = json!({ call: 999, "nvmlDeviceGetMarginTemperature": 999 });
@@ -44,6 +45,7 @@ async fn limits_that_the_driver_does_not_return_are_unknown() {
             "nvmlDeviceGetSupportedMemoryClocks" => assert_eq!(limits.min_clock, None),
             _ => assert_eq!(limits.max_clock, None),
         }
+
         read(&hardware.gpus()[0]).await.expect("a reading");
     }
 }
@@ -56,6 +58,7 @@ async fn a_gpu_that_hangs_while_opening_does_not_block_the_others() {
         "nvmlDeviceGetName",
         "nvmlDeviceRegisterEvents",
     ];
+
     for call in calls {
         let machine = Machine::new(json!([{ "blocked": [call] }, {}]));
         let hardware =
@@ -63,6 +66,7 @@ async fn a_gpu_that_hangs_while_opening_does_not_block_the_others() {
         let gpus = hardware.gpus();
         let ids: Vec<_> = gpus.iter().map(|gpu| gpu.info().gpu.to_string()).collect();
         assert_eq!(ids, ["GPU-1"], "{call}");
+
         read(&gpus[0]).await.expect("a reading");
     }
 }
@@ -72,8 +76,10 @@ async fn a_driver_that_fails_to_start_is_retried() {
     for call in ["nvmlInit_v2", "nvmlDeviceGetCount_v2"] {
         let machine = Machine::new(json!([{}]));
         machine.script.change(|script| script["errors"] = json!({ call: 9 }));
+
         let mut hardware = machine.hardware().await;
         assert!(hardware.gpus().is_empty(), "{call}");
+
         machine.script.change(|script| script["errors"] = json!({}));
         let gpus = within(hardware.wait_for_late_gpus()).await;
         read(&gpus[0]).await.expect("a reading");
@@ -84,9 +90,11 @@ async fn a_driver_that_fails_to_start_is_retried() {
 async fn a_driver_that_blocks_at_the_start_delays_the_node_only_until_the_timeout() {
     let machine = Machine::new(json!([{}]));
     machine.script.change(|script| script["blocked"] = json!(["nvmlInit_v2"]));
+
     let timeouts = Timeouts { startup: Duration::from_millis(300), ..TIMEOUTS };
     let mut hardware = machine.hardware_with(timeouts).await;
     assert!(hardware.gpus().is_empty());
+
     machine.script.change(|script| script["blocked"] = json!([]));
     let gpus = within(hardware.wait_for_late_gpus()).await;
     read(&gpus[0]).await.expect("a reading");
@@ -98,6 +106,7 @@ async fn a_node_that_requires_gpus_waits_for_the_fabric_manager_to_register_all_
     let mut hardware = machine.hardware().await;
     let reason = hardware.wait_for_all(Duration::ZERO).await.expect_err("no GPU");
     assert!(reason.contains("NVIDIA GPU 1 waits for the fabric manager"), "{reason}");
+
     machine.script.change(|script| (0..2).for_each(|gpu| script["gpus"][gpu]["fabric"] = json!(3)));
     assert_eq!(within(hardware.wait_for_all(Duration::from_secs(600))).await, Ok(()));
     assert_eq!(hardware.gpus().len(), 2);
@@ -116,8 +125,10 @@ async fn a_node_that_requires_gpus_starts_without_a_broken_one_but_not_without_a
 async fn a_driver_process_that_never_opens_the_drivers_is_replaced() {
     let machine = Machine::new(json!([{}]));
     machine.script.change(|script| script["held"] = json!(["nvmlInit_v2"]));
+
     let timeouts = Timeouts { startup: Duration::from_millis(100), open: Duration::from_secs(2), ..TIMEOUTS };
     let mut hardware = machine.hardware_with(timeouts).await;
+
     // The first process hangs for good, whatever the script says from now on, unless it has yet to start.
     machine.script.change(|script| script["held"] = json!([]));
     let gpus = within(hardware.wait_for_late_gpus()).await;
@@ -130,6 +141,7 @@ fn a_node_whose_binary_was_replaced_starts_a_driver_process_of_its_own_build() {
     let copy = machine.folder.path().join("node");
     let this = std::env::current_exe().expect("this test program's file");
     std::fs::copy(this, &copy).expect("a copy");
+
     let mut command = Command::new(copy);
     command.args(["--exact", driver_process::UPGRADED, "--ignored"]).envs(machine.program().environment);
     let output = command.output().expect("a program that runs");

@@ -35,6 +35,7 @@ fn chat(thinking: Option<bool>, schema: &Value) -> v1::ShardGenerateRequest {
         thinking,
         ..Default::default()
     };
+
     let mut request = request("", 120);
     request.sampling.get_or_insert_default().ignore_eos = false;
     v1::ShardGenerateRequest {
@@ -67,6 +68,7 @@ fn parts(response: &GeneratedResponse) -> [String; 3] {
             Kind::MalformedCall(_) => panic!("a malformed call"),
         }
     }
+
     [reasoning, text, calls]
 }
 
@@ -128,6 +130,7 @@ async fn the_reasoning_ends_after_its_budget_with_and_without_a_schema() {
         with_input(chat(Some(true), &json!({ "const": "yes" })), |input| input.thinking_budget = Some(5));
     let mut free = v1::ShardGenerateRequest { json_schema: String::new(), ..request.clone() };
     free.sampling.get_or_insert_default().ignore_eos = true;
+
     let ids = |response: &GeneratedResponse| {
         Vec::from_iter(response.chunks.iter().flat_map(|chunk| chunk.token_ids.clone()))
     };
@@ -144,6 +147,7 @@ async fn a_stream_continues_whether_or_not_its_budget_has_ended_with_a_line_brea
         input.parallel_tool_calls = None;
         input.thinking_budget = Some(3);
     });
+
     // The last three are from a node of an earlier release.
     for (sent, rest) in [
         ("ab", "\n</think>"),
@@ -170,12 +174,14 @@ async fn a_required_call_may_be_followed_by_others_unless_the_client_wants_one()
             input.parallel_tool_calls = parallel;
         })
     };
+
     let first = format!("<tool_call>{call}</tool_call><tool_call>");
     let mut several = request(None);
     for seed in 0..8 {
         let response = node.generate(v1::ShardGenerateRequest { seed, ..several.clone() }).await.unwrap();
         assert_eq!(parts(&response)[2], "f {}", "{:?}", response.text(0));
     }
+
     several.sampling.get_or_insert_default().max_tokens =
         Some((first.len() + call.to_string().len() + 3) as u32);
     assert_eq!(parts(&after(&node, &several, tokens(&first)).await)[2], "f {}");

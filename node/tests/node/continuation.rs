@@ -26,6 +26,7 @@ async fn a_continued_stream_equals_the_uninterrupted_one() {
             .generate(continuation_request(&sent_tokens, &whole.start.numerics_class))
             .await
             .expect("a response");
+
         assert_eq!(rest.chunks, unsent, "interrupted after {cut} messages");
         assert_eq!(rest.ends, whole.ends);
         assert_eq!(rest.usage.generated_tokens, whole.usage.generated_tokens);

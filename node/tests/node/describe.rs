@@ -16,6 +16,7 @@ async fn describe_file(content: &[u8]) -> Result<ModelSpec, String> {
     // Nothing depends on the ending.
     let path = folder.path().join("sha256-12ab");
     write(&path, content);
+
     let described =
         describe(&path, None, &FetchSettings::default(), &watch::Sender::new(FetchProgress::default())).await;
     described.map_err(|error| with_causes(&error))?.model.for_built_in()
@@ -32,6 +33,7 @@ async fn what_a_node_cannot_load_is_refused_by_both_with_what_would_work() {
     const BF16: u32 = 30;
     const F32: u32 = TensorType::F32 as u32;
     const NAN: [u8; 4] = f32::NAN.to_le_bytes();
+
     let changed = |change: fn(&mut GgufWriter) -> &mut GgufWriter| change(&mut model::writer("")).to_bytes();
     for (content, reasons) in [
         (b"PK\x03\x04 a wheel".to_vec(), ["not a GGUF file", "use the path of a .gguf file"]),

@@ -46,8 +46,10 @@ async fn invalid_changes_are_refused_without_effect() {
     let (status, text) =
         http_request(&node.env, "PUT", "/simulated/simulated-0", r#"{"faults": ["fans"]}"#).await;
     assert!(status == 400 && text.contains("use bus, ecc"), "{status} {text}");
+
     let (status, text) = http_request(&node.env, "PUT", "/simulated/simulated-7", "{}").await;
     assert!(status == 404 && text.contains("use one of simulated-0"), "{status} {text}");
+
     let (_, all) = http_request(&node.env, "GET", "/simulated", "").await;
     assert!(all.contains("\"faults\":[]"), "{all}");
 }
@@ -68,6 +70,7 @@ async fn http_request(env: &Env, method: &str, path: &str, body: &str) -> (u16, 
         "{method} {path} HTTP/1.1\r\nhost: node\r\nconnection: close\r\ncontent-length: {length}\r\n\r\n{body}"
     );
     connection.write_all(request.as_bytes()).await.expect("a request");
+
     let mut response = String::new();
     connection.read_to_string(&mut response).await.expect("a response");
     let status = response.split(' ').nth(1).and_then(|status| status.parse().ok()).expect("a status");

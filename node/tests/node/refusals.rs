@@ -25,6 +25,7 @@ async fn the_error_for_an_invalid_request_names_the_field() {
         change(&mut request);
         request
     };
+
     let tokens = |ids: Vec<u32>| Some(Prompt::Tokens(v1::TokenIds { ids }));
     let long = v1::ShardGenerateRequest { prompt: tokens(vec![5; CONTEXT as usize]), ..request("", 4) };
     for (request, expected) in [
@@ -53,6 +54,7 @@ async fn a_prompt_longer_than_the_context_is_refused_with_its_own_reason() {
         v1::ShardGenerateRequest { prompt: Some(Prompt::Tokens(v1::TokenIds { ids })), ..request("", 4) };
     let error = node.generate(long).await.expect_err("too long");
     assert_eq!(Reason::of(&error).as_deref(), Some("PROMPT_TOO_LONG"));
+
     // The length of a text alone can say so. The start token counts too.
     let error = node.generate(request(&"x".repeat(1_000_000), 4)).await.expect_err("too long");
     assert_eq!(Reason::of(&error).as_deref(), Some("PROMPT_TOO_LONG"));
@@ -98,6 +100,7 @@ async fn a_full_queue_is_reported_with_a_retry_delay() {
         }
         assert!(streams.len() < 200, "the queue has a bound");
     };
+
     assert_eq!((error.code(), Reason::of(&error).as_deref()), (Code::ResourceExhausted, Some("QUEUE_FULL")));
     assert!(error.get_details_retry_info().is_some());
 }

@@ -32,6 +32,7 @@ async fn a_chat_template_that_cannot_be_read_costs_only_the_chats() {
     let node = TestNode::start(file, model::LAYERS).await;
     node.coordinator.wait_for_phase(ShardPhase::Ready).await;
     assert_eq!(node.generate(request("abc", 4)).await.expect("a response").tokens(0).len(), 4);
+
     let chat = Some(chat("abc", &[]));
     let refused = node.generate(v1::ShardGenerateRequest { prompt: chat, ..request("", 4) }).await;
     let reason = refused.expect_err("no chats").message().to_owned();
@@ -63,12 +64,14 @@ async fn a_node_that_serves_one_model_is_ready_although_another_cannot_be_fetche
     node.coordinator.change(|state| {
         let mut missing = state.assignments[0].clone();
         missing.fence = Some(v1::Fence { replica: 5, generation: 1 });
+
         let model = missing.model.as_mut().expect("a model");
         let source = v1::model_source::Source::Path("/no/such/file.gguf".to_owned());
         model.sources = vec![v1::ModelSource { source: Some(source) }];
         model.sha256 = "0".repeat(64);
         state.assignments.push(missing);
     });
+
     let report = node.coordinator.wait_for_phase(ShardPhase::Failed).await;
     let failed = report.replicas.iter().find(|replica| replica.phase == ShardPhase::Failed);
     assert!(failed.is_some_and(|failed| failed.detail.contains("/no/such/file.gguf")), "{report:?}");
@@ -102,6 +105,7 @@ async fn a_folder_or_a_port_in_use_is_named() {
     };
     let in_use = again(node.config.clone()).await.expect_err("the folder is in use");
     assert!(matches!(&in_use, NodeError::InUse { path } if *path == node.config.data_dir), "{in_use}");
+
     let other_folder = helixflow_node::NodeConfig { data_dir: "/elsewhere".into(), ..node.config.clone() };
     let in_use = again(other_folder).await.expect_err("the port is in use");
     assert!(

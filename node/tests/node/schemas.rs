@@ -38,6 +38,7 @@ fn assert_match(schema: &Value, response: &GeneratedResponse, choice: u32) {
         .map(|error| error.to_string())
         .collect();
     assert!(errors.is_empty(), "{errors:?}: {text} for {schema}");
+
     let end = response.ends.iter().find(|end| end.choice == choice).expect("an end");
     assert_eq!(end.reason(), EndOfSequence, "{text}");
 }
@@ -61,6 +62,7 @@ fn any_schema() -> impl Strategy<Value = Value> {
         prop::collection::btree_set(name(), 1..5).prop_map(|names| json!({ "enum": names })),
         name().prop_map(|name| json!({ "const": name })),
     ];
+
     leaf.prop_recursive(3, 12, 4, move |inner| {
         let members = prop::collection::btree_map(name(), (inner.clone(), any::<bool>()), 0..5);
         let object = members.prop_map(|members| {
@@ -72,6 +74,7 @@ fn any_schema() -> impl Strategy<Value = Value> {
                 "type": "object", "properties": properties, "required": required, "additionalProperties": false,
             })
         });
+
         prop_oneof![
             3 => object,
             1 => (inner.clone(), 0..2, 0..3).prop_map(|(items, least, more)| {
@@ -103,6 +106,7 @@ async fn node_with_real_model() -> TestNode {
         model.context = 2048;
         assignment.end_layer = 30;
     });
+
     let node = node.await;
     node.coordinator.wait_for_phase(ShardPhase::Ready).await;
     node
@@ -141,9 +145,11 @@ async fn every_choice_matches_the_schema_and_is_continued_with_the_same_tokens()
     let node = TestNode::ready().await;
     let mut request = constrained(&person(), MAX_TOKENS);
     request.sampling.get_or_insert_default().n = Some(3);
+
     let whole = node.generate(request.clone()).await.expect("a response");
     (0..3).for_each(|choice| assert_match(&person(), &whole, choice));
     assert_ne!(whole.text(0), whole.text(1));
+
     let longest = (0..3).map(|choice| whole.tokens(choice).len()).max().unwrap_or_default();
     for cut in [1, longest / 2, longest] {
         let sent = |choice| whole.tokens(choice).into_iter().take(cut).collect();
@@ -152,10 +158,12 @@ async fn every_choice_matches_the_schema_and_is_continued_with_the_same_tokens()
             numerics_class: whole.start.numerics_class.clone(),
             ..request.clone()
         });
+
         let rest = rest.await.expect("a response");
         for choice in 0..3 {
             assert_eq!([sent(choice), rest.tokens(choice)].concat(), whole.tokens(choice), "cut after {cut}");
         }
+
         assert!(rest.ends.iter().all(|end| end.reason() == EndOfSequence), "{:?}", rest.ends);
     }
 }
@@ -198,6 +206,7 @@ async fn a_schema_that_cannot_be_followed_is_refused_with_the_reason() {
 
         assert!(error.message().contains(reason) && error.message().len() < 300, "{error:?}");
     }
+
     let error =
         node.generate(v1::ShardGenerateRequest { json_schema: "{}".to_owned(), ..request("", 4) }).await;
     assert_eq!(field(&error.expect_err("a length that the schema may not allow")), "ignore_eos");
@@ -206,6 +215,7 @@ async fn a_schema_that_cannot_be_followed_is_refused_with_the_reason() {
 #[tokio::test(flavor = "multi_thread")]
 async fn no_schema_is_an_error_of_the_server() {
     let node = TestNode::ready().await;
+
     // The last reference leads nowhere.
     let chain = |links: usize, nesting: usize| {
         let link = |number: usize| {
@@ -217,6 +227,7 @@ async fn no_schema_is_an_error_of_the_server() {
         };
         json!({ "$ref": "#/$defs/0", "$defs": (0..links).map(link).collect::<Value>() })
     };
+
     let properties: Value = (0..2500).map(|name| (name.to_string(), json!({ "type": "null" }))).collect();
     for (schema, reason) in [
         (chain(5000, 0), "not found"),

@@ -49,11 +49,14 @@ async fn the_requested_choices_and_logprobs_are_returned() {
     let sampling = request.sampling.get_or_insert_default();
     sampling.n = Some(3);
     sampling.logprobs = Some(2);
+
     let response = node.generate(request).await.expect("a response");
     for choice in 0..3 {
         assert_eq!(response.tokens(choice).len(), 8);
     }
+
     assert_ne!(response.tokens(0), response.tokens(1));
+
     for chunk in &response.chunks {
         assert_eq!(chunk.logprobs.len(), chunk.token_ids.len());
         for (token, logprobs) in chunk.token_ids.iter().zip(&chunk.logprobs) {
@@ -61,6 +64,7 @@ async fn the_requested_choices_and_logprobs_are_returned() {
             assert!(chosen.token_id == *token && chosen.logprob <= 0.0 && logprobs.alternatives.len() == 2);
         }
     }
+
     assert_eq!(response.ends.len(), 3);
 }
 
@@ -71,6 +75,7 @@ async fn a_stop_string_ends_the_text_before_it() {
     let stop: String = whole.chars().skip(20).take(3).collect();
     let mut request = request("abc", 60);
     request.sampling.get_or_insert_default().stop = vec![stop.clone()];
+
     let response = node.generate(request).await.expect("a response");
     let before = whole.split(&stop).next().unwrap_or_default();
     assert_eq!(response.text(0), before);
@@ -101,6 +106,7 @@ async fn text_is_tokenized_without_added_tokens() {
     };
     let ids = node.client().tokenize(request.clone()).await.expect("ids").into_inner().ids;
     assert_eq!(ids, [100, 2]);
+
     let words = v1::ShardTokenizeRequest { parse_special: false, ..request };
     let ids = node.client().tokenize(words).await.expect("ids").into_inner().ids;
     assert_eq!(ids.len(), 5);
@@ -117,6 +123,7 @@ async fn a_disconnected_clients_sequence_is_freed() {
     for _ in 0..3 {
         stream.message().await.expect("a message");
     }
+
     node.coordinator.wait_for_report(|report| active(report) == 1).await;
     drop(stream);
     node.coordinator.wait_for_report(|report| active(report) == 0).await;
@@ -127,6 +134,7 @@ async fn a_deadline_ends_the_stream_and_frees_its_sequence() {
     let node = TestNode::ready().await;
     let mut request = Request::new(request("abc", CONTEXT - 1000));
     request.set_timeout(Duration::from_millis(300));
+
     // The client enforces the deadline too; whichever side is first ends the stream.
     let ended = match node.client().generate(request).await {
         Ok(stream) => crate::test_node::read(stream.into_inner()).await.map(|_| ()),
@@ -134,6 +142,7 @@ async fn a_deadline_ends_the_stream_and_frees_its_sequence() {
     };
     let code = ended.map_err(|status| status.code());
     assert!(matches!(code, Err(Code::DeadlineExceeded | Code::Cancelled)), "{code:?}");
+
     node.coordinator.wait_for_report(|report| active(report) == 0).await;
 }
 
@@ -143,6 +152,7 @@ async fn a_slow_client_delays_no_other_and_gets_its_whole_response() {
     let slow = node.open(request("slow", 1500)).await.expect("a stream");
     let quick = node.generate(request("quick", 50)).await.expect("a response");
     assert_eq!(quick.tokens(0).len(), 50);
+
     node.coordinator.wait_for_report(|report| active(report) == 0).await;
     let response = crate::test_node::read(slow).await.expect("a response");
     assert_eq!(response.tokens(0).len(), 1500);
@@ -153,10 +163,12 @@ async fn the_tools_of_a_long_chat_are_rendered() {
     let template = "{% for t in tools or [] %}{{ t.function.name }}{% endfor %}{{ messages[0].content }}{# <tool_call> #}";
     let node = TestNode::start(model::writer(template).to_bytes(), model::LAYERS).await;
     node.coordinator.wait_for_phase(ShardPhase::Ready).await;
+
     let prompt_hash = async |prompt| {
         let request = v1::ShardGenerateRequest { prompt: Some(prompt), ..request("", 1) };
         node.generate(request).await.expect("a response").start.prompt_hash
     };
+
     // Longer than what is tokenized on the calling thread.
     let long = "abc".repeat(2000);
     let expected = prompt_hash(chat(&format!("weather{long}"), &[])).await;

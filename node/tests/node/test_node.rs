@@ -66,6 +66,7 @@ impl TestNode {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let path = folder.path().join("model.gguf");
         write(&path, &file);
+
         let desired_state = desired_state(&path, &file, change);
         let coordinator = Coordinator::start(&env, desired_state).await;
         let config = config(folder.path().join("weights"));
@@ -181,6 +182,7 @@ fn desired_state(
         replicas: 1,
         ..Default::default()
     };
+
     let mut assignment = v1::Assignment {
         fence: Some(FENCE),
         epoch: 3,
@@ -229,6 +231,7 @@ pub(crate) async fn read(mut stream: Streaming<v1::GenerateResponse>) -> Result<
             Event::End(end) => response.usage = end.usage.expect("an end with usage"),
         }
     }
+
     Ok(response)
 }
 

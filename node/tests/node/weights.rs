@@ -59,6 +59,7 @@ async fn chunks(file: &[u8]) -> Vec<WeightChunk> {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let path = folder.path().join("m.gguf");
     write(&path, file);
+
     let described = helixflow_node::describe(
         &path,
         None,
@@ -111,6 +112,7 @@ async fn a_node_fetches_only_the_chunks_with_its_layers() {
         while let Some(message) = messages.message().await? {
             bytes.extend_from_slice(&message.data);
         }
+
         Ok::<_, Status>(bytes)
     };
     let content = &contents(&file, &chunks)[&layer.sha256];
@@ -126,6 +128,7 @@ async fn another_node_gives_the_chunks_of_a_file_that_is_gone() {
     let file = model::gguf_file();
     let chunks = chunks(&file).await;
     start_holder(&env, contents(&file, &chunks)).await;
+
     let node = TestNode::start_in(env, file, |assignment| {
         assignment.chunks = chunks.into_iter().map(Into::into).collect();
         assignment.holders = vec!["127.0.0.1:7402".to_owned(), HOLDER.to_owned()];
@@ -143,11 +146,13 @@ async fn wrong_bytes_of_another_node_are_discarded_and_read_from_the_source() {
     let mut wrong = contents(&file, &chunks);
     wrong.values_mut().for_each(|bytes| bytes.reverse());
     start_holder(&env, wrong).await;
+
     let node = TestNode::start_in(env, file, |assignment| {
         assignment.chunks = chunks.into_iter().map(Into::into).collect();
         assignment.holders = vec![HOLDER.to_owned()];
     })
     .await;
+
     node.coordinator.wait_for_phase(ShardPhase::Ready).await;
     for sha256 in stored(node.config.weights_dir.as_deref()) {
         let dir = node.config.weights_dir.clone().expect("a directory");
@@ -163,6 +168,7 @@ async fn a_model_in_several_files_is_served_like_one() {
     let file = GgufFile::from_bytes(whole.clone()).expect("a sound file");
     let folder = tempfile::tempdir().expect("a temporary folder");
     let path = |part: u32| folder.path().join(format!("m-{part:05}-of-00002.gguf"));
+
     let names: Vec<&str> = file.tensors().map(|(name, _)| name).collect();
     let (first, second) = names.split_at(names.len() / 2);
     for (part, tensors) in [(1, first), (2, second)] {
@@ -172,12 +178,15 @@ async fn a_model_in_several_files_is_served_like_one() {
             let (info, bytes) = file.tensor(name).expect("a tensor");
             writer.tensor(name, info.kind as u32, &info.dimensions, bytes);
         }
+
         write(&path(part), &writer.to_bytes());
     }
+
     let progress = watch::Sender::new(FetchProgress::default());
     let described =
         helixflow_node::describe(&path(1), None, &Default::default(), &progress).await.expect("a model");
     assert_eq!(described.model.spec.id.as_str(), "m");
+
     let node = TestNode::start_in(Env::simulated(1), Vec::new(), |assignment| {
         let (model, details) = helixflow_proto::convert::model_to_wire(described.model.spec);
         assignment.model = Some(model);
@@ -185,6 +194,7 @@ async fn a_model_in_several_files_is_served_like_one() {
         assignment.chunks = described.chunks.into_iter().map(Into::into).collect();
     })
     .await;
+
     node.coordinator.wait_for_phase(ShardPhase::Ready).await;
     let response = node.generate(request("abc", 8)).await.expect("tokens");
     let expected = TestNode::ready().await.generate(request("abc", 8)).await.expect("tokens");

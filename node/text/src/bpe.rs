@@ -31,6 +31,7 @@ impl ByteLevelBpe {
         let longest = ids.keys().map(|text| text.chars().count()).max().unwrap_or_default();
         let mut config = config(vocabulary, ids)?;
         config.ignore_merges = pre_tokenizer.ignore_merges;
+
         let model = Pipeline::bpe(config).map_err(VocabularyError::Library)?;
         let patterns = pre_tokenizer.patterns.iter().copied().map(compile).collect::<Result<_, _>>()?;
         Ok(Self { model, patterns, alphabet: ByteAlphabet::new(), longest })
@@ -117,6 +118,7 @@ fn merges(
         .filter(|(id, _)| vocabulary.token_type(*id).is_hidden())
         .map(|(_, text)| text.as_str())
         .collect();
+
     let mut merges = Vec::with_capacity(vocabulary.merges.len());
     for (index, text) in vocabulary.merges.iter().enumerate() {
         let invalid = || VocabularyError::Merge { index, text: text.clone() };
@@ -129,5 +131,6 @@ fn merges(
             return Err(invalid());
         }
     }
+
     Ok(merges)
 }

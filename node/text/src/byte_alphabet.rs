@@ -40,6 +40,7 @@ impl ByteAlphabet {
                 None => decoded.extend_from_slice(character.encode_utf8(&mut [0; 4]).as_bytes()),
             }
         }
+
         decoded
     }
 }

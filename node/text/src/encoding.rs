@@ -56,6 +56,7 @@ impl<'a> Output<'a> {
         if let Some(entry) = cache.get(text) {
             return self.extend(entry.ids.iter().copied());
         }
+
         let start = self.ids.len();
         encode(self)?;
         cache.insert(text, self.ids.get(start..).unwrap_or_default());

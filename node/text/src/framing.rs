@@ -31,12 +31,14 @@ impl Framing {
             let [before, after] = &self.single;
             return [before.as_slice(), &first, after].concat();
         };
+
         // Longest first: the shorter text keeps up to half of the room, and the longer one gets the rest.
         let room = room(&self.pair);
         let (shorter, longer) =
             if first.len() > second.len() { (&mut second, &mut first) } else { (&mut first, &mut second) };
         shorter.truncate(room / 2);
         longer.truncate(room - shorter.len());
+
         let [before, between, after] = &self.pair;
         [before.as_slice(), &first, between, &second, after].concat()
     }

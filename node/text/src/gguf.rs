@@ -69,6 +69,7 @@ impl Tokenizer {
         let mut vocabulary = vocabulary.clone();
         let mut warnings = vocabulary.drop_unknown_ids();
         complete(&mut vocabulary)?;
+
         let Vocabulary { bos, eos, unk, add_bos, add_eos, .. } = vocabulary;
         let mut added = |name, is_added: Option<bool>, id: Option<TokenId>| {
             if is_added == Some(true) && id.is_none() {
@@ -76,6 +77,7 @@ impl Tokenizer {
             }
             id.filter(|_| is_added == Some(true))
         };
+
         let added_bos = added("bos", add_bos, bos);
         let added_eos = added("eos", add_eos, eos);
         let mut framing = Framing::around_each(Vec::from_iter(added_bos), Vec::from_iter(added_eos));
@@ -83,8 +85,10 @@ impl Tokenizer {
             // BERT has only `[SEP]` between the texts of a pair.
             framing.pair[1] = Vec::from_iter(added_eos);
         }
+
         let end_tokens = ends(&vocabulary);
         vocabulary.hide(&end_tokens);
+
         let (text, encoding) = text_encoder(&vocabulary)?;
         let encoder = GgufEncoder { text, specials: SpecialTokens::new(&vocabulary), added_bos };
         Ok(Self {
@@ -126,9 +130,11 @@ impl GgufEncoder {
                 fragment => self.encode_fragment(fragment, output)?,
             }
         }
+
         if let Some(bos) = self.added_bos.filter(|bos| output.ids.first() != Some(bos)) {
             output.ids.insert(0, bos);
         }
+
         Ok(())
     }
 
@@ -172,6 +178,7 @@ fn complete(vocabulary: &mut Vocabulary) -> Result<(), VocabularyError> {
         word_piece::MODEL => word_piece::complete(vocabulary),
         _ => {}
     }
+
     Ok(())
 }
 
@@ -201,6 +208,7 @@ fn ends(vocabulary: &Vocabulary) -> BTreeSet<TokenId> {
             named.remove(text);
         }
     }
+
     named.into_values().chain(vocabulary.eos).chain(vocabulary.eot).collect()
 }
 

@@ -35,12 +35,14 @@ impl Tokenizer {
         else {
             return Ok(None);
         };
+
         let mut ids = self.special_tokens_around_input()[0].to_vec();
         for (marker, text) in markers.into_iter().zip(texts) {
             ids.push(marker);
             let before = ids.len();
             ids.extend(self.encode(text, EncodeOptions::PLAIN_TEXT, &|tokens| proceed(before + tokens))?);
         }
+
         Ok(Some(ids))
     }
 

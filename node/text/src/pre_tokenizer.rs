@@ -84,6 +84,7 @@ pub(crate) fn split(
         None | Some("") => Ok(()),
         Some(piece) => each(piece, is_match),
     };
+
     let mut rest = 0;
     for found in pattern.find_iter(text) {
         // The regex engine remembers each space of a run, and gives up at about a million.
@@ -92,5 +93,6 @@ pub(crate) fn split(
         emit(found.start(), found.end(), true)?;
         rest = found.end();
     }
+
     emit(rest, text.len(), false)
 }

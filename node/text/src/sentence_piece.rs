@@ -51,6 +51,7 @@ impl SentencePiece {
                 }
             }
         }
+
         let longest = plain.keys().map(String::len).max().unwrap_or_default();
         Self { neighbours: Neighbours::new(plain.keys()), plain, bytes, longest }
     }
@@ -144,6 +145,7 @@ impl<'a> Merger<'a> {
         while let Some(best) = merger.candidates.pop() {
             merger.merge(&best);
         }
+
         let remaining = merger.symbols.into_iter().filter(|symbol| symbol.bytes > 0);
         remaining.filter_map(|symbol| text.get(symbol.start..symbol.start + symbol.bytes))
     }
@@ -171,15 +173,19 @@ impl<'a> Merger<'a> {
         if left.bytes == 0 || right.bytes == 0 || left.bytes + right.bytes != candidate.bytes {
             return;
         }
+
         if let Some(symbol) = self.symbols.get_mut(candidate.left) {
             *symbol = Symbol { bytes: candidate.bytes, next: right.next, ..left };
         }
+
         if let Some(symbol) = self.symbols.get_mut(candidate.right) {
             symbol.bytes = 0;
         }
+
         if let Some(symbol) = right.next.and_then(|next| self.symbols.get_mut(next)) {
             symbol.previous = Some(candidate.left);
         }
+
         self.push_candidate(left.previous, Some(candidate.left));
         self.push_candidate(Some(candidate.left), right.next);
     }
@@ -197,9 +203,11 @@ fn symbol_list(text: &str) -> Vec<Symbol> {
             next: Some(index + 1),
         })
         .collect();
+
     if let Some(last) = symbols.last_mut() {
         last.next = None;
     }
+
     symbols
 }
 

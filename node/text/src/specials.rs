@@ -66,12 +66,14 @@ impl SpecialTokens {
         if !text.is_empty() {
             fragments.push(Fragment::Text(text));
         }
+
         for special in &self.longest_first {
             let is_recognized = mode == ParseMode::All || !special.is_hidden;
             if is_recognized && text.contains(special.text.as_str()) {
                 fragments = split_at_token(fragments, special);
             }
         }
+
         fragments
     }
 }
@@ -83,6 +85,7 @@ fn split_at_token<'a>(fragments: Vec<Fragment<'a>>, special: &SpecialToken) -> V
             result.push(fragment);
             continue;
         };
+
         while let Some((before, after)) = rest.split_once(special.text.as_str()) {
             if !before.is_empty() {
                 result.push(Fragment::Text(before));
@@ -90,10 +93,12 @@ fn split_at_token<'a>(fragments: Vec<Fragment<'a>>, special: &SpecialToken) -> V
             result.push(Fragment::Token(special.id));
             rest = after;
         }
+
         if !rest.is_empty() {
             result.push(Fragment::Text(rest));
         }
     }
+
     result
 }
 

@@ -66,10 +66,12 @@ impl Generations {
         if entry.bytes() > limit / 2 {
             return;
         }
+
         self.young.remove(hash);
         if self.young.bytes + entry.bytes() > limit / 2 {
             self.old = std::mem::take(&mut self.young);
         }
+
         self.young.bytes += entry.bytes();
         self.young.entries.insert(hash, entry);
     }
@@ -118,6 +120,7 @@ impl TenantTokenCache<'_> {
                 entry
             }
         };
+
         let is_same = entry.tenant == self.tenant && *entry.text == *text;
         is_same.then_some(entry).inspect(|entry| generations.reused_tokens += entry.ids.len() as u64)
     }

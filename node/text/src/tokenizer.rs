@@ -124,6 +124,7 @@ impl Tokenizer {
                 )?;
             }
         }
+
         Ok(output.ids)
     }
 

@@ -174,11 +174,13 @@ impl Vocabulary {
         if tokens == 0 || tokens > MAX_TOKENS {
             return Err(VocabularyError::Count(tokens));
         }
+
         check_entries("tokenizer.ggml.token_type", self.token_types.len(), tokens)?;
         check_entries("tokenizer.ggml.scores", self.scores.len(), tokens)?;
         if let Some(id) = self.scores.iter().position(|score| !score.is_finite()) {
             return Err(VocabularyError::Score(id));
         }
+
         self.validate_texts()
     }
 
@@ -191,6 +193,7 @@ impl Vocabulary {
             ("unknown", &mut self.unk),
             ("eot", &mut self.eot),
         ];
+
         let dropped =
             ids.into_iter().filter_map(|(name, id)| Some((name, id.take_if(|id| id.0 as usize >= tokens)?)));
         let warning = |(name, TokenId(id))| {
@@ -227,6 +230,7 @@ impl Vocabulary {
                 return Err(VocabularyError::Duplicate { text: text.clone(), first, second: id });
             }
         }
+
         Ok(())
     }
 }

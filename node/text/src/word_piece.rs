@@ -76,6 +76,7 @@ impl WordPiece {
                 Kind::Mark | Kind::Other => word.push(if self.lowercase { lower(letter) } else { letter }),
             }
         }
+
         self.end_word(&mut word, output)
     }
 
@@ -84,6 +85,7 @@ impl WordPiece {
         if word.is_empty() {
             return Ok(());
         }
+
         word.insert(0, BEGINNING);
         let tokens = self.tokens(word, output)?;
         word.clear();
@@ -97,12 +99,14 @@ impl WordPiece {
         while !rest.is_empty() {
             // A word may have a million letters.
             output.expect("", 1)?;
+
             let ends = (1..=self.longest.min(rest.len())).rev().filter_map(|end| rest.split_at_checked(end));
             let mut found = ends.filter_map(|(token, rest)| Some((*self.plain.get(token)?, rest)));
             let Some((token, further)) = found.next() else { return Ok(None) };
             tokens.push(token);
             rest = further;
         }
+
         Ok(Some(tokens))
     }
 }
@@ -129,6 +133,7 @@ impl Kind {
             FinalPunctuation, Format, InitialPunctuation, NonspacingMark, OpenPunctuation, OtherPunctuation,
             PrivateUse, SpacingMark, Surrogate,
         };
+
         if letter.is_whitespace() {
             return Self::Space;
         }
@@ -138,6 +143,7 @@ impl Kind {
         if letter.is_ascii_punctuation() || is_chinese(letter) {
             return Self::Alone;
         }
+
         match get_general_category(letter) {
             Control | Format | PrivateUse | Surrogate => Self::Control,
             NonspacingMark | SpacingMark | EnclosingMark => Self::Mark,

@@ -57,12 +57,14 @@ impl<K: Ord + Clone> FairPermit<K> {
         if amount == 0 {
             return true;
         }
+
         let usage = &mut *self.limit.usage();
         let own = usage.by_tenant.get(&self.tenant).copied().unwrap_or(0);
         let reserve = if own < usage.limit.div_ceil(SMALL_DIVISOR) { usage.limit / 2 } else { 0 };
         if usage.total > 0 && usage.total.saturating_add(amount) > usage.limit.saturating_add(reserve) {
             return false;
         }
+
         usage.by_tenant.insert(self.tenant.clone(), own + amount);
         usage.total += amount;
         self.amount += amount;
@@ -75,6 +77,7 @@ impl<K: Ord> Drop for FairPermit<K> {
         if self.amount == 0 {
             return;
         }
+
         let usage = &mut *self.limit.usage();
         usage.total -= self.amount;
         match usage.by_tenant.get_mut(&self.tenant) {
@@ -97,8 +100,10 @@ mod tests {
             let mut flood: Vec<_> = amounts.iter().filter_map(|amount| shared.try_acquire(&0, *amount)).collect();
             flood.extend(std::iter::from_fn(|| shared.try_acquire(&0, 1)));
             prop_assert_eq!(shared.usage().total, limit);
+
             let others: Vec<_> = (1..).map_while(|tenant| shared.try_acquire(&tenant, 1)).collect();
             prop_assert_eq!(others.len(), limit / 2);
+
             drop((flood, others));
             let usage = shared.usage();
             prop_assert!(usage.total == 0 && usage.by_tenant.is_empty());

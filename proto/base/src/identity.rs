@@ -147,6 +147,7 @@ mod tests {
             assert_eq!(identity.to_uri(&cluster), uri);
             assert_eq!(Identity::from_uri(uri, &cluster), Some(identity));
         }
+
         for other in [
             "spiffe://beta/operator/ann",
             "spiffe://alphabet/operator/ann",
@@ -158,6 +159,7 @@ mod tests {
         ] {
             assert_eq!(Identity::from_uri(other, &cluster), None, "{other}");
         }
+
         for name in ["", "a/b", "a b"] {
             assert!(Identity::operator(name).is_err(), "{name:?}");
         }

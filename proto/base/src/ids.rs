@@ -227,9 +227,11 @@ mod tests {
             ModelId::new("smollm2-135m-instruct").map(|m| m.to_string()),
             Ok("smollm2-135m-instruct".to_owned())
         );
+
         for bad in ["", "white space", "new\nline", "ümlaut"] {
             assert!(ModelId::new(bad).is_err(), "{bad:?} was accepted");
         }
+
         assert!(Region::new("r".repeat(MAX_NAME_BYTES)).is_ok());
         assert!(Region::new("r".repeat(MAX_NAME_BYTES + 1)).is_err());
     }

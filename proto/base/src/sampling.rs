@@ -106,6 +106,7 @@ impl Sampling {
         check_float("temperature", self.temperature, "a number from 0 to 100", |v| {
             (0.0..=100.0).contains(&v)
         })?;
+
         check_float("top_p", self.top_p, "a number above 0 and at most 1", |v| v > 0.0 && v <= 1.0)?;
         check_float("min_p", self.min_p, "a number from 0 to 1", |v| (0.0..=1.0).contains(&v))?;
         check_float(
@@ -114,6 +115,7 @@ impl Sampling {
             "a number above 0 and at most 100",
             |v| v > 0.0 && v <= 100.0,
         )?;
+
         check_integer("max_tokens", self.max_tokens, 1, u32::MAX)?;
         check_integer("min_tokens", self.min_tokens, 0, self.max_tokens)?;
         check_integer("logprobs", self.logprobs.unwrap_or(0), 0, MAX_LOGPROBS)?;
@@ -135,6 +137,7 @@ impl Sampling {
                 return Err(InvalidSampling { field, expected, got: token.0.to_string() });
             }
         }
+
         self.prompt_logprobs
             .map_or(Ok(()), |alternatives| Self::check_scored_tokens(prompt_tokens, alternatives))
     }
@@ -145,6 +148,7 @@ impl Sampling {
         if tokens <= limit {
             return Ok(());
         }
+
         let expected =
             format!("at most {limit} tokens in all for log-probabilities with {alternatives} alternatives");
         Err(InvalidSampling { field: "prompt", expected, got: tokens.to_string() })
@@ -166,6 +170,7 @@ impl Sampling {
         {
             check_float(field, value, "a number from -2 to 2", |v| v.abs() <= 2.0)?;
         }
+
         for (field, count) in
             [("logit_bias", self.logit_bias.len()), ("stop_token_ids", self.stop_token_ids.len())]
         {
@@ -174,6 +179,7 @@ impl Sampling {
                 return Err(InvalidSampling { field, expected, got: count.to_string() });
             }
         }
+
         let check =
             |bias: &f32| check_float("logit_bias", *bias, "numbers from -100 to 100", |v| v.abs() <= 100.0);
         self.logit_bias.values().try_for_each(check)
@@ -184,6 +190,7 @@ impl Sampling {
         if self.stop.len() > MAX_STOP_STRINGS {
             return invalid(format!("at most {MAX_STOP_STRINGS} strings"), self.stop.len().to_string());
         }
+
         match self.stop.iter().find(|s| s.is_empty() || s.len() > MAX_STOP_BYTES) {
             Some(bad) => invalid(
                 format!("strings of 1 to {MAX_STOP_BYTES} bytes"),
@@ -284,6 +291,7 @@ mod tests {
             ("stop", Sampling { stop: vec![String::new()], ..base() }),
             ("stop", Sampling { stop: vec!["x".to_owned(); MAX_STOP_STRINGS + 1], ..base() }),
         ];
+
         for (field, sampling) in cases {
             assert_eq!(sampling.validate().map_err(|e| e.field), Err(field));
         }

@@ -25,6 +25,7 @@ impl Client {
                 Err(status) => return Err(ClientError::from_stream(status, endpoint)),
             }
         }
+
         Ok(bytes)
     }
 }

@@ -36,6 +36,7 @@ impl Client {
             sha256: sha256(&content),
             data: Bytes::new(),
         };
+
         let pieces = content
             .chunks(PIECE_BYTES)
             .map(|piece| CreateBatchRequest { data: content.slice_ref(piece), ..Default::default() });

@@ -108,7 +108,9 @@ impl Coordinators {
         if self.endpoints.is_empty() || is_address(&self.known.borrow()) {
             return;
         }
+
         self.first_lookup.get_or_init(|| self.look_up()).await;
+
         let is_due = self.known.send_if_modified(|known| {
             let is_due = known.looked_up.elapsed() >= LOOKUP_INTERVAL;
             if is_due {
@@ -116,6 +118,7 @@ impl Coordinators {
             }
             is_due
         });
+
         if is_due {
             let shared = self.clone();
             tokio::spawn(async move { shared.look_up().await });
@@ -127,12 +130,14 @@ impl Coordinators {
         if self.endpoints.is_empty() {
             return;
         }
+
         let found = resolve_all(self.network.as_ref(), &self.endpoints).await;
         self.known.send_modify(|known| {
             let mut all = Vec::new();
             for (endpoint, addresses) in self.endpoints.iter().zip(found) {
                 all.extend(self.behind(endpoint, addresses, &known.all));
             }
+
             let preferred = &known.all[known.preferred].address;
             let preferred = all.iter().position(|one| one.address == *preferred).unwrap_or(0);
             *known = Known { all, preferred, looked_up: Instant::now() };
@@ -150,12 +155,14 @@ impl Coordinators {
                 all.push(one.clone());
             }
         }
+
         for address in found.unwrap_or_default() {
             if all.iter().all(|kept| kept.address != address) {
                 // The endpoint was accepted before.
                 all.extend(Coordinator::new(&self.network, endpoint, &address).ok());
             }
         }
+
         all
     }
 }
@@ -221,13 +228,16 @@ mod tests {
         let coordinators = Coordinators::new(&network, &["srv://name".to_owned()]).expect("an endpoint");
         coordinators.keep_current().await;
         assert_eq!(round(&coordinators), ["a:1", "b:1"]);
+
         coordinators.leave("a:1");
         for next in [vec!["c:1", "b:1"], Vec::new()] {
             records.send_replace(next);
             tokio::time::sleep(LOOKUP_INTERVAL).await;
+
             let began = Instant::now();
             coordinators.keep_current().await;
             assert_eq!(began.elapsed(), Duration::ZERO);
+
             tokio::time::sleep(LOOKUP_INTERVAL).await;
             assert_eq!(round(&coordinators), ["b:1", "c:1"]);
         }

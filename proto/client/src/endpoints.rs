@@ -98,24 +98,30 @@ impl Client {
             let (address, channel, count) = self.coordinators.preferred(kind);
             let mut request = Request::new(message.clone());
             attach(context, request.metadata_mut());
+
             if let Ok(key) = context.request_id.as_str().parse() {
                 request.metadata_mut().insert(IDEMPOTENCY_KEY, key);
             }
+
             if count > 1 {
                 request.metadata_mut().insert(RESUMES, MetadataValue::from_static("true"));
             }
+
             if let Some(is_allowed) = self.any_numerics {
                 let value = MetadataValue::from_static(if is_allowed { "true" } else { "false" });
                 request.metadata_mut().insert(ANY_NUMERICS, value);
             }
+
             if let Some(authorization) = &self.authorization {
                 request.metadata_mut().insert("authorization", authorization.clone());
             }
+
             attempts += 1;
             let status = match call(channel, request).await {
                 Ok(response) => return Ok((response.into_inner(), address)),
                 Err(status) => status,
             };
+
             let NextStep::Retry(wait) = next_step(&status, kind, attempts, count as u32) else {
                 // A caller who repeats the write would get the same answer here again and again.
                 if is_outcome_unknown(&status) {
@@ -123,9 +129,11 @@ impl Client {
                 }
                 return Err(ClientError::Call { status: Box::new(status), endpoint: address, attempts });
             };
+
             tracing::debug!(%address, %status, ?wait, "call failed; trying the next coordinator");
             self.leave(&address);
             tokio::time::sleep(wait).await;
+
             // All have failed, so they may have moved.
             if !wait.is_zero() {
                 self.coordinators.look_up().await;
@@ -159,6 +167,7 @@ mod tests {
         let addresses = ["a:1", "b:1", "c:1"].map(str::to_owned);
         let client =
             Client::new(&Env::simulated(1), &addresses, ClientOptions::default()).expect("addresses");
+
         // How many attempts in a row fail, and which coordinator answers then: each call starts where the last one ended.
         for (failures, expected) in [(0, "a:1"), (1, "b:1"), (2, "a:1"), (4, "b:1"), (8, "a:1"), (0, "a:1")] {
             let remaining = AtomicU32::new(failures);
@@ -170,6 +179,7 @@ mod tests {
             let ((), address) = client.call((), CallKind::ReadOnly, call).await.expect("an answer");
             assert_eq!(address, expected, "after {failures} failures");
         }
+
         // A stream was lost at the coordinator that answered last; another one ended long ago.
         for (lost, expected) in [("a:1", "b:1"), ("a:1", "b:1"), ("b:1", "c:1")] {
             client.leave(lost);

@@ -106,6 +106,7 @@ fn has_source(status: &Status, text: &str) -> bool {
         }
         error = current.source();
     }
+
     false
 }
 

@@ -63,12 +63,14 @@ pub(crate) fn next_step(status: &Status, kind: CallKind, attempts: u32, endpoint
     // Without a reason the status comes from the transport: nothing answers at this address.
     let is_unreachable = status.code() == Code::Unavailable && Reason::of(status).is_none();
     let is = |reason: Reason| Reason::of(status).as_deref() == Some(reason.as_str());
+
     // A coordinator without a quorum has waited for longer than an election takes, and one in the wrong region stays there.
     let stays_so = is(Reason::NoQuorum) || is(Reason::WrongCoordinator);
     let may_work_elsewhere =
         stays_so || is(Reason::Draining) || (kind == CallKind::Continuation && is(Reason::QueueFull));
     let may_repeat =
         is_unreachable || may_work_elsewhere || (is_outcome_unknown(status) && kind.is_idempotent());
+
     let rounds = if stays_so && kind != CallKind::Continuation { 1 } else { ROUNDS };
     if !may_repeat || attempts >= rounds.saturating_mul(endpoints) {
         return NextStep::GiveUp;
@@ -76,6 +78,7 @@ pub(crate) fn next_step(status: &Status, kind: CallKind, attempts: u32, endpoint
     if !attempts.is_multiple_of(endpoints) {
         return NextStep::Retry(Duration::ZERO);
     }
+
     NextStep::Retry(PAUSE.pause(attempts / endpoints))
 }
 

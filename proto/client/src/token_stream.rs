@@ -45,6 +45,7 @@ impl TokenStream {
             Begun::Chat(request) => &request.sampling,
         };
         let choices = sampling.as_ref().and_then(|sampling| sampling.n).unwrap_or(1);
+
         Ok(Self {
             messages,
             endpoint,
@@ -68,14 +69,17 @@ impl TokenStream {
                     if !self.record(&event) {
                         continue;
                     }
+
                     if self.complete && self.client.any_numerics == Some(true) {
                         self.read_trailers().await;
                     }
+
                     return Ok(Some(event));
                 }
                 Ok(_) => None,
                 Err(status) => Some(status),
             };
+
             if !status.as_ref().is_none_or(is_loss) || !self.resume().await? {
                 let endpoint = self.endpoint.clone();
                 return Err(match status {
@@ -84,6 +88,7 @@ impl TokenStream {
                 });
             }
         }
+
         Ok(None)
     }
 
@@ -138,6 +143,7 @@ impl TokenStream {
                 self.other_numerics_from = end.usage.and_then(|usage| usage.other_numerics_from);
             }
         }
+
         self.breaks = 0;
         true
     }
@@ -148,8 +154,10 @@ impl TokenStream {
         if !self.choices.iter().all(is_proven) || self.breaks == MAX_BREAKS {
             return Ok(false);
         }
+
         self.breaks += 1;
         self.client.leave(&self.endpoint);
+
         let resumed = if self.start.is_some() {
             let request = Some(self.request.clone());
             let start = self.start.clone();
@@ -160,6 +168,7 @@ impl TokenStream {
             // The caller has seen nothing yet.
             send(&self.client, &self.context, &self.request).await
         };
+
         match resumed {
             Ok((messages, endpoint)) => {
                 self.messages = messages;

@@ -119,6 +119,7 @@ impl Autoscaling {
         let problem = format!("set the most replicas that the model may get, from 1 to {MAX_REPLICAS}");
         require(is_within(Some(max), MAX_REPLICAS), "autoscaling.max", problem)?;
         require(min <= max, "autoscaling.min", format!("use at most the maximum, {max}"))?;
+
         let optional = [
             ("autoscaling.queue_time_ms", queue_time_ms, MAX_TARGET_MS),
             ("autoscaling.time_per_token_ms", time_per_token_ms, MAX_TARGET_MS),
@@ -164,11 +165,13 @@ impl DeploymentSpec {
     pub fn check(&self) -> Result<(), InvalidSetting> {
         self.check_limits()?;
         self.check_adapters()?;
+
         let ReplicaTemplate { engine, quantize, launch, gpus, parallelism, .. } = &self.template;
         let problem = "omit the engine: the built-in engine runs every model that no node's engine claims, and each one that is quantized";
         require(engine.as_deref() != Some("built-in"), "engine", problem)?;
         let problem = "only the built-in engine quantizes while it loads: remove either this key or `engine`";
         require(engine.is_none() || quantize.is_none(), "quantize", problem)?;
+
         let problem = "the arguments are for an attached engine: name it in `engine`";
         require(engine.is_some() || launch.engine_args.is_empty(), "engine_args", problem)?;
         if let Some(key) = parallelism.first_key() {
@@ -177,6 +180,7 @@ impl DeploymentSpec {
             require(gpus.is_none(), "gpus", problem)?;
             require(engine.is_some(), key, "the size is for vLLM or SGLang: name the engine in `engine`")?;
         }
+
         let capabilities = if engine.is_some() { Capabilities::ALL } else { Capabilities::default() };
         capabilities.check_features(launch, parallelism.smallest(), ModelTask::Generate)?;
         check_engine_args("engine_args", &launch.engine_args)?;
@@ -185,11 +189,13 @@ impl DeploymentSpec {
             .prefill
             .iter()
             .try_for_each(|own| check_engine_args("prefill.engine_args", &own.engine_args))?;
+
         check_parser(
             "tool_call_parser",
             launch.tool_call_parser.as_deref(),
             &LaunchOptions::TOOL_CALL_PARSERS,
         )?;
+
         check_parser(
             "reasoning_parser",
             launch.reasoning_parser.as_deref(),
@@ -204,24 +210,29 @@ impl DeploymentSpec {
         let Some(options) = &launch.prefill else {
             return require(self.prefill.is_default(), "prefill", "set `launch.prefill` too");
         };
+
         require(
             is_within(Some(replicas), MAX_REPLICAS),
             "prefill.replicas",
             format!("use 1 to {MAX_REPLICAS}"),
         )?;
+
         require(
             options.lease_s.is_none_or(|seconds| (12..=600).contains(&seconds)),
             "prefill.lease_s",
             "use 12 to 600",
         )?;
+
         options.check_sizes()?;
         check_argument_sizes("prefill.engine_args", &options.engine_args)?;
         let Some(limits) = autoscaling else { return Ok(()) };
+
         require(
             limits.min > 0,
             "prefill.autoscaling.min",
             "use at least 1: they stop with the last decode replica",
         )?;
+
         let problem = "prefill replicas generate no tokens: use queue_time_ms";
         require(limits.time_per_token_ms.is_none(), "prefill.autoscaling.time_per_token_ms", problem)?;
         limits.check_limits().map_err(|error| InvalidSetting::new("prefill", error.to_string()))
@@ -237,19 +248,23 @@ impl DeploymentSpec {
             "base",
             "an adapter runs on the replicas of its base: set only `model`, `aliases` and `tenants` beside it",
         )?;
+
         let Some(LoraLimits { max_rank, max_per_batch, max_loaded }) = template.launch.lora else {
             return Ok(());
         };
+
         require(
             LoraLimits::RANKS.contains(&max_rank),
             "lora.max_rank",
             format!("use one of {:?}", LoraLimits::RANKS),
         )?;
+
         require(
             is_within(Some(max_loaded), LoraLimits::MAX_LOADED),
             "lora.max_loaded",
             format!("use 1 to {}", LoraLimits::MAX_LOADED),
         )?;
+
         require(
             is_within(Some(max_per_batch), max_loaded),
             "lora.max_per_batch",
@@ -266,25 +281,30 @@ impl DeploymentSpec {
         require(*replicas <= MAX_REPLICAS, "replicas", format!("use at most {MAX_REPLICAS}"))?;
         template.parallelism.check_limits()?;
         require(*context != Some(0), "context", "use at least 1")?;
+
         let names = [
             ("engine", engine),
             ("tool_call_parser", &launch.tool_call_parser),
             ("reasoning_parser", &launch.reasoning_parser),
         ];
+
         for (key, name) in names {
             require(name.as_ref().is_none_or(|name| is_text(name, 64)), key, "use a name of 1 to 64 bytes")?;
         }
+
         check_argument_sizes("engine_args", &launch.engine_args)?;
         let is_revision = |text: &String| {
             matches!(text.len(), 40 | 64)
                 && text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
         };
+
         let problem = "name the whole commit whose code you trust: `helixflow model add --dry-run` shows it";
         require(launch.trust_remote_code.as_ref().is_none_or(is_revision), "trust_remote_code", problem)?;
         self.check_prefill_limits()?;
         launch.kv_cache.map_or(Ok(()), KvCacheOptions::check_limits)?;
         require(regions.len() <= MAX_REGIONS, "regions", format!("use at most {MAX_REGIONS}"))?;
         check_labels(node_selector).map_err(|problem| InvalidSetting::new("node_selector", problem))?;
+
         let count = ModelSpec::MAX_ALIASES;
         let bytes = ModelSpec::MAX_ALIAS_BYTES;
         let problem = format!("use at most {count} names, each one line of 1 to {bytes} bytes");
@@ -293,6 +313,7 @@ impl DeploymentSpec {
             "aliases",
             problem,
         )?;
+
         require(tenants.len() <= MAX_TENANTS, "tenants", format!("use at most {MAX_TENANTS}"))?;
         self.autoscaling.as_ref().map_or(Ok(()), Autoscaling::check_limits)?;
         require(is_within(rollout.canary_percent, 99), "rollout.canary_percent", "use 1 to 99")?;
@@ -301,6 +322,7 @@ impl DeploymentSpec {
             "rollout.max_slowdown_percent",
             "use 1 to 1000",
         )?;
+
         let problem = format!("use 1 to {MAX_REPLICAS}");
         require(is_within(rollout.canary_replicas, MAX_REPLICAS), "rollout.canary_replicas", problem)
     }
@@ -322,6 +344,7 @@ fn check_engine_args(key: &'static str, arguments: &[String]) -> Result<(), Inva
             "{joined:?} is several arguments: write each as an item of the list, or as --flag=value"
         ));
     }
+
     match launch.engine_args.first().filter(|first| !first.starts_with('-')) {
         Some(first) => invalid(format!("{first:?} is not a flag: begin with one, such as --{first}")),
         None => Ok(()),
@@ -346,6 +369,7 @@ mod tests {
             engine_args: arguments.iter().map(ToString::to_string).collect(),
             ..Default::default()
         };
+
         let template = ReplicaTemplate {
             model: "a/b".to_owned(),
             engine: Some("vllm".to_owned()),

@@ -36,6 +36,7 @@ impl EngineVersion {
         {
             return Err(format!("{end:?} is not a version: write it like \"0.36\" or \"0.36.1\""));
         }
+
         match Self::written(since).zip(Self::written(before)) {
             Some((first, end)) if first >= end => {
                 Err(format!("no version is from {since} on and before {before}"))
@@ -68,12 +69,14 @@ mod tests {
         ] {
             assert_eq!(EngineVersion::reported(text), expected.map(EngineVersion), "{text}");
         }
+
         let within = |text| EngineVersion::is_within(EngineVersion::reported(text), "0.9", "0.36");
         assert_eq!(
             ["0.8.5", "0.9.0", "0.35.9", "0.36.0rc1", "dev"].map(within),
             [false, true, true, false, false]
         );
         assert!(EngineVersion::is_within(None, "", ""));
+
         for (since, before) in [(">=0.36", ""), ("", "36"), ("0.36", "0.36")] {
             assert!(EngineVersion::check_range(since, before).is_err(), "{since} {before}");
         }

@@ -104,6 +104,7 @@ impl Capabilities {
         let refuse = |feature: Feature, problem: &str| {
             Err(InvalidSetting::new(feature.key(), format!("`{}` {problem}", feature.key())))
         };
+
         let Some(conflicts) = self.0 else {
             let problem = "needs a vLLM or SGLang that the node starts: name one as the engine";
             let missing =
@@ -112,10 +113,12 @@ impl Capabilities {
                     .find(is_used);
             return missing.map_or(Ok(()), |feature| refuse(feature, problem));
         };
+
         let generative = [Feature::Prefill, Feature::DiskTier, Feature::HostTier].into_iter().find(is_used);
         if let Some(feature) = generative.filter(|_| task != ModelTask::Generate) {
             return refuse(feature, "needs a model that generates: remove this key");
         }
+
         match conflicts.iter().find(|Conflict(one, other, _)| is_used(one) && is_used(other)) {
             Some(Conflict(one, other, reason)) if one == other => {
                 refuse(*one, &format!("is not available, because {reason}: remove this key"))

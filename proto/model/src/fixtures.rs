@@ -47,6 +47,7 @@ impl AdapterWeights {
             size: Bytes(1),
             sha256: sha256.clone(),
         });
+
         let traits = AdapterTraits { rank: 8, ..AdapterTraits::default() };
         Self { sha256, source: ModelSource::Path("/adapter".to_owned()), files: files.into(), traits }
     }

@@ -54,6 +54,7 @@ impl FromStr for GpuRequest {
         if !whole.bytes().chain(fraction.bytes()).all(|byte| byte.is_ascii_digit()) {
             return Err(InvalidGpuRequest);
         }
+
         Self::from_thousandths(digits.parse().map_err(|_| InvalidGpuRequest)?)
     }
 }
@@ -73,11 +74,13 @@ mod tests {
         let read = |text: &str| {
             text.parse::<GpuRequest>().map(|gpus| (gpus.count(), gpus.share().0, gpus.to_string()))
         };
+
         for (text, count, share, shown) in
             [("4", 4, 1000, "4"), ("1.0", 1, 1000, "1"), (".25", 1, 250, "0.25"), ("0.3333", 1, 333, "0.333")]
         {
             assert_eq!(read(text), Ok((count, share, shown.to_owned())));
         }
+
         for text in ["", ".", "0", "0.0001", "1.5", "65", "-1", "+1", "1e1", "0.5.5", "½", "99999999999"] {
             assert_eq!(read(text), Err(InvalidGpuRequest), "{text}");
         }

@@ -53,6 +53,7 @@ impl fmt::Display for HandoverProgress {
             write!(f, ", which saves their next turns {tokens} tokens")?;
             write!(f, " ({copied} from caches, {computed_tokens} computed in the background)")?;
         }
+
         if cold > 0 { write!(f, "; {cold} found no room or no time") } else { Ok(()) }
     }
 }

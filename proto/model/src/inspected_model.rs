@@ -25,6 +25,7 @@ impl From<ModelSpec> for InspectedModel {
     /// For a model of the catalogue or of an object store, whose files are not read again.
     fn from(spec: ModelSpec) -> Self {
         let profile = spec.effective_profile();
+
         // The built-in engine can split every generative model that it runs.
         let built_in = if profile.can_be_split || matches!(profile.task, ModelTask::Embed | ModelTask::Rerank)
         {
@@ -32,6 +33,7 @@ impl From<ModelSpec> for InspectedModel {
         } else {
             Err(format!("it does not support the architecture {}", spec.architecture))
         };
+
         Self {
             spec,
             built_in,
@@ -65,12 +67,14 @@ impl InspectedModel {
             spec.profile = Some(profile);
             spec.memory = profile.memory(spec.context);
         }
+
         // The quantization also keeps attached engines from claiming a model that was placed with this profile.
         if spec.has_safetensors() && (profile.is_some() || spec.quantization.is_some()) {
             let quantization = spec.quantization.unwrap_or_default();
             spec.version = format!("{}-{}", spec.version, quantization.as_str());
             spec.quantization = Some(quantization);
         }
+
         Ok(spec)
     }
 
@@ -89,6 +93,7 @@ impl InspectedModel {
         } else {
             ("llama.cpp", "llama-server")
         };
+
         format!(
             "{start}\nIt needs {names}: add that engine to the nodes' configuration, or give `helixflow up` --engine {option}, \
              and add the model with --engine {option}"

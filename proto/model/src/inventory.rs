@@ -17,6 +17,7 @@ pub fn check_labels(labels: &NodeLabels) -> Result<(), String> {
     if labels.len() > MAX_LABELS {
         return Err(format!("use at most {MAX_LABELS} labels"));
     }
+
     let is_name =
         |text: &String| (1..=MAX_LABEL_BYTES).contains(&text.len()) && text.bytes().all(is_name_byte);
     match labels.iter().flat_map(|(key, value)| [key, value]).find(|text| !is_name(text)) {
@@ -167,6 +168,7 @@ impl EngineProfile {
         } else {
             self.models.contains(&spec.id)
         };
+
         let needs_built_in = spec.quantization.is_some();
         is_claimed && !needs_built_in && (self.accepts_safetensors || format == WeightFormat::Gguf)
     }

@@ -170,10 +170,12 @@ impl PowerSupply {
         if draw(high) <= watts {
             return high;
         }
+
         while high.0 - low.0 > 1e-5 {
             let middle = Self(f64::midpoint(low.0, high.0));
             if draw(middle) <= watts { low = middle } else { high = middle }
         }
+
         low
     }
 

@@ -123,6 +123,7 @@ impl ModelSpec {
             (None, Some(gpus)) => (Some(gpus), None),
             (None, None) => (self.gpus, self.parallelism),
         };
+
         let id = prefill_pool_id(&self.id)?;
         let mut pool = Self { id, gpus, parallelism, replicas: 0, aliases: [].into(), ..self.clone() };
         pool.launch.is_prefill = true;

@@ -108,12 +108,14 @@ impl Recipe {
         if !Self::ENGINES.contains(&self.engine.as_str()) {
             return Err(format!("engine: {:?} is unknown: use {}", self.engine, Self::ENGINES.join(" or ")));
         }
+
         let is_type = |text: &String| ArchitectureName::new(text.as_str()).is_ok();
         if !(1..=MAX_SECTIONS).contains(&self.model_types.len()) || !self.model_types.iter().all(is_type) {
             return Err(format!(
                 "model_types: list 1 to {MAX_SECTIONS} values of `model_type`, as config.json has them"
             ));
         }
+
         check_sections(&self.settings)
     }
 
@@ -133,6 +135,7 @@ impl VersionRecipe {
                 variants: Default::default(),
                 ..all
             };
+
             (RecipeSettings {
                 gpus: Default::default(),
                 repositories: Default::default(),
@@ -159,6 +162,7 @@ fn check_sections(sections: &[RecipeSettings]) -> Result<(), String> {
             "settings: use at most {MAX_SECTIONS} sections, with {MAX_TEXT_BYTES} bytes of values in all"
         ));
     }
+
     sections.iter().try_for_each(RecipeSettings::check)
 }
 
@@ -177,8 +181,10 @@ impl RecipeSettings {
         if let Some(text) = self.texts().find(|text| text.contains(char::is_control)) {
             return Err(format!("settings: {text:?} has a control character: write each value in one line"));
         }
+
         EngineVersion::check_range(&self.since, &self.before)
             .map_err(|problem| format!("settings: {problem}"))?;
+
         let parsers =
             [("tool_call_parser", &self.tool_call_parser), ("reasoning_parser", &self.reasoning_parser)];
         let names = parsers.into_iter().filter(|(_, name)| !name.is_empty());
@@ -186,9 +192,11 @@ impl RecipeSettings {
             .chain(self.gpus.iter().map(|name| ("gpus", name)))
             .chain(self.environment.keys().map(|name| ("environment", name)))
             .try_for_each(|(key, name)| check_name(key, name))?;
+
         if self.host_tensors.iter().chain(self.variants.values()).any(String::is_empty) {
             return Err("settings: a value in `host_tensors` or `variants` is empty: remove it".to_owned());
         }
+
         let is_whole = |text: &&String| {
             text.split('=').next().is_some_and(|flag| flag.starts_with("--") && !flag.contains(' '))
         };

@@ -102,11 +102,13 @@ impl ContextLayer {
     fn credential(&self, headers: &HeaderMap, peer: &Peer) -> Result<Option<Credential>, Status> {
         let Some(find) = &self.find_client else { return Ok(None) };
         let Some(secret) = secret(headers) else { return Ok(None) };
+
         if *peer == Peer::Unencrypted {
             let problem =
                 "the API key was sent without encryption: revoke it, create another one, and call with TLS";
             return Err(status(Reason::Unauthenticated, problem));
         }
+
         Ok(Some(find(secret)))
     }
 }
@@ -176,6 +178,7 @@ impl<S> ContextService<S> {
         if self.layer.trust == Trust::Clients {
             context.tenant = TenantId::default();
         }
+
         let checked = client.and_then(|client| {
             let has_key = client.is_some();
             if let Some(client) = client {
@@ -186,27 +189,34 @@ impl<S> ContextService<S> {
                 context.is_viewer = client.is_viewer;
                 context.priority = context.priority.min(client.max_priority);
             }
+
             if context.is_viewer {
                 return permissions::check_viewer(path);
             }
+
             permissions::check(path, &context.peer, has_key)
         });
+
         let span = tracing::info_span!(
             "call",
             path = request.uri().path(),
             request_id = %context.request_id,
             tenant = %context.tenant,
         );
+
         set_parent_from(request.headers(), &span);
         if let Err(refusal) = checked {
             span.in_scope(
                 || tracing::info!(peer = ?context.peer, reason = refusal.message(), "call refused"),
             );
+
             if let Some(on_refusal) = &self.layer.on_refusal {
                 on_refusal(path, &context, &refusal);
             }
+
             return InSpan::new(Either::Right(ready(Ok(refusal.into_http()))), span);
         }
+
         request.extensions_mut().insert(context);
         let reply = span.in_scope(|| self.inner.call(request));
         InSpan::new(Either::Left(reply), span)
@@ -234,10 +244,12 @@ where
 
     fn call(&mut self, request: Request<B>) -> Self::Future {
         let mut context = read(request.headers(), || (self.layer.new_id)());
+
         // A server that does not identify its callers must not give them any permissions.
         context.peer =
             caller(request.extensions().get().cloned().unwrap_or(Peer::Unencrypted), request.headers());
         context.address = request.extensions().get().copied();
+
         let client = match self.layer.credential(request.headers(), &context.peer) {
             Ok(Some(Credential::Pending(client))) => {
                 // The clone was not asked whether it is ready, so it stays here.
@@ -292,11 +304,13 @@ mod tests {
         for host in ["127.0.0.1:8000", "localhost:8000", "LOCALHOST", "[::1]:8000", "127.9.9.9"] {
             assert_eq!(with(host), local, "{host}");
         }
+
         for host in
             ["attacker.example:8000", "127.0.0.1.example", "localhost.example", "192.0.2.1", "", "a b"]
         {
             assert_eq!(with(host), Peer::Anonymous, "{host}");
         }
+
         assert_eq!(caller(local.clone(), &HeaderMap::new()), local, "browsers always send the header");
     }
 }

@@ -36,17 +36,20 @@ pub fn read(headers: &HeaderMap, new_id: impl FnOnce() -> RequestId) -> CallCont
     context.tenant = parse(headers, TENANT).unwrap_or_default();
     context.priority =
         parse(headers, PRIORITY).or_else(|| agent_hints::priority(headers)).unwrap_or_default();
+
     context.deadline =
         timeout(headers).and_then(|timeout| Instant::now().checked_add(timeout.min(MAX_DEADLINE)));
     context.traceparent = parse(headers, TRACEPARENT);
     context.session = SESSION_HEADERS.into_iter().find_map(|name| parse(headers, name));
     context.any_numerics =
         parse::<String>(headers, ANY_NUMERICS).and_then(|value| value.to_ascii_lowercase().parse().ok());
+
     let directives =
         headers.get_all(CACHE_CONTROL).into_iter().flat_map(|value| value.as_bytes().split(|c| *c == b','));
     context.no_cache = directives.map(<[u8]>::trim_ascii).any(|directive| {
         directive.eq_ignore_ascii_case(b"no-cache") || directive.eq_ignore_ascii_case(b"no-store")
     });
+
     context
 }
 
@@ -54,12 +57,15 @@ pub fn read(headers: &HeaderMap, new_id: impl FnOnce() -> RequestId) -> CallCont
 pub fn attach(context: &CallContext, metadata: &mut MetadataMap) {
     put(metadata, REQUEST_ID, context.request_id.as_str());
     put(metadata, TENANT, context.tenant.as_str());
+
     if context.priority != Priority::default() {
         put(metadata, PRIORITY, context.priority.into());
     }
+
     if let Some(traceparent) = &context.traceparent {
         put(metadata, TRACEPARENT, traceparent);
     }
+
     inject_current_span(metadata.as_mut());
     if let Some(remaining) = context.remaining() {
         put(metadata, TIMEOUT, &format!("{}m", remaining.as_millis().min(99_999_999)));
@@ -114,8 +120,10 @@ mod tests {
         sent.priority = Priority::High;
         sent.deadline = Some(Instant::now() + Duration::from_secs(3));
         sent.traceparent = Some("00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01".to_owned());
+
         let mut metadata = MetadataMap::new();
         attach(&sent, &mut metadata);
+
         let received = read(&metadata.into_headers(), new_id);
         assert_eq!(received.request_id, sent.request_id);
         assert_eq!(received.tenant, sent.tenant);
@@ -131,6 +139,7 @@ mod tests {
         let traced = tracing_subscriber::registry().with(tracing_opentelemetry::layer().with_tracer(tracer));
         let mut sent = CallContext::new(new_id());
         sent.traceparent = Some("00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01".to_owned());
+
         let mut metadata = MetadataMap::new();
         let current = tracing::subscriber::with_default(traced, || {
             let span = tracing::info_span!("call");
@@ -152,11 +161,13 @@ mod tests {
             let value = http::HeaderValue::from_bytes(value).expect("a header value");
             read(&[(http::HeaderName::from_static(key), value)].into_iter().collect(), new_id)
         };
+
         assert_eq!(with(REQUEST_ID, "order 7/ü".as_bytes()).request_id.as_str(), "order_7/__");
         assert_eq!(with(REQUEST_ID, b"").request_id, new_id());
         assert_eq!(with(REQUEST_ID, &[b'x'; 999]).request_id.as_str().len(), 128);
         assert_eq!(with(PRIORITY, b"urgent").priority, Priority::Normal);
         assert_eq!(with(TRACEPARENT, &[0xff]).traceparent, None);
+
         for timeout in ["5", "123456789S", "", "S", "-5S", "5é"] {
             assert_eq!(with(TIMEOUT, timeout.as_bytes()).deadline, None, "{timeout:?}");
         }

@@ -128,6 +128,7 @@ pub(super) fn check(path: &str, peer: &Peer, has_key: bool) -> Result<(), Status
         Peer::Anonymous => Anonymous,
         Peer::Unencrypted => Unencrypted,
     };
+
     let Some(callers) = callers(path) else {
         let hint = if path.contains('.') { "" } else { ": the paths of the HTTP interface begin with /v1/" };
         return Err(status(Reason::NotServed, format!("there is no method {path}{hint}")));
@@ -135,6 +136,7 @@ pub(super) fn check(path: &str, peer: &Peer, has_key: bool) -> Result<(), Status
     if callers.contains(&caller) {
         return Ok(());
     }
+
     Err(match caller {
         Unencrypted => status(
             Reason::Unauthenticated,
@@ -165,7 +167,9 @@ fn callers(path: &str) -> Option<&'static [Caller]> {
     if ["/rerank", "/v2/rerank", "/tokenize", "/detokenize"].contains(&path) {
         return Some(CLIENTS);
     }
+
     let (service, method) = path.strip_prefix('/')?.split_once('/')?;
+
     // The HTTP interface itself knows which paths it has.
     match (service, method) {
         // The handlers of the last two check a join token and a session.
@@ -174,6 +178,7 @@ fn callers(path: &str) -> Option<&'static [Caller]> {
         ("v1", _) => return Some(CLIENTS),
         _ => {}
     }
+
     let is_it = |row: &&Row| row.service == service && row.methods.contains(&method);
     TABLE.iter().find(is_it).map(|row| row.callers)
 }
@@ -199,6 +204,7 @@ mod tests {
                 }
             }
         }
+
         let known: usize =
             TABLE.iter().filter(|row| !row.service.starts_with("grpc.")).map(|row| row.methods.len()).sum();
         assert_eq!(checked, known, "the table has methods that do not exist");
@@ -225,12 +231,14 @@ mod tests {
         let node = certified(Identity::node("0a", region()));
         let coordinator = certified(Identity::coordinator(CoordinatorId(1), region()));
         let operator = certified(Identity::operator("ann").expect("a valid name"));
+
         let owner = Peer::Local { same_user: true };
         let other = Peer::Local { same_user: false };
         let generate = "/helixflow.v1.InferenceService/Generate";
         let add_model = "/helixflow.v1.ClusterService/AddModel";
         let append = "/helixflow.v1.RaftService/Append";
         let health = "/grpc.health.v1.Health/Check";
+
         let page = "/";
         let chat = "/v1/chat/completions";
         let status = "/v1/status";

@@ -114,6 +114,7 @@ mod tests {
             let frame = poll_fn(|cx| body.as_mut().poll_frame(cx)).await.expect("a frame").expect("no error");
             assert_eq!(frame.into_data().expect("data"), "call");
         }
+
         assert!(Span::current().is_none(), "the span is exited between frames");
     }
 }

@@ -98,6 +98,7 @@ mod tests {
             set_parent(&receiver, traceparent.as_deref());
             [sender, receiver].map(|span| span.context().span().span_context().clone()).into()
         });
+
         assert_eq!(sender.trace_id(), receiver.trace_id());
         assert_ne!(sender.span_id(), receiver.span_id());
     }

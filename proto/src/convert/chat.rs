@@ -75,9 +75,11 @@ impl v1::ChatInput {
         if question.is_some_and(|turn| !turn.images.is_empty()) {
             return Err(ImageInQuestion);
         }
+
         for turn in &mut self.messages {
             turn.replace_images(|_| Some(omission_note("image", ONLY_TEXT)));
         }
+
         Ok(())
     }
 
@@ -114,6 +116,7 @@ impl v1::ChatTurn {
         if self.images.is_empty() {
             return;
         }
+
         let text = std::mem::take(&mut self.content);
         let mut copied = 0;
         for mut image in std::mem::take(&mut self.images) {
@@ -124,6 +127,7 @@ impl v1::ChatTurn {
                 None => self.images.push(v1::ChatImage { offset: self.content.len() as u32, ..image }),
             }
         }
+
         append_part(&mut self.content, &text[copied..]);
     }
 
@@ -134,6 +138,7 @@ impl v1::ChatTurn {
             let arguments = object("arguments", arguments).unwrap_or_default();
             json!({ "id": id, "type": "function", "function": { "name": name, "arguments": arguments } })
         };
+
         let members = [
             ("content", Some(json!(self.content))),
             ("reasoning_content", (!self.reasoning.is_empty()).then(|| json!(self.reasoning))),
@@ -183,6 +188,7 @@ mod tests {
                 .map(|()| input.messages.iter().any(|turn| turn.content.starts_with("[image omitted")))
         };
         assert_eq!(omit(vec![image("user"), text("system")]), Err(ImageInQuestion));
+
         for messages in
             [vec![image("user"), text("user")], vec![image("tool")], vec![text("tool"), image("user")]]
         {

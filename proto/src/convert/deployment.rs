@@ -33,6 +33,7 @@ pub fn deployment_to_wire(name: &ModelId, spec: DeploymentSpec) -> v1::Deploymen
         prefill,
         rollout,
     } = spec;
+
     let ReplicaTemplate {
         model,
         engine,
@@ -44,6 +45,7 @@ pub fn deployment_to_wire(name: &ModelId, spec: DeploymentSpec) -> v1::Deploymen
         regions,
         node_selector,
     } = template;
+
     v1::Deployment {
         name: name.to_string(),
         model,
@@ -84,12 +86,14 @@ pub fn deployment_from_wire(wire: v1::Deployment) -> Result<(ModelId, Deployment
             InvalidSetting::new("name", "the name of its prefill pool would be too long: shorten it")
         })?;
     }
+
     let v1::PrefillScaling { replicas, autoscaling, min_tokens } = wire.prefill.unwrap_or_default();
     let prefill = PrefillScaling {
         replicas: replicas.unwrap_or(1),
         autoscaling: autoscaling.map(Into::into),
         min_tokens,
     };
+
     let template = ReplicaTemplate {
         model: given(wire.model).unwrap_or_else(|| name.to_string()),
         engine: given(wire.engine),
@@ -103,6 +107,7 @@ pub fn deployment_from_wire(wire: v1::Deployment) -> Result<(ModelId, Deployment
         regions: names("regions", &wire.regions)?,
         node_selector: wire.node_selector,
     };
+
     let spec = DeploymentSpec {
         template,
         replicas: wire.replicas.filter(|_| wire.autoscaling.is_none()).unwrap_or(1),
@@ -172,6 +177,7 @@ impl TryFrom<v1::Parallelism> for ReplicaShape {
             pipeline: wire.pipeline_parallel_size(),
             data: wire.data_parallel_size(),
         };
+
         let invalid = || {
             InvalidMessage::new(
                 "parallelism",

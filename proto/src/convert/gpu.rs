@@ -162,11 +162,13 @@ mod tests {
             }],
             ..GpuReading::default()
         };
+
         let limits = GpuLimits {
             slowdown: Some(MilliCelsius(87_000)),
             max_clock: Some(MegaHertz(1980)),
             ..GpuLimits::default()
         };
+
         let gpu = GpuId::new("GPU-1").expect("a valid name");
         GpuReport {
             info: GpuInfo { gpu, name: "H100".to_owned(), kind: DeviceKind::Nvidia, limits },

@@ -49,6 +49,7 @@ impl From<ModelLayout> for v1::ModelLayout {
             kv: Some(kv.into()),
             kv_8bit: Some(kv_8bit.into()),
         };
+
         Self {
             splits: splits.into_iter().map(split).collect(),
             value_bytes,
@@ -69,6 +70,7 @@ impl TryFrom<v1::ModelLayout> for ModelLayout {
             kv: kv_profile(kv),
             kv_8bit: kv_profile(kv_8bit),
         };
+
         Ok(Self {
             splits: splits.into_iter().map(split).collect(),
             value_bytes,
@@ -88,6 +90,7 @@ impl From<GpuSizing> for v1::GpuSizing {
             reserve_bytes: reserve.0,
             kv: Some(kv.into()),
         };
+
         let tier = |ReserveTier { from, reserve, in_flight_tokens }| v1::ReserveTier {
             from_bytes: from.0,
             in_flight_tokens,
@@ -118,6 +121,7 @@ impl TryFrom<v1::GpuSizing> for GpuSizing {
             conversation_tokens,
             fits_context,
         } = wire;
+
         check_sizes("sizing", &splits.iter().map(|split| split.gpus).collect::<Vec<_>>())?;
         if tiers.len() > Self::MAX_ENTRIES {
             return Err(InvalidMessage::new(
@@ -125,17 +129,20 @@ impl TryFrom<v1::GpuSizing> for GpuSizing {
                 format!("must have at most {} tiers", Self::MAX_ENTRIES),
             ));
         }
+
         let split = |v1::TensorSplit { gpus, weight_bytes, reserve_bytes, kv }| TensorSplit {
             gpus,
             weights: Bytes(weight_bytes),
             reserve: Bytes(reserve_bytes),
             kv: kv_profile(kv),
         };
+
         let tier = |v1::ReserveTier { from_bytes, reserve_bytes, in_flight_tokens }| ReserveTier {
             from: Bytes(from_bytes),
             in_flight_tokens,
             reserve: Bytes(reserve_bytes),
         };
+
         Ok(Self {
             splits: splits.into_iter().map(split).collect(),
             usable: Permille::clamped(usable_permille),

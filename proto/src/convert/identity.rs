@@ -31,12 +31,14 @@ impl TryFrom<v1::Identity> for Identity {
         let region = (!region.is_empty()).then(|| Region::new(region)).transpose();
         let region = region.map_err(|error| InvalidMessage::new("region", error))?;
         let role = role(&kind)?;
+
         if name.is_empty() {
             return Err(InvalidMessage::missing("name"));
         }
         if region.is_some() && role == Role::Operator {
             return Err(InvalidMessage::new("region", "admins have no region"));
         }
+
         Ok(Self { role, region, name })
     }
 }

@@ -79,6 +79,7 @@ impl From<EngineProfile> for v1::EngineProfile {
             can_share,
             runs_ranks,
         });
+
         let models = models.iter().map(ToString::to_string).collect();
         Self { name, models, prefers_gguf: format == WeightFormat::Gguf, accepts_safetensors, gpus }
     }
@@ -97,6 +98,7 @@ impl TryFrom<v1::EngineProfile> for EngineProfile {
                 runs_ranks: wire.runs_ranks,
             })
         };
+
         Ok(Self {
             name: wire.name,
             models: wire.models.into_iter().map(model).collect::<Result<_, _>>()?,

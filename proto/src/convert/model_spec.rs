@@ -43,6 +43,7 @@ pub fn model_from_wire(
         parallelism,
         recipe,
     } = details.unwrap_or_default();
+
     Ok(ModelSpec {
         profile: profile.map(Into::into),
         files: files.into_iter().map(FolderFile::try_from).collect::<Result<_, _>>()?,
@@ -86,6 +87,7 @@ impl TryFrom<v1::ModelSpec> for ModelSpec {
         if wire.version.is_empty() {
             return Err(InvalidMessage::new("version", "must not be empty"));
         }
+
         check_sha256(&wire.sha256)?;
         Ok(Self {
             id: ModelId::new(wire.id).map_err(|e| InvalidMessage::new("id", e))?,
@@ -150,6 +152,7 @@ impl TryFrom<v1::InspectedModel> for InspectedModel {
             adapter,
             traits,
         } = wire;
+
         let spec = model_from_wire(model, details)?;
         let built_in =
             if built_in_refusal.is_empty() { Ok(built_in.map(Into::into)) } else { Err(built_in_refusal) };
@@ -189,6 +192,7 @@ impl From<ModelProfile> for v1::ModelProfile {
             ModelTask::Rerank => v1::ModelTask::Rerank,
             ModelTask::Transcribe => v1::ModelTask::Transcribe,
         };
+
         Self {
             task: task.into(),
             can_be_split,
@@ -374,6 +378,7 @@ mod tests {
             change(&mut wire);
             ModelSpec::try_from(wire).map_err(|e| e.field)
         };
+
         assert_eq!(convert_with(|w| w.sha256 = "X".repeat(64)), Err("sha256"));
         assert_eq!(convert_with(|w| w.architecture = "no name".to_owned()), Err("architecture"));
         assert_eq!(convert_with(|w| w.version.clear()), Err("version"));

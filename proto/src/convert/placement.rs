@@ -36,6 +36,7 @@ impl TryFrom<&v1::Assignment> for ShardAssignment {
         if layers.count() == 0 || layers.end > model.layers {
             return Err(InvalidMessage::new("end_layer", format!("layers {layers:?} of {}", model.layers)));
         }
+
         let regions: Result<_, _> = wire.regions.iter().map(helixflow_model::Region::new).collect();
         let gpus: Result<_, _> = wire.gpus.iter().map(GpuId::new).collect();
         Ok(Self {

@@ -15,6 +15,7 @@ impl From<PowerReport> for v1::PowerReport {
             min_clock_permille: demand.min_clock.0.into(),
             max_clock_permille: demand.max_clock.0.into(),
         };
+
         Self {
             draw_watts: report.draw,
             rated_watts: report.rated,
@@ -38,6 +39,7 @@ impl From<v1::PowerReport> for PowerReport {
             min_clock: permille(wire.min_clock_permille),
             max_clock: permille(wire.max_clock_permille),
         };
+
         Self {
             draw: wire.draw_watts,
             rated: wire.rated_watts,

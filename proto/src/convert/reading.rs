@@ -51,6 +51,7 @@ impl From<GpuReading> for v1::BoardReading {
             missing: Vec::new(),
             frozen: Vec::new(),
         };
+
         wire.missing = faults.missing;
         wire.frozen = faults.frozen;
         wire
@@ -83,6 +84,7 @@ impl TryFrom<v1::BoardReading> for GpuReading {
             missing: wire.missing.into_iter().collect(),
             frozen: wire.frozen.into_iter().collect(),
         };
+
         // Some sensors report more than 100 %, which must not invalidate the report.
         let fraction = |value: Option<u32>| value.map(Permille::clamped);
         let utilization = fraction(wire.utilization_permille);

@@ -44,9 +44,11 @@ impl v1::TokenChunk {
         self.token_ids.drain(..old_tokens);
         self.logprobs.drain(..old_tokens.min(self.logprobs.len()));
         self.index = self.index.max(tokens as u32);
+
         let mut old_bytes = bytes.saturating_sub(self.text_offset).min(self.text.len() as u64) as usize;
         self.text = self.text.get(old_bytes..)?.to_owned();
         self.text_offset = self.text_offset.max(bytes);
+
         let mut deltas = Vec::new();
         for mut delta in self.deltas {
             let length = delta.text().len();
@@ -60,8 +62,10 @@ impl v1::TokenChunk {
                 }
                 _ => return None,
             }
+
             deltas.push(delta);
         }
+
         Some(Self { deltas, ..self })
     }
 }

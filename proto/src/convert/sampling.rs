@@ -30,6 +30,7 @@ impl TryFrom<v1::Sampling> for Sampling {
             logprobs: wire.logprobs,
             choices: wire.n.unwrap_or(default.choices),
         };
+
         sampling.validate()?;
         Ok(sampling)
     }

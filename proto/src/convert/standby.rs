@@ -34,6 +34,7 @@ impl From<StandbyReport> for v1::StandbyReport {
             gpu_permille: one.gpu_memory.0.into(),
             members: one.members.into_iter().map(|node| node.0).collect(),
         };
+
         Self {
             weights: report.weights.into_iter().map(|weights| weights.0).collect(),
             prefetches: report.prefetches.into_iter().map(Into::into).collect(),
@@ -56,6 +57,7 @@ impl TryFrom<v1::StandbyReport> for StandbyReport {
                 detail: one.detail,
             })
         };
+
         let sleeper = |one: v1::Sleeper| {
             Ok(Sleeper {
                 model: model(one.model)?,
@@ -66,6 +68,7 @@ impl TryFrom<v1::StandbyReport> for StandbyReport {
                 members: one.members.into_iter().map(NodeId).collect(),
             })
         };
+
         Ok(Self {
             weights: wire.weights.into_iter().map(WeightsId).collect(),
             prefetches: wire.prefetches.into_iter().map(prefetch).collect::<Result<_, InvalidMessage>>()?,

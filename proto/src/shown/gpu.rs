@@ -187,6 +187,7 @@ impl From<v1::DeviceReading> for ShownDevice {
             Partition::Amd => "amd",
             Partition::Unspecified => UNKNOWN,
         };
+
         let v1::DeviceReading { device, memory_total_bytes, memory_used_bytes, .. } = wire;
         Self { id: device, partition, memory_total_bytes, memory_used_bytes }
     }
@@ -234,18 +235,22 @@ impl ShownGpu {
     pub fn notes(&self) -> Vec<String> {
         let mut notes: Vec<String> = self.scheduling_restriction().into_iter().map(str::to_owned).collect();
         notes.extend(self.occupation());
+
         let reasons: Vec<&str> = self.limiting_reasons().collect();
         for (what, names) in [("", &reasons), ("missing ", &self.missing), ("frozen ", &self.frozen)] {
             if !names.is_empty() {
                 notes.push(format!("{what}{}", names.join(", ")));
             }
         }
+
         let fault = if self.kind == "nvidia" { "XID" } else { "fault" };
         notes.extend(self.faults.iter().map(|event| format!("{fault} {} ×{}", event.code, event.count)));
         notes.extend(self.memory_notes());
+
         if self.weight < 1.0 {
             notes.push(format!("readings late, weight {:.0} %", self.weight * 100.0));
         }
+
         notes
     }
 

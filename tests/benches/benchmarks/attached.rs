@@ -73,12 +73,14 @@ impl Engine {
         let mut command = Command::new(python()?);
         command.arg(workspace_root().join("tests/scripts/llama_server.py")).arg(model).args(numbers);
         command.stdout(std::process::Stdio::null()).stderr(std::process::Stdio::null());
+
         let engine = Self { process: command.spawn()?, address: address.to_string() };
         let began = Instant::now();
         while !http::get(&engine.address, "/health").is_ok_and(|(code, _)| code == 200) {
             ensure!(began.elapsed() < START_LIMIT, "the engine does not start");
             std::thread::sleep(Duration::from_millis(100));
         }
+
         Ok(engine)
     }
 
@@ -92,6 +94,7 @@ impl Engine {
         let mut stream = TcpStream::connect(address)?;
         stream.set_nodelay(true)?;
         write!(stream, "POST /completion HTTP/1.0\r\nContent-Length: {}\r\n\r\n{body}", body.len())?;
+
         let mut first = None;
         let mut tokens = 0;
         for line in BufReader::new(stream).lines() {
@@ -100,7 +103,9 @@ impl Engine {
                 tokens += 1;
             }
         }
+
         ensure!(tokens > length / 2, "the engine sent {tokens} tokens");
+
         first.context("the engine sent nothing")
     }
 }
@@ -119,6 +124,7 @@ async fn ask(
         sampling: Some(sampling),
         ..Default::default()
     };
+
     let began = Instant::now();
     let mut stream = client.generate(request).await?.into_inner();
     let mut first = None;
@@ -127,6 +133,7 @@ async fn ask(
             first.get_or_insert_with(|| began.elapsed());
         }
     }
+
     first.context("the cluster sent nothing")
 }
 
@@ -152,6 +159,7 @@ fn start_cluster(engine: &Engine, path: &Path, model: &str) -> Result<TestCluste
         engine.address
     );
     std::fs::write(&file, config)?;
+
     let file = file.to_string_lossy().into_owned();
     let context = CONTEXT.to_string();
     let up = [
@@ -173,12 +181,14 @@ fn start_cluster(engine: &Engine, path: &Path, model: &str) -> Result<TestCluste
 async fn compare(path: &Path, tokens: Range<u32>, length: u32, rounds: u32) -> Result<[BenchRow; 2]> {
     let model = path.file_stem().context("a file name")?.to_string_lossy();
     eprintln!("{rounds} rounds with {model}");
+
     let engine = Engine::start(path)?;
     let cluster = start_cluster(&engine, path, &model)?;
     let endpoint = cluster.endpoints()?.pop().context("a coordinator")?;
     let client = InferenceServiceClient::connect(format!("http://{endpoint}")).await?;
     let mut ours = (Vec::new(), Vec::new());
     let mut theirs = (Vec::new(), Vec::new());
+
     // Half of the tiny model's tokens are no text by themselves, and the engine holds those back.
     let is_answered = |prompt: &Vec<u32>| length > 1 || Engine::ask(&engine.address, prompt, 1).is_ok();
     let count = 2 * CLIENTS * rounds;
@@ -187,6 +197,7 @@ async fn compare(path: &Path, tokens: Range<u32>, length: u32, rounds: u32) -> R
         .filter(is_answered)
         .take(count as usize)
         .collect();
+
     for round in all.chunks_exact(2 * CLIENTS as usize) {
         let prompts = |side: usize| round.iter().skip(side).step_by(2).cloned();
         let began = Instant::now();
@@ -194,6 +205,7 @@ async fn compare(path: &Path, tokens: Range<u32>, length: u32, rounds: u32) -> R
         let (speed, first) = figures(began, &try_join_all(calls).await?, length)?;
         ours.0.push(speed);
         ours.1.push(first);
+
         let began = Instant::now();
         let calls = prompts(1).map(|prompt| {
             let address = engine.address.clone();
@@ -204,6 +216,7 @@ async fn compare(path: &Path, tokens: Range<u32>, length: u32, rounds: u32) -> R
         theirs.0.push(speed);
         theirs.1.push(first);
     }
+
     Ok([
         BenchRow::new("tokens".to_owned(), "tokens/s", Better::Higher, ours.0, theirs.0),
         BenchRow::new("first-token".to_owned(), "ms", Better::Lower, ours.1, theirs.1),
@@ -214,10 +227,12 @@ pub(crate) async fn run(options: Options) -> Result<()> {
     let folder = tempfile::tempdir()?;
     let tiny = folder.path().join("tiny.gguf");
     std::fs::write(&tiny, byte_model::gguf_file())?;
+
     let [_, first_token] =
         compare(&tiny, byte_model::FIRST_BYTE..128, 1, options.rounds * TINY_ROUNDS).await?;
     let mut rows = Vec::from(compare(&model_file()?, 300..20_000, 64, options.rounds).await?);
     rows.push(BenchRow { name: "first-token-tiny".to_owned(), ..first_token });
+
     let mut table = Table::new();
     table.set_header(["", "through HelixFlow", "engine alone", "ratio"]);
     for row in &rows {
@@ -225,6 +240,7 @@ pub(crate) async fn run(options: Options) -> Result<()> {
         let ratio = format!("{:.3}", row.ratio.unwrap_or_default());
         table.add_row([row.name.clone(), median(&row.ours), median(&row.theirs), ratio]);
     }
+
     println!("{table}");
     Bench { bench: "attached", machine: BenchMachine::current()?, rows }.write(&options.output)
 }

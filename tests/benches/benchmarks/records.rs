@@ -83,6 +83,7 @@ impl Side {
             anyhow::Ok(())
         });
         try_join_all(callers).await?;
+
         let latency = began.elapsed().as_secs_f64() * 1e6 / f64::from(load.requests);
         let after = self.cpu_micros()?;
         let [node, coordinator] =
@@ -107,6 +108,7 @@ async fn compare(load: &Load, rounds: usize) -> Result<Vec<BenchRow>> {
                 .for_each(|(figures, one)| figures.push(one));
         }
     }
+
     let rows = ["latency", "cluster-cpu", "coordinator-cpu"]
         .into_iter()
         .zip(on.figures.into_iter().zip(off.figures));
@@ -122,6 +124,7 @@ pub(crate) async fn run(options: Options) -> Result<()> {
     for load in &LOADS {
         rows.extend(compare(load, options.rounds).await?);
     }
+
     let mut table = Table::new();
     table.set_header(["a request", "recorded", "not recorded", "ratio"]);
     for row in &rows {
@@ -133,6 +136,7 @@ pub(crate) async fn run(options: Options) -> Result<()> {
             format!("{:.3}", row.ratio.unwrap_or_default()),
         ]);
     }
+
     println!("{table}");
     Bench { bench: "records", machine: BenchMachine::current()?, rows }.write(&options.output)
 }

@@ -55,6 +55,7 @@ impl Side {
         let open: &[&str] = if is_closed { &[] } else { &["--no-tls"] };
         let cluster = TestCluster::start(&[&options, open].concat())?;
         let env = if is_closed { Env::real().with_tls(cluster.certificate()?) } else { Env::real() };
+
         // All calls go to the first coordinator, whose CPU time is measured.
         let endpoint = cluster.endpoints()?.into_iter().next().context("a coordinator")?;
         let client = Client::new(&env, &[endpoint], ClientOptions::default())?;
@@ -75,6 +76,7 @@ impl Side {
                 session.put_tenant(&format!("tenant-{number}"), "a tenant", None).await?;
                 done += 1;
             }
+
             anyhow::Ok(done)
         });
         let writes: u32 = try_join_all(writers).await?.into_iter().sum();
@@ -93,6 +95,7 @@ impl Side {
                 self.client.tokenize(request).await?;
                 done += 1;
             }
+
             anyhow::Ok(done)
         });
         let calls: u32 = try_join_all(callers).await?.into_iter().sum();
@@ -126,11 +129,13 @@ pub(crate) async fn run(options: Options) -> Result<()> {
             side.measure(Duration::from_secs_f64(options.seconds)).await?;
         }
     }
+
     let rows = vec![
         BenchRow::new("writes".to_owned(), "writes/s", Better::Higher, closed.writes, open.writes),
         BenchRow::new("unary-request".to_owned(), "µs CPU", Better::Lower, closed.calls, open.calls),
         BenchRow::new("streamed-token".to_owned(), "µs CPU", Better::Lower, closed.tokens, open.tokens),
     ];
+
     let mut table = Table::new();
     table.set_header(["", "with certificates", "without", "ratio"]);
     for row in &rows {
@@ -138,6 +143,7 @@ pub(crate) async fn run(options: Options) -> Result<()> {
         let ratio = format!("{:.3}", row.ratio.unwrap_or_default());
         table.add_row([row.name.clone(), median(&row.ours), median(&row.theirs), ratio]);
     }
+
     println!("{table}");
     Bench { bench: "tls", machine: BenchMachine::current()?, rows }.write(&options.output)
 }

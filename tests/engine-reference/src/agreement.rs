@@ -24,6 +24,7 @@ pub fn prediction(logits: &[f32]) -> Prediction {
             second = second.max(logit);
         }
     }
+
     Prediction { token: best.0, margin: best.1 - second }
 }
 
@@ -39,6 +40,7 @@ pub fn same_predictions(a: &Rows, b: &Rows) -> f64 {
 pub fn largest_difference(a: &Rows, b: &Rows) -> f32 {
     assert_eq!(a.values().len(), b.values().len(), "different numbers of logits");
     let differences = a.values().iter().zip(b.values()).map(|(a, b)| (a - b).abs());
+
     // Unlike `f32::max`, this keeps a NaN.
     differences.fold(
         0.0_f32,
@@ -76,6 +78,7 @@ fn log_probability(logits: &[f32], token: usize) -> f64 {
 #[must_use]
 pub fn sign_test(better: u32, worse: u32) -> f64 {
     let pairs = better + worse;
+
     // The binomial coefficients over 2^pairs, each computed from the previous one.
     let mut term = 0.5_f64.powi(i32::try_from(pairs).unwrap_or(i32::MAX));
     let mut tail = 0.0;
@@ -85,6 +88,7 @@ pub fn sign_test(better: u32, worse: u32) -> f64 {
         }
         term *= f64::from(pairs - wrong) / f64::from(wrong + 1);
     }
+
     tail
 }
 

@@ -49,12 +49,14 @@ impl Arithmetic for AsEngine {
                 }
                 tree_sum(squares)
             };
+
             let squares: f32 = row.chunks(CHAIN_BLOCKS * BLOCK).map(of_chain).sum();
             let scale = 1.0 / (squares / row.len() as f32 + epsilon).sqrt();
             for (x, weight) in row.iter_mut().zip(weight) {
                 *x = *x * scale * weight;
             }
         }
+
         normal
     }
 
@@ -78,6 +80,7 @@ impl Arithmetic for AsEngine {
             TensorType::Q8_0 => q8_0,
             other => bail!("the reference does not support {other} in the engine's order"),
         };
+
         let row_bytes = columns / BLOCK * kind.block_bytes();
         let activations: Vec<Vec<Activations>> = rows.iter().map(quantize).collect();
         for (index, row) in matrix.chunks_exact(row_bytes).enumerate() {
@@ -87,6 +90,7 @@ impl Arithmetic for AsEngine {
                 chains.for_each(|(weights, activations)| out[index] += product(weights, activations));
             }
         }
+
         Ok(())
     }
 
@@ -101,6 +105,7 @@ impl Arithmetic for AsEngine {
         let scores: Vec<f32> = keys.iter().map(score).collect();
         let largest = scores.iter().copied().fold(f32::NEG_INFINITY, f32::max);
         let positions: Vec<_> = (first..).zip(scores.iter().zip(values)).collect();
+
         let mut total = 0.0;
         let mut attended = vec![0.0; query.len()];
         for chain in positions.chunk_by(|(one, _), (next, _)| one / CHAIN_POSITIONS == next / CHAIN_POSITIONS)
@@ -114,9 +119,11 @@ impl Arithmetic for AsEngine {
                     *out = weight.mul_add(*value, *out);
                 }
             }
+
             total += tree_sum(sums);
             attended.iter_mut().zip(outputs).for_each(|(sum, out)| *sum += out);
         }
+
         let inverse = 1.0 / total;
         attended.iter().map(|sum| sum * inverse).collect()
     }
@@ -147,10 +154,12 @@ fn product(weights: &[Weights], activations: &[Activations]) -> f32 {
         // It cannot overflow, and a check for that would keep it from being vectorized.
         let dot = products.map(|(a, b)| i32::from(*a) * i32::from(*b)).fold(0, i32::wrapping_add);
         sum = (dot as f32 * activations.scale).mul_add(weights.scale, sum);
+
         if let Some(minimum) = weights.minimum {
             sum = minimum.mul_add(activations.scaled_sum, sum);
         }
     }
+
     sum
 }
 
@@ -186,9 +195,11 @@ fn tree_sum(mut sums: [f32; PARTIAL_SUMS]) -> f32 {
 /// Returns e to the power of x by the polynomial of the Cephes library, which the engine uses on every CPU.
 fn exp(x: f32) -> f32 {
     const LOWEST: f32 = -87.3;
+
     if x < LOWEST {
         return 0.0;
     }
+
     let bounded = x.clamp(LOWEST, 88.0);
     let n = (bounded * std::f32::consts::LOG2_E).round_ties_even();
     let r = n.mul_add(2.121_944_4e-4, n.mul_add(-0.693_359_4, bounded));

@@ -93,6 +93,7 @@ impl Pass<'_> {
             self.attention(layer, &mut residual)?;
             self.feed_forward(layer, &mut residual)?;
         }
+
         let normal = self.normalize(&residual, "output_norm.weight")?;
         let own_head = self.file.find_tensor("output.weight").is_some();
         let mut logits =
@@ -108,6 +109,7 @@ impl Pass<'_> {
         for (token, row) in tokens.iter().zip(rows.iter_mut()) {
             dequantize(info.kind as u32, &bytes[token.0 as usize * row_bytes..][..row_bytes], row);
         }
+
         Ok(rows)
     }
 
@@ -124,14 +126,17 @@ impl Pass<'_> {
                 ["attn_q", "attn_k", "attn_v"].map(|tensor| self.multiply(&normal, &name(tensor)));
             [queries?, keys?, values?]
         };
+
         for (rows, tensor) in [(&mut queries, "attn_q"), (&mut keys, "attn_k"), (&mut values, "attn_v")] {
             self.add_bias(rows, &format!("blk.{layer}.{tensor}.bias"))?;
             self.normalize_heads(rows, &name(&format!("{tensor}_norm")))?;
         }
+
         self.shape.rotate(layer, &mut queries, self.shape.query_scale);
         self.shape.rotate(layer, &mut keys, 1.0);
         self.arithmetic.round_for_cache(&mut keys);
         self.arithmetic.round_for_cache(&mut values);
+
         let attended = self.attend(&queries, &keys, &values, self.shape.window(layer));
         self.add_output(residual, &attended, &name("attn_output"), &name("post_attention_norm"))
     }
@@ -168,12 +173,14 @@ impl Pass<'_> {
             add(residual, &self.normalize(&self.multiply(rows, tensor)?, norm)?);
             return Ok(());
         }
+
         if self.shape.residual_scale != 1.0 {
             let mut output = self.multiply(rows, tensor)?;
             output.values_mut().iter_mut().for_each(|x| *x *= self.shape.residual_scale);
             add(residual, &output);
             return Ok(());
         }
+
         let (info, bytes) = self.file.tensor(tensor)?;
         self.arithmetic.add_products(residual, rows, info.kind, bytes, info.dimensions[0])
     }
@@ -193,6 +200,7 @@ impl Pass<'_> {
                 out.copy_from_slice(&self.arithmetic.attend(query, &keys, &values, visible.start));
             }
         }
+
         attended
     }
 
@@ -202,6 +210,7 @@ impl Pass<'_> {
         if self.shape.active_experts > 0 {
             return self.experts(layer, &normal, residual);
         }
+
         let up = self.multiply(&normal, &name("ffn_up"))?;
         let inner = if self.file.find_tensor(&name("ffn_gate")).is_some() {
             self.gate(self.multiply(&normal, &name("ffn_gate"))?, &up)
@@ -218,6 +227,7 @@ impl Pass<'_> {
         let router = self.multiply(normal, &name("gate_inp"))?;
         let inner =
             self.gate(self.multiply(normal, &name("gate_exps"))?, &self.multiply(normal, &name("up_exps"))?);
+
         let (info, downs) = self.file.tensor(&name("down_exps"))?;
         let size = info.dimensions[0];
         for (expert, down) in downs.chunks_exact(downs.len() / router.width()).enumerate() {
@@ -232,6 +242,7 @@ impl Pass<'_> {
                 row.iter_mut().zip(output).for_each(|(x, output)| *x += weight * output);
             }
         }
+
         Ok(())
     }
 

@@ -24,14 +24,17 @@ impl Arithmetic for Plain {
                 *x *= scale * weight;
             }
         }
+
         normal
     }
 
     fn multiply(&self, rows: &Rows, kind: TensorType, matrix: &[u8], columns: usize) -> Result<Rows> {
         let row_bytes = columns / kind.block_elements() * kind.block_bytes();
         let mut products = Rows::zeros(rows.count(), matrix.len() / row_bytes);
+
         // So many rows of weights stay in the cache while the inputs are read once.
         const GROUP: usize = 8;
+
         let mut weights = vec![0.0; GROUP * columns];
         for (index, group) in matrix.chunks(GROUP * row_bytes).enumerate() {
             dequantize(kind as u32, group, &mut weights);
@@ -41,6 +44,7 @@ impl Arithmetic for Plain {
                 }
             }
         }
+
         Ok(products)
     }
 
@@ -54,6 +58,7 @@ impl Arithmetic for Plain {
                 *out += weight * value;
             }
         }
+
         attended
     }
 
@@ -70,6 +75,7 @@ fn dot(a: &[f32], b: &[f32]) -> f32 {
             *sum += a * b;
         }
     }
+
     sums.iter().sum()
 }
 

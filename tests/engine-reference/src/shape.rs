@@ -41,9 +41,11 @@ impl Shape {
         let or = |name: &str, default| if metadata.contains(&key(name)) { size(name) } else { Ok(default) };
         let num_attention_heads = size("attention.head_count")?;
         let head_dim = or("attention.key_length", size("embedding_length")? / num_attention_heads)?;
+
         let float = |name: &str, default: f32| {
             float_or(metadata, &key(name), default.into()).map(|value| value as f32)
         };
+
         let embedding_scale =
             if architecture == "gemma3" { (size("embedding_length")? as f32).sqrt() } else { 1.0 };
         Ok(Self {
@@ -90,6 +92,7 @@ impl Shape {
                     } else {
                         (pair, pair + pairs)
                     };
+
                     let (sine, cosine) = libm::sincos(position as f64 * frequency);
                     let sine = sine as f32 * self.magnitude;
                     let cosine = cosine as f32 * self.magnitude;
@@ -98,6 +101,7 @@ impl Shape {
                     head[a] = x * cosine - y * sine;
                     head[b] = x * sine + y * cosine;
                 }
+
                 head.iter_mut().for_each(|x| *x *= scale);
             }
         }
@@ -112,12 +116,14 @@ fn frequencies(file: &GgufFile, architecture: &str, dimensions: usize) -> Result
         Ok("linear") => float_or(metadata, &format!("{architecture}.rope.scaling.factor"), 1.0)?,
         _ => 1.0,
     };
+
     let mut factors = vec![1.0; dimensions / 2];
     if let Ok((info, bytes)) =
         file.tensor("rope_freqs.weight").or_else(|_| file.tensor("rope_factors_long.weight"))
     {
         dequantize(info.kind as u32, bytes, &mut factors);
     }
+
     let frequency = |(pair, factor): (usize, &f32)| {
         libm::pow(base, -(pair as f64) / (dimensions / 2) as f64) / f64::from(*factor) / linear
     };

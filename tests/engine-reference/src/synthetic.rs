@@ -64,24 +64,29 @@ impl Synthetic {
         self.put_metadata(&mut writer);
         let mut weights = Weights { kind: self.kind, random: Random(u64::from(self.kind as u32)), writer };
         weights.matrix("token_embd", HIDDEN_SIZE, VOCABULARY as usize, 1.0);
+
         for layer in 0..self.layers() {
             weights.layer(self.architecture, layer);
         }
+
         weights.norm("output_norm", HIDDEN_SIZE);
         if !self.tied {
             weights.matrix("output", HIDDEN_SIZE, VOCABULARY as usize, 1.0);
         }
+
         let factors = |dimensions: usize| {
             Vec::from_iter(
                 (0..dimensions / 2).map(|pair| 8.0_f32.powf(pair as f32 / (dimensions / 2 - 1) as f32)),
             )
         };
+
         if self.architecture == "phi3" {
             weights.floats("rope_factors_long.weight", &factors(PARTIAL_ROPE));
             weights.floats("rope_factors_short.weight", &[1.0; PARTIAL_ROPE / 2]);
         } else if self.rope == RopeVariant::Factors {
             weights.floats("rope_freqs.weight", &factors(HEAD_DIM));
         }
+
         weights.writer.to_bytes()
     }
 
@@ -109,15 +114,18 @@ impl Synthetic {
             .u32(&key("vocab_size"), VOCABULARY)
             .f32(&key("attention.layer_norm_rms_epsilon"), 1e-5)
             .string("tokenizer.ggml.model", "none");
+
         if self.architecture == "gemma3" {
             writer.u32(&key("attention.sliding_window"), GEMMA_WINDOW);
         }
+
         if self.architecture == "phi3" {
             writer
                 .u32(&key("rope.dimension_count"), PARTIAL_ROPE as u32)
                 .u32(&key("rope.scaling.original_context_length"), 64)
                 .f32(&key("rope.scaling.attn_factor"), 1.2);
         }
+
         if self.architecture.starts_with("granite") {
             for (name, value) in [
                 ("embedding_scale", 12.0),
@@ -128,12 +136,14 @@ impl Synthetic {
                 writer.f32(&key(name), value);
             }
         }
+
         if self.architecture.ends_with("moe") {
             writer
                 .u32(&key("expert_count"), EXPERTS as u32)
                 .u32(&key("expert_used_count"), ACTIVE_EXPERTS)
                 .u32(&key("expert_feed_forward_length"), INTERMEDIATE_SIZE as u32);
         }
+
         match self.rope {
             RopeVariant::Base(base) => {
                 writer.f32(&key("rope.freq_base"), base);
@@ -157,25 +167,30 @@ impl Weights {
     fn layer(&mut self, architecture: &str, layer: u32) {
         let queries = NUM_ATTENTION_HEADS * HEAD_DIM;
         let keys = NUM_KEY_VALUE_HEADS * HEAD_DIM;
+
         for name in ["attn_norm", "ffn_norm"] {
             self.norm(&format!("blk.{layer}.{name}"), HIDDEN_SIZE);
         }
+
         if architecture == "qwen2" {
             for (name, length) in [("attn_q", queries), ("attn_k", keys), ("attn_v", keys)] {
                 let bias: Vec<f32> = (0..length).map(|_| 2.0 * self.random.unit() - 1.0).collect();
                 self.floats(&format!("blk.{layer}.{name}.bias"), &bias);
             }
         }
+
         if matches!(architecture, "qwen3" | "qwen3moe" | "gemma3") {
             for name in ["attn_q_norm", "attn_k_norm"] {
                 self.norm(&format!("blk.{layer}.{name}"), HEAD_DIM);
             }
         }
+
         if architecture == "gemma3" {
             for name in ["post_attention_norm", "post_ffw_norm"] {
                 self.norm(&format!("blk.{layer}.{name}"), HIDDEN_SIZE);
             }
         }
+
         // Sharp attention multiplies rounding errors in each layer, and SmolLM3 has more layers.
         let query_gain = if architecture == "smollm3" { 1.0 } else { ATTENTION_GAIN };
         let matrices: &[_] = if architecture == "phi3" {
@@ -196,6 +211,7 @@ impl Weights {
                 ("ffn_down", INTERMEDIATE_SIZE, HIDDEN_SIZE, 1.0),
             ]
         };
+
         let has_experts = architecture.ends_with("moe");
         for &(name, columns, rows, gain) in matrices {
             if has_experts && name.starts_with("ffn") {
@@ -204,6 +220,7 @@ impl Weights {
                 self.matrix(&format!("blk.{layer}.{name}"), columns, rows, gain);
             }
         }
+
         if has_experts {
             let kind = std::mem::replace(&mut self.kind, TensorType::F32);
             self.matrix(&format!("blk.{layer}.ffn_gate_inp"), HIDDEN_SIZE, EXPERTS, ROUTER_GAIN);
@@ -236,11 +253,13 @@ impl Weights {
         if self.kind == TensorType::F32 {
             return (largest * (2.0 * self.random.unit() - 1.0)).to_le_bytes().to_vec();
         }
+
         let mut block: Vec<u8> = (0..self.kind.block_bytes()).map(|_| self.random.byte()).collect();
         let largest = largest * (0.75 + 0.5 * self.random.unit());
         for (offset, value) in self.halves(largest) {
             block[offset..offset + 2].copy_from_slice(&half::f16::from_f32(value).to_le_bytes());
         }
+
         block
     }
 

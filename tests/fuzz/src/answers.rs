@@ -46,6 +46,7 @@ static MODEL: LazyLock<Option<Model>> = LazyLock::new(|| {
         _ => others.next(),
     };
     let ordinary = (0..=u8::MAX).filter_map(letter).map(String::from).chain(["th".to_owned()]);
+
     let controls = CONTROL.map(|text| (text.to_owned(), TokenType::Control));
     let (tokens, token_types) = ordinary.map(|text| (text, TokenType::Normal)).chain(controls).unzip();
     let model = "gpt2".to_owned();
@@ -54,6 +55,7 @@ static MODEL: LazyLock<Option<Model>> = LazyLock::new(|| {
     let tokenizer =
         Tokenizer::new(&Vocabulary { model, pre, tokens, token_types, merges, ..Vocabulary::default() })
             .ok()?;
+
     let format = |(name, _): &(&str, &str)| {
         let parsers = ParserOverrides { tool_calls: Some(name), reasoning: None };
         Some(Arc::clone(
@@ -88,6 +90,7 @@ pub fn exercise(input: &[u8]) -> Option<usize> {
         is_call_list: has(3) && has(4),
         ..AnswerOptions::new(Arc::clone(&formats[usize::from(*format) % formats.len()]))
     };
+
     let encoding = EncodeOptions { add_special: false, parse_special: !has(5) };
     let tokens = tokenizer.encode(&String::from_utf8_lossy(text), encoding, &|_| true).ok()?;
     let mut text = Detokenizer::new(Arc::clone(tokenizer), &[], 0);
@@ -96,15 +99,18 @@ pub fn exercise(input: &[u8]) -> Option<usize> {
     for token in tokens {
         deltas.extend(parser.push(token, &text.push(token).ok()?));
     }
+
     deltas.extend(parser.finish(&text.finish(), has(6)));
     let calls = calls_to_run(deltas);
     assert!(calls.len() <= 1 || !has(2), "several calls: {calls:?}");
+
     for json in &calls {
         assert!(
             json.starts_with('{') && serde_json::from_str::<IgnoredAny>(json).is_ok(),
             "invalid arguments: {json}"
         );
     }
+
     Some(calls.len())
 }
 
@@ -114,6 +120,7 @@ fn calls_to_run(deltas: Vec<AnswerDelta>) -> Vec<String> {
     for delta in deltas {
         let continues_call = matches!(delta, AnswerDelta::Arguments(_) | AnswerDelta::MalformedCall);
         assert!(is_open || !continues_call, "{delta:?} outside a call");
+
         is_open = matches!(delta, AnswerDelta::Call { .. } | AnswerDelta::Arguments(_));
         match delta {
             AnswerDelta::Call { .. } => calls.push(String::new()),
@@ -122,6 +129,7 @@ fn calls_to_run(deltas: Vec<AnswerDelta>) -> Vec<String> {
             AnswerDelta::Text(_) | AnswerDelta::Reasoning(_) => {}
         }
     }
+
     calls
 }
 

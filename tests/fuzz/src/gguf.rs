@@ -15,11 +15,13 @@ pub fn exercise(input: &[u8]) -> Option<()> {
             _ = (metadata.strings(key).map(Iterator::count), metadata.floats(key).map(Iterator::count));
             _ = (metadata.signed_integers(key).map(Iterator::count), metadata.integers(key));
         }
+
         describe(&file);
         _ = file.cuts();
         _ = GgufFile::join([file].into_iter().chain(header()).collect());
         _ = header().map(|part| GgufFile::join(vec![part]).map(|joined| joined.cuts()));
     }
+
     compute(&GgufFile::from_bytes([input, &vec![0; DATA_BYTES]].concat()).ok()?)
 }
 
@@ -35,11 +37,13 @@ fn seed(architecture: &str, kind: TensorType) -> Vec<u8> {
     writer.string("general.architecture", architecture).u32("general.alignment", 32);
     writer.strings("tokenizer.ggml.tokens", &["a", "b"]).floats("tokenizer.ggml.scores", &[0.0, 1.0]);
     writer.signed_integers("tokenizer.ggml.token_type", &[1, 3]).string(&key("rope.scaling.type"), "none");
+
     let widths = ["embedding_length", "feed_forward_length", "expert_feed_forward_length", "context_length"];
     let heads = ["attention.head_count", "attention.head_count_kv"];
     let head_sizes = ["attention.key_length", "attention.value_length", "rope.dimension_count"];
     let mut sizes =
         vec![(&widths[..], WIDTH), (&heads, HEADS), (&head_sizes, WIDTH / HEADS), (&["block_count"], 1)];
+
     match architecture {
         "qwen3moe" | "granitemoe" => sizes.push((&["expert_count", "expert_used_count"], EXPERTS)),
         "gemma3" => sizes.push((&["attention.sliding_window"], 8)),
@@ -47,13 +51,16 @@ fn seed(architecture: &str, kind: TensorType) -> Vec<u8> {
         "bert" => sizes.push((&["pooling_type"], 1)),
         _ => {}
     }
+
     for (names, size) in sizes {
         names.iter().for_each(|name| _ = writer.u32(&key(name), size as u32));
     }
+
     let mut factors = vec!["attention.layer_norm_rms_epsilon", "attention.layer_norm_epsilon"];
     if architecture.starts_with("granite") {
         factors.extend(["embedding_scale", "attention.scale", "residual_scale", "logit_scale"]);
     }
+
     factors.iter().for_each(|name| _ = writer.f32(&key(name), 0.001));
     writer.f32(&key("rope.freq_base"), 1e4);
     for (name, shape) in tensors(architecture, true) {
@@ -61,7 +68,9 @@ fn seed(architecture: &str, kind: TensorType) -> Vec<u8> {
         let bytes = vec![0; kind.row_bytes(shape.iter().product()).unwrap_or(0)];
         writer.tensor(&name, kind as u32, &Vec::from_iter(shape.iter().rev().copied()), &bytes);
     }
+
     let mut file = writer.to_bytes();
+
     // Cuts off the data, but not the zeros of the last tensor's offset.
     file.truncate(file.iter().rposition(|byte| *byte != 0).unwrap_or(0) + size_of::<u64>());
     file

@@ -26,6 +26,7 @@ pub(crate) fn compute(source: &dyn TensorSource) -> Option<()> {
         let mut encoder = Encoder::load(source, 1, KernelSet::best(), &mut |_, _| {}).ok()?;
         return encoder.embed(&[&tokens]).ok().map(drop);
     }
+
     let layers = CpuModel::check(source).ok()?.all_layers();
     let options = CpuOptions { max_batched_tokens: 2, logit_rows: 2, pages: 1, ..CpuOptions::default() };
     let mut model = CpuModel::load(source, layers, &options, &mut |_, _| {}).ok()?;

@@ -57,6 +57,7 @@ fn with_offsets(json: &[u8]) -> Option<Vec<u8>> {
         end = start.checked_add(bytes)?;
         tensor.insert("data_offsets".to_owned(), json!([start, end]));
     }
+
     serde_json::to_vec(&header).ok()
 }
 
@@ -72,6 +73,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
             parts.push(json!([module("", "Transformer"), module("1_Pooling", "Pooling")]));
             parts.extend([json!({ "pooling_mode_mean_tokens": true }), json!({ "max_seq_length": 8 })]);
         }
+
         parts.iter().map(|part| part.to_string().into_bytes()).collect::<Vec<_>>()
     };
     let mut seeds: Vec<_> = ARCHITECTURES.into_iter().zip(dtypes).map(seed).collect();
@@ -85,6 +87,7 @@ fn config(architecture: &str, model_type: &str) -> Value {
         "num_key_value_heads": HEADS, "head_dim": WIDTH / HEADS, "max_position_embeddings": WIDTH, "tie_word_embeddings": true,
         "rope_theta": 1e4, "rms_norm_eps": 1e-5,
     });
+
     let factors = [1; WIDTH / HEADS / 2];
     let more = match architecture {
         "llama" => json!({ "rope_scaling": {

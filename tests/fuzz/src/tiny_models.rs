@@ -100,6 +100,7 @@ pub(crate) fn tensors(architecture: &str, is_gguf: bool) -> Vec<(String, &'stati
         "phi3" => (OUTSIDE, "model.layers.0.", &[NORMS, PHI]),
         _ => (OUTSIDE, "model.layers.0.", &[NORMS, ATTENTION, MLP]),
     };
+
     let prefix = if is_gguf { "blk.0." } else { prefix };
     let in_layer = layer.iter().copied().flatten().map(|module| (prefix, module));
     let mut tensors = Vec::new();
@@ -107,6 +108,7 @@ pub(crate) fn tensors(architecture: &str, is_gguf: bool) -> Vec<(String, &'stati
         let Some(name) = Some(if is_gguf { gguf } else { name }).filter(|name| !name.is_empty()) else {
             continue;
         };
+
         tensors.push((format!("{prefix}{name}.weight"), shape));
         let has_bias = match architecture {
             "bert" => !prefix.is_empty() || shape == VECTOR,
@@ -115,5 +117,6 @@ pub(crate) fn tensors(architecture: &str, is_gguf: bool) -> Vec<(String, &'stati
         };
         tensors.extend(has_bias.then(|| (format!("{prefix}{name}.bias"), VECTOR)));
     }
+
     tensors
 }

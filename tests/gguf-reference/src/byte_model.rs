@@ -89,6 +89,7 @@ pub fn with_context(template: &str, context: u32) -> GgufWriter {
         .u32("llama.attention.head_count_kv", 2)
         .u32("llama.context_length", context)
         .f32("llama.attention.layer_norm_rms_epsilon", 1e-5);
+
     vocabulary(&mut writer, template);
     let bytes = &mut Bytes(7);
     matrix(&mut writer, bytes, "token_embd.weight", HIDDEN_SIZE, VOCABULARY);
@@ -96,6 +97,7 @@ pub fn with_context(template: &str, context: u32) -> GgufWriter {
         for name in ["attn_norm", "ffn_norm"] {
             norm(&mut writer, &format!("blk.{layer}.{name}.weight"));
         }
+
         for (name, columns, rows) in [
             ("attn_q", HIDDEN_SIZE, HIDDEN_SIZE),
             ("attn_k", HIDDEN_SIZE, KV_WIDTH),
@@ -108,6 +110,7 @@ pub fn with_context(template: &str, context: u32) -> GgufWriter {
             matrix(&mut writer, bytes, &format!("blk.{layer}.{name}.weight"), columns, rows);
         }
     }
+
     norm(&mut writer, "output_norm.weight");
     writer
 }

@@ -100,6 +100,7 @@ impl GgufWriter {
         self.tensors += 1;
         self.data.resize(self.data.len().next_multiple_of(ALIGNMENT), 0);
         put_string(&mut self.directory, name.as_bytes());
+
         let rank = u32::try_from(dimensions.len()).unwrap_or(u32::MAX);
         self.directory.extend(rank.to_le_bytes());
         self.directory.extend(dimensions.iter().flat_map(|&size| (size as u64).to_le_bytes()));
@@ -114,6 +115,7 @@ impl GgufWriter {
         let mut file = b"GGUF".to_vec();
         file.extend(3_u32.to_le_bytes());
         file.extend(self.tensors.to_le_bytes());
+
         file.extend(self.keys.to_le_bytes());
         file.extend(&self.metadata);
         file.extend(&self.directory);

@@ -48,6 +48,7 @@ extern "C" fn nvmlDeviceRegisterEvents(
             Some(set) => *set = Set { device: device.addr(), delivered },
             None => return nvmlReturn_enum_NVML_ERROR_INVALID_ARGUMENT,
         }
+
         nvmlReturn_enum_NVML_SUCCESS
     })
 }
@@ -67,6 +68,7 @@ unsafe extern "C" fn nvmlEventSetWait_v2(
                 Err(error) => return error,
                 Ok(Some((device, code))) => {
                     record_event(code);
+
                     // SAFETY: the caller passes a pointer to a valid struct.
                     let data = unsafe { &mut *data };
                     data.device = device;
@@ -81,9 +83,11 @@ unsafe extern "C" fn nvmlEventSetWait_v2(
             }
         }
     });
+
     if ![nvmlReturn_enum_NVML_SUCCESS, nvmlReturn_enum_NVML_ERROR_TIMEOUT].contains(&outcome) {
         record_failed_wait(outcome);
     }
+
     outcome
 }
 
@@ -98,6 +102,7 @@ fn next(set: nvmlEventSet_t) -> Result<Option<(nvmlDevice_t, c_ulonglong)>, nvml
     let Some(set) = set.addr().checked_sub(1).and_then(|at| sets.get_mut(at)) else {
         return Err(nvmlReturn_enum_NVML_ERROR_INVALID_ARGUMENT);
     };
+
     let device: nvmlDevice_t = std::ptr::without_provenance_mut(set.device);
     let script = Script::read();
     let xids = script.gpu(device).and_then(|gpu| gpu.gpu["xids"].as_array());

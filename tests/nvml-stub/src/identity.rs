@@ -58,6 +58,7 @@ unsafe extern "C" fn nvmlDeviceGetHandleByUUID(
     let Some(index) = script.gpus().iter().position(|gpu| gpu["uuid"] == uuid.as_ref()) else {
         return nvmlReturn_enum_NVML_ERROR_NOT_FOUND;
     };
+
     let found = handle(index, None);
     stub_gpu_call("nvmlDeviceGetHandleByUUID", found, |_| {
         // SAFETY: the caller passes a pointer to a handle.
@@ -103,6 +104,7 @@ unsafe extern "C" fn nvmlDeviceGetMigMode(
             current.write(is_divided);
             pending.write(is_divided);
         }
+
         nvmlReturn_enum_NVML_SUCCESS
     })
 }
@@ -132,10 +134,12 @@ unsafe extern "C" fn nvmlDeviceGetMigDeviceHandleByIndex(
         if gpu.gpu["mig"][index as usize] == Value::Null {
             return nvmlReturn_enum_NVML_ERROR_NOT_FOUND;
         }
+
         let uuid = &gpu.gpu["uuid"];
         let Some(at) = Script::read().gpus().iter().position(|gpu| gpu["uuid"] == *uuid) else {
             return nvmlReturn_enum_NVML_ERROR_NOT_FOUND;
         };
+
         // SAFETY: the caller passes a pointer to a handle.
         unsafe { instance.write(handle(at, Some(index as usize))) };
         nvmlReturn_enum_NVML_SUCCESS
@@ -150,10 +154,12 @@ unsafe fn write_string(text: &str, into: *mut c_char, length: c_uint) -> nvmlRet
     if text.len() >= length as usize {
         return nvmlReturn_enum_NVML_ERROR_INSUFFICIENT_SIZE;
     }
+
     // SAFETY: text and zero byte fit, as checked above.
     unsafe {
         into.copy_from_nonoverlapping(text.as_ptr().cast(), text.len());
         into.add(text.len()).write(0);
     }
+
     nvmlReturn_enum_NVML_SUCCESS
 }

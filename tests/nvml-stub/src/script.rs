@@ -148,15 +148,18 @@ fn injected_error(call: &str, script: &Value, now: impl Fn() -> Value) -> Option
     let names = |script: &Value, key: &str| {
         script[key].as_array().is_some_and(|calls| calls.iter().any(|named| named == call))
     };
+
     if names(script, "crash") {
         std::process::abort();
     }
+
     if names(script, "held") {
         IS_HUNG.store(true, Ordering::SeqCst);
     }
     while IS_HUNG.load(Ordering::SeqCst) || names(&now(), "blocked") {
         sleep();
     }
+
     error(&now(), call)
 }
 

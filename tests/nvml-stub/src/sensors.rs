@@ -73,6 +73,7 @@ unsafe extern "C" fn nvmlDeviceGetMarginTemperature(
         if margin.version != 0x0100_0008 {
             return nvmlReturn_enum_NVML_ERROR_ARGUMENT_VERSION_MISMATCH;
         }
+
         margin.marginTemperature = gpu.number("margin", 42) as c_int;
         nvmlReturn_enum_NVML_SUCCESS
     })
@@ -101,6 +102,7 @@ unsafe extern "C" fn nvmlDeviceGetMemoryInfo_v2(
     stub_gpu_call("nvmlDeviceGetMemoryInfo_v2", device, |gpu| {
         let total = gpu.number("total", 80 << 30) as u64;
         let used = gpu.number("used", 10 << 30) as u64;
+
         // SAFETY: the caller passes a pointer to a valid struct.
         let memory = unsafe { &mut *memory };
         memory.total = total;
@@ -133,6 +135,7 @@ unsafe extern "C" fn nvmlDeviceGetGpuFabricInfoV(
         if info.version != 0x0300_0028 {
             return nvmlReturn_enum_NVML_ERROR_ARGUMENT_VERSION_MISMATCH;
         }
+
         info.state = gpu.number("fabric", 0) as u8;
         nvmlReturn_enum_NVML_SUCCESS
     })
@@ -149,6 +152,7 @@ unsafe extern "C" fn nvmlDeviceGetTemperatureV(
         if reading.version != 0x0100_000c {
             return nvmlReturn_enum_NVML_ERROR_ARGUMENT_VERSION_MISMATCH;
         }
+
         reading.temperature = gpu.number(&format!("temperature{}", reading.sensorType), 45) as c_int;
         nvmlReturn_enum_NVML_SUCCESS
     })
@@ -272,6 +276,7 @@ unsafe fn write_list(numbers: &[c_uint], count: *mut c_uint, into: *mut c_uint) 
     if (capacity as usize) < numbers.len() {
         return nvmlReturn_enum_NVML_ERROR_INSUFFICIENT_SIZE;
     }
+
     // SAFETY: the numbers fit, as checked above.
     unsafe { into.copy_from_nonoverlapping(numbers.as_ptr(), numbers.len()) };
     nvmlReturn_enum_NVML_SUCCESS
@@ -309,9 +314,11 @@ fn fill(gpu: &Gpu<'_>, value: &mut nvmlFieldValue_t) {
             return;
         }
     };
+
     value.nvmlReturn = error(gpu.gpu, &format!("nvmlDeviceGetFieldValues:{}", value.fieldId))
         .unwrap_or(nvmlReturn_enum_NVML_SUCCESS);
     value.valueType = kind;
+
     // A signed number has the same bits.
     value.value = nvmlValue_t { uiVal: gpu.number(key, default) as c_uint };
 }

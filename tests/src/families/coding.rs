@@ -32,6 +32,7 @@ impl Family {
     /// Adds a file that has only this tensor.
     fn table(mut self, tensor: &str, bytes: u64) -> Self {
         const INDEX: &str = "model.safetensors.index.json";
+
         let index = self.small_files.get(INDEX).and_then(|bytes| serde_json::from_slice(bytes).ok());
         let mut index: Value = index.unwrap_or_default();
         let file = format!("{tensor}.safetensors");
@@ -55,6 +56,7 @@ fn glm_flash() -> Family {
         "linear_attn_config": {"head_dim": 128, "num_heads": 64, "short_conv_kernel_size": 4}, "vocab_size": 154_880,
         "quantization_config": {"quant_method": "fp8", "weight_block_size": [128, 128]},
     });
+
     Family::new(
         "GLM",
         "zai-org/GLM-5.3-Flash",
@@ -113,6 +115,7 @@ fn minimax_m3() -> Family {
         "max_position_embeddings": 1_048_576, "num_local_experts": 128, "vocab_size": 200_064,
         "sparse_attention_config": {"sparse_index_dim": 128, "sparse_block_size": 128},
     });
+
     let config = with_vision("MiniMaxM3SparseForConditionalGeneration", "minimax_m3_vl", &text);
     Family::new("MiniMax", "MiniMaxAI/MiniMax-M3", &config)
         .byte_level(GLM)
@@ -129,6 +132,7 @@ fn deepseek_v41() -> Family {
         "compress_ratios": ratios, "kv_source_layer_ids": [2, 8, 14, 20], "engram_layer_ids": [1, 14], "n_routed_experts": 384,
         "max_position_embeddings": 1_048_576, "vocab_size": 129_280, "quantization_config": {"quant_method": "fp8"},
     });
+
     Family::new(
         "DeepSeek",
         "deepseek-ai/DeepSeek-V4.1-Flash",
@@ -150,6 +154,7 @@ fn mimo() -> Family {
         "max_position_embeddings": 1_048_576, "vocab_size": 152_576, "quantization_config": {"quant_method": "fp8"},
         "auto_map": {"AutoConfig": "configuration_mimo_v2.MiMoV2Config", "AutoModelForCausalLM": "modeling_mimo_v2.MiMoV2ForCausalLM"},
     });
+
     Family::new("MiMo", "XiaomiMiMo/MiMo-V2.6-Flash-RL", &config)
         .byte_level(QWEN)
         .template_file()
@@ -161,6 +166,7 @@ fn hy_4() -> Family {
     const TEMPLATE: &str = "{{ tools | tojson }}{% for m in messages %}{{ m.role }}: {% if m.reasoning_content %}<think:a1>\
         {{ m.reasoning_content }}</think:a1>{% endif %}{{ m.content }}{% for c in m.tool_calls %}<tool_call:a1>{{ c.function.name }}\
         </tool_call:a1>{% endfor %}{{ eos_token }}{% endfor %}assistant: ";
+
     let kind = |layer: usize| {
         if layer < 2 || layer % 4 == 1 { "deepseek_sparse_attention" } else { "sliding_attention" }
     };
@@ -169,6 +175,7 @@ fn hy_4() -> Family {
         "qk_nope_head_dim": 192, "qk_rope_head_dim": 64, "v_head_dim": 256, "index_head_dim": 128, "sliding_window": 512,
         "layer_types": (0..42).map(kind).collect::<Vec<_>>(), "max_position_embeddings": 1_048_576, "n_routed_experts": 512,
     });
+
     Family::new(
         "Hy4",
         "tencent/Hy4-flash",

@@ -30,6 +30,7 @@ fn qwen_2_5() -> Family {
         "num_attention_heads": 28, "num_key_value_heads": 4, "max_position_embeddings": 32_768, "vocab_size": 152_064,
         "sliding_window": 131_072, "use_sliding_window": false, "max_window_layers": 28, "torch_dtype": "bfloat16",
     });
+
     Family::new("Qwen2.5", "Qwen/Qwen2.5-7B-Instruct", &config)
         .byte_level(ByteLevel::qwen(&[QWEN_2]))
         .template_in_config()
@@ -45,6 +46,7 @@ fn qwen_3() -> Family {
         "rope_scaling": null, "sliding_window": null, "use_sliding_window": false, "vocab_size": 151_936,
         "torch_dtype": "bfloat16",
     });
+
     Family::new("Qwen3", "Qwen/Qwen3-8B", &config)
         .byte_level(ByteLevel::qwen(&[QWEN_2]))
         .template_in_config()
@@ -59,6 +61,7 @@ fn qwen_3_large() -> Family {
         "num_attention_heads": 64, "num_key_value_heads": 8, "head_dim": 128, "max_position_embeddings": 40_960,
         "intermediate_size": 25_600, "vocab_size": 151_936, "torch_dtype": "bfloat16",
     });
+
     Family::new("Qwen3", "Qwen/Qwen3-32B", &config)
         .byte_level(ByteLevel::qwen(&[QWEN_2]))
         .template_in_config()
@@ -72,6 +75,7 @@ fn llama_3_large() -> Family {
         "num_attention_heads": 64, "num_key_value_heads": 8, "max_position_embeddings": 131_072, "vocab_size": 128_256,
         "intermediate_size": 28_672, "torch_dtype": "bfloat16",
     });
+
     Family::new("Llama 3", "meta-llama/Llama-3.3-70B-Instruct", &config)
         .gated()
         .byte_level(ByteLevel::new(&[LLAMA_3], ["<|begin_of_text|>", "<|eot_id|>"]).adding_start())
@@ -86,6 +90,7 @@ fn qwen_3_coder() -> Family {
         "num_attention_heads": 96, "num_key_value_heads": 8, "head_dim": 128, "max_position_embeddings": 262_144,
         "num_experts": 160, "mlp_only_layers": [], "sliding_window": null, "vocab_size": 151_936, "torch_dtype": "bfloat16",
     });
+
     Family::new("Qwen3-Coder", "Qwen/Qwen3-Coder-480B-A35B-Instruct", &config)
         .byte_level(ByteLevel::qwen(&[QWEN_2]))
         .template_file()
@@ -104,6 +109,7 @@ fn llama_3() -> Family {
         },
         "torch_dtype": "bfloat16",
     });
+
     Family::new("Llama 3", "meta-llama/Llama-3.1-8B-Instruct", &config)
         .gated()
         .byte_level(ByteLevel::new(&[LLAMA_3], ["<|begin_of_text|>", "<|eot_id|>"]).adding_start())
@@ -126,6 +132,7 @@ fn mistral(repo: &'static str, model_type: &str, layers: u32, width: u32, contex
         },
         "vision_config": {"model_type": "pixtral", "num_hidden_layers": 24, "hidden_size": 1024, "patch_size": 14},
     });
+
     let params = json!({
         "dim": width, "n_layers": layers, "n_heads": 32, "n_kv_heads": 8, "head_dim": 128, "vocab_size": 131_072,
         "max_position_embeddings": context, "vision_encoder": {"num_hidden_layers": 24, "patch_size": 14},
@@ -159,6 +166,7 @@ fn glm_4_7() -> Family {
         "num_attention_heads": 96, "num_key_value_heads": 8, "head_dim": 128, "max_position_embeddings": 202_752,
         "n_routed_experts": 160, "num_nextn_predict_layers": 1, "vocab_size": 151_552, "torch_dtype": "bfloat16",
     });
+
     Family::new("GLM", "zai-org/GLM-4.7", &config)
         .byte_level(GLM)
         .template_file()
@@ -175,6 +183,7 @@ fn minimax_m2() -> Family {
         "auto_map": {"AutoModelForCausalLM": "modeling_minimax_m2.MiniMaxM2ForCausalLM"},
         "quantization_config": {"quant_method": "fp8", "weight_block_size": [128, 128]},
     });
+
     Family::new("MiniMax M2", "MiniMaxAI/MiniMax-M2.5", &config)
         .byte_level(ByteLevel { normalizes: true, ..ByteLevel::new(&[GPT_4O], ["]~!b[", "[e~["]) })
         .template_file()

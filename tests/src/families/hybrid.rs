@@ -24,6 +24,7 @@ fn qwen_3_5() -> Family {
         },
         "vision_config": {"depth": 27, "hidden_size": 1152, "patch_size": 16},
     });
+
     // 12 layers with 2 KV heads of 256, and 36 gated delta layers.
     let kv_bytes = 12 * 262_144 * 2 * 256 * 2 * 2 + 36 * (64 * 128 * 128 * 4 + (16 + 16 + 64) * 128 * 3 * 2);
     Family::new("Qwen3.5", "Qwen/Qwen3.5-122B-A10B", &config)
@@ -51,6 +52,7 @@ pub(super) fn kimi_k3() -> Family {
         },
         "vision_config": {"patch_size": 14},
     });
+
     Family::new("Kimi", "moonshotai/Kimi-K3", &config)
         .tiktoken()
         .named_shards(96, 1_561_000 * MB, |number| format!("model-{number:05}-of-000096.safetensors"))
@@ -65,11 +67,13 @@ fn nemotron(repo: &'static str, mut config: Value) -> Family {
         "ssm_state_size": 128, "mamba_ssm_cache_dtype": "float32", "chunk_size": 128, "sliding_window": null,
         "vocab_size": 131_072,
     });
+
     if let Some(keys) = config.as_object_mut()
         && let Value::Object(shared) = shared
     {
         keys.extend(shared);
     }
+
     // Python writes an infinite float without quotes, which is not JSON.
     let text = format!("{config:#}").replace("\"Infinity\"", "Infinity");
     Family::new("Nemotron 3", repo, &config)
@@ -83,6 +87,7 @@ fn nemotron_nano() -> Family {
         "num_hidden_layers": 52, "hidden_size": 2688, "num_attention_heads": 32, "mamba_num_heads": 64,
         "hybrid_override_pattern": "MEMEM*EMEMEM*EMEMEM*EMEMEM*EMEMEM*EMEMEMEM*EMEMEMEME",
     });
+
     // 6 attention layers and 23 Mamba layers; the 23 layers of experts cache nothing.
     let kv_bytes = 6 * 262_144 * 2 * 128 * 2 * 2 + 23 * (64 * 64 * 128 * 4 + (64 * 64 + 2 * 8 * 128) * 3 * 2);
     nemotron("nvidia/NVIDIA-Nemotron-3-Nano-30B-A3B-BF16", config)
@@ -95,10 +100,12 @@ fn nemotron_ultra() -> Family {
     let group = |pairs| [&["mamba", "moe"].repeat(pairs)[..], &["mamba", "attention", "moe"]].concat();
     let mut layers: Vec<&str> = [3, 2, 3].repeat(4).into_iter().flat_map(group).collect();
     layers.extend(["mamba", "moe"].repeat(4));
+
     let config = json!({
         "layers_block_type": layers, "mtp_layers_block_type": ["attention", "moe"], "hidden_size": 8192,
         "num_attention_heads": 64, "mamba_num_heads": 256, "time_step_limit": [0.0, "Infinity"],
     });
+
     // 12 attention layers and 48 Mamba layers; the 48 layers of experts cache nothing.
     let kv_bytes =
         12 * 262_144 * 2 * 128 * 2 * 2 + 48 * (256 * 64 * 128 * 4 + (256 * 64 + 2 * 8 * 128) * 3 * 2);

@@ -27,11 +27,13 @@ fn like_v3(changes: Value) -> Value {
         "quantization_config": {"quant_method": "fp8", "weight_block_size": [128, 128]},
         "n_routed_experts": 256, "num_nextn_predict_layers": 1, "vocab_size": 129_280, "torch_dtype": "bfloat16",
     });
+
     if let Some(keys) = config.as_object_mut()
         && let Value::Object(changes) = changes
     {
         keys.extend(changes);
     }
+
     config
 }
 
@@ -51,6 +53,7 @@ fn deepseek_v3_2() -> Family {
         "architectures": ["DeepseekV32ForCausalLM"], "model_type": "deepseek_v32",
         "index_head_dim": 128, "index_n_heads": 64, "index_topk": 2048,
     }));
+
     Family::new("DeepSeek", "deepseek-ai/DeepSeek-V3.2", &config)
         .byte_level(TOKENIZER)
         .file("encoding/encoding_dsv32.py", "def encode_messages(messages): ...\n")
@@ -63,6 +66,7 @@ fn deepseek_v3_2() -> Family {
 pub(super) fn deepseek_v4() -> Family {
     // 448 values in FP8, 64 rotated ones at 16 bits, and 8 bytes of scales.
     const ENTRY: u64 = 448 + 64 * 2 + 8;
+
     let ratios = [&[0, 0][..], &[4, 128].repeat(20), &[4, 0]].concat();
     let config = json!({
         "architectures": ["DeepseekV4ForCausalLM"], "model_type": "deepseek_v4", "num_hidden_layers": 43, "hidden_size": 4096,
@@ -71,6 +75,7 @@ pub(super) fn deepseek_v4() -> Family {
         "max_position_embeddings": 1_048_576, "num_nextn_predict_layers": 1, "expert_dtype": "fp4", "vocab_size": 129_280,
         "rope_scaling": {"type": "yarn", "factor": 16, "original_max_position_embeddings": 65_536},
     });
+
     // 21 layers keep an entry and an index key for every 4 tokens, 20 an entry for every 128, and all the last 128 tokens.
     let kv_bytes =
         21 * (1_048_576 / 4) * (ENTRY + INDEX_KEY) + 20 * (1_048_576 / 128) * ENTRY + 43 * 128 * ENTRY;
@@ -90,6 +95,7 @@ pub(super) fn glm_5_2() -> Family {
         "indexer_types": indexers, "layer_types": vec!["deepseek_sparse_attention"; 78], "max_position_embeddings": 1_048_576,
         "rope_scaling": null, "rope_parameters": {"rope_type": "default", "rope_theta": 8_000_000}, "vocab_size": 154_880,
     }));
+
     Family::new("GLM", "zai-org/GLM-5.2-FP8", &config)
         .byte_level(GLM)
         .template_file()
@@ -105,6 +111,7 @@ fn kimi_k2() -> Family {
         "rope_scaling": {"type": "yarn", "factor": 32.0, "original_max_position_embeddings": 4096},
         "n_routed_experts": 384, "num_nextn_predict_layers": 0, "vocab_size": 163_840,
     }));
+
     Family::new("Kimi", "moonshotai/Kimi-K2-Instruct", &config)
         .tiktoken()
         .template_file()

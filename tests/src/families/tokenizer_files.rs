@@ -62,6 +62,7 @@ impl Family {
         let steps: Vec<Value> = tokenizer.patterns.iter().map(split).chain([bytes.clone()]).collect();
         let with_start =
             json!({"type": "Sequence", "processors": [bytes, start_processor(tokenizer.special[0])]});
+
         let tokens =
             byte_alphabet().map(String::from).chain(["ab", "abc", "abcd", "abcde"].map(String::from));
         let merges = json!([["a", "b"], ["ab", "c"], ["abc", "d"], ["abcd", "e"]]);

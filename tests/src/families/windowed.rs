@@ -21,6 +21,7 @@ fn llama_4() -> Family {
         },
         "vision_config": {"num_hidden_layers": 34, "hidden_size": 1408, "image_size": 336},
     });
+
     Family::new("Llama 4", "meta-llama/Llama-4-Scout-17B-16E-Instruct", &config)
         .gated()
         .byte_level(ByteLevel::new(&[GPT_4O], ["<|begin_of_text|>", "<|eot|>"]).adding_start())
@@ -38,6 +39,7 @@ fn gpt_oss() -> Family {
         "rope_scaling": {"rope_type": "yarn", "factor": 32.0, "original_max_position_embeddings": 4096, "truncate": false},
         "quantization_config": {"quant_method": "mxfp4"}, "num_local_experts": 32, "vocab_size": 201_088,
     });
+
     Family::new("gpt-oss", "openai/gpt-oss-20b", &config)
         .byte_level(ByteLevel::new(&[GPT_4O], ["<|startoftext|>", "<|return|>"]))
         .template_file()
@@ -62,6 +64,7 @@ fn gemma_3() -> Family {
         },
         "vision_config": {"model_type": "siglip_vision_model", "num_hidden_layers": 27, "image_size": 896},
     });
+
     Family::new("Gemma 3", "google/gemma-3-4b-it", &config)
         .gated()
         .byte_fallback(["<bos>", "<end_of_turn>"])
@@ -84,6 +87,7 @@ fn gemma_4() -> Family {
         },
         "vision_config": {"model_type": "gemma4_vision", "num_hidden_layers": 27, "patch_size": 16},
     });
+
     Family::new("Gemma 4", "google/gemma-4-31B-it", &config)
         .byte_fallback(["<bos>", "<turn|>"])
         .template_file()

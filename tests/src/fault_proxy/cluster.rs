@@ -23,6 +23,7 @@ impl FaultProxy {
     pub fn between(cluster: &TestCluster, change: impl Fn(&mut Table)) -> Result<Self> {
         let proxy = Self::start()?;
         let mut addresses = BTreeMap::new();
+
         // The coordinators are the first, so nodes find their new addresses.
         let processes = cluster.record()?.processes;
         for process in &processes {
@@ -32,12 +33,15 @@ impl FaultProxy {
             change(&mut config);
             fs::write(&path, toml::to_string(&config)?)?;
         }
+
         let (coordinators, nodes) =
             processes.iter().partition::<Vec<_>, _>(|process| process.role == "coordinator");
+
         // A majority has to know the address of each one.
         for coordinator in coordinators {
             restart(cluster, &[coordinator], &addresses)?;
         }
+
         restart(cluster, &nodes, &addresses)?;
         Ok(proxy)
     }
@@ -58,10 +62,12 @@ impl FaultProxy {
                 target = *pick_free_ports(&Env::real(), 1)?.first().context("a free port")?;
                 port.insert("listen".to_owned(), target.to_string().into());
             }
+
             let address = self.open_port(process, target)?.to_string();
             port.insert("advertise".to_owned(), address.clone().into());
             addresses.insert(listen, address);
         }
+
         for coordinator in
             config.get_mut("coordinators").and_then(toml::Value::as_array_mut).into_iter().flatten()
         {
@@ -69,6 +75,7 @@ impl FaultProxy {
                 coordinator.as_str().and_then(|known| addresses.get(known)).context("a coordinator")?;
             *coordinator = address.clone().into();
         }
+
         Ok(())
     }
 }

@@ -51,14 +51,17 @@ impl Link {
 /// Connects a caller to its target, and passes on what they send until the connection ends.
 pub(super) async fn relay(mut caller: TcpStream, target: SocketAddr, there: Link) {
     let back = there.back();
+
     // The handshake of TCP needs both links, and a round trip.
     there.wait_for(|fault| !fault.cuts()).await;
     back.wait_for(|fault| !fault.cuts()).await;
     sleep(there.delay() + back.delay()).await;
+
     let Ok(mut target) = TcpStream::connect(target).await else {
         let _ = caller.set_zero_linger();
         return;
     };
+
     let _ = (caller.set_nodelay(true), target.set_nodelay(true));
     let is_reset = {
         let (from_caller, to_caller) = caller.split();
@@ -69,6 +72,7 @@ pub(super) async fn relay(mut caller: TcpStream, target: SocketAddr, there: Link
             () = back.wait_for(|fault| fault == LinkFault::Reset) => true,
         }
     };
+
     if is_reset {
         let _ = (caller.set_zero_linger(), target.set_zero_linger());
     }
@@ -91,6 +95,7 @@ async fn read(mut from: ReadHalf<'_>, sent: mpsc::Sender<(Instant, Vec<u8>)>, li
             return;
         }
     }
+
     if is_broken || link.fault() == LinkFault::Lose {
         // The end is lost as well.
         std::future::pending::<()>().await;
@@ -106,6 +111,7 @@ async fn write(mut to: WriteHalf<'_>, mut in_flight: mpsc::Receiver<(Instant, Ve
             return;
         }
     }
+
     link.wait_for(|fault| fault != LinkFault::Hold).await;
     let _ = to.shutdown().await;
 }

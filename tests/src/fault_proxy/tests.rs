@@ -23,6 +23,7 @@ async fn echo() -> (FaultProxy, SocketAddr) {
             });
         }
     });
+
     let address = proxy.open_port("echo", target).expect("a port");
     (proxy, address)
 }
@@ -38,14 +39,17 @@ async fn bytes_pass_late_in_order_or_at_once() {
     let (proxy, address) = echo().await;
     let mut connection = TcpStream::connect(address).await.expect("a connection");
     assert_eq!(call(&mut connection, 1).await.ok(), Some(1));
+
     proxy.set_faults(|from, _| match from {
         CLIENT => LinkFault::Delay { time: DELAY, jitter: DELAY },
         _ => LinkFault::None,
     });
+
     let began = Instant::now();
     for byte in 0..20 {
         connection.write_u8(byte).await.expect("a write");
     }
+
     let mut bytes = [0; 20];
     connection.read_exact(&mut bytes).await.expect("the same bytes");
     assert!(bytes.is_sorted() && began.elapsed() >= DELAY, "{bytes:?} after {:?}", began.elapsed());
@@ -58,10 +62,13 @@ async fn held_bytes_arrive_after_the_fault_and_lost_ones_never() {
         proxy.heal();
         let mut connection = TcpStream::connect(address).await.expect("a connection");
         assert_eq!(call(&mut connection, 1).await.ok(), Some(1));
+
         proxy.isolate("echo", fault);
         assert!(timeout(SOON, call(&mut connection, 2)).await.is_err(), "{fault:?} lets a byte through");
+
         let mut during = TcpStream::connect(address).await.expect("a connection");
         assert!(timeout(SOON, call(&mut during, 3)).await.is_err(), "{fault:?} lets a connection through");
+
         proxy.heal();
         assert_eq!(during.read_u8().await.ok(), Some(3), "a new connection opens after the fault");
         assert_eq!(timeout(SOON, connection.read_u8()).await.is_ok(), arrives, "{fault:?}");
@@ -73,9 +80,11 @@ async fn a_reset_ends_an_idle_connection() {
     let (proxy, address) = echo().await;
     let mut connection = TcpStream::connect(address).await.expect("a connection");
     assert_eq!(call(&mut connection, 1).await.ok(), Some(1));
+
     proxy.isolate("other", LinkFault::Reset);
     sleep(DELAY).await;
     assert_eq!(call(&mut connection, 2).await.ok(), Some(2), "another process is isolated");
+
     proxy.isolate("echo", LinkFault::Reset);
     let error = connection.read_u8().await.map_err(|error| error.kind());
     assert_eq!(error, Err(std::io::ErrorKind::ConnectionReset));

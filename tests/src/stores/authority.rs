@@ -19,6 +19,7 @@ pub fn issue_certificate(folder: &Path, names: Option<&str>) -> Result<()> {
         openssl.args(["req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes"]);
         stdout_of(openssl.args(arguments.split_whitespace()).current_dir(folder).output()?).map(drop)
     };
+
     request("-subj /CN=authority -keyout ca.key -out ca.crt")?;
     let names = names.map(|names| format!("-addext subjectAltName={names}")).unwrap_or_default();
     request(&format!(

@@ -26,6 +26,7 @@ impl TestPooler {
         let port = free_port()?;
         let folder = database.folder();
         std::fs::write(folder.join("users"), format!("\"helixflow\" \"{PASSWORD}\"\n"))?;
+
         let settings = format!(
             "[databases]\nhelixflow = host=127.0.0.1 port={}\n[pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = {port}\n\
              unix_socket_dir =\nauth_type = scram-sha-256\nauth_file = users\npool_mode = transaction\nserver_round_robin = 1\n\
@@ -33,11 +34,13 @@ impl TestPooler {
             database.port
         );
         std::fs::write(folder.join("pgbouncer.ini"), settings)?;
+
         let mut server = TestDatabase::command("pgbouncer")?;
         let server =
             TestProcess::start(server.arg("pgbouncer.ini").current_dir(folder).stderr(Stdio::null()))?;
         let pooler =
             Self { _server: server, url: format!("postgres://helixflow@127.0.0.1:{port}/helixflow") };
+
         let count = "SELECT count(*) FROM pg_stat_activity, pg_sleep(0.3) WHERE usename = 'helixflow'";
         wait_until("a full pool", || {
             TestDatabase::psql(&pooler.url, count).is_ok_and(|count| count == POOL_SIZE.to_string())

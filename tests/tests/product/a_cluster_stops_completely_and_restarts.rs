@@ -94,6 +94,7 @@ fn other_options_are_refused(dir: &TempDir) -> Result<()> {
 /// Returns the default model's file with another context length.
 fn model_with_context(tokens: u32) -> Result<Vec<u8>> {
     const KEY: &[u8] = b"llama.context_length";
+
     let mut bytes = RealDisk.read(&model_file()?)?;
     let key = bytes.windows(KEY.len()).position(|found| found == KEY).context("the model's context")?;
     // The key is followed by its type, then by its value.
@@ -141,6 +142,7 @@ fn the_printed_commands_work_from_any_folder_also_with_several_models() -> Resul
     let folder = tempfile::tempdir()?;
     let other = folder.path().join("a second model.gguf");
     RealDisk.write_durably(&other, &model_with_context(4096)?)?;
+
     let other = other.to_str().context("the temporary path is not UTF-8")?;
     let first = model_file()?;
     let first = first.to_str().context("the model's path is not UTF-8")?;
@@ -148,6 +150,7 @@ fn the_printed_commands_work_from_any_folder_also_with_several_models() -> Resul
     let cluster = TestCluster::start_in(tempfile::tempdir()?, &options, &[])?;
     let cluster = TestCluster::start_in(cluster.stop()?.1, &["--model", other], &[])?;
     cluster.wait_for("the printed commands", |cluster| cluster.output().contains("Ctrl-C stops"))?;
+
     let output = cluster.output();
     for (command, options, expected) in [
         (" chat ", "--max-tokens 16", "blue"),
@@ -163,5 +166,6 @@ fn the_printed_commands_work_from_any_folder_also_with_several_models() -> Resul
         let text = stdout_of(ran)?;
         assert!(text.contains(expected), "{line}: {text}");
     }
+
     Ok(())
 }

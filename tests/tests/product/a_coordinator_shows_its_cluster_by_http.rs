@@ -32,7 +32,9 @@ fn the_page_and_its_files_may_load_and_run_nothing_else() -> Result<()> {
             "{path}: {head}"
         );
         assert!(head.contains("x-content-type-options: nosniff"), "{path}: {head}");
+
         checked.push(path);
+
         // The files that this one names.
         let quoted = body.split('"').filter(|text| text.starts_with("/page/") || text.starts_with("./"));
         let named = quoted.map(|text| text.replacen("./", "/page/", 1));
@@ -40,17 +42,21 @@ fn the_page_and_its_files_may_load_and_run_nothing_else() -> Result<()> {
             named.filter(|path| !checked.contains(path) && !waiting.contains(path)).collect();
         waiting.extend(new);
     }
+
     checked.sort();
     checked.dedup();
     assert_eq!(checked.len(), 20, "{checked:?}");
+
     Ok(())
 }
 
 #[test]
 fn only_pages_of_an_allowed_origin_may_call_from_a_browser() -> Result<()> {
     const PAGE: &str = "http://localhost:5173";
+
     const PREFLIGHT: &str =
         "Access-Control-Request-Method: POST\r\nAccess-Control-Request-Headers: authorization\r\n";
+
     let cluster =
         TestCluster::start_tiny(&["--coordinators=1", "--nodes=1", "--allow-origin=http://localhost:5173/"])?;
     let allowing = cluster.process("coordinator-1")?.api.context("no HTTP API")?;
@@ -58,6 +64,7 @@ fn only_pages_of_an_allowed_origin_may_call_from_a_browser() -> Result<()> {
         let request = format!("{method} /v1/models HTTP/1.0\r\nOrigin: {origin}\r\n{rest}\r\n");
         anyhow::Ok(exchange(address, &request)?.0)
     };
+
     // The host name `a.example` is refused before any route: a preflight must pass, and a page must be able to read the refusal.
     for (method, rest, status, header) in [
         (
@@ -72,6 +79,7 @@ fn only_pages_of_an_allowed_origin_may_call_from_a_browser() -> Result<()> {
         let allowed = head(&allowing, method, PAGE, &rest)?;
         let expected = [status, header, &format!("access-control-allow-origin: {PAGE}")];
         assert!(expected.iter().all(|part| allowed.contains(part)), "{allowed}");
+
         for refused in [
             head(&allowing, method, "http://localhost:5174", &rest)?,
             head(&address()?, method, PAGE, &rest)?,
@@ -79,6 +87,7 @@ fn only_pages_of_an_allowed_origin_may_call_from_a_browser() -> Result<()> {
             assert!(!refused.contains("access-control-allow-origin"), "{refused}");
         }
     }
+
     Ok(())
 }
 
@@ -95,16 +104,20 @@ fn keys(value: &Value) -> Value {
 fn the_status_is_that_of_the_command() -> Result<()> {
     let (code, body) = get(&address()?, "/v1/status")?;
     assert_eq!(code, 200, "{body}");
+
     let mut shown: Value = serde_json::from_str(&body)?;
     let mut printed: Value = READ_ONLY_CLUSTER.get()?.status()?;
+
     // The free disk space changes between two readings.
     for status in [&mut shown, &mut printed] {
         assert!(status["coordinators"][0]["disk_free_bytes"].take().is_u64());
     }
     assert_eq!(keys(&shown), keys(&printed));
+
     for member in ["cluster", "leader", "coordinators", "regions", "models"] {
         assert_eq!(shown[member], printed[member]);
     }
+
     Ok(())
 }
 
@@ -112,10 +125,12 @@ fn the_status_is_that_of_the_command() -> Result<()> {
 async fn code(env: &Env, path: &str, key: &str) -> Result<u16> {
     let mut channel = dial(&env.network, &address()?, &ChannelOptions::default())?;
     poll_fn(|context| GrpcService::poll_ready(&mut channel, context)).await?;
+
     let mut request = Request::get(path);
     if !key.is_empty() {
         request = request.header("authorization", format!("Bearer {key}"));
     }
+
     let answer = GrpcService::call(&mut channel, request.body(tonic::body::Body::empty())?);
     Ok(answer.await?.status().as_u16())
 }
@@ -136,6 +151,7 @@ async fn only_operators_get_the_status_and_everybody_the_page() -> Result<()> {
             assert_eq!(code(env, path, key).await?, expected, "{who} gets {path}");
         }
     }
+
     Ok(())
 }
 

@@ -49,6 +49,7 @@ async fn generate_one(client: &Client) -> Result<u64> {
     let mut stream = client.generate(request).await?;
     let Some(Event::Start(start)) = stream.next().await? else { bail!("the first event is not the start") };
     while stream.next().await?.is_some() {}
+
     Ok(start.replica)
 }
 
@@ -96,11 +97,14 @@ async fn send_until(
                 count.consecutive = 0;
                 last_mismatch = last_mismatch.max(Some(began));
             }
+
             if is_enough(count) {
                 break;
             }
+
             running.push(send());
         }
+
         Ok(last_mismatch)
     };
     tokio::time::timeout(TIMEOUT, sending).await.context("the routing of requests did not change in time")?
@@ -130,14 +134,17 @@ async fn a_critical_gpu_gets_no_request_until_it_is_cool_again() -> Result<()> {
     let client = Client::new(&Env::real(), &cluster.endpoints()?, ClientOptions::default())?;
     let status = cluster.status()?;
     let mut reactions = Vec::new();
+
     for node in 1..nodes {
         let heated = replica_of(&status, node)?;
         let remaining = nodes + 1 - node;
         let concurrency = CLIENTS_PER_NODE * remaining;
         let is_used = |count: MatchCount| count.total >= CONSECUTIVE_REQUESTS;
         send_until(&client, concurrency, |replica| replica == heated, is_used).await?;
+
         let heated_at = Instant::now();
         set_faults(&http_of(&cluster, &status, node)?, "\"lying:80\"")?;
+
         let is_avoided = |count: MatchCount| count.consecutive >= CONSECUTIVE_REQUESTS * remaining;
         let last = send_until(&client, concurrency, |replica| replica != heated, is_avoided).await?;
         reactions.push(last.map_or(Duration::ZERO, |last| last.saturating_duration_since(heated_at)));
@@ -145,6 +152,7 @@ async fn a_critical_gpu_gets_no_request_until_it_is_cool_again() -> Result<()> {
             cluster.status().is_ok_and(|status| status["nodes"][node - 1]["boards"][0]["band"] == "critical")
         })?;
     }
+
     print_reactions(&reactions);
     let heated = replica_of(&status, 1)?;
     set_faults(&http_of(&cluster, &status, 1)?, "")?;

@@ -63,6 +63,7 @@ async fn answer(endpoint: &str, max_tokens: u32) -> Result<(u64, u64, usize)> {
         sampling: Some(sampling),
         ..Default::default()
     };
+
     let mut stream = client.generate(request).await?;
     let mut replica = None;
     let mut tokens = 0;
@@ -73,6 +74,7 @@ async fn answer(endpoint: &str, max_tokens: u32) -> Result<(u64, u64, usize)> {
             _ => {}
         }
     }
+
     let (replica, generation) = replica.context("a start")?;
     Ok((replica, generation, tokens))
 }

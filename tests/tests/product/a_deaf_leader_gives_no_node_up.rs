@@ -50,6 +50,7 @@ async fn a_leader_believes_what_others_hear_from_silent_nodes() -> Result<()> {
                 if is_lost { LinkFault::Lose } else { LinkFault::None }
             });
         }
+
         deaf.get().is_some_and(|deaf| {
             let log = cluster.data_dir().join(format!("logs/coordinator-{deaf}.log"));
             let log = RealDisk.read(&log).unwrap_or_default();

@@ -32,11 +32,13 @@ fn a_disconnected_client_frees_its_sequence() -> Result<()> {
     let cluster = TestCluster::start(&["--coordinators", "1", "--nodes", "1"])?;
     a_dropped_stream_is_freed(&cluster)?;
     a_killed_client_is_freed(&cluster)?;
+
     let tokens = streamed_tokens(&cluster)?;
     assert!(
         tokens > 0.0 && tokens < f64::from(MAX_TOKENS),
         "{tokens} tokens were streamed: one stream ran to its end"
     );
+
     Ok(())
 }
 
@@ -51,11 +53,14 @@ fn a_dropped_stream_is_freed(cluster: &TestCluster) -> Result<()> {
             ..Default::default()
         };
         let mut stream = client.generate(request).await?;
+
         for _ in 0..4 {
             stream.next().await?.context("the stream ended early")?;
         }
+
         anyhow::Ok(stream)
     })?;
+
     cluster.wait_for("the sequence to be active", |c| active(c) == Some(1))?;
     drop(stream);
     cluster.wait_for("the sequence to be freed", |c| active(c) == Some(0))
@@ -76,6 +81,7 @@ fn a_killed_client_is_freed(cluster: &TestCluster) -> Result<()> {
         .stdin(Stdio::null())
         .stdout(Stdio::null())
         .spawn()?;
+
     let started = cluster.wait_for("the sequence to be active", |c| active(c) == Some(1));
     client.kill()?;
     client.wait()?;

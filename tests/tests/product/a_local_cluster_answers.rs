@@ -36,10 +36,12 @@ async fn tokens_are_streamed_with_their_positions() -> Result<()> {
         sampling: Some(sampling),
         ..Default::default()
     };
+
     let mut stream = client.generate(request).await?;
     let Some(Event::Start(start)) = stream.next().await? else { panic!("the first event is not the start") };
     assert_eq!((start.model.as_str(), start.model_version.as_str()), (MODEL, "1"));
     assert!(!start.stream_id.is_empty() && !start.request_id.is_empty() && start.prompt_hash.len() == 32);
+
     let mut tokens = 0;
     let mut bytes = 0;
     let mut chunks = 0;
@@ -50,8 +52,10 @@ async fn tokens_are_streamed_with_their_positions() -> Result<()> {
         bytes += chunk.text.len() as u64;
         chunks += 1;
     }
+
     assert_eq!(tokens, 12);
     assert!(chunks > 6, "{tokens} tokens came in {chunks} messages");
+
     Ok(())
 }
 
@@ -72,6 +76,7 @@ fn a_request_can_be_explained_at_any_coordinator() -> Result<()> {
         assert!(steps.contains(" is picked, version 1; expected times: replica-"), "{steps}");
         assert!(steps.contains("the answer is complete after ") && !steps.contains("animal"), "{steps}");
     }
+
     check_refusal(
         &run(&["explain", "r-0", "--endpoint", &endpoints[0]])?,
         1,
@@ -83,6 +88,7 @@ fn a_request_can_be_explained_at_any_coordinator() -> Result<()> {
 fn the_same_seed_gives_the_same_tokens_through_every_coordinator() -> Result<()> {
     let endpoints = CLUSTER.get()?.endpoints()?;
     ensure!(endpoints.len() == 3, "three coordinators answer: {endpoints:?}");
+
     let answers = endpoints.iter().map(|endpoint| generated(endpoint, "7")).collect::<Result<Vec<_>>>()?;
     let first = &answers[0];
     for answer in &answers {
@@ -91,17 +97,20 @@ fn the_same_seed_gives_the_same_tokens_through_every_coordinator() -> Result<()>
             (&answer["seed"], &answer["model"], &answer["version"]),
             (&json!(7), &json!(MODEL), &json!("1"))
         );
+
         let tokens = answer["choices"][0]["tokens"].as_array().map_or(0, Vec::len);
         let reason = if tokens == 16 { "length" } else { "end_of_sequence" };
         assert_eq!(answer["choices"][0]["finish_reason"], reason, "after {tokens} tokens");
         assert_eq!(answer["usage"]["generated_tokens"], tokens);
         assert!(answer["usage"]["prompt_tokens"].as_u64() > Some(0) && answer["replica"].as_u64() > Some(0));
     }
+
     let other = generated(&endpoints[0], "8")?;
     assert_ne!(
         other["choices"][0]["tokens"], first["choices"][0]["tokens"],
         "another seed gives other tokens"
     );
+
     Ok(())
 }
 
@@ -111,6 +120,7 @@ fn chat_answers_one_question_and_generate_says_that_it_does_not() -> Result<()> 
     let question = "What color is the sky?";
     let text = stdout_of(cluster.run(&["chat", question, "--max-tokens", "24"])?)?;
     assert!(text.contains("blue"), "{text}");
+
     let piped =
         cluster.run_with_input(&["chat", "-", "--json", "--max-tokens", "24"], &format!("{question}\n"))?;
     let answer: Value = serde_json::from_str(&stdout_of(piped)?)?;
@@ -118,10 +128,12 @@ fn chat_answers_one_question_and_generate_says_that_it_does_not() -> Result<()> 
         answer["choices"][0]["text"].as_str().is_some_and(|piped| piped.trim() == text.trim()),
         "{answer}"
     );
+
     // The model ends the text right after a question.
     let continued = cluster.run(&["generate", "What is the capital of France?"])?;
     assert!(stderr_of(&continued).contains("helixflow chat"), "{continued:?}");
     assert_eq!(stdout_of(continued)?.trim(), "");
+
     Ok(())
 }
 
@@ -134,6 +146,7 @@ fn the_environment_or_a_file_names_the_cluster_for_commands_without_options() ->
     let config = folder.path().join("helixflow/config.toml");
     RealDisk.create_dir_all(&folder.path().join("helixflow"))?;
     RealDisk.write_durably(&config, format!("endpoint = {endpoints:?}\r\n").as_bytes())?;
+
     let home = text(folder.path())?;
     for variable in [("HELIXFLOW_ENDPOINT", endpoints.as_str()), ("XDG_CONFIG_HOME", home.as_str())] {
         stdout_of(run_with(&["status"], "", &[variable])?).with_context(|| variable.0)?;
@@ -141,6 +154,7 @@ fn the_environment_or_a_file_names_the_cluster_for_commands_without_options() ->
         let elsewhere = run_with(&["status", "--data-dir", &home], "", &[variable])?;
         check_refusal(&elsewhere, 1, &["no local cluster runs"])?;
     }
+
     RealDisk.write_durably(&config, b"endpoint = \"http://host:1\"")?;
     let refused = run_with(&["status"], "", &[("XDG_CONFIG_HOME", home.as_str())])?;
     check_refusal(&refused, 1, &[&text(&config)?, "remove the scheme"])
@@ -174,6 +188,7 @@ fn status_lists_all_processes_and_the_kind_of_their_gpus() -> Result<()> {
     assert_eq!((coordinators.len(), nodes.len(), models.len()), (3, 3, 1));
     assert_eq!(coordinators.iter().filter(|c| c["role"] == "leader").count(), 1);
     assert!(status["leader"].as_u64() > Some(0));
+
     for node in &nodes {
         assert_eq!(node["health"], "live");
         let gpu = &node["boards"][0];
@@ -181,13 +196,16 @@ fn status_lists_all_processes_and_the_kind_of_their_gpus() -> Result<()> {
         let replica = &node["replicas"][0];
         assert_eq!((&replica["model"], &replica["phase"]), (&json!(MODEL), &json!("ready")), "{node}");
     }
+
     assert_eq!(models[0]["replicas"].as_array().map(Vec::len), Some(3));
+
     let reasons = models[0]["replicas"].as_array().into_iter().flatten().map(|replica| &replica["reason"]);
     assert!(
         reasons.into_iter().all(|reason| reason.as_str().is_some_and(|text| !text.is_empty())),
         "{models:?}"
     );
     assert_eq!((&status["violations"], &status["shortfalls"]), (&json!([]), &json!([])));
+
     Ok(())
 }
 
@@ -211,11 +229,13 @@ fn the_record_of_the_cluster_names_processes_that_run() -> Result<()> {
     let record = CLUSTER.get()?.record()?;
     let ids: Vec<&str> = record.processes.iter().map(|process| process.id.as_str()).collect();
     assert_eq!(ids, ["coordinator-1", "coordinator-2", "coordinator-3", "node-1", "node-2", "node-3"]);
+
     for process in &record.processes {
         assert_eq!(process.id.split_once('-').map(|(role, _)| role), Some(process.role.as_str()));
         assert_eq!(process.region, "local");
         assert!(is_alive(process.pid), "{} runs", process.id);
     }
+
     assert_eq!(CLUSTER.get()?.status()?["cluster"], json!(record.cluster));
     Ok(())
 }
@@ -226,6 +246,7 @@ fn node_inspect_shows_every_actor_and_its_activity() -> Result<()> {
     let inspected = cluster.json(&["node", "inspect", "--json"])?;
     let nodes = inspected["nodes"].as_array().context("a list of nodes")?;
     assert_eq!(nodes.iter().map(|node| &node["name"]).collect::<Vec<_>>(), ["node-1", "node-2", "node-3"]);
+
     for node in nodes {
         let children = node["actors"]["children"].as_array().context("a list of actors")?;
         for kind in ["board", "telemetry", "link", "membership", "shard"] {
@@ -237,8 +258,10 @@ fn node_inspect_shows_every_actor_and_its_activity() -> Result<()> {
             );
         }
     }
+
     let table = stdout_of(cluster.run(&["node", "inspect"])?)?;
     assert!(table.contains("├─ board") && table.contains("└─ shard"), "{table}");
+
     Ok(())
 }
 
@@ -248,12 +271,15 @@ fn every_process_serves_probes_and_metrics() -> Result<()> {
         let address = process.http.with_context(|| format!("{} has an HTTP port", process.id))?;
         assert_eq!(http::get(&address, "/healthz")?, (200, "ok\n".to_owned()), "{}", process.id);
         assert_eq!(http::get(&address, "/readyz")?, (200, "ok\n".to_owned()), "{}", process.id);
+
         let (code, metrics) = http::get(&address, "/metrics")?;
         assert_eq!(code, 200);
+
         let prefix = if process.role == "coordinator" { "helixflow_raft_term" } else { "helixflow_" };
         assert!(metrics.lines().any(|line| line.starts_with(prefix)), "{}:\n{metrics}", process.id);
         assert_eq!(http::get(&address, "/nowhere")?.0, 404);
     }
+
     Ok(())
 }
 

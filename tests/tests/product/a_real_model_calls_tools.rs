@@ -18,10 +18,12 @@ pub(crate) fn can_download(model: &str) -> Result<bool> {
     let output = Command::new("python3")
         .args(["-c", fetch, &format!("{hub}/{model}/resolve/main/config.json")])
         .output()?;
+
     if !output.status.success() {
         let error = String::from_utf8_lossy(&output.stderr);
         println!("SKIPPED: {model} cannot be downloaded: {}", error.lines().last().unwrap_or_default());
     }
+
     Ok(output.status.success())
 }
 
@@ -35,11 +37,13 @@ fn granite_completes_a_tool_loop_in_each_api_and_makes_two_required_calls() -> R
         "--model",
         MODEL,
     ])?;
+
     let [listed, deferred, found] = tokens_of_a_hundred_tools(&cluster)?;
     println!(
         "prompt tokens with 100 tools: {listed} listed, {deferred} deferred, {found} after a search for one"
     );
     assert!(deferred < found && found * 10 < listed);
+
     check_tool_loops(&cluster)
 }
 
@@ -50,6 +54,7 @@ fn tokens_of_a_hundred_tools(cluster: &TestCluster) -> Result<[u64; 3]> {
         { "role": "assistant", "content": [{ "type": "tool_use", "id": "1", "name": "port_0", "input": {} }] },
         { "role": "user", "content": [{ "type": "tool_result", "tool_use_id": "1", "content": [{ "type": "tool_reference", "tool_name": "port_7" }] }] },
     ]);
+
     let count = |is_deferred: bool, messages: &Value| {
         let schema = json!({ "type": "object", "properties": { "day": { "type": "integer", "description": "The day of the month." } } });
         let tool = |number| {
@@ -57,6 +62,7 @@ fn tokens_of_a_hundred_tools(cluster: &TestCluster) -> Result<[u64; 3]> {
             let text = format!("Returns the tides of port {number}.");
             json!({ "name": name, "description": text, "input_schema": schema, "defer_loading": is_deferred && number > 0 })
         };
+
         let request =
             json!({ "model": MODEL, "messages": messages, "tools": Value::from_iter((0..=100).map(tool)) });
         let (_, body) = http::post_json(&address, "/v1/messages/count_tokens", &request.to_string())?;
@@ -74,8 +80,10 @@ pub(crate) fn check_tool_loops(cluster: &TestCluster) -> Result<()> {
         assert_eq!(calls, json!([["get_weather", { "city": "Oslo" }]]), "{api}");
         assert!(answer.contains("17"), "{api}: {answer}");
     }
+
     let calls = weather_calls(cluster, "Oslo and in Rome", &json!({ "type": "string" }), &json!("required"))?;
     assert_eq!(calls, [r#"{"city":"Oslo"}"#, r#"{"city":"Rome"}"#]);
+
     Ok(())
 }
 
@@ -93,6 +101,7 @@ pub(crate) fn weather_calls(
         "model": MODEL, "messages": [{ "role": "user", "content": format!("What is the weather in {places}?") }],
         "tools": [{ "type": "function", "function": function }], "tool_choice": choice, "temperature": 0, "max_tokens": 100,
     });
+
     let answer: Value = serde_json::from_str(
         &http::post_json_within(TIMEOUT, &address, "/v1/chat/completions", &request.to_string())?.1,
     )?;

@@ -92,6 +92,7 @@ async fn statuses(target: &Target) -> Result<BTreeMap<String, Snapshot>> {
             target.status(&endpoint).await.with_context(|| format!("requesting the status of {endpoint}"))?;
         views.insert(endpoint, view);
     }
+
     Ok(views)
 }
 

@@ -52,6 +52,7 @@ pub(crate) fn test_model(cluster: &TestCluster, arguments: &[&str]) -> Result<BT
         "{}",
         stderr_of(&output)
     );
+
     let text = |row: &Value, key: &str| row[key].as_str().unwrap_or_default().to_owned();
     Ok(rows
         .iter()
@@ -97,6 +98,7 @@ impl Team {
             "--enable-prompt-tokens-details"
         ]);
         fs::write(folder.path().join("m.gguf"), byte_model::with_context(TEMPLATE, CONTEXT).to_bytes())?;
+
         let team = Self {
             groups: Groups::start_real(
                 nodes,
@@ -104,11 +106,13 @@ impl Team {
             )?,
             folder,
         };
+
         let planned: Value = serde_json::from_str(&stdout_of(team.apply(
             CONTEXT,
             keys.clone(),
             &["--dry-run", "--json"],
         )?)?)?;
+
         let estimate = planned["deployments"][0]["estimates"][0]["kv_tokens"]
             .as_u64()
             .with_context(|| planned.to_string())?;
@@ -141,6 +145,7 @@ impl Team {
             self.file("faults"),
             faults.iter().map(|(fault, ..)| *fault).collect::<Vec<_>>().join(" "),
         )?;
+
         let checks = test_model(&self.groups.cluster, &["m", "--timeout=10"])?;
         let mut expected: Vec<_> = faults.iter().map(|(_, check, _)| *check).collect();
         expected.sort_unstable();
@@ -149,6 +154,7 @@ impl Team {
             (expected, vec![]),
             "{checks:#?}"
         );
+
         for (_, check, finding) in faults {
             assert!(
                 checks
@@ -158,6 +164,7 @@ impl Team {
                 "{checks:#?}"
             );
         }
+
         Ok(fs::write(self.file("faults"), "")?)
     }
 
@@ -180,12 +187,15 @@ impl Team {
         let cluster = &self.groups.cluster;
         let key = self.text(&["key", "create", "acme"])?.trim().to_owned();
         self.ask(&key, &format!("planted prompt with {key}"))?;
+
         let log = self.text(&["logs", "m"])?;
         assert!(log.contains("planted prompt") && log.contains(&key), "{log}");
+
         let engine_key = fs::read_dir(self.folder.path())?
             .flatten()
             .find_map(|file| Some(file.file_name().to_str()?.strip_prefix("key-")?.to_owned()));
         let secrets = [key.as_str(), HUB_TOKEN, &engine_key.context("the engine's key")?];
+
         let bundle = self.bundle(&[])?;
         let full = self.bundle(&["--full-logs"])?;
         assert!(secrets.iter().all(|secret| !bundle.contains(secret) && !full.contains(secret)), "{full}");
@@ -195,6 +205,7 @@ impl Team {
                 && full.contains("warning: the engine logs"),
             "{bundle}"
         );
+
         for file in [
             "versions.json",
             "gpus.json",
@@ -207,15 +218,18 @@ impl Team {
         ] {
             assert!(bundle.matches(file).count() >= 2, "{file} is not both listed and included: {bundle}");
         }
+
         assert!(
             ["Starting with", "HF_TOKEN = \"[redacted]\"", "\"kernel\"", "`tool_call_parser`"]
                 .iter()
                 .all(|text| bundle.contains(text)),
             "{bundle}"
         );
+
         cluster.hold_restarts(true)?;
         cluster.kill("node-1")?;
         assert!(self.bundle(&[])?.contains("not included: node-1: "));
+
         Ok(())
     }
 }
@@ -225,9 +239,11 @@ fn the_faults_of_a_model_are_named_and_their_bundle_has_no_secrets() -> Result<(
     let team = Team::start(1, json!({}))?;
     // A healthy model also misses once if the second turn goes to another replica.
     fs::write(team.file("faults"), "misses-second-turns")?;
+
     let checks = test_model(&team.groups.cluster, &["m", "--timeout=10"])?;
     assert!(checks.values().all(|text| text.starts_with("passed")), "{checks:#?}");
     assert!(checks["prefix cache"].contains("cached in turn 3"), "{checks:#?}");
+
     let quick = FAULTS[..8].iter().copied().filter(|(fault, ..)| *fault != "ignores-cancellation");
     team.check_faults(&quick.collect::<Vec<_>>())?;
     check_refusal(
@@ -235,11 +251,13 @@ fn the_faults_of_a_model_are_named_and_their_bundle_has_no_secrets() -> Result<(
         1,
         &["not served", "choose one of these: m"],
     )?;
+
     check_refusal(
         &team.groups.cluster.run(&["model", "test", "m", "--disrupt"])?,
         1,
         &["is killed", "--yes"],
     )?;
+
     team.check_bundle()
 }
 
@@ -260,6 +278,7 @@ fn each_disruption_passes_puts_its_settings_back_and_fails_for_its_fault() -> Re
     let checks = disrupt("--disrupt")?;
     assert!(checks.len() == 17 && checks.values().all(|text| text.starts_with("passed")), "{checks:#?}");
     assert!(checks["killed engine"].contains("got all") && team.text(&["audit"])?.contains("KillEngine"));
+
     for (fault, kinds, check, finding) in [
         ("no-wake", "--disrupt=sleep", "sleep and wake", "started anew"),
         ("no-sleep", "--disrupt=sleep", "sleep and wake", "stopped instead of sleeping"),
@@ -270,6 +289,7 @@ fn each_disruption_passes_puts_its_settings_back_and_fails_for_its_fault() -> Re
         assert!(checks[check].starts_with("failed") && checks[check].contains(finding), "{checks:#?}");
         assert_eq!(team.text(&["export"])?, before);
     }
+
     Ok(())
 }
 
@@ -282,11 +302,14 @@ fn a_driver_that_hangs_fails_the_clock_limit() -> Result<()> {
     for gpu in 0..2 {
         http::put_json(&address, &format!("/simulated/simulated-{gpu}"), r#"{"faults": ["blocked"]}"#)?;
     }
+
     let checks = test_model(cluster, &["m", "--yes", "--disrupt=clock"])?;
     assert_eq!(with_result(&checks, "failed"), ["clock limit"], "{checks:#?}");
     assert!(checks["clock limit"].contains("did not follow its limit"), "{checks:#?}");
+
     let budgets: Value = serde_json::from_str(&team.text(&["power", "list", "--json"])?)?;
     assert_eq!(budgets[0].get("budget_watts"), Some(&Value::Null));
+
     Ok(())
 }
 
@@ -354,20 +377,24 @@ fn steady_trace(subject: &Subject, blocks: u64, delay_ms: u64) -> Result<String>
 fn two_searches_for_agents_are_compared() -> Result<()> {
     let subject = Subject::with_stand_in(100_000)?;
     subject.deploy(0, json!({ "context": 4096 }))?;
+
     let flags = format!(
         "{} --duration 1 --warm-up 0 --first-token-limit 60000 --token-limit 60000 --first-agents 2",
         steady_trace(&subject, 2, 50)?
     );
     let report = bench(&subject, "a.json", &format!("{flags} --max-agents 3"))?;
     assert!(report["agents"] == 3 && report["levels"][0]["cached_share"].as_f64() > Some(0.9), "{report}");
+
     let mut worse = report;
     worse["agents"] = json!(1);
     worse["too_many_agents"] = json!(2);
+
     let [before, after] =
         ["a.json", "b.json"].map(|name| subject.folder.path().join(name).to_string_lossy().into_owned());
     fs::write(&after, worse.to_string())?;
     let compared = helixflow_tests::program::run(&["bench", "compare", &before, &after])?;
     assert!(compared.status.code() == Some(1) && String::from_utf8(compared.stdout)?.contains("worse"));
+
     check_refusal(
         &subject.groups.cluster.run(&["bench", "--agents", "--trace", &before])?,
         1,
@@ -380,6 +407,7 @@ fn two_searches_for_agents_are_compared() -> Result<()> {
 #[ignore = "takes minutes: make verify-model-test"]
 fn the_search_finds_the_capacity_of_the_stand_in() -> Result<()> {
     const PROMPT: u64 = 2048;
+
     for capacity in [13, 27] {
         let subject = Subject::with_stand_in(capacity * PROMPT + PROMPT / 2)?;
         let settings = subject.folder.path().join("settings.json");
@@ -388,6 +416,7 @@ fn the_search_finds_the_capacity_of_the_stand_in() -> Result<()> {
             fs::read_to_string(&settings)?.replacen('{', r#"{"prefill_tokens_per_second": 4000, "#, 1),
         )?;
         subject.deploy(0, json!({ "context": 4096 }))?;
+
         let flags = format!(
             "{} --duration 8 --warm-up 2 --first-token-limit 400",
             steady_trace(&subject, PROMPT / 512, 1000)?
@@ -397,5 +426,6 @@ fn the_search_finds_the_capacity_of_the_stand_in() -> Result<()> {
         println!("capacity {capacity}, found {found}");
         ensure!(found.abs_diff(capacity) * 100 <= capacity * 15, "{report}");
     }
+
     Ok(())
 }

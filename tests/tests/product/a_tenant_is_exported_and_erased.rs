@@ -32,12 +32,14 @@ impl Stores {
             start_cluster_with_embeddings(&["--coordinators", "3", "--nodes", "1"], &bucket.variables())?;
         let region = cluster.status()?["nodes"][0]["region"].as_str().context("a region")?.to_owned();
         let postgres = postgres_table(cluster.data_dir(), KEY, &[(&region, database.url())])?;
+
         let backups = "backups = { store = 's3://bucket', interval_s = 3 }";
         let cache = cache_settings();
         let url = redis.url();
         cluster.configure_coordinators(&format!(
             "records.postgres = {postgres}\n{backups}\nredis.urls = [{url:?}]\n{cache}"
         ))?;
+
         Ok(Self { cluster, database, bucket, redis })
     }
 
@@ -47,6 +49,7 @@ impl Stores {
             "SELECT count(*) FROM (SELECT tenant FROM helixflow.usage UNION ALL SELECT tenant FROM helixflow.audit) AS every
              WHERE helixflow.decrypt(tenant, '{KEY}') = '{name}'"
         );
+
         let mut blocks = Vec::new();
         for (path, _) in self.bucket.objects("")? {
             // One that is being written or removed is passed over.
@@ -54,6 +57,7 @@ impl Stores {
                 std::fs::read(path).and_then(|block| zstd::decode_all(&block[..])).unwrap_or_default(),
             );
         }
+
         let files = files_with(self.cluster.data_dir(), name);
         let found = [
             ("Raft", files.contains("/log/") || files.contains("/snapshot")),

@@ -34,10 +34,12 @@ impl Fleet {
             let command = json!([python, script, "{port}", folder.path(), "8", name]);
             json!({ "name": name, "dialect": name, "command": command, "models": if name == "llama-server" { vec!["gguf"] } else { Vec::new() } })
         });
+
         let file = folder.path().join("engine.toml");
         let model = write_tiny_model(folder.path())?;
         fs::write(&file, toml::to_string(&json!({ "engines": engines }))?)?;
         fs::write(folder.path().join("own-gpus"), "")?;
+
         let options = [
             "--coordinators=1",
             nodes,
@@ -46,6 +48,7 @@ impl Fleet {
             &model,
             &format!("--engine={}", file.display()),
         ];
+
         let variables = [("HF_ENDPOINT", &*hub.endpoint), ("HF_HOME", &folder.path().to_string_lossy())];
         let cluster = TestCluster::start_in(new_data_dir()?, &options, &variables)?;
         Ok(Self { cluster, folder, hub, model })
@@ -117,12 +120,14 @@ fn an_adapter_is_checked_first_loaded_on_demand_and_fails_alone() -> Result<()> 
             assert!(error.contains(" 400 ") && error.contains("unexpected target modules"), "{error}");
             assert!(!error.contains("loaded_adapters") && !error.contains("node-1/"), "{error}");
         }
+
         for answer in ["old", "new"] {
             let keys = json!({ "answer": answer, "target_modules": ["o_proj"] });
             let path = write_adapter(&fleet.folder.path().join(&own), 256, 0, &keys)?;
             stdout_of(fleet.cluster.run(&["model", "add", &path, "--name", &own, "--base", base])?)?;
             assert_eq!(fleet.ask(&own)?, answer);
         }
+
         assert_eq!(fleet.ask(base)?.len(), 30);
     }
     fleet.cluster.wait_for("the old weights to be unloaded", |_| fleet.notes("lora-") == 2)?;
@@ -151,18 +156,21 @@ fn a_replica_that_cannot_load_an_adapter_or_loses_it_costs_no_request() -> Resul
         fleet
             .apply(&json!({ "m": { "model": fleet.model, "engine": "vllm", "replicas": 2, "lora": {} } }))?,
     )?;
+
     for (name, fault) in [("o/lost", "forget-adapters"), ("o/failed", "no-adapter")] {
         stdout_of(fleet.add(name, "m", &json!({ "answer": name }))?)?;
         fs::write(fleet.folder.path().join(fault), "")?;
         assert_eq!([fleet.ask(name)?, fleet.ask(name)?], [name; 2]);
         assert_eq!(fleet.notes(fault), 0);
     }
+
     for command in ["status", "events"] {
         let shows_it = |line: &str| line.contains("o/failed") && line.contains("unexpected target modules");
         fleet.cluster.wait_for(command, |cluster| {
             cluster.run(&[command]).and_then(stdout_of).is_ok_and(|text| text.lines().any(shows_it))
         })?;
     }
+
     assert_eq!(fleet.notes("engine-"), 2, "no replica has restarted");
     Ok(())
 }
@@ -198,10 +206,12 @@ fn a_hundred_adapters_survive_a_killed_node_and_a_rollout_of_their_base() -> Res
     let name = |number: u32| format!("o/a{number}");
     let answer = |number: u32| format!("<{number}-and-{number}>");
     let mut file = base(8);
+
     for number in 0..ADAPTERS {
         fleet.hub.publish(&name(number), tiny_adapter(32, number, &json!({ "answer": answer(number) })));
         file[name(number)] = json!({ "base": "m" });
     }
+
     stdout_of(fleet.apply(&file)?)?;
     let sent = AtomicU32::new(0);
     let is_over = AtomicBool::new(false);
@@ -212,8 +222,10 @@ fn a_hundred_adapters_survive_a_killed_node_and_a_rollout_of_their_base() -> Res
             let text = fleet.ask(&name(number)).unwrap_or_else(|error| error.to_string());
             faults.extend((text != answer(number)).then_some((number, text)));
         }
+
         faults
     };
+
     let round = || {
         let goal = sent.load(Relaxed) + ADAPTERS;
         fleet.cluster.wait_for("a request for each adapter", |_| sent.load(Relaxed) >= goal)
@@ -225,6 +237,7 @@ fn a_hundred_adapters_survive_a_killed_node_and_a_rollout_of_their_base() -> Res
         stdout_of(fleet.apply(&base(16))?)?;
         round()
     };
+
     thread::scope(|scope| {
         let clients = [(); 6].map(|()| scope.spawn(client));
         let outcome = disturb();

@@ -24,11 +24,13 @@ fn an_idle_process_uses_less_than_its_limit() -> Result<()> {
     std::thread::sleep(SETTLE_TIME);
     let usage = ProcessUsage::begin(&cluster.record()?)?;
     std::thread::sleep(window());
+
     let shares = usage.shares()?;
     let limit = if is_optimised(&binary()?) { LIMIT } else { UNOPTIMISED_LIMIT };
     for (id, share) in &shares {
         println!("{id}: {:.2} % of a core over {:?}", share * 100.0, window());
     }
+
     for (id, share) in shares {
         assert!(
             share < limit,
@@ -37,5 +39,6 @@ fn an_idle_process_uses_less_than_its_limit() -> Result<()> {
             limit * 100.0
         );
     }
+
     Ok(())
 }

@@ -55,9 +55,11 @@ impl Fleet {
         let model = data_dir.path().join("bytes.gguf");
         std::fs::write(&model, byte_model::gguf_file())?;
         let engine = data_dir.path().join("engine.toml");
+
         // These tests compare whole answers.
         std::fs::write(faults.path().join("deterministic"), "")?;
         std::fs::write(&engine, configuration(faults.path(), imitated)?)?;
+
         let [model, engine] = [&model, &engine].map(|path| path.to_string_lossy().into_owned());
         let options =
             ["--coordinators", coordinators, "--nodes", nodes, "--model", &model, "--engine", &engine];
@@ -206,16 +208,19 @@ async fn a_request_that_crashes_engines_takes_neither_the_model_nor_other_stream
     let fleet = Fleet::of_size("3", "3", "vllm", &[]).await?;
     // No engine returns in time to help, as with a large model.
     std::fs::write(fleet.faults.path().join("start-s"), "600")?;
+
     let complete = |coordinator: usize, prompt: String| {
         let address = fleet
             .cluster
             .process(&format!("coordinator-{}", 1 + coordinator % 3))?
             .api
             .context("an HTTP interface")?;
+
         let request =
             json!({ "model": fleet.model, "prompt": prompt, "max_tokens": 100, "stream": prompt != "fatal" });
         http::post_json(&address, "/v1/completions", &request.to_string())
     };
+
     let is_over = AtomicBool::new(false);
     let load = |user: usize| {
         let turns = (0..).take_while(|_| !is_over.load(Relaxed));
@@ -228,20 +233,24 @@ async fn a_request_that_crashes_engines_takes_neither_the_model_nor_other_stream
             complete(0, "first".to_owned()).and_then(|_| (0..10).map(send).collect::<Result<Vec<_>>>());
         let after = complete(0, "last".to_owned());
         is_over.store(true, Relaxed);
+
         let answers =
             users.into_iter().map(|user| user.join().expect("no panic")).chain([after.map(|one| vec![one])]);
         Ok::<_, anyhow::Error>((refusals?, answers.collect::<Result<Vec<_>>>()?.concat()))
     })?;
+
     let failed: Vec<_> =
         answers.iter().filter(|(status, text)| *status != 200 || !text.contains("\"length\"")).collect();
     let crashes = fleet.noted("crashed-")?.len();
     eprintln!("{crashes} crashes; {} of {} other streams failed", failed.len(), answers.len());
+
     assert!(
         refusals.iter().all(|(status, text)| *status == 400 && text.contains("REQUEST_CRASHES_ENGINE")),
         "{refusals:?}"
     );
     assert_eq!((crashes, failed), (2, Vec::new()));
     assert!(stdout_of(fleet.cluster.run(&["events"])?)?.contains("RequestBlocked"));
+
     Ok(())
 }
 
@@ -285,6 +294,7 @@ async fn requests_stay_within_what_vllm_and_sglang_accept() -> Result<()> {
         let (status, answer) = fleet.complete(json!({ limited: 3 }))?;
         assert_eq!((status, answer["error"]["param"].as_str()), (400, Some(limited)), "{answer}");
     }
+
     Ok(())
 }
 
@@ -292,6 +302,7 @@ async fn requests_stay_within_what_vllm_and_sglang_accept() -> Result<()> {
 async fn each_tenant_has_its_own_cache_salt() -> Result<()> {
     let fleet = Fleet::start().await?;
     let mut salts = Vec::new();
+
     // The length tells the requests apart at the engine. Each request has its own API key.
     for (tenant, length) in [("acme", 11), ("globex", 12), ("acme", 13)] {
         let key = stdout_of(fleet.cluster.run(&["key", "create", tenant])?)?;
@@ -300,8 +311,10 @@ async fn each_tenant_has_its_own_cache_salt() -> Result<()> {
         Answer::read(&client, GenerateRequest { sampling, ..fleet.request() }, |_, _| ()).await?;
         salts.push(fleet.noted(&format!("salt-{length}-"))?);
     }
+
     assert!(salts.iter().all(|salts| salts.len() == 1 && salts[0].len() == 32), "{salts:?}");
     assert!(salts[0] == salts[2] && salts[0] != salts[1], "{salts:?}");
+
     Ok(())
 }
 
@@ -321,6 +334,7 @@ async fn an_engine_with_a_small_state_cache_is_started_with_fewer_sequences() ->
     fleet.order("small-state-cache")?;
     fleet.order("exit")?;
     fleet.read().await?;
+
     let has_restarted = |_: &TestCluster| fleet.faults.path().join("sequences-3").exists();
     fleet.cluster.wait_for("an engine with three sequences", has_restarted)?;
     fleet.cluster.wait_for("both replicas", |_| fleet.is_complete())
@@ -332,14 +346,17 @@ async fn no_process_of_an_engine_outlives_it_or_its_node() -> Result<()> {
     let expected = fleet.read().await?;
     let before = fleet.workers()?;
     assert!(before.iter().all(|pid| is_alive(*pid)) && before.len() == 2, "{before:?}");
+
     fleet.order("port-taken")?;
     let node = fleet.cluster.kill("node-1")?;
     let is_replaced = |cluster: &TestCluster| cluster.process("node-1").is_ok_and(|new| new.pid != node.pid);
     fleet.cluster.wait_for("the node's restart", is_replaced)?;
     fleet.recover("Address already in use")?;
     assert_eq!(fleet.read().await?, expected);
+
     let left = |_: &TestCluster| before.iter().filter(|pid| is_alive(**pid)).count() == 1;
     fleet.cluster.wait_for("the end of the old engine's worker", left)?;
+
     let all = fleet.workers()?;
     drop(fleet.cluster);
     let began = Instant::now();
@@ -347,6 +364,7 @@ async fn no_process_of_an_engine_outlives_it_or_its_node() -> Result<()> {
         ensure!(began.elapsed() < ANSWER_LIMIT, "an engine's worker outlives the cluster");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
+
     Ok(())
 }
 
@@ -356,14 +374,17 @@ async fn a_node_with_an_engine_offers_the_memory_of_its_gpus() -> Result<()> {
     let script = folder.path().join("nvml.json");
     let gpu = |uuid| serde_json::json!({ "uuid": uuid, "total": 1_u64 << 42 });
     std::fs::write(&script, serde_json::json!({ "gpus": [gpu("GPU-0"), gpu("GPU-1")] }).to_string())?;
+
     let [library, script] = [nvml_stub()?, script].map(|path| path.to_string_lossy().into_owned());
     let fleet =
         Fleet::start_with("vllm", &[("HELIXFLOW_NVML_LIBRARY", &library), ("HELIXFLOW_NVML_STUB", &script)])
             .await?;
     let client = fleet.client()?;
     let small = client.status().await?.models.pop().and_then(|placed| placed.model).context("a model")?;
+
     // More than one GPU has, and more than any test machine.
     client.add_model(ModelSpec { id: "large".to_owned(), memory_bytes: 7 << 40, ..small }).await?;
+
     let is_placed = |cluster: &TestCluster| {
         let status = cluster.status().unwrap_or_default();
         let mut models = status["models"].as_array().into_iter().flatten();
@@ -381,6 +402,7 @@ async fn requests_prefer_the_engine_that_is_measured_to_be_faster() -> Result<()
         ..fleet.request()
     };
     fleet.order("slow")?;
+
     let mut replicas = Vec::new();
     let mut streams = tokio::task::JoinSet::new();
     for measured_after in [80, 400] {
@@ -393,7 +415,9 @@ async fn requests_prefer_the_engine_that_is_measured_to_be_faster() -> Result<()
         streams.spawn(async move { Answer::read(&client, request, tell).await });
         replicas.push(seen.wait_for(|(tokens, _)| *tokens >= measured_after).await?.1);
     }
+
     assert_ne!(replicas[0], replicas[1]);
+
     let client = fleet.client()?;
     let mut at_the_faster = 0;
     for _ in 0..40 {
@@ -402,6 +426,7 @@ async fn requests_prefer_the_engine_that_is_measured_to_be_faster() -> Result<()
         at_the_faster += usize::from(picked == replicas[1]);
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
+
     assert!(at_the_faster >= 30, "{at_the_faster} of 40");
     Ok(())
 }

@@ -45,6 +45,7 @@ fn median(folder: &Path, metric: &str) -> Result<[f64; 3]> {
     let value = |line| serde_json::from_str::<Value>(line).ok()?["metrics"][metric]["value"].as_f64();
     let mut values: Vec<f64> = records.lines().filter_map(value).collect();
     ensure!(values.len() > 50, "AIPerf has {} values of {metric}", values.len());
+
     values.sort_by(f64::total_cmp);
     let middle = values.len() / 2;
     let half = (0.98 * (values.len() as f64).sqrt()).ceil() as usize;
@@ -58,13 +59,16 @@ fn both_see_no_request_fail_and_the_same_times() -> Result<()> {
     let trial = bench(&cluster, "8")?;
     let [tokens, requests] = ["prompt_tokens", "requests"].map(|key| trial[key].as_f64().unwrap_or_default());
     let mut aiperf = start_aiperf(&cluster, (tokens / requests).round() as u64)?;
+
     // It writes this file just before its first request.
     cluster.wait_for("AIPerf to begin", |cluster| cluster.data_dir().join("inputs.json").exists())?;
     let ours = bench(&cluster, SECONDS)?;
     ensure!(aiperf.0.wait()?.success(), "AIPerf failed: see above");
+
     let theirs: Value =
         serde_json::from_slice(&std::fs::read(cluster.data_dir().join("profile_export_aiperf.json"))?)?;
     assert_eq!((&theirs["error_summary"], &ours["failed"]), (&json!([]), &json!({})));
+
     let mut agree = true;
     for (figure, metric) in [
         ("first_token_p50", "time_to_first_token"),
@@ -77,6 +81,7 @@ fn both_see_no_request_fail_and_the_same_times() -> Result<()> {
         println!("{figure} in ms, between the ends of its interval: ours {ours:.1?}, AIPerf {theirs:.1?}");
         agree &= ours[0] <= theirs[2] && theirs[0] <= ours[2];
     }
+
     ensure!(agree, "the intervals of a figure have nothing in common");
     Ok(())
 }

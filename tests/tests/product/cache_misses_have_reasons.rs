@@ -30,6 +30,7 @@ fn check(cluster: &TestCluster, session: &mut Session, reason: &str, explanation
             .map(|all| total_with(&all, "helixflow_gateway_cache_miss_tokens_total", reason))
     };
     let before = counted()?;
+
     let [prompt, cached] = session.ask(cluster, GATEWAY, "")?;
     let explained = stdout_of(cluster.run(&["explain", &id])?)?;
     let tokens = counted()? - before;
@@ -37,6 +38,7 @@ fn check(cluster: &TestCluster, session: &mut Session, reason: &str, explanation
         explained.contains(explanation) && tokens.abs_diff(prompt - cached) < 100,
         "{tokens} tokens: {explained}"
     );
+
     let records = cluster.json(&["usage", "--requests", "--json"])?;
     let record = records
         .as_array()
@@ -44,10 +46,12 @@ fn check(cluster: &TestCluster, session: &mut Session, reason: &str, explanation
         .flatten()
         .find(|record| record["request_id"] == id)
         .context("a record")?;
+
     ensure!(
         record["cache_miss"] == reason && (record["changed_message"] == 2) == (reason == "changed"),
         "{record}"
     );
+
     Ok(())
 }
 
@@ -55,25 +59,30 @@ fn check(cluster: &TestCluster, session: &mut Session, reason: &str, explanation
 fn each_reason_is_shown_and_a_cached_token_counts_for_its_fraction() -> Result<()> {
     let subject = Subject::with_stand_in(10_000)?;
     subject.deploy(0, json!({}))?;
+
     let cluster = &subject.groups.cluster;
     let run = |line| subject.run(line);
     let mut session = long_session("a");
     let mut other = long_session("b");
+
     thread::sleep(REPORT_DELAY);
     check(cluster, &mut session, "new", "were new\n")?;
     check(cluster, &mut session, "new", "were new\n")?;
     session.messages[1]["content"] = json!("rain".repeat(2000));
     check(cluster, &mut session, "changed", "the client has changed message 2")?;
+
     let key = format!("authorization: Bearer {}\r\n", subject.key);
     run("tenant quota acme --tokens-per-month 1000000 --cached-token-percent 10")?;
     let [first, _] = other.ask(cluster, GATEWAY, &key)?;
     let [second, cached] = other.ask(cluster, GATEWAY, &key)?;
     assert!(cached > 8000 && !run("status")?.contains("kv_cache"));
+
     thread::sleep(REPORT_DELAY);
     check(cluster, &mut session, "evicted", "the replica has evicted them")?;
     cluster.wait_for("the advice", |_| {
         run("status").is_ok_and(|status| status.contains("`kv_cache: {host: auto}`"))
     })?;
+
     thread::sleep(REPORT_DELAY);
     kill_engine(cluster)?;
     check(cluster, &mut session, "restarted", "the engine has restarted")?;
@@ -81,10 +90,12 @@ fn each_reason_is_shown_and_a_cached_token_counts_for_its_fraction() -> Result<(
     cluster.wait_for("no replica", |_| {
         cluster.status().is_ok_and(|status| status["nodes"][0]["replicas"][0].is_null())
     })?;
+
     run("model scale m 1")?;
     cluster.wait_for("a replica", |_| Session::new("m", "c").ask(cluster, GATEWAY, "").is_ok())?;
     check(cluster, &mut session, "moved", "the conversation has moved from replica-")?;
     assert!(run("usage --by cache-miss")?.contains("restarted"));
+
     let charged = format!("({} used); cached tokens count 10 %", first + second + 16 - cached * 9 / 10);
     cluster.wait_for(&charged, |_| run("tenant quota acme").is_ok_and(|quotas| quotas.contains(&charged)))
 }

@@ -106,28 +106,35 @@ impl Subject {
         let shared = folder.path().join("stand-in");
         let drive = folder.path().join("nvme/helixflow");
         fs::create_dir(&shared)?;
+
         for name in ["agent_engine.py", "stand_in_cache.py", "stand_in_tiers.py"] {
             fs::copy(workspace_root().join("tests/scripts").join(name), shared.join(name))?;
         }
+
         let mut keys =
             json!({ "command": stand_in("/usr/bin/python3".as_ref(), &shared, &shared, TOKENS * 3 / 2)? });
         fs::write(shared.join("settings.log"), "")?;
         fs::set_permissions(shared.join("settings.log"), fs::Permissions::from_mode(0o666))?;
+
         if let Some(image) = image {
             let volume = format!("--volume={0}:{0}", shared.display());
             keys["container_arguments"] = OPTIONS.into_iter().chain([volume.as_str()]).collect();
             keys["image"] = json!(image.name);
             keys["container_runtime"] = json!(image.runtime);
         }
+
         let umask = rustix::process::umask(0o077.into());
         let groups = Groups::start_real(1, keys)?;
         rustix::process::umask(umask);
+
         for path in [folder.path(), groups.cluster.data_dir()] {
             fs::set_permissions(path, fs::Permissions::from_mode(0o755))?;
         }
+
         groups
             .cluster
             .configure("node-1", &format!("engine_user = \"nobody\"\nkv_cache_dir = {}", json!(drive)))?;
+
         Ok(Self {
             root: drive.join("kv-cache"),
             is_in_container: image.is_some(),
@@ -155,13 +162,16 @@ impl Subject {
                 .for_each(|byte| *byte ^= weights);
             fs::write(folder.join(name), content)?;
         }
+
         let template = folder.join("chat_template.jinja");
         if !template.exists() {
             fs::write(template, "{% for message in messages %}{{ message.content }}{% endfor %}")?;
         }
+
         keys["model"] = json!(folder);
         keys["engine"] = json!("vllm");
         keys["engine_args"] = json!(["--enforce-eager"]);
+
         let file = json!({ "deployments": { "m": keys } }).to_string();
         stdout_of(self.groups.cluster.run_with_input(&[&["apply", "-f", "-"], flags].concat(), &file)?)
     }
@@ -189,12 +199,14 @@ impl Subject {
             ];
             Ok(series.map(|(name, label)| total_with(&all, name, label)))
         };
+
         let prompt: Vec<u64> =
             (0..=TOKENS).map(|position| (position * position / (7 + number)) % 26).collect();
         let request =
             json!({ "model": "m", "prompt": prompt, "max_tokens": 12, "temperature": 0, "ignore_eos": true });
         let before = predicted()?;
         let answer = call(cluster, "coordinator-1", key, "POST /v1/completions", &request)?;
+
         let after = predicted()?;
         let cached = answer["usage"]["prompt_tokens_details"]["cached_tokens"]
             .as_u64()
@@ -232,6 +244,7 @@ impl Subject {
         assert!(hit == MISS && (self.is_in_container || !self.shared_memory()?.exists()));
         assert_eq!(self.ask_after(1..3)?, (text.clone(), FROM_HOST));
         assert_eq!(self.ask_after(3..8)?, (text.clone(), FROM_DISK));
+
         self.ask_after(8..12)?;
         self.wait_for_bytes(|bytes| bytes <= QUOTA)?;
         kill_engine(&self.groups.cluster)?;
@@ -240,11 +253,14 @@ impl Subject {
         assert_eq!(self.ask_as(&self.run("key create globex")?, 0)?, (text.clone(), MISS));
         assert!(self.run("tenant erase acme --yes")?.contains("node-1: KV cache on disk"));
         assert_eq!(block_bytes(&self.root), 0);
+
         self.key = self.run("key create acme")?;
         assert_eq!(self.ask()?, (text, MISS), "a new tenant with the same name");
+
         self.wait_for_bytes(|bytes| bytes == PROMPT_BYTES)?;
         self.deploy_with_disk(1)?;
         assert_eq!(self.ask()?.1, MISS, "other weights");
+
         self.run("model remove m")?;
         self.groups.cluster.wait_for("an empty tier", |_| entries(&self.root).is_empty())
     }
@@ -285,6 +301,7 @@ fn vllm_offloads_on_groups_and_on_prefill_replicas() -> Result<()> {
         (json!({ "nodes": 2, "tensor_parallel_size": 1, "data_parallel_size": 2 }), 1..4),
         (json!({ "prefill": { "min_tokens": 1 }, "kv_cache": { "disk": QUOTA } }), 1..7),
     ];
+
     let mut expected = None;
     for (keys, others) in cases {
         subject.deploy_with_host(0, keys.clone())?;
@@ -292,14 +309,17 @@ fn vllm_offloads_on_groups_and_on_prefill_replicas() -> Result<()> {
         let (text, hit) = subject.ask_after(others)?;
         println!("{keys}: {text} {hit:?}");
         ensure!(text == first && text == *expected.get_or_insert(first) && hit[0] == TOKENS);
+
         // Neither a follower nor a prefill replica has predictions in the metrics.
         ensure!(hit[2] > 0 || keys["tensor_parallel_size"] != 2);
+
         subject.run("model remove m")?;
         subject
             .groups
             .cluster
             .wait_for("the end of all engines", |cluster| engine_processes(cluster).is_empty())?;
     }
+
     Ok(())
 }
 

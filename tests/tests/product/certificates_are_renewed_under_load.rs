@@ -27,6 +27,7 @@ async fn write(client: Client, stop: Arc<AtomicBool>) -> Result<usize> {
         done += 1;
         sleep(Duration::from_millis(20)).await;
     }
+
     Ok(done)
 }
 
@@ -45,6 +46,7 @@ async fn no_request_and_no_write_fails_while_certificates_and_their_authority_ch
     let env = Env::real().with_tls(Arc::clone(&certificate));
     let client = Client::new(&env, &cluster.endpoints()?, ClientOptions::default())?;
     tokio::spawn(async move { certificate.keep_current().await });
+
     let stop = Arc::new(AtomicBool::new(false));
     let reading = [(); 2].map(|()| tokio::spawn(Answer::read_many(client.clone(), Arc::clone(&stop))));
     let writing = tokio::spawn(write(client.clone(), Arc::clone(&stop)));
@@ -53,6 +55,7 @@ async fn no_request_and_no_write_fails_while_certificates_and_their_authority_ch
         processes.iter().all(|process| renewals(cluster, process).is_ok_and(|count| count >= times))
     };
     cluster.wait_for("the first renewals", |cluster| has_renewed(cluster, wanted / 2))?;
+
     let before = stdout_of(cluster.run(&["certificate", "authorities"])?)?;
     stdout_of(cluster.run(&["certificate", "rotate"])?)?;
     cluster.wait_for("all renewals", |cluster| has_renewed(cluster, wanted))?;
@@ -60,13 +63,16 @@ async fn no_request_and_no_write_fails_while_certificates_and_their_authority_ch
         let known = cluster.run(&["certificate", "authorities"]).and_then(stdout_of);
         known.is_ok_and(|known| known.matches("BEGIN").count() == 1 && known != before)
     })?;
+
     stop.store(true, Ordering::Relaxed);
     let mut requests = 0;
     for reader in reading {
         requests += reader.await??;
     }
+
     let writes = writing.await??;
     ensure!(requests > 0 && writes > 0, "{requests} requests, {writes} writes");
+
     eprintln!("{requests} requests and {writes} writes, none failed");
     Ok(())
 }

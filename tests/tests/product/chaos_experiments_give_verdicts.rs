@@ -158,6 +158,7 @@ fn kill_while_wedged(folder: &Path, arguments: &[&str]) -> Result<u32> {
     let file = write(folder, "wedge.toml", experiment(keys, 3600, &[("wedged-engine", "node")]))?;
     let mut command = Command::new(binary()?);
     command.args(["chaos", "run", &file, "--output"]).arg(folder).args(arguments);
+
     let _harness = TestProcess::start(&mut command)?;
     let engine = || fs::read_to_string(folder.join("engine.pid")).ok()?.trim().parse::<u32>().ok();
     wait_until("a wedged engine", || engine().is_some_and(is_stopped))?;
@@ -184,6 +185,7 @@ fn the_wedged_engine_of_a_running_cluster_goes_on_when_the_harness_is_killed() -
     wait_until("the end of the fault", || !is_stopped(pid))?;
     stdout_of(cluster.run(&["generate", "a", "--max-tokens", "2"])?)?;
     assert!(is_alive(pid), "the guard lets it go on before its node replaces it");
+
     Ok(())
 }
 
@@ -218,6 +220,7 @@ fn a_wrong_experiment_is_refused_with_what_to_write() -> Result<()> {
             &[hint],
         )?;
     }
+
     check_refusal(&run(&["chaos", "run", "node-kiled"])?, 1, &["helixflow chaos list"])
 }
 
@@ -228,6 +231,7 @@ fn a_baseline_is_not_overwritten_and_what_it_lacks_is_named() -> Result<()> {
     let baseline = write(folder.path(), "baseline.toml", "")?;
     write(folder.path(), "results.json", "[]")?;
     check_refusal(&run(&["chaos", "report", &output, "--baseline", &baseline])?, 1, &["overwrite"])?;
+
     let dry_run = ["chaos", "run", "node-killed", "--dry-run", "--baseline", &baseline];
     check_refusal(&run(&[&dry_run[..], &["--output", &output]].concat())?, 1, &["overwrite"])?;
     let elsewhere = run(&dry_run)?;
@@ -235,5 +239,6 @@ fn a_baseline_is_not_overwritten_and_what_it_lacks_is_named() -> Result<()> {
         elsewhere.status.success() && stderr_of(&elsewhere).contains("node-killed is not in"),
         "{elsewhere:?}"
     );
+
     Ok(())
 }

@@ -30,6 +30,7 @@ fn write_second_version(to: &Path) -> Result<usize> {
     let file = GgufFile::open(&model_file()?)?;
     let range = file.tensors().find(|(name, _)| *name == TENSOR).context("the tensor")?.1.range.clone();
     let mut bytes = std::fs::read(model_file()?)?;
+
     // A block of Q4_1 has two scales before its weights.
     bytes[range.clone()]
         .chunks_mut(20)
@@ -93,8 +94,10 @@ fn a_second_version_uploads_and_downloads_about_the_tensor_that_differs() -> Res
 fn restore(cluster: &TestCluster, bucket: &TestBucket, config: &Path, at: &str) -> Result<()> {
     cluster.hold_restarts(true)?;
     cluster.kill("coordinator-1")?;
+
     let changed = std::fs::read_to_string(config)?.replace("coordinator-1\"", "coordinator-1/restored\"");
     std::fs::write(config, changed)?;
+
     let command =
         |at| ["cluster", "restore", STORE, "--at", at, "--config", config.to_str().unwrap_or_default()];
     check_refusal(
@@ -103,6 +106,7 @@ fn restore(cluster: &TestCluster, bucket: &TestBucket, config: &Path, at: &str) 
         &["the oldest backup is from"],
     )?;
     assert!(run(bucket, &command(at))?.contains(at));
+
     cluster.hold_restarts(false)
 }
 

@@ -19,9 +19,11 @@ fn run(model: &str, scripts: &[(&Path, &str)], prepare: fn(&TestCluster) -> Resu
     if !can_download(model)? {
         return Ok(());
     }
+
     let cluster = TestCluster::start_tiny(&["--coordinators=1", "--nodes=1"])?;
     cluster.add_model(&[model, "--context=2048"])?;
     prepare(&cluster)?;
+
     let address = cluster.process("coordinator-1")?.api.context("an HTTP interface")?;
     let mut failed = Vec::new();
     for (program, script) in scripts {
@@ -32,6 +34,7 @@ fn run(model: &str, scripts: &[(&Path, &str)], prepare: fn(&TestCluster) -> Resu
             failed.push(script);
         }
     }
+
     ensure!(failed.is_empty(), "{failed:?} failed; see above");
     Ok(())
 }
@@ -43,9 +46,11 @@ fn make_greedy(cluster: &TestCluster) -> Result<()> {
     let mut cached = std::fs::read_dir(cluster.data_dir().join("models"))?.flatten();
     let folder = cached.find(|entry| entry.file_name().to_string_lossy().starts_with(&prefix));
     std::fs::create_dir(&copy)?;
+
     for file in std::fs::read_dir(folder.context("the model's folder")?.path())?.flatten() {
         std::fs::write(copy.join(file.file_name()), std::fs::read(file.path())?)?;
     }
+
     std::fs::write(copy.join("generation_config.json"), r#"{"temperature": 0}"#)?;
     let file = cluster.data_dir().join("greedy.json");
     std::fs::write(

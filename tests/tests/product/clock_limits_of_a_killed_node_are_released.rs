@@ -30,6 +30,7 @@ impl Node {
     fn new(script: &str) -> Result<Self> {
         let node = Self { folder: tempfile::tempdir()? };
         std::fs::write(node.path("nvml.json"), script)?;
+
         let config = format!(
             "cluster = \"c\"\nregion = \"r\"\ncoordinators = [\"127.0.0.1:7100\"]\ndata_dir = {:?}\n\
              grpc = {{ listen = \"127.0.0.1:0\" }}\nhttp = {{ listen = \"127.0.0.1:0\" }}\n",
@@ -52,6 +53,7 @@ impl Node {
             .env("HELIXFLOW_NVML_LIBRARY", nvml_stub()?)
             .env("HELIXFLOW_NVML_STUB", self.path("nvml.json"))
             .env("HELIXFLOW_SYSFS", "/nowhere");
+
         Ok(command)
     }
 
@@ -71,10 +73,12 @@ impl Node {
 fn the_clock_limits_of_a_killed_node_are_released_once() -> Result<()> {
     let node = Node::new(r#"{"gpus": [{"uuid": "GPU-0"}]}"#)?;
     assert!(stdout_of(node.release()?)?.contains("no clock limits"));
+
     std::fs::write(node.path("clocks.json"), JOURNAL)?;
     assert!(stdout_of(node.release()?)?.contains("on one GPU is released"));
     assert_eq!(node.changes(), "nvmlDeviceResetGpuLockedClocks GPU-0\n");
     assert!(stdout_of(node.release()?)?.contains("no clock limits"));
+
     Ok(())
 }
 
@@ -109,11 +113,13 @@ fn the_process_that_reads_devices_ends_with_its_input_even_if_the_driver_hangs()
             let mut lines = BufReader::new(output).lines().map_while(Result::ok);
             lines.find(|line| line.contains("GPU-0")).context("a line that names the GPU")?;
         }
+
         drop(child.stdin.take());
         let output = child.wait_with_output()?;
         // `timeout` would exit with 124 if it had to end the process.
         assert_ne!(output.status.code(), Some(124), "{}", stderr_of(&output));
     }
+
     assert!(!Path::new("/nowhere").exists());
     Ok(())
 }

@@ -22,14 +22,17 @@ fn each_agent_gets_its_settings_and_both_kinds_of_ca_but_no_key_as_an_argument()
     let public = CertificateAuthority::create(&"public".parse()?, 0)?.certificate;
     fs::write(path("own.pem"), own.replace('\n', "\r\n"))?;
     fs::write(path("system.pem"), &public)?;
+
     for agent in ["claude", "codex", "opencode"] {
         fs::write(path(agent), AGENT)?;
         fs::set_permissions(path(agent), fs::Permissions::from_mode(0o755))?;
     }
+
     let key = stdout_of(cluster.run(&["key", "create", "acme"])?)?.trim().to_owned();
     let address = cluster.process("coordinator-1")?.api.context("an HTTP interface")?;
     let url = format!("--url=https://{address}/v1");
     let authorities = format!("--authorities={}", path("own.pem"));
+
     let folder = path("");
     let programs = format!("{}:/usr/bin:/bin", path(""));
     let system = path("system.pem");
@@ -41,11 +44,14 @@ fn each_agent_gets_its_settings_and_both_kinds_of_ca_but_no_key_as_an_argument()
         let set = [("PATH", programs.as_str()), ("SSL_CERT_FILE", &system), ("HELIXFLOW_API_KEY", &key)];
         run_with(&[&["connect"], arguments].concat(), "", &[&homes[..], &unset, &set, more].concat())
     };
+
     for agent in ["claude", "codex", "opencode"] {
         let output =
             connect(&[agent, &url, &authorities, "--", "--help"], &[("ANTHROPIC_API_KEY", "foreign")])?;
+
         // The model's context of 60,000 tokens is too small only for Claude Code.
         assert_eq!(stderr_of(&output).contains("needs at least 65536"), agent == "claude");
+
         let got = stdout_of(output)?;
         let (arguments, rest) = got.split_once('\n').context("arguments")?;
         assert!(arguments.ends_with("--help") && !arguments.contains(&key), "{arguments}");
@@ -55,8 +61,10 @@ fn each_agent_gets_its_settings_and_both_kinds_of_ca_but_no_key_as_an_argument()
         );
         assert_eq!(rest.contains("=foreign"), agent != "claude");
         assert!(fingerprints(&format!("{own}{public}")).iter().all(|one| fingerprints(rest).contains(one)));
+
         let printed = connect(&[agent, &url, &authorities, "--print"], &[])?;
         assert!(!format!("{printed:?}").contains(&key));
+
         let printed = stdout_of(printed)?;
         match agent {
             "codex" => assert_eq!(toml::from_str::<Value>(&printed)?["model_provider"], "helixflow"),
@@ -64,17 +72,20 @@ fn each_agent_gets_its_settings_and_both_kinds_of_ca_but_no_key_as_an_argument()
             _ => assert!(printed.contains("export NODE_EXTRA_CA_CERTS="), "{printed}"),
         }
     }
+
     let local = format!("--data-dir={}", cluster.data_dir().display());
     assert_eq!(
         connect(&["codex", &local], &[("HELIXFLOW_API_KEY", ""), ("CODE", "7")])?.status.code(),
         Some(7)
     );
+
     check_refusal(&connect(&["codex", &url], &[])?, 1, &["--authorities"])?;
     check_refusal(
         &connect(&["codex", &url, &authorities], &[("HELIXFLOW_API_KEY", "wrong")])?,
         1,
         &["helixflow key create"],
     )?;
+
     check_refusal(&connect(&["codex", &local, "--model=absent"], &[])?, 1, &["absent", "--model"])?;
     check_refusal(&connect(&["codex"], &[])?, 1, &["helixflow up", "--url"])
 }

@@ -61,10 +61,12 @@ impl Desk {
         let (cluster, engine) = start_with(&["--nodes=1", &format!("--context={CONTEXT}")], &model)?;
         let desk = Self { cluster, engine, home: tempfile::tempdir()? };
         desk.write("ca.pem", &stdout_of(desk.cluster.run(&["certificate", "authorities"])?)?)?;
+
         for page in 0..PAGES {
             let lines = format!("{:99}\n", format!("page-{page}-ebb").repeat(8)).repeat(PAGE_BYTES / 100);
             desk.write(&format!("{page}.txt"), &lines)?;
         }
+
         // Agents add the instructions of a folder when they first read a file in it.
         ["CLAUDE.md", "AGENTS.md"]
             .iter()
@@ -99,6 +101,7 @@ impl Desk {
         fs::write(self.engine.path().join("script"), Value::Object(script).to_string())?;
         fs::write(self.engine.path().join("prompts"), "")?;
         self.write("input", input)?;
+
         let address = self.cluster.process("coordinator-1")?.api.context("an HTTP interface")?;
         let key = stdout_of(self.cluster.run(&["key", "create", "agents"])?)?;
         let programs = workspace_root().join("target/tools/coding-agents/node_modules/.bin");
@@ -108,22 +111,27 @@ impl Desk {
             "--authorities=ca.pem",
             "--",
         ]);
+
         command
             .args(arguments)
             .current_dir(&self.home)
             .stdin(Stdio::from(fs::File::open(self.path("input"))?));
+
         command.env_clear().env("HOME", self.home.path()).env("HELIXFLOW_API_KEY", key.trim());
         command
             .env("PATH", format!("{}:{}", programs.display(), std::env::var("PATH")?))
             .envs(OFFLINE.map(|name| (name, "1")));
+
         let output = stdout_of(command.output()?)?;
         ensure!(output.contains(ANSWER), "{output}");
+
         let mut runs = vec![Vec::new()];
         for line in fs::read_to_string(self.engine.path().join("prompts"))?.lines() {
             let (key, prompt): (String, String) = serde_json::from_str(line)?;
             runs.extend(COMPACTIONS.contains(&key.as_str()).then(Vec::new));
             runs.last_mut().context("a run")?.extend((key == TURN).then_some(prompt));
         }
+
         Ok(runs)
     }
 
@@ -145,22 +153,26 @@ impl Desk {
             turns.len() > 1 && turns.iter().sum::<usize>() == answers.len() + 1,
             "turns between compactions: {turns:?}"
         );
+
         for pair in runs.iter().flat_map(|run| run.windows(2)) {
             let same = pair[0].bytes().zip(pair[1].bytes()).take_while(|(one, other)| one == other).count();
             let [before, after] =
                 [0, 1].map(|index| String::from_utf8_lossy(&pair[index].as_bytes()[same..]));
+
             // Codex drops an answer that has begun when a message of another agent arrives.
             ensure!(
                 before.is_empty() || before == TURN,
                 "after {same} bytes, {before:.300}\nbecame {after:.300}"
             );
         }
+
         let last = runs[0].last().context("a prompt")?;
         ensure!(
             last.matches("<think>").count() == last.matches("<tool_call>").count(),
             "the prompt lacks some reasoning"
         );
         ensure!(runs.iter().flatten().any(|prompt| prompt.contains("page-5-ebb")), "no page was read");
+
         Ok((last.clone(), turns))
     }
 }
@@ -238,6 +250,7 @@ fn codex_completes_a_task_with_a_patch_and_another_agent() -> Result<()> {
     server["default_tools_approval_mode"] = json!("approve");
     let config = toml::to_string(&json!({ "model": "another", "mcp_servers": { "ports": server } }))?;
     desk.write(".codex/config.toml", &config)?;
+
     let patch = "*** Begin Patch\n*** Update File: harbour/depth.txt\n@@\n-nine\n+ten\n*** End Patch";
     let calls = [
         call("tool_search", &json!({ "query": "berth7", "limit": 1 })),
@@ -249,12 +262,15 @@ fn codex_completes_a_task_with_a_patch_and_another_agent() -> Result<()> {
         ),
         call("collaboration__wait_agent", &json!({ "timeout_ms": 10_000 })),
     ];
+
     let (prompt, turns) = desk.work("codex", &CODEX, &calls, "exec_command", "cmd")?;
     check(&prompt, &["You are a coding agent in Codex", "Flood-at-noon"])?;
     println!("turns between compactions: {turns:?}");
     assert_eq!(fs::read_to_string(desk.path("harbour/depth.txt"))?, "ten\n");
+
     let runs = desk.run("codex --no-tool-search", &[&CODEX[..], &["Hello."]].concat(), &[], "")?;
     assert!(runs[0][0].contains("berth8"));
+
     Ok(())
 }
 

@@ -33,6 +33,7 @@ fn the_refusal_of_an_unknown_model_lists_the_known_ones() -> Result<()> {
 fn the_refusal_of_an_invalid_model_file_names_the_file() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let whole = RealDisk.read(&model_file()?)?;
+
     // A header, version 3, without tensors and with one key: the architecture.
     let mut other = b"GGUF\x03\0\0\0\0\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0".to_vec();
     for text in ["general.architecture", "gpt2"] {
@@ -42,6 +43,7 @@ fn the_refusal_of_an_invalid_model_file_names_the_file() -> Result<()> {
         other.extend((text.len() as u64).to_le_bytes());
         other.extend(text.as_bytes());
     }
+
     for (name, bytes, cause) in [
         ("header.gguf", &whole[..1_000], ""),
         ("truncated.gguf", &whole[..whole.len() / 2], ""),
@@ -55,6 +57,7 @@ fn the_refusal_of_an_invalid_model_file_names_the_file() -> Result<()> {
         check_refusal(&up(&["--model", text(&file)?])?, 1, &[name, cause])
             .with_context(|| name.to_owned())?;
     }
+
     check_refusal(&up(&["--model", text(&dir.path().join("missing.gguf"))?])?, 1, &["missing.gguf"])
 }
 
@@ -64,6 +67,7 @@ async fn a_port_in_use_is_named_with_its_purpose() -> Result<()> {
     let start = |model: &str| {
         run(&["up", "--no-example", "--port=0", "--model", model, "--data-dir", text(dir.path())?])
     };
+
     // `up` chooses the ports before it looks for the model.
     check_refusal(&start("no-such-model")?, 1, &[])?;
     let layout: serde_json::Value = serde_json::from_slice(&RealDisk.read(&dir.path().join("layout.json"))?)?;
@@ -92,6 +96,7 @@ fn the_refusal_of_an_unknown_configuration_key_names_the_key() -> Result<()> {
         check_refusal(&run(&[noun, "run", "--config", text(&config)?])?, 1, &["colour", text(&config)?])?;
         check_refusal(&run(&[noun, "run", "--config", "missing.toml"])?, 1, &["missing.toml"])?;
     }
+
     Ok(())
 }
 
@@ -106,9 +111,11 @@ fn a_data_directory_or_a_backup_that_cannot_be_used_is_refused_before_anything_i
             "cluster = \"a\"\nid = 1\nregion = \"eu-1\"\ndata_dir = {home:?}\ngrpc = {listen}\nraft = {listen}\nhttp = {listen}\n"
         )
     };
+
     RealDisk.write_durably(&config, text_of(7100).as_bytes())?;
     let recover = ["coordinator", "recover", "--from-survivor", "--yes", "--config", text(&config)?];
     check_refusal(&run(&recover)?, 1, &[text(&home)?, "has no log"])?;
+
     let other = dir.path().join("other");
     RealDisk.write_durably(&other, b"no backup at all")?;
     let restore = |file: &Path| run(&["cluster", "restore", text(file)?, "--config", text(&config)?]);
@@ -129,17 +136,20 @@ fn a_configuration_is_read_as_people_write_it_and_each_mistake_is_named() -> Res
         let keys = "cluster = \"a\"\r\nid = 1\r\nregion = \"eu-1\"\r\n";
         format!("\u{feff}{keys}data_dir = {data_dir:?}\r\ngrpc = {grpc}raft = {raft}http = {raft}")
     };
+
     let read = |bytes: &[u8]| {
         RealDisk.write_durably(&config, bytes)?;
         let recover = ["coordinator", "recover", "--from-survivor", "--yes", "--config", text(&config)?];
         run_with(&recover, "", &[("HOME", text(dir.path())?)])
     };
+
     let place = format!("{}/data has no log", text(dir.path())?);
     let good = written("~/data", "host:7100");
     let place = place.as_str();
     check_refusal(&read(good.as_bytes())?, 1, &[place])?;
     let utf16: Vec<u8> = good.encode_utf16().flat_map(u16::to_le_bytes).collect();
     check_refusal(&read(&utf16)?, 1, &[place])?;
+
     for (data_dir, advertise, mistake) in [
         ("$HOME/data", "host:7100", "has a shell variable"),
         ("/data", "http://host:7100", "grpc.advertise: \"http://host:7100\""),
@@ -148,6 +158,7 @@ fn a_configuration_is_read_as_people_write_it_and_each_mistake_is_named() -> Res
     ] {
         check_refusal(&read(written(data_dir, advertise).as_bytes())?, 1, &[mistake])?;
     }
+
     Ok(())
 }
 
@@ -177,6 +188,7 @@ fn the_error_without_a_cluster_names_the_command_that_starts_one() -> Result<()>
         let unreachable = run(&[command, &["--endpoint", "127.0.0.1:1"]].concat())?;
         check_refusal(&unreachable, 1, &["127.0.0.1:1", "is the cluster up?"])?;
     }
+
     Ok(())
 }
 
@@ -207,6 +219,7 @@ fn the_refusal_of_a_wrong_option_names_the_option() -> Result<()> {
     ] {
         check_refusal(&run(arguments)?, USAGE, &[option]).with_context(|| format!("{arguments:?}"))?;
     }
+
     Ok(())
 }
 
@@ -254,12 +267,15 @@ fn every_command_has_a_help_text() -> Result<()> {
         let help = stdout_of(run(&[command, &["--help"]].concat())?)?;
         assert!(help.contains("Usage: helixflow"), "{help}");
     }
+
     for shell in ["bash", "zsh", "fish"] {
         let script = stdout_of(run(&["completion", shell])?)?;
         assert!(script.contains("helixflow") && script.contains("top"), "{shell}");
     }
+
     let models: serde_json::Value = serde_json::from_str(&stdout_of(run(&["model", "list", "--json"])?)?)?;
     assert_eq!(models[0]["id"], "smollm2-135m-instruct");
+
     Ok(())
 }
 
@@ -276,15 +292,18 @@ fn a_trace_is_simulated_and_the_refusal_of_a_bad_one_names_the_line() -> Result<
     let request = |time: u32| {
         format!(r#"{{"timestamp": {time}, "input_length": 1100, "output_length": 5, "hash_ids": [1, 2, 3]}}"#)
     };
+
     let route = |trace: String| {
         RealDisk.write_durably(&file, trace.as_bytes())?;
         run(&["chaos", "route", text(&file)?, "--replicas", "2", "--gateways", "1", "--json"])
     };
+
     let study = route([request(5000), request(0)].join("\r\n"))?;
     let study: serde_json::Value = serde_json::from_slice(&study.stdout)?;
     let trace = &study[0]["workloads"][0];
     assert_eq!((&trace["requests"], &trace["policies"][0]["policy"]), (&2.into(), &"helixflow".into()));
     assert!(trace["policies"][0]["hit_ratio"].as_f64() > Some(0.4), "{trace}");
+
     let bad = route([request(0), request(1).replace("1100", "-1")].join("\n"))?;
     check_refusal(&bad, 1, &["trace.jsonl", "line 2", "-1", "input_length"])?;
     check_refusal(&route(String::new())?, 1, &["trace.jsonl", "empty"])

@@ -22,6 +22,7 @@ fn text(path: &Path) -> Result<&str> {
 fn violations(check: &Output) -> Result<Vec<String>> {
     let report: Value = serde_json::from_slice(&check.stdout).with_context(|| format!("{check:?}"))?;
     assert_eq!(report["passed"], check.status.success());
+
     let of_policy = |result: &Value| {
         let texts = result["violations"].as_array().cloned().unwrap_or_default();
         texts

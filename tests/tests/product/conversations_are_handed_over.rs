@@ -38,8 +38,10 @@ impl<'a> Conversation<'a> {
         let cluster = &subject.groups.cluster;
         let served = || node_total(cluster, NODES[0], "helixflow_replica_prompt_tokens_total");
         ensure!(chat.ask(&subject.key)?.1 == 0);
+
         let before = served()?;
         ensure!(chat.next_turn()?.1 == CACHED);
+
         chat.home = NODES[usize::from(served()? == before)];
         Ok(chat)
     }
@@ -135,12 +137,15 @@ fn check_drain_with_engine_chats(subject: Subject) -> Result<()> {
         config["engines"][0]["chat_renderer"] = json!("engine");
         fs::write(&file, toml::to_string(&config)?)?;
     }
+
     let subject = with_pulls(subject, 1)?;
     let mut chat = Conversation::begin(&subject, 0)?;
     drain(&chat)?;
+
     let event = ended(&subject, 0)?;
     ensure!(event.contains("1 of 1") && !event.contains("(0 from caches"), event);
     ensure!(chat.checked_turn("globex")? == CACHED);
+
     Ok(())
 }
 
@@ -164,13 +169,16 @@ fn a_full_fleet_warms_nothing_up_that_would_evict_an_active_conversation() -> Re
     subject.deploy(0, keys.clone())?;
     Conversation::begin(&subject, 0)?;
     Conversation::begin(&subject, 1)?;
+
     let forecast = subject.apply(1, keys.clone(), &["--dry-run"])?;
     assert!(forecast.contains("the capacity of m is halved for about"), "{forecast}");
+
     let [settings, log] = ["settings.json", "settings.log"].map(|name| subject.folder.path().join(name));
     fs::write(&settings, fs::read_to_string(&settings)?.replace('{', r#"{"start_seconds":1800,"#))?;
     subject.apply(1, keys, &[])?;
     assert!(ended(&subject, 0)?.ends_with("0 of 1 conversations handed over; 1 found no room or no time"));
     assert_eq!(fs::read_to_string(log)?.matches(r#""tokens": 20"#).count(), 4, "only the four turns");
+
     Ok(())
 }
 
@@ -182,22 +190,26 @@ fn kill_source(chat: &Conversation<'_>) -> Result<()> {
             .is_ok_and(|log| log.starts_with(cluster.data_dir().join(chat.home)))
     };
     let source: Vec<u32> = engine_processes(cluster).into_iter().filter(is_own).collect();
+
     let port = source.iter().find_map(|pid| {
         let words = fs::read_to_string(format!("/proc/{pid}/cmdline")).ok()?;
         let connector: Value =
             serde_json::from_str(words.split('\0').find(|one| one.contains("p2p"))?).ok()?;
         connector["kv_connector_extra_config"]["secondary_tiers"][0]["port"].as_u64()
     });
+
     // The columns are the local address, the remote one and the state.
     let address = format!("0100007F:{:04X}", port.context("a port for pulls")?);
     let has_socket =
         |columns: String| fs::read_to_string("/proc/net/tcp").is_ok_and(|all| all.contains(&columns));
     ensure!(has_socket(format!("{address} 00000000:0000 0A")), "it listens only in the named network");
+
     let signal = |name| {
         anyhow::Ok(Command::new(tool("kill")?).arg(name).args(source.iter().map(u32::to_string)).output()?)
     };
     signal("-STOP")?;
     cluster.terminate(chat.home)?;
+
     // A client that has sent its request and closed its side is in FIN_WAIT2.
     let pulling = cluster
         .wait_for("a pull", |_| ["01", "05"].iter().any(|state| has_socket(format!("{address} {state}"))));

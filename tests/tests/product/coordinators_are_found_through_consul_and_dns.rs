@@ -99,6 +99,7 @@ async fn stand_in(env: &Env, token_file: &Path) -> Result<(watch::Sender<AgentSt
     let mut listener = env.network.bind(([127, 0, 0, 1], 0).into()).await?;
     let address = format!("http://{}", listener.local_addr());
     env.disk.write_durably(token_file, b"first-token\n")?;
+
     let agent = watch::Sender::new(AgentState { token: "first-token".to_owned(), ..AgentState::default() });
     let shared = agent.clone();
     tokio::spawn(async move {
@@ -106,6 +107,7 @@ async fn stand_in(env: &Env, token_file: &Path) -> Result<(watch::Sender<AgentSt
             tokio::spawn(serve(connection, shared.clone()));
         }
     });
+
     Ok((agent, ConsulConfig { address, token_file: Some(token_file.to_owned()), ..ConsulConfig::default() }))
 }
 
@@ -115,9 +117,11 @@ async fn serve(connection: Connection, agent: watch::Sender<AgentState>) -> Resu
     while !head.ends_with("\r\n\r\n") {
         ensure!(connection.read_line(&mut head).await? > 0, "the request is incomplete");
     }
+
     let header = |name: &str| head.lines().find_map(|line| line.strip_prefix(name)).unwrap_or_default();
     let mut body = vec![0; header("content-length: ").parse().unwrap_or(0)];
     connection.read_exact(&mut body).await?;
+
     let (line, _) = head.split_once(" HTTP/1.1").context("no request line")?;
     let mut answer = None;
     agent.send_modify(|state| {
@@ -126,10 +130,12 @@ async fn serve(connection: Connection, agent: watch::Sender<AgentState>) -> Resu
         state.failed += usize::from(status != 200);
         answer = (state.failure != Some(Failure::Silence)).then_some((status, text));
     });
+
     if let Some((status, text)) = answer {
         let answer = format!("HTTP/1.1 {status} -\r\ncontent-length: {}\r\n\r\n{text}", text.len());
         connection.write_all(answer.as_bytes()).await?;
     }
+
     connection.read_to_end(&mut body).await?;
     Ok(())
 }
@@ -198,6 +204,7 @@ impl Machines {
         let place =
             ["--region", "eu-1", "--advertise", host, "--port", &port, "--dir", &dir.to_string_lossy()];
         self.run(&[command, &place].concat())?;
+
         let text = std::fs::read_to_string(dir.join(format!("{role}.toml")))?;
         Ok(toml::from_str(
             &text.replace("listen = \"127.0.0.1", "listen = \"0.0.0.0").replace("0.0.0.0", host),
@@ -209,6 +216,7 @@ impl Machines {
         let file = self.path(&format!("{name}.toml"));
         let log = self.path(&format!("{name}.log"));
         std::fs::write(&file, toml::to_string(config)?)?;
+
         let log = File::options().append(true).create(true).open(log)?;
         let mut command = Command::new(binary()?);
         command.args([role.as_str(), "run", "--config"]).arg(file).env("HELIXFLOW_LOG", "debug");
@@ -229,18 +237,23 @@ async fn an_instance_leaves_at_once_while_it_drains_and_then_returns() -> Result
         http: "0.0.0.0:7500".parse()?,
         api: None,
     };
+
     let (draining, state) = watch::channel(false);
     tokio::spawn(keep_registered(env, config, instance, state, std::future::pending()));
     for _ in 0..2 {
         draining.send_replace(false);
+
         // Nothing answers on its HTTP port.
         until(&agent, "a registration", |state| state.has(NODE, "critical")).await?;
         assert_eq!(agent.borrow().named(NODE).map(|node| &node["Address"]), Some(&json!("fd00::7")));
+
         draining.send_replace(true);
         assert_eq!(until(&agent, "its end", |state| state.services.is_empty()).await?, Duration::ZERO);
+
         sleep(TIMEOUT).await;
         assert!(agent.borrow().services.is_empty(), "it has returned while it drains");
     }
+
     Ok(())
 }
 
@@ -257,16 +270,19 @@ async fn check_before_the_bootstrap(
         says(state, COORDINATOR, "not a member") && says(state, NODE, "not joined")
     })
     .await?;
+
     ensure!(agent.borrow().has(COORDINATOR, "critical") && agent.borrow().has(NODE, "critical"));
     assert_eq!(
         agent.borrow().named(NODE).map(|node| &node["Tags"]),
         Some(&json!(["alpha", "eu-1", "rack-1"]))
     );
+
     let status = ["status", "--endpoint", "consul://"];
     for (token, complaint) in [("first-token", "no healthy instance"), ("wrong", "check the token")] {
         let variables = [("CONSUL_HTTP_ADDR", consul.address.as_str()), ("CONSUL_HTTP_TOKEN", token)];
         check_refusal(&machines.run_with(&status, &variables)?, 1, &[complaint])?;
     }
+
     Ok(())
 }
 
@@ -296,6 +312,7 @@ async fn outlast_the_agent(
         until(agent, "failed calls", |state| state.failed >= 4).await?;
         assert_eq!(client.status().await?.nodes[0].health, "live");
     }
+
     agent.send_replace(AgentState { token: "second-token".to_owned(), ..AgentState::default() });
     until(agent, "calls with the old token", |state| state.failed >= 2).await?;
     std::fs::write(token_file, "second-token")?;
@@ -380,6 +397,7 @@ impl RealAgent {
         let now = Env::real().wall_clock.now_unix_ms();
         let files = CertificateAuthority::create(&cluster, now)?;
         let identity = Identity::coordinator(CoordinatorId(1), Region::new("eu-1")?);
+
         let hosts = ["127.0.0.1".to_owned()];
         let life = Duration::from_secs(3600);
         let subject = Subject { cluster: &cluster, identity: &identity, hosts: &hosts, issued_at: 0, life };
@@ -387,6 +405,7 @@ impl RealAgent {
             ["agent.pem", "ca.pem", "agent.json", "agent.log"].map(|name| machines.path(name));
         std::fs::write(&own, CertificateAuthority::open(&files)?.issue_with_key(&subject, now, 1)?)?;
         std::fs::write(&authority, &files.certificate)?;
+
         let [http, https, dns, serf, server] = free_addresses()?;
         let config = json!({
             "node_name": "agent", "bind_addr": "127.0.0.1", "client_addr": "127.0.0.1", "disable_update_check": true,
@@ -398,8 +417,10 @@ impl RealAgent {
             },
         });
         std::fs::write(&file, config.to_string())?;
+
         let mut command = Command::new(helixflow_tests::tool("consul")?);
         command.args(["agent", "-dev", "-config-file"]).arg(file).stdout(File::create(log)?);
+
         let process = TestProcess::start(&mut command)?;
         let table =
             json!({ "address": format!("https://{https}"), "authorities": authority, "certificate": own });
@@ -439,10 +460,12 @@ async fn form(
         config["consul"] = agent.table.clone();
         machines.start(&format!("{role}-{host}"), role, &config)
     };
+
     let first = machines.prepare(&["init", "--cluster", "alpha"], Role::Coordinator, "127.0.0.1", port)?;
     let mut coordinators = vec![start(Role::Coordinator, "127.0.0.1", first)?];
     let mut nodes = Vec::new();
     agent.wait_for(&format!("{COORDINATOR}?passing"), 1).await?;
+
     let [_, srv, dns] = agent.endpoints(port);
     let by_table = format!("consul://{COORDINATOR}");
     let token = machines.run(&["token", "create", "--role", "coordinator", "--uses", "2"])?;
@@ -453,6 +476,7 @@ async fn form(
         coordinators.push(start(Role::Coordinator, host, config)?);
         agent.wait_for(&format!("{COORDINATOR}?passing"), coordinators.len()).await?;
     }
+
     let token = machines.run(&["token", "create", "--role", "node", "--uses", "3"])?;
     let node_port = free_ports()?;
     let hosts = [("127.0.0.1", &by_table), ("127.0.0.2", &srv), ("127.0.0.3", &dns)];
@@ -463,6 +487,7 @@ async fn form(
         config["threads"] = json!(1);
         nodes.push(start(Role::Node, host, config)?);
     }
+
     agent.wait_for(&format!("{NODE}?passing"), nodes.len()).await?;
     Ok((coordinators, nodes))
 }

@@ -31,12 +31,14 @@ impl Fleet {
         let hub = StandInHub::start()?;
         let file = folder.path().join("vllm.toml");
         coding_models().iter().for_each(|model| hub.publish(model.repo, repository(model)));
+
         let shipped = fs::read_to_string(workspace_root().join("cluster-configs/engines/vllm.toml"))?;
         let keys = format!("python = {python}\nallow_remote_code = true\nsequences =");
         fs::write(
             &file,
             shipped.replace(r#""vllm", "serve""#, r#""false", "serve""#).replace("sequences =", &keys),
         )?;
+
         let engine = format!("--engine={}", file.display());
         let memory = format!("--memory={MEMORY}");
         let cluster =
@@ -49,6 +51,7 @@ impl Fleet {
     fn plan(&self, keys: &Value) -> Result<(Value, String)> {
         let file = self.folder.path().join("models.json");
         fs::write(&file, json!({ "deployments": { "m": keys } }).to_string())?;
+
         let output = self.cluster.run(&[
             "apply",
             "--dry-run",
@@ -57,6 +60,7 @@ impl Fleet {
             "-f",
             &file.to_string_lossy(),
         ])?;
+
         let notes = stderr_of(&output);
         let planned: Value = serde_json::from_str(&stdout_of(output)?)?;
         Ok((planned["deployments"][0].clone(), notes))
@@ -74,12 +78,15 @@ impl Fleet {
                 keys["trust_remote_code"] = json!(COMMIT);
                 (planned, notes) = self.plan(&keys)?;
             }
+
             let is_expected =
                 |line: &str| !line.contains("warning") || line.ends_with("use a machine with more memory");
             ensure!(notes.lines().all(is_expected), "{notes}");
+
             let row = row(model.repo, &planned)?;
             wrong.extend((!page.lines().any(|line| line == row)).then(|| format!("{row}\n")));
             lines.push(planned["command"].clone());
+
             let tuning: Vec<&Value> =
                 planned["tuning"]["arguments"].as_object().context("a tuning")?.values().collect();
             if tunes && !tuning.is_empty() {
@@ -88,7 +95,9 @@ impl Fleet {
                 lines.push(self.plan(&keys)?.0["command"].clone());
             }
         }
+
         ensure!(wrong.is_empty(), "docs/serve/recipes.md lacks these rows:\n{wrong}");
+
         Ok(lines)
     }
 }
@@ -102,6 +111,7 @@ fn row(repo: &str, planned: &Value) -> Result<String> {
     };
     let own = command.iter().skip_while(|word| !word.contains("enable_kv_cache_events")).filter(is_own);
     let arguments: Vec<String> = own.map(|word| format!("`{word}`")).collect();
+
     let tuning = &planned["tuning"];
     let estimate = &planned["estimates"][0];
     let variant = (tuning["variant"] != "").then_some("smaller variant");
@@ -112,6 +122,7 @@ fn row(repo: &str, planned: &Value) -> Result<String> {
         .map(|(key, _)| key.as_str())
         .chain(variant)
         .collect();
+
     let [arguments, offered] = [arguments.join(" "), offered.join(", ")]
         .map(|cell| if cell.is_empty() { "–".to_owned() } else { cell });
     Ok(format!(
@@ -126,6 +137,7 @@ fn ten_models_get_their_documented_rows() -> Result<()> {
         .iter()
         .map(|model| serde_json::from_slice(&model.small_files["config.json"]))
         .collect::<Result<_, _>>()?;
+
     let known = |config| -> Option<(&str, &str)> {
         let text = |path| Value::pointer(config, path)?.as_str();
         Some((
@@ -133,6 +145,7 @@ fn ten_models_get_their_documented_rows() -> Result<()> {
             text("/model_type").filter(|name| *name != "mimo_v2").unwrap_or_default(),
         ))
     };
+
     let folder = tempfile::tempdir()?;
     stand_in_facts::install(
         folder.path(),
@@ -140,6 +153,7 @@ fn ten_models_get_their_documented_rows() -> Result<()> {
         &configs.iter().filter_map(known).collect::<Vec<_>>(),
         "",
     )?;
+
     let python = stand_in_facts::python_of(folder.path());
     let fleet = Fleet::start(folder, &python)?;
     for (key, value, flag) in [
@@ -151,6 +165,7 @@ fn ten_models_get_their_documented_rows() -> Result<()> {
         let command = fleet.plan(&keys).context(key)?.0["command"].to_string();
         assert!(command.contains("--nnodes") && command.contains(flag), "{command}");
     }
+
     fleet.command_lines(false).map(drop)
 }
 
@@ -161,11 +176,13 @@ fn the_newest_vllm_has_each_architecture_and_its_parser_accepts_each_command_lin
     let fleet = Fleet::start(tempfile::tempdir()?, &json!(python))?;
     let has_answered = |node| fleet.cluster.data_dir().join(node).join("engine-vllm.json").exists();
     fleet.cluster.wait_for("the answers of vLLM", |_| has_answered("node-1") && has_answered("node-2"))?;
+
     let mut lines = fleet.command_lines(true)?;
     let count = lines.len();
     lines.push(json!(["vllm", "serve", "model", "--renamed-flag"]));
     let mut parser = Command::new(python);
     parser.arg(workspace_root().join("tests/scripts/vllm_parses.py")).arg(json!(lines).to_string());
+
     let output =
         stdout_of(parser.env("PYTHONPATH", workspace_root().join("node/src/attached/probe")).output()?)?;
     let accepted: Vec<bool> = serde_json::from_str(output.lines().last().context("an answer")?)?;
@@ -174,5 +191,6 @@ fn the_newest_vllm_has_each_architecture_and_its_parser_accepts_each_command_lin
         accepted.iter().filter(|one| **one).count()
     );
     assert_eq!(accepted, [vec![true; count], vec![false]].concat(), "{output}");
+
     Ok(())
 }

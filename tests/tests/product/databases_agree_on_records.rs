@@ -39,6 +39,7 @@ impl Writer {
             toml::from_str(&format!("postgres = {}", postgres_table(folder.path(), KEY, databases)?))?;
         let config = all.postgres.as_mut().context("a database")?;
         change(config);
+
         let config = config.clone();
         let recorder = Recorder::new(all, Env::real(), folder.path(), CoordinatorId(1), region.parse()?)?;
         Ok(Self { runtime: Runtime::new()?, recorder, config, folder })
@@ -159,6 +160,7 @@ fn entries_wait_for_a_database_come_back_whole_and_follow_a_new_key() -> Result<
         entry.model = "m".to_owned();
         entry.served_in = vec!["eu".to_owned(), "us".to_owned()];
         entry.permitted_regions = vec!["eu".to_owned()];
+
         entry.prompt_tokens = u32::MAX;
         entry.first_token_us = Some(0);
         entry.began_unix_ms -= 40 * DAY_MS;
@@ -250,6 +252,7 @@ fn an_erasure_reaches_a_database_that_was_lost_and_no_entry_brings_the_name_back
     let mut us = TestDatabase::create()?;
     let writer = Writer::start("eu", &[("eu", eu.url()), ("us", us.url())])?;
     writer.replicate()?;
+
     writer.append("a", ends("ok", 1));
     wait_for_rows(&us, "a ok 1")?;
     wait_for_durable_sync(&us)?;
@@ -257,6 +260,7 @@ fn an_erasure_reaches_a_database_that_was_lost_and_no_entry_brings_the_name_back
     writer.append("b", ends("unfinished", 2));
     writer.append("c", |entry| entry.tenant = "globex".to_owned());
     wait_for_rows(&eu, "a ok 1, b unfinished 2, c unfinished 0")?;
+
     let config = &writer.config;
     let disk = Env::real().disk;
     let tenant = "acme".parse()?;
@@ -264,15 +268,18 @@ fn an_erasure_reaches_a_database_that_was_lost_and_no_entry_brings_the_name_back
         writer.runtime.block_on(find_tenant(config, &config.databases[place], disk.as_ref(), &tenant, erases))
     };
     assert_eq!(find(0, true)?, 2);
+
     // As from a coordinator that was down.
     writer.append("b", ends("ok", 9));
     writer.append("d", |entry| entry.tenant = "globex".to_owned());
     us.start()?;
+
     for database in [&eu, &us] {
         let rows = "SELECT string_agg(concat(request_id, generated_tokens), ' ' ORDER BY request_id, generated_tokens) FROM helixflow.usage";
         wait_until("the same rows", || database.query(rows).is_ok_and(|rows| rows == "1 2 c0 d0"))
             .with_context(|| format!("{:?}\n{}", database.query(rows), database.log()))?;
     }
+
     assert_eq!((find(0, false)?, find(1, false)?), (0, 0));
     Ok(())
 }
@@ -286,16 +293,20 @@ fn a_first_copy_that_a_crash_has_interrupted_is_reported_and_repaired() -> Resul
     let databases = [("eu", eu.url()), ("us", us.url())];
     let writer = Writer::start("eu", &databases)?;
     let reader = Writer::new("us", &databases[1..], |_| ())?;
+
     writer.replicate()?;
     [&eu, &us].into_iter().try_for_each(wait_for_durable_sync)?;
     us.administer_in("helixflow", "UPDATE pg_subscription_rel SET srsubstate = 'f'")?;
     us.crash()?;
     us.start()?;
     writer.append("a", ends("ok", 1));
+
     let warns = || reader.warnings().is_ok_and(|all| all.iter().any(|one| one.contains("first copy")));
     wait_until("a warning", warns).with_context(|| us.log())?;
     assert_eq!(writer.replicate()?, 1);
+
     wait_for_rows(&us, "a ok 1")?;
     assert!(!warns());
+
     Ok(())
 }

@@ -29,9 +29,11 @@ fn start(folder: &Path, hub: &StandInHub, options: &[&str]) -> Result<TestCluste
         "command": [python()?, script, "{port}", folder, "16", "vllm", "{name}", "{gpus}"],
         "allowed_flags": ["--kv-cache-dtype", "--crash", "--fail"],
     });
+
     let file = folder.join("engine.toml");
     let dir = tempfile::tempdir()?;
     fs::write(&file, toml::to_string(&json!({ "engines": [engine] }))?)?;
+
     let model = write_tiny_model(folder)?;
     let home = dir.path().join("hf").display().to_string();
     let variables = [("HF_ENDPOINT", hub.endpoint.as_str()), ("HF_TOKEN", TOKEN), ("HF_HOME", &home)];
@@ -60,6 +62,7 @@ fn check_unchanged(cluster: &TestCluster, file: &str, count: usize) -> Result<()
         "{report}"
     );
     assert_eq!(models(cluster)?, before);
+
     Ok(())
 }
 
@@ -140,6 +143,7 @@ fn check_short_forms_and_the_client(cluster: &TestCluster) -> Result<()> {
             &cluster.endpoints()?,
             ClientOptions::default(),
         )?;
+
         let deployments = vec![Deployment { name: "Qwen/Qwen3-32B".to_owned(), ..Default::default() }];
         anyhow::Ok(
             client.apply_deployments(ApplyDeploymentsRequest { deployments, ..Default::default() }).await?,
@@ -158,12 +162,14 @@ fn under_load(cluster: &TestCluster, work: impl FnOnce() -> Result<()>) -> Resul
         thread::sleep(think_time());
         Ok(answer["version"].as_str().context("no version")?.to_owned())
     };
+
     thread::scope(|scope| {
         let requests =
             || std::iter::repeat_with(ask).take_while(|_| !stop.load(Ordering::Relaxed)).collect::<Vec<_>>();
         let workers = [(); 3].map(|()| scope.spawn(requests));
         let result = work();
         stop.store(true, Ordering::Relaxed);
+
         let answers: Result<Vec<_>, _> = workers.into_iter().map(thread::ScopedJoinHandle::join).collect();
         result.and(
             answers
@@ -186,6 +192,7 @@ fn full_fleet(
             "deployments:\n  m: {{model: {model:?}, replicas: 4, engine: vllm, engine_args: [{arguments}]}}"
         )
     };
+
     stdout_of(apply(&cluster, &file(""), &["--prune", "--wait"])?)?;
     Ok((cluster, file))
 }
@@ -202,19 +209,24 @@ fn a_rollout_on_a_full_fleet_fails_no_request_although_the_leader_is_killed() ->
     let answers = under_load(&cluster, || {
         let changed = file("--kv-cache-dtype=fp8");
         ensure!(stdout_of(apply(&cluster, &changed, &[])?)?.contains("-r2 replaces version"));
+
         cluster.wait_for("half of the replicas", |cluster| {
             placed(cluster).is_ok_and(|placed| placed == [2, 2])
         })?;
         cluster.kill(&format!("coordinator-{}", cluster.status()?["leader"]))?;
         stdout_of(apply(&cluster, &changed, &["--wait"])?).map(drop)
     })?;
+
     let versions: Vec<String> = answers.into_iter().collect::<Result<_>>()?;
     let new = versions.iter().filter(|version| version.ends_with("-r2")).count();
     ensure!(new >= 20 && new < versions.len(), "{new} of {} answers were of the new version", versions.len());
+
     println!("{} requests, none failed", versions.len());
     assert_eq!(placed(&cluster)?, [0, 4]);
+
     let names = fs::read_dir(folder.path())?.flatten().map(|entry| entry.file_name());
     assert_eq!(names.filter(|name| name.to_string_lossy().starts_with("conflict-")).count(), 0);
+
     Ok(())
 }
 
@@ -231,18 +243,24 @@ fn a_version_that_fails_its_requests_or_does_not_start_is_rolled_back() -> Resul
             1,
             reason,
         )?;
+
         ensure!(stdout_of(cluster.run(&["status"])?)?.contains("m was rolled back, because version"));
         cluster.wait_for("the old replicas", |cluster| placed(cluster).is_ok_and(|placed| placed == [4]))?;
         assert_eq!(stdout_of(cluster.run(&["export"])?)?, before);
+
         Ok(())
     };
+
     under_load(&cluster, || {
         roll_out("--fail", &["m is rolled back", "requests, and the version before it 0 of"])
     })?;
+
     let answers =
         under_load(&cluster, || roll_out("--crash", &["failed to start on node-", "CUDA out of memory"]))?;
     ensure!(!answers.into_iter().collect::<Result<Vec<_>>>()?.is_empty());
+
     check_unchanged(&cluster, &before, 1)?;
     ensure!(!stdout_of(cluster.run(&["status"])?)?.contains("rolled back"));
+
     Ok(())
 }

@@ -64,6 +64,7 @@ fn distance(from: &str, to: &str) -> LinkFault {
         (Some(1), Some(2)) | (Some(2), Some(1)) => 120,
         _ => return LinkFault::None,
     };
+
     LinkFault::Delay {
         time: Duration::from_millis(round_trip / 2),
         jitter: Duration::from_millis(round_trip / 20),
@@ -87,6 +88,7 @@ async fn ask(client: &Client, home: &str, number: u64) -> Sent {
         sampling: Some(Sampling { max_tokens: Some(max_tokens), ignore_eos: true, ..Default::default() }),
         ..Default::default()
     };
+
     let mut elsewhere = None;
     let read = async {
         let mut stream = client.generate(request).await?;
@@ -95,6 +97,7 @@ async fn ask(client: &Client, home: &str, number: u64) -> Sent {
                 elsewhere.get_or_insert_with(Instant::now);
             }
         }
+
         Ok(())
     };
     let outcome = read.await;
@@ -109,6 +112,7 @@ async fn ask_until(stop: watch::Receiver<bool>, endpoints: Vec<String>) -> Resul
         sent.push(ask(&client, &endpoints[0], sent.len() as u64).await);
         sleep(think_time()).await;
     }
+
     Ok(sent)
 }
 
@@ -122,9 +126,11 @@ async fn write_until(stop: watch::Receiver<bool>, endpoints: Vec<String>, round:
         if *stop.borrow() {
             break;
         }
+
         if session.is_none() {
             session = client.open_session().await.ok();
         }
+
         let Some(open) = &mut session else { continue };
         let tenant = format!("loss-{round}-{number}");
         match open.put_tenant(&tenant, "", None).await {
@@ -132,8 +138,10 @@ async fn write_until(stop: watch::Receiver<bool>, endpoints: Vec<String>, round:
             // Whether the write has taken effect may be unknown.
             Err(_) => session = None,
         }
+
         sleep(WRITE_PAUSE).await;
     }
+
     Ok(acknowledged)
 }
 
@@ -142,6 +150,7 @@ fn placed(endpoint: &str) -> Result<BTreeMap<String, Vec<String>>> {
     let status = stdout_of(run(&["status", "--json", "--timeout", "5", "--endpoint", endpoint])?)?;
     let status: Value = serde_json::from_str(&status)?;
     ensure!(status["violations"] == serde_json::json!([]), "{}", status["violations"]);
+
     let mut placed: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for node in status["nodes"].as_array().into_iter().flatten() {
         let ready = node["replicas"].as_array().into_iter().flatten().filter(|one| one["phase"] == "ready");
@@ -150,6 +159,7 @@ fn placed(endpoint: &str) -> Result<BTreeMap<String, Vec<String>>> {
             placed.entry(replica["model"].as_str().context("a model")?.to_owned()).or_default().push(region);
         }
     }
+
     Ok(placed)
 }
 
@@ -210,6 +220,7 @@ async fn lose_region(cluster: &TestCluster, round: u64) -> Result<Loss> {
         let first = sent.iter().filter_map(|request| request.elsewhere).min().context("no takeover")?;
         loss.takeovers.push(first - began);
         loss.requests += sent.len();
+
         for request in sent {
             let Err(error) = request.outcome else { continue };
             ensure!(request.ended < began + TAKEOVER, "{:?} after the loss: {error}", request.ended - began);
@@ -265,6 +276,7 @@ async fn a_lost_region_costs_no_acknowledged_write_and_its_clients_go_on() -> Re
                 |region: &&str| region_status(&endpoint, region).is_ok_and(|status| status == "healthy");
             REGIONS.iter().all(is_healthy) && is_complete(&endpoint, "")
         })?;
+
         let Loss { takeovers: these, requests, failed: few, writes, replaced, returned } =
             lose_region(&cluster, round).await?;
         eprintln!(

@@ -29,6 +29,7 @@ pub(crate) fn texts() -> Vec<String> {
         "x",
         "fn main() { println!(\"{}\", 1 + 1); }",
     ];
+
     let long = "Nobody waits for the fog to lift, and the harbour is quiet. ".repeat(30);
     short.into_iter().map(str::to_owned).chain([long]).collect()
 }
@@ -104,6 +105,7 @@ fn check_quota(cluster: &TestCluster, address: &str) -> Result<()> {
     let key = stdout_of(cluster.run(&["key", "create", "acme"])?)?;
     let quota = ["--requests-per-minute", "2", "--tokens-per-minute", "100"];
     stdout_of(cluster.run(&[&["tenant", "quota", "acme"][..], &quota].concat())?)?;
+
     let body = json!({ "model": EMBEDDING_MODEL, "input": "hello" }).to_string();
     let request = format!(
         "POST /v1/embeddings HTTP/1.0\r\nHost: {address}\r\nAuthorization: Bearer {}\r\n\
@@ -112,12 +114,15 @@ fn check_quota(cluster: &TestCluster, address: &str) -> Result<()> {
         body.len()
     );
     assert!(exchange(address, &request)?.0.starts_with("HTTP/1.0 200"));
+
     let (head, _) = exchange(address, &request)?;
     let head = head.to_lowercase();
     assert!(head.starts_with("http/1.0 200") && head.contains("x-ratelimit-remaining-requests: 0"), "{head}");
     assert!(head.contains("x-ratelimit-remaining-tokens: 97\r\n"), "[CLS] hello [SEP] are three: {head}");
+
     let (head, refusal) = exchange(address, &request)?;
     assert!(head.starts_with("HTTP/1.0 429") && refusal.contains("RATE_LIMIT_EXCEEDED"), "{head}{refusal}");
+
     Ok(())
 }
 

@@ -37,13 +37,16 @@ fn every_logit_is_identical_to_the_reference() -> Result<()> {
     if !full_counts() {
         texts.iter_mut().skip(1).for_each(|text| text.tokens.truncate(SHORT_SAMPLE));
     }
+
     let positions: usize = texts.iter().map(|text| text.tokens.len()).sum();
     assert!(positions >= POSITIONS, "only {positions} positions");
+
     let outcomes = std::thread::scope(|scope| {
         let threads: Vec<_> = texts.iter().map(|text| scope.spawn(|| compare(&file, text))).collect();
         threads.into_iter().map(|thread| thread.join().expect("no panic")).collect::<Result<Vec<_>>>()
     })?;
     println!("{} kernels, {positions} positions", KernelSet::best());
+
     for (text, (agreement, difference)) in texts.iter().zip(outcomes) {
         let name = &text.name;
         let positions = text.tokens.len();
@@ -53,5 +56,6 @@ fn every_logit_is_identical_to_the_reference() -> Result<()> {
         assert!(agreement >= AGREEMENT, "{name}: only {agreement:.4} of the predictions are the same");
         assert!(difference <= DIFFERENCE, "{name}: logits differ by up to {difference}");
     }
+
     Ok(())
 }

@@ -40,6 +40,7 @@ fn load(folder: &Path, quantization: Quantization) -> Result<SafetensorsModel> {
             files.push(SafetensorsFile::open(&path.to_string_lossy(), &path)?);
         }
     }
+
     let small_files = BTreeMap::from([("config.json".to_owned(), fs::read(folder.join("config.json"))?)]);
     Ok(SafetensorsModel::new(&small_files, files, quantization)?)
 }
@@ -56,6 +57,7 @@ fn differences(reference: &Reference, quantization: Quantization) -> Result<Vec<
             differences.push(f64::from(row[*next as usize]) - total.ln() - expected);
         }
     }
+
     Ok(differences)
 }
 
@@ -70,6 +72,7 @@ fn the_perplexity_is_within_one_percent() -> Result<()> {
             .arg(folder.path())
             .output()?,
     )?;
+
     let references: Vec<Reference> = serde_json::from_slice(&fs::read(folder.path().join("models.json"))?)?;
     let mut failures = Vec::new();
     for reference in &references {
@@ -80,16 +83,19 @@ fn the_perplexity_is_within_one_percent() -> Result<()> {
             };
             let change = mean(|one| -one).exp_m1();
             let distance = mean(|one| one.abs());
+
             let name = format!("{} with {}", reference.name, quantization.as_str());
             let count = differences.len();
             let percent = change * 100.0;
             eprintln!(
                 "{name}, {count} tokens: perplexity {percent:+.3} %, mean difference of a log-probability {distance:.4}"
             );
+
             let is_close = quantization != Quantization::None || distance <= MAX_MEAN_DIFFERENCE;
             failures.extend((!(change.abs() <= MAX_PERPLEXITY_CHANGE && is_close)).then_some(name));
         }
     }
+
     ensure!(!references.is_empty() && failures.is_empty(), "these differ: {failures:?}");
     Ok(())
 }

@@ -69,6 +69,7 @@ fn start(file: &GgufFile, cuts: &[u32], options: &CpuOptions) -> Result<Engine> 
         )?))
     };
     let model = Pipeline::join(cuts.windows(2).map(load).collect::<Result<_>>()?).context("a range")?;
+
     let engine = EngineOptions {
         sequences: REQUESTS,
         prefill_rows: options.max_batched_tokens,
@@ -95,6 +96,7 @@ fn run_alone(file: &GgufFile, requests: &[Request]) -> Result<Vec<Answer>> {
         assert_eq!(answer.usage.cached, 0);
         expected.push(answer);
     }
+
     Ok(expected)
 }
 
@@ -105,6 +107,7 @@ fn check_together(engine: &Engine, requests: &[Request], expected: &[Answer], wh
     for (number, (answer, expected)) in together.iter().zip(expected).enumerate() {
         assert_eq!(answer.events, expected.events, "{what}: request {number}");
     }
+
     let steps = engine.progress().steps - before;
     let cached = together.iter().map(|answer| answer.usage.cached).sum();
     println!("{what}: {} answers are the same, in {steps} steps, {cached} tokens cached", requests.len());
@@ -123,10 +126,12 @@ fn an_answer_depends_only_on_its_request() -> Result<()> {
             check_together(&engine, &requests[..sample], &expected, &format!("{set} kernels, 2 threads"))?;
         assert!(run.steps < MAX_STEPS, "{} steps: the requests did not run concurrently", run.steps);
     }
+
     let chunks = start(&file, &[0, LAYERS], &options(KernelSet::best(), 1, 23))?;
     let computed = check_together(&chunks, &requests, &expected, "chunks of at most 23 rows, 1 thread")?;
     let found = check_together(&chunks, &requests, &expected, "prefixes from the cache")?;
     assert!(found.cached > computed.cached, "the second run found no more cached prefixes than the first");
+
     Ok(())
 }
 
@@ -140,9 +145,11 @@ fn an_answer_does_not_depend_on_the_split_of_layers() -> Result<()> {
         splits.extend((1..LAYERS).map(|cut| vec![0, cut, LAYERS]));
         splits.push((0..=LAYERS).collect());
     }
+
     for cuts in splits {
         let engine = start(&file, &cuts, &options(KernelSet::best(), 2, 64))?;
         check_together(&engine, &requests, &expected, &format!("layers cut at {cuts:?}"))?;
     }
+
     Ok(())
 }

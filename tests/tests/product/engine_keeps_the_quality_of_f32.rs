@@ -69,6 +69,7 @@ fn print_misses(tokenizer: &Tokenizer, text: &Text, outcome: &Outcome) -> Result
             println!("  miss at {name} {position}: {ours} for {exact}, which leads by {margin:.3}");
         }
     }
+
     Ok(())
 }
 
@@ -100,6 +101,7 @@ impl Tally {
             self.better += u32::from(us && !them);
             self.worse += u32::from(them && !us);
         }
+
         self.same += ours.iter().zip(theirs).filter(|(ours, theirs)| ours.token == **theirs).count();
         println!(
             "{name:8} {} positions: perplexity {our_perplexity:.4}, f32 {exact_perplexity:.4} ({:+.2} %); \
@@ -107,6 +109,7 @@ impl Tally {
             exact.len(),
             100.0 * deviation,
         );
+
         self.positions += exact.len();
         self.log_ratio_sum += exact.len() as f64 * (our_perplexity / exact_perplexity).ln();
         self.largest_deviation = self.largest_deviation.max(deviation.abs());
@@ -128,6 +131,7 @@ fn perplexity_equals_f32_and_predictions_are_as_good_as_llamacpps() -> Result<()
         texts.sort_by_key(|text| text.tokens.len());
         texts.truncate(1);
     }
+
     let sequences = texts.iter().map(|text| text.tokens.as_slice()).collect();
     let theirs = llamacpp::predict(&[Job { model: &path, sequences, logits: false }])?.remove(0).top1;
     let mut tally = Tally::default();
@@ -135,15 +139,18 @@ fn perplexity_equals_f32_and_predictions_are_as_good_as_llamacpps() -> Result<()
         tally.add(&text.name, &outcome, &theirs);
         print_misses(&tokenizer, text, &outcome)?;
     }
+
     let deviation = tally.deviation();
     let chance = sign_test(tally.better, tally.worse);
     let Tally { positions, better, worse, same, largest_deviation, .. } = tally;
     println!("all {positions} positions: perplexity deviates by {:+.2} %", 100.0 * deviation);
     println!("the same token as llama.cpp at {same} positions");
     println!("against llama.cpp: better at {better}, worse at {worse}, p = {chance:.3}");
+
     assert!(positions >= POSITIONS[usize::from(full_counts())], "only {positions} positions");
     assert!(deviation.abs() <= PERPLEXITY, "perplexity deviates by {deviation:+.4}");
     assert!(largest_deviation <= PERPLEXITY, "a text deviates by {largest_deviation:.4}");
     assert!(chance > SIGNIFICANCE, "worse than llama.cpp at {worse}, better at {better}: p = {chance:.4}");
+
     Ok(())
 }

@@ -45,10 +45,12 @@ fn models() -> Vec<Synthetic> {
     models.extend(
         [RopeVariant::Base(500_000.0), RopeVariant::Linear(4.0), RopeVariant::Factors].map(with_rope),
     );
+
     models.push(Synthetic { tied: true, ..of(TensorType::Q6K) });
     for architecture in architectures() {
         models.extend([TensorType::F16, TensorType::Q8_0].map(|kind| Synthetic { architecture, ..of(kind) }));
     }
+
     models
 }
 
@@ -102,11 +104,13 @@ fn llamacpp_and_the_reference_agree_on_every_architecture_tensor_type_and_rope_v
         let from_theirs = relative_difference(&ours, &theirs);
         let from_plain = relative_difference(&ours, &plain);
         println!("{model:?}: from llama.cpp {from_theirs:.5}, from plain floats {from_plain:.5}");
+
         let (to_theirs, to_plain) = bounds(model.kind);
         if !(from_theirs <= to_theirs && from_plain <= to_plain) {
             failures.push(model);
         }
     }
+
     assert!(failures.is_empty(), "the logits of these models differ too much: {failures:?}");
     Ok(())
 }
@@ -121,10 +125,12 @@ fn every_tensor_type_is_decoded_exactly_as_the_gguf_package_does() -> Result<()>
         rope: RopeVariant::Plain,
         tied: true,
     });
+
     let folder = tempfile::tempdir()?;
     let paths = write_models(&folder, &models)?;
     let script = workspace_root().join("tests/scripts/gguf_dequantize.py");
     stdout_of(Command::new(python()?).arg(script).args(&paths).output()?)?;
+
     for path in paths {
         let file = GgufFile::open(&path)?;
         let theirs = std::fs::read(path.with_extension("f32"))?;
@@ -133,6 +139,7 @@ fn every_tensor_type_is_decoded_exactly_as_the_gguf_package_does() -> Result<()>
         dequantize(info.kind as u32, bytes, &mut ours);
         assert!(theirs.as_chunks().0.iter().copied().map(f32::from_le_bytes).eq(ours), "{}", info.kind);
     }
+
     Ok(())
 }
 
@@ -145,11 +152,13 @@ fn each_rope_variant_changes_the_logits() -> Result<()> {
             &tokens(),
         )
     };
+
     let plain = logits(RopeVariant::Plain)?;
     for rope in [RopeVariant::Base(500_000.0), RopeVariant::Linear(4.0), RopeVariant::Factors] {
         let difference = relative_difference(&logits(rope)?, &plain);
         assert!(difference >= ROPE_DIFFERENCE, "{rope:?} changes the logits only by {difference:.3}");
     }
+
     Ok(())
 }
 
@@ -165,5 +174,6 @@ fn every_kernel_set_gives_the_same_bits_in_every_type_and_architecture() -> Resu
             assert_eq!(ours(model, set, &tokens[..40])?, scalar, "{model:?} with {set} kernels");
         }
     }
+
     Ok(())
 }

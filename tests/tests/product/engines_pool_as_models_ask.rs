@@ -37,23 +37,28 @@ fn check(
     let folder = tempfile::tempdir()?;
     let model = folder.path().display().to_string();
     stdout_of(Command::new(python).args(["-c", DOWNLOAD, &model]).output()?)?;
+
     let ask_for = |mode: &str| {
         let settings = json!({ "word_embedding_dimension": 384, format!("pooling_mode_{mode}"): true });
         fs::write(folder.path().join("1_Pooling/config.json"), settings.to_string())
     };
+
     for mode in refused {
         ask_for(mode)?;
         let output = cluster.run(&["model", "add", &model, "--name=refused", "--engine", engine])?;
         assert!(!output.status.success() && stderr_of(&output).contains("wrong embeddings"), "{output:?}");
     }
+
     ask_for(accepted)?;
     cluster.add_model(&[&model, "--name=built-in"])?;
     cluster.add_model(&[&model, "--name=attached", "--engine", engine])?;
+
     let expected = embed(cluster, "built-in", longest)?;
     let found = embed(cluster, "attached", -1)?;
     let least = expected.iter().zip(&found).map(|(one, other)| similarity(one, other)).fold(1.0, f64::min);
     println!("{engine}, {accepted}: the least cosine of {} texts is {least:.6}", found.len());
     assert!(found.len() == texts().len() && found != expected && least > 0.999);
+
     Ok(())
 }
 

@@ -66,11 +66,13 @@ fn start(image: &Image, hub: &StandInHub) -> Result<TestCluster> {
     let model = write_tiny_model(folder.path())?;
     let file = folder.path().join("engine.toml");
     fs::set_permissions(&model, Permissions::from_mode(0o666))?;
+
     let engine = json!({
         "name": "boxed", "dialect": "vllm", "command": ["/bin/sh", "-c", ENGINE, "{port}", "{model}"], "models": ["tiny"],
         "image": image.name, "container_runtime": image.runtime, "container_arguments": OPTIONS, "python": python_that_names_its_user(),
     });
     fs::write(&file, toml::to_string(&json!({ "engines": [engine] }))?)?;
+
     let options = [
         "--coordinators=1",
         "--nodes=1",
@@ -80,6 +82,7 @@ fn start(image: &Image, hub: &StandInHub) -> Result<TestCluster> {
         "--engine",
         file.to_str().context("a path")?,
     ];
+
     let cache = folder.path().join("hub-cache").display().to_string();
     let variables = [
         ("HF_ENDPOINT", hub.endpoint.as_str()),
@@ -102,6 +105,7 @@ fn kill_guards(cluster: &TestCluster) -> Result<()> {
     let children = fs::read_dir(format!("/proc/{node}/task"))?
         .flatten()
         .filter_map(|task| fs::read_to_string(task.path().join("children")).ok());
+
     let is_guard = |pid: &&str| {
         fs::read_to_string(format!("/proc/{pid}/cmdline")).is_ok_and(|line| line.contains("run-engine"))
     };

@@ -39,11 +39,13 @@ pub(crate) fn write_model(parent: &Path, name: &str) -> Result<String> {
         .into_iter()
         .chain((0..=u8::MAX).map(|byte| format!("<0x{byte:02X}>")));
     let vocab: Map<String, Value> = names.zip(0..).map(|(name, id)| (name, json!(id))).collect();
+
     let decoder = json!({ "type": "Sequence", "decoders": [{ "type": "ByteFallback" }, { "type": "Fuse" }] });
     let tokenizer = json!({ "decoder": decoder, "model": { "type": "BPE", "vocab": vocab, "merges": [], "byte_fallback": true } });
     files.insert("tokenizer.json".to_owned(), tokenizer.to_string().into_bytes());
     files.insert("chat_template.jinja".to_owned(), TEMPLATE.into());
     files.remove("tokenizer_config.json");
+
     match name {
         "unknown" => drop(files.remove("tokenizer.json")),
         "vision" => config["vision_config"] = json!({}),
@@ -54,6 +56,7 @@ pub(crate) fn write_model(parent: &Path, name: &str) -> Result<String> {
         }
         _ => {}
     }
+
     files.insert("config.json".to_owned(), config.to_string().into_bytes());
     fs::create_dir(parent.join(name))?;
     files.iter().try_for_each(|(path, content)| fs::write(parent.join(name).join(path), content))?;
@@ -71,6 +74,7 @@ impl Fleet {
     fn start_as(dialect: &str, nodes: &str, models: &[&str]) -> Result<Self> {
         let folder = tempfile::tempdir()?;
         fs::write(folder.path().join("script"), json!({ "harbour": ANSWER }).to_string())?;
+
         let command = json!([
             python()?,
             workspace_root().join("tests/scripts/stand_in_engine.py"),
@@ -82,6 +86,7 @@ impl Fleet {
         let engine = json!({ "name": "scripted", "dialect": dialect, "command": command, "tool_call_parsers": { "llama": "own" } });
         let file = folder.path().join("engine.toml");
         fs::write(&file, toml::to_string(&json!({ "engines": [engine] }))?)?;
+
         let models: Vec<String> =
             models.iter().map(|name| write_model(folder.path(), name)).collect::<Result<_>>()?;
         let file = file.display().to_string();
@@ -114,6 +119,7 @@ impl Fleet {
         positions
             .iter()
             .try_for_each(|position| fs::write(folder.path().join(format!("hold-{position}")), ""))?;
+
         let held = |node: &&str| folder.path().join(format!("held-{node}"));
         let holder = || ["node-1", "node-2"].into_iter().find(|node| held(node).exists());
         let client = send()?;
@@ -124,6 +130,7 @@ impl Fleet {
             fs::remove_file(held(&node))?;
             cluster.restart(node)?;
         }
+
         Ok(client)
     }
 
@@ -198,6 +205,7 @@ pub(crate) fn questions(model: &str, text: &str, base64: &str) -> [(&'static str
         json!({ "type": "image", "source": { "type": "base64", "media_type": "image/png", "data": base64 } }),
         "text",
     );
+
     let input = user(json!({ "type": "input_image", "image_url": url }), "input_text");
     [
         ("/v1/chat/completions", json!({ "model": model, "messages": chat, "max_tokens": 400 })),
@@ -212,12 +220,14 @@ fn an_engine_that_ignores_token_ids_continues_the_text() -> Result<()> {
     let text = "The tide is low at noon.";
     fs::write(fleet.1.path().join("parsed"), json!([["content", text]]).to_string())?;
     fs::write(fleet.1.path().join("ignores-ids"), "")?;
+
     let request =
         json!({ "model": "unknown", "stream": true, "messages": [{ "role": "user", "content": "When?" }] });
     let mut stream =
         fleet.kill_at(&[11], || EventStream::open(&fleet.0, "/v1/chat/completions", &request, &[]))?;
     assert_eq!(stream.completion(|_| Ok(()))?.0, text);
     assert_eq!(fleet.last_chat()?["continue_final_message"], true);
+
     Ok(())
 }
 
@@ -230,6 +240,7 @@ fn an_answer_about_an_image_continues_in_its_reasoning_and_in_its_call() -> Resu
     let positions =
         [ANSWER.find("is low").context("reasoning")?, ANSWER.find("berth").context("an argument")? + 2];
     let mut stream = fleet.kill_at(&positions, || EventStream::open(&fleet.0, path, &request, &[]))?;
+
     let mut all = String::new();
     let mut last = Value::Null;
     while let Some(event) = stream.next_event()? {
@@ -239,11 +250,13 @@ fn an_answer_about_an_image_continues_in_its_reasoning_and_in_its_call() -> Resu
         );
         last = event;
     }
+
     assert_eq!(all, r#"The tide is low.Let me look.{"port":"Vík","berth":3}"#, "{last}");
     assert!(
         last["choices"][0]["finish_reason"] == "tool_calls" && last["other_numerics_from"].is_u64(),
         "{last}"
     );
+
     Ok(())
 }
 
@@ -252,20 +265,25 @@ fn check_images(fleet: &Fleet) -> Result<()> {
         json!({ "type": "image_url", "image_url": { "url": format!("data:image/gif;base64,{GIF_BASE64}") } });
     for (path, mut request) in questions("vision", "harbour", GIF_BASE64) {
         fs::write(fleet.1.path().join("last-chat"), "")?;
+
         // The engine refuses this, and then misses the image once.
         request["thinking_token_budget"] = json!(300);
+
         let (status, answer) = fleet.post(path, &request)?;
         assert!(status == 200 && answer.to_string().contains("Let me look."), "{answer}");
         assert_eq!(
             fleet.last_chat()?["messages"][0]["content"],
             json!([image, { "type": "text", "text": "harbour" }])
         );
+
         request["model"] = json!("text");
         fleet.check_refusal(path, &request, "does not take images")?;
     }
+
     // The node parses the answer, so the engine needs no parser.
     let [(path, mut request), ..] = questions("vision", "harbour", GIF_BASE64);
     request["tools"] = json!([{ "type": "function", "function": { "name": "depth" } }]);
+
     let answer = fleet.post(path, &request)?.1;
     let sent = fleet.last_chat()?;
     let message = &answer["choices"][0]["message"];
@@ -273,10 +291,12 @@ fn check_images(fleet: &Fleet) -> Result<()> {
         [&message["reasoning_content"], &message["tool_calls"][0]["function"]["name"]],
         ["The tide is low.", "depth"]
     );
+
     assert_eq!(
         (&answer["usage"]["prompt_tokens"], &sent["arguments"]),
         (&json!(CHAT_TOKENS), &json!(["1", "vllm"]))
     );
+
     // An image in the history blocks no model.
     request["messages"]
         .as_array_mut()
@@ -284,6 +304,7 @@ fn check_images(fleet: &Fleet) -> Result<()> {
         .push(json!({ "role": "user", "content": "And now?" }));
     request["model"] = json!("text");
     assert_eq!(fleet.post(path, &request)?.0, 200);
+
     Ok(())
 }
 
@@ -294,6 +315,7 @@ fn check_downloads(fleet: &Fleet) -> Result<()> {
     request["messages"][0]["content"][0]["image_url"] = json!(format!("http://{host}/a.gif"));
     fleet.check_refusal(path, &request, "images.allowed_hosts")?;
     fleet.0.configure_coordinators(&format!("images = {{ allowed_hosts = [\"{host}\"] }}"))?;
+
     let serving = std::thread::spawn(move || -> Result<()> {
         for response in [
             &[b"HTTP/1.0 200 OK\r\n\r\n", GIF].concat()[..],
@@ -305,8 +327,10 @@ fn check_downloads(fleet: &Fleet) -> Result<()> {
         }
         Ok(())
     });
+
     assert_eq!(fleet.post(path, &request)?.0, 200);
     assert!(fleet.last_chat()?["messages"].to_string().contains(GIF_BASE64));
+
     fleet.check_refusal(path, &request, "302 Found")?;
     serving.join().ok().context("the server has panicked")?
 }
@@ -317,14 +341,17 @@ fn check_audio_and_scores(fleet: &Fleet) -> Result<()> {
             [("model", model.as_bytes()), ("file", b"Good morning"), ("response_format", format.as_bytes())];
         http::post_form(&fleet.address()?, "/v1/audio/transcriptions", &fields)
     };
+
     assert_eq!(transcribe("speech", "text")?, (200, "Good morning\n".to_owned()));
     assert_eq!(transcribe("speech", "srt")?.1, "1\n00:00:00,000 --> 00:00:01,500\nGood morning\n\n");
     assert!(transcribe("reranker", "json")?.1.contains("use a speech recognition model"));
+
     fleet.check_refusal(
         "/v1/completions",
         &json!({ "model": "speech", "prompt": "a" }),
         "/v1/audio/transcriptions",
     )?;
+
     // More documents than one call takes.
     let documents: Vec<String> = (0..70).map(|index| "a".repeat(if index == 66 { 9 } else { 1 })).collect();
     let (_, ranked) =
@@ -334,21 +361,26 @@ fn check_audio_and_scores(fleet: &Fleet) -> Result<()> {
         (&json!(66), Some(70)),
         "{ranked}"
     );
+
     Ok(())
 }
 
 /// Each request is beyond a limit. Parsed, the second one would take a gigabyte.
 fn check_limits(fleet: &Fleet) -> Result<()> {
     const MEMORY_CAP_KIB: u64 = 400 << 10;
+
     let [(path, too_large), ..] = questions("vision", "a", &"A".repeat(33 << 20));
     let numbers = format!(r#"{{"model": "vision", "base64": [{}0]}}"#, "0,".repeat(15 << 20));
     for body in [too_large.to_string(), numbers] {
         assert_eq!(http::post_json(&fleet.address()?, path, &body)?.0, 413);
     }
+
     let fields = [("model", &b"speech"[..]), ("file", &vec![0; (25 << 20) + 1])];
     assert_eq!(http::post_form(&fleet.address()?, "/v1/audio/transcriptions", &fields)?.0, 413);
+
     let [(_, bomb), ..] = questions("vision", "a", "R0lGODlh/////wAA");
     fleet.check_refusal(path, &bomb, "65535 x 65535 pixels")?;
+
     let status = fs::read_to_string(format!("/proc/{}/status", fleet.0.process("coordinator-1")?.pid))?;
     let peak: u64 = status
         .split("VmHWM:")
@@ -357,10 +389,12 @@ fn check_limits(fleet: &Fleet) -> Result<()> {
         .context("VmHWM")?
         .parse()?;
     ensure!(peak < MEMORY_CAP_KIB, "the coordinator took {peak} KiB");
+
     // Within the limits, an image may be larger than any text.
     let [(_, large), ..] = questions("vision", "harbour", &format!("{GIF_BASE64}{}", "A".repeat(12 << 20)));
     let (status, answer) = fleet.post(path, &large)?;
     assert_eq!(status, 200, "{answer}");
+
     Ok(())
 }
 
@@ -380,6 +414,7 @@ fn a_chat_that_could_hang_sglang_is_refused() -> Result<()> {
     let mut request = json!({ "model": "unknown", "messages": [{ "role": "user", "content": "harbour" }], "max_tokens": 100 });
     let (status, answer) = fleet.post(path, &request)?;
     assert_eq!(status, 200, "{answer}");
+
     request["ignore_eos"] = json!(true);
     fleet.check_refusal(path, &request, "leave out ignore_eos")
 }

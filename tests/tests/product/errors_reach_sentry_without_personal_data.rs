@@ -127,12 +127,15 @@ fn the_error_with_which_a_daemon_ends_goes_to_the_dsn_of_its_region() -> Result<
         let (request, event) = own.next_event()?;
         assert!(!request.contains("jane") && !stderr_of(&output).contains(KEY), "{request}");
         assert_eq!(tags(&event, ["role", "id"]), ["coordinator", "coordinator-4"]);
+
         let exception = &event["exception"]["values"][0];
         assert_eq!((&event["level"], &exception["type"]), (&json!("fatal"), &json!("CoordinatorError")));
+
         let cause =
             "[masked] cannot be created: check its parent and the permissions: File exists (os error 17)";
         assert_eq!(exception["value"], cause);
     }
+
     assert!(other.requests.try_recv().is_err());
     Ok(())
 }
@@ -145,6 +148,7 @@ fn nothing_is_sent_without_a_dsn_for_the_region() -> Result<()> {
         let log = stderr_of(&failing_coordinator(keys, &[("SENTRY_DSN", &server.dsn)])?);
         assert_eq!(log.matches(NO_DSN).count(), notices, "{log}");
     }
+
     assert!(server.requests.try_recv().is_err());
     Ok(())
 }
@@ -183,5 +187,6 @@ fn a_bad_setting_is_refused_with_the_next_step_and_without_the_key() -> Result<(
             }
         }
     }
+
     Ok(())
 }

@@ -144,12 +144,14 @@ fn unit(text: &str) -> Result<()> {
         .map(|(_, command)| command)
         .collect();
     ensure!(!commands.is_empty(), "the unit starts nothing");
+
     for command in commands {
         let arguments =
             command.strip_prefix(INSTALLED).with_context(|| format!("{command} starts another program"))?;
         let arguments: Vec<&str> = arguments.split_whitespace().chain(["--help"]).collect();
         program::stdout_of(program::run(&arguments)?).with_context(|| command.to_owned())?;
     }
+
     Ok(())
 }
 
@@ -165,10 +167,12 @@ fn files() -> Result<Vec<String>> {
             .filter(|path| !path.is_symlink())
             .partition(|path| path.is_dir());
         folders.extend(subfolders);
+
         for file in files {
             names.push(file.strip_prefix(&root)?.to_str().context("a file's name")?.to_owned());
         }
     }
+
     Ok(names)
 }
 
@@ -198,6 +202,7 @@ fn keys(name: &str, table: Option<&str>) -> Result<Vec<String>> {
         Some(table) => document.get_mut(table).and_then(toml::Value::as_table_mut).context("a table")?,
     };
     target.insert(UNKNOWN.to_owned(), 3.into());
+
     let Err(refusal) = load(name, &document.to_string()) else { bail!("{name} accepts the key {UNKNOWN}") };
     let refusal = format!("{refusal:#}");
     let (_, expected) =
@@ -209,11 +214,13 @@ fn keys(name: &str, table: Option<&str>) -> Result<Vec<String>> {
 fn every_file_is_loaded_with_and_without_its_optional_keys() -> Result<()> {
     let files = files()?;
     assert!(files.len() >= 5, "{files:?}");
+
     for name in files {
         let text = config(&name)?;
         load(&name, &text).with_context(|| name.clone())?;
         load(&name, &with_optional_keys(&text)).with_context(|| format!("{name} with every key"))?;
     }
+
     Ok(())
 }
 
@@ -239,9 +246,11 @@ fn the_examples_show_every_key() -> Result<()> {
         let shown: toml::Table = with_optional_keys(&config(name)?).parse()?;
         let known = keys(name, None)?;
         assert!(known.len() > 5, "{known:?}");
+
         for key in known {
             assert!(shown.contains_key(&key), "{name} does not show {key}");
         }
+
         for table in tables {
             for key in keys(name, Some(table))? {
                 // A file may have only one of a key's names, and the error lists its aliases too.
@@ -250,6 +259,7 @@ fn the_examples_show_every_key() -> Result<()> {
             }
         }
     }
+
     Ok(())
 }
 

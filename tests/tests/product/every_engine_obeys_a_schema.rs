@@ -19,6 +19,7 @@ fn answer(cluster: &TestCluster, model: &str, schema: &Value) -> Result<Value> {
     let request = json!({ "model": model, "prompt": "An example in JSON:\n", "max_tokens": 200, "response_format": form });
     let (status, answer) = http::post_json(&address, "/v1/completions", &request.to_string())?;
     ensure!(status == 200, "the answer is {status} {answer}");
+
     let answer: Value = serde_json::from_str(&answer)?;
     let text = answer["choices"][0]["text"].as_str().context("a text")?;
     serde_json::from_str(text).with_context(|| text.to_owned())
@@ -39,6 +40,7 @@ pub(crate) fn with_engine(
     let engine = json!({
         "name": "engine", "dialect": dialect, "command": command, "models": ["bytes", MODEL],
     });
+
     let file = data_dir.path().join("engine.toml");
     std::fs::write(&file, toml::to_string(&json!({ "engines": [engine] }))?)?;
     let file = file.to_string_lossy().into_owned();
@@ -81,12 +83,15 @@ fn a_replica_on_several_nodes_obeys_it() -> Result<()> {
     let options = ["--nodes", "3", "--memory", "100", "--model", &model, "--context", "128"];
     let cluster = TestCluster::start(&[&SMALL[..], &options].concat())?;
     stdout_of(cluster.run(&["model", "scale", MODEL, "1"])?)?;
+
     let add = stdout_of(cluster.run(&["model", "add", &model, "--name", "split", "--context", "1024"])?)?;
     let generate = ["generate", "--model", "split", "a", "--max-tokens", "1"];
     cluster.wait_for("the split replica", |cluster| {
         cluster.run(&generate).is_ok_and(|output| output.status.success())
     })?;
+
     let colours = answer(&cluster, "split", &two_colours())?;
     assert!(has_two_colours(&colours), "{colours}; {add}");
+
     Ok(())
 }

@@ -41,6 +41,7 @@ fn start_with_script(script: &str) -> Result<(TestCluster, String)> {
     let engine = json!({ "name": "slow", "dialect": "completions", "command": command, "models": ["m"] });
     let file = root.join("engine.toml").display().to_string();
     fs::write(&file, toml::to_string(&json!({ "engines": [engine] }))?)?;
+
     let options = ["--coordinators", "1", "--nodes", "1", "--model", &model, "--engine", &file];
     Ok((TestCluster::start_in(folder, &options, &[])?, model))
 }
@@ -95,16 +96,19 @@ fn a_command_stays_connected_while_its_pager_does_not_read() -> Result<()> {
     cluster.wait_for("a log", |cluster| {
         cluster.run(&["logs", "m"]).and_then(stdout_of).is_ok_and(|lines| lines.contains("waiting"))
     })?;
+
     let mut command = Command::new(binary()?);
     let mut follow =
         TestProcess::start(command.args(["logs", "m", "-f", "--data-dir"]).arg(root).stdout(Stdio::piped()))?;
     let mut lines = BufReader::new(follow.0.stdout.take().context("a pipe")?).lines().map_while(Result::ok);
     lines.next().context("the first line")?;
     fs::write(root.join("followed"), "")?;
+
     // The coordinator pings after one period, and closes the connection after the second.
     std::thread::sleep(SERVER_KEEP_ALIVE * 5 / 2);
     fs::write(root.join("go"), "")?;
     assert!(lines.any(|line| line.ends_with("later")), "the command has ended");
+
     Ok(())
 }
 
@@ -157,6 +161,7 @@ fn check_tests_the_toolkit_and_the_way_to_the_weights_as_the_user_of_the_engines
     let root = folder.path();
     let script = folder.path().join("nvml.json");
     fs::write(&script, r#"{"gpus": [{"uuid": "GPU-0"}]}"#)?;
+
     let check = |release: &str, mode: u32| {
         for program in ["vllm", "nvcc"] {
             fs::write(
@@ -165,13 +170,16 @@ fn check_tests_the_toolkit_and_the_way_to_the_weights_as_the_user_of_the_engines
             )?;
             fs::set_permissions(root.join(program), Permissions::from_mode(0o755))?;
         }
+
         fs::set_permissions(root, Permissions::from_mode(mode))?;
+
         let file = write_node(
             root,
             &format!(
                 "engine_user = 'nobody'\nengines = [{{ extends = 'vllm', environment.PATH = {root:?} }}]"
             ),
         )?;
+
         let stub = nvml_stub()?.display().to_string();
         let script = script.display().to_string();
         let variables = [
@@ -181,6 +189,7 @@ fn check_tests_the_toolkit_and_the_way_to_the_weights_as_the_user_of_the_engines
         ];
         anyhow::Ok(String::from_utf8(run_with(&["check", &file], "", &variables)?.stdout)?)
     };
+
     for (release, expected) in
         [("13.0", "with the CUDA toolkit 13.0"), ("12.4", "finds no nvcc of CUDA 12.9")]
     {
@@ -192,6 +201,7 @@ fn check_tests_the_toolkit_and_the_way_to_the_weights_as_the_user_of_the_engines
             "{found}"
         );
     }
+
     // Only root can switch users.
     let closed = check("13.0", 0o700)?;
     assert_eq!(
@@ -199,6 +209,7 @@ fn check_tests_the_toolkit_and_the_way_to_the_weights_as_the_user_of_the_engines
         [rustix::process::geteuid().is_root(); 2],
         "{closed}"
     );
+
     Ok(())
 }
 
@@ -210,6 +221,7 @@ fn a_node_with_vllm_exits_instead_of_simulating_a_gpu() -> Result<()> {
         ("HELIXFLOW_SYSFS", folder.path().to_str().context("a path")?),
         ("HELIXFLOW_NVML_LIBRARY", "/missing"),
     ];
+
     check_refusal(
         &run_with(&["node", "run", "--config", &file], "", &variables)?,
         1,

@@ -37,6 +37,7 @@ fn pairs(word: &str) -> Result<Vec<Case>> {
             cases.extend(cells.map(|(_, other)| (engine.clone(), vec![other, Feature::ALL[index]])));
         }
     }
+
     Ok(cases)
 }
 
@@ -56,10 +57,12 @@ impl Fleet {
             let command = json!([python, "-B", script, "{port}", folder.path(), "8", name, "{gpus}"]);
             json!({ "extends": name, "command": command, "allowed_flags": ["--label"], "environment": { "VLLM_TARGET_DEVICE": "cpu" } })
         });
+
         let file = folder.path().join("engine.toml");
         let model = write_tiny_model(folder.path())?;
         fs::write(&file, toml::to_string(&json!({ "engines": engines }))?)?;
         fs::write(folder.path().join("deterministic"), "")?;
+
         let keys = json!({ "answer": ADAPTER_ANSWER, "target_modules": ["o_proj"] });
         let adapter = write_adapter(&folder.path().join("adapter"), 256, 0, &keys)?;
         let engine = format!("--engine={}", file.display());
@@ -83,6 +86,7 @@ impl Fleet {
             "model": self.model, "engine": engine, "replicas": 2, "engine_args": [format!("--label={label}")],
             "nodes": 1, "tensor_parallel_size": 1 + u32::from(only_nodes), "pipeline_parallel_size": 1,
         } });
+
         for feature in features {
             *feature.key().split('.').fold(&mut file["m"], |keys, key| &mut keys[key]) = match feature {
                 Feature::HostTier | Feature::DiskTier => json!("8MiB"),
@@ -92,9 +96,11 @@ impl Fleet {
                 Feature::Nodes | Feature::Tensor | Feature::Pipeline | Feature::Data => json!(2),
             };
         }
+
         if features.contains(&Feature::Adapters) {
             file["adapter"] = json!({ "model": self.adapter, "base": "m" });
         }
+
         self.cluster.run_with_input(
             &["apply", "-f", "-", "--wait", "--prune"],
             &json!({ "deployments": file }).to_string(),
@@ -131,6 +137,7 @@ impl Fleet {
         let sent = AtomicUsize::new(1);
         let is_over = AtomicBool::new(false);
         stdout_of(self.apply(case, 1)?)?;
+
         let base = self.cluster.wait_for_some("a first answer", |_| self.ask("m", 0).ok())?;
         let ask = || {
             let number = sent.fetch_add(1, Relaxed);
@@ -141,8 +148,10 @@ impl Fleet {
             };
             let text = self.ask(model, number)?;
             ensure!(text == expected, "{model} answers {text:?}");
+
             Ok(())
         };
+
         if has(Feature::Sleep) {
             ask()?;
             let starts = self.notes("rank-");
@@ -150,18 +159,21 @@ impl Fleet {
             stdout_of(self.apply(case, 1)?)?;
             ensure!(self.notes("rank-") == starts, "an engine has started instead of waking");
         }
+
         let settle = |label| {
             stdout_of(self.apply(case, label)?)?;
             let count = || if has(Feature::Prefill) { self.notes("taken-") } else { sent.load(Relaxed) };
             let goal = count() + 10;
             self.cluster.wait_for("further answers", |_| count() >= goal || is_over.load(Relaxed))
         };
+
         let client = || {
             let outcome =
                 std::iter::repeat(()).take_while(|()| !is_over.load(Relaxed)).try_for_each(|()| ask());
             is_over.store(true, Relaxed);
             outcome
         };
+
         thread::scope(|scope| {
             let clients = [(); 2].map(|()| scope.spawn(client));
             let outcome =
@@ -169,10 +181,12 @@ impl Fleet {
             is_over.store(true, Relaxed);
             clients.into_iter().try_for_each(|client| client.join().ok().context("a panic")?).and(outcome)
         })?;
+
         ensure!(
             self.notes("misused-") + self.notes("conflict-") == 0,
             "a ticket was misused, or a sleeper was called"
         );
+
         Ok(sent.into_inner())
     }
 }
@@ -182,11 +196,13 @@ fn refused_pairs_name_their_reason_and_six_features_work_at_once() -> Result<()>
     let fleet = Fleet::start()?;
     let refused = pairs("no")?;
     assert_eq!(refused.len() + pairs("yes")?.len(), Feature::ALL.len() * (Feature::ALL.len() - 1));
+
     for case in &refused {
         let is_missing = case.0 == "sglang" && case.1.contains(&Feature::DiskTier);
         let [one, other] = if is_missing { [Feature::DiskTier; 2] } else { [case.1[0], case.1[1]] };
         check_refusal(&fleet.apply(case, 1)?, 1, &[one.key(), other.key(), "because"])?;
     }
+
     let features = vec![
         Feature::Sleep,
         Feature::Adapters,
@@ -208,11 +224,13 @@ fn each_accepted_pair_answers_through_a_rollout_and_a_killed_node() -> Result<()
         println!("{case:?}: {outcome:?}");
         outcome.is_err()
     };
+
     let work =
         || std::iter::from_fn(|| cases.get(next.fetch_add(1, Relaxed))).filter(fails).collect::<Vec<_>>();
     let failed = thread::scope(|scope| {
         [(); 3].map(|()| scope.spawn(work)).map(|worker| worker.join().unwrap()).concat()
     });
     assert!(failed.is_empty(), "{failed:?}");
+
     Ok(())
 }

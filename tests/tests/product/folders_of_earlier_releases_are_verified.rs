@@ -67,6 +67,7 @@ async fn a_repository_is_fetched_and_verified_and_then_needs_no_hub() -> Result<
         fs::remove_file(fs::canonicalize(path.join("model.safetensors"))?)?;
         assert!(fetched().await.is_err(), "a file was evicted");
     }
+
     Ok(())
 }
 

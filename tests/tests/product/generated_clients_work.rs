@@ -21,11 +21,13 @@ fn check(language: &str) -> Result<()> {
         .process("coordinator-1")?
         .api
         .context("the coordinator has no HTTP interface")?;
+
     let program = workspace_root().join("tests/sdk/ask.sh");
     // Some of the clients would wait forever for an answer.
     let printed =
         stdout_of(Command::new("timeout").arg("300").arg(program).args([language, &api]).output()?)?;
     assert_eq!(printed, EXPECTED);
+
     Ok(())
 }
 

@@ -57,6 +57,7 @@ fn requests(prompts: &[u32], max_tokens: u32) -> Vec<Request> {
         Sampling { top_k: 2, ..usual.clone() },
         Sampling { repetition_penalty: 2.0, ..usual },
     ];
+
     let request = |(length, sampling): (&u32, &Sampling)| Request {
         prompt: (0..*length).map(|position| TokenId(10 + (length + position * 37) % 240)).collect(),
         generated: Vec::new(),
@@ -81,6 +82,7 @@ fn compare(file: &GgufFile, api: ComputeApi, mut requests: Vec<Request>) -> Resu
     let RequestEvent::Token { token, .. } = expected[0][0] else { bail!("no token") };
     requests.push(Request { generated: vec![vec![token]], ..requests[0].clone() });
     expected.push(expected[0][1..].to_vec());
+
     let device = Box::new(start_process(api)?);
     let gpu =
         GpuModel::load(device, file, layers, OutputLayer::WithLastLayer, options.limits(), &mut |_, _| {})?;
@@ -89,6 +91,7 @@ fn compare(file: &GgufFile, api: ComputeApi, mut requests: Vec<Request>) -> Resu
     {
         assert_eq!(answer.events, expected, "{api:?}");
     }
+
     Ok(())
 }
 
@@ -149,6 +152,7 @@ async fn start_node(script: &Value) -> Result<(String, bool)> {
     let folder = tempfile::tempdir()?;
     let stub = nvml_stub()?;
     let path = |name| folder.path().join(name);
+
     // It never answers.
     let coordinator = Env::real().network.bind(([127, 0, 0, 1], 0).into()).await?;
     let config = format!(
@@ -157,9 +161,11 @@ async fn start_node(script: &Value) -> Result<(String, bool)> {
         coordinator.local_addr(),
         folder.path()
     );
+
     fs::write(path("node.toml"), config)?;
     fs::write(path("nvml.json"), script.to_string())?;
     symlink(&stub, path("libcuda.so.1"))?;
+
     let (output, writer) = std::io::pipe()?;
     let mut node = TestProcess::start(
         Command::new(binary()?)
@@ -173,6 +179,7 @@ async fn start_node(script: &Value) -> Result<(String, bool)> {
             .stdout(writer.try_clone()?)
             .stderr(writer),
     )?;
+
     let mut output = BufReader::new(output);
     let mut text = String::new();
     while output.read_line(&mut text)? > 0 {
@@ -180,6 +187,7 @@ async fn start_node(script: &Value) -> Result<(String, bool)> {
             return Ok((text, false));
         }
     }
+
     Ok((text, !node.0.wait()?.success()))
 }
 
@@ -194,6 +202,7 @@ async fn a_node_without_a_gpu_a_driver_or_kernels_refuses_to_start_and_names_the
         let (output, has_refused) = start_node(&script).await?;
         assert!(has_refused && texts.iter().all(|text| output.contains(text)), "{script}: {output}");
     }
+
     Ok(())
 }
 
@@ -221,6 +230,7 @@ fn start_mixed_cluster() -> Result<TestCluster> {
     let data_dir = new_data_dir()?;
     let model = data_dir.path().join("tiny.gguf");
     fs::write(&model, byte_model::gguf_file())?;
+
     let options = [
         "--coordinators",
         "1",
@@ -234,6 +244,7 @@ fn start_mixed_cluster() -> Result<TestCluster> {
         "2048",
         "--model",
     ];
+
     // Real GPUs would take the place of the simulated ones.
     let hidden = [("HELIXFLOW_NVML_LIBRARY", "/nowhere/libnvidia-ml.so.1"), ("HELIXFLOW_SYSFS", "/nowhere")];
     let cluster =
@@ -245,6 +256,7 @@ fn start_mixed_cluster() -> Result<TestCluster> {
         fs::write(&file, config.replace(old, new))?;
         cluster.kill(node)?;
     }
+
     Ok(cluster)
 }
 
@@ -254,6 +266,7 @@ fn wait_for_gpus(cluster: &TestCluster, earlier: &[u32]) -> Result<u64> {
         gpu_processes(cluster)
             .ok()
             .filter(|now| now.len() == 2 && !earlier.iter().any(|pid| is_alive(*pid)))?;
+
         let status = cluster.status().ok()?;
         let replicas = [0, 1].map(|node| &status["nodes"][node]["replicas"][0]);
         let on_two = replicas.iter().find(|replica| replica["boards"][1].is_string())?;
@@ -293,6 +306,7 @@ async fn a_stream_goes_on_at_a_cpu_when_the_process_of_its_gpu_dies() -> Result<
                 held.release();
             }
         });
+
         let answer = reading.await?;
         if began == on_gpus { &mut moved } else { &mut on_cpu }.get_or_insert(answer);
         if moved.is_some() && on_cpu.is_some() {

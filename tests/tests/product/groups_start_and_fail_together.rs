@@ -77,6 +77,7 @@ impl Groups {
         if keys["model"].is_null() {
             keys["model"] = json!(write_tiny_model(self.folder.path())?);
         }
+
         let file = self.folder.path().join("models.json");
         fs::write(&file, json!({ "deployments": { "m": keys } }).to_string())?;
         self.cluster.run(&["apply", "-f", &file.to_string_lossy()])
@@ -136,6 +137,7 @@ impl Groups {
             .find(|(_, note)| note["node"] == format!("node-{node}"))
             .context("an engine")?;
         ensure!(Command::new("kill").args([signal, &pid.to_string()]).status()?.success());
+
         Ok(())
     }
 
@@ -172,14 +174,17 @@ impl Groups {
             let busy: Vec<&Group> = groups.iter().filter(is_busy).collect();
             (busy.len() == 1).then(|| busy[0].clone())
         };
+
         self.order("hold-ranks")?;
         let mut stream = self.stream("a", TOKENS)?;
         let hit = std::cell::RefCell::new(None);
         self.cluster
             .wait_for("one busy group", |_| hit.replace(busy()).is_some() && hit.borrow().is_some())?;
+
         let hit = hit.into_inner().context("a busy group")?;
         fault(&hit.1)?;
         fs::remove_file(self.folder.path().join("hold-ranks"))?;
+
         let mut longest = Duration::ZERO;
         let mut last = Instant::now();
         let (text, _) = stream.completion(|_| {
@@ -241,10 +246,12 @@ fn a_stream_goes_on_at_the_other_group_and_only_a_lost_node_is_exchanged() -> Re
     stdout_of(
         groups.apply(json!({ "replicas": 2, "tensor_parallel_size": 2, "pipeline_parallel_size": 2 }))?,
     )?;
+
     let (expected, ..) = groups.stream_through(|_| Ok(()))?;
     let engine = |node: u64, signal| {
         groups.signal_engine(groups.process_of(node)?.trim_start_matches("node-").parse()?, signal)
     };
+
     let cut_off =
         |node: u64| groups.cluster.freeze(&groups.process_of(node)?, true).and(engine(node, "-STOP"));
     let faults: [(&str, Fault); 4] = [
@@ -253,10 +260,12 @@ fn a_stream_goes_on_at_the_other_group_and_only_a_lost_node_is_exchanged() -> Re
         ("the head's node is killed", &|nodes| groups.cluster.kill(&groups.process_of(nodes[0])?).map(drop)),
         ("a follower's machine vanishes", &|nodes| cut_off(nodes[1])),
     ];
+
     for (number, (name, fault)) in faults.into_iter().enumerate() {
         let (text, (generation, nodes), pause) = groups.stream_through(fault)?;
         println!("{name}: the stream paused for {pause:.1?}");
         assert_eq!(text, expected, "{name}");
+
         let is_next = |(next, now): &Group| *next > generation && now.iter().any(|node| nodes.contains(node));
         let ready = groups.wait_for(name, |ready| ready.len() == 2 && ready.iter().any(is_next))?;
         let (_, now) = ready.into_iter().find(is_next).context("the group")?;
@@ -269,8 +278,10 @@ fn a_stream_goes_on_at_the_other_group_and_only_a_lost_node_is_exchanged() -> Re
                 groups.cluster.freeze(&groups.process_of(nodes[1])?, false)?;
             }
         }
+
         groups.cluster.wait_for("the end of the old members", |_| groups.members().len() == 4)?;
     }
+
     Ok(())
 }
 
@@ -279,12 +290,15 @@ fn a_stream_goes_on_at_the_other_group_and_only_a_lost_node_is_exchanged() -> Re
 fn a_node_whose_member_always_fails_is_exchanged() -> Result<()> {
     let groups = Groups::start(3, json!({}))?;
     stdout_of(groups.apply(json!({ "tensor_parallel_size": 2, "pipeline_parallel_size": 2 }))?)?;
+
     let (_, before) = groups.wait_for("the group", |ready| ready.len() == 1)?.remove(0);
     let broken = groups.process_of(before[1])?;
     groups.order(&format!("broken-{broken}"))?;
     groups.signal_engine(broken.trim_start_matches("node-").parse()?, "-KILL")?;
+
     let is_exchanged = |ready: &[Group]| ready.first().is_some_and(|(_, now)| now[1] != before[1]);
     assert_eq!(groups.wait_for("another follower", is_exchanged)?[0].1[0], before[0]);
+
     Ok(())
 }
 
@@ -296,6 +310,7 @@ fn data_parallel_ranks_keep_their_conversations_and_each_is_probed() -> Result<(
     let ask = |conversation: u32, length: usize| {
         let request = json!({ "model": "m", "prompt": vec![100 + conversation; length], "max_tokens": 1, "stream": true });
         EventStream::open(&groups.cluster, "/v1/completions", &request, &[])?.completion(|_| Ok(()))?;
+
         let notes = fs::read_to_string(groups.folder.path().join("requests"))?;
         notes
             .lines()
@@ -358,8 +373,10 @@ fn the_chaos_experiment_with_lost_ranks_passes() -> Result<()> {
         &output,
         "--json",
     ])?;
+
     let results: Value = serde_json::from_slice(&ran.stdout).with_context(|| stderr_of(&ran))?;
     println!("{}", results[0]["runs"][0]["measures"]);
     assert_eq!(results[0]["runs"][0]["failures"], json!({}), "{}", results[0]["skipped"]);
+
     Ok(())
 }

@@ -50,6 +50,7 @@ fn template_processes(node: u32) -> Result<Vec<Pid>> {
     let read = |pid: &Pid, file| {
         fs::read_to_string(format!("/proc/{}/{file}", pid.as_raw_pid())).unwrap_or_default()
     };
+
     let all = fs::read_dir("/proc")?
         .flatten()
         .filter_map(|one| Pid::from_raw(one.file_name().to_str()?.parse().ok()?));
@@ -98,5 +99,6 @@ fn files_that_are_too_large_to_parse_are_refused() -> Result<()> {
     let added = cluster.run(&["model", "add", "owner/config", "--dry-run"])?;
     check_refusal(&added, 1, &["config.json has more than 500000 JSON values"])?;
     assert!(peak_mib(cluster.process("node-1")?.pid)? < 300);
+
     Ok(())
 }

@@ -43,8 +43,10 @@ fn responses(output: &Output) -> Result<Value> {
 /// Runs OpenAI's client for Node against this address and returns all responses as one JSON object.
 fn ask_from_node(address: &str, key: &str, model: &str, more: &str) -> Result<Value> {
     const MISSING: &str = "install Node 20 or later with npm, then run `make test-tools`";
+
     let packages = workspace_root().join("target/tools/node");
     ensure!(packages.join("node_modules").is_dir(), "OpenAI's client for Node is missing: {MISSING}");
+
     let script = workspace_root().join("tests/scripts/http_clients.mjs");
     let mut node = Command::new("node");
     node.arg(script).args([address, model, more]).env("OPENAI_API_KEY", key).current_dir(packages);
@@ -96,10 +98,13 @@ fn check_chats(results: &Value) {
 fn check_completions(results: &Value) {
     let choices = &results["completions"]["choices"];
     assert_eq!((&choices[0]["index"], &choices[1]["index"]), (&json!(0), &json!(1)));
+
     let texts = texts(choices, "/text");
     assert!(texts[0].contains("Paris") && texts[1].contains("four"), "each prompt has its answer: {texts:?}");
+
     let logprobs = &choices[0]["logprobs"];
     assert_eq!((&logprobs["tokens"][0], &logprobs["text_offset"][1]), (&json!(" Paris"), &json!(6)));
+
     let echo = self::texts(&results["echo"], "/choices/0/text").concat();
     assert!(echo.starts_with("The capital of France is Paris"), "{echo:?}");
 }
@@ -130,9 +135,11 @@ fn check_messages(results: &Value) {
     assert_eq!(results["stopped"]["stop_reason"], "stop_sequence");
     assert_eq!(results["stopped"]["stop_sequence"], "sky");
     assert_eq!(texts(&results["texts"], "").concat(), ANSWER);
+
     for member in ["content", "stop_reason", "role"] {
         assert_eq!(results["streamed"][member], results["message"][member]);
     }
+
     assert_eq!(results["unknown_model"]["class"], "NotFoundError");
 }
 
@@ -145,6 +152,7 @@ fn documented_program(address: &str) -> Result<String> {
         program.contains(DOCUMENTED_ADDRESS),
         "the manual's program does not connect to {DOCUMENTED_ADDRESS}"
     );
+
     Ok(program.replace(DOCUMENTED_ADDRESS, address))
 }
 
@@ -164,18 +172,22 @@ fn a_client_with_an_api_key_calls_with_tls() -> Result<()> {
     let authorities = cluster.data_dir().join("authorities.pem");
     let trusted = stdout_of(cluster.run(&["certificate", "authorities"])?)?;
     Env::real().disk.write_durably(&authorities, trusted.as_bytes())?;
+
     let authorities = authorities.to_str().context("a path in UTF-8")?;
     let results = run_clients(&[key.trim(), authorities])?;
     assert_eq!(results["chat"]["usage"]["completion_tokens"], 1);
     assert_eq!(results["response"]["usage"]["output_tokens"], 1);
     assert_eq!(texts(&results["wrong_key"], "/class"), ["AuthenticationError"; 2]);
     assert_eq!(texts(&results["wrong_key"], "/code"), ["UNAUTHENTICATED"; 2]);
+
     let token = stdout_of(cluster.run(&["token", "issue", "acme", "--user", "ann"])?)?;
     let options = [token.trim(), authorities];
     assert_eq!(run_clients(&options)?["chat"]["usage"]["completion_tokens"], 1);
+
     stdout_of(cluster.run(&["token", "revoke", "--access", token.trim()])?)?;
     let refused = run_clients(&options).map_err(|error| format!("{error:#}"));
     assert!(refused.is_err_and(|error| error.contains("is not valid")), "a revoked token is accepted");
+
     Ok(())
 }
 
@@ -189,6 +201,7 @@ fn add_caller(cluster: &TestCluster) -> Result<()> {
     let file = cluster.data_dir().join("caller.gguf");
     Env::real().disk.write_durably(&file, &byte_model::writer(TEMPLATE).to_bytes())?;
     stdout_of(cluster.run(&["model", "add", file.to_str().context("a path in UTF-8")?])?)?;
+
     let is_ready = |replica: &Value| replica["model"] == "caller" && replica["phase"] == "ready";
     cluster.wait_for("the model to be ready", |cluster| {
         let status = cluster.status().unwrap_or_default();
@@ -206,11 +219,14 @@ fn check_calls(results: &Value) {
     let choice = &results["called"]["choices"][0];
     let call = &choice["message"]["tool_calls"][0]["function"];
     assert_eq!((&choice["finish_reason"], &call["name"]), (&json!("tool_calls"), &json!("weather")));
+
     let first = city(&call["arguments"]);
     assert!(first.is_some(), "{choice}");
+
     let streamed = texts(&results["stream"], "/choices/0/delta/tool_calls/0/function/arguments").concat();
     assert_eq!(city(&json!(streamed)), first, "the same seed gives the same call");
     assert_eq!(texts(&results["stream"], "/choices/0/finish_reason"), ["tool_calls"]);
+
     let matching = &results["matching"];
     assert!(city(&matching["choices"][0]["message"]["content"]).is_some(), "{matching}");
     assert_eq!(results["after"]["usage"]["completion_tokens"], 4);
@@ -222,12 +238,14 @@ fn models_call_tools_and_answer_in_the_form_of_a_schema() -> Result<()> {
     let results = ask("caller", &["tools"])?;
     check_calls(&results);
     check_calls(&ask_from_node(&api()?, "none", "caller", "tools")?);
+
     let message = &results["anthropic"];
     assert_eq!(
         (&message["stop_reason"], &message["content"][0]["type"]),
         (&json!("tool_use"), &json!("tool_use"))
     );
     assert!(city(&json!(message["content"][0]["input"].to_string())).is_some(), "{message}");
+
     // Without such a template, only a forced call works.
     let tool = json!({ "type": "function", "function": { "name": "clock", "parameters": { "additionalProperties": false } } });
     for (choice, code, expected) in
@@ -238,6 +256,7 @@ fn models_call_tools_and_answer_in_the_form_of_a_schema() -> Result<()> {
         let (status, answer) = http::post_json(&api()?, "/v1/chat/completions", &request.to_string())?;
         assert!(status == code && answer.contains(expected), "{choice}: {status} {answer}");
     }
+
     Ok(())
 }
 
@@ -265,8 +284,10 @@ fn malformed_requests_are_refused_at_once() -> Result<()> {
         let about = &body[..body.len().min(60)];
         assert!(status == code && answer.contains(named), "{about}… was answered with {status} {answer}");
     }
+
     let (status, answer) = http::get(&address, "/v1/chat/completions")?;
     assert!(status == 404 && answer.contains("GET"), "{status} {answer}");
+
     Ok(())
 }
 
@@ -276,6 +297,7 @@ fn http_clients_work_unmodified() -> Result<()> {
     let openai = &results["openai"];
     check_models(openai);
     assert_eq!(openai["request_id"], "mine");
+
     check_chats(openai);
     check_completions(openai);
     check_responses(&openai["responses"]);
@@ -289,10 +311,12 @@ fn the_client_for_node_works_unmodified() -> Result<()> {
     let results = ask_from_node(&api()?, "none", MODEL, &metrics(CLUSTER.get()?)?)?;
     check_models(&results);
     assert_eq!(results["request_id"], "mine");
+
     check_chats(&results);
     check_completions(&results);
     check_responses(&ask_from_node(&api()?, "none", MODEL, "responses")?);
     assert_eq!(results["stopped_reading"], true, "the coordinator goes on for a client that has gone");
+
     for (request, class, code) in [
         ("unknown_model", "NotFoundError", "UNKNOWN_MODEL"),
         ("unknown_parameter", "BadRequestError", "INVALID_PARAMETER"),
@@ -301,6 +325,7 @@ fn the_client_for_node_works_unmodified() -> Result<()> {
         let error = &results[request];
         assert_eq!((&error["class"], &error["code"]), (&json!(class), &json!(code)));
     }
+
     Ok(())
 }
 
@@ -311,11 +336,13 @@ fn start_litellm(cluster: &TestCluster, key: &str) -> Result<(TestProcess, Strin
         let target = json!({ "model": format!("openai/{name}"), "api_base": format!("http://{api}/v1"), "api_key": "none" });
         json!({ "model_name": name, "litellm_params": target })
     };
+
     // JSON is YAML.
     let config = json!({ "model_list": [model(MODEL), model("caller")] }).to_string();
     let file = cluster.data_dir().join("litellm.yaml");
     Env::real().disk.write_durably(&file, config.as_bytes())?;
     let address = *pick_free_ports(&Env::real(), 1)?.first().context("a free port")?;
+
     // It would fetch lists of prices and the like from the internet.
     let lists =
         ["MODEL_COST_MAP", "ANTHROPIC_BETA_HEADERS", "AUTOROUTER_PRESETS", "BLOG_POSTS", "POLICY_TEMPLATES"];
@@ -328,6 +355,7 @@ fn start_litellm(cluster: &TestCluster, key: &str) -> Result<(TestProcess, Strin
         .env("LITELLM_MASTER_KEY", key)
         .env("LITELLM_TELEMETRY_DISABLED", "true")
         .envs(lists.map(|list| (format!("LITELLM_LOCAL_{list}"), "True")));
+
     let process = TestProcess::start(&mut proxy).context("install it with `make litellm`")?;
     let address = address.to_string();
     cluster.wait_for("LiteLLM to answer", |_| {
@@ -340,11 +368,13 @@ fn start_litellm(cluster: &TestCluster, key: &str) -> Result<(TestProcess, Strin
 fn a_proxy_passes_everything_on() -> Result<()> {
     let cluster = TestCluster::start(&["--coordinators", "1", "--nodes", "1"])?;
     add_caller(&cluster)?;
+
     let key = format!("sk-{:016x}{:016x}", Env::real().random.next_u64(), Env::real().random.next_u64());
     let (_litellm, address) = start_litellm(&cluster, &key)?;
     let results = ask_from_node(&address, &key, MODEL, &metrics(&cluster)?)?;
     check_chats(&results);
     assert_eq!(results["stopped_reading"], true, "the coordinator goes on for a client that has gone");
+
     check_calls(&ask_from_node(&address, &key, "caller", "tools")?);
     Ok(())
 }
@@ -353,9 +383,11 @@ fn a_proxy_passes_everything_on() -> Result<()> {
 fn a_call_is_forced_among_a_hundred_described_tools() -> Result<()> {
     let folder = tempfile::tempdir()?;
     let file = folder.path().join("counter.gguf");
+
     // The prompt stays short, so that only the schema is large.
     let template = "{{ tools[0].function.name if tools }} {{ messages[0].content }}";
     Env::real().disk.write_durably(&file, &byte_model::writer(template).to_bytes())?;
+
     let file = file.to_str().context("a path in UTF-8")?;
     let cluster = TestCluster::start(&["--coordinators", "1", "--nodes", "1", "--model", file])?;
     let tool = |number: usize| {
@@ -367,10 +399,12 @@ fn a_call_is_forced_among_a_hundred_described_tools() -> Result<()> {
         });
         json!({ "type": "function", "function": { "name": number.to_string(), "parameters": parameters, "strict": true } })
     };
+
     let messages = [json!({ "role": "user", "content": "Hi" })];
     let tools = (0..100).map(tool).collect::<Value>();
     let request =
         json!({ "model": "counter", "messages": messages, "tools": tools, "tool_choice": "required" });
+
     let address = cluster.process("coordinator-1")?.api.context("an HTTP interface")?;
     let (_, answer) = http::post_json(&address, "/v1/chat/completions", &request.to_string())?;
     let call = &serde_json::from_str::<Value>(&answer)?["choices"][0]["message"]["tool_calls"][0]["function"];
@@ -379,5 +413,6 @@ fn a_call_is_forced_among_a_hundred_described_tools() -> Result<()> {
         format!(r#"{{"a":{}}}"#, call["name"].as_str().unwrap_or_default()),
         "{answer}"
     );
+
     Ok(())
 }

@@ -25,9 +25,11 @@ impl Fleet {
             let command = json!([python, script, "{port}", folder.path(), "2", name, "{gpus}"]);
             json!({ "name": name, "dialect": name, "command": command, "sleep_arguments": ["--enable-sleep-mode"] })
         });
+
         let file = folder.path().join("engine.toml");
         fs::write(&file, toml::to_string(&json!({ "engines": engines }))?)?;
         fs::write(folder.path().join("own-gpus"), "")?;
+
         let cluster = TestCluster::start_tiny(&[
             "--coordinators=1",
             "--nodes=1",
@@ -91,6 +93,7 @@ pub(crate) fn put_to_sleep(cluster: &TestCluster, model: &str) -> Result<()> {
             .filter(counts)
             .count()
     };
+
     let engines = count("replicas", |one| one["model"] != "tiny");
     stdout_of(cluster.run(&["model", "scale", model, "0"])?)?;
     cluster.wait_for("the sleepers", |_| count("sleepers", |one| one["gpu_memory"] != 0) == engines)
@@ -127,6 +130,7 @@ fn gpus_that_all_fall_off_the_bus_are_quarantined_and_lose_their_sleeper() -> Re
     stdout_of(fleet.cluster.run(&["model", "remove", "tiny"])?)?;
     fleet.apply("m", json!({ "engine": "vllm", "sleep": true }))?;
     wait_for_sleepers(&fleet.cluster, 1)?;
+
     let node = fleet.cluster.process("node-1")?.http.context("an HTTP port")?;
     for gpu in 0..2 {
         assert_eq!(
@@ -134,10 +138,12 @@ fn gpus_that_all_fall_off_the_bus_are_quarantined_and_lose_their_sleeper() -> Re
             200
         );
     }
+
     fleet.cluster.wait_for("the quarantine", |cluster| {
         let status = cluster.run(&["status"]).and_then(stdout_of).unwrap_or_default();
         status.lines().filter(|line| line.contains("node-1 GPU") && line.contains("quarantine")).count() == 2
     })?;
+
     fleet.wait_for_engines(0)
 }
 
@@ -146,6 +152,7 @@ fn a_fallback_answers_under_its_own_name_and_its_request_starts_the_model() -> R
     let fleet = Fleet::start()?;
     let keys = |fallback: &str| json!({ "engine": "vllm", "fallback": fallback });
     assert!(format!("{:#}", fleet.apply("m", keys("typo")).unwrap_err()).contains("typo is not served"));
+
     fleet.apply("m", keys("tiny"))?;
     fleet.wait_for_engines(0)?;
     assert_eq!(fleet.ask("m", &json!("a"))?, "tiny");
@@ -160,9 +167,11 @@ fn a_fallback_answers_under_its_own_name_and_its_request_starts_the_model() -> R
             .collect::<Vec<_>>(),
         ["tiny"]
     );
+
     fleet.wait_for_engines(1)?;
     assert_eq!(fleet.ask("m", &json!([5, 6]))?, "m", "token ids belong to one model");
     assert_eq!(fleet.ask("m", &json!("a"))?, "m");
+
     Ok(())
 }
 
@@ -173,7 +182,9 @@ fn a_request_that_the_fallback_refuses_waits_for_its_own_model() -> Result<()> {
     stdout_of(fleet.cluster.run_with_input(&["apply", "-f", "-", "--wait"], &small.to_string())?)?;
     fleet.apply("m", json!({ "engine": "vllm", "fallback": "small" }))?;
     fleet.wait_for_engines(0)?;
+
     // It has far more tokens than the gateway estimates.
     assert_eq!(fleet.ask("m", &json!("7f3a".repeat(20)))?, "m");
+
     Ok(())
 }

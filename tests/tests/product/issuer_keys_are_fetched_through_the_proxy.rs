@@ -17,11 +17,14 @@ fn the_proxy_gets_a_tunnel_request_for_each_issuer_that_is_not_exempt() -> Resul
         &["--coordinators", "1", "--nodes", "1", "--model", &model],
         &variables,
     )?;
+
     let issuers = ["direct.invalid", "issuer.invalid"]
         .map(|host| format!("{{ issuer = '{host}', audience = 'helixflow', keys = 'https://{host}/keys' }}"));
     cluster.configure_coordinators(&format!("issuers = [{}]", issuers.join(", ")))?;
     cluster.wait_for("a request at the proxy", |_| !proxy.state().requests.is_empty())?;
+
     let requests = proxy.state().requests.clone();
     assert!(requests.iter().all(|request| request == "CONNECT issuer.invalid:443"), "{requests:?}");
+
     Ok(())
 }

@@ -25,10 +25,12 @@ fn is_healthy(cluster: &TestCluster) -> Result<bool> {
         if !output.status.success() {
             return Ok(false);
         }
+
         let status: Value = serde_json::from_slice(&output.stdout)?;
         let nodes = status["nodes"].as_array().context("nodes")?;
         let ready =
             nodes.iter().filter(|n| n["health"] == "live" && n["replicas"][0]["phase"] == "ready").count();
+
         // A status is a stale read, and a restarted coordinator learns of the leader before it has applied the whole log.
         let is_placed =
             status["models"][0]["replicas"].as_array().is_some_and(|replicas| replicas.len() == 2);
@@ -36,6 +38,7 @@ fn is_healthy(cluster: &TestCluster) -> Result<bool> {
             return Ok(false);
         }
     }
+
     Ok(true)
 }
 
@@ -48,18 +51,22 @@ fn check_restart(cluster: &TestCluster, id: &str) -> Result<()> {
     cluster.wait_for(&format!("{id} to run again"), |c| {
         c.process(id).is_ok_and(|now| now.pid != killed.pid && is_alive(now.pid))
     })?;
+
     cluster.wait_for("the cluster to be healthy", |c| is_healthy(c).unwrap_or(false))?;
     let now = cluster.record()?;
     assert_eq!(now.cluster, record.cluster);
+
     for (before, after) in record.processes.iter().zip(&now.processes) {
         assert_eq!((&before.id, &before.grpc, &before.http), (&after.id, &after.grpc, &after.http));
         assert_eq!(before.pid != after.pid, before.id == id, "only {id} was restarted: {before:?} {after:?}");
     }
+
     let status_now = cluster.status()?;
     assert_eq!(identities(&status_now), identities(&status));
     assert_eq!(status_now["models"], status["models"], "no replica was moved");
     assert_eq!(generate(cluster)?, answer);
     assert!(cluster.output().contains(&format!("{id} ended with signal: 9")), "{}", cluster.output());
+
     Ok(())
 }
 
@@ -84,22 +91,27 @@ fn a_killed_node_restarts_with_its_identity() -> Result<()> {
 fn a_process_that_cannot_be_restarted_or_recorded_does_not_end_the_cluster() -> Result<()> {
     let cluster = &TestCluster::start_tiny(&OPTIONS)?;
     let file = |name: &str| cluster.data_dir().join(name);
+
     // A log that has become long is rotated meanwhile.
     OpenOptions::new().append(true).open(file("logs/node-1.log"))?.set_len(17 << 20)?;
     cluster.wait_for("a shorter log", |_| file("logs/node-1.log.1").exists())?;
+
     // Without its folder no log can be opened, and a folder in place of the temporary file keeps the record from being
     // written, as a full disk does.
     RealDisk.rename_durably(&file("logs"), &file("logs.away"))?;
     std::fs::create_dir(file("cluster.json.tmp"))?;
+
     let killed = cluster.kill("node-2")?;
     cluster.wait_for("a failed restart", |cluster| cluster.output().contains("node-2 cannot be started"))?;
     RealDisk.rename_durably(&file("logs.away"), &file("logs"))?;
+
     cluster
         .wait_for("a failed write", |cluster| cluster.output().contains("cluster.json cannot be accessed"))?;
     std::fs::remove_dir(file("cluster.json.tmp"))?;
     cluster.wait_for("node-2 to be recorded", |cluster| {
         cluster.process("node-2").is_ok_and(|now| now.pid != killed.pid && is_alive(now.pid))
     })?;
+
     cluster.wait_for("the cluster to be healthy", |cluster| is_healthy(cluster).unwrap_or(false))
 }
 
@@ -111,7 +123,9 @@ fn the_client_skips_an_unreachable_coordinator() -> Result<()> {
     let status: Value =
         serde_json::from_str(&stdout_of(run(&["status", "--json", "--endpoint", &endpoints])?)?)?;
     assert_eq!(status["coordinator"], 3);
+
     let text = stdout_of(run(&["generate", "2 + 2 =", "--max-tokens", "2", "--endpoint", &endpoints])?)?;
     assert!(!text.trim().is_empty());
+
     Ok(())
 }

@@ -14,15 +14,18 @@ fn every_promise_holds_while_each_process_is_killed_in_turn() -> Result<()> {
     let output = cluster.run(&["chaos", "kill-each", "--clients", "2", "--json"])?;
     let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
     assert!(output.status.success(), "{stdout}{}", stderr_of(&output));
+
     let report: Value = serde_json::from_str(&stdout).context("the report is not JSON")?;
     let steps = report["steps"].as_array().context("the report has no list of steps")?;
     assert_eq!(steps.len(), before.processes.len(), "each process was killed: {report}");
     assert_eq!(report["broken"], Value::Array(Vec::new()));
+
     for process in before.processes {
         let now = cluster.process(&process.id)?;
         assert_ne!(now.pid, process.pid, "{} was killed and runs again", process.id);
         assert_eq!(now.grpc, process.grpc, "{} kept its address", process.id);
     }
+
     Ok(())
 }
 

@@ -42,10 +42,12 @@ fn start_with(nodes: &[&str], context: &str, chat_renderer: &str) -> Result<Test
         "sequences": STREAMS,
         "chat_renderer": chat_renderer,
     });
+
     let file = data_dir.path().join("engine.toml");
     std::fs::write(&file, toml::to_string(&serde_json::json!({ "engines": [engine] }))?)?;
     let file = file.to_string_lossy().into_owned();
     let options = ["--coordinators", "1", "--threads", "1", "--engine", &file];
+
     // llama.cpp reads the GGUF version of the model.
     let gguf = model_file()?.to_string_lossy().into_owned();
     let model = ["--model", &gguf, "--context", context];
@@ -121,12 +123,14 @@ impl BuiltInNode {
         let join =
             ["join", &coordinator, "--token", &token, "--region", "local", "--dir", &dir, "--port", &port];
         stdout_of(run(&join)?)?;
+
         let file = folder.path().join("node.toml");
         let mut config: toml::Table = std::fs::read_to_string(&file)?.parse()?;
         let models = cluster.data_dir().join("models").to_string_lossy().into_owned();
         config.insert("weights_dir".to_owned(), models.into());
         config.insert("threads".to_owned(), 1.into());
         std::fs::write(&file, config.to_string())?;
+
         let mut command = Command::new(binary()?);
         command.args(["node", "run", "--config"]).arg(file).stdout(Stdio::null()).stderr(Stdio::null());
         Ok(Self { _process: TestProcess::start(&mut command)?, _folder: folder })
@@ -142,8 +146,10 @@ fn numerics(status: &Value) -> BTreeSet<String> {
 async fn a_model_has_replicas_with_both_engines(cluster: &TestCluster) -> Result<BuiltInNode> {
     let node = BuiltInNode::add(cluster)?;
     stdout_of(cluster.run(&["model", "scale", MODEL, "3"])?)?;
+
     let is_mixed = |cluster: &TestCluster| cluster.status().is_ok_and(|status| numerics(&status).len() == 2);
     cluster.wait_for("replicas with both engines", is_mixed)?;
+
     let client = client(cluster)?;
     let mut replicas = BTreeSet::new();
     for seed in 0..100 {
@@ -155,6 +161,7 @@ async fn a_model_has_replicas_with_both_engines(cluster: &TestCluster) -> Result
             return Ok(node);
         }
     }
+
     bail!("only the replicas {replicas:?} were asked")
 }
 
@@ -164,15 +171,18 @@ fn a_model_that_names_an_engine_runs_only_there(cluster: &TestCluster) -> Result
     let file = model_file()?.to_string_lossy().into_owned();
     let model = ["model", "add", &file, "--name", "other", "--context", "512", "--replicas", "3"];
     stdout_of(cluster.run(&[&model[..], &["--engine", "llama.cpp"]].concat())?)?;
+
     let placed = |status: &Value| {
         let models = status["models"].as_array().into_iter().flatten();
         let other =
             models.filter(|model| model["id"] == "other").flat_map(|model| model["replicas"].as_array());
         other.flatten().map(|replica| replica["nodes"][0].clone()).collect::<Vec<_>>()
     };
+
     cluster.wait_for("two replicas", |cluster| {
         cluster.status().is_ok_and(|status| placed(&status).len() == 2)
     })?;
+
     let is_ready = |node: &Value| {
         let replicas = node["replicas"].as_array().into_iter().flatten();
         replicas.filter(|replica| replica["model"] == "other").any(|replica| replica["phase"] == "ready")
@@ -182,10 +192,13 @@ fn a_model_that_names_an_engine_runs_only_there(cluster: &TestCluster) -> Result
             status["nodes"].as_array().into_iter().flatten().filter(|node| is_ready(node)).count() == 2
         })
     })?;
+
     let plan = stdout_of(cluster.run(&["plan"])?)?;
     assert!(plan.contains("engine:llama.cpp"), "{plan}");
+
     let status = cluster.status()?;
     assert!(placed(&status).iter().all(|node| *node != 3), "{status}");
+
     Ok(())
 }
 
@@ -208,11 +221,13 @@ fn eight_sampled_streams_survive_a_killed_node() -> Result<()> {
 fn long_streams_chats_and_json_survive_kills_and_drains() -> Result<()> {
     let cluster = start_with(&["--nodes=2"], "1024", "engine")?;
     chats_survive(&cluster, MODEL)?;
+
     // The drain is last, since its replica need not return to the node.
     for departure in [Departure::Kill, Departure::Drain] {
         let continued = streams_survive(&cluster, MODEL, 200, departure)?;
         eprintln!("{departure:?}: {STREAMS} streams ended whole, {continued} of them on another replica");
     }
+
     Ok(())
 }
 
@@ -239,6 +254,7 @@ async fn two_replicas_run_on_one_node() -> Result<()> {
     };
     cluster.wait_for("replicas on two GPUs", |cluster| ready(cluster).len() == 2)?;
     assert!(numerics(&cluster.status()?).iter().all(|class| class.contains("llama.cpp")));
+
     let client = client(&cluster)?;
     let asked = std::cell::RefCell::new(BTreeSet::new());
     let ask = |seed| {
@@ -246,11 +262,13 @@ async fn two_replicas_run_on_one_node() -> Result<()> {
             asked.borrow_mut().insert(replica);
         })
     };
+
     for round in 0..20 {
         tokio::try_join!(ask(2 * round), ask(2 * round + 1))?;
         if asked.borrow().len() == 2 {
             return Ok(());
         }
     }
+
     bail!("only the replica {:?} was asked", asked.borrow())
 }

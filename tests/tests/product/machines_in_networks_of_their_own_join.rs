@@ -47,6 +47,7 @@ impl Machines {
         ip(&format!("netns add {SWITCH}"))?;
         ip(&format!("-n {SWITCH} link add bridge type bridge"))?;
         ip(&format!("-n {SWITCH} link set bridge up"))?;
+
         for machine in 1..=MACHINES {
             ip(&format!("netns add hf-{machine}"))?;
             ip(&format!("-n hf-{machine} link add eth0 type veth peer name port{machine} netns {SWITCH}"))?;
@@ -55,6 +56,7 @@ impl Machines {
             ip(&format!("-n hf-{machine} link set eth0 up"))?;
             ip(&format!("-n hf-{machine} link set lo up"))?;
         }
+
         Ok(machines)
     }
 
@@ -92,6 +94,7 @@ impl Machines {
         command
             .args(["netns", "exec", &format!("hf-{machine}")])
             .arg(workspace_root().join("tests/scripts/empty_machine.sh"));
+
         command
             .arg(self.folder.path().join(machine.to_string()))
             .args(["bash", "-c", line])
@@ -110,6 +113,7 @@ impl Machines {
             if (all("coordinators").count(), live) == (coordinators, nodes) {
                 return Ok(());
             }
+
             ensure!(began.elapsed() < TIMEOUT, "the cluster is incomplete: {text}");
             std::thread::sleep(Duration::from_millis(100));
         }
@@ -137,8 +141,10 @@ fn three_coordinators_and_three_nodes_need_at_most_three_commands_each() -> Resu
             machine,
             &["join", "10.77.0.1:7100", "--region", "eu-1", "--token", &token, "--dir", &dir],
         )?;
+
         machines.start(machine, role)?;
     }
+
     machines.wait_for(3, 3)
 }
 
@@ -171,16 +177,19 @@ fn one_pasted_line_turns_an_empty_machine_into_a_node_or_a_coordinator() -> Resu
     {
         let output = stdout_of(machines.shell(machine, &line).output()?)?;
         assert!(output.contains(&format!("its {role} is running")), "{output}");
+
         let read = |path: &str| fs::read_to_string(machines.folder.path().join(format!("{machine}/{path}")));
         assert!(
             read("systemd.log")?
                 .ends_with(&format!("daemon-reload\nsystemctl enable --now helixflow-{role}\n"))
         );
+
         let program = format!("/usr/local/bin/helixflow {role} run");
         assert!(
             read(&format!("etc/systemd/system/helixflow-{role}.service"))?
                 .contains(&format!("ExecStart={program}"))
         );
+
         let mut service =
             machines.shell(machine, &format!("exec {program} --config /etc/helixflow/{role}.toml"));
         machines.running.push(TestProcess::start(service.stderr(Stdio::null()))?);

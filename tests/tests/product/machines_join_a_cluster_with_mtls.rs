@@ -73,6 +73,7 @@ impl Machines {
             ("USER", user),
             ("HELIXFLOW_LOG", self.log_filter),
         ];
+
         let output = run_with(arguments, "", &[&own, variables].concat())?;
         let mut log = File::options().append(true).create(true).open(self.path(&format!("{user}.log")))?;
         log.write_all(&output.stderr)?;
@@ -97,10 +98,12 @@ impl Machines {
         command
             .args([role, "run", "--config"])
             .arg(self.folder.path().join(machine).join(format!("{role}.toml")));
+
         command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
         if role == "coordinator" {
             command.envs(PATIENT_TIMINGS);
         }
+
         self.running.push(TestProcess::start(command.env("HELIXFLOW_LOG", self.log_filter))?);
         Ok(())
     }
@@ -128,6 +131,7 @@ impl Machines {
             }
             std::thread::sleep(Duration::from_millis(500));
         }
+
         Ok(())
     }
 }
@@ -152,20 +156,25 @@ fn form(machines: &mut Machines) -> Result<(String, String)> {
     let place = ["--region", "eu-1", "--dir", &dir, "--port", &port];
     machines.run(&[&["init", "--advertise", "127.0.0.1"], &place[..]].concat())?;
     machines.start("first", "coordinator")?;
+
     let first = format!("127.0.0.1:{port}");
     machines.wait_for("a leader", |status| status["leader"].is_u64())?;
     machines.join("second", "coordinator", &first, &[])?;
     machines.join("third", "coordinator", &first, &["--observer"])?;
     machines.join("node-1", "node", &first, &[])?;
+
     let used = machines.join("node-2", "node", &first, &[])?;
     machines.wait_for("three coordinators and two nodes", |status| {
         count(status, "coordinators", |_| true) == 3
             && count(status, "nodes", |node| node["health"] == "live") == 2
     })?;
+
     let members: Value = serde_json::from_str(&machines.run(&["coordinator", "list", "--json"])?)?;
     assert_eq!(count(&members, "members", |member| member["role"] == "observer"), 1, "{members}");
+
     let endpoints = std::fs::read_to_string(machines.path("ann/.config/helixflow/config.toml"))?;
     assert_eq!(endpoints.matches("127.0.0.1").count(), 3, "the operator's commands know all coordinators");
+
     Ok((first, used))
 }
 
@@ -175,16 +184,20 @@ fn a_client_with_a_key_generates_and_no_more(machines: &Machines, first: &str) -
     machines.wait_for("a ready replica", |status| {
         count(status, "nodes", |node| node["replicas"][0]["phase"] == "ready") > 0
     })?;
+
     let key = machines.create(&["key", "create", "acme"])?;
     let authorities: PathBuf = machines.folder.path().join("authorities.pem");
     std::fs::write(&authorities, machines.run(&["certificate", "authorities"])?)?;
+
     let key = key.as_str();
     let authorities = authorities.to_string_lossy().into_owned();
     let client = [("HELIXFLOW_API_KEY", key), ("HELIXFLOW_AUTHORITIES", authorities.as_str())];
     let generate = ["generate", "--endpoint", first, "--model", MODEL, "--max-tokens", "4", "One"];
     ensure!(!stdout_of(machines.run_as("client", &generate, &client)?)?.trim().is_empty(), "no text");
+
     let status = machines.run_as("client", &["status", "--endpoint", first], &client)?;
     check_refusal(&status, 1, &["only admins may do this"])?;
+
     let id = machines.run(&["key", "list", "--json"])?;
     let id = serde_json::from_str::<Value>(&id)?[0]["id"].as_str().context("an id")?.to_owned();
     machines.run(&["key", "revoke", &id])?;
@@ -193,6 +206,7 @@ fn a_client_with_a_key_generates_and_no_more(machines: &Machines, first: &str) -
         1,
         &["the API key or access token is not valid"],
     )?;
+
     let without = [("HELIXFLOW_AUTHORITIES", authorities.as_str())];
     check_refusal(
         &machines.run_as("client", &generate, &without)?,
@@ -207,15 +221,19 @@ fn an_operator_joins_and_is_revoked(machines: &Machines, first: &str) -> Result<
     let token = format!("{}\n{}\n", &token[..50], &token[50..]);
     stdout_of(machines.run_as("bob", &["join", first, "--token", &token], &[])?)?;
     stdout_of(machines.run_as("bob", &["status"], &[])?)?;
+
     let later = machines.create(&["token", "create", "--role", "operator"])?;
     let member = machines.run_as("ann", &["certificate", "revoke", "coordinator", "1"], &[])?;
     check_refusal(&member, 1, &["helixflow coordinator remove 1"])?;
     machines.run(&["certificate", "revoke", "operator", "bob"])?;
+
     let refused = machines.run_as("bob", &["status", "--timeout", "5"], &[])?;
     ensure!(!refused.status.success(), "a revoked operator is served");
+
     // A certificate that is issued later is valid.
     stdout_of(machines.run_as("bob", &["join", first, "--token", &later], &[])?)?;
     stdout_of(machines.run_as("bob", &["status"], &[])?)?;
+
     let endpoint = [("HELIXFLOW_ENDPOINT", first)];
     stdout_of(machines.run_as("bob", &["status"], &endpoint)?).map(drop)
 }
@@ -224,8 +242,10 @@ fn an_admin_gets_the_name_in_the_token(machines: &Machines, first: &str) -> Resu
     let token = machines.create(&["token", "create", "--role", "operator", "--name", "eve"])?;
     stdout_of(machines.run_as("eve", &["join", first, "--token", &token, "--name", "first"], &[])?)?;
     stdout_of(machines.run_as("eve", &["tenant", "restrict", "acme"], &[])?)?;
+
     let audit = machines.run(&["audit", "--json"])?;
     ensure!(audit.contains("operator eve"), "{audit}");
+
     let node = machines.run_as("ann", &["token", "create", "--role", "node", "--name", "eve"], &[])?;
     check_refusal(&node, 1, &["only the token of an operator has a name"])
 }
@@ -236,6 +256,7 @@ fn a_restored_cluster_is_closed(machines: &mut Machines) -> Result<()> {
     let dir = machines.path("restored");
     let config = machines.path("restored/coordinator.toml");
     machines.run(&["cluster", "backup", &backup])?;
+
     let known: toml::Table = std::fs::read_to_string(machines.path("first/coordinator.toml"))?.parse()?;
     let [grpc, raft, http] =
         [free_ports()?, free_ports()?, free_ports()?].map(|port| format!("127.0.0.1:{port}"));
@@ -244,10 +265,12 @@ fn a_restored_cluster_is_closed(machines: &mut Machines) -> Result<()> {
          [http]\nlisten = {http:?}\n",
         known["cluster"]
     );
+
     std::fs::create_dir_all(&dir)?;
     std::fs::write(&config, text)?;
     machines.run(&["cluster", "restore", &backup, "--config", &config])?;
     machines.start("restored", "coordinator")?;
+
     let began = Instant::now();
     loop {
         let refused = machines.run_as("client", &["status", "--endpoint", &grpc], &[])?;
@@ -262,9 +285,11 @@ fn machines_are_not_changed_by_mistake(machines: &Machines, first: &str) -> Resu
     let config = machines.path("third/coordinator.toml");
     let saved = machines.path("third/saved.toml");
     std::fs::rename(&config, &saved)?;
+
     let again = ["init", "--region", "eu-1", "--advertise", "127.0.0.1", "--dir", &machines.path("third")];
     check_refusal(&machines.run_as("ann", &again, &[])?, 1, &["has the data of a coordinator"])?;
     std::fs::rename(&saved, &config)?;
+
     let token = machines.create(&["token", "create", "--role", "node"])?;
     let other = ["join", first, "--token", &token, "--dir", &machines.path("node-1"), "--advertise", "gpu-1"];
     check_refusal(&machines.run_as("ann", &other, &[])?, 1, &["omit --advertise and --port"])
@@ -273,13 +298,16 @@ fn machines_are_not_changed_by_mistake(machines: &Machines, first: &str) -> Resu
 fn a_configuration_is_checked(machines: &Machines) -> Result<()> {
     let config = machines.path("node-1/node.toml");
     machines.run(&["check", &config])?;
+
     let key = machines.folder.path().join("node-1/node/certificate.pem");
     std::fs::set_permissions(&key, PermissionsExt::from_mode(0o644))?;
+
     let unreachable = [("HELIXFLOW_CONFIG__COORDINATORS", "[\"127.0.0.1:9\"]")];
     let found = machines.run_as("ann", &["check", &config], &unreachable)?;
     std::fs::set_permissions(&key, PermissionsExt::from_mode(0o600))?;
     let found = String::from_utf8_lossy(&found.stdout).into_owned();
     ensure!(found.contains("127.0.0.1:9 cannot be called") && found.contains("chmod o="), "{found}");
+
     Ok(())
 }
 
@@ -303,11 +331,14 @@ fn secrets_are_kept(machines: &Machines) -> Result<()> {
                     "others can read {}",
                     path.display()
                 );
+
                 secrets.extend(keys);
             }
         }
     }
+
     ensure!(secrets.len() > 15 && logs.len() > 5, "{} secrets, {} logs", secrets.len(), logs.len());
+
     // The other parts of a token are public.
     let parts: Vec<&str> = secrets.iter().map(|secret| secret.split('.').nth(1).unwrap_or(secret)).collect();
     for log in logs {
@@ -315,6 +346,7 @@ fn secrets_are_kept(machines: &Machines) -> Result<()> {
         ensure!(is_complete, "{} is incomplete", log.display());
         ensure!(!log_contains(&log, &parts)?, "a secret is in {}", log.display());
     }
+
     Ok(())
 }
 

@@ -36,6 +36,7 @@ impl Setting {
             ("HF_HUB_CACHE", ""),
             ("HF_TOKEN", ""),
         ];
+
         run_with(
             &["model", "fetch", name, "--to", &format!("{home}/weights")],
             "",
@@ -67,6 +68,7 @@ fn check_folder(folder: &Path) -> Result<()> {
 fn a_gated_model_says_what_to_do_and_the_token_goes_only_to_the_hub() -> Result<()> {
     let setting = Setting::new()?;
     setting.hub.state().gated.push(REPO.to_owned());
+
     let page = format!("https://huggingface.co/{REPO}");
     for (token, texts) in [
         ("", ["is gated", "set HF_TOKEN"]),
@@ -79,10 +81,12 @@ fn a_gated_model_says_what_to_do_and_the_token_goes_only_to_the_hub() -> Result<
         assert!(!stderr_of(&output).contains("hf_"), "{}", stderr_of(&output));
         assert!(token.contains('\n') || stderr_of(&output).contains(&page));
     }
+
     setting.fetch_whole(REPO, &[("HF_TOKEN", TOKEN)])?;
     fs::write(setting.home.path().join("token"), format!("{TOKEN}\r\n"))?;
     setting.fetch_whole(&page, &[])?;
     assert!(!setting.hub.state().has_leaked_token);
+
     Ok(())
 }
 
@@ -92,6 +96,7 @@ fn a_name_that_the_hub_lacks_is_explained() -> Result<()> {
     let in_folder = tiny_repository().into_iter().map(|(path, content)| (format!("bf16/{path}"), content));
     setting.hub.publish("owner/folders", in_folder);
     setting.hub.publish("owner/pickled", [("pytorch_model.bin".to_owned(), vec![0])]);
+
     for (name, text) in [
         ("owner/none", "no such repository"),
         ("owner/tiny-1.5@v9", "no such revision"),
@@ -101,6 +106,7 @@ fn a_name_that_the_hub_lacks_is_explained() -> Result<()> {
     ] {
         check_refusal(&setting.fetch(name, &[])?, 1, &[text]).context(name)?;
     }
+
     setting.fetch_whole("owner/folders/bf16@v1", &[]).map(drop)
 }
 
@@ -110,12 +116,15 @@ fn an_interrupted_download_is_resumed_where_it_stopped() -> Result<()> {
     setting.hub.state().breaks_at = Some(100_000);
     check_refusal(&setting.fetch(REPO, &[])?, 1, &["stopped at 100000 of", "start again to resume"])?;
     assert!(!setting.home.path().join(format!("weights/owner--tiny-1.5@{COMMIT}")).exists());
+
     setting.hub.state().breaks_at = None;
     setting.hub.state().downloads.clear();
     setting.fetch_whole(REPO, &[])?;
+
     let downloads = setting.hub.state().downloads.clone();
     let mut long = downloads.iter().filter(|(path, range)| path.ends_with(WEIGHTS) && range.end > 100_000);
     assert_eq!((long.next().map(|(_, range)| range.start), long.next()), (Some(100_000), None));
+
     Ok(())
 }
 
@@ -125,6 +134,7 @@ fn a_file_that_differs_from_its_hash_is_refused_on_the_hub_and_replaced_on_disk(
     setting.change_weights(|file| file.start[50_000] ^= 1);
     check_refusal(&setting.fetch(REPO, &[])?, 1, &[WEIGHTS, "SHA-256", "was removed"])?;
     setting.change_weights(|file| file.start[50_000] ^= 1);
+
     let folder = setting.fetch_whole(REPO, &[])?;
     let mut damaged = fs::read(folder.join(WEIGHTS))?;
     damaged[50_000] ^= 1;
@@ -135,6 +145,7 @@ fn a_file_that_differs_from_its_hash_is_refused_on_the_hub_and_replaced_on_disk(
 #[test]
 fn a_damaged_safetensors_header_is_refused_before_any_download() -> Result<()> {
     type Damage = fn(&mut HubFile);
+
     let cases: [(Damage, &str); 5] = [
         (|file| file.size = 5, "truncated"),
         (|file| file.size = 200, "truncated"),
@@ -148,12 +159,14 @@ fn a_damaged_safetensors_header_is_refused_before_any_download() -> Result<()> {
         ),
         (|file| file.start[8] = b'!', "is invalid; fetch the file again"),
     ];
+
     for (damage, text) in cases {
         let setting = Setting::new()?;
         setting.change_weights(damage);
         check_refusal(&setting.fetch(REPO, &[])?, 1, &[WEIGHTS, text])?;
         assert!(setting.hub.state().downloads.iter().all(|(_, range)| range.end < 10_000));
     }
+
     Ok(())
 }
 
@@ -162,17 +175,21 @@ fn intact_files_of_the_hugging_face_cache_are_used_in_place() -> Result<()> {
     let setting = Setting::new()?;
     let blobs = setting.home.path().join("hub/models--owner--tiny-1.5/blobs");
     fs::create_dir_all(&blobs)?;
+
     for (path, content) in tiny_repository() {
         let HubFile { mut start, sha256, .. } = content.into();
         start[20] ^= u8::from(path == WEIGHTS);
         fs::write(blobs.join(sha256), start)?;
     }
+
     let folder = setting.fetch_whole(REPO, &[])?;
     assert!(fs::canonicalize(folder.join("model-1.safetensors"))?.starts_with(fs::canonicalize(blobs)?));
+
     let downloads = setting.hub.state().downloads.clone();
     let whole: Vec<_> =
         downloads.iter().filter(|(_, range)| range.end > 10_000).map(|(path, _)| path).collect();
     assert_eq!(whole, [&format!("{REPO}/{WEIGHTS}")]);
+
     Ok(())
 }
 
@@ -185,5 +202,6 @@ fn https_goes_through_the_proxy() -> Result<()> {
     check_refusal(&output, 1, &["cannot connect to hub.test", "HTTPS_PROXY"])?;
     assert!(!stderr_of(&output).contains("secret"));
     assert_eq!(setting.hub.state().requests.first().map(String::as_str), Some("CONNECT hub.test:443"));
+
     Ok(())
 }

@@ -66,6 +66,7 @@ fn ask_until(stop: &AtomicBool, cluster: &TestCluster) -> Result<Vec<(Instant, S
         answers.push((began, answer["version"].as_str().context("no version")?.to_owned()));
         thread::sleep(think_time());
     }
+
     Ok(answers)
 }
 
@@ -86,21 +87,26 @@ fn a_rollout_under_load_fails_no_request_and_ends_the_old_version() -> Result<()
             "50",
         ])?;
         ensure!(trial.contains("gets 50 % of the requests"), "{trial}");
+
         succeed(&["model", "rollout", "smollm2-135m-instruct@1", "--context", "1024"])?;
         let rolled_out = Instant::now();
         thread::sleep(Duration::from_secs(1));
+
         let returning = Instant::now();
         succeed(&["model", "rollback", MODEL])?;
+
         let rolled_back = Instant::now();
         thread::sleep(Duration::from_secs(1));
         Ok([rolled_out, returning, rolled_back])
     };
+
     let (switched, answers) = thread::scope(|scope| {
         let workers = [(); 2].map(|()| scope.spawn(|| ask_until(&stop, &cluster)));
         let switched = switch();
         stop.store(true, Ordering::Relaxed);
         (switched, workers.map(thread::ScopedJoinHandle::join))
     });
+
     let [rolled_out, returning, rolled_back] = switched?;
     let mut counts = [0; 2];
     for worker in answers {
@@ -111,9 +117,11 @@ fn a_rollout_under_load_fails_no_request_and_ends_the_old_version() -> Result<()
                 "{version} answered after the rollout"
             );
             ensure!(!is_new || began < rolled_back, "{version} answered after the rollback");
+
             counts[usize::from(is_new)] += 1;
         }
     }
+
     ensure!(counts.iter().all(|count| *count > 0), "each version answers some requests: {counts:?}");
     Ok(())
 }

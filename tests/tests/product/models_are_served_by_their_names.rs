@@ -67,8 +67,10 @@ fn check_token_ids(cluster: &TestCluster, model: &str) -> Result<()> {
         post(cluster, "embeddings", &request).map(|answer| answer["data"].clone())
     };
     assert_eq!(embed(json!([101, 7592, 2088, 102]))?, embed(json!("hello"))?, "truncation keeps [SEP]");
+
     let refusal = embed(json!([791, 5021, 374])).err().context("foreign ids were accepted")?.to_string();
     assert!(refusal.starts_with("400") && refusal.contains("([CLS] and [SEP])"), "{refusal}");
+
     Ok(())
 }
 
@@ -114,6 +116,7 @@ pub(crate) fn repository(family: &Family) -> Vec<(String, HubFile)> {
         start[..8].copy_from_slice(&(HEADER - 8).to_le_bytes());
         (path.clone(), HubFile { size: *size, ..start.into() })
     });
+
     family
         .small_files
         .iter()
@@ -132,6 +135,7 @@ async fn every_popular_family_is_added_for_vllm_without_reading_its_weights() ->
     for family in families() {
         hub.publish(family.repo, repository(&family));
         hub.state().gated.extend(family.is_gated.then(|| family.repo.to_owned()));
+
         let added = cluster.run(&["model", "add", family.repo, "--replicas=0"])?;
         assert!(
             stderr_of(&added).contains("the engine vllm will run it"),
@@ -139,6 +143,7 @@ async fn every_popular_family_is_added_for_vllm_without_reading_its_weights() ->
             family.name,
             stderr_of(&added)
         );
+
         stdout_of(added).context(family.name)?;
     }
     assert!(hub.state().downloads.iter().all(|(_, range)| range.end <= 256), "more than headers was read");
@@ -155,6 +160,7 @@ async fn every_popular_family_is_added_for_vllm_without_reading_its_weights() ->
             "{name}"
         );
         assert_eq!(profile.weights, Bytes(weight_bytes), "{name}");
+
         let ratio = profile.kv.sequence(context.into()).0 as f64 / kv_bytes as f64;
         assert!((0.75..=1.25).contains(&ratio), "{name}: the KV estimate is {ratio} times the true size");
     }
@@ -239,6 +245,7 @@ async fn read_stream(cluster: &TestCluster, kills: bool) -> Result<Answer> {
     let sampling = Some(sampling);
     let request =
         GenerateRequest { model: REPO.to_owned(), prompt, sampling, seed: Some(7), ..Default::default() };
+
     let held = HeldStreams::after(cluster, 8)?;
     let mut killed = None;
     let (answer, replayed) = Answer::read(&client(cluster)?, request, |answer, _| {
@@ -249,6 +256,7 @@ async fn read_stream(cluster: &TestCluster, kills: bool) -> Result<Answer> {
     })
     .await?;
     ensure!(killed.transpose()?.is_some() == (replayed > 0), "the kill has missed the stream");
+
     Ok(answer)
 }
 
@@ -257,6 +265,7 @@ async fn a_split_model_gives_the_same_stream_through_a_kill_and_no_node_fetches_
     let hub = StandInHub::start()?;
     hub.publish(REPO, tiny_repository());
     let mut answers = Vec::new();
+
     // The model takes 66 MiB, nearly all for its KV cache.
     for (nodes, memory, kills) in [("--nodes=1", "--memory=200", false), ("--nodes=2", "--memory=50", true)] {
         hub.state().downloads.clear();
@@ -265,13 +274,16 @@ async fn a_split_model_gives_the_same_stream_through_a_kill_and_no_node_fetches_
         complete(&cluster, REPO)?;
         answers.push(read_stream(&cluster, kills).await?);
     }
+
     assert_eq!(answers[0], answers[1]);
+
     let downloads = hub.state().downloads.clone();
     let tensors: Vec<_> = downloads.iter().filter(|(_, range)| range.end > 10_000).collect();
     assert!(
         tensors.len() == TINY_LAYERS + 1 && tensors.iter().all(|(_, range)| range.start > 0),
         "{tensors:?}"
     );
+
     Ok(())
 }
 
@@ -284,12 +296,14 @@ fn a_local_folder_is_not_served_after_it_has_changed() -> Result<()> {
     tiny_repository().into_iter().try_for_each(|(path, content)| fs::write(folder.join(path), content))?;
     stdout_of(cluster.run(&["model", "add", folder.to_str().context("a path")?])?)?;
     complete(&cluster, "tuned-1.5")?;
+
     // The file keeps its size and still loads, so only its hash reveals the change.
     let mut weights = fs::read(folder.join("model-2.safetensors"))?;
     let lowest_byte = weights.len() - 4;
     weights[lowest_byte] ^= 1;
     fs::write(folder.join("model-2.safetensors"), weights)?;
     cluster.restart("node-1")?;
+
     let has_failed = |status: Value| status["nodes"].to_string().contains("model-2.safetensors has changed");
     cluster.wait_for("the replica to fail", |cluster| cluster.status().is_ok_and(has_failed))
 }

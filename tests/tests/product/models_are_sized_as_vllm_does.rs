@@ -40,6 +40,7 @@ fn machines(hub: &StandInHub, count: u32, gpu_mib: u64) -> Result<TestCluster> {
     let shipped = fs::read_to_string(workspace_root().join("cluster-configs/engines/vllm.toml"))?;
     let file = folder.path().join("vllm.toml");
     fs::write(&file, shipped.replace(r#""vllm", "serve""#, r#""false""#))?;
+
     let engine = format!("--engine={}", file.display());
     let memory = format!("--memory={}", 8 * gpu_mib);
     let cluster = start(
@@ -83,6 +84,7 @@ fn documented_estimates(cluster: &TestCluster, column: usize) -> Result<Vec<Valu
             "{repo}"
         );
     }
+
     Ok(estimates)
 }
 
@@ -109,18 +111,22 @@ fn the_documented_file_and_the_bare_name_put_a_model_on_two_machines() -> Result
         fs::write(&file, text)?;
         let planned = cluster.json(&["apply", "--dry-run", "--json", "-f", &file.to_string_lossy()])?;
         assert_eq!(planned["deployments"][0]["estimates"][0]["gpus"], 16, "{planned}");
+
         stdout_of(cluster.run(&["apply", "-f", &file.to_string_lossy()])?)?;
+
         // The weights fit no disk here, so only the event of the placement lasts.
         let is_placed = |line: &str| {
             line.contains(&format!("place {name} "))
                 && line.contains("-tp8-pp2-")
                 && line.matches("(GPUs 0,1,2,3,4,5,6,7)").count() == 2
         };
+
         cluster.wait_for("a rank on eight GPUs of each node", |cluster| {
             cluster.run(&["events"]).and_then(stdout_of).is_ok_and(|events| events.lines().any(is_placed))
         })?;
         stdout_of(cluster.run(&["model", "remove", name])?)?;
     }
+
     Ok(())
 }
 
@@ -140,13 +146,16 @@ fn the_estimates_agree_with_the_formulas_of_vllm_within_a_tenth() -> Result<()> 
             cases.push(json!({ "repo": repo, "config": config, "weights": weight_bytes, "gpu_mib": gpu_mib, "estimate": estimate }));
         }
     }
+
     let tokens: Vec<f64> =
         serde_json::from_str(&run_script("vllm_kv_tokens.py", &[&json!(cases).to_string()])?)?;
     assert_eq!(tokens.len(), cases.len());
+
     for (case, tokens) in cases.iter().zip(tokens) {
         let ratio = case["estimate"]["kv_tokens"].as_f64().context("tokens")? / tokens;
         println!("{} on {} MiB: {ratio:.3} of vLLM's {tokens:.0} tokens", case["repo"], case["gpu_mib"]);
         assert!((0.9..=1.1).contains(&ratio), "{case}");
     }
+
     Ok(())
 }

@@ -36,6 +36,7 @@ async fn a_cluster_is_closed_by_restarts_and_no_request_fails() -> Result<()> {
     let listed = String::from_utf8_lossy(&first.stdout).into_owned();
     for process in cluster.record()?.processes {
         ensure!(listed.contains(&process.grpc), "{} is not named: {listed}{}", process.id, stderr_of(&first));
+
         let certificate = cluster.data_dir().join(&process.id).join("certificate.pem");
         cluster.wait_for("a first certificate", |_| certificate.exists())?;
         cluster.terminate(&process.id)?;

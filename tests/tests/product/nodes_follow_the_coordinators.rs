@@ -96,6 +96,7 @@ async fn coordinator(id: u64, folder: &Path) -> Result<(Addresses, Running<Coord
         consul: None,
         masked_text: String::new(),
     };
+
     let coordinator = CoordinatorServer::start(config, Env::real(), metrics()).await?;
     let addresses = coordinator.addresses().clone();
     let (stop, stopped) = oneshot::channel();
@@ -144,6 +145,7 @@ fn node(data_dir: PathBuf, configured: &str) -> Result<Running<NodeError>> {
         masked_text: String::new(),
         engines: Vec::new(),
     };
+
     let (stop, stopped) = oneshot::channel();
     let shutdown = Box::pin(async { drop(stopped.await) });
     let run = helixflow_node::run(config, Env::real(), None, metrics(), shutdown);
@@ -184,10 +186,13 @@ async fn replace(old: (u64, &Addresses, Running<CoordinatorError>), new: &Addres
     let (id, addresses, running) = old;
     let mut steps = client(addresses)?.add_coordinator(new.raft.clone(), false).await?;
     while !steps.next().await?.done {}
+
     wait_for_node(new, "reports of the node", |node| node.report_age_ms.is_some()).await?;
     ensure!(client(new)?.remove_coordinator(id).await?, "coordinator {id} was not a member");
+
     let ended = running.wait().await?;
     ensure!(ended.as_ref().is_err_and(CoordinatorError::is_no_member), "{ended:?}");
+
     Ok(())
 }
 

@@ -15,6 +15,7 @@ fn restore(cluster: &TestCluster, backup: &str) -> Result<()> {
     let text = std::fs::read_to_string(&config)?;
     let changed = text.replace("coordinator-1\"", "coordinator-1/restored\"");
     ensure!(changed != text, "the configuration names no data_dir: {text}");
+
     std::fs::write(&config, changed)?;
     stdout_of(run(&["cluster", "restore", backup, "--config", config.to_str().context("a path")?])?)?;
     cluster.kill("coordinator-1").map(drop)

@@ -112,6 +112,7 @@ async fn nodes_accept_only_members() -> Result<()> {
         let code = refused.map_err(|status| status.code());
         ensure!(matches!(code, Err(Code::Unauthenticated | Code::PermissionDenied)), "{code:?}");
     }
+
     Ok(())
 }
 
@@ -128,6 +129,7 @@ fn the_clients_of_a_local_reverse_proxy_need_keys() -> Result<()> {
         anyhow::Ok(exchange(&api, &request)?.0.split(' ').nth(1).context("a status")?.parse::<u16>()?)
     };
     assert_eq!(get("/v1/status", "Accept: */*", "any")?, 200);
+
     for header in
         ["X-Forwarded-For: 192.0.2.1", "Forwarded: for=192.0.2.1", "X-Real-IP: 192.0.2.1", "Via: 1.1 Caddy"]
     {
@@ -138,6 +140,7 @@ fn the_clients_of_a_local_reverse_proxy_need_keys() -> Result<()> {
         ];
         assert_eq!(statuses, [401, 200, 403], "{header}");
     }
+
     Ok(())
 }
 
@@ -146,6 +149,7 @@ async fn weights_are_not_sent_to_a_node_outside_the_regions_of_their_model() -> 
     let cluster = TestCluster::start_tiny(&["--coordinators", "1", "--nodes", "1", "--threads", "1"])?;
     let address = cluster.process("node-1")?.grpc;
     let authority = Authority::of(&cluster)?;
+
     let file = cluster.data_dir().join("tiny.gguf");
     let sha256 = hex::encode(digest(&SHA256, &Env::real().disk.read(&file)?));
     let can_read = async |region: &str| {
@@ -157,6 +161,7 @@ async fn weights_are_not_sent_to_a_node_outside_the_regions_of_their_model() -> 
         anyhow::Ok(client.read(ReadWeightsRequest { sha256: sha256.clone(), offset: 0 }).await.is_ok())
     };
     assert!(can_read("local").await? && can_read("elsewhere").await?);
+
     stdout_of(cluster.run(&["model", "add", &file.to_string_lossy(), "--regions", "local"])?)?;
     let refused = async {
         while can_read("elsewhere").await? {
@@ -165,6 +170,7 @@ async fn weights_are_not_sent_to_a_node_outside_the_regions_of_their_model() -> 
         can_read("local").await
     };
     assert!(tokio::time::timeout(TIMEOUT, refused).await.context("the weights still leave their region")??);
+
     Ok(())
 }
 
@@ -174,14 +180,17 @@ fn a_read_only_key_sees_the_cluster_and_does_nothing_else() -> Result<()> {
     let coordinator = cluster.process("coordinator-1")?;
     let key = stdout_of(cluster.run(&["key", "create", "on-call", "--read-only"])?)?;
     assert_eq!(cluster.json(&["key", "list", "--json"])?[0]["read_only"], true);
+
     let authorities = cluster.data_dir().join("trusted.pem");
     Env::real().disk.write_durably(&authorities, Authority::of(&cluster)?.files.certificate.as_bytes())?;
+
     let variables =
         [("HELIXFLOW_API_KEY", key.trim()), ("HELIXFLOW_AUTHORITIES", &authorities.to_string_lossy())];
     let run = |command: &str| {
         let arguments: Vec<&str> = command.split(' ').chain(["--endpoint", &coordinator.grpc]).collect();
         run_with(&arguments, "", &variables)
     };
+
     let api = coordinator.api.as_ref().context("the HTTP API")?;
     let http = |line: &str, header: &str| {
         let body = r#"{"model": "tiny", "prompt": "Hi", "max_tokens": 1}"#;
@@ -189,6 +198,7 @@ fn a_read_only_key_sees_the_cluster_and_does_nothing_else() -> Result<()> {
         anyhow::Ok(exchange(api, &format!("{head}\r\nContent-Length: {}\r\n\r\n{body}", body.len()))?.0)
     };
     assert!(http("POST /v1/completions", "X-Request-Id: order-7")?.starts_with("HTTP/1.0 200"));
+
     for command in [
         "status",
         "model list",
@@ -201,6 +211,7 @@ fn a_read_only_key_sees_the_cluster_and_does_nothing_else() -> Result<()> {
     ] {
         stdout_of(run(command)?).context(command)?;
     }
+
     let backup = format!("cluster backup {}", cluster.data_dir().join("backup").display());
     for command in [
         &backup,
@@ -212,8 +223,10 @@ fn a_read_only_key_sees_the_cluster_and_does_nothing_else() -> Result<()> {
     ] {
         check_refusal(&run(command)?, 1, &["the API key is read-only"]).context(command.to_owned())?;
     }
+
     let bearer = format!("Authorization: Bearer {}\r\nVia: 1.1 proxy", key.trim());
     assert!(http("GET /v1/status", &bearer)?.starts_with("HTTP/1.0 200"));
     assert!(http("POST /v1/completions", &bearer)?.starts_with("HTTP/1.0 403"));
+
     Ok(())
 }

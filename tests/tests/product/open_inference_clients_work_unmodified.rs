@@ -36,12 +36,14 @@ fn check_catalogue(results: &Value) {
         (&results["live"], &results["ready"], &results["model_ready"]),
         (&json!(true), &json!(true), &json!(true))
     );
+
     assert_eq!(results["server"]["name"], "helixflow");
     assert_eq!(results["model"]["versions"], json!(["1"]));
     assert_eq!(
         results["model"]["inputs"][0],
         json!({"name": "text_input", "datatype": "BYTES", "shape": ["1"]})
     );
+
     assert_eq!(results["index"]["models"][0]["state"], "READY");
     assert_eq!(results["unknown_model"]["status"], "StatusCode.NOT_FOUND");
     assert_eq!(results["not_served"]["status"], "StatusCode.UNIMPLEMENTED");
@@ -55,9 +57,11 @@ fn check_unary(results: &Value) -> String {
         (&reply["id"], &reply["version"], &reply["final"]),
         (&json!("u-1"), &json!("1"), &json!(true))
     );
+
     assert_eq!(reply["outputs"]["num_output_tokens"], 8);
     assert_eq!(reply["outputs"]["finish_reason"], "length");
     assert_eq!(results["by_json"]["outputs"]["text_output"], text);
+
     for (refused, named) in [("bad", "temperature"), ("unknown", "beam_width")] {
         assert_eq!(results[refused]["status"], "StatusCode.INVALID_ARGUMENT");
         assert!(
@@ -66,21 +70,26 @@ fn check_unary(results: &Value) -> String {
             results[refused]
         );
     }
+
     assert_eq!(results["unknown_model"]["status"], "StatusCode.NOT_FOUND");
+
     text.to_owned()
 }
 
 fn check_streams(results: &Value, whole: &str) {
     let tokens = texts(&results["tokens"]);
     assert!(tokens.len() > 4, "a reply for each token: {tokens:?}");
+
     for request in ["tokens", "whole", "empty_final", "after_bad"] {
         assert_eq!(texts(&results[request]).concat(), whole, "{request}");
         let (last, others) =
             finals(&results[request]).split_last().map_or((false, Vec::new()), |(l, o)| (*l, o.to_vec()));
         assert!(last && !others.contains(&true), "{request}");
     }
+
     let last = results["empty_final"].as_array().and_then(|replies| replies.last());
     assert_eq!(last.map(|reply| &reply["outputs"]), Some(&json!({})));
+
     for (request, status) in [("bad", Value::Null), ("bad_with_status", json!("StatusCode.INVALID_ARGUMENT"))]
     {
         let failed = &results[request][0];
@@ -96,7 +105,9 @@ fn check_health_and_reflection(results: &Value) {
     for (question, answer) in expected.as_object().into_iter().flatten() {
         assert_eq!(&results["health"][question], answer, "{question}");
     }
+
     assert_eq!(results["health"]["unknown"]["status"], "StatusCode.NOT_FOUND");
+
     let listed = results["reflection"].as_array().map(Vec::as_slice).unwrap_or_default();
     for service in
         ["helixflow.v1.InferenceService", "inference.GRPCInferenceService", "grpc.health.v1.Health"]
@@ -110,6 +121,7 @@ fn open_inference_clients_work_unmodified() -> Result<()> {
     let endpoint = READ_ONLY_CLUSTER.get()?.endpoints()?.into_iter().next().context("a coordinator")?;
     let results = run_clients(&endpoint)?;
     check_catalogue(&results["catalogue"]);
+
     let whole = check_unary(&results["unary"]);
     check_streams(&results["streams"], &whole);
     check_health_and_reflection(&results);

@@ -47,6 +47,7 @@ async fn start_node(folder: &Path, name: &str, coordinators: &[Coordinator]) -> 
          [grpc]\nlisten = {grpc:?}\n[http]\nlisten = {http:?}\n",
         folder.join(name),
     );
+
     let config = folder.join(format!("{name}.toml"));
     Env::real().disk.write_durably(&config, text.as_bytes())?;
     start("node", &config)
@@ -62,6 +63,7 @@ impl Coordinator {
              [grpc]\nlisten = {grpc:?}\n[raft]\nlisten = {raft:?}\n[http]\nlisten = {http:?}\n",
             folder.join(id.to_string()),
         );
+
         let config = folder.join(format!("{id}.toml"));
         Env::real().disk.write_durably(&config, text.as_bytes())?;
         Ok(Self { config, grpc, raft, process: None })
@@ -85,6 +87,7 @@ impl Coordinator {
             }
             sleep(POLL).await;
         }
+
         anyhow::bail!("the coordinator did not end within {TIMEOUT:?}")
     }
 }
@@ -123,12 +126,14 @@ async fn start_cluster(folder: &TempDir) -> Result<Vec<Coordinator>> {
         coordinator.start()?;
         all.push(coordinator);
     }
+
     let rafts: Vec<&str> = all.iter().map(|c| c.raft.as_str()).collect();
     let bootstrap = [&["cluster", "bootstrap"], rafts.as_slice()].concat();
     for _ in 0..2 {
         let output = run_until_success(&all[1], &bootstrap).await?;
         assert!(output.contains("coordinator-3 in eu-1") && output.contains("are one cluster"), "{output}");
     }
+
     let two = run(&[&["cluster", "bootstrap", "--endpoint", &all[0].grpc], &rafts[..2]].concat())?;
     check_refusal(&two, 1, &["coordinator-1 has a log already, with the members"])?;
     Ok(all)
@@ -176,6 +181,7 @@ async fn wait_for_replicas(at: &Coordinator, model: &str, expected: usize) -> Re
         if replicas.len() == expected && replicas.iter().all(|replica| replica["phase"] == "ready") {
             return Ok(());
         }
+
         ensure!(began.elapsed() < TIMEOUT, "{model} has not {expected} ready replicas: {status:#}");
         sleep(POLL).await;
     }

@@ -77,6 +77,7 @@ async fn ask(client: &mut InferenceServiceClient<Channel>, number: u64) -> Resul
         sampling: Some(Sampling { max_tokens: Some(MAX_TOKENS), ignore_eos: true, ..Default::default() }),
         ..Default::default()
     };
+
     let mut answer = Answer { replica: 0, began: Instant::now(), arrivals: Vec::new(), is_moved: false };
     let mut stream = client.generate(request).await?.into_inner();
     while let Some(message) = stream.message().await? {
@@ -88,9 +89,11 @@ async fn ask(client: &mut InferenceServiceClient<Channel>, number: u64) -> Resul
             Some(Event::ChoiceEnd(_) | Event::End(_)) | None => {}
         }
     }
+
     answer.is_moved =
         stream.trailers().await?.is_some_and(|trailers| trailers.contains_key("helixflow-moves"));
     ensure!(answer.arrivals.len() == MAX_TOKENS as usize, "{} tokens", answer.arrivals.len());
+
     Ok(answer)
 }
 
@@ -115,6 +118,7 @@ fn replicas(cluster: &TestCluster) -> Result<Vec<(u64, u64)>> {
         };
         ready.extend(of_node.filter(is_ready).filter_map(numbers));
     }
+
     ready.sort_unstable();
     Ok(ready.into_iter().map(|(_, replica, node)| (replica, node)).collect())
 }
@@ -129,17 +133,21 @@ async fn disturb(
 ) -> Result<()> {
     let is_complete = |cluster: &TestCluster| replicas(cluster).is_ok_and(|ready| ready.len() == REPLICAS);
     cluster.wait_for("all replicas", is_complete)?;
+
     let (stop, stopped) = watch::channel(false);
     let mut clients = JoinSet::new();
     let endpoints = cluster.endpoints()?;
     for (client, endpoint) in (0..CLIENTS).zip(endpoints.iter().cycle()) {
         clients.spawn(ask_until(stopped.clone(), endpoint.clone(), client));
     }
+
     let (killed, node) = *replicas(cluster)?.last().context("a replica")?;
     sleep(WINDOW).await;
+
     let kill = Instant::now();
     cluster.kill(&format!("node-{node}"))?;
     sleep(WINDOW).await;
+
     let drains = Instant::now();
     for _ in 0..DRAINS {
         cluster.wait_for("all replicas", is_complete)?;
@@ -148,6 +156,7 @@ async fn disturb(
         stdout_of(cluster.run(&["node", "drain", &node])?)?;
         stdout_of(cluster.run(&["node", "uncordon", &node])?)?;
     }
+
     stop.send_replace(true);
     while let Some(answers) = clients.join_next().await {
         for answer in answers?? {
@@ -160,6 +169,7 @@ async fn disturb(
             }
         }
     }
+
     Ok(())
 }
 
@@ -170,6 +180,7 @@ async fn a_lost_or_drained_node_hardly_disturbs_other_streams() -> Result<()> {
         std::env::var("HELIXFLOW_STREAMS").ok().and_then(|streams| streams.parse().ok()).unwrap_or(50);
     let cluster = TestCluster::start(&["--nodes", "4", "--threads", "1"])?;
     stdout_of(cluster.run(&["model", "scale", MODEL, &REPLICAS.to_string()])?)?;
+
     let mut before = Pace::default();
     let mut during = Pace::default();
     let mut moved = Vec::new();
@@ -177,6 +188,7 @@ async fn a_lost_or_drained_node_hardly_disturbs_other_streams() -> Result<()> {
     for _ in 0..(streams / 50).max(1) {
         disturb(&cluster, &mut before, &mut during, &mut moved, &mut stayed).await?;
     }
+
     for (what, goal, before, during) in [
         ("first token", 1.5, &mut before.first, &mut during.first),
         ("time per token", 1.2, &mut before.next, &mut during.next),
@@ -188,7 +200,9 @@ async fn a_lost_or_drained_node_hardly_disturbs_other_streams() -> Result<()> {
             "{what} on other nodes: median {half:.2?}, {more:.2?} while one is killed, {ratio:.2} times as long (goal {goal}); p99 {most:.2?}, {top:.2?}"
         );
     }
+
     ensure!(!moved.is_empty(), "no stream has left a drained node");
+
     for (percent, goal) in [(50, 10), (99, 25)] {
         let [left, stayed] = [&mut moved, &mut stayed].map(|pauses| percentile(pauses, percent));
         eprintln!(
@@ -196,5 +210,6 @@ async fn a_lost_or_drained_node_hardly_disturbs_other_streams() -> Result<()> {
             moved.len()
         );
     }
+
     Ok(())
 }

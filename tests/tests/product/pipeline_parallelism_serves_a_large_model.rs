@@ -32,6 +32,7 @@ fn nodes_of(cluster: &TestCluster, model: &str) -> Result<Vec<u64>> {
             let replicas = node["replicas"].as_array().into_iter().flatten();
             replicas.into_iter().all(|one| one["model"] != model || one["phase"] == "ready")
         });
+
         let runs_it = |node: &&Value| {
             let replicas = node["replicas"].as_array().into_iter().flatten();
             replicas.into_iter().any(|one| one["model"] == model)
@@ -63,6 +64,7 @@ fn answers(cluster: &TestCluster, model: &str) -> Result<Vec<String>> {
         let options = ["--max-tokens", "16", "--temperature", "0.8", "--seed", &seed];
         stdout_of(cluster.run(&[&["generate", "--model", model, &prompt], &options[..]].concat())?)
     };
+
     thread::scope(|scope| {
         let threads: Vec<_> = (0..REQUESTS).map(|number| scope.spawn(move || ask(number))).collect();
         let join = |thread: thread::ScopedJoinHandle<'_, Result<String>>| {
@@ -83,25 +85,31 @@ fn a_split_model_gives_the_tokens_of_a_whole_one_and_survives_the_loss_of_a_shar
     succeed(&["model", "scale", whole, "1"])?;
     cluster
         .wait_for("one whole replica", |_| nodes_of(&cluster, whole).is_ok_and(|nodes| nodes.len() == 1))?;
+
     let expected = answers(&cluster, whole)?;
     for (count, context) in SPLIT {
         let add = ["model", "add", model, "--name", "split", "--context", context];
         let planned = succeed(&[&add[..], &["--dry-run"]].concat())?;
         ensure!(planned.contains("(layers 0 to ") && planned.contains("no node has enough"), "{planned}");
+
         succeed(&add)?;
         if count == 2 {
             kill_while_loading(&cluster, "split")?;
         }
+
         let nodes = nodes_of(&cluster, "split")?;
         ensure!(nodes.len() == count, "it runs on {nodes:?}");
         assert_eq!(answers(&cluster, "split")?, expected, "on {count} nodes");
+
         if count == 3 {
             cluster.kill(&format!("node-{}", nodes[2]))?;
             cluster.wait_for("answers after the loss of a shard", |_| answers(&cluster, "split").is_ok())?;
             assert_eq!(answers(&cluster, "split")?, expected, "after the loss of a shard");
         }
+
         succeed(&["model", "remove", "split"])?;
     }
+
     Ok(())
 }
 
@@ -119,6 +127,7 @@ fn folder_with_experts() -> Result<(TempDir, String)> {
 #[test]
 fn a_model_with_experts_gives_the_same_tokens_on_two_nodes_and_after_one_is_killed() -> Result<()> {
     let (_folder, model) = folder_with_experts()?;
+
     // Its full context needs 64 MiB for the KV cache.
     let cluster = TestCluster::start_tiny(&[
         "--coordinators",
@@ -131,18 +140,23 @@ fn a_model_with_experts_gives_the_same_tokens_on_two_nodes_and_after_one_is_kill
         "56",
     ])?;
     stdout_of(cluster.run(&["model", "remove", TINY_MODEL])?)?;
+
     let add = |name, context| {
         stdout_of(cluster.run(&["model", "add", &model, "--name", name, "--context", context])?)?;
         nodes_of(&cluster, name)
     };
     assert_eq!(add("whole", "256")?.len(), 1);
+
     let expected = answers(&cluster, "whole")?;
     assert_ne!(expected[0], expected[1]);
+
     let nodes = add("split", "16384")?;
     assert_eq!((nodes.len(), answers(&cluster, "split")?), (2, expected.clone()));
+
     cluster.kill(&format!("node-{}", nodes[1]))?;
     cluster.wait_for("answers after the loss of a shard", |_| answers(&cluster, "split").is_ok())?;
     assert_eq!(answers(&cluster, "split")?, expected);
+
     Ok(())
 }
 
@@ -158,5 +172,6 @@ fn a_model_with_experts_is_refused_before_placement_if_all_nodes_compute_on_gpus
         "{error}"
     );
     assert_eq!(cluster.status()?["models"].as_array().map(Vec::len), Some(1));
+
     Ok(())
 }

@@ -41,12 +41,14 @@ fn start(folder: &Path) -> Result<TestCluster> {
     let script = workspace_root().join("tests/scripts/stand_in_roles.py");
     let copy = r#"cp "$0/nvml.log" "$0/copy" && mv "$0/copy" "$0/at-start.log"; exec "$@""#;
     let command = json!(["sh", "-c", copy, folder, python()?, "-B", script, "{port}", folder, "8", "vllm"]);
+
     let engine = folder.join("engine.toml");
     let model = write_tiny_model(folder)?;
     fs::write(
         &engine,
         toml::to_string(&json!({ "engines": [{ "name": "vllm", "dialect": "vllm", "command": command }] }))?,
     )?;
+
     let [library, script, engine] =
         [nvml_stub()?, folder.join("nvml.json"), engine].map(|path| path.display().to_string());
     let options = ["--coordinators=1", "--nodes=1", "--model", &model, "--engine", &engine];
@@ -55,6 +57,7 @@ fn start(folder: &Path) -> Result<TestCluster> {
         &options,
         &[("HELIXFLOW_NVML_LIBRARY", &library), ("HELIXFLOW_NVML_STUB", &script)],
     )?;
+
     let file = json!({ "deployments": { "m": { "model": model, "engine": "vllm", "gpus": 2 } } });
     stdout_of(cluster.run_with_input(&["apply", "-f", "-", "--prune", "--wait"], &file.to_string())?)?;
     Ok(cluster)
@@ -66,6 +69,7 @@ fn the_budget_of_a_file_holds_for_the_models_of_that_file() -> Result<()> {
     let cluster = start(folder.path())?;
     let region = cluster.status()?["nodes"][0]["region"].as_str().unwrap_or_default().to_owned();
     stdout_of(cluster.run(&["model", "remove", "m"])?)?;
+
     let keys =
         json!({ "model": folder.path().join("tiny.gguf"), "engine": "vllm", "gpus": 1, "replicas": 2 });
     let file = json!({ "deployments": { "n": keys }, "power_budgets": { region: "100W" } }).to_string();
@@ -73,6 +77,7 @@ fn the_budget_of_a_file_holds_for_the_models_of_that_file() -> Result<()> {
     assert!(!plan.contains("place n "), "{plan}");
     assert!(!cluster.run_with_input(&["apply", "-f", "-", "--wait"], &file)?.status.success());
     assert_eq!(cluster.status()?["models"][0]["replicas"], json!([]));
+
     Ok(())
 }
 

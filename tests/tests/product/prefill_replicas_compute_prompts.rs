@@ -32,6 +32,7 @@ impl Fleet {
         let file = folder.path().join("engine.toml");
         let model = write_tiny_model(folder.path())?;
         fs::write(&file, toml::to_string(&json!({ "engines": [config] }))?)?;
+
         let cluster = TestCluster::start(&[
             "--coordinators=1",
             nodes,
@@ -67,6 +68,7 @@ impl Fleet {
             answer["choices"][0]["text"] == "a".repeat(TOKENS) && answer["usage"]["prompt_tokens"] == length,
             "{status} {body}"
         );
+
         Ok(())
     }
 
@@ -81,6 +83,7 @@ impl Fleet {
                 body.len()
             ),
         )?;
+
         stdout_of(self.cluster.run(&["explain", "mine"])?)
     }
 
@@ -143,6 +146,7 @@ fn a_long_prompt_is_separated_and_stays_right_when_its_transfer_is_late_or_lost(
 fn check_faults_under_load(engine: &'static str) -> Result<()> {
     let fleet = Fleet::start(engine, "--nodes=3")?;
     stdout_of(fleet.apply(1, 2, &[])?)?;
+
     let sent = AtomicU32::new(0);
     let is_over = AtomicBool::new(false);
     let client = || {
@@ -152,30 +156,36 @@ fn check_faults_under_load(engine: &'static str) -> Result<()> {
         }
         faults
     };
+
     let settle = |label| {
         stdout_of(fleet.apply(label, 2, &[])?)?;
         let goal = fleet.notes("taken-") + 20;
         fleet.cluster.wait_for("further transfers", |_| fleet.notes("taken-") >= goal)
     };
+
     let disturb = || {
         for model in ["m:prefill", "m"] {
             settle(1)?;
             fleet.cluster.restart(&fleet.node_of(model)?)?;
         }
+
         settle(1)?;
         stdout_of(fleet.cluster.run(&["node", "drain", &fleet.node_of("m:prefill")?])?)?;
         settle(2)
     };
+
     fleet.cluster.wait_for("a first answer", |_| fleet.ask(0, LONG).is_ok())?;
     thread::scope(|scope| {
         let clients = [(); 4].map(|()| scope.spawn(client));
         let outcome = disturb();
         is_over.store(true, Relaxed);
+
         let faults: Vec<_> = clients
             .into_iter()
             .flat_map(|client| client.join().unwrap_or_else(|_| vec!["a panic".to_owned()]))
             .collect();
         ensure!(faults.is_empty() && fleet.notes("misused-") == 0, "of {sent:?} requests: {faults:?}");
+
         outcome
     })
 }

@@ -15,6 +15,7 @@ fn start() -> Result<(TestCluster, TempDir)> {
     let faults = tempfile::tempdir()?;
     let model = write_tiny_model(folder.path())?;
     let file = folder.path().join("engine.toml").display().to_string();
+
     let command = json!([
         python()?,
         workspace_root().join("tests/scripts/stand_in_engine.py"),
@@ -23,6 +24,7 @@ fn start() -> Result<(TestCluster, TempDir)> {
     ]);
     let engine = json!({ "name": "stand-in", "dialect": "completions", "command": command, "sequences": 1, "models": ["tiny"] });
     fs::write(&file, toml::to_string(&json!({ "engines": [engine] }))?)?;
+
     let options = ["--coordinators", "1", "--nodes", "1", "--model", &model, "--engine", &file];
     Ok((TestCluster::start_in(folder, &options, &[])?, faults))
 }
@@ -35,6 +37,7 @@ fn a_request_is_in_the_prefill_backlog_of_an_attached_engine_until_its_first_tok
     let ask = || http::post_json(&api, "/v1/completions", &request).unwrap_or_default().0;
     fs::write(faults.path().join("script"), r#"{"stuck": "never"}"#)?;
     cluster.wait_for("an answer", |_| ask() == 200)?;
+
     std::thread::scope(|scope| {
         // The first request stops before its first token, and the second one after it.
         let result = [(0, 0), (1, 1)].into_iter().try_for_each(|(position, queued)| {
@@ -46,6 +49,7 @@ fn a_request_is_in_the_prefill_backlog_of_an_attached_engine_until_its_first_tok
                 !hold.exists() && replica["queued"] == queued && replica["prefill_backlog_tokens"] == 1
             })
         });
+
         // This ends the waiting requests.
         cluster.kill("coordinator-1").and(result)
     })
@@ -71,6 +75,7 @@ fn requests_beyond_the_length_or_the_timeout_of_a_queue_get_429() -> Result<()> 
             scope.spawn(|| ask("stuck"));
             cluster.wait_for("a waiting request", |_| !faults.path().join("hold-0").exists())?;
         }
+
         let refused = ask("a");
         // The restart ends the waiting requests.
         cluster.configure("coordinator-1", "queue_timeout_s = 2").map(|()| refused)

@@ -38,18 +38,22 @@ impl<'a> Subject<'a> {
     fn new(cluster: &'a TestCluster, engine: &'a str) -> Result<Self> {
         let folder = tempfile::tempdir()?;
         fs::create_dir(folder.path().join("m"))?;
+
         let files = if engine == "sglang" { tiny_repository_without_padding() } else { tiny_repository() };
         files
             .iter()
             .try_for_each(|(name, content)| fs::write(folder.path().join("m").join(name), content))?;
         write_adapter(&folder.path().join("adapter"), 256, 1, &json!({ "target_modules": ["o_proj"] }))?;
+
         let subject = Self { cluster, engine, folder, expected: Vec::new() };
         subject.deploy(json!({ "gpus": 1 }))?;
+
         let expected = subject.answers()?;
         ensure!(
             expected.chunks(2).all(|pair| pair[0] != pair[1]),
             "the adapter changes nothing: {expected:?}"
         );
+
         Ok(Self { expected, ..subject })
     }
 
@@ -59,9 +63,11 @@ impl<'a> Subject<'a> {
         keys["context"] = json!(512);
         keys["sleep"] = json!(true);
         keys["lora"] = json!({ "max_rank": 8, "max_per_batch": 1 });
+
         if self.engine == "vllm" && keys["pipeline_parallel_size"] != 2 {
             keys["engine_args"] = json!(["--enforce-eager"]);
         }
+
         let file = json!({ "deployments": { "m": keys, "adapter": { "model": self.folder.path().join("adapter"), "base": "m" } } });
         stdout_of(self.cluster.run_with_input(&["apply", "-f", "-", "--wait"], &file.to_string())?).map(drop)
     }
@@ -84,6 +90,7 @@ impl<'a> Subject<'a> {
             let command = fs::read_to_string(format!("/proc/{pid}/cmdline")).ok()?;
             command.split('\0').skip_while(|argument| *argument != "--port").nth(1).map(str::to_owned)
         };
+
         let ports: BTreeSet<_> = engine_processes(self.cluster).into_iter().filter_map(port).collect();
         let all: String =
             ports.iter().flat_map(|port| scrape::metrics(&format!("127.0.0.1:{port}"))).collect();
@@ -95,12 +102,14 @@ impl<'a> Subject<'a> {
         let before = self.transferred();
         let answers = self.answers()?;
         ensure!(answers == self.expected, "{answers:?} instead of {:?}", self.expected);
+
         let transferred = self.transferred() - before;
         let all = f64::from(2 * PROMPTS * PROMPT_TOKENS);
         ensure!(
             keys["prefill"].is_null() || transferred >= all,
             "{transferred} of {all} tokens were transferred"
         );
+
         Ok(())
     }
 
@@ -108,13 +117,16 @@ impl<'a> Subject<'a> {
         ["adapter", "m"]
             .iter()
             .try_for_each(|name| self.cluster.run(&["model", "remove", name]).map(drop))?;
+
         self.cluster.wait_for("the end of all engines", |cluster| engine_processes(cluster).is_empty())?;
         self.deploy(keys.clone())?;
         self.check_answers(keys)?;
+
         let before = engine_processes(self.cluster);
         put_to_sleep(self.cluster, "m")?;
         self.deploy(keys.clone())?;
         ensure!(engine_processes(self.cluster).is_subset(&before), "an engine has started instead of waking");
+
         self.check_answers(keys).context("after sleep")
     }
 }

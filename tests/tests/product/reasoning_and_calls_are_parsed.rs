@@ -36,9 +36,11 @@ pub(crate) fn start_with(more: &[&str], gguf: &[u8]) -> Result<(TestCluster, Tem
     let call = &ANSWER[ANSWER.find("<function=").context("a call")?..];
     let script = json!({ "berth>\n7": corrected, "The\n</think>": "Nine.", "harbour": ANSWER, "plain<": call, "plain": "No." });
     fs::write(folder.path().join("script"), script.to_string())?;
+
     let model = data_dir.path().join("bytes.gguf");
     let file = data_dir.path().join("engine.toml");
     fs::write(&model, gguf)?;
+
     let command = json!([
         python()?,
         workspace_root().join("tests/scripts/stand_in_engine.py"),
@@ -48,6 +50,7 @@ pub(crate) fn start_with(more: &[&str], gguf: &[u8]) -> Result<(TestCluster, Tem
     let engine =
         json!({ "name": "scripted", "dialect": "completions", "command": command, "models": [MODEL] });
     fs::write(&file, toml::to_string(&json!({ "engines": [engine] }))?)?;
+
     let [model, file] = [&model, &file].map(|path| path.to_string_lossy().into_owned());
     let options = ["--coordinators", "1", "--model", &model, "--engine", &file];
     Ok((TestCluster::start_in(data_dir, &[&options, more].concat(), &[])?, folder))
@@ -57,6 +60,7 @@ pub(crate) fn start_with(more: &[&str], gguf: &[u8]) -> Result<(TestCluster, Tem
 fn a_stream_is_the_same_after_kills_in_its_reasoning_and_in_its_call() -> Result<()> {
     let (cluster, folder) = start("2")?;
     let address = cluster.process("coordinator-1")?.api.context("an HTTP interface")?;
+
     // The second position is in the middle of a character.
     let positions =
         [ANSWER.find("is low").context("reasoning")?, ANSWER.find('í').context("an argument")? + 1];
@@ -66,6 +70,7 @@ fn a_stream_is_the_same_after_kills_in_its_reasoning_and_in_its_call() -> Result
         for position in positions {
             fs::write(folder.path().join(format!("hold-{position}")), "")?;
         }
+
         let mut client = Command::new(python()?);
         client.arg(workspace_root().join("tests/scripts/reasoning_stream.py")).args([&address, MODEL, api]);
         let client = client.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
@@ -76,10 +81,12 @@ fn a_stream_is_the_same_after_kills_in_its_reasoning_and_in_its_call() -> Result
             fs::remove_file(held(&node))?;
             cluster.restart(node)?;
         }
+
         let answer: Value = serde_json::from_str(&stdout_of(client.wait_with_output()?)?)?;
         let calls = json!([["depth", { "port": "Vík", "berth": 3 }]]);
         assert_eq!(answer, json!(["The tide is low.", "Let me look.", calls]), "{api}");
     }
+
     Ok(())
 }
 
@@ -95,13 +102,16 @@ fn check_schemas(cluster: &TestCluster) -> Result<()> {
         post(cluster, "/v1/chat/completions", request)
             .map(|mut answer| answer["choices"][0]["message"].take())
     };
+
     let format = json!({ "type": "json_schema", "json_schema": { "schema": { "const": "yes" } } });
     for (question, reasoning) in [("harbour", json!("The tide is low.")), ("plain", json!(null))] {
         let message = ask(question, "response_format", format.clone())?;
         assert_eq!((&message["reasoning_content"], &message["content"]), (&reasoning, &json!("\"yes\"")));
     }
+
     let message = ask("harbour", "thinking_token_budget", json!(5))?;
     assert_eq!([&message["reasoning_content"], &message["content"]], ["The", "Nine."]);
+
     Ok(())
 }
 
@@ -117,12 +127,15 @@ fn strict_call(cluster: &TestCluster, berth: u8) -> Result<Value> {
 
 fn check_strict_call(cluster: &TestCluster, folder: &Path) -> Result<()> {
     assert_eq!(strict_call(cluster, 3)?, json!({ "port": "Vík", "berth": 3 }));
+
     let last: Value = fs::read_to_string(folder.join("last-request"))?.parse()?;
     let end = last["prompt"].as_array().and_then(|prompt| prompt.last());
     assert_eq!(end, Some(&json!(byte_model::FIRST_BYTE + u32::from(b'r'))), "a valid call is one request");
     assert_eq!(strict_call(cluster, 7)?, json!({ "port": "Vík", "berth": 7 }));
+
     fs::write(folder.join("speculative"), "")?;
     assert_eq!(strict_call(cluster, 7)?, json!({ "port": "Vík", "berth": 7 }));
+
     Ok(())
 }
 
@@ -130,9 +143,11 @@ fn check_strict_call(cluster: &TestCluster, folder: &Path) -> Result<()> {
 fn a_strict_call_is_corrected_after_its_node_was_killed_in_the_middle() -> Result<()> {
     let (cluster, folder) = start("2")?;
     wait_for_two_replicas(&cluster)?;
+
     // The last tokens before the kill may not have reached the gateway.
     fs::write(folder.path().join("deterministic"), "")?;
     fs::write(folder.path().join(format!("hold-{}", ANSWER.find("erth").context("a key")?)), "")?;
+
     let holder =
         || ["node-1", "node-2"].into_iter().find(|node| folder.path().join(format!("held-{node}")).exists());
     std::thread::scope(|scope| {
@@ -155,6 +170,7 @@ fn check_required_call(cluster: &TestCluster) -> Result<()> {
         [&message["content"], &message["tool_calls"][0]["function"]["arguments"]],
         [&json!(null), &json!(r#"{"port":"Vík","berth":3}"#)]
     );
+
     Ok(())
 }
 
@@ -163,11 +179,13 @@ fn check_tokens(cluster: &TestCluster) -> Result<()> {
     assert_eq!(tokens["token_strs"], json!(["<s>", "\u{fffd}", "\u{fffd}", "</s>"]));
     assert_eq!(post(cluster, "/detokenize", json!({ "tokens": tokens["tokens"] }))?["prompt"], "<s>é</s>");
     assert_eq!(post(cluster, "/detokenize", json!({ "tokens": [999] }))?["error"]["param"], "tokens");
+
     let chat = json!({ "messages": [{ "role": "user", "content": "plain" }], "max_tokens": 9 });
     let used =
         post(cluster, "/v1/messages", chat.clone())?["usage"]["input_tokens"].as_u64().context("usage")?;
     assert_eq!(post(cluster, "/v1/messages/count_tokens", chat.clone())?["input_tokens"], used);
     assert_eq!(post(cluster, "/tokenize", chat)?["count"], used);
+
     Ok(())
 }
 

@@ -43,6 +43,7 @@ impl Fleet {
         let hub = StandInHub::start()?;
         let folder = tempfile::tempdir()?;
         stand_in_facts::install(folder.path(), "0.36.0", &KNOWN, "")?;
+
         let script = workspace_root().join("tests/scripts/stand_in_engine.py");
         let command = json!([
             python()?,
@@ -56,13 +57,16 @@ impl Fleet {
             "--tensor-parallel-size",
             "{gpus}"
         ]);
+
         let engine = json!({ "extends": "vllm", "command": command, "python": stand_in_facts::python_of(folder.path()) });
         let mut trusting = engine.clone();
         trusting["name"] = json!("trusting");
         trusting["allow_remote_code"] = json!(true);
+
         let file = folder.path().join("engine.toml");
         fs::write(&file, toml::to_string(&json!({ "engines": [engine, trusting] }))?)?;
         fs::write(folder.path().join("parsed"), json!([["name", "depth"], ["arguments", "{}"]]).to_string())?;
+
         let options = [
             "--coordinators",
             coordinators,
@@ -85,6 +89,7 @@ impl Fleet {
         config["model_type"] = json!(KNOWN[0].1);
         config["architectures"] = json!([KNOWN[0].0]);
         config.as_object_mut().context("keys")?.extend(keys.as_object().cloned().unwrap_or_default());
+
         files.extend([
             ("config.json".to_owned(), config.to_string().into()),
             ("chat_template.jinja".to_owned(), TEMPLATE.into()),

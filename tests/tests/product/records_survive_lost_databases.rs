@@ -17,15 +17,18 @@ const SUMMARY: &str = "SELECT count(*), count(*) - count(DISTINCT id), count(*) 
 fn check_files(database: &TestDatabase, api_key: &str, request: &str) -> Result<()> {
     database.administer("CHECKPOINT")?;
     ensure!(!files_with(database.folder(), request).is_empty(), "the search finds nothing at all");
+
     for secret in [TENANT, api_key, KEY] {
         assert_eq!(files_with(database.folder(), secret), "", "{secret}");
     }
+
     // OpenPGP: a symmetric key's packet of version 4, with cipher 9, which is AES-256.
     assert_eq!(
         database.query("SELECT DISTINCT substring(tenant FROM 3 FOR 2) FROM helixflow.usage")?,
         "\\x0409"
     );
     assert!(!database.log().contains("duplicate key"), "{}", database.log());
+
     Ok(())
 }
 
@@ -54,6 +57,7 @@ fn each_request_is_one_row_in_both_regions_and_no_name_is_in_their_files() -> Re
         } else if let Some(index) = lost.take_if(|_| faults % 3 == 2) {
             databases[index].start()?;
         }
+
         faults += 1;
         cluster.restart(["coordinator-1", "coordinator-2", "coordinator-3", "node-1"][random % 4])
     })?;

@@ -19,6 +19,7 @@ fn start(folder: &Path, port: u16, settings: &str, options: &[&str]) -> Result<T
         "tls-cert-file server.crt\ntls-key-file server.key\ntls-ca-cert-file ca.crt\ntls-replication yes";
     let file = folder.join(format!("{port}.conf"));
     std::fs::write(&file, format!("bind 127.0.0.1\nport 0\ntls-port {port}\n{tls}\n{settings}\n"))?;
+
     let mut server = Command::new(tool("redis-server")?);
     let server =
         TestProcess::start(server.arg(file).args(options).current_dir(folder).stdout(Stdio::null()))?;

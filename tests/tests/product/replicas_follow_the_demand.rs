@@ -31,11 +31,13 @@ impl Fleet {
             let command = json!([python, script, "{port}", folder.path(), "2", "vllm", flag]);
             json!({ "name": name, "dialect": "completions", "sequences": 2, "command": command })
         };
+
         let file = folder.path().join("engine.toml");
         fs::write(
             &file,
             toml::to_string(&json!({ "engines": [engine("works", "-"), engine("crashes", "--crash")] }))?,
         )?;
+
         let options = [
             format!("--coordinators={coordinators}"),
             format!("--gpus={gpus}"),
@@ -93,6 +95,7 @@ fn five_times_the_load_adds_replicas_and_its_end_removes_them_while_leaders_are_
     let fleet = Fleet::start(3, 4)?;
     // A long queue time leaves no reserve, so that one client needs one replica however slow the machine is.
     fleet.apply(&["m"], &json!({ "max": 4, "queue_time_ms": 60_000, "scale_down_delay_s": 3 }))?;
+
     let api = RwLock::new(fleet.api(1)?);
     let clients = AtomicUsize::new(1);
     let failures = Mutex::new(Vec::new());
@@ -106,14 +109,17 @@ fn five_times_the_load_adds_replicas_and_its_end_removes_them_while_leaders_are_
             failures.lock().unwrap().extend((answer.0 != 200).then_some(answer));
         }
     };
+
     let plan = |cluster: &TestCluster| cluster.run(&["plan"]).and_then(stdout_of).unwrap_or_default();
     scope(|scope| {
         (0..5).for_each(|number| drop(scope.spawn(move || client(number))));
+
         let steps = || {
             fleet.cluster.wait_for("a measured demand", |cluster| {
                 let plan = plan(cluster);
                 plan.contains("m has 1 of 1 to 4 replicas: ") && plan.contains("tokens/s")
             })?;
+
             clients.store(5, Relaxed);
             fleet.kill_leader(&api)?;
             fleet.wait_for_replicas(|count| count >= 2)?;
@@ -125,9 +131,11 @@ fn five_times_the_load_adds_replicas_and_its_end_removes_them_while_leaders_are_
         clients.store(0, Relaxed);
         result.with_context(|| plan(&fleet.cluster))
     })?;
+
     assert_eq!(*failures.lock().unwrap(), []);
     let events = stdout_of(fleet.cluster.run(&["events"])?)?;
     assert!(events.contains("the autoscaler changed the replicas from 1 to"), "{events}");
+
     Ok(())
 }
 
@@ -208,10 +216,12 @@ fn ten_busy_models_take_turns_on_two_gpus() -> Result<()> {
     let fleet = Fleet::start(1, 2)?;
     let names = ["a", "b", "c", "d", "e", "f", "g", "h", "i", "j"];
     fleet.apply(&names, &json!({ "min": 0, "max": 1 }))?;
+
     let api = fleet.api(1)?;
     let answered = Mutex::new(BTreeSet::new());
     let failures = Mutex::new(Vec::new());
     let is_over = || answered.lock().unwrap().len() == names.len() || !failures.lock().unwrap().is_empty();
+
     // No client pauses, so a model gets a GPU only by ending another one's turn.
     let client = |name: &'static str| {
         while !is_over() {
@@ -222,12 +232,14 @@ fn ten_busy_models_take_turns_on_two_gpus() -> Result<()> {
             }
         }
     };
+
     scope(|scope| {
         names.into_iter().for_each(|name| drop(scope.spawn(move || client(name))));
         let result = fleet.cluster.wait_for("an answer of each model", |_| is_over());
         // This ends the requests that wait for their next turn.
         fleet.cluster.kill("coordinator-1").and(result)
     })?;
+
     assert_eq!(*failures.lock().unwrap(), []);
     Ok(())
 }
@@ -241,6 +253,7 @@ fn every_coordinator_knows_a_model_once_it_is_added() -> Result<()> {
         stdout_of(fleet.cluster.run(&[&["model", "add", &fleet.model][..], &options].concat())?)?;
         assert_eq!(apis.each_ref().map(|api| ask(api, name, 1).0), [503; 3]);
     }
+
     assert_eq!(apis.each_ref().map(|api| ask(api, "typo", 1).0), [404; 3]);
     Ok(())
 }
@@ -250,13 +263,16 @@ fn requests_for_a_model_that_never_starts_get_its_error() -> Result<()> {
     let fleet = Fleet::start(1, 1)?;
     let options = ["--name=m", "--engine=crashes", "--min-replicas=0", "--max-replicas=1"];
     stdout_of(fleet.cluster.run(&[&["model", "add", &fleet.model][..], &options].concat())?)?;
+
     let api = fleet.api(1)?;
     assert_eq!(http::get(&api, "/v1/models/m")?.0, 200);
+
     let (status, error) = ask(&api, "m", 1);
     assert!(
         status == 503 && error.contains("model m cannot start") && error.contains("CUDA out of memory"),
         "{error}"
     );
+
     // The error outlives the replica, which the autoscaler stops.
     let entry = json!({ "model": fleet.model, "engine": "crashes", "autoscaling": { "min": 0, "max": 1, "scale_down_delay_s": 1 } });
     let file = json!({ "deployments": { "m": entry } }).to_string();
@@ -265,5 +281,6 @@ fn requests_for_a_model_that_never_starts_get_its_error() -> Result<()> {
         !waited.status.success() && String::from_utf8_lossy(&waited.stderr).contains("CUDA out of memory"),
         "{waited:?}"
     );
+
     Ok(())
 }

@@ -20,6 +20,7 @@ fn start(folder: &Path) -> Result<TestCluster> {
         "command": [python()?, script, "{port}", folder, "1", "vllm", "{name}", "{gpus}"],
         "share_arguments": ["--fraction", "{memory_fraction}"],
     });
+
     let file = folder.join("engine.toml");
     fs::write(&file, toml::to_string(&json!({ "engines": [engine] }))?)?;
     TestCluster::start_tiny(&[

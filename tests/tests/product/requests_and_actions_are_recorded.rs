@@ -72,25 +72,30 @@ fn check_exports(cluster: &TestCluster) -> Result<()> {
     runtime.block_on(async { client.open_session().await?.put_tenant("-2-2", USER, None).await })?;
     let token = runtime.block_on(client.issue_access_token("-2-2", USER, 600))?.0;
     let export = |command: &[&str]| stdout_of(cluster.run(&[command, &["--tenant=-2-2"]].concat())?);
+
     // Until the coordinator knows the token's key, it takes a local client for anonymous.
     cluster.wait_for("a request with the token", |cluster| {
         complete(cluster, &token, MODEL).is_ok()
             && export(&["usage"]).is_ok_and(|table| table.contains(MODEL))
     })?;
+
     let as_text = "'-2-2,\"'=1+1,\"\"Zoë\"\";'@x\r\n'-2\u{1b}[2J\",";
     for command in [&["usage", "--by", "tenant,user", "--csv"][..], &["usage", "--requests", "--csv"]] {
         let csv = export(command)?;
         assert!(csv.starts_with('\u{feff}') && csv.contains(as_text), "{csv}");
     }
+
     let audit = export(&["audit", "--csv"])?;
     assert!(audit.contains(",PutTenant,'-2-2,") && audit.contains(";'@x"), "{audit}");
     assert_eq!(
         serde_json::from_str::<Value>(&export(&["usage", "--by", "user", "--json"])?)?[0]["user"],
         USER
     );
+
     let table = export(&["usage", "--by", "user"])?;
     assert!(table.contains(r"@x\r\n-2\u{1b}[2J") && table.lines().count() == 3, "{table}");
     assert_eq!(files_with(cluster.data_dir(), &token), "");
+
     Ok(())
 }
 
@@ -109,8 +114,10 @@ fn check_audit(cluster: &TestCluster) -> Result<()> {
             operator.to_str().unwrap_or_default(),
         ]
     };
+
     stdout_of(cluster.run(&restrict("other"))?)?;
     assert!(!cluster.run(&restrict("missing"))?.status.success());
+
     check_refusal(&client.run(&["audit"], &endpoint)?, 1, &["only admins"])?;
     let actions = cluster.json(&["audit", "--json"])?;
     let rows = columns(&actions, &["action", "tenant", "details", "outcome", "address"]);
@@ -120,6 +127,7 @@ fn check_audit(cluster: &TestCluster) -> Result<()> {
             .position(|found| *found == row)
             .and_then(|index| actions[index]["operator"].as_str())
     };
+
     let details = json!({ "regions": [], "max_staleness_s": 7, "max_priority": "" });
     for (row, caller) in [
         (json!(["RestrictTenant", "other", details, "ok", "127.0.0.1"]), "operator "),
@@ -131,6 +139,7 @@ fn check_audit(cluster: &TestCluster) -> Result<()> {
             "{row} by {caller}: {actions:#}"
         );
     }
+
     Ok(())
 }
 
@@ -139,6 +148,7 @@ fn operators_see_who_has_used_and_changed_what() -> Result<()> {
     let cluster = start_cluster(&["--nodes", "1"], &[])?;
     let key = stdout_of(cluster.run(&["key", "create", "acme"])?)?;
     let endpoint = cluster.process("coordinator-2")?.grpc;
+
     // That waits until this coordinator knows the key.
     stdout_of(cluster.run(&["key", "list", "--endpoint", &endpoint])?)?;
     check_usage(&cluster, key.trim())?;
@@ -158,11 +168,13 @@ fn each_request_has_one_record_although_processes_are_killed() -> Result<()> {
         cluster.restart(["coordinator-1", "coordinator-2", "coordinator-3", "node-1"][random % 4])
     })?;
     sent.check(&cluster.json(&["usage", "--requests", "--json"])?)?;
+
     eprintln!(
         "{} requests answered, {} failed, {} processes killed: each has one record",
         sent.answered.len(),
         sent.failed,
         sent.faults
     );
+
     Ok(())
 }

@@ -45,6 +45,7 @@ fn check_answers(requests: &[RequestRecord]) -> Result<String> {
         };
         ensure!(*answers.entry(request.prompt).or_insert(answer) == answer, "two answers to one prompt");
     }
+
     let slowest = requests.iter().map(|request| request.end - request.start).max().context("no request")?;
     Ok(format!("{} requests, none failed, the slowest took {slowest:.2?}", requests.len()))
 }
@@ -68,9 +69,11 @@ async fn no_request_fails_while_leaders_are_killed() -> Result<()> {
             let is_new = cluster.process(&killed.id).is_ok_and(|process| process.pid != killed.pid);
             is_new && leader(&killed.grpc).is_some()
         })?;
+
         let recovered = origin.elapsed();
         cluster.wait_for("each client to get an answer", |_| load.all_completed_since(recovered))?;
     }
+
     let summary = check_answers(&load.stop().await)?;
     eprintln!("{kills} leaders killed: {summary}");
     Ok(())

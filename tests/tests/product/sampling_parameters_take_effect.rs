@@ -33,19 +33,23 @@ pub(crate) fn check_sampling(cluster: &TestCluster) -> Result<()> {
         request["max_tokens"] = json!(12);
         anyhow::Ok(choices(cluster, request)?[0]["text"].as_str().context("a text")?.to_owned())
     };
+
     let days = "The days of the week are Monday, Tuesday, Wednesday,";
     let friday = tokens(cluster, " Friday")?[0].take();
     assert!(text(days, json!({}))?.starts_with(" Thursday, Friday"));
     assert_eq!(text(days, json!({ "stop_token_ids": [friday], "ignore_eos": true }))?, " Thursday,");
     assert_eq!(text(days, json!({ "logit_bias": { friday.to_string(): 100 } }))?, " Friday".repeat(12));
     assert!(!text(days, json!({ "logit_bias": { friday.to_string(): -100 } }))?.contains(" Friday"));
+
     for penalty in ["presence_penalty", "frequency_penalty"] {
         let commas = |value: i32| anyhow::Ok(text(days, json!({ penalty: value }))?.matches(',').count());
         assert!(commas(2)? < commas(-2)?, "{penalty}");
     }
+
     let (status, answer) =
         post(cluster, "/v1/completions", json!({ "prompt": days, "logit_bias": { "99999": 1 } }))?;
     assert_eq!((status, answer["error"]["param"].as_str()), (400, Some("logit_bias")));
+
     Ok(())
 }
 
@@ -57,14 +61,17 @@ pub(crate) fn check_scores_are_close(cluster: &TestCluster) -> Result<()> {
         let scores: Vec<Option<f64>> = serde_json::from_value(choice["logprobs"]["token_logprobs"].take())?;
         anyhow::Ok((choice["text"].take(), scores))
     };
+
     let (text, generated) = scores(&json!("Monday, Tuesday,"), 6)?;
     let (_, scored) = scores(&text, 0)?;
     assert_eq!((scored.len(), scored.iter().rposition(Option::is_none)), (generated.len(), Some(0)));
+
     let is_close = |(a, b): (&f64, &f64)| (a - b).abs() < 1e-2;
     assert!(
         scored.iter().flatten().zip(generated.iter().flatten()).all(is_close),
         "{scored:?} {generated:?}"
     );
+
     Ok(())
 }
 
@@ -103,8 +110,10 @@ fn on_llamacpp_which_refuses_to_score_a_prompt() -> Result<()> {
     let cluster =
         with_engine("llama_server.py", "llama-server", &arguments, &model_file()?.to_string_lossy())?;
     check_sampling(&cluster)?;
+
     let (status, answer) =
         post(&cluster, "/v1/completions", json!({ "prompt": "a b", "echo": true, "logprobs": 1 }))?;
     assert_eq!((status, answer["error"]["param"].as_str()), (400, Some("prompt_logprobs")));
+
     Ok(())
 }

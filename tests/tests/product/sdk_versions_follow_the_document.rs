@@ -14,14 +14,17 @@ fn judge(change: impl Fn(&mut Value)) -> Result<String> {
     let old = disk.read(&workspace_root().join("docs/openapi.json"))?;
     let mut new: Value = serde_json::from_slice(&old)?;
     change(&mut new);
+
     let files = ["old.json", "new.json"].map(|name| folder.path().join(name));
     disk.write_durably(&files[0], &old)?;
     disk.write_durably(&files[1], new.to_string().as_bytes())?;
+
     let output = Command::new(python()?)
         .arg(workspace_root().join("tests/scripts/sdk_version.py"))
         .args(files)
         .output()?;
     ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+
     String::from_utf8(output.stdout).context("the output is not UTF-8")
 }
 
@@ -106,5 +109,6 @@ fn words_are_a_patch() -> Result<()> {
     ];
     check("patch", changes)?;
     assert_eq!(judge(|_| ())?, "none\n");
+
     Ok(())
 }

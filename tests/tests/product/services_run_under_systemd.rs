@@ -40,6 +40,7 @@ fn the_units_are_sound_and_the_coordinator_is_confined() -> Result<()> {
     let path = root.path().to_str().context("a path")?;
     install(path)?;
     let units = root.path().join("etc/systemd/system");
+
     // The units start the installed binary, which this machine does not have.
     let installed = format!("={path}/usr/local/bin/helixflow ");
     for entry in std::fs::read_dir(&units)? {
@@ -48,6 +49,7 @@ fn the_units_are_sound_and_the_coordinator_is_confined() -> Result<()> {
         ensure!(!text.contains("=helixflow "), "{} names no path", unit.display());
         std::fs::write(&unit, text.replace("=/usr/local/bin/helixflow ", &installed))?;
     }
+
     for unit in [
         "helixflow-coordinator.service",
         "helixflow-coordinator.socket",
@@ -62,25 +64,31 @@ fn the_units_are_sound_and_the_coordinator_is_confined() -> Result<()> {
             String::from_utf8_lossy(&found.stderr)
         );
     }
+
     let unit = units.join("helixflow-coordinator.service");
     let threshold = format!("--threshold={MAX_EXPOSURE}");
     let security = analyze(&["security", "--offline=true", &threshold, unit.to_str().context("a path")?])?;
     ensure!(security.status.success(), "{}", String::from_utf8_lossy(&security.stdout));
+
     for service in ["coordinator", "node"] {
         stdout_of(run(&["uninstall", service, "--root", path])?)?;
     }
+
     check_refusal(&run(&["uninstall", "node", "--root", path])?, 1, &["nothing to remove"])?;
     let config = root.path().join("etc/helixflow/coordinator.toml");
     std::fs::create_dir_all(root.path().join("etc/helixflow"))?;
     std::fs::write(&config, "data_dir = \"/var/lib/helixflow/coordinator-1\"\n")?;
+
     check_refusal(
         &run(&["install", "coordinator", "--root", path])?,
         1,
         &["mv /var/lib/helixflow/coordinator-1 /var/lib/helixflow/coordinator"],
     )?;
+
     std::fs::remove_file(&config)?;
     let left = Command::new("find").arg(path).args(["-type", "f"]).output()?;
     ensure!(left.stdout.is_empty(), "left behind: {}", String::from_utf8_lossy(&left.stdout));
+
     Ok(())
 }
 
@@ -96,9 +104,11 @@ impl Service {
         let socket = folder.join("notify");
         let messages = UnixDatagram::bind(&socket)?;
         messages.set_read_timeout(Some(Duration::from_secs(60)))?;
+
         // Only a shell can give a process a socket of this number and its own process id.
         let script = "exec 3<&\"$1\" && shift && LISTEN_PID=$$ LISTEN_FDS=1 exec \"$@\"";
         rustix::io::fcntl_setfd(port, rustix::io::FdFlags::empty())?;
+
         let mut command = Command::new("bash");
         command.args(["-c", script, "bash", &port.as_raw_fd().to_string()]).arg(binary()?);
         command.args(["coordinator", "run", "--config"]).arg(folder.join("coordinator.toml"));
@@ -128,21 +138,27 @@ fn a_coordinator_tells_when_it_is_ready_makes_progress_and_stops() -> Result<()>
     let port_text = port.to_string();
     let init = ["init", "--region", "eu-1", "--dir", &dir, "--advertise", "127.0.0.1", "--port", &port_text];
     stdout_of(run_with(&init, "", &[("HOME", &dir), ("XDG_CONFIG_HOME", "")])?)?;
+
     let listener = TcpListener::bind(("0.0.0.0", port))?;
     let mut service = Service::start(folder.path(), &listener)?;
     assert_eq!(service.message()?, "READY=1");
+
     // The process accepts on the socket that was open before it began.
     let mut connection = TcpStream::connect(("127.0.0.1", port))?;
     connection.set_read_timeout(Some(Duration::from_secs(30)))?;
     std::io::Write::write_all(&mut connection, b"GET / HTTP/1.1\r\n\r\n")?;
     let mut answer = [0; 1];
     ensure!(connection.read(&mut answer).is_ok(), "the inherited port is not served");
+
     for _ in 0..3 {
         assert_eq!(service.message()?, "WATCHDOG=1");
     }
+
     service.signal("-TERM")?;
+
     // The default drain timeout, and two minutes.
     while service.message()? != "STOPPING=1\nEXTEND_TIMEOUT_USEC=720000000" {}
+
     ensure!(service.process.0.wait()?.success(), "it did not end well");
     Ok(())
 }
@@ -155,5 +171,6 @@ fn the_installation_can_be_seen_before_it_is_made() -> Result<()> {
     {
         ensure!(shown.contains(part), "{part} is missing: {shown}");
     }
+
     Ok(())
 }

@@ -49,6 +49,7 @@ impl Session {
                 body.len()
             ),
         )?;
+
         let answer: Value = serde_json::from_str(&answer)?;
         let count = |path| answer.pointer(path).and_then(Value::as_u64).with_context(|| answer.to_string());
         let counts = [count("/usage/prompt_tokens")?, count("/usage/prompt_tokens_details/cached_tokens")?];
@@ -57,6 +58,7 @@ impl Session {
             json!({ "role": "assistant", "content": content }),
             json!({ "role": "user", "content": "Go on." }),
         ]);
+
         Ok(counts)
     }
 }
@@ -76,6 +78,7 @@ pub(crate) fn predictions_agree_with_the_engine(
             metrics.lines().find(|line| line.starts_with("helixflow_replica_predicted_cached_tokens_total{"));
         Ok(series.and_then(|line| line.rsplit(' ').next()).context("the metric")?.parse()?)
     };
+
     let mut sessions = ["a", "b", "c", "d", "e", "f"].map(|name| Session::new(model, name));
     let mut shares = Vec::new();
     for number in [0, 0, 1, 2, 3, 4, 5, 0, 5, 2] {
@@ -87,22 +90,27 @@ pub(crate) fn predictions_agree_with_the_engine(
             explained.split_once(" % of the prompt").and_then(|(before, _)| before.rsplit(' ').next());
         let expected = expected.map_or(Ok(0), str::parse::<u64>)?;
         let share = 100 * cached / prompt;
+
         ensure!(
             predicted()? - before == cached,
             "{id}: the node predicted {} of {cached}",
             predicted()? - before
         );
+
         ensure!(
             expected.abs_diff(share) <= 100 * 256 / prompt,
             "{id}: {cached} of {prompt} tokens were cached: {explained}"
         );
+
         shares.push([expected, share]);
         thread::sleep(REPORT_DELAY);
     }
+
     ensure!(
         shares[1][1] > 70 && shares[7].iter().all(|share| *share <= common) && shares[8][1] > 70,
         "{shares:?}"
     );
+
     Ok(shares)
 }
 
@@ -115,6 +123,7 @@ fn start(coordinators: &str, cache_tokens: u32) -> Result<(TestCluster, PathBuf)
     let write = "import agent_routers, pathlib, sys; agent_routers.write_model(pathlib.Path(sys.argv[1]))";
     stdout_of(Command::new(python()?).current_dir(&scripts).args(["-B", "-c", write]).arg(&model).output()?)?;
     fs::write(&settings, json!({ "cache_tokens": cache_tokens }).to_string())?;
+
     let script = scripts.join("agent_engine.py");
     let flags = ["--port", "{port}", "--served-model-name", "{name}", "{sequences}"];
     let command: Vec<Value> = [json!(python()?), json!(script), json!(settings)]
@@ -125,6 +134,7 @@ fn start(coordinators: &str, cache_tokens: u32) -> Result<(TestCluster, PathBuf)
         &file,
         toml::to_string(&json!({ "engines": [{ "extends": "vllm", "command": command, "sequences": 2 }] }))?,
     )?;
+
     let [model, file] = [model, file].map(|path| path.display().to_string());
     let options =
         ["--coordinators", coordinators, "--nodes=1", "--gpus=3", "--model", &model, "--engine", &file];
@@ -152,12 +162,14 @@ fn evictions_are_known_and_a_backlog_waits_in_the_node_with_its_priority() -> Re
             .into_iter()
             .try_for_each(|one| one.join().ok().context("a panic")?.map(drop))
     })?;
+
     let requests = computed(&log)?;
     assert!(
         requests.len() == 8
             && requests.iter().all(|one| one["open"].as_u64() <= Some(2) && one["priority"] == 1),
         "{requests:?}"
     );
+
     Ok(())
 }
 
@@ -171,6 +183,7 @@ fn a_session_finds_its_cache_through_every_gateway() -> Result<()> {
             .as_array()
             .is_some_and(|all| all.iter().filter(|one| one["phase"] == "ready").count() == 3)
     })?;
+
     let mut sessions = ["a", "b", "c", "d", "e", "f"].map(|name| Session::new("agent", name));
     for (turn, gateway) in ["coordinator-1", "coordinator-2", "coordinator-3"].into_iter().enumerate() {
         thread::sleep(REPORT_DELAY);
@@ -184,7 +197,9 @@ fn a_session_finds_its_cache_through_every_gateway() -> Result<()> {
             );
         }
     }
+
     let replicas: BTreeSet<_> = computed(&log)?.iter().map(|one| one["port"].as_u64()).collect();
     assert!(replicas.len() > 1, "new sessions spread");
+
     Ok(())
 }

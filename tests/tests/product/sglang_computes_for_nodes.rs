@@ -30,6 +30,7 @@ pub(crate) fn start(nodes: &str, kv_tokens: &str) -> Result<TestCluster> {
     let folder = tempfile::tempdir()?;
     let file = folder.path().join("engine.toml");
     let model = helixflow_tests::cluster::write_tiny_model(folder.path())?;
+
     // The memory saver needs a GPU.
     fs::write(&file, "[[engines]]\nextends = 'sglang'\nsleep_arguments = ['--enable-weights-cpu-backup']\n")?;
     let engine = format!("--engine={}", file.display());
@@ -44,6 +45,7 @@ pub(crate) fn start(nodes: &str, kv_tokens: &str) -> Result<TestCluster> {
         &model,
         &engine,
     ];
+
     let cluster = TestCluster::start_in(folder, &options, &[("KV_TOKENS", kv_tokens)])?;
     stdout_of(cluster.run(&["model", "remove", "tiny"])?)?;
     Ok(cluster)
@@ -79,6 +81,7 @@ impl Engine {
             fs::read_link(entry.path().join("fd/2"))
                 .ok()
                 .filter(|log| log.starts_with(cluster.data_dir().join(node)))?;
+
             let read = |file: &str| fs::read_to_string(entry.path().join(file)).unwrap_or_default();
             let words: Vec<_> =
                 ["cmdline", "environ"].map(read).concat().split(['\0', '=']).map(str::to_owned).collect();
@@ -110,8 +113,10 @@ fn check_the_end_of_the_cache(cluster: &TestCluster) -> Result<()> {
         let answer = post(cluster, COMPLETIONS, &greedy(REPOSITORY, vec![500; length], 100))?;
         ensure!(answer["usage"]["total_tokens"] == 595, "{answer}");
     }
+
     let answer = post(cluster, COMPLETIONS, &greedy(REPOSITORY, vec![500; 595], 1))?;
     ensure!(answer["error"]["code"] == "PROMPT_TOO_LONG", "{answer}");
+
     Ok(())
 }
 
@@ -136,6 +141,7 @@ fn the_greedy_text_is_that_of_sglang_itself_also_after_a_kill() -> Result<()> {
         let mut request = greedy(REPOSITORY, "The capital of France is", 1);
         request["temperature"] = json!(temperature);
         request["logprobs"] = json!(2);
+
         let answer = post(&cluster, COMPLETIONS, &request)?;
         answer["choices"][0]["logprobs"]["top_logprobs"][0][" Paris"]
             .as_f64()
@@ -188,8 +194,10 @@ fn cached_tokens_are_predicted_and_two_adapters_answer_before_and_after_sleep() 
             "/load_lora_adapter",
             &json!({ "lora_name": name, "lora_path": add(name, seed, "o_proj")? }),
         )?;
+
         let own = text(&engine.post(COMPLETIONS, &request(&format!("{REPOSITORY}:{name}")))?)?;
         assert!(!expected.contains(&own), "{own}");
+
         expected.push(own);
     }
     let answer = |model: &str| text(&post(&cluster, COMPLETIONS, &request(model))?);
@@ -214,6 +222,7 @@ fn a_model_on_two_nodes_gives_the_text_of_one_engine() -> Result<()> {
     let cluster = start("2", "2048")?;
     let folder = tempfile::tempdir()?;
     tiny_repository().iter().try_for_each(|(name, content)| fs::write(folder.path().join(name), content))?;
+
     let answer = |tensor: u32, pipeline: u32| {
         let name = format!("m{tensor}{pipeline}");
         let nodes = tensor * pipeline;
@@ -224,9 +233,11 @@ fn a_model_on_two_nodes_gives_the_text_of_one_engine() -> Result<()> {
     };
     let expected = answer(1, 1)?;
     assert!(expected.len() > 16, "{expected:?}");
+
     let removed_flag = json!({ "model": folder.path(), "engine_args": ["--disable-cuda-graph"] });
     let refusal = deploy(&cluster, "refused", removed_flag).unwrap_err().to_string();
     assert!(refusal.contains("has no flag --disable-cuda-graph"), "{refusal}");
     assert_eq!([answer(2, 1)?, answer(1, 2)?], [expected.clone(), expected]);
+
     Ok(())
 }

@@ -42,16 +42,19 @@ impl Fleet {
         let model = data_dir.path().join("bytes.gguf");
         let file = data_dir.path().join("engine.toml");
         fs::write(&model, byte_model::gguf_file())?;
+
         keys["command"] = json!([
             python()?,
             workspace_root().join("tests/scripts/stand_in_engine.py"),
             "{port}",
             folder.path()
         ]);
+
         keys["name"] = json!("stand-in");
         keys["dialect"] = json!("vllm");
         keys["models"] = json!([MODEL]);
         fs::write(&file, toml::to_string(&json!({ "engines": [keys] }))?)?;
+
         let [model, file] = [&model, &file].map(|path| path.to_string_lossy().into_owned());
         let options = ["--coordinators=1", "--nodes=2", "--model", &model, "--engine", &file];
         Ok(Self { cluster: TestCluster::start_in(data_dir, &options, &[])?, folder, exits: Cell::new(0) })
@@ -121,6 +124,7 @@ fn check_schema(fleet: &Fleet) -> Result<()> {
     fleet.order("hold-15", "")?;
     fleet.cluster.wait_for("the restarts", |_| fleet.notes("key-") == 4)?;
     wait_for_two_replicas(&fleet.cluster)?;
+
     let format = json!({ "type": "json_schema", "json_schema": { "schema": schema, "strict": true } });
     let held = HeldStreams::after(&fleet.cluster, TOKENS)?;
     let kill = |events| if events == 15 { held.kill_node() } else { Ok(()) };
@@ -130,10 +134,12 @@ fn check_schema(fleet: &Fleet) -> Result<()> {
             && jsonschema::is_valid(&schema, &serde_json::from_str(&text)?),
         "{text}"
     );
+
     assert_eq!(
         (&last["choices"][0]["finish_reason"], &last["other_numerics_from"]),
         (&json!("stop"), &json!(15))
     );
+
     Ok(())
 }
 
@@ -150,8 +156,10 @@ fn a_choice_that_has_ended_stays_so_while_the_other_one_continues() -> Result<()
     let fleet = Fleet::start(json!({}))?;
     fleet.order("script", &json!({ "harbour": "Twelve metres." }).to_string())?;
     fleet.order("hold-7", "")?;
+
     // Otherwise the text of the other choice would depend on whether it begins before the hold.
     fleet.order("deterministic", "")?;
+
     let held = HeldStreams::after(&fleet.cluster, TOKENS)?;
     let mut stream = fleet.open(&json!({ "prompt": "harbour", "n": 2 }), &[])?;
     let mut texts = [String::new(), String::new()];
@@ -161,12 +169,15 @@ fn a_choice_that_has_ended_stays_so_while_the_other_one_continues() -> Result<()
         let index = choice["index"].as_u64().with_context(|| event.to_string())? as usize;
         texts[index].push_str(choice["text"].as_str().unwrap_or_default());
         ends.extend(choice["finish_reason"].is_string().then(|| event["other_numerics_from"].is_u64()));
+
         if ends == [false] && texts.concat().len() == 14 + 7 && fleet.notes("lost") == 1 {
             held.kill_node()?;
         }
     }
+
     assert_eq!((texts, ends), (["Twelve metres."; 2].map(str::to_owned), vec![false, true]));
     ensure!(fleet.last_request()?["max_tokens"] == TOKENS - 7);
+
     Ok(())
 }
 
@@ -181,6 +192,7 @@ async fn read_native(client: &Client) -> Result<Option<u32>> {
     let mut stream = client.generate(request).await?;
     let (answer, _) = Answer::read_from(&mut stream, |_, _| ()).await?;
     ensure!(answer.token_count() == TOKENS, "{answer:?}");
+
     Ok(stream.other_numerics_from())
 }
 
@@ -251,16 +263,19 @@ fn a_start_may_outlast_its_stall_limit_while_it_logs_and_an_update_waits_for_it(
     fleet.cluster.restart("node-1")?;
     fleet.cluster.wait_for("the silent start", |_| fleet.notes("never-ready") == 0)?;
     fleet.order("start-s", "8")?;
+
     // The second node serves, but its model lacks a replica.
     fleet.cluster.wait_for("the gate", |_| {
         fleet.rejoined("node-2").is_ok_and(|(_, why)| why.contains("1 starting"))
     })?;
     assert_eq!(fleet.rejoined("node-1")?.0, 503);
+
     fleet.cluster.wait_for("its timeout", |cluster| detail(cluster).contains("made no progress for 5s"))?;
     fleet
         .cluster
         .wait_for("the slow start", |_| fleet.rejoined("node-1").is_ok_and(|(status, _)| status == 200))?;
     assert_eq!(fleet.notes("worker-"), 4, "two first starts, the silent one and the slow one");
+
     Ok(())
 }
 
@@ -269,17 +284,22 @@ fn a_long_prefill_is_no_stall_and_a_prompt_that_stalls_an_engine_reaches_no_othe
     let fleet = Fleet::start(json!({ "stall_limit_s": 6 }))?;
     // Beyond the ten seconds after which the probe begins, and the stall limit.
     fleet.order("prefill-s", "19")?;
+
     let mut long = fleet.open(&json!({ "prompt": "a".repeat(500) }), &[])?;
     fleet.cluster.wait_for("the prefill", |_| fleet.notes("salt-60-") == 1)?;
+
     let error = fleet.open(&json!({ "prompt": "poison" }), &[])?.last_event()?["error"].take();
     assert!(
         error["type"] == "invalid_request_error" && error["message"].to_string().contains("stalled"),
         "{error}"
     );
+
     let (text, last) = long.completion(|_| Ok(()))?;
     assert_eq!((text.len(), fleet.notes("poisoned-")), (TOKENS, 1), "{last}");
+
     wait_for_two_replicas(&fleet.cluster)?;
     assert_eq!(fleet.notes("key-"), 3, "only the stalled engine has started again");
+
     Ok(())
 }
 
@@ -289,11 +309,13 @@ fn a_version_whose_engine_fails_late_is_rolled_back() -> Result<()> {
     let fleet = Fleet::start(json!({}))?;
     fleet.order("start-s", "45")?;
     fleet.order("fail-late", "")?;
+
     let model = fleet.cluster.data_dir().join("bytes.gguf").to_string_lossy().into_owned();
     stdout_of(fleet.cluster.run(&["model", "add", &model, "--context", "512", "--replicas", "2"])?)?;
     fleet.cluster.wait_for("the rollback", |cluster| {
         cluster.run(&["events"]).and_then(stdout_of).is_ok_and(|events| events.contains("CUDA out of memory"))
     })?;
     assert_eq!(fleet.notes("worker-"), 2 + 3);
+
     Ok(())
 }

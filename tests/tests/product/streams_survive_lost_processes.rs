@@ -81,6 +81,7 @@ fn request(number: u64) -> GenerateRequest {
         n: Some(if number % 4 == 2 { 2 } else { 1 }),
         ..Default::default()
     };
+
     let prompt = format!("{}Chapter {number}. Once upon a time", "It was late. ".repeat(number as usize * 3));
     GenerateRequest {
         model: "smollm2-135m-instruct".to_owned(),
@@ -114,6 +115,7 @@ async fn read(endpoints: Vec<String>, number: u64) -> Result<Reading> {
     let mut stream = client.generate(request(number)).await?;
     let mut longest = Duration::ZERO;
     let mut last = None;
+
     let reading = Answer::read_from(&mut stream, |answer, _| {
         let pause = last.replace(Instant::now()).map(|last: Instant| last.elapsed()).unwrap_or_default();
         if answer.prompt_tokens + answer.token_count() <= REPLAYED {
@@ -122,6 +124,7 @@ async fn read(endpoints: Vec<String>, number: u64) -> Result<Reading> {
     });
     let (answer, _) = reading.await?;
     let ended = Instant::now();
+
     // The coordinator may have been killed since.
     let steps = client.explain(stream.request_id()).await.unwrap_or_default().steps;
     let mut after_loss = steps.iter().skip_while(|step| !step.text.contains("is lost"));
@@ -153,6 +156,7 @@ async fn pause_of_lone_stream(cluster: &TestCluster, fault: Fault, round: u32) -
     let client = Client::new(&Env::real(), &cluster.endpoints()?, ClientOptions::default())?;
     let request = new_request(round, REPLAYED - BEFORE_KILL, MAX_TOKENS as usize);
     let held = HeldStreams::after(cluster, BEFORE_KILL)?;
+
     let mut stream = client.generate(request.clone()).await?;
     let coordinator = cluster.record()?.processes.into_iter().find(|one| one.grpc == stream.endpoint());
     let coordinator = coordinator.context("the stream's coordinator")?.id;
@@ -160,12 +164,15 @@ async fn pause_of_lone_stream(cluster: &TestCluster, fault: Fault, round: u32) -
         if !matches!(fault, Fault::KillCoordinator) {
             cluster.kill(&held.node()?)?;
         }
+
         if !matches!(fault, Fault::KillNode) {
             cluster.kill(&coordinator)?;
         }
+
         held.release();
         anyhow::Ok(())
     };
+
     let mut killed = None;
     let mut longest = Duration::ZERO;
     let mut last = None;
@@ -176,14 +183,17 @@ async fn pause_of_lone_stream(cluster: &TestCluster, fault: Fault, round: u32) -
             killed = Some(kill());
         }
     });
+
     // In a fleet, a process that starts again does not take the cores of the node that continues.
     cluster.hold_restarts(true)?;
     let outcome = reading.await;
     cluster.hold_restarts(false)?;
+
     let (answer, usage) = outcome?;
     killed.context("nothing was killed")??;
     ensure!(usage.replayed_tokens > 0, "{fault:?} has missed the stream");
     assert_eq!(answer, Answer::read(&client, request, |_, _| ()).await?.0, "{fault:?}");
+
     Ok(longest)
 }
 
@@ -195,6 +205,7 @@ async fn read_all(cluster: &TestCluster) -> Result<BTreeMap<u64, Answer>> {
         ensure!(!answer.tokens.is_empty(), "request {number} has no answer");
         Ok((number, answer))
     };
+
     Ok(try_join_all((0..(stream_count() / 2).clamp(1, MAX_REQUESTS)).map(read_one))
         .await?
         .into_iter()
@@ -227,6 +238,7 @@ fn cause(cluster: &TestCluster, proxy: &FaultProxy, fault: Fault, which: u64, no
             proxy.isolate(node, if which.is_multiple_of(2) { LinkFault::Hold } else { LinkFault::Lose });
         }
     }
+
     Ok(())
 }
 
@@ -253,22 +265,27 @@ async fn run_with(
             (number, read(endpoints, number).await)
         });
     }
+
     // Some time during the prompts or the answers, different in each round.
     sleep(Duration::from_millis(50 + round * 337 % 1500)).await;
+
     // A stop string or the end of the text can end a stream before the hold.
     let node = cluster.wait_for_some("a node with streams", |_| {
         let have_ended = Arc::strong_count(&readers) == 1;
         held.nodes().pop_first().or_else(|| have_ended.then(|| "node-1".to_owned()))
     })?;
+
     let began = Instant::now();
     let mut cost = FaultCost::default();
     cause(cluster, proxy, fault, round * 7, &node)?;
     held.release();
+
     if matches!(fault, Fault::FreezeNode | Fault::CutOffNode) {
         sleep(AWAY).await;
         cluster.freeze(&node, false)?;
         proxy.heal();
     }
+
     while let Some(ended) = running.join_next().await {
         let (number, outcome) = ended?;
         let Reading { answer, pause, continued_at } =
@@ -277,6 +294,7 @@ async fn run_with(
         cost.pause = cost.pause.max(pause);
         cost.until_continued = cost.until_continued.max(continued_at.map(|at| at - began));
     }
+
     Ok(cost)
 }
 
@@ -304,19 +322,23 @@ fn read_with_client(cluster: &TestCluster, script: &str, kills: bool) -> Result<
     } else {
         coordinator.api.context("an HTTP interface")?
     };
+
     let held = kills.then(|| HeldStreams::after(cluster, 40)).transpose()?;
     let mut client = Command::new(python()?)
         .arg(workspace_root().join("tests/scripts").join(script))
         .args([&address, "smollm2-135m-instruct", "80"])
         .stdout(Stdio::piped())
         .spawn()?;
+
     let lines = BufReader::new(client.stdout.take().context("the client's output")?).lines();
     let mut text = String::new();
     for (number, line) in lines.enumerate() {
         text.push_str(&serde_json::from_str::<String>(&line?)?);
         held.as_ref().filter(|_| number == 20).map(HeldStreams::kill_node).transpose()?;
     }
+
     ensure!(client.wait()?.success(), "the client failed after {text:?}");
+
     Ok(text)
 }
 
@@ -331,6 +353,7 @@ fn standard_clients_do_not_notice_the_loss_of_a_node() -> Result<()> {
             cluster.output().matches("ended with signal: 9").count() > earlier_kills
         })?;
     }
+
     Ok(())
 }
 
@@ -341,6 +364,7 @@ fn every_stream_equals_the_one_without_faults() -> Result<()> {
     let cluster = TestCluster::start(&["--threads", "1"])?;
     let proxy = FaultProxy::between(&cluster, |_| ())?;
     cluster.wait_for("three ready nodes", is_healthy)?;
+
     let runtime = tokio::runtime::Runtime::new()?;
     let expected = runtime.block_on(read_all(&cluster))?;
     let time = runtime.block_on(prompt_time(&cluster, 0..at_a_time as u32))?;
@@ -352,12 +376,14 @@ fn every_stream_equals_the_one_without_faults() -> Result<()> {
         costs.entry(format!("{fault:?}")).or_default().push(cost);
         cluster.wait_for("the cluster to recover", is_healthy)?;
     }
+
     eprintln!("{at_a_time} prompts of {REPLAYED} tokens take {time:.2?}");
     for (fault, costs) in costs {
         print_times(&format!("{fault}, longest pause"), costs.iter().map(|cost| cost.pause));
         let until_continued = costs.iter().filter_map(|cost| cost.until_continued);
         print_times(&format!("{fault}, until another node is asked"), until_continued);
     }
+
     eprintln!("{count} streams, all equal");
     Ok(())
 }
@@ -369,14 +395,17 @@ fn a_lone_stream_goes_on_after_its_processes_are_killed() -> Result<()> {
     let rounds = stream_count().div_ceil(AT_A_TIME * FAULTS.len() as u64) as usize * KILLS.len();
     let mut pauses: BTreeMap<String, Vec<Duration>> = BTreeMap::new();
     let time = runtime.block_on(prompt_time(&cluster, 5000..5001))?;
+
     for (round, fault) in (0..).zip(KILLS.into_iter().cycle().take(rounds)) {
         cluster.wait_for("three ready nodes", is_healthy)?;
         let pause = runtime.block_on(pause_of_lone_stream(&cluster, fault, round))?;
         pauses.entry(format!("{fault:?}")).or_default().push(pause);
     }
+
     eprintln!("a lone prompt of {REPLAYED} tokens takes {time:.2?}");
     for (fault, pauses) in pauses {
         print_times(&format!("{fault}, pause of a lone stream"), pauses);
     }
+
     Ok(())
 }

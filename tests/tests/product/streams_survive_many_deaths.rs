@@ -82,6 +82,7 @@ fn request(model: &str, number: u64) -> GenerateRequest {
         ignore_eos: true,
         ..Default::default()
     };
+
     GenerateRequest {
         model: model.to_owned(),
         prompt: Some(Prompt::Text(format!("Answer {number}: "))),
@@ -104,6 +105,7 @@ async fn lose(killer: &Killer, number: u64, turn: OwnedSemaphorePermit) -> Resul
     let mut endpoints = killer.cluster.endpoints()?;
     let count = endpoints.len();
     endpoints.rotate_left(number as usize % count);
+
     let client = Client::new(&Env::real(), &endpoints, ClientOptions::default())?;
     let nodes = nodes_of_replicas(&client).await?;
     let mut outcome = None;
@@ -111,6 +113,7 @@ async fn lose(killer: &Killer, number: u64, turn: OwnedSemaphorePermit) -> Resul
     let asked = request(&killer.model, number % request_count());
     let mut turn = Some(turn);
     killer.state().running.insert(number);
+
     let reading = Answer::read(&client, asked, |answer, replica| {
         killer.state().silent.remove(&number);
         if turn.is_some() && answer.token_count() > after {
@@ -120,10 +123,12 @@ async fn lose(killer: &Killer, number: u64, turn: OwnedSemaphorePermit) -> Resul
                 nodes.get(&replica).map(|node| format!("node-{node}"))
             };
             outcome = victim.map_or(Some(Ok(false)), |victim| killer.kill(&victim));
+
             // Later, its node may have sent the whole answer.
             turn.take_if(|_| outcome.is_some() || answer.token_count() > MAX_TOKENS as usize / 2);
         }
     });
+
     let (answer, replayed) = reading.await.with_context(|| format!("stream {number}"))?;
     let mut state = killer.state();
     state.running.remove(&number);
@@ -135,6 +140,7 @@ async fn start(nodes: u64) -> Result<Killer> {
     let data_dir = new_data_dir()?;
     let file = data_dir.path().join("bytes.gguf");
     std::fs::write(&file, byte_model::gguf_file())?;
+
     let file = file.to_str().context("a path in UTF-8")?;
     let nodes = nodes.to_string();
     let options = ["--threads", "1", "--model", file, "--nodes", &nodes];
@@ -156,15 +162,19 @@ async fn every_stream_survives_the_death_of_its_node() -> Result<()> {
     for number in 0..request_count() {
         expected.insert(number, Answer::read(&client, request(&killer.model, number), |_, _| ()).await?.0);
     }
+
     let mut running = JoinSet::new();
     let limit = Arc::new(Semaphore::new(STREAMS_AT_ONCE));
+
     // While kills wait for a slow machine, further streams would only slow it down more.
     let turns = Arc::new(Semaphore::new(nodes as usize / 4));
     let mut ticks = interval(LIFE / nodes as u32);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
     let mut streams = 0;
     let mut killed = 0;
     let mut moved = 0;
+
     // A kill misses a stream that its node has sent already. So the run goes on until enough streams have moved.
     while killed < deaths || (moved * 2 <= deaths && killed < 4 * deaths) {
         tokio::select! {
@@ -191,7 +201,9 @@ async fn every_stream_survives_the_death_of_its_node() -> Result<()> {
             }
         }
     }
+
     eprintln!("{killed} processes killed, {moved} of {streams} streams moved, all equal");
     ensure!(moved * 2 > deaths, "only {moved} streams have lost their node");
+
     Ok(())
 }

@@ -79,6 +79,7 @@ impl Running {
             consul: None,
             masked_text: String::new(),
         };
+
         let metrics = PrometheusBuilder::new().build_recorder().handle();
         let coordinator = CoordinatorServer::start(config, Env::real(), metrics).await?;
         let routing = coordinator.routing().clone();
@@ -102,6 +103,7 @@ impl Running {
             ensure!(began.elapsed() < TIMEOUT, "not every node is in the table");
             sleep(Duration::from_millis(20)).await;
         }
+
         let region = Region::new(node_report::REGION)?;
         let model = ModelId::new(node_report::MODEL)?;
         let picks = (0..NODES as u64 * 50).map(|n| {

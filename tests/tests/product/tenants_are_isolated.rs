@@ -55,6 +55,7 @@ impl Tenant {
             sampling: Some(Sampling { max_tokens: Some(8), ..Default::default() }),
             ..Default::default()
         };
+
         let mut stream =
             self.grpc.clone().generate(self.request(request.clone(), headers)?).await?.into_inner();
         let mut resume = ResumeRequest { request: Some(Begun::Generate(request)), ..Default::default() };
@@ -72,6 +73,7 @@ impl Tenant {
                 _ => {}
             }
         }
+
         Ok(resume)
     }
 
@@ -106,27 +108,33 @@ async fn a_stream_is_resumed_above_the_rate_limit_only_once() -> Result<()> {
     let cluster = TestCluster::start_tiny(&SMALL)?;
     let acme = Tenant::create(&cluster, "acme")?;
     stdout_of(cluster.run(&["tenant", "quota", "acme", "--requests-per-minute", "1"])?)?;
+
     let resume = acme.generate(&[(RESUMES, "1")]).await?;
     assert_eq!(acme.resume(&resume).await?, Code::Ok);
     assert_eq!(acme.resume(&resume).await?, Code::ResourceExhausted);
+
     Ok(())
 }
 
 #[tokio::test]
 async fn requests_without_generation_count_towards_the_rate_limit() -> Result<()> {
     let cluster = TestCluster::start_tiny(&SMALL)?;
+
     // A download from this host would fail with status 400.
     cluster.configure_coordinators(r#"images = { allowed_hosts = ["127.0.0.1:9"] }"#)?;
     let acme = Tenant::create(&cluster, "acme")?;
     stdout_of(cluster.run(&["tenant", "quota", "acme", "--requests-per-minute", "1"])?)?;
+
     let tokenize =
         TokenizeRequest { model: TINY_MODEL.to_owned(), text: "Once".to_owned(), ..Default::default() };
     for expected in [Code::Ok, Code::ResourceExhausted] {
         assert_eq!(code(acme.grpc.clone().tokenize(acme.request(tokenize.clone(), &[])?).await), expected);
     }
+
     let chat = |content| {
         json!({ "model": TINY_MODEL, "messages": [{ "role": "user", "content": content }] }).to_string()
     };
+
     let image = json!([{ "type": "image_url", "image_url": { "url": "http://127.0.0.1:9/a.png" } }]);
     for (route, body) in [
         ("POST /tokenize", json!({ "model": TINY_MODEL, "prompt": "Once" }).to_string()),
@@ -137,6 +145,7 @@ async fn requests_without_generation_count_towards_the_rate_limit() -> Result<()
     ] {
         assert_eq!(acme.http(route, &body)?, "HTTP/1.0 429 Too Many Requests", "{route}");
     }
+
     Ok(())
 }
 
@@ -147,11 +156,14 @@ async fn a_request_is_explained_only_to_its_tenant_and_to_admins() -> Result<()>
     let other = Tenant::create(&cluster, "other")?;
     acme.generate(&[("x-request-id", "order-7")]).await?;
     assert_eq!(other.explain("order-7").await?, Err(Code::NotFound));
+
     let explained = acme.explain("order-7").await?;
     assert!(explained.is_ok());
     assert!(stdout_of(cluster.run(&["explain", "order-7"])?)?.contains("is picked"));
+
     other.generate(&[("x-request-id", "order-7")]).await?;
     assert_eq!(acme.explain("order-7").await?, explained, "the same id of another tenant hides nothing");
+
     Ok(())
 }
 
@@ -170,6 +182,7 @@ async fn a_request_has_at_most_the_priority_of_its_tenant() -> Result<()> {
         )
     };
     assert_eq!((priority("high").await?, priority("low").await?), ("normal", "low"));
+
     for (limit, asked, expected) in
         [("high", "high", "high"), ("high", "normal", "normal"), ("low", "normal", "low")]
     {
@@ -178,5 +191,6 @@ async fn a_request_has_at_most_the_priority_of_its_tenant() -> Result<()> {
         assert_eq!(cluster.json(&["tenant", "list", "--json"])?[0]["max_priority"], limit);
         assert_eq!(priority(asked).await?, expected);
     }
+
     Ok(())
 }

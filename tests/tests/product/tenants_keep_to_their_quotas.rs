@@ -19,6 +19,7 @@ fn post(address: &str, key: &str, endpoint: &str, field: &str) -> Result<(String
     let body = format!(
         r#"{{"model": "{MODEL}", "max_tokens": {TOKENS}, "temperature": 0, "{field}": [{{"role": "user", "content": "Hi"}}]}}"#
     );
+
     let length = body.len();
     let (head, body) = exchange(
         address,

@@ -42,6 +42,7 @@ fn call(api: &str, route: &str, secret: &str, headers: &str, body: &Value) -> Re
         "{route} HTTP/1.0\r\n{host}{authorization}{headers}Content-Type: application/json\r\nContent-Length: {}",
         body.len()
     );
+
     let (head, body) = exchange(api, &format!("{head}\r\n\r\n{body}"))?;
     Ok((
         head.split(' ').nth(1).context("a status")?.parse()?,
@@ -108,6 +109,7 @@ fn every_route_has_a_row_and_admits_only_its_role_and_its_own_origin() -> Result
         ] {
             assert_eq!(call(&api, &route, admin, headers, &json!({}))?.0, 403, "{route} with {headers}");
         }
+
         for (caller, secret) in &callers {
             let (status, answer) =
                 call(&api, &route, secret, &format!("Origin: http://{api}\r\n"), &json!({}))?;

@@ -42,10 +42,12 @@ fn use_console(task: &str, cluster: &TestCluster) -> Result<()> {
         .arg(task)
         .arg(binary()?)
         .arg(cluster.data_dir());
+
     ensure!(
         visit.arg(variable("HELIXFLOW_TEST_PICTURES")?).args(apis(cluster)?).status()?.success(),
         "the console does not work: see above"
     );
+
     Ok(())
 }
 
@@ -58,12 +60,14 @@ fn visitors_see_the_cluster_and_chat() -> Result<()> {
     let key = stdout_of(cluster.run(&["key", "create", "acme"])?)?;
     let api = cluster.process("coordinator-1")?.api.context("the coordinator has no HTTP interface")?;
     let node = cluster.process("node-1")?.http.context("the node has no HTTP port")?;
+
     let fleet = TestCluster::start_tiny(&["--coordinators=1", "--nodes=16", "--gpus=8", "--replicas=24"])?;
     let fleet_api = fleet.process("coordinator-1")?.api.context("the coordinator has no HTTP interface")?;
     let script = workspace_root().join("tests/scripts/use_page.py");
     let visit =
         Command::new(python).arg(script).args([&api, &node, key.trim(), &fleet_api, &pictures]).status()?;
     ensure!(visit.success(), "the page does not work: see above");
+
     Ok(())
 }
 
@@ -127,6 +131,7 @@ fn join_nodes(cluster: &TestCluster, count: u32) -> Result<Vec<TestProcess>> {
         "--region=local",
         &format!("--uses={count}"),
     ])?)?;
+
     let join = |number| {
         let dir = cluster.data_dir().join(format!("further-{number}")).display().to_string();
         let port = free_ports()?.to_string();
@@ -140,6 +145,7 @@ fn join_nodes(cluster: &TestCluster, count: u32) -> Result<Vec<TestProcess>> {
             "--port",
             &port,
         ])?)?;
+
         let mut node = Command::new(binary()?);
         node.args(["node", "run", "--config", &format!("{dir}/node.toml")])
             .env("HELIXFLOW_CONFIG__SIMULATED__BOARDS", "8");
@@ -153,6 +159,7 @@ fn join_nodes(cluster: &TestCluster, count: u32) -> Result<Vec<TestProcess>> {
 async fn the_views_of_a_large_cluster_are_timed() -> Result<()> {
     const RECORDS: u32 = 1_000_000;
     const PERIOD_MS: i64 = 28 * 24 * 3_600_000;
+
     let folder = new_data_dir()?;
     let model = write_tiny_model(folder.path())?;
     let age_ms = |number| PERIOD_MS * i64::from(RECORDS - number) / i64::from(RECORDS);
@@ -167,15 +174,18 @@ async fn the_views_of_a_large_cluster_are_timed() -> Result<()> {
         entry.first_token_us = Some(u64::from(key) * 3000);
     })
     .await?;
+
     let file = folder.path().join("models.json").display().to_string();
     let models: serde_json::Map<_, _> =
         (1..100).map(|number| (format!("model-{number}"), json!({ "model": model }))).collect();
     fs::write(&file, json!({ "deployments": models }).to_string())?;
+
     let cluster = TestCluster::start_in(
         folder,
         &["--coordinators=1", "--nodes=64", "--gpus=8", "--replicas=1", "--model", &model],
         &[],
     )?;
+
     let _further = join_nodes(&cluster, 36)?;
     cluster.wait_for("all nodes", |cluster| {
         cluster.status().is_ok_and(|status| status["nodes"][99]["health"] == "live")

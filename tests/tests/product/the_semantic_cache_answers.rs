@@ -70,6 +70,7 @@ fn check_interfaces(cluster: &TestCluster, acme: &Asker) -> Result<()> {
             .post("/v1/chat/completions", "Cache-Control: max-age=0, No-Cache\r\n", &body)?
             .contains("\"cached\"")
     );
+
     for (path, body) in [
         ("/v1/messages", json!({ "model": MODEL, "max_tokens": 12, "messages": body["messages"] })),
         ("/v1/completions", json!({ "model": MODEL, "max_tokens": 12, "prompt": QUESTION })),
@@ -78,15 +79,19 @@ fn check_interfaces(cluster: &TestCluster, acme: &Asker) -> Result<()> {
             acme.post(path, "", &body).is_ok_and(|answer| answer.contains("\"cached\":true"))
         })?;
     }
+
     let generate = || cluster.json(&["generate", QUESTION, "--model", MODEL, "--max-tokens", "12", "--json"]);
     assert_eq!(generate()?["cached"], false, "the operator is of another tenant");
+
     wait_until("a hit by gRPC", || generate().is_ok_and(|answer| answer["cached"] == true))?;
     let records = cluster.json(&["usage", "--requests", "--json"])?;
     let hits =
         records.as_array().context("records")?.iter().filter(|record| record["cached"] == true).count();
     assert_eq!(metric(cluster, "helixflow_answer_cache_lookups_total", "\"hit\"")?, hits as f64);
+
     let address = cluster.process("coordinator-1")?.http.context("a port for metrics")?;
     assert!(http::get(&address, "/metrics")?.1.contains("helixflow_answer_cache_saved_microjoules_total{"));
+
     Ok(())
 }
 

@@ -61,6 +61,7 @@ async fn expect_refusal(request: GenerateRequest, code: Code, reason: &str, inva
         Ok(mut stream) => stream.next().await.map(|_| ()),
         Err(error) => Err(error),
     };
+
     let error = answer.err().with_context(|| format!("the request was served: {request:?}"))?;
     let status = error.status().with_context(|| format!("no status: {error}"))?;
     let actual = (status.code(), Reason::of(status).unwrap_or_default(), field(status));
@@ -69,6 +70,7 @@ async fn expect_refusal(request: GenerateRequest, code: Code, reason: &str, inva
         "{request:?} was refused with {status:?}"
     );
     ensure!(status.message().len() > 10, "the message is too short: {status:?}");
+
     Ok(())
 }
 
@@ -81,6 +83,7 @@ async fn a_model_that_is_not_served_is_not_found() -> Result<()> {
     for request in unknown {
         expect_refusal(request, Code::NotFound, "UNKNOWN_MODEL", "").await?;
     }
+
     let adapter = GenerateRequest { adapter: "mine".to_owned(), ..valid_request() };
     expect_refusal(adapter, Code::InvalidArgument, "UNKNOWN_ADAPTER", "adapter").await?;
     let unnamed = GenerateRequest { model: String::new(), ..valid_request() };
@@ -109,6 +112,7 @@ async fn a_prompt_longer_than_the_context_is_refused() -> Result<()> {
         let request = GenerateRequest { prompt: Some(prompt), ..valid_request() };
         expect_refusal(request, Code::InvalidArgument, "PROMPT_TOO_LONG", "prompt").await?;
     }
+
     Ok(())
 }
 
@@ -142,9 +146,11 @@ async fn the_refusal_of_an_invalid_parameter_names_it() -> Result<()> {
         (stop(vec![String::new()]), "stop"),
         (stop(vec!["x".repeat(257)]), "stop"),
     ];
+
     for (sampling, name) in cases {
         expect_refusal(with(sampling), Code::InvalidArgument, "INVALID_PARAMETER", name).await?;
     }
+
     Ok(())
 }
 
@@ -158,6 +164,7 @@ async fn the_refusal_of_an_unknown_parameter_names_it() -> Result<()> {
         contents: Some(InferTensorContents { bytes_contents: vec![b"Hello".to_vec()], ..Default::default() }),
         ..Default::default()
     };
+
     let request = ModelInferRequest {
         model_name: MODEL.to_owned(),
         inputs: vec![text],
@@ -167,6 +174,7 @@ async fn the_refusal_of_an_unknown_parameter_names_it() -> Result<()> {
     let answer = GrpcInferenceServiceClient::new(channel()?).model_infer(request).await;
     let status = answer.err().context("the parameter colour was accepted")?;
     assert_eq!((status.code(), field(&status).as_str()), (Code::InvalidArgument, "colour"), "{status:?}");
+
     Ok(())
 }
 
@@ -178,10 +186,12 @@ async fn an_empty_or_too_long_chat_is_refused() -> Result<()> {
         (chat(Vec::new()), "INVALID_PARAMETER", "messages"),
         (chat(vec![long]), "PROMPT_TOO_LONG", "prompt"),
     ];
+
     for (request, reason, invalid) in cases {
         let Err(ClientError::Call { status, .. }) = client()?.chat(request).await else {
             panic!("the request with invalid {invalid} was accepted")
         };
+
         let actual = (status.code(), Reason::of(&status), field(&status));
         assert_eq!(
             actual,
@@ -189,6 +199,7 @@ async fn an_empty_or_too_long_chat_is_refused() -> Result<()> {
             "{status:?}"
         );
     }
+
     Ok(())
 }
 
@@ -200,11 +211,13 @@ async fn an_unsupported_call_or_model_has_a_status_that_names_the_reason() -> Re
         let status = embed.err().context("the model has no embeddings")?;
         assert_eq!((status.code(), field(&status).as_str()), (Code::InvalidArgument, invalid), "{status}");
     }
+
     let request =
         TokenizeRequest { model: "no-such-model".to_owned(), text: "Hello".to_owned(), ..Default::default() };
     let Err(ClientError::Call { status, .. }) = client()?.tokenize(request).await else {
         panic!("an unknown model tokenized a text")
     };
+
     assert_eq!((status.code(), Reason::of(&status).as_deref()), (Code::NotFound, Some("UNKNOWN_MODEL")));
     Ok(())
 }
@@ -215,12 +228,15 @@ fn commands_print_the_reason_of_a_refusal() -> Result<()> {
         READ_ONLY_CLUSTER.get()?.run(&[&["generate", "Hello", "--max-tokens", "2"], options].concat())
     };
     check_refusal(&generate(&["--model", "no-such-model"])?, 1, &["no-such-model"])?;
+
     for value in ["-1", "nan", "inf"] {
         check_refusal(&generate(&["--temperature", value])?, 1, &["temperature"])?;
     }
+
     check_refusal(&generate(&["--top-p", "-0.5"])?, 1, &["top_p"])?;
     let long = "word ".repeat(9_000);
     check_refusal(&READ_ONLY_CLUSTER.get()?.run_with_input(&["generate"], &long)?, 1, &["8192"])?;
     assert!(!stdout_of(generate(&[])?)?.is_empty(), "a valid request is served after all refusals");
+
     Ok(())
 }

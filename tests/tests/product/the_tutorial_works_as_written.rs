@@ -69,6 +69,7 @@ impl Shell {
             "[ -e variables ] && . ./variables; set -e; exec 2>&1\n{}\nexport -p > variables",
             command.replace("hf_...", TOKEN)
         );
+
         let began = Instant::now();
         let is_repeated = command.starts_with("helixflow status");
         loop {
@@ -79,6 +80,7 @@ impl Shell {
                 .current_dir(&self.folder)
                 .env("PATH", path)
                 .env("HF_ENDPOINT", &self.hub);
+
             let output = shell
                 .env("HELIXFLOW_NVML_LIBRARY", nvml_stub()?)
                 .env("HELIXFLOW_NVML_STUB", self.folder.join("nvml.json"))
@@ -87,12 +89,14 @@ impl Shell {
             if output.status.success() && shows(&text, shown) {
                 return Ok(());
             }
+
             let log = || fs::read_to_string(self.folder.join("node.log")).unwrap_or_default();
             ensure!(
                 is_repeated && began.elapsed() < TIMEOUT,
                 "`{command}` printed\n{text}\ninstead of{shown}\n{}",
                 log()
             );
+
             std::thread::sleep(Duration::from_millis(200));
         }
     }
@@ -105,14 +109,18 @@ fn follow_the_page(folder: PathBuf) -> Result<()> {
     hub.state().gated.push(MODEL.to_owned());
     set_gpus(&folder, 0)?;
     stand_in_facts::install(&folder, "0.36.0", &[("MiniMaxM2ForCausalLM", "minimax_m2")], "")?;
+
     let shell = Shell { folder, hub: hub.endpoint.clone() };
     let steps = steps(&fs::read_to_string(workspace_root().join("docs/start/tutorial.md"))?);
     ensure!(steps.len() >= 10, "{steps:?}");
+
     for (command, shown) in &steps {
         shell.run(command, shown)?;
+
         // The dry run has seen the real size, which the download cannot have.
         if command.contains("--dry-run") {
             model.weight_files.iter_mut().for_each(|(_, size)| *size = 1024);
+
             let whole = |(path, file): (String, HubFile)| {
                 let size = file.size as usize;
                 (
@@ -130,6 +138,7 @@ fn follow_the_page(folder: PathBuf) -> Result<()> {
             hub.publish(MODEL, repository(&model).into_iter().map(whole));
         }
     }
+
     let started = fs::read_to_string(shell.folder.join("docker.log"))?;
     ensure!(
         started.contains("--gpus=\"device=GPU-0")
@@ -137,10 +146,12 @@ fn follow_the_page(folder: PathBuf) -> Result<()> {
             && started.contains("vllm/vllm-openai"),
         "{started}"
     );
+
     let questions = fs::read_to_string(shell.folder.join("questions.log"))?;
     let has_gpu: Vec<bool> = questions.lines().map(|line| line.contains("--gpus=")).collect();
     ensure!(has_gpu == [false, true], "the node asks once, and `check` on a GPU: {questions}");
     ensure!(started.contains("--enable-prompt-token-ids"), "{started}");
+
     a_second_machine_joins_and_an_occupied_gpu_is_left_alone(&shell)
 }
 
@@ -152,6 +163,7 @@ fn a_second_machine_joins_and_an_occupied_gpu_is_left_alone(shell: &Shell) -> Re
         ),
         "engines = [\"sglang\"]…/disk\"…hf-token…pool = \"agents\"",
     )?;
+
     shell.run("stat -c %A second/hf-token /etc/helixflow/hf-token", "-rw-------\n-rw-------")?;
     set_gpus(&shell.folder, 8)?;
     shell.run("helixflow status", "GPU 7: …no-new-shards, another process fills its memory")?;
@@ -163,6 +175,7 @@ fn from_a_bare_machine_to_an_answer() -> Result<()> {
     if let Some(folder) = std::env::var_os(MACHINE) {
         return follow_the_page(folder.into());
     }
+
     if !Command::new("unshare")
         .args(["--map-root-user", "--mount", "--net", "true"])
         .status()
@@ -171,6 +184,7 @@ fn from_a_bare_machine_to_an_answer() -> Result<()> {
         eprintln!("skipped: this user cannot create namespaces");
         return Ok(());
     }
+
     let folder = tempfile::tempdir()?;
     let mut machine = Command::new(workspace_root().join("tests/scripts/stand_in_machine.sh"));
     machine.arg(folder.path()).arg(python()?).arg(std::env::current_exe()?).args([
@@ -178,9 +192,11 @@ fn from_a_bare_machine_to_an_answer() -> Result<()> {
         TEST,
         "--nocapture",
     ]);
+
     let output = stdout_of(
         machine.env(MACHINE, folder.path()).env("HELIXFLOW_TEST_NVML_STUB", nvml_stub()?).output()?,
     )?;
     ensure!(output.contains("1 passed"), "the test did not run in its machine");
+
     Ok(())
 }

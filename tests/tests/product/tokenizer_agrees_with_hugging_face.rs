@@ -23,8 +23,10 @@ fn each_text_has_the_same_ids_with_and_without_special_tokens() -> Result<()> {
             .arg(workspace_root().join("tests/scripts/hugging_face_tokens.py"))
             .arg(repository)
             .args([&file, &strings]);
+
         let expected: Vec<[Vec<u32>; 2]> = serde_json::from_str(&stdout_of(reference.output()?)?)?;
         assert_eq!(expected.len(), texts.len());
+
         let tokenizer =
             Tokenizer::from_hugging_face(&[("tokenizer.json".to_owned(), fs::read(file)?)].into())?;
         for (text, expected) in texts.iter().zip(expected) {
@@ -35,5 +37,6 @@ fn each_text_has_the_same_ids_with_and_without_special_tokens() -> Result<()> {
             }
         }
     }
+
     Ok(())
 }

@@ -24,6 +24,7 @@ fn openssl(folder: &Path, arguments: &str) -> Result<Command> {
 fn start_issuer(folder: &Path) -> Result<(TestProcess, String)> {
     issue_certificate(folder, Some("IP:127.0.0.1"))?;
     stdout_of(openssl(folder, "genrsa -out signing.key 2048")?.output()?)?;
+
     let modulus = stdout_of(openssl(folder, "rsa -in signing.key -noout -modulus")?.output()?)?;
     let modulus = BASE64_URL_SAFE_NO_PAD.encode(hex::decode(modulus.trim().trim_start_matches("Modulus="))?);
     let keys = json!({ "keys": [{ "kty": "RSA", "use": "sig", "kid": "a", "n": modulus, "e": "AQAB" }] })
@@ -32,6 +33,7 @@ fn start_issuer(folder: &Path) -> Result<(TestProcess, String)> {
         folder.join("keys"),
         format!("HTTP/1.0 200 OK\r\nContent-Length: {}\r\n\r\n{keys}", keys.len()),
     )?;
+
     let address = pick_free_ports(&Env::real(), 1)?[0].to_string();
     let mut server =
         openssl(folder, &format!("s_server -HTTP -cert server.crt -key server.key -accept {address}"))?;
@@ -43,6 +45,7 @@ fn start_issuer(folder: &Path) -> Result<(TestProcess, String)> {
 fn sign(folder: &Path, mut claims: Value) -> Result<String> {
     claims["aud"] = "helixflow".into();
     claims["exp"] = (Env::real().wall_clock.now_unix_ms() / 1000 + 3600).into();
+
     let parts = [json!({ "alg": "RS256", "kid": "a" }), claims]
         .map(|part| BASE64_URL_SAFE_NO_PAD.encode(part.to_string()));
     std::fs::write(folder.join("message"), parts.join("."))?;

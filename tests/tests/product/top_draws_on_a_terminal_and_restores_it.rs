@@ -52,6 +52,7 @@ impl Terminal {
             .stdout(Stdio::piped())
             .spawn()
             .context("starting `script`")?;
+
         let mut stdout = script.stdout.take().context("`script` has no standard output")?;
         let (send, output) = channel();
         std::thread::spawn(move || {
@@ -61,6 +62,7 @@ impl Terminal {
                 let _ = send.send(bytes[..*read].to_vec());
             }) {}
         });
+
         Ok(Self { script, output, text: String::new() })
     }
 
@@ -76,6 +78,7 @@ impl Terminal {
                 Err(RecvTimeoutError::Disconnected) => bail!("no {expected:?} in {:?}", self.text),
             }
         }
+
         Ok(())
     }
 
@@ -120,11 +123,13 @@ fn top_draws_the_cluster_reacts_to_keys_and_quits() -> Result<()> {
         for text in [ENTER_SCREEN, "leader", "coordinator-1", "node-1", "smollm2-135m-instruct", "h heat"] {
             terminal.wait_for(text)?;
         }
+
         terminal.press("n")?;
         terminal.wait_for("[n name]")?;
         terminal.press(quit)?;
         terminal.check_end("0")?;
     }
+
     Ok(())
 }
 
@@ -144,8 +149,10 @@ fn top_ends_with_an_error_if_the_coordinator_does_not_answer_in_time() -> Result
     let mut terminal = Terminal::start_with(&format!("--endpoint {} --timeout 1", silent.local_addr()?))?;
     terminal.wait_for("rc=1")?;
     ensure!(!terminal.text.contains(ENTER_SCREEN), "`top` drew on the terminal: {:?}", terminal.text);
+
     let reason = "did not answer in time";
     ensure!(terminal.text.contains(reason), "the error lacks the reason: {:?}", terminal.text);
+
     Ok(())
 }
 

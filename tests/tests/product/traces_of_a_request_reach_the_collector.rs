@@ -86,6 +86,7 @@ impl TraceService for Collector {
             });
             self.spans.send_modify(|all| all.extend(received));
         }
+
         Ok(Response::new(ExportTraceServiceResponse::default()))
     }
 }
@@ -134,6 +135,7 @@ async fn opentelemetrys_standard_variables_apply_to_every_daemon() -> Result<()>
     let data_dir = new_data_dir()?;
     let file = data_dir.path().join("collector.pem");
     std::fs::write(&file, CERTIFICATE)?;
+
     let tls = ServerTlsConfig::new().identity(Identity::from_pem(CERTIFICATE, KEY));
     // Without a scheme TLS is used.
     let address = start_collector(collector, Server::builder().tls_config(tls)?).await?.to_string();
@@ -144,8 +146,10 @@ async fn opentelemetrys_standard_variables_apply_to_every_daemon() -> Result<()>
         ("OTEL_SERVICE_NAME", "our-chat"),
         ("OTEL_BSP_SCHEDULE_DELAY", "100"),
     ];
+
     let cluster = TestCluster::start_in(data_dir, &["--coordinators", "1", "--nodes", "1"], &variables)?;
     cluster.json(&["generate", "The capital of France is", "--max-tokens", "4", "--json"])?;
+
     let has_both = |all: &Vec<ReceivedSpan>| {
         let has = |service| all.iter().any(|span| span.service == "our-chat" && span.path.ends_with(service));
         has("InferenceService/Generate") && has("ShardService/Generate")
@@ -165,5 +169,6 @@ fn a_collector_that_cannot_be_used_costs_one_warning_and_no_daemon() -> Result<(
         let warnings: Vec<_> = log.lines().filter(|line| line.contains("no traces are sent")).collect();
         assert!(matches!(warnings[..], [line] if line.contains("not an address")), "{log}");
     }
+
     Ok(())
 }

@@ -34,6 +34,7 @@ pub(crate) async fn write_records(
     let recorder =
         Recorder::new(RecordsConfig::default(), env, data_dir, CoordinatorId(1), "local".parse()?)?;
     let writer = tokio::spawn(recorder.clone().write());
+
     for number in 0..count {
         clock.set(now - age_ms(number));
         let id = record_id(&[&number.to_le_bytes()]);
@@ -48,6 +49,7 @@ pub(crate) async fn write_records(
             prompt_tokens: 1000,
             ..recorder.begin(RecordKind::Usage, id)
         };
+
         vary(number, &mut entry);
         recorder.append(&mut entry);
         let receipt =
@@ -56,6 +58,7 @@ pub(crate) async fn write_records(
             receipt.wait().await;
         }
     }
+
     writer.abort();
     Ok(())
 }
@@ -75,6 +78,7 @@ async fn the_totals_of_many_records_are_exact() -> Result<()> {
         let cluster = TestCluster::start_in(folder, &options, &[])?;
         let age_ms = |number| 3_600_000 - i64::from(number / REQUESTS_PER_MS);
         write_records(&cluster.data_dir().join("coordinator-1"), count, age_ms, |_, _| ()).await?;
+
         let coordinator = cluster.process("coordinator-1")?.pid;
         let before = peak_mib(coordinator).context("a process")?;
         let began = Instant::now();
@@ -85,15 +89,18 @@ async fn the_totals_of_many_records_are_exact() -> Result<()> {
             .arg(cluster.data_dir())
             .stdout(Stdio::piped())
             .spawn()?;
+
         while usage.try_wait()?.is_none() {
             own_peak = own_peak.max(peak_mib(usage.id()).unwrap_or(0));
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
+
         let time = began.elapsed();
         let peak = peak_mib(coordinator).context("a process")?;
         eprintln!(
             "{count} records: {time:.1?}; peak memory: coordinator {peak} MiB ({before} before), command {own_peak} MiB"
         );
+
         let rows: Vec<Value> = serde_json::from_str(&stdout_of(usage.wait_with_output()?)?)?;
         let rows = rows.iter().filter(|row| row["model"] != "tiny");
         assert_eq!(
@@ -102,5 +109,6 @@ async fn the_totals_of_many_records_are_exact() -> Result<()> {
         );
         assert!(peak - before < MAX_GROWTH_MIB && own_peak < MAX_GROWTH_MIB);
     }
+
     Ok(())
 }

@@ -68,6 +68,7 @@ fn start_fleet(fleet: &[&str], models: &[&str], edit: impl FnOnce(String) -> Str
     let file = data_dir.path().join("engine.toml");
     let example = std::fs::read_to_string(workspace_root().join("cluster-configs/engines/vllm-cpu.toml"))?;
     std::fs::write(&file, edit(example.replace("/opt/vllm/bin/python", &python.to_string_lossy())))?;
+
     let file = file.to_string_lossy().into_owned();
     let options = [
         "--coordinators=1",
@@ -101,9 +102,11 @@ pub(crate) fn tenants_share_no_cached_tokens(cluster: &TestCluster, mut request:
         let answer = call(cluster, "coordinator-1", key, "POST /v1/chat/completions", &request)?;
         answer["usage"]["prompt_tokens_details"]["cached_tokens"].as_u64().with_context(|| answer.to_string())
     };
+
     let key = |tenant: &str| stdout_of(cluster.run(&["key", "create", tenant])?);
     let first = key("first")?;
     let own = [cached(&first)?, cached(&first)?, cached(&first)?];
+
     // Each has a chance to reach the replica that has the prompt.
     let others =
         ["a", "b", "c", "d"].map(|tenant| cached(&key(tenant)?)).into_iter().collect::<Result<Vec<_>>>()?;
@@ -111,6 +114,7 @@ pub(crate) fn tenants_share_no_cached_tokens(cluster: &TestCluster, mut request:
         own[0] == 0 && own[1] + own[2] > 0 && others == [0; 4],
         "cached tokens: {own:?} of the first tenant, {others:?} of the others"
     );
+
     Ok(())
 }
 
@@ -129,6 +133,7 @@ async fn texts_have_the_tokens_of_the_gguf_file(client: &Client, model: &str) ->
         let tokens = client.tokenize(request).await?.ids;
         assert!(tokens.into_iter().map(TokenId).eq(expected));
     }
+
     Ok(())
 }
 
@@ -167,10 +172,12 @@ async fn a_token_takes_as_many_bytes_of_the_kv_cache_as_estimated() -> Result<()
     let pages =
         |cluster: &TestCluster| cluster.status().ok()?["nodes"][0]["replicas"][0]["kv_pages_total"].as_u64();
     cluster.wait_for("the size of the cache", |cluster| pages(cluster) > Some(0))?;
+
     // The engine has 1 GiB for its cache, in blocks of 128 tokens. A page has 64.
     let tokens = pages(&cluster).context("pages")? * 64;
     println!("{estimated} bytes for a token are estimated, and vLLM holds {tokens} tokens in 1 GiB");
     assert_eq!(tokens, (1 << 30) / (estimated * 128) * 128);
+
     Ok(())
 }
 
@@ -188,6 +195,7 @@ async fn story(cluster: &TestCluster, client: &Client, kills: bool) -> Result<(S
         seed: Some(1),
         ..Default::default()
     };
+
     let mut held = kills.then(|| HeldStreams::after(cluster, 20)).transpose()?;
     let mut stream = client.chat(request).await?;
     let mut text = String::new();
@@ -202,6 +210,7 @@ async fn story(cluster: &TestCluster, client: &Client, kills: bool) -> Result<(S
             Event::End(end) => return Ok((text, end.usage.unwrap_or_default().replayed_tokens)),
         }
     }
+
     anyhow::bail!("the stream has no end")
 }
 
@@ -235,11 +244,13 @@ async fn vllm_renders_chats_itself_and_they_survive_the_death_of_their_node() ->
 fn vllm_keeps_sampled_streams_chats_and_json_through_kills_and_drains() -> Result<()> {
     let cluster = start("2", &[REPOSITORY], "chat_renderer = \"engine\"\n")?;
     chats_survive(&cluster, REPOSITORY)?;
+
     // The drain is last, since its replica need not return to the node.
     for departure in [Departure::Kill, Departure::Drain] {
         let continued = streams_survive(&cluster, REPOSITORY, 100, departure)?;
         eprintln!("{departure:?}: {STREAMS} streams ended whole, {continued} of them on another replica");
     }
+
     Ok(())
 }
 
@@ -259,19 +270,23 @@ fn vllm_completes_tool_loops_and_keeps_calls_to_their_schemas() -> Result<()> {
     if !can_download(TOOL_MODEL)? {
         return Ok(());
     }
+
     let cluster = start("1", &[TOOL_MODEL], "")?;
     check_tool_loops(&cluster)?;
+
     let named = json!({ "type": "function", "function": { "name": "get_weather" } });
     assert_eq!(
         weather_calls(&cluster, "Oslo", &json!({ "type": "string" }), &named)?,
         [r#"{"city":"Oslo"}"#]
     );
+
     // The model does not cut a name short by itself.
     let short = json!({ "type": "string", "maxLength": 3 });
     for choice in ["auto", "required"] {
         let calls = weather_calls(&cluster, "Reykjavik", &short, &json!(choice))?;
         assert_eq!(calls, [r#"{"city":"Rey"}"#], "{choice}");
     }
+
     Ok(())
 }
 
@@ -281,6 +296,7 @@ fn vllm_names_the_colour_of_a_picture_in_each_api() -> Result<()> {
     if !can_download(VISION_MODEL)? {
         return Ok(());
     }
+
     // By default, the model scales each picture up to 17 tiles.
     let one_tile = r#""--enforce-eager", "--mm-processor-kwargs", '{"size":{"longest_edge":512}}',"#;
     let cluster = start_with("1", &[VISION_MODEL], |file| file.replace(r#""--enforce-eager","#, one_tile))?;
@@ -293,11 +309,13 @@ fn vllm_names_the_colour_of_a_picture_in_each_api() -> Result<()> {
             request[limit] = json!(16);
             request["temperature"] = json!(0);
             request["thinking_token_budget"] = json!(8);
+
             let answer = post(&cluster, path, &request)?;
             let text = answer.pointer(text).and_then(Value::as_str).unwrap_or_default();
             ensure!(text.to_lowercase().contains(colour), "{answer}");
         }
     }
+
     let [(_, request), ..] = questions(VISION_MODEL, &LONG_TEXT.repeat(60), RED);
     tenants_share_no_cached_tokens(&cluster, request)
 }
@@ -349,10 +367,12 @@ fn vllm_has_the_cached_tokens_that_its_events_predict() -> Result<()> {
             r#""--enforce-eager", "--block-size", "128", "--num-gpu-blocks-override", "25","#,
         )
     })?;
+
     println!(
         "cached, by the gateway and by vLLM: {:?} %",
         predictions_agree_with_the_engine(&cluster, REPOSITORY, 0)?
     );
+
     Ok(())
 }
 
@@ -364,15 +384,18 @@ fn vllm_sleeps_and_wakes_with_the_same_answer() -> Result<()> {
     let keys = json!({ "model": REPOSITORY, "engine": "vllm-cpu", "context": 1024, "sleep": true });
     let file = json!({ "deployments": { "m": keys } }).to_string();
     stdout_of(cluster.run_with_input(&["apply", "-f", "-", "--prune", "--wait"], &file)?)?;
+
     let request = json!({ "model": "m", "prompt": LONG_TEXT.repeat(60), "temperature": 0, "max_tokens": 12 });
     let before = post(&cluster, "/v1/completions", &request)?;
     assert_eq!(before["usage"]["completion_tokens"], 12, "{before}");
+
     for _ in 0..2 {
         stdout_of(cluster.run(&["model", "scale", "m", "0"])?)?;
         crate::idle_models_return_quickly::wait_for_sleepers(&cluster, 1)?;
         stdout_of(cluster.run_with_input(&["apply", "-f", "-", "--wait"], &file)?)?;
         assert_eq!(post(&cluster, "/v1/completions", &request)?["choices"], before["choices"]);
     }
+
     let log = stdout_of(cluster.run(&["logs", "m", "--tail=5000"])?)?;
     let calls: Vec<_> = log.lines().filter(|line| line.contains("HTTP/1.1")).collect();
     let after_sleep: Vec<_> = calls
@@ -380,11 +403,13 @@ fn vllm_sleeps_and_wakes_with_the_same_answer() -> Result<()> {
         .filter(|pair| pair[0].contains("POST /sleep"))
         .map(|pair| pair[1].contains("POST /wake_up"))
         .collect();
+
     assert_eq!(
         (after_sleep, log.matches("Application startup complete").count()),
         (vec![true; 2], 1),
         "{log}"
     );
+
     Ok(())
 }
 
@@ -396,6 +421,7 @@ fn vllm_answers_with_the_current_weights_of_each_adapter() -> Result<()> {
     let write = |name: &str, seed| {
         write_adapter(&folder.path().join(name), 576, seed, &json!({ "base_model_name_or_path": REPOSITORY }))
     };
+
     let paths = [write("a", 1)?, write("b", 2)?, write("c", 3)?];
     let (cluster, direct) = std::thread::scope(|scope| {
         let direct = scope.spawn(|| {
@@ -405,10 +431,12 @@ fn vllm_answers_with_the_current_weights_of_each_adapter() -> Result<()> {
         cluster.add_model(&[REPOSITORY, "--engine=vllm-cpu", "--context=1024", "--max-lora-rank=8"])?;
         anyhow::Ok((cluster, direct.join().unwrap()?))
     })?;
+
     let direct: Vec<Value> =
         serde_json::from_str(direct.lines().find(|line| line.starts_with("[\"")).context("the answers")?)?;
     println!("the base and three adapters in vLLM itself: {direct:?}");
     assert!((1..4).all(|index| !direct[..index].contains(&direct[index])));
+
     let check = |model: &str, expected: &Value| {
         // The second request comes from the prefix cache.
         for is_cached in [false, true] {
@@ -420,8 +448,10 @@ fn vllm_answers_with_the_current_weights_of_each_adapter() -> Result<()> {
             let cached = answer["usage"]["prompt_tokens_details"]["cached_tokens"].as_u64();
             ensure!(answer["choices"][0]["text"] == *expected && (cached > Some(0)) == is_cached, "{answer}");
         }
+
         Ok(())
     };
+
     check(REPOSITORY, &direct[0])?;
     for (name, seed) in [("a", 1), ("b", 2), ("a", 3)] {
         stdout_of(cluster.run(&[
@@ -433,7 +463,9 @@ fn vllm_answers_with_the_current_weights_of_each_adapter() -> Result<()> {
             "--base",
             REPOSITORY,
         ])?)?;
+
         check(name, &direct[seed as usize])?;
     }
+
     Ok(())
 }

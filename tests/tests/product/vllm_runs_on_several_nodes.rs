@@ -51,10 +51,12 @@ pub(crate) fn start_with_cache(nodes: u32, bytes: u64) -> Result<Groups> {
         "--compilation-config",
         r#"{"mode":2,"backend":"eager"}"#,
     ]);
+
     let environment = json!({
         "VLLM_TARGET_DEVICE": "cpu", "VLLM_CPU_OMP_THREADS_BIND": "nobind", "OMP_NUM_THREADS": "1", "HF_HUB_OFFLINE": "1",
         "UCX_TLS": "tcp", "UCX_NET_DEVICES": "lo",
     });
+
     // The allocator of sleep mode needs a GPU.
     Groups::start_real(
         nodes,
@@ -105,29 +107,37 @@ fn remove(groups: &Groups) -> Result<()> {
 fn each_kind_of_parallelism_gives_the_tokens_of_one_engine_also_after_a_node_is_killed() -> Result<()> {
     let groups = start()?;
     deploy(&groups, json!({ "gpus": 1 }))?;
+
     let expected = greedy_text(&groups)?;
     println!("one engine: {expected:?}");
+
     // The pipeline loses its follower, and the tensor-parallel group its head.
     for ([tensor, pipeline, data], victim) in [([1, 2, 1], Some(2)), ([2, 1, 1], Some(1)), ([1, 1, 2], None)]
     {
         remove(&groups)?;
         let sizes = json!({ "nodes": 2, "tensor_parallel_size": tensor, "pipeline_parallel_size": pipeline, "data_parallel_size": data });
         let generation = deploy(&groups, sizes.clone())?;
+
         // Several requests, so that each data-parallel rank is likely to get one.
         for _ in 0..2 * data * data {
             assert_eq!(greedy_text(&groups)?, expected, "{sizes}");
         }
+
         println!("{sizes}: the same text in generation {generation}");
         let Some(victim) = victim else { continue };
+
         let before = engine_processes(&groups.cluster);
         groups.cluster.kill(&groups.process_of(victim)?)?;
+
         let next = wait_until_ready(&groups, generation)?;
         assert!(before.len() >= 4 && !before.iter().any(|pid| is_alive(*pid)), "{before:?}");
         assert_eq!(greedy_text(&groups)?, expected, "{sizes}");
+
         println!(
             "after the death of node-{victim}: none of {} processes is left, and generation {next} gives the same text",
             before.len()
         );
     }
+
     remove(&groups)
 }

@@ -41,6 +41,7 @@ impl Engine {
             (command.contains(role) && command.split('\0').nth(1) == Some("-m"))
                 .then(|| Self { address: format!("127.0.0.1:{port}"), processes: descendants(pid) })
         };
+
         descendants(cluster.process("node-1")?.pid.cast_signed())
             .into_iter()
             .find_map(engine)
@@ -77,6 +78,7 @@ fn ask(cluster: &TestCluster, model: &str, topic: usize) -> Result<(Value, Value
     let address = cluster.process("coordinator-1")?.api.context("an HTTP interface")?;
     let (status, body) = http::post_json_within(TIMEOUT, &address, path, &request.to_string())?;
     ensure!(status == 200, "{body}");
+
     let answer: Value = serde_json::from_str(&body)?;
     Ok((answer["choices"].clone(), answer["usage"]["prompt_tokens"].clone()))
 }
@@ -92,6 +94,7 @@ fn answers_stay_right_with_a_transfer_after_its_lease_and_without_the_prefill_re
     let mut file = json!({ "deployments": { "single": single, "m": single } });
     file["deployments"]["m"]["prefill"] = json!({ "min_tokens": 100, "lease_s": LEASE_S });
     stdout_of(cluster.run_with_input(&["apply", "-f", "-", "--prune"], &file.to_string())?)?;
+
     for count in 1..=3 {
         let is_ready = |replica: &&Value| replica["phase"] == "ready" && replica["model"] != "tiny";
         let ready = |cluster: &TestCluster| {
@@ -99,6 +102,7 @@ fn answers_stay_right_with_a_transfer_after_its_lease_and_without_the_prefill_re
         };
         cluster.wait_for("a further engine", |cluster| ready(cluster) >= Some(count))?;
     }
+
     let expected =
         (0..TOPICS.len()).map(|topic| ask(&cluster, "single", topic)).collect::<Result<Vec<_>>>()?;
     let prefill = Engine::find(&cluster, "kv_producer")?;
@@ -107,20 +111,24 @@ fn answers_stay_right_with_a_transfer_after_its_lease_and_without_the_prefill_re
     for (topic, expected) in expected.iter().enumerate().take(2) {
         let before = transferred()?;
         assert_eq!(ask(&cluster, "m", topic)?, *expected);
+
         println!(
             "{} of {} prompt tokens were transferred: {}",
             transferred()? - before,
             expected.1,
             expected.0
         );
+
         assert_eq!(Some(transferred()? - before), expected.1.as_f64());
     }
+
     let computed = || prefill.metric("vllm:prompt_tokens_total", "");
     let faults: [&dyn Fn(); 2] =
         [&|| thread::sleep(Duration::from_secs(LEASE_S + 2)), &|| prefill.signal(Signal::KILL)];
     for (topic, fault) in (2..).zip(faults) {
         let before = computed()?;
         decode.signal(Signal::STOP);
+
         let answer = thread::scope(|scope| {
             let answer = scope.spawn(|| ask(&cluster, "m", topic));
             let issued = cluster.wait_for("a ticket", |_| computed().is_ok_and(|now| now > before + 100.0));
@@ -130,7 +138,9 @@ fn answers_stay_right_with_a_transfer_after_its_lease_and_without_the_prefill_re
         })?;
         assert_eq!([&answer, &ask(&cluster, "m", topic)?], [&expected[topic]; 2]);
     }
+
     let node = scrape::metrics(&cluster.process("node-1")?.http.context("metrics")?)?;
     assert_eq!(scrape::total(&node, "helixflow_replica_kv_transfer_failures_total"), 2.0);
+
     Ok(())
 }

@@ -20,6 +20,7 @@ fn start(hub: &StandInHub, model: &str) -> Result<TestCluster> {
         &[("HF_ENDPOINT", &hub.endpoint), ("HF_TOKEN", "")],
     )?;
     stdout_of(cluster.run(&["model", "remove", "tiny"])?)?;
+
     for node in ["node-1", "node-2", "node-3"] {
         let path = cluster.data_dir().join(node).join("config.toml");
         let mut config: toml::Table = fs::read_to_string(&path)?.parse()?;
@@ -27,6 +28,7 @@ fn start(hub: &StandInHub, model: &str) -> Result<TestCluster> {
         fs::write(&path, config.to_string())?;
         cluster.restart(node)?;
     }
+
     cluster.wait_for("the nodes", |cluster| cluster.run(&["weights", "list"]).and_then(stdout_of).is_ok())?;
     Ok(cluster)
 }

@@ -143,6 +143,7 @@ fn manifests() -> Result<Vec<Manifest>> {
         .no_deps()
         .exec()
         .context("reading the workspace's manifests with cargo")?;
+
     let root = &metadata.workspace_root;
     Ok(metadata
         .packages
@@ -179,6 +180,7 @@ fn violations(manifests: &[Manifest]) -> Vec<String> {
             Some(row) => found.extend(row_violations(row, manifest)),
         }
     }
+
     let missing = TABLE.iter().filter(|row| manifests.iter().all(|manifest| manifest.name != row.name));
     found.extend(missing.map(|row| format!("{} is in the table but not in the workspace", row.name)));
     found
@@ -189,6 +191,7 @@ fn row_violations(row: &Row, manifest: &Manifest) -> Vec<String> {
     if manifest.folder != row.folder {
         found.push(format!("{} is in the folder {}, not in {}", row.name, manifest.folder, row.folder));
     }
+
     for (package, only_tests) in &manifest.dependencies {
         let refused = match short_name(package) {
             Some(ours) => refuses_crate(row, ours, *only_tests),
@@ -198,6 +201,7 @@ fn row_violations(row: &Row, manifest: &Manifest) -> Vec<String> {
             found.push(format!("{} must not depend on {package}", row.name));
         }
     }
+
     found
 }
 
@@ -226,6 +230,7 @@ fn transitive_dependencies<'a>(name: &'a str, manifests: &'a [Manifest]) -> BTre
         waiting
             .extend(used.filter_map(|(package, _)| short_name(package)).filter(|ours| reached.insert(*ours)));
     }
+
     reached
 }
 
@@ -278,6 +283,7 @@ fn the_integrations_and_tokios_test_util_are_in_the_binary_only_with_their_featu
     ] {
         assert!(all.contains(part) && !small.contains(part), "{part}");
     }
+
     Ok(())
 }
 

@@ -31,6 +31,7 @@ fn the_rust_files_keep_every_rule() {
     let files = checkout().unwrap();
     let sources = sources(&files).unwrap();
     assert!(sources.len() > 20, "only {} source files found", sources.len());
+
     let rules_for_one = [
         rules::opens_with_docs,
         rules::is_short,
@@ -39,6 +40,7 @@ fn the_rust_files_keep_every_rule() {
         rules::confines_unsafe_code,
         rules::is_marked_when_generated,
     ];
+
     let violations = rules_for_one.into_iter().flat_map(|rule| sources.iter().flat_map(rule));
     assert_none(
         violations
@@ -69,6 +71,7 @@ fn shell_scripts_parse() {
     let files = checkout().unwrap();
     let mut scripts = files.iter().filter(is_script).peekable();
     assert!(scripts.peek().is_some(), "no script found, not even .ci/run");
+
     for script in scripts {
         assert_eq!(syntax_errors(&workspace_root().join(&script.path)).unwrap(), "");
     }

@@ -26,6 +26,7 @@ fn anchors(text: &str) -> BTreeSet<String> {
             _ => {}
         }
     }
+
     all
 }
 
@@ -35,11 +36,13 @@ fn resolve(page: &str, target: &str) -> String {
     if !target.is_empty() {
         parts.pop();
     }
+
     for part in target.split('/').filter(|part| !part.is_empty()) {
         if part != ".." || parts.pop().is_none() {
             parts.push(part);
         }
     }
+
     parts.join("/")
 }
 
@@ -52,6 +55,7 @@ fn references(file: &TextFile) -> Vec<(String, String)> {
         .map(|word| word.trim_start_matches(['.', '/']).trim_end_matches('.'));
     let pages = words.filter(|word| word.starts_with("docs/") && word.rsplit('.').next() == Some("md"));
     let mut all: Vec<_> = pages.map(|page| (page.to_owned(), String::new())).collect();
+
     let markdown = if file.has_extension("md") { file.text.as_str() } else { "" };
     for event in Parser::new_ext(markdown, Options::ENABLE_TABLES) {
         if let Event::Start(Tag::Link { dest_url, .. } | Tag::Image { dest_url, .. }) = event
@@ -61,6 +65,7 @@ fn references(file: &TextFile) -> Vec<(String, String)> {
             all.push((resolve(&file.path, target), anchor.to_owned()));
         }
     }
+
     all
 }
 
@@ -77,6 +82,7 @@ fn broken(files: &[TextFile], exists: impl Fn(&str) -> bool) -> Vec<String> {
             }
         }
     }
+
     found
 }
 

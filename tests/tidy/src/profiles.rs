@@ -14,6 +14,7 @@ fn overrides(profile: &str) -> Result<Vec<(String, String, Value)>> {
         let settings = settings.as_table().context("settings")?;
         found.extend(settings.iter().map(|(key, value)| (package.clone(), key.clone(), value.clone())));
     }
+
     Ok(found)
 }
 
@@ -38,5 +39,6 @@ fn release_optimises_all_crates_of_the_node_and_the_coordinator() -> Result<()> 
             "a daemon uses {package}"
         );
     }
+
     Ok(())
 }

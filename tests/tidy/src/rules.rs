@@ -119,6 +119,7 @@ pub fn public_types_have_one_meaning(files: &[RustFile]) -> Vec<Violation> {
             }
         }
     }
+
     violations
 }
 
@@ -138,6 +139,7 @@ pub fn is_finished(file: &TextFile) -> Vec<Violation> {
     if !SOURCE_EXTENSIONS.iter().any(|extension| file.has_extension(extension)) {
         return Vec::new();
     }
+
     let marks = |line: &str| {
         let mut words = line.split(|c: char| !c.is_alphanumeric() && c != '_');
         words.find_map(|word| UNFINISHED.into_iter().find(|mark| *mark == word))
@@ -175,6 +177,7 @@ pub fn configs_are_tested(files: &[TextFile], sources: &[RustFile]) -> Vec<Viola
             sources.iter().flat_map(|source| (1..).zip(source.text.lines()).map(move |line| (source, line)));
         lines.any(|(source, (number, line))| line.contains(path) && source.is_test_line(number))
     };
+
     files
         .iter()
         .filter(is_config)
@@ -289,6 +292,7 @@ mod tests {
         let [one, same_crate, other] =
             ["a/src/b.rs", "a/src/c.rs", "d/src/b.rs"].map(|path| rust(path, "pub struct Replica;\n"));
         assert_eq!(public_types_have_one_meaning(&[one.clone(), same_crate]), []);
+
         let found = public_types_have_one_meaning(&[one, other]);
         assert_eq!(found.len(), 1);
         assert!(

@@ -60,6 +60,7 @@ impl RustFile {
             .parse()
             .map_err(|error| anyhow!("{error}"))
             .with_context(|| format!("reading the tokens of {}", file.path))?;
+
         let mut measured = Self {
             path: file.path.clone(),
             text: file.text.clone(),
@@ -70,6 +71,7 @@ impl RustFile {
             test_items: Vec::new(),
         };
         measured.walk(tokens);
+
         let types = std::mem::take(&mut measured.public_types);
         measured.public_types =
             types.into_iter().filter(|found| !measured.is_test_line(found.line)).collect();
@@ -155,6 +157,7 @@ fn body_end(after: &[TokenTree]) -> Option<usize> {
         }
         opened_angle = matches!(token, TokenTree::Punct(mark) if mark.as_char() == '<');
     }
+
     None
 }
 
@@ -264,6 +267,7 @@ mod tests {
             "pub struct One;\npub(crate) struct Two;\npub unsafe trait Three {}\npub fn four() {}\npub use five::Six;\n\
              #[cfg(test)]\nmod tests {\n    pub struct Seven;\n}\n",
         );
+
         let found: Vec<_> = file.public_types.iter().map(|found| (found.name.as_str(), found.line)).collect();
         assert_eq!(found, [("One", 1), ("Three", 3)]);
         assert_eq!(file.crate_folder(), Some("a"));

@@ -45,6 +45,7 @@ pub fn text_files(root: &Path) -> Result<Vec<TextFile>> {
             }
         }
     }
+
     files.sort_by(|a, b| a.path.cmp(&b.path));
     Ok(files)
 }

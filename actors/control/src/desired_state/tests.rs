@@ -75,6 +75,7 @@ fn a_shard_whose_peers_have_moved_goes_on_with_their_new_addresses() {
     let (accepted, _) = accept(&AcceptedState::default(), desired(1, 1, &[(1, 1)]));
     let mut moved = shard(1, 1);
     moved.replica.peers.push("node-2:7400".to_owned());
+
     let (next, changes) =
         accept(&accepted, DesiredState { shards: vec![moved.clone()], ..desired(1, 2, &[]) });
     assert_eq!(changes, [ShardChange::Update(moved.clone())]);
@@ -106,7 +107,9 @@ proptest! {
                 prop_assert!((incarnation, epoch) < (accepted.incarnation.0, accepted.epoch.0));
                 continue;
             };
+
             prop_assert!((next.incarnation, next.epoch) >= (accepted.incarnation, accepted.epoch));
+
             for change in changes {
                 match change {
                     ShardChange::Run(shard) => {
@@ -116,8 +119,10 @@ proptest! {
                     ShardChange::Update(shard) => prop_assert!(false, "{:?} has the same peers", shard),
                 }
             }
+
             let expected: Vec<Fence> = next.shards.values().map(DesiredShard::fence).collect();
             prop_assert_eq!(running.values().copied().collect::<Vec<_>>(), expected);
+
             accepted = next;
         }
     }

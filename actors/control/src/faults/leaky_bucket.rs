@@ -24,9 +24,11 @@ impl LeakyBucket {
     pub(super) fn add(&mut self, events: u64, now: Duration) -> bool {
         let leaked = now.saturating_sub(self.updated).as_nanos();
         self.updated = self.updated.max(now);
+
         let per_event = self.window.as_nanos() / u128::from(self.capacity.max(1));
         let full = self.window.as_nanos();
         self.level = self.level.saturating_sub(leaked);
+
         // Bounded, so that the bucket recovers from any number of events within twice the window.
         self.level = self.level.saturating_add(u128::from(events).saturating_mul(per_event)).min(2 * full);
         events > 0 && self.level > full

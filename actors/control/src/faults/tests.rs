@@ -12,6 +12,7 @@ fn after(readings: impl IntoIterator<Item = GpuReading>) -> SchedulingState {
         faults.record(&reading, now);
         required = faults.required_state(now);
     }
+
     required
 }
 

@@ -51,6 +51,7 @@ impl GpuActivity {
         if work.claimed < std::mem::replace(&mut self.work, work).claimed {
             self.left = Some(now);
         }
+
         self.late_since = is_late.then(|| self.late_since.unwrap_or(now));
         self.late_since.is_some_and(|since| {
             now.saturating_sub(since) < PATIENCE || work.is_working || self.is_exiting(now)
@@ -98,12 +99,14 @@ mod tests {
             memory_total: Bytes(1000),
             memory_used: Bytes(used),
         };
+
         let reading = GpuReading { devices: vec![device], ..GpuReading::default() };
         let mut control = GpuControl::new(GpuLimits::default(), ClockControl::MonitorOnly);
         let mut assessment =
             control.update(Some(reading.clone()), DriverState::Healthy, Duration::ZERO).assessment;
         activity.assess(&mut assessment, &reading, Duration::from_secs(second));
         assert_eq!(assessment.scheduling.accepts_shards(), !assessment.is_occupied);
+
         assessment.is_occupied
     }
 
@@ -128,11 +131,14 @@ mod tests {
             !is_occupied(&GpuActivity::new(&NodeInventory::default()), 990, 0),
             "the node computes on its CPU"
         );
+
         let mut activity =
             GpuActivity { foreign_limit: Some(SMALL_SHARE), ..GpuActivity::new(&NodeInventory::default()) };
         assert_eq!([80, 90].map(|used| is_occupied(&activity, used, 0)), [false, true]);
+
         activity.record(work(500, true), false, Duration::ZERO);
         assert_eq!([580, 590].map(|used| is_occupied(&activity, used, 0)), [false, true]);
+
         activity.record(work(0, false), false, Duration::from_secs(10));
         assert_eq!(
             [129, 130].map(|second| is_occupied(&activity, 500, second)),

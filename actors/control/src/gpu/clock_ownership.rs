@@ -107,12 +107,14 @@ impl ClockOwnership {
         let is_settled = self.last_order.is_none_or(|at| now.saturating_sub(at) >= SETTLING_TIME);
         let is_comparable = limit.is_none() || self.method == ClockLimitMethod::Clock;
         let is_foreign = is_comparable && shows_foreign_limit(reading, limit);
+
         // The limit that we have just released, or another program's: no new one is set until that is known.
         self.unsettled = (is_foreign && !is_settled && limit.is_none()).then_some(now);
         if !is_settled || !is_foreign {
             self.evidence = None;
             return;
         }
+
         let recent = self.evidence.filter(|evidence| is_recent(evidence.last, now));
         let since = recent.map_or(now, |evidence| evidence.since);
         self.evidence = Some(Evidence { since, last: now });
@@ -138,6 +140,7 @@ fn shows_foreign_limit(reading: &GpuReading, limit: Option<MegaHertz>) -> bool {
     if reading.utilization.live().is_none_or(|busy| busy.0 < BUSY) {
         return false;
     }
+
     let reasons = reading.reasons.live().unwrap_or_default();
     let Some(limit) = limit else { return reasons.contains_any(ClockReasons::REQUESTED) };
     let Some(clock) = reading.core_clock.live() else { return false };

@@ -127,6 +127,7 @@ impl DeviceHealth {
                 }
             }
         }
+
         self.quiet.end_reading(signals.now);
         self.state
     }
@@ -140,6 +141,7 @@ impl DeviceHealth {
             Some(time) if time >= least => state,
             _ => SchedulingState::Active,
         };
+
         [
             signals.faults,
             if signals.is_fenced { SchedulingState::Quarantined } else { SchedulingState::Active },

@@ -106,10 +106,13 @@ mod tests {
             history.record(false, DriverState::Healthy, READING_DEADLINE * n);
             weights.push(history.weight());
         }
+
         assert_eq!(weights, [850, 700, 550]);
+
         for n in 3..13 {
             history.record(true, DriverState::Healthy, READING_DEADLINE * n);
         }
+
         assert_eq!(history.weight(), 1000);
     }
 

@@ -42,6 +42,7 @@ impl ReadInterval {
         let is_changing =
             self.core.zip(core).is_some_and(|(a, b)| a.0.abs_diff(b.0) >= CHANGE.0.unsigned_abs());
         self.core = core;
+
         let is_busy = reading.utilization.live().map_or(is_busy, |busy| busy.0 >= BUSY);
         let needs_attention = assessment.band > Band::Cool
             || assessment.target_clock.is_some()
@@ -50,6 +51,7 @@ impl ReadInterval {
         if is_busy || is_changing || needs_attention {
             self.last_active = Some(now);
         }
+
         let is_active = self.last_active.is_some_and(|at| now.saturating_sub(at) < ACTIVE_FOR);
         if is_active { ACTIVE_READ_INTERVAL } else { IDLE_READ_INTERVAL }
     }

@@ -59,6 +59,7 @@ impl SensorHealth {
         reading.power = classify(last.power, reading.power);
         reading.power_limit = classify(last.power_limit, reading.power_limit);
         reading.core_clock = classify(last.core_clock, reading.core_clock);
+
         reading.memory_clock = classify(last.memory_clock, reading.memory_clock);
         reading.utilization = classify(last.utilization, reading.utilization);
         reading.fan = classify(last.fan, reading.fan);
@@ -66,9 +67,11 @@ impl SensorHealth {
         reading.ecc = classify(last.ecc, reading.ecc);
         reading.remapping = classify(last.remapping, reading.remapping);
         reading.pcie = classify(last.pcie, reading.pcie);
+
         let milliwatts = reading.power.live().map(|power| f64::from(power.0));
         let gap = self.last_reading.map_or(Duration::ZERO, |last| counted_gap(last, now));
         self.last_reading = Some(now);
+
         let power = Power { milliwatts, gap, visible_change: self.visible_change };
         reading.core = self.core.check(classify(last.core, reading.core), &power);
         reading.memory = self.memory.check(classify(last.memory, reading.memory), &power);
@@ -120,12 +123,14 @@ impl FreezeDetector {
             self.stuck_for = Duration::ZERO;
             return;
         }
+
         let reference = self.reference.get_or_insert(milliwatts);
         if (milliwatts - *reference).abs() >= power.visible_change {
             self.stuck_for = self.stuck_for.saturating_add(power.gap);
         } else if self.stuck_for < FROZEN_AFTER {
             self.stuck_for = Duration::ZERO;
         }
+
         let share = power.gap.as_secs_f64() / REFERENCE_TIME;
         *reference += (milliwatts - *reference) * share.min(1.0);
     }

@@ -31,11 +31,14 @@ fn a_download_may_take_hours_as_long_as_it_advances() {
             GroupMemberStatus { state: Waiting, ..GroupMemberStatus::default() },
             at(minute * 60),
         );
+
         monitor.record(1, GroupMemberStatus { state: Preparing, detail, progress: 0 }, at(minute * 60));
         assert_eq!((monitor.step(), monitor.failure(at(minute * 60))), (GroupStep::Gather, None));
     }
+
     assert_eq!(monitor.awaited().map(|(member, _)| member), Some(1));
     assert_eq!(monitor.failure(at(299 * 60 + 59)), None);
+
     (0..2).for_each(|member| monitor.record(member, monitor.members[member].status.clone(), at(300 * 60)));
     assert!(matches!(monitor.failure(at(300 * 60)), Some(GroupFailure::Stuck(1, ..))));
 }
@@ -49,8 +52,10 @@ fn a_short_silence_makes_the_group_suspect_and_only_a_long_one_ends_it() {
         let mut monitor = running();
         record(&mut monitor, [Running, silent], 101);
         assert_eq!((monitor.is_suspect(at(101)), monitor.failure(at(101))), (true, None));
+
         record(&mut monitor, [Running; 2], 109);
         assert_eq!((monitor.is_suspect(at(109)), monitor.failure(at(109))), (false, None));
+
         record(&mut monitor, [Running, silent], 119);
         assert_eq!(monitor.failure(at(119)), Some(expected));
     }
@@ -80,6 +85,7 @@ fn a_stalled_start_is_blamed_on_the_member_that_fell_silent_first() {
             at(seconds),
         );
     }
+
     assert_eq!((monitor.least_active(), monitor.progress()), (1, 3));
 }
 

@@ -27,6 +27,7 @@ fn a_shard_is_fetched_loaded_served_drained_and_removed() {
         LifecycleEvent::Unassigned,
         LifecycleEvent::Ended,
     ];
+
     assert_eq!(
         after(&events),
         (Stage::Removed, vec![LifecycleAction::Start, LifecycleAction::Drain, LifecycleAction::Remove])
@@ -56,6 +57,7 @@ fn a_shard_that_keeps_crashing_is_reported_failed_and_restarted_later() {
         crash,
         LifecycleEvent::BackoffElapsed,
     ];
+
     let second = Duration::from_secs;
     let (stage, actions) = after(&events[..7]);
     assert_eq!(stage, Stage::Failed);
@@ -70,6 +72,7 @@ fn a_shard_that_keeps_crashing_is_reported_failed_and_restarted_later() {
             LifecycleAction::RestartAfter(second(60)),
         ]
     );
+
     assert_eq!(after(&events).0, Stage::Fetching);
 }
 
@@ -97,15 +100,19 @@ fn consecutive_slow_starts_are_a_failure_and_a_successful_one_resets_the_count()
     let mut lifecycle = Lifecycle::new(POLICY);
     let mut now = NOW;
     lifecycle.step(LifecycleEvent::Assigned, now);
+
     let failed = [false, false, true, false, false, false, false].map(|becomes_ready| {
         lifecycle.step(LifecycleEvent::Fetched, now);
         now += Duration::from_mins(30);
+
         if becomes_ready {
             lifecycle.step(LifecycleEvent::Loaded, now);
         }
+
         lifecycle.step(LifecycleEvent::Crashed(RetryPolicy::Retry), now);
         let stage = lifecycle.stage();
         assert_eq!(lifecycle.step(LifecycleEvent::BackoffElapsed, now), Some(LifecycleAction::Start));
+
         stage == Stage::Failed
     });
     assert_eq!(failed, [false, false, false, false, false, true, true]);
@@ -133,6 +140,7 @@ proptest! {
         let mut is_running = false;
         for (event, gap) in events {
             now += Duration::from_secs(gap);
+
             // Only an actor that runs can crash or end.
             if matches!(event, LifecycleEvent::Crashed(_) | LifecycleEvent::Ended) {
                 if !is_running {
@@ -140,6 +148,7 @@ proptest! {
                 }
                 is_running = false;
             }
+
             match lifecycle.step(event, now) {
                 Some(LifecycleAction::Start) => {
                     prop_assert!(!is_running);
@@ -174,20 +183,24 @@ fn a_rank_starts_once_and_the_head_counts_failures_across_generations() {
         for event in [LifecycleEvent::Assigned, LifecycleEvent::Fetched, crash] {
             lifecycle.step(event, NOW);
         }
+
         let stage = lifecycle.stage();
         assert_eq!(
             (lifecycle.step(LifecycleEvent::BackoffElapsed, NOW), lifecycle.stage()),
             (None, Stage::AwaitsGeneration)
         );
         assert_eq!(lifecycle.step(LifecycleEvent::Unassigned, NOW), Some(LifecycleAction::Remove));
+
         stage
     };
+
     let mut head = Lifecycle::new(POLICY);
     let mut follower = Lifecycle::new(POLICY);
     assert_eq!(
         [(); 3].map(|()| generation(&mut head, ShardRole::Head)),
         [Stage::Backoff, Stage::Backoff, Stage::Failed]
     );
+
     assert_eq!(
         [(); 3].map(|()| generation(&mut follower, ShardRole::Follower)),
         [Stage::AwaitsGeneration; 3]

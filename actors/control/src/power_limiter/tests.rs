@@ -41,8 +41,10 @@ fn run(
             clocks[index] = limiter.ceiling(index, || replicas.to_vec(), now);
             limiter.record(index, PowerSample { watts, clock, ..*gpu }, now);
         }
+
         draws.push(past.iter().map(|own| own[own.len() - 1]).sum());
     }
+
     (clocks, draws.split_off(20))
 }
 
@@ -62,6 +64,7 @@ fn the_draw_settles_just_below_the_limit_for_any_curve_and_sensor() {
                 draws[50..].windows(20).all(|draws| draws.iter().any(|draw| *draw <= limit)),
                 "{limit} {plant:?}: {draws:.0?}"
             );
+
             let mean = draws[100..].iter().sum::<f64>() / 100.0;
             assert!((0.9 * limit..=limit).contains(&mean), "{limit} {plant:?}: {mean}");
         }

@@ -31,6 +31,7 @@ fn run(turns: Vec<(usize, bool)>, death: usize) -> (usize, usize) {
                     })
                     .count();
         }
+
         let peer = nodes[node].1.len();
         let is_dead = |node| node == 0 && turn >= death;
         let answer = PeerFiles {
@@ -38,6 +39,7 @@ fn run(turns: Vec<(usize, bool)>, death: usize) -> (usize, usize) {
             ticket: nodes[peer].0.ticket,
             files: nodes[peer].0.states().filter(|_| !is_dead(peer) && peer != node).collect(),
         };
+
         let (own, answers, running) = &mut nodes[node];
         if is_dead(node) {
             continue;
@@ -46,6 +48,7 @@ fn run(turns: Vec<(usize, bool)>, death: usize) -> (usize, usize) {
             own.finish(file, Ok(()), Duration::ZERO);
             continue;
         }
+
         answers.push(answer);
         if answers.len() == NODES {
             let started = own.step(&std::mem::take(answers), Duration::ZERO);
@@ -53,7 +56,9 @@ fn run(turns: Vec<(usize, bool)>, death: usize) -> (usize, usize) {
             running.extend(started);
         }
     }
+
     assert!(nodes[1..].iter().all(|(one, ..)| one.states().all(|state| state == FileState::Stored)));
+
     (downloads, lost)
 }
 
@@ -94,6 +99,7 @@ fn a_node_that_still_copies_takes_over_nothing() {
     let mut own = download(0);
     let peers = [PeerFiles { peer: 0, ticket: 1, files }];
     assert_eq!([0, 90, 90].map(|second| own.step(&peers, Duration::from_secs(second)).len()), [1, 0, 0]);
+
     own.finish(0, Ok(()), Duration::from_secs(90));
     assert_eq!(
         [110, 110, 121, 121].map(|second| own.step(&peers, Duration::from_secs(second)).len()),

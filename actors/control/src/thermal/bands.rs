@@ -52,6 +52,7 @@ impl Bands {
         } else {
             self.cool_enough.reset();
         }
+
         self.cool_enough.end_reading(now);
         self.band
     }

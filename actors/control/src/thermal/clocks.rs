@@ -37,12 +37,14 @@ impl Clocks {
         if let Some(clock) = clock.filter(|_| !self.is_highest_reported) {
             self.highest = self.highest.max(clock.0);
         }
+
         let clock = clock.or(limit).map_or(self.highest, |clock| clock.0);
         self.share = if self.highest == 0 {
             1.0
         } else {
             (f64::from(clock) / f64::from(self.highest)).clamp(0.02, 1.0)
         };
+
         self.share
     }
 

@@ -55,6 +55,7 @@ impl<const N: usize> Fit<N> {
         for ((theta, gain), prior) in self.theta.iter_mut().zip(gain).zip(&self.priors) {
             *theta = (*theta + gain * error).clamp(prior.least, prior.most);
         }
+
         for (row, gain) in self.covariance.iter_mut().zip(gain) {
             for (cell, value) in row.iter_mut().zip(projected) {
                 *cell -= gain * value;
@@ -113,6 +114,7 @@ mod tests {
             let x = f64::from(n % 20);
             fit.learn(&[1.0, x], (30.0 + 2.3 * x).round(), 1.0, 1.0);
         }
+
         let [base, slope] = *fit.theta();
         assert!((base - 30.0).abs() < 0.6 && (slope - 2.3).abs() < 0.06, "{base} + {slope} x");
     }

@@ -113,6 +113,7 @@ impl Governor {
         if input.is_paused {
             return None;
         }
+
         let current = self.thermal_level.unwrap_or(LEVELS);
         let next = self.next_level(thermal, input, current);
         if next < current {
@@ -120,12 +121,14 @@ impl Governor {
         } else if next > current {
             self.last_raised = Some(input.now);
         }
+
         self.thermal_level = (next < LEVELS).then_some(next);
         let ceiling = (input.ceiling < 1.0).then(|| level_of(input.ceiling, thermal.clocks.least_share()));
         let level = self.thermal_level.into_iter().chain(ceiling).min();
         if std::mem::replace(&mut self.level, level) == level {
             return None;
         }
+
         match self.level {
             None => Some(ClockOrder::Release),
             Some(_) => self.limit(thermal).map(ClockOrder::Limit),
@@ -141,9 +144,11 @@ impl Governor {
             let interval = if current - allowed < FEW_STEPS { FEW_STEPS_INTERVAL } else { LOWER_INTERVAL };
             return if since(self.last_lowered) >= interval { lower } else { current };
         }
+
         let may_raise = since(self.last_lowered) >= RAISE_AFTER_LOWERING
             && since(self.last_raised) >= RAISE_INTERVAL
             && thermal.is_complete();
+
         let higher = thermal.sustained_level(TARGET_MARGIN + RAISE_MARGIN).min(cap);
         let may_release = cap == LEVELS && thermal.sustained_level(TARGET_MARGIN + RELEASE_MARGIN) == LEVELS;
         let steps = if may_release { LEVELS } else { MAX_STEPS_UP };
@@ -170,6 +175,7 @@ impl Governor {
     /// will permit.
     pub(crate) fn speed(&self, thermal: &Thermal) -> Permille {
         let allowed = thermal.highest_share(0.0);
+
         // Without a limit of ours, a clock that is held down by request is held by another program.
         let is_foreign = self.was_unlimited && thermal.reasons.contains_any(ClockReasons::REQUESTED);
         let present = if thermal.is_busy() && (is_foreign || thermal.reasons.contains_any(HELD_DOWN)) {

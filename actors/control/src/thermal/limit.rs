@@ -59,6 +59,7 @@ impl ThermalLimit {
             (None, Some(slowdown)) => slowdown - FIRMWARE_BEFORE_HARDWARE,
             (None, None) => default,
         };
+
         let hardware = [slowdown, limits.shutdown.map(super::degrees)].into_iter().flatten();
         let critical_above =
             hardware.map(|at| at - CRITICAL_BEFORE_HARDWARE - throttling).fold(CRITICAL_ABOVE, f64::min);
@@ -142,18 +143,24 @@ mod tests {
         let mut limit = core(limits(Some(87), None));
         limit.learn(84.0, true, 0.1);
         assert_eq!((limit.throttling(), limit.critical()), (84.0, 89.0));
+
         for _ in 0..1200 {
             limit.learn(70.0, false, 1.0);
         }
+
         assert!((limit.throttling() - 86.0).abs() < 0.01, "{}", limit.throttling());
+
         for _ in 0..10 {
             limit.learn(40.0, true, 0.0);
         }
+
         assert_eq!(limit.throttling(), 67.0);
+
         let mut low = core(limits(Some(60), None));
         for _ in 0..10 {
             low.learn(40.0, true, 0.0);
         }
+
         assert_eq!(low.throttling(), LEAST);
     }
 }

@@ -92,6 +92,7 @@ impl PowerCurve {
             least: least * maximum,
             most: most * maximum,
         };
+
         let priors = [
             prior(IDLE_SHARE, IDLE_DEVIATION, 0.001, IDLE_BOUNDS),
             prior(LINEAR_SHARE, WORK_DEVIATION, 0.003, WORK_BOUNDS),
@@ -117,6 +118,7 @@ impl PowerCurve {
         let is_steady = (lagged - share).abs() < STEADY_CHANGE;
         let share = share.max(lagged);
         self.last = Sample { watts, utilization, share, is_steady, step, is_busy, limit };
+
         let activity = match (watts, is_busy) {
             (_, false) => 0.0,
             (Some(watts), true) => (watts - self.idle()) / self.work(share),
@@ -156,6 +158,7 @@ impl PowerCurve {
         if !is_steady || (utilization > 0.0 && utilization < LEARNING_UTILIZATION) {
             return;
         }
+
         let x = [1.0, utilization * share, utilization * share * share * share];
         let noise = NOISE_SHARE * self.maximum;
         self.fit.learn(&x, watts, noise * noise, step);

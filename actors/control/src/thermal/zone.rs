@@ -155,6 +155,7 @@ impl ThermalZone {
                 most: value * 6.0,
             }
         };
+
         let [fast, middle, slow] = RISE_SHARES.map(resistance);
         Self {
             limit,
@@ -187,9 +188,11 @@ impl ThermalZone {
         self.lagged = Some(lagged);
         self.sensor = sensor.map(|temperature| temperature.clamp(LEAST, MOST));
         self.margin = margin.map(|margin| margin.clamp(LEAST, MOST));
+
         // The driver's own margin may include a hotter spot than the sensor.
         let by_margin = self.margin.zip(self.margin_limit).map(|(margin, limit)| limit - margin);
         self.measured = [self.sensor, by_margin].into_iter().flatten().reduce(f64::max);
+
         if let Some(measured) = self.measured {
             let last = self.smoothed.unwrap_or(measured);
             self.smoothed = Some(measured + (last - measured) * decay(step, BAND_SMOOTHING_TIME));
@@ -202,12 +205,14 @@ impl ThermalZone {
             self.offset = Some(unexplained);
             return;
         };
+
         let constant = if unexplained > last { OFFSET_RISE_TIME } else { OFFSET_FALL_TIME };
         let offset = unexplained + (last - unexplained) * decay(step, constant);
         if step > 0.0 {
             let rate = (offset - last) / step;
             self.drift = (rate + (self.drift - rate) * decay(step, DRIFT_TIME)).clamp(0.0, MAX_DRIFT);
         }
+
         self.offset = Some(offset);
     }
 
@@ -314,14 +319,17 @@ impl ThermalZone {
         average.seconds += self.step;
         average.count += 1.0;
         average.temperature += measured;
+
         for (sum, lag) in average.lagged.iter_mut().zip(lagged) {
             *sum += lag;
         }
+
         if average.seconds >= LEARNING_INTERVAL {
             let Average { seconds, count, temperature, lagged: sums } = std::mem::take(average);
             let [fast, middle, slow] = sums.map(|sum| sum / count);
             let before = self.modelled(lagged);
             self.fit.learn(&[1.0, fast, middle, slow], temperature / count, NOISE, seconds);
+
             // The forecast starts from the measured temperature, whatever the fit has learned of it.
             let learned = self.modelled(lagged) - before;
             self.offset = self.offset.map(|offset| offset - learned);

@@ -24,6 +24,7 @@ fn a_gpu_whose_clock_may_not_be_set_gets_no_orders_and_reports_it() {
         (record.orders, assessment.control, assessment.target_clock),
         (0, ClockControl::MonitorOnly, None)
     );
+
     assert!(
         assessment.speed.0 < 950,
         "the firmware holds the clock down, which lowers the expected speed: {assessment:?}"
@@ -34,6 +35,7 @@ fn a_gpu_whose_clock_may_not_be_set_gets_no_orders_and_reports_it() {
 fn a_gpu_whose_orders_are_refused_is_only_monitored() {
     let mut rig = hot();
     rig.control.record_refused_order();
+
     let record = rig.run(60.0, |_| 1.0, |_| 55.0);
     let assessment = record.outcome.unwrap().assessment;
     assert_eq!(
@@ -69,6 +71,7 @@ fn a_limit_that_another_program_sets_on_a_cool_gpu_is_respected() {
     let mut rig = Rig::new(Plant::new(Design::DATACENTER, 22.0), ClockControl::Governed);
     rig.run(60.0, |_| 1.0, |_| 22.0);
     rig.plant.set_clock(ClockOrder::Limit(MegaHertz(1200)));
+
     let record = rig.run(7200.0, |_| 1.0, |_| 22.0);
     let assessment = record.outcome.unwrap().assessment;
     assert_eq!((record.orders, assessment.control), (0, ClockControl::Foreign));
@@ -85,6 +88,7 @@ fn evidence_from_before_a_gap_in_the_readings_does_not_count() {
     rig.run(2.0, |_| 1.0, |_| 50.0);
     rig.now += std::time::Duration::from_secs(10);
     rig.control.update(None, DriverState::Busy, rig.now);
+
     let assessment = rig.run(2.0, |_| 1.0, |_| 50.0).outcome.unwrap().assessment;
     assert_eq!(assessment.control, ClockControl::Governed);
 }

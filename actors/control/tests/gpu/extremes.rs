@@ -34,6 +34,7 @@ fn readings() -> impl Strategy<Value = GpuReading> {
     let share = sensed(any::<u16>().prop_map(Permille));
     let ecc =
         sensed(any::<(u64, u64)>().prop_map(|(corrected, uncorrected)| EccErrors { corrected, uncorrected }));
+
     let faults =
         prop::collection::vec(any::<(u32, u32)>().prop_map(|(code, count)| FaultEvent { code, count }), 0..3);
     let electric = (watts(), watts(), clock(), clock(), share);
@@ -99,6 +100,7 @@ proptest! {
             min_clock: most[2].map(MegaHertz),
             max_clock: most[3].map(MegaHertz),
         };
+
         let mut control = GpuControl::new(limits, ClockControl::Governed);
         let mut now = Duration::ZERO;
         for (reading, driver, step) in attempts {
@@ -127,6 +129,7 @@ fn an_attempt_without_a_reading_keeps_the_memory_of_the_devices_on_the_gpu() {
         memory_total: Bytes(80),
         memory_used: Bytes(8),
     };
+
     let reading = GpuReading { devices: vec![device.clone()], ..GpuReading::default() };
     let mut control = GpuControl::new(GpuLimits::default(), ClockControl::MonitorOnly);
     control.update(Some(reading), DriverState::Healthy, Duration::ZERO);

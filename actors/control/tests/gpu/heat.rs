@@ -84,6 +84,7 @@ fn a_cool_gpu_gets_no_orders() {
     let mut rig = Rig::new(product(H100_SXM, 25.0, 0.5, 1), ClockControl::Governed);
     let record = rig.run(1800.0, bursts(30.0, 0.0), |_| 25.0);
     assert_eq!(record.orders, 0);
+
     let assessment = record.outcome.unwrap().assessment;
     assert_eq!(
         (assessment.band, assessment.scheduling, assessment.speed.0),
@@ -116,10 +117,12 @@ fn hot_memory_under_a_cool_core_is_governed_too() {
     let mut rig = Rig::new(product(H100_SXM, 30.0, 0.7, 9), ClockControl::Governed);
     rig.run(300.0, |_| 1.0, |_| 30.0);
     rig.plant.gpu.inject_fault(GpuFault::HotMemory);
+
     let record = rig.run(1200.0, |_| 1.0, |_| 30.0);
     let limits = rig.plant.gpu.parameters().limits;
     let assessment = record.outcome.unwrap().assessment;
     assert!(rig.plant.gpu.die_temperature() < limits.operating - 10.0, "the core is not cool");
+
     let governed = assessment.target_clock.is_some() || assessment.band >= Band::Warm;
     assert!(governed && record.halved == 0.0, "{assessment:?}");
 }
@@ -135,6 +138,7 @@ fn without_power_clock_or_utilization_the_temperature_alone_keeps_a_gpu_below_th
             reading.reasons = helixflow_model::SensorValue::Unsupported;
         },
     ];
+
     for alter_reading in alterations {
         let mut rig = Rig::new(Plant::new(Design::DATACENTER, 50.0), ClockControl::Governed);
         rig.alter_reading = alter_reading;

@@ -68,6 +68,7 @@ fn a_fenced_gpu_returns_through_probation_once_its_readings_come() {
     for _ in 0..10 {
         gpu.miss(DriverState::Healthy);
     }
+
     let mut states = vec![SchedulingState::Quarantined];
     while states.last() != Some(&SchedulingState::Active) && gpu.now < Duration::from_secs(3600) {
         let state = gpu.read().assessment.scheduling;
@@ -75,6 +76,7 @@ fn a_fenced_gpu_returns_through_probation_once_its_readings_come() {
             states.push(state);
         }
     }
+
     assert_eq!(states, [SchedulingState::Quarantined, SchedulingState::Probation, SchedulingState::Active]);
 }
 
@@ -88,6 +90,7 @@ fn the_last_reading_stays_valid_while_readings_are_missing_and_its_faults_are_re
         ..GpuReading::default()
     };
     assert_eq!(gpu.take(Some(reading), DriverState::Healthy).reading.faults, [fault]);
+
     let missing = gpu.miss(DriverState::Healthy).reading;
     assert_eq!((missing.core, missing.faults), (SensorValue::Live(MilliCelsius(50_000)), Vec::new()));
 }
@@ -99,9 +102,11 @@ fn a_band_does_not_fall_without_new_readings() {
         let core = SensorValue::Live(MilliCelsius(core));
         gpu.take(Some(GpuReading { core, ..GpuReading::default() }), DriverState::Healthy);
     }
+
     let assessment =
         (0..1000).map(|_| gpu.miss(DriverState::Suspect { progressing: true }).assessment).last().unwrap();
     assert_eq!(assessment.band, Band::Critical);
+
     while gpu.read().assessment.band > Band::Cool {}
 }
 
@@ -118,6 +123,7 @@ proptest! {
             prop_assert_eq!(outcome.reading.core, SensorValue::Live(MilliCelsius(45_000)));
             stuck.miss(DriverState::Suspect { progressing: false });
         }
+
         prop_assert_eq!(stuck.miss(DriverState::Suspect { progressing: false }).assessment.scheduling, SchedulingState::Quarantined);
         prop_assert_eq!(progressing.read().assessment.scheduling, SchedulingState::Active);
     }

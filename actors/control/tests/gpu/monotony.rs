@@ -76,6 +76,7 @@ fn sample() -> impl Strategy<Value = Sample> {
         6 => Just(0), 1 => Just(ClockReasons::SOFTWARE_THERMAL.0), 1 => Just(ClockReasons::REQUESTED.0),
         1 => Just(ClockReasons::HARDWARE_THERMAL.0 | ClockReasons::HARDWARE_SLOWDOWN.0)
     ];
+
     let step = prop_oneof![4 => Just(100u64), 2 => 50u64..2_000, 1 => 2_000u64..120_000];
     let absent = prop_oneof![
         20 => Just(Absent::Nothing),
@@ -89,6 +90,7 @@ fn sample() -> impl Strategy<Value = Sample> {
         ]
         .prop_map(Absent::All),
     ];
+
     let temperatures = (prop_oneof![3 => 68i32..90, 1 => 20i32..110], 50i32..100, -5i32..40);
     (
         temperatures,
@@ -138,6 +140,7 @@ fn after(history: &[Sample], limits: GpuLimits) -> (GpuControl, Duration) {
         control.update(reading, driver, now);
         now += Duration::from_millis(sample.step);
     }
+
     (control, now)
 }
 
@@ -165,6 +168,7 @@ proptest! {
             let (reading, driver) = sample.attempt();
             control.clone().update(reading, driver, now)
         });
+
         prop_assert!(clock(&hot) <= clock(&cool), "clock {} over {}", clock(&hot), clock(&cool));
         prop_assert!(hot.assessment.band >= cool.assessment.band);
         prop_assert!(hot.assessment.scheduling >= cool.assessment.scheduling);
@@ -185,6 +189,7 @@ proptest! {
         let before = control.update(reading, driver, now);
         let (reading, driver) = Sample { absent, ..last }.attempt();
         let after = control.update(reading, driver, now + Duration::from_millis(last.step));
+
         // A clock that another program controls is no order of ours.
         prop_assert!(clock(&after) <= clock(&before) || after.assessment.control != ClockControl::Governed);
         prop_assert!(after.assessment.band >= before.assessment.band);

@@ -125,8 +125,10 @@ impl Plant {
         } else if self.die < OPERATING - 2.0 {
             self.firmware = (self.firmware + 0.01 * seconds).min(1.0);
         }
+
         self.halved = self.die >= if self.halved { SLOWDOWN - 5.0 } else { SLOWDOWN };
         self.watts = self.power(self.clock(), self.work);
+
         let share = self.watts / self.design.watts;
         self.die += (self.sink + share * self.design.die_rise - self.die)
             * (seconds / self.design.die_seconds).min(1.0);
@@ -149,6 +151,7 @@ impl Plant {
             ClockReasons::SOFTWARE_THERMAL,
             self.work > 0.0 && (self.die > OPERATING || self.firmware < self.limit),
         );
+
         add(ClockReasons::REQUESTED, self.work > 0.0 && self.limit < 1.0 && self.limit <= self.firmware);
         add(ClockReasons::IDLE, self.work <= 0.0);
         reasons

@@ -121,17 +121,20 @@ impl<P: SimulatedGpu> Rig<P> {
         while record.seconds < seconds {
             let requested = work(record.seconds);
             self.plant.set_inlet(inlet(record.seconds));
+
             let outcome = self.step(requested);
             if let Some(order) = outcome.clock_order {
                 record.orders += 1;
                 record.reversals += usize::from(clock.record(order));
             }
+
             possible_work += requested * outcome.next_read.as_secs_f64();
             record.highest_temperature = record.highest_temperature.max(self.plant.die());
             record.bands.push(outcome.assessment.band);
             record.seconds = (self.now - start).as_secs_f64();
             record.outcome = Some(outcome);
         }
+
         let [throttled, halved, work_done] = self.plant.sums();
         record.throttled = throttled - before[0];
         record.halved = halved - before[1];
@@ -145,10 +148,12 @@ impl<P: SimulatedGpu> Rig<P> {
         if let Some(reading) = &mut reading {
             (self.alter_reading)(reading);
         }
+
         let outcome = self.control.update(reading, DriverState::Healthy, self.now);
         if let Some(order) = outcome.clock_order {
             self.plant.set_clock(order);
         }
+
         self.plant.advance(outcome.next_read, work);
         self.now += outcome.next_read;
         outcome

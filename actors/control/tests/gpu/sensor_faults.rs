@@ -16,8 +16,10 @@ fn a_missing_temperature_makes_the_gpu_hot_and_lowers_its_clock() {
     let mut rig = Rig::new(Plant::new(Design::DATACENTER, 25.0), ClockControl::Governed);
     rig.run(60.0, |_| 1.0, |_| 25.0);
     rig.alter_reading = |reading| reading.core = SensorValue::Missing;
+
     let outcome = rig.step(1.0);
     assert_eq!((outcome.reading.core, outcome.assessment.band), (SensorValue::Missing, Band::Hot));
+
     let assessment = rig.run(10.0, |_| 1.0, |_| 25.0).outcome.unwrap().assessment;
     assert!(assessment.target_clock.is_some_and(|clock| clock.0 < 1300), "{assessment:?}");
 }
@@ -28,6 +30,7 @@ fn a_hot_gpu_whose_temperature_is_missing_gets_no_higher_clock() {
     let governed = |record: Record| record.outcome.unwrap().assessment.target_clock.unwrap();
     let before = governed(rig.run(900.0, |_| 1.0, |_| 70.0));
     assert!(before.0 < 900, "the GPU is not hot enough to be below the safe level: {before:?}");
+
     rig.alter_reading = |reading| reading.core = SensorValue::Missing;
     let after = governed(rig.run(600.0, |_| 1.0, |_| 70.0));
     assert!(after <= before, "{after:?} instead of {before:?}");
@@ -57,6 +60,7 @@ fn no_sensor_of_a_healthy_gpu_counts_as_frozen() {
 fn a_sensor_that_reads_low_is_detected_by_throttling_which_then_ends() {
     let mut rig = h100(52.0);
     rig.plant.gpu.inject_fault(GpuFault::SensorOffset(-8.0));
+
     let first = rig.run(600.0, |_| 1.0, |_| 52.0);
     let later = rig.run(1800.0, |_| 1.0, |_| 52.0);
     assert!(first.throttled > 0.0, "the GPU was not hot enough to throttle");

@@ -49,6 +49,7 @@ proptest! {
             let at = at.index(reads.len());
             reads.into_iter().nth(at).unwrap().action = RegisterAction::Read(value);
         }
+
         prop_assert_eq!(check(&history).is_ok(), is_linearizable(&history), "{:?}", check(&history));
     }
 }

@@ -52,6 +52,7 @@ impl Recorded {
         let start = self.now;
         for step in steps {
             self.now += DISTANCE;
+
             let action = if step.is_write {
                 self.writes += 1;
                 if step.result != WriteResult::Lost {
@@ -61,6 +62,7 @@ impl Recorded {
             } else {
                 RegisterAction::Read(self.value)
             };
+
             let has_response = !step.is_write || step.result == WriteResult::Acknowledged;
             self.history.push(Operation {
                 key,
@@ -69,6 +71,7 @@ impl Recorded {
                 returned: has_response.then_some(self.now + step.after),
             });
         }
+
         self.advance_past_responses()
     }
 

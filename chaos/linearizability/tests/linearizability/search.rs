@@ -13,6 +13,7 @@ fn search(state: Option<u64>, remaining: &[&Operation<u8, u64>]) -> bool {
     if remaining.iter().all(|operation| operation.returned.is_none()) {
         return true;
     }
+
     (0..remaining.len()).any(|next| {
         let operation = remaining[next];
         let must_wait = remaining.iter().any(|other| other.returned.is_some_and(|at| at < operation.invoked));
@@ -21,6 +22,7 @@ fn search(state: Option<u64>, remaining: &[&Operation<u8, u64>]) -> bool {
             RegisterAction::Read(value) if *value == state => state,
             RegisterAction::Read(_) => return false,
         };
+
         let mut remaining = remaining.to_vec();
         remaining.remove(next);
         !must_wait && search(after, &remaining)

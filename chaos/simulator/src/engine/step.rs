@@ -71,13 +71,16 @@ impl Step {
             if rows == 0 {
                 break;
             }
+
             rows_left -= rows;
             prompt_rows += rows;
             prompt_time += time.of_prompt(computed, rows);
         }
+
         if generating == 0 && prompt_rows == 0 {
             return None;
         }
+
         let context_time = time.context_position * context as f64;
         let total = time.of_generating(generating) + context_time + prompt_time;
         let memory_wait = if total > 0.0 { (time.weights + context_time).min(total) / total } else { 0.0 };

@@ -43,6 +43,7 @@ fn run_plain(spec: &EngineSpec, requests: &[SimulatedRequest], speed: f64) -> (V
     let mut now = 0.0;
     let mut next = 0;
     let mut refused = 0;
+
     let mut waiting = VecDeque::new();
     let mut batch = Vec::<PlainSequence>::new();
     let mut completed = Vec::new();
@@ -55,6 +56,7 @@ fn run_plain(spec: &EngineSpec, requests: &[SimulatedRequest], speed: f64) -> (V
                 refused += 1;
             }
         }
+
         while let Some(request) = waiting.front() {
             let reserved: u32 = batch.iter().map(|one| pages(spec, &one.request)).sum();
             if batch.len() >= spec.sequences || reserved + pages(spec, request) > spec.pages {
@@ -63,15 +65,18 @@ fn run_plain(spec: &EngineSpec, requests: &[SimulatedRequest], speed: f64) -> (V
             batch.push(PlainSequence { request: *request, computed: 0, generated: 0, first: 0.0 });
             waiting.pop_front();
         }
+
         if batch.is_empty() {
             let Some(request) = requests.get(next) else { return (completed, refused) };
             now = request.arrival;
             continue;
         }
+
         let spans = plain_spans(spec, &batch);
         let work = plain_time(spec, &batch, &spans);
         // Requests that arrive during the step are queued after it, in order of arrival.
         now += work / speed;
+
         for (one, rows) in batch.iter_mut().zip(&spans) {
             if one.computed == one.request.prompt {
                 one.generated += 1;
@@ -83,6 +88,7 @@ fn run_plain(spec: &EngineSpec, requests: &[SimulatedRequest], speed: f64) -> (V
                 }
             }
         }
+
         let (finished, rest): (Vec<PlainSequence>, Vec<PlainSequence>) =
             batch.into_iter().partition(|one| one.generated >= one.request.answer);
         completed.extend(finished.into_iter().map(|one| CompletedRequest {
@@ -90,6 +96,7 @@ fn run_plain(spec: &EngineSpec, requests: &[SimulatedRequest], speed: f64) -> (V
             first_token: one.first,
             last_token: now,
         }));
+
         batch = rest;
     }
 }
@@ -100,6 +107,7 @@ fn plain_spans(spec: &EngineSpec, batch: &[PlainSequence]) -> Vec<u32> {
     if generating > 0 {
         rows_left = rows_left.min(spec.prefill_rows);
     }
+
     let mut rows_left = rows_left as u32;
     let rows = |one: &PlainSequence| {
         let pending = one.request.prompt - one.computed;
@@ -122,6 +130,7 @@ fn plain_time(spec: &EngineSpec, batch: &[PlainSequence], spans: &[u32]) -> f64 
             time += positions.map(|at| spec.step.prompt_row + spec.step.prompt_position * at).sum::<f64>();
         }
     }
+
     time + spec.step.generating[generating]
 }
 
@@ -141,14 +150,17 @@ fn run_engine(
             now += tick;
             engine.advance(spec, now, speed, &mut |one| completed.push(one));
         }
+
         now = request.arrival;
         engine.advance(spec, now, speed, &mut |one| completed.push(one));
         refused += usize::from(!engine.submit(spec, *request));
     }
+
     while open_requests(&engine) > 0 {
         now += tick;
         engine.advance(spec, now, speed, &mut |one| completed.push(one));
     }
+
     (completed, refused)
 }
 
@@ -171,12 +183,15 @@ proptest! {
             now += gap;
             SimulatedRequest { arrival: now, prompt, answer, ..Default::default() }
         }).collect();
+
         let (plain, refused) = run_plain(&spec, &requests, speed);
         let (simulated, also_refused) = run_engine(&spec, &requests, speed, tick);
         prop_assert_eq!(refused, also_refused);
+
         let plain = sorted(plain);
         let simulated = sorted(simulated);
         prop_assert_eq!(plain.len(), simulated.len());
+
         for (one, other) in plain.into_iter().zip(simulated) {
             prop_assert!((one.1 - other.1).abs() < 1e-6 && (one.2 - other.2).abs() < 1e-6, "{one:?} {other:?}");
         }
@@ -192,6 +207,7 @@ proptest! {
         let mut refused = 0;
         let mut tokens = 0;
         let mut now = 0.0;
+
         for (n, (gap, prompt, answer)) in drawn.iter().enumerate() {
             now += gap;
             engine.advance(&spec, now, 0.8, &mut |one| { completed += 1;
@@ -199,6 +215,7 @@ proptest! {
             refused += usize::from(!engine.submit(&spec, SimulatedRequest { arrival: now, prompt: *prompt, answer: *answer, ..Default::default() }));
             prop_assert_eq!(completed + refused + open_requests(&engine), n + 1);
         }
+
         engine.advance(&spec, now + 1e4, 0.8, &mut |one| { completed += 1;
         tokens += u64::from(one.request.answer); });
         prop_assert_eq!((completed + refused, open_requests(&engine)), (drawn.len(), 0));
@@ -226,6 +243,7 @@ fn nothing_progresses_while_the_gpu_is_off() {
     engine.submit(&spec, SimulatedRequest { arrival: 0.0, prompt: 4, answer: 4, ..Default::default() });
     engine.advance(&spec, 100.0, 0.0, &mut |_| completed += 1);
     assert_eq!((completed, open_requests(&engine), engine.take_activity().busy), (0, 1, 0.0));
+
     engine.advance(&spec, 200.0, 1.0, &mut |_| completed += 1);
     assert_eq!((completed, open_requests(&engine)), (1, 0));
 }
@@ -238,9 +256,11 @@ fn generating_waits_for_memory_and_computing_prompts_does_not() {
         assert!(
             engine.submit(&spec, SimulatedRequest { arrival: 0.0, prompt, answer, ..Default::default() })
         );
+
         engine.advance(&spec, 0.04, 1.0, &mut |_| {});
         engine.take_activity()
     };
+
     let generating = activity(2, 20);
     let prompting = activity(100, 2);
     assert!((generating.busy - 1.0).abs() < 1e-9 && (prompting.busy - 1.0).abs() < 1e-9);

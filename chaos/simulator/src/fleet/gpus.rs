@@ -49,6 +49,7 @@ impl Gpus {
                 peak_rise: 0.0,
                 token_rate: TokenRate::default(),
             };
+
             gpu.apply(setting);
             gpu
         };
@@ -118,6 +119,7 @@ impl Gpus {
             gpu.peak_rise = gpu.peak_rise.max(rise);
             outcome.record_step(&step, time);
         }
+
         gpu.token_rate.update(gpu.engine.tokens(), activity.busy * seconds);
         if let Some(governor) = &mut gpu.governor {
             governor.run(&mut gpu.model, now);
@@ -165,6 +167,7 @@ impl Gpu {
     fn apply(&mut self, Setting { policy, cap }: Setting) {
         let parameters = self.model.parameters();
         self.governor = policy.control().map(|control| Governor::new(parameters.limits(), control));
+
         let highest_clock = parameters.clocks.max;
         let watts = parameters.power.max;
         match cap {
@@ -199,12 +202,14 @@ impl Governor {
         if now < self.next_reading {
             return;
         }
+
         let outcome = self.control.update(gpu.reading().ok(), DriverState::Healthy, now);
         match outcome.clock_order {
             Some(ClockOrder::Limit(clock)) => gpu.set_clock_limit(Some(clock)),
             Some(ClockOrder::Release) => gpu.set_clock_limit(None),
             None => {}
         }
+
         self.next_reading = now + outcome.next_read;
         self.last_outcome = Some(outcome);
     }

@@ -50,6 +50,7 @@ impl Routing {
         let number = self.picks;
         let random = bits(self.seed, Stream::Picks, number);
         self.picks += 1;
+
         let counts = &self.in_flight.counts;
         match self.policy {
             Policy::RoundRobin => usize::try_from(number).ok()?.checked_rem(counts.len()),
@@ -103,9 +104,11 @@ impl InFlightCounts {
         if let Some(&moved) = list.get(self.positions[gpu]) {
             self.positions[moved as usize] = self.positions[gpu];
         }
+
         if self.gpus_by_count.len() <= after as usize {
             self.gpus_by_count.push(Vec::new());
         }
+
         self.positions[gpu] = self.gpus_by_count[after as usize].len();
         self.gpus_by_count[after as usize].push(gpu as u32);
         self.counts[gpu] = after;
@@ -151,10 +154,12 @@ mod tests {
         in_flight.change(2, 1);
         in_flight.change(2, -1);
         assert_eq!(in_flight.counts, [1, 4, 1, 1]);
+
         let mut picks = [0; 4];
         for n in 0..3000 {
             picks[in_flight.pick_least(bits(1, Stream::Picks, n)).unwrap()] += 1;
         }
+
         assert_eq!(picks[1], 0);
         assert!([0, 2, 3].into_iter().all(|gpu| (900..1100).contains(&picks[gpu])), "{picks:?}");
     }

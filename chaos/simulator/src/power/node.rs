@@ -62,6 +62,7 @@ impl<'a> Node<'a> {
             estimate: LoadEstimate::default(),
             load: LoadReport::default(),
         };
+
         let gpus: Vec<Gpu> =
             (0..GPUS_PER_SERVER).map(|number| gpu(bits(seed, Stream::Physics, number as u64))).collect();
         Self {
@@ -98,6 +99,7 @@ impl<'a> Node<'a> {
             let ceiling = self.limiter.ceiling(index, || replicas(&self.gpus), until);
             let gpu = &mut self.gpus[index];
             gpu.engine.advance(self.spec, until.as_secs_f64(), gpu.model.speed(), on_completed);
+
             let activity = gpu.engine.take_activity();
             let memory_bound = if activity.busy > 0.0 { activity.memory_wait / activity.busy } else { 0.0 };
             joules += gpu.model.step(seconds, Work { busy: activity.busy, memory_bound }).joules;
@@ -106,14 +108,17 @@ impl<'a> Node<'a> {
                 LoadReport { millitokens_per_second: gpu.rate.smoothed(), ..gpu.engine.load(self.spec) },
                 until,
             );
+
             gpu.control.set_power_ceiling(ceiling);
             let outcome = gpu.control.update(gpu.model.reading().ok(), DriverState::Healthy, until);
             if let Some(order) = outcome.clock_order {
                 gpu.model.set_clock_limit(order.limit());
             }
+
             gpu.assessment = Some(outcome.assessment);
             self.limiter.record(index, gpu.control.power_sample(), until);
         }
+
         joules / seconds
     }
 }

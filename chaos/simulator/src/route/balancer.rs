@@ -105,12 +105,14 @@ impl Gateways {
             // Round robin begins at different replicas.
             picks: (number * replicas / fleet.gateways.max(1)) as u64,
         };
+
         let mut gateways: Vec<Gateway> = (0..fleet.gateways.max(1)).map(gateway).collect();
         if balancer.reports() {
             for gateway in &mut gateways {
                 gateway.production = Some(ProductionRouting::new(replicas, &ProductName::H100.parameters())?);
             }
         }
+
         Ok(Self {
             balancer,
             gateways,
@@ -125,13 +127,16 @@ impl Gateways {
         if !self.balancer.reports() {
             return;
         }
+
         let loads = replicas.iter_mut().map(|replica| replica.report(spec, now)).collect();
         let own = self.gateways.iter().map(|gateway| gateway.counts.of_gpus().to_vec()).collect();
         self.on_the_way.push_back(Reports { at: now, loads, own });
+
         let mut latest = None;
         while self.on_the_way.front().is_some_and(|reports| reports.at + self.report_age <= now) {
             latest = self.on_the_way.pop_front();
         }
+
         if let Some(Reports { at, loads, own }) = latest {
             let age = Duration::from_secs_f64(now - at);
             for (gateway, own) in self.gateways.iter_mut().zip(&own) {
@@ -140,6 +145,7 @@ impl Gateways {
                 production.update_reports(age, own, |number, _, replica| {
                     (replica.load, replica.cache) = loads.get(number).cloned().unwrap_or_default();
                 });
+
                 production
                     .reports()
                     .for_each(|report| gateway.prefixes.learn(report, Duration::from_secs_f64(at)));
@@ -159,6 +165,7 @@ impl Gateways {
         let random = bits(self.seed, Stream::Picks, number as u64);
         let gateway = self.gateways.get_mut(gateway)?;
         gateway.picks += 1;
+
         let counts = gateway.counts.of_gpus();
         match self.balancer {
             Balancer::HelixFlow | Balancer::WithoutAffinity => {
@@ -168,6 +175,7 @@ impl Gateways {
                     let requests = counts.get(replica).copied().unwrap_or_default();
                     InFlight { requests, awaiting_first_token, prompt_tokens, is_silent: false }
                 };
+
                 let known = match self.balancer {
                     Balancer::WithoutAffinity => KnownPrefix::default(),
                     _ => KnownPrefix::new(&gateway.prefixes, &request.prefix, now),

@@ -35,6 +35,7 @@ impl PrefixCache {
             }
             self.by_use.insert(self.uses, (*block, now, index));
         }
+
         while self.used.len() > limit {
             let Some((_, (block, used, index))) = self.by_use.pop_first() else { break };
             self.used.remove(&block);

@@ -53,10 +53,12 @@ impl Replica {
         let TracedRequest { arrival, prompt, answer, .. } = *request;
         let submitted =
             SimulatedRequest { transferred: 0, arrival, prompt, answer, cached, number: number as u32 };
+
         // Nothing ends here that the next `advance` would not report: an idle engine has no requests.
         if !self.is_busy() {
             self.engine.advance(spec, arrival, self.speed, &mut |_| {});
         }
+
         self.engine.submit(spec, submitted).then(|| {
             self.prefixes.begin(&Vec::from_iter(request.prefix.prefixes()));
             self.unanswered.push_back(submitted);
@@ -82,14 +84,17 @@ impl Replica {
         if self.unanswered.len() <= self.engine.without_first_token() as usize {
             return None;
         }
+
         let request = self.unanswered.pop_front()?;
         self.shared += request.prompt - request.cached;
+
         let number = request.number as usize;
         let blocks = requests.get(number).map_or(&[][..], |request| &request.blocks);
         if !blocks.is_empty() {
             let free = self.engine.load(spec).kv_pages_free * spec.page_positions;
             self.cache.insert(blocks, ((free + self.shared) / BLOCK_TOKENS) as usize, now);
         }
+
         Some(number)
     }
 
@@ -112,6 +117,7 @@ impl Replica {
         let busy = self.engine.take_activity().busy * (now - self.reported);
         self.reported = now;
         self.token_rate.update(self.engine.tokens(), busy);
+
         let load =
             LoadReport { millitokens_per_second: self.token_rate.smoothed(), ..self.engine.load(spec) };
         let now = Duration::from_secs_f64(now);

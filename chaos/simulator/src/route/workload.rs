@@ -75,6 +75,7 @@ fn hit_ratio(requests: &[TracedRequest], from: f64, blocks: usize) -> f64 {
             all += u64::from(request.prompt);
         }
     }
+
     cached as f64 / (all as f64).max(1.0)
 }
 
@@ -176,6 +177,7 @@ impl Conversations {
             self.converse(seed, conversation, began, seconds, &mut requests)?;
             conversation += 1;
         }
+
         requests.sort_by(|one, other| one.arrival.total_cmp(&other.arrival));
         Ok(requests)
     }
@@ -194,6 +196,7 @@ impl Conversations {
         let shared_tokens = shortest + (longest - shortest) * unit(seed, Stream::BeginningLengths, shared);
         let mut prompt = shared_tokens;
         let mut at = began;
+
         // Geometrically distributed.
         let mut turn = 0;
         let mut prefix = no_prefix()?;
@@ -201,6 +204,7 @@ impl Conversations {
         loop {
             let draw = conversation << 8 | turn;
             prompt += self.question * libm::exp(0.8 * normal(seed, Stream::Prompts, draw));
+
             let answer =
                 (self.answer * libm::exp(0.8 * normal(seed, Stream::Answers, draw))).clamp(1.0, 4000.0);
             let block = |index: u32| {
@@ -211,11 +215,13 @@ impl Conversations {
                     (conversation + 1) << 40 | u64::from(index)
                 }
             };
+
             let blocks: Vec<u64> = (0..prompt as u32 / BLOCK_TOKENS).map(block).collect();
             push_blocks(
                 &mut prefix,
                 blocks.get(std::mem::replace(&mut hashed, blocks.len())..).unwrap_or_default(),
             );
+
             requests.push(TracedRequest {
                 arrival: at,
                 prompt: (prompt as u32).max(2),
@@ -223,10 +229,12 @@ impl Conversations {
                 blocks,
                 prefix,
             });
+
             prefix.end_turn();
             prompt += answer;
             at += answer * 0.02 - self.pause * libm::log(unit(seed, Stream::Pauses, draw));
             turn += 1;
+
             if at > seconds
                 || turn == 255
                 || prompt > self.longest

@@ -75,6 +75,7 @@ impl Engine {
             numerics: NumericsClass(String::new()),
             ..ShardReport::fixture(replica.model.id.clone(), id)
         };
+
         Self {
             model: leader.models.iter().position(|name| *name == replica.model.id).unwrap_or_default(),
             engine: SimulatedEngine::new(spec, ready_at.into()),
@@ -100,6 +101,7 @@ impl Engine {
                 gpu_memory: Permille(0),
             },
         );
+
         for index in sleepers_to_stop(sleepers.iter(), Bytes(MAX_SLEEPERS), |_| Sleeper::MAX_GPU_MEMORY)
             .into_iter()
             .rev()
@@ -141,6 +143,7 @@ impl<'a> ElasticFleet<'a> {
             picks: 0,
             outcome: ScaleOutcome::default(),
         };
+
         fleet.report(leader, 0);
         fleet
     }
@@ -157,6 +160,7 @@ impl<'a> ElasticFleet<'a> {
             load.waiting += shard.load.queued;
             load.open += shard.load.queued + shard.load.active;
         }
+
         load
     }
 
@@ -186,6 +190,7 @@ impl<'a> ElasticFleet<'a> {
                 );
             }
         }
+
         models
     }
 
@@ -202,10 +207,12 @@ impl<'a> ElasticFleet<'a> {
         let ended = self
             .engines
             .extract_if(.., |id, engine| !placed.contains_key(id) && engine.engine.open_requests() == 0);
+
         for (_, engine) in ended.filter(|(_, engine)| self.start.wake.is_some() && engine.ready_at <= second)
         {
             engine.fall_asleep(&mut self.standby);
         }
+
         for (id, replica) in placed {
             self.engines.entry(*id).or_insert_with(|| {
                 self.outcome.starts += 1;
@@ -220,6 +227,7 @@ impl<'a> ElasticFleet<'a> {
                 engine
             });
         }
+
         self.outcome.gpu_seconds += u64::from(is_measured) * self.engines.len() as u64;
         if !arrivals.is_empty() || self.held.iter().any(|held| !held.is_empty()) {
             let own = |rank: DataRank, _| {
@@ -234,6 +242,7 @@ impl<'a> ElasticFleet<'a> {
                     self.held[model].pop_front();
                 }
             }
+
             for one in arrivals {
                 self.arrived[one.model] += 1;
                 if table.ready(&leader.models[one.model]).next().is_none() {
@@ -243,6 +252,7 @@ impl<'a> ElasticFleet<'a> {
                 }
             }
         }
+
         self.engines.values_mut().for_each(|engine| engine.advance(self.spec, now + 1.0, &mut self.outcome));
         self.report(leader, second + 1);
     }
@@ -258,24 +268,29 @@ impl<'a> ElasticFleet<'a> {
         for engine in self.engines.values_mut().filter(|engine| engine.model == model) {
             engine.advance(self.spec, now, &mut self.outcome);
         }
+
         let mut tried = Vec::new();
         while tried.len() < MAX_ATTEMPTS {
             self.picks += 1;
             let random = bits(0, Stream::Picks, self.picks);
             let prefix = KnownPrefix::default();
             let context = PickContext { exclude: &tried, prefix, ..PickContext::new(&leader.region, random) };
+
             let in_flight = |rank: DataRank| {
                 self.engines.get(&rank.replica).map(|engine| engine.in_flight(self.spec)).unwrap_or_default()
             };
             let Ok(picked) = pick(table, &leader.models[model], None, &context, in_flight) else { break };
             let id = picked.candidate.fence.replica;
             let Some(Engine { engine, .. }) = self.engines.get_mut(&id) else { break };
+
             // A request that an idle replica refuses is too long for any.
             if engine.submit(self.spec, request) || engine.open_requests() == 0 {
                 return true;
             }
+
             tried.push(id);
         }
+
         false
     }
 
@@ -292,6 +307,7 @@ impl<'a> ElasticFleet<'a> {
                     ShardPhase::Draining
                 };
             }
+
             let timed = self.reports.entry(*node).or_insert_with(|| {
                 let report = NodeReport {
                     sequence: second.into(),

@@ -47,10 +47,12 @@ impl SimulatedLeader {
         };
         leader
             .apply(Command::Bootstrap { cluster: ClusterId::new("simulated")?, incarnation: Incarnation(1) });
+
         let grpc = "coordinator:1".to_owned();
         let raft = "coordinator:2".to_owned();
         let coordinator = Coordinator { region, grpc, raft, level: FEATURE_LEVEL };
         leader.apply(Command::RegisterCoordinator { id: COORDINATOR, coordinator });
+
         for (number, (replicas, max)) in sizes.enumerate() {
             (0..max).for_each(|_| leader.add_node());
             let name = ModelId::new(format!("model-{number}"))?;
@@ -58,8 +60,10 @@ impl SimulatedLeader {
             if has_autoscaling {
                 leader.deploy(&name, replicas, Some(Autoscaling { max, ..Autoscaling::default() }))?;
             }
+
             leader.models.push(name);
         }
+
         let inputs = PlacementInputs {
             live: leader.state.nodes().keys().copied().collect(),
             ..PlacementInputs::default()
@@ -91,6 +95,7 @@ impl SimulatedLeader {
             replicas,
             ..ModelSpec::fixture(name.clone(), MEMORY)
         };
+
         let template = ReplicaTemplate { model: name.to_string(), ..ReplicaTemplate::default() };
         let change = DeploymentChange {
             expected: self.state.deployments().get(name).map_or(Epoch(0), |known| known.changed),
@@ -134,10 +139,12 @@ impl SimulatedLeader {
         let ready = shards
             .filter(|(shard, _)| shard.phase == ShardPhase::Ready)
             .map(|(shard, node)| (shard.fence, node));
+
         let live = self.state.nodes().keys().copied().collect();
         let mut inputs = PlacementInputs { live, ready: ready.collect(), ..PlacementInputs::default() };
         self.monitor.record(DemandReport { coordinator: COORDINATOR, models }, now);
         self.monitor.observe(&self.state, &mut inputs, reports.clone(), now);
+
         // Planning takes most of the time, and has nothing to do while every model has its replicas.
         let placed = |key: &ModelKey| {
             self.state.replicas().values().filter(|replica| replica.model == *key).count() as u32
@@ -149,6 +156,7 @@ impl SimulatedLeader {
             inputs.standby.clone_from(standby);
             plan(&self.state, &inputs)
         };
+
         let report_of = |node| reports.clone().find(|report| report.node == node);
         let mut steps = self.rollouts.steps(&self.state, &inputs, &plan, report_of, now);
         steps.extend(self.monitor.steps(&self.state, &plan, now));

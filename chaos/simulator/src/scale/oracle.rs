@@ -33,18 +33,22 @@ impl Schedule {
                 by_window.push(0);
                 continue;
             }
+
             let some = &requests[from(begin - WARM_UP)..end];
             let suffices = |replicas: u32| {
                 replicas >= MAX_REPLICAS.min(some.len() as u32)
                     || missed(some, begin, replicas, spec) <= (end - first) as f64 * MAX_MISSED
             };
+
             replicas = if suffices(replicas) {
                 (1..replicas).rev().take_while(|fewer| suffices(*fewer)).last().unwrap_or(replicas)
             } else {
                 (replicas + 1..MAX_REPLICAS).find(|more| suffices(*more)).unwrap_or(MAX_REPLICAS)
             };
+
             by_window.push(replicas);
         }
+
         Self { by_window, lead: start_seconds + DECISION_DELAY }
     }
 
@@ -66,6 +70,7 @@ fn missed(requests: &[SimulatedRequest], begin: f64, replicas: u32, spec: &Engin
     let mut refused = 0_u32;
     let mut count =
         |one: CompletedRequest| late += u32::from(one.request.arrival >= begin && !is_within_target(&one));
+
     for request in requests {
         engines.iter_mut().for_each(|engine| engine.advance(spec, request.arrival, 1.0, &mut count));
         let best = engines.iter_mut().min_by_key(|engine| {
@@ -73,10 +78,12 @@ fn missed(requests: &[SimulatedRequest], begin: f64, replicas: u32, spec: &Engin
             (engine.open_requests() >= spec.sequences, backlog / spec.rows as u32, engine.open_requests())
         });
         let Some(best) = best else { continue };
+
         // A request that an idle replica refuses is too long for any.
         refused +=
             u32::from(!best.submit(spec, *request) && best.open_requests() > 0 && request.arrival >= begin);
     }
+
     let far = begin + 1e6;
     engines.iter_mut().for_each(|engine| engine.advance(spec, far, 1.0, &mut count));
     f64::from(late + refused)

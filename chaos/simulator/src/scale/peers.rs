@@ -25,12 +25,15 @@ impl Hpa {
         if !second.is_multiple_of(Self::SYNC_SECONDS) {
             return replicas;
         }
+
         let exact = f64::from(load.waiting) / Self::TARGET;
         let is_tolerated = (exact / f64::from(replicas) - 1.0).abs() <= Self::TOLERANCE;
         let wanted = if is_tolerated { replicas } else { (exact.ceil() as u32).max(1) };
+
         if self.recommended.is_empty() {
             self.recommended.push_back(replicas);
         }
+
         keep_last(&mut self.recommended, wanted, Self::STABILIZATION_SECONDS / Self::SYNC_SECONDS);
         let stabilized = self.recommended.iter().copied().max().unwrap_or(wanted).min(replicas);
         wanted.min((2 * replicas).max(replicas + Self::MIN_STEP)).max(stabilized)
@@ -60,20 +63,24 @@ impl Knative {
         if !second.is_multiple_of(Self::TICK_SECONDS) {
             return replicas.max(u32::from(load.open > 0));
         }
+
         let replicas_for = |seconds: u32| {
             let recent = self.concurrency.iter().rev().take(seconds as usize);
             let mean = f64::from(recent.clone().sum::<u32>()) / recent.count() as f64;
             (mean / (sequences as f64 * Self::UTILIZATION)).ceil() as u32
         };
+
         let stable = replicas_for(Self::STABLE_SECONDS);
         let panic = replicas_for(Self::PANIC_SECONDS);
         if f64::from(panic) >= Self::PANIC_THRESHOLD * f64::from(load.ready.max(1)) {
             self.panic_until = second + Self::STABLE_SECONDS;
         }
+
         let wanted = if second < self.panic_until { stable.max(panic).max(replicas) } else { stable };
         if wanted > 0 {
             self.last_needed = second;
         }
+
         let is_in_grace = replicas > 0 && second < self.last_needed + Self::GRACE_SECONDS;
         wanted.max(load.ready / Self::MAX_SCALE_DOWN_RATE).max(u32::from(is_in_grace))
     }
@@ -100,6 +107,7 @@ mod tests {
             let wanted = decide(second, replicas, load);
             changes.extend((wanted != replicas).then_some((second, wanted)));
         }
+
         changes
     }
 

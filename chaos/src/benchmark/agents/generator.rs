@@ -61,6 +61,7 @@ impl Generator {
             prompt: Vec::new(),
             turns_left: 0,
         };
+
         let skipped = agent.unit() * SKIPPED_TURNS;
         agent.nth(skipped as usize);
         agent
@@ -100,6 +101,7 @@ impl Iterator for Generator {
         } else {
             self.push(self.scaled(self.draw(NEW_TOKENS)));
         }
+
         self.turns_left -= 1;
         if tokens_of(&self.prompt) > limit {
             self.prompt.truncate(2);
@@ -107,6 +109,7 @@ impl Iterator for Generator {
         } else if self.unit() < REWRITES {
             self.prompt.iter_mut().skip(2).for_each(|part| part.id = self.random.next_u64());
         }
+
         let room = self.context.saturating_sub(tokens_of(&self.prompt));
         Some(Turn {
             pause: Duration::from_secs_f64(self.draw(PAUSE_SECONDS)),
@@ -134,6 +137,7 @@ mod tests {
                 sums.iter_mut().zip(values).for_each(|(sum, value)| *sum += value / 40_000.0);
             }
         }
+
         // Tokens of the prompt, those of them that are new, tokens of the answer, and seconds of the pause.
         for (mean, real) in sums.into_iter().zip([91_700.0, 2917.0, 424.0, 46.0]) {
             assert!((mean / real - 1.0).abs() < 0.1, "{sums:?}");

@@ -74,6 +74,7 @@ pub async fn run_agents(
         report.skipped_requests = all.requests() - fitting.requests();
         (fitting.requests() > 0).then_some(()).ok_or(AgentsError::NothingFits(context))?;
     }
+
     report.context = context;
     while let Some(agents) = report.next_level() {
         let seeds = SeededRandom::new(options.seed);
@@ -81,11 +82,13 @@ pub async fn run_agents(
             Some(trace) => trace.turns(agent, agents),
             None => Box::new(Generator::new(seeds.next_u64(), context)),
         });
+
         let writer = Writer { salt: unique.next_u64(), tokens_per_word };
         let load = Arc::new(Load { client: client.clone(), options: options.clone(), writer });
         let samples = load.run(turns.collect(), on_progress).await;
         report.add(AgentLevel::new(&options, &samples));
     }
+
     Ok(())
 }
 
@@ -94,6 +97,7 @@ async fn measure_model(client: &Client, options: &AgentOptions) -> Result<(u32, 
     let writer = Writer { salt: options.seed, tokens_per_word: 1.0 };
     let load = Load { client: client.clone(), options: options.clone(), writer };
     load.read(&[Part { id: 0, tokens: 4 }], 1, &mut Sample::default(), None).await?;
+
     let text =
         writer.messages(&[Part { id: 0, tokens: SAMPLE_WORDS }]).into_iter().map(|one| one.content).collect();
     let found =
@@ -112,12 +116,14 @@ impl Load {
         let mut show = |activity: &str, done, steps| {
             on_progress(ExperimentProgress { done, steps, activity: format!("{count} agents, {activity}") });
         };
+
         let mut prefills = stream::iter(agents).map(|turns| self.prefill(turns)).buffered(PREFILLS_AT_ONCE);
         let mut ready = Vec::new();
         while let Some(turns) = prefills.next().await {
             ready.push(turns);
             show("filling the caches", ready.len(), count);
         }
+
         let began = Instant::now();
         let seconds = |seconds: u32| Duration::from_secs(seconds.into());
         let start = began + seconds(options.warm_up);
@@ -127,14 +133,17 @@ impl Load {
             end,
             cutoff: end + Duration::from_millis(u64::from(options.first_token_limit) + 1),
         };
+
         let mut running = JoinSet::new();
         for (number, turns) in ready.into_iter().enumerate() {
             running.spawn(Arc::clone(&self).converse(turns, number as f64 / count as f64, window));
         }
+
         for second in 0..options.warm_up + options.duration {
             show("measuring", second as usize, (options.warm_up + options.duration) as usize);
             sleep_until(began + seconds(second + 1)).await;
         }
+
         running.join_all().await
     }
 
@@ -155,6 +164,7 @@ impl Load {
             if due >= window.end {
                 break;
             }
+
             sleep_until(due).await;
             let mut sample = Sample::default();
             let outcome =
@@ -162,14 +172,17 @@ impl Load {
             if sample.tokens == 0 {
                 sample.first_token = due.elapsed();
             }
+
             if let Ok(Err(error)) = outcome {
                 sample.failure = Some(
                     error.status().and_then(Reason::of).unwrap_or_else(|| "connection failed".to_owned()),
                 );
                 sleep(RETRY_PAUSE).await;
             }
+
             samples.extend((Instant::now() >= window.start).then_some(sample));
         }
+
         samples
     }
 
@@ -186,6 +199,7 @@ impl Load {
             sampling: Some(Sampling { max_tokens: Some(tokens), ignore_eos: true, ..Sampling::default() }),
             ..ChatRequest::default()
         };
+
         let sent = Instant::now();
         let mut stream = self.client.chat(request).await?;
         while let Some(event) = stream.next().await? {
@@ -193,9 +207,11 @@ impl Load {
                 Event::Chunk(chunk) if !chunk.token_ids.is_empty() => {
                     let now = Instant::now();
                     let count = chunk.token_ids.len() as u32;
+
                     if sample.tokens == 0 {
                         sample.first_token = now - sent;
                     }
+
                     sample.last_token = now - sent;
                     sample.tokens += count;
                     if window.is_some_and(|window| (window.start..window.end).contains(&now)) {
@@ -206,6 +222,7 @@ impl Load {
                 _ => {}
             }
         }
+
         Ok(())
     }
 }

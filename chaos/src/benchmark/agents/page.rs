@@ -31,6 +31,7 @@ impl AgentReport {
                 self.levels.iter().filter_map(|level| Some((level.agents.into(), value(level)?))).collect(),
             )
         };
+
         let figure = |label, kind| curve(label, &|level| Some(level.figures.get(&kind)?.value));
         let limit = |value: u32| curve("limit", &|_| Some(value.into()));
         let good = curve("good requests", &|level| Some(level.good_share? * 100.0));
@@ -58,6 +59,7 @@ impl AgentReport {
             ),
             ("Output tokens per second", vec![figure("all agents", FigureKind::Tokens)]),
         ];
+
         let plots =
             plots.into_iter().map(|(title, series)| plot(title, series)).collect::<Result<String, _>>()?;
         let row = |tag: &str, cells: [String; 8]| {
@@ -66,6 +68,7 @@ impl AgentReport {
                 cells.map(|cell| format!("<{tag}>{}</{tag}>", escape_markup(&cell))).concat()
             )
         };
+
         let rows: String = self.levels.iter().map(|level| row("td", level.cells())).collect();
         let title = format!("Agents on {}", escape_markup(&options.model));
         let head = row("th", AgentLevel::COLUMNS.map(str::to_owned));
@@ -89,6 +92,7 @@ fn plot(title: &str, series: Vec<Series>) -> Result<String, Box<dyn Error + Send
             .x_label_area_size(36)
             .y_label_area_size(56)
             .build_cartesian_2d(0.0..right * 1.05, 0.0..top * 1.35)?;
+
         let label = |value: &f64| format!("{value}");
         chart
             .configure_mesh()
@@ -97,6 +101,7 @@ fn plot(title: &str, series: Vec<Series>) -> Result<String, Box<dyn Error + Send
             .y_label_formatter(&label)
             .x_desc("agents")
             .draw()?;
+
         for (index, (label, points)) in series.into_iter().enumerate() {
             let colour =
                 if label == "limit" { BLACK.to_rgba() } else { Palette99::pick(index * 3).to_rgba() };
@@ -106,16 +111,20 @@ fn plot(title: &str, series: Vec<Series>) -> Result<String, Box<dyn Error + Send
                     .filter(|_| label != "limit")
                     .map(|point| Circle::new(*point, 3, colour.filled())),
             )?;
+
             let line = chart.draw_series(LineSeries::new(points, colour))?;
             line.label(label).legend(move |(x, y)| PathElement::new([(x, y), (x + 16, y)], colour));
         }
+
         chart
             .configure_series_labels()
             .position(SeriesLabelPosition::UpperLeft)
             .background_style(WHITE)
             .draw()?;
+
         area.present()?;
     }
+
     Ok(svg)
 }
 

@@ -71,6 +71,7 @@ fn good_share(options: &AgentOptions, agents: &[Vec<Sample>]) -> Option<f64> {
             && sample.first_token_ms() <= options.first_token_limit.into()
             && sample.per_token_ms().is_none_or(|time| time <= options.token_limit.into())
     };
+
     let active = agents.iter().filter(|samples| !samples.is_empty());
     let shares: Vec<f64> =
         active.map(|samples| samples.iter().filter(is_good).count() as f64 / samples.len() as f64).collect();
@@ -108,6 +109,7 @@ impl AgentLevel {
             |count: fn(&Sample) -> u32| samples.iter().map(|sample| f64::from(count(sample))).sum::<f64>();
         let value = sum(|sample| sample.measured_tokens) / f64::from(options.duration);
         let mut figures = BTreeMap::from([(FigureKind::Tokens, Figure { value, low: None, high: None })]);
+
         for (kinds, mut times) in [
             (
                 [FigureKind::FirstTokenP50, FigureKind::FirstTokenP90],
@@ -122,11 +124,13 @@ impl AgentLevel {
             let kinds = kinds.into_iter().zip([0.5, TARGET]).filter(|_| !times.is_empty());
             figures.extend(kinds.map(|(kind, share)| (kind, quantile(&times, share))));
         }
+
         let mut failed = BTreeMap::new();
         samples
             .iter()
             .filter_map(|sample| sample.failure.clone())
             .for_each(|reason| *failed.entry(reason).or_default() += 1);
+
         let good_share = good_share(options, agents);
         let prompts = sum(|sample| sample.usage.prompt_tokens);
         Self {
@@ -158,6 +162,7 @@ impl AgentLevel {
         let figure = |kind| {
             self.figures.get(&kind).map_or_else(|| "–".to_owned(), |figure| format!("{:.0}", figure.value))
         };
+
         let failed: Vec<String> =
             self.failed.iter().map(|(reason, count)| format!("{count} {reason}")).collect();
         [
@@ -230,6 +235,7 @@ impl AgentReport {
         let targets = format!(
             "90 % of the requests get their first token within {first_token_limit} ms and each further one within {token_limit} ms"
         );
+
         let is_measured = self.levels.iter().any(|level| level.requests > 0);
         match (self.agents, self.too_many_agents) {
             _ if !is_measured => "No request was measured: raise --duration.".to_owned(),
@@ -252,6 +258,7 @@ impl AgentReport {
         let level = |report: &Self, agents| {
             report.levels.iter().find(|level| level.agents == agents && level.meets_targets).cloned()
         };
+
         let mut counts = self.levels.iter().rev().map(|level| level.agents);
         let common =
             counts.find(|agents| [self, after].iter().all(|report| level(report, *agents).is_some()));
@@ -260,8 +267,10 @@ impl AgentReport {
                 .and_then(|agents| level(report, agents))
                 .map(|level| level.figures)
                 .unwrap_or_default();
+
             // Agents wait for their answers, so the throughput follows from their number.
             figures.remove(&FigureKind::Tokens);
+
             let value = f64::from(report.agents);
             let high = report.too_many_agents.map(f64::from);
             figures.insert(FigureKind::Agents, Figure { value, low: Some(value), high });
@@ -290,10 +299,12 @@ pub(super) mod tests {
             timeout: 9,
             seed: 1,
         };
+
         let mut report = AgentReport::new(options.clone());
         while let Some(agents) = report.next_level() {
             let mut samples =
                 vec![Sample { tokens: 11, last_token: Duration::from_millis(500), ..Sample::default() }; 100];
+
             // Each kind of miss is below the limit by itself.
             if agents > capacity {
                 samples[0..3].fill(Sample {
@@ -301,12 +312,15 @@ pub(super) mod tests {
                     tokens: 1,
                     ..Sample::default()
                 });
+
                 samples[3..6].fill(Sample::default());
                 samples[6..9].iter_mut().for_each(|sample| sample.first_token = Duration::from_millis(1001));
                 samples[9..11].iter_mut().for_each(|sample| sample.last_token = Duration::from_millis(501));
             }
+
             report.add(AgentLevel { agents, ..AgentLevel::new(&options, &[samples]) });
         }
+
         report
     }
 

@@ -61,9 +61,11 @@ impl AgentTrace {
                 problem: error.to_string().replace(" line 1", ""),
             }),
         };
+
         let lines = (1..).zip(text.lines()).filter(|(_, text)| !text.trim().is_empty());
         let mut rows = lines.map(parse).collect::<Result<Vec<Row>, _>>()?;
         rows.sort_by(|one, other| one.timestamp.total_cmp(&other.timestamp));
+
         // Only the last block of a prompt is not full, and the format does not name the size of a block.
         let sizes = rows.iter().map(|row| row.input_length.div_ceil(row.hash_ids.len() as u32));
         let block = sizes.max().ok_or(TraceError::Empty)?.checked_next_power_of_two().unwrap_or(u32::MAX);
@@ -110,6 +112,7 @@ fn chain(rows: &[Row], block: u32) -> Vec<Vec<Turn>> {
             Some(session) => sessions.get(session).copied(),
             None => (2..=ids.len()).rev().find_map(|length| ends.remove(&ids[..length])),
         };
+
         let (index, before) = known.unwrap_or_else(|| {
             conversations.push(Vec::new());
             (conversations.len() - 1, row.timestamp)
@@ -117,6 +120,7 @@ fn chain(rows: &[Row], block: u32) -> Vec<Vec<Turn>> {
         let seconds = row.delay.unwrap_or(row.timestamp - before) / 1000.0;
         let pause = Duration::from_secs_f64(seconds.clamp(0.0, LONGEST_PAUSE.as_secs_f64()));
         pauses.extend(known.map(|_| pause));
+
         let part = |(position, id): (u32, &u64)| Part {
             id: *id,
             tokens: row.input_length.saturating_sub(position.saturating_mul(block)).min(block),
@@ -126,11 +130,13 @@ fn chain(rows: &[Row], block: u32) -> Vec<Vec<Turn>> {
             prompt: (0..).zip(ids).map(part).collect(),
             answer_tokens: row.output_length.max(1),
         });
+
         match session {
             Some(session) => sessions.insert(session, (index, row.timestamp)),
             None => ends.insert(&ids[..ids.len() - 1], (index, row.timestamp)),
         };
     }
+
     pauses.sort_unstable();
     let usual = pauses.get(pauses.len() / 2).copied().unwrap_or_default();
     conversations.iter_mut().flat_map(|turns| turns.first_mut()).for_each(|first| first.pause = usual);

@@ -58,15 +58,18 @@ impl Writer {
                 texts.push(String::new());
                 filled = 0;
             }
+
             filled += part.tokens;
             let random = SeededRandom::new(part.id ^ self.salt);
             let words = (f64::from(part.tokens) / self.tokens_per_word).round() as usize;
             let words = (0..words).flat_map(|_| [WORDS[random.next_u64() as usize % WORDS.len()], " "]);
             texts.last_mut().into_iter().zip([words]).for_each(|(text, words)| text.extend(words));
         }
+
         if texts.len() % 2 == 0 {
             texts.push("go on".to_owned());
         }
+
         let message = |(role, content): (&str, String)| ChatTurn {
             role: role.to_owned(),
             content,
@@ -85,6 +88,7 @@ mod tests {
         let writer = Writer { salt: 1, tokens_per_word: 2.0 };
         let parts: Vec<_> = (0..9).map(|id| Part { id, tokens: 256 }).collect();
         let short = writer.messages(&parts[..4]);
+
         let long = writer.messages(&parts);
         assert_eq!(
             (short.len(), &short[..2], long[0].content.split_whitespace().count()),

@@ -37,6 +37,7 @@ pub(super) fn html(blocks: &[Block]) -> String {
         "FAILED" | "worse" => format!("<td class=\"bad\">{text}</td>"),
         _ => tag("td", &escape(text)),
     };
+
     let block = |block: &Block| match block {
         Block::Heading(text) => format!("<h2 id=\"{0}\">{0}</h2>", escape(text)),
         Block::Text(text) => tag("p", &escape(text)),
@@ -75,6 +76,7 @@ pub(super) fn markdown(blocks: &[Block]) -> String {
         }
         Block::Plot { file, .. } => format!("![latency, throughput and temperature over time]({file})\n"),
     };
+
     format!(
         "# {TITLE}\n\n{}",
         Vec::from_iter(blocks.iter().map(block).filter(|text| !text.is_empty())).join("\n")

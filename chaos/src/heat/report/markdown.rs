@@ -60,6 +60,7 @@ pub(super) fn markdown<'a>(study: &Study, plots: impl Iterator<Item = &'a str>) 
             machine.load_before
         ),
     );
+
     checks(&mut page, study);
     for scenario in &study.scenarios {
         line(&mut page, format_args!("## {}\n", scenario.name));
@@ -68,6 +69,7 @@ pub(super) fn markdown<'a>(study: &Study, plots: impl Iterator<Item = &'a str>) 
         }
         scenario.stages.iter().for_each(|stage| stage_tables(&mut page, stage));
     }
+
     page
 }
 
@@ -97,16 +99,19 @@ fn stage_tables(page: &mut String, stage: &StageResults) {
             stage.baseline_throttling * 100.0
         ),
     );
+
     line(
         page,
         format_args!(
             "| policy | throttled, s | by hardware, s | power cap, s | power brake, s | requested limit, s | clock reduction | speed | peak rise, K | mean peak rise, K | goodput, req/s | of offered load | p99 TTFT, s | J/token | refused | shut down |\n|---|--:|--:|--:|--:|--:|--:|--:|--:|--:|--:|--:|--:|--:|--:|--:|"
         ),
     );
+
     stage.policies.iter().for_each(|policy| policy_row(page, policy));
     differences(page, "Difference from the baseline (b)", stage, 'b', |policy| {
         &policy.difference_from_baseline
     });
+
     differences(page, "Difference of HelixFlow (f) from each policy", stage, 'f', |policy| {
         &policy.difference_of_helixflow
     });
@@ -124,10 +129,12 @@ fn differences(
     let names: Vec<String> =
         Metric::ALL.iter().map(|metric| format!("{}, {}", metric.name(), metric.unit())).collect();
     line(page, format_args!("| policy | {} |\n|---|{}", names.join(" | "), "--:|".repeat(Metric::ALL.len())));
+
     for policy in stage.policies.iter().filter(|policy| policy.letter != omitted) {
         let cells = of(policy).values().map(interval);
         line(page, format_args!("| {} | {} |", title_of(policy), cells.collect::<Vec<_>>().join(" | ")));
     }
+
     line(page, format_args!(""));
 }
 
@@ -140,6 +147,7 @@ fn policy_row(page: &mut String, policy: &PolicyResults) {
         requested_seconds,
         ..
     } = policy.secondary;
+
     let SecondaryMetrics { clock_reduction, speed, mean_peak_rise, offered, refused, shut_down, .. } =
         policy.secondary;
     let goodput = mean(Metric::Goodput);

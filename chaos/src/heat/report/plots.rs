@@ -44,6 +44,7 @@ pub(super) fn all(study: &Study) -> Result<Vec<Plot>, ReportError> {
             }
         }
     }
+
     Ok(plots)
 }
 
@@ -53,6 +54,7 @@ fn plot(file: String, draw: impl FnOnce(&Area<'_>) -> Drawn) -> Result<Plot, Rep
         let area = SVGBackend::with_string(&mut svg, SIZE).into_drawing_area();
         area.fill(&WHITE).map_err(Into::into).and_then(|()| draw(&area)).and_then(|()| Ok(area.present()?))
     };
+
     match drawn {
         Ok(()) => Ok(Plot { file, svg }),
         Err(error) => Err(ReportError::Plot { name: file, reason: error.to_string() }),
@@ -65,6 +67,7 @@ fn day(area: &Area<'_>, scenario: &ScenarioResults) -> Drawn {
         let hours = (0..=POINTS).map(|n| f64::from(n) * 24.0 / f64::from(POINTS));
         hours.map(|hour| (hour, value(hour))).collect()
     };
+
     let inlet = &scenario.scenario.inlet.celsius;
     let load = &scenario.scenario.load.share;
     let series = vec![
@@ -80,6 +83,7 @@ fn throttling(area: &Area<'_>, name: &str, stage: &StageResults) -> Drawn {
     let to = stage.hours.iter().map(|(_, to)| *to).fold(0.0, f64::max).ceil();
     let highest =
         stage.policies.iter().flat_map(|policy| &policy.by_quarter).flatten().copied().fold(0.0, f64::max);
+
     let series = stage.policies.iter().map(|policy| {
         let quarters = policy.by_quarter.iter().enumerate();
         let points = quarters
@@ -87,6 +91,7 @@ fn throttling(area: &Area<'_>, name: &str, stage: &StageResults) -> Drawn {
         let within = points.filter(|(hour, _)| (from..to).contains(hour));
         (format!("({}) {}", policy.letter, policy.policy), within.collect())
     });
+
     let title = format!("{name}, {} GPUs, {}: throttled GPUs (%)", stage.gpus, stage.description);
     curves(area, title, from..to, (highest * 105.0).max(1.0), series.collect())
 }
@@ -105,6 +110,7 @@ fn curves(
         .x_label_area_size(28)
         .y_label_area_size(44)
         .build_cartesian_2d(hours, 0.0..highest)?;
+
     chart.configure_mesh().light_line_style(WHITE).x_desc("hour").draw()?;
     for (at, (label, points)) in series.into_iter().enumerate() {
         chart
@@ -112,6 +118,7 @@ fn curves(
             .label(label)
             .legend(move |(x, y)| PathElement::new([(x, y), (x + 16, y)], Palette99::pick(at)));
     }
+
     chart.configure_series_labels().background_style(WHITE.mix(0.8)).border_style(BLACK).draw()?;
     Ok(())
 }
@@ -122,6 +129,7 @@ fn differences(area: &Area<'_>, name: &str, stage: &StageResults, metric: Metric
     let mean = baseline
         .and_then(|policy| policy.runs.get(&metric))
         .map_or(0.0, |runs| super::super::Interval::of(runs).mean);
+
     let scale = if mean > 0.0 { 100.0 / mean } else { 0.0 };
     let (intervals, off_scale): (Vec<_>, Vec<_>) = stage
         .policies
@@ -130,11 +138,13 @@ fn differences(area: &Area<'_>, name: &str, stage: &StageResults, metric: Metric
         .filter_map(|(at, policy)| Some((at, policy.difference_from_baseline.get(&metric)?)))
         .map(|(at, interval)| (at, interval.low * scale, interval.mean * scale, interval.high * scale))
         .partition(|(_, _, mean, _)| mean.abs() <= OFF_SCALE);
+
     let off_scale: String = off_scale
         .iter()
         .filter_map(|(at, _, mean, _)| Some((stage.policies.get(*at)?.letter, mean)))
         .map(|(letter, mean)| format!("; ({letter}) is off scale at {mean:+.0} %"))
         .collect();
+
     let span = value_range(intervals.iter().flat_map(|(_, low, _, high)| [*low, *high]));
     let mut chart = ChartBuilder::on(area)
         .caption(
@@ -145,25 +155,30 @@ fn differences(area: &Area<'_>, name: &str, stage: &StageResults, metric: Metric
         .x_label_area_size(28)
         .y_label_area_size(56)
         .build_cartesian_2d(-0.5..stage.policies.len() as f64 - 0.5, span)?;
+
     let letter = |x: &f64| {
         let whole = (x - x.round()).abs() < 0.01 && *x > -0.5;
         let policy = stage.policies.get(x.round().max(0.0) as usize).filter(|_| whole);
         policy.map_or(String::new(), |policy| format!("({})", policy.letter))
     };
+
     chart
         .configure_mesh()
         .light_line_style(WHITE)
         .x_labels(stage.policies.len() * 2 + 1)
         .x_label_formatter(&letter)
         .draw()?;
+
     chart.draw_series(intervals.iter().map(|(at, low, mean, high)| {
         ErrorBar::new_vertical(*at as f64, *low, *mean, *high, Palette99::pick(*at).filled(), 12)
     }))?;
+
     chart.draw_series(
         intervals
             .iter()
             .map(|(at, _, mean, _)| Circle::new((*at as f64, *mean), 3, Palette99::pick(*at).filled())),
     )?;
+
     Ok(())
 }
 

@@ -16,12 +16,15 @@ pub(super) fn processes_return(history: &History) -> Vec<BrokenInvariant> {
             all.push(broken(format!("{id} did not recover within {RECOVERY_BOUND:?}")));
             continue;
         };
+
         if recovery.process.grpc != kill.victim.grpc {
             all.push(broken(format!("{id} moved from {} to {}", kill.victim.grpc, recovery.process.grpc)));
         }
+
         let changes = changes(kill, &recovery.after).into_iter();
         all.extend(changes.map(|change| broken(format!("after {id} was killed, {change}"))));
     }
+
     all
 }
 
@@ -32,6 +35,7 @@ fn changes(kill: &Kill, after: &Snapshot) -> Vec<String> {
         status.nodes.iter().map(|(address, node)| (address.clone(), node.id)).collect::<Vec<_>>()
     };
     let mut found = Vec::new();
+
     // A killed coordinator reports its own status, before and after.
     if kill.victim.role == ProcessRole::Coordinator && after.coordinator != before.coordinator {
         found.push(format!("coordinator {} became coordinator {}", before.coordinator, after.coordinator));
@@ -39,15 +43,19 @@ fn changes(kill: &Kill, after: &Snapshot) -> Vec<String> {
     if after.coordinators != before.coordinators {
         found.push(format!("the members {:?} became {:?}", before.coordinators, after.coordinators));
     }
+
     if ids(after) != ids(before) {
         found.push(format!("the nodes {:?} became {:?}", ids(before), ids(after)));
     }
+
     if after.models != before.models {
         found.push(format!("the models {:?} became {:?}", before.models, after.models));
     }
+
     if after.applied < before.applied {
         found.push(format!("the applied log index fell from {} to {}", before.applied, after.applied));
     }
+
     found
 }
 
@@ -57,6 +65,7 @@ pub(super) fn state_is_sound(history: &History) -> Vec<BrokenInvariant> {
     let violations = recoveries.flat_map(|(kill, status)| {
         status.violations.iter().map(|violation| format!("after {} was killed: {violation}", kill.victim.id))
     });
+
     let final_problems = history.final_status.iter().filter_map(|(endpoint, status)| match status {
         Some(status) => {
             status.problem().map(|problem| format!("at the end {endpoint} reports that {problem}"))
@@ -77,16 +86,19 @@ mod tests {
     fn a_process_that_stays_away_or_returns_with_another_identity_breaks_the_invariant() {
         let history = sample::healthy();
         assert_eq!(processes_return(&history), []);
+
         let violations = |change: fn(&mut Recovery)| {
             let mut other = history.clone();
             other.kills[0].recovery.as_mut().map(change).expect("it recovered");
             processes_return(&other).len()
         };
+
         assert_eq!(violations(|recovery| recovery.process.grpc.push('0')), 1);
         assert_eq!(violations(|recovery| recovery.after.applied -= 1), 1);
         assert_eq!(violations(|recovery| recovery.after.models.clear()), 1);
         assert_eq!(violations(|recovery| recovery.after.nodes.values_mut().for_each(|node| node.id += 1)), 1);
         assert_eq!(violations(|recovery| recovery.after.coordinators.clear()), 1);
+
         let mut not_recovered = history.clone();
         not_recovered.kills[0].recovery = None;
         assert_eq!(processes_return(&not_recovered).len(), 1);
@@ -96,10 +108,12 @@ mod tests {
     fn a_violation_after_a_recovery_or_an_unhealthy_end_breaks_the_invariant() {
         let history = sample::healthy();
         assert_eq!(state_is_sound(&history), []);
+
         let mut invalid = history.clone();
         let recovery = invalid.kills[0].recovery.as_mut().expect("it recovered");
         recovery.after.violations.push("two replicas share an id".to_owned());
         assert_eq!(state_is_sound(&invalid).len(), 1);
+
         for change in
             [|status: &mut Snapshot| status.leader = None, |status: &mut Snapshot| status.nodes.clear()]
         {
@@ -107,6 +121,7 @@ mod tests {
             unhealthy.final_status.values_mut().flatten().for_each(change);
             assert_eq!(state_is_sound(&unhealthy).len(), 1);
         }
+
         let mut unreachable = history;
         unreachable.final_status.values_mut().for_each(|status| *status = None);
         assert_eq!(state_is_sound(&unreachable).len(), 1);

@@ -42,6 +42,7 @@ pub(super) fn answers_repeat(history: &History) -> Vec<BrokenInvariant> {
             broken.push(BrokenInvariant::new("answers repeat", details));
         }
     }
+
     broken
 }
 
@@ -99,6 +100,7 @@ pub(super) fn service_continues(history: &History) -> Vec<BrokenInvariant> {
             history.requests.iter().filter(|r| matches!(r.outcome, RequestOutcome::Answered(_)));
         !answered.any(|request| is_between(request.start))
     });
+
     let broken = outages.map(|(kill, _)| {
         let details =
             format!("no request was answered after {} was killed in round {}", kill.victim.id, kill.round);
@@ -127,6 +129,7 @@ mod tests {
     fn one_different_token_or_byte_breaks_the_invariant() {
         let history = sample::healthy();
         assert_eq!(answers_repeat(&history), []);
+
         for change in [
             |answer: &mut CompleteAnswer| answer.tokens[1] += 1,
             |answer: &mut CompleteAnswer| answer.text.push('!'),
@@ -168,11 +171,13 @@ mod tests {
         assert_eq!(violations(node, refused("INTERNAL"), soon), 1);
         assert_eq!(violations(coordinator, refused("NO_REPLICA"), soon), 1);
         assert_eq!(violations(coordinator, connection_lost(sample::ADDRESS, true), soon), 0);
+
         assert_eq!(
             violations(coordinator, connection_lost(sample::ADDRESS, false), soon),
             1,
             "the client should have retried on another coordinator"
         );
+
         assert_eq!(
             violations(coordinator, connection_lost("127.0.0.1:9", true), soon),
             1,

@@ -33,6 +33,7 @@ pub(crate) fn healthy() -> History {
         models: BTreeMap::from([(model, 1)]),
         violations: Vec::new(),
     };
+
     let answer = CompleteAnswer { tokens: vec![1, 2], text: "ab".to_owned() };
     let at = Duration::from_secs(10);
     let process = ProcessRecord { pid: 8, ..victim.clone() };
@@ -46,6 +47,7 @@ pub(crate) fn healthy() -> History {
         stream: Default::default(),
         outcome: RequestOutcome::Answered(answer.clone()),
     };
+
     History {
         references: vec![answer],
         kills: vec![Kill { round: 1, victim, at, before: status.clone(), recovery }],

@@ -34,10 +34,12 @@ pub(super) fn run(args: &Args) -> anyhow::Result<ExitCode> {
             all => all,
         }
     });
+
     let mut batches = listed.map_err(with_upgrade_advice)?;
     batches.retain(|batch| {
         args.tenant.iter().all(|tenant| *tenant == batch.tenant) && !(args.unfinished && batch.has_ended)
     });
+
     if args.json {
         terminal::line(serde_json::to_string_pretty(&batches.iter().map(to_json).collect::<Vec<_>>())?)?;
     } else if batches.is_empty() {
@@ -46,6 +48,7 @@ pub(super) fn run(args: &Args) -> anyhow::Result<ExitCode> {
         let columns = ["batch", "tenant", "model", "status", "answered", "failed", "created", "reason"];
         terminal::line(terminal::table(&columns).add_rows(batches.iter().map(cells)).trim_fmt())?;
     }
+
     Ok(ExitCode::SUCCESS)
 }
 

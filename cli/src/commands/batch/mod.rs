@@ -104,6 +104,7 @@ pub(crate) fn run(command: Command) -> anyhow::Result<ExitCode> {
                 "{id} is {}; for its tenant, `helixflow batch wait {id}` prints its results",
                 batch.status
             ))?;
+
             Ok(ExitCode::SUCCESS)
         }
     }
@@ -132,11 +133,13 @@ fn adopt(is_confirmed: bool, target: &Target) -> anyhow::Result<ExitCode> {
         terminal::message("If the original cluster still runs, it loses its batch files.");
         ensure!(terminal::confirm("adopt")?, "nothing was changed; --yes skips the question");
     }
+
     let session = target.open()?;
     session.wait(session.client.adopt_batch_files()).map_err(with_upgrade_advice)?;
     terminal::line(
         "this cluster owns all batch files in its object store, and removes those that it does not list",
     )?;
+
     Ok(ExitCode::SUCCESS)
 }
 
@@ -148,10 +151,12 @@ fn read(path: &Path) -> anyhow::Result<String> {
         input.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes)? as u64 <= MAX_FILE_BYTES,
         "it is larger than 200 MiB: split it"
     );
+
     ensure!(
         !ARCHIVES.iter().any(|start| bytes.starts_with(start)),
         "it is compressed: unpack it, or pipe it to `helixflow batch run -`"
     );
+
     Ok(decode(bytes)?)
 }
 
@@ -168,6 +173,7 @@ fn submit(file: &Path, again: bool, options: &Options) -> anyhow::Result<String>
             "the results would overwrite the requests: give another --output"
         );
     }
+
     let url = |(number, line): (u32, &str)| {
         Some((number, serde_json::from_str::<Value>(line).ok()?.get("url")?.as_str()?.to_owned()))
     };
@@ -175,17 +181,20 @@ fn submit(file: &Path, again: bool, options: &Options) -> anyhow::Result<String>
         (1..).zip(text.lines()).find_map(url).unwrap_or_else(|| (1, "/v1/chat/completions".to_owned()));
     let session = options.target.open()?;
     let name = file.file_name().unwrap_or_default().to_string_lossy();
+
     let running =
         match (!again).then(|| session.wait(session.client.running_batch_of(text.as_bytes()))).transpose() {
             Err(error) if has_code(&error, &[Code::Unimplemented]) => None,
             running => running?.flatten(),
         };
+
     if let Some(BatchProgress { id, .. }) = running {
         terminal::message(format_args!(
             "this file still runs as {id}, so this command waits for that batch; --again starts another"
         ));
         return Ok(id);
     }
+
     let id = match session.wait(session.client.create_batch(&name, &endpoint, text.into_bytes())) {
         Ok(batch) => batch.id,
         Err(error) if error.status().and_then(invalid_field).as_deref() == Some("endpoint") => {
@@ -193,6 +202,7 @@ fn submit(file: &Path, again: bool, options: &Options) -> anyhow::Result<String>
         }
         Err(error) => return Err(with_upgrade_advice(error)),
     };
+
     terminal::message(format_args!(
         "the batch goes on if this command ends; return to it with `helixflow batch wait {id}`"
     ));
@@ -207,8 +217,10 @@ fn finish(id: &str, options: &Options) -> anyhow::Result<ExitCode> {
         "the file is invalid, so no request has run:\n{}",
         batch.errors.join("\n")
     );
+
     let saved = session.wait(download(&session.client, &batch, options.output.as_deref()));
     saved.with_context(|| format!("the results are not all written: run `helixflow batch wait {id}`"))?;
+
     let BatchProgress { status, completed, failed, total, reason, .. } = batch;
     let reason = if reason.is_empty() { reason } else { format!("; {reason}") };
     terminal::message(format_args!("{id} is {status}: {completed} answered, {failed} failed{reason}"));
@@ -230,9 +242,11 @@ async fn wait(client: &Client, id: &str, limit: Option<Duration>) -> anyhow::Res
                         "warning: these fields of the requests have no effect: {fields}"
                     ));
                 }
+
                 if batch.has_ended {
                     return Ok(batch);
                 }
+
                 let activity = if batch.reason.is_empty() {
                     batch.status.replace('_', " ")
                 } else {
@@ -251,10 +265,12 @@ async fn wait(client: &Client, id: &str, limit: Option<Duration>) -> anyhow::Res
             Err(_) if answered.is_some_and(|at: Instant| at.elapsed() < PATIENCE) => {}
             Err(error) => return Err(with_upgrade_advice(error)),
         }
+
         ensure!(
             limit.is_none_or(|limit| began.elapsed() < limit),
             "the batch still runs: wait again with `helixflow batch wait {id}`"
         );
+
         sleep((began.elapsed() / 30).clamp(POLL[0], POLL[1])).await;
     }
 }
@@ -274,11 +290,13 @@ async fn download(client: &Client, batch: &BatchProgress, path: Option<&Path>) -
         Some(path) => Box::new(File::create(path)?),
         None => Box::new(io::stdout()),
     };
+
     for id in batch.output_file_id.iter().chain(&batch.error_file_id) {
         let mut file = client.read_file(id).await?;
         while let Some(chunk) = file.next().await? {
             output.write_all(&chunk.data)?;
         }
     }
+
     Ok(output.flush()?)
 }

@@ -54,6 +54,7 @@ pub(super) fn run(args: &Args) -> anyhow::Result<ExitCode> {
         page.is_none() || page != args.output,
         "--output names the JSON file, such as agents.json; the page goes beside it"
     );
+
     let session = args.target.open()?;
     let disk = session.env.disk.as_ref();
     let (trace, hash) = args.search.trace.as_ref().map(|path| read_trace(disk, path)).transpose()?.unzip();
@@ -69,6 +70,7 @@ pub(super) fn run(args: &Args) -> anyhow::Result<ExitCode> {
         timeout: args.timeout(),
         seed: args.seed,
     });
+
     let is_complete = session.wait(unless_interrupted(async {
         let mut bar = Progress::new("benchmark", PROGRESS);
         let mut show =
@@ -76,11 +78,13 @@ pub(super) fn run(args: &Args) -> anyhow::Result<ExitCode> {
         Ok(run_agents(&session.client, trace.as_ref(), session.env.random.as_ref(), &mut report, &mut show)
             .await?)
     }))?;
+
     // A search takes an hour, so an interrupted one still reports its levels.
     if !report.levels.is_empty() {
         let text = serde_json::to_string_pretty(&report).context("encoding the report")?;
         reports::keep(disk, "bench-agents", &report.options.model, &text);
         args.publish(disk, &text, || print(&report))?;
+
         if let Some(page) = page {
             let html = report.to_html().map_err(|error| anyhow!(error))?;
             disk.write_durably(&page, html.as_bytes())
@@ -88,6 +92,7 @@ pub(super) fn run(args: &Args) -> anyhow::Result<ExitCode> {
             terminal::message(format_args!("The plots are in {}", page.display()));
         }
     }
+
     let has_answers = report.levels.iter().any(|level| level.meets_targets && level.requests > 0);
     Ok(if is_complete { ExitCode::from(u8::from(!has_answers)) } else { ExitCode::from(INTERRUPTED) })
 }
@@ -98,12 +103,14 @@ fn print(report: &AgentReport) -> anyhow::Result<()> {
             .add_rows(report.levels.iter().map(AgentLevel::cells))
             .trim_fmt(),
     )?;
+
     if report.skipped_requests > 0 {
         let AgentReport { skipped_requests, context, .. } = report;
         terminal::line(format_args!(
             "{skipped_requests} requests of the trace exceed the context of {context} tokens, and were left out."
         ))?;
     }
+
     terminal::line(terminal::escape(&report.summary()))
 }
 
@@ -112,11 +119,13 @@ pub(super) fn print_comparison(before: &AgentReport, after: &AgentReport) -> any
     let mut note =
         level.map(|agents| format!("The latencies are those of {agents} agents. ")).unwrap_or_default();
     note += "The interval of the agents ends at the fewest that missed the targets.";
+
     if before.context != after.context {
         note += &format!(
             " The context has changed from {} to {} tokens, which changes the conversations.",
             before.context, after.context
         );
     }
+
     compare::print(None, &differences, before.is_comparable(after), &note)
 }

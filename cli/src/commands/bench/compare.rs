@@ -49,6 +49,7 @@ pub(super) fn print(
     if let Some([before, after]) = failed {
         table.add_row(["failed requests", before, after, ""]);
     }
+
     for one in differences {
         let verdict = match one.verdict {
             _ if !is_fair => "",
@@ -57,14 +58,17 @@ pub(super) fn print(
             Verdict::Worse => "worse",
             Verdict::Unknown => "too few requests",
         };
+
         let cell = |figure: &Figure| format!("{} ({})", number(Some(figure.value)), interval(figure));
         table.add_row([one.kind.title(), &cell(&one.before), &cell(&one.after), verdict]);
     }
+
     terminal::line(format_args!("{table}\n{note}"))?;
     ensure!(
         is_fair,
         "the two benchmarks had different options and are not comparable: repeat one with the other's options"
     );
+
     let is_worse = differences.iter().any(|one| one.verdict == Verdict::Worse);
     Ok(if is_worse { ExitCode::FAILURE } else { ExitCode::SUCCESS })
 }

@@ -105,10 +105,12 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     if let Some(Command::Compare { before, after }) = &args.command {
         return compare::run(before, after);
     }
+
     args.check()?;
     if args.search.agents {
         return agents::run(args);
     }
+
     let session = args.target.open()?;
     let report = session.wait(async {
         let options = args.options(served_model(args.model.as_deref(), &session.client).await?);
@@ -120,6 +122,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
         }
     })?;
     let Some(report) = report else { return Ok(ExitCode::from(INTERRUPTED)) };
+
     let text = serde_json::to_string_pretty(&report).context("encoding the report")?;
     reports::keep(session.env.disk.as_ref(), "bench", &report.options.model, &text);
     args.publish(session.env.disk.as_ref(), &text, || print(&report))?;
@@ -143,6 +146,7 @@ impl Args {
             written
                 .with_context(|| format!("the report above could not be written to {}", path.display()))?;
         }
+
         printed
     }
 
@@ -157,6 +161,7 @@ impl Args {
             requests >= MIN_REQUESTS || self.search.agents,
             "{requests:.1} requests are too few to measure anything: raise --rate or --duration"
         );
+
         let Some(path) = &self.output else { return Ok(()) };
         let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty());
         ensure!(
@@ -164,6 +169,7 @@ impl Args {
             "{} cannot be written: name a file in a folder that exists",
             path.display()
         );
+
         Ok(())
     }
 
@@ -189,14 +195,17 @@ fn print(report: &BenchmarkReport) -> anyhow::Result<()> {
     if let Some(tokens) = report.prompt_tokens.checked_div(answered) {
         text += &format!("; a prompt had {tokens} tokens on average");
     }
+
     for (reason, count) in &report.failed {
         text += &format!("\n{count} failed: {reason}");
     }
+
     terminal::line(text)?;
     let mut table = terminal::table(&["", "value", "95 % interval"]);
     for (kind, figure) in &report.figures {
         table.add_row([kind.title().to_owned(), number(Some(figure.value)), interval(figure)]);
     }
+
     terminal::line(format_args!("{table}\n{INTERVAL_LIMIT}"))
 }
 

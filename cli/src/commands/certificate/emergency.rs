@@ -21,20 +21,24 @@ pub(super) fn run(config: &Path, yes: bool) -> anyhow::Result<ExitCode> {
     let survivor = runtime.block_on(offline.survivor())?;
     let id = config.id;
     let last_index = survivor.last_index;
+
     let certificates = if survivor.backup.state.trust().authorities().is_empty() {
         "This cluster has no built-in CA, so its certificates stay valid."
     } else {
         "All certificates and join tokens become invalid: every node and admin must join again."
     };
+
     terminal::line(format_args!(
         "{certificates}\n\
          All access tokens that the cluster has issued become invalid. API keys stay valid.\n\
          {id} becomes the only coordinator, and changes after its log index {last_index} are lost. Stop all others first."
     ))?;
+
     if !yes && !terminal::confirm("yes")? {
         terminal::message("nothing was changed");
         return Ok(ExitCode::FAILURE);
     }
+
     let authority = CertificateAuthority::create(&config.cluster, env.wall_clock.now_unix_ms())?;
     let recovery = runtime.block_on(offline.recover(survivor.with_new_secrets(authority)))?;
     let details = json!({ "last_index": last_index, "incarnation": recovery.incarnation });
@@ -42,5 +46,6 @@ pub(super) fn run(config: &Path, yes: bool) -> anyhow::Result<ExitCode> {
     terminal::line(format_args!(
         "The keys are replaced. Start {id}, and let the others join as \"Emergency rotation\" in docs/operate/security.md describes."
     ))?;
+
     Ok(ExitCode::SUCCESS)
 }

@@ -47,6 +47,7 @@ pub(super) fn run(Args { secret_file, config, name, endpoint, output, wait }: Ar
     let (role, coordinators, request, file) = if let Some(config) = config {
         let config = NodeConfig::load(env.disk.as_ref(), &config).map_err(hide_keys)?;
         env = env.with_consul(config.consul.as_ref());
+
         let request = EnrollRequest {
             name: named_uuid(&env, &config.data_dir, &config.region, config.machine_name.as_deref())?,
             cluster: config.cluster.to_string(),

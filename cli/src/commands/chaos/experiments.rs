@@ -92,6 +92,7 @@ pub(super) fn list(as_json: bool) -> anyhow::Result<ExitCode> {
         entries.push(json!({ "name": name, "hypothesis": hypothesis, "faults": faults, "bounds": bounds }));
         table.add_row([name, hypothesis]);
     }
+
     terminal::line(if as_json { format!("{:#}", json!(entries)) } else { table.to_string() })?;
     Ok(ExitCode::SUCCESS)
 }
@@ -106,9 +107,11 @@ pub(super) fn run(args: &RunArgs) -> anyhow::Result<ExitCode> {
         let mut baseline = shipped_baseline()?;
         results.iter_mut().for_each(|one| one.baseline = baseline.remove(&one.name).unwrap_or_default());
     }
+
     if !args.dry_run {
         report::create_folder(&env, &args.output)?;
     }
+
     // Single-threaded: the parent-death signal of a child refers to the thread that started it.
     let runtime = endpoint::runtime()?;
     let is_complete = match &args.data_dir {
@@ -130,12 +133,15 @@ pub(super) fn run(args: &RunArgs) -> anyhow::Result<ExitCode> {
             runtime.block_on(unless_interrupted(Box::pin(args.run_all(&env, &experiments, &mut results))))?
         }
     };
+
     if args.dry_run {
         return Ok(ExitCode::SUCCESS);
     }
+
     for result in results.iter_mut().filter(|result| result.runs.is_empty()) {
         result.skipped.get_or_insert_with(|| "the command was interrupted".to_owned());
     }
+
     let code = report::write(&env, &args.output, &results, args.json)?;
     Ok(if is_complete { code } else { ExitCode::from(INTERRUPTED) })
 }
@@ -169,21 +175,26 @@ impl RunArgs {
                         env.disk.exists(path),
                         "{name} is neither a file nor an experiment: see `helixflow chaos list`"
                     );
+
                     Experiment::read(env.disk.as_ref(), path)
                         .with_context(|| format!("{name} is not a valid experiment"))?
                 }
             };
+
             if self.data_dir.is_none() {
                 check_targets(&experiment).with_context(|| format!("{name} does not fit its cluster"))?;
             }
+
             let is_new = found.iter().all(|other| other.name != experiment.name);
             ensure!(
                 is_new,
                 "two experiments are named {}: rename one, or repeat it with --runs",
                 experiment.name
             );
+
             found.push(experiment);
         }
+
         Ok(found)
     }
 
@@ -195,6 +206,7 @@ impl RunArgs {
             let engines = EngineConfig::load(env.disk.as_ref(), file)?;
             WantedModel::fetch(ModelOptions { engines: &engines, ..options }, shared).await?;
         }
+
         Ok(())
     }
 
@@ -207,6 +219,7 @@ impl RunArgs {
         let shared = DataDir::new(&self.output)?;
         self.fetch_model(env, &shared).await?;
         self.enter_namespace().await?;
+
         let mut runs = Vec::new();
         for (index, experiment) in experiments.iter().enumerate() {
             if needs_engine(experiment) && self.engine.is_none() {
@@ -219,6 +232,7 @@ impl RunArgs {
                 runs.extend(self.seeds().map(|seed| (index, seed)));
             }
         }
+
         let steps = runs.len();
         let machine = RwLock::new(());
         let mut show = super::show_progress();
@@ -230,8 +244,10 @@ impl RunArgs {
             } else {
                 (None, Some(machine.read().await))
             };
+
             (index, seed, Box::pin(self.run_once(env, &shared, experiment, seed)).await)
         };
+
         show(ExperimentProgress { done: 0, steps, activity: "starting".to_owned() });
         let mut ended = stream::iter(runs).map(run).buffer_unordered(self.jobs.into()).enumerate();
         while let Some((done, (index, seed, outcome))) = ended.next().await {
@@ -244,6 +260,7 @@ impl RunArgs {
                 activity: format!("{} {}", result.name, result.verdict()),
             });
         }
+
         Ok(())
     }
 
@@ -255,10 +272,12 @@ impl RunArgs {
         if self.in_namespace {
             return Ok(prepare_namespace().await?);
         }
+
         ensure!(
             rustix::process::geteuid().is_root(),
             "creating a network namespace requires root: omit --nftables"
         );
+
         let mut again = Command::new("unshare");
         again.arg("--net").arg(std::env::current_exe()?).args(std::env::args_os().skip(1));
         Err(again.env(IN_NAMESPACE, "true").exec()).context("`unshare` cannot be started: install util-linux")
@@ -277,6 +296,7 @@ impl RunArgs {
         report::create_folder(env, dir.path())?;
         report::create_folder(env, &shared.models())?;
         std::os::unix::fs::symlink(shared.models(), dir.models()).context("sharing the model's file")?;
+
         let cluster = OwnCluster::start(env, dir.path(), self.up_options(experiment)).await?;
         let testbed = LocalTestbed::new(LocalCluster::open(env, dir.path())?)?.with_nftables(self.nftables);
         let engines =
@@ -284,12 +304,14 @@ impl RunArgs {
         testbed
             .form_groups(experiment, engines.iter().flatten().next().map(|engine| engine.name.as_str()))
             .await?;
+
         let result = testbed.run(experiment, seed).await?;
         cluster.kill().await;
         if result.failures.is_empty() {
             // What a dying process still writes may stay.
             let _ = std::fs::remove_dir_all(dir.path());
         }
+
         Ok(result)
     }
 
@@ -304,17 +326,20 @@ impl RunArgs {
             memory_mib,
             certificate_life_s,
         } = &experiment.cluster;
+
         let mut options = vec![
             "--allow-faults".to_owned(),
             format!("--coordinators={coordinators}"),
             format!("--nodes={nodes}"),
             format!("--replicas={replicas}"),
         ];
+
         options.extend(gpus.map(|gpus| format!("--gpus={gpus}")));
         options.extend(regions.iter().map(|region| format!("--regions={region}")));
         options.extend(memory_mib.map(|mib| format!("--memory={mib}")));
         options.extend(certificate_life_s.map(|life| format!("--certificate-life={life}")));
         options.extend(self.model.iter().map(|model| format!("--model={model}")));
+
         let engine = self.engine.iter().filter(|_| needs_engine(experiment));
         options
             .into_iter()

@@ -49,6 +49,7 @@ pub(crate) fn run(args: &HeatArgs) -> anyhow::Result<ExitCode> {
     make_folders(env.disk.as_ref(), &args.output, rows)?;
     let study = study(&options, env.disk.as_ref(), &mut super::show_progress())?;
     write(&study, env.disk.as_ref(), &args.output, rows)?;
+
     if args.json {
         terminal::line(serde_json::to_string_pretty(&study).context("encoding the study")?)?;
     } else {
@@ -61,6 +62,7 @@ pub(crate) fn run(args: &HeatArgs) -> anyhow::Result<ExitCode> {
             args.output.join("report.md").display()
         ))?;
     }
+
     Ok(if study.holds() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 

@@ -52,6 +52,7 @@ pub(super) async fn run(
         .disk
         .lock(&dir.join("chaos.lock"))
         .context("another experiment is running on this cluster: wait until it ends")?;
+
     let earlier_guard = async {
         while env.disk.lock(&dir.join(GUARD_LOCK)).is_err() {
             sleep(POLL).await;
@@ -60,11 +61,13 @@ pub(super) async fn run(
     timeout(GUARD_TIMEOUT, earlier_guard)
         .await
         .context("an earlier experiment is still being undone: try again later")?;
+
     let runs = plan(&cluster, &options.seeds, experiments).await?;
     let mut text = format!(
         "In the cluster in {}, with requests and writes of the tenant helixflow-chaos:",
         dir.display()
     );
+
     for (_, seed, experiment) in &runs {
         text += &format!(
             "\n{}, seed {seed}:\n  {}",
@@ -72,16 +75,21 @@ pub(super) async fn run(
             ExperimentResult::new(experiment).faults.join("\n  ")
         );
     }
+
     if options.dry_run {
         return terminal::line(text).map(|()| true);
     }
+
     terminal::message(text);
     ensure!(options.is_confirmed || terminal::confirm("inject")?, "not confirmed; nothing was changed");
+
     let mut guard = start_guard(dir)?;
     let is_complete = unless_interrupted(Box::pin(run_in_turn(&cluster, &runs, results))).await;
+
     // This closes its input.
     let healed = guard.wait().await.context("waiting for the guard")?;
     ensure!(healed.success(), "not everything was undone: do what the message above says");
+
     is_complete
 }
 
@@ -100,6 +108,7 @@ async fn plan(
             "{} revokes a certificate, which cannot be undone: omit --data-dir",
             experiment.name
         );
+
         // Its section on the cluster describes another one.
         let experiment = Experiment { cluster: Default::default(), ..experiment.clone() };
         for &seed in seeds {
@@ -111,6 +120,7 @@ async fn plan(
             runs.push((index, seed, pinned));
         }
     }
+
     Ok(runs)
 }
 
@@ -128,6 +138,7 @@ async fn run_in_turn(
             result.skipped = result.runs.is_empty().then(|| "an earlier experiment has failed".to_owned());
             continue;
         }
+
         show(ExperimentProgress { done, steps: runs.len(), activity: experiment.name.clone() });
         let outcome = LocalTestbed::new(cluster.clone())?.run(experiment, *seed).await;
         let run = outcome
@@ -135,11 +146,13 @@ async fn run_in_turn(
         has_failed = !run.failures.is_empty();
         result.runs.push(run);
     }
+
     Ok(())
 }
 
 fn start_guard(dir: &Path) -> anyhow::Result<Child> {
     let mut guard = Command::new(std::env::current_exe().context("finding the path of this program")?);
+
     // A process group of its own: Ctrl-C and the end of a terminal reach only the harness.
     guard
         .args(["chaos", "guard", "--"])
@@ -147,6 +160,7 @@ fn start_guard(dir: &Path) -> anyhow::Result<Child> {
         .stdin(Stdio::piped())
         .stdout(Stdio::null())
         .process_group(0);
+
     guard.spawn().context("starting the guard")
 }
 
@@ -156,8 +170,10 @@ pub(super) fn guard(dir: &Path) -> anyhow::Result<ExitCode> {
         // A signal to every process of the harness must not end this one first.
         let _ignored = Interrupt::listen()?;
         let env = Env::real();
+
         // Faults must end also without the lock.
         let _lock = env.disk.lock(&dir.join(GUARD_LOCK));
+
         // Nothing is sent, and an error means the same as the end.
         let _ = io::stdin().read_to_end(&mut Vec::new());
         Box::pin(heal(&env, dir)).await?;

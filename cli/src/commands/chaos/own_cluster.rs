@@ -33,6 +33,7 @@ impl OwnCluster {
                 data_dir.display()
             );
         }
+
         env.disk.create_dir_all(data_dir).with_context(|| format!("creating {}", data_dir.display()))?;
         let log = data_dir.join("up.log");
         let output = disk::open_for_append(&log).with_context(|| format!("opening {}", log.display()))?;
@@ -40,8 +41,10 @@ impl OwnCluster {
         let program = std::env::current_exe().context("finding the path of this program")?;
         let mut command = Command::new(program);
         command.args(["up", "--no-example", "--port=0", "--data-dir"]).arg(data_dir);
+
         command.args(options).arg(format!("--parent={}", std::process::id()));
         command.stdin(Stdio::null()).stdout(output).stderr(errors).kill_on_drop(true);
+
         let mut up = command.spawn().context("starting `helixflow up`")?;
         tokio::select! {
             ended = up.wait() => {
@@ -52,6 +55,7 @@ impl OwnCluster {
                 ready.with_context(|| format!("`helixflow up` is not ready in time: see {}", log.display()))?;
             }
         }
+
         Ok(Self { up })
     }
 
@@ -66,10 +70,12 @@ impl OwnCluster {
         if let Some(pid) = self.up.id().and_then(|id| i32::try_from(id).ok()).and_then(Pid::from_raw) {
             kill_process(pid, Signal::INT).context("stopping `helixflow up`")?;
         }
+
         let ended = timeout(STOP_TIMEOUT, self.up.wait()).await;
         ended
             .context("`helixflow up` did not stop in time and was killed")?
             .context("waiting for `helixflow up`")?;
+
         Ok(())
     }
 }

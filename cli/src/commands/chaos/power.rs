@@ -26,6 +26,7 @@ pub(crate) fn run(args: &PowerArgs) -> anyhow::Result<ExitCode> {
     let study: Vec<_> =
         LOADS.into_iter().map(|loads| power_study(loads, SECONDS, args.seed)).collect::<Result<_, _>>()?;
     drop(progress);
+
     let mut table = terminal::table(&[
         "loads",
         "budget",
@@ -36,6 +37,7 @@ pub(crate) fn run(args: &PowerArgs) -> anyhow::Result<ExitCode> {
         "static",
         "no budget",
     ]);
+
     for row in &study {
         let cells = [
             row.loads.map(|load| format!("{:.0} %", load * 100.0)).join(", "),
@@ -44,10 +46,12 @@ pub(crate) fn run(args: &PowerArgs) -> anyhow::Result<ExitCode> {
             row.met_after_s.map_or_else(|| "never".to_owned(), |seconds| format!("{seconds:.1} s")),
             format!("{:.1} s", row.longest_excess_s),
         ];
+
         let goodputs = [row.goodput, row.goodput_static, row.goodput_unlimited]
             .map(|share| format!("{:.1} %", share * 100.0));
         table.add_row(cells.into_iter().chain(goodputs));
     }
+
     terminal::line(if args.json { serde_json::to_string_pretty(&study)? } else { table.to_string() })?;
     Ok(if study.iter().all(PowerResults::keeps_budget) { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }

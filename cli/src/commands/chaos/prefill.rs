@@ -30,6 +30,7 @@ pub(crate) fn run(args: &PrefillArgs) -> anyhow::Result<ExitCode> {
         "p99 first token",
         "goodput",
     ]);
+
     for row in &study {
         table.add_row([
             row.workload.to_owned(),
@@ -40,6 +41,7 @@ pub(crate) fn run(args: &PrefillArgs) -> anyhow::Result<ExitCode> {
             format!("{:.1} %", row.goodput * 100.0),
         ]);
     }
+
     terminal::line(if args.json { serde_json::to_string_pretty(&study)? } else { table.to_string() })?;
     Ok(ExitCode::SUCCESS)
 }

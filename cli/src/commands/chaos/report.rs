@@ -39,9 +39,11 @@ pub(super) fn run(args: &ReportArgs) -> anyhow::Result<ExitCode> {
         || format!("{} cannot be read: name the --output of `helixflow chaos run`", path.display());
     let text = env.disk.read(&path).with_context(unusable)?;
     let mut results: Vec<ExperimentResult> = serde_json::from_slice(&text).with_context(unusable)?;
+
     if let Some(path) = &args.baseline {
         compare(&env, path, &args.folder, &mut results)?;
     }
+
     write(&env, &args.folder, &results, args.json)
 }
 
@@ -59,6 +61,7 @@ pub(super) fn compare(
         "the report would overwrite the baseline {}: copy it out of that folder, and name the copy",
         path.display()
     );
+
     for result in results {
         match baseline.remove(&result.name) {
             Some(figures) => result.baseline = figures,
@@ -72,6 +75,7 @@ pub(super) fn compare(
             }
         }
     }
+
     Ok(())
 }
 
@@ -96,12 +100,15 @@ pub(super) fn write(
             .write_durably(&path, text.as_bytes())
             .with_context(|| format!("writing {}", path.display()))?;
     }
+
     printed?;
     terminal::message(format_args!("The report is {}", folder.join("report.html").display()));
+
     let has_failed = results.iter().any(|result| !result.failures().is_empty());
     if has_failed && env.disk.exists(&folder.join(CLUSTERS)) {
         terminal::message(format_args!("The logs of failed runs are in {}", folder.join(CLUSTERS).display()));
     }
+
     let has_run = results.iter().any(|result| !result.runs.is_empty());
     Ok(if has_run && !has_failed { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
@@ -118,5 +125,6 @@ fn verdicts(results: &[ExperimentResult]) -> String {
             result.failures().iter().chain(&result.skipped).map(|note| format!("\n{}: {note}", result.name)),
         );
     }
+
     format!("{table}{notes}")
 }

@@ -88,16 +88,19 @@ pub(crate) fn run(args: &RouteArgs) -> anyhow::Result<ExitCode> {
     });
     let trace = trace.transpose()?;
     let mut studies = Vec::new();
+
     for options in fleets(args) {
         let own = || own_workloads(&options.speeds, args.requests, args.speed, args.seed);
         let workloads = trace.clone().map_or_else(own, Ok)?;
         studies.push(route_study(&options, &workloads, &mut super::show_progress())?);
     }
+
     if args.json {
         terminal::line(serde_json::to_string_pretty(&studies).context("encoding the study")?)?;
     } else {
         terminal::line(table(&studies))?;
     }
+
     Ok(ExitCode::SUCCESS)
 }
 
@@ -123,6 +126,7 @@ fn fleets(args: &RouteArgs) -> Vec<RouteOptions> {
             });
         }
     }
+
     fleets
 }
 
@@ -141,6 +145,7 @@ fn table(studies: &[RouteStudy]) -> comfy_table::Table {
         "of one shared cache",
         "refused",
     ]);
+
     for study in studies {
         let kind = if study.is_unequal { " unequal" } else { "" };
         let fleet = format!("{}{kind}, {} gw, {} s", study.replicas, study.gateways, study.report_age);
@@ -156,6 +161,7 @@ fn table(studies: &[RouteStudy]) -> comfy_table::Table {
                 hit_ratio,
                 refused,
             } = times;
+
             let [first, first_p99, last, last_p99] =
                 [ttft_p50, ttft_p99, completion_p50, completion_p99].map(|time| seconds(*time));
             let [of_ideal, of_shared] = [workload.ideal_hit_ratio, workload.shared_hit_ratio].map(|best| {
@@ -176,6 +182,7 @@ fn table(studies: &[RouteStudy]) -> comfy_table::Table {
             ]);
         }
     }
+
     table
 }
 

@@ -53,17 +53,20 @@ pub(crate) fn run(args: &ScaleArgs) -> anyhow::Result<ExitCode> {
             hours <= f64::from(MAX_HOURS),
             "the trace lasts {hours:.0} hours, more than {MAX_HOURS}: check that its timestamps are in milliseconds, or shorten it"
         );
+
         vec![scale_trace(&trace, start)?]
     } else {
         let threads = std::thread::available_parallelism().map_or(1, usize::from);
         let options = ScaleOptions { hours: args.hours.into(), seeds: args.seed.clone(), start, threads };
         scale_study(&options, &mut super::show_progress())?
     };
+
     if args.json {
         terminal::line(serde_json::to_string_pretty(&study).context("encoding the study")?)?;
     } else {
         terminal::line(table(&study))?;
     }
+
     let mut code = ExitCode::SUCCESS;
     for ScaleResults { workload, better_in_both, .. } in
         study.iter().filter(|one| !one.better_in_both.is_empty())
@@ -74,6 +77,7 @@ pub(crate) fn run(args: &ScaleArgs) -> anyhow::Result<ExitCode> {
         ));
         code = ExitCode::FAILURE;
     }
+
     Ok(code)
 }
 
@@ -92,5 +96,6 @@ fn table(study: &[ScaleResults]) -> comfy_table::Table {
             ]);
         }
     }
+
     table
 }

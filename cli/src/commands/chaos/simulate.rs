@@ -59,8 +59,10 @@ pub(super) fn run(args: &SimulateArgs) -> anyhow::Result<ExitCode> {
         table.add_rows(
             summary.counts.iter().map(|(name, sum)| [name.to_string().replace('_', " "), sum.to_string()]),
         );
+
         table.add_row(["seeds with a violation", &summary.failures.len().to_string()]);
         terminal::line(table)?;
+
         for (seed, failures) in &summary.failures {
             failures
                 .iter()

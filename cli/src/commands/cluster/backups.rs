@@ -29,6 +29,7 @@ pub(super) fn take(file: &Path, target: &Target) -> anyhow::Result<()> {
         bar.set_length(total);
         bar.set_position(read);
     }))?;
+
     bar.finish_and_clear();
     let backup = Backup::from_bytes(&bytes).context("the received backup is damaged; try again")?;
     if let Some(store) = store
@@ -42,6 +43,7 @@ pub(super) fn take(file: &Path, target: &Target) -> anyhow::Result<()> {
             summary(&backup)
         ));
     }
+
     let disk = Env::real().disk;
     disk.write_durably(file, &bytes).with_context(|| {
         format!(
@@ -49,6 +51,7 @@ pub(super) fn take(file: &Path, target: &Target) -> anyhow::Result<()> {
             file.display()
         )
     })?;
+
     terminal::line(format_args!("{}: {}", file.display(), summary(&backup)))
 }
 
@@ -59,9 +62,11 @@ pub(super) fn list(store: &str, config: &Path, as_json: bool) -> anyhow::Result<
     if as_json {
         return terminal::line(serde_json::to_string_pretty(&times)?);
     }
+
     if times.is_empty() {
         terminal::message(format_args!("there is no backup of cluster {}", config.cluster));
     }
+
     times.iter().try_for_each(terminal::line)
 }
 

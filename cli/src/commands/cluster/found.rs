@@ -32,6 +32,7 @@ pub(super) fn run(config: &Path, others: &[String], wait: Duration, life: Durati
     let config = CoordinatorConfig::load(env.disk.as_ref(), config).map_err(hide_keys)?;
     let id = config.id;
     let cluster = &config.cluster;
+
     let secret_file =
         config.enrollment_secrets.as_ref().map(|folder| folder.join(Role::Coordinator.to_string()));
     if !config.join.is_empty() && secret_file.is_none() {
@@ -40,6 +41,7 @@ pub(super) fn run(config: &Path, others: &[String], wait: Duration, life: Durati
     if OfflineDataDir::is_used(&env, &config.data_dir) {
         return terminal::line(format_args!("nothing to do: {id} already has data"));
     }
+
     if let Some(secret_file) = &secret_file {
         let env = env.with_consul(config.consul.as_ref());
         let applicant = Applicant { env: &env, role: Role::Coordinator, secret_file };
@@ -47,6 +49,7 @@ pub(super) fn run(config: &Path, others: &[String], wait: Duration, life: Durati
         if !config.join.is_empty() {
             return runtime()?.block_on(enroll(&applicant, &config, &file, wait));
         }
+
         let data = config.open_offline(&env)?;
         let authority = CertificateAuthority::create(cluster, env.wall_clock.now_unix_ms())?;
         let is_member = async |other: &str| Ok(!applicant.authorities(other).await?.is_empty());
@@ -63,11 +66,13 @@ pub(super) fn run(config: &Path, others: &[String], wait: Duration, life: Durati
                 Client::new(&env, &[other.to_owned()], ClientOptions { timeout: Some(CALL_TIMEOUT) })?;
             Ok(!client.coordinators().await?.members.is_empty())
         };
+
         runtime()?.block_on(async {
             check_unused(&config, others, wait, is_member).await?;
             data.create_without_authority().await.context("creating the cluster")
         })?;
     }
+
     terminal::line(format_args!("cluster {cluster} is created, and {id} is its first coordinator"))
 }
 
@@ -85,6 +90,7 @@ async fn enroll(
         hosts: config.hosts(&config.grpc.advertised(config.grpc.listen)),
         ..Default::default()
     };
+
     let port = applicant.env.network.bind(config.grpc.listen).await;
     let port = port.with_context(|| format!("listening on {}", config.grpc.listen))?;
     tokio::select! {
@@ -105,6 +111,7 @@ async fn check_unused(
     let deadline = Instant::now() + wait;
     for other in others.iter().filter(|other| **other != own) {
         terminal::line(format_args!("asking {other} whether it is in a cluster"))?;
+
         let is_in_cluster = loop {
             match is_member(other).await {
                 Ok(answer) => break answer,
@@ -116,11 +123,13 @@ async fn check_unused(
                 Err(_) => sleep(RETRY_PAUSE).await,
             }
         };
+
         ensure!(
             !is_in_cluster,
             "{other} is in a cluster already, so {us} has lost its data: run `helixflow coordinator remove {}`, and let it join with a new id",
             us.0
         );
     }
+
     Ok(())
 }

@@ -105,6 +105,7 @@ pub(crate) fn run(command: Command) -> anyhow::Result<ExitCode> {
         Command::Backups { store, config, json } => backups::list(&store, &config, json)?,
         Command::Restore(args) => restore::run(&args)?,
     }
+
     Ok(ExitCode::SUCCESS)
 }
 
@@ -113,6 +114,7 @@ fn bootstrap(raft: Vec<String>, target: &Target) -> anyhow::Result<()> {
     for CoordinatorMember { id, region, grpc, raft } in session.wait(session.client.bootstrap(raft))? {
         terminal::line(format_args!("coordinator-{id} in {region}: Raft {raft}, gRPC {grpc}"))?;
     }
+
     terminal::line(format_args!(
         "are one cluster now. See its leader with `helixflow coordinator list`, and add nodes with `helixflow node run`."
     ))

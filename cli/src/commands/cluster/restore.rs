@@ -67,6 +67,7 @@ fn restore_machine(env: &Env, args: &Args) -> anyhow::Result<()> {
     let files = args.machine.files("coordinator");
     let host = args.machine.host(None)?;
     files.check_unused(env).context("restoring without --config")?;
+
     let backup = read(env, args, args.cluster.as_ref())?;
     let cluster = backup.identity().context("the backup contains no cluster")?.0.clone();
     let state = backup.state.clone();
@@ -75,6 +76,7 @@ fn restore_machine(env: &Env, args: &Args) -> anyhow::Result<()> {
     let authority = authority.context(
         "this cluster has no built-in CA, or no mTLS: write its configuration, and name it with --config",
     )?;
+
     let regions: BTreeSet<&Region> = state.coordinators().values().map(|known| &known.region).collect();
     let region = args.region.as_ref().or_else(|| regions.first().copied().filter(|_| regions.len() == 1));
     let names = || regions.iter().map(|region| region.as_str()).collect::<Vec<_>>().join(", ");
@@ -82,6 +84,7 @@ fn restore_machine(env: &Env, args: &Args) -> anyhow::Result<()> {
         format!("the coordinators were in {}: name this machine's region with --region", names())
     })?;
     files.check_writable(env)?;
+
     let operator = OperatorFolder::find()?;
     let member = Member { cluster: &cluster, region, host: &host, coordinators: &[], observer: false };
     let (text, endpoint) = args.machine.coordinator(&files, state.next_coordinator(), &member)?;
@@ -89,6 +92,7 @@ fn restore_machine(env: &Env, args: &Args) -> anyhow::Result<()> {
     let recovery = restore(env, &config, backup)?;
     files.write(env, &text)?;
     let certificate = operator.certificate(cluster.as_str());
+
     // An admin's own certificate stays valid, and keeps the admin's name in the audit log.
     if !env.disk.exists(&certificate) {
         let issuer = Issuer {
@@ -108,6 +112,7 @@ fn restore_machine(env: &Env, args: &Args) -> anyhow::Result<()> {
         };
         issuer.issue(env, &Identity::operator("first")?, &[], &certificate)?;
     }
+
     let saved = operator.save(env, cluster.as_str(), std::slice::from_ref(&endpoint))?;
     let nodes = if state.coordinators().values().any(|known| known.grpc == endpoint) {
         "The nodes return by themselves.".to_owned()
@@ -116,6 +121,7 @@ fn restore_machine(env: &Env, args: &Args) -> anyhow::Result<()> {
             "Unless the nodes know it by that name, add \"{endpoint}\" to `coordinators` in their configurations, and restart them."
         )
     };
+
     terminal::line(format_args!(
         "This machine is now its only coordinator, {}. A backup has no settings such as issuers, Redis, a database or scheduled\n\
          backups: add those to {}. Then start it:\n  {}\n\n{saved}{nodes}\n\
@@ -153,6 +159,7 @@ fn read(env: &Env, Args { file, at, .. }: &Args, cluster: Option<&ClusterId>) ->
 async fn download(store: &Store, cluster: &ClusterId, at: Option<i64>) -> anyhow::Result<Vec<u8>> {
     let backups = store.backups(cluster);
     let times = backups.times().await?;
+
     // One from the future was dated by a wrong clock.
     let at = at.unwrap_or_else(|| Env::real().wall_clock.now_unix_ms());
     match (times.iter().rfind(|time| **time <= at), times.first()) {

@@ -33,6 +33,7 @@ async fn secure(session: &ClusterConnection) -> anyhow::Result<ExitCode> {
     if client.authorities().await?.is_empty() {
         client.add_authority(String::new(), String::new(), 0).await?;
     }
+
     let status = client.status().await?;
     let folder = OperatorFolder::find()?;
     let certificate = folder.certificate(&status.cluster);
@@ -44,11 +45,13 @@ async fn secure(session: &ClusterConnection) -> anyhow::Result<ExitCode> {
         let text = format!("{key}{}{}", issued.certificate, issued.authorities);
         ca::write(&session.env, &certificate, &text)?;
     }
+
     let env = Env::real();
     let env = env.clone().with_tls(open_certificate(&env, &certificate)?);
     let coordinators = status.coordinators.into_iter().filter_map(|known| known.member);
     let coordinators: Vec<String> = coordinators.map(|member| member.grpc).collect();
     let nodes = status.nodes.into_iter().filter(|node| node.health == "live");
+
     let members = coordinators.iter().cloned().map(|address| (Role::Coordinator, address));
     let members = members.chain(nodes.map(|node| (Role::Node, node.advertise)));
     let checks = members.map(|(role, address)| check(&env, role, address));
@@ -56,6 +59,7 @@ async fn secure(session: &ClusterConnection) -> anyhow::Result<ExitCode> {
     let named = |wanted: fn(&Check) -> bool| {
         found.iter().filter(|one| wanted(one)).map(|one| format!("\n  {}", one.process)).collect::<String>()
     };
+
     let unreachable = named(|one| !one.is_reachable);
     let missing = named(|one| one.is_reachable && !one.has_certificate);
     if !missing.is_empty() {
@@ -64,24 +68,30 @@ async fn secure(session: &ClusterConnection) -> anyhow::Result<ExitCode> {
              Then run the same command again. Until then mTLS is not enforced."
         ))?;
     }
+
     if !unreachable.is_empty() {
         terminal::line(format_args!(
             "These processes cannot be reached from here, so run the command on a coordinator's machine:{unreachable}"
         ))?;
     }
+
     if !missing.is_empty() || !unreachable.is_empty() {
         return Ok(ExitCode::FAILURE);
     }
+
     let saved = folder.save(&env, &status.cluster, &coordinators)?;
+
     // Connections without a certificate end with this call.
     let client = Client::new(&env, &coordinators, ClientOptions::default())?;
     client.close_cluster().await?;
+
     // The first CA's private key was replicated without encryption.
     client.add_authority(String::new(), String::new(), 0).await?;
     terminal::line(format_args!(
         "mTLS is enabled: every caller needs a certificate or an API key. Your certificate is {}\n{saved}",
         certificate.display()
     ))?;
+
     Ok(ExitCode::SUCCESS)
 }
 
@@ -97,6 +107,7 @@ async fn check(env: &Env, role: Role, address: String) -> Check {
     let Ok(Ok(connection)) = timeout(CHECK_TIMEOUT, env.network.connect(address.clone())).await else {
         return Check { process, is_reachable: false, has_certificate: false };
     };
+
     let encrypted =
         timeout(CHECK_TIMEOUT, env.network.encrypt(connection, &address, &ExpectedServer::Role(role))).await;
     Check { process, is_reachable: true, has_certificate: encrypted.is_ok_and(|encrypted| encrypted.is_ok()) }

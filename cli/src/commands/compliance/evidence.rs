@@ -54,6 +54,7 @@ impl Evidence {
         let mut findings = session.wait(session.client.collect_evidence(request))?;
         let mut lists: BTreeMap<String, Vec<Value>> =
             LISTS.into_iter().chain([DISK_TIERS]).map(|name| (name.to_owned(), Vec::new())).collect();
+
         while let Some(Finding { place, problem, section, documents, .. }) = session.wait(findings.next())? {
             if !problem.is_empty() {
                 lists
@@ -65,6 +66,7 @@ impl Evidence {
                 lists.entry(section.clone()).or_default().push(serde_json::from_str(&document)?);
             }
         }
+
         let cluster = lists.remove("cluster").and_then(|mut cluster| cluster.pop()).unwrap_or_default();
         Ok(Self {
             cluster: serde_json::from_value(cluster)
@@ -80,6 +82,7 @@ impl Evidence {
             let mut evidence: Self =
                 serde_json::from_value(report.remove("evidence").context("it has no evidence")?)?;
             evidence.lists.entry(DISK_TIERS.to_owned()).or_default();
+
             match LISTS.into_iter().find(|name| !evidence.lists.contains_key(*name)) {
                 Some(missing) => anyhow::bail!("its evidence lacks {missing}"),
                 None => Ok(evidence),

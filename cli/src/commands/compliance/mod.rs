@@ -81,6 +81,7 @@ fn check(args: &CheckArgs) -> anyhow::Result<ExitCode> {
     let open =
         |folder| anyhow::Ok((ReportChain::open(disk, folder)?, SigningKey::open(disk, args.key.clone())?));
     let chain = args.reports.as_deref().map(open).transpose()?;
+
     let evidence = match &args.evidence {
         Some(report) => Evidence::of_report(disk, report)?,
         None => {
@@ -88,6 +89,7 @@ fn check(args: &CheckArgs) -> anyhow::Result<ExitCode> {
             Evidence::collect(&args.target, args.since, previous.unwrap_or_default())?
         }
     };
+
     let results = policies.evaluate(&evidence)?;
     let passed = results.iter().all(|result| result.verdict != Verdict::Failed);
     let mut report: Value = json!({
@@ -95,11 +97,13 @@ fn check(args: &CheckArgs) -> anyhow::Result<ExitCode> {
         "results": results, "policy_sha256": policies.digests, "settings": policies.settings, "evidence": evidence,
     });
     let saved = chain.map(|(chain, key)| chain.append(&mut report, &key)).transpose()?;
+
     if args.json {
         terminal::line(serde_json::to_string_pretty(&report)?)?;
     } else {
         show(&results)?;
     }
+
     saved.into_iter().for_each(terminal::message);
     Ok(if passed { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
@@ -109,15 +113,18 @@ fn show(results: &[PolicyResult]) -> anyhow::Result<()> {
     for PolicyResult { policy, verdict, title, controls, .. } in results {
         table.add_row([policy, verdict.as_str(), title, &controls.join(", ")]);
     }
+
     terminal::line(table)?;
     for PolicyResult { policy, violations, exemption, .. } in
         results.iter().filter(|one| !one.violations.is_empty())
     {
         let exemption = exemption.as_ref().map(|reason| format!(" (exempt: {reason})"));
         terminal::line(format_args!("\n{policy}{}:", exemption.unwrap_or_default()))?;
+
         for violation in violations.iter().take(SHOWN_VIOLATIONS) {
             terminal::line(format_args!("  {}", violation.replace(char::is_control, " ")))?;
         }
+
         if violations.len() > SHOWN_VIOLATIONS {
             terminal::line(format_args!(
                 "  and {} more: --json has all",
@@ -125,6 +132,7 @@ fn show(results: &[PolicyResult]) -> anyhow::Result<()> {
             ))?;
         }
     }
+
     Ok(())
 }
 
@@ -133,16 +141,19 @@ fn verify(VerifyArgs { reports, mut public_key, includes }: VerifyArgs) -> anyho
     if public_key.is_empty() {
         public_key.push(SigningKey::own_public_key(env.disk.as_ref())?);
     }
+
     let (cluster, digests) = reports::verify(env.disk.as_ref(), &reports, &public_key)?;
     if let Some(wanted) = includes.filter(|wanted| !digests.contains(&wanted.to_lowercase())) {
         anyhow::bail!(
             "no report has the SHA-256 {wanted}: the newest ones were removed, or this is another chain"
         );
     }
+
     let count = digests.len();
     let newest = digests.last().map_or("", String::as_str);
     terminal::line(format_args!(
         "reports 1 to {count} of the cluster {cluster} are unmodified; the newest has the SHA-256 {newest}"
     ))?;
+
     Ok(ExitCode::SUCCESS)
 }

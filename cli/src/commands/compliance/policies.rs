@@ -84,17 +84,20 @@ impl Policies {
         let mut files: BTreeMap<String, String> =
             BUILT_IN.map(|(name, text)| (name.into(), text.into())).into();
         let mut settings: toml::Table = SETTINGS.1.parse()?;
+
         if let Some(folder) = folder {
             let own =
                 read_folder(disk, folder).with_context(|| format!("--policies {}", folder.display()))?;
             files.extend(own);
         }
+
         if let Some(own) = files.remove(SETTINGS.0) {
             for (key, value) in own.parse::<toml::Table>().context(SETTINGS.0)? {
                 // Rego would compare a text with a number without complaint.
                 if let Some(usual) = settings.get(&key).filter(|usual| !usual.same_type(&value)) {
                     bail!("{}: {key} must be of the type {}", SETTINGS.0, usual.type_str());
                 }
+
                 let is_read = |text: &String| {
                     text.split(|c: char| !c.is_alphanumeric() && c != '_').any(|word| word == key)
                 };
@@ -103,9 +106,11 @@ impl Policies {
                     "{}: no policy reads {key}",
                     SETTINGS.0
                 );
+
                 settings.insert(key, value);
             }
         }
+
         let digests = files.iter().map(|(file, text)| (file.clone(), sha256(text.as_bytes()))).collect();
         let mut engine = Engine::new();
         let mut names = BTreeSet::new();
@@ -124,6 +129,7 @@ impl Policies {
                 );
             }
         }
+
         engine.add_data_json(&json!({ "settings": settings }).to_string())?;
         Ok(Self { engine, names, digests, settings })
     }
@@ -131,12 +137,14 @@ impl Policies {
     pub(super) fn evaluate(&self, evidence: &Evidence) -> anyhow::Result<Vec<PolicyResult>> {
         let mut engine = self.engine.clone();
         engine.set_input_json(&serde_json::to_string(evidence)?)?;
+
         let exempt = self.settings.get("exempt").cloned().map(toml::Value::try_into).transpose();
         let exempt: BTreeMap<String, String> =
             exempt.context("settings.toml: each exemption needs a reason as a string")?.unwrap_or_default();
         if let Some(unknown) = exempt.keys().find(|name| !self.names.contains(*name)) {
             bail!("settings.toml exempts {unknown}, which is not a policy");
         }
+
         let evaluate = |policy: &String| {
             let violations: BTreeSet<String> = rule(&mut engine, policy, "violations")?;
             let exemption = exempt.get(policy).cloned();
@@ -145,6 +153,7 @@ impl Policies {
                 (false, None) => Verdict::Failed,
                 (false, Some(_)) => Verdict::Exempt,
             };
+
             Ok(PolicyResult {
                 title: rule(&mut engine, policy, "title")?,
                 controls: rule(&mut engine, policy, "controls")?,
@@ -170,7 +179,9 @@ fn read_folder(disk: &dyn Disk, folder: &Path) -> anyhow::Result<Vec<(String, St
             files.push((name, text.replace("\r\n", "\n")));
         }
     }
+
     ensure!(!files.is_empty(), "it has no *.rego and no {}", SETTINGS.0);
+
     Ok(files)
 }
 
@@ -180,6 +191,7 @@ fn rule<T: DeserializeOwned>(engine: &mut Engine, policy: &str, rule: &str) -> a
         ensure!(value != regorus::Value::Undefined, "it is undefined");
         Ok(serde_json::from_str(&value.to_json_str()?)?)
     };
+
     read().with_context(|| {
         format!(
             "the rule `{rule}` of the policy {policy} has no valid result: see docs/operate/compliance.md"
@@ -233,6 +245,7 @@ mod tests {
         files
             .iter()
             .try_for_each(|(name, text)| env.disk.write_durably(&folder.join(name), text.as_bytes()))?;
+
         let policies = Policies::load(env.disk.as_ref(), (!files.is_empty()).then_some(folder))?;
         let results = policies.evaluate(&serde_json::from_value(evidence)?)?;
         let failed = results.into_iter().filter(|result| result.verdict == Verdict::Failed);
@@ -242,6 +255,7 @@ mod tests {
     #[test]
     fn each_rule_fails_its_policy_and_no_other() {
         assert_eq!(failed(sound(), &[]).unwrap(), "");
+
         for (fact, value, policies) in [
             ("/coordinators/0/requires_tls", json!(false), "access encryption"),
             ("/coordinators/0/local_plaintext", json!(true), "access"),

@@ -28,6 +28,7 @@ impl SigningKey {
         if let Some(path) = path {
             return Self::read(disk, &path);
         }
+
         let path = own_key_file().context("there is no home directory for a key: give --key")?;
         if !disk.exists(&path) {
             let secret: [u8; 32] = generate(&SystemRandom::new())
@@ -39,6 +40,7 @@ impl SigningKey {
                 .and_then(|()| disk.write_durably(&path, key.as_bytes()))
                 .with_context(|| format!("{} cannot be created: give --key", path.display()))?;
         }
+
         Self::read(disk, &path)
     }
 
@@ -98,6 +100,7 @@ impl<'a> ReportChain<'a> {
     pub(super) fn open(disk: &'a dyn Disk, folder: &'a Path) -> anyhow::Result<Self> {
         let name = folder.display();
         disk.create_dir_all(folder).with_context(|| format!("--reports {name}"))?;
+
         let lock = disk.lock(&folder.join(".lock"));
         let _lock =
             lock.with_context(|| format!("{name} cannot be written, or another check adds a report to it"))?;
@@ -118,15 +121,19 @@ impl<'a> ReportChain<'a> {
                 self.folder.display()
             );
         }
+
         report["chain"] =
             json!({ "number": number, "previous_sha256": self.newest, "public_key": public_key });
+
         let bytes = serde_json::to_vec_pretty(report)?;
         let path = file(self.folder, number, "json");
+
         // The signature comes first: without its report it is simply replaced.
         self.disk
             .write_durably(&file(self.folder, number, "sig"), key.0.sign(&bytes).as_ref())
             .and_then(|()| self.disk.write_durably(&path, &bytes))
             .with_context(|| format!("writing {}", path.display()))?;
+
         Ok(format!(
             "\nreport      {}\nSHA-256     {}\npublic key  {public_key}",
             path.display(),
@@ -151,23 +158,28 @@ pub(super) fn verify(
             let path = file(folder, number, ending);
             disk.read(&path).with_context(|| format!("{} was removed, or cannot be read", path.display()))
         };
+
         let bytes = read("json")?;
         let signature = read("sig")?;
         let is_signed =
             keys.iter().any(|key| UnparsedPublicKey::new(&ED25519, key).verify(&bytes, &signature).is_ok());
         ensure!(is_signed, "report {number} was changed, or another key has signed it");
+
         let report: Value = serde_json::from_slice(&bytes)?;
         let follows = report["chain"]["number"] == number
             && report["chain"]["previous_sha256"] == json!(digests.last());
         ensure!(follows, "report {number} does not follow the one before: one of them was replaced");
+
         digests.push(sha256(&bytes));
         cluster = cluster_of(&report);
     }
+
     ensure!(
         !digests.is_empty(),
         "{} has no reports: `helixflow compliance check --reports` adds one",
         folder.display()
     );
+
     Ok((cluster, digests))
 }
 
@@ -195,18 +207,23 @@ mod tests {
                 .append(&mut json!({ "passed": passed }), &key(1))
                 .unwrap();
         }
+
         let check = |seed| verify(disk, ours, &[key(seed).public_key()]).map_err(|error| error.to_string());
         assert_eq!(check(1).unwrap().1.len(), 3);
+
         let mut of_staging = json!({ "evidence": { "cluster": { "name": "staging" } } });
         assert!(ReportChain::open(disk, ours).unwrap().append(&mut of_staging, &key(1)).is_err());
         assert!(check(2).unwrap_err().contains("another key"));
+
         let copy = |ending| {
             disk.write_durably(&file(ours, 1, ending), &disk.read(&file(others, 1, ending)).unwrap())
         };
         copy("json").unwrap();
         assert!(check(1).unwrap_err().contains("report 1 was changed"));
+
         copy("sig").unwrap();
         assert!(check(1).unwrap_err().contains("report 2 does not follow"));
+
         disk.remove_file(&file(ours, 1, "json")).unwrap();
         assert!(check(1).unwrap_err().contains("was removed"));
     }

@@ -67,6 +67,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     if let Some(warning) = agent.context_warning(&model, context) {
         terminal::message(format_args!("warning: {warning}"));
     }
+
     let trusted = trusted.filter(|_| !access.authorities.is_empty());
     let bundle = trusted.map(|text| write_bundle(&env, &access.url, agent, &text)).transpose()?;
     let provider =
@@ -74,12 +75,15 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     if args.print {
         return print(agent, &provider, bundle.as_deref(), access.key.is_some());
     }
+
     let mut command = Command::new(agent.program());
     let launch = agent.launch(&provider);
     command.args(launch.arguments).args(&args.arguments).envs(launch.variables);
+
     let key = access.key.as_deref().unwrap_or(NO_KEY);
     command.envs(agent.key_variables().iter().map(|name| (name, key)));
     command.envs(bundle.map(|path| (agent.ca_variable(), path)));
+
     // The agent replaces this process, and so gets its terminal, its signals and its exit code.
     let error = command.exec();
     if error.kind() == ErrorKind::NotFound {
@@ -89,6 +93,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
             agent.package()
         );
     }
+
     Err(error).with_context(|| format!("starting {}", agent.program()))
 }
 
@@ -97,12 +102,15 @@ fn trusted(env: &Env, access: &HttpAccess, agent: Agent) -> anyhow::Result<Optio
     if access.url.starts_with("http:") {
         return Ok(None);
     }
+
     let system = rustls_native_certs::load_native_certs().certs;
     let mut all: Vec<Pem> = system.iter().map(|one| Pem::new("CERTIFICATE", one.to_vec())).collect();
     if let Some(own) = variable(agent.ca_variable()) {
         all.extend(certificates(env.disk.as_ref(), Path::new(&own)).context(agent.ca_variable())?);
     }
+
     all.extend(access.authorities.iter().cloned());
+
     // The variable may name an earlier bundle.
     all.sort_by(|one, other| one.contents().cmp(other.contents()));
     all.dedup();
@@ -142,5 +150,6 @@ fn print(
             terminal::write(format_args!("{settings}export {CLAUDE_TOKEN}={token}\n{ca}"))?;
         }
     }
+
     Ok(ExitCode::SUCCESS)
 }

@@ -69,6 +69,7 @@ async fn list(
     let request = request
         .body(Vec::new().into())
         .context("the API key has characters that no key has: copy it again")?;
+
     let response = client.send(request).await.map_err(|error| {
         let cause = anyhow!(error).root_cause().to_string();
         let step = if cause.contains("UnknownIssuer") || cause.contains("BadSignature") {
@@ -78,6 +79,7 @@ async fn list(
         };
         anyhow!("{url} cannot be reached ({cause}): {step}")
     })?;
+
     let status = response.status();
     let body = read_body(response.into_body(), MAX_LIST_BYTES).await.unwrap_or_default();
     let mut body: Value = serde_json::from_slice(&body).unwrap_or_default();
@@ -88,6 +90,7 @@ async fn list(
         );
         bail!("{url} answers {status}: {message}");
     }
+
     let models = body.get_mut("data").and_then(|data| serde_json::from_value(data.take()).ok());
     models.with_context(|| format!("{url} answers {status} without a list of models: check --url"))
 }
@@ -98,6 +101,7 @@ fn choose(mut models: Vec<ListedModel>, name: Option<&str>) -> anyhow::Result<(S
         !models.is_empty(),
         "the cluster serves you no model that generates text: an admin adds one with `helixflow model add`"
     );
+
     let is_wanted = |model: &&ListedModel| match name {
         Some(name) => model.id.as_str() == name || model.aliases.iter().any(|alias| alias == name),
         None => model.parent.is_none(),
@@ -128,12 +132,14 @@ mod tests {
             model("poet", "generate", Some("m")),
             model("m", "generate", None),
         ];
+
         let chosen = |models: &[Value], name| {
             choose(serde_json::from_value(json!(models)).unwrap(), name)
                 .map_or_else(|error| error.to_string(), |(name, _)| name)
         };
         assert_eq!([None, Some("poet"), Some("m@1")].map(|name| chosen(&models, name)), ["m", "poet", "m@1"]);
         assert!(chosen(&models, Some("embedder")).ends_with("--model: poet, m"));
+
         models.push(model("n", "generate", None));
         assert!(chosen(&models, None).ends_with("--model: poet, m, n"));
     }

@@ -63,13 +63,16 @@ pub(crate) fn run(json: bool, target: &Target) -> anyhow::Result<()> {
     if json {
         return terminal::line(serde_json::to_string_pretty(&group).context("encoding the list")?);
     }
+
     terminal::line(members(&group))?;
     if !group.leader_regions.is_empty() {
         terminal::line(format_args!("\npreferred leader regions: {}", group.leader_regions.join(", ")))?;
     }
+
     for warning in &group.warnings {
         terminal::line(format_args!("\nwarning: {warning}"))?;
     }
+
     Ok(())
 }
 
@@ -89,5 +92,6 @@ fn members(group: &Group) -> Table {
             m.raft.clone(),
         ]);
     }
+
     table
 }

@@ -103,6 +103,7 @@ pub(crate) fn run(command: Command, verbose: u8) -> anyhow::Result<ExitCode> {
         Command::Prefer { regions, target } => prefer(&regions, &target)?,
         Command::Recover { config, yes, from_survivor: _ } => return recover::run(&config, yes),
     }
+
     Ok(ExitCode::SUCCESS)
 }
 
@@ -112,17 +113,20 @@ fn remove(id: u64, target: &Target) -> anyhow::Result<()> {
     let leaving = coordinators.find(|known| known.member.as_ref().is_some_and(|member| member.id == id));
     let has_database =
         leaving.and_then(|leaving| leaving.storage).is_some_and(|storage| storage.has_database);
+
     let was_member = session.wait(session.client.remove_coordinator(id))?;
     anyhow::ensure!(
         was_member,
         "coordinator-{id} is not a member, so nothing was removed: `helixflow coordinator list` shows the ids"
     );
+
     if !has_database {
         terminal::message(format_args!(
             "warning: `helixflow usage` and `audit` no longer include the records in the files of coordinator-{id}. To keep them, copy \
              the directory `records` in its data_dir to `records/imported/coordinator-{id}` in that of another coordinator of its region"
         ));
     }
+
     terminal::line(format_args!("coordinator-{id} is removed and exits by itself"))
 }
 
@@ -133,6 +137,7 @@ fn prefer(regions: &[Region], target: &Target) -> anyhow::Result<()> {
     if names.is_empty() {
         return terminal::line("no leader region is preferred");
     }
+
     terminal::line(format_args!("preferred leader regions: {}", names.join(", ")))?;
     let members = session.wait(session.client.coordinators())?.members;
     let has_coordinator = |region: &str| {
@@ -141,5 +146,6 @@ fn prefer(regions: &[Region], target: &Target) -> anyhow::Result<()> {
     for unknown in names.iter().filter(|name| !has_coordinator(name)) {
         eprintln!("warning: there is no coordinator in region {unknown} yet");
     }
+
     Ok(())
 }

@@ -25,10 +25,12 @@ pub(crate) fn run(config: &Path, yes: bool) -> anyhow::Result<ExitCode> {
     let runtime = runtime()?;
     let survivor = runtime.block_on(offline.survivor())?;
     terminal::line(warning(&config, &survivor))?;
+
     if !yes && !terminal::confirm(CONFIRMATION)? {
         eprintln!("nothing was changed");
         return Ok(ExitCode::FAILURE);
     }
+
     let last_index = survivor.last_index;
     let recovery = runtime.block_on(offline.recover(survivor))?;
     let details = json!({ "last_index": last_index, "incarnation": recovery.incarnation });

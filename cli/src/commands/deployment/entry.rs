@@ -185,6 +185,7 @@ impl PrefillKeys {
             pipeline_parallel_size,
             data_parallel_size,
         } = self;
+
         let sizes = Parallelism { nodes, tensor_parallel_size, pipeline_parallel_size, data_parallel_size };
         check_one_size("prefill.replicas", replicas, autoscaling)?;
         Ok((
@@ -248,6 +249,7 @@ impl Entry {
             self.sleep.is_none(),
             self.kv_cache.is_none(),
         ];
+
         ["autoscaling", "lora", "prefill", "sleep", "kv_cache"]
             .into_iter()
             .zip(unset)
@@ -263,6 +265,7 @@ impl Entry {
             );
             return Err(InvalidSetting::new("tenants", problem));
         }
+
         let RolloutKeys {
             max_unavailable,
             canary_percent,
@@ -270,6 +273,7 @@ impl Entry {
             rollback_on_regression,
             max_slowdown_percent,
         } = self.rollout.unwrap_or_default();
+
         Ok(Deployment {
             model: self.model.unwrap_or_else(|| name.clone()),
             name,
@@ -334,6 +338,7 @@ impl Entry {
                 None => values.extend([(key.clone(), show(value))]),
             }
         }
+
         values
     }
 }
@@ -351,6 +356,7 @@ impl From<Deployment> for Entry {
             kv_cache,
             ..
         } = deployment.launch.unwrap_or_default();
+
         let RolloutStrategy {
             max_unavailable,
             canary_percent,
@@ -358,6 +364,7 @@ impl From<Deployment> for Entry {
             rollback_on_regression,
             max_slowdown_percent,
         } = deployment.rollout.unwrap_or_default();
+
         let Parallelism { nodes, tensor_parallel_size, pipeline_parallel_size, data_parallel_size } =
             deployment.parallelism.unwrap_or_default();
         Self {

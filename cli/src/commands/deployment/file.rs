@@ -51,6 +51,7 @@ impl DeploymentFile {
             bytes.len() <= MAX_BYTES,
             "{name} is larger than 1 MiB, which no deployment file is: check the path"
         );
+
         let text = helixflow_env::config::decode(bytes).with_context(|| name.to_owned())?;
         let mut file = Self {
             power_budgets: None,
@@ -58,9 +59,11 @@ impl DeploymentFile {
             name: name.to_owned(),
             lines: BTreeMap::new(),
         };
+
         serde_saphyr::from_str_with_options::<KeyLines>(&text, options())
             .unwrap_or_default()
             .flatten("", &mut file.lines);
+
         let advice = "write the models under it, as `helixflow export` shows, or `deployments: {}` for none";
         let Document { deployments, power_budgets } = file.read(&text)?;
         for (scope, _) in power_budgets.iter().flatten() {
@@ -71,12 +74,14 @@ impl DeploymentFile {
                 )
             })?;
         }
+
         file.power_budgets = power_budgets;
         let entries = deployments
             .ok_or_else(|| file.error("deployments", &format!("is missing or empty: {advice}")))?;
         for (name, entry) in entries {
             let entry = entry.unwrap_or_default();
             entry.unset_features().try_for_each(|key| file.check_has_value(&text, &name, key))?;
+
             let checked = entry.into_deployment(name.clone()).and_then(|deployment| {
                 deployment_from_wire(deployment.clone())?.1.check().map(|()| deployment)
             });
@@ -85,6 +90,7 @@ impl DeploymentFile {
             })?;
             file.deployments.push(deployment);
         }
+
         Ok(file)
     }
 
@@ -115,8 +121,10 @@ impl DeploymentFile {
                 error.into_inner()
             })
         });
+
         document.map_err(|error| {
             let message = error.render_with_formatter(&serde_saphyr::UserMessageFormatter);
+
             // The parser blames the value on the line before.
             let has_tab =
                 |line: &str| line.trim_start_matches(' ').starts_with('\t') && !line.trim().is_empty();
@@ -125,6 +133,7 @@ impl DeploymentFile {
             {
                 return self.error_at(Some(line.0), "", "is indented with a tab: YAML needs spaces");
             }
+
             // It comes along when an example is copied from a web page.
             let has_nbsp = |line: &str| line.split('#').next().is_some_and(|code| code.contains('\u{a0}'));
             if let Some(line) = (1..).zip(text.lines()).find(|(_, line)| has_nbsp(line)) {
@@ -134,6 +143,7 @@ impl DeploymentFile {
                     "has a no-break space: replace it with a plain space",
                 );
             }
+
             let problem = message.rsplit_once(" at line ").map_or(message.as_str(), |(problem, _)| problem);
             let problem = match problem {
                 _ if problem.contains("limits breached") => {
@@ -142,6 +152,7 @@ impl DeploymentFile {
                 _ if problem.contains("expected mapping") && key.contains('.') => MAPPING_ADVICE,
                 _ => problem,
             };
+
             let line = self.lines.get(&key).copied().or(error.location().map(|place| place.line()));
             self.error_at(line, &key, problem)
         })
@@ -176,6 +187,7 @@ pub(super) fn render(
     let power_budgets = (!budgets.is_empty())
         .then(|| budgets.into_iter().map(|(scope, watts)| (scope, Watts(watts))).collect());
     let document = Document { deployments: Some(entries.collect()), power_budgets };
+
     let options = serde_saphyr::ser_options! { prefer_block_scalars: false, compact_list_indent: false };
     Ok(if as_json {
         serde_json::to_string_pretty(&document)? + "\n"
@@ -291,10 +303,12 @@ deployments:
             (all[1].gpu_thousandths, all[1].node_selector["generation"].as_str(), &all[1].regions[0]),
             (290, "1.10", &"no".to_owned())
         );
+
         assert_eq!(
             (all[2].gpu_thousandths, all[2].launch.as_ref().unwrap().engine_args[1].as_str()),
             (2000, "8192")
         );
+
         for as_json in [false, true] {
             assert_eq!(
                 parse(render(all.clone(), [("eu/a".to_owned(), 900)].into(), as_json).unwrap()).unwrap(),
@@ -318,6 +332,7 @@ deployments:
             format!("# Modèles\n---\n{FULL}...\n"),
             FULL.replace("replicas: 3", "replicas: 3 # three"),
         ];
+
         for bytes in texts
             .map(String::into_bytes)
             .into_iter()
@@ -344,6 +359,7 @@ deployments:
             assert!(quoted.contains(&format!("max: {quote}4")), "{quoted}");
             assert_eq!(parse(quoted).unwrap(), parse(FULL).unwrap());
         }
+
         let replicas =
             |value| parse(format!("deployments: {{m: {{replicas: {value}}}}}")).map(|all| all[0].replicas);
         assert_eq!(
@@ -351,6 +367,7 @@ deployments:
             [Some(16), Some(1), Some(2)]
         );
         assert!(parse("deployments:\n  m:\n    lora: null\n    prefill: ~\n").is_ok());
+
         for wrong in ["''", "'2 # x'", "'1.5'", "'null'", "[2]"] {
             assert!(replicas(wrong).is_err(), "{wrong}");
         }
@@ -363,6 +380,7 @@ deployments:
         let text = format!("a: 1\n? {long}\n: {{b: 1, c: 1}}\n");
         serde_saphyr::from_str::<KeyLines>(&text).unwrap().flatten("", &mut lines);
         assert_eq!(lines, [("a".to_owned(), 1)].into());
+
         let entries: String = (0..300).map(|number| format!("  m{number}: {{model: *long}}\n")).collect();
         let error = parse(format!("deployments:\n  a: {{model: &long {long}}}\n{entries}")).unwrap_err();
         assert!(error.to_string().contains("aliases"), "{error:.300}");
@@ -403,6 +421,7 @@ deployments:
                 wrong.push(format!("{new}: {error}"));
             }
         }
+
         assert_eq!(wrong, [""; 0]);
     }
 

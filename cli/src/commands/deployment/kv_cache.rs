@@ -82,6 +82,7 @@ mod tests {
             let json = serde_json::json!(keys);
             assert!(json["host"] == exported && read(&json.to_string()).unwrap() == keys, "{json}");
         }
+
         for text in ["disk: auto", "host: -1GB", "host: 50%", "host: true"] {
             assert!(read(text).unwrap_err().to_string().contains("use a size"), "{text}");
         }

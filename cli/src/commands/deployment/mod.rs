@@ -74,11 +74,13 @@ pub(crate) fn apply(args: &ApplyArgs) -> anyhow::Result<ExitCode> {
     let bytes = read(&args.file, is_piped)
         .with_context(|| format!("{name} cannot be read: check the path and its permissions"))?;
     let file = DeploymentFile::parse(&name, bytes)?;
+
     let session = args.target.open()?;
     let budgets = session.wait(changed_budgets(&session.client, &file, args.prune))?;
     let ApplyDeploymentsResponse { deployments, plan } =
         session.wait(send(&session.client, &file, &budgets, args))?;
     report::print_notes(&deployments);
+
     if args.json {
         let deployments: Vec<_> = deployments.iter().map(report::to_json).collect();
         let document = json!({ "dry_run": args.dry_run, "deployments": deployments, "power_budgets": budgets, "plan": plan.as_ref().map(plan::to_json) });
@@ -90,12 +92,15 @@ pub(crate) fn apply(args: &ApplyArgs) -> anyhow::Result<ExitCode> {
             .iter()
             .filter(|_| args.dry_run)
             .try_for_each(|applied| report::print_engine(applied, next))?;
+
         budgets.iter().try_for_each(|(scope, watts)| terminal::line(power::describe(scope, *watts)))?;
         plan.iter().try_for_each(plan::print_dry_run)?;
     }
+
     if !args.wait {
         return Ok(ExitCode::SUCCESS);
     }
+
     let versions =
         deployments.into_iter().filter(|one| one.after.is_some()).map(|one| (one.name, one.version_after));
     session.wait(wait::until_settled(&session.client, versions.collect(), args.target.timeout()))
@@ -128,6 +133,7 @@ async fn send(
         assumed_power_budgets: budgets.clone(),
         ..Default::default()
     };
+
     for mut deployment in file.deployments.iter().cloned() {
         match find_local(&deployment.model, folder, Quantization::from_name(&deployment.quantization)).await {
             Ok(local) => request.local_models.extend(local.map(|local| local.attach_to(&mut deployment))),
@@ -139,8 +145,10 @@ async fn send(
                 );
             }
         }
+
         request.deployments.push(deployment);
     }
+
     let located = |error: ClientError| match invalid_setting(&error) {
         Some((key, problem)) => file.error(&key, &problem),
         None => error.into(),
@@ -148,11 +156,13 @@ async fn send(
     if args.dry_run || budgets.is_empty() {
         return client.apply_deployments(request).await.map_err(located);
     }
+
     // The budgets must hold before a replica is placed, and stay as they are if the deployments are refused.
     client
         .apply_deployments(ApplyDeploymentsRequest { dry_run: true, ..request.clone() })
         .await
         .map_err(located)?;
+
     client.set_power_budgets(budgets.clone()).await.map_err(with_upgrade_advice)?;
     let applied = client.apply_deployments(request).await;
     applied.context("the power budgets are set, but the deployments are not: apply the file again")
@@ -171,6 +181,7 @@ async fn changed_budgets(
         power::check_scope(&status, scope)
             .map_err(|error| file.error(&format!("power_budgets.{scope}"), &error.to_string()))?;
     }
+
     let mut changes: BTreeMap<_, _> =
         present.keys().filter(|_| prune).map(|scope| (scope.clone(), 0)).collect();
     changes.extend(wanted.iter().map(|(scope, watts)| (scope.clone(), watts.0)));

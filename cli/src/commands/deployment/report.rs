@@ -74,10 +74,12 @@ pub(crate) fn print_engine(
         let words: Vec<String> = command.iter().map(|word| terminal::shell_word(word)).collect();
         terminal::line(format_args!("{name} starts as: {}", words.join(" ")))?;
     }
+
     let lines = tuning.as_ref().map(tuning_lines).unwrap_or_default();
     if lines.is_empty() {
         return Ok(());
     }
+
     terminal::line(format_args!(
         "{name} has recommended settings that are not in use; {next}:\n  {}",
         lines.join("\n  ")
@@ -95,6 +97,7 @@ fn estimate_json(estimate: &MemoryEstimate) -> Value {
         conversations,
         conversation_tokens,
     } = estimate;
+
     json!({
         "gpu": gpu, "gpus": gpus, "context": context, "weight_bytes": weight_bytes, "kv_bytes": kv_bytes, "kv_tokens": kv_tokens,
         "conversations": conversations, "conversation_tokens": conversation_tokens,
@@ -106,6 +109,7 @@ pub(crate) fn print_estimates(estimates: &[MemoryEstimate]) -> anyhow::Result<()
     if estimates.is_empty() {
         return Ok(());
     }
+
     let mut table = terminal::table(&["each replica on", "weights", "KV cache", "context", "concurrency"]);
     for estimate in estimates {
         let MemoryEstimate { gpu, gpus, kv_tokens, conversations, conversation_tokens, .. } = estimate;
@@ -118,6 +122,7 @@ pub(crate) fn print_estimates(estimates: &[MemoryEstimate]) -> anyhow::Result<()
             has_cache(format!("{conversations} × {conversation_tokens} tokens")),
         ]);
     }
+
     terminal::line(table)
 }
 
@@ -155,10 +160,12 @@ pub(crate) fn rollout_line(status: &DeploymentStatus) -> Option<String> {
     if !rollback_reason.is_empty() {
         return Some(format!("{name} was rolled back to version {version}, because {rollback_reason}"));
     }
+
     let doing = if obstacle.is_empty() { activity(status) } else { obstacle };
     let line = format!(
         "{name} is rolling out version {version}, {ready_replicas} of {replicas} replicas ready: {doing}"
     );
+
     let warning = (!regression.is_empty()).then(|| format!("{name} {regression}"));
     let lines = (status.rollout() != RolloutPhase::Unspecified).then_some(line).into_iter().chain(warning);
     lines.reduce(|line, warning| format!("{line}; {warning}"))

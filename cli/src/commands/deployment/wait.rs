@@ -46,6 +46,7 @@ async fn poll(client: &Client, versions: BTreeMap<String, String>) -> anyhow::Re
     } else {
         format!("{} models", versions.len())
     };
+
     let mut progress = Progress::new(&title, PROGRESS);
     let mut answered = Instant::now();
     let mut advanced = Instant::now();
@@ -59,16 +60,19 @@ async fn poll(client: &Client, versions: BTreeMap<String, String>) -> anyhow::Re
                     .iter()
                     .map(|(name, version)| find(&all, name, version))
                     .collect::<Result<_, _>>()?;
+
                 let open: Vec<_> = awaited.iter().copied().filter(|status| !status.is_settled).collect();
                 let Some(first) = open.first() else {
                     awaited.into_iter().for_each(warn_of_regression);
                     return Ok(());
                 };
+
                 if open.iter().any(|status| status.obstacle.is_empty()) {
                     advanced = answered;
                 } else if advanced.elapsed() > OBSTACLE_TIMEOUT {
                     bail!(open.into_iter().map(obstacle).collect::<Vec<_>>().join("\n"));
                 }
+
                 let ready = awaited.iter().map(|status| u64::from(status.ready_replicas)).sum();
                 let wanted = awaited
                     .iter()
@@ -78,6 +82,7 @@ async fn poll(client: &Client, versions: BTreeMap<String, String>) -> anyhow::Re
                 progress.show(activity(first), ready, wanted);
             }
         }
+
         sleep(POLL).await;
     }
 }

@@ -15,6 +15,7 @@ fn parts(event: &Event, is_parsed: bool) -> (String, String) {
         Event::ChoiceEnd(end) if is_parsed => &end.deltas,
         _ => &[],
     };
+
     let mut reasoning = String::new();
     let mut text = String::new();
     for delta in deltas {
@@ -24,6 +25,7 @@ fn parts(event: &Event, is_parsed: bool) -> (String, String) {
             _ => {}
         }
     }
+
     (reasoning, text)
 }
 
@@ -56,6 +58,7 @@ impl Printer {
         if text.is_empty() {
             return Ok(());
         }
+
         self.end_reasoning();
         self.in_line = !text.ends_with('\n');
         terminal::write(text)
@@ -161,6 +164,7 @@ impl Answer {
         self.model = start.model;
         self.version = start.model_version;
         self.seed = start.seed;
+
         self.stream_id = start.stream_id;
         self.request_id = start.request_id;
         self.replica = start.replica;
@@ -198,6 +202,7 @@ mod tests {
     fn events_add_up_to_an_answer() {
         let mut answer = Answer::default();
         answer.add(Event::Start(StreamStart { seed: 7, ..Default::default() }));
+
         for (text, id) in [("Par", 1), ("is", 2)] {
             answer.add(Event::Chunk(TokenChunk {
                 text: text.to_owned(),
@@ -205,13 +210,16 @@ mod tests {
                 ..Default::default()
             }));
         }
+
         answer.add(Event::ChoiceEnd(ChoiceEnd {
             reason: FinishReason::EndOfSequence.into(),
             ..Default::default()
         }));
+
         answer
             .add(Event::End(StreamEnd { usage: Some(Usage { generated_tokens: 2, ..Default::default() }) }));
         assert_eq!(answer.text(), "Paris");
+
         let json = serde_json::to_value(&answer).expect("JSON");
         assert_eq!(json["seed"], 7);
         assert_eq!(json["choices"][0]["tokens"], serde_json::json!([1, 2]));

@@ -124,36 +124,44 @@ impl Source {
         mut local: Option<FoundModel>,
     ) -> anyhow::Result<ApplyDeploymentsRequest> {
         let deployed = std::mem::take(&mut deployment.model);
+
         // The query of a URL may contain a token.
         deployment.model =
             if local.is_some() { &self.model } else { self.model.split('?').next().unwrap_or_default() }
                 .to_owned();
+
         if self.rollback_on_regression {
             deployment.rollout.get_or_insert_default().rollback_on_regression = true;
         }
+
         deployment.context = self.context.or(deployment.context);
         deployment.gpu_thousandths = self.gpus.map_or(deployment.gpu_thousandths, GpuRequest::thousandths);
         deployment.parallelism.take_if(|_| self.gpus.is_some() || self.quantize.is_some());
+
         let engine = self.quantize.map(|_| String::new()).or_else(|| self.engine.clone());
         if let Some(engine) = engine.filter(|engine| *engine != deployment.engine) {
             // Arguments belong to their engine.
             deployment.launch.get_or_insert_default().engine_args.clear();
             deployment.engine = engine;
         }
+
         let is_gguf =
             local.as_ref().map_or_else(|| self.model.to_lowercase().contains("gguf"), FoundModel::is_gguf);
         let inherited = Quantization::from_name(&deployment.quantization)
             .filter(|_| !is_gguf && deployment.engine.is_empty());
         let quantize = self.quantize.or(inherited);
         quantize.map_or("", Quantization::as_str).clone_into(&mut deployment.quantization);
+
         if quantize != self.quantize && local.is_some() {
             local = find_local(&self.model, Path::new(""), quantize).await?;
         }
+
         let local_models = local.map(|local| local.attach_to(&mut deployment)).into_iter().collect();
         if deployment.model != deployed && !self.repeats(&deployed) {
             // Trust belongs to its repository.
             deployment.launch.iter_mut().for_each(|launch| launch.trust_remote_code.clear());
         }
+
         Ok(ApplyDeploymentsRequest {
             deployments: vec![deployment],
             local_models,
@@ -170,6 +178,7 @@ impl Source {
         if let Err(error) = self.engine_options.complete(client, &mut request).await {
             return Ok(Err(error));
         }
+
         let answer = client.apply_deployments(request.clone()).await;
         let lacks_node = answer.as_ref().is_err_and(|error| has_reason(error, Reason::NoReplica));
         let Some(deployment) =
@@ -177,6 +186,7 @@ impl Source {
         else {
             return Ok(answer);
         };
+
         // Without a node, this process reads the hub. It knows no commit to keep.
         let found = FoundModel(find(&self.model, Quantization::from_name(&deployment.quantization)).await?);
         request.local_models = vec![found.attach_to(deployment)];
@@ -191,20 +201,25 @@ pub(super) fn add(args: &AddArgs) -> anyhow::Result<()> {
     let known = session.wait(current(client, &name)).map_err(with_upgrade_advice)?;
     let mut deployment = known.unwrap_or(Deployment { name, ..Default::default() });
     set_replicas(&mut deployment, args.replicas);
+
     args.limits.apply_to(&mut deployment)?;
     deployment.max_staleness_s = args.max_staleness.or(deployment.max_staleness_s);
     deployment.base = args.base.clone().unwrap_or(deployment.base);
+
     if args.max_lora_rank.is_some() {
         deployment.launch.get_or_insert_default().lora.get_or_insert_default().max_rank = args.max_lora_rank;
     }
+
     let next = if deployment.base.is_empty() {
         "`helixflow model list` shows its replicas"
     } else {
         "its next request loads it"
     };
+
     if !args.regions.is_empty() {
         deployment.regions.clone_from(&args.regions);
     }
+
     let kept = (local.is_none() && args.source.repeats(&deployment.model)).then(|| deployment.model.clone());
     let mut request = session.wait(args.source.request(deployment, local))?;
     request.dry_run = args.dry_run;
@@ -212,6 +227,7 @@ pub(super) fn add(args: &AddArgs) -> anyhow::Result<()> {
     if let Some((model, deployment)) = kept.zip(request.deployments.first_mut()) {
         deployment.model = model;
     }
+
     let answer = session.wait(args.source.apply(client, request))?.map_err(refusal)?;
     let applied = only(&answer)?;
     if let Some(plan) = &answer.plan {
@@ -219,6 +235,7 @@ pub(super) fn add(args: &AddArgs) -> anyhow::Result<()> {
         report::print_engine(applied, "--tune takes them")?;
         return plan::print_dry_run(plan);
     }
+
     let AppliedDeployment { name, version_before: old, version_after: new, .. } = applied;
     let what = match report::action(applied) {
         "created" => "added".to_owned(),
@@ -244,6 +261,7 @@ pub(super) fn roll_out(args: &RolloutArgs) -> anyhow::Result<ExitCode> {
     let mut deployment = known.with_context(|| {
         format!("{name} has no other version to replace: `helixflow model add` serves a model")
     })?;
+
     let strategy = deployment.rollout.get_or_insert_default();
     strategy.max_unavailable = args.max_unavailable.or(strategy.max_unavailable);
     strategy.canary_percent = Some(args.traffic).filter(|percent| *percent < 100);
@@ -252,16 +270,19 @@ pub(super) fn roll_out(args: &RolloutArgs) -> anyhow::Result<ExitCode> {
     } else {
         set_replicas(&mut deployment, args.replicas);
     }
+
     let request = ApplyDeploymentsRequest {
         update_recipe: true,
         dry_run: args.dry_run,
         ..session.wait(args.source.request(deployment, local))?
     };
+
     let answer = session.wait(args.source.apply(client, request))?.map_err(refusal)?;
     let version = only(&answer)?.version_after.clone();
     if let Some(plan) = &answer.plan {
         return plan::print_dry_run(plan).map(|()| ExitCode::SUCCESS);
     }
+
     session.wait(follow(client, &name, version, &args.target))
 }
 
@@ -278,16 +299,19 @@ async fn follow(client: &Client, name: &str, version: String, target: &Target) -
     if code != ExitCode::SUCCESS {
         return Ok(code);
     }
+
     let all = client.deployments().await?;
     let status = all
         .into_iter()
         .find(|status| status.deployment.as_ref().is_some_and(|known| known.name == name))
         .unwrap_or_default();
+
     let is_stopped = report::is_stopped(&status);
     let paused_at = status
         .deployment
         .and_then(|deployment| deployment.rollout?.canary_percent)
         .filter(|_| status.rollout != 0);
+
     let state = match (paused_at, status.previous_version.as_str()) {
         (Some(percent), _) => format!(
             "gets {percent} % of the requests: run the command again without --traffic to complete the rollout, or \

@@ -32,18 +32,22 @@ impl EngineOptions {
     ) -> Result<(), ClientError> {
         request.skip_engine_check = self.skip_engine_check;
         let Some(mut deployment) = request.deployments.pop() else { return Ok(()) };
+
         if let Some(commit) = &self.trust_remote_code {
             deployment.launch.get_or_insert_default().trust_remote_code.clone_from(commit);
         }
+
         if !self.engine_args.is_empty() {
             if deployment.engine.is_empty() {
                 deployment.engine = dry_run(client, request, &deployment).await?.engine;
             }
             deployment.launch.get_or_insert_default().engine_args.clone_from(&self.engine_args);
         }
+
         if self.tune {
             tune(client, request, &mut deployment).await?;
         }
+
         request.deployments.push(deployment);
         Ok(())
     }
@@ -64,17 +68,20 @@ async fn tune(
         request.update_revision = request.update_recipe || !is_deployed;
         offer = dry_run(client, request, deployment).await?;
     }
+
     let tuning = Tuning { variant, ..offer.tuning.unwrap_or_default() };
     let name = &deployment.name;
     let lines = tuning_lines(&tuning);
     if lines.is_empty() {
         terminal::message(format_args!("{name}: no further tuning is known for it on these GPUs"));
     }
+
     lines.iter().for_each(|line| terminal::message(format_args!("{name}: tuned with {line}")));
     if !tuning.arguments.is_empty() {
         deployment.engine = offer.engine;
         deployment.launch.get_or_insert_default().engine_args.extend(tuning.arguments.into_values());
     }
+
     Ok(())
 }
 

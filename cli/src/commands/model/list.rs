@@ -34,9 +34,11 @@ pub(super) fn run(json: bool, only_served: bool, target: &Target) -> anyhow::Res
             ))
         };
     }
+
     if json {
         return print_json(catalogue.models());
     }
+
     // Without a cluster, there is only the catalogue.
     if let Ok(session) = target.open() {
         match session.wait(async { timeout(CLUSTER_TIMEOUT, session.client.status()).await }) {
@@ -52,6 +54,7 @@ pub(super) fn run(json: bool, only_served: bool, target: &Target) -> anyhow::Res
             _ => terminal::message("the cluster does not answer, so only the catalogue is listed\n"),
         }
     }
+
     terminal::line(format_args!("catalogue\n{}", catalogue_table(catalogue.models())))
 }
 
@@ -72,6 +75,7 @@ fn rollouts(session: &ClusterConnection) -> String {
     else {
         return String::new();
     };
+
     let lines = all
         .iter()
         .filter_map(rollout_line)
@@ -96,6 +100,7 @@ fn catalogue_table(models: &[ModelSpec]) -> Table {
         "memory",
         "sources",
     ]);
+
     for model in models {
         let sources: Vec<String> = model.sources.iter().map(ToString::to_string).collect();
         table.add_row([
@@ -110,6 +115,7 @@ fn catalogue_table(models: &[ModelSpec]) -> Table {
             sources.join("\n"),
         ]);
     }
+
     table
 }
 

@@ -53,15 +53,18 @@ impl LimitArgs {
         if !self.is_given() {
             return Ok(());
         }
+
         let limits = deployment.autoscaling.get_or_insert(Autoscaling { min: 1, ..Default::default() });
         limits.min = self.min_replicas.unwrap_or(limits.min);
         limits.max = self.max_replicas.unwrap_or(limits.max);
+
         let Autoscaling { min, max, .. } = *limits;
         ensure!(max > 0, "autoscaling needs a maximum: add --max-replicas");
         ensure!(
             min <= max,
             "the minimum of {min} replicas exceeds the maximum of {max}: set --min-replicas and --max-replicas"
         );
+
         Ok(())
     }
 }
@@ -83,14 +86,17 @@ fn set_replicas(session: &ClusterConnection, args: &Args, replicas: u32) -> anyh
         let request = ScaleModelRequest { model: id.clone(), version, replicas, write: None };
         return plan::dry_run(session, vec![Change::ScaleModel(request)]);
     }
+
     let all = session.wait(session.client.deployments()).map_err(with_upgrade_advice)?;
     let mut current =
         all.into_iter().filter(|status| status.version == version).filter_map(|status| status.deployment);
     let deployment = current.find(|known| known.name == *id);
     let was_autoscaled = deployment.as_ref().is_some_and(|known| known.autoscaling.is_some());
+
     // During a rollout, the version has only a part of the deployment's replicas.
     let before = deployment.and_then(|known| known.replicas).unwrap_or(before);
     session.wait(session.client.scale_model(id, &version, replicas))?;
+
     let result = if was_autoscaled {
         format!("gets {replicas} replicas, and autoscaling is off")
     } else if before == replicas {
@@ -107,6 +113,7 @@ fn set_limits(session: &ClusterConnection, args: &Args) -> anyhow::Result<()> {
     let mut deployment =
         known.with_context(|| format!("{id} is not served: `helixflow model list` shows the models"))?;
     args.limits.apply_to(&mut deployment)?;
+
     let request = ApplyDeploymentsRequest {
         deployments: vec![deployment],
         dry_run: args.dry_run,
@@ -116,6 +123,7 @@ fn set_limits(session: &ClusterConnection, args: &Args) -> anyhow::Result<()> {
     if let Some(plan) = &answer.plan {
         return plan::print_dry_run(plan);
     }
+
     let applied = only(&answer)?;
     let Autoscaling { min, max, .. } =
         applied.after.as_ref().and_then(|after| after.autoscaling).unwrap_or_default();

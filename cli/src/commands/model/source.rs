@@ -75,6 +75,7 @@ impl FoundModel {
         if let Some(ModelSource::Path(path)) = first.and_then(|version| version.model.spec.sources.first()) {
             deployment.model.clone_from(path);
         }
+
         let chunks =
             first.into_iter().flat_map(|version| version.chunks.iter().cloned().map(Into::into)).collect();
         LocalModel {
@@ -114,7 +115,9 @@ impl Place {
         if is_store_address(name) {
             return Ok(Self::Store);
         }
+
         let catalogue = Catalogue::embedded()?;
+
         // An export names a model that was added without a deployment by its source.
         if let Some(spec) = catalogue
             .models()
@@ -123,6 +126,7 @@ impl Place {
         {
             return Ok(Self::Catalogue(vec![spec.clone()]));
         }
+
         let path = folder.join(expand_path(name).map_err(anyhow::Error::msg)?);
         let is_gguf = name.ends_with(".gguf");
         Ok(match (catalogue.versions(name), HubName::parse(name)) {
@@ -173,10 +177,12 @@ async fn find_at(
         }
         Place::Store => vec![find_stored(name).await?],
     };
+
     versions.retain(|version| quantization.is_none() || version.model.spec.has_safetensors());
     if versions.is_empty() {
         bail!("{name} is a GGUF file, which has its own quantization; omit --quantize");
     }
+
     versions.iter_mut().for_each(|version| version.model.spec.quantization = quantization);
     Ok(versions)
 }

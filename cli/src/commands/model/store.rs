@@ -24,6 +24,7 @@ pub(super) async fn find_stored(address: &str) -> anyhow::Result<ModelDescriptio
         "append the model id to the store address: {0}#ID; `helixflow model list --store {0}` shows them",
         store.address()
     );
+
     let (id, version) = model.split_once('@').map_or((model, None), |(id, version)| (id, Some(version)));
     let spec = store.model(id, version).await?;
     let chunks = store.chunks(&spec.sha256).await?;
@@ -42,18 +43,21 @@ pub(super) async fn push(
         on_this_machine(newest(find(model, None).await?, true)?).await?;
     let mut spec = model.for_built_in().unwrap_or(model.spec);
     spec.id = name.unwrap_or(spec.id);
+
     let id = &spec.id;
     let version = &spec.version;
     let size = spec.size;
     let (progress, latest) = watch::channel(FetchProgress::default());
     let push = weights::push(&spec, &chunks, &file, &store, verify, &progress);
     let uploaded = follow_fetch(id.as_str(), latest, push).await?;
+
     let address = format!("{}#{id}@{version}", store.address());
     if as_json {
         return terminal::line(
             json!({ "address": address, "file_bytes": size, "uploaded_bytes": uploaded.bytes }),
         );
     }
+
     terminal::message(format_args!(
         "uploaded {} for a file of {size}; `helixflow model add` takes this address:",
         Bytes(uploaded.bytes)
@@ -68,10 +72,12 @@ async fn on_this_machine(description: ModelDescription) -> anyhow::Result<(Model
         spec.files.is_empty(),
         "a folder cannot be pushed, only a GGUF file: nodes read a folder from its path or from the hub"
     );
+
     if let Some(ModelSource::Path(path)) = spec.sources.first() {
         let file = PathBuf::from(path);
         return Ok((description, file));
     }
+
     let dir =
         user_dir("XDG_CACHE_HOME", ".cache").context("there is no home directory for the file: set HOME")?;
     let (progress, latest) = watch::channel(FetchProgress::default());
@@ -87,6 +93,7 @@ pub(super) async fn list(store: &str, as_json: bool) -> anyhow::Result<()> {
         let specs: Vec<_> = models.iter().map(|model| &model.spec).collect();
         return terminal::line(serde_json::to_string_pretty(&specs).context("encoding the models")?);
     }
+
     let mut table = terminal::table(&["model", "version", "architecture", "file", "pushed"]);
     for StoredModel { spec, pushed_unix_ms } in models {
         table.add_row([
@@ -97,5 +104,6 @@ pub(super) async fn list(store: &str, as_json: bool) -> anyhow::Result<()> {
             time::format(pushed_unix_ms),
         ]);
     }
+
     terminal::line(table)
 }

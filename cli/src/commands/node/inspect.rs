@@ -60,6 +60,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
             }
         }
     }
+
     print(&nodes, args.json)?;
     last_error.map_or(Ok(ExitCode::SUCCESS), Err)
 }
@@ -69,10 +70,12 @@ fn print(nodes: &[Node], json: bool) -> anyhow::Result<()> {
         let trees = serde_json::to_string_pretty(&json!({ "nodes": nodes })).context("encoding the trees")?;
         return terminal::line(trees);
     }
+
     for Node { name, http, actors } in nodes {
         let address = if name == http { String::new() } else { format!("   {http}") };
         terminal::write(format_args!("{name}{address}\n\n{}\n\n", tree::render(actors)))?;
     }
+
     Ok(())
 }
 
@@ -81,12 +84,14 @@ fn targets(args: &Args, env: &Env) -> anyhow::Result<Vec<(String, String)>> {
     if !args.endpoint.is_empty() {
         return Ok(args.endpoint.iter().map(|address| (address.clone(), address.clone())).collect());
     }
+
     let cluster = args.data_dir.resolve()?.running_cluster(env.disk.as_ref())?;
     let nodes = cluster.processes.into_iter().filter(|process| process.role == ProcessRole::Node);
     let nodes: Vec<_> = nodes.filter_map(|node| Some((node.id, node.http?))).collect();
     if nodes.is_empty() {
         bail!("the local cluster has no node with an HTTP port: name one with --endpoint HOST:PORT");
     }
+
     Ok(nodes)
 }
 
@@ -107,9 +112,11 @@ async fn fetch_actors(env: &Env, address: &str) -> anyhow::Result<ActorReport> {
 /// Returns the whole response to a request for `/actors`.
 async fn http_get(env: &Env, address: &str) -> anyhow::Result<String> {
     let mut connection = env.network.connect(address.to_owned()).await?;
+
     // With HTTP/1.0 the body is not chunked, and the server closes the connection after it.
     let request = format!("GET /actors HTTP/1.0\r\nHost: {address}\r\n\r\n");
     connection.write_all(request.as_bytes()).await?;
+
     let mut response = String::new();
     connection.take(MAX_RESPONSE).read_to_string(&mut response).await?;
     Ok(response)

@@ -44,6 +44,7 @@ pub(super) fn run(args: &Args, duty: Duty, force: bool) -> anyhow::Result<ExitCo
         plan::dry_run(&session, changes.collect())?;
         return Ok(ExitCode::SUCCESS);
     }
+
     let status = session.wait(session.client.confirmed_status())?;
     let find = |id: &u64| {
         let node = status.nodes.iter().find(|node| node.node == *id);
@@ -51,6 +52,7 @@ pub(super) fn run(args: &Args, duty: Duty, force: bool) -> anyhow::Result<ExitCo
             format!("there is no node-{id}, and nothing was changed: `helixflow status` lists the nodes")
         })
     };
+
     for node in args.nodes.iter().map(find).collect::<anyhow::Result<Vec<_>>>()? {
         if force {
             session.wait(session.client.force_drain(node.node))?;
@@ -61,6 +63,7 @@ pub(super) fn run(args: &Args, duty: Duty, force: bool) -> anyhow::Result<ExitCo
             terminal::line(format_args!("node-{} {}", node.node, outcome(node, duty)))?;
         }
     }
+
     if duty == Duty::Drain {
         let names = args.nodes.iter().map(|node| format!("node-{node}")).collect::<Vec<_>>().join(", ");
         return session.wait(async {
@@ -74,6 +77,7 @@ pub(super) fn run(args: &Args, duty: Duty, force: bool) -> anyhow::Result<ExitCo
             }
         });
     }
+
     Ok(ExitCode::SUCCESS)
 }
 
@@ -113,13 +117,16 @@ pub(crate) async fn wait_until_empty(
                 .for_each(|shortfall| terminal::message(format_args!("not placed: {shortfall}")));
             return terminal::line(format_args!("{names} can be stopped: no replica is left"));
         }
+
         most = left.max(most);
         progress.show("replicas moved", most - left, most);
+
         let now = (left, status.models.clone());
         if last.as_ref() != Some(&now) {
             last = Some(now);
             changed = Instant::now();
         }
+
         if placed > 0 && changed.elapsed() > GIVE_UP {
             let plan = session.client.plan(Vec::new()).await?;
             if plan.moves.is_empty() && !plan.blocked.is_empty() {
@@ -131,6 +138,7 @@ pub(crate) async fn wait_until_empty(
                 );
             }
         }
+
         sleep(POLL).await;
     }
 }

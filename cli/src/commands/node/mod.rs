@@ -136,6 +136,7 @@ fn release_clocks(args: &ReleaseArgs) -> anyhow::Result<ExitCode> {
         1 => "the clock limit on one GPU is released".to_owned(),
         count => format!("the clock limits on {count} GPUs are released"),
     })?;
+
     Ok(ExitCode::SUCCESS)
 }
 
@@ -147,5 +148,6 @@ fn remove_containers(args: &ReleaseArgs) -> anyhow::Result<ExitCode> {
         1 => "one container is removed".to_owned(),
         count => format!("{count} containers are removed"),
     })?;
+
     Ok(ExitCode::SUCCESS)
 }

@@ -39,6 +39,7 @@ pub(super) fn run(args: &Args) -> anyhow::Result<ExitCode> {
         session.wait(session.client.remove_node(*node)).map_err(with_upgrade_advice)?;
         terminal::line(format_args!("node-{node} is removed"))?;
     }
+
     Ok(ExitCode::SUCCESS)
 }
 
@@ -55,6 +56,7 @@ async fn wait_until_lost(client: &Client, id: u64) -> anyhow::Result<()> {
         if node.health == "lost" {
             return Ok(());
         }
+
         ensure!(
             silence.saturating_add(REPORT_DELAY) >= began.elapsed(),
             "node-{id} still runs: run `helixflow node drain node-{id}`, stop the node, and repeat this command"
@@ -63,6 +65,7 @@ async fn wait_until_lost(client: &Client, id: u64) -> anyhow::Result<()> {
             began.elapsed() < LOSS_TIMEOUT,
             "node-{id} is not declared lost yet: repeat this command later"
         );
+
         sleep(POLL).await;
     }
 }

@@ -145,6 +145,7 @@ impl Totals {
         let sums =
             self.groups.entry(self.by.iter().map(|grouping| grouping.of(record)).collect()).or_default();
         sums.requests += 1;
+
         sums.not_ok += u64::from(record.outcome != OK);
         sums.prompt_tokens += u64::from(record.prompt_tokens);
         sums.cached_tokens += u64::from(record.cached_tokens);

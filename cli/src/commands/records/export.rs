@@ -56,6 +56,7 @@ impl Export {
         if self.format.csv {
             return terminal::write(to_csv(&rows)?);
         }
+
         if self.format.json {
             let line = |(number, row): (usize, &Vec<Value>)| {
                 let members =
@@ -68,6 +69,7 @@ impl Export {
             };
             return terminal::write((before..).zip(&rows).map(line).collect::<String>());
         }
+
         self.table.extend(rows);
         self.table.drain(..self.table.len().saturating_sub(TABLE_ROWS));
         Ok(())
@@ -77,16 +79,19 @@ impl Export {
         if !self.format.is_table() {
             return terminal::write(if self.format.json { "\n]\n" } else { "" });
         }
+
         let headings: Vec<String> = self.columns.iter().map(|column| column.replace('_', " ")).collect();
         let mut table = terminal::table(&headings.iter().map(String::as_str).collect::<Vec<_>>());
         table.add_rows(self.table.iter().map(|row| row.iter().map(to_cell)));
         terminal::line(table)?;
+
         if self.count > TABLE_ROWS {
             terminal::message(format_args!(
                 "these are the last {TABLE_ROWS} of {} rows: --csv and --json have all",
                 self.count
             ));
         }
+
         Ok(())
     }
 }
@@ -112,12 +117,14 @@ fn to_csv(rows: &[Vec<Value>]) -> anyhow::Result<String> {
         .quote_style(QuoteStyle::Necessary)
         .terminator(Terminator::CRLF)
         .from_writer(Vec::new());
+
     for row in rows {
         csv.write_record(
             row.iter()
                 .map(|value| if value.is_number() { value.to_string() } else { as_text(&to_text(value)) }),
         )?;
     }
+
     Ok(String::from_utf8(csv.into_inner()?)?)
 }
 
@@ -133,6 +140,7 @@ fn as_text(text: &str) -> String {
         may_begin_cell =
             matches!(c, ';' | ',') || c.is_control() || (may_begin_cell && (c.is_whitespace() || c == '"'));
     }
+
     safe
 }
 

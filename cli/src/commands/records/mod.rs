@@ -56,11 +56,13 @@ pub(crate) fn usage(UsageArgs { by, requests, selection }: UsageArgs) -> anyhow:
     if requests {
         return list(&selection, RecordKind::Usage, REQUESTS);
     }
+
     let mut totals = Totals::new(by);
     let warnings = Reader::open(&selection, RecordKind::Usage)?.read(true, |records| {
         records.iter().for_each(|record| totals.add(record));
         Ok(())
     })?;
+
     let mut export = Export::begin(selection.format, totals.columns())?;
     export.add(totals.into_rows())?;
     export.end()?;
@@ -118,6 +120,7 @@ impl Reader {
             "--until is not after --since, which is {}",
             time::format(*since)
         );
+
         let tenant = tenant.as_ref().map(ToString::to_string).unwrap_or_default();
         let request = ReadRecordsRequest {
             kind: kind.into(),
@@ -125,6 +128,7 @@ impl Reader {
             until_unix_ms: *until,
             tenant: tenant.clone(),
         };
+
         let session = target.open()?;
         Ok(Self { records: session.wait(session.client.records(request))?, session, tenant })
     }
@@ -144,6 +148,7 @@ impl Reader {
             count.iter().for_each(|count| count.inc(batch.entries.len() as u64));
             warnings.extend(batch.warnings);
         }
+
         count.iter().for_each(|count| count.finish_and_clear());
         if is_empty
             && !self.tenant.is_empty()
@@ -154,6 +159,7 @@ impl Reader {
                 self.tenant
             ));
         }
+
         Ok(warnings)
     }
 }

@@ -17,6 +17,7 @@ pub(crate) async fn record_offline(
     // The coordinator sends it to its database once it runs.
     let files = RecordsConfig { postgres: None, ..config.records.clone() };
     let recorder = Recorder::new(files, env.clone(), &config.data_dir, config.id, config.region.clone())?;
+
     let through_sudo =
         std::env::var("SUDO_USER").map(|name| format!(", through sudo by {name}")).unwrap_or_default();
     let mut entry = RecordEntry {
@@ -30,9 +31,11 @@ pub(crate) async fn record_offline(
         ..recorder.begin(RecordKind::Audit, record_id(&[&env.random.next_u64().to_le_bytes()]))
     };
     recorder.append(&mut entry);
+
     tokio::select! {
         () = recorder.flush() => {}
         () = recorder.clone().write() => {}
     }
+
     Ok(())
 }

@@ -30,6 +30,7 @@ pub(super) fn nodes(status: &ShownStatus) -> Table {
             if cells.is_empty() { "  –".to_owned() } else { cells.join("\n") },
         ]);
     }
+
     table
 }
 
@@ -49,15 +50,18 @@ pub(super) fn notes(status: &ShownStatus) -> Vec<String> {
         *all += 1;
         *in_use += usize::from(gpu_cell::is_in_use(node, gpu));
     }
+
     let mut lines: Vec<String> =
         products.iter().map(|(name, (all, in_use))| format!("{all} × {name}, {in_use} in use")).collect();
     if let Some(last) = lines.last_mut() {
         *last = format!("{last}   ({LEGEND})");
     }
+
     let monitored = gpus().filter(|(_, gpu)| gpu.is_only_monitored()).count();
     if monitored > 0 {
         lines.push(format!("{monitored} only monitored: the node cannot limit the clock, but placement and routing consider the heat"));
     }
+
     lines.extend(status.nodes.iter().flat_map(node_notes));
     lines
 }
@@ -67,6 +71,7 @@ fn node_notes(node: &ShownNode) -> impl Iterator<Item = String> {
         None => Some(": no report yet".to_owned()),
         Some(age) => (age > LATE_MS).then(|| format!(": last report {}", super::table::ago(age))),
     };
+
     let is_unusual = |gpu: &ShownGpu| {
         gpu_cell::needs_attention(gpu) || gpu.target_clock_mhz.is_some() || gpu.is_clocked_by_others()
     };
@@ -74,10 +79,12 @@ fn node_notes(node: &ShownNode) -> impl Iterator<Item = String> {
     let gpus = gpus.map(|(index, gpu)| format!(" GPU {index}: {}", gpu_state(gpu)));
     let replicas = node.replicas.iter().filter(|replica| replica.phase != "ready");
     let replicas = replicas.map(|replica| format!(": {} {}", replica.title(), replica.progress()));
+
     let sleepers = node
         .sleepers
         .iter()
         .map(|one| format!(": {} sleeps in {} of host memory", one.model, one.host_memory));
+
     let prefetches = node.prefetches.iter().filter(|one| one.phase != PrefetchPhase::Done);
     let prefetches = prefetches.map(|one| format!(": prefetch of {}: {}", one.model, escape(&one.detail)));
     report
@@ -100,6 +107,7 @@ fn gpu_state(gpu: &ShownGpu) -> String {
     let celsius = gpu
         .temperature_celsius
         .map_or_else(|| "temperature unknown".to_owned(), |celsius| format!("{celsius:.1} °C"));
+
     let parts = [
         gpu.elevated_band().map(str::to_owned),
         gpu.scheduling_restriction().map(str::to_owned),

@@ -30,6 +30,7 @@ pub(crate) fn hot_gpu() -> BoardReport {
         frozen: vec![Sensor::Margin.into()],
         ..Default::default()
     };
+
     BoardReport {
         board: "GPU-5a1c".to_owned(),
         name: "NVIDIA H100 80GB HBM3".to_owned(),
@@ -134,6 +135,7 @@ pub(crate) fn fleet() -> StatusResponse {
         role: role.to_owned(),
         storage: None,
     };
+
     let lost =
         NodeStatus { health: "lost".to_owned(), report_age_ms: None, ..node(3, "us-1", vec![], vec![]) };
     StatusResponse {
@@ -170,16 +172,19 @@ pub(crate) fn servers() -> StatusResponse {
         }
     };
     let nodes: Vec<NodeStatus> = (1..=16).map(server).collect();
+
     let placed = |node: &NodeStatus| {
         let parts = vec![v1::PlacedPart { node: node.node, ..Default::default() }];
         let placed = move |fence| v1::PlacedReplica { fence, parts: parts.clone(), reason: String::new() };
         node.replicas.iter().map(|replica| replica.fence).map(placed).collect::<Vec<_>>()
     };
+
     let model = v1::ModelSpec {
         id: "Qwen/Qwen3-Coder-30B-A3B-Instruct".to_owned(),
         replicas: 32,
         ..Default::default()
     };
+
     let replicas = nodes.iter().flat_map(placed).collect();
     StatusResponse {
         nodes,

@@ -22,6 +22,7 @@ pub(crate) fn render(status: &ShownStatus) -> String {
     let consistency = consistency(status);
     let gap = if title.len() + consistency.len() + 3 > WIDTH { "\n" } else { "   " };
     let notes: String = notes(status).iter().flat_map(|note| [" ", note, "\n"]).collect();
+
     let tables = [coordinators(status), nodes(status), replicas(status)].map(|table| table.trim_fmt());
     let [coordinators, nodes, replicas] = tables;
     let mut text = format!("{title}{gap}{consistency}\n\n{coordinators}\n\n{nodes}\n\n{notes}\n{replicas}\n");
@@ -29,9 +30,11 @@ pub(crate) fn render(status: &ShownStatus) -> String {
         // Writing to a String cannot fail.
         let _ = writeln!(text, "\nregion {} is {}", region.region, region.status);
     }
+
     for power in status.power.iter().filter_map(ShownPower::summary) {
         let _ = writeln!(text, "\npower: {power}");
     }
+
     for node in status.nodes.iter().filter(|node| node.health == "live") {
         for (replica, progress) in node.replicas.iter().filter_map(|one| Some((one, one.handover?))) {
             let id = replica.id;
@@ -39,6 +42,7 @@ pub(crate) fn render(status: &ShownStatus) -> String {
             let _ = writeln!(text, "\nhandover: replica-{id} of {model} on node-{}: {progress}", node.id);
         }
     }
+
     for ShownBatches { model, reason, batches, requests } in &status.batches {
         let waiting = reason.as_ref().map(|reason| format!("; waiting, because {reason}"));
         let work = model.as_ref().map_or_else(
@@ -47,16 +51,20 @@ pub(crate) fn render(status: &ShownStatus) -> String {
         );
         let _ = writeln!(text, "\nbatches: {batches} {}{}", escape(&work), waiting.unwrap_or_default());
     }
+
     for problem in &status.violations {
         // Writing to a String cannot fail.
         let _ = writeln!(text, "\nviolation: {problem}");
     }
+
     for shortfall in &status.shortfalls {
         let _ = writeln!(text, "\nnot placed: {shortfall}");
     }
+
     for warning in &status.warnings {
         let _ = writeln!(text, "\nwarning: {warning}");
     }
+
     text
 }
 
@@ -85,6 +93,7 @@ fn coordinators(status: &ShownStatus) -> Table {
             c.raft.clone(),
         ]);
     }
+
     table
 }
 
@@ -101,6 +110,7 @@ fn replicas(status: &ShownStatus) -> Table {
                 .flat_map(|node| &node.replicas)
                 .filter(is_placed)
         };
+
         let has_versions = status.models.iter().filter(|other| other.id == model.id).count() > 1;
         let ready = model.replicas.iter().filter(|placed| is_ready(status, placed)).count();
         let ready = format!("{ready}/{}", model.replicas_wanted);
@@ -113,6 +123,7 @@ fn replicas(status: &ShownStatus) -> Table {
             status.nodes.iter().filter_map(|node| place(model, node)).collect::<Vec<_>>().join("\n"),
         ]);
     }
+
     table
 }
 
@@ -124,9 +135,11 @@ fn place(model: &ShownModel, node: &ShownNode) -> Option<String> {
         .filter(|placed| placed.nodes.contains(&node.id))
         .map(|placed| placed.id)
         .collect();
+
     let has_gpu = |id: &String| {
         node.replicas.iter().any(|replica| placed.contains(&replica.id) && replica.gpus.contains(id))
     };
+
     let mut ranges: Vec<(usize, usize)> = Vec::new();
     for (index, _) in node.gpus.iter().enumerate().filter(|(_, gpu)| has_gpu(&gpu.id)) {
         match ranges.last_mut() {
@@ -134,6 +147,7 @@ fn place(model: &ShownModel, node: &ShownNode) -> Option<String> {
             _ => ranges.push((index, index)),
         }
     }
+
     let range = |(first, last): &(usize, usize)| {
         if first == last { first.to_string() } else { format!("{first}-{last}") }
     };
@@ -142,6 +156,7 @@ fn place(model: &ShownModel, node: &ShownNode) -> Option<String> {
     } else {
         format!(" GPU {}", ranges.iter().map(range).collect::<Vec<_>>().join(","))
     };
+
     let own = node.replicas.iter().filter(|replica| placed.contains(&replica.id));
     let members: Vec<String> =
         own.filter_map(|replica| Some(format!("replica-{} member {}", replica.id, replica.rank?))).collect();
@@ -167,6 +182,7 @@ pub(crate) fn models(status: &ShownStatus) -> Table {
                 replica.reason
             )
         });
+
         let ready = model.replicas.iter().filter(|placed| is_ready(status, placed)).count();
         table.add_row([
             model.id.clone(),
@@ -178,6 +194,7 @@ pub(crate) fn models(status: &ShownStatus) -> Table {
             placed.collect::<Vec<_>>().join("\n"),
         ]);
     }
+
     table
 }
 
@@ -197,6 +214,7 @@ fn requests(model: &ShownModel) -> Option<String> {
         Some(0) => Some("none yet".to_owned()),
         Some(percent) => Some(format!("{percent} %")),
     };
+
     let regions = (!model.regions.is_empty()).then(|| format!("in {}", model.regions.join(", ")));
     let text = part.into_iter().chain(regions).collect::<Vec<_>>().join(" ");
     (!text.is_empty()).then_some(text)
@@ -221,6 +239,7 @@ mod tests {
     fn a_fleet_has_a_row_for_each_node_and_fits_a_hundred_columns() {
         let text = render(&samples::servers().into());
         assert!(text.lines().all(|line| line.chars().count() <= WIDTH), "{text}");
+
         let words = text.split_whitespace().collect::<Vec<_>>().join(" ");
         for fact in [
             "node-12 gpu-serv…frankfurt eu-central-1 live 50* 51* 52* 53* 54 55 56* 57 node-13",
@@ -264,6 +283,7 @@ mod tests {
             violations: vec!["a layer is missing".to_owned()],
             ..Default::default()
         };
+
         let text = render(&wire.into());
         assert!(text.contains("leader none"), "{text}");
         assert!(text.contains("possibly stale, no contact with a majority yet"), "{text}");

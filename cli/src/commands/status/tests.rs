@@ -38,6 +38,7 @@ fn a_gpu_has_every_sensor_limit_and_assessment() {
     ] {
         assert_eq!(json[field], value, "{field}");
     }
+
     assert_eq!(json["limits"]["slowdown_celsius"], json!(90.0));
     assert_eq!(json["devices"][0]["partition"], json!("whole"));
 }
@@ -54,6 +55,7 @@ fn missing_values_are_null_and_missing_assessments_are_unknown() {
     for field in ["temperature_celsius", "margin_celsius", "reasons", "ecc", "remapping", "pcie", "fan"] {
         assert_eq!(json[field], json!(null), "{field}");
     }
+
     for field in ["memory_total_bytes", "memory_used_bytes"] {
         assert_eq!(json[field], json!(null), "{field} of no device");
     }

@@ -57,9 +57,11 @@ pub(super) fn export(tenant: &TenantId, target: &Target) -> anyhow::Result<ExitC
             "helixflow: {tenant} is not in `helixflow tenant list`, so it has no settings and no keys"
         ));
     }
+
     let keys = session.wait(session.client.keys())?.into_iter().filter(|key| key.tenant == tenant.as_str());
     let keys: Vec<_> =
         keys.map(|key| json!({ "id": key.id, "expires_unix_ms": key.expires_unix_ms })).collect();
+
     let mut people = match session.wait(session.client.people()) {
         // A coordinator of an earlier release has no console.
         Err(error)
@@ -72,6 +74,7 @@ pub(super) fn export(tenant: &TenantId, target: &Target) -> anyhow::Result<ExitC
         people => people?,
     };
     people.retain(|person| person.tenant == tenant.as_str());
+
     let request = FindTenantRequest { tenant: tenant.to_string(), export_answers: true };
     let mut findings = session.wait(session.client.find_tenant(request))?;
     let settings = json!(known.map(super::to_json));
@@ -80,9 +83,11 @@ pub(super) fn export(tenant: &TenantId, target: &Target) -> anyhow::Result<ExitC
     terminal::write(format_args!(
         "{{\"settings\":{settings},\n\"api_keys\":{keys},\n\"people\":{people},\n\"cached_answers\":["
     ))?;
+
     let mut separator = "";
     let mut is_complete = true;
     let mut responses = Vec::new();
+
     // The batches come last.
     let mut before_batches = Some("],\n\"batches\":[");
     while let Some(Finding { place, problem, section, mut documents, .. }) = session.wait(findings.next())? {
@@ -90,22 +95,28 @@ pub(super) fn export(tenant: &TenantId, target: &Target) -> anyhow::Result<ExitC
             terminal::message(format_args!("helixflow: answers may be missing: {place}: {problem}"));
             is_complete = false;
         }
+
         if section == "stored_responses" {
             responses.append(&mut documents);
         }
+
         if section == "batches" {
             separator = before_batches.take().unwrap_or(separator);
         }
+
         for document in documents {
             terminal::write(format_args!("{}\n{document}", std::mem::replace(&mut separator, ",")))?;
         }
     }
+
     terminal::write(before_batches.unwrap_or_default())?;
     terminal::write(format_args!("],\n\"stored_responses\":[{}]", responses.join(",\n")))?;
+
     for (name, kind) in [("usage", RecordKind::Usage), ("audit", RecordKind::Audit)] {
         terminal::write(format_args!(",\"{name}\":"))?;
         is_complete &= records::print_all_of(tenant, kind, target)? == ExitCode::SUCCESS;
     }
+
     terminal::line("}")?;
     Ok(if is_complete { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
@@ -118,6 +129,7 @@ pub(super) fn erase(args: &EraseArgs) -> anyhow::Result<ExitCode> {
         ));
         ensure!(terminal::confirm(tenant.as_str())?, "not confirmed; nothing was changed");
     }
+
     let is_known = check_existed(args)?;
     let places = visit_places(args, *dry_run)?;
     let is_done = places.iter().all(|place| place.problem.is_none() && (*dry_run || place.found == 0));
@@ -126,6 +138,7 @@ pub(super) fn erase(args: &EraseArgs) -> anyhow::Result<ExitCode> {
     } else {
         show(&places, *dry_run)?;
     }
+
     match (is_done, dry_run) {
         (true, true) => {}
         (true, false) if !is_known && places.iter().all(|place| place.erased == 0) => {
@@ -145,6 +158,7 @@ pub(super) fn erase(args: &EraseArgs) -> anyhow::Result<ExitCode> {
             "{tenant} is removed, but not erased everywhere: follow the remarks, and run the command again"
         ),
     }
+
     Ok(ExitCode::SUCCESS)
 }
 
@@ -161,17 +175,20 @@ fn check_existed(args: &EraseArgs) -> anyhow::Result<bool> {
     {
         return Ok(is_listed);
     }
+
     let hash = hex::encode(digest(&SHA256, name.as_bytes()));
     let mut was_erased = false;
     records::visit_actions(&args.target, |action| {
         was_erased |= action.operation == "EraseTenant" && action.details.contains(&hash);
     })?;
+
     let letters = |name: &str| name.to_lowercase().replace(|c: char| !c.is_alphanumeric(), "");
     let hint = match tenants.iter().find(|known| letters(&known.tenant) == letters(name)) {
         Some(similar) => format!("did you mean {}?", similar.tenant),
         None => "`helixflow tenant list` shows the tenants".to_owned(),
     };
     ensure!(was_erased, "no tenant {name} is known, and nothing was erased: {hint}");
+
     Ok(false)
 }
 
@@ -185,6 +202,7 @@ fn visit_places(EraseArgs { tenant, target, .. }: &EraseArgs, dry_run: bool) -> 
     } else {
         session.wait(session.client.erase_tenant(tenant.as_str()))?
     };
+
     let mut places = BTreeMap::<String, Place>::new();
     loop {
         let Finding { place, erased, found, problem, note, .. } = match session.wait(findings.next()) {
@@ -196,12 +214,14 @@ fn visit_places(EraseArgs { tenant, target, .. }: &EraseArgs, dry_run: bool) -> 
             }
             Err(error) => return Err(error.into()),
         };
+
         let all = places.entry(place.clone()).or_insert(Place { place, ..Place::default() });
         all.erased += erased;
         all.found += found;
         all.problem = all.problem.take().or((!problem.is_empty()).then_some(problem));
         all.note = all.note.take().or((!note.is_empty()).then_some(note));
     }
+
     Ok(places.into_values().collect())
 }
 
@@ -216,5 +236,6 @@ fn show(places: &[Place], is_dry_run: bool) -> anyhow::Result<()> {
             [Some(place.clone()), (!is_dry_run).then(|| erased.to_string()), Some(found), Some(remark)];
         table.add_row(cells.into_iter().flatten());
     }
+
     terminal::line(table)
 }

@@ -17,6 +17,7 @@ pub(super) fn render(binary: &DescribeBinaryResponse, token: &str) -> String {
     let check_glibc = format!(
         r#"g=$(getconf GNU_LIBC_VERSION 2>/dev/null) && printf "%s\n" "glibc {glibc}" "$g" | sort -VC || fail "this machine has ${{g:-no glibc}}, but the binary needs glibc {glibc}: {OTHERWISE}""#
     );
+
     let steps = [
         Some(r#"fail() { echo "error: $1" >&2; exit 1; }"#.to_owned()),
         Some(format!(
@@ -58,6 +59,7 @@ mod tests {
         let output =
             Command::new("sh").args(["-c", &format!("id() {{ echo 0; }}; {line}")]).output().unwrap();
         assert_eq!(output.status.code(), Some(1));
+
         String::from_utf8(output.stderr).unwrap()
     }
 

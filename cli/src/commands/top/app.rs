@@ -147,6 +147,7 @@ mod tests {
     fn scrolling_stays_within_the_lines() {
         let mut app = app(Instant::now());
         assert_eq!(app.visible_lines(50, 20), 0..20);
+
         for (scroll, first) in [
             (Scroll::LineUp, 0),
             (Scroll::LineDown, 1),
@@ -177,9 +178,11 @@ mod tests {
         let mut app = app(start);
         app.update_failed("first".to_owned(), start + Duration::from_secs(2));
         app.update_failed("second".to_owned(), start + Duration::from_secs(5));
+
         let now = start + Duration::from_secs(6);
         assert_eq!(app.outage(now), Some(("second", Duration::from_secs(4))));
         assert_eq!(app.status_age(now), Duration::from_secs(6));
+
         app.update_status(samples::fleet().into(), now);
         assert_eq!((app.outage(now), app.status_age(now)), (None, Duration::ZERO));
     }

@@ -26,6 +26,7 @@ pub(super) struct Column<R> {
 pub(super) fn fit<R>(columns: &[Column<R>], width: u16) -> Vec<(&Column<R>, u16)> {
     let mut by_priority: Vec<usize> = (0..columns.len()).collect();
     by_priority.sort_by_key(|index| columns[*index].priority);
+
     let mut free = width + GAP;
     let mut visible = Vec::new();
     for index in by_priority {
@@ -35,6 +36,7 @@ pub(super) fn fit<R>(columns: &[Column<R>], width: u16) -> Vec<(&Column<R>, u16)
         free = remaining;
         visible.push(index);
     }
+
     visible.sort_unstable();
     let widened = |index| {
         let Column { min_width, max_width, .. } = &columns[index];
@@ -70,6 +72,7 @@ fn render<R>(
         };
         spans.extend([Span::styled(text, style), Span::raw(" ".repeat(usize::from(GAP)))]);
     }
+
     spans.pop();
     Line::from(spans)
 }
@@ -94,6 +97,7 @@ pub(super) fn wrap(text: &str, width: usize) -> Vec<String> {
             _ => lines.push(truncate(word, width)),
         }
     }
+
     lines
 }
 
@@ -121,6 +125,7 @@ mod tests {
             let line = row(&visible, &());
             assert!(line.width() <= usize::from(width), "{} cells at {width}", line.width());
         }
+
         assert_eq!(before, columns.len());
     }
 

@@ -26,27 +26,33 @@ pub(super) fn lines(
         let text = move |text: &String| wrap(&format!("{label}: {text}"), usize::from(width));
         texts.iter().flat_map(text).collect::<Vec<_>>()
     };
+
     for problem in
         [labelled("violation", &status.violations), labelled("not placed", &status.shortfalls)].concat()
     {
         lines.push(Line::styled(problem, ERROR));
     }
+
     let budgets: Vec<String> = status.power.iter().filter_map(ShownPower::summary).collect();
     lines.extend(labelled("power", &budgets).into_iter().map(Line::from));
     section(&mut lines, &regions(), &view.regions, width, |_| String::new());
     node_section(&mut lines, &view.nodes, width);
+
     let (shown, hidden) =
         view.gpus.split_at(view.gpus.len().min(if shows_all_gpus { usize::MAX } else { FEW_GPUS }));
     section(&mut lines, &gpus(), shown, width, gpu_notes);
     if !hidden.is_empty() {
         lines.push(Line::styled(format!("{INDENT}{} more GPUs: press g", hidden.len()), DIM));
     }
+
     section(&mut lines, &replicas(), &view.replicas, width, |row| {
         row.replica.last_error.clone().unwrap_or_else(|| row.replica.detail.clone())
     });
+
     for warning in labelled("warning", &status.warnings) {
         lines.push(Line::styled(warning, WARM));
     }
+
     lines
 }
 
@@ -60,6 +66,7 @@ fn node_section(lines: &mut Vec<Line<'static>>, rows: &[NodeRow<'_>], width: u16
     let indent = " ".repeat(title.width());
     title.push_span(Span::styled("  GPUS °C", TITLE));
     lines.extend([Line::default(), title]);
+
     for one in rows {
         let mut line = row(&visible, one);
         for (index, gpu) in one.node.gpus.iter().enumerate() {
@@ -68,6 +75,7 @@ fn node_section(lines: &mut Vec<Line<'static>>, rows: &[NodeRow<'_>], width: u16
             }
             line.push_span(cell(one.node, gpu));
         }
+
         lines.push(line);
     }
 }
@@ -83,9 +91,11 @@ fn section<R>(
     if rows.is_empty() {
         return;
     }
+
     if !lines.is_empty() {
         lines.push(Line::default());
     }
+
     let visible = fit(columns, width);
     lines.push(header(&visible));
     for one in rows {

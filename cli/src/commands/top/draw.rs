@@ -25,6 +25,7 @@ pub(super) fn draw(frame: &mut Frame<'_>, app: &mut App, is_coloured: bool, now:
     let parts = [Constraint::Length(head_height), Constraint::Min(0), Constraint::Length(1)];
     let [head, body, foot] = Layout::vertical(parts).areas(frame.area());
     frame.render_widget(Paragraph::new(summary), head);
+
     let mut lines = document::lines(app.status(), &app.view(now), app.shows_all_gpus(), body.width);
     let all = lines.len();
     let visible = app.visible_lines(lines.len(), usize::from(body.height));
@@ -33,9 +34,11 @@ pub(super) fn draw(frame: &mut Frame<'_>, app: &mut App, is_coloured: bool, now:
     } else {
         String::new()
     };
+
     lines.truncate(visible.end);
     frame.render_widget(Paragraph::new(lines.split_off(visible.start)), body);
     frame.render_widget(keys(app.sort(), position), foot);
+
     if !is_coloured {
         frame.buffer_mut().content.iter_mut().for_each(|cell| cell.fg = Color::Reset);
     }
@@ -49,6 +52,7 @@ fn summary(app: &App, width: u16, now: Instant) -> Vec<Line<'static>> {
         Line::styled(truncate(&leader(status), width), TITLE),
         Line::from(truncate(&totals(status), width)),
     ];
+
     let outage = app.outage(now).map_or_else(Vec::new, |(error, since)| {
         let since = short_duration(since);
         let age = short_duration(app.status_age(now));
@@ -66,6 +70,7 @@ fn leader(status: &ShownStatus) -> String {
         || "no known leader".to_owned(),
         |id| format!("leader coordinator-{id} ({}) term {}", region(id), status.term),
     );
+
     let quorum = status.quorum_age_ms.map_or_else(
         || "no contact with a majority".to_owned(),
         |age| format!("majority {} ago", short_duration(std::time::Duration::from_millis(age))),
@@ -95,6 +100,7 @@ fn keys(sort: Sort, position: String) -> Line<'static> {
             if by == sort { (format!(" [{key}]"), TITLE) } else { (format!(" {key}"), PLAIN) };
         spans.push(Span::styled(text, style));
     }
+
     spans.push(Span::raw(position));
     Line::from(spans)
 }

@@ -26,6 +26,7 @@ impl History {
                 if let Some(celsius) = gpu.temperature_celsius {
                     temperatures.push_back(celsius);
                 }
+
                 temperatures.drain(..temperatures.len().saturating_sub(MAX_TEMPERATURES));
                 self.0.insert(key, temperatures);
             }
@@ -62,6 +63,7 @@ mod tests {
             fleet.nodes = vec![samples::node(1, "eu-1", gpus, vec![])];
             history.add(&fleet.into());
         }
+
         history
     }
 

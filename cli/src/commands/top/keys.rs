@@ -67,14 +67,17 @@ fn action(event: &Event) -> Option<Action> {
     if matches!(event, Event::Resize(..)) {
         return Some(Action::Redraw);
     }
+
     let Event::Key(KeyEvent { code, modifiers, kind: KeyEventKind::Press | KeyEventKind::Repeat, .. }) =
         event
     else {
         return None;
     };
+
     if modifiers.contains(KeyModifiers::CONTROL) {
         return (*code == KeyCode::Char('c')).then_some(Action::Quit);
     }
+
     Some(match code {
         KeyCode::Esc | KeyCode::Char('q') => Action::Quit,
         KeyCode::Up => Action::Scroll(Scroll::LineUp),
@@ -104,7 +107,9 @@ mod tests {
         for quit in [KeyCode::Char('q'), KeyCode::Esc] {
             assert_eq!(action_of(quit, KeyModifiers::NONE), Some(Action::Quit));
         }
+
         assert_eq!(action_of(KeyCode::Char('c'), KeyModifiers::CONTROL), Some(Action::Quit));
+
         let sort_action = |key| action_of(KeyCode::Char(key), KeyModifiers::NONE);
         assert_eq!(sort_action('g'), Some(Action::ToggleGpus));
         assert_eq!(sort_action('h'), Some(Action::SortBy(Sort::Heat)));

@@ -112,11 +112,13 @@ impl<'a> View<'a> {
         let mut replicas: Vec<_> = status.nodes.iter().flat_map(|node| replicas(node, status_age)).collect();
         gpus.sort_by(|one, other| compare_gpus(one, other, sort));
         replicas.sort_by(|one, other| compare_replicas(one, other, sort));
+
         let row = |node: &'a ShownNode| NodeRow {
             node,
             load: Load::of_nodes([node]),
             age: age_now(node.data_age_ms, status_age),
         };
+
         // Nodes keep their places, so that the cells of a fleet do not jump around.
         Self { regions: regions(status), nodes: status.nodes.iter().map(row).collect(), gpus, replicas }
     }
@@ -132,6 +134,7 @@ fn gpus<'a>(node: &'a ShownNode, history: &'a History, status_age: Duration) -> 
         let age = age_now(node.data_age_ms, status_age);
         return vec![GpuRow { node, gpu: None, load: Load::of(&node.replicas), age, history }];
     }
+
     let row = |gpu: &'a ShownGpu| {
         let here = node.replicas.iter().filter(|replica| replica.gpus.contains(&gpu.id));
         let age = age_now(gpu.reading_age_ms, status_age);
@@ -228,6 +231,7 @@ fn roles(status: &ShownStatus, region: &str) -> String {
         // Writing to a String cannot fail.
         let _ = write!(ids, " {}", coordinator.id);
     }
+
     let roles: Vec<String> = roles.into_iter().map(|((_, role), ids)| format!("{role}{ids}")).collect();
     roles.join(", ")
 }

@@ -51,6 +51,7 @@ impl LocalAuthority {
             let found = Self::of_stopped(env, dir, &process.name()).await;
             latest = latest.into_iter().chain(found).max_by_key(|found| found.issued_at);
         }
+
         let was_closed = latest.as_ref().is_some_and(|found| found.was_closed);
         if args.no_tls && was_closed {
             bail!(
@@ -59,6 +60,7 @@ impl LocalAuthority {
                 dir.path().display()
             );
         }
+
         if args.no_tls {
             ca::write(env, &dir.stays_open(), "")?;
         }
@@ -68,9 +70,11 @@ impl LocalAuthority {
         if latest.is_some() {
             return Ok(latest);
         }
+
         if !env.disk.exists(&dir.authority()) {
             Self::create(env, dir, &layout.cluster, args.certificate_life)?;
         }
+
         Self::read(env, dir).map(Some)
     }
 
@@ -118,6 +122,7 @@ impl LocalAuthority {
             issued_at: self.issued_at,
             life: Duration::from_secs(self.life_s),
         };
+
         let issue =
             |identity: &Identity, hosts: &[String], path: &Path| issuer.issue(env, identity, hosts, path);
         for process in &layout.coordinators {
@@ -125,11 +130,13 @@ impl LocalAuthority {
             let hosts = helixflow_coordinator::hosts(&process.grpc);
             issue(&identity, &hosts, &dir.certificate(&process.name()))?;
         }
+
         for process in &layout.nodes {
             let uuid = helixflow_node::machine_uuid(env, &dir.process_dir(&process.name()))?;
             let identity = Identity::node(uuid.replace('-', ""), process.region.clone());
             issue(&identity, &[], &dir.certificate(&process.name()))?;
         }
+
         issue(&Identity::operator("local")?, &[], &dir.operator())?;
         open_certificate(env, &dir.operator())
     }

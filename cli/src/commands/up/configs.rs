@@ -33,6 +33,7 @@ pub(crate) fn write(
     if dir.path().to_str().is_none() {
         bail!("{} is not valid UTF-8: name another directory with --data-dir", dir.path().display());
     }
+
     let port = |address: &str| json!({ "listen": address, "advertise": address });
     for process in &layout.coordinators {
         let mut file = json!({
@@ -45,15 +46,19 @@ pub(crate) fn write(
             "http": { "listen": process.http },
             "api": { "listen": process.api },
         });
+
         if !allowed_origins.is_empty() {
             file["cors"] = json!({ "allowed_origins": allowed_origins });
         }
+
         if options.is_secure {
             let tls = TlsConfig::new(dir.certificate(&process.name()));
             file["tls"] = json!(TlsConfig { local_plaintext: true, ..tls });
         }
+
         write_config(env, dir, &process.name(), &file)?;
     }
+
     for process in &layout.nodes {
         let NodeOptions { processor, threads, speculation, memory, engines, simulated, is_secure } = options;
         let mut file = json!({
@@ -69,17 +74,21 @@ pub(crate) fn write(
             "http": { "listen": process.http },
             "simulated": SimulatedConfig { seed: process.number, ..simulated.clone() },
         });
+
         if let Some(memory) = memory {
             file["memory"] = json!(memory);
         }
         if !speculation {
             file["speculation"] = json!(false);
         }
+
         if *is_secure {
             file["tls"] = json!(TlsConfig::new(dir.certificate(&process.name())));
         }
+
         write_config(env, dir, &process.name(), &file)?;
     }
+
     Ok(())
 }
 
@@ -107,6 +116,7 @@ mod tests {
         let shape = ClusterShape { coordinators: Some(1), nodes: Some(2), ..ClusterShape::default() };
         let (layout, _) = Layout::open(&env, &dir, &shape).await.expect("a layout");
         let hot = SimulatedConfig { product: "l4".to_owned(), inlet: 45.0, ..SimulatedConfig::default() };
+
         let options = NodeOptions {
             threads: 1,
             speculation: true,
@@ -117,6 +127,7 @@ mod tests {
             is_secure: false,
         };
         write(&env, &dir, &layout, &options, &[]).expect("a disk that works");
+
         for process in &layout.nodes {
             let config =
                 NodeConfig::load(env.disk.as_ref(), &dir.config(&process.name())).expect("a good file");

@@ -113,9 +113,11 @@ impl Layout {
         let saved = env.disk.exists(&path).then(|| Self::read(env, &path)).transpose()?;
         let mut layout = saved.clone().map_or_else(|| Self::create(env, shape), Ok)?;
         layout.check_shape(shape, dir)?;
+
         for coordinator in layout.coordinators.iter_mut().filter(|coordinator| coordinator.api.is_empty()) {
             coordinator.api = pick_free_ports(env, 1)?.pop().context("there is no free port")?.to_string();
         }
+
         let claim = match shape.port {
             None if saved.is_none() => layout.try_default_port(env).await,
             port => {
@@ -123,9 +125,11 @@ impl Layout {
                 layout.claim_port(env).await?
             }
         };
+
         if saved.as_ref() != Some(&layout) {
             layout.save(env, &path)?;
         }
+
         Ok((layout, claim))
     }
 
@@ -153,12 +157,14 @@ impl Layout {
         if self.coordinators.first().is_none_or(|first| first.api != address) {
             return Ok(PortClaim::default());
         }
+
         while Instant::now() < deadline {
             if let Some(claim) = PortClaim::take(env).await {
                 return Ok(claim);
             }
             sleep(PORT_POLL).await;
         }
+
         bail!(
             "{address}, the port for the HTTP API, is in use: stop the process that uses it, or choose another port with --port"
         )
@@ -173,11 +179,13 @@ impl Layout {
         if let Some((purpose, _)) = self.addresses().iter().find(|(_, used)| *used == text) {
             bail!("--port {port} is the port for {purpose}: choose another one");
         }
+
         if let Err(error) = env.network.bind(loopback(port)).await {
             bail!(
                 "--port {port} cannot be used ({error}): stop the process that uses it, or choose another one"
             );
         }
+
         self.move_api(port);
         Ok(())
     }
@@ -204,11 +212,13 @@ impl Layout {
                  raise --coordinators or --nodes"
             );
         }
+
         let region = |index: usize| regions[index % regions.len()].clone();
         let count = 4 * usize::from(coordinators) + 2 * usize::from(nodes);
         let mut addresses = pick_free_ports(env, count)?.into_iter();
         let mut next =
             || Ok::<_, anyhow::Error>(addresses.next().context("there are too few free ports")?.to_string());
+
         let cluster = ClusterId::from_random(env.random.next_u64());
         let mut layout = Self { cluster, coordinators: Vec::new(), nodes: Vec::new() };
         for (index, id) in (1..=u64::from(coordinators)).enumerate() {
@@ -218,11 +228,13 @@ impl Layout {
             let api = next()?;
             layout.coordinators.push(CoordinatorProcess { id, region: region(index), grpc, raft, http, api });
         }
+
         for (index, number) in (1..=u64::from(nodes)).enumerate() {
             let grpc = next()?;
             let http = next()?;
             layout.nodes.push(NodeProcess { number, region: region(index), grpc, http });
         }
+
         Ok(layout)
     }
 
@@ -230,6 +242,7 @@ impl Layout {
         let coordinators = self.coordinators.len();
         let nodes = self.nodes.len();
         let has_count = |wanted: Option<u16>, count| wanted.is_none_or(|wanted| usize::from(wanted) == count);
+
         let has_region = |(index, region): (usize, &Region)| {
             shape.regions.is_empty() || *region == shape.regions[index % shape.regions.len()]
         };
@@ -238,6 +251,7 @@ impl Layout {
         if has_count(shape.coordinators, coordinators) && has_count(shape.nodes, nodes) && has_regions {
             return Ok(());
         }
+
         bail!(
             "{} holds a cluster with another layout: omit these options to start it as it is, with \
              --coordinators {coordinators} --nodes {nodes} --regions {}, or name another directory with --data-dir",
@@ -252,6 +266,7 @@ impl Layout {
         let nodes = self.nodes.iter().map(|n| n.region.as_str());
         let longest: Vec<&str> =
             if coordinators.len() >= nodes.len() { coordinators.collect() } else { nodes.collect() };
+
         // Regions are assigned in turn, so the list repeats itself.
         let round = (1..longest.len())
             .find(|&round| longest.iter().enumerate().all(|(i, name)| *name == longest[i % round]));
@@ -274,6 +289,7 @@ impl Layout {
             http: Some(http.to_owned()),
             api: None,
         };
+
         let coordinators = self.coordinators.iter().map(|c| ProcessRecord {
             api: Some(c.api.clone()),
             ..record(c.name(), ProcessRole::Coordinator, &c.region, &c.grpc, &c.http)
@@ -294,6 +310,7 @@ impl Layout {
                     sleep(PORT_POLL).await;
                     continue;
                 }
+
                 let is_movable = self.coordinators.first().is_some_and(|first| first.api == address);
                 let remedy = if is_movable {
                     "choose another port with --port"
@@ -305,6 +322,7 @@ impl Layout {
                 );
             }
         }
+
         Ok(())
     }
 
@@ -314,6 +332,7 @@ impl Layout {
             let ports = [("gRPC", &c.grpc), ("metrics", &c.http), ("Raft", &c.raft), ("HTTP", &c.api)];
             ports.map(|(port, address)| (format!("{port} of {}", c.name()), address.as_str()))
         });
+
         let of_nodes = self.nodes.iter().flat_map(|n| {
             let ports = [("gRPC", &n.grpc), ("HTTP", &n.http)];
             ports.map(|(port, address)| (format!("{port} of {}", n.name()), address.as_str()))
@@ -348,6 +367,7 @@ mod tests {
             ["a", "b", "a"]
         );
         assert_eq!(created.addresses().len(), 16);
+
         for again in [ClusterShape::default(), shape(3, 2, &[]), shape(3, 2, &["a", "b"])] {
             assert_eq!(Layout::open(&env, &dir(), &again).await.expect("the layout").0, created);
         }
@@ -389,6 +409,7 @@ mod tests {
         for port in [None, Some(8000)] {
             let env = Env::simulated(1);
             let shape = ClusterShape { port, ..ClusterShape::default() };
+
             // The first round creates the cluster, and the second starts it again.
             for other in ["/a", "/b"] {
                 let (first, _claim) = Layout::open(&env, &dir(), &shape).await.expect("a layout");
@@ -410,6 +431,7 @@ mod tests {
                 .await
                 .is_err_and(|error| error.contains("--port 9002 cannot be used"))
         );
+
         assert_eq!(api(&env, "/a", None).await.as_deref(), Ok("127.0.0.1:9001"));
     }
 

@@ -67,10 +67,12 @@ pub(crate) async fn supervise(
                     status = wait(&mut child, &spec.log) => status,
                     () = stop_requested(&mut stop) => return terminate(child).await,
                 };
+
                 if status.as_ref().is_ok_and(|status| status.code() == Some(i32::from(REMOVED))) {
                     let _ = events.send(ProcessEvent::Removed { index }).await;
                     return;
                 }
+
                 status.map_or_else(
                     |error| format!("was lost: {error}"),
                     |status| format!("ended with {status}"),
@@ -78,6 +80,7 @@ pub(crate) async fn supervise(
             }
             Err(error) => format!("cannot be started: {error:#}"),
         };
+
         crashes = if start_time.elapsed() < STABLE_UPTIME { crashes.saturating_add(1) } else { 1 };
         let restart_in = RESTART.pause(crashes);
         let _ = events.send(ProcessEvent::Failed { index, reason, restart_in }).await;
@@ -127,6 +130,7 @@ async fn terminate(mut child: Child) {
         // This fails if the process has just exited.
         let _ = kill_process(pid, Signal::TERM);
     }
+
     if timeout(STOP_TIMEOUT, child.wait()).await.is_err() {
         let _ = child.kill().await;
     }
@@ -143,6 +147,7 @@ mod tests {
         let log = folder.path().join("log");
         let spec =
             ProcessSpec { name: "node-1".to_owned(), program: program.clone(), arguments: vec![], log };
+
         let (events, mut received) = mpsc::channel(1);
         let (stop, stopped) = watch::channel(false);
         let supervised = tokio::spawn(supervise(0, spec, events, stopped));
@@ -151,8 +156,10 @@ mod tests {
             matches!(&missing, Some(ProcessEvent::Failed { reason, .. }) if reason.starts_with("cannot be started")),
             "{missing:?}"
         );
+
         std::os::unix::fs::symlink("/bin/cat", program).expect("a link");
         while !matches!(received.recv().await, Some(ProcessEvent::Started { .. })) {}
+
         stop.send_replace(true);
         supervised.await.expect("it stops");
     }

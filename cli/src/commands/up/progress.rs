@@ -53,6 +53,7 @@ impl StartProgress {
             line.enable_steady_tick(TICK);
             line
         };
+
         let lines = names.iter().map(line).collect();
         let total = all.add(ProgressBar::new(names.len() as u64));
         total.set_style(ProgressStyle::with_template(TOTAL).unwrap_or_else(|_| ProgressStyle::default_bar()));
@@ -68,6 +69,7 @@ impl StartProgress {
         if *last == status {
             return;
         }
+
         let is_new_phase = last.phase != status.phase;
         *last = status.clone();
         let Status { phase, detail } = status;
@@ -77,6 +79,7 @@ impl StartProgress {
             }
             return;
         }
+
         line.set_message(if detail.is_empty() { phase.clone() } else { format!("{phase}: {detail}") });
         self.total.set_position(current.iter().filter(|status| status.phase == READY).count() as u64);
     }

@@ -41,6 +41,7 @@ impl ModelState {
             wanted.is_none_or(is)
         };
         let models: Vec<&ModelStatus> = status.models.iter().filter(is_wanted).collect();
+
         // A version that a rollout replaced is kept without replicas.
         let with_replicas =
             models.iter().filter(|one| one.model.as_ref().is_none_or(|spec| spec.replicas > 0));
@@ -48,9 +49,11 @@ impl ModelState {
         if models.is_empty() || states.contains(&Self::Waiting) {
             return Self::Waiting;
         }
+
         if states.is_empty() || states.contains(&Self::Ready) {
             return Self::Ready;
         }
+
         let reasons = states.into_iter().filter_map(|state| match state {
             Self::Failed(reason) => Some(reason),
             Self::Waiting | Self::Ready => None,
@@ -78,6 +81,7 @@ fn of_version(status: &StatusResponse, model: &ModelStatus) -> ModelState {
     let has_failed =
         |replica: &&PlacedReplica| phases(status, replica).any(|phase| phase == ReplicaPhase::Failed);
     let failed = model.replicas.iter().filter(has_failed).count();
+
     let name = format!("{} version {} ", spec.id, spec.version);
     let shortfall = status.shortfalls.iter().find(|shortfall| shortfall.starts_with(&name));
     if ready + failed < model.replicas.len() || (ready < spec.replicas as usize && shortfall.is_none()) {
@@ -86,11 +90,13 @@ fn of_version(status: &StatusResponse, model: &ModelStatus) -> ModelState {
     if ready > 0 {
         return ModelState::Ready;
     }
+
     // GPUs that are hot now take replicas again once they have cooled.
     let is_hot = |node: &NodeStatus| node.heat.is_some_and(|heat| heat.duty() != Duty::Full);
     if status.nodes.iter().any(is_hot) {
         return ModelState::Waiting;
     }
+
     let reports = status.nodes.iter().flat_map(|node| &node.replicas);
     let failures = reports.filter(|replica| replica.model == spec.id && replica.version == spec.version);
     let details: BTreeSet<&str> = failures
@@ -98,6 +104,7 @@ fn of_version(status: &StatusResponse, model: &ModelStatus) -> ModelState {
         .map(|replica| replica.detail.as_str())
         .collect();
     let details = details.into_iter().map(|detail| format!("\n  {detail}")).collect::<String>();
+
     let shortfall = shortfall.map_or("", String::as_str);
     let hint = if shortfall.contains(TOO_LARGE) {
         ", or shorten the model's context with --model and --context N"
@@ -138,6 +145,7 @@ mod tests {
                 replicas: 1,
                 ..Default::default()
             };
+
             let parts = vec![PlacedPart::default()];
             let placed = phase.map(|_| PlacedReplica { fence, parts, ..Default::default() });
             status.models.push(ModelStatus {
@@ -145,6 +153,7 @@ mod tests {
                 replicas: placed.into_iter().collect(),
                 ..Default::default()
             });
+
             status.nodes[0].replicas.extend(phase.map(|phase| ReplicaReport {
                 fence,
                 model: (*id).to_owned(),
@@ -154,6 +163,7 @@ mod tests {
                 ..Default::default()
             }));
         }
+
         status.shortfalls = shortfalls.iter().map(|text| (*text).to_owned()).collect();
         status
     }
@@ -187,6 +197,7 @@ mod tests {
         assert!(matches!(ModelState::of(&both, Some(&model("b"))), ModelState::Failed(_)));
         assert_eq!(ModelState::of(&both, None), ModelState::Ready);
         assert_eq!(ready_models(&both), BTreeSet::from(["a".to_owned()]));
+
         let loading = status(&[("a", Some(ReplicaPhase::Ready)), ("b", Some(ReplicaPhase::Loading))], &[]);
         assert_eq!(ModelState::of(&loading, Some(&model("a"))), ModelState::Ready);
         assert_eq!(ModelState::of(&loading, None), ModelState::Waiting);

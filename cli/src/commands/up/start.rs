@@ -103,23 +103,28 @@ pub(crate) async fn run(
     for index in 0..coordinators {
         supervisor.start(index);
     }
+
     start.run_step(supervisor, start.wait_for_coordinators()).await?;
     start.run_step(supervisor, start.wait_for_leader()).await?;
     if let Some(authority) = authority {
         start.run_step(supervisor, start.close_cluster(&authority)).await?;
     }
+
     for (number, node) in start.layout.nodes.iter().enumerate() {
         // One at a time, so that the ids that the cluster assigns match the names.
         supervisor.start(coordinators + number);
         start.run_step(supervisor, start.wait_for_node(coordinators + number, &node.grpc)).await?;
     }
+
     let wanted = start.run_step(supervisor, Box::pin(start.add_model(wanted))).await?;
     start.run_step(supervisor, start.wait_for_replicas(wanted.as_ref())).await?;
     start.progress.finish();
+
     let status = start.any.status().await?;
     let ready = replicas::ready_models(&status);
     let named = wanted.map(|model| model.id);
     let others = ready.into_iter().filter(|other| Some(other) != named.as_ref());
+
     let specs = status.models.into_iter().filter_map(|one| model_from_wire(one.model, one.details).ok());
     let tasks: BTreeMap<String, ModelTask> = specs.map(|spec| (spec.id.to_string(), spec.task())).collect();
     Ok(ServedModels {
@@ -136,6 +141,7 @@ impl ClusterStart {
         let dir = supervisor.dir().clone();
         let names: Vec<String> = layout.processes().into_iter().map(|process| process.id).collect();
         let endpoints = layout.endpoints();
+
         let client =
             |addresses: &[String]| Client::new(env, addresses, ClientOptions { timeout: Some(CALL_TIMEOUT) });
         let each: Result<Vec<Client>, _> =
@@ -193,8 +199,10 @@ impl ClusterStart {
             timeout(COORDINATOR_TIMEOUT, knows_leader)
                 .await
                 .map_err(|_| StepError::Unresponsive { index, problem: "knows no leader" })?;
+
             self.update_unless_removed(index, READY);
         }
+
         Ok(())
     }
 
@@ -243,6 +251,7 @@ impl ClusterStart {
         timeout(JOIN_TIMEOUT, joined)
             .await
             .map_err(|_| StepError::Unresponsive { index, problem: "does not join the cluster" })?;
+
         self.progress.update(index, Status::new("joined"));
         Ok(())
     }
@@ -259,21 +268,25 @@ impl ClusterStart {
             }
             Some(wanted) => wanted,
         };
+
         let described = Box::pin(wanted.describe(&self.any, &known)).await?;
         let addition = described.addition();
         let model = described.spec;
         self.any.add_version(addition).await.with_context(|| format!("adding {}", model.id))?;
+
         // It takes their memory.
         let older = known
             .iter()
             .map(|known| &known.spec)
             .filter(|known| known.id == model.id && known.version != model.version);
+
         for ModelSpec { id, version, .. } in older {
             self.any
                 .remove_model(id, version)
                 .await
                 .with_context(|| format!("removing {id} version {version}"))?;
         }
+
         Ok(Some(model))
     }
 
@@ -288,11 +301,13 @@ impl ClusterStart {
             for (_, client) in members {
                 responses.push(client.status().await.ok());
             }
+
             let current: Vec<Vec<Status>> =
                 responses.iter().flatten().map(|response| self.node_statuses(response, wanted)).collect();
             for (number, status) in current.first().into_iter().flatten().enumerate() {
                 self.progress.update(self.layout.coordinators.len() + number, status.clone());
             }
+
             match ModelState::at_all(&responses, wanted) {
                 ModelState::Ready => return Ok(()),
                 ModelState::Waiting => failed_since = None,
@@ -302,15 +317,18 @@ impl ClusterStart {
                     }
                 }
             }
+
             if last != current {
                 last = current;
                 last_change = Instant::now();
             }
+
             if last_change.elapsed() > PROGRESS_TIMEOUT {
                 let serves = |status: &StatusResponse| !replicas::ready_models(status).is_empty();
                 let is_enough = wanted.is_none() && responses.iter().flatten().any(serves);
                 return if is_enough { Ok(()) } else { Err(self.stalled_process(&last)) };
             }
+
             sleep(POLL).await;
         }
     }
@@ -345,6 +363,7 @@ fn node_status(response: &StatusResponse, address: &str, wanted: Option<&ModelSp
     let Some(node) = response.nodes.iter().find(|node| node.advertise == address) else {
         return Status::new("joining");
     };
+
     let is_shown = |replica: &&ReplicaReport| {
         wanted.is_none_or(|wanted| replica.model == wanted.id && replica.version == wanted.version)
     };

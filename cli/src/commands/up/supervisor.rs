@@ -64,6 +64,7 @@ impl Supervisor {
         let program = std::env::current_exe().context("finding the path of this program")?;
         let logs = dir.logs();
         env.disk.create_dir_all(&logs).with_context(|| format!("creating {}", logs.display()))?;
+
         let child = |process: ProcessRecord| {
             let mut spec = spec(&program, dir, &process);
             spec.arguments.extend(allow_faults.then(|| "--allow-faults".into()));
@@ -71,6 +72,7 @@ impl Supervisor {
             let _ = env.disk.remove_file(&dir.process_dir(&process.id).join(FAULT_FILE));
             Child { process, spec, crashes: 0, task: None }
         };
+
         let (sender, events) = mpsc::channel(EVENT_BACKLOG);
         Ok(Self {
             env: env.clone(),
@@ -157,6 +159,7 @@ impl Supervisor {
                     continue;
                 }
             };
+
             match event {
                 ProcessEvent::Failed { index, reason, restart_in } => {
                     let name = &self.children[index].spec.name;
@@ -178,6 +181,7 @@ impl Supervisor {
         let processes = members.map(|(_, child)| child.process.clone()).collect();
         let file = ClusterFile { cluster: self.layout.cluster.to_string(), processes };
         let written = file.write(self.env.disk.as_ref(), self.dir.path()).map_err(anyhow::Error::from);
+
         if let Err(error) = &written
             && !self.is_record_stale
         {
@@ -185,6 +189,7 @@ impl Supervisor {
                 "helixflow: {error:#}; until then, commands may call processes that have ended"
             ));
         }
+
         self.is_record_stale = written.is_err();
     }
 
@@ -196,6 +201,7 @@ impl Supervisor {
             for task in &tasks {
                 task.stop.send_replace(true);
             }
+
             for task in tasks {
                 // A task that panicked has dropped its process, which kills it.
                 let _ = task.handle.await;
@@ -208,6 +214,7 @@ impl Supervisor {
             // Unreachable: this struct holds a sender.
             return std::future::pending().await;
         };
+
         match &event {
             ProcessEvent::Started { index, pid } => self.children[*index].process.pid = *pid,
             ProcessEvent::Failed { index, .. } => self.children[*index].crashes += 1,
@@ -215,6 +222,7 @@ impl Supervisor {
                 removed.insert(*index);
             }),
         }
+
         event
     }
 }
@@ -229,6 +237,7 @@ fn spec(program: &Path, dir: &DataDir, process: &ProcessRecord) -> ProcessSpec {
         "--parent".into(),
         std::process::id().to_string().into(),
     ];
+
     ProcessSpec {
         name: process.id.clone(),
         program: program.to_owned(),

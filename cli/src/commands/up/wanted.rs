@@ -42,9 +42,11 @@ impl WantedModel {
             Some(version) => version.clone(),
             None => model::newest(versions, false)?,
         };
+
         if !is_attached(&description) {
             description.model.for_built_in().map_err(anyhow::Error::msg)?;
         }
+
         let (progress, latest) = watch::channel(FetchProgress::default());
         let spec = &description.model.spec;
         let folder = dir.models();
@@ -64,6 +66,7 @@ impl WantedModel {
         let is_same =
             |known: &&DescribedModel| known.spec.id == own.id.as_str() && known.spec.sha256 == own.sha256;
         let earlier = known.iter().rfind(is_same);
+
         // `--context` need not be repeated, so a shorter context of an earlier start stays.
         let context = context.or(earlier.map(|earlier| earlier.spec.context));
         let request = DescribeModelRequest {
@@ -74,6 +77,7 @@ impl WantedModel {
             skip_engine_check: true,
             ..Default::default()
         };
+
         let new = Box::pin(model::describe_for_cluster(client, description, request)).await?;
         let details = new.details.clone().unwrap_or_default();
         let is_enough = |known: &&DescribedModel| {
@@ -82,10 +86,12 @@ impl WantedModel {
                 || own.quantization.is_none() && quantization.is_empty() == details.quantization.is_empty();
             has_engine && known.spec.context == new.spec.context && known.spec.requires == new.spec.requires
         };
+
         let Some(mut known) = known.iter().filter(is_same).rfind(is_enough).cloned() else {
             // Each node of a local cluster shares the one downloaded file, so none needs its chunks.
             return Ok(DescribedModel { chunks: Vec::new(), ..new });
         };
+
         known.details.get_or_insert_default().aliases = details.aliases;
         Ok(known)
     }

@@ -29,6 +29,7 @@ pub(crate) async fn show_example(
     if served.generating().next().is_none() {
         return Ok(None);
     }
+
     let client = Client::new(env, &layout.endpoints(), ClientOptions::default())?;
     terminal::line(format_args!("\n> {QUESTION}"))?;
     let mut refusal = None;
@@ -39,6 +40,7 @@ pub(crate) async fn show_example(
             sampling: Some(Sampling { max_tokens: Some(ANSWER_TOKENS), ..Default::default() }),
             ..Default::default()
         };
+
         match client.chat(request).await {
             Ok(stream) => {
                 print_stream(stream, &mut Printer::to_stdout()).await?;
@@ -48,6 +50,7 @@ pub(crate) async fn show_example(
             Err(error) => refusal = Some(error),
         }
     }
+
     refusal.map_or(Ok(None), |error| Err(error.into()))
 }
 
@@ -62,6 +65,7 @@ pub(crate) fn banner(
     let program = program();
     let data_dir = data_dir_option(dir);
     let option = |id: &str| if *are_several { format!(" --model {}", shell_word(id)) } else { String::new() };
+
     let nodes = layout.nodes.len();
     let coordinators = layout.coordinators.len();
     let mut text = format!(
@@ -71,6 +75,7 @@ pub(crate) fn banner(
         count(nodes, "node"),
         count(coordinators, "coordinator")
     );
+
     for coordinator in &layout.coordinators {
         let name = coordinator.name();
         let grpc = &coordinator.grpc;
@@ -81,28 +86,35 @@ pub(crate) fn banner(
             "  {name:16} gRPC {grpc}   OpenAI API http://{api}/v1   metrics http://{http}/metrics"
         )?;
     }
+
     for warning in warnings {
         writeln!(text, "\nwarning: {warning}")?;
     }
+
     if let Some(first) = layout.coordinators.first() {
         writeln!(text, "\nSee it in a browser: http://{}/", first.api)?;
     }
+
     writeln!(text, "\nTry in another terminal:")?;
     if let Some(model) = chats.map(option) {
         writeln!(text, "  {program} chat{data_dir}{model} \"{QUESTION}\"")?;
     }
+
     if let Some(model) = served.generating().next().map(|id| option(id)) {
         writeln!(text, "  {program} generate{data_dir}{model} --max-tokens 16 \"The capital of France is\"")?;
     }
+
     if let Some(first) = layout.coordinators.first() {
         text.extend(encoder_examples(served, &first.api));
     }
+
     write!(
         text,
         "  {program} status{data_dir}\n  \
            {program} top{data_dir}\n\n\
          Ctrl-C stops the cluster. Run the same command to start it again.\n"
     )?;
+
     Ok(text)
 }
 
@@ -142,5 +154,6 @@ fn data_dir_option(dir: &DataDir) -> String {
     if is_found {
         return String::new();
     }
+
     format!(" --data-dir {}", shell_word(&dir.path().display().to_string()))
 }

@@ -93,6 +93,7 @@ pub(super) fn text(text: &str) -> String {
     if PHRASES.contains(text) {
         return literal(text);
     }
+
     let text = &text[..text.floor_char_boundary(MAX_TEXT_BYTES)];
     let mut kept = String::new();
     let mut end = 0;
@@ -103,6 +104,7 @@ pub(super) fn text(text: &str) -> String {
             end = start + phrase.len();
         }
     }
+
     kept.push_str(&masked(&text[end..]));
     literal(&kept)
 }
@@ -158,6 +160,7 @@ pub(super) fn stacktrace(backtrace: &str) -> Option<Stacktrace> {
         let in_app = Some(function.trim_start_matches('<').starts_with("helixflow"));
         Some(Frame { function: Some(function), filename, lineno, in_app, ..Frame::default() })
     });
+
     // The frames of the logging and of the panic hook are the same in all events.
     let is_cause = |frame: &Frame| {
         let is_machinery = |function: &String| MACHINERY.iter().any(|name| function.contains(name));
@@ -204,6 +207,7 @@ mod tests {
         {
             assert_eq!(literal(&format!("no luck with {secret}")), "no luck with [masked]");
         }
+
         let panic = "called `Option::unwrap()` on a `None` value";
         assert_eq!(literal(panic), panic);
     }
@@ -213,6 +217,7 @@ mod tests {
         assert_eq!(location("node/src/run.rs", 3), "node/src/run.rs:3");
         assert_eq!(location("/u/jane/.cargo/registry/src/index/h2-0.4/src/lib.rs", 3), "h2-0.4/src/lib.rs:3");
         assert_eq!(location("/u/jane/src/target/out/raft.rs", 3), "raft.rs:3");
+
         let backtrace = "   0: <fn() as core::ops::Fn<()>>::call\n             at /u/jane/a.rs:1:2\n   \
                          1: helixflow_node::run\n             at /u/jane/node/src/run.rs:3:4\n";
         let sent = serde_json::to_string(&stacktrace(backtrace)).expect("JSON");

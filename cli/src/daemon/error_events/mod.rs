@@ -83,12 +83,14 @@ impl Budget {
             self.began = Some(now);
             self.by_location.clear();
         }
+
         let is_spent = level != Level::Fatal && self.by_location.values().sum::<u32>() >= limits.total;
         let count = self.by_location.entry(location.to_owned()).or_default();
         if is_spent || *count >= limits.per_location {
             self.dropped += 1;
             return None;
         }
+
         *count += 1;
         Some(std::mem::take(&mut self.dropped))
     }
@@ -138,6 +140,7 @@ impl ErrorEvents {
             Some(literal) => Some(mask::literal(literal)),
             None => panic.payload_as_str().map(mask::text),
         };
+
         let mechanism = Mechanism { ty: "panic".to_owned(), handled: Some(false), ..Mechanism::default() };
         let exception =
             Exception { ty: "panic".to_owned(), value, mechanism: Some(mechanism), ..Exception::default() };
@@ -168,9 +171,11 @@ impl ErrorEvents {
         let Some(dropped) = lock(&self.budget).admit(&self.limits, now, &location, event.level) else {
             return;
         };
+
         if dropped > 0 {
             event.extra.insert("dropped_events".to_owned(), dropped.into());
         }
+
         event.tags.insert("location".to_owned(), location);
         event.breadcrumbs = lock(&self.breadcrumbs).iter().cloned().collect();
         if self.queue.try_send(Task::Send(Box::new(event), backtrace())).is_err() {
@@ -203,6 +208,7 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for ErrorEvents {
         let metadata = line.metadata();
         let mut fields = Fields::default();
         line.record(&mut fields);
+
         let Fields { message, mut data } = fields;
         let request = context.event_span(line).and_then(|span| request_id(&span));
         let level = match *metadata.level() {
@@ -210,6 +216,7 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for ErrorEvents {
             tracing::Level::WARN => Level::Warning,
             _ => Level::Info,
         };
+
         let target = metadata.target();
         if level == Level::Error {
             // Sentry shows the type as the title. The words of libraries are not known.
@@ -221,6 +228,7 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for ErrorEvents {
             let location = mask::location(metadata.file().unwrap_or(target), metadata.line().unwrap_or(0));
             self.send(event, location, Backtrace::force_capture);
         }
+
         if target.starts_with(OWN) {
             data.extend(request.map(|id| (REQUEST_ID.to_owned(), id.into())));
             let category = Some(target.to_owned());

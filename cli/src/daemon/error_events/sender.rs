@@ -54,10 +54,12 @@ fn complete(mut event: Event<'static>, backtrace: &Backtrace, origin: &Origin) -
     {
         exception.stacktrace = mask::stacktrace(&backtrace.to_string());
     }
+
     let (role, id) = match &origin.daemon {
         Daemon::Coordinator(id) => ("coordinator", Some(id.to_string())),
         Daemon::Node { data_dir } => ("node", node_id(data_dir).map(|id| id.to_string())),
     };
+
     let tags = [
         ("cluster", origin.cluster.to_string()),
         ("region", origin.region.to_string()),

@@ -24,10 +24,12 @@ pub(crate) fn options(config: &SentryConfig, region: &Region) -> Result<Option<C
                  it has the form https://KEY@HOST/PROJECT"
             ),
         })?;
+
         if owner == region {
             options.dsn = Some(dsn);
         }
     }
+
     if let Some(name) = &config.environment {
         let has_length = (1..=MAX_ENVIRONMENT_BYTES).contains(&name.len());
         if !has_length || name == "None" || name.contains(|c: char| c == '/' || c.is_whitespace()) {
@@ -36,7 +38,9 @@ pub(crate) fn options(config: &SentryConfig, region: &Region) -> Result<Option<C
             );
             return Err(ConfigError::Value { key: "sentry.environment", problem });
         }
+
         options = options.environment(name.clone());
     }
+
     Ok(options.dsn.is_some().then_some(options))
 }

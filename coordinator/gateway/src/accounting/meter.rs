@@ -89,6 +89,7 @@ impl Meter {
         if let Some(usage) = &mut self.usage {
             usage.add_tokens(count, now, now - self.began);
         }
+
         self.tokens += count;
         if self.first.is_none() && count > 0 {
             self.first = Some(now);
@@ -120,6 +121,7 @@ impl Meter {
         if std::mem::replace(&mut self.has_ended, true) {
             return;
         }
+
         let now = Instant::now();
         let first = self.first.filter(|_| self.tokens > 1);
         if let Some(first) = first
@@ -127,10 +129,12 @@ impl Meter {
         {
             self.record("gen_ai.server.time_per_output_token", (now - first) / more);
         }
+
         let mut labels = self.labels();
         labels.extend((outcome != OK).then(|| Label::new("error.type", outcome)));
         metrics::histogram!("gen_ai.server.request.duration", labels)
             .record((now - self.began).as_secs_f64());
+
         let model = self.model.clone();
         metrics::counter!("helixflow_gateway_requests_total", "model" => model.clone(), "outcome" => outcome)
             .increment(1);

@@ -62,13 +62,16 @@ impl RequestLog {
             began: Instant::now(),
             steps: Mutex::default(),
         });
+
         if !context.priority.is_normal() {
             record.add(Step::Told(format!("the priority is {}", <&str>::from(context.priority))));
         }
+
         let mut requests = self.0.lock();
         if requests.len() == MAX_REQUESTS {
             requests.pop_front();
         }
+
         requests.push_back(Arc::clone(&record));
         record
     }
@@ -111,15 +114,18 @@ fn text(step: &Step) -> String {
     if hit.cached > 0 {
         let _ = write!(text, "; {} % of the prompt is probably cached there", 100 - hit.uncached(100));
     }
+
     if hit.tier != CacheTier::Gpu {
         let tier = if hit.tier == CacheTier::Host { "host memory" } else { "disk" };
         let _ = write!(text, ", and loads from {tier} in the time of {} tokens", hit.loading);
     }
+
     for (index, one) in compared.iter().enumerate() {
         let separator = if index == 0 { "; expected times:" } else { "," };
         // Writing to a String cannot fail.
         let _ = write!(text, "{separator} {} {:.0?}", one.rank, one.expected);
         text.push_str(if one.is_near { "" } else { " in another region" });
     }
+
     text
 }

@@ -57,10 +57,12 @@ impl DeferredUsage {
             entry.generated_tokens += earlier.generated_tokens;
             entry.microjoules =
                 entry.microjoules.into_iter().chain(earlier.microjoules).reduce(u64::saturating_add);
+
             if earlier.outcome != OK {
                 entry.outcome = earlier.outcome;
             }
         }
+
         *sum = Some(entry);
     }
 }
@@ -97,6 +99,7 @@ impl RequestUsage {
             model: model.to_owned(),
             ..recorder.begin(RecordKind::Usage, id)
         };
+
         Self {
             recorder: recorder.clone(),
             deferred: None,
@@ -136,6 +139,7 @@ impl RequestUsage {
         if self.entry.generated_tokens == 0 && count > 0 {
             self.entry.first_token_us = Some(age.as_micros() as u64);
         }
+
         self.entry.generated_tokens = self.entry.generated_tokens.saturating_add(count as u32);
         if self.written.is_some_and(|written| now - written >= PROGRESS_INTERVAL) {
             self.write(age);
@@ -163,14 +167,17 @@ impl RequestUsage {
             deferred.add(self.entry);
             return Receipt::default();
         }
+
         if self.written.is_some() {
             return self.write(age);
         }
+
         let RecordEntry { region, permitted_regions, .. } = &self.entry;
         if !permitted_regions.is_empty() && !permitted_regions.contains(region) {
             // Its names may not be kept here, and its client goes on to a region where they may.
             return Receipt::default();
         }
+
         self.update(age);
         self.recorder.append_refusal(&mut self.entry)
     }

@@ -41,9 +41,11 @@ impl Decompressor {
         if coding == ContentCoding::Identity {
             return Ok(Some(body));
         }
+
         // The semaphores are never closed.
         let turn = self.turn_of(&ticket.context.tenant).acquire_owned().await;
         let thread = Arc::clone(&self.threads).acquire_owned().await;
+
         // The permits come back with the output, so that no further output is made before this one is charged.
         let work = tokio::task::spawn_blocking(move || (coding.decode(body, limit), Some((turn, thread))));
         let (decoded, _permits) = work.await.unwrap_or_else(|error| (Err(io::Error::other(error)), None));
@@ -51,6 +53,7 @@ impl Decompressor {
             let text = format!("the request cannot be read: it does not match its encoding ({error})");
             RequestError::invalid("", text)
         })?;
+
         ticket.charge_body(decoded.as_ref().map_or(0, Vec::capacity))?;
         Ok(decoded)
     }

@@ -85,12 +85,14 @@ impl WakeQueue {
         if cause == FallbackCause::Overloaded {
             return self.count_arrival(model);
         }
+
         let mut models = self.models.lock();
         let now = Instant::now();
         let queue = models.entry(model.clone()).or_default();
         if queue.diverted.is_none() {
             self.has_news.notify_one();
         }
+
         queue.arrived += 1;
         queue.diverted.get_or_insert((now, now)).1 = now;
     }
@@ -114,12 +116,14 @@ impl WakeQueue {
             );
             RequestError::new(Reason::QueueFull, text)
         })?;
+
         let mut models = self.models.lock();
         let since = Instant::now();
         let held = &mut models.entry(model.clone()).or_default().held;
         if held.is_empty() {
             self.has_news.notify_one();
         }
+
         let serial = held.last_key_value().map_or(0, |(last, _)| last + 1);
         held.insert(serial, since);
         Ok(HeldRequest { queue: Arc::clone(self), model: model.clone(), serial, since, _place: place })
@@ -138,6 +142,7 @@ impl WakeQueue {
             queue.batches.take_if(|(_, at)| at.elapsed() > DIVERTED_TIME);
             queue.batches.is_some() || queue.arrived > 0 || !queue.held.is_empty() || queue.diverted.is_some()
         });
+
         let demand = |queue: &mut ModelQueue| GatewayDemand {
             arrived: std::mem::take(&mut queue.arrived),
             batch_need: queue.batches.map_or(0, |(need, _)| need),
@@ -176,6 +181,7 @@ impl HeldRequest {
         if let Some(error) = error {
             return Err(RequestError::new(Reason::NoReplica, format!("model {model} cannot start: {error}")));
         }
+
         let (until, reason) = match context.deadline.filter(|deadline| *deadline <= *since + queue.timeout) {
             Some(deadline) => (deadline, Reason::DeadlineExceeded),
             None => (*since + queue.timeout, Reason::ModelLoading),

@@ -115,11 +115,13 @@ impl Batches {
     ) -> Result<(u64, Content), RequestError> {
         let file = self.file(&ticket.context.tenant, id).await?;
         let memory = ticket.reserve(TRANSFER_BYTES)?;
+
         // Once the answer has begun, an error can only break it off.
         let names = file.parts.names();
         for name in names.first().into_iter().chain(names.iter().skip(1).next_back()) {
             self.get(name).await?;
         }
+
         let content = self.content(&file.parts, file.kind).inspect_ok(move |_| {
             let _held = &memory;
         });
@@ -137,6 +139,7 @@ impl Batches {
     ) -> Result<BatchRecord, RequestError> {
         let NewBatch { input_id, endpoint, window, metadata, result_life_ms } = new;
         check_endpoint(&endpoint)?;
+
         let file = self.file(&context.tenant, &input_id).await?;
         if file.kind != FileKind::Input {
             return Err(RequestError::invalid(
@@ -144,6 +147,7 @@ impl Batches {
                 "the file has the results of a batch: upload a file of requests",
             ));
         }
+
         let state = self.state();
         let (id, parts) = self.new_content(&state, &context.tenant);
         let created = self.now();
@@ -151,6 +155,7 @@ impl Batches {
             error_parts: self.new_content(&state, &context.tenant).1,
             ..ResultDetails::default()
         });
+
         let batch = BatchRecord {
             id: format!("batch_{id}"),
             tenant: file.tenant,
@@ -195,6 +200,7 @@ impl Batches {
         if batch.ended.is_some() || batch.cancelling.is_some() {
             return Ok(batch);
         }
+
         let step = if tenant.is_none() && state.stores_batch_details() {
             BatchStep::CancelAsAdmin
         } else {

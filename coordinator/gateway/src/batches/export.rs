@@ -30,6 +30,7 @@ impl Batches {
             let mut names = place.list().await?;
             let state = self.state();
             names.retain(|name| name.contains(&prefix));
+
             let is_foreign = |name: &mut String| {
                 PartName::parse(name).is_some_and(|part| !self.may_delete(place, &state, &part))
             };
@@ -37,12 +38,14 @@ impl Batches {
             for name in if erases { &names[..] } else { &[] } {
                 place.remove(name).await?;
             }
+
             if foreign > 0 {
                 return Err(io::Error::other(format!(
                     "{foreign} parts are those of another cluster with this name, such as the one before a restore: erase the tenant there, \
                      or if that cluster is gone, run `helixflow batch adopt`"
                 )));
             }
+
             Ok(names.len() as u64)
         };
         Some(find.await)
@@ -55,10 +58,12 @@ impl Batches {
         let batches: Vec<_> = own()
             .map(|one| Ok(json!({ "batch": one.id, "status": one.status(), "user": one.user, "input_file_id": one.input_id, "metadata": one.metadata })))
             .collect();
+
         let so_far = own()
             .filter(|batch| batch.ended.is_none())
             .flat_map(|batch| batch.result_files_at(self.now()))
             .flatten();
+
         let deleted = own()
             .filter(|batch| batch.ended.is_none() && !state.batches().files.contains_key(&batch.input_id));
         let deleted: BTreeMap<_, _> = deleted.map(|batch| (&batch.input_id, deleted_input(batch))).collect();
@@ -71,6 +76,7 @@ impl Batches {
             .chain(so_far)
             .chain(deleted.into_values())
             .collect();
+
         let lines = stream::iter(files).flat_map(move |file| {
             let lines = Lines::new(self.content(&file.parts, file.kind));
             stream::try_unfold((file, lines), |(file, mut lines)| async move {

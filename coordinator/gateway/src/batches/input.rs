@@ -47,11 +47,13 @@ impl Lines {
                     None => Bytes::from_static(b"\n"),
                 };
             }
+
             let end = memchr::memchr(b'\n', &self.rest);
             let piece = self.rest.split_to(end.map_or(self.rest.len(), |end| end + 1));
             if line.len() <= MAX_MESSAGE {
                 line.extend_from_slice(&piece);
             }
+
             if end.is_some() {
                 self.number += 1;
                 let whole = Bytes::from(std::mem::take(&mut line));
@@ -97,38 +99,46 @@ impl LineRequest {
         let check =
             |holds: bool, code, message: &str| if holds { Ok(()) } else { Err((code, message.to_owned())) };
         check(line.len() <= MAX_MESSAGE, "invalid_request", "the line is longer than 32 MiB: shorten it")?;
+
         check(
             std::str::from_utf8(line).is_ok() && !line.contains(&0),
             "invalid_json_line",
             "the line is not UTF-8: save the file as UTF-8",
         )?;
+
         let fields = serde_json::from_slice::<Fields<'_>>(line).map_err(|error| error.column());
         let fields = if line.starts_with(b"{") { fields } else { Err(1) }.map_err(|column| {
             ("invalid_json_line", format!("invalid JSON at column {column}: write one object on each line"))
         })?;
+
         let custom_id = text(fields.custom_id).unwrap_or_default();
         check(
             (1..=MAX_ID_BYTES).contains(&custom_id.len()),
             "missing_required_parameter",
             "give a custom_id: a string of 1 to 512 bytes",
         )?;
+
         check(
             text(fields.method).is_none_or(|method| method.eq_ignore_ascii_case("POST")),
             "invalid_method",
             "the method must be POST",
         )?;
+
         if text(fields.url).is_some_and(|url| url != endpoint) {
             return Err(("mismatched_endpoint", format!("the url must be the batch's endpoint, {endpoint}")));
         }
+
         let body = fields.body.map_or("", RawValue::get);
         let inner: Fields<'_> = serde_json::from_str(body).unwrap_or_default();
         let model = text(inner.model).unwrap_or_default();
         check(!model.is_empty(), "missing_required_parameter", "give a body: an object with a model")?;
+
         check(
             inner.stream.is_none_or(|stream| stream.get() == "false"),
             "invalid_request",
             "a batch cannot stream: remove `stream`",
         )?;
+
         let limit = inner.max_completion_tokens.or(inner.max_output_tokens).or(inner.max_tokens);
         let number = |value: Option<&RawValue>| value?.get().parse::<u32>().ok();
         let max_tokens = number(limit).map(|limit| limit.saturating_mul(number(inner.n).unwrap_or(1)));
@@ -168,18 +178,21 @@ impl Survey {
                 survey.add_problem(number, ("invalid_json_line", message.to_owned()));
                 break;
             }
+
             if let Err(problem) = LineRequest::parse(&line, endpoint)
                 .and_then(|request| survey.compare(request, number, &mut ids))
             {
                 survey.add_problem(number, problem);
             }
         }
+
         if survey.requests == 0 {
             survey.add_problem(
                 1,
                 ("empty_file", "the file is empty: write one request on each line".to_owned()),
             );
         }
+
         Ok(survey)
     }
 
@@ -196,12 +209,14 @@ impl Survey {
         if self.requests > MAX_REQUESTS {
             return Err(("too_many_tasks", "a batch has at most 50,000 requests: split the file".to_owned()));
         }
+
         if let Some(earlier) = ids.insert(digest(&[request.custom_id.as_bytes()]) as u64, number) {
             return Err((
                 "duplicate_custom_id",
                 format!("line {earlier} has the same custom_id: make it unique"),
             ));
         }
+
         match &self.model {
             (_, 0) => self.model = (request.model, number),
             (model, _) if *model == request.model => {}
@@ -212,6 +227,7 @@ impl Survey {
                 ));
             }
         }
+
         Ok(())
     }
 }
@@ -269,11 +285,14 @@ mod tests {
                 "{problems:?}"
             );
         }
+
         assert!(survey(b"\xff\xfe{\0}\0", 9).await.problems[0].message.contains("UTF-8"));
+
         for (file, cause) in [(&b"\x1f\x8b\x08\n\xff\n"[..], "compressed"), (b"\n[\n {},\n {}\n]", "array")] {
             let problems = survey(file, 9).await.problems;
             assert!(matches!(&problems[..], [one] if one.message.contains(cause)), "{problems:?}");
         }
+
         assert_eq!(survey("\n", 9).await.problems[0].code, "empty_file");
         assert_eq!(survey("x\n".repeat(99), 9).await.problems.len(), MAX_PROBLEMS);
         assert_eq!(

@@ -54,11 +54,13 @@ pub(super) async fn run(runner: &Arc<Runner>, id: &str) -> Result<(), RequestErr
             batches.confirmed().await?.batches().open().find(|batch| batch.id == id).cloned(),
         )
     };
+
     let Some(batch) = open().await? else { return Ok(()) };
     let error = match Box::pin(run_lines(runner, batch)).await {
         Err(error) if is_storage_error(&error) => error,
         outcome => return outcome,
     };
+
     let Some(batch) = open().await? else { return Ok(()) };
     let change = match batch.interruption(batches.now()) {
         Some(end) => end_unlisted(&batch, end, "the batch's files cannot be read or stored"),
@@ -81,15 +83,18 @@ async fn run_lines(runner: &Arc<Runner>, mut batch: BatchRecord) -> Result<(), R
         let results = Results::open(batches, recorder, batch).await?;
         return LinePool::new(Arc::clone(runner), results, model).run().await;
     }
+
     let Survey { requests, model: (model, _), problems } = validate(runner, &batch).await?;
     batch.total = requests;
     let results = Results::open(batches, recorder, batch).await?;
     if !problems.is_empty() {
         return results.step(BatchStep::End(BatchEnd::Failed, problems)).await.map(drop);
     }
+
     if runner.batches.state().stores_batch_details() {
         results.step(BatchStep::SetModel(model.clone())).await?;
     }
+
     results.step(BatchStep::Start(requests)).await?;
     LinePool::new(Arc::clone(runner), results, model).run().await
 }
@@ -101,9 +106,11 @@ async fn validate(runner: &Runner, batch: &BatchRecord) -> Result<Survey, Reques
             None => sleep(MEMORY_PAUSE).await,
         }
     };
+
     let mut survey =
         Survey::of(Lines::new(runner.batches.content(&batch.input, FileKind::Input)), &batch.endpoint)
             .await?;
+
     if batch.started.is_none() && survey.problems.is_empty() {
         match runner
             .dispatch
@@ -118,5 +125,6 @@ async fn validate(runner: &Runner, batch: &BatchRecord) -> Result<Survey, Reques
             }
         }
     }
+
     Ok(survey)
 }

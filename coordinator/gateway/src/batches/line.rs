@@ -43,6 +43,7 @@ impl Answer {
         struct Body {
             usage: Value,
         }
+
         let Ok(Body { usage }) = serde_json::from_slice(&self.body) else { return 0 };
         let details = usage.get("completion_tokens_details").or_else(|| usage.get("output_tokens_details"));
         details.and_then(|details| details["reasoning_tokens"].as_u64()).unwrap_or(0)
@@ -99,6 +100,7 @@ impl<'a> ResultLine<'a> {
             request_id: id,
             body: serde_json::from_slice(&answer.body).ok(),
         };
+
         Self {
             id,
             custom_id,

@@ -117,6 +117,7 @@ impl LinePool {
             if let Some(end) = batch.interruption(self.runner.batches.now()) {
                 return self.give_up(end, batch.explain(end)).await;
             }
+
             let (start_below, keep) = match self
                 .runner
                 .dispatch
@@ -134,15 +135,18 @@ impl LinePool {
             };
             self.yield_to(keep);
             self.fill(start_below).await?;
+
             tokio::select! {
                 Some(ended) = self.runs.join_next_with_id() => self.finish(ended),
                 () = sleep(TICK) => {}
             }
+
             self.results.commit_if_due().await?;
             if self.report_idleness(&batch).await && self.runner.park(&batch) {
                 return self.results.commit().await;
             }
         }
+
         self.results.commit().await?;
         self.results.step(BatchStep::End(BatchEnd::Completed, Vec::new())).await.map(drop)
     }
@@ -152,11 +156,13 @@ impl LinePool {
         if self.running.values().any(|run| run.began.elapsed() >= PAUSE) {
             self.last_work = Instant::now();
         }
+
         let is_idle = self.running.is_empty() && self.last_work.elapsed() >= IDLE_TIME;
         let works = self.last_work > self.began + TICK && self.last_work.elapsed() < PAUSE;
         if is_idle || (works && batch.obstacle.is_some()) {
             self.runner.batches.set_obstacle(&batch.id, is_idle.then_some(self.obstacle)).await;
         }
+
         is_idle
     }
 
@@ -172,6 +178,7 @@ impl LinePool {
                 .ready(&target.model)
                 .filter(|one| regions.is_none_or(|regions| regions.contains(one.region())))
         };
+
         let reports: Vec<LoadReport> = ready().map(|one| one.load).collect();
         let backlog = Backlog {
             requests: batch.unfinished(),
@@ -179,10 +186,12 @@ impl LinePool {
             age: Duration::from_millis(now.0.saturating_sub(batch.created.0)),
             left: Duration::from_millis(batch.deadline.0.saturating_sub(now.0)),
         };
+
         let running = self.running.len() as u32;
         let could_run_more = backlog.requests > running
             && ![RATE_LIMITED, NO_ROOM].contains(&self.obstacle)
             && Instant::now() >= self.paused_until;
+
         let replicas = reports.first().map_or(0.0, |like| backlog.replicas(like));
         let replicas = snapshot.wakes(target, &batch.tenant).then_some(replicas);
         let all = self.runner.claim(
@@ -190,7 +199,9 @@ impl LinePool {
             &target.model,
             Claim { running, hungry_since: could_run_more.then_some(self.last_work), replicas },
         );
+
         let in_flight = ready().map(|one| snapshot.in_flight(one.rank).requests).sum();
+
         // An aborted run is in flight until its task has ended.
         let own = all.running + (self.runs.len() as u32 - running);
         let pace = self.pacer.pace(
@@ -198,6 +209,7 @@ impl LinePool {
             backlog.is_urgent(&reports),
             self.began.elapsed(),
         );
+
         let of_others = all.running - running;
         let start_below = pace
             .start_below
@@ -206,6 +218,7 @@ impl LinePool {
         if start_below <= running {
             self.obstacle = if reports.is_empty() { NO_REPLICA } else { NO_CAPACITY };
         }
+
         (start_below as usize, pace.keep.saturating_sub(of_others) as usize)
     }
 
@@ -216,6 +229,7 @@ impl LinePool {
             .values()
             .rev()
             .filter(|run| run.task.yields < MAX_YIELDS && !run.handle.is_finished());
+
         let surplus: Vec<u32> =
             newest.take(self.running.len().saturating_sub(keep)).map(|run| run.task.index).collect();
         for Run { task, line, handle, .. } in surplus.iter().filter_map(|index| self.running.remove(index)) {
@@ -239,6 +253,7 @@ impl LinePool {
                 self.obstacle = if is_limited { RATE_LIMITED } else { NO_ROOM };
                 break;
             }
+
             let task = match self.waiting.pop() {
                 Some(task) => Some(task),
                 None => match self.runner.reserve_line_buffer(&self.results.batch) {
@@ -250,6 +265,7 @@ impl LinePool {
                 break;
             }
         }
+
         Ok(())
     }
 
@@ -268,10 +284,12 @@ impl LinePool {
                 return false;
             }
         };
+
         let line = BatchLine { budget: Arc::new(Mutex::new(task.budget)), ..BatchLine::default() };
         let call = LineCall { endpoint: batch.endpoint.clone(), context, body, line: line.clone() };
         let handle = self.runs.spawn((self.runner.execute)(call));
         self.running.insert(task.index, Run { task, line, handle, began: Instant::now(), _reservation });
+
         // The other batches of the model must not take it for somebody's request.
         self.runner.set_running(&batch.id, self.running.len() as u32);
         self.obstacle = NO_CAPACITY;
@@ -301,6 +319,7 @@ impl LinePool {
                 }));
             }
         }
+
         Ok(None)
     }
 
@@ -311,6 +330,7 @@ impl LinePool {
         else {
             return;
         };
+
         let mut budget = *line.budget.lock();
         let usage = line.usage.take();
         let answer = match ended {
@@ -324,6 +344,7 @@ impl LinePool {
                 );
             }
         };
+
         let obstacle = match answer.failure {
             // These say nothing about the request, so only the deadline bounds them.
             Some(Reason::QueueFull) => Some(NO_CAPACITY),
@@ -343,22 +364,26 @@ impl LinePool {
             }
             _ => None,
         };
+
         if let Some(obstacle) = obstacle.filter(|_| !budget.is_spent()) {
             let pause = if budget.failures() > task.budget.failures() {
                 PAUSE * budget.failures().pow(2)
             } else {
                 PAUSE
             };
+
             self.obstacle = obstacle;
             self.paused_until = self.paused_until.max(Instant::now() + pause);
             return self.waiting.push(Task { budget, ..task });
         }
+
         if answer.failure.is_none()
             && let Some(entry) = &usage
         {
             self.answered = (self.answered.0 + began.elapsed(), self.answered.1 + 1);
             self.sizes.record(task.request.body.len(), entry.prompt_tokens, entry.generated_tokens);
         }
+
         self.add(&task, Ok(&answer), usage);
     }
 
@@ -370,9 +395,11 @@ impl LinePool {
             u64::from(state.charged_prompt_tokens(&context.tenant, entry.prompt_tokens, entry.cached_tokens))
                 + u64::from(entry.generated_tokens)
         });
+
         if tokens > 0 {
             self.runner.dispatch.quotas.charge_line(&context, tokens);
         }
+
         let line = ResultLine::new(&context.request_id, &task.request.custom_id, task.line, outcome);
         self.results.add(task.index, &line, outcome.ok(), usage);
         self.last_work = Instant::now();
@@ -382,15 +409,18 @@ impl LinePool {
     async fn give_up(mut self, end: BatchEnd, reason: Option<LineProblem>) -> Result<(), RequestError> {
         self.runner.release(&self.results.batch.id);
         self.runs.abort_all();
+
         while let Some(ended) = self.runs.join_next_with_id().await {
             self.finish(ended);
             self.results.commit_if_due().await?;
         }
+
         let (code, outcome) = match end {
             BatchEnd::Expired => ("batch_expired", Reason::DeadlineExceeded.as_str()),
             BatchEnd::Failed => (MODEL_NOT_FOUND, Reason::UnknownModel.as_str()),
             BatchEnd::Cancelled | BatchEnd::Completed => ("batch_cancelled", CANCELLED),
         };
+
         // It is charged if there is room, since no limit may keep a batch from ending.
         let _buffer = self.runner.reserve_line_buffer(&self.results.batch);
         loop {
@@ -400,6 +430,7 @@ impl LinePool {
             self.add(&task, Err((code, "the batch ended before this request: send it in a new one")), usage);
             self.results.commit_if_due().await?;
         }
+
         self.results.commit().await?;
         self.results.step(BatchStep::End(end, reason.into_iter().collect())).await.map(drop)
     }
@@ -414,6 +445,7 @@ impl LinePool {
             "/v1/embeddings" => "embeddings",
             _ => "chat",
         };
+
         let snapshot = dispatch.current.load();
         let model =
             snapshot.state.resolve_model(&self.model.name).map_or(self.model.name.as_str(), |id| id.as_str());
@@ -426,6 +458,7 @@ impl LinePool {
             &snapshot.state,
             Footprint::default(),
         );
+
         drop(usage.deferred_to(Some(deferred.clone())).end(outcome.to_lowercase(), Duration::ZERO));
         deferred.take()
     }

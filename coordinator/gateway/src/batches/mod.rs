@@ -113,6 +113,7 @@ impl Batches {
         let propose = || {
             (self.setup.propose)(Command::ChangeBatches { change: Box::new(change.clone()), now: self.now() })
         };
+
         // A client's own repetition would have a new id, and so might run a batch twice.
         let epoch = match propose().await.map_err(RequestError::from) {
             Err(error) if error.reason == Reason::OutcomeUnknown => propose().await?,

@@ -58,9 +58,11 @@ impl Objects for DiskObjects {
                 disk.create_dir_all(&folder)?;
                 folder.parent().map_or(Ok(()), |parent| disk.sync_directory(parent))?;
             }
+
             if disk.free_space(&folder)? < DISK_RESERVE {
                 return Err(ErrorKind::StorageFull.into());
             }
+
             disk.write_durably(path, &data)
         };
         self.run(name, write).await

@@ -49,6 +49,7 @@ impl Batches {
                 self.written.lock().insert(parts.owner.clone());
             }
         }
+
         outcome
     }
 
@@ -63,6 +64,7 @@ impl Batches {
         let rank =
             ids.iter().position(|id| *id == self.setup.id).filter(|_| self.shared_for(tenant).is_none());
         let Some(rank) = rank else { return false };
+
         let mut ahead = 0;
         for id in ids.into_iter().take(if rank < 2 { 0 } else { rank }) {
             let is_up = match peers.get(&id) {
@@ -72,6 +74,7 @@ impl Batches {
             peers.insert(id, is_up);
             ahead += usize::from(is_up);
         }
+
         ahead < 2
     }
 
@@ -84,13 +87,16 @@ impl Batches {
             if budget == 0 {
                 break;
             }
+
             let data = self.setup.local.get(name).await.unwrap_or_default();
             if decode(&data).is_none() {
                 damaged.insert(name.clone());
             }
+
             budget = budget.saturating_sub(data.len() as u64);
             scrub.last_name.clone_from(name);
         }
+
         damaged
     }
 }

@@ -62,6 +62,7 @@ impl Results {
             Some(last) => batches.get(&last).await?,
             None => BatchPart::default(),
         };
+
         let writer = batches.setup.env.random.next_u64();
         let mut results =
             Self { batches, recorder, batch, writer, pending, committed: Instant::now(), has_room: None };
@@ -99,6 +100,7 @@ impl Results {
                 *cached += u64::from(entry.cached_tokens);
                 *output += u64::from(entry.generated_tokens);
             }
+
             *reasoning += answer.map_or(0, Answer::reasoning_tokens);
             for field in answer.iter().flat_map(|answer| &answer.ignored_fields) {
                 if details.ignored_fields.len() < MAX_IGNORED_FIELDS {
@@ -106,14 +108,17 @@ impl Results {
                 }
             }
         }
+
         let BatchPart { content, errors, finished, usage: entries } = &mut self.pending;
         let byte = index as usize / 8;
         finished.resize(finished.len().max(byte + 1), 0);
         finished[byte] |= 1 << (index % 8);
+
         let text = line.to_text();
         let file = if is_error { errors } else { content };
         file.extend_from_slice(text.as_bytes());
         self.batch.results.lines[usize::from(is_error)] += 1;
+
         self.batch.results.bytes[usize::from(is_error)] += text.len() as u64;
         entries.extend(usage.filter(|_| self.recorder.records_usage()).map(|entry| RecordEntry {
             id: record_id(&[self.batch.id.as_bytes(), &index.to_le_bytes()]),
@@ -131,14 +136,17 @@ impl Results {
         if self.pending_bytes() == 0 {
             return Ok(());
         }
+
         if let Some(details) = self.batch.results.details.as_mut().filter(|_| !self.pending.errors.is_empty())
         {
             let name = details.error_parts.push(self.writer);
             let errors = std::mem::take(&mut self.pending.errors);
             self.put(&name, &BatchPart { errors, ..BatchPart::default() }).await?;
         }
+
         let name = self.batch.results.parts.push(self.writer);
         self.put(&name, &self.pending).await?;
+
         let stored = self.step(BatchStep::Checkpoint(self.batch.results.clone())).await?;
         if stored.is_none_or(|stored| stored.results != self.batch.results) {
             return Err(RequestError::new(
@@ -146,6 +154,7 @@ impl Results {
                 "another coordinator has advanced the batch",
             ));
         }
+
         self.close_part().await
     }
 
@@ -156,15 +165,18 @@ impl Results {
             let Err(error) = self.batches.put(&self.batch.tenant, name, data.clone()).await else {
                 return Ok(());
             };
+
             attempts += 1;
             let is_to_end =
                 self.current().is_none_or(|batch| batch.interruption(self.batches.now()).is_some());
             if attempts >= if is_to_end { PATIENT_ATTEMPTS } else { ATTEMPTS } {
                 return Err(error);
             }
+
             if attempts == PATIENT_ATTEMPTS {
                 self.batches.set_obstacle(&self.batch.id, Some(STORAGE_FAILS)).await;
             }
+
             sleep(RETRY_PAUSE).await;
         }
     }
@@ -197,6 +209,7 @@ impl Results {
         if self.batch.recorded == parts {
             return Ok(());
         }
+
         let RecordEntry { coordinator, region, .. } = self.recorder.begin(RecordKind::Usage, String::new());
         let append = |entry: RecordEntry| {
             // Like other requests that no replica has accepted, they must not push real usage out of the files.

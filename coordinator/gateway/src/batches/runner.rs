@@ -81,6 +81,7 @@ impl Runner {
             crowded: Default::default(),
             memory: FairLimit::new(MEMORY_BUDGET / 4),
         });
+
         let mut leases = Leases::new();
         let mut jobs = Jobs::new();
         loop {
@@ -91,6 +92,7 @@ impl Runner {
             if leases.is_empty() && changes.changed().await.is_err() {
                 return;
             }
+
             sleep(ROUND).await;
         }
     }
@@ -104,8 +106,10 @@ impl Runner {
         let own: BTreeMap<&String, &BatchRecord> = own.map(|batch| (&batch.id, batch)).collect();
         jobs.retain(|id, job| !job.is_finished() && own.contains_key(id));
         self.claims.lock().retain(|id, _| own.contains_key(id));
+
         let mut parked = self.parked.lock();
         parked.retain(|id, _| own.contains_key(id));
+
         let (running, mut waiting): (Vec<&BatchRecord>, Vec<_>) =
             own.values().partition(|batch| jobs.contains_key(&batch.id));
         let mut of_tenant: BTreeMap<&TenantId, usize> = BTreeMap::new();
@@ -114,6 +118,7 @@ impl Runner {
         waiting.sort_by_key(|batch| {
             (batch.interruption(now).is_none(), parked.get(&batch.id).copied(), batch.deadline)
         });
+
         let mut crowded = BTreeSet::new();
         let mut is_full = false;
         for batch in waiting {
@@ -128,6 +133,7 @@ impl Runner {
                 jobs.insert(batch.id.clone(), Arc::clone(self).spawn(batch.id.clone()));
             }
         }
+
         crowded.extend(of_tenant.into_keys().filter(|_| is_full).cloned());
         *self.crowded.lock() = crowded;
     }
@@ -152,6 +158,7 @@ impl Runner {
                 claim.hungry_since = None;
             });
         }
+
         is_crowded
     }
 
@@ -166,6 +173,7 @@ impl Runner {
         for (model, replicas) in claims.values().filter_map(|(model, claim)| Some((model, claim.replicas?))) {
             *needs.entry(model).or_default() += replicas;
         }
+
         needs
             .into_iter()
             .for_each(|(model, replicas)| self.dispatch.wake_queue.set_batch_need(model, replicas));
@@ -195,16 +203,19 @@ impl Runner {
             let Some(rank) = coordinators_in(&state, &regions).iter().position(|one| *one == id) else {
                 continue;
             };
+
             let (renewed, patience) = match state.batches().lease(&regions) {
                 Some((holder, renewed)) if holder == id => (renewed, RENEW_AFTER),
                 Some((_, renewed)) => (renewed, LEASE + HEAD_START * rank as u32),
                 None => (Epoch(0), HEAD_START * rank as u32),
             };
+
             let since = before
                 .get(&regions)
                 .filter(|(known, _)| *known == renewed)
                 .map_or_else(Instant::now, |(_, since)| *since);
             seen.insert(regions.clone(), (renewed, since));
+
             if since.elapsed() >= patience
                 && let Err(error) = self.batches.change(BatchChange::Lease(regions, id, renewed)).await
             {
@@ -225,6 +236,7 @@ impl Runner {
             all.hungry += u32::from(is_hungry);
             all.ahead += u32::from(is_hungry && one.running == 0 && is_earlier);
         }
+
         all
     }
 

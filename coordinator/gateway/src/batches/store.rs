@@ -136,6 +136,7 @@ impl Batches {
         if let Some(shared) = self.shared_for(tenant) {
             return self.put_at(shared, name, data).await;
         }
+
         let state = self.state();
         let mut copies = 0;
         let mut is_refused = false;
@@ -150,15 +151,18 @@ impl Batches {
                     .await
                     .map(drop)
             };
+
             copies += usize::from(stored.is_ok());
             is_refused |= stored == Err(Failure::Refused);
             if copies == 2 {
                 return Ok(());
             }
         }
+
         if copies == 1 && !is_refused {
             return Ok(());
         }
+
         Err(not_stored(&io::Error::other("too few coordinators of the tenant's regions have taken a copy")))
     }
 
@@ -186,6 +190,7 @@ impl Batches {
                 other => is_certain &= other.err().is_none_or(|error| error.kind() == ErrorKind::NotFound),
             }
         }
+
         let others = self.state().coordinators().keys().copied().filter(|id| *id != self.setup.id).collect();
         for id in self.in_order(others) {
             match self.get_from(id, name, CALL_TIMEOUT).await.map(|data| decode(&data)) {
@@ -193,6 +198,7 @@ impl Batches {
                 other => is_certain &= other.is_ok(),
             }
         }
+
         Err(if is_certain {
             RequestError::new(
                 Reason::UnknownRequest,
@@ -258,6 +264,7 @@ impl Batches {
             channel.ok_or(Failure::NoAnswer)?,
             self.setup.hello.clone(),
         ));
+
         let began = Instant::now();
         let failure = match timeout(limit, call(client.max_decoding_message_size(MAX_MESSAGE))).await {
             Ok(Ok(answer)) => {
@@ -267,6 +274,7 @@ impl Batches {
             Ok(Err(status)) if Reason::of(&status).is_some() => Failure::Refused,
             _ => Failure::NoAnswer,
         };
+
         let was_slow = failure == Failure::NoAnswer && began.elapsed() >= SLOW_FAILURE;
         self.peers.failed.lock().insert(id, (Instant::now(), was_slow));
         Err(failure)

@@ -65,19 +65,23 @@ impl Batches {
         ending.extend(interrupted().map(|(batch, _)| {
             (batch.id.clone(), before.get(&batch.id).copied().unwrap_or_else(Instant::now))
         }));
+
         for (batch, end) in interrupted().filter(|(batch, _)| ending[&batch.id].elapsed() >= ENDING_TIME) {
             self.change(end_unlisted(batch, end, "no coordinator in the tenant's regions has taken it over"))
                 .await?;
         }
+
         for upload in table.uploads.values().filter(|upload| upload.coordinator == self.setup.id) {
             if !self.uploads.lock().contains(&upload.owner) {
                 self.change(BatchChange::AbortUpload(upload.owner.clone())).await?;
             }
         }
+
         // After a long outage, the expiry would end batches before their jobs have listed their unfinished requests.
         if table.has_expired(now) && table.open().all(|batch| batch.deadline > now) {
             self.change(BatchChange::Expire).await?;
         }
+
         Ok(())
     }
 
@@ -88,6 +92,7 @@ impl Batches {
         loop {
             sleep(CHECK_INTERVAL).await;
             known.prefixes.append(&mut self.written.lock());
+
             let before = std::mem::replace(&mut known, Owners::of(&self.state()));
             let began = Instant::now();
             if began < next_sweep
@@ -96,14 +101,17 @@ impl Batches {
             {
                 continue;
             }
+
             let mut outcome = Ok(());
             for place in self.places() {
                 outcome = outcome.and(self.sweep(place).await);
             }
+
             let pause = (began.elapsed() * SWEEP_PAUSE).min(SWEEP_INTERVAL);
             if let Err(error) = outcome.and(self.repair(&mut scrub).await) {
                 tracing::warn!(%error, "batch files cannot be cleaned up or copied; check the disk and the object store");
             }
+
             next_sweep = Instant::now() + SWEEP_INTERVAL;
             sleep(pause).await;
         }
@@ -115,6 +123,7 @@ impl Batches {
         if names.is_empty() {
             return Ok(());
         }
+
         // This state has the owner of every listed part that still has one.
         let state = self.confirmed().await.map_err(io::Error::other)?;
         let contents = state.batches().contents();
@@ -123,6 +132,7 @@ impl Batches {
             let Some(part) = PartName::parse(name).filter(|part| self.may_delete(place, &state, part)) else {
                 continue;
             };
+
             let is_old =
                 Duration::from_millis(self.now().0.saturating_sub(part.created.0)) > 2 * UPLOAD_TIMEOUT;
             match contents.get(part.owner) {
@@ -137,6 +147,7 @@ impl Batches {
                 },
             }
         }
+
         outcome
     }
 

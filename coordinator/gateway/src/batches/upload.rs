@@ -57,6 +57,7 @@ impl Batches {
         let key = ticket.context.key.clone();
         let state = self.state();
         state.batches().check_room(&tenant).map_err(|refusal| refused(&refusal))?;
+
         let (id, parts) = self.new_content(&state, &tenant);
         let upload = OpenUpload {
             batches: Arc::clone(self),
@@ -68,6 +69,7 @@ impl Batches {
             granted: state.stores_batch_details().then_some(PART_BYTES as u64),
             _memory: ticket.reserve(TRANSFER_BYTES)?,
         };
+
         if let Some(bytes) = upload.granted {
             let owner = upload.parts.owner.clone();
             let expires = UnixMillis(self.now().0 + 2 * UPLOAD_TIMEOUT.as_millis() as u64);
@@ -78,6 +80,7 @@ impl Batches {
             ))
             .await?;
         }
+
         Ok(upload)
     }
 }
@@ -99,19 +102,23 @@ impl OpenUpload {
                 error = &mut ended => return Err(error),
                 piece = timeout_at(self.deadline, data.try_next()) => piece.map_err(|_| upload_too_slow())??,
             };
+
             bytes += piece.as_ref().map_or(0, Bytes::len) as u64;
             if bytes > MAX_FILE_BYTES {
                 return Err(file_too_large());
             }
+
             part.content.extend_from_slice(piece.as_deref().unwrap_or_default());
             if piece.is_none() || part.content.len() >= PART_BYTES {
                 self.store(&part, bytes).await?;
                 part.content.clear();
             }
+
             if piece.is_none() {
                 break;
             }
         }
+
         let created = self.batches.now();
         Ok(BatchFile {
             id: format!("file-{}", self.id),
@@ -159,6 +166,7 @@ impl OpenUpload {
         if self.granted.is_none() {
             return self.batches.change(BatchChange::AddFile(file, key)).await.map(drop);
         }
+
         // The log of a cluster that has erased the tenant must not get its name again.
         self.batches.state().batches().upload(&file.parts.owner).map_err(|refusal| refused(&refusal))?;
         self.batches.change(BatchChange::FinishUpload(file, key)).await.map(drop)

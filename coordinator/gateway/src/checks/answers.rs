@@ -26,11 +26,13 @@ pub(super) fn request_of(check: QuickCheck) -> ShardGenerateRequest {
         parameters: parameters.to_string(),
         ..ToolDefinition::default()
     };
+
     // The call is not forced, since a grammar would hide a wrong template or parser.
     let (question, tools) = match check {
         QuickCheck::Chat => ("What is the capital of France?", Vec::new()),
         QuickCheck::ToolCall => ("What is the weather in Paris?", vec![tool]),
     };
+
     let messages =
         vec![ChatTurn { role: "user".to_owned(), content: question.to_owned(), ..ChatTurn::default() }];
     ShardGenerateRequest {
@@ -67,6 +69,7 @@ impl CheckAnswer {
             Event::ChoiceEnd(end) => end.deltas,
             Event::Start(_) | Event::End(_) => return None,
         };
+
         for kind in deltas.into_iter().filter_map(|delta| delta.kind) {
             match kind {
                 Kind::Text(text) => self.text.push_str(&text),
@@ -76,6 +79,7 @@ impl CheckAnswer {
                 Kind::Reasoning(_) => {}
             }
         }
+
         let has_answered = self.check == QuickCheck::Chat && self.verdict().is_ok();
         (has_answered || self.text.len() > MAX_TEXT_BYTES).then(|| self.verdict())
     }
@@ -120,12 +124,14 @@ mod tests {
             judge(QuickCheck::Chat, vec![Kind::Reasoning("Paris".to_owned()), text("!!\n!")]),
             r#"it gave "!!\n!" as the capital of France"#
         );
+
         let call = |name: &str, arguments: &str| {
             let start = ToolCallStart { name: name.to_owned(), ..Default::default() };
             vec![Kind::Call(start), Kind::Arguments(arguments.to_owned())]
         };
         let paris = r#"{"city": "Paris, France"}"#;
         assert_eq!(judge(QuickCheck::ToolCall, call(TOOL, paris)), "");
+
         for (kinds, failure) in [
             (call("weather", paris), "it called \"weather\""),
             (call(TOOL, "{}"), "with \"{}\""),

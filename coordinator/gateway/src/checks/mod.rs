@@ -60,6 +60,7 @@ impl Checks {
                     });
                 }
             }
+
             drop(snapshot);
             tokio::select! {
                 biased;
@@ -78,6 +79,7 @@ impl Checks {
         let pool =
             prefill_pool_id(&due.version.id).filter(|_| candidate.role() == Some(ReplicaRole::DecodeOnly));
         let prefill = pool.iter().flat_map(|pool| snapshot.table.ready(pool)).filter(has_version);
+
         let peers = prefill.filter(|one| one.region() == candidate.region()).filter_map(|one| {
             Some(PrefillPeer {
                 fence: Some(one.fence.into()),
@@ -87,6 +89,7 @@ impl Checks {
                 expected_cached_tokens: 0,
             })
         });
+
         let request = ShardGenerateRequest {
             fence: Some(candidate.fence.into()),
             data_rank: candidate.rank.index.map(Into::into),
@@ -108,17 +111,20 @@ impl Checks {
             deadline: Some(deadline),
             ..CallContext::new(RequestId::from_random(self.dispatch.random.next_u64()))
         };
+
         let outcome = match timeout_at(deadline, ask(due.check, &channel, &request, &context)).await {
             Ok(Ok(outcome)) => Some(outcome),
             Ok(Err(status)) if is_inconclusive(&status) => None,
             Ok(Err(status)) => Some(Err(status.message().to_owned())),
             Err(_) => Some(Err(format!("it did not answer within {} s", TIMEOUT.as_secs()))),
         };
+
         if let Some(outcome) = outcome
             && let Err(status) = (self.propose)(due.outcome(outcome.err())).await
         {
             tracing::debug!(code = ?status.code(), "the result of a check was not recorded");
         }
+
         sleep(PAUSE).await;
     }
 }
@@ -145,5 +151,6 @@ async fn ask(
             return Ok(verdict);
         }
     }
+
     Ok(answer.verdict())
 }

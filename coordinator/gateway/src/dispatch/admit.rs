@@ -34,6 +34,7 @@ impl Dispatch {
             // The coordinator that the tenant has to use may know the model, and guessing names counts towards the rate limit.
             Box::pin(self.admit(ticket, name.id().as_ref(), Arrival::New)).await?;
         }
+
         target
     }
 
@@ -89,13 +90,16 @@ impl Dispatch {
         if let Some(permits) = ticket.take_permits() {
             return Ok(permits);
         }
+
         let place = self.take_place()?;
         self.check_position(&ticket.context, model).await?;
+
         let request = self.requests.try_acquire(&ticket.context.tenant, 1).ok_or_else(too_many_requests)?;
         let mut admission = self.quotas.admit(&ticket.context, arrival).await?;
         if self.batch_line.is_some() {
             admission.leave_tokens_to_batch();
         }
+
         Ok(Permits { admission, _place: place, _request: request, memory: None })
     }
 
@@ -113,6 +117,7 @@ impl Dispatch {
                 Some(model) => admit(&snapshot.state, gateway, &context.tenant, model),
                 None => check_region(&snapshot.state, &self.region, &context.tenant),
             };
+
             let Err(why) = checked else { return Ok(()) };
             if !snapshot.may_be_incomplete(&why) || !self.wait_for_reports(replaced, context).await {
                 return Err(snapshot.no_replica_error(&why));
@@ -134,11 +139,13 @@ impl Dispatch {
         if !ticket.begin_record() {
             return Receipt::default();
         }
+
         let Ticket { context, operation, .. } = ticket;
         let model = ticket.model();
         let snapshot = self.current.load_full();
         let name = model.as_ref().map_or("", ModelId::as_str);
         self.log.begin(context, name).add(Step::Told(format!("the request is refused: {}", reason.as_str())));
+
         let id =
             || record_id(&[context.request_id.as_str().as_bytes(), &self.random.next_u64().to_le_bytes()]);
         let usage = self.begin_usage(id, operation, context, name, &Footprint::default());

@@ -116,6 +116,7 @@ impl Retries<'_> {
         if version.map_or(blocked.is_empty(), |version| !blocked.contains(version)) {
             return Ok(Standing { is_suspect: true, version: None });
         }
+
         let other = self.other_version(&blocked).ok_or_else(|| self.refusal())?;
         let Some(version) = version else { return Ok(Standing { is_suspect: true, version: Some(other) }) };
         let text = format!(
@@ -175,10 +176,12 @@ impl Retries<'_> {
             budget.charge(setback);
             *budget
         };
+
         if let Some(line) = &self.dispatch.batch_line {
             let mut shared = line.budget.lock();
             *shared = shared.carry_over(budget);
         }
+
         if self.dispatch.crashes.record(&self.context.tenant, self.hash(), replica, setback) {
             let request = &self.context.request_id;
             let model = &self.target.model;
@@ -187,10 +190,12 @@ impl Retries<'_> {
                 return self.refusal();
             }
         }
+
         if budget.is_spent() {
             error.is_final = true;
             self.attempts.last_error.get_or_init(|| Box::new(error.clone()));
         }
+
         error
     }
 

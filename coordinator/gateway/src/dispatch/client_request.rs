@@ -60,6 +60,7 @@ impl ClientRequest {
         self.record.add(Step::Told(format!(
             "the fallback refuses with {reason}: the request goes to model {model}"
         )));
+
         (self.target, self.after_loss) = *requested;
         self.attempts = Attempts::default();
         self.cache =
@@ -92,6 +93,7 @@ impl ClientRequest {
             version: None,
             numerics_class: String::new(),
         };
+
         let context =
             CallContext { tenant: tenant.parse().unwrap(), ..CallContext::new("r".parse().unwrap()) };
         let record = crate::accounting::request_log::RequestLog::default().begin(&context, "m");

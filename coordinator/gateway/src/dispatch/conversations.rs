@@ -67,6 +67,7 @@ impl Kept {
             Some(bytes) if *bytes > removed.bytes => *bytes -= removed.bytes,
             _ => drop(self.bytes.remove(tenant)),
         }
+
         Some(removed)
     }
 
@@ -114,18 +115,22 @@ impl RecentConversations {
         let prefix = &request.cache.prefix;
         let message = &request.message;
         let Some(hash) = prefix.turn_hashes().next() else { return };
+
         let bytes = size_of::<ClientRequest>() + prost::Message::encoded_len(message) + message.list_bytes();
         let mut kept = self.kept.lock();
         let earlier = prefix.turn_hashes().find_map(|hash| kept.remove(hash));
         kept.turns += 1;
+
         let turn = kept.turns;
         let (id, forgotten) = earlier
             .as_ref()
             .map_or_else(|| (turn, CancellationToken::new()), |one| (one.id, one.forgotten.clone()));
+
         let request = Arc::clone(request);
         let earlier_idle = Duration::ZERO;
         kept.insert(Conversation { id, request, home, earlier_idle, forgotten, hash, turn, bytes });
         let evicted: Vec<_> = std::iter::from_fn(|| kept.evict()).collect();
+
         // Freeing a long chat takes a moment, so that happens without the lock.
         drop(kept);
         evicted.into_iter().for_each(|one| one.forgotten.cancel());
@@ -164,6 +169,7 @@ mod tests {
             request.cache.prefix.end_turn();
             request.cache.prefix.push(turn.repeat(1024).as_bytes());
         }
+
         request.message.prompt = Some(Prompt::Text("\0".repeat(bytes)));
         store.keep(&Arc::new(request), ReplicaId(1).into());
     }
@@ -172,10 +178,12 @@ mod tests {
     fn a_turn_replaces_the_last_one_and_an_erasure_ends_the_warm_up() {
         let store = RecentConversations::new(CoordinatorId(1), Duration::MAX);
         keep(&store, "acme", &["a"], 0);
+
         let first = store.all().remove(0);
         keep(&store, "acme", &["a", "b"], 0);
         store.rehome(&first, ReplicaId(2).into(), Duration::ZERO);
         store.forget(&first);
+
         assert_eq!(
             Vec::from_iter(store.all().iter().map(|one| (one.id, one.home.replica.0))),
             [(first.id, 1)]
@@ -191,9 +199,11 @@ mod tests {
         let store = RecentConversations::new(CoordinatorId(1), Duration::MAX);
         keep(&store, "small", &["small"], 0);
         (0..5).for_each(|number| keep(&store, "large", &[&number.to_string()], MAX_BYTES / 4));
+
         let mut ids: Vec<u64> = store.all().iter().map(|one| one.id).collect();
         ids.sort_unstable();
         assert_eq!(ids, [1, 4, 5, 6]);
+
         (0..MAX_CONVERSATIONS).for_each(|number| keep(&store, "many", &[&format!("{number},")], 0));
         assert_eq!(store.all().len(), MAX_CONVERSATIONS);
     }

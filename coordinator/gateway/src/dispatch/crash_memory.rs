@@ -54,6 +54,7 @@ impl CrashMemory {
         if !has_blocks && !self.suspects.lock().has_tenant(tenant) {
             return None;
         }
+
         let hash = hash();
         let now = self.now();
         let mut versions = self.suspects.lock().find(tenant, hash, now);
@@ -62,6 +63,7 @@ impl CrashMemory {
         {
             versions.get_or_insert_default().insert(request.model.version.clone());
         }
+
         versions
     }
 
@@ -71,12 +73,14 @@ impl CrashMemory {
         else {
             return false;
         };
+
         let incident = Incident { tenant, hash, replica, version: &model.version };
         let Some(until) = self.suspects.lock().record(incident, setback, self.now()) else { return false };
         self.unshared.send_modify(|waiting| {
             waiting.push(BlockedRequest { tenant: tenant.clone(), hash: hash.to_owned(), model, until });
             waiting.truncate(MAX_UNSHARED);
         });
+
         true
     }
 
@@ -88,6 +92,7 @@ impl CrashMemory {
     pub(crate) fn wait_until_shared(&self, error: Option<&RequestError>) -> impl Future<Output = ()> + use<> {
         let is_blocked = error.is_some_and(|error| error.reason == Reason::RequestCrashesEngine);
         let unshared = (is_blocked && !self.unshared.borrow().is_empty()).then(|| self.unshared.subscribe());
+
         // Boxed, because the future of every request would have room for it.
         let wait = unshared.map(|mut unshared| {
             Box::pin(async move {
@@ -95,6 +100,7 @@ impl CrashMemory {
                 sleep(APPLY_TIME).await;
             })
         });
+
         async move {
             if let Some(wait) = wait {
                 wait.await;
@@ -110,6 +116,7 @@ impl CrashMemory {
             let request = unshared.borrow().first().cloned().map(Box::new);
             let now = self.now();
             self.suspects.lock().expire(now);
+
             let has_ended = self.state.borrow().blocked_requests().any(|known| known.until <= now);
             let count = usize::from(request.is_some());
             if (count > 0 || has_ended)
@@ -117,6 +124,7 @@ impl CrashMemory {
             {
                 tracing::debug!(%error, "the other gateways have not learnt of a blocked request");
             }
+
             self.unshared.send_modify(|waiting| drop(waiting.drain(..count)));
         }
     }

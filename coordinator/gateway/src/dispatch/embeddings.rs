@@ -37,6 +37,7 @@ impl Dispatch {
                 "truncate_prompt_tokens must be a number of tokens, or -1 for the model's context length";
             return Err(RequestError::invalid("truncate_prompt_tokens", text));
         }
+
         // The name of the operation in metrics and records.
         let operation = if message.rerank.is_some() { "rerank" } else { "embeddings" };
         let footprint = Footprint::default();
@@ -65,6 +66,7 @@ impl Dispatch {
             Ok((start, _)) if start.has_unknown_tokens => return Ok(None),
             begun => begun?,
         };
+
         loop {
             let next = replica.next().await;
             let next = next.inspect_err(|error| drop(replica.give_up(error.clone(), retries)));
@@ -112,19 +114,23 @@ impl Dispatch {
             if lost_replicas.is_empty() {
                 // Other versions have other vectors.
                 target.version = Some(start.model_version.clone());
+
                 // They count from now on, also if the client leaves.
                 admission.spend(start.prompt_tokens.into(), Instant::now());
                 meter.accept(&start.model_version, start.prompt_tokens);
+
                 let usage = Usage { prompt_tokens: start.prompt_tokens, ..Default::default() };
                 let EmbedStart { model, model_version, .. } = start;
                 response = EmbedResponse { model, model_version, usage: Some(usage), embeddings: Vec::new() };
             }
+
             let mut missing = message.texts.len() + message.tokens.len();
             let failure = loop {
                 if missing == 0 {
                     retries.record_success();
                     return Ok(response);
                 }
+
                 match replica.next().await {
                     Ok(ShardEmbedResponse { embeddings, .. }) => {
                         if !embeddings.is_empty() {
@@ -137,6 +143,7 @@ impl Dispatch {
                 }
             };
             lost_replicas.push(replica.give_up(failure, retries)?);
+
             // A request has texts or tokens, and the missing ones are the last.
             message.texts.drain(..message.texts.len().saturating_sub(missing));
             message.tokens.drain(..message.tokens.len().saturating_sub(missing));
@@ -162,6 +169,7 @@ impl Dispatch {
             let incarnation = call.snapshot.incarnation();
             let own =
                 ShardEmbedRequest { fence, incarnation, is_suspect: call.is_suspect, ..Default::default() };
+
             let node = call.candidate.node;
             let begin = WorkingReplica::begin(&call, tokens, footprint);
             let channel = call.channel;
@@ -171,6 +179,7 @@ impl Dispatch {
                 Ok((start, begin(rest)))
             }
         };
+
         HedgedCall::new(self, target, context, None, tokens, call)
             .with_retries(retries)
             .without(lost_replicas)

@@ -148,6 +148,7 @@ where
         if self.tried.lock().is_empty() {
             wake_queue.count_arrival(model);
         }
+
         let has_no_replica = || current.load().table.ready(model).next().is_none();
         let mut held = None;
         loop {
@@ -157,11 +158,13 @@ where
                 Err(error) if is_retryable(&error) && self.wakes() => error,
                 outcome => return outcome,
             };
+
             // All held requests reach the first replica at once, and those that do not fit keep their place.
             let is_full = held.is_some() && error.reason == Reason::QueueFull;
             if !is_full && !had_no_replica && !has_no_replica() {
                 return Err(error);
             }
+
             let place = match &held {
                 Some(place) => place,
                 None => {
@@ -171,6 +174,7 @@ where
                     held.insert(wake_queue.hold(model, &self.context.tenant)?)
                 }
             };
+
             let next_try = async {
                 if is_full {
                     sleep(Duration::from_millis(
@@ -211,16 +215,19 @@ where
                 // Why the tried replicas refused is more useful than that none is left.
                 Err(why) => return Err(refusal.unwrap_or_else(|| snapshot.no_replica_error(&why))),
             };
+
             self.tried.lock().push(candidate.fence.replica);
             if !candidate.computes_as(&self.target.numerics_class) {
                 refusal.get_or_insert_with(|| other_class(&self.target.numerics_class));
                 continue;
             }
+
             self.asked.fetch_add(1, Relaxed);
             let outcome = match self.check_queue(&snapshot, candidate) {
                 Ok(()) => self.ask(&snapshot, candidate, hit, standing.is_suspect).await,
                 Err(refused) => Err(refused),
             };
+
             let error = match outcome {
                 Err(error) if is_retryable(&error) => error,
                 outcome => return outcome,
@@ -230,6 +237,7 @@ where
                 None => error,
             });
         }
+
         let text = "several replicas did not answer: send the request again";
         Err(refusal.unwrap_or_else(|| RequestError::new(Reason::NoReplica, text)))
     }
@@ -243,6 +251,7 @@ where
         let dispatch = self.dispatch;
         let gateway = GatewayPosition { region: &dispatch.region, quorum_age: snapshot.quorum_age };
         admit(&snapshot.state, gateway, &self.context.tenant, self.target.name())?;
+
         let adapter =
             self.target.adapter.as_ref().map(|adapter| WantedAdapter::new(&snapshot.state, adapter));
         let options = PickContext {
@@ -256,12 +265,14 @@ where
                 .unwrap_or_default(),
             random: dispatch.random.next_u64(),
         };
+
         let model = &self.target.model;
         let in_flight = |replica| snapshot.in_flight(replica);
         let mut picked = pick(&snapshot.table, model, version, &options, in_flight)?;
         if let Some(earlier) = self.earlier {
             picked = picked.or_earlier(earlier, &snapshot.table, model, &options, in_flight);
         }
+
         self.record(|| Step::picked(&picked));
         Ok((picked.candidate, picked.hit))
     }
@@ -271,10 +282,12 @@ where
         let waits_last = self.waits_in_queue && self.context.priority != Priority::High;
         let limits = self.context.remaining().into_iter().chain(self.dispatch.queue_timeout);
         let Some(left) = limits.min().filter(|_| waits_last) else { return Ok(()) };
+
         let queue_time = candidate.queue_time(snapshot.in_flight(candidate.rank));
         if queue_time <= left.saturating_mul(QUEUE_MARGIN) {
             return Ok(());
         }
+
         let text = format!(
             "the request may wait {left:.1?}, but the queue time is about {queue_time:.0?}: allow more time, or retry later"
         );
@@ -300,6 +313,7 @@ where
         let answer = pin!(self.answer(snapshot, candidate, link, hit, is_suspect));
         let before = snapshot.in_flight(candidate.rank).prompt_tokens;
         let tokenizing = HEDGE_DELAY_PER_TOKEN * self.tokens.saturating_add(before);
+
         let is_slow = self
             .request
             .is_some_and(|request| !request.message.json_schema.is_empty() || request.has_images());
@@ -309,6 +323,7 @@ where
             Either::Left((outcome, _)) => return outcome,
             Either::Right(((), answer)) => answer,
         };
+
         self.record(|| {
             Step::Told(format!("{node} is silent: sending a hedged request to another replica, if any"))
         });
@@ -350,6 +365,7 @@ where
         let Some(channel) = snapshot.channel(candidate, node, self.dispatch.thread) else {
             return Err(lost(id));
         };
+
         let started = Instant::now();
         let latest = started + START_TIMEOUT;
         let until = self.context.deadline.map_or(latest, |deadline| deadline.min(latest));
@@ -358,6 +374,7 @@ where
         let outcome =
             timeout_at(until, (self.call)(Call { snapshot, candidate, node, channel, hit, is_suspect }))
                 .await;
+
         let took = started.elapsed();
         let is_answered = match &outcome {
             Ok(Ok(_)) => true,
@@ -365,15 +382,19 @@ where
             Ok(Err(status)) => Reason::of(status).is_some(),
             Err(_) => false,
         };
+
         let is_late = self.context.remaining().is_some_and(|left| left < DEADLINE_RESOLUTION);
+
         // A client that waits for less gives the node no chance.
         if is_answered || !is_late || took >= MIN_FAILURE_TIME {
             pending_call.end(is_answered, took);
         }
+
         if let Some(pending_call) = on_replica.filter(|_| is_answered) {
             // An engine that fails at once would otherwise look idle, and get the most requests.
             pending_call.end(!matches!(&outcome, Ok(Err(status)) if is_replica_fault(status)), took);
         }
+
         let error = match outcome {
             Ok(Ok(answer)) => {
                 if let Some(request) = self.request {
@@ -391,6 +412,7 @@ where
             Err(_) => lost(id),
         };
         tracing::debug!(node = %id, replica = %candidate.fence.replica, reason = error.reason.as_str(), %error, "replica refused a request");
+
         self.record(|| {
             let reason = error.reason.as_str();
             Step::Told(if is_answered {
@@ -399,6 +421,7 @@ where
                 format!("{id} does not answer")
             })
         });
+
         Err(match self.retries {
             Some(retries) => retries.charge(error, candidate.fence.replica),
             None => error,

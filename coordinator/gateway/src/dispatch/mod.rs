@@ -204,6 +204,7 @@ impl Dispatch {
             .chat_input
             .as_ref()
             .map_or_else(|| text_tokens(&request.text), ChatInput::estimated_tokens);
+
         // Tokenizing takes no slot in a batch, so it does not count as a request in flight.
         let call = |Call { snapshot, candidate, channel, .. }: Call<'_>| {
             let fence = Some(candidate.fence.into());

@@ -44,6 +44,7 @@ impl ModelName {
     pub(crate) fn resolve(&self, snapshot: &Snapshot, tenant: &TenantId) -> Result<Target, RequestError> {
         check_length("model", self.name.len(), ModelSpec::MAX_ALIAS_BYTES)?;
         check_length("version", self.version.len(), MAX_VERSION_BYTES)?;
+
         let is_visible = |model: &ModelId| {
             snapshot.table.contains(snapshot.state.base_of(model)) && snapshot.state.may_use(tenant, model)
         };
@@ -58,6 +59,7 @@ impl ModelName {
                 (None, Err(error)) => return Err(RequestError::invalid("model", error.to_string())),
             },
         };
+
         let version = if self.version.is_empty() { aliased_version } else { Some(self.version.clone()) };
         let adapter = snapshot.state.adapters().get(&model).cloned().map(Arc::new);
         let model = adapter.as_ref().map_or(model, |adapter| adapter.base.clone());
@@ -83,6 +85,7 @@ impl Dispatch {
                 break;
             }
         }
+
         let resolve = || {
             let snapshot = self.current.load();
             let target = name.resolve(&snapshot, &context.tenant);
@@ -96,9 +99,11 @@ impl Dispatch {
             };
             (target, is_unknown)
         };
+
         if let (target, false) = resolve() {
             return target;
         }
+
         let limit = context.remaining().map_or(CATCH_UP_TIMEOUT, |left| (left / 2).min(CATCH_UP_TIMEOUT));
         // Boxed, because the future of every request would have room for it.
         let is_current = Box::pin(timeout(limit, self.catch_up.wait(&self.current))).await == Ok(true);

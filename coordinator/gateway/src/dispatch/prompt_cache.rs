@@ -67,16 +67,19 @@ fn hash_prompt(prompt: &Prompt, hashes: &mut PrefixHashes, messages: &mut Messag
             let tools = listed.flat_map(|tool| [&tool.name, tool.description(), &tool.parameters]);
             tools.for_each(|text| hashes.push(text.as_bytes()));
             messages.end_message(hashes, &[]);
+
             for turn in &chat.messages {
                 if turn.role == ASSISTANT {
                     hashes.end_turn();
                     messages.end_turn(hashes);
                 }
+
                 let calls = turn.tool_calls.iter().flat_map(|call| [&call.name, &call.arguments]);
                 let images = turn
                     .images
                     .iter()
                     .map(|image| &image.data[image.data.len().saturating_sub(IMAGE_SAMPLE)..]);
+
                 let texts = [&turn.role, &turn.content].into_iter().chain(calls).map(String::as_bytes);
                 texts.chain(images).for_each(|part| hashes.push(part));
                 messages.end_message(hashes, turn.content.as_bytes());

@@ -19,9 +19,11 @@ pub(crate) fn read(request: RerankRequest) -> Result<(ModelName, ShardEmbedReque
             "the query is empty: give a text to compare the documents with",
         ));
     }
+
     if documents.is_empty() {
         return Err(RequestError::invalid("documents", "documents is empty: send at least one"));
     }
+
     let message = ShardEmbedRequest {
         texts: documents,
         truncate_prompt_tokens: request.truncate_prompt_tokens.unwrap_or(TRUNCATE_TO_CONTEXT),
@@ -44,11 +46,13 @@ pub(crate) fn rank(response: EmbedResponse, top_n: u32) -> Result<RerankResponse
         }
     });
     let mut logits: Vec<(u32, f64)> = logits.collect::<Result<_, _>>()?;
+
     // By logit, since the sigmoid rounds large ones to the same score.
     logits.sort_by(|(_, one), (_, other)| other.total_cmp(one));
     if top_n > 0 {
         logits.truncate(top_n as usize);
     }
+
     let ranked =
         |(index, logit): (u32, f64)| RankedDocument { index, relevance_score: 1.0 / (1.0 + (-logit).exp()) };
     Ok(RerankResponse { results: logits.into_iter().map(ranked).collect(), model, model_version, usage })

@@ -131,6 +131,7 @@ impl GatewayCache {
         let Some((instructions, text)) = split_question(&request.message).filter(|_| may_answer) else {
             return Lookup::Skipped;
         };
+
         let scope = scope(&snapshot.state, request, instructions, &self.config.embedding_model);
         let limit = Duration::from_millis(self.config.timeout_ms.into());
         let is_urgent = context.remaining().is_some_and(|left| left < limit * 2);
@@ -145,12 +146,14 @@ impl GatewayCache {
                 found.map_err(|problem| self.record_failure(&problem)).ok()
             }
         };
+
         let result = match &found {
             Some(Lookup::Hit(_)) => "hit",
             Some(Lookup::Miss(_)) => "miss",
             Some(Lookup::Skipped) => "unreadable",
             None => "error",
         };
+
         request.record.add(Step::Told(format!("semantic cache lookup: {result}")));
         metrics::counter!("helixflow_answer_cache_lookups_total", "model" => target.model.to_string(), "result" => result)
             .increment(1);
@@ -171,6 +174,7 @@ impl GatewayCache {
         let Some((version, embedding)) = embedded.map_err(|error| error.to_string())? else {
             return Ok(Lookup::Skipped);
         };
+
         let scope = digest(&[&scope.to_le_bytes(), version.as_bytes()]);
         let id = digest(&[&scope.to_le_bytes(), text.as_bytes()]) as u64;
         let question = Question { tenant: request.context.tenant.clone(), scope, id, embedding };
@@ -179,6 +183,7 @@ impl GatewayCache {
             let found = cache.answers.find(&question, cache.env.wall_clock.now_unix_ms()).await;
             found.map(|found| (found, question))
         }));
+
         let (found, question) =
             search.await.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?;
         let Some(answer) = found else {
@@ -186,6 +191,7 @@ impl GatewayCache {
             let answer = CachedAnswer::default();
             return Ok(Lookup::Miss(Box::new(PendingAnswer { cache, question, asked, answer })));
         };
+
         let saved = answer.microjoules.saturating_sub(request.footprint.microjoules());
         metrics::counter!("helixflow_answer_cache_saved_microjoules_total", "model" => answer.model.clone())
             .increment(saved);
@@ -202,6 +208,7 @@ fn split_question(request: &ShardGenerateRequest) -> Option<(&[ChatTurn], &str)>
             sampling.n.unwrap_or(1) == 1 && sampling.logprobs.or(sampling.prompt_logprobs).is_none()
         })
         .then_some(())?;
+
     let (instructions, text) = match request.prompt.as_ref()? {
         Prompt::Text(text) => (&[][..], text),
         Prompt::ChatInput(chat)
@@ -236,10 +243,12 @@ fn scope(
         .map(|(key, spec)| (&key.id, &key.version, &spec.sha256, state.version_settings(key).traffic))
         .chain(adapter)
         .collect();
+
     let revision = state.tenants().get(&context.tenant).map(|tenant| tenant.revision);
     let is_chat = request.chat().is_some();
     let names =
         (state.identity(), &context.tenant, revision, &target.model, &target.version, versions, is_chat);
+
     // The model's defaults for these parameters are in its files, which the versions' hashes cover.
     let unset = message.unset_sampling.map(|unset| format!("{unset:?}")).unwrap_or_default();
     let switches =
@@ -247,6 +256,7 @@ fn scope(
     let switches =
         switches.filter(|switches| *switches != (None, "", "")).map(|switches| format!("{switches:?}"));
     let names = format!("{names:?}{unset}{}", switches.unwrap_or_default());
+
     let sampling = message.sampling.as_ref().map(Message::encode_to_vec);
     let mut parts =
         vec![names.as_bytes(), sampling.as_deref().unwrap_or_default(), message.json_schema.as_bytes()];
@@ -273,6 +283,7 @@ fn replay(answer: CachedAnswer, request: &ClientRequest) -> Vec<GenerateResponse
         is_parsed_by_node: request.chat().is_some(),
         ..StreamStart::default()
     };
+
     let usage = Usage { prompt_tokens, cached_tokens: prompt_tokens, generated_tokens, ..Usage::default() };
     let events = [
         Event::Start(start),
@@ -319,10 +330,12 @@ impl PendingAnswer {
         if place.is_err() || answer.text.is_empty() || answer.text.len() > MAX_ANSWER_BYTES {
             return;
         }
+
         answer.content.take_if(|content| *content == answer.text);
         answer.microjoules = footprint.microjoules();
         answer.expires_unix_ms =
             cache.env.wall_clock.now_unix_ms() + i64::from(cache.config.lifetime_s) * 1000;
+
         cache.runtime.clone().spawn(async move {
             let _place = place;
             let erased = cache.erased.read().await;
@@ -379,6 +392,7 @@ mod tests {
                     changed: Epoch(0),
                 })
             });
+
             let prefixes = PromptCache::new(
                 request.cache.salt,
                 &request.target,

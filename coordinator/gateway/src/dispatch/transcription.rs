@@ -40,6 +40,7 @@ impl Dispatch {
             self.random.next_u64(),
             &footprint,
         );
+
         let response = self.transcribe_admitted(&target, &message, ticket, &footprint, &mut meter).await;
         meter.end(response.as_ref().err()).wait().await;
         self.crashes.wait_until_shared(response.as_ref().err()).await;
@@ -63,6 +64,7 @@ impl Dispatch {
             let (version, mut replica) =
                 self.begin_transcription(message, retries, footprint, &lost_replicas).await?;
             meter.accept(&version, 0);
+
             let outcome = loop {
                 // Heartbeats too show that the request runs.
                 permits.admission.spend(0, Instant::now());
@@ -70,11 +72,13 @@ impl Dispatch {
                     break outcome;
                 }
             };
+
             match outcome {
                 Ok(transcription) => break transcription,
                 Err(error) => lost_replicas.push(replica.give_up(error, retries)?),
             }
         };
+
         retries.record_success();
         let prompt_tokens = (transcription.seconds * TOKENS_PER_SECOND).ceil() as u32;
         let generated_tokens = text_tokens(&transcription.text);
@@ -102,6 +106,7 @@ impl Dispatch {
                 is_suspect: call.is_suspect,
                 ..Default::default()
             };
+
             let node = call.candidate.node;
             let begin = WorkingReplica::begin(&call, tokens, footprint);
             let channel = call.channel;
@@ -111,6 +116,7 @@ impl Dispatch {
                 Ok((first.model_version, begin(rest)))
             }
         };
+
         HedgedCall::new(self, target, context, None, tokens, call)
             .with_retries(retries)
             .without(lost_replicas)

@@ -62,6 +62,7 @@ impl<M: Message + Default> WorkingReplica<M> {
             is_silent = arrival.is_pending();
             if is_silent { self.timer.poll_expired(cx).map(|()| None) } else { arrival }
         });
+
         match message.await {
             Some(Ok(message)) => {
                 self.timer.restart();

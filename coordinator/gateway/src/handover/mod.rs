@@ -88,6 +88,7 @@ impl Handovers {
             if !has_work && self.tallies.is_empty() && self.warm_ups.is_empty() {
                 self.dispatch.conversations.arrived.notified().await;
             }
+
             let next = Instant::now() + INTERVAL;
             loop {
                 tokio::select! {
@@ -110,8 +111,10 @@ impl Handovers {
                 None => self.dispatch.conversations.forget(&conversation),
             }
         }
+
         // The most recent ones are the most likely to go on.
         kept.sort_by_key(|(idle, one)| (*idle, one.id));
+
         let mut before = std::mem::take(&mut self.moves);
         let mut pending = BTreeSet::new();
         let mut busy: BTreeSet<DataRank> =
@@ -129,6 +132,7 @@ impl Handovers {
                     |rank| snapshot.in_flight(rank),
                 )
             });
+
             let known =
                 before.remove(id).filter(|known| known.from == *home || known.successor() == Some(*home));
             let mut attempts = match (need, known) {
@@ -138,15 +142,19 @@ impl Handovers {
                 (_, Some(known)) if known.running.is_some() => known,
                 _ => continue,
             };
+
             if attempts.is_due() {
                 self.start(&snapshot, conversation, *idle, &mut attempts, &mut busy);
             }
+
             if let HandoverNeed::Stopping(replica) = need {
                 self.tallies.entry(replica.fence).or_default().add(*id);
             }
+
             pending.extend(attempts.given_up.is_none().then_some(*id));
             self.moves.insert(*id, attempts);
         }
+
         let ids: BTreeSet<u64> = kept.iter().map(|(_, one)| one.id).collect();
         self.tallies.values_mut().for_each(|tally| tally.settle(&pending, &ids));
         !kept.is_empty()
@@ -164,6 +172,7 @@ impl Handovers {
             && adapter == target.adapter_sha256()
             && state.may_use(&context.tenant, target.name())
             && admit(state, gateway, &context.tenant, target.name()).is_ok();
+
         let idle = self.dispatch.prefixes.find(&cache.prefix).idle_at(conversation.home)?
             + conversation.earlier_idle;
         (is_valid && idle < MAX_IDLE).then_some(idle)
@@ -205,6 +214,7 @@ impl Handovers {
             let warming = if busy.contains(&rank) { cache.prefix.tokens() } else { 0 };
             InFlight { prompt_tokens: live.prompt_tokens.saturating_add(warming), ..live }
         };
+
         let successor = self.route(snapshot, &conversation.request, &attempts.refused_by, |context| {
             pick_successor(&snapshot.table, &target.model, target.version.as_deref(), context, own)
         });
@@ -216,6 +226,7 @@ impl Handovers {
             }
             return;
         };
+
         attempts.had_successor = Instant::now();
         if busy.len() < MAX_WARM_UPS && busy.insert(successor.candidate.rank) {
             let cancel = conversation.forgotten.child_token();
@@ -226,6 +237,7 @@ impl Handovers {
                 &successor,
                 cancel.clone(),
             ));
+
             attempts.running = Some((successor.candidate.rank, cancel.drop_guard()));
         }
     }
@@ -235,6 +247,7 @@ impl Handovers {
         let Some(attempts) = known else { return };
         attempts.running = None;
         attempts.had_successor = Instant::now();
+
         match usage {
             Some(usage) => {
                 attempts.given_up = None;
@@ -246,6 +259,7 @@ impl Handovers {
             }
             None => attempts.refused_by.push(successor.replica),
         }
+
         self.round();
     }
 
@@ -261,6 +275,7 @@ impl Handovers {
             self.updates.extend(progress.and_then(|progress| self.update(&snapshot, replica, progress)));
             progress.is_some() || snapshot.table.is_leaving(*fence)
         });
+
         self.tallies = tallies;
     }
 
@@ -279,6 +294,7 @@ impl Handovers {
             coordinator: self.dispatch.conversations.coordinator.0,
             progress: Some(progress.into()),
         };
+
         let call = async move {
             channel
                 .call([&update, &UpdateHandoverRequest::default()], &context)

@@ -60,13 +60,16 @@ mod tests {
         let mut tally = Tally::default();
         let now = Instant::now();
         (1..=4).for_each(|id| tally.add(id));
+
         for (prompt_tokens, cached_tokens) in [(1000, 600), (1100, 1000)] {
             tally.record_warm(1, &Usage { prompt_tokens, cached_tokens, ..Usage::default() });
             tally.add(1);
         }
+
         tally.settle(&[2].into(), &[1, 2, 3].into());
         let expected = HandoverProgress { pending: 1, warm: 1, cold: 1, tokens: 1100, computed_tokens: 500 };
         assert_eq!([now, now + REPETITION].map(|time| tally.report(time)), [Some(expected); 2]);
+
         tally.settle(&[].into(), &[2].into());
         assert_eq!(
             [2, 3].map(|times| tally.report(now + REPETITION * times)),

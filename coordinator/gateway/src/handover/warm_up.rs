@@ -43,6 +43,7 @@ impl Dispatch {
             warm_up: Some(WarmUp { idle_ms: u32::try_from(idle.as_millis()).unwrap_or(u32::MAX) }),
             ..self.addressed_to(snapshot, request, candidate, hit)
         };
+
         let deadline = Instant::now() + self.conversations.timeout;
         let context = CallContext {
             tenant: request.context.tenant.clone(),
@@ -50,6 +51,7 @@ impl Dispatch {
             deadline: Some(deadline),
             ..CallContext::new(RequestId::from_random(self.random.next_u64()))
         };
+
         let channel =
             snapshot.node(candidate).and_then(|link| snapshot.channel(candidate, link, self.thread));
         Box::pin(async move {
@@ -75,5 +77,6 @@ async fn call(
             return Ok(end.usage);
         }
     }
+
     Ok(None)
 }

@@ -30,6 +30,7 @@ impl Inference {
                 snapshot.state.deployments().get(&target.model)?.spec.fallback.as_ref().filter(|_| {
                     target.version.is_none() && target.adapter.is_none() && !self.is_batch_line()
                 })?;
+
                 let gateway = GatewayPosition { region: &dispatch.region, quorum_age: snapshot.quorum_age };
                 let request = FallbackRequest {
                     model: &target.model,
@@ -37,20 +38,25 @@ impl Inference {
                     prompt_tokens: portable_tokens(prompt)?,
                     gateway,
                 };
+
                 let (other, cause) = fallback(&snapshot.state, &snapshot.table, request, |replica| {
                     snapshot.in_flight(replica)
                 })?;
                 Some((other.clone(), cause, snapshot.wakes(target, tenant)))
             };
         let Some((other, cause, wakes)) = choose() else { return Ok(None) };
+
         // Only an admitted request may start a model.
         Box::pin(dispatch.admit_early(ticket, Some(&target.model))).await?;
+
         let own = Box::new((target.clone(), prompt.after_loss(target, &ticket.context, dispatch)));
         let requested = std::mem::replace(&mut target.model, other.clone());
         ticket.set_model(Some(other));
+
         if wakes {
             dispatch.wake_queue.count_diverted(&requested, cause);
         }
+
         let state = if cause == FallbackCause::NotReady { "has no ready replica" } else { "is overloaded" };
         Ok(Some((Step::Told(format!("model {requested} {state}: its fallback answers")), own)))
     }
@@ -78,6 +84,7 @@ impl Inference {
                 "the adapter's weights have changed since the stream began: send the request again",
             ));
         }
+
         let other = self
             .dispatch
             .current
@@ -89,6 +96,7 @@ impl Inference {
         if other.is_some_and(|other| other.as_str() == start.model) {
             return self.dispatch.resolve(&ModelName::any_version(start.model.clone()), ticket).await;
         }
+
         Ok(target)
     }
 }

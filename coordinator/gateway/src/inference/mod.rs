@@ -98,8 +98,10 @@ impl Inference {
         if prompt.adapter.is_empty() {
             return Ok(base);
         }
+
         let name =
             ModelName { name: prompt.adapter.clone(), version: base.version.clone().unwrap_or_default() };
+
         // Boxed, because the future of every request would have room for it.
         match Box::pin(self.dispatch.resolve(&name, ticket)).await {
             Ok(target) if target.adapter.is_some() && target.model == base.model => Ok(target),
@@ -125,6 +127,7 @@ impl Inference {
         let context = &ticket.context;
         let diversion = self.divert(&prompt, &mut target, ticket).await?;
         self.load_images(prompt.chat_mut(), &target, ticket, false).await?;
+
         let (id, seed) = match prompt.idempotency {
             Some(key) => ((key >> 64) as u64, key as u64),
             None => (self.env.random.next_u64(), self.env.random.next_u64()),
@@ -135,11 +138,13 @@ impl Inference {
             render_time_unix_ms: self.env.wall_clock.now_unix_ms(),
             ..Default::default()
         };
+
         let mut request = prompt.into_request(target, &stream, context, &self.dispatch)?;
         if let Some((step, requested)) = diversion {
             request.record.add(step);
             request.requested = Some(requested);
         }
+
         let choices = request.choices();
         self.dispatch.generate(request, Transcript::new(choices), ticket, Arrival::New).await
     }
@@ -157,28 +162,35 @@ impl Inference {
             let text = "an answer from the semantic cache cannot be resumed: send the request again";
             return Err(RequestError::new(Reason::CannotResume, text));
         }
+
         let has_tags = choices.iter().any(|choice| !choice.token_ids.is_empty());
         if has_tags {
             self.dispatch.wait_for_stream_keys(&ticket.context).await?;
         }
+
         let target = self.resumed_target(&prompt, &start, ticket).await?;
         let context = &ticket.context;
         self.load_images(prompt.chat_mut(), &target, ticket, true).await?;
+
         // It has just shown that it can resume a stream.
         prompt.native = Some(NativeClient { resumes: true });
         let mut request = prompt.into_request(target, &start, context, &self.dispatch)?;
+
         // All resumptions of a stream share its record, like the repetitions of a request.
         request.after_loss.is_unseeded = false;
         if choices.len() > 1 && choices.iter().any(|choice| choice.has_ended.is_none()) {
             request.after_loss.failover = StreamFailover::StrictReplay;
         }
+
         if choices.len() != request.choices() as usize {
             return Err(RequestError::invalid(
                 "choices",
                 "give the received output of every choice, in choice order",
             ));
         }
+
         self.dispatch.check_received(&request, &start, &choices)?;
+
         let arrival = if has_tags {
             let stream = digest(&[context.tenant.as_str().as_bytes(), start.stream_id.as_bytes()]);
             Arrival::Resumed { stream, began_unix_ms: start.render_time_unix_ms }
@@ -215,6 +227,7 @@ impl Inference {
             }
             self.dispatch.images.load(chat, &ticket.context.tenant).await
         };
+
         // Boxed, because the future of every request would have room for it.
         Box::pin(load).await
     }

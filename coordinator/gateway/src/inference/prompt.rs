@@ -76,6 +76,7 @@ impl ClientPrompt {
             min_p: sampling.min_p.is_none(),
             repetition_penalty: sampling.repetition_penalty.is_none(),
         };
+
         sampling.temperature.get_or_insert(HTTP_TEMPERATURE);
         let model = ModelName::any_version(model);
         Self { sampling: Some(sampling), unset_sampling: Some(unset), ..Self::new(model, prompt) }
@@ -102,6 +103,7 @@ impl ClientPrompt {
                 .and_then(|known| known.spec.any_numerics),
             is_native: self.native.is_some(),
         });
+
         // A repetition with the same idempotency key is recorded once, so it must not draw a new answer.
         let is_repeatable = self.seed.is_some() || self.idempotency.is_some();
         AfterLoss {
@@ -123,6 +125,7 @@ impl ClientPrompt {
         let sampling = check_sampling(self.sampling.unwrap_or_default())?;
         let salt = TenantSalt::of(&dispatch.current.load().state, &context.tenant);
         let cache = PromptCache::new(salt, &target, context, &self.prompt);
+
         let message = ShardGenerateRequest {
             stream_id: stream.stream_id.clone(),
             prompt: Some(self.prompt),
@@ -135,6 +138,7 @@ impl ClientPrompt {
             schema_is_for_calls: self.schema.is_for_calls,
             ..Default::default()
         };
+
         let record = dispatch.log.begin(context, target.name().as_str());
         Ok(ClientRequest {
             requested: None,

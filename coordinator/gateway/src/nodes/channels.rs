@@ -129,17 +129,20 @@ impl NodeChannel {
             Some(gateways) => Box::pin(self.call_through(gateways, &path, &body, context)).await,
             None => None,
         };
+
         let reply = match forwarded {
             Some(reply) => reply,
             None => {
                 self.node.post(self.thread, path, self.headers(context), body).await.map_err(unreachable)?
             }
         };
+
         let (head, body) = reply.into_parts();
         self.handshake.check(&head.headers, "server")?;
         if let Some(refusal) = Status::from_header_map(&head.headers) {
             return Err(refusal);
         }
+
         Ok(Replies::new(body))
     }
 
@@ -156,13 +159,16 @@ impl NodeChannel {
             if gateway.breaker().is_open() {
                 continue;
             }
+
             let mut headers = self.headers(context);
             headers.insert(NODE, self.id.0.into());
+
             let pending_call = gateway.breaker().begin_call();
             let began = Instant::now();
             let reply = gateway.post(self.thread, path.clone(), headers, body.clone()).await;
             pending_call.end(reply.is_ok(), began.elapsed());
             let Ok(reply) = reply else { continue };
+
             // A gateway that cannot forward to the node answers so, and the next one may.
             if Status::from_header_map(reply.headers())
                 .is_none_or(|status| status.code() != Code::Unimplemented)
@@ -170,6 +176,7 @@ impl NodeChannel {
                 return Some(reply);
             }
         }
+
         None
     }
 
@@ -189,12 +196,14 @@ fn encode(parts: [&impl Message; 2]) -> Result<Bytes, Status> {
     if length > MAX_MESSAGE {
         return Err(Status::out_of_range("the request is too large for a node"));
     }
+
     let mut frame = Vec::with_capacity(FRAME_HEADER + length);
     frame.put_u8(0);
     frame.put_u32(length as u32);
     for part in parts {
         part.encode(&mut frame).map_err(|error| Status::internal(error.to_string()))?;
     }
+
     Ok(frame.into())
 }
 
@@ -230,6 +239,7 @@ mod tests {
             let own = CertificateAuthority::open(&files)?.issue_with_key(&subject, now, 1)?;
             let text = format!("{own}{}", files.certificate);
             env.disk.write_durably("/certificate.pem".as_ref(), text.as_bytes())?;
+
             let tls = Tls::open(TlsConfig::new("/certificate.pem".into()), Arc::clone(&env.disk))?;
             Ok::<_, Box<dyn std::error::Error>>(env.clone().with_tls(tls))
         };

@@ -67,6 +67,7 @@ impl CircuitBreaker {
             let before = self.messages.load(Relaxed);
             let due = Instant::now() + limit;
             sleep_until(due).await;
+
             // A timer that fires late shows that this process was paused, not the node.
             if self.messages.load(Relaxed) == before && due.elapsed() < HEARTBEAT_INTERVAL {
                 return self.record_loss(limit);
@@ -138,12 +139,16 @@ mod tests {
         node.begin_call().end(false, Duration::from_secs(2));
         advance(Duration::from_secs(19)).await;
         assert!(node.is_open());
+
         advance(Duration::from_secs(2)).await;
         assert!(!node.is_open());
+
         let cancelled = node.begin_call();
         assert!(node.is_open(), "another request waits for the outcome");
+
         drop(cancelled);
         assert!(!node.is_open(), "the next request tries it");
+
         node.begin_call().end(true, Duration::from_secs(1));
         assert!(!node.is_open());
     }
@@ -152,6 +157,7 @@ mod tests {
     async fn a_node_that_sends_something_for_anyone_is_not_silent() {
         let node = CircuitBreaker::default();
         let started = Instant::now();
+
         let messages = async {
             for _ in 0..10 {
                 sleep(HEARTBEAT_INTERVAL).await;

@@ -29,6 +29,7 @@ impl CoordinatorChannels {
         if let Some((_, channel)) = channels.get(&id).filter(|(address, _)| address == grpc) {
             return Some(channel.clone());
         }
+
         let options = ChannelOptions {
             connect_timeout: Some(CONNECT_TIMEOUT),
             keep_alive: Some(KeepAlive {

@@ -46,10 +46,12 @@ mod tests {
         let start = Instant::now();
         let mut own = OwnRequests::default();
         assert_eq!(own.at(ReplicaId(1).into(), start, Duration::ZERO), 0);
+
         let after = |seconds| start + Duration::from_secs(seconds);
         for second in 0..=40_u32 {
             own.record(after(second.into()), vec![(ReplicaId(1).into(), second), (ReplicaId(7).into(), 1)]);
         }
+
         let at = |age| own.at(ReplicaId(1).into(), after(40), Duration::from_millis(age));
         assert_eq!([at(0), at(900), at(1000), at(5500)], [40, 39, 39, 34]);
         assert_eq!(at(100_000), 9, "the oldest sample");

@@ -127,11 +127,13 @@ mod tests {
         for reason in TRANSIENT.iter().chain(&INTERNAL) {
             assert!(is_retried(status(*reason, "")), "{reason:?}");
         }
+
         for reason in
             [Reason::InvalidParameter, Reason::PromptTooLong, Reason::Internal, Reason::DeadlineExceeded]
         {
             assert!(!is_retried(status(reason, "")), "{reason:?}");
         }
+
         assert!(is_retried(Status::unknown("connection reset")));
     }
 

@@ -42,6 +42,7 @@ impl<M: Message + Default, B> Replies<M, B> {
         if self.unread.len() < FRAME_HEADER + length {
             return Ok(None);
         }
+
         // Unlike `advance`, this lets go of the connection's buffer once all is read.
         let framed = self.unread.split_to(FRAME_HEADER + length);
         M::decode(&framed[FRAME_HEADER..]).map(Some).map_err(|error| Status::internal(error.to_string()))
@@ -71,6 +72,7 @@ where
             if let Some(message) = self.take_message()? {
                 return Poll::Ready(Some(Ok(message)));
             }
+
             let frame = ready!(Pin::new(&mut self.body).poll_frame(cx)).transpose()?;
             match frame.map(Frame::into_data) {
                 Some(Ok(data)) => self.append(data),
@@ -134,6 +136,7 @@ mod tests {
             Reason::of(&read([data(&framed("one"))].into_iter().chain(end)).expect_err("a failure"))
         };
         assert_eq!(reason(Some(trailers(&status(Reason::QueueFull, "full")))).as_deref(), Some("QUEUE_FULL"));
+
         for end in [None, Some(Ok(Frame::trailers(HeaderMap::new()))), Some(Err(h2::Reason::CANCEL.into()))] {
             assert_eq!(reason(end), None);
         }

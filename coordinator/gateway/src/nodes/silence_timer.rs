@@ -32,6 +32,7 @@ impl SilenceTimer {
     pub(crate) fn restart(&mut self) {
         self.link.breaker.record_message();
         let pause = self.waiting.take().map_or(Duration::ZERO, |since| since.elapsed());
+
         // While a client does not read, nobody asks for messages: that is no delay of the node.
         let is_polled = || self.due + HEARTBEAT_INTERVAL > Instant::now();
         if pause > HEARTBEAT_INTERVAL && is_polled() {
@@ -45,15 +46,18 @@ impl SilenceTimer {
         loop {
             ready!(self.check.poll_unpin(cx));
             let now = Instant::now();
+
             // A timer that fires late shows that this process was paused, not the node.
             if now.saturating_duration_since(self.due) > HEARTBEAT_INTERVAL {
                 waiting = now;
                 self.waiting = Some(now);
             }
+
             let silent_at = waiting + self.link.breaker.silence_limit();
             if now >= silent_at {
                 return Poll::Ready(());
             }
+
             self.due = silent_at.max(now + HEARTBEAT_INTERVAL);
             self.check = WhenWoken::new(Box::pin(sleep_until(self.due)));
         }

@@ -167,6 +167,7 @@ impl Connections {
     /// Returns what another table needs, reusing what `before` has.
     fn next(before: &Self, table: &RoutingTable, state: &ClusterState, opener: &Channels) -> Self {
         let mut nodes: BTreeMap<NodeId, Arc<NodeLink>> = BTreeMap::new();
+
         // A replica that is not ready for a moment still runs its requests.
         let is_in_use = |(_, link): &(&DataRank, &ReplicaLink)| Arc::strong_count(&link.counts) > 1;
         let in_use = before.replicas.iter().filter(is_in_use);
@@ -182,10 +183,12 @@ impl Connections {
                 });
                 known.cloned().unwrap_or_else(|| Arc::new(NodeLink::new(*uuid, region, address, opener)))
             };
+
             let node = Arc::clone(nodes.entry(candidate.node).or_insert_with(link));
             let counts = before.replicas.get(&id).map(|link| Arc::clone(&link.counts)).unwrap_or_default();
             replicas.insert(id, ReplicaLink { counts, node });
         }
+
         Self { nodes, replicas }
     }
 }
@@ -211,6 +214,7 @@ impl Snapshot {
         } else {
             Arc::new(Connections::next(&before.connections, &table, &state, opener))
         };
+
         let has_same_gateways = state.coordinators() == before.state.coordinators();
         let gateways = if has_same_gateways { before.gateways.clone() } else { opener.gateways(&state) };
         let next = Self { table, state, quorum_age, connections, gateways };
@@ -252,6 +256,7 @@ impl Snapshot {
             if ready.peek().is_some() {
                 return ready.any(|candidate| permitted.contains(candidate.region()));
             }
+
             let regions =
                 self.state.deployments().get(&target.model).map(|known| &known.spec.template.regions);
             regions.is_none_or(|regions| regions.is_empty() || !regions.is_disjoint(permitted))
@@ -408,6 +413,7 @@ impl InFlightGuard {
         counts.in_flight.fetch_add(1, Relaxed);
         counts.unanswered.fetch_add(1, Relaxed);
         counts.prompt_tokens.fetch_add(prompt_tokens, Relaxed);
+
         Self {
             counts: Arc::clone(counts),
             prompt_tokens,
@@ -458,15 +464,19 @@ mod tests {
         let now = || {
             [&counts.in_flight, &counts.unanswered, &counts.prompt_tokens].map(|count| count.load(Relaxed))
         };
+
         let begin = |tokens| InFlightGuard::new(&counts, tokens, PowerDraw::default(), &Footprint::default());
         let mut answered = begin(100);
         let cancelled = begin(7);
         assert_eq!(now(), [2, 2, 107]);
+
         answered.record_first_token();
         answered.record_first_token();
         assert_eq!(now(), [2, 1, 7]);
+
         drop(cancelled);
         assert_eq!(now(), [1, 0, 0]);
+
         drop(answered);
         assert_eq!(now(), [0, 0, 0]);
     }

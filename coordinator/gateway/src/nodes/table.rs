@@ -42,24 +42,29 @@ pub(crate) async fn keep_current(
     loop {
         let started = Instant::now();
         own.record(started, requests());
+
         let current = Arc::clone(&state.borrow_and_update());
         let latest = Arc::clone(&reports.borrow_and_update());
         let (current, latest) =
             if current.has_added(coordinator) { (current, latest) } else { Default::default() };
         prefixes.learn(&latest, &learned);
         learned = Arc::clone(&latest);
+
         let mut table = build(&current, &latest, &own, started);
         slow_start.apply(&mut table, &current, started - origin);
         handovers.apply(&mut table, started - origin);
         publish(table, current);
+
         let took = started.elapsed();
         metrics::histogram!("helixflow_routing_table_seconds").record(took.as_secs_f64());
         sleep(took * PAUSE_FACTOR).await;
+
         let next_state = async {
             let changed = state.changed().await;
             sleep_until(started + STATE_INTERVAL).await;
             changed
         };
+
         tokio::select! {
             Ok(()) = reports.changed() => {}
             Ok(()) = next_state => {}

@@ -96,6 +96,7 @@ impl Upstream {
         let uri = uri.path_and_query(path).build().map_err(io::Error::other)?;
         let mut request = Request::post(uri).body(()).map_err(io::Error::other)?;
         *request.headers_mut() = headers;
+
         let (sender, activity) = self.sender(thread).await?;
         activity.call_begins.notify_one();
         let reply = async { send(sender, request, body)?.await }.await.map_err(io::Error::other)?;
@@ -114,6 +115,7 @@ impl Upstream {
                 return sender;
             }
         }
+
         let connection = Arc::<Http2Connection>::default();
         *slot.lock() = Some(Arc::clone(&connection));
         tokio::spawn(Arc::clone(&self.endpoint).run(Arc::clone(&connection)));
@@ -151,10 +153,12 @@ impl Endpoint {
             Ok((sender, connection)) => (Ok(sender), Some(connection)),
             Err(error) => (Err(error), None),
         };
+
         // Only this task sets it.
         let _ = shared.sender.set(sender);
         let activity = Arc::clone(&shared.activity);
         drop(shared);
+
         let Some(mut connection) = connection else { return };
         let Some(pings) = connection.ping_pong() else { return };
         let silence = std::pin::pin!(activity.wait_for_silence(pings));
@@ -187,15 +191,18 @@ impl Activity {
     async fn wait_for_silence(self: &Arc<Self>, mut pings: PingPong) {
         /// Those of the connection and of its task.
         const IDLE_REFERENCES: usize = 2;
+
         loop {
             if Arc::strong_count(self) <= IDLE_REFERENCES {
                 self.call_begins.notified().await;
             }
+
             self.has_received.store(false, Relaxed);
             sleep(PING_INTERVAL).await;
             if self.has_received.load(Relaxed) {
                 continue;
             }
+
             let mut pong = std::pin::pin!(pings.ping(Ping::opaque()));
             while timeout(PING_TIMEOUT, &mut pong).await.is_err() {
                 // A ping may wait behind a long prompt while tokens arrive.
@@ -225,6 +232,7 @@ impl Body for ReplyBody {
             let trailers = ready!(self.stream.poll_trailers(cx))?;
             return Poll::Ready(trailers.map(Frame::trailers).map(Ok));
         };
+
         self.activity.has_received.store(true, Relaxed);
         self.stream.flow_control().release_capacity(data.len())?;
         Poll::Ready(Some(Ok(Frame::data(data))))

@@ -46,6 +46,7 @@ impl<F: Future + Unpin> Future for WhenWoken<F> {
         if self.waker.as_deref().is_some_and(waits) {
             return Poll::Pending;
         }
+
         let waker = Arc::new(FlagWaker { task: cx.waker().clone(), is_woken: AtomicBool::new(false) });
         let polled = self.future.poll_unpin(&mut Context::from_waker(&Arc::clone(&waker).into()));
         self.waker = polled.is_pending().then_some(waker);
@@ -74,6 +75,7 @@ mod tests {
                 polls += 1;
                 timer.poll_unpin(cx)
             }));
+
             let often = poll_fn(|cx| {
                 let is_ready = (0..10).any(|_| counted.poll_unpin(cx).is_ready());
                 if is_ready { Poll::Ready(()) } else { Poll::Pending }

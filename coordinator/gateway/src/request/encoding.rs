@@ -92,6 +92,7 @@ mod tests {
         // An empty stream with a window of 1 GiB.
         let error = ContentCoding::Brotli.decode(vec![0x11, 0xde], 1000).unwrap_err();
         assert!(error.to_string().contains("16 MiB"), "{error}");
+
         for (log, is_read) in [(MAX_WINDOW_LOG, true), (MAX_WINDOW_LOG + 1, false)] {
             let mut encoder = zstd::Encoder::new(Vec::new(), 1).unwrap();
             encoder.window_log(log).unwrap();

@@ -82,6 +82,7 @@ fn escape(path: &str) -> String {
             escaped += &format!("%{byte:02X}");
         }
     }
+
     escaped
 }
 

@@ -33,6 +33,7 @@ pub(crate) fn check_values(values: usize, bytes: usize) -> Result<(), RequestErr
     if values <= limit {
         return Ok(());
     }
+
     let text = format!(
         "the request is too large: it has {values} values, and at most {limit} are allowed at its size; send fewer items"
     );

@@ -17,6 +17,7 @@ impl Dispatch {
             || self.prefixes.trace(&cache.prefix, &cache.messages, rank),
             |first| first.ancestry,
         );
+
         *sent = replica.shard().map(|shard| SentPrompt {
             pool: shard.model.clone(),
             rank,
@@ -38,6 +39,7 @@ impl Dispatch {
         if sent.rank.replica != computed_by {
             sent.rank = computed_by.into();
         }
+
         let prompt = usage.prompt_tokens;
         let cached = usage.cached_tokens;
         let miss = sent.explain(

@@ -27,6 +27,7 @@ impl Dispatch {
         if decoder.role().is_none() {
             return locally();
         }
+
         let scores_prompt =
             request.message.sampling.as_ref().is_some_and(|sampling| sampling.prompt_logprobs.is_some());
         let deployment = snapshot.state.deployments().get(&request.target.model);
@@ -43,6 +44,7 @@ impl Dispatch {
             prefix: self.prefixes.find(&request.cache.prefix),
             random: self.random.next_u64(),
         };
+
         let tell = |text| request.record.add(Step::Told(text));
         let picks = pick_prefill(&snapshot.table, &query, |replica| snapshot.in_flight(replica));
         let picks = picks
@@ -51,14 +53,17 @@ impl Dispatch {
         let Some(Pick { candidate: first, hit, .. }) = picks.first() else {
             return locally();
         };
+
         tell(format!(
             "{} on {} is picked for prefill, about {} tokens",
             first.rank,
             first.node,
             hit.uncached(tokens)
         ));
+
         self.trace_prompt(request, first);
         self.prefixes.record(&request.cache.prefix, first.rank, *hit);
+
         let peer = |Pick { candidate, hit, .. }: &Pick<'_>| {
             Some(PrefillPeer {
                 fence: Some(candidate.fence.into()),
@@ -68,6 +73,7 @@ impl Dispatch {
                 data_rank: candidate.rank.index.map(Into::into),
             })
         };
+
         let in_flight = count(decoder, 0).map(|guard| guard.with_prefill(count(first, hit.uncached(tokens))));
         (picks.iter().filter_map(peer).collect(), in_flight)
     }

@@ -76,10 +76,12 @@ impl Dispatch {
         hit: ExpectedHit,
     ) -> ShardGenerateRequest {
         let ClientRequest { cache, target, .. } = request;
+
         // vLLM's hashes cover the path of an adapter, which differs for each engine.
         let source =
             pick_source(&snapshot.table, &target.model, self.prefixes.find(&cache.prefix), candidate, hit)
                 .filter(|_| target.adapter.is_none());
+
         let is_kept = self.batch_line.is_none() && self.conversations.would_keep(request, candidate);
         ShardGenerateRequest {
             fence: Some(candidate.fence.into()),

@@ -60,6 +60,7 @@ impl StreamDeadline {
                 None => std::future::pending().await,
             }
         };
+
         let shutdown = async {
             self.stop.cancelled().await;
             sleep(self.drain_period).await;
@@ -158,6 +159,7 @@ impl Relay {
             Source::Replica(stream, pending) => (Some(stream), pending, Vec::new()),
             Source::Cache(messages) => (None, None, messages),
         };
+
         let queue_timeout = dispatch.queue_timeout.filter(|_| !transcript.is_begun());
         Self {
             queue_timer: queue_timeout.map(|limit| WhenWoken::new(queue_expired(limit).boxed())),
@@ -209,7 +211,9 @@ impl Relay {
             };
             return self.try_filter(is_new).boxed();
         }
+
         self.restart = Restart::BeforeEnd;
+
         let all = self.try_fold(Vec::new(), async |mut all, message| {
             if matches!(message.event, Some(Event::Start(_))) {
                 all.clear();
@@ -240,6 +244,7 @@ impl Relay {
             self.next = None;
             return Poll::Ready(self.begin_move(found, leaving, is_planned, replaying).map(|()| None));
         }
+
         if let Some(successor) = &mut self.successor {
             match ready!(successor.poll(cx, self.transcript.sent_tokens())) {
                 Ok(false) => {}
@@ -254,6 +259,7 @@ impl Relay {
                 }
             }
         }
+
         let Some(current) = &mut self.current else { return self.poll_cached() };
         let received = ready!(current.poll_message(cx));
         let ReplicaStream { node, fence, .. } = *current;
@@ -267,6 +273,7 @@ impl Relay {
                     Some(Event::Chunk(_)) => self.queue_timer = None,
                     Some(_) => {}
                 }
+
                 let message = self.transcript.add(message)?;
                 let stays = self.stays || self.transcript.is_attached();
                 if !stays
@@ -278,6 +285,7 @@ impl Relay {
                     self.tell(format!("{} on {node} is draining", fence.replica));
                     self.find_next(Some(fence.replica), CONTINUE_TIMEOUT);
                 }
+
                 Poll::Ready(Ok(message))
             }
             Err(error) if self.successor.is_some() && error.reason != Reason::RequestCrashesEngine => {
@@ -304,9 +312,11 @@ impl Relay {
         } else {
             format!("{node} is lost after {} tokens", self.transcript.sent_tokens())
         });
+
         self.current = None;
         self.left.push(node);
         let is_refused = is_late_refusal(error, self.transcript.sent_tokens());
+
         // A replica that lacks an adapter may be asked again: it loads the adapter anew, or gives its error at once.
         self.find_next(
             (!lacks_adapter).then_some(fence.replica),
@@ -342,10 +352,12 @@ impl Relay {
             "the request starts again, since its client has received nothing: {}",
             error.reason.as_str()
         ));
+
         // An attempt without output has cost little, and the next one may reach the same failing canary.
         if self.transcript.has_output() || !self.transcript.is_begun() {
             self.restart = Restart::Never;
         }
+
         self.transcript = Transcript::new(self.request.choices()).for_request(&self.request);
         self.current = None;
         self.successor = None;
@@ -378,6 +390,7 @@ impl Relay {
             }
             Err(error) => return Err(error),
         }
+
         Ok(())
     }
 
@@ -400,6 +413,7 @@ impl Relay {
             let computed = if is_planned { stream.wait_for_tokens().await? } else { 0 };
             Ok((stream, computed))
         };
+
         let stream = Box::pin(stream.instrument(self.span.clone()));
         let replaying = self.transcript.sent_tokens();
         self.next = Some(Continuation { stream, leaving, is_planned, replaying });
@@ -411,6 +425,7 @@ impl Relay {
         if self.transcript.is_begun() {
             self.transcript.record_move(replaying);
         }
+
         self.stays = false;
         metrics::counter!("helixflow_gateway_stream_moves_total").increment(1);
         self.left.extend(self.current.replace(stream).map(|left| left.node));
@@ -420,16 +435,19 @@ impl Relay {
         if self.request.chat().is_some() {
             add_call_ids(message, &self.transcript.start().stream_id);
         }
+
         self.pending.iter_mut().for_each(|pending| pending.add(message));
         match &mut message.event {
             Some(Event::Chunk(chunk)) => {
                 if let Some(tags) = &mut self.tags {
                     tags.add_to(chunk);
                 }
+
                 if let Some(in_flight) = self.current.as_mut().and_then(|current| current.in_flight.as_mut())
                 {
                     in_flight.record_first_token();
                 }
+
                 let now = Instant::now();
                 self.meter.tokens(chunk.token_ids.len(), now);
                 self.permits.admission.spend(chunk.token_ids.len() as u64, now);
@@ -446,6 +464,7 @@ impl Relay {
     fn record_usage(&mut self, usage: &Usage) {
         self.permits.admission.spend_prompt(usage.prompt_tokens, usage.cached_tokens);
         self.meter.set_usage(usage);
+
         let Some(ReplicaStream { fence, in_flight, .. }) = &self.current else { return };
         if in_flight.as_ref().is_some_and(|guard| guard.has_prefill) {
             self.tell(match usage.prefill_replica {
@@ -455,6 +474,7 @@ impl Relay {
                 }
             });
         }
+
         if let Some(miss) =
             self.dispatch.explain_miss(&self.request, usage, fence.replica, self.transcript.is_attached())
         {
@@ -472,12 +492,15 @@ impl Relay {
         self.current = None;
         self.next = None;
         self.successor = None;
+
         if let Some(pending) = self.pending.take().filter(|_| last.is_ok()) {
             pending.keep(&self.request.footprint);
         }
+
         if last.is_ok() {
             self.request.retries(&self.dispatch).record_success();
         }
+
         let error = last.as_ref().err();
         let recorded = self.meter.end(error).wait();
         let shared = self.dispatch.crashes.wait_until_shared(error);
@@ -495,15 +518,18 @@ impl Relay {
         if self.left.is_empty() {
             return None;
         }
+
         let nodes: Vec<String> = self.left.iter().map(ToString::to_string).collect();
         let mut trailers = MetadataMap::new();
         trailers.insert(MOVES, self.left.len().into());
+
         if let Ok(nodes) = nodes.join(", ").parse() {
             trailers.insert(LEFT_NODES, nodes);
         }
         if let Some(tokens) = self.transcript.other_numerics_from() {
             trailers.insert(OTHER_NUMERICS_FROM, tokens.into());
         }
+
         Some(Status::with_metadata(Code::Ok, "", trailers))
     }
 }
@@ -518,10 +544,12 @@ impl Stream for Relay {
                     if !self.left.is_empty() && !matches!(message.event, Some(Event::Start(_))) {
                         self.request.attempts.record_progress();
                     }
+
                     self.record(&mut message);
                     if !matches!(message.event, Some(Event::End(_))) {
                         return Poll::Ready(Some(Ok(message)));
                     }
+
                     self.finish(Ok(message));
                 }
                 Poll::Ready(Ok(None)) => {}
@@ -539,6 +567,7 @@ impl Stream for Relay {
                 }
             }
         }
+
         let Some(last) = &mut self.last else { return Poll::Ready(None) };
         let last = ready!(last.poll_unpin(cx));
         self.last = None;
@@ -560,6 +589,7 @@ impl Stream for NativeStream {
             Some(Err(error)) => Some(error.into()),
             None => relay.trailers(),
         };
+
         self.0 = None;
         Poll::Ready(result.map(Err))
     }

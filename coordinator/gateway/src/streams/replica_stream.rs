@@ -123,6 +123,7 @@ impl ReplicaStream {
             Poll::Ready(None) => tracing::debug!(parent: &self.span, node = %self.node, "stream ended early"),
             Poll::Pending => tracing::debug!(parent: &self.span, node = %self.node, "node is silent"),
         }
+
         self.silence_timer.record_loss();
         Poll::Ready(Err(broken_off(self.node, is_silent)))
     }

@@ -59,12 +59,15 @@ impl Dispatch {
                 else {
                     return Err(error);
                 };
+
                 ticket.set_model(Some(own.target.model.clone()));
                 std::mem::replace(&mut meter, self.begin_meter(own, &transcript)).end_unrecorded(&error);
             };
+
             permits.admission.begin(prompt_tokens(request.message.prompt.as_ref()).max(1));
             Ok((permits, source))
         };
+
         let (permits, source) = match started.await {
             Ok(started) => started,
             Err(error) => {
@@ -73,10 +76,13 @@ impl Dispatch {
                 return Err(error);
             }
         };
+
         if let Source::Replica(ReplicaStream { kept_at: Some(home), .. }, _) = &source {
             self.conversations.keep(&request, *home);
         }
+
         let can_resume = request.after_loss.resumes && !self.current.load().state.stream_keys().is_empty();
+
         // A resume begins a new request, which an attached engine does not continue exactly.
         let is_attached = matches!(&source, Source::Replica(stream, _) if stream.starts_attached());
         let drain_period = if can_resume && !is_attached { Duration::ZERO } else { self.drain_timeout };
@@ -89,6 +95,7 @@ impl Dispatch {
         let ClientRequest { context, target, message, footprint, may_recur, .. } = request;
         let snapshot = self.current.load();
         let operation = operation(message.prompt.as_ref());
+
         // A repetition has another time.
         let time = std::mem::take(&mut message.render_time_unix_ms);
         let id = || {
@@ -99,11 +106,13 @@ impl Dispatch {
                 usage_id(context, target, &message.stream_id, time.cast_unsigned())
             }
         };
+
         let mut usage = self.begin_usage(id, operation, context, target.name().as_str(), footprint);
         message.render_time_unix_ms = time;
         if let Some(usage) = usage.as_mut().filter(|_| transcript.sent_tokens() > 0) {
             usage.resume(time, transcript.sent_tokens());
         }
+
         Meter::begin(operation, snapshot.label(Some(&target.model)), usage)
     }
 
@@ -115,6 +124,7 @@ impl Dispatch {
         if !transcript.is_begun() {
             return self.start_new(request).await;
         }
+
         let stream = Arc::clone(self).continue_stream(
             Arc::clone(request),
             Received::resumed(transcript),
@@ -129,6 +139,7 @@ impl Dispatch {
             Some(cache) => Box::pin(cache.look_up(self, request)).await,
             None => Lookup::Skipped,
         };
+
         let pending = match lookup {
             Lookup::Hit(messages) => return Ok(Source::Cache(messages)),
             Lookup::Miss(pending) => Some(pending),
@@ -156,9 +167,11 @@ impl Dispatch {
             let node = Arc::clone(node);
             let fence = candidate.fence;
             received.is_suspect = is_suspect;
+
             if target.numerics_class.is_empty() {
                 candidate.numerics_class().clone_into(&mut received.numerics_class);
             }
+
             let id = candidate.node;
             let addressed = self.addressed_to(snapshot, request, candidate, hit);
             let kept_at = (addressed.kept_by > 0).then_some(candidate.rank);
@@ -166,6 +179,7 @@ impl Dispatch {
             async move {
                 let mut rest = channel.call([&request.message, &own], &request.context).await?;
                 drop(own);
+
                 let first = rest.try_next().await?.ok_or_else(|| lost(id))?;
                 if matches!(&first.event, Some(Event::Start(start)) if start.adapter_sha256 != target.adapter_sha256())
                 {
@@ -175,11 +189,13 @@ impl Dispatch {
                     )
                     .into());
                 }
+
                 let mut stream = ReplicaStream::new(first, rest, id, fence, node, in_flight);
                 stream.kept_at = kept_at;
                 Ok(stream)
             }
         };
+
         let hedged = HedgedCall::new(self, target, &request.context, Some(request), tokens, call);
         hedged
             .with_retries(request.retries(self))
@@ -204,6 +220,7 @@ impl Dispatch {
         let numerics_class = received.numerics_class.clone();
         let mut target = Target { version, numerics_class, ..request.target.clone() };
         let mut rounds = 0;
+
         let mut other_class = None;
         let latest = Instant::now() + timeout;
         let mut exclude: Vec<ReplicaId> = left.into_iter().collect();
@@ -216,6 +233,7 @@ impl Dispatch {
             let is_late = Instant::now() >= latest;
             let may_leave_class = !received.has_tokens()
                 || request.after_loss.failover.allows_other_class(is_attached, is_late);
+
             let is_class_unavailable = needs_class || ((is_attached || is_late) && is_retryable(&error));
             if may_leave_class && is_class_unavailable && !is_planned && !target.numerics_class.is_empty() {
                 target.numerics_class.clear();
@@ -224,6 +242,7 @@ impl Dispatch {
             if let Some(error) = self.version_is_gone(&request.target, &received, &error) {
                 return Err(error);
             }
+
             // A client that cannot go on elsewhere waits for this coordinator to hear from the others.
             let may_pass = is_retryable(&error)
                 || (error.reason == Reason::WrongCoordinator && !request.after_loss.resumes);
@@ -232,9 +251,11 @@ impl Dispatch {
                 // Only some rounds try a dead replica of the class, and the result must not depend on which was last.
                 return Err(other_class.filter(|_| error.reason == Reason::NoReplica).unwrap_or(error));
             }
+
             other_class = needs_class.then_some(error).or(other_class);
             exclude.clear();
             rounds += 1;
+
             // All streams of a lost node look for another one at the same time.
             sleep(CONTINUE_PAUSE.jittered(rounds, self.random.next_u64())).await;
         }
@@ -257,6 +278,7 @@ impl Dispatch {
             Reason::UnknownModel => snapshot.table.contains(&named.model),
             _ => received.may_change_version && is_retryable(error) && is_replaceable(),
         };
+
         let text = format!(
             "version {version} no longer serves, and another cannot continue its answer: send the request again"
         );
@@ -293,6 +315,7 @@ impl Dispatch {
         if (0..).zip(choices).all(is_proven) {
             return Ok(());
         }
+
         let message = "a tag does not match the tokens of this request: send them as received, or send the request again";
         Err(RequestError::invalid("choices", message))
     }

@@ -38,6 +38,7 @@ impl Successor {
             if self.replaying + self.computed > sent || self.stream.has_ended() {
                 return Poll::Ready(Ok(true));
             }
+
             match self.stream.poll_ahead(cx) {
                 Poll::Ready(tokens) => self.computed += tokens?,
                 Poll::Pending if (sent - self.sent_before) * PACE <= self.computed - self.computed_before => {

@@ -27,6 +27,7 @@ impl StreamDigest {
             hash.update(&(part.len() as u64).to_le_bytes());
             hash.update(part);
         }
+
         Self(hash.finish())
     }
 
@@ -86,6 +87,7 @@ mod tests {
         let cluster = helixflow_model::ClusterId::new("alpha").expect("a valid name");
         let incarnation = helixflow_model::Incarnation(1);
         state.apply(1, Command::Bootstrap { cluster, incarnation });
+
         for secret in secrets {
             let after = if state.stream_keys().is_empty() { Epoch(0) } else { state.epoch() };
             state.apply(
@@ -93,6 +95,7 @@ mod tests {
                 Command::AddStreamKey { secret: StreamSecret([*secret; 32]), after },
             );
         }
+
         state.stream_keys().to_vec()
     }
 
@@ -101,6 +104,7 @@ mod tests {
         let mut tags = StreamTags::new(&keys(&[1])[0], &digest("t"), &[TokenIds { ids: vec![3] }]);
         let mut chunk = TokenChunk { token_ids: vec![4, 5], ..Default::default() };
         tags.add_to(&mut chunk);
+
         let is_proven =
             |secrets: &[u8], tenant| digest(tenant).is_proven(&keys(secrets), 0, &[3, 4, 5], &chunk.tag);
         assert!(is_proven(&[1], "t") && is_proven(&[1, 2, 3], "t"));

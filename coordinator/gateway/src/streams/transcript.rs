@@ -67,9 +67,11 @@ impl SentChoice {
         let is_free =
             |kind: &Kind| matches!((kind, has_schema), (Kind::Reasoning(_), _) | (Kind::Text(_), false));
         self.is_prefix_complete |= !kinds().all(is_free);
+
         let Some(checksum) = self.checksum.filter(|_| !self.is_prefix_complete && !deltas.is_empty()) else {
             return;
         };
+
         let prefix = &mut self.prefix;
         prefix.tokens = u32::try_from(self.tokens.len()).unwrap_or(u32::MAX);
         prefix.bytes = self.text;
@@ -87,10 +89,12 @@ impl SentChoice {
         if next <= self.tokens.len() && end <= self.text {
             return Ok(false);
         }
+
         let follows = chunk.token_ids.is_empty() || chunk.index as usize == self.tokens.len();
         if !follows || chunk.text_offset != self.text {
             return Err(differs("its tokens do not follow those that were sent"));
         }
+
         self.tokens.extend_from_slice(&chunk.token_ids);
         self.text = end;
         Ok(true)
@@ -127,6 +131,7 @@ impl Transcript {
             text: choice.text_bytes,
             ..SentChoice::default()
         };
+
         let choices = choices.into_iter().map(sent).collect();
         let numerics_class = start.numerics_class.clone();
         let is_attached = start.is_attached;
@@ -176,6 +181,7 @@ impl Transcript {
     fn add_chunk(&mut self, chunk: &mut TokenChunk) -> Result<bool, RequestError> {
         let choice = self.choices.get_mut(chunk.choice as usize);
         let choice = choice.ok_or_else(|| differs("it sends a choice that was not requested"))?;
+
         // A replica of another numerics class may not end the choice where the earlier one did.
         if self.ended.contains(&chunk.choice) {
             return Ok(false);
@@ -183,10 +189,12 @@ impl Transcript {
         if self.start.renderer() != ChatRenderer::Engine {
             return choice.add(chunk);
         }
+
         let is_new = choice.add_trimmed(chunk)?;
         if self.allows_prefill {
             choice.extend_prefix(&chunk.deltas, self.has_answer_schema);
         }
+
         Ok(is_new)
     }
 
@@ -206,16 +214,19 @@ impl Transcript {
             self.start = start.clone();
             return Ok(true);
         }
+
         if start.renderer != self.start.renderer {
             return Err(differs("it renders the chat differently"));
         }
         if start.prompt_hash != self.start.prompt_hash {
             return Err(differs("it tokenizes the prompt differently"));
         }
+
         let is_prefilled = self.allows_prefill && start.is_attached && self.replaying > 0;
         if is_prefilled || start.numerics_class != self.start.numerics_class {
             self.other_numerics_from.get_or_insert(self.replaying);
         }
+
         Ok(false)
     }
 
@@ -339,11 +350,13 @@ mod tests {
         let ended = || message(Event::ChoiceEnd(ChoiceEnd::default()));
         let mut is_new = |message| transcript.add(message).expect("a message that follows").is_some();
         assert!(is_new(start(1)) && is_new(chunk(0, &[5], 0, "a")) && is_new(chunk(1, &[6, 7], 1, "bc")));
+
         transcript.record_move(1);
         let mut is_new = |message| transcript.add(message).expect("a message that follows").is_some();
         assert!(
             !is_new(GenerateResponse::default()) && !is_new(start(1)) && !is_new(chunk(1, &[6, 7], 1, "bc"))
         );
+
         // Text that was held back comes without a token.
         assert!(
             is_new(chunk(3, &[8], 3, ""))
@@ -364,6 +377,7 @@ mod tests {
         for message in [start, chunk(0, &[5, 6], 0, "ab")] {
             transcript.add(message).unwrap();
         }
+
         transcript.record_move(1);
         assert_eq!(transcript.add(chunk(1, &[6], 1, "b")).unwrap(), None);
         assert_eq!(transcript.add(chunk(1, &[6, 7], 1, "bc")).unwrap(), Some(chunk(2, &[7], 2, "c")));
@@ -382,6 +396,7 @@ mod tests {
         for (has_answer_schema, text, content) in [(false, "rt", "t"), (true, "r", "")] {
             let mut transcript = Transcript { allows_prefill: true, has_answer_schema, ..Transcript::new(1) };
             transcript.start.renderer = ChatRenderer::Engine.into();
+
             for (index, delta) in (0..).zip(kinds.clone().map(ChatDelta::from)) {
                 let text = delta.text().to_owned();
                 let token_ids = vec![5];
@@ -395,6 +410,7 @@ mod tests {
                 };
                 transcript.add(message(Event::Chunk(chunk))).unwrap();
             }
+
             let expected = AnswerPrefix {
                 tokens: text.len() as u32,
                 bytes: text.len() as u64,
@@ -428,6 +444,7 @@ mod tests {
         for message in [start(1), chunk(0, &[5, 6], 0, "ab")] {
             transcript.add(message).expect("a message that follows");
         }
+
         transcript.record_move(2);
         transcript.record_move(2);
         let last = transcript.add(end(3, 1)).expect("an end");
@@ -441,6 +458,7 @@ mod tests {
             for message in [start(1), chunk(0, &[5], 0, "a")] {
                 transcript.add(message).expect("a message that follows");
             }
+
             transcript.record_move(1);
             let refused = transcript.add(wrong).expect_err("a refusal");
             assert_eq!(refused.reason, Reason::CannotResume);

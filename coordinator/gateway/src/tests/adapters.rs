@@ -55,6 +55,7 @@ async fn a_stream_is_resumed_only_with_the_same_weights() {
         gateway.put_adapter("poet", 2, &[]);
         assert_eq!(code_and_reason(&gateway.client().resume(begun).await.unwrap_err()).1, "CANNOT_RESUME");
     }
+
     let hashes: Vec<_> =
         gateway.nodes[0].requests().into_iter().map(|(sent, _)| sent.adapter.unwrap().sha256).collect();
     assert_eq!(hashes, vec![AdapterWeights::fixture(1).sha256; 4]);
@@ -83,11 +84,13 @@ async fn an_adapter_does_not_name_a_base_that_is_hidden_from_its_tenant() {
     let gateway = TestGateway::with_lora([Behavior::Answer(&["a"])]).await;
     let mut hidden = gateway.state.borrow().deployment(&spec().id).unwrap().spec;
     hidden.tenants = ["other".parse().unwrap()].into();
+
     let change =
         DeploymentChange { expected: Epoch(0), spec: hidden, version: TargetVersion::Known("1".to_owned()) };
     gateway.apply(Command::ApplyDeployments { changes: [(spec().id, change)].into(), remove: [].into() });
     gateway.put_adapter("poet", 1, &["anonymous"]);
     tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+
     let listed = gateway.call_http("/v1/models", None).await.1;
     assert_eq!(
         (listed["data"][0]["id"].as_str(), listed["data"][0]["parent"].as_str()),

@@ -83,6 +83,7 @@ async fn an_overflow_begins_with_the_words_of_its_api_and_keeps_the_others() {
     ] {
         let message = gateway.refusal_of(path, [user("x")], json!({})).await;
         assert!(message.starts_with(start), "{message}");
+
         for phrase in
             ["prompt is too long", "maximum context length is 512 tokens", "context_length_exceeded"]
         {
@@ -122,6 +123,7 @@ async fn an_answer_that_ends_before_its_limit_has_filled_the_context() {
 async fn an_unusable_image_is_refused_in_the_words_of_its_api() {
     const PNG: &str =
         "iVBORw0KGgoAAAANSUhEUgAAAAEAAAABCAYAAAAfFcSJAAAADUlEQVR42mNkYAAAAAYAAjCB0C8AAAAASUVORK5CYII=";
+
     let refusal = "the model does not take images: send text";
     let gateway = TestGateway::start([Behavior::RefuseWith(Reason::InvalidParameter, refusal)]).await;
     for (path, data, start) in [
@@ -137,6 +139,7 @@ async fn an_unusable_image_is_refused_in_the_words_of_its_api() {
         let message = gateway.refusal_of(path, [user([image])], json!({})).await;
         assert!(message.starts_with(start), "{message}");
     }
+
     assert_eq!(gateway.refusal_of(MESSAGES, [user("no image")], json!({})).await, refusal);
 }
 
@@ -147,12 +150,15 @@ async fn a_reminder_joins_the_result_before_it_and_words_of_the_user_do_not() {
         let messages = [&[user("Go.")][..], &tool_turn("read", &json!("ebb"), more)].concat();
         gateway.messages_of(MESSAGES, messages, json!({})).await.split_off(2)
     };
+
     assert_eq!(
         after(&[text(REMINDER), text(REMINDER)]).await,
         [format!("tool: ebb\n\n{REMINDER}\n{REMINDER}")]
     );
+
     let interrupted = after(&[text(REMINDER), text("Stop."), text(REMINDER)]).await;
     assert_eq!(interrupted, ["tool: ebb".to_owned(), format!("user: {REMINDER}\nStop.\n{REMINDER}")]);
+
     let messages = json!([user(REMINDER), {"role": "tool", "content": "ebb"}, user(REMINDER), user("Stop.")]);
     let expected =
         [format!("user: {REMINDER}"), format!("tool: ebb\n\n{REMINDER}"), "user: Stop.".to_owned()];
@@ -180,8 +186,10 @@ async fn plain_text_documents_and_search_results_are_text() {
         let received = gateway.messages_of(MESSAGES, messages, json!({})).await;
         assert_eq!(received[1..], [format!("tool: {expected}"), format!("user: {expected}")]);
     }
+
     let pdf = document(json!({"type": "base64", "media_type": "application/pdf", "data": "ZWJi"}));
     assert!(gateway.refusal_of(MESSAGES, [user([pdf])], json!({})).await.contains("\"document\""));
+
     let file = json!({"filename": "Tides", "file_data": "data:text/plain;base64,ZWJi"});
     let input_file = json!({"type": "input_file", "filename": "Tides", "file_data": file["file_data"]});
     for (path, part) in [(CHAT, json!({"type": "file", "file": file})), (RESPONSES, input_file)] {
@@ -271,6 +279,7 @@ async fn messages_between_agents_reach_the_model() {
         let parts = json!([text("Payload:\n"), {"type": "encrypted_content", "encrypted_content": payload}]);
         json!({"type": "agent_message", "content": parts})
     };
+
     let result = json!({"type": "function_call_output", "call_id": "1", "output": "Done."});
     let interrupted = json!({"type": "reasoning", "summary": [text("Hm.")]});
     let input =
@@ -296,6 +305,7 @@ async fn a_hosted_tool_is_declared_unavailable_and_a_request_for_it_alone_is_ref
             "{system}"
         );
     }
+
     let mut sent = request(MESSAGES, messages, search);
     let from_claude_code = gateway.send_with(MESSAGES, &sent, &[("x-claude-code-session-id", "1")]).await;
     sent["tool_choice"] = json!({"type": "tool", "name": "web_search"});
@@ -307,6 +317,7 @@ async fn a_hosted_tool_is_declared_unavailable_and_a_request_for_it_alone_is_ref
 #[tokio::test(start_paused = true)]
 async fn hints_lower_the_priority_of_background_work_and_never_that_of_a_compaction() {
     use Priority::{Low, Normal};
+
     let gateway = TestGateway::start([ANSWER]).await;
     let class = "x-claude-code-request-class";
     let codex = "x-codex-turn-metadata";
@@ -335,6 +346,7 @@ async fn the_catalog_of_codex_has_the_context_and_the_editing_tool() {
     let fields = ["slug", "context_window", "apply_patch_tool_type"].map(|name| entry[name].clone());
     assert_eq!(fields, [json!("m"), listed, json!("freeform")]);
     assert!(entry["base_instructions"].as_str().unwrap().contains("*** Begin Patch"));
+
     let other = gateway.call_http("/v1/codex/models?tool_search=false&client_version=1", None).await.1;
     assert_eq!([&entry["supports_search_tool"], &other["models"][0]["supports_search_tool"]], [true, false]);
 }

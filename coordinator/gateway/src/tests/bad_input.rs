@@ -40,6 +40,7 @@ async fn a_model_that_is_not_served_is_not_found() {
         );
         assert!(refused.message().contains(": "), "no next step: {}", refused.message());
     }
+
     assert_eq!(gateway.request_count(), 0);
 }
 
@@ -67,6 +68,7 @@ async fn bad_parameters_are_refused_by_name() {
         ("stop", with(Sampling { stop: list(&"x".repeat(257)), ..Default::default() })),
         ("stop", with(Sampling { stop: vec!["x".to_owned(); 65], ..Default::default() })),
     ];
+
     let gateway = start().await;
     for (name, request) in cases {
         let refused = gateway.generate(request.clone()).await.expect_err("a refusal");
@@ -77,6 +79,7 @@ async fn bad_parameters_are_refused_by_name() {
         );
         assert_eq!(field(&refused), name, "{request:?}");
     }
+
     assert_eq!(gateway.request_count(), 0);
 }
 
@@ -129,6 +132,7 @@ async fn a_method_that_is_not_served_is_refused_with_what_to_do() {
     let gateway = start().await;
     let mut client = tonic::client::Grpc::new(gateway.channel.clone());
     client.ready().await.expect("a connection");
+
     let codec = ProstCodec::<TokenIds, TokenIds>::default();
     let at = PathAndQuery::from_static("/inference.GRPCInferenceService/ModelConfig");
     let refused = client.unary(Request::new(TokenIds::default()), at, codec).await.expect_err("a refusal");
@@ -152,6 +156,7 @@ async fn odd_metadata_is_no_reason_to_refuse_a_request() {
     for (key, value) in [("helixflow-priority", "urgent"), ("x-request-id", "a b"), ("traceparent", "?")] {
         request.metadata_mut().insert(key, value.parse().expect("ascii"));
     }
+
     gateway.client().generate(request).await.expect("an answer");
     assert_eq!(gateway.nodes[0].requests()[0].1.request_id.as_str(), "a_b");
 }

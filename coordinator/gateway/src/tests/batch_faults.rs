@@ -42,6 +42,7 @@ impl Cluster {
             let gateway = cluster.boot(index).await;
             cluster.gateways.push(gateway);
         }
+
         cluster.run(1).await;
         cluster
     }
@@ -53,6 +54,7 @@ impl Cluster {
             Member { id, region: region.parse().unwrap(), state: self.state.clone(), object_store: None };
         let gateway = TestGateway::of_member(self.env.clone(), member, false).await;
         let grpc = gateway.address.clone();
+
         let raft = format!("127.0.0.1:{}", 90 + index);
         let coordinator = Coordinator { region: region.parse().unwrap(), grpc, raft, level: FEATURE_LEVEL };
         gateway.apply(Command::RegisterCoordinator { id, coordinator });
@@ -99,6 +101,7 @@ impl Cluster {
         let pick = |ids: Vec<&String>| {
             ids.get(self.draw(ids.len().max(1))).map_or("none".to_owned(), ToString::to_string)
         };
+
         let file = pick(
             state
                 .batches()
@@ -108,6 +111,7 @@ impl Cluster {
                 .map(|file| &file.id)
                 .collect(),
         );
+
         let batch = pick(state.batches().open().map(|batch| &batch.id).collect());
         let erase = || gateway.apply(Command::EraseTenant { tenant: TENANTS[2].parse().unwrap() });
         match self.draw(14) {
@@ -127,6 +131,7 @@ impl Cluster {
                     Some(tenant),
                     slow_upload(["batch", "other"][self.draw(2)], self.draw(2) == 0),
                 );
+
                 let meanwhile = async {
                     self.run(1).await;
                     (self.draw(2) == 0).then(erase)
@@ -146,6 +151,7 @@ impl Cluster {
                 ),
             },
         }
+
         self.run(self.draw(3) as u64).await;
         sleep(Duration::from_millis(self.draw(300) as u64)).await;
     }
@@ -157,6 +163,7 @@ impl Cluster {
             if !state.batches().files.contains_key(&file.id) {
                 return;
             }
+
             let content = self.gateways[0]
                 .call(
                     &format!("GET /v1/files/{}/content", file.id),
@@ -164,6 +171,7 @@ impl Cluster {
                     Bytes::new(),
                 )
                 .await;
+
             lines.extend(
                 content
                     .text
@@ -171,6 +179,7 @@ impl Cluster {
                     .map(|line| serde_json::from_str::<Value>(line).unwrap()["line"].as_u64()),
             );
         }
+
         lines.sort_unstable();
         assert!(lines.iter().copied().eq((1..=u64::from(batch.total)).map(Some)), "{batch:?}: {lines:?}");
     }
@@ -200,6 +209,7 @@ async fn run(seed: u64) -> BTreeSet<&'static str> {
     for batch in state.batches().batches.values() {
         assert!(batch.ended.is_some() && batch.unfinished() == 0, "seed {seed}: {batch:?}");
         assert!(batch.status() != "failed" || !batch.problems.is_empty(), "seed {seed}: {batch:?}");
+
         cluster.check_results(batch, &state).await;
         for line in 1..=batch.total {
             assert_eq!(

@@ -55,6 +55,7 @@ async fn an_upload_counts_while_it_arrives_and_goes_with_its_failure_or_its_tena
                 gateway.apply(Command::EraseTenant { tenant: "acme".parse().unwrap() });
             }
         };
+
         let (outcome, ()) =
             tokio::join!(gateway.call_with(UPLOAD, Some("acme"), slow_upload(purpose, breaks)), meanwhile);
         sleep(SWEEP).await;
@@ -71,6 +72,7 @@ async fn deleted_answers_go_although_the_error_file_stays() {
         gateway.submit_file(COMPLETIONS, &format!("{}{invalid}", requests(COMPLETIONS, "m", 2))).await;
     let batch = gateway.after(3, &batch).await;
     assert_eq!(parts_with(&gateway.env, US, "diagnosis"), 1);
+
     gateway.lines(&format!("DELETE /v1/files/{}", batch["output_file_id"]), "").await;
     sleep(SWEEP).await;
     assert_eq!(
@@ -87,6 +89,7 @@ async fn batches_run_while_a_coordinator_has_the_previous_release_and_after_its_
         id: US,
         coordinator: Coordinator { level: FeatureLevel(11), ..coordinator },
     });
+
     let batch = gateway.after(3, &gateway.submit(COMPLETIONS, "m", 100).await).await;
     gateway.apply(registration(region()));
     gateway
@@ -94,6 +97,7 @@ async fn batches_run_while_a_coordinator_has_the_previous_release_and_after_its_
         .cancel_any(gateway.after(2, &batch).await["id"].as_str().unwrap().to_owned())
         .await
         .unwrap();
+
     let batch = gateway.after(10, &batch).await;
     let answers = gateway.content(&batch["output_file_id"]).await;
     let rest = gateway.content(&batch["error_file_id"]).await;
@@ -111,12 +115,14 @@ async fn a_batch_whose_file_is_lost_fails_and_can_be_cancelled() {
         .unwrap()
         .iter()
         .for_each(|path| gateway.env.disk.remove_file(path).unwrap());
+
     let create = async || {
         gateway
             .lines("POST /v1/batches", json!({ "input_file_id": file, "endpoint": COMPLETIONS }).to_string())
             .await
             .remove(0)
     };
+
     let failed = create().await;
     let cancelled = create().await;
     gateway.lines(&format!("POST /v1/batches/{}/cancel", cancelled["id"]), "").await;
@@ -126,6 +132,7 @@ async fn a_batch_whose_file_is_lost_fails_and_can_be_cancelled() {
         let batch = gateway.after(3, &batch).await;
         assert!(batch["status"] == status && batch["errors"]["data"][0]["code"] == code, "{batch}");
     }
+
     let download = gateway
         .call(&format!("GET /v1/files/{}/content", file.as_str().unwrap()), Some("acme"), Bytes::new())
         .await;
@@ -181,8 +188,10 @@ async fn a_damaged_copy_and_that_of_a_dead_coordinator_are_replaced() {
     cluster.gateways[0].upload("precious").await;
     env.disk.write_durably(&env.disk.list(&folder(CoordinatorId(2))).unwrap()[0], &[0; 26]).unwrap();
     assert_eq!(copies(), [1, 0, 0]);
+
     sleep(Duration::from_mins(6)).await;
     assert_eq!(copies(), [1, 1, 0]);
+
     cluster.kill(1);
     sleep(Duration::from_mins(6)).await;
     assert_eq!(copies(), [1, 1, 1]);
@@ -197,6 +206,7 @@ async fn a_tenants_batches_go_on_with_one_of_its_two_coordinators() {
         display_name: String::new(),
         expected: None,
     });
+
     cluster.gateways[0].apply(Command::RestrictTenant { tenant: "acme".parse().unwrap(), settings });
     let batch = cluster.gateways[1].submit(COMPLETIONS, "m", 200).await;
     cluster.run(2).await;
@@ -204,6 +214,7 @@ async fn a_tenants_batches_go_on_with_one_of_its_two_coordinators() {
     cluster.gateways[1].upload("alone").await;
     cluster.run(40).await;
     assert_eq!(cluster.gateways[1].after(0, &batch).await["request_counts"]["completed"], 200);
+
     cluster.restart(0).await;
     cluster.run(10).await;
     assert_eq!([1, 2, 3].map(|id| parts_with(&cluster.env, CoordinatorId(id), "alone")), [1, 1, 0]);

@@ -111,6 +111,7 @@ async fn every_endpoint_runs_at_low_priority_and_only_its_tenant_sees_it() {
         let batch = gateway.after(3, &gateway.submit(endpoint, "m", 3).await).await;
         assert_eq!(batch["request_counts"], json!({ "total": 3, "completed": 3, "failed": 0 }), "{batch}");
         assert_eq!(batch["finalizing_at"], batch["completed_at"].as_u64().unwrap(), "{batch}");
+
         let id = &batch["id"];
         let file = &batch["output_file_id"];
         for route in [
@@ -126,22 +127,28 @@ async fn every_endpoint_runs_at_low_priority_and_only_its_tenant_sees_it() {
                 "{route}"
             );
         }
+
         assert_eq!(gateway.content(file).await[2]["response"]["body"]["object"], object);
     }
+
     for list in ["GET /v1/files", "GET /v1/batches"] {
         assert!(gateway.call(list, Some("other"), Bytes::new()).await.text.contains(r#""data":[]"#));
     }
+
     assert!(
         gateway.nodes[0]
             .requests()
             .iter()
             .all(|(_, call)| call.priority == Priority::Low && call.tenant.as_str() == "acme")
     );
+
     let unknown = gateway.after(10, &gateway.submit(ENDPOINTS[0], "absent", 1).await).await;
     assert_eq!(unknown["errors"]["data"][0]["code"], "model_not_found");
+
     for file in gateway.lines("GET /v1/files", "").await[0]["data"].as_array().unwrap() {
         gateway.lines(&format!("DELETE /v1/files/{}", file["id"]), "").await;
     }
+
     gateway.after(11, &unknown).await;
     assert_eq!(gateway.env.disk.list(&folder(US)).unwrap().len(), 0);
 }
@@ -172,6 +179,7 @@ async fn a_cancelled_or_expired_batch_keeps_its_answers_and_lists_the_rest() {
         let gateway = TestGateway::in_region(env, region(), state(&nodes), true, false).await;
         let gateway = TestGateway { nodes, ..gateway };
         sleep(Duration::from_secs(1)).await;
+
         let batch = gateway.after(2, &gateway.submit("/v1/completions", "m", 2000).await).await;
         gateway.nodes[0].set_behavior(Behavior::StallAfter(&[]));
         if status == "cancelled" {
@@ -179,8 +187,10 @@ async fn a_cancelled_or_expired_batch_keeps_its_answers_and_lists_the_rest() {
         } else {
             clock.set(gateway.env.wall_clock.now_unix_ms() + 3_600_000);
         }
+
         let batch = gateway.after(2, &batch).await;
         assert_eq!(batch["status"], status);
+
         let answers = gateway.content(&batch["output_file_id"]).await;
         let rest = gateway.content(&batch["error_file_id"]).await;
         let mut lines: Vec<_> =
@@ -189,6 +199,7 @@ async fn a_cancelled_or_expired_batch_keeps_its_answers_and_lists_the_rest() {
         assert_eq!(lines, Vec::from_iter(1..=2000));
         assert_eq!(rest[rest.len() - 1]["error"]["code"], format!("batch_{status}"));
         assert_eq!(records([&gateway]).await.len(), 2000);
+
         gateway.nodes[0].wait_for_running(0).await;
     }
 }
@@ -198,10 +209,12 @@ async fn running_lines_give_their_places_to_other_requests_and_run_again() {
     let gateway = TestGateway::start([Behavior::StallAfter(&[])]).await;
     let batch = gateway.after(2, &gateway.submit("/v1/completions", "m", 3).await).await;
     gateway.nodes[0].wait_for_running(3).await;
+
     let mut others = Vec::new();
     for _ in 0..40 {
         others.push(gateway.client().generate(prompt("x")).await.unwrap());
     }
+
     gateway.after(1, &batch).await;
     gateway.nodes[0].wait_for_running(others.len()).await;
     gateway.nodes[0].set_behavior(Behavior::Answer(&["a"]));
@@ -215,6 +228,7 @@ async fn other_requests_are_answered_beside_a_batch() {
     let node = &gateway.nodes[0];
     let mut sequence = 1;
     gateway.submit(COMPLETIONS, "m", 5000).await;
+
     // Returns the most sequences in ten seconds, of a replica that has 32.
     let mut most_sequences = async || {
         let mut most = 0;
@@ -222,6 +236,7 @@ async fn other_requests_are_answered_beside_a_batch() {
             let mut report = report(1, &node.address, ShardPhase::Ready);
             sequence += 1;
             most = most.max(node.running());
+
             let load = &mut report.replicas[0].load;
             report.sequence = sequence;
             load.sequences = 32;
@@ -229,14 +244,17 @@ async fn other_requests_are_answered_beside_a_batch() {
             gateway.telemetry.record_direct(report, 1, Instant::now()).expect("a known node");
             sleep(Duration::from_millis(100)).await;
         }
+
         most
     };
     assert_eq!(most_sequences().await, 24, "three quarters of an idle replica");
+
     let others = async {
         loop {
             gateway.generate(prompt("x")).await.expect("an answer");
         }
     };
+
     let beside = async {
         most_sequences().await;
         most_sequences().await
@@ -255,6 +273,7 @@ async fn batches_take_turns_at_fewer_sequences_than_they_are() {
     for _ in 0..8 {
         batches.push(gateway.submit(COMPLETIONS, "m", 500).await);
     }
+
     for sequence in 2..200 {
         let mut report = report(1, &gateway.nodes[0].address, ShardPhase::Ready);
         report.sequence = sequence;
@@ -262,6 +281,7 @@ async fn batches_take_turns_at_fewer_sequences_than_they_are() {
         gateway.telemetry.record_direct(report, 1, Instant::now()).expect("a known node");
         sleep(Duration::from_millis(50)).await;
     }
+
     for batch in &batches {
         let batch = gateway.after(0, batch).await;
         assert!(batch["request_counts"]["completed"].as_u64() > Some(5), "{batch}");
@@ -278,14 +298,17 @@ async fn lines_leave_a_tenth_of_the_monthly_quota() {
         display_name: String::new(),
         expected: None,
     });
+
     gateway
         .apply(Command::SetQuotas { tenant, quotas: TenantQuotas { tenant: quota, ..Default::default() } });
+
     // Each request has seven tokens, two of them in its answer.
     let body = json!({ "model": "m", "prompt": "a", "max_tokens": 2 });
     let line =
         |id: u32| json!({ "custom_id": id.to_string(), "url": COMPLETIONS, "body": body }).to_string() + "\n";
     let batch = gateway.submit_file(COMPLETIONS, &(0..200).map(line).collect::<String>()).await;
     let batch = gateway.after(20, &batch).await;
+
     assert_eq!(batch["request_counts"], json!({ "total": 200, "completed": 90, "failed": 110 }));
     assert_eq!(
         gateway.content(&batch["error_file_id"]).await[0]["response"]["body"]["error"]["code"],
@@ -341,6 +364,7 @@ async fn results_name_the_model_the_usage_and_ignored_fields_and_have_no_other_l
         (&batch["model"], &batch["usage"]["total_tokens"], &batch["ignored_fields"]),
         (&json!("m"), &json!(7), &json!(["temprature"]))
     );
+
     let route = format!("GET /v1/files/{}/content", batch["output_file_id"].as_str().unwrap());
     let text = gateway.call(&route, Some("acme"), Bytes::new()).await.text;
     let result: Value = serde_json::from_str(&text).unwrap();
@@ -350,5 +374,6 @@ async fn results_name_the_model_the_usage_and_ignored_fields_and_have_no_other_l
             && result["ignored_fields"] == json!(["temprature"]),
         "{text}"
     );
+
     assert_eq!(gateway.lines("GET /v1/batches?after=", "").await[0]["data"][0]["id"], batch["id"]);
 }

@@ -77,15 +77,19 @@ async fn a_shutdown_lets_streams_continue_for_the_drain_timeout_and_then_ends_th
     let gateway = TestGateway::start([Behavior::StallAfter(&["a"])]).await;
     let mut stream = gateway.client().generate(prompt("x")).await.expect("a stream").into_inner();
     gateway.stop.cancel();
+
     for _ in 0..2 {
         stream.message().await.expect("a message").expect("an open stream");
     }
+
     assert!(
         timeout(DRAIN_TIMEOUT - Duration::from_secs(30), gateway.requests.wait_until_ended()).await.is_err()
     );
     assert!(timeout(Duration::from_secs(29), stream.message()).await.is_err(), "it was cut");
+
     let ended = stream.message().await.expect_err("an end");
     assert_eq!(code_and_reason(&ended), (Code::Unavailable, "DRAINING".to_owned()));
+
     let refused = gateway.client_without_transport().generate(prompt("x")).await.expect_err("a refusal");
     assert_eq!(code_and_reason(&refused), (Code::Unavailable, "DRAINING".to_owned()));
 }

@@ -31,6 +31,7 @@ fn request(mut members: Value) -> Value {
     {
         members.as_object_mut().unwrap().entry(name).or_insert(value);
     }
+
     members
 }
 
@@ -90,6 +91,7 @@ async fn a_call_that_the_limit_cuts_off_is_text_and_is_not_to_be_run() {
     assert_eq!([&choice["finish_reason"], &choice["message"]["content"]], ["length", "<f>{"]);
     assert_eq!(choice["message"]["tool_calls"].as_array().unwrap().len(), 1);
     assert_eq!(streamed(&gateway, MESSAGES, "/delta/stop_reason").await, json!(["max_tokens"]));
+
     let statuses = streamed(&gateway, RESPONSES, "/item/status").await;
     assert_eq!([&statuses[1], &statuses[3]], ["completed", "incomplete"]);
 }
@@ -116,6 +118,7 @@ async fn every_spelling_of_the_reasoning_switch_reaches_the_node() {
         let chat = last_chat(&gateway);
         assert_eq!((chat.thinking, chat.reasoning_effort.as_str()), (thinking, effort), "{members}");
     }
+
     whole(&gateway, RESPONSES, json!({"chat_template_kwargs": {"a": [null]}})).await;
     assert_eq!(last_chat(&gateway).template_variables, r#"{"a":[null]}"#);
 }
@@ -132,6 +135,7 @@ async fn a_last_message_of_the_assistant_is_continued_if_its_api_says_so() {
         whole(&gateway, path, json!({"messages": messages, "continue_final_message": continues})).await;
         assert_eq!(last_chat(&gateway).ending(), ending);
     }
+
     for (members, field) in [
         (json!({"continue_final_message": true, "add_generation_prompt": true}), "add_generation_prompt"),
         (
@@ -179,6 +183,7 @@ async fn a_suffix_reaches_the_node_beside_its_prompt() {
         gateway.call_http("/v1/completions", Some(request)).await.1["error"]["param"].take()
     };
     assert_eq!(complete(json!(""), false).await, Value::Null);
+
     let texts = InfillPrompt { prefix: String::new(), suffix: "end".to_owned() };
     assert_eq!(gateway.nodes[0].requests()[0].0.prompt, Some(Prompt::Infill(texts)));
     assert_eq!([complete(json!([1]), false).await, complete(json!("x"), true).await], ["suffix"; 2]);

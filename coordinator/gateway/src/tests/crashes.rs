@@ -70,6 +70,7 @@ async fn a_stream_that_shared_a_crashed_engine_goes_on_and_is_cleared() {
         };
         tokio::join!(gateway.generate(prompt("x")), recover).0.expect("an answer");
         gateway.generate(prompt("x")).await.expect("an answer");
+
         let suspects: Vec<_> =
             gateway.nodes[0].requests().iter().map(|(request, _)| request.is_suspect).collect();
         assert_eq!(suspects, [false, is_suspect, false], "{fault:?}");
@@ -93,6 +94,7 @@ async fn a_line_that_crashes_engines_fails_alone() {
         |text| json!({ "custom_id": text, "body": { "model": "m", "prompt": text } }).to_string() + "\n";
     let batch = gateway.submit_file("/v1/completions", &["a", "poison", "b"].map(line).concat()).await;
     let batch = gateway.after(30, &batch).await;
+
     assert_eq!(batch["request_counts"], json!({ "total": 3, "completed": 2, "failed": 1 }));
     assert_eq!(
         gateway.content(&batch["error_file_id"]).await[0]["response"]["body"]["error"]["code"],

@@ -32,6 +32,7 @@ async fn a_deadline_is_forwarded_to_the_node() {
     collect(gateway.client().generate(with_deadline()).await.expect("a stream").into_inner())
         .await
         .expect("an answer");
+
     let [(_, context)] = &gateway.nodes[0].requests()[..] else { panic!("not exactly one request") };
     let left = context.deadline.expect("a deadline") - started;
     assert!(left <= LIMIT && left > LIMIT / 2, "{left:?}");
@@ -58,9 +59,11 @@ async fn a_deadline_ends_a_running_stream_and_cancels_the_request_on_the_node() 
     for _ in 0..2 {
         stream.message().await.expect("a message").expect("an open stream");
     }
+
     let late = stream.message().await.expect_err("too late");
     assert_eq!(code_and_reason(&late), (Code::DeadlineExceeded, "DEADLINE_EXCEEDED".to_owned()));
     assert!(started.elapsed() >= LIMIT && started.elapsed() < LIMIT * 2);
+
     gateway.nodes[0].wait_for_running(0).await;
 }
 
@@ -71,9 +74,11 @@ async fn a_request_that_would_wait_beyond_its_deadline_is_refused_at_once() {
     busy.replicas[0].load = LoadReport { queued: 1000, active: 8, sequences: 8, ..LoadReport::default() };
     gateway.telemetry.record_direct(busy, 1, Instant::now()).expect("fewer nodes than the limit");
     tokio::time::sleep(Duration::from_millis(200)).await;
+
     let refused = gateway.client().generate(with_deadline()).await.expect_err("a refusal");
     assert_eq!(code_and_reason(&refused), (Code::ResourceExhausted, "QUEUE_FULL".to_owned()), "{refused}");
     assert_eq!(gateway.request_count(), 0);
+
     gateway.generate(prompt("x")).await.expect("an answer without a deadline");
 }
 

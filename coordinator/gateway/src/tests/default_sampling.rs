@@ -36,6 +36,7 @@ async fn a_node_learns_what_an_http_request_has_left_out() {
     ] {
         assert_eq!(gateway.call_http(path, Some(request)).await.0, StatusCode::OK, "{path}");
     }
+
     let unset =
         UnsetSampling { temperature: true, min_p: true, repetition_penalty: true, ..Default::default() };
     let sent: Vec<_> =
@@ -48,6 +49,7 @@ async fn a_stream_continues_with_the_parameters_that_its_first_node_used() {
     let gateway = TestGateway::start([Behavior::BreakOffAfter(&["a"])]).await;
     let node = &gateway.nodes[0];
     let request = json!({"model": "m", "prompt": "x", "top_k": 5});
+
     let recover = async {
         while node.request_count() == 0 {
             tokio::time::sleep(std::time::Duration::from_millis(1)).await;
@@ -56,6 +58,7 @@ async fn a_stream_continues_with_the_parameters_that_its_first_node_used() {
     };
     let ((_, body), ()) = tokio::join!(gateway.call_http("/v1/completions", Some(request)), recover);
     assert_eq!(body["choices"][0]["text"], "ab", "{body}");
+
     let continued = received(&gateway).pop().filter(|last| !last.generated.is_empty());
     let sampling = continued.and_then(|last| last.sampling).expect("a continuation");
     assert_eq!(
@@ -71,6 +74,7 @@ async fn a_native_stream_takes_no_defaults_whatever_its_client_claims() {
     rest.start.as_mut().expect("a start").default_sampling =
         Some(Sampling { temperature: Some(2.0), ..Default::default() });
     collect(gateway.client().resume(rest).await.expect("a stream").into_inner()).await.expect("an answer");
+
     let sent: Vec<_> =
         received(&gateway).iter().map(|sent| (sent.unset_sampling, temperature(sent))).collect();
     assert_eq!(sent, [(None, Some(0.0)); 2]);
@@ -84,6 +88,7 @@ async fn penalties_and_stop_tokens_reach_the_node() {
         "model": "m", "messages": messages, "presence_penalty": 1.5, "frequency_penalty": -1, "logit_bias": {"7": -100}, "stop_token_ids": [9],
     });
     assert_eq!(gateway.call_http("/v1/chat/completions", Some(request)).await.0, StatusCode::OK);
+
     let sent = received(&gateway).remove(0).sampling.expect("parameters");
     assert_eq!((sent.presence_penalty, sent.frequency_penalty), (1.5, -1.0));
     assert_eq!((sent.logit_bias, sent.stop_token_ids), ([(7, -100.0)].into(), vec![9]));

@@ -24,6 +24,7 @@ fn lengths(response: &EmbedResponse) -> Vec<f32> {
 #[tokio::test(start_paused = true)]
 async fn another_replica_computes_what_is_missing_after_a_loss() {
     let gateway = TestGateway::start([BREAKS_OFF, BREAKS_OFF, Behavior::Answer(&[])]).await;
+
     // With a single loss at most, each replica is asked first at some time.
     for _ in 0..10 {
         let response = embed(&gateway, &["a", "bb", "ccc", "dddd"]).await.expect("embeddings");
@@ -31,6 +32,7 @@ async fn another_replica_computes_what_is_missing_after_a_loss() {
         assert_eq!(response.usage.map(|usage| usage.prompt_tokens), Some(10));
         assert_eq!((response.model.as_str(), response.model_version.as_str()), ("m", "1"));
     }
+
     let asked: Vec<usize> = gateway.nodes.iter().flat_map(|node| node.embedded()).collect();
     assert!(asked.iter().any(|count| *count < 4), "no replica was lost: {asked:?}");
 }
@@ -42,6 +44,7 @@ async fn a_request_ends_when_all_replicas_are_lost_or_refuse() {
         embed(&gateway, &["a", "b", "c"]).await.err().map(|status| status.code()),
         Some(Code::Unavailable)
     );
+
     let gateway = TestGateway::start([Behavior::Refuse(Reason::InvalidParameter)]).await;
     let refused = embed(&gateway, &["a"]).await.expect_err("a refusal");
     assert_eq!(refused.code(), Code::InvalidArgument);

@@ -28,8 +28,10 @@ async fn a_stream_starts_with_the_model_and_ends_with_the_usage() {
     else {
         panic!("{events:?}")
     };
+
     assert_eq!((start.model.as_str(), start.model_version.as_str()), ("m", "1"));
     assert_eq!((a.text.as_str(), b.text.as_str()), ("a", "b"));
+
     let [(request, context)] = &gateway.nodes[0].requests()[..] else { panic!("not exactly one request") };
     assert_eq!(request.seed, start.seed);
     assert_eq!(context.request_id.as_str(), start.request_id);
@@ -48,12 +50,14 @@ async fn a_replica_that_does_not_start_a_request_is_skipped() {
         Behavior::EndAtOnce,
         Behavior::Hang,
     ];
+
     for refusal in refusals {
         let gateway = TestGateway::start([refusal.clone(), ANSWER]).await;
         for _ in 0..REQUESTS {
             let messages = gateway.generate(prompt("x")).await.expect("an answer");
             assert_eq!(messages.len(), 5, "{refusal:?}");
         }
+
         assert_eq!(gateway.nodes[1].request_count(), REQUESTS);
         assert!(gateway.nodes[0].request_count() > 0, "{refusal:?} was never called");
     }
@@ -102,6 +106,7 @@ async fn a_silent_node_delays_one_request_by_half_a_second() {
         assert!(started.elapsed() < Duration::from_millis(600), "{:?}", started.elapsed());
         delayed += usize::from(started.elapsed() >= Duration::from_millis(500));
     }
+
     assert_eq!((delayed, gateway.nodes[0].request_count()), (1, 1));
     gateway.nodes[0].wait_for_running(0).await;
 }
@@ -123,6 +128,7 @@ async fn an_unreachable_node_is_skipped() {
         let tokens = gateway.client().tokenize(request).await.expect("an answer").into_inner();
         assert_eq!((tokens.ids, tokens.model_version.as_str()), (vec![104, 105], "1"));
     }
+
     assert_eq!(gateway.nodes[1].request_count(), REQUESTS);
 }
 
@@ -137,6 +143,7 @@ async fn when_all_queues_are_full_the_client_learns_when_to_retry() {
         let refused = gateway.generate(prompt("x")).await.expect_err("a refusal");
         assert_eq!(code_and_reason(&refused), (Code::ResourceExhausted, "QUEUE_FULL".to_owned()));
         assert_eq!(refused.message(), "QUEUE_FULL for the test");
+
         let after = refused.get_details_retry_info().and_then(|info| info.retry_delay);
         assert_eq!(after, Some(Duration::from_millis(500)));
         assert_eq!(
@@ -164,6 +171,7 @@ async fn an_error_that_every_replica_would_return_is_not_retried() {
         Behavior::Refuse(Reason::PromptTooLong),
     ])
     .await;
+
     let refused = gateway.generate(prompt("x")).await.expect_err("a refusal");
     assert_eq!(code_and_reason(&refused), (Code::InvalidArgument, "PROMPT_TOO_LONG".to_owned()));
     assert_eq!(gateway.request_count(), 1);
@@ -174,6 +182,7 @@ async fn a_request_whose_replica_lacks_the_model_moves_or_fails_without_waiting(
     let gateway = TestGateway::start([Behavior::Fail(Reason::ModelLoading)]).await;
     let refused = gateway.generate(prompt("x")).await.expect_err("a refusal");
     assert_eq!((refused.code(), gateway.request_count()), (Code::Unavailable, 1));
+
     let gateway = TestGateway::start([Behavior::Fail(Reason::ModelLoading), ANSWER]).await;
     for _ in 0..REQUESTS {
         gateway.generate(prompt("x")).await.expect("an answer");
@@ -195,6 +204,7 @@ async fn a_burst_is_spread_evenly_over_all_replicas() {
     for _ in 0..30 {
         held.push(gateway.client().generate(prompt("x")).await.expect("a stream"));
     }
+
     let counts: Vec<usize> = gateway.nodes.iter().map(super::FakeNode::request_count).collect();
     assert!(counts.iter().all(|count| (8..=12).contains(count)), "{counts:?}");
 }
@@ -205,6 +215,7 @@ async fn a_request_at_a_coordinator_that_has_just_started_waits_for_the_first_re
     let mut client = gateway.client();
     let started = Instant::now();
     let early = tokio::spawn(async move { client.generate(prompt("x")).await.map(drop) });
+
     tokio::time::sleep(Duration::from_secs(1)).await;
     gateway.report(ShardPhase::Ready);
     early.await.expect("no panic").expect("an answer");
@@ -218,6 +229,7 @@ async fn a_warm_coordinator_without_reports_refuses_at_once() {
     let started = Instant::now();
     gateway.generate(prompt("x")).await.expect_err("a refusal at the end of the warm-up");
     assert!(started.elapsed() >= Duration::from_secs(4), "it took {:?}", started.elapsed());
+
     let started = Instant::now();
     gateway.generate(prompt("x")).await.expect_err("a refusal");
     assert!(started.elapsed() < Duration::from_secs(1), "it took {:?}", started.elapsed());

@@ -119,6 +119,7 @@ async fn start(behavior: Behavior) -> TestGateway {
         });
         name.parse().unwrap()
     });
+
     let settings = TenantSettings { regions: ["us-1".parse().unwrap()].into(), ..Default::default() };
     gateway.apply(Command::RestrictTenant { tenant: abroad, settings });
     let quota = Quota { requests_per_minute: Some(1), ..Default::default() };
@@ -126,10 +127,12 @@ async fn start(behavior: Behavior) -> TestGateway {
         tenant: limited,
         quotas: TenantQuotas { tenant: quota, ..Default::default() },
     });
+
     let mut spec = gateway.state.borrow().deployment(&model).unwrap().spec;
     spec.template.launch.lora = None;
     spec.tenants = ALLOWED.map(|name| name.parse().unwrap()).into();
     spec.autoscaling = Some(Autoscaling { min: 1, max: 1, ..Default::default() });
+
     let change = DeploymentChange { expected: Epoch(0), spec, version: TargetVersion::Known("1".to_owned()) };
     gateway.apply(Command::ApplyDeployments { changes: [(model, change)].into(), remove: [].into() });
     gateway.report(ShardPhase::Ready);
@@ -151,8 +154,10 @@ impl TestGateway {
             all.filter(|one| one.tenant == key && one.outcome == reason.as_str().to_lowercase()).count()
         };
         let before = of_tenant().await;
+
         // Forgets the demand of earlier calls.
         self.wake_queue.take_demand();
+
         let outcome = self.call(&route.replace("{id}", "r"), Some(key), body).await;
         assert_eq!(outcome.reason, reason.as_str(), "{route} for {key}: {}", outcome.text);
         assert_eq!(self.wake_queue.take_demand(), [].into(), "{route} for {key}");
@@ -167,17 +172,20 @@ async fn every_route_has_a_row_and_each_of_its_guards() {
     published.extend(gateway.grpc_routes().await.into_iter().map(|(path, _)| path));
     published.extend(ALIASES.map(|path| format!("POST {path}")));
     published.extend(PROBES.map(|path| format!("GET {path}")));
+
     let rows = table().into_keys().collect();
     assert_eq!(
         Vec::from_iter(published.symmetric_difference(&rows)),
         [""; 0],
         "only in the table or not in it"
     );
+
     for (route, kind) in table() {
         check_callers(&gateway, &route, kind).await;
         if matches!(kind, Kind::Catalog | Kind::CatalogView | Kind::Work) {
             check_visibility(&gateway, &route, "m").await;
         }
+
         if matches!(kind, Kind::Collection | Kind::Stored | Kind::Managed | Kind::Listing | Kind::Work) {
             check_admission(&gateway, &route, kind, "m").await;
         }
@@ -216,6 +224,7 @@ async fn check_callers(gateway: &TestGateway, route: &str, kind: Kind) {
             (false, true)
         }
     };
+
     for (key, is_served, refusal) in [
         (None, kind == Kind::Public, Reason::Unauthenticated),
         (Some(VIEWER), for_viewers, Reason::NotAllowed),
@@ -242,6 +251,7 @@ async fn check_visibility(gateway: &TestGateway, route: &str, model: &str) {
         "{route}: {}",
         visible.text
     );
+
     let hidden = gateway.call_sample(route, Some(OTHER), model).await;
     let mut absent = gateway.call_sample(route, Some(OTHER), "zzz").await;
     absent.text = absent.text.replace("zzz", model);
@@ -252,6 +262,7 @@ async fn check_visibility(gateway: &TestGateway, route: &str, model: &str) {
 async fn check_admission(gateway: &TestGateway, route: &str, kind: Kind, model: &str) {
     let body = sample(route, model);
     gateway.assert_refused(route, VIEWER, body.clone(), Reason::NotAllowed, 1).await;
+
     // A tenant's names are kept only in its own regions.
     gateway.assert_refused(route, "abroad", body.clone(), Reason::WrongCoordinator, 0).await;
     if kind == Kind::Listing {
@@ -260,6 +271,7 @@ async fn check_admission(gateway: &TestGateway, route: &str, kind: Kind, model: 
     if kind == Kind::Managed {
         return gateway.assert_refused(route, "limited", body, Reason::UnknownRequest, 1).await;
     }
+
     gateway.assert_refused(route, "limited", body.clone(), Reason::RateLimitExceeded, 1).await;
     if kind == Kind::Collection {
         return;
@@ -267,11 +279,14 @@ async fn check_admission(gateway: &TestGateway, route: &str, kind: Kind, model: 
     if kind == Kind::Stored {
         return gateway.assert_refused(route, "acme", body, Reason::UnknownRequest, 1).await;
     }
+
     gateway.assert_refused(route, OTHER, body.clone(), Reason::UnknownModel, 1).await;
     gateway.assert_refused(route, "limited", sample(route, "absent"), Reason::RateLimitExceeded, 1).await;
+
     let garbage = if route.starts_with('/') { frame(true, b"no gzip") } else { Bytes::from("{") };
     gateway.assert_refused(route, "acme", garbage, Reason::InvalidParameter, 1).await;
     gateway.call(route, Some("acme"), body).await;
+
     let demand = gateway.wake_queue.take_demand();
     assert!(
         demand.keys().map(ModelId::as_str).eq(serves(route, model).then_some("m")),
@@ -295,18 +310,21 @@ async fn admission_comes_before_parameters_images_and_stored_responses() {
         request[field] = value;
         requests.push((route, Bytes::from(request.to_string())));
     }
+
     let route = "/helixflow.v1.InferenceService/Chat";
     let mut chat = ChatRequest::decode(&grpc_sample(route, "m")[..]).unwrap();
     chat.input.as_mut().unwrap().messages[0]
         .images
         .push(ChatImage { url: "data:;base64,AA==".to_owned(), ..Default::default() });
     requests.push((route, frame(false, &chat.encode_to_vec())));
+
     for (route, body) in requests {
         assert_ne!(gateway.call(route, Some("acme"), body.clone()).await.reason, "", "{route}");
         gateway.assert_refused(route, OTHER, body.clone(), Reason::UnknownModel, 1).await;
         gateway.assert_refused(route, "abroad", body.clone(), Reason::WrongCoordinator, 0).await;
         gateway.assert_refused(route, "limited", body, Reason::RateLimitExceeded, 1).await;
     }
+
     for model in ["m", "absent"] {
         let sampling = Some(Sampling { temperature: Some(-1.0), ..Default::default() });
         let body = frame(

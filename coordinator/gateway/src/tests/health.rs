@@ -27,14 +27,17 @@ async fn the_gateway_serves_while_a_ready_replica_has_reported_lately() {
     assert_eq!(check(&gateway, "").await, Ok(ServingStatus::NotServing));
     assert_eq!(check(&gateway, "liveness").await, Ok(ServingStatus::Serving));
     assert_eq!(check(&gateway, "no.such.Service").await, Err(Code::NotFound));
+
     gateway.report(ShardPhase::Loading);
     gateway.wait_for_health("", ServingStatus::NotServing).await;
     let loading = gateway.generate(prompt("x")).await.expect_err("a refusal");
     assert_eq!(code_and_reason(&loading), (Code::Unavailable, "MODEL_LOADING".to_owned()));
+
     gateway.report(ShardPhase::Ready);
     for name in ["", "readiness", "helixflow.v1.InferenceService", "inference.GRPCInferenceService"] {
         gateway.wait_for_health(name, ServingStatus::Serving).await;
     }
+
     tokio::time::sleep(Duration::from_secs(20)).await;
     assert_eq!(check(&gateway, "").await, Ok(ServingStatus::NotServing));
     assert_eq!(check(&gateway, "liveness").await, Ok(ServingStatus::Serving));
@@ -45,6 +48,7 @@ async fn a_coordinator_that_knows_no_cluster_is_not_ready_and_says_so() {
     let gateway = TestGateway::without_reports([Behavior::Answer(&["a"])], false).await;
     let refused = gateway.generate(prompt("x")).await.expect_err("a refusal");
     assert_eq!(code_and_reason(&refused), (Code::Unavailable, "NO_REPLICA".to_owned()));
+
     gateway.report(ShardPhase::Ready);
     tokio::time::sleep(Duration::from_secs(1)).await;
     assert_eq!(check(&gateway, "").await, Ok(ServingStatus::NotServing));
@@ -59,10 +63,12 @@ async fn reflection_lists_what_this_port_serves_in_both_versions() {
         use v1::server_reflection_client::ServerReflectionClient;
         use v1::server_reflection_request::MessageRequest;
         use v1::server_reflection_response::MessageResponse;
+
         let ask =
             |message| v1::ServerReflectionRequest { message_request: Some(message), ..Default::default() };
         let list = ask(MessageRequest::ListServices(String::new()));
         let file = ask(MessageRequest::FileContainingSymbol("inference.GRPCInferenceService".to_owned()));
+
         let mut client = ServerReflectionClient::new(gateway.channel.clone());
         let replies =
             client.server_reflection_info(futures::stream::iter([list, file])).await.expect("a stream");
@@ -75,11 +81,14 @@ async fn reflection_lists_what_this_port_serves_in_both_versions() {
         else {
             panic!("{replies:?}")
         };
+
         assert_eq!(list.service.iter().map(|service| service.name.clone()).collect::<BTreeSet<_>>(), served);
     }
+
     use v1alpha::server_reflection_client::ServerReflectionClient;
     use v1alpha::server_reflection_request::MessageRequest;
     use v1alpha::server_reflection_response::MessageResponse;
+
     let list = MessageRequest::ListServices(String::new());
     let list = v1alpha::ServerReflectionRequest { message_request: Some(list), ..Default::default() };
     let mut client = ServerReflectionClient::new(gateway.channel.clone());

@@ -55,6 +55,7 @@ async fn the_last_turn_of_a_thread_is_never_answered_without_its_history() {
     let mut request = json!({"model": "m", "max_tokens": 2, "messages": [{"role": "user", "content": "x"}]});
     request["thread"] = json!({"type": "create"});
     assert_eq!(send(&gateway, "/v1/messages", request.clone()).await.0, 200);
+
     request["thread"] = json!({"type": "continue", "previous_message_id": "msg_1"});
     for path in ["/v1/messages", "/v1/messages/count_tokens"] {
         let (status, body) = gateway.call_http(path, Some(request.clone())).await;

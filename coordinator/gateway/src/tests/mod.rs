@@ -138,6 +138,7 @@ impl TestGateway {
         for behavior in behaviors {
             nodes.push(FakeNode::start(&env, behavior).await);
         }
+
         let gateway = Self::in_region(env, region(), state(&nodes), is_member, reflection).await;
         Self { nodes, ..gateway }
     }
@@ -165,12 +166,14 @@ impl TestGateway {
         let telemetry = Telemetry::default();
         let stop = CancellationToken::new();
         tokio::spawn(telemetry.clone().publish());
+
         let folder = format!("/{region}/{id}");
         let mut writer = JoinSet::new();
         let recorder =
             Recorder::new(RecordsConfig::default(), env.clone(), folder.as_ref(), id, region.clone())
                 .expect("no database");
         writer.spawn(recorder.clone().write());
+
         let mut gateway = Gateway::new(GatewaySetup {
             recorder: recorder.clone(),
             cache: None,
@@ -195,6 +198,7 @@ impl TestGateway {
             reports: telemetry.watch(),
             stop: stop.clone(),
         });
+
         let routes = gateway.add_to(Routes::default(), 0).expect("good descriptors");
         let requests = gateway.requests();
         let http = gateway.http_api(0, Routes::default()).router(&Default::default(), axum::Router::new());
@@ -202,6 +206,7 @@ impl TestGateway {
         let (address, server) = serve(&env, &gateway).await;
         let wake_queue = gateway.wake_queue();
         let on_refusal = gateway.on_refusal();
+
         let batch_task = tokio::spawn(gateway.run_batches(0));
         tokio::spawn(gateway.keep_current());
         let channel = connect(&env, &address);
@@ -325,11 +330,13 @@ fn propose(state: &watch::Sender<Arc<ClusterState>>) -> Propose {
         let index = state.borrow().epoch().0 + 1;
         let mut outcome = Ok(());
         assert!(command.level() <= state.borrow().feature_level(), "{command:?}");
+
         state.send_modify(|state| {
             if let CommandOutcome::Refused { reason } = Arc::make_mut(state).apply(index, command) {
                 outcome = Err(status(Reason::Refused, reason.to_string()));
             }
         });
+
         Box::pin(std::future::ready(outcome.map(|()| Epoch(index))))
     })
 }
@@ -354,6 +361,7 @@ fn quotas_without_shares(state: &watch::Receiver<Arc<ClusterState>>, env: &Env) 
             let _ = answer.send(Err(exceeded));
         }
     });
+
     quotas
 }
 
@@ -423,17 +431,20 @@ fn state_with(nodes: &[FakeNode], spec: ModelSpec) -> ClusterState {
         cluster: ClusterId::new("alpha").expect("a valid name"),
         incarnation: Incarnation(1),
     };
+
     let joins = (1..).zip(nodes).map(|(uuid, node)| Command::JoinNode {
         uuid: NodeUuid(uuid),
         region: region(),
         advertise: node.address.clone(),
         capacity: Capacity { gpus: 1, memory: Bytes(1 << 30) },
     });
+
     let key = Command::AddStreamKey { secret: StreamSecret([7; 32]), after: Epoch(0) };
     let others = [Command::AddVersion { spec, settings: Some(Box::default()) }, key];
     for command in std::iter::once(bootstrap).chain(joins).chain(others) {
         state.apply(state.epoch().0 + 1, command);
     }
+
     for (node, _) in (1..).zip(nodes) {
         let place = Move::PlaceReplica {
             model: ModelId::new("m").expect("a valid name"),
@@ -445,9 +456,11 @@ fn state_with(nodes: &[FakeNode], spec: ModelSpec) -> ClusterState {
             }],
             reason: MoveReason::BelowTarget { target: 1 },
         };
+
         let based_on = state.epoch();
         state.apply(based_on.0 + 1, Command::ApplyPlan { based_on, moves: vec![place] });
     }
+
     state
 }
 
@@ -461,6 +474,7 @@ fn report(id: u64, address: &str, phase: ShardPhase) -> NodeReport {
         phase,
         ..ShardReport::fixture(ModelId::new("m").expect("a valid name"), ReplicaId(id))
     };
+
     NodeReport {
         advertise: address.to_owned(),
         replicas: vec![replica],

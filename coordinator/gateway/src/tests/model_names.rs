@@ -33,6 +33,7 @@ async fn start(others: impl IntoIterator<Item = ModelSpec>, is_member: bool) -> 
     others
         .into_iter()
         .for_each(|spec| gateway.apply(Command::AddVersion { spec, settings: Some(Box::default()) }));
+
     gateway.report(ShardPhase::Ready);
     sleep(Duration::from_secs(1)).await;
     gateway
@@ -52,21 +53,25 @@ async fn an_alias_works_in_every_api_and_records_name_the_id() {
     let name = || ALIAS.to_owned();
     generate(&gateway, ALIAS).await.expect("an answer");
     gateway.client().tokenize(TokenizeRequest { model: name(), ..Default::default() }).await.expect("tokens");
+
     let texts = vec!["a".to_owned()];
     gateway
         .client()
         .embed(EmbedRequest { model: name(), texts, ..Default::default() })
         .await
         .expect("a vector");
+
     let ready =
         gateway.open_inference().model_ready(ModelReadyRequest { name: name(), ..Default::default() }).await;
     assert!(ready.expect("an answer").into_inner().ready);
+
     for (path, request) in [
         ("/v1/chat/completions", json!({"model": ALIAS, "messages": [{"role": "user", "content": "x"}]})),
         ("/v1/rerank", json!({"model": ALIAS, "query": "q", "documents": ["a"]})),
     ] {
         assert_eq!(gateway.call_http(path, Some(request)).await.0, StatusCode::OK, "{path}");
     }
+
     let recorded: Vec<_> = records([&gateway]).await.into_iter().map(|record| record.model).collect();
     assert_eq!(recorded, ["m"; 4]);
     assert_eq!(code(&gateway, "Owner/Name@other").await, Code::NotFound);
@@ -102,6 +107,7 @@ async fn a_model_is_found_by_a_name_with_slashes_whether_encoded_or_not() {
         let (_, body) = gateway.call_http(&format!("/v1/models/{name}"), None).await;
         assert_eq!((&body["id"], &body["task"]), (&json!(expected), &json!("generate")), "{name}");
     }
+
     assert_eq!(gateway.call_http("/v1/models/Owner/Other", None).await.0, StatusCode::NOT_FOUND);
     let (_, list) = gateway.call_http("/v1/models", None).await;
     assert_eq!(list["data"][0]["aliases"], json!(["Owner/Name", ALIAS]));
@@ -115,6 +121,7 @@ async fn a_deployment_has_aliases_and_is_hidden_from_other_tenants() {
         let mut known = gateway.state.borrow().deployment(&id).expect("a model");
         known.spec.aliases = ["prod".to_owned()].into();
         known.spec.tenants = [tenant.parse().expect("a valid name")].into();
+
         let change = DeploymentChange {
             expected: known.changed,
             spec: known.spec,
@@ -124,15 +131,18 @@ async fn a_deployment_has_aliases_and_is_hidden_from_other_tenants() {
             .apply(Command::ApplyDeployments { changes: [(id.clone(), change)].into(), remove: [].into() });
         gateway.report(ShardPhase::Ready);
         sleep(Duration::from_secs(1)).await;
+
         for name in ["m", "prod", ALIAS] {
             assert_eq!(code(&gateway, name).await, expected, "{name}");
         }
+
         let list = gateway.call_http("/v1/models", None).await.1;
         let index = gateway
             .open_inference()
             .repository_index(RepositoryIndexRequest::default())
             .await
             .expect("an index");
+
         let is_visible = expected == Code::Ok;
         assert_eq!(
             (list["data"][0]["aliases"][0] == "prod", index.get_ref().models.is_empty()),

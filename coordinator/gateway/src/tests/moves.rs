@@ -47,6 +47,7 @@ impl Begun {
         for _ in 0..=tokens {
             begun.next().await.expect("a message");
         }
+
         begun
     }
 
@@ -120,16 +121,20 @@ async fn lose_class(gateway: &TestGateway) {
 async fn a_stream_goes_on_after_the_last_token_when_its_node_crashes() {
     let mut begun = Begun::start(Behavior::StallAfter(&["a", "bc"]), 2).await;
     begun.node().crash();
+
     let usage = begun.finish().await;
     assert_eq!(usage.generated_tokens, 3);
+
     let requests = begun.other().requests();
     let [(request, _)] = &requests[..] else { panic!("not exactly one request") };
     assert_eq!(request.generated, [TokenIds { ids: vec![0, 1] }]);
     assert_eq!(request.prompt, begun.node().requests()[0].0.prompt);
     assert_eq!(request.seed, begun.node().requests()[0].0.seed);
     assert!(begun.stream.message().await.expect("an end").is_none());
+
     let trailers = begun.stream.trailers().await.expect("trailers").expect("trailers");
     assert_eq!(trailers.get("helixflow-moves").map(|moves| moves.as_bytes()), Some(&b"1"[..]));
+
     let left = format!("node-{}", begun.node + 1);
     assert_eq!(trailers.get("helixflow-left-nodes").map(|nodes| nodes.as_bytes()), Some(left.as_bytes()));
 }
@@ -161,15 +166,18 @@ async fn a_stream_leaves_a_draining_replica() {
 #[tokio::test(start_paused = true)]
 async fn a_stream_leaves_a_draining_replica_without_a_pause() {
     const ANSWER: Behavior = Behavior::AnswerAtPace(&["a"; 60]);
+
     let mut begun = Begun::start(ANSWER, 5).await;
     begun.other().set_behavior(ANSWER);
     begun.drain();
+
     let mut longest = Duration::ZERO;
     let mut last = Instant::now();
     while begun.next().await.expect("a message").is_none() {
         longest = longest.max(last.elapsed());
         last = Instant::now();
     }
+
     assert_eq!(begun.text, "a".repeat(60));
     assert!(longest <= TOKEN_TIME * 2, "a pause of {longest:?}");
     assert_eq!(begun.other().request_count(), 1);
@@ -180,6 +188,7 @@ async fn a_stream_waits_for_a_replica_that_comes_back() {
     let gateway = TestGateway::start([Behavior::BreakOffAfter(&["a"])]).await;
     let mut stream = gateway.client().generate(prompt("x")).await.expect("a stream").into_inner();
     gateway.nodes[0].set_behavior(Behavior::Refuse(Reason::ModelLoading));
+
     let waiting = tokio::spawn(async move {
         let mut count = 0;
         while stream.message().await?.is_some() {
@@ -187,6 +196,7 @@ async fn a_stream_waits_for_a_replica_that_comes_back() {
         }
         Ok::<_, tonic::Status>(count)
     });
+
     tokio::time::sleep(Duration::from_secs(10)).await;
     gateway.nodes[0].set_behavior(ANSWER);
     let count = waiting.await.expect("no panic").expect("an answer");
@@ -211,6 +221,7 @@ async fn only_a_client_that_says_so_goes_on_with_another_numerics_class() {
         if let Some(value) = value {
             request.metadata_mut().insert(ANY_NUMERICS, MetadataValue::from_static(value));
         }
+
         let mut begun = Begun::with(request, Behavior::StallAfter(&["a", "bc"]), 2).await;
         begun.change_other_class().await;
         begun.node().crash();
@@ -269,6 +280,7 @@ async fn a_stream_stays_on_the_attached_engine_of_a_draining_replica() {
     begun.drain();
     assert!(timeout(Duration::from_secs(600), begun.next()).await.is_err());
     assert_eq!(begun.gateway.request_count(), 1);
+
     begun.node().crash();
     begun.finish().await;
 }
@@ -279,12 +291,15 @@ async fn a_native_stream_is_prefilled_only_if_its_deployment_says_so_and_it_has_
         let gateway = attached(Behavior::StallAfter(&["a", "bc"]), 2).await;
         let mut settings = gateway.state.borrow().deployment(&spec().id).expect("a model").spec;
         settings.any_numerics = any_numerics;
+
         let version = TargetVersion::Known("1".to_owned());
         let changes = [(spec().id, DeploymentChange { expected: Epoch(0), spec: settings, version })].into();
         gateway.apply(Command::ApplyDeployments { changes, remove: [].into() });
         tokio::time::sleep(Duration::from_secs(1)).await;
+
         let mut begun = Begun::on(gateway, Request::new(GenerateRequest { seed, ..prompt("x") }), 2).await;
         begun.node().crash();
+
         let is_prefilled = any_numerics.is_some() && seed.is_none();
         assert_eq!(begun.finish().await.other_numerics_from, is_prefilled.then_some(2));
         assert_eq!(begun.node().requests()[0].0.is_unseeded, is_prefilled);
@@ -336,6 +351,7 @@ async fn a_stopping_coordinator_keeps_the_stream_of_an_attached_engine_although_
     let mut begun = Begun::on(attached(Behavior::StallAfter(&["a"]), 2).await, request, 1).await;
     begun.gateway.stop.cancel();
     assert!(timeout(DRAIN_TIMEOUT * 9 / 10, begun.next()).await.is_err());
+
     let ended = begun.next().await.expect_err("an end");
     assert_eq!(code_and_reason(&ended), (Code::Unavailable, "DRAINING".to_owned()));
 }

@@ -117,6 +117,7 @@ impl FakeNode {
             running: watch::channel(0).0,
             generated: Mutex::default(),
         });
+
         let cut = CancellationToken::new();
         let wire = cut.clone();
         let connections = grpc::incoming(port).map(move |connection| {
@@ -126,6 +127,7 @@ impl FakeNode {
                 cutting: Box::pin(wire.clone().cancelled_owned()),
             })
         });
+
         let server = Server::builder()
             .layer(HelloLayer::new(hello()))
             .layer(context_layer(Trust::Members))
@@ -269,11 +271,13 @@ impl ShardService for Service {
         let received = request.generated.first().map_or(0, |tokens| tokens.ids.len());
         let is_poison = matches!(&request.prompt, Some(Prompt::Text(text)) if text.contains("poison"));
         let behavior = self.behavior(is_poison, request.is_suspect);
+
         let is_first = {
             let mut requests = self.0.requests.lock();
             requests.push((request, context));
             requests.len() == 1
         };
+
         let tokens = |texts| stream::iter(tokens(texts, received, is_typed)).map(Some);
         let started = |texts| stream::iter([Some(start)]).chain(tokens(texts));
         let events: BoxStream<'static, Option<Event>> = match behavior {
@@ -323,6 +327,7 @@ impl ShardService for Service {
                 started(&[]).chain(stream::iter(tokens)).boxed()
             }
         };
+
         let messages = events.map(move |event| {
             *running.0.generated.lock() += 1;
             Ok(GenerateResponse { event })
@@ -369,12 +374,14 @@ impl ShardService for Service {
         let behavior =
             self.behavior(texts.iter().any(|text| text.contains("poison")), request.get_ref().is_suspect);
         self.0.embedded.lock().push(request.into_inner());
+
         let count = match behavior {
             Behavior::EngineFails(fault) => return Err(engine_error(fault)),
             Behavior::Refuse(reason) => return Err(status(reason, reason.as_str())),
             Behavior::BreakOffAfter(_) => 1,
             _ => texts.len(),
         };
+
         let start = EmbedStart {
             has_unknown_tokens: false,
             knows_options: true,
@@ -382,6 +389,7 @@ impl ShardService for Service {
             model_version: "1".to_owned(),
             prompt_tokens: texts.iter().map(|text| text.len() as u32).sum(),
         };
+
         let start = ShardEmbedResponse { start: Some(start), ..Default::default() };
         let embedding = |text: String| ShardEmbedResponse {
             embeddings: vec![Embedding { values: vec![text.len() as f32] }],

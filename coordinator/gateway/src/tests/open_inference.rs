@@ -86,6 +86,7 @@ async fn one_request_gets_one_reply() {
 #[tokio::test(start_paused = true)]
 async fn the_arguments_of_tritonclient_are_accepted() {
     use ParameterChoice::{BoolParam, Int64Param, Uint64Param};
+
     let gateway = TestGateway::start([ANSWER]).await;
     let mut request = infer("x");
     for (name, value) in [
@@ -97,10 +98,12 @@ async fn the_arguments_of_tritonclient_are_accepted() {
     ] {
         request.parameters.insert(name.to_owned(), InferParameter { parameter_choice: Some(value) });
     }
+
     for encoding in [CompressionEncoding::Gzip, CompressionEncoding::Deflate] {
         let mut client = gateway.open_inference().send_compressed(encoding);
         client.model_infer(request.clone()).await.expect("a reply");
     }
+
     for (_, context) in gateway.nodes[0].requests() {
         assert_eq!(context.priority, Priority::High);
         assert!(context.remaining().is_some_and(|left| left <= Duration::from_secs(5)));
@@ -121,6 +124,7 @@ async fn a_stream_gets_a_reply_for_each_token_and_then_the_end() {
         let replies: Vec<_> =
             replies.into_iter().filter_map(|r| r.expect("a reply").infer_response).collect();
         assert_eq!(replies.iter().map(text).collect::<Vec<_>>(), texts);
+
         let is_last = |reply: &ModelInferResponse| {
             reply.parameters["triton_final_response"].parameter_choice
                 == Some(ParameterChoice::BoolParam(true))
@@ -140,6 +144,7 @@ async fn an_error_is_a_message_with_the_id_of_its_request_and_the_stream_continu
         let of_id = |r: &&ModelStreamInferResponse| r.infer_response.as_ref().is_some_and(|r| r.id == id);
         replies.iter().find(of_id).cloned().expect("a reply")
     };
+
     assert!(by_id("id-bad").error_message.contains("beam_width"));
     assert_eq!(by_id("id-good").error_message, "");
     assert_eq!(by_id("id-good").infer_response.as_ref().map(text), Some("ab".to_owned()));
@@ -167,12 +172,14 @@ async fn unsupported_inputs_and_parameters_are_refused_by_name() {
         request.inputs.push(more);
         request
     };
+
     let raw = |bytes: &[u8]| {
         let mut request = infer("x");
         request.inputs[0].contents = None;
         let length = u32::try_from(bytes.len()).expect("short").to_le_bytes();
         ModelInferRequest { raw_input_contents: vec![[&length[..], bytes].concat()], ..request }
     };
+
     let wants = |name: &str| {
         let output = InferRequestedOutputTensor { name: name.to_owned(), ..Default::default() };
         ModelInferRequest { outputs: vec![output], ..infer("x") }
@@ -192,6 +199,7 @@ async fn unsupported_inputs_and_parameters_are_refused_by_name() {
         ("embedding", wants("embedding")),
         ("finish_reason", wants("finish_reason")),
     ];
+
     let gateway = TestGateway::start([ANSWER]).await;
     for (name, request) in cases {
         let refused = gateway.open_inference().model_infer(request.clone()).await.expect_err("a refusal");
@@ -202,6 +210,7 @@ async fn unsupported_inputs_and_parameters_are_refused_by_name() {
         );
         assert_eq!(field(&refused), name, "{request:?}");
     }
+
     let unknown = ModelInferRequest { model_name: "n".to_owned(), ..infer("x") };
     let refused = gateway.open_inference().model_infer(unknown).await.expect_err("a refusal");
     assert_eq!(code_and_reason(&refused), (Code::NotFound, "UNKNOWN_MODEL".to_owned()));
@@ -221,15 +230,19 @@ async fn server_and_models_describe_themselves() {
     let mut client = gateway.open_inference();
     assert!(client.server_live(ServerLiveRequest {}).await.expect("a reply").into_inner().live);
     assert!(client.server_ready(ServerReadyRequest {}).await.expect("a reply").into_inner().ready);
+
     let named = |name: &str| ModelReadyRequest { name: name.to_owned(), ..Default::default() };
     assert!(client.model_ready(named("m")).await.expect("a reply").into_inner().ready);
     assert!(!client.model_ready(named("n")).await.expect("a reply").into_inner().ready);
+
     let server = client.server_metadata(ServerMetadataRequest {}).await.expect("a reply").into_inner();
     assert_eq!(server.name, "helixflow");
+
     let request = ModelMetadataRequest { name: "m".to_owned(), ..Default::default() };
     let model = client.model_metadata(request).await.expect("a reply").into_inner();
     assert_eq!(model.versions, ["1"]);
     assert_eq!(model.inputs.first().map(|input| input.name.as_str()), Some("text_input"));
+
     let index =
         client.repository_index(RepositoryIndexRequest::default()).await.expect("a reply").into_inner();
     let states: Vec<_> = index.models.iter().map(|m| (m.name.as_str(), m.state.as_str())).collect();

@@ -27,6 +27,7 @@ async fn far_gateway(near: &TestGateway, gateways: &[&str], node: &str) -> TestG
         let coordinator = Coordinator { region: region(), grpc, raft, level: FEATURE_LEVEL };
         state.apply(state.epoch().0 + 1, Command::RegisterCoordinator { id: CoordinatorId(id), coordinator });
     }
+
     assert_eq!(state.coordinators().len(), gateways.len());
     let elsewhere = Region::new("us-1").expect("a valid name");
     let far = TestGateway::in_region(near.env.clone(), elsewhere, state, true, true).await;
@@ -39,6 +40,7 @@ async fn far_gateway(near: &TestGateway, gateways: &[&str], node: &str) -> TestG
 async fn a_coordinator_that_replays_the_log_serves_no_tenant_before_it_knows_its_regions() {
     let gateway = TestGateway::without_reports([ANSWER], false).await;
     gateway.report(ShardPhase::Ready);
+
     let replay_the_rest = async {
         sleep(Duration::from_secs(1)).await;
         let tenant = TenantId::default();
@@ -48,6 +50,7 @@ async fn a_coordinator_that_replays_the_log_serves_no_tenant_before_it_knows_its
             display_name: String::new(),
             expected: None,
         });
+
         let settings = TenantSettings { regions: [elsewhere].into(), ..Default::default() };
         gateway.apply(Command::RestrictTenant { tenant, settings });
         gateway.apply(registration(region()));
@@ -78,6 +81,7 @@ async fn a_node_that_only_its_region_can_reach_answers_and_sees_its_client_leave
 async fn dead_and_frozen_gateways_are_passed_over_and_then_avoided() {
     let near = TestGateway::start([ANSWER]).await;
     let frozen = near.env.network.bind(([127, 0, 0, 1], 0).into()).await.expect("a port");
+
     // Calls for node 1 begin at the second one.
     let far = far_gateway(&near, &[&near.address, CLOSED, &frozen.local_addr().to_string()], CLOSED).await;
     for seconds in [3, 0] {
@@ -101,6 +105,7 @@ async fn a_call_from_another_region_is_never_passed_on_to_a_third() {
     let mut request = Request::new(ShardGenerateRequest::default());
     request.metadata_mut().insert("helixflow-node", 1.into());
     request.set_timeout(Duration::from_secs(5));
+
     let reply =
         ShardServiceClient::new(HelloClient::new(far.channel.clone(), hello())).generate(request).await;
     assert_eq!(reply.map(drop).map_err(|status| status.code()), Err(Code::Unimplemented));

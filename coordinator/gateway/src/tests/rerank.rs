@@ -36,9 +36,11 @@ async fn documents_are_sorted_by_the_sigmoid_of_their_logits_and_recorded() {
     let longer = "x".repeat(60);
     let response = rerank(&gateway, &["a", "", &long, "b", &longer]).await.expect("a ranking");
     assert_eq!(order(&response), [4, 2, 0, 3, 1]);
+
     let scores: Vec<_> =
         response.results.iter().map(|result| (result.relevance_score * 1e3).round()).collect();
     assert_eq!(scores, [1000.0, 1000.0, 731.0, 731.0, 500.0]);
+
     let [record] = &records([&gateway]).await[..] else { panic!("not exactly one record") };
     assert_eq!((record.operation.as_str(), record.prompt_tokens), ("rerank", 112));
 }
@@ -59,13 +61,16 @@ async fn the_http_api_answers_in_the_form_of_cohere_and_jina() {
         let members = json!({"documents": ["a", {"text": "ccc", "id": 7}, "bb"], "top_n": 2, "priority": 0});
         let (status, body) = gateway.call_http(path, request(&members)).await;
         assert_eq!(status, StatusCode::OK, "{body}");
+
         let [best, second] = &body["results"].as_array().expect("a list")[..] else { panic!("{body}") };
         assert_eq!((&best["index"], &best["document"]), (&json!(1), &json!({"text": "ccc"})));
         assert!(best["relevance_score"].as_f64() > second["relevance_score"].as_f64(), "{body}");
         assert_eq!([&body["usage"]["total_tokens"], &body["meta"]["tokens"]["input_tokens"]], [&json!(6); 2]);
     }
+
     let (_, body) = gateway.call_http("/v1/rerank", request(&json!({"return_documents": false}))).await;
     assert_eq!((&body["results"][0]["index"], body["results"][0].get("document")), (&json!(0), None));
+
     let members = json!({"documents": [{"title": "t", "body": "b"}], "rank_fields": ["title", "body"]});
     gateway.call_http("/v1/rerank", request(&members)).await;
     assert_eq!(gateway.nodes[0].last_embedded().texts, ["t\nb"]);
@@ -103,5 +108,6 @@ async fn a_bad_request_is_refused_by_its_field_before_it_reaches_a_node() {
         let (status, body) = gateway.call_http("/v1/rerank", request(&members)).await;
         assert_eq!((status, &body["error"]["param"]), (StatusCode::BAD_REQUEST, &json!(field)), "{body}");
     }
+
     assert!(gateway.nodes[0].embedded().is_empty());
 }

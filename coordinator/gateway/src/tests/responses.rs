@@ -46,6 +46,7 @@ async fn a_response_has_the_text_the_usage_and_the_settings_and_is_recorded() {
         json!({"instructions": "Be brief.", "temperature": 0.7, "text": {"format": format}, "store": true}),
     );
     let (status, response) = gateway.call_http(PATH, Some(sent)).await;
+
     assert_eq!(
         (status, &response["object"], &response["status"]),
         (StatusCode::OK, &json!("response"), &json!("incomplete"))
@@ -54,11 +55,13 @@ async fn a_response_has_the_text_the_usage_and_the_settings_and_is_recorded() {
         response["output"][0]["content"],
         json!([{"type": "output_text", "text": "ab", "annotations": [], "logprobs": []}])
     );
+
     assert_eq!(
         (&response["temperature"], &response["store"], &response["text"]["format"]),
         (&json!(0.7), &json!(true), &format)
     );
     assert_eq!(gateway.nodes[0].requests()[0].0.json_schema, r#"{"const":1}"#);
+
     let [record] = &records([&gateway]).await[..] else { panic!("not one record") };
     assert_eq!((record.outcome.as_str(), record.generated_tokens), ("ok", 2));
     assert_eq!(response["usage"]["output_tokens"], 2);
@@ -81,12 +84,14 @@ async fn the_events_of_text_and_calls_add_up_to_the_response() {
             [&events[8]["item"][field], &events[9]["delta"], &events[10][field]],
             [&json!(""), &json!(first), &json!(first)]
         );
+
         let output = &events[16]["response"]["output"];
         for event in &events[2..16] {
             let item = &output[event["output_index"].as_u64().unwrap() as usize];
             assert_eq!(event.get("item_id").unwrap_or(&event["item"]["id"]), &item["id"]);
             assert!(event["type"] != "response.output_item.done" || event["item"] == *item, "{event}");
         }
+
         let (_, whole) = gateway.call_http(PATH, Some(sent)).await;
         for path in ["/0/content", "/1/type", "/1/name", &format!("/2/{field}")] {
             assert_eq!(whole["output"].pointer(path).unwrap(), output.pointer(path).unwrap());
@@ -110,6 +115,7 @@ async fn the_items_of_a_coding_agent_become_messages_and_its_tools_functions() {
         {"type": "function_call_output", "call_id": "call00001", "output": {"found": 1}},
         {"type": "custom_tool_call_output", "call_id": "call00002", "output": [{"type": "input_text", "text": "Done"}]},
     ]);
+
     let tools = json!([{"type": "web_search"}, {"type": "custom", "name": "patch", "format": {"definition": "start: /.+/"}}]);
     let sent = request(
         json!({"instructions": "Be brief.", "input": input, "tools": tools, "tool_choice": {"type": "function", "name": "find"}}),
@@ -119,8 +125,10 @@ async fn the_items_of_a_coding_agent_become_messages_and_its_tools_functions() {
         head.headers["x-helixflow-ignored-fields"],
         "input.item_reference, input.web_search_call, tools.web_search"
     );
+
     let call = &serde_json::from_str::<Value>(&body).unwrap()["output"][0];
     assert_eq!((&call["name"], &call["namespace"]), (&json!("find"), &json!("mcp")), "{body}");
+
     let call = |id, name, arguments| json!({"id": id, "type": "function", "function": {"name": name, "arguments": arguments}});
     let calls =
         [call("call00001", "mcp__find", json!({})), call("call00002", "patch", json!({"input": "+a"}))];
@@ -132,6 +140,7 @@ async fn the_items_of_a_coding_agent_become_messages_and_its_tools_functions() {
         {"role": "tool", "content": r#"{"found":1}"#, "tool_call_id": "call00001", "name": "mcp__find"},
         {"role": "tool", "content": "Done", "tool_call_id": "call00002", "name": "patch"},
     ]);
+
     let received = conversation(&gateway);
     assert_eq!(
         (&received["messages"], &received["tools"][1]["function"]["name"]),
@@ -158,6 +167,7 @@ async fn what_needs_stored_state_or_a_hosted_tool_is_rejected_with_the_next_step
         assert_eq!((status, &body["error"]["param"]), (StatusCode::BAD_REQUEST, &json!(field)), "{body}");
         assert!(body["error"]["message"].as_str().unwrap().contains(advice), "{body}");
     }
+
     assert_eq!(gateway.request_count(), 0);
 }
 

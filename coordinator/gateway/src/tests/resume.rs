@@ -41,6 +41,7 @@ pub(super) async fn begin_with(
             other => panic!("{other:?}"),
         }
     }
+
     ResumeRequest { request: Some(Begun::Generate(request)), start, choices: vec![choice] }
 }
 
@@ -49,6 +50,7 @@ async fn another_coordinator_continues_a_stream_after_the_last_token() {
     for received in 0..=3 {
         let first = TestGateway::start([ANSWER]).await;
         let request = begin(&first, received).await;
+
         // It has the same keys and other nodes.
         let second = TestGateway::start([ANSWER]).await;
         let resumed = second.client().resume(request.clone()).await.expect("a stream").into_inner();
@@ -61,6 +63,7 @@ async fn another_coordinator_continues_a_stream_after_the_last_token() {
             })
             .collect();
         assert_eq!(text, ["abcd", "bcd", "d", ""][received]);
+
         let [(sent, _)] = &second.nodes[0].requests()[..] else { panic!("not exactly one request") };
         let ids = request.choices[0].token_ids.clone();
         assert_eq!(sent.generated, [TokenIds { ids }]);
@@ -76,6 +79,7 @@ async fn resume_at(gateway: &TestGateway, mut request: ResumeRequest, replica: u
         let resumed = gateway.client().resume(request.clone()).await.expect("a stream");
         collect(resumed.into_inner()).await.expect("an answer");
     }
+
     gateway.nodes.iter().zip(before).map(|(node, before)| node.request_count() - before).collect()
 }
 
@@ -85,6 +89,7 @@ async fn a_stream_returns_to_its_replica_as_long_as_that_answers() {
     let request = begin(&gateway, 1).await;
     assert_eq!(resume_at(&gateway, request.clone(), 2).await, [0, 10, 0]);
     assert_eq!(resume_at(&gateway, request.clone(), 3).await, [0, 0, 10]);
+
     gateway.nodes[2].crash();
     for gone in [3, 99] {
         assert_eq!(resume_at(&gateway, request.clone(), gone).await[..2].iter().sum::<usize>(), 10);
@@ -105,6 +110,7 @@ async fn a_continuation_can_be_continued() {
     let mut resumed = gateway.client().resume(request.clone()).await.expect("a stream").into_inner();
     let message = resumed.message().await.expect("a message").expect("an open stream");
     let Some(Event::Chunk(chunk)) = message.event else { panic!("{message:?}") };
+
     request.choices[0].token_ids.extend(chunk.token_ids);
     request.choices[0].text_bytes += chunk.text.len() as u64;
     request.choices[0].tag = chunk.tag;
@@ -120,6 +126,7 @@ async fn what_a_stream_did_not_send_is_refused() {
         change(&mut request);
         request
     };
+
     let with_prompt =
         |request: GenerateRequest| changed(&|r| r.request = Some(Begun::Generate(request.clone())));
     let hot = Sampling { temperature: Some(1.0), ..Default::default() };
@@ -137,12 +144,14 @@ async fn what_a_stream_did_not_send_is_refused() {
         with_prompt(prompt("y")),
         with_prompt(GenerateRequest { sampling: Some(hot), ..prompt("x") }),
     ];
+
     let sent = gateway.request_count();
     for request in forged {
         let refused = gateway.client().resume(request.clone()).await.expect_err("a refusal");
         let expected = (Code::InvalidArgument, "INVALID_PARAMETER".to_owned());
         assert_eq!(code_and_reason(&refused), expected, "{request:?}");
     }
+
     assert_eq!(gateway.request_count(), sent);
     gateway.client().resume(good).await.expect("a stream");
 }
@@ -170,7 +179,9 @@ async fn a_coordinator_that_may_not_or_cannot_continue_a_stream_sends_its_client
     ] {
         restricted.apply(restricted.epoch().0 + 1, command);
     }
+
     assert!(!restricted.tenant_settings().is_empty());
+
     // One without keys waits for them while it is warming up.
     for (state, seconds) in [(restricted, 0), (ClusterState::default(), 5)] {
         let elsewhere = Region::new("us-1").expect("a valid name");
@@ -180,6 +191,7 @@ async fn a_coordinator_that_may_not_or_cannot_continue_a_stream_sends_its_client
         assert_eq!(code_and_reason(&refused), (Code::Unavailable, "WRONG_COORDINATOR".to_owned()));
         assert_eq!(began.elapsed().as_secs(), seconds);
     }
+
     assert_eq!(first.request_count(), 1);
 }
 
@@ -206,12 +218,14 @@ async fn a_stream_that_a_fallback_has_begun_is_resumed_by_the_fallback() {
     let name = ModelId::new("large").unwrap();
     let mut spec = gateway.state.borrow().deployment(&super::spec().id).unwrap().spec;
     spec.fallback = Some(super::spec().id);
+
     let version = TargetVersion::Described {
         spec: Box::new(ModelSpec { id: name.clone(), ..super::spec() }),
         chunks: Vec::new(),
     };
     let change = DeploymentChange { expected: Epoch(0), spec, version };
     gateway.apply(Command::ApplyDeployments { changes: [(name, change)].into(), remove: [].into() });
+
     let request = begin_with(&gateway, GenerateRequest { model: "large".to_owned(), ..prompt("x") }, 1).await;
     collect(gateway.client().resume(request).await.unwrap().into_inner()).await.unwrap();
     assert_eq!(gateway.request_count(), 2);

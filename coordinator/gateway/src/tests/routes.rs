@@ -62,6 +62,7 @@ impl TestGateway {
         else {
             panic!("no list of services")
         };
+
         let mut routes = Vec::new();
         for name in list.service.into_iter().map(|service| service.name) {
             let MessageResponse::FileDescriptorResponse(files) =
@@ -69,6 +70,7 @@ impl TestGateway {
             else {
                 panic!("no file for {name}")
             };
+
             let file = FileDescriptorProto::decode(&files.file_descriptor_proto[0][..]).unwrap();
             let service =
                 file.service.into_iter().find(|one| name.ends_with(&format!(".{}", one.name()))).unwrap();
@@ -76,6 +78,7 @@ impl TestGateway {
                 service.method.into_iter().map(|method| (format!("/{name}/{}", method.name()), method)),
             );
         }
+
         routes
     }
 
@@ -101,13 +104,16 @@ impl TestGateway {
         };
         let mut request = http::Request::builder().method(method).uri(path).header("content-type", kind);
         request = request.header("triton_grpc_error", "true").header("grpc-encoding", "gzip");
+
         if let Some(key) = key {
             request = request.header("x-api-key", key);
         }
+
         let peer = Extension(Peer::Anonymous);
         let context = context_layer(Trust::Clients)
             .with_keys(Arc::new(client))
             .on_refusal(Arc::clone(&self.on_refusal));
+
         let request = request.body(body).unwrap();
         let response = if route == path {
             let call =
@@ -204,6 +210,7 @@ pub(super) fn grpc_sample(route: &str, model: &str) -> Vec<u8> {
                 model_version: "1".to_owned(),
                 ..Default::default()
             });
+
             let request = Some(Begun::Generate(generate));
             ResumeRequest { request, start, choices: vec![Default::default()] }.encode_to_vec()
         }

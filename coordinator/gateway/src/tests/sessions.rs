@@ -15,6 +15,7 @@ async fn send(gateway: &TestGateway, path: &str, header: (&str, &str), body: Val
         head.status == 200 && !head.headers.contains_key("x-helixflow-ignored-fields"),
         "{head:?} {text}"
     );
+
     gateway.nodes[0].requests().pop().unwrap().0
 }
 
@@ -25,6 +26,7 @@ async fn a_session_is_named_by_its_cache_key_or_by_the_header_of_an_agent() {
     let keyed = json!({"model": "m", "input": "x", "prompt_cache_key": "s"});
     let expected = send(&gateway, "/v1/responses", ("session-id", "other"), keyed).await.prefixes;
     assert_eq!(expected.len(), 1);
+
     for header in
         ["x-claude-code-session-id", "session-id", "session_id", "x-session-id", "x-session-affinity"]
     {
@@ -34,6 +36,7 @@ async fn a_session_is_named_by_its_cache_key_or_by_the_header_of_an_agent() {
             "{header}"
         );
     }
+
     assert_ne!(send(&gateway, "/v1/messages", ("session-id", "t"), chat.clone()).await.prefixes, expected);
     assert_eq!(send(&gateway, "/v1/messages", ("session-id", ""), chat).await.prefixes, []);
 }
@@ -47,6 +50,7 @@ async fn only_the_next_turn_continues_a_session_although_others_share_its_system
             .iter()
             .zip(["user", "assistant", "user"])
             .map(|(text, role)| json!({"role": role, "content": text}));
+
         let messages: Vec<Value> =
             [json!({"role": "system", "content": "rule ".repeat(1000)})].into_iter().chain(turns).collect();
         let sent = send(
@@ -58,5 +62,6 @@ async fn only_the_next_turn_continues_a_session_although_others_share_its_system
         .await;
         hints.push((sent.expected_cached_tokens, sent.continues_session));
     }
+
     assert_eq!(hints, [(0, false), (1024, false), (1252, true)]);
 }

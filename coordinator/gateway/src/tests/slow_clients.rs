@@ -20,12 +20,14 @@ async fn a_client_that_does_not_read_stops_generation_and_delays_no_other_client
     for _ in 0..SLOW_STREAMS {
         slow.push(gateway.client().generate(prompt("x")).await.expect("a stream"));
     }
+
     tokio::time::sleep(TEST_TIMEOUT).await;
     let generated = gateway.nodes[0].generated_tokens();
     assert!(
         generated * TOKEN_BYTES < SLOW_STREAMS * MAX_BUFFERED,
         "{generated} tokens for clients that do not read"
     );
+
     let mut quick =
         gateway.client_with_own_connection().generate(prompt("x")).await.expect("a stream").into_inner();
     let read = async {

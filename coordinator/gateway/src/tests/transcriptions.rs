@@ -24,6 +24,7 @@ async fn a_transcription_survives_the_loss_of_its_replica_and_is_recorded_once()
         let (_, body) = gateway.send(form(&SPEECH)).await;
         assert_eq!(body, r#"{"text":"Good morning","usage":{"type":"duration","seconds":12}}"#);
     }
+
     let records = records([&gateway]).await;
     let seen = records
         .iter()

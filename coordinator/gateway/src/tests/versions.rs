@@ -52,6 +52,7 @@ async fn with_canary(behavior: Behavior) -> TestGateway {
         vec![FakeNode::start(&env, behavior).await, FakeNode::start(&env, Behavior::Answer(&["old"])).await];
     let gateway = TestGateway::in_region(env, region(), state(&nodes), true, false).await;
     add(&gateway, "m", "0");
+
     let shards =
         vec![Shard { node: NodeId(2), layers: LayerRange { first: 0, end: 4 }, gpus: Default::default() }];
     let reason = MoveReason::BelowTarget { target: 1 };
@@ -59,12 +60,14 @@ async fn with_canary(behavior: Behavior) -> TestGateway {
     let based_on = gateway.state.borrow().epoch();
     gateway.apply(Command::ApplyPlan { based_on, moves });
     add(&gateway, "m", "1");
+
     let mut old = report(2, &nodes[1].address, ShardPhase::Ready);
     old.replicas[0].fence.replica.0 = 3;
     old.replicas[0].version = "0".to_owned();
     for report in [report(1, &nodes[0].address, ShardPhase::Ready), old] {
         gateway.telemetry.record_direct(report, 1, Instant::now()).expect("a report");
     }
+
     sleep(Duration::from_secs(10)).await;
     TestGateway { nodes, ..gateway }
 }
@@ -103,5 +106,6 @@ async fn a_request_that_crashes_a_new_version_is_answered_by_the_old_one() {
             gateway.exchange("/v1/completions", Some(json!({ "model": "m", "prompt": "poison" }))).await;
         assert!(head.status == StatusCode::OK && body.contains("\"old\""), "{} {body}", head.status);
     }
+
     assert_eq!(gateway.nodes[0].request_count(), 2);
 }

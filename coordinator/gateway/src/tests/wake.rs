@@ -28,9 +28,11 @@ async fn starting(behavior: Behavior) -> TestGateway {
     let gateway = TestGateway::without_reports([behavior], true).await;
     let mut spec = gateway.state.borrow().deployment(&model()).expect("a model").spec;
     spec.autoscaling = Some(Autoscaling { max: 1, ..Default::default() });
+
     let change = DeploymentChange { expected: Epoch(0), spec, version: TargetVersion::Known("1".to_owned()) };
     gateway.apply(Command::ApplyDeployments { changes: [(model(), change)].into(), remove: [].into() });
     gateway.report(ShardPhase::Loading);
+
     // A load balancer must send the requests that wake the model.
     gateway.wait_for_health("", ServingStatus::Serving).await;
     sleep(MINUTE).await;
@@ -65,9 +67,11 @@ async fn a_stream_gets_keep_alives_while_it_waits_and_then_the_answer_or_the_mod
                 gateway.wake_queue.set_errors(|_| fails.then(|| "out of memory".to_owned()));
                 gateway.report(if fails { ShardPhase::Failed } else { ShardPhase::Ready });
             };
+
             let request = json!({ "model": "m", field: text, "stream": true });
             let ((head, body), ()) = tokio::join!(gateway.exchange(path, Some(request)), start);
             let expected = if fails { "model m cannot start: out of memory" } else { "zebra" };
+
             // Codex gives up on a stream that has only comments.
             let has_waited = match field {
                 "input" => {
@@ -89,6 +93,7 @@ async fn a_streamed_transcription_gets_keep_alives_while_it_waits() {
         sleep(MINUTE).await;
         gateway.report(ShardPhase::Ready);
     };
+
     let request = form(&[("model", "m"), ("file", "zebra"), ("stream", "true")]);
     let (outcome, ()) = tokio::join!(gateway.call(TRANSCRIPTIONS, Some("acme"), request), start);
     assert!(outcome.text.starts_with(":\n\n:\n\n") && outcome.text.contains("zebra"), "{outcome:?}");
@@ -125,6 +130,7 @@ async fn a_held_request_keeps_its_place_while_the_new_replica_is_full() {
         sleep(Duration::from_secs(3)).await;
         assert!(gateway.request_count() > 3 && gateway.wake_queue.held(&model()) == 1);
     };
+
     tokio::select! {
         answer = gateway.generate(prompt("x")) => panic!("{answer:?}"),
         () = watch => {}
@@ -135,11 +141,13 @@ async fn a_held_request_keeps_its_place_while_the_new_replica_is_full() {
 async fn a_model_with_a_fixed_number_of_zero_replicas_says_how_to_start_it() {
     let gateway = starting(Behavior::Answer(&["a"])).await;
     gateway.apply(Command::ScaleModel { model: model(), version: "1".to_owned(), replicas: 0 });
+
     let based_on = gateway.state.borrow().epoch();
     let fence = Fence { replica: ReplicaId(1), generation: Generation(1) };
     let moves = vec![Move::RemoveReplica { fence, reason: MoveReason::AboveTarget { target: 0 } }];
     gateway.apply(Command::ApplyPlan { based_on, moves });
     sleep(MINUTE).await;
+
     let refused = gateway.generate(prompt("x")).await.expect_err("no replica");
     assert!(refused.message().contains("`helixflow model scale m 1` starts it"), "{refused}");
     assert_eq!(gateway.wake_queue.take_demand(), [].into());

@@ -60,6 +60,7 @@ impl Arrivals {
             self.rates.map(|rate| (rate.numerator / rate.denominator.max(short)).max(0.0));
         let noise = (rate.max(1.0 / short) / (2.0 * short)).sqrt();
         let level = if (burst - rate).abs() > SIGNIFICANCE * noise { burst } else { rate };
+
         // An average lags a ramp by its period. After a step, the two shorter averages soon agree, and the trend ends.
         let slope =
             ((burst - rate) / (middle - short)).min(EARLY_TREND * (rate - past) / (long - middle)).max(0.0);

@@ -208,13 +208,16 @@ impl Autoscaler {
         let idle_time = delay.unwrap_or(spare_time * IDLE_FACTOR);
         let spare_time = delay.unwrap_or(spare_time);
         let idle = self.idle().min(self.now.saturating_sub(self.last_start));
+
         if seen.replicas == 0 {
             // A queue that has built up without a replica says nothing about the lasting demand.
             return Scaling { replicas: u32::from(waiting > 0), reason: ScalingReason::Wake { waiting } };
         }
+
         if idle >= idle_time {
             return Scaling { replicas: 0, reason: ScalingReason::Idle(idle) };
         }
+
         let is_unused = idle >= spare_time;
         let Some(need) = self.need.filter(|_| !is_unused) else {
             // Without a measured speed, only the absence of requests is a reason for a change.
@@ -223,12 +226,14 @@ impl Autoscaler {
                 reason: ScalingReason::Idle(idle),
             };
         };
+
         // Replicas are added only on a fresh measurement: more copies of a model that does not start would not help.
         let most = if seen.loads.is_empty() { seen.replicas } else { u32::MAX };
         let wanted = whole(need.replicas).min(most);
         let kept = whole(need.replicas * HYSTERESIS).min(seen.replicas).max(wanted);
         self.needed_at.insert(kept, self.now);
         self.needed_at.retain(|_, at| self.now.saturating_sub(*at) < spare_time);
+
         let recent = self.needed_at.last_key_value().map_or(kept, |(&replicas, _)| replicas);
         Scaling { replicas: recent.min(seen.replicas).max(wanted), reason: ScalingReason::Demand(need) }
     }

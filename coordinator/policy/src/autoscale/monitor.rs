@@ -58,6 +58,7 @@ impl ScalingMonitor {
             let demand = models.entry(name).or_default();
             demand.arrived = demand.arrived.saturating_add(arrived);
         }
+
         self.gateways.insert(coordinator, (now, models));
     }
 
@@ -71,6 +72,7 @@ impl ScalingMonitor {
     ) {
         let reports: Vec<_> = reports.filter(|report| inputs.live.contains(&report.node)).collect();
         self.observe_pools(state, &reports, now);
+
         let is_scaled = |one: &Deployment| {
             one.spec.autoscaling.is_some() && (one.rollout.is_none() || state.scales_rollouts())
         };
@@ -78,9 +80,11 @@ impl ScalingMonitor {
         let mut samples: BTreeMap<&ModelId, Sample<'_>> =
             scaled().map(|(name, _)| (name, Sample::default())).collect();
         self.take_requests(state, &mut samples, now);
+
         if !samples.is_empty() {
             add_replicas(state, inputs, &reports, &mut samples);
         }
+
         let mut known = std::mem::take(&mut self.trackers);
         for ((name, deployment), sample) in scaled().zip(samples.into_values()) {
             let tracker = known.remove(name).filter(|tracker| tracker.changed == deployment.changed);
@@ -121,6 +125,7 @@ impl ScalingMonitor {
                 sample.arrivals.extend((arrived > 0).then(|| (coordinator.region.clone(), arrived)));
                 sample.batch_need = sample.batch_need.saturating_add(demand.batch_need);
                 sample.held = sample.held.saturating_add(demand.held);
+
                 let waited = demand.longest_wait.saturating_add(now.saturating_sub(*at));
                 sample.waited = sample.waited.max((demand.held > 0).then_some(waited));
             }
@@ -137,6 +142,7 @@ impl ScalingMonitor {
                 step,
             })
         };
+
         let pools = self.pools.iter().filter_map(|(name, tracker)| tracker.step(name));
         self.trackers.iter_mut().filter_map(step).chain(pools).collect()
     }
@@ -174,11 +180,13 @@ fn add_replicas<'r>(
             Placed { is_ready: inputs.is_serving(*id, replica), is_current: is_current(&replica.model) };
         sample.placed.insert(fence, placed);
     }
+
     for failure in inputs.failures.iter().filter(|failure| is_current(&failure.model)) {
         if let Some(sample) = samples.get_mut(&failure.model.id) {
             sample.failures += 1;
         }
     }
+
     for report in reports {
         for shard in &report.replicas {
             let Some(sample) = samples.get_mut(&shard.model) else { continue };

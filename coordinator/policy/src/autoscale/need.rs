@@ -70,10 +70,12 @@ impl Need {
         let batch = speed.batch(rule.time_per_token_ms.map(millis))?;
         let duration = batch.work_per_request * batch.seconds_per_unit;
         let catch_up = real(waiting) / start_time.max(MIN_CATCH_UP).as_secs_f64() * duration;
+
         // By Little's law, the mean number of places in batches that are taken.
         let load = requests_per_second * duration;
         let queue_time =
             rule.queue_time_ms.map_or(DEFAULT_QUEUE_TIME, millis).as_secs_f64().max(f64::EPSILON);
+
         // Requests do not wait while a batch has room, so a queue does not protect a target for the time per token.
         let spare = reserve(load, duration, rule.time_per_token_ms.is_none().then_some(queue_time));
         let for_batches = (load + spare + catch_up) / batch.sequences;
@@ -100,6 +102,7 @@ impl fmt::Display for Need {
                  including a reserve"
             );
         }
+
         write!(
             f,
             "{work:.0} {unit}/s and {waiting} waiting requests need {replicas:.1} replicas of \

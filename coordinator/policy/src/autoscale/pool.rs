@@ -33,14 +33,17 @@ impl PoolTracker {
                 ..Self::default()
             };
         }
+
         let (ready, others): (Vec<&ShardReport>, Vec<_>) =
             shards.iter().partition(|shard| shard.phase == ShardPhase::Ready);
         let started = ready.iter().filter_map(|shard| self.starting.get(&shard.fence)).min();
         self.start_time = started.map(|since| now.saturating_sub(*since)).or(self.start_time);
+
         let loading = others.iter().filter(|shard| shard.phase < ShardPhase::Ready);
         self.starting = loading
             .map(|shard| (shard.fence, self.starting.get(&shard.fence).copied().unwrap_or(now)))
             .collect();
+
         let counts = ready.iter().map(|shard| (shard.fence, shard.requests.total())).collect();
         let before = std::mem::replace(&mut self.finished, counts);
         let growth =
@@ -55,6 +58,7 @@ impl PoolTracker {
             is_starting: ready.is_empty() && !self.starting.is_empty(),
             start_time: self.start_time.unwrap_or(DEFAULT_START_TIME),
         };
+
         self.decision =
             deployment.spec.prefill.autoscaling.and_then(|rule| self.autoscaler.decide(&rule, &seen));
     }

@@ -50,6 +50,7 @@ impl Speed {
     pub(super) fn record(&mut self, seen: &Observation<'_>) {
         let busy = || seen.loads.iter().filter(|load| load.active > 0 && load.millitokens_per_second > 0);
         let tokens_per_second: f64 = busy().map(|load| real(load.millitokens_per_second) / 1000.0).sum();
+
         // The router balances the replicas, so the smallest and the largest batch say most about the slope.
         let extremes = [busy().min_by_key(|load| load.busy_milli), busy().max_by_key(|load| load.busy_milli)];
         for load in extremes.into_iter().flatten() {
@@ -60,11 +61,14 @@ impl Speed {
             if self.samples.len() == MAX_SAMPLES {
                 self.samples.pop_front();
             }
+
             self.samples.push_back(LoadReport { busy_milli, sequences, ..*load });
         }
+
         let finished = real(seen.finished);
         let weight = RECENT_REQUESTS / (RECENT_REQUESTS + finished);
         let active = seen.loads.iter().map(|load| f64::from(load.active)).sum();
+
         // Running requests are half done on average.
         let done = finished + (active - self.active.replace(active).unwrap_or(active)) / 2.0;
         self.size.add(weight, tokens_per_second * seen.elapsed.as_secs_f64(), done);
@@ -99,6 +103,7 @@ impl Speed {
             sequences += f64::from(load.active);
             share += 1.0 - f64::from(load.kv_pages_free) / f64::from(load.kv_pages_total);
         }
+
         if sequences > 0.0 {
             self.cache.add(CACHE_PERIOD / (CACHE_PERIOD + seconds), sequences * seconds, share * seconds);
         }
@@ -118,6 +123,7 @@ impl Speed {
         if self.finished == 0 || self.duration.numerator <= 0.0 {
             return None;
         }
+
         if self.samples.is_empty() {
             let seconds_per_unit = mean(self.duration).max(f64::EPSILON);
             return Some(Batch {
@@ -127,6 +133,7 @@ impl Speed {
                 work_per_request: 1.0,
             });
         }
+
         let curve = Curve::fit(self.samples.iter().map(|load| (load, 1000)));
         let [one, two] = [1000, 2000].map(|requests| real(curve.time_per_token(requests)) / 1e9);
         let slope = (two - one).max(f64::EPSILON);

@@ -203,6 +203,7 @@ impl Tracker {
         } else {
             (self.autoscaler.has_had_request() && self.autoscaler.idle() < MIN_IDLE, replicas.max(1))
         };
+
         match self.autoscaler.need().map(|need| whole(need.replicas - self.autoscaler.batch_need())) {
             Some(need) if need > 1 || is_active => need,
             None if is_active => unmeasured,
@@ -230,9 +231,11 @@ impl Tracker {
             *weight *= REGION_PERIOD / (REGION_PERIOD + elapsed.as_secs_f64());
             *weight > 0.001
         });
+
         for (region, arrived) in &sample.arrivals {
             *self.regions.entry(region.clone()).or_default() += real(*arrived);
         }
+
         let before = std::mem::replace(&mut self.finished, sample.finished.clone());
         let growth = |(fence, count): (&Fence, &u64)| Some(count.saturating_sub(*before.get(fence)?));
         sample.finished.iter().filter_map(growth).fold(0, u64::saturating_add)
@@ -251,6 +254,7 @@ impl Tracker {
                 None => {}
             }
         }
+
         self.ready_since = sample.is_ready().then(|| self.ready_since.unwrap_or(now));
         let earlier = self.last_failure.take().filter(|_| sample.failures > 0 && !sample.is_ready());
         self.last_failure = sample.failure.map(str::to_owned).or(earlier);
@@ -319,6 +323,7 @@ impl Tracker {
             (None, Some(need)) => need.to_string(),
             (None, None) => "its speed is not measured yet".to_owned(),
         };
+
         let start = self.start_time.map(|time| format!("; a replica starts in {:.1} s", time.as_secs_f64()));
         let wake = self.wake_time.map(|time| format!("; the last wake took {:.1} s", time.as_secs_f64()));
         format!(

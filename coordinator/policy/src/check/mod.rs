@@ -51,44 +51,55 @@ fn check_whole(state: &ClusterState, violations: &mut Vec<Violation>) {
         (state.keys().size(), MAX_KEYS),
         (state.sessions.size(), MAX_SESSIONS),
     ];
+
     for (count, limit) in counts {
         if count > limit {
             add(over_limit(count, limit));
         }
     }
+
     if state.identity.is_none() && counts.iter().any(|(count, _)| *count > 0) {
         add("it has members or models before the bootstrap".to_owned());
     }
+
     if state.changed > state.epoch {
         add(invalid_epoch(state.changed));
     }
+
     for ReplicaPool { key, version, role, spec } in state.pools() {
         if *key != ModelKey::of(spec) {
             violations.push(Violation(format!("{key} is stored under the key of another model")));
         }
+
         let is_paired = |other: ReplicaPool<'_>| {
             other.spec.sha256 == spec.sha256 && (other.spec.replicas == 0) == (spec.replicas == 0)
         };
+
         let partner =
             state.pool_of(version, if role == PoolRole::Main { PoolRole::Prefill } else { PoolRole::Main });
         if spec.launch.prefill.is_some() != partner.is_some_and(is_paired) {
             violations.push(Violation::of(key, "its prefill and decode replicas do not match"));
         }
+
         for alias in spec.aliases.iter().filter(|alias| state.resolve_model(alias) != Some(&spec.id)) {
             violations.push(Violation::of(key, format!("its alias {alias} names another model")));
         }
     }
+
     for (key, added) in &state.added {
         if *added > state.epoch || !state.models.contains_key(key) {
             violations.push(Violation::of(key, invalid_epoch(*added)));
         }
     }
+
     for key in state.settings.versions.keys().filter(|key| !state.models.contains_key(key)) {
         violations.push(Violation::of(key, "it has settings, but is not served"));
     }
+
     for tenant in state.settings.tenants.keys().filter(|tenant| !state.tenants.contains_key(tenant)) {
         violations.push(Violation::of(tenant, "it has settings, but does not exist"));
     }
+
     for node in state.settings.nodes.keys().filter(|node| !state.nodes.contains_key(node)) {
         violations.push(Violation::of(node, "it has settings, but is not a member"));
     }
@@ -106,6 +117,7 @@ fn check_deployments(state: &ClusterState, violations: &mut Vec<Violation>) {
                 .push(Violation::of(name, "the adapter lacks its base, or has the name of another model"));
         }
     }
+
     for (name, deployment) in &state.deployments {
         let previous = deployment.previous.iter().map(|previous| &previous.version);
         for version in previous.chain([&deployment.version]) {
@@ -114,6 +126,7 @@ fn check_deployments(state: &ClusterState, violations: &mut Vec<Violation>) {
                     .push(Violation::of(name, format!("its deployment names the unknown version {version}")));
             }
         }
+
         for alias in deployment.spec.aliases.iter().filter(|alias| state.resolve_model(alias) != Some(name)) {
             violations.push(Violation::of(name, format!("its alias {alias} names another model")));
         }

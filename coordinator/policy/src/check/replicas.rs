@@ -19,6 +19,7 @@ pub(super) fn check(state: &ClusterState, violations: &mut Vec<Violation>) {
         ];
         violations.extend(problems.into_iter().flatten().map(|problem| Violation::of(id, problem)));
     }
+
     check_claims(state, violations);
 }
 
@@ -29,6 +30,7 @@ fn check_claims(state: &ClusterState, violations: &mut Vec<Violation>) {
             *claimed.entry((*node, index)).or_default() += u32::from(gpus.share.0);
         }
     }
+
     for ((node, index), thousandths) in claimed {
         if state.nodes.get(&node).is_some_and(|node| index >= node.inventory.gpus.len()) {
             violations
@@ -55,6 +57,7 @@ fn shards(state: &ClusterState, replica: &Replica) -> Option<String> {
     if replica.shards.len() > MAX_SHARDS {
         return Some(over_limit(replica.shards.len(), MAX_SHARDS));
     }
+
     let mut nodes = BTreeSet::new();
     for Shard { node, .. } in &replica.shards {
         if !state.nodes.contains_key(node) {
@@ -64,6 +67,7 @@ fn shards(state: &ClusterState, replica: &Replica) -> Option<String> {
             return Some(format!("{node} runs two of its shards"));
         }
     }
+
     let in_order = replica.shards.is_sorted_by_key(|shard| shard.layers.first);
     (!in_order).then(|| "its shards are not in the order of layers".to_owned())
 }
@@ -88,10 +92,12 @@ fn layers(state: &ClusterState, replica: &Replica) -> Option<String> {
     let Some(spec) = state.pool(&replica.model).map(|pool| pool.spec) else {
         return Some(format!("its model, {}, is not served", replica.model));
     };
+
     let is_invalid = |range: &LayerRange| range.count() == 0 || range.end > spec.layers;
     if let Some(Shard { node, .. }) = replica.shards.iter().find(|shard| is_invalid(&shard.layers)) {
         return Some(format!("the shard on {node} has no layers, or layers that the model does not have"));
     }
+
     let copies = spec.shape().nodes as usize;
     (0..spec.layers.min(MAX_LAYERS)).find_map(|layer| {
         let contains = |range: &LayerRange| range.first <= layer && layer < range.end;

@@ -17,6 +17,7 @@ pub(super) fn check(state: &ClusterState, violations: &mut Vec<Violation>) {
             violations.push(Violation::of(id, invalid_epoch(tenant.revision)));
         }
     }
+
     let mut secrets: BTreeMap<KeyDigest, &KeyId> = BTreeMap::new();
     for (id, key) in state.keys() {
         if !state.tenants.contains_key(&key.tenant) {
@@ -26,6 +27,7 @@ pub(super) fn check(state: &ClusterState, violations: &mut Vec<Violation>) {
             violations.push(Violation::of(id, format!("its secret is also that of {other}")));
         }
     }
+
     for (id, session) in &state.sessions {
         let opened = WriterSession::opened_at(*id);
         if is_invalid(opened) {

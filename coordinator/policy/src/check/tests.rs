@@ -29,6 +29,7 @@ fn valid_state() -> ClusterState {
         assert!(!matches!(state.apply(index, command), CommandOutcome::Refused { .. }));
         Epoch(index)
     };
+
     let cluster = ClusterId::new("c").unwrap();
     apply(Command::Bootstrap { cluster, incarnation: Incarnation(1) });
     for uuid in [1, 2] {
@@ -36,6 +37,7 @@ fn valid_state() -> ClusterState {
         let capacity = Capacity { gpus: 1, memory: Bytes(10) };
         apply(Command::JoinNode { uuid: NodeUuid(uuid), region, advertise: "h:1".to_owned(), capacity });
     }
+
     let based_on = apply(Command::AddVersion { spec: spec(), settings: Some(Box::default()) });
     let moves = vec![Move::PlaceReplica {
         model: spec().id,
@@ -111,6 +113,7 @@ fn gpus_with_too_many_features_or_an_unsupported_model_are_found() {
         state.nodes.get_mut(&NodeId(1)).unwrap().gpus = [gpu].into();
     });
     assert_eq!(many, [format!("node-1: {} entries exceed the limit of {MAX_FEATURES}", MAX_FEATURES + 1)]);
+
     let unsupported = found(|state| {
         let requires = Requirements { vendors: [DeviceKind::Amd].into(), ..Requirements::default() };
         Arc::make_mut(&mut state.models).values_mut().for_each(|spec| spec.requires = requires.clone());
@@ -124,6 +127,7 @@ fn a_missing_generation_model_or_identity_is_found() {
         found(|state| state.replicas.get_mut(&ReplicaId(1)).unwrap().generation = Generation(0)),
         ["replica-1: it has no generation"]
     );
+
     assert_eq!(
         found(|state| (state.models, state.added) = Default::default()),
         ["replica-1: its model, m version 1, is not served"]
@@ -161,17 +165,20 @@ fn a_key_without_a_tenant_or_with_a_duplicate_secret_is_found() {
         read_only: false,
         owner: None,
     };
+
     let put = |state: &mut ClusterState| {
         let tenant = Tenant { display_name: String::new(), revision: state.changed };
         state.tenants.insert_mut(owner.clone(), tenant);
         state.keys.insert(id("a"), key());
     };
     assert_eq!(found(put), [""; 0]);
+
     let orphaned = found(|state| {
         put(state);
         state.tenants = SharedMap::default();
     });
     assert_eq!(orphaned, ["a: its tenant, t, does not exist"]);
+
     let duplicate = found(|state| {
         put(state);
         state.keys.insert(id("b"), key());

@@ -50,10 +50,12 @@ mod tests {
         let mut delays = Delays::default();
         delays.record(HEARTBEAT_INTERVAL, seconds(1));
         assert_eq!(delays.silence_limit(seconds(1)), MIN_LIMIT);
+
         delays.record(HEARTBEAT_INTERVAL + seconds(1), seconds(2));
         delays.record(HEARTBEAT_INTERVAL, seconds(3));
         let limits = [3, 12, 22, 1000].map(|at| delays.silence_limit(seconds(at)).as_millis());
         assert_eq!(limits, [4000, 2500, 1750, 1000]);
+
         delays.record(seconds(60), seconds(1001));
         assert_eq!(delays.silence_limit(seconds(1001)), MAX_LIMIT);
     }

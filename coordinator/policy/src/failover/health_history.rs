@@ -42,6 +42,7 @@ impl HealthHistory {
             if now.saturating_sub(entry.recovered_at) >= RECENT {
                 entry.recoveries = 0;
             }
+
             if entry.since != since {
                 entry.since = since;
                 entry.changed_at = now;

@@ -55,6 +55,7 @@ fn recovered(state: &ClusterState, leases: &Leases, lease: Duration, scope: &Hea
         let is_steady = |node: &Lease| node.silent < lease && node.steady.min(health.unchanged) >= required;
         leases.nodes.get(&node).is_some_and(is_steady)
     };
+
     with_health(state, NodeHealth::Lost, scope)
         .filter(|(node, _)| has_recovered(*node))
         .map(|(node, expected)| Change { node, health: NodeHealth::Live, expected })
@@ -78,6 +79,7 @@ pub fn doubtful(
     if !is_due || (!are_many && silent.len() < live) {
         return Vec::new();
     }
+
     silent.into_iter().map(|(_, node, _)| node).collect()
 }
 
@@ -86,6 +88,7 @@ fn lost(state: &ClusterState, leases: &Leases, lease: Duration, scope: &HealthSc
     if leases.since_cut_off.is_some_and(|since| since < lease) {
         return Vec::new();
     }
+
     let is_in_scope = |id: &NodeId| state.nodes().get(id).is_some_and(|node| scope.includes(&node.region));
     let are_all_silent = !leases.live(lease).iter().any(is_in_scope);
     let doubtful_lease = DOUBTFUL_LEASE.max(lease);
@@ -96,6 +99,7 @@ fn lost(state: &ClusterState, leases: &Leases, lease: Duration, scope: &HealthSc
         }
         None => silence >= limit,
     };
+
     let silent = silent(state, leases, lease, scope);
     let mut lost: Vec<_> = silent.filter(|(silence, node, _)| is_lost(silence.0, *node)).collect();
     lost.sort_unstable();

@@ -51,6 +51,7 @@ pub fn successor(state: &ClusterState, group: &GroupView) -> Option<CoordinatorI
     if group.since_change < interval {
         return None;
     }
+
     let is_eligible = |(_, view): &(&CoordinatorId, &VoterView)| {
         view.lag <= MAX_LAG && view.silent.is_some_and(|silent| silent < MAX_SILENCE)
     };

@@ -28,12 +28,14 @@ pub fn fragility(regions_of_voters: impl IntoIterator<Item = Region>) -> Option<
     for region in regions_of_voters {
         *held.entry(region).or_default() += 1;
     }
+
     let voters: usize = held.values().sum();
     let largest = held.values().max().copied().unwrap_or(0);
     let survives_all = 2 * largest < voters;
     if held.len() < 2 || survives_all {
         return None;
     }
+
     Some(Fragility {
         needs_third: held.len() == 2,
         regions: held.into_iter().filter(|(_, held)| 2 * held >= voters).map(|(region, _)| region).collect(),
@@ -54,9 +56,11 @@ impl fmt::Display for Fragility {
             self.held,
             self.voters,
         )?;
+
         if self.needs_third {
             write!(f, ", one of them in a third region as a witness")?;
         }
+
         write!(f, ": helixflow coordinator add")
     }
 }

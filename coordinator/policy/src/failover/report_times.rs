@@ -75,14 +75,17 @@ impl ReportTimes {
         if now.saturating_sub(self.last_round) > MAX_ROUND_INTERVAL {
             self.started_at = now;
         }
+
         self.last_round = now;
         for node in state.nodes().keys() {
             if self.members.insert(*node) {
                 self.record(*node, now);
             }
         }
+
         self.reports.retain(|node, _| state.nodes().contains_key(node));
         self.health.update(state, now);
+
         let lease = |times: &Times| Lease {
             silent: now.saturating_sub(times.last),
             steady: times.last.saturating_sub(times.first),

@@ -32,6 +32,7 @@ pub fn advise(heartbeat: Duration, election_min: Duration, round_trip: Duration)
     if heartbeat >= round_trip && election_min >= round_trip * ROUND_TRIPS_PER_ELECTION {
         return None;
     }
+
     let round_trip = Duration::from_millis(u64::try_from(round_trip.as_millis()).unwrap_or(u64::MAX).max(1));
     let election_min = election_min.max(round_trip * ADVISED_ROUND_TRIPS);
     Some(Advice {

@@ -27,6 +27,7 @@ impl<'a> Planner<'a> {
         let mut conflicts = GpuConflicts::default();
         let mut unclaimed = Vec::new();
         let mut known_needs: BTreeMap<(usize, &ModelKey), GpuNeeds> = BTreeMap::new();
+
         let shards = state
             .replicas()
             .iter()
@@ -39,21 +40,25 @@ impl<'a> Planner<'a> {
             let Some((kind, inventory)) = node.map(|node| (node.inventory, &*node.node.inventory)) else {
                 continue;
             };
+
             let needs = match replica.shards.len() {
                 1 => {
                     &*known_needs.entry((kind, &replica.model)).or_insert_with(|| self.needs(replica, shard))
                 }
                 _ => &self.needs(replica, shard),
             };
+
             if !shard.gpus.is_empty() && !needs.accept(shard.gpus) {
                 conflicts.outdated.insert(id, shard.node);
                 continue;
             }
+
             let fence = Fence { replica: id, generation: replica.generation };
             let reported =
                 observed.running_on.get(&(fence, shard.node)).and_then(|ids| GpuSet::of_ids(inventory, ids));
             let set = reported.unwrap_or(shard.gpus.set);
             let Some(share) = needs.share(set.count()) else { continue };
+
             let gpus = GpuClaim { set, share };
             if set.is_empty() {
                 // A failed shard may never report its GPUs.
@@ -67,14 +72,17 @@ impl<'a> Planner<'a> {
                     self.moves.push(Move::AdoptGpus { fence, node: shard.node, gpus });
                     continue;
                 }
+
                 conflicts.shared.extend((!can_claim).then_some((id, shard.node)));
                 unclaimed.push((id, replica, shard, gpus));
             }
         }
+
         // Counted last, so that they keep no other shard from being adopted.
         for (id, replica, shard, gpus) in unclaimed {
             self.capacity.set_actual(id, &replica.model, shard, ActualGpus::Unclaimed(gpus));
         }
+
         conflicts
     }
 

@@ -125,6 +125,7 @@ impl<'a> FreeCapacity<'a> {
         let regions: BTreeSet<&Region> = state.nodes().values().map(|node| &node.region).collect();
         let regions: Vec<&Region> = regions.into_iter().collect();
         let mut zones = BTreeMap::new();
+
         let mut kinds = BTreeMap::new();
         let mut inventories = Vec::new();
         let mut nodes = Vec::with_capacity(state.nodes().len());
@@ -136,6 +137,7 @@ impl<'a> FreeCapacity<'a> {
                 inventories.push(&*node.inventory);
                 inventories.len() - 1
             });
+
             let next_zone = zones.len();
             nodes.push(NodeCapacity {
                 id: *id,
@@ -156,6 +158,7 @@ impl<'a> FreeCapacity<'a> {
                 host_tiers: 0,
             });
         }
+
         let mut capacity = Self {
             state,
             observed,
@@ -168,12 +171,15 @@ impl<'a> FreeCapacity<'a> {
             models_of_file: BTreeMap::new(),
             actual: BTreeMap::new(),
         };
+
         for pool in state.pools() {
             capacity.models_of_file.entry(&pool.spec.sha256).or_default().push(pool.key);
         }
+
         for replica in state.replicas().values() {
             capacity.reserve(&replica.model, &replica.shards);
         }
+
         capacity.allowances = capacity.initial_allowances();
         capacity
     }
@@ -233,6 +239,7 @@ impl<'a> FreeCapacity<'a> {
         let Some(index) = self.index_of(shard.node) else { return };
         let node = &mut self.nodes[index];
         let [claim, other] = claims(shard, actual);
+
         node.committed = node.committed.saturating_add(self.state.model_memory(key).of(shard.layers).0);
         node.host_tiers = node.host_tiers.saturating_add(node.host_tier(self.state, key, shard));
         node.unknown_shards += usize::from(matches!(actual, Some(ActualGpus::Unknown)));
@@ -245,12 +252,14 @@ impl<'a> FreeCapacity<'a> {
         let Some(index) = self.index_of(shard.node) else { return };
         let node = &mut self.nodes[index];
         let [claim, other] = claims(shard, actual);
+
         node.committed = node.committed.saturating_sub(self.state.model_memory(key).of(shard.layers).0);
         node.host_tiers = node.host_tiers.saturating_sub(node.host_tier(self.state, key, shard));
         node.unknown_shards =
             node.unknown_shards.saturating_sub(matches!(actual, Some(ActualGpus::Unknown)).into());
         node.gpus.remove(claim);
         node.gpus.remove(other);
+
         let holders = self.holders.entry(key).or_default();
         if let Some(position) =
             holders.iter().position(|holder| *holder == (index, claim.set.with(other.set)))
@@ -306,6 +315,7 @@ impl<'a> FreeCapacity<'a> {
             zones: vec![0; self.zone_count],
             nodes: vec![0; self.nodes.len()],
         };
+
         for (index, _) in self.holders(key) {
             let node = &self.nodes[*index];
             shards.nodes[*index] += 1;
@@ -314,6 +324,7 @@ impl<'a> FreeCapacity<'a> {
                 shards.zones[zone] += 1;
             }
         }
+
         shards
     }
 }

@@ -53,6 +53,7 @@ impl fmt::Display for NoContextFits {
             }
             reason => write!(f, "{reason}"),
         }?;
+
         self.obstacles.iter().take(MAX_NAMED_NODES).try_for_each(|(node, why)| write!(f, "; {node} {why}"))
     }
 }
@@ -112,6 +113,7 @@ pub(crate) fn gpu_memory_limit(
         context if context >= SHORTEST => spec.with_context(context / STEP * STEP).memory,
         _ => sized.available(&spec.clone().within_context(Some(SHORTEST))),
     });
+
     limits.max().or_else(|| {
         inventories(state, settings).filter_map(|inventory| owned_memory(inventory, &ample)).max()
     })
@@ -128,6 +130,7 @@ pub fn memory_estimates(
     if sized.is_empty() {
         return vec![MemoryEstimate::unsized_model(spec)];
     }
+
     let fitting = sized.into_iter().filter(|(_, sized)| sized.holds(1, spec.context));
     fitting
         .map(|(gpu, sized)| sized.estimate(gpu, spec.context))
@@ -164,13 +167,16 @@ impl<'a> Trial<'a> {
         replaces_versions: bool,
     ) -> Self {
         let mut state = state.clone();
+
         // Models that wait for the next plan were there first.
         if let Some(command) = plan(&state, observed).into_command() {
             state.apply(state.epoch().0.saturating_add(1), command);
         }
+
         let is_replaced =
             |known: &ModelSpec| known.id == spec.id && (replaces_versions || known.sha256 == spec.sha256);
         state.replicas.retain(|_, replica| !state.models.get(&replica.model).is_some_and(is_replaced));
+
         // No served model has the empty version, so the trial inherits no replicas and no failures.
         let key = ModelKey { id: spec.id.clone(), version: String::new() };
         state.settings.versions.insert_mut(key.clone(), settings.clone());
@@ -190,6 +196,7 @@ impl<'a> Trial<'a> {
             Err(_) if own > SHORTEST => self.place(SHORTEST, replicas, may_split)?,
             placed => return placed.map(|()| own),
         }
+
         let mut fits = SHORTEST / STEP;
         let mut too_long = own.div_ceil(STEP);
         while too_long - fits > 1 {
@@ -199,6 +206,7 @@ impl<'a> Trial<'a> {
                 Err(_) => too_long = middle,
             }
         }
+
         Ok(fits * STEP)
     }
 
@@ -212,6 +220,7 @@ impl<'a> Trial<'a> {
             };
             return Err(NoContextFits { context, reason, obstacles: BTreeMap::new(), needs_one_node: true });
         }
+
         self.place_all(spec, replicas, may_split).map_err(|(_, why)| why)
     }
 
@@ -224,6 +233,7 @@ impl<'a> Trial<'a> {
     ) -> Result<(), (u32, NoContextFits)> {
         spec.profile = Some(ModelProfile { can_be_split: may_split, ..spec.effective_profile() });
         Arc::make_mut(&mut self.state.models).insert(self.key.clone(), spec.clone());
+
         let mut capacity = FreeCapacity::of(&self.state, self.observed);
         for placed in 0..replicas {
             let search = Search::new(&capacity, &self.key, &spec);
@@ -236,6 +246,7 @@ impl<'a> Trial<'a> {
             })?;
             capacity.reserve(&self.key, &shards);
         }
+
         Ok(())
     }
 }

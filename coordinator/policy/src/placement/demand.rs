@@ -64,6 +64,7 @@ impl<'a> Demand<'a> {
             min: limits.min,
             need: demand.need,
         };
+
         Self {
             key,
             version,
@@ -151,6 +152,7 @@ impl<'a> Demand<'a> {
                 Reverse(waited),
             )
         };
+
         (
             Reverse((self.priority, self.inherits_gpus)),
             claim,
@@ -170,21 +172,25 @@ pub(super) fn divide_among_versions(state: &ClusterState, versions: &mut [Demand
     let Some((deployment, rollout)) = deployment.and_then(|known| Some((known, known.rollout?))) else {
         return;
     };
+
     let is_new = |demand: &Demand<'_>| demand.key.version == deployment.version;
     let stops_old = rollout.phase == RolloutPhase::Finishing
         || versions.iter().any(|other| !is_new(other) && other.target() == 0 && other.serving > 0);
     let new_leads = matches!(rollout.phase, RolloutPhase::Draining | RolloutPhase::Finishing);
     let mut ordered: Vec<_> = versions.iter_mut().collect();
     ordered.sort_by_key(|demand| is_new(demand) != new_leads);
+
     let mut covered = 0;
     for demand in ordered {
         demand.is_replaced = !is_new(demand) && rollout.phase != RolloutPhase::Canary;
         demand.inherits_gpus = is_new(demand) && stops_old;
+
         let target = demand.target();
         if let Some(ElasticShare { min, need, .. }) = &mut demand.elastic {
             *min = min.saturating_sub(covered).min(target);
             *need = need.saturating_sub(covered).min(target);
         }
+
         covered += target.min(demand.serving);
     }
 }

@@ -26,9 +26,11 @@ impl<'a> Planner<'a> {
         if demand.draining.is_empty() {
             return;
         }
+
         let is_ready = |id: &ReplicaId, replica: &Replica| self.is_ready(*id, replica);
         let mut draining = demand.by_urgency();
         draining.sort_by_key(|(id, draining)| is_ready(id, draining.replica));
+
         let ready = demand.healthy.iter().filter(|(id, replica)| is_ready(id, replica)).count();
         let mut total_ready =
             ready + draining.iter().filter(|(id, draining)| is_ready(id, draining.replica)).count();
@@ -46,11 +48,13 @@ impl<'a> Planner<'a> {
         if matches!(self.unplaced.get(demand.key), None | Some(ShortfallReason::Limit)) {
             return;
         }
+
         let draining = demand.by_urgency();
         let healthy = demand.healthy.iter().filter(|(id, replica)| self.is_ready(**id, replica)).count();
         let serves = |id, draining: &DrainingReplica<'_>| {
             draining.scheduling != SchedulingState::Quarantined && self.is_ready(id, draining.replica)
         };
+
         let candidates: Vec<_> = draining
             .into_iter()
             .map(|(id, draining)| (id, draining.replica, serves(id, &draining)))
@@ -60,10 +64,12 @@ impl<'a> Planner<'a> {
             let forced =
                 replica.shards.iter().map(|shard| shard.node).find(|node| self.state.is_drain_forced(*node));
             let Some(node) = forced else { continue };
+
             let is_being_replaced = demand.draining.len() <= demand.replacements();
             if is_being_replaced || ready == usize::from(serves) || self.moves.len() >= MAX_MOVES {
                 continue;
             }
+
             ready -= usize::from(serves);
             self.remove_draining(demand, id, replica, MoveReason::Evicted { node });
         }
@@ -92,11 +98,13 @@ impl<'a> Planner<'a> {
         let mut open: Vec<_> = demands.iter_mut().filter(|demand| !demand.draining.is_empty()).collect();
         let worst = |demand: &Demand<'_>| demand.draining.values().map(|draining| draining.scheduling).max();
         open.sort_by_key(|demand| (Reverse(worst(demand)), demand.urgency()));
+
         for demand in open {
             for (_, draining) in demand.by_urgency().into_iter().skip(demand.replacements()) {
                 if in_progress >= MAX_REPLACEMENTS || self.moves.len() >= MAX_MOVES {
                     return freed;
                 }
+
                 match self.serve(demand, draining.reason) {
                     Ok(Freed::Memory) => freed = Freed::Memory,
                     Ok(Freed::Nothing) => {}
@@ -105,9 +113,11 @@ impl<'a> Planner<'a> {
                         break;
                     }
                 }
+
                 in_progress += 1;
             }
         }
+
         freed
     }
 }

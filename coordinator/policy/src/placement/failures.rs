@@ -46,9 +46,11 @@ impl FailureLog {
             (&failure.model.id, &failure.model.version) == (&replica.model, &replica.version)
                 && (failure.gpus.is_empty() || failure.gpus == replica.gpus)
         };
+
         // A failure that is still reported is inserted again below.
         let settled = || in_phase(ShardPhase::Ready).chain(in_phase(ShardPhase::Failed));
         known.retain(|failure, _| !settled().any(|replica| is_at(failure, replica)));
+
         for ShardReport { model, version, fence, gpus, rank, .. } in in_phase(ShardPhase::Failed).cloned() {
             // The head of a group answers for all members, and does not know the GPUs of the others.
             let (node, gpus) =

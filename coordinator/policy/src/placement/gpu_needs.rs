@@ -71,10 +71,12 @@ impl GpuNeeds {
         if engine.is_none() && inventory.built_in_uses_gpus && spec.effective_profile().needs_cpu {
             return Self::Unmet(Obstacle::NeedsCpu);
         }
+
         let gpu_use = inventory.gpu_use(spec, engine);
         if !spec.shape().is_plain() && !matches!(gpu_use, GpuUse::Owned(engine) if engine.runs_ranks) {
             return Self::Unmet(Obstacle::CannotRunGroups);
         }
+
         if gpu_use == GpuUse::Unassigned {
             return if spec.gpus.is_some() {
                 Self::Unmet(Obstacle::CannotAssignGpus)
@@ -82,6 +84,7 @@ impl GpuNeeds {
                 Self::Unassigned
             };
         }
+
         let mut needs = Vec::new();
         let mut obstacle = Obstacle::WrongGpus;
         for product in products(inventory, spec) {
@@ -90,6 +93,7 @@ impl GpuNeeds {
                 Err(other) => obstacle = obstacle.max(other),
             }
         }
+
         needs.sort_by_key(|need| need.count);
         if needs.is_empty() { Self::Unmet(obstacle) } else { Self::OneOf(needs) }
     }
@@ -103,6 +107,7 @@ impl GpuNeeds {
                 (claim.share.0 == 0) == (need.share.0 == 0)
             }
         };
+
         match self {
             Self::Unassigned | Self::Unmet(Obstacle::CannotRunGroups) => false,
             Self::OneOf(needs) => needs.iter().any(accepts),
@@ -142,6 +147,7 @@ impl Product {
             is_packed,
             configured: count,
         };
+
         let sized = self.sized(spec, gpu_use);
         let (need, must_fit) = match (spec.gpus, gpu_use) {
             (Some(gpus), GpuUse::Owned(engine)) if gpus.share() < Permille::WHOLE && !engine.can_share => {
@@ -162,6 +168,7 @@ impl Product {
             }
             (None, GpuUse::Paced | GpuUse::Unassigned) => (need(1, Permille(0), false), false),
         };
+
         let all = scaled(self.memory, need.count, need.share.0.into());
         let (fits, available) =
             sized.map_or((memory <= all, all), |sized| (sized.holds(1, spec.context), sized.available(spec)));
@@ -188,12 +195,14 @@ impl Product {
             GpuScaling::PowerOfTwo => count.is_power_of_two(),
             GpuScaling::Any => true,
         };
+
         let mut count = engine.count;
         for larger in (engine.count + 1..=self.gpus.count()).filter(is_possible) {
             if memory > scaled(self.memory, count, USABLE) {
                 count = larger;
             }
         }
+
         count
     }
 
@@ -267,6 +276,7 @@ fn products(inventory: &NodeInventory, spec: &ModelSpec) -> Vec<Product> {
             None => products.push((&gpu.name, own)),
         }
     }
+
     products.into_iter().map(|(_, product)| product).collect()
 }
 

@@ -81,6 +81,7 @@ impl GpuPool {
             let members = inventory.gpus.iter().enumerate().filter(|(_, other)| number(other) == number(gpu));
             members.map(|(index, _)| index).collect()
         };
+
         let pooled = |gpu: &InventoryGpu| PooledGpu {
             claimed: 0,
             shards: 0,
@@ -161,6 +162,7 @@ impl GpuPool {
             |gpu| gpu.pcie_group,
             |_| GpuSet(u64::MAX),
         ];
+
         let interconnects =
             [Interconnect::Fabric, Interconnect::Fabric, Interconnect::Pcie, Interconnect::CrossSocket];
         groups.into_iter().zip(interconnects).find_map(|(group_of, interconnect)| {
@@ -172,6 +174,7 @@ impl GpuPool {
                 let worst = set.indices().map(|index| self.preference(index, need)).max();
                 (worst, group.count(), self.pcie_neighbours(*set).within(available).count())
             })?;
+
             let band = set.indices().map(|index| self.gpus[index].heat.band).max().unwrap_or_default();
             let cost = if need.is_packed {
                 self.packed(set.within(self.idle).count())
@@ -225,6 +228,7 @@ impl GpuPool {
         let mut rooms: Vec<u32> =
             available.indices().map(|index| WHOLE.saturating_sub(self.gpus[index].claimed)).collect();
         rooms.sort_unstable();
+
         let sizes =
             (1..).zip(rooms.into_iter().rev()).map(|(count, room)| scaled(need.memory, count, room.into()));
         sizes.max().unwrap_or_default()

@@ -19,6 +19,7 @@ impl Search<'_> {
         if let Some(shards) = former.is_empty().then(|| self.sleeping_group(nodes)).flatten() {
             return Ok(shards);
         }
+
         let mut pools = BTreeMap::<_, Vec<_>>::new();
         let mut obstacles = Vec::new();
         for index in self.usable() {
@@ -34,6 +35,7 @@ impl Search<'_> {
                 Err(obstacle) => obstacles.push(obstacle),
             }
         }
+
         let found = pools.values().map(Vec::len).max().unwrap_or(0) as u32;
         let best_of = |mut pool: Vec<_>| {
             pool.sort_unstable();
@@ -41,6 +43,7 @@ impl Search<'_> {
             pool
         };
         let complete = pools.into_values().map(best_of).filter(|pool| pool.len() == nodes as usize);
+
         // The worst node of a pool decides, since it sets the pace.
         let best = complete.min_by_key(|pool| {
             (pool.iter().filter(|(is_new, ..)| *is_new).count(), pool.iter().map(|(_, rank, _)| *rank).max())
@@ -57,6 +60,7 @@ impl Search<'_> {
             let all = self.capacity.nodes[index].standby.into_iter().flat_map(|report| &report.sleepers);
             all.filter(|sleeper| sleeper.runs(self.spec) && sleeper.members.len() == nodes as usize)
         };
+
         self.usable().flat_map(sleepers).find_map(|first| {
             let shard = |node: &NodeId| {
                 let index =
@@ -69,6 +73,7 @@ impl Search<'_> {
                     .indices()
                     .filter_map(|gpu| Some(inventory.gpus.get(gpu)?.id.clone()))
                     .collect();
+
                 sleepers(index)
                     .any(|own| own.members == first.members && own.gpus == gpus)
                     .then(|| self.whole_shard(index, choice))
@@ -104,6 +109,7 @@ fn in_former_order(mut shards: Vec<Shard>, former: &[Shard]) -> Vec<Shard> {
     for shard in kept {
         shards.insert(index_of(shard.node).unwrap_or(0).min(shards.len()), shard);
     }
+
     shards
 }
 
@@ -137,6 +143,7 @@ impl<'a> Planner<'a> {
         if !demand.spec.shape().is_group() || demand.replacements() > 0 || self.moves.len() >= MAX_MOVES {
             return;
         }
+
         let mut draining = demand.by_urgency();
         draining.sort_by_key(|(id, group)| is_ready((*id, group.replica)));
         let Some((id, group)) = draining.into_iter().next() else { return };

@@ -48,9 +48,11 @@ pub(crate) fn choose_parallelism(
     if request.is_empty() && (spec.gpus.is_some() || fits_one_node(context.unwrap_or(AMPLE))) {
         return Ok(None);
     }
+
     let fleet = machines(state, spec, settings);
     let least = spec.clone().within_context(context.or(Some(AMPLE)));
     let ample = spec.clone().within_context(context.or(Some(LONG_CONVERSATION)));
+
     let options = possible_sizes(spec, request).flat_map(|sizes| {
         let large_enough = fleet.iter().filter(move |machines| machines.gpus >= sizes.gpus_per_node());
         large_enough.map(move |machines| (sizes, *machines))
@@ -58,6 +60,7 @@ pub(crate) fn choose_parallelism(
     let best = options
         .map(|(sizes, machines)| (cost(&least, &ample, sizes, machines), sizes))
         .min_by_key(|(cost, _)| *cost);
+
     let Some(key) = request.first_key() else {
         // A short context on the nodes that exist is better than a group that waits for more.
         let is_worse = |cost: &Cost| {
@@ -65,6 +68,7 @@ pub(crate) fn choose_parallelism(
         };
         return Ok(best.filter(|(cost, sizes)| sizes.nodes > 1 && !is_worse(cost)).map(|(_, sizes)| sizes));
     };
+
     best.map(|(_, sizes)| Some(sizes)).ok_or_else(|| refusal(spec, request, key, &fleet))
 }
 
@@ -78,6 +82,7 @@ fn machines(state: &ClusterState, spec: &ModelSpec, settings: &VersionSettings) 
             known.gpu_memory = known.gpu_memory.min(gpu_memory);
         }
     }
+
     kinds.into_values().collect()
 }
 
@@ -89,6 +94,7 @@ fn possible_sizes(spec: &ModelSpec, request: ParallelismRequest) -> impl Iterato
             && spec.sizing.as_ref().is_none_or(|sizing| sizing.split(*tensor).is_some())
     };
     let data = request.data.unwrap_or(1);
+
     // No engine transfers a KV cache between pipelines, and vLLM cannot offload that of a pipeline.
     let moves_cache = spec.launch.prefill.is_some() || spec.launch.kv_cache.is_some();
     let stages = request.pipeline.or(moves_cache.then_some(1));
@@ -109,6 +115,7 @@ fn cost(least: &ModelSpec, ample: &ModelSpec, sizes: ReplicaShape, machines: Mac
         Some(sized) => sized.holds(sequences, spec.context),
         None => spec.memory <= scaled(machines.gpu_memory, sizes.tensor * sizes.pipeline, USABLE),
     };
+
     let is_tight = !holds(ample, CONVERSATIONS);
     let gpus = i64::from(sizes.gpus());
     Cost {

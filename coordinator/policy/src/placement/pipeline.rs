@@ -42,6 +42,7 @@ pub(super) fn split(model: &SplitModel, mut nodes: Vec<Candidate>) -> Option<Vec
         if total < model.memory.layers {
             continue;
         }
+
         let mut best = None;
         for first in 0..count {
             chosen.swap(0, first);
@@ -50,12 +51,15 @@ pub(super) fn split(model: &SplitModel, mut nodes: Vec<Candidate>) -> Option<Vec
             {
                 best = Some((time, shards(chosen, &layers)));
             }
+
             chosen.swap(0, first);
         }
+
         if let Some((_, shards)) = best {
             return Some(shards);
         }
     }
+
     None
 }
 
@@ -70,9 +74,11 @@ fn divide(model: &SplitModel, nodes: &[Candidate]) -> Option<(u128, Vec<u32>)> {
         let weights = u128::from(layers) * u128::from(model.layer) + u128::from(output);
         weights * NANOSECONDS / u128::from(nodes[index].speed.max(1))
     };
+
     // The first node takes the requests, so it needs a layer.
     let mut layers = vec![0; nodes.len()];
     *layers.first_mut().filter(|_| rooms[0] > 0)? = 1;
+
     let mut slowest = time(0, 1);
     for _ in 1..model.memory.layers {
         let open = (0..nodes.len()).filter(|index| layers[*index] < rooms[*index]);
@@ -80,6 +86,7 @@ fn divide(model: &SplitModel, nodes: &[Candidate]) -> Option<(u128, Vec<u32>)> {
         layers[next] += 1;
         slowest = slowest.max(finished);
     }
+
     Some((slowest, layers))
 }
 
@@ -146,6 +153,7 @@ mod tests {
             (u128::from(count) * u128::from(model.layer) + u128::from(output)) * NANOSECONDS
                 / u128::from(node.speed)
         };
+
         let room = model.memory.layers_in(node.free, is_first).min(layers);
         let counts = (0..=room).filter(|count| !is_first || *count > 0);
         let complete = |count| match layers - count {
@@ -170,6 +178,7 @@ mod tests {
             let divided = divide(&model, &nodes);
             let best = best_time(&model, &nodes, layers, true);
             prop_assert_eq!(divided.as_ref().map(|(time, _)| *time), best);
+
             if let Some((_, counts)) = &divided {
                 prop_assert_eq!(counts.iter().sum::<u32>(), layers);
                 let shards = shards(&nodes, counts);

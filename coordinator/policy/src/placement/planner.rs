@@ -41,13 +41,16 @@ fn make<'a>(state: &'a ClusterState, observed: &'a PlacementInputs) -> (Planner<
     let conflicts = planner.adopt_gpus();
     let mut demands: Vec<Demand<'_>> = planner.demands(&conflicts);
     mark_movers(&mut demands);
+
     for demand in &mut demands {
         planner.remove_replaced(demand);
         planner.remove_surplus(demand);
         planner.remove_stranded(demand);
     }
+
     planner.movers = movers(&demands);
     planner.fill(&mut demands);
+
     let mut hopeless = BTreeSet::new();
     for _ in 0..MAX_PREEMPTIONS {
         if !planner.preempt(&mut demands, &mut hopeless) {
@@ -56,6 +59,7 @@ fn make<'a>(state: &'a ClusterState, observed: &'a PlacementInputs) -> (Planner<
         // The displaced replicas may fit elsewhere.
         planner.fill(&mut demands);
     }
+
     loop {
         if let Freed::Nothing = planner.replace_draining(&mut demands) {
             let moves = planner.moves.len();
@@ -63,12 +67,14 @@ fn make<'a>(state: &'a ClusterState, observed: &'a PlacementInputs) -> (Planner<
                 planner.exchange_draining(demand);
                 planner.evict(demand);
             }
+
             if planner.moves.len() == moves {
                 planner.make_room(&mut demands);
                 demands.iter().for_each(|demand| planner.restart_groups(demand));
                 return (planner, demands);
             }
         }
+
         // Replicas that did not fit before may fit now.
         planner.fill(&mut demands);
     }
@@ -97,6 +103,7 @@ impl<'a> Planner<'a> {
         for failure in &observed.failures {
             failed.entry(failure.fence).or_default().insert(failure.node);
         }
+
         Self {
             state,
             failed,
@@ -119,6 +126,7 @@ impl<'a> Planner<'a> {
         for (id, replica) in self.state.replicas() {
             let Some(demand) = demands.get_mut(&replica.model) else { continue };
             let outdated = conflicts.outdated.get(id).map(|node| MoveReason::GpusChanged { node: *node });
+
             // A group on a quarantined GPU gets no requests, so its other nodes need not wait for a replacement.
             let quarantined = || {
                 let draining = self.draining(*id, replica).filter(|_| demand.spec.shape().is_group())?;
@@ -128,12 +136,15 @@ impl<'a> Planner<'a> {
                 demand.unhealthy.insert(*id, (replica, reason));
                 continue;
             }
+
             demand.serving += 1;
+
             let shared = conflicts.shared.get(id).map(|node| DrainingReplica {
                 replica,
                 reason: MoveReason::GpusShared { node: *node },
                 scheduling: SchedulingState::Draining,
             });
+
             match self.draining(*id, replica).or(shared) {
                 Some(draining) => {
                     demand.draining.insert(*id, draining);
@@ -143,10 +154,12 @@ impl<'a> Planner<'a> {
                 }
             }
         }
+
         let mut demands: Vec<_> = demands.into_values().collect();
         for versions in demands.chunk_by_mut(|one, other| one.key.id == other.key.id) {
             divide_among_versions(self.state, versions);
         }
+
         demands
     }
 
@@ -159,6 +172,7 @@ impl<'a> Planner<'a> {
             let of_gpus = of_gpus.unwrap_or(node.heat.heat.scheduling);
             Some((of_gpus.max(self.state.node_setting(shard.node)), shard.node))
         };
+
         let worst: Option<(SchedulingState, NodeId)> = replica.shards.iter().filter_map(scheduling).max();
         let (scheduling, node) = worst.filter(|(scheduling, _)| !scheduling.keeps_shards())?;
         Some(DrainingReplica { replica, reason: MoveReason::GpusDrain { node }, scheduling })
@@ -194,18 +208,22 @@ impl<'a> Planner<'a> {
         while demand.remaining() > demand.target() as usize && self.moves.len() < MAX_MOVES {
             let unhealthy = demand.unhealthy.pop_last().map(|(id, (replica, _))| (id, replica));
             let Some((id, replica)) = unhealthy.or_else(|| self.take_most_expendable(demand)) else { break };
+
             // A rollout drains the versions that it replaces by itself.
             if unhealthy.is_none() && !demand.is_replaced && !self.drain(demand, id, replica) {
                 self.capacity.release(id, replica);
                 draining.push((id, replica));
                 continue;
             }
+
             self.capacity.release(id, replica);
             self.replicas = self.replicas.saturating_sub(1);
+
             let fence = Fence { replica: id, generation: replica.generation };
             let reason = MoveReason::AboveTarget { target: demand.target() };
             self.moves.push(Move::RemoveReplica { fence, reason });
         }
+
         // They were left out only so that each further choice sees the result of the earlier ones.
         for (id, replica) in draining {
             self.capacity.restore(id, replica);
@@ -220,6 +238,7 @@ impl<'a> Planner<'a> {
         if demand.target() > 0 && shards.any(|shard| !self.live.contains(&shard.node)) {
             return None;
         }
+
         let shards = self.capacity.shards_by_place(demand.key);
         let expendability = |(id, replica): &(&ReplicaId, &&'a Replica)| {
             let unused = demand
@@ -247,6 +266,7 @@ impl<'a> Planner<'a> {
             if demand.serving >= demand.target() {
                 continue;
             }
+
             match self.serve(demand, MoveReason::BelowTarget { target: demand.target() }) {
                 Ok(Freed::Memory) => {
                     // Replicas that did not fit before may fit now.
@@ -277,6 +297,7 @@ impl<'a> Planner<'a> {
         if self.moves.len() >= MAX_MOVES {
             return Err(ShortfallReason::Limit);
         }
+
         let freed = match demand.unhealthy.pop_first() {
             Some((id, (replica, problem))) => {
                 self.relocate(demand, id, replica, problem.clone()).inspect_err(|_| {
@@ -291,6 +312,7 @@ impl<'a> Planner<'a> {
                 Freed::Nothing
             }
         };
+
         demand.serving += 1;
         Ok(freed)
     }
@@ -306,6 +328,7 @@ impl<'a> Planner<'a> {
         let shards = Search::new(&self.capacity, demand.key, demand.spec).shards_after(&replica.shards);
         let shards = shards.inspect_err(|_| self.capacity.restore(id, replica))?;
         self.capacity.reserve(demand.key, &shards);
+
         let fence = Fence { replica: id, generation: replica.generation };
         self.moves.push(Move::MoveReplica { fence, shards, reason });
         Ok(())
@@ -315,9 +338,11 @@ impl<'a> Planner<'a> {
         if self.replicas >= MAX_REPLICAS {
             return Err(ShortfallReason::Limit);
         }
+
         let shards = Search::new(&self.capacity, demand.key, demand.spec).shards()?;
         self.capacity.reserve(demand.key, &shards);
         self.replicas += 1;
+
         let ModelKey { id: model, version } = demand.key.clone();
         self.moves.push(Move::PlaceReplica { model, version, shards, reason });
         Ok(())
@@ -341,8 +366,10 @@ impl<'a> Planner<'a> {
         let missing = demand.missing();
         let is_draining = demand.draining.len() > demand.replacements();
         let reason = self.reason(demand.key).filter(|_| missing > 0 || is_draining)?;
+
         // Replicas that are to be replaced keep no node from taking the next one.
         demand.unhealthy.iter().for_each(|(id, (replica, _))| self.capacity.release(*id, replica));
+
         let obstacles = Search::new(&self.capacity, demand.key, demand.spec).obstacles();
         demand.unhealthy.iter().for_each(|(id, (replica, _))| self.capacity.restore(*id, replica));
         Some(BlockedModel { model: demand.key.clone(), missing, reason, obstacles })

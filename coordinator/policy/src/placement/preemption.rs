@@ -64,15 +64,18 @@ impl<'a> Planner<'a> {
         {
             return false;
         }
+
         let is_open =
             |index: &usize| demands[*index].serving < demands[*index].target() && !hopeless.contains(index);
         let mut open: Vec<usize> = (0..demands.len()).filter(is_open).collect();
         open.sort_by_key(|index| demands[*index].urgency());
+
         for index in open {
             let victims = self.victims(demands, index);
             if victims.awaits_weights {
                 self.turns.awaiting.insert(demands[index].key.clone(), ShortfallReason::AwaitsWeights);
             }
+
             let chosen = self
                 .choose(&demands[index], &victims)
                 .or_else(|| self.choose_decoders(demands, index))
@@ -82,12 +85,15 @@ impl<'a> Planner<'a> {
                 hopeless.insert(index);
                 continue;
             };
+
             for victim in chosen {
                 self.displace(demands, victim, index, victims.reason.clone());
             }
+
             let target = demands[index].target();
             return self.serve(&mut demands[index], MoveReason::BelowTarget { target }).is_ok();
         }
+
         false
     }
 
@@ -98,6 +104,7 @@ impl<'a> Planner<'a> {
             demands[index].role == PoolRole::Prefill && demands[demand].key.id == demands[index].version.id;
         let reason =
             if is_decoder && self.state.judges_whole_models() { MoveReason::NoPrefill } else { reason };
+
         let is_shared =
             reason == MoveReason::Preempted && demands[demand].priority == demands[index].priority;
         let loser = &mut demands[demand];
@@ -110,6 +117,7 @@ impl<'a> Planner<'a> {
                 if is_shared { MoveReason::Yielded { share, other } } else { reason }
             }
         };
+
         self.capacity.release(id, replica);
         self.replicas = self.replicas.saturating_sub(1);
         self.moves.push(Move::RemoveReplica {
@@ -133,6 +141,7 @@ impl<'a> Planner<'a> {
         if !self.is_essential(demands, pool) || self.cannot_start(pool) {
             return None;
         }
+
         let main = demands.iter().find(|other| other.key == pool.version)?;
         let own = self.candidates(demands, false, |other| other.key == main.key);
         let limit = self.spare_old_replicas(demands, main);
@@ -140,6 +149,7 @@ impl<'a> Planner<'a> {
             limit > 0 && other.key.id == main.key.id && other.key != main.key
         });
         let old = within_limit(old, limit);
+
         own.iter().rev().take(MAX_PREEMPTIONS).find_map(|kept| {
             let candidates = own.iter().filter(|victim| victim.id != kept.id).chain(&old).copied().collect();
             self.choose(
@@ -156,6 +166,7 @@ impl<'a> Planner<'a> {
         let Some(limits) = deployment.and_then(|known| Some(Availability::new(known, known.rollout?))) else {
             return 0;
         };
+
         let old = demands.iter().filter(|other| other.key.id == new.key.id && other.key != new.key);
         old.map(|other| self.ready_count(other)).sum::<u32>().saturating_sub(limits.protected(0).max(1))
             as usize
@@ -170,6 +181,7 @@ impl<'a> Planner<'a> {
         if let Some(claim) = self.pool_claim(demands, own) {
             return claim;
         }
+
         let owner = observed.demand.get(&own.version.id).filter(|_| own.role != PoolRole::Main);
         let is_needed = own.serving < own.need() && !owner.is_some_and(ElasticDemand::is_for_batches);
         let by_need = if is_needed { Claim::OtherModels } else { Claim::Nothing };
@@ -180,6 +192,7 @@ impl<'a> Planner<'a> {
         else {
             return by_need;
         };
+
         let versions = demands.iter().filter(|demand| demand.key.id == own.key.id);
         let (new, old): (Vec<_>, Vec<_>) =
             versions.partition(|demand| demand.key.version == deployment.version);
@@ -187,6 +200,7 @@ impl<'a> Planner<'a> {
             [&new, &old].map(|side| side.iter().map(|demand| self.ready_count(demand)).sum::<u32>());
         let [new_placed, old_placed] =
             [&new, &old].map(|side| side.iter().map(|demand| demand.serving).sum::<u32>());
+
         let limits = Availability::new(deployment, rollout);
         let floor = limits.protected(new_ready);
         if own.key.version != deployment.version {
@@ -197,12 +211,14 @@ impl<'a> Planner<'a> {
                 Claim::Nothing
             };
         }
+
         if old_placed < floor.max(1)
             && old_placed + new_placed < deployment.spec.replicas
             && old_ready == old_placed
         {
             return by_need;
         }
+
         Claim::OldVersions(old_ready.saturating_sub(floor) as usize)
     }
 
@@ -215,6 +231,7 @@ impl<'a> Planner<'a> {
                 other.spec.shape().is_group()
                     || (demand != index && matches!(reason, MoveReason::ReplicaFailed { .. }))
             });
+
             let tier = (i32::MIN, ReplicaLoss::Draining);
             candidates.extend(failed.map(|(id, (replica, _))| Victim {
                 tier,
@@ -224,30 +241,37 @@ impl<'a> Planner<'a> {
                 is_limited: false,
             }));
         }
+
         let claim = self.claim(demands, own);
         if let Claim::OldVersions(limit) = claim {
             let mut old =
                 self.candidates(demands, true, |other| other.key.id == own.key.id && other.key != own.key);
+
             // Beside a paused canary, an interrupted one must not become the only old version.
             if self.has_interrupted_canary(demands, own) {
                 old.pop_if(|last| last.tier == (1, ReplicaLoss::Share));
             }
+
             let spared =
                 old.extract_if(.., |victim| victim.is_limited && self.awaits_weights(victim.replica)).count();
             candidates.extend(within_limit(old, limit));
             return Victims { candidates, limit, reason: MoveReason::Superseded, awaits_weights: spared > 0 };
         }
+
         if claim == Claim::OtherModels {
             candidates.extend(
                 self.candidates(demands, false, |other| other.priority < own.priority && !own.is_trial()),
             );
+
             let shared = self.shared_replicas(demands, own).into_iter();
+
             // A prefill pool that the model can do without gets only what others do not need.
             let takes_turns = own.role == PoolRole::Main || self.is_essential(demands, own);
             candidates.extend(shared.filter(|victim| {
                 victim.tier.1 < ReplicaLoss::Share
                     || (takes_turns && demands[victim.demand].version.id != own.version.id)
             }));
+
             // Without a decode replica, nothing answers.
             if own.role == PoolRole::Main && own.serving == 0 {
                 candidates.extend(
@@ -256,8 +280,10 @@ impl<'a> Planner<'a> {
                     }),
                 );
             }
+
             candidates.sort_by_key(|victim| victim.tier);
         }
+
         Victims { candidates, limit: 0, reason: MoveReason::Preempted, awaits_weights: false }
     }
 
@@ -284,6 +310,7 @@ impl<'a> Planner<'a> {
             let is_stable = paused
                 .and_then(|known| known.previous.as_ref())
                 .is_some_and(|old| old.version == loser.key.version);
+
             let keeps_one =
                 loser.replicas().any(|(id, replica)| !is_chosen(&id) && self.is_ready(id, replica));
             if !is_stable
@@ -293,6 +320,7 @@ impl<'a> Planner<'a> {
             {
                 continue;
             }
+
             let canaries = demands
                 .iter()
                 .enumerate()
@@ -303,6 +331,7 @@ impl<'a> Planner<'a> {
             let more: Vec<_> = canaries.filter(|canary| !is_chosen(&canary.id)).collect();
             chosen.extend(more);
         }
+
         chosen
     }
 
@@ -325,11 +354,13 @@ impl<'a> Planner<'a> {
             let previous = deployment.and_then(|known| known.previous.as_ref());
             let is_stable = previous.is_some_and(|previous| previous.version == demand.key.version);
             let is_canary = !is_stable && deployment.is_some_and(|known| known.paused_at().is_some());
+
             let known = demand
                 .healthy
                 .iter()
                 .rev()
                 .filter(|(_, replica)| self.capacity.observed.has_reported(replica));
+
             candidates.extend(known.map(|(id, replica)| {
                 let is_limited = is_rollout && self.is_ready(*id, replica);
                 let tier = match demand.elastic {
@@ -347,6 +378,7 @@ impl<'a> Planner<'a> {
                 Victim { tier, demand: index, id: *id, replica, is_limited }
             }));
         }
+
         candidates.sort_by_key(|victim| victim.tier);
         candidates
     }
@@ -357,31 +389,37 @@ impl<'a> Planner<'a> {
         if all.is_empty() {
             return None;
         }
+
         self.nodes_without(demand, all)?;
         let ends: Vec<usize> = (1..=all.len())
             .filter(|end| all.get(*end).is_none_or(|next| next.tier != all[end - 1].tier))
             .collect();
+
         let tier = ends.partition_point(|end| self.nodes_without(demand, &all[..*end]).is_none());
         let mut chosen = all[..*ends.get(tier)?].to_vec();
         let nodes = self.nodes_without(demand, &chosen)?;
         let (near, far): (Vec<_>, Vec<_>) =
             chosen.into_iter().partition(|victim| nodes.iter().any(|node| victim.replica.runs_on(*node)));
         chosen = near;
+
         // Replicas on other nodes free no GPUs here, but they free power.
         if !self.capacity.observed.power.is_empty() && self.nodes_without(demand, &chosen).is_none() {
             chosen.extend(far.into_iter().take(MAX_VICTIMS.saturating_sub(chosen.len())));
             chosen.sort_by_key(|victim| victim.tier);
             self.nodes_without(demand, &chosen)?;
         }
+
         if chosen.len() > MAX_VICTIMS {
             return None;
         }
+
         for index in (0..chosen.len()).rev() {
             let spared = chosen.remove(index);
             if self.nodes_without(demand, &chosen).is_none() {
                 chosen.insert(index, spared);
             }
         }
+
         (chosen.iter().filter(|victim| victim.is_limited).count() <= victims.limit).then_some(chosen)
     }
 
@@ -402,5 +440,6 @@ fn within_limit(mut candidates: Vec<Victim<'_>>, limit: usize) -> Vec<Victim<'_>
         *count += usize::from(victim.is_limited);
         !victim.is_limited || *count <= limit
     });
+
     candidates
 }

@@ -23,6 +23,7 @@ impl RoleZones {
         let prefill =
             capacity.state.pool(key).and_then(|own| capacity.state.pool_of(own.version, PoolRole::Prefill));
         let Some(prefill) = prefill else { return Self::default() };
+
         let zones = |key| {
             let nodes = capacity.holders(key).iter().map(|(index, _)| &capacity.nodes[*index]);
             nodes.filter(|node| node.is_usable).map(|node| (node.region, node.zone)).collect::<BTreeSet<_>>()
@@ -30,6 +31,7 @@ impl RoleZones {
         if prefill.key == key {
             return Self { zones: Some(zones(prefill.version)), are_required: true };
         }
+
         // Decode replicas spread over as many zones as can each have a prefill replica.
         let used = &zones(key) | &zones(prefill.key);
         Self { zones: (used.len() >= prefill.spec.replicas as usize).then_some(used), are_required: false }
@@ -62,6 +64,7 @@ impl<'a> Planner<'a> {
                 decoders.all(|node| node.region != own.region || (node.is_usable && node.zone != own.zone))
             })
         };
+
         let stranded = pool.replicas().filter(|(_, replica)| is_stranded(replica));
         for (id, replica) in stranded.take(MAX_MOVES.saturating_sub(self.moves.len())).collect::<Vec<_>>() {
             pool.healthy.remove(&id);
@@ -69,6 +72,7 @@ impl<'a> Planner<'a> {
             pool.serving = pool.serving.saturating_sub(1);
             self.capacity.release(id, replica);
             self.replicas = self.replicas.saturating_sub(1);
+
             let fence = Fence { replica: id, generation: replica.generation };
             self.moves.push(Move::RemoveReplica { fence, reason: MoveReason::NoDecoder });
         }
@@ -79,6 +83,7 @@ impl<'a> Planner<'a> {
         let deployment =
             self.state.deployments().get(&pool.version.id).filter(|_| pool.role == PoolRole::Prefill)?;
         deployment.rollout?;
+
         let old = demands.iter().filter(|other| other.key.id == pool.key.id && other.key != pool.key);
         let mut old = old.filter(|other| other.serving > 0).peekable();
         let may_displace = pool.key.version == deployment.version

@@ -53,6 +53,7 @@ pub(super) fn mark_movers(demands: &mut [Demand<'_>]) {
             }
         }
     }
+
     demands.iter_mut().for_each(|demand| demand.inherits_gpus |= awaiting.contains(&demand.key.id));
 }
 
@@ -82,9 +83,11 @@ impl<'a> Planner<'a> {
             return;
         }
         let Some(shards) = self.shards_without(demand, &own) else { return };
+
         if !is_outranked {
             self.capacity.reserve(demand.key, &shards);
         }
+
         self.turns.awaiting.insert(demand.key.clone(), ShortfallReason::AwaitsRoom);
     }
 
@@ -100,6 +103,7 @@ impl<'a> Planner<'a> {
         } else {
             search.best().map(|shard| vec![shard])
         };
+
         gone.iter().for_each(|(id, replica)| self.capacity.restore(*id, replica));
         shards
     }
@@ -110,6 +114,7 @@ impl<'a> Planner<'a> {
         if !self.state.scales_rollouts() || free.iter().all(|share| *share == 0) {
             return;
         }
+
         let is_open = |demand: &Demand<'a>| {
             demand.serving < demand.need()
                 && !self.turns.awaiting.contains_key(demand.key)
@@ -118,6 +123,7 @@ impl<'a> Planner<'a> {
         };
         let mut open: Vec<usize> = (0..demands.len()).filter(|index| is_open(&demands[*index])).collect();
         open.sort_by_key(|index| demands[*index].urgency());
+
         let mut movables: Vec<_> =
             if open.is_empty() { Vec::new() } else { self.movables(demands).collect() };
         let mut attempts = MAX_ATTEMPTS_PER_PLAN;
@@ -127,6 +133,7 @@ impl<'a> Planner<'a> {
             if is_full || attempts == 0 || most == 0 {
                 return;
             }
+
             let sets = self.sets_to_move(demands, index, &free, &movables).into_iter();
             for set in sets.filter(|set| set.len() <= most).take(MAX_ATTEMPTS.min(attempts)) {
                 attempts -= 1;
@@ -163,9 +170,11 @@ impl<'a> Planner<'a> {
         let sizes: Vec<_> = (0..free.len())
             .map(|node| search.crowded_out(node).filter(|size| size * members <= all_free))
             .collect();
+
         if sizes.iter().all(Option::is_none) {
             return Vec::new();
         }
+
         let mut on_node: Vec<Vec<Movable<'a>>> = vec![Vec::new(); free.len()];
         for movable in movables.iter().copied().filter(|movable| movable.size <= most_free) {
             let node = movable.replica.head().and_then(|node| self.capacity.index_of(node));
@@ -175,6 +184,7 @@ impl<'a> Planner<'a> {
                 on_node[node].push(movable);
             }
         }
+
         let candidate = |(node, mut movables): (usize, Vec<Movable<'a>>)| {
             movables.sort_by_key(|movable| (Reverse(movable.size), demands[movable.demand].priority));
             movables.truncate(MAX_MOVERS);
@@ -184,6 +194,7 @@ impl<'a> Planner<'a> {
         };
         let mut nodes: Vec<_> = on_node.into_iter().enumerate().filter_map(candidate).collect();
         nodes.sort_by_key(|(fewest, lacking, _)| (*fewest, *lacking));
+
         let sets = nodes
             .iter()
             .take(MAX_NODES)
@@ -204,6 +215,7 @@ impl<'a> Planner<'a> {
             let node = &self.capacity.nodes[node];
             (node.region, node.zone, node.node.inventory.gpus.first().map(|gpu| &gpu.name))
         };
+
         let mut pools = BTreeMap::<_, Vec<_>>::new();
         let mut seen = BTreeSet::new();
         for set in sets {
@@ -212,6 +224,7 @@ impl<'a> Planner<'a> {
                 pools.entry(pool(node)).or_default().push(set);
             }
         }
+
         let joined = pools.iter().flat_map(|(own, sets)| {
             let free =
                 search.usable().filter(|node| pool(*node) == *own && search.fit(*node).is_ok()).count();
@@ -231,6 +244,7 @@ impl<'a> Planner<'a> {
                 && deployment.is_none_or(|known| known.rollout.is_none() && known.scaling.draining.is_empty())
                 && demand.healthy.iter().all(|(id, replica)| self.capacity.observed.is_serving(*id, replica))
         };
+
         let at_rest = demands.iter().enumerate().filter(move |(_, demand)| is_at_rest(demand));
         let replicas =
             at_rest.flat_map(|(index, demand)| demand.replicas().map(move |replica| (index, replica)));
@@ -254,6 +268,7 @@ impl<'a> Planner<'a> {
         let region = &self.state.nodes().get(&large.first()?.node)?.region;
         let mut reserved: Vec<_> = large.iter().map(|shard| (demands[index].key, *shard)).collect();
         self.capacity.reserve(demands[index].key, &large);
+
         for Demand { key, spec, .. } in set.iter().map(|movable| &demands[movable.demand]) {
             let Some(shard) = Search::new(&self.capacity, key, spec).within(region).best() else {
                 reserved.iter().for_each(|(key, shard)| self.capacity.cancel(key, shard));
@@ -262,6 +277,7 @@ impl<'a> Planner<'a> {
             self.capacity.reserve(key, &[shard]);
             reserved.push((key, shard));
         }
+
         Some(reserved.into_iter().skip(large.len()).map(|(_, shard)| shard).collect())
     }
 
@@ -278,9 +294,11 @@ impl<'a> Planner<'a> {
             demand.begin_move(id, reason.clone());
             demand.serving += 1;
             self.replicas += 1;
+
             let ModelKey { id: model, version } = demand.key.clone();
             self.moves.push(Move::PlaceReplica { model, version, shards: vec![shard], reason });
         }
+
         self.turns.awaiting.insert(large.clone(), ShortfallReason::AwaitsRoom);
     }
 }

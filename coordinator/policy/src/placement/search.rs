@@ -87,13 +87,16 @@ impl<'a> Search<'a> {
         for (index, gpus) in capacity.holders(key) {
             presence[*index].gpus.held = presence[*index].gpus.held.with(*gpus);
         }
+
         for index in capacity.with_file(&spec.sha256) {
             presence[index].has_file = true;
         }
+
         let weights = WeightsId::of(spec);
         for (here, node) in presence.iter_mut().zip(&capacity.nodes) {
             here.is_cached = node.standby.is_some_and(|report| report.weights.contains(&weights));
         }
+
         for failure in capacity.observed.failures.iter().filter(|failure| failure.model == *key) {
             let Some(index) = capacity.index_of(failure.node) else { continue };
             let gpus =
@@ -104,6 +107,7 @@ impl<'a> Search<'a> {
             here.is_ruled_out |= gpus.is_empty()
                 || (here.failures == MAX_FAILURES && !is_ready_on(capacity, key, failure.node));
         }
+
         let settings = capacity.state.version_settings(key);
         let shards = capacity.shards_by_place(key);
         let needs = vec![OnceCell::new(); capacity.inventories.len()];
@@ -114,6 +118,7 @@ impl<'a> Search<'a> {
             .demand
             .get(&key.id)
             .filter(|_| capacity.state.autoscaling(&key.id).is_some_and(has_minimum));
+
         Self {
             capacity,
             key,
@@ -137,6 +142,7 @@ impl<'a> Search<'a> {
     pub(super) fn crowded_out(&self, index: usize) -> Option<u32> {
         let node = &self.capacity.nodes[index];
         let GpuNeeds::OneOf(needs) = self.needs(node) else { return None };
+
         let is_full = node.is_usable
             && matches!(
                 self.fit(index),
@@ -161,6 +167,7 @@ impl<'a> Search<'a> {
         if let Some(shard) = self.best() {
             return Ok(vec![shard]);
         }
+
         let nearest =
             self.usable().filter_map(|index| self.fit(index).err()).max().unwrap_or(Obstacle::NotLive);
         let may_split = matches!(nearest, Obstacle::NotEnoughMemory { .. }) && can_be_split(self.spec);
@@ -189,6 +196,7 @@ impl<'a> Search<'a> {
         let mut best: Option<(Rank, Shard)> = None;
         for index in self.usable() {
             let node = &self.capacity.nodes[index];
+
             // Most nodes are full, or no better than the best so far, which is cheap to tell.
             let best_case = match self.needs(node) {
                 GpuNeeds::Unmet(_) => continue,
@@ -201,6 +209,7 @@ impl<'a> Search<'a> {
                 },
                 GpuNeeds::Unassigned => GpuChoice::default(),
             };
+
             let is_better = |rank: Rank| best.as_ref().is_none_or(|(best, _)| rank < *best);
             if is_better(self.rank(index, best_case))
                 && let Ok(choice) = self.fit(index)
@@ -209,6 +218,7 @@ impl<'a> Search<'a> {
                 best = Some((self.rank(index, choice), self.whole_shard(index, choice)));
             }
         }
+
         best.map(|(_, shard)| shard)
     }
 
@@ -258,6 +268,7 @@ impl<'a> Search<'a> {
         let node = &self.capacity.nodes[index];
         let needs = self.needs(node);
         self.check_node(index, *needs == GpuNeeds::Unassigned)?;
+
         let choice = self.choose_gpus(index, needs)?;
         let host_tier = reserved_host_memory(self.spec, &node.node.inventory, choice.claim);
         if self.spec.node_memory() > node.free() {
@@ -312,6 +323,7 @@ impl<'a> Search<'a> {
                     Some(standby) => standby.choose(&node.gpus, need, model),
                     None => node.gpus.choose(need, model),
                 };
+
                 needs.iter().find_map(choose).ok_or_else(|| {
                     needs
                         .iter()
@@ -337,10 +349,12 @@ impl<'a> Search<'a> {
                 free,
                 speed: speeds.get(&node.id).copied().unwrap_or(usual_speed),
             };
+
             for zone in node.zone.map(Some).into_iter().chain([None]) {
                 candidates.entry((&node.node.region, zone)).or_default().push(candidate);
             }
         }
+
         let memory = self.capacity.state.model_memory(self.key);
         let model = split_model(memory, self.spec, self.settings);
         let splits = candidates.into_iter().filter_map(|((_, zone), nodes)| {
@@ -352,6 +366,7 @@ impl<'a> Search<'a> {
                 let needs = GpuNeeds::of_part(inventory, self.spec, memory.of(shard.layers));
                 shard.gpus = self.choose_gpus(index, &needs).ok()?.claim;
             }
+
             let head = self.capacity.node(shards.first()?.node)?;
             let (in_region, in_zone) = self.shards.around(head);
             Some((
@@ -359,6 +374,7 @@ impl<'a> Search<'a> {
                 shards,
             ))
         });
+
         splits
             .filter(|(_, shards)| self.capacity.can_feed(shards, 1))
             .min_by_key(|(rank, _)| *rank)
@@ -371,6 +387,7 @@ impl<'a> Search<'a> {
         let node = &self.capacity.nodes[index];
         let needs = GpuNeeds::of_part(&node.node.inventory, self.spec, Bytes(1));
         self.choose_gpus(index, &needs).ok()?;
+
         let GpuNeeds::OneOf(needs) = needs else { return Some(node.free()) };
         let on_gpus = needs.iter().filter(|need| need.count == 1 && need.share.0 > 0);
         let on_gpus = on_gpus.map(|need| node.gpus.free_memory(need, self.presence[index].gpus)).max();

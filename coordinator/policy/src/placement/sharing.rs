@@ -90,6 +90,7 @@ impl<'a> Planner<'a> {
                 .filter(|(_, replica)| self.capacity.observed.has_reported(replica))
                 .collect();
             known.sort_by_key(|(id, _)| Reverse((is_draining(id), **id)));
+
             for (left, (id, replica)) in (share.min..other.serving).rev().zip(known) {
                 let is_unneeded =
                     |loss: &ReplicaLoss| other.priority <= own.priority || *loss < ReplicaLoss::Share;
@@ -99,6 +100,7 @@ impl<'a> Planner<'a> {
                     _ if is_draining(id) => ReplicaLoss::Draining,
                     loss => loss,
                 };
+
                 victims.push(Victim {
                     tier: (own.priority, loss),
                     demand: index,
@@ -108,6 +110,7 @@ impl<'a> Planner<'a> {
                 });
             }
         }
+
         victims
     }
 
@@ -124,12 +127,14 @@ impl<'a> Planner<'a> {
                 shares_with(own, other) && other.healthy.contains_key(&victim.id)
             })
         };
+
         let may_drain = |victim: &Victim<'a>| {
             let other = &demands[victim.demand];
             let keeps_one =
                 shared().filter(|next| next.demand == victim.demand).count() < other.serving as usize;
             keeps_one || other.elastic.is_none_or(|share| share.need == 0 || share.demand.has_had_turn)
         };
+
         if victims.iter().all(|victim| victim.tier.1 != ReplicaLoss::Promised) {
             self.turns.promised.extend(victims.iter().map(|victim| victim.id));
             let drain =
@@ -138,6 +143,7 @@ impl<'a> Planner<'a> {
                 return true;
             }
         }
+
         self.turns.awaiting.insert(own.key.clone(), ShortfallReason::AwaitsTurn);
         false
     }
@@ -170,17 +176,20 @@ fn loss(
     if left >= need.max(1) {
         return Some(ReplicaLoss::Spare);
     }
+
     if left > 0 {
         // Both shares are compared after the change, so that the replica is not taken back.
         let is_fairer =
             u64::from(left) * u64::from(own.need()) >= u64::from(own.serving + 1) * u64::from(need);
         return (is_urgent || is_fairer).then_some(ReplicaLoss::Share);
     }
+
     let is_dispensable = if own.is_trial() {
         !demand.is_trial && (demand.is_unused || demand.idle >= LONG_IDLE)
     } else {
         is_urgent || demand.idle >= LONG_IDLE
     };
+
     is_dispensable.then_some(match need {
         0 => ReplicaLoss::Idle(Reverse(demand.idle)),
         _ => ReplicaLoss::Turn(demand.turn_ends),

@@ -78,6 +78,7 @@ impl<'a> SizedReplica<'a> {
         if let Some(request) = spec.gpus {
             return Some(on(sizing.split(request.count())?, request.share()));
         }
+
         // Other sizes often fail on a dimension that the configuration does not state.
         let is_safe = |gpus: u32| gpus == engine.count || gpus.is_power_of_two();
         let splits = sizing
@@ -85,6 +86,7 @@ impl<'a> SizedReplica<'a> {
             .iter()
             .filter(|split| split.gpus <= available.max(engine.count) && is_safe(split.gpus));
         let mut replicas = splits.map(|split| on(split, Permille::WHOLE));
+
         let is_enough = |one: &Self| {
             one.split.gpus >= engine.count && one.holds(1, spec.context) && one.has_room(spec.context)
         };
@@ -160,6 +162,7 @@ impl<'a> SizedReplica<'a> {
             let middle = u64::midpoint(fits, too_long);
             *(if self.kv.sequence(middle).0 <= cache { &mut fits } else { &mut too_long }) = middle;
         }
+
         u32::try_from(fits).unwrap_or(most)
     }
 

@@ -59,6 +59,7 @@ impl NodeStandby<'_> {
         if self.report.sleepers.is_empty() {
             return SleeperEffect::None;
         }
+
         let overlaps = |share| !self.kept_above(share).within(gpus).is_empty();
         if self.own().any(|own| gpus.is_empty() || own == gpus) {
             SleeperEffect::Wakes
@@ -79,6 +80,7 @@ impl NodeStandby<'_> {
         } else {
             reserved_host_memory(self.spec, self.inventory, claim)
         };
+
         let with_sleepers = |tier: Bytes| {
             self.report.sleepers.iter().map(|one| one.host_memory.0).fold(tier.0, u64::saturating_add)
         };
@@ -92,6 +94,7 @@ impl NodeStandby<'_> {
         if self.report.sleepers.is_empty() {
             return Some(any);
         }
+
         let among = |set: GpuSet| pool.choose(&need.within(set), model);
         let spared = [0, Sleeper::allowance(self.spec).0]
             .into_iter()

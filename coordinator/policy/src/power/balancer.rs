@@ -34,6 +34,7 @@ impl PowerBalancer {
             .filter(|node| state.shares.contains_key(&node.id))
             .map(|node| (node.id, None))
             .collect();
+
         self.record_acknowledgements(state, &covered, now);
         let (reachable, fixed): (Vec<_>, Vec<_>) =
             covered.iter().copied().partition(|node| self.is_reachable(node, now));
@@ -45,6 +46,7 @@ impl PowerBalancer {
                 .map(|(scope, watts)| (scope, watts.saturating_sub(sum(scope, nodes, in_use))))
                 .collect()
         };
+
         let available = remainder(&fixed);
         let mut free = remainder(&covered);
         let reports: Vec<_> =
@@ -53,6 +55,7 @@ impl PowerBalancer {
         let present =
             |node: &PoweredNode<'_>| state.shares.get(&node.id).map_or(u32::MAX, |share| share.watts);
         let is_exceeded = available.iter().any(|(scope, watts)| sum(scope, &reachable, present) > *watts);
+
         let is_uneven =
             reachable.iter().zip(&targets).any(|(node, target)| target - target / TOLERANCE > present(node));
         let may_fall = is_exceeded
@@ -65,6 +68,7 @@ impl PowerBalancer {
                 .filter(|(scope, _)| scope.contains(&node.place))
                 .map(|(_, free)| free)
                 .collect();
+
             let raised = target.min(watts.saturating_add(own.iter().map(|free| **free).min().unwrap_or(0)));
             if target < watts && (may_fall || before.is_none()) {
                 watts = target;
@@ -73,6 +77,7 @@ impl PowerBalancer {
                 own.iter_mut().for_each(|free| **free -= raised - watts);
                 watts = raised;
             }
+
             let epoch = before.map(|share| share.epoch).unwrap_or_default();
             let share =
                 PowerShare { watts, held: node.held(state).max(watts), epoch, zone: node.place.zone.clone() };
@@ -80,6 +85,7 @@ impl PowerBalancer {
                 changes.insert(node.id, Some(share));
             }
         }
+
         changes
     }
 

@@ -16,6 +16,7 @@ pub(super) fn divide(budgets: &[(&PowerScope, u32)], nodes: &[(&PowerScope, &Pow
             .and_modify(|(all, _)| *all = all.with(*demand))
             .or_insert((*demand, PowerSupply::FULL));
     }
+
     let own = |report: &PowerReport| {
         PowerSupply::within(report.limit.map_or(f64::MAX, f64::from), |supply| need(report, &groups, supply))
     };
@@ -25,11 +26,13 @@ pub(super) fn divide(budgets: &[(&PowerScope, u32)], nodes: &[(&PowerScope, &Pow
             groups.entry(group).and_modify(|(_, lowest)| *lowest = lowest.min(*supply));
         }
     }
+
     let mut supplies = vec![PowerSupply::FULL; nodes.len()];
     let share = |report: &PowerReport, supply: PowerSupply| {
         let peak = f64::from(peak(report));
         supply.share(need(report, &groups, supply).min(peak), peak)
     };
+
     // A zone is divided before its region, which passes on what the zone cannot take.
     let (zones, regions): (Vec<_>, Vec<_>) =
         budgets.iter().copied().partition(|(scope, _)| scope.zone.is_some());
@@ -40,6 +43,7 @@ pub(super) fn divide(budgets: &[(&PowerScope, u32)], nodes: &[(&PowerScope, &Pow
         });
         covered.into_iter().for_each(|index| supplies[index] = supplies[index].min(supply));
     }
+
     nodes.iter().zip(supplies).map(|((_, report), supply)| share(report, supply) as u32).collect()
 }
 

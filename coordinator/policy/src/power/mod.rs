@@ -99,6 +99,7 @@ pub fn supply_limits(state: &PowerBudgets, nodes: &[PoweredNode<'_>]) -> Vec<Sup
         let reserved = total(covered().filter(|node| rated(node).is_none()).map(|node| node.held(state)));
         SupplyLimit { watts: watts.saturating_sub(reserved), rated: covered().filter_map(rated).collect() }
     });
+
     let own = nodes.iter().filter_map(|node| {
         Some(SupplyLimit { watts: node.power()?.limit?, rated: BTreeMap::from([rated(node)?]) })
     });

@@ -36,6 +36,7 @@ pub fn usage(state: &PowerBudgets, nodes: &[PoweredNode<'_>]) -> Vec<PowerUsage>
         let covered: Vec<_> = nodes.iter().filter(|node| scope.contains(&node.place)).collect();
         PowerUsage::of(scope.to_string(), state.budgets.get(scope).copied(), state, &covered)
     });
+
     let of_nodes = nodes.iter().filter_map(|node| {
         let limit = node.current()?.power.as_ref()?.limit?;
         Some(PowerUsage { is_node: true, ..PowerUsage::of(node.id.to_string(), Some(limit), state, &[node]) })
@@ -51,6 +52,7 @@ impl PowerUsage {
         let shards = nodes.iter().filter_map(|node| node.current()).flat_map(|report| &report.replicas);
         let generating =
             shards.filter(|shard| shard.load.active > 0 && shard.role != Some(ReplicaRole::Prefill));
+
         // The shards of one replica generate the same tokens.
         let rates: BTreeMap<_, _> = generating
             .map(|shard| (shard.fence.replica, shard.load.millitokens_per_second as f64 / 1000.0))

@@ -105,12 +105,14 @@ impl Account {
         let spare = sum(|held| held.spare_requests);
         let running = sum(|held| held.running);
         let places = sum(|held| held.places);
+
         let left_requests = left(quota.requests_per_minute, requests_used + spare);
         let left_places = left(quota.concurrent_requests, places);
         let needed = |left: u32| {
             let part = left.saturating_sub(usage.waiting) / (2 * coordinators.max(1));
             usage.waiting.saturating_add(usage.requests.min(part)).min(left)
         };
+
         let further_places = needed(left_places.saturating_sub(usage.running));
         let granted_requests = needed(left_requests).saturating_sub(usage.spare_requests);
         let granted_places = usage.running.saturating_add(further_places).min(left_places);
@@ -146,10 +148,12 @@ impl Accounts {
         let is_new_term = now < self.term_began + MINUTE;
         let account = self.accounts.entry(consumer.clone()).or_default();
         account.expire(now);
+
         // Later, the leader itself knows best, also that something has passed.
         if is_new_term {
             account.inherit(from, usage, now);
         }
+
         let QuotaReport { spare_requests, running, places, .. } = *usage;
         let held = Held { spare_requests, running, places: places.max(running), until: now + SHARE_LIFE };
         account.held.insert(from, held);
@@ -170,6 +174,7 @@ impl Accounts {
         account.requests.add(usage.requests.into(), now);
         account.tokens.add(usage.tokens, now);
         account.held.remove(&from);
+
         let grant = account.grant(quota, &usage, coordinators, now);
         let held = Held {
             spare_requests: usage.spare_requests.saturating_add(grant.requests),
@@ -178,9 +183,11 @@ impl Accounts {
             places: grant.places.max(usage.places).max(usage.running),
             until: now + SHARE_LIFE,
         };
+
         if held.spare_requests > 0 || held.places > 0 {
             account.held.insert(from, held);
         }
+
         grant
     }
 

@@ -63,6 +63,7 @@ impl Lines {
         let share = |limit: u64, reserve: u64| (limit - limit.div_ceil(reserve)).max(1);
         let is_alone = self.running == 0;
         let needed = self.expected_tokens.saturating_add(tokens);
+
         // An estimate may exceed the whole limit.
         let fits =
             |used: u64, share: u64| used.saturating_add(needed) <= share || (is_alone && used <= share / 2);
@@ -72,9 +73,11 @@ impl Lines {
         {
             return Some(if is_alone { LineLimit::Month(limit) } else { LineLimit::Wait(QuotaKind::Month) });
         }
+
         let is_reached = |limit: Option<u32>, used: u64| {
             limit.is_some_and(|limit| used >= share(limit.into(), RATE_RESERVE))
         };
+
         let in_minute = used.tokens.max(self.tokens.total(now));
         let limits = [
             (

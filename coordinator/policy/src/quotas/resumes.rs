@@ -25,12 +25,14 @@ impl ExemptResumes {
         if age > MAX_AGE || !self.streams.insert(stream) {
             return false;
         }
+
         self.order.push_back(stream);
         if self.order.len() > MAX_STREAMS
             && let Some(oldest) = self.order.pop_front()
         {
             self.streams.remove(&oldest);
         }
+
         true
     }
 }

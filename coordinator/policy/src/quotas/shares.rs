@@ -132,10 +132,12 @@ impl Share {
         if let Some(limit) = quota.tokens_per_minute.filter(|limit| !is_valid || tokens >= *limit) {
             return Some((QuotaKind::Tokens, limit, answer.tokens_free_in));
         }
+
         let has_place = is_valid && usage.running < usage.places;
         if let Some(limit) = quota.concurrent_requests.filter(|_| !has_place) {
             return Some((QuotaKind::Concurrent, limit.into(), PLACE_PAUSE));
         }
+
         let has_request = is_valid && usage.spare_requests > 0;
         let limit = quota.requests_per_minute.filter(|_| !has_request)?;
         Some((QuotaKind::Requests, limit.into(), answer.requests_free_in))
@@ -159,6 +161,7 @@ impl Share {
             usage.spare_requests = usage.spare_requests.min(kept);
             usage.places = usage.places.min(usage.running.saturating_add(kept));
         }
+
         let known = self.known.filter(|(_, _, at)| now < *at + MINUTE);
         let (known_requests, known_tokens, _) = known.unwrap_or_default();
         let told = QuotaReport { known_requests, known_tokens, ..*usage };
@@ -187,6 +190,7 @@ impl Shares {
                 return Err(QuotaExceeded { consumer: consumer.clone(), kind, limit, free_in, may_pass });
             }
         }
+
         self.begin(quotas, 1);
         Ok(())
     }
@@ -255,6 +259,7 @@ impl Shares {
         for consumer in waiting {
             *counts.entry(consumer).or_default() += 1;
         }
+
         let report = |(consumer, waiting): (&Consumer, u32)| {
             let share = self.shares.entry(consumer.clone()).or_default();
             share.usage.waiting = waiting;
@@ -271,6 +276,7 @@ impl Shares {
         share.is_held |= grant.requests > 0 || grant.places > 0;
         share.answer = grant;
         share.answered_at = Some(now);
+
         if source == Source::Leader {
             share.known = Some((grant.requests_used, grant.tokens_used, now));
         }
@@ -284,6 +290,7 @@ impl Shares {
             let used = answer.requests_used.saturating_add(usage.requests.into());
             Some(Level::new(quota.requests_per_minute?.into(), used))
         });
+
         let tokens = shares().filter_map(|(Share { usage, answer, .. }, quota)| {
             Some(Level::new(quota.tokens_per_minute?, answer.tokens_used.saturating_add(usage.tokens)))
         });

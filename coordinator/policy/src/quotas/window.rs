@@ -25,6 +25,7 @@ impl Window {
         if amount == 0 {
             return;
         }
+
         self.total = self.total.saturating_add(amount);
         match self.slots.back_mut() {
             Some((last, used)) if *last >= slot(now) => *used = used.saturating_add(amount),
@@ -53,12 +54,14 @@ impl Window {
             if total < limit {
                 break;
             }
+
             total = total.saturating_sub(*used);
             if total < limit {
                 let free_at = SLOT * u32::try_from(old + SLOTS + 1).unwrap_or(u32::MAX);
                 return free_at.saturating_sub(now);
             }
         }
+
         // Nothing is ever free under a limit of zero.
         if total < limit { Duration::ZERO } else { SLOT * SLOTS as u32 }
     }
@@ -82,6 +85,7 @@ mod tests {
                 now += Duration::from_millis(pause);
                 window.add(amount, now);
                 all.push((now, amount));
+
                 let since = |age: Duration| -> u64 {
                     all.iter().filter(|(at, _)| *at + age > now).map(|(_, amount)| amount).sum()
                 };
@@ -89,8 +93,10 @@ mod tests {
                 let most = since(SLOT * 241);
                 let total = window.total(now);
                 prop_assert!((least..=most).contains(&total), "{least} <= {total} <= {most}");
+
                 let free = window.free_in(total.max(1), now);
                 prop_assert!(window.clone().total(now + free) < total.max(1));
+
                 if free > Duration::ZERO {
                     prop_assert!(window.clone().total(now + free - Duration::from_millis(1)) >= total.max(1));
                 }

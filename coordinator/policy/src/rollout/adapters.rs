@@ -48,6 +48,7 @@ impl<'a> AdapterLoads<'a> {
             else {
                 continue;
             };
+
             let fence = Fence { replica: *id, generation: replica.generation };
             let mut shards = reports(node).into_iter().flat_map(|report| &report.replicas);
             let report = shards.find(|shard| shard.fence == fence && shard.phase == ShardPhase::Ready);
@@ -55,6 +56,7 @@ impl<'a> AdapterLoads<'a> {
                 heads.entry(&pool.version.id).or_default().push(Head { pool: pool.key, node, report });
             }
         }
+
         Self { state, heads }
     }
 
@@ -85,6 +87,7 @@ impl<'a> AdapterLoads<'a> {
                 health = PartsHealth::Pending;
             }
         }
+
         health
     }
 
@@ -105,11 +108,13 @@ impl<'a> AdapterLoads<'a> {
         let mut loaded =
             self.heads(adapter).filter(|head| head.has_loaded(adapter)).map(|head| &head.pool.version);
         let Some(known) = &adapter.health.works_on else { return loaded.next().cloned() };
+
         let base = self.state.deployments().get(&adapter.base)?;
         let is_whole = !base.is_unproven() || self.lacking(adapter, &base.version).next().is_none();
         if is_whole && loaded.any(|version| *version == base.version) {
             return Some(base.version.clone());
         }
+
         // An adapter that has stopped working must not hold up the rollouts of its base.
         let mut own = self.heads(adapter).filter(|head| head.pool.version == *known).peekable();
         let is_broken = own.peek().is_some() && own.all(|head| matches!(head.outcome(adapter), Some(Err(_))));

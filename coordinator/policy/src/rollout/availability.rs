@@ -18,6 +18,7 @@ impl Availability {
     pub fn new(deployment: &Deployment, rollout: Rollout) -> Self {
         let size = deployment.spec.replicas.max(1);
         let limit = deployment.spec.rollout.max_unavailable;
+
         // A version that has failed, or was never proven, must not keep the previous one from starting.
         let is_rejected =
             rollout.is_rollback && deployment.previous.as_ref().is_none_or(|left| left.is_unproven);

@@ -35,6 +35,7 @@ impl Division<'_> {
         let (replicas, kept) = self.sizes(phase);
         let is_stopping = phase == RolloutPhase::Finishing || self.deployment.spec.replicas == 0;
         let mut targets = BTreeMap::new();
+
         // A version gets its percentage of what the newer ones leave. `most` is the highest one among the older versions that serve.
         let mut older = 0;
         let mut most = 0;
@@ -47,6 +48,7 @@ impl Division<'_> {
             older += serving;
             most = if serving > 0 { most.max(share) } else { most };
         }
+
         let by_capacity = self.limits.percent_of_new(self.new.health.serving(), older);
         let share = match (phase, self.deployment.paused_at()) {
             _ if self.awaits_checks => 0,
@@ -63,6 +65,7 @@ impl Division<'_> {
     fn sizes(&self, phase: RolloutPhase) -> (u32, u32) {
         let Self { deployment, limits, new: Version { health: new, .. }, old, .. } = self;
         let size = deployment.spec.replicas;
+
         // Replicas that the new version has displaced are not started again.
         let remaining = old.placed.max(limits.protected(new.ready));
         let beside_canary = remaining.max(limits.needed(new.placed)).min(limits.needed(0));
@@ -70,6 +73,7 @@ impl Division<'_> {
             _ if size == 0 => (0, 0),
             RolloutPhase::Canary if deployment.paused_at().is_some() => {
                 let percent = deployment.paused_at().unwrap_or_default();
+
                 // A canary that started before the old version would get all requests.
                 let cannot_start =
                     self.others.iter().any(|other| self.is_stable(other) && other.health.has_failed);
@@ -112,11 +116,13 @@ impl Division<'_> {
         let mut left = kept;
         let mut order: Vec<(&Version<'_>, &mut u32)> = self.others.iter().zip(&mut counts).collect();
         order.sort_by_key(|(version, _)| !self.is_stable(version));
+
         let limits: [fn(&Version<'_>) -> u32; 3] = [
             |version| version.replicas.min(version.health.serving()),
             |version| version.replicas.min(version.health.placed),
             |version| version.replicas,
         ];
+
         for limit in limits {
             for (version, count) in &mut order {
                 let more = limit(version).saturating_sub(**count).min(left);
@@ -124,12 +130,14 @@ impl Division<'_> {
                 left -= more;
             }
         }
+
         if let Some((_, count)) =
             order.first_mut().filter(|(version, _)| phase == RolloutPhase::Canary && self.is_stable(version))
         {
             // A pause may last for days, so the stable version replaces the interrupted ones meanwhile.
             **count = if self.deployment.paused_at().is_some() { kept } else { **count + left };
         }
+
         counts
     }
 }

@@ -48,6 +48,7 @@ pub fn forecast(
         };
         (versions.iter().map(share).sum::<u32>() / 10).min(100)
     };
+
     // Downloads delay a rollout, but the old replicas serve meanwhile.
     let mut state = state.clone();
     let mut inputs = PlacementInputs { standby: BTreeMap::new(), ..observed.clone() };
@@ -59,6 +60,7 @@ pub fn forecast(
         is_complete: true,
         start_time,
     };
+
     for _ in 0..MAX_PLANS.min(MAX_WORK / state.nodes().len().max(1)) {
         let planned = plan(&state, &inputs);
         let versions = health(&state, &inputs, model);
@@ -67,6 +69,7 @@ pub fn forecast(
         let is_starting = versions.values().any(|health| health.starting > 0);
         let is_at_rest = deployment.rollout.is_none()
             || (deployment.paused_at().is_some() && versions.get(version).is_some_and(|new| new.ready > 0));
+
         let is_blocked = is_blocked(&planned, model, deployment);
         let parts = PartsHealth::Sound;
         let elapsed = Duration::MAX;
@@ -76,18 +79,22 @@ pub fn forecast(
         {
             continue;
         }
+
         if !is_starting {
             return Some(RolloutForecast { is_complete: is_at_rest, ..found });
         }
+
         if capacity < before {
             found.least_percent = found.least_percent.min(capacity * 100 / before);
             found.reduced_starts += 1;
         }
+
         for (id, replica) in state.replicas() {
             let fence = Fence { replica: *id, generation: replica.generation };
             inputs.ready.extend(replica.shards.iter().map(|shard| (fence, shard.node)));
         }
     }
+
     None
 }
 
@@ -104,6 +111,7 @@ fn health(
         health.ready += u32::from(is_ready);
         health.starting += u32::from(!is_ready && inputs.has_reported(replica));
     }
+
     versions
 }
 
@@ -117,6 +125,7 @@ impl fmt::Display for RolloutForecast {
             0 => write!(f, "{model} is unavailable")?,
             percent => write!(f, "the capacity of {model} falls to {percent} %")?,
         }
+
         let starts =
             if *reduced_starts == 1 { "one start".to_owned() } else { format!("{reduced_starts} starts") };
         match start_time.map(|time| (time * *reduced_starts).as_secs()) {
@@ -125,6 +134,7 @@ impl fmt::Display for RolloutForecast {
             Some(seconds @ ..120) => write!(f, " for about {} s ({starts})", seconds.max(1))?,
             Some(seconds) => write!(f, " for about {} minutes ({starts})", (seconds + 30) / 60)?,
         }
+
         if *is_complete {
             Ok(())
         } else {

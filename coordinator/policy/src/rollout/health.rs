@@ -83,11 +83,13 @@ impl RequestHistory {
                 |node| Some((node, reports(node)?.replicas.iter().find(|shard| shard.fence == fence)?));
             let shards: Vec<(NodeId, &ShardReport)> =
                 replica.shards.iter().filter_map(|shard| report(shard.node)).collect();
+
             let health = versions.entry(version.clone()).or_default();
             health.placed += 1;
             if replica.shards.iter().any(|shard| state.is_node_lost(shard.node)) {
                 continue;
             }
+
             let pool = prefill_shards(state, &replica.model, reports);
             let place = |node| reports(node).map(|report| (&report.region, &report.zone));
             let lacks_prefill = |(node, shard): &(NodeId, &ShardReport)| {
@@ -96,9 +98,11 @@ impl RequestHistory {
                 };
                 shard.role == Some(ReplicaRole::DecodeOnly) && !pool.iter().any(serves)
             };
+
             if let Some((node, shard)) = pool.iter().find(|(_, shard)| shard.phase == ShardPhase::Failed) {
                 health.failure = Some(format!("in its prefill replica on {node}: {}", shard.detail));
             }
+
             match shards.iter().find(|(_, shard)| shard.phase == ShardPhase::Failed) {
                 Some((node, shard)) => health.failure = Some(format!("on {node}: {}", shard.detail)),
                 None if !observed.has_reported(replica) => health.unknown += 1,
@@ -107,15 +111,18 @@ impl RequestHistory {
                 }
                 None => health.starting += 1,
             }
+
             if let Some((_, ShardReport { load, requests, .. })) = shards.first() {
                 health.open += u64::from(load.queued) + u64::from(load.active);
                 self.0.entry(version.clone()).or_default().entry(fence).or_insert((*requests, *requests)).1 =
                     *requests;
             }
         }
+
         for failure in observed.failures.iter().filter(|failure| failure.model.id == *name) {
             versions.entry(failure.model.version.clone()).or_default().has_failed = true;
         }
+
         for (version, counts) in &self.0 {
             let health = versions.entry(version.clone()).or_default();
             for (first, latest) in counts.values() {
@@ -123,6 +130,7 @@ impl RequestHistory {
                 health.lifetime = health.lifetime.plus(*latest);
             }
         }
+
         versions
     }
 }

@@ -45,23 +45,27 @@ impl RolloutMonitor {
         let adapters =
             AdapterLoads::observe(state, |node| reports(node).filter(|_| observed.live.contains(&node)));
         steps.extend(adapters.records());
+
         for (name, deployment) in state.deployments() {
             let changed = deployment.changed;
             let phase = deployment.rollout.map(|rollout| rollout.phase);
             if phase.is_none() && deployment.start.is_ready() && !failed.contains(name) {
                 continue;
             }
+
             let known = known.remove(name).filter(|known| known.changed == changed && phase.is_some());
             let mut observation =
                 known.unwrap_or_else(|| Observation { changed, began: now, ..Observation::default() });
             let versions = observation.history.observe(state, name, observed, &reports);
             let current = versions.get(&deployment.version).cloned().unwrap_or_default();
+
             let awaits_checks = Comparison::new(deployment, &versions).awaits_checks(state, name);
             let is_canary_starting =
                 phase == Some(RolloutPhase::Canary) && (current.ready == 0 || awaits_checks);
             if std::mem::replace(&mut observation.phase, phase) != phase || is_canary_starting {
                 observation.since = now;
             }
+
             let is_blocked = is_blocked(plan, name, deployment);
             let elapsed = now.saturating_sub(observation.since);
             let key = ModelKey { id: name.clone(), version: deployment.version.clone() };
@@ -72,12 +76,15 @@ impl RolloutMonitor {
                 name,
                 &RolloutInputs { versions, parts, is_blocked, awaits_checks, elapsed, age },
             );
+
             if state.scales_rollouts() && !matches!(step, Some(Command::RollBack { .. })) {
                 steps.extend(record_start(name, deployment, current));
             }
+
             steps.extend(step);
             self.0.insert(name.clone(), observation);
         }
+
         steps
     }
 }

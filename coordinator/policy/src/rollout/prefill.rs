@@ -18,6 +18,7 @@ pub(super) fn judge<'r>(
     let Some(pool) = state.pool_of(version, PoolRole::Prefill).map(|pool| pool.key) else {
         return PartsHealth::Sound;
     };
+
     let places_one = |step: &Move| matches!(step, Move::PlaceReplica { model, version, .. } if (model, version) == (&pool.id, &pool.version));
     let mut is_starting = plan.moves.iter().any(places_one);
     let mut is_ready = false;
@@ -27,8 +28,10 @@ pub(super) fn judge<'r>(
         if replica.shards.iter().any(|shard| state.is_node_lost(shard.node)) {
             continue;
         }
+
         is_starting = true;
         is_ready = is_ready || observed.is_serving(*id, replica);
+
         let fence = Fence { replica: *id, generation: replica.generation };
         let report = |node| Some((node, reports(node)?.replicas.iter().find(|shard| shard.fence == fence)?));
         for (node, shard) in replica.shards.iter().filter_map(|shard| report(shard.node)) {
@@ -38,6 +41,7 @@ pub(super) fn judge<'r>(
             }
         }
     }
+
     match failure {
         Some(failure) if !is_ready => PartsHealth::Defective(failure),
         _ if fails_mostly(requests) => PartsHealth::Defective(format!(

@@ -87,6 +87,7 @@ impl<'a> Comparison<'a> {
         let lacks_calls = old.requests.tool_calls > 0 && new.lifetime.tool_calls < ENOUGH_ANSWERS;
         let awaits_calls =
             self.is_binding() && (lacks_calls || self.evidence_of_broken_calls() >= SUSPICIOUS_G);
+
         // A limit on the speed is no default, so it may prolong a rollout that only warns.
         let awaits_times = self.deployment.spec.rollout.max_slowdown_percent.is_some()
             && self.old_answers()
@@ -126,6 +127,7 @@ impl<'a> Comparison<'a> {
         if old.tool_calls == 0 || rate(new) <= 2.0 * rate(old).max(rate(self.old.requests)) {
             return 0.0;
         }
+
         2.0 * (log_likelihood(new) + log_likelihood(old) - log_likelihood(new.plus(old)))
     }
 

@@ -39,6 +39,7 @@ pub(super) fn next_step(state: &ClusterState, name: &ModelId, inputs: &RolloutIn
     let deployment = state.deployments().get(name)?;
     let rollout = deployment.rollout?;
     let expected = deployment.changed;
+
     let versions = state.versions(name).into_iter().rev().map(|(key, spec)| Version {
         name: &key.version,
         replicas: spec.replicas,
@@ -48,6 +49,7 @@ pub(super) fn next_step(state: &ClusterState, name: &ModelId, inputs: &RolloutIn
     let (mut new, others): (Vec<_>, Vec<_>) =
         versions.partition(|version| version.name == deployment.version);
     let new = new.pop()?;
+
     let old =
         others.iter().map(|version| &version.health).fold(VersionHealth::default(), VersionHealth::plus);
     let can_return = deployment.previous.as_ref().is_some_and(|previous| !previous.is_unproven);
@@ -55,6 +57,7 @@ pub(super) fn next_step(state: &ClusterState, name: &ModelId, inputs: &RolloutIn
         PartsHealth::Defective(defect) if deployment.is_unproven() => Some(defect.clone()),
         _ => verdict::defect(&new.health, &old, inputs.elapsed),
     };
+
     let comparison = Comparison::new(deployment, &inputs.versions);
     let regression = comparison.regression().filter(|_| state.judges_regressions());
     let describe = |defect: String| bounded(format!("version {} {defect}", deployment.version));
@@ -62,16 +65,19 @@ pub(super) fn next_step(state: &ClusterState, name: &ModelId, inputs: &RolloutIn
     if let Some(defect) = defect.filter(|_| can_return) {
         return Some(Command::RollBack { name: name.clone(), expected, reason: Some(describe(defect)) });
     }
+
     if let Some(regression) = regression.filter(|_| deployment.findings.regression.is_none()) {
         let version = deployment.version.clone();
         let finding = Finding::Regression(describe(regression));
         return Some(Command::RecordFinding { name: name.clone(), version, finding });
     }
+
     let limits = Availability::new(deployment, rollout);
     let may_lose_baseline = new.replicas == 0 && limits.floor(0) == 0 && inputs.age < MAX_BASELINE_WAIT;
     if may_lose_baseline && comparison.lacks_baseline(state, name) {
         return None;
     }
+
     let awaits_checks = inputs.awaits_checks;
     let is_held = awaits_checks || comparison.awaits_answers(inputs.elapsed);
     let division = Division { deployment, limits, new, others, old, awaits_checks };
@@ -81,6 +87,7 @@ pub(super) fn next_step(state: &ClusterState, name: &ModelId, inputs: &RolloutIn
         |version: &Version<'_>| versions.get(version.name) == Some(&(version.replicas, version.traffic));
     let is_new =
         phase != Some(rollout.phase) || !division.others.iter().chain([&division.new]).all(is_current);
+
     is_new.then(|| Command::StepRollout {
         name: name.clone(),
         expected,
@@ -109,6 +116,7 @@ fn next_phase(
     let is_stuck = inputs.is_blocked && new.starting == 0 && new.ready > 0;
     let is_complete = new.ready >= size;
     let is_drained = elapsed >= MAX_DRAIN || (elapsed >= MIN_DRAIN && old.open == 0 && old.unknown == 0);
+
     // Old replicas that do not serve need no protection.
     let is_alone = old.serving() == 0;
     Some(match phase {

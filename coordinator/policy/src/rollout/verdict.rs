@@ -26,12 +26,14 @@ pub(super) fn defect(new: &VersionHealth, old: &VersionHealth, elapsed: Duration
     if let Some(failure) = new.failure.as_ref().filter(|_| new.ready == 0) {
         return Some(format!("failed to start {failure}"));
     }
+
     if hangs(new, old.requests, elapsed) {
         return Some(format!(
             "answered none of its requests, and clients gave up on {}",
             new.requests.abandoned
         ));
     }
+
     let fails_alone = old.requests.failed == 0 && fails_mostly(new.requests);
     let [new, old] = [new, old].map(|version| Rate::of_failures(version.requests));
     (fails_alone || new.is_clearly_above(old)).then(|| {
@@ -94,6 +96,7 @@ impl Rate {
         if self.count < MIN_FAILURES || old.total == 0 {
             return false;
         }
+
         let [new_count, new_total, old_count, old_total] =
             [self.count, self.total, old.count, old.total].map(|count| count as f64);
         let new_rate = new_count / new_total;

@@ -30,6 +30,7 @@ impl<'a> WantedAdapter<'a> {
             .versions(&adapter.base)
             .into_iter()
             .filter(|(_, spec)| check_version(state, spec, &adapter.weights.traits).is_ok());
+
         let current = state.adapters().get(&adapter.name);
         let is_current = |version: &&str| {
             state.deployments().get(&adapter.base).is_some_and(|base| base.version == *version)

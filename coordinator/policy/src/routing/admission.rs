@@ -41,11 +41,13 @@ pub fn admit(
     if gateway.quorum_age.is_some_and(|age| age < FRESH) {
         return Ok(());
     }
+
     let base = state.base_of(model);
     let first = ModelKey { id: base.clone(), version: String::new() };
     let versions = state.models().range(first..).take_while(|(key, _)| key.id == *base);
     let versions = versions.filter(|_| state.may_use(tenant, model));
     let limits = versions.map(|(key, _)| state.version_settings(key).max_staleness_s);
+
     let of_tenant = state.tenant_settings().get(tenant).and_then(|settings| settings.max_staleness_s);
     match limits.chain([of_tenant]).flatten().min() {
         Some(limit) if gateway.quorum_age.is_none_or(|age| age > Duration::from_secs(limit.into())) => {

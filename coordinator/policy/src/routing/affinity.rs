@@ -97,11 +97,13 @@ impl Affinity {
             let users = memory.users(hash, now).filter_map(|(id, idle)| Some((version.index_of(id)?, idle)));
             users.filter(|(index, _)| is_eligible(*index))
         };
+
         let mut found = Self { prompt: prompt.tokens(), recurrence: memory.recurrence(), ..Self::default() };
         found.hinted = prompt
             .session()
             .and_then(|hash| users(hash).min_by_key(|(_, idle)| *idle))
             .map(|(index, _)| index);
+
         let turns = prompt.earlier_prompts().map(|prefix| (prefix, true));
         for (PromptPrefix { hash, tokens }, is_turn) in
             turns.chain(prompt.fixed().rev().map(|prefix| (prefix, false)))
@@ -113,20 +115,25 @@ impl Affinity {
                 else {
                     continue;
                 };
+
                 let cached = retained.tokens;
                 found.add(index, retained, is_turn && cached > tokens / 2);
                 if cached >= found.longest {
                     found.is_popular = idle < POPULAR_IDLE || (found.is_popular && cached == found.longest);
                     found.longest = cached;
                 }
+
                 count += usize::from(cached == tokens);
             }
+
             if count >= COMMON_USERS && !is_turn {
                 found.common = tokens;
                 break;
             }
         }
+
         found.is_popular &= !found.holders.iter().flatten().any(|(_, hit)| hit.continues_session);
+
         let homes = found
             .holders
             .iter()
@@ -135,6 +142,7 @@ impl Affinity {
         let homes = homes.filter_map(|(index, hit)| Some((version.ready.get(*index)?, hit)));
         found.needs_room =
             homes.clone().all(|(home, _)| home.is_overloaded()) && prompt.fixed().next().is_some();
+
         // In a crowded fleet, a few long prompts form a queue at one replica after the other. A session that left each such queue
         // would be computed again, and cause the next one.
         let awaited = homes.filter(|(home, hit)| hit.continues_session || !home.is_overloaded());
@@ -147,6 +155,7 @@ impl Affinity {
         else {
             return;
         };
+
         let (_, hit) =
             slot.get_or_insert((index, ExpectedHit { prompt: self.prompt, ..ExpectedHit::default() }));
         if retained.tokens > hit.cached {
@@ -154,6 +163,7 @@ impl Affinity {
             hit.loading = retained.loading;
             hit.tier = retained.tier;
         }
+
         hit.continues_session |= continues_session;
     }
 
@@ -177,12 +187,14 @@ impl Affinity {
         let time = |tokens: u64| candidate.prefill_time(u32::try_from(tokens).unwrap_or(u32::MAX));
         let patience = self.backlog.min(time(lost * BACKLOG_PATIENCE));
         let lost = lost * if self.is_popular { 1 } else { LOST_TOKEN_WEIGHT } * PERMILLE;
+
         // Where prompts do not come again, an eviction costs nothing.
         let evicted =
             prompt.saturating_sub(cached) * candidate.cache.eviction_cost() * self.recurrence / PERMILLE;
         let crowding = candidate.cache.crowding(own.prompt_tokens, self.prompt).min(MAX_CROWDING);
         let room =
             if self.needs_room { prompt * ROOM_WEIGHT * crowding * self.recurrence / PERMILLE } else { 0 };
+
         let unhinted = if self.hinted.is_some_and(|hinted| hinted != index) {
             prompt * PERMILLE / HINT_DIVISOR
         } else {

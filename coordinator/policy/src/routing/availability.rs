@@ -66,12 +66,14 @@ pub(super) fn availability<'a>(
         if state.is_node_lost(shard.node) && node.is_none_or(|node| node.age > MAX_AGE_OF_LOST) {
             return ReplicaAvailability::Unavailable;
         }
+
         let fence = Fence { replica: id, generation: replica.generation };
         let reported = node.and_then(|node| Some((node, find_shard(node, fence, state.epoch())?)));
         let Some((node, shard)) = reported else {
             loading = true;
             continue;
         };
+
         match shard.phase {
             ShardPhase::Ready if head.is_none() => head = Some((node, shard)),
             ShardPhase::Ready => further_gpus.extend(gpus(&node.report, shard)),
@@ -80,6 +82,7 @@ pub(super) fn availability<'a>(
             ShardPhase::Failed => return ReplicaAvailability::Failed(&shard.detail),
         }
     }
+
     match head {
         _ if draining => ReplicaAvailability::Draining,
         Some((node, shard)) if !loading && !shard.is_follower() => ready(node, shard, further_gpus),
@@ -124,6 +127,7 @@ pub(super) fn stopping_replicas<'a>(
             }
             None => Vec::new(),
         };
+
         let is_awaited =
             members.iter().chain([&(node, replica)]).any(|(node, shard)| is_awaited(node, shard));
         let further_gpus = members.iter().flat_map(|(node, shard)| gpus(&node.report, shard)).collect();
@@ -138,6 +142,7 @@ fn is_stopping(state: &ClusterState, node: &TimedReport, shard: &ShardReport) ->
     if shard.is_follower() || !shard.ranks().any(|(.., cache)| cache.can_warm_up) {
         return false;
     }
+
     let id = shard.fence.replica;
     let placed = state.replicas().get(&id);
     let is_stopping = match shard.phase {
@@ -147,6 +152,7 @@ fn is_stopping(state: &ClusterState, node: &TimedReport, shard: &ShardReport) ->
         ShardPhase::Ready => state.is_scaling_away(&shard.model, id),
         _ => false,
     };
+
     is_stopping
         && placed.is_none_or(|placed| placed.generation == shard.fence.generation)
         && node.total_age() <= MAX_AGE_OF_LOST

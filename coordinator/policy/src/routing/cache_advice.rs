@@ -19,6 +19,7 @@ pub fn cache_advice<'a>(shards: impl Iterator<Item = &'a ShardReport>) -> impl I
             *known = (cache.losses.recomputed, slowest).max(*known);
         }
     }
+
     worst.into_iter().map(|(model, (share, slowest))| {
         let remedy = match slowest {
             CacheTier::Gpu => "keep them in host memory with `kv_cache: {host: auto}` in its deployment",

@@ -76,13 +76,16 @@ impl SentPrompt {
         let (Ancestry::Extends { tokens, .. } | Ancestry::Rewrites { tokens, .. }) = self.ancestry else {
             return Some(all_new);
         };
+
         let earlier = (u64::from(usage.prompt) * u64::from(tokens.min(self.tokens))
             / u64::from(self.tokens.max(1))) as u32;
         let recomputed = earlier.saturating_sub(usage.cached);
+
         // Lengths are estimated from bytes, so the new part may have twice the expected tokens.
         if recomputed <= (usage.prompt - earlier).saturating_add(BLOCK_SLACK).min(earlier / 2) {
             return Some(all_new);
         }
+
         let reason = match self.ancestry {
             Ancestry::None => MissReason::New,
             Ancestry::Rewrites { message, .. } => MissReason::Changed(Some(message)),
@@ -112,6 +115,7 @@ impl fmt::Display for CacheMiss {
         if *recomputed > 0 {
             write!(f, ", and about {recomputed} were computed again because ")?;
         }
+
         match reason {
             MissReason::New => Ok(()),
             MissReason::Evicted => f.write_str("the replica has evicted them"),

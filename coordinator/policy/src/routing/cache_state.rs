@@ -88,6 +88,7 @@ impl CacheState {
                 Some(last) if idle + SLACK > last.idle => tokens.min(last.remaining),
                 _ => tokens,
             };
+
             let faster = found.get_or_insert_default();
             if kept > faster.tokens {
                 let loading = u64::from(kept - faster.tokens) * u64::from(load_permille) / PERMILLE
@@ -96,6 +97,7 @@ impl CacheState {
                     Retained { tokens: kept, loading: u32::try_from(loading).unwrap_or(u32::MAX), tier };
             }
         }
+
         found
     }
 

@@ -100,16 +100,19 @@ impl MessageMemory {
         if prompt.fixed().next().is_none() {
             return Ancestry::None;
         }
+
         let own = self.0.get_or_init(PrefixMemory::default);
         let extends = |PromptPrefix { hash, tokens }| {
             let (rank, idle) = prefixes.users(hash, now).min_by_key(|(user, idle)| (*user != rank, *idle))?;
             Some(Ancestry::Extends { tokens, rank, used: now.saturating_sub(idle) })
         };
+
         // The turns that other gateways have served are among the prefixes.
         let was_prompt = |hash: &u64| prefixes.users(*hash, now).next().is_some();
         let is_known = |hash: &u64| own.users(*hash, now).next().is_some() || was_prompt(hash);
         let rewrites = |turn: TurnEnd| {
             let unchanged = messages.ends.iter().rposition(is_known).map_or(0, |last| last + 1);
+
             // Shared messages do not make one conversation, unless a request has ended with them.
             let is_same = messages.ends.iter().any(was_prompt)
                 || is_known(&turn.anchor)
@@ -117,11 +120,13 @@ impl MessageMemory {
             (is_same && unchanged < turn.messages)
                 .then_some(Ancestry::Rewrites { tokens: turn.prefix.tokens, message: unchanged as u32 })
         };
+
         let ancestry = extends(prompt.end())
             .or_else(|| messages.previous.and_then(|turn| extends(turn.prefix).or_else(|| rewrites(turn))));
         for hash in messages.ends.iter().copied().chain([messages.anchor]) {
             own.insert(hash, rank, now);
         }
+
         ancestry.unwrap_or_default()
     }
 }

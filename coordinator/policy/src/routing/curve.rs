@@ -72,9 +72,11 @@ impl Curve {
         if points.is_empty() {
             return Self::through(0, DEFAULT_TIME_PER_TOKEN, None, PERMILLE, 1);
         }
+
         let (_, median, _) = points.select_nth_unstable_by_key(median, |point| point.time);
         let usual = median.time / OUTLIER_FACTOR..=median.time.saturating_mul(OUTLIER_FACTOR);
         points.retain(|point| usual.contains(&point.time));
+
         let count = points.len() as u64;
         let sum = |value: fn(&Point) -> u64| points.iter().map(value).sum::<u64>();
         let requests = sum(|point| point.requests) / count;
@@ -102,6 +104,7 @@ impl Curve {
         let by_gpus = self.total_speed * PERMILLE / (self.replicas * speed);
         let measured = Point::of(load, speed)
             .map(|point| point.time * PERMILLE / self.time_per_token(point.requests).max(1));
+
         let without_noise = |slowness: u64| match slowness {
             slow if slow > PERMILLE => slow.saturating_sub(TOLERANCE).max(PERMILLE),
             fast => (fast + TOLERANCE).min(PERMILLE),
@@ -117,6 +120,7 @@ fn slope(points: &[Point], requests: u64, time: u64) -> Option<u64> {
     let variance: i128 = points.iter().map(|point| deviation(point.requests, requests).pow(2)).sum();
     let covariance: i128 =
         points.iter().map(|point| deviation(point.requests, requests) * deviation(point.time, time)).sum();
+
     // A standard deviation below half a request shows only noise.
     let is_significant = variance > points.len() as i128 * i128::from(PERMILLE / 2).pow(2);
     let slope = covariance * i128::from(PERMILLE) / variance.max(1);
@@ -167,6 +171,7 @@ mod tests {
             Curve::fit((0..).zip(&loads).map(|(n, load)| (load, if n == 2 { 500 } else { PERMILLE })));
         let slowness = curve.slowness(&loads[2], 500);
         assert!((1500..2100).contains(&slowness), "{slowness}");
+
         let before_it_shows = curve.slowness(&load(20_000_000, 1_000_000, 6), 500);
         assert!((1500..2100).contains(&before_it_shows), "{before_it_shows}");
     }

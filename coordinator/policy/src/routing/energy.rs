@@ -21,6 +21,7 @@ pub struct PowerDraw {
 pub(super) fn shard_power(report: &NodeReport, replica: ReplicaId) -> u64 {
     let is_own = |shard: &&ShardReport| shard.fence.replica == replica;
     let Some(own) = report.replicas.iter().find(is_own) else { return 0 };
+
     // The request that asks may not be in the report yet.
     let requests = u64::from(own.load.active.max(1));
     let shares = gpus(report, own).map(|gpu| {
@@ -64,6 +65,7 @@ mod tests {
         let second_begins = counter.advance(second, 1);
         let first_ends = counter.advance(second * 2, 2);
         counter.draw = PowerDraw { milliwatts: 400_000, others: 3 * PERMILLE };
+
         let second_ends = counter.advance(second, 1);
         let joules = |from: u64, to: u64| (to - from) / 1_000_000;
         assert_eq!(joules(first_begins, first_ends), 300 + 300);

@@ -74,6 +74,7 @@ impl Estimate {
         let computed = micros_of(age.min(MAX_AGE)).saturating_mul(1000) * PREFILL_SPEEDUP
             / curve.time_per_token(PERMILLE).max(1);
         let backlog = u64::from(load.prefill_backlog).saturating_sub(computed);
+
         let speed_age = millis(age).min(SETTLED_SPEED_MS + millis(age) / SETTLED_SPEED_DIVISOR);
         let slowness = mix(slowness, PERMILLE, SPEED_HALF_LIFE_MS, SPEED_HALF_LIFE_MS + speed_age);
         Self {
@@ -243,6 +244,7 @@ mod tests {
     fn more_work_takes_longer_and_so_does_a_slower_replica() {
         assert!(next(&load(0, 1)) < next(&load(0, 2)));
         assert!(next(&load(0, 2)) < next(&load(1, 2)));
+
         let slow = estimate(&load(0, 2), 2 * PERMILLE);
         assert_eq!(slow.completion(InFlight::default()).as_micros(), next(&load(0, 2)).as_micros() * 2);
         assert_eq!(
@@ -331,10 +333,12 @@ mod tests {
             busy_milli: u32::MAX,
             ..LoadReport::default()
         };
+
         let curve = Curve::fit([(&maximum, PERMILLE), (&LoadReport::default(), 1)].into_iter());
         let slowness = curve.slowness(&maximum, 1);
         let estimate = Estimate::new(&maximum, Duration::MAX, u64::MAX, curve, slowness)
             .with(u64::MAX / 2, Duration::MAX);
+
         let own = InFlight {
             requests: u32::MAX,
             awaiting_first_token: u32::MAX,

@@ -43,6 +43,7 @@ pub fn fallback<'s>(
     let other = spec.fallback.as_ref()?;
     let target = spec.autoscaling.and_then(|rule| rule.queue_time_ms).unwrap_or(DEFAULT_QUEUE_TIME_MS);
     let target = Duration::from_millis(target.into());
+
     let queue_time = |model: &ModelId| {
         let is_usable = |candidate: &&Candidate| {
             !own(candidate.rank).is_silent
@@ -53,15 +54,18 @@ pub fn fallback<'s>(
         };
         table.ready(model).filter(is_usable).map(|candidate| candidate.queue_time(own(candidate.rank))).min()
     };
+
     let cause = match (queue_time(model), queue_time(other)?) {
         (None, _) => FallbackCause::NotReady,
         (Some(first), second) if first > target && second <= target => FallbackCause::Overloaded,
         _ => return None,
     };
+
     let regions = &spec.template.regions;
     let is_permitted = state.may_use(tenant, other)
         && [model, other].into_iter().all(|model| admit(state, gateway, tenant, model).is_ok())
         && (regions.is_empty() || table.ready(other).all(|candidate| regions.contains(candidate.region())));
+
     let fits = state
         .versions(other)
         .iter()

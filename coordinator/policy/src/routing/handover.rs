@@ -118,12 +118,14 @@ impl<'a, 'f> Versions<'a, 'f> {
                     .filter(|version| version.ready.first().is_some_and(Candidate::can_hand_over))
                     .count()
                     > 1);
+
         let conversation = is_changing.then(|| context.prefix.known_conversation()).flatten();
         let answering = || all.iter().filter(|version| version.ready.iter().any(answers));
         let mut draws = Draws::from(conversation.unwrap_or(!context.random));
         let wanted = answering()
             .find(|version| draws.percent() < version.traffic.0)
             .or_else(|| answering().rev().max_by_key(|version| version.traffic))?;
+
         // A client that has changed its history is known only by the prefixes at fixed lengths.
         let has_turns = context.prefix.0.is_some_and(|(_, prompt, _)| prompt.conversation().is_some());
         Some(Self { all, wanted, answers, is_conversation: is_changing && has_turns })
@@ -157,6 +159,7 @@ impl<'a, 'f> Versions<'a, 'f> {
         if !self.is_conversation {
             return None;
         }
+
         let [mut wanted, mut staying, mut parting] = [None::<Holder<'a>>; 3];
         let cached = |holder: Option<Holder<'a>>| holder.map_or(0, |one| one.hit.cached);
         for holder @ Holder { version, candidate, hit } in context.prefix.holders(self.all) {
@@ -169,10 +172,12 @@ impl<'a, 'f> Versions<'a, 'f> {
                 HandoverNeed::None => &mut staying,
                 HandoverNeed::Stopping(_) | HandoverNeed::OtherVersion => &mut parting,
             };
+
             if hit.cached > cached(*best) {
                 *best = Some(holder);
             }
         }
+
         let exceeds = |one: &Holder<'a>, other: u32| {
             one.hit.cached.saturating_sub(other) > MAX_LOST_TOKENS.min(one.hit.cached / 4)
         };
@@ -201,6 +206,7 @@ pub fn handover_need<'a>(
     else {
         return HandoverNeed::Missed;
     };
+
     let answers = |candidate: &Candidate| context.expects_answer(candidate, own(candidate.rank));
     match Versions::draw(table, all, context, &answers) {
         Some(versions) => versions.need(version, candidate),
@@ -218,6 +224,7 @@ pub fn pick_successor<'a>(
 ) -> Option<Pick<'a>> {
     let answers = |candidate: &Candidate| context.expects_answer(candidate, own(candidate.rank));
     let versions = Versions::draw(table, named_versions(table, model, version).ok()?, context, &answers)?;
+
     // The newest version comes first, since a conversation would have to leave an old one again.
     versions.all.iter().filter(|version| versions.accepts(version)).find_map(|version| {
         let is_near = |candidate: &Candidate| candidate.region() == context.region;

@@ -97,6 +97,7 @@ pub fn pick_source(
             && candidate.age <= MAX_SOURCE_AGE
             && hit.cached > own.cached
     };
+
     let Holder { candidate, hit, .. } =
         prefix.holders(table.versions(model)?).filter(is_usable).max_by_key(|one| one.hit.cached)?;
     let cached = (u64::from(hit.cached) * PERMILLE).checked_div(hit.prompt.into())?;

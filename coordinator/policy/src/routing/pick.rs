@@ -142,6 +142,7 @@ impl<'a> Pick<'a> {
                 && candidate.region() == self.candidate.region()
                 && expected(candidate) <= expected(self.candidate).saturating_mul(EARLIER_RATIO)
         });
+
         let hit = ExpectedHit { cached: self.hit.prompt, continues_session: true, ..self.hit };
         candidate.map_or(self, |candidate| Self { candidate, hit, ..self })
     }
@@ -167,6 +168,7 @@ pub fn pick<'a>(
             !context.exclude.contains(&candidate.fence.replica)
                 && (answers(candidate) || (may_be_silent && is_able(candidate)))
         };
+
         let expected = |candidate: &Candidate, own| {
             let time = candidate.expected_with_own(own);
             if is_beyond_share(table, candidate, context) {
@@ -177,6 +179,7 @@ pub fn pick<'a>(
         };
         choose(version, context, is_eligible, expected, &own)
     };
+
     // A version that answers but is busy is not replaced by an older one.
     let answering = || versions.iter().filter(|version| version.ready.iter().any(answers));
     let drawn = Versions::draw(table, versions, context, &answers);
@@ -187,6 +190,7 @@ pub fn pick<'a>(
         }
         Home::Version(version) => choose(version, false),
     });
+
     let picked = match newest {
         // While versions share the traffic, a request that one has refused may go to another.
         Some(version) => at_home.or_else(|| choose(version, false)).or_else(|| {
@@ -195,6 +199,7 @@ pub fn pick<'a>(
         }),
         None => versions.iter().find_map(|version| choose(version, true)),
     };
+
     let ready = || versions.iter().find(|version| !version.ready.is_empty());
     picked.ok_or_else(|| {
         let mut all = versions.iter().flat_map(|version| &version.ready).peekable();
@@ -206,6 +211,7 @@ pub fn pick<'a>(
                 NoReplica::OtherRegions { model }
             };
         }
+
         let unknown = || NoReplica::UnknownModel { model: model.clone() };
         newest.or_else(ready).or(versions.first()).map_or_else(unknown, |v| no_replica(v, model))
     })
@@ -254,8 +260,10 @@ pub(super) fn choose<'a>(
                     load.saturating_add(affinity.cost(index, candidate, own)).saturating_add(adapter);
                 Some(Sample { index, candidate, load, expected })
             };
+
             let (drawn, least_load) =
                 best_of_few(pool, &mut draws, is_open, sample, |one| compared.add(one, is_near))?;
+
             let holders = context.adapter.into_iter().flat_map(|adapter| {
                 (0..version.ready.len()).filter(|index| adapter.is_loaded_on(&version.ready[*index]))
             });
@@ -265,11 +273,14 @@ pub(super) fn choose<'a>(
                 .chain(holders)
                 .filter_map(sample)
                 .fold(drawn, |best, one| if one.expected < best.expected { one } else { best });
+
             if compared.iter().all(|one| one.rank != best.candidate.rank) {
                 compared.add(&best, is_near);
             }
+
             Some((best.candidate, affinity.hit(best.index), least_load.min(best.load)))
         };
+
         // The load alone decides between regions, so that conversations return to their own.
         let (candidate, hit, _) = match (best(&near, true), best(&far, false)) {
             (Some(near), Some(far)) if far.2.saturating_mul(SPILL_RATIO) < near.2 => far,
@@ -303,12 +314,14 @@ fn best_of_few<'a>(
         if best.as_ref().is_some_and(|best| drawn >= choices(best.candidate)) {
             break;
         }
+
         // Drawing the best one again would waste a choice.
         let current = best.as_ref().map(|best| best.index);
         let is_new = |index: usize| Some(index) != current && is_eligible(index);
         let Some(sample) = pool.draw(draws, is_new).and_then(&sample) else { break };
         let is_better = best.as_ref().is_none_or(|best| sample.expected < best.expected);
         least_load = least_load.min(sample.load);
+
         if drawn < CHOICES || is_better {
             see(&sample);
         }
@@ -316,6 +329,7 @@ fn best_of_few<'a>(
             best = Some(sample);
         }
     }
+
     Some((best?, least_load))
 }
 

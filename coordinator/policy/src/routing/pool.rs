@@ -142,6 +142,7 @@ mod tests {
         for _ in 0..4000 {
             counts[pool.draw(&mut draws, |index| index % 2 == 0 || index == 9).unwrap()] += 1;
         }
+
         assert!(counts.iter().all(|count| *count == 0 || (900..1100).contains(count)), "{counts:?}");
     }
 }

@@ -67,6 +67,7 @@ pub fn pick_prefill<'a>(
     let is_answering = |one: &Candidate| {
         !own(one.rank).is_silent && query.adapter.is_none_or(|adapter| !adapter.may_fail_on(one))
     };
+
     if decoder.role() == Some(ReplicaRole::DecodeOnly) {
         let mut picks: Vec<Pick<'a>> = Vec::new();
         while picks.len() < MAX_PEERS {
@@ -75,8 +76,10 @@ pub fn pick_prefill<'a>(
             let Some(next) = next.or_else(|| best(table, query, is_new, &own)) else { break };
             picks.push(next);
         }
+
         return if picks.is_empty() { Err(LocalPrefill::NoReplica) } else { Ok(picks) };
     }
+
     match query {
         _ if uncached < query.settings.min_tokens.unwrap_or(MIN_TOKENS) => {
             return Err(LocalPrefill::Short(uncached));
@@ -85,6 +88,7 @@ pub fn pick_prefill<'a>(
         PrefillQuery { is_plain: false, .. } => return Err(LocalPrefill::NotPlain),
         _ => {}
     }
+
     let is_sound = |one: &Candidate| is_answering(one) && one.tier < PriorityTier::LastResort;
     let pick = best(table, query, is_sound, &own).ok_or(LocalPrefill::NoReplica)?;
     let backlog = |one: &Candidate| one.estimate.backlog(own(one.rank));
@@ -106,6 +110,7 @@ fn best<'a>(
         one.role() == Some(ReplicaRole::Prefill)
             && (one.region(), &one.report.zone) == (decoder.region(), &decoder.report.zone)
     };
+
     let context = PickContext { prefix, adapter, ..PickContext::new(decoder.region(), random) };
     choose(pool, &context, |one| is_partner(one) && is_eligible(one), Candidate::backlog_time, own)
 }

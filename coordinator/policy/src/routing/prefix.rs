@@ -62,10 +62,12 @@ impl PrefixHashes {
             let (now, rest) = part.split_at(missing.min(part.len()));
             self.state = hash(self.state, now);
             self.bytes += now.len() as u32;
+
             if now.len() == missing {
                 self.hashes[self.count] = self.state;
                 self.count += 1;
             }
+
             part = rest;
         }
     }
@@ -173,6 +175,7 @@ mod tests {
         let question = "why? ".repeat(500);
         let answer = "because ".repeat(5000);
         let before = hashes(&[&question]);
+
         let after = hashes(&[&question, &answer]);
         assert_eq!((before.len(), after.len()), (5, 22));
         assert_eq!(before[..], after[..5]);

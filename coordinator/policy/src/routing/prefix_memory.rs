@@ -63,6 +63,7 @@ impl PrefixMemory {
 
     pub(super) fn insert(&self, hash: u64, rank: DataRank, at: Duration) {
         let Some(Set { keys, used }) = self.sets.get(hash as usize % SETS) else { return };
+
         // A later replica than a cluster will ever have is taken for another one, which then gets a request too many.
         let key = (hash >> 32 << 32) | u64::from(pack(rank));
         let entries = || keys.iter().zip(used);
@@ -119,6 +120,7 @@ mod tests {
         let at = Duration::from_secs;
         (0..100).for_each(|replica| memory.insert(hash, ReplicaId(replica).into(), at(replica)));
         memory.insert(hash, ReplicaId(99).into(), at(50));
+
         let mut users: Vec<_> = memory.users(hash, at(100)).collect();
         users.sort();
         assert_eq!(

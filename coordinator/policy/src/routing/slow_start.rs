@@ -30,6 +30,7 @@ impl SlowStart {
         let out = state.unhealthy_regions().filter(|(region, _)| is_out(region));
         self.regions.extend(out.map(|(region, _)| (region.clone(), None)));
         self.regions.retain(|_, since| since.is_none_or(|since| now.saturating_sub(since) < RAMP));
+
         for (region, since) in &mut self.regions {
             if is_out(region) || !table.candidates().any(|candidate| candidate.region() == region) {
                 continue;

@@ -118,6 +118,7 @@ impl RoutingTable {
             in_state.entry(&replica.model).or_default().add(availability);
             known.insert(*id);
         }
+
         let mut drafts: BTreeMap<ModelKey, Draft<'_>> =
             in_state.into_iter().map(|(key, draft)| (key.clone(), draft)).collect();
         for (node, replica) in unknown_replicas(state, reports, &known) {
@@ -127,6 +128,7 @@ impl RoutingTable {
                 .or_insert_with(|| Draft::unknown(replica.epoch))
                 .add(reported_availability(node, replica));
         }
+
         wait_for_prefill(&mut drafts);
         for ready in stopping_replicas(state, reports) {
             let key = ModelKey { id: ready.replica.model.clone(), version: ready.replica.version.clone() };
@@ -134,6 +136,7 @@ impl RoutingTable {
                 draft.stopping.push(ready);
             }
         }
+
         let shards = reports.values().flat_map(|node| &node.report.replicas);
         let draining = shards.filter(|shard| shard.phase == ShardPhase::Draining).map(|shard| shard.fence);
         Self {
@@ -157,6 +160,7 @@ impl RoutingTable {
         for versions in models.values_mut() {
             versions.sort_by(|one, other| compare_versions(other, one));
         }
+
         models
     }
 
@@ -179,6 +183,7 @@ impl RoutingTable {
             .index
             .and_then(|_| candidate.shard())
             .map_or(1, |shard| shard.data_ranks.len().max(1)) as u64;
+
         PowerDraw {
             milliwatts: (shard_power(&candidate.report, replica) + further) / ranks,
             others: candidate.estimate.others,
@@ -237,6 +242,7 @@ fn wait_for_prefill<'a>(drafts: &mut BTreeMap<ModelKey, Draft<'a>>) {
         .values()
         .flat_map(|draft| &draft.ready)
         .filter(|one| one.replica.role == Some(ReplicaRole::Prefill));
+
     let served: BTreeSet<_> =
         prefill.filter_map(|one| Some((decode_model_id(&one.replica.model)?, place(one)))).collect();
     for (key, draft) in drafts {
@@ -311,6 +317,7 @@ impl<'a> Draft<'a> {
             failure,
         } = self;
         ready.sort_by(|one, other| sort_key(one).cmp(&sort_key(other)));
+
         let candidates = estimate(&ready, own, |one| match one.tier {
             PriorityTier::Open if stage != VersionStage::Retiring => {
                 if state.node_setting(one.node.report.node).keeps_shards() {
@@ -321,16 +328,19 @@ impl<'a> Draft<'a> {
             }
             _ => Tenure::Ending,
         });
+
         let ending = candidates.iter().filter(|one| one.tenure == Tenure::Ending).cloned();
         let mut leaving: Vec<Candidate> =
             ending.chain(estimate(&stopping, own, |_| Tenure::Ending)).collect();
         leaving.retain(|one| {
             one.can_hand_over() && one.tier != PriorityTier::LastResort && stage != VersionStage::Rejected
         });
+
         let tiers = tiers(&candidates);
         let ids = candidates.iter().map(|candidate| candidate.rank);
         let mut indexes: Vec<(DataRank, usize)> = ids.zip(0..).collect();
         indexes.sort_unstable();
+
         let failure = failure.map(str::to_owned);
         Version {
             name,
@@ -360,6 +370,7 @@ fn estimate(
     if replicas.is_empty() {
         return Vec::new();
     }
+
     let ranks = replicas.iter().flat_map(|ready| {
         ready.replica.ranks().map(move |(rank, load, cache)| {
             let all = u64::from(load.queued) + u64::from(load.active);
@@ -388,8 +399,10 @@ fn tiers(candidates: &[Candidate]) -> Vec<TierPool> {
             begin = range.end;
             regions.extend(region.first().map(|first| (first.region().clone(), range)));
         }
+
         tiers.push(TierPool::of(regions));
     }
+
     tiers
 }
 

@@ -86,6 +86,7 @@ impl ClusterState {
         if key.0.len() > MAX_KEY_BYTES {
             return Err(CommandRefusal::InvalidField { field: Field::SigningKey });
         }
+
         keys.insert(0, SigningKey { key, added: self.epoch, since: self.clock });
         keys.truncate(MAX_SIGNING_KEYS);
         Ok(CommandOutcome::Applied)
@@ -99,12 +100,14 @@ impl ClusterState {
         if id.is_empty() || id.len() > MAX_ID_BYTES {
             return Err(CommandRefusal::InvalidField { field: Field::AccessToken });
         }
+
         let revoked = &mut self.access_tokens.revoked;
         let now = self.clock;
         revoked.retain(|_, ends| *ends > now);
         if revoked.contains_key(&id) || ends <= now {
             return Ok(CommandOutcome::Unchanged);
         }
+
         check_limit(revoked.len(), MAX_REVOKED, Resource::RevokedTokens)?;
         revoked.insert(id, ends);
         Ok(CommandOutcome::Applied)
@@ -134,22 +137,26 @@ mod tests {
     fn a_key_verifies_until_the_last_token_that_it_has_signed_ends() {
         let mut state = bootstrapped();
         assert_eq!(state.due_signing_key(), None, "none is needed before the first token");
+
         let add = |state: &mut ClusterState, days, name: &str| {
             let after = state.due_signing_key().unwrap_or(Epoch(0));
             let command = Command::AddSigningKey { key: PrivateKey(name.to_owned()), after };
             apply(state, MAX_ACCESS_TOKEN_LIFE * days, command)
         };
+
         let signer =
             |state: &ClusterState| state.access_tokens().signer().expect("a signing key").key.0.clone();
         assert_eq!(add(&mut state, 1, "a"), CommandOutcome::Applied);
         assert_eq!(signer(&state), "a");
         assert_eq!(add(&mut state, 1, "too early"), CommandOutcome::Unchanged);
+
         // The clock moves with any command.
         for (lives, name, signs) in [(2, "b", "a"), (3, "c", "b"), (4, "d", "c")] {
             apply(&mut state, MAX_ACCESS_TOKEN_LIFE * lives, Command::OpenSession);
             assert_eq!(add(&mut state, lives, name), CommandOutcome::Applied);
             assert_eq!(signer(&state), signs);
         }
+
         // `a` signed its last token two lives before.
         let known: Vec<&str> =
             state.access_tokens().keys().iter().map(|known| known.key.0.as_str()).collect();
@@ -161,6 +168,7 @@ mod tests {
         let mut state = bootstrapped();
         let revoke =
             |id: &str, ends| Command::RevokeAccessToken { id: id.to_owned(), ends: UnixMillis(ends) };
+
         let seconds = Duration::from_secs;
         assert_eq!(apply(&mut state, seconds(1), revoke("a", 5000)), CommandOutcome::Applied);
         assert_eq!(apply(&mut state, seconds(1), revoke("a", 9000)), CommandOutcome::Unchanged);

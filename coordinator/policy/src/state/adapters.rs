@@ -92,6 +92,7 @@ impl ClusterState {
         let Some(pool) = self.pool(pool).filter(|pool| pool.spec.launch.lora.is_some()) else {
             return Vec::new();
         };
+
         let own = self.adapters.values().filter(|adapter| adapter.base == pool.version.id);
         let (mut untried, others): (Vec<_>, Vec<_>) =
             own.partition(|adapter| self.untried_version(adapter) == Some(&pool.version.version));
@@ -110,6 +111,7 @@ impl ClusterState {
         if health.works_on.iter().chain(&health.failure).any(|text| text.len() > MAX_REASON_BYTES) {
             return Err(CommandRefusal::InvalidField { field: Field::Deployment });
         }
+
         match self.adapters.get(&name).filter(|known| known.changed == expected) {
             None => Err(CommandRefusal::DeploymentChanged { name }),
             Some(known) if known.health == health => Ok(CommandOutcome::Unchanged),
@@ -140,14 +142,17 @@ impl ClusterState {
             && weights.traits.trained_on.len() <= MAX_SOURCE_BYTES;
         let base =
             base.filter(|_| is_valid).ok_or(CommandRefusal::InvalidField { field: Field::Deployment })?;
+
         if self.pools().any(|pool| pool.key.id == *name) {
             return Err(CommandRefusal::NameTaken { name: name.to_string(), model: name.clone() });
         }
         if before.map_or(Epoch(0), |before| before.changed) != change.expected {
             return Err(CommandRefusal::DeploymentChanged { name: name.clone() });
         }
+
         self.check_names(name, &aliases)?;
         check_limit(self.adapters.size(), MAX_MODELS, Resource::Models)?;
+
         let same = before.filter(|before| (&before.base, &before.weights) == (&base, weights));
         let mut adapter = Adapter {
             health: same.map(|before| before.health.clone()).unwrap_or_default(),
@@ -159,9 +164,11 @@ impl ClusterState {
             weights: weights.clone(),
             changed: change.expected,
         };
+
         if before != Some(&adapter) {
             adapter.changed = self.epoch;
         }
+
         self.adapters.insert_mut(name.clone(), adapter);
         Ok(())
     }

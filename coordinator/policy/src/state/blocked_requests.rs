@@ -42,18 +42,22 @@ impl ClusterState {
         let before = self.blocked_requests.size();
         let blocked = &mut self.blocked_requests;
         retain(blocked, |known| known.until > now);
+
         let Some(request) = request else {
             return if blocked.size() < before { CommandOutcome::Applied } else { CommandOutcome::Unchanged };
         };
+
         let own = || blocked.values().filter(|known| known.tenant == request.tenant);
         let dropped = if own().count() >= MAX_OF_TENANT {
             own().min_by_key(|known| known.until)
         } else {
             blocked.values().filter(|_| blocked.size() >= MAX_BLOCKED).min_by_key(|known| known.until)
         };
+
         if let Some(key) = dropped.map(BlockedRequest::key) {
             blocked.remove_mut(&key);
         }
+
         blocked.insert_mut(request.key(), request);
         CommandOutcome::Applied
     }

@@ -473,14 +473,17 @@ fn write_nodes(f: &mut fmt::Formatter<'_>, shards: &[Shard]) -> fmt::Result {
     if let [Shard { node, gpus, .. }] = shards {
         return if gpus.is_empty() { write!(f, "{node}") } else { write!(f, "{node} ({gpus})") };
     }
+
     if shards.iter().all(|shard| shard.layers.first == 0) {
         let members: Vec<String> =
             shards.iter().map(|Shard { node, gpus, .. }| format!("{node} ({gpus})")).collect();
         return f.write_str(&members.join(" and "));
     }
+
     for Shard { node, layers, .. } in shards {
         write!(f, "{node} (layers {} to {}), ", layers.first, layers.end.saturating_sub(1))?;
     }
+
     f.write_str("since no node has enough free memory for all layers")
 }
 

@@ -27,6 +27,7 @@ impl ClusterState {
         if let Some(identity) = &mut self.identity {
             identity.incarnation = incarnation;
         }
+
         self.coordinators = [(id, coordinator)].into();
         self.observers.clear();
         self.last_coordinator = self.last_coordinator.max(id.0);
@@ -66,6 +67,7 @@ impl ClusterState {
         if needed >= NAMED_FIELDS && coordinator.level < needed {
             return Err(CommandRefusal::CoordinatorTooOld { id, level: coordinator.level, needed });
         }
+
         let changed = self.put_coordinator(id, coordinator)?;
         let voting_changed = match voting {
             Voting::Observer => self.observers.insert(id),
@@ -88,6 +90,7 @@ impl ClusterState {
         if regions.len() > MAX_LEADER_REGIONS || !are_unique {
             return Err(CommandRefusal::InvalidField { field: Field::LeaderRegions });
         }
+
         let changed = self.leader_regions != regions;
         self.leader_regions = regions;
         Ok(self.outcome(changed))
@@ -102,6 +105,7 @@ impl ClusterState {
     ) -> Result<bool, CommandRefusal> {
         check_address(&coordinator.grpc)?;
         check_address(&coordinator.raft)?;
+
         match self.coordinators.get(&id) {
             Some(known) if *known == coordinator => return Ok(false),
             Some(_) => {}
@@ -110,6 +114,7 @@ impl ClusterState {
             }
             None => check_limit(self.coordinators.len(), MAX_COORDINATORS, Resource::Coordinators)?,
         }
+
         self.last_coordinator = self.last_coordinator.max(id.0);
         self.trust.complete_joining(id);
         self.coordinators.insert(id, coordinator);

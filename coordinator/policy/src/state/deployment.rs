@@ -235,11 +235,13 @@ impl ClusterState {
     pub(super) fn implied_deployment(&self, id: &ModelId) -> Option<Deployment> {
         let mut versions = self.versions(id);
         versions.sort_by_key(|(_, spec)| spec.replicas == 0);
+
         let (key, spec) = *versions.first()?;
         let settings = self.version_settings(key);
         let has_others = versions.get(1).is_some_and(|(_, other)| other.replicas > 0);
         let canary_percent =
             Some(u32::from(settings.traffic.0)).filter(|percent| has_others && (1..100).contains(percent));
+
         let previous = versions.get(1).map(|(key, other)| Revision {
             template: self.implied_template(key, other),
             version: key.version.clone(),
@@ -247,6 +249,7 @@ impl ClusterState {
             prefill: PrefillScaling::default(),
             is_unproven: false,
         });
+
         let spec = DeploymentSpec {
             template: self.implied_template(key, spec),
             replicas: spec.replicas,
@@ -254,6 +257,7 @@ impl ClusterState {
             rollout: RolloutStrategy { canary_percent, ..RolloutStrategy::default() },
             ..DeploymentSpec::default()
         };
+
         Some(Deployment {
             spec,
             version: key.version.clone(),
@@ -278,6 +282,7 @@ impl ClusterState {
             Some(source) => source.to_string(),
             None => spec.id.to_string(),
         };
+
         ReplicaTemplate {
             model,
             engine: spec.requires.engine().map(str::to_owned),

@@ -27,6 +27,7 @@ impl ClusterState {
                     draft.remove_version(&key);
                 }
             }
+
             // Taken out first, so that an alias can move from one deployment to another.
             let before: Vec<_> = changes.keys().map(|name| draft.deployment(name)).collect();
             let adapters = draft.adapters.clone();
@@ -36,6 +37,7 @@ impl ClusterState {
                     draft.adapters.remove_mut(name);
                 }
             }
+
             for ((name, change), before) in changes.iter().zip(before) {
                 match &change.version {
                     TargetVersion::Adapter(weights) => {
@@ -44,6 +46,7 @@ impl ClusterState {
                     _ => draft.change_deployment(name, before, change)?,
                 }
             }
+
             draft.check_bases(|base| draft.versions(base).is_empty())
         })
     }
@@ -56,6 +59,7 @@ impl ClusterState {
         {
             return Ok(CommandOutcome::Unchanged);
         }
+
         *self = draft;
         self.mark_changed();
         Ok(CommandOutcome::Applied)
@@ -72,9 +76,11 @@ impl ClusterState {
         if before.as_ref().map_or(Epoch(0), |before| before.changed) != *expected {
             return Err(CommandRefusal::DeploymentChanged { name: name.clone() });
         }
+
         self.check_names(name, &spec.aliases)?;
         let key = ModelKey { id: name.clone(), version: version.name().to_owned() };
         self.add_target(&key, change)?;
+
         let replicas = replicas_after_change(before.as_ref(), spec, &key.version);
         let prefill = spec.prefill.after(before.as_ref().map(|known| known.spec.prefill));
         let spec = DeploymentSpec { replicas, prefill, ..spec.clone() };
@@ -90,6 +96,7 @@ impl ClusterState {
             start: self.before_first_start(),
             findings: RolloutFindings::default(),
         };
+
         if let Some(mut before) = before {
             before.findings.regression = None;
             if (&before.spec, &before.version) == (&next.spec, &next.version) {
@@ -98,8 +105,10 @@ impl ClusterState {
                 }
                 return Ok(());
             }
+
             self.continue_from(before, &mut next);
         }
+
         self.put_deployment(name, next)
     }
 
@@ -111,9 +120,11 @@ impl ClusterState {
             next.scaling = before.scaling;
             next.start = before.start;
             next.findings = before.findings;
+
             let size = std::mem::replace(&mut next.spec.replicas, before.spec.replicas);
             return self.resize(next, size);
         }
+
         let proven =
             before.previous.clone().filter(|_| before.is_unproven()).unwrap_or_else(|| before.revision());
         let is_rollback = proven.version == next.version;
@@ -122,10 +133,12 @@ impl ClusterState {
         } else {
             (RolloutPhase::Canary, proven)
         };
+
         // A stopped version has no size of its own, and with autoscaling both serve the same demand.
         if self.scales_rollouts() && (previous.replicas == 0 || next.spec.autoscaling.is_some()) {
             previous.replicas = next.spec.replicas;
         }
+
         next.rollout = Some(Rollout { phase, old_replicas: previous.replicas, is_rollback });
         next.previous = Some(previous);
         next.findings = before.findings.before_rollout_to(&next.version);
@@ -145,12 +158,14 @@ impl ClusterState {
         if error.as_ref().is_some_and(|error| error.len() > MAX_REASON_BYTES) {
             return Err(CommandRefusal::InvalidField { field: Field::Deployment });
         }
+
         let known = self.deployments.get(name).filter(|known| known.version == version);
         let known = known.ok_or_else(|| CommandRefusal::DeploymentChanged { name: name.clone() })?;
         let start = error.map_or(StartStatus::Ready, StartStatus::Failed);
         if known.start == start {
             return Ok(CommandOutcome::Unchanged);
         }
+
         self.deployments.insert_mut(name.clone(), Deployment { start, ..known.clone() });
         Ok(CommandOutcome::Applied)
     }
@@ -165,11 +180,13 @@ impl ClusterState {
         let TargetVersion::Described { spec, chunks } = &change.version else {
             return known.map(drop).ok_or_else(|| CommandRefusal::UnknownModel { model: key.clone() });
         };
+
         self.add_model(ModelSpec {
             id: key.id.clone(),
             replicas: known.unwrap_or(0),
             ..ModelSpec::clone(spec)
         })?;
+
         if known.is_none() {
             let settings = VersionSettings {
                 regions: template.regions.clone(),
@@ -181,6 +198,7 @@ impl ClusterState {
             settings.check()?;
             self.put_version_settings(key.clone(), settings);
         }
+
         Ok(())
     }
 
@@ -195,6 +213,7 @@ impl ClusterState {
         let is_needed = is_replacing || (deployment.is_unproven() && self.scales_rollouts());
         deployment.scaling.draining.clear();
         deployment.prune_findings();
+
         let first = Rollout { phase: RolloutPhase::Canary, old_replicas, is_rollback: false };
         deployment.rollout = is_needed.then(|| deployment.rollout.unwrap_or(first));
         if self.versions(name).first().is_none_or(|(newest, _)| **newest != target)
@@ -202,6 +221,7 @@ impl ClusterState {
         {
             self.added.insert(target.clone(), self.epoch);
         }
+
         for key in self.version_keys(name) {
             let max_staleness_s = deployment.spec.max_staleness_s;
             self.put_version_settings(
@@ -209,9 +229,11 @@ impl ClusterState {
                 VersionSettings { max_staleness_s, ..self.version_settings(&key).clone() },
             );
         }
+
         if deployment.rollout.is_none() {
             self.complete(&target, &deployment)?;
         }
+
         self.deployments.insert_mut(name.clone(), Deployment { changed: self.epoch, ..deployment });
         Ok(())
     }
@@ -227,6 +249,7 @@ impl ClusterState {
                 self.remove_version(&key);
             }
         }
+
         Ok(())
     }
 
@@ -249,16 +272,19 @@ impl ClusterState {
         let rollout =
             deployment.rollout.ok_or_else(|| CommandRefusal::DeploymentChanged { name: name.clone() })?;
         deployment.rollout = step.phase.map(|phase| Rollout { phase, ..rollout });
+
         self.all_or_nothing(|draft| {
             for (version, (replicas, traffic)) in step.versions {
                 draft.set_version(ModelKey { id: name.clone(), version }, replicas, traffic)?;
             }
+
             if deployment.rollout.is_none() {
                 draft.complete(
                     &ModelKey { id: name.clone(), version: deployment.version.clone() },
                     &deployment,
                 )?;
             }
+
             draft.deployments.insert_mut(name.clone(), deployment);
             Ok(())
         })
@@ -268,14 +294,17 @@ impl ClusterState {
         if reason.as_ref().is_some_and(|reason| reason.len() > MAX_REASON_BYTES) {
             return Err(CommandRefusal::InvalidField { field: Field::Deployment });
         }
+
         let mut deployment = self.unchanged_since(name, expected)?;
         let left = self.revision_left(&deployment);
         let previous = deployment
             .previous
             .take()
             .ok_or_else(|| CommandRefusal::NoPreviousVersion { name: name.clone() })?;
+
         // The earlier number of replicas was chosen for the demand of that time.
         let replicas = deployment.spec.autoscaling.map_or(previous.replicas, |_| left.replicas);
+
         let phase = match &reason {
             _ if previous.is_unproven => RolloutPhase::Canary,
             // A version that failed loses its requests at once, and is not worth returning to.
@@ -285,6 +314,7 @@ impl ClusterState {
         deployment.rollout =
             Some(Rollout { phase, old_replicas: left.replicas, is_rollback: !previous.is_unproven });
         deployment.restore(Revision { replicas, ..previous });
+
         deployment.start = self.before_first_start();
         deployment.previous = reason.is_none().then_some(left);
         deployment.rollback_reason = reason;
@@ -300,19 +330,23 @@ impl ClusterState {
         else {
             return self.scale_version(key, replicas);
         };
+
         let was_fixed = deployment.spec.autoscaling.take().is_none();
         if deployment.spec.replicas == replicas && was_fixed {
             return Ok(CommandOutcome::Unchanged);
         }
+
         self.resize(&mut deployment, replicas);
         deployment.scaling.draining.clear();
         deployment
             .spec
             .check_limits()
             .map_err(|_| CommandRefusal::InvalidField { field: Field::ReplicaCount })?;
+
         if deployment.rollout.is_some() {
             return self.all_or_nothing(|draft| draft.put_deployment(&key.id, deployment));
         }
+
         self.deployments.insert_mut(key.id.clone(), Deployment { changed: self.epoch, ..deployment });
         self.scale_version(key, replicas)
             .map(|outcome| if was_fixed { outcome } else { CommandOutcome::Applied })
@@ -324,11 +358,13 @@ impl ClusterState {
             self.adapters.remove_mut(&key.id);
             return Ok(CommandOutcome::Applied);
         }
+
         self.check_bases(|base| self.versions(base).iter().all(|(other, _)| *other == key))?;
         let known = self.deployments.get(&key.id).filter(|known| known.version == key.version);
         if let Some(known) = known.filter(|known| known.rollout.is_some() && known.previous.is_some()) {
             self.roll_back(&key.id, known.changed, None)?;
         }
+
         let outcome = self.remove_version(key);
         let Some(mut deployment) = self.deployments.get(&key.id).cloned() else { return Ok(outcome) };
         if deployment.version == key.version {
@@ -336,6 +372,7 @@ impl ClusterState {
         } else if deployment.previous.take_if(|previous| previous.version == key.version).is_some() {
             self.deployments.insert_mut(key.id.clone(), deployment);
         }
+
         Ok(outcome)
     }
 
@@ -346,6 +383,7 @@ impl ClusterState {
             self.deployments.remove_mut(name);
             return;
         };
+
         if implied.version != known.version {
             let mut next = Deployment { spec: known.spec, changed: self.epoch, ..implied.clone() };
             next.restore(implied.revision());

@@ -107,6 +107,7 @@ impl ClusterState {
             events
                 .push(ClusterEvent::new("EventsOmitted", format!("{omitted} more changes at the same time")));
         }
+
         for event in events {
             let serial = self.events.last().map_or(1, |(last, _)| last.saturating_add(1));
             self.events.insert_mut(serial, ClusterEvent { time: self.clock, ..event });
@@ -119,6 +120,7 @@ impl ClusterState {
         if !self.records_events() {
             return Vec::new();
         }
+
         match command {
             Command::ApplyPlan { moves, .. } => {
                 moves.iter().filter_map(|step| self.move_event(step)).collect()
@@ -285,6 +287,7 @@ impl ClusterState {
                 )
             });
         }
+
         let version = change.version.name();
         let replicas = change.spec.replicas;
         let (reason, message) = match self.deployment(name) {
@@ -312,6 +315,7 @@ impl ClusterState {
                 format!("the autoscaler changed the prefill replicas from {before} to {replicas}: {reason}");
             return Some(ClusterEvent::of_model("ModelAutoscaled", model, message));
         }
+
         let before = self.deployments.get(name)?;
         if before.spec.replicas != *replicas {
             let message = format!(
@@ -320,6 +324,7 @@ impl ClusterState {
             );
             return Some(ClusterEvent::of_model("ModelAutoscaled", name, message));
         }
+
         let draining: Vec<String> =
             record.draining.difference(&before.scaling.draining).map(ToString::to_string).collect();
         let message = format!("draining {} to make room for another model", draining.join(", "));
@@ -343,6 +348,7 @@ impl ClusterState {
             Some(RolloutPhase::Draining) => ("RolloutAdvanced", "drains the last old replicas"),
             Some(RolloutPhase::Finishing) => ("RolloutAdvanced", "starts the last new replicas"),
         };
+
         Some(ClusterEvent::of_model(
             reason,
             name,
@@ -359,11 +365,13 @@ impl ClusterState {
             Move::RemoveReplica { fence, reason } => ("ReplicaRemoved", Some(fence), &[][..], reason),
             Move::AdoptGpus { .. } => return None,
         };
+
         let replica = fence.and_then(|fence| self.replicas.get(&fence.replica));
         let model = if let Move::PlaceReplica { model, .. } = step { model } else { &replica?.model.id };
         let shards = replica.into_iter().flat_map(|replica| &replica.shards).chain(targets);
         let mut nodes: Vec<NodeId> = shards.map(|shard| shard.node).collect();
         nodes.dedup();
+
         let is_routine = matches!(
             reason,
             MoveReason::BelowTarget { .. }
@@ -372,6 +380,7 @@ impl ClusterState {
                 | MoveReason::Yielded { .. }
                 | MoveReason::MakesRoom { .. }
         );
+
         Some(
             ClusterEvent { nodes, ..ClusterEvent::of_model(kind, model, step.to_string()) }
                 .warning_if(!is_routine),

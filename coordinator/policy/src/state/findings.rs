@@ -146,6 +146,7 @@ impl Deployment {
         let all = baseline.into_iter().flat_map(|version| {
             QuickCheck::ALL.map(|check| (version.as_str(), check, self.findings.of(version, check)))
         });
+
         let required = self.required_checks().filter(move |_| baseline != Some(&self.version));
         all.chain(required.map(|(check, record)| (self.version.as_str(), check, record)))
             .filter(|(.., record)| !record.is_decided())
@@ -166,6 +167,7 @@ impl ClusterState {
             check,
             attempt: record.attempts,
         });
+
         due.filter(|due| {
             let task = self.models.get(&due.version).map(|spec| spec.effective_profile().task);
             task == Some(ModelTask::Generate) && self.judges_regressions()
@@ -196,6 +198,7 @@ impl ClusterState {
                 if !next.open_checks().any(is_due) {
                     return Err(stale());
                 }
+
                 let before = next.failed_check();
                 let record = CheckRecord { attempts: attempt + 1, failure };
                 next.findings.checks.entry(version.to_owned()).or_default().insert(check, record);
@@ -204,6 +207,7 @@ impl ClusterState {
                 }
             }
         }
+
         Ok(next)
     }
 

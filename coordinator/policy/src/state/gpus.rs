@@ -110,10 +110,12 @@ impl ClusterState {
         if !is_valid(&inventory) {
             return Err(CommandRefusal::InvalidField { field: Field::Inventory });
         }
+
         let node = self.nodes.get_mut(&id).ok_or(CommandRefusal::UnknownNode { node: id })?;
         if *node.inventory == inventory {
             return Ok(CommandOutcome::Unchanged);
         }
+
         let before = std::mem::replace(&mut node.inventory, Arc::new(inventory));
         let inventory = &node.inventory;
         self.replicas.retain(|_, replica| {
@@ -123,8 +125,10 @@ impl ClusterState {
                 None if inventory.gpus.is_empty() => shard.gpus = GpuClaim::default(),
                 None => return false,
             }
+
             true
         });
+
         self.mark_changed();
         Ok(CommandOutcome::Applied)
     }
@@ -136,11 +140,13 @@ fn is_valid(NodeInventory { host, gpus, engines, labels, .. }: &NodeInventory) -
     let is_gpu = |gpu: &InventoryGpu| {
         is_name(&gpu.name) && gpu.traits.features.len() <= MAX_FEATURES && ids.insert(gpu.id.clone())
     };
+
     let is_engine = |engine: &EngineProfile| {
         let has_gpus =
             engine.gpus.is_none_or(|gpus| (1..=NodeInventory::MAX_GPUS).contains(&(gpus.count as usize)));
         is_name(&engine.name) && engine.models.len() <= MAX_MODELS && has_gpus
     };
+
     is_name(host)
         && check_labels(labels).is_ok()
         && gpus.len() <= NodeInventory::MAX_GPUS

@@ -68,6 +68,7 @@ impl ClusterState {
                 limit: MAX_HEAT_CHANGES as u64,
             });
         }
+
         let since = self.epoch;
         let mut outcome = CommandOutcome::Unchanged;
         for (id, heat) in changes {
@@ -78,6 +79,7 @@ impl ClusterState {
                 outcome = CommandOutcome::Applied;
             }
         }
+
         Ok(outcome)
     }
 
@@ -92,10 +94,12 @@ impl ClusterState {
         if gpus.len() > MAX_GPU_KINDS || !gpus.iter().all(has_valid_features) {
             return Err(CommandRefusal::InvalidField { field: Field::Gpus });
         }
+
         let node = self.nodes.get_mut(&id).ok_or(CommandRefusal::UnknownNode { node: id })?;
         if node.gpus == gpus {
             return Ok(CommandOutcome::Unchanged);
         }
+
         node.gpus = gpus;
         self.remove_misplaced_replicas(id);
         self.mark_changed();

@@ -48,6 +48,7 @@ pub(crate) fn reserved_host_memory(
             0 => (1, UNASSIGNED_REPLICAS),
             own => (own, own.max(inventory.gpus.len() as u64 * u64::from(Permille::WHOLE.0))),
         };
+
         // The size is never 0, so that a node without host memory takes no such replica.
         Bytes((inventory.host_memory.unwrap_or_default().0 / 100 * percent / all * own).max(1))
     };
@@ -100,6 +101,7 @@ impl ClusterState {
                 *largest = quota.max(*largest);
             }
         }
+
         quotas
     }
 

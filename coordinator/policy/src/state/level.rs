@@ -141,6 +141,7 @@ fn level_of_change(DeploymentChange { spec, version, .. }: &DeploymentChange) ->
         Some(_) => AUTOSCALING,
         None => DEPLOYMENTS,
     };
+
     let of_version =
         if let TargetVersion::Described { spec, .. } = version { level_of_spec(spec) } else { BASE };
     own.max(of_version).max(level_of_launch(&spec.template.launch))
@@ -152,6 +153,7 @@ fn level_of_launch(launch: &LaunchOptions) -> FeatureLevel {
         .prefill
         .as_ref()
         .is_some_and(|pool| launch.sleep || launch.lora.is_some() || !pool.parallelism.is_empty());
+
     match launch.tool_call_parser.as_deref() {
         _ if has_new_pool || launch.trust_remote_code.is_some() || launch.kv_cache.is_some() => RELEASE_0_1_5,
         parser if has_features || parser == Some("python") => RELEASE_0_1_4,

@@ -40,17 +40,20 @@ impl ClusterState {
         let Some(id) = self.node_by_uuid(uuid).map(|(id, _)| id) else {
             return self.admit_node(uuid, region, advertise, capacity);
         };
+
         if let Some(node) = self.nodes.get_mut(&id) {
             let before = node.clone();
             node.region = region;
             node.advertise = advertise;
             node.capacity = capacity;
+
             if *node != before {
                 self.mark_changed();
                 self.remove_replicas_over_capacity(id, capacity);
                 self.remove_misplaced_replicas(id);
             }
         }
+
         Ok(CommandOutcome::Joined { node: id })
     }
 
@@ -65,6 +68,7 @@ impl ClusterState {
         let number = next_number(self.last_node, Resource::Nodes)?;
         let epoch = self.mark_changed();
         self.last_node = number;
+
         let node = Node {
             uuid,
             region,
@@ -91,10 +95,12 @@ impl ClusterState {
             .filter(|(_, replica)| replica.runs_on(node))
             .map(|(id, _)| *id)
             .collect();
+
         for id in replicas {
             if committed <= capacity.memory {
                 return;
             }
+
             if let Some(replica) = self.replicas.remove(&id) {
                 let freed: u64 = replica
                     .memory(self.model_memory(&replica.model))
@@ -115,17 +121,21 @@ impl ClusterState {
         if self.is_node_removed(id) {
             return Ok(CommandOutcome::Unchanged);
         }
+
         let node = self.nodes.get(&id).ok_or(CommandRefusal::UnknownNode { node: id })?;
         if !self.is_lost(node) {
             return Err(CommandRefusal::NodeNotLost { node: id });
         }
+
         // Afterwards, no command could name the holder of these certificates.
         if !self.trust.authorities().is_empty() {
             self.revoke_certificates(&Identity::node(node.uuid, node.region.clone()))?;
         }
+
         self.nodes.remove(&id);
         self.replicas.retain(|_, replica| !replica.runs_on(id));
         self.settings.nodes.remove(&id);
+
         self.power.shares.remove(&id);
         self.kv_cache.disks.remove(&id);
         self.settings.forced_drains.remove(&id);
@@ -148,6 +158,7 @@ impl ClusterState {
         if node.health == health {
             return Ok(CommandOutcome::Unchanged);
         }
+
         node.health = health;
         node.health_since = epoch;
         self.mark_changed();

@@ -208,6 +208,7 @@ impl ClusterState {
                 reason: CommandRefusal::IndexNotNewer { index, applied: self.epoch },
             };
         }
+
         let Proposal { stamp, write, command } = proposal.into();
         self.epoch = Epoch(index);
         self.clock = self.clock.max(stamp);
@@ -225,13 +226,16 @@ impl ClusterState {
             Err(CommandRefusal::NotBootstrapped)
         };
         let outcome = outcome.unwrap_or_else(|reason| CommandOutcome::Refused { reason });
+
         if self.changed == self.epoch {
             self.resize_pools();
             self.record_disk_tiers();
         }
+
         if matches!(outcome, CommandOutcome::Applied | CommandOutcome::Joined { .. }) {
             self.record_events(events);
         }
+
         outcome
     }
 
@@ -399,6 +403,7 @@ impl ClusterState {
                 uuid: known.uuid.to_string(),
             })
         };
+
         let Some(Node { inventory, .. }) = self.nodes.get(&node) else { return Vec::new() };
         let assignment = |(id, replica): (&ReplicaId, &Replica), &Shard { layers, gpus, .. }: &Shard| {
             let is_group = self.pool(&replica.model).is_some_and(|pool| pool.spec.shape().is_group());
@@ -406,6 +411,7 @@ impl ClusterState {
                 rank: replica.shards.iter().take_while(|shard| shard.node != node).count() as u32,
                 members: replica.shards.iter().filter_map(member).collect(),
             });
+
             let stages =
                 replica.shards.iter().skip(1).filter(|_| group.is_none() && replica.head() == Some(node));
             let (peers, peer_uuids) = stages.filter_map(member).map(|peer| (peer.address, peer.uuid)).unzip();
@@ -425,6 +431,7 @@ impl ClusterState {
                 group,
             }
         };
+
         self.replicas
             .iter()
             .flat_map(|entry| entry.1.shards.iter().map(move |shard| (entry, shard)))
@@ -441,6 +448,7 @@ impl ClusterState {
         let replicas = self.replicas.values().filter(|replica| replica.model == key);
         let shards = replicas.flat_map(|replica| &replica.shards);
         let shards = shards.filter(|other| other.node != node && other.layers.overlaps(shard.layers));
+
         let live = |shard: &Shard| self.nodes.get(&shard.node).filter(|node| !self.is_lost(node));
         let mut holders: Vec<&Node> = shards.filter_map(live).collect();
         holders.sort_by_key(|node| Some(&node.region) != region);
@@ -457,6 +465,7 @@ impl ClusterState {
                 total.0 = total.0.saturating_add(memory.0);
             }
         }
+
         committed
     }
 }

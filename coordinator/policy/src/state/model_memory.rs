@@ -21,6 +21,7 @@ impl ModelMemory {
         if spec.parallelism.is_some() {
             return Self { layers: spec.layers, in_layers: spec.node_memory(), outside: Bytes(0) };
         }
+
         let chunks = settings.chunks.iter().filter(|chunk| chunk.layer.is_none());
         // The profile comes first: weights that are quantized while they are loaded need less memory than their chunks.
         let outside = match spec.effective_profile().outside_layers.0 {

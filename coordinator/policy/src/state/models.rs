@@ -23,6 +23,7 @@ impl ClusterState {
                 .find(|one| one.name.as_str() == name || one.aliases.contains(name))
                 .map(|one| &one.name)
         };
+
         self.pools()
             .map(|pool| pool.spec)
             .find(is_named)
@@ -35,6 +36,7 @@ impl ClusterState {
         check_spec(&spec)?;
         check_replicas(spec.replicas)?;
         self.check_names(&spec.id, &spec.aliases)?;
+
         let key = ModelKey::of(&spec);
         match self.models.get(&key) {
             Some(known) if !is_same_model(known, &spec) => {
@@ -51,6 +53,7 @@ impl ClusterState {
                 Arc::make_mut(&mut self.pools).extend(pool.map(|pool| (ModelKey::of(&pool.spec), pool)));
             }
         }
+
         Arc::make_mut(&mut self.models).insert(key, spec);
         self.mark_changed();
         Ok(CommandOutcome::Applied)
@@ -77,6 +80,7 @@ impl ClusterState {
                 limit: MAX_MODEL_FILES as u64,
             });
         }
+
         Ok(())
     }
 
@@ -96,16 +100,19 @@ impl ClusterState {
                 return Err(CommandRefusal::ModelDiffers { model: key });
             }
         }
+
         let is_new = known.is_none();
         let outcome = self.add_model(spec)?;
         if is_new {
             self.put_version_settings(key.clone(), settings);
         }
+
         let versions = self.added.iter().filter(|(other, _)| other.id == key.id);
         let newest = versions.max_by_key(|(_, added)| **added).map(|(version, _)| version);
         if outcome == CommandOutcome::Unchanged && newest == Some(&key) {
             return Ok(outcome);
         }
+
         let added = self.mark_changed();
         self.added.insert(key.clone(), added);
         self.follow_versions(&key.id);
@@ -124,6 +131,7 @@ impl ClusterState {
         if spec.replicas == replicas {
             return Ok(CommandOutcome::Unchanged);
         }
+
         spec.replicas = replicas;
         self.mark_changed();
         Ok(CommandOutcome::Applied)
@@ -133,12 +141,14 @@ impl ClusterState {
         if Arc::make_mut(&mut self.models).remove(key).is_none() {
             return CommandOutcome::Unchanged;
         }
+
         self.added.remove(key);
         self.settings.versions.remove_mut(key);
         Arc::make_mut(&mut self.pools).retain(|_, pool| pool.version != *key);
         self.replicas.retain(|_, replica| {
             self.models.contains_key(&replica.model) || self.pools.contains_key(&replica.model)
         });
+
         self.mark_changed();
         CommandOutcome::Applied
     }
@@ -153,9 +163,11 @@ pub(crate) fn is_same_model(known: &ModelSpec, spec: &ModelSpec) -> bool {
         spec.memory = known.memory;
         spec.profile = known.profile;
     }
+
     if known.files.is_empty() || spec.files.is_empty() {
         spec.files.clone_from(&known.files);
     }
+
     *known == spec
 }
 
@@ -186,6 +198,7 @@ fn check_spec(spec: &ModelSpec) -> Result<(), CommandRefusal> {
             return Err(CommandRefusal::InvalidField { field });
         }
     }
+
     Ok(())
 }
 

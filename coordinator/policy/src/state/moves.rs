@@ -25,16 +25,19 @@ impl ClusterState {
         if !current.contains(&based_on) {
             return Err(CommandRefusal::PlanStale { based_on, changed: self.changed });
         }
+
         if moves.len() > MAX_MOVES {
             return Err(CommandRefusal::TooMany { resource: Resource::Moves, limit: MAX_MOVES as u64 });
         }
         if moves.is_empty() {
             return Ok(CommandOutcome::Unchanged);
         }
+
         let mut draft = Draft::of(self);
         for step in moves {
             draft.apply(step)?;
         }
+
         let Draft { replicas, last_replica, .. } = draft;
         self.replicas = replicas;
         self.last_replica = last_replica;
@@ -61,6 +64,7 @@ impl<'a> Draft<'a> {
                 *shares.entry((*node, index)).or_default() += u32::from(gpus.share.0);
             }
         }
+
         Self {
             state,
             shares,
@@ -93,6 +97,7 @@ impl<'a> Draft<'a> {
 
     fn claim_gpus(&mut self, node: NodeId, gpus: GpuClaim) -> Result<(), CommandRefusal> {
         let count = self.state.nodes.get(&node).map_or(0, |node| node.inventory.gpus.len());
+
         // An empty claim is not stored, so its share would be lost.
         let mut is_valid = !gpus.is_empty() || gpus == GpuClaim::default();
         for index in gpus.set.indices() {
@@ -100,6 +105,7 @@ impl<'a> Draft<'a> {
             *share += u32::from(gpus.share.0);
             is_valid &= index < count && *share <= u32::from(Permille::WHOLE.0);
         }
+
         if is_valid { Ok(()) } else { Err(CommandRefusal::GpuUnavailable { node }) }
     }
 
@@ -120,6 +126,7 @@ impl<'a> Draft<'a> {
         let number = next_number(self.last_replica, Resource::Replicas)?;
         self.reserve(&model, &shards)?;
         self.last_replica = number;
+
         let placed = self.state.epoch;
         self.replicas
             .insert(ReplicaId(number), Replica { generation: Generation(1), model, shards, placed, reason });
@@ -149,9 +156,11 @@ impl<'a> Draft<'a> {
             let committed = self.committed.entry(node).or_default();
             committed.0 = committed.0.saturating_sub(memory.0);
         }
+
         for shard in &replica.shards {
             self.release_gpus(shard.node, shard.gpus);
         }
+
         Ok(replica)
     }
 
@@ -160,6 +169,7 @@ impl<'a> Draft<'a> {
         let spec =
             self.state.pool(model).ok_or_else(|| CommandRefusal::UnknownModel { model: model.clone() })?.spec;
         check_layers(spec, shards)?;
+
         let mut nodes = BTreeSet::new();
         for shard in shards {
             if !nodes.insert(shard.node) {
@@ -168,6 +178,7 @@ impl<'a> Draft<'a> {
             self.reserve_shard(model, spec, shard)?;
             self.claim_gpus(shard.node, shard.gpus)?;
         }
+
         Ok(())
     }
 
@@ -182,18 +193,21 @@ impl<'a> Draft<'a> {
         if self.state.is_lost(node) {
             return Err(CommandRefusal::NodeLost { node: shard.node });
         }
+
         if !node.supports(spec) {
             return Err(CommandRefusal::UnsupportedGpus { node: shard.node });
         }
         if !self.state.version_settings(model).permits(&node.region) {
             return Err(CommandRefusal::OutsideRegions { node: shard.node });
         }
+
         let committed = self.committed.entry(shard.node).or_default();
         let free = Bytes(node.capacity.memory.0.saturating_sub(committed.0));
         let needed = self.state.model_memory(model).of(shard.layers);
         if needed > free {
             return Err(CommandRefusal::NotEnoughMemory { node: shard.node, free, needed });
         }
+
         committed.0 = committed.0.saturating_add(needed.0);
         Ok(())
     }
@@ -204,6 +218,7 @@ fn check_layers(spec: &ModelSpec, shards: &[Shard]) -> Result<(), CommandRefusal
     if shards.len() > MAX_SHARDS {
         return Err(CommandRefusal::TooMany { resource: Resource::Shards, limit: MAX_SHARDS as u64 });
     }
+
     if let Some(ReplicaShape { nodes, .. }) = spec.parallelism {
         let is_whole = |shard: &Shard| shard.layers == LayerRange { first: 0, end: spec.layers };
         let is_complete = shards.len() == nodes as usize && shards.iter().all(is_whole);
@@ -211,6 +226,7 @@ fn check_layers(spec: &ModelSpec, shards: &[Shard]) -> Result<(), CommandRefusal
             .then_some(())
             .ok_or(CommandRefusal::LayersNotCovered { layers: spec.layers, expected: 0 });
     }
+
     let mut expected = 0;
     for shard in shards {
         let range = shard.layers;
@@ -219,6 +235,7 @@ fn check_layers(spec: &ModelSpec, shards: &[Shard]) -> Result<(), CommandRefusal
         }
         expected = range.end;
     }
+
     if expected == spec.layers {
         Ok(())
     } else {

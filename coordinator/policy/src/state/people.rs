@@ -165,24 +165,29 @@ impl ClusterState {
         if *tenant == TenantId::default() || tenant.as_str() == NOBODY {
             return Err(refusal("that tenant's name is reserved: choose another one"));
         }
+
         if self.sign_ins.values().filter(|known| now < known.expires).count() >= MAX_SIGN_INS {
             return Err(refusal(format!(
                 "{MAX_SIGN_INS} sign-ins are the limit: lower console.sign_in_hours"
             )));
         }
+
         if !self.tenants.contains_key(tenant) {
             self.put_tenant(tenant.clone(), tenant.to_string(), None)?;
         }
+
         super::retain(&mut self.sign_ins, |known| now < known.expires);
         if !sign_in.is_link {
             super::retain(&mut self.sign_ins, |known| known.person.name != *name || known.person == *person);
             self.keys.remove_if(|key| key.is_owned_by(name) && key.tenant != *tenant);
         }
+
         let own = || self.sign_ins.iter().filter(|(_, known)| known.person.name == *name);
         let first = own().min_by_key(|(_, known)| known.expires).map(|(digest, _)| *digest);
         if let Some(first) = first.filter(|_| own().count() >= MAX_SIGN_INS_OF_PERSON) {
             self.sign_ins.remove_mut(&first);
         }
+
         self.sign_ins.insert_mut(digest, sign_in);
         Ok(())
     }
@@ -201,18 +206,22 @@ impl ClusterState {
             .ok_or_else(|| refusal("the sign-in has ended: sign in again"))?;
         let Person { name, tenant, .. } = known.person.clone();
         check_text("the key a name of", &label, MAX_LABEL_BYTES)?;
+
         let has_ended = |key: &Key| key.owner.is_some() && key.expires.is_some_and(|end| end <= now);
         if self.keys().values().filter(|key| key.is_owned_by(&name) && !has_ended(key)).count()
             >= MAX_KEYS_OF_PERSON
         {
             return Err(refusal(format!("a person has at most {MAX_KEYS_OF_PERSON} keys: revoke one first")));
         }
+
         if self.keys().contains_key(&id) {
             return Err(refusal("another key has this id: try again"));
         }
+
         // A refused command must change nothing.
         let mut next = self.clone();
         next.keys.remove_if(has_ended);
+
         let owner = Some(KeyOwner { name, label });
         let outcome =
             next.put_key(id, Key { tenant, digest, expires: Some(expires), read_only: false, owner })?;

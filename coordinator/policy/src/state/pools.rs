@@ -88,6 +88,7 @@ impl ClusterState {
         if version.launch.prefill.is_none() && !version.launch.is_prefill {
             return Ok(None);
         }
+
         let spec = version.prefill_pool().ok_or(CommandRefusal::InvalidField { field: Field::Deployment })?;
         match self.resolve_model(spec.id.as_str()).filter(|_| self.pool_owner(&spec.id).is_none()) {
             Some(model) => Err(CommandRefusal::NameTaken { name: spec.id.to_string(), model: model.clone() }),
@@ -130,9 +131,11 @@ impl ClusterState {
         if limits.clamp(step.replicas) != step.replicas || step.reason.len() > MAX_REASON_BYTES {
             return Err(CommandRefusal::InvalidField { field: Field::Deployment });
         }
+
         if std::mem::replace(&mut deployment.spec.prefill.replicas, step.replicas) == step.replicas {
             return Ok(CommandOutcome::Unchanged);
         }
+
         self.deployments.insert_mut(model, deployment);
         self.mark_changed();
         Ok(CommandOutcome::Applied)

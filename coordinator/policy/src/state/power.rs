@@ -67,12 +67,14 @@ impl ClusterState {
         let mut budgets = self.power.budgets.clone();
         budgets.extend(watts);
         budgets.retain(|_, watts| *watts > 0);
+
         if budgets.len() > MAX_POWER_BUDGETS {
             return Err(CommandRefusal::TooManyPowerBudgets { limit: MAX_POWER_BUDGETS as u32 });
         }
         if budgets == self.power.budgets {
             return Ok(CommandOutcome::Unchanged);
         }
+
         self.power.budgets = budgets;
         self.power.changed = self.mark_changed();
         Ok(CommandOutcome::Applied)

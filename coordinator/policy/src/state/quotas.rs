@@ -163,15 +163,18 @@ impl ClusterState {
         if !self.tenants.contains_key(&tenant) {
             return Err(CommandRefusal::UnknownTenant { tenant });
         }
+
         let known = &mut self.quotas.tenants;
         if known.get(&tenant).copied().unwrap_or_default() == quotas {
             return Ok(CommandOutcome::Unchanged);
         }
+
         if quotas == TenantQuotas::default() {
             known.remove_mut(&tenant);
         } else {
             known.insert_mut(tenant, quotas);
         }
+
         Ok(CommandOutcome::Applied)
     }
 
@@ -186,11 +189,13 @@ impl ClusterState {
         if tokens.iter().any(|(consumer, _)| consumer.has_too_long_a_name()) {
             return Err(CommandRefusal::InvalidField { field: Field::Usage });
         }
+
         // Also an earlier one: a clock that was ahead once must not count for long.
         if month != *current {
             *current = month;
             *used = SharedMap::default();
         }
+
         for (consumer, tokens) in tokens {
             let known = used.get(&consumer).copied();
             let has_room = !matches!(consumer, Consumer::User(..)) || used.size() < MAX_CONSUMERS;
@@ -199,6 +204,7 @@ impl ClusterState {
                 used.insert_mut(consumer, known.unwrap_or(0).saturating_add(tokens));
             }
         }
+
         Ok(CommandOutcome::Applied)
     }
 
@@ -228,6 +234,7 @@ mod tests {
     #[test]
     fn a_month_begins_on_its_first_day() {
         let day = |days: u64| Month::of(UnixMillis(days * 24 * 60 * 60 * 1000));
+
         // The first days of 1970, of March in the leap years 1972 and 2000, and of 2026, with the days before.
         for (days, month) in [(0, 0), (31, 1), (790, 26), (11_017, 362), (20_454, 672)] {
             assert_eq!(day(days), Month(month), "day {days}");
@@ -235,6 +242,7 @@ mod tests {
                 assert_eq!(day(days - 1), Month(month - 1), "day {}", days - 1);
             }
         }
+
         let last = UnixMillis(20_454 * 24 * 60 * 60 * 1000 - 1);
         assert_eq!(Month::of(last), Month(671));
     }

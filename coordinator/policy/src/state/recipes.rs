@@ -28,6 +28,7 @@ impl ClusterState {
             self.recipes.remove_mut(&name);
             return Ok(CommandOutcome::Applied);
         };
+
         recipe.check(&name).map_err(|_| CommandRefusal::InvalidField { field: Field::Recipe })?;
         let others = || self.recipes.iter().filter(|(other, _)| **other != name);
         check_limit(others().count(), MAX_RECIPES, Resource::Recipes)?;
@@ -39,6 +40,7 @@ impl ClusterState {
                 });
             }
         }
+
         self.recipes.insert_mut(name, recipe);
         Ok(CommandOutcome::Applied)
     }

@@ -115,6 +115,7 @@ impl FromStr for NodeUuid {
         if !is_valid {
             return Err(invalid());
         }
+
         u128::from_str_radix(&digits, 16).map(Self).map_err(|_| invalid())
     }
 }

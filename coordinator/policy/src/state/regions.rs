@@ -58,6 +58,7 @@ impl ClusterState {
         if !coordinators.any(|known| *known == region) && !nodes.any(|known| *known == region) {
             return Err(CommandRefusal::UnknownRegion { region });
         }
+
         let record = self.region(&region);
         let by_operator = expected.is_none();
         if expected.is_some_and(|since| record.by_operator || since != record.since)
@@ -65,12 +66,14 @@ impl ClusterState {
         {
             return Ok(CommandOutcome::Unchanged);
         }
+
         let since = self.mark_changed();
         if status == RegionStatus::Healthy {
             self.regions.remove(&region);
         } else {
             self.regions.insert(region, RegionRecord { status, since, by_operator });
         }
+
         Ok(CommandOutcome::Applied)
     }
 }

@@ -64,6 +64,7 @@ impl ClusterState {
         if !self.scales_rollouts() || (size == before && !is_elastic) {
             return;
         }
+
         let size_of = |template: &ReplicaTemplate| (template.gpus, template.parallelism);
         let has_other_gpus =
             previous.as_ref().is_some_and(|old| size_of(&old.template) != size_of(&spec.template));
@@ -73,6 +74,7 @@ impl ClusterState {
             }
             _ => size,
         };
+
         previous.iter_mut().for_each(|old| old.replicas = follow(old.replicas));
         if let Some(Rollout { old_replicas: old, .. }) = rollout {
             // Scaling up must not stop replicas of an old version that had more.
@@ -96,6 +98,7 @@ impl ClusterState {
         if let Some(model) = self.pool_owner(name).cloned() {
             return self.autoscale_pool(model, expected, step);
         }
+
         let known = self.deployments.get(name).filter(|known| known.changed == expected);
         let known = known.filter(|known| known.rollout.is_none() || self.scales_rollouts());
         let known = known.and_then(|known| Some((known.clone(), known.spec.autoscaling?)));
@@ -107,9 +110,11 @@ impl ClusterState {
         {
             return Err(CommandRefusal::InvalidField { field: Field::Deployment });
         }
+
         if (deployment.spec.replicas, &deployment.scaling) == (*replicas, record) {
             return Ok(CommandOutcome::Unchanged);
         }
+
         // The next step of a rollout divides the size among the versions.
         if deployment.rollout.is_none() {
             self.scale_version(
@@ -117,6 +122,7 @@ impl ClusterState {
                 *replicas,
             )?;
         }
+
         self.resize(&mut deployment, *replicas);
         deployment.scaling = record.clone();
         self.deployments.insert_mut(name.clone(), deployment);

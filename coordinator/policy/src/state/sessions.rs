@@ -72,11 +72,13 @@ impl ClusterState {
         let session = self.sessions.get_mut(&write.session).filter(|session| session.is_open(now));
         let session = session.ok_or(expired)?;
         session.last_used = now;
+
         let last = session.last_write.as_ref();
         let newest = last.map_or(Sequence(0), |completed| completed.sequence);
         if write.sequence > newest {
             return Ok(None);
         }
+
         match last.filter(|completed| completed.sequence == write.sequence) {
             Some(completed) => Ok(Some(completed.outcome.clone())),
             None => Err(CommandRefusal::SequenceTooLow { write: write.sequence, newest }),

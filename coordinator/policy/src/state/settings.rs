@@ -113,11 +113,13 @@ impl VersionSettings {
         if check_labels(&self.node_selector).is_err() {
             return invalid(Field::Deployment);
         }
+
         if self.chunks.len() > WeightChunk::MAX_COUNT
             || !self.chunks.iter().all(|chunk| is_sha256(&chunk.sha256))
         {
             return invalid(Field::Chunks);
         }
+
         if self.traffic > Traffic::ALL { invalid(Field::Traffic) } else { Ok(()) }
     }
 }
@@ -153,11 +155,13 @@ impl ClusterState {
         if !self.models.contains_key(&key) {
             return Err(CommandRefusal::UnknownModel { model: key });
         }
+
         let settings = VersionSettings { traffic, ..self.version_settings(&key).clone() };
         settings.check()?;
         if settings == *self.version_settings(&key) {
             return Ok(CommandOutcome::Unchanged);
         }
+
         self.put_version_settings(key, settings);
         Ok(CommandOutcome::Applied)
     }
@@ -191,15 +195,18 @@ impl ClusterState {
         if settings.regions.len() > MAX_MODEL_REGIONS {
             return Err(CommandRefusal::InvalidField { field: Field::ModelRegions });
         }
+
         let known = &mut self.settings.tenants;
         if known.get(&tenant).unwrap_or(&TenantSettings::default()) == &settings {
             return Ok(CommandOutcome::Unchanged);
         }
+
         if settings == TenantSettings::default() {
             known.remove_mut(&tenant);
         } else {
             known.insert_mut(tenant, settings);
         }
+
         Ok(CommandOutcome::Applied)
     }
 
@@ -211,6 +218,7 @@ impl ClusterState {
         if !self.nodes.contains_key(&id) {
             return Err(CommandRefusal::UnknownNode { node: id });
         }
+
         let before = match scheduling {
             SchedulingState::Active => self.settings.nodes.remove(&id),
             SchedulingState::Cordoned | SchedulingState::Draining => {
@@ -220,10 +228,12 @@ impl ClusterState {
                 return Err(CommandRefusal::InvalidField { field: Field::Scheduling });
             }
         };
+
         let was_forced = self.settings.forced_drains.remove(&id);
         if before.unwrap_or_default() == scheduling && !was_forced {
             return Ok(CommandOutcome::Unchanged);
         }
+
         self.mark_changed();
         Ok(CommandOutcome::Applied)
     }
@@ -237,6 +247,7 @@ impl ClusterState {
         if self.is_drain_forced(id) {
             return Ok(CommandOutcome::Unchanged);
         }
+
         self.set_scheduling(id, SchedulingState::Draining)?;
         self.settings.forced_drains.insert(id);
         self.mark_changed();

@@ -44,6 +44,7 @@ impl ClusterState {
         let deployment = self.deployments.get(&own.version.id).filter(|known| known.is_unproven())?;
         let next = ModelKey { id: own.version.id.clone(), version: deployment.version.clone() };
         let ReplicaPool { key, spec, .. } = self.pool_of(&next, own.role)?;
+
         // The layers of a split replica are known only once it is placed.
         let is_whole = spec.node_memory() <= self.nodes.get(&node)?.capacity.memory;
         (is_whole && spec.sha256 != own.spec.sha256 && self.is_eligible(node, key)).then_some(key)

@@ -122,6 +122,7 @@ impl ClusterState {
         let mut state = self.clone();
         state.remove_from_deployments(id);
         state.remove_records_of(id);
+
         let names_it = |outcome: &CommandOutcome| {
             use CommandRefusal::{RevisionDiffers, UnknownTenant};
             matches!(outcome, CommandOutcome::Refused { reason: RevisionDiffers { tenant, .. } | UnknownTenant { tenant } } if tenant == id)
@@ -129,6 +130,7 @@ impl ClusterState {
         super::retain(&mut state.sessions, |session| {
             !session.last_write.iter().any(|write| names_it(&write.outcome))
         });
+
         state
     }
 
@@ -167,9 +169,11 @@ impl ClusterState {
             if tenants.is_empty() {
                 tenants.extend(TenantId::new(NOBODY));
             }
+
             // A change that was prepared before the erasure must not bring the name back.
             *changed = self.epoch;
         }
+
         !names.is_empty()
     }
 
@@ -182,13 +186,16 @@ impl ClusterState {
         if display_name.len() > MAX_DISPLAY_NAME_BYTES {
             return Err(CommandRefusal::InvalidField { field: Field::DisplayName });
         }
+
         let current = self.tenants.get(&id).map_or(Epoch(0), |tenant| tenant.revision);
         if let Some(expected) = expected.filter(|expected| *expected != current) {
             return Err(CommandRefusal::RevisionDiffers { tenant: id, expected, found: current });
         }
+
         if !self.tenants.contains_key(&id) {
             check_limit(self.tenants.size(), MAX_TENANTS, Resource::Tenants)?;
         }
+
         let revision = self.epoch;
         self.tenants.insert_mut(id, Tenant { display_name, revision });
         Ok(CommandOutcome::Put { revision })
@@ -210,6 +217,7 @@ impl ClusterState {
         if !self.tenants.remove_mut(id) && !had_batches && !had_blocks {
             return false;
         }
+
         self.keys.remove_if(|key| key.tenant == *id);
         super::retain(&mut self.sign_ins, |known| known.person.tenant != *id);
         self.settings.tenants.remove_mut(id);
@@ -221,14 +229,17 @@ impl ClusterState {
         if !self.tenants.contains_key(&key.tenant) {
             return Err(CommandRefusal::UnknownTenant { tenant: key.tenant });
         }
+
         match self.keys.by_id.get(&id) {
             Some(known) if *known == key => return Ok(CommandOutcome::Unchanged),
             Some(_) => {}
             None => check_limit(self.keys.by_id.size(), MAX_KEYS, Resource::Keys)?,
         }
+
         if let Some(other) = self.keys.by_digest.get(&key.digest).filter(|other| **other != id) {
             return Err(CommandRefusal::DuplicateSecret { key: other.clone() });
         }
+
         self.keys.insert(id, key);
         Ok(CommandOutcome::Applied)
     }

@@ -160,6 +160,7 @@ impl ClusterState {
         self.access_tokens.keys.clear();
         self.stream_keys.clear();
         self.sign_ins = super::SharedMap::default();
+
         let Some(newest) = self.trust.authorities.first() else { return self };
         let certificate_life_ms = newest.certificate_life_ms;
         let added = self.certificate_number(self.epoch);
@@ -169,11 +170,13 @@ impl ClusterState {
             closed: self.trust.closed,
             ..ClusterTrust::default()
         };
+
         // No node can connect any more, and only a lost node may join again under its uuid.
         for node in self.nodes.values_mut().filter(|node| node.health == NodeHealth::Live) {
             node.health = NodeHealth::Lost;
             node.health_since = self.epoch;
         }
+
         self
     }
 
@@ -191,6 +194,7 @@ impl ClusterState {
         if certificate.len() > MAX_PEM_BYTES || key.0.len() > MAX_PEM_BYTES || certificate_life_ms == 0 {
             return Err(CommandRefusal::InvalidField { field: Field::Authority });
         }
+
         check_limit(known.len(), MAX_AUTHORITIES, Resource::Authorities)?;
         let added = self.certificate_number(self.epoch);
         let authority = Authority { certificate, key, certificate_life_ms, added, since: self.clock };
@@ -200,6 +204,7 @@ impl ClusterState {
 
     pub(super) fn remove_authority(&mut self, added: u64) -> CommandOutcome {
         let known = self.trust.authorities.len();
+
         // The last one stays: without it nobody could connect.
         if known > 1 {
             self.trust.authorities.retain(|authority| authority.added != added);
@@ -207,6 +212,7 @@ impl ClusterState {
             let oldest = self.trust.authorities.last().map_or(0, |authority| authority.added);
             self.trust.revoked.retain(|_, last| *last >= oldest);
         }
+
         if self.trust.authorities.len() < known { CommandOutcome::Applied } else { CommandOutcome::Unchanged }
     }
 
@@ -226,10 +232,12 @@ impl ClusterState {
         if self.trust.authorities.is_empty() {
             return Err(CommandRefusal::NoAuthority);
         }
+
         let identity = identity.anywhere();
         if !self.trust.revoked.contains_key(&identity) {
             check_limit(self.trust.revoked.len(), MAX_REVOKED, Resource::RevokedCertificates)?;
         }
+
         self.trust.revoked.insert(identity, self.certificate_number(self.epoch));
         Ok(CommandOutcome::Applied)
     }
@@ -244,6 +252,7 @@ impl ClusterState {
         if token.uses == 0 || token.expires <= now {
             return Err(CommandRefusal::InvalidField { field: Field::JoinToken });
         }
+
         check_limit(self.trust.tokens.len(), MAX_JOIN_TOKENS, Resource::JoinTokens)?;
         self.trust.tokens.insert(digest, token);
         Ok(CommandOutcome::Applied)
@@ -268,11 +277,13 @@ impl ClusterState {
         if let Some(only) = token.region.as_ref().filter(|only| Some(*only) != region) {
             return Err(CommandRefusal::JoinTokenOfRegion { region: only.clone() });
         }
+
         let role = token.role;
         token.uses = token.uses.saturating_sub(1);
         if token.uses == 0 {
             self.trust.tokens.remove(&digest);
         }
+
         let mut coordinator = CoordinatorId(0);
         if role == Role::Coordinator {
             coordinator = CoordinatorId(next_number(self.last_coordinator, Resource::Coordinators)?);
@@ -282,6 +293,7 @@ impl ClusterState {
                 self.trust.joining.pop_first();
             }
         }
+
         Ok(CommandOutcome::Admitted { role, coordinator })
     }
 }

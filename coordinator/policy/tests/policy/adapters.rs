@@ -42,15 +42,18 @@ fn base() -> ModelSpec {
 fn served() -> ClusterState {
     let mut state = cluster(&[("a", 10); 8]);
     apply(&mut state, add_version(base()));
+
     for node in 1..=8 {
         apply_move(&mut state, place("m", whole(node)));
     }
+
     assert!(put_adapter(
         &mut state,
         "poet",
         DeploymentSpec { aliases: ["bard".to_owned()].into(), ..adapter_of("m") },
         1
     ));
+
     state
 }
 
@@ -60,10 +63,12 @@ fn adapters_and_models_share_one_namespace() {
     for (name, base) in [("m", "m"), ("bard", "m"), ("other", "poet"), ("other", "absent")] {
         assert!(!put_adapter(&mut state, name, adapter_of(base), 2), "{name} on {base}");
     }
+
     assert_eq!(
         [0, 1].map(|priority| DeploymentSpec { priority, ..adapter_of("m") }.check().is_ok()),
         [true, false]
     );
+
     for name in ["poet", "bard"] {
         assert_ne!(deploy(&mut state, name, settings("1", 1, 1)), CommandOutcome::Applied);
         assert_ne!(apply(&mut state, add_version(spec(name, 5, 1))), CommandOutcome::Applied);
@@ -135,15 +140,18 @@ fn rolling_out(old: &str, new: &str, adapters: u8) -> Fleet {
         spec.template.launch.lora = base().launch.lora;
         spec
     };
+
     let mut fleet = Fleet::new(&[2, 2]);
     fleet.deploy("m", with_lora(old));
     (0..adapters).for_each(|number| {
         assert!(put_adapter(&mut fleet.state, &format!("a{number}"), adapter_of("m"), number));
     });
+
     for clients in [4, 0] {
         fleet.load("m", clients);
         fleet.run(10);
     }
+
     fleet.deploy("m", with_lora(new));
     fleet
 }
@@ -155,6 +163,7 @@ fn a_version_that_refuses_an_adapter_in_use_is_rolled_back_whenever_the_leader_c
         (0..election).for_each(|_| fleet.tick());
         fleet.elect();
         assert_eq!(fleet.settle(), "2 m@1");
+
         let reason = fleet.deployment().rollback_reason.unwrap();
         assert!(
             reason.contains("cannot load the adapter a0") && reason.ends_with("no such module"),
@@ -192,10 +201,12 @@ fn a_request_can_be_retried_while_only_the_rejected_version_is_ready() {
         fleet.tick();
         fleet.deployment().rollback_reason.is_some()
     }));
+
     let table = crate::prefill::table(&fleet, |report| {
         report.replicas.retain(|shard| shard.version == "rejects");
         report.replicas.iter_mut().for_each(|shard| shard.adapters = Some(Vec::new()));
     });
+
     let adapter = WantedAdapter::new(&fleet.state, &fleet.state.adapters()[&model("a0")]);
     let context = PickContext { adapter: Some(&adapter), ..PickContext::new(&here, 1) };
     let picked = pick(&table, &model("m"), None, &context, |_| InFlight::default());

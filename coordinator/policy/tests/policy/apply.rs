@@ -32,6 +32,7 @@ proptest! {
             let outcome = apply(&mut state, with_current_epochs(&before, command.clone()));
             let violations = check(&state);
             prop_assert!(violations.is_empty(), "{command:?} gave {outcome:?} and {violations:?}");
+
             if matches!(outcome, CommandOutcome::Refused { .. } | CommandOutcome::Unchanged) {
                 prop_assert_eq!(state.changed(), before.changed());
                 prop_assert_eq!(state.replicas(), before.replicas());
@@ -53,6 +54,7 @@ proptest! {
             prop_assert_eq!(&round_trip(&outcome), &outcome);
             prop_assert_eq!(apply(&mut other, decoded), outcome);
         }
+
         prop_assert_eq!(one, other);
     }
 
@@ -103,6 +105,7 @@ fn an_index_that_was_applied_before_changes_nothing() {
 fn a_node_that_joins_again_keeps_its_id_and_updates_its_address() {
     let mut state = cluster(&[("a", 10), ("b", 10)]);
     assert_eq!(apply(&mut state, join(1, "a", 10)), CommandOutcome::Joined { node: NodeId(1) });
+
     let Command::JoinNode { uuid, region, capacity, .. } = join(1, "a", 10) else { unreachable!() };
     let moved = Command::JoinNode { uuid, region, advertise: "elsewhere:7".to_owned(), capacity };
     assert_eq!(apply(&mut state, moved), CommandOutcome::Joined { node: NodeId(1) });
@@ -122,6 +125,7 @@ fn a_join_that_changes_nothing_makes_no_plan_stale() {
 fn a_lost_node_that_joins_again_stays_lost_until_its_health_is_set() {
     let mut state = cluster(&[("a", 10)]);
     assert_eq!(set_health(&mut state, 1, NodeHealth::Lost), CommandOutcome::Applied);
+
     apply(&mut state, join(1, "a", 10));
     assert_eq!(state.nodes()[&NodeId(1)].health, NodeHealth::Lost);
     assert_eq!(set_health(&mut state, 1, NodeHealth::Live), CommandOutcome::Applied);
@@ -136,6 +140,7 @@ fn a_node_that_rejoins_with_less_memory_loses_its_newest_replicas() {
         apply(&mut state, add_version(spec(name, memory, 1)));
         assert_eq!(apply_move(&mut state, place(name, whole(1))), CommandOutcome::Applied);
     }
+
     apply(&mut state, join(1, "a", 7));
     assert_eq!(state.replicas().keys().copied().collect::<Vec<_>>(), [ReplicaId(1), ReplicaId(2)]);
     assert_eq!(check(&state), []);
@@ -171,6 +176,7 @@ fn an_invalid_specification_is_refused_with_the_name_of_the_field() {
             other => panic!("{other}"),
         }
     };
+
     assert_eq!(refuse(|spec| spec.layers = 0), Field::Layers);
     assert_eq!(refuse(|spec| spec.layers = u32::MAX), Field::Layers);
     assert_eq!(refuse(|spec| spec.context = 0), Field::Context);
@@ -184,6 +190,7 @@ fn a_removed_model_loses_its_replicas() {
     let mut state = cluster(&[("a", 10)]);
     apply(&mut state, add_version(spec("m", 5, 1)));
     apply_move(&mut state, place("m", whole(1)));
+
     let remove = Command::RemoveModel { model: model("m"), version: "1".to_owned() };
     assert_eq!(apply(&mut state, remove.clone()), CommandOutcome::Applied);
     assert!(state.replicas().is_empty());
@@ -195,6 +202,7 @@ fn a_moved_replica_keeps_its_id_and_gets_the_next_generation() {
     let mut state = cluster(&[("a", 10), ("a", 10)]);
     apply(&mut state, add_version(spec("m", 5, 1)));
     apply_move(&mut state, place("m", whole(1)));
+
     let fence = Fence { replica: ReplicaId(1), generation: Generation(1) };
     let reason = MoveReason::NodeLost { node: NodeId(1) };
     let step = Move::MoveReplica { fence, shards: whole(2), reason };
@@ -209,6 +217,7 @@ fn a_moved_replica_keeps_its_id_and_gets_the_next_generation() {
 fn a_plan_is_applied_completely_or_not_at_all() {
     let mut state = cluster(&[("a", 10)]);
     apply(&mut state, add_version(spec("m", 6, 2)));
+
     let moves = vec![place("m", whole(1)), place("m", whole(1))];
     let based_on = state.epoch();
     let reason = refused(apply(&mut state, Command::ApplyPlan { based_on, moves }));
@@ -231,6 +240,7 @@ fn a_plan_from_before_the_last_change_or_from_the_future_is_refused() {
 fn shards_with_a_gap_an_overlap_or_a_shared_node_are_refused() {
     let mut state = cluster(&[("a", 10), ("a", 10)]);
     apply(&mut state, add_version(spec("m", 6, 2)));
+
     let mut refuse = |shards: &[(u64, u32, u32)]| {
         let shard = |&(node, first, end): &(u64, u32, u32)| Shard {
             node: NodeId(node),
@@ -239,6 +249,7 @@ fn shards_with_a_gap_an_overlap_or_a_shared_node_are_refused() {
         };
         refused(apply_move(&mut state, place("m", shards.iter().map(shard).collect())))
     };
+
     let uncovered = |expected| CommandRefusal::LayersNotCovered { layers: 4, expected };
     assert_eq!(refuse(&[]), uncovered(0));
     assert_eq!(refuse(&[(1, 0, 3)]), uncovered(3));
@@ -253,11 +264,13 @@ fn shards_with_a_gap_an_overlap_or_a_shared_node_are_refused() {
 fn a_replica_split_over_two_nodes_uses_its_share_of_memory_on_each() {
     let mut state = cluster(&[("a", 10), ("a", 10)]);
     apply(&mut state, add_version(spec("m", 10, 1)));
+
     let shards = vec![
         Shard { node: NodeId(1), layers: LayerRange { first: 0, end: 1 }, gpus: Default::default() },
         Shard { node: NodeId(2), layers: LayerRange { first: 1, end: 4 }, gpus: Default::default() },
     ];
     assert_eq!(apply_move(&mut state, place("m", shards)), CommandOutcome::Applied);
+
     let committed: Vec<_> = state.committed().into_iter().collect();
     assert_eq!(committed, [(NodeId(1), Bytes(3)), (NodeId(2), Bytes(8))]);
     assert_eq!(state.replicas()[&ReplicaId(1)].head(), Some(NodeId(1)));
@@ -277,9 +290,11 @@ fn a_node_uuid_is_parsed_from_its_own_text() {
     let uuid = NodeUuid(0x0123_4567_89ab_cdef);
     assert_eq!(uuid.to_string().parse(), Ok(uuid));
     assert_eq!("00000000-0000-0000-0123-456789abcdef".parse(), Ok(uuid));
+
     for invalid in ["", "0123", "+0000000000000000000000000000000", "zz000000000000000000000000000000"] {
         assert!(invalid.parse::<NodeUuid>().is_err(), "{invalid:?} was accepted");
     }
+
     assert_eq!(ModelKey::of(&spec("m", 1, 1)).to_string(), "m version 1");
 }
 

@@ -22,12 +22,15 @@ proptest! {
             if budget.is_spent() {
                 break;
             }
+
             if has_token {
                 budget.record_progress();
             }
+
             engines += u32::from(kind < 4);
             budget.charge(*ON_ENGINES.iter().chain(&[Setback::Loss, Setback::Disconnection]).nth(kind).unwrap());
         }
+
         prop_assert!(budget.is_spent() && engines <= MAX_FAILURES);
     }
 }
@@ -51,11 +54,14 @@ fn only_crashes_that_point_at_a_request_block_it() {
         let blocked =
             (1..20).find(|count| suspects.record(incident, setback, UnixMillis(count * pause)).is_some());
         assert_eq!(blocked, needed, "{setback:?}");
+
         let now = UnixMillis(20 * pause);
         assert_eq!(suspects.find(&other, "h", now), None);
+
         suspects.acquit(&own, "h", now);
         assert_eq!(suspects.find(&own, "h", now), needed.map(|_| ["1".to_owned()].into()));
         assert_eq!(suspects.find(&own, "h", UnixMillis(now.0 + BLOCK_TIME_MS)), needed.map(|_| [].into()));
+
         suspects.expire(UnixMillis(7 * BLOCK_TIME_MS));
         assert!(!suspects.has_tenant(&own));
     }
@@ -74,8 +80,10 @@ fn blocks_are_bounded_for_each_tenant_and_go_with_their_time_or_their_tenant() {
         };
         apply(&mut state, Command::BlockRequest { request: Some(Box::new(request)), now: UnixMillis(0) });
     }
+
     assert!(state.blocked_requests().count() == 1 + 64 && round_trip(&state) == state);
     assert_eq!(state.without_tenant(&tenant("b")).blocked_requests().count(), 1);
+
     apply(&mut state, Command::BlockRequest { request: None, now: UnixMillis(198) });
     assert_eq!(state.blocked_requests().count(), 1);
 }

@@ -91,6 +91,7 @@ impl Fleet {
             self.queue.push_back(self.now);
             time -= self.uniform().ln();
         }
+
         while let Some(&arrival) = self.queue.front() {
             let now = self.now;
             let tokens = self.uniform().mul_add(300.0, 50.0);
@@ -98,11 +99,13 @@ impl Fleet {
             let Some(replica) = open.filter(|it| it.active() < SEQUENCES).min_by_key(|it| it.active()) else {
                 break;
             };
+
             replica.tokens_left.push(tokens);
             self.queue.pop_front();
             self.admitted += 1;
             self.late += u32::from(now - arrival > 2);
         }
+
         let mut finished = 0;
         for replica in &mut self.replicas {
             let before = replica.active();
@@ -113,6 +116,7 @@ impl Fleet {
             });
             finished += u64::from(before - replica.active());
         }
+
         finished
     }
 
@@ -123,12 +127,14 @@ impl Fleet {
             let finished = (0..STEPS_PER_SECOND).map(|_| self.step(rate)).sum();
             self.now += 1;
             self.replicas.retain(|replica| !replica.is_draining || replica.active() > 0);
+
             let mut loads: Vec<_> =
                 self.replicas.iter().filter(|it| it.ready_at <= self.now).map(Replica::load).collect();
             let mut held = u32::try_from(self.queue.len()).unwrap_or(u32::MAX);
             if let Some(first) = loads.first_mut() {
                 first.queued = std::mem::take(&mut held);
             }
+
             let seen = Observation {
                 elapsed: SECOND,
                 replicas: self.size(),
@@ -139,12 +145,15 @@ impl Fleet {
                 is_starting: false,
                 start_time: SECOND * START_SECONDS,
             };
+
             if let Some(change) = self.autoscaler.decide(&self.rule, &seen) {
                 self.resize(change.replicas);
                 self.changes.push(change);
             }
+
             largest = largest.max(self.size());
         }
+
         largest
     }
 
@@ -187,8 +196,10 @@ fn five_times_the_load_adds_replicas_within_seconds_and_its_end_removes_them_slo
         assert!(fleet.run(15, 20.0) >= 10, "{:?}", fleet.changes);
         assert!(fleet.run(600, 20.0) <= 20, "{:?}", fleet.changes);
         assert!(fleet.queue.len() < 20);
+
         fleet.run(100, 4.0);
         assert!(fleet.size() >= 10, "{:?}", fleet.changes);
+
         fleet.run(500, 4.0);
         assert!(fleet.size() <= before + 1, "{:?}", fleet.changes);
     }
@@ -212,9 +223,11 @@ fn latency_targets_change_the_number_of_replicas() {
     };
     let usual = size(None, None);
     assert!(size(Some(30_000), None) < usual);
+
     // 25 ms allow batches of four, with 0.8 requests a second.
     let quick = size(None, Some(25));
     assert!((12..=20).contains(&quick), "{quick}");
+
     // No number of replicas reaches 1 ms.
     assert!(size(None, Some(1)) <= usual + 1);
 }
@@ -291,6 +304,7 @@ fn replicas_for(load: LoadReport) -> (u32, String) {
         };
         replicas = autoscaler.decide(&RULE, &seen).map_or(replicas, |change| change.replicas);
     }
+
     (replicas, autoscaler.need().map(|need| need.to_string()).unwrap_or_default())
 }
 
@@ -305,6 +319,7 @@ fn a_full_kv_cache_limits_the_batch_and_an_engine_without_tokens_is_measured_in_
     };
     assert_eq!(replicas_for(load).0, 1);
     assert_eq!(replicas_for(LoadReport { kv_pages_free: 1, kv_pages_total: 100, ..load }).0, 2);
+
     let (replicas, reason) = replicas_for(LoadReport { sequences: 8, millitokens_per_second: 0, ..load });
     assert!(replicas == 2 && reason.starts_with("2 requests/s and 0 waiting"), "{replicas}: {reason}");
 }
@@ -319,8 +334,10 @@ fn prompts_that_keep_a_replica_busy_add_replicas_although_its_batch_has_room() {
         prefill_backlog: 50_000,
         ..Default::default()
     };
+
     let reason = "2.0 requests/s with 0.45 s of prefill each need 1.8 replicas, including a reserve";
     assert_eq!(replicas_for(load), (2, reason.to_owned()));
+
     let (_, reason) = replicas_for(LoadReport { queued: 1, ..load });
     assert!(!reason.contains("prefill"), "waiting for a place in the batch is no prefill: {reason}");
 }
@@ -336,6 +353,7 @@ fn many_short_prompts_add_no_replica_although_one_is_always_in_progress() {
         prefill_backlog: 100,
         ..Default::default()
     }];
+
     let seen = Observation {
         elapsed: SECOND,
         replicas: 1,
@@ -384,6 +402,7 @@ proptest! {
                 prop_assert!(!change.reason.to_string().contains("NaN"));
                 replicas = change.replicas;
             }
+
             prop_assert!((rule.min..=rule.max).contains(&replicas));
             prop_assert!(replicas > 0 || held == 0);
         }

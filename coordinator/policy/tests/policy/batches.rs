@@ -34,6 +34,7 @@ fn add_batch(state: &mut ClusterState, id: &str) -> bool {
         result_life_ms: HOUR,
         ..BatchRecord::default()
     };
+
     let file = BatchFile {
         id: "f".to_owned(),
         tenant: tenant("t"),
@@ -52,6 +53,7 @@ fn add_batch(state: &mut ClusterState, id: &str) -> bool {
 fn one_of_two_writers_commits_and_its_results_outlast_the_deadline() {
     let Fleet { mut state, .. } = Fleet::new(&[]);
     assert_eq!([add_batch(&mut state, "b"), add_batch(&mut state, "b")], [true, false]);
+
     let commits = [1, 2].map(|writer| {
         let results = BatchResults {
             parts: FileParts { owner: "results".to_owned(), writers: vec![(writer, 1)] },
@@ -63,6 +65,7 @@ fn one_of_two_writers_commits_and_its_results_outlast_the_deadline() {
     });
     assert!(commits == [true, false] && round_trip(&state) == state);
     assert!(state.without_tenant(&tenant("t")).batches().contents().is_empty());
+
     for (now, status, parts) in [
         (HOUR, Some("validating"), "input-0-0 results-1-0"),
         (2 * HOUR, Some("expired"), "results-1-0"),
@@ -72,6 +75,7 @@ fn one_of_two_writers_commits_and_its_results_outlast_the_deadline() {
         assert!(
             change(&mut state, BatchChange::Expire, now) && !state.batches().has_expired(UnixMillis(now))
         );
+
         let live: Vec<_> = state
             .batches()
             .contents()
@@ -84,6 +88,7 @@ fn one_of_two_writers_commits_and_its_results_outlast_the_deadline() {
             (status, parts)
         );
     }
+
     assert_eq!((0..200).filter(|id| add_batch(&mut state, &id.to_string())).count(), 100);
 }
 
@@ -255,6 +260,7 @@ proptest! {
             2 => quota.tokens_per_minute = Some(budget),
             _ => quota.tokens_per_month = Some(budget),
         }
+
         let quota = (consumer.clone(), quota);
         let mut ends = Vec::new();
         let mut started = 0_u64;
@@ -265,6 +271,7 @@ proptest! {
                 ledger.charge(&consumer, tokens, 0, Month(1), now);
                 ledger.end(&consumer, tokens);
             }
+
             for _ in 0..50 {
                 last = ledger.limit(&quota, Consumption::default(), tokens, Month(1), now);
                 if last.is_none() {
@@ -273,8 +280,10 @@ proptest! {
                     started += 1;
                 }
             }
+
             prop_assert!(kind != 1 || 4 * ends.len() <= 3 * limit as usize);
         }
+
         prop_assert!(started > 0 && (kind != 0 || 4 * started <= 3 * u64::from(limit)));
         prop_assert!(kind < 2 || (started * tokens < budget && 3 * started * tokens > budget));
         prop_assert_eq!(last == Some(LineLimit::Month(budget)), kind == 3);

@@ -21,6 +21,7 @@ fn send(prefixes: &PrefixMemory, gateway: &MessageMemory, chat: &str) -> Ancestr
         prompt.push(&[letter; 4000]);
         messages.end_message(&prompt, &[letter; 4000]);
     }
+
     let ancestry = gateway.trace(prefixes, &prompt, &messages, ReplicaId(1).into(), Duration::ZERO);
     prefixes.record(&prompt, ReplicaId(1).into(), 0, Duration::ZERO);
     ancestry
@@ -43,9 +44,11 @@ fn the_first_changed_message_is_named_and_another_conversation_is_new() {
     {
         assert_eq!(after_three_turns(chat, true), rewrites(message));
     }
+
     assert_eq!(after_three_turns("tsxAbBc", true), Ancestry::Rewrites { tokens: 5000, message: 2 });
     assert_eq!(after_three_turns("tsaAbBxCd", false), rewrites(5), "another gateway knows only the turns");
     assert_eq!(["tsx", "txa", "tsxXyYz"].map(|chat| after_three_turns(chat, true)), [Ancestry::None; 3]);
+
     let prefixes = Default::default();
     let gateway = Default::default();
     assert_eq!(
@@ -63,6 +66,7 @@ fn the_state_of_the_replica_explains_the_miss_of_an_unchanged_conversation() {
     let reason = |replica, cached, losses| {
         let mut reports = all_ready(&state);
         replica_of(&mut reports, 1).cache.losses = losses;
+
         let sent = SentPrompt { pool: model("m"), rank: ReplicaId(replica).into(), tokens: 9000, ancestry };
         let miss = sent.explain(
             &Usage { prompt: 18_000, cached, ..Usage::default() },
@@ -71,13 +75,16 @@ fn the_state_of_the_replica_explains_the_miss_of_an_unchanged_conversation() {
             minutes(5),
         )?;
         assert_eq!(miss.new + miss.recomputed + cached, 18_000);
+
         Some((miss.reason, miss.recomputed))
     };
+
     let roomy = CacheLosses { age: Some(minutes(60)), has_events: true, ..CacheLosses::default() };
     let full = CacheLosses { eviction: Some(Eviction { idle: minutes(1), remaining: 0 }), ..roomy };
     assert_eq!(reason(1, 12_000, full), Some((MissReason::New, 0)));
     assert_eq!(reason(1, 4000, full), Some((MissReason::Evicted, 10_000)));
     assert_eq!(reason(2, 4000, full), Some((MissReason::Moved(ReplicaId(1).into()), 10_000)));
+
     assert_eq!(
         reason(1, 0, CacheLosses { age: Some(minutes(2)), ..full }),
         Some((MissReason::Restarted, 14_000))

@@ -39,6 +39,7 @@ fn placed(state: &ClusterState, spec: &ModelSpec, context: u32) -> Vec<usize> {
         &mut state,
         add_version(if context == spec.context { spec.clone() } else { spec.with_context(context) }),
     );
+
     let shards = |step| if let Move::PlaceReplica { shards, .. } = step { Some(shards.len()) } else { None };
     plan(&state, &all_live(&state)).moves.into_iter().filter_map(shards).collect()
 }
@@ -74,6 +75,7 @@ fn only_the_memory_of_what_is_replaced_counts_as_free() {
     let old = sized(8192, 1, false);
     apply(&mut state, add_version(old.clone()));
     assert_eq!(longest(&state, &old), Ok(8192));
+
     let new = ModelSpec { version: "2".to_owned(), sha256: "f".repeat(64), ..old };
     assert!(longest(&state, &new).is_err(), "the first version waits for the next plan");
     assert_eq!(
@@ -96,6 +98,7 @@ fn regions_and_the_limit_of_an_engine_apply_and_a_refusal_says_why() {
             Some(Bytes(limit)),
         )
     };
+
     assert_eq!(fit("a", WEIGHTS + 4000), Ok(3072));
     assert!(
         fit("a", WEIGHTS)
@@ -103,6 +106,7 @@ fn regions_and_the_limit_of_an_engine_apply_and_a_refusal_says_why() {
             .to_string()
             .starts_with("even with a context of 2048 tokens, it needs")
     );
+
     let elsewhere = fit("b", u64::MAX).unwrap_err();
     assert_eq!(elsewhere.reason, ShortfallReason::OutsideRegions);
     assert!(elsewhere.to_string().ends_with("; node-1 is outside the model's regions"));
@@ -122,10 +126,13 @@ proptest! {
             prop_assert!(placed(&state, &spec, own).is_empty() && placed(&state, &spec, own.min(2048)).is_empty());
             return Ok(());
         };
+
         let shards = placed(&state, &spec, context);
         prop_assert!(!shards.is_empty());
+
         let wanted = if placed(&state, &spec, own.min(2048)).len() == replicas as usize { replicas as usize } else { 1 };
         prop_assert!(shards.len() >= wanted);
+
         if context != own {
             prop_assert!(context % 1024 == 0 && (2048..own).contains(&context));
             let longer = placed(&state, &spec, own.min(context + 1024));

@@ -36,6 +36,7 @@ pub(crate) fn change(state: &ClusterState, name: &str, settings: DeploymentSpec)
         launch: settings.template.launch.clone(),
         ..spec(name, 1, 0)
     };
+
     let sizes = settings.template.parallelism.nodes.map(|nodes| ReplicaShape {
         nodes,
         tensor: 1,
@@ -46,6 +47,7 @@ pub(crate) fn change(state: &ClusterState, name: &str, settings: DeploymentSpec)
         version: settings.template.model.clone(),
         ..sizes.into_iter().fold(version, ModelSpec::with_parallelism)
     };
+
     DeploymentChange {
         expected: state.deployment(&model(name)).map_or(Epoch(0), |known| known.changed),
         spec: settings,

@@ -28,9 +28,11 @@ fn apply_all(state: &mut ClusterState, all: [(&str, DeploymentSpec); 2]) -> Comm
 fn aliases_are_exchanged_in_one_command_and_a_conflict_changes_nothing() {
     let mut state = fleet(&[server(2)]);
     apply_all(&mut state, [("a", with_alias("prod")), ("b", with_alias("next"))]);
+
     let swapped = || [("a", with_alias("next")), ("b", with_alias("prod"))];
     assert_eq!(apply_all(&mut state, swapped()), CommandOutcome::Applied);
     assert_eq!(apply_all(&mut state, swapped()), CommandOutcome::Unchanged);
+
     for taken in ["prod", "b", "c"] {
         let outcome = apply_all(&mut state, [("a", with_alias(taken)), ("c", with_alias("free"))]);
         assert!(
@@ -38,6 +40,7 @@ fn aliases_are_exchanged_in_one_command_and_a_conflict_changes_nothing() {
             "{taken}"
         );
     }
+
     let names = ["prod", "next", "free", "c"].map(|name| state.resolve_model(name).cloned());
     assert_eq!(names, [Some(model("b")), Some(model("a")), None, None]);
 }
@@ -48,6 +51,7 @@ fn a_model_without_a_deployment_implies_one_whose_changes_keep_its_replicas() {
     let sources = vec![ModelSource::Path("/models/m.gguf".to_owned())];
     apply(&mut state, add_version(ModelSpec { sources, ..spec("m", 1, 2) }.with_context(1024)));
     settle(&mut state);
+
     let replicas = state.replicas().clone();
     let implied = state.deployment(&model("m")).unwrap();
     let template = &implied.spec.template;
@@ -55,6 +59,7 @@ fn a_model_without_a_deployment_implies_one_whose_changes_keep_its_replicas() {
         (template.model.as_str(), template.context, implied.spec.replicas),
         ("/models/m.gguf", Some(1024), 2)
     );
+
     for (priority, outcome) in [(0, CommandOutcome::Unchanged), (5, CommandOutcome::Applied)] {
         let spec = DeploymentSpec { priority, ..implied.spec.clone() };
         let change = DeploymentChange {
@@ -62,6 +67,7 @@ fn a_model_without_a_deployment_implies_one_whose_changes_keep_its_replicas() {
             spec,
             version: TargetVersion::Known(implied.version.clone()),
         };
+
         let command =
             Command::ApplyDeployments { changes: [(model("m"), change)].into(), remove: BTreeSet::new() };
         assert_eq!(apply(&mut state, command), outcome);
@@ -79,13 +85,16 @@ proptest! {
         let names = ["a", "b", "c", "anonymous", "_nobody"].map(tenant);
         let tenants = allowed.iter().map(|name| tenant(name)).collect();
         deploy(&mut state, "m", DeploymentSpec { tenants, ..settings("1", 1, 1) });
+
         for erased in erased.iter().map(|name| tenant(name)) {
             let before = state.clone();
             apply(&mut state, Command::EraseTenant { tenant: erased.clone() });
+
             for name in &names {
                 let expected = before.may_use(name, &model("m")) && (allowed.is_empty() || *name != erased);
                 prop_assert_eq!(state.may_use(name, &model("m")), expected, "{}", name);
             }
+
             let is_named = before.deployments_allowing(&erased).count() == 1;
             prop_assert_eq!(before.without_tenant(&erased) != before, is_named);
             prop_assert_eq!(state.deployment(&model("m")).unwrap().changed == state.epoch(), is_named);
@@ -101,6 +110,7 @@ fn a_version_that_an_earlier_client_adds_keeps_the_allowed_tenants() {
     deploy(&mut state, "m", DeploymentSpec { tenants: [tenant("acme")].into(), ..settings("1", 1, 1) });
     apply(&mut state, add_version(ModelSpec { version: "2".to_owned(), ..spec("m", 1, 2) }));
     apply(&mut state, Command::RemoveModel { model: model("m"), version: "1".to_owned() });
+
     let deployment = state.deployment(&model("m")).unwrap();
     assert_eq!((deployment.version.as_str(), deployment.spec.replicas), ("2", 2));
     assert_eq!(["acme", "other"].map(|name| state.may_use(&tenant(name), &model("m"))), [true, false]);
@@ -110,18 +120,22 @@ fn a_version_that_an_earlier_client_adds_keeps_the_allowed_tenants() {
 fn an_equal_version_is_reused_and_other_arguments_or_regions_get_a_number() {
     let mut state = fleet(&[server(2)]);
     apply(&mut state, add_version(spec("m", 1, 2)));
+
     let mut template = settings("1", 1, 1).template;
     let mut described = spec("m", 1, 5);
     assert_eq!(name_version(&state, &described, &template).version, "1");
+
     described.launch.engine_args = vec!["--enforce-eager".to_owned()];
     let second = name_version(&state, &described, &template);
     apply(&mut state, add_version(second));
     assert_eq!(name_version(&state, &described, &template).version, "1-r2");
+
     template.regions = [region("a")].into();
     assert_eq!(
         (name_version(&state, &described, &template).version.as_str(), check_names(&state, &template)),
         ("1-r3", Ok(()))
     );
+
     template.regions = [region("typo")].into();
     let error = check_names(&state, &template).unwrap_err().to_string();
     assert_eq!(error, "regions: no node or coordinator is in the region \"typo\": use one of a");
@@ -189,6 +203,7 @@ proptest! {
         if is_upgraded {
             register(&mut state, 1, "a");
         }
+
         for (kind, name, version, replicas, alias) in log {
             let id = model(&name);
             let before = state.clone();
@@ -206,11 +221,14 @@ proptest! {
                 _ => add_version(ModelSpec { version, gpus: spec.template.gpus, ..crate::support::spec(&name, 1, replicas) }),
             };
             prop_assert_eq!(&round_trip(&command), &command);
+
             if matches!(apply(&mut state, command), CommandOutcome::Refused { .. }) {
                 prop_assert_eq!((state.deployments(), state.models()), (before.deployments(), before.models()));
             }
+
             prop_assert_eq!(check(&state), []);
         }
+
         prop_assert_eq!(round_trip(&state), state);
     }
 }

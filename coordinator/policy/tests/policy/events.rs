@@ -21,12 +21,14 @@ fn each_change_is_recorded_once_with_its_reason() {
     register(&mut state, 1, "a");
     add(&mut state, "m", 1000, 1, "");
     settle(&mut state);
+
     for _ in 0..2 {
         set_health(&mut state, 1, NodeHealth::Lost);
         settle(&mut state);
         apply(&mut state, Command::RemoveNode { node: NodeId(2) });
         apply(&mut state, join(3, "a", 1));
     }
+
     assert_eq!(
         history(&state),
         [

@@ -18,6 +18,7 @@ pub(crate) fn served(regions: &[&str]) -> ClusterState {
     for (node, _) in (1..).zip(regions) {
         apply_move(&mut state, place("m", whole(node)));
     }
+
     state
 }
 
@@ -29,6 +30,7 @@ pub(crate) fn report_with_phase(state: &ClusterState, node: u64, phase: ShardPha
         load: LoadReport { millitokens_per_second: 100_000, ..LoadReport::default() },
         ..ShardReport::fixture(model("m"), ReplicaId(node))
     };
+
     let registered = &state.nodes()[&NodeId(node)];
     let report = NodeReport {
         advertise: registered.advertise.clone(),

@@ -29,6 +29,7 @@ pub(crate) fn server(gpus: u32) -> NodeInventory {
         pcie_group: index / 4,
         is_partitioned: false,
     };
+
     let engine = EngineProfile {
         name: "engine".to_owned(),
         models: Vec::new(),
@@ -41,6 +42,7 @@ pub(crate) fn server(gpus: u32) -> NodeInventory {
             runs_ranks: false,
         }),
     };
+
     let gpus = (0..gpus).map(describe).collect();
     NodeInventory {
         host: "host".to_owned(),
@@ -88,6 +90,7 @@ pub(crate) fn running(state: &ClusterState) -> PlacementInputs {
             observed.running_on.insert(key, shard.gpus.set.ids(inventory).cloned().collect());
         }
     }
+
     observed
 }
 
@@ -99,6 +102,7 @@ pub(crate) fn step(state: &mut ClusterState, observed: &PlacementInputs) -> Vec<
         assert_eq!(apply(state, command), CommandOutcome::Applied, "{moves:?}");
     }
     assert_eq!(check(state), []);
+
     moves
 }
 

@@ -38,6 +38,7 @@ fn sixteen_gpus_are_filled_in_whichever_order_the_models_are_added() {
             add(&mut state, name, 1000, replicas, gpus);
             settle(&mut state);
         }
+
         assert_eq!(state.replicas().len(), 12, "{order:?}");
         add(&mut state, "late", 1000, 1, "");
         assert_eq!(reasons(&state), [ShortfallReason::NoFreeGpus { needed: 1 }]);
@@ -50,6 +51,7 @@ fn replicas_of_one_model_spread_over_nodes_and_different_models_are_packed() {
     for name in ["a", "b"] {
         add(&mut state, name, 1000, 1, "");
     }
+
     add(&mut state, "c", 1000, 2, "");
     add(&mut state, "whole", 1000, 0, "8");
     settle(&mut state);
@@ -75,9 +77,11 @@ fn a_long_context_is_shortened_instead_of_taking_more_gpus() {
         set_up(state, &InspectedModel::from(large.clone()), &choices, &[]).unwrap().spec.context
     };
     let mut state = fleet(&[server(8)]);
+
     // A token takes one byte, and a GPU holds 72,000.
     let expected = (44_000 / 1024 * 1024, 188_000 / 1024 * 1024);
     assert_eq!((context(&state, ""), context(&state, "4")), expected);
+
     add(&mut state, "other", 1000, 8, "");
     assert_eq!((context(&state, ""), context(&state, "4")), expected, "also while all GPUs are taken");
 }
@@ -88,11 +92,13 @@ fn a_replica_gets_gpus_with_the_fastest_link() {
     for (index, gpu) in (0..).zip(&mut bridged.gpus) {
         gpu.nvlink_group = index / 4 * 2 + index % 2;
     }
+
     let mut state = fleet(&[bridged]);
     for (name, gpus) in [("a", "2"), ("b", "1"), ("c", "4"), ("d", "1")] {
         add(&mut state, name, 1000, 1, gpus);
         settle(&mut state);
     }
+
     let all = ["a", "b", "c", "d"].map(|name| places(&state, name).concat());
     assert_eq!(all, ["node-1 GPUs 0,2", "node-1 GPU 1", "node-1 GPUs 4,5,6,7", "node-1 GPU 3"]);
 }
@@ -116,6 +122,7 @@ fn a_request_that_cannot_be_met_names_its_cause() {
         change(&mut inventory);
         inventory
     };
+
     let too_small = ShortfallReason::GpusTooSmall { needed: Bytes(100_000), available: Bytes(GPU_MEMORY) };
     for (inventory, memory, gpus, reason) in [
         (server(4), 1, "8", ShortfallReason::TooFewGpus { needed: 8, found: 4 }),
@@ -152,6 +159,7 @@ fn the_state_refuses_a_gpu_that_is_taken_or_missing() {
         let gpus = GpuClaim { set: GpuSet::from_iter([index]), share: Permille(share) };
         apply_move(&mut state, place("m", vec![Shard { gpus, ..whole(1)[0] }]))
     };
+
     let refused = CommandOutcome::Refused { reason: CommandRefusal::GpuUnavailable { node: NodeId(1) } };
     assert_eq!([claim(0, 600), claim(0, 400)], [CommandOutcome::Applied, CommandOutcome::Applied]);
     assert_eq!([claim(0, 1), claim(2, 1)], [refused.clone(), refused]);
@@ -162,6 +170,7 @@ fn a_draining_gpu_moves_only_its_replica_and_a_hot_one_gets_none() {
     let mut state = fleet(&[server(8)]);
     add(&mut state, "m", 1000, 6, "");
     settle(&mut state);
+
     let observe = |state: &ClusterState| {
         let draining = SchedulingState::Draining;
         let hot = Heat { band: Band::Hot, ..Heat::default() };
@@ -171,6 +180,7 @@ fn a_draining_gpu_moves_only_its_replica_and_a_hot_one_gets_none() {
         observed.gpus = affected.map(|(shard, _)| (*shard, draining)).collect();
         observed
     };
+
     for expected in [
         &["place m version 1 on node-1 (GPU 7): the GPUs of node-1 are draining"][..],
         &["remove replica-3: the GPUs of node-1 are draining"],
@@ -185,6 +195,7 @@ fn a_draining_gpu_moves_only_its_replica_and_a_hot_one_gets_none() {
 fn fail(state: &mut ClusterState, log: &mut FailureLog, failed: u64) -> Vec<String> {
     let mut observed = running(state);
     observed.ready.remove(&(fence(state, failed), NodeId(1)));
+
     let shard = |((fence, _), gpus): (&(helixflow_model::Fence, NodeId), &Vec<_>)| ShardReport {
         fence: *fence,
         phase: if fence.replica.0 == failed { ShardPhase::Failed } else { ShardPhase::Ready },
@@ -192,6 +203,7 @@ fn fail(state: &mut ClusterState, log: &mut FailureLog, failed: u64) -> Vec<Stri
         gpus: gpus.clone(),
         ..ShardReport::fixture(model("m"), fence.replica)
     };
+
     let report = NodeReport {
         replicas: observed.running_on.iter().map(shard).collect(),
         ..NodeReport::fixture(NodeId(1), region("a"))
@@ -217,15 +229,18 @@ fn an_upgrade_adopts_the_reported_gpus_and_replaces_only_a_double_booked_replica
     for name in ["a", "b", "c"] {
         add(&mut state, name, 1000, 1, "");
     }
+
     settle(&mut state);
     register(&mut state, 1, server(4));
     add(&mut state, "new", 1000, 1, "");
     assert_eq!(reasons(&state), [ShortfallReason::GpusUnknown]);
+
     let mut observed = running(&state);
     let before = fence(&state, 1);
     for (id, index) in [(1, 3), (2, 0), (3, 3)] {
         observed.running_on.insert((fence(&state, id), NodeId(1)), vec![gpu(index)]);
     }
+
     let expected = [
         "keep replica-1 on node-1 (GPU 3): it already runs there",
         "keep replica-2 on node-1 (GPU 0): it already runs there",
@@ -235,6 +250,7 @@ fn an_upgrade_adopts_the_reported_gpus_and_replaces_only_a_double_booked_replica
     assert_eq!(step(&mut state, &observed), expected);
     assert_eq!(fence(&state, 1), before);
     assert_eq!(step(&mut state, &observed), [""; 0], "it serves until its replacement is ready");
+
     observed.ready = running(&state).ready;
     assert_eq!(
         step(&mut state, &observed),
@@ -247,6 +263,7 @@ fn claims_follow_a_node_that_restarts_with_other_gpus_or_engines() {
     let mut state = fleet(&[server(4)]);
     add(&mut state, "m", 1000, 2, "");
     settle(&mut state);
+
     let mut changed = server(4);
     changed.gpus.remove(0);
     register(&mut state, 1, changed.clone());
@@ -254,12 +271,14 @@ fn claims_follow_a_node_that_restarts_with_other_gpus_or_engines() {
         state.assignments(NodeId(1)).iter().map(|shard| shard.gpus.clone()).collect::<Vec<_>>(),
         [[gpu(1)]]
     );
+
     changed.engines[0].gpus.as_mut().unwrap().count = 2;
     register(&mut state, 1, changed);
     assert_eq!(
         settle(&mut state),
         ["move replica-2 to node-1 (GPUs 0,1): the configuration of node-1 changed"]
     );
+
     register(&mut state, 1, NodeInventory::default());
     assert!(
         state.replicas().values().all(|replica| replica.shards[0].gpus.is_empty())
@@ -284,11 +303,13 @@ fn a_model_that_needs_a_cpu_gets_no_built_in_engine_on_gpus_whole_or_in_part() {
         let shards = state.replicas().values().flat_map(|replica| &replica.shards);
         (shards.map(|shard| shard.node.0).collect::<BTreeSet<_>>(), reasons(&state))
     };
+
     assert_eq!(
         placed(&[on_gpus.clone(), on_cpu.clone()], expert_model(1, 2)),
         ([2].into(), vec![ShortfallReason::NeedsCpu])
     );
     assert_eq!(placed(&[on_gpus.clone(), attached], expert_model(1, 2)).0, [2].into());
+
     let large = || expert_model(GPU_MEMORY * 3 / 2, 1);
     assert_eq!(placed(&[on_gpus.clone(), on_cpu.clone(), on_cpu.clone()], large()).0, [2, 3].into());
     assert_eq!(placed(&[on_gpus, on_cpu], large()).0, [].into());
@@ -304,6 +325,7 @@ fn a_model_that_needs_a_cpu_is_refused_if_no_node_can_ever_run_it() {
     let choices = ModelChoices { replicas: 1, ..ModelChoices::default() };
     let refusal = |inventories: &[NodeInventory]| set_up(&fleet(inventories), &model, &choices, &[]).err();
     assert_eq!([refusal(&[]), refusal(&[on_gpus.clone(), on_cpu])], [None, None]);
+
     let problem = refusal(&[on_gpus]).unwrap().problem;
     assert!(
         problem.starts_with(

@@ -39,6 +39,7 @@ fn any_inventory() -> impl Strategy<Value = NodeInventory> {
             3 => inventory.gpus[0].is_partitioned = true,
             _ => {}
         }
+
         inventory
     })
 }
@@ -51,6 +52,7 @@ fn any_event() -> impl Strategy<Value = Event> {
         (SchedulingState::Active, Band::Hot),
         (SchedulingState::Active, Band::Warm),
     ];
+
     let heat = prop::sample::select(heats.map(|(scheduling, band)| Heat { scheduling, band }).to_vec());
     prop_oneof![
         4 => (memory, 1..6_u32, requests).prop_map(|(memory, replicas, gpus)| Event::Add(memory, replicas, gpus)),
@@ -101,6 +103,7 @@ impl World {
                 else {
                     return;
                 };
+
                 let shard = replica.shards[0];
                 let gpus = shard.gpus.set.ids(&state.nodes()[&shard.node].inventory).cloned().collect();
                 self.failures.push(ShardFailure {
@@ -125,10 +128,12 @@ impl World {
             if gpus.is_empty() && !own.is_empty() {
                 gpus.push(own[fence.replica.0 as usize % own.len()].id.clone());
             }
+
             observed.gpus.extend(
                 gpus.iter().map(|gpu| self.heat_of(*node, gpu).scheduling).max().map(|worst| (*key, worst)),
             );
         }
+
         PlacementInputs {
             gpu_heat: self.heat.clone(),
             failures: self.failures.iter().cloned().collect(),
@@ -144,6 +149,7 @@ impl World {
             if step(&mut self.state, &observed).is_empty() {
                 return Ok(());
             }
+
             for (id, replica) in self.state.replicas() {
                 let is_new = before.replicas().get(id).is_none_or(|old| old.generation != replica.generation);
                 for shard in replica.shards.iter().filter(|_| is_new) {
@@ -152,12 +158,14 @@ impl World {
                         shard.gpus.set.ids(inventory).all(|gpu| self.heat_of(shard.node, gpu).takes_shards())
                     );
                     prop_assert!(shard.gpus.set.indices().all(|index| !inventory.gpus[index].is_partitioned));
+
                     let requested = self.state.models()[&replica.model].gpus;
                     let got = (shard.gpus.set.count(), shard.gpus.share);
                     prop_assert!(requested.is_none_or(|gpus| (gpus.count(), gpus.share()) == got));
                 }
             }
         }
+
         Err(TestCaseError::fail(format!("plans do not end: {:?}", plan(&self.state, &self.observe()).moves)))
     }
 }
@@ -184,6 +192,7 @@ proptest! {
             world.apply(event);
             world.settle()?;
         }
+
         prop_assert_eq!(&round_trip(&world.state), &world.state);
     }
 
@@ -199,8 +208,10 @@ proptest! {
             let observed = running(&state);
             step(&mut state, &observed);
             prop_assert!(before.iter().all(|(id, replica)| state.replicas().get(id) == Some(replica)));
+
             let again = plan(&state, &running(&state));
             prop_assert!(again.is_empty());
+
             let used = |node| state.assignments(NodeId(node)).iter().map(|shard| shard.gpus.len() as u32).sum::<u32>();
             let most_free = (1..).zip(&sizes).map(|(node, size)| size - used(node)).max().unwrap();
             for shortfall in again.shortfalls {

@@ -22,15 +22,18 @@ fn fleet(nodes: usize) -> ClusterState {
 fn fleet_of(nodes: usize, mut inventory: NodeInventory) -> ClusterState {
     let mut state = cluster(&vec![("a", 8 * GPU); nodes]);
     crate::support::register(&mut state, 1, "a");
+
     for gpu in &mut inventory.gpus {
         gpu.memory = Bytes(GPU);
         gpu.traits.features.insert(engine_feature("engine").unwrap());
     }
+
     for node in 1..=nodes as u64 {
         let gpus = [inventory.gpus[0].traits.clone()].into();
         apply(&mut state, Command::DescribeGpus { node: helixflow_model::NodeId(node), gpus });
         register(&mut state, node, inventory.clone());
     }
+
     state
 }
 
@@ -56,6 +59,7 @@ fn sized_with(
     let mut spec =
         ModelSpec { context: 1 << 20, profile: Some(profile), ..spec("m", profile.memory(1 << 20).0, 1) };
     spec.launch.kv_cache = tiers;
+
     let model = InspectedModel { built_in: Err(String::new()), ..spec.into() };
     let split = |gpus: u32| TensorSplit {
         gpus,
@@ -63,6 +67,7 @@ fn sized_with(
         reserve: Bytes(GPU / 10),
         kv: kv(gpus),
     };
+
     let sizing = GpuSizing {
         splits: [1, 2, 4, 8].map(split).into(),
         usable: Permille::WHOLE,
@@ -140,6 +145,7 @@ proptest! {
         let gpus = placed(fleet(1), &setup.spec);
         let estimates = memory_estimates(&fleet(1), &setup.spec, &VersionSettings::default());
         prop_assert!(!gpus.is_empty() && gpus.iter().all(|gpus| *gpus == estimates[0].gpus), "{gpus:?} {estimates:?}");
+
         let cache = u64::from(setup.spec.context) * 8 / u64::from(gpus[0].min(1 << heads));
         prop_assert!(weights / u64::from(gpus[0]) + cache <= GPU * 9 / 10);
         prop_assert_eq!(warns(&setup), estimates[0].conversations < 4);
@@ -155,6 +161,7 @@ fn a_model_that_fits_no_machine_gets_a_pipeline_and_unset_sizes_are_derived() {
             ModelChoices { parallelism: ParallelismRequest { nodes, tensor, pipeline, data }, ..replicas(1) };
         let mut state = fleet_of(machines, rank_server(8));
         let spec = sized(&state, weights, 8, &choices)?.spec;
+
         let name = spec.parallelism.map_or_else(
             || format!("gpus {:?}", spec.gpus.map(|gpus| gpus.count())),
             |sizes| sizes.to_string(),
@@ -162,6 +169,7 @@ fn a_model_that_fits_no_machine_gets_a_pipeline_and_unset_sizes_are_derived() {
         apply(&mut state, add_version(spec));
         Ok::<_, String>((name, settle(&mut state).len()))
     };
+
     for (machines, weights, request, expected, placed) in [
         (2, 6 * GPU, [0; 4], "gpus None", 1),
         (4, 10 * GPU, [0; 4], "tp8-pp2-nodes2", 1),
@@ -184,11 +192,13 @@ fn a_model_that_fits_no_machine_gets_a_pipeline_and_unset_sizes_are_derived() {
             "{machines} {weights} {request:?}"
         );
     }
+
     for (request, problem) in
         [([0, 3, 0, 0], "use one of 1, 2, 4, 8"), ([0, 0, 5, 0], "4 layers"), ([1, 8, 2, 0], "up to 8 GPUs")]
     {
         assert!(sizes(2, GPU, request).is_err_and(|error| error.contains(problem)), "{request:?}");
     }
+
     let choices = ModelChoices {
         parallelism: ParallelismRequest { nodes: Some(2), ..Default::default() },
         ..replicas(1)

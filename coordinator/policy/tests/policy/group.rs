@@ -34,8 +34,10 @@ fn with_voters(regions: &[&str], preferred: &[&str]) -> ClusterState {
     for (id, name) in (1..).zip(regions) {
         admit(&mut state, id, name, Voting::Voter);
     }
+
     let regions = preferred.iter().map(|name| region(name)).collect();
     assert_ne!(apply(&mut state, Command::SetLeaderRegions { regions }), CommandOutcome::Unchanged);
+
     state
 }
 
@@ -45,13 +47,16 @@ fn the_id_of_a_removed_coordinator_is_never_reused() {
     assert_eq!(admit(&mut state, 1, "a", Voting::Voter), CommandOutcome::Applied);
     assert_eq!(admit(&mut state, 3, "a", Voting::Voter), CommandOutcome::Applied);
     assert_eq!(admit(&mut state, 3, "a", Voting::Voter), CommandOutcome::Unchanged);
+
     let remove = Command::RemoveCoordinator { id: CoordinatorId(3) };
     assert_eq!(apply(&mut state, remove.clone()), CommandOutcome::Applied);
     assert_eq!(apply(&mut state, remove), CommandOutcome::Unchanged);
+
     for id in [0, 2, 3] {
         let reason = CommandRefusal::IdUsed { id: CoordinatorId(id), next: CoordinatorId(4) };
         assert_eq!(admit(&mut state, id, "a", Voting::Voter), CommandOutcome::Refused { reason });
     }
+
     assert_eq!(admit(&mut state, 4, "b", Voting::Voter), CommandOutcome::Applied);
     assert_eq!(check(&state), []);
 }
@@ -63,6 +68,7 @@ fn an_observer_stays_one_until_it_becomes_a_voter_or_is_removed() {
     assert!(state.observers().contains(&CoordinatorId(1)));
     assert_eq!(admit(&mut state, 1, "a", Voting::Voter), CommandOutcome::Applied);
     assert!(state.observers().is_empty());
+
     admit(&mut state, 2, "a", Voting::Observer);
     apply(&mut state, Command::RemoveCoordinator { id: CoordinatorId(2) });
     assert!(state.observers().is_empty());
@@ -72,6 +78,7 @@ fn an_observer_stays_one_until_it_becomes_a_voter_or_is_removed() {
 fn a_new_incarnation_keeps_everything_except_the_other_coordinators() {
     let mut state = with_voters(&["a", "b"], &["b"]);
     apply(&mut state, crate::support::join(7, "a", 10));
+
     let reset = state.clone().begin_incarnation(Incarnation(9), CoordinatorId(2), coordinator("c"), 100);
     assert_eq!(reset.identity().map(|known| known.incarnation), Some(Incarnation(9)));
     assert_eq!(reset.coordinators().keys().copied().collect::<Vec<_>>(), [CoordinatorId(2)]);
@@ -101,14 +108,17 @@ fn leadership_is_transferred_to_the_most_preferred_region_with_an_eligible_voter
     let state = with_voters(&["a", "b", "c"], &["c", "b"]);
     assert_eq!(successor(&state, &all_healthy(1, 3)), Some(CoordinatorId(3)));
     assert_eq!(successor(&state, &all_healthy(3, 3)), None);
+
     let with = |change: fn(&mut VoterView)| {
         let mut known = all_healthy(1, 3);
         known.voters.get_mut(&CoordinatorId(3)).map(change);
         successor(&state, &known)
     };
+
     assert_eq!(with(|view| view.lag = MAX_LAG + 1), Some(CoordinatorId(2)));
     assert_eq!(with(|view| view.silent = Some(MAX_SILENCE)), Some(CoordinatorId(2)));
     assert_eq!(with(|view| view.silent = None), Some(CoordinatorId(2)));
+
     let early = GroupView { since_change: TRANSFER_INTERVAL - Duration::from_millis(1), ..all_healthy(1, 3) };
     assert_eq!(successor(&state, &early), None);
     assert_eq!(successor(&with_voters(&["a", "b", "c"], &["a"]), &all_healthy(1, 3)), None);
@@ -120,12 +130,16 @@ fn two_regions_give_a_warning_and_one_or_three_do_not() {
     for safe in [&[][..], &["a"], &["a", "a", "a"], &["a", "b", "c"], &["a", "a", "b", "b", "c"]] {
         assert_eq!(check_regions(safe), None, "{safe:?}");
     }
+
     let two = check_regions(&["a", "a", "b"]).expect("a warning");
     assert_eq!((two.regions.clone(), two.missing, two.needs_third), (vec![region("a")], 2, true));
+
     let text = two.to_string();
     assert!(text.contains("region a ") && text.contains("2 of the 3") && text.contains("witness"), "{text}");
+
     let even = check_regions(&["a", "b"]).expect("a warning");
     assert_eq!((even.regions.len(), even.missing), (2, 1));
+
     let heavy = check_regions(&["a", "a", "a", "b", "c"]).expect("a warning");
     assert_eq!((heavy.missing, heavy.needs_third), (2, false));
 }
@@ -134,6 +148,7 @@ fn two_regions_give_a_warning_and_one_or_three_do_not() {
 fn timings_that_do_not_fit_the_network_are_corrected() {
     let ms = Duration::from_millis;
     assert_eq!(advise(ms(80), ms(200), ms(40)), None);
+
     for (heartbeat, election_min, round_trip) in [(80, 200, 41), (30, 1000, 40), (80, 200, 150)] {
         let advice = advise(ms(heartbeat), ms(election_min), ms(round_trip)).expect("advice");
         assert!(advise(advice.heartbeat, advice.election_min, advice.round_trip).is_none(), "{advice}");
@@ -158,10 +173,12 @@ proptest! {
         let fatal = voters.iter().any(|lost| !survives(&voters, lost));
         let warning = fragility(voters.iter().cloned());
         prop_assert_eq!(warning.is_some(), fatal && !one_region);
+
         if let Some(fragile) = warning {
             for lost in &fragile.regions {
                 prop_assert!(!survives(&voters, lost));
             }
+
             // The advice helps: add the missing voters in a region without voters.
             let mut more = voters.clone();
             more.extend(std::iter::repeat_n(region("elsewhere"), fragile.missing));
@@ -182,6 +199,7 @@ proptest! {
         for (id, name) in (1..).zip(&names) {
             admit(&mut state, id, name, Voting::Voter);
         }
+
         apply(&mut state, Command::SetLeaderRegions { regions: order.iter().map(|n| region(n)).collect() });
         let view = |(lag, silent): &(u64, Option<u64>)| VoterView { lag: *lag, silent: silent.map(Duration::from_millis) };
         let all: BTreeMap<_, _> = (1..).map(CoordinatorId).zip(views.iter().map(view)).take(names.len()).collect();

@@ -54,6 +54,7 @@ fn a_group_gets_equal_gpus_in_one_zone_on_nodes_that_run_ranks_or_nothing() {
     let nodes: [NodeInventory; 5] = [rank_server(8), other, server(8), rank_server(8), rank_server(8)];
     let mut state = fleet(&nodes);
     add_group(&mut state, "m", 2);
+
     let zones =
         (1..).zip(["a", "a", "a", "b", "a"]).map(|(node, zone)| (NodeId(node), Zone::new(zone).unwrap()));
     let observed = PlacementInputs { zones: zones.collect(), ..running(&state) };
@@ -63,14 +64,17 @@ fn a_group_gets_equal_gpus_in_one_zone_on_nodes_that_run_ranks_or_nothing() {
             .contains("needs 2 nodes in one zone, each with 8 free GPUs of the same kind, but finds only 1"),
         "{shortfall}"
     );
+
     step(&mut state, &observed);
     assert_eq!(groups(&state), [(1, vec![1, 5])]);
+
     let ranks = [1, 5].map(|node| state.assignments(NodeId(node)).remove(0));
     assert!(ranks.iter().all(|rank| rank.peers.is_empty() && rank.gpus.len() == 8));
     assert_eq!(
         ranks.map(|rank| rank.group.map(|group| (group.rank, group.members.len()))),
         [Some((0, 2)), Some((1, 2))]
     );
+
     assert!(
         matches!(apply_move(&mut state, place("m", whole(4))), CommandOutcome::Refused { .. }),
         "half a group"
@@ -86,12 +90,16 @@ fn only_the_head_restarts_a_group_and_only_the_lost_node_is_exchanged() {
         groups(state)
     };
     assert_eq!(restart(&mut state), [(2, vec![1, 2])]);
+
     set_health(&mut state, 1, NodeHealth::Lost);
     assert_eq!(restart(&mut state), [(3, vec![3, 2])]);
+
     set_health(&mut state, 2, NodeHealth::Lost);
     assert_eq!(restart(&mut state), [(3, vec![3, 2])], "it waits for a node");
+
     set_health(&mut state, 2, NodeHealth::Live);
     assert_eq!(restart(&mut state), [(4, vec![3, 2])]);
+
     let rank = Some(RankReport { rank: 1, ranks: 2, awaits_generation: true, blamed: None });
     assert_eq!(
         ShardReport { rank, ..ShardReport::fixture(model("m"), ReplicaId(1)) }.restart_request(),
@@ -110,6 +118,7 @@ fn the_node_that_the_head_blames_is_exchanged() {
         &NodeReport { replicas: vec![head], ..NodeReport::fixture(NodeId(1), region("a")) },
         Duration::ZERO,
     );
+
     let observed = PlacementInputs { failures: failures.recent(Duration::ZERO), ..running(&state) };
     step(&mut state, &observed);
     assert_eq!(groups(&state), [(2, vec![1, 3])]);
@@ -123,6 +132,7 @@ fn the_rest_of_a_broken_group_keeps_no_gpu_from_anybody() {
             add_group(&mut state, second, 1);
             settle(&mut state);
         }
+
         [2, 4].into_iter().for_each(|node| drop(set_health(&mut state, node, NodeHealth::Lost)));
         settle(&mut state);
         assert!(
@@ -132,9 +142,11 @@ fn the_rest_of_a_broken_group_keeps_no_gpu_from_anybody() {
         );
         assert_eq!(settle(&mut state), [""; 0]);
     }
+
     let mut state = with_groups(2, 1);
     set_health(&mut state, 2, NodeHealth::Lost);
     assert_eq!(settle(&mut state), [""; 0], "nobody needs its GPUs");
+
     add(&mut state, "small", 1, 1, "8");
     settle(&mut state);
     assert_eq!(groups(&state), [(1, vec![1])]);
@@ -170,6 +182,7 @@ fn a_node_registers_that_it_runs_ranks_once_all_coordinators_can_store_that() {
         })
     };
     assert_eq!(levels(&state), [FeatureLevel(6); 2]);
+
     register(&mut state, 1, "a");
     assert_eq!(levels(&state), [11, 12].map(FeatureLevel));
 }
@@ -179,6 +192,7 @@ fn a_group_is_placed_in_the_order_in_which_all_its_members_sleep() {
     let placed = |asleep: &[u64]| {
         let mut state = fleet(&vec![rank_server(8); 4]);
         add_group(&mut state, "m", 1);
+
         let sleeper = Sleeper {
             model: model("m"),
             version: "1".to_owned(),
@@ -187,6 +201,7 @@ fn a_group_is_placed_in_the_order_in_which_all_its_members_sleep() {
             host_memory: Bytes(1),
             gpu_memory: Permille(25),
         };
+
         let report = StandbyReport { sleepers: vec![sleeper], ..Default::default() };
         let observed = PlacementInputs {
             standby: asleep.iter().map(|node| (NodeId(*node), report.clone())).collect(),

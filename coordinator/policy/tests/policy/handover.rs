@@ -41,6 +41,7 @@ impl Gateway {
         let report = |node: &NodeId| (*node, report_with_phase(&state, node.0, ShardPhase::Ready));
         let mut reports: BTreeMap<_, _> = state.nodes().keys().map(report).collect();
         (1..=reports.len()).for_each(|node| replica_of(&mut reports, node as u64).cache.can_warm_up = true);
+
         let gateway = Self {
             state,
             reports,
@@ -74,6 +75,7 @@ impl Gateway {
         let here = region("a");
         let mut deadlines = HandoverDeadlines::new(LIMIT);
         [NOW, NOW + self.elapsed].into_iter().for_each(|now| deadlines.apply(&mut table, now));
+
         let prefix = KnownPrefix::new(&self.memory, prompt, NOW);
         let permitted = self.permitted.as_ref();
         let node =
@@ -102,11 +104,14 @@ impl Gateway {
 fn a_conversation_stays_on_a_stopping_replica_until_it_is_warm_elsewhere_or_the_time_is_over() {
     let mut gateway = Gateway::draining(&["a", "a", "a"]);
     assert_eq!((gateway.next_turn(), gateway.picks(&chat("new", 1, None))), (vec![1], vec![2, 3]));
+
     gateway.elapsed = LIMIT;
     assert_eq!(gateway.next_turn(), [2, 3]);
+
     gateway.elapsed = Duration::ZERO;
     gateway.cache(&chat("a", 20, None), 3);
     assert_eq!((gateway.next_turn(), gateway.successors(&chat("a", 50, None))), (vec![1], vec![3]));
+
     gateway.cache(&chat("a", 49, None), 3);
     assert_eq!(gateway.next_turn(), [3], "one turn is no reason to wait");
 }
@@ -131,6 +136,7 @@ fn a_hot_gpu_hands_its_conversations_over_and_a_critical_one_does_not_wait() {
             1,
             &[GpuAssessment { band, scheduling: SchedulingState::Draining, ..COOL }],
         );
+
         assert_eq!(
             (gateway.next_turn(), gateway.successors(&chat("a", 50, None))),
             (vec![expected], vec![2])
@@ -155,6 +161,7 @@ fn a_source_has_the_same_layout_and_region_and_reports() {
             let address = format!("10.0.0.{node}:1").parse().unwrap();
             replica_of(&mut gateway.reports, node).cache.peer = Some(KvPeer { address, layout });
         }
+
         gateway.reports.get_mut(&NodeId(1)).unwrap().age = Duration::from_secs(age);
         gateway.nodes(&chat("a", 50, None), |table, context| {
             let chosen = pick_successor(table, &model("m"), None, context, |_| InFlight::default())?;
@@ -162,6 +169,7 @@ fn a_source_has_the_same_layout_and_region_and_reports() {
             Some(NodeId(source.rank.replica.0)).filter(|_| source.cached.0 == 1000)
         })
     };
+
     assert_eq!(source(&["a", "a"], 7, 0), [1]);
     assert_eq!(
         [source(&["a", "a"], 8, 0), source(&["a", "b"], 7, 0), source(&["a", "a"], 7, 4)],
@@ -174,6 +182,7 @@ fn a_canary_gets_its_share_of_whole_conversations_and_each_only_when_it_is_warm(
     let mut state = served(&["a"]);
     apply(&mut state, crate::support::join(2, "a", 10));
     apply(&mut state, add_version(ModelSpec { version: "2".to_owned(), ..spec("m", 5, 1) }));
+
     let version = "2".to_owned();
     let reason = MoveReason::BelowTarget { target: 1 };
     apply_move(&mut state, Move::PlaceReplica { model: model("m"), version, shards: whole(2), reason });
@@ -181,6 +190,7 @@ fn a_canary_gets_its_share_of_whole_conversations_and_each_only_when_it_is_warm(
         &mut state,
         Command::SetTraffic { model: model("m"), version: "2".to_owned(), traffic: Traffic(25) },
     );
+
     let mut gateway = Gateway::new(state);
     replica_of(&mut gateway.reports, 2).version = "2".to_owned();
     let mut moved = 0;
@@ -188,11 +198,14 @@ fn a_canary_gets_its_share_of_whole_conversations_and_each_only_when_it_is_warm(
         let [last, next] = [10, 11].map(|turns| chat(&letter, turns, None));
         gateway.cache(&last, 1);
         assert_eq!(gateway.picks(&next), [1]);
+
         let [successor] = gateway.successors(&last)[..] else { panic!("{letter} has no single successor") };
         gateway.cache(&last, successor);
         assert_eq!(gateway.picks(&next), [successor]);
+
         moved += successor - 1;
     }
+
     assert!((9..30).contains(&moved), "{moved} of 75");
 }
 
@@ -201,6 +214,7 @@ fn the_beginning_and_the_end_of_a_handover_are_one_event_each() {
     let mut gateway = Gateway::draining(&["a", "a"]);
     let mut monitor = HandoverMonitor::default();
     register(&mut gateway.state, 1, "a");
+
     let progress =
         |pending, warm| HandoverProgress { pending, warm, cold: 0, tokens: 900, computed_tokens: 200 };
     let before = gateway.state.events().size();
@@ -210,6 +224,7 @@ fn the_beginning_and_the_end_of_a_handover_are_one_event_each() {
             apply(&mut gateway.state, command);
         }
     }
+
     assert_eq!(
         Vec::from_iter(gateway.state.events().values().skip(before).map(|event| event.message.as_str())),
         [
@@ -228,19 +243,23 @@ fn the_forecast_of_a_rollout_names_the_capacity_that_it_then_has() {
         (&[8], 1, Some(1), "m is unavailable for about 30 minutes (one start)", 0),
         (&[8], 1, None, "m keeps its capacity, but its rollout then waits for a spare GPU", 1),
     ];
+
     for (gpus, replicas, max_unavailable, expected, fewest_ready) in cases {
         let mut fleet = Fleet::new(gpus);
         fleet.deploy("m", settings("1", replicas, 8));
         fleet.run(5);
+
         let reports = fleet.reports();
         let rollout = RolloutStrategy { max_unavailable, ..Default::default() };
         let ready = reports.values().flat_map(|node| node.replicas.iter().map(|one| (one.fence, node.node)));
         let live = reports.keys().copied().collect();
         let ready = ready.collect();
         fleet.deploy("m", DeploymentSpec { rollout, ..settings("2", replicas, 8) });
+
         let inputs = PlacementInputs { live, ready, ..Default::default() };
         let found = forecast(&fleet.state, &inputs, &model("m"), Some(Duration::from_mins(30))).unwrap();
         assert!(found.to_string().starts_with(expected), "{found}");
+
         fleet.load("m", 12);
         fleet.fewest_ready = replicas;
         fleet.settle();

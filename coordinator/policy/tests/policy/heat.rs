@@ -95,11 +95,14 @@ fn the_worst_changes_go_first_if_a_record_has_no_room_for_all() {
     let mut reports: Vec<_> =
         (1..=nodes as u64).map(|n| report(n, &[heat(SchedulingState::Active, Band::Warm)])).collect();
     reports[nodes - 1] = report(nodes as u64, &[heat(SchedulingState::Quarantined, Band::Cool)]);
+
     let first = changes(&state, &reports);
     assert_eq!(recorded(first.clone()).len(), MAX_HEAT_CHANGES);
     assert!(recorded(first.clone()).contains_key(&NodeId(nodes as u64)));
+
     apply(&mut state, first.unwrap());
     assert_eq!(recorded(changes(&state, &reports)).len(), 2);
+
     let all = (1..=nodes as u64).map(|n| (NodeId(n), Heat::default())).collect();
     let limit = MAX_HEAT_CHANGES as u64;
     assert_eq!(
@@ -125,6 +128,7 @@ fn a_heat_record_makes_no_plan_stale_and_skips_unknown_nodes() {
 fn heat_has_the_index_of_its_last_change() {
     let mut state = cluster_of(2);
     assert_eq!(state.nodes()[&NodeId(1)].heat.since, Epoch(0));
+
     set_heat(&mut state, 1, SchedulingState::Active, Band::Warm);
     let since = state.epoch();
     set_heat(&mut state, 2, SchedulingState::Active, Band::Warm);
@@ -141,6 +145,7 @@ proptest! {
             prop_assert_eq!(apply(&mut state, command), CommandOutcome::Applied);
             prop_assert_eq!(check(&state), []);
         }
+
         for report in &reports {
             prop_assert_eq!(heat_of(report).unwrap_or_default(), state.nodes()[&report.node].heat.heat);
         }

@@ -82,11 +82,14 @@ fn a_judge_asks_others_about_several_silent_nodes_and_believes_them() {
     assert_eq!(doubtful(&leases(&[12, 0, 0, 0, 0, 0])), [], "one node may well have died");
     assert_eq!(doubtful(&leases(&[10, 9, 0, 0, 0, 0])), [NodeId(1), NodeId(2)], "they fell silent together");
     assert_eq!(doubtful(&leases(&[9, 9, 9, 0, 0, 0])), [], "none is silent for long enough");
+
     let mut known = leases(&[12, 13, 31, 0, 0, 0]);
     assert_eq!(doubtful(&known), [NodeId(1), NodeId(2), NodeId(3)]);
+
     known.elsewhere = Some([(NodeId(1), seconds(0)), (NodeId(2), seconds(13))].into());
     let lost = [(3, NodeHealth::Lost), (2, NodeHealth::Lost)];
     assert_eq!(health_changes(&state, &known), lost, "nobody could tell of the third one for too long");
+
     known.elsewhere = None;
     assert_eq!(health_changes(&state, &known).len(), 3, "there is no other coordinator");
 }
@@ -99,10 +102,12 @@ fn a_judge_that_was_cut_off_declares_no_node_lost_for_a_lease() {
         if second > 60 {
             times.record(NodeId(1), seconds(second));
         }
+
         let mut leases = times.leases(&state, seconds(second));
         if second <= 60 {
             times.record_cut_off(&mut leases);
         }
+
         Some((second, *health_changes(&state, &leases).first()?))
     });
     assert_eq!(first_loss, Some((70, (2, NodeHealth::Lost))), "only the node that has not come back");
@@ -118,11 +123,14 @@ fn a_coordinator_is_isolated_after_half_a_lease_without_a_quorum() {
 fn a_lost_node_is_live_again_only_after_steady_reports() {
     let mut state = cluster(&[("a", 1), ("a", 1)]);
     set_health(&mut state, 1, NodeHealth::Lost);
+
     let mut known = leases(&[0, 0]);
     known.nodes.insert(NodeId(1), Lease { silent: seconds(0), steady: seconds(4) });
     assert_eq!(health_changes(&state, &known), []);
+
     known.nodes.insert(NodeId(1), Lease { silent: seconds(0), steady: seconds(5) });
     assert_eq!(health_changes(&state, &known), [(1, NodeHealth::Live)]);
+
     known.nodes.insert(NodeId(1), Lease { silent: seconds(11), steady: HOUR });
     assert_eq!(health_changes(&state, &known), []);
 }
@@ -133,6 +141,7 @@ fn a_round_makes_a_limited_number_of_changes() {
     let mut silent = [50; 40];
     silent[0] = 0;
     silent[20] = 70;
+
     let changes = health_changes(&state, &leases(&silent));
     assert_eq!(changes.len(), MAX_CHANGES);
     assert_eq!(changes[0], (21, NodeHealth::Lost), "the longest silence comes first");
@@ -146,12 +155,15 @@ fn a_node_that_has_just_joined_is_not_judged_by_earlier_silence() {
         times.record(NodeId(1), seconds(second));
         assert_eq!(health_changes(&state, &times.leases(&state, seconds(second))), []);
     }
+
     apply(&mut state, join(2, "a", 1));
     assert_eq!(health_changes(&state, &times.leases(&state, seconds(100))), []);
+
     for second in 101..110 {
         times.record(NodeId(1), seconds(second));
         assert_eq!(health_changes(&state, &times.leases(&state, seconds(second))), []);
     }
+
     times.record(NodeId(1), seconds(110));
     assert_eq!(health_changes(&state, &times.leases(&state, seconds(110))), [(2, NodeHealth::Lost)]);
 }
@@ -168,6 +180,7 @@ fn conflicting_changes() -> usize {
             if *receives {
                 times.record(NodeId(1), seconds(second));
             }
+
             let leases = times.leases(&state, seconds(second));
             for change in judge(&state, &leases, NODE_LEASE, &all_nodes(&state)) {
                 assert_eq!(apply(&mut state, change), CommandOutcome::Applied);
@@ -175,6 +188,7 @@ fn conflicting_changes() -> usize {
             }
         }
     }
+
     changes
 }
 
@@ -195,14 +209,17 @@ fn old_recoveries_do_not_delay_the_next_one() {
         for second in lost_at..again_after {
             times.record(NodeId(1), seconds(second));
             times.record(NodeId(2), seconds(second));
+
             let leases = times.leases(&state, seconds(second));
             for change in judge(&state, &leases, NODE_LEASE, &all_nodes(&state)) {
                 assert_eq!(apply(&mut state, change), CommandOutcome::Applied);
                 recovered = recovered.or(Some(second - lost_at));
             }
         }
+
         waits.push(recovered);
     }
+
     assert_eq!(waits, [5, 10, 20, 5].map(Some));
 }
 
@@ -215,8 +232,10 @@ fn a_stalled_judge_listens_for_a_lease_before_it_judges_again() {
         times.record(NodeId(2), seconds(second));
         times.leases(&state, seconds(second));
     }
+
     let leases = times.leases(&state, seconds(100));
     assert_eq!(leases.tenure, seconds(0));
+
     times.record(NodeId(1), seconds(101));
     assert_eq!(health_changes(&state, &times.leases(&state, seconds(101))), []);
 }
@@ -234,6 +253,7 @@ proptest! {
                 set_health(&mut state, node, NodeHealth::Lost);
             }
         }
+
         let nodes = (1..).zip(&silent).map(|(node, (silent, steady))| {
             (NodeId(node), Lease { silent: seconds(*silent), steady: seconds(*steady) })
         });
@@ -245,6 +265,7 @@ proptest! {
                 prop_assert_eq!(apply(&mut state, change), CommandOutcome::Applied);
             }
         }
+
         prop_assert_eq!(judge(&state, &leases, NODE_LEASE, &all_nodes(&state)), []);
         prop_assert_eq!(check(&state), []);
     }

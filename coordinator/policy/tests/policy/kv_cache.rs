@@ -17,6 +17,7 @@ fn add(state: &mut ClusterState, replicas: u32, nodes: u32, host: Option<u64>) {
         pipeline: 1,
         data: 1,
     });
+
     spec.version = "1".to_owned();
     spec.launch.kv_cache =
         Some(KvCacheOptions { host: host.map(|size| Bytes(size * GB)), disk: Some(Bytes(GB)) });
@@ -32,6 +33,7 @@ fn host_tiers_fit_into_their_nodes_and_a_group_gets_one_size() {
         let sizes: Vec<_> = state.replicas().keys().map(|id| state.host_tier(*id).unwrap().0 / GB).collect();
         (sizes, plan(&state, &running(&state)).shortfalls.pop().map(|shortfall| shortfall.reason))
     };
+
     let lacks = |is_crowded, free| Some(ShortfallReason::NoHostMemory { is_crowded, free: Bytes(free * GB) });
     assert_eq!(placed(&[rank_server(8)], 1, None), (vec![400; 2], None));
     assert_eq!(placed(&[rank_server(8)], 1, Some(600)), (vec![600], lacks(true, 400)));
@@ -41,6 +43,7 @@ fn host_tiers_fit_into_their_nodes_and_a_group_gets_one_size() {
         (vec![], lacks(false, 0)),
         "an earlier release would ignore the tiers"
     );
+
     let smaller = NodeInventory { host_memory: Some(Bytes(500 * GB)), ..rank_server(8) };
     assert_eq!(placed(&[rank_server(8), smaller], 2, None), (vec![200; 2], None));
 }
@@ -49,6 +52,7 @@ fn host_tiers_fit_into_their_nodes_and_a_group_gets_one_size() {
 fn a_host_tier_spares_sleepers_and_only_its_node_may_keep_files_until_the_model_goes() {
     let mut state = fleet(&[rank_server(8), rank_server(8)]);
     add(&mut state, 1, 1, None);
+
     let sleeping = |size| {
         let sleeper = Sleeper {
             model: model("other"),
@@ -60,12 +64,14 @@ fn a_host_tier_spares_sleepers_and_only_its_node_may_keep_files_until_the_model_
         };
         StandbyReport { sleepers: vec![sleeper], ..Default::default() }
     };
+
     let observed = PlacementInputs {
         standby: (1..).map(NodeId).zip([601, 600].map(sleeping)).collect(),
         ..running(&state)
     };
     step(&mut state, &observed);
     assert_eq!([1, 2].map(|node| state.disk_tier_quotas(NodeId(node)).get("m").copied()), [None, Some(GB)]);
+
     apply(&mut state, Command::RemoveModel { model: model("m"), version: "1".to_owned() });
     assert!(state.disk_tier_quotas(NodeId(2)).is_empty() && *state.disk_tier_nodes() == [NodeId(2)].into());
 }
@@ -74,16 +80,20 @@ fn a_host_tier_spares_sleepers_and_only_its_node_may_keep_files_until_the_model_
 fn an_erasure_changes_the_salt_of_its_tenant_alone_and_keeps_no_name() {
     let mut state = cluster(&[]);
     assert!(!state.is_cache_secret_due(), "no coordinator is known to understand it");
+
     register(&mut state, 1, "a");
     assert!(state.is_cache_secret_due());
+
     let outcomes = [1, 2]
         .map(|number| apply(&mut state, Command::SetCacheSecret { secret: StreamSecret([number; 32]) }));
     assert_eq!(outcomes, [CommandOutcome::Applied, CommandOutcome::Unchanged]);
+
     let inputs = |state: &ClusterState| {
         ["acme", "globex"].map(|name| state.cache_salt_input(&tenant(name)).unwrap().1)
     };
     let before = inputs(&state);
     apply(&mut state, Command::EraseTenant { tenant: tenant("acme") });
+
     let after = inputs(&state);
     assert!(before[0] != before[1] && before[0] != after[0] && before[1] == after[1]);
     assert!(state.without_tenant(&tenant("acme")) == state && !format!("{state:?}").contains("acme"));

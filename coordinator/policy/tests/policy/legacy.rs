@@ -26,20 +26,26 @@ proptest! {
         let mut state = ClusterState::default();
         for command in log {
             let mut command = with_current_epochs(&state, command);
+
             // These formats are written only while a coordinator needs them. At a higher level, the state has events.
             if let Command::RegisterCoordinator { coordinator, .. } | Command::AdmitCoordinator { coordinator, .. } = &mut command {
                 coordinator.level = FeatureLevel(NAMED_FIELDS.0 - 1);
             }
+
             let legacy = LegacyCommand::of(&command);
             prop_assert_eq!(legacy.is_some(), command.level() < NAMED_FIELDS);
+
             let Some(legacy) = legacy else { continue };
             prop_assert_eq!(&Command::from(by_position(&legacy)), &command);
+
             let outcome = apply(&mut state, command);
             prop_assert_eq!(CommandOutcome::from(by_position(&LegacyOutcome::of(&outcome).unwrap())), outcome);
+
             if let Some(legacy) = LegacyStateV3::of(&state) {
                 prop_assert_eq!(&ClusterState::from(by_position(&legacy)), &state);
             }
         }
+
         prop_assert_eq!(ClusterState::from(by_position(&LegacyStateV4::of(&state).unwrap())), state);
     }
 }
@@ -72,6 +78,7 @@ fn an_old_coordinator_is_admitted_only_while_another_one_is_a_member() {
             Command::RegisterCoordinator { id: CoordinatorId(1), coordinator: coordinator(level) },
         );
         assert!(state.due_stream_key().is_some(), "keys for streams need only level 4");
+
         let id = CoordinatorId(2);
         let admit = Command::AdmitCoordinator { id, coordinator: coordinator(4), voting: Voting::Voter };
         let reason = CommandRefusal::CoordinatorTooOld { id, level: FeatureLevel(4), needed: NAMED_FIELDS };

@@ -52,6 +52,7 @@ fn a_forced_drain_still_waits_for_a_replacement_that_fits() {
     apply(&mut state, Command::ForceDrain { node: NodeId(drained) });
     settle(&mut state);
     assert_eq!(hosts(&state).len(), 3);
+
     settle(&mut state);
     assert!(hosts(&state).len() == 2 && !hosts(&state).contains(&drained));
 }

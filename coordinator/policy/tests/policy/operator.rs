@@ -79,6 +79,7 @@ fn set_recipe(state: &mut ClusterState, id: &ModelId, is_added: bool) {
     let Some(name) = before.versions(id).first().map(|(_, spec)| spec.architecture.to_string()) else {
         return;
     };
+
     let recipe = is_added.then(|| crate::recipes::recipe(&name));
     propose(state, Command::SetRecipe { name: name.clone(), recipe }).unwrap();
     assert_eq!(state.recipes().contains_key(&name), is_added);
@@ -97,6 +98,7 @@ impl Asked {
             (self.spec.template.gpus, self.spec.template.parallelism)
                 == (now.spec.template.gpus, now.spec.template.parallelism)
         });
+
         self.spec.template = now.spec.template.clone();
         self.spec.rollout.canary_percent = None;
         self.spec.replicas = self.size.unwrap_or(now.spec.replicas);
@@ -177,6 +179,7 @@ impl Trial {
             (Action::Scale(_) | Action::RollBack | Action::FallBack(_), None)
             | (Action::RemovePrevious, _) => {}
         }
+
         if let Some(asked) = self.asked.get_mut(name) {
             asked.is_canary_alone = true;
         }
@@ -191,6 +194,7 @@ impl Trial {
             asked.spec.fallback.as_ref() == Some(&id) || (*other == name && asked.adapter.is_some())
         };
         assert_eq!(is_removed, self.asked.contains_key(name) && !self.asked.iter().any(is_needed));
+
         self.asked.retain(|other, _| *other != name || !is_removed);
     }
 
@@ -198,6 +202,7 @@ impl Trial {
         let state = &mut self.fleet.state;
         let name = model(&format!("{base}-lora"));
         let before = (state.deployments().clone(), state.replicas().clone());
+
         let version = weights.map(|weights| TargetVersion::Adapter(AdapterWeights::fixture(weights).into()));
         let changes =
             version.map(|version| (name.clone(), change_to(state, &name, adapter_of(base), version)));
@@ -205,10 +210,13 @@ impl Trial {
         let outcome =
             propose(state, Command::ApplyDeployments { changes: changes.into_iter().collect(), remove });
         assert_eq!((state.deployments(), state.replicas()), (&before.0, &before.1));
+
         let Some(asked) = self.asked.get_mut(base) else { return };
+
         // An adapter that an automatic rollback has left without its base may still be replaced.
         let is_valid = weights.is_none() || takes_adapters(asked.version()) || asked.adapter.is_some();
         assert_eq!(outcome.is_ok(), is_valid, "{outcome:?}");
+
         asked.adapter = if is_valid { weights } else { None };
     }
 
@@ -225,6 +233,7 @@ impl Trial {
         let version =
             version.unwrap_or(if asked.version().is_empty() { "a" } else { asked.version() }).to_owned();
         let mut base = settings(&version, 1, gpus_of(&version));
+
         if takes_adapters(&version) {
             base.template.engine = Some("vllm".to_owned());
             base.template.launch.lora = Some(LoraLimits::new(None, None, None));
@@ -232,6 +241,7 @@ impl Trial {
             let command = applying(&self.fleet.state, name, base);
             return assert!(propose(&mut self.fleet.state, command).is_err());
         }
+
         let (replicas, autoscaling) = match size {
             Some(Size::Fixed(replicas)) => (replicas, None),
             Some(Size::Between(min, max)) => (
@@ -240,6 +250,7 @@ impl Trial {
             ),
             None => (asked.spec.replicas, asked.spec.autoscaling),
         };
+
         asked.is_guarded |= version != asked.version() && !asked.accepted.contains(&version);
         let before = self.fleet.state.deployment(&model(name)).map(|known| known.spec.replicas);
         asked.size = match autoscaling {
@@ -247,19 +258,23 @@ impl Trial {
             None if version == asked.version() => asked.size,
             _ => None,
         };
+
         if asked.stable.is_empty() {
             asked.stable.clone_from(&version);
             asked.accepted.insert(version.clone());
         }
+
         match rollout.canary_percent.filter(|_| version != asked.stable) {
             Some(percent) => asked.caps.insert(version.clone(), percent),
             None => asked.caps.remove(&version),
         };
+
         let tenants = [tenant(&format!("t{priority}"))].into();
         let aliases = [format!("{name}{priority}")].into();
         let fallback = asked.spec.fallback.take();
         asked.spec =
             DeploymentSpec { replicas, autoscaling, rollout, priority, tenants, aliases, fallback, ..base };
+
         let command = applying(&self.fleet.state, name, asked.spec.clone());
         let outcome = propose(&mut self.fleet.state, command);
         assert!(matches!(outcome, Ok(CommandOutcome::Applied | CommandOutcome::Unchanged)), "{outcome:?}");
@@ -269,6 +284,7 @@ impl Trial {
         for _ in 0..ticks {
             self.fleet.tick();
             self.ticks += 1;
+
             for (name, asked) in &mut self.asked {
                 let id = model(name);
                 let fleet = &self.fleet;
@@ -280,6 +296,7 @@ impl Trial {
                 check_adapter(fleet, name, asked)?;
             }
         }
+
         Ok(())
     }
 
@@ -288,6 +305,7 @@ impl Trial {
         let before = &self.fleet.state;
         let mut after = self.fleet.state.clone();
         let outcome = propose(&mut after, exported(before))?;
+
         // Applying a deployment again also dismisses the reason of its rollback, and its regression.
         let without_reasons = |state: &ClusterState| -> Vec<_> {
             state
@@ -300,6 +318,7 @@ impl Trial {
                 })
                 .collect()
         };
+
         let is_same = (
             without_reasons(before),
             before.models(),
@@ -313,8 +332,10 @@ impl Trial {
             after.settings(),
             after.replicas(),
         );
+
         let is_refused = matches!(outcome, CommandOutcome::Refused { .. });
         ensure(is_same && !is_refused, "the export changes the cluster", &format!("{outcome:?}"))?;
+
         let is_explained = |problem: &Problem| {
             let base = problem.dependency.as_ref().filter(|_| problem.setting.key == "base");
             base.is_some_and(|base| self.asked[base.as_str()].has_failed)
@@ -327,14 +348,17 @@ impl Trial {
     fn check_lockouts(&mut self) -> Result<(), String> {
         self.fleet.clients.values_mut().for_each(|clients| clients.batch_need = 0);
         feed(&mut self.fleet.state, NODES.iter().sum());
+
         for node in 1..=2 {
             self.schedule(node, SchedulingState::Active);
             set_health(&mut self.fleet.state, node, NodeHealth::Live);
         }
+
         self.run(100)?;
         let served = |fleet: &Fleet, name: &str| fleet.clients.get(name).map_or(0, |clients| clients.served);
         let before = MODELS.map(|name| served(&self.fleet, name));
         self.run(100)?;
+
         let is_busy =
             |name: &str| self.fleet.clients.get(name).is_some_and(|clients| clients.concurrency > 0);
         let mut usable = [NODES[0], NODES[1]];
@@ -348,15 +372,18 @@ impl Trial {
                 .replicas()
                 .get(&fence.replica)
                 .filter(|_| !is_idle && engine.phase != ShardPhase::Failed);
+
             for shard in replica.iter().flat_map(|replica| &replica.shards) {
                 usable[shard.node.0 as usize - 1] -= gpus_of(&engine.key.version);
             }
         }
+
         for (name, before) in MODELS.into_iter().zip(before) {
             let Some(asked) = self.asked.get(name).filter(|asked| is_busy(name) && may_run(&asked.spec))
             else {
                 continue;
             };
+
             let versions = [asked.version(), &asked.stable];
             let has_room = |one: &str| {
                 usable.iter().filter(|gpus| **gpus >= gpus_of(one)).count() > usize::from(one == "pair")
@@ -368,6 +395,7 @@ impl Trial {
                 name,
             )?;
         }
+
         Ok(())
     }
 
@@ -376,6 +404,7 @@ impl Trial {
         (3..=NODES.len() as u64).for_each(|node| self.schedule(node, SchedulingState::Active));
         MODELS.iter().for_each(|name| self.fleet.load(name, 4));
         self.run(260)?;
+
         let replicas = self.fleet.state.replicas().clone();
         self.run(20)?;
         for (name, asked) in self.asked.iter().filter(|(_, asked)| GOOD.contains(&asked.stable.as_str())) {
@@ -388,11 +417,13 @@ impl Trial {
                 ensure(placed == 0, "a stopped model has replicas", name)?;
                 continue;
             }
+
             let is_paused = asked.caps.contains_key(version);
             let is_steady = own.clone().all(|(fence, _)| replicas.contains_key(&fence.replica));
             ensure(is_steady || now.spec.autoscaling.is_some(), "replicas keep changing", name)?;
             ensure(is_paused || GOOD.contains(&version), "a broken version is not rolled back", name)?;
             ensure(is_paused == now.rollout.is_some(), "a rollout does not end as asked", name)?;
+
             let size = now.spec.replicas;
             if is_paused {
                 let size_of = |one: &str| (gpus_of(one), one == "pair");
@@ -409,12 +440,14 @@ impl Trial {
                     .engines
                     .values()
                     .filter(|engine| engine.key.id.as_str() == format!("{name}:prefill"));
+
                 let expected = asked.spec.template.launch.prefill.iter().map(|_| version);
                 ensure(
                     pool.map(|engine| engine.key.version.as_str()).eq(expected),
                     "prefill replicas do not follow their version",
                     name,
                 )?;
+
                 let is_current = own.clone().all(|(_, engine)| engine.key.version == version);
                 ensure(
                     is_current && size > 0 && (placed == size || now.spec.autoscaling.is_some()),
@@ -423,6 +456,7 @@ impl Trial {
                 )?;
             }
         }
+
         Ok(())
     }
 }
@@ -440,9 +474,11 @@ fn check_settings(name: &str, asked: &mut Asked, now: &Deployment) -> Result<(),
             "the weights change unasked",
             name,
         )?;
+
         asked.follow_rollback(now);
         asked.has_failed = true;
     }
+
     let replicas = now.spec.autoscaling.map_or(asked.spec.replicas, |limits| limits.clamp(now.spec.replicas));
     ensure(now.spec.replicas == replicas, "a rollback undoes later scaling", name)?;
     ensure(now.spec == DeploymentSpec { replicas, ..asked.spec.clone() }, "settings change unasked", name)
@@ -454,6 +490,7 @@ fn check_guard(fleet: &Fleet, id: &ModelId, asked: &mut Asked, now: &Deployment)
     let is_plain = ["a", "b", "wide"].contains(&asked.stable.as_str());
     asked.is_guarded &=
         now.spec.rollout.rollback_on_regression && is_plain && fleet.serving(&stable).next().is_some();
+
     let is_canary = now.rollout.is_some_and(|rollout| rollout.phase == RolloutPhase::Canary);
     ensure(
         !asked.is_guarded || now.version != "toolless" || is_canary,
@@ -466,6 +503,7 @@ fn check_adapter(fleet: &Fleet, name: &str, asked: &Asked) -> Result<(), String>
     let id = model(&format!("{name}-lora"));
     let weights = fleet.state.adapters().get(&id).map(|adapter| adapter.weights.clone());
     ensure(weights == asked.adapter.map(AdapterWeights::fixture), "an adapter changes unasked", name)?;
+
     let follows_base = ["t0", "t1"]
         .map(tenant)
         .iter()
@@ -483,6 +521,7 @@ fn check_promotion(fleet: &Fleet, id: &ModelId, asked: &mut Asked, now: &Deploym
         has_requests |=
             engine.key.version == now.version && (engine.counts.total() > 0 || !engine.requests.is_empty());
     }
+
     let ready = |engine: &&Engine| engine.key.id == *id && engine.phase == ShardPhase::Ready;
     let (own, others): (Vec<_>, Vec<_>) =
         fleet.engines.values().filter(ready).partition(|engine| engine.key.version == now.version);
@@ -492,10 +531,12 @@ fn check_promotion(fleet: &Fleet, id: &ModelId, asked: &mut Asked, now: &Deploym
         "a wait ends before the version has started",
         id.as_str(),
     )?;
+
     let is_final = now.rollout.is_none_or(|rollout| rollout.is_rollback);
     if !is_final || now.version == asked.stable {
         return Ok(());
     }
+
     ensure(!asked.caps.contains_key(&now.version), "a paused canary is promoted", id.as_str())?;
     if asked.accepted.insert(now.version.clone()) {
         ensure(
@@ -503,9 +544,11 @@ fn check_promotion(fleet: &Fleet, id: &ModelId, asked: &mut Asked, now: &Deploym
             "a version is promoted before it has started",
             id.as_str(),
         )?;
+
         let has_evidence = !has_requests || asked.has_answered.contains(&now.version);
         ensure(has_evidence, "a version that answers nothing is promoted", id.as_str())?;
     }
+
     asked.stable.clone_from(&now.version);
     Ok(())
 }
@@ -516,6 +559,7 @@ fn check_traffic(fleet: &Fleet, id: &ModelId, asked: &mut Asked) -> Result<(), S
     let is_within = shares.iter().all(|(key, share)| *share <= cap(key) + 0.01);
     let lacks_stable = shares.iter().all(|(key, _)| key.version != asked.stable);
     asked.is_canary_alone &= lacks_stable && !shares.is_empty();
+
     // Routing prefers a canary to an error.
     let is_fallback = asked.is_canary_alone
         || asked.stable == "crashes"
@@ -533,9 +577,11 @@ fn run(steps: &[Step]) -> Result<(), String> {
             trial.run(*ticks)?;
             trial.check_export()?;
         }
+
         trial.check_lockouts()?;
         trial.check_convergence()
     };
+
     all().map_err(|invariant| {
         let events = trial.fleet.events();
         format!("{invariant}, at tick {} with {}\n{}", trial.ticks, trial.fleet.versions(), events.join("\n"))
@@ -549,6 +595,7 @@ fn check_sequences(cases: u32, seed: u64) {
         failure_persistence: None,
         ..Default::default()
     };
+
     let steps = prop::collection::vec(any_step(), 2..20);
     if let Err(error) = TestRunner::new(config).run(&steps, |steps| run(&steps).map_err(TestCaseError::fail))
     {
@@ -567,6 +614,7 @@ fn an_interrupted_canary_on_a_draining_node_does_not_outlast_the_stable_version(
         let strategy = RolloutStrategy { canary_percent, ..RolloutStrategy::default() };
         Action::Apply { version: Some(version), size: None, strategy, priority: 0 }
     };
+
     let steps = [
         (apply("a", None), "x", 1),
         (apply("wide", None), "y", 1),

@@ -57,6 +57,7 @@ pub(crate) fn any_step() -> impl Strategy<Value = Step> {
         (0..4_u32).prop_map(Size::Fixed),
         (0..2_u32, 1..4_u32).prop_map(|(min, max)| Size::Between(min, max))
     ];
+
     let strategy = (
         prop::option::weighted(0.4, prop::sample::select(&[10, 50][..])),
         prop::option::weighted(0.3, 0..2_u32),
@@ -68,6 +69,7 @@ pub(crate) fn any_step() -> impl Strategy<Value = Step> {
             rollback_on_regression,
             ..RolloutStrategy::default()
         });
+
     let apply = (prop::option::weighted(0.8, version), prop::option::of(size), strategy, 0..2)
         .prop_map(|(version, size, strategy, priority)| Action::Apply { version, size, strategy, priority });
     let action = prop_oneof![
@@ -87,6 +89,7 @@ pub(crate) fn any_step() -> impl Strategy<Value = Step> {
         1 => (1..=2_u64, any::<bool>()).prop_map(|(node, drains)| Action::Drain(node, drains)),
         1 => (1..=2_u64, prop::sample::select(&[NodeHealth::Lost, NodeHealth::Live][..])).prop_map(|(node, health)| Action::SetHealth(node, health)),
     ];
+
     let name = prop_oneof![Just(MODELS[0]), prop::sample::select(&MODELS[..])];
     (action, name, prop_oneof![3 => 1..8_u32, 3 => 8..40_u32, 1 => 120..160_u32])
 }

@@ -43,11 +43,13 @@ fn is_applied(state: &mut ClusterState, at: u64, change: PeopleChange) -> bool {
 fn with_two_people() -> ClusterState {
     let mut state = ClusterState::default();
     state.apply(1, bootstrap());
+
     let people =
         [add(1, "ann", "acme", ConsoleRole::Admin, false), add(2, "bob", "acme", ConsoleRole::Member, false)];
     for change in people.into_iter().chain([key(1, 11, END), key(2, 12, END)]) {
         assert!(is_applied(&mut state, 0, change));
     }
+
     state
 }
 
@@ -68,13 +70,16 @@ fn a_link_works_once_until_it_expires_and_is_no_session() {
         session: digest(session),
         expires: UnixMillis(9 * END),
     };
+
     for link in [3, 4] {
         assert!(is_applied(&mut state, 0, add(link, "ann", "other", ConsoleRole::Admin, true)));
     }
+
     assert!(
         state.console_session(digest(3), UnixMillis(0)).is_none()
             && !is_applied(&mut state, 0, key(3, 13, END))
     );
+
     assert!(!is_applied(&mut state, 0, use_link(1, 5)), "a session must not extend itself");
     assert!(is_applied(&mut state, 0, use_link(3, 5)) && !is_applied(&mut state, 0, use_link(3, 6)));
     assert!(!is_applied(&mut state, 2 * END, use_link(4, 6)));
@@ -93,6 +98,7 @@ fn keys_and_sessions_end_with_their_owner_and_with_their_tenant() {
     assert_eq!(held(&state), [2, 12]);
     assert_eq!(held(&state.clone().into_restored()), [12], "a backup must not revive a revoked session");
     assert_eq!(held(&state.without_tenant(&tenant("acme"))), [0; 0]);
+
     state.apply(99, Command::EraseTenant { tenant: tenant("acme") });
     assert_eq!(held(&state), [0; 0]);
 }
@@ -113,12 +119,14 @@ fn one_person_cannot_fill_the_state() {
     assert_eq!(keys, 31);
     assert!(is_applied(&mut state, 10, key(2, 200, END)));
     assert_eq!(held(&state), [1, 2, 11, 12, 200]);
+
     assert!((20..60).all(|number| is_applied(
         &mut state,
         10,
         add(number, "bob", "acme", ConsoleRole::Member, false)
     )));
     assert_eq!(state.sign_ins().size(), 1 + 16);
+
     for (name, of) in [("", "acme"), ("a\nb", "acme"), ("eve", "anonymous")] {
         assert!(!is_applied(&mut state, 10, add(99, name, of, ConsoleRole::Member, false)));
     }

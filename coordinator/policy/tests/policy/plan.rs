@@ -60,6 +60,7 @@ fn an_empty_cluster_needs_no_moves() {
 fn each_of_three_nodes_gets_a_replica() {
     let mut state = cluster(&[("a", 10), ("b", 10), ("c", 10)]);
     add(&mut state, "m", 6, 3);
+
     let observed = all_live(&state);
     assert_eq!(
         plan_and_apply(&mut state, &observed),
@@ -129,14 +130,17 @@ fn replicas_are_spread_over_zones_and_surplus_ones_leave_the_fullest() {
     let observed = in_zones(&state, &["rack-1", "rack-1", "rack-2", "rack-1"]);
     add(&mut state, "m", 6, 3);
     plan_and_apply(&mut state, &observed);
+
     let heads = |state: &ClusterState| -> Vec<_> {
         state.replicas().values().filter_map(|replica| replica.head()).map(|node| node.0).collect()
     };
     assert_eq!(heads(&state), [1, 4, 3]);
+
     let scale = |replicas| Command::ScaleModel { model: model("m"), version: "1".to_owned(), replicas };
     apply(&mut state, scale(4));
     plan_and_apply(&mut state, &observed);
     assert_eq!(heads(&state), [1, 4, 3, 2]);
+
     apply(&mut state, scale(3));
     let ready = |(id, replica): (&ReplicaId, &Replica)| {
         (Fence { replica: *id, generation: replica.generation }, replica.head().unwrap())
@@ -154,6 +158,7 @@ fn a_replica_on_several_nodes_stays_within_a_zone_unless_that_takes_more_of_them
         let observed = in_zones(&state, &zones);
         add(&mut state, "m", memory, 1);
         plan_and_apply(&mut state, &observed);
+
         let mut shards: Vec<_> =
             state.replicas()[&ReplicaId(1)].shards.iter().map(|shard| shard.node.0).collect();
         shards.sort_unstable();
@@ -175,12 +180,14 @@ fn every_model_gets_its_first_replica_before_any_gets_its_second() {
     let mut state = cluster(&[("a", 10), ("a", 10)]);
     add(&mut state, "large", 8, 2);
     add(&mut state, "small", 6, 2);
+
     let observed = all_live(&state);
     let models: Vec<String> = {
         plan_and_apply(&mut state, &observed);
         state.replicas().values().map(|replica| replica.model.id.to_string()).collect()
     };
     assert_eq!(models, ["large", "small"]);
+
     let full = ShortfallReason::NotEnoughMemory { needed: Bytes(8), free: Bytes(4) };
     let also_full = ShortfallReason::NotEnoughMemory { needed: Bytes(6), free: Bytes(2) };
     assert_eq!(missing(&state, &observed), [(1, full), (1, also_full)]);
@@ -190,13 +197,16 @@ fn every_model_gets_its_first_replica_before_any_gets_its_second() {
 fn the_replica_of_a_lost_node_is_moved_to_a_node_with_free_memory() {
     let mut state = cluster(&[("a", 10), ("b", 10), ("c", 10)]);
     add(&mut state, "m", 6, 2);
+
     let mut observed = all_live(&state);
     plan_and_apply(&mut state, &observed);
     observed.live.remove(&NodeId(1));
     assert!(plan_and_apply(&mut state, &observed).is_empty(), "silence alone moves nothing");
+
     set_health(&mut state, 1, NodeHealth::Lost);
     assert_eq!(plan_and_apply(&mut state, &observed), ["move replica-1 to node-3: node-1 is lost"]);
     assert_eq!(state.replicas()[&ReplicaId(1)].generation, Generation(2));
+
     set_health(&mut state, 1, NodeHealth::Live);
     let observed = all_live(&state);
     assert!(plan_and_apply(&mut state, &observed).is_empty(), "a return moves nothing back");
@@ -206,12 +216,14 @@ fn the_replica_of_a_lost_node_is_moved_to_a_node_with_free_memory() {
 fn the_replica_of_a_lost_node_stays_if_no_other_node_can_run_it() {
     let mut state = cluster(&[("a", 10), ("b", 10)]);
     add(&mut state, "m", 6, 2);
+
     let mut observed = all_live(&state);
     plan_and_apply(&mut state, &observed);
     set_health(&mut state, 1, NodeHealth::Lost);
     observed.live.remove(&NodeId(1));
     assert!(plan(&state, &observed).is_empty());
     assert_eq!(missing(&state, &observed), [(1, ShortfallReason::NoFurtherNode)]);
+
     apply(&mut state, join(9, "a", 10));
     observed.live.insert(NodeId(3));
     assert_eq!(plan_and_apply(&mut state, &observed), ["move replica-1 to node-3: node-1 is lost"]);
@@ -221,10 +233,12 @@ fn the_replica_of_a_lost_node_stays_if_no_other_node_can_run_it() {
 fn a_failed_replica_is_tried_once_on_each_node() {
     let mut state = cluster(&[("a", 10), ("a", 10)]);
     add(&mut state, "m", 6, 1);
+
     let mut observed = all_live(&state);
     plan_and_apply(&mut state, &observed);
     observed.failures.insert(failure("m", 1, 1, 1));
     assert_eq!(plan_and_apply(&mut state, &observed), ["move replica-1 to node-2: it failed on node-1"]);
+
     observed.failures.insert(failure("m", 2, 1, 2));
     assert!(plan(&state, &observed).is_empty());
     assert_eq!(missing(&state, &observed), [(1, ShortfallReason::FailedEverywhere)]);
@@ -234,11 +248,13 @@ fn a_failed_replica_is_tried_once_on_each_node() {
 fn a_failed_replica_stays_until_another_model_needs_its_memory() {
     let mut state = cluster(&[("a", 10)]);
     add(&mut state, "m", 6, 1);
+
     let mut observed = all_live(&state);
     plan_and_apply(&mut state, &observed);
     observed.failures.insert(failure("m", 1, 1, 1));
     add(&mut state, "too-large", 11, 1);
     assert!(plan(&state, &observed).is_empty());
+
     add(&mut state, "n", 5, 1);
     let moves: Vec<_> = plan(&state, &observed).moves.iter().map(ToString::to_string).collect();
     assert_eq!(
@@ -251,9 +267,11 @@ fn a_failed_replica_stays_until_another_model_needs_its_memory() {
 fn a_failed_replica_that_is_moved_frees_its_memory_for_another_model() {
     let mut state = cluster(&[("a", 10)]);
     add(&mut state, "m", 6, 1);
+
     let mut observed = all_live(&state);
     plan_and_apply(&mut state, &observed);
     apply(&mut state, join(9, "a", 6));
+
     observed.live.insert(NodeId(2));
     observed.failures.insert(failure("m", 1, 1, 1));
     add(&mut state, "n", 10, 1);
@@ -267,11 +285,14 @@ fn a_failed_replica_that_is_moved_frees_its_memory_for_another_model() {
 fn a_model_that_is_scaled_down_loses_replicas_in_the_fullest_region_first() {
     let mut state = cluster(&[("a", 10), ("a", 10), ("b", 10)]);
     add(&mut state, "m", 6, 3);
+
     let observed = all_live(&state);
     plan_and_apply(&mut state, &observed);
+
     let scale = |replicas| Command::ScaleModel { model: model("m"), version: "1".to_owned(), replicas };
     apply(&mut state, scale(2));
     assert_eq!(plan_and_apply(&mut state, &observed).len(), 1);
+
     let kept: BTreeSet<_> = state
         .replicas()
         .values()
@@ -279,6 +300,7 @@ fn a_model_that_is_scaled_down_loses_replicas_in_the_fullest_region_first() {
         .map(|id| state.nodes()[&id].region.clone())
         .collect();
     assert_eq!(kept, BTreeSet::from([region("a"), region("b")]));
+
     apply(&mut state, scale(0));
     assert_eq!(plan_and_apply(&mut state, &observed).len(), 2);
     assert!(state.replicas().is_empty());
@@ -288,6 +310,7 @@ fn a_model_that_is_scaled_down_loses_replicas_in_the_fullest_region_first() {
 fn surplus_replicas_on_lost_nodes_are_removed_first() {
     let mut state = cluster(&[("a", 10), ("b", 10)]);
     add(&mut state, "m", 6, 2);
+
     let observed = all_live(&state);
     plan_and_apply(&mut state, &observed);
     set_health(&mut state, 1, NodeHealth::Lost);
@@ -309,13 +332,16 @@ fn a_failure_counts_until_the_model_is_ready_on_the_node_or_it_is_too_old() {
         replicas: vec![ShardReport { phase, ..ShardReport::fixture(model("m"), ReplicaId(1)) }],
         ..NodeReport::fixture(NodeId(1), region("a"))
     };
+
     let mut log = FailureLog::default();
     let at = Duration::from_secs;
     log.record(&report(ShardPhase::Failed), at(10));
     assert_eq!(log.recent(at(11)), BTreeSet::from([failure("m", 1, 1, 1)]));
+
     log.record(&report(ShardPhase::Loading), at(12));
     assert_eq!(log.recent(at(609)).len(), 1);
     assert_eq!(log.recent(at(610)).len(), 0);
+
     log.record(&report(ShardPhase::Failed), at(700));
     log.record(&report(ShardPhase::Ready), at(701));
     assert_eq!(log.recent(at(702)).len(), 0);
@@ -330,6 +356,7 @@ fn any_situation() -> impl Strategy<Value = (ClusterState, PlacementInputs)> {
                 let command = with_current_epochs(&state, command);
                 apply(&mut state, command);
             }
+
             let live = state
                 .nodes()
                 .keys()
@@ -337,6 +364,7 @@ fn any_situation() -> impl Strategy<Value = (ClusterState, PlacementInputs)> {
                 .filter(|(_, reports)| *reports)
                 .map(|(id, _)| *id)
                 .collect();
+
             let failures = failed.into_iter().filter_map(|pick| {
                 let (id, replica) = state.replicas().iter().nth(usize::from(pick % 8))?;
                 let fence = Fence { replica: *id, generation: replica.generation };
@@ -348,6 +376,7 @@ fn any_situation() -> impl Strategy<Value = (ClusterState, PlacementInputs)> {
                 })
             });
             let failures = failures.collect();
+
             // Every second replica is ready.
             let ready = state.replicas().iter().filter(|(id, _)| id.0 % 2 == 0);
             let ready = ready.flat_map(|(id, replica)| {
@@ -406,13 +435,16 @@ proptest! {
     fn a_plan_is_accepted_completely_and_the_next_one_is_empty((mut state, observed) in any_situation()) {
         let planned = plan(&state, &observed);
         prop_assert_eq!(&planned, &plan(&state, &observed));
+
         let shortfalls = planned.shortfalls.clone();
         if let Some(command) = planned.into_command() {
             prop_assert_eq!(apply(&mut state, command), CommandOutcome::Applied);
         }
+
         prop_assert_eq!(check(&state), []);
         let again = plan(&state, &observed);
         prop_assert!(again.is_empty(), "{:?}", again.moves);
+
         let short = |all: &[helixflow_policy::placement::Shortfall]| -> Vec<_> {
             all.iter().map(|short| (short.model.clone(), short.missing)).collect()
         };
@@ -445,6 +477,7 @@ proptest! {
     fn replicas_are_missing_only_if_no_node_can_run_one((mut state, observed) in any_situation()) {
         let planned = plan(&state, &observed);
         apply_plan(&mut state, planned);
+
         for (key, spec) in state.models() {
             let held: Vec<_> = state.replicas().iter().filter(|(_, r)| r.model == *key).map(|(id, _)| *id).collect();
             let serving = held.iter().filter(|id| !is_unhealthy(&state, &observed, **id)).count();
@@ -454,6 +487,7 @@ proptest! {
             };
             let is_choice_safe = spec.replicas == 0 || held.iter().all(has_reported);
             prop_assert!(held.len() <= spec.replicas as usize + draining || !is_choice_safe);
+
             if serving < spec.replicas as usize {
                 prop_assert_eq!(eligible_nodes(&state, &observed, key), []);
             }

@@ -81,12 +81,14 @@ impl Hall {
                 };
                 self.heard[index] = Some((report, self.now));
             }
+
             let mut balancer = self.balancer.clone();
             self.state.set_shares(
                 balancer.step(&self.state, &self.known(), self.now),
                 Epoch(self.now.as_millis() as u64),
             );
             self.balancer = balancer;
+
             for index in (0..3).filter(|index| receives[*index]) {
                 let share = self.state.shares.get(&NodeId(index as u64));
                 (self.obeyed[index], self.nodes[index].share_epoch) =
@@ -107,12 +109,14 @@ proptest! {
             if elects {
                 (hall.balancer, hall.heard) = Default::default();
             }
+
             for _ in 0..rounds {
                 hall.run(1, sends, receives);
                 let [a, b, c] = hall.obeyed;
                 prop_assert!(a + b <= 6000 && a + b + c <= 8000, "{:?}", hall.obeyed);
             }
         }
+
         hall.run(12, [true; 3], [true; 3]);
         prop_assert!(hall.obeyed.iter().sum::<u32>() > 7700, "{:?}", hall.obeyed);
         prop_assert!(hall.balancer.clone().step(&hall.state, &hall.known(), hall.now).is_empty());
@@ -127,6 +131,7 @@ fn watts_follow_priority_and_load_and_a_zone_passes_on_what_it_cannot_take() {
     )
     .obeyed;
     assert!(high >= 4000 && full > other + 200, "{high} {full} {other}");
+
     let [a, b, outside] = Hall::settled(&[("a", 9000), ("a/x", 4000)], [BUSY; 3]).obeyed;
     assert!(a + b <= 4000 && outside > 4900, "{a} {b} {outside}");
 }
@@ -149,6 +154,7 @@ fn the_others_bear_a_cut_that_a_node_does_not_hear() {
             hall.state.budgets.values_mut().for_each(|budget| *budget = watts);
             hall.run(10, [sends, true, true], [false, true, true]);
             assert_eq!(hall.obeyed.iter().sum::<u32>() <= watts, is_met);
+
             let warning = usage(&hall.state, &hall.known())[0].warning().unwrap_or_default();
             assert_eq!(
                 [warning.contains("cannot be met"), warning.contains("node remove")],
@@ -156,6 +162,7 @@ fn the_others_bear_a_cut_that_a_node_does_not_hear() {
                 "{warning}"
             );
         }
+
         hall.state.budgets.clear();
         hall.run(1, [true; 3], [true; 3]);
         assert_eq!(hall.obeyed, [u32::MAX; 3]);
@@ -166,6 +173,7 @@ fn the_others_bear_a_cut_that_a_node_does_not_hear() {
 fn a_share_is_set_against_the_last_change_and_ends_with_its_node() {
     let Fleet { mut state, .. } = Fleet::new(&[1]);
     feed(&mut state, 1);
+
     let share = PowerShare { watts: 1, held: 2, epoch: Epoch(0), zone: None };
     let command =
         Command::SetPowerShares { shares: [(NodeId(1), Some(share))].into(), after: state.power().changed };
@@ -174,6 +182,7 @@ fn a_share_is_set_against_the_last_change_and_ends_with_its_node() {
         [CommandOutcome::Applied, CommandOutcome::Unchanged]
     );
     assert!(round_trip(&state) == state);
+
     set_health(&mut state, 1, NodeHealth::Lost);
     apply(&mut state, Command::RemoveNode { node: NodeId(1) });
     assert!(state.power().shares.is_empty());
@@ -189,6 +198,7 @@ fn autoscaling_stops_at_the_budget() {
             ..settings("a", 1, 1)
         },
     );
+
     fleet.load("m", 60);
     for gpus in [2, 5] {
         feed(&mut fleet.state, gpus);
@@ -204,6 +214,7 @@ fn a_cut_stops_no_replica_and_no_rollout() {
     fleet.run(10);
     feed(&mut fleet.state, 1);
     assert_eq!(fleet.settle(), "3 m@a");
+
     fleet.deploy("m", settings("b", 3, 1));
     assert_eq!(fleet.settle(), "3 m@b");
 }

@@ -48,23 +48,29 @@ pub(crate) fn table(fleet: &Fleet, edit: impl Fn(&mut NodeReport)) -> RoutingTab
 fn a_pool_has_its_own_gpus_and_comes_and_goes_with_its_version() {
     let mut spec = roles("split", 1, 2);
     spec.template.launch.prefill.as_mut().unwrap().gpus = "2".parse().ok();
+
     let mut fleet = serving(&[8], spec);
     let gpus = fleet.state.replicas().values().map(|replica| replica.shards[0].gpus.set.count());
     assert_eq!(gpus.collect::<Vec<_>>(), [1, 2, 2]);
     assert!(
         round_trip(&fleet.state) == fleet.state && !fleet.state.may_use(&tenant("t"), &model("m:prefill"))
     );
+
     assert!(matches!(
         deploy(&mut fleet.state, "m:prefill", settings("a", 1, 1)),
         CommandOutcome::Refused { .. }
     ));
+
     fleet.deploy("m", settings("plain", 1, 1));
     assert_eq!(fleet.settle(), "1 m@plain");
+
     let expected = fleet.deployment().changed;
     apply(&mut fleet.state, Command::RollBack { name: model("m"), expected, reason: None });
     assert_eq!(fleet.settle(), "2 m:prefill@split, 1 m@split");
+
     apply(&mut fleet.state, Command::ApplyDeployments { changes: [].into(), remove: [model("m")].into() });
     assert!(fleet.state.pools().count() == 0 && fleet.state.replicas().is_empty());
+
     fleet.deploy("m:prefill", settings("a", 1, 1));
     assert!(matches!(deploy(&mut fleet.state, "m", roles("split", 1, 1)), CommandOutcome::Refused { .. }));
 }
@@ -77,10 +83,12 @@ fn a_pool_is_stored_as_a_model_only_while_a_coordinator_of_level_11_may_read_it(
         settings: Settings,
         pools: Option<IgnoredAny>,
     }
+
     #[derive(Deserialize)]
     struct Settings {
         versions: BTreeMap<ModelKey, IgnoredAny>,
     }
+
     let Fleet { mut state, .. } =
         serving(&[8], DeploymentSpec { max_staleness_s: Some(9), ..roles("split", 1, 2) });
     for (level, names) in [(11, &["m", "m:prefill"][..]), (12, &["m"])] {
@@ -88,10 +96,12 @@ fn a_pool_is_stored_as_a_model_only_while_a_coordinator_of_level_11_may_read_it(
         let id = *id;
         let coordinator = Coordinator { level: FeatureLevel(level), ..known.clone() };
         apply(&mut state, Command::RegisterCoordinator { id, coordinator });
+
         let Stored { models, settings, pools } = read_as(&state);
         for keys in [models, settings.versions] {
             assert_eq!(keys.keys().map(|key| key.id.as_str()).collect::<Vec<_>>(), names);
         }
+
         assert_eq!(pools.is_some(), level == 12);
         assert!(round_trip(&state) == state && state.models().len() == 1);
     }
@@ -118,8 +128,10 @@ fn both_roles_share_a_zone_and_leave_it_together() {
             let observed = PlacementInputs { zones, ..running(&state) };
             step(&mut state, &observed);
         }
+
         let used = state.replicas().values().map(|replica| zone(replica.shards[0].node));
         assert_eq!(used.collect::<Vec<_>>(), [expected; 3]);
+
         set_health(&mut state, 1, NodeHealth::Lost);
         set_health(&mut state, 3, NodeHealth::Lost);
     }
@@ -142,12 +154,15 @@ fn a_spare_decode_replica_yields_only_to_a_prefill_replica_that_the_engine_needs
         set_health(&mut fleet.state, node, NodeHealth::Lost);
         fleet.run(30);
         assert_eq!(fleet.engines.values().map(|engine| engine.key.id.as_str()).collect::<Vec<_>>(), expected);
+
         let before = fleet.state.replicas().clone();
         fleet.run(900);
         assert!(*fleet.state.replicas() == before, "{:#?}", fleet.events());
+
         set_health(&mut fleet.state, node, NodeHealth::Live);
         assert_eq!(fleet.run(30), "2 m, 1 m:prefill");
     }
+
     assert_eq!(serving(&[1, 1], roles("split-sglang", 2, 1)).run(30), "1 m, 1 m:prefill");
     assert_eq!(serving(&[1], roles("split-sglang", 1, 1)).run(30), "1 m");
 }
@@ -165,6 +180,7 @@ fn a_pool_has_a_shape_of_its_own() {
     let mut spec = roles("split", 1, 1);
     spec.template.launch.prefill.as_mut().unwrap().parallelism =
         ParallelismRequest { nodes: Some(2), tensor: Some(4), ..Default::default() };
+
     let fleet = serving(&[4, 4], spec);
     let gpus = fleet
         .state
@@ -185,6 +201,7 @@ fn a_rollout_without_a_spare_gpu_always_has_a_pair_that_answers() {
             fleet.engines.retain(|fence, _| fleet.state.replicas().contains_key(&fence.replica));
             assert!(table(&fleet, |_| ()).ready(&model("m")).count() > 0, "{:#?}", fleet.events());
         }
+
         assert_eq!(
             fleet.versions(),
             format!("{prefill} m:prefill@{new}, 2 m@{new}"),
@@ -199,6 +216,7 @@ fn each_role_follows_its_own_demand_and_both_stop_when_idle() {
     let limits = |min| Some(Autoscaling { min, max: 3, scale_down_delay_s: Some(10), ..Default::default() });
     let mut spec = DeploymentSpec { autoscaling: limits(0), ..roles("split", 1, 1) };
     spec.prefill.autoscaling = limits(1);
+
     let mut fleet = serving(&[8], spec);
     for (streams, prompts, expected) in [(1, 6, "1 m, 3 m:prefill"), (30, 0, "3 m, 1 m:prefill"), (0, 0, "")]
     {
@@ -225,6 +243,7 @@ fn a_prompt_is_separated_only_when_that_pays_or_the_engine_needs_it() {
                 prefix: Default::default(),
                 random: 1,
             };
+
             edit(&mut query);
             let own = |DataRank { replica, .. }| InFlight {
                 prompt_tokens: if replica == ReplicaId(2) { backlog } else { 0 },
@@ -232,6 +251,7 @@ fn a_prompt_is_separated_only_when_that_pays_or_the_engine_needs_it() {
             };
             Some(pick_prefill(table, &query, own).map(|picks| picks[0].candidate.fence.replica.0))
         };
+
         let all = table(&fleet, |_| ());
         let local = |why| Some(if is_needed { Ok(2) } else { Err(why) });
         assert_eq!(decide(&all, |_| (), 0), Some(Ok(2)));
@@ -240,6 +260,7 @@ fn a_prompt_is_separated_only_when_that_pays_or_the_engine_needs_it() {
         assert_eq!(decide(&all, |query| query.is_plain = false, 0), local(LocalPrefill::NotPlain));
         assert_eq!(decide(&all, |_| (), 50_000), local(LocalPrefill::Busy(59_000)));
         assert_eq!(decide(&all, |query| query.tokens = 200_000, 0), local(LocalPrefill::Busy(200_000)));
+
         let apart = table(&fleet, |report| report.zone = report.node.to_string().parse().ok());
         assert_eq!(decide(&apart, |_| (), 0), (!is_needed).then_some(Err(LocalPrefill::NoReplica)));
     }

@@ -118,6 +118,7 @@ proptest! {
                 },
                 Event::Send(_) | Event::End(_) => {}
             }
+
             let within = admitted.iter().filter(|at| **at + MINUTE > group.now).count();
             prop_assert!(within <= requests as usize, "{within} of {requests} requests");
             prop_assert!(running.iter().sum::<u32>() <= concurrent, "{running:?} of {concurrent} at the same time");
@@ -129,6 +130,7 @@ proptest! {
         let mut group = Group::new(coordinators, Quota { requests_per_minute: Some(requests), ..Quota::default() });
         let mut admitted = 0;
         let mut refused = 0;
+
         // Shares that nobody uses go back with the reports.
         for _ in 0..12 {
             for _ in 0..=requests {
@@ -138,6 +140,7 @@ proptest! {
             }
             group.tick();
         }
+
         prop_assert_eq!(admitted, requests);
         prop_assert!(refused > 0);
     }
@@ -148,14 +151,18 @@ fn what_a_silent_coordinator_may_have_admitted_counts_as_used() {
     let mut group = Group::new(2, Quota { requests_per_minute: Some(100), ..Quota::default() });
     let admitted = (0..50).filter(|_| group.send(1).is_ok()).count();
     assert_eq!(admitted, 50);
+
     // It is never heard of again, and holds some that nobody has reported.
     group.now += SHARE_LIFE + Duration::from_secs(1);
+
     let others = (0..100).filter(|_| group.send(0).is_ok()).count();
     assert!((1..=50).contains(&others), "{others}");
+
     for _ in 0..63 {
         group.now += Duration::from_secs(1);
         group.report(0);
     }
+
     assert_eq!((0..200).filter(|_| group.send(0).is_ok()).count(), 100);
 }
 
@@ -163,13 +170,17 @@ fn what_a_silent_coordinator_may_have_admitted_counts_as_used() {
 fn tokens_above_the_quota_hold_back_further_requests_until_they_are_a_minute_old() {
     let mut group = Group::new(2, Quota { tokens_per_minute: Some(100), ..Quota::default() });
     assert_eq!(group.send(0), Ok(()));
+
     let quotas = group.quotas.clone();
     group.coordinators[0].spend(&quotas, 150);
     assert_eq!(group.send(0), Err(QuotaKind::Tokens));
+
     group.tick();
     assert_eq!(group.send(1), Err(QuotaKind::Tokens), "the other one learns of it from the leader");
+
     let [requests, tokens] = group.coordinators[1].levels(&quotas);
     assert_eq!((requests, tokens.map(|level| (level.limit, level.remaining))), (None, Some((100, 0))));
+
     group.now += MINUTE + Duration::from_secs(1);
     assert_eq!(group.send(1), Ok(()));
 }
@@ -188,6 +199,7 @@ fn a_client_that_sends_one_request_after_another_finds_its_place_at_each_coordin
         });
         assert!(tries.is_some(), "coordinator {index}");
         assert_eq!(group.send((index + 1) % 3), Err(QuotaKind::Concurrent));
+
         group.end(index);
     }
 }
@@ -196,6 +208,7 @@ fn a_client_that_sends_one_request_after_another_finds_its_place_at_each_coordin
 fn a_client_that_comes_back_in_time_gets_its_quota_again() {
     let mut group = Group::new(3, Quota { requests_per_minute: Some(10), ..Quota::default() });
     let mut admitted = 0;
+
     // Twenty minutes, in which it tries every ten seconds until it is refused.
     for second in 0..1200 {
         if second % 10 == 0 {
@@ -203,9 +216,11 @@ fn a_client_that_comes_back_in_time_gets_its_quota_again() {
                 admitted += 1;
             }
         }
+
         group.tick();
         group.tick();
     }
+
     assert!((170..=200).contains(&admitted), "{admitted}");
 }
 
@@ -223,6 +238,7 @@ fn a_place_that_is_free_again_is_used_at_once() {
 fn a_lower_quota_also_holds_for_a_busy_coordinator() {
     let mut group = Group::new(1, Quota { concurrent_requests: Some(20), ..Quota::default() });
     assert_eq!((0..30).filter(|_| group.send(0).is_ok()).count(), 20);
+
     group.quotas[0].1.concurrent_requests = Some(5);
     let mut running = 20;
     for _ in 0..100 {
@@ -231,6 +247,7 @@ fn a_lower_quota_also_holds_for_a_busy_coordinator() {
         running -= 1;
         running += u32::from(group.send(0).is_ok());
     }
+
     assert_eq!(running, 5);
 }
 
@@ -240,16 +257,20 @@ fn a_new_leader_learns_what_was_used_from_each_coordinator_that_knows_it() {
     for index in [0, 1, 2].repeat(30) {
         assert_eq!(group.send(index), Ok(()));
     }
+
     for _ in 0..4 {
         group.tick();
     }
+
     group.accounts = Accounts::default();
     group.accounts.begin_term(group.now);
     group.coordinators[0] = Shares::default();
+
     for index in [1, 2] {
         let report = group.coordinators[index].report_all(true, group.now);
         group.settle(index, report);
     }
+
     assert_eq!([0, 1, 2].map(|index| group.send(index).is_ok()), [false; 3]);
 }
 
@@ -269,12 +290,14 @@ fn a_request_counts_towards_the_quotas_of_its_tenant_its_user_and_its_key() {
     let quotas = TenantQuotas { tenant: monthly(3), each_key: monthly(1), ..TenantQuotas::default() };
     let unknown = CommandRefusal::UnknownTenant { tenant: acme.clone() };
     assert_eq!(set(&mut state, quotas), CommandOutcome::Refused { reason: unknown });
+
     apply(
         &mut state,
         Command::PutTenant { tenant: acme.clone(), display_name: String::new(), expected: None },
     );
     assert_eq!(set(&mut state, quotas), CommandOutcome::Applied);
     assert_eq!(set(&mut state, quotas), CommandOutcome::Unchanged);
+
     let whole = (Consumer::Tenant(acme.clone()), monthly(3));
     let of_key = (Consumer::Key(acme.clone(), key.clone()), monthly(1));
     assert_eq!(state.quotas_of(&acme, Some("ann"), None), std::slice::from_ref(&whole));
@@ -293,6 +316,7 @@ fn what_was_used_in_a_month_ends_with_it_and_with_its_tenant() {
         Command::PutTenant { tenant: acme.clone(), display_name: String::new(), expected: None },
     );
     set(&mut state, TenantQuotas { tenant: monthly(9), ..TenantQuotas::default() });
+
     let month = Month::of(UnixMillis(1_800_000_000_000));
     let next = Month(month.0 + 1);
     let whole = Consumer::Tenant(acme.clone());
@@ -301,13 +325,16 @@ fn what_was_used_in_a_month_ends_with_it_and_with_its_tenant() {
         month,
         tokens: vec![(whole.clone(), tokens), (gone.clone(), tokens)],
     };
+
     apply(&mut state, record(month, 5));
     apply(&mut state, record(month, 7));
     assert_eq!([&whole, &gone].map(|consumer| state.used_in(month, consumer)), [12, 0]);
     assert_eq!(state.used_in(next, &whole), 0);
+
     apply(&mut state, record(next, 1));
     assert_eq!((state.used_in(month, &whole), state.used_in(next, &whole)), (0, 1));
     assert_eq!(check(&state), []);
+
     apply(&mut state, Command::RemoveTenant { tenant: acme });
     assert_eq!(state.used_in(next, &whole), 0);
 }

@@ -40,16 +40,19 @@ fn a_model_type_has_one_recipe_and_invalid_ones_are_refused() {
             outcome => format!("{outcome:?}"),
         }
     };
+
     assert_eq!([set("a", Some(recipe("one"))), set("a", Some(recipe("one")))], ["Applied", "Unchanged"]);
     assert!(set("b", Some(recipe("one"))).contains("the recipe a is for one already"));
     assert_eq!(
         [set("a", Some(recipe("two"))), set("b", Some(recipe("one"))), set("a", None)],
         ["Applied"; 3]
     );
+
     let long = RecipeSettings { arguments: vec!["--x".to_owned(); 2000], ..Default::default() };
     for (name, recipe) in [("../c", recipe("c")), ("c", Recipe { settings: vec![long], ..recipe("c") })] {
         assert!(set(name, Some(recipe)).contains("recipe"), "{name}");
     }
+
     assert_eq!(round_trip(&state).recipes(), [("b".to_owned(), recipe("one"))].into());
 }
 

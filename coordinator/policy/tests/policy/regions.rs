@@ -37,6 +37,7 @@ fn settle(state: &mut ClusterState) -> Vec<u64> {
         let Some(command) = planned.into_command() else { break };
         assert_eq!(apply(state, command), CommandOutcome::Applied);
     }
+
     let mut nodes: Vec<u64> =
         state.replicas().values().filter_map(|replica| replica.head()).map(|node| node.0).collect();
     nodes.sort_unstable();
@@ -51,6 +52,7 @@ fn a_silent_region_is_suspected_lost_and_later_returns() {
         RegionStatus::Healthy,
         "no coordinator is known to understand it"
     );
+
     register(&mut state, 1, "a");
     let steps = [
         (1, 100, RegionStatus::Healthy),
@@ -67,6 +69,7 @@ fn a_silent_region_is_suspected_lost_and_later_returns() {
         (1, 29, RegionStatus::Returning),
         (1, 30, RegionStatus::Healthy),
     ];
+
     for (silent, steady, expected) in steps {
         assert_eq!(judge_after(&mut state, silent, steady), expected, "after {silent} s and {steady} s");
     }
@@ -79,6 +82,7 @@ fn the_leader_leaves_alone_what_an_operator_set_and_what_has_changed() {
     assert_eq!(set(&mut state, "b", RegionStatus::Failed), CommandOutcome::Applied);
     assert_eq!(judge_after(&mut state, 0, 1000), RegionStatus::Failed);
     assert_eq!(set(&mut state, "b", RegionStatus::Healthy), CommandOutcome::Applied);
+
     let outdated = Command::SetRegionStatus {
         region: region("b"),
         status: RegionStatus::Suspect,
@@ -94,8 +98,10 @@ fn other_regions_take_over_the_replicas_of_a_lost_or_evacuated_one() {
         let mut state = cluster(&[("a", 10), ("a", 10), ("b", 10), ("b", 10)]);
         apply(&mut state, add_version(spec("m", 4, 2)));
         assert_eq!(settle(&mut state), [1, 3]);
+
         set(&mut state, "b", status);
         assert_eq!(settle(&mut state), [1, 2], "{status}");
+
         set(&mut state, "b", RegionStatus::Healthy);
         assert_eq!(settle(&mut state), [1, 2], "nothing moves back");
     }
@@ -106,6 +112,7 @@ fn a_suspected_region_keeps_its_replicas_and_gets_no_new_ones() {
     let mut state = cluster(&[("a", 10), ("b", 10), ("b", 10)]);
     apply(&mut state, add_version(spec("m", 4, 2)));
     assert_eq!(settle(&mut state), [1, 2]);
+
     set(&mut state, "b", RegionStatus::Suspect);
     let scale = Command::ScaleModel { model: spec("m", 4, 2).id, version: "1".to_owned(), replicas: 3 };
     apply(&mut state, scale);
@@ -117,11 +124,14 @@ fn leadership_leaves_an_evacuated_region_first() {
     let mut state = cluster(&[("a", 10), ("b", 10)]);
     register(&mut state, 1, "a");
     register(&mut state, 2, "b");
+
     let voters = BTreeMap::from([(CoordinatorId(2), VoterView { lag: 0, silent: Some(Duration::ZERO) })]);
     let group = GroupView { leader: CoordinatorId(1), since_change: Duration::from_secs(5), voters };
     assert_eq!(successor(&state, &group), None);
+
     set(&mut state, "a", RegionStatus::Evacuating);
     assert_eq!(successor(&state, &group), Some(CoordinatorId(2)));
+
     set(&mut state, "b", RegionStatus::Evacuating);
     assert_eq!(successor(&state, &group), None, "both are evacuated");
     assert!(state.nodes().contains_key(&NodeId(1)));

@@ -37,6 +37,7 @@ fn a_version_that_is_worse_for_agents_is_rolled_back_with_the_reason() {
     for (version, reason) in REGRESSIONS {
         let mut fleet = rolling(["1", version], STRICT);
         assert_eq!(fleet.settle(), "3 m@1");
+
         let deployment = fleet.deployment();
         assert!(
             deployment.rollback_reason.as_ref().is_some_and(|given| given.contains(reason)),
@@ -59,6 +60,7 @@ fn without_the_opt_in_it_is_a_warning_until_the_next_apply() {
             fleet.events()
         );
         assert!(fleet.deployment().findings.regression.is_some_and(|given| given.contains(reason)));
+
         fleet.deploy("m", DeploymentSpec { rollout, ..settings(version, 3, 1) });
         fleet.run(10);
         assert_eq!(fleet.deployment().findings.regression, None);
@@ -73,6 +75,7 @@ fn a_canary_gets_no_request_before_it_has_passed_and_an_election_loses_no_attemp
         fleet.tick();
         assert!(fleet.engines.values().all(|engine| engine.key.version == "1" || engine.requests.is_empty()));
     }
+
     assert!(fleet.deployment().rollback_reason.is_some());
 }
 
@@ -95,7 +98,9 @@ fn a_second_attempt_at_a_version_is_checked_anew_and_a_repeated_result_counts_on
         fleet.settle();
         fleet.deploy("m", DeploymentSpec { rollout: STRICT, ..settings(version, 3, 1) });
     }
+
     assert_eq!(fleet.state.due_checks().filter(|due| due.attempt == 0).count(), 2);
+
     let mut fleet = rolling(["1", "2"], STRICT);
     for attempt in 0..CHECK_ATTEMPTS {
         let due = fleet.state.due_checks().next().unwrap();
@@ -111,6 +116,7 @@ fn the_only_old_replica_is_checked_before_it_stops_and_then_a_failure_only_warns
     let mut fleet = Fleet::new(&[1]);
     fleet.deploy("m", settings("1", 1, 1));
     fleet.run(10);
+
     let rollout = RolloutStrategy { max_unavailable: Some(1), ..STRICT };
     fleet.deploy("m", DeploymentSpec { rollout, ..settings("toolless", 1, 1) });
     assert_eq!(fleet.settle(), "1 m@toolless");
@@ -140,15 +146,18 @@ fn no_rollout_of_a_healthy_version_is_rolled_back() {
         fleet.load("m", [2, 6, 12][seed as usize % 3]);
         fleet.run([4, 60][seed as usize / 4 % 2]);
         let strict = RolloutStrategy { max_slowdown_percent: Some(5), ..STRICT };
+
         // A pause gives chance many more rounds.
         for canary_percent in [Some(30), None] {
             let rollout = RolloutStrategy { canary_percent, ..strict };
             fleet.deploy("m", DeploymentSpec { rollout, ..settings("2", 3, 1) });
             fleet.run(100);
         }
+
         while fleet.deployment().rollout.is_some() {
             fleet.run(10);
         }
+
         let deployment = fleet.deployment();
         assert_eq!((deployment.version.as_str(), deployment.findings.regression), ("2", None), "seed {seed}");
     }

@@ -21,6 +21,7 @@ fn observed(state: &ClusterState, is_ready: impl Fn(ReplicaId) -> bool) -> Place
         let fence = Fence { replica: *id, generation: replica.generation };
         replica.shards.iter().map(move |part| (fence, part.node))
     });
+
     PlacementInputs {
         live: state.nodes().keys().copied().collect(),
         ready: ready.collect(),
@@ -40,6 +41,7 @@ fn plan_and_apply(state: &mut ClusterState, observed: &PlacementInputs) -> Vec<S
         assert_eq!(apply(state, command), CommandOutcome::Applied);
     }
     assert_eq!(check(state), []);
+
     moves
 }
 
@@ -66,6 +68,7 @@ fn no_surplus_is_removed_before_every_node_with_a_replica_has_reported() {
     let mut state = with_one_model(2, 2);
     let one = Command::ScaleModel { model: spec("m", 6, 1).id, version: "1".to_owned(), replicas: 1 };
     apply(&mut state, one);
+
     let all_reported = observed(&state, all);
     let some = PlacementInputs { live: [NodeId(2)].into(), ..all_reported.clone() };
     assert!(plan(&state, &some).is_empty());
@@ -78,11 +81,14 @@ fn only_the_shards_on_a_draining_gpu_leave_their_node() {
     register(&mut state, 1, "a");
     add(&mut state, "m", 1);
     add(&mut state, "n", 1);
+
     let now = observed(&state, all);
     plan_and_apply(&mut state, &now);
     assert_eq!(heads(&state), [1].into());
+
     let (id, replica) = state.replicas().iter().find(|(_, one)| one.model.id.as_str() == "m").unwrap();
     let fence = Fence { replica: *id, generation: replica.generation };
+
     // The node has another GPU, so its own heat is fine.
     let gpus = [((fence, NodeId(1)), SchedulingState::Draining)].into();
     let now = PlacementInputs { gpus, ..observed(&state, all) };
@@ -104,9 +110,11 @@ fn gpus_that_are_hot_or_accept_no_shards_receive_none() {
         let mut state = cluster(&[("a", 10), ("a", 100)]);
         set_heat(&mut state, 2, scheduling, band);
         add(&mut state, "m", 2);
+
         let now = observed(&state, all);
         plan_and_apply(&mut state, &now);
         assert_eq!(heads(&state), [1].into(), "{scheduling} {band}");
+
         let short = plan(&state, &now).shortfalls;
         assert_eq!((short[0].missing, &short[0].reason), (1, &ShortfallReason::TooHot));
     }
@@ -117,8 +125,10 @@ fn a_warm_gpu_receives_shards_and_a_hot_one_keeps_its_own() {
     let mut state = with_one_model(2, 1);
     set_heat(&mut state, 1, SchedulingState::Cordoned, Band::Critical);
     set_heat(&mut state, 2, SchedulingState::Active, Band::Warm);
+
     let now = observed(&state, all);
     assert!(plan_and_apply(&mut state, &now).is_empty());
+
     add(&mut state, "n", 1);
     let now = observed(&state, all);
     assert_eq!(plan_and_apply(&mut state, &now), ["place n version 1 on node-2: desired replicas: 1"]);
@@ -129,13 +139,16 @@ fn a_replica_on_draining_gpus_is_removed_once_its_replacement_is_ready() {
     for scheduling in [SchedulingState::Draining, SchedulingState::Quarantined] {
         let mut state = with_one_model(2, 1);
         set_heat(&mut state, 1, scheduling, Band::Hot);
+
         let begun = observed(&state, all);
         assert_eq!(
             plan_and_apply(&mut state, &begun),
             ["place m version 1 on node-2: the GPUs of node-1 are draining"]
         );
+
         let loading = observed(&state, |id| id == ReplicaId(1));
         assert!(plan_and_apply(&mut state, &loading).is_empty(), "the old one still serves");
+
         let ready = observed(&state, all);
         assert_eq!(plan_and_apply(&mut state, &ready), ["remove replica-1: the GPUs of node-1 are draining"]);
         assert_eq!(heads(&state), [2].into());
@@ -146,9 +159,11 @@ fn a_replica_on_draining_gpus_is_removed_once_its_replacement_is_ready() {
 fn a_ready_replica_stays_if_its_replacement_has_to_drain_too() {
     let mut state = with_one_model(3, 1);
     set_heat(&mut state, 1, SchedulingState::Draining, Band::Hot);
+
     let now = observed(&state, all);
     plan_and_apply(&mut state, &now);
     set_heat(&mut state, 2, SchedulingState::Draining, Band::Hot);
+
     let loading = observed(&state, |id| id == ReplicaId(1));
     assert_eq!(
         plan_and_apply(&mut state, &loading),
@@ -157,6 +172,7 @@ fn a_ready_replica_stays_if_its_replacement_has_to_drain_too() {
             "place m version 1 on node-3: the GPUs of node-1 are draining",
         ]
     );
+
     let ready = observed(&state, all);
     assert_eq!(plan_and_apply(&mut state, &ready), ["remove replica-1: the GPUs of node-1 are draining"]);
 }
@@ -165,10 +181,12 @@ fn a_ready_replica_stays_if_its_replacement_has_to_drain_too() {
 fn recovered_gpus_cause_no_moves() {
     let mut state = with_one_model(2, 1);
     set_heat(&mut state, 1, SchedulingState::Draining, Band::Hot);
+
     for _ in 0..2 {
         let now = observed(&state, all);
         plan_and_apply(&mut state, &now);
     }
+
     for (scheduling, band) in [
         (SchedulingState::Quarantined, Band::Cool),
         (SchedulingState::Probation, Band::Cool),
@@ -178,6 +196,7 @@ fn recovered_gpus_cause_no_moves() {
         let now = observed(&state, all);
         assert!(plan_and_apply(&mut state, &now).is_empty(), "{scheduling}");
     }
+
     assert_eq!(heads(&state), [2].into());
 }
 
@@ -185,11 +204,14 @@ fn recovered_gpus_cause_no_moves() {
 fn without_a_better_node_replicas_stay_and_quarantined_ones_count_as_missing() {
     let mut state = with_one_model(2, 2);
     set_heat(&mut state, 1, SchedulingState::Draining, Band::Hot);
+
     let now = observed(&state, all);
     assert!(plan_and_apply(&mut state, &now).is_empty());
     assert_eq!(plan(&state, &now).shortfalls, []);
+
     set_heat(&mut state, 1, SchedulingState::Quarantined, Band::Hot);
     assert!(plan_and_apply(&mut state, &now).is_empty());
+
     let short = plan(&state, &now).shortfalls;
     assert_eq!((short[0].missing, &short[0].reason), (1, &ShortfallReason::NoFurtherNode));
 }
@@ -198,9 +220,11 @@ fn without_a_better_node_replicas_stay_and_quarantined_ones_count_as_missing() {
 fn a_replacement_that_is_no_longer_needed_is_removed_as_surplus() {
     let mut state = with_one_model(2, 1);
     set_heat(&mut state, 1, SchedulingState::Draining, Band::Hot);
+
     let now = observed(&state, all);
     plan_and_apply(&mut state, &now);
     set_heat(&mut state, 1, SchedulingState::Active, Band::Cool);
+
     let now = observed(&state, |id| id == ReplicaId(1));
     assert_eq!(plan_and_apply(&mut state, &now), ["remove replica-2: more replicas than the desired 1"]);
     assert_eq!(heads(&state), [1].into());
@@ -210,11 +234,13 @@ fn a_replacement_that_is_no_longer_needed_is_removed_as_surplus() {
 fn with_a_replacement() -> ClusterState {
     let mut state = with_one_model(3, 1);
     set_heat(&mut state, 1, SchedulingState::Quarantined, Band::Hot);
+
     let now = observed(&state, all);
     assert_eq!(
         plan_and_apply(&mut state, &now),
         ["place m version 1 on node-2: the GPUs of node-1 are draining"]
     );
+
     state
 }
 
@@ -246,8 +272,10 @@ fn a_replacement_that_failed_on_every_node_stays_and_counts_as_missing() {
     let mut state = with_a_replacement();
     let mut now = failed(&state, 2);
     assert_eq!(plan_and_apply(&mut state, &now).len(), 1);
+
     now.failures.extend(failed(&state, 2).failures);
     assert!(plan_and_apply(&mut state, &now).is_empty());
+
     let short = plan(&state, &now).shortfalls;
     assert_eq!((short[0].missing, &short[0].reason), (1, &ShortfallReason::FailedEverywhere));
 }
@@ -257,11 +285,13 @@ fn a_failed_replacement_frees_its_memory_for_another_model() {
     let mut state = cluster(&[("a", 10), ("a", 10), ("a", 6)]);
     register(&mut state, 1, "a");
     add(&mut state, "m", 1);
+
     let now = observed(&state, all);
     plan_and_apply(&mut state, &now);
     set_heat(&mut state, 1, SchedulingState::Quarantined, Band::Hot);
     plan_and_apply(&mut state, &now);
     assert_eq!(apply(&mut state, add_version(spec("n", 10, 1))), CommandOutcome::Applied);
+
     let now = failed(&state, 2);
     assert_eq!(
         plan_and_apply(&mut state, &now),
@@ -277,21 +307,25 @@ fn a_failed_replacement_frees_its_memory_for_another_model() {
 fn replacements_that_fail_everywhere_do_not_block_other_models() {
     let mut state = cluster(&vec![("a", 10); 2 * MAX_REPLACEMENTS + 2]);
     register(&mut state, 1, "a");
+
     for model in 0..=MAX_REPLACEMENTS {
         add(&mut state, &format!("model-{model:02}"), 1);
     }
+
     let now = observed(&state, all);
     plan_and_apply(&mut state, &now);
     for node in heads(&state) {
         set_heat(&mut state, node, SchedulingState::Draining, Band::Hot);
     }
     assert_eq!(plan_and_apply(&mut state, &now).len(), MAX_REPLACEMENTS, "one waits");
+
     let replacements: Vec<u64> = state.replicas().keys().map(|id| id.0).skip(MAX_REPLACEMENTS + 1).collect();
     let mut now = observed(&state, |_| false);
     for failure in replacements.iter().flat_map(|id| failed(&state, *id).failures) {
         let everywhere = state.nodes().keys().map(|node| ShardFailure { node: *node, ..failure.clone() });
         now.failures.extend(everywhere);
     }
+
     let moves = plan_and_apply(&mut state, &now);
     assert!(moves.len() == 1 && moves[0].starts_with("place model-16 "), "{moves:?}");
 }
@@ -303,11 +337,13 @@ fn surplus_replicas_that_are_not_ready_are_removed_first() {
     add(&mut state, "m", 1);
     apply_move(&mut state, place("m", whole(1)));
     set_heat(&mut state, 1, SchedulingState::Draining, Band::Hot);
+
     let now = observed(&state, all);
     assert_eq!(
         plan_and_apply(&mut state, &now),
         ["place m version 1 on node-2: the GPUs of node-1 are draining"]
     );
+
     set_heat(&mut state, 1, SchedulingState::Active, Band::Cool);
     let loading = observed(&state, |id| id == ReplicaId(1));
     let both = observed(&state, all);
@@ -321,27 +357,35 @@ fn few_replicas_are_replaced_at_a_time_and_quarantined_ones_first() {
     let nodes = 2 * MAX_REPLACEMENTS as u64 + 2;
     let mut state = cluster(&vec![("a", 10); 2 * nodes as usize]);
     register(&mut state, 1, "a");
+
     for model in 0..nodes {
         add(&mut state, &format!("model-{model:02}"), 1);
     }
+
     let now = observed(&state, all);
     plan_and_apply(&mut state, &now);
+
     let hot = heads(&state);
     for node in &hot {
         set_heat(&mut state, *node, SchedulingState::Draining, Band::Hot);
     }
+
     let last = *hot.last().unwrap();
     set_heat(&mut state, last, SchedulingState::Quarantined, Band::Hot);
+
     let now = observed(&state, all);
     let first = plan_and_apply(&mut state, &now);
     assert_eq!(first.len(), MAX_REPLACEMENTS);
     assert!(first[0].contains(&format!("node-{last} ")), "{first:?}");
+
     let loading = observed(&state, |_| false);
     assert!(plan_and_apply(&mut state, &loading).is_empty(), "the next ones wait until these are ready");
+
     for _ in 0..4 {
         let now = observed(&state, all);
         plan_and_apply(&mut state, &now);
     }
+
     assert!(heads(&state).is_disjoint(&hot));
     assert_eq!(state.replicas().len() as u64, nodes);
 }
@@ -359,19 +403,23 @@ proptest! {
             for (node, _) in (1..).zip(&drained).filter(|(_, drains)| **drains == Some(round)) {
                 set_heat(&mut state, node, SchedulingState::Draining, Band::Hot);
             }
+
             let now = observed(&state, |id| id.0 <= desired as u64 || (quick >> ((id.0 + round) % 64)) & 1 == 1);
             let ready = now.ready.len();
             plan_and_apply(&mut state, &now);
+
             let kept = state.replicas().iter().filter(|(id, replica)| {
                 let fence = Fence { replica: **id, generation: replica.generation };
                 now.ready.contains(&(fence, replica.head().unwrap_or_default()))
             });
             prop_assert!(kept.count() >= desired.min(ready));
         }
+
         for _ in 0..2 {
             let now = observed(&state, all);
             plan_and_apply(&mut state, &now);
         }
+
         let is_drained = |node: &u64| drained[*node as usize - 1].is_some();
         let cool = drained.iter().filter(|drains| drains.is_none()).count();
         prop_assert_eq!(heads(&state).iter().filter(|node| is_drained(node)).count(), desired.saturating_sub(cool));
@@ -407,6 +455,7 @@ proptest! {
             let now = PlacementInputs { failures: failures.clone(), ..observed(&state, |id| id.0 % 2 == 0) };
             plan_and_apply(&mut state, &now);
             prop_assert_eq!(plan(&state, &now).moves, []);
+
             for (key, spec) in state.models() {
                 let of_model = state.replicas().iter().filter(|(_, replica)| replica.model == *key);
                 let healthy: Vec<_> = of_model.map(|(id, _)| *id).filter(|id| !is_unhealthy(&state, &now, *id)).collect();

@@ -24,6 +24,7 @@ fn any_proposal() -> impl Strategy<Value = Proposal> {
         session: SessionId(session * STRIDE),
         sequence: Sequence(sequence),
     });
+
     let stamp = 0..2 * SESSION_TTL.as_millis() as u64;
     (stamp, prop::option::of(write), any_command()).prop_map(|(stamp, write, command)| Proposal {
         stamp: UnixMillis(stamp),
@@ -50,14 +51,17 @@ proptest! {
         for (at, mut proposal) in log.into_iter().enumerate() {
             let index = (at as u64 + 1) * STRIDE;
             proposal.command = with_current_epochs(&one, proposal.command);
+
             let decoded: Proposal = round_trip(&proposal);
             let outcome = one.apply(index, proposal);
             if at == cut {
                 other = round_trip(&other);
             }
+
             prop_assert_eq!(other.apply(index, decoded), outcome);
             prop_assert_eq!(check(&one), []);
         }
+
         prop_assert_eq!(round_trip(&one), other);
     }
 
@@ -72,15 +76,18 @@ proptest! {
             index += STRIDE;
             let outcome = once.apply(index, proposal.clone());
             prop_assert_eq!(&often.apply(index, proposal.clone()), &outcome);
+
             let tenants = often.tenants().clone();
             let models = often.models().clone();
             if proposal.write.is_none() {
                 continue;
             }
+
             for repeat in 1..=repeats as u64 {
                 let again = often.apply(index + repeat, proposal.clone());
                 prop_assert_eq!(&again, &outcome);
             }
+
             prop_assert_eq!((often.tenants(), often.models()), (&tenants, &models));
         }
     }

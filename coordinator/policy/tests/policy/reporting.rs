@@ -41,6 +41,7 @@ fn a_node_reports_to_its_own_region_or_to_all_if_that_has_no_coordinator() {
     assert_eq!(target_addresses(&state, "b"), ["b:103", "b:104"]);
     assert_eq!(target_addresses(&state, "c").len(), 4);
     assert!(spans_regions(&state));
+
     let mut one = cluster(&[]);
     register(&mut one, 1, "a");
     assert!(!spans_regions(&one));
@@ -74,6 +75,7 @@ fn in_one_region_the_leader_judges_all_nodes_and_in_several_each_reporter_its_ow
     let scope = |state: &ClusterState, leads, reports| {
         included(&HealthScope::of(state, CoordinatorId(1), leads, reports))
     };
+
     assert_eq!(scope(&state, false, false), [false, false, false]);
     assert_eq!(scope(&state, false, true), [true, false, false]);
     assert_eq!(
@@ -82,6 +84,7 @@ fn in_one_region_the_leader_judges_all_nodes_and_in_several_each_reporter_its_ow
         "the leader judges the nodes that report to all"
     );
     assert_eq!(scope(&state, true, true), [true, false, true]);
+
     let mut one = cluster(&[("a", 1)]);
     register(&mut one, 1, "a");
     assert_eq!(scope(&one, true, true), [true, true, true]);
@@ -93,6 +96,7 @@ fn in_one_region_the_leader_judges_all_nodes_and_in_several_each_reporter_its_ow
 fn a_judge_changes_only_nodes_in_its_scope_and_ignores_reports_of_others() {
     let mut state = two_regions();
     set_health(&mut state, 2, NodeHealth::Lost);
+
     let steady = Duration::from_secs(3600);
     let silent = |seconds| Lease { silent: Duration::from_secs(seconds), steady };
     let nodes = [(NodeId(1), silent(12)), (NodeId(2), silent(0)), (NodeId(3), silent(12))];
@@ -106,6 +110,7 @@ fn a_judge_changes_only_nodes_in_its_scope_and_ignores_reports_of_others() {
         };
         changes.iter().map(node).collect()
     };
+
     assert_eq!(judged(3, false, true), [2], "b's node has recovered");
     assert_eq!(judged(1, false, true), <[u64; 0]>::default(), "all of a is silent: the judge may be cut off");
     assert_eq!(judged(3, false, false), <[u64; 0]>::default());
@@ -130,6 +135,7 @@ proptest! {
         for (id, in_region) in (1..).zip(&placed) {
             register(&mut state, id, ["a", "b"][*in_region]);
         }
+
         let lives = |id: u64| alive[id as usize - 1];
         let live: Vec<_> = (1..=placed.len() as u64).filter(|id| lives(*id)).map(|id| (id, 200)).collect();
         for in_region in 0..2 {

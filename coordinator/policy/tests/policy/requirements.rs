@@ -41,6 +41,7 @@ fn all_live(state: &ClusterState) -> PlacementInputs {
 fn a_model_is_placed_only_on_supported_gpus_and_the_shortfall_names_the_requirements() {
     let mut state = unsupported();
     assert_eq!(apply(&mut state, add_version(demanding())), CommandOutcome::Applied);
+
     let planned = plan(&state, &all_live(&state));
     assert!(planned.is_empty());
     assert_eq!(planned.shortfalls[0].reason, ShortfallReason::NoSuchGpu { requires: demanding().requires });
@@ -49,6 +50,7 @@ fn a_model_is_placed_only_on_supported_gpus_and_the_shortfall_names_the_requirem
         "m version 1 lacks 1 of 1 replicas: it requires a GPU of nvidia with fp8, and no other live node has one: \
          add one, or lower the requirements"
     );
+
     describe(&mut state, 3, DeviceKind::Nvidia, &["bf16", "fp8"]);
     let command = plan(&state, &all_live(&state)).into_command().unwrap();
     apply(&mut state, command);
@@ -70,11 +72,14 @@ fn a_replica_is_removed_when_its_nodes_gpus_no_longer_support_it() {
     describe(&mut state, 1, DeviceKind::Nvidia, &["fp8"]);
     apply(&mut state, add_version(demanding()));
     apply(&mut state, add_version(spec("any", 6, 1)));
+
     for name in ["m", "any"] {
         assert_eq!(apply_move(&mut state, place(name, whole(1))), CommandOutcome::Applied);
     }
+
     assert_eq!(describe(&mut state, 1, DeviceKind::Nvidia, &["fp8"]), CommandOutcome::Unchanged);
     assert_eq!(describe(&mut state, 1, DeviceKind::Amd, &["fp8"]), CommandOutcome::Applied);
+
     let remaining: Vec<_> = state.replicas().values().map(|replica| replica.model.id.as_str()).collect();
     assert_eq!(remaining, ["any"]);
     assert_eq!(check(&state), []);

@@ -40,20 +40,25 @@ proptest! {
     ) {
         let max_unavailable = max_unavailable.min(replicas - 1);
         let mut fleet = serving(&[replicas / 2, replicas.div_ceil(2) + spare], replicas);
+
         // It waits for GPUs, and must not get those that the rollout frees.
         if spare == 0 {
             fleet.deploy("waiting", settings("1", 1, 1));
         }
+
         fleet.deploy("m", with(unavailable(max_unavailable), settings("2", replicas, 1)));
         for tick in 0..80 {
             if elections.contains(&tick) {
                 fleet.elect();
             }
+
             if interrupted == Some(tick) {
                 fleet.deploy("m", with(unavailable(max_unavailable), settings("3", replicas, 1)));
             }
+
             fleet.tick();
         }
+
         prop_assert_eq!(fleet.settle(), format!("{replicas} m@{}", if interrupted.is_some() { 3 } else { 2 }));
         prop_assert_eq!((fleet.deployment().rollout, fleet.state.versions(&model("m")).len()), (None, 2));
         prop_assert!(fleet.fewest_ready >= replicas - max_unavailable, "{} were ready", fleet.fewest_ready);
@@ -114,16 +119,19 @@ fn a_broken_version_is_rolled_back_with_the_reason_and_access_stays_restricted()
         ("errs", "requests, and the version before it 0 of"),
     ] {
         let mut fleet = serving(&[4], 4);
+
         // The second attempt must not be judged by the first.
         for _ in 0..2 {
             fleet.deploy("m", DeploymentSpec { tenants: [tenant("acme")].into(), ..settings(version, 3, 1) });
             assert_eq!(fleet.deployment().rollback_reason, None);
             assert_eq!(fleet.settle(), "4 m@1");
+
             let deployment = fleet.deployment();
             assert!(
                 deployment.rollback_reason.as_ref().is_some_and(|given| given.contains(reason)),
                 "{deployment:?}"
             );
+
             assert_eq!(
                 deployment.spec,
                 DeploymentSpec { tenants: [tenant("acme")].into(), ..settings("1", 4, 1) }
@@ -143,13 +151,16 @@ fn a_paused_canary_keeps_its_share_until_it_is_promoted_and_a_rollback_returns()
         "m",
         with(RolloutStrategy { canary_percent: Some(10), ..Default::default() }, settings("2", 4, 1)),
     );
+
     assert_eq!(fleet.settle(), "3 m@1, 1 m@2");
     assert_eq!(
         fleet.state.version_settings(&ModelKey { id: model("m"), version: "2".to_owned() }).traffic.0,
         10
     );
+
     fleet.deploy("m", settings("2", 4, 1));
     assert_eq!(fleet.settle(), "4 m@2");
+
     let rollback = Command::RollBack { name: model("m"), expected: fleet.deployment().changed, reason: None };
     assert_eq!(apply(&mut fleet.state, rollback), CommandOutcome::Applied);
     assert_eq!((fleet.settle().as_str(), fleet.fewest_ready, fleet.cut_off), ("4 m@1", 3, 0));
@@ -162,6 +173,7 @@ fn a_new_leader_stops_nothing_before_it_has_heard_from_the_nodes() {
     fleet.silent = [NodeId(1), NodeId(2)].into();
     assert_eq!(fleet.settle(), "4 m@1");
     assert_eq!(fleet.deployment().rollout.map(|rollout| rollout.phase), Some(RolloutPhase::Canary));
+
     fleet.silent.clear();
     assert_eq!((fleet.settle().as_str(), fleet.fewest_ready), ("4 m@2", 3));
 }
@@ -196,8 +208,10 @@ fn scaling_keeps_a_canary_paused_and_a_rollback_keeps_the_scaling() {
     fleet.deploy("m", paused_at(10, settings("2", 2, 1)));
     assert_eq!(fleet.settle(), "2 m@1, 1 m@2");
     assert_eq!([5, 0, 3].map(|size| scale(&mut fleet, size)), ["5 m@1, 1 m@2", "", "3 m@1, 1 m@2"]);
+
     fleet.deploy("m", settings("2", 3, 1));
     assert_eq!([fleet.settle(), scale(&mut fleet, 4)], ["3 m@2", "4 m@2"]);
+
     let rollback = Command::RollBack { name: model("m"), expected: fleet.deployment().changed, reason: None };
     apply(&mut fleet.state, rollback);
     assert_eq!(fleet.settle(), "4 m@1");
@@ -215,10 +229,13 @@ fn autoscaling_goes_on_beside_a_paused_canary() {
     let mut fleet = Fleet::new(&[8]);
     fleet.deploy("m", sleepy("1", 4));
     assert_eq!(fleet.settle(), "");
+
     fleet.deploy("m", paused_at(10, sleepy("2", 4)));
     assert_eq!((fleet.settle().as_str(), fleet.deployment().is_settled(0, 0)), ("", true));
+
     fleet.load("m", 100);
     assert_eq!(fleet.settle(), "4 m@1, 1 m@2");
+
     fleet.load("m", 0);
     assert_eq!(
         (fleet.settle().as_str(), fleet.deployment().paused_at(), fleet.interrupted),
@@ -249,6 +266,7 @@ fn an_idle_model_without_a_spare_gpu_changes_its_version_and_gives_the_gpu_up() 
     fleet.run(10);
     fleet.deploy("m", sleepy("2", 1));
     assert_eq!(fleet.settle(), "1 m@1");
+
     fleet.load("m", 0);
     assert_eq!(
         (fleet.settle().as_str(), fleet.deployment().version.as_str(), fleet.deployment().rollout),
@@ -272,6 +290,7 @@ fn starts_of_half_an_hour_and_answers_of_ten_minutes_neither_pass_nor_fail_a_can
     fleet.deploy("m", settings("2", 2, 1));
     fleet.run(1800 + 590);
     assert_eq!(fleet.deployment().rollout.map(|rollout| rollout.phase), Some(RolloutPhase::Canary));
+
     fleet.run(4500);
     assert_eq!((fleet.versions().as_str(), fleet.deployment().rollout), ("2 m@2", None));
 }
@@ -282,14 +301,17 @@ fn a_cluster_with_a_coordinator_of_the_previous_release_reaches_the_state_that_i
     let coordinator =
         Coordinator { level: PREVIOUS_LEVEL, ..fleet.state.coordinators()[&CoordinatorId(1)].clone() };
     apply(&mut fleet.state, Command::RegisterCoordinator { id: CoordinatorId(2), coordinator });
+
     fleet.load("m", 4);
     fleet.deploy("m", sleepy("1", 2));
     fleet.settle();
     fleet.deploy("m", sleepy("2", 2));
     assert!(fleet.settle().ends_with(" m@2") && fleet.deployment().rollout.is_none());
+
     fleet.deploy("m", paused_at(10, settings("3", 2, 1)));
     let before = fleet.deployment().previous;
     assert_eq!(scale(&mut fleet, 0), "");
+
     let Deployment { rollout, previous, start, .. } = fleet.deployment();
     assert_eq!((rollout, previous, start), (None, before, StartStatus::Ready));
 }

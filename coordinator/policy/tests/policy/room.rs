@@ -24,11 +24,13 @@ fn scattered(nodes: u64, models: &[(&str, u64, u32)]) -> Fleet {
             apply(state, Command::SetScheduling { node: NodeId(node), scheduling });
         }
     };
+
     for (name, node, gpus) in models {
         schedule(&mut fleet.state, Some(*node));
         fleet.deploy(name, settings("1", 1, *gpus));
         fleet.run(5);
     }
+
     schedule(&mut fleet.state, None);
     fleet
 }
@@ -42,12 +44,15 @@ fn the_fewest_replicas_move_and_each_serves_until_its_replacement_is_ready_whene
     for election in 0..12 {
         let mut fleet = scattered(2, &[("a", 1, 1), ("b", 1, 1), ("m", 2, 4)]);
         fleet.deploy("large", settings("1", 1, 8));
+
         let (planned, blocked) = explain(&fleet.state, &running(&fleet.state));
         assert_eq!((planned.moves.len(), &blocked[0].reason), (1, &ShortfallReason::AwaitsRoom));
+
         fleet.fewest_ready = 1;
         (0..election).for_each(|_| fleet.tick());
         fleet.elect();
         assert_eq!((fleet.run(20).as_str(), fleet.fewest_ready), ("1 a, 1 b, 1 large, 1 m", 1));
+
         let why = "replica-3 moves to make room for a larger replica of large";
         assert_eq!(
             moves(&fleet),
@@ -95,6 +100,7 @@ fn a_move_ends_when_no_model_waits_for_it() {
         &mut fleet.state,
         Command::ApplyDeployments { changes: [].into(), remove: [model("large")].into() },
     );
+
     fleet.run(10);
     assert_eq!((moves(&fleet).len(), fleet.state.replicas()), (1, &before));
 }
@@ -132,10 +138,13 @@ proptest! {
         for (number, (gpus, replicas)) in models.into_iter().enumerate() {
             let before = state.clone();
             add(&mut state, &format!("m{number}"), 1, replicas, gpus);
+
             let moves: Vec<_> = (0..20).flat_map(|_| settle(&mut state)).collect();
             prop_assert!(plan(&state, &running(&state)).is_empty(), "{moves:#?}");
+
             let count = |state: &ClusterState, name: &str| state.replicas().values().filter(|one| one.model.id.as_str() == name).count();
             prop_assert!(before.models().keys().all(|key| count(&state, key.id.as_str()) >= count(&before, key.id.as_str())));
+
             for large in moves.iter().filter_map(|step| step.split_once("larger replica of ")) {
                 prop_assert!(count(&state, large.1) > count(&before, large.1), "{moves:#?}");
             }

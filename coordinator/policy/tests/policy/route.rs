@@ -31,6 +31,7 @@ fn a_model_or_version_that_was_not_added_is_unknown() {
         pick(&table, &model("n"), None, &context, |_| InFlight::default()),
         Err(NoReplica::UnknownModel { .. })
     ));
+
     assert!(matches!(
         pick(&table, &model("m"), Some("2"), &context, |_| InFlight::default()),
         Err(NoReplica::UnknownVersion { .. })
@@ -45,6 +46,7 @@ fn a_replica_that_is_not_ready_is_refused_with_its_phase() {
         let reports = BTreeMap::from([(NodeId(1), report_with_phase(&state, 1, phase))]);
         picked(&table(&state, &reports), "a", 0)
     };
+
     let m = model("m");
     assert_eq!(picked_in(ShardPhase::Fetching), Err(NoReplica::Loading { model: m.clone() }));
     assert_eq!(picked_in(ShardPhase::Loading), Err(NoReplica::Loading { model: m.clone() }));
@@ -54,6 +56,7 @@ fn a_replica_that_is_not_ready_is_refused_with_its_phase() {
         Err(NoReplica::Failed { model: m.clone(), why: String::new() })
     );
     assert_eq!(picked_in(ShardPhase::Ready), Ok(1));
+
     let without_reports = table(&state, &BTreeMap::new());
     assert_eq!(picked(&without_reports, "a", 0), Err(NoReplica::Loading { model: m }));
 }
@@ -81,6 +84,7 @@ fn the_busiest_replica_is_picked_least() {
     load_of(&mut reports, 2).active = 4;
     load_of(&mut reports, 3).active = 4;
     load_of(&mut reports, 3).queued = 10;
+
     let shares = shares(&table(&state, &reports), "a");
     assert!(shares[&1] > shares[&2] && !shares.contains_key(&3), "{shares:?}");
 }
@@ -93,6 +97,7 @@ fn of_equally_busy_replicas_the_one_with_the_faster_engine_is_picked() {
         let load = load_of(&mut reports, node);
         *load = LoadReport { active: 4, busy_milli: 4000, millitokens_per_second, ..*load };
     }
+
     assert_eq!(shares(&table(&state, &reports), "a").keys().collect::<Vec<_>>(), [&2]);
 }
 
@@ -108,6 +113,7 @@ fn a_burst_between_two_reports_spreads() {
         let replica = pick(&table, &model("m"), None, &context, under_way).unwrap().candidate.fence.replica;
         own.entry(replica).or_insert_with(InFlight::default).requests += 1;
     }
+
     assert!(own.len() == 3 && own.values().all(|own| (97..=103).contains(&own.requests)), "{own:?}");
 }
 
@@ -124,6 +130,7 @@ fn picked_with(table: &RoutingTable, own: impl Fn(DataRank) -> InFlight) -> Node
     };
     let nodes: BTreeSet<NodeId> = numbers().take(100).map(node).collect();
     assert_eq!(nodes.len(), 1, "{nodes:?}");
+
     nodes.into_iter().next().unwrap()
 }
 
@@ -136,12 +143,14 @@ fn requests_of_a_tenant_stay_in_its_regions() {
     let nowhere = [region("c")].into();
     for random in numbers().take(100) {
         let context = PickContext { permitted: Some(&elsewhere), ..PickContext::new(&here, random) };
+
         // Not even when no other node answers.
         for is_silent in [false, true] {
             let own = |_| InFlight { is_silent, ..InFlight::default() };
             let picked = pick(&table, &model("m"), None, &context, own).unwrap().candidate;
             assert_eq!(*picked.region(), region("b"));
         }
+
         let context = PickContext { permitted: Some(&nowhere), ..context };
         let refused = pick(&table, &model("m"), None, &context, |_| InFlight::default()).unwrap_err();
         assert!(matches!(refused, NoReplica::OtherRegions { .. }), "{refused}");
@@ -154,6 +163,7 @@ fn own_requests_that_the_report_contains_count_once() {
     let mut reports = all_ready(&state);
     load_of(&mut reports, 1).active = 4;
     load_of(&mut reports, 2).active = 7;
+
     let reported = |DataRank { replica, .. }, _| if replica == ReplicaId(1) { 4 } else { 0 };
     let table = RoutingTable::build(&state, &reports, reported);
     let here = region("a");
@@ -169,6 +179,7 @@ fn a_long_prompt_counts_before_the_next_report_and_once_after_it() {
     let state = served(&["a", "a"]);
     let mut reports = all_ready(&state);
     load_of(&mut reports, 2).active = 4;
+
     let picked = |reports: &_, prompt_tokens| {
         let own = |DataRank { replica, .. }| match replica {
             ReplicaId(1) => InFlight { awaiting_first_token: 1, prompt_tokens, ..under_way(1) },
@@ -177,6 +188,7 @@ fn a_long_prompt_counts_before_the_next_report_and_once_after_it() {
         picked_with(&table(&state, reports), own)
     };
     assert_eq!((picked(&reports, 20), picked(&reports, 8000)), (NodeId(1), NodeId(2)));
+
     *load_of(&mut reports, 1) = LoadReport { active: 1, prefill_backlog: 800, ..LoadReport::default() };
     load_of(&mut reports, 2).prefill_backlog = 1000;
     assert_eq!(picked(&reports, 800), NodeId(1), "the report contains the prompt");
@@ -189,6 +201,7 @@ fn a_free_slot_in_the_batch_is_worth_more_than_a_faster_token() {
     reports.values_mut().for_each(|timed| timed.age = Duration::ZERO);
     *load_of(&mut reports, 1) = LoadReport { active: 12, sequences: 16, ..LoadReport::default() };
     *load_of(&mut reports, 2) = LoadReport { active: 7, sequences: 8, ..LoadReport::default() };
+
     let reported = |DataRank { replica, .. }, _| if replica == ReplicaId(2) { 7 } else { 0 };
     let table = RoutingTable::build(&state, &reports, reported);
     let picked = |sent| {
@@ -207,6 +220,7 @@ fn a_stream_returns_to_its_replica_unless_that_is_overloaded_silent_tried_or_far
     let node = |earlier, queued, is_silent, exclude: &[ReplicaId]| {
         let mut reports = all_ready(&state);
         *load_of(&mut reports, 2) = LoadReport { active: 2, queued, ..LoadReport::default() };
+
         let table = table(&state, &reports);
         let context = PickContext { exclude, ..PickContext::new(&here, 0) };
         let own = |DataRank { replica, .. }| InFlight {
@@ -216,6 +230,7 @@ fn a_stream_returns_to_its_replica_unless_that_is_overloaded_silent_tried_or_far
         let picked = pick(&table, &m, None, &context, own).unwrap();
         picked.or_earlier(ReplicaId(earlier), &table, &m, &context, own).candidate.node.0
     };
+
     assert_eq!(node(2, 0, false, &[]), 2);
     assert_eq!(node(2, 100, false, &[]), 1, "overloaded");
     assert_eq!(node(2, 0, true, &[]), 1, "silent");
@@ -228,8 +243,10 @@ fn the_own_region_is_preferred_until_its_queue_is_too_long() {
     let state = served(&["a", "b", "b"]);
     let mut reports = all_ready(&state);
     assert_eq!(shares(&table(&state, &reports), "a").keys().collect::<Vec<_>>(), [&1]);
+
     load_of(&mut reports, 1).active = 1;
     assert_eq!(shares(&table(&state, &reports), "a").keys().collect::<Vec<_>>(), [&1]);
+
     load_of(&mut reports, 1).queued = 50;
     assert_eq!(shares(&table(&state, &reports), "a").keys().collect::<Vec<_>>(), [&2, &3]);
 }
@@ -245,6 +262,7 @@ fn requests_return_gradually_to_a_region_unless_the_others_are_overloaded() {
         (shares(&table, "a").get(&1).copied().unwrap_or_default() + 150) / 300
     };
     assert_eq!(tenths(&state, &reports, 0), 10);
+
     let mut without_it = reports.clone();
     let mut overloaded = reports.clone();
     without_it.remove(&NodeId(1));
@@ -252,6 +270,7 @@ fn requests_return_gradually_to_a_region_unless_the_others_are_overloaded() {
         apply(&mut state, Command::SetRegionStatus { region: region("a"), status, expected: None });
         assert_eq!(tenths(&state, &without_it, seconds), 0);
     }
+
     load_of(&mut overloaded, 2).active = 1;
     load_of(&mut overloaded, 2).queued = 50;
     assert_eq!(tenths(&state, &overloaded, 100), 10);
@@ -272,8 +291,10 @@ fn late_telemetry_lowers_a_replicas_share_and_never_stops_the_service() {
 fn a_lost_node_is_used_only_while_it_still_reports() {
     let mut state = served(&["a"]);
     set_health(&mut state, 1, NodeHealth::Lost);
+
     let mut reports = all_ready(&state);
     assert_eq!(picked(&table(&state, &reports), "a", 0), Ok(1));
+
     reports.get_mut(&NodeId(1)).unwrap().age = Duration::from_secs(4);
     let none = Err(NoReplica::NoneReady { model: model("m") });
     assert_eq!(picked(&table(&state, &reports), "a", 0), none);
@@ -305,9 +326,11 @@ fn a_replica_newer_than_the_state_serves_and_a_removed_one_does_not() {
     let fence = Fence { replica: ReplicaId(1), generation: Generation(1) };
     let reason = MoveReason::AboveTarget { target: 1 };
     apply_move(&mut state, helixflow_policy::state::Move::RemoveReplica { fence, reason });
+
     let replica = replica_of(&mut reports, 2);
     replica.fence.replica = ReplicaId(7);
     replica.epoch = Epoch(state.epoch().0 + 1);
+
     let table = table(&state, &reports);
     let ready: Vec<_> = table.ready(&model("m")).map(|candidate| candidate.fence.replica.0).collect();
     assert_eq!(ready, [7]);
@@ -328,6 +351,7 @@ fn with_versions(names: [&str; 3], add: fn(ModelSpec) -> Command) -> ClusterStat
         }
         apply_move(&mut state, step);
     }
+
     state
 }
 
@@ -350,6 +374,7 @@ fn without_a_version_the_newest_ready_one_is_used() {
     let state = with_versions(["9", "10", "11"], |spec| Command::AddVersion { spec, settings: None });
     let mut reports = all_ready(&state);
     reports.insert(NodeId(3), report_with_phase(&state, 3, ShardPhase::Loading));
+
     let table = table(&state, &reports);
     let here = region("a");
     let context = PickContext::new(&here, 0);
@@ -358,6 +383,7 @@ fn without_a_version_the_newest_ready_one_is_used() {
         pick(&table, &model("m"), Some("9"), &context, |_| InFlight::default()).unwrap().candidate.node,
         NodeId(1)
     );
+
     let loading = pick(&table, &model("m"), Some("11"), &context, |_| InFlight::default());
     assert!(matches!(loading, Err(NoReplica::Loading { .. })));
 }
@@ -373,6 +399,7 @@ fn an_older_version_replaces_one_that_does_not_answer_but_not_one_that_is_busy()
         let context = PickContext { exclude, ..PickContext::new(&here, 0) };
         pick(&table, &model("m"), None, &context, own).map(|pick| pick.version)
     };
+
     assert_eq!(picked(&[], &[]), Ok("3"));
     assert_eq!(picked(&[3], &[]), Ok("2"));
     assert_eq!(picked(&[1, 2, 3], &[]), Ok("3"), "without an alternative, a silent node is asked");
@@ -420,10 +447,12 @@ proptest! {
             report.age = Duration::from_millis(age);
             reports.insert(NodeId(node), report);
         }
+
         let table = table(&state, &reports);
         let here: Region = region(if in_a { "a" } else { "elsewhere" });
         let exclude: Vec<ReplicaId> = exclude.into_iter().map(ReplicaId).collect();
         let context = PickContext { adapter: None, region: &here, permitted: None, exclude: &exclude, prefix: Default::default(), random };
+
         let ready = |node: &NodeId| {
             reports.get(node).is_some_and(|timed| timed.report.replicas[0].phase == ShardPhase::Ready)
         };

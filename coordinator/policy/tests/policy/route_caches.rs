@@ -27,6 +27,7 @@ pub(crate) fn chat(letter: &str, turns: usize, session: Option<&str>) -> PrefixH
         }
         prompt.push(letter.repeat(8000).as_bytes());
     }
+
     prompt
 }
 
@@ -53,6 +54,7 @@ impl Gateway {
         let own = |DataRank { replica, .. }| {
             if replica == ReplicaId(2) { self.at_second } else { InFlight::default() }
         };
+
         let picked = |random| {
             let prefix = KnownPrefix::new(&self.memory, prompt, NOW);
             let context =
@@ -74,11 +76,13 @@ fn a_long_session_stays_unless_the_wait_costs_more_than_its_cache() {
     let next = chat("a", 51, None);
     let hit = ExpectedHit { cached: 110_000, prompt: 112_000, continues_session: true, ..Default::default() };
     assert_eq!(gateway.picks(&next)[0], (2, hit));
+
     replica_of(&mut gateway.reports, 2).cache.working_set = 900_000;
     load_of(&mut gateway.reports, 2).active = 30;
     gateway.at_second =
         InFlight { requests: 1, awaiting_first_token: 1, prompt_tokens: 30_000, is_silent: false };
     assert_eq!(gateway.nodes(&next), [2].into());
+
     gateway.at_second.prompt_tokens = 3_000_000;
     assert_eq!(gateway.nodes(&next), [1, 3].into());
     assert!(!Gateway::after(&chat("a", 50, None), 4).nodes(&next).contains(&4), "the own region comes first");
@@ -92,6 +96,7 @@ fn an_overloaded_replica_gives_sessions_to_an_empty_one_but_not_to_a_full_one() 
         LoadReport { active: 8, queued: 8, sequences: 8, ..LoadReport::default() };
     (1..=4).for_each(|node| replica_of(&mut gateway.reports, node).cache.working_set = 2_000_000);
     assert_eq!(gateway.nodes(&next), [2].into());
+
     replica_of(&mut gateway.reports, 3).cache.working_set = 0;
     assert!(gateway.picks(&next).iter().filter(|(node, _)| *node == 3).count() > 80);
 }
@@ -101,12 +106,14 @@ fn a_session_waits_behind_a_few_long_prompts_if_the_other_caches_are_as_full() {
     let mut gateway = Gateway::after(&chat("a", 50, None), 2);
     let next = chat("a", 51, None);
     (1..=4).for_each(|node| replica_of(&mut gateway.reports, node).cache.working_set = 1_000_000);
+
     *load_of(&mut gateway.reports, 2) =
         LoadReport { active: 6, queued: 2, sequences: 64, ..LoadReport::default() };
     gateway.at_second =
         InFlight { requests: 8, awaiting_first_token: 4, prompt_tokens: 400_000, is_silent: false };
     assert_eq!(gateway.nodes(&next), [2].into());
     assert_eq!(gateway.nodes(&chat("new", 51, None)), [1, 3].into());
+
     replica_of(&mut gateway.reports, 3).cache.working_set = 0;
     assert!(gateway.nodes(&next).contains(&3), "an empty replica relieves it");
 }
@@ -121,13 +128,16 @@ fn a_new_session_goes_where_there_is_room_and_otherwise_to_its_system_prompt() {
         gateway.picks(&new)[0],
         (2, ExpectedHit { cached: 8192, prompt: 12_000, ..Default::default() })
     );
+
     replica_of(&mut gateway.reports, 2).cache.working_set = 200_000;
     assert_eq!(gateway.nodes(&new), [1, 3].into());
+
     for (node, pages) in [(1, 100), (2, 400), (3, 100)] {
         let load = load_of(&mut gateway.reports, node);
         load.kv_pages_total = pages;
         load.kv_pages_free = pages;
     }
+
     assert_eq!(gateway.nodes(&new), [2].into(), "its cache is larger");
 }
 
@@ -146,6 +156,7 @@ fn a_gateway_learns_of_evictions_and_restarts() {
         replica_of(&mut gateway.reports, 2).cache.losses = losses;
         gateway.picks(&chat("a", 51, None)).iter().map(|(_, hit)| hit.cached).max()
     };
+
     assert_eq!([cached(900, None), cached(900, Some((90, 0)))], [Some(110_000); 2]);
     assert_eq!(cached(900, Some((60, 70_000))), Some(70_000), "its end is gone");
     assert_eq!([cached(900, Some((30, 70_000))), cached(10, None)], [Some(0); 2]);
@@ -161,9 +172,11 @@ fn a_session_returns_to_a_tier_unless_loading_takes_longer_than_computing_elsewh
         let host = Some(TierReport { age: NOW, eviction: of_host, load_permille: 50 });
         replica_of(&mut gateway.reports, 2).cache.losses =
             CacheLosses { eviction, host, disk, ..Default::default() };
+
         let picks = gateway.picks(&chat("a", 51, None)).into_iter();
         picks.map(|(node, hit)| (node == 2).then_some((hit.tier, hit.loading))).collect::<BTreeSet<_>>()
     };
+
     assert_eq!(picked(90, 3000), [Some((CacheTier::Host, 5500))].into());
     assert_eq!(picked(30, 400), [Some((CacheTier::Disk, 44_000))].into());
     assert_eq!(picked(30, 3000), [None].into());
@@ -189,8 +202,10 @@ fn a_sessions_id_breaks_ties_but_outweighs_neither_a_cache_nor_a_long_queue() {
     let prompt = chat("a", 2, Some("id"));
     assert_eq!(gateway.nodes(&prompt), [2].into());
     assert_eq!(gateway.nodes(&chat("a", 2, Some("other"))), [1, 2, 3].into());
+
     load_of(&mut gateway.reports, 2).queued = 50;
     assert_eq!(gateway.nodes(&prompt), [1, 3].into());
+
     load_of(&mut gateway.reports, 2).queued = 0;
     gateway.memory.record(&chat("a", 1, None), ReplicaId(3).into(), 0, NOW);
     assert_eq!(gateway.nodes(&prompt), [3].into());
@@ -204,12 +219,14 @@ fn each_data_parallel_rank_has_its_own_cache_and_its_own_queue() {
     let mut reports = all_ready(&state);
     let mut ranks = vec![DataRankReport::default(); 3];
     ranks[0].load.queued = 50;
+
     ranks[2].cache.recent = chat("a", 50, None)
         .prefixes()
         .map(|prefix| UsedPrefix { hash: prefix.hash, idle: Duration::ZERO })
         .collect();
     replica_of(&mut reports, 1).data_ranks = ranks;
     memory.learn(&reports[&NodeId(1)].report, NOW);
+
     let table = table(&state, &reports);
     let picked = |prefix| {
         let one = |random| {
@@ -223,6 +240,7 @@ fn each_data_parallel_rank_has_its_own_cache_and_its_own_queue() {
         };
         numbers().take(100).map(one).collect::<BTreeSet<_>>()
     };
+
     let next = chat("a", 51, None);
     assert_eq!(picked(KnownPrefix::new(&memory, &next, NOW)), [2].into());
     assert_eq!(picked(KnownPrefix::default()), [1, 2].into());

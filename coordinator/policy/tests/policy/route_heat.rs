@@ -67,6 +67,7 @@ fn a_replica_draws_the_power_of_its_gpus_and_shares_one_by_its_requests() {
     let state = served(&["eu"]);
     let mut reports = all_ready(&state);
     runs_on(&mut reports, 1, &[COOL; 3]);
+
     let report = report_of(&mut reports, 1);
     let powers = [
         SensorValue::Live(MilliWatts(400)),
@@ -75,12 +76,14 @@ fn a_replica_draws_the_power_of_its_gpus_and_shares_one_by_its_requests() {
     ];
     report.gpus.iter_mut().zip(powers).for_each(|(gpu, power)| gpu.reading.power = power);
     report.replicas[0].load.active = 1;
+
     let mut other = report.replicas[0].clone();
     other.fence.replica = ReplicaId(9);
     other.model = model("other");
     other.load.active = 3;
     other.gpus.truncate(1);
     report.replicas.push(other);
+
     let table = table(&state, &reports);
     assert_eq!(table.power(table.ready(&model("m")).next().unwrap()).milliwatts, 100 + 30);
 }
@@ -109,6 +112,7 @@ fn shares_of_a_rising_load(table: &RoutingTable, picks: usize) -> BTreeMap<Repli
         let replica = pick(table, &model("m"), None, &context, under_way).unwrap().candidate.fence.replica;
         *own.entry(replica).or_default() += 1;
     }
+
     own
 }
 
@@ -140,6 +144,7 @@ fn the_heat_penalty_grows_without_a_jump() {
         assert!(now >= before && now < before.mul_f64(1.02), "{before:?}, then {now:?} at {millicelsius}");
         before = now;
     }
+
     assert!(before > at(COOL), "far above the limit a GPU still costs more than a cool one");
 }
 
@@ -188,8 +193,10 @@ fn every_other_replica_is_preferred_to_one_on_a_critical_gpu() {
     let mut reports = on_gpus(&state, &[in_band(Band::Critical), COOL, COOL]);
     load_of(&mut reports, 2).queued = 1000;
     assert!(!shares(&table(&state, &reports), "a").contains_key(&1));
+
     reports.remove(&NodeId(2));
     assert_eq!(shares(&table(&state, &reports), "a").keys().collect::<Vec<_>>(), [&3]);
+
     runs_on(&mut reports, 3, &[drained]);
     assert_eq!(shares(&table(&state, &reports), "a").keys().collect::<Vec<_>>(), [&3]);
 }
@@ -222,6 +229,7 @@ fn a_quarantined_gpu_gets_no_requests() {
     let kept = GpuAssessment { scheduling: SchedulingState::Quarantined, ..COOL };
     let mut reports = on_gpus(&state, &[kept, in_band(Band::Critical)]);
     assert_eq!(shares(&table(&state, &reports), "a").keys().collect::<Vec<_>>(), [&2]);
+
     reports.remove(&NodeId(2));
     reports.insert(NodeId(2), report_with_phase(&state, 2, ShardPhase::Failed));
     let why = picked(&table(&state, &reports), "a", 0);
@@ -236,14 +244,17 @@ fn a_gpus_heat_counts_less_with_age_on_any_hop() {
         let table = table(&state, reports);
         expected(&table, 1).saturating_sub(expected(&table, 2))
     };
+
     let fresh = price(&hot());
     let late = Duration::from_secs(2);
     let mut by_the_gpu = hot();
     report_of(&mut by_the_gpu, 1).gpus[0].age = late;
+
     let mut on_the_way = hot();
     report_of(&mut on_the_way, 1).age = late;
     let mut here = hot();
     here.get_mut(&NodeId(1)).unwrap().age += late;
+
     let mut by_its_weight = hot();
     report_of(&mut by_its_weight, 1).gpus[0].assessment.weight = Permille(500);
     for reports in [by_the_gpu, on_the_way, here, by_its_weight] {
@@ -265,6 +276,7 @@ fn a_pick_compares_a_few_candidates_of_any_number() {
             InFlight::default()
         };
         pick(&table, &model("m"), None, &context, look).unwrap();
+
         // One for the version, and two for each candidate.
         assert!(looks.get() <= 9, "{} looks", looks.get());
     }
@@ -315,6 +327,7 @@ fn reports_of(
         *load_of(&mut reports, node) = *load;
         reports.get_mut(&NodeId(node)).unwrap().age = Duration::from_millis(*age);
     }
+
     reports
 }
 
@@ -367,6 +380,7 @@ proptest! {
         let state = served(&["a"; 4]);
         let mut reports = reports_of(&state, &fleet);
         reports.values_mut().for_each(|timed| timed.age = Duration::from_secs(3600));
+
         let table = table(&state, &reports);
         let times: Vec<_> = table.ready(&model("m")).map(|candidate| candidate.expected).collect();
         let least = times.iter().min().unwrap();
@@ -387,6 +401,7 @@ proptest! {
         let here = region(if in_a { "a" } else { "elsewhere" });
         let exclude: Vec<ReplicaId> = exclude.into_iter().map(ReplicaId).collect();
         let context = PickContext { adapter: None, region: &here, permitted: None, exclude: &exclude, prefix: Default::default(), random };
+
         let is_milder = |(node, (assessment, ..)): (u64, &(GpuAssessment, LoadReport, u64))| {
             assessment.band < Band::Critical && !exclude.contains(&ReplicaId(node))
         };
@@ -408,12 +423,15 @@ fn the_slowest_rank_of_a_group_sets_its_speed_and_only_its_head_gets_requests() 
             shard.fence.replica = ReplicaId(node.div_ceil(2));
             shard.rank = Some(RankReport { rank: (node as u32 + 1) % 2, ranks: 2, ..Default::default() });
         }
+
         let table = table(state, &reports);
         table.candidates().map(|one| (one.node.0, one.expected)).collect::<Vec<_>>()
     };
+
     let [(1, slow), (3, fast)] = routed(GpuAssessment { speed: Permille(500), ..COOL }, &state)[..] else {
         panic!("two heads")
     };
+
     assert!(slow > fast * 3 / 2, "{slow:?} and {fast:?}");
     assert_eq!(routed(GpuAssessment { scheduling: SchedulingState::Quarantined, ..COOL }, &state).len(), 1);
     assert_eq!(

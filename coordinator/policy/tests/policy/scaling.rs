@@ -16,16 +16,22 @@ fn replicas_follow_the_load_down_to_zero_and_events_give_the_figures() {
     fleet.deploy("m", autoscaled(0, 6, 1));
     fleet.load("m", 1);
     assert_eq!(fleet.run(200), "1 m");
+
     fleet.load("m", 40);
     assert_eq!(fleet.run(60), "6 m");
+
     fleet.monitor = Default::default();
     assert_eq!(fleet.run(200), "6 m");
+
     let line = fleet.monitor.describe(&fleet.state).concat();
     assert!(line.starts_with("m has 6 of 0 to 6 replicas: ") && line.ends_with("starts in 2.5 s"), "{line}");
+
     fleet.load("m", 1);
     assert_eq!([fleet.run(100), fleet.run(300)], ["6 m", "1 m"]);
+
     fleet.load("m", 0);
     assert_eq!((fleet.run(350).as_str(), fleet.run(20).as_str(), fleet.interrupted), ("1 m", "", 0));
+
     let events = fleet.events();
     let is_told =
         |start: &str, part: &str| events.iter().any(|event| event.starts_with(start) && event.contains(part));
@@ -33,6 +39,7 @@ fn replicas_follow_the_load_down_to_zero_and_events_give_the_figures() {
         is_told("the autoscaler changed the replicas from 1 to 6: ", "tokens/s and 36 waiting requests"),
         "{events:#?}"
     );
+
     assert!(
         is_told("the autoscaler changed the replicas from 1 to 0: ", "no request for 360 s"),
         "{events:#?}"
@@ -45,11 +52,13 @@ fn scale(state: &mut ClusterState, replicas: u32, weights: [u32; 2], hottest: Op
     let expected = state.deployments()[&model("m")].changed;
     let decision = ScalingStep { replicas, record: Default::default(), reason: String::new() };
     apply(state, Command::Autoscale { name: name.clone(), expected, step: decision });
+
     let regions = ["a", "b"].map(region).into_iter().zip(weights).collect();
     let headroom = state.replicas().iter().filter_map(|(id, replica)| {
         let node = replica.head()?;
         Some(((fence(state, id.0), node), MilliCelsius(if Some(node.0) == hottest { 4000 } else { 20_000 })))
     });
+
     let demand = [(
         name,
         ElasticDemand {
@@ -112,14 +121,17 @@ fn the_longest_idle_model_makes_room() {
     for name in ["a", "b", "c", "d"] {
         fleet.deploy(name, autoscaled(0, 1, 1));
     }
+
     // Each has started once.
     assert_eq!(fleet.run(15), "1 b, 1 c, 1 d");
     assert!(fleet.state.deployments().values().all(|known| known.is_settled(known.spec.replicas, 0)));
+
     for name in ["b", "a", "c", "d"] {
         fleet.load(name, 1);
         fleet.run(10);
         fleet.load(name, 0);
     }
+
     assert_eq!(fleet.run(10), "1 a, 1 c, 1 d");
     assert_eq!(fleet.state.deployments()[&model("b")].spec.replicas, 0);
 }
@@ -163,8 +175,10 @@ proptest! {
             fleet.deploy(&format!("m{number}"), autoscaled(0, *max, *gpus));
             fleet.load(&format!("m{number}"), *concurrency);
         }
+
         fleet.run(400);
         prop_assert_eq!(fleet.interrupted, 0);
+
         // A turn takes about 30 ticks with its start and its drain.
         let limit = 36 * models.len() as u32;
         for (name, clients) in &fleet.clients {
@@ -183,6 +197,7 @@ fn a_new_model_without_requests_takes_no_gpu_that_is_in_use_whatever_its_priorit
     fleet.run(10);
     fleet.deploy("new", DeploymentSpec { priority: 1, ..autoscaled(0, 1, 1) });
     assert_eq!(fleet.run(100), "1 fixed, 1 used");
+
     fleet.load("used", 0);
     assert_eq!([fleet.run(55), fleet.run(15)], ["1 fixed, 1 used", "1 fixed, 1 new"]);
 }

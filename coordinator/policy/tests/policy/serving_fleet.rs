@@ -72,12 +72,14 @@ impl Engine {
         let fails = self.has_fault("crashes")
             || (self.has_fault("split-crashes") && self.key.id.as_str().ends_with(":prefill"))
             || (self.has_fault("flaky") && fence.replica.0 == 1 && fence.generation.0 <= 2);
+
         if self.awaits_generation {
             self.phase = ShardPhase::Fetching;
             self.requests = Vec::new();
         } else if self.age >= start_ticks {
             self.phase = if fails { ShardPhase::Failed } else { ShardPhase::Ready };
         }
+
         let open = self.requests.len();
         let hangs = self.has_fault("hangs");
         self.requests
@@ -85,6 +87,7 @@ impl Engine {
             .take(if hangs { open } else { SEQUENCES as usize })
             .for_each(|ticks| *ticks -= 1);
         self.requests.retain(|ticks| *ticks > 0);
+
         for _ in self.requests.len()..open {
             let fails = self.has_fault("errs") && self.counts.total().is_multiple_of(2);
             let RequestCounts { succeeded, failed, abandoned, .. } = &mut self.counts;
@@ -106,6 +109,7 @@ impl Engine {
             key if key.version.ends_with("sglang") => Some(ReplicaRole::DecodeOnly),
             key => key.version.starts_with("split").then_some(ReplicaRole::Decode),
         };
+
         let load = LoadReport {
             prefill_backlog: if role.is_some() { open } else { 0 },
             queued: open - active,
@@ -115,6 +119,7 @@ impl Engine {
             sequences: SEQUENCES,
             ..Default::default()
         };
+
         let is_refusal = self.has_fault("rejects");
         let failure = (is_refusal || self.has_fault("offline"))
             .then(|| AdapterFailure { error: "no such module".to_owned(), is_refusal });
@@ -247,6 +252,7 @@ impl Fleet {
         let versions = self.state.versions(name).into_iter().chain(further.map(|pool| (pool.key, pool.spec)));
         let versions = versions.filter(|(key, _)| self.serving(key).next().is_some());
         let mut left = 100.0;
+
         let take = |(key, _): (&ModelKey, _)| {
             let share = left * f64::from(traffic(key).0) / 100.0;
             left -= share;
@@ -256,6 +262,7 @@ impl Fleet {
         if let Some((_, share)) = shares.iter_mut().rev().max_by_key(|(key, _)| traffic(key)) {
             *share += left;
         }
+
         shares
     }
 
@@ -274,12 +281,15 @@ impl Fleet {
                 awaits_generation: false,
                 adapters: BTreeSet::new(),
             });
+
             engine.awaits_generation |=
                 replica.shards.iter().any(|shard| self.state.is_node_lost(shard.node));
             engine.run(fence, self.start_ticks);
+
             for _ in engine.counts.timed..engine.counts.succeeded {
                 engine.answer(self.broken_permille, [(); 2].map(|()| draw(&mut self.noise)));
             }
+
             let in_use = self.state.adapters().values().filter(|adapter| {
                 adapter.base == engine.key.id
                     && !engine.requests.is_empty()
@@ -288,12 +298,15 @@ impl Fleet {
             engine.adapters.extend(
                 in_use.chain(self.state.adapter_trials(&engine.key)).map(|adapter| adapter.weights.id()),
             );
+
             self.engines.insert(fence, engine);
         }
+
         for Engine { key, requests, .. } in before.values() {
             self.interrupted += requests.len();
             self.cut_off += if self.serving(key).next().is_some() { 0 } else { requests.len() };
         }
+
         let is_ready = |engine: &&Engine| engine.key.id.as_str() == "m" && engine.phase == ShardPhase::Ready;
         self.fewest_ready = self.fewest_ready.min(self.engines.values().filter(is_ready).count() as u32);
     }
@@ -323,32 +336,39 @@ impl Fleet {
                 .filter(|engine| engine.key.id == id)
                 .map(|engine| engine.requests.len())
                 .sum();
+
             let arrived = clients.concurrency.saturating_sub(clients.held.len() + running);
             let shares = self.shares(&id);
             clients.held.iter_mut().for_each(|age| *age += 1);
             clients.held.extend(vec![0; arrived]);
             clients.held.truncate(clients.concurrency);
             clients.longest_wait = clients.longest_wait.max(clients.held.first().copied().unwrap_or(0));
+
             while !clients.held.is_empty() && self.dispatch(&shares, clients.served).is_some() {
                 clients.held.pop();
                 clients.served += 1;
             }
+
             let longest_wait = TICK * clients.held.first().copied().unwrap_or(0);
             if let Some(error) = errors.get(&id).filter(|_| !clients.held.is_empty()) {
                 clients.error = Some(error.clone());
             }
+
             let held = clients.held.len() as u32;
             if errors.contains_key(&id) {
                 clients.held.clear();
             }
+
             let batch_need = clients.batch_need;
             if batch_need > 0 && clients.concurrency == 0 {
                 let room =
                     self.engines.values().filter(|engine| engine.key.id == id).count() * SEQUENCES as usize;
                 (running..room).for_each(|number| _ = self.dispatch(&shares, number as u32));
             }
+
             models.insert(id, GatewayDemand { arrived: arrived as u64, held, longest_wait, batch_need });
         }
+
         self.clients = all;
         DemandReport { coordinator: CoordinatorId(1), models }
     }
@@ -361,6 +381,7 @@ impl Fleet {
             };
             (*node, NodeReport { power: Some(power), ..NodeReport::fixture(*node, region("a")) })
         };
+
         let mut reports: BTreeMap<_, _> = self.state.nodes().keys().map(empty).collect();
         for (fence, engine) in &self.engines {
             let shards = &self.state.replicas()[&fence.replica].shards;
@@ -374,12 +395,15 @@ impl Fleet {
                 };
                 let mut report =
                     ShardReport { gpus, rank: (shards.len() > 1).then_some(place), ..engine.report(*fence) };
+
                 if rank > 0 {
                     (report.load, report.requests) = Default::default();
                 }
+
                 reports.get_mut(&shard.node).unwrap().replicas.push(report);
             }
         }
+
         reports.retain(|node, _| !self.silent.contains(node) && !self.state.is_node_lost(*node));
         reports
     }
@@ -400,14 +424,17 @@ impl Fleet {
     pub(crate) fn tick(&mut self) {
         self.now += TICK;
         self.run_engines();
+
         let demand = self.run_gateway();
         let reports = self.reports();
         self.monitor.record(demand, self.now);
         reports.values().for_each(|report| self.failures.record(report, self.now));
         self.failures.forget_removed(&self.state);
+
         let shards =
             reports.values().flat_map(|report| report.replicas.iter().map(|shard| (shard, report.node)));
         let awaiting_generation = shards.clone().filter_map(|(shard, _)| shard.restart_request()).collect();
+
         let decode_only = shards.clone().filter(|(shard, _)| shard.role == Some(ReplicaRole::DecodeOnly));
         let ready = shards.filter(|(shard, _)| shard.phase == ShardPhase::Ready);
         let nodes = PoweredNode::all(&self.state, |node| Some((reports.get(&node)?, Duration::ZERO)));
@@ -421,11 +448,13 @@ impl Fleet {
             backing_off: self.failures.backing_off(self.now),
             ..Default::default()
         };
+
         self.monitor.observe(&self.state, &mut inputs, reports.values(), self.now);
         let planned = plan(&self.state, &inputs);
         let mut steps =
             self.rollouts.steps(&self.state, &inputs, &planned, |node| reports.get(&node), self.now);
         steps.extend(self.monitor.steps(&self.state, &planned, self.now));
+
         let mut has_rolled_back = false;
         for command in planned.into_command().into_iter().chain(steps) {
             let outcome = apply(&mut self.state, command.clone());
@@ -435,6 +464,7 @@ impl Fleet {
             assert!(command.level() <= self.state.feature_level(), "{command:?}");
             has_rolled_back |= matches!(command, Command::RollBack { .. });
         }
+
         self.run_checks();
     }
 }

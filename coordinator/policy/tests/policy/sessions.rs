@@ -43,6 +43,7 @@ fn a_repeated_write_gets_the_same_answer_and_is_applied_once() {
     assert_eq!(apply(&mut state, 0, Some((session, 1)), put("one")), first);
     assert_eq!(*state.tenants(), tenants);
     assert!(matches!(apply(&mut state, 0, Some((session, 5)), put("two")), CommandOutcome::Put { .. }));
+
     let too_low = CommandRefusal::SequenceTooLow { write: Sequence(1), newest: Sequence(5) };
     assert_eq!(
         apply(&mut state, 0, Some((session, 1)), put("one")),
@@ -60,12 +61,14 @@ fn a_refused_write_is_refused_again_even_if_it_would_be_accepted_now() {
         display_name: String::new(),
         expected: Some(helixflow_model::Epoch(0)),
     };
+
     apply(&mut state, 0, None, put("one"));
     let refused = apply(&mut state, 0, Some((session, 1)), insert());
     assert!(
         matches!(refused, CommandOutcome::Refused { reason: CommandRefusal::RevisionDiffers { .. } }),
         "{refused:?}"
     );
+
     apply(&mut state, 0, None, Command::RemoveTenant { tenant: tenant("acme") });
     assert_eq!(apply(&mut state, 0, Some((session, 1)), insert()), refused);
 }
@@ -78,14 +81,17 @@ fn a_session_expires_by_the_leaders_timestamps_and_its_writes_are_refused() {
         apply(&mut state, 999 + LIFE, Some((session, 1)), put("one")),
         CommandOutcome::Put { .. }
     ));
+
     // Used at 999 + LIFE; a clock that goes back changes nothing.
     apply(&mut state, 5, None, put("by another"));
+
     let used = apply(&mut state, 5, Some((session, 1)), put("one"));
     let late = 999 + 2 * LIFE;
     assert_eq!(apply(&mut state.clone(), late - 1, Some((session, 1)), put("one")), used);
     assert_eq!(apply(&mut state, late, Some((session, 1)), put("one")), expired(session));
     assert_eq!(apply(&mut state, late, Some((session, 2)), put("two")), expired(session));
     assert_eq!(state.tenants()[&tenant("acme")].display_name, "by another");
+
     let next = open(&mut state, late);
     assert!(next > session);
     assert_eq!(apply(&mut state, late, Some((session, 3)), put("three")), expired(session));
@@ -107,11 +113,14 @@ fn the_number_of_sessions_is_limited_and_expired_ones_do_not_count() {
     for _ in 0..MAX_SESSIONS {
         open(&mut state, 0);
     }
+
     let full = apply(&mut state, LIFE - 1, None, Command::OpenSession);
     assert!(matches!(full, CommandOutcome::Refused { reason: CommandRefusal::TooMany { .. } }), "{full:?}");
+
     for _ in 0..MAX_SESSIONS {
         open(&mut state, LIFE);
     }
+
     assert_eq!(check(&state), []);
 }
 

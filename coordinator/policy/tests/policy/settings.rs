@@ -49,6 +49,7 @@ fn settle(state: &mut ClusterState) -> Vec<String> {
         moves.extend(planned.moves.iter().map(ToString::to_string));
         assert_eq!(apply(state, planned.into_command().expect("moves")), CommandOutcome::Applied);
     }
+
     moves
 }
 
@@ -59,8 +60,10 @@ fn a_cordoned_node_keeps_its_replica_and_gets_no_other() {
     assert_eq!(settle(&mut state), ["place m version 1 on node-1: desired replicas: 1"]);
     assert_eq!(set_scheduling(&mut state, 1, SchedulingState::Cordoned), CommandOutcome::Applied);
     assert_eq!(set_scheduling(&mut state, 1, SchedulingState::Cordoned), CommandOutcome::Unchanged);
+
     apply(&mut state, add_version(spec("n", 6, 2)));
     assert_eq!(settle(&mut state), ["place n version 1 on node-2: desired replicas: 2"]);
+
     set_scheduling(&mut state, 1, SchedulingState::Active);
     assert_eq!(settle(&mut state), ["place n version 1 on node-1: desired replicas: 2"]);
 }
@@ -71,6 +74,7 @@ fn a_draining_node_is_replaced_before_it_is_emptied() {
     apply(&mut state, add_version(spec("m", 6, 1)));
     settle(&mut state);
     set_scheduling(&mut state, 1, SchedulingState::Draining);
+
     assert_eq!(
         settle(&mut state),
         [
@@ -87,6 +91,7 @@ fn an_operator_sets_only_states_that_end_with_another_command() {
         let reason = CommandRefusal::InvalidField { field: Field::Scheduling };
         assert_eq!(set_scheduling(&mut state, 1, scheduling), CommandOutcome::Refused { reason });
     }
+
     let reason = CommandRefusal::UnknownNode { node: NodeId(2) };
     assert_eq!(set_scheduling(&mut state, 2, SchedulingState::Cordoned), CommandOutcome::Refused { reason });
 }
@@ -98,14 +103,17 @@ fn a_model_never_runs_outside_its_regions() {
         spec: spec("m", 6, 2),
         settings: Some(regions.into()),
     };
+
     assert_eq!(apply(&mut state, add(only_in("b"))), CommandOutcome::Applied);
     assert_eq!(settle(&mut state), ["place m version 1 on node-2: desired replicas: 2"]);
     assert!(matches!(
         apply_move(&mut state, place("m", whole(1))),
         CommandOutcome::Refused { reason: CommandRefusal::OutsideRegions { node: NodeId(1) } }
     ));
+
     // The node comes back in another region.
     apply(&mut state, join(2, "c", 20));
+
     assert!(state.replicas().is_empty());
     assert_eq!(apply(&mut state, add_version(spec("m", 6, 2))), CommandOutcome::Unchanged);
     assert!(!state.version_settings(&key("1")).permits(&region("a")), "adding it again keeps its regions");
@@ -120,10 +128,12 @@ fn for_a_blocked_model_each_node_has_its_own_obstacle() {
     let mut state = cluster(&[("a", 20), ("a", 3), ("a", 20), ("b", 20), ("a", 20)]);
     apply(&mut state, Command::AddVersion { spec: spec("m", 6, 3), settings: Some(only_in("a").into()) });
     set_scheduling(&mut state, 3, SchedulingState::Cordoned);
+
     let mut observed = observed(&state);
     observed.live.remove(&NodeId(5));
     let (planned, blocked) = explain(&state, &observed);
     assert_eq!(planned, plan(&state, &observed));
+
     let text: Vec<String> = blocked
         .iter()
         .flat_map(|blocked| {
@@ -131,6 +141,7 @@ fn for_a_blocked_model_each_node_has_its_own_obstacle() {
             std::iter::once(blocked.to_string()).chain(nodes)
         })
         .collect();
+
     assert_eq!(
         text,
         [
@@ -150,14 +161,18 @@ fn two_versions(traffic: Traffic) -> ClusterState {
     for (node, version) in (1..).zip(["old", "new"]) {
         let spec = ModelSpec { version: version.to_owned(), ..spec("m", 6, 1) };
         apply(&mut state, add_version(spec));
+
         let mut step = place("m", whole(node));
         if let Move::PlaceReplica { version: placed, .. } = &mut step {
             version.clone_into(placed);
         }
+
         apply_move(&mut state, step);
     }
+
     let set = Command::SetTraffic { model: model("m"), version: "new".to_owned(), traffic };
     assert!(!matches!(apply(&mut state, set), CommandOutcome::Refused { .. }));
+
     state
 }
 
@@ -173,6 +188,7 @@ fn requests(state: &ClusterState, silent: &[u64]) -> BTreeMap<String, u32> {
         let picked = pick(&table, &model("m"), None, &context, own).expect("a ready replica");
         *requests.entry(picked.version.to_owned()).or_default() += 1;
     }
+
     requests
 }
 
@@ -180,6 +196,7 @@ fn requests(state: &ClusterState, silent: &[u64]) -> BTreeMap<String, u32> {
 fn a_new_version_gets_its_part_of_the_traffic() {
     assert_eq!(requests(&two_versions(Traffic::ALL), &[]), [("new".to_owned(), 3000)].into());
     assert_eq!(requests(&two_versions(Traffic::NONE), &[]), [("old".to_owned(), 3000)].into());
+
     let state = two_versions(Traffic(10));
     let shared = requests(&state, &[]);
     assert!((240..360).contains(&shared["new"]), "{shared:?}");

@@ -36,8 +36,10 @@ fn placed(reports: [StandbyReport; 2]) -> (u64, usize) {
     let mut spec = settings("1", 1, 1);
     spec.template.launch.sleep = true;
     deploy(&mut state, "m", spec);
+
     let observed = PlacementInputs { standby: (1..).map(NodeId).zip(reports).collect(), ..running(&state) };
     step(&mut state, &observed);
+
     let shard = state.replicas().values().next().unwrap().shards[0];
     (shard.node.0, shard.gpus.set.indices().next().unwrap())
 }
@@ -50,6 +52,7 @@ fn a_replica_prefers_its_sleeper_then_its_weights_and_spares_other_sleepers() {
     assert_eq!(placed([empty(), cached()]), (2, 0));
     assert_eq!(placed([cached(), sleeping(&[("m", 1, 25)])]), (2, 1));
     assert_eq!(placed([sleeping(&[("other", 0, 25)]), empty()]), (1, 1));
+
     let full = || sleeping(&[("a", 0, 80), ("b", 1, 80)]);
     assert_eq!(placed([full(), sleeping(&[("a", 0, 80), ("b", 1, 25)])]), (2, 1));
     assert_eq!(placed([full(), full()]), (1, 0));
@@ -101,10 +104,12 @@ fn with_fallback(edit: impl FnOnce(&mut DeploymentSpec, &mut DeploymentSpec)) ->
     let mut first = DeploymentSpec { fallback: Some(model("f")), ..settings("1", 1, 0) };
     let mut second = settings("1", 1, 0);
     edit(&mut first, &mut second);
+
     for (node, name, spec) in [(1, "m", first), (2, "f", second)] {
         deploy(&mut state, name, spec);
         apply_move(&mut state, place(name, whole(node)));
     }
+
     state
 }
 
@@ -122,6 +127,7 @@ fn cause(state: &ClusterState, queues: [Option<u32>; 2], prompt_tokens: u32) -> 
             ..shard.load
         };
     }
+
     let gateway = GatewayPosition { region: &region("a"), quorum_age: Some(Duration::ZERO) };
     let request = FallbackRequest { model: &model("m"), tenant: &tenant("t"), prompt_tokens, gateway };
     fallback(state, &table(state, &reports), request, |_| Default::default()).map(|(_, cause)| cause)
@@ -132,9 +138,11 @@ fn a_fallback_answers_only_if_it_would_do_better() {
     let state = with_fallback(|_, _| {});
     assert_eq!(cause(&state, [None, Some(0)], 1), Some(FallbackCause::NotReady));
     assert_eq!(cause(&state, [Some(50), Some(0)], 1), Some(FallbackCause::Overloaded));
+
     for queues in [[Some(0), Some(0)], [Some(50), Some(50)], [None, None]] {
         assert_eq!(cause(&state, queues, 1), None, "{queues:?}");
     }
+
     assert_eq!(cause(&state, [None, Some(0)], 200_000), None);
 }
 
@@ -145,6 +153,7 @@ fn a_fallback_is_off_by_default_and_obeys_tenants_and_regions() {
         &mut resident,
         Command::PutTenant { tenant: tenant("t"), display_name: "t".to_owned(), expected: None },
     );
+
     apply(
         &mut resident,
         Command::RestrictTenant {
@@ -152,8 +161,10 @@ fn a_fallback_is_off_by_default_and_obeys_tenants_and_regions() {
             settings: TenantSettings { regions: [region("a")].into(), ..Default::default() },
         },
     );
+
     let regional = with_fallback(|first, _| first.template.regions = [region("a")].into());
     assert!(problems(&regional)[0].setting.problem.contains("outside the regions"));
+
     let closed = with_fallback(|_, second| second.tenants = [tenant("other")].into());
     for state in [with_fallback(|first, _| first.fallback = None), resident, regional, closed] {
         assert_eq!(cause(&state, [None, Some(0)], 1), None);

@@ -21,6 +21,7 @@ fn numbers(state: &ClusterState) -> Vec<u8> {
 fn a_key_is_added_each_day_and_the_two_before_stay_valid() {
     let mut state = cluster(&[]);
     assert_eq!(state.due_stream_key(), None, "no coordinator is known to understand it");
+
     register(&mut state, 1, "a");
     assert_eq!(state.due_stream_key(), Some(Epoch(0)));
     assert_eq!(add(&mut state, 1, Epoch(0), DAY_MILLIS), CommandOutcome::Applied);
@@ -30,6 +31,7 @@ fn a_key_is_added_each_day_and_the_two_before_stay_valid() {
         CommandOutcome::Unchanged,
         "another leader was faster"
     );
+
     for day in 2..5 {
         // The clock of the state advances with any write.
         add(&mut state, 9, Epoch(0), u64::from(day) * DAY_MILLIS);
@@ -38,5 +40,6 @@ fn a_key_is_added_each_day_and_the_two_before_stay_valid() {
         let kept: Vec<u8> = (1..=day).rev().take(3).collect();
         assert_eq!(numbers(&state), kept);
     }
+
     assert!(!format!("{state:?}").contains("4, 4, 4"), "a secret is shown");
 }

@@ -179,6 +179,7 @@ fn any_move() -> impl Strategy<Value = Move> {
             MoveReason::AboveTarget { target: 1 },
         ])
     };
+
     prop_oneof![
         3 => (any_model_name(), any_shards()).prop_map(|(name, shards)| place(&name, shards)),
         1 => (any_fence(), reason()).prop_map(|(fence, reason)| Move::RemoveReplica { fence, reason }),
@@ -209,6 +210,7 @@ pub(crate) fn any_heat() -> impl Strategy<Value = Heat> {
         SchedulingState::Draining,
         SchedulingState::Quarantined,
     ];
+
     let bands = vec![Band::Cool, Band::Warm, Band::Hot, Band::Critical];
     (prop::sample::select(states), prop::sample::select(bands))
         .prop_map(|(scheduling, band)| Heat { scheduling, band })
@@ -302,6 +304,7 @@ fn any_change_of_trust() -> impl Strategy<Value = Command> {
 
 fn any_change_of_people() -> impl Strategy<Value = Command> {
     use helixflow_policy::state::{PeopleChange, Person, SignIn};
+
     let digest = || (0..3_u8).prop_map(|secret| KeyDigest([secret; 32]));
     (0..8_u8, digest(), digest(), any_tenant(), any_key_id(), "[ab]").prop_map(
         |(kind, one, other, tenant, id, name)| {
@@ -332,6 +335,7 @@ fn any_rule_for_tenants() -> impl Strategy<Value = Command> {
         let quotas = TenantQuotas { tenant: whole, each_user, ..TenantQuotas::default() };
         Command::SetQuotas { tenant, quotas }
     });
+
     let used = prop::collection::vec((any_tenant().prop_map(Consumer::Tenant), 0..9_u64), 0..3);
     let usage =
         (0..3_u32, used).prop_map(|(month, tokens)| Command::RecordUsage { month: Month(month), tokens });
@@ -343,6 +347,7 @@ fn any_rule_for_tenants() -> impl Strategy<Value = Command> {
                 settings: TenantSettings { regions, max_staleness_s, ..Default::default() },
             }
         });
+
     let blocks = (prop::option::of(any_tenant()), 0..9_u64).prop_map(|(tenant, time)| {
         let model = ModelKey { id: model("m"), version: "1".to_owned() };
         let until = UnixMillis(time + 3);
@@ -350,6 +355,7 @@ fn any_rule_for_tenants() -> impl Strategy<Value = Command> {
             tenant.map(|tenant| Box::new(BlockedRequest { tenant, hash: time.to_string(), model, until }));
         Command::BlockRequest { request, now: UnixMillis(time) }
     });
+
     let uploads = (0..5_u8, any_tenant(), "[ab]", 0..12_u64).prop_map(|(kind, tenant, owner, size)| {
         let bytes = size << 31;
         let expires = UnixMillis(size);

@@ -32,20 +32,25 @@ fn a_new_authority_issues_once_all_know_it_and_the_old_one_stays_until_nobody_ne
     assert_eq!(issuer(&state, 0), None);
     assert_eq!(add_authority(&mut state, "old", 0), CommandOutcome::Applied);
     assert_eq!(issuer(&state, 0), Some("old"), "there is no other");
+
     let begun = 10 * LIFE;
     assert_eq!(add_authority(&mut state, "new", begun), CommandOutcome::Applied);
     assert_eq!(issuer(&state, begun + LIFE - 1), Some("old"));
     assert_eq!(issuer(&state, begun + LIFE), Some("new"));
+
     // The old one has issued certificates until then, and each is valid for one life.
     let later = UnixMillis(begun + 3 * LIFE);
     apply(&mut state, begun + 2 * LIFE, Command::OpenSession);
     assert_eq!(state.obsolete_authority(later), None, "the clock of the state is earlier");
+
     apply(&mut state, later.0, Command::OpenSession);
     assert_eq!(state.obsolete_authority(UnixMillis(begun)), None, "the leader's clock is earlier");
+
     let added = state.obsolete_authority(later).expect("the old one");
     assert_eq!(apply(&mut state, begun, Command::RemoveAuthority { added }), CommandOutcome::Applied);
     assert_eq!(state.obsolete_authority(later), None);
     assert_eq!(issuer(&state, begun), Some("new"));
+
     let added = state.trust().newest_authority();
     assert_eq!(apply(&mut state, begun, Command::RemoveAuthority { added }), CommandOutcome::Unchanged);
     assert!(!format!("{state:?}").contains("a secret"), "a secret is shown");
@@ -118,11 +123,14 @@ fn no_secret_survives_an_emergency_rotation() {
     let mut state = ClusterState::default();
     let cluster = helixflow_model::ClusterId::new("alpha").unwrap();
     apply(&mut state, 0, Command::Bootstrap { cluster, incarnation: Incarnation(1) });
+
     let replace = |state: ClusterState| state.replace_secrets("new".to_owned(), PrivateKey("new".to_owned()));
     assert_eq!(replace(state.clone()), state, "a cluster without a built-in CA gets none");
+
     for name in ["a", "b"] {
         add_authority(&mut state, name, 1);
     }
+
     let token = JoinToken { name: None, role: Role::Node, region: None, uses: 1, expires: UnixMillis(100) };
     let secret = helixflow_policy::state::StreamSecret([1; 32]);
     for command in [
@@ -133,6 +141,7 @@ fn no_secret_survives_an_emergency_rotation() {
     ] {
         assert_eq!(apply(&mut state, 1, command), CommandOutcome::Applied);
     }
+
     let state = replace(state);
     assert_eq!((state.trust().authorities().len(), issuer(&state, 1)), (1, Some("new")));
     assert!(state.trust().is_closed() && state.trust().tokens().is_empty());

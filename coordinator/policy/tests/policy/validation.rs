@@ -24,6 +24,7 @@ pub(crate) fn exported(state: &ClusterState) -> Command {
         let version = version_of(state, name, &spec.template).unwrap().version.clone();
         (name, spec, TargetVersion::Known(version))
     });
+
     let adapters = state.adapters().iter();
     let adapters = adapters
         .map(|(name, known)| (name, known.spec(), TargetVersion::Adapter(known.weights.clone().into())));
@@ -80,22 +81,26 @@ fn a_fallback_cannot_be_removed_but_a_state_without_it_can_be_scaled_and_mended(
 #[test]
 fn a_base_keeps_the_weights_of_its_adapter_whatever_it_is_called() {
     const BASE: &str = "north/Alder-8B";
+
     let from = |state: &ClusterState, repo: &str, aliases: &[&str]| {
         let mut spec = settings(repo, 1, 1);
         spec.template.engine = Some("vllm".to_owned());
         spec.template.launch.lora = Some(LoraLimits::new(None, None, None));
         spec.aliases = aliases.iter().map(ToString::to_string).collect();
+
         let mut change = change(state, BASE, spec);
         let TargetVersion::Described { spec, .. } = &mut change.version else { panic!("{change:?}") };
         let on_hub = ModelSource::Hf { repo: repo.to_owned(), revision: String::new(), file: String::new() };
         spec.sources = vec![if repo.starts_with('/') { ModelSource::Path(repo.to_owned()) } else { on_hub }];
         Command::ApplyDeployments { changes: [(model(BASE), change)].into(), remove: [].into() }
     };
+
     let mut state = cluster(&[("a", 10)]);
     let first = from(&state, BASE, &[]);
     let mut weights = AdapterWeights::fixture(1);
     apply(&mut state, first);
     BASE.clone_into(&mut weights.traits.trained_on);
+
     let adapter =
         change_to(&state, &model("tuned"), adapter_of(BASE), TargetVersion::Adapter(weights.into()));
     propose(
@@ -103,6 +108,7 @@ fn a_base_keeps_the_weights_of_its_adapter_whatever_it_is_called() {
         Command::ApplyDeployments { changes: [(model("tuned"), adapter)].into(), remove: [].into() },
     )
     .unwrap();
+
     for (repo, aliases, is_accepted) in [
         ("south/Birch-8B", &[][..], false),
         ("/models/birch", &[], false),
@@ -112,6 +118,7 @@ fn a_base_keeps_the_weights_of_its_adapter_whatever_it_is_called() {
         let outcome = propose(&mut state.clone(), from(&state, repo, aliases));
         assert_eq!(outcome.ok(), is_accepted.then_some(CommandOutcome::Applied), "{repo}");
     }
+
     for (name, is_adapter) in [("tuned", false), (BASE, true)] {
         assert!(check_kind(&state, &model(name), is_adapter).unwrap_err().problem.contains("model remove"));
     }

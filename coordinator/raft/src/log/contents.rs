@@ -61,6 +61,7 @@ impl Contents {
             }
             Write::Vote(_) | Write::Committed(_) | Write::Scrub => {}
         }
+
         Ok(())
     }
 

@@ -54,12 +54,14 @@ impl LogStore for RedbStore {
         contents.marks.vote = self.mark(VOTE)?;
         contents.marks.purged = self.mark(PURGED)?;
         contents.marks.committed = self.mark(COMMITTED)?;
+
         let read = self.0.begin_read().map_err(failed)?;
         for entry in read.open_table(ENTRIES).map_err(failed)?.iter().map_err(failed)? {
             let (index, bytes) = entry.map_err(failed)?;
             let record = decode(bytes.value()).map_err(unreadable)?;
             contents.entries.insert(index.value(), (record, bytes.value().len()));
         }
+
         Ok(contents)
     }
 

@@ -99,11 +99,13 @@ impl<R: AsyncRuntime> RaftLogReader<TypeConfig<R>> for LogStorage<R> {
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
         let contents = self.contents.lock();
+
         // openraft may ask for entries that a purge has removed since it planned the request. Those after the gap must
         // not be sent. Without entries the append stream ends, and the follower gets a snapshot.
         if !contents.entries.contains_key(&start) {
             return Ok(Vec::new());
         }
+
         let mut bytes = 0;
         let fits = |(_, (_, size)): &(&u64, &(EntryRecord, usize))| {
             let is_first = bytes == 0;
@@ -161,12 +163,14 @@ impl<R: AsyncRuntime> RaftLogStorage<TypeConfig<R>> for LogStorage<R> {
         for record in &records {
             encoded.push((record.id.index, encode(record)?));
         }
+
         {
             let mut contents = self.contents.lock();
             for (record, (index, bytes)) in records.into_iter().zip(&encoded) {
                 contents.entries.insert(*index, (record, bytes.len()));
             }
         }
+
         self.writer
             .submit(Write::Entries(encoded), Box::new(move |result| flushed.io_completed(result)))
             .await

@@ -106,6 +106,7 @@ async fn run(mut store: impl LogStore, mut jobs: mpsc::Receiver<Job>, newest: Ar
         let mut batch = Vec::new();
         let receive = jobs.recv_many(&mut batch, MAX_BATCH);
         let received = if is_idle { Ok(receive.await) } else { timeout(COMMITTED_DELAY, receive).await };
+
         // The mark is read before the queue: the entries that it covers are written already, or in this batch.
         let newest = *newest.lock();
         let mark = batch.last().map_or(newest, |job| job.committed);
@@ -114,9 +115,11 @@ async fn run(mut store: impl LogStore, mut jobs: mpsc::Receiver<Job>, newest: Ar
             is_idle = false;
             continue;
         }
+
         let (mut writes, callbacks): (Vec<_>, Vec<_>) =
             batch.into_iter().map(|Job { write, done, .. }| (write, done)).unzip();
         writes.extend((mark != written).then_some(Write::Committed(mark)));
+
         let result = write_batch(&mut store, writes, &mut failed).await;
         written = mark;
         report(callbacks, result);
@@ -137,11 +140,13 @@ async fn write_batch(
     if writes.is_empty() {
         return Ok(());
     }
+
     let result = store.commit(&writes).await;
     if let Err(error) = &result {
         *failed = Some(with_cause(error));
         tracing::error!(error = with_cause(error), "the Raft log failed and accepts no more writes");
     }
+
     result
 }
 

@@ -50,12 +50,14 @@ where
     let Some(first) = input.next().await else {
         return Ok(futures::stream::empty().boxed());
     };
+
     let input = futures::stream::once(std::future::ready(first)).chain(input);
     let sent = Arc::new(AtomicU64::new(0));
     let replies = open(peer, first_index, input, &option, Arc::clone(&sent))
         .await
         .map_err(|status| unreachable(&status))?;
     let state = Some(Pipeline { replies, envelope: peer.envelope, sent, received: 0 });
+
     let results = futures::stream::unfold(state, |state| async move {
         let mut pipeline = state?;
         match pipeline.next().await? {
@@ -106,12 +108,14 @@ where
         if is_purged(&request, &first_index) {
             return std::future::ready(None);
         }
+
         let frame = AppendMessage::try_from(request).map_err(Into::into).and_then(|m| envelope.seal(&m));
         // A request that does not encode is left out: its reply then times out, and openraft tries again.
         std::future::ready(
             frame.inspect_err(|error| tracing::error!(%error, "an append request could not be encoded")).ok(),
         )
     });
+
     let mut client = peer.client()?;
     let stream = timeout(option.soft_ttl().max(REPLY_TIMEOUT), client.append(frames)).await;
     let late = |_| Status::deadline_exceeded("the coordinator did not open the stream in time");
@@ -148,6 +152,7 @@ impl Pipeline {
                 Err(_) if !is_expected => continue,
                 Err(_) => return Some(Err(Status::deadline_exceeded("the coordinator's reply is late"))),
             };
+
             self.received += 1;
             let frame = received.transpose()?;
             return Some(frame.and_then(|frame| Ok(self.envelope.open_reply(&frame)?)));

@@ -122,6 +122,7 @@ impl MemberIdentity {
             let meant = disk_id(&frame.to_disk).map_or_else(|| "none".to_owned(), |disk| disk.to_string());
             return Err(FrameError::WrongDisk { id: self.id, meant, here: self.disk });
         }
+
         Ok(OpenFrame { from: CoordinatorId(frame.from), record: decode(&frame.body)? })
     }
 

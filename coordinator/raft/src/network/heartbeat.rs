@@ -67,6 +67,7 @@ impl HeartbeatStream {
             Some(open) => open.send(frame)?,
             None => OpenStream::open(peer, frame).await?,
         };
+
         let frame = open.replies.message().await?.ok_or_else(closed)?;
         let reply = peer.envelope.open_reply(&frame)?;
         self.0 = Some(open);

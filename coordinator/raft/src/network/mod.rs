@@ -100,6 +100,7 @@ pub(super) fn is_undelivered(status: &Status) -> bool {
         }
         source = error.source();
     }
+
     status.code() == Code::FailedPrecondition
 }
 

@@ -96,11 +96,13 @@ impl Peers {
         if let Some(channel) = channels.get(address) {
             return Ok(channel.clone());
         }
+
         let channel = grpc::dial(&self.network, address, &OPTIONS)
             .map_err(|error| status(Reason::InvalidParameter, format!("coordinator address: {error}")))?;
         if channels.len() >= MAX_CHANNELS {
             channels.clear();
         }
+
         channels.insert(address.to_owned(), channel.clone());
         Ok(channel)
     }

@@ -28,6 +28,7 @@ impl Peers {
                 Ok(Err(_)) | Err(_) => return false,
             }
         }
+
         false
     }
 }

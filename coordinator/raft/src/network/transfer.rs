@@ -35,6 +35,7 @@ pub(super) async fn send(
     let upload = upload(chunks, header, data);
     let call = client.snapshot(ReceiverStream::new(stream));
     tokio::pin!(upload, call);
+
     let reply = tokio::select! {
         reply = &mut call => reply?,
         uploaded = &mut upload => {
@@ -56,6 +57,7 @@ async fn upload(
         let chunk = rest.split_to(rest.len().min(CHUNK_BYTES));
         send_part(&chunks, Part::Data(chunk)).await?;
     }
+
     Ok(())
 }
 

@@ -53,6 +53,7 @@ impl<R: AsyncRuntime> TryFrom<AppendEntriesRequest<TypeConfig<R>>> for AppendMes
             let id = entry.log_id.into();
             Ok(EncodedEntry { id, record: encode(&EntryRecord::from(entry))?.into() })
         };
+
         Ok(Self {
             vote: request.vote.into(),
             previous: request.prev_log_id.map(Into::into),

@@ -76,6 +76,7 @@ impl<'de, T: DeserializeOwned> Deserialize<'de> for Named<T> {
                 "it needs feature {level}, this build has {FEATURE_LEVEL}"
             )));
         }
+
         rmp_serde::from_slice(&bytes).map(Self).map_err(de::Error::custom)
     }
 }

@@ -75,10 +75,12 @@ impl RaftStateMachine<Types> for NullMachine {
             if let EntryPayload::Membership(membership) = entry.payload {
                 self.membership = StoredMembership::new(Some(entry.log_id), membership);
             }
+
             if let Some(responder) = responder {
                 responder.send(Some(CommandOutcome::Unchanged));
             }
         }
+
         Ok(())
     }
 
@@ -191,12 +193,14 @@ async fn leader(folder: &Path) -> Raft {
     let members = Members::default();
     let mut config = settings("bare", &Timings::default(), LogSizes::default()).expect("settings");
     config.snapshot_policy = SnapshotPolicy::Never;
+
     let config = Arc::new(config);
     for id in 1..=3 {
         let id = CoordinatorId(id);
         let Env { disk, random, .. } = Env::real();
         let folder = folder.join(id.0.to_string());
         disk.create_dir_all(&folder).expect("a folder");
+
         let segment_bytes = LogSizes::default().segment_bytes;
         let location = LogLocation { disk, random, folder, owner: id.to_string(), segment_bytes };
         let store = SegmentedLog::open(location, Handle::current()).await.expect("a log");
@@ -205,13 +209,16 @@ async fn leader(folder: &Path) -> Raft {
         let raft = raft.await.expect("a member");
         members.0.lock().insert(id, raft);
     }
+
     let all: BTreeMap<_, _> = (1..=3).map(|id| (CoordinatorId(id), Member::default())).collect();
     let first = members.0.lock()[&CoordinatorId(1)].clone();
     first.initialize(all).await.expect("a new group");
+
     let wait = first.wait(Some(ELECTION_TIMEOUT));
     let elected = wait.metrics(|m| m.current_leader.is_some(), "a leader").await.expect("an election");
     let leader = elected.current_leader.expect("a leader");
     let leader = members.0.lock()[&leader].clone();
+
     // A new leader refuses writes until a quorum has answered it.
     let wait = leader.wait(Some(ELECTION_TIMEOUT));
     wait.metrics(|m| m.last_quorum_acked.is_some(), "a lease").await.expect("a quorum");
@@ -231,6 +238,7 @@ async fn writes_per_second(raft: &Raft, writers: usize, measured: Duration) -> f
                 raft.client_write(put(writer)).await.expect("a write");
                 counted += u32::from(began >= begin && Instant::now() <= end);
             }
+
             counted
         })
     });
@@ -259,6 +267,7 @@ async fn bare_openraft_writes() {
         let rate = writes_per_second(&raft, writers.parse().expect("a number"), measured).await;
         figures.insert(writers.to_owned(), rate);
     }
+
     let text = serde_json::to_vec(&figures).expect("figures");
     Env::real()
         .disk

@@ -40,9 +40,11 @@ fn damaged(records: Vec<Vec<u8>>) -> impl Strategy<Value = Vec<u8>> {
                 let at = at.index(bytes.len());
                 bytes[at] = byte;
             }
+
             if let Some(cut) = cut {
                 bytes.truncate(cut.index(bytes.len()));
             }
+
             bytes
         },
     )
@@ -57,6 +59,7 @@ fn apply_everywhere(state: &ClusterState, entry: EntryRecord) {
     let index = state.epoch().0.saturating_add(1);
     assert_eq!(one.apply(index, proposal.clone()), other.apply(index, proposal));
     assert_eq!(one, other);
+
     check(&one);
 }
 
@@ -76,6 +79,7 @@ proptest! {
         let bytes = [&[version][..], &body].concat();
         decode_and_encode::<EntryRecord>(&bytes);
         decode_and_encode::<StateRecord>(&bytes);
+
         decode_and_encode::<SnapshotRecord>(&bytes);
         decode_and_encode::<SnapshotHeader>(&bytes);
         decode_and_encode::<AppendMessage>(&bytes);

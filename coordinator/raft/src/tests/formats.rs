@@ -126,6 +126,7 @@ fn place(name: &str, shards: &[(u64, u32, u32)], reason: MoveReason) -> Move {
         layers: LayerRange { first, end },
         gpus: Default::default(),
     };
+
     let model = ModelId::new(name).expect("a valid name");
     let shards = shards.iter().map(shard).collect();
     Move::PlaceReplica { model, version: "1".to_owned(), shards, reason }
@@ -246,22 +247,27 @@ pub(super) fn log() -> Vec<Entry> {
         let proposal = Proposal { stamp: UnixMillis(1000 + index), write, command };
         Payload::Normal(LoggedWrite { proposal, format: PayloadFormat::Legacy })
     };
+
     for command in coordinators_and_nodes() {
         payloads.push(write(next(&payloads), None, command));
     }
+
     let first_session = next(&payloads);
     for _ in 0..3 {
         payloads.push(write(next(&payloads), None, Command::OpenSession));
     }
+
     for command in tenants_and_keys() {
         payloads.push(write(next(&payloads), Some(first_session), command));
     }
     for command in models_and_replicas(next(&payloads)) {
         payloads.push(write(next(&payloads), None, command));
     }
+
     for (session, command) in (first_session + 1..).zip(refused()) {
         payloads.push(write(next(&payloads), Some(session), command));
     }
+
     (1..).map(log_id).zip(payloads).map(|(log_id, payload)| Entry { log_id, payload }).collect()
 }
 
@@ -284,7 +290,9 @@ fn state_after(log: Vec<Entry>) -> ClusterState {
         let is_as_planned = if log_id.index < first_refused { is_accepted } else { is_refused(&outcome) };
         assert!(is_as_planned, "{log_id}: {outcome:?}");
     }
+
     assert_eq!(check(&state), []);
+
     state
 }
 
@@ -307,6 +315,7 @@ async fn snapshot_file() -> Vec<u8> {
         last_log_id: last,
         last_membership: StoredMembership::new(Some(log_id(1)), membership()),
     };
+
     let data = bytes_of(&StateRecord(state_after(log()))).into();
     open_snapshots(&env).save(Snapshot { meta, data }).await.expect("a write");
     env.disk.read("/snapshot".as_ref()).expect("the file")
@@ -340,8 +349,10 @@ fn a_state_that_the_first_release_does_not_know_has_its_own_format() {
         let mut state = state_after(log());
         let first_release = bytes_of(&StateRecord(state.clone()));
         assert_eq!(state.apply(1000, command), CommandOutcome::Applied);
+
         let newer = bytes_of(&StateRecord(state.clone()));
         assert_eq!((first_release[0], newer[0]), (3, 4));
+
         let StateRecord(decoded) = decode(&newer).expect("a state");
         assert_eq!(decoded, state);
     }
@@ -354,6 +365,7 @@ async fn every_record_of_the_first_release_is_read() {
     };
     let entries: Vec<Entry> = golden("entry").iter().map(entry).collect();
     assert_eq!(entries, log());
+
     let env = Env::simulated(1);
     env.disk.write_durably("/snapshot".as_ref(), &golden("snapshot")[0]).expect("a write");
     let snapshot = open_snapshots(&env).current().expect("the one that was written");

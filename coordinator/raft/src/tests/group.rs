@@ -64,6 +64,7 @@ impl Three {
         for id in 1..=3 {
             three.start(id).await;
         }
+
         three.handle(1).bootstrap(three.addresses.values().cloned().collect()).await.expect("a bootstrap");
         let begin = Command::Bootstrap { cluster: cluster(), incarnation: Incarnation(1) };
         three.write(1, begin).await;
@@ -73,10 +74,12 @@ impl Three {
     async fn start(&mut self, id: u64) {
         let data_dir = self.folder.path().join(id.to_string());
         Env::real().disk.create_dir_all(&data_dir).expect("a folder");
+
         let known = self.addresses.get(&CoordinatorId(id)).map(|a| a.parse().expect("an address"));
         let any = ([127, 0, 0, 1], 0).into();
         let listener = self.bind(known.unwrap_or(any)).await;
         self.addresses.insert(CoordinatorId(id), listener.local_addr().to_string());
+
         let env = Env { disk: Env::real().disk, ..self.env.clone() };
         let runtime = DedicatedRuntime::single_threaded("member").expect("a thread");
         let hello = Hello::new(cluster());
@@ -93,6 +96,7 @@ impl Three {
             log_runtime: Runtime::current(),
             disk_runtime: Runtime::current(),
         };
+
         let started = runtime.handle().spawn(start_group(setup)).await.expect("no panic");
         let (group, handle) = started.expect("a start");
         let service = RaftServiceServer::new(Server::new(Arc::clone(&group)));
@@ -205,31 +209,38 @@ fn join(uuid: u128) -> Command {
 async fn a_member_that_was_stopped_while_the_log_was_purged_gets_a_snapshot() {
     let mut three = Three::bootstrapped().await;
     three.until("a leader", |three| three.leader().is_some()).await;
+
     let leader = three.leader().expect("a leader");
     let stopped = leader % 3 + 1;
     three.stop(stopped).await;
+
     let mut last = 0;
     for uuid in 1..=20 {
         last = three.write(leader, join(uuid)).await;
     }
+
     let raft = three.running[&leader].group.raft();
     raft.trigger().snapshot().await.expect("a running core");
     raft.wait(Some(STEP_TIMEOUT))
         .metrics(|m| m.snapshot.is_some_and(|at| at.index >= last), "a snapshot")
         .await
         .expect("it");
+
     raft.trigger().purge_log(last).await.expect("a running core");
     raft.wait(Some(STEP_TIMEOUT))
         .metrics(|m| m.purged.is_some_and(|at| at.index >= last), "a purge")
         .await
         .expect("it");
+
     three.start(stopped).await;
     three
         .until("the state from the snapshot", |three| {
             three.handle(stopped).state().borrow().nodes().len() == 20
         })
         .await;
+
     assert_eq!(*three.handle(stopped).state().borrow(), *three.handle(leader).state().borrow());
+
     three.stop(stopped).await;
     three.start(stopped).await;
     assert_eq!(three.handle(stopped).state().borrow().nodes().len(), 20, "the snapshot is on its disk");
@@ -239,8 +250,10 @@ async fn a_member_that_was_stopped_while_the_log_was_purged_gets_a_snapshot() {
 async fn leadership_can_be_transferred() {
     let three = Three::bootstrapped().await;
     three.until("a leader", |three| three.leader().is_some()).await;
+
     let old = three.leader().expect("a leader");
     let new = old % 3 + 1;
+
     // A follower accepts a transfer only if it has the whole log, so the request is repeated.
     let begun = Instant::now();
     while three.leader() != Some(new) {
@@ -249,6 +262,7 @@ async fn leadership_can_be_transferred() {
         raft.trigger().transfer_leader(CoordinatorId(new)).await.expect("a running core");
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
+
     three.write(old, join(1)).await;
 }
 
@@ -280,12 +294,14 @@ async fn without_a_quorum_a_stale_read_has_an_age_and_a_confirmed_one_is_refused
     three.until("the write everywhere", |three| three.has_nodes(1)).await;
     three.stop(1).await;
     three.stop(2).await;
+
     let lone = three.handle(3);
     let soon = CallContext {
         deadline: Some(Instant::now() + Duration::from_secs(2)),
         ..CallContext::new(RequestId::from_random(1))
     };
     assert_eq!(lone.read(Consistency::Confirmed, soon.clone()).await.err(), Some(ReadError::NoQuorum));
+
     let reading = lone.read(Consistency::Stale, soon).await.expect("a stale read");
     assert_eq!(reading.state.nodes().len(), 1);
     assert!(reading.age.is_some_and(|age| age > timings().election_max), "{:?}", reading.age);
@@ -295,15 +311,19 @@ async fn without_a_quorum_a_stale_read_has_an_age_and_a_confirmed_one_is_refused
 async fn a_numbered_write_proposed_at_every_member_is_applied_once() {
     let three = Three::bootstrapped().await;
     three.register(FEATURE_LEVEL).await;
+
     let CommandOutcome::Opened { session } = three.propose(1, None, Command::OpenSession).await else {
         panic!("no session")
     };
+
     let write = Some(WriteId { session, sequence: Sequence(1) });
     let first = three.propose(1, write, put("acme")).await;
     assert!(matches!(first, CommandOutcome::Put { .. }), "{first:?}");
+
     for id in [2, 3, 1] {
         assert_eq!(three.propose(id, write, put("acme")).await, first);
     }
+
     let unknown = Some(WriteId { session: SessionId(1), sequence: Sequence(1) });
     let refused = three.propose(2, unknown, put("acme")).await;
     assert!(
@@ -320,19 +340,23 @@ async fn a_command_that_a_member_could_not_apply_is_refused_before_it_is_appende
         by: CoordinatorId(by),
         level: FeatureLevel(1),
     };
+
     let propose = async |id| {
         let context = CallContext::new(RequestId::from_random(id));
         three.handle(id).propose(put("acme"), context).await.map(|applied| applied.outcome)
     };
     assert_eq!(propose(2).await, Err(refused(1)), "no member is registered yet");
+
     three.register(FEATURE_LEVEL).await;
     three.write(1, register(3, FeatureLevel(1))).await;
+
     let epoch =
         three.handle(1).read(Consistency::Confirmed, CallContext::new(RequestId::from_random(9))).await;
     let epoch = epoch.expect("a read").applied;
     for id in 1..=3 {
         assert_eq!(propose(id).await, Err(refused(3)));
     }
+
     assert_eq!(three.write(1, register(3, FEATURE_LEVEL)).await, epoch + 1, "nothing was appended");
     assert!(propose(2).await.is_ok());
 }
@@ -345,6 +369,7 @@ async fn a_refusal_takes_every_acknowledged_registration_into_account() {
         three.write(1, register(3, FeatureLevel(1))).await;
         three.until("the lower level everywhere", |three| three.all_know(3, FeatureLevel(1))).await;
         three.write(1, register(3, FEATURE_LEVEL)).await;
+
         // The other members may not have applied the registration yet, but must not refuse the command.
         let puts = (1..=3).map(|id| three.propose(id, None, put("acme")));
         let puts = futures::future::join_all(puts).await;
@@ -356,6 +381,7 @@ async fn a_refusal_takes_every_acknowledged_registration_into_account() {
 async fn entries_have_named_fields_only_once_every_member_reads_them() {
     let three = Three::bootstrapped().await;
     three.register(FEATURE_LEVEL).await;
+
     // Only the named format spells out the name of a command.
     let has_named_put = |id: u64| {
         let disk = Env::real().disk;
@@ -363,6 +389,7 @@ async fn entries_have_named_fields_only_once_every_member_reads_them() {
         let segment = disk.read(&log.join(format!("{:020}.segment", 1))).expect("the first segment");
         segment.windows(9).take(1 << 16).any(|window| window == b"PutTenant")
     };
+
     for (level, is_named) in [(FeatureLevel(4), false), (FEATURE_LEVEL, true)] {
         three.write(1, register(3, level)).await;
         three.until("the level everywhere", |three| three.all_know(3, level)).await;

@@ -61,6 +61,7 @@ fn commands() -> Vec<Entry> {
         cluster: ClusterId::new("alpha").expect("a valid name"),
         incarnation: Incarnation(1),
     };
+
     let join = |uuid| Command::JoinNode {
         uuid: NodeUuid(uuid),
         region: Region::new("eu-1").expect("a valid name"),
@@ -83,14 +84,17 @@ async fn one_batch_many_batches_and_a_snapshot_give_the_same_state() {
     let mut single = machine();
     let mut installed = machine();
     apply(&mut whole, commands()).await;
+
     for entry in commands() {
         apply(&mut single, [entry]).await;
     }
+
     let mut builder = RaftStateMachine::<Types>::get_snapshot_builder(&mut whole).await;
     let snapshot = RaftSnapshotBuilder::<Types>::build_snapshot(&mut builder).await.expect("a snapshot");
     RaftStateMachine::<Types>::install_snapshot(&mut installed, &snapshot.meta, snapshot.snapshot)
         .await
         .expect("an installation");
+
     let states = [&whole, &single, &installed].map(|machine| Arc::clone(&machine.watch().borrow()));
     assert_eq!(states[0].nodes().len(), 2);
     assert!(states.iter().all(|state| state == &states[0]));

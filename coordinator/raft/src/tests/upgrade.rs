@@ -78,6 +78,7 @@ fn named_log() -> Vec<Entry> {
         format: PayloadFormat::Named,
     });
     log.push(Entry { payload, ..log[0].clone() });
+
     log.retain_mut(|entry| match &mut entry.payload {
         EntryPayload::Normal(write) => {
             write.format = PayloadFormat::Named;
@@ -85,6 +86,7 @@ fn named_log() -> Vec<Entry> {
         }
         EntryPayload::Blank | EntryPayload::Membership(_) => false,
     });
+
     log
 }
 
@@ -95,12 +97,14 @@ fn the_log_of_level_4_gives_the_state_of_its_backup_and_both_are_written_back_un
     for bytes in golden("v4-entry") {
         let entry = entry_of(&bytes);
         assert_eq!(bytes_of(&EntryRecord::from(entry.clone())), bytes);
+
         if let EntryPayload::Normal(write) = entry.payload
             && entry.log_id.index <= backup.state.epoch().0
         {
             state.apply(entry.log_id.index, write.proposal);
         }
     }
+
     assert_eq!(state, backup.state);
     assert_eq!(backup.to_bytes().expect("a small backup"), golden("v4-backup")[0]);
 }
@@ -112,12 +116,14 @@ fn snapshots_have_named_fields_once_every_coordinator_reads_them_and_backups_onc
         upgrade(&mut backup.state, CoordinatorId(id));
         assert_eq!(bytes_of(&StateRecord(backup.state.clone()))[0], format);
     }
+
     let is_named = |backup: &Backup| {
         let bytes = backup.to_bytes().expect("a small backup");
         assert_eq!(Backup::from_bytes(&bytes).ok().as_ref(), Some(backup));
         bytes.windows(12).any(|window| window == b"last_replica")
     };
     assert!(!is_named(&backup));
+
     apply(&mut backup.state, add_described_model());
     assert!(is_named(&backup));
 }
@@ -149,13 +155,16 @@ fn forwarded_writes_and_their_answers_keep_the_format_that_level_4_reads() {
             format,
         })
     };
+
     let reply = |format| {
         let answers =
             vec![WriteAnswer::Applied { index: 7, outcome: CommandOutcome::Unchanged }, WriteAnswer::DiskLow];
         bytes_of(&ProposeReply { answers, format })
     };
+
     assert_eq!(message(PayloadFormat::Legacy, Command::OpenSession), [3, 1, 1, b'r', 0, 0, 16]);
     assert_eq!(reply(PayloadFormat::Legacy), [2, 2, 0, 7, 1, 4]);
+
     for format in [PayloadFormat::Legacy, PayloadFormat::Named] {
         for command in [Command::OpenSession, add_described_model()] {
             let read: ProposeMessage = decode(&message(format, command.clone())).expect("a message");

@@ -29,6 +29,7 @@ impl DatabaseAddress {
         let url = url
             .replace("sslmode=verify-full", "sslmode=require")
             .replace("sslmode=verify-ca", "sslmode=require");
+
         let server: Config = url.parse().map_err(|error: tokio_postgres::Error| {
             // In the form `key=value`, the reason may quote a part of the password.
             let reason = error.source().filter(|_| is_uri(&url)).map(ToString::to_string);
@@ -37,11 +38,13 @@ impl DatabaseAddress {
         if server.get_hosts().is_empty() {
             return Err(DatabaseError::Url("it has no host".to_owned()));
         }
+
         let mut address = Self { server, is_verify_ca, authorities };
         if address.server.get_ssl_mode() == SslMode::Prefer {
             let mode = if address.is_local() { SslMode::Disable } else { SslMode::Require };
             address.server.ssl_mode(mode);
         }
+
         Ok(address)
     }
 
@@ -69,6 +72,7 @@ fn take_root_certificate(url: &str) -> (String, Option<PathBuf>) {
     let Some(query) = url[host..].find('?').filter(|_| is_uri(url)).map(|mark| host + mark + 1) else {
         return (url.to_owned(), None);
     };
+
     let file = url[query..].split('&').find_map(|option| option.strip_prefix("sslrootcert="));
     let file = file
         .filter(|file| *file != "system")

@@ -25,6 +25,7 @@ pub async fn find_tenant(
 ) -> Result<u64, DatabaseError> {
     let keys = EncryptionKeys::read(config, disk)?;
     let reader = Database::open(config, database, disk).await?;
+
     // The reader's connection is busy until its last row, and a tenant's rows may not fit into memory.
     let mut writer = if erases { Some(Database::open(config, database, disk).await?) } else { None };
     let secrets = keys.to_json();
@@ -35,11 +36,13 @@ pub async fn find_tenant(
             "SELECT json_build_object('id', id, 'began', began)::text
              FROM helixflow.{name} WHERE helixflow.decrypt(tenant, $1::text::jsonb ->> encryption_key) = $2::text"
         );
+
         let replace = format!(
             "INSERT INTO helixflow.{name} SELECT copy.* FROM helixflow.{name} AS original
              JOIN jsonb_to_recordset($1::text::jsonb) AS own (id uuid, began timestamptz) USING (id, began),
              jsonb_populate_record(original, '{anonymous}'::jsonb || jsonb_build_object('progress', original.progress | {ANONYMOUS})) AS copy"
         );
+
         let rows = reader.scan(&find, &[(&secrets, Type::TEXT), (&tenant.as_str(), Type::TEXT)]).await?;
         let mut batches = rows.try_chunks(BATCH_ROWS).map_err(|error| error.1);
         while let Some(batch) = batches.try_next().await? {
@@ -49,12 +52,14 @@ pub async fn find_tenant(
                 writer.execute(&replace, &[(&format!("[{}]", own?.join(",")), Type::TEXT)]).await?;
             }
         }
+
         let unreadable = format!(
             "SELECT encryption_key FROM helixflow.{name} WHERE encryption_key <> ALL ($1) AND tenant IS NOT NULL LIMIT 1"
         );
         let mut rows = reader.scan(&unreadable, &[(&keys.ids(), Type::TEXT_ARRAY)]).await?;
         unknown_key = unknown_key.or(rows.try_next().await?);
     }
+
     match unknown_key {
         Some(row) => Err(DatabaseError::UnknownKey(row.try_get(0)?)),
         None => Ok(count),

@@ -39,6 +39,7 @@ impl Database {
             .application_name("helixflow")
             .keepalives_idle(STATEMENT_TIMEOUT)
             .tcp_user_timeout(STATEMENT_TIMEOUT);
+
         let connected = timeout(CONNECT_TIMEOUT, server.connect(tls)).await;
         let (client, connection) = connected.map_err(|_| DatabaseError::Timeout)??;
         let mut task = JoinSet::new();

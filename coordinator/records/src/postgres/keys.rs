@@ -65,6 +65,7 @@ mod tests {
             let keys = EncryptionKeys::parse(&text).expect("two keys");
             assert_eq!((&keys.secrets[&keys.current], keys.secrets.len()), (&new, 2));
         }
+
         for text in ["", "# none", "secret", &format!("{new}\nsecret")] {
             assert!(EncryptionKeys::parse(text).is_none(), "{text:?}");
         }

@@ -129,8 +129,10 @@ fn with_causes(error: &tokio_postgres::Error) -> String {
                 "{text}: let an administrator create the extension; on Azure, add it to the parameter azure.extensions first"
             );
         }
+
         return text;
     }
+
     let causes = std::iter::successors(Some(error as &dyn Error), |cause| (*cause).source());
     let text = causes.map(ToString::to_string).collect::<Vec<_>>().join(": ");
     if text.contains("not valid for name") {
@@ -138,6 +140,7 @@ fn with_causes(error: &tokio_postgres::Error) -> String {
             "{text}; if the server has a CA of its own, name it in `authorities` and end the url with ?sslmode=verify-ca"
         );
     }
+
     text
 }
 
@@ -204,6 +207,7 @@ impl Database {
         if let Some(password) = read_password(config, disk)?.filter(|_| server.get_password().is_none()) {
             server.password(password);
         }
+
         let mut database = Self::connect(server, tls).await?;
         in_time(database.migrate()).await?;
         Ok(database)
@@ -216,6 +220,7 @@ impl Database {
             CREATE SCHEMA IF NOT EXISTS helixflow;
             CREATE TABLE IF NOT EXISTS helixflow.migrations (version bigint PRIMARY KEY, applied timestamptz NOT NULL DEFAULT now())";
         transaction.batch_execute(prepare).await?;
+
         let applied: i64 = transaction
             .query_typed_one("SELECT count(*) FROM helixflow.migrations", &[])
             .await?
@@ -223,12 +228,14 @@ impl Database {
         if applied > MIGRATIONS.len() as i64 {
             return Err(DatabaseError::NewerSchema(applied));
         }
+
         for (version, migration) in (1_i64..).zip(MIGRATIONS).filter(|(version, _)| *version > applied) {
             transaction.batch_execute(migration).await?;
             transaction
                 .execute_typed("INSERT INTO helixflow.migrations VALUES ($1)", &[(&version, Type::INT8)])
                 .await?;
         }
+
         Ok(transaction.commit().await?)
     }
 }

@@ -51,15 +51,19 @@ impl ReplicationPeer {
         if !settings.try_get::<_, bool>(2)? {
             return Err(DatabaseError::WalLevel);
         }
+
         if settings.try_get::<_, i64>(3)? < postgres.databases.len() as i64 {
             return Err(DatabaseError::Workers(postgres.databases.len()));
         }
+
         let mut address = DatabaseAddress::parse(config.direct_url.as_ref().unwrap_or(&config.url))?;
         address.server.dbname(settings.try_get::<_, String>(0)?).user(&administrator.user);
         address.server.password(administrator.password.as_deref().unwrap_or_default());
+
         let mut database =
             Database::connect(address.server.clone(), verification(postgres, &address, disk)?).await?;
         check_membership(&mut database, settings.try_get(1)?).await?;
+
         Ok(Self {
             region: config.region.clone(),
             connection_string: connection_string(postgres, &address),
@@ -88,6 +92,7 @@ impl ReplicationPeer {
             if transaction.query_typed_one(LOGS_PARAMETERS, &[]).await?.try_get(0)? {
                 return Err(DatabaseError::LogsParameters);
             }
+
             let store = "SELECT set_config('helixflow.statement', $1, true) IS NULL";
             transaction.execute_typed(store, &[(&statement, Type::TEXT)]).await?;
             transaction.batch_execute(RUN_HIDDEN).await?;
@@ -136,6 +141,7 @@ fn connection_string(postgres: &PostgresConfig, address: &DatabaseAddress) -> St
         Host::Tcp(name) => name.clone(),
         Host::Unix(folder) => folder.display().to_string(),
     };
+
     let mode = match postgres.replication_sslmode {
         Some(ReplicationSslMode::Disable) => "disable",
         Some(ReplicationSslMode::Require) => "require",
@@ -144,6 +150,7 @@ fn connection_string(postgres: &PostgresConfig, address: &DatabaseAddress) -> St
         None if address.is_verify_ca => "verify-ca",
         Some(ReplicationSslMode::VerifyFull) | None => "verify-full",
     };
+
     let server: &Config = &address.server;
     let values = [
         ("host", server.get_hosts().iter().map(host).collect::<Vec<_>>().join(",")),
@@ -153,6 +160,7 @@ fn connection_string(postgres: &PostgresConfig, address: &DatabaseAddress) -> St
         ("password", String::from_utf8_lossy(server.get_password().unwrap_or_default()).into_owned()),
         ("sslmode", mode.to_owned()),
     ];
+
     let root = postgres.replication_sslrootcert.clone().map(|path| ("sslrootcert", path));
     let pairs: Vec<_> =
         values.into_iter().chain(root).map(|(key, value)| format!("{key}='{}'", escape(&value))).collect();

@@ -33,6 +33,7 @@ pub async fn replicate(
             }
         }
     }
+
     Ok(joined)
 }
 
@@ -48,6 +49,7 @@ pub async fn prune(
         .iter()
         .flat_map(|source| peers.iter().map(|target| channel_name(&source.region, &target.region)))
         .collect();
+
     let channels = format!(
         "SELECT name::text FROM (
              SELECT subname FROM pg_subscription JOIN pg_database ON pg_database.oid = subdbid WHERE datname = current_database()
@@ -55,6 +57,7 @@ pub async fn prune(
              UNION SELECT pubname FROM pg_publication
          ) AS channels (name) WHERE name::text ~ '{CHANNEL_PATTERN}'"
     );
+
     let mut dropped = BTreeSet::new();
     for peer in &peers {
         for name in peer.names(&channels).await?.into_iter().filter(|name| !used.contains(name)) {
@@ -64,6 +67,7 @@ pub async fn prune(
             dropped.insert((peer.region.clone(), name));
         }
     }
+
     Ok(dropped)
 }
 
@@ -80,6 +84,7 @@ async fn open_all(
                 .map_err(name_errors(database))?,
         );
     }
+
     Ok(peers)
 }
 
@@ -89,11 +94,13 @@ async fn drop_slot(source: &ReplicationPeer, name: &str) -> Result<(), DatabaseE
     let drop = format!(
         "SELECT pg_terminate_backend(active_pid, 10000) FROM {slot}; SELECT pg_drop_replication_slot(slot_name) FROM {slot}"
     );
+
     for _ in 1..DROP_ATTEMPTS {
         if source.run(&drop).await.is_ok() {
             return Ok(());
         }
     }
+
     source.run(&drop).await
 }
 
@@ -131,6 +138,7 @@ async fn has_stuck_copy(
             return Ok(true);
         }
     }
+
     Ok(false)
 }
 
@@ -152,8 +160,10 @@ async fn join(source: &ReplicationPeer, target: &ReplicationPeer) -> Result<bool
         }
         return Ok(false);
     }
+
     unsubscribe(target, &name).await?;
     drop_slot(source, &name).await?;
+
     let permitted = format!("WHERE (permitted_regions IS NULL OR '{region}' = ANY (permitted_regions))");
     let publish = format!(
         "DROP PUBLICATION IF EXISTS {name};
@@ -161,16 +171,20 @@ async fn join(source: &ReplicationPeer, target: &ReplicationPeer) -> Result<bool
          WITH (publish = 'insert', publish_via_partition_root = true)"
     );
     source.run(&publish).await?;
+
     // A subscription that makes its slot itself waits for ever if both databases are on one server.
     source.run(&format!("SELECT pg_create_logical_replication_slot('{name}', 'pgoutput')")).await?;
+
     // With the default of asynchronous commits, a crash in the half second after the first copy would leave it stuck.
     let subscribe = format!(
         "CREATE SUBSCRIPTION {name} CONNECTION E'{connection}' PUBLICATION {name} WITH (create_slot = false, synchronous_commit = local)"
     );
     let subscribed = target.run_secret(&subscribe).await;
+
     if subscribed.is_err() && !target.has(&format!("pg_subscription WHERE subname = '{name}'")).await? {
         // A slot that nobody reads keeps the server's log from being removed.
         drop_slot(source, &name).await?;
     }
+
     subscribed.map(|()| true)
 }

@@ -57,6 +57,7 @@ impl Shipper {
     pub(crate) fn new(mut config: PostgresConfig, env: Env, region: &Region, retention: Duration) -> Self {
         let own = config.databases.iter().position(|database| database.region == *region);
         config.databases.rotate_left(own.unwrap_or(0));
+
         let now = Instant::now();
         Self {
             config,
@@ -74,6 +75,7 @@ impl Shipper {
     pub(crate) async fn run(mut self, logs: [&RecordLog; 4]) {
         loop {
             self.connect().await;
+
             let has_more = match self.round(logs).await {
                 Ok(has_more) => has_more,
                 Err(error) => {
@@ -84,6 +86,7 @@ impl Shipper {
                     false
                 }
             };
+
             self.measure(logs);
             if !has_more {
                 sleep(INTERVAL).await;
@@ -99,6 +102,7 @@ impl Shipper {
             Some((place, _)) => 0..*place,
             None => self.try_first..self.try_first + count,
         };
+
         for place in places.map(|place| place % count) {
             match Database::open(&self.config, &self.config.databases[place], self.env.disk.as_ref()).await {
                 Ok(database) => {
@@ -111,6 +115,7 @@ impl Shipper {
                 Err(error) => self.tell(place, &error),
             }
         }
+
         self.next_return = Instant::now() + RETURN_INTERVAL;
     }
 
@@ -135,8 +140,10 @@ impl Shipper {
             if let Some((_, oldest)) = segments.first() {
                 self.send(log, oldest, &keys).await?;
             }
+
             has_more |= segments.len() > 1;
         }
+
         self.sent.retain(|path, _| self.env.disk.exists(path));
         self.problems.remove(&place);
         Ok(has_more)
@@ -150,6 +157,7 @@ impl Shipper {
             tracing::warn!(%error, "database maintenance (partitions, retention, key rotation) is postponed");
             false
         });
+
         let pause = if has_more { Duration::ZERO } else { MAINTENANCE_INTERVAL };
         self.maintenance = (Instant::now() + pause, keys.ids());
         has_more
@@ -166,33 +174,39 @@ impl Shipper {
         let _shipment = log.shipment.lock().await;
         let mut sent = self.sent.get(path).copied().unwrap_or_default();
         sent.is_complete = !log.is_open(path);
+
         let decoded = self.env.disk.read_from(path, sent.length).map(|bytes| frame::decode(&bytes));
         let decoded = decoded.unwrap_or_else(|error| {
             tracing::error!(path = %path.display(), %error, "records cannot be read, and stay in their file");
             sent.has_gaps = true;
             frame::Decoded::default()
         });
+
         if decoded.damaged > 0 {
             metrics::counter!("helixflow_records_dropped_bytes_total").increment(decoded.damaged as u64);
             tracing::error!(path = %path.display(), bytes = decoded.damaged, "skipped damaged records");
         }
+
         let region = self.config.databases[*place].region.to_string();
         let is_permitted = |entry: &&RecordEntry| {
             entry.region == region
                 || entry.permitted_regions.is_empty()
                 || entry.permitted_regions.contains(&region)
         };
+
         let (permitted, others): (Vec<_>, Vec<_>) = furthest(&decoded.entries).partition(is_permitted);
         database.insert(&permitted, keys).await?;
         sent.length += decoded.length;
         sent.has_gaps |= !others.is_empty();
         self.sent.insert(path.to_owned(), sent);
+
         if sent.is_complete
             && !sent.has_gaps
             && let Err(error) = self.env.disk.remove_file(path)
         {
             tracing::warn!(path = %path.display(), %error, "records are in the database, and their file cannot be removed");
         }
+
         Ok(())
     }
 
@@ -204,6 +218,7 @@ impl Shipper {
                 waiting += segments.size(&path).unwrap_or(0).saturating_sub(sent as u64);
             }
         }
+
         metrics::gauge!("helixflow_records_waiting_bytes").set(waiting as f64);
         for (place, database) in self.config.databases.iter().enumerate() {
             let is_used = self.connected.as_ref().is_some_and(|(used, _)| *used == place);

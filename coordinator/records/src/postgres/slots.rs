@@ -41,6 +41,7 @@ impl Database {
         let query =
             "SELECT slot_name::text, active, coalesce(pg_current_wal_lsn() - confirmed_flush_lsn, 0)::bigint
                      FROM pg_replication_slots WHERE database = current_database() AND slot_name::text ~ $1";
+
         let mut unused = BTreeMap::new();
         for row in self.query(query, &[(&CHANNEL_PATTERN, Type::TEXT)]).await? {
             unused.insert(
@@ -48,6 +49,7 @@ impl Database {
                 SlotState { is_active: row.try_get(1)?, lag_bytes: row.try_get(2)? },
             );
         }
+
         let subscribers =
             others(config, region).map(|other| (other.clone(), unused.remove(&channel_name(region, other))));
         Ok(ReplicationSlots { subscribers: subscribers.collect(), unused })
@@ -71,6 +73,7 @@ async fn watch(config: &PostgresConfig, database: &DatabaseConfig, disk: &dyn Di
                 sleep(INTERVAL).await;
             }
         }
+
         export(config, &database.region, None);
         sleep(INTERVAL).await;
     }
@@ -87,6 +90,7 @@ fn export(config: &PostgresConfig, region: &Region, slots: Option<&ReplicationSl
         metrics::gauge!("helixflow_records_replication_lag_bytes", &labels)
             .set(slot.map_or(f64::NAN, |slot| slot.lag_bytes as f64));
     }
+
     metrics::gauge!("helixflow_records_unused_slots", "database" => region.to_string())
         .set(slots.map_or(f64::NAN, |slots| slots.unused.len() as f64));
 }

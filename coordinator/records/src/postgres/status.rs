@@ -60,14 +60,17 @@ pub async fn status(
             }
         }
     }
+
     if connection.query_one(LOGS_PARAMETERS, &[]).await?.try_get(0)? {
         let warning = "its server writes the record keys to its log: set log_parameter_max_length and log_parameter_max_length_on_error to 0";
         status.warnings.push(warning.to_owned());
     }
+
     if connection.query_one(HAS_FAILING_COPY, &[(&CHANNEL_PATTERN, Type::TEXT)]).await?.try_get(0)? {
         let warning = "the first copy of another region's records fails, so no new ones arrive: run `helixflow database replicate` again";
         status.warnings.push(warning.to_owned());
     }
+
     let slots = connection.slots(config, &database.region).await?;
     for (name, slot) in &slots.unused {
         status.warnings.push(format!(
@@ -76,6 +79,7 @@ pub async fn status(
             Bytes(slot.lag_bytes.unsigned_abs())
         ));
     }
+
     let is_unlimited = "SELECT current_setting('max_slot_wal_keep_size') = '-1'";
     if slots.subscribers.values().any(Option::is_some)
         && connection.query_one(is_unlimited, &[]).await?.try_get(0)?
@@ -84,8 +88,10 @@ pub async fn status(
             .warnings
             .push("its disk fills up while another database is down: set max_slot_wal_keep_size".to_owned());
     }
+
     for (region, slot) in slots.subscribers {
         status.lag_bytes.insert(region, slot.filter(|slot| slot.is_active).map(|slot| slot.lag_bytes));
     }
+
     Ok(status)
 }

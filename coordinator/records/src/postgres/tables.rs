@@ -73,6 +73,7 @@ impl Table {
         let values = self.each_encrypted(|column| {
             format!("helixflow.encrypt(entry ->> '{column}', $2::text::jsonb ->> $3::text)")
         });
+
         let without = self.encrypted.join(",");
         format!(
             "INSERT INTO helixflow.{name} ({COMMON}{plain}, began, written, permitted_regions, encryption_key, {columns})
@@ -90,6 +91,7 @@ impl Table {
         let secret = "$1::text::jsonb ->> encryption_key";
         let values = self
             .each_encrypted(|column| format!("helixflow.decrypt(\"{column}\", {secret}) AS \"{column}\""));
+
         // The sort may write to the disk, so it comes before the decryption.
         format!(
             "SELECT json_strip_nulls(to_json(entry))::text, unknown_key FROM (
@@ -147,6 +149,7 @@ impl Database {
                 self.execute(&table.insert(), parameters).await?;
             }
         }
+
         Ok(())
     }
 
@@ -162,11 +165,13 @@ impl Database {
         for table @ Table { name, .. } in &TABLES {
             let partitions = format!("SELECT helixflow.keep_partitions('{name}', {expired})");
             self.execute(&partitions, &[]).await?;
+
             let remove = format!(
                 "DELETE FROM helixflow.{name} WHERE {}",
                 table.some_rows(&format!("began < {expired}"))
             );
             most = most.max(self.execute(&remove, &[]).await?);
+
             if !earlier.is_empty() {
                 let statement = table.encrypt_anew();
                 let secrets = keys.to_json();
@@ -175,6 +180,7 @@ impl Database {
                 most = most.max(self.execute(&statement, parameters).await?);
             }
         }
+
         Ok(most >= BATCH_ROWS as u64)
     }
 
@@ -182,6 +188,7 @@ impl Database {
     async fn earlier_keys(&mut self, keys: &EncryptionKeys) -> Result<Vec<String>, DatabaseError> {
         let note = "INSERT INTO helixflow.encryption_keys VALUES ($1) ON CONFLICT DO NOTHING";
         self.execute(note, &[(&keys.current, Type::TEXT)]).await?;
+
         let earlier = "SELECT array(SELECT unnest($2::text[]) EXCEPT SELECT id FROM helixflow.encryption_keys
                        WHERE first_used >= (SELECT first_used FROM helixflow.encryption_keys WHERE id = $1))";
         Ok(self
@@ -218,6 +225,7 @@ pub fn read(
             &[(&secrets, Type::TEXT), (&request.since_unix_ms, Type::INT8), (&until, Type::INT8)];
         let rows = timeout(READ_TIMEOUT, connection.scan(&statement, parameters)).await;
         let rows = rows.map_err(|_| DatabaseError::Timeout)??;
+
         let rows = stream::try_unfold((rows, connection), |(mut rows, connection)| async {
             let row =
                 timeout(READ_TIMEOUT, rows.next()).await.map_err(|_| DatabaseError::Timeout)?.transpose()?;
@@ -225,6 +233,7 @@ pub fn read(
         });
         Ok::<_, DatabaseError>(futures::TryStreamExt::map_ok(rows, move |row| to_entries(&row, &request)))
     };
+
     let entries = futures::TryStreamExt::try_flatten(stream::once(entries));
     entries
         .flat_map(move |row| stream::iter(row.unwrap_or_else(|error| vec![Err(name(error).to_string())])))
@@ -237,6 +246,7 @@ fn to_entries(row: &Row, request: &ReadRecordsRequest) -> Vec<Result<RecordEntry
     else {
         return vec![Err("a row in the database is not as HelixFlow wrote it".to_owned())];
     };
+
     entry.id.retain(|digit| digit != '-');
     let unknown_key = row.try_get::<_, Option<&str>>(1).ok().flatten();
     let warning = unknown_key.map(|id| DatabaseError::UnknownKey(id.to_owned()).to_string());

@@ -46,6 +46,7 @@ impl DeploymentService for Deployments {
         let dry_run = request.dry_run;
         let budgets = &request.assumed_power_budgets;
         let budgets = (!budgets.is_empty()).then(|| power::set_budgets(budgets)).transpose()?;
+
         let resolver = Resolver {
             models: &self.models,
             context: &context,
@@ -53,6 +54,7 @@ impl DeploymentService for Deployments {
             update_recipe: request.update_recipe,
             skips_engine_check: request.skip_engine_check,
         };
+
         let (command, deployments) = resolver.resolve(&state, request).await?;
         let outcome = resolve::validate(&state, &command)?;
         let plan = if dry_run {
@@ -60,9 +62,11 @@ impl DeploymentService for Deployments {
         } else {
             None
         };
+
         if !dry_run && outcome != CommandOutcome::Unchanged {
             check_outcome(raft.propose(command, write_context(&context)).await?)?;
         }
+
         Ok(Response::new(ApplyDeploymentsResponse { deployments, plan }))
     }
 
@@ -73,6 +77,7 @@ impl DeploymentService for Deployments {
         let context = context(&request)?;
         let consistency = freshness::consistency(request.get_ref().consistency, Consistency::Confirmed)?;
         let state = self.plan.raft.read(consistency, context.clone()).await?.state;
+
         // During an election the obstacles are unknown, and the rest is still true.
         let shortfalls = self.plan.shortfalls(&context).await.unwrap_or_default();
         let reports = Arc::clone(&self.plan.reports.borrow());
@@ -96,6 +101,7 @@ impl DeploymentService for Deployments {
                 format!("{name} is an adapter, which has one version: add its earlier revision again"),
             ));
         }
+
         let unknown = || {
             status(
                 Reason::UnknownModel,
@@ -103,6 +109,7 @@ impl DeploymentService for Deployments {
             )
         };
         let deployment = state.deployment(&name).ok_or_else(unknown)?;
+
         let none =
             || status(Reason::Refused, CommandRefusal::NoPreviousVersion { name: name.clone() }.to_string());
         let version = deployment.previous.ok_or_else(none)?.version;
@@ -123,11 +130,13 @@ impl DeploymentService for Deployments {
         if let Some(Err(problem)) = recipe.as_ref().map(|recipe| recipe.check(&name)) {
             return Err(invalid_argument("recipe", problem));
         }
+
         let state = raft.read(Consistency::Confirmed, context.clone()).await?.state;
         let has_changed = state.recipes().get(&name) != recipe.as_ref();
         if has_changed {
             check_outcome(raft.propose(Command::SetRecipe { name, recipe }, context).await?)?;
         }
+
         Ok(Response::new(SetRecipeResponse { has_changed }))
     }
 

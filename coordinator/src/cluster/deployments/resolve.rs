@@ -68,12 +68,15 @@ impl Resolver<'_> {
         let remove = if prune { unwanted(state, &wanted) } else { BTreeSet::new() };
         let mut applied: Vec<_> = remove.iter().map(|name| before(state, name)).collect();
         sort_as_placed(&mut wanted);
+
         let mut draft = state.clone();
         let mut changes = BTreeMap::new();
+
         // Adapters leave the draft, so that one can move away from a base that is pruned.
         let adapters =
             wanted.iter().filter(|one| one.spec.base.is_some() && state.adapters().contains_key(&one.name));
         preview(&mut draft, BTreeMap::new(), adapters.map(|one| &one.name).chain(&remove).cloned().collect());
+
         let inspections: Vec<_> = wanted.iter().map(|one| self.alternatives(state, one)).collect();
         let inspected: Vec<_> = stream::iter(inspections).buffered(MAX_INSPECTIONS).try_collect().await?;
         for (one, models) in wanted.into_iter().zip(inspected) {
@@ -84,6 +87,7 @@ impl Resolver<'_> {
             let name = one.name.clone();
             let change = change_to(state, &one.name, one.spec, version);
             let after = Some(deployment_to_wire(&name, change.spec.clone()));
+
             let version_after = change.version.name().to_owned();
             let tuning = tuning.map(Into::into);
             applied.push(AppliedDeployment {
@@ -95,16 +99,20 @@ impl Resolver<'_> {
                 command,
                 ..before(state, &name)
             });
+
             preview(&mut draft, [(name.clone(), change.clone())].into(), BTreeSet::new());
             changes.insert(name, change);
         }
+
         for Problem { name, setting, .. } in problems(&draft) {
             let own = applied.iter_mut().filter(|one| one.name == name.as_str());
             own.for_each(|one| one.notes.push(format!("warning: {setting}")));
         }
+
         for one in applied.iter_mut().filter(|_| dry_run) {
             one.estimates = estimates(&draft, one).unwrap_or_default();
         }
+
         applied.sort_by(|one, other| one.name.cmp(&other.name));
         Ok((Command::ApplyDeployments { changes, remove }, applied))
     }
@@ -126,6 +134,7 @@ impl Resolver<'_> {
             Some(_) => {}
             None => check_names(state, template).map_err(|error| invalid(name.as_str(), &error))?,
         }
+
         Ok(if local.is_empty() { vec![self.inspect(state, wanted).await?] } else { local.clone() })
     }
 
@@ -140,12 +149,14 @@ impl Resolver<'_> {
             spec: Box::new(name_version(state, spec, template)),
             chunks: wanted.chunks.clone(),
         };
+
         if let Some(known) = version_of(state, name, template) {
             let mut acceptable = models.iter().take(if self.update_revision { 1 } else { MAX_ALTERNATIVES });
             let kept = TargetVersion::Known(known.version.clone());
             match acceptable.find(|model| self.has_weights_of(known, &model.spec)) {
                 Some(model) if self.update_recipe && known.requires.engine().is_some() => {
                     let mut model = model.clone();
+
                     // A later commit with the same files keeps the trust in the earlier one.
                     model.spec.sources.clone_from(&known.sources);
                     return Ok(match self.set_up(state, name, deployment, model).await {
@@ -166,6 +177,7 @@ impl Resolver<'_> {
                 _ => return Ok((kept, Findings::default())),
             }
         }
+
         let mut first_refusal = None;
         for model in models {
             match self.set_up(state, name, deployment, model).await {
@@ -173,6 +185,7 @@ impl Resolver<'_> {
                 Err(refusal) => first_refusal = first_refusal.or(Some(refusal)),
             }
         }
+
         Err(first_refusal
             .unwrap_or_else(|| invalid(name.as_str(), &InvalidSetting::new("model", "it has no version"))))
     }
@@ -196,6 +209,7 @@ impl Resolver<'_> {
                 .filter(|_| !self.update_revision)
                 .unwrap_or_default(),
         };
+
         // An adapter is read where its base may run.
         let base = spec.base.as_ref().and_then(|base| state.deployments().get(base));
         let template = base.map_or(template, |base| &base.spec.template);
@@ -244,11 +258,13 @@ fn adapter_version(
         Some(model) => (model.notes.clone(), AdapterWeights::of(model)),
         None => (Vec::new(), known.cloned()),
     };
+
     let Some(weights) = weights else {
         let whole =
             InvalidSetting::new("model", "it is a whole model, and no LoRA adapter: add it without a base");
         return Err(invalid(name.as_str(), &check_kind(state, name, false).err().unwrap_or(whole)));
     };
+
     Ok((TargetVersion::Adapter(Box::new(weights)), Findings { notes, ..Findings::default() }))
 }
 
@@ -265,6 +281,7 @@ fn read(
             format!("deployments: apply at most {MAX_DEPLOYMENTS} at a time"),
         ));
     }
+
     let mut local: BTreeMap<String, LocalModel> =
         local_models.into_iter().map(|model| (model.name.clone(), model)).collect();
     let mut all: Vec<Wanted> = Vec::new();
@@ -274,11 +291,14 @@ fn read(
         if all.iter().any(|other| other.name == name) {
             return Err(invalid(&given, &InvalidSetting::new("name", "two deployments have it: rename one")));
         }
+
         let LocalModel { versions, chunks, .. } = local.remove(&given).unwrap_or_default();
+
         // The query of a URL may contain a token.
         if let Some(query) = spec.template.model.find('?').filter(|_| !spec.template.model.starts_with('/')) {
             spec.template.model.truncate(query);
         }
+
         let is_new =
             |error: &InvalidSetting| known.iter().all(|one| (&one.name, &one.setting) != (&name, error));
         if let Some(error) =
@@ -286,8 +306,10 @@ fn read(
         {
             return Err(invalid(&given, &error));
         }
+
         // The context is fitted for the replicas that the model always has.
         spec.replicas = replicas_after_change(None, &spec, "");
+
         let local =
             versions.into_iter().take(MAX_ALTERNATIVES).map(TryInto::try_into).collect::<Result<_, _>>()?;
         all.push(Wanted {
@@ -297,6 +319,7 @@ fn read(
             chunks: chunks.iter().map(TryInto::try_into).collect::<Result<_, _>>()?,
         });
     }
+
     Ok(all)
 }
 
@@ -323,6 +346,7 @@ fn estimates(draft: &ClusterState, applied: &AppliedDeployment) -> Option<Vec<v1
         conversations: estimate.conversations,
         conversation_tokens: estimate.conversation_tokens,
     };
+
     Some(
         memory_estimates(draft, draft.models().get(&key)?, draft.version_settings(&key))
             .into_iter()
@@ -385,6 +409,7 @@ fn refusal_of(command: &Command, reason: &CommandRefusal) -> Status {
         }
         _ => return refusal_status(reason),
     };
+
     let with_alias =
         changes.iter().find(|(name, change)| *name != model && change.spec.aliases.contains(taken));
     let problem =

@@ -34,6 +34,7 @@ impl Resolver<'_> {
     ) -> Result<(ModelSpec, Findings), Status> {
         let refuse = |error: InvalidSetting| invalid(name.as_str(), &error);
         model.spec.launch = template.launch.clone();
+
         let choices = ModelChoices {
             skips_engine_check: self.skips_engine_check,
             ..choices(name, &model.spec.id, template, *replicas)
@@ -41,9 +42,11 @@ impl Resolver<'_> {
         let offers = self.offers(state, name, &model, &choices).await?;
         let ModelSetup { spec, mut notes } = set_up(state, &model, &choices, &offers).map_err(refuse)?;
         Capabilities::ALL.check(&spec).map_err(refuse)?;
+
         let Some(engine) = spec.requires.engine().map(str::to_owned) else {
             return Ok((spec, Findings { notes, ..Findings::default() }));
         };
+
         check_pool_shape(state, &spec, &choices).map_err(refuse)?;
         if let Some(pool) = spec.prefill_pool() {
             let is_plain = pool.shape().is_plain();
@@ -54,11 +57,13 @@ impl Resolver<'_> {
                 .map_err(refuse)?;
             weigh(&offers, self.skips_engine_check, &mut notes).map_err(refuse)?;
         }
+
         // Only the nodes know which combinations their engine has, and the sizes are complete only now.
         let derived = || {
             let estimate = memory_estimates(state, &spec, &choices.placement()).into_iter().next()?;
             GpuRequest::from_thousandths(estimate.gpus.saturating_mul(1000)).ok()
         };
+
         let choices = ModelChoices { gpus: spec.gpus.or_else(derived), ..choices.clone() };
         let offers =
             self.offers(state, name, &InspectedModel { spec: spec.clone(), ..model }, &choices).await?;
@@ -70,6 +75,7 @@ impl Resolver<'_> {
                 [vec![refusal], notes].concat().join("\n"),
             )));
         }
+
         let offers = weigh(&offers, self.skips_engine_check, &mut notes).map_err(refuse)?;
         let first = offers.iter().find(|offer| offer.refusal.is_none());
         let command = first.map(|offer| offer.advice.command.clone()).unwrap_or_default();

@@ -54,6 +54,7 @@ impl<'a> Sources<'a> {
                 let side = if key.version == deployment.version { &mut own } else { &mut others };
                 replicas.get(key).into_iter().for_each(|version| side.add(version));
             }
+
             let key = ModelKey { id: name.clone(), version: deployment.version.clone() };
             let mut status = self.status(name, deployment, &own, &others);
             if let Some(ReplicaPool { key: pool, spec, .. }) = self.state.pool_of(&key, PoolRole::Prefill) {
@@ -67,8 +68,10 @@ impl<'a> Sources<'a> {
                         self.shortfall(&format!("{pool} lacks "), prefill, None).unwrap_or_default();
                 }
             }
+
             Some(status)
         };
+
         let adapters = self.state.adapters().iter().map(|(name, adapter)| {
             let failure = adapter.health.failure.as_ref().filter(|_| adapter.health.works_on.is_none());
             let problem = check_base(self.state, &adapter.base, &adapter.weights.traits).err();
@@ -97,6 +100,7 @@ impl<'a> Sources<'a> {
                     .filter(|received| now.saturating_duration_since(received.at) < self.lease)?;
                 received.report.replicas.iter().find(|report| report.fence == fence)
             };
+
             let reports: Vec<Option<&ShardReport>> = replica.shards.iter().map(report).collect();
             let replicas = all.entry(&replica.model).or_default();
             if let Some(failed) = reports.iter().flatten().find(|report| report.phase == ShardPhase::Failed) {
@@ -113,6 +117,7 @@ impl<'a> Sources<'a> {
                     !replica.shards.iter().any(|shard| self.state.is_node_lost(shard.node));
             }
         }
+
         all
     }
 
@@ -131,6 +136,7 @@ impl<'a> Sources<'a> {
         } else {
             None
         };
+
         if deployment.spec.replicas == 0 {
             // The autoscaler starts such a version by itself.
             let is_due = deployment.start == StartStatus::Pending && !is_paused;
@@ -142,6 +148,7 @@ impl<'a> Sources<'a> {
             };
             return error.or_else(|| (!is_due).then(stopped));
         }
+
         // A paused canary waits for the old version.
         let (start, side) = if is_paused && others.ready == 0 {
             (format!("{name} version "), others)
@@ -173,6 +180,7 @@ impl<'a> Sources<'a> {
             .iter()
             .filter(|text| text.starts_with(start) && !side.is_starting)
             .find(is_lasting)?;
+
         let errors = side.failures.iter().copied().chain(error.filter(|_| side.failures.is_empty()));
         Some(errors.fold(shortfall.clone(), |text, error| format!("{text}\n{error}")))
     }
@@ -189,6 +197,7 @@ impl<'a> Sources<'a> {
             && replicas.ready > 0
             && self.state.due_checks_of(name).next().is_some();
         let is_settled = deployment.is_settled(replicas.ready, others.ready) && !awaits_checks;
+
         let (rollout, advances_by_itself) = match deployment.rollout.map(|rollout| rollout.phase) {
             None => (v1::RolloutPhase::Unspecified, false),
             Some(RolloutPhase::Canary) => {
@@ -198,6 +207,7 @@ impl<'a> Sources<'a> {
             Some(RolloutPhase::Draining) => (v1::RolloutPhase::Draining, true),
             Some(RolloutPhase::Finishing) => (v1::RolloutPhase::Finishing, false),
         };
+
         let obstacle =
             self.obstacle(name, &deployment, replicas, others).filter(|_| !is_settled && !advances_by_itself);
         DeploymentStatus {

@@ -50,9 +50,11 @@ impl AddCoordinator {
         let group = step(&self.raft, MembershipChange::ReadStatus, &self.context).await?;
         self.check(&new, &group)?;
         self.register(&new).await?;
+
         let CoordinatorIdentity { id, disk, registration: about, .. } = &new;
         let learner = MembershipChange::AddLearner { id: *id, raft: about.raft.clone(), disk: *disk };
         step(&self.raft, learner, &self.context).await?;
+
         let group = self.wait_until_caught_up(&new, progress).await?;
         let group = match self.voting {
             Voting::Observer => group,
@@ -75,6 +77,7 @@ impl AddCoordinator {
             None if new.has_log => format!("{id} at {} has the log of another group", self.address),
             None => return Ok(()),
         };
+
         let next = self.raft.state().borrow().next_coordinator();
         let message = format!("{problem}: give the new coordinator id = {} and an empty data_dir", next.0);
         Err(status(Reason::Refused, message))
@@ -106,10 +109,12 @@ impl AddCoordinator {
             if matched.is_some_and(|at| at.saturating_add(MAX_LAG) >= group.last_index) {
                 return Ok(group);
             }
+
             if matched > highest {
                 highest = matched;
                 advanced = Instant::now();
             }
+
             if advanced.elapsed() > STALL_TIMEOUT {
                 let message = format!(
                     "{} received no log entries for {STALL_TIMEOUT:?}: \
@@ -118,6 +123,7 @@ impl AddCoordinator {
                 );
                 return Err(status(Reason::DeadlineExceeded, message));
             }
+
             sleep(POLL_INTERVAL).await;
         }
     }
@@ -129,6 +135,7 @@ impl AddCoordinator {
             (false, Voting::Observer) => "observer",
             (false, Voting::Voter) => "learner",
         };
+
         AddCoordinatorProgress {
             member: Some(to_wire(new.id, Some(&new.registration), "")),
             role: role.to_owned(),

@@ -29,6 +29,7 @@ pub(in crate::cluster) async fn list(
         Some(group) => state.coordinators().keys().chain(group.members.keys()).copied().collect(),
         None => state.coordinators().keys().chain(status.members.keys()).copied().collect(),
     };
+
     let leader = group.as_ref().map(|group| group.leader).or(status.leader);
     let listed = |id| member(&state, &status, group.as_ref(), id);
     ListCoordinatorsResponse {
@@ -57,6 +58,7 @@ fn member(
         (.., true) => "learner",
         _ => "none",
     };
+
     let raft = view.map(|member| &member.raft).or_else(|| status.members.get(&id));
     GroupMember {
         member: Some(to_wire(id, state.coordinators().get(&id), raft.map_or("", String::as_str))),

@@ -48,12 +48,14 @@ pub(super) async fn bootstrap(
             format!("raft: {found} addresses; give 1 to {MAX_COORDINATORS}"),
         ));
     }
+
     let members = raft.bootstrap(addresses).await?;
     write(raft, Command::Bootstrap { cluster, incarnation: FIRST_INCARNATION }, context.clone()).await?;
     for CoordinatorIdentity { id, registration, .. } in &members {
         let register = Command::RegisterCoordinator { id: *id, coordinator: registration.clone() };
         write(raft, register, context.clone()).await?;
     }
+
     Ok(members.iter().map(|member| to_wire(member.id, Some(&member.registration), "")).collect())
 }
 
@@ -66,6 +68,7 @@ pub(super) async fn remove(raft: &Handle, id: CoordinatorId, context: &CallConte
     if group.leader == id {
         transfer(raft, None, context).await?;
     }
+
     let was_registered = raft.state().borrow().coordinators().contains_key(&id);
     raft.propose(Command::RemoveCoordinator { id }, write_context(context)).await?;
     step(raft, MembershipChange::Remove { id }, context).await?;
@@ -85,6 +88,7 @@ pub(super) async fn transfer(
         Some(to) => to,
         None => group.best_successor().ok_or_else(no_successor)?,
     };
+
     let started = Instant::now();
     while started.elapsed() < TRANSFER_TIMEOUT {
         match step(raft, MembershipChange::TransferLeadership { to }, context).await {
@@ -95,6 +99,7 @@ pub(super) async fn transfer(
             Ok(_) => {}
             Err(error) => return Err(error.into()),
         }
+
         let requested = Instant::now();
         while requested.elapsed() < TRANSFER_RETRY {
             if raft.status().leader == Some(to) {
@@ -103,6 +108,7 @@ pub(super) async fn transfer(
             sleep(POLL_INTERVAL).await;
         }
     }
+
     let message =
         format!("{to} did not become leader within {TRANSFER_TIMEOUT:?}: see its log, then try again");
     Err(status(Reason::DeadlineExceeded, message))

@@ -25,6 +25,7 @@ impl Certificate {
             GeneralName::URI(uri) => Some(*uri),
             _ => None,
         });
+
         let known =
             |uri| cluster_of(uri).and_then(|cluster| Some((Identity::from_uri(uri, &cluster)?, cluster)));
         let (identity, cluster) = uris.filter_map(known).next()?;
@@ -32,6 +33,7 @@ impl Certificate {
             certificate.raw_serial().iter().fold(0, |number: u128, byte| (number << 8) | u128::from(*byte));
         let validity = certificate.validity();
         let valid = (validity.not_before.timestamp() * 1000, validity.not_after.timestamp() * 1000);
+
         // The upper half of 16 bytes.
         Some((cluster, Self { identity, issued_at: (number >> 64) as u64, valid }))
     }

@@ -36,6 +36,7 @@ fn public_roots() -> RootCertStore {
         }
         None => {}
     }
+
     roots
 }
 
@@ -85,6 +86,7 @@ impl ClientTls {
             Trusted::CoordinatorsOrNamed(own.map(|one| fingerprint(one.contents())).collect(), by_name);
         let verifier =
             Arc::new(ServerVerifier { trusted, algorithms: provider.signature_verification_algorithms });
+
         let config = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
         Ok(Self::from_config(
             config.dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth(),
@@ -111,6 +113,7 @@ impl ClientTls {
             ClientConfig::builder_with_provider(Arc::new(provider)).with_safe_default_protocol_versions()?;
         let verifier = Arc::new(ServerVerifier { trusted: Trusted::Coordinators(trusted), algorithms });
         let mut config = config.dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth();
+
         // To a name the coordinator may show its public certificate.
         config.enable_sni = false;
         Ok(Self::from_config(config))

@@ -107,6 +107,7 @@ impl Credentials {
         };
         let certificate = read(&config.certificate)?;
         let key = config.key.as_deref().map(read).transpose()?;
+
         let authorities = config.authorities.as_deref().map(read).transpose()?;
         let public = [&config.public_certificate, &config.public_key].into_iter().flatten();
         let public = public.map(|path| read(path)).collect::<Result<Vec<_>, _>>()?.join("\n");
@@ -131,6 +132,7 @@ impl Credentials {
         let chain: Vec<Pem> = certificates(certificate).filter(|block| !is_root(block.contents())).collect();
         let roots: Vec<Pem> =
             certificates(authorities).filter(|block| is_authority(block.contents())).collect();
+
         let own = chain.first().ok_or(TlsError::NoCertificate)?.contents();
         let (cluster, facts) = Certificate::read(own).ok_or(TlsError::NoIdentity)?;
         let der = |block: &Pem| CertificateDer::from(block.contents().to_vec());
@@ -138,10 +140,12 @@ impl Credentials {
         if trusted.add_parsable_certificates(roots.iter().map(der)).0 == 0 {
             return Err(TlsError::NoAuthority);
         }
+
         let private = PrivateKeyDer::try_from(key.contents().to_vec()).map_err(|_| TlsError::NoKey)?;
         let trusted = Arc::new(trusted);
         let provider = Arc::new(ring::default_provider());
         let chain_der: Vec<_> = chain.iter().map(der).collect();
+
         // A machine that joins has only the fingerprint of a CA, and needs its certificate.
         let with_roots = chain_der.iter().cloned().chain(roots.iter().map(der)).collect();
         let own: Vec<Pem> = std::iter::once(key).chain(chain).collect();
@@ -149,6 +153,7 @@ impl Credentials {
             own: Arc::new(CertifiedKey::from_der(with_roots, private.clone_key(), &provider)?),
             public: public.as_deref().map(|text| certified_key(text, &provider).map(Arc::new)).transpose()?,
         };
+
         Ok(Self {
             server: Arc::new(server(&provider, &trusted, certificates)?),
             client: Arc::new(client(&provider, trusted, chain_der, private, &cluster)?),
@@ -178,6 +183,7 @@ pub(super) fn certified_key(text: &str, provider: &CryptoProvider) -> Result<Cer
     if chain.is_empty() {
         return Err(TlsError::NoPublicKey);
     }
+
     Ok(CertifiedKey::from_der(chain, key, provider)?)
 }
 
@@ -203,6 +209,7 @@ fn server(
         ServerConfig::builder_with_provider(Arc::clone(provider)).with_safe_default_protocol_versions()?;
     let mut config = config.with_client_cert_verifier(verifier).with_cert_resolver(Arc::new(certificates));
     config.alpn_protocols = vec![HTTP_2.to_vec(), HTTP_1.to_vec()];
+
     // A resumed session would not check the certificate again.
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.send_tls13_tickets = 0;
@@ -220,12 +227,14 @@ fn client(
         trusted: Trusted::Members(roots, cluster.clone()),
         algorithms: provider.signature_verification_algorithms,
     };
+
     let config =
         ClientConfig::builder_with_provider(Arc::clone(provider)).with_safe_default_protocol_versions()?;
     let config = config.dangerous().with_custom_certificate_verifier(Arc::new(verifier));
     let mut config = config.with_client_auth_cert(chain, key)?;
     config.alpn_protocols = vec![HTTP_2.to_vec()];
     config.resumption = rustls::client::Resumption::disabled();
+
     // The server is known by its SPIFFE id. To a name it may show its public certificate.
     config.enable_sni = false;
     Ok(config)

@@ -37,6 +37,7 @@ impl Tls {
                 self.admit_unencrypted(&mut connection).await;
                 return Ok(connection);
             }
+
             let distrusted = self.distrusted.subscribe();
             let stream = TlsAcceptor::from(Arc::clone(&self.current.load().server)).accept(io).await?;
             if let Some([certificate, ..]) = stream.get_ref().1.peer_certificates() {
@@ -44,6 +45,7 @@ impl Tls {
             } else {
                 connection.peer = Peer::Anonymous;
             }
+
             connection.io = Box::new(stream);
             Ok(connection)
         };
@@ -66,6 +68,7 @@ impl Tls {
             Some([certificate, ..]) => self.identify(&mut connection, certificate, server, distrusted)?,
             _ => return Err(refused("the server has no certificate")),
         }
+
         connection.io = Box::new(stream);
         Ok(connection)
     }
@@ -87,6 +90,7 @@ impl Tls {
         if !expected.is(&identity) {
             return Err(refused(&format!("the certificate belongs to {identity}")));
         }
+
         let holder = identity.anywhere();
         let mut revoked = self.revoked.subscribe();
         let is_revoked =
@@ -94,6 +98,7 @@ impl Tls {
         if is_revoked(&revoked.borrow_and_update()) {
             return Err(refused(&format!("the certificate of {identity} is revoked")));
         }
+
         connection.peer = Peer::Certified { identity, issued_at };
         connection.revoked = Some(Box::pin(async move {
             let is_revoked = async { revoked.wait_for(is_revoked).await.is_ok() };
@@ -104,6 +109,7 @@ impl Tls {
                 else => std::future::pending().await,
             }
         }));
+
         Ok(())
     }
 
@@ -115,6 +121,7 @@ impl Tls {
                 self.unencrypted_peer(connection.local_address, connection.remote_address).await;
             return;
         }
+
         connection.peer = Peer::Unchecked;
         connection.revoked = Some(Box::pin(async move {
             if closed.wait_for(|closed| *closed).await.is_err() {

@@ -53,6 +53,7 @@ impl Authority {
         let path = format!("/{identity}.pem");
         let text = format!("{own}{}", files.certificate);
         env.disk.write_durably(Path::new(&path), text.as_bytes()).expect("a write");
+
         let config = TlsConfig::new(path.into());
         let tls = Tls::open(config, Arc::clone(&env.disk)).expect("a certificate that can be used");
         (env.clone().with_tls(Arc::clone(&tls)), tls)
@@ -83,6 +84,7 @@ async fn call(
     let mut opened = client.network.encrypt(opened, called, expected).await?;
     opened.write_all(b"hello").await?;
     opened.flush().await?;
+
     let accepted = tokio::time::timeout(Duration::from_secs(1), accepted)
         .await
         .map_err(|_| io::ErrorKind::NotConnected)?;
@@ -90,6 +92,7 @@ async fn call(
     let mut read = [0; 5];
     accepted.read_exact(&mut read).await?;
     assert_eq!(&read, b"hello");
+
     Ok((opened, accepted))
 }
 
@@ -112,6 +115,7 @@ async fn another_clusters_or_another_roles_certificate_is_refused() {
     let env = Env::simulated(1);
     let alpha = Authority::new("alpha");
     let beta = Authority::new("beta");
+
     let (client, _) = alpha.issue(&env, &node(), 1);
     let [eu, us] = ["eu-1", "us-1"].map(|name| Region::new(name).expect("a valid name"));
     let shared = |region: &Region| alpha.issue(&env, &Identity::node(grpc::ANY_NODE, region.clone()), 1).0;
@@ -126,6 +130,7 @@ async fn another_clusters_or_another_roles_certificate_is_refused() {
             connect(&server, &client, &expected).await.expect_err("the wrong certificate").to_string();
         assert!(refused.contains(reason), "{refused}");
     }
+
     let (server, _) = alpha.issue(&env, &node(), 1);
     connect(&server, &client, &ExpectedServer::node("0a1b", &eu)).await.expect("the right node");
     connect(&shared(&eu), &client, &ExpectedServer::node("0c2d", &eu)).await.expect("a node of the region");
@@ -143,6 +148,7 @@ async fn an_expired_certificate_is_refused_by_both_ends() {
     let (expired_server, _) = alpha.issue_for(hour, &env, &coordinator(), 1);
     let (expired_client, tls) = alpha.issue_for(hour, &env, &node(), 1);
     assert!(tls.has_ended(SystemClock.now_unix_ms()));
+
     connect(&server, &client, &ExpectedServer::Member).await.expect("two valid certificates");
     let refused = connect(&expired_server, &client, &ExpectedServer::Member).await;
     let refused = refused.expect_err("the server's certificate has ended").to_string();
@@ -159,9 +165,11 @@ async fn a_revoked_certificate_ends_its_connections_and_a_newer_one_is_accepted(
     let (_opened, mut accepted) =
         connect(&server, &client, &ExpectedServer::Member).await.expect("a connection");
     trust.revoke([(node().anywhere(), 5)].into());
+
     let ended = accepted.read_u8().await.map_err(|error| error.kind());
     assert_eq!(ended, Err(io::ErrorKind::ConnectionAborted));
     assert!(connect(&server, &client, &ExpectedServer::Member).await.is_err());
+
     let (renewed, _) = alpha.issue(&env, &node(), 6);
     connect(&server, &renewed, &ExpectedServer::Member).await.expect("a certificate that was issued later");
 }
@@ -174,12 +182,15 @@ async fn connections_survive_a_gradual_rotation_and_end_when_all_authorities_are
     let (client, _) = first.issue(&env, &node(), 1);
     let (mut opened, mut accepted) =
         connect(&server, &client, &ExpectedServer::Member).await.expect("a connection");
+
     for trusted in [format!("{}{}", first.1.certificate, second.1.certificate), second.1.certificate] {
         tls.replace(None, &trusted).expect("good authorities");
     }
+
     opened.write_all(b"ab").await.expect("a write");
     opened.flush().await.expect("a write");
     assert_eq!(accepted.read_u8().await.ok(), Some(b'a'));
+
     tls.replace(None, &third.1.certificate).expect("a good authority");
     assert_eq!(accepted.read_u8().await.map_err(|error| error.kind()), Err(io::ErrorKind::ConnectionAborted));
 }
@@ -193,10 +204,12 @@ async fn a_certificate_is_replaced_on_disk_and_in_use() {
     let due = tls.time_to_renewal(NOW);
     assert!(due > LIFE / 2 && due < LIFE, "{due:?}");
     assert_eq!(tls.time_to_renewal(NOW + LIFE.as_millis() as i64), Duration::ZERO);
+
     let own = alpha.issue(&env, &node(), 2).1.current.load().own.clone();
     tls.replace(Some(&own), &tls.authorities()).expect("a good certificate");
     let (_, accepted) = connect(&server, &client, &ExpectedServer::Member).await.expect("a connection");
     assert_eq!(accepted.peer, Peer::Certified { identity: node(), issued_at: 2 });
+
     let again = Tls::open(tls.config.clone(), Arc::clone(&env.disk)).expect("the stored certificate");
     assert_eq!(again.identity(), node());
     assert!(!again.authorities().contains("PRIVATE"), "authorities go to others");
@@ -214,15 +227,19 @@ async fn a_certificate_is_renewed_while_the_disk_is_full() {
     let reloaded = Arc::clone(&tls);
     let pause = 3 * RELOAD_INTERVAL;
     let reloading = tokio::spawn(async move { reloaded.keep_current().await });
+
     tokio::time::sleep(pause).await;
     disk.set_faults(DiskFaults { full: true, ..Default::default() });
     tls.replace(Some(&renewed), &tls.authorities()).expect("a good certificate");
     tokio::time::sleep(pause).await;
     assert_eq!(tls.identity(), operator());
+
     disk.set_faults(DiskFaults::default());
     tokio::time::sleep(pause).await;
+
     let stored = Tls::open(tls.config.clone(), Arc::clone(&env.disk)).expect("a stored certificate");
     assert_eq!(stored.identity(), operator());
+
     reloading.abort();
 }
 
@@ -231,8 +248,10 @@ async fn only_a_newer_certificate_survives_a_revocation() {
     let alpha = Authority::new("alpha");
     let (_, tls) = alpha.issue(&Env::simulated(1), &node(), 5);
     assert!(!tls.is_early(NOW) && tls.is_early(NOW - LIFE.as_millis() as i64));
+
     tls.revoke([(node().anywhere(), 4)].into());
     assert!(!tls.is_revoked());
+
     tls.revoke([(node().anywhere(), 5)].into());
     assert!(tls.is_revoked());
 }
@@ -247,6 +266,7 @@ async fn a_machine_that_joins_knows_a_coordinator_by_the_fingerprint_of_its_auth
     let (server, _) = alpha.issue(&env, &coordinator(), 1);
     let (_, accepted) = connect(&server, &joining, &ExpectedServer::Member).await.expect("a connection");
     assert_eq!(accepted.peer, Peer::Anonymous);
+
     for other in [beta.issue(&env, &coordinator(), 1).0, alpha.issue(&env, &node(), 1).0] {
         assert!(connect(&other, &joining, &ExpectedServer::Member).await.is_err());
     }
@@ -296,6 +316,7 @@ async fn a_client_knows_a_coordinator_by_any_name_only_from_the_clusters_own_aut
     params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
     let certificate = params.self_signed(&key).expect("an authority").pem();
     let shared = Authority(cluster("alpha"), AuthorityFiles { key: key.serialize_pem(), certificate });
+
     let env = Env::simulated(1);
     let alpha = Authority::new("alpha");
     let beta = Authority::new("beta");
@@ -321,6 +342,7 @@ async fn a_certificate_that_another_program_renews_is_read_again() {
     let path = tls.config.certificate.clone();
     let keeper = Arc::clone(&tls);
     tokio::spawn(async move { keeper.keep_current().await });
+
     for (text, expected) in [
         (env.disk.read(&alpha.issue(&env, &operator(), 1).1.config.certificate).expect("a file"), operator()),
         (b"half of a file".to_vec(), operator()),

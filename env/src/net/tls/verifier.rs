@@ -65,9 +65,11 @@ impl ServerCertVerifier for ServerVerifier {
                     .or_else(|_| by_name.verify_server_cert(end_entity, intermediates, name, ocsp, now));
             }
         };
+
         if roots.is_empty() {
             return Err(CertificateError::UnknownIssuer.into());
         }
+
         let parsed = ParsedCertificate::try_from(end_entity)?;
         let algorithms = self.algorithms.all;
         verify_server_cert_signed_by_trust_anchor(&parsed, &roots, intermediates, now, algorithms)?;

@@ -98,8 +98,10 @@ impl Hyperparameters {
                 "not a positive number",
                 "finite and above zero",
             )?;
+
             global.rotation.set_factors(factors);
         }
+
         Ok(hyper)
     }
 
@@ -114,6 +116,7 @@ impl Hyperparameters {
         let Architecture::Decoder(family) = read_architecture(file.metadata())? else {
             return Err(LoadError::OnlyEmbeds);
         };
+
         let keys = Keys { metadata: file.metadata(), architecture: family.name };
         let layers = keys.size("block_count", 1, MAX_LAYERS)?;
         let hidden_size = keys.size("embedding_length", BLOCK, MAX_SIZE)?;
@@ -139,6 +142,7 @@ impl Hyperparameters {
             rotates_halves: family.gguf_rotates_halves,
             factor_tensors: &["rope_freqs.weight"],
         };
+
         (family.read_gguf)(keys, &mut hyper)?;
         hyper.validate(keys)?;
         Ok(hyper)
@@ -159,6 +163,7 @@ impl Hyperparameters {
             self.num_attention_heads,
             "a multiple of attention.head_count_kv",
         )?;
+
         for (key, columns) in [
             (keys.name("embedding_length"), self.hidden_size),
             (keys.name("feed_forward_length"), self.intermediate_size),
@@ -166,6 +171,7 @@ impl Hyperparameters {
         ] {
             require(columns.is_multiple_of(BLOCK), key, columns, "a multiple of 32")?;
         }
+
         Ok(())
     }
 
@@ -191,6 +197,7 @@ impl Hyperparameters {
         if let Some((option, value)) = sizes.into_iter().find(|(_, value)| *value == 0) {
             return Err(LoadError::Option { option, value, expected: "use at least 1" });
         }
+
         if layers.first >= layers.end || layers.end > self.num_hidden_layers {
             return Err(LoadError::Layers {
                 first: layers.first,
@@ -198,6 +205,7 @@ impl Hyperparameters {
                 layers: self.num_hidden_layers,
             });
         }
+
         let Self { hidden_size, vocab_size, context, .. } = *self;
         Ok(Shape { layers, model_layers: self.num_hidden_layers, hidden_size, vocab_size, context })
     }
@@ -269,23 +277,27 @@ fn head_dim(
     num_attention_heads: usize,
 ) -> Result<usize, LoadError> {
     const KEY: &str = "attention.key_length";
+
     let head_dim = keys.size_or(KEY, 1, MAX_SIZE, hidden_size / num_attention_heads)?;
     let value_size = keys.size_or("attention.value_length", 1, MAX_SIZE, head_dim)?;
     let key = keys.name(KEY);
     let (step, expected) = head_step(family);
     require(head_dim > 0 && head_dim.is_multiple_of(step), key.as_str(), head_dim, expected)?;
+
     require(
         value_size == head_dim,
         keys.name("attention.value_length"),
         value_size,
         "equal to the key length",
     )?;
+
     require(
         head_dim.saturating_mul(num_attention_heads) <= MAX_SIZE,
         key,
         head_dim,
         "within the bounds of known models",
     )?;
+
     Ok(head_dim)
 }
 
@@ -297,6 +309,7 @@ pub(super) fn vocab_size(file: &GgufFile) -> Result<usize, LoadError> {
         rows,
         "within the bounds of known models",
     )?;
+
     Ok(rows)
 }
 
@@ -308,9 +321,11 @@ pub(super) fn epsilon(keys: Keys<'_>, key: &str) -> Result<f32, LoadError> {
 
 fn attention(keys: Keys<'_>, head_dim: usize) -> Result<Attention, LoadError> {
     const DIMENSIONS: &str = "rope.dimension_count";
+
     let window = keys.size_or("attention.sliding_window", 0, usize::MAX, 0)?;
     let rotated = keys.size_or(DIMENSIONS, 0, head_dim, head_dim)?;
     require(rotated.is_multiple_of(2), keys.name(DIMENSIONS), rotated, "an even number")?;
+
     let pairs = rotated / 2;
     let base = keys.positive_or("rope.freq_base", 10_000.0)?;
     let scaling = Scaling { linear: linear_factor(keys)?, ..Scaling::none(pairs) };
@@ -321,6 +336,7 @@ fn linear_factor(keys: Keys<'_>) -> Result<f32, LoadError> {
     const KIND: &str = "rope.scaling.type";
     const FACTOR: &str = "rope.scaling.factor";
     const OLD_FACTOR: &str = "rope.scale_linear";
+
     let kind = if keys.contains(KIND) { keys.metadata.string(&keys.name(KIND))? } else { "" };
     let key = match kind {
         "linear" => FACTOR,

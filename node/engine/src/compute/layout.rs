@@ -73,6 +73,7 @@ impl MemoryLayout<'_> {
                 expected: expected.to_vec(),
             });
         }
+
         if self.reads_data { self.source.loaded_type(tensor) } else { Ok(found.kind) }
     }
 
@@ -106,6 +107,7 @@ impl MemoryLayout<'_> {
         let start = self.bytes.checked_next_multiple_of(ALIGNMENT).ok_or_else(overflow)?;
         let bytes = packed_bytes(kind, rows, columns).ok_or_else(overflow)?;
         self.bytes = start.checked_add(bytes).ok_or_else(overflow)?;
+
         let matrix = PackedMatrix { kind, rows, columns, range: start..self.bytes };
         self.matrices.push(LaidOutMatrix { tensor: tensor.to_owned(), matrix: matrix.clone(), order });
         Ok(matrix)
@@ -123,8 +125,10 @@ impl MemoryLayout<'_> {
             rest = later;
             start = one.matrix.range.end;
         }
+
         // A matrix is in memory twice while it is packed, so the largest come first, while most memory is untouched.
         matrices.sort_by_key(|(_, packed)| Reverse(packed.len()));
+
         let done = AtomicU64::new(0);
         let total = self.bytes as u64;
         let pack = |(one, packed): (&LaidOutMatrix, &mut [u8])| {
@@ -143,6 +147,7 @@ impl MemoryLayout<'_> {
             Some(order) => matrix.pack(&order.reorder(&raw, raw.len() / matrix.rows.max(1)), packed),
             None => matrix.pack(&raw, packed),
         }
+
         self.source.release(&one.tensor);
         Ok(())
     }

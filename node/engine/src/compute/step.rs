@@ -38,15 +38,18 @@ impl Step {
         self.rows.clear();
         self.rows.extend_from_slice(batch.rows);
         self.hidden.clear();
+
         if let Input::Hidden(hidden) = input {
             self.hidden.extend_from_slice(hidden);
         }
+
         self.all_rows.clear();
         self.all_rows.extend(0..batch.rows.len());
         self.logit_rows.clear();
         self.logit_rows.extend(logit_rows(batch));
         self.pages.clear();
         self.tables.clear();
+
         for table in batch.tables {
             let start = self.pages.len();
             self.pages.extend_from_slice(table);
@@ -82,6 +85,7 @@ pub(super) fn validate(
     if rows > limits.max_batched_tokens || logit_rows > limits.logit_rows {
         return Err(ComputeError::TooLarge { rows, logit_rows, limits });
     }
+
     let invalid =
         |reason| Err(ComputeError::InvalidInput { first: shape.layers.first, end: shape.layers.end, reason });
     match (input, shape.layers.first) {
@@ -93,11 +97,13 @@ pub(super) fn validate(
         }
         (Input::Hidden(_), _) => {}
     }
+
     for (row, content) in batch.rows.iter().enumerate() {
         if let Err(reason) = validate_row(content, batch, shape, limits) {
             return Err(ComputeError::InvalidRow { row, reason });
         }
     }
+
     Ok(())
 }
 
@@ -133,10 +139,12 @@ fn validate_row(
     if position >= shape.context {
         return Err("its position is beyond the context");
     }
+
     let table = batch.tables.get(row.table as usize).ok_or("its page table does not exist")?;
     let pages = table.get(..=position / PAGE_POSITIONS).ok_or("its page table is too short")?;
     if pages.iter().any(|page| page.0 as usize >= limits.pages) {
         return Err("one of its pages does not exist");
     }
+
     Ok(())
 }

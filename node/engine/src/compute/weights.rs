@@ -116,10 +116,12 @@ impl Weights {
     ) -> Result<Self, LoadError> {
         let outside = [&MODEL_TENSORS[..], hyper.factor_tensors].concat();
         refuse_unknown_tensors(layout.source, &outside, |tensor| hyper.family.has_tensor(tensor))?;
+
         let layers = (range.first..range.end).map(|layer| layout.layer(hyper, layer));
         let layers = layers.collect::<Result<Vec<_>, _>>()?;
         let embedding = if range.first == 0 { Some(layout.embedding(hyper)?) } else { None };
         let has_last_layer = range.end == hyper.num_hidden_layers;
+
         let has_head = match output {
             OutputLayer::WithLastLayer => has_last_layer,
             OutputLayer::Here => true,
@@ -160,10 +162,12 @@ impl MemoryLayout<'_> {
         let mut matrix = |tensor: &str, rows, order| {
             self.stack(&format!("blk.{layer}.{tensor}.weight"), &[hyper.hidden_size, rows], order)
         };
+
         if hyper.family.has_tensor("attn_qkv.weight") {
             let all = matrix("attn_qkv", queries + 2 * keys, order)?;
             return Ok([all.part(0, queries), all.part(queries, keys), all.part(queries + keys, keys)]);
         }
+
         Ok([matrix("attn_q", queries, order)?, matrix("attn_k", keys, order)?, matrix("attn_v", keys, None)?])
     }
 
@@ -171,6 +175,7 @@ impl MemoryLayout<'_> {
         let Some(Experts { count, active }) = hyper.experts else {
             return Ok(FeedForward::Dense(self.mlps(hyper, layer, "", None)?.swap_remove(0)));
         };
+
         let router = self.matrix(&format!("blk.{layer}.ffn_gate_inp.weight"), count, hyper.hidden_size)?;
         let mut experts = Vec::new();
         if self.source.contains(&format!("blk.{layer}.ffn_down_exps.0.weight")) {
@@ -180,6 +185,7 @@ impl MemoryLayout<'_> {
         } else {
             experts = self.mlps(hyper, layer, EXPERTS, Some(count))?;
         }
+
         Ok(FeedForward::Experts(ExpertWeights { router, experts, active }))
     }
 
@@ -198,6 +204,7 @@ impl MemoryLayout<'_> {
         let mut stack = |module: &str, rows, columns| {
             self.stack(&name(module), &Vec::from_iter([columns, rows].into_iter().chain(stacked)), None)
         };
+
         // Rows from one network's matrix to the next one's, and before the first up matrix.
         let (gates, ups, stride, offset) = if let Some(module) = fused {
             let both = stack(module, 2 * inner, hidden_size)?;
@@ -206,6 +213,7 @@ impl MemoryLayout<'_> {
             let gates = stack(&format!("ffn_gate{suffix}"), inner, hidden_size)?;
             (gates, stack(&format!("ffn_up{suffix}"), inner, hidden_size)?, inner, 0)
         };
+
         let downs = stack(&format!("ffn_down{suffix}"), hidden_size, inner)?;
         let mlp = |index| Mlp {
             gate: gates.part(index * stride, inner),
@@ -226,6 +234,7 @@ impl MemoryLayout<'_> {
             biases.extend(order.map_or(bias.clone(), |order| order.reorder(&bias, 1)));
             biases.resize(biases.len().next_multiple_of(LANES), 0.0);
         }
+
         Ok(biases)
     }
 
@@ -246,6 +255,7 @@ impl MemoryLayout<'_> {
         let mut norm = self.vector("output_norm.weight", hyper.hidden_size)?;
         // Scaling the input of the matrix scales the logits.
         norm.iter_mut().for_each(|weight| *weight *= hyper.logit_scale);
+
         let matrix = if self.source.contains("output.weight") {
             self.matrix("output.weight", hyper.vocab_size, hyper.hidden_size)?
         } else {

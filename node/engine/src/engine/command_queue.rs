@@ -84,7 +84,9 @@ impl CommandQueue {
         if state.commands.shut_down || state.is_draining {
             return Err(SubmitError::Stopped(RequestFailure::ShutDown));
         }
+
         let waiting = state.commands.submitted.len() + state.load.queued as usize;
+
         // There is as much room again for continued answers, which somebody reads already, and once more for tenants with few
         // requests, so that no other tenant keeps them out.
         let is_new = request.generated.iter().all(Vec::is_empty);
@@ -94,6 +96,7 @@ impl CommandQueue {
         if waiting >= self.limit * shares {
             return Err(SubmitError::QueueFull { waiting, limit: self.limit });
         }
+
         *own += 1;
         let number = RequestNumber(state.next_number);
         state.next_number += 1;
@@ -133,6 +136,7 @@ impl CommandQueue {
                 Wait::Forever => self.changed.wait(&mut state),
             }
         }
+
         let commands = std::mem::take(&mut state.commands);
         // The limit includes these requests until the next load is published.
         let received = u32::try_from(commands.submitted.len()).unwrap_or(u32::MAX);
@@ -151,6 +155,7 @@ impl CommandQueue {
         for submission in &state.commands.submitted {
             *waiting.entry(submission.request.salt).or_default() += 1;
         }
+
         state.waiting = waiting;
         state.load = load;
         state.progress.steps += done.steps;

@@ -76,6 +76,7 @@ pub fn check_texts(texts: &[Vec<TokenId>], context: usize, vocab_size: usize) ->
             return Err(TextRefusal::UnknownToken { text, token: *token, vocab_size });
         }
     }
+
     Ok(())
 }
 
@@ -150,6 +151,7 @@ impl Embedder {
         let state = Arc::<Mutex<State>>::default();
         let parameters = encoder.parameters().clone();
         let context = context.min(parameters.context);
+
         let computed = encoder.layer_counter();
         let pace = pace.unwrap_or_else(|| Box::new(Unthrottled));
         let worker = Worker {
@@ -161,10 +163,12 @@ impl Embedder {
             state: Arc::clone(&state),
             next_step_at: None,
         };
+
         let thread = std::thread::Builder::new().name("embedder".to_owned()).spawn(|| {
             lower_priority();
             worker.run();
         })?;
+
         let requests = FairLimit::new(MAX_REQUESTS);
         let tokens = FairLimit::new(MAX_TOKENS);
         let thread = Mutex::new(Some(thread));
@@ -185,6 +189,7 @@ impl Embedder {
         if self.commands.send(Command::Embed(number, texts.into(), open)).is_err() {
             return Err(SubmitError::Stopped(RequestFailure::ShutDown));
         }
+
         Ok(EmbeddingHandle { number, commands: self.commands.clone() })
     }
 
@@ -200,6 +205,7 @@ impl Embedder {
         if state.is_draining {
             return Err(SubmitError::Stopped(RequestFailure::ShutDown));
         }
+
         let full = || SubmitError::QueueFull { waiting: state.requests as usize, limit: MAX_REQUESTS };
         let acquire =
             |tenant| self.requests.try_acquire(&tenant, 1).zip(self.tokens.try_acquire(&tenant, tokens));
@@ -281,6 +287,7 @@ impl Worker {
             Err(_) => RequestFailure::Panicked,
         };
         self.state.lock().failure = Some(failure.clone());
+
         let pending = self.commands.try_iter().filter_map(|command| match command {
             Command::Embed(_, _, open) => Some(open),
             Command::Cancel(_) | Command::ShutDown => None,
@@ -304,6 +311,7 @@ impl Worker {
                     Command::ShutDown => return Ok(()),
                 }
             }
+
             self.step()?;
         }
     }
@@ -313,6 +321,7 @@ impl Worker {
         if self.waiting.is_empty() {
             return Some(self.commands.recv().unwrap_or(Command::ShutDown));
         }
+
         let pause = self.next_step_at.map(|next| next.saturating_duration_since(now()));
         let Some(pause) = pause.filter(|pause| !pause.is_zero()) else {
             return match self.commands.try_recv() {
@@ -321,6 +330,7 @@ impl Worker {
                 Err(TryRecvError::Disconnected) => Some(Command::ShutDown),
             };
         };
+
         match self.commands.recv_timeout(pause) {
             Ok(command) => Some(command),
             Err(RecvTimeoutError::Timeout) => None,
@@ -345,11 +355,13 @@ impl Worker {
                 self.waiting.push_front((number, texts));
                 break;
             }
+
             taken.extend(texts.pop_front().map(|text| (number, text)));
             if !texts.is_empty() {
                 self.waiting.push_back((number, texts));
             }
         }
+
         taken
     }
 
@@ -362,12 +374,14 @@ impl Worker {
         let duration;
         (duration, self.next_step_at) =
             delay_after_step(&mut *self.pace, StepStats { rows: tokens, tokens: 0 }, started, now());
+
         {
             let mut state = self.state.lock();
             state.rate.observe(tokens as u64, duration);
             state.progress.steps += 1;
             state.progress.tokens += tokens as u64;
         }
+
         for ((number, _), embedding) in taken.iter().zip(embeddings) {
             let Some(request) = self.open.get_mut(number) else { continue };
             request.left -= 1;
@@ -375,6 +389,7 @@ impl Worker {
                 self.end(*number);
             }
         }
+
         Ok(())
     }
 }

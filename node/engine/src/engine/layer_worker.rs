@@ -73,11 +73,13 @@ fn run(mut compute: Box<dyn Compute>, mut pace: Box<dyn Throttle>, batches: &Rec
         let mut output = Output::default();
         let batch = Batch { rows: &rows, tables: &tables };
         let result = compute.forward(&batch, Input::Hidden(&hidden), &mut output);
+
         let step = StepStats { rows: rows.len(), tokens: 0 };
         if let (_, Some(next)) = delay_after_step(&mut *pace, step, started, now()) {
             #[expect(clippy::disallowed_methods, reason = "engine threads are not simulated")]
             sleep(next.saturating_duration_since(now()));
         }
+
         let is_lost = matches!(result, Err(ComputeError::Lost | ComputeError::Gpu(_)));
         answer(result.map(|()| output.hidden));
         if is_lost {

@@ -169,17 +169,21 @@ impl Engine {
         if layers != (LayerRange { first: 0, end: model_layers }) {
             return Err(EngineStartError::PartialModel { layers, model_layers });
         }
+
         if limits.pages == 0 || limits.max_batched_tokens == 0 || limits.logit_rows == 0 {
             return Err(EngineStartError::NoMemory);
         }
+
         let mut bounds = RequestLimits::new(shape, limits);
         bounds.context = bounds.context.min(options.context.max(1));
+
         let budget = Budget::new(limits, options.sequences, options.prefill_rows);
         let commands = Arc::new(CommandQueue::new(options.queue.max(1), limits.pages));
         let mut scheduler = Scheduler::new(bounds, budget);
         if options.speculation {
             scheduler.speculate(Box::<NgramDrafter>::default());
         }
+
         let computed = compute.layer_counter();
         let worker = Worker::new(Arc::clone(&commands), compute, scheduler, pace);
         let thread = worker::spawn(worker).map_err(EngineStartError::Thread)?;

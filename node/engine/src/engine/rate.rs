@@ -23,6 +23,7 @@ impl TokenRate {
         if self.worked < WINDOW {
             return;
         }
+
         let sample = u128::from(self.tokens) * 1_000_000_000 / self.worked.as_micros().max(1);
         let sample = u64::try_from(sample).unwrap_or(u64::MAX / WEIGHT);
         self.smoothed =
@@ -46,10 +47,13 @@ mod tests {
         let mut rate = TokenRate::default();
         rate.observe(9, Duration::from_millis(100));
         assert_eq!(rate.millitokens_per_second(), 0, "the window is not over");
+
         rate.observe(21, Duration::from_millis(200));
         assert_eq!(rate.millitokens_per_second(), 100_000);
+
         rate.observe(50, Duration::from_millis(250));
         assert_eq!(rate.millitokens_per_second(), 125_000);
+
         (0..60).for_each(|_| rate.observe(50, Duration::from_millis(250)));
         assert!((199_000..=200_000).contains(&rate.millitokens_per_second()));
     }

@@ -55,6 +55,7 @@ impl Worker {
             Ok(Err(error)) => error.into(),
             Err(_) => RequestFailure::Panicked,
         };
+
         let pending = self.commands.close(failure.clone());
         let sinks =
             self.sinks.into_values().chain(pending.submitted.into_iter().map(|submission| submission.sink));
@@ -72,6 +73,7 @@ impl Worker {
             if shut_down {
                 return Ok(());
             }
+
             if self.is_step_due() {
                 self.step()?;
             }
@@ -101,12 +103,14 @@ impl Worker {
             self.sinks.insert(number, sink);
             requests.push((number, request));
         }
+
         for (number, request) in requests {
             // `Engine::submit` has validated the request. If it is refused here anyway, its stream must end.
             if self.scheduler.submit(number, request).is_err() {
                 self.fail(number, RequestFailure::PageAccounting);
             }
         }
+
         for number in commands.cancelled {
             if self.scheduler.cancel(number) {
                 self.fail(number, RequestFailure::Cancelled);
@@ -130,17 +134,22 @@ impl Worker {
             if is_last || response == SinkResponse::Disconnected {
                 sinks.remove(&number);
             }
+
             response
         };
+
         let started = now();
         self.scheduler.admit(&mut deliver);
+
         // The queue may have free slots again: publish this before the step, which may take long.
         publish(&self.commands, &self.scheduler, &self.rate, EngineProgress::default());
+
         let step = self.scheduler.step(&mut *self.compute, &mut deliver)?;
         let tokens = step.tokens as u64;
         let duration;
         (duration, self.next_step_at) = delay_after_step(&mut *self.pace, step, started, now());
         self.rate.observe(tokens, duration);
+
         let progress =
             EngineProgress { steps: u64::from(step.rows > 0), tokens, ..EngineProgress::default() };
         publish(&self.commands, &self.scheduler, &self.rate, progress);

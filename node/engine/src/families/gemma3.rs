@@ -43,6 +43,7 @@ fn read_gguf(_: Keys<'_>, hyper: &mut Hyperparameters) -> Result<(), LoadError> 
     if hyper.num_hidden_layers == LAYERS_OF_27B {
         hyper.query_scale = 1.0 / ((hyper.hidden_size / hyper.num_attention_heads) as f32).sqrt();
     }
+
     let window = hyper.attention[0].window.take();
     let pairs = hyper.pairs();
     let rotation = Rotation::new(pairs, LOCAL_BASE, &Scaling::none(pairs));
@@ -53,11 +54,13 @@ fn read_gguf(_: Keys<'_>, hyper: &mut Hyperparameters) -> Result<(), LoadError> 
 fn settings(config: Settings) -> Settings {
     // The outer model owns the output layer.
     const KEY: &str = "tie_word_embeddings";
+
     let tied = config.get(KEY).map(|value| (KEY.to_owned(), value.clone()));
     let mut text = config.object("text_config").unwrap_or(config);
     if let Some(values) = text.values.as_object_mut() {
         values.extend(tied);
     }
+
     text.with_defaults(json!({
         "hidden_size": 2304, "intermediate_size": 9216, "num_hidden_layers": 26, "num_attention_heads": 8,
         "num_key_value_heads": 4, "head_dim": 256, "max_position_embeddings": 131_072, "rms_norm_eps": 1e-6,
@@ -69,10 +72,12 @@ fn settings(config: Settings) -> Settings {
 fn read(text: &Settings, hyper: &mut Hyperparameters) -> Result<(), SafetensorsError> {
     hyper.embedding_scale = (hyper.hidden_size as f32).sqrt();
     hyper.query_scale = 1.0 / text.positive("query_pre_attn_scalar")?.sqrt();
+
     let window = Some(text.size("sliding_window", MAX_CONTEXT)?);
     let is_local = decoder::local_layers(text, hyper, |layer| {
         Ok(!(layer + 1).is_multiple_of(text.size("sliding_window_pattern", MAX_LAYERS)?))
     })?;
+
     // Only the global layers scale their positions.
     let rope = decoder::rope_settings(text, decoder::LOCAL, false, "rope_local_base_freq");
     let rotation = decoder::rotation(&rope, hyper.head_dim)?;

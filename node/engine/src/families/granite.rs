@@ -39,6 +39,7 @@ pub(super) fn read_gguf(keys: Keys<'_>, hyper: &mut Hyperparameters) -> Result<(
     // llama.cpp's switch for RoPE in this family.
     let switch = keys.name("rope.scaling.finetuned");
     require(!keys.metadata.contains(&switch) || keys.metadata.boolean(&switch)?, switch, false, "true")?;
+
     let [embedding, attention, residual, logits] =
         ["embedding_scale", "attention.scale", "residual_scale", "logit_scale"].map(|key| keys.positive(key));
     set_multipliers(hyper, embedding?, attention?, residual?, logits?);
@@ -71,6 +72,7 @@ fn read_hybrid(text: &Settings, hyper: &mut Hyperparameters) -> Result<(), Safet
         "layer_types",
         "attention in every layer",
     )?;
+
     text.require(text.get("num_local_experts").is_some_and(|count| *count == 0), "num_local_experts", "0")?;
     text.require(text.text("position_embedding_type") == "rope", "position_embedding_type", "rope")?;
     hyper.intermediate_size = text.width("shared_intermediate_size")?;

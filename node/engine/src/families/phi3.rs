@@ -52,15 +52,18 @@ fn rope(text: &Settings, head_dim: usize) -> Result<Rotation, SafetensorsError> 
     let rotated = (head_dim as f32 * rope.positive_or("partial_rotary_factor", 1.0)?) as usize;
     let is_valid = rotated <= head_dim && rotated.is_multiple_of(2);
     rope.require(is_valid, "partial_rotary_factor", "an even number of a head's dimensions")?;
+
     let pairs = rotated / 2;
     let base = rope.positive("rope_theta")?;
     if rope.text("rope_type") == "default" {
         return Ok(Rotation::new(pairs, base, &Scaling::none(pairs)));
     }
+
     rope.require(["longrope", "su"].contains(&rope.text("rope_type")), "rope_type", "default or longrope")?;
     let context = text.positive("max_position_embeddings")?;
     let original = text.positive("original_max_position_embeddings")?;
     let key = if context > original { "long_factor" } else { "short_factor" };
+
     let expected = "a factor for each rotated pair";
     let factor =
         |factor: &Value| Some(factor.as_f64()? as f32).filter(|factor| factor.is_normal() && *factor > 0.0);

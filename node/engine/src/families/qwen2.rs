@@ -36,6 +36,7 @@ pub(super) fn read(text: &Settings, hyper: &mut Hyperparameters) -> Result<(), S
     if !text.is_true("use_sliding_window") {
         return Ok(());
     }
+
     let first = text.get("max_window_layers").and_then(Value::as_u64);
     decoder::read_window(text, hyper, |layer| {
         first

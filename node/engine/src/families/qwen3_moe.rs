@@ -52,9 +52,11 @@ fn settings(config: Settings) -> Settings {
 fn read(text: &Settings, hyper: &mut Hyperparameters) -> Result<(), SafetensorsError> {
     text.refuse(&["use_sliding_window"])?;
     text.require(text.is_true("norm_topk_prob"), "norm_topk_prob", "true")?;
+
     for (key, usual) in [("decoder_sparse_step", json!(1)), ("mlp_only_layers", json!([]))] {
         text.require(text.get(key).is_none_or(|value| *value == usual), key, "experts in every layer")?;
     }
+
     hyper.intermediate_size = text.width("moe_intermediate_size")?;
     hyper.experts = Some(decoder::experts(text, "num_experts")?);
     Ok(())

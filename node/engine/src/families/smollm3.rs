@@ -38,6 +38,7 @@ fn settings(config: Settings) -> Settings {
 
 fn read(text: &Settings, hyper: &mut Hyperparameters) -> Result<(), SafetensorsError> {
     text.refuse(&["use_sliding_window", "sliding_window"])?;
+
     // Despite the name, 1 marks a layer with RoPE.
     let flag = |flag: &Value| flag.as_u64().filter(|flag| *flag <= 1);
     if let Some(flags) =
@@ -48,5 +49,6 @@ fn read(text: &Settings, hyper: &mut Hyperparameters) -> Result<(), SafetensorsE
         let interval = text.size("no_rope_layer_interval", MAX_LAYERS)?;
         remove_rope(hyper, |layer| (layer + 1).is_multiple_of(interval));
     }
+
     Ok(())
 }

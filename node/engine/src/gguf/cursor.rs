@@ -24,6 +24,7 @@ impl<'a> Cursor<'a> {
         let Some(end) = end else {
             return Err(GgufError::Truncated { field, offset: self.bytes.len() as u64 });
         };
+
         let bytes = &self.bytes[self.offset..end];
         self.offset = end;
         Ok(bytes)

@@ -86,6 +86,7 @@ impl GgufFile {
                 file.chunks.insert(offset.saturating_add(start), chunk);
             }
         }
+
         Ok(file)
     }
 
@@ -124,6 +125,7 @@ impl GgufFile {
     pub fn from_header(mut bytes: Vec<u8>, file_size: u64) -> Result<Self, GgufError> {
         let size = usize::try_from(file_size).unwrap_or(usize::MAX);
         bytes.truncate(size);
+
         Self::parse(Content::Copied(bytes), size).map_err(|error| match error {
             GgufError::Truncated { offset, .. } if offset < file_size => {
                 GgufError::IncompleteHeader { given: offset }
@@ -135,17 +137,20 @@ impl GgufFile {
     fn parse(start: Content, size: usize) -> Result<Self, GgufError> {
         let mut cursor = Cursor::new(&start);
         check_magic(&mut cursor)?;
+
         let tensor_count = cursor.count("tensors", MAX_TENSORS)?;
         let keys = cursor.count("metadata keys", MAX_KEYS)?;
         let metadata = MetadataIndex::read(&mut cursor, keys)?;
         let alignment = alignment(metadata.view(&start))?;
         let mut tensors = BTreeMap::new();
+
         for _ in 0..tensor_count {
             let (name, info) = read_tensor(&mut cursor, alignment)?;
             if tensors.insert(name.clone(), info).is_some() {
                 return Err(GgufError::Duplicate { name });
             }
         }
+
         let data = resolve_offsets(&mut tensors, cursor.offset(), alignment, size)?;
         Ok(Self { start, chunks: BTreeMap::new(), metadata, tensors, data, size, alignment })
     }
@@ -224,6 +229,7 @@ fn check_magic(cursor: &mut Cursor<'_>) -> Result<(), GgufError> {
     if &magic != b"GGUF" {
         return Err(GgufError::NotGguf(magic));
     }
+
     match cursor.u32("the version")? {
         2 | 3 => Ok(()),
         other => Err(GgufError::UnsupportedVersion(other)),
@@ -234,6 +240,7 @@ fn alignment(metadata: Metadata<'_>) -> Result<usize, GgufError> {
     if !metadata.contains("general.alignment") {
         return Ok(DEFAULT_ALIGNMENT);
     }
+
     let alignment = metadata.unsigned("general.alignment")?;
     match usize::try_from(alignment) {
         Ok(small) if small.is_power_of_two() && alignment <= MAX_ALIGNMENT => Ok(small),
@@ -244,15 +251,18 @@ fn alignment(metadata: Metadata<'_>) -> Result<usize, GgufError> {
 /// Reads a directory entry; its range is still relative to the data section.
 fn read_tensor(cursor: &mut Cursor<'_>, alignment: usize) -> Result<(String, TensorEntry), GgufError> {
     const WHAT: &str = "the tensor directory";
+
     let name = cursor.name("a tensor name", MAX_NAME_BYTES)?.to_owned();
     let count = cursor.u32(WHAT)?;
     if count > MAX_DIMENSIONS {
         return Err(GgufError::BadTensor { tensor: name, reason: "it has more than four dimensions" });
     }
+
     let mut dimensions = Vec::new();
     for _ in 0..count {
         dimensions.push(cursor.u64(WHAT)?);
     }
+
     let type_id = cursor.u32(WHAT)?;
     let offset = cursor.u64(WHAT)?;
     match extent(type_id, &dimensions, offset, alignment) {
@@ -269,6 +279,7 @@ fn extent(
     alignment: usize,
 ) -> Result<TensorEntry, &'static str> {
     const TOO_LARGE: &str = "its size overflows";
+
     let sizes: Result<Vec<usize>, _> = dimensions.iter().map(|&size| usize::try_from(size)).collect();
     let sizes = sizes.map_err(|_| TOO_LARGE)?;
     let columns = sizes.first().copied().unwrap_or(1);
@@ -276,10 +287,12 @@ fn extent(
     let row = row.ok_or("its rows are not whole blocks")?;
     let rows = sizes.iter().skip(1).try_fold(1_usize, |rows, &size| rows.checked_mul(size));
     let bytes = rows.and_then(|rows| rows.checked_mul(row)).ok_or(TOO_LARGE)?;
+
     let start = usize::try_from(offset).map_err(|_| TOO_LARGE)?;
     if !start.is_multiple_of(alignment) {
         return Err("its data is not aligned");
     }
+
     let end = start.checked_add(bytes).ok_or(TOO_LARGE)?;
     Ok(TensorEntry { type_id, dimensions: sizes, range: start..end })
 }
@@ -298,10 +311,12 @@ fn resolve_offsets(
         let end = end.ok_or_else(truncated)?;
         info.range = info.range.start + data..end;
     }
+
     let starts: BTreeSet<usize> = tensors.values().map(|info| info.range.start).collect();
     for info in tensors.values_mut().filter(|info| TensorType::from_id(info.type_id).is_err()) {
         let next = starts.range((Bound::Excluded(info.range.start), Bound::Unbounded)).next();
         info.range.end = next.copied().unwrap_or(file_bytes);
     }
+
     Ok(data)
 }

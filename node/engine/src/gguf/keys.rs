@@ -31,6 +31,7 @@ impl Keys<'_> {
             }
             _ => self.metadata.unsigned(&key)?,
         };
+
         let small = usize::try_from(value).unwrap_or(usize::MAX);
         require((lowest..=highest).contains(&small), key, value, "within the bounds of known models")?;
         Ok(small)

@@ -89,6 +89,7 @@ impl MetadataIndex {
                 return Err(GgufError::Duplicate { name: key });
             }
         }
+
         Ok(Self(entries))
     }
 
@@ -99,6 +100,7 @@ impl MetadataIndex {
 
 fn read_entry(cursor: &mut Cursor<'_>, kind: ValueType) -> Result<Entry, GgufError> {
     const WHAT: &str = "a metadata value";
+
     let (element, count) = if kind == ValueType::Array {
         let element = ValueType::from_id(cursor.u32(WHAT)?)?;
         // Nothing is allocated for the elements, so the end of the bytes is their only limit.
@@ -106,6 +108,7 @@ fn read_entry(cursor: &mut Cursor<'_>, kind: ValueType) -> Result<Entry, GgufErr
     } else {
         (kind, 1)
     };
+
     let start = cursor.offset();
     match element {
         ValueType::Array => return Err(GgufError::Corrupt { field: "an array of arrays in the metadata" }),
@@ -115,6 +118,7 @@ fn read_entry(cursor: &mut Cursor<'_>, kind: ValueType) -> Result<Entry, GgufErr
             cursor.take(size.ok_or(GgufError::Corrupt { field: WHAT })?, WHAT)?;
         }
     }
+
     let span = start..cursor.offset();
     Ok(Entry { kind, element, count, whole: span.clone(), span })
 }

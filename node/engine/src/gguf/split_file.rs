@@ -46,6 +46,7 @@ pub fn split_file(path: &Path) -> Result<Option<Vec<Segment>>, GgufError> {
         let padding = range.len().next_multiple_of(alignment) - range.len();
         segments.extend([Segment::Part { path, range }, Segment::Bytes(vec![0; padding])]);
     }
+
     Ok(Some(segments))
 }
 
@@ -75,11 +76,13 @@ impl JoinedLayout {
         let mut count = 0_u64;
         let mut offsets = Vec::new();
         let mut end = 0_usize;
+
         for part in parts {
             let offset = end;
             let next = offset.checked_add(part.data_range().len());
             end =
                 next.and_then(|next| next.checked_next_multiple_of(first.alignment)).ok_or_else(too_large)?;
+
             for (name, info) in part.tensors() {
                 put_string(&mut tensors, name);
                 tensors.extend((info.dimensions.len() as u32).to_le_bytes());
@@ -88,12 +91,15 @@ impl JoinedLayout {
                 tensors.extend(((offset + (info.range.start - part.data)) as u64).to_le_bytes());
                 count += 1;
             }
+
             offsets.push(offset);
         }
+
         let (keys, metadata) = first.metadata().raw(PART_KEYS);
         let mut header =
             [&b"GGUF\x03\0\0\0"[..], &count.to_le_bytes(), &keys.to_le_bytes(), &metadata, &tensors].concat();
         header.resize(header.len().next_multiple_of(first.alignment), 0);
+
         let size = header.len().checked_add(end).ok_or_else(too_large)?;
         offsets.iter_mut().for_each(|offset| *offset += header.len());
         Ok(Self { header, offsets, size })

@@ -142,6 +142,7 @@ impl TensorType {
         if self == Self::F32 {
             return bytes.as_chunks::<4>().0.iter().all(|raw| f32::from_le_bytes(*raw).is_finite());
         }
+
         // A 16-bit float is infinite or NaN when its five exponent bits are all ones.
         let finite = |block: &[u8], offset: usize| block[offset + 1] & 0x7c != 0x7c;
         let blocks = bytes.chunks_exact(self.block_bytes());

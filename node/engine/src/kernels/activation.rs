@@ -121,6 +121,7 @@ fn quantize<I: Isa>(isa: I, values: &[f32; BLOCK], block: &mut QuantBlock) {
     for lanes in values.chunks_exact(I::LANES) {
         largest = isa.max_int(largest, isa.absolute_bits(isa.load(lanes)));
     }
+
     let largest = f32::from_bits(isa.max_lanes(largest).cast_unsigned());
     if largest.is_nan() || largest >= TOO_LARGE {
         *block = QuantBlock { scale: f32::NAN, scaled_sum: f32::NAN, ..QuantBlock::default() };
@@ -130,10 +131,12 @@ fn quantize<I: Isa>(isa: I, values: &[f32; BLOCK], block: &mut QuantBlock) {
         *block = QuantBlock::default();
         return;
     }
+
     let inverse = isa.splat(LARGEST_QUANT / largest);
     for (lanes, out) in values.chunks_exact(I::LANES).zip(block.quants.chunks_exact_mut(I::LANES)) {
         isa.store_narrow(isa.round(isa.mul(isa.load(lanes), inverse)), out);
     }
+
     let mut sums = [[0_i16; 2]; 2];
     for (sums, half) in sums.iter_mut().zip(block.quants.as_chunks::<{ BLOCK / 2 }>().0) {
         for quad in half.as_chunks::<QUAD>().0 {
@@ -141,6 +144,7 @@ fn quantize<I: Isa>(isa: I, values: &[f32; BLOCK], block: &mut QuantBlock) {
             *sums = [sums[0] + first + second, sums[1] + third + fourth];
         }
     }
+
     block.sum = sums.as_flattened().iter().copied().map(i32::from).sum();
     block.six_bit_offsets = sums.map(|sums| sums.map(|sum| -32 * sum));
     block.scale = f32::from_bits((largest / LARGEST_QUANT).to_bits() & !3);

@@ -159,6 +159,7 @@ impl Kernel for Attend<'_> {
             self.heads::<I, HEADS_TOGETHER>(isa, head);
             head += HEADS_TOGETHER;
         }
+
         match heads - head {
             3 => self.heads::<I, 3>(isa, head),
             2 => self.heads::<I, 2>(isa, head),
@@ -191,12 +192,14 @@ impl<'a> Attend<'a> {
         let width = self.queries.len() / rows.len();
         let start = rows.iter().map(|positions| positions.start).min().unwrap_or(0);
         let end = rows.iter().map(|positions| positions.end).max().unwrap_or(0);
+
         // An odd number of cache lines keeps the heads in different sets of the cache.
         let stride = end.next_multiple_of(PAGE_POSITIONS) + LANES;
         let length = H * (stride + 2 * self.shape.padded());
         let offset = if matches!(self.stage, Stage::Whole) { 0 } else { first * length / H };
         let mut buffer = std::mem::take(self.scratch);
         buffer.resize(buffer.len().max(offset + rows.len() * length), 0.0);
+
         let scratch = &mut buffer[offset..offset + rows.len() * length];
         let has_scores = matches!(self.stage, Stage::Values(_));
         for block in (start / KEY_BLOCK..end.div_ceil(KEY_BLOCK)).filter(|_| !has_scores) {
@@ -206,6 +209,7 @@ impl<'a> Attend<'a> {
                 scores::<I, H>(isa, queries, keys, &mut state[block * KEY_BLOCK..], stride);
             }
         }
+
         let mut inverses = [[1.0; H]; ATTENDING_ROWS];
         for ((state, positions), inverses) in scratch.chunks_exact_mut(length).zip(rows).zip(&mut inverses) {
             RowState::new::<H>(state, stride).softmax(isa, positions, &mut self.stage, first, inverses);
@@ -213,6 +217,7 @@ impl<'a> Attend<'a> {
         if !matches!(self.stage, Stage::Scores(_)) {
             self.values::<I, H>(isa, first, start..end, scratch, stride, &inverses);
         }
+
         *self.scratch = buffer;
     }
 
@@ -237,6 +242,7 @@ impl<'a> Attend<'a> {
                 RowState::new::<H>(state, stride).add_page::<I, H>(isa, values, page, positions);
             }
         }
+
         for (row, state) in scratch.chunks_exact_mut(length).enumerate() {
             let totals = RowState::new::<H>(state, stride).total.chunks_exact(2 * I::LANES);
             for (index, total) in totals.enumerate().filter(|(index, _)| index / H * 2 * I::LANES < size) {
@@ -272,6 +278,7 @@ fn scores<I: Isa, const H: usize>(
                 *sum = [isa.fma(query, near, sum[0]), isa.fma(query, far, sum[1])];
             }
         }
+
         for (head, sum) in sums.into_iter().enumerate() {
             let out = &mut out[head * stride + step..];
             isa.store(sum[0], &mut out[..I::LANES]);
@@ -299,6 +306,7 @@ impl RowState<'_> {
         {
             scores[start..positions.start].fill(f32::NEG_INFINITY);
             scores[positions.end..end].fill(f32::NEG_INFINITY);
+
             let scores = &mut scores[start..end];
             match stage {
                 Stage::Whole => {
@@ -308,6 +316,7 @@ impl RowState<'_> {
                 Stage::Values(values) => values[head] = softmax_weights(isa, scores, start, values[head]),
             }
         }
+
         self.chain.fill(0.0);
         self.total.fill(0.0);
     }
@@ -328,6 +337,7 @@ impl RowState<'_> {
         if start >= end {
             return;
         }
+
         let values = &values[(start - first) * padded..(end - first) * padded];
         let weights: [&[f32; PAGE_POSITIONS]; H] =
             from_fn(|head| &self.weights[head * self.stride + first..].as_chunks().0[0]);
@@ -337,6 +347,7 @@ impl RowState<'_> {
             for (sum, chain) in sums.iter_mut().zip(chain.chunks_exact(2 * I::LANES)) {
                 *sum = [isa.load(chain), isa.load(&chain[I::LANES..])];
             }
+
             for (index, values) in (start - first..PAGE_POSITIONS).zip(values.chunks_exact(padded)) {
                 prefetch(next, 2 * (dimension * PAGE_POSITIONS + index * 2 * I::LANES), 1);
                 let values = &values[dimension..dimension + 2 * I::LANES];
@@ -347,11 +358,13 @@ impl RowState<'_> {
                     *sum = [isa.fma(weight, near, sum[0]), isa.fma(weight, far, sum[1])];
                 }
             }
+
             for (sum, chain) in sums.into_iter().zip(chain.chunks_exact_mut(2 * I::LANES)) {
                 isa.store(sum[0], chain);
                 isa.store(sum[1], &mut chain[I::LANES..]);
             }
         }
+
         if end == positions.end || end.is_multiple_of(CHAIN) {
             for (total, chain) in self.total.iter_mut().zip(self.chain) {
                 *total += std::mem::take(chain);
@@ -367,6 +380,7 @@ fn largest_score<I: Isa>(isa: I, scores: &[f32]) -> f32 {
     for lanes in scores.chunks_exact(2 * I::LANES) {
         largest = [isa.max(isa.load(lanes), largest[0]), isa.max(isa.load(&lanes[I::LANES..]), largest[1])];
     }
+
     let mut lanes = [f32::NEG_INFINITY; LANES];
     isa.store(isa.max(largest[0], largest[1]), &mut lanes);
     lanes.into_iter().fold(f32::NEG_INFINITY, f32::max)
@@ -384,6 +398,7 @@ fn softmax_weights<I: Isa>(isa: I, scores: &mut [f32], start: usize, largest: f3
         sum += exponentials(isa, &mut scores[from..to], largest);
         from = to;
     }
+
     sum
 }
 
@@ -398,10 +413,12 @@ fn exponentials<I: Isa>(isa: I, scores: &mut [f32], largest: I::Float) -> f32 {
             isa.store(weight, lanes);
         }
     }
+
     let mut lanes = [0.0; LANES];
     for (part, out) in lanes.chunks_exact_mut(I::LANES).enumerate() {
         isa.store(sums[part], out);
     }
+
     tree_sum(lanes)
 }
 

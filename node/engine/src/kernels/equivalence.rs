@@ -92,6 +92,7 @@ fn multiply(
             write,
         });
     }
+
     out
 }
 
@@ -108,6 +109,7 @@ fn tame(kind: TensorType, mut raw: Vec<u8>) -> Vec<u8> {
             block[byte] = (block[byte] & 0x80) | 0x20;
         }
     }
+
     raw
 }
 
@@ -143,6 +145,7 @@ proptest! {
             let (matrix, packed) = matrix(kind, rows, columns, &raw);
             let mut plain = vec![0.0; rows * columns];
             dequantize(kind as u32, &raw, &mut plain);
+
             for (row, plain) in plain.chunks_exact(columns).enumerate() {
                 let mut unpacked = vec![0.0; columns - 5];
                 matrix.row_part(&packed, row, 5..columns, &mut unpacked);
@@ -166,6 +169,7 @@ proptest! {
             let out = multiply(kernels, &matrix, &packed, &ready, inputs);
             let mut weights = vec![0.0; rows * columns];
             dequantize(kind as u32, &raw, &mut weights);
+
             for (input, out) in out.chunks_exact(matrix.groups() * LANES).enumerate() {
                 let input = plain_inputs(&ready.row(input), kind);
                 for (row, weights) in weights.chunks_exact(columns).enumerate() {
@@ -191,6 +195,7 @@ proptest! {
             });
             quants.chain(terms).collect()
         });
+
         let ready = activations(Kernels::new(KernelSet::Scalar).unwrap(), &values, 4 * BLOCK);
         let row = ready.row(0);
         for (block, values) in row.blocks.iter().zip(values.chunks_exact(BLOCK)) {
@@ -198,6 +203,7 @@ proptest! {
             prop_assert!(block.quants.iter().all(|&quant| quant != i8::MIN));
             prop_assert_eq!(scale.is_nan(), !values.iter().all(|value| value.abs() < 2_f32.powi(100)));
             prop_assert!(scale.is_nan() || f64::from(block.scale * 12_582_912.0) == scale * 12_582_912.0);
+
             for (&quant, &value) in block.quants.iter().zip(values) {
                 let error = (f64::from(quant) * scale - f64::from(value)).abs();
                 prop_assert!(scale.is_nan() || error <= 0.501 * scale || value.abs() < 1e-35);
@@ -213,12 +219,15 @@ proptest! {
         same_on_every_set(|kernels| {
             let mut normalized = vec![0.0; x.len()];
             kernels.run(RmsNorm { x: &x, weight: &y, epsilon: 1e-5, out: &mut normalized });
+
             let mut gate = y.clone();
             kernels.run(SiluMultiply { gate: &mut gate, up: &x });
             normalized.extend(gate);
+
             let mut gate = y.clone();
             kernels.run(GeluMultiply { gate: &mut gate, up: &x });
             normalized.extend(gate);
+
             let mut row = y.clone();
             kernels.run(Gelu(&mut row));
             normalized.extend(&row);
@@ -243,6 +252,7 @@ proptest! {
         let attending = 1 + numbers.below(ATTENDING_ROWS);
         let queries = numbers.floats(attending * heads * shape.size, wild && seed.is_multiple_of(4));
         let rows = numbers.floats(2 * count * shape.size, wild);
+
         let window = |_| {
             let end = 1 + numbers.below(count);
             numbers.below(end)..end
@@ -257,17 +267,20 @@ proptest! {
                 let (key, value) = row.split_at(shape.size);
                 kernels.run(StoreHead { shape, page, slot: position % PAGE_POSITIONS, key, value });
             }
+
             let attend = |positions: &[Range<usize>], queries: &[f32]| {
                 let scratch = &mut vec![f32::NAN; 50_000];
                 let mut out = vec![0.0; queries.len()];
                 kernels.run(Attend { shape, cache: &cache, table: &table, positions, queries, stage: Stage::Whole, scratch, out: &mut out });
                 out
             };
+
             let out = attend(&positions, &queries);
             let rows = positions.chunks(1).zip(queries.chunks(heads * shape.size));
             let alone = rows.flat_map(|(positions, queries)| attend(positions, queries));
             assert!(alone.zip(&out).all(|(one, other)| one.to_bits() == other.to_bits() || (one.is_nan() && other.is_nan())));
             assert!(wild || out.iter().all(|value| value.is_finite()));
+
             out
         });
     }
@@ -316,6 +329,7 @@ fn attention_over_equal_keys_is_the_mean_of_the_values() {
             value: &value,
         });
     }
+
     let mut out = [0.0; 80];
     for (positions, mean) in [(0..100, 49.5), (70..100, 84.5), (33..34, 33.0)] {
         kernels.run(Attend {
@@ -328,6 +342,7 @@ fn attention_over_equal_keys_is_the_mean_of_the_values() {
             scratch: &mut Vec::new(),
             out: &mut out,
         });
+
         assert!(out.iter().all(|value| (value - mean).abs() < 1e-4), "{out:?} is not {mean}");
     }
 }

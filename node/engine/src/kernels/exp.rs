@@ -27,10 +27,12 @@ pub(super) fn exp<I: Isa>(isa: I, x: I::Float) -> I::Float {
     let n = isa.to_float(exponent);
     let r = isa.fma(n, isa.splat(-LN_2_HIGH), bounded);
     let r = isa.fma(n, isa.splat(-LN_2_LOW), r);
+
     let mut sum = isa.splat(POLYNOMIAL[0]);
     for coefficient in &POLYNOMIAL[1..] {
         sum = isa.fma(sum, r, isa.splat(*coefficient));
     }
+
     let sum = isa.fma(sum, isa.mul(r, r), isa.add(r, isa.splat(1.0)));
     isa.zero_below(isa.mul(sum, isa.power_of_two(exponent)), x, isa.splat(LOWEST))
 }

@@ -77,6 +77,7 @@ impl Kernel for Gelu<'_> {
             for coefficient in &TAIL[1..] {
                 tail = isa.fma(tail, t, isa.splat(*coefficient));
             }
+
             let tail = isa.mul(isa.mul(tail, t), exp(isa, isa.mul(isa.mul(x, x), isa.splat(-0.5))));
             // x · Φ(x) is x − |x| · tail above zero, and −|x| · tail below. The larger operand comes first, so that NaN stays.
             isa.store(isa.fma(isa.sub(zero, size), tail, isa.max(zero, x)), lanes);
@@ -98,6 +99,7 @@ mod tests {
             let exact = f64::from(x) * 0.5 * libm::erfc(-f64::from(x) / std::f64::consts::SQRT_2);
             assert!((f64::from(lanes[0]) - exact).abs() < 1e-6, "gelu({x}) is {}, not {exact}", lanes[0]);
         }
+
         let mut lanes = [f32::NAN; 16];
         Gelu(&mut lanes).run(Scalar);
         assert!(lanes[0].is_nan());

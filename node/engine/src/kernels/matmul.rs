@@ -145,6 +145,7 @@ impl<'a> MatMul<'a> {
                         }
                     }
                 }
+
                 for (stream, sums) in sums[..streams].iter().enumerate() {
                     for (row, sums) in sums.iter().enumerate() {
                         each_below!(@ 0 1, I::PARTS, part => { self.put(isa, sums[part], row, group + stream * run, part, first); });
@@ -177,6 +178,7 @@ impl<'a> MatMul<'a> {
                     inputs.push(O::input(&row.blocks[block]));
                 }
             }
+
             for group in self.groups.clone() {
                 let (chain, group_bytes) = self.chain::<O::Format>(group, first);
                 for (index, packed) in chain.chunks_exact(O::Format::BYTES).enumerate() {
@@ -187,14 +189,17 @@ impl<'a> MatMul<'a> {
                             &inputs[(index * sub_blocks + sub_block) * count..][..count],
                             &mut sums[..count],
                         );
+
                         if I::TILE >= 8 {
                             rest = tiles::<I, O, 8>(isa, &weights, rest);
                         }
+
                         rest = tiles::<I, O, 4>(isa, &weights, rest);
                         rest = tiles::<I, O, 2>(isa, &weights, rest);
                         tiles::<I, O, 1>(isa, &weights, rest);
                     }
                 }
+
                 for (row, sums) in rows.clone().zip(&mut sums) {
                     for (part, sum) in sums[..I::PARTS].iter_mut().enumerate() {
                         self.put(isa, std::mem::replace(sum, isa.splat(0.0)), row, group, part, first);
@@ -214,6 +219,7 @@ impl<'a> MatMul<'a> {
                     if I::TILE >= 8 {
                         at = self.plain_tiles::<I, F, 8>(isa, group, part, first, at);
                     }
+
                     at = self.plain_tiles::<I, F, 4>(isa, group, part, first, at);
                     at = self.plain_tiles::<I, F, 2>(isa, group, part, first, at);
                     self.plain_tiles::<I, F, 1>(isa, group, part, first, at);
@@ -235,12 +241,14 @@ impl<'a> MatMul<'a> {
         for rows in self.rows[at..].as_chunks::<M>().0 {
             let mut even = [isa.splat(0.0); M];
             let mut odd = [isa.splat(0.0); M];
+
             // Widths are multiples of 32, so columns come in pairs.
             for (pair, packed) in self.chain::<F>(group, first).0.chunks_exact(2 * F::BYTES).enumerate() {
                 // Only the first tile has to wait for memory.
                 if part == 0 && at == 0 {
                     prefetch(packed, PREFETCH_DISTANCE, packed.len());
                 }
+
                 let weights = [F::column(isa, packed, part), F::column(isa, &packed[F::BYTES..], part)];
                 let column = first + 2 * pair;
                 each_below!(M, row => {
@@ -249,9 +257,11 @@ impl<'a> MatMul<'a> {
                     odd[row] = isa.fma(weights[1], isa.splat(inputs[1]), odd[row]);
                 });
             }
+
             each_below!(M, row => { self.put(isa, isa.add(even[row], odd[row]), at + row, group, part, first); });
             at += M;
         }
+
         at
     }
 }

@@ -45,10 +45,12 @@ impl Kernel for LayerNorm<'_> {
                 sums[part] = isa.add(sums[part], isa.load(x));
             }
         }
+
         let mean = isa.splat(add_parts(isa, sums) / self.x.len() as f32);
         for x in self.x.chunks_exact_mut(I::LANES) {
             isa.store(isa.sub(isa.load(x), mean), x);
         }
+
         let scale = isa.splat(inverse_rms(isa, self.x, self.epsilon));
         let factors = self.weight.chunks_exact(I::LANES).zip(self.bias.chunks_exact(I::LANES));
         for (x, (weight, bias)) in self.x.chunks_exact_mut(I::LANES).zip(factors) {
@@ -69,8 +71,10 @@ fn inverse_rms<I: Isa>(isa: I, x: &[f32], epsilon: f32) -> f32 {
                 sums[part] = isa.fma(x, x, sums[part]);
             }
         }
+
         squares += add_parts(isa, sums);
     }
+
     let mean = squares / x.len() as f32;
     1.0 / (mean + epsilon).sqrt()
 }

@@ -55,6 +55,7 @@ impl<I: Isa, F: QuantFormat> Part<I, F> {
                 sum,
             );
         }
+
         if F::MINIMUM { isa.fma(self.minimum, isa.splat(input.scaled_sum), sum) } else { sum }
     }
 }
@@ -67,6 +68,7 @@ fn dots<I: Isa, F: QuantFormat, const M: usize>(
     inputs: &[QuantBlock; M],
 ) -> [[I::Int; MAX_PARTS]; M] {
     let mut dots = [[isa.splat_int(0); MAX_PARTS]; M];
+
     // A narrow sum holds eight quads of four bits, and four quads of five or of six centred bits.
     let runs = if matches!(F::NUMBERS, Numbers::FiveBits | Numbers::SixBits) { 2 } else { 1 };
     let offset = if matches!(F::NUMBERS, Numbers::Signed) { I::SIGNED_OFFSET } else { F::OFFSET };
@@ -100,6 +102,7 @@ fn dots<I: Isa, F: QuantFormat, const M: usize>(
             }
         });
     });
+
     dots
 }
 
@@ -155,6 +158,7 @@ impl<I: Isa, F: QuantFormat> Operands<I> for Words<I, F> {
         {
             *words = [quad[0], quad[2], quad[1], quad[3]].map(i16::from);
         }
+
         WordBlock { quants, scale: block.scale }
     }
 
@@ -165,6 +169,7 @@ impl<I: Isa, F: QuantFormat> Operands<I> for Words<I, F> {
             scales: [isa.splat(0.0); MAX_PARTS],
             format: PhantomData,
         };
+
         for part in 0..I::PARTS {
             let bytes = Part::<I, F>::unpack(isa, packed, sub_block, part);
             words.scales[part] = bytes.scale;
@@ -172,6 +177,7 @@ impl<I: Isa, F: QuantFormat> Operands<I> for Words<I, F> {
                 [words.pairs[2 * quad][part], words.pairs[2 * quad + 1][part]] = isa.split_words(bytes);
             }
         }
+
         words
     }
 
@@ -188,6 +194,7 @@ impl<I: Isa, F: QuantFormat> Operands<I> for Words<I, F> {
                 }
             });
         }); });
+
         each_below!(M, row => {
             for part in 0..I::PARTS {
                 let scaled = isa.mul(isa.to_float(dots[row][part]), isa.splat(inputs[row].scale));

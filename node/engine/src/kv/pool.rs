@@ -91,9 +91,11 @@ impl PagePool {
         if new_pages + idle_pages > self.available() {
             return None;
         }
+
         for entry in &cached {
             self.retain(entry.page);
         }
+
         self.reserved += new_pages;
         Some(PageTable {
             reserved: new_pages,
@@ -112,6 +114,7 @@ impl PagePool {
             parent = Parent::Node(entry.node);
             cached.push(entry);
         }
+
         cached
     }
 
@@ -121,6 +124,7 @@ impl PagePool {
         if missing > self.available() {
             return false;
         }
+
         table.reserved += missing;
         self.reserved += missing;
         true
@@ -133,10 +137,12 @@ impl PagePool {
                 return false;
             }
             let Some(page) = self.allocate_page() else { return false };
+
             table.reserved -= 1;
             self.reserved -= 1;
             table.pages.push(page);
         }
+
         true
     }
 
@@ -149,6 +155,7 @@ impl PagePool {
         if let Some(key) = state.key.take() {
             self.prefixes.remove(&key);
         }
+
         state.references = 1;
         Some(page)
     }
@@ -204,6 +211,7 @@ impl PagePool {
         if state.references > 0 {
             return;
         }
+
         if state.key.is_some() {
             self.tick += 1;
             state.idle_since = self.tick;

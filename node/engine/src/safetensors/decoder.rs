@@ -31,6 +31,7 @@ pub(super) fn hyperparameters(
     let heads = text.size("num_attention_heads", MAX_SIZE)?;
     let kv_heads = text.optional_size("num_key_value_heads", MAX_SIZE)?.unwrap_or(heads);
     text.require(heads.is_multiple_of(kv_heads), "num_key_value_heads", "a divisor of num_attention_heads")?;
+
     let head_dim = text.optional_size("head_dim", MAX_SIZE / heads)?.unwrap_or(hidden_size / heads);
     let (step, expected) = head_step(family);
     text.require(head_dim > 0 && head_dim.is_multiple_of(step), "head_dim", expected)?;
@@ -39,6 +40,7 @@ pub(super) fn hyperparameters(
         "head_dim",
         "a multiple of 32 for all heads together",
     )?;
+
     let mut hyper = Hyperparameters {
         family,
         num_hidden_layers: layers as u32,
@@ -70,6 +72,7 @@ fn refuse_features(text: &Settings, activation: Activation) -> Result<(), Safete
         "attn_logit_softcapping",
         "use_bidirectional_attention",
     ])?;
+
     text.require(text.get("is_causal").is_none_or(|value| *value == true), "is_causal", "true")?;
     let key = if text.values.get("hidden_activation").is_some() { "hidden_activation" } else { "hidden_act" };
     let names = match activation {
@@ -106,12 +109,14 @@ pub(crate) fn read_window(
     if text.get("sliding_window").is_none() {
         return Ok(());
     }
+
     let is_local = local_layers(text, hyper, usual)?;
     if is_local.contains(&true) {
         let window = Some(text.size("sliding_window", MAX_CONTEXT)?);
         let rotation = rotation(&rope_settings(text, LOCAL, true, "rope_theta"), hyper.head_dim)?;
         hyper.set_attention(Attention { window, rotation }, |layer| is_local[layer]);
     }
+
     Ok(())
 }
 
@@ -129,12 +134,14 @@ pub(crate) fn rope_settings(text: &Settings, kind: &str, takes_shared: bool, bas
         let is_nested = all.get(GLOBAL).or(all.get(LOCAL)).is_some();
         if is_nested { all.object(kind) } else { takes_shared.then_some(all) }
     };
+
     let scaling = of_kind("rope_scaling");
     let parameters = of_kind("rope_parameters");
     let mut rope = scaling.unwrap_or_else(|| Settings { file: text.file.clone(), values: json!({}) });
     if let Some(kind) = rope.get("type").cloned() {
         rope = rope.with_defaults(json!({ "rope_type": kind }));
     }
+
     let rope = rope.with_defaults(parameters.map(|parameters| parameters.values).unwrap_or_default());
     let defaults = json!({
         "rope_type": rope.get("type").cloned().unwrap_or_else(|| "default".into()),
@@ -150,6 +157,7 @@ pub(crate) fn rotation(rope: &Settings, head_dim: usize) -> Result<Rotation, Saf
     let pairs = head_dim / 2;
     let is_whole = rope.get("partial_rotary_factor").is_none_or(|factor| *factor == 1.0);
     rope.require(is_whole, "partial_rotary_factor", "1")?;
+
     let base = rope.positive("rope_theta")?;
     let scaling = match rope.text("rope_type") {
         "default" => Scaling::none(pairs),
@@ -169,6 +177,7 @@ fn llama3_factors(rope: &Settings, base: f32, pairs: usize) -> Result<Vec<f32>, 
     let low = number("low_freq_factor")?;
     let high = number("high_freq_factor")?;
     rope.require(low < high, "high_freq_factor", "more than low_freq_factor")?;
+
     let divisor = |pair| {
         let turns = context * libm::pow(base.into(), -(pair as f64) / pairs as f64) / TAU;
         let unscaled = ((turns - low) / (high - low)).clamp(0.0, 1.0);

@@ -33,18 +33,22 @@ pub(super) fn parameters(
         "position_embedding_type": "absolute",
     }));
     config.refuse(&["is_decoder", "add_cross_attention"])?;
+
     for (key, expected) in [("hidden_act", "gelu"), ("position_embedding_type", "absolute")] {
         config.require(config.text(key) == expected, key, expected)?;
     }
+
     let hidden_size = config.width("hidden_size")?;
     let heads = config.size("num_attention_heads", MAX_SIZE)?;
     let fits = hidden_size.is_multiple_of(heads * HEAD_STEP);
     config.require(fits, "num_attention_heads", "a number that makes the head size a multiple of 8")?;
+
     let positions = config.size("max_position_embeddings", MAX_CONTEXT)?;
     let (task, pooling) = match pooling_module(files)? {
         Some(module) => (ModelTask::Embed, pooling(&module)?),
         None => task_of_class(&config)?,
     };
+
     Ok(EncoderParameters {
         task,
         num_hidden_layers: config.size("num_hidden_layers", MAX_LAYERS)? as u32,
@@ -65,11 +69,13 @@ fn pooling_module(files: &SmallFiles) -> Result<Option<Settings>, SafetensorsErr
     let mut pooling = None;
     for module in modules.values.as_array().into_iter().flatten() {
         let module = Settings { file: MODULES.to_owned(), values: module.clone() };
+
         // The package that holds the classes differs between versions.
         let class = module
             .text("type")
             .strip_prefix("sentence_transformers.")
             .and_then(|path| path.rsplit('.').next());
+
         match class {
             Some("Transformer" | "Normalize") => {}
             Some("Pooling") => {
@@ -78,6 +84,7 @@ fn pooling_module(files: &SmallFiles) -> Result<Option<Settings>, SafetensorsErr
             _ => return Err(module.refusal("type", "Transformer, Pooling or Normalize")),
         }
     }
+
     Ok(pooling)
 }
 
@@ -90,6 +97,7 @@ fn pooling(module: &Settings) -> Result<Pooling, SafetensorsError> {
             keys.filter_map(|(key, _)| key.strip_prefix("pooling_mode_")).collect()
         }
     };
+
     let found = POOLING_MODES.into_iter().find(|(name, key, _)| modes == [*name] || modes == [*key]);
     found.map(|(.., pooling)| pooling).ok_or_else(|| SafetensorsError::UnsupportedSetting {
         file: module.file.clone(),

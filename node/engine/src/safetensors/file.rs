@@ -31,6 +31,7 @@ pub fn header_length(prefix: [u8; 8], file_size: u64) -> Result<u64, Safetensors
     if length > MAX_JSON_BYTES {
         return Err(SafetensorsError::OversizedHeader { length, limit: MAX_JSON_BYTES });
     }
+
     let needed = PREFIX_BYTES + length;
     if needed > file_size {
         Err(SafetensorsError::TruncatedHeader { needed, size: file_size })
@@ -79,6 +80,7 @@ impl<'de> Visitor<'de> for HeaderVisitor {
                 return Err(A::Error::custom("a tensor occurs twice"));
             }
         }
+
         Ok(tensors)
     }
 }
@@ -130,6 +132,7 @@ impl SafetensorsFile {
                 end,
             });
         }
+
         self.chunks.push((start, content));
         Ok(())
     }
@@ -159,6 +162,7 @@ impl SafetensorsFile {
             }
             previous_end = end;
         }
+
         Ok(())
     }
 

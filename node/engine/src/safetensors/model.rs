@@ -68,6 +68,7 @@ impl SafetensorsModel {
         let decoder = decoder_type(&config)?;
         let architecture = decoder.map_or(Architecture::Bert, |(family, _)| Architecture::Decoder(family));
         config.refuse(&["quantization_config"])?;
+
         // Settings come before tensors: they explain better why a model is refused.
         let vocab_size = vocab_size(&files, architecture);
         let (parameters, is_tied) = read_parameters(small_files, config, decoder, vocab_size.unwrap_or(0))?;
@@ -76,12 +77,14 @@ impl SafetensorsModel {
             Parameters::Decoder(_) => !is_tied || name != OUTPUT,
             Parameters::Encoder(encoder) => encoder.task == ModelTask::Rerank || !name.starts_with("cls."),
         });
+
         if vocab_size.is_none() {
             return Err(missing(architecture, EMBEDDING));
         }
         if !is_tied && !tensors.contains_key(OUTPUT) {
             return Err(missing(architecture, OUTPUT));
         }
+
         let norm_offset = decoder.map_or(0.0, |(_, model_type)| model_type.norm_offset);
         Ok(Self { architecture, parameters, files, tensors, quantization, norm_offset })
     }
@@ -96,6 +99,7 @@ impl SafetensorsModel {
         };
         let mut ranges: Vec<_> = read.map(|(_, tensor)| range(tensor)).collect();
         ranges.sort_unstable_by(|(one, a), (other, b)| (one, a.start).cmp(&(other, b.start)));
+
         ranges.dedup_by(|(file, next), (previous_file, previous)| {
             let is_adjacent = file == previous_file && next.start == previous.end;
             if is_adjacent {
@@ -103,6 +107,7 @@ impl SafetensorsModel {
             }
             is_adjacent
         });
+
         ranges
     }
 
@@ -122,6 +127,7 @@ impl SafetensorsModel {
                 tensor.stored.shape.iter().try_fold(1_usize, |count, size| count.checked_mul(*size))?;
             self.kind(name, tensor).ok()?.row_bytes(elements)
         };
+
         let counted = self.tensors.iter().filter(|(name, _)| counts(name));
         Bytes(counted.filter_map(bytes).fold(0, |sum, bytes| sum.saturating_add(bytes as u64)))
     }
@@ -139,6 +145,7 @@ impl SafetensorsModel {
     fn kind(&self, name: &str, tensor: &Tensor) -> Result<TensorType, SafetensorsError> {
         let dtype = tensor.dtype()?;
         let [_, .., columns] = tensor.stored.shape[..] else { return Ok(TensorType::F32) };
+
         // Four bits in the output layer would cost more quality than anywhere else.
         let is_output = name == OUTPUT || (name == EMBEDDING && !self.tensors.contains_key(OUTPUT));
         let choices: &[TensorType] = match self.quantization {
@@ -152,6 +159,7 @@ impl SafetensorsModel {
             Quantization::Q4K if !is_output => &[TensorType::Q4K, TensorType::Q8_0],
             Quantization::Q4K | Quantization::Q8_0 => &[TensorType::Q8_0],
         };
+
         let floats = if dtype == Dtype::F32 { TensorType::F32 } else { TensorType::F16 };
         Ok(choices.iter().copied().find(|kind| kind.row_bytes(columns).is_some()).unwrap_or(floats))
     }
@@ -225,6 +233,7 @@ impl TensorSource for SafetensorsModel {
             }
             _ => convert(dtype, raw, 0.0, kind).map(Cow::Owned),
         };
+
         let reason = "holds a weight that is not finite, or too large to quantize";
         Ok(bytes.ok_or_else(|| self.files[tensor.file].bad_tensor(&tensor.stored_name, reason))?)
     }
@@ -258,15 +267,18 @@ fn read_parameters(
     let Some((family, model_type)) = decoder else {
         return Ok((Parameters::Encoder(encoder::parameters(small_files, config, vocab_size)?), true));
     };
+
     let generates =
         |class: &str| class.ends_with("ForCausalLM") || class.ends_with("ForConditionalGeneration");
     config.require(config.class().is_none_or(generates), "architectures", "a class that generates text")?;
+
     let is_embedder = small_files.contains_key(encoder::MODULES);
     config.require(
         !is_embedder,
         "model_type",
         "bert for a model of sentence-transformers, which has a modules.json",
     )?;
+
     let text = (model_type.settings)(config);
     let hyper = decoder::hyperparameters(&text, family, model_type, vocab_size)?;
     Ok((Parameters::Decoder(hyper), text.is_true("tie_word_embeddings")))
@@ -296,6 +308,7 @@ fn index(files: &[SafetensorsFile], architecture: Architecture) -> Result<Tensor
             }
         }
     }
+
     Ok(tensors)
 }
 

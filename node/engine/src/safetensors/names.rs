@@ -68,6 +68,7 @@ pub(super) fn in_engine(architecture: Architecture, stored: &str) -> Option<Stri
         };
         modules.iter().find(|(known, _)| *known == module).map(|(_, name)| format!("{name}.{part}"))
     };
+
     let (outside, layer_prefix) = frame(architecture);
     let stored = unwrapped(stored);
     let Some(numbered) = stored.strip_prefix(layer_prefix) else { return translate(outside, stored) };
@@ -85,6 +86,7 @@ pub(super) fn in_transformers(architecture: Architecture, name: &str) -> Option<
         let (module, part) = tensor.rsplit_once('.')?;
         modules.iter().find(|(_, known)| *known == module).map(|(stored, _)| format!("{stored}.{part}"))
     };
+
     let (outside, layer_prefix) = frame(architecture);
     let Some((layer, tensor)) = layer_tensor(name) else { return translate(outside, name) };
     let stored = match architecture {

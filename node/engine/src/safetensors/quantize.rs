@@ -84,6 +84,7 @@ pub(super) fn convert(dtype: Dtype, raw: &[u8], offset: f32, kind: TensorType) -
             is_finite &= value.is_finite();
             *value += offset;
         }
+
         encode(&values, kind, out);
         if is_finite && kind.all_finite(out) { Ok(()) } else { Err(()) }
     };
@@ -150,6 +151,7 @@ impl Levels {
                 levels = Self { scale, minimum };
             }
         }
+
         levels
     }
 
@@ -184,15 +186,18 @@ fn q4_k(sub_blocks: &[[f32; BLOCK]; SUB_BLOCKS], out: &mut [u8]) {
     let (minimum, minimums) = six_bits(levels.map(|levels| levels.minimum));
     out[..2].copy_from_slice(&scale.to_le_bytes());
     out[2..4].copy_from_slice(&minimum.to_le_bytes());
+
     let numbers = |index: usize| {
         let scale = scale.to_f32() * f32::from(scales[index]);
         let minimum = minimum.to_f32() * f32::from(minimums[index]);
         Levels { scale, minimum }.numbers(&sub_blocks[index])
     };
+
     for index in 0..SUB_BLOCKS / 2 {
         out[4 + index] = scales[index] | (scales[index + 4] >> 4 << 6);
         out[8 + index] = minimums[index] | (minimums[index + 4] >> 4 << 6);
         out[12 + index] = (scales[index + 4] & 15) | (minimums[index + 4] << 4);
+
         let low = numbers(2 * index);
         let high = numbers(2 * index + 1);
         let both: [u8; BLOCK] = from_fn(|column| low[column] | (high[column] << 4));

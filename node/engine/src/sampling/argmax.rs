@@ -21,6 +21,7 @@ fn maximum(block: &[f32]) -> f32 {
             *lane = if logit > *lane { logit } else { *lane };
         }
     }
+
     lanes.into_iter().fold(f32::NEG_INFINITY, f32::max)
 }
 
@@ -35,9 +36,11 @@ pub(super) fn argmax(logits: &[f32]) -> Option<TokenId> {
             start = index * BLOCK;
         }
     }
+
     if best == f32::NEG_INFINITY {
         return None;
     }
+
     let offset = logits.iter().skip(start).position(|&logit| logit == best)?;
     u32::try_from(start + offset).ok().map(TokenId)
 }

@@ -65,6 +65,7 @@ impl Candidates {
             let least = (least as f32).max(f32::MIN_POSITIVE);
             let likely =
                 (0_u32..).zip(logits.iter().zip(weights)).filter(|(_, (_, weight))| **weight >= least);
+
             self.ranks.clear();
             self.ranks.extend(likely.map(|(token, (&logit, _))| Rank::new(logit, token)));
             whole
@@ -84,10 +85,12 @@ impl Candidates {
                 ranked = self.ranks.len().min(ranked + next_count);
                 next_count *= RANKED_GROWTH;
             }
+
             let weight = weight(&self.weights, self.ranks[self.kept.len()]);
             sum += f64::from(weight);
             self.kept.push(weight);
         }
+
         self.ranks.truncate(self.kept.len());
     }
 }

@@ -18,6 +18,7 @@ fn sum(weights: &[f32]) -> f64 {
             *lane += f64::from(weight);
         }
     }
+
     lanes.into_iter().sum()
 }
 
@@ -34,8 +35,10 @@ pub(super) fn draw(weights: &[f32], uniform: f64) -> Option<usize> {
         if after > target {
             break;
         }
+
         before = after;
     }
+
     // Because of rounding, the sums may not reach the target: then the last index with a weight is returned.
     let (index, mut reached) = last?;
     let block = &weights.get(index * BLOCK..)?;

@@ -50,6 +50,7 @@ mod tests {
             presence_penalty: 1.5,
             ..Sampling::default()
         };
+
         let mut logits = [4.0, 4.0, -1.0, 4.0];
         earlier.penalize(&mut logits, &sampling);
         assert_eq!(logits, [2.0, 0.25, -4.25, 4.0]);

@@ -43,6 +43,7 @@ mod tests {
             let exact = libm::exp(f64::from(x));
             worst = worst.max((f64::from(exp(x)) - exact).abs() / exact);
         }
+
         assert!(worst < 1.5e-7, "relative error {worst:e}");
     }
 

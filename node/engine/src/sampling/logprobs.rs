@@ -24,10 +24,12 @@ impl Logprobs {
         for (weight, &logit) in weights.iter_mut().zip(logits) {
             *weight = if logit <= largest { exp(logit - largest) } else { 0.0 };
         }
+
         let log_sum = f64::from(largest) + libm::log(total(&weights));
         let logprob = |token: u32| {
             logits.get(token as usize).map_or(f32::NEG_INFINITY, |&logit| (f64::from(logit) - log_sum) as f32)
         };
+
         let mut ranks = Vec::new();
         best(&mut ranks, logits, alternatives);
         Self {
@@ -47,6 +49,7 @@ mod tests {
         let logprobs = Logprobs::new(&logits, TokenId(4), 4);
         let order: Vec<u32> = logprobs.top.iter().map(|(token, _)| token.0).collect();
         assert_eq!(order, [1, 3, 0, 4]);
+
         let sum: f32 = logprobs.top.iter().map(|(_, logprob)| logprob.exp()).sum();
         assert!((sum - 1.0).abs() < 1e-6, "{sum}");
         assert_eq!(logprobs.chosen.to_bits(), logprobs.top[3].1.to_bits());

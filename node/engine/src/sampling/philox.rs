@@ -63,6 +63,7 @@ mod tests {
                 [0xd16c_fe09, 0x94fd_cceb, 0x5001_e420, 0x2412_6ea1],
             ),
         ];
+
         for (counter, key, expected) in cases {
             assert_eq!(philox4x32_10(counter, key), expected);
         }
@@ -76,6 +77,7 @@ mod tests {
             RandomKey { choice: 1, ..base },
             RandomKey { index: 1, ..base },
         ];
+
         for other in others {
             assert_ne!(base.uniform().to_bits(), other.uniform().to_bits());
         }

@@ -27,9 +27,11 @@ pub(super) fn rank_front(ranks: &mut [Rank], count: usize) {
     if count == 0 {
         return;
     }
+
     if count < ranks.len() {
         ranks.select_nth_unstable_by_key(count - 1, |&rank| Reverse(rank));
     }
+
     let count = count.min(ranks.len());
     ranks[..count].sort_unstable_by_key(|&rank| Reverse(rank));
 }
@@ -43,6 +45,7 @@ pub(super) fn best(ranks: &mut Vec<Rank>, logits: &[f32], count: usize) {
     if count == 0 {
         return;
     }
+
     let mut floor = f32::NEG_INFINITY;
     for (token, &logit) in (0_u32..).zip(logits) {
         // A later token with an equal logit ranks lower, so the comparison can be strict.
@@ -56,6 +59,7 @@ pub(super) fn best(ranks: &mut Vec<Rank>, logits: &[f32], count: usize) {
             }
         }
     }
+
     rank_front(ranks, count);
     ranks.truncate(count);
 }
@@ -85,6 +89,7 @@ mod tests {
             let mut ranks: Vec<Rank> = (0..).zip(&logits).map(|(token, &logit)| Rank::new(logit, token)).collect();
             rank_front(&mut ranks, count);
             ranks.truncate(count);
+
             let mut found = Vec::new();
             best(&mut found, &logits, count);
             prop_assert_eq!(found, ranks);

@@ -59,6 +59,7 @@ impl Sampler {
         } else {
             logits
         };
+
         let best = argmax(adjusted).ok_or(NoFiniteLogit)?;
         let largest = adjusted.get(best.0 as usize).copied().ok_or(NoFiniteLogit)?;
         let token = if sampling.temperature > 0.0 {
@@ -67,6 +68,7 @@ impl Sampler {
         } else {
             best
         };
+
         let logprobs = sampling.logprobs.map(|count| Logprobs::new(logits, token, count as usize));
         Ok(SampledToken { token, logprobs })
     }
@@ -76,17 +78,20 @@ impl Sampler {
 fn adjust(adjusted: &mut Vec<f32>, logits: &[f32], context: &SamplingContext<'_>) {
     adjusted.clear();
     adjusted.extend_from_slice(logits);
+
     for (token, bias) in &context.sampling.logit_bias {
         if let Some(logit) = adjusted.get_mut(token.0 as usize) {
             *logit += bias;
         }
     }
+
     context.earlier.penalize(adjusted, context.sampling);
     for token in context.masked {
         if let Some(logit) = adjusted.get_mut(token.0 as usize) {
             *logit = f32::NEG_INFINITY;
         }
     }
+
     if let Some(allowed) = context.allowed {
         keep_allowed(adjusted, allowed);
     }
@@ -136,6 +141,7 @@ mod tests {
             repetition_penalty: 2.0,
             ..Sampling::default()
         };
+
         assert_eq!(sample(&[1.0, 4.0], &sampling, &[], &[]), Some(0));
         assert_eq!(sample(&[1.0, 4.0], &sampling, &[0], &[]), Some(1), "(1 + 5) / 2 is less than 4");
         assert_eq!(sample(&[1.0, 4.0], &sampling, &[], &[TokenId(0)]), Some(1));
@@ -154,6 +160,7 @@ mod tests {
         let mut logits = vec![0.0; 70];
         logits[69] = 9.0;
         logits[40] = 1.0;
+
         let context = SamplingContext {
             sampling: &Sampling { logprobs: Some(1), ..Sampling::default() },
             earlier: &EarlierTokens::default(),
@@ -161,9 +168,11 @@ mod tests {
             allowed: Some(&[0b100, 0b11 << 8]),
             random_key: RANDOM_KEY,
         };
+
         let sampled = Sampler::default().sample(&logits, &context).expect("three are allowed");
         assert_eq!(sampled.token, TokenId(40));
         assert_eq!(sampled.logprobs, Some(Logprobs::new(&logits, TokenId(40), 1)));
+
         let none = SamplingContext { allowed: Some(&[]), ..context };
         assert_eq!(Sampler::default().sample(&logits, &none), Err(NoFiniteLogit));
     }
@@ -180,6 +189,7 @@ mod tests {
             allowed: None,
             random_key: RANDOM_KEY,
         };
+
         let sampled = Sampler::default().sample(&[1.0, 1.0], &context).expect("both are finite");
         let half = 0.5_f32.ln();
         assert_eq!(sampled.logprobs, Some(Logprobs { chosen: half, top: vec![(TokenId(0), half)] }));
@@ -200,6 +210,7 @@ mod tests {
             logprobs: Some(0),
             ..Sampling::default()
         };
+
         let earlier = EarlierTokens::new(&[TokenId(0)], &[TokenId(8)]);
         let mut sampler = Sampler::default();
         let samples: Vec<(u32, u32)> = (0..6)
@@ -215,6 +226,7 @@ mod tests {
                 (sampled.token.0, sampled.logprobs.map_or(0, |logprobs| logprobs.chosen.to_bits()))
             })
             .collect();
+
         let expected = [
             (783, 0xc0ac_fad6),
             (872, 0xc0aa_683a),

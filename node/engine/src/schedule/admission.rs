@@ -15,6 +15,7 @@ impl Scheduler {
         if !self.admit_smaller_tenants() {
             return;
         }
+
         let keys: Vec<SequenceKey> = self.waiting.keys().copied().collect();
         for key in keys {
             if let Some(finish) = self.finish(key) {
@@ -35,6 +36,7 @@ impl Scheduler {
                 preempted.push(*key);
             }
         }
+
         for key in preempted {
             let Some(running) = self.running.get_mut(&key) else { continue };
             // The pages of the sequences before it may be enough for this one.
@@ -63,6 +65,7 @@ impl Scheduler {
         if key == leader {
             return false;
         }
+
         match self.running.get(&leader) {
             Some(running) => self.is_scoring(leader) || running.computed < running.history.shareable(),
             None => self.waiting.contains_key(&leader),
@@ -77,6 +80,7 @@ impl Scheduler {
         let Some(request) = self.requests.get_mut(&key.request) else {
             return true;
         };
+
         let positions = positions(history.prompt(), &request.stop_conditions)
             .min(history.tokens().len() + self.budget.reserved_tokens);
         let reusable = if request.scored.is_some() { &[] } else { history.tokens() };
@@ -84,6 +88,7 @@ impl Scheduler {
         let Some(history) = self.waiting.remove(&key) else { return true };
         let running = Running::new(history, table, self.drafter.as_ref().map(|drafter| drafter.fresh()));
         let cached = running.computed;
+
         let prompt = running.history.prompt();
         let generated = running.history.generated();
         if !running.history.is_preempted {
@@ -92,10 +97,12 @@ impl Scheduler {
             }
             request.usage.replayed += count(generated - cached.saturating_sub(prompt));
         }
+
         self.running.insert(key, running);
         if let Some(turns) = self.turns.get_mut(&key.priority.0) {
             turns.admit(key.turn);
         }
+
         true
     }
 }

@@ -77,6 +77,7 @@ impl NgramDrafter {
             // The longest match stays the longest for as long as it continues.
             self.current = is_right.then_some(Match { next: next + 1, length: length + 1 });
         }
+
         self.current = self.current.or_else(|| longest_match(tokens));
     }
 }
@@ -86,6 +87,7 @@ impl Drafter for NgramDrafter {
         self.catch_up(tokens);
         let Some(Match { next, length }) = self.current else { return Vec::new() };
         let mut chance = 1.0;
+
         // A match that overlaps the end of the sequence continues periodically.
         let guesses = tokens[next..].iter().cycle().zip(length..).take(limit);
         let likely = guesses.take_while(|(_, length)| {
@@ -114,6 +116,7 @@ fn longest_match(tokens: &[TokenId]) -> Option<Match> {
             break;
         }
     }
+
     (best.length >= MIN_MATCH).then_some(best)
 }
 
@@ -144,6 +147,7 @@ mod tests {
             drafted.push(drafter.draft(&tokens, 5, ROW_COST[0]).len());
             tokens.push(TokenId(1000 + number));
         }
+
         assert!(drafted[1] > 0 && drafted[20..].iter().all(|count| *count == 0), "{drafted:?}");
     }
 

@@ -55,10 +55,12 @@ pub(super) fn plan<K: Copy>(pending: &[(K, usize)], budget: Budget) -> Vec<Span<
         .take(budget.max_batched_tokens)
         .map(|&(key, rows)| Span { key, rows, complete: true })
         .collect();
+
     let mut remaining = budget.max_batched_tokens - spans.len();
     if !spans.is_empty() {
         remaining = remaining.min(budget.prefill_rows);
     }
+
     for &(key, pending_rows) in pending.iter().filter(|(_, rows)| *rows > 1) {
         let rows = pending_rows.min(remaining);
         if rows == 0 {
@@ -67,6 +69,7 @@ pub(super) fn plan<K: Copy>(pending: &[(K, usize)], budget: Budget) -> Vec<Span<
         remaining -= rows;
         spans.push(Span { key, rows, complete: rows == pending_rows });
     }
+
     spans
 }
 
@@ -100,6 +103,7 @@ mod tests {
             Budget::new(limits, 100, 100),
             Budget { sequences: 7, max_batched_tokens: 8, prefill_rows: 8, ..BUDGET }
         );
+
         let least = Limits { max_batched_tokens: 1, logit_rows: 1, pages: 1 };
         assert_eq!(
             Budget::new(least, 0, 0),
@@ -120,10 +124,12 @@ mod tests {
             let spans = plan(&pending, budget);
             let generating = pending.iter().filter(|(_, rows)| *rows == 1).count();
             let prefill: usize = spans.iter().skip(generating).map(|s| s.rows).sum();
+
             prop_assert!(spans.iter().take(generating).all(|s| s.rows == 1));
             prop_assert!(generating + prefill <= budget.max_batched_tokens);
             prop_assert!(generating == 0 || prefill <= budget.prefill_rows);
             prop_assert_eq!(prefill > 0, generating < pending.len(), "prompts always make progress");
+
             for span in &spans {
                 prop_assert_eq!(span.complete, span.rows == pending[span.key].1);
             }

@@ -33,6 +33,7 @@ impl Scheduler {
             token,
             logprobs: Some(Logprobs::new(logits, token, alternatives as usize)),
         });
+
         Some(())
     }
 

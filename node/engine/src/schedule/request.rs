@@ -123,16 +123,19 @@ impl RequestLimits {
         if prompt >= context {
             return Err(RequestRefusal::PromptTooLong { prompt, context });
         }
+
         sampling.validate_for(self.vocab_size, prompt)?;
         let choices = sampling.choices;
         let given = generated.len();
         if given != 0 && given != choices as usize {
             return Err(RequestRefusal::WrongContinuation { given, choices });
         }
+
         let unknown = |token: &&TokenId| token.0 as usize >= self.vocab_size;
         if let Some(token) = tokens.iter().chain(generated.iter().flatten()).find(unknown) {
             return Err(RequestRefusal::UnknownToken { token: token.0, vocab_size: self.vocab_size });
         }
+
         Ok(())
     }
 
@@ -197,9 +200,11 @@ mod tests {
                 RequestRefusal::WrongContinuation { given: 2, choices: 1 },
             ),
         ];
+
         for (request, refusal) in cases {
             assert_eq!(BOUNDS.check(&request), Err(refusal));
         }
+
         let nan = with(Sampling { temperature: f32::NAN, ..Sampling::default() });
         assert!(matches!(BOUNDS.check(&nan), Err(RequestRefusal::Sampling(e)) if e.field == "temperature"));
     }

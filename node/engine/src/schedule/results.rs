@@ -23,9 +23,11 @@ impl Scheduler {
                 drawn.next();
                 self.score(*key, row);
             }
+
             if !complete {
                 continue;
             }
+
             self.send_scores(*key, deliver);
             let mut is_valid = true;
             for guess in draft.iter().map(Some).chain([None]) {
@@ -35,6 +37,7 @@ impl Scheduler {
                     Ok(token) => Ok(Some(SampledToken { token, logprobs: None })),
                     Err(logits) => self.sample(*key, logits),
                 };
+
                 is_valid = matches!(&sampled, Ok(Some(sampled)) if Some(&sampled.token) == guess);
                 match sampled {
                     Ok(Some(sampled)) => tokens += usize::from(self.append_token(*key, sampled, deliver)),
@@ -42,12 +45,14 @@ impl Scheduler {
                     Ok(None) => {}
                     Err(failure) => self.fail(key.request, failure, deliver),
                 }
+
                 // The row of a right guess has computed the new token's keys and values.
                 if let Some(running) = self.running.get_mut(key).filter(|_| is_valid) {
                     running.advance(1, &mut self.pool);
                 }
             }
         }
+
         self.output = output;
         tokens
     }
@@ -58,6 +63,7 @@ impl Scheduler {
         let history = &self.running.get(&key)?.history;
         let Sampling { temperature, min_p, top_k, top_p, logprobs, .. } = request.sampling;
         let is_ranked = temperature > 0.0 && (top_k > 0 || top_p < 1.0);
+
         let index = history.generated() + ahead;
         let is_masked = history.is_constrained() || !request.stop_conditions.masked(index).is_empty();
         let uniform = RandomKey { seed: request.seed, choice: key.choice, index: count(index) }.uniform();
@@ -73,6 +79,7 @@ impl Scheduler {
         let Some(running) = self.running.get_mut(&key) else {
             return Ok(None);
         };
+
         let allowed = running.history.allowed()?;
         let history = &running.history;
         let none = EarlierTokens::default();
@@ -92,6 +99,7 @@ impl Scheduler {
         let Some(request) = self.requests.get_mut(&key.request) else {
             return false;
         };
+
         let Some(running) = self.running.get_mut(&key) else {
             return false;
         };
@@ -99,11 +107,13 @@ impl Scheduler {
             self.end_choice(key, FinishReason::EndOfSequence, deliver);
             return false;
         }
+
         let index = count(running.history.generated());
         if let Err(failure) = running.history.push(sampled.token) {
             self.fail(key.request, failure.into(), deliver);
             return false;
         }
+
         request.usage.generated += 1;
         let finish = running.history.finish(&request.stop_conditions);
         let SampledToken { token, logprobs } = sampled;
@@ -116,6 +126,7 @@ impl Scheduler {
                 }
             }
         }
+
         true
     }
 
@@ -123,11 +134,14 @@ impl Scheduler {
     pub(super) fn end_choice(&mut self, key: SequenceKey, finish: FinishReason, deliver: Deliver<'_>) {
         let number = key.request;
         self.waiting.remove(&key);
+
         if let Some(running) = self.running.remove(&key) {
             self.pool.release(running.table);
         }
+
         let Some(request) = self.requests.get_mut(&number) else { return };
         request.open.remove(&key);
+
         let last = request.open.is_empty();
         let usage = request.usage;
         if deliver(number, RequestEvent::ChoiceEnd { choice: key.choice, finish })

@@ -121,13 +121,16 @@ impl Scheduler {
         self.bounds.check(&request)?;
         let stop_conditions = self.bounds.stop_conditions(&request);
         let Request { prompt, generated, sampling, constraints, seed, salt, priority, .. } = request;
+
         if self.waiting.is_empty() {
             self.turns.values_mut().for_each(Turns::clear);
         }
+
         // Somebody reads a continued answer already, and has waited for its first token.
         let tokens = positions(prompt.len(), &stop_conditions)
             .min(prompt.len() + self.budget.reserved_tokens)
             * sampling.choices as usize;
+
         let is_new = generated.iter().all(Vec::is_empty);
         let turn = if is_new { self.turns.entry(priority).or_default().take(salt, tokens) } else { 0 };
         let mut open = BTreeSet::new();
@@ -140,11 +143,13 @@ impl Scheduler {
             self.waiting.insert(key, history);
             open.insert(key);
         }
+
         let usage = Usage {
             prompt: count(prompt.len()),
             generated: count(generated.iter().map(Vec::len).sum()),
             ..Usage::default()
         };
+
         let first = prompt.first().filter(|_| is_new && sampling.prompt_logprobs.is_some());
         let scored = first.map(|&token| vec![SampledToken { token, logprobs: None }]);
         self.requests
@@ -161,6 +166,7 @@ impl Scheduler {
                 self.pool.release(running.table);
             }
         }
+
         true
     }
 
@@ -184,6 +190,7 @@ impl Scheduler {
                 *counts.entry(request.salt).or_default() += 1;
             }
         }
+
         counts
     }
 
@@ -193,6 +200,7 @@ impl Scheduler {
             let shared = if key.choice == 0 { 0 } else { history.shareable() };
             history.tokens().len() - shared
         });
+
         let running = self.running.values().map(Running::pending).filter(|&pending| pending > 1);
         LoadReport {
             queued: count(self.waiting()),
@@ -226,12 +234,15 @@ impl Scheduler {
         let mut pending: Vec<(SequenceKey, usize)> =
             pending.filter(|(_, rows)| *rows > 0).take(share).collect();
         self.order_prompts(&mut pending);
+
         let mut spans = plan(&pending, self.budget);
         self.limit_scored_rows(&mut spans, compute.limits().logit_rows);
+
         let fewest = if self.under_way.is_empty() { 1 } else { compute.overlap_rows() };
         if spans.iter().map(|span| span.rows).sum::<usize>() < fewest {
             return Ok(false);
         }
+
         self.record_prefill(&spans);
         let batch = self.add_drafts(spans, compute.limits());
         self.begin_rows(&batch, compute)?;
@@ -240,6 +251,7 @@ impl Scheduler {
                 running.advance(span.rows, &mut self.pool);
             }
         }
+
         self.under_way.push_back(batch);
         Ok(true)
     }
@@ -276,6 +288,7 @@ impl Scheduler {
                 return Err(StepError::PageAccounting);
             }
         }
+
         let mut rows = Vec::with_capacity(self.budget.max_batched_tokens);
         let mut tables: Vec<&[PageId]> = Vec::with_capacity(batch.len());
         let mut draws = Vec::new();
@@ -290,10 +303,12 @@ impl Scheduler {
                 table: count(tables.len()),
                 logits: *scored > 0 || position + 1 >= tokens.len(),
             }));
+
             draws.extend(std::iter::repeat_n(None, *scored));
             draws.extend((0..=draft.len()).filter(|_| span.complete).map(|ahead| self.draw(span.key, ahead)));
             tables.push(running.pages());
         }
+
         compute.begin(&Batch { rows: &rows, tables: &tables }, &draws, &mut self.output)?;
         Ok(())
     }

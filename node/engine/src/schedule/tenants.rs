@@ -22,6 +22,7 @@ impl Scheduler {
             self.waiting.keys().copied().take_while(|key| key.priority == priority).collect();
         let mut slots: BTreeMap<CacheSalt, usize> = BTreeMap::new();
         self.running.keys().for_each(|key| *slots.entry(self.tenant(*key)).or_default() += 1);
+
         for key in keys {
             let Some((&largest, &most)) = slots.iter().max_by_key(|(_, count)| **count) else { break };
             let tenant = self.tenant(key);
@@ -29,16 +30,20 @@ impl Scheduler {
             if own + 1 >= most || self.finish(key).is_some() || self.waits_for_prompt(key) {
                 continue;
             }
+
             if self.running.len() >= self.budget.sequences {
                 let Some(victim) = self.victim(largest, key) else { continue };
                 self.preempt(victim);
                 slots.insert(largest, most - 1);
             }
+
             if !self.try_admit(key) {
                 return false;
             }
+
             slots.insert(tenant, own + 1);
         }
+
         true
     }
 

@@ -30,6 +30,7 @@ fn a_request_with_many_texts_does_not_hold_up_a_short_one() {
     let embedder = embedder();
     let many: Vec<_> = (0..2000).map(|index| text(120, index)).collect();
     let (_many, embeddings) = embed(&embedder, many.clone());
+
     let (_one, short) = embed(&embedder, vec![text(9, 0)]);
     let embedding = short.recv_timeout(TIMEOUT).unwrap().unwrap();
     assert_eq!(
@@ -37,6 +38,7 @@ fn a_request_with_many_texts_does_not_hold_up_a_short_one() {
         load(TensorType::Q8_0, MEAN, 1, KernelSet::best()).embed(&[&text(9, 0)]).unwrap()[0]
     );
     assert!(short.recv_timeout(TIMEOUT).is_err(), "the request has ended");
+
     let first = embeddings.recv_timeout(TIMEOUT).unwrap().unwrap();
     assert_eq!(first, load(TensorType::Q8_0, MEAN, 1, KernelSet::best()).embed(&[&many[0]]).unwrap()[0]);
     assert!(embeddings.try_iter().count() < 1000, "the long request was computed first");
@@ -60,6 +62,7 @@ fn dropping_the_handle_cancels_the_rest() {
     embeddings.recv_timeout(TIMEOUT).unwrap().unwrap();
     drop(handle);
     assert!(embeddings.iter().count() < 1999);
+
     let (_one, short) = embed(&embedder, vec![text(9, 0)]);
     assert!(short.recv_timeout(TIMEOUT).unwrap().is_ok());
 }
@@ -71,6 +74,7 @@ fn a_shutdown_ends_every_request_with_the_reason() {
     embedder.shutdown();
     assert!(matches!(embeddings.iter().last(), Some(Err(RequestFailure::ShutDown))));
     assert_eq!(embedder.load().active, 0);
+
     let refused = embedder.embed(vec![text(9, 0)], Box::new(|_| true), Some(Default::default())).err();
     assert_eq!(refused, Some(SubmitError::Stopped(RequestFailure::ShutDown)));
 }
@@ -82,8 +86,10 @@ fn texts_that_the_model_cannot_take_are_refused_by_their_number() {
         embedder.embed(vec![text(9, 0), bad], Box::new(|_| true), Some(Default::default())).err()
     };
     assert_eq!(refusal(text(0, 0)), Some(TextRefusal::Empty { text: 1 }.into()));
+
     // The context of the model's description, which is shorter than that of its file.
     assert_eq!(refusal(text(201, 0)), Some(TextRefusal::TooLong { text: 1, context: 200 }.into()));
+
     let unknown = TextRefusal::UnknownToken { text: 1, token: 203, vocab_size: 203 };
     assert_eq!(refusal(vec![TokenId(203)]), Some(unknown.into()));
 }

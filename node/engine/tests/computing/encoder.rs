@@ -69,21 +69,25 @@ fn writer(kind: TensorType, pooling: u32) -> GgufWriter {
         .u32("bert.context_length", CONTEXT as u32)
         .u32("bert.pooling_type", pooling)
         .f32("bert.attention.layer_norm_epsilon", 1e-12);
+
     let mut tensors = Tensors { writer: &mut writer, numbers: Numbers(7), kind };
     tensors.matrix("token_embd", VOCABULARY, HIDDEN_SIZE);
     tensors.matrix("position_embd", CONTEXT, HIDDEN_SIZE);
     tensors.matrix("token_types", 2, HIDDEN_SIZE);
     tensors.norm("token_embd_norm");
+
     for layer in 0..LAYERS {
         let name = |tensor: &str| format!("blk.{layer}.{tensor}");
         for projection in ["attn_q", "attn_k", "attn_v", "attn_output"] {
             tensors.linear(&name(projection), HIDDEN_SIZE, HIDDEN_SIZE);
         }
+
         tensors.norm(&name("attn_output_norm"));
         tensors.linear(&name("ffn_up"), INTERMEDIATE_SIZE, HIDDEN_SIZE);
         tensors.linear(&name("ffn_down"), HIDDEN_SIZE, INTERMEDIATE_SIZE);
         tensors.norm(&name("layer_output_norm"));
     }
+
     writer
 }
 
@@ -105,6 +109,7 @@ fn embed(encoder: &mut Encoder, texts: &[&[TokenId]]) -> Vec<Vec<u32>> {
 fn a_text_has_the_same_bits_in_any_step_on_any_threads_and_instructions() {
     let texts = [text(75, 0), text(1, 5), text(3, 9), text(110, 13), text(64, 17)];
     let texts: Vec<&[TokenId]> = texts.iter().map(Vec::as_slice).collect();
+
     // `make verify-engine` runs every tensor type, and `make test` every fourth.
     let is_full = std::env::var_os("HELIXFLOW_FULL_COUNTS").is_some_and(|value| value == "1");
     for kind in TensorType::ALL.into_iter().step_by(if is_full { 1 } else { 4 }) {
@@ -134,6 +139,7 @@ fn the_first_and_the_last_token_see_the_whole_text() {
     let mut other = text(CONTEXT, 0);
     one[150] = TokenId(1);
     other[150] = TokenId(2);
+
     for pooling in [FIRST, LAST] {
         let mut encoder = load(TensorType::F32, pooling, 2, KernelSet::best());
         let [one, other] = [&one, &other].map(|text| encoder.embed(&[text]).unwrap().concat());
@@ -157,11 +163,13 @@ fn a_model_without_pooling_and_unknown_tensors_are_refused_by_name() {
         let file = GgufFile::from_bytes(writer.to_bytes()).unwrap();
         Encoder::check(&file).err().unwrap().to_string()
     };
+
     // 4 is that of models that rank texts.
     for pooling in [0, 4] {
         let error = error(&writer(TensorType::F16, pooling));
         assert!(error.contains("bert.pooling_type") && error.contains("mean"), "{error}");
     }
+
     let mut ranks = writer(TensorType::F16, MEAN);
     ranks.tensor("cls.weight", TensorType::F32 as u32, &[HIDDEN_SIZE], &[0; 4 * HIDDEN_SIZE]);
     assert!(error(&ranks).contains("cls.weight"));
@@ -173,6 +181,7 @@ fn texts_that_do_not_fit_are_refused_and_others_go_on() {
     for text in [text(0, 0), text(CONTEXT + 1, 0), vec![TokenId(VOCABULARY as u32)]] {
         assert!(encoder.embed(&[&text]).is_err());
     }
+
     let long = text(CONTEXT, 0);
     assert!(encoder.embed(&[&long, &long]).is_err(), "too many tokens for one step");
     assert_eq!(encoder.embed(&[&long]).unwrap().len(), 1);

@@ -28,6 +28,7 @@ fn assert_same_bits_for_all_configurations(model_spec: &SyntheticModel) {
     };
     let expected = bits(&in_chunks(&mut stages(KernelSet::Scalar, 1, &[0]), &tokens, LENGTH));
     assert_eq!(expected.len(), LENGTH * model_spec.vocab_size);
+
     for kernels in KernelSet::available() {
         // The scalar kernels are slow: they are tested with few combinations only.
         let scalar = kernels == KernelSet::Scalar;
@@ -40,9 +41,11 @@ fn assert_same_bits_for_all_configurations(model_spec: &SyntheticModel) {
                 let got = in_chunks(&mut stages, &tokens, chunk);
                 assert!(bits(&got) == expected, "{configuration} in chunks of {chunk} gives other bits");
             }
+
             let got = last_of_prompt(&mut stages, &tokens, 16);
             let last = &expected[expected.len() - model_spec.vocab_size..];
             assert!(bits(&got) == last, "{configuration} as a prompt gives other bits");
+
             let got = in_mixed_batches(&mut stages, &tokens, model_spec.vocab_size);
             assert!(bits(&got) == expected, "{configuration} in mixed batches gives other bits");
         }
@@ -59,6 +62,7 @@ fn a_long_context_gives_one_result_however_threads_divide_it() {
             let model = load(&file, LayerRange { first: 0, end: 2 }, &CpuOptions { threads, ..options() });
             bits(&in_chunks(&mut [model], &tokens(800), chunk))
         };
+
         let expected = logits(1, 128);
         for (threads, chunk) in [(2, 1), (3, 3)] {
             assert!(logits(threads, chunk) == expected, "{num_key_value_heads} KV heads, {threads} threads");

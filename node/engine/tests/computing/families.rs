@@ -70,12 +70,14 @@ fn granite_3_and_4_give_the_logits_of_their_gguf_file() {
 #[test]
 fn experts_give_the_logits_of_their_gguf_file_whether_they_are_separate_or_fused() {
     assert!(unquantized(&qwen3_moe()) == logits_of_stacked_experts(qwen3_moe()));
+
     let fused = granite("granitemoe")
         .joined(&["ffn_gate", "ffn_up"], "block_sparse_moe.input_linear", "", Some(EXPERTS))
         .joined(&["ffn_down"], "block_sparse_moe.output_linear", "", Some(EXPERTS))
         .renamed(|name| name.replace("mlp.gate", "block_sparse_moe.router.layer"))
         .with(&json!({ "num_local_experts": EXPERTS, "num_experts_per_tok": 2 }));
     assert!(unquantized(&fused) == logits_of_stacked_experts(granite("granitemoe")));
+
     let model = fused.headers(Quantization::Q4K).unwrap();
     let kinds = ["blk.0.ffn_gate_inp.weight", "blk.0.ffn_gate_up_exps.weight"]
         .map(|name| model.describe(name).unwrap().kind);
@@ -87,6 +89,7 @@ fn smollm3_has_no_rope_in_the_layers_that_it_lists() {
     let folder = Folder::decoder("smollm3").with(&json!({ "rope_theta": 1e4, "tie_word_embeddings": false }));
     let expected = logits(&folder.gguf(|writer| writer));
     assert!(unquantized(&folder) == expected);
+
     for (flags, is_same) in [([1, 1, 1, 0, 1, 1], true), ([1; 6], false)] {
         assert_eq!(
             unquantized(&folder.clone().with(&json!({ "no_rope_layers": flags }))) == expected,
@@ -108,11 +111,13 @@ fn phi3_uses_the_long_factors_only_beyond_its_original_context() {
                 .tensor("rope_factors_short.weight", TensorType::F32 as u32, &[6], &encode("F32", &short))
                 .tensor("rope_factors_long.weight", TensorType::F32 as u32, &[6], &encode("F32", &long))
         }));
+
         let folder = phi3().with(&json!({
             "partial_rotary_factor": 0.75, "original_max_position_embeddings": original,
             "rope_scaling": { "type": "longrope", "short_factor": short, "long_factor": long },
         }));
         assert!(unquantized(&folder) == expected, "{original}");
+
         expected
     });
     assert!(both[0] != both[1]);

@@ -29,6 +29,7 @@ fn vocabulary_file() -> Vec<u8> {
         .signed_integers("tokenizer.ggml.token_type", &[1, -3])
         .boolean("tokenizer.ggml.add_bos_token", true)
         .string("tokenizer.chat_template", "{{ messages }}");
+
     writer.to_bytes()
 }
 
@@ -44,6 +45,7 @@ fn written_values_are_read_back() {
     assert_eq!(metadata.string("tokenizer.chat_template").unwrap(), "{{ messages }}");
     assert_eq!(metadata.unsigned("llama.block_count").unwrap(), 2);
     assert_eq!(metadata.float("llama.rope.freq_base").unwrap(), 10_000.0);
+
     let (info, bytes) = file.tensor("token_embd.weight").unwrap();
     assert_eq!((info.kind, info.dimensions[0], info.rows()), (TensorType::Q4_1, 32, 20));
     assert_eq!(bytes.len(), 20 * 20);
@@ -76,6 +78,7 @@ fn other_file_formats_and_versions_are_refused() {
     assert!(matches!(refuse(b"PK\x03\x04 and more"), GgufError::NotGguf(_)));
     assert!(matches!(refuse(b"GG"), GgufError::Truncated { .. }));
     assert!(matches!(refuse(b"GGUF\x01\0\0\0"), GgufError::UnsupportedVersion(1)));
+
     let counts = |tensors: u64, keys: u64| {
         [b"GGUF\x03\0\0\0".to_vec(), tensors.to_le_bytes().to_vec(), keys.to_le_bytes().to_vec()].concat()
     };
@@ -94,12 +97,14 @@ fn a_tensor_of_an_unsupported_type_is_refused_only_when_it_is_needed() {
             &[4],
             &[0; 8],
         );
+
         let bytes = writer.to_bytes();
         let file = GgufFile::from_bytes(bytes.clone()).unwrap();
         let [output, last] =
             ["output.weight", "rope_freqs.weight"].map(|name| file.find_tensor(name).unwrap().range.clone());
         assert_eq!((output.end, last.end), (last.start, bytes.len()));
         assert!(file.cuts().iter().any(|cut| cut.offset == output.start));
+
         let error = CpuModel::check(&file).unwrap_err().to_string();
         assert!(error.contains(name) && error.contains("rope_freqs.weight"), "{error}");
     }
@@ -110,6 +115,7 @@ fn integers_are_read_from_one_value_or_from_an_array() {
     let mut writer = GgufWriter::new();
     writer.u32("one", 7).boolean("flag", true).signed_integers("each", &[0, 8]);
     writer.signed_integers("negative", &[1, -1]).floats("floats", &[1.0]).string("text", "1");
+
     let file = GgufFile::from_bytes(writer.to_bytes()).unwrap();
     let integers = |key| file.metadata().integers(key).ok();
     assert_eq!(["one", "flag", "each"].map(integers), [Some(vec![7]), Some(vec![1]), Some(vec![0, 8])]);
@@ -126,9 +132,11 @@ fn a_model_is_checked_from_its_header_and_a_shorter_start_asks_for_more() {
         .unwrap();
     let file = start(length, bytes.len()).unwrap();
     assert!(!EncoderParameters::fit(&file).unwrap());
+
     let layers = CpuModel::check(&file).unwrap().all_layers();
     let error = CpuModel::load(&file, layers, &options(), &mut |_, _| {}).err().unwrap();
     assert!(error.to_string().contains("rope_freqs.weight"), "{error}");
+
     for (length, size) in [(length, bytes.len() - 64), (100, 100)] {
         assert!(matches!(start(length, size), Err(GgufError::Truncated { .. })));
     }
@@ -139,6 +147,7 @@ fn tensors_beyond_the_end_or_of_impossible_size_are_refused() {
     let whole = small().bytes();
     let cut = GgufFile::from_bytes(whole[..whole.len() - 64].to_vec());
     assert!(matches!(cut.err().unwrap(), GgufError::Truncated { .. }));
+
     for dimensions in [&[usize::MAX & !31, 2][..], &[1 << 40, 1 << 40], &[33]] {
         let bytes = GgufWriter::new().tensor("t", TensorType::Q4_0 as u32, dimensions, &[0; 18]).to_bytes();
         assert!(matches!(GgufFile::from_bytes(bytes).err().unwrap(), GgufError::BadTensor { .. }));
@@ -157,6 +166,7 @@ fn a_mapped_file_equals_one_in_memory() {
     let path = folder.path().join("model.gguf");
     #[expect(clippy::disallowed_methods, reason = "a test's own temporary file")]
     std::fs::write(&path, vocabulary_file()).unwrap();
+
     let mapped = GgufFile::open(&path).unwrap();
     let owned = GgufFile::from_bytes(vocabulary_file()).unwrap();
     assert_eq!(mapped.tensor("blk.1.ffn_up.weight").unwrap(), owned.tensor("blk.1.ffn_up.weight").unwrap());
@@ -182,6 +192,7 @@ fn exercise(bytes: Vec<u8>) {
             (metadata.floats(key).map(Iterator::count), metadata.signed_integers(key).map(Iterator::count));
         let _ = metadata.strings(key).map(Iterator::count);
     }
+
     let Ok(hyper) = Hyperparameters::read(&file) else { return };
     let options = CpuOptions { pages: 1, ..options() };
     let Ok(mut model) = CpuModel::load(&file, hyper.all_layers(), &options, &mut |_, _| {}) else { return };
@@ -213,6 +224,7 @@ proptest! {
                 _ => numbers.next() as u8,
             };
         }
+
         exercise(bytes);
     }
 

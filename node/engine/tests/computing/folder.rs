@@ -61,13 +61,16 @@ impl Folder {
         let mut folder = Self::new(architecture, if is_gemma || architecture == "smollm3" { 6 } else { 2 })
             .with(&json!({ "num_key_value_heads": KV_HEADS, "head_dim": HEAD_DIM }));
         folder.add("model.embed_tokens", "token_embd", &[VOCABULARY, HIDDEN], false);
+
         for layer in 0..folder.layers {
             folder.decoder_layer(layer);
         }
+
         folder.add("model.norm", "output_norm", &[HIDDEN], false);
         if is_gemma {
             return folder.with(&json!({ "model_type": "gemma3_text", "query_pre_attn_scalar": HEAD_DIM, "sliding_window": 8 }));
         }
+
         folder.add("lm_head", "output", &[VOCABULARY, HIDDEN], false);
         folder
     }
@@ -76,6 +79,7 @@ impl Folder {
         let architecture = self.architecture;
         let queries = HEADS * HEAD_DIM;
         let keys = KV_HEADS * HEAD_DIM;
+
         let mut add = |name: &str, gguf: &str, shape: &[usize], has_bias| {
             self.add(
                 &format!("model.layers.{layer}.{name}"),
@@ -85,6 +89,7 @@ impl Folder {
             );
         };
         add("input_layernorm", "attn_norm", &[HIDDEN], false);
+
         for (letter, rows) in [("q", queries), ("k", keys), ("v", keys)] {
             add(
                 &format!("self_attn.{letter}_proj"),
@@ -93,21 +98,25 @@ impl Folder {
                 architecture == "qwen2",
             );
         }
+
         add("self_attn.o_proj", "attn_output", &[HIDDEN, queries], false);
         let mut mlps = vec!["mlp".to_owned()];
         if architecture.ends_with("moe") {
             add("mlp.gate", "ffn_gate_inp", &[EXPERTS, HIDDEN], false);
             mlps = (0..EXPERTS).map(|expert| format!("mlp.experts.{expert}")).collect();
         }
+
         for mlp in mlps {
             add(&format!("{mlp}.gate_proj"), "ffn_gate", &[INNER, HIDDEN], false);
             add(&format!("{mlp}.up_proj"), "ffn_up", &[INNER, HIDDEN], false);
             add(&format!("{mlp}.down_proj"), "ffn_down", &[HIDDEN, INNER], false);
         }
+
         if ["qwen3", "qwen3moe", "gemma3"].contains(&architecture) {
             add("self_attn.q_norm", "attn_q_norm", &[HEAD_DIM], false);
             add("self_attn.k_norm", "attn_k_norm", &[HEAD_DIM], false);
         }
+
         if architecture == "gemma3" {
             add("post_attention_layernorm", "post_attention_norm", &[HIDDEN], false);
             add("pre_feedforward_layernorm", "ffn_norm", &[HIDDEN], false);
@@ -124,6 +133,7 @@ impl Folder {
         folder.add("embeddings.position_embeddings", "position_embd", &[CONTEXT, HIDDEN], false);
         folder.add("embeddings.token_type_embeddings", "token_types", &[2, HIDDEN], false);
         folder.add("embeddings.LayerNorm", "token_embd_norm", &[HIDDEN], true);
+
         for (name, gguf, shape) in [
             ("attention.self.query", "attn_q", &[HIDDEN, HIDDEN][..]),
             ("attention.self.key", "attn_k", &[HIDDEN, HIDDEN]),
@@ -136,6 +146,7 @@ impl Folder {
         ] {
             folder.add(&format!("encoder.layer.0.{name}"), &format!("blk.0.{gguf}"), shape, true);
         }
+
         folder.add("pooler.dense", "", &[HIDDEN, HIDDEN], true);
         folder
     }
@@ -181,6 +192,7 @@ impl Folder {
                 values: parts.into_iter().flat_map(|part| part.values).collect(),
             });
         }
+
         self
     }
 
@@ -199,6 +211,7 @@ impl Folder {
                 header[name] =
                     json!({ "dtype": self.dtype, "shape": shape, "data_offsets": [start, data.len()] });
             }
+
             [with_prefix(&header.to_string()), data].concat()
         };
         let shards = self.weights.chunks(self.weights.len().div_ceil(count)).map(shard);
@@ -236,6 +249,7 @@ impl Folder {
         writer
             .f32(&key("attention.layer_norm_rms_epsilon"), 1e-6)
             .f32(&key("attention.layer_norm_epsilon"), 1e-12);
+
         for (name, size) in [
             ("embedding_length", HIDDEN),
             ("feed_forward_length", INNER),
@@ -246,6 +260,7 @@ impl Folder {
         ] {
             writer.u32(&key(name), size as u32);
         }
+
         for weight in self.weights.iter().filter(|weight| !weight.gguf_name.starts_with('.')) {
             let dimensions: Vec<usize> = weight.shape.iter().rev().copied().collect();
             writer.tensor(
@@ -255,6 +270,7 @@ impl Folder {
                 &encode("F32", &self.converted(weight)),
             );
         }
+
         GgufFile::from_bytes(more(&mut writer).to_bytes()).unwrap()
     }
 

@@ -37,6 +37,7 @@ pub(crate) fn hash(words: &[u32]) -> u64 {
 #[test]
 fn the_results_have_the_golden_bits_of_this_revision() {
     assert_eq!((ARITHMETIC_REVISION, NUMERICS_CLASS), (3, "cpu-3"));
+
     for kernels in KernelSet::available() {
         let found = GOLDEN.map(|(kind, _)| {
             let model_spec = SyntheticModel {
@@ -47,11 +48,13 @@ fn the_results_have_the_golden_bits_of_this_revision() {
                 frequency_factors: true,
                 ..SyntheticModel::of(kind)
             };
+
             let file = model_spec.file();
             let options = CpuOptions { kernels, threads: 2, ..options() };
             let range = LayerRange { first: 0, end: model_spec.num_hidden_layers as u32 };
             let logits = in_chunks(&mut [load(&file, range, &options)], &tokens(300), 100);
             assert!(logits.iter().all(|logit| logit.is_finite()));
+
             (kind, hash(&bits(&logits)))
         });
         assert_eq!(found, GOLDEN, "{kernels} gives other bits: {found:#018x?}");

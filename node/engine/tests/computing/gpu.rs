@@ -69,6 +69,7 @@ fn every_tensor_type_gives_the_bits_of_the_cpu() {
         head_dim: 64,
         ..SyntheticModel::of(kind)
     };
+
     // Several chains in a norm, and more in a matrix than a block has warps.
     let wide = SyntheticModel {
         hidden_size: 4128,
@@ -79,6 +80,7 @@ fn every_tensor_type_gives_the_bits_of_the_cpu() {
         intermediate_size: 32,
         ..small()
     };
+
     let large_heads =
         SyntheticModel { num_attention_heads: 1, num_key_value_heads: 1, head_dim: 256, ..small() };
     for (seed, model) in (0..).zip(GpuModel::TENSOR_TYPES.map(of).into_iter().chain([wide, large_heads])) {
@@ -102,6 +104,7 @@ fn attention_gives_them_over_several_chains_through_windows_and_in_any_batch() {
             let vocab_size = small().vocab_size;
             assert!(bits(&in_chunks(model, &tokens, 127)) == expected, "{window:?} on {api:?}");
             assert!(expected.ends_with(&bits(&last_of_prompt(model, &tokens, 103))), "{window:?} on {api:?}");
+
             // With room for so few rows, attention is computed in parts.
             let limits = Limits { max_batched_tokens: 8, ..options().limits() };
             let model = &mut [load_range(api, &file, ONE_LAYER, OutputLayer::WithLastLayer, limits)];
@@ -118,6 +121,7 @@ fn more_sizes_of_batches_than_graphs_are_kept_give_them() {
     let cpu = &mut [load(&file, ONE_LAYER, &options())];
     let gpu = &mut on(devices(1)[0], &file);
     assert_eq!(last_of_prompt(cpu, &tokens, 100), last_of_prompt(gpu, &tokens, 100));
+
     let counts = [0, 1, 2, 3, 5, 9, 17, 33];
     for (end, distance) in [(70, 1), (70, 2), (300, 1), (300, 2), (70, 1)] {
         for (count, with_logits) in counts
@@ -143,15 +147,18 @@ fn any_activations_give_them() {
     let hidden: Vec<f32> = sizes.flat_map(|size| [size; 64]).map(|size| size * numbers.float()).collect();
     let rows = Vec::from_iter((0..hidden.len() / 64).map(|position| row(0, position, 0)));
     let middle = LayerRange { first: 1, end: 2 };
+
     let compute = |model: &mut dyn Compute| {
         let batch = Batch { rows: &rows, tables: &[&[PageId(3), PageId(1)]] };
         let mut output = Output::default();
         model.forward(&batch, Input::Hidden(&hidden), &mut output).map(|()| bits(&output.hidden))
     };
+
     let expected = compute(&mut load(&file, middle, &options())).unwrap();
     assert!(
         expected.iter().filter(|value| f32::from_bits(**value).is_finite()).count() > expected.len() * 9 / 10
     );
+
     for api in devices(1) {
         assert!(
             compute(&mut load_range(api, &file, middle, OutputLayer::Elsewhere, options().limits())).unwrap()
@@ -175,11 +182,13 @@ fn layers_on_several_devices_give_them() {
             options().limits(),
         ))
     };
+
     let mut model = Pipeline::join((0..3).map(range).collect()).unwrap();
     let mut output = Output::default();
     model.forward(&Batch { rows: &rows, tables: &[&[PageId(0)]] }, Input::Tokens, &mut output).unwrap();
     model.logits(&output.hidden.clone(), &mut output).unwrap();
     assert_eq!(bits(&output.logits), bits(&expected));
+
     let outside =
         model.forward(&Batch { rows: &rows, tables: &[&[PageId(1000)]] }, Input::Tokens, &mut output);
     assert!(matches!(outside, Err(ComputeError::InvalidRow { .. })));
@@ -194,6 +203,7 @@ fn chooses_as_the_cpu(api: ComputeApi, model: &SyntheticModel, count: usize) -> 
     let mut draws = Vec::new();
     let mut tokens = Vec::<Option<TokenId>>::new();
     let mut logits = Vec::new();
+
     for (index, row) in
         step(&mut [load(&file, ONE_LAYER, &options())], &rows).chunks(model.vocab_size).enumerate()
     {
@@ -208,11 +218,13 @@ fn chooses_as_the_cpu(api: ComputeApi, model: &SyntheticModel, count: usize) -> 
             allowed: None,
             random_key,
         };
+
         let is_chosen = index % 5 < 4;
         draws.push(is_chosen.then_some(TokenDraw { uniform: random_key.uniform(), temperature, min_p }));
         tokens.push(is_chosen.then(|| Sampler::default().sample(row, &context).unwrap().token));
         logits.extend(row.iter().filter(|_| !is_chosen));
     }
+
     let [mut model] = on(api, &file);
     model.begin(&Batch { rows: &rows, tables: &[&[PageId(0), PageId(1)]] }, &draws, &mut output).unwrap();
     model.finish(&mut output).unwrap();
@@ -230,6 +242,7 @@ fn the_gpu_chooses_the_tokens_of_the_sampler() {
 fn each_omitted_barrier_changes_the_results() {
     let model = SyntheticModel { intermediate_size: 6176, vocab_size: 20_000, ..small() };
     assert_eq!(Emulation::barriers(), 9);
+
     for is_amd in [false, true] {
         for omitted_barrier in (0..Emulation::barriers()).map(Some).chain([None]) {
             let is_exact = |seed| {
@@ -251,6 +264,7 @@ fn a_model_without_kernels_is_refused_by_name() {
         let named = refusal(SyntheticModel::of(kind)).map(|error| error.contains(&kind.to_string()));
         assert_eq!(named, (!GpuModel::TENSOR_TYPES.contains(&kind)).then_some(true), "{kind}");
     }
+
     let error = refusal(SyntheticModel::with_experts(TensorType::Q8_0)).unwrap();
     assert!(error.contains("the experts of granitemoe"), "{error}");
 }

@@ -38,6 +38,7 @@ fn a_missing_key_and_a_missing_tensor_are_named() {
     let mut writer = GgufWriter::new();
     writer.string("general.architecture", "llama");
     assert!(load_error(&writer).to_string().contains("llama.block_count"));
+
     let mut shorter = SyntheticModel { num_hidden_layers: 2, ..model_spec() }.writer();
     shorter.u32("general.quantization_version", 2);
     let file = GgufFile::from_bytes(shorter.to_bytes()).unwrap();
@@ -70,6 +71,7 @@ fn a_scale_that_is_not_finite_is_refused_in_every_type() {
         let mut broken = bytes;
         let infinity = if kind == TensorType::F32 { &[0, 0, 0x80, 0x7f][..] } else { &[0, 0x7c] };
         broken[scale..scale + infinity.len()].copy_from_slice(infinity);
+
         let file = GgufFile::from_bytes(broken).unwrap();
         let layers = LayerRange { first: 0, end: 3 };
         let error = CpuModel::load(&file, layers, &options(), &mut |_, _| {}).err().unwrap();
@@ -90,10 +92,12 @@ fn invalid_options_and_layer_ranges_are_refused() {
     ] {
         assert!(CpuModel::load(&file, all, &options, &mut |_, _| {}).is_err());
     }
+
     for (first, end) in [(0, 4), (2, 2), (3, 2), (7, 9)] {
         let error = CpuModel::load(&file, LayerRange { first, end }, &options(), &mut |_, _| {});
         assert!(matches!(error.err(), Some(LoadError::Layers { layers: 3, .. })));
     }
+
     let too_much = CpuOptions { pages: usize::MAX / 2, ..options() };
     let error = CpuModel::load(&file, all, &too_much, &mut |_, _| {}).err().unwrap();
     assert!(matches!(error, LoadError::Resources { .. }), "{error}");
@@ -106,6 +110,7 @@ fn loading_reports_progress() {
     let file = model_spec().file();
     CpuModel::load(&file, layers, &options(), &mut |done, total| reports.push((done, total))).unwrap();
     assert!(reports.is_sorted());
+
     let (done, total) = *reports.last().unwrap();
     assert_eq!(done, total);
 }
@@ -138,6 +143,7 @@ fn invalid_rows_are_refused() {
         let result = forward(&mut model, rows, &table, Input::Tokens);
         assert!(matches!(result, Err(ComputeError::TooLarge { .. })));
     }
+
     let good = row(0, 0, 1);
     for bad in [
         BatchRow { token: TokenId(203), ..good },
@@ -148,6 +154,7 @@ fn invalid_rows_are_refused() {
         let result = forward(&mut model, &[good, bad], &table, Input::Tokens);
         assert!(matches!(result, Err(ComputeError::InvalidRow { row: 1, .. })));
     }
+
     let result = forward(&mut model, &[good], &[PageId(3)], Input::Tokens);
     assert!(matches!(result, Err(ComputeError::InvalidRow { row: 0, .. })));
     assert_eq!(forward(&mut model, &[good], &table, Input::Tokens), Ok(()));
@@ -168,5 +175,6 @@ fn only_the_first_range_accepts_tokens() {
     ] {
         assert!(matches!(result, Err(ComputeError::InvalidInput { .. })));
     }
+
     assert_eq!(forward(&mut last, &rows, &table, Input::Hidden(&[0.5; 256])), Ok(()));
 }

@@ -67,11 +67,13 @@ impl ReferenceModel<'_> {
             let matrix = self.tensor(&name(tensor));
             normed.iter().map(|row| multiply(&matrix, row)).collect::<Vec<_>>()
         });
+
         for rows in [&mut queries, &mut keys] {
             for (position, row) in rows.iter_mut().enumerate() {
                 row.chunks_exact_mut(self.model_spec.head_dim).for_each(|head| self.rotate(head, position));
             }
         }
+
         let attended = self.attention(&queries, &keys, &values);
         let output = self.tensor(&name("attn_output"));
         let [gate, up, down] = ["ffn_gate", "ffn_up", "ffn_down"].map(|tensor| self.tensor(&name(tensor)));
@@ -91,9 +93,11 @@ impl ReferenceModel<'_> {
             .iter()
             .map(|&token| embedding[token as usize * hidden_size..][..hidden_size].to_vec())
             .collect();
+
         for layer in 0..self.model_spec.num_hidden_layers {
             self.layer(&mut rows, layer);
         }
+
         let head = if self.model_spec.untied { self.tensor("output") } else { embedding };
         rows.iter().flat_map(|row| multiply(&head, &self.norm(row, "output_norm"))).collect()
     }

@@ -51,6 +51,7 @@ pub(crate) fn output_of_step(stages: &mut [impl Compute], rows: &[BatchRow]) -> 
         let input = if first { Input::Tokens } else { Input::Hidden(&hidden) };
         stage.forward(&batch, input, &mut output).unwrap();
     }
+
     output
 }
 
@@ -74,6 +75,7 @@ pub(crate) fn last_of_prompt(stages: &mut [impl Compute], tokens: &[u32], chunk:
         });
         logits = step(stages, &rows.collect::<Vec<_>>());
     }
+
     logits
 }
 
@@ -93,12 +95,14 @@ pub(crate) fn in_mixed_batches(stages: &mut [impl Compute], tokens: &[u32], voca
                 *length += 1;
             }
         }
+
         let middle = rows.len() / 2;
         rows.swap(0, middle);
         let before = rows[..middle].iter().filter(|row| row.logits).count();
         let all = step(stages, &rows);
         logits.extend(&all[before * vocab_size..(before + 1) * vocab_size]);
     }
+
     logits
 }
 

@@ -21,9 +21,11 @@ fn entry(dtype: &str, shape: &[u64], offsets: [u64; 2]) -> Value {
 #[test]
 fn truncated_and_oversized_headers_are_refused() {
     assert_eq!(header_length(2_u64.to_le_bytes(), 10).unwrap(), 10);
+
     let error = |length: u64, size| header_length(length.to_le_bytes(), size).unwrap_err().to_string();
     assert!(error(3, 10).contains("truncated"));
     assert!(error(100_000_001, u64::MAX).contains("too large") && error(u64::MAX, 10).contains("too large"));
+
     for length in [0, 7, 9] {
         let error = SafetensorsFile::open("m", temporary(&with_prefix("{}")[..length]).path()).unwrap_err();
         assert!(matches!(error, SafetensorsError::TruncatedHeader { .. }), "{error}");
@@ -50,6 +52,7 @@ fn an_invalid_entry_is_refused_with_its_name_and_the_cause() {
         let error = error.unwrap_err().to_string();
         assert!(error.contains("\"second\" in m.safetensors") && error.contains(cause), "{error}");
     }
+
     let twice = format!("{{\"a\":{0},\"a\":{0}}}", entry("U8", &[1], [0, 1]));
     for json in ["[]", "{} x", "{\"a\":1}", &twice] {
         assert!(matches!(read(json), Err(SafetensorsError::Json { .. })), "{json}");
@@ -79,6 +82,7 @@ fn any_value_of_a_setting_is_accepted_or_refused_without_panic() {
         json!([]),
         json!({}),
     ];
+
     let more = [
         "rope_scaling",
         "rope_parameters",
@@ -87,6 +91,7 @@ fn any_value_of_a_setting_is_accepted_or_refused_without_panic() {
         "sliding_window_pattern",
         "architectures",
     ];
+
     for mut folder in [Folder::decoder("gemma3"), Folder::bert()] {
         let shards = folder.shards(1);
         let config = folder.json["config.json"].clone();

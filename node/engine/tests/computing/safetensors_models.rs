@@ -59,9 +59,11 @@ fn gemma_gives_the_logits_of_its_gguf_file_in_each_published_form() {
         writer.u32("gemma3.attention.sliding_window", 8).f32("gemma3.rope.freq_base", 1e6);
         writer.string("gemma3.rope.scaling.type", "linear").f32("gemma3.rope.scaling.factor", 8.0)
     }));
+
     let linear = json!({ "rope_type": "linear", "factor": 8.0 });
     let old = folder.clone().with(&json!({ "rope_scaling": linear }));
     assert!(unquantized(&old) == expected);
+
     let mut layer_types = ["sliding_attention"; 6];
     layer_types[5] = "full_attention";
     let parameters = json!({ "full_attention": linear, "sliding_attention": { "rope_theta": 10_000 } });
@@ -69,6 +71,7 @@ fn gemma_gives_the_logits_of_its_gguf_file_in_each_published_form() {
         unquantized(&folder.with(&json!({ "rope_parameters": parameters, "layer_types": layer_types })))
             == expected
     );
+
     for prefix in ["language_model.model.", "model.language_model."] {
         let mut multimodal = old.clone().renamed(|name| name.replace("model.", prefix));
         multimodal.add("vision_tower.vision_model.post_layernorm", "", &[8], true);
@@ -88,6 +91,7 @@ fn llama_3_scaling_gives_the_logits_of_the_factors_in_a_gguf_file() {
             (1.0 / ((1.0 - smooth) / 8.0 + smooth)) as f32
         }
     };
+
     let factors = encode("F32", &Vec::from_iter((0..HEAD_DIM / 2).map(factor)));
     let folder = Folder::decoder("llama");
     let expected = logits(&folder.gguf(|writer| {
@@ -98,12 +102,14 @@ fn llama_3_scaling_gives_the_logits_of_the_factors_in_a_gguf_file() {
             &factors,
         )
     }));
+
     let mut rope = json!({
         "rope_type": "llama3", "factor": 8, "low_freq_factor": 1, "high_freq_factor": 4, "original_max_position_embeddings": 64,
     });
     assert!(
         unquantized(&folder.clone().with(&json!({ "rope_theta": 500, "rope_scaling": rope }))) == expected
     );
+
     rope["rope_theta"] = 500.into();
     assert!(unquantized(&folder.with(&json!({ "rope_parameters": rope }))) == expected);
 }
@@ -128,6 +134,7 @@ fn a_tied_model_uses_its_embedding_as_output_layer() {
     let mut without = tied.clone();
     without.weights.pop();
     assert!(unquantized(&tied) == logits(&without.gguf(|writer| writer)));
+
     let error =
         without.with(&json!({ "tie_word_embeddings": false })).headers(Quantization::None).unwrap_err();
     assert!(error.to_string().contains("lm_head.weight"), "{error}");
@@ -143,6 +150,7 @@ fn shards_that_have_only_their_byte_ranges_give_the_logits_of_the_whole_model() 
         let mut files = headers(&shards);
         let ranges = folder.model(headers(&shards), Quantization::Q8_0).unwrap().byte_ranges(layers);
         assert!(ranges.len() <= 3, "{ranges:?}");
+
         for (name, range) in ranges {
             let chunk = temporary(&shards[&name][range.start as usize..range.end as usize]);
             fetched += range.end - range.start;
@@ -153,12 +161,16 @@ fn shards_that_have_only_their_byte_ranges_give_the_logits_of_the_whole_model() 
                 .add_chunk(range, chunk.path())
                 .unwrap();
         }
+
         let model = folder.model(files, Quantization::Q8_0).unwrap();
         let all = CpuModel::load(&model, LayerRange { first: 0, end: 2 }, &options(), &mut |_, _| {});
         assert!(all.err().unwrap().to_string().contains("has not been fetched"));
+
         CpuModel::load_with(&model, layers, output, &options(), &mut |_, _| {}).unwrap()
     });
+
     assert_eq!(fetched, folder.weights.iter().map(|weight| 2 * weight.values.len() as u64).sum::<u64>());
+
     let rows: Vec<_> =
         tokens(20).into_iter().enumerate().map(|(position, token)| row(0, position, token)).collect();
     let hidden = output_of_step(&mut stages, &rows).hidden;
@@ -176,6 +188,7 @@ fn quantized_weights_are_close_to_the_stored_ones_and_have_the_golden_bits() {
     weights[..256].fill(0.0);
     weights[256..512].fill(-0.125);
     weights[512..768].iter_mut().for_each(|weight| *weight = weight.abs());
+
     let weights = weights.clone();
     let found = [(Quantization::Q8_0, 0.004), (Quantization::Q4K, 0.065)].map(|(quantization, limit)| {
         let model = folder.open(1, quantization);
@@ -183,9 +196,11 @@ fn quantized_weights_are_close_to_the_stored_ones_and_have_the_golden_bits() {
         let bytes = model.read("token_embd.weight", kind).unwrap();
         let mut values = vec![0.0; weights.len()];
         dequantize(kind as u32, &bytes, &mut values);
+
         let error: f32 = values.iter().zip(&weights).map(|(value, weight)| (value - weight).powi(2)).sum();
         let error = (error / weights.iter().map(|weight| weight * weight).sum::<f32>()).sqrt();
         assert!(error < limit, "{kind}: {error}");
+
         (kind, hash(&Vec::from_iter(bytes.iter().map(|byte| u32::from(*byte)))))
     });
     assert_eq!(found, expected, "{found:#018x?}");
@@ -198,11 +213,13 @@ fn types_and_memory_follow_from_the_headers() {
     let kinds = [UP_IN_ENGINE, "blk.1.ffn_down.weight", "output.weight"]
         .map(|name| model.describe(name).unwrap().kind);
     assert_eq!(kinds, [TensorType::Q4K, TensorType::Q8_0, TensorType::Q8_0]);
+
     let encoder = Folder { dtype: "F32", ..Folder::bert() }.headers(Quantization::default()).unwrap();
     let kinds = ["token_embd.weight", "position_embd.weight", "blk.0.attn_q.weight"]
         .map(|name| encoder.describe(name).unwrap().kind);
     assert_eq!(kinds, [TensorType::Q8_0, TensorType::F32, TensorType::F16]);
     assert_eq!(model.outside_layers_bytes().0, 203 * (144 + 8 * 34) + 4 * 256);
+
     for quantization in Quantization::ALL {
         let model = folder.headers(quantization).unwrap();
         let mut packed = 0;
@@ -228,6 +245,7 @@ fn a_weight_that_is_not_finite_is_refused_by_name() {
     for (dtype, value) in [("BF16", f32::NAN), ("F16", f32::INFINITY), ("F32", f32::NEG_INFINITY)] {
         folder.dtype = dtype;
         folder.weight(UP)[1000] = value;
+
         for quantization in Quantization::ALL {
             let model = folder.open(1, quantization);
             let layers = Hyperparameters::read(&model).unwrap().all_layers();
@@ -245,6 +263,7 @@ fn what_the_engine_does_not_compute_is_refused_with_the_cause() {
     dense
         .json
         .insert("modules.json", json!([{ "path": "2_Dense", "type": "sentence_transformers.models.Dense" }]));
+
     let mut short = llama.clone();
     short.weights.retain(|weight| weight.name != UP);
     let changed = |folder: &Folder, keys| folder.clone().with(&keys);
@@ -295,6 +314,7 @@ fn bert_gives_the_embeddings_of_its_gguf_file_with_the_pooling_of_sentence_trans
         let quantized = encoded(&published.open(1, Quantization::default()), &text);
         assert!(quantized.iter().zip(expected).map(|(one, other)| one * other).sum::<f32>() > 0.9999);
     }
+
     let mut limited = folder;
     limited.json.insert("sentence_bert_config.json", json!({ "max_seq_length": 100 }));
     let parameters = Encoder::check(&limited.headers(Quantization::Q8_0).unwrap()).unwrap();

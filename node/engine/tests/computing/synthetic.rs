@@ -82,10 +82,12 @@ impl SyntheticModel {
     pub(crate) fn writer(&self) -> GgufWriter {
         let mut writer = GgufWriter::new();
         self.metadata(&mut writer);
+
         let numbers = &mut Numbers(self.seed);
         let queries = self.num_attention_heads * self.head_dim;
         let keys = self.num_key_value_heads * self.head_dim;
         self.matrix(&mut writer, numbers, "token_embd", self.vocab_size, self.hidden_size);
+
         for layer in 0..self.num_hidden_layers {
             let name = |tensor: &str| format!("blk.{layer}.{tensor}");
             self.vector(&mut writer, numbers, &name("attn_norm"));
@@ -96,15 +98,18 @@ impl SyntheticModel {
             self.vector(&mut writer, numbers, &name("ffn_norm"));
             self.feed_forward(&mut writer, numbers, layer);
         }
+
         self.vector(&mut writer, numbers, "output_norm");
         if self.untied {
             self.matrix(&mut writer, numbers, "output", self.vocab_size, self.hidden_size);
         }
+
         if self.frequency_factors {
             let factors: Vec<u8> =
                 (0..self.head_dim / 2).flat_map(|pair| (1.0 + pair as f32).to_le_bytes()).collect();
             writer.tensor("rope_freqs.weight", TensorType::F32 as u32, &[self.head_dim / 2], &factors);
         }
+
         writer
     }
 
@@ -124,6 +129,7 @@ impl SyntheticModel {
                 &raw,
             );
         }
+
         if let Some(experts) = self.experts {
             let router = Self { kind: TensorType::F32, ..*self };
             router.matrix(writer, numbers, &format!("blk.{layer}.ffn_gate_inp"), experts, hidden);
@@ -134,6 +140,7 @@ impl SyntheticModel {
         let architecture = self.experts.map_or("llama", |_| "granitemoe");
         let key = |name: &str| format!("{architecture}.{name}");
         writer.string("general.architecture", architecture);
+
         for (name, size) in [
             ("block_count", self.num_hidden_layers),
             ("embedding_length", self.hidden_size),
@@ -146,16 +153,20 @@ impl SyntheticModel {
         ] {
             writer.u32(&key(name), u32::try_from(size).unwrap());
         }
+
         writer
             .u32(&key("context_length"), self.context)
             .f32(&key("attention.layer_norm_rms_epsilon"), 1e-5)
             .f32(&key("rope.freq_base"), 10_000.0);
+
         if let Some(window) = self.window {
             writer.u32(&key("attention.sliding_window"), window);
         }
+
         if let Some(factor) = self.linear_scaling {
             writer.string(&key("rope.scaling.type"), "linear").f32(&key("rope.scaling.factor"), factor);
         }
+
         if let Some(experts) = self.experts {
             writer.u32(&key("expert_count"), experts as u32).u32(&key("expert_used_count"), 3);
             for name in ["embedding_scale", "attention.scale", "residual_scale", "logit_scale"] {
@@ -192,6 +203,7 @@ pub(crate) fn matrix(kind: TensorType, numbers: &mut Numbers, elements: usize) -
     if kind == TensorType::F16 {
         return (0..elements).flat_map(|_| half(0.1 * numbers.float())).collect();
     }
+
     let blocks = elements / kind.block_elements();
     let mut raw: Vec<u8> = (0..blocks * kind.block_bytes()).map(|_| numbers.next() as u8).collect();
     for block in raw.chunks_exact_mut(kind.block_bytes()) {
@@ -210,11 +222,13 @@ pub(crate) fn matrix(kind: TensorType, numbers: &mut Numbers, elements: usize) -
             TensorType::Q5K => (0.0002, Some(0.003)),
             _ => (0.000_03, None),
         };
+
         let offset = kind.half_offsets()[0];
         block[offset..offset + 2].copy_from_slice(&half(scale * vary));
         if let Some(minimum) = minimum {
             block[offset + 2..offset + 4].copy_from_slice(&half(minimum * vary));
         }
     }
+
     raw
 }

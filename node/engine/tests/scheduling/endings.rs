@@ -62,6 +62,7 @@ fn a_stop_string_ends_its_choice_in_the_same_step() {
         test_scheduler.step();
     }
     assert_eq!(test_scheduler.events[&number].streams(), streams(&request, Some(4)));
+
     test_scheduler.assert_all_pages_free();
 }
 
@@ -82,11 +83,14 @@ fn a_disconnected_client_frees_every_choice_in_the_same_step() {
     let choices = Sampling { choices: 3, ..warm(60) };
     let number =
         test_scheduler.submit_to(ClientBehavior::DisconnectAfter(2), request(prompt(1, 100), choices));
+
     while test_scheduler.scheduler.has_work() {
         test_scheduler.step();
     }
+
     assert_eq!(test_scheduler.events[&number].tokens[&0].len(), 2);
     assert_eq!(test_scheduler.events[&number].end, None, "the client has disconnected");
+
     test_scheduler.assert_all_pages_free();
 }
 
@@ -94,11 +98,14 @@ fn a_disconnected_client_frees_every_choice_in_the_same_step() {
 fn a_cancelled_request_frees_its_memory_immediately() {
     let mut test_scheduler = TestScheduler::with_ample_limits();
     let number = test_scheduler.submit(request(prompt(1, 200), Sampling { choices: 3, ..warm(60) }));
+
     for _ in 0..6 {
         test_scheduler.step();
     }
+
     assert!(test_scheduler.load().kv_pages_free < test_scheduler.load().kv_pages_total);
     assert!(test_scheduler.scheduler.cancel(number));
+
     test_scheduler.assert_all_pages_free();
     assert!(!test_scheduler.scheduler.cancel(number), "it is already cancelled");
 }
@@ -112,6 +119,7 @@ fn nan_logits_only_fail_their_own_request() {
     test_scheduler.finish();
     assert!(matches!(test_scheduler.events[&failing].end, Some(Err(RequestFailure::Logits(_)))));
     assert_eq!(test_scheduler.events[&healthy].streams(), streams(&good, None));
+
     test_scheduler.assert_all_pages_free();
 }
 
@@ -164,6 +172,7 @@ fn each_choice_has_the_tokens_that_its_constraint_allows_and_ends_with_it() {
         assert_eq!((tokens(0), tokens(1)), (vec![3, 4, 5, 6], vec![4, 5, 6, 7]));
         assert_eq!(events.finishes[&0], FinishReason::EndOfSequence, "complete with its last token");
         assert_eq!(events.finishes[&1], FinishReason::Length);
+
         test_scheduler.assert_all_pages_free();
     }
 }
@@ -177,5 +186,6 @@ fn a_constraint_that_fails_ends_only_its_request() {
     let failure = RequestFailure::Constraint(ConstraintFailure("nine".to_owned()));
     assert_eq!((events.tokens[&0].len(), events.end), (1, Some(Err(failure))));
     assert_eq!(test_scheduler.events[&other].tokens[&0].len(), 8);
+
     test_scheduler.assert_all_pages_free();
 }

@@ -33,10 +33,12 @@ fn a_stream_is_the_same_among_sixteen_others() {
         all.push((test_scheduler.submit(request.clone()), request));
         test_scheduler.step();
     }
+
     test_scheduler.finish();
     for (number, request) in all {
         assert_eq!(test_scheduler.events[&number].streams(), streams(&request, None));
     }
+
     test_scheduler.assert_all_pages_free();
 }
 
@@ -100,6 +102,7 @@ fn a_stream_continued_at_any_point_equals_the_uninterrupted_one() {
             assert_eq!(stream.tokens, whole.tokens[cut..], "tokens and log-probabilities after {cut}");
             assert_eq!(stream.finish, whole.finish);
         }
+
         assert_eq!(events.usage().generated, usage.generated, "the bill is the same");
         assert_eq!((events.usage().replayed, events.prompt), (79, None));
     }
@@ -113,10 +116,13 @@ fn choices_share_the_prompt_and_only_differ_by_their_random_numbers() {
     let rows = test_scheduler.finish();
     let events = &test_scheduler.events[&number];
     assert_eq!(events.streams(), streams(&request, None));
+
     let [first, second, ..] = &events.streams()[..] else { panic!("five choices") };
     assert_ne!(first.ids(), second.ids());
+
     // Two full pages are computed once, the other 12 positions by each choice, and 9 tokens are fed back.
     assert_eq!(rows, 128 + 5 * (12 + 9));
     assert_eq!((events.usage().generated, events.usage().prompt), (50, 140));
+
     test_scheduler.assert_all_pages_free();
 }

@@ -14,11 +14,13 @@ fn a_running_stream_gets_a_token_in_every_step_of_a_long_prefill() {
     test_scheduler.submit(request(prompt(1, 5), warm(200)));
     test_scheduler.step();
     test_scheduler.submit(request(prompt(2, 400), warm(5)));
+
     for _ in 0..400 / 8 {
         let stepped = test_scheduler.step();
         assert!(stepped.tokens >= 1, "the running stream was left out");
         assert!(stepped.rows <= 1 + 8, "a step of {} rows keeps the stream waiting", stepped.rows);
     }
+
     assert_eq!(test_scheduler.load().prefill_backlog, 0);
 }
 
@@ -31,9 +33,11 @@ fn every_sequence_advances_when_a_second_batch_needs_many_rows() {
         for family in 0..sequences {
             test_scheduler.submit(request(prompt(family, 1), warm(20)));
         }
+
         for _ in 0..10 {
             test_scheduler.step();
         }
+
         for (number, events) in &test_scheduler.events {
             let tokens = events.tokens.get(&0).map_or(0, Vec::len);
             assert!(tokens >= 5, "{number:?} of {sequences} has {tokens} tokens after ten steps");
@@ -56,11 +60,13 @@ fn a_higher_priority_overtakes_waiting_requests() {
     let mut test_scheduler = TestScheduler::new(AMPLE_LIMITS, Budget::new(AMPLE_LIMITS, 1, 8));
     let running = test_scheduler.submit(request(prompt(1, 5), warm(5)));
     test_scheduler.step();
+
     let low = test_scheduler.submit(request(prompt(2, 5), warm(5)));
     let high = test_scheduler.submit(Request { priority: 1, ..request(prompt(3, 5), warm(5)) });
     while test_scheduler.events[&high].end.is_none() {
         test_scheduler.step();
     }
+
     assert!(test_scheduler.events[&running].end.is_some(), "running requests are not preempted");
     assert!(test_scheduler.events[&low].tokens.is_empty());
 }
@@ -71,6 +77,7 @@ fn a_large_request_is_not_overtaken_by_small_ones() {
     let mut test_scheduler = TestScheduler::new(limits, Budget::new(limits, 8, 8));
     test_scheduler.submit(request(prompt(1, 5), warm(30)));
     test_scheduler.step();
+
     let large = test_scheduler.submit(request(prompt(2, 200), warm(10)));
     let small = test_scheduler.submit(request(prompt(3, 5), warm(3)));
     while test_scheduler.events[&large].tokens.is_empty() {
@@ -80,6 +87,7 @@ fn a_large_request_is_not_overtaken_by_small_ones() {
         );
         test_scheduler.step();
     }
+
     test_scheduler.finish();
     test_scheduler.assert_all_pages_free();
 }
@@ -94,6 +102,7 @@ fn order_of(last_two: impl Fn(Request) -> Request) -> Vec<u64> {
         waiting.push(test_scheduler.submit(if family < 8 { request } else { last_two(request) }));
         test_scheduler.step();
     }
+
     let mut order = Vec::new();
     while !waiting.is_empty() {
         test_scheduler.step();
@@ -105,6 +114,7 @@ fn order_of(last_two: impl Fn(Request) -> Request) -> Vec<u64> {
             !has_ended
         });
     }
+
     order
 }
 
@@ -135,9 +145,11 @@ fn a_tenant_gets_its_first_token_in_one_step_whatever_another_has_sent() {
                 };
                 let numbers: Vec<RequestNumber> =
                     (0..8).map(|family| test_scheduler.submit(flood(family))).collect();
+
                 while test_scheduler.events[&numbers[0]].tokens.is_empty() {
                     test_scheduler.step();
                 }
+
                 if is_disturbed {
                     let quiet = test_scheduler
                         .submit(Request { salt: CacheSalt(2), ..request(prompt(9, 5), warm(5)) });
@@ -147,6 +159,7 @@ fn a_tenant_gets_its_first_token_in_one_step_whatever_another_has_sent() {
                         "behind prompts of {length} tokens"
                     );
                 }
+
                 test_scheduler.finish();
                 test_scheduler.assert_all_pages_free();
                 numbers.iter().map(|number| test_scheduler.events[number].tokens.clone()).collect::<Vec<_>>()
@@ -170,14 +183,17 @@ fn sequences_that_yield_their_slots_to_a_request_without_memory_still_end() {
                 test_scheduler.step();
             }
         };
+
         submit(0, 0, 2);
         submit(0, 1, 3);
         submit(0, 1, 3);
+
         // This request needs every page.
         submit(1, 2, 199);
         for _ in 0..5000 {
             test_scheduler.step();
         }
+
         assert!(!test_scheduler.scheduler.has_work(), "no progress with depth {depth} and {rows} rows");
     }
 }

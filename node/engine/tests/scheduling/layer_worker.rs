@@ -40,8 +40,10 @@ fn a_worker_fails_with_its_gpu_or_threads_but_not_with_an_invalid_batch() {
             worker.submit(LayerBatch::default(), move |result| drop(answer.send(result)));
             answered.recv().ok()
         };
+
         assert_eq!(compute(), Some(Err(error.clone())));
         assert_eq!(compute().is_none(), is_lost, "the next batch after: {error}");
+
         while worker.has_failed() != is_lost {
             std::thread::yield_now();
         }

@@ -17,10 +17,12 @@ fn requests_wait_while_memory_is_full_and_then_run() {
     test_scheduler.step();
     assert_eq!((test_scheduler.load().active, test_scheduler.load().queued), (2, 4), "two pages each");
     assert_eq!(test_scheduler.load().kv_pages_free, 0);
+
     test_scheduler.finish();
     for (number, request) in numbers.iter().zip(&requests) {
         assert_eq!(test_scheduler.events[number].streams(), streams(request, None));
     }
+
     test_scheduler.assert_all_pages_free();
 }
 
@@ -39,6 +41,7 @@ fn a_cached_prefix_is_evicted_when_its_memory_is_needed() {
     let kept = request(prompt(1, 200), warm(10));
     test_scheduler.run(kept.clone());
     test_scheduler.run(request(prompt(2, 200), warm(10)));
+
     let events = test_scheduler.run(kept.clone());
     assert_eq!(events.usage().cached, 0);
     assert_eq!(events.streams(), streams(&kept, None));
@@ -63,12 +66,14 @@ fn long_responses_share_the_memory_and_keep_their_tokens_when_they_must_wait() {
         let numbers: Vec<_> = requests.iter().map(|request| test_scheduler.submit(request.clone())).collect();
         test_scheduler.step();
         assert!(test_scheduler.load().active >= 2, "the whole response of each would take five pages");
+
         test_scheduler.finish();
         for (number, request) in numbers.iter().zip(&requests) {
             let events = &test_scheduler.events[number];
             assert_eq!(events.streams(), streams(request, None));
             assert_eq!((events.usage().cached, events.usage().replayed), (0, 0));
         }
+
         test_scheduler.assert_all_pages_free();
     }
 }

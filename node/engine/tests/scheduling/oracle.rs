@@ -50,10 +50,12 @@ fn stream(request: &Request, choice: u32, stop_after: Option<usize>) -> Stream {
             allowed: None,
             random_key: RandomKey { seed: request.seed, choice, index: tokens.len() as u32 },
         };
+
         let chosen = Sampler::default().sample(&logits_after(&all), &context).expect("the toy's logits");
         if ending.is_end(chosen.token) {
             return Stream { tokens, finish: FinishReason::EndOfSequence };
         }
+
         all.push(chosen.token);
         tokens.push(chosen);
         if Some(tokens.len()) == stop_after {

@@ -43,6 +43,7 @@ fn arrival() -> impl Strategy<Value = Arrival> {
         1 => (1_usize..20).prop_map(ClientBehavior::StopAfter),
         1 => (1_usize..20).prop_map(ClientBehavior::DisconnectAfter),
     ];
+
     let cancel = prop_oneof![4 => Just(None), 1 => (0_usize..30).prop_map(Some)];
     let shape = (0_u32..3, 1_usize..200, 0_u8..2, 0_u128..2, any::<u64>());
     (0_usize..6, shape, sampling(), behavior, cancel).prop_map(
@@ -80,6 +81,7 @@ fn assert_correct_events(test_scheduler: &TestScheduler, number: RequestNumber, 
     for (choice, tokens) in &events.tokens {
         assert!(whole[*choice as usize].tokens.starts_with(tokens), "a wrong token");
     }
+
     match &events.end {
         Some(end) => {
             assert_eq!(events.streams(), whole);
@@ -111,6 +113,7 @@ proptest! {
         let test_scheduler = TestScheduler::on(model, Budget::new(limits, sequences, prefill_rows));
         let mut load = RandomLoad { test_scheduler, cancels: BTreeMap::new(), steps: 0 };
         let mut numbers = Vec::new();
+
         for arrival in &arrivals {
             (0..arrival.pause).for_each(|_| load.step());
             let number = load.test_scheduler.submit_to(arrival.behavior, arrival.request.clone());
@@ -119,13 +122,16 @@ proptest! {
             }
             numbers.push(number);
         }
+
         while load.test_scheduler.scheduler.has_work() {
             load.step();
             prop_assert!(load.steps < MAX_STEPS, "the requests make no progress");
         }
+
         for (number, arrival) in numbers.into_iter().zip(&arrivals) {
             assert_correct_events(&load.test_scheduler, number, arrival);
         }
+
         load.test_scheduler.assert_all_pages_free();
     }
 }

@@ -26,6 +26,7 @@ fn requests() -> Vec<Request> {
             1 => Sampling { choices: 3, ..warm(9) },
             _ => warm(16),
         };
+
         let family = i % 3;
         Request { seed: u64::from(i), ..request(prompt(family, 3 + 23 * (i as usize % 8)), sampling) }
     };
@@ -61,6 +62,7 @@ fn assert_same(what: &str, compute: Box<dyn Compute>, budget: Budget, expected: 
             *cached.entry(round).or_default() += events.usage().cached;
         }
     }
+
     assert!(cached["cached"] > cached["computed"], "the second round found no prefix: {cached:?}");
     test_scheduler.assert_all_pages_free();
 }
@@ -73,6 +75,7 @@ fn any_kernels_threads_chunks_and_split_of_layers_give_the_same_streams() {
         distinct_tokens.len() > 100,
         "the synthetic weights generate too few different tokens: {distinct_tokens:?}"
     );
+
     for kernels in KernelSet::available() {
         for threads in [1, 2] {
             let options = CpuOptions { kernels, threads, ..OPTIONS };
@@ -80,11 +83,13 @@ fn any_kernels_threads_chunks_and_split_of_layers_give_the_same_streams() {
             assert_same(&what, whole(&options), budget(&options, 40), &expected);
         }
     }
+
     let fast = CpuOptions { kernels: KernelSet::best(), ..OPTIONS };
     for prefill_rows in [1, 7, 64] {
         let what = format!("chunks of {prefill_rows}");
         assert_same(&what, whole(&fast), budget(&fast, prefill_rows), &expected);
     }
+
     for at in 1..LAYERS {
         assert_same(&format!("split at layer {at}"), split(at, &fast), budget(&fast, 40), &expected);
     }

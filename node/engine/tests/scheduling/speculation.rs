@@ -71,6 +71,7 @@ fn any_request() -> impl Strategy<Value = (Request, ClientBehavior)> {
             Sampling { max_tokens, choices, ignore_eos, min_tokens: least.min(max_tokens), ..base }
         },
     );
+
     let behavior = prop_oneof![3 => Just(ClientBehavior::ReadAll), 1 => (8_usize..40).prop_map(ClientBehavior::StopAfter)];
     let shape =
         (0_u32..2, 1_usize..140, any::<u64>(), prop::option::weighted(0.25, 1_u32..60), any::<bool>());
@@ -89,6 +90,7 @@ fn any_request() -> impl Strategy<Value = (Request, ClientBehavior)> {
 /// Returns the events of each request, and the number of steps.
 fn run(mut scheduler: TestScheduler, requests: &[(Request, ClientBehavior)]) -> (Vec<RecordedEvents>, usize) {
     let mut steps = 0;
+
     // The second round reads the pages that the first has left in the prefix cache.
     for _ in 0..2 {
         for (request, behavior) in requests {
@@ -99,6 +101,7 @@ fn run(mut scheduler: TestScheduler, requests: &[(Request, ClientBehavior)]) -> 
             steps += 1;
         }
     }
+
     scheduler.assert_all_pages_free();
     (scheduler.events.into_values().collect(), steps)
 }
@@ -115,6 +118,7 @@ fn cheat(
             events.streams().iter().map(|stream| [&request.prompt[..], &earlier, &stream.ids()].concat()),
         );
     }
+
     Box::new(Cheat { sequences, wrong_every })
 }
 
@@ -159,9 +163,11 @@ fn a_model_with_experts_has_the_same_bits_alone_in_a_batch_and_with_drafts() {
     let requests =
         [1, 2, 3].map(|family| (request(prompt(family, 30), sampling.clone()), ClientBehavior::ReadAll));
     let (plain, steps) = run(start(), &requests);
+
     for ((request, _), batched) in requests.iter().zip(&plain) {
         assert_eq!(start().run(request.clone()).streams(), batched.streams());
     }
+
     let mut scheduler = start();
     scheduler.scheduler.speculate(cheat(&requests, &plain, 7));
     let (drafted, fewer_steps) = run(scheduler, &requests);

@@ -44,6 +44,7 @@ fn matrix(writer: &mut GgufWriter, bytes: &mut Bytes, name: &str, dimensions: &[
         data.extend(MINIMUM);
         data.extend(bytes.take(BLOCK / 2));
     }
+
     writer.tensor(name, TensorType::Q4_1 as u32, dimensions, &data);
 }
 
@@ -66,23 +67,27 @@ fn file(has_experts: bool) -> GgufFile {
         .u32(&key("attention.head_count_kv"), 2)
         .u32(&key("context_length"), 512)
         .f32(&key("attention.layer_norm_rms_epsilon"), 1e-5);
+
     if has_experts {
         writer.u32(&key("expert_count"), EXPERTS as u32).u32(&key("expert_used_count"), 2);
         for name in ["embedding_scale", "attention.scale", "residual_scale", "logit_scale"] {
             writer.f32(&key(name), 0.5);
         }
     }
+
     let bytes = &mut Bytes(7);
     let mut embedding = Vec::new();
     for _ in 0..HIDDEN_SIZE / BLOCK * VOCABULARY {
         embedding.extend(SCALE);
         embedding.extend(bytes.take(BLOCK));
     }
+
     writer.tensor("token_embd.weight", TensorType::Q8_0 as u32, &[HIDDEN_SIZE, VOCABULARY], &embedding);
     for layer in 0..LAYERS {
         for name in ["attn_norm", "ffn_norm"] {
             norm(&mut writer, bytes, &format!("blk.{layer}.{name}.weight"));
         }
+
         for (name, columns, rows) in [
             ("attn_q", HIDDEN_SIZE, HIDDEN_SIZE),
             ("attn_k", HIDDEN_SIZE, KV_WIDTH),
@@ -103,11 +108,14 @@ fn file(has_experts: bool) -> GgufFile {
                 matrix(&mut writer, bytes, &format!("blk.{layer}.{name}.weight"), &[columns, rows]);
             }
         }
+
         if has_experts {
             matrix(&mut writer, bytes, &format!("blk.{layer}.ffn_gate_inp.weight"), &[HIDDEN_SIZE, EXPERTS]);
         }
     }
+
     norm(&mut writer, bytes, "output_norm.weight");
+
     // A separate output matrix: with the embedding, random layers would repeat the last token.
     matrix(&mut writer, bytes, "output.weight", &[HIDDEN_SIZE, VOCABULARY]);
     GgufFile::from_bytes(writer.to_bytes()).expect("a sound file")

@@ -68,6 +68,7 @@ impl RecordedEvents {
     /// Records an event and checks that it is valid now. `from` returns the first index of each choice.
     pub(crate) fn record(&mut self, event: RequestEvent, from: impl Fn(u32) -> usize) {
         assert_eq!(self.end, None, "an event after the end: {event:?}");
+
         match event {
             RequestEvent::Prompt(tokens) => {
                 assert_eq!(*self, Self::default(), "an event before the prompt's");
@@ -146,6 +147,7 @@ impl TestScheduler {
     pub(crate) fn submit_to(&mut self, behavior: ClientBehavior, request: Request) -> RequestNumber {
         let number = RequestNumber(self.next);
         self.next += 1;
+
         let from = request.generated.iter().map(Vec::len).collect();
         self.behaviors.insert(number, (behavior, from));
         self.events.insert(number, RecordedEvents::default());
@@ -164,12 +166,14 @@ impl TestScheduler {
                 _ => 0,
             };
             events.record(event, |choice| from.get(choice as usize).copied().unwrap_or(0));
+
             match behavior {
                 ClientBehavior::StopAfter(stop) if length == *stop => SinkResponse::Stop,
                 ClientBehavior::DisconnectAfter(gone) if length == *gone => SinkResponse::Disconnected,
                 _ => SinkResponse::Continue,
             }
         };
+
         self.scheduler.admit(&mut deliver);
         self.scheduler.step(&mut *self.compute, &mut deliver)
     }

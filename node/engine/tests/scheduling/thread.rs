@@ -119,7 +119,9 @@ fn requests_from_many_threads_get_their_own_streams() {
             });
         }
     });
+
     assert_eq!(engine.failure(), None);
+
     // The progress of the last step is published after its events: wait for the end.
     engine.shutdown();
     assert_eq!(engine.progress().tokens, 4 * 5 * 20);
@@ -136,21 +138,26 @@ fn a_full_queue_refuses_requests() {
     };
     let first = submit().expect("it runs");
     control.wait_for_step();
+
     let waiting = [submit().expect("the first that waits"), submit().expect("the second that waits")];
     let full = submit().map(|_| ()).expect_err("the queue is full");
     assert_eq!(full, SubmitError::QueueFull { waiting: 2, limit: 2 });
     assert_eq!((engine.load().active, engine.load().queued), (1, 2));
+
     let continued = Request { generated: vec![vec![TokenId(5)]], ..request(prompt(1, 5), warm(2)) };
     engine.submit(continued, sink().0).map(drop).expect("room for an answer that began elsewhere");
     let continued = Request { generated: vec![vec![TokenId(5)]], ..request(prompt(1, 5), warm(2)) };
     engine.submit(continued, sink().0).map(drop).expect("room for a second one, which fills that room");
+
     let other = Request { salt: CacheSalt(2), ..request(prompt(1, 5), warm(2)) };
     let waits = engine.submit(other.clone(), sink().0).expect("room for another tenant");
     let many = engine.submit(other, sink().0).map(drop).expect_err("but not for many of its requests");
     assert_eq!(many, SubmitError::QueueFull { waiting: 5, limit: 2 });
+
     drop(waits);
     control.allow_step();
     control.wait_for_step();
+
     let late = submit().expect("the queue is not full any more");
     drop(control);
     for (_handle, events) in [first].into_iter().chain(waiting).chain([late]) {
@@ -168,8 +175,10 @@ fn an_engine_that_drains_refuses_requests_and_finishes_the_others() {
     let (_handle, events) = submit().expect("it runs");
     control.wait_for_step();
     engine.drain();
+
     let refused = submit().map(|_| ()).expect_err("no further request is taken");
     assert_eq!(refused, SubmitError::Stopped(RequestFailure::ShutDown));
+
     drop(control);
     assert_eq!(collect_events(&events).usage().generated, 3);
 }
@@ -182,6 +191,7 @@ fn a_dropped_handle_cancels_within_one_step() {
     control.wait_for_step();
     drop(handle);
     control.allow_step();
+
     let events = collect_events(&events);
     assert_eq!(events.end, Some(Err(RequestFailure::Cancelled)));
     assert_eq!(events.tokens.get(&0).map(Vec::len), Some(1), "the token of the step that was under way");
@@ -195,11 +205,13 @@ fn the_request_of_a_disconnected_client_is_dropped() {
     control.wait_for_step();
     drop(events);
     control.allow_step();
+
     // Were the first request still there, the batch of the next step would hold both.
     let (sink, events) = self::sink();
     let _other = engine.submit(request(prompt(1, 5), warm(1)), sink).expect("the request is accepted");
     control.wait_for_step();
     assert_eq!((engine.load().active, engine.load().queued), (1, 0));
+
     drop(control);
     collect_events(&events);
 }
@@ -213,8 +225,10 @@ fn fail_engine(last: TokenId) -> (Engine, Vec<RecordedEvents>) {
         let (sink, events) = sink();
         streams.push((engine.submit(request, sink).expect("the request is accepted"), events));
     }
+
     // No step runs before this, so the first streams cannot finish before the last request arrives.
     drop(control);
+
     let events = streams.iter().map(|(_, events)| collect_events(events)).collect();
     (engine, events)
 }
@@ -262,6 +276,7 @@ fn progress_shows_before_a_step_on_the_cpu_ends() {
     let (_release, release) = channel();
     let sink = Box::new(BlockingSink { reached, release });
     let _handle = engine.submit(request(prompt(1, 5), warm(1)), sink).expect("the request is accepted");
+
     first_token.recv_timeout(TIMEOUT).expect("a token");
     assert_eq!(engine.progress(), EngineProgress { layers: LAYERS.into(), ..before });
 }
@@ -283,6 +298,7 @@ fn a_panicking_sink_does_not_block_others() {
     let _panicking = engine
         .submit(request(prompt(2, 5), warm(400)), Box::new(PanickingSink))
         .expect("the request is accepted");
+
     drop(control);
     assert_eq!(collect_events(&events).end, Some(Err(RequestFailure::Panicked)));
 }
@@ -293,6 +309,7 @@ fn shutdown_ends_streams_and_refuses_requests() {
     let (sink, events) = sink();
     let _handle = engine.submit(request(prompt(1, 5), warm(400)), sink).expect("the request is accepted");
     control.wait_for_step();
+
     let submit = || engine.submit(request(prompt(1, 5), warm(1)), self::sink().0).map(|_| ());
     let refused = Err(SubmitError::Stopped(RequestFailure::ShutDown));
     std::thread::scope(|scope| {
@@ -303,6 +320,7 @@ fn shutdown_ends_streams_and_refuses_requests() {
         }
         drop(control);
     });
+
     assert_eq!(collect_events(&events).end, Some(Err(RequestFailure::ShutDown)));
     assert_eq!(submit(), refused);
 }

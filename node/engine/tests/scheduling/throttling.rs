@@ -68,6 +68,7 @@ fn the_throttle_is_called_after_every_step() {
     let (_handle, events) = submit(&engine, 20);
     collect_events(&events);
     engine.shutdown();
+
     let steps: Vec<StepStats> = steps.iter().map(|(step, _)| step).collect();
     assert_eq!(steps.iter().map(|step| step.tokens).sum::<usize>(), 20);
     assert!(steps.iter().all(|step| step.rows >= step.tokens), "{steps:?}");
@@ -100,6 +101,7 @@ fn shutdown_interrupts_a_delay() {
         scope.spawn(|| engine.shutdown());
         assert_eq!(collect_events(&events).end, Some(Err(RequestFailure::ShutDown)));
     });
+
     assert_eq!(steps.iter().count(), 0, "no step runs during a delay");
 }
 

@@ -40,10 +40,12 @@ fn logits(chain: u64, last: TokenId) -> impl Iterator<Item = f32> {
         if last == NAN_TOKEN {
             return f32::NAN;
         }
+
         // The special tokens must not be sampled.
         if token >= u64::from(ERROR_TOKEN.0) {
             return f32::NEG_INFINITY;
         }
+
         // Quarter steps from -4 to 4: equal logits are frequent.
         (mix(chain ^ token << 17) % 33) as f32 / 4.0 - 4.0
     })
@@ -93,6 +95,7 @@ impl ToyModel {
             assert_eq!(slot.position, position, "a page holds other positions");
             chain = slot.chain;
         }
+
         chain
     }
 
@@ -127,16 +130,19 @@ impl Compute for ToyModel {
         assert!(!batch.rows.is_empty(), "an empty batch");
         assert!(batch.rows.len() <= self.limits.max_batched_tokens && logit_rows <= self.limits.logit_rows);
         assert_no_page_is_written_by_two(batch);
+
         output.logits.clear();
         for row in batch.rows {
             if row.token == ERROR_TOKEN {
                 return Err(ComputeError::Lost);
             }
+
             let chain = self.run(row, batch.tables[row.table as usize]);
             if row.logits {
                 output.logits.extend(logits(chain, row.token));
             }
         }
+
         Ok(())
     }
 }

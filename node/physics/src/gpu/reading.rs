@@ -29,10 +29,12 @@ impl ThermalModel {
         let faults = self.take_fault_events();
         let parameters = &self.parameters;
         let (die, memory) = self.sensed();
+
         // The value of a stuck sensor has no noise.
         let amplitude = if self.faults.stuck_at.is_some() { 0.0 } else { TEMPERATURE_NOISE };
         let core = degrees(die + self.noise(0) * amplitude);
         let memory = degrees(memory + self.noise(1) * amplitude);
+
         let margin = MilliCelsius((parameters.limits.operating * 1000.0) as i32 - core.0);
         let corrected = self.corrected_errors();
         let uncorrected = self.uncorrected_errors();
@@ -87,6 +89,7 @@ impl ThermalModel {
         if unreported == 0 || self.parameters.vendor != DeviceKind::Nvidia {
             return Vec::new();
         }
+
         let count = u32::try_from(unreported).unwrap_or(u32::MAX);
         STORM_EVENTS.map(|code| FaultEvent { code, count }).to_vec()
     }

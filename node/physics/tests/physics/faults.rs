@@ -36,12 +36,14 @@ fn an_ecc_storm_counts_errors_and_reports_each_event_once() {
     let mut gpu = gpu(H100_SXM, 25.0);
     gpu.inject_fault(GpuFault::EccStorm);
     run(&mut gpu, 25, BUSY);
+
     let reading = gpu.reading().unwrap();
     let ecc = reading.ecc.live().unwrap();
     assert_eq!((ecc.corrected, ecc.uncorrected), (50_000, 2));
     assert_eq!(reading.faults, [94, 63].map(|code| FaultEvent { code, count: 2 }));
     assert!(reading.remapping.live().unwrap().pending);
     assert_eq!(gpu.reading().unwrap().faults, []);
+
     gpu.clear_fault(GpuFault::EccStorm);
     run(&mut gpu, 25, BUSY);
     assert_eq!(gpu.reading().unwrap().ecc, reading.ecc);
@@ -52,12 +54,15 @@ fn a_stuck_sensor_keeps_its_value_while_the_temperature_changes() {
     let mut gpu = gpu(H100_SXM, 25.0);
     let before = gpu.die_temperature();
     gpu.inject_fault(GpuFault::StuckSensor);
+
     let stuck = core(&mut gpu);
     assert!((stuck - (before * 1000.0) as i32).abs() <= 1_500);
+
     for _ in 0..120 {
         gpu.step(1.0, BUSY);
         assert_eq!(core(&mut gpu), stuck);
     }
+
     assert!(gpu.die_temperature() > before + 20.0);
     gpu.clear_fault(GpuFault::StuckSensor);
     assert!((core(&mut gpu) - (gpu.die_temperature() * 1000.0) as i32).abs() <= 1_500);
@@ -84,6 +89,7 @@ fn a_failed_fan_and_a_hot_inlet_heat_the_gpu() {
         run(&mut gpu, SETTLED, Work { busy: 0.3, memory_bound: 0.6 });
         gpu.die_temperature()
     };
+
     let healthy = settle(None);
     assert!(
         settle(Some(GpuFault::FailedFan)) > healthy + 10.0
@@ -97,6 +103,7 @@ fn hot_memory_throttles_a_gpu_whose_die_is_cool() {
         let mut gpu = gpu(product, 30.0);
         gpu.inject_fault(GpuFault::HotMemory);
         run(&mut gpu, SETTLED, Work { busy: 1.0, memory_bound: 0.9 });
+
         let truth = gpu.true_state();
         assert!(truth.die < product.limits.operating - 10.0, "{truth:?}");
         assert!(gpu.throttle_reasons().contains_any(ClockReasons::SOFTWARE_THERMAL), "{truth:?}");
@@ -114,10 +121,13 @@ fn faults_are_parsed_from_their_names() {
         assert_eq!(fault.to_string(), name);
         gpu.inject_fault(fault);
     }
+
     let names: Vec<String> = gpu.faults().iter().map(ToString::to_string).collect();
     assert_eq!(names.join(" "), all);
+
     gpu.faults().into_iter().for_each(|fault| gpu.clear_fault(fault));
     assert_eq!(gpu.faults(), []);
+
     for bad in ["fans", "lying", "lying:", "lying:x", "lying:1e9", ""] {
         assert!(
             bad.parse::<GpuFault>().is_err_and(|error| error.to_string().contains("use bus, ecc")),

@@ -60,6 +60,7 @@ proptest! {
         run(&mut slow, 300, work);
         run(&mut free, 300, work);
         prop_assert!(f64::from(slow.clock().0) <= limit.max(product.clocks.min));
+
         // At the power limit the clock alternates between steps, so the highest values of a minute are compared.
         let [slow, free] = [slow, free].map(|mut gpu| {
             (0..600).fold([0.0_f64; 3], |[speed, power, die], _| {
@@ -108,6 +109,7 @@ fn the_software_slowdown_does_not_depend_on_the_length_of_steps() {
             assert!(apart < 0.05 * product.clocks.max, "{}: {} {}", product.key, short.clock(), long.clock());
             slowest = slowest.min(long.speed());
         }
+
         assert!(slowest < 0.97, "{}: it was never throttled", product.key);
     }
 }
@@ -140,6 +142,7 @@ fn the_software_slowdown_begins_above_the_operating_limit_and_ends_below_it() {
         let (before, after) = die_before_and_after(&mut gpu, work, is_throttled);
         let limit = product.limits.operating;
         assert!(before > limit && before < limit + 1.0, "{}: {before} {after}", product.key);
+
         gpu.set_airflow(Airflow::default());
         let seconds = (0..600).find(|_| {
             gpu.step(1.0, work);
@@ -160,12 +163,14 @@ fn the_hardware_slowdown_begins_exactly_at_its_limit_and_ends_five_degrees_below
         assert!(before >= product.limits.slowdown, "{}: {before}", product.key);
         assert!(gpu.throttle_reasons().contains_any(ClockReasons::HARDWARE_SLOWDOWN));
         assert!(f64::from(gpu.clock().0) <= product.clocks.max / 2.0, "{}", gpu.clock());
+
         gpu.set_airflow(Airflow::default());
         let mut at_release = 0.0;
         while is_halved(&gpu) {
             at_release = gpu.die_temperature();
             gpu.step(0.25, FULL);
         }
+
         assert!(at_release < product.limits.slowdown - 5.0, "{}: {at_release}", product.key);
     }
 }
@@ -180,6 +185,7 @@ fn below_the_slowdown_limit_the_clock_is_never_halved() {
             gpu.step(0.25, FULL);
             let halved = gpu.throttle_reasons().contains_any(ClockReasons::HARDWARE_THERMAL);
             assert_eq!(halved, before >= product.limits.slowdown, "{}: {before}", product.key);
+
             if halved {
                 break;
             }
@@ -195,6 +201,7 @@ fn each_cause_has_its_own_throttle_reasons() {
         run(&mut gpu, 30, work);
         gpu.throttle_reasons()
     };
+
     let half = Work { busy: 0.5, memory_bound: 0.5 };
     let brake = ClockReasons::POWER_BRAKE.union(ClockReasons::HARDWARE_SLOWDOWN);
     assert_eq!(reasons(&|_| (), half), ClockReasons(0));
@@ -210,6 +217,7 @@ fn a_clock_limit_can_be_released() {
     gpu.set_clock_limit(Some(MegaHertz(900)));
     run(&mut gpu, 5, FULL);
     assert_eq!((gpu.clock(), gpu.clock_limit()), (MegaHertz(900), Some(MegaHertz(900))));
+
     gpu.set_clock_limit(None);
     gpu.step(1.0, Work { busy: 0.5, ..FULL });
     assert_eq!((gpu.clock(), gpu.clock_limit()), (MegaHertz(1980), None));
@@ -222,10 +230,12 @@ fn a_gpu_that_overheats_turns_itself_off_until_a_power_cycle() {
     gpu.set_airflow(Airflow { inlet: 90.0, fans: 1.0 });
     run(&mut gpu, SETTLED, FULL);
     assert!(gpu.true_state().turned_off && gpu.speed() == 0.0 && gpu.power() == 0.0);
+
     gpu.clear_fault(GpuFault::FailedFan);
     gpu.set_airflow(Airflow::default());
     run(&mut gpu, SETTLED, FULL);
     assert!(gpu.true_state().turned_off && gpu.die_temperature() < 26.0, "{:?}", gpu.true_state());
+
     gpu.power_cycle();
     run(&mut gpu, 5, FULL);
     assert!(!gpu.true_state().turned_off && gpu.speed() > 0.5);

@@ -33,6 +33,7 @@ proptest! {
     ) {
         let mut gpu = gpu(product, inlet);
         let power = &product.power;
+
         // Full work at the highest clock, with leakage at the shutdown temperature, through the whole path.
         let most = power.other + power.core + power.memory_idle + power.memory_busy + 3.0 * power.leakage;
         let path = product.thermal.die.resistance + product.thermal.sink.resistance / product.cooling.passive;
@@ -49,6 +50,7 @@ proptest! {
     fn in_equilibrium_a_gpu_emits_as_much_heat_as_it_draws_power(product in product(), work in work(), inlet in 10.0..30.0f64) {
         let mut gpu = gpu(product, inlet);
         run(&mut gpu, SETTLED, work);
+
         // At a limit the clock alternates between steps, so the power of one moment says little.
         let mut emitted = 0.0;
         let mut drawn = 0.0;
@@ -59,6 +61,7 @@ proptest! {
             let air = (cooling.passive + (1.0 - cooling.passive) * truth.fan) / product.thermal.sink.resistance;
             emitted += air * (truth.sink - inlet);
         }
+
         prop_assert!((emitted - drawn).abs() < 0.01 * drawn, "{emitted} J are emitted and {drawn} J drawn, {:?}", gpu.true_state());
     }
 
@@ -74,6 +77,7 @@ proptest! {
             prop_assert!((fine.die_temperature() - coarse.die_temperature()).abs() < 0.25, "{} {}", fine.die_temperature(), coarse.die_temperature());
             prop_assert!((fine.true_state().memory - coarse.true_state().memory).abs() < 0.25, "{} {}", fine.true_state().memory, coarse.true_state().memory);
         }
+
         prop_assert!((fine_work - coarse_work).abs() <= 0.01 * coarse_work.max(1.0), "{fine_work} {coarse_work}");
     }
 

@@ -18,6 +18,7 @@ proptest! {
             let core = reading.core.live().unwrap();
             prop_assert_eq!(core.0 % 1000, 0);
             prop_assert!((f64::from(core.0) / 1000.0 - gpu.die_temperature()).abs() < 1.0, "{} {}", core, gpu.die_temperature());
+
             let power = f64::from(reading.power.live().unwrap().0) / 1000.0;
             prop_assert!((power - gpu.power()).abs() <= 0.02 * gpu.power() + 0.1, "{} {}", power, gpu.power());
             prop_assert_eq!(reading.core_clock.live(), Some(gpu.clock()));
@@ -33,6 +34,7 @@ fn a_gpu_reports_the_sensors_of_its_product() {
     assert_eq!((l4.memory, L4.limits().memory), (SensorValue::Unsupported, None));
     assert_eq!((mi300x.margin, mi300x.remapping), (SensorValue::Unsupported, SensorValue::Unsupported));
     assert_eq!(h100.fan, SensorValue::Unsupported, "the fans are the machine's");
+
     let limit = H100_SXM.limits().operating.unwrap();
     assert_eq!(h100.margin.live().unwrap().0 + h100.core.live().unwrap().0, limit.0);
     assert_eq!(limit, MilliCelsius(87_000));
@@ -43,6 +45,7 @@ fn noise_changes_over_time_but_not_between_two_readings_at_once() {
     let mut gpu = gpu(H100_SXM, 25.0);
     run(&mut gpu, 1_800, Work { busy: 0.5, memory_bound: 0.5 });
     assert_eq!(gpu.reading(), gpu.reading());
+
     let powers: Vec<_> = (0..20)
         .map(|_| {
             gpu.step(1.0, Work { busy: 0.5, memory_bound: 0.5 });

@@ -24,6 +24,7 @@ fn reference(
         memory += step * (watts[1] - from_memory) / path.memory.capacity;
         sink += step * (watts[2] + from_die + from_memory - air * (sink - inlet)) / path.sink.capacity;
     }
+
     [die, memory, sink]
 }
 
@@ -32,6 +33,7 @@ fn without_feedback(mut product: Parameters) -> Parameters {
     product.power.leakage = 0.0;
     product.cooling.min = 1.0;
     product.limits.operating = 1000.0;
+
     product.limits.slowdown = 1000.0;
     product.limits.shutdown = 1000.0;
     product.limits.memory = 1000.0;
@@ -53,10 +55,12 @@ fn temperatures_follow_the_equations_whatever_the_step() {
                 for _ in 0..(seconds / step + 0.5) as u32 {
                     gpu.step(step, Work { busy, memory_bound: 0.0 });
                 }
+
                 let power = &product.power;
                 let memory = power.memory_idle + busy * 0.3 * power.memory_busy;
                 let die = gpu.power() - power.other - memory;
                 expected = reference(&product, expected, [die, memory, power.other], air, inlet, seconds);
+
                 let truth = gpu.true_state();
                 for (found, wanted) in [truth.die, truth.memory, truth.sink].into_iter().zip(expected) {
                     assert!(

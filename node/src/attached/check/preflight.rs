@@ -33,6 +33,7 @@ impl EngineConfig {
                 .map(drop)
                 .map_err(|error| format!("the api_key_file {} cannot be used: {error}", file.display()))
         });
+
         let mut warnings = Vec::new();
         let found = key.and_then(|()| match ContainerRuntime::of(self) {
             Some(runtime) => self.check_container(&runtime, view, &mut warnings).map(Some),
@@ -42,11 +43,13 @@ impl EngineConfig {
                 .map(|program| self.check_program(program, view, &mut warnings))
                 .transpose(),
         });
+
         let is_installed = found.is_ok();
         match found {
             Ok(found) => report.passed.extend(found.map(named)),
             Err(problem) => report.problems.push(named(problem)),
         }
+
         report.warnings.extend(warnings.into_iter().map(named));
         is_installed
     }
@@ -66,10 +69,12 @@ impl EngineConfig {
                 file.display()
             )
         };
+
         view.access(&file, Access::EXEC_OK).map_err(denied)?;
         if !(self.needs_gpu() && view.has_nvidia_gpus) {
             return Ok(file.display().to_string());
         }
+
         let home = self.environment.get("CUDA_HOME").map_or("/usr/local/cuda", String::as_str);
         let nvcc = search_path(program, path).and_then(|path| find_program("nvcc", &path));
         match view.run(|| toolkit_version(nvcc.unwrap_or_else(|_| Path::new(home).join("bin/nvcc")))) {
@@ -82,6 +87,7 @@ impl EngineConfig {
                 MIN_TOOLKIT.1
             )),
         }
+
         Ok(file.display().to_string())
     }
 
@@ -97,9 +103,11 @@ impl EngineConfig {
         runtime
             .call(&["ps", "--quiet", "--filter=label=helixflow.node"])
             .map_err(|error| format!("{error}; install it, and run `systemctl enable --now {unit}`"))?;
+
         if runtime.image_id(image).is_none() {
             warnings.push(format!("the first replica must wait for its image: run `{command} pull {image}`"));
         }
+
         let has_files =
             |folder: &&str| Path::new(folder).read_dir().is_ok_and(|mut files| files.next().is_some());
         let has_toolkit = if runtime.is_podman() {
@@ -107,6 +115,7 @@ impl EngineConfig {
         } else {
             find_program("nvidia-ctk", view.path).is_ok()
         };
+
         if view.has_nvidia_gpus && !has_toolkit {
             let next = if runtime.is_podman() {
                 "cdi generate --output=/etc/cdi/nvidia.yaml"
@@ -117,6 +126,7 @@ impl EngineConfig {
                 "`{command}` cannot pass GPUs: install the NVIDIA Container Toolkit, and run `nvidia-ctk {next}`"
             ));
         }
+
         Ok(format!("{command} runs {image}"))
     }
 }

@@ -29,6 +29,7 @@ pub(crate) async fn try_engines(
         let gpu = view.gpu.filter(|_| engine.needs_gpu());
         let answer = engine.ask(env, view, gpu).await;
         answer.iter().for_each(|answer| engine.report_answer(answer, gpu, report));
+
         let Some(model) = model.filter(|model| engine.serves(&model.spec)) else { continue };
         let spec = &model.spec;
         let recipes = BTreeMap::new();
@@ -38,11 +39,13 @@ pub(crate) async fn try_engines(
             traits: model.traits.as_ref(),
             recipes: Some(&recipes),
         };
+
         let machine = Machine { gpu: view.gpu.map_or("", |gpu| &gpu.name), memory: machine_memory() };
         let Assessment { objections: own, notes, .. } = assess(engine, answer.as_ref(), machine, candidate);
         let named = |text: &str| format!("model {}: {text}", spec.id);
         has_engine |= own.is_empty();
         objections.extend(own.iter().map(|text| named(text)));
+
         for note in notes.iter().filter(|_| own.is_empty()) {
             match note.strip_prefix("warning: ") {
                 Some(warning) => report.warnings.push(named(warning)),
@@ -50,10 +53,12 @@ pub(crate) async fn try_engines(
             }
         }
     }
+
     if let Some(model) = model.filter(|_| !has_engine && objections.is_empty()) {
         objections
             .extend(model.for_built_in().err().map(|problem| format!("model {}: {problem}", model.spec.id)));
     }
+
     if has_engine { &mut report.warnings } else { &mut report.problems }.extend(objections);
 }
 
@@ -64,8 +69,10 @@ impl EngineConfig {
         if let Some((runtime, image)) = ContainerRuntime::of(self).zip(self.image.as_ref()) {
             runtime.image_id(image)?;
         }
+
         let answer = async {
             let python = self.find_python(env.disk.as_ref(), view.path).ok_or(UNKNOWN_PYTHON)?;
+
             // The check changes nothing, so the engine's caches go into a folder that is removed.
             let folder =
                 tempfile::tempdir().map_err(|error| format!("no temporary folder can be made: {error}"))?;
@@ -91,6 +98,7 @@ impl EngineConfig {
         let named = |text: String| format!("engine {}: {text}", self.name);
         report.warnings.extend(answer_warning(self, answer).map(|text| named(format!("it {text}"))));
         let Ok(facts @ EngineFacts { version, gpu_error, .. }) = answer else { return };
+
         match gpu.map(|gpu| &gpu.name) {
             None => report.passed.push(named(format!("version {version}"))),
             Some(name) if gpu_error.is_empty() => report.passed.push(named(format!("version {version} computes on the {name}"))),
@@ -101,15 +109,18 @@ impl EngineConfig {
                 "version {version} cannot compute on the {name}: {gpu_error}; install the driver that this build needs, or another build"
             ))),
         }
+
         let by_version = self
             .version_arguments
             .iter()
             .filter(|one| EngineVersion::is_within(facts.release(), &one.since, &one.before));
+
         let always = [
             ("command", &self.command),
             ("generate_arguments", &self.generate_arguments),
             ("kv_events_arguments", &self.kv_events_arguments),
         ];
+
         let sometimes = [
             ("embedding_arguments", &self.embedding_arguments),
             ("rerank_arguments", &self.rerank_arguments),
@@ -120,6 +131,7 @@ impl EngineConfig {
             ("group_arguments", &self.group_arguments),
             ("follower_arguments", &self.follower_arguments),
         ];
+
         let unknown = |(key, arguments): (&str, &Vec<String>)| {
             let problem = facts.unknown_argument(self, arguments)?;
             Some(named(format!("version {version} {problem}: correct `{key}`, or use another version")))

@@ -19,6 +19,7 @@ pub(crate) fn with_frequency_penalty(sampling: &Sampling, prefilled: &[TokenId])
         let count = counts.entry(*token).or_default();
         *count = count.saturating_add(1);
     }
+
     let mut counts = Vec::from_iter(counts);
     let mut all = sampling.logit_bias.clone();
     counts.sort_by_key(|(_, count)| Reverse(*count));
@@ -28,6 +29,7 @@ pub(crate) fn with_frequency_penalty(sampling: &Sampling, prefilled: &[TokenId])
             *bias = (*bias - sampling.frequency_penalty * f32::from(count)).clamp(-MAX_BIAS, MAX_BIAS);
         }
     }
+
     all
 }
 

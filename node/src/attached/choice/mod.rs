@@ -88,11 +88,13 @@ impl ChoiceReader {
             if self.state.is_over {
                 return Ok(None);
             }
+
             let Some(data) = self.events.next().await? else {
                 // Some engines end the stream without a last event.
                 self.state.end()?;
                 continue;
             };
+
             let options = &self.state.options;
             let event = if options.is_chat {
                 chat::read_tokens(&data, &options.names)?
@@ -121,20 +123,24 @@ impl ChoiceState {
         if event.is_prefill_progress {
             self.options.traffic.count_prefill_step();
         }
+
         self.cached = event.cached.unwrap_or(self.cached);
         if let Some(tokens) = event.prompt.filter(|_| !self.knows_prompt) {
             self.knows_prompt = true;
             // The prompt ends with the beginning of the answer.
             self.ready.push_back(Step::Prompt(tokens.saturating_sub(self.options.first_index)));
         }
+
         if let Some((text, total)) = &event.completed
             && let Some((last, _)) = event.tokens.last()
         {
             self.add_left_out(text, *total, event.tokens.len(), *last)?;
         }
+
         for (token, logprobs) in event.tokens {
             self.push(token, logprobs)?;
         }
+
         self.finish = self.finish.or(event.finish);
         let is_cut = self.finish.is_some() && !self.options.api.takes_end_tokens;
         if event.is_last || is_cut { self.end() } else { Ok(()) }
@@ -160,11 +166,13 @@ impl ChoiceState {
         if self.finish.is_some() {
             return Ok(());
         }
+
         self.options.traffic.count_token();
         if self.options.ends.contains(&token) {
             self.finish = Some(FinishReason::EndOfSequence);
             return Ok(());
         }
+
         let index = self.count;
         self.count += 1;
         match self.options.generated.get(index) {
@@ -183,6 +191,7 @@ impl ChoiceState {
         if self.count < self.options.generated.len() {
             return Err(EngineError::Differs { position: self.count });
         }
+
         self.is_over = true;
         self.ready.push_back(Step::End { finish, cached: self.cached });
         Ok(())
@@ -232,8 +241,10 @@ mod tests {
         let mut choice = state(&[5, 6]);
         choice.add(tokens(&[5, 6, 7], None)).expect("the same answer");
         assert_eq!(Vec::from(choice.ready), [token(2, 7)]);
+
         let differs = |ids: &[u32], finish| state(&[5, 6]).add(tokens(ids, finish)).err();
         assert_eq!(differs(&[5, 8], None), Some(EngineError::Differs { position: 1 }));
+
         let shorter = differs(&[5], Some(FinishReason::Length));
         assert_eq!(shorter, Some(EngineError::Differs { position: 1 }), "the answer was longer before");
     }

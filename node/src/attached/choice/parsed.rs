@@ -103,10 +103,12 @@ impl ParsedChoice {
         if let Some(reason) = event.finish()? {
             self.finish = Some((reason, event.stop_reason.as_str().unwrap_or_default().to_owned()));
         }
+
         if let Some(prefill) = &mut self.prefill {
             prefill.check_prompt(self.usage)?;
             event.delta.content.iter_mut().for_each(|text| prefill.skip_trimmed(text));
         }
+
         let deltas = self.deltas(std::mem::take(&mut event.delta));
         let text: String = deltas.iter().map(ChatDelta::text).collect();
         let stand_in = (!text.is_empty()).then(|| TextChecksum::default().with(text.as_bytes()).0 as u32);
@@ -122,6 +124,7 @@ impl ParsedChoice {
             deltas,
             ..TokenChunk::default()
         };
+
         self.compare(&chunk)?;
         let chunk = chunk.after(self.generated.len(), self.sent.bytes).ok_or_else(|| self.differs())?;
         Ok(self.release(chunk))
@@ -133,6 +136,7 @@ impl ParsedChoice {
             chunk.token_ids.splice(..0, held.token_ids);
             chunk.logprobs.splice(..0, held.logprobs);
         }
+
         match (chunk.text.is_empty(), chunk.token_ids.is_empty()) {
             (true, true) => None,
             (true, false) if self.finish.is_none() => {
@@ -150,9 +154,11 @@ impl ParsedChoice {
             }
             self.tokens += 1;
         }
+
         let old = self.sent.bytes.saturating_sub(self.bytes).min(chunk.text.len() as u64);
         self.checksum = self.checksum.with(&chunk.text.as_bytes()[..old as usize]);
         self.bytes += chunk.text.len() as u64;
+
         let is_other_text = self.sent.checksum.is_some_and(|checksum| checksum != self.checksum.0);
         if self.bytes >= self.sent.bytes && is_other_text { Err(self.differs()) } else { Ok(()) }
     }
@@ -169,6 +175,7 @@ impl ParsedChoice {
         kinds.extend(content.map(Kind::Text));
         for CallDelta { index, function } in tool_calls.into_iter().flatten() {
             let function = function.unwrap_or_default();
+
             // Some parsers repeat the name with each part of the arguments.
             let is_new = self.call.as_ref().is_none_or(|(latest, _)| *latest != index || index.is_none());
             if let Some(name) = function.name.filter(|name| is_new && !name.is_empty()) {
@@ -177,11 +184,13 @@ impl ParsedChoice {
                 self.calls += 1;
                 self.call = Some((index, String::new()));
             }
+
             if let Some(((_, all), part)) = self.call.as_mut().zip(function.arguments) {
                 all.push_str(&part);
                 kinds.push(Kind::Arguments(part));
             }
         }
+
         kinds
             .into_iter()
             .map(ChatDelta::from)
@@ -206,6 +215,7 @@ impl ParsedChoice {
         if self.tokens < self.generated.len() || self.bytes < self.sent.bytes {
             return Err(self.differs());
         }
+
         let deltas = self.end_call(reason == FinishReason::Length).into_iter().map(Into::into).collect();
         let reason = v1::FinishReason::from(reason).into();
         Ok(ChoiceEnd { choice: self.number, reason, stop, deltas, other_numerics_from: None })
@@ -247,10 +257,12 @@ mod tests {
                 &mut choice,
                 json!({ "delta": { "content": text }, "token_ids": ids, "finish_reason": finish }),
             )?);
+
             if finish.is_some() {
                 break;
             }
         }
+
         choice.end().map(|_| chunks)
     }
 
@@ -330,6 +342,7 @@ mod tests {
                     .unwrap()
                     .unwrap();
             assert_eq!(chunk.token_ids.len(), 1, "an event without ids counts as a token");
+
             kinds.extend(
                 chunk
                     .deltas
@@ -338,6 +351,7 @@ mod tests {
                     .filter_map(|delta| delta.kind),
             );
         }
+
         let call =
             |index, name: &str| Kind::Call(ToolCallStart { index, name: name.to_owned(), id: String::new() });
         let [empty, first, second] = ["{}", "{\"a", "\":"].map(|text| Kind::Arguments(text.to_owned()));

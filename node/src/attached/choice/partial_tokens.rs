@@ -22,6 +22,7 @@ impl PartialTokens {
             tokens.add(token, tokenizer.token_bytes(token).unwrap_or_default());
             tokens.vocab_size += 1;
         }
+
         tokens
     }
 
@@ -46,6 +47,7 @@ impl PartialTokens {
         if count == 0 {
             return text.is_empty().then(Vec::new);
         }
+
         (1..=text.len()).rev().find_map(|length| {
             let (first, rest) = text.split_at(length);
             let token = *self.by_bytes.get(first)?;
@@ -65,6 +67,7 @@ mod tests {
         let mut tokens = PartialTokens::default();
         let parts: [&[u8]; 5] = [b" \xf0\x9f", b"\xf0\x9f", b"\x98", b"\x80", b"a"];
         (10..).map(TokenId).zip(parts).for_each(|(token, part)| tokens.add(token, part));
+
         let before = |text, count| tokens.before(TokenId(13), text, count);
         assert_eq!(before("\u{1f600}", 2), Some(vec![TokenId(11), TokenId(12)]));
         assert_eq!(before(" \u{1f600}", 2), Some(vec![TokenId(10), TokenId(12)]));

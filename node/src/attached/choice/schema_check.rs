@@ -45,6 +45,7 @@ impl SchemaCheck {
             self.allowed = self.schema.allowed().map_err(lost)?;
             return self.reject(&[token]);
         }
+
         self.banned = Vec::new();
         self.rejections = 0;
         Ok(true)
@@ -73,16 +74,19 @@ impl SchemaCheck {
     pub(crate) fn candidates(&self) -> Vec<TokenId> {
         let ids = 0..u32::try_from(self.allowed.len()).unwrap_or(u32::MAX).saturating_mul(u32::BITS);
         let allowed = || ids.clone().map(TokenId).filter(|token| self.allows(*token));
+
         // A model that may not write what it wants would otherwise write whitespace for ever.
         let is_blank = |token: &TokenId| {
             self.tokenizer
                 .token_bytes(*token)
                 .is_ok_and(|bytes| !bytes.is_empty() && bytes.trim_ascii().is_empty())
         };
+
         let mut forced: Vec<_> = allowed().filter(|token| !is_blank(token)).take(MAX_BIASED_TOKENS).collect();
         if forced.is_empty() {
             forced.extend(allowed().take(MAX_BIASED_TOKENS));
         }
+
         forced
     }
 

@@ -59,18 +59,22 @@ impl Segments {
             carries_penalties,
             takes_bias: true,
         };
+
         for token in earlier {
             if segments.add(*token) == Verdict::Discard {
                 segments.add(*token);
             }
         }
+
         if let Some((guide, calls)) = request.guide.as_ref().zip(request.constraints.get(number as usize)) {
             segments.check = Some(SchemaCheck::new(calls.boxed_clone(), guide.tokenizer().clone()));
         }
+
         let takes_answer = request.chat.as_ref().is_none_or(|chat| chat.takes_raw_answer());
         if let Some(continuation) = request.continuation.as_ref().filter(|_| takes_answer) {
             segments.prefill(continuation, number, request.chat.is_some());
         }
+
         segments
     }
 
@@ -115,6 +119,7 @@ impl Segments {
         let (appended, _) = self.tokens();
         sampling.min_tokens =
             request.min_tokens.saturating_sub(u32::try_from(appended.len()).unwrap_or(u32::MAX));
+
         if let Some(check) = self.correction().filter(|_| self.takes_bias) {
             // The penalty divides logits, so with a large bias it would ban every token that has occurred.
             sampling.logit_bias = check.correction();
@@ -122,6 +127,7 @@ impl Segments {
         } else if self.carries_penalties && self.takes_bias {
             sampling.logit_bias = with_frequency_penalty(request, appended);
         }
+
         sampling
     }
 
@@ -144,6 +150,7 @@ impl Segments {
     pub(crate) fn push(&mut self, token: TokenId) -> Result<Verdict, EngineError> {
         let is_refused = self.guide.as_ref().is_some_and(|guide| guide.rejects(token));
         let Some(check) = self.check.as_mut().filter(|_| !is_refused) else { return Ok(self.add(token)) };
+
         // The bias of a correction is for one token.
         let is_corrected = check.is_correcting();
         let verdict = match check.push(token)?.then(|| self.add(token)) {
@@ -151,6 +158,7 @@ impl Segments {
             Some(Verdict::Continue) if !is_corrected && !self.is_complete() => return Ok(Verdict::Continue),
             Some(_) => Verdict::EndSegment,
         };
+
         self.start = self.tokens.len();
         Ok(verdict)
     }
@@ -163,6 +171,7 @@ impl Segments {
         } else if is_free || self.check.as_mut().map_or(Ok(true), |check| check.end(ends))? {
             return Ok(Verdict::Continue);
         }
+
         self.start = self.tokens.len();
         Ok(Verdict::Discard)
     }
@@ -170,6 +179,7 @@ impl Segments {
     fn add(&mut self, token: TokenId) -> Verdict {
         let is_forced = self.guide.as_ref().is_some_and(|guide| guide.is_forced(token));
         self.forced += usize::from(is_forced);
+
         let (verdict, has_schema) = match &mut self.guide {
             Some(guide) if guide.rejects(token) => {
                 guide.insist();
@@ -186,6 +196,7 @@ impl Segments {
         if std::mem::replace(&mut self.has_schema, has_schema) == has_schema && !is_forced {
             return Verdict::Continue;
         }
+
         self.start = self.tokens.len();
         verdict
     }

@@ -89,6 +89,7 @@ impl FollowerCopies {
             .extract_if(..=serial, |known, _| *known == serial || !kept.contains(known))
             .collect();
         background::run(move || drop(unused)).await;
+
         let copy = stage(&self.folder, adapter, serial)
             .await
             .map_err(|error| status(error.reason, error.message))?;

@@ -83,8 +83,10 @@ impl AdapterUse {
         if !is_likely || self.set.client.ask("/v1/models").await?.to_string().contains(&format!("{name}\"")) {
             return None;
         }
+
         tracing::warn!(adapter = %self.adapter, "the engine has lost an adapter; loading it again");
         self.set.entries.lock().retain(|_, entry| !Arc::ptr_eq(entry, &self.entry));
+
         Some(
             self.error(&LoadError::new(
                 Reason::UnknownAdapter,
@@ -168,6 +170,7 @@ impl AdapterSet {
     pub(crate) fn acquire(self: &Arc<Self>, adapter: &AdapterRequest) -> Result<AdapterUse, Status> {
         let mut entries = self.entries.lock();
         entries.retain(|_, entry| entry.failed.get().is_none_or(|(at, _)| at.elapsed() < RETRY_PAUSE));
+
         let entry = Arc::clone(
             entries.entry(adapter.sha256.clone()).or_insert_with(|| self.begin_load(adapter.clone())),
         );
@@ -176,11 +179,13 @@ impl AdapterSet {
         let sound: Vec<_> = sound
             .map(|(hash, entry)| (hash, is_idle(entry).then(|| entry.last_used.lock().elapsed())))
             .collect();
+
         let idle: Vec<String> =
             adapters_to_unload(sound.into_iter(), self.max_loaded).into_iter().cloned().collect();
         for entry in idle.iter().filter_map(|hash| entries.remove(hash)) {
             self.runtime.spawn(Arc::clone(self).unload(entry));
         }
+
         let model = (self.kind.adapter_model)(&self.base, &entry.name);
         let used = AdapterUse { entry, set: Arc::clone(self), adapter: adapter.name.clone(), model };
         match used.entry.failed.get() {
@@ -193,6 +198,7 @@ impl AdapterSet {
         let serial = self.serial.fetch_add(1, Relaxed);
         let name = copy_name(&adapter, serial);
         let failed = Arc::new(OnceLock::new());
+
         let set = Arc::clone(self);
         let own_failed = Arc::clone(&failed);
         let task = self.runtime.spawn(async move {
@@ -204,6 +210,7 @@ impl AdapterSet {
             })
         });
         let load = task.map(|ended| ended.unwrap_or_else(|_| Err(LoadError::stopping()))).boxed().shared();
+
         // Its result must be known even if no request waits any more.
         self.runtime.spawn(load.clone());
         Arc::new(Entry { name, serial, load, failed, last_used: Instant::now().into() })
@@ -211,9 +218,11 @@ impl AdapterSet {
 
     async fn load(&self, adapter: &AdapterRequest, serial: u64) -> Result<StagingFolder, LoadError> {
         let _turn = self.turns.acquire().await;
+
         // The head fetches first, so that its followers can take the files from it.
         let staged = stage(&self.folder, adapter, serial).await?;
         let name = copy_name(adapter, serial);
+
         let followers = self.followers.lock().clone();
         let path = match followers {
             Some(followers) => {
@@ -238,6 +247,7 @@ impl AdapterSet {
             .filter(|entry| entry.failed.get().is_none())
             .map(|entry| entry.serial)
             .collect();
+
         let request =
             StageAdapterRequest { fence: None, adapter: Some(adapter.wire.clone()), serial, kept_serials };
         followers.stage_adapter(request).await.map_err(|(node, error)| {
@@ -265,6 +275,7 @@ impl AdapterSet {
         if *is_asleep {
             return Err(LoadError::stopping());
         }
+
         match timeout(self.call_limit, self.client.command(route, &body)).await {
             Ok(Ok(())) => Ok(()),
             Ok(Err(error @ EngineError::AdminUnauthorized)) => {

@@ -90,6 +90,7 @@ impl Attempt {
             // An externally managed engine can return by itself.
             self.watch.state.lock().crash = None;
         }
+
         if steps == self.probation_steps {
             self.turn.lock().take();
         }
@@ -99,6 +100,7 @@ impl Attempt {
         if !is_down {
             return EngineFault::Error;
         }
+
         let had_probation = self.watch.record_crash();
         match self.turn.lock().is_some() {
             _ if self.found_down && self.steps.load(Relaxed) == 0 => EngineFault::Unavailable,

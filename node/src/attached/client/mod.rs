@@ -111,6 +111,7 @@ impl EngineClient {
         if !status.is_success() && !NO_SUCH_ROUTE.contains(&status) {
             return Err(read_error(response, &self.redactor).await);
         }
+
         let body = read_body(response.into_body(), MAX_ANSWER).await.map_err(interrupted)?;
         let list: Value = serde_json::from_slice(&body).unwrap_or_default();
         let models = list["data"].as_array().into_iter().flatten();
@@ -193,10 +194,12 @@ impl EngineClient {
         if let Some(check) = &self.model_check {
             check.verify(&self.models().await?)?;
         }
+
         let response = self.send(path, Some((content_type, body))).await?;
         if response.status().is_success() {
             return Ok(response.into_body());
         }
+
         Err(read_error(response, &self.redactor).await)
     }
 
@@ -207,12 +210,14 @@ impl EngineClient {
         if let Some(content_type) = content_type {
             request = request.method(Method::POST).header(CONTENT_TYPE, content_type);
         }
+
         if let Some(key) = &self.key {
             request = request.header(AUTHORIZATION, format!("Bearer {}", key.as_str()));
         }
         if let Some(rank) = self.rank {
             request = request.header(RANK_HEADER, rank);
         }
+
         let request = request.body(body.unwrap_or_default());
         let request =
             request.map_err(|error| EngineError::Failed(format!("the engine cannot be called: {error}")))?;
@@ -303,12 +308,15 @@ impl Events {
                 if ERROR_KEY.find(&line).is_some() || line.starts_with(b"error:") {
                     return Ok(Some(self.redactor.text(data).into()));
                 }
+
                 self.attempt.iter().for_each(|attempt| attempt.count_step());
                 return Ok(Some(line.slice_ref(data)));
             }
+
             if self.begun.len() > MAX_LINE {
                 return Err(EngineError::Failed(format!("an event has more than {MAX_LINE} bytes")));
             }
+
             match self.body.frame().await {
                 None => return Ok(None),
                 Some(Ok(frame)) => self.unread = frame.into_data().unwrap_or_default(),
@@ -323,10 +331,12 @@ impl Events {
             self.begun.extend_from_slice(&std::mem::take(&mut self.unread));
             return None;
         };
+
         let line = self.unread.split_to(end + 1);
         if self.begun.is_empty() {
             return Some(line);
         }
+
         self.begun.extend_from_slice(&line);
         Some(std::mem::take(&mut self.begun).into())
     }
@@ -366,6 +376,7 @@ mod tests {
                 connection.write_all(format!("{head}\r\n\r\n{body}").as_bytes()).await.unwrap();
                 connection
             };
+
             let call = async { client.stream("/", Value::Null).await?.next().await };
             let text = format!("{:?}", tokio::join!(call, answer).0);
             assert!(text.contains("Bearer [redacted]"), "{text}");

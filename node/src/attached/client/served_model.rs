@@ -32,6 +32,7 @@ impl ExpectedModel<'_> {
     pub(crate) fn choose(&self, listed: &[String]) -> Result<String, EngineError> {
         let Self { config, id, pinned } = self;
         let own = if config.address.is_some() { id.to_string() } else { served_name(id) };
+
         let accepted: Vec<String> = match &config.served_model_name {
             Some(name) => vec![name.clone()],
             None => [id.to_string(), served_name(id)].into_iter().chain(pinned.clone()).collect(),
@@ -39,6 +40,7 @@ impl ExpectedModel<'_> {
         if let Some(name) = accepted.into_iter().find(|name| listed.contains(name)) {
             return Ok(name);
         }
+
         let known = config.served_model_name.as_ref().or(pinned.as_ref());
         let is_unclaimed = |name: &&String| config.models.iter().all(|other| other.as_str() != *name);
         match (known, listed.iter().find(is_unclaimed)) {

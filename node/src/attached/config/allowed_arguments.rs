@@ -37,6 +37,7 @@ pub(crate) fn check(
 ) -> Result<(), ArgumentRefusal> {
     let arguments = &launch.engine_args;
     let unlisted = launch.flags().find(|flag| engine.flags_for_deployments().all(|allowed| allowed != *flag));
+
     // Python's argparse and other parsers can read further arguments from `@FILE`.
     let from_file = || arguments.iter().map(String::as_str).find(|one| one.starts_with('@'));
     if let Some(argument) = unlisted.or_else(|| positional(launch)).or_else(from_file) {
@@ -44,14 +45,17 @@ pub(crate) fn check(
         let allowed = if allowed.is_empty() { "none".to_owned() } else { allowed };
         return Err(ArgumentRefusal::Unlisted { argument: argument.to_owned(), allowed });
     }
+
     let has_share = gpus.is_some_and(|gpus| gpus.share() < Permille::WHOLE);
     if let Some(flag) = launch.flags().find(|flag| has_share && MEMORY_FRACTION.contains(flag)) {
         return Err(ArgumentRefusal::OverridesShare(flag.to_owned()));
     }
+
     arguments.iter().enumerate().try_for_each(|(index, argument)| {
         let next = arguments.get(index + 1).map_or("", String::as_str);
         let (flag, value) = argument.split_once('=').unwrap_or((argument, next));
         let Some(allowed) = engine.allowed_json_flags.get(flag) else { return Ok(()) };
+
         let object =
             serde_json::from_str(value).map_err(|_| ArgumentRefusal::NotAnObject(flag.to_owned()))?;
         refused_key(&object, "", allowed).map_or(Ok(()), |key| {
@@ -172,6 +176,7 @@ mod tests {
         ] {
             assert!(refusal("vllm", "", arguments).contains(complaint), "{arguments:?}");
         }
+
         assert!(refusal("vllm", "0.5", &["--gpu-memory-utilization=0.9"]).contains("share of a GPU"));
     }
 }

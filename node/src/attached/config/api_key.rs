@@ -33,6 +33,7 @@ impl EngineKey {
             replaced.push_str(if key.is_some() { replacement } else { PREFIX });
             rest = key.map_or(after, |(_, behind)| behind);
         }
+
         replaced + rest
     }
 
@@ -45,6 +46,7 @@ impl EngineKey {
                 "it must contain one key of printable ASCII characters without spaces",
             ));
         }
+
         Ok(Self(key.to_owned()))
     }
 
@@ -87,6 +89,7 @@ mod tests {
             disk.write_durably(path, content).unwrap();
             EngineKey::read(disk.as_ref(), path).map(|key| key.0).map_err(|error| error.to_string())
         };
+
         for content in [&b"sk-1"[..], b"sk-1\n", b"\xef\xbb\xbfsk-1\r\n", b"\xff\xfes\0k\0-\x001\0"] {
             assert_eq!(read(content).as_deref(), Ok("sk-1"));
         }

@@ -236,12 +236,14 @@ fn extend(mut table: toml::Value) -> Result<toml::Value, String> {
     let mut file: BTreeMap<String, Vec<toml::Table>> =
         toml::from_str(text).map_err(|error| error.to_string())?;
     let mut merged = file.remove("engines").and_then(|mut engines| engines.pop()).unwrap_or_default();
+
     for (key, value) in std::mem::take(keys) {
         match (merged.get_mut(&key), value) {
             (Some(toml::Value::Table(known)), toml::Value::Table(more)) => known.extend(more),
             (_, value) => drop(merged.insert(key, value)),
         }
     }
+
     Ok(merged.into())
 }
 
@@ -345,6 +347,7 @@ impl EngineConfig {
             ModelTask::Generate => &self.generate_arguments,
             ModelTask::Transcribe => &[],
         };
+
         let optional = [
             (values.share.is_some(), &self.share_arguments),
             (values.pipeline > 1, &self.pipeline_arguments),
@@ -355,6 +358,7 @@ impl EngineConfig {
         ];
         let optional =
             optional.into_iter().filter(|(applies, _)| *applies).flat_map(|(_, arguments)| arguments);
+
         let has_version =
             |one: &&VersionArguments| EngineVersion::is_within(self.version, &one.since, &one.before);
         let by_version = self.version_arguments.iter().filter(has_version).flat_map(|one| &one.arguments);
@@ -408,6 +412,7 @@ impl EngineConfig {
             events_port: Some(1),
             ..Placeholders::default()
         };
+
         [ModelTask::Generate, ModelTask::Embed, ModelTask::Rerank]
             .into_iter()
             .find_map(|task| self.command(task, &values).err())
@@ -438,11 +443,13 @@ impl EngineConfig {
                 "name: {name:?} must consist of 1 to {MAX_NAME_BYTES} letters, digits, '-', '_' and '.'"
             ));
         }
+
         if command.is_empty() == address.is_none() {
             return Some(format!(
                 "{name}: set either a command that starts the engine, or the address of a running engine"
             ));
         }
+
         if address.is_some() && models.is_empty() {
             return Some(format!("{name}.models: name the model that the engine at this address serves"));
         }
@@ -452,11 +459,13 @@ impl EngineConfig {
         if let Some(problem) = self.container_problem() {
             return Some(format!("{name}.image: {problem}"));
         }
+
         if address.is_some() && self.flags_for_deployments().next().is_some() {
             return Some(format!(
                 "{name}.allowed_flags: the node does not start an engine with an address: remove the key"
             ));
         }
+
         if let Some(flag) =
             self.flags_for_deployments().find(|flag| !flag.starts_with('-') || flag.contains(['=', ' ']))
         {
@@ -464,24 +473,29 @@ impl EngineConfig {
                 "{name}.allowed_flags: {flag:?} is not a flag: write it with its dashes and without a value"
             ));
         }
+
         if self.served_model_name.is_some() && models.len() != 1 {
             return Some(format!("{name}.served_model_name: name exactly one model in `models`"));
         }
+
         if let Some(unknown) = self.unknown_placeholder() {
             return Some(format!(
                 "{name}.command: unknown placeholder {{{unknown}}}: use one of {}",
                 placeholders::NAMES
             ));
         }
+
         if !command.is_empty() && !self.has_placeholder("{port}") {
             return Some(format!("{name}.command: {{port}} is missing: the engine must listen on that port"));
         }
+
         if !(1..=MAX_SEQUENCES).contains(sequences) {
             return Some(format!("{name}.sequences: {sequences} is not in the range 1 to {MAX_SEQUENCES}"));
         }
         if !(1..=MAX_GPUS).contains(gpus) {
             return Some(format!("{name}.gpus: {gpus} is not in the range 1 to {MAX_GPUS}"));
         }
+
         let limits = [
             ("start_limit_s", self.start_limit_s.unwrap_or(1)),
             ("start_stall_limit_s", self.start_stall_limit_s),
@@ -498,6 +512,7 @@ pub(crate) fn check_engines(engines: &[EngineConfig]) -> Result<(), ConfigError>
         let problem = format!("{} engines exceed the limit of {MAX_ENGINES}", engines.len());
         return Err(ConfigError::Value { key: "engines", problem });
     }
+
     let mut names = BTreeSet::new();
     for engine in engines {
         let twice = || Some(format!("{} is defined twice: give each engine its own name", engine.name));
@@ -506,6 +521,7 @@ pub(crate) fn check_engines(engines: &[EngineConfig]) -> Result<(), ConfigError>
             return Err(ConfigError::Value { key: "engines", problem });
         }
     }
+
     Ok(())
 }
 

@@ -75,6 +75,7 @@ impl Placeholders {
         while let Some(start) = rest.find('{') {
             let (before, after) = rest.split_at(start);
             filled.push_str(before);
+
             let name = after[1..].split_once('}').map(|(name, _)| name);
             let name = name.filter(|name| {
                 !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'_')
@@ -84,6 +85,7 @@ impl Placeholders {
                 rest = &after[1..];
                 continue;
             };
+
             match name {
                 "model" => filled.push_str(&self.model),
                 "name" => filled.push_str(&self.name),
@@ -107,8 +109,10 @@ impl Placeholders {
                 }
                 other => filled.push_str(&self.parallel_value(other).ok_or(other)?),
             }
+
             rest = &after[name.len() + 2..];
         }
+
         Ok(filled + rest)
     }
 }

@@ -28,6 +28,7 @@ impl Redactor {
                 name.split('_').any(|word| SECRET_WORDS.iter().any(|secret| word.ends_with(secret)));
             (is_secret && value.len() >= MIN_SECRET_BYTES && !value.starts_with('/')).then_some(value)
         });
+
         // JSON and Python escape quotes and backslashes.
         let forms = |secret: &str| {
             [
@@ -79,6 +80,7 @@ mod tests {
             ("TOKENIZER_MODE", "mistral-common"),
             ("SSL_KEY", "/etc/ssl/engine.pem"),
         ];
+
         let redactor = Redactor::new(None, environment.map(|(name, value)| (name.as_ref(), value.as_ref())));
         let output = serde_json::to_vec(&environment.map(|(_, value)| value)).unwrap();
         assert_eq!(

@@ -112,8 +112,10 @@ fn a_name_is_enough_for_a_known_engine() {
         let engines = EngineConfig::known(name).expect("an engine");
         assert!(check_engines(&engines).is_ok() && engines.len() == 1 && engines[0].name == name);
     }
+
     let read = |text: &str| toml::from_str::<EnginesFile>(text).map(|file| file.engines.len());
     assert_eq!(read("engines = [\"vllm\", { name = \"b\", dialect = \"completions\" }]").ok(), Some(2));
+
     for (text, complaint) in [
         ("engines = [\"vlm\"]", "use one of llama-server, sglang, vllm"),
         ("[[engines]]\nname = \"a\"\ndialect = \"completions\"\ncolour = 1", "unknown field `colour`"),
@@ -131,6 +133,7 @@ fn two_versions_extend_one_known_engine() {
     let mut known = EngineConfig::known("vllm").unwrap().remove(0);
     assert!(check_engines(&engines).is_ok());
     assert_eq!(engines[0], EngineConfig { image: Some("vllm:1".to_owned()), ..known.clone() });
+
     known.environment.insert("A".to_owned(), "1".to_owned());
     assert_eq!(
         engines[1],
@@ -157,8 +160,10 @@ fn an_engine_that_cannot_be_used_is_refused_with_the_reason() {
         let message = problem(&ENGINE.replace(find, replace));
         assert!(message.contains(complaint), "{replace}: {message}");
     }
+
     let running = "name = \"a\"\ndialect = \"completions\"\naddress = \"127.0.0.1:80\"";
     assert!(problem(running).contains("name the model"), "{}", problem(running));
+
     let engine: EngineConfig = toml::from_str(ENGINE).expect("an engine");
     let error = check_engines(&[engine.clone(), engine]).expect_err("the same name twice");
     assert!(error.to_string().contains("llama is defined twice"), "{error}");

@@ -29,6 +29,7 @@ pub(crate) fn body(
         members.retain(|name, _| !["n_predict", "n_probs", "return_token_ids"].contains(&name.as_str()));
         members.extend(chat.clone());
     }
+
     body["model"] = json!(request.model);
     body["max_tokens"] = json!(request.max_tokens);
     body["stream_options"] = json!({ "include_usage": true });
@@ -37,14 +38,17 @@ pub(crate) fn body(
         // The node may end a choice before the engine's last event, and still needs the length of the prompt.
         body["stream_options"]["continuous_usage_stats"] = json!(true);
     }
+
     if let Some(count) = request.sampling.logprobs {
         body["logprobs"] = json!(true);
         body["top_logprobs"] = json!(count);
         body["return_tokens_as_token_ids"] = json!(!is_parsed);
     }
+
     if is_parsed && !sampling.stop.is_empty() {
         body["stop"] = json!(sampling.stop);
     }
+
     body
 }
 
@@ -166,15 +170,18 @@ pub(crate) fn read_tokens(data: &[u8], names: &TokenNames) -> Result<EngineEvent
     let Some(ChatEvent { choices, usage, .. }) = ChatEvent::read(data)? else {
         return Ok(EngineEvent { is_last: true, ..EngineEvent::default() });
     };
+
     let usage = usage.unwrap_or_default();
     let event =
         EngineEvent { prompt: usage.prompt_tokens, cached: usage.cached_tokens(), ..EngineEvent::default() };
     let Some(choice) = choices.first() else { return Ok(event) };
+
     if choice.token_ids.is_none() && choice.delta.content.as_ref().is_some_and(|text| !text.is_empty()) {
         let text =
             "the engine returns no token ids in chats: set chat_renderer = \"engine\" in its configuration";
         return Err(EngineError::Refused(text.to_owned()));
     }
+
     let logprobs = |all: &TokenLogprob, token| Logprobs {
         chosen: all.logprob,
         top: all
@@ -183,6 +190,7 @@ pub(crate) fn read_tokens(data: &[u8], names: &TokenNames) -> Result<EngineEvent
             .filter_map(|one| Some((names.find(&one.token, token)?, one.logprob)))
             .collect(),
     };
+
     let token = |(index, id): (usize, &u32)| {
         (TokenId(*id), choice.logprobs().get(index).map(|all| logprobs(all, TokenId(*id))))
     };

@@ -23,6 +23,7 @@ pub(crate) fn read(answer: Value, texts: usize) -> Result<Vec<Vec<f32>>, EngineE
     if !answer.data.iter().map(|entry| entry.index).eq(0..texts) {
         return Err(EngineError::Failed("the engine has not embedded every text".to_owned()));
     }
+
     Ok(answer.data.into_iter().map(|entry| normalized(entry.embedding)).collect())
 }
 
@@ -55,6 +56,7 @@ mod tests {
         let [one, other] = [(1, [0.0, 2.0]), (0, [3.0, 4.0])]
             .map(|(index, embedding)| json!({ "index": index, "embedding": embedding }));
         assert_eq!(read(json!([one, other])), Ok(vec![vec![0.6, 0.8], vec![0.0, 1.0]]));
+
         for incomplete in [json!([one]), json!([other, other]), json!([1, 2])] {
             assert!(read(incomplete).is_err());
         }

@@ -21,6 +21,7 @@ fn refusal(engine: Capabilities, pair: [Feature; 2]) -> Option<String> {
             .then(|| KvCacheOptions { host: None, disk: has(Feature::DiskTier).then(Default::default) }),
         ..LaunchOptions::default()
     };
+
     let [nodes, tensor, pipeline, data] = [Feature::Nodes, Feature::Tensor, Feature::Pipeline, Feature::Data]
         .map(|size| 1 + u32::from(has(size)));
     let error = engine
@@ -39,6 +40,7 @@ fn table(name: &str, engine: Capabilities) -> String {
         format!("| | {} |", keys.join(" | ")),
         "|---".repeat(keys.len() + 1) + "|",
     ];
+
     for (key, one) in keys.iter().zip(Feature::ALL) {
         let cells = Feature::ALL.map(|other| {
             let Some(reason) = refusal(engine, [one, other]) else { return "yes".to_owned() };
@@ -48,6 +50,7 @@ fn table(name: &str, engine: Capabilities) -> String {
         });
         lines.push(format!("| {key} | {} |", cells.join(" | ")));
     }
+
     lines.push(String::new());
     lines.extend((1..).zip(reasons).map(|(number, reason)| format!("{number}. {reason}.")));
     lines.join("\n") + "\n"
@@ -63,5 +66,6 @@ fn the_feature_reference_is_current() {
     if std::env::var_os("HELIXFLOW_WRITE_REFERENCE").is_some() {
         return std::fs::write(&path, [introduction, MARKER, &current].concat()).unwrap();
     }
+
     assert!(known == current, "docs/reference/features.md is out of date: run make reference");
 }

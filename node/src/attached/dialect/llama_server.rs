@@ -71,13 +71,16 @@ fn body(request: &ChoiceRequest<'_>) -> Value {
         // One alternative, since none would leave out the token's own.
         "n_probs": sampling.logprobs.map_or(0, |count| count.max(1)),
     });
+
     if let Some(seed) = seed {
         // With all bits set, the engine would choose a seed.
         body["seed"] = json!(seed & u64::from(u32::MAX >> 1));
     }
+
     if let Some(schema) = schema {
         body["json_schema"] = json!(schema);
     }
+
     body
 }
 
@@ -115,6 +118,7 @@ impl LlamaEvent {
         if self.prompt_progress.is_some() {
             return Ok(EngineEvent { is_prefill_progress: true, ..EngineEvent::default() });
         }
+
         if self.stop {
             let finish = match self.stop_type.as_str() {
                 "limit" => FinishReason::Length,
@@ -127,6 +131,7 @@ impl LlamaEvent {
             };
             return Ok(EngineEvent { finish: Some(finish), is_last: true, ..EngineEvent::default() });
         }
+
         let mut probabilities = self.completion_probabilities.into_iter();
         let mut logprobs = |token: u32| {
             let chosen = probabilities.next().filter(|chosen| chosen.id == token)?;
@@ -136,6 +141,7 @@ impl LlamaEvent {
                 top: top.map(|other| (TokenId(other.id), other.logprob)).collect(),
             })
         };
+
         let tokens = self.tokens.iter().map(|token| (TokenId(*token), logprobs(*token))).collect();
         Ok(EngineEvent {
             tokens,
@@ -162,10 +168,12 @@ mod tests {
             ..EngineEvent::default()
         };
         assert_eq!(read(Dialect::LlamaServer, token), Ok(expected));
+
         let progress =
             r#"{"content":"","tokens":[0],"stop":false,"prompt_progress":{"total":4,"processed":2}}"#;
         let expected = EngineEvent { is_prefill_progress: true, ..EngineEvent::default() };
         assert_eq!(read(Dialect::LlamaServer, progress), Ok(expected));
+
         let end = r#"{"content":"","tokens":[],"stop":true,"stop_type":"limit","tokens_evaluated":50,"timings":{"prompt_n":10}}"#;
         let expected = EngineEvent {
             cached: None,

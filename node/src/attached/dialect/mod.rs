@@ -299,6 +299,7 @@ mod tests {
             let metrics = format!("{queue}vllm:cache_config_info{{{labels}}} 1.0\n");
             assert_eq!((Dialect::Vllm.api().read_load)(&metrics), expected, "{labels}");
         }
+
         let metrics = "sglang:num_running_reqs 2\nsglang:num_queue_reqs 7\nsglang:max_total_num_tokens{tp_rank=\"0\"} 3200\n\
                        sglang:max_total_num_tokens{tp_rank=\"1\"} 3200\nsglang:max_total_num_tokens_swa 5\n";
         assert_eq!((Dialect::Sglang.api().read_load)(metrics), expected);

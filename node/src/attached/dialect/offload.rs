@@ -50,6 +50,7 @@ pub(super) fn vllm_arguments(
     let files = offload.folder.iter().map(
         |folder| json!({ "type": "fs", "root_dir": folder.to_string_lossy(), "enable_kv_events": true }),
     );
+
     let peers = offload
         .pulls
         .iter()
@@ -59,6 +60,7 @@ pub(super) fn vllm_arguments(
         tiers["spec_name"] = json!("TieringOffloadingSpec");
         tiers["secondary_tiers"] = secondary.into();
     }
+
     let mut config = json!({ "kv_connector": "OffloadingConnector", "kv_role": "kv_both", "kv_connector_extra_config": tiers });
     if let Some(mut both) = transfer.map(Transfer::connector) {
         // The first connector with a hit loads it, and a ticket must be used so that its blocks are freed.
@@ -66,6 +68,7 @@ pub(super) fn vllm_arguments(
         both["kv_connector"] = json!("MultiConnector");
         config = both;
     }
+
     config["engine_id"] = json!(offload.engine_id);
     vec![CONNECTOR_FLAG.to_owned(), config.to_string()]
 }

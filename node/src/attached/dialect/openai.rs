@@ -33,26 +33,33 @@ pub(super) fn body(request: &ChoiceRequest<'_>) -> Value {
         "frequency_penalty": sampling.frequency_penalty,
         "ignore_eos": sampling.ignore_eos,
     });
+
     if let Some(seed) = seed {
         // Signed at the engine.
         body["seed"] = json!(seed >> 1);
     }
+
     if !sampling.logit_bias.is_empty() {
         body["logit_bias"] = json!(sampling.logit_bias);
     }
+
     if let Some(count) = sampling.logprobs {
         body["logprobs"] = json!(count);
     }
+
     if !ends.is_empty() {
         body["stop_token_ids"] = ends.iter().map(|token| token.0).collect();
     }
+
     if let Some(schema) = schema {
         body["response_format"] =
             json!({ "type": "json_schema", "json_schema": { "name": "answer", "schema": schema } });
     }
+
     if *echo {
         body["echo"] = json!(true);
     }
+
     body
 }
 
@@ -79,6 +86,7 @@ pub(crate) fn read_scores(
             if index == 0 { None } else { Some(all.as_ref()?.of(index, token, alternatives, names)?) };
         Some(SampledToken { token, logprobs })
     };
+
     let missing = "the engine returns no log-probabilities for the prompt: leave out echo or logprobs";
     prompt
         .iter()
@@ -133,6 +141,7 @@ impl CompletionsEvent {
         let Some(choice) = self.choices.into_iter().next() else {
             return Ok(EngineEvent { cached, ..EngineEvent::default() });
         };
+
         let finish = match choice.finish_reason.as_deref() {
             None => None,
             Some("stop") => Some(FinishReason::EndOfSequence),
@@ -141,11 +150,13 @@ impl CompletionsEvent {
                 return Err(EngineError::Failed(format!("the engine ended the response: {other}")));
             }
         };
+
         if choice.token_ids.is_none() && !choice.text.is_empty() {
             let text =
                 "the engine returns no token ids; update it to a release that supports return_token_ids";
             return Err(EngineError::Failed(text.to_owned()));
         }
+
         let ids = choice.token_ids.unwrap_or_default();
         let with_logprobs = |(index, id): (usize, u32)| {
             let all = choice.logprobs.as_ref();
@@ -165,6 +176,7 @@ impl CompletionsLogprobs {
             let is_chosen = self.tokens.get(index) == Some(name) && *logprob == chosen;
             Some((if is_chosen { token } else { names.find(name, token)? }, *logprob))
         };
+
         let named = self.top_logprobs.get(index).and_then(Option::as_ref).into_iter().flatten();
         let mut top: Vec<(TokenId, f32)> = named.filter_map(identify).collect();
         top.sort_by(|a, b| b.1.total_cmp(&a.1).then(a.0.cmp(&b.0)));
@@ -190,6 +202,7 @@ mod tests {
             ..EngineEvent::default()
         };
         assert_eq!(read(Dialect::Vllm, token), Ok(expected));
+
         let usage =
             r#"{"choices":[],"usage":{"prompt_tokens":9,"prompt_tokens_details":{"cached_tokens":8}}}"#;
         assert_eq!(read(Dialect::Vllm, usage).map(|event| event.cached), Ok(Some(8)));

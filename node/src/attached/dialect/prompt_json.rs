@@ -19,6 +19,7 @@ static DIGITS: [u32; 1000] = {
         digits[number as usize] = (number / 100) | (number / 10 % 10) << 8 | (number % 10) << 16;
         number += 1;
     }
+
     digits
 };
 
@@ -26,9 +27,11 @@ static DIGITS: [u32; 1000] = {
 pub(crate) fn with_prompt(object: &Value, parts: &[&[TokenId]]) -> Vec<u8> {
     let mut json = object.to_string().into_bytes();
     json.pop();
+
     if json.len() > 1 {
         json.push(b',');
     }
+
     json.extend_from_slice(br#""prompt":["#);
     parts.iter().for_each(|ids| push_ids(&mut json, ids));
     json.pop_if(|last| *last == b',');
@@ -41,6 +44,7 @@ fn push_ids(json: &mut Vec<u8>, ids: &[TokenId]) {
     if ids.iter().fold(0, |max, id| id.0.max(max)) >= SHORT_IDS {
         return ids.iter().for_each(|id| json.extend_from_slice(format!("{},", id.0).as_bytes()));
     }
+
     let mut end = json.len();
     json.resize(end + ids.len() * size_of::<u64>(), 0);
     for TokenId(id) in ids {
@@ -51,6 +55,7 @@ fn push_ids(json: &mut Vec<u8>, ids: &[TokenId]) {
         json[end..end + size_of::<u64>()].copy_from_slice(&text.to_le_bytes());
         end += 7 - zeros;
     }
+
     json.truncate(end);
 }
 

@@ -40,9 +40,11 @@ pub(crate) fn read(answer: &Value, documents: usize) -> Result<Vec<Vec<f32>>, En
     };
     let mut scores: Vec<(u64, f64)> = results.filter_map(entry).collect();
     scores.sort_by_key(|(index, _)| *index);
+
     if !scores.iter().map(|(index, _)| *index).eq(0..documents as u64) {
         return Err(EngineError::Failed("the engine has not scored every document".to_owned()));
     }
+
     Ok(scores.into_iter().map(|(_, score)| vec![score as f32]).collect())
 }
 

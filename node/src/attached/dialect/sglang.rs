@@ -132,15 +132,18 @@ fn read_load(metrics: &str) -> EngineLoad {
 
 fn body(request: &ChoiceRequest<'_>) -> Value {
     let mut body = openai::body(request);
+
     // Without an alternative, the prompt would get no log-probabilities.
     if request.echo && request.sampling.logprobs == Some(0) {
         body["logprobs"] = json!(1);
     }
+
     match request.priority {
         Priority::High => body["priority"] = json!(1),
         Priority::Normal => {}
         Priority::Low => body["priority"] = json!(-1),
     }
+
     body
 }
 

@@ -30,11 +30,13 @@ impl TokenNames {
         if let Some(id) = name.strip_prefix("token_id:").and_then(|id| id.parse().ok()) {
             return Some(TokenId(id));
         }
+
         // SGLang writes the bytes of an incomplete character as Latin-1, so `²` is either that character or the byte 0xB2.
         let latin1: Option<Vec<u8>> = name.chars().map(|character| u8::try_from(character).ok()).collect();
         let fragment = latin1.and_then(|bytes| self.by_bytes.get(&bytes));
         let text = self.by_bytes.get(name.as_bytes());
         let found = if self.continuations.contains(&chosen) { fragment.or(text) } else { text.or(fragment) };
+
         // SentencePiece drops the space before a word that is decoded alone.
         found.or_else(|| self.by_bytes.get(format!(" {name}").as_bytes())).copied()
     }

@@ -28,6 +28,7 @@ impl Form {
         let granularities = [("segment", with_segments), ("word", with_words)]
             .into_iter()
             .filter(|(_, is_wanted)| *is_wanted);
+
         let mut fields = vec![
             ("response_format", format.to_owned()),
             ("language", language),
@@ -56,9 +57,11 @@ impl Form {
                 .into_iter()
                 .chain(self.fields.iter().map(|(name, value)| (*name, value.as_str())))
         };
+
         let mut hash = ring::digest::Context::new(&ring::digest::SHA256);
         fields().for_each(|(_, value)| hash.update(value.as_bytes()));
         hash.update(&self.audio);
+
         let boundary = hex::encode(hash.finish());
         let start = |name: &str| format!("--{boundary}\r\nContent-Disposition: form-data; name=\"{name}\"");
         let mut head: String =
@@ -67,6 +70,7 @@ impl Form {
             "{}; filename=\"audio\"\r\nContent-Type: application/octet-stream\r\n\r\n",
             start("file")
         );
+
         let body = [head.as_bytes(), &self.audio, format!("\r\n--{boundary}--\r\n").as_bytes()].concat();
         (format!("multipart/form-data; boundary={boundary}"), body.into())
     }
@@ -76,6 +80,7 @@ pub(crate) fn read(answer: &Value) -> Result<Transcription, EngineError> {
     let text = answer["text"]
         .as_str()
         .ok_or_else(|| EngineError::Failed("the engine's transcription has no text".to_owned()))?;
+
     // Some releases of vLLM write the duration as a string.
     let number = |value: &Value| value.as_f64().or_else(|| value.as_str()?.parse().ok());
     let segment = |one: &Value| TranscriptionSegment {
@@ -87,6 +92,7 @@ pub(crate) fn read(answer: &Value) -> Result<Transcription, EngineError> {
         compression_ratio: number(&one["compression_ratio"]).unwrap_or_default(),
         no_speech_probability: number(&one["no_speech_prob"]).unwrap_or_default(),
     };
+
     let list = |name: &str| answer[name].as_array().into_iter().flatten().map(segment).collect();
     Ok(Transcription {
         text: text.trim().to_owned(),

@@ -59,10 +59,12 @@ impl Transfer {
             "kv_load_failure_policy": "fail",
             "kv_connector_extra_config": { "kv_lease_duration": self.lease.as_secs() },
         });
+
         // NIXL registers its memory once. Sleep gives the KV cache other pages, which RDMA would not follow, but keeps a host buffer.
         if self.may_sleep {
             config["kv_buffer_device"] = json!("cpu");
         }
+
         config
     }
 
@@ -87,6 +89,7 @@ impl Transfer {
         if self.protocol == TransferProtocol::Bootstrap {
             return vec![("SGLANG_HOST_IP".to_owned(), host)];
         }
+
         vec![
             ("VLLM_NIXL_SIDE_CHANNEL_HOST".to_owned(), host),
             ("VLLM_NIXL_SIDE_CHANNEL_PORT".to_owned(), port),
@@ -114,6 +117,7 @@ pub(crate) fn prefill_body(body: Value, model: &str, early_ticket: Option<Value>
     if let Some(members) = body.as_object_mut() {
         members.retain(|name, _| name != "stream_options" && !unused.contains(&name.as_str()));
     }
+
     let is_chat = body.get("messages").is_some();
     let for_vllm =
         || json!({ "max_tokens": 1, "return_token_ids": is_chat, PARAMETERS: { "do_remote_decode": true } });
@@ -128,6 +132,7 @@ pub(crate) fn read_ticket(mut answer: Value, is_chat: bool) -> Option<Value> {
         ticket["prompt_token_ids"] =
             answer.get_mut("prompt_token_ids").map(Value::take).filter(Value::is_array)?;
     }
+
     Some(json!({ PARAMETERS: ticket }))
 }
 
@@ -167,8 +172,10 @@ mod tests {
             [false, true].map(|is_chat| read_ticket(answer.clone(), is_chat)),
             [Some(answer.clone()), None]
         );
+
         let chat = read_ticket(with_members(answer, json!({ "prompt_token_ids": [7] })), true);
         assert_eq!(chat.unwrap()[PARAMETERS]["prompt_token_ids"], json!([7]));
+
         for answer in [json!(null), json!({ PARAMETERS: null }), json!({ PARAMETERS: [] })] {
             assert_eq!(read_ticket(answer, true), None);
         }

@@ -72,6 +72,7 @@ fn reserve(flags: &EngineFlags<'_>, fraction: Option<f64>, version: Option<Engin
         // Asynchronous scheduling has two batches in flight.
         in_flight_tokens: flags.number(&["--max-num-batched-tokens"]).unwrap_or(batch).saturating_mul(2),
     };
+
     let usable = fraction.unwrap_or(if is_measured { 1.0 } else { FRACTION });
     EngineReserve {
         usable,
@@ -100,6 +101,7 @@ fn adapter_arguments(spec: &ModelSpec) -> Vec<String> {
     let Some(LoraLimits { max_rank, max_per_batch, max_loaded }) = spec.launch.lora else {
         return Vec::new();
     };
+
     let arguments = format!(
         "--enable-lora --max-lora-rank={max_rank} --max-loras={max_per_batch} --max-cpu-loras={max_loaded}"
     );
@@ -114,6 +116,7 @@ fn variables(spec: &ModelSpec, start_limit: Duration) -> Vec<(&'static str, Stri
         // By default, the API servers wait only ten minutes for their data-parallel ranks.
         (spec.shape().data > 1, "VLLM_ENGINE_READY_TIMEOUT_S", start_limit.as_secs()),
     ];
+
     variables
         .into_iter()
         .filter(|(applies, ..)| *applies)
@@ -172,14 +175,17 @@ fn body(request: &ChoiceRequest<'_>) -> Value {
     if request.sampling.logprobs.is_some() {
         body["return_tokens_as_token_ids"] = json!(true);
     }
+
     if !request.allowed.is_empty() {
         body["allowed_token_ids"] = request.allowed.iter().map(|token| token.0).collect();
     }
+
     match request.priority {
         Priority::High => body["priority"] = json!(-1),
         Priority::Normal => {}
         Priority::Low => body["priority"] = json!(1),
     }
+
     body
 }
 

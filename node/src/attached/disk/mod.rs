@@ -139,6 +139,7 @@ impl DiskTier {
         let path = self.create(&name, user.as_ref()).map_err(|error| {
             io::Error::other(format!("{}: {error}: check the node's kv_cache_dir", self.root.display()))
         })?;
+
         let index = Mutex::new(BlockIndex::new(self.clock.now()));
         let new = Arc::new(DiskFolder { path, index, clock: self.clock, tenants: Arc::clone(&self.tenants) });
         let folder = folders.remove(&name).map_or(new, |(known, _)| known);
@@ -152,8 +153,10 @@ impl DiskTier {
         if let Some((user, parent)) = user.zip(self.root.parent()) {
             user.create_traversable(parent)?;
         }
+
         fs::create_dir_all(&self.root)?;
         fs::set_permissions(&self.root, Permissions::from_mode(0o711))?;
+
         let path = self.root.canonicalize()?.join(name);
         create_private(&path)?;
         let (uid, gid) = user.map(EngineUser::ids).map(|(uid, gid, _)| (uid, gid)).unzip();
@@ -196,6 +199,7 @@ impl DiskTier {
             let _dropped_after_the_lock =
                 std::mem::replace(&mut *folder.index.lock(), BlockIndex::new(self.clock.now()));
         }
+
         Ok(())
     }
 
@@ -226,18 +230,22 @@ impl DiskTier {
         if self.tenants.requests(tenant)?.is_none() {
             return Ok(0);
         }
+
         let this = Arc::clone(self);
         let settled = self.tenants.wait_for_writes(tenant).await;
         let erase = move || {
             let _deleting = this.deleting.lock();
             this.list()?.into_iter().try_for_each(|name| this.empty(&this.root.join(name)))?;
+
             let files = WalkDir::new(this.root.join(TRASH))
                 .into_iter()
                 .flatten()
                 .filter(|entry| entry.file_type().is_file())
                 .count();
+
             this.delete_trash()?;
             this.tenants.unmark(tenant, settled)?;
+
             // A power cut must not bring the files back.
             rustix::fs::syncfs(fs::File::open(&this.root)?)?;
             Ok(files as u64)

@@ -43,6 +43,7 @@ impl DiskTier {
             self.summary.send_replace(Some(Ok(KvCacheDisk::default())));
             self.opened.notified().await;
         }
+
         loop {
             let began = Instant::now();
             let this = Arc::clone(&self);
@@ -52,6 +53,7 @@ impl DiskTier {
             let swept = swept
                 .unwrap_or_else(|| Err(io::ErrorKind::Interrupted.into()))
                 .map_err(|error| error.to_string());
+
             let pause = MIN_PAUSE.max(began.elapsed() * PAUSE_FACTOR);
             let before = self.summary.send_replace(Some(swept.clone()));
             match swept {
@@ -61,6 +63,7 @@ impl DiskTier {
                 Ok(_) if self.list().is_ok_and(|names| names.is_empty()) => self.opened.notified().await,
                 _ => {}
             }
+
             sleep(pause).await;
         }
     }
@@ -84,17 +87,20 @@ impl DiskTier {
                 pools.entry(pool.to_owned()).or_default().push(name);
             }
         }
+
         self.delete_trash()?;
         for (pool, names) in &pools {
             let last = || names.iter().filter_map(|name| Some(self.folders.lock().get(name)?.1.0)).max();
             sweep.limit(names, quotas.and_then(|quotas| quotas.get(pool).copied()).or_else(last))?;
         }
+
         self.delete_trash()?;
         let _no_new_folder = self.folders.lock();
         if self.list()?.is_empty() {
             self.tenants.clear()?;
             if_present(fs::remove_dir(self.root.join(TRASH)))?;
         }
+
         Ok(sweep.kept)
     }
 
@@ -105,6 +111,7 @@ impl DiskTier {
         if folders.get(name).is_some_and(|(folder, _)| Arc::strong_count(folder) > 1) {
             return Ok(false);
         }
+
         folders.remove(name);
         self.discard(&path)?;
         self.discard(&path.with_extension(VERSION)).map(|()| true)
@@ -136,17 +143,20 @@ impl Sweep<'_> {
             }
             blocks.extend(own);
         }
+
         let space = rustix::fs::statvfs(&self.tier.root)?;
         let [capacity, free] =
             [space.f_blocks, space.f_bavail].map(|count| count.saturating_mul(space.f_frsize));
         let expiry = self.tier.clock.now().saturating_sub(Duration::from_secs(self.tier.max_age_s.into()));
         let cutoff = DiskLimits { quota, capacity, free, expiry }.cutoff(&mut blocks);
+
         for (age, size) in blocks.into_iter().filter(|(age, _)| Some(*age) > cutoff) {
             let KvCacheDisk { files, bytes, oldest_unix_ms, .. } = &mut self.kept;
             *files += 1;
             *bytes += size;
             *oldest_unix_ms = Some(oldest_unix_ms.unwrap_or(i64::MAX).min(age.used.as_millis() as i64));
         }
+
         names.iter().filter(|_| cutoff.is_some()).try_for_each(|name| self.scan(name, cutoff).map(drop))
     }
 
@@ -160,31 +170,38 @@ impl Sweep<'_> {
                 if self.stop.is_cancelled() {
                     return Err(io::ErrorKind::Interrupted.into());
                 }
+
                 let file = entry.and_then(|entry| {
                     let is_block = !entry.file_type().is_dir() && entry.file_name() != DESCRIPTION;
                     Ok(is_block.then(|| entry.metadata()).transpose()?.zip(Some(entry)))
                 });
                 let Some((metadata, entry)) = if_present(file.map_err(Into::into))? else { continue };
+
                 // vLLM touches no file at a hit, so the start of every conversation would look oldest without the index.
                 let known = folder.as_ref().zip(block_hash(entry.path()));
                 let written = metadata.modified()?.duration_since(UNIX_EPOCH).unwrap_or_default();
                 let (used, offset) = known
                     .and_then(|(folder, hash)| folder.index.lock().last_use(hash))
                     .unwrap_or((written, 0));
+
                 let age = BlockAge { used, offset: Reverse(offset) };
                 if Some(age) > cutoff {
                     kept.push((age, metadata.len()));
                     continue;
                 }
+
                 if_present(fs::remove_file(entry.path()))?;
+
                 // vLLM spreads its files over a million directories, which every sweep would read.
                 if let Some(parent) = entry.path().parent().filter(|_| entry.depth() > 1) {
                     drop(fs::remove_dir(parent));
                 }
+
                 if let Some((folder, hash)) = known {
                     folder.index.lock().apply(&KvEvent::Removed(vec![hash]), folder.clock.now());
                 }
             }
+
             Ok(kept)
         };
         self.user.as_ref().map_or_else(walk, |user| user.run(walk))

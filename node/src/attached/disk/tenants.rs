@@ -45,6 +45,7 @@ impl Tenants {
         let mut known = self.known.lock();
         let activity = known.entry(tenant).or_default();
         activity.running += 1;
+
         // A disk that takes no empty file takes no blocks either, and the next request tries again.
         activity.has_file = activity.has_file
             || create_private(&self.folder).and_then(|()| fs::write(self.mark(tenant), "")).is_ok();

@@ -10,6 +10,7 @@ pub(crate) fn check_gpus(config: &EngineConfig, gpus: Option<&DeviceAllocation>)
     if found < config.gpus && config.gpus > 1 {
         return Err(LaunchError::TooFewGpus { name: config.name.clone(), needed: config.gpus, found });
     }
+
     let partitioned = gpus.and_then(DeviceAllocation::partitioned);
     match partitioned.zip(gpus.and_then(DeviceAllocation::visible_devices)) {
         Some((gpu, (variable, _)))
@@ -40,6 +41,7 @@ mod tests {
             check_gpus(&config, allocation.as_ref()).map_err(|error| error.to_string())
         };
         assert_eq!(check(&allocator, ""), Ok(()));
+
         allocator.mark_partitioned(&gpu);
         assert!(check(&allocator, "").is_err_and(|error| error.contains("GPU-0 is divided into partitions")));
         assert_eq!(check(&allocator, "environment = { CUDA_VISIBLE_DEVICES = \"MIG-a\" }"), Ok(()));

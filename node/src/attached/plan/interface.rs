@@ -43,6 +43,7 @@ impl Interface {
         let unknown = |problem: String| {
             io::Error::other(format!("no interface leads to {peer}: {problem}; set `network_interface`"))
         };
+
         let route = || {
             let peer =
                 peer.to_socket_addrs()?.min_by_key(SocketAddr::is_ipv6).ok_or(io::ErrorKind::NotFound)?;
@@ -51,10 +52,12 @@ impl Interface {
             } else {
                 Ipv6Addr::UNSPECIFIED.into()
             };
+
             let socket = std::net::UdpSocket::bind((any, 0))?;
             socket.connect(peer)?;
             socket.local_addr()
         };
+
         let own = route().map_err(|error| unknown(error.to_string()))?.ip();
         all()?
             .into_iter()
@@ -94,10 +97,12 @@ mod tests {
             (Interface::named("lo")?, Interface::towards("localhost:1")?),
             (loopback.clone(), loopback)
         );
+
         let error = Interface::named("ib9").unwrap_err().to_string();
         assert_eq!(Interface::within("127.0.0.0/8".parse().unwrap())?.name, "lo");
         assert!(Interface::within("127.9.0.0/16".parse().unwrap()).is_err());
         assert!(error.contains("\"ib9\" does not exist") && error.contains("lo"), "{error}");
+
         Ok(())
     }
 }

@@ -115,11 +115,13 @@ pub(super) fn plan(
         free: resources.free,
         ..placeholders(config, spec, spec.shape_on(config.gpus as u32))
     };
+
     let arguments = arguments(config, spec, &shard.input, &values, resources.transfer, resources.offload)?;
     let features = (config.kind().variables)(spec, StartTimeout::ceiling(config.start_limit()));
     let interface = resources.place.interface.as_ref();
     let network = interface.into_iter().flat_map(Interface::variables);
     let member = interface.map(|_| format!("-rank{}", values.member)).unwrap_or_default();
+
     // The admin key also unlocks updates of the weights, so only an engine that needs it gets one.
     let is_administered = spec.launch.sleep || spec.launch.lora.is_some();
     let admin =
@@ -163,11 +165,13 @@ pub(super) fn arguments(
     let mut arguments = config.command(spec.task(), values)?;
     arguments.extend(parsers::arguments(config, spec, input));
     arguments.extend(config.sleep_arguments.iter().filter(|_| spec.launch.sleep).cloned());
+
     let flags = EngineFlags::new(arguments.iter().chain(&spec.launch.engine_args));
     arguments.extend((config.kind().arguments)(spec, &flags));
     if values.member == 0 {
         arguments.extend((config.kind().head_arguments)(spec).iter().map(ToString::to_string));
     }
+
     match offload {
         Some(tiers) => arguments.extend((config.kind().offload_arguments)(
             tiers,
@@ -176,6 +180,7 @@ pub(super) fn arguments(
         )),
         None => arguments.extend(transfer.into_iter().flat_map(Transfer::arguments)),
     }
+
     // A deployment's arguments get no placeholders, which would reveal the engine's key.
     arguments.extend_from_slice(&spec.launch.engine_args);
     Ok(arguments)
@@ -217,6 +222,7 @@ mod tests {
         let allocator =
             DeviceAllocator::new(["GPU-a", "GPU-b"].map(|id| (id.parse().unwrap(), traits.clone(), None)));
         let gpu = allocator.allocate(&Requirements::default(), 2, Bytes(1), |_| true);
+
         let input = InputTraits {
             tokenizer: None,
             support,
@@ -224,6 +230,7 @@ mod tests {
             has_response_template: false,
             has_long_rope: false,
         };
+
         let request = LaunchRequest { spec, model: "/models/my model".into(), input, gpu: gpu.as_ref() };
         plan(
             &config,
@@ -256,6 +263,7 @@ mod tests {
                 [Some("127.0.0.1"), Some("9000")],
                 "{engine}"
             );
+
             assert!(plan.arguments.iter().any(|argument| argument == "/models/my model"), "{engine}");
             assert_eq!(plan.devices, Some(("CUDA_VISIBLE_DEVICES".to_owned(), "GPU-a,GPU-b".to_owned())));
             assert_eq!(plan.environment["VLLM_API_KEY"], key().as_str());
@@ -281,6 +289,7 @@ mod tests {
                 &MemberPlace { index: rank, rendezvous, interface },
             )
         };
+
         let vllm = "--nnodes 2 --node-rank R --master-addr 10.0.0.1 --master-port 29500";
         let data = "--data-parallel-size 2 --data-parallel-address 10.0.0.1 --data-parallel-rpc-port 29501";
         for (plan, size, end) in [
@@ -305,6 +314,7 @@ mod tests {
                 "{:?}",
                 plan.arguments
             );
+
             assert_eq!(
                 ["NCCL_SOCKET_IFNAME", "GLOO_SOCKET_IFNAME", "VLLM_HOST_IP"]
                     .map(|name| &plan.environment[name]),
@@ -355,6 +365,7 @@ mod tests {
             let all = shipped(engine, &spec, TemplateSupport::Full).arguments;
             all.into_iter().filter(|one| one.starts_with("--gpu-memory")).collect::<Vec<_>>()
         };
+
         let own = ["--gpu-memory-utilization=0.8"];
         assert_eq!(fractions("vllm", true, &[]), ["--gpu-memory-utilization=0.92"]);
         assert_eq!(fractions("vllm", true, &own), own);

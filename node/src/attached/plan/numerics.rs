@@ -29,6 +29,7 @@ pub(crate) fn class(
             .filter(|(name, _)| *name != UNHASHED)
             .map(|(name, value)| format!("{}: {}", quoted(name), quoted(value))),
     );
+
     let version = version.unwrap_or("unknown");
     let count = config.gpus;
     let gpu = gpu.map_or_else(|| "None".to_owned(), gpu_text);
@@ -45,6 +46,7 @@ fn gpu_text(gpu: &GpuTraits) -> String {
         DeviceKind::Amd => "Amd",
         DeviceKind::Simulated => "Simulated",
     };
+
     let features =
         list(gpu.features.iter().map(|feature| format!("DeviceFeature({})", quoted(feature.as_str()))));
     format!("Some(GpuTraits {{ kind: {kind}, features: {{{features}}} }})")

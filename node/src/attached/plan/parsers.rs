@@ -48,6 +48,7 @@ pub(crate) fn arguments(config: &EngineConfig, spec: &ModelSpec, input: &InputTr
     if !is_needed || names_parser(&config.command) || names_parser(&spec.launch.engine_args) {
         return Vec::new();
     }
+
     (api.parser_arguments)(Parsers {
         tool_calls: config.tool_call_parsers.get(model_type).map(String::as_str),
         reasoning: config.reasoning_parsers.get(model_type).map(String::as_str),

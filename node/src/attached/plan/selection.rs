@@ -62,6 +62,7 @@ pub(crate) fn select<'a>(
         let engine = engines.iter().find(|engine| engine.serves(spec));
         return engine.map(|engine| check(engine, spec).map(|()| engine)).transpose();
     };
+
     let engine = engines.iter().find(|engine| engine.name == name);
     let engine = engine.ok_or_else(|| EngineRefusal::Unknown(name.to_owned()))?;
     check(engine, spec).map(|()| Some(engine))
@@ -82,6 +83,7 @@ impl EngineConfig {
             (false, true) => GpuScaling::PowerOfTwo,
             (false, false) => GpuScaling::Fixed,
         };
+
         let can_share =
             is_elastic || !self.share_arguments.is_empty() || self.has_placeholder("{memory_fraction}");
         let is_pinned = DEVICE_VARIABLES.iter().any(|name| self.environment.contains_key(*name));
@@ -127,6 +129,7 @@ fn check(engine: &EngineConfig, spec: &ModelSpec) -> Result<(), EngineRefusal> {
         Err(EngineRefusal::Safetensors(engine.name.clone()))
     } else {
         let refusal = |InvalidSetting { problem, .. }| EngineRefusal::Feature(engine.name.clone(), problem);
+
         // Each capability needs arguments, which an engine that runs already has not got.
         let capabilities =
             engine.address.as_ref().map_or(engine.kind().capabilities, |_| Capabilities::default());
@@ -159,6 +162,7 @@ fn check_arguments(engine: &EngineConfig, spec: &ModelSpec) -> Result<(), Engine
         }
         _ => {}
     }
+
     allowed_arguments::check(engine, &spec.launch, spec.gpus)
         .map_err(|refusal| EngineRefusal::Argument(engine.name.clone(), refusal))
 }
@@ -186,6 +190,7 @@ mod tests {
             WeightFormat::Gguf => ("model.gguf", &[]),
             WeightFormat::Safetensors => ("", &["config.json", "model.safetensors"]),
         };
+
         let listed =
             |path: &&str| FolderFile { path: (*path).to_owned(), size: Bytes(1), sha256: String::new() };
         ModelSpec {
@@ -230,6 +235,7 @@ mod tests {
         };
         assert_eq!(refused(&["--dtype=half", "--seed", "-1"]), None);
         assert_eq!(refused(&["--seed", "1", "2", "4", "--dtype", "a=b"]), None);
+
         for (arguments, culprit) in [
             (&["--seed", "1", "--trust-remote-code"][..], "--trust-remote-code"),
             (&["--dtyp=half"], "--dtyp"),
@@ -251,7 +257,9 @@ mod tests {
             let expected = EngineChoice { name: Some(name.to_owned()), gpus: Some(2), ..Default::default() };
             assert_eq!(choose(&both(""), &spec("published-today", format)), expected);
         }
+
         assert_eq!(choose(&both(""), &reranker()).name.as_deref(), Some("vllm"));
+
         for spec in [quantized(), spec("bert", WeightFormat::Gguf)] {
             assert_eq!(choose(&both(""), &spec), EngineChoice::default());
         }
@@ -265,6 +273,7 @@ mod tests {
         assert_eq!(choose(&engines, &spec("bert", WeightFormat::Gguf)).name.as_deref(), Some("llama"));
         assert_eq!(choose(&engines, &safetensors).name.as_deref(), Some("vllm"));
         assert_eq!(choose(&engines[..1], &safetensors).name, None);
+
         let running = [engine("running", "llama-server", &format!("address = \"127.0.0.1:80\"\n{listed}"))];
         let expected = EngineChoice { name: Some("running".to_owned()), ..Default::default() };
         assert_eq!(choose(&running, &safetensors), expected);
@@ -274,6 +283,7 @@ mod tests {
     fn a_required_engine_runs_the_model_or_says_why_not() {
         let bert = || spec("bert", WeightFormat::Safetensors);
         assert_eq!(choose(&both(""), &requiring("vllm", bert())).gpus, Some(2));
+
         for (name, spec, reason) in [
             ("sglang", bert(), "has no engine sglang"),
             ("llama", bert(), "cannot read safetensors"),

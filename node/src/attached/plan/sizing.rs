@@ -21,15 +21,18 @@ pub(crate) fn sizing(config: &EngineConfig, spec: &ModelSpec, layout: &ModelLayo
     if config.address.is_some() || is_other {
         return None;
     }
+
     let has_share = spec.gpus.is_some_and(|gpus| gpus.share() < Permille::WHOLE);
     let stated = flags.value(&MEMORY_FRACTION).map(|value| value.parse().unwrap_or(SHARE_FRACTION));
     let fraction = if has_share { Some(SHARE_FRACTION) } else { stated };
+
     // With sleep or a KV connector, an engine has a fraction too.
     let version =
         config.version.filter(|_| config.needs_gpu() && !spec.launch.sleep && spec.launch.prefill.is_none());
     let EngineReserve { usable, tiers, by_gpus: reserve, is_measured } =
         config.kind().reserve?(&flags, fraction, version);
     let weights = weights(spec, layout, &flags);
+
     let offloaded = flags.number(&["--cpu-offload-gb"]).unwrap_or(0.0) * GIB as f64;
     let context_parallel = flags.number(&["--decode-context-parallel-size", "-dcp"]).unwrap_or(1_u32).max(1);
     let is_fixed = config.profile().gpus.is_none_or(|gpus| gpus.scaling == GpuScaling::Fixed);
@@ -37,6 +40,7 @@ pub(crate) fn sizing(config: &EngineConfig, spec: &ModelSpec, layout: &ModelLayo
     let is_possible = |split: &&CacheSplit| {
         split.gpus.is_multiple_of(context_parallel) && fixed.is_none_or(|gpus| gpus == split.gpus)
     };
+
     let split =
         |split: &CacheSplit| {
             let kv = cache(split, &flags);
@@ -51,6 +55,7 @@ pub(crate) fn sizing(config: &EngineConfig, spec: &ModelSpec, layout: &ModelLayo
                 kv: KvProfile { per_token: Bytes(kv.per_token.0.div_ceil(context_parallel.into())), ..kv },
             }
         };
+
     let splits: Vec<TensorSplit> = layout.splits.iter().filter(is_possible).map(split).collect();
     (!splits.is_empty()).then(|| GpuSizing {
         splits,
@@ -74,6 +79,7 @@ fn weights(spec: &ModelSpec, layout: &ModelLayout, flags: &EngineFlags<'_>) -> u
     if layout.value_bytes == 0 {
         return stored;
     }
+
     let values = stored.div_ceil(layout.value_bytes.into());
     let plain = if has_32_bits(flags) { 32 } else { 16 };
     let quantized = match flags.value(&["--quantization", "-q"]).unwrap_or_default() {
@@ -82,6 +88,7 @@ fn weights(spec: &ModelSpec, layout: &ModelLayout, flags: &EngineFlags<'_>) -> u
         method if method.contains("fp8") || method.contains("int8") => 8,
         _ => plain,
     };
+
     let embedding = layout.embedding_values.min(values);
     embedding.saturating_mul(plain).saturating_add((values - embedding).saturating_mul(quantized)) / 8
 }
@@ -96,6 +103,7 @@ fn adapters(config: &EngineConfig, spec: &ModelSpec, layout: AdapterLayout, gpus
     } else {
         flags.number(&["--ep-size"]).unwrap_or(1).max(1)
     };
+
     let values = [
         (layout.divided, 1),
         (layout.replicated, copies),
@@ -105,6 +113,7 @@ fn adapters(config: &EngineConfig, spec: &ModelSpec, layout: AdapterLayout, gpus
         .into_iter()
         .map(|(count, copies)| count.saturating_mul(copies) / gpus)
         .fold(0, u64::saturating_add);
+
     let places = u64::from(limits.max_per_batch) + u64::from(config.kind().base_takes_adapter_place);
     [places, limits.max_rank.into(), if has_32_bits(&flags) { 4 } else { 2 }]
         .into_iter()
@@ -137,6 +146,7 @@ mod tests {
         spec.size = Bytes(16 * GIB);
         spec.gpus = gpus.parse().ok();
         spec.launch.engine_args = arguments.iter().map(ToString::to_string).collect();
+
         let [kv, kv_8bit] = [1000, 500].map(|bytes| KvProfile::dense(Bytes(bytes)));
         let splits = [1, 2, 4].map(|gpus| CacheSplit { gpus, kv, kv_8bit }).into();
         let layout = ModelLayout { splits, value_bytes: 2, embedding_values: GIB, ..ModelLayout::default() };
@@ -157,6 +167,7 @@ mod tests {
             let split = *sized("vllm", arguments, "").split(2).unwrap();
             assert_eq!((split.weights.0, split.kv.per_token.0), (half_gib * GIB / 2, token), "{arguments:?}");
         }
+
         assert_eq!(sized("vllm", &["--decode-context-parallel-size=2"], "").split(1), None);
         assert_eq!(sized("vllm", &["--max-num-seqs=1024"], "").sequences, 1024);
     }
@@ -172,11 +183,13 @@ mod tests {
         ] {
             let mut spec = ModelSpec::fixture("m".parse().unwrap(), Bytes(GIB));
             spec.launch.engine_args = vec![flag.to_owned()];
+
             let layout = ModelLayout {
                 splits: vec![CacheSplit { gpus: 4, ..CacheSplit::default() }],
                 adapter: layout,
                 ..ModelLayout::default()
             };
+
             let weights = |spec: &ModelSpec| {
                 sizing(&EngineConfig::known(engine).unwrap()[0], spec, &layout).unwrap().splits[0].weights.0
             };
@@ -193,6 +206,7 @@ mod tests {
             let share = if gpus.is_empty() { 1000 } else { 250 };
             sizing.budget(&sizing.splits[0], Bytes(80 * GIB), Permille(share)).0 * 100 / (80 * GIB)
         };
+
         assert_eq!([percent("vllm", &[], ""), percent("sglang", &[], "")], [89, 82]);
         assert_eq!([percent("vllm", &[], "0.25"), percent("sglang", &[], "0.25")], [20, 22]);
         assert_eq!(percent("sglang", &["--mem-fraction-static", "0.9"], ""), 90);

@@ -81,6 +81,7 @@ impl EngineFacts {
             Path::new(word).file_name().and_then(|name| name.to_str()?.split('.').next()) == config.package()
         };
         let arguments = arguments.get(arguments.iter().position(is_engine).unwrap_or(0)..)?;
+
         let command = EngineFlags::new(&config.command);
         let has_plugins = command.has("--tool-parser-plugin") || command.has("--reasoning-parser-plugin");
         arguments.iter().enumerate().filter(|(_, word)| word.starts_with("--")).find_map(
@@ -88,10 +89,12 @@ impl EngineFacts {
                 // vLLM reads `_` as `-`, and a key of a JSON flag after a dot.
                 let flag = flag_of(argument).split('.').next()?.replace('_', "-");
                 let Some(values) = self.values_of(&flag) else { return Some(format!("has no flag {flag}")) };
+
                 let next =
                     || arguments.get(index + 1).map(String::as_str).filter(|next| !next.starts_with('-'));
                 let value = argument.split_once('=').map(|(_, value)| value).or_else(next)?;
                 let plain = |text: &str| text.to_lowercase().replace('-', "_");
+
                 let is_parser = PARSER_FLAGS.contains(&flag.as_str());
                 let is_known =
                     |known: &String| if is_parser { known == value } else { plain(known) == plain(value) };
@@ -102,6 +105,7 @@ impl EngineFacts {
                 {
                     return None;
                 }
+
                 let others = if values.len() > MAX_LISTED {
                     String::new()
                 } else {
@@ -198,6 +202,7 @@ mod tests {
             removed_flags: ["--disable-cuda-graph".to_owned()].into(),
             ..EngineFacts::default()
         };
+
         for (flag, is_refused) in [
             ("--disable-cuda-graph", true),
             ("--disable-cuda", true),

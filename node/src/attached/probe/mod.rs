@@ -66,6 +66,7 @@ impl EngineProbes {
             failure: Default::default(),
             began: Default::default(),
         };
+
         let engines = config.engines.iter().filter(|engine| engine.package().is_some());
         Self(engines.map(|engine| (engine.name.clone(), Arc::new(slot(engine)))).collect())
     }
@@ -101,6 +102,7 @@ impl Slot {
         let mut failure = self.failure.lock().await;
         let disk = self.env.disk.as_ref();
         let python = self.config.find_python(disk, &node_path()).ok_or(UNKNOWN_PYTHON)?;
+
         let file = self.data_dir.join(format!("engine-{}.json", self.config.name));
         let stored =
             disk.read(&file).ok().and_then(|bytes| serde_json::from_slice::<StoredAnswer>(&bytes).ok());
@@ -109,28 +111,34 @@ impl Slot {
         {
             return Ok(facts);
         }
+
         if let Some((problem, _)) = failure.as_ref().filter(|(_, retry)| Instant::now() < *retry) {
             return Err(problem.clone());
         }
+
         let began = Instant::now();
         let engine = self.config.name.as_str();
         *self.began.lock() = Some(began);
+
         let answer = self.ask(python.clone()).await;
         *self.began.lock() = None;
         *failure = answer
             .as_ref()
             .err()
             .map(|problem| (problem.clone(), Instant::now() + began.elapsed() * RETRY_FACTOR));
+
         let facts = answer.inspect_err(|error| {
             tracing::warn!(engine, error, "engine does not report its version and flags");
         })?;
         tracing::info!(engine, version = facts.version, "engine has reported its version and flags");
+
         let stored = StoredAnswer { fingerprint: self.fingerprint(&python, &facts).await, facts };
         if let Err(error) =
             serde_json::to_vec(&stored).map_err(Into::into).and_then(|json| disk.write_durably(&file, &json))
         {
             tracing::warn!(engine, %error, "answer of the engine cannot be stored, so it will be asked again");
         }
+
         Ok(stored.facts)
     }
 

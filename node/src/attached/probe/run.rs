@@ -66,6 +66,7 @@ impl EngineConfig {
         } else if self.image.is_some() {
             return Some(vec![program.strip_suffix(package).map(|folder| format!("{folder}python3"))?]);
         }
+
         let file = find_program(program, self.environment.get("PATH").map_or(path, OsStr::new)).ok()?;
         let script = disk.read(&file).ok()?;
         let first = String::from_utf8_lossy(script.split(|byte| *byte == b'\n').next()?.strip_prefix(b"#!")?)
@@ -74,6 +75,7 @@ impl EngineConfig {
         if interpreter.iter().any(|word| name(word).starts_with("python")) {
             return Some(interpreter);
         }
+
         // pip and uv start a script through the shell if the path of its Python is too long, or may move.
         let beside = file.canonicalize().ok()?.with_file_name("python3");
         beside.is_file().then(|| vec![beside.to_string_lossy().into_owned()])
@@ -90,6 +92,7 @@ impl Probe<'_> {
         let inherited = base_environment.iter().map(|(name, value)| (name.as_os_str(), value.as_os_str()));
         let own = environment.iter().map(|(name, value)| (name.as_ref(), value.as_os_str()));
         let redactor = Redactor::new(None, inherited.chain(own));
+
         let guard = DriverProgram::this_binary(&guard.iter().map(String::as_str).collect::<Vec<_>>());
         let mut child = guard
             .and_then(|guard| {
@@ -100,6 +103,7 @@ impl Probe<'_> {
                     .env_clear()
                     .envs(base_environment)
                     .envs(environment);
+
                 command
                     .stdin(Stdio::piped())
                     .stdout(Stdio::piped())
@@ -108,12 +112,14 @@ impl Probe<'_> {
                     .spawn()
             })
             .map_err(|error| error.to_string())?;
+
         // The guard ends the engine and removes its container when this pipe closes, also if the node is killed.
         let _input = child.stdin.take();
         let outputs =
             async { tokio::join!(read(child.stdout.take()), read(child.stderr.take()), child.wait()) };
         let (output, errors, _) =
             timeout(limit, outputs).await.map_err(|_| format!("it took more than {} s", limit.as_secs()))?;
+
         EngineFacts::read(&String::from_utf8_lossy(&output)).ok_or_else(|| {
             let errors = redactor.text(&errors);
             let last = errors.lines().map(str::trim).rfind(|line| !line.is_empty());
@@ -124,6 +130,7 @@ impl Probe<'_> {
     fn invocation(self, cdi_devices: BTreeSet<String>) -> io::Result<Invocation> {
         let Self { config, python, path, user, data_dir, number, gpu, .. } = self;
         let words = ["-c", SCRIPT].into_iter().chain(config.package()).chain(gpu.map(|_| "gpu"));
+
         // Without a GPU to test, the engine sees none, since they all belong to replicas.
         let visible =
             gpu.map_or("", |gpu| if gpu.kind == DeviceKind::Nvidia { gpu.gpu.as_str() } else { "0" });
@@ -132,10 +139,12 @@ impl Probe<'_> {
         environment
             .extend(runtime.is_none().then(|| ("PATH".to_owned(), path.to_string_lossy().into_owned())));
         environment.extend(config.environment.clone());
+
         let home: Option<PathBuf> = user.as_ref().map(|user| user.prepare_home(data_dir)).transpose()?;
         let arguments = python.into_iter().chain(words.map(str::to_owned)).collect();
         let engine = EngineInvocation { arguments, environment, user, home, directory: None };
         let Some(runtime) = runtime else { return engine.on_machine() };
+
         let place = ContainerPlace {
             runtime,
             name: format!("helixflow-{}-{number:016x}", config.name),
@@ -160,5 +169,6 @@ async fn read(pipe: Option<impl AsyncRead + Unpin>) -> Vec<u8> {
         let _ = (&mut pipe).take(MAX_OUTPUT).read_to_end(&mut bytes).await;
         let _ = tokio::io::copy(&mut pipe, &mut tokio::io::sink()).await;
     }
+
     bytes
 }

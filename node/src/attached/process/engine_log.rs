@@ -106,6 +106,7 @@ impl EngineLog {
             None if has_served => return format!("its log {path} has no error; {READ_LOG}"),
             None => return format!("its log {path} ends with: {}", last_lines(&output)),
         };
+
         let lower = error.to_lowercase();
         let advice = ADVICE.iter().find(|(phrases, _)| phrases.iter().any(|phrase| lower.contains(phrase)));
         let advice = advice.map(|(_, advice)| format!("{advice}; ")).unwrap_or_default();
@@ -114,6 +115,7 @@ impl EngineLog {
             let kind: String = kind.unwrap_or("unknown").chars().take(SHOWN_CHARACTERS).collect();
             return format!("{advice}the last error in its log {path} has the type {kind}; {READ_LOG}");
         }
+
         let error: String = error.chars().take(SHOWN_CHARACTERS).collect();
         format!("{advice}the last error in its log {path} is: {error}")
     }
@@ -123,12 +125,15 @@ impl EngineLog {
     pub(super) fn read(&self) -> io::Result<String> {
         let mut file = File::open(&self.path)?;
         let length = file.metadata()?.len();
+
         // The file is shorter once it has been rotated.
         let start = if length < self.start { 0 } else { self.start };
         let first = start.max(length.saturating_sub(SEARCHED_BYTES));
         file.seek(SeekFrom::Start(first))?;
+
         let mut bytes = Vec::new();
         file.take(SEARCHED_BYTES).read_to_end(&mut bytes)?;
+
         // The first word may be the rest of a secret.
         let cut = bytes.iter().position(u8::is_ascii_whitespace).filter(|_| first > start);
         Ok(self.redactor.text(&bytes[cut.unwrap_or(0)..]))
@@ -147,6 +152,7 @@ fn error_of(line: &str) -> Option<&str> {
     if NOT_CAUSES.iter().any(|part| line.contains(part)) {
         return None;
     }
+
     let exception = || {
         let end = line.find("Error: ").or_else(|| line.find("Exception: "))?;
         Some(line[..end].rfind(' ').map_or(0, |space| space + 1))

@@ -56,6 +56,7 @@ pub fn run_engine_guard(
 ) -> io::Result<ExitStatus> {
     let program = command.next().ok_or_else(|| io::Error::other("no program is given"))?;
     set_child_subreaper(Some(getpid()))?;
+
     let (stop, stopped) = channel();
     Builder::new().name("input".to_owned()).spawn(move || {
         // Nothing is sent: the input ends when the node wants the engine to end, or has died.
@@ -63,6 +64,7 @@ pub fn run_engine_guard(
         // The receiver is gone once the engine has ended.
         let _ = stop.send(());
     })?;
+
     let child = spawn(Command::new(program).args(command).stdin(Stdio::null()).process_group(0), user)?;
     let engine = i32::try_from(child.id()).ok().and_then(Pid::from_raw).ok_or(io::ErrorKind::NotFound)?;
     Ok(supervise(engine, container, &stopped))
@@ -92,10 +94,12 @@ fn supervise(engine: Pid, mut container: Option<&LabelledContainers>, stopped: &
             Err(Errno::CHILD) => return ended.unwrap_or_default(),
             Ok(None) | Err(_) => {}
         }
+
         if ended.is_some() || grace == Some(Duration::ZERO) {
             remove(&mut container);
             kill_all(engine);
         }
+
         let is_stopped = match stopped.recv_timeout(POLL) {
             Ok(()) => true,
             Err(RecvTimeoutError::Timeout) => false,
@@ -104,11 +108,13 @@ fn supervise(engine: Pid, mut container: Option<&LabelledContainers>, stopped: &
                 false
             }
         };
+
         if is_stopped {
             // The engine may just have ended.
             let _ = kill_process_group(engine, Signal::TERM);
             grace = Some(GRACE);
         }
+
         grace = grace.map(|left| left.saturating_sub(POLL));
     }
 }

@@ -93,15 +93,18 @@ impl EngineInvocation {
         let pulls = place.offload.is_some_and(|tiers| tiers.pulls.is_some());
         let uses_infiniband = (place.is_in_group || transfers || pulls) && Path::new(INFINIBAND).exists();
         let transfers_on_gpus = transfers && gpu_kind == Some(DeviceKind::Nvidia);
+
         if transfers_on_gpus && !uses_infiniband && !config.container_cuda_ipc {
             tracing::warn!(
                 engine = config.name,
                 "KV caches leave this container over TCP, since the machine has no RDMA device: set container_cuda_ipc to use NVLink within the machine"
             );
         }
+
         let home = home.map_or_else(|| create_home(&data_dir.canonicalize()?, geteuid().as_raw()), Ok)?;
         let mut mounts = place.model.map(model_mounts).transpose()?.unwrap_or_default();
         mounts.extend(place.adapters.map(|folder| (folder.clone(), folder)));
+
         let run = ContainerRun {
             config,
             runtime: place.runtime,
@@ -117,6 +120,7 @@ impl EngineInvocation {
             uses_infiniband,
             uses_cuda_ipc: transfers_on_gpus && config.container_cuda_ipc,
         };
+
         let arguments = run.command(&arguments, &mut environment);
         let container = run.container();
         Ok(Invocation {

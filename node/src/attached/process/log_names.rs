@@ -74,11 +74,13 @@ impl LogNames {
             number += 1;
             file = format!("{stem}.{number}.log");
         }
+
         let start = Arc::new(StartLog {
             earlier: known.get(&file).map(|writer| writer.start.own()).unwrap_or_default(),
             run: EngineLog::begin(folder.join(&file), redactor.clone()),
             complete: OnceLock::new(),
         });
+
         let earlier = known.remove(&file).into_iter().flat_map(|writer| writer.redactors);
         let redactors = [redactor].into_iter().chain(earlier).take(MAX_REDACTED_RUNS).collect();
         known.insert(

@@ -45,6 +45,7 @@ impl LogReader {
         } else {
             self.read_lines(file, &Redactor::union(&writer.redactors))
         };
+
         let batch = match lines {
             Ok(lines) if lines.is_empty() => return None,
             Ok(lines) => LogBatch { lines, ..Default::default() },
@@ -68,6 +69,7 @@ impl LogReader {
             Some(offset) if offset > length => 0,
             Some(offset) => offset,
         };
+
         let mut bytes = vec![0; (length - start).min(MAX_READ_BYTES) as usize];
         let count = file.read_at(&mut bytes, start)?;
         bytes.truncate(count);
@@ -76,6 +78,7 @@ impl LogReader {
             let whole = bytes.iter().rposition(|byte| matches!(byte, b'\n' | b'\r')).map(|last| last + 1);
             bytes.truncate(whole.unwrap_or(if count as u64 == MAX_READ_BYTES { count } else { 0 }));
         }
+
         *offset = start + bytes.len() as u64;
         let text = redactor.text(&bytes);
         Ok(if known.is_none() { self.tail(&text, usize::from(start > 0)) } else { lines_of(&text, 0) })
@@ -111,13 +114,17 @@ mod tests {
         let _name = names.take(folder.path(), "a", "m".parse().unwrap(), Redactor::fixture("secret"));
         let mut reader = LogReader::new(names, folder.path().to_owned(), request);
         let mut read = || reader.read("a.log").map(|batch| batch.lines.join("|"));
+
         write!(log, "one\ntwo\r\n50%\rkey=sec")?;
         assert_eq!((read().as_deref(), read()), (Some("two|50%"), None));
+
         log.write_all(b"ret \xff\n")?;
         assert_eq!(read().as_deref(), Some("key=[redacted] \u{fffd}"));
+
         log.set_len(0)?;
         writeln!(log, "rotated")?;
         assert_eq!(read().as_deref(), Some("rotated"));
+
         Ok(())
     }
 
@@ -130,9 +137,11 @@ mod tests {
             let _name = names.take(folder.path(), "a", "m".parse().unwrap(), Redactor::fixture(key));
             writeln!(log, "key {key}")?;
         }
+
         let request = ReadLogsRequest { tail: 9, ..Default::default() };
         let mut reader = LogReader::new(names, folder.path().to_owned(), request);
         assert_eq!(reader.read("a.log").unwrap().lines, ["key [redacted]"; 2]);
+
         Ok(())
     }
 
@@ -146,6 +155,7 @@ mod tests {
         let hash = "0f".repeat(32);
         let mut log = open_for_append(&folder.path().join("a.log"))?;
         writeln!(log, "api_key='{earlier}', sha256={hash}, VLLM_API_KEY={earlier}")?;
+
         let _name = names.take(folder.path(), "a", "m".parse().unwrap(), Redactor::new(Some(&current), []));
         let request = ReadLogsRequest { tail: 9, ..Default::default() };
         let mut reader = LogReader::new(names, folder.path().to_owned(), request);
@@ -153,6 +163,7 @@ mod tests {
             reader.read("a.log").unwrap().lines,
             [format!("api_key='[redacted]', sha256={hash}, VLLM_API_KEY=[redacted]")]
         );
+
         Ok(())
     }
 
@@ -162,6 +173,7 @@ mod tests {
         let names = LogNames::default();
         let mut log = open_for_append(&folder.path().join("a.log"))?;
         writeln!(log, "a prompt before the node's restart")?;
+
         let request = ReadLogsRequest { tail: 9, before_requests: true, ..Default::default() };
         let mut reader = LogReader::new(names.clone(), folder.path().to_owned(), request);
         for (run, expected) in
@@ -170,11 +182,13 @@ mod tests {
             let name = names.take(folder.path(), "a", "m".parse().unwrap(), Redactor::fixture("secret"));
             writeln!(log, "{run} secret")?;
             assert_eq!(reader.read("a.log").unwrap().lines.join("|"), expected);
+
             name.start.end();
             log.set_len(if run == 2 { 0 } else { log.metadata()?.len() })?;
             writeln!(log, "a prompt")?;
             assert_eq!(reader.read("a.log").unwrap().lines.join("|"), expected);
         }
+
         Ok(())
     }
 }

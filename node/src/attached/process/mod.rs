@@ -63,6 +63,7 @@ impl Held {
         if let Some(memory) = self.shared_memory.take() {
             background::run(move || drop(memory)).await;
         }
+
         let Some(container) = self.container.take().filter(|_| has_lost_guard) else { return };
         if let Some(Err(error)) = background::run(move || container.remove()).await {
             tracing::warn!(%error, "container of an engine is still there");
@@ -106,6 +107,7 @@ impl EngineProcess {
     ) -> io::Result<Self> {
         let Invocation { guard, arguments, base_environment, environment, directory, .. } = invocation;
         let guard = DriverProgram::this_binary(&guard.iter().map(String::as_str).collect::<Vec<_>>())?;
+
         // A log that cannot be shortened now is tried again.
         let _ = disk::rotate_log(&log);
         let output = disk::open_for_append(&log)?;
@@ -114,6 +116,7 @@ impl EngineProcess {
         if let Some(directory) = directory {
             command.current_dir(directory);
         }
+
         let child = command
             .args(&guard.arguments)
             .args(arguments.iter().map(OsString::from))
@@ -127,6 +130,7 @@ impl EngineProcess {
             // Its own group: Ctrl-C reaches only the node, which lets requests finish first.
             .process_group(0)
             .spawn()?;
+
         let stop = CancellationToken::new();
         let (reason, ended) = watch::channel(None);
         let guard = child.id().and_then(|id| i32::try_from(id).ok());
@@ -198,6 +202,7 @@ async fn supervise(
             _ = check.tick() => log.rotate(),
         }
     };
+
     let has_lost_guard = !status.as_ref().is_ok_and(|status| status.code().is_some());
     reason.send_replace(Some(description(status, &log.explain(held.log.start.has_ended()))));
     stop.cancelled().await;

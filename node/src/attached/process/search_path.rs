@@ -15,6 +15,7 @@ pub(crate) fn find_program(program: &str, path: &OsStr) -> io::Result<PathBuf> {
     } else {
         split_paths(path).map(|folder| folder.join(program)).collect()
     };
+
     let Some(found) = candidates.into_iter().find(|candidate| candidate.is_file()) else {
         let text = format!(
             "the program {program} is not found: install it and link it into a directory of the node's PATH ({}), or write \
@@ -23,6 +24,7 @@ pub(crate) fn find_program(program: &str, path: &OsStr) -> io::Result<PathBuf> {
         );
         return Err(io::Error::new(io::ErrorKind::NotFound, text));
     };
+
     Ok(found)
 }
 
@@ -55,19 +57,24 @@ mod tests {
         let system = root.join("bin");
         fs::create_dir_all(&own)?;
         fs::create_dir_all(&system)?;
+
         for file in [root.join("venv/pyvenv.cfg"), own.join("vllm"), system.join("python3")] {
             fs::write(file, "")?;
         }
+
         symlink(own.join("vllm"), system.join("vllm"))?;
         symlink(system.join("python3"), own.join("python"))?;
+
         let folders = |program: &str| {
             search_path(program, system.as_os_str()).map(|path| split_paths(&path).collect::<Vec<_>>())
         };
         assert_eq!(folders("vllm")?, [own.clone(), system.clone()]);
         assert_eq!(folders(&own.join("python").to_string_lossy())?, [own.clone(), system.clone()]);
         assert_eq!(folders("python3")?, std::slice::from_ref(&system));
+
         let missing = folders("sglang").expect_err("no such program").to_string();
         assert!(missing.contains("sglang is not found: install it"), "{missing}");
+
         Ok(())
     }
 }

@@ -23,12 +23,14 @@ impl SharedMemory {
     pub(crate) fn reserve(data_dir: &Path, engine_id: &str, size: Bytes) -> io::Result<Self> {
         let space = rustix::fs::statvfs(FOLDER)?;
         let free = Bytes(space.f_bavail.saturating_mul(space.f_frsize));
+
         // A tmpfs without a limit reports no blocks.
         if free < size && space.f_blocks > 0 {
             return Err(io::Error::other(format!(
                 "the KV cache needs {size} in {FOLDER}, which has {free} free: enlarge that file system, or lower kv_cache.host"
             )));
         }
+
         let note = data_dir.join(NOTES).join(engine_id);
         fs::create_dir_all(data_dir.join(NOTES))?;
         fs::write(&note, "").map(|()| Self { note })

@@ -42,6 +42,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("engine.log");
         let mut file = open_for_append(&path).unwrap();
+
         let mut progress = StartProgress::new(None, EngineLog::begin(path, Default::default()));
         let probe = "INFO: \"GET /v1/models HTTP/1.1\" 503\n";
         let samples =
@@ -63,6 +64,7 @@ mod tests {
         progress.sample();
         let weights = std::hint::black_box(vec![1_u8; 32 << 20]);
         assert!(progress.sample());
+
         drop(weights);
     }
 }

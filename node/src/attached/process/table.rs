@@ -23,6 +23,7 @@ pub(crate) fn tree(root: i32) -> Vec<i32> {
         open.extend(all.extract_if(.., |(_, parent)| *parent == pid).map(|(child, _)| child));
         found.push(pid);
     }
+
     found
 }
 
@@ -41,6 +42,7 @@ pub(crate) fn loaded_bytes(root: i32) -> u64 {
         let counts = [field(&io, "rchar:"), field(&io, "read_bytes:"), field(&status, "VmRSS:") << 10];
         sum = counts.into_iter().fold(sum, u64::saturating_add);
     }
+
     sum
 }
 

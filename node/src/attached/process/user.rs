@@ -73,6 +73,7 @@ impl EngineUser {
             );
             return Err(io::Error::new(io::ErrorKind::NotFound, text));
         };
+
         let groups = user.groups().unwrap_or_default().iter().map(uzers::Group::gid).collect();
         Ok(Self { name: name.to_owned(), uid: user.uid(), gid: user.primary_group_id(), groups })
     }
@@ -111,6 +112,7 @@ impl EngineUser {
         if geteuid().as_raw() == self.uid {
             return Ok(());
         }
+
         let uid = Uid::from_raw(self.uid);
         let gid = Gid::from_raw(self.gid);
         set_thread_groups(&self.groups.iter().copied().map(Gid::from_raw).collect::<Vec<_>>())?;
@@ -142,6 +144,7 @@ impl EngineUser {
             let has_parts = model.is_file() && parent != weights_dir && parent.starts_with(&weights_dir);
             self.grant_read(&weights_dir, if has_parts { &parent } else { model })?;
         }
+
         Ok(home)
     }
 
@@ -152,6 +155,7 @@ impl EngineUser {
         let own = 1 + directory.ancestors().skip(1).take_while(|above| !above.exists()).count();
         DirBuilder::new().recursive(true).create(&directory)?;
         directory.ancestors().take(own).try_for_each(|path| add_permissions(path, TRAVERSE))?;
+
         let directory = directory.canonicalize()?;
         let is_closed = |path: &&Path| access(*path, Access::EXEC_OK).is_err();
         self.run(|| Ok(directory.ancestors().filter(is_closed).last()))?.map_or(Ok(()), |closed| {
@@ -188,12 +192,15 @@ impl EngineUser {
                 add_permissions(directory, TRAVERSE)?;
             }
         }
+
         if !target.starts_with(root) {
             return Ok(());
         }
+
         let metadata = target.metadata()?;
         let (group, others) =
             if metadata.is_dir() { (GROUP_LIST, OTHERS_LIST) } else { (GROUP_READ, OTHERS_READ) };
+
         // A change of a file's metadata discards its cached checksum, so a readable file is left alone.
         if metadata.mode() & others != others {
             if metadata.gid() != self.gid {
@@ -201,9 +208,11 @@ impl EngineUser {
             }
             add_permissions(&target, group)?;
         }
+
         if metadata.is_dir() && !path.is_symlink() {
             fs::read_dir(&target)?.try_for_each(|entry| self.grant_read(root, &entry?.path()))?;
         }
+
         Ok(())
     }
 }
@@ -229,14 +238,17 @@ mod tests {
         if !geteuid().is_root() {
             return eprintln!("skipped: only root can switch users");
         }
+
         // As in the systemd unit. Each test has its own process.
         rustix::process::umask(0o077.into());
+
         let user = EngineUser::find("nobody").unwrap();
         let drive = tempfile::tempdir().unwrap();
         let above = drive.path().canonicalize().unwrap();
         let directory = drive.path().join("new/cache");
         let error = user.create_traversable(&directory).unwrap_err().to_string();
         assert!(error.starts_with(&format!("nobody cannot enter {},", above.display())), "{error}");
+
         add_permissions(&above, TRAVERSE).unwrap();
         user.create_traversable(&directory).unwrap();
         assert!(user.run(|| fs::read_dir(&directory).map(drop)).is_err(), "the user cannot list it");

@@ -72,6 +72,7 @@ impl EngineSite<'_> {
             forbidden: Default::default(),
             missing_parsers: Default::default(),
         };
+
         let none = BTreeMap::new();
         let shipped = super::find(&none, self.config, spec).map_or(&[][..], |(_, recipe)| &recipe.settings);
         let shipped = self.sections(shipped, spec);
@@ -81,6 +82,7 @@ impl EngineSite<'_> {
                 self.add_parsers(&mut adapted, &sections, &shipped);
                 self.add_arguments(&mut adapted, &sections);
                 self.add_variables(&mut adapted, &sections);
+
                 if sections.iter().any(|section| section.engine_renders)
                     && spec.launch.tool_call_parser.is_none()
                 {
@@ -90,9 +92,11 @@ impl EngineSite<'_> {
             // Versions of earlier releases have no recipe, and got these parsers from the shipped configuration.
             None => self.add_parsers(&mut adapted, &shipped, &shipped),
         }
+
         if spec.launch.trust_remote_code.is_some() {
             adapted.spec.launch.engine_args.push(TRUST_REMOTE_CODE.to_owned());
         }
+
         if spec.sizing.as_ref().is_some_and(|sizing| sizing.fits_context) {
             let mut length =
                 adapted.config.command.iter_mut().skip_while(|word| *word != MAX_MODEL_LEN).skip(1);
@@ -102,6 +106,7 @@ impl EngineSite<'_> {
                 .filter(|value| *value == "{context}")
                 .for_each(|value| "auto".clone_into(value));
         }
+
         adapted
     }
 
@@ -113,6 +118,7 @@ impl EngineSite<'_> {
             };
             [last(|section| &section.tool_call_parser), last(|section| &section.reasoning_parser)]
         };
+
         let tables = [&mut adapted.config.tool_call_parsers, &mut adapted.config.reasoning_parsers];
         let names = parsers(sections).into_iter().zip(parsers(shipped));
         for ((flag, table), (name, shipped)) in PARSER_FLAGS.into_iter().zip(tables).zip(names) {
@@ -122,6 +128,7 @@ impl EngineSite<'_> {
                 .check_argument(&adapted.spec, &argument)
                 .err()
                 .filter(|_| shipped.as_ref() != Some(&name));
+
             let unknown = || self.facts?.unknown_argument(self.config, std::slice::from_ref(&argument));
             match forbidden.or_else(unknown) {
                 Some(problem) => adapted.missing_parsers.push(problem),
@@ -147,6 +154,7 @@ impl EngineSite<'_> {
                 Err(problem) => adapted.forbidden.push(problem),
             }
         }
+
         adapted.added.extend_from_slice(&accepted);
         adapted.spec.launch.engine_args.splice(..0, accepted);
     }

@@ -15,6 +15,7 @@ fn version(sections: &str) -> ModelSpec {
     let recipe: Recipe =
         toml::from_str(&format!("engine = 'vllm'\nmodel_types = ['own']\n{sections}")).unwrap();
     recipe.check("own").unwrap();
+
     let recipe = Some(Box::new(VersionRecipe::new("own", &recipe, Bytes(0))));
     ModelSpec {
         recipe,
@@ -27,17 +28,20 @@ fn version(sections: &str) -> ModelSpec {
 fn every_recipe_file_is_shipped_and_valid_and_the_shipped_engine_allows_all_of_it() {
     let folder = std::path::Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../cluster-configs/recipes"));
     assert_eq!(folder.read_dir().unwrap().count(), shipped_recipes().len());
+
     let config = vllm();
     let spec = version("");
     let site = EngineSite { config: &config, facts: None, gpu: "" };
     for (name, recipe) in shipped_recipes() {
         assert_eq!(recipe.check(name), Ok(()));
+
         for model_type in &recipe.model_types {
             assert_eq!(
                 shipped_recipes().values().filter(|one| one.covers(&recipe.engine, model_type)).count(),
                 1
             );
         }
+
         for RecipeSettings { arguments, tuning, environment, .. } in &recipe.settings {
             arguments
                 .iter()
@@ -56,9 +60,11 @@ fn an_added_recipe_wins_over_a_shipped_one_and_replaces_that_with_its_name() {
             model_types: vec![model_type.to_owned()],
             settings: Vec::new(),
         };
+
         let spec = ModelSpec { architecture: "kimi_k3".parse().unwrap(), ..version("") };
         find(&[(name.to_owned(), recipe)].into(), &vllm(), &spec).map(|(name, _)| name.clone())
     };
+
     assert_eq!(added("mine", "other").as_deref(), Some("kimi-k3"));
     assert_eq!(added("mine", "kimi_k3").as_deref(), Some("mine"));
     assert_eq!(added("kimi-k3", "other"), None);
@@ -72,6 +78,7 @@ fn a_version_gets_the_sections_for_the_gpus_and_the_engine_on_which_it_starts() 
          [[settings]]\nsince = '0.36'\narguments = ['--enforce-eager']\n\
          [[settings]]\nrepositories = ['other/model']\narguments = ['--enable-eplb']",
     );
+
     spec.launch.engine_args = vec!["--dtype".to_owned(), "float".to_owned()];
     for (gpu, release, expected) in [
         ("NVIDIA H200 NVL", "0.36.0", "--block-size=128 --enforce-eager --dtype float"),
@@ -81,6 +88,7 @@ fn a_version_gets_the_sections_for_the_gpus_and_the_engine_on_which_it_starts() 
             EngineSite { config: &vllm(), facts: Some(&EngineFacts::fixture(release)), gpu }.adapt(&spec);
         assert_eq!(adapted.spec.launch.engine_args.join(" "), expected);
     }
+
     assert!(is_gpu("NVIDIA A100-SXM4-80GB", "ampere") && is_gpu("NVIDIA R100", "r100"));
     assert!(!is_gpu("NVIDIA RTX PRO 6000 Blackwell", "blackwell") && !is_gpu("NVIDIA H200", "H20"));
 }

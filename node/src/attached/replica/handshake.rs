@@ -29,6 +29,7 @@ pub(super) async fn new_calls(
     });
     let (partial, names) =
         indexed.await.ok_or_else(|| io::Error::other("the vocabulary cannot be indexed"))?;
+
     Ok(Calls {
         client,
         api: config.dialect.api(),
@@ -56,6 +57,7 @@ pub(super) async fn identify(dialect: Dialect, spec: &ModelSpec, calls: &mut Cal
             };
         }
     }
+
     EngineInfo::default()
 }
 

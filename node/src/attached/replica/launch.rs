@@ -68,14 +68,17 @@ impl AttachedEngines {
         let Adapted { mut config, spec, .. } = self.adapt(config, &shard, notes).await;
         let mut shard = LaunchRequest { spec: &spec, ..shard };
         shard.input.takes_images &= !config.flags(&spec).is_text_only();
+
         if let Some(assigned) = shard.gpu.filter(|gpus| gpus.assigned_share().is_some()) {
             config.gpus = assigned.gpus().len();
         }
+
         check_gpus(&config, shard.gpu)?;
         let _turn = match shard.shared_gpu() {
             Some((gpu, _)) => Some(self.turns.wait(gpu, notes).await),
             None => None,
         };
+
         let staging = spec.launch.lora.map(|_| {
             let name = format!("{:016x}", self.env.random.next_u64());
             StagingFolder::create(&self.node.data_dir, &name, self.access(&config).map(|access| access.gid))
@@ -83,6 +86,7 @@ impl AttachedEngines {
         let staging = staging.transpose().map_err(|error| LaunchError::Start(config.name.clone(), error))?;
         let transfer = self.prepare_transfer(&config, &spec).await.map_err(ShardError::transient)?;
         let disk = self.open_disk_tier(&config, &shard).await.map_err(ShardError::transient)?;
+
         let limit = self.sequence_limits.lock().get(&spec.id).cloned();
         let limit = limit.filter(|(version, _)| *version == spec.version);
         let sequences = limit.map_or(config.sequences_for(&spec), |(_, limit)| limit);
@@ -91,6 +95,7 @@ impl AttachedEngines {
             None => self.assemble(assignment, sequences, None, notes).await?,
         };
         config.sequences = place.rendezvous.sequences;
+
         let pulls = self.open_pulls(&config, &spec).await.map_err(ShardError::lasting)?;
         let offload = self.offload(&spec, disk.as_deref(), link.as_deref(), pulls);
         let start = Start {
@@ -105,6 +110,7 @@ impl AttachedEngines {
             place,
             link,
         };
+
         let outcome = in_group(start.link.as_deref(), Box::pin(self.attach(&start))).await;
         outcome.inspect_err(|error| self.note_sequence_limit(&start, error))
     }
@@ -140,10 +146,13 @@ impl AttachedEngines {
             let rendezvous = rendezvous.map_err(ShardError::transient)?;
             return Ok(Assembly { place: MemberPlace { index: 0, rendezvous, interface: None }, link: None });
         };
+
         let peer = group.members.get(usize::from(group.rank == 0)).map(|member| member.address.clone());
         let interface = self.find_interface(peer.unwrap_or_default()).await.map_err(ShardError::transient)?;
+
         // An earlier engine must be gone before the others begin to wait for this one.
         self.stopping.wait().await;
+
         let link = self
             .groups
             .assemble(
@@ -153,6 +162,7 @@ impl AttachedEngines {
                 notes,
             )
             .await?;
+
         let index = group.rank;
         let rendezvous = link.rendezvous().clone();
         Ok(Assembly {
@@ -170,10 +180,12 @@ impl AttachedEngines {
             sequences,
             "the engine has memory for fewer sequences than configured; restarting it with these"
         );
+
         let mut limits = self.sequence_limits.lock();
         if limits.len() >= MAX_SEQUENCE_LIMITS {
             limits.pop_first();
         }
+
         limits.insert(shard.spec.id.clone(), (shard.spec.version.clone(), sequences));
     }
 
@@ -191,6 +203,7 @@ impl AttachedEngines {
         for reason in &adapted.forbidden {
             tracing::warn!(engine = config.name, model = %shard.spec.id, reason, "a setting of the recipe is left out");
         }
+
         adapted
     }
 
@@ -202,6 +215,7 @@ impl AttachedEngines {
         if spec.launch.prefill.is_none() {
             return Ok(None);
         }
+
         let interface = self.find_interface(self.node.grpc.advertised(self.node.grpc.listen)).await?;
         // vLLM adds the number of each data-parallel rank to the port.
         let port = self.groups.free_ports(interface.address, spec.shape().data as u16).await?;
@@ -220,8 +234,10 @@ impl AttachedEngines {
     async fn attach(&self, start: &Start<'_>) -> Result<Launched, ShardError> {
         let Start { config, shard: shard @ LaunchRequest { spec, .. }, notes, place, link, .. } = start;
         notes.set(format!("starting the engine {}", config.name));
+
         let (events_port, mut caches) = self.listen_for_events(start).await?;
         caches.resize_with(spec.shape().data as usize, || KvCache::new(start.disk.as_ref()));
+
         let (client, process) = self.connect(start, events_port).await?;
         let mut member = Member::new(config, link.clone(), process);
         if let Some(link) = link.clone().filter(|_| place.index > 0) {
@@ -232,34 +248,41 @@ impl AttachedEngines {
             member.copies = start.staging.clone().map(FollowerCopies::new);
             return Ok(Launched::Follower(link, member));
         }
+
         let calls = new_calls(config, shard, client, self.traffic(start, KvCache::new(None))).await;
         let mut calls = calls.map_err(|error| LaunchError::Start(config.name.clone(), error))?;
         calls.transfer = start.transfer;
+
         let task = self.wait_until_ready(start, &mut calls, member.process.as_deref()).await;
         let task = task.map_err(|error| match (link, error) {
             (Some(link), error @ LaunchError::Stalled { .. }) => link.blame_stall(error.into()),
             (_, error) => error.into(),
         })?;
+
         let info = identify(config.dialect, spec, &mut calls).await;
         let is_asleep = Arc::default();
         member.process.iter().for_each(|process| process.unlink_shared_memory());
+
         if let Some(folder) = &start.disk {
             self.disk
                 .check_version(folder, info.version.as_deref().unwrap_or_default())
                 .map_err(ShardError::transient)?;
         }
+
         let traffic: Vec<_> = caches.into_iter().map(|cache| self.traffic(start, cache)).collect();
         let adapters = start.staging.clone().zip(spec.launch.lora).map(|(folder, limits)| {
             let client = calls.client.clone();
             let base = calls.model.clone();
             Arc::new(AdapterSet::new(config, client, base, folder, limits.max_loaded, Arc::clone(&is_asleep)))
         });
+
         let sizes = spec.parallelism.map(|sizes| sizes.to_string());
         let arguments: Vec<String> = spec.launch.engine_args.iter().cloned().chain(sizes).collect();
         let gpu = shard.gpu.map(DeviceAllocation::traits);
         let takes_images = info.takes_images.unwrap_or(shard.input.takes_images);
         let numerics = numerics::class(config, &arguments, info.version.as_deref(), gpu);
         calls.pull_site = self.pull_site(start, &numerics);
+
         let replica = AttachedReplica {
             can_warm_up: events_port.is_some() && start.transfer.is_none(),
             member,
@@ -284,6 +307,7 @@ impl AttachedEngines {
         {
             return Ok((None, Vec::new()));
         }
+
         let listening =
             KvCache::listen(self.env.network.as_ref(), start.shard.spec.shape().data, start.disk.as_ref())
                 .await;
@@ -315,6 +339,7 @@ impl AttachedEngines {
         let task = shard.spec.task();
         let disk = self.env.disk.as_ref();
         let prompt = shard.input.tokenizer.as_ref().and_then(|tokenizer| tokenizer.bos()).unwrap_or_default();
+
         let unusable = |error| LaunchError::Start(config.name.clone(), error);
         let file = config.address.as_ref().map(|address| NameFile::new(&self.node.data_dir, address, spec));
         let pinned = file.as_ref().map_or(Ok(None), |file| file.read(disk)).map_err(unusable)?;
@@ -322,11 +347,13 @@ impl AttachedEngines {
         let ready = StartupProbe { model: &model, task, prompt, process, group: link.as_deref(), disk }
             .wait(calls, notes)
             .await?;
+
         let Some(file) = file else { return Ok(ready.task) };
         if ready.lists_models && model.pinned.as_ref() != Some(&calls.model) {
             file.write(disk, &calls.model).map_err(unusable)?;
             tracing::info!(engine = config.name, model = %spec.id, name = calls.model, "pinned the model's name at the engine");
         }
+
         calls.client.check_model(ModelCheck::new(spec.id.clone(), calls.model.clone(), ready.lists_models));
         Ok(ready.task)
     }

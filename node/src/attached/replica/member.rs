@@ -107,11 +107,14 @@ impl Member {
                     traffic.iter().any(|rank| rank.load().active > 0),
                     traffic.iter().map(|rank| rank.progress().steps).sum(),
                 );
+
                 if link.is_suspect() {
                     traffic.iter().for_each(|rank| rank.interrupt_if_silent());
                 }
+
                 sleep(SAMPLE_INTERVAL).await;
             }
+
             traffic.iter().for_each(|rank| rank.stop());
         })));
     }
@@ -127,6 +130,7 @@ async fn watch_process(
     else {
         return;
     };
+
     let mut progress = Some(progress);
     let mut processes = Vec::new();
     let mut next_scan = Instant::now();
@@ -135,8 +139,10 @@ async fn watch_process(
         if let Some(how) = ended {
             return link.fail(format!("the engine {name} {how}"));
         }
+
         let mut has_progress = false;
         let is_serving = link.is_serving();
+
         // The engine has all its processes once it serves.
         if Instant::now() >= next_scan || std::mem::replace(&mut was_serving, is_serving) != is_serving {
             let mut sampled = progress.take().filter(|_| !is_serving);
@@ -150,6 +156,7 @@ async fn watch_process(
             (has_progress, progress, processes) = background::run(scan).await.unwrap_or_default();
             next_scan = Instant::now() + if is_serving { SCAN_INTERVAL } else { scan_interval };
         }
+
         link.record(EngineActivity { is_frozen: processes.iter().copied().any(is_stopped), has_progress });
         sleep(SAMPLE_INTERVAL).await;
     }

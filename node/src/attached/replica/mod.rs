@@ -73,11 +73,13 @@ impl AttachedReplica {
                 "the engine has failed; send the request to another replica",
             ));
         }
+
         if let Some(process) = &self.member.process
             && let Some(_) = caller.tenant
         {
             process.note_request();
         }
+
         self.ranks.enter(caller, sequences).map_err(|rejection| {
             let is_full = matches!(rejection, Rejection::Full { .. });
             status(if is_full { Reason::QueueFull } else { Reason::NoReplica }, rejection.to_string())
@@ -110,6 +112,7 @@ impl AttachedReplica {
         if !self.can_warm_up {
             return Err(status(Reason::Refused, "the replica cannot cache this prompt in the background"));
         }
+
         self.check_request(&request)?;
         let (calls, open) =
             self.enter(Caller { tenant: request.tenant, is_suspect: false, rank: request.rank }, 0)?;
@@ -180,11 +183,13 @@ impl AttachedReplica {
         if self.task != ModelTask::Generate {
             return Err(wrong_task(self.task, ModelTask::Generate));
         }
+
         match self.role().filter(|_| request.tenant.is_some()) {
             Some(ReplicaRole::Prefill) => return Err(wrong_role()),
             Some(ReplicaRole::DecodeOnly) if request.prefill.is_none() => return Err(wrong_role()),
             _ => {}
         }
+
         if request.parsed_chat().is_none() {
             // A continuation may repeat padding ids beyond the vocabulary, whose number only the engine knows.
             let sampled = request.generated.iter().flatten().map(|token| token.0 as usize + 1);
@@ -193,6 +198,7 @@ impl AttachedReplica {
             let checked = limits.check_input(&request.prompt, &request.generated, &request.sampling);
             checked.map_err(|refusal| refusal_status(&refusal))?;
         }
+
         // The node cannot cut `max_tokens` to the room that such a chat leaves. At worst, each of its bytes is a token.
         let may_overflow =
             |chat: &EngineChat| chat.bytes + request.sampling.max_tokens as usize > self.context;
@@ -203,6 +209,7 @@ impl AttachedReplica {
             let text = "with ignore_eos, this chat might fill the engine's whole KV cache: lower max_tokens, or leave out ignore_eos";
             return Err(invalid_argument("ignore_eos", text));
         }
+
         refuse_unsupported((self.engine().api.unsupported)(&request.sampling))
     }
 }

@@ -42,6 +42,7 @@ impl Ranks {
                 ..engine.clone()
             })
             .collect();
+
         let metrics = AbortOnDropHandle::new(tokio::spawn(read_metrics(calls.clone(), is_asleep)));
         Self { calls, turn: AtomicUsize::new(0), _metrics: metrics }
     }
@@ -73,6 +74,7 @@ impl Ranks {
     pub(super) fn load(&self) -> LoadReport {
         let loads = self.loads();
         let sum = |read: fn(&LoadReport) -> u32| loads.iter().map(read).fold(0, u32::saturating_add);
+
         // An idle rank keeps its last rate, which counts only while all are idle.
         let busy = loads.iter().filter(|load| load.active > 0).map(|load| load.millitokens_per_second);
         let idle = || loads.iter().map(|load| load.millitokens_per_second).max();
@@ -98,6 +100,7 @@ async fn read_metrics(ranks: Vec<Calls>, is_asleep: Arc<tokio::sync::Mutex<bool>
         if *is_asleep {
             continue;
         }
+
         let metrics = ranks[0].client.get("/metrics").await.unwrap_or_default();
         let metrics = String::from_utf8_lossy(&metrics);
         for (rank, calls) in ranks.iter().enumerate() {

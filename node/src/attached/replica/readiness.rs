@@ -53,6 +53,7 @@ impl StartupProbe<'_> {
             outcome = self.retry(calls, notes, &mut last) => return outcome,
             exceeded = self.wait_for_timeout() => exceeded,
         };
+
         let name = self.model.config.name.clone();
         let last = last.to_string();
         Err(match exceeded {
@@ -72,11 +73,13 @@ impl StartupProbe<'_> {
             let (deadline, limit) = timeout.deadline();
             let Some(left) = deadline.checked_sub(began.elapsed()) else { return limit };
             sleep(left.min(config.start_stall_limit() / PROGRESS_SAMPLES)).await;
+
             // The head is silent while it waits for a member that loads more slowly.
             let latest = self.group.map(GroupLink::progress);
             if std::mem::replace(&mut group_progress, latest) != latest {
                 timeout.record_progress(began.elapsed());
             }
+
             let Some(mut sampled) = progress.take() else { continue };
             if let Some((has_progress, sampled)) = background::run(move || (sampled.sample(), sampled)).await
             {
@@ -101,6 +104,7 @@ impl StartupProbe<'_> {
             if let Some(how) = self.process.and_then(EngineProcess::ended) {
                 return Err(LaunchError::Ended { name, how });
             }
+
             *last = match timeout(FIRST_TOKEN_TIMEOUT, self.attempt(calls)).await {
                 Ok(Ok(ready)) => return Ok(ready),
                 Ok(Err(source @ (EngineError::Refused(_) | EngineError::NotFound(_)))) => {
@@ -112,6 +116,7 @@ impl StartupProbe<'_> {
                 Ok(Err(error)) => error,
                 Err(_) => EngineError::Failed("it accepts requests and generates nothing".to_owned()),
             };
+
             notes.set(match self.process {
                 Some(_) => format!("starting the engine {name} for {} s", began.elapsed().as_secs()),
                 None => format!("waiting for the engine {name}: {last}"),

@@ -31,6 +31,7 @@ impl AttachedReplica {
         if let Some(process) = &self.member.process {
             process.stopping.wait().await;
         }
+
         let limit = self.member.stall_limit;
         let late = |_| {
             ShardError::transient(format!(
@@ -38,6 +39,7 @@ impl AttachedReplica {
                 limit.as_secs()
             ))
         };
+
         let call = async {
             let outcome = timeout(limit, self.engine().client.command(route, &serde_json::json!({}))).await;
             outcome.map_err(late)?.map_err(ShardError::transient)

@@ -53,14 +53,17 @@ impl AttachedEngines {
         if let Some(address) = &config.address {
             return Ok((EngineClient::new(address.clone(), key).map_err(failed)?, None));
         }
+
         self.stopping.wait().await;
         let free = match shard.shared_gpu().filter(|_| config.kind().counts_free_memory) {
             Some((gpu, _)) => gpus.free_memory(&gpu).await,
             None => None,
         };
+
         let key = key.unwrap_or_else(|| EngineKey::generate(self.env.random.as_ref()));
         let admin_key = EngineKey::generate(self.env.random.as_ref());
         let cdi_devices = cdi_devices(config, shard.gpu.map(|gpus| gpus.traits().kind)).await;
+
         let port = self.free_port().await.map_err(failed)?;
         let threads = self.node.threads();
         let transfer = start.transfer;
@@ -75,10 +78,12 @@ impl AttachedEngines {
             transfer,
             offload: start.offload.as_ref(),
         };
+
         let plan = plan(config, shard, &resources);
         let plan =
             plan.map_err(|unknown| failed(io::Error::other(format!("unknown placeholder {{{unknown}}}"))))?;
         let admin_key = plan.has_admin_key.then_some(admin_key);
+
         let process = self.start(start, plan, &key, cdi_devices).map_err(failed)?;
         let client =
             EngineClient::new(format!("{}:{port}", Ipv4Addr::LOCALHOST), Some(key)).map_err(failed)?;
@@ -108,6 +113,7 @@ impl AttachedEngines {
         let data_dir = &self.node.data_dir;
         let weights_dir = self.node.weights_dir();
         let home = user.as_ref().map(|user| user.prepare(data_dir, &weights_dir, &readable)).transpose()?;
+
         let environment = devices.into_iter().chain(environment).collect();
         let directory =
             staging.as_ref().filter(|_| shard.spec.shape().is_group()).map(|folder| folder.path.clone());
@@ -130,6 +136,7 @@ impl AttachedEngines {
             }
             None => engine.on_machine()?,
         };
+
         let inherited =
             invocation.base_environment.iter().map(|(name, value)| (name.as_ref(), value.as_ref()));
         let own = invocation.environment.iter().map(|(name, value)| (name.as_ref(), value.as_os_str()));
@@ -137,6 +144,7 @@ impl AttachedEngines {
         let name = self.log_names.take(data_dir, &log_stem, shard.spec.id.clone(), redactor.clone());
         let log = data_dir.join(&name.file);
         let gpus = Arc::new(shard.gpu.and_then(DeviceAllocation::lease).into());
+
         // A container has a `/dev/shm` of its own.
         let in_shared_memory = offload
             .as_ref()
@@ -144,6 +152,7 @@ impl AttachedEngines {
         let shared_memory = in_shared_memory
             .map(|tiers| SharedMemory::reserve(data_dir, &tiers.engine_id, tiers.host).map(Arc::new))
             .transpose()?;
+
         let held = Held {
             log: name,
             _disk: Box::new(disk.clone()),

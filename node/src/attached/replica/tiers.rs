@@ -29,6 +29,7 @@ impl AttachedEngines {
     ) -> io::Result<Option<Arc<DiskFolder>>> {
         let LaunchRequest { spec, gpu, .. } = shard;
         let Some(quota) = spec.disk_tier() else { return Ok(None) };
+
         let version = self.probes.answer(config).await.and_then(Result::ok).map(|facts| facts.version);
         let class = numerics::class(
             config,
@@ -36,6 +37,7 @@ impl AttachedEngines {
             version.as_deref(),
             gpu.map(DeviceAllocation::traits),
         );
+
         let product = self.gpu_name(gpu.and_then(|gpus| gpus.gpus().pop()).as_ref());
         let layout =
             json!([spec.sha256, class, config.generate_arguments, spec.shape(), spec.context, product]);
@@ -56,6 +58,7 @@ impl AttachedEngines {
         else {
             return Ok(None);
         };
+
         let facts = self.probes.answer(config).await.and_then(Result::ok);
         if facts
             .and_then(|facts| EngineVersion::reported(&facts.version))
@@ -64,6 +67,7 @@ impl AttachedEngines {
             tracing::warn!(engine = config.name, %since, "the engine is too old for kv_pull_network: upgrade it");
             return Ok(None);
         }
+
         let Interface { name, address } = Interface::within(network)?;
         let port = self.groups.free_ports(address, spec.shape().data as u16).await?;
         Ok(Some(PullEndpoint { address: SocketAddr::new(address, port), interface: name }))
@@ -81,6 +85,7 @@ impl AttachedEngines {
         let overrides_rope =
             config.command.iter().chain(&spec.launch.engine_args).any(|one| one.contains("long_factor"));
         let context = (input.has_long_rope || overrides_rope).then_some(spec.context);
+
         let product = self.gpu_name(gpu.and_then(|gpus| gpus.gpus().pop()).as_ref());
         let layout = json!([
             spec.sha256,

@@ -74,14 +74,17 @@ impl Calls {
         if !is_suspect {
             return None;
         }
+
         let turn = tokio::select! {
             turn = self.crash_watch.wait_for_turn() => turn,
             _ = self.traffic.stopped() => None,
         };
+
         // Two engines may have failed together, and the second is not the fault of the first one's requests.
         if Box::pin(self.client.is_down(CHECK_BEFORE)).await {
             self.crash_watch.record_crash();
         }
+
         turn
     }
 
@@ -102,6 +105,7 @@ impl Calls {
     ) -> Status {
         let status = error_status(error, field, is_continued);
         let Some(attempt) = &self.client.attempt else { return status };
+
         let is_down = match error {
             EngineError::MemberLost => return EngineFault::Unavailable.mark(status),
             EngineError::Stopped | EngineError::Stalled | EngineError::CausedStall => true,

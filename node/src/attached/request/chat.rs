@@ -42,16 +42,20 @@ impl Calls {
             if let Some(members) = body.as_object_mut().filter(|_| !has_limit) {
                 members.remove("max_tokens");
             }
+
             let has_budget = members.contains_key(EngineChat::THINKING_BUDGET);
             let opened = async {
                 let mut events = self.open(body, EngineInput::Chat).await?;
                 request.accepted.cancel();
+
                 // After status 200, vLLM refuses a budget in the first event, and misses an image in the second.
                 for index in 0..if may_miss_image { 2 } else { usize::from(has_budget) } {
                     events.peek(index).await?.as_deref().map(ChatEvent::read).transpose()?;
                 }
+
                 Ok(events)
             };
+
             match opened.await {
                 Err(EngineError::Refused(text)) if chat::is_overflow(&text) => {
                     if !std::mem::take(&mut has_limit) {
@@ -86,6 +90,7 @@ impl Calls {
             u32::try_from(request.generated.iter().map(Vec::len).sum::<usize>()).unwrap_or(u32::MAX);
         let mut usage = Usage { prompt: chat.estimated_tokens, replayed, ..Usage::default() };
         let mut cached = None;
+
         while let Some((event, used)) = choices.try_next().await? {
             pending.end();
             if let Event::ChoiceEnd(_) = event {
@@ -94,10 +99,12 @@ impl Calls {
                 // Later choices find the prompt of the first one in the cache.
                 cached = Some(used.cached.min(cached.unwrap_or(u32::MAX)));
             }
+
             if sink.forward(event) == SinkResponse::Disconnected {
                 return Ok(None);
             }
         }
+
         Ok(Some(Usage { cached: cached.filter(|_| self.api.takes_cache_salt).unwrap_or(0), ..usage }))
     }
 
@@ -112,6 +119,7 @@ impl Calls {
         let generated = generated.get(number as usize).cloned().unwrap_or_default();
         let sent = request.sent_text.get(number as usize).cloned().unwrap_or_default();
         let prefix = sent.prefix.as_ref().filter(|_| request.continuation.is_some());
+
         let mut parameters = ChoiceRequest {
             model: &self.model,
             prompt_tokens: 0,
@@ -125,6 +133,7 @@ impl Calls {
             allowed: &[],
             echo: false,
         };
+
         let (members, prefill) =
             self.with_answer_prefix(request, chat, prefix, &generated, &parameters, context).await?;
         let prefilled = prefill.as_ref().map_or(0, |prefill| prefill.prefix.tokens);
@@ -133,15 +142,18 @@ impl Calls {
                 ChoiceEnd { choice: number, reason: FinishReason::Length.into(), ..ChoiceEnd::default() };
             return Ok(once(async { Ok((Event::ChoiceEnd(end), Usage::default())) }).boxed());
         }
+
         let mut rest =
             Sampling { min_tokens: sampling.min_tokens.saturating_sub(prefilled), ..sampling.clone() };
         if self.api.returns_chat_token_ids {
             rest.logit_bias =
                 with_frequency_penalty(sampling, generated.get(..prefilled as usize).unwrap_or_default());
         }
+
         parameters.sampling = &rest;
         parameters.max_tokens =
             (sampling.max_tokens - prefilled).min(u32::try_from(context).unwrap_or(u32::MAX));
+
         let events = self.open_chat(request, &members, &parameters, context).await?;
         let state = Some((events, ParsedChoice::new(number, generated, &sent).after(prefill)));
         Ok(try_unfold(state, move |state| async move {
@@ -168,24 +180,29 @@ impl Calls {
         let takes_tokens =
             self.api.returns_chat_token_ids && !chat.has_images && one_token.sampling.stop.is_empty();
         let unchanged = (Cow::Borrowed(&chat.members), None);
+
         let Some((prefix, tokens)) =
             prefix.and_then(|prefix| Some((prefix.clone(), generated.get(..prefix.tokens as usize)?)))
         else {
             return Ok(unchanged);
         };
+
         if takes_tokens {
             let prompt =
                 [&self.rendered_prompt(request, &chat.members, one_token, context).await?, tokens].concat();
             let members = chat::with_prompt(&chat.members, &prompt);
+
             // vLLM ignores the ids before 0.28, and since 0.36 without `--enable-prompt-token-ids`.
             if self.rendered_prompt(request, &members, one_token, context).await?.len() == prompt.len() {
                 return Ok((Cow::Owned(members), Some(Prefill::tokens(prefix, prompt.len()))));
             }
         }
+
         // A message cannot end inside its reasoning, and templates differ in what they keep of it.
         if prefix.bytes != prefix.content.len() as u64 || prefix.content.trim().is_empty() {
             return Ok(unchanged);
         }
+
         Ok((Cow::Owned(chat.with_answer(prefix.content.trim_end())), Some(Prefill::text(prefix))))
     }
 
@@ -218,6 +235,7 @@ impl Calls {
             if event.prompt_progress.is_some() {
                 self.traffic.count_prefill_step();
             }
+
             let Some(first) = event.choices.into_iter().next() else { continue };
             let before = choice.tokens();
             let chunk = choice.push(first)?;
@@ -226,6 +244,7 @@ impl Calls {
                 return Ok((Event::Chunk(chunk), Usage::default()));
             }
         }
+
         let usage @ ChatUsage { prompt_tokens, completion_tokens, .. } = choice.usage;
         let generated = completion_tokens.unwrap_or(u32::try_from(choice.tokens()).unwrap_or(u32::MAX));
         let prompt = prompt_tokens.unwrap_or(0).saturating_sub(choice.prefilled());

@@ -38,10 +38,12 @@ impl Calls {
         {
             return Ok(None);
         }
+
         let mut choices = StreamMap::new();
         for number in request.open_choices() {
             choices.insert(number, self.choice(context, request, number));
         }
+
         let earlier = request.generated.iter().map(Vec::len).sum::<usize>();
         let earlier = u32::try_from(earlier).unwrap_or(u32::MAX);
         let prompt = request.prompt_tokens();
@@ -67,6 +69,7 @@ impl Calls {
             if response == SinkResponse::Disconnected {
                 return Ok(None);
             }
+
             if let Some(finish) = end {
                 // Dropping its stream ends the choice at the engine.
                 choices.remove(&choice);
@@ -75,6 +78,7 @@ impl Calls {
                 }
             }
         }
+
         Ok(Some(usage))
     }
 
@@ -99,6 +103,7 @@ impl Calls {
         });
         let first = self.open(body, EngineInput::Tokens(&[&request.prompt])).await?.next().await?;
         self.traffic.count_token();
+
         let first = first.unwrap_or_default();
         let request = Arc::clone(request);
         let names = Arc::clone(&self.names);
@@ -111,6 +116,7 @@ impl Calls {
         let earlier = request.generated.get(number as usize).map_or(&[][..], Vec::as_slice);
         let carries_penalties = request.sampling.frequency_penalty != 0.0 && !self.api.penalizes_prompt;
         let segments = Segments::new(request, number, earlier, carries_penalties);
+
         // Boxed, because it is moved for each token.
         let state = Box::new((self.clone(), Arc::clone(request), segments, None));
         let steps = try_unfold(state, move |mut state| async move {
@@ -139,11 +145,13 @@ impl Calls {
                 let logprobs = request.sampling.logprobs.map(|_| Logprobs { chosen: 0.0, top: Vec::new() });
                 return Ok(Some(Step::Token { index, token, logprobs }));
             }
+
             let step = self.read_step(context, request, number, segments, reader).await;
             if matches!(step, Err(EngineError::Refused(_))) && segments.drop_bias() {
                 *reader = None;
                 continue;
             }
+
             let mut step = step?;
             let verdict = match &mut step {
                 Some(Step::Token { token, .. }) => segments.push(*token)?,
@@ -155,6 +163,7 @@ impl Calls {
                         _ if segments.is_first() => prompt.min(*cached),
                         _ => 0,
                     };
+
                     match finish {
                         FinishReason::Length => Verdict::Continue,
                         _ => segments.end(&request.sampling.end_tokens(&request.eos))?,
@@ -162,6 +171,7 @@ impl Calls {
                 }
                 _ => Verdict::Continue,
             };
+
             if verdict != Verdict::Continue {
                 *reader = None;
             }
@@ -169,6 +179,7 @@ impl Calls {
                 return Ok(step);
             }
         }
+
         Ok(Some(Step::End { finish: FinishReason::EndOfSequence, cached: 0 }))
     }
 
@@ -205,6 +216,7 @@ impl Calls {
         if max_tokens == 0 {
             return Ok(None);
         }
+
         let ends = sampling.end_tokens(eos);
         let parameters = ChoiceRequest {
             model: &self.model,
@@ -219,6 +231,7 @@ impl Calls {
             allowed: &segments.allowed(),
             echo: false,
         };
+
         let events = match &request.chat {
             Some(chat) => {
                 let tokenizer = request.continuation.as_ref().and_then(|state| state.tokenizer.as_ref());
@@ -230,6 +243,7 @@ impl Calls {
             }
             None => self.open((self.api.body)(&parameters), EngineInput::Tokens(&[prompt, appended])).await?,
         };
+
         let options = ChoiceOptions {
             api: self.api,
             partial: Arc::clone(&self.partial),

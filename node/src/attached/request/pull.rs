@@ -50,6 +50,7 @@ impl PullSite {
             && (request.chat.is_none() || request.continuation.is_none())
             && request.adapter.is_none()
             && request.sampling.prompt_logprobs.is_none();
+
         let tokens = u64::from(request.prompt_tokens()) * u64::from(share) / u64::from(Permille::WHOLE.0);
         is_usable.then_some((address, tokens as u32))
     }
@@ -84,6 +85,7 @@ mod tests {
             let request = BackendRequest { prompt: vec![TokenId(1); 4000], cache_hint, ..Default::default() };
             site.of_rank(1).source(&request).map(|(_, tokens)| tokens)
         };
+
         assert_eq!([tokens("10.1.0.2:7", 1), tokens("10.1.0.1:7", 1)], [Some(2000); 2]);
         assert_eq!([tokens("10.1.0.2:7", 2), tokens("10.2.0.2:7", 1), tokens("10.1.0.1:8", 1)], [None; 3]);
     }

@@ -81,6 +81,7 @@ impl Calls {
         let text = "the engine renders this chat, and has no route that counts its tokens: read the usage of a response";
         let path = self.api.tokenize_path.ok_or_else(|| invalid_argument("messages", text))?;
         members.insert("model".to_owned(), json!(self.model));
+
         let answer = self.client.call(path, members.into()).await;
         let mut answer =
             answer.map_err(|error| error_status(&error.on_optional_route(), "messages", false))?;

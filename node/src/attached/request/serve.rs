@@ -25,30 +25,37 @@ pub(crate) async fn serve(
     if let Err(status) = calls.use_adapter(adapter.as_ref()).await {
         return sink.fail(status);
     }
+
     request.cache_epoch = calls.traffic.cache_epoch();
     calls.handoff =
         request.prefill.take().map(|peers| Arc::new(Handoff::new(peers, request.prompt_tokens())));
+
     let cached = calls.cached_tokens(&request);
     let request = Arc::new(request);
     cached.into_iter().for_each(|tokens| sink.expect_cached(tokens));
+
     let mut queued = queued(&request, cached.map(CachedTokens::total));
     let own_tokens = cached.map_or(request.cache_hint.cached_tokens, CachedTokens::total);
     calls.pull = plan_pull(&calls, &request, own_tokens).map(Arc::new);
+
     if calls.handoff.is_some() {
         queued.uncached = 0;
     }
+
     let turn = calls.wait_for_probation(request.is_suspect).await;
     let traffic = Arc::clone(&calls.traffic);
     let pending = traffic.begin_prefill(traffic.wait_for_turn(request.tenant, queued).await);
     if request.tenant.is_some() {
         calls.begin_attempt(turn, request.sampling.choices);
     }
+
     let run = async {
         match request.parsed_chat() {
             Some(chat) => calls.run_parsed(chat, context, &request, sink.as_mut(), &pending).await,
             None => calls.run(context, &request, sink.as_mut(), &pending).await,
         }
     };
+
     let outcome = tokio::select! {
         biased;
         error = pending.stopped() => Err(error),
@@ -56,6 +63,7 @@ pub(crate) async fn serve(
         error = pending.cache_abandoned(request.cache_epoch), if calls.transfer.is_some() && request.tenant.is_some() => Err(error),
         outcome = run => outcome,
     };
+
     calls.handoff.iter().for_each(|handoff| sink.record_handoff(handoff.computed_by()));
     match outcome {
         Ok(Some(usage)) => {
@@ -66,6 +74,7 @@ pub(crate) async fn serve(
                 .filter(|_| calls.handoff.is_none() && !queued.is_resumed);
             record_time(&calls, usage.prompt, own_tokens, cached, pending.own_time());
             calls.pull.iter().for_each(|_| sink.record_pull(usage.cached.saturating_sub(own_tokens)));
+
             let _ = sink.emit(RequestEvent::End { usage });
         }
         // The client is gone.
@@ -77,12 +86,14 @@ pub(crate) async fn serve(
                 BackendRequest { json_schema: Some(_), .. } => "response_format",
                 _ => "prompt",
             };
+
             sink.fail(match lost_adapter(adapter.as_ref(), &error).await {
                 Some(status) => status,
                 None => calls.failure_status(&error, field, is_continued).await,
             });
         }
     }
+
     calls.traffic.queue.cache.release(request.salt(), &request.prompt);
 }
 

@@ -40,6 +40,7 @@ impl Calls {
         self.use_adapter(adapter.as_ref()).await?;
         let traffic = Arc::clone(&self.traffic);
         let prompt = request.prompt_tokens();
+
         let own = self.cached_tokens(&request).map_or(request.cache_hint.cached_tokens, CachedTokens::total);
         let cache = &traffic.queue.cache;
         let turns = request.chat.as_ref().map(EngineChat::turns);
@@ -47,6 +48,7 @@ impl Calls {
         if !room.holds(needed, traffic.kv_tokens(), &cache.losses()) {
             return Err(no_room());
         }
+
         let mut source =
             self.pull_site.and_then(|site| site.source(&request)).filter(|(_, tokens)| *tokens > own);
         let mut slices = WarmUpSlices::new(prompt, own);
@@ -56,12 +58,14 @@ impl Calls {
             if room.is_exhausted(&cache.losses()) || traffic.is_draining() {
                 return Err(no_room());
             }
+
             // A chat that the engine renders can be cut only between its turns, so one call may cover several slices.
             if length > sent {
                 let turn = turns.iter().flatten().find(|(_, tokens)| *tokens >= length);
                 let (messages, end) = turn.copied().unwrap_or((0, length));
                 let limit = cache.times(|times| times.pull_timeout(end - sent));
                 self.pull = source.map(|(address, _)| Arc::new(Pull::new(address, end - sent, limit)));
+
                 let cached = tokio::select! {
                     cached = self.cache_slice(&request, messages, sent..end) => cached,
                     error = traffic.stopped() => Err(error),
@@ -69,10 +73,12 @@ impl Calls {
                 found = cached.map_err(|error| error_status(&error, "prompt", false))?;
                 sent = end;
             }
+
             // A source that lacks one slice lacks the later ones too.
             let was_loaded = slices.advance(found);
             source = source.filter(|_| was_loaded);
         }
+
         Ok(Usage { prompt, cached: prompt.saturating_sub(slices.computed), ..Usage::default() })
     }
 
@@ -95,6 +101,7 @@ impl Calls {
         let place =
             place.map_err(|_| EngineError::Busy("live requests leave no time for a warm-up".to_owned()))?;
         let _pending = self.traffic.begin_prefill(place);
+
         let prefix = request.prompt.get(..added.end as usize).unwrap_or_default();
         let choice = ChoiceRequest {
             model: &self.model,
@@ -109,6 +116,7 @@ impl Calls {
             allowed: &[],
             echo: false,
         };
+
         let cached = match &request.chat {
             Some(chat) => {
                 let events = self.open_chat(request, &chat.until(messages), &choice, usize::MAX).await?;
@@ -116,6 +124,7 @@ impl Calls {
             }
             None => self.cache_tokens(&choice, prefix).await?,
         };
+
         self.traffic.count_prefill_step();
         self.traffic.queue.cache.release(request.salt(), prefix);
         Ok(cached)
@@ -141,6 +150,7 @@ async fn cached_of_chat(mut events: Events, estimate: u32) -> Result<u32, Engine
     while let Some(event) = ChatEvent::read(&events.next().await?.ok_or_else(EngineError::unfinished)?)? {
         usage = event.usage.unwrap_or(usage);
     }
+
     let [cached, prompt] =
         [usage.cached_tokens(), usage.prompt_tokens].map(|tokens| u64::from(tokens.unwrap_or(0)));
     Ok((u64::from(estimate) * cached.min(prompt)).checked_div(prompt).unwrap_or(0) as u32)

@@ -63,6 +63,7 @@ impl KvCache {
                 listeners = bind(network, ranks).await;
             }
         }
+
         let listeners = listeners?;
         let port = listeners.first().map_or(0, |first| first.local_addr().port());
         let subscribed = |listener| {
@@ -119,6 +120,7 @@ async fn bind(network: &dyn Network, count: u32) -> io::Result<Vec<Listener>> {
         let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port.ok_or(io::ErrorKind::AddrNotAvailable)?));
         listeners.push(network.bind(address).await?);
     }
+
     Ok(listeners)
 }
 
@@ -144,6 +146,7 @@ async fn read(connection: Connection, reader: &mut EventReader, blocks: &Blocks)
             }
             continue;
         };
+
         blocks.with(|index, disk, now| {
             if follows_gap {
                 index.forget();

@@ -136,6 +136,7 @@ impl EventReader {
                     ExtraKey::Text(text) => Some(text),
                     ExtraKey::Other(_) => None,
                 });
+
                 let salt =
                     texts.chain(&event.cache_salt).rev().find_map(|text| u128::from_str_radix(text, 16).ok());
                 (is_full && *self.group.get_or_insert(group) == group).then(|| KvEvent::Stored {
@@ -168,6 +169,7 @@ mod tests {
                 "lora_id": null, "medium": "GPU", "extra_keys": [[["image", 0], "00ff"]], "group_idx": group, "kv_cache_spec_kind": kind,
             })
         };
+
         let removed = |group| json!({ "type": "BlockRemoved", "block_hashes": [7], "medium": "GPU", "group_idx": group });
         let events = json!([
             stored(0, "sliding_window"), stored(1, "full_attention"), stored(2, "full_attention"), removed(0), removed(1),
@@ -182,6 +184,7 @@ mod tests {
         else {
             panic!("{} other events", events.len());
         };
+
         assert_eq!(
             (&hashes[..], &tokens[..], &removed[..]),
             (&[u64::MAX][..], &[TokenId(5), TokenId(6)][..], &[7][..])
@@ -200,6 +203,7 @@ mod tests {
             else {
                 panic!("{} other events", events.len());
             };
+
             assert_eq!((&hashes[..], &tokens[..]), (&[u64::MAX, 2][..], &[TokenId(5), TokenId(6)][..]));
         }
     }

@@ -122,6 +122,7 @@ impl Traffic {
             is_draining: false,
             engine: EngineLoad::default(),
         };
+
         Self {
             sequences,
             limit,
@@ -144,15 +145,19 @@ impl Traffic {
         if state.is_draining && tenant.is_some() {
             return Err(Rejection::Draining);
         }
+
         let full = || Rejection::Full { open: state.open, limit: self.limit };
         let places = tenant
             .map(|tenant| self.places.try_acquire(&tenant, count as usize).ok_or_else(full))
             .transpose()?;
+
         if state.open == 0 {
             state.last = Instant::now();
         }
+
         state.open += count;
         drop(state);
+
         Ok(OpenSequences {
             traffic: Arc::clone(self),
             count,
@@ -185,6 +190,7 @@ impl Traffic {
         let serial = state.requests;
         state.requests += 1;
         state.prefilling.insert(serial, Instant::now());
+
         PendingPrompt {
             traffic: self,
             serial,
@@ -307,10 +313,12 @@ impl Traffic {
         let has_events = self.queue.cache.losses().has_events;
         let state = self.state.lock();
         let EngineLoad { kv_usage, kv_tokens, running, waiting } = state.engine;
+
         // The metrics are seconds old, so they only bound the batch, and the node's own count gives the queue.
         let batch = running.filter(|_| waiting.is_some_and(|waiting| waiting > 0.0));
         let batch = batch.map_or(self.sequences, |running| (running as u32).max(1).min(self.sequences));
         let active = state.open.saturating_sub(held).min(batch);
+
         let pages =
             kv_tokens.map_or(UNKNOWN_KV_PAGES, |tokens| ((tokens / PAGE_POSITIONS as f64) as u32).max(1));
         let kv_free = kv_usage.map(|share| ((1.0 - share.clamp(0.0, 1.0)) * f64::from(pages)) as u32);
@@ -411,9 +419,11 @@ mod tests {
                 && poll!(&mut third).is_pending()
         );
         assert!(traffic.wait_for_slot(None).await.is_none());
+
         drop((gone, first));
         let second = second.await;
         assert!(second.is_some() && poll!(&mut third).is_pending());
+
         traffic.stop();
         assert!(third.await.is_none());
     }
@@ -439,9 +449,11 @@ mod tests {
                 running: Some(2.0),
                 waiting: Some(waiting),
             });
+
             let LoadReport { active, queued, sequences, kv_pages_free, kv_pages_total, .. } = traffic.load();
             [active, queued, sequences, kv_pages_free, kv_pages_total]
         };
+
         assert_eq!(report(0.75, 8.0), [2, 8, 2, 25, 100]);
         assert_eq!(report(0.25, 8.0), [2, 8, 256, 75, 100], "prompts that take turns");
         assert_eq!(report(0.75, 0.0), [10, 0, 256, 25, 100], "requests that came after the metrics");
@@ -457,6 +469,7 @@ mod tests {
             decoding.end();
             traffic.count_token();
             tokio::time::sleep(delay).await;
+
             let [oldest, queued] = [(); 2].map(|()| traffic.begin_prefill(None));
             traffic.record_stall();
             let errors = [decoding.stopped().await, oldest.stopped().await, queued.stopped().await];
@@ -473,11 +486,14 @@ mod tests {
         assert_eq!(traffic.enter(1, tenant).err(), Some(Rejection::Full { open: 10, limit: 10 }));
         assert!(traffic.enter(1, None).is_ok(), "a health check");
         assert!(traffic.enter(1, Some(CacheSalt(2))).is_ok(), "another tenant");
+
         let LoadReport { queued, active, .. } = traffic.load();
         assert_eq!((queued, active), (8, 2));
+
         drop(all);
         assert_eq!(traffic.load().active, 0);
         assert!(traffic.enter(16, tenant).is_ok(), "an idle engine takes any request");
+
         traffic.drain();
         assert_eq!(traffic.enter(1, tenant).err(), Some(Rejection::Draining));
     }

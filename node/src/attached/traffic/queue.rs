@@ -50,6 +50,7 @@ impl RequestQueue {
             state.waiting.insert(state.next_id, sender);
             state.next_id
         });
+
         let place = Place { queue: self, id };
         while timeout(RECHECK_INTERVAL, &mut admitted).await.is_err() {
             // One request looks for all.
@@ -57,6 +58,7 @@ impl RequestQueue {
                 self.update(|_| ());
             }
         }
+
         place
     }
 
@@ -80,6 +82,7 @@ impl RequestQueue {
         while let Some(id) = state.queue.admit(pressure, self.origin.elapsed()) {
             state.waiting.remove(&id);
         }
+
         changed
     }
 }

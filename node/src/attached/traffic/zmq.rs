@@ -29,6 +29,7 @@ impl<C: AsyncRead + AsyncWrite + Unpin> Subscription<C> {
         if greeting[0] != 0xff || greeting[10] < 3 || !greeting[12..].starts_with(b"NULL") {
             return Err(io::Error::other("the peer is no ZeroMQ publisher"));
         }
+
         connection.write_all(READY_AND_SUBSCRIBE).await?;
         Ok(Self(BufReader::new(connection)))
     }
@@ -43,6 +44,7 @@ impl<C: AsyncRead + AsyncWrite + Unpin> Subscription<C> {
             if length > MAX_FRAME_BYTES || frames.len() == MAX_FRAMES {
                 return Err(io::Error::other("a message is too large"));
             }
+
             let mut frame = vec![0; length as usize];
             self.0.read_exact(&mut frame).await?;
             if flags & COMMAND == 0 {

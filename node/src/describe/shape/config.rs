@@ -68,6 +68,7 @@ impl Config {
         if let Some(root) = read_json(files, "config.json")? {
             return Ok(Self::new("config.json", &root).with_defaults());
         }
+
         if let Some(root) = read_json(files, "params.json")? {
             let mut config = Self::new("params.json", &root);
             "mistral".clone_into(&mut config.architecture);
@@ -76,6 +77,7 @@ impl Config {
             config.set_default("sliding_window_pattern", 0);
             return Ok(config);
         }
+
         Err(if files.contains_key("adapter_config.json") {
             ShapeError::Adapter
         } else if files.contains_key("model_index.json") {
@@ -90,6 +92,7 @@ impl Config {
         while let Some(section) = text_section(text) {
             text = section;
         }
+
         let outermost = |path| [root, text].into_iter().find_map(|keys| keys.pointer(path)?.as_str());
         let [architecture, class] =
             ["/model_type", "/architectures/0"].map(|path| outermost(path).unwrap_or_default().to_owned());
@@ -177,6 +180,7 @@ fn text_section(keys: &Value) -> Option<&Value> {
             .and_then(Value::as_str)
             .is_some_and(|class| class.ends_with("ForCausalLM"))
     };
+
     let named = TEXT_SECTIONS.iter().find_map(|name| keys.get(name).filter(has_keys));
     // A model with layers of its own may also describe a draft model or a speech decoder.
     named.or_else(|| {
@@ -206,10 +210,12 @@ pub(in crate::describe) fn standard_json(bytes: &[u8]) -> Vec<u8> {
             rest = tail;
             continue;
         }
+
         is_in_string ^= byte == b'"' && !is_escaped;
         is_escaped = byte == b'\\' && !is_escaped;
         json.push(byte);
         rest = tail;
     }
+
     json
 }

@@ -38,9 +38,11 @@ pub(super) fn longest(
     if task == ModelTask::Embed {
         trained = limit("sentence_bert_config.json", "max_seq_length")?;
     }
+
     if is_encoder && trained.is_none() {
         trained = limit("tokenizer_config.json", "model_max_length")?;
     }
+
     let context = positions(config).into_iter().chain(trained).min().unwrap_or_else(|| {
         notes.push(format!("the model states no context length, so {DEFAULT_CONTEXT} tokens are assumed"));
         DEFAULT_CONTEXT
@@ -58,6 +60,7 @@ fn positions(config: &Config) -> Option<u64> {
         let padding = config.get("pad_token_id").and_then(Value::as_u64).unwrap_or(1);
         return Some(stated.saturating_sub(padding).saturating_sub(1));
     }
+
     // Gemma 3 states the scaled length, although its scaling is linear.
     let factor = rope_factor(config).filter(|_| !model_type.contains("gemma3"));
     Some(factor.map_or(stated, |factor| (stated as f64 * factor) as u64))
@@ -69,6 +72,7 @@ fn rope_factor(config: &Config) -> Option<f64> {
         let kind = rope.get("rope_type").or_else(|| rope.get("type"))?.as_str()?;
         rope.get("factor")?.as_f64().filter(|factor| *factor > 0.0 && !ALREADY_SCALED.contains(&kind))
     };
+
     // The parameters may be given for each type of layer.
     factor(rope).or_else(|| rope.as_object()?.values().find_map(factor))
 }

@@ -34,12 +34,14 @@ impl ModelShape {
         let architecture = metadata
             .string("general.architecture")
             .map_err(|_| missing("general.architecture".to_owned()))?;
+
         if metadata.string("general.type").is_ok_and(|kind| kind == "adapter") {
             return Err(ShapeError::Adapter);
         }
         if architecture == "clip" {
             return Err(ShapeError::Unsupported("the multimodal projector (mmproj) of a model"));
         }
+
         let keys = Keys { metadata, architecture };
         let layers = checked_layers(keys.required("block_count")?.0)?;
         let context = tokens(keys.required("context_length")?.0);
@@ -50,6 +52,7 @@ impl ModelShape {
             None if !is_encoder => ModelTask::Generate,
             _ => ModelTask::Embed,
         };
+
         let mut notes = Vec::new();
         let kv = if is_encoder {
             KvProfile::default()
@@ -91,6 +94,7 @@ impl Keys<'_> {
         let size = |key| self.size(key).unwrap_or_default();
         let one = Saturating(1);
         let two = Saturating(2);
+
         let width = size("embedding_length");
         let history = size("ssm.conv_kernel") - one;
         let values = if let Some(head) = self.size("wkv.head_size") {
@@ -125,6 +129,7 @@ impl<'a> Decoder<'a> {
             window_pattern
                 .extend(WINDOW_PERIODS.iter().find(|row| row.0 == keys.architecture).map(|row| row.1));
         }
+
         Self {
             keys,
             heads: keys.per_layer("attention.head_count"),
@@ -141,6 +146,7 @@ impl<'a> Decoder<'a> {
         let layers =
             u64::from(layers).checked_sub(without_cache).filter(|own| *own > 0).unwrap_or(layers.into())
                 as usize;
+
         let window = self.window();
         let indexer = size("attention.indexer.key_length") * HALF;
         let mut cache = CacheSize { per_sequence: self.states(layers), ..CacheSize::default() };
@@ -159,12 +165,14 @@ impl<'a> Decoder<'a> {
                 cache.per_token += self.token_bytes(layer, "")? + indexer;
             }
         }
+
         if (cache.per_token + cache.per_window_token + cache.per_sequence).0 == 0 {
             return Err(missing(self.keys.name("attention.head_count")));
         }
         if window.is_some() && cache.per_window_token.0 == 0 {
             notes.push("the file does not say which layers use its sliding window, so the KV cache is estimated as for full attention".to_owned());
         }
+
         Ok(cache.into_profile(window.unwrap_or_default() + Saturating(MICRO_BATCH)))
     }
 
@@ -198,6 +206,7 @@ impl<'a> Decoder<'a> {
             let derived = || Some(self.keys.size("embedding_length")? / heads?);
             stated.or_else(derived).ok_or_else(|| missing(self.keys.name(key)))
         };
+
         // With MLA the key is the latent vector, from which the value is computed.
         let is_mla = self.keys.size("attention.key_length_mla").is_some();
         let value = if is_mla { Size::default() } else { length("attention.value_length")? };
@@ -213,6 +222,7 @@ impl<'a> Decoder<'a> {
             |layer| has_single_blocks && of_layer(&widths, layer).is_some_and(|width| width.0 > 0);
         let recurrent =
             (0..layers).filter(|layer| self.kv_heads(*layer).0 == 0 && !is_feed_forward(*layer)).count();
+
         // If every layer has attention, any state is beside it, as in Falcon-H1.
         let recurrent = if recurrent == 0 { layers } else { recurrent };
         let heads = Saturating(self.heads.iter().copied().max().unwrap_or(0));

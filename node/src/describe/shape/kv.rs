@@ -56,6 +56,7 @@ pub(super) fn profile(
         if window.is_some() && add_compressed(config, index, &mut cache).is_some() {
             continue;
         }
+
         let kind = layers::kind(config, index, window.is_some()).unwrap_or_else(|| {
             notes.push(
                 "some layers are of an unknown kind, so their KV cache is estimated as for full attention"
@@ -63,6 +64,7 @@ pub(super) fn profile(
             );
             layers::FULL
         });
+
         let layer = Layer { config, index, attention: kind.attention };
         match kind.attention {
             Attention::None => {}
@@ -71,6 +73,7 @@ pub(super) fn profile(
                 cache.per_token += layer.token_bytes(format)? + layer.indexer_bytes();
             }
         }
+
         if kind.has_state {
             cache.per_sequence += state_bytes(config).unwrap_or_else(|| {
                 notes.push(
@@ -81,6 +84,7 @@ pub(super) fn profile(
             }) / format.gpus;
         }
     }
+
     Ok(cache.into_profile(window.unwrap_or_default()))
 }
 
@@ -123,6 +127,7 @@ impl Layer<'_> {
         // MLA caches one latent vector for all heads, and the rotated part of the key. Every GPU has the whole of both.
         if let Some(latent) = self.size(&["kv_lora_rank"]) {
             let rotated = self.size(&["qk_rope_head_dim"]).unwrap_or_default();
+
             // The FP8 format of sparse attention has scales, and keeps 16 bits for the rotated part.
             let is_scaled = bytes == ONE && fp8_index_key(self.config).is_some();
             return Ok(if is_scaled {
@@ -131,6 +136,7 @@ impl Layer<'_> {
                 (latent + rotated) * bytes
             });
         }
+
         let heads = || self.size(HEADS).ok_or_else(|| self.config.missing("num_attention_heads"));
         let key = match self.size(&["head_dim", "attention_head_dim", "kv_channels", "hidden_size_per_head"])
         {
@@ -138,6 +144,7 @@ impl Layer<'_> {
             None => self.size(HIDDEN_SIZE).ok_or_else(|| self.config.missing("hidden_size"))? / heads()?,
         };
         let value = self.size(&["v_head_dim"]).unwrap_or(key);
+
         // With more GPUs than KV heads, each GPU has a copy of one head.
         let own_heads = (self.kv_heads().map_or_else(heads, Ok)? / gpus).max(ONE);
         Ok(own_heads * (key + value) * bytes)
@@ -148,6 +155,7 @@ impl Layer<'_> {
         if config.flag("multi_query") == Some(true) && config.flag("new_decoder_architecture") != Some(true) {
             return Some(ONE);
         }
+
         let group = config
             .entry(&["block_configs"], self.index)
             .and_then(|block| size(&block["attention"]["n_heads_in_group"]));
@@ -160,6 +168,7 @@ impl Layer<'_> {
         if config.entry(&["indexer_types"], self.index).is_some_and(|kind| kind == "shared") {
             return Size::default();
         }
+
         let plain =
             || Some(config.size(&["indexer_head_dim", "sparse_attention_config/sparse_index_dim"])? * HALF);
         let pooled = config.size(&["index_kpool", "indexer_compress_ratio"]).unwrap_or(ONE);
@@ -183,16 +192,19 @@ fn add_compressed(config: &Config, index: usize, cache: &mut CacheSize) -> Optio
     const SPARSE_RATIO: u64 = 4;
     /// Bytes of the scales of an entry.
     const SCALES: Size = Saturating(8);
+
     let ratio = match config.entry(&["compress_ratios"], index) {
         Some(ratio) => size(ratio),
         None => {
             size(&config.get("compress_rates")?[config.entry(LAYER_TYPES, index).and_then(Value::as_str)?])
         }
     };
+
     let head = config.size(&["head_dim"])?;
     // vLLM always stores these entries in FP8, except for the rotated part, which takes a second byte.
     let entry = head + config.size(&["qk_rope_head_dim"]).unwrap_or_default() + SCALES;
     cache.per_window_token += entry;
+
     // In V4.1, only the listed layers have entries, each with an indexer's key. The other layers read those.
     let is_source = config.list(&["kv_source_layer_ids"]).map(|layers| layers.contains(&index.into()));
     if let Some(ratio) = ratio.filter(|_| is_source != Some(false)) {
@@ -203,6 +215,7 @@ fn add_compressed(config: &Config, index: usize, cache: &mut CacheSize) -> Optio
         let overlap = if is_sparse { TWO } else { ONE };
         cache.per_sequence += overlap * ratio * TWO * overlap * head * FLOAT;
     }
+
     Some(())
 }
 
@@ -215,6 +228,7 @@ fn state_bytes(config: &Config) -> Option<Size> {
         "mamba_d_conv",
         "conv_L_cache",
     ]);
+
     let is_float = |key| config.get(key).is_some_and(|dtype| dtype == "float32");
     let value = if is_float("mamba_ssm_cache_dtype") || is_float("mamba_ssm_dtype") { FLOAT } else { HALF };
     let (channels, state) = gated_delta(config, value)

@@ -85,6 +85,7 @@ fn by_name(name: &str) -> Option<LayerKind> {
 fn hybrid(config: &Config, layer: usize) -> Option<LayerKind> {
     let full_if = |is_full| Some(if is_full { FULL } else { RECURRENT });
     let index = layer as u64;
+
     // A list of layers is no longer than the model, whatever a file claims.
     let lists = |list: &[Value], index| {
         list.iter().take(MAX_LAYERS as usize).any(|entry| entry.as_u64() == Some(index))

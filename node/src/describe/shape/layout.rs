@@ -24,6 +24,7 @@ pub(super) fn read(config: &Config, layers: u32) -> Result<ModelLayout, ShapeErr
         };
         Ok(CacheSplit { gpus, kv: cache(HALF)?, kv_8bit: cache(Saturating(1))? })
     };
+
     let sizes =
         (1..=NodeInventory::MAX_GPUS as u32).filter(|gpus| *gpus == 1 || divides(config, (*gpus).into()));
     let is_tied = config.anywhere("tie_word_embeddings").is_some_and(|tied| tied == true);
@@ -47,6 +48,7 @@ fn adapter(config: &Config, layers: Size) -> AdapterLayout {
     let attention =
         two * (heads + size(KV_HEADS).unwrap_or(heads)) * size(&["head_dim"]).unwrap_or(hidden / heads);
     let width = size(&["intermediate_size"]).unwrap_or(four * hidden);
+
     let experts = size(EXPERTS).unwrap_or_default();
     let sparse = layers - size(&["first_k_dense_replace"]).unwrap_or_default();
     let in_experts = sparse * experts * three;
@@ -61,9 +63,11 @@ fn adapter(config: &Config, layers: Size) -> AdapterLayout {
 fn divides(config: &Config, gpus: u64) -> bool {
     let is_even = |count: Option<Size>| count.is_none_or(|count| count.0.is_multiple_of(gpus));
     let kv_heads = config.size(KV_HEADS).filter(|_| !config.has_any(&["kv_lora_rank"]));
+
     // Each GPU gets whole blocks of an FP8 checkpoint.
     let block =
         config.anywhere("quantization_config").and_then(|keys| size(keys.pointer("/weight_block_size/0")?));
+
     let width = config
         .size(&["intermediate_size"])
         .filter(|_| !config.has_any(EXPERTS) && !config.has_any(&[EXPERT_WIDTH]));

@@ -10,6 +10,7 @@ pub(super) fn shape(config: &Config) -> Result<ModelShape, ShapeError> {
     let layers = size(&["decoder_layers", "num_hidden_layers"])?;
     let keys_and_values = size(HIDDEN_SIZE)? * HALF * layers;
     let per_token = keys_and_values + keys_and_values;
+
     // Each layer of the decoder also caches the encoder's whole output.
     let per_sequence = per_token * config.size(&["max_source_positions"]).unwrap_or_default();
     Ok(ModelShape {

@@ -19,12 +19,14 @@ pub(super) fn read(config: &Config, files: &BTreeMap<String, Vec<u8>>) -> Result
     if config.class.ends_with("ForSequenceClassification") {
         return Ok(ModelTask::Rerank);
     }
+
     // Many embedding models keep the class of the causal model that they were trained from.
     let modules = read_json(files, "modules.json")?.unwrap_or_default();
     let is_pooling = |module: &Value| module["type"].as_str().is_some_and(|name| name.ends_with("Pooling"));
     if modules.as_array().is_some_and(|modules| modules.iter().any(is_pooling)) {
         return Ok(ModelTask::Embed);
     }
+
     // A class such as `Qwen3Model` has no output layer, unless its own code says otherwise.
     let is_bare = config.class.ends_with("Model") && !config.has_any(&["auto_map/AutoModelForCausalLM"]);
     let embeds = !is_generative(config) && (is_bare || is_encoder(config));

@@ -39,6 +39,7 @@ fn four_keys_are_enough() {
     let shape = read(
         &json!({"num_hidden_layers": 1, "max_position_embeddings": 512, "hidden_size": 32, "num_attention_heads": 1}),
     );
+
     let architecture = "other".to_owned();
     let kv = KvProfile::dense(Bytes(128));
     assert_eq!(
@@ -146,6 +147,7 @@ fn layers_can_differ_in_their_heads() {
         changes["sliding_window_pattern"] = 2.into();
         changes
     };
+
     for (changes, full, windowed) in [
         (alternating(json!({"global_head_dim": 64, "num_global_key_value_heads": 1})), 4 * LAYER, 2 * LAYER),
         (alternating(json!({"per_layer_config": {"01": {"head_dim": 32}}})), 3 * LAYER, 2 * LAYER),
@@ -194,8 +196,10 @@ fn kv_heads_are_divided_until_each_gpu_has_one_and_a_latent_cache_never_is() {
             .collect::<Vec<_>>()
     };
     assert_eq!(per_gpu(json!({})), [(1, 4 * LAYER, 2 * LAYER), (2, 2 * LAYER, LAYER), (4, 2 * LAYER, LAYER)]);
+
     let latent = json!({"kv_lora_rank": 512, "qk_rope_head_dim": 64});
     assert_eq!(per_gpu(latent), [1, 2, 4].map(|gpus| (gpus, 4 * 1152, 4 * 576)));
+
     let sparse = json!({"kv_lora_rank": 512, "qk_rope_head_dim": 64, "index_head_dim": 128});
     assert_eq!(per_gpu(sparse)[2], (4, 4 * (1152 + 132), 4 * (656 + 132)));
 }
@@ -273,6 +277,7 @@ fn no_value_of_a_key_causes_a_panic() {
         full_attention_interval num_kv_shared_layers compress_ratios compress_rates index_head_dim index_kpool \
         mamba_d_state conv_kernel per_layer_config rope_scaling pad_token_id architectures model_type text_config";
     let keys: Vec<&str> = keys.split_whitespace().collect();
+
     let values = json!([0, -1, 0.5, u64::MAX, 1e300, "", "é", [], [0], [u64::MAX], [[]], {}, true]);
     for value in values.as_array().expect("a list") {
         for (first, second) in keys.iter().flat_map(|first| keys.iter().map(move |second| (*first, *second)))
@@ -299,6 +304,7 @@ fn gguf(architecture: &str, keys: &Value) -> Result<ModelShape, ShapeError> {
             _ => writer.u32(&key, serde_json::from_value(value.clone()).expect("a number")),
         };
     }
+
     ModelShape::from_gguf(GgufFile::from_bytes(writer.to_bytes()).expect("a file").metadata())
 }
 
@@ -354,6 +360,7 @@ fn gguf_recurrent_layers_have_a_state() {
         "ssm.state_size": 128, "ssm.group_count": 16, "ssm.inner_size": 6144, "feed_forward_length": 17_408,
     });
     assert_eq!(gguf_sizes("qwen35", &qwen), [16 * 4096, 0, 0, 48 * (3 * 10_240 + 6144 * 128) * 4]);
+
     let nemotron = json!({
         "block_count": 5, "context_length": 262_144, "attention.head_count": 32, "attention.head_count_kv": [0, 0, 0, 2, 0],
         "feed_forward_length": [0, 1856, 0, 0, 1856], "attention.key_length": 128, "attention.value_length": 128,
@@ -371,6 +378,7 @@ fn the_task_of_a_gguf_file_follows_from_its_pooling() {
         let shape = gguf("any", &keys).expect("a shape");
         (shape.task, shape.kv.per_token.0)
     };
+
     assert_eq!(task("pooling_type", 0.into()), (ModelTask::Generate, 512));
     assert_eq!(task("pooling_type", 3.into()), (ModelTask::Embed, 512));
     assert_eq!(task("attention.causal", false.into()), (ModelTask::Embed, 0));
@@ -399,6 +407,7 @@ fn layers_that_read_the_compressed_cache_of_another_have_none() {
     let kv = ModelShape::from_folder(&[("config.json".to_owned(), config.to_string().into_bytes())].into())
         .unwrap()
         .kv;
+
     // An entry has 584 bytes, and the key of the indexer 132.
     assert_eq!((kv.per_token.0, kv.per_window_token.0), (716 / 2 + 716, 5 * 584));
 }

@@ -54,6 +54,7 @@ impl Card {
             kind: DeviceKind::Amd,
             limits: limits(device, &hwmon, core_label),
         };
+
         let partitions = Partitions::new(device, root);
         Ok(Self { device: device.to_owned(), hwmon, info, core_label, residencies: None, partitions })
     }
@@ -115,6 +116,7 @@ impl Card {
                 (_, new) => new,
             };
         }
+
         sum
     }
 
@@ -152,6 +154,7 @@ impl Card {
             let bytes = sysfs::read_number(&self.file(name)).live()?;
             Some(Bytes(u64::try_from(bytes).unwrap_or_default()))
         };
+
         Some(DeviceReading {
             device: DeviceId::new(self.info.gpu.as_str()).ok()?,
             partition: Partition::Whole,
@@ -237,6 +240,7 @@ fn open_error(error: &std::io::Error) -> DriverError {
             "the power limit cannot be changed: {error}; only root may, and /sys must be writable"
         ));
     }
+
     DriverError::Failed(format!("the power limit cannot be changed now: {error}"))
 }
 
@@ -268,8 +272,10 @@ fn limits(device: &Path, hwmon: &Hwmon, core_label: &str) -> GpuLimits {
         Some(MilliWatts(0)) => max_power.map(|max| whole_watts(MilliWatts(max.0 / MIN_CAP_DIVISOR))),
         reported => reported,
     };
+
     let clocks = sysfs::read_sensor(&device.join("pp_dpm_sclk"), |text| Some(parse_clock_levels(text)));
     let clocks = clocks.live().unwrap_or_default();
+
     // The firmware throttles from `crit` on and turns the GPU off at `emergency`
     // (`smu_v13_0_6_get_thermal_temperature_range` of the kernel). The limit of a hardware slowdown is not available.
     GpuLimits {

@@ -45,6 +45,7 @@ pub(super) fn parse(table: &[u8]) -> Option<Throttling> {
     if usize::from(u16::from_le_bytes([size_low, size_high])) > table.len() {
         return None;
     }
+
     match (major, minor) {
         (1, 3) => {
             let bytes = table.get(STATUS_1_3..)?.first_chunk()?;
@@ -92,12 +93,14 @@ const fn clock_reasons(power: bool, thermal: bool, prochot: bool) -> ClockReason
     if power {
         reasons = reasons.union(ClockReasons::POWER_CAP);
     }
+
     if thermal {
         reasons = reasons.union(ClockReasons::SOFTWARE_THERMAL);
     }
     if prochot {
         reasons = reasons.union(ClockReasons::HARDWARE_SLOWDOWN).union(ClockReasons::HARDWARE_THERMAL);
     }
+
     reasons
 }
 
@@ -144,8 +147,10 @@ mod tests {
             };
             let earlier = read(&table);
             assert_eq!(read(&table).since(&earlier), ClockReasons::default());
+
             table[offset + 4] = 7;
             assert_eq!(read(&table).since(&earlier), ClockReasons::POWER_CAP);
+
             table[offset + 16] = 1;
             assert!(read(&table).since(&earlier).is_thermal());
         }
@@ -156,6 +161,7 @@ mod tests {
         for version in [(1, 0), (1, 1), (1, 2), (1, 4), (1, 5), (1, 9), (2, 3), (3, 0)] {
             assert_eq!(parse(&table(200, version)), None, "{version:?}");
         }
+
         let complete = table(120, (1, 3));
         for length in 0..complete.len() {
             assert_eq!(parse(&complete[..length]), None, "{length} bytes");

@@ -22,6 +22,7 @@ impl Hwmon {
         let folder = folders
             .into_iter()
             .find(|folder| sysfs::read_text(&folder.join("name")).is_ok_and(|name| name == "amdgpu"))?;
+
         let files = RealDisk.list(&folder).ok()?;
         let prefixes = files.iter().filter_map(|file| {
             let prefix = file.file_name()?.to_str()?.strip_suffix("_label")?;

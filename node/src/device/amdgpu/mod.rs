@@ -29,12 +29,14 @@ pub(super) fn open(root: &Path) -> Enumeration {
         let absent = Some("no AMD driver: the kernel lists no graphics devices".to_owned());
         return Enumeration { absent, ..Enumeration::default() };
     };
+
     // `card0` is a card, `card0-DP-1` one of its connectors.
     let is_card = |name: &str| name.strip_prefix("card").is_some_and(|rest| rest.parse::<u32>().is_ok());
     let is_amd_card = |entry: &PathBuf| {
         entry.file_name().and_then(|name| name.to_str()).is_some_and(is_card)
             && sysfs::read_text(&entry.join("device/vendor")).is_ok_and(|id| id == VENDOR_ID)
     };
+
     let is_integrated =
         |entry: &PathBuf| Hwmon::open(&entry.join("device")).is_some_and(|hwmon| hwmon.is_integrated());
     let (integrated, cards): (Vec<_>, Vec<_>) =

@@ -66,6 +66,7 @@ impl Partitions {
                 Some(Scan { generation, nodes, is_complete: previous.is_some() })
             }
         };
+
         self.scan.as_ref().map(|scan| scan.nodes.as_slice())
     }
 }

@@ -99,6 +99,7 @@ mod tests {
     fn the_driver_s_texts_are_parsed() {
         let levels = parse_clock_levels("S: 19Mhz *\n0: 500Mhz\n1: 2100Mhz\n");
         assert_eq!(levels, [MegaHertz(500), MegaHertz(2100)]);
+
         let errors = parse_ecc_errors("ue: 1\nce: 12\n");
         assert_eq!(errors, Some(EccErrors { corrected: 12, uncorrected: 1 }));
         assert_eq!(parse_ecc_errors("ue: 1\n"), None);

@@ -52,6 +52,7 @@ impl Discovery {
             let discovery = Arc::clone(&discovery);
             Builder::new().name(driver.name.clone()).spawn(move || discovery.enumerate(index, driver))?;
         }
+
         Ok(())
     }
 
@@ -63,6 +64,7 @@ impl Discovery {
             let names = gpus.iter().map(|gpu| gpu.name.clone());
             states.extend((1..).map(|number| (index, number)).zip(names.map(State::Opening)));
         });
+
         for (number, gpu) in (1..).zip(gpus) {
             let name = gpu.name.clone();
             let shared = Arc::clone(self);
@@ -85,10 +87,12 @@ impl Discovery {
             let requests = queues.create(&driver.info().gpu).ok_or("has the id of another GPU")?;
             Ok((driver, requests))
         };
+
         let (mut driver, requests) = self.open(key, Probe { name, open: Box::new(open_with_queue) });
         let info = driver.info().clone();
         let gpu = info.gpu.clone();
         let faults: FaultSink = Arc::new(move |event| send(&Message::Fault(gpu.clone(), event)));
+
         // Before the GPU is listed, so that no fault from then on is missed.
         driver.subscribe_faults(&faults);
         self.set(key, State::Open(info, driver.links()));
@@ -117,6 +121,7 @@ impl Discovery {
         let mut states = self.states.lock();
         let previous = inventory(&states);
         update(&mut states);
+
         let current = inventory(&states);
         if current != previous {
             // Under the lock, so that the last message is the newest.
@@ -138,5 +143,6 @@ fn inventory(states: &BTreeMap<Key, State>) -> Inventory {
             State::Error(error) => inventory.errors.push(error.clone()),
         }
     }
+
     inventory
 }

@@ -70,6 +70,7 @@ pub enum DriverProcessError {
 pub fn run_driver_process(sources: DriverPaths) -> Result<(), DriverProcessError> {
     set_parent_process_death_signal(Some(Signal::KILL))
         .map_err(|error| DriverProcessError::Signal(error.into()))?;
+
     let queues = Arc::new(RequestQueues::default());
     let DriverPaths { nvml, sysfs } = sources;
     let drivers = vec![
@@ -77,6 +78,7 @@ pub fn run_driver_process(sources: DriverPaths) -> Result<(), DriverProcessError
         Probe { name: "the AMD driver".to_owned(), open: Box::new(move || Ok(amdgpu::open(&sysfs))) },
     ];
     Discovery::start(drivers, Arc::clone(&queues)).map_err(DriverProcessError::Thread)?;
+
     serve(io::stdin().lock(), &queues).map_err(DriverProcessError::Input)?;
     exit()
 }
@@ -90,6 +92,7 @@ fn serve(input: impl Read, queues: &RequestQueues) -> io::Result<()> {
         if input.by_ref().take(limit).read_until(b'\n', &mut line)? == 0 {
             return Ok(());
         }
+
         let Request { id, gpu, operation } = serde_json::from_slice(&line).map_err(io::Error::other)?;
         if let Err(reason) = queues.submit(&gpu, id, operation) {
             send(&Message::Rejected(id, reason));

@@ -49,6 +49,7 @@ pub(super) fn clock_reasons(device: &Device<'static>) -> Result<u64, NvmlError> 
         // SAFETY: symbol and handle are from the same library; the number outlives the call.
         nvml_try(unsafe { call(device.handle(), &raw mut reasons) }).map(|()| reasons)
     };
+
     let library = device.nvml().lib();
     let current = nvml_sym(library.nvmlDeviceGetCurrentClocksEventReasons.as_ref()).copied().and_then(read);
     or_deprecated(current, || read(*nvml_sym(library.nvmlDeviceGetCurrentClocksThrottleReasons.as_ref())?))
@@ -61,6 +62,7 @@ pub(super) fn margin(device: &Device<'static>) -> Result<i32, NvmlError> {
         version: struct_version::<nvmlMarginTemperature_t>(1),
         marginTemperature: 0,
     };
+
     // SAFETY: symbol and handle are from the same library, which is never closed; the struct carries its version.
     nvml_try(unsafe { call(device.handle(), &raw mut margin) })?;
     Ok(margin.marginTemperature)
@@ -69,13 +71,16 @@ pub(super) fn margin(device: &Device<'static>) -> Result<i32, NvmlError> {
 /// Returns a field value, in the unit that nvml.h documents.
 pub(super) fn field(device: &Device<'static>, id: u32) -> Result<i64, NvmlError> {
     let call = nvml_sym(device.nvml().lib().nvmlDeviceGetFieldValues.as_ref())?;
+
     // SAFETY: the struct contains only numbers, for which zero bits are valid.
     let mut field: nvmlFieldValue_t = unsafe { std::mem::zeroed() };
     field.fieldId = id;
+
     // SAFETY: symbol and handle are from the same library; the array has one element.
     nvml_try(unsafe { call(device.handle(), 1, &raw mut field) })?;
     nvml_try(field.nvmlReturn)?;
     let value = field.value;
+
     // SAFETY: any bits are valid for each of these number types, and `valueType` says which one was written.
     Ok(unsafe {
         match field.valueType {
@@ -102,6 +107,7 @@ pub(super) fn remapped_rows(device: &Device<'static>) -> Result<RowRemapping, Nv
     let mut uncorrected = 0;
     let mut pending = 0;
     let mut failed = 0;
+
     // SAFETY: symbol and handle are from the same library; each pointer is to a number that outlives the call.
     nvml_try(unsafe {
         call(device.handle(), &raw mut corrected, &raw mut uncorrected, &raw mut pending, &raw mut failed)
@@ -119,6 +125,7 @@ pub(super) fn awaits_fabric(device: &Device<'static>) -> Result<bool, NvmlError>
         // SAFETY: symbol and handle are from the same library; the struct carries its version.
         nvml_try(unsafe { call(device.handle(), &raw mut info) }).map(|()| info.state)
     });
+
     let state = or_deprecated(current, || {
         let call = nvml_sym(library.nvmlDeviceGetGpuFabricInfo.as_ref())?;
         // SAFETY: the struct contains only numbers, for which zero bits are valid.

@@ -81,6 +81,7 @@ impl NvidiaGpu {
                 reading.reasons = SensorValue::Live(ClockReasons::REQUESTED);
             }
         }
+
         reading
     }
 
@@ -129,12 +130,15 @@ impl Driver for NvidiaGpu {
 
     fn read(&mut self) -> GpuReading {
         let Ok(device) = self.device() else { return lost() };
+
         // If the call fails, the last known mode still holds.
         self.is_mig_enabled = match device.mig_mode() {
             Ok(mode) => mode.current == 1,
             Err(error) => self.is_mig_enabled && !is_unsupported(&error),
         };
+
         let devices = if self.is_mig_enabled { instances(&device) } else { whole_gpu(&self.info, &device) };
+
         // NVML has no utilization of a GPU with MIG.
         let utilization = if self.is_mig_enabled { SensorValue::Unsupported } else { utilization(&device) };
         let remapping = sensed(ffi::remapped_rows(&device));

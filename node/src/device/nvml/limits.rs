@@ -43,6 +43,7 @@ fn threshold(device: &Device<'static>, kind: TemperatureThreshold, relative: u32
     if let Some(limit) = absolute(device, kind) {
         return Some(limit);
     }
+
     let core = ffi::temperature(device).ok()?;
     let margin = i64::from(ffi::margin(device).ok()?);
     let relative = ffi::field(device, relative).ok()?;

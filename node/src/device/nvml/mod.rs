@@ -27,6 +27,7 @@ pub(super) fn open(library: &Path) -> Result<Enumeration, String> {
         }
         Err(error) => return Err(format!("does not start: {error}; run `nvidia-smi` for details")),
     };
+
     // After an error here the library is closed, since the next attempt opens it again. This may block only this
     // thread.
     let count = nvml.device_count().map_err(|error| format!("cannot list its GPUs: {error}"))?;

@@ -40,14 +40,17 @@ impl SimulatedConfig {
                 format!("unknown product {:?}: use one of {known}", self.product),
             ));
         }
+
         if !INLET_RANGE.contains(&self.inlet) {
             let min = INLET_RANGE.start();
             let max = INLET_RANGE.end();
             return Err(("simulated.inlet", format!("{} °C is not in the range {min} to {max}", self.inlet)));
         }
+
         if !(1..=MAX_GPUS).contains(&self.gpus) {
             return Err(("simulated.boards", format!("{} is not in the range 1 to {MAX_GPUS}", self.gpus)));
         }
+
         Ok(())
     }
 

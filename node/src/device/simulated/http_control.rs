@@ -81,6 +81,7 @@ async fn update(
         let message = format!("no simulated GPU is named {name:?}; use one of {}\n", known.join(", "));
         return Err((StatusCode::NOT_FOUND, message));
     };
+
     let (air, faults, clock) =
         parse(&body, gpu.default_air).map_err(|message| (StatusCode::BAD_REQUEST, format!("{message}\n")))?;
     tracing::info!(gpu = name, ?air, ?faults, "simulated GPU updated");
@@ -103,10 +104,12 @@ fn parse(body: &str, default: Airflow) -> Result<(Airflow, Vec<GpuFault>, Option
             INLET_RANGE.end()
         ));
     }
+
     let fans = update.fans.unwrap_or(default.fans);
     if !(0.0..=1.0).contains(&fans) {
         return Err(format!("fans: {fans} is not in the range 0 to 1"));
     }
+
     let faults: Result<_, _> = update.faults.iter().map(|name| name.parse::<GpuFault>()).collect();
     Ok((
         Airflow { inlet, fans },

@@ -70,6 +70,7 @@ impl SimulatedGpu {
             kind: DeviceKind::Simulated,
             limits: product.limits(),
         };
+
         let air = Airflow { inlet: config.inlet, ..Airflow::default() };
         Ok(Self {
             info,
@@ -86,9 +87,11 @@ impl SimulatedGpu {
         let mut model = self.model.lock();
         let model = model.catch_up(now);
         model.set_airflow(air);
+
         let is_cleared = |fault: &GpuFault| !faults.contains(fault);
         model.faults().into_iter().filter(is_cleared).for_each(|fault| model.clear_fault(fault));
         faults.iter().for_each(|fault| model.inject_fault(*fault));
+
         if model.true_state().turned_off {
             model.power_cycle();
         }
@@ -154,6 +157,7 @@ impl Gpu for SimulatedGpu {
                 let model = model.catch_up(Instant::now());
                 model.check_readable().map(|()| model.set_clock_limit(clock))
             };
+
             match outcome {
                 Ok(()) => Ok(ClockLimitMethod::Clock),
                 Err(SensorReadError::Blocked) => std::future::pending().await,
@@ -196,6 +200,7 @@ mod tests {
             tokio::time::sleep(Duration::from_secs(1) + delay).await;
             core(gpu).await;
         }
+
         delay
     }
 
@@ -204,9 +209,11 @@ mod tests {
         let gpu = gpu(&SimulatedConfig::default());
         let before = core(&gpu).await;
         assert_eq!(work(&gpu, 120).await, Duration::ZERO);
+
         let reading = gpu.read().await.expect("a reading");
         assert!(reading.core.live().expect("a temperature").0 > before.0 + 15_000, "{reading:?}");
         assert_eq!(reading.utilization.live().map(|share| share.0), Some(1000));
+
         tokio::time::sleep(Duration::from_secs(600)).await;
         let reading = gpu.read().await.expect("a reading");
         assert!((reading.core.live().expect("a temperature").0 - before.0).abs() <= 2_000, "{reading:?}");
@@ -218,9 +225,11 @@ mod tests {
         let gpu = gpu(&SimulatedConfig::default());
         work(&gpu, 2).await;
         gpu.limit_clock(Some(MegaHertz(495))).await.expect("permitted");
+
         // A quarter of the highest clock, too low to keep the memory busy.
         let delay = work(&gpu, 3).await;
         assert!(delay > Duration::from_millis(900) && delay <= Duration::from_secs(2), "{delay:?}");
+
         gpu.limit_clock(None).await.expect("permitted");
         work(&gpu, 1).await;
         assert_eq!(work(&gpu, 1).await, Duration::ZERO);
@@ -235,9 +244,11 @@ mod tests {
             tokio::time::sleep(Duration::from_secs(1) + delays[0].max(delays[1])).await;
             core(&gpu).await;
         }
+
         tokio::time::sleep(Duration::from_secs(10)).await;
         core(&gpu).await;
         tokio::time::sleep(Duration::from_secs(5)).await;
+
         let reading = gpu.read().await.expect("a reading");
         assert_eq!(reading.reasons.live(), Some(ClockReasons::IDLE), "{reading:?}");
     }
@@ -257,9 +268,11 @@ mod tests {
         gpu.update(air, &[GpuFault::BlockedCall], Instant::now());
         assert!(tokio::time::timeout(Duration::from_secs(3600), gpu.read()).await.is_err());
         assert!(tokio::time::timeout(Duration::from_secs(3600), gpu.limit_clock(None)).await.is_err());
+
         gpu.update(air, &[GpuFault::OffTheBus], Instant::now());
         let lost = gpu.read().await.map_err(|error| error.to_string());
         assert!(lost.is_err_and(|message| message.contains("fallen off the bus")));
+
         gpu.update(air, &[], Instant::now());
         core(&gpu).await;
     }
@@ -269,6 +282,7 @@ mod tests {
         let all = gpus(&SimulatedConfig { gpus: 4, ..SimulatedConfig::default() }).expect("valid names");
         let ids: Vec<&str> = all.iter().map(|gpu| gpu.info.gpu.as_str()).collect();
         assert_eq!(ids, ["simulated-0", "simulated-1", "simulated-2", "simulated-3"]);
+
         let mut total = 0;
         for gpu in &all {
             let reading = gpu.read().await.expect("a reading");
@@ -276,6 +290,7 @@ mod tests {
             assert!(device.memory_used <= device.memory_total);
             total += device.memory_total.0;
         }
+
         assert!(total <= memory().total.0 && total + 4 > memory().total.0);
     }
 }

@@ -30,6 +30,7 @@ impl RealTimeGpu {
         let elapsed = now.saturating_duration_since(self.reached).as_secs_f64();
         if elapsed > 0.0 {
             self.reached = now;
+
             // Work is added when its step ends, before its delay has passed: what does not fit into this time stays
             // pending.
             let busy = self.pending.min(elapsed);
@@ -39,6 +40,7 @@ impl RealTimeGpu {
             self.pending -= busy;
             self.pending_memory_bound = self.pending * memory_bound;
         }
+
         &mut self.model
     }
 
@@ -57,15 +59,18 @@ impl RealTimeGpu {
             let seconds = duration.as_secs_f64() * (1.0 / speed - 1.0);
             Duration::try_from_secs_f64(seconds).map_or(max_delay, |delay| delay.min(max_delay))
         };
+
         let busy = (duration + delay).as_secs_f64();
         self.pending += busy;
         self.pending_memory_bound += busy * memory_bound;
+
         // A single step that took longer than the maximum still counts in full.
         let max = MAX_PENDING_WORK.max(busy);
         if self.pending > max {
             self.pending_memory_bound *= max / self.pending;
             self.pending = max;
         }
+
         delay
     }
 }

@@ -120,6 +120,7 @@ impl Calls {
                 if call.reply.is_closed() {
                     continue;
                 }
+
                 self.last_id += 1;
                 let id = self.last_id;
                 let request = Request { id, gpu: call.gpu.clone(), operation: call.operation };
@@ -127,6 +128,7 @@ impl Calls {
                 return Some(request);
             }
         }
+
         None
     }
 
@@ -266,6 +268,7 @@ mod tests {
         let _first = call(&mut calls, "a");
         let mut second = call(&mut calls, "a");
         let _other = call(&mut calls, "b");
+
         let sent = [calls.next_request(now, any), calls.next_request(now, any)]
             .map(|request| request.map(|request| (request.id, request.gpu)));
         assert_eq!(sent, [Some((1, gpu("a"))), Some((2, gpu("b")))]);
@@ -288,9 +291,11 @@ mod tests {
             drop(given_up);
             assert!(calls.complete(id, with_fault(code)).is_some());
         }
+
         let mut response = call(&mut calls, "a");
         calls.next_request(now, any);
         assert!(calls.complete(3, with_fault(45)).is_some());
+
         let Ok(Ok(Response::Reading(delivered))) = response.try_recv() else { panic!("no reading") };
         assert_eq!(delivered.faults.iter().map(|event| event.code).collect::<Vec<_>>(), [79, 48, 45]);
     }
@@ -308,6 +313,7 @@ mod tests {
         let waiting: Vec<PendingResponse> = (0..MAX_WAITING).map(|_| call(&mut calls, "a")).collect();
         let mut refused = call(&mut calls, "a");
         assert!(matches!(refused.try_recv(), Ok(Err(CallError::Busy))));
+
         drop(waiting);
         let mut accepted = call(&mut calls, "a");
         assert!(accepted.try_recv().is_err(), "callers that gave up do not count");
@@ -330,13 +336,16 @@ mod tests {
         let second = Duration::from_secs(1);
         let _a = call(&mut calls, "a");
         let _b = call(&mut calls, "b");
+
         while let Some(request) = calls.next_request(start, any) {
             if request.gpu == gpu("b") {
                 calls.complete(request.id, Response::Done);
             }
         }
+
         assert_eq!([&gpus[0], &gpus[1]].map(|gpu| calls.in_flight_since(gpu)), [Some(start), None]);
         assert_eq!(calls.all_in_flight_since(gpus.iter()), None);
+
         let _b = call(&mut calls, "b");
         calls.next_request(start + second, any);
         assert_eq!(calls.all_in_flight_since(gpus.iter()), Some(start + second));
@@ -358,9 +367,11 @@ mod tests {
         let mut faults = UndeliveredFaults::default();
         faults.extend(reading([(79, 1)]).faults);
         faults.extend(reading([(48, 1), (79, 1)]).faults);
+
         let mut next = reading([(45, 1), (48, 2)]);
         faults.move_into(&mut next);
         assert_eq!(next, reading([(79, 2), (48, 3), (45, 1)]));
+
         let mut next = reading([]);
         faults.move_into(&mut next);
         assert_eq!(next, reading([]), "each is delivered once");
@@ -372,6 +383,7 @@ mod tests {
         for code in 0..1000 {
             faults.extend(reading([(code, 1)]).faults);
         }
+
         let mut next = reading([]);
         faults.move_into(&mut next);
         let codes: Vec<u32> = next.faults.iter().map(|event| event.code).collect();
@@ -386,6 +398,7 @@ mod tests {
             timeouts.push(replacements.timeout(&gpu("a"), INITIAL).as_secs());
             replacements.record(gpu("a"));
         }
+
         assert_eq!(timeouts, [120, 240, 480, 960, 1920, 3600, 3600]);
         assert_eq!(replacements.timeout(&gpu("b"), INITIAL), INITIAL, "other GPUs keep the initial one");
     }

@@ -103,12 +103,14 @@ impl DriverSupervisor {
                 Event::Line(None | Some(Err(_))) => self.abandon_process(&CallError::Exited),
                 Event::Timer => {}
             }
+
             self.abandoned.retain_mut(|process| !process.has_exited());
             self.start_if_due();
             self.finalize_inventory_if_due();
             self.replace_if_due();
             self.send_requests().await;
         }
+
         self.calls.fail_all(&CallError::Stopped);
     }
 
@@ -121,12 +123,14 @@ impl DriverSupervisor {
                 State::BackingOff { .. } | State::NoGpus => std::future::pending().await,
             }
         };
+
         let timer = async {
             match wake_at {
                 Some(wake_at) => sleep_until(wake_at).await,
                 None => std::future::pending().await,
             }
         };
+
         tokio::select! {
             call = incoming.recv() => Event::Call(call),
             line = line => Event::Line(line),
@@ -145,6 +149,7 @@ impl DriverSupervisor {
             }
             State::NoGpus => None,
         };
+
         let exit_check = (!self.abandoned.is_empty()).then(|| now + EXIT_CHECK_INTERVAL);
         next.into_iter().chain(exit_check).min()
     }
@@ -154,6 +159,7 @@ impl DriverSupervisor {
         if process.final_inventory().is_none() {
             return Some((process.started_at + self.timeouts.open, None));
         }
+
         let late_from = process.late_from(&self.timeouts);
         let all_sent = self.calls.all_in_flight_since(process.gpus());
         let all = all_sent.map(|sent| (sent.max(late_from) + self.timeouts.all_gpus, None));
@@ -169,6 +175,7 @@ impl DriverSupervisor {
         if !self.abandoned.is_empty() {
             return None;
         }
+
         let in_use = self.known_gpus.iter().filter(|gpu| self.calls.is_in_use(gpu));
         let deadlines = in_use.filter_map(|gpu| {
             let since = if process.has_gpu(gpu) {
@@ -176,6 +183,7 @@ impl DriverSupervisor {
             } else {
                 process.started_at
             };
+
             let timeout = self.replacements.timeout(gpu, self.timeouts.one_gpu);
             Some((since + timeout, Some(gpu.clone())))
         });
@@ -224,6 +232,7 @@ impl DriverSupervisor {
         let has_gpus = !inventory.gpus.is_empty();
         let has_errors = !inventory.errors.is_empty();
         self.inventory.send_replace(Some(inventory.clone()));
+
         if !has_gpus {
             self.abandon_process(&CallError::Exited);
             // GPUs that were there before may come back: a driver that is being reloaded lists none for a while.
@@ -242,9 +251,11 @@ impl DriverSupervisor {
             self.calls.fail_all(&CallError::TooManyHung(hung));
             return;
         }
+
         if now < *until {
             return;
         }
+
         match self.launcher.launch() {
             Ok(process) => self.state = State::Running(Box::new(DriverProcess::new(process, now))),
             Err(error) => {
@@ -266,6 +277,7 @@ impl DriverSupervisor {
                 self.replacements.record(gpu);
             }
         }
+
         self.abandon_process(&CallError::Replaced);
     }
 

@@ -77,6 +77,7 @@ impl Launcher for DriverProgram {
             .process_group(0)
             .kill_on_drop(true)
             .spawn()?;
+
         match (child.stdin.take(), child.stdout.take()) {
             (Some(requests), Some(messages)) => Ok(Launched {
                 requests: Box::new(requests),
@@ -137,13 +138,16 @@ impl DriverProcess {
         for error in inventory.errors.iter().filter(|error| !previous.errors.contains(error)) {
             tracing::warn!(error, "GPU or driver cannot be read");
         }
+
         let is_late = |info: &&GpuInfo| self.is_final && !previous.gpus.contains(info);
         for GpuInfo { gpu, name, .. } in inventory.gpus.iter().filter(is_late) {
             tracing::info!(%gpu, name, "GPU opened late; a node that started without it must be restarted to use it");
         }
+
         if inventory.opening.is_empty() {
             self.all_open_at.get_or_insert(now);
         }
+
         self.inventory = Some(inventory);
     }
 
@@ -161,6 +165,7 @@ impl DriverProcess {
                 tracing::warn!(name, "GPU or driver did not open in time; the node continues without it");
             }
         }
+
         is_due
     }
 

@@ -83,6 +83,7 @@ async fn run_process(stream: DuplexStream, process: FakeProcesses) {
     let (input, mut output) = split(stream);
     let mut requests = BufReader::new(input).lines();
     print(&mut output, "a driver's library may print anything").await;
+
     let mut script = process.script.lock().clone().into_iter();
     let mut open = Vec::new();
     let mut next = Instant::now();
@@ -121,6 +122,7 @@ fn inventory(gpus: &[&str], opening: &[&str]) -> Message {
         kind: DeviceKind::Nvidia,
         limits: GpuLimits::default(),
     };
+
     let opening = opening.iter().map(|name| (*name).to_owned()).collect();
     Message::Inventory(Inventory { gpus: gpus.iter().map(info).collect(), opening, ..Inventory::default() })
 }
@@ -161,6 +163,7 @@ async fn count_readings(client: &DriverClient, name: &str, time: Duration) -> us
         readings += usize::from(matches!(reading, Ok(Ok(Response::Reading(_)))));
         sleep(Duration::from_secs(1)).await;
     }
+
     readings
 }
 
@@ -187,13 +190,16 @@ async fn calls_are_answered_and_unknown_output_is_ignored() {
 async fn a_process_in_which_no_gpu_responds_is_replaced_and_a_single_gpu_has_a_longer_timeout() {
     let processes = FakeProcesses::healthy();
     processes.respond.store(false, Ordering::SeqCst);
+
     let client = DriverClient::start(processes.clone(), TIMEOUTS);
     let start = Instant::now();
     assert_eq!(call_both(&client).await, BOTH_REPLACED);
     assert_eq!(start.elapsed().as_secs(), TIMEOUTS.all_gpus.as_secs());
+
     let start = Instant::now();
     assert_eq!(client.call(&gpu("a"), Operation::Read).await, Err(CallError::Replaced));
     assert!(start.elapsed() >= TIMEOUTS.one_gpu, "{:?}", start.elapsed());
+
     processes.respond.store(true, Ordering::SeqCst);
     assert_eq!(call_both(&client).await, BOTH_DONE);
     assert_eq!(processes.started(), 3);
@@ -224,17 +230,21 @@ async fn processes_that_cannot_be_killed_are_bounded_until_one_exits() {
     let processes = FakeProcesses::healthy();
     processes.respond.store(false, Ordering::SeqCst);
     processes.exit_when_killed.store(false, Ordering::SeqCst);
+
     let client = DriverClient::start(processes.clone(), TIMEOUTS);
     for _ in 0..TIMEOUTS.max_abandoned {
         assert_eq!(call_both(&client).await, BOTH_REPLACED);
     }
+
     for _ in 0..10 {
         let [outcome, _] = call_both(&client).await;
         assert_eq!(outcome, Err(CallError::TooManyHung(TIMEOUTS.max_abandoned)));
     }
+
     let error = CallError::TooManyHung(2).to_string();
     assert!(error.contains("nvidia-smi --gpu-reset") && error.contains("restart the machine"), "{error}");
     assert_eq!(processes.started(), TIMEOUTS.max_abandoned);
+
     processes.respond.store(true, Ordering::SeqCst);
     processes.exit_when_killed.store(true, Ordering::SeqCst);
     sleep(2 * EXIT_CHECK_INTERVAL).await;
@@ -255,23 +265,28 @@ async fn a_process_that_never_opens_the_drivers_is_replaced_with_growing_delays(
 async fn a_gpu_that_opens_slowly_does_not_delay_the_others_and_is_published_once_it_is_open() {
     let processes = FakeProcesses::healthy();
     processes.set_script(&[inventory(&["a"], &["b"]), inventory(&["a", "b"], &[])]);
+
     let client = DriverClient::start(processes.clone(), TIMEOUTS);
     let start = Instant::now();
     let operation = Operation::LockClock(MegaHertz(1));
     assert_eq!(client.call(&gpu("a"), operation).await, Ok(Response::Done));
     assert_eq!(start.elapsed(), Duration::ZERO, "an open GPU is called at once");
+
     let early = TIMEOUTS.open_remaining - Duration::from_secs(1);
     assert!(
         timeout(early, client.call(&gpu("b"), operation)).await.is_err(),
         "a call waits for a GPU that may still open"
     );
+
     let names = |inventory: Option<Inventory>| -> Vec<String> {
         inventory.into_iter().flat_map(|inventory| inventory.gpus).map(|info| info.name).collect()
     };
     assert_eq!(names(client.wait_for_inventory(|_| true).await), ["a"]);
     assert_eq!(start.elapsed(), TIMEOUTS.open_remaining, "a starting node waits for a slow GPU");
+
     let rejected = Ok(Response::Error(DriverError::Failed(NOT_FOUND.to_owned())));
     assert_eq!(client.call(&gpu("b"), operation).await, rejected, "calls no longer wait for it");
+
     let has_both = |inventory: &Inventory| inventory.gpus.len() > 1;
     assert_eq!(names(client.wait_for_inventory(has_both).await), ["a", "b"]);
     assert_eq!(start.elapsed(), MESSAGE_INTERVAL);
@@ -284,6 +299,7 @@ async fn calls_that_wait_while_a_driver_opens_other_gpus_do_not_count_as_late() 
     let processes = FakeProcesses::healthy();
     processes.respond.store(false, Ordering::SeqCst);
     processes.set_script(&[inventory(&["a"], &["b"]), inventory(&["a", "b"], &[])]);
+
     let client = DriverClient::start(processes.clone(), TIMEOUTS);
     let start = Instant::now();
     assert_eq!(client.call(&gpu("a"), Operation::Read).await, Err(CallError::Replaced));
@@ -318,8 +334,10 @@ async fn no_process_is_replaced_for_a_single_gpu_while_a_killed_one_has_not_exit
     let processes = FakeProcesses::healthy();
     let client = DriverClient::start(processes.clone(), TIMEOUTS);
     assert_eq!(call_both(&client).await, BOTH_DONE);
+
     processes.exit_when_killed.store(false, Ordering::SeqCst);
     processes.silence(&["b"]);
+
     let time = 100 * TIMEOUTS.one_gpu;
     let (healthy, _) = tokio::join!(count_readings(&client, "a", time), count_readings(&client, "b", time));
     assert_eq!(processes.started(), 2);
@@ -331,13 +349,16 @@ async fn a_known_gpu_that_a_process_lacks_is_looked_for_again_ever_more_seldom()
     let processes = FakeProcesses::healthy();
     let client = DriverClient::start(processes.clone(), TIMEOUTS);
     assert_eq!(call_both(&client).await, BOTH_DONE);
+
     processes.set_script(&[inventory(&["a"], &[])]);
     processes.respond.store(false, Ordering::SeqCst);
     assert_eq!(call_both(&client).await, BOTH_REPLACED);
+
     processes.respond.store(true, Ordering::SeqCst);
     let time = 100 * TIMEOUTS.one_gpu;
     let (_, missing) = tokio::join!(count_readings(&client, "a", time), count_readings(&client, "b", time));
     assert_eq!((processes.started(), missing), (8, 0));
+
     processes.set_script(&[inventory(&["a", "b"], &[])]);
     let (_, back) = tokio::join!(count_readings(&client, "a", time), count_readings(&client, "b", time));
     assert_eq!(processes.started(), 9);
@@ -349,8 +370,10 @@ async fn a_rejected_request_does_not_count_as_a_response_of_the_driver() {
     let processes = FakeProcesses::healthy();
     let client = DriverClient::start(processes.clone(), TIMEOUTS);
     assert_eq!(call_both(&client).await, BOTH_DONE);
+
     processes.set_script(&[inventory(&["a"], &[])]);
     processes.respond.store(false, Ordering::SeqCst);
+
     let time = 10 * (TIMEOUTS.all_gpus + TIMEOUTS.backoff.longest);
     tokio::join!(count_readings(&client, "a", time), count_readings(&client, "b", time));
     assert!((10..=14).contains(&processes.started()), "{} processes: the delays grow", processes.started());
@@ -361,12 +384,15 @@ async fn a_fault_is_delivered_by_the_next_reading_even_if_another_process_gives_
     let processes = FakeProcesses::healthy();
     let fault = FaultEvent { code: 119, count: 1 };
     processes.set_script(&[inventory(&["a", "b"], &[]), Message::Fault(gpu("b"), fault)]);
+
     let client = DriverClient::start(processes.clone(), TIMEOUTS);
     assert_eq!(call_both(&client).await, BOTH_DONE);
+
     sleep(MESSAGE_INTERVAL).await;
     processes.set_script(&[inventory(&["a", "b"], &[])]);
     processes.respond.store(false, Ordering::SeqCst);
     assert_eq!(call_both(&client).await, BOTH_REPLACED);
+
     processes.respond.store(true, Ordering::SeqCst);
     for (name, faults) in [("a", vec![]), ("b", vec![fault]), ("b", vec![])] {
         let reading = GpuReading { faults, ..GpuReading::default() };

@@ -93,6 +93,7 @@ impl ShardDevices {
             limits.max_batched_tokens = self.sizes.max_batched_tokens;
             limits.logit_rows = self.sizes.sequences;
         }
+
         let gpus = layers.count().min(self.visible.len() as u32);
         let cut = |gpu: u32| layers.first + layers.count() * gpu / gpus;
         let mut ranges: Vec<Box<dyn LocalLayers>> = Vec::new();
@@ -102,6 +103,7 @@ impl ShardDevices {
             let own = LayerRange { first: cut(gpu), end: cut(gpu + 1) };
             ranges.push(Box::new(GpuModel::load(device, source, own, output, limits, progress)?));
         }
+
         Pipeline::join(ranges).ok_or(LoadError::Option {
             option: "layers",
             value: 0,
@@ -136,6 +138,7 @@ mod tests {
         ] {
             let devices = on_gpus(kind, &ids).expect("usable GPUs").expect("devices");
             assert_eq!(devices.api, api);
+
             for (gpu, name) in ["GPU-a", "GPU-b"].into_iter().enumerate() {
                 let command = devices.command(gpu).expect("this program");
                 assert_eq!(

@@ -30,6 +30,7 @@ pub(crate) fn decode(message: &v1::LayerBatch) -> Result<LayerBatch, Status> {
             "positions, tables and logits must have a value for each row",
         ));
     }
+
     let row = |((&position, &table), &logits)| BatchRow { token: TokenId(0), position, table, logits };
     Ok(LayerBatch {
         rows: positions.iter().zip(tables).zip(logits).map(row).collect(),
@@ -57,6 +58,7 @@ mod tests {
         let row = |position, logits| BatchRow { token: TokenId(0), position, table: 0, logits };
         let rows = [row(7, false), row(8, true)];
         let table = [PageId(3), PageId(1)];
+
         let hidden = [1.5, -0.0, f32::MIN_POSITIVE, 3e38];
         let message = encode(&Batch { rows: &rows, tables: &[&table] }, &hidden);
         let batch = decode(&message).expect("a valid message");

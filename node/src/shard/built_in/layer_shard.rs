@@ -78,6 +78,7 @@ impl LayerShard {
             streams.open += 1;
             number = streams.begun;
         });
+
         let streams = self.streams.subscribe();
         let serving = Serving { shard: Arc::downgrade(self), number, streams, received };
         stream::once(async { Ok(opened) }).chain(stream::try_unfold(serving, Serving::next)).boxed()
@@ -87,6 +88,7 @@ impl LayerShard {
         self.notifier.send_replace(());
         let (answer, computed) = oneshot::channel();
         self.worker.submit(decode(&message)?, |result| drop(answer.send(result)));
+
         let failed =
             |error: String| status(Reason::Internal, format!("the layers were not computed: {error}"));
         let hidden = computed.await.map_err(|_| failed("the worker thread has failed".to_owned()))?;
@@ -135,6 +137,7 @@ impl Serving {
             _ = self.streams.wait_for(|streams| streams.begun != number) => return Err(ended()),
         };
         let Some(message) = message else { return Ok(None) };
+
         let shard = self.shard.upgrade().ok_or_else(ended)?;
         let answer = shard.compute(message).await?;
         Ok(Some((answer, self)))

@@ -86,6 +86,7 @@ impl PeerNetwork {
         if desired.replica.peers.is_empty() {
             return Err(ShardError::permanent(no_peers()));
         }
+
         let depth = desired.replica.peers.len() + 1;
         let pages = u32::try_from(own.limits().pages).unwrap_or(u32::MAX);
         let began = Instant::now();
@@ -98,8 +99,10 @@ impl PeerNetwork {
                     notes.set(format!("waiting for the other pipeline stages: {}", error.message()));
                 }
             }
+
             sleep(RETRY_INTERVAL).await;
         };
+
         let layers = LayerRange { first: 0, end: own.shape().model_layers };
         let shape = Shape { layers, ..own.shape().clone() };
         let runtime = Handle::current();
@@ -112,9 +115,11 @@ impl PeerNetwork {
         let (batches, begun) = mpsc::channel(depth + 1);
         let first = LayerBatch { fence: Some(desired.fence().into()), pages, ..LayerBatch::default() };
         batches.try_send(first).map_err(|error| status(Reason::Internal, error.to_string()))?;
+
         let failure: Arc<OnceLock<Status>> = Arc::default();
         let mut requests = Requests::Begun(begun);
         let ShardAssignment { peers, peer_uuids, .. } = &desired.replica;
+
         // The ledger of an earlier release has no uuids.
         let uuids = peer_uuids.iter().map(Some).chain(std::iter::repeat(None));
         let peers: Vec<_> = peers.iter().zip(uuids).collect();
@@ -123,6 +128,7 @@ impl PeerNetwork {
             let answers = self.call(peer, uuid, requests).await?;
             requests = Requests::Relayed { answers: Box::new(answers), failure: Arc::clone(&failure) };
         }
+
         let mut results = self.call(last, last_uuid, requests).await?;
         let opened = results.message().await?.ok_or_else(no_peers)?;
         Ok((Peers { batches, results, failure }, opened.pages))

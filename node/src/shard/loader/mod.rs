@@ -86,6 +86,7 @@ impl ShardHost for ShardLoader {
         if let Some(sleeper) = &sleeper {
             assembly = self.engines.reassemble(sleeper.member(), &assignment.replica, notes).await?;
         }
+
         let link = assembly.as_ref().and_then(|group| group.link.clone());
         if let Some(sleeper) = sleeper.filter(|_| link.as_ref().is_none_or(|link| link.wakes())) {
             notes.set("waking the engine");
@@ -96,13 +97,16 @@ impl ShardHost for ShardLoader {
                 }
                 outcome => return outcome,
             }
+
             gpu = self.allocate(assignment, engine, gpus, notes).await?;
         }
+
         let verified = verify(weights.take_check(), |text| notes.set(text));
         if let Some(config) = engine {
             verified.await?;
             return self.attach(config, assignment, assembly, weights, gpu, gpus, notes).await;
         }
+
         let pace = gpu.as_ref().and_then(DeviceAllocation::pace);
         let context = usize::try_from(assignment.spec.context).unwrap_or(usize::MAX);
         let own = assignment.clone();
@@ -116,6 +120,7 @@ impl ShardHost for ShardLoader {
             let shard = EngineShard::start(assignment.clone(), engine, Arc::new(text.into()), gpu).await?;
             return Ok(NodeShard::Engine(Box::new(shard)));
         }
+
         let devices = ShardDevices::of(self.processor, gpu.as_ref()).map_err(ShardError::permanent)?;
         let defaults = devices.as_ref().map(ShardDevices::engine_options).unwrap_or_default();
         let queue = self.queue_length.map_or(defaults.queue, |length| length.get().into());
@@ -123,11 +128,13 @@ impl ShardHost for ShardLoader {
         let load = move || load(&weights, &own, devices.as_ref(), threads, kv_memory, &own_notes);
         let (model, text) = load_while(verified, load).await?;
         let Some(text) = text else { return Ok(NodeShard::Layers(LayerShard::start(model, pace, gpu)?)) };
+
         let model: Box<dyn Compute> = if assignment.replica.layers.end == assignment.spec.layers {
             model
         } else {
             Box::new(self.weights.cache.peers.join(model, assignment, notes).await?)
         };
+
         notes.set("starting the engine");
         let engine = match pace {
             Some(pace) => Engine::start_throttled(model, &options, pace),
@@ -153,17 +160,20 @@ impl ShardLoader {
         if !shard.replica.gpus.is_empty() {
             return self.gpus.acquire(&shard.replica, Bytes(memory), notes).await;
         }
+
         let own =
             if self.processor == Processor::Cpu { 1 } else { memory.div_ceil(self.gpu_memory.0.max(1)) };
         let count = engine.map_or(own as usize, |config| config.gpus);
         let mut chosen =
             self.gpus.allocate(&shard.spec.requires, count, Bytes(memory), |gpu| gpus.takes_shards(gpu));
+
         let gpu_use = self.inventory.gpu_use(&shard.spec, engine.map(EngineConfig::profile).as_ref());
         if let Some(chosen) = &mut chosen
             && let GpuUse::Owned(_) | GpuUse::ByMemory = gpu_use
         {
             self.gpus.occupy(chosen);
         }
+
         Ok(chosen)
     }
 
@@ -188,6 +198,7 @@ impl ShardLoader {
         {
             return Err(ModelLoadError::NoTokenizer(problem.to_owned()).into());
         }
+
         let request =
             LaunchRequest { spec: &assignment.spec, model, input: input.traits(), gpu: gpu.as_ref() };
         match self.engines.launch(config, request, &assignment.replica, assembly, gpus, notes).await? {
@@ -231,6 +242,7 @@ fn load(
     let model = files.open()?;
     let hyper = Hyperparameters::read(tensors(&model))?;
     check_layers(hyper.num_hidden_layers, spec)?;
+
     let is_first = layers.first == 0;
     let text = is_first.then(|| read_text(&model, &spec.launch)).transpose()?;
     let pages = match kv_memory {
@@ -238,11 +250,13 @@ fn load(
         None => kv_pages(&hyper, hyper.all_layers(), spec.kv_memory()),
     };
     let options = CpuOptions { threads, pages, ..CpuOptions::default() };
+
     let output = match (is_first, layers.end == spec.layers) {
         (true, true) => OutputLayer::WithLastLayer,
         (true, false) => OutputLayer::Here,
         (false, _) => OutputLayer::Elsewhere,
     };
+
     let tensors = tensors(&model);
     let mut progress = loading_progress(notes);
     let layers = match devices {

@@ -70,6 +70,7 @@ impl Sleepers {
                     .saturating_sub(report.sleepers.iter().map(|one| one.host_memory.0).sum()),
             );
         });
+
         result
     }
 
@@ -77,6 +78,7 @@ impl Sleepers {
     fn enforce_limits(&self, entries: &mut Vec<Entry>, allowance: impl Fn(&GpuId) -> Permille) {
         let orders = self.link.orders.borrow();
         entries.sort_by_key(|entry| !orders.assigned.iter().any(|shard| wakes(shard, &entry.sleeper)));
+
         let sleepers = entries.iter().map(|entry| &entry.sleeper);
         let memory = orders.left_to_sleepers(self.host_memory, &sleepers).min(self.sleep_memory);
         for index in sleepers_to_stop(sleepers, memory, allowance).into_iter().rev() {
@@ -96,14 +98,17 @@ impl Sleepers {
             gpu_memory: Permille(0),
             members: replica.members(),
         };
+
         if self.closed.is_cancelled() || !self.link.orders.borrow().keeps(&sleeper) {
             return;
         }
+
         let id = Arc::new(());
         self.change(|entries| {
             entries.insert(0, Entry { id: Arc::clone(&id), sleeper: sleeper.clone(), engine: None });
             self.enforce_limits(entries, |_| Permille::WHOLE);
         });
+
         let keeper = Keeper { all: Arc::clone(self), id, sleeper, gpus: gpus.clone() };
         tokio::spawn(keeper.run(engine, replica.gpu_share == Permille::WHOLE));
     }
@@ -120,6 +125,7 @@ impl Sleepers {
             self.enforce_limits(entries, |gpu| {
                 if gpus.contains(gpu) { Sleeper::allowance(&shard.spec) } else { Permille::WHOLE }
             });
+
             own?.engine
         })
     }
@@ -143,11 +149,14 @@ impl Keeper {
             while self.may_stay() && since.elapsed() < self.all.timeout {
                 sleep(CHECK_INTERVAL).await;
             }
+
             Ok::<_, String>(())
         };
+
         if let Some(Err(error)) = self.all.closed.run_until_cancelled(keep).await {
             tracing::warn!(model = %self.sleeper.model, error, "engine cannot sleep, and is stopped");
         }
+
         self.all.change(|entries| entries.retain(|entry| !self.is_own(entry)));
     }
 
@@ -175,12 +184,14 @@ impl Keeper {
                 kept.0 / 10
             ));
         }
+
         self.all.change(|entries| {
             let Some(entry) = entries.iter_mut().find(|entry| self.is_own(entry)) else { return };
             engine.member().set_lease(None);
             entry.sleeper.gpu_memory = kept;
             entry.engine = Some(engine);
             tracing::info!(model = %self.sleeper.model, "engine sleeps");
+
             // A shard that waits for a GPU applies its own allowance, after it has taken its sleeper.
             let shards = self.all.link.orders.borrow().assigned.clone();
             let assigned: Vec<_> =
@@ -189,6 +200,7 @@ impl Keeper {
                 if assigned.contains(&gpu) { Permille::WHOLE } else { Sleeper::MAX_GPU_MEMORY }
             });
         });
+
         Ok(())
     }
 
@@ -204,6 +216,7 @@ impl Keeper {
                 .map(|entry| entry.sleeper.gpu_memory.0)
                 .sum::<u16>()
         };
+
         self.sleeper
             .gpus
             .iter()

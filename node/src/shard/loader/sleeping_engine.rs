@@ -57,6 +57,7 @@ impl SleepingEngine {
     ) -> Result<NodeShard, ShardError> {
         self.member().set_lease(gpu.as_ref().and_then(DeviceAllocation::lease));
         self.member().join(link.clone());
+
         match self {
             Self::Head(model) => {
                 model.replica.wake().await?;
@@ -68,6 +69,7 @@ impl SleepingEngine {
                 let link =
                     link.ok_or_else(|| ShardError::transient("a follower cannot wake without its group"))?;
                 link.wait_until_serving().await?;
+
                 Ok(NodeShard::Follower(FollowerShard {
                     assignment: Arc::new(assignment),
                     link,

@@ -27,11 +27,13 @@ pub(crate) fn adapter_request(
         .cloned()
         .map(|file| FolderFile { path: file.path, size: Bytes(file.size_bytes), sha256: file.sha256 })
         .collect();
+
     if manifest_sha256(&files) != wire.sha256
         || files.iter().map(|file| file.path.as_str()).ne(AdapterWeights::FILES)
     {
         return Err(invalid_argument("adapter", "the adapter's files do not match its hash: add it again"));
     }
+
     let id = name.clone();
     let weights = AdapterWeights {
         sha256: wire.sha256.clone(),
@@ -39,6 +41,7 @@ pub(crate) fn adapter_request(
         files: files.clone(),
         traits: Default::default(),
     };
+
     let fetch = move || {
         let version = weights.version().to_owned();
         let AdapterWeights { sha256, source, files, .. } = weights.clone();

@@ -61,6 +61,7 @@ impl FetchStatus {
             FetchStage::Unpacking => "unpacking the weights",
             FetchStage::Copying | FetchStage::Uploading => "copying the weights",
         };
+
         // Files on the disk are checked much faster than the rest arrives.
         let is_check = |stage| stage == FetchStage::Checking;
         self.0.retain(|(_, earlier)| {
@@ -68,11 +69,13 @@ impl FetchStatus {
         });
         self.0.push_front((now, progress));
         self.0.truncate(RATE_SAMPLES);
+
         let (since, first) = self.0.back()?;
         let rate = (done.0 - first.done.0)
             .saturating_mul(1000)
             .checked_div(now.saturating_sub(*since).as_millis() as u64)
             .unwrap_or(0);
+
         let left = match total.0.saturating_sub(done.0).checked_div(rate) {
             None => return Some(format!("{activity}: {done} of {total}")),
             Some(seconds @ ..120) => format!("{seconds} s"),
@@ -94,6 +97,7 @@ mod tests {
             (FetchStage::Downloading, 90, 1),
             (FetchStage::Downloading, 100, 11),
         ];
+
         let [_, first, last] = samples.map(|(stage, done, second): (_, u64, _)| {
             status
                 .describe(

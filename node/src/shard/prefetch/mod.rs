@@ -81,6 +81,7 @@ impl WeightKeeper {
             // An attached engine reads the whole file.
             shard.replica.chunks.clear();
         }
+
         let (progress, latest) = watch::channel(FetchProgress::default());
         let access = engine.and_then(|engine| self.engines.access(engine));
         let fetched =
@@ -120,12 +121,14 @@ impl WeightKeeper {
             }) {
                 return;
             }
+
             let status = Prefetch {
                 weights,
                 model: shard.spec.id.clone(),
                 phase: PrefetchPhase::Running,
                 detail: "waiting to start".to_owned(),
             };
+
             let task =
                 AbortOnDropHandle::new(self.runtime.spawn(Arc::clone(self).run_job(shard, is_for_rollout)));
             jobs.insert(weights, Job { status, is_for_rollout, updated: Instant::now(), _task: task });
@@ -141,6 +144,7 @@ impl WeightKeeper {
                 job.updated = Instant::now();
             });
         };
+
         let _turn = self.turns.acquire().await;
         let show = |text| set(PrefetchPhase::Running, text);
         let mut pauses = RETRY_PAUSES_S.into_iter();
@@ -149,12 +153,14 @@ impl WeightKeeper {
                 verify(self.fetch(&shard, WeightUse::Deployed, show).await?.0.take_check(), show).await
             };
             let Err(error) = attempt.await else { return set(PrefetchPhase::Done, String::new()) };
+
             let Some(pause) =
                 pauses.next().filter(|_| is_for_rollout && error.retry_policy() == RetryPolicy::Retry)
             else {
                 tracing::warn!(model = %shard.spec.id, %error, "prefetch failed");
                 return set(PrefetchPhase::Failed, error.to_string());
             };
+
             show(error.to_string());
             sleep(Duration::from_secs(pause)).await;
         }
@@ -175,10 +181,12 @@ impl WeightKeeper {
             };
             self.change(|jobs| jobs.retain(stays));
             current.prefetches.into_iter().for_each(|shard| self.prefetch(shard, true));
+
             if let Ok(weights) = self.on_directory(async |directory| directory.complete_weights().await).await
             {
                 self.link().report.send_modify(|report| report.get_or_insert_default().weights = weights);
             }
+
             tokio::select! {
                 () = &mut stop => return self.change(BTreeMap::clear),
                 _ = orders.changed() => {}

@@ -94,12 +94,14 @@ impl TypedChat {
         } else {
             self.schema = SchemaScope::Nothing;
         }
+
         let image_tokens = self.input.images().count() * TOKENS_PER_IMAGE;
         let images = MarkedImages::take(&mut self.input);
         let mut conversation = self.adapted(template)?;
         let rendered = with_printable_tools(&mut conversation.tools, |tools| {
             template.render_like_engine(&conversation.messages, tools, &self.options)
         });
+
         let (prompt, variables) = rendered.map_err(|error| chat_status(&error))?;
         let tokens = tokenize(&prompt)?;
         let mut answer = self.answer(template, &prompt, false)?;
@@ -107,6 +109,7 @@ impl TypedChat {
         {
             answer.opening = Opening::AfterReasoning;
         }
+
         let estimate = u32::try_from(tokens.len() + image_tokens).unwrap_or(u32::MAX);
         let prompt_end = is_continued.then(|| prompt_end(template, &conversation, &self.options)).flatten();
         let chat = MarkedChat { input: &self.input, conversation, images, variables };
@@ -121,6 +124,7 @@ impl TypedChat {
         let images = MarkedImages::take(&mut self.input);
         let mut conversation = conversation(&self.input)?;
         let variables = self.options.variables_for("");
+
         // The engine's template cannot be probed.
         conversation.messages = append_system_to_results(conversation.messages);
         let chat = MarkedChat { input: &self.input, conversation, images, variables };
@@ -140,6 +144,7 @@ impl TypedChat {
             self.schema == SchemaScope::Answer && self.input.tool_choice() == v1::ToolChoice::Required;
         let is_named = is_required && !self.input.required_tool.is_empty();
         let parallel_calls = self.input.parallel_tool_calls.unwrap_or(true) && !is_named;
+
         // The engine can enforce a single call by itself, if JSON is the model's own format.
         let requires_call =
             is_required && marks_calls && (parallel_calls || !template.answer_format().has_json_calls());
@@ -171,12 +176,14 @@ fn prompt_end(
     options: &RenderOptions,
 ) -> Option<String> {
     let mut messages = conversation.messages.clone();
+
     // Templates search an earlier answer for reasoning.
     let last = messages
         .last_mut()
         .filter(|last| last.role != "assistant" || options.ending == Ending::ContinueLast)?;
     let Value::String(content) = last.members.get_mut("content")? else { return None };
     content.push_str(CONTENT_END);
+
     let (prompt, _) = template.render_like_engine(&messages, &conversation.tools, options).ok()?;
     prompt.text().rsplit_once(CONTENT_END).map(|(_, end)| end.to_owned())
 }
@@ -234,18 +241,21 @@ mod tests {
             let images = offsets.iter().map(image).collect();
             ChatTurn { role: role.to_owned(), content: content.to_owned(), images, ..ChatTurn::default() }
         };
+
         let call = ToolCall { id: "1".to_owned(), name: "f".to_owned(), arguments: r#"{"a":1}"#.to_owned() };
         let calls = ChatTurn { tool_calls: vec![call], ..turn("assistant", "", &[]) };
         let messages =
             vec![turn("user", "a\nb", &[1]), calls, turn("tool", "", &[0]), turn("tool", "c", &[])];
         let mut input = ChatInput { messages, ..ChatInput::default() };
         let images = MarkedImages::take(&mut input);
+
         let conversation = conversation(&input).unwrap();
         let variables = Map::from_iter([("chat_template".to_owned(), json!("{{ 1 }}"))]);
         let chat = MarkedChat { input: &input, conversation, images, variables };
         let members = chat.into_request(ChatRenderer::Engine, SchemaScope::Nothing, 0).unwrap().members;
         let image = json!({ "type": "image_url", "image_url": { "url": "data:image/png;base64,YWJj" } });
         let text = |text| json!({ "type": "text", "text": text });
+
         let contents: Value = members["messages"]
             .as_array()
             .unwrap()

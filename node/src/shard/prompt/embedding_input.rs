@@ -50,6 +50,7 @@ impl EmbeddingInput {
         if count == 0 {
             return Err(invalid_argument("input", "the input is empty: send at least one text"));
         }
+
         if !tokens.is_empty() && (!texts.is_empty() || rerank.is_some()) {
             let text = "the input has both texts and token ids: send one or the other";
             return Err(invalid_argument("input", text));
@@ -58,6 +59,7 @@ impl EmbeddingInput {
             let text = format!("the input has {count} texts: send at most {MAX_TEXTS} per request");
             return Err(invalid_argument("input", text));
         }
+
         let truncate_to = (truncate_prompt_tokens != 0)
             .then(|| usize::try_from(truncate_prompt_tokens).unwrap_or(usize::MAX));
         let input = Self { texts, tokens, rerank, truncate_to };
@@ -66,6 +68,7 @@ impl EmbeddingInput {
                 format!("the query is too long for {count} documents: shorten it, or send fewer documents");
             return Err(invalid_argument("query", text));
         }
+
         Ok(input)
     }
 
@@ -85,6 +88,7 @@ impl EmbeddingInput {
         if bytes <= SHORT_TEXT {
             return self.encode_all(&text.tokenizer, context, &|| true);
         }
+
         let tokenizer = Arc::clone(&text.tokenizer);
         let work = move |is_wanted: &dyn Fn() -> bool| self.encode_all(&tokenizer, context, is_wanted);
         LONG_TEXTS.run(tenant, bytes, work).await?
@@ -103,12 +107,14 @@ impl EmbeddingInput {
         // One token beyond the context is enough to tell that a text is too long.
         let limit = self.truncate_to.map_or(context.saturating_add(1), |tokens| tokens.min(context));
         self.check_room(tokenizer, limit)?;
+
         let plain = self.texts.iter().enumerate().map(|(index, text)| match &self.rerank {
             Some(rerank) => encode_pair(tokenizer, rerank, text, limit),
             // It would have the tokens that begin and end every text.
             None if text.is_empty() => Err(text_status(&TextRefusal::Empty { text: index })),
             None => tokenizer.encode_input(text, None, Some(limit)).map_err(|error| encode_status(&error)),
         });
+
         let given = self.tokens.iter().map(|tokens| read_token_ids(tokenizer, &tokens.ids, limit));
         let mut all = Vec::new();
         let mut count = 0;
@@ -117,17 +123,21 @@ impl EmbeddingInput {
             if ids.len() > context {
                 return Err(text_status(&TextRefusal::TooLong { text: index, context }));
             }
+
             count += ids.len();
             if count > MAX_TOKENS {
                 let text =
                     format!("the texts have too many tokens in total: send at most {MAX_TOKENS} per request");
                 return Err(invalid_argument("input", text));
             }
+
             if !is_wanted() {
                 return Err(Status::cancelled("the client has left"));
             }
+
             all.push(ids);
         }
+
         Ok(all)
     }
 
@@ -136,12 +146,14 @@ impl EmbeddingInput {
         if self.truncate_to.is_none() {
             return Ok(());
         }
+
         let second = self.rerank.as_ref().map(|_| "");
         let special = tokenizer.encode_input("", second, None).map_err(|error| encode_status(&error))?;
         let least = special.len() + 1 + usize::from(second.is_some());
         if limit >= least {
             return Ok(());
         }
+
         let text =
             format!("truncate_prompt_tokens must be at least {least}, since it includes the special tokens");
         Err(invalid_argument("truncate_prompt_tokens", text))
@@ -162,6 +174,7 @@ fn read_token_ids(tokenizer: &Tokenizer, ids: &[u32], limit: usize) -> Result<Ve
         );
         return Err(invalid_argument("input", text));
     };
+
     let room = limit.saturating_sub(before.len() + after.len());
     Ok([before, text.get(..room).unwrap_or(text), after].concat())
 }
@@ -181,10 +194,12 @@ fn encode_pair(
     if max_query.min(max_document) >= limit {
         return encode(Some(limit));
     }
+
     let alone = |text: &str| {
         let options = EncodeOptions { add_special: false, ..EncodeOptions::PROMPT };
         tokenizer.encode(text, options, &|_| true).map_err(|error| encode_status(&error))
     };
+
     let query = alone(&rerank.query)?;
     let document = alone(document)?;
     cut_pair(&encode(None)?, &query, max_query, &document, max_document, limit).ok_or_else(|| {
@@ -213,6 +228,7 @@ fn cut_pair(
         let (rest, after) = rest.split_at_checked(rest.len().checked_sub(count)?)?;
         Some((rest.strip_suffix(document)?, after))
     })?;
+
     let room = limit.saturating_sub(special);
     let query_tokens = query.len().min(max_query);
     let document_tokens =
@@ -243,6 +259,7 @@ mod tests {
                 cut_pair(&ids("[abcd|uvwxyz]"), &ids("abcd"), max_query, &ids("uvwxyz"), max_document, limit);
             assert_eq!(cut, Some(ids(expected)), "{expected}");
         }
+
         assert_eq!(cut_pair(&ids("[ab|]"), &ids("ab"), 1, &[], 1, 9), Some(ids("[a|]")));
     }
 
@@ -253,6 +270,7 @@ mod tests {
             rerank: Some(v1::RerankQuery { query: "a".repeat(bytes), ..Default::default() }),
             ..Default::default()
         };
+
         let most = MAX_REPEATED_QUERY_BYTES / MAX_TEXTS;
         assert_eq!(
             [most, most + 1].map(|bytes| EmbeddingInput::from_proto(request(bytes)).is_ok()),

@@ -35,6 +35,7 @@ impl MarkedImages {
                 Some(format!("{marker}{}{marker}", images.len() - 1))
             });
         }
+
         Self { marker, images }
     }
 
@@ -45,13 +46,16 @@ impl MarkedImages {
             let parts = self.parts(text);
             members.insert("content".to_owned(), parts);
         }
+
         for call in members.get_mut("tool_calls").and_then(Value::as_array_mut).into_iter().flatten() {
             call["function"]["arguments"] = call["function"]["arguments"].to_string().into();
         }
+
         // vLLM reads the newer name, SGLang and llama-server the older one.
         if let Some(reasoning) = members.get("reasoning_content").cloned() {
             members.entry("reasoning").or_insert(reasoning);
         }
+
         members.insert("role".to_owned(), role.into());
         members.into()
     }
@@ -63,6 +67,7 @@ impl MarkedImages {
                 let piece = piece.trim_matches('\n');
                 return (!piece.is_empty()).then(|| json!({ "type": "text", "text": piece }));
             }
+
             let ChatImage { data, media_type, .. } =
                 self.images.get_mut(piece.parse::<usize>().ok()?)?.take()?;
             let url = format!("data:{media_type};base64,{}", BASE64_STANDARD.encode(data));
@@ -83,6 +88,7 @@ fn move_tool_images(turns: &mut Vec<ChatTurn>) {
                 Some(MOVED_IMAGE.to_owned())
             });
         }
+
         turns.push(turn);
         if !images.is_empty() && rest.peek().is_none_or(|next| next.role != "tool") {
             let images = std::mem::take(&mut images);
@@ -109,6 +115,7 @@ impl MarkedChat<'_> {
         let Self { input, conversation: Conversation { messages, mut tools }, mut images, mut variables } =
             self;
         variables.retain(|name, _| !RESERVED_VARIABLES.contains(&name.as_str()));
+
         let mut members = Map::new();
         let has_images = !images.images.is_empty();
         let mut set = |name: &str, value: Value| drop(members.insert(name.to_owned(), value));
@@ -116,9 +123,11 @@ impl MarkedChat<'_> {
         set("add_generation_prompt", (input.ending() == PromptEnding::NewTurn).into());
         set("continue_final_message", (input.ending() == PromptEnding::ContinueLast).into());
         set("chat_template_kwargs", variables.into());
+
         if let Some(budget) = input.thinking_budget {
             set(EngineChat::THINKING_BUDGET, budget.into());
         }
+
         if !tools.is_empty() {
             if renderer == ChatRenderer::Engine {
                 set("tool_choice", tool_choice(input, schema)?);
@@ -130,8 +139,10 @@ impl MarkedChat<'_> {
                 // The engine still lists the tools, and needs no parser.
                 set("tool_choice", "none".into());
             }
+
             set("tools", tools.into());
         }
+
         let json = serde_json::to_vec(&members).unwrap_or_default();
         Ok(EngineChat {
             members,

@@ -68,11 +68,13 @@ impl Prompt {
             // The deprecated forms of a chat.
             Some(_) => return Err(status(Reason::Refused, outdated("the coordinator of this request"))),
         };
+
         let schema = match (request.json_schema.is_empty(), request.schema_is_for_calls) {
             (true, _) => SchemaScope::Nothing,
             (false, true) => SchemaScope::Calls,
             (false, false) => SchemaScope::Answer,
         };
+
         let render_time_unix_ms = request.render_time_unix_ms;
         let is_continued = request.any_numerics;
         Ok(Self::Chat(Chat { input, render_time_unix_ms, schema, is_continued }))
@@ -92,6 +94,7 @@ impl Prompt {
             Self::Chat(_) if template_process::is_isolated() => &SHORT_CHATS,
             _ => return self.encode(model, route, limit, tenant, &|| true),
         };
+
         let bytes = self.len();
         let model = Arc::clone(model);
         threads
@@ -121,6 +124,7 @@ impl Prompt {
             EncodeError::Stopped(tokens) => context_overflow(tokens, limit),
             _ => encode_status(&error),
         };
+
         match self {
             Self::Tokens(ids) => model.text().map(|_| ids.into()),
             // Empty text stays an empty prompt, even if the vocabulary adds a start token: the engine then refuses it.
@@ -137,6 +141,7 @@ impl Prompt {
             }
             Self::Chat(chat) => chat.encode(model, route, &|prompt| {
                 let text = model.text()?;
+
                 // An agent shortens its history by the excess that the refusal names, so counting goes on beyond the limit.
                 let proceed = &|tokens: usize| proceed(tokens / 2);
                 match text.tokenizer.encode_chat(prompt, Some(text.token_cache.of(tenant.0)), proceed) {

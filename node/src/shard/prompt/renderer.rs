@@ -20,6 +20,7 @@ pub(crate) fn choose(
         let text = "the model does not take images: send text, or use a vision model on vLLM or SGLang";
         chat.omit_images().map_err(|_| invalid_argument("messages", text))?;
     }
+
     let has_tools = !chat.tools.is_empty();
     let has_images = chat.images().next().is_some();
     match (route, support) {
@@ -63,6 +64,7 @@ mod tests {
         ] {
             assert_eq!(route.renderer(support, has_tools, has_images), expected, "{route:?} {support:?}");
         }
+
         assert_eq!([Full, WithoutTools].map(|support| vllm.needs_parsers(support)), [false, true]);
     }
 

@@ -60,6 +60,7 @@ impl Choice {
             let delta = text.push(*id)?;
             parser.iter_mut().for_each(|parser| drop(parser.push(*id, &delta)));
         }
+
         Ok(Self {
             number,
             tokenizer: Arc::clone(tokenizer),
@@ -78,13 +79,16 @@ impl Choice {
         if self.text.matched_stop().is_some() || self.has_all_calls() {
             return Ok(ChoiceUpdate { chunk: None, is_stopped: true });
         }
+
         let delta = self.text.push(token.id)?;
         if self.unsent.is_empty() {
             self.index = token.index;
         }
+
         self.unsent.push(token.id.0);
         let logprobs = token.logprobs.map(|logprobs| logprobs_to_proto(token.id, logprobs, &self.tokenizer));
         self.logprobs.extend(logprobs);
+
         let deltas = self.parser.as_mut().map(|parser| parser.push(token.id, &delta)).unwrap_or_default();
         let is_stopped = delta.stop.is_some() || self.has_all_calls();
         let is_due = !delta.text.is_empty() || !deltas.is_empty() || delta.held_back == 0 || is_stopped;
@@ -107,11 +111,13 @@ impl Choice {
             None if self.has_all_calls() => FinishReason::EndOfSequence,
             None => reason,
         };
+
         // These deltas have no token by which a gateway could tell whether it has sent them, but a choice ends only once.
         let is_cut = reason != FinishReason::EndOfSequence;
         let deltas = self.parser.as_mut().map(|parser| parser.finish(&delta, is_cut)).unwrap_or_default();
         let has_rest = !delta.text.is_empty() || !self.unsent.is_empty();
         let rest = has_rest.then(|| self.chunk(delta, Vec::new()));
+
         let end = v1::ChoiceEnd {
             choice: self.number,
             reason: v1::FinishReason::from(reason).into(),
@@ -145,6 +151,7 @@ impl Choice {
             let prompt_logprobs = tokens.iter().map(entry).collect();
             response(Event::Chunk(v1::TokenChunk { prompt_index, prompt_logprobs, ..Default::default() }))
         };
+
         (0..)
             .step_by(PROMPT_TOKENS_PER_CHUNK)
             .zip(prompt.chunks(PROMPT_TOKENS_PER_CHUNK))
@@ -171,6 +178,7 @@ fn delta_to_proto(delta: AnswerDelta) -> v1::ChatDelta {
 
 fn logprobs_to_proto(chosen: TokenId, logprobs: Logprobs, tokenizer: &Tokenizer) -> v1::TokenLogprobs {
     let entry = |token: TokenId, logprob| v1::TokenLogprob { token_id: token.0, logprob };
+
     // Models may have more logits than tokens; the others have no text.
     let text = |token| tokenizer.token_bytes(token).map(<[u8]>::to_vec).unwrap_or_default();
     let tokens = std::iter::once(chosen).chain(logprobs.top.iter().map(|(token, _)| *token));

@@ -32,6 +32,7 @@ impl Rest {
         if self.texts == 0 {
             return Ok(None);
         }
+
         let heartbeat = Instant::now() + HEARTBEAT_INTERVAL;
         let until = self.deadline.map_or(heartbeat, |deadline| deadline.min(heartbeat));
         let mut arrived = Vec::new();
@@ -48,6 +49,7 @@ impl Rest {
             }
             Ok(_) | Err(_) => {}
         }
+
         self.texts -= arrived.len();
         let embedding = |values: Result<_, Status>| Ok::<_, Status>(v1::Embedding { values: values? });
         let embeddings = arrived.into_iter().map(embedding).collect::<Result<_, _>>()?;

@@ -117,6 +117,7 @@ impl ChunkSink {
         if let Some(hold) = self.hold.take_if(StreamHold::is_due) {
             self.sender = hold.apply(self.sender.clone());
         }
+
         match self.sender.try_send(item) {
             Ok(()) => SinkResponse::Continue,
             Err(mpsc::error::TrySendError::Closed(_)) => SinkResponse::Disconnected,
@@ -212,6 +213,7 @@ mod tests {
             scores: vec![0.0; 5],
             ..Vocabulary::default()
         };
+
         let tokenizer = Arc::new(Tokenizer::new(&vocabulary).expect("a sound vocabulary"));
         let choice = Choice::new(0, &tokenizer, &Sampling::default(), None, &[]).expect("a new choice");
         let (sender, receiver) = mpsc::channel(capacity);

@@ -116,12 +116,14 @@ impl Stream for ResponseStream {
         if let Some(message) = self.opening.pop_front() {
             return Poll::Ready(Some(Ok(message)));
         }
+
         if self.deadline.as_mut().is_some_and(|deadline| deadline.as_mut().poll(cx).is_ready()) {
             return self.finish(Err(status(
                 Reason::DeadlineExceeded,
                 "the deadline passed while tokens were generated",
             )));
         }
+
         let Poll::Ready(next) = self.receiver.poll_recv(cx) else { return self.poll_heartbeat(cx) };
         match next {
             Some(Ok(item)) if matches!(item.event, Some(Event::End(_))) => self.finish(Ok(item)),

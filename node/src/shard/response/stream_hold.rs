@@ -57,16 +57,19 @@ impl StreamHold {
             }
             return client;
         };
+
         let (sender, mut queued) = mpsc::channel(client.max_capacity());
         runtime.spawn(async move {
             while self.lasts(&client, deadline) {
                 sleep(POLL).await;
             }
+
             drop(self);
             while let Some(item) = queued.recv().await
                 && client.send(item).await.is_ok()
             {}
         });
+
         sender
     }
 

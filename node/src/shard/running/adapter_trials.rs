@@ -29,6 +29,7 @@ fn begin(trial: AdapterTrial, weights: &Arc<WeightKeeper>, shards: &ShardTable<N
     let slot = shards.get(&ReplicaId(trial.replica)).filter(|slot| slot.phase == ShardPhase::Ready)?;
     let shard = slot.running.as_ref()?.engine().ok()?;
     let set = shard.attached.as_ref()?.adapters.as_ref()?;
+
     // The first ones are the most urgent, and so end up at the front of the report.
     trial
         .adapters
@@ -36,5 +37,6 @@ fn begin(trial: AdapterTrial, weights: &Arc<WeightKeeper>, shards: &ShardTable<N
         .rev()
         .flat_map(|wire| shard.adapter(wire, weights))
         .for_each(|adapter| set.try_out(&adapter));
+
     Some(())
 }

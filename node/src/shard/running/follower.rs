@@ -29,6 +29,7 @@ impl FollowerShard {
             .copies
             .as_ref()
             .ok_or_else(|| invalid_argument("adapter", "this replica takes no adapters"))?;
+
         let adapter = adapter_request(
             request.adapter.unwrap_or_default(),
             Arc::clone(&self.assignment),

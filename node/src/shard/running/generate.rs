@@ -70,6 +70,7 @@ impl EngineShard {
         let constraints = self.constraints(&request, guide.clone()).await?;
         let choices = self.choices(&request)?;
         let continuation = self.continuation(&request, guide.as_ref()).await?;
+
         let ValidatedRequest { prompt, generated, sent_text, sampling, seed, json_schema, is_seeded, .. } =
             request;
         let (sender, receiver) = mpsc::channel(ChunkSink::channel_capacity(&sampling, self.context()));
@@ -77,6 +78,7 @@ impl EngineShard {
         let sink = ChunkSink::new(choices, sender, Arc::clone(&overflowed), self.metrics.clone());
         let accepted = CancellationToken::new();
         let verdict_timeout = prompt.engine_chat.as_ref().map(EngineChat::verdict_timeout);
+
         let rank = self.choose_rank(request.data_rank);
         let backend_request = BackendRequest {
             prompt: prompt.tokens,
@@ -104,6 +106,7 @@ impl EngineShard {
         };
         let handle = self.engine.submit(backend_request, Box::new(sink))?;
         let handle = Box::new((handle, self.prefixes[rank].begin(request.prefixes)));
+
         self.request_notifier.send_replace(());
         start.prompt_hash = hash.compute().await;
         let stream = ResponseStream::new(start, receiver, overflowed, request.deadline, handle);
@@ -122,6 +125,7 @@ impl EngineShard {
         if !request.any_numerics || self.attached.is_none() {
             return Ok(None);
         }
+
         let text = self.text().ok().filter(|_| !request.prompt.is_parsed_by_engine());
         let schemas = match text.zip(request.json_schema.as_ref()) {
             Some((text, json_schema)) => {
@@ -130,6 +134,7 @@ impl EngineShard {
             }
             None => Vec::new(),
         };
+
         let tokenizer = text.map(|text| Arc::clone(&text.tokenizer));
         Ok(Some(Continuation { ended: request.ended_choices.clone(), schemas, tokenizer }))
     }
@@ -140,6 +145,7 @@ impl EngineShard {
         if answer.is_some_and(|answer| answer.is_call_list) {
             request.json_schema = request.json_schema.take().map(list_of);
         }
+
         let Some(chat) = &request.prompt.engine_chat else {
             let guide = |answer| Ok(SchemaGuide::new(&self.text()?.tokenizer, Arc::clone(answer)));
             return answer.filter(|answer| answer.needs_guide()).map(guide).transpose();
@@ -147,6 +153,7 @@ impl EngineShard {
         if chat.bytes.saturating_mul(request.sampling.choices as usize) > MAX_CHAT_COPIES_BYTES {
             return Err(invalid_argument("n", "the chat is too large for so many choices: lower n"));
         }
+
         let is_enforced = match chat.renderer {
             // With tools, the schema is that of their calls, which the engine enforces in the model's own format.
             v1::ChatRenderer::Engine => !chat.members.contains_key("tools"),
@@ -163,9 +170,11 @@ impl EngineShard {
         guide: Option<SchemaGuide>,
     ) -> Result<Vec<Box<dyn TokenConstraint>>, Status> {
         let ValidatedRequest { json_schema, sampling, generated, .. } = request;
+
         // A guide for the budget alone never applies its schema.
         let unused = guide.is_some().then(|| serde_json::json!({ "type": "null" }));
         let Some(json_schema) = json_schema.as_ref().or(unused.as_ref()) else { return Ok(Vec::new()) };
+
         // The schema alone decides where an answer can end.
         for (field, is_set) in [("min_tokens", sampling.min_tokens > 0), ("ignore_eos", sampling.ignore_eos)]
         {
@@ -176,9 +185,11 @@ impl EngineShard {
                 ));
             }
         }
+
         if self.attached.is_some() && !guide.as_ref().is_some_and(SchemaGuide::is_for_calls) {
             return Ok(Vec::new());
         }
+
         schema::constraints(
             &self.text()?.schemas,
             json_schema,
@@ -195,6 +206,7 @@ impl EngineShard {
         if prompt.is_parsed_by_engine() {
             return Ok(Vec::new());
         }
+
         let tokenizer = &self.text()?.tokenizer;
         let choice = |number: u32| {
             let generated = generated.get(number as usize).map_or(&[][..], Vec::as_slice);
@@ -210,6 +222,7 @@ impl EngineShard {
         let unset = if request.generated.is_empty() { request.unset_sampling } else { Default::default() };
         let default_sampling = self.input.sampling.apply(unset, &mut request.sampling);
         let fence = self.assignment.fence();
+
         let (model, model_version) = self.model();
         let EncodedPrompt { tokens, answer, engine_chat: chat } = &request.prompt;
         let count = || u32::try_from(tokens.len()).unwrap_or(u32::MAX);
@@ -251,5 +264,6 @@ fn open_json<'a>(guide: Option<&SchemaGuide>, tokens: &'a [TokenId]) -> &'a [Tok
             start = index + 1;
         }
     }
+
     &tokens[start..]
 }

@@ -113,10 +113,12 @@ async fn probe(engine: &dyn Backend, rank: usize, prompt: &[TokenId], tokens: u3
             engine.submit(BackendRequest::probe(rank, prompt.to_vec(), tokens), sink).map_err(refused)?;
         (handle, end.map(Result::ok).boxed())
     };
+
     let limit = engine.stall_limit();
     let before = engine.progress(rank);
     let outcome = tokio::time::timeout(limit, end).await;
     drop(handle);
+
     match outcome {
         // It is busy with other requests.
         Err(_) if engine.progress(rank) != before => Ok(()),

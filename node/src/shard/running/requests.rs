@@ -75,6 +75,7 @@ impl EngineShard {
         let texts = input.tokenize(text, self.context(), tenant).await?;
         let count = texts.len();
         let tokens = texts.iter().map(Vec::len).sum::<usize>();
+
         let unknown = text.tokenizer.unknown();
         let has_unknown_tokens = texts.iter().flatten().any(|token| Some(*token) == unknown);
         let (sender, receiver) = mpsc::channel(count.max(1));
@@ -84,9 +85,11 @@ impl EngineShard {
             }
             None => self.engine.embed(texts, sender, Caller::of(tenant, is_suspect))?,
         };
+
         self.request_notifier.send_replace(());
         let prompt_tokens = u32::try_from(tokens).unwrap_or(u32::MAX);
         self.metrics.record_usage(&Usage { prompt: prompt_tokens, ..Usage::default() });
+
         let (model, model_version) = self.model();
         let start =
             v1::EmbedStart { model, model_version, prompt_tokens, has_unknown_tokens, knows_options: true };
@@ -104,6 +107,7 @@ impl EngineShard {
         if !matches!(task, ModelTask::Generate | ModelTask::Transcribe) {
             return Err(wrong_task(task, ModelTask::Transcribe));
         }
+
         let replica =
             self.attached.as_ref().ok_or_else(|| wrong_task(self.engine.task(), ModelTask::Transcribe))?;
         let work = replica.transcribe(request, tenant_hash(tenant))?;
@@ -134,6 +138,7 @@ impl EngineShard {
             rank,
             random,
         })?;
+
         self.request_notifier.send_replace(());
         let used = self.prefixes[rank].begin(prefixes.into_iter().map(Into::into).collect());
         Ok(messages

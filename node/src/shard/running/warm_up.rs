@@ -29,10 +29,12 @@ impl EngineShard {
             .attached
             .clone()
             .ok_or_else(|| status(Reason::Refused, "the built-in engine takes no warm-ups"))?;
+
         let start = self.begin_stream(&mut request);
         let rank = self.choose_rank(request.data_rank);
         let ValidatedRequest { prompt, prefixes, deadline, .. } = request;
         let used = self.prefixes[rank].clone();
+
         let room = WarmUpRoom::for_idle(idle);
         let [tokens, estimated] =
             [start.prompt_tokens, prefixes.last().map_or(0, |whole| whole.tokens)].map(u64::from);
@@ -46,17 +48,21 @@ impl EngineShard {
             cache_hint: request.cache_hint,
             ..BackendRequest::probe(rank, Vec::new(), 1)
         };
+
         let work = async move {
             let _turn = used.warm_up_turn.lock().await;
+
             // Gateways estimate tokens from bytes, and this prompt shows by how much they err.
             let protected_tokens =
                 used.tokens_within(room.protected).saturating_mul(tokens) / estimated.max(1);
             let caching = replica.warm_up(request, WarmUp { room, protected_tokens })?;
             drop(replica);
+
             let usage = caching.await?;
             drop(used.begin(prefixes));
             Ok(response(Event::End(StreamEnd { usage: Some(usage.into()) })))
         };
+
         let (sender, receiver) = mpsc::channel(1);
         let task = tokio::spawn(async move { drop(sender.send(work.await).await) });
         self.request_notifier.send_replace(());

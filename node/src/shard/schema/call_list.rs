@@ -18,6 +18,7 @@ pub(crate) fn list_of(mut call: Value) -> Value {
             list[keyword] = definitions;
         }
     }
+
     list["items"] = call;
     list
 }

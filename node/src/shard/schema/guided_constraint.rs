@@ -41,11 +41,13 @@ impl GuidedConstraint {
                 .into_iter()
                 .for_each(|word| *word &= !(1 << (end % WORD_BITS)));
         }
+
         if self.guide.is_choosing() {
             (0..)
                 .zip(&mut free)
                 .for_each(|(index, bits)| *bits &= word(index, |token| !self.guide.rejects(token)));
         }
+
         free
     }
 }
@@ -64,6 +66,7 @@ impl TokenConstraint for GuidedConstraint {
                 .for_each(|word| *word = 1 << (forced.0 % WORD_BITS));
             return Ok(only);
         }
+
         let free = self.free();
         match (&mut self.grammar, self.guide.guidance()) {
             (Grammar::Calls(calls), _) => {
@@ -90,9 +93,11 @@ impl TokenConstraint for GuidedConstraint {
             let text = "a tool call does not match its schema";
             return if is_allowed { Ok(()) } else { Err(ConstraintFailure(text.to_owned())) };
         };
+
         if self.guide.constrains(token) {
             schema.push(token)?;
         }
+
         self.guide.push(token);
         Ok(())
     }

@@ -72,11 +72,13 @@ pub(crate) fn read_schema(text: &str) -> Result<Option<Value>, Status> {
     if bytes > MAX_SCHEMA_BYTES {
         return Err(refusal(format!("has {bytes} bytes, more than {MAX_SCHEMA_BYTES}; shorten it")));
     }
+
     let schema: Value =
         serde_json::from_str(text).map_err(|error| refusal(format!("is not JSON: {error}")))?;
     if !schema.is_object() {
         return Err(refusal("must be an object, as in {\"type\": \"object\"}"));
     }
+
     Ok(Some(schema))
 }
 
@@ -94,6 +96,7 @@ pub(super) async fn constraints(
     let schema = schema.clone();
     let mut generated = generated.to_vec();
     generated.resize(choices as usize, Vec::new());
+
     let is_for_calls = guide.as_ref().is_some_and(SchemaGuide::is_for_calls);
     let compiler = if is_for_calls { &CALL_COMPILER } else { &COMPILER };
     let compiled = compiler.run(tenant, queued_bytes(&schema), move |_| {
@@ -114,6 +117,7 @@ pub(super) async fn states_after(
     if beginnings.iter().all(Vec::is_empty) || check_depth(schema).is_err() {
         return Ok(Vec::new());
     }
+
     let schemas = Arc::clone(schemas);
     let schema = schema.clone();
     let compiled = COMPILER.run(tenant, queued_bytes(&schema), move |_| {
@@ -133,6 +137,7 @@ fn queued_bytes(schema: &Value) -> usize {
 fn check_depth(schema: &Value) -> Result<(), Status> {
     let mut depths = BTreeMap::new();
     find_references(schema, 0, &mut depths);
+
     // Each target is entered once, so no chain is deeper than all references in a row.
     if depths.values().sum::<usize>() > MAX_DEPTH {
         return Err(refusal(format!(
@@ -140,6 +145,7 @@ fn check_depth(schema: &Value) -> Result<(), Status> {
             depths.len()
         )));
     }
+
     Ok(())
 }
 
@@ -149,6 +155,7 @@ fn find_references<'a>(value: &'a Value, depth: usize, depths: &mut BTreeMap<&'a
         let greatest = depths.entry(target).or_default();
         *greatest = depth.max(*greatest);
     }
+
     let members = value.as_object().into_iter().flat_map(|members| members.values());
     members
         .chain(value.as_array().into_iter().flatten())
@@ -205,6 +212,7 @@ impl SchemaCompiler {
             ..JsonCompileOptions::default()
         }
         .apply_to(&mut schema);
+
         let parser = factory.create_parser(match whitespace {
             Whitespace::AfterSeparators => {
                 TopLevelGrammar::from_lark(format!("start: call \"\\n\"?\ncall: %json {schema}"))
@@ -213,6 +221,7 @@ impl SchemaCompiler {
         });
         let parser = parser.map_err(|error| not_compiled(&GrammarError::new(error).0))?;
         let mut matcher = Matcher::new(Ok(parser));
+
         // Some schemas turn out only now to have too many alternatives, or no answer at all.
         matcher
             .compute_mask()
@@ -240,11 +249,13 @@ fn after(
         if state.is_finished() {
             break;
         }
+
         state.push(*token).map_err(lost)?;
         if index % TOKENS_BETWEEN_LOOKS == TOKENS_BETWEEN_LOOKS - 1 {
             state.allowed().map_err(lost)?;
         }
     }
+
     Ok(state)
 }
 

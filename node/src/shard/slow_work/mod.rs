@@ -65,6 +65,7 @@ impl SlowWork {
     fn turns_of(&self, tenant: CacheSalt) -> Arc<Semaphore> {
         let mut turns = self.turns.lock();
         turns.retain(|_, own| own.strong_count() > 0);
+
         let own = turns
             .get(&tenant)
             .and_then(Weak::upgrade)
@@ -88,6 +89,7 @@ impl SlowWork {
             .waiting_kib
             .try_acquire(&tenant, bytes >> 10)
             .ok_or_else(|| status(Reason::QueueFull, is_full()))?;
+
         let turn = self.turns_of(tenant).acquire_owned().await.map_err(|_| panicked())?;
         let place = self.places.acquire().await.map_err(|_| panicked())?;
         let (sender, result) = oneshot::channel();
@@ -98,16 +100,19 @@ impl SlowWork {
                 // On Linux, `None` means the calling thread. The work can be done with any priority.
                 let _ = rustix::process::setpriority_process(None, NICENESS);
             }
+
             let result = work(&|| !sender.is_closed());
             // The receiver is gone if the client is.
             let _ = sender.send(result);
         });
+
         self.idle_threads.run(thread, job).map_err(|error| {
             status(
                 Reason::QueueFull,
                 format!("cannot start a thread for the {name} ({error}): try again later"),
             )
         })?;
+
         result.await.map_err(|_| panicked())
     }
 }
@@ -123,15 +128,18 @@ mod tests {
     #[tokio::test]
     async fn the_backlog_of_a_tenant_neither_delays_nor_excludes_another() {
         static WORK: LazyLock<SlowWork> = LazyLock::new(|| SlowWork::new("test", 1, 8));
+
         let order = Arc::new(Mutex::new(Vec::new()));
         let run = |tenant| {
             let order = Arc::clone(&order);
             WORK.run(CacheSalt(tenant), 1 << 10, move |_| order.lock().push(tenant))
         };
+
         // No job ends before all have been submitted.
         let submitted = WORK.places.acquire().await;
         let mut jobs = Box::pin(join_all([1; 9].into_iter().chain([2]).map(run)));
         assert!(futures::poll!(&mut jobs).is_pending());
+
         drop(submitted);
         let refused: Vec<bool> = jobs.await.iter().map(Result::is_err).collect();
         assert_eq!((&refused[7..], &order.lock()[..3]), (&[false, true, false][..], &[1, 2, 1][..]));

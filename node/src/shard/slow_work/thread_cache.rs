@@ -52,7 +52,9 @@ mod tests {
     #[test]
     fn every_job_runs_and_threads_are_used_again_also_after_a_panic() {
         static THREADS: LazyLock<ThreadCache> = LazyLock::new(ThreadCache::default);
+
         THREADS.run(thread::Builder::new(), Box::new(|| panic!("a planted fault"))).unwrap();
+
         let thread_of_job = || {
             let (sender, ran) = channel();
             THREADS
@@ -60,6 +62,7 @@ mod tests {
                 .unwrap();
             ran.recv().unwrap()
         };
+
         let mut seen = Vec::new();
         for id in std::iter::repeat_with(thread_of_job).take(10_000) {
             if seen.contains(&id) {
@@ -67,6 +70,7 @@ mod tests {
             }
             seen.push(id);
         }
+
         panic!("each job had a new thread");
     }
 }

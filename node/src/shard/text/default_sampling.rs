@@ -46,11 +46,13 @@ impl DefaultSampling {
             tracing::warn!(%error, file = GENERATION_CONFIG, "the model's default sampling cannot be read and is ignored");
             Map::new()
         });
+
         for (key, _, set) in PARAMETERS {
             if let Some(value) = config.get(key).filter(|value| !value.is_null()) {
                 defaults.add(key, value.as_f64(), set);
             }
         }
+
         defaults
     }
 
@@ -109,6 +111,7 @@ mod tests {
         let defaults = read(r#"{"do_sample": true, "temperature": 0.6, "top_k": 20, "top_p": 0.95}"#);
         let mut sampling = Sampling { temperature: 1.0, top_p: 0.5, ..Sampling::default() };
         assert_eq!(defaults.apply(v1::UnsetSampling::default(), &mut sampling), None);
+
         let unset = v1::UnsetSampling { temperature: true, top_k: true, min_p: true, ..Default::default() };
         let taken = defaults.apply(unset, &mut sampling);
         assert_eq!(sampling, Sampling { temperature: 0.6, top_k: 20, top_p: 0.5, ..Sampling::default() });
@@ -124,6 +127,7 @@ mod tests {
             r#"{"temperature": "hot", "top_k": 1.5, "top_p": 0, "min_p": null, "repetition_penalty": 1.05}"#;
         assert_eq!(read(config).0, v1::Sampling { repetition_penalty: Some(1.05), ..Default::default() });
         assert_eq!(read(r#"{"top_k": -1}"#).0.top_k, Some(0));
+
         for config in ["", "[]", r#"{"temperature": 1e300}"#] {
             assert_eq!(read(config), DefaultSampling::default());
         }

@@ -96,6 +96,7 @@ impl ModelText {
         for warning in tokenizer.warnings() {
             tracing::warn!(warning, "the model's vocabulary has a non-fatal problem");
         }
+
         let source = template.filter(|source| !source.trim().is_empty());
         let parsers = ParserOverrides {
             tool_calls: options.tool_call_parser.as_deref(),
@@ -109,6 +110,7 @@ impl ModelText {
                 error.to_string()
             }),
         };
+
         let tokenizer = Arc::new(tokenizer);
         let schemas = Arc::new(SchemaCompiler::new(Arc::clone(&tokenizer)));
         Self { template, tokenizer, sampling, schemas, token_cache: TokenCache::new(TOKEN_CACHE_BYTES) }
@@ -121,6 +123,7 @@ fn vocabulary(metadata: Metadata<'_>) -> Result<Vocabulary, TextError> {
         Err(GgufError::MissingKey { .. }) => None,
         id => Some(TokenId(id.ok().and_then(|id| u32::try_from(id).ok()).unwrap_or(u32::MAX))),
     };
+
     let token_types = optional(metadata.signed_integers("tokenizer.ggml.token_type"))?;
     let token_types = token_types.into_iter().flatten().map(|kind| TokenType::from_gguf(i64::from(kind)));
     Ok(Vocabulary {

@@ -63,6 +63,7 @@ impl ModelInput {
             let key = format!("{key:?}:");
             text.split(&key).skip(1).any(|value| !value.trim_start().starts_with("null"))
         };
+
         Ok(Self {
             takes_images: VISION_KEYS.into_iter().any(has_key),
             has_response_template: has_key(("tokenizer_config.json", "response_template")),
@@ -139,6 +140,7 @@ mod tests {
             let input = ModelInput::from_folder(&files, &LaunchOptions::default()).unwrap();
             assert_eq!((input.takes_images, input.support()), (takes_images, TemplateSupport::None));
         }
+
         let damaged = [("tokenizer.json".to_owned(), b"{".to_vec())].into();
         assert!(ModelInput::from_folder(&damaged, &LaunchOptions::default()).is_err());
     }

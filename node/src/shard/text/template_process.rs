@@ -66,6 +66,7 @@ impl TemplateRunner for ProcessPool {
             Some(process) => process,
             None => TemplateProcess::start(self.program, &self.source, niceness).map_err(unavailable)?,
         };
+
         let answer = process.exchange(&job).map_err(|error| {
             tracing::debug!(%error, status = ?process.child.try_wait(), "template process failed");
             ChatError::Aborted
@@ -96,6 +97,7 @@ impl TemplateProcess {
         let (socket, other) = UnixStream::pair()?;
         socket.set_read_timeout(Some(IO_TIMEOUT))?;
         socket.set_write_timeout(Some(IO_TIMEOUT))?;
+
         let child = Command::new(&program.path)
             .args(&program.arguments)
             .envs(program.environment.iter().cloned())
@@ -130,6 +132,7 @@ fn frame(value: &impl serde::Serialize) -> io::Result<Vec<u8>> {
     // Measuring reads no text, whereas a growing vector would copy it several times.
     let mut length = ByteCount(0);
     rmp_serde::encode::write_named(&mut length, value).map_err(io::Error::other)?;
+
     let mut frame = Vec::with_capacity(size_of::<u64>() + length.0);
     frame.extend((length.0 as u64).to_le_bytes());
     rmp_serde::encode::write_named(&mut frame, value).map_err(io::Error::other)?;
@@ -170,16 +173,19 @@ pub fn serve_template() -> io::Result<()> {
     rustix::process::set_dumpable_behavior(DumpableBehavior::NotDumpable)?;
     set_limit(Resource::As, address_space()? + MAX_MEMORY_BYTES)?;
     allow_cpu_time()?;
+
     // Standard output itself would be flushed at each line of a prompt.
     let mut socket = UnixStream::from(io::stdout().as_fd().try_clone_to_owned()?);
     let next = || match read_frame(&mut io::stdin(), MAX_MEMORY_BYTES) {
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(None),
         frame => frame.map(Some),
     };
+
     let Some(source) = next()? else { return Ok(()) };
     let template = TemplateInterpreter::new(rmp_serde::from_slice(&source).map_err(io::Error::other)?);
     while let Some(job) = next()? {
         allow_cpu_time()?;
+
         let answer = match (&template, rmp_serde::from_slice(&job)) {
             (Ok(template), Ok(job)) => frame(&template.run(&job)),
             (Ok(_), Err(error)) => frame(&Err::<(), _>(ChatError::Failed(error.to_string()))),
@@ -187,6 +193,7 @@ pub fn serve_template() -> io::Result<()> {
         };
         socket.write_all(&answer?)?;
     }
+
     Ok(())
 }
 

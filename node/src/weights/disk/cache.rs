@@ -77,17 +77,20 @@ impl CacheDirectory {
             }
             models.push((path, manifest, usage));
         }
+
         let mut contents = Contents { lock, models, files: Vec::new(), sizes: FileSpace::new() };
         for file in files::stored(&self.path)?.into_iter().filter(|file| is_sha256(&file.hash)) {
             let usage = usages.get(&file.hash).copied().unwrap_or(WeightUse::Unknown);
             *contents.sizes.entry(file.hash.clone()).or_default() += file.size;
             contents.files.push((file, usage));
         }
+
         for (path, manifest, usage) in &contents.models {
             if *usage == WeightUse::Removed && contents.stored(&manifest.files) == 0 {
                 drop(files::remove(path));
             }
         }
+
         Ok(contents)
     }
 
@@ -108,11 +111,13 @@ impl CacheDirectory {
         let contents = self.read().await?;
         let mut own = pin.as_ref().map(|pin| pin.manifest.files.clone()).unwrap_or_default();
         own.extend(wanted.clone());
+
         let loading = contents.models.iter().filter(|(.., usage)| *usage == WeightUse::Loading);
         let reserved = loading
             .flat_map(|(_, manifest, _)| manifest.files.clone())
             .filter(|(hash, _)| !own.contains_key(hash))
             .collect();
+
         let (free, total) = self.space()?;
         let percent = |default: u8| total / 100 * u64::from(self.reserve_percent.unwrap_or(default));
         let request = SpaceRequest {
@@ -125,6 +130,7 @@ impl CacheDirectory {
             soft_reserve: percent(DEFAULT_RESERVE_PERCENT),
             may_evict,
         };
+
         if request.missing > 0 {
             let others: Vec<_> =
                 contents.files.iter().filter(|(file, _)| !own.contains_key(&file.hash)).collect();
@@ -136,6 +142,7 @@ impl CacheDirectory {
                     usage: if is_recent { WeightUse::Loading } else { *usage },
                 }
             };
+
             for index in request
                 .evictions(&others.iter().map(describe).collect::<Vec<_>>())
                 .map_err(|shortage| self.error(shortage))?
@@ -143,10 +150,12 @@ impl CacheDirectory {
                 self.evict(others[index])?;
             }
         }
+
         if let Some(pin) = pin {
             pin.manifest.files = own;
             contents.lock.write(pin);
         }
+
         Ok(())
     }
 
@@ -170,6 +179,7 @@ impl CacheDirectory {
         let paths = WeightPaths::new(&self.path, &file.hash);
         // A process that downloads the file holds its lock.
         let Ok(_lock) = RealDisk.lock(&paths.lock) else { return Ok(0) };
+
         files::remove(&file.path)?;
         files::remove(&paths.checksum)?;
         tracing::info!(file = %file.path.display(), size = %Bytes(file.size), state = usage.as_str(), "weights evicted");
@@ -198,6 +208,7 @@ impl CacheDirectory {
             .filter(|(_, usage)| *usage == WeightUse::Unknown)
             .map(|(file, _)| file.size)
             .sum();
+
         let mut rows = vec![(WeightUse::Unknown, String::new(), String::new(), unknown, false)];
         rows.extend(contents.models.iter().map(|(_, one, usage)| {
             (
@@ -208,10 +219,12 @@ impl CacheDirectory {
                 self.is_complete(one),
             )
         }));
+
         rows.retain(|(_, name, _, bytes, complete)| {
             (*bytes > 0 || *complete) && (model.is_empty() || name == model)
         });
         rows.sort();
+
         let models = rows.into_iter().map(|(usage, model, version, bytes, complete)| StoredWeights {
             model,
             version,
@@ -219,6 +232,7 @@ impl CacheDirectory {
             state: usage.as_str().to_owned(),
             complete,
         });
+
         Ok(NodeWeights {
             models: models.collect(),
             used_bytes: contents.sizes.values().sum(),
@@ -260,6 +274,7 @@ mod tests {
             sha256: digit.repeat(64),
             ..ModelSpec::fixture(ModelId::new(digit).unwrap(), Bytes(10))
         };
+
         let wire = Assignment {
             fence: Some(Default::default()),
             end_layer: 1,

@@ -86,6 +86,7 @@ impl ChecksumCache {
             return;
         };
         let Ok(entry) = serde_json::to_vec(&(&version, checksums)) else { return };
+
         // A torn entry is no valid JSON.
         let write = |dir: &&PathBuf| {
             fs::create_dir_all(dir).and_then(|()| fs::write(version.entry(dir), &entry)).is_ok()
@@ -104,6 +105,7 @@ impl ChecksumCache {
             reporter.report(FetchStage::Checking, version.size);
             return Ok(known.sha256);
         }
+
         let sha256 = files::hash(&files::open(path)?, path, reporter)?.0.finish();
         self.insert(path, version, &Checksums { sha256: sha256.clone(), chunks: Vec::new() });
         Ok(sha256)
@@ -162,6 +164,7 @@ mod tests {
             || FileVersion::of(&path).and_then(|version| cache.get(&version)).map(|known| known.sha256);
         let checksums = Checksums { sha256: "a".to_owned(), chunks: Vec::new() };
         fs::write(&path, "one").unwrap();
+
         assert_eq!(
             FileVersion::of(&path).filter(|_| path
                 .metadata()
@@ -173,15 +176,18 @@ mod tests {
                 < TIMESTAMP_RESOLUTION),
             None
         );
+
         set_age(&path, 1000);
         cache.insert(&path, FileVersion::of(&path), &checksums);
         cache.mark_used(&path);
         assert!(path.metadata().unwrap().modified().unwrap().elapsed().unwrap() < Duration::from_secs(500));
         assert_eq!(known().as_deref(), Some("a"));
+
         let before = FileVersion::of(&path);
         fs::write(&path, "two").unwrap();
         cache.mark_used(&path);
         assert_eq!(known(), None);
+
         set_age(&path, 10);
         cache.insert(&path, before, &checksums);
         assert_eq!(known(), None, "the file changed while it was hashed");
@@ -195,6 +201,7 @@ mod tests {
             fs::write(path(age), "").unwrap();
             set_age(&path(age), 100 * age);
         }
+
         prune(dir.path(), 4);
         assert_eq!([1, 2, 3, 4, 5].map(|age| path(age).exists()), [true, true, false, false, false]);
     }

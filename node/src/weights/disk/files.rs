@@ -147,6 +147,7 @@ pub(crate) fn list(folder: &Path) -> Result<BTreeMap<String, u64>, FetchError> {
     for name in paths.clone() {
         paths.extend(names(&folder.join(&name)).into_iter().flatten().map(|inner| format!("{name}/{inner}")));
     }
+
     Ok(paths.into_iter().filter_map(|path| Some((path.clone(), size(&folder.join(path))?))).collect())
 }
 
@@ -158,6 +159,7 @@ pub(crate) fn open_model(path: &Path, offset: u64) -> Result<Box<dyn Read>, Fetc
         file.seek(SeekFrom::Start(offset)).map_err(failed)?;
         return Ok(Box::new(file));
     };
+
     let mut skipped = offset;
     let mut whole: Box<dyn Read> = Box::new(io::empty());
     for segment in segments {
@@ -178,6 +180,7 @@ pub(crate) fn open_model(path: &Path, offset: u64) -> Result<Box<dyn Read>, Fetc
             }
         };
     }
+
     Ok(whole)
 }
 
@@ -207,14 +210,17 @@ pub(crate) fn link(file: &Path, link: &Path) -> Result<(), FetchError> {
     let target = relative
         .map_or_else(|| file.to_owned(), |up| Path::new(&up).join(file.file_name().unwrap_or_default()));
     let failed = |error| FetchError::file("link", link, error);
+
     // Replicas that start together create the same links, from several threads or processes.
     match symlink(&target, link) {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
         created => return created.map_err(failed),
     }
+
     if fs::read_link(link).is_ok_and(|known| known == target) {
         return Ok(());
     }
+
     let number = REPLACED_LINKS.fetch_add(1, Ordering::Relaxed);
     let temporary = link.with_added_extension(format!("{}-{number}.link", std::process::id()));
     remove(&temporary)?;
@@ -280,6 +286,7 @@ pub(crate) fn read_blocks(
         if length == 0 {
             return Ok(());
         }
+
         process(block)?;
         reader.consume(length);
     }
@@ -324,6 +331,7 @@ pub(crate) fn hash(
         reporter.report(FetchStage::Checking, read);
         Ok(())
     })?;
+
     Ok((digest, read))
 }
 
@@ -341,6 +349,7 @@ mod tests {
     #[test]
     fn replicas_create_and_replace_the_same_links_at_the_same_time() {
         const REPLICAS: usize = 8;
+
         let dir = tempfile::tempdir().unwrap();
         let together = std::sync::Barrier::new(REPLICAS);
         let links: Vec<_> = (0..200).map(|number| dir.path().join(number.to_string())).collect();
@@ -356,6 +365,7 @@ mod tests {
             std::thread::scope(|scope| (0..REPLICAS).for_each(|_| drop(scope.spawn(replica))));
             assert!(links.iter().all(|path| fs::read_link(path).unwrap() == Path::new(target)));
         }
+
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), links.len());
     }
 }

@@ -75,6 +75,7 @@ impl Manifests {
         timeout(LOCK_TIMEOUT, wait)
             .await
             .map_err(|_| FetchError::LockTimeout { lock, idle_timeout: LOCK_TIMEOUT })?;
+
         Ok(Self { folder: dir.join(FOLDER), _lock: file })
     }
 
@@ -88,11 +89,13 @@ impl Manifests {
             replica.layers.end,
             replica.chunks.len()
         );
+
         let path = self.folder.join(Sha256::of(key.as_bytes())).with_extension("json");
         let lock = fs::create_dir_all(&self.folder)
             .ok()
             .and_then(|()| open(&path))
             .filter(|file| file.try_lock_shared().is_ok());
+
         let (files, is_whole) = read(&path).map(|known| (known.files, known.is_whole)).unwrap_or_default();
         let manifest = Manifest {
             model: spec.id.to_string(),

@@ -48,6 +48,7 @@ impl StagingFolder {
             let from = source.join(path);
             let to = folder.path.join(path);
             let mut copy = files::open_partial(&to, false, size.0)?;
+
             let mut digest = Sha256::new();
             let mut writeback = Writeback::default();
             let unwritable = |error| FetchError::write(&to, size.0, error);
@@ -60,11 +61,14 @@ impl StagingFolder {
                     writeback.record(&copy, block.len() as u64).map_err(unwritable)
                 },
             )?;
+
             if digest.finish() != *sha256 {
                 return Err(FetchError::FolderChanged { path: from });
             }
+
             self.group.map_or(Ok(()), |gid| grant_read(&copy, gid)).map_err(unwritable)?;
         }
+
         Ok(folder)
     }
 }

@@ -57,9 +57,11 @@ impl Downloads {
     ) -> Result<Vec<PathBuf>, FetchError> {
         self.files.extend(jobs.iter().map(|(fetcher, job)| (job.sha256.clone(), fetcher.space_of(job))));
         self.reserve().await?;
+
         let group =
             self.reporter.group(Bytes(jobs.iter().map(|(_, job)| job.size).fold(0, u64::saturating_add)));
         let paths = jobs.iter().map(|(_, job)| job.paths.complete.clone()).collect();
+
         let check = |(fetcher, job): (&Fetcher, FetchJob)| {
             let fetcher = fetcher.clone();
             let part = group.part();
@@ -74,12 +76,14 @@ impl Downloads {
         let missing: Vec<_> =
             stream::iter(jobs).map(check).buffer_unordered(HASHING_THREADS).try_collect().await?;
         let missing: Vec<_> = missing.into_iter().flatten().collect();
+
         // Bytes from another node could not be verified without a hash.
         if missing.iter().any(|(_, job)| job.is_range) {
             Swarm::default().fetch(&missing).await?;
         } else {
             self.swarm.fetch(&missing).await?;
         }
+
         Ok(paths)
     }
 

@@ -78,6 +78,7 @@ impl Fetcher {
         let file = ModelFile::of(spec);
         file.check()?;
         files::create_dir(dir)?;
+
         let checksums = ChecksumCache::new(Some(dir), settings);
         Ok(Self {
             file,
@@ -189,12 +190,14 @@ impl Fetcher {
             job.reporter.report(FetchStage::Ready, job.size);
             return Ok(true);
         }
+
         let is_intact =
             |path: &PathBuf| job.checksums.sha256(path, &job.reporter).is_ok_and(|found| found == job.sha256);
         let Some(path) = self.outside_copy(job).filter(is_intact) else {
             job.reporter.report(FetchStage::Starting, 0);
             return Ok(false);
         };
+
         let adopt = async {
             if self.may_link(&path) {
                 files::link(&files::absolute(&path)?, &job.paths.complete)
@@ -232,6 +235,7 @@ impl Fetcher {
                 outcome => return outcome,
             }
         }
+
         let mut failures = Vec::new();
         for source in &self.file.sources {
             match fetch_source(source, job, &self.settings, &self.dir.join(link_name(&self.file.id))).await {
@@ -239,10 +243,12 @@ impl Fetcher {
                 Err(error) => self.record(&mut failures, source.to_string(), error)?,
             }
         }
+
         for holder in last_resort {
             let Err(error) = holder.copy(job, &self.settings.limits, false).await else { return Ok(()) };
             self.record(&mut failures, format!("node {}", holder.address), error)?;
         }
+
         Err(FetchError::AllSourcesFailed { model: self.file.id.clone(), failures })
     }
 
@@ -256,6 +262,7 @@ impl Fetcher {
         if error.is_fatal() {
             return Err(error);
         }
+
         let model = &self.file.id;
         let cause = &error as &dyn Error;
         if matches!(error, FetchError::Holder { .. }) {
@@ -264,6 +271,7 @@ impl Fetcher {
         } else {
             tracing::warn!(%model, %source, error = cause, "a source of the weights failed");
         }
+
         failures.push((source, error));
         Ok(())
     }
@@ -291,6 +299,7 @@ fn is_cached(job: &FetchJob) -> Result<bool, FetchError> {
     if files::size(path) != Some(job.size) {
         return Ok(false);
     }
+
     job.checksums.mark_used(path);
     let sha256 = job.checksums.sha256(path, &job.reporter)?;
     let recorded = job.is_range.then(|| files::read(&job.paths.checksum, 0..64).unwrap_or_default());
@@ -309,6 +318,7 @@ async fn wait_for_lock(job: &FetchJob, idle_timeout: Duration) -> Result<Lock, F
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
             Err(error) => return Err(FetchError::file("lock", &paths.lock, error)),
         }
+
         let bytes = files::bytes_under(&paths.partial) + files::bytes_under(&paths.scratch);
         if bytes != last_bytes {
             last_bytes = bytes;
@@ -316,6 +326,7 @@ async fn wait_for_lock(job: &FetchJob, idle_timeout: Duration) -> Result<Lock, F
         } else if last_growth.elapsed() > idle_timeout {
             return Err(FetchError::LockTimeout { lock: paths.lock.clone(), idle_timeout });
         }
+
         reporter.report(FetchStage::Waiting, bytes);
         tokio::time::sleep(POLL_INTERVAL).await;
     }
@@ -348,6 +359,7 @@ fn copy(path: &Path, job: &FetchJob) -> Result<PathBuf, FetchError> {
     if let Some(version) = known {
         return PartialFile::create(job)?.copy_verified(path, &version);
     }
+
     let read_error = |error| FetchError::file("read", path, error);
     let file = files::open_model(path, job.offset)?;
     let chunk = file.take(if job.is_chunk() { job.size } else { u64::MAX });

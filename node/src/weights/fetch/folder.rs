@@ -54,6 +54,7 @@ pub(super) async fn fetch_folder(
     if spec.files.is_empty() {
         return fetch_unlisted(model, folder, downloads).await.map(ShardFiles::Folder);
     }
+
     let manifest = &spec.files;
     let mut fetch = FolderFetch::new(model, manifest, folder, downloads)?;
     match layers.filter(|_| spec.has_safetensors()) {
@@ -68,6 +69,7 @@ pub(super) async fn fetch_folder(
         Some(layers) => fetch.fetch_layers(layers).await?,
         None => fetch.fetch_whole_files(|_, _| true).await?,
     }
+
     Ok(match manifest.first().filter(|_| weight_format(spec) == WeightFormat::Gguf) {
         Some(first) => ShardFiles::Whole(fetch.folder.path.join(&first.path)),
         None => ShardFiles::Folder(fetch.folder),
@@ -120,20 +122,24 @@ async fn fetch_unlisted(
         else {
             return Err(FetchError::FolderChanged { path: folder.path });
         };
+
         let repository = ModelFolder::on_hub(repo, revision, file, &model.settings).await?;
         let paths = repository.paths().filter(|path| unlisted_folder::is_hashed(path));
         let manifest = repository.manifest(paths, &BTreeMap::new(), &reporter).await?;
         let mut fetch = FolderFetch::new(model, &manifest, folder, downloads)?;
         fetch.fetch_whole_files(|_, _| true).await?;
         folder = fetch.folder;
+
         if !is_intact(&folder.path)? {
             return Err(FetchError::FolderChanged { path: folder.path });
         }
     }
+
     folder.paths = unlisted_folder::list(&folder.path).into_keys().collect();
     for path in &folder.paths {
         files::mark_used(&files::open(&folder.path.join(path))?);
     }
+
     Ok(folder)
 }
 
@@ -172,6 +178,7 @@ impl<'a> FolderFetch<'a> {
             files::create_dir(link.parent().unwrap_or(&self.folder.path))?;
             files::link(&stored, &link)?;
         }
+
         Ok(())
     }
 
@@ -182,6 +189,7 @@ impl<'a> FolderFetch<'a> {
             self.fetchers.iter().filter(|(path, fetcher)| is_weights(path) && !fetcher.has_whole_file());
         let lacking: BTreeSet<String> = lacking.map(|(path, _)| path.clone()).collect();
         self.fetch_whole_files(|path, _| !lacking.contains(path)).await?;
+
         for (path, fetcher) in self.fetchers.iter().filter(|(path, _)| lacking.contains(*path)) {
             let size = fetcher.file.size;
             let reporter = self.downloads.reporter.clone();
@@ -191,6 +199,7 @@ impl<'a> FolderFetch<'a> {
             let header = self.downloads.fetch(fetcher, fetcher.range(&(0..length), reporter)).await?;
             self.folder.ranges.insert(path.clone(), FileRanges { size, header, chunks: Vec::new() });
         }
+
         let model = self.folder.open()?;
         let ranges = (layers.first..layers.end)
             .flat_map(|first| model.byte_ranges(LayerRange { first, end: first + 1 }));
@@ -198,6 +207,7 @@ impl<'a> FolderFetch<'a> {
             ranges.filter(|(path, _)| lacking.contains(path)).collect();
         ranges.sort_by_key(|(path, range)| (path.clone(), range.start, range.end));
         ranges.dedup();
+
         let jobs = ranges.iter().filter_map(|(path, range)| {
             let fetcher = self.fetchers.get(path)?;
             Some((fetcher, fetcher.range(range, self.downloads.reporter.clone())))
@@ -207,6 +217,7 @@ impl<'a> FolderFetch<'a> {
         for ((path, range), chunk) in ranges.into_iter().zip(chunks) {
             self.folder.ranges.entry(path).and_modify(|file| file.chunks.push((range, chunk)));
         }
+
         Ok(())
     }
 }

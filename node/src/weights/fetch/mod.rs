@@ -61,17 +61,21 @@ pub async fn fetch(
                 reserve_percent: Some(0),
                 ..CacheDirectory::default()
             };
+
             let mut downloads = Downloads::new(cache, reporter.clone());
             let mut files = fetch_folder(&fetcher, &spec, None, &mut downloads).await?;
             if let Some(check) = files.take_check() {
                 check.run(&reporter).await?;
             }
+
             return Ok(files.path().to_owned());
         }
+
         let job = fetcher.whole_file(reporter);
         if !fetcher.find_local(&job).await? {
             fetcher.with_lock(&job, fetcher.download(&job, &[], &[])).await?;
         }
+
         Ok(job.paths.complete)
     })
     .await
@@ -99,6 +103,7 @@ impl WeightCache {
                 pin.manifest.is_whole = shard.replica.layers.count() == shard.spec.layers;
                 Manifests::lock(&fetcher.dir).await?.write(pin);
             }
+
             Ok((files, downloads.pin))
         })
         .await
@@ -116,6 +121,7 @@ async fn fetch_shard(
     if is_folder(spec) {
         return fetch_folder(fetcher, spec, is_split.then_some(layers), downloads).await;
     }
+
     let is_on_hub = spec.sources.iter().all(|source| matches!(source, ModelSource::Hf { .. }));
     if fetcher.has_whole_file() || chunks.is_empty() && !(is_split && is_on_hub) {
         return downloads
@@ -123,6 +129,7 @@ async fn fetch_shard(
             .await
             .map(ShardFiles::Whole);
     }
+
     let (start, jobs) = if chunks.is_empty() {
         fetch_start(fetcher, downloads).await?
     } else {
@@ -143,9 +150,11 @@ async fn fetch_first_chunk(
         jobs.push(fetcher.chunk(chunk, end, downloads.reporter.clone()));
         end = chunk.size.0.saturating_add(end);
     }
+
     if end != fetcher.file.size {
         return Err(FetchError::SizeMismatch { expected: fetcher.file.size, actual: end });
     }
+
     let start = downloads.fetch(fetcher, jobs.remove(0)).await?;
     Ok((start, jobs))
 }
@@ -166,6 +175,7 @@ async fn fetch_start(
             header => break (start, header?),
         }
     };
+
     let offsets: Vec<u64> = header.cuts().iter().map(|cut| cut.offset as u64).collect();
     let ranges = offsets.iter().zip(offsets.iter().skip(1).chain([&size])).map(|(first, end)| *first..*end);
     Ok((start, ranges.map(|range| fetcher.range(&range, reporter.clone())).collect()))
@@ -184,6 +194,7 @@ async fn fetch_layers(
     let read = header.tensors().filter(|(name, _)| reads_tensor(layers, name));
     let read: BTreeSet<u64> = read.map(|(_, tensor)| tensor.range.start as u64).collect();
     jobs.retain(|job| read.range(job.offset..job.offset.saturating_add(job.size)).next().is_some());
+
     let offsets: Vec<u64> = jobs.iter().map(|job| job.offset).collect();
     let paths = downloads.fetch_all(jobs.into_iter().map(|job| (fetcher, job)).collect()).await?;
     Ok(ShardFiles::Chunks { size, start, others: offsets.into_iter().zip(paths).collect() })
@@ -220,6 +231,7 @@ mod tests {
             log.lock().push(range);
             (StatusCode::PARTIAL_CONTENT, [("content-range", content_range)], bytes)
         };
+
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let address = format!("http://{}", listener.local_addr().expect("an address"));
         tokio::spawn(async { axum::serve(listener, Router::new().fallback(answer)).await });
@@ -230,6 +242,7 @@ mod tests {
         let path = dir.join("m.gguf");
         #[expect(clippy::disallowed_methods, reason = "weights are on the real disk")]
         std::fs::write(&path, file).expect("a file");
+
         let cuts = GgufFile::open(&path).expect("a sound file").cuts();
         let progress = watch::Sender::new(FetchProgress::default());
         let (weights, chunks) =
@@ -246,6 +259,7 @@ mod tests {
         {
             writer.tensor(name, TensorType::F32 as u32, &[64], &[value; 256]);
         }
+
         let file = writer.to_bytes();
         let folder = tempfile::tempdir().expect("a temporary folder");
         let (mut spec, chunks) = describe(&file, folder.path()).await;
@@ -253,6 +267,7 @@ mod tests {
         let name = |text: &str| text.to_owned();
         spec.sources =
             vec![ModelSource::Hf { repo: name("owner/name"), revision: name("main"), file: name("m.gguf") }];
+
         let replica = ShardAssignment {
             fence: Fence { replica: ReplicaId(1), generation: Generation(1) },
             epoch: Epoch(1),
@@ -268,6 +283,7 @@ mod tests {
             gpus: Vec::new(),
             gpu_share: Default::default(),
         };
+
         let hello = Hello::new(ClusterId::new("test").expect("a valid name"));
         let cache = WeightCache {
             directory: CacheDirectory { path: folder.path().join("weights"), ..Default::default() },
@@ -279,6 +295,7 @@ mod tests {
                 region: "eu-1".parse().expect("a valid name"),
             },
         };
+
         let progress = watch::Sender::new(FetchProgress::default());
         let (files, _) = cache
             .fetch(DesiredShard { replica, spec }, None, WeightUse::Assigned, &progress)
@@ -287,6 +304,7 @@ mod tests {
         let Ok(OpenModel::Gguf(shard)) = files.open() else { panic!("no sound file") };
         assert_eq!(shard.tensor("blk.1.y").expect("its layer").1, [3; 256]);
         assert!(shard.tensor("blk.2.x").is_err());
+
         let start = file.len() - 5 * 256;
         let expected =
             [(0, start), (start + 512, start + 1024)].map(|(first, end)| format!("{first}-{}", end - 1));

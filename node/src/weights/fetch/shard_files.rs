@@ -137,6 +137,7 @@ impl FolderCheck {
             path if files::size(&path) == Some(file.size.0) => Ok((path, file.sha256.clone())),
             path => Err(FetchError::FolderChanged { path }),
         };
+
         let size = Bytes(manifest.iter().map(|file| file.size.0).fold(0, u64::saturating_add));
         Ok(Self {
             files: manifest.iter().map(file).collect::<Result<_, _>>()?,

@@ -87,6 +87,7 @@ impl Swarm {
         let publish = |download: &SharedDownload| {
             *published.lock() = hashes.iter().cloned().zip(download.states()).collect();
         };
+
         let mut near = Vec::new();
         while download.states().any(|state| state != FileState::Stored) {
             publish(&download);
@@ -98,16 +99,19 @@ impl Swarm {
                     self.transfer(fetcher, job, index, origin, &answers).map(move |outcome| (index, outcome)),
                 );
             }
+
             publish(&download);
             let has_claim = download.states().any(|state| state == FileState::Claimed);
             if transfers.is_empty() && !has_claim {
                 jobs[0].1.reporter.part().report(FetchStage::AwaitingPeers, 0);
             }
+
             tokio::select! {
                 Some((index, outcome)) = transfers.next() => download.finish(index, outcome?, start.elapsed()),
                 () = sleep(if has_claim { CLAIM_INTERVAL } else { POLL_INTERVAL }) => {}
             }
         }
+
         Ok(())
     }
 
@@ -129,12 +133,14 @@ impl Swarm {
             );
             last_resort.push(Arc::clone(holder));
         }
+
         let peer = if let Origin::Peer(peer) = origin { self.holders.get(peer).cloned() } else { None };
         job.reporter.clone().on_thread(async move |reporter| {
             let job = FetchJob { reporter, ..job };
             let Some(peer) = peer else {
                 return fetcher.with_lock(&job, fetcher.download(&job, &distant, &last_resort)).await.map(Ok);
             };
+
             match fetcher.with_lock(&job, peer.copy(&job, &fetcher.settings.limits, true)).await {
                 Err(error) if !error.is_fatal() => Ok(Err(error.copy_failure())),
                 outcome => outcome.map(Ok),
@@ -166,6 +172,7 @@ mod tests {
             &[Holdings::Near { ticket: 1, files: vec![FileState::Stored, FileState::Wanted] }],
             &[],
         );
+
         assert_eq!(
             near_peers(&[Holdings::Late], &known)[0].files,
             [FileState::Downloading, FileState::Wanted]

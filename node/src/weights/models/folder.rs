@@ -113,6 +113,7 @@ impl ModelFolder {
             check_file(path, &content)?;
             Ok((path.to_owned(), content))
         };
+
         let paths = paths.filter(|path| !path.ends_with(SAFETENSORS));
         stream::iter(paths).map(read).buffered(CONCURRENT_READS).try_collect().await
     }
@@ -163,9 +164,11 @@ impl ModelFolder {
             let mut ends = GGUF_HEADER_SIZES.into_iter().map(|end| end.min(size)).peekable();
             loop {
                 let end = ends.next().unwrap_or(size);
+
                 // The first read of each part is too small to matter.
                 budget.take(if start.is_empty() { 0 } else { end - start.len() as u64 })?;
                 start.extend(self.read(path, start.len() as u64..end).await?);
+
                 match GgufFile::from_header(start.clone(), size) {
                     Err(error) if error.needs_more_bytes() && ends.peek().is_some() => {}
                     header => return Ok::<_, FetchError>(header?),
@@ -204,6 +207,7 @@ impl ModelFolder {
             };
             manifest.push(FolderFile { path: path.clone(), size: Bytes(size), sha256 });
         }
+
         Ok(manifest)
     }
 
@@ -277,6 +281,7 @@ mod tests {
             file.write_all(&length.to_le_bytes()).unwrap();
             write!(file, r#"{{"__metadata__":"{name}"}}"#).unwrap();
         }
+
         let folder = ModelFolder::on_disk(folder.path(), ChecksumCache::default()).unwrap();
         let error = folder.read_headers(&paths).await.unwrap_err().to_string();
         assert!(error.contains("more than 256 MiB of headers"), "{error}");

@@ -81,6 +81,7 @@ impl HubName {
                 file == name || ['-', '.'].iter().any(|mark| file.ends_with(&format!("{mark}{name}.gguf")))
             })
         });
+
         (&self.repo, &self.folder) == (&earlier.repo, &earlier.folder)
             && is_same_file
             && [MAIN, &earlier.revision].contains(&self.revision.as_str())

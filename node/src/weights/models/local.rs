@@ -63,6 +63,7 @@ pub async fn local_model(
             None => hash_chunks(&path, &cuts, &reporter).inspect(|found| cache.insert(&path, version, found)),
         }
     };
+
     let Checksums { sha256, chunks } = run_on_thread(progress, size, hash).await?;
     let size = Bytes(chunks.iter().map(|chunk| chunk.size.0).sum());
     Ok((ModelWeights { id: model_id(file)?, sha256, size, source, files: Vec::new() }, chunks))
@@ -94,6 +95,7 @@ fn hash_chunks(path: &Path, cuts: &[Cut], reporter: &ProgressReporter) -> Result
         blocks.iter().for_each(|block| whole.update(&block));
         whole.finish()
     };
+
     thread::scope(|scope| {
         let whole = thread::Builder::new().name("hasher".to_owned()).spawn_scoped(scope, hash_whole);
         let whole = whole.map_err(|error| FetchError::file("start a thread to hash", path, error))?;
@@ -115,15 +117,18 @@ fn read_chunks(
     let mut chunks = Vec::new();
     let mut chunk = Sha256::new();
     let mut start = 0;
+
     let push = |chunks: &mut Vec<WeightChunk>, size, digest: &mut Sha256| {
         // The first chunk is the header, which is before the first cut.
         let layer = chunks.len().checked_sub(1).and_then(|cut| cuts.get(cut)?.layer);
         chunks.push(WeightChunk { size: Bytes(size), sha256: digest.finish(), layer });
     };
+
     let read_error = |error| FetchError::file("read", path, error);
     files::read_blocks(file, read_error, |mut block| {
         reporter.check_cancelled()?;
         forward(block);
+
         while !block.is_empty() {
             let end = cuts.get(chunks.len()).map_or(u64::MAX, |cut| cut.offset as u64);
             let length = usize::try_from(end - read).unwrap_or(usize::MAX).min(block.len());
@@ -131,14 +136,17 @@ fn read_chunks(
             chunk.update(this);
             block = next;
             read += length as u64;
+
             if read == end {
                 push(&mut chunks, read - start, &mut chunk);
                 start = read;
             }
         }
+
         reporter.report(FetchStage::Checking, read);
         Ok(())
     })?;
+
     push(&mut chunks, read - start, &mut chunk);
     reporter.report(FetchStage::Ready, read);
     Ok(chunks)
@@ -152,6 +160,7 @@ pub(crate) fn model_id(path: &Path) -> Result<ModelId, FetchError> {
     let end =
         stem.windows(FIRST_PART.len()).rposition(|part| part == FIRST_PART.as_bytes()).unwrap_or(stem.len());
     let stem = stem.get(..end).unwrap_or(stem);
+
     let spell = |byte: &u8| {
         if byte.is_ascii_alphanumeric() || b"._-".contains(byte) { char::from(*byte) } else { '-' }
     };
@@ -161,6 +170,7 @@ pub(crate) fn model_id(path: &Path) -> Result<ModelId, FetchError> {
         id.truncate(MAX_NAME_BYTES);
         id = format!("{id}:{}", hash.get(..NAME_DIGITS).unwrap_or_default());
     }
+
     ModelId::new(id).map_err(|error| invalid_path(path, error))
 }
 

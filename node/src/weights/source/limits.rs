@@ -38,9 +38,11 @@ pub(crate) fn check_file(path: &str, content: &[u8]) -> Result<(), OversizedFile
         "tokenizer.json" | INDEX => MAX_LIST_VALUES,
         _ => return Ok(()),
     };
+
     if content.len() > max_values && count_values(content) > max_values {
         return error(max_values, "JSON values");
     }
+
     Ok(())
 }
 
@@ -78,6 +80,7 @@ mod tests {
             let error = check_file(path, list(limit + 1).as_bytes()).unwrap_err().to_string();
             assert!(error.starts_with(&format!("{path} has more than {limit} JSON values")), "{error}");
         }
+
         let long = vec![b','; MAX_CONFIG_BYTES + 1];
         assert!(check_file("config.json", &long).unwrap_err().to_string().contains("32 MiB"));
         assert!(check_file("tekken.json", &long).is_ok());

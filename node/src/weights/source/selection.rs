@@ -77,6 +77,7 @@ pub(crate) fn select_safetensors(
         if !folder.is_empty() && !modules.iter().any(|module| module.path == folder) {
             return false;
         }
+
         match name {
             INDEX => is_indexed,
             // With these files, vLLM would look for Mistral's weights.
@@ -136,6 +137,7 @@ pub(crate) fn select_gguf(files: &FileSizes, wanted: Option<&str>) -> Result<Vec
         let stem = stem.to_ascii_lowercase();
         stem.strip_suffix(&tag).is_some_and(|rest| rest.is_empty() || rest.ends_with(['-', '.', '_', '/']))
     };
+
     // `Q4_K_M` also ends `UD-Q4_K_M`, which is a longer name.
     let by_tag = models.iter().filter(|(stem, _)| has_tag(stem)).min_by_key(|(stem, _)| stem.len());
     let by_name = gguf_stem(named).and_then(|stem| models.get(stem));
@@ -156,10 +158,12 @@ pub(crate) fn select_gguf(files: &FileSizes, wanted: Option<&str>) -> Result<Vec
 fn gguf_stem(path: &str) -> Option<&str> {
     let stem = path.strip_suffix(".gguf")?;
     let name = stem.rsplit('/').next()?.to_ascii_lowercase();
+
     // The vision encoder, and the statistics from which the model was quantized.
     if name.contains("mmproj") || name.starts_with("imatrix") {
         return None;
     }
+
     let is_part = stem.rsplit_once("-of-").is_some_and(|(_, count)| count.parse::<u32>().is_ok());
     if is_part { stem.rsplit_once(FIRST_PART).map(|(stem, _)| stem) } else { Some(stem) }
 }
@@ -225,6 +229,7 @@ mod tests {
         let select = |wanted| {
             select_gguf(&all, wanted).map(|paths| paths.join(" ")).map_err(|error| error.to_string())
         };
+
         assert_eq!(select(None).unwrap(), "m-Q4_K_M.gguf");
         assert_eq!(select(Some("ud-q4_k_m")).unwrap(), "m-UD-Q4_K_M.gguf");
         assert_eq!(select(Some("m.BF16.gguf")).unwrap(), "m.BF16.gguf");
@@ -233,9 +238,11 @@ mod tests {
             "Q8_0/m-Q8_0-00001-of-00002.gguf Q8_0/m-Q8_0-00002-of-00002.gguf"
         );
         assert!(select(Some("Q6_K")).unwrap_err().contains("lacks m-Q6_K-00002-of-00002.gguf"));
+
         for other in ["F16", "Q4_XS"] {
             assert!(select(Some(other)).unwrap_err().contains("m-IQ4_XS, m-Q4_K_M"), "{other}");
         }
+
         assert_eq!(select_gguf(&files("only-F16.gguf"), None).unwrap(), ["only-F16.gguf"]);
     }
 }

@@ -103,6 +103,7 @@ impl Holder {
         if start < *self.silent_until.lock() {
             return Holdings::Late;
         }
+
         let answer = match timeout(
             LOCATE_TIMEOUT,
             self.client.clone().locate(LocateWeightsRequest { sha256: hashes.to_vec() }),
@@ -116,6 +117,7 @@ impl Holder {
                 return if failure.is_err() { Holdings::Late } else { Holdings::Silent };
             }
         };
+
         let files = answer.states().map(|state| match state {
             WeightFileState::Absent => FileState::Absent,
             WeightFileState::Wanted => FileState::Wanted,
@@ -123,6 +125,7 @@ impl Holder {
             WeightFileState::Downloading => FileState::Downloading,
             WeightFileState::Stored => FileState::Stored,
         });
+
         if answer.region == self.peers.region.as_str() {
             Holdings::Near { ticket: answer.ticket, files: files.collect() }
         } else {
@@ -149,12 +152,14 @@ impl Holder {
         let failed =
             |source: Status| FetchError::Holder { address: self.address.clone(), source: Box::new(source) };
         let silent = |_| failed(Status::deadline_exceeded("no data arrived in time"));
+
         // Each file has its own connection, so that several cores decrypt.
         let mut client =
             WeightServiceClient::new(self.peers.channel(&self.address, &OPTIONS).map_err(failed)?);
         let request = ReadWeightsRequest { sha256: job.sha256.clone(), offset: partial.written };
         let response = timeout(limits.response_timeout, client.read(request)).await.map_err(silent)?;
         let mut messages = response.map_err(failed)?.into_inner();
+
         // Only the wait counts, since this node's own disk may be the slow part.
         let mut waited = Duration::ZERO;
         let mut window_start = partial.written;
@@ -164,19 +169,23 @@ impl Holder {
         {
             waited += asked.elapsed();
             partial.append(&message.data, FetchStage::Downloading)?;
+
             if partial.written - window_start >= if needs_speed { MIN_WINDOW_BYTES } else { 1 } {
                 waited = Duration::ZERO;
                 window_start = partial.written;
             } else if waited > RATE_WINDOW {
                 return Err(failed(Status::deadline_exceeded("the transfer is too slow")));
             }
+
             asked = Instant::now();
         }
+
         if !partial.is_complete() {
             let received = partial.written;
             let size = job.size;
             return Err(FetchError::Interrupted { received, size, source: InterruptionCause::Truncated });
         }
+
         partial.finish().map(drop)
     }
 }

@@ -49,6 +49,7 @@ const RATE_LIMIT: HeaderName = HeaderName::from_static("ratelimit");
 pub(crate) fn retry_after(headers: &HeaderMap) -> Option<Duration> {
     let date = |name| httpdate::parse_http_date(header(headers, name)?).ok();
     let seconds = header(headers, &RETRY_AFTER).and_then(|after| after.trim().parse().ok());
+
     // Both dates are the server's, so this machine's clock does not matter.
     let until_date = || date(&RETRY_AFTER)?.duration_since(date(&DATE)?).ok();
     let until_reset = || {
@@ -108,6 +109,7 @@ pub(crate) fn resolve(url: &Uri, location: &str) -> Option<Uri> {
     if !location.starts_with('/') {
         return location.parse().ok().filter(|uri: &Uri| uri.scheme().is_some());
     }
+
     let scheme = url.scheme_str()?;
     match location.strip_prefix("//") {
         Some(rest) => format!("{scheme}://{rest}").parse().ok(),
@@ -179,6 +181,7 @@ mod tests {
                 .map(|(name, value)| (HeaderName::from_static(name), HeaderValue::from_static(value)));
             retry_after(&sent.collect()).map(|pause| pause.as_secs())
         };
+
         let date = ("date", "Sun, 06 Nov 1994 08:49:37 GMT");
         let limit = ("ratelimit", "\"resolvers\";r=0;t=55");
         assert_eq!(pause(&[limit]), Some(55));

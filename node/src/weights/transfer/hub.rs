@@ -28,10 +28,12 @@ pub(crate) async fn fetch_url(
         result,
         Err(FetchError::SizeMismatch { .. } | FetchError::HashMismatch { .. } | FetchError::DiskFull { .. })
     );
+
     let partial = &job.paths.partial;
     if result.is_err() && (is_unusable || files::size(partial).is_none_or(|size| size == 0)) {
         files::remove(partial)?;
     }
+
     result
 }
 
@@ -60,12 +62,14 @@ impl<'a> Download<'a> {
     /// Requests the missing bytes until the file has its full size.
     async fn complete(&self, partial: &mut PartialFile<'a>) -> Result<(), FetchError> {
         download_ranges(self.job, self.hub, self.url, partial).await?;
+
         // A small file is left, or one from a server without ranges.
         let mut retries = Retries::new(partial.written);
         while !partial.is_complete() {
             let Err(error) = self.attempt(partial).await else { continue };
             retries.pause_after(error, &self.hub.limits, partial.written, &self.job.reporter).await?;
         }
+
         Ok(())
     }
 

@@ -45,6 +45,7 @@ impl HubClient {
             None => HttpClient::with_public_roots(limits.connect_timeout),
         };
         let hub = settings.hub.trim_end_matches('/').to_owned();
+
         // A mirror may use plain HTTP, where the token could be read on the way.
         let is_private = hub.parse().is_ok_and(|hub| is_secure(&hub));
         let authorization = if is_private { authorization(settings)? } else { None };
@@ -105,20 +106,25 @@ impl HubClient {
                 let url = uri.to_string().split('?').next().unwrap_or_default().to_owned();
                 return Err(FetchError::InsecureUrl { url });
             }
+
             // Large files are on other servers, which must not see the token.
             let response =
                 self.send(&method, &uri, range, self.authorization.as_ref().filter(|_| is_hub)).await?;
             if !response.status().is_redirection() {
                 return Ok((uri, response));
             }
+
             let location = response.headers().get(LOCATION).and_then(|to| to.to_str().ok());
             let Some(next) = location.and_then(|to| resolve(&uri, to)) else { break };
+
             // The signature may be valid for GET only.
             if method == Method::HEAD && !is_at_hub(&next) {
                 return Ok((next, response));
             }
+
             uri = next;
         }
+
         Err(FetchError::BadRedirect { url: url.to_owned() })
     }
 
@@ -133,9 +139,11 @@ impl HubClient {
         if let Some(range) = range {
             request = request.header(RANGE, range);
         }
+
         if let Some(authorization) = authorization {
             request = request.header(AUTHORIZATION, authorization);
         }
+
         let unreachable =
             |source| FetchError::Unreachable { host: uri.host().unwrap_or_default().to_owned(), source };
         let request = request.body(Bytes::new()).map_err(|error| unreachable(error.into()))?;
@@ -151,6 +159,7 @@ impl HubClient {
         if let Some(wait) = retry_after(response.headers()).filter(|_| is_limited) {
             return FetchError::RateLimited { url, wait };
         }
+
         match refusal(status, response.headers(), self.authorization.is_some()) {
             Some(refusal) => FetchError::Refused { repo: self.repo.clone(), refusal },
             None => FetchError::HttpStatus { url, status },
@@ -165,6 +174,7 @@ impl HubClient {
                 Err(error) if error.is_temporary() => error,
                 other => return other,
             };
+
             // A user waits for this answer, so a rate limit is only waited out if it is short.
             let asked = error.requested_pause();
             let pause = retries.next(&self.limits, 0).filter(|_| asked <= self.limits.backoff.longest);
@@ -178,6 +188,7 @@ impl HubClient {
             Wanted::AtMost(bytes) => (None, 0..*bytes),
             Wanted::Range(range) => (Some(format!("bytes={}-{}", range.start, range.end - 1)), range.clone()),
         };
+
         let response = self.get(url, header.as_deref()).await?;
         let skipped = match response.status() {
             StatusCode::PARTIAL_CONTENT => 0,
@@ -185,6 +196,7 @@ impl HubClient {
             StatusCode::OK => range.start,
             _ => return Err(self.error(url, &response)),
         };
+
         let (head, body) = response.into_parts();
         let size = skipped + range.end - range.start;
         let mut bytes = read_start(body, size, self.limits.idle_timeout).await?;
@@ -192,6 +204,7 @@ impl HubClient {
         if header.is_some() && received < size {
             return Err(FetchError::Interrupted { received, size, source: InterruptionCause::Truncated });
         }
+
         bytes.drain(..usize::try_from(skipped).unwrap_or(0));
         Ok((head.headers, bytes))
     }
@@ -241,6 +254,7 @@ async fn read_start(mut body: HttpBody, size: u64, idle_timeout: Duration) -> Re
         };
         return Err(FetchError::Interrupted { received: bytes.len() as u64, size, source });
     }
+
     bytes.truncate(limit);
     Ok(bytes)
 }
@@ -255,6 +269,7 @@ fn authorization(settings: &FetchSettings) -> Result<Option<HeaderValue>, FetchE
     if token.is_empty() {
         return Ok(None);
     }
+
     let mut header =
         HeaderValue::from_str(&format!("Bearer {token}")).map_err(|_| FetchError::MalformedToken)?;
     header.set_sensitive(true);

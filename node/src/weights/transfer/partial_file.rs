@@ -78,6 +78,7 @@ impl<'j> PartialFile<'j> {
         if files::size(path).is_none_or(|size| size > job.size) {
             return Self::create(job);
         }
+
         let file = files::open_partial(path, true, job.disk_space)?;
         let (digest, written) = files::hash(&file, path, &job.reporter)?;
         Ok(Self { job, file, writeback: Writeback::default(), digest, written, is_resumed: written > 0 })
@@ -101,6 +102,7 @@ impl<'j> PartialFile<'j> {
         if result.is_err() {
             files::remove(path)?;
         }
+
         result
     }
 
@@ -115,6 +117,7 @@ impl<'j> PartialFile<'j> {
             let file = files::open(source)?;
             while self.written < *size {
                 reporter.check_cancelled()?;
+
                 // The kernel copies, or shares the blocks where the file system can.
                 let copied = io::copy(&mut (&file).take(COPY_BYTES), &mut self.file)
                     .and_then(|bytes| self.writeback.record(&self.file, bytes).map(|()| bytes));
@@ -122,13 +125,16 @@ impl<'j> PartialFile<'j> {
                     0 => break,
                     bytes => self.written += bytes,
                 }
+
                 reporter.report(FetchStage::Copying, self.written);
             }
+
             if !self.is_complete() || FileVersion::of(source).as_ref() != Some(version) {
                 // Another process that uses the source updates its timestamps, so only a checksum can tell.
                 self.digest = files::hash(&files::open(&paths.partial)?, &paths.partial, reporter)?.0;
                 return self.finish();
             }
+
             self.commit(sha256)
         };
         copy().or_else(|error| files::remove(&paths.partial).and(Err(error)))
@@ -140,6 +146,7 @@ impl<'j> PartialFile<'j> {
         if !self.is_complete() {
             return Err(FetchError::SizeMismatch { expected: *size, actual: self.written });
         }
+
         let actual = self.digest.finish();
         if *is_range {
             files::write(&paths.checksum, actual.as_bytes())?;
@@ -147,14 +154,17 @@ impl<'j> PartialFile<'j> {
             files::remove(&paths.partial)?;
             return Err(FetchError::HashMismatch { expected: sha256.clone(), actual });
         }
+
         self.commit(&actual)
     }
 
     fn commit(&self, sha256: &str) -> Result<PathBuf, FetchError> {
         let FetchJob { paths, disk_space, checksums, .. } = self.job;
+
         // If this fails, the engine's start tries again and reports the error.
         drop(self.job.reader_group.map(|gid| grant_read(&self.file, gid)));
         self.file.sync_all().map_err(|error| FetchError::write(&paths.partial, *disk_space, error))?;
+
         let renamed = RealDisk.rename_durably(&paths.partial, &paths.complete);
         renamed.map_err(|error| FetchError::file("rename a download to", &paths.complete, error))?;
         checksums.insert_written(&paths.complete, sha256);
@@ -169,6 +179,7 @@ impl<'j> PartialFile<'j> {
         if written > *size {
             return Err(FetchError::SizeMismatch { expected: *size, actual: written });
         }
+
         let result =
             self.file.write_all(bytes).and_then(|()| self.writeback.record(&self.file, bytes.len() as u64));
         result.map_err(|error| FetchError::write(&paths.partial, *disk_space, error))?;
@@ -214,8 +225,10 @@ mod tests {
         let sha256 = Sha256::of(b"");
         let paths = WeightPaths::new(dir.path(), &sha256);
         let size = 3 * SYNC_BYTES;
+
         // This device accepts writes and refuses syncs, so each sync shows as an error.
         std::os::unix::fs::symlink("/dev/null", &paths.partial).unwrap();
+
         let download = move |reporter| async move {
             let job = job(paths, sha256, size, reporter);
             let half = vec![0; SYNC_BYTES as usize / 2];
@@ -234,8 +247,10 @@ mod tests {
             let source = dir.path().join("source");
             let paths = WeightPaths::new(dir.path(), &sha256);
             File::create(&source).unwrap().set_modified(SystemTime::UNIX_EPOCH).unwrap();
+
             let version = FileVersion::of(&source).unwrap();
             std::fs::write(&source, content).unwrap();
+
             let copy = move |reporter| async move {
                 let job = job(paths, sha256, 5, reporter);
                 PartialFile::create(&job)?.copy_verified(&source, &version)

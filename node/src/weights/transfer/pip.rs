@@ -88,6 +88,7 @@ async fn download(
             return Err(classify_failure(job, requirement, output));
         }
     }
+
     let tried: Vec<String> = settings.pip.iter().map(|command| command.join(" ")).collect();
     Err(FetchError::PipNotFound { tried: tried.join(", ") })
 }
@@ -108,6 +109,7 @@ fn start(command: &[String], requirement: &str, scratch: &ScratchDir) -> Result<
         .stderr(Stdio::piped())
         .kill_on_drop(true)
         .spawn();
+
     match child {
         Ok(child) => Ok(Some(child)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -129,6 +131,7 @@ async fn wait_for(
         (child.wait().await, output)
     };
     tokio::pin!(exit);
+
     let mut last_bytes = 0;
     let mut last_growth = Instant::now();
     loop {
@@ -139,6 +142,7 @@ async fn wait_for(
             }
             () = tokio::time::sleep(POLL_INTERVAL) => {}
         }
+
         let bytes = bytes_under(&scratch.path);
         if bytes != last_bytes {
             last_bytes = bytes;
@@ -146,6 +150,7 @@ async fn wait_for(
         } else if last_growth.elapsed() > idle_timeout {
             return Err(FetchError::PipTimeout { requirement: requirement.to_owned(), idle_timeout });
         }
+
         job.reporter.report(FetchStage::Downloading, bytes);
     }
 }
@@ -158,6 +163,7 @@ async fn read_tail(stderr: Option<impl AsyncRead + Unpin>) -> String {
         let surplus = tail.len().saturating_sub(MAX_OUTPUT_BYTES);
         tail.drain(..surplus);
     }
+
     String::from_utf8_lossy(&tail).trim().to_owned()
 }
 

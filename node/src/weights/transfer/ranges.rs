@@ -40,12 +40,14 @@ pub(crate) async fn download_ranges(
     if job.size <= RANGE_BYTES {
         return Ok(());
     }
+
     let file = Arc::new(RemoteFile {
         job: job.clone(),
         hub: Arc::clone(hub),
         url: url.to_owned(),
         target: Mutex::default(),
     });
+
     // Permits are taken in order, so that the next range to be written always has one.
     let starts = stream::iter((partial.written..job.size).step_by(RANGE_BYTES as usize))
         .then(async |start| (start, job.connections.free.acquire().await));
@@ -59,6 +61,7 @@ pub(crate) async fn download_ranges(
         }));
         async { (task.await, permit) }
     });
+
     let mut reads = pin!(reads.buffered(MAX_CONNECTIONS));
     job.reporter.report(FetchStage::Downloading, partial.written);
     while let Some((read, permit)) = reads.next().await {
@@ -69,6 +72,7 @@ pub(crate) async fn download_ranges(
         }
         job.connections.release(permit.map_err(|_| FetchError::Cancelled)?, time);
     }
+
     Ok(())
 }
 
@@ -107,6 +111,7 @@ impl RemoteFile {
             None => self.hub.locate(&self.url).await?,
         };
         let (target, response) = self.hub.get_at(&self.url, Some(target), Some(&header)).await?;
+
         match next_action(response.status(), response.headers(), first, model_size) {
             ResponseAction::Append => *self.target.lock() = Some(target),
             ResponseAction::Replace | ResponseAction::Restart => return Ok(false),
@@ -115,6 +120,7 @@ impl RemoteFile {
             }
             ResponseAction::Fail => return Err(self.hub.error(&self.url, &response)),
         }
+
         let mut body = response.into_body();
         let limit = self.hub.limits.idle_timeout;
         while bytes.len() < length {
@@ -130,6 +136,7 @@ impl RemoteFile {
             };
             return Err(FetchError::Interrupted { received: range.start + bytes.len() as u64, size, source });
         }
+
         Ok(true)
     }
 }

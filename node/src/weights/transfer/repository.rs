@@ -74,9 +74,11 @@ pub(crate) async fn list(
                 files.insert(path.to_owned(), ListedFile { size, sha256 });
             }
         }
+
         let Some(next) = next_page(&headers) else { return Ok(files) };
         next.clone_into(&mut query);
     }
+
     Err(FetchError::NotAHub { url })
 }
 

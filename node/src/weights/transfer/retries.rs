@@ -35,9 +35,11 @@ impl Retries {
         let may_retry = error.is_temporary() && asked <= limits.max_requested_pause;
         let pause = may_retry.then(|| self.next(limits, received)).flatten();
         let Some(pause) = pause.map(|pause| pause.max(asked)) else { return Err(error) };
+
         if !asked.is_zero() {
             reporter.part().report(FetchStage::Pausing(asked), 0);
         }
+
         tracing::info!(%error, ?pause, "download was interrupted and will be resumed");
         tokio::time::sleep(pause).await;
         Ok(())

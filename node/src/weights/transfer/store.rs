@@ -29,6 +29,7 @@ pub(crate) async fn fetch_stored(
     } else {
         store.chunks(&job.sha256).await?.into_iter().map(|chunk| chunk.sha256).collect()
     };
+
     let mut partial = PartialFile::resume(job)?;
     let mut end = 0_u64;
     let locate = |block: Block| {
@@ -38,6 +39,7 @@ pub(crate) async fn fetch_stored(
     };
     let mut blocks: Vec<(u64, Block)> = store.blocks(chunks).await?.into_iter().map(locate).collect();
     blocks.retain(|(start, block)| start.saturating_add(block.size) > partial.written);
+
     let earlier_file = files::open(earlier).ok();
     let get = async |(start, block): (u64, Block)| {
         let before_end = job.model_size.saturating_sub(job.offset.saturating_add(start));
@@ -46,15 +48,18 @@ pub(crate) async fn fetch_stored(
             None => store.get_block(&block).await.map(|content| (start, content)),
         }
     };
+
     let mut contents = stream::iter(blocks).map(get).buffered(TRANSFERS);
     while let Some((start, content)) = contents.try_next().await? {
         let known = usize::try_from(partial.written - start).unwrap_or(usize::MAX);
         partial.append(content.get(known..).unwrap_or_default(), FetchStage::Downloading)?;
     }
+
     let fetched = partial.finish()?;
     if !job.is_chunk() && (earlier.is_symlink() || !earlier.exists()) {
         files::link(&fetched, earlier)?;
     }
+
     Ok(fetched)
 }
 
@@ -78,6 +83,7 @@ pub async fn push(
     let mut tensors: Vec<u64> =
         GgufFile::open(file)?.tensors().map(|(_, tensor)| tensor.range.start as u64).collect();
     tensors.sort_unstable();
+
     let spec = spec.clone();
     let chunks = chunks.to_vec();
     let file = file.to_owned();

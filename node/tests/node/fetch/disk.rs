@@ -35,6 +35,7 @@ async fn sources_are_tried_in_order_until_one_gives_the_file() {
     let mut fixture = Fixture::new();
     let server = HubServer::start(&fixture.weights, &[Behavior::Status(404)]).await;
     server.configure(&mut fixture.settings);
+
     let missing = ModelSource::Path("/no/such/file.gguf".to_owned());
     let sources = vec![missing.clone(), hub_source(), file_source(&fixture)];
     fixture.assert_fetched(fixture.fetch(sources).await);
@@ -46,6 +47,7 @@ async fn when_every_source_fails_the_error_lists_each_cause() {
     let mut fixture = Fixture::new();
     let server = HubServer::start(&fixture.weights, &[Behavior::Status(403)]).await;
     server.configure(&mut fixture.settings);
+
     let sources = vec![ModelSource::Path("/no/such/file.gguf".to_owned()), hub_source()];
     let message = fixture.fetch(sources).await.expect_err("no source works").to_string();
     for text in [
@@ -83,13 +85,16 @@ async fn a_full_disk_ends_the_fetch_with_the_space_to_free_and_no_leftovers() {
     server.configure(&mut fixture.settings);
     for source in [file_source(&fixture), hub_source()] {
         std::fs::create_dir_all(fixture.dir()).expect("a directory");
+
         // Each write to this device fails as on a full disk.
         symlink("/dev/full", fixture.cached_path("part")).expect("a link");
+
         let error = fixture.fetch(vec![source, hub_source()]).await.expect_err("the disk is full");
         assert!(matches!(error, FetchError::DiskFull { needed: Bytes(3_000_000), .. }), "{error:?}");
         assert!(error.to_string().contains("free at least 2.9 MiB"), "{error}");
         assert!(fixture.leftovers().is_empty(), "{:?}", fixture.leftovers());
     }
+
     assert_eq!(server.ranges(), [None], "another source does not help against a full disk");
 }
 
@@ -109,6 +114,7 @@ async fn path_traversal_in_a_model_description_is_refused() {
     spec.sha256 = "../../etc/passwd".to_owned();
     let error = fetch(&spec, &fixture.dir(), &fixture.settings, &progress).await.expect_err("no hash");
     assert!(matches!(error, FetchError::InvalidHash(_)), "{error:?}");
+
     let traversal = ModelSource::Hf {
         repo: "owner/name".to_owned(),
         revision: "main".to_owned(),
@@ -206,6 +212,7 @@ async fn files_of_different_names_are_different_models() {
         fixture.write(&file, b"weights");
         ids.insert(local_model(&file, &[], &fixture.settings, &progress).await.expect("a model").0.id);
     }
+
     assert_eq!(ids.len(), names.len(), "{ids:?}");
     assert!(ids.iter().any(|id| id.as_str() == "my-model--2-"), "{ids:?}");
 }
@@ -215,12 +222,14 @@ async fn a_fetched_file_can_be_linked_by_its_models_name() {
     let fixture = Fixture::new();
     let mut spec = fixture.spec(vec![file_source(&fixture)]);
     spec.id = ModelId::new("owner/tiny").expect("a name");
+
     let fetched = fixture.fetch(spec.sources.clone()).await.expect("the file is fetched");
     for _ in 0..2 {
         let link = link_by_name(&spec, &fetched).expect("the link is made");
         assert_eq!(link, fixture.dir().join("owner-tiny.gguf"));
         assert!(std::fs::read(&link).expect("the link leads to the file") == fixture.weights);
     }
+
     assert!(fixture.leftovers().is_empty(), "{:?}", fixture.leftovers());
 }
 

@@ -195,6 +195,7 @@ async fn a_redirected_request_keeps_its_range() {
     let (fixture, hub) =
         hub_with(&[Behavior::Redirect("/moved".to_owned()), redirect.clone(), redirect]).await;
     fixture.assert_fetched(fixture.fetch_from_hub().await);
+
     assert_eq!(hub.paths().get(1).map(String::as_str), Some("/moved"));
     assert_eq!(store.ranges(), [None, Some(10_000)]);
     assert_eq!(store.paths(), ["/stored?signature=1"; 2]);
@@ -218,10 +219,12 @@ async fn a_redirect_to_plain_http_on_another_machine_is_refused() {
 #[tokio::test]
 async fn the_error_names_an_unreachable_hub() {
     let mut fixture = Fixture::new();
+
     // The port is reserved but nobody listens, so that connections are refused.
     let reserved = tokio::net::TcpSocket::new_v4().expect("a socket");
     reserved.bind("127.0.0.1:0".parse().expect("an address")).expect("a free port");
     fixture.settings.hub = format!("http://{}", reserved.local_addr().expect("an address"));
+
     let error = only_failure(fixture.fetch_from_hub().await);
     assert!(matches!(&error, FetchError::Unreachable { host, .. } if host == "127.0.0.1"), "{error:?}");
     assert!(error.to_string().contains("check the network"), "{error}");

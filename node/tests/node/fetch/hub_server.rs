@@ -55,12 +55,14 @@ impl HubServer {
         let address = format!("http://{}", listener.local_addr().expect("an address"));
         let requests = Arc::new(Mutex::new(Vec::new()));
         let file = Arc::new(file.to_vec());
+
         let mut behaviors = VecDeque::from(behaviors.to_vec());
         let request_log = requests.clone();
         let task = tokio::spawn(async move {
             while let Ok((mut stream, _)) = listener.accept().await {
                 let Ok((path, from)) = read_request(&mut stream).await else { continue };
                 request_log.lock().expect("the request log").push((path, from));
+
                 let behavior =
                     if behaviors.len() > 1 { behaviors.pop_front() } else { behaviors.front().cloned() };
                 let file = file.clone();
@@ -101,6 +103,7 @@ async fn read_request(stream: &mut (impl AsyncReadExt + Unpin)) -> io::Result<Re
     while !head.ends_with(b"\r\n\r\n") {
         head.push(stream.read_u8().await?);
     }
+
     let head = String::from_utf8_lossy(&head).to_lowercase();
     let path = head.split(' ').nth(1).unwrap_or_default().to_owned();
     let from =
@@ -142,12 +145,15 @@ async fn response(
         }
         Behavior::Serve => (partial_or_whole(from, size), requested().to_vec()),
     };
+
     stream.write_all(format!("{head}\r\nconnection: close\r\n\r\n").as_bytes()).await?;
     stream.write_all(&body).await?;
     stream.flush().await?;
+
     if matches!(behavior, Behavior::StallAfter(_)) {
         std::future::pending::<()>().await;
     }
+
     stream.shutdown().await
 }
 

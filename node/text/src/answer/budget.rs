@@ -25,6 +25,7 @@ impl ThinkingBudget {
     pub(super) fn new(tokenizer: &Tokenizer, options: &AnswerOptions) -> Option<Self> {
         let tokens_left = options.thinking_budget?;
         let marker = encode_forced(tokenizer, options.format.reasoning_end()?);
+
         // SentencePiece puts a space before a text.
         let line_break = encode_forced(tokenizer, "\n")
             .pop()

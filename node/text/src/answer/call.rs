@@ -76,11 +76,13 @@ impl CallReader {
             // Of two matching names, the longer one sorts last.
             tools.keys().map(String::as_str).rfind(|name| header.strip_prefix(name).is_some_and(ends_name))
         };
+
         let bare = header.strip_prefix(format.calls.name_prefix).unwrap_or(header).trim_start_matches(':');
         let unknown = bare.split(AFTER_NAME).next().filter(|name| {
             is_marked && (1..=MAX_NAME_BYTES).contains(&name.len()) && name.chars().all(is_name_character)
         });
         let name = find(bare).or_else(|| find(header)).or(unknown)?;
+
         let body = match format.calls.arguments {
             ArgumentSyntax::Envelope | ArgumentSyntax::Json => Body::Json(JsonReader::default()),
             ArgumentSyntax::Elements => Body::Elements(ElementReader::new()),
@@ -126,6 +128,7 @@ impl CallReader {
             (Body::Elements(reader), _) => reader.push(lexeme, schema, arguments),
             (Body::Keywords(reader), _) => reader.push(lexeme, arguments),
         };
+
         self.send(progress, tools, deltas);
         progress
     }
@@ -144,9 +147,11 @@ impl CallReader {
         if arguments.is_empty() || progress == Progress::Invalid {
             return;
         }
+
         if !std::mem::replace(&mut self.is_announced, true) {
             deltas.call(name);
         }
+
         let mut mended = String::new();
         self.mender.push(arguments, tools.get(name).unwrap_or(&Value::Null), &mut mended);
         deltas.arguments(&mended);

@@ -65,6 +65,7 @@ impl ElementReader {
             (Lexeme::Char(character), None) if character.is_whitespace() => {}
             _ => return Progress::Invalid,
         }
+
         Progress::More
     }
 
@@ -73,6 +74,7 @@ impl ElementReader {
         let Some(parent) = self.open.last_mut().filter(|_| depth < MAX_DEPTH) else {
             return Progress::Invalid;
         };
+
         match parent.content {
             Content::Leaf(_) => return Progress::Invalid,
             Content::Array | Content::Object => out.push(','),
@@ -85,10 +87,12 @@ impl ElementReader {
                 out.push('{');
             }
         }
+
         if matches!(parent.content, Content::Object) {
             push_string(&name, out);
             out.push(':');
         }
+
         let path = self.open.iter().skip(1).map(|element| element.name.as_str());
         let types = Types::at(schema, path.chain([name.as_str()]));
         self.open.push(OpenElement::new(name, types));
@@ -99,6 +103,7 @@ impl ElementReader {
         let Some(mut element) = self.open.pop().filter(|element| element.name == name) else {
             return Progress::Invalid;
         };
+
         let has_no_text = !element.types.has(Types::STRING);
         match &element.content {
             Content::Array => out.push(']'),
@@ -111,6 +116,7 @@ impl ElementReader {
                 }
             }
         }
+
         if self.open.is_empty() { Progress::Done } else { Progress::More }
     }
 }

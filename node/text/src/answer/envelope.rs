@@ -70,6 +70,7 @@ impl EnvelopeReader {
                 };
             }
         }
+
         Progress::More
     }
 
@@ -91,6 +92,7 @@ impl EnvelopeReader {
             });
             return Some(());
         };
+
         match member {
             Member::Name => {
                 let may_be_unknown =
@@ -102,6 +104,7 @@ impl EnvelopeReader {
             }
             Member::Arguments | Member::Other => {}
         }
+
         call.has_all_arguments |= matches!(member, Member::Arguments | Member::QuotedArguments);
         self.state = State::AfterValue;
         Some(())

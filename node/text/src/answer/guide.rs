@@ -130,6 +130,7 @@ impl SchemaGuide {
             .markers
             .iter()
             .filter(|(marker, _)| matches!(marker, Marker::SectionOpen | Marker::CallOpen));
+
         let ends: Vec<u8> = match machine.state {
             _ if !self.is_before_call() => return Vec::new(),
             State::Header(_) => b"=".into(),
@@ -137,6 +138,7 @@ impl SchemaGuide {
             _ if calls.has_bare_calls => b"{(".into(),
             _ => b"{".into(),
         };
+
         let tokens =
             (0..).map(TokenId).map_while(|id| Some((id, self.parser.tokenizer.token_bytes(id).ok()?)));
         tokens.filter(|(_, bytes)| bytes.iter().any(|byte| ends.contains(byte))).map(|(id, _)| id).collect()
@@ -180,6 +182,7 @@ impl SchemaGuide {
         if self.constrains(token) {
             self.parser.machine.constraint = Constraint::Active;
         }
+
         let is_forced = self.is_forced(token);
         let is_chosen =
             self.is_choosing() && self.call_start.first() == Some(&token) && !self.may_open_reasoning(token);
@@ -191,6 +194,7 @@ impl SchemaGuide {
             self.call_start.remove(0);
             self.may_reason = false;
         }
+
         let text = self.text.push(token).unwrap_or_default();
         self.parser.push(token, &text);
         if !self.is_reasoning()
@@ -198,6 +202,7 @@ impl SchemaGuide {
         {
             budget.end_reasoning();
         }
+
         match self.parser.machine.state {
             State::Start => {}
             State::Reasoning { .. } | State::Text => self.may_reason = false,

@@ -119,6 +119,7 @@ impl JsonReader {
             }
             _ => return Progress::Invalid,
         }
+
         Progress::More
     }
 
@@ -173,6 +174,7 @@ impl JsonReader {
                 return self.push_in_string(character, quote, is_key, out);
             }
         }
+
         Progress::More
     }
 }
@@ -220,5 +222,6 @@ pub(super) fn normalize(text: &str) -> Option<String> {
         }
         progress = reader.push_char(character, &mut out);
     }
+
     (progress == Progress::Done).then_some(out)
 }

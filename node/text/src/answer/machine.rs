@@ -86,6 +86,7 @@ impl Machine {
             _ if format.has(ReasoningOpen) || !tools.is_empty() => State::Start,
             _ => State::Text,
         };
+
         let is_free = may_reason || matches!(state, State::Reasoning { .. } | State::Header(_));
         let is_constrained = *schema == SchemaScope::Answer && !is_free;
         Self {
@@ -110,11 +111,13 @@ impl Machine {
         if self.tentative.as_mut().is_some_and(|calls| !calls.push(symbol)) {
             self.reject_tentative_calls();
         }
+
         if let Some(text) = &mut self.opened_call
             && let Symbol::Char(character) = symbol
         {
             text.push(character);
         }
+
         self.pending.push_back(symbol);
         self.read_pending(false);
     }
@@ -131,6 +134,7 @@ impl Machine {
         if let Some(calls) = self.tentative.take() {
             calls.finish(is_cut, &mut self.deltas);
         }
+
         match &mut self.state {
             State::Call(call) => {
                 if !is_cut {
@@ -144,9 +148,11 @@ impl Machine {
             State::Name(_) | State::Calls(_) if !self.source.is_empty() => self.release_source(),
             _ => {}
         }
+
         if matches!(self.state, State::Start | State::Text) && (self.has_text || !self.trims_text) {
             self.deltas.text(&self.spaces);
         }
+
         self.state = State::Done;
     }
 
@@ -273,6 +279,7 @@ impl Machine {
             self.pending.iter().for_each(|symbol| machine.push(*symbol));
             self.tentative = Some(Box::new(TentativeCalls::new(machine)));
         }
+
         self.spaces.push_str(text);
         self.release_reasoning();
     }
@@ -286,6 +293,7 @@ impl Machine {
     fn read_marker(&mut self, marker: Marker, text: &str) {
         self.reject_tentative_calls();
         self.is_marked = matches!(marker, SectionOpen | CallOpen);
+
         let is_in_attempt = matches!(self.state, State::Calls(_)) && !self.source.is_empty();
         match marker {
             SectionOpen | CallOpen => {
@@ -303,6 +311,7 @@ impl Machine {
             _ if is_in_attempt => self.release_source(),
             _ => {}
         }
+
         self.spaces.clear();
         self.trims_text = true;
         self.state = match marker {
@@ -310,6 +319,7 @@ impl Machine {
             ReasoningClose => State::Start,
             _ => State::Reasoning { is_begun: false },
         };
+
         self.request_schema(marker == ReasoningClose && self.schema == SchemaScope::Answer);
     }
 
@@ -334,15 +344,19 @@ impl Machine {
         if character.is_whitespace() {
             return self.spaces.push(character);
         }
+
         if schema == SchemaScope::Answer {
             self.spaces.clear();
+
             // A freely chosen token looked like the beginning of reasoning, but was none.
             self.request_schema(self.options.format.may_open_reasoning(&[Symbol::Char(character)]));
             if self.constraint == Constraint::Pending {
                 return;
             }
+
             self.constraint = Constraint::Active;
         }
+
         let may_be_list = match schema {
             SchemaScope::Nothing => true,
             SchemaScope::Calls => self.is_python(),
@@ -352,6 +366,7 @@ impl Machine {
             self.state = State::Calls(None);
             return self.read_between_calls(None, character);
         }
+
         self.enter_text();
         self.read(Lexeme::Char(character));
     }
@@ -360,6 +375,7 @@ impl Machine {
         if self.trims_text && !self.has_text {
             self.spaces.clear();
         }
+
         self.state = State::Text;
         self.is_marked = false;
         match self.schema {
@@ -387,6 +403,7 @@ impl Machine {
                 SchemaScope::Calls => calls.takes_envelopes() && (self.is_marked || calls.has_bare_calls),
                 SchemaScope::Answer => false,
             };
+
         match character {
             ']' if is_after_call && self.schema == SchemaScope::Answer => self.state = State::Done,
             ']' if is_after_call => self.is_marked = false,
@@ -428,10 +445,13 @@ impl Machine {
             self.source.push_str(text);
             return self.release_source();
         };
+
         self.constrain_call(Entry::Unmarked, &format!("{name}{text}"));
+
         // A known call marks the rest of its list.
         self.is_marked = true;
         self.state = State::Call(Box::new(call));
+
         match (marker, text) {
             // In these formats, only the beginning of the arguments ends the name.
             (NameEnd, "{") => self.read_call(Lexeme::Char('{')),
@@ -449,11 +469,13 @@ impl Machine {
         let recipient = words.clone().find_map(|word| word.strip_prefix(RECIPIENT));
         let may_be_unknown = |name| !tools.is_empty() && !PERSONS.contains(&name);
         let call = recipient.and_then(|name| CallReader::named(name, format, tools, may_be_unknown(name)));
+
         self.trims_text = true;
         self.is_marked = call.is_some();
         if *schema == SchemaScope::Calls && call.is_none() && recipient != Some("") {
             self.constraint = Constraint::Inactive;
         }
+
         match (call, *schema) {
             (None, SchemaScope::Calls) if recipient == Some("") => self.state = State::Calls(Some(CallOpen)),
             (None, _) if words.any(|word| word == "analysis") => {
@@ -479,6 +501,7 @@ impl Machine {
             Lexeme::Marker(_, text) => self.source.push_str(text),
             Lexeme::Control => {}
         }
+
         if progress != Progress::More {
             self.leave_call();
             // The next call has ended one that lacks its last tags.
@@ -496,11 +519,13 @@ impl Machine {
             }
             return self.release_source();
         }
+
         self.source.clear();
         self.trims_text = true;
         if self.schema == SchemaScope::Calls {
             self.constraint = Constraint::Inactive;
         }
+
         let is_only_call = self.schema == SchemaScope::Answer && !self.options.is_call_list;
         if (!self.options.parallel_calls && !self.is_tentative) || is_only_call {
             self.state = State::Done;

@@ -55,6 +55,7 @@ impl AnswerFormat {
         let is_chosen = |parser: Option<&str>, name: &str, is_implied: bool| {
             parser.map_or(is_implied, |parser| parser == name)
         };
+
         let calls = FORMATS
             .iter()
             .find(|format| is_chosen(parsers.tool_calls, format.name, format.signs.iter().all(has)));
@@ -63,6 +64,7 @@ impl AnswerFormat {
             .iter()
             .filter(|(name, open, close)| is_chosen(parsers.reasoning, name, has(open) || has(close)));
         let reasoning: Vec<_> = reasoning.map(|(_, open, close)| (*open, *close)).collect();
+
         let controls = controls(tokenizer);
         let spell = |(marker, text)| SpelledMarker { marker, text, symbols: spell(text, &controls) };
         let mut markers: Vec<_> = calls.markers.iter().copied().map(spell).collect();
@@ -72,14 +74,17 @@ impl AnswerFormat {
                 open.starts_with("<|") || matches!(late.symbols.first(), Some(Symbol::Control(_)));
             markers.extend(is_unmistakable.then_some(late));
             markers.extend([(Marker::ReasoningOpen, *open), (Marker::ReasoningClose, *close)].map(spell));
+
             // Comes last, so that it matches only where no reasoning can end.
             markers.extend(is_unmistakable.then(|| spell((Marker::Ignored, close))));
         }
+
         let opens = calls
             .markers
             .iter()
             .filter(|(marker, _)| matches!(marker, Marker::SectionOpen | Marker::CallOpen));
         let call_start = opens.map(|(_, text)| *text).find(has).filter(|_| !calls.has_bare_calls);
+
         let lines = template_text.replace("\\n", "\n");
         let closes_reasoning_on_new_line = reasoning.last().is_some_and(|(open, close)| {
             lines.contains(&format!("{open}\n")) || lines.contains(&format!("\n{close}"))
@@ -188,9 +193,11 @@ impl AnswerFormat {
                 is_partial = true;
             }
         }
+
         if is_partial && !at_end {
             return None;
         }
+
         pending.pop_front().map(|symbol| match symbol {
             Symbol::Char(character) => Lexeme::Char(character),
             Symbol::Control(_) => Lexeme::Control,
@@ -224,5 +231,6 @@ pub(super) fn spell(mut text: &str, controls: &[(TokenId, &str)]) -> Vec<Symbol>
         symbols.push(symbol);
         text = &text[length..];
     }
+
     symbols
 }

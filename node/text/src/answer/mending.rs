@@ -64,6 +64,7 @@ impl ArgumentMender {
                 }
                 same => same,
             };
+
             if matches!(self.state, State::BeforeValue(_) | State::Value) {
                 out.extend(self.held.drain(..));
             }
@@ -81,6 +82,7 @@ impl ArgumentMender {
             '}' | ']' if !was_in_string => self.depth = self.depth.saturating_sub(1),
             _ => {}
         }
+
         !was_in_string && !self.is_in_string
     }
 
@@ -92,6 +94,7 @@ impl ArgumentMender {
         if is_first && has_others && WRAPPERS.contains(&key.as_str()) {
             return State::Wrapper(self.held.len());
         }
+
         State::BeforeValue(Types::at(schema, [key.as_str()]))
     }
 }
@@ -106,6 +109,7 @@ fn mend(json: String, types: Types) -> String {
         push_string(&json, &mut quoted);
         return quoted;
     };
+
     let value = literal(text.trim()).map(str::to_owned).or_else(|| normalize(&text));
     value.filter(|value| value.starts_with(|first| types.has(Types::starting_with(first)))).unwrap_or(json)
 }

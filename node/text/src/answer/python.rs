@@ -65,6 +65,7 @@ impl KeywordReader {
             }
             _ => return Progress::Invalid,
         }
+
         Progress::More
     }
 

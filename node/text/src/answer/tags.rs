@@ -46,6 +46,7 @@ impl ValueText {
         if character != '\n' {
             return self.value.push(character, out);
         }
+
         self.holds_line_break = !(is_first && self.has_own_lines);
         Progress::More
     }
@@ -144,6 +145,7 @@ impl TagReader {
                 return Progress::Invalid;
             }
         }
+
         Progress::More
     }
 
@@ -183,9 +185,11 @@ impl TagReader {
                 return self.push(lexeme, schema, out);
             }
         };
+
         if !self.end_value(out) {
             return Progress::Invalid;
         }
+
         let has_key = key.is_some();
         self.state = State::Key(key.unwrap_or_default());
         if has_key { self.push(lexeme, schema, out) } else { Progress::More }
@@ -204,6 +208,7 @@ impl TagReader {
         self.keys.insert(key.to_owned());
         push_string(key, out);
         out.push(':');
+
         let value = TypedValue::new(types, out);
         let has_own_lines = self.has_own_lines;
         self.state = State::Value(ValueText { value, has_own_lines, ..ValueText::default() });

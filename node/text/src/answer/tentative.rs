@@ -31,6 +31,7 @@ impl TentativeCalls {
         if is_cut || deltas.is_empty() || !self.machine.deltas.has_only_calls() {
             return out.reasoning(&self.reasoning);
         }
+
         for delta in deltas {
             match delta {
                 AnswerDelta::Call { index: 1, .. } if !self.machine.options.parallel_calls => return,

@@ -33,6 +33,7 @@ impl Types {
             });
             schemas = alternatives(root, children.collect());
         }
+
         let bits = schemas.into_iter().flat_map(Self::named_in).fold(0, |all, one| all | one.0);
         if bits == 0 { Self::ANY } else { Self(bits) }
     }
@@ -94,6 +95,7 @@ fn alternatives<'a>(root: &'a Value, mut schemas: Vec<&'a Value>) -> Vec<&'a Val
         schemas.extend(target.into_iter().chain(variants).take(MAX_ALTERNATIVES));
         next += 1;
     }
+
     schemas
 }
 
@@ -138,6 +140,7 @@ impl TypedValue {
             Self::Json(..) if character.is_whitespace() => {}
             Self::Json(_, progress) => *progress = Progress::Invalid,
         }
+
         if matches!(self, Self::Json(_, Progress::Invalid)) { Progress::Invalid } else { Progress::More }
     }
 
@@ -175,6 +178,7 @@ impl TypedValue {
             Self::String => out.push('"'),
             Self::Json(_, progress) => return *progress == Progress::Done,
         }
+
         true
     }
 }

@@ -45,15 +45,18 @@ impl Capability {
         let passes = |capability: &Self| {
             let mut probe = capability.probe();
             let Some(prompt) = render(&probe) else { return false };
+
             let mut has_all = true;
             visit_texts(&probe.messages, &probe.tools, &mut |text| {
                 has_all &= !MARKERS.contains(&text) || prompt.contains(text);
             });
+
             if *capability == Self::SystemAfterResult {
                 probe.messages.pop();
                 let before = render(&probe).unwrap_or_default();
                 has_all &= before.split_once(MARKERS[0]).is_some_and(|(start, _)| prompt.starts_with(start));
             }
+
             has_all
         };
         Self::ALL.into_iter().filter(passes).collect()
@@ -63,6 +66,7 @@ impl Capability {
         let [first, second] = MARKERS;
         let user = |text| Message::new("user", text);
         let assistant = |text| Message::new("assistant", text);
+
         let system = |text| Message::new("system", text);
         let with_tool = |messages| (messages, vec![tool("f", Some("d"))]);
         let (messages, tools) = match self {

@@ -18,6 +18,7 @@ pub(super) fn translate(template: &str) -> String {
             _ => copy(tag, 1, &mut translated),
         };
     }
+
     translated.push_str(rest);
     translated
 }
@@ -51,6 +52,7 @@ fn translate_code<'a>(code: &'a str, end: &str, translated: &mut String) -> &'a 
         if string.is_none() {
             continue;
         }
+
         let operand = rest.trim_start().strip_prefix('%').filter(|operand| !operand.starts_with('}'));
         if let Some(operand) = operand.map(str::trim_start) {
             let (operand, after) = operand.split_at(operand_length(operand));
@@ -61,6 +63,7 @@ fn translate_code<'a>(code: &'a str, end: &str, translated: &mut String) -> &'a 
             rest = after;
         }
     }
+
     rest
 }
 
@@ -92,10 +95,12 @@ fn group_length(code: &str) -> usize {
         } else if rest.starts_with([')', ']', '}']) {
             depth = depth.saturating_sub(1);
         }
+
         if depth == 0 {
             break;
         }
     }
+
     length
 }
 
@@ -113,5 +118,6 @@ fn operand_length(code: &str) -> usize {
             length += group_length(rest);
         }
     }
+
     length
 }

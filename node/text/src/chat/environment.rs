@@ -33,6 +33,7 @@ pub(crate) fn environment() -> Result<Environment<'static>, Error> {
     environment.set_unknown_method_callback(minijinja_contrib::pycompat::unknown_method_callback);
     minijinja_contrib::add_to_environment(&mut environment);
     environment.add_filter("tojson", json::to_json);
+
     environment.add_filter("sort", sorting::sort);
     environment.add_filter("dictsort", sorting::dictsort);
     environment.add_test("iterable", is_iterable);
@@ -63,6 +64,7 @@ fn strftime_now(state: &State<'_, '_>, format: &str) -> Result<String, Error> {
         let problem = format!("strftime_now: {format:?} cannot be formatted");
         Error::new(ErrorKind::InvalidOperation, problem).with_source(cause)
     };
+
     let seconds = state.lookup(TIME_VARIABLE).and_then(|value| value.as_i64()).ok_or_else(|| {
         Error::new(ErrorKind::UndefinedError, "strftime_now: the template has overwritten the render time")
     })?;

@@ -28,6 +28,7 @@ impl ReasoningField {
             field.apply(&mut probe.messages);
             render(&probe).is_some_and(|prompt| prompt.contains(PROBE_REASONING) && !is_printed(&prompt))
         };
+
         let fields = [Self::ReasoningContent, Self::Reasoning, Self::Thinking, Self::ContentBlock];
         fields.into_iter().find(is_written).unwrap_or(Self::ReasoningContent)
     }
@@ -81,6 +82,7 @@ pub(super) fn put_names_into_ids(messages: &mut [Message]) {
                 ids.insert(std::mem::replace(given, id.clone()).to_string(), id);
             }
         }
+
         if let Some(given) = members.get_mut("tool_call_id")
             && let Some(id) = ids.get(&given.to_string())
         {

@@ -96,6 +96,7 @@ impl TemplateInterpreter {
         let invalid = |error| ChatError::Syntax(shorten(&error));
         let mut environment = environment().map_err(invalid)?;
         environment.add_template_owned(TEMPLATE_NAME, translate(&source)).map_err(invalid)?;
+
         let control =
             marks::control_texts(&Vec::from_iter(control_tokens.iter().map(String::as_str)), &source);
         Ok(Self { environment, source, named_tokens, control })
@@ -111,10 +112,12 @@ impl TemplateInterpreter {
         let all = options.variables_for(&self.source);
         let mut fewer = all.clone();
         fewer.retain(|name, _| !name.ends_with("_effort") || options.variables.contains_key(name));
+
         let render = |variables| {
             let (text, mark) = self.render_marked(messages, tools, options, &variables)?;
             Ok(Rendering { text, mark, variables })
         };
+
         let has_effort = fewer.len() < all.len();
         match render(all) {
             Err(ChatError::Refused(_)) if has_effort => render(fewer),
@@ -137,6 +140,7 @@ impl TemplateInterpreter {
         let insert_marks = |text: &str| marks::insert_marks(text, &self.control, mark);
         let variables = variables.iter().map(|(name, json)| (name.clone(), value(json, mark, &insert_marks)));
         let globals = Globals { time: options.time, ending: options.ending, variables: variables.collect() };
+
         let marked = ChatValues::new(messages, tools, mark, &insert_marks);
         let rendered = self.render(&marked, &globals)?;
         self.check_nothing_is_ignored(messages, tools, marked, &globals, &rendered)?;
@@ -158,6 +162,7 @@ impl TemplateInterpreter {
         let sign = format!("{mark}{mark}");
         let changed =
             |messages, tools| ChatValues::new(messages, tools, mark, &|text| format!("{text}{sign}"));
+
         let is_same = |values| self.render(&values, globals).is_ok_and(|other| other == rendered);
         let roles: BTreeSet<&str> = messages.iter().map(|message| message.role.as_str()).collect();
         for role in roles.into_iter().filter(|role| !self.writes_role(role, mark, globals)) {
@@ -168,6 +173,7 @@ impl TemplateInterpreter {
                 return Err(ChatError::UnknownRole(role.to_owned()));
             }
         }
+
         let Some(first_tool) = tools.get(..1) else { return Ok(()) };
         let opening = marked.messages.iter().take(OPENING_MESSAGES).cloned().collect();
         let opening = ChatValues { messages: opening, ..changed(&[], first_tool) };
@@ -175,6 +181,7 @@ impl TemplateInterpreter {
         if !writes_tools && is_same(ChatValues { tools: changed(&[], tools).tools, ..marked }) {
             return Err(ChatError::NoTools);
         }
+
         Ok(())
     }
 
@@ -202,6 +209,7 @@ impl TemplateInterpreter {
         let given = globals.variables.iter().map(|(name, value)| (name.as_str(), value.clone()));
         let mut variables: BTreeMap<&str, Value> = given.chain(tokens).collect();
         variables.entry("documents").or_insert_with(|| Value::from(()));
+
         variables.extend([
             ("messages", Value::from(chat.messages.clone())),
             ("add_generation_prompt", Value::from(globals.ending == Ending::NewTurn)),
@@ -209,6 +217,7 @@ impl TemplateInterpreter {
             (TIME_VARIABLE, Value::from(globals.time.0)),
             (MARK_VARIABLE, Value::from(chat.mark)),
         ]);
+
         let template =
             self.environment.get_template(TEMPLATE_NAME).map_err(|error| classify_error(&error))?;
         template.render(variables).map_err(|error| classify_error(&error))
@@ -224,11 +233,13 @@ fn validate<'a>(messages: &[Message], values: impl Iterator<Item = &'a Json>) ->
     if messages.len() > MAX_MESSAGES {
         return Err(ChatError::TooManyMessages(messages.len()));
     }
+
     let mut bytes = 0;
     visit_texts(messages, values, &mut |text| bytes += text.len());
     if bytes > MAX_TEXT_BYTES {
         return Err(ChatError::TooLong(bytes));
     }
+
     match messages.iter().position(|message| !is_valid_role(&message.role)) {
         Some(index) => Err(ChatError::RoleName { index }),
         None => Ok(bytes),
@@ -245,6 +256,7 @@ fn classify_error(error: &minijinja::Error) -> ChatError {
     if error.kind() == ErrorKind::OutOfFuel {
         return ChatError::Exhausted;
     }
+
     let mut cause = error.source();
     while let Some(inner) = cause {
         if let Some(TemplateException(message)) = inner.downcast_ref() {
@@ -252,6 +264,7 @@ fn classify_error(error: &minijinja::Error) -> ChatError {
         }
         cause = inner.source();
     }
+
     ChatError::Failed(shorten(error))
 }
 

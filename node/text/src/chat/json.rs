@@ -26,12 +26,14 @@ pub(crate) fn to_json(state: &State<'_, '_>, value: &Value, options: Kwargs) -> 
         Some([item, key]) => (item.as_str(), key.as_str()),
         Some(_) => return Err(error("separators must be two strings")),
     };
+
     let sort_keys = options.get::<Option<bool>>("sort_keys")?.unwrap_or(false);
     let ensure_ascii = options.get::<Option<bool>>("ensure_ascii")?.unwrap_or(false);
     options.assert_all_used()?;
     if indent.is_some_and(|width| width > MAX_INDENT) {
         return Err(error("indent is too large"));
     }
+
     let json = String::new();
     let mut writer = JsonWriter { state, json, paid: 0, indent, item, key, sort_keys, ensure_ascii };
     writer.write(value, 0)?;
@@ -62,23 +64,28 @@ impl JsonWriter<'_, '_, '_> {
         let unpaid = (self.json.len() - self.paid) / BYTES_PER_FUEL;
         self.state.consume_fuel(1 + u64::try_from(unpaid).unwrap_or(u64::MAX))?;
         self.paid = self.json.len();
+
         let is_map = value.kind() == ValueKind::Map;
         if !is_map && !matches!(value.kind(), ValueKind::Seq | ValueKind::Iterable) {
             let json = serde_json::to_string(value);
             self.write_scalar(&json.map_err(|cause| error("not JSON serializable").with_source(cause))?);
             return Ok(());
         }
+
         if depth == MAX_DEPTH {
             return Err(error("the value is nested too deeply"));
         }
+
         let mut items: Vec<Value> = value.try_iter()?.collect();
         if is_map && self.sort_keys {
             items.sort_by_cached_key(|name| sort_key(self.state, name));
         }
+
         self.json.push(if is_map { '{' } else { '[' });
         for (index, item) in items.iter().enumerate() {
             self.json.push_str(if index > 0 { self.item } else { "" });
             self.write_line(depth + 1);
+
             if is_map {
                 // Python turns other keys into strings.
                 self.write_scalar(&serde_json::Value::from(item.to_string()).to_string());
@@ -88,9 +95,11 @@ impl JsonWriter<'_, '_, '_> {
                 self.write(item, depth + 1)?;
             }
         }
+
         if !items.is_empty() {
             self.write_line(depth);
         }
+
         self.json.push(if is_map { '}' } else { ']' });
         Ok(())
     }

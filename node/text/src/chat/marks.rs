@@ -35,6 +35,7 @@ pub(crate) fn unused_mark<'a>(
             used.extend(text.chars().filter(|character| MARKS.contains(character)));
         }
     });
+
     MARKS.into_iter().find(|mark| !used.contains(mark))
 }
 
@@ -57,10 +58,12 @@ pub(crate) fn control_texts(tokens: &[&str], source: &str) -> ControlTexts {
             word.char_indices().rev().take(MAX_BEGINNING).filter_map(|(start, _)| word.get(start..))
         })
         .collect();
+
     // Escapes and JSON can write such characters although the source lacks them.
     let is_open = |beginning: &str| {
         beginning.len() > MAX_BEGINNING || beginning.contains(is_boundary) || literal_ends.contains(beginning)
     };
+
     let tokens: BTreeSet<&str> =
         tokens.iter().copied().filter(|text| text.chars().nth(1).is_some()).collect();
     let cuts = tokens.iter().flat_map(|text| text.char_indices().skip(1).map(|(end, _)| text.split_at(end)));
@@ -79,9 +82,11 @@ pub(crate) fn insert_marks(content: &str, control: &ControlTexts, mark: char) ->
         let of_trimmed = content.get(start..trimmed.end).filter(|_| trimmed.contains(&start));
         content.get(start..).into_iter().chain(of_trimmed)
     };
+
     // The content starts with the rest of a token that the template may begin. Another content that begins it has a mark.
     let completes = |start: &usize| rests(*start).any(|rest| overlaps(rest, &control.open_ends));
     let mut positions: BTreeSet<usize> = [0, trimmed.start].into_iter().filter(completes).collect();
+
     // The content contains a token, or ends with the beginning of one.
     let mut from = 0;
     while let Some(start) = control.first_bytes.find(content, from) {
@@ -90,6 +95,7 @@ pub(crate) fn insert_marks(content: &str, control: &ControlTexts, mark: char) ->
             positions.insert(content.ceil_char_boundary(start + 1));
         }
     }
+
     let mut marked = String::with_capacity(content.len() + positions.len() * mark.len_utf8());
     let mut copied = 0;
     for position in positions {
@@ -97,6 +103,7 @@ pub(crate) fn insert_marks(content: &str, control: &ControlTexts, mark: char) ->
         marked.push(mark);
         copied = position;
     }
+
     marked.push_str(content.get(copied..).unwrap_or_default());
     marked
 }
@@ -107,12 +114,14 @@ fn overlaps(text: &str, mut candidates: &[String]) -> bool {
         let start = candidates.partition_point(|one| one.as_bytes().get(index) < Some(byte));
         let end = candidates.partition_point(|one| one.as_bytes().get(index) <= Some(byte));
         candidates = candidates.get(start..end).unwrap_or_default();
+
         match candidates.first() {
             None => return false,
             Some(shortest) if shortest.len() == index + 1 => return true,
             Some(_) => {}
         }
     }
+
     !text.is_empty()
 }
 

@@ -61,6 +61,7 @@ impl RenderOptions {
                 set("thinking_mode", if is_on { "enabled" } else { "disabled" }.into());
             }
         }
+
         // A model that always reasons does so as briefly as it can.
         let effort = if self.wants_thinking() == Some(false) { Some("none") } else { self.effort.as_deref() };
         let effort = effort.map(|effort| match effort {
@@ -68,6 +69,7 @@ impl RenderOptions {
             "xhigh" | "max" if !knows(effort) => "high",
             known => known,
         });
+
         effort.into_iter().for_each(|effort| EFFORTS.iter().for_each(|name| set(name, effort.into())));
         variables.extend(self.variables.clone());
         variables

@@ -46,6 +46,7 @@ pub(super) fn apply(
     if can_call && !supported.contains(&Capability::Tools) {
         describe_tools(&mut conversation);
     }
+
     if !supported.contains(&Capability::ToolsWithoutDescription) {
         for function in
             conversation.tools.iter_mut().filter_map(|tool| tool.get_mut("function")?.as_object_mut())
@@ -53,9 +54,11 @@ pub(super) fn apply(
             function.entry("description").or_insert_with(|| json!(""));
         }
     }
+
     for (_, polyfill) in POLYFILLS.iter().filter(|(capability, _)| !supported.contains(capability)) {
         conversation.messages = polyfill(conversation.messages);
     }
+
     conversation
 }
 
@@ -64,6 +67,7 @@ fn describe_tools(Conversation { messages, tools }: &mut Conversation) {
     if tools.is_empty() {
         return;
     }
+
     let functions: Vec<String> = tools.drain(..).map(|tool| tool["function"].to_string()).collect();
     let text = format!("{TOOLS_PROMPT}\n{}", functions.join("\n"));
     match messages.first_mut().filter(|first| first.role == SYSTEM) {
@@ -98,8 +102,10 @@ fn split_parallel_calls(messages: Vec<Message>) -> Vec<Message> {
             split.push(single);
             split.extend(result.map(|index| results.remove(index)));
         }
+
         split.extend(first.into_iter().chain(results));
     }
+
     split
 }
 
@@ -115,6 +121,7 @@ pub fn append_system_to_results(messages: Vec<Message>) -> Vec<Message> {
             None => changed.push(message),
         }
     }
+
     changed
 }
 
@@ -141,6 +148,7 @@ fn acknowledge_results(messages: Vec<Message>) -> Vec<Message> {
         }
         changed.push(message);
     }
+
     changed
 }
 
@@ -158,6 +166,7 @@ fn merge_repeated_roles(messages: Vec<Message>) -> Vec<Message> {
             None => merged.push(message),
         }
     }
+
     merged
 }
 

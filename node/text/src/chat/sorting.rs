@@ -22,11 +22,13 @@ pub(super) fn sort(state: &State<'_, '_>, items: Value, options: Kwargs) -> Resu
     if options.has("attribute") {
         return filters::sort(state, items, options);
     }
+
     let mut keyed = Vec::new();
     for item in items.try_iter()? {
         state.consume_fuel(1)?;
         keyed.push(Value::from(vec![sort_key(state, &item), item]));
     }
+
     let option = |name| Ok::<_, Error>((name, options.get::<Value>(name)?));
     let by_key = options.args().map(option).chain([Ok(("attribute", Value::from("0")))]);
     let sorted = filters::sort(state, Value::from(keyed), by_key.collect::<Result<_, _>>()?)?;
@@ -38,6 +40,7 @@ pub(super) fn dictsort(state: &State<'_, '_>, mapping: &Value, options: Kwargs) 
     if mapping.kind() != ValueKind::Map {
         return filters::dictsort(mapping, options);
     }
+
     let mut unmarked = Vec::new();
     let mut names = BTreeMap::new();
     for name in mapping.try_iter()? {
@@ -45,6 +48,7 @@ pub(super) fn dictsort(state: &State<'_, '_>, mapping: &Value, options: Kwargs) 
         unmarked.push((sort_key(state, &name), mapping.get_item(&name)?));
         names.insert(sort_key(state, &name), name);
     }
+
     let restore = |pair: Value| {
         let name = names.get(&pair.get_item_by_index(0)?).cloned().unwrap_or_default();
         Ok(Value::from((name, pair.get_item_by_index(1)?)))

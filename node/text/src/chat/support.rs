@@ -59,6 +59,7 @@ impl ReadBack<'_> {
                 ParserOverrides { tool_calls, ..self.parsers },
             ))
         };
+
         let guess = format(self.parsers.tool_calls);
         let plain = Conversation { messages: vec![Message::new("user", QUESTION)], tools: Vec::new() };
         match (self.render)(&plain) {
@@ -66,6 +67,7 @@ impl ReadBack<'_> {
             Err(ChatError::Failed(_)) => return (guess, TemplateSupport::None),
             _ => {}
         }
+
         let call = self.sample(history::probe(), &guess);
         let known = match &call {
             _ if self.parsers.tool_calls.is_some() => Some(Arc::clone(&guess)),
@@ -80,6 +82,7 @@ impl ReadBack<'_> {
             _ => (!self.lists_tools || guess.is_named_in(&written) || written.contains(r#""arguments":"#))
                 .then(|| Arc::clone(&guess)),
         };
+
         let support = if self.parsers.reasoning.is_none() && !self.reads_reasoning(call.ok(), &guess) {
             TemplateSupport::UnknownReasoning
         } else if known.is_some() {
@@ -99,6 +102,7 @@ impl ReadBack<'_> {
         if format.has_names_in_ids() {
             history::put_names_into_ids(&mut probe.messages);
         }
+
         let prompt = (self.render)(&question)?;
         let whole = (self.render)(&probe)?;
         let [header, whole] = [&prompt, &whole].map(|text| text.rsplit(QUESTION).next().unwrap_or_default());
@@ -122,10 +126,12 @@ impl ReadBack<'_> {
     fn reads_reasoning(&self, call: Option<Sample>, format: &Arc<AnswerFormat>) -> bool {
         let mut probe = Conversation { tools: Vec::new(), ..history::probe() };
         probe.messages.truncate(2);
+
         if let Some(answer) = probe.messages.last_mut() {
             answer.members.shift_remove("tool_calls");
             answer.members.insert(CONTENT.to_owned(), json!("!"));
         }
+
         let is_glued = |delta: &AnswerDelta| matches!(delta, AnswerDelta::Text(text) if text.contains(PROBE_REASONING) && !history::is_printed(text));
         call.into_iter().chain(self.sample(probe, format).ok()).all(|Sample { text, opening }| {
             let opening = opening.to_lowercase();

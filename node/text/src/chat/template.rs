@@ -62,16 +62,19 @@ impl ChatTemplate {
         if source.len() > MAX_TEMPLATE_BYTES {
             return Err(ChatError::TemplateTooLong(source.len()));
         }
+
         let runner = start(TemplateSource {
             text: source.to_owned(),
             named_tokens: tokenizer.named_tokens.clone(),
             control_tokens: tokenizer.control_texts().into_iter().map(str::to_owned).collect(),
         })?;
+
         let fatal = RefCell::new(None);
         let try_probe = |probe: &Conversation| {
             if fatal.borrow().is_some() {
                 return Err(ChatError::Aborted);
             }
+
             match runner.run(&TemplateJob::Probe(Cow::Borrowed(probe))) {
                 Err(error) if error.is_fatal_for_probe() => {
                     fatal.replace(Some(error));
@@ -80,6 +83,7 @@ impl ChatTemplate {
                 rendered => rendered.map(|rendering| rendering.text),
             }
         };
+
         let probe = |conversation: &Conversation| try_probe(conversation).ok();
         let capabilities = Capability::detect(probe);
         let reasoning = ReasoningField::detect(probe);
@@ -114,12 +118,14 @@ impl ChatTemplate {
         if conversation.messages.len() > MAX_MESSAGES {
             return conversation;
         }
+
         let can_call = has_schema || self.format.needs_tool_descriptions();
         let mut conversation = polyfills::apply(conversation, &self.capabilities, can_call);
         self.reasoning.apply(&mut conversation.messages);
         if self.format.has_names_in_ids() {
             history::put_names_into_ids(&mut conversation.messages);
         }
+
         conversation
     }
 
@@ -133,6 +139,7 @@ impl ChatTemplate {
     ) -> Result<ChatPrompt, ChatError> {
         let options = options.into();
         let (Rendering { mut text, mark, .. }, opening) = self.render_to_ending(messages, tools, &options)?;
+
         // Some templates open the reasoning whatever their variables say.
         if opening.is_none() && options.wants_thinking() == Some(false) {
             text.extend(self.format.missing_close(&text));
@@ -166,6 +173,7 @@ impl ChatTemplate {
         if options.ending != Ending::ContinueLast {
             return Ok((render(messages.into())?, None));
         }
+
         let (messages, prefill) = with_cut(messages)?;
         let mut rendering = render(messages.into())?;
         rendering.text.truncate(rendering.text.rfind(CUT).ok_or(ChatError::CannotContinue)?);
@@ -182,6 +190,7 @@ fn with_cut(messages: &[Message]) -> Result<(Vec<Message>, String), ChatError> {
         text => text,
     };
     let Some(Json::String(text)) = text else { return Err(ChatError::CannotContinue) };
+
     let prefill = text.clone();
     text.push_str(CUT);
     Ok((messages, prefill))

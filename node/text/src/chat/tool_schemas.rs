@@ -14,18 +14,21 @@ pub fn with_printable_tools<T>(
         Err(error @ (ChatError::Failed(_) | ChatError::Refused(_))) => error,
         other => return other,
     };
+
     for simplify in [complete, flatten] {
         let before = tools.to_vec();
         let functions = tools.iter_mut().filter_map(|tool| tool.get_mut("function")?.as_object_mut());
         functions
             .filter_map(|function| function.entry("parameters").or_insert(json!({})).as_object_mut())
             .for_each(simplify);
+
         if *tools != before
             && let Ok(rendered) = render(tools)
         {
             return Ok(rendered);
         }
     }
+
     Err(failure)
 }
 
@@ -47,6 +50,7 @@ fn flatten(parameters: &mut Map<String, Value>) {
             description =
                 format!("{description} JSON schema: {}", Value::Object(rest)).trim_start().to_owned();
         }
+
         *schema = json!({ "type": kind, "description": description });
     }
 }
@@ -56,11 +60,13 @@ fn main_type(schema: &Value) -> Option<&str> {
         schema["type"].as_array().into_iter().flatten().chain(schema.get("type")).filter_map(Value::as_str);
     let variants =
         ["anyOf", "oneOf", "allOf"].into_iter().filter_map(|keyword| schema[keyword].as_array()).flatten();
+
     let implied = schema["enum"].get(0).or(schema.get("const")).map(|value| match value {
         Value::Number(_) => "number",
         Value::Bool(_) => "boolean",
         _ => "string",
     });
+
     let reference = schema.get("$ref").map(|_| "object");
     named.chain(variants.filter_map(main_type)).chain(implied).chain(reference).find(|kind| *kind != "null")
 }

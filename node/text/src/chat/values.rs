@@ -31,6 +31,7 @@ impl ChatValues {
                 message.members.iter().map(|(name, member)| (name.as_str(), value(member, mark, text)));
             map(std::iter::once(role).chain(members), mark, text)
         };
+
         Self {
             messages: messages.iter().map(message).collect(),
             tools: tools.iter().map(|tool| value(tool, mark, text)).collect(),

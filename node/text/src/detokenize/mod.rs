@@ -78,6 +78,7 @@ impl Detokenizer {
                 self.ignore_stops_until = self.released + self.pending.len();
             }
         }
+
         Ok(self.release(false))
     }
 
@@ -102,6 +103,7 @@ impl Detokenizer {
         if self.matched_stop.is_some() {
             return TextDelta { offset, stop: self.matched_stop, ..TextDelta::default() };
         }
+
         let ignored = self.ignore_stops_until.saturating_sub(self.released);
         let released = match self.stops.find(&self.pending, ignored) {
             Some(found) => {
@@ -114,10 +116,12 @@ impl Detokenizer {
         let rest = self.pending.split_off(released);
         let text = std::mem::replace(&mut self.pending, rest);
         self.released += text.len();
+
         if self.matched_stop.is_some() {
             self.pending.clear();
             self.decoder = Utf8Decoder::default();
         }
+
         let held_back = self.pending.len() + self.decoder.held_back();
         TextDelta { text, offset, held_back, stop: self.matched_stop }
     }

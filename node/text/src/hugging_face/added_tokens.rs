@@ -78,6 +78,7 @@ impl AddedTokens {
                 position += 1;
                 continue;
             };
+
             position += found.text.len();
             let before = text.get(..start).unwrap_or_default();
             let after = text.get(position..).unwrap_or_default();
@@ -86,14 +87,17 @@ impl AddedTokens {
             {
                 continue;
             }
+
             let between = before.get(emitted..).unwrap_or_default();
             let between = if found.token.lstrip { between.trim_end() } else { between };
             if !between.is_empty() {
                 each(Part::Text(emitted..emitted + between.len()))?;
             }
+
             each(Part::Token(found.id))?;
             emitted = if found.token.rstrip { text.len() - after.trim_start().len() } else { position };
         }
+
         if emitted < text.len() { each(Part::Text(emitted..text.len())) } else { Ok(()) }
     }
 
@@ -110,11 +114,13 @@ impl AddedTokens {
             let start = candidates.partition_point(|pattern| pattern.text.as_bytes().get(index) < Some(byte));
             let end = candidates.partition_point(|pattern| pattern.text.as_bytes().get(index) <= Some(byte));
             candidates = candidates.get(start..end).unwrap_or_default();
+
             let Some(shortest) = candidates.first() else { break };
             if shortest.text.len() == index + 1 && is_wanted(shortest) {
                 longest = Some(shortest);
             }
         }
+
         longest
     }
 

@@ -33,6 +33,7 @@ impl TokenizerConfig {
             // The older layout, in which this file takes precedence.
             config.extend(object(files, "special_tokens_map.json")?);
         }
+
         let listed = listed.iter().filter_map(Value::as_object).flatten();
         let added: BTreeMap<u32, AddedToken> =
             listed.filter_map(|(id, value)| Some((id.parse().ok()?, token(value, false)?))).collect();
@@ -42,6 +43,7 @@ impl TokenizerConfig {
         let named = named.chain(extra().filter_map(|tokens| tokens.as_object()).flatten());
         let mut named: Vec<_> = named.filter_map(|(name, value)| Some((name, token(value, true)?))).collect();
         named.sort_by_key(|(name, _)| STANDARD_NAMES.iter().take_while(|standard| standard != name).count());
+
         let unnamed =
             extra().filter_map(|tokens| tokens.as_array()).flatten().filter_map(|value| token(value, true));
         Ok(Self {
@@ -75,9 +77,11 @@ pub(super) fn end_token_ids(files: &Files) -> Result<Vec<u32>, HuggingFaceError>
         else {
             continue;
         };
+
         let ids = value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice);
         return Ok(ids.iter().filter_map(|id| u32::try_from(id.as_u64()?).ok()).collect());
     }
+
     Ok(Vec::new())
 }
 
@@ -93,10 +97,12 @@ pub fn chat_template(files: &BTreeMap<String, Vec<u8>>) -> Option<String> {
         }
         _ => None,
     };
+
     let own_file =
         content(files, "chat_template.jinja").map(|bytes| String::from_utf8_lossy(bytes).into_owned());
     let templates =
         own_file.into_iter().chain([TOKENIZER_CONFIG, "chat_template.json"].into_iter().filter_map(in_json));
+
     // Jinja2 reads every line break of a template as a line feed.
     templates.map(|template| template.replace("\r\n", "\n")).find(|template| !template.trim().is_empty())
 }

@@ -36,6 +36,7 @@ impl Step {
         if content.len() > MAX_GROWTH {
             return Err(too_much_growth());
         }
+
         let space_for = |pointer| {
             text(pointer).filter(|text| !text.is_empty()).map(|text| Self::Replace(text, " ".to_owned()))
         };
@@ -110,10 +111,12 @@ impl TokenDecoder {
                     text.strip_prefix(prefix).map_or_else(|| format!(" {text}"), str::to_owned)
                 }
             };
+
             if text.len() > token.len() + MAX_GROWTH {
                 return Err(too_much_growth());
             }
         }
+
         Ok(text.into_bytes())
     }
 }

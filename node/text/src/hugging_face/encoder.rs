@@ -63,6 +63,7 @@ impl HuggingFaceEncoder {
         let normalizer = Normalizer::new(&file.normalizing)?;
         let model = file.model();
         let pipeline = Pipeline::from_json(&file.encoding.to_string()).map_err(invalid)?;
+
         // An unknown token may stand for a word of any length.
         let has_all_bytes =
             model["type"] == "BPE" && (model["byte_level"] == true || model["byte_fallback"] == true);
@@ -73,8 +74,10 @@ impl HuggingFaceEncoder {
             .and_then(|text| pipeline.id(text))
             .or(by_id)
             .filter(|_| !has_all_bytes);
+
         let control = added.iter().filter(|(_, token)| token.special);
         let control: BTreeMap<_, _> = control.map(|(id, token)| (*id, token.content.clone())).collect();
+
         // The unknown token is a control token, but stands for text that has no other token.
         let is_forbidden = |id| control.contains_key(&id) && Some(id) != unknown;
         Ok(Self {
@@ -120,6 +123,7 @@ impl HuggingFaceEncoder {
         let is_allowed = |_: &AddedToken, place: Range<usize>| {
             matches!(control, ControlTokens::All) || allowed.binary_search(&place.end).is_ok()
         };
+
         self.normalized_tokens.split(&plain, &is_allowed, &mut |part| match part {
             Part::Token(id) => output.extend([id]),
             Part::Text(place) => {
@@ -150,12 +154,14 @@ impl HuggingFaceEncoder {
             }
             is_allowed
         };
+
         if matches!(control, ControlTokens::Unmarked(_)) {
             self.normalized_control.split(raw, &is_allowed, &mut |part| {
                 places.extend(matches!(part, Part::Token(_)).then(|| latest.take()));
                 Ok(())
             })?;
         }
+
         self.normalizer.ends(raw, &places)
     }
 
@@ -169,6 +175,7 @@ impl HuggingFaceEncoder {
         if matches!(control, ControlTokens::All) {
             return output.extend(self.pipeline.encode(piece)?);
         }
+
         output.piece(piece, |output| {
             let mut ids = Vec::with_capacity(piece.len() / 4);
             for id in self.pipeline.encode(piece)? {
@@ -179,6 +186,7 @@ impl HuggingFaceEncoder {
                     ids.push(id);
                 }
             }
+
             output.extend(ids)
         })
     }

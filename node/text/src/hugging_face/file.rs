@@ -53,18 +53,23 @@ impl TokenizerFile {
             "post_processor": file.post_processor,
         });
         encoding["model"] = file.model;
+
         if let Some(step) = file.piece_normalizer {
             encoding["piece_normalizer"] = step;
         }
+
         tokenizers::canonicalize_value(&mut encoding).map_err(|error| classify(&error))?;
         check_steps(&encoding)?;
+
         // Dropout is for training, and would give each node other ids.
         encoding["model"]["dropout"].take();
+
         let mut first_prefix = None;
         if let Some(spaces) = encoding.get_mut("piece_normalizer").filter(|step| step["prepend"] == "first") {
             spaces["prepend"] = "never".into();
             first_prefix = spaces["replacement"].as_str().and_then(|text| text.chars().next());
         }
+
         Ok(Self {
             added_tokens: file.added_tokens,
             normalizing: json!({
@@ -101,26 +106,31 @@ impl TokenizerFile {
         if self.post_processor.is_null() {
             return Ok(Framing::default());
         }
+
         let id = |id: &Value| {
             let known = id.as_u64().filter(|id| *id < count as u64).and_then(|id| u32::try_from(id).ok());
             let unknown =
                 || invalid(format!("its post-processor adds token {id}, which the vocabulary lacks"));
             known.map(TokenId).ok_or_else(unknown)
         };
+
         let around = |template: &str| -> Result<Vec<Vec<TokenId>>, HuggingFaceError> {
             let pieces = self.post_processor[template].as_array().map_or(&[][..], Vec::as_slice);
             let runs = pieces.split(|piece| piece.get("seq").is_some());
             runs.map(|run| run.iter().filter_map(|piece| piece["ids"].as_array()).flatten().map(id).collect())
                 .collect()
         };
+
         let [before, after] = around("single")?
             .try_into()
             .map_err(|_| invalid("its post-processor drops or repeats the text"))?;
         let mut framing = Framing::around_each(before, after);
+
         // The template for pairs is often an afterthought in a model that generates text.
         if let Ok(pair) = around("pair")?.try_into() {
             framing.pair = pair;
         }
+
         Ok(framing)
     }
 }
@@ -144,17 +154,20 @@ fn check_steps(encoding: &Value) -> Result<(), HuggingFaceError> {
     if steps.clone().any(|step| step["type"] == "FixedLength" && step["length"] == 0) {
         return Err(invalid("its pre-tokenizer cuts the text into pieces of length 0"));
     }
+
     if steps.any(|step| step["type"] == "Metaspace") {
         return Err(HuggingFaceError::Unsupported(
             "its Metaspace step follows another pre-tokenizer".to_owned(),
         ));
     }
+
     let longest = encoding["model"]["max_input_chars_per_word"].as_u64();
     if encoding["model"]["type"] == "WordPiece"
         && longest.is_none_or(|count| count > MAX_WORD_PIECE_CHARACTERS)
     {
         return Err(invalid(format!("max_input_chars_per_word is more than {MAX_WORD_PIECE_CHARACTERS}")));
     }
+
     Ok(())
 }
 
@@ -165,6 +178,7 @@ fn sequence(key: &str, component: Option<Value>) -> Result<Value, HuggingFaceErr
         // Indexing adds the member. The library no longer takes a missing one for `null`.
         step["strip_accents"] = step["strip_accents"].take();
     }
+
     Ok(if steps.len() > 1 {
         json!({ "type": "Sequence", key: steps })
     } else {
@@ -182,8 +196,10 @@ fn steps(key: &str, component: Option<Value>) -> Result<Vec<Value>, HuggingFaceE
             None => steps.push(next),
         }
     }
+
     if steps.len() > MAX_STEPS {
         return Err(invalid(format!("it has a sequence of more than {MAX_STEPS} steps")));
     }
+
     Ok(steps)
 }

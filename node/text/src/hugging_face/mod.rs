@@ -87,6 +87,7 @@ fn build(files: &Files) -> Result<Tokenizer, HuggingFaceError> {
     let vocabulary = file.vocabulary()?;
     let mut added = added_tokens(&file.added_tokens, &config, &vocabulary);
     let texts = texts(&vocabulary, &added)?;
+
     let named = |name| {
         let text = config.named.get(name)?;
         added.iter().find(|(_, token)| token.content == *text).map(|(id, _)| *id)
@@ -94,11 +95,13 @@ fn build(files: &Files) -> Result<Tokenizer, HuggingFaceError> {
     let bos = named("bos_token");
     let eos = named("eos_token");
     let unknown = named("unk_token");
+
     let (end_tokens, warnings) = end_tokens(files, eos, texts.len())?;
     for (id, token) in &mut added {
         // A user's text must not end a turn, whatever the file says of an end token.
         token.special |= end_tokens.contains(id) && token.content.chars().nth(1).is_some();
     }
+
     let token_bytes = TokenDecoder::new(&file)?.token_bytes(&texts, &added)?;
     let framing = file.framing(texts.len())?;
     Ok(Tokenizer {
@@ -136,6 +139,7 @@ fn added_tokens(
         });
         added.insert(TokenId(id), token.clone());
     }
+
     added
 }
 
@@ -154,12 +158,15 @@ fn texts(
         if text.len() > MAX_TOKEN_BYTES {
             return Err(invalid(format!("it has a token of more than {MAX_TOKEN_BYTES} bytes")));
         }
+
         texts.resize(texts.len().max(id + 1), String::new());
+
         // Of several texts with one id, every node must choose the same, in whatever order they come.
         if let Some(place) = texts.get_mut(id).filter(|place| text > place.as_str()) {
             text.clone_into(place);
         }
     }
+
     if texts.is_empty() { Err(invalid("it has no tokens")) } else { Ok(texts) }
 }
 

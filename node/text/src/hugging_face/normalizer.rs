@@ -27,6 +27,7 @@ impl Normalizer {
             if bytes > MAX_NORMALIZED_BYTES {
                 return Err(EncodeError::TooLong { bytes });
             }
+
             let normalized = match text {
                 Cow::Borrowed(text) => step.normalize(text),
                 Cow::Owned(text) => step.normalize(&text).map(|text| Cow::Owned(text.into_owned())),

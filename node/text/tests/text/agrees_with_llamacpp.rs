@@ -54,6 +54,7 @@ impl Keys {
 fn differing(data: &str) -> Vec<String> {
     let comparison: Comparison = serde_json::from_str(data).expect("the form that the script writes");
     assert!(comparison.cases.len() >= 500, "only {} strings", comparison.cases.len());
+
     let tokenizer = Tokenizer::new(&comparison.vocabulary.vocabulary()).expect("a good vocabulary");
     let encode = |text: &str, options| encode(&tokenizer, text, options).expect("a short text");
     let differs = |(text, words, prompt): &(String, Vec<TokenId>, Vec<TokenId>)| {

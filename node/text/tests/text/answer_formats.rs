@@ -171,6 +171,7 @@ impl Answer {
                 AnswerDelta::MalformedCall => drop(calls.pop().unwrap()),
             }
         }
+
         answer.calls = calls.into_iter().map(|(name, json)| (name, json.parse().expect(&json))).collect();
         answer
     }
@@ -196,9 +197,11 @@ impl Family {
         vocabulary
             .tokens
             .extend(CONTROL.iter().filter(|_| has_control_tokens).map(|text| (*text).to_owned()));
+
         vocabulary.token_types.resize(vocabulary.tokens.len(), TokenType::Control);
         vocabulary.tokens.extend(SPANNING.map(str::to_owned));
         vocabulary.token_types.resize(vocabulary.tokens.len(), TokenType::Normal);
+
         let tokenizer = tokenizer(&vocabulary);
         let calls = vec![("f".to_owned(), json!({ "a": 1 }))];
         let sample = self.write(&Answer { reasoning: "r".to_owned(), text: "t".to_owned(), calls });
@@ -206,6 +209,7 @@ impl Family {
         let template =
             ChatTemplate::new(&format!("{{% raw %}}{sample}{role}{{% endraw %}}"), &tokenizer).unwrap();
         assert_eq!(template.answer_format().name(), self.name);
+
         let is_control = |(_, text): &(u32, String)| CONTROL.contains(&text.as_str());
         let controls = (0..).zip(vocabulary.tokens).filter(is_control).map(|(id, text)| (TokenId(id), text));
         Model { tokenizer, template, controls: controls.collect() }
@@ -257,6 +261,7 @@ impl Model {
         is_cut: bool,
     ) -> Vec<Vec<AnswerDelta>> {
         const ORDINARY: TokenId = TokenId(100);
+
         let mut parser = AnswerParser::new(Arc::clone(&self.tokenizer), Arc::new(options));
         let control = |text: &str| self.controls.iter().find(|(_, control)| text.starts_with(control));
         let mut deltas = Vec::new();
@@ -274,12 +279,14 @@ impl Model {
                 },
                 |(token, control)| (*token, "", control.len()),
             );
+
             deltas.push(
                 parser.push(token, &TextDelta { text: piece.to_owned(), offset, ..TextDelta::default() }),
             );
             text = &text[length..];
             offset += piece.len();
         }
+
         deltas.push(parser.finish(&TextDelta { offset, ..TextDelta::default() }, is_cut));
         deltas
     }

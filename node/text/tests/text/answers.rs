@@ -46,6 +46,7 @@ fn parsers_that_a_deployment_names_replace_those_of_the_template() {
         let model = Family::named("glm").model(false).with_parsers("mistral", reasoning);
         model.read(model.options(tools()), text, &[1])
     };
+
     let text = r#"[THINK]r[/THINK]t[TOOL_CALLS]f[ARGS]{"a": "x"}"#;
     assert_eq!(read("mistral", text), answer("r", "t", &[json!({ "a": "x" })]));
     assert_eq!(read("none", "<think>r</think>t"), answer("", "<think>r</think>t", &[]));
@@ -68,6 +69,7 @@ fn schema(value: &Value) -> Value {
 
 fn arguments() -> impl Strategy<Value = Value> {
     let key = "[a-zé_][a-z0-9_.-]{0,6}";
+
     // Formats without escapes must cope with their own markers in a string.
     let text = r#"(\PC|[\n\t "'\\{}\[\]<>]|</parameter>x|</tool_call>x|</think>|null|3|true){0,8}"#;
     let leaf = prop_oneof![
@@ -77,6 +79,7 @@ fn arguments() -> impl Strategy<Value = Value> {
         1 => any::<bool>().prop_map(Value::from),
         1 => Just(Value::Null),
     ];
+
     let object =
         move |value| prop::collection::btree_map(key, value, 0..4).prop_map(|members| json!(members));
     let value = leaf.prop_recursive(3, 12, 3, move |inner| {
@@ -121,6 +124,7 @@ proptest! {
             let mut damaged: Vec<char> = family.write(&answer).chars().collect();
             let start = (damaged.len() as f64 * start) as usize;
             damaged.splice(start..damaged.len().min(start.saturating_add(length)), inserted.chars());
+
             let damaged = String::from_iter(damaged);
             let read = |length| model.read(model.options(tools_of(&answer)), &damaged, &[length]);
             prop_assert_eq!(read(1), read(50), "{}: {}", family.name, damaged);
@@ -274,6 +278,7 @@ fn only_the_control_token_is_a_marker_and_a_stop_string_does_not_reorder_it() {
             tokens.into_iter().flat_map(|id| parser.push(id, &text.push(id).unwrap())).collect();
         Answer::of([deltas, parser.finish(&text.finish(), false)].concat())
     };
+
     assert_eq!(
         read(EncodeOptions { parse_special: true, add_special: false }),
         answer("", "Go.", &[json!({})])
@@ -302,13 +307,16 @@ fn guided(family: &str, schema: SchemaScope, text: &str) -> (String, Answer) {
     {
         let is_constrained = guide.constrains(token) || guide.guidance() == helixflow_text::Guidance::Call;
         shown.extend((is_constrained != was_constrained).then_some(if is_constrained { '«' } else { '»' }));
+
         let bytes = Some(model.tokenizer.token_bytes(token).unwrap()).filter(|bytes| !bytes.is_empty());
         shown.push_str(
             bytes.map_or(model.tokenizer.text(token).unwrap(), |bytes| str::from_utf8(bytes).unwrap()),
         );
+
         guide.push(token);
         was_constrained = is_constrained;
     }
+
     (shown, model.read(options(), text, &[1]))
 }
 

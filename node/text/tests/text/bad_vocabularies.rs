@@ -40,21 +40,26 @@ fn a_token_may_not_appear_twice() {
 #[test]
 fn ids_that_are_not_in_the_vocabulary_are_ignored_with_a_warning() {
     type Set = fn(&mut Vocabulary) -> &mut Option<TokenId>;
+
     let ids: [(Set, &str); 4] = [
         (|v| &mut v.bos, "bos"),
         (|v| &mut v.eos, "eos"),
         (|v| &mut v.unk, "unknown"),
         (|v| &mut v.eot, "eot"),
     ];
+
     for (id, name) in ids {
         let mut vocabulary = byte_level("llama-bpe");
         *id(&mut vocabulary) = Some(TokenId(5000));
+
         let tokenizer = Tokenizer::new(&vocabulary).expect("a tokenizer");
         assert!(tokenizer.warnings()[0].contains(&format!("{name}_token_id is 5000")), "{name}");
+
         let known = |id: &TokenId| (id.0 as usize) < vocabulary.tokens.len();
         assert!(encode(&tokenizer, "x", EncodeOptions::PROMPT).unwrap().iter().all(known), "{name}");
         assert!(tokenizer.ends().iter().all(known), "{name}");
     }
+
     assert_eq!(Tokenizer::new(&byte_level("llama-bpe")).expect("a tokenizer").warnings(), [""; 0]);
 }
 
@@ -103,6 +108,7 @@ proptest! {
             add_space_prefix: flag,
             ..Vocabulary::default()
         };
+
         if let Ok(tokenizer) = Tokenizer::new(&vocabulary) {
             for options in [EncodeOptions::PROMPT, EncodeOptions::PLAIN_TEXT] {
                 let ids = encode(&tokenizer, &text, options).unwrap();
@@ -117,6 +123,7 @@ proptest! {
         vocabulary.tokens.truncate(cut);
         vocabulary.scores.truncate(cut);
         vocabulary.token_types.truncate(if drop_types { 0 } else { cut });
+
         if let Ok(tokenizer) = Tokenizer::new(&vocabulary) {
             let ids = encode(&tokenizer, "hello é", EncodeOptions::PROMPT).unwrap();
             prop_assert!(decode(&tokenizer, &ids).is_ok());

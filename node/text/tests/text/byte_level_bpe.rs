@@ -49,6 +49,7 @@ fn control_tokens_are_recognized_on_request_and_user_defined_ones_always() {
     let tokenizer = tokenizer(&vocabulary);
     let text = "hello<|end|><tool>";
     assert_eq!(encode(&tokenizer, text, MARKUP).unwrap(), ids(&vocabulary, &["hello", "<|end|>", "<tool>"]));
+
     let words = encode(&tokenizer, text, EncodeOptions::PLAIN_TEXT).unwrap();
     assert!(!words.contains(&TokenId(1)), "plain text produced a control token");
     assert_eq!(words.last(), Some(&TokenId(3)));
@@ -68,8 +69,10 @@ fn a_word_equal_to_a_control_token_stays_text() {
 fn a_prompt_gets_the_start_and_end_tokens_that_the_vocabulary_requires() {
     let mut vocabulary = byte_level("smollm");
     assert_eq!(texts(&tokenizer(&vocabulary), "x", EncodeOptions::PROMPT), ["x"]);
+
     vocabulary.pre = "llama-bpe".to_owned();
     assert_eq!(texts(&tokenizer(&vocabulary), "x", EncodeOptions::PROMPT), ["<|start|>", "x"]);
+
     vocabulary.add_bos = Some(false);
     vocabulary.add_eos = Some(true);
     assert_eq!(texts(&tokenizer(&vocabulary), "x", EncodeOptions::PROMPT), ["x", "<|end|>"]);
@@ -116,9 +119,11 @@ fn end_tokens_count_whatever_their_type_and_no_plain_text_spells_them() {
         vocabulary.tokens.extend(["<|eot_id|>", "<my end>"].map(str::to_owned));
         vocabulary.token_types.extend([kind; 2]);
         vocabulary.eot = Some(TokenId(declared));
+
         let tokenizer = tokenizer(&vocabulary);
         let ends: Vec<u32> = tokenizer.ends().iter().map(|id| id.0).collect();
         assert_eq!(ends, [1, named, declared], "{kind:?}");
+
         let text = "<|eot_id|><my end>";
         let plain = encode(&tokenizer, text, EncodeOptions::PLAIN_TEXT).unwrap();
         assert!(plain.iter().all(|id| id.0 < named), "{kind:?}: {plain:?}");

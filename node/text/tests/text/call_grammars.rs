@@ -17,6 +17,7 @@ fn schema() -> Value {
     let stop = json!({
         "type": "object", "properties": { "port": short, "nights": { "enum": [1, 2] } }, "required": ["port"], "additionalProperties": false,
     });
+
     let properties = json!({
         "title": short,
         "days": { "type": "integer", "minimum": 1, "maximum": 30 },
@@ -46,6 +47,7 @@ impl<'a> Choice<'a> {
         let tools = [("plan".to_owned(), schema.clone()), ("plan_b".to_owned(), json!({}))];
         let options = Arc::new(AnswerOptions { schema: SchemaScope::Calls, ..model.options(tools) });
         let definitions = schema.as_object_mut().unwrap().remove("$defs").unwrap_or(json!({}));
+
         let calls = [("plan", schema), ("plan_b", json!({ "type": "object" }))].map(|(name, arguments)| {
             let properties = json!({ "name": { "const": name }, "arguments": arguments });
             json!({ "type": "object", "properties": properties, "required": ["name", "arguments"], "additionalProperties": false })
@@ -114,11 +116,13 @@ fn each_family_writes_valid_calls_in_its_own_format_and_no_others() {
         "title": "a <b>\n\"ø\" ", "days": 3, "mode": "row", "code": "NO/1", "start": "2028-02-29", "paid": true,
         "stops": [{ "port": "Vík", "nights": 2 }, { "port": "7" }],
     });
+
     let nulls = json!({ "title": "", "days": 30, "mode": null, "code": null, "stops": [] });
     let valid = calls(&[("plan", whole), ("plan_b", json!({ "any": "thing" })), ("plan", nulls)]);
     for (family, model) in models().filter(|(family, _)| !["json", "llama"].contains(&family.name)) {
         let choice = Choice::new(&model, schema(), true);
         assert_eq!(choice.write(&family.write(&valid)).as_ref(), Ok(&valid), "{}", family.name);
+
         for wrong in [
             ("plans", json!({ "title": "a", "days": 3 })),
             ("plan", json!({ "title": "a" })),
@@ -149,6 +153,7 @@ fn json_calls_are_constrained_on_lines_in_lists_and_without_a_marker() {
             choice.write(&text),
             Ok(calls(&[1, 2].map(|days| ("plan", json!({ "title": "", "days": days })))))
         );
+
         assert!(
             choice.write(&text.replace('1', "0")).is_err() && choice.write(&text.replace('2', "0")).is_err(),
             "{text}"
@@ -182,15 +187,18 @@ fn whatever_the_mask_allows_matches_the_schema() {
         while start.guide.guidance() != Guidance::Call {
             assert!(start.push(opening.next().unwrap()));
         }
+
         for _ in 0..3 {
             let mut choice = start.clone();
             // Otherwise the message may go to a person.
             assert!(family.name != "harmony" || choice.push(choice.encode("f")[0]));
+
             while choice.guide.guidance() == Guidance::Call {
                 random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
                 let allowed = choice.allowed();
                 assert!(choice.push(allowed[(random >> 33) as usize % allowed.len()]), "{}", choice.text());
             }
+
             let answer = choice.answer();
             assert!(
                 matches!(&answer.calls[..], [(name, json)] if name == "plan" && validator.is_valid(json)),
@@ -206,11 +214,13 @@ fn a_token_that_ends_a_marker_must_go_on_with_a_tool() {
     let model = Family::named("qwen-xml").model(true);
     let mut choice = Choice::new(&model, schema(), true);
     assert!(choice.encode("So <function").into_iter().all(|token| choice.push(token)));
+
     let allowed = choice.allowed();
     for (text, is_allowed) in [("=other", false), ("=plan", true)] {
         let token = (0..).map(TokenId).find(|token| model.tokenizer.text(*token).unwrap() == text).unwrap();
         assert_eq!([allowed.contains(&token), choice.clone().push(token)], [is_allowed; 2]);
         assert!(!is_allowed || choice.push(token));
     }
+
     assert_eq!(choice.write("_b>\n</function>").unwrap().calls, [("plan_b".to_owned(), json!({}))]);
 }

@@ -65,6 +65,7 @@ fn bos_is_added_once() {
     let mut vocabulary = byte_level("llama-bpe");
     vocabulary.tokens[2] = "<|bos|>".to_owned();
     vocabulary.bos = Some(TokenId(2));
+
     let tokenizer = tokenizer(&vocabulary);
     for source in ["{{ messages[0].content }}", "{{ bos_token }}{{ messages[0].content }}"] {
         let template = ChatTemplate::new(source, &tokenizer).unwrap();
@@ -146,6 +147,7 @@ fn json_is_formatted_like_in_python() {
     );
     assert_eq!(evaluate("[1, {}] | tojson(indent=2)", ""), "[\n  1,\n  {}\n]");
     assert_eq!(evaluate("c | tojson(ensure_ascii=true)", "é🦊"), r#""\u00e9\ud83e\udd8a""#);
+
     let unsorted = "{'b': {'d': 1, 'c': 2}, 'a': []}";
     assert_eq!(
         evaluate(&format!("{unsorted} | tojson(sort_keys=true, separators=(',', ':'))"), ""),
@@ -194,6 +196,7 @@ fn templates_can_slice_count_and_keep_state() {
     {{- ' [' ~ message.content.split('</think>')[-1].strip() ~ ']' -}}
 {%- endfor %}
 {{- ns.turns if tools is none else tools }}";
+
     let messages = [
         Message::new("system", " s "),
         Message::new("user", "a"),
@@ -284,6 +287,7 @@ fn a_template_that_runs_out_of_fuel_or_misuses_a_filter_fails() {
         "{{ messages[9].content.strip() }}",
         "{{ strftime_now('%999999999Y') }}",
     ];
+
     for source in malicious {
         let rendered = ChatTemplate::new(source, &smollm()).and_then(|one| one.render(&user("x"), &[], TIME));
         assert!(rendered.is_err(), "{source}");
@@ -319,6 +323,7 @@ proptest! {
         // The second template renders contents next to each other and to parts of control tokens.
         let glue = "{% for m in messages %}<|{{ m.content }}<{{ m.content | trim }}|>{% endfor %}<|pad|>";
         let messages = [Message::new("user", one), Message::new("user", two)];
+
         let plain = [Message::new("user", "x"), Message::new("user", "y")];
         let source = if glued { glue } else { CHATML };
         let tokenizer = smollm();

@@ -24,6 +24,7 @@ fn an_array_under_the_schema_is_calls_only_if_calls_are_required() {
 /// Returns the text of a model that wants to write `text`, with the forced tokens in «».
 fn with_forced(model: &Model, options: AnswerOptions, text: &str) -> String {
     assert!(options.needs_guide());
+
     let mut guide = SchemaGuide::new(&model.tokenizer, Arc::new(options));
     let mut shown = String::new();
     let piece = |token| model.tokenizer.text(token).unwrap().replace('Ġ', " ").replace('Ċ', "\n");
@@ -37,6 +38,7 @@ fn with_forced(model: &Model, options: AnswerOptions, text: &str) -> String {
         shown.push_str(&piece(token));
         guide.push(token);
     }
+
     shown.replace("»«", "")
 }
 

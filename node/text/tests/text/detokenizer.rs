@@ -129,6 +129,7 @@ proptest! {
         let whole = decode(&tokenizer, &ids).unwrap();
         let released = texts(&run(&tokenizer, &ids, &stops, 0)).concat();
         prop_assert_eq!(&released, &whole[..first_stop(&whole, &stops).unwrap_or(whole.len())]);
+
         for stop in stops.iter().filter(|stop| !stop.is_empty()) {
             prop_assert!(!released.contains(stop.as_str()), "{stop:?} was released in {released:?}");
         }
@@ -156,6 +157,7 @@ proptest! {
             prop_assert_eq!(delta.offset, released);
             released += delta.text.len();
         }
+
         prop_assert_eq!(deltas.last().map(|delta| delta.held_back), Some(0));
     }
 
@@ -167,6 +169,7 @@ proptest! {
         let at = at.min(ids.len());
         let mut continued = Detokenizer::new(Arc::clone(&tokenizer), &stops, min);
         ids[..at].iter().for_each(|id| drop(continued.push(*id).unwrap()));
+
         let mut rest: Vec<TextDelta> = ids[at..].iter().map(|id| continued.push(*id).unwrap()).collect();
         rest.push(continued.finish());
         prop_assert_eq!(&rest[..], &run(&tokenizer, &ids, &stops, min)[at..]);

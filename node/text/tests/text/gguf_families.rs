@@ -12,6 +12,7 @@ fn words(pre: &str, text: &str) -> String {
         |bytes: &[u8]| bytes.iter().map(|byte| alphabet[usize::from(*byte)].as_str()).collect::<String>();
     let mut vocabulary = Vocabulary { merges: Vec::new(), token_types: Vec::new(), ..byte_level(pre) };
     vocabulary.tokens.truncate(4 + alphabet.len());
+
     for part in (2..=text.len().min(16)).flat_map(|length| text.as_bytes().windows(length)) {
         if !vocabulary.tokens.contains(&spell(part)) {
             vocabulary.tokens.push(spell(part));
@@ -19,6 +20,7 @@ fn words(pre: &str, text: &str) -> String {
             vocabulary.merges.extend(halves.map(|(left, right)| format!("{} {}", spell(left), spell(right))));
         }
     }
+
     let tokenizer = tokenizer(&vocabulary);
     let ids = encode(&tokenizer, text, EncodeOptions::PLAIN_TEXT).unwrap();
     ids.iter().map(|id| decode(&tokenizer, &[*id]).unwrap()).collect::<Vec<_>>().join("|")
@@ -48,6 +50,7 @@ fn gemma_4_merges_characters_and_falls_back_to_bytes() {
     vocabulary.token_types.push(TokenType::Normal);
     vocabulary.scores.clear();
     vocabulary.merges = ["b c", "a b", "▁ a"].map(str::to_owned).to_vec();
+
     let tokenizer = tokenizer(&vocabulary);
     let encoded = encode(&tokenizer, "abc a\n\né", EncodeOptions::PROMPT).unwrap();
     assert_eq!(encoded, ids(&vocabulary, &["<s>", "a", "bc", "▁a", "\n\n", "<0xC3>", "<0xA9>"]));

@@ -53,6 +53,7 @@ pub(crate) fn byte_level(patterns: &[(&str, &str, bool)]) -> Value {
     let tokens = byte_alphabet().into_iter().chain(merges.map(|merge| merge.replace(' ', "")));
     let is_gpt2 = patterns.is_empty();
     let bytes = json!({ "type": "ByteLevel", "add_prefix_space": is_gpt2, "trim_offsets": false, "use_regex": is_gpt2 });
+
     let split = |(pattern, behavior, invert): &(&str, &str, bool)| json!({ "type": "Split", "pattern": { "Regex": pattern }, "behavior": behavior, "invert": invert });
     let steps: Vec<Value> = patterns.iter().map(split).chain([bytes.clone()]).collect();
     let normalizer = if is_gpt2 { Value::Null } else { json!({ "type": "NFC" }) };
@@ -71,6 +72,7 @@ fn sentence_piece(has_normalizer: bool) -> Value {
     let replace = |from, to| json!({ "type": "Replace", "pattern": { "String": from }, "content": to });
     let strip = json!({ "type": "Strip", "content": " ", "start": 1, "stop": 0 });
     let decoder = json!({ "type": "Sequence", "decoders": [replace("▁", " "), { "type": "ByteFallback" }, { "type": "Fuse" }, strip] });
+
     let normalizer = json!({ "type": "Sequence", "normalizers": [{ "type": "Prepend", "prepend": "▁" }, replace(" ", "▁")] });
     let spaces =
         json!({ "type": "Metaspace", "replacement": "▁", "prepend_scheme": "first", "split": false });
@@ -119,6 +121,7 @@ pub(crate) static KINDS: LazyLock<[(Tokenizer, Reference); 6]> = LazyLock::new(|
         (r" ?[a-zé]+|\s+(?!\S)|\s+|\S+", "Removed", true),
         ("/", "MergedWithNext", false),
     ];
+
     [
         byte_level(&[]),
         byte_level(&patterns),

@@ -39,6 +39,7 @@ fn a_template_gets_all_named_tokens_and_a_chat_gets_no_others() {
         ("tokenizer_config.json", &config),
         ("special_tokens_map.json", &json!({ "pad_token": "<m>" })),
     ]);
+
     let source = "{{ bos_token }}{{ pad_token }}{{ image_token }}{{ messages[0].content }}";
     let template = ChatTemplate::new(source, &tokenizer).unwrap();
     let prompt = template.render(&[Message::new("user", "a")], &[], RenderTime(0)).unwrap();
@@ -54,12 +55,14 @@ fn the_chat_template_is_taken_from_the_first_file_that_has_one() {
         ("chat_template.json", &json!({ "chat_template": "c" })),
     ]);
     files.insert("chat_template.jinja".to_owned(), "\u{feff}a\r\n".into());
+
     for (file, expected) in
         [("chat_template.jinja", "a\n"), ("tokenizer_config.json", "b"), ("chat_template.json", "c")]
     {
         assert_eq!(chat_template(&files).as_deref(), Some(expected));
         files.remove(file);
     }
+
     assert_eq!(chat_template(&files), None);
 }
 
@@ -69,6 +72,7 @@ fn a_minimal_tokenizer_with_a_byte_order_mark_and_pythons_numbers_is_read() {
         json!({ "type": "ByteLevel", "add_prefix_space": false, "trim_offsets": false, "use_regex": false });
     let model = json!({ "type": "BPE", "vocab": { "a": 0, "Ġ": 1, "Ġa": 2 }, "merges": [["Ġ", "a"]] });
     let file = format!("\u{feff}{}", json!({ "pre_tokenizer": bytes, "model": model }));
+
     let config = r#"{"time_step_limit": [-Infinity, NaN], "eos_token_id": 0}"#;
     let files = [("tokenizer.json".to_owned(), file.into()), ("config.json".to_owned(), config.into())];
     let tokenizer = Tokenizer::from_hugging_face(&files.into()).unwrap();
@@ -83,6 +87,7 @@ fn a_missing_tokenizer_is_told_apart_from_a_damaged_one() {
     assert!(error("tekken.json").is_unknown_tokenizer());
     assert!(error("tekken.json").to_string().contains("no tokenizer.json"));
     assert!(!error("tokenizer.json").is_unknown_tokenizer());
+
     let mut rare = byte_level(&[("a", "Isolated", false)]);
     rare["pre_tokenizer"]["pretokenizers"][1]["add_prefix_space"] = true.into();
     let error = Tokenizer::from_hugging_face(&folder(&[("tokenizer.json", &rare)])).err().expect("a refusal");

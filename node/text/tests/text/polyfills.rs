@@ -72,6 +72,7 @@ fn a_strict_template_gets_each_message_in_its_place() {
 fn a_system_message_after_a_result_keeps_the_reasoning_and_the_prefix() {
     const TURN: &str = "[{{ m.role }}] {{ m.reasoning_content if loop.index0 > last.turn }}{{ m.content }}{{ m.tool_calls | tojson if m.tool_calls }}";
     const SYSTEM_ON_TOP: &str = "{% for m in messages if m.role == 'system' %}{{ m.content }}{% endfor %}";
+
     // The roles that end a task, the text before the messages, the messages that are written, and whether the role stays.
     for (ends, top, filter, stays) in [
         ("['user']", "", "true", true),
@@ -88,6 +89,7 @@ fn a_system_message_after_a_result_keeps_the_reasoning_and_the_prefix() {
             conversation.messages[2].members.insert("reasoning_content".to_owned(), json!("Plan"));
             render(&template, &conversation, false).unwrap()
         });
+
         assert!(before.contains("Plan") && after.starts_with(&before) && after.contains("<8>"), "{after}");
         assert_eq!(after.ends_with("[system] <8>"), stays, "{after}");
     }

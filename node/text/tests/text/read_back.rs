@@ -58,6 +58,7 @@ fn a_schema_that_the_template_cannot_print_is_simplified() {
         let render = |tools: &[Value]| template.render(&[Message::new("user", "?")], tools, RenderTime(0));
         with_printable_tools(&mut tools, render).unwrap().text()
     };
+
     let with = |schema: Value| render(json!({ "properties": { "a": schema } }));
     assert_eq!(render(json!({})), "f ?");
     assert_eq!(with(json!({ "type": "string", "default": "x" })), "a: string = x ;f ?");
@@ -65,6 +66,7 @@ fn a_schema_that_the_template_cannot_print_is_simplified() {
         with(json!({ "enum": [1, 2], "default": 1, "description": "Tide." })),
         r#"a: number Tide. JSON schema: {"enum":[1,2],"default":1};f ?"#
     );
+
     assert_eq!(
         with(json!({ "type": ["null", "integer"] })),
         r#"a: integer JSON schema: {"type":["null","integer"]};f ?"#

@@ -49,6 +49,7 @@ fn an_effort_that_the_template_does_not_know_is_mapped_or_dropped() {
             expected
         );
     }
+
     assert_eq!(tail(picky, thinking(false)).0, "low");
 }
 
@@ -94,6 +95,7 @@ fn earlier_reasoning_and_call_ids_take_the_form_that_the_template_reads() {
         { "role": "assistant", "content": "", "reasoning_content": "Hm", "tool_calls": [call] },
         { "role": "tool", "content": "9", "tool_call_id": "abc123def" },
     ]);
+
     let blocks = "{% if m.content is not string %}{{ m.content[0].thinking }}{% endif %}";
     for reasoning in ["{{ m.reasoning_content }}", "{{ m.reasoning }}", "{{ m.thinking }}", blocks] {
         let calls = "{% for c in m.tool_calls %}{{ c.id }}<|tool_call_argument_begin|>{{ c.function.arguments }}{% endfor %}";

@@ -75,6 +75,7 @@ fn without_byte_tokens_text_becomes_unknown() {
             *kind = helixflow_text::TokenType::Unused;
         }
     }
+
     assert_eq!(texts(&tokenizer(&vocabulary), "é", EncodeOptions::PLAIN_TEXT), ["▁", "<unk>", "<unk>"]);
 }
 

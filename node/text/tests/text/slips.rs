@@ -15,8 +15,10 @@ fn calls_at_the_end_of_unclosed_reasoning_count_only_if_the_model_ends_its_turn(
         let open = format!("{}Hm.\n{calls}\n", thought.split("Hm.").next().unwrap());
         let options = || model.options(tools());
         assert_eq!(model.read(options(), &open, &[2]), answer("Hm.", "", &both), "{open}");
+
         let one = AnswerOptions { parallel_calls: false, ..options() };
         assert_eq!(model.read(one, &open, &[2]), answer("Hm.", "", &both[..1]), "{open}");
+
         let closed = format!("{open}{}", thought.split("Hm.").last().unwrap());
         let broken = &open[..open.rfind('y').unwrap()];
         for read in [
@@ -89,9 +91,11 @@ fn the_schema_corrects_types_and_removes_a_wrapper() {
             read("json", &format!("<tool_call>{call}")),
             answer("", "", std::slice::from_ref(expected))
         );
+
         let dsml = Family::named("deepseek-dsml").write(&answer("", "", std::slice::from_ref(given)));
         assert_eq!(read("deepseek-dsml", &dsml), answer("", "", std::slice::from_ref(expected)));
     };
+
     for (given, expected) in [
         (json!({ "n": "3", "l": "[1, 'b']", "a": 7 }), json!({ "n": 3, "l": [1, "b"], "a": "7" })),
         (json!({ "a": { "b": "\"}," }, "o": true }), json!({ "a": r#"{"b":"\"},"}"#, "o": "true" })),
@@ -100,6 +104,7 @@ fn the_schema_corrects_types_and_removes_a_wrapper() {
     ] {
         expect(&given, &expected);
     }
+
     for same in [
         json!({ "n": "three", "l": "{}", "a": null, "other": "3" }),
         json!({ "arguments": { "other": 1 } }),

@@ -29,6 +29,7 @@ pub(crate) fn byte_level(pre: &str) -> Vocabulary {
     tokens.extend(byte_alphabet());
     tokens.extend(merges.iter().map(|merge| merge.replace(' ', "")));
     token_types.resize(tokens.len(), TokenType::Normal);
+
     Vocabulary {
         model: "gpt2".to_owned(),
         pre: pre.to_owned(),
@@ -49,13 +50,16 @@ pub(crate) fn sentence_piece() -> Vocabulary {
         vocabulary.token_types.push(kind);
         vocabulary.scores.push(score);
     };
+
     add("<unk>", TokenType::Unknown, 0.0);
     add("<s>", TokenType::Control, 0.0);
     add("</s>", TokenType::Control, 0.0);
     add("<tool>", TokenType::UserDefined, 0.0);
+
     for byte in 0..=255_u8 {
         add(&format!("<0x{byte:02X}>"), TokenType::Byte, 0.0);
     }
+
     let pieces = [
         ("aa", -1.0),
         ("ab", -2.0),
@@ -72,9 +76,11 @@ pub(crate) fn sentence_piece() -> Vocabulary {
         ("👩\u{200d}", -12.0),
         ("👩\u{200d}💻", -13.0),
     ];
+
     for (piece, score) in pieces {
         add(piece, TokenType::Normal, score);
     }
+
     vocabulary
 }
 

@@ -26,6 +26,7 @@ fn edit() -> impl Strategy<Value = Edit> {
         (text(&["<s>", "</s>", "<m>", "<|end|>", ">"]), 1..12_usize)
             .prop_map(|(text, count)| text.repeat(count))
     };
+
     let role = prop::sample::select(&["user", "assistant", "system"][..]);
     prop_oneof![
         4 => (role, content()).prop_map(|(role, text)| Edit::Append(role, text)),
@@ -66,6 +67,7 @@ proptest! {
                     Edit::Remove(_) => {}
                     Edit::Swap(one, other) => turns.swap(one.index(count), other.index(count)),
                 }
+
                 let prompt = render(&template, &turns);
                 let cached = tokenizer.encode_chat(&prompt, Some(cache.of(1)), &|_| true).unwrap();
                 prop_assert_eq!(cached, encode_chat(tokenizer, &prompt).unwrap(), "kind {}", kind);
@@ -85,9 +87,11 @@ fn a_turn_reuses_the_earlier_ones_of_its_own_tenant_only() {
             let prompt = render(&template, &turns[..count]);
             tokenizer.encode_chat(&prompt, Some(cache.of(tenant)), &|_| true).unwrap().len() as u64
         };
+
         let first = encode(1, 1);
         encode(2, 2);
         assert_eq!(cache.reused_tokens(), 0, "kind {kind}");
+
         encode(2, 1);
         assert!(cache.reused_tokens() > first * 9 / 10, "kind {kind}: {} of {first}", cache.reused_tokens());
     }

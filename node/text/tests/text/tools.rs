@@ -113,11 +113,14 @@ fn templates_get_tools_calls_and_results_as_from_transformers() {
          <|start|>user\n<tool_response>\nx\n</tool_response><|end|>\n<|start|>assistant\n"
     );
     assert_eq!(render(QWEN, &conversation("x")).unwrap(), qwen);
+
     let llama = render(LLAMA, &conversation("x")).unwrap();
     assert!(llama.starts_with("<|start|>user: {\n \"type\": \"function\",\n \"function\": {\n"), "{llama}");
+
     let end = "}\nx<|end|><|start|>assistant: {\"name\": \"x\", \"parameters\": {\"city\": \"x\", \"x\": [\"x\"]}}<|end|>\
                <|start|>ipython: \"x\"<|end|>";
     assert!(llama.ends_with(end), "{llama}");
+
     let mistral = format!(
         "[TOOLS] [\"name\": \"weather\", {tool}] [/TOOLS]<|start|>x<|end|>[CALLS] {{\"name\": \"x\", \"arguments\": \
          {{\"city\": \"x\", \"x\": [\"x\"]}}, \"id\": \"call12345\"}}[RESULTS] x x"
@@ -139,6 +142,7 @@ fn tools_that_the_template_ignores_are_refused() {
 fn members_are_found_by_their_names() {
     let mut conversation = conversation("x");
     conversation.messages[0].members.insert("end".to_owned(), json!({ "start": "<|end|>", "pad": 2 }));
+
     let source = "\
 {%- for message in messages %}{{ message.content }}{{ message.tool_calls }}{% endfor %}{{ tools }}|
 {%- set end = messages[0].end %}{{ end.start }} {{ end['pad'] }} {{ 'start' in end }} {{ end.get('start') }}
@@ -161,6 +165,7 @@ proptest! {
             let prompt = template.render(&messages, &tools, RenderTime(0)).unwrap();
             encode_chat(&tokenizer, &prompt).unwrap().into_iter().filter(|id| id.0 < 3).collect()
         };
+
         for source in [QWEN, LLAMA, MISTRAL, names] {
             prop_assert_eq!(control(source, &text), control(source, "x"), "{}", source);
         }

@@ -14,6 +14,7 @@ fn vocabulary() -> Vocabulary {
         "▁hello", "▁cafe", "▁hell", "oh", "ello", "hell", "world", "▁ab", "▁漢", "▁,", "▁$", "▁é", "▁e",
         "▁ᄒ",
     ];
+
     let types = special.map(|_| TokenType::Control).into_iter().chain(words.map(|_| TokenType::Normal));
     Vocabulary {
         model: "bert".to_owned(),
@@ -65,6 +66,7 @@ fn a_pair_has_one_separator_between_its_texts_and_is_truncated_to_fit() {
         let ids = tokenizer.encode_input("hello hello hello", second, max_tokens).unwrap();
         ids.iter().map(|id| tokenizer.text(*id).unwrap()).collect::<String>()
     };
+
     assert_eq!(input(Some("ab"), None), "[CLS]▁hello▁hello▁hello[SEP]▁ab[SEP]");
     assert_eq!(input(Some("ab"), Some(6)), "[CLS]▁hello▁hello[SEP]▁ab[SEP]");
     assert_eq!(input(None, Some(3)), "[CLS]▁hello[SEP]");

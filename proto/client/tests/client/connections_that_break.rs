@@ -66,9 +66,11 @@ async fn a_write_with_an_unknown_outcome_is_left_to_the_caller() -> anyhow::Resu
             .await
             .err();
         let Some(ClientError::Call { attempts: 1, .. }) = &error else { panic!("{failure:?}: {error:?}") };
+
         let text = error.map(|error| error.to_string()).unwrap_or_default();
         assert!(text.contains("broke before the answer came"), "{failure:?}: {text}");
     }
+
     Ok(())
 }
 
@@ -85,6 +87,7 @@ async fn a_timeout_and_a_wrong_port_are_reported_as_such() -> anyhow::Result<()>
         let text = error.map(|error| error.to_string()).unwrap_or_default();
         assert!(text.contains(expected), "{failure:?}: {text}");
     }
+
     Ok(())
 }
 
@@ -109,12 +112,15 @@ async fn a_stream_that_cannot_be_resumed_outlasts_a_stall_but_not_a_hang() -> an
             ("collect_evidence", client().await?.collect_evidence(Default::default()).await.err()),
             ("add_coordinator", client().await?.add_coordinator(String::new(), false).await.err()),
         ];
+
         for (call, error) in errors {
             assert_eq!(is_from_server(error.as_ref()), outlasts, "{call}, {stall:?}: {error:?}");
         }
+
         let error = client().await?.status().await.err();
         assert!(!is_from_server(error.as_ref()), "other calls fail over early: {error:?}");
     }
+
     Ok(())
 }
 
@@ -128,6 +134,7 @@ async fn start_stalled(stall: Duration) -> anyhow::Result<Client> {
         tokio::time::sleep(stall).await;
         services.serve_with_incoming(grpc::incoming(listener)).await
     });
+
     Ok(Client::new(&env, &[address], ClientOptions::default())?)
 }
 
@@ -149,6 +156,7 @@ async fn start_failing(failure: Failure) -> anyhow::Result<String> {
             tokio::spawn(serve(connection, failure));
         }
     });
+
     Ok(address)
 }
 
@@ -160,6 +168,7 @@ async fn serve(mut connection: Connection, failure: Failure) -> std::io::Result<
         connection.write_all(b"HTTP/1.1 400 Bad Request\r\n\r\n").await?;
         return read_all(&mut connection).await;
     }
+
     connection.write_all(&SETTINGS).await?;
     read_request(&mut connection).await?;
     match failure {
@@ -175,6 +184,7 @@ async fn read_request(connection: &mut Connection) -> std::io::Result<()> {
     loop {
         let mut header = [0; FRAME_HEADER];
         connection.read_exact(&mut header).await?;
+
         let length = u32::from_be_bytes([0, header[0], header[1], header[2]]);
         connection.read_exact(&mut vec![0; length as usize]).await?;
         if header[3] == HEADERS {

@@ -27,14 +27,17 @@ fn every_type_of_another_crate_in_a_signature_is_exported() -> Result<()> {
         for start in ["pub fn ", "pub async fn ", "pub const fn "] {
             public.extend(names_between(&source, start, &["{"]));
         }
+
         let imported = |start| names_between(&source, start, &[";"]);
         let internal = ["\nuse crate::", "\nuse std::", "\nuse helixflow_proto::v1"].map(imported);
         let foreign =
             imported("\nuse ").into_iter().filter(|name| !internal.iter().any(|names| names.contains(name)));
         checked.extend(foreign.filter(|name| public.contains(name)).map(str::to_owned));
     }
+
     assert!(checked.contains("Env") && checked.contains("Status"), "{checked:?}");
     assert_eq!(checked.iter().find(|name| !exported.contains(name.as_str())), None);
+
     Ok(())
 }
 

@@ -80,6 +80,7 @@ impl Cluster {
         cluster
             .until("a bootstrap", async || helixflow::bootstrap(cluster.connect(0).await?, &members).await)
             .await?;
+
         cluster.leader().await?;
         Ok(cluster)
     }
@@ -121,6 +122,7 @@ impl Cluster {
                     return Ok(member);
                 }
             }
+
             bail!("no member reports itself as leader")
         })
         .await
@@ -154,6 +156,7 @@ impl Cluster {
                 }
                 Err(_) => sleep(POLL).await,
             }
+
             if let Some(ended) = self.members.iter().position(|member| !is_alive(member.child.id())) {
                 let output = std::fs::read_to_string(log(self.folder.path(), ended + 1))?;
                 bail!("member {} of {:?} has ended; its output was:\n{output}", ended + 1, self.side);
@@ -178,6 +181,7 @@ async fn prepare(work: &Path) -> Result<(Env, TempDir, Vec<Ports>)> {
         let http = next()?;
         ports.push(Ports { id, grpc, raft, http });
     }
+
     Ok((env, tempfile::tempdir_in(work)?, ports))
 }
 

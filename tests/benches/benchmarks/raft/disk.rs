@@ -29,6 +29,7 @@ pub(crate) fn rates(folder: &Path) -> Result<Rates> {
     prepared.write_all(&vec![0; RECORD.len() * PREPARED as usize])?;
     prepared.sync_all()?;
     prepared.seek(SeekFrom::Start(0))?;
+
     let zero_filled = rate(&mut prepared, PREPARED)?;
     let growing = rate(&mut tempfile::tempfile_in(folder)?, u64::MAX)?;
     Ok(Rates { zero_filled, growing })
@@ -46,5 +47,6 @@ fn rate(file: &mut File, records: u64) -> Result<f64> {
         file.sync_data()?;
         synced += 1;
     }
+
     Ok(synced as f64 / began.elapsed().as_secs_f64())
 }

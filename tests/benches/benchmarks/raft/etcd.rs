@@ -55,6 +55,7 @@ pub(crate) fn command(program: &Path, folder: &Path, own: &Ports, all: &[Ports])
         .args(["--listen-client-urls", &url(&own.grpc), "--advertise-client-urls", &url(&own.grpc)])
         .args(["--listen-peer-urls", &url(&own.raft), "--initial-advertise-peer-urls", &url(&own.raft)])
         .args(["--initial-cluster", &cluster.join(","), "--initial-cluster-state", "new"]);
+
     command
 }
 

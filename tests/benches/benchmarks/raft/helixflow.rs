@@ -30,6 +30,7 @@ pub(crate) fn command(program: &Path, folder: &Path, own: &Ports) -> Result<Comm
         own.http,
     );
     std::fs::write(&config, text).context("writing the configuration")?;
+
     let mut command = Command::new(program);
     command.args(["coordinator", "run", "--config"]).arg(config);
     Ok(command)

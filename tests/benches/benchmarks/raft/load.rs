@@ -63,23 +63,28 @@ pub(crate) async fn load(
         let member = if to == Target::Leader { leader } else { writer % MEMBERS };
         connections.push(cluster.connect(member).await?);
     }
+
     let begin = Instant::now() + WARM_UP;
     let end = begin + measured;
     let mut running = JoinSet::new();
     for (writer, grpc) in connections.into_iter().enumerate() {
         running.spawn(write_until(end, cluster.side, grpc, writer, writers));
     }
+
     let mut writes = Vec::new();
     while let Some(done) = running.join_next().await {
         writes.extend(done?.with_context(|| format!("a write to {:?} failed", cluster.side))?);
     }
+
     if cluster.leader().await? != leader {
         eprintln!("NOTE: {:?} elected another leader during the measurement", cluster.side);
     }
+
     let acknowledged = writes.len();
     let counting = writes.into_iter().filter(|(began, took)| *began >= begin && *began + *took <= end);
     let mut latencies: Vec<Duration> = counting.map(|(_, took)| took).collect();
     latencies.sort();
+
     Ok(Measured {
         writes_per_second: latencies.len() as f64 / measured.as_secs_f64(),
         latencies,
@@ -106,8 +111,10 @@ async fn write_until(
             Side::Helixflow => helixflow::put(&mut grpc, &key, &value).await?,
             Side::Etcd => etcd::put(&mut grpc, &key, &value).await?,
         }
+
         writes.push((began, began.elapsed()));
     }
+
     Ok(writes)
 }
 

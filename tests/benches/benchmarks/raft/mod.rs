@@ -67,6 +67,7 @@ pub(crate) async fn run(options: Options) -> Result<ExitCode> {
     if options.rounds == 0 || options.seconds <= 0.0 {
         bail!("--rounds and --seconds must be greater than 0");
     }
+
     std::fs::create_dir_all(&options.work).context("creating the folder for the data")?;
     let machine = BenchMachine::current()?;
     let ours = Cluster::helixflow(&options.helixflow, &options.work).await?;
@@ -79,21 +80,25 @@ pub(crate) async fn run(options: Options) -> Result<ExitCode> {
             None
         }
     };
+
     let plan = Plan {
         rounds: options.rounds,
         measured: Duration::from_secs_f64(options.seconds),
         writers: options.writers,
     };
+
     let peer = theirs.as_ref().zip(options.etcd).map(|(_, etcd)| etcd::version(&etcd)).transpose()?;
     let pair = Pair { ours, theirs, peer, disk: options.work };
     let mut rows = plan.run(&pair).await?;
     if let Some(bare) = &options.bare {
         plan::add_bare(&mut rows, &serde_json::from_slice(&std::fs::read(bare)?)?);
     }
+
     println!("{}", table::table(&rows));
     let bench = Bench { bench: "raft", machine, rows };
     println!("{}", serde_json::to_string(&bench.machine)?);
     bench.write(&options.output)?;
+
     let missed = table::missed(&bench.rows);
     missed.iter().for_each(|line| eprintln!("{line}"));
     Ok(if missed.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })

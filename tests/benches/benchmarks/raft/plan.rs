@@ -60,6 +60,7 @@ impl Plan {
                 self.measure(pair, *workload, round % 2 == 0, into).await?;
             }
         }
+
         eprintln!("counting syncs");
         for (workload, results) in
             workloads.iter().zip(&mut results).filter(|(workload, _)| workload.to == Target::Leader)
@@ -69,12 +70,14 @@ impl Plan {
                 results.syncs_theirs.push(syncs::per_write(theirs, workload.writers, &pair.disk).await?);
             }
         }
+
         let mut all = Vec::new();
         for (workload, results) in workloads.iter().zip(results) {
             all.extend(
                 rows(*workload, results)?.into_iter().map(|row| BenchRow { peer: pair.peer.clone(), ..row }),
             );
         }
+
         Ok(all)
     }
 
@@ -97,13 +100,16 @@ impl Plan {
             let Some(cluster) = (if ours { Some(&pair.ours) } else { pair.theirs.as_ref() }) else {
                 continue;
             };
+
             pair.ours.idle().await?;
             if let Some(theirs) = &pair.theirs {
                 theirs.idle().await?;
             }
+
             let measured = load(cluster, workload.to, workload.writers, self.measured).await?;
             if ours { into.ours.push(measured) } else { into.theirs.push(measured) }
         }
+
         Ok(())
     }
 }
@@ -116,17 +122,20 @@ fn rows(workload: Workload, results: Results) -> Result<Vec<BenchRow>> {
     let mut first =
         BenchRow::new(named("writes", ""), "writes/s", Better::Higher, writes(&ours), writes(&theirs));
     let zero_filled: Vec<f64> = disk.iter().map(|rates| rates.zero_filled).collect();
+
     // With one writer, every write waits for a sync. Several writers share syncs, so the disk's rate is no limit for them.
     if workload.writers == 1 {
         first.limit = median(&zero_filled);
         first.share = median(&first.ours).zip(first.limit).map(|(ours, limit)| ours / limit);
     }
+
     first.beside.insert("fdatasync_zero_filled", zero_filled);
     first.beside.insert("fdatasync_growing", disk.iter().map(|rates| rates.growing).collect());
     if workload.to == Target::Leader {
         first.beside.insert("syncs_per_write_ours", syncs_ours);
         first.beside.insert("syncs_per_write_theirs", syncs_theirs);
     }
+
     let mut rows = vec![first];
     for (permille, end) in [(500, "-p50"), (990, "-p99")] {
         let latency =
@@ -139,6 +148,7 @@ fn rows(workload: Workload, results: Results) -> Result<Vec<BenchRow>> {
             latency(&theirs)?,
         ));
     }
+
     Ok(rows)
 }
 

@@ -20,10 +20,12 @@ pub(crate) async fn per_write(cluster: &Cluster, writers: usize, folder: &Path) 
     let summary = tempfile::NamedTempFile::new_in(folder)?;
     let mut strace = attach(&cluster.pids(), summary.path())?;
     let written = load(cluster, Target::Leader, writers, COUNTED).await;
+
     // When interrupted, strace detaches from the processes and writes its summary.
     let interrupted = Command::new("kill").args(["-INT", &strace.id().to_string()]).status()?;
     strace.wait()?;
     ensure!(interrupted.success(), "strace ended before it was interrupted");
+
     let syncs = calls(&std::fs::read_to_string(summary.path())?)?;
     Ok(syncs as f64 / written?.acknowledged as f64)
 }
@@ -32,10 +34,12 @@ pub(crate) async fn per_write(cluster: &Cluster, writers: usize, folder: &Path) 
 fn attach(pids: &[u32], summary: &Path) -> Result<Child> {
     let mut command = Command::new("strace");
     command.args(["-f", "-c", "-e", CALLS, "-o"]).arg(summary);
+
     for pid in pids {
         command.args(["-p", &pid.to_string()]);
     }
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped());
+
     let mut strace = command.spawn().context("strace cannot be started: install it to count syncs")?;
     let stderr = strace.stderr.take().context("strace has no standard error")?;
     let mut lines = BufReader::new(stderr).lines();
@@ -45,6 +49,7 @@ fn attach(pids: &[u32], summary: &Path) -> Result<Child> {
             || format!("strace cannot attach to process {pid}: it needs the permission to trace"),
         )??;
     }
+
     // strace prints a line for each new thread; an unread pipe would block it.
     std::thread::spawn(move || lines.for_each(drop));
     Ok(strace)
@@ -65,5 +70,6 @@ fn calls(summary: &str) -> Result<u64> {
                 .with_context(|| format!("the number of calls is missing in {line:?}"))?;
         }
     }
+
     Ok(sum)
 }

@@ -27,6 +27,7 @@ pub(crate) fn table(rows: &[BenchRow]) -> Table {
         "growing",
         "bare openraft",
     ]);
+
     for row in rows {
         let beside = |name, digits| number(row.beside.get(name).and_then(|values| median(values)), digits);
         let digits = if row.unit == "ms" { 2 } else { 0 };
@@ -47,9 +48,11 @@ pub(crate) fn table(rows: &[BenchRow]) -> Table {
             beside("bare_openraft", 0),
         ]);
     }
+
     for column in table.column_iter_mut().skip(2) {
         column.set_cell_alignment(CellAlignment::Right);
     }
+
     table
 }
 

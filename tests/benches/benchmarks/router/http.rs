@@ -84,6 +84,7 @@ impl HttpServer {
         let status = answer.status();
         let text = answer.into_body().collect().await?.to_bytes();
         ensure!(status.is_success(), "{status}: {}", String::from_utf8_lossy(&text));
+
         Ok(())
     }
 }
@@ -102,6 +103,7 @@ impl HttpProxy {
         let folder = tempfile::tempdir()?;
         let mut command = Command::new("setpriv");
         command.args(["--pdeathsig", "KILL"]).arg(program).current_dir(folder.path());
+
         if name == "envoy" {
             let config = super::proxies::envoy(&address.to_string(), api, "HTTP1")?.to_string();
             command.args(["--disable-hot-restart", "--log-level", "error", "--config-yaml", &config]);
@@ -109,8 +111,10 @@ impl HttpProxy {
             let target = json!({ "model": format!("text-completion-openai/{MODEL}"), "api_base": format!("http://{api}/v1"), "api_key": "none" });
             let config = json!({ "model_list": [{ "model_name": MODEL, "litellm_params": target }] });
             std::fs::write(folder.path().join("config.yaml"), config.to_string())?;
+
             let port = address.port().to_string();
             command.args(["--config", "config.yaml", "--host", "127.0.0.1", "--port", &port]);
+
             // It would fetch lists of prices and the like from the internet.
             let lists = [
                 "MODEL_COST_MAP",
@@ -122,12 +126,14 @@ impl HttpProxy {
             command.envs(lists.map(|list| (format!("LITELLM_LOCAL_{list}"), "True")));
             command.env("LITELLM_MASTER_KEY", KEY).env("LITELLM_TELEMETRY_DISABLED", "true");
         }
+
         // LiteLLM writes thousands of lines about its connections.
         let log = folder.path().join("log");
         let output = std::fs::File::create(&log)?;
         let child = command.stdin(Stdio::null()).stdout(output.try_clone()?).stderr(output).spawn()?;
         let server = HttpServer::new(&address.to_string(), child.id());
         let mut proxy = Self { name, child, server, _folder: folder };
+
         let began = Instant::now();
         while let Err(error) = proxy.server.complete(1).await {
             if proxy.child.try_wait()?.is_some() || began.elapsed() > TIMEOUT {
@@ -135,6 +141,7 @@ impl HttpProxy {
             }
             sleep(Duration::from_millis(200)).await;
         }
+
         Ok(proxy)
     }
 }

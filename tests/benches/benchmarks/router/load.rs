@@ -78,8 +78,10 @@ impl Load {
                 client.tokenize().await?;
                 count += 1;
             }
+
             anyhow::Ok(count)
         };
+
         let before = cpu_time(pid)?;
         let counts = try_join_all(self.callers().map(|client| tokio::spawn(call(client)))).await?;
         let count: u32 = counts.into_iter().sum::<Result<u32>>()?;
@@ -100,12 +102,15 @@ impl Load {
                     }
                 }
             }
+
             anyhow::Ok(delays)
         };
+
         let before = cpu_time(pid)?;
         let delays = try_join_all(self.callers().map(|client| tokio::spawn(call(client)))).await?;
         let delays = delays.into_iter().collect::<Result<Vec<_>>>()?.concat();
         ensure!(!delays.is_empty(), "no token arrived");
+
         let cpu_micros = (cpu_time(pid)? - before).as_secs_f64() * 1e6 / delays.len() as f64;
         Ok(Measured { cpu_micros, delay_micros: median(&delays).context("a delay")? })
     }
@@ -130,6 +135,7 @@ impl Client {
             }
         };
         ensure!(answer.get_ref().ids.len() == TEXT.len(), "a wrong answer");
+
         Ok(())
     }
 

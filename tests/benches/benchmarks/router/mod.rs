@@ -77,6 +77,7 @@ pub(crate) async fn run(options: Options) -> Result<()> {
     let measured = Duration::from_secs_f64(options.seconds);
     let gateway = Gateway::start()?;
     let node = Node::start(&gateway).await?;
+
     let mut peers = Vec::new();
     let own = std::env::current_exe()?;
     for (name, program) in [("envoy", &options.envoy), ("haproxy", &options.haproxy), (PASS_THROUGH, &own)] {
@@ -86,6 +87,7 @@ pub(crate) async fn run(options: Options) -> Result<()> {
             eprintln!("NOT COMPARED WITH {name}: {} does not exist", program.display());
         }
     }
+
     let mut http = HttpServer::new(gateway.api(), gateway.pid());
     let mut http_peers = Vec::new();
     for (name, program) in [("envoy", &options.envoy), ("litellm", &options.litellm)] {
@@ -95,6 +97,7 @@ pub(crate) async fn run(options: Options) -> Result<()> {
             eprintln!("NOT COMPARED WITH {name} by HTTP: {} does not exist", program.display());
         }
     }
+
     let mut ours = Figures::default();
     for round in 1..=options.rounds {
         let load = Load::through_gateway(&gateway)?;
@@ -103,12 +106,15 @@ pub(crate) async fn run(options: Options) -> Result<()> {
             let load = Load::through_proxy(proxy.address(), node.fence())?;
             figures.add(load.unary(proxy.pid(), measured).await?, load.stream(proxy.pid(), measured).await?);
         }
+
         http.measure(measured).await?;
         for peer in &mut http_peers {
             peer.server.measure(measured).await?;
         }
+
         eprintln!("round {round} of {}", options.rounds);
     }
+
     let mut rows = http_rows(&http, &http_peers, &ours);
     for (name, _, theirs) in &peers {
         let row = |what: &str, unit, ours: &[f64], theirs: &[f64]| {
@@ -117,13 +123,16 @@ pub(crate) async fn run(options: Options) -> Result<()> {
             row.peer = Some((*name).to_owned());
             row
         };
+
         rows.push(row("unary-cpu", "µs a request", &ours.unary, &theirs.unary));
         rows.push(row("stream-cpu", "µs a token", &ours.stream, &theirs.stream));
         rows.push(row("stream-delay", "µs", &ours.delay, &theirs.delay));
     }
+
     let picks = tokio::task::spawn_blocking(picks::p99).await??;
     rows.push(BenchRow::new("pick-p99".to_owned(), "µs", Better::Lower, vec![picks], Vec::new()));
     println!("{}", table(&rows));
+
     let bench = Bench { bench: "router", machine, rows };
     println!("{}", serde_json::to_string(&bench.machine)?);
     bench.write(&options.output)
@@ -138,6 +147,7 @@ fn http_rows(http: &HttpServer, peers: &[HttpProxy], grpc: &Figures) -> Vec<Benc
         http.figures.token.clone(),
         grpc.stream.clone(),
     )];
+
     for peer in peers {
         let theirs = &peer.server.figures;
         for (what, unit, ours, theirs) in [
@@ -150,17 +160,20 @@ fn http_rows(http: &HttpServer, peers: &[HttpProxy], grpc: &Figures) -> Vec<Benc
             rows.push(row);
         }
     }
+
     rows
 }
 
 fn table(rows: &[BenchRow]) -> Table {
     let mut table = Table::new();
     table.load_preset(presets::UTF8_BORDERS_ONLY).set_header(["row", "unit", "ours", "theirs", "ratio"]);
+
     for row in rows {
         let number = |value: Option<f64>| value.map_or_else(String::new, |value| format!("{value:.2}"));
         let values = [number(median(&row.ours)), number(median(&row.theirs)), number(row.ratio)];
         table.add_row([row.name.clone(), row.unit.to_owned()].into_iter().chain(values));
     }
+
     table.column_iter_mut().skip(2).for_each(|column| column.set_cell_alignment(CellAlignment::Right));
     table
 }

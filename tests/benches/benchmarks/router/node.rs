@@ -142,6 +142,7 @@ async fn wait_for_replica(cluster: &mut ClusterServiceClient<tonic::transport::C
         if let Some(replica) = replicas.next() {
             return replica.fence.context("the replica has no fence");
         }
+
         ensure!(began.elapsed() < TIMEOUT, "the node gets no replica: {:?}", status.shortfalls);
         sleep(REPORT_INTERVAL).await;
     }
@@ -158,6 +159,7 @@ async fn keep_reporting(mut client: Reporter, report: NodeReport) -> Result<()> 
     });
     let mut acks = client.report(reports).await?.into_inner();
     while acks.message().await?.is_some() {}
+
     Ok(())
 }
 
@@ -182,6 +184,7 @@ impl ShardService for Service {
             model_version: "1".to_owned(),
             ..Default::default()
         };
+
         let mut offset = 0;
         let later = IntervalStream::new(interval_at(second_token(), PACE)).map(drop);
         let tokens = stream::iter([()]).chain(later).take(count as usize).enumerate();
@@ -190,6 +193,7 @@ impl ShardService for Service {
             let index = index as u32;
             let text_offset = offset;
             offset += text.len() as u64;
+
             Event::Chunk(TokenChunk {
                 index,
                 token_ids: vec![index],
@@ -198,6 +202,7 @@ impl ShardService for Service {
                 ..Default::default()
             })
         });
+
         let usage = Usage { generated_tokens: count, ..Default::default() };
         let ends = [Event::ChoiceEnd(ChoiceEnd::default()), Event::End(StreamEnd { usage: Some(usage) })];
         let events = stream::iter([Event::Start(start)]).chain(tokens).chain(stream::iter(ends));

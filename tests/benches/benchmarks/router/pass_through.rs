@@ -25,9 +25,11 @@ pub(crate) fn run_if_asked() -> Result<()> {
 async fn serve(listen: &str, node: &str) -> Result<()> {
     let stream = TcpStream::connect(node).await?;
     stream.set_nodelay(true)?;
+
     let (node, connection) =
         client::conn::http2::handshake(TokioExecutor::new(), TokioIo::new(stream)).await?;
     tokio::spawn(connection);
+
     let listener = TcpListener::bind(listen).await?;
     loop {
         let (stream, _) = listener.accept().await?;

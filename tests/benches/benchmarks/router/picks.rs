@@ -23,6 +23,7 @@ pub(crate) fn p99() -> Result<f64> {
     let reports: BTreeMap<_, _> =
         (1..=REPLICAS).map(|id| (NodeId(id), report(id, &model, &region))).collect();
     let table = RoutingTable::build(&ClusterState::default(), &reports, |_, _| 0);
+
     let random = SeededRandom::new(1);
     let mut times = Vec::new();
     for _ in 0..PICKS {
@@ -32,6 +33,7 @@ pub(crate) fn p99() -> Result<f64> {
         std::hint::black_box(pick(&table, &model, None, &context, |_| InFlight::default())?);
         times.push(cpu_micros() - before);
     }
+
     times.sort_by(f64::total_cmp);
     times.get(PICKS * 99 / 100).copied().context("too few picks")
 }
@@ -41,6 +43,7 @@ fn report(id: u64, model: &ModelId, region: &Region) -> TimedReport {
         numerics: NumericsClass(String::new()),
         ..ShardReport::fixture(model.clone(), ReplicaId(id))
     };
+
     let report = NodeReport {
         advertise: format!("node-{id}:50051"),
         replicas: vec![replica],

@@ -78,6 +78,7 @@ impl Proxy {
         let config = folder.path().join("config");
         let mut command = Command::new("setpriv");
         command.args(["--pdeathsig", "KILL"]).arg(program);
+
         let text = match name {
             "envoy" => {
                 command.args(["--disable-hot-restart", "--log-level", "error", "--config-yaml"]);
@@ -95,6 +96,7 @@ impl Proxy {
             }
         };
         std::fs::write(&config, text)?;
+
         let mut child = command.stdin(Stdio::null()).stdout(Stdio::null()).spawn()?;
         let began = Instant::now();
         while Env::real().network.connect(address.clone()).await.is_err() {
@@ -103,6 +105,7 @@ impl Proxy {
             }
             sleep(Duration::from_millis(50)).await;
         }
+
         Ok(Self { child, address, _folder: folder })
     }
 
@@ -130,6 +133,7 @@ pub(crate) fn envoy(listen: &str, node: &str, protocol: &str) -> Result<serde_js
         let port: u16 = port.parse()?;
         anyhow::Ok(json!({ "socket_address": { "address": host, "port_value": port } }))
     };
+
     let manager = json!({
         "@type": "type.googleapis.com/envoy.extensions.filters.network.http_connection_manager.v3.HttpConnectionManager",
         "stat_prefix": "bench",
@@ -145,6 +149,7 @@ pub(crate) fn envoy(listen: &str, node: &str, protocol: &str) -> Result<serde_js
             "typed_config": { "@type": "type.googleapis.com/envoy.extensions.filters.http.router.v3.Router" },
         }],
     });
+
     let explicit = match protocol {
         "HTTP2" => json!({ "http2_protocol_options": {} }),
         _ => json!({ "http_protocol_options": {} }),
@@ -153,6 +158,7 @@ pub(crate) fn envoy(listen: &str, node: &str, protocol: &str) -> Result<serde_js
         "@type": "type.googleapis.com/envoy.extensions.upstreams.http.v3.HttpProtocolOptions",
         "explicit_http_config": explicit,
     });
+
     let filter = json!({ "name": "envoy.filters.network.http_connection_manager", "typed_config": manager });
     Ok(json!({ "static_resources": {
         "listeners": [{ "name": "in", "address": address(listen)?, "filter_chains": [{ "filters": [filter] }] }],

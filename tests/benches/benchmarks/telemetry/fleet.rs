@@ -101,6 +101,7 @@ impl Fleet {
     /// Adds nodes until there are `to` of them, and waits until each has reported.
     pub(crate) async fn grow(&mut self, to: usize) -> Result<()> {
         let client = self.connector.cluster_client()?;
+
         // No node serves requests, but coordinators check that they can connect.
         let address = self.connector.address.clone();
         let join = |n: usize| {
@@ -120,6 +121,7 @@ impl Fleet {
                 Ok::<_, Status>(Node::new(id, advertise))
             }
         };
+
         let joined = stream::iter(self.nodes.len()..to).map(join).buffered(CONCURRENT_JOINS);
         let joined: Vec<Node> = joined.try_collect().await.context("joining the nodes")?;
         for node in joined {
@@ -127,6 +129,7 @@ impl Fleet {
             self.nodes.push(Arc::clone(&node));
             tokio::spawn(run_node(node, Arc::clone(&self.connector)));
         }
+
         // Nodes that join concurrently get their ids in any order.
         self.nodes.sort_by_key(|node| node.id);
         self.wait_until_all_report().await
@@ -154,10 +157,12 @@ impl Fleet {
                     node.replica.get_or_init(|| fence);
                 }
             }
+
             let without = self.nodes.iter().filter(|node| node.replica.get().is_none()).count();
             if without == 0 {
                 return Ok(());
             }
+
             ensure!(began.elapsed() < TIMEOUT, "{without} nodes have no replica after {TIMEOUT:?}");
             sleep(STATUS_INTERVAL).await;
         }
@@ -198,6 +203,7 @@ impl Fleet {
             );
             sleep(POLL).await;
         }
+
         Ok(())
     }
 }
@@ -224,6 +230,7 @@ impl Node {
 /// Sends reports until the process ends, and reconnects after each loss of the stream.
 async fn run_node(node: Arc<Node>, connector: Arc<Connector>) {
     let mut backoff = MIN_BACKOFF;
+
     // Spreads the reports of all nodes over the interval.
     sleep(REPORT_INTERVAL.mul_f64(random_share(&connector))).await;
     loop {
@@ -244,10 +251,12 @@ async fn report(node: &Arc<Node>, connector: &Connector) -> Result<()> {
         let sequence = reporter.sequence.fetch_add(1, Ordering::Relaxed) + 1;
         node_report::report(reporter.id, &reporter.advertise, sequence, reporter.replica.get().copied())
     });
+
     let mut acks = client.report(reports).await?.into_inner();
     while acks.message().await?.is_some() {
         node.acknowledged.fetch_add(1, Ordering::Relaxed);
     }
+
     Ok(())
 }
 

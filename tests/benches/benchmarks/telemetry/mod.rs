@@ -67,19 +67,24 @@ pub(crate) async fn run(options: Options) -> Result<ExitCode> {
         println!("{}", serde_json::to_string(&picked)?);
         return Ok(ExitCode::SUCCESS);
     }
+
     let files = raise_open_file_limit()?;
     ensure!(files > most as u64 + OTHER_FILES, "the limit of {files} open files is too low for {most} nodes");
+
     let work = options.work.context("--work is missing")?;
     std::fs::create_dir_all(&work)?;
+
     let machine = BenchMachine::current()?;
     let binary = options.helixflow.context("--helixflow is missing")?;
     let figures = Plan { nodes: options.nodes, measured, binary, work }.run().await?;
     eprintln!("{} picks of {} candidates", figures.picked.picks, figures.picked.candidates);
+
     let rows = table::rows(&figures);
     println!("{}", table::table(&rows));
     let bench = Bench { bench: "telemetry", machine, rows };
     println!("{}", serde_json::to_string(&bench.machine)?);
     bench.write(&options.output.context("--output is missing")?)?;
+
     let missed = table::missed(&bench.rows);
     missed.iter().for_each(|line| eprintln!("{line}"));
     Ok(if missed.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })

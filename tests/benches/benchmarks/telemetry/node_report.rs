@@ -92,6 +92,7 @@ fn gpu_report(node: u64, is_serving: bool, noise: &mut Noise) -> BoardReport {
         3000..9000 => Band::Warm,
         _ => Band::Cool,
     };
+
     BoardReport {
         board: gpu(node),
         name: "NVIDIA H100 80GB HBM3".to_owned(),

@@ -60,6 +60,7 @@ pub(crate) async fn measure(config: &Path, nodes: usize, time: Duration) -> Resu
     let metrics = PrometheusBuilder::new().build_recorder().handle();
     let coordinator = CoordinatorServer::start(config, Env::real(), metrics).await?;
     let routing = coordinator.routing().clone();
+
     let serve = tokio::spawn(coordinator.serve(std::future::pending()));
     let began = Instant::now();
     while fresh(&routing) < nodes {
@@ -67,6 +68,7 @@ pub(crate) async fn measure(config: &Path, nodes: usize, time: Duration) -> Resu
         ensure!(began.elapsed() < TIMEOUT, "only {} of {nodes} nodes are in the table", fresh(&routing));
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
+
     let pickers = (0..THREADS).map(|seed| {
         let routing = routing.clone();
         std::thread::spawn(move || picks(&routing, seed, time))
@@ -80,8 +82,10 @@ pub(crate) async fn measure(config: &Path, nodes: usize, time: Duration) -> Resu
         pickers.into_iter().map(join).collect::<Result<Vec<_>>>()
     })
     .await??;
+
     let remaining = fresh(&routing);
     ensure!(remaining >= nodes * 99 / 100, "only {remaining} of {nodes} nodes reported until the end");
+
     summary(&samples, nodes, time)
 }
 
@@ -94,6 +98,7 @@ fn picks(routing: &RoutingView, seed: u64, time: Duration) -> Result<PickSamples
     let random = SeededRandom::new(seed);
     let region = Region::new(REGION)?;
     let model = ModelId::new(MODEL)?;
+
     let mut samples = PickSamples::default();
     let mut last_table = 0;
     let began = Instant::now();
@@ -101,10 +106,12 @@ fn picks(routing: &RoutingView, seed: u64, time: Duration) -> Result<PickSamples
         if began.elapsed() > time {
             break;
         }
+
         std::thread::sleep(PAUSE);
         let context = PickContext::new(&region, random.next_u64());
         let cpu = cpu_now();
         let wall = Instant::now();
+
         let (cpu_end, wall_end, error, table) = routing.with_table(|table, own| {
             let picked = pick(table, &model, None, &context, own).map(|pick| pick.candidate);
             let cpu_end = cpu_now();
@@ -121,6 +128,7 @@ fn picks(routing: &RoutingView, seed: u64, time: Duration) -> Result<PickSamples
         samples.errors.extend(error?);
         samples.swaps += usize::from(std::mem::replace(&mut last_table, table) != table);
     }
+
     Ok(samples)
 }
 
@@ -145,6 +153,7 @@ fn summary(samples: &[PickSamples], candidates: usize, time: Duration) -> Result
         all.sort_by(f64::total_cmp);
         all
     };
+
     let cpu = sorted(|s| &s.cpu);
     let wall = sorted(|s| &s.wall);
     let errors = sorted(|s| &s.errors);

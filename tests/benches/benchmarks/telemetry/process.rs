@@ -59,6 +59,7 @@ impl CoordinatorSetup {
              grpc = {{ listen = \"{grpc}\" }}\nraft = {{ listen = \"{raft}\" }}\nhttp = {{ listen = \"{http}\" }}\n",
             folder.path().join("data"),
         );
+
         let setup = Self { grpc: grpc.to_string(), raft: raft.to_string(), folder };
         std::fs::write(setup.config(), text).context("writing the configuration")?;
         Ok(setup)
@@ -82,6 +83,7 @@ impl CoordinatorSetup {
         let mut bound = Command::new("setpriv");
         bound.args(["--pdeathsig", "KILL"]).arg(command.get_program()).args(command.get_args());
         bound.stdin(Stdio::null()).stdout(output).stderr(std::fs::File::create(&log)?);
+
         let child =
             bound.spawn().with_context(|| format!("starting {:?} by setpriv", command.get_program()))?;
         Ok(Running { child, log })
@@ -127,6 +129,7 @@ impl Running {
         let mut last = began;
         let mut peak = 0.0_f64;
         tokio::pin!(done);
+
         let ended = loop {
             tokio::select! {
                 ended = &mut done => break ended,
@@ -138,6 +141,7 @@ impl Running {
             }
         };
         ended?;
+
         let now = (Instant::now(), self.cpu()?);
         Ok(Usage { took: now.0 - began.0, mean: cores(began, now), peak: peak.max(cores(last, now)) })
     }
@@ -150,6 +154,7 @@ impl Running {
         if !self.child.wait()?.success() {
             bail!("the process failed; its log is:\n{}", std::fs::read_to_string(&self.log)?);
         }
+
         Ok(text)
     }
 

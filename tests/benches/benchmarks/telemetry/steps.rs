@@ -59,11 +59,14 @@ impl Plan {
     pub(crate) async fn run(&self) -> Result<Figures> {
         let most = *self.nodes.last().context("--nodes needs at least one number")?;
         ensure!(self.nodes.is_sorted(), "--nodes must be in ascending order");
+
         let setup = CoordinatorSetup::prepare(&self.work).await?;
         let mut coordinator = setup.start(&self.binary)?;
         setup.bootstrap(&mut coordinator).await?;
+
         let mut fleet = Fleet::new(ClusterId::new(CLUSTER)?, &setup.grpc)?;
         fleet.add_model(u32::try_from(most)?).await?;
+
         let mut steps = Vec::new();
         for nodes in &self.nodes {
             eprintln!("{nodes} nodes");
@@ -71,11 +74,13 @@ impl Plan {
             fleet.start_replicas().await?;
             steps.push(self.step(&fleet, &coordinator, *nodes).await?);
         }
+
         eprintln!("restart");
         let (coordinator, storm) = self.storm(&setup, coordinator, &fleet, most).await?;
         drop(coordinator);
         fleet.wait_until_disconnected().await?;
         eprintln!("picks");
+
         let picked = self.picks(&setup, most).await?;
         Ok(Figures { steps, storm, picked })
     }
@@ -89,12 +94,14 @@ impl Plan {
                 Ok(())
             })
             .await?;
+
         let reports = (fleet.acknowledged() - before) as f64 / usage.took.as_secs_f64();
         if reports < nodes as f64 * MIN_LOAD {
             bail!(
                 "only {reports:.0} reports per second of {nodes} nodes were acknowledged: the machine is too busy"
             );
         }
+
         Ok(Step { nodes, usage, resident_kib: coordinator.resident_kib()?, reports })
     }
 
@@ -108,6 +115,7 @@ impl Plan {
     ) -> Result<(Running, Storm)> {
         drop(running);
         fleet.wait_until_disconnected().await?;
+
         let running = setup.start(&self.binary)?;
         let usage = running.usage(fleet.wait_until_all_report()).await?;
         let (interval, checks) = LIVE_CHECKS;
@@ -119,6 +127,7 @@ impl Plan {
                 break;
             }
         }
+
         Ok((running, Storm { usage, lost: nodes.saturating_sub(live) }))
     }
 

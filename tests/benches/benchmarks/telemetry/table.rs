@@ -31,14 +31,17 @@ pub(crate) fn rows(figures: &Figures) -> Vec<BenchRow> {
         rows.push(row);
         rows.push(lower(&format!("memory-{}", step.nodes), "MiB", step.resident_kib as f64 / 1024.0));
     }
+
     rows.extend(steps.last().map(|step| lower("cpu-total", "cores", step.usage.mean)));
     let cpu = Line::through(steps, |step| step.usage.mean);
     rows.push(lower("cpu-node", "µs a report", cpu.slope * 1e6));
+
     let memory = Line::through(steps, |step| step.resident_kib as f64);
     rows.push(lower("memory-node", "KiB", memory.slope));
     for (name, line) in [("cpu-linear", cpu), ("memory-linear", memory)] {
         rows.push(BenchRow::new(name.to_owned(), "R²", Better::Higher, vec![line.explained], vec![]));
     }
+
     rows.extend([
         lower("storm-time", "s", storm.usage.took.as_secs_f64()),
         lower("storm-cpu", "cores", storm.usage.mean),
@@ -52,6 +55,7 @@ pub(crate) fn rows(figures: &Figures) -> Vec<BenchRow> {
         lower("pick-error-p99", "of the best", picked.error_p99),
         lower("table-swaps", "a second", picked.swaps),
     ]);
+
     rows
 }
 
@@ -69,6 +73,7 @@ impl Line {
         let mean = |of: &dyn Fn(&Step) -> f64| steps.iter().map(of).sum::<f64>() / count;
         let nodes = |step: &Step| step.nodes as f64;
         let x = mean(&nodes);
+
         let y = mean(&of);
         let together = mean(&|step| (nodes(step) - x) * (of(step) - y));
         let spread = mean(&|step| (nodes(step) - x).powi(2));
@@ -82,6 +87,7 @@ impl Line {
 pub(crate) fn table(rows: &[BenchRow]) -> Table {
     let mut table = Table::new();
     table.load_preset(presets::NOTHING).set_header(["row", "unit", "ours", "bar", "goal"]);
+
     for row in rows {
         table.add_row([
             row.name.clone(),
@@ -91,9 +97,11 @@ pub(crate) fn table(rows: &[BenchRow]) -> Table {
             of(&GOALS, row),
         ]);
     }
+
     for column in table.column_iter_mut().skip(2) {
         column.set_cell_alignment(CellAlignment::Right);
     }
+
     table
 }
 

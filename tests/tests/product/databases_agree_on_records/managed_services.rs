@@ -215,10 +215,13 @@ fn a_refusal_of_pgcrypto_names_its_remedy_and_an_administrator_can_create_it() -
          END $$;
          CREATE EVENT TRIGGER allow_list ON ddl_command_start WHEN TAG IN ('CREATE EXTENSION') EXECUTE FUNCTION allow_list()",
     )?;
+
     let writer = Writer::new("eu", &[("eu", database.url())], |_| ())?;
     let refusal = writer.earlier_keys().err().context("a refusal")?;
     assert!(refusal.contains("(see the manual)") && refusal.contains("azure.extensions"), "{refusal}");
+
     as_administrator("CREATE EXTENSION pgcrypto")?;
     assert_eq!(writer.earlier_keys(), Ok(0));
+
     Ok(())
 }

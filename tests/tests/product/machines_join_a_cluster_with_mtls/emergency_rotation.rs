@@ -57,7 +57,9 @@ fn ports(machines: &Machines) -> Result<Vec<String>> {
             listeners.filter_map(|address| Some(format!("127.0.0.1:{}", address.rsplit_once(':')?.1))),
         );
     }
+
     ensure!(found.len() == 5, "{found:?}");
+
     Ok(found)
 }
 
@@ -122,9 +124,11 @@ fn form() -> Result<(Machines, String)> {
         "--port",
         &port,
     ])?;
+
     machines.start("first", "coordinator")?;
     let first = format!("127.0.0.1:{port}");
     machines.wait_for("a leader", |status| status["leader"].is_u64())?;
+
     machines.join("second", "coordinator", &first, &[])?;
     machines.join("node", "node", &first, &[])?;
     machines.running.reverse();
@@ -175,10 +179,12 @@ fn every_process_refuses_the_old_keys_after_an_emergency_rotation() -> Result<()
                 ["generate", "--endpoint", coordinator, "--model", TINY_MODEL, "--max-tokens", "2", "One"];
             machines.run_as("client", &command, &variables)
         };
+
         for valid in [&key, &fresh] {
             machines
                 .wait_for("an answer", |_| generate(valid).is_ok_and(|output| output.status.success()))?;
         }
+
         check_refusal(&generate(&access)?, 1, &["access token is not valid"])?;
     }
     let new_pin = machines.create(&["token", "create", "--role", "operator"])?;

@@ -81,6 +81,7 @@ fn add_paths(
             _ => found.extend(std::mem::replace(&mut path, prefix.map(<[_]>::to_vec))),
         }
     }
+
     found.extend(path);
 }
 
@@ -92,6 +93,7 @@ fn imports(folder: &str, file: &str, source: &str) -> Option<(String, BTreeSet<S
     let child = |path: &[String]| path.strip_prefix(folder.as_slice())?.first().cloned();
     let own = child(&module)?;
     add_paths(source.parse().unwrap(), &module, None, &mut paths);
+
     let others = paths.iter().filter_map(|path| child(path)).filter(|name| *name != own).collect();
     Some((own, others))
 }
@@ -104,6 +106,7 @@ fn import_graph(folder: &str, files: &[TextFile]) -> BTreeMap<String, BTreeSet<S
     for (own, others) in sources.filter_map(|file| imports(folder, &file.path, &file.text)) {
         graph.entry(own).or_default().extend(others);
     }
+
     graph.remove("tests");
     graph
 }
@@ -115,6 +118,7 @@ fn modules_import_only_from_the_layers_below_them() {
     for (folder, layers) in LAYERS {
         let graph = import_graph(folder, &files);
         assert!(layers.iter().all(|layer| graph.contains_key(*layer)), "{folder} lacks a layer");
+
         for (own, others) in graph {
             let above = layers.iter().position(|layer| *layer == own).map(|position| &layers[position + 1..]);
             assert!(above.is_some() || folder == NODE, "{folder}/{own} belongs into one of {layers:?}");
@@ -122,6 +126,7 @@ fn modules_import_only_from_the_layers_below_them() {
             violations.extend(names.map(|name| format!("{folder}/{own} must not import from {name}")));
         }
     }
+
     assert!(violations.is_empty(), "{}", violations.join("\n"));
 }
 
@@ -136,6 +141,7 @@ fn the_files_of_a_layer_of_the_node_import_each_other_in_no_cycle() {
         {
             graph.remove(&leaf.clone());
         }
+
         assert!(graph.is_empty(), "{folder} has a cycle among {:?}", graph.keys());
     }
 }
@@ -173,6 +179,7 @@ fn only_the_dialects_tell_engines_apart() {
         .iter()
         .any(|words| product.contains(words))
     };
+
     let files = text_files(workspace_root()).unwrap();
     let sources = files.iter().filter(|file| {
         file.has_extension("rs") && file.path.starts_with("node/src") && !file.path.ends_with("tests.rs")

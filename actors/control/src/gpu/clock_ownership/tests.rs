@@ -54,12 +54,14 @@ fn the_clock_of_a_gpu_that_is_held_by_its_power_limit_is_not_compared() {
         let mut ownership = ownership();
         ownership.method = ClockLimitMethod::Power;
         assert_eq!(after(&mut ownership, &foreign, LIMIT, SETTLING_TIME, minute), ClockControl::Governed);
+
         ownership.method = ClockLimitMethod::Clock;
         assert_eq!(
             after(&mut ownership, &foreign, LIMIT, SETTLING_TIME + minute, EVIDENCE_TIME),
             ClockControl::Foreign
         );
     }
+
     let mut ownership = ownership();
     ownership.method = ClockLimitMethod::Power;
     let held = reading(900, 1200, ClockReasons::REQUESTED);
@@ -80,6 +82,7 @@ fn a_clock_limit_without_one_of_ours_is_foreign() {
 fn a_clock_far_below_our_limit_by_request_alone_is_foreign() {
     let held = reading(900, 1200, ClockReasons::REQUESTED);
     assert_eq!(after(&mut ownership(), &held, LIMIT, SETTLING_TIME, EVIDENCE_TIME), ClockControl::Foreign);
+
     let capped = reading(900, 1200, ClockReasons::REQUESTED.union(ClockReasons::POWER_CAP));
     assert_eq!(
         after(&mut ownership(), &capped, LIMIT, SETTLING_TIME, EVIDENCE_TIME * 10),
@@ -93,6 +96,7 @@ fn an_idle_gpu_a_short_time_or_a_rounded_clock_is_not_foreign() {
     for harmless in [reading(0, 1980, NONE), reading(900, 1515, ClockReasons::REQUESTED)] {
         assert_eq!(after(&mut ownership(), &harmless, LIMIT, SETTLING_TIME, minute), ClockControl::Governed);
     }
+
     let mut ownership = ownership();
     let above = reading(900, 1980, NONE);
     let at_limit = reading(900, 1500, ClockReasons::REQUESTED);
@@ -116,6 +120,7 @@ fn evidence_from_before_a_gap_in_the_readings_is_dropped() {
         ownership.is_disputed(SETTLING_TIME + moment)
             && !ownership.is_disputed(SETTLING_TIME + moment + EVIDENCE_TIME)
     );
+
     let later = SETTLING_TIME + Duration::from_secs(60);
     assert_eq!(after(&mut ownership, &above, LIMIT, later, moment), ClockControl::Governed);
 }
@@ -158,14 +163,17 @@ fn an_order_is_tried_again_after_an_hour_and_then_after_two() {
     let free = reading(900, 1980, NONE);
     ownership.record_reading(&free, None, at + RETRY.first - Duration::from_secs(1));
     assert_eq!(ownership.control, ClockControl::Foreign);
+
     let again = at + RETRY.first;
     ownership.record_reading(&free, None, again);
     assert_eq!(ownership.control, ClockControl::Governed);
+
     ownership.record_order(again);
     assert_eq!(
         after(&mut ownership, &free, LIMIT, again + SETTLING_TIME, EVIDENCE_TIME),
         ClockControl::Foreign
     );
+
     ownership.record_reading(&free, None, again + RETRY.first + RETRY.first / 2);
     assert_eq!(ownership.control, ClockControl::Foreign);
 }

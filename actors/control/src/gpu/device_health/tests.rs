@@ -33,6 +33,7 @@ impl Gpu {
             self.now += Duration::from_secs(1);
             state = self.health.update(&HealthSignals { now: self.now, ..signals });
         }
+
         state
     }
 }
@@ -71,6 +72,7 @@ fn a_gpu_leaves_quarantine_through_probation_and_each_quarantine_is_longer() {
     let mut gpu = Gpu::default();
     let fenced = HealthSignals { is_fenced: true, ..HEALTHY };
     let second = Duration::from_secs(1);
+
     assert_eq!(gpu.after(fenced, Duration::ZERO), SchedulingState::Quarantined);
     assert_eq!(gpu.after(HEALTHY, QUARANTINE.first - second), SchedulingState::Quarantined);
     assert_eq!(gpu.after(HEALTHY, second), SchedulingState::Probation);
@@ -91,8 +93,10 @@ fn a_gpu_on_probation_may_be_hot_and_returns_to_quarantine_for_what_would_drain_
     };
     assert_eq!(on_probation().after(HOT, PROBATION - Duration::from_secs(1)), SchedulingState::Probation);
     assert_eq!(on_probation().after(HOT, PROBATION), SchedulingState::Cordoned);
+
     let cordoned = HealthSignals { faults: SchedulingState::Cordoned, ..HEALTHY };
     assert_eq!(on_probation().after(cordoned, PROBATION), SchedulingState::Cordoned);
+
     for trouble in [
         HealthSignals { faults: SchedulingState::Draining, ..HEALTHY },
         HealthSignals { is_fenced: true, ..HEALTHY },
@@ -133,6 +137,7 @@ fn quarantines_are_short_again_after_a_day_without_one() {
         gpu.after(fenced, Duration::ZERO);
         gpu.after(HEALTHY, QUARANTINE.first);
         assert_eq!(gpu.after(HEALTHY, PROBATION), SchedulingState::Active);
+
         gpu.after(HEALTHY, active_for);
         gpu.after(fenced, Duration::ZERO);
         assert_eq!(gpu.after(HEALTHY, quarantine - Duration::from_secs(1)), SchedulingState::Quarantined);
@@ -144,6 +149,7 @@ fn quarantines_are_short_again_after_a_day_without_one() {
 fn a_missing_reading_now_and_then_only_delays_a_better_state() {
     let mut gpu = Gpu::default();
     gpu.after(CRITICAL, CRITICAL_DRAINS);
+
     let half = QUIET_TIME / 2;
     gpu.after(HEALTHY, half);
     gpu.after(HealthSignals { is_fresh: false, ..HEALTHY }, Duration::from_secs(10));
@@ -192,18 +198,23 @@ proptest! {
             now += Duration::from_secs(step);
             let state = health.update(&HealthSignals { now, ..signals });
             prop_assert!(signals.band < Band::Critical || !state.accepts_shards() && state >= SchedulingState::Cordoned);
+
             let on_probation = state == SchedulingState::Probation && signals.faults < TROUBLE;
             prop_assert!(state >= signals.faults || on_probation && !state.accepts_shards());
             prop_assert!(!signals.is_fenced || state == SchedulingState::Quarantined);
+
             if before == SchedulingState::Quarantined {
                 prop_assert!(state == SchedulingState::Quarantined || state == SchedulingState::Probation);
             }
+
             if before == SchedulingState::Probation {
                 prop_assert!(state != SchedulingState::Draining);
             }
+
             if before == SchedulingState::Draining {
                 prop_assert!(state >= SchedulingState::Cordoned);
             }
+
             before = state;
         }
     }
@@ -218,6 +229,7 @@ proptest! {
             now += Duration::from_secs(step);
             health.update(&HealthSignals { now, ..signals });
         }
+
         now += Duration::from_secs(last.1);
         let state = |band| health.clone().update(&HealthSignals { band, now, ..last.0 });
         prop_assert!(state(cooler.min(hotter)) <= state(cooler.max(hotter)));

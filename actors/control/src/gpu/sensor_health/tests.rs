@@ -99,6 +99,7 @@ fn a_frozen_sensor_is_not_trusted_at_a_hotter_value_either() {
     for (raw, n) in stuck.zip(0..) {
         sensors.check(raw, Duration::from_secs(n));
     }
+
     let states = [60, 75].map(|core| sensors.clone().check(reading(core, 600), Duration::from_secs(80)).core);
     assert!(states.iter().all(SensorValue::is_faulty), "{states:?}");
 }
@@ -115,6 +116,7 @@ proptest! {
         for (n, (core, watts)) in (0..).zip(&past) {
             sensors.check(reading(*core, *watts), Duration::from_secs(n));
         }
+
         let now = Duration::from_secs(past.len() as u64);
         let states = [cooler, hotter].map(|core| sensors.clone().check(reading(core, 400), now).core.is_faulty());
         prop_assert_eq!(states[0], states[1]);

@@ -70,6 +70,7 @@ fn the_flicker_of_a_sensor_at_the_firmwares_limit_is_hot_and_not_critical() {
 fn a_band_is_left_one_at_a_time_and_only_after_its_dwell_time() {
     let mut gpu = Gpu::new();
     gpu.at(95, SECOND);
+
     let mut bands = vec![Band::Critical];
     let mut at = vec![];
     for second in 0..120 {
@@ -79,6 +80,7 @@ fn a_band_is_left_one_at_a_time_and_only_after_its_dwell_time() {
             at.push(second);
         }
     }
+
     assert_eq!(bands, [Band::Critical, Band::Hot, Band::Warm, Band::Cool]);
     assert!(at.windows(2).all(|pair| pair[1] - pair[0] >= 15) && at[0] >= 15, "{at:?}");
 }
@@ -103,6 +105,7 @@ fn a_temperature_that_is_no_longer_known_counts_as_hot() {
 fn a_band_does_not_fall_while_a_sensor_is_missing() {
     let mut gpu = Gpu::new();
     gpu.at(92, SECOND);
+
     let cool = SensorValue::Live(MilliCelsius(40_000));
     for blind in [
         GpuReading { core: SensorValue::Missing, ..GpuReading::default() },
@@ -112,6 +115,7 @@ fn a_band_does_not_fall_while_a_sensor_is_missing() {
             assert_eq!(gpu.read(&blind, SECOND), Band::Critical);
         }
     }
+
     let bands = (0..=15).map(|_| gpu.at(40, SECOND)).collect::<Vec<_>>();
     assert_eq!(bands.iter().filter(|band| **band == Band::Critical).count(), 15, "{bands:?}");
 }
@@ -135,6 +139,7 @@ fn the_worst_oscillation_stays_within_the_bound_on_changes() {
         band = gpu.at(if band == Band::Cool { 100 } else { 20 }, SECOND);
         changes += usize::from(band != before);
     }
+
     assert!((15..=MAX_CHANGES_AN_HOUR).contains(&changes), "{changes}");
 }
 
@@ -157,6 +162,7 @@ proptest! {
                 band = next;
             }
         }
+
         let within = |first: &Duration| changes.iter().filter(|at| *at >= first && **at - *first < SECOND * 3600).count();
         prop_assert!(changes.iter().map(within).max().unwrap_or(0) <= MAX_CHANGES_AN_HOUR);
     }

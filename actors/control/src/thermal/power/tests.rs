@@ -31,9 +31,11 @@ fn the_curve_is_learned_from_the_clocks_of_the_readings() {
         curve.record(&reading(watts, busy), share, 1.0);
         curve.learn();
     }
+
     for _ in 0..30 {
         curve.record(&reading(drawn(0.7), 1000), 0.7, 1.0);
     }
+
     for share in [0.5, 0.7, 0.9, 1.0] {
         let expected = drawn(share);
         let watts = curve.at(share);
@@ -46,12 +48,14 @@ fn the_curve_is_learned_from_the_clocks_of_the_readings() {
 #[test]
 fn the_power_of_steady_work_at_one_clock_is_not_taken_for_idle_power() {
     let mut curve = curve();
+
     // Prefill draws more power than decoding, for less of the time.
     for n in 0..4000 {
         let (watts, busy) = [(640.0, 700), (560.0, 1000), (580.0, 1000), (600.0, 1000)][n % 4];
         curve.record(&reading(watts, busy), 1.0, 0.5);
         curve.learn();
     }
+
     assert!((curve.at(1.0) - 600.0).abs() < 100.0, "{} W", curve.at(1.0));
     assert!(curve.at(0.3) < 400.0, "{} W", curve.at(0.3));
 }
@@ -62,6 +66,7 @@ fn power_that_lags_behind_a_lowered_clock_is_not_taken_for_more_work() {
     for _ in 0..100 {
         curve.record(&reading(drawn(1.0), 1000), 1.0, 0.1);
     }
+
     let before = curve.at(1.0);
     curve.record(&reading(drawn(1.0), 1000), 0.6, 0.1);
     assert!(curve.at(1.0) < 1.05 * before, "{} W after {before} W", curve.at(1.0));
@@ -89,6 +94,7 @@ proptest! {
             curve.record(&reading(watts, busy), share, step);
             curve.learn();
         }
+
         let less = curve.at(lower.min(higher));
         let more = curve.at(lower.max(higher));
         prop_assert!(less <= more && less > 0.0 && more <= HIGHEST_POWER);

@@ -71,6 +71,7 @@ fn a_margin_overrules_a_sensor_that_starts_to_read_low_and_a_single_wrong_margin
     let mut zone = zone();
     measured(&mut zone, 600, |_| (60.0, 27.0));
     assert!(measured(&mut zone, 600, |_| (52.0, 27.0)) > 59.5);
+
     let mut zone = self::zone();
     measured(&mut zone, 600, |_| (60.0, 27.0));
     measured(&mut zone, 1, |_| (60.0, 150.0));
@@ -96,6 +97,7 @@ fn a_trained_model_forecasts_the_next_twelve_seconds_within_two_degrees() {
                 zone.record(Some(bodies.sensed()), None, watts, 0.1);
                 zone.learn(false);
             }
+
             assert!((forecast - hottest).abs() < 2.0, "{rises:?} at {watts} W: {forecast}, then {hottest}");
         }
     }
@@ -111,10 +113,12 @@ fn an_hour_of_idling_does_not_spoil_the_fit() {
         zone.record(Some(bodies.sensed()), None, 80.0, 0.1);
         zone.learn(false);
     }
+
     let forecast = zone.forecast(700.0).unwrap();
     for _ in 0..120 {
         bodies.advance(700.0);
     }
+
     assert!((forecast - bodies.die).abs() < 3.0, "{forecast}, then {}", bodies.die);
 }
 
@@ -144,6 +148,7 @@ fn the_drivers_margin_counts_where_it_shows_more_heat_than_the_sensor() {
         zone.record(Some(60.0), Some(27.0), 300.0, 0.1);
         zone.learn(false);
     }
+
     let before = zone.excess();
     zone.record(Some(60.0), Some(2.0), 300.0, 1.0);
     assert!(zone.excess() > before + 10.0, "{} after {before}", zone.excess());

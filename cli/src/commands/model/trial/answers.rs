@@ -71,6 +71,7 @@ pub(super) async fn reasoning(caller: &Caller, api: Api) -> Outcome {
     let mut request = api.request(&[user("What is 17 plus 25?")], caller.answer_tokens());
     let (key, value) = api.reasoning();
     request[key] = value;
+
     let answer = caller.ask(api, request).await?;
     let text = text_of(&answer)?;
     if REASONING_MARKERS.iter().any(|marker| text.contains(marker)) {
@@ -95,6 +96,7 @@ pub(super) async fn tool_loop(caller: &Caller, api: Api) -> Outcome {
         request["tools"] = json!([api.tool(TOOL, "Returns the current weather in a city.", &schema)]);
         caller.ask(api, request).await
     };
+
     let mut messages = vec![user("What is the weather in Paris?")];
     let first = ask(&messages).await?;
     let Some(call) = &first.call else {
@@ -110,6 +112,7 @@ pub(super) async fn tool_loop(caller: &Caller, api: Api) -> Outcome {
             ),
         });
     };
+
     let arguments: Value = serde_json::from_str(&call.arguments).unwrap_or_default();
     if call.name != TOOL || !arguments["city"].as_str().is_some_and(names_paris) {
         return Err(failed(
@@ -117,6 +120,7 @@ pub(super) async fn tool_loop(caller: &Caller, api: Api) -> Outcome {
             SET_TOOL_PARSER,
         ));
     }
+
     messages.extend(api.tool_result(&first.reasoning, call, &format!("Sunny, {DEGREES} degrees Celsius")));
     let second = ask(&messages).await?;
     match text_of(&second)? {
@@ -137,6 +141,7 @@ pub(super) async fn structured_output(caller: &Caller) -> Outcome {
         Api::ChatCompletions.request(&[user(&format!("{QUESTION} Answer in JSON."))], caller.answer_tokens());
     request["response_format"] =
         json!({ "type": "json_schema", "json_schema": { "name": "city", "strict": true, "schema": schema } });
+
     let answer = caller.ask(Api::ChatCompletions, request).await?;
     let text = text_of(&answer)?;
     let next_step = "try the model without speculative decoding, and check its `reasoning_parser`";
@@ -144,6 +149,7 @@ pub(super) async fn structured_output(caller: &Caller) -> Outcome {
     if matches!(value["city_name"].as_str(), Some("Paris" | "Rome")) && value["is_capital"].is_boolean() {
         return Ok(value.to_string());
     }
+
     Err(failed(format!("the answer does not match its schema: {}", quote(text)), next_step))
 }
 
@@ -154,6 +160,7 @@ fn sentences(seed: u64, count: u64) -> String {
         ["passes ", "reaches ", "leaves ", "crosses "],
         ["the hill. ", "the field. ", "the town. ", "the forest. "],
     ];
+
     let random = SeededRandom::new(seed);
     (0..count).flat_map(|_| PARTS.map(|words| words[random.next_u64() as usize % words.len()])).collect()
 }
@@ -164,6 +171,7 @@ pub(super) async fn filler(caller: &Caller, seed: u64, tokens: u32) -> Result<St
         let request = Api::ChatCompletions.request(&[user(&format!("Notes: {sentences}"))], 1);
         caller.ask(Api::ChatCompletions, request).await.map(|answer| answer.prompt_tokens)
     };
+
     let samples = SAMPLE_SENTENCES.max(u64::from(tokens) / 200).min(200);
     let template = count("").await?;
     let sample = count(&sentences(1, samples)).await?;
@@ -175,12 +183,14 @@ pub(super) async fn filler(caller: &Caller, seed: u64, tokens: u32) -> Result<St
 pub(super) async fn prefix_cache(caller: &Caller) -> Outcome {
     let notes = filler(caller, 1, CACHED_TOKENS.min(caller.context / 2)).await?;
     let mut messages = vec![user(&format!("Notes: {notes}"))];
+
     // The session's name is a hint for routing, since a small context makes the turns too short to be recognized.
     let turn = |messages: &[Value]| {
         let mut request = Api::ChatCompletions.request(messages, 1);
         request["prompt_cache_key"] = json!(format!("model-test-{}", caller.salt));
         caller.ask(Api::ChatCompletions, request)
     };
+
     let first = turn(&messages).await?;
     let tokens = first.prompt_tokens;
     let mut most_cached = 0;
@@ -192,6 +202,7 @@ pub(super) async fn prefix_cache(caller: &Caller) -> Outcome {
         }
         most_cached = most_cached.max(cached);
     }
+
     Err(failed(
         format!(
             "at most {most_cached} of the first turn's {tokens} tokens were cached in turns 2 to {CACHE_TURNS}"
@@ -204,18 +215,21 @@ pub(super) async fn long_context(caller: &Caller) -> Outcome {
     // A small model that has found a longer number often writes only its first token.
     let code = 100 + caller.salt % 900;
     let answer_tokens = caller.answer_tokens().min(caller.context / 16);
+
     // The margin is for the question, and for the error of the estimate.
     let notes =
         filler(caller, 2, (caller.context - answer_tokens).saturating_sub(caller.context / 20 + 100)).await?;
     let text = format!(
         "The code of the door is {code}. {notes}\n\nWhat is the code of the door? Answer with the number only."
     );
+
     let answer =
         caller.ask(Api::ChatCompletions, Api::ChatCompletions.request(&[user(&text)], answer_tokens)).await?;
     let place = format!("the start of {} tokens", answer.prompt_tokens);
     if [&answer.text, &answer.reasoning].iter().any(|text| text.contains(&code.to_string())) {
         return Ok(format!("it recalled a number from {place}"));
     }
+
     let next_step = "find the length that works with --context, and set it as the deployment's `context`; a quantized KV cache or RoPE scaling may be the cause";
     Err(failed(
         format!("it wrote {} instead of the number {code} from {place}", quote(&answer.text)),

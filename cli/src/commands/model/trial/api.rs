@@ -74,6 +74,7 @@ impl Api {
             Self::Messages => json!({ "messages": messages, "max_tokens": max_tokens }),
             Self::Responses => json!({ "input": messages, "max_output_tokens": max_tokens, "store": false }),
         };
+
         request["stream"] = json!(true);
         request["temperature"] = json!(0);
         request
@@ -146,11 +147,13 @@ impl ReceivedAnswer {
         if let Some(message) = errors.into_iter().find_map(Value::as_str) {
             return Err(message.to_owned());
         }
+
         match api {
             Api::ChatCompletions => self.read_chunk(event),
             Api::Messages => self.read_message_event(event),
             Api::Responses => self.read_response_event(event),
         }
+
         Ok(())
     }
 
@@ -174,16 +177,19 @@ impl ReceivedAnswer {
         let usage = &event["usage"];
         self.text += text(&choice["delta"]["content"]);
         self.reasoning += text(&choice["delta"]["reasoning_content"]);
+
         for call in choice["delta"]["tool_calls"].as_array().into_iter().flatten() {
             if call["id"].is_string() {
                 self.begin_call(&call["id"], &call["function"]["name"]);
             }
             self.add_arguments(&call["function"]["arguments"]);
         }
+
         if let Some(reason) = choice["finish_reason"].as_str() {
             self.has_ended = true;
             self.is_cut = reason == "length";
         }
+
         if let Some(tokens) = usage["prompt_tokens"].as_u64() {
             self.prompt_tokens = tokens;
             self.cached_tokens = usage["prompt_tokens_details"]["cached_tokens"].as_u64().unwrap_or(0);
@@ -196,9 +202,11 @@ impl ReceivedAnswer {
         if block["type"] == "tool_use" {
             self.begin_call(&block["id"], &block["name"]);
         }
+
         self.text += text(&delta["text"]);
         self.reasoning += text(&delta["thinking"]);
         self.add_arguments(&delta["partial_json"]);
+
         if let Some(reason) = delta["stop_reason"].as_str() {
             self.has_ended = true;
             self.is_cut = reason == "max_tokens";

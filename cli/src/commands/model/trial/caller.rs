@@ -76,6 +76,7 @@ impl Caller {
             .key
             .iter()
             .fold(request, |request, key| request.header(AUTHORIZATION, format!("Bearer {key}")));
+
         let request = request
             .body(body.to_string().into())
             .map_err(|error| failed(error.to_string(), "check --url"))?;
@@ -83,6 +84,7 @@ impl Caller {
         let response = response.map_err(|error| {
             failed(format!("the HTTP API cannot be reached: {error}"), "look at `helixflow status`")
         })?;
+
         let status = response.status();
         let body = response.into_body();
         if status.is_success() {
@@ -94,6 +96,7 @@ impl Caller {
                 answer: ReceivedAnswer::default(),
             });
         }
+
         let body: Value =
             serde_json::from_slice(&read_body(body, MAX_BYTES).await.unwrap_or_default()).unwrap_or_default();
         let next_step = match status {
@@ -112,6 +115,7 @@ impl Caller {
             }
             _ => self.read_logs(),
         };
+
         Err(failed(
             format!("{status}: {}", body["error"]["message"].as_str().unwrap_or("no message")),
             next_step,
@@ -149,11 +153,13 @@ impl AnswerStream<'_> {
             _ => return Err(broken("the stream broke off".to_owned())),
         };
         self.unread.extend(frame.into_data().unwrap_or_default());
+
         let whole = self.unread.iter().rposition(|byte| *byte == b'\n').map_or(0, |last| last + 1);
         let lines: Vec<u8> = self.unread.drain(..whole).collect();
         for data in lines.split(|byte| *byte == b'\n').filter_map(|line| line.strip_prefix(b"data:")) {
             self.answer.read(self.api, &serde_json::from_slice(data).unwrap_or_default()).map_err(broken)?;
         }
+
         Ok(true)
     }
 }

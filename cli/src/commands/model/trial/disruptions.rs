@@ -80,6 +80,7 @@ impl<'a> Disruptor<'a> {
         if served.is_rolling_out {
             return Err(skipped("a rollout is in progress, which would blame its canary"));
         }
+
         let outcome = match kind {
             Disruption::Kill => self.kill(&served).await,
             Disruption::Sleep => self.sleep(&served).await,
@@ -114,6 +115,7 @@ impl<'a> Disruptor<'a> {
                             ..now
                         })
                         .collect();
+
                     client
                         .apply_deployments(ApplyDeploymentsRequest { deployments, ..Default::default() })
                         .await
@@ -121,6 +123,7 @@ impl<'a> Disruptor<'a> {
                 }
             }
         };
+
         restore
             .await
             .with_context(|| format!("a setting was not put back, so run `{}`", original.command()))?;
@@ -145,6 +148,7 @@ impl<'a> Disruptor<'a> {
                 .map(|one| Err(one.progress()));
             (ready(status, served).count() >= count).then_some(Ok(())).or(failure)
         };
+
         let recovered = self
             .replicas
             .watch(START_TIMEOUT, outcome)
@@ -152,6 +156,7 @@ impl<'a> Disruptor<'a> {
             .unwrap_or_else(|| Err("it is still starting".to_owned()));
         recovered
             .map_err(|problem| self.engine_fault(format!("the replica did not come back: {problem}")))?;
+
         answers::chat(self.replicas.caller, Api::ChatCompletions).await.map(drop).map_err(|miss| match miss {
             Miss::Failed(problem, _) => self.engine_fault(format!("the replica came back, but {problem}")),
             skipped @ Miss::Skipped(_) => skipped,
@@ -164,6 +169,7 @@ impl<'a> Disruptor<'a> {
             Some(status) if status.code() == Code::FailedPrecondition => skipped(status.message()),
             _ => error.into(),
         })?;
+
         let is_down =
             |status: &ShownStatus| ready(status, served).all(|(_, one)| one.id != replica).then_some(());
         let noticed = self.replicas.watch(REACTION_TIMEOUT, is_down).await;
@@ -184,12 +190,14 @@ impl<'a> Disruptor<'a> {
             sampling: Some(Sampling { max_tokens: Some(tokens), ignore_eos: true, ..Sampling::default() }),
             ..ChatRequest::default()
         };
+
         let user = caller
             .access
             .key
             .as_ref()
             .and_then(|key| client.clone().with_key(key).ok())
             .unwrap_or_else(|| client.clone());
+
         let mut replica = 0;
         let mut received = 0;
         let streamed = caller.in_time(async {
@@ -208,6 +216,7 @@ impl<'a> Disruptor<'a> {
                 }
             }
         });
+
         let streamed = Box::pin(streamed).await?;
         self.recover(served, count).await?;
         match streamed {
@@ -229,14 +238,17 @@ impl<'a> Disruptor<'a> {
         if !deployment.launch.as_ref().is_some_and(|launch| launch.sleep) {
             return Err(skipped("the deployment does not have `sleep: true`"));
         }
+
         let before = self.replicas.status().await?;
         let count = ready(&before, served).count();
         self.remember(Original::Replicas(Box::new(deployment.clone())));
         self.replicas.client.scale_model(&deployment.name, version, count.saturating_sub(1) as u32).await?;
+
         let asleep = self.memory_once_asleep(&deployment.name, &before).await;
         let woken_before = self.woken(served).await?;
         self.replicas.client.scale_model(&deployment.name, version, count as u32).await?;
         self.recover(served, count).await?;
+
         let next_step =
             format!("{}; the node's `sleep_memory` must hold the weights", self.replicas.caller.read_logs());
         let used = asleep.ok_or_else(|| failed("the engine stopped instead of sleeping", next_step))?;
@@ -245,6 +257,7 @@ impl<'a> Disruptor<'a> {
                 self.engine_fault("the engine slept, but its replica was started anew instead of woken")
             );
         }
+
         Ok(format!(
             "the engine slept, freed {} on its GPUs, and answers again",
             bytesize::ByteSize(used_memory(&before).saturating_sub(used))
@@ -258,6 +271,7 @@ impl<'a> Disruptor<'a> {
             let all = status.nodes.iter().flat_map(|node| &node.sleepers);
             all.filter(|one| one.model.as_str() == model && one.gpu_memory.0 >= min_permille).count()
         };
+
         let was_listed = Cell::new(false);
         let outcome = |status: &ShownStatus| {
             let is_listed = count(status, 0) > count(before, 0);
@@ -291,18 +305,21 @@ impl<'a> Disruptor<'a> {
                 .find(|gpu| gpu.id == *id)
                 .and_then(find)
         };
+
         let most = read(&status, &|gpu| gpu.limits.clock_most_mhz)
             .ok_or_else(|| skipped("the GPU does not report its clocks"))?;
         let next_step = format!("run `helixflow check` on node-{}: setting clocks needs root", node.id);
         if read(&status, &|gpu| gpu.is_only_monitored().then_some(0)).is_some() {
             return Err(failed(format!("node-{} may not set the clock of {id}", node.id), next_step));
         }
+
         if read(&status, &|gpu| gpu.is_clocked_by_others().then_some(0)).is_some() {
             return Err(failed(
                 format!("another program has locked the clock of {id}"),
                 "end that lock with `nvidia-smi --reset-gpu-clocks`",
             ));
         }
+
         let scope =
             node.zone.as_ref().map_or_else(|| node.region.clone(), |zone| format!("{}/{zone}", node.region));
         self.remember(Original::Budget(
@@ -310,20 +327,24 @@ impl<'a> Disruptor<'a> {
             client.power_budgets().await?.remove(&scope).unwrap_or(0),
         ));
         client.set_power_budgets(BTreeMap::from([(scope, LOW_WATTS)])).await?;
+
         // An idle GPU has a low clock anyway, so it is read just after an answer.
         let target = |gpu: &ShownGpu| {
             gpu.target_clock_mhz
                 .filter(|target| *target < most && gpu.core_clock_mhz.is_some_and(|now| now <= *target))
         };
+
         let limited = self.replicas.watch(REACTION_TIMEOUT, |status| read(status, &target)).await;
         let limit = limited.ok_or_else(|| {
             failed(format!("the clock of {id} did not follow its limit"), next_step.clone())
         })?;
         answers::chat(self.replicas.caller, Api::ChatCompletions).await?;
+
         let clock = read(&self.replicas.status().await?, &|gpu| gpu.core_clock_mhz).unwrap_or(0);
         if clock > limit + most / 10 {
             return Err(failed(format!("{id} ran at {clock} MHz under a limit of {limit} MHz"), next_step));
         }
+
         self.put_back().await?;
         let is_lifted =
             |gpu: &ShownGpu| gpu.target_clock_mhz.is_none_or(|target| target > limit).then_some(0);
@@ -331,6 +352,7 @@ impl<'a> Disruptor<'a> {
         lifted.ok_or_else(|| {
             failed(format!("{id} kept its limit of {limit} MHz"), "look at `helixflow power list`")
         })?;
+
         Ok(format!("{id} answered at {clock} of {most} MHz, and its limit was lifted"))
     }
 }

@@ -133,6 +133,7 @@ fn checks<'a>(args: &Args, disruptor: &'a Disruptor<'a>) -> Vec<(String, LocalBo
         all.push((format!("reasoning, {api}"), answers::reasoning(caller, api).boxed_local()));
         all.push((format!("tool loop, {api}"), answers::tool_loop(caller, api).boxed_local()));
     }
+
     let others = [
         ("structured output", answers::structured_output(caller).boxed_local()),
         ("prefix cache", answers::prefix_cache(caller).boxed_local()),
@@ -140,6 +141,7 @@ fn checks<'a>(args: &Args, disruptor: &'a Disruptor<'a>) -> Vec<(String, LocalBo
         ("cancellation", replicas.cancellation().boxed_local()),
         ("KV capacity", replicas.kv_capacity().boxed_local()),
     ];
+
     let chosen = Disruption::value_variants().iter().filter(|kind| args.disrupt.contains(kind));
     let disruptions = chosen.map(|kind| (kind.title(), disruptor.run(*kind).boxed_local()));
     all.extend(others.into_iter().chain(disruptions).map(|(title, check)| (title.to_owned(), check)));
@@ -152,6 +154,7 @@ fn open_caller(args: &Args, session: &ClusterConnection) -> anyhow::Result<Calle
         let issued = session.wait(session.client.issue_access_token(tenant, "model-test", TOKEN_LIFE_S));
         access.key = Some(issued.context("--tenant needs an access token")?.0);
     }
+
     let trusted = (!access.authorities.is_empty()).then(|| pem::encode_many(&access.authorities));
     let (model, context) = models::find_for_test(&access, trusted.as_deref(), &args.model)?;
     let context = args.context.map_or(context, |limit| limit.min(context));
@@ -162,10 +165,12 @@ fn open_caller(args: &Args, session: &ClusterConnection) -> anyhow::Result<Calle
 pub(super) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     let session = args.target.open()?;
     let caller = open_caller(args, &session)?;
+
     if !args.disrupt.is_empty() && !args.yes {
         args.disrupt.iter().for_each(|kind| terminal::message(kind.effect()));
         ensure!(terminal::confirm("disrupt")?, "nothing was tested");
     }
+
     let disruptor = Disruptor::new(Replicas { client: &session.client, caller: &caller });
     let mut rows = Vec::new();
     let is_complete = session.wait(unless_interrupted(async {
@@ -177,17 +182,21 @@ pub(super) fn run(args: &Args) -> anyhow::Result<ExitCode> {
             let began = Instant::now();
             rows.push(Row::new(title, check.await, began.elapsed()));
         }
+
         Ok(())
     }));
+
     let restored = session.wait(disruptor.restore());
     let time = terminal::date(session.env.wall_clock.now_unix_ms().unsigned_abs());
     let text = format!(
         "{:#}",
         json!({ "model": caller.model, "context": caller.context, "time": time, "checks": rows })
     );
+
     reports::keep(session.env.disk.as_ref(), "model-test", &caller.model, &text);
     if args.json { terminal::line(text) } else { print(&rows) }?;
     restored?;
+
     let has_failed = rows.iter().any(|row| row.next_step.is_some());
     Ok(ExitCode::from(if is_complete? { u8::from(has_failed) } else { INTERRUPTED }))
 }
@@ -199,6 +208,7 @@ fn print(rows: &[Row]) -> anyhow::Result<()> {
             next_step.as_ref().map(|step| format!("\nNext: {}", terminal::escape(step))).unwrap_or_default();
         table.add_row([check.as_str(), result, &(terminal::escape(detail) + &next)]);
     }
+
     let counts = ["passed", "failed", "skipped"]
         .map(|result| (rows.iter().filter(|row| row.result == result).count(), result));
     terminal::line(format_args!(
@@ -206,10 +216,12 @@ fn print(rows: &[Row]) -> anyhow::Result<()> {
         table.trim_fmt(),
         counts.map(|(count, result)| format!("{count} {result}")).join(", ")
     ))?;
+
     if counts[1].0 > 0 {
         terminal::line(
             "To report a failure, attach the archive of `helixflow support-bundle`, which includes this table.",
         )?;
     }
+
     Ok(())
 }

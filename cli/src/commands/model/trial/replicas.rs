@@ -73,6 +73,7 @@ impl Replicas<'_> {
                 Some(Served { deployment, version: version.clone(), is_rolling_out: *rollout != 0 })
             })
         };
+
         let own = find(&self.caller.model)
             .ok_or_else(|| failed("the model is no longer served", "look at `helixflow events`"))?;
         Ok(find(&own.deployment.base).unwrap_or(own))
@@ -118,15 +119,18 @@ impl Replicas<'_> {
                 .map(|(_, one)| (one.active + one.queued, one.kv_pages_total - one.kv_pages_free));
             each.fold((0, 0), |(open, pages), one| (open + one.0, pages + one.1))
         };
+
         let is_idle = |status: &ShownStatus| (usage(status) == (0, 0)).then_some(());
         self.watch(METRICS_TIMEOUT, is_idle)
             .await
             .ok_or_else(|| skipped("other requests are running, which would hide the result"))?;
+
         let mut stream = self.caller.in_time(self.caller.open(Api::ChatCompletions, request)).await?;
         let read = self.caller.in_time(async {
             while stream.advance().await? {}
             Ok(())
         });
+
         let is_running =
             |status: &ShownStatus| Some(usage(status)).filter(|(open, pages)| *open > 0 && *pages > 0);
         tokio::select! {
@@ -134,6 +138,7 @@ impl Replicas<'_> {
             seen = self.watch(METRICS_TIMEOUT, is_running) => seen.ok_or_else(|| skipped("the engine does not report its KV usage"))?,
         };
         drop(stream);
+
         let limit = METRICS_TIMEOUT.min(self.caller.timeout);
         match (self.watch(limit, is_idle).await, usage(&self.status().await?)) {
             (Some(()), _) => Ok("the engine freed the KV cache of a cancelled answer".to_owned()),
@@ -158,6 +163,7 @@ impl Replicas<'_> {
             dry_run: true,
             ..Default::default()
         };
+
         let applied = self.client.apply_deployments(request).await?;
         let status = self.status().await?;
         let estimates: Vec<_> = applied.deployments.iter().flat_map(|one| &one.estimates).collect();
@@ -173,6 +179,7 @@ impl Replicas<'_> {
                 node.id,
             ))
         });
+
         let worst = compared.min_by_key(|(real, estimate, _)| real * 1000 / estimate);
         let (real, estimate, node) =
             worst.ok_or_else(|| skipped("no replica reports the size of its KV cache"))?;
@@ -182,6 +189,7 @@ impl Replicas<'_> {
         if percent >= LEAST_PERCENT {
             return Ok(detail);
         }
+
         Err(failed(
             detail,
             "look for other processes on the GPUs and for `engine_args` that limit the memory; else the estimate is wrong, so please report it",

@@ -28,10 +28,12 @@ fn frame_text(wire: StatusResponse, size: (u16, u16)) -> String {
 fn eighty_columns_show_all_important_facts_of_a_hot_gpu() {
     let text = frame_text(samples::fleet(), (80, 24));
     println!("{text}");
+
     let row = text.lines().find(|line| line.starts_with("node-2  GPU-5a1c")).expect("the hot GPU");
     for fact in ["hot", "86/94", "-1.0", "1500/1450", "governed", "640/700", "0.4s"] {
         assert!(row.contains(fact), "{fact} in {row:?}");
     }
+
     for fact in [
         "leader coordinator-1 (eu-1) term 3",
         "from coordinator-2, majority 0.0s ago",
@@ -85,13 +87,16 @@ fn after_a_lost_connection_the_last_status_its_age_and_the_error_are_shown() {
     let start = Instant::now();
     let mut app = App::new(samples::fleet().into(), start);
     app.update_failed("no coordinator answers at 127.0.0.1:1".to_owned(), start + Duration::from_secs(3));
+
     let text = frame_lines(&mut app, (100, 24), start + Duration::from_secs(15)).join("\n");
     let expected = "NO ANSWER for 12s, showing the status of 15s ago: no coordinator answers at 127.0.0.1:1";
     assert!(text.contains(expected), "{text}");
     assert!(text.contains("86/94"), "the last status stays visible: {text}");
+
     app.update_failed("a word ".repeat(100), start + Duration::from_secs(15));
     let long = frame_lines(&mut app, (80, 24), start + Duration::from_secs(15)).join("\n");
     assert!(long.contains("86/94"), "the last status stays visible beside a long error: {long}");
+
     app.update_status(samples::fleet().into(), start + Duration::from_secs(16));
     let text = frame_lines(&mut app, (100, 24), start + Duration::from_secs(16)).join("\n");
     assert!(!text.contains("NO ANSWER"), "{text}");
@@ -114,6 +119,7 @@ fn failed_and_frozen_sensors_are_marked_in_place_of_their_values() {
     reading.core_millicelsius = None;
     reading.missing = vec![helixflow_proto::v1::Sensor::Core.into()];
     reading.frozen = vec![helixflow_proto::v1::Sensor::Memory.into()];
+
     let text = frame_text(wire, (80, 24));
     assert!(text.contains("?/!") && text.contains("missing core · frozen"), "{text}");
 }
@@ -135,9 +141,11 @@ fn a_large_fleet_scrolls_and_shows_the_position() {
     let nodes = vec![samples::node(1, "eu-1", gpus, vec![])];
     let mut app = App::new(StatusResponse { nodes, ..samples::fleet() }.into(), now);
     assert!(app.apply(Action::ToggleGpus).is_continue());
+
     let text = frame_lines(&mut app, (80, 24), now).join("\n");
     assert!(text.contains("1–20 of "), "{text}");
     assert!(app.apply(Action::Scroll(Scroll::Bottom)).is_continue());
+
     let text = frame_lines(&mut app, (80, 24), now);
     assert!(text.iter().any(|line| line.contains("node-1")), "{text:?}");
     assert!(!text.iter().any(|line| line.starts_with("REGION")), "{text:?}");

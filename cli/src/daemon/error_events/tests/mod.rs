@@ -82,6 +82,7 @@ fn cases(count: usize) -> Vec<Case> {
     parts.push(
         proptest::collection::vec(select(&PROMPT_WORDS[..]), 6..12).prop_map(|all| all.join(" ")).boxed(),
     );
+
     let separator = select(&[" ", ", ", ": ", "\n", "=", "\" \""][..]);
     let cases = (parts.prop_shuffle(), separator).prop_map(|(secrets, separator): (Vec<String>, &str)| {
         let in_pem = |secret: &String| match secret.starts_with("MIGH") {
@@ -90,6 +91,7 @@ fn cases(count: usize) -> Vec<Case> {
         };
         Case { text: secrets.iter().map(in_pem).collect::<Vec<_>>().join(separator), secrets }
     });
+
     let mut runner = TestRunner::deterministic();
     (0..count).map(|_| cases.new_tree(&mut runner).expect("a case").current()).collect()
 }
@@ -110,6 +112,7 @@ fn misbehave(events: &ErrorEvents, number: usize, Case { secrets, text }: &Case)
     let _call =
         tracing::info_span!("call", request_id = %format!("{number:016x}"), tenant = text, path = text)
             .entered();
+
     let full = io::Error::from_raw_os_error(28);
     let chain = anyhow::Error::new(full).context(text.clone()).context(format!("cannot listen on {text}"));
     let chain: &(dyn Error + 'static) = chain.as_ref();
@@ -118,6 +121,7 @@ fn misbehave(events: &ErrorEvents, number: usize, Case { secrets, text }: &Case)
     });
     tracing::warn!(reason = ?text, prompt = text, code = 79, "driver reports a fault: {text}");
     tracing::error!(replica = %ReplicaId(7), error = chain, address = %text, cause = %text, "shard failed");
+
     let panicked = catch_unwind(|| match number % 4 {
         0 => panic!("{text}"),
         1 => drop(text.parse::<u8>().map_err(|_| text).unwrap()),
@@ -125,6 +129,7 @@ fn misbehave(events: &ErrorEvents, number: usize, Case { secrets, text }: &Case)
         _ => drop(text[..number + 10_000].to_owned()),
     });
     assert!(panicked.is_err());
+
     events.report_exit(&io::Error::other(format!("{text}: {}", io::Error::from_raw_os_error(13))));
 }
 
@@ -133,10 +138,12 @@ fn report_cases(dsn: &str) -> Result<()> {
     tracing::subscriber::set_global_default(tracing_subscriber::registry().with(events.layer()))?;
     std::panic::set_hook(Box::new(|_| {}));
     events.watch_panics();
+
     for (number, case) in cases(case_count()).iter().enumerate() {
         misbehave(&events, number, case);
         events.flush();
     }
+
     Ok(())
 }
 
@@ -149,23 +156,28 @@ fn check_context(number: usize, [error, panic, exit]: &[Value; 3]) {
         (&json!("shard failed"), &json!(cause))
     );
     assert_eq!(error["extra"], json!({ "replica": "replica-7", "error": cause, "cause": MASK }));
+
     let [info, warning] = [0, 1].map(|index| &error["breadcrumbs"]["values"][index]);
     assert_eq!((&info["message"], &info["data"]), (&json!(MASK), &json!({ "message": MASK })));
+
     let request = format!("{number:016x}");
     assert_eq!(warning["message"], "driver reports a fault: [masked]");
     assert_eq!(warning["data"], json!({ "reason": MASK, "code": 79, "request_id": request }));
+
     let panics = [
         MASK,
         "called `Result::unwrap()` on an `Err` value: [masked]",
         "a literal of [masked]",
         "[masked] is out of bounds of [masked]",
     ];
+
     assert_eq!(exception(panic)["value"], panics[number % 4]);
     assert_eq!(
         (&panic["level"], &exception(panic)["mechanism"]["handled"]),
         (&json!("fatal"), &json!(false))
     );
     assert_eq!(exception(exit)["value"], "[masked]: Permission denied (os error 13)");
+
     for event in [error, panic] {
         let tags = ["cluster", "region", "role", "id", "request_id"].map(|tag| event["tags"][tag].as_str());
         assert_eq!(tags, ["alpha", "eu-1", "coordinator", "coordinator-2", request.as_str()].map(Some));
@@ -181,10 +193,12 @@ fn no_name_address_prompt_or_key_reaches_the_server_but_the_context_does() -> Re
     if let Ok(dsn) = std::env::var(DSN_VARIABLE) {
         return report_cases(&dsn);
     }
+
     let server = SentryServer::start(0)?;
     let mut process = Command::new(std::env::current_exe()?);
     let output = process.arg("no_name_address_prompt_or_key").env(DSN_VARIABLE, &server.dsn).output()?;
     ensure!(output.status.success(), "{output:?}");
+
     for (number, case) in cases(case_count()).iter().enumerate() {
         let received = [server.next_event()?, server.next_event()?, server.next_event()?];
         for (request, _) in &received {
@@ -192,6 +206,7 @@ fn no_name_address_prompt_or_key_reaches_the_server_but_the_context_does() -> Re
         }
         check_context(number, &received.map(|(_, event)| event));
     }
+
     ensure!(server.requests.try_recv().is_err(), "there are more events than were checked");
     Ok(())
 }
@@ -204,6 +219,7 @@ fn the_check_finds_every_secret_in_an_event_that_is_not_masked() -> Result<()> {
         client.capture_event(Event { message: Some(case.text.clone()), ..Event::default() }, None);
         assert_eq!(case.leaked(&server.next_event()?.0).len(), FORMS.len() + 2);
     }
+
     Ok(())
 }
 
@@ -237,10 +253,12 @@ fn a_server_that_hangs_blocks_no_caller() -> Result<()> {
         ..UNLIMITED
     };
     let events = start(&server.dsn, limits)?;
+
     for _ in 0..2 * QUEUE {
         events.report_exit(&io::Error::other("again"));
         events.flush();
     }
+
     assert!(lock(&events.budget).dropped > 0, "the queue is not full");
     Ok(())
 }
@@ -249,6 +267,7 @@ fn a_server_that_hangs_blocks_no_caller() -> Result<()> {
 fn events_arrive_again_after_a_connection_that_is_never_answered() -> Result<()> {
     let server = SentryServer::start(1)?;
     let events = start(&server.dsn, Limits { send_timeout: Duration::from_millis(500), ..UNLIMITED })?;
+
     // On a loaded machine, the short timeout may hit a good connection too.
     let has_arrived = (0..20).any(|_| {
         events.report_exit(&io::Error::other("again"));
@@ -256,6 +275,7 @@ fn events_arrive_again_after_a_connection_that_is_never_answered() -> Result<()>
         server.requests.try_recv().is_ok()
     });
     assert!(has_arrived);
+
     Ok(())
 }
 

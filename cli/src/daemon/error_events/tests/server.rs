@@ -37,6 +37,7 @@ impl SentryServer {
                 std::thread::spawn(move || serve(&connection, &received));
             }
         });
+
         Ok(Self { dsn, requests })
     }
 
@@ -58,6 +59,7 @@ fn serve(mut connection: &TcpStream, received: &Sender<String>) -> io::Result<()
                 return Ok(());
             }
         }
+
         let length = request.lines().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
         reader.by_ref().take(length.unwrap_or(0)).read_to_string(&mut request)?;
         received.send(request).map_err(io::Error::other)?;

@@ -51,6 +51,7 @@ impl Quotas {
             let recorded = self.state.borrow().used_in(month, consumer);
             self.lines.lock().charge(consumer, tokens, recorded, month, self.now());
         }
+
         self.shares.lock().spend(&quotas, tokens);
         self.redis.iter().for_each(|redis| redis.miss(&quotas, Used { requests: 0, tokens }));
     }

@@ -132,22 +132,26 @@ impl Quotas {
             Arrival::Management => return Ok(Admission::default()),
             Arrival::Resumed { stream, began_unix_ms } => Some((stream, began_unix_ms)),
         };
+
         let state = Arc::clone(&self.state.borrow());
         let quotas = state.quotas_of(&context.tenant, context.user.as_deref(), context.key.as_ref());
         if quotas.is_empty() {
             return Ok(Admission::default());
         }
+
         let quotas: AppliedQuotas = quotas.into();
         if resumed.is_some_and(|(stream, began_unix_ms)| self.begin_exempt(&quotas, stream, began_unix_ms)) {
             let mut admission = self.admission(quotas);
             admission.0.iter_mut().for_each(|admitted| admitted.is_exempt = true);
             return Ok(admission);
         }
+
         let admitted = match (self.check_month(&quotas, &state), &self.redis) {
             (Err(exceeded), _) => Err(exceeded),
             (Ok(()), Some(redis)) => self.count_in_redis(redis, quotas, &context.tenant).await?,
             (Ok(()), None) => self.take_shares(quotas, &context.tenant).await?,
         };
+
         admitted.map_err(|exceeded| {
             let kind: &'static str = exceeded.kind.into();
             metrics::counter!("helixflow_quota_refusals_total", "quota" => kind).increment(1);
@@ -164,6 +168,7 @@ impl Quotas {
         if is_exempt {
             shares.begin(quotas, 0);
         }
+
         is_exempt
     }
 
@@ -189,9 +194,11 @@ impl Quotas {
                 return admitted;
             }
         };
+
         if place.is_none() {
             redis.miss(&quotas, Used { requests: 1, tokens: 0 });
         }
+
         // The leader has to know, for the tokens of the month and in case that Redis fails.
         self.shares.lock().begin(&quotas, 1);
         Ok(Ok(self.admission_with(quotas, place)))
@@ -209,8 +216,10 @@ impl Quotas {
             Err(exceeded) if !exceeded.may_pass => return Ok(Err(exceeded)),
             Err(_) => {}
         }
+
         let (answer, answered) = oneshot::channel();
         let waiting = Waiting { quotas, since: Instant::now(), answer };
+
         let full = || {
             RequestError::new(
                 Reason::QueueFull,
@@ -219,6 +228,7 @@ impl Quotas {
         };
         let _place = self.places.try_acquire(tenant, 1).ok_or_else(full)?;
         self.waiting.try_send(waiting).map_err(|_| full())?;
+
         answered.await.map_err(|_| {
             RequestError::new(
                 Reason::Draining,
@@ -362,12 +372,14 @@ fn level_headers([requests, tokens]: [Option<Level>; 2]) -> MetadataMap {
     let mut headers = MetadataMap::new();
     for (what, level) in [("requests", requests), ("tokens", tokens)] {
         let Some(Level { limit, remaining }) = level else { continue };
+
         // In a sliding window, this request itself counts for a minute.
         let values = [
             ("limit", limit.to_string()),
             ("remaining", remaining.to_string()),
             ("reset", "1m0s".to_owned()),
         ];
+
         for (which, value) in values {
             let key = AsciiMetadataKey::from_bytes(format!("x-ratelimit-{which}-{what}").as_bytes());
             if let Ok(key) = key
@@ -377,6 +389,7 @@ fn level_headers([requests, tokens]: [Option<Level>; 2]) -> MetadataMap {
             }
         }
     }
+
     headers
 }
 
@@ -386,6 +399,7 @@ fn refusal(exceeded: &QuotaExceeded) -> RequestError {
     let reason =
         if *kind == QuotaKind::Month { Reason::InsufficientQuota } else { Reason::RateLimitExceeded };
     let retry_after = (*kind != QuotaKind::Month).then_some(*free_in);
+
     let level = Some(Level::new(*limit, *limit));
     let levels = match kind {
         QuotaKind::Requests => [level, None],

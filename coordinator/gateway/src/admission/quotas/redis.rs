@@ -88,6 +88,7 @@ impl Connection {
                 Self::Cluster(mut cluster) => call.invoke_async(&mut cluster).await,
             }
         };
+
         match timeout(ANSWER_TIMEOUT, answer).await {
             Ok(answer) => answer.map_err(|error: redis::RedisError| error.to_string()),
             Err(_) => Err("no answer in time".to_owned()),
@@ -174,6 +175,7 @@ impl RedisCounters {
             process: random.next_u64(),
             requests: AtomicU64::new(0),
         });
+
         let connecting = Arc::clone(&counters);
         let telling = Arc::clone(&counters);
         let tell = ReceiverStream::new(told).for_each_concurrent(MAX_AT_ONCE, move |news| {
@@ -201,14 +203,17 @@ impl RedisCounters {
         if !self.tell_missed(&connection).await {
             return;
         }
+
         tracing::info!("connected to Redis for rate limits and quotas");
         *self.connection.lock() = Some((number, connection.clone()));
         self.note_answer();
         let mut broken = self.broken.subscribe();
+
         // A cluster may lose one of its masters and go on.
         while timeout(MISSED_INTERVAL, broken.wait_for(|broken| *broken == number)).await.is_err() {
             self.tell_missed(&connection).await;
         }
+
         *self.connection.lock() = None;
     }
 
@@ -283,9 +288,11 @@ impl RedisCounters {
         };
         self.note_failure(&problem);
         metrics::counter!("helixflow_redis_failures_total").increment(1);
+
         if matches!(connection, Connection::One(_)) {
             self.broken.send_replace(number);
         }
+
         None
     }
 
@@ -301,9 +308,11 @@ impl RedisCounters {
                 call.key(key(consumer, counted));
             }
         }
+
         for argument in arguments {
             call.arg(argument);
         }
+
         connection.invoke(&call).await
     }
 
@@ -322,6 +331,7 @@ impl RedisCounters {
                 Some((_, connection)) => connection.invoke(&call).await,
                 None => Err("it does not answer: try again".to_owned()),
             };
+
             match page {
                 Ok((0, found)) => return Ok(count + found),
                 Ok((next, found)) => {
@@ -349,6 +359,7 @@ impl RedisCounters {
         for (_, quota) in quotas.iter() {
             arguments.extend(limits(quota).map(|limit| limit.map_or(-1, |limit| limit as i64).to_string()));
         }
+
         let redis = Arc::clone(self);
         let quotas = Arc::clone(quotas);
         let mut place = Place { redis, quotas, id, is_taken: true, levels: [None, None] };

@@ -82,17 +82,20 @@ impl RedisConfig {
         if (self.mode == RedisMode::Sentinel) != self.master.is_some() {
             return value("redis.master", "required if mode is sentinel, and not allowed otherwise");
         }
+
         if self.mode != RedisMode::Sentinel
             && (self.sentinel_username.is_some() || self.sentinel_password_file.is_some())
         {
             return value("redis.mode", "the credentials of Sentinels need the mode sentinel");
         }
+
         if self.key.is_some() && self.certificate.is_none() {
             return value("redis.certificate", "required with redis.key");
         }
         if self.has_certificates() && !self.urls.iter().all(|url| is_tls(url)) {
             return value("redis.urls", "certificates need TLS: begin each address with rediss://");
         }
+
         Ok(())
     }
 

@@ -65,6 +65,7 @@ impl BatchGrpcService {
         let first = timeout(UPLOAD_TIMEOUT, messages.message()).await.map_err(|_| upload_too_slow())??;
         let CreateBatchRequest { filename, endpoint, data, size, sha256 } = first.unwrap_or_default();
         check_endpoint(&endpoint)?;
+
         let data = stream::iter([Ok(data)]).chain(messages.map_ok(|message| message.data).err_into());
         let file = upload.receive(&filename, data).await?;
         if file.bytes != size {
@@ -73,6 +74,7 @@ impl BatchGrpcService {
                 format!("{} of {size} bytes have arrived: send the file again", file.bytes),
             ));
         }
+
         upload.finish(&file).await?;
         let is_hash = sha256.len() == SHA256_DIGITS && sha256.bytes().all(|digit| digit.is_ascii_hexdigit());
         let batch = NewBatch {
@@ -82,11 +84,13 @@ impl BatchGrpcService {
             metadata: is_hash.then(|| (SHA256_LABEL.to_owned(), sha256)).into_iter().collect(),
             result_life_ms: BATCH_RETENTION_MS,
         };
+
         let added = self.batches.add_batch(&ticket.context, batch).await;
         if added.is_err() {
             // Its client never learns the file's id.
             let _ = self.batches.remove_file(&ticket.context.tenant, &file.id).await;
         }
+
         added
     }
 }

@@ -41,15 +41,18 @@ impl Forwarder {
         let Some(node) = node else {
             return Err(refusal());
         };
+
         let Some(path) = head.uri.path_and_query() else {
             return Err(refusal());
         };
         let Ok(place) = self.0.take_place() else {
             return Err(refusal());
         };
+
         let body = timeout(START_TIMEOUT, Limited::new(body, FRAME_HEADER + MAX_MESSAGE).collect()).await;
         let Ok(Ok(body)) = body else { return Err(refusal()) };
         metrics::counter!("helixflow_gateway_forwarded_calls_total").increment(1);
+
         let reply = node.post(self.0.thread, path.clone(), head.headers, body.to_bytes()).await;
         let keep_place = move |frame| {
             let _until_the_body_ends = &place;

@@ -86,12 +86,14 @@ impl Health for HealthService {
         let of = move |statuses: &Statuses| {
             statuses.get(name.as_str()).map_or(WireStatus::ServiceUnknown, |s| (*s).into())
         };
+
         let mut last = None;
         let changes = WatchStream::new(self.statuses.clone()).filter_map(move |statuses| {
             let now = of(&statuses);
             let is_same = last.replace(now) == Some(now);
             std::future::ready((!is_same).then(|| Ok(reply(now))))
         });
+
         // The statuses end when the process stops.
         let shutdown = futures::stream::once(async {
             Err(status(Reason::Draining, "this coordinator is shutting down: watch another one"))
@@ -132,9 +134,11 @@ mod tests {
         let mut unknown = health.watch(request("no.such.Service")).await.expect("a watch").into_inner();
         let mut next = async || ready.next().await.and_then(Result::ok).map(|r| r.status());
         assert_eq!(next().await, Some(WireStatus::NotServing));
+
         sender.send_replace(statuses(false, false));
         sender.send_replace(statuses(true, false));
         assert_eq!(next().await, Some(WireStatus::Serving));
+
         let first = unknown.next().await.and_then(Result::ok).map(|r| r.status());
         assert_eq!(first, Some(WireStatus::ServiceUnknown));
         assert!(futures::poll!(unknown.next()).is_pending());

@@ -41,12 +41,15 @@ impl GuardedMessages {
         if !self.fill(unread).await? {
             return Ok(None);
         }
+
         // The previous message has become a request of its own.
         self.ticket.release_body();
+
         let mut frame = BytesMut::new();
         if !self.read(&mut frame, FRAME_HEADER, unread).await? {
             return Ok(Some(frame.freeze()));
         }
+
         let flag = frame[0];
         let length = (&frame[1..]).get_u32() as usize;
         if length > MAX_REQUEST {
@@ -55,11 +58,13 @@ impl GuardedMessages {
         if !self.read(&mut frame, FRAME_HEADER + length, unread).await? {
             return Ok(Some(frame.freeze()));
         }
+
         if let 1 = flag
             && let Some(coding) = self.coding
         {
             frame = Box::pin(self.decompress(coding, frame)).await?;
         }
+
         let message = &frame[FRAME_HEADER..];
         let values = self.kind.count_values(message);
         check_values(values, message.len())?;
@@ -100,6 +105,7 @@ impl GuardedMessages {
             .ok_or_else(|| too_large(&format!("it has more than {MAX_REQUEST} bytes when decompressed")))?;
         let mut frame = BytesMut::with_capacity(FRAME_HEADER + message.len());
         frame.put_u8(0);
+
         frame.put_u32(message.len() as u32);
         frame.put_slice(&message);
         Ok(frame)

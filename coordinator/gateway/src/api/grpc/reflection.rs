@@ -30,6 +30,7 @@ fn builder() -> Builder<'static> {
         tonic_reflection::pb::v1::FILE_DESCRIPTOR_SET,
         tonic_reflection::pb::v1alpha::FILE_DESCRIPTOR_SET,
     ];
+
     let builder = Builder::configure().include_reflection_service(false);
     let builder = SERVED.iter().fold(builder, |builder, name| builder.with_service_name(*name));
     files.iter().fold(builder, |builder, file| builder.register_encoded_file_descriptor_set(file))

@@ -43,11 +43,13 @@ impl GatewayRoutes {
         let operation = operation(request.uri().path());
         let ticket =
             self.inference.ticket(operation.unwrap_or_default(), request.extensions().get().cloned()?);
+
         let coding = match request.headers().get("grpc-encoding").map(HeaderValue::as_bytes) {
             Some(b"gzip") => Some(ContentCoding::Gzip),
             Some(b"deflate") => Some(ContentCoding::Deflate),
             _ => None,
         };
+
         let body = std::mem::take(request.body_mut());
         let inference = self.inference.clone();
         *request.body_mut() =
@@ -80,6 +82,7 @@ impl Service<Request<Body>> for GatewayRoutes {
         } else {
             Box::pin(self.others.call(request))
         };
+
         let late = |_| {
             Ok(status(Reason::DeadlineExceeded, "the deadline passed before the answer began").into_http())
         };
@@ -89,12 +92,14 @@ impl Service<Request<Body>> for GatewayRoutes {
                 Some(deadline) => timeout_at(deadline + DEADLINE_GRACE, reply).await.unwrap_or_else(late),
                 None => reply.await,
             };
+
             if let Some(ticket) = ticket
                 && let Some(refusal) = Status::from_header_map(response.headers())
             {
                 let error = RequestError::from(explain(&refusal).unwrap_or(refusal));
                 inference.record_refusal(&ticket, error.reason).await;
             }
+
             Ok(response)
         })
     }

@@ -73,6 +73,7 @@ pub(crate) async fn serve<S, B>(
             serve_connection(connection, service.clone(), &ConnectionTask::spawn(&tasks), stop.clone());
         }
     }
+
     tasks.close();
     tasks.wait().await;
 }
@@ -92,6 +93,7 @@ where
         }
         service.clone().oneshot(request.map(Body::new))
     });
+
     let connection = Builder::new(task.clone())
         .timer(TokioTimer::new())
         .keep_alive_interval(SERVER_KEEP_ALIVE)
@@ -103,6 +105,7 @@ where
         .initial_stream_window_size(WINDOW)
         .initial_connection_window_size(WINDOW)
         .serve_connection(TokioIo::new(connection), call);
+
     let connection = Box::pin(connection);
     let stopped = WhenWoken::new(stop.cancelled_owned().boxed());
     task.execute(async move {
@@ -145,6 +148,7 @@ mod tests {
                     queue.send_replace(());
                 });
             }
+
             let steps = Arc::clone(&steps);
             task.execute(async move {
                 while queued.changed().await.is_ok() {
@@ -152,6 +156,7 @@ mod tests {
                 }
             });
         }
+
         yield_now().await;
         arrival.notify_waiters();
         tasks.close();

@@ -36,6 +36,7 @@ impl Types {
                 );
             }
         }
+
         types
     }
 
@@ -83,6 +84,7 @@ impl MessageType {
                 WireType::StartGroup | WireType::EndGroup => 0,
                 WireType::LengthDelimited => usize::try_from(decode_varint(&mut message).ok()?).ok()?,
             };
+
             let value = message.split_off(..length)?;
             if wire_type == WireType::LengthDelimited {
                 *count += 1;
@@ -90,6 +92,7 @@ impl MessageType {
                 inner.and_then(|inner| inner.add_values(value, depth + 1, count));
             }
         }
+
         Some(())
     }
 }
@@ -109,6 +112,7 @@ mod tests {
             ChatRequest { input: Some(ChatInput { messages, ..Default::default() }), ..Default::default() };
         let kind = MessageType::of_method("/helixflow.v1.InferenceService/Chat").unwrap();
         assert_eq!(kind.count_values(&chat.encode_to_vec()), 11);
+
         let after_group = [&[0x7b, 0x7c][..], &chat.encode_to_vec()].concat();
         assert_eq!((ChatRequest::decode(&after_group[..]), kind.count_values(&after_group)), (Ok(chat), 11));
     }

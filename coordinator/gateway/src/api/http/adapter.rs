@@ -46,20 +46,24 @@ impl Chat {
         let has_openai_code = api.has_openai_codes;
         let worded = move |error| RequestError { has_openai_code, ..reword(error, A::API, has_images) };
         let schema = chat::prepare(&mut input, ignored).map_err(worded)?;
+
         let prompt = ClientPrompt::with_model_defaults(model, Prompt::ChatInput(input), sampling);
         let prompt = ClientPrompt { seed, schema, ..prompt };
         let may_wake = is_stream && api.inference.may_wake(&prompt.model, &ticket.context);
         let inference = api.inference.clone();
         let request = async move {
             let relay = inference.run(prompt, &ticket).await;
+
             // Images may fail to load after the response has begun, when the route no longer sees the refusal.
             if let Some(reason) = relay.as_ref().err().map(|error| error.reason) {
                 inference.record_refusal(&ticket, reason).await;
             }
+
             let relay = relay.map_err(worded)?;
             let quota_headers = relay.quota_headers().into_headers();
             Ok((quota_headers, deltas::events(relay.messages(is_stream).map_err(worded))))
         };
+
         let (quota_headers, deltas) = events::start(may_wake, Box::pin(request)).await?;
         let response = if is_stream {
             events::respond(deltas, adapter)

@@ -32,6 +32,7 @@ pub(super) async fn read(
     if length.is_some_and(|length: usize| length > limit) {
         return Err(too_large(limit));
     }
+
     let body = timeout(BODY_TIMEOUT, receive(request.into_body(), limit, ticket)).await.map_err(|_| {
         let text = format!("the request did not arrive within {BODY_TIMEOUT:?}");
         ApiError::with_code(StatusCode::REQUEST_TIMEOUT, RequestError::new(Reason::DeadlineExceeded, text))
@@ -49,10 +50,12 @@ async fn receive(body: Body, limit: usize, ticket: &Ticket) -> Result<Vec<u8>, A
         if received.len() + piece.len() > limit {
             return Err(too_large(limit));
         }
+
         // A vector's capacity is up to twice its length.
         ticket.charge_body(2 * piece.len())?;
         received.extend_from_slice(&piece);
     }
+
     Ok(received)
 }
 

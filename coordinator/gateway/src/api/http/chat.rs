@@ -172,12 +172,15 @@ impl TryFrom<ChatTurn> for Turn {
             let text = format!("unknown role {role:?}: use one of {}", ROLES.join(", "));
             return Err(RequestError::invalid("messages", text));
         }
+
         let mut turn = Self::new(&role);
         turn.tool_call_id = tool_call_id;
         turn.name = name;
+
         for ChatCall { id, function, .. } in tool_calls.into_iter().flatten() {
             turn.push_call(id, function.name, function.arguments);
         }
+
         turn.push_reasoning(
             reasoning_content.as_deref().or(reasoning.as_ref().and_then(Value::as_str)).unwrap_or_default(),
         );
@@ -213,10 +216,12 @@ impl ChatRequest {
             Some(ToolChoice::Mode(mode)) => (mode.into(), String::new()),
             None => Default::default(),
         };
+
         if self.web_search_options.is_some() {
             ignored.add("web_search_options");
             self.tools.get_or_insert_default().push(Tool::hosted("web_search"));
         }
+
         let input = ChatInput {
             tool_choice: tool_choice.into(),
             required_tool,
@@ -224,6 +229,7 @@ impl ChatRequest {
             answer_schema: self.response_format.and_then(ResponseFormat::into_schema),
             ..read_input(self.messages, self.tools, template, ignored)?
         };
+
         let seed = options.seed();
         let mut sampling = options.into_sampling(NO_TOKEN_LIMIT);
         sampling.max_tokens = self.max_completion_tokens.or(sampling.max_tokens);

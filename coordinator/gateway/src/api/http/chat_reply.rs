@@ -255,6 +255,7 @@ impl Convert<ChatEvent> for ChatAdapter {
             }
             ChatEvent::End(usage) => return Vec::from_iter(self.include_usage.then(|| self.usage(usage))),
         };
+
         let mut events = self.begin(choice.index);
         events.push(self.event(&choice));
         events
@@ -282,6 +283,7 @@ impl Adapter for ChatAdapter {
                 finish_reason: finish_reason(&finish),
             }
         };
+
         let mut head = Head::new(ID, "chat.completion", &answer.start);
         head.other_numerics_from = answer.usage.tokens.other_numerics_from;
         ChatCompletion {

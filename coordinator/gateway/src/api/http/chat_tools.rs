@@ -62,6 +62,7 @@ impl ChatTools {
             "" => self.hosted.first().filter(|_| self.callable.is_empty() && self.waiting.is_empty()),
             name => self.hosted.get(name).filter(|_| !self.positions.contains_key(name)),
         };
+
         hosted.map_or(Ok(()), |hosted| {
             let text = format!(
                 "{hosted} is not available, because this server runs no hosted tools: use a tool that the client runs, such as one of an MCP server"
@@ -95,6 +96,7 @@ impl ChatTools {
             Some(_) => {}
             None => self.make_callable(ToolDefinition { deferred: true, ..tool }),
         }
+
         text
     }
 
@@ -102,13 +104,16 @@ impl ChatTools {
     pub(super) fn into_chat(mut self, mut messages: Vec<ChatTurn>, required: &str) -> ChatInput {
         self.callable
             .extend(self.waiting.remove(required).map(|tool| ToolDefinition { deferred: false, ..tool }));
+
         // A compaction drops references. A model that goes on calling such a tool still needs the types of its arguments.
         let called = messages.iter().flat_map(|turn| &turn.tool_calls);
         self.callable.extend(called.filter_map(|call| self.waiting.remove(&call.name)));
+
         // Templates explain how to call a tool only with their list.
         if self.callable.iter().all(|tool| tool.deferred) {
             self.callable.iter_mut().for_each(|tool| tool.deferred = false);
         }
+
         if !self.hosted.is_empty() && !messages.is_empty() {
             let content = format!(
                 "These tools are not available: {}. If a task needs one, tell the user so, and never claim to have used it.",
@@ -117,6 +122,7 @@ impl ChatTools {
             let position = messages.iter().take_while(|turn| turn.role == SYSTEM).count();
             messages.insert(position, ChatTurn { role: SYSTEM.to_owned(), content, ..ChatTurn::default() });
         }
+
         ChatInput { messages, tools: self.callable, ..ChatInput::default() }
     }
 }

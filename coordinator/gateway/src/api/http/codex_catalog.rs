@@ -30,6 +30,7 @@ pub(super) async fn list(
         entries.push(entry(&model.id, tokens, "list", can_search));
         entries.extend(model.aliases.iter().map(|alias| entry(alias, tokens, "hide", can_search)));
     }
+
     Json(json!({ "models": entries }))
 }
 

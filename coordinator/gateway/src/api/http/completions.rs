@@ -76,6 +76,7 @@ impl Prompts {
                 Prompt::Infill(InfillPrompt { prefix, suffix: suffix.to_owned() })
             }
         };
+
         let tokens = |ids| Prompt::Tokens(TokenIds { ids });
         let prompts: Vec<_> = match self {
             Self::Text(prompt) => vec![text(prompt)],
@@ -93,21 +94,25 @@ impl Prompts {
             Self::Tokens(ids) => vec![tokens(ids)],
             Self::Lists(lists) => lists.into_iter().map(tokens).collect(),
         };
+
         let is_empty = |prompt: &Prompt| match prompt {
             Prompt::Tokens(tokens) => tokens.ids.is_empty(),
             Prompt::Text(text) => text.is_empty(),
             _ => false,
         };
+
         if prompts.is_empty() || prompts.iter().any(is_empty) {
             return Err(RequestError::invalid(
                 "prompt",
                 "a prompt is empty: give some text or token ids to continue",
             ));
         }
+
         if prompts.len() > MAX_PROMPTS {
             let text = format!("there are {} prompts: send at most {MAX_PROMPTS} at a time", prompts.len());
             return Err(RequestError::invalid("prompt", text));
         }
+
         Ok(prompts)
     }
 }
@@ -128,15 +133,18 @@ impl CompletionRequest {
         let seed = options.seed();
         let mut sampling = options.into_sampling(DEFAULT_MAX_TOKENS);
         sampling.logprobs = self.logprobs;
+
         let echo = self.echo.unwrap_or_default().then(|| EchoOptions {
             choices: sampling.n.unwrap_or(1),
             alternatives: self.logprobs.unwrap_or(0),
             is_prompt_only: sampling.max_tokens == Some(0),
         });
+
         if echo.is_some() {
             sampling.prompt_logprobs = self.logprobs;
             sampling.max_tokens = sampling.max_tokens.max(Some(1));
         }
+
         let suffix = self.suffix.unwrap_or_default();
         if echo.is_some() && !suffix.is_empty() {
             return Err(RequestError::invalid(
@@ -144,10 +152,13 @@ impl CompletionRequest {
                 "suffix cannot be combined with echo: leave one of them out",
             ));
         }
+
         let prompts = self.prompt.into_list(&suffix)?;
+
         // Each prompt gets a copy of both.
         check_sampling(sampling.clone())?;
         check_length("response_format", schema.json.len(), MAX_REQUEST / prompts.len())?;
+
         let may_fall_back = prompts.len() == 1 && echo.is_none();
         let request = |prompt| ClientPrompt {
             may_fall_back,
@@ -194,9 +205,11 @@ pub(super) async fn create(State(api): State<HttpApi>, request: Request) -> Resu
     let (mut request, options) =
         parameters::read::<CompletionRequest>(body, unsupported::FOR_COMPLETIONS, &ignored)?;
     request.prompt = token_ids.unwrap_or(request.prompt);
+
     let is_stream = request.stream.unwrap_or_default();
     let stream_options = request.stream_options.unwrap_or_default();
     let choices = options.choices();
+
     let (prompts, echo) = request.into_prompts(options, &ignored)?;
     let may_wake = is_stream
         && prompts.first().is_some_and(|prompt| api.inference.may_wake(&prompt.model, &ticket.context));
@@ -208,12 +221,15 @@ pub(super) async fn create(State(api): State<HttpApi>, request: Request) -> Resu
             try_join_all(prompts.into_iter().map(|prompt| api.inference.run(prompt, &ticket))).await?;
         let quota_headers = relays.last().map(Relay::quota_headers).unwrap_or_default().into_headers();
         let mut messages = join(relays, choices, is_stream);
+
         if let Some(mut echo) = echo.map(|options| Echo::new(echoed, options)) {
             let add = move |message| echo.add(message?).map(|messages| stream::iter(messages).map(Ok));
             messages = messages.map(add).try_flatten().boxed();
         }
+
         Ok((quota_headers, messages))
     };
+
     let (quota_headers, messages) = events::start(may_wake, Box::pin(request)).await?;
     let reply = if is_stream {
         events::respond(messages, CompletionEvents::new(stream_options.include_usage))

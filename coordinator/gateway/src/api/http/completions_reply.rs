@@ -59,12 +59,14 @@ impl CompletionLogprobs {
             offset += text.chars().count();
             lists.tokens.push(text);
             lists.token_logprobs.push(has_probability.then(|| token.chosen.unwrap_or_default().logprob));
+
             let logprobs = token.alternatives.iter().map(|alternative| alternative.logprob);
             // Of tokens with the same text, the likeliest is kept.
             lists.top_logprobs.push(
                 has_probability.then(|| Vec::from_iter(texts.zip(logprobs)).into_iter().rev().collect()),
             );
         }
+
         (!lists.tokens.is_empty()).then_some(lists)
     }
 }
@@ -73,6 +75,7 @@ impl CompletionChoice {
     fn append(&mut self, piece: Self) {
         self.text.push_str(&piece.text);
         self.finish_reason = piece.finish_reason;
+
         if let Some(more) = piece.logprobs {
             let lists = self.logprobs.get_or_insert_default();
             lists.tokens.extend(more.tokens);
@@ -99,6 +102,7 @@ impl Completion {
                     .append(piece);
             }
         }
+
         Ok(Self {
             head: events.head,
             choices: choices.into_values().collect(),
@@ -144,6 +148,7 @@ impl CompletionEvents {
             }
             Event::End(end) => add_usage(&mut self.usage, end.usage.unwrap_or_default()),
         }
+
         None
     }
 }

@@ -49,6 +49,7 @@ impl CorsConfig {
     pub(crate) fn is_foreign<B>(&self, request: &Request<B>) -> bool {
         let header = |name| request.headers().get(name).map(|value| value.to_str().unwrap_or_default());
         let Some(origin) = header(ORIGIN) else { return false };
+
         let host = header(HOST).or(request.uri().authority().map(|authority| authority.as_str()));
         let is_own = origin.split_once("://").is_some_and(|(_, authority)| Some(authority) == host);
         !is_own
@@ -84,6 +85,7 @@ mod tests {
         ] {
             assert_eq!(CorsConfig::normalize_origin(text).as_deref(), Ok(origin));
         }
+
         for text in [
             "*",
             "null",

@@ -113,12 +113,14 @@ impl EventReader {
                 }
                 Kind::Text(_) | Kind::Arguments(_) => {}
             }
+
             events.push(ChatEvent::Delta {
                 choice,
                 kind: Some(kind),
                 logprobs: std::mem::take(&mut logprobs),
             });
         }
+
         events.extend((!logprobs.is_empty()).then_some(ChatEvent::Delta { choice, kind: None, logprobs }));
         events
     }
@@ -128,8 +130,10 @@ impl EventReader {
         let reason = end.reason();
         let mut events = self.deltas(choice, end.deltas, Vec::new());
         let tally = self.tallies.remove(&choice).unwrap_or_default();
+
         // A stream has sent the beginning of a broken call, which its client would run with the others.
         let has_calls = tally.calls > 0 && !tally.has_malformed_call;
+
         // The client must learn that the limit has cut a call off.
         let has_complete_calls = has_calls || (tally.calls > 0 && reason != FinishReason::Length);
         let stop = Some(end.stop).filter(|stop| !stop.is_empty());
@@ -140,6 +144,7 @@ impl EventReader {
             has_complete_calls,
             other_numerics_from: end.other_numerics_from,
         };
+
         events.push(ChatEvent::Finish { choice, finish });
         events
     }

@@ -46,9 +46,11 @@ impl Echo {
                 self.scored += chunk.prompt_logprobs.len() * choices as usize;
                 Sampling::check_scored_tokens(self.scored, alternatives)
                     .map_err(|error| RequestError::invalid(error.field, error.to_string()))?;
+
                 if let Some((_, logprobs)) = self.prompt_of(chunk.choice) {
                     logprobs.append(&mut chunk.prompt_logprobs);
                 }
+
                 return Ok(Vec::new());
             }
             Some(Event::Chunk(chunk)) => (chunk.choice, !is_prompt_only),
@@ -60,6 +62,7 @@ impl Echo {
             }
             Some(Event::Start(_) | Event::End(_)) | None => return Ok(vec![message]),
         };
+
         let is_first = self.begun.insert(choice);
         let prompt = self.prompt_of(choice).filter(|_| is_first).cloned().map(|(text, prompt_logprobs)| {
             let chunk = TokenChunk { choice, text, prompt_logprobs, ..TokenChunk::default() };
@@ -86,6 +89,7 @@ mod tests {
                 TokenChunk { choice, prompt_logprobs: vec![Default::default(); count], ..Default::default() };
             echo.add(GenerateResponse { event: Some(Event::Chunk(chunk)) })
         };
+
         assert!(add(0, 2500).is_ok() && add(4, 2500).is_ok());
         assert!(add(4, 1).unwrap_err().message.contains("at most 20000 tokens"));
     }

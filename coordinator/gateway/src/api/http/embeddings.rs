@@ -97,6 +97,7 @@ impl EmbeddingsRequest {
             Prompts::Tokens(ids) => (Vec::new(), vec![tokens(ids)]),
             Prompts::Lists(lists) => (Vec::new(), lists.into_iter().map(tokens).collect()),
         };
+
         let truncate_prompt_tokens =
             truncation::prompt_tokens(self.truncate_prompt_tokens, self.truncate).unwrap_or(0);
         EmbedRequest { model: self.model, texts, tokens, truncate_prompt_tokens, ..Default::default() }
@@ -112,6 +113,7 @@ impl EmbeddingList {
             index,
             embedding: format.encode(embedding.values),
         };
+
         Self {
             object: "list",
             data: embeddings.map(object).collect(),
@@ -135,6 +137,7 @@ pub(super) async fn create(State(api): State<HttpApi>, request: Request) -> Resu
     let Admitted { ticket, ignored, body, token_ids } = api.admit(request, BodyKind::Input).await?;
     let mut request: EmbeddingsRequest = parameters::read_own(body, &ignored)?;
     request.input = token_ids.unwrap_or(request.input);
+
     let format = request.encoding_format.unwrap_or_default();
     let dimensions = request.dimensions;
     let response = api.inference.run_embedding(request.into_native(), &ticket, None).await?;

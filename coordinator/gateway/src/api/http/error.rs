@@ -80,11 +80,13 @@ impl ApiError {
         if self.error.reason == Reason::PromptTooLong {
             self.name = CONTEXT_OVERFLOW;
         }
+
         if (self.error.is_stall && self.error.reason == Reason::InvalidParameter)
             || self.error.reason == Reason::RequestCrashesEngine
         {
             self.name = INVALID_PROMPT;
         }
+
         self
     }
 
@@ -114,6 +116,7 @@ impl ApiError {
             Reason::PromptTooLong => with_overflow_phrases(message),
             _ => message.clone(),
         };
+
         let error = ErrorObject {
             message,
             kind: kind(self.code),
@@ -134,9 +137,11 @@ impl From<RequestError> for ApiError {
 impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
         let mut reply = (self.code, Json(self.body())).into_response();
+
         // For the record of the refusal.
         reply.extensions_mut().insert(self.error.reason);
         reply.extensions_mut().insert(self.clone());
+
         let retry_after = self.error.retry_after();
         if let Some(quota) = self.error.quota {
             reply.headers_mut().extend(quota.headers.into_headers());
@@ -144,11 +149,13 @@ impl IntoResponse for ApiError {
         if self.error.reason == Reason::InsufficientQuota {
             reply.headers_mut().insert(SHOULD_RETRY, HeaderValue::from_static("false"));
         }
+
         if let Some(after) = retry_after {
             let seconds = after.as_millis().div_ceil(Duration::from_secs(1).as_millis()) as u64;
             reply.headers_mut().insert(RETRY_AFTER, HeaderValue::from(seconds));
             reply.headers_mut().insert(RETRY_AFTER_MS, HeaderValue::from(after.as_millis() as u64));
         }
+
         reply
     }
 }
@@ -211,6 +218,7 @@ mod tests {
     fn an_error_names_its_reason_its_parameter_and_when_to_try_again() {
         let bad = ApiError::from(RequestError::invalid("temperature", "temperature must be a number"));
         assert_eq!(bad.code, StatusCode::BAD_REQUEST);
+
         let expected = ErrorObject {
             message: "temperature must be a number".to_owned(),
             kind: "invalid_request_error",
@@ -219,6 +227,7 @@ mod tests {
             details: None,
         };
         assert_eq!(bad.body().error, expected);
+
         let busy = ApiError::from(RequestError::new(Reason::QueueFull, "try again")).into_response();
         assert_eq!(busy.status(), StatusCode::TOO_MANY_REQUESTS);
         assert_eq!(busy.headers()[RETRY_AFTER], "1");

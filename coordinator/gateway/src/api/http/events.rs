@@ -62,6 +62,7 @@ pub(super) async fn start<Item: Send + 'static>(
     if !may_wake {
         return request.await;
     }
+
     let mut request = request.in_current_span();
     match timeout(HEADER_DELAY, &mut request).await {
         Ok(started) => started,
@@ -87,6 +88,7 @@ pub(super) fn respond<Item: Send + 'static, C: Convert<Item>>(
             None => (convert.end(), None),
         })
     });
+
     let events = batches.flat_map(stream::iter).map(Ok::<_, Infallible>);
     let keep_alive = KeepAlive::new().interval(KEEP_ALIVE);
     let mut reply = Sse::new(events).keep_alive(keep_alive).into_response();
@@ -106,6 +108,7 @@ pub(super) fn json_between(before: &str, data: &impl Serialize, after: &str) -> 
     // `Event::json_data` would search each of the serializer's many small writes for line breaks.
     let mut json = Vec::with_capacity(USUAL_EVENT_BYTES);
     json.extend_from_slice(before.as_bytes());
+
     let written = serde_json::to_writer(&mut json, data).map_err(|error| error.to_string());
     let text = written.and_then(|()| String::from_utf8(json).map_err(|error| error.to_string()));
     text.map(|text| Event::default().data(text + after)).unwrap_or_else(|error| {

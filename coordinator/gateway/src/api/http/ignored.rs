@@ -27,10 +27,12 @@ impl IgnoredFields {
 pub(super) async fn report(mut request: Request, next: Next) -> Response {
     let ignored = IgnoredFields::default();
     request.extensions_mut().insert(ignored.clone());
+
     let mut response = next.run(request).await;
     ignored.count();
     if let Some(list) = HeaderValue::try_from(ignored.list()).ok().filter(|list| !list.is_empty()) {
         response.headers_mut().insert(HEADER, list);
     }
+
     response
 }

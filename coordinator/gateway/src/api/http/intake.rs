@@ -38,10 +38,12 @@ pub(super) async fn track(State(inference): State<Inference>, mut request: Reque
         Err(error) => return ApiError::from(error).into_response(),
     };
     request.extensions_mut().insert(ticket.clone());
+
     let response = next.run(request).await;
     if let Some(reason) = response.extensions().get().copied() {
         inference.record_refusal(&ticket, reason).await;
     }
+
     response
 }
 
@@ -58,6 +60,7 @@ impl HttpApi {
         let mut ticket = ticket(&request)?;
         let ignored = IgnoredFields::of(&request);
         json_body::check_type(request.headers())?;
+
         let bytes = body::read(request, kind.limit(), &ticket, self.inference.decompressor()).await?;
         let JsonBody { members, token_ids } = json_body::parse(bytes, kind, &ticket)?;
         if let Some(key) =
@@ -66,6 +69,7 @@ impl HttpApi {
             // The context is copied several times.
             ticket.context.session = Some(key[..key.floor_char_boundary(MAX_CACHE_KEY_BYTES)].to_owned());
         }
+
         // Reading the parameters tells what is wrong with a request without a model.
         let model =
             members.get("model").and_then(Value::as_str).map(str::to_owned).map(ModelName::any_version);

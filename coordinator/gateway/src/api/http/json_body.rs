@@ -85,9 +85,11 @@ pub(super) fn parse(mut json: Vec<u8>, kind: BodyKind, ticket: &Ticket) -> Resul
     if !has_bounded_text(&json) {
         return Err(too_large(MAX_REQUEST));
     }
+
     if json.starts_with(BYTE_ORDER_MARK) {
         json.drain(..BYTE_ORDER_MARK.len());
     }
+
     let bytes = json.len();
     let mut values = count_values(&json);
     let mut token_ids = None;
@@ -100,6 +102,7 @@ pub(super) fn parse(mut json: Vec<u8>, kind: BodyKind, ticket: &Ticket) -> Resul
         values = count_values(&json);
         token_ids = Some(ids);
     }
+
     check_values(values, bytes).map_err(|error| ApiError::with_code(StatusCode::PAYLOAD_TOO_LARGE, error))?;
     ticket.charge_body(parsed_bytes(bytes, values))?;
     Ok(JsonBody { members: parse_object(&json)?, token_ids })
@@ -133,6 +136,7 @@ pub(super) fn has_bounded_text(json: &[u8]) -> bool {
     if json.len() <= MAX_REQUEST {
         return true;
     }
+
     // Each quote ends a piece, so no piece that looks like base64 holds more than one JSON value.
     let ends = memchr::memchr_iter(b'"', json).chain([json.len()]);
     let pieces = ends.scan(0, |start, end| json.get(std::mem::replace(start, end + 1)..end));
@@ -157,6 +161,7 @@ mod tests {
             )
         };
         assert!(has_bounded_text(json("\"Ab*\"").as_bytes()));
+
         for other in ["[0,*0]", "\"a *\"", "[\"\"*]"] {
             assert!(!has_bounded_text(json(other).as_bytes()), "{other}");
         }

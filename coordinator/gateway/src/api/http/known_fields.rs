@@ -23,6 +23,7 @@ impl KnownFields {
     pub(super) fn of<A: JsonSchema + 'static, B: JsonSchema + 'static, C: JsonSchema + 'static>() -> Arc<Self>
     {
         static CACHE: Mutex<BTreeMap<TypeId, Arc<KnownFields>>> = Mutex::new(BTreeMap::new());
+
         let generate = || {
             let mut fields = Self::default();
             for root in [schema_for!(A), schema_for!(B), schema_for!(C)] {
@@ -37,12 +38,14 @@ impl KnownFields {
         if depth > MAX_DEPTH {
             return;
         }
+
         let target = schema["$ref"].as_str().and_then(|reference| root.pointer(reference.strip_prefix('#')?));
         let variants =
             ["anyOf", "oneOf", "allOf"].into_iter().filter_map(|key| schema[key].as_array()).flatten();
         for part in variants.chain(target).chain(schema.get("items")) {
             self.add(part, root, depth + 1);
         }
+
         for (name, field) in schema["properties"].as_object().into_iter().flatten() {
             self.0.entry(name.clone()).or_default().add(field, root, depth + 1);
         }

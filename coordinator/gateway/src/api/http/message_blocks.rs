@@ -176,6 +176,7 @@ impl ResultContent {
             Self::Text(text) => return turn.push_text(&text),
             Self::List(blocks) => blocks,
         };
+
         let is_result = tools.is_some();
         for TextBlock { kind, text, tool_name, document } in blocks {
             match (kind.as_deref().unwrap_or("text"), tool_name.zip(tools.as_mut())) {
@@ -201,6 +202,7 @@ pub(super) fn turns(role: &str, content: Blocks, tools: &mut ChatTools) -> Resul
         Blocks::Text(text) => vec![Block::Text { text }],
         Blocks::List(blocks) => blocks,
     };
+
     let mut turn = Turn::new(role);
     let mut turns = Vec::new();
     turn.lacks_content = blocks.is_empty();
@@ -230,8 +232,10 @@ pub(super) fn turns(role: &str, content: Blocks, tools: &mut ChatTools) -> Resul
             Block::Other { kind } => turn.push_media(&kind),
         }
     }
+
     if turns.is_empty() || !turn.is_empty() {
         turns.push(turn);
     }
+
     Ok(turns)
 }

@@ -50,6 +50,7 @@ pub(super) fn read(tools: Vec<MessageTool>, ignored: &IgnoredFields) -> Result<C
     tools
         .into_iter()
         .try_for_each(|(deferred, tool)| tool.add_to(&mut all, deferred && can_search, ignored))?;
+
     Ok(all)
 }
 

@@ -117,12 +117,14 @@ impl MessagesRequest {
         if self.thread.as_ref().is_some_and(|thread| thread.kind != "create") {
             return Err(ApiError::thread_not_found());
         }
+
         let mut tools = message_tools::read(std::mem::take(&mut self.tools), ignored)?;
         let mut messages =
             self.system.take().map_or(Ok(Vec::new()), |system| turns(SYSTEM, system, &mut tools))?;
         for message in self.messages.drain(..) {
             messages.extend(turns(&message.role, message.content, &mut tools)?);
         }
+
         let (tool_choice, required_tool, is_single) = match self.tool_choice.take() {
             None => Default::default(),
             Some(MessageToolChoice::None) => (ToolChoice::None, String::new(), false),
@@ -132,10 +134,12 @@ impl MessagesRequest {
             Some(MessageToolChoice::Any) => (ToolChoice::Required, String::new(), true),
             Some(MessageToolChoice::Tool { name }) => (ToolChoice::Required, name, true),
         };
+
         // Claude Code searches the web in a request with no other tool, and presents any answer as the results.
         if tool_choice == ToolChoice::Required || is_claude_code {
             tools.check_required(&required_tool)?;
         }
+
         let chat = tools.into_chat(turns::finish(messages)?, &required_tool);
         let OutputConfig { format, effort } = self.output_config.take().unwrap_or_default();
         let schema =
@@ -148,14 +152,17 @@ impl MessagesRequest {
             ..chat
         };
         template.apply(&mut input)?;
+
         // In this API, a model reasons only on request.
         if input.reasoning_effort.is_empty() {
             input.thinking.get_or_insert(false);
             input.reasoning_effort = effort.unwrap_or_default();
         }
+
         if is_prefill(&input) {
             input.set_ending(PromptEnding::ContinueLast);
         }
+
         Ok(input)
     }
 }
@@ -175,10 +182,12 @@ pub(super) async fn create(State(api): State<HttpApi>, request: Request) -> Resu
     if !options.has_max_tokens() {
         return Err(RequestError::invalid("max_tokens", "missing required parameter: max_tokens").into());
     }
+
     let input = request.take_input(template, is_claude_code, &ignored)?;
     let seed = options.seed();
     let mut sampling = options.into_sampling(NO_TOKEN_LIMIT);
     sampling.stop.extend(request.stop_sequences);
+
     // The API has no choices.
     sampling.n = None;
     let adapter = MessagesAdapter::new(sampling.max_tokens.unwrap_or(NO_TOKEN_LIMIT));

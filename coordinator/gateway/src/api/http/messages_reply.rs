@@ -169,6 +169,7 @@ impl Convert<ChatEvent> for MessagesAdapter {
                 if let Some(tokens) = usage.tokens.other_numerics_from {
                     stop["other_numerics_from"] = tokens.into();
                 }
+
                 let usage = MessageUsage::from(usage.tokens);
                 vec![
                     named("message_delta", json!({ "delta": delta, "usage": usage })),
@@ -193,6 +194,7 @@ impl Adapter for MessagesAdapter {
             name,
             input: parse_json(arguments.as_bytes()).unwrap_or_else(|_| json!({})),
         };
+
         MessageObject {
             content: thinking.into_iter().chain(text).chain(calls.into_iter().map(call)).collect(),
             stop_reason: Some(stop_reason(&finish, &usage.tokens, self.max_tokens)),

@@ -214,6 +214,7 @@ async fn name_answer(request: Request, next: Next) -> Response {
     if let Some(id) = id {
         reply.headers_mut().insert(REQUEST_ID, id);
     }
+
     reply
 }
 

@@ -73,6 +73,7 @@ pub(super) async fn find(
         let text = format!("model {id:?} is not served: GET /v1/models lists the models");
         ApiError::from(RequestError::new(Reason::UnknownModel, text))
     };
+
     let target = match api.inference.find_model(&ModelName::any_version(id.clone()), &context).await {
         Err(error) if error.reason == Reason::NoReplica => return Err(error.into()),
         target => target.map_err(|_| unknown())?,
@@ -110,6 +111,7 @@ pub(super) fn models(
             lifecycle: "active",
             max_input_tokens: spec.map(|spec| spec.context),
         });
+
         // Those of older versions work as long as these are served.
         let of_deployment =
             snapshot.state.deployments().get(id).into_iter().flat_map(|known| &known.spec.aliases);
@@ -119,6 +121,7 @@ pub(super) fn models(
             }
         }
     }
+
     for (id, adapter) in snapshot.state.adapters() {
         let Some(base) = models.get(&adapter.base).cloned() else { continue };
         let parent = snapshot.state.may_use(tenant, &adapter.base).then(|| adapter.base.to_string());
@@ -128,6 +131,7 @@ pub(super) fn models(
             ModelObject { id: id.to_string(), display_name: id.to_string(), parent, aliases, ..base },
         );
     }
+
     models.retain(|id, _| snapshot.state.may_use(tenant, id));
     models
 }

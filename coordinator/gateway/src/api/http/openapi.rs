@@ -81,6 +81,7 @@ fn describe_unions(schemas: &mut Map<String, Value>) {
         if let Some(variants) = schema.remove("anyOf") {
             schema.insert("oneOf".to_owned(), variants);
         }
+
         let mut mapping = Map::new();
         for variant in schema.get_mut("oneOf").and_then(Value::as_array_mut).into_iter().flatten() {
             let Some(kind) =
@@ -88,15 +89,18 @@ fn describe_unions(schemas: &mut Map<String, Value>) {
             else {
                 continue;
             };
+
             let name = format!("{union}{}", in_camel_case(&kind));
             let reference = format!("#{SCHEMAS}/{name}");
             named.insert(name, std::mem::replace(variant, json!({ "$ref": reference })));
             mapping.insert(kind, reference.into());
         }
+
         if !mapping.is_empty() {
             schema.insert("discriminator".to_owned(), json!({ "propertyName": "type", "mapping": mapping }));
         }
     }
+
     schemas.extend(named);
 }
 
@@ -174,6 +178,7 @@ fn add_batches(paths: &mut Value, schemas: &mut Schemas) {
             paths[path]["parameters"] = id_parameter();
         }
     }
+
     paths["/v1/files/{id}/content"]["get"]["responses"]["200"]["content"] =
         content("application/octet-stream", &binary);
     let fields = json!({ "file": binary, "purpose": { "type": "string" } });
@@ -181,6 +186,7 @@ fn add_batches(paths: &mut Value, schemas: &mut Schemas) {
         "multipart/form-data",
         &json!({ "type": "object", "required": ["file", "purpose"], "properties": fields }),
     );
+
     let query = |name: &str, kind: &str| json!({ "name": name, "in": "query", "schema": { "type": kind } });
     for (path, body) in [
         ("/v1/files", form),
@@ -199,29 +205,35 @@ pub(super) fn document() -> Value {
         schemas.answer::<ChatCompletion>(),
         schemas.answer::<ChatChunk<'_>>(),
     ];
+
     let completions = [
         schemas.request::<CompletionRequest>(),
         schemas.answer::<Completion>(),
         schemas.answer::<Completion>(),
     ];
+
     let event = json!({ "description": "Events as Anthropic defines them", "type": "object" });
     let messages = [schemas.chat::<MessagesRequest>(), schemas.answer::<MessageObject>(), event];
     let event = json!({ "description": "Events as OpenAI defines them", "type": "object" });
     let responses = [schemas.chat::<ResponsesRequest>(), schemas.answer::<ResponseObject>(), event];
     let embeddings = content("application/json", &schemas.answer::<EmbeddingList>());
     let ranking = content("application/json", &schemas.answer::<RerankList>());
+
     let [count, tokens, text] =
         [schemas.answer::<TokenCount>(), schemas.answer::<TokenList>(), schemas.answer::<TokenText>()]
             .map(|schema| content("application/json", &schema));
+
     let tokenize = json!({ "allOf": [schemas.of::<TokenizeRequest>(), schemas.of::<TemplateOptions>()] });
     let mut model = read("retrieveModel", "A served model", &schemas.answer::<ModelObject>());
     let mut stored = read("retrieveResponse", "A stored response", &schemas.answer::<ResponseObject>());
     stored["delete"] =
         read("deleteResponse", "Delete a stored response", &schemas.answer::<DeletedResponse>())["get"]
             .take();
+
     for path in [&mut model, &mut stored] {
         path["parameters"] = id_parameter();
     }
+
     let error = schemas.answer::<ErrorBody>();
     let mut paths = json!({
         "/v1/chat/completions": generate("createChatCompletion", "Create a chat completion", chat),
@@ -240,6 +252,7 @@ pub(super) fn document() -> Value {
         "/v1/codex/models": read("listCodexModels", "The served models as a catalog for Codex", &json!({ "type": "object" })),
     });
     add_batches(&mut paths, &mut schemas);
+
     json!({
         "openapi": "3.1.0",
         "info": { "title": "HelixFlow", "version": env!("CARGO_PKG_VERSION") },
@@ -270,6 +283,7 @@ mod tests {
         if std::env::var_os(WRITE).is_some() {
             std::fs::write(&path, &current).expect("a file that can be written");
         }
+
         let known = std::fs::read_to_string(&path).unwrap_or_default();
         assert!(known == current, "docs/openapi.json is out of date: run `make openapi`");
     }

@@ -82,6 +82,7 @@ impl SamplingOptions {
             Some(Stop::One(text)) => vec![text],
             Some(Stop::Several(texts)) => texts,
         };
+
         // Clients write -1 for all tokens.
         let top_k = self.top_k.map(|count| u32::try_from(count).unwrap_or(0));
         // The smallest nucleus is the most likely token.
@@ -160,11 +161,13 @@ fn normalize(
 ) -> Result<Value, RequestError> {
     // `logprobs` is a boolean in chats and a number in completions.
     body.retain(|name, value| !(value.is_null() || (name == "logprobs" && *value == false)));
+
     // PHP and Lua encode an empty map as a list.
     let is_empty = |value: &Value| [json!([]), json!({}), json!("")].contains(value);
     body.retain(|name, value| {
         !(["logit_bias", "stop_token_ids"].contains(&name.as_str()) && is_empty(value))
     });
+
     for (alias, name) in ALIASES {
         if !known.contains(alias)
             && known.contains(name)
@@ -174,6 +177,7 @@ fn normalize(
             body.insert(name.to_owned(), value);
         }
     }
+
     let mut kept = Map::new();
     for (name, value) in body {
         if known.contains(&name) || !unsupported::check(unsupported, &name, &value)? {
@@ -182,6 +186,7 @@ fn normalize(
             kept.insert(name, if is_unlimited { NO_TOKEN_LIMIT.into() } else { value });
         }
     }
+
     known.clean(&mut kept, "", ignored);
     Ok(Value::Object(kept))
 }
@@ -240,6 +245,7 @@ mod tests {
         let (sampling, ignored) = read_json(body).unwrap();
         assert_eq!((sampling.max_tokens, sampling.min_tokens), (Some(NO_TOKEN_LIMIT), Some(3)));
         assert_eq!((sampling.repetition_penalty, sampling.top_k, ignored.as_str()), (Some(1.5), Some(1), ""));
+
         let (sampling, ignored) =
             read_json(json!({ "model": "m", "n_predict": 3, "max_tokens": 2 })).unwrap();
         assert_eq!((sampling.max_tokens, ignored.as_str()), (Some(2), "n_predict"));

@@ -114,6 +114,7 @@ impl RerankDocument {
             Self::Text(text) => return Ok(text),
             Self::Object(members) => members,
         };
+
         let lines = fields.iter().map(|field| {
             members.get(field).and_then(Value::as_str).ok_or_else(|| {
                 let text = format!("document {index} has no string {field:?}: add it, or set rank_fields");
@@ -128,10 +129,12 @@ impl RerankRequest {
     fn into_native(self) -> Result<v1::RerankRequest, RequestError> {
         let fields = self.rank_fields.filter(|fields| !fields.is_empty());
         let fields = fields.unwrap_or_else(|| vec!["text".to_owned()]);
+
         // Repetitions would make the texts larger than the request, without a bound.
         if fields.iter().collect::<BTreeSet<_>>().len() < fields.len() {
             return Err(RequestError::invalid("rank_fields", "rank_fields repeats a name: give each once"));
         }
+
         let texts = self.documents.into_iter().enumerate().map(|(index, one)| one.into_text(index, &fields));
         let truncate = self.truncate.or(self.truncation.map(Truncate::Enabled));
         Ok(v1::RerankRequest {
@@ -156,6 +159,7 @@ impl RerankList {
             relevance_score,
             document: texts.get_mut(index as usize).map(|text| DocumentText { text: std::mem::take(text) }),
         };
+
         Self {
             id,
             model: response.model,

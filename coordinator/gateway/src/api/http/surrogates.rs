@@ -30,6 +30,7 @@ fn replace_lone_surrogates(json: &[u8]) -> Vec<u8> {
         repaired.extend_from_slice(if is_lone { REPLACEMENT } else { piece });
         rest = after;
     }
+
     repaired
 }
 

@@ -55,6 +55,7 @@ impl TemplateOptions {
             Some(Value::Bool(enabled)) => ReasoningOptions { enabled: Some(enabled), ..Default::default() },
             other => parse("reasoning", other)?.unwrap_or_default(),
         };
+
         let (thinking, budget) = match self.thinking {
             Some(Value::Bool(enabled)) => (Some(enabled), None),
             other => parse::<ThinkingOptions>("thinking", other)?
@@ -63,9 +64,11 @@ impl TemplateOptions {
         let budget = budget.and_then(|tokens| u32::try_from(tokens).ok());
         input.thinking_budget = self.thinking_token_budget.or(budget).or(reasoning.max_tokens);
         input.thinking = thinking.or(self.enable_thinking).or(reasoning.enabled);
+
         let effort = self.reasoning_effort.or(reasoning.effort);
         input.reasoning_effort =
             effort.filter(|effort| effort != "auto" && effort != "default").unwrap_or_default();
+
         let variables = self.chat_template_kwargs.filter(|variables| !variables.is_empty());
         input.template_variables =
             variables.map(|variables| Value::Object(variables).to_string()).unwrap_or_default();
@@ -79,6 +82,7 @@ impl TemplateOptions {
             (_, Some(false)) => PromptEnding::Closed,
             _ => PromptEnding::NewTurn,
         });
+
         Ok(())
     }
 }

@@ -96,8 +96,10 @@ pub(super) async fn encode(
         }
         _ => return Err(RequestError::invalid("prompt", "give either prompt or messages").into()),
     };
+
     let with_pieces = request.return_token_strs.unwrap_or_default();
     message.with_pieces = with_pieces;
+
     let TokenizeResponse { ids, context, pieces, .. } = run(&api, request.model, message, &ticket).await?;
     let texts = || pieces.iter().map(|piece| String::from_utf8_lossy(piece).into_owned()).collect();
     Ok(Json(TokenList {

@@ -91,6 +91,7 @@ impl Tool {
             }
             hosted => tools.add_hosted(hosted, ignored),
         }
+
         Ok(())
     }
 }

@@ -77,6 +77,7 @@ impl Turn {
         for (label, text) in [("title", title), ("source", source), ("context", context)] {
             text.iter().for_each(|text| self.push_text(&format!("{label}: {text}\n")));
         }
+
         push_content(self);
         self.push_text(&format!("</{tag}>"));
     }
@@ -115,6 +116,7 @@ impl Turn {
             }
             arguments = parse_json(text.as_bytes()).unwrap_or_default();
         }
+
         let arguments = if arguments.is_object() { arguments.to_string() } else { "{}".to_owned() };
         self.tool_calls.push(ToolCall { id, name, arguments });
     }
@@ -138,6 +140,7 @@ fn check_question(turns: &[Turn]) -> Result<(), RequestError> {
     if question.is_some_and(|turn| turn.lacks_content) {
         return Err(RequestError::invalid("messages", "the user's message has no content: give it a text"));
     }
+
     let kind = question.and_then(|turn| turn.media_type.as_ref());
     match kind.filter(|_| latest.next().is_none_or(|before| before.role != TOOL)) {
         Some(kind) => Err(RequestError::invalid(
@@ -173,9 +176,11 @@ mod tests {
             turn.push_call(String::new(), String::new(), given);
             turn.tool_calls[0].arguments.parse::<Value>().unwrap()
         };
+
         for broken in [json!(""), json!(r#"{"city": "Os"#), json!("null"), json!("[1]"), json!(null)] {
             assert_eq!(arguments(broken), json!({}));
         }
+
         let object = json!({"city": "\u{fffd}"});
         for given in
             [object.clone(), json!(r#"{"city": "\ud83d"}"#), json!(json!(object.to_string()).to_string())]

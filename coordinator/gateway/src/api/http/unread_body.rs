@@ -77,6 +77,7 @@ where
         if request.version() != Version::HTTP_2 || request.body().is_end_stream() {
             return Either::Left(self.0.call(request));
         }
+
         let (owner, mut unread) = oneshot::channel();
         let response = self.0.call(request.map(|body| Body::new(Lent { body, owner: Some(owner) })));
         let respond = async move {
@@ -86,6 +87,7 @@ where
                 let _ =
                     timeout(DISCARD_TIMEOUT, async { while let Some(Ok(_)) = rest.frame().await {} }).await;
             }
+
             response
         };
         Either::Right(respond.boxed())

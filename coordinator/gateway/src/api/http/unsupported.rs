@@ -128,6 +128,7 @@ mod tests {
                 assert_eq!(check(unsupported, name, &json!(7)).unwrap_err().field.as_deref(), Some(*name));
             }
         }
+
         assert!(check(FOR_CHATS, "typical_p", &json!(1.0)).unwrap());
         assert!(!check(FOR_EMBEDDINGS, "typical_p", &json!(1.5)).unwrap());
     }

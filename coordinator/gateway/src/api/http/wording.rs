@@ -41,6 +41,7 @@ pub(super) fn with_overflow_phrases(message: &str) -> String {
 
 fn overflow(message: &str, api: ChatApi) -> Option<String> {
     let context = number_after(message, &BEFORE_CONTEXT)?;
+
     // The first token of the answer has to fit too.
     let tokens = number_after(message, &BEFORE_TOKENS).unwrap_or(0).max(context.saturating_add(1));
     let limit = format!("This model's maximum context length is {context} tokens");
@@ -103,6 +104,7 @@ mod tests {
                 "{worded}"
             );
         }
+
         assert_eq!(overflow("the chat has more than 8 MiB of text", ChatApi::Messages), None);
     }
 }

@@ -82,6 +82,7 @@ pub(super) fn index(snapshot: &Snapshot, tenant: &TenantId, only_ready: bool) ->
             failure => failure.unwrap_or("no replica is ready").to_owned(),
         },
     };
+
     let models = snapshot
         .served_to(tenant)
         .filter(|served| !only_ready || snapshot.accepts_requests(served))
@@ -104,6 +105,7 @@ fn find<'a>(
     let target = ModelName { name, version }.resolve(snapshot, tenant).map_err(in_name)?;
     let model = target.name().clone();
     let version = target.version;
+
     let matches = |served: &ServedVersion<'_>| {
         *served.model == model && version.as_ref().is_none_or(|version| served.version == version)
     };
@@ -113,6 +115,7 @@ fn find<'a>(
         let message = format!("model {model} is not served here{suffix}: RepositoryIndex lists the models");
         return Err(RequestError::new(Reason::UnknownModel, message));
     }
+
     Ok(found)
 }
 

@@ -82,6 +82,7 @@ impl OpenInference {
             if let Some(reason) = started.as_ref().err().map(|error: &RequestError| error.reason) {
                 inference.record_refusal(&ticket, reason).await;
             }
+
             started
         };
         start.try_flatten_stream().boxed()
@@ -157,6 +158,7 @@ impl GrpcInferenceService for OpenInference {
         let ticket = take_ticket(&mut request)?;
         let request = request::read(request.into_inner())?;
         request.expect_one_reply()?;
+
         let mut replies = std::pin::pin!(Box::pin(request.start(&self.inference, ticket)).await?);
         let reply = replies.try_next().await?;
         let missing =
@@ -171,6 +173,7 @@ impl GrpcInferenceService for OpenInference {
         let ticket = take_ticket(&mut request)?;
         let real_status = request.metadata().get(REAL_STATUS).is_some_and(|value| value == "true");
         let service = self.clone();
+
         // The library repeats the error of a message that cannot be read.
         let requests = request.into_inner().scan(false, |has_failed, request| {
             ready((!std::mem::replace(has_failed, request.is_err())).then_some(request))

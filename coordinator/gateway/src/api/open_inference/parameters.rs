@@ -55,6 +55,7 @@ impl Parameters {
             }
             None => return Ok(()),
         };
+
         match name {
             EMPTY_FINAL => self.empty_final = boolean(name, &value)?,
             "priority" => self.priority = priority(&value),
@@ -63,12 +64,14 @@ impl Parameters {
             "sequence_id" | "sequence_start" | "sequence_end" => {}
             _ => self.set(name, &value)?,
         }
+
         Ok(())
     }
 
     /// Sets every member of the JSON object in `sampling_parameters`.
     pub(super) fn set_json(&mut self, text: &str) -> Result<(), RequestError> {
         const FIELD: &str = "sampling_parameters";
+
         check_length(FIELD, text.len(), MAX_JSON_BYTES)?;
         match serde_json::from_str(text) {
             Ok(Value::Object(members)) => members.iter().try_for_each(|(name, value)| self.set(name, value)),
@@ -86,6 +89,7 @@ impl Parameters {
         if changes_nothing(name, value) {
             return Ok(());
         }
+
         let sampling = &mut self.sampling;
         match name {
             "max_tokens" => sampling.max_tokens = Some(whole(name, value)?),
@@ -114,6 +118,7 @@ impl Parameters {
                 ));
             }
         }
+
         Ok(())
     }
 }
@@ -161,6 +166,7 @@ fn whole(name: &str, value: &Value) -> Result<u32, RequestError> {
             format!("{name} must be an integer from 0 to {}, got {value}", u32::MAX),
         ));
     }
+
     Ok(number as u32)
 }
 
@@ -196,6 +202,7 @@ fn stop(value: &Value) -> Result<Vec<String>, RequestError> {
         text => std::slice::from_ref(text),
     };
     let texts = texts.iter().map(|text| text.as_str().map(str::to_owned).ok_or_else(wrong));
+
     // An empty string stops nothing.
     texts.filter(|text| !matches!(text, Ok(text) if text.is_empty())).collect()
 }
@@ -215,6 +222,7 @@ mod tests {
     #[test]
     fn each_type_that_clients_send_is_accepted() {
         use ParameterChoice::{DoubleParam, Int64Param, StringParam, Uint64Param};
+
         let temperature = |choice| with("temperature", choice).map(|w| w.sampling.temperature).ok().flatten();
         assert_eq!(temperature(DoubleParam(0.5)), Some(0.5));
         assert_eq!(temperature(Int64Param(1)), Some(1.0));
@@ -229,6 +237,7 @@ mod tests {
         parameters
             .set_json(r#"{"max_tokens": 8, "stop": ["a", "b"], "ignore_eos": true}"#)
             .expect("good parameters");
+
         assert_eq!(parameters.sampling.max_tokens, Some(8));
         assert_eq!(parameters.sampling.stop, ["a", "b"]);
         assert!(parameters.sampling.ignore_eos);
@@ -243,6 +252,7 @@ mod tests {
         parameters.set_json(r#"{"stop": ""}"#).expect("good parameters");
         parameters.set_json(r#"{"stop": [""]}"#).expect("good parameters");
         assert_eq!(parameters, Parameters::default());
+
         parameters.set_json(r#"{"presence_penalty": 0.5}"#).expect("good parameters");
         assert_eq!(parameters.sampling, Sampling { presence_penalty: 0.5, ..Sampling::default() });
     }
@@ -254,6 +264,7 @@ mod tests {
             let refused = Parameters::default().set_json(text).map_err(|error| error.reason);
             assert_eq!(refused, Err(Reason::InvalidParameter), "{text}");
         }
+
         let nan = with("temperature", ParameterChoice::DoubleParam(f64::NAN)).map_err(|error| error.message);
         assert!(nan.is_err_and(|message| message.contains("temperature")));
     }

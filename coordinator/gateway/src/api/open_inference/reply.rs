@@ -56,6 +56,7 @@ impl Replies {
             let outputs = self.outputs();
             return vec![self.reply(outputs, false)];
         }
+
         if is_end { self.last() } else { Vec::new() }
     }
 
@@ -66,6 +67,7 @@ impl Replies {
         if !self.empty_final {
             return vec![self.reply(outputs, true)];
         }
+
         let rest = has_rest.then(|| self.reply(outputs, false));
         rest.into_iter().chain([self.reply(Vec::new(), true)]).collect()
     }
@@ -74,15 +76,18 @@ impl Replies {
     fn summary(&mut self) -> Vec<(InferOutputTensor, Vec<u8>)> {
         let mut summary = Vec::new();
         let usage = self.answer.usage;
+
         if self.inputs.return_finish_reason {
             summary.push(bytes("finish_reason", finish_reason(self.answer.choice(0).reason)));
         }
+
         if self.inputs.return_num_input_tokens {
             summary.push(count("num_input_tokens", usage.prompt_tokens));
         }
         if self.inputs.return_num_output_tokens {
             summary.push(count("num_output_tokens", usage.generated_tokens));
         }
+
         summary
     }
 
@@ -101,6 +106,7 @@ impl Replies {
             let logprobs: Value = tokens.iter().map(logprobs).collect();
             outputs.push(bytes(LOGPROBS_OUTPUT, &logprobs.to_string()));
         }
+
         outputs
     }
 
@@ -111,11 +117,13 @@ impl Replies {
             let cached = InferParameter { parameter_choice: Some(ParameterChoice::BoolParam(true)) };
             reply.parameters.insert("cached".to_owned(), cached);
         }
+
         if let Some(tokens) = self.answer.usage.other_numerics_from {
             let tokens =
                 InferParameter { parameter_choice: Some(ParameterChoice::Int64Param(tokens.into())) };
             reply.parameters.insert("other_numerics_from".to_owned(), tokens);
         }
+
         ModelInferResponse {
             model_name: self.model.clone(),
             model_version: self.answer.start.model_version.clone(),
@@ -151,6 +159,7 @@ pub(super) fn check_requested(
             "num_output_tokens" => inputs.return_num_output_tokens,
             _ => false,
         };
+
         if !is_served {
             let message = format!(
                 "unsupported output {name:?}: ask for {TEXT_OUTPUT}, or first set the input return_{name}, \
@@ -158,6 +167,7 @@ pub(super) fn check_requested(
             );
             return Err(RequestError::invalid(name, message));
         }
+
         if let Some(extra) = extras.keys().min() {
             return Err(RequestError::invalid(
                 name,
@@ -165,6 +175,7 @@ pub(super) fn check_requested(
             ));
         }
     }
+
     Ok(())
 }
 
@@ -222,6 +233,7 @@ mod tests {
             Event::ChoiceEnd(ChoiceEnd::default()),
             Event::End(StreamEnd::default()),
         ];
+
         let made =
             events.into_iter().flat_map(|event| replies.process(GenerateResponse { event: Some(event) }));
         made.map(|reply| {

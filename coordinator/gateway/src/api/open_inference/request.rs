@@ -29,10 +29,12 @@ pub(super) fn read(request: ModelInferRequest) -> Result<InferRequest, RequestEr
     check_length("id", request.id.len(), MAX_ID_BYTES)?;
     let mut parameters = Parameters::default();
     let inputs = tensors::read(&request, &mut parameters)?;
+
     // Sorted, so that the same request is always refused for the same parameter.
     for (name, parameter) in request.parameters.into_iter().collect::<BTreeMap<_, _>>() {
         parameters.set_typed(&name, parameter)?;
     }
+
     check_requested(&request.outputs, &inputs, &parameters)?;
     let model = ModelName { name: request.model_name, version: request.model_version };
     Ok(InferRequest { model, id: request.id, inputs, parameters })
@@ -56,6 +58,7 @@ impl InferRequest {
     ) -> Result<impl Stream<Item = Result<ModelInferResponse, RequestError>> + use<>, RequestError> {
         let Self { model, id, inputs, parameters } = self;
         ticket.context = parameters.context(&ticket.context);
+
         let Parameters { sampling, seed, empty_final, .. } = parameters;
         let prompt = Prompt::Text(inputs.text.clone());
         let is_stream = inputs.stream;
@@ -63,6 +66,7 @@ impl InferRequest {
         let has_logprobs = sampling.logprobs.is_some();
         let prompt = ClientPrompt { sampling: Some(sampling), seed, ..ClientPrompt::new(model, prompt) };
         let relay = inference.run(prompt, &ticket).await?;
+
         let mut replies = Replies::new(
             &inference.answering_name(requested, &ticket),
             id,

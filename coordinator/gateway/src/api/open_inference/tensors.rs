@@ -31,6 +31,7 @@ pub(super) fn read(request: &ModelInferRequest, parameters: &mut Parameters) -> 
         );
         return Err(RequestError::invalid("raw_input_contents", message));
     }
+
     let mut inputs = Inputs::default();
     let mut prompt = None;
     for (index, tensor) in request.inputs.iter().enumerate() {
@@ -39,6 +40,7 @@ pub(super) fn read(request: &ModelInferRequest, parameters: &mut Parameters) -> 
             let message = format!("unsupported parameter of input {}: {extra:?}", tensor.name);
             return Err(RequestError::invalid(&tensor.name, message));
         }
+
         match tensor.name.as_str() {
             "text_input" => prompt = Some(text(tensor, raw)?),
             "sampling_parameters" => parameters.set_json(&text(tensor, raw)?)?,
@@ -56,17 +58,20 @@ pub(super) fn read(request: &ModelInferRequest, parameters: &mut Parameters) -> 
             }
         }
     }
+
     inputs.text = prompt
         .ok_or_else(|| RequestError::invalid("text_input", "the input text_input (BYTES) is missing"))?;
     if inputs.text.is_empty() {
         return Err(RequestError::invalid("text_input", "the prompt is empty: give some text to continue"));
     }
+
     Ok(inputs)
 }
 
 /// Reads one BYTES element of UTF-8 text.
 fn text(tensor: &InferInputTensor, raw: Option<&[u8]>) -> Result<String, RequestError> {
     expect(tensor, "BYTES")?;
+
     let bytes = match raw {
         Some(raw) => length_prefixed(raw).ok_or_else(|| {
             RequestError::invalid(
@@ -82,6 +87,7 @@ fn text(tensor: &InferInputTensor, raw: Option<&[u8]>) -> Result<String, Request
             _ => return Err(one_element(tensor)),
         },
     };
+
     let text = std::str::from_utf8(bytes).map_err(|error| {
         RequestError::invalid(
             &tensor.name,
@@ -110,9 +116,11 @@ fn expect(tensor: &InferInputTensor, datatype: &str) -> Result<(), RequestError>
             format!("{} must have datatype {datatype}, got {:?}", tensor.name, tensor.datatype),
         ));
     }
+
     if tensor.shape.iter().any(|size| *size != 1) {
         return Err(one_element(tensor));
     }
+
     Ok(())
 }
 
@@ -173,9 +181,11 @@ mod tests {
             ],
             ..Default::default()
         };
+
         let mut raw = typed.clone();
         raw.inputs.iter_mut().for_each(|tensor| tensor.contents = None);
         raw.raw_input_contents = vec![[&7u32.to_le_bytes()[..], "Grüße".as_bytes()].concat(), vec![1]];
+
         let expected = Inputs { text: "Grüße".to_owned(), stream: true, ..Default::default() };
         for request in [typed, raw] {
             assert_eq!(read(&request, &mut Parameters::default()).ok().as_ref(), Some(&expected));
@@ -193,6 +203,7 @@ mod tests {
                 .contains("return_logprobs")
         );
         assert!(refusal(&one(InferInputTensor { shape: vec![2], ..prompt(b"x") })).contains("one element"));
+
         let short =
             ModelInferRequest { raw_input_contents: vec![vec![9, 0, 0, 0, b'x']], ..one(prompt(b"x")) };
         assert!(refusal(&short).contains("four bytes of length"));

@@ -68,6 +68,7 @@ impl Telemetry {
         let mut received = self.received.lock();
         let NodeReports { nodes, refused, .. } = &mut received.reports;
         let Some(holder) = nodes.get(&node).filter(|holder| !holder.is_closed) else { return Ok(()) };
+
         if !is_duplicate(
             registered,
             claimant(&holder.report),
@@ -76,11 +77,13 @@ impl Telemetry {
         ) {
             return Ok(());
         }
+
         let duplicate = DuplicateNode {
             node,
             accepted: holder.report.advertise.clone(),
             refused: candidate.address.to_owned(),
         };
+
         let earlier = refused
             .remove(&node)
             .filter(|earlier| now.saturating_duration_since(earlier.last) < RETRY_TIMEOUT);
@@ -90,6 +93,7 @@ impl Telemetry {
         if is_confirmed && !was_confirmed {
             tracing::warn!(%node, accepted = duplicate.accepted, refused = duplicate.refused, "two machines have the same identity");
         }
+
         refused.insert(
             node,
             RefusedProcess { address: duplicate.refused.clone(), first, last: now, is_confirmed },

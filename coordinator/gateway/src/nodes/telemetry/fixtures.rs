@@ -40,6 +40,7 @@ pub fn gpu(band: Band, scheduling: SchedulingState) -> GpuReport {
         kind: DeviceKind::Simulated,
         limits: GpuLimits::default(),
     };
+
     let assessment = GpuAssessment {
         band,
         scheduling,

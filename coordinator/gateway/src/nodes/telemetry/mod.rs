@@ -87,6 +87,7 @@ impl Telemetry {
             highest = highest.max(urgency);
             Ok(())
         });
+
         self.request_publication(received, highest);
         result.map(|()| count)
     }

@@ -35,11 +35,13 @@ impl Telemetry {
         let mut last: Option<Instant> = None;
         loop {
             self.wait_until_due(last).await;
+
             let reports = {
                 let mut received = self.received.lock();
                 received.pending = None;
                 received.reports.clone()
             };
+
             last = Some(Instant::now());
             self.published.send_replace(Arc::new(reports));
         }
@@ -58,6 +60,7 @@ impl Telemetry {
             else {
                 return;
             };
+
             let _ = timeout_at(due, more_urgent).await;
         }
     }
@@ -92,6 +95,7 @@ mod tests {
                 .record_direct(report(1, sequence), 1, Instant::now())
                 .expect("fewer nodes than the limit");
         }
+
         watch.changed().await.expect("a publisher");
         assert_eq!(
             watch.borrow_and_update().get(NodeId(1)).map(|received| received.report.sequence),
@@ -105,6 +109,7 @@ mod tests {
         let (telemetry, mut watch, started) = published().await;
         telemetry.record_direct(report(1, 2), 1, Instant::now()).expect("fewer nodes than the limit");
         tokio::task::yield_now().await;
+
         let mut changed = report(1, 3);
         changed.replicas = vec![replica(ShardPhase::Draining)];
         telemetry.record_direct(changed, 1, Instant::now()).expect("fewer nodes than the limit");
@@ -113,6 +118,7 @@ mod tests {
             watch.borrow_and_update().get(NodeId(1)).map(|received| received.report.sequence),
             Some(3)
         );
+
         assert!(
             started.elapsed() <= IMMEDIATE_INTERVAL + Duration::from_millis(1),
             "{:?}",

@@ -92,6 +92,7 @@ impl NodeReports {
             None if self.nodes.len() >= MAX_NODES => return Err(TooManyNodes),
             None => Urgency::Immediate,
         };
+
         self.nodes.insert(node, ReceivedReport { report: Arc::new(report), at, stream, is_closed: false });
         Ok(Some(urgency))
     }
@@ -106,12 +107,14 @@ impl NodeReports {
     ) -> Result<Option<Urgency>, TooManyNodes> {
         let age = report.age.saturating_add(delay);
         let Some(at) = now.checked_sub(age) else { return Ok(None) };
+
         let (stream, urgency) = match self.nodes.get(&report.node) {
             Some(known) if known.at >= at => return Ok(None),
             Some(known) => (known.stream, Urgency::of_change(&known.report, &report)),
             None if self.nodes.len() >= MAX_NODES => return Err(TooManyNodes),
             None => (RELAYED, Urgency::Immediate),
         };
+
         // `at` already contains the age, as if the report had arrived without delay.
         let report = Arc::new(NodeReport { age: Duration::ZERO, ..report });
         self.nodes.insert(report.node, ReceivedReport { report, at, stream, is_closed: false });
@@ -133,8 +136,10 @@ mod tests {
             let report = NodeReport { gpus, replicas, ..report(1, 1) };
             reports.record_direct(report, 1, Instant::now()).expect("fewer nodes than the limit")
         };
+
         let cool = || vec![gpu(Band::Cool, SchedulingState::Active)];
         assert_eq!(urgency(cool(), vec![]), Some(Urgency::Immediate));
+
         let mut warmer = cool();
         warmer[0].assessment.speed = Permille(900);
         assert_eq!(urgency(warmer, vec![]), Some(Urgency::Routine));
@@ -143,8 +148,10 @@ mod tests {
             urgency(vec![gpu(Band::Warm, SchedulingState::Draining)], vec![]),
             Some(Urgency::Immediate)
         );
+
         let warm = || vec![gpu(Band::Warm, SchedulingState::Draining)];
         assert_eq!(urgency(warm(), vec![replica(ShardPhase::Ready)]), Some(Urgency::Immediate));
+
         let mut busy = replica(ShardPhase::Ready);
         busy.load.active = 7;
         assert_eq!(urgency(warm(), vec![busy]), Some(Urgency::Routine));
@@ -163,6 +170,7 @@ mod tests {
                     .is_some()
             );
         }
+
         tokio::time::advance(Duration::from_secs(3)).await;
         assert_eq!(reports.get(NodeId(1)).map(|h| h.report.sequence), Some(2));
         assert_eq!(reports.age(NodeId(1), Instant::now()), Some(Duration::from_secs(3)));
@@ -178,6 +186,7 @@ mod tests {
                 .expect("fewer nodes than the limit")
                 .is_some()
         );
+
         assert_eq!(
             reports.record_direct(report(1, 99), 1, Instant::now()).expect("fewer nodes than the limit"),
             None
@@ -194,23 +203,27 @@ mod tests {
         assert!(
             reports.record_relayed(old.clone(), delay, now).expect("fewer nodes than the limit").is_some()
         );
+
         assert_eq!(reports.age(NodeId(1), now), Some(Duration::from_millis(2050)));
         assert_eq!(
             reports.record_relayed(old.clone(), delay, now).expect("fewer nodes than the limit"),
             None,
             "it is known already"
         );
+
         assert!(
             reports
                 .record_direct(report(1, 8), 1, now - Duration::from_secs(1))
                 .expect("fewer nodes than the limit")
                 .is_some()
         );
+
         assert_eq!(
             reports.record_relayed(old, delay, now).expect("fewer nodes than the limit"),
             None,
             "the direct report is newer"
         );
+
         assert!(
             reports.record_relayed(report(1, 9), delay, now).expect("fewer nodes than the limit").is_some()
         );

@@ -44,9 +44,11 @@ fn append_reminders_to_results(turns: &mut Vec<ChatTurn>) {
             && turn.role == USER
             && turn.images.is_empty()
             && is_only_reminders(&turn.content);
+
         if is_appended {
             last.content.extend(["\n\n", &turn.content]);
         }
+
         is_appended
     });
 }
@@ -82,6 +84,7 @@ fn link_calls(turns: &mut [ChatTurn]) {
         if !turn.tool_calls.is_empty() {
             open.clear();
         }
+
         for (index, call) in turn.tool_calls.iter_mut().enumerate() {
             let id = if call.id.is_empty() {
                 short_id(&format!("{position}/{index}"))
@@ -90,9 +93,11 @@ fn link_calls(turns: &mut [ChatTurn]) {
             };
             open.push_back((std::mem::replace(&mut call.id, id.clone()), id, call.name.clone()));
         }
+
         if turn.role != TOOL {
             continue;
         }
+
         let given = turn.tool_call_id.as_deref().unwrap_or_default();
         let call = open.iter().take(MAX_SEARCHED_CALLS).position(|(id, ..)| given.is_empty() || id == given);
         match call.and_then(|call| open.remove(call)) {
@@ -144,6 +149,7 @@ mod tests {
             let results = ids.into_iter().map(|id| ChatTurn { tool_call_id: Some(id), ..turn(TOOL, "") });
             let mut turns = [calls].into_iter().chain(results).collect();
             repair(&mut turns);
+
             for (call, result) in turns[0].tool_calls.iter().zip(&turns[1..]) {
                 assert_eq!(portable_id(&call.id), call.id);
                 assert_eq!((result.tool_call_id.as_ref(), result.name.as_ref()), (Some(&call.id), Some(&call.name)));

@@ -59,18 +59,22 @@ pub(crate) fn prepare(
             ..RequestError::invalid("messages", text)
         });
     }
+
     if input.tools.iter().any(|tool| tool.name.is_empty()) {
         return Err(RequestError::invalid("tools", "a tool has no name: give each tool one"));
     }
+
     check_length("reasoning_effort", input.reasoning_effort.len(), MAX_EFFORT_BYTES)?;
     check_json(input)?;
     history::repair(&mut input.messages);
+
     let schema = enforced_schema(input, ignored)?;
     let has_calls = input.messages.last().is_some_and(|last| !last.tool_calls.is_empty());
     if input.ending() == PromptEnding::ContinueLast && (has_calls || schema.is_for_answer()) {
         let text = "only a text can be continued, not a tool call or structured output: leave out continue_final_message";
         return Err(RequestError::invalid("continue_final_message", text));
     }
+
     Ok(schema)
 }
 
@@ -81,6 +85,7 @@ fn check_json(input: &ChatInput) -> Result<(), RequestError> {
     let answer = input.answer_schema.iter().map(|answer| &answer.schema);
     let texts = calls.chain(schemas).chain(answer).chain([&input.template_variables]);
     let values = texts.map(|json| count_values(json.as_bytes())).sum();
+
     // With this reason, agents compact their history instead of sending it again.
     check_values(values, input.text_bytes())
         .map_err(|error| RequestError { reason: Reason::PromptTooLong, ..error })
@@ -94,9 +99,11 @@ pub(crate) fn check_messages(count: usize) -> Result<(), RequestError> {
 fn enforced_schema(input: &mut ChatInput, ignored: &IgnoredFields) -> Result<EnforcedSchema, RequestError> {
     let answer = input.answer_schema.take().map(|answer| answer_schema(&answer, ignored)).transpose()?;
     let is_required = input.tool_choice() == ToolChoice::Required;
+
     if input.tool_choice() == ToolChoice::None {
         input.tools.clear();
     }
+
     let is_named = |tool: &&ToolDefinition| {
         !is_required || input.required_tool.is_empty() || tool.name == input.required_tool
     };
@@ -104,6 +111,7 @@ fn enforced_schema(input: &mut ChatInput, ignored: &IgnoredFields) -> Result<Enf
     if callable.is_empty() && is_required {
         return Err(RequestError::invalid("tool_choice", "unknown tool: name one of `tools`"));
     }
+
     let is_for_calls = !is_required && answer.is_none();
     if callable.is_empty() || (is_for_calls && !callable.iter().any(|tool| tool.strict)) {
         return Ok(EnforcedSchema {
@@ -111,6 +119,7 @@ fn enforced_schema(input: &mut ChatInput, ignored: &IgnoredFields) -> Result<Enf
             is_for_calls: false,
         });
     }
+
     let expansion = Expansion::default();
     let arguments = |tool: &ToolDefinition| {
         let schema = if is_for_calls && !tool.strict { json!({}) } else { tool.schema().map_err(invalid)? };
@@ -143,6 +152,7 @@ pub(crate) fn add_call_ids(message: &mut GenerateResponse, stream_id: &str) {
         Some(Event::ChoiceEnd(end)) => (end.choice, &mut end.deltas),
         _ => return,
     };
+
     for delta in deltas {
         if let Some(Kind::Call(call)) = &mut delta.kind {
             call.id = history::short_id(&format!("{stream_id}/{choice}/{}", call.index));
@@ -166,6 +176,7 @@ mod tests {
             strict,
             ..ToolDefinition::default()
         };
+
         let mut input = ChatInput {
             tools: vec![tool("a", false), tool("b", is_strict)],
             tool_choice: choice.into(),
@@ -185,6 +196,7 @@ mod tests {
             json!({ "name": { "const": "b" }, "arguments": { "required": ["x"], "type": "object" } })
         );
         assert!(schema(ToolChoice::Required, "c", true, false).is_err());
+
         for (choice, has_answer, variants) in [
             (ToolChoice::Required, true, Some(2)),
             (ToolChoice::Auto, true, Some(3)),

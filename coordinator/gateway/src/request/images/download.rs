@@ -84,6 +84,7 @@ impl Downloader {
         let client = self
             .client
             .get_or_init(|| HttpClient::from_environment(CONNECT_TIMEOUT).map_err(|error| error.to_string()));
+
         let request = Request::get(&url[..Position::AfterQuery])
             .body(Bytes::new())
             .map_err(|_| "the URL is invalid")?;
@@ -91,6 +92,7 @@ impl Downloader {
         if !response.status().is_success() {
             return Err(format!("its host answers {}", response.status()));
         }
+
         let body = read_body(response.into_body(), MAX_IMAGE_BYTES).await;
         body.map_err(|_| format!("it is incomplete, or larger than {} MiB", MAX_IMAGE_BYTES >> 20))
     }
@@ -111,6 +113,7 @@ impl Downloads<'_> {
         if self.place.is_none() {
             self.place = Some(self.downloader.places.try_acquire(self.tenant, 1).ok_or(ImageProblem::Busy)?);
         }
+
         let data = timeout_at(self.deadline, self.downloader.get(&url)).await;
         data.unwrap_or_else(|_| Err(format!("it takes longer than {TIME_LIMIT:?}")))
             .map_err(ImageProblem::Download)
@@ -126,10 +129,12 @@ mod tests {
         let config =
             ImagesConfig { allowed_hosts: vec!["Images.example".to_owned(), "b.example:8443".to_owned()] };
         assert!(config.check().is_ok());
+
         for url in ["https://images.example/a.png?b", "http://IMAGES.example:80/", "https://b.example:8443/a"]
         {
             assert!(config.allow(url).is_some() && ImagesConfig::default().allow(url).is_none(), "{url}");
         }
+
         for url in [
             "https://images.example:22/",
             "https://b.example/",
@@ -141,6 +146,7 @@ mod tests {
         ] {
             assert_eq!(config.allow(url), None, "{url}");
         }
+
         for host in ["*", "https://a.example", "a.example/b", "", "a.example:port"] {
             assert!(ImagesConfig { allowed_hosts: vec![host.to_owned()] }.check().is_err(), "{host}");
         }

@@ -77,6 +77,7 @@ pub(super) fn media_type(data: &[u8]) -> Result<&'static str, ImageProblem> {
     if data.len() > MAX_IMAGE_BYTES {
         return Err(ImageProblem::TooLarge);
     }
+
     let media_type = match imagesize::image_type(data) {
         Ok(ImageType::Png) => "image/png",
         Ok(ImageType::Jpeg) => "image/jpeg",
@@ -84,6 +85,7 @@ pub(super) fn media_type(data: &[u8]) -> Result<&'static str, ImageProblem> {
         Ok(ImageType::Webp) => "image/webp",
         _ => return Err(ImageProblem::Format),
     };
+
     let size = imagesize::blob_size(data).map_err(|_| ImageProblem::Format)?;
     let fits = (1..=MAX_MEGAPIXELS * 1_000_000).contains(&size.width.saturating_mul(size.height));
     if fits { Ok(media_type) } else { Err(ImageProblem::Pixels(size.width, size.height)) }

@@ -52,6 +52,7 @@ impl ImageLoader {
                     "only messages of the user and of tools may have images",
                 ));
             }
+
             let mut notes = Vec::new();
             for image in turn.images.iter_mut().rev() {
                 notes.push(match budget.load(image).await {
@@ -61,8 +62,10 @@ impl ImageLoader {
                     loaded => loaded.err().map(|problem| omission_note("image", &problem.to_string())),
                 });
             }
+
             turn.replace_images(|_| notes.pop().flatten());
         }
+
         Ok(())
     }
 }
@@ -83,6 +86,7 @@ impl Budget<'_> {
             url if file::is_data_url(url) => file::decode(url)?.into(),
             url => self.downloads.get(url).await?,
         };
+
         file::media_type(&data)?.clone_into(&mut image.media_type);
         self.bytes =
             self.bytes.checked_sub(data.len()).ok_or(ImageProblem::TotalTooLarge(MAX_TOTAL_BYTES >> 20))?;

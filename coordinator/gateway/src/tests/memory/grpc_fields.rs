@@ -18,6 +18,7 @@ pub(super) async fn list(gateway: &TestGateway) -> Vec<Field> {
             fields.extend(paths(&files, method.input_type()).into_iter().map(|path| field(&route, path)));
         }
     }
+
     fields
 }
 
@@ -44,6 +45,7 @@ fn paths(files: &FileDescriptorSet, message: &str) -> Vec<Vec<FieldDescriptorPro
             );
         }
     }
+
     all
 }
 
@@ -63,9 +65,11 @@ fn grow(field: &FieldDescriptorProto, size: usize, choice: usize) -> (Vec<u8>, S
         let (json, shape) = json_fields::grow(size, choice / 3, "0");
         return (encode(field, &json.into_bytes()), shape);
     }
+
     let empty = encode(field, &Vec::new());
     let count = if choice.is_multiple_of(2) { max_values(size) - 1000 } else { size / empty.len() };
     let mut encoded = empty.repeat(count.min(size / empty.len()));
+
     // An unknown field makes up the size.
     bytes::encode(9999, &vec![0_u8; size - encoded.len()], &mut encoded);
     (encoded, format!("{count} empty items"))

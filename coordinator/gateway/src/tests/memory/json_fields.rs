@@ -46,11 +46,13 @@ pub(super) fn grow(size: usize, choice: usize, item: &str) -> (String, String) {
     let values = count_values(middle.as_bytes()) - 1;
     let limit = (max_values(size) - 1000).checked_div(values).filter(|_| is_within).unwrap_or(usize::MAX);
     let count = limit.min((size - 2 * item.len() - 64) / (middle.len() + 6 * middle.matches('#').count()));
+
     if middle.contains('#') {
         json.extend((0..count).map(|number| middle.replace('#', &number.to_string())));
     } else {
         json += &middle.repeat(count);
     }
+
     json += &end.replace('*', item);
     json += &" ".repeat(size.saturating_sub(json.len()));
     (json, format!("{start}{middle:.40} {count} times"))
@@ -64,9 +66,11 @@ pub(super) async fn list(gateway: &TestGateway) -> Vec<Field> {
         let Some(content) = document.0["paths"][path]["post"]["requestBody"]["content"].as_object() else {
             continue;
         };
+
         let schema = &content.values().next().unwrap()["schema"];
         let mut holes = Vec::new();
         document.add_holes(schema, "", 0, &mut holes);
+
         let mut seen = BTreeSet::new();
         holes.retain(|hole| !hole.path.is_empty() && seen.insert(hole.value.to_string()));
         holes.push(Hole {
@@ -75,8 +79,10 @@ pub(super) async fn list(gateway: &TestGateway) -> Vec<Field> {
             item: json!(0),
             is_free_form: true,
         });
+
         fields.extend(holes.into_iter().map(|hole| field(&route, hole)));
     }
+
     fields
 }
 
@@ -86,6 +92,7 @@ fn field(route: &str, Hole { path, value, item, is_free_form }: Hole) -> Field {
     if route == "POST /v1/completions" {
         request["prompt"] = json!(vec!["x"; 128]);
     }
+
     request[&name] = value[&name].clone();
     let request = request.to_string();
     let item = item.to_string();
@@ -131,6 +138,7 @@ impl Document {
         if let Some(value) = schema.get("const").or(schema["enum"].get(0)) {
             return value.clone();
         }
+
         match (schema["type"].get(0).unwrap_or(&schema["type"]).as_str(), name) {
             (Some("array"), _) => json!([self.sample(&schema["items"], name)]),
             (Some("string"), "role") => json!("user"),
@@ -165,6 +173,7 @@ impl Document {
             one["properties"].is_null() && (kind.is_null() || kind == "object" || path.ends_with("arguments"))
         });
         holes.push(Hole { path: path.to_owned(), value: json!(HOLE), item, is_free_form });
+
         for variant in
             variants.into_iter().filter(|_| depth < MAX_DEPTH && path.matches(".tools").count() < 2)
         {
@@ -178,6 +187,7 @@ impl Document {
                     depth + 1,
                     holes,
                 );
+
                 for Hole { value, .. } in &mut holes[first..] {
                     let inner = value.take();
                     match name {

@@ -63,10 +63,12 @@ fn the_memory_of_a_request_is_bounded_by_its_size_whichever_field_grows() {
     let mut fields = runtime.block_on(json_fields::list(&gateway));
     fields.extend(runtime.block_on(grpc_fields::list(&gateway)));
     assert!(fields.len() > 400, "{}", fields.len());
+
     if !is_full {
         fields.sort_by_cached_key(|_| random.next_u64());
         fields.truncate(SAMPLE);
     }
+
     let mut exceeded = Vec::new();
     let mut highest = [(0, String::new()), (0, String::new())];
     for Field { route, path, is_free_form, grow } in &fields {
@@ -77,6 +79,7 @@ fn the_memory_of_a_request_is_bounded_by_its_size_whichever_field_grows() {
                 .filter(|_| is_full && *is_free_form)
                 .map(|shape| (SMALL_BYTES, shape)),
         );
+
         for (size, shape) in cases {
             let (body, shape) = grow(size, shape);
             let highest = &mut highest[usize::from(size > SMALL_BYTES)];
@@ -86,15 +89,18 @@ fn the_memory_of_a_request_is_bounded_by_its_size_whichever_field_grows() {
             if peak > MULTIPLE * body.len() + BASE_BYTES || outcome.reason == Reason::Internal.as_str() {
                 exceeded.push(format!("{case} ({})", outcome.reason));
             }
+
             *highest = highest.clone().max((peak, case));
         }
     }
+
     println!(
         "{} fields with seed {seed}; the highest peaks:\n{}\n{}",
         fields.len(),
         highest[0].1,
         highest[1].1
     );
+
     assert_eq!(exceeded, [""; 0], "with seed {seed}");
 }
 
@@ -107,6 +113,7 @@ fn requests_that_multiply_a_field_stay_within_the_bound() {
         json!({ "type": "function", "function": { "name": "f", "strict": true, "parameters": record } });
         50
     ];
+
     let format = |schema| json!({ "type": "json_schema", "json_schema": { "schema": schema } });
     let prompts = vec!["x"; 128];
     let messages = json!([{ "role": "user", "content": "x" }]);
@@ -144,6 +151,7 @@ async fn token_ids_do_not_count_as_values() {
     for (prompt, requests) in [(json!(ids), 1), (json!([ids, ids]), 3)] {
         let body = format!("\u{feff}{}", json!({ "prompt": prompt, "model": "m" }));
         assert_eq!(gateway.call("POST /v1/completions", Some("acme"), body.into()).await.reason, "");
+
         let received = gateway.nodes[0].requests();
         assert_eq!(received.len(), requests);
         assert!(
@@ -172,8 +180,10 @@ async fn a_tenant_that_has_filled_the_budget_does_not_keep_others_out() {
             [Reason::QueueFull.as_str(), ""],
             "{route}"
         );
+
         drop(all);
         assert_eq!(reason("greedy").await, "", "{route}");
+
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
 }
@@ -188,6 +198,7 @@ async fn the_tools_of_earlier_responses_do_not_count_for_a_request_that_refers_t
         let response = gateway.call_http("/v1/responses", Some(request)).await.1;
         input.push(json!({ "type": "item_reference", "id": response["output"][0]["id"] }));
     }
+
     let (status, response) =
         gateway.call_http("/v1/responses", Some(json!({ "model": "m", "input": input }))).await;
     assert!(status.is_success(), "{response}");

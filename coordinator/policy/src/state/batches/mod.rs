@@ -153,9 +153,11 @@ impl BatchTable {
                 batches: 0,
                 requests: 0,
             });
+
             group.batches += 1;
             group.requests += u64::from(batch.unfinished());
         }
+
         groups.into_values().collect()
     }
 
@@ -178,12 +180,14 @@ impl BatchTable {
     fn add_batch(&mut self, batch: BatchRecord) -> Result<(), CommandRefusal> {
         ensure(self.files.contains_key(&batch.input_id), "the file was deleted: upload it again")?;
         self.check_room(&batch.tenant)?;
+
         let own = self.open().filter(|other| other.tenant == batch.tenant).count();
         let has_room = own < MAX_OPEN_BATCHES && self.open().count() < MAX_OPEN_BATCHES * FULL_TENANTS;
         ensure(
             has_room,
             "a tenant has at most 100 unfinished batches, and the cluster 1,000: wait, or cancel some",
         )?;
+
         if self.batches.size() >= MAX_BATCHES {
             let mut ended: BTreeMap<&TenantId, (usize, &String)> = BTreeMap::new();
             for other in self.batches.values().filter(|other| other.ended.is_some()) {
@@ -192,6 +196,7 @@ impl BatchTable {
             let oldest = ended.into_values().max().map(|(_, id)| id.clone()).unwrap_or_default();
             self.batches.remove_mut(&oldest);
         }
+
         self.batches.insert_mut(batch.id.clone(), batch);
         Ok(())
     }
@@ -200,6 +205,7 @@ impl BatchTable {
         let Some(batch) = self.batches.get_mut(id).filter(|batch| batch.ended.is_none()) else {
             return false;
         };
+
         match step {
             BatchStep::Start(total) if batch.started.is_none() => {
                 batch.total = total;
@@ -228,9 +234,11 @@ impl BatchTable {
             }
             _ => return false,
         }
+
         if self.open().next().is_none() {
             self.leases.clear();
         }
+
         true
     }
 
@@ -241,6 +249,7 @@ impl BatchTable {
         for (id, end) in ends {
             self.step(&id, BatchStep::End(end, Vec::new()), now);
         }
+
         retain(&mut self.files, |file| file.expires > now);
         retain(&mut self.uploads, |upload| upload.expires > now);
         retain(&mut self.batches, |batch| !is_overdue(batch, now));
@@ -272,6 +281,7 @@ impl ClusterState {
         let check_key = |key: Option<KeyId>| {
             ensure(key.is_none_or(|key| keys.contains_key(&key)), "the API key was revoked: use another")
         };
+
         match change {
             BatchChange::BeginUpload(upload, key) if !table.uploads.contains_key(&upload.owner) => {
                 check_key(key)?;
@@ -313,6 +323,7 @@ impl ClusterState {
             BatchChange::Expire if table.has_expired(now) => table.expire(now),
             _ => return Ok(CommandOutcome::Unchanged),
         }
+
         Ok(CommandOutcome::Applied)
     }
 }

@@ -229,6 +229,7 @@ impl BatchRecord {
                 .is_cancelled_by_admin
                 .then(|| LineProblem::of_batch("batch_cancelled", "an admin has cancelled the batch"));
         }
+
         let why = self.obstacle.as_deref().unwrap_or("give a longer completion_window");
         Some(LineProblem::of_batch("batch_expired", format!("the deadline has passed: {why}")))
     }

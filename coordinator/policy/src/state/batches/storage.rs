@@ -83,6 +83,7 @@ impl BatchTable {
         let committed = files.chain(of_batches).map(|(tenant, parts, is_growing)| {
             (parts.owner.as_str(), StoredContent { tenant, parts: Some(parts), is_growing })
         });
+
         let uploads = self.uploads.values().map(|Upload { owner, tenant, .. }| {
             (owner.as_str(), StoredContent { tenant, parts: None, is_growing: true })
         });
@@ -96,6 +97,7 @@ impl BatchTable {
         let deleted = open().filter(|batch| !self.files.contains_key(&batch.input_id));
         let deleted: BTreeMap<_, _> =
             deleted.map(|batch| (&batch.input_id, batch.input_bytes.unwrap_or(0))).collect();
+
         let files = self.files.values().filter(|file| counts(&file.tenant)).map(|file| file.bytes);
         let uploads =
             self.uploads.values().filter(|upload| counts(&upload.tenant)).map(|upload| upload.bytes);
@@ -117,6 +119,7 @@ impl BatchTable {
             own().count() + uploads < MAX_FILES && bytes < MAX_BYTES,
             "a tenant has at most 2,000 files and 20 GiB: delete some files",
         )?;
+
         ensure(
             self.files.size() + self.uploads.size() < MAX_FILES * FULL_TENANTS,
             "the cluster has 20,000 files: delete some, or wait until they expire",

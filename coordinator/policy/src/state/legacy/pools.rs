@@ -13,11 +13,13 @@ impl Serialize for ClusterState {
         if self.feature_level() >= POOLS {
             return Self::serialize(self, to);
         }
+
         let mut old = Self { pools: Arc::default(), ..self.clone() };
         for pool in self.pools().filter(|pool| pool.role != PoolRole::Main) {
             Arc::make_mut(&mut old.models).insert(pool.key.clone(), pool.spec.clone());
             old.put_version_settings(pool.key.clone(), self.version_settings(pool.version).clone());
         }
+
         Self::serialize(&old, to)
     }
 }
@@ -33,6 +35,7 @@ impl<'de> Deserialize<'de> for ClusterState {
             Arc::make_mut(&mut state.pools)
                 .insert(key, FurtherPool { version, role: PoolRole::Prefill, spec });
         }
+
         Ok(state)
     }
 }

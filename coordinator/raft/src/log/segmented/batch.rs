@@ -33,10 +33,12 @@ pub(super) enum BadBatch {
 pub(super) fn checkpoint(marks: &Marks) -> Result<Vec<u8>, CodecError> {
     let mut payload = Vec::new();
     put_record(&mut payload, CHECKPOINT, &[]);
+
     let vote = marks.vote.map(Write::Vote);
     for write in vote.into_iter().chain(marks.purged.map(Write::Purge)) {
         put(&mut payload, &write)?;
     }
+
     put(&mut payload, &Write::Committed(marks.committed))?;
     Ok(payload)
 }
@@ -58,6 +60,7 @@ pub(super) fn put(payload: &mut Vec<u8>, write: &Write) -> Result<(), CodecError
         Write::Committed(Some(at)) => put_record(payload, COMMITTED, &encode(at)?),
         Write::Committed(None) | Write::Scrub => {}
     }
+
     Ok(())
 }
 
@@ -81,8 +84,10 @@ pub(super) fn read(mut payload: &[u8]) -> Result<Vec<Write>, BadBatch> {
         if kind != CHECKPOINT {
             writes.push(read_one(kind, body)?);
         }
+
         payload = rest;
     }
+
     Ok(writes)
 }
 

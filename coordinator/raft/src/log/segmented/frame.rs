@@ -35,6 +35,7 @@ pub(super) fn seal(seed: u32, sequence: u64, payload: &[u8]) -> Vec<u8> {
     bytes.extend(u32::try_from(payload.len()).unwrap_or(u32::MAX).to_le_bytes());
     bytes.extend(sequence.to_le_bytes());
     bytes.extend(payload);
+
     let sum = crc32c::crc32c_append(seed, &bytes[4..]);
     bytes[..4].copy_from_slice(&sum.to_le_bytes());
     bytes
@@ -48,6 +49,7 @@ pub(super) fn parse(segment: &[u8], offset: usize, seed: u32) -> Option<Frame<'_
     let (sequence, after) = after.split_first_chunk::<8>()?;
     let length = usize::try_from(u32::from_le_bytes(*length)).ok().filter(|length| *length > 0)?;
     let payload = after.get(..length)?;
+
     let covered = rest.get(..HEADER - 4 + length)?;
     let is_valid = crc32c::crc32c_append(seed, covered) == u32::from_le_bytes(*sum);
     let sequence = u64::from_le_bytes(*sequence);
@@ -57,6 +59,7 @@ pub(super) fn parse(segment: &[u8], offset: usize, seed: u32) -> Option<Frame<'_
 /// Finds a valid frame with a higher sequence number than `expected`, at or after `offset`.
 pub(super) fn find_later(segment: &[u8], offset: usize, seed: u32, expected: u64) -> Option<usize> {
     let ahead = 1..MAX_SEQUENCES_AHEAD;
+
     // Most of the last segment is preallocated zeros, among which no frame begins.
     let zeros = segment.rchunks_exact(BLOCK).take_while(|block| **block == [0; BLOCK]).count() * BLOCK;
     (offset..segment.len().saturating_sub(HEADER.max(zeros))).find(|at| {

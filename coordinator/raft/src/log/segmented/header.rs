@@ -44,6 +44,7 @@ impl Header {
         let mut bytes = MAGIC.to_vec();
         bytes.extend(FORMAT.to_le_bytes());
         bytes.extend(self.number.to_le_bytes());
+
         bytes.extend(self.salt.to_le_bytes());
         bytes.extend(self.disk.0.to_le_bytes());
         bytes.extend(u16::try_from(owner.len()).unwrap_or(u16::MAX).to_le_bytes());
@@ -59,6 +60,7 @@ impl Header {
         if reader.take()? != MAGIC {
             return Err(InvalidHeader::Damaged);
         }
+
         let format = u32::from_le_bytes(reader.take()?);
         let number = u64::from_le_bytes(reader.take()?);
         let salt = u64::from_le_bytes(reader.take()?);
@@ -66,6 +68,7 @@ impl Header {
         let owner = usize::from(u16::from_le_bytes(reader.take()?));
         let owner = reader.bytes.get(reader.at..reader.at + owner).ok_or(InvalidHeader::Damaged)?;
         reader.at += owner.len();
+
         let sum = crc32c::crc32c(&segment[..reader.at]);
         if format != FORMAT {
             return Err(InvalidHeader::Format(format));
@@ -73,6 +76,7 @@ impl Header {
         if u32::from_le_bytes(reader.take()?) != sum {
             return Err(InvalidHeader::Damaged);
         }
+
         Ok(Self { number, salt, disk, owner: String::from_utf8_lossy(owner).into_owned() })
     }
 }

@@ -160,6 +160,7 @@ impl SegmentedLog {
             .create_dir_all(&location.folder)
             .and_then(|()| location.disk.list(&location.folder));
         let segments = consecutive_segments(listed.map_err(OpenLogError::io(&location.folder))?);
+
         let path = location.folder.join("spare");
         let spare = Spare::new(Arc::clone(&location.disk), path, location.segment_bytes, runtime);
         if segments.is_empty() {
@@ -181,6 +182,7 @@ impl SegmentedLog {
         let active = begin(&location, &mut spare, 1, disk, 0, &marks).await;
         let active = active.map_err(OpenLogError::io(&location.folder))?;
         spare.allocate();
+
         let loaded = Contents::default();
         Ok(Self {
             location,
@@ -211,6 +213,7 @@ impl SegmentedLog {
             let read = read.map_err(|reason| OpenLogError::unreadable(&path, reason))?;
             check_owner(&location, &read.header)?;
             last_frame = bytes.get(read.last..read.end).unwrap_or_default().to_vec();
+
             if let Some(Active { path, highest, .. }) = active.replace(Active {
                 path,
                 file,
@@ -221,10 +224,12 @@ impl SegmentedLog {
                 closed.push_back(Closed { path, highest });
             }
         }
+
         let missing = || OpenLogError::io(&location.folder)(io::ErrorKind::NotFound.into());
         let mut active = active.ok_or_else(missing)?;
         replay.contents.check().map_err(|gap| OpenLogError::unreadable(&active.path, gap.into()))?;
         sync_last(&location, &mut active, &last_frame).await.map_err(OpenLogError::io(&active.path))?;
+
         let next_sequence = replay.next_sequence.unwrap_or_default();
         let marks = replay.contents.marks;
         let loaded = replay.contents;
@@ -244,6 +249,7 @@ impl SegmentedLog {
         if self.active.end + frame::size(payload.len()) > self.location.segment_bytes {
             self.roll().await?;
         }
+
         let frame = frame::seal(self.active.header.seed(), self.next_sequence, payload);
         self.active.file.write_at(self.active.end as u64, &frame)?;
         self.active.file.sync().await?;
@@ -262,12 +268,14 @@ impl SegmentedLog {
         self.next_sequence += 1;
         let Active { path, highest, .. } = std::mem::replace(&mut self.active, next);
         self.closed.push_back(Closed { path, highest });
+
         // A purged segment becomes the next spare: its blocks are allocated already.
         if !self.is_scrubbed
             && let Some(purged) = self.pop_purged()
         {
             self.location.disk.rename_durably(&purged.path, self.spare.path())?;
         }
+
         self.spare.allocate();
         Ok(())
     }
@@ -310,14 +318,17 @@ impl LogStore for SegmentedLog {
             batch::put(&mut payload, write).map_err(|source| self.unreadable(source))?;
             highest = highest.max(write.highest());
         }
+
         if !payload.is_empty() {
             self.append(&payload, highest).await.map_err(|source| self.failed(source))?;
             batch.iter().for_each(|write| self.marks.apply(write));
             self.remove_purged().map_err(|source| self.failed(source))?;
         }
+
         if batch.iter().any(|write| matches!(write, Write::Scrub)) {
             self.scrub().await.map_err(|source| self.failed(source))?;
         }
+
         Ok(())
     }
 }
@@ -329,6 +340,7 @@ fn consecutive_segments(files: Vec<PathBuf>) -> Vec<(u64, PathBuf)> {
     let mut segments: Vec<(u64, PathBuf)> =
         files.into_iter().filter_map(|path| Some((number(&path)?, path))).collect();
     segments.sort();
+
     let follows = |pair: &[(u64, PathBuf)]| matches!(pair, [a, b] if a.0 + 1 == b.0);
     let gap = segments.windows(2).rposition(|pair| !follows(pair));
     segments.split_off(gap.map_or(0, |gap| gap + 1))
@@ -368,6 +380,7 @@ async fn begin(
     bytes.extend(&checkpoint);
     file.write_at(0, &bytes)?;
     file.sync().await?;
+
     let path = location.folder.join(format!("{number:020}.segment"));
     location.disk.rename_durably(spare.path(), &path)?;
     Ok(Active { path, file, header, end: BLOCK + checkpoint.len(), highest: None })

@@ -87,17 +87,20 @@ impl Replay {
         if header.number != number {
             return Err(Unreadable::Renumbered(header.number));
         }
+
         let seed = header.seed();
         let mut read = Replayed { header, last: BLOCK, end: BLOCK, highest: None };
         while let Some(frame) = frame::parse(segment, read.end, seed) {
             if let Some(expected) = self.next_sequence.filter(|expected| *expected != frame.sequence) {
                 return Err(Unreadable::OutOfOrder { expected, found: frame.sequence });
             }
+
             self.apply(&frame, &mut read)?;
             self.next_sequence = Some(frame.sequence.saturating_add(1));
             read.last = read.end;
             read.end = frame.end;
         }
+
         let sequence = self.next_sequence.unwrap_or_default();
         // A segment is only used once its first batch and all segments before it are durable.
         let is_damaged =
@@ -112,6 +115,7 @@ impl Replay {
             read.highest = read.highest.max(write.highest());
             self.contents.apply(&write).map_err(|source| Unreadable::Entry { sequence, source })?;
         }
+
         Ok(())
     }
 }

@@ -88,6 +88,7 @@ async fn fill(disk: &dyn Disk, path: &Path, size: usize) -> io::Result<Box<dyn D
         file.write_at(filled, &zeros[..next as usize])?;
         filled += next;
     }
+
     file.sync().await?;
     Ok(file)
 }

@@ -105,6 +105,7 @@ impl Run {
         } else {
             self.crash_during(batch).await;
         }
+
         operations
     }
 
@@ -113,15 +114,18 @@ impl Run {
         self.disk.set_faults(DiskFaults { sync_delay: Duration::from_secs(1), ..DiskFaults::default() });
         let interrupted = self.log.commit(&batch).now_or_never();
         assert!(interrupted.is_none(), "a sync takes a second");
+
         self.disk.set_faults(DiskFaults::default());
         self.disk.crash(&self.random);
         self.crashes += 1;
         self.log = open(&self.disk).await.expect("a torn end at most");
+
         let found = self.log.load().expect("its contents");
         if found != self.expected {
             self.expect(batch);
         }
         assert_eq!(found, self.expected, "the batch is only partly there");
+
         self.reference.commit(&std::mem::take(&mut self.pending)).await.expect("a commit to the reference");
         assert_eq!(self.reference.load().expect("its contents"), self.expected);
     }
@@ -139,9 +143,11 @@ async fn the_segmented_log_equals_redb_after_every_crash() {
         while done < OPERATIONS {
             done += run.step().await;
         }
+
         operations += done;
         crashes += run.crashes;
     }
+
     println!("{operations} operations, {crashes} crashes, {seeds} seeds: no difference");
     assert!(operations >= seeds * OPERATIONS && crashes > 100);
 }

@@ -31,6 +31,7 @@ async fn committed_writes_survive_a_crash() {
     log.commit(&[Write::TruncateAfter(Some(4)), Write::Purge(at(1))]).await.expect("a commit");
     log.commit(&[Write::Committed(Some(at(3)))]).await.expect("a commit");
     disk.crash(&SeededRandom::new(5));
+
     let mut log = open(&disk).await.expect("the same log");
     let contents = log.load().expect("its contents");
     assert_eq!(contents.marks.vote, Some(vote));
@@ -46,12 +47,15 @@ async fn a_batch_still_readable_after_a_failed_sync_is_durable_once_the_log_is_r
     let mut log = open(&disk).await.expect("a new log");
     log.commit(&[entries(0..1)]).await.expect("a commit");
     disk.set_faults(DiskFaults { failing: true, ..DiskFaults::default() });
+
     // Several sectors long, so that a later sync of the data beside it does not cover all of it.
     assert!(log.commit(&[entries(1..40)]).await.is_err());
     assert!(open(&disk).await.is_err());
+
     disk.set_faults(DiskFaults::default());
     let mut log = open(&disk).await.expect("the same log");
     assert_eq!(indexes(&log.load().expect("its contents")), (0..40).collect::<Vec<_>>());
+
     log.commit(&[entries(40..41)]).await.expect("a commit");
     disk.crash(&SeededRandom::new(5));
     assert_eq!(indexes(&reopened(&disk).await), (0..41).collect::<Vec<_>>());
@@ -71,14 +75,17 @@ async fn segments_are_removed_once_their_entries_are_purged_and_the_marks_stay()
     let vote = Vote::new(3, CoordinatorId(2)).into();
     let mut log = open(&disk).await.expect("a new log");
     log.commit(&[Write::Vote(vote)]).await.expect("a commit");
+
     for index in 0..4000 {
         log.commit(&[entries(index..index + 1)]).await.expect("a commit");
         if index % 100 == 99 {
             log.commit(&[Write::Purge(at(index - 50))]).await.expect("a purge");
         }
     }
+
     let kept = segments(&disk).len();
     assert!(kept <= 4, "{kept} segments for fifty entries");
+
     let contents = reopened(&disk).await;
     assert_eq!(contents.marks.vote, Some(vote), "its segment is removed");
     assert_eq!(indexes(&contents), (3950..4000).collect::<Vec<_>>());
@@ -98,11 +105,14 @@ async fn a_torn_end_is_dropped_and_overwritten() {
     let disk = MemoryDisk::default();
     let mut log = open(&disk).await.expect("a new log");
     log.commit(&[entries(0..3)]).await.expect("a commit");
+
     let end = written_end(&disk);
     log.commit(&[entries(3..9)]).await.expect("a commit");
     disk.flip_bits(&segments(&disk)[0], end + 30, 0xff).expect("damage in the last batch");
+
     let mut log = open(&disk).await.expect("a torn end");
     assert_eq!(indexes(&log.load().expect("its contents")), [0, 1, 2]);
+
     log.commit(&[entries(3..4)]).await.expect("a commit over it");
     assert_eq!(indexes(&reopened(&disk).await), [0, 1, 2, 3]);
 }
@@ -112,10 +122,12 @@ async fn damage_before_a_later_batch_is_refused() {
     let disk = MemoryDisk::default();
     let mut log = open(&disk).await.expect("a new log");
     log.commit(&[entries(0..3)]).await.expect("a commit");
+
     let end = written_end(&disk);
     log.commit(&[entries(3..9)]).await.expect("a commit");
     log.commit(&[entries(9..12)]).await.expect("a commit");
     disk.flip_bits(&segments(&disk)[0], end + 30, 0xff).expect("damage in the middle");
+
     let refused = open(&disk).await.map(|_| ());
     assert!(matches!(refused, Err(OpenLogError::Damaged { .. })), "{refused:?}");
 }
@@ -128,8 +140,10 @@ async fn damage_in_an_older_segment_or_in_a_header_is_refused() {
         for index in 0..400 {
             log.commit(&[entries(index..index + 1)]).await.expect("a commit");
         }
+
         let segments = segments(&disk);
         assert!(segments.len() > 1);
+
         disk.flip_bits(&segments[0], offset, 1).expect("damage");
         let refused = open(&disk).await.map(|_| ());
         assert!(matches!(refused, Err(OpenLogError::Damaged { .. })), "at {offset}: {refused:?}");
@@ -143,8 +157,10 @@ async fn a_missing_segment_is_noticed() {
     for index in 0..400 {
         log.commit(&[entries(index..index + 1)]).await.expect("a commit");
     }
+
     let segments = segments(&disk);
     assert!(segments.len() > 2);
+
     disk.remove_file(&segments[1]).expect("a removal");
     let refused = open(&disk).await.map(|_| ());
     assert!(matches!(refused, Err(OpenLogError::Damaged { .. })), "{refused:?}");
@@ -154,9 +170,11 @@ async fn a_missing_segment_is_noticed() {
 async fn another_owner_and_another_format_are_refused() {
     let disk = MemoryDisk::default();
     open(&disk).await.expect("a new log");
+
     let other = LogLocation { owner: "coordinator-2 of cluster alpha".to_owned(), ..location(&disk, 1) };
     let refused = SegmentedLog::open(other, Handle::current()).await.map(|_| ());
     assert!(matches!(refused, Err(OpenLogError::Owner { .. })), "{refused:?}");
+
     disk.flip_bits(&segments(&disk)[0], 8, 3).expect("another format");
     let refused = open(&disk).await.map(|_| ()).map_err(|error| error.to_string());
     assert!(refused.is_err_and(|text| text.contains("has format 2, this build reads 1")));
@@ -169,6 +187,7 @@ async fn a_failed_sync_is_an_error_and_loses_nothing_older() {
     log.commit(&[entries(0..3)]).await.expect("a commit");
     disk.set_faults(DiskFaults { failing: true, ..DiskFaults::default() });
     assert!(log.commit(&[entries(3..4)]).await.is_err());
+
     disk.set_faults(DiskFaults::default());
     disk.crash(&SeededRandom::new(1));
     assert_eq!(indexes(&reopened(&disk).await), [0, 1, 2]);
@@ -178,20 +197,24 @@ async fn a_failed_sync_is_an_error_and_loses_nothing_older() {
 async fn writes_to_a_full_disk_fill_the_reserve_and_then_wait_for_space() {
     let disk = MemoryDisk::default();
     let mut log = open(&disk).await.expect("a new log");
+
     while !disk.exists("/log/spare".as_ref()) {
         tokio::task::yield_now().await;
     }
+
     disk.set_faults(DiskFaults { full: true, ..DiskFaults::default() });
     let mut index = 0;
     while segments(&disk).len() < 2 {
         log.commit(&[entries(index..index + 1)]).await.expect("space in the reserve");
         index += 1;
     }
+
     let more = async {
         for index in index..index + 400 {
             log.commit(&[entries(index..index + 1)]).await.expect("space in the end");
         }
     };
+
     let free_space = async {
         tokio::time::sleep(std::time::Duration::from_secs(10)).await;
         disk.set_faults(DiskFaults::default());
@@ -205,19 +228,23 @@ async fn two_scrubs_around_a_purge_leave_no_byte_of_the_purged_entries() {
     let disk = MemoryDisk::default();
     let mut log = open(&disk).await.expect("a new log");
     let marked = |index| Write::Entries(vec![(index, b"a name ".repeat(40))]);
+
     // Purged segments are reused, with their old contents behind the new ones.
     for index in 0..200 {
         log.commit(&[marked(index), Write::Purge(at(index.saturating_sub(30)))]).await.expect("a commit");
     }
+
     let has_name = || {
         let files = disk.list("/log".as_ref()).expect("the folder");
         files.iter().any(|file| String::from_utf8_lossy(&disk.read(file).expect("a file")).contains("a name"))
     };
+
     log.commit(&[Write::Scrub]).await.expect("a commit");
     log.commit(&[entries(200..900), Write::Purge(at(199))]).await.expect("a commit");
     log.commit(&[entries(900..903)]).await.expect("a commit");
     log.commit(&[Write::Scrub]).await.expect("a commit");
     assert!(!has_name());
+
     disk.crash(&SeededRandom::new(5));
     assert!(!has_name());
     assert_eq!(indexes(&reopened(&disk).await), (200..903).collect::<Vec<_>>());

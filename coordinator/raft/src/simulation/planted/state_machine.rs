@@ -50,6 +50,7 @@ fn alter(item: Item, bug: Option<Bug>, replica: u64, level: FeatureLevel) -> Ite
     {
         return Err(io::Error::other(format!("{proposal} is newer than this build")));
     }
+
     let is_affected =
         entry.log_id.index % SKIP_ONE_IN == 0 && matches!(entry.payload, EntryPayload::Normal(_));
     match bug {
@@ -70,6 +71,7 @@ fn alter(item: Item, bug: Option<Bug>, replica: u64, level: FeatureLevel) -> Ite
         }
         _ => {}
     }
+
     Ok((entry, responder))
 }
 

@@ -18,6 +18,7 @@ impl ForwardPass<'_> {
         let hyper = &self.layers.hyper;
         let buffers = &mut self.local.attention;
         buffers.rotations.resize(hyper.attention.len(), Vec::new());
+
         for (attention, rotations) in hyper.attention.iter().zip(&mut buffers.rotations) {
             let pairs = attention.rotation.pairs();
             rotations.resize(self.step.rows.len() * pairs, [0.0; 2]);
@@ -25,6 +26,7 @@ impl ForwardPass<'_> {
                 attention.rotation.rotations(row.position, rotations);
             }
         }
+
         buffers.key.resize(hyper.head_dim, 0.0);
         buffers.value.resize(hyper.head_dim, 0.0);
     }
@@ -35,10 +37,12 @@ impl ForwardPass<'_> {
         for head in self.member.share(self.layers.hyper.num_key_value_heads) {
             self.store(layer, head)?;
         }
+
         self.member.synchronize()?;
         if self.is_divided(kept.len()) {
             return self.attend_own_rows(layer, kept, needs);
         }
+
         let layers = self.layers;
         let heads = self.member.share(layers.hyper.num_attention_heads);
         let mut own = layers.attended.own(self.member.thread, kept.len())?;
@@ -51,6 +55,7 @@ impl ForwardPass<'_> {
                 own.row(index).copy_from_slice(attended);
             })?;
         }
+
         drop(own);
         self.member.synchronize()?;
         self.prepare(&layers.attended, kept.len(), None, needs)
@@ -66,6 +71,7 @@ impl ForwardPass<'_> {
         self.attend_rows(layer, &(0..layers.hyper.num_attention_heads), &own, &mut |index, attended| {
             layers.kernels.run(activations.prepare(index, attended));
         })?;
+
         drop(activations);
         self.member.synchronize()
     }
@@ -84,6 +90,7 @@ impl ForwardPass<'_> {
         let width = heads.len() * hyper.head_dim;
         let mut attended = std::mem::take(&mut self.local.attention.rows);
         attended.resize(ATTENDING_ROWS * width, 0.0);
+
         let sequences = rows.chunk_by(|one, next| step.rows[*one].table == step.rows[*next].table);
         let mut done = 0;
         for block in sequences.flat_map(|rows| rows.chunks(ATTENDING_ROWS)).filter(|_| width > 0) {
@@ -91,17 +98,21 @@ impl ForwardPass<'_> {
             while first < heads.end {
                 let end = heads.end.min((first / shared + 1) * shared);
                 self.attend_heads(layer, &(first..end), block)?;
+
                 let outputs = self.local.attention.out.chunks_exact((end - first) * hyper.head_dim);
                 for (row, out) in attended.chunks_exact_mut(width).zip(outputs) {
                     row[(first - heads.start) * hyper.head_dim..][..out.len()].copy_from_slice(out);
                 }
+
                 first = end;
             }
+
             (done..)
                 .zip(attended.chunks_exact(width).take(block.len()))
                 .for_each(|(index, row)| put(index, row));
             done += block.len();
         }
+
         self.local.attention.rows = attended;
         Ok(())
     }
@@ -114,17 +125,21 @@ impl ForwardPass<'_> {
         let values = keys + hyper.key_size().next_multiple_of(LANES);
         let weights = &layers.weights.layers[layer];
         let pairs = hyper.attention[weights.attention].rotation.pairs();
+
         let mut cache = layers.cache.write(layer, head)?;
         let AttentionBuffers { rotations, key, value, normalized, .. } = &mut self.local.attention;
         for (index, row) in self.step.rows.iter().enumerate() {
             gather(layers, weights, index, keys + head * hyper.head_dim, key)?;
             gather(layers, weights, index, values + head * hyper.head_dim, value)?;
             normalize_heads(layers, weights.head_norms.as_ref().map(|[_, keys]| keys), key, normalized);
+
             let rotations = row_rotations(&rotations[weights.attention], index, pairs);
             layers.kernels.run(Rotate { head: key, rotations, scale: 1.0 });
+
             let table = self.step.table(row);
             layers.kernels.run(cache.store(hyper.head_shape(), table, row.position as usize, key, value));
         }
+
         Ok(())
     }
 
@@ -145,6 +160,7 @@ impl ForwardPass<'_> {
         let hyper = &layers.hyper;
         let weights = &layers.weights.layers[layer];
         let pairs = hyper.attention[weights.attention].rotation.pairs();
+
         let AttentionBuffers { rotations, queries, normalized, .. } = &mut self.local.attention;
         let width = heads.len() * hyper.head_dim;
         queries.resize(rows.len() * width, 0.0);
@@ -156,11 +172,13 @@ impl ForwardPass<'_> {
                 queries,
                 normalized,
             );
+
             let rotations = row_rotations(&rotations[weights.attention], row, pairs);
             for head in queries.chunks_exact_mut(hyper.head_dim) {
                 layers.kernels.run(Rotate { head, rotations, scale: hyper.query_scale });
             }
         }
+
         Ok(())
     }
 
@@ -169,8 +187,10 @@ impl ForwardPass<'_> {
         let layers = self.layers;
         let hyper = &self.layers.hyper;
         self.prepare_queries(layer, heads, rows)?;
+
         let mut positions: [Range<usize>; ATTENDING_ROWS] = Default::default();
         positions.iter_mut().zip(rows).for_each(|(positions, &row)| *positions = self.positions(layer, row));
+
         let AttentionBuffers { queries, scratch, out, .. } = &mut self.local.attention;
         out.resize(queries.len(), 0.0);
         let cache =
@@ -185,6 +205,7 @@ impl ForwardPass<'_> {
             scratch,
             out,
         });
+
         Ok(())
     }
 }
@@ -203,6 +224,7 @@ fn gather(
             *value += bias;
         }
     }
+
     Ok(())
 }
 

@@ -58,6 +58,7 @@ impl Barrier {
         } else {
             self.wait_for_others(generation);
         }
+
         if self.failed.load(Ordering::SeqCst) { Err(TeamFailed) } else { Ok(()) }
     }
 
@@ -78,11 +79,13 @@ impl Barrier {
             }
             spin_loop();
         }
+
         let mut sleep = self.sleep.lock();
         self.sleepers.0.fetch_add(1, Ordering::SeqCst);
         while !self.is_released(generation) {
             self.wake.wait(&mut sleep);
         }
+
         self.sleepers.0.fetch_sub(1, Ordering::SeqCst);
     }
 

@@ -33,6 +33,7 @@ impl ForwardPass<'_> {
         self.prepare(&layers.residual, rows, Some(norm), needs(first_matrices))?;
         self.project(std::slice::from_ref(router), rows, &layers.router, Write::Store)?;
         self.member.synchronize()?;
+
         let choices = self.route(weights, rows)?;
         self.with_prepared(rows, &layers.inner, choices.len(), |inputs, inner, up| {
             let inputs: Vec<_> = choices.iter().map(|choice| inputs[choice.row]).collect();
@@ -40,6 +41,7 @@ impl ForwardPass<'_> {
                 layers.gate_and_up(mlp, &inputs[places.clone()], inner, places.start, up);
             }
         })?;
+
         self.prepare(&layers.inner, choices.len(), None, needs(experts.iter().map(|mlp| &mlp.down)))?;
         self.with_prepared(choices.len(), &layers.residual, rows, |inputs, residual, out| {
             let columns = residual.columns();
@@ -54,6 +56,7 @@ impl ForwardPass<'_> {
                     stride: columns.len(),
                     write: Write::Store,
                 });
+
                 for (choice, out) in choices[places].iter().zip(out.chunks_exact(columns.len())) {
                     let values = residual.row(choice.row).iter_mut();
                     values.zip(out).for_each(|(value, out)| *value += choice.weight * out);
@@ -70,6 +73,7 @@ impl ForwardPass<'_> {
             self.layers.router.gather(row, 0, &mut logits)?;
             choices.extend(choose(&logits, weights.active, row));
         }
+
         choices.sort_unstable_by_key(|choice| (choice.expert, choice.row));
         Ok(choices)
     }
@@ -82,6 +86,7 @@ fn choose(logits: &[f32], active: usize, row: usize) -> Vec<Choice> {
     experts.select_nth_unstable_by(active - 1, larger_first);
     experts.truncate(active);
     experts.sort_unstable_by(larger_first);
+
     let weight = |expert: usize| libm::expf(logits[expert] - logits[experts[0]]);
     let total: f32 = experts.iter().copied().map(weight).sum();
     experts.iter().map(|&expert| Choice { expert, row, weight: weight(expert) / total }).collect()

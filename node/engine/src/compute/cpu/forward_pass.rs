@@ -149,6 +149,7 @@ impl ForwardPass<'_> {
             self.local.activations = activations;
             return outcome;
         }
+
         let mut activations = write(&self.layers.prepared[self.member.thread])?;
         let own = (self.member.thread..rows).step_by(self.member.threads);
         self.prepare_into(&mut activations, source, own, norm, needs)?;
@@ -167,6 +168,7 @@ impl ForwardPass<'_> {
         let kernels = self.layers.kernels;
         let width = source.width();
         activations.reset(rows.len(), width, needs);
+
         let ThreadBuffers { row: values, normalized, .. } = &mut *self.local;
         values.resize(width, 0.0);
         normalized.resize(width, 0.0);
@@ -176,9 +178,11 @@ impl ForwardPass<'_> {
                 kernels.run(activations.prepare(index, values));
                 continue;
             };
+
             kernels.run(RmsNorm { x: values, weight, epsilon: self.layers.hyper.epsilon, out: normalized });
             kernels.run(activations.prepare(index, normalized));
         }
+
         Ok(())
     }
 }

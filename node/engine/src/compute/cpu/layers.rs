@@ -53,6 +53,7 @@ impl ForwardPass<'_> {
             self.member.synchronize()?;
             self.step.rows.len()
         };
+
         let remaining = if self.step.is_output_only { &[][..] } else { &layers.weights.layers };
         for (index, weights) in remaining.iter().enumerate() {
             let is_last = index + 1 == layers.weights.layers.len();
@@ -60,10 +61,12 @@ impl ForwardPass<'_> {
             self.attention_half(index, weights, rows, kept)?;
             rows = kept.len();
             self.feed_forward_half(weights, rows)?;
+
             if self.member.thread == 0 {
                 layers.computed.increment();
             }
         }
+
         match &layers.weights.head {
             Some(head) if layers.computes_logits(self.step) => self.head(head, rows),
             _ => Ok(()),
@@ -75,6 +78,7 @@ impl ForwardPass<'_> {
         let layers = self.layers;
         let rows = &self.step.rows;
         let Some(embedding) = &layers.weights.embedding else { return self.read_hidden(rows.len()) };
+
         let mut own = layers.residual.own(self.member.thread, rows.len())?;
         let columns = own.columns();
         for (index, row) in rows.iter().enumerate() {
@@ -82,6 +86,7 @@ impl ForwardPass<'_> {
             embedding.row_part(&layers.weights.memory, row.token.0 as usize, columns.clone(), out);
             out.iter_mut().for_each(|value| *value *= layers.hyper.embedding_scale);
         }
+
         Ok(())
     }
 
@@ -109,6 +114,7 @@ impl ForwardPass<'_> {
         self.member.synchronize()?;
         layers.residual.own(self.member.thread, rows)?.keep(kept);
         self.attend(index, kept, needs([&weights.attention_output]))?;
+
         let norm = weights.output_norms.as_ref().map(|[attention, _]| attention.as_slice());
         self.add_output(&weights.attention_output, kept.len(), norm)?;
         self.member.synchronize()
@@ -122,11 +128,13 @@ impl ForwardPass<'_> {
                 return self.mix_experts(experts, &weights.feed_forward_norm, rows);
             }
         };
+
         self.prepare(&layers.residual, rows, Some(&weights.feed_forward_norm), needs([&mlp.gate, &mlp.up]))?;
         self.with_prepared(rows, &layers.inner, rows, |inputs, inner, up| {
             layers.gate_and_up(mlp, inputs, inner, 0, up);
         })?;
         self.prepare(&layers.inner, rows, None, needs([&mlp.down]))?;
+
         let norm = weights.output_norms.as_ref().map(|[_, feed_forward]| feed_forward.as_slice());
         self.add_output(&mlp.down, rows, norm)?;
         self.member.synchronize()
@@ -147,6 +155,7 @@ impl ForwardPass<'_> {
             &mut target.own(self.member.thread, target_rows)?,
             &mut products,
         );
+
         drop(guards);
         self.local.products = products;
         self.member.synchronize()
@@ -164,11 +173,14 @@ impl ForwardPass<'_> {
         let Some(weight) = norm else {
             return self.project(matrix, rows, &layers.residual, Write::Add);
         };
+
         self.project(matrix, rows, &layers.output, Write::Store)?;
         self.member.synchronize()?;
+
         let ThreadBuffers { row: values, normalized, .. } = &mut *self.local;
         values.resize(weight.len(), 0.0);
         normalized.resize(weight.len(), 0.0);
+
         let mut own = layers.residual.own(self.member.thread, rows)?;
         let columns = own.columns();
         for row in 0..rows {
@@ -179,6 +191,7 @@ impl ForwardPass<'_> {
                 *value += output;
             }
         }
+
         Ok(())
     }
 
@@ -216,8 +229,10 @@ impl ForwardPass<'_> {
                     write,
                 });
             }
+
             first = end;
         }
+
         Ok(())
     }
 
@@ -259,9 +274,11 @@ impl Layers {
                 let groups = start / LANES..end / LANES;
                 self.kernels.run(MatMul { matrix, weights, groups, rows, out, stride, write: Write::Store });
             };
+
             up.resize(up.len().max(rows.len() * (end - start)), 0.0);
             multiply(&mlp.gate, &mut inner.values()[first_row * columns.len() + offset..], columns.len());
             multiply(&mlp.up, up, end - start);
+
             for (row, up) in up.chunks_exact(end - start).enumerate().take(rows.len()) {
                 let gate = &mut inner.row(first_row + row)[offset..offset + up.len()];
                 match self.hyper.family.activation {

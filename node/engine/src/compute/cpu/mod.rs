@@ -100,6 +100,7 @@ impl CpuModel {
         let mut layout = MemoryLayout::dry_run(source);
         let Some(experts) = hyper.experts else { return Ok(0) };
         Weights::plan(&mut layout, &hyper, hyper.all_layers(), OutputLayer::WithLastLayer)?;
+
         let of_experts = layout.matrices.iter().filter(|one| one.tensor.contains(EXPERTS));
         let bytes: usize = of_experts.map(|one| one.matrix.range.len()).sum();
         Ok((bytes / experts.count * (experts.count - experts.active)) as u64)
@@ -132,6 +133,7 @@ impl CpuModel {
                 expected: "use 1 to 256",
             });
         }
+
         let hyper = Hyperparameters::load(source)?;
         let limits = options.limits();
         let shape = hyper.shape(layers, limits)?;
@@ -151,15 +153,19 @@ impl CpuModel {
         } else {
             (program.remaining_rows(&step).len(), 0)
         };
+
         // The old content is overwritten and not cleared first, because a row of logits has hundreds of kilobytes.
         output.hidden.resize(hidden * self.shape.hidden_size, 0.0);
         output.logits.resize(logits * self.shape.vocab_size, 0.0);
+
         for (row, out) in output.hidden.chunks_exact_mut(self.shape.hidden_size).enumerate() {
             program.residual.gather(row, 0, out)?;
         }
+
         for (row, out) in output.logits.chunks_exact_mut(self.shape.vocab_size).enumerate() {
             program.logits.gather(row, 0, out)?;
         }
+
         Ok(())
     }
 }

@@ -52,16 +52,19 @@ impl ForwardPass<'_> {
         let heads = self.layers.hyper.num_attention_heads;
         let own = &layers.split[self.member.thread];
         self.prepare_queries(layer, &(0..heads), &[row])?;
+
         let mut largest = vec![f32::NEG_INFINITY; heads];
         self.attend_pieces(layer, row, &mut largest, None)?;
         write(&own.largest)?.clone_from(&largest);
         self.member.synchronize()?;
+
         for other in &layers.split {
             largest
                 .iter_mut()
                 .zip(read(&other.largest)?.iter())
                 .for_each(|(own, other)| *own = own.max(*other));
         }
+
         self.attend_pieces(layer, row, &mut largest, Some(&mut *write(&own.pieces)?))?;
         self.member.synchronize()?;
         self.add_pieces(chains(&self.positions(layer, row)).len(), out)
@@ -79,12 +82,14 @@ impl ForwardPass<'_> {
         let hyper = &self.layers.hyper;
         let positions = self.positions(layer, row);
         let chains = chains(&positions);
+
         let shared = hyper.num_attention_heads / hyper.num_key_value_heads;
         let own = self.member.share(hyper.num_key_value_heads * chains.len());
         let width = shared * hyper.head_dim;
         let AttentionBuffers { queries, piece_scores, .. } = &mut self.local.attention;
         piece_scores.resize_with(piece_scores.len().max(own.len()), Vec::new);
         results.iter_mut().for_each(|results| results.resize(own.len() * (shared + width), 0.0));
+
         let mut results = results.map(|results| results.chunks_exact_mut(shared + width));
         for (piece, scratch) in own.zip(piece_scores) {
             let head = piece / chains.len();
@@ -98,6 +103,7 @@ impl ForwardPass<'_> {
                 }
                 None => (Stage::Scores(largest), &mut [][..]),
             };
+
             let within = positions.start.saturating_sub(first)..CHAIN.min(positions.end - first);
             layers.kernels.run(Attend {
                 shape: hyper.head_shape(),
@@ -110,6 +116,7 @@ impl ForwardPass<'_> {
                 out,
             });
         }
+
         Ok(())
     }
 
@@ -121,6 +128,7 @@ impl ForwardPass<'_> {
         let shared = hyper.num_attention_heads / hyper.num_key_value_heads;
         let mut sums = vec![0.0; heads.len()];
         out.fill(0.0);
+
         for (thread, buffers) in self.layers.split.iter().enumerate() {
             let pieces = share(hyper.num_key_value_heads * chains, thread, self.member.threads);
             for (piece, result) in pieces.zip(read(&buffers.pieces)?.chunks_exact(shared * (1 + size))) {
@@ -135,10 +143,12 @@ impl ForwardPass<'_> {
                 }
             }
         }
+
         for (out, sum) in out.chunks_exact_mut(size).zip(sums) {
             let inverse: f32 = 1.0 / sum;
             out.iter_mut().for_each(|value| *value *= inverse);
         }
+
         Ok(())
     }
 }

@@ -69,10 +69,12 @@ impl Strips {
             if columns.is_empty() {
                 continue;
             }
+
             let at = row * strip.columns.len() + columns.start - strip.columns.start;
             let values = &strip.values[at..at + columns.len()];
             out[columns.start - start..columns.end - start].copy_from_slice(values);
         }
+
         Ok(())
     }
 }
@@ -119,6 +121,7 @@ mod tests {
                 }
             }
         }
+
         let mut out = [0.0; 7];
         strips.gather(1, 2, &mut out).unwrap();
         assert_eq!(out, [102.0, 103.0, 104.0, 105.0, 106.0, 107.0, 108.0]);

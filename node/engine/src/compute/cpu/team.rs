@@ -59,6 +59,7 @@ impl<P: Program> Shared<P> {
         if outcome.is_err() {
             self.barrier.fail();
         }
+
         outcome
     }
 
@@ -91,6 +92,7 @@ impl<P: Program> Team<P> {
             // After an error the team is dropped, which stops the threads started so far.
             team.workers.push(Builder::new().name(name).spawn(move || shared.work(thread))?);
         }
+
         Ok(team)
     }
 
@@ -104,6 +106,7 @@ impl<P: Program> Team<P> {
         if shared.threads == 1 {
             return shared.run(0, &mut self.local);
         }
+
         shared.barrier.wait()?;
         shared.run(0, &mut self.local)?;
         shared.barrier.wait()
@@ -141,9 +144,11 @@ mod tests {
             if *local == 2 && self.fails == Some(member.thread) {
                 panic!("a thread fails");
             }
+
             self.sum.fetch_add(1, Ordering::SeqCst);
             member.synchronize()?;
             assert_eq!(self.sum.load(Ordering::SeqCst), *local * member.threads);
+
             member.synchronize()?;
             self.steps.fetch_add(1, Ordering::SeqCst);
             Ok(())

@@ -42,12 +42,14 @@ fn measure(rows: usize) -> Option<Duration> {
     let kernels = Kernels::new(KernelSet::best()).ok()?;
     let range = 0..packed_bytes(KIND, rows, COLUMNS)?;
     let mut weights = Region::<u8>::zeroed(range.end).ok()?;
+
     // Memory that was never written is not read from memory.
     weights.fill(1);
     let matrix = PackedMatrix { kind: KIND, rows, columns: COLUMNS, range };
     let mut inputs = Activations::default();
     inputs.reset(1, COLUMNS, Needs { quants: true, values: false });
     kernels.run(inputs.prepare(0, &[1.0; COLUMNS]));
+
     let mut out = vec![0.0; rows.next_multiple_of(LANES)];
     let mut pass = || {
         let began = computed();
@@ -60,6 +62,7 @@ fn measure(rows: usize) -> Option<Duration> {
             stride: rows.next_multiple_of(LANES),
             write: Write::Store,
         });
+
         computed().saturating_sub(began)
     };
     (0..PASSES).map(|_| pass()).min()

@@ -67,11 +67,13 @@ impl StepTables {
             words.resize(table.start(limits), 0);
             words.extend(content);
         };
+
         put(Table::Draws, &mut draws.iter().flat_map(|draw| draw_words(draw.unwrap_or_default())));
         put(
             Table::RowCount,
             &mut [batch.rows.len(), selection.len(), spans.len()].into_iter().map(|count| count as u32),
         );
+
         put(Table::Selection, &mut selection.iter().map(|row| *row as u32));
         put(
             Table::Rows,
@@ -79,6 +81,7 @@ impl StepTables {
         );
         put(Table::Spans, &mut spans.iter().flatten().copied());
         put(Table::Pages, &mut pages.into_iter());
+
         let rounded = |count: usize| if count == 0 { 0 } else { count.next_power_of_two() };
         let last = batch.rows.iter().map(|row| row.position as usize).max().unwrap_or(0);
         let size = StepSize {
@@ -105,6 +108,7 @@ fn pages(batch: &Batch<'_>) -> (Vec<u32>, BTreeMap<u32, u32>) {
         let last = last_positions.entry(row.table).or_default();
         *last = row.position.max(*last);
     }
+
     let append = |(table, last): (u32, u32)| {
         let first = pages.len() as u32;
         pages.extend(

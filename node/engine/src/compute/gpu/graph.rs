@@ -48,9 +48,11 @@ pub(super) fn kernels(model: &DeviceModel, size: StepSize) -> Vec<KernelLaunch> 
             .zip(&model.layers)
             .for_each(|(weights, layer)| graph.layer(weights, layer));
     }
+
     if let Some(head) = model.weights.head.as_ref().filter(|_| size.selected > 0) {
         let buffers = &model.buffers;
         graph.project(Source::Selection(model.head_norm), &[&head.matrix], buffers.logits, Write::Store);
+
         let memory =
             [model.table(Table::SelectionCount), model.table(Table::Draws), buffers.logits, buffers.tokens];
         graph.add(
@@ -59,6 +61,7 @@ pub(super) fn kernels(model: &DeviceModel, size: StepSize) -> Vec<KernelLaunch> 
             &[&memory, &counts([model.shape.vocab_size, model.logit_stride()])],
         );
     }
+
     graph.kernels
 }
 
@@ -105,6 +108,7 @@ impl Graph<'_> {
         self.project(Source::Residual(layer.attention_norm), &weights.qkv.each_ref(), results, Write::Store);
         self.attend(weights.attention, layer);
         self.add_output(Source::Attention, &weights.attention_output, layer.output_norms[0]);
+
         // A model with experts is refused when it is loaded.
         let FeedForward::Dense(mlp) = &weights.feed_forward else { return };
         self.project(Source::Residual(layer.feed_forward_norm), &[&mlp.gate, &mlp.up], results, Write::Store);
@@ -117,6 +121,7 @@ impl Graph<'_> {
         if norm == 0 {
             return self.project(source, &[matrix], buffers.residual, Write::Add);
         }
+
         self.project(source, &[matrix], buffers.results, Write::Store);
         let memory = [self.model.table(Table::RowCount), buffers.results, norm, buffers.residual];
         let grid = [self.size.rows, hyper.hidden_size.div_ceil(CHAIN_COLUMNS), 1];
@@ -129,6 +134,7 @@ impl Graph<'_> {
             self.prepare(source, matrices[0].columns, needs(matrices.iter().copied()).values);
         let groups =
             |matrices: &[&PackedMatrix]| matrices.iter().map(|matrix| matrix.groups()).sum::<usize>();
+
         // Neighbours of one type are one matrix.
         for run in matrices.chunk_by(|one, next| one.kind == next.kind && one.range.end == next.range.start) {
             let memory = [self.model.matrices + run[0].range.start as u64, out];
@@ -148,6 +154,7 @@ impl Graph<'_> {
             }
             _ => (self.size.rows, Table::RowCount, 0),
         };
+
         let no_gate = 0;
         let silu = 1;
         let gelu = 2;
@@ -159,6 +166,7 @@ impl Graph<'_> {
                 Activation::Gelu => (buffers.results, 0, gelu),
             },
         };
+
         let values = if needs_values { buffers.values } else { 0 };
         let capacity = rows.max(FEW_INPUTS);
         let inputs =
@@ -179,6 +187,7 @@ impl Graph<'_> {
             counts([limits.pages, hyper.num_attention_heads, hyper.num_key_value_heads, hyper.head_dim]),
         ]
         .concat();
+
         let source = [model.table(Table::RowCount), buffers.results, layer.bias];
         let rotation = [
             buffers.angles[kind],
@@ -186,11 +195,13 @@ impl Graph<'_> {
             real(hyper.query_scale),
             real(hyper.epsilon),
         ];
+
         self.add(
             "rotate",
             [rows, hyper.num_attention_heads.div_ceil(THREADS / LANES), 3],
             &[&heads, &source, &layer.head_norms, &rotation],
         );
+
         let memory =
             [model.table(Table::SpanCount), model.table(Table::Spans), buffers.partials, buffers.results];
         let head_blocks = hyper.num_key_value_heads
@@ -217,6 +228,7 @@ pub(super) fn record_product(device: &mut dyn ComputeDevice, rows: usize) -> Res
     let bytes = packed_bytes(kind, rows, columns).ok_or(GpuError::OutOfMemory)?;
     let input = device.allocate(FEW_INPUTS * columns)?;
     device.upload(input, &1_u32.to_ne_bytes())?;
+
     let inputs = [input, input, input, 0, FEW_INPUTS as u64, columns as u64];
     let memory = [device.allocate(bytes)?, device.allocate(groups * LANES * WORD)?];
     device

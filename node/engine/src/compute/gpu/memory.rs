@@ -66,10 +66,12 @@ pub(super) fn check(hyper: &Hyperparameters, layout: &MemoryLayout<'_>) -> Resul
     if hyper.experts.is_some() {
         return Err(LoadError::NeedsCpu { feature: format!("the experts of {}", hyper.family.name) });
     }
+
     let mut kinds = layout.matrices.iter().map(|one| one.matrix.kind);
     if let Some(kind) = kinds.find(|kind| !GpuModel::TENSOR_TYPES.contains(kind)) {
         return Err(LoadError::NeedsCpu { feature: format!("tensors of type {kind}") });
     }
+
     for (what, size, most, expected) in [
         ("the width", hyper.hidden_size, MAX_HIDDEN_SIZE, "at most 16384 on a GPU"),
         ("the head size", hyper.head_dim, MAX_HEAD_DIM, "at most 256 on a GPU"),
@@ -78,6 +80,7 @@ pub(super) fn check(hyper: &Hyperparameters, layout: &MemoryLayout<'_>) -> Resul
     ] {
         require(size <= most, what, size, expected)?;
     }
+
     Ok(())
 }
 
@@ -98,10 +101,12 @@ impl DeviceModel {
             .iter()
             .map(|layer| DeviceLayer::load(device, layer, cache))
             .collect::<Result<_, _>>()?;
+
         let head_norm = vector(device, weights.head.as_ref().map(|head| &head.norm))?;
         let matrices = device.allocate(layout.bytes)?;
         let model =
             Self { hyper, shape, limits, weights, matrices, layers, head_norm, buffers: Buffers::default() };
+
         // Memory that does not suffice shows before the weights are read.
         let buffers = model.allocate_buffers(device)?;
         for one in &layout.matrices {
@@ -111,8 +116,10 @@ impl DeviceModel {
             for (start, piece) in range.step_by(UPLOAD_BYTES).zip(packed.chunks(UPLOAD_BYTES)) {
                 device.upload(matrices + start as u64, piece)?;
             }
+
             progress(one.matrix.range.end as u64, layout.bytes as u64);
         }
+
         Ok(Self { buffers, ..model })
     }
 
@@ -121,6 +128,7 @@ impl DeviceModel {
         let limits = self.limits;
         let rows = limits.max_batched_tokens.max(limits.logit_rows).next_power_of_two().max(MANY_INPUTS);
         let inputs = rows * hyper.hidden_size.max(hyper.query_size()).max(hyper.intermediate_size);
+
         let projections = hyper.query_size() + 2 * hyper.key_size().next_multiple_of(LANES);
         let mut words = |count: usize| device.allocate(count.saturating_mul(WORD));
         Ok(Buffers {
@@ -172,6 +180,7 @@ impl DeviceLayer {
             Some([first, second]) => Ok([vector(device, Some(first))?, vector(device, Some(second))?]),
             None => Ok::<_, GpuError>([0; 2]),
         };
+
         Ok(Self {
             head_norms: pair(&layer.head_norms)?,
             output_norms: pair(&layer.output_norms)?,

@@ -95,9 +95,11 @@ impl GpuModel {
         if let Input::Hidden(hidden) = input {
             self.device.upload(buffers.residual, cast_slice(hidden))?;
         }
+
         for (attention, to) in hyper.attention.iter().zip(&buffers.angles) {
             self.device.upload(*to, cast_slice(&batch::angles(batch, &attention.rotation)))?;
         }
+
         let logit_rows: Vec<usize> = step::logit_rows(batch).collect();
         let (selected, results) = match (weights.has_last_layer, &weights.head) {
             (true, Some(_)) => {
@@ -124,6 +126,7 @@ impl GpuModel {
         if let Some((_, number)) = self.graphs.iter().find(|(known, _)| *known == size) {
             return Ok(*number);
         }
+
         let replaced = if self.graphs.len() < MAX_GRAPHS { None } else { self.graphs.pop_front() };
         let number = replaced.map_or(self.graphs.len(), |(_, number)| number);
         self.device.record(number, graph::kernels(&self.model, size))?;
@@ -203,6 +206,7 @@ impl Compute for GpuModel {
                 Output { tokens: tokens.collect(), logits: pod_collect_to_vec(logits), ..Output::default() }
             }
         };
+
         Ok(())
     }
 }
@@ -229,6 +233,7 @@ pub fn measure_weight_rate(device: &mut dyn ComputeDevice, rows: usize) -> Resul
         device.download(Vec::new())?;
         device.receive().map(|_| began.elapsed())
     };
+
     // The first pass loads the kernel.
     Ok(Bytes((bytes as f64 / pass()?.min(pass()?).min(pass()?).as_secs_f64()) as u64))
 }

@@ -45,6 +45,7 @@ fn six_bit_pair(packed: &[u8], sub_block: usize) -> (u8, u8) {
 fn pack_common(raw: &[u8], raw_numbers: usize, row: usize, packed: &mut [u8], sub_block_bytes: usize) {
     put_half(raw, row, packed, 0);
     put_half(&raw[2..], row, packed, HALF_BYTES);
+
     for (index, sub_block) in packed[HEADER..].chunks_exact_mut(sub_block_bytes).enumerate() {
         (sub_block[row], sub_block[LANES + row]) = six_bit_pair(&raw[4..16], index);
         // Each 32 raw bytes hold a sub-block in their low halves and the next one in their high halves.

@@ -44,12 +44,14 @@ impl Format for Q6K {
         for (index, sub_block) in packed[HALF_BYTES..].chunks_exact_mut(SUB_BLOCK).enumerate() {
             sub_block[row] = raw[192 + 2 * index];
             sub_block[LANES + row] = raw[193 + 2 * index];
+
             // The first 128 raw bytes have the low four bits, the next 64 the high two; each half of the block has its own part of both.
             let half = index / 4;
             let quarter = index % 4;
             let low = &raw[half * 64 + quarter % 2 * BLOCK..][..BLOCK];
             let high = &raw[128 + half * BLOCK..][..BLOCK];
             put_nibbles(&mut sub_block[LOW..], row, |quad| raw_quad(low, quad) >> (quarter / 2 * 4));
+
             for plane in 0..2 {
                 let bits = |quad| {
                     ((raw_quad(high, 4 * plane + quad) >> (2 * quarter)) & (3 * LOW_BITS)) << (2 * quad)
@@ -84,6 +86,7 @@ impl QuantFormat for Q6K {
             quads[2] = isa.or_bytes(quads[2], isa.shift_right::<0>(high, 48));
             quads[3] = isa.or_bytes(quads[3], isa.shift_right::<2>(high, 48));
         }
+
         let first = isa.load_widen_signed(lanes::<I>(packed, start, 1, part));
         let second = isa.load_widen_signed(lanes::<I>(packed, start + LANES, 1, part));
         Quads { factors: [first, second], ..Quads::new(isa, bytes) }

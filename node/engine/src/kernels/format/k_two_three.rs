@@ -65,6 +65,7 @@ impl Format for Q2K {
     fn pack(raw: &[u8], row: usize, packed: &mut [u8]) {
         put_half(&raw[80..], row, packed, 0);
         put_half(&raw[82..], row, packed, HALF_BYTES);
+
         for (index, sub_block) in packed[2 * HALF_BYTES..].chunks_exact_mut(Q2K_SUB_BLOCK).enumerate() {
             sub_block[row] = raw[2 * index];
             sub_block[LANES + row] = raw[2 * index + 1];
@@ -110,12 +111,14 @@ impl Format for Q3K {
 
     fn pack(raw: &[u8], row: usize, packed: &mut [u8]) {
         put_half(&raw[108..], row, packed, 0);
+
         // Eight bytes have the low four bits of the sixteen scales, and four more their high two.
         let scale = |half: usize| {
             let low = raw[96 + half % 8] >> (half / 8 * 4);
             let high = raw[104 + half % 4] >> (half / 4 * 2);
             ((low & 15) | ((high & 3) << 4)).wrapping_sub(32)
         };
+
         for (index, sub_block) in packed[HALF_BYTES..].chunks_exact_mut(Q3K_SUB_BLOCK).enumerate() {
             sub_block[row] = scale(2 * index);
             sub_block[LANES + row] = scale(2 * index + 1);
@@ -142,6 +145,7 @@ impl QuantFormat for Q3K {
     #[inline(always)]
     fn unpack<I: Isa>(isa: I, packed: &[u8], sub_block: usize, part: usize) -> Quads<I> {
         const PLUS_28: [i8; 16] = [28, 29, 30, 31, 32, 33, 34, 35, 0, 0, 0, 0, 0, 0, 0, 0];
+
         let start = HALF_BYTES + sub_block * Q3K_SUB_BLOCK;
         let plane = isa.load_bytes(lanes::<I>(packed, start + HIGH, QUAD, part));
         let high = [
@@ -154,6 +158,7 @@ impl QuantFormat for Q3K {
             isa.shift_right::<4>(plane, 4),
             isa.shift_right::<5>(plane, 4),
         ];
+
         let bytes = look_up_quads(isa, or_quads(isa, low_bit_quads(isa, packed, start, part), high), PLUS_28);
         let first = isa.load_widen_signed(lanes::<I>(packed, start, 1, part));
         let second = isa.load_widen_signed(lanes::<I>(packed, start + LANES, 1, part));

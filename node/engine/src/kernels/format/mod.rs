@@ -134,6 +134,7 @@ fn nibble_quads<I: Isa>(isa: I, packed: &[u8], offset: usize, part: usize) -> [I
         let both = isa.load_bytes(lanes::<I>(packed, offset + pair * QUAD_BYTES, QUAD, part));
         *quads = [isa.shift_right::<0>(both, 15), isa.shift_right::<4>(both, 15)];
     }
+
     quads
 }
 

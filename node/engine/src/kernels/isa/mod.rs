@@ -130,6 +130,7 @@ pub(crate) fn tree_sum(mut lanes: [f32; super::LANES]) -> f32 {
 pub(crate) fn prefetch<T>(slice: &[T], offset: usize, length: usize) {
     use std::arch::x86_64::{_MM_HINT_T0, _mm_prefetch};
     const CACHE_LINE: usize = 64;
+
     for line in 0..length.div_ceil(CACHE_LINE) {
         let address = slice.as_ptr().cast::<i8>().wrapping_add(offset + line * CACHE_LINE);
         // SAFETY: a prefetch of any address, mapped or not, has no effect but on the caches.

@@ -46,6 +46,7 @@ impl TestPool {
         if page * PAGE_POSITIONS >= end {
             return;
         }
+
         assert!(self.pool.grow(table, end), "a reserved page was not allocated");
         self.written[table.pages()[page].0 as usize] = tokens[..end].to_vec();
         if end == (page + 1) * PAGE_POSITIONS {
@@ -71,8 +72,10 @@ impl TestPool {
                 );
             }
         }
+
         let counted: Vec<u32> = self.pool.pages.iter().map(|p| p.references).collect();
         assert_eq!(counted, references);
+
         let in_use = references.iter().filter(|&&r| r > 0).count();
         assert_eq!(in_use + self.pool.free.len() + self.pool.idle.len(), self.pool.total());
         assert_eq!(self.pool.reserved, self.live.iter().map(|s| s.table.reserved).sum::<usize>());
@@ -88,10 +91,13 @@ impl TestPool {
 fn a_cached_prefix_is_shared_except_for_its_last_token() {
     let mut pool = TestPool::new(8);
     assert_eq!(pool.open(SALT, prompt(&[1, 2])), Some(0));
+
     (0..3).for_each(|_| pool.advance(0));
     assert_eq!(pool.open(SALT, prompt(&[1, 2, 3])), Some(2));
+
     let exactly_two_pages = prompt(&[1, 2])[..2 * PAGE_POSITIONS].to_vec();
     assert_eq!(pool.open(SALT, exactly_two_pages), Some(1), "the last token's logits must be computed");
+
     pool.check();
 }
 
@@ -111,12 +117,15 @@ fn a_prefix_stays_cached_until_its_memory_is_needed() {
     pool.finish(0);
     assert_eq!(pool.pool.available(), 3);
     assert_eq!(pool.open(SALT, prompt(&[1, 2])), Some(2));
+
     pool.finish(0);
+
     // Two pages are needed: one is free, and the end of the idle prefix is evicted before its start.
     pool.open(SALT, prompt(&[5]));
     (0..2).for_each(|_| pool.advance(0));
     pool.finish(0);
     assert_eq!(pool.open(SALT, prompt(&[1, 2])), Some(1));
+
     pool.check();
 }
 
@@ -128,6 +137,7 @@ fn equal_pages_are_stored_once() {
     pool.advance(0);
     pool.advance(1);
     assert_eq!(pool.live[0].table.pages()[0], pool.live[1].table.pages()[0]);
+
     pool.check();
 }
 
@@ -138,8 +148,10 @@ fn a_sequence_that_needs_too_many_pages_is_refused_and_reserves_none() {
     assert_eq!(pool.pool.available(), 1);
     assert_eq!(pool.open(SALT, prompt(&[2])), None);
     assert_eq!(pool.pool.available(), 1);
+
     let mut table = pool.pool.open(SALT, &prompt(&[]), 1).expect("one page is available");
     assert!(!pool.pool.grow(&mut table, PAGE_POSITIONS + 1), "more than was reserved");
+
     pool.pool.release(table);
 }
 
@@ -175,11 +187,14 @@ proptest! {
                 Operation::Finish(which) if live > 0 => pool.finish(which % live),
                 Operation::Advance(_) | Operation::Finish(_) => {}
             }
+
             pool.check();
         }
+
         while !pool.live.is_empty() {
             pool.finish(0);
         }
+
         pool.check();
         prop_assert_eq!(pool.pool.available(), pages);
     }

@@ -18,6 +18,7 @@ fn support(logits: &[f32], sampling: &Sampling) -> Vec<u32> {
     let mut candidates = Candidates::default();
     let largest = logits.iter().copied().fold(f32::NEG_INFINITY, f32::max);
     candidates.draw(logits, largest, sampling, 0.0);
+
     let mut tokens: Vec<u32> = if sampling.top_k == 0 && sampling.top_p >= 1.0 {
         (0..).zip(&candidates.weights).filter(|(_, weight)| **weight > 0.0).map(|(token, _)| token).collect()
     } else {
@@ -35,9 +36,11 @@ fn expected_support(logits: &[f32], sampling: &Sampling) -> Vec<u32> {
     let mut all: Vec<(f32, u32)> = logits.iter().copied().zip(0..).collect();
     all.sort_by(|a, b| b.0.total_cmp(&a.0).then(a.1.cmp(&b.1)));
     all.retain(|&(logit, _)| weight(logit) >= f64::from(sampling.min_p) * (1.0 - 1e-6));
+
     if sampling.top_k > 0 {
         all.truncate(sampling.top_k as usize);
     }
+
     let total: f64 = all.iter().map(|&(logit, _)| weight(logit)).sum();
     let mut sum = 0.0;
     let mut tokens = Vec::new();
@@ -48,6 +51,7 @@ fn expected_support(logits: &[f32], sampling: &Sampling) -> Vec<u32> {
         sum += weight(logit);
         tokens.push(token);
     }
+
     tokens.sort_unstable();
     tokens
 }
@@ -94,6 +98,7 @@ fn samples_follow_the_probabilities() {
         let drawn = draw(&logits, &sampling(), f64::from(step) / 10_000.0);
         counts[drawn.expect("there are candidates") as usize] += 1;
     }
+
     for (count, expected) in counts.into_iter().zip([1_000, 3_000, 0, 6_000]) {
         assert!(count.abs_diff(expected) <= 1, "{counts:?}");
     }

@@ -32,6 +32,7 @@ pub(super) fn example(Adapted { config, spec, .. }: &Adapted, input: &InputTrait
         rendezvous: Rendezvous { host: "HEAD".to_owned(), port: 29_500, rpc_port: 29_501, sequences: 0 },
         ..placeholders(config, spec, spec.shape_on(gpus))
     };
+
     let transfer = transfer(config, spec, (Ipv4Addr::LOCALHOST, 5600).into());
     let offload = spec.launch.kv_cache.map(|tiers| Offload {
         host: tiers.host.unwrap_or(EXAMPLE_HOST_TIER),
@@ -39,6 +40,7 @@ pub(super) fn example(Adapted { config, spec, .. }: &Adapted, input: &InputTrait
         engine_id: "ID".to_owned(),
         pulls: None,
     });
+
     arguments(config, spec, input, &values, transfer, offload.as_ref())
         .ok()
         .filter(|_| config.address.is_none())

@@ -15,6 +15,7 @@ pub(super) fn check(site: EngineSite<'_>, spec: &ModelSpec, traits: &ModelTraits
     let model_type = spec.architecture.as_str();
     let facts = site.facts.filter(|_| !OVERRIDES.iter().any(|flag| flags.has(flag)));
     let implementation = facts.map(|facts| facts.implementation(model_type, traits));
+
     let engine = title(site);
     let class = traits.classes.first().map_or(model_type, String::as_str);
     match implementation {
@@ -26,6 +27,7 @@ pub(super) fn check(site: EngineSite<'_>, spec: &ModelSpec, traits: &ModelTraits
         )),
         Some(Implementation::Own) | None => {}
     }
+
     // Such a class is fetched from the latest commit of the other repository.
     let foreign = traits.auto_map.values().find(|class| class.contains("--"));
     if let Some(class) = foreign.filter(|_| spec.launch.trust_remote_code.is_some()) {
@@ -33,6 +35,7 @@ pub(super) fn check(site: EngineSite<'_>, spec: &ModelSpec, traits: &ModelTraits
             "it takes {class} from another repository, so its code cannot be trusted at one commit: use a copy that has all its code"
         ));
     }
+
     let is_remote = |key| traits.auto_map.contains_key(key);
     let parts = [
         ("architecture", implementation == Some(Implementation::Remote)),
@@ -42,11 +45,13 @@ pub(super) fn check(site: EngineSite<'_>, spec: &ModelSpec, traits: &ModelTraits
         ),
         ("tokenizer", is_remote("AutoTokenizer") && !traits.has_tokenizer_file),
     ];
+
     let Some((part, _)) =
         parts.into_iter().find(|(_, needs_code)| *needs_code && !flags.has(TRUST_REMOTE_CODE))
     else {
         return;
     };
+
     let next = trust_advice(site, spec);
     match facts {
         Some(_) => {
@@ -65,6 +70,7 @@ fn trust_advice(site: EngineSite<'_>, spec: &ModelSpec) -> String {
         }
         _ => String::new(),
     };
+
     let permit = if site.config.allow_remote_code {
         String::new()
     } else {
@@ -73,6 +79,7 @@ fn trust_advice(site: EngineSite<'_>, spec: &ModelSpec) -> String {
             site.config.name
         )
     };
+
     let revision = spec.code_revision();
     format!(
         "read that code{place},{permit} and add the model with --trust-remote-code {revision}, or that key in its deployment"

@@ -66,26 +66,32 @@ pub(crate) fn assess(
     let mut adapted = site.adapt(&ModelSpec { recipe: recipe.clone().map(Box::new), ..model.spec.clone() });
     let input = parsing::input(&adapted, model.traits);
     let command = command_line::example(&adapted, &input);
+
     let mut found = Assessment { tuning: tuning(site, &sections, &adapted.spec), ..Assessment::default() };
     found.notes.extend(
         answer
             .and_then(|answer| answer_warning(config, answer))
             .map(|text| format!("warning: the engine {} {text}", config.name)),
     );
+
     if let Some(traits) = model.traits.filter(|_| config.package().is_some()) {
         loading::check(site, &adapted.spec, traits, &mut found);
     }
+
     found.objections.extend(model.traits.and_then(|traits| pooling::objection(site, &adapted.spec, traits)));
     if let Some(problem) = site.facts.and_then(|facts| facts.unknown_argument(config, &command)) {
         let next = "correct the deployment, the recipe or the nodes' configuration, or use another version of the engine";
         found.objections.push(format!("{} {problem}: {next}", title(site)));
     }
+
     if let Some(recipe) = &recipe {
         check_recipe(recipe, &adapted, machine.memory, &mut found);
     }
+
     if model.traits.is_some() && config.address.is_none() {
         found.notes.extend(parsing::notes(site, &adapted, &input, &command));
     }
+
     // The sizing for recent versions needs a field that such a cluster cannot store either.
     adapted.config.version.take_if(|_| model.recipes.is_none());
     let sizing = model.layout.and_then(|layout| sizing(&adapted.config, &adapted.spec, layout));
@@ -122,9 +128,11 @@ fn check_recipe(recipe: &VersionRecipe, adapted: &Adapted, memory: Bytes, found:
     if !adapted.added.is_empty() {
         found.notes.push(format!("the recipe {name} adds {}", adapted.added.join(" ")));
     }
+
     let forbidden =
         |problem| format!("the recipe {name} cannot be applied, since the engine {engine} {problem}");
     found.objections.extend(adapted.forbidden.iter().map(forbidden));
+
     if *host_memory > memory {
         found.objections.push(format!(
             "it keeps {host_memory} of tables in host memory, and the machine has {memory}: use a machine with more memory"
@@ -144,5 +152,6 @@ fn tuning(site: EngineSite<'_>, sections: &[&RecipeSettings], spec: &ModelSpec) 
         });
         is_known && !flags.has(flag_of(argument)) && site.check_argument(spec, argument).is_ok()
     });
+
     Tuning { arguments, variant: EngineSite::variant(sections, spec).unwrap_or_default() }
 }

@@ -23,6 +23,7 @@ pub(super) fn input(Adapted { config, spec, .. }: &Adapted, traits: Option<&Mode
         }
         _ => TemplateSupport::Full,
     };
+
     InputTraits {
         tokenizer: None,
         support,
@@ -42,15 +43,18 @@ pub(super) fn notes(
     if spec.task() != ModelTask::Generate {
         return Vec::new();
     }
+
     let route = chat_route(config, config.dialect.api(), spec, input.takes_images);
     if route.renderer(input.support, true, false) == ChatRenderer::Node {
         return vec!["HelixFlow will parse its tool calls and its reasoning".to_owned()];
     }
+
     let [calls, reasoning] = PARSER_FLAGS.map(|flag| EngineFlags::new(command).value(&[flag]));
     let cause = missing_parsers
         .first()
         .map(|problem| format!(", since {} {problem}", title(site)))
         .unwrap_or_default();
+
     let nobody = |what: &str, result: &str, key: &str| {
         let next =
             format!("add a recipe with the {key} for {}; docs/serve/recipes.md shows how", spec.architecture);
@@ -59,6 +63,7 @@ pub(super) fn notes(
             if cause.is_empty() { &next } else { "correct that first" }
         )
     };
+
     let by_engine = |what: &str, parser: &str| {
         format!("the engine {} will parse its {what}, with the parser {parser}", config.name)
     };
@@ -66,6 +71,7 @@ pub(super) fn notes(
         Some(parser) => by_engine("tool calls", parser),
         None => nobody("tool calls", "requests with tools will fail", "tool_call_parser"),
     };
+
     let reasoning = match reasoning {
         Some(parser) => Some(by_engine("reasoning", parser)),
         None if input.support == TemplateSupport::UnknownReasoning => {

@@ -15,6 +15,7 @@ pub(super) fn objection(site: EngineSite<'_>, spec: &ModelSpec, traits: &ModelTr
         [] => return None,
         asked => asked.join(" and "),
     };
+
     let difference = if modes.contains(&asked.as_str()) {
         let missing = traits.embedding_modules.iter().find(|module| !modules.contains(&module.as_str()))?;
         format!("leave out the model's {missing} module")

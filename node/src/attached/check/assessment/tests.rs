@@ -28,6 +28,7 @@ impl Case {
             context: 4096,
             ..ModelSpec::fixture("m".parse().unwrap(), Bytes(100 * GIB))
         };
+
         let traits =
             ModelTraits { classes: vec![class.to_owned()], has_tokenizer_file: true, ..Default::default() };
         let config = EngineConfig::known("vllm").unwrap().remove(0);
@@ -49,6 +50,7 @@ impl Case {
             self.sections
         ));
         let recipes = [("own".to_owned(), recipe.unwrap())].into();
+
         let layout =
             ModelLayout { splits: vec![CacheSplit { gpus: 1, ..Default::default() }], ..Default::default() };
         let model = Candidate {
@@ -57,6 +59,7 @@ impl Case {
             traits: Some(&self.traits),
             recipes: Some(&recipes),
         };
+
         assess(
             &self.config,
             Some(&self.answer),
@@ -141,6 +144,7 @@ fn the_notes_say_who_parses_and_warn_if_nobody_can() {
         "",
         "its tool calls, with the parser athe engine vllm will parse its reasoning, with the parser b",
     );
+
     case.traits.node_renders = true;
     case.traits.node_parses_reasoning = true;
     case.traits.node_parses_calls = true;
@@ -157,6 +161,7 @@ fn tables_in_host_memory_leave_the_gpus_and_must_fit_the_machine() {
     case.traits.tensor_bytes =
         [("layers.N.engram.embed.weight".to_owned(), 40 * GIB), ("embed.weight".to_owned(), GIB)].into();
     assert_eq!(case.assess().sizing.unwrap().splits[0].weights, Bytes(60 * GIB));
+
     case.check("", "of tables in host memory");
     case.traits.tensor_bytes.insert("layers.N.engram.embed.scale".to_owned(), 25 * GIB);
     case.check("use a machine with more memory", "");
@@ -168,11 +173,13 @@ fn a_vllm_that_measures_its_memory_gets_more_of_it_and_fits_the_context_itself()
         let mut case = Case { answer: Ok(EngineFacts::fixture(version)), ..Case::own() };
         case.spec.launch.sleep = sleep;
         case.spec.sizing = case.assess().sizing;
+
         let sizing = case.spec.sizing.clone().unwrap();
         let command = case.assess().command;
         let budget = sizing.budget(&sizing.splits[0], Bytes(140 * GIB), helixflow_model::Permille::WHOLE);
         (budget.0 / GIB, EngineFlags::new(&command).value(&["--max-model-len"]).unwrap().to_owned())
     };
+
     let fixed = (126, "4096".to_owned());
     assert_eq!(
         [sized("0.33.0", false), sized("0.36.0", true), sized("0.34.0", false)],
@@ -187,6 +194,7 @@ fn tuning_is_offered_only_if_it_is_allowed_known_and_not_set_and_is_never_applie
     let mut case = Case { sections, ..Case::own() };
     case.spec.launch.engine_args = vec!["--kv-cache-dtype=auto".to_owned()];
     case.answer.as_mut().unwrap().flags.remove("--enforce-eager");
+
     let Assessment { tuning, command, .. } = case.assess();
     assert_eq!(
         tuning,
@@ -229,6 +237,7 @@ fn an_embedding_model_is_refused_on_an_engine_that_would_pool_it_otherwise() {
             let mut case = Case { config, answer: Err(String::new()), ..Case::new(model_type, class) };
             case.traits.pooling = names(modes);
             case.traits.embedding_modules = names(modules);
+
             for (task, objection) in [(ModelTask::Embed, objection), (ModelTask::Rerank, "")] {
                 case.spec.profile = Some(ModelProfile { task, ..ModelProfile::default() });
                 case.check(objection, "");

@@ -14,6 +14,7 @@ pub(crate) fn model_mounts(model: &Path) -> io::Result<BTreeMap<PathBuf, PathBuf
         && model.is_file();
     let root = model.parent().filter(|_| has_parts).unwrap_or(model);
     let mut mounts = BTreeMap::from([(root.to_owned(), root.canonicalize()?)]);
+
     let mut folders = Vec::from_iter(root.is_dir().then(|| root.to_owned()));
     while let Some(folder) = folders.pop() {
         for entry in fs::read_dir(&folder)? {
@@ -30,6 +31,7 @@ pub(crate) fn model_mounts(model: &Path) -> io::Result<BTreeMap<PathBuf, PathBuf
             }
         }
     }
+
     Ok(mounts)
 }
 
@@ -43,6 +45,7 @@ fn without_dots(path: &Path) -> PathBuf {
             plain.push(part);
         }
     }
+
     plain
 }
 
@@ -58,26 +61,31 @@ mod tests {
         let folder = tempfile::tempdir()?;
         let root = folder.path().canonicalize()?;
         fs::create_dir_all(root.join("model/nested"))?;
+
         for file in ["blob", "cached", "other", "model/config.json"] {
             fs::write(root.join(file), "")?;
         }
+
         symlink(root.join("cached"), root.join("hop"))?;
         for (target, link) in
             [("../../blob", "nested/a"), ("../hop", "b"), ("config.json", "c"), ("../gone", "d")]
         {
             symlink(target, root.join("model").join(link))?;
         }
+
         let mounts = |pairs: &[(&str, &str)]| {
             pairs
                 .iter()
                 .map(|(inside, outside)| (root.join(inside), root.join(outside)))
                 .collect::<BTreeMap<_, _>>()
         };
+
         assert_eq!(
             model_mounts(&root.join("model"))?,
             mounts(&[("model", "model"), ("blob", "blob"), ("hop", "cached")])
         );
         assert_eq!(model_mounts(&root.join("hop"))?, mounts(&[("hop", "cached")]));
+
         Ok(())
     }
 }

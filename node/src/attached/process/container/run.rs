@@ -76,14 +76,17 @@ impl ContainerRun<'_> {
             format!("--label={}", self.node_label),
             format!("--label={}", self.container().label),
         ]);
+
         // Podman would pass the node's proxy on, with its password.
         command.extend(self.runtime.is_podman().then(|| "--http-proxy=false".to_owned()));
         command.extend(self.gpu_options(environment));
         command.extend(self.uses_cuda_ipc.then(|| "--pid=host".to_owned()));
+
         if self.uses_infiniband {
             // RDMA pins its buffers. Without both options, NCCL silently falls back to TCP or fails to register them.
             command.extend([format!("--device={INFINIBAND}"), "--ulimit=memlock=-1:-1".to_owned()]);
         }
+
         if let Some(user) = self.user {
             let (uid, gid, groups) = user.ids();
             command.push(format!("--user={uid}:{gid}"));
@@ -91,6 +94,7 @@ impl ContainerRun<'_> {
             // The image's own list of users does not have it.
             environment.entry("USER".to_owned()).or_insert_with(|| user.name().to_owned());
         }
+
         command.extend(self.directory.iter().map(|path| format!("--workdir={}", path.display())));
         command.push(mount(&self.home, &self.home));
         command
@@ -98,11 +102,13 @@ impl ContainerRun<'_> {
         command
             .extend(self.mounts.iter().map(|(target, source)| format!("{},readonly", mount(source, target))));
         environment.entry("HOME".to_owned()).or_insert_with(|| self.home.to_string_lossy().into_owned());
+
         environment.retain(|name, value| {
             let is_argument = RUNTIME_VARIABLES.iter().any(|prefix| name.starts_with(prefix));
             command.push(if is_argument { format!("--env={name}={value}") } else { format!("--env={name}") });
             !is_argument
         });
+
         command.extend(engine.first().map(|program| format!("--entrypoint={program}")));
         command.extend(
             self.config
@@ -112,12 +118,14 @@ impl ContainerRun<'_> {
                 .chain(engine.iter().skip(1))
                 .cloned(),
         );
+
         command
     }
 
     /// Returns the options that pass the GPUs in the engine's environment. With CUDA IPC, only that variable keeps it off the others.
     fn gpu_options(&self, environment: &BTreeMap<String, String>) -> Vec<String> {
         let own = environment.get("CUDA_VISIBLE_DEVICES").map(String::as_str);
+
         // A container loses the devices from NVIDIA's hook when systemd reloads its units, and keeps those from CDI.
         let has_cdi = |gpus: &str| {
             gpus.split(',').all(|gpu| self.cdi_devices.contains(&format!("nvidia.com/gpu={gpu}")))
@@ -162,12 +170,14 @@ mod tests {
             container_arguments: vec!["--shm-size=1g".to_owned()],
             ..EngineConfig::known("vllm").unwrap().remove(0)
         };
+
         let offload = Offload {
             host: helixflow_model::Bytes(200_000_000_000),
             folder: Some("/kv".into()),
             engine_id: String::new(),
             pulls: None,
         };
+
         let run = ContainerRun {
             offload: Some(&offload),
             directory: None,
@@ -183,6 +193,7 @@ mod tests {
             uses_infiniband: true,
             uses_cuda_ipc,
         };
+
         let variables =
             [("CUDA_VISIBLE_DEVICES", "GPU-a,GPU-b"), ("VLLM_API_KEY", "secret"), ("LD_PRELOAD", "x.so")];
         let mut environment = variables.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
@@ -204,6 +215,7 @@ mod tests {
                 command.contains(gpus) && command.contains(r#"source=/c:d,"target=/a,b",readonly "#),
                 "{command}"
             );
+
             assert!(command.contains("--device=/dev/infiniband --ulimit=memlock=-1:-1"), "{command}");
             assert!(
                 command.contains("--shm-size=203g ") && command.contains("source=/kv,target=/kv "),

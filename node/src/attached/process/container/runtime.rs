@@ -58,6 +58,7 @@ impl ContainerRuntime {
         let failed = |why: &str| {
             io::Error::other(format!("`{} {}` failed: {why}", self.0.join(" "), arguments.join(" ")))
         };
+
         let mut command = Command::new(words.next().unwrap_or_default());
         command
             .args(words)
@@ -65,6 +66,7 @@ impl ContainerRuntime {
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped());
+
         let mut child = command.spawn().map_err(|error| failed(&error.to_string()))?;
         let began = Instant::now();
         let status = loop {
@@ -76,11 +78,13 @@ impl ContainerRuntime {
                 }
             }
         };
+
         let mut text = String::new();
         if status.success() {
             child.stdout.as_mut().map(|output| output.read_to_string(&mut text)).transpose()?;
             return Ok(text);
         }
+
         child.stderr.as_mut().map(|output| output.read_to_string(&mut text)).transpose()?;
         Err(failed(text.lines().last().unwrap_or_default()))
     }
@@ -113,11 +117,13 @@ impl LabelledContainers {
                 }
                 failed => failed,
             };
+
             if let Err(cause) = removed {
                 error = cause;
                 std::thread::sleep(RETRY_PAUSE);
             }
         }
+
         Err(io::Error::other(format!(
             "the containers with the label {} cannot be removed: {error}",
             self.label

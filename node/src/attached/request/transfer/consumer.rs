@@ -44,6 +44,7 @@ impl Calls {
                 }
             }
         }
+
         self.send(body, input).await
     }
 
@@ -70,6 +71,7 @@ impl Calls {
                 let (ticket, call) = PrefillCall::ticket(&handoff.peers, peer, request).await?;
                 self.redeem(transfer, with_members(body.clone(), ticket), input, call).await
             };
+
             last = match attempt.await {
                 Ok(events) => {
                     handoff.computed_by.store(replica, Relaxed);
@@ -78,13 +80,16 @@ impl Calls {
                 }
                 Err(error) => error,
             };
+
             // The message of a refusal may quote the prompt. The caller may mend the request, and then gets a new ticket.
             if matches!(last, EngineError::Refused(_)) {
                 break;
             }
+
             tracing::warn!(request = %handoff.peers.context.request_id, replica, error = %last, "a prefill replica has not delivered a prompt");
             handoff.is_spent.store(!transfer.always_needs_ticket(), Relaxed);
         }
+
         if transfer.always_needs_ticket() || self.traffic.cache_epoch() != epoch {
             Err(last)
         } else {
@@ -105,6 +110,7 @@ impl Calls {
                 "the engine has not taken the KV cache in time: raise prefill.lease_s".to_owned(),
             )
         };
+
         let lease = transfer.expiry().map(|length| Lease::new(self, call.issued, length));
         let answered = async {
             let Some(lease) = lease else { return self.first_events(body, input).await };
@@ -114,6 +120,7 @@ impl Calls {
             let outcome = timeout_at(lease.due, self.first_events(body, input)).await.map_err(|_| late())?;
             if lease.settle() { outcome } else { Err(late()) }
         };
+
         tokio::select! {
             biased;
             outcome = answered => outcome,
@@ -131,6 +138,7 @@ impl Calls {
                 EngineInput::Tokens(_) => drop(self.api.read(&event, None, &self.names)?),
             }
         }
+
         Ok(events)
     }
 }

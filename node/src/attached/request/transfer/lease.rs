@@ -45,6 +45,7 @@ impl Drop for Lease {
         if Instant::now() >= safe {
             return calls.traffic.abandon_cache();
         }
+
         tokio::spawn(async move {
             if timeout_at(safe, wait_for_step(&calls)).await.is_err() || Instant::now() >= safe {
                 calls.traffic.abandon_cache();
@@ -62,6 +63,7 @@ async fn wait_for_step(calls: &Calls) {
             sleep(ABORT_TIME / 5).await;
         }
     };
+
     tokio::select! {
         () = progress => {}
         Ok(()) = calls.try_out(TokenId::default()) => {}

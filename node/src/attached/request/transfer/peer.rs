@@ -40,6 +40,7 @@ impl PrefillCall {
         let mut client = PrefillServiceClient::new(channel).max_decoding_message_size(MAX_TICKET_BYTES);
         let mut request = Request::new(request);
         attach(&all.context, request.metadata_mut());
+
         let mut issued = Instant::now();
         let mut messages = promptly(issued, client.prefill(request)).await?.into_inner();
         loop {
@@ -49,6 +50,7 @@ impl PrefillCall {
                 let ticket = offload(ticket.len(), move || serde_json::from_str(&ticket)).await;
                 return Ok((ticket.map_err(|_| EngineError::unfinished())?, Self { messages, issued }));
             }
+
             issued = Instant::now();
         }
     }

@@ -31,6 +31,7 @@ impl Calls {
         job: PrefillJob,
     ) -> Result<TicketStream, Status> {
         let transfer = self.transfer.filter(|transfer| transfer.is_prefill).ok_or_else(wrong_role)?;
+
         // It has room for the ticket and an error.
         let (sender, receiver) = mpsc::channel(2);
         let task = AbortOnDropHandle::new(tokio::spawn(async move {
@@ -38,6 +39,7 @@ impl Calls {
             if let Err(status) = self.use_adapter(adapter.as_ref()).await {
                 return drop(sender.try_send(Err(status)));
             }
+
             match self.compute_prompt(transfer, job, &sender).await {
                 // The request stays open, so that a drain does not end the engine before the transfer.
                 Ok(()) => sleep(transfer.lease).await,
@@ -47,6 +49,7 @@ impl Calls {
                 }
             }
         }));
+
         let messages = unfold((receiver, task), |(mut receiver, task)| async move {
             let message = timeout(HEARTBEAT_INTERVAL, receiver.recv()).await;
             Some((message.unwrap_or_else(|_| Some(Ok(PrefillResponse::default())))?, (receiver, task)))
@@ -66,12 +69,14 @@ impl Calls {
         let salt = CacheSalt(
             body["cache_salt"].as_str().and_then(|text| u128::from_str_radix(text, 16).ok()).unwrap_or(0),
         );
+
         let cache = &self.traffic.queue.cache;
         let cached = cache.cached_tokens(salt, &tokens);
         let issue =
             |ticket: &Value| drop(sender.try_send(Ok(PrefillResponse { ticket: ticket.to_string() })));
         let early_ticket = transfer.early_ticket(random).inspect(issue);
         let is_issued = early_ticket.is_some();
+
         let body = prefill_body(body, &self.model, early_ticket);
         let call = async {
             if tokens.is_empty() {
@@ -80,21 +85,25 @@ impl Calls {
                 self.client.call_prompt(self.api.path, &body, &tokens).await
             }
         };
+
         let answer = tokio::select! {
             biased;
             error = pending.stopped() => Err(error),
             answer = call => answer,
         }?;
+
         self.traffic.count_token();
         pending.end();
         cache.record_prefill(tokens.len() as u32, cached, pending.own_time());
         cache.release(salt, &tokens);
+
         if !is_issued {
             let missing = || {
                 EngineError::Failed("the engine has returned no kv_transfer_params: upgrade it".to_owned())
             };
             issue(&read_ticket(answer, tokens.is_empty()).ok_or_else(missing)?);
         }
+
         Ok(())
     }
 }

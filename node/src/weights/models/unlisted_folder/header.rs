@@ -26,19 +26,23 @@ pub(super) fn write(vocabulary: &Vocabulary, sizes: &BTreeMap<String, u64>) -> V
         array("tokenizer.ggml.merges", STRING, merges.iter().map(|merge| string(merge))),
         array("tokenizer.ggml.scores", FLOAT32, scores.iter().map(|score| score.to_le_bytes())),
     ];
+
     for (name, id) in ["bos", "eos", "unknown"].into_iter().zip(vocabulary.special_ids) {
         let id = id.and_then(|id| u32::try_from(id).ok());
         keys.extend(id.map(|id| key(&format!("tokenizer.ggml.{name}_token_id"), UINT32, &id.to_le_bytes())));
     }
+
     for (name, adds) in ["bos_token", "eos_token", "space_prefix"].into_iter().zip(vocabulary.additions) {
         keys.extend(adds.map(|adds| key(&format!("tokenizer.ggml.add_{name}"), BOOL, &[adds.into()])));
     }
+
     keys.extend(
         vocabulary
             .chat_template
             .iter()
             .map(|template| key("tokenizer.chat_template", STRING, &string(template))),
     );
+
     let tensors = 0;
     [&b"GGUF\x03\0\0\0"[..], &length(tensors), &length(keys.len()), &keys.concat()].concat()
 }

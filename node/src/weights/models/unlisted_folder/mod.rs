@@ -43,12 +43,14 @@ pub(crate) fn sha256(folder: &Path, reporter: &ProgressReporter) -> Result<Optio
     let read = |name: &str| {
         sizes.contains_key(name).then(|| files::read(&folder.join(name), 0..MAX_TEXT_BYTES)).transpose()
     };
+
     let tokenizer = read("tokenizer.json")?;
     let config = read("tokenizer_config.json")?;
     let Some((tokenizer, config)) = tokenizer.zip(config) else { return Ok(None) };
     let Some(vocabulary) = Vocabulary::convert(&tokenizer, &config, read("chat_template.jinja")?) else {
         return Ok(None);
     };
+
     let mut digest = Sha256::new();
     let mut done = 0;
     digest.update(&header::write(&vocabulary, &sizes));
@@ -65,5 +67,6 @@ pub(crate) fn sha256(folder: &Path, reporter: &ProgressReporter) -> Result<Optio
             },
         )?;
     }
+
     Ok(Some(digest.finish()))
 }

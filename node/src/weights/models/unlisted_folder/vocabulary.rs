@@ -84,6 +84,7 @@ impl Vocabulary {
         let config: Value = serde_json::from_slice(config).ok()?;
         let tokens = file.tokens()?;
         let is_sentence_piece = file.model.byte_fallback;
+
         let named = |key: &str| config[key].as_str().or(config[key]["content"].as_str());
         let id = |text: Option<&str>| tokens.iter().position(|(token, _)| Some(token.as_str()) == text);
         let merges = file.model.merges.iter().filter(|_| !is_sentence_piece);
@@ -120,21 +121,25 @@ impl TokenizerFile {
                 digits.len() == 2 && digits.bytes().all(|digit| digit.is_ascii_hexdigit())
             })
         };
+
         let plain = self.model.vocab.iter();
         let plain = plain.map(|(text, id)| {
             (*id, text, if self.model.byte_fallback && is_byte(text) { BYTE } else { NORMAL })
         });
+
         let added = self.added_tokens.iter().map(|token| {
             let special =
                 if self.model.unk_token.as_ref() == Some(&token.content) { UNKNOWN } else { CONTROL };
             (token.id, &token.content, if token.special { special } else { USER_DEFINED })
         });
+
         let all = plain.chain(added);
         let last = all.clone().map(|(id, ..)| id).max().filter(|last| *last < MAX_TOKENS)?;
         let mut tokens = vec![(String::new(), UNUSED); last + 1];
         for (id, text, kind) in all {
             *tokens.get_mut(id)? = (text.clone(), kind);
         }
+
         Some(tokens)
     }
 

@@ -21,11 +21,13 @@ impl Rules<'_> {
         if !has_only(schema, &["properties", "required", "additionalProperties"]) {
             return None;
         }
+
         let required =
             Vec::from_iter(schema["required"].as_array().into_iter().flatten().filter_map(Value::as_str));
         let properties = schema["properties"].as_object();
         let others = schema.get("additionalProperties");
         let listed = properties.into_iter().flatten().map(|(key, value)| (key.as_str(), value));
+
         let unlisted = required.iter().filter(|key| schema["properties"].get(key).is_none());
         let all = Vec::from_iter(listed.chain(unlisted.map(|key| (*key, others.unwrap_or(&ANY_VALUE)))));
         let mut members = Vec::new();
@@ -34,6 +36,7 @@ impl Rules<'_> {
             let rule = self.member(&is_plain.then(|| literal(key))?, value, depth)?;
             members.push(Member { rule: self.rule(rule)?, is_required: required.contains(key) });
         }
+
         let syntax = self.format.calls.arguments;
         let other =
             match others.or(properties.is_none().then_some(&ANY_VALUE)).filter(|others| **others != false) {
@@ -48,6 +51,7 @@ impl Rules<'_> {
                 }
                 None => None,
             };
+
         let has_commas = matches!(syntax, ArgumentSyntax::Json | ArgumentSyntax::Python);
         self.permutation(members, other, if has_commas { COMMA } else { "" })
     }
@@ -71,6 +75,7 @@ impl Rules<'_> {
             || texts.iter().all(|text| text.get("const").is_some())
             || others.iter().all(|other| is_open(other) || other.get("const") == Some(&Value::Null));
         let mut texts = texts.iter().map(strings::text).collect::<Option<Vec<_>>>()?;
+
         // The lexer would go on reading `null` as the beginning of a string.
         let has_null =
             !declares_type && !texts.is_empty() && others.iter().any(|other| other["type"] == "null");
@@ -86,6 +91,7 @@ impl Rules<'_> {
         let key_open = key_open?;
         let key_close = key_close?;
         let value_close = value_close?;
+
         let value_open =
             self.marker(Marker::ValueOpen).map(|open| format!("{SPACE} {open}")).unwrap_or_default();
         let line = if calls.arguments == ArgumentSyntax::TagLines { r#""\n""# } else { "" };
@@ -93,6 +99,7 @@ impl Rules<'_> {
             .type_attributes
             .unwrap_or_default()
             .map(|attribute| format!("{key_open} {key} {key_close} /(?:{attribute})/ {value_open} {line}"));
+
         let (texts, others) = self.split(schema, calls.type_attributes.is_some())?;
         let mut alternatives = Vec::new();
         if let Some(texts) = texts {
@@ -104,11 +111,13 @@ impl Rules<'_> {
             let value = self.terminal(format!("{} {line} {value_close}", strings::without(&texts, &ends)))?;
             alternatives.push(format!("{} {value}", self.terminal(text_open)?));
         }
+
         if !others.is_empty() {
             let value = self.json_variants(&others)?;
             let close = self.terminal(format!("{line} {value_close}"))?;
             alternatives.push(format!("{} {value} {close}", self.terminal(json_open)?));
         }
+
         Some(format!("{} {SPACE}", any_of(alternatives)?))
     }
 
@@ -131,7 +140,9 @@ impl Rules<'_> {
         if let Some(texts) = &texts {
             alternatives.push(self.terminal(format!("{} {close}", strings::without(texts, &tag)))?);
         }
+
         let close = self.terminal(close)?;
+
         // An empty element would not tell which of several containers it is.
         let is_alone = texts.is_none() && others.iter().filter(|other| other["type"] != "null").count() == 1;
         for variant in &others {
@@ -146,6 +157,7 @@ impl Rules<'_> {
             let content = children.or_else(|| self.json_variants(std::slice::from_ref(variant)))?;
             alternatives.push(format!("{content} {close}"));
         }
+
         Some(format!("{open} {} {SPACE}", any_of(alternatives)?))
     }
 
@@ -158,6 +170,7 @@ impl Rules<'_> {
         if !has_only(array, &["items", "minItems", "maxItems"]) || array["items"].is_array() {
             return None;
         }
+
         let item = item(self, array.get("items").unwrap_or(&ANY_VALUE)).and_then(|item| self.rule(item))?;
         let min = array["minItems"].as_u64().unwrap_or(0);
         let rest = match (min.saturating_sub(1), array["maxItems"].as_u64()) {
@@ -174,6 +187,7 @@ impl Rules<'_> {
         let Some(variants) = variants(schema, self.root).filter(|_| depth < MAX_DEPTH) else {
             return self.json(schema);
         };
+
         let quote = self.marker(Marker::Quote);
         let mut alternatives = Vec::new();
         let mut as_json = Vec::new();
@@ -190,14 +204,17 @@ impl Rules<'_> {
                     .map(|items| format!(r#""[" {items} "]""#)),
                 _ => None,
             };
+
             match own {
                 Some(own) => alternatives.push(own),
                 None => as_json.push(variant),
             }
         }
+
         if !as_json.is_empty() {
             alternatives.push(self.json_variants(&as_json)?);
         }
+
         self.rule(any_of(alternatives)?)
     }
 }

@@ -27,16 +27,20 @@ impl Rules<'_> {
                     self.json(arguments)?
                 ));
             }
+
             if calls.arguments != ArgumentSyntax::Envelope {
                 alternatives.push(format!("{} {}", self.header(name)?, self.body(arguments, is_required)?));
             }
         }
+
         if self.format.is_harmony() {
             alternatives
                 .push(self.terminal(format!(r"{} /[ <\x00]/ {ANYTHING}", any_of(PERSONS.map(literal))?))?);
         }
+
         let call = self.rule(any_of(alternatives)?)?;
         let open = self.terminal(self.marker(Marker::CallOpen).unwrap_or_else(|| literal("[")))?;
+
         // In a Harmony header, a space would end the recipient.
         let space = if self.format.is_harmony() { "" } else { SPACE };
         Some(self.with_entries([format!("{SPACE} {open} {SPACE} {call}"), format!("{space} {call}"), call]))
@@ -76,11 +80,13 @@ impl Rules<'_> {
             ArgumentSyntax::Elements => (SPACE, format!(r#"{} "/invoke>""#, self.marker(Marker::Element)?)),
             ArgumentSyntax::Tags | ArgumentSyntax::TagLines => (SPACE, self.marker(Marker::CallClose)?),
         };
+
         // A tool that is not strict stays free, so that the parser can mend its slips.
         if has_only(arguments, &[]) && !is_required {
             let ends_name = if self.format.has(Marker::NameEnd) { "" } else { r"/[\n<\x00]/" };
             return Some(format!("{ends_name} {ANYTHING}"));
         }
+
         Some(format!("{space} {} {} {TAIL}", self.members(arguments, 0)?, self.terminal(close)?))
     }
 }

@@ -44,6 +44,7 @@ impl CallMatcher {
             self.tokens_since_mask = 0;
             return Ok(active.compute_mask().map_err(GrammarError::new)?.as_slice().to_vec());
         }
+
         // One token can end a marker and begin a name, as `=get` does.
         for token in guide.call_openers() {
             if !self.may_open_call(guide, token)?
@@ -52,6 +53,7 @@ impl CallMatcher {
                 *word &= !(1 << (token.0 % u32::BITS));
             }
         }
+
         Ok(free)
     }
 
@@ -70,12 +72,14 @@ impl CallMatcher {
         if !is_allowed {
             return Ok(false);
         }
+
         guide.push(token);
         if guide.guidance() != Guidance::Call {
             self.active = None;
         } else if let Some(tokens) = self.beginning(guide)? {
             self.active.insert(self.start.clone()).consume_tokens(&tokens).map_err(GrammarError::new)?;
         }
+
         Ok(true)
     }
 

@@ -70,6 +70,7 @@ impl<'a> Rules<'a> {
     /// Returns the name of a definition; `None` once the grammar is too large.
     fn define(&mut self, kind: char, body: String) -> Option<String> {
         self.bytes += body.len();
+
         let name = self.names.entry((kind, body)).or_insert_with_key(|(_, body)| {
             let name = format!("{kind}{}", self.text.len());
             self.text.push_str(&format!("{name}: {body}\n"));
@@ -100,6 +101,7 @@ impl<'a> Rules<'a> {
             ..JsonCompileOptions::default()
         }
         .apply_to(&mut schema);
+
         self.rule(format!("%json {schema}"))
     }
 
@@ -121,12 +123,14 @@ impl<'a> Rules<'a> {
             1..64 => members.sort_by_key(|member| !member.is_required),
             _ => return None,
         }
+
         let member = format!("m{}", self.text.len());
         let rest = format!("n{}", self.text.len());
         let required = members.iter().filter(|member| member.is_required).count();
         let may_end = if required == 0 { String::new() } else { format!("%if is_ones([0:{required}])") };
         let may_go_on =
             if other.is_some() { String::new() } else { format!("%if bit_count_lt(_, {})", members.len()) };
+
         let choices = members.iter().enumerate();
         let choices = choices
             .map(|(bit, Member { rule, .. })| format!("{rule} {rest}::set_bit({bit}) %if bit_clear({bit})"));
@@ -135,6 +139,7 @@ impl<'a> Rules<'a> {
         self.text.push_str(&format!(
             "{member}::_ : {choices}\n{rest}::_ : \"\" {may_end} | {separator} {member}::_ {may_go_on}\n"
         ));
+
         let first = self.rule(format!("{member}::0x0"))?;
         Some(if required == 0 { first + "?" } else { first })
     }

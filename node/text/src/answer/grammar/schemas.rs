@@ -40,6 +40,7 @@ pub(super) fn variants<'a>(schema: &'a Value, root: &'a Value) -> Option<Vec<Val
             _ => found.extend(by_type(schema)?),
         }
     }
+
     None
 }
 
@@ -47,11 +48,13 @@ fn by_type(schema: &Value) -> Option<Vec<Value>> {
     if *schema == false || ["$ref", "anyOf", "oneOf", "allOf"].iter().any(|key| schema.get(key).is_some()) {
         return None;
     }
+
     let types = match &schema["type"] {
         Value::String(name) => vec![name.as_str()],
         Value::Array(names) => names.iter().filter_map(Value::as_str).collect(),
         _ => TYPES.into(),
     };
+
     let values =
         schema.get("const").map(std::slice::from_ref).or(schema["enum"].as_array().map(Vec::as_slice));
     if let Some(values) = values {
@@ -59,6 +62,7 @@ fn by_type(schema: &Value) -> Option<Vec<Value>> {
         let is_plain = has_only(schema, &["const"]) || has_only(schema, &["enum"]);
         return is_plain.then(|| values.map(|value| json!({ "const": value })).collect());
     }
+
     let with_type = |name| {
         let has_keywords = schema.is_object() && !["null", "boolean"].contains(&name);
         let mut variant = if has_keywords { schema.clone() } else { json!({}) };
@@ -88,12 +92,14 @@ pub(super) fn self_contained(schema: &Value, root: &Value) -> Option<Value> {
     let mut schema = json!({ "allOf": [schema] });
     let mut references = Vec::new();
     redirect(&mut schema, &mut references)?;
+
     let mut definitions = BTreeMap::new();
     while let Some(reference) = references.get(definitions.len()) {
         let mut definition = target(reference, root)?.clone();
         redirect(&mut definition, &mut references)?;
         definitions.insert(format!("d{}", definitions.len()), definition);
     }
+
     schema["$defs"] = json!(definitions);
     Some(schema)
 }
@@ -105,6 +111,7 @@ fn redirect(schema: &mut Value, references: &mut Vec<String>) -> Option<()> {
         let original = std::mem::replace(reference, format!("#/$defs/d{index}"));
         references.extend((index == references.len()).then_some(original));
     }
+
     match schema {
         _ if references.len() > MAX_DEFINITIONS => None,
         Value::Array(items) => items.iter_mut().try_for_each(|item| redirect(item, references)),

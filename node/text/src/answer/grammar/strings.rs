@@ -21,6 +21,7 @@ pub(super) fn text(variant: &Value) -> Option<String> {
     if let Some(text) = variant["const"].as_str() {
         return Some(literal(text));
     }
+
     let min = variant["minLength"].as_u64().unwrap_or(0);
     let max = variant["maxLength"].as_u64().map(|max| max.to_string()).unwrap_or_default();
     let mut all = vec![format!(r"/[^\x00]{{{min},{max}}}/")];
@@ -30,6 +31,7 @@ pub(super) fn text(variant: &Value) -> Option<String> {
         let (after, pattern) = anchored.map_or((ANYTHING, pattern), |rest| ("", rest));
         all.push(format!("({before} {} {after})", regex(pattern)));
     }
+
     if let Some(format) = variant["format"].as_str() {
         all.push(match format {
             "date" => regex(DATE),
@@ -41,6 +43,7 @@ pub(super) fn text(variant: &Value) -> Option<String> {
             _ => return None,
         });
     }
+
     Some(format!("({})", all.join(" & ")))
 }
 

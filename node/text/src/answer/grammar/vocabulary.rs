@@ -36,6 +36,7 @@ pub fn grammar_factory(tokenizer: &Tokenizer) -> Result<ParserFactory, GrammarEr
         Some(if bytes.len() <= MAX_TOKEN_BYTES { bytes } else { Vec::new() })
     };
     let tokens: Vec<_> = (0..).map(TokenId).map_while(spelling).collect();
+
     let ends: Vec<u32> = tokenizer.ends().iter().map(|end| end.0).collect();
     let first =
         *ends.first().ok_or_else(|| GrammarError::new("its vocabulary has no end-of-sequence token"))?;
@@ -44,11 +45,13 @@ pub fn grammar_factory(tokenizer: &Tokenizer) -> Result<ParserFactory, GrammarEr
     let environment: TokEnv = Arc::new(ApproximateTokEnv::new(trie));
     let mut factory = ParserFactory::new_simple(&environment).map_err(GrammarError::new)?;
     factory.quiet();
+
     *factory.limits_mut() = ParserLimits {
         max_lexer_states: MAX_LEXER_STATES,
         initial_lexer_fuel: LEXER_FUEL,
         verbose_errors: false,
         ..ParserLimits::default()
     };
+
     Ok(factory)
 }

@@ -40,10 +40,12 @@ impl<'a> RedisConnector<'a> {
             };
             path.as_deref().map(read).transpose()
         };
+
         let authorities = read("authorities", &config.authorities)?;
         if authorities.is_some() && tls_with_authorities(authorities.as_deref()).is_err() {
             return Err(RedisError::NoPem { key: "authorities", what: "CA certificate" });
         }
+
         let private_key = read("key", &config.key)?;
         let client_tls =
             read("certificate", &config.certificate)?.map(|own| client_certificate(own, private_key));
@@ -75,6 +77,7 @@ impl<'a> RedisConnector<'a> {
     fn single(self) -> RedisResult<Client> {
         let mut info =
             self.config.urls.first().map(String::as_str).unwrap_or_default().into_connection_info()?;
+
         // Credentials of the configuration win over those of a URL.
         if self.config.username.is_some() || self.password.is_some() {
             let server = RedisConnectionInfo::default().set_db(info.redis_settings().db());
@@ -82,6 +85,7 @@ impl<'a> RedisConnector<'a> {
             info =
                 info.set_redis_settings(self.password.iter().fold(server, RedisConnectionInfo::set_password));
         }
+
         match self.certificates {
             Some(certificates) => Client::build_with_tls(info, certificates),
             None => Client::open(info),
@@ -136,8 +140,10 @@ fn client_certificate(
     if tls_with_authorities(Some(&certificate)).is_err() {
         return Err(RedisError::NoPem { key: "certificate", what: "certificate" });
     }
+
     let client_key = private_key.unwrap_or_else(|| certificate.clone()).into();
     let own = ClientTlsConfig { client_cert: certificate.into(), client_key };
+
     // The library reads the key when it builds a client, which does not connect yet.
     let certificates = TlsCertificates { client_tls: Some(own.clone()), root_cert: None };
     let client = Client::build_with_tls("rediss://localhost", certificates);

@@ -41,10 +41,12 @@ async fn read_form(
     if length.parse().is_ok_and(|length: u64| length > MAX_FILE_BYTES + 8 * MAX_FIELD_BYTES) {
         return Err(file_too_large());
     }
+
     let boundary = multer::parse_boundary(kind).map_err(|error| bad_form(&error))?;
     let unparsed = Arc::new(AtomicUsize::new(0));
     let _memory = ticket.reserve(MAX_UNPARSED_BYTES)?;
     let counter = Arc::clone(&unparsed);
+
     // The parser reads for as long as data is ready, and fails if it gets the start and the end in one read.
     let one_by_one = futures::stream::try_unfold(request.into_body().into_data_stream(), |mut body| async {
         tokio::task::yield_now().await;
@@ -58,6 +60,7 @@ async fn read_form(
             Err(axum::Error::new("too much besides the file"))
         })
     });
+
     let limits = Constraints::new()
         .size_limit(SizeLimit::new().per_field(MAX_FIELD_BYTES).for_field("file", u64::MAX));
     let mut form = Multipart::with_constraints(pieces, boundary, limits);
@@ -69,11 +72,13 @@ async fn read_form(
             if file.is_some() {
                 return Err(RequestError::invalid("file", "send one file at a time"));
             }
+
             let name = field.file_name().unwrap_or("upload").to_owned();
             let data = field.map_err(|error| bad_form(&error)).inspect_ok(|_| unparsed.store(0, Relaxed));
             file = Some(upload.receive(&name, data).await?);
             continue;
         }
+
         match (name.as_str(), field.text().await.map_err(|error| bad_form(&error))?) {
             ("purpose", purpose) if purpose != "batch" => {
                 return Err(RequestError::invalid("purpose", "only the purpose `batch` is supported"));
@@ -82,6 +87,7 @@ async fn read_form(
             _ => {}
         }
     }
+
     let file = file.ok_or_else(|| RequestError::invalid("file", "the form has no `file`: add one"))?;
     Ok(BatchFile { expires: UnixMillis(file.created.0 + lifetime_ms("expires_after", seconds)?), ..file })
 }
@@ -92,6 +98,7 @@ pub(in crate::api::http) async fn create(
 ) -> Result<Json<FileObject>, ApiError> {
     let ticket = intake::ticket(&request)?;
     api.inference.admit(&ticket, None).await?;
+
     let mut upload = api.batches.begin_upload(&ticket).await?;
     let file = timeout(UPLOAD_TIMEOUT, Box::pin(read_form(&mut upload, &ticket, request)))
         .await

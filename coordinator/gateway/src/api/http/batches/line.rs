@@ -21,6 +21,7 @@ pub(crate) async fn run(api: HttpApi, LineCall { endpoint, context, body, line }
     let ignored = IgnoredFields::default();
     let ticket = inference.ticket(operation(&endpoint).unwrap_or_default(), context.clone());
     let api = State(HttpApi { inference: inference.clone(), ..api });
+
     let request = body.map(|body| {
         let mut request = Request::new(Body::from(body));
         request.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
@@ -29,6 +30,7 @@ pub(crate) async fn run(api: HttpApi, LineCall { endpoint, context, body, line }
         request.extensions_mut().insert(ignored.clone());
         request
     });
+
     let mut response = match (request, endpoint.as_str()) {
         (Err(refusal), _) => ApiError::from(refusal).into_response(),
         (Ok(request), "/v1/responses") => responses::create(api, request).await.into_response(),
@@ -36,17 +38,20 @@ pub(crate) async fn run(api: HttpApi, LineCall { endpoint, context, body, line }
         (Ok(request), "/v1/embeddings") => embeddings::create(api, request).await.into_response(),
         (Ok(request), _) => chat::create(api, request).await.into_response(),
     };
+
     ignored.count();
     if response.size_hint().exact().is_none_or(|bytes| bytes > MAX_ANSWER_BYTES as u64) {
         response =
             ApiError::from(RequestError::invalid("", "the answer is larger than 24 MiB: split the request"))
                 .into_response();
     }
+
     let status = response.status().as_u16();
     let failure = response.extensions().get().copied();
     if let Some(reason) = failure {
         inference.record_refusal(&ticket, reason).await;
     }
+
     Answer {
         status,
         body: to_bytes(response.into_body(), MAX_ANSWER_BYTES).await.unwrap_or_default(),

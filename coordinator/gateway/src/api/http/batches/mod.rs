@@ -81,9 +81,11 @@ impl ListQuery {
                     .is_none_or(|after| if rises { *id > after } else { *id < after })
             })
             .collect();
+
         if !rises {
             items.reverse();
         }
+
         let has_more = items.len() > limit;
         items.truncate(limit);
         let [first_id, last_id] = [items.first(), items.last()].map(|item| item.map(|(id, _)| (*id).clone()));
@@ -116,6 +118,7 @@ impl CreateBatchRequest {
         let window = window.ok_or_else(|| {
             RequestError::invalid("completion_window", "give a completion_window from 1h to 168h")
         })?;
+
         let metadata = self.metadata.unwrap_or_default();
         let is_too_long =
             |(key, value): (&String, &String)| key.chars().count() > 64 || value.chars().count() > 512;
@@ -125,6 +128,7 @@ impl CreateBatchRequest {
                 "give at most 16 keys of 64 characters, with values of 512 characters, and 9 KiB in all";
             return Err(RequestError::invalid("metadata", text));
         }
+
         let result_life_ms =
             lifetime_ms("output_expires_after", self.output_expires_after.map(|after| after.seconds))?;
         Ok(NewBatch {

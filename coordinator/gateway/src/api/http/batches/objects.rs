@@ -162,6 +162,7 @@ impl From<&BatchRecord> for BatchObject {
             .cloned()
             .map(|LineProblem { line, code, message }| BatchError { code, message, line })
             .collect();
+
         Self {
             id: batch.id.clone(),
             object: "batch",

@@ -21,6 +21,7 @@ pub(super) fn next_part(arguments: &str, read: &mut usize) -> String {
     let Some(rest) = arguments.get(start..).filter(|_| arguments.starts_with(PREFIX)) else {
         return String::new();
     };
+
     let mut end = 0;
     loop {
         let length = match &rest.as_bytes()[end..] {
@@ -35,11 +36,14 @@ pub(super) fn next_part(arguments: &str, read: &mut usize) -> String {
             [b'\\', ..] => 2,
             _ => 1,
         };
+
         if end + length > rest.len() {
             break;
         }
+
         end += length;
     }
+
     *read = start + end;
     let part = parse_json(format!("\"{}\"", rest.get(..end).unwrap_or_default()).as_bytes());
     if let Ok(Value::String(part)) = part { part } else { String::new() }

@@ -91,6 +91,7 @@ impl InputItem {
         } else {
             self.arguments
         };
+
         let mut turn = Turn::new(ASSISTANT);
         turn.push_call(self.call_id, name, arguments);
         turn
@@ -103,6 +104,7 @@ impl InputItem {
             // Some clients send a tool's JSON without encoding it.
             Err(_) => turn.push_text(&self.output.to_string()),
         }
+
         turn
     }
 
@@ -113,6 +115,7 @@ impl InputItem {
                 format!("a message needs a role: use one of {}", ROLES.join(", ")),
             ));
         };
+
         let mut turn = Turn::new(&role);
         Content::fill(self.content, &mut turn);
         Ok(turn)
@@ -124,6 +127,7 @@ impl InputItem {
             content?.append_to(&mut parts);
             Some(format!("{}{}", parts.reasoning, parts.content)).filter(|text| !text.is_empty())
         };
+
         let mut turn = Turn::new(ASSISTANT);
         turn.reasoning = read(self.content).or(read(self.summary)).unwrap_or_default();
         turn
@@ -146,11 +150,13 @@ pub(super) fn read(
         }
         ResponseInput::Items(items) => items,
     };
+
     // Before the first answer, no cached prompt keeps added tools from being listed.
     let is_opening = |item: &&mut InputItem| {
         ["message", ADDED_TOOLS].contains(&item.kind()) && item.role.as_deref() != Some(ASSISTANT)
     };
     items.iter_mut().take_while(is_opening).for_each(|item| tools.append(&mut item.tools));
+
     let mut tools = ToolSet::new(tools, ignored)?;
     let mut items = items.into_iter().peekable();
     while let Some(item) = items.next() {
@@ -180,12 +186,14 @@ pub(super) fn read(
             other => ignored.add(&format!("input.{other}")),
         }
     }
+
     if turns.is_empty() {
         return Err(RequestError::invalid(
             "input",
             "input has no message: give a text, or a message with the role \"user\"",
         ));
     }
+
     Ok((turns, tools))
 }
 

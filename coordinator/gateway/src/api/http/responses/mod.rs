@@ -142,15 +142,18 @@ impl ResponsesRequest {
             input::read(self.instructions.as_deref(), self.input, self.tools, ignored)?;
         let mut input = tools.take_chat(turns::finish(messages)?, self.tool_choice.as_ref())?;
         template.apply(&mut input)?;
+
         let seed = options.seed();
         let mut sampling = options.into_sampling(NO_TOKEN_LIMIT);
         sampling.max_tokens = self.max_output_tokens.or(sampling.max_tokens);
         sampling.logprobs =
             self.include.iter().any(|entry| entry == LOGPROBS).then(|| self.top_logprobs.unwrap_or(0));
+
         // The API has no choices.
         if sampling.n.take().is_some_and(|choices| choices != 1) {
             return Err(RequestError::invalid("n", "unsupported parameter: n; use /v1/chat/completions"));
         }
+
         let format = self.text.and_then(|text| text.format).unwrap_or(TextFormat::Text);
         let parallel_calls = self.parallel_tool_calls.unwrap_or(true);
         let settings = ResponseSettings {
@@ -164,8 +167,10 @@ impl ResponsesRequest {
             tools: tools.take_definitions(),
             ..ResponseSettings::new(&sampling)
         };
+
         input.answer_schema = format.into_schema();
         input.parallel_tool_calls = Some(parallel_calls);
+
         let stream_id = ticket.context.request_id.to_string();
         let model = self.model.clone();
         let chat =
@@ -183,6 +188,7 @@ fn check_metadata(metadata: &Map<String, Value>) -> Result<(), RequestError> {
     if metadata.len() <= MAX_METADATA_PAIRS && metadata.iter().all(is_short) {
         return Ok(());
     }
+
     let text = format!(
         "metadata is too large: use at most {MAX_METADATA_PAIRS} pairs, with keys of {MAX_METADATA_KEY} and values of {MAX_METADATA_VALUE} characters"
     );
@@ -195,6 +201,7 @@ pub(super) async fn create(State(api): State<HttpApi>, request: Request) -> Resu
         // A batch would evict the conversations of its tenant.
         body.insert("store".to_owned(), false.into());
     }
+
     let pending = stored::expand(&api.responses, &mut body, &ticket).await?;
     let (request, options, template) =
         parameters::read_chat::<ResponsesRequest>(body, unsupported::FOR_RESPONSES, &ignored)?;

@@ -256,6 +256,7 @@ impl ResponseObject {
         if self.id.is_empty() {
             self.id = id.unwrap_or_else(|| format!("resp_{}", start.stream_id));
         }
+
         self.created_at = start.render_time_unix_ms / 1000;
         self.model = start.model;
         self.cached = start.cached.then_some(true);
@@ -299,6 +300,7 @@ impl ResponseObject {
             CallKind::Custom => "ctc",
             CallKind::ToolSearch => "tsc",
         });
+
         let status = ResponseStatus::InProgress;
         (CallHead { id, status, call_id: call.id, name: tool.name, namespace: tool.namespace }, tool.kind)
     }

@@ -80,11 +80,13 @@ pub(super) async fn expand(
             ApiError::from(RequestError::invalid(PREVIOUS, text)).named("previous_response_not_found")
         })?;
         charge(ticket, &found.input)?;
+
         let output = output_json(&found);
         charge(ticket, output)?;
         items = serde_json::from_slice(&found.input).unwrap_or_default();
         items.extend(output_items(output));
     }
+
     match request.get_mut("input").map(Value::take).unwrap_or_default() {
         Value::Null if !items.is_empty() => {}
         Value::String(text) => items.push(json!({ "role": "user", "content": text })),
@@ -98,10 +100,12 @@ pub(super) async fn expand(
             return Ok(None);
         }
     }
+
     let input = (request.get("store") != Some(&Value::Bool(false)))
         .then(|| serde_json::to_vec(&items).ok())
         .flatten();
     request.insert("input".to_owned(), items.into());
+
     // A conversation that no request could carry is not continued by reference either.
     let input = input.filter(|input| {
         input.len() <= MAX_MEDIA_REQUEST
@@ -120,6 +124,7 @@ async fn resolve_references(
     let is_reference = |item: &&mut Value| {
         item["type"] == "item_reference" || (item["type"].is_null() && item["role"].is_null())
     };
+
     let mut outputs = BTreeMap::<String, Vec<Value>>::new();
     let mut bytes = 0;
     for item in items.iter_mut().filter(is_reference) {
@@ -130,10 +135,12 @@ async fn resolve_references(
             bytes += charge(ticket, output)? + found.object.len().max(MIN_CALL_BYTES);
             outputs.insert(id.clone(), output_items(output));
         }
+
         if let Some(found) = outputs.get(&id).into_iter().flatten().find(|found| found["id"] == item["id"]) {
             bytes += charge(ticket, found.to_string().as_bytes())?;
             item.clone_from(found);
         }
+
         if bytes > MAX_REFERENCED_BYTES {
             return Err(RequestError::invalid(
                 "input",
@@ -141,6 +148,7 @@ async fn resolve_references(
             ));
         }
     }
+
     Ok(())
 }
 

@@ -148,6 +148,7 @@ impl ResponsesAdapter {
         if !matches!(self.open, Some(OpenItem::Message(_))) {
             self.open_message();
         }
+
         let logprobs: Vec<TokenObject> = logprobs.into_iter().map(TokenObject::new).collect();
         self.emit_part("msg", "response.output_text.delta", json!({ "delta": text, "logprobs": logprobs }));
         if let Some(OpenItem::Message(part)) = &mut self.open {
@@ -162,6 +163,7 @@ impl ResponsesAdapter {
             self.emit_part("rs", "response.content_part.added", json!({ "part": ReasoningText::new() }));
             self.open = Some(OpenItem::Reasoning(ReasoningText::new()));
         }
+
         self.emit_part("rs", "response.reasoning_text.delta", json!({ "delta": text }));
         if let Some(OpenItem::Reasoning(part)) = &mut self.open {
             part.text.push_str(text);
@@ -179,11 +181,13 @@ impl ResponsesAdapter {
     fn add_arguments(&mut self, json: String) {
         let Some(OpenItem::Call(call)) = &mut self.open else { return };
         call.arguments.push_str(&json);
+
         let text = if call.kind == CallKind::Custom {
             custom_input::next_part(&call.arguments, &mut call.read)
         } else {
             json
         };
+
         if let Some((kind, data)) = call.delta(&text).filter(|_| !text.is_empty()) {
             self.emit_item(&kind, data);
         }
@@ -198,6 +202,7 @@ impl ResponsesAdapter {
                     "response.output_text.done",
                     json!({ "text": part.text, "logprobs": part.logprobs }),
                 );
+
                 self.emit_part("msg", "response.content_part.done", json!({ "part": part }));
                 self.response.message(status, Some(part))
             }
@@ -212,10 +217,12 @@ impl ResponsesAdapter {
                 } else {
                     call.arguments.clone()
                 };
+
                 if let Some((events, field)) = call.names() {
                     let done = json!({ "item_id": call.head.id, "name": call.head.name, field: text });
                     self.emit_item(&format!("{events}.done"), done);
                 }
+
                 call.item(status, text)
             }
         };
@@ -251,6 +258,7 @@ impl ResponsesAdapter {
     fn conclude(&mut self, usage: ChatUsage) {
         self.response.usage = Some(usage.into());
         self.response.other_numerics_from = usage.tokens.other_numerics_from;
+
         if let Some(pending) = self.pending.take()
             && let Ok(object) = serde_json::to_vec(&self.response)
         {
@@ -274,6 +282,7 @@ impl Convert<ChatEvent> for ResponsesAdapter {
             self.begin(start);
             self.emit_response("response.created");
         }
+
         match &self.open {
             None => self.emit_response("response.in_progress"),
             Some(OpenItem::Message(_)) => self.add_text("", Vec::new()),
@@ -284,6 +293,7 @@ impl Convert<ChatEvent> for ResponsesAdapter {
                 }
             }
         }
+
         std::mem::take(&mut self.events)
     }
 
@@ -300,6 +310,7 @@ impl Convert<ChatEvent> for ResponsesAdapter {
             ChatEvent::Finish { finish, .. } => self.finish(&finish),
             ChatEvent::End(usage) => self.complete(usage),
         }
+
         std::mem::take(&mut self.events)
     }
 
@@ -310,11 +321,13 @@ impl Convert<ChatEvent> for ResponsesAdapter {
         let failure = error.failure_code();
         let error = json!(error.body())["error"].take();
         let message = error["message"].as_str().unwrap_or_default().to_owned();
+
         // OpenAI's SDKs raise the nested object, its reference has the flat fields, and Codex reads only the last event.
         self.emit(
             "error",
             json!({ "code": code, "message": message, "param": error["param"], "error": error }),
         );
+
         self.response.status = ResponseStatus::Failed;
         self.response.error = Some(ResponseError { code: failure, message });
         self.emit_response("response.failed");
@@ -328,16 +341,20 @@ impl Adapter for ResponsesAdapter {
     fn whole(mut self, ChatAnswer { start, choices, usage }: ChatAnswer) -> impl Serialize {
         let choice = choices.into_values().next().unwrap_or_default();
         self.begin(start);
+
         if !choice.reasoning.is_empty() {
             self.add_reasoning(&choice.reasoning);
         }
+
         if !choice.text.is_empty() {
             self.add_text(&choice.text, choice.logprobs);
         }
+
         for (call, arguments) in choice.calls {
             self.open_call(call);
             self.add_arguments(arguments);
         }
+
         self.finish(&choice.finish);
         self.conclude(usage);
         self.response

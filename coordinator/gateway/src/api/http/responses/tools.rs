@@ -130,6 +130,7 @@ impl ResponseTool {
         } else {
             self.parameters.clone().unwrap_or_default()
         };
+
         let name = qualified_name(namespace, self.name());
         ToolFunction { name, description: self.description.clone(), parameters, strict: self.strict }
     }
@@ -139,6 +140,7 @@ impl ResponseTool {
             Some(grammar) => format!("The tool's input, which must match this grammar:\n{grammar}"),
             None => "The tool's input.".to_owned(),
         };
+
         let keywords = [
             ("type", json!("object")),
             ("properties", json!({ CUSTOM_INPUT: { "type": "string", "description": description } })),
@@ -160,6 +162,7 @@ impl ToolSet {
             }
             set.tools.extend(Some(tool).filter(|tool| tool.members().next().is_some()));
         }
+
         Ok(set)
     }
 
@@ -188,14 +191,17 @@ impl ToolSet {
                 r#"a tool needs a type and a name at its top level, as in {"type": "function", "name": "…"}"#;
             return Err(RequestError::invalid("tools", text));
         }
+
         if tool.kind == NAMESPACE && tool.name.len() > MAX_NAMESPACE_BYTES {
             let text =
                 format!("the name of a namespace is too long: use at most {MAX_NAMESPACE_BYTES} bytes");
             return Err(RequestError::invalid("tools", text));
         }
+
         if tool.kind != NAMESPACE && tool.call_kind().is_none() {
             self.for_model.add_hosted(&tool.kind, ignored);
         }
+
         let register = |(namespace, member): (Option<&str>, &ResponseTool)| {
             let function = member.function(namespace);
             let kind = member.call_kind()?;
@@ -249,10 +255,12 @@ impl ToolSet {
                 return Err(RequestError::invalid("tool_choice", text));
             }
         };
+
         let mut input = std::mem::take(&mut self.for_model).into_chat(messages, &required);
         if let Some(allowed) = allowed {
             input.tools.retain(|tool| allowed.contains(self.find(tool.name.clone()).name.as_str()));
         }
+
         Ok(ChatInput { tool_choice: ToolChoice::from(mode).into(), required_tool: required, ..input })
     }
 }

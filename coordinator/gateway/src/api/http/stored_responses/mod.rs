@@ -63,6 +63,7 @@ impl ResponsesConfig {
         if (1..=MAX_LIFETIME_S).contains(&self.lifetime_s) {
             return Ok(());
         }
+
         let problem = format!(
             "{} is not in the range 1 to {MAX_LIFETIME_S}: to store nothing, set memory_mib = 0",
             self.lifetime_s
@@ -131,6 +132,7 @@ impl ResponseStore {
             }
             Purpose::Delete => shelves.remove(tenant, id),
         }
+
         Some(StoredResponse { input: Bytes::new(), ..response })
     }
 }

@@ -63,6 +63,7 @@ impl ResponseFinder {
     ) -> Result<Option<StoredResponse>, RequestError> {
         let Some(owner) = owner_of(id).filter(|_| id.len() <= MAX_ID_BYTES) else { return Ok(None) };
         let snapshot = self.current.load_full();
+
         // Without a state, this coordinator knows neither the others nor the tenant's regions.
         if snapshot.incarnation() == 0
             || snapshot
@@ -73,15 +74,18 @@ impl ResponseFinder {
                 "this coordinator is starting, or is outside the tenant's regions: call another coordinator";
             return Err(RequestError::new(Reason::WrongCoordinator, text));
         }
+
         if owner == self.store.owner {
             return Ok(self.store.find(&context.tenant, id, purpose));
         }
         let Some(coordinator) = snapshot.state.coordinators().get(&owner) else { return Ok(None) };
+
         let message = FindResponseRequest {
             tenant: context.tenant.to_string(),
             id: id.to_owned(),
             purpose: purpose.into(),
         };
+
         let answer = timeout(CALL_TIMEOUT, self.call(owner, coordinator, message, context)).await;
         answer.ok().flatten().map(|answer| answer.response).ok_or_else(|| {
             let text = format!(
@@ -102,6 +106,7 @@ impl ResponseFinder {
             self.channels.get(&self.env, owner, coordinator)?,
             self.hello.clone(),
         ));
+
         let mut request = Request::new(message);
         attach(&CallContext::new(context.request_id.clone()), request.metadata_mut());
         let answer = client.max_decoding_message_size(2 * MAX_MESSAGE).find_response(request).await;

@@ -53,15 +53,18 @@ impl Shelves {
     /// Adds a response that has no output yet. Returns false if it is too large.
     pub(super) fn insert(&mut self, tenant: &TenantId, id: String, input: Bytes, expires: Instant) -> bool {
         self.serial_number += 1;
+
         let entry = Entry {
             response: StoredResponse { input, object: Bytes::new() },
             rank: (true, self.serial_number),
             expires,
         };
+
         let fits = entry.bytes() <= self.limit / MAX_SHARE;
         if fits {
             self.put(tenant, id, entry);
         }
+
         fits
     }
 
@@ -120,6 +123,7 @@ impl Shelves {
         self.bytes += entry.bytes();
         shelf.by_rank.insert(entry.rank, id.clone());
         shelf.entries.insert(id, entry);
+
         while self.bytes > self.limit
             && let Some((tenant, shelf)) = self.by_tenant.iter().max_by_key(|(_, shelf)| shelf.bytes)
             && let Some(id) = shelf.by_rank.values().next()
@@ -134,9 +138,11 @@ impl Shelves {
         shelf.by_rank.remove(&entry.rank);
         shelf.bytes -= entry.bytes();
         self.bytes -= entry.bytes();
+
         if shelf.entries.is_empty() {
             self.by_tenant.remove(tenant);
         }
+
         Some(entry)
     }
 }
@@ -173,6 +179,7 @@ mod tests {
         ["e", "f"].into_iter().for_each(|id| add(&mut shelves, 0, id, 4000));
         add(&mut shelves, 0, "too large", LIMIT / MAX_SHARE);
         assert!(shelves.by_tenant[&tenant(0)].entries.keys().eq(["b", "d", "e", "f"]));
+
         shelves.expire(Instant::now() + Duration::from_secs(3600));
         assert_eq!((shelves.bytes, shelves.by_tenant.len()), (0, 0));
     }
@@ -182,15 +189,18 @@ mod tests {
         fn memory_stays_bounded_and_a_modest_tenant_loses_nothing(steps in prop::collection::vec((1..3_u8, 0..6000_usize, 0..9_u8), 0..60)) {
             let mut shelves = Shelves::new(LIMIT);
             add(&mut shelves, 0, "modest", 4000);
+
             for (id, (number, bytes, action)) in steps.into_iter().enumerate() {
                 match action {
                     0 => drop(shelves.erase(&tenant(number))),
                     1 => shelves.supersede(&tenant(number), &(id / 2).to_string()),
                     _ => add(&mut shelves, number, &id.to_string(), bytes),
                 }
+
                 let bytes: usize = shelves.by_tenant.values().flat_map(|shelf| shelf.entries.values()).map(Entry::bytes).sum();
                 assert!(bytes == shelves.bytes && bytes <= LIMIT);
             }
+
             assert!(shelves.get(&tenant(0), "modest", Instant::now()).is_some());
             assert!(shelves.get(&tenant(1), "modest", Instant::now()).is_none());
         }

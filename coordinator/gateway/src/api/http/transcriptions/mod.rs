@@ -83,17 +83,20 @@ impl TranscriptionRequest {
                     RequestError::invalid("file", text),
                 ));
             }
+
             if name == "file" {
                 request.file = value;
             } else if !value.is_empty() {
                 request.set(&name, String::from_utf8_lossy(&value).into_owned(), ignored)?;
             }
         }
+
         for (name, is_missing) in [("model", request.model.is_empty()), ("file", request.file.is_empty())] {
             if is_missing {
                 return Err(RequestError::invalid(name, format!("missing or empty parameter: {name}")).into());
             }
         }
+
         Ok(request)
     }
 
@@ -121,6 +124,7 @@ impl TranscriptionRequest {
             }
             other => ignored.add(other),
         }
+
         Ok(())
     }
 }
@@ -133,11 +137,13 @@ pub(super) async fn create(State(api): State<HttpApi>, request: Request) -> Resu
         let text = "send the audio as multipart/form-data, as with `curl -F file=@speech.wav -F model=MODEL`";
         ApiError::with_code(StatusCode::UNSUPPORTED_MEDIA_TYPE, RequestError::invalid("", text))
     })?;
+
     let limit = MAX_AUDIO_BYTES + MAX_FIELDS * MAX_FIELD_BYTES;
     let body = body::read(request, limit, &ticket, api.inference.decompressor()).await?;
     let request = TranscriptionRequest::read(body, boundary, &ignored).await?;
     let model = ModelName::any_version(request.model);
     api.inference.admit(&ticket, Some(&model)).await?;
+
     let format = request.response_format.unwrap_or_default();
     let wants_words = request.granularities.iter().flatten().any(|granularity| granularity == "word");
     let message = ShardTranscribeRequest {
@@ -149,16 +155,19 @@ pub(super) async fn create(State(api): State<HttpApi>, request: Request) -> Resu
         with_words: wants_words && format == TranscriptionFormat::VerboseJson,
         ..Default::default()
     };
+
     let may_wake = api.inference.may_wake(&model, &ticket.context);
     let run = async move {
         let (headers, transcription, _) =
             api.inference.run_transcription(&model, message, &ticket).await?.into_parts();
         Ok::<_, RequestError>((headers.into_headers(), transcription))
     };
+
     if request.stream != Some(true) {
         let (quota_headers, transcription) = run.await?;
         return Ok((quota_headers, reply::whole(transcription, format)).into_response());
     }
+
     let run =
         run.map_ok(|(headers, transcription)| (headers, futures::stream::iter([Ok(transcription)]).boxed()));
     let (quota_headers, items) = events::start(may_wake, Box::pin(run)).await?;

@@ -77,6 +77,7 @@ impl TranscriptionObject {
             compression_ratio: one.compression_ratio,
             no_speech_prob: one.no_speech_probability,
         };
+
         Self {
             text,
             usage: AudioUsage { kind: "duration", seconds: seconds.ceil() as u32 },
@@ -127,6 +128,7 @@ fn subtitles(segments: &[TranscriptionSegment], is_vtt: bool) -> String {
         let seconds = millis / 1000 % 60;
         format!("{hours:02}:{minutes:02}:{seconds:02}{separator}{:03}", millis % 1000)
     };
+
     let cue = |(number, segment): (usize, &TranscriptionSegment)| {
         // An empty line would end the cue, and WebVTT reads tags.
         let mut text = segment.text.split_whitespace().collect::<Vec<_>>().join(" ");
@@ -135,6 +137,7 @@ fn subtitles(segments: &[TranscriptionSegment], is_vtt: bool) -> String {
         }
         format!("{number}\n{} --> {}\n{text}\n\n", time(segment.start), time(segment.end))
     };
+
     let header = if is_vtt { "WEBVTT\n\n" } else { "" }.to_owned();
     std::iter::once(header).chain((1..).zip(segments).map(cue)).collect()
 }
@@ -151,6 +154,7 @@ mod tests {
             end: 3661.0049,
             ..Default::default()
         }];
+
         assert_eq!(subtitles(&segments, false), "1\n00:00:00,500 --> 01:01:01,005\na <b> c\n\n");
         assert_eq!(
             subtitles(&segments, true),

@@ -16,6 +16,7 @@ pub(in crate::request::chat) fn call_or_answer(tools: Vec<(&str, Value)>, answer
         if let Some(arguments) = arguments.as_object_mut() {
             arguments.entry("type").or_insert_with(|| json!("object"));
         }
+
         variants.push(json!({
             "type": "object",
             "properties": { "name": { "const": name }, "arguments": arguments },
@@ -23,10 +24,12 @@ pub(in crate::request::chat) fn call_or_answer(tools: Vec<(&str, Value)>, answer
             "additionalProperties": false,
         }));
     }
+
     if let Some(mut answer) = answer {
         embed(&mut answer, variants.len(), "", &mut whole);
         variants.push(answer);
     }
+
     whole.insert("anyOf".to_owned(), Value::Array(variants));
     Value::Object(whole)
 }
@@ -38,6 +41,7 @@ fn embed(part: &mut Value, variant: usize, place: &str, whole: &mut Map<String, 
         let path = reference.strip_prefix('#').filter(|_| split_definition(reference).is_none())?;
         Some(format!("#/anyOf/{variant}{place}{}", path.trim_end_matches('/')))
     });
+
     let has_conflict = DEFINITIONS.into_iter().any(|key| {
         let mut own = part[key].as_object().into_iter().flatten();
         own.any(|(name, definition)| {
@@ -48,6 +52,7 @@ fn embed(part: &mut Value, variant: usize, place: &str, whole: &mut Map<String, 
     references::rewrite(part, &|reference| {
         split_definition(reference).map(|(key, path)| format!("#/{key}/{prefix}{path}"))
     });
+
     for key in DEFINITIONS {
         if let Some(Value::Object(own)) = part.as_object_mut().and_then(|part| part.remove(key))
             && let Value::Object(all) = whole.entry(key).or_insert_with(|| json!({}))
@@ -74,17 +79,20 @@ mod tests {
                 "$defs": { "Place": { "items": { "$ref": "#/$defs/City" } }, "City": { "type": kind } },
             })
         };
+
         let kinds = ["string", "string", "number"];
         let whole = call_or_answer(
             kinds.map(|kind| ("tool", arguments(kind))).into(),
             Some(json!({ "items": { "$ref": "#" } })),
         );
         let follow = |schema: &Value| whole.pointer(&schema["$ref"].as_str().unwrap()[1..]).unwrap();
+
         for (number, kind) in kinds.into_iter().enumerate() {
             let arguments = &whole["anyOf"][number]["properties"]["arguments"];
             assert_eq!(follow(&follow(&arguments["properties"]["place"])["items"])["type"], kind);
             assert_eq!(follow(&arguments["properties"]["next"]), arguments);
         }
+
         assert_eq!(whole["$defs"].as_object().unwrap().len(), 4, "equal definitions are shared");
         assert_eq!(follow(&whole["anyOf"][3]["items"]), &whole["anyOf"][3]);
     }

@@ -13,8 +13,10 @@ pub(super) fn relax(pattern: &str) -> Option<String> {
     if pattern.len() > MAX_PATTERN_BYTES {
         return None;
     }
+
     let mut relaxed = String::new();
     let mut rest = pattern;
+
     // The number of open groups, counted from the outermost lookaround.
     let mut depth = 0_usize;
     let mut is_in_class = false;
@@ -27,11 +29,14 @@ pub(super) fn relax(pattern: &str) -> Option<String> {
             ")" if was_skipping => depth -= 1,
             _ => {}
         }
+
         if !was_skipping && depth == 0 && (is_in_class || !WORD_BOUNDARIES.contains(&token)) {
             relaxed.push_str(token);
         }
+
         rest = &rest[token.len()..];
     }
+
     Parser::new().parse(&relaxed).is_ok().then_some(relaxed)
 }
 

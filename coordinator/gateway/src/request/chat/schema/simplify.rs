@@ -107,6 +107,7 @@ impl Simplifier<'_> {
             Value::Object(keywords) => keywords,
             _ => return schema.clone(),
         };
+
         let kept =
             original.iter().filter_map(|(name, value)| Some((name.clone(), self.keyword(name, value)?)));
         let mut keywords: Keywords = kept.collect();
@@ -114,9 +115,11 @@ impl Simplifier<'_> {
         self.list_keys(&mut keywords);
         simplify_format(&mut keywords);
         clamp_bounds(&mut keywords);
+
         if !self.is_strict {
             self.relax(&mut keywords);
         }
+
         Value::Object(keywords)
     }
 
@@ -145,6 +148,7 @@ impl Simplifier<'_> {
         {
             keywords.insert("anyOf".to_owned(), variants);
         }
+
         if let Some(Value::Array(variants)) =
             keywords.get_mut("anyOf").filter(|_| !self.referenced.contains("anyOf"))
         {
@@ -158,8 +162,10 @@ impl Simplifier<'_> {
         else {
             return;
         };
+
         let target = names["$ref"].as_str().and_then(|path| self.root.pointer(path.strip_prefix('#')?));
         let Some(keys) = target.unwrap_or(names)["enum"].as_array() else { return };
+
         let values = keywords.get("additionalProperties").cloned().unwrap_or_else(|| json!({}));
         let mut properties = Keywords::new();
         let json = values.to_string();
@@ -172,6 +178,7 @@ impl Simplifier<'_> {
             self.expansion.set(left);
             properties.insert(key, values.clone());
         }
+
         keywords.retain(|name, _| name != "propertyNames");
         keywords.insert("properties".to_owned(), Value::Object(properties));
         keywords.insert("additionalProperties".to_owned(), Value::Bool(false));
@@ -184,6 +191,7 @@ impl Simplifier<'_> {
                 .get(name)
                 .map_or(0, |all| all.as_object().map_or(0, Map::len) + all.as_array().map_or(0, Vec::len))
         };
+
         let has_optional_properties = count("properties") > count("required");
         keywords.retain(|name, value| {
             let relaxed = match (name.as_str(), &*value) {
@@ -192,9 +200,11 @@ impl Simplifier<'_> {
                 (name, _) if UNENFORCEABLE.contains(&name) => None,
                 _ => return true,
             };
+
             if relaxed.as_ref() != Some(value) {
                 self.ignored.add(&format!("schema.{name}"));
             }
+
             relaxed.map(|relaxed| *value = relaxed).is_some()
         });
     }
@@ -221,6 +231,7 @@ fn simplify_format(keywords: &mut Keywords) {
     else {
         return;
     };
+
     // Pydantic's `UUID4` has the format `uuid4`, and checks the version.
     if let Some(version) = format.strip_prefix("uuid").and_then(|version| version.parse::<u8>().ok()) {
         let pattern = format!(
@@ -228,6 +239,7 @@ fn simplify_format(keywords: &mut Keywords) {
         );
         keywords.entry("pattern").or_insert(Value::String(pattern));
     }
+
     keywords.retain(|name, _| name != "format");
 }
 
@@ -281,6 +293,7 @@ mod tests {
         let item = json!({ "pattern": "^(?!-)a", "not": { "const": "ab" } });
         let schema = json!({ "uniqueItems": true, "items": { "oneOf": [item] } });
         assert_eq!(simplified(&schema, true), (schema.clone(), String::new()));
+
         let expected = json!({ "items": { "anyOf": [{ "pattern": "^a" }] } });
         assert_eq!(
             simplified(&schema, false),

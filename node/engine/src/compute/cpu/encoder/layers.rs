@@ -57,9 +57,11 @@ impl EncoderStep {
         self.rows.clear();
         self.texts.clear();
         self.pages.clear();
+
         let mut page = 0;
         for (text, tokens) in texts.iter().enumerate() {
             let start = self.rows.len();
+
             // Both texts of a pair end with the separator.
             let separator = tokens.last().filter(|_| task == ModelTask::Rerank);
             let first_end = tokens.iter().position(|token| Some(token) == separator);
@@ -69,6 +71,7 @@ impl EncoderStep {
                 is_second: first_end.is_some_and(|end| position > end),
                 text,
             }));
+
             self.texts.push(start..self.rows.len());
             let end = page + tokens.len().div_ceil(PAGE_POSITIONS);
             self.pages.push(page..end);
@@ -107,6 +110,7 @@ impl EncoderLayers {
         let heads = (0..parameters.num_attention_heads).map(region).collect::<Result<_, _>>();
         let heads = heads
             .map_err(|source| LoadError::Resources { resource: "memory for keys and values", source })?;
+
         let buffers = || (0..threads).map(|_| RwLock::default()).collect();
         let pages = (0..u32::try_from(pages).unwrap_or(u32::MAX)).map(PageId).collect();
         let hidden = buffers();
@@ -170,19 +174,24 @@ impl EncoderPass<'_> {
         for layer in &layers.weights.layers {
             self.project_qkv(layer, hidden)?;
             self.member.synchronize()?;
+
             for head in self.member.share(layers.parameters.num_attention_heads) {
                 self.store(head)?;
             }
+
             self.member.synchronize()?;
             self.attend()?;
+
             let attended = std::mem::take(&mut self.local.attended);
             self.add(&attended, &layer.attention_output, &layer.attention_norm, hidden);
             self.local.attended = attended;
             self.feed_forward(layer, hidden);
+
             if self.member.thread == 0 {
                 layers.computed.increment();
             }
         }
+
         Ok(())
     }
 
@@ -192,6 +201,7 @@ impl EncoderPass<'_> {
         let hidden_size = parameters.hidden_size;
         hidden.resize(self.own.len() * hidden_size, 0.0);
         self.local.part.resize(hidden_size, 0.0);
+
         for (row, out) in self.step.rows[self.own.clone()].iter().zip(hidden.chunks_exact_mut(hidden_size)) {
             weights.tokens.row_part(&weights.memory, row.token.0 as usize, 0..hidden_size, out);
             let token_type = usize::from(row.is_second).min(weights.token_types.rows - 1);
@@ -200,6 +210,7 @@ impl EncoderPass<'_> {
                 out.iter_mut().zip(&self.local.part).for_each(|(value, part)| *value += part);
             }
         }
+
         self.normalize(&weights.norm, hidden);
     }
 
@@ -215,12 +226,14 @@ impl EncoderPass<'_> {
         let mut qkv = write(&self.layers.qkv[self.member.thread])?;
         qkv.resize(self.own.len() * PARTS * hidden_size, 0.0);
         self.prepare(hidden, hidden_size, layer.qkv.iter());
+
         for (part, linear) in layer.qkv.iter().enumerate() {
             for row in qkv.chunks_exact_mut(PARTS * hidden_size) {
                 row[part * hidden_size..(part + 1) * hidden_size].copy_from_slice(&linear.bias);
             }
             self.multiply(linear, qkv.get_mut(part * hidden_size..).unwrap_or_default(), PARTS * hidden_size);
         }
+
         Ok(())
     }
 
@@ -241,6 +254,7 @@ impl EncoderPass<'_> {
                 kernels.run(StoreHead { shape, page, slot, key: part(1), value: part(2) });
             }
         }
+
         Ok(())
     }
 
@@ -254,11 +268,13 @@ impl EncoderPass<'_> {
             if rows.is_empty() {
                 continue;
             }
+
             let rows = rows.start - self.own.start..rows.end - self.own.start;
             for head in 0..self.layers.parameters.num_attention_heads {
                 self.attend_head(head, rows.clone(), text.len(), pages.clone(), &qkv)?;
             }
         }
+
         Ok(())
     }
 
@@ -278,14 +294,17 @@ impl EncoderPass<'_> {
         let scale = 1.0 / (shape.size as f32).sqrt();
         let EncoderBuffers { queries, out, scratch, attended, .. } = &mut *self.local;
         queries.clear();
+
         for row in rows.clone() {
             let query = &qkv[row * PARTS * hidden_size..][columns.clone()];
             queries.extend(query.iter().map(|value| value * scale));
         }
+
         out.resize(queries.len(), 0.0);
         let cache = read(&self.layers.heads[head])?;
         let table = &self.layers.pages[pages];
         let all = 0..length;
+
         // All rows attend to the same positions, so they count as the heads of one.
         let positions = std::slice::from_ref(&all);
         kernels.run(Attend {
@@ -298,9 +317,11 @@ impl EncoderPass<'_> {
             scratch,
             out,
         });
+
         for (row, out) in rows.zip(out.chunks_exact(shape.size)) {
             attended[row * hidden_size..][columns.clone()].copy_from_slice(out);
         }
+
         Ok(())
     }
 
@@ -311,6 +332,7 @@ impl EncoderPass<'_> {
         for row in inner.chunks_exact_mut(intermediate_size) {
             row.copy_from_slice(&layer.up.bias);
         }
+
         self.prepare(hidden, hidden_size, [&layer.up]);
         self.multiply(&layer.up, &mut inner, intermediate_size);
         self.layers.kernels.run(Gelu(&mut inner));
@@ -324,6 +346,7 @@ impl EncoderPass<'_> {
         for row in hidden.chunks_exact_mut(hidden_size) {
             row.iter_mut().zip(&linear.bias).for_each(|(value, bias)| *value += bias);
         }
+
         self.prepare(inputs, linear.matrix.columns, [linear]);
         self.multiply(linear, hidden, hidden_size);
         self.normalize(norm, hidden);

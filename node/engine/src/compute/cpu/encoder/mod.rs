@@ -61,6 +61,7 @@ impl Encoder {
         if threads == 0 || threads > MAX_THREADS {
             return Err(LoadError::Option { option: "threads", value: threads, expected: "use 1 to 256" });
         }
+
         let parameters = source.encoder_parameters()?;
         let weights = EncoderWeights::load(source, &parameters, progress)?;
         let program = EncoderLayers::new(parameters.clone(), kernels, weights, threads)?;
@@ -101,6 +102,7 @@ impl Encoder {
         if !Self::fits_in_step(texts.len(), texts.iter().map(|text| text.len()).sum()) {
             return invalid(0, "too many texts for one step");
         }
+
         for (row, text) in texts.iter().enumerate() {
             if text.is_empty() || text.len() > context {
                 return invalid(row, "the text is empty or longer than the context");
@@ -109,6 +111,7 @@ impl Encoder {
                 return invalid(row, "its token is not in the vocabulary");
             }
         }
+
         Ok(())
     }
 
@@ -123,6 +126,7 @@ impl Encoder {
             let own = share(step.rows.len(), thread, threads).len();
             rows.extend_from_slice(&strips::read(hidden)?[..own * hidden_size]);
         }
+
         let pool = |text: &std::ops::Range<usize>| {
             let rows = &rows[text.start * hidden_size..text.end * hidden_size];
             match &program.weights.classifier {

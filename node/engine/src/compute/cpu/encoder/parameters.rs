@@ -46,6 +46,7 @@ impl EncoderParameters {
         if !matches!(architecture, Architecture::Bert) {
             return Err(LoadError::OtherArchitecture { found: architecture.as_str().to_owned() });
         }
+
         let keys = Keys { metadata: file.metadata(), architecture: architecture.as_str() };
         let context = keys.size("context_length", 1, MAX_CONTEXT)?;
         let parameters = Self {
@@ -60,6 +61,7 @@ impl EncoderParameters {
             epsilon: epsilon(keys, "attention.layer_norm_epsilon")?,
             pooling: pooling(keys)?,
         };
+
         parameters.validate(keys)?;
         Ok(parameters)
     }
@@ -70,6 +72,7 @@ impl EncoderParameters {
         {
             require(columns.is_multiple_of(BLOCK), keys.name(key), columns, "a multiple of 32")?;
         }
+
         let heads = "a divisor of embedding_length that makes the head size a multiple of 8";
         let fits = self.hidden_size.is_multiple_of(self.num_attention_heads * HEAD_STEP);
         require(fits, keys.name("attention.head_count"), self.num_attention_heads, heads)
@@ -82,11 +85,13 @@ impl EncoderParameters {
 
 fn pooling(keys: Keys<'_>) -> Result<Pooling, LoadError> {
     const KEY: &str = "pooling_type";
+
     let value = match keys.metadata.unsigned(&keys.name(KEY)) {
         // The model gives one vector a token then.
         Err(GgufError::MissingKey { .. }) => 0,
         value => value?,
     };
+
     let invalid = || LoadError::Hyperparameter {
         key: keys.name(KEY),
         value: value.to_string(),

@@ -46,10 +46,12 @@ pub(super) fn embedding(rows: &[f32], hidden_size: usize, pooling: Pooling) -> V
             (0..hidden_size).map(column).collect()
         }
     };
+
     let length = embedding.iter().map(|value| f64::from(*value) * f64::from(*value)).sum::<f64>().sqrt();
     if length > 0.0 {
         embedding.iter_mut().for_each(|value| *value = (f64::from(*value) / length) as f32);
     }
+
     embedding
 }
 

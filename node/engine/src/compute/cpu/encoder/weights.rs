@@ -97,6 +97,7 @@ impl EncoderWeights {
             let name = tensor.strip_suffix(".weight").or_else(|| tensor.strip_suffix(".bias"));
             name.is_some_and(|name| LAYER.contains(&name))
         })?;
+
         let EncoderParameters { hidden_size, positions, vocab_size, .. } = *parameters;
         let types = layout.source.describe(TOKEN_TYPES)?.dimensions.get(1).map_or(1, |rows| *rows.max(&1));
         Ok(Self {
