@@ -14,37 +14,37 @@ use crate::{RunningShard, ShardSlot, ShardTable};
 /// fences may name other replicas; 0 is a caller that does not say. If the generation is another one, the error's metadata holds the
 /// current one. `unavailable_reason` returns why the given GPUs take no requests, or `None` if they do.
 pub fn find_shard<R: RunningShard>(
-    roster: &ShardTable<R>,
+    shard_table: &ShardTable<R>,
     fence: Option<v1::Fence>,
     incarnation: u64,
     unavailable_reason: impl FnOnce(&[GpuId]) -> Option<String>,
 ) -> Result<Arc<R>, Status> {
-    serving(find_slot(roster, fence, incarnation)?, false, unavailable_reason)
+    serving(find_slot(shard_table, fence, incarnation)?, false, unavailable_reason)
 }
 
 /// Does the same for a request to generate, which a draining shard takes if it is a turn of a conversation that awaits its handover.
 pub fn find_generating_shard<R: RunningShard>(
-    roster: &ShardTable<R>,
+    shard_table: &ShardTable<R>,
     request: &v1::ShardGenerateRequest,
     unavailable_reason: impl FnOnce(&[GpuId]) -> Option<String>,
 ) -> Result<Arc<R>, Status> {
-    let slot = find_slot(roster, request.fence, request.incarnation)?;
+    let slot = find_slot(shard_table, request.fence, request.incarnation)?;
     let is_awaited = request.kept_by > 0 && slot.handover.admit_turn(CoordinatorId(request.kept_by));
     serving(slot, is_awaited && request.warm_up.is_none(), unavailable_reason)
 }
 
 /// Records a gateway's progress with the handover of a shard's conversations.
 pub fn update_handover<R>(
-    roster: &ShardTable<R>,
+    shard_table: &ShardTable<R>,
     request: v1::UpdateHandoverRequest,
 ) -> Result<v1::UpdateHandoverResponse, Status> {
-    let slot = find_slot(roster, request.fence, request.incarnation)?;
+    let slot = find_slot(shard_table, request.fence, request.incarnation)?;
     slot.handover.update(CoordinatorId(request.coordinator), request.progress.unwrap_or_default().into());
     Ok(v1::UpdateHandoverResponse {})
 }
 
 fn find_slot<R>(
-    roster: &ShardTable<R>,
+    shard_table: &ShardTable<R>,
     fence: Option<v1::Fence>,
     incarnation: u64,
 ) -> Result<&ShardSlot<R>, Status> {
@@ -52,7 +52,7 @@ fn find_slot<R>(
         .ok_or_else(|| invalid_argument("fence", "the fence is missing; set replica and generation"))?
         .into();
 
-    let slot = roster.get(&fence.replica).ok_or_else(|| unknown_replica(fence))?;
+    let slot = shard_table.get(&fence.replica).ok_or_else(|| unknown_replica(fence))?;
     if incarnation > 0 && Incarnation(incarnation) < slot.incarnation {
         let text = "stale incarnation: the cluster was restored or recovered; send the request to a current coordinator";
         return Err(status(Reason::StaleGeneration, text));
@@ -151,7 +151,7 @@ mod tests {
         async fn wait_until_idle(&self) {}
     }
 
-    fn roster() -> ShardTable<IdleShard> {
+    fn shard_table() -> ShardTable<IdleShard> {
         let spec = v1::ModelSpec {
             id: "m".to_owned(),
             version: "1".to_owned(),
@@ -197,9 +197,10 @@ mod tests {
     #[test]
     fn a_replica_on_an_unavailable_gpu_refuses_requests_and_names_the_cause() {
         let fence = || Some(v1::Fence::from(FENCE));
-        assert!(find_shard(&roster(), fence(), 5, |_| None).is_ok());
+        assert!(find_shard(&shard_table(), fence(), 5, |_| None).is_ok());
 
-        let result = find_shard(&roster(), fence(), 5, |_| Some("its GPU is on fire".to_owned())).map(drop);
+        let result =
+            find_shard(&shard_table(), fence(), 5, |_| Some("its GPU is on fire".to_owned())).map(drop);
         let status = result.expect_err("a refusal");
         assert_eq!(status.code(), Code::Unavailable);
         assert_eq!(Reason::of(&status).as_deref(), Some("NO_REPLICA"));
@@ -212,7 +213,7 @@ mod tests {
     #[test]
     fn a_gateway_of_an_earlier_incarnation_is_refused() {
         for (incarnation, is_served) in [(0, true), (4, false), (5, true), (6, true)] {
-            let found = find_shard(&roster(), Some(FENCE.into()), incarnation, |_| None).map(drop);
+            let found = find_shard(&shard_table(), Some(FENCE.into()), incarnation, |_| None).map(drop);
             let reason = found.err().as_ref().and_then(Reason::of);
             assert_eq!(reason, (!is_served).then(|| "STALE_GENERATION".to_owned()), "{incarnation}");
         }

@@ -19,12 +19,12 @@ const EXTRA_TIME: Duration = Duration::from_secs(90);
 /// The use of a node's GPUs by its shards.
 #[derive(Clone, Debug, Default)]
 pub struct GpuLeases {
-    gpus: watch::Sender<BTreeMap<GpuId, Tenancy>>,
+    gpus: watch::Sender<BTreeMap<GpuId, Occupancy>>,
     drain_timeout: Duration,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
-struct Tenancy {
+struct Occupancy {
     /// The sum of the assigned shares, in thousandths.
     assigned: u32,
     /// The number of shards for which the node chose the GPU.
@@ -36,7 +36,7 @@ struct Tenancy {
 pub struct GpuLease {
     leases: GpuLeases,
     gpus: Vec<GpuId>,
-    tenancy: Tenancy,
+    occupancy: Occupancy,
 }
 
 impl GpuLeases {
@@ -54,7 +54,7 @@ impl GpuLeases {
     ) -> Result<GpuLease, ShardError> {
         // An unassigned shard may stay for good if the cluster has no other GPU for it, so it only delays the start.
         for (limit, waits_for_unassigned) in [(EXIT_TIME, true), (self.drain_timeout + EXTRA_TIME, false)] {
-            let has_room = |known: Tenancy| {
+            let has_room = |known: Occupancy| {
                 let is_blocked = waits_for_unassigned && known.unassigned > 0 && share.0 > 0;
                 !is_blocked && known.assigned + u32::from(share.0) <= u32::from(Permille::WHOLE.0)
             };
@@ -63,7 +63,7 @@ impl GpuLeases {
                 let mut changes = self.gpus.subscribe();
                 loop {
                     if let Some(lease) =
-                        self.take(gpus, Tenancy { assigned: share.0.into(), unassigned: 0 }, has_room)
+                        self.take(gpus, Occupancy { assigned: share.0.into(), unassigned: 0 }, has_room)
                     {
                         return lease;
                     }
@@ -86,32 +86,37 @@ impl GpuLeases {
 
     /// Records a shard that runs on GPUs of the node's own choice, whoever else uses them.
     pub fn occupy(&self, gpus: &[GpuId]) -> Option<GpuLease> {
-        self.take(gpus, Tenancy { assigned: 0, unassigned: 1 }, |_| true)
+        self.take(gpus, Occupancy { assigned: 0, unassigned: 1 }, |_| true)
     }
 
     /// Takes all of the GPUs or none, so that no two shards wait for each other.
-    fn take(&self, gpus: &[GpuId], tenancy: Tenancy, has_room: impl Fn(Tenancy) -> bool) -> Option<GpuLease> {
+    fn take(
+        &self,
+        gpus: &[GpuId],
+        occupancy: Occupancy,
+        has_room: impl Fn(Occupancy) -> bool,
+    ) -> Option<GpuLease> {
         let is_taken = self.gpus.send_if_modified(|all| {
             let is_free = gpus.iter().all(|gpu| has_room(all.get(gpu).copied().unwrap_or_default()));
             if is_free {
-                update(all, gpus, tenancy, u32::saturating_add);
+                update(all, gpus, occupancy, u32::saturating_add);
             }
             is_free
         });
-        is_taken.then(|| GpuLease { leases: self.clone(), gpus: gpus.to_vec(), tenancy })
+        is_taken.then(|| GpuLease { leases: self.clone(), gpus: gpus.to_vec(), occupancy })
     }
 }
 
 impl Drop for GpuLease {
     fn drop(&mut self) {
-        self.leases.gpus.send_modify(|all| update(all, &self.gpus, self.tenancy, u32::saturating_sub));
+        self.leases.gpus.send_modify(|all| update(all, &self.gpus, self.occupancy, u32::saturating_sub));
     }
 }
 
-fn update(all: &mut BTreeMap<GpuId, Tenancy>, gpus: &[GpuId], by: Tenancy, change: fn(u32, u32) -> u32) {
+fn update(all: &mut BTreeMap<GpuId, Occupancy>, gpus: &[GpuId], by: Occupancy, change: fn(u32, u32) -> u32) {
     for gpu in gpus {
         let known = all.entry(gpu.clone()).or_default();
-        *known = Tenancy {
+        *known = Occupancy {
             assigned: change(known.assigned, by.assigned),
             unassigned: change(known.unassigned, by.unassigned),
         };

@@ -120,7 +120,11 @@ fn set_raft(raft: &RaftStatus) {
 fn set_batches(state: &ClusterState) {
     let table = state.batches();
     let name = |batch: &BatchRecord| {
-        if batch.status() == "in_progress" && batch.obstacle.is_some() { "waiting" } else { batch.status() }
+        if batch.status() == "in_progress" && batch.waiting_reason.is_some() {
+            "waiting"
+        } else {
+            batch.status()
+        }
     };
     for status in
         ["validating", "in_progress", "waiting", "cancelling", "completed", "failed", "expired", "cancelled"]

@@ -87,7 +87,7 @@ After three failed starts that took two minutes together, it waits for ten minut
 A ready replica gets few or no requests while its GPU is [hot or quarantined](heat.md#gpu-states).
 
 If the replica is not listed, no node can take it. `helixflow status` says that the model lacks replicas, with one of
-these messages, which name the next step. `helixflow plan` gives the obstacle of each node.
+these messages, which name the next step. `helixflow plan` says why each node does not fit.
 
 {shortfalls}
 

@@ -12,7 +12,7 @@ mod leaky_bucket;
 mod xid;
 
 use leaky_bucket::LeakyBucket;
-pub use xid::{Consequence, xid};
+pub use xid::{FaultAction, xid};
 
 /// How long a GPU is drained after the last fault that requires it.
 const DRAIN_TIME: Duration = Duration::from_secs(1800);
@@ -102,17 +102,17 @@ impl Faults {
         }
     }
 
-    fn record_event(&mut self, consequence: Consequence, count: u32, now: Duration) {
-        match consequence {
-            Consequence::Ignore => {}
-            Consequence::Count => {
+    fn record_event(&mut self, action: FaultAction, count: u32, now: Duration) {
+        match action {
+            FaultAction::Ignore => {}
+            FaultAction::Count => {
                 if self.counted_events.add(u64::from(count), now) {
                     self.draining_until = now.saturating_add(DRAIN_TIME);
                 }
             }
-            Consequence::Drain => self.draining_until = now.saturating_add(DRAIN_TIME),
-            Consequence::Quarantine => self.quarantined_until = now.saturating_add(QUARANTINE_TIME),
-            Consequence::Reset | Consequence::Replace => self.needs_service = true,
+            FaultAction::Drain => self.draining_until = now.saturating_add(DRAIN_TIME),
+            FaultAction::Quarantine => self.quarantined_until = now.saturating_add(QUARANTINE_TIME),
+            FaultAction::Reset | FaultAction::Replace => self.needs_service = true,
         }
     }
 

@@ -38,7 +38,7 @@ pub use desired_state::{AcceptedState, DesiredShard, DesiredState, ShardChange, 
 pub use disk_quota::{BlockAge, DiskLimits};
 pub use engine_queue::{CachePressure, EngineQueue, QueueLimits, QueuedRequest};
 pub use eviction::{CachedFile, Shortage, SpaceRequest, WeightUse, adapters_to_unload};
-pub use faults::{Consequence, xid};
+pub use faults::{FaultAction, xid};
 pub use gpu::{
     ACTIVE_READ_INTERVAL, ClockLimitMethod, DriverState, GpuActivity, GpuControl, GpuWork, READING_DEADLINE,
     ReadingOutcome, used_memory,

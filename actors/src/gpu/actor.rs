@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use helixflow_control::{
-    ACTIVE_READ_INTERVAL, ClockLimitMethod, Consequence, DriverState, GpuActivity, GpuControl,
+    ACTIVE_READ_INTERVAL, ClockLimitMethod, DriverState, FaultAction, GpuActivity, GpuControl,
     READING_DEADLINE, ReadingOutcome, xid,
 };
 use helixflow_model::{ClockControl, DeviceKind, GpuAssessment, GpuReading};
@@ -322,10 +322,10 @@ impl<R: RunningShard> GpuState<R> {
     fn log_faults(&self, reading: &GpuReading) {
         let gpu = &self.gpu.info().gpu;
         for fault in &reading.faults {
-            let (consequence, name) = xid(fault.code);
+            let (action, name) = xid(fault.code);
             let code = fault.code;
             let count = fault.count;
-            if consequence == Consequence::Ignore {
+            if action == FaultAction::Ignore {
                 tracing::info!(%gpu, code, count, "driver reports a fault: {name}");
             } else {
                 tracing::warn!(%gpu, code, count, "driver reports a fault: {name}");

@@ -149,8 +149,8 @@ impl LocalTestbed {
     pub async fn plan(&self, experiment: &Experiment, seed: u64) -> Result<Experiment, ChaosError> {
         let pinned = experiment::pin_targets(self, experiment, seed).await?;
         for fault in &pinned.faults {
-            if let Some(obstacle) = self.obstacle(fault.kind, &fault.target) {
-                return Err(ChaosError::Experiment(format!("{} {obstacle}", fault.kind)));
+            if let Some(unmet_requirement) = self.unmet_requirement(fault.kind, &fault.target) {
+                return Err(ChaosError::Experiment(format!("{} {unmet_requirement}", fault.kind)));
             }
         }
 
@@ -166,7 +166,7 @@ impl LocalTestbed {
         Box::pin(experiment::run(&mut self, experiment, seed)).await
     }
 
-    fn obstacle(&self, kind: FaultKind, target: &FaultTarget) -> Option<&'static str> {
+    fn unmet_requirement(&self, kind: FaultKind, target: &FaultTarget) -> Option<&'static str> {
         let disk = self.env().disk.as_ref();
         let allows_faults = |pid: &u32| {
             let line = disk.read(Path::new(&format!("/proc/{pid}/cmdline"))).unwrap_or_default();

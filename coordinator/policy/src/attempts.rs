@@ -10,8 +10,8 @@ pub const MAX_FAILURES: u32 = 5;
 const MAX_DISCONNECTIONS: u32 = 3;
 /// The same for losses that no request causes. An overloaded network makes one node after another look silent.
 const MAX_LOSSES: u32 = 11;
-/// The bound on all setbacks of a request together.
-const MAX_SETBACKS: u32 = 32;
+/// The bound on all failed attempts of a request together.
+const MAX_FAILED_ATTEMPTS: u32 = 32;
 
 /// The time for which a request that has crashed engines is refused.
 pub const BLOCK_TIME_MS: u64 = 3_600_000;
@@ -24,9 +24,9 @@ const MAX_CRASHES: u32 = 4;
 const MAX_SUSPECTS_OF_TENANT: usize = 2048;
 const MAX_SUSPECTS: usize = 4 * MAX_SUSPECTS_OF_TENANT;
 
-/// The way in which an attempt has ended without an answer. A planned move is none.
+/// Why an attempt ended without an answer. A planned move to another replica is not a failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Setback {
+pub enum AttemptFailure {
     /// The node is silent, or its engine was full or down before the request came.
     Loss,
     /// The connection to the node has closed.
@@ -35,13 +35,13 @@ pub enum Setback {
     Failure,
     /// The engine has crashed, and any of its requests may be the cause.
     Crash,
-    /// The same, but it has stalled.
+    /// The engine stopped producing tokens. Any running request may be the cause.
     Stall,
     /// The engine has crashed or stalled while the request was on probation.
     CrashOnProbation,
 }
 
-/// The setbacks of one request. Hedging, failover, continuation and batches share it.
+/// The failed attempts of one request. Hedging, failover, continuation and batches share it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct AttemptBudget {
     failures: u32,
@@ -51,12 +51,12 @@ pub struct AttemptBudget {
 }
 
 impl AttemptBudget {
-    /// Counts a setback.
-    pub const fn charge(&mut self, setback: Setback) {
+    /// Counts a failed attempt.
+    pub const fn charge(&mut self, attempt_failure: AttemptFailure) {
         self.total += 1;
-        *match setback {
-            Setback::Loss => &mut self.losses,
-            Setback::Disconnection => &mut self.disconnections,
+        *match attempt_failure {
+            AttemptFailure::Loss => &mut self.losses,
+            AttemptFailure::Disconnection => &mut self.disconnections,
             _ => &mut self.failures,
         } += 1;
     }
@@ -72,7 +72,7 @@ impl AttemptBudget {
         self.failures >= MAX_FAILURES
             || self.disconnections >= MAX_DISCONNECTIONS
             || self.losses >= MAX_LOSSES
-            || self.total >= MAX_SETBACKS
+            || self.total >= MAX_FAILED_ATTEMPTS
     }
 
     /// Returns the number of attempts that have failed on an engine.
@@ -128,19 +128,19 @@ impl Suspects {
         Some(blocked.filter(|(_, until)| **until > now).map(|(version, _)| version.clone()).collect())
     }
 
-    /// Records the setback of a request. Returns the end of its block if it now counts as the cause of the crashes.
+    /// Records the failed attempt of a request. Returns the end of its block if it now counts as the cause of the crashes.
     pub fn record(
         &mut self,
         incident: Incident<'_>,
-        setback: Setback,
+        attempt_failure: AttemptFailure,
         now: UnixMillis,
     ) -> Option<UnixMillis> {
-        let weight = match setback {
-            Setback::Loss | Setback::Disconnection | Setback::Failure => return None,
-            Setback::Crash => 1,
+        let weight = match attempt_failure {
+            AttemptFailure::Loss | AttemptFailure::Disconnection | AttemptFailure::Failure => return None,
+            AttemptFailure::Crash => 1,
             // It holds up all requests of the engine until its time limit.
-            Setback::Stall => MAX_CRASHES / 2,
-            Setback::CrashOnProbation => MAX_CRASHES,
+            AttemptFailure::Stall => MAX_CRASHES / 2,
+            AttemptFailure::CrashOnProbation => MAX_CRASHES,
         };
 
         let Incident { tenant, hash, replica, version } = incident;
@@ -151,7 +151,7 @@ impl Suspects {
         let suspect = self.0.entry(tenant.clone()).or_default().entry(hash.to_owned()).or_default();
         let (last_replica, at) = std::mem::replace(&mut suspect.last_crash, (Some(replica), now));
         let is_known = last_replica == Some(replica) && now.0.saturating_sub(at.0) < SAME_CRASH_MS;
-        if !is_known || setback == Setback::CrashOnProbation {
+        if !is_known || attempt_failure == AttemptFailure::CrashOnProbation {
             suspect.crashes += weight;
         }
 

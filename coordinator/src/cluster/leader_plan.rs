@@ -39,7 +39,7 @@ const LEADER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of changes in one call.
 const MAX_CHANGES: usize = 64;
 /// Maximum number of nodes that are named for a blocked model, and of such models with nodes.
-const MAX_OBSTACLES: usize = 1000;
+const MAX_UNFIT_NODES: usize = 1000;
 const MAX_EXPLAINED: usize = 16;
 /// Maximum number of rollouts that a dry run describes. Each takes dozens of plans.
 const MAX_FORECASTS: usize = 8;
@@ -270,10 +270,10 @@ fn request<T>(message: T, context: &CallContext, deadline: Instant) -> Request<T
 fn response(state: &ClusterState, inputs: &PlacementInputs) -> PlanResponse {
     let (plan, blocked) = explain(state, inputs);
     let describe = |(index, model): (usize, BlockedModel)| {
-        let named = if index < MAX_EXPLAINED { MAX_OBSTACLES } else { 0 };
-        let obstacles = model.obstacles.iter().take(named);
-        let obstacles = obstacles.map(|(id, why)| NodeObstacle { node: id.0, reason: why.to_string() });
-        v1::BlockedModel { summary: model.to_string(), obstacles: obstacles.collect() }
+        let named = if index < MAX_EXPLAINED { MAX_UNFIT_NODES } else { 0 };
+        let unfit_nodes = model.unfit_nodes.iter().take(named);
+        let unfit_nodes = unfit_nodes.map(|(id, why)| NodeObstacle { node: id.0, reason: why.to_string() });
+        v1::BlockedModel { summary: model.to_string(), obstacles: unfit_nodes.collect() }
     };
 
     PlanResponse {

@@ -110,8 +110,8 @@ impl Sources<'_> {
     }
 }
 
-fn backlog(BatchBacklog { model, obstacle, batches, requests }: BatchBacklog<'_>) -> v1::BatchBacklog {
-    let [model, reason] = [model, obstacle].map(|text| text.unwrap_or_default().to_owned());
+fn backlog(BatchBacklog { model, waiting_reason, batches, requests }: BatchBacklog<'_>) -> v1::BatchBacklog {
+    let [model, reason] = [model, waiting_reason].map(|text| text.unwrap_or_default().to_owned());
     v1::BatchBacklog { model, reason, batches, requests }
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use helixflow_gateway::telemetry::NodeReports;
 use helixflow_model::{Bytes, CoordinatorId};
-use helixflow_policy::failover::{Advice, fragility};
+use helixflow_policy::failover::{Advice, quorum_risk};
 use helixflow_policy::routing::cache_advice;
 use helixflow_policy::state::{ClusterState, NodeHealth, StartStatus};
 use helixflow_policy::validation::{Problem, problems};
@@ -23,7 +23,7 @@ const MAX_LISTED: usize = 16;
 /// Returns all warnings, as far as this coordinator knows.
 pub(super) fn warnings(state: &ClusterState, raft: &RaftStatus, advice: Option<Advice>) -> Vec<String> {
     let regions = raft.voters.iter().filter_map(|id| state.coordinators().get(id));
-    let fragile = fragility(regions.map(|coordinator| coordinator.region.clone()));
+    let fragile = quorum_risk(regions.map(|coordinator| coordinator.region.clone()));
     let fragile = fragile.map(|fragile| fragile.to_string());
     let advice = advice.map(|advice| advice.to_string());
     let rollbacks = state.deployments().iter().map(|(name, deployment)| {

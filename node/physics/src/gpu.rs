@@ -28,7 +28,7 @@ const IDLE_ITERATIONS: u32 = 8;
 #[derive(Clone, Debug)]
 pub struct ThermalModel {
     parameters: Parameters,
-    surroundings: Airflow,
+    airflow: Airflow,
     seed: u64,
     temperatures: Temperatures,
     /// The fan speed that the machine asks for, as a share of full speed.
@@ -48,14 +48,14 @@ pub struct ThermalModel {
 }
 
 impl ThermalModel {
-    /// Creates a GPU that has been idle in these surroundings for long. The seed is for the noise of its sensors.
-    pub fn new(parameters: Parameters, surroundings: Airflow, seed: u64) -> Self {
+    /// Creates a GPU that has been idle in this airflow for long. The seed is for the noise of its sensors.
+    pub fn new(parameters: Parameters, airflow: Airflow, seed: u64) -> Self {
         let firmware = Firmware::new(&parameters);
         let ready = OperatingPoint::busy(&parameters, parameters.clocks.max, Work::IDLE);
-        let inlet = surroundings.inlet;
+        let inlet = airflow.inlet;
         let mut gpu = Self {
             parameters,
-            surroundings,
+            airflow,
             seed,
             temperatures: Temperatures { die: inlet, memory: inlet, sink: inlet },
             fan: parameters.cooling.min,
@@ -175,15 +175,11 @@ impl ThermalModel {
 
     /// Returns the fans' speed as a share of full speed.
     fn fan_speed(&self) -> f64 {
-        if self.faults.has(GpuFault::FailedFan) {
-            0.0
-        } else {
-            self.fan * self.surroundings.fans.clamp(0.0, 1.0)
-        }
+        if self.faults.has(GpuFault::FailedFan) { 0.0 } else { self.fan * self.airflow.fans.clamp(0.0, 1.0) }
     }
 
     fn inlet(&self) -> f64 {
-        self.surroundings.inlet + self.faults.inlet_rise()
+        self.airflow.inlet + self.faults.inlet_rise()
     }
 
     /// Sets the temperatures to those of an idle GPU in thermal equilibrium.
@@ -213,13 +209,13 @@ impl ThermalModel {
 
     /// Returns the air that cools it, without the effect of faults.
     pub const fn airflow(&self) -> Airflow {
-        self.surroundings
+        self.airflow
     }
 
     /// Sets the air that cools it. Values that are not finite change nothing.
-    pub fn set_airflow(&mut self, surroundings: Airflow) {
-        if surroundings.inlet.is_finite() && surroundings.fans.is_finite() {
-            self.surroundings = surroundings;
+    pub fn set_airflow(&mut self, airflow: Airflow) {
+        if airflow.inlet.is_finite() && airflow.fans.is_finite() {
+            self.airflow = airflow;
         }
     }
 

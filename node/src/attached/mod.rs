@@ -55,6 +55,6 @@ pub use process::user::{DEFAULT_ENGINE_USER, EngineUser};
 pub use recipes::{SHIPPED_RECIPES, shipped_recipes};
 pub(crate) use replica::AttachedReplica;
 pub(crate) use replica::engines::AttachedEngines;
-pub(crate) use replica::launch::{Assembly, Launched};
+pub(crate) use replica::launch::{Launched, ReadyGroup};
 pub(crate) use replica::member::{Member, in_group};
 pub use traffic::UNKNOWN_KV_PAGES;

@@ -113,16 +113,16 @@ impl HardwareGpus {
         let is_settled = |inventory: &Inventory| inventory.errors.is_empty() && inventory.opening.is_empty();
         if !self.inventory.as_ref().is_some_and(is_settled) {
             let limit = if self.gpus().is_empty() { limit } else { limit.min(FURTHER_GPUS) };
-            tracing::warn!(?limit, reason = self.obstacles(), "waiting for GPUs");
+            tracing::warn!(?limit, reason = self.why_no_gpus(), "waiting for GPUs");
             drop(timeout(limit, self.driver.wait_for_inventory(is_settled)).await);
             self.inventory = self.driver.inventory();
             self.release_earlier_limits().await;
         }
 
-        if self.gpus().is_empty() { Err(self.obstacles()) } else { Ok(()) }
+        if self.gpus().is_empty() { Err(self.why_no_gpus()) } else { Ok(()) }
     }
 
-    fn obstacles(&self) -> String {
+    fn why_no_gpus(&self) -> String {
         match &self.inventory {
             Some(Inventory { errors, .. }) if !errors.is_empty() => errors.join("; "),
             Some(Inventory { absent, opening, .. }) if opening.is_empty() => {

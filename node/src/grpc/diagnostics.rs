@@ -33,7 +33,7 @@ const VERSION_FILES: [(&str, &str, &str); 4] = [
 
 pub(super) struct DiagnosticsGrpcService {
     pub(super) engines: Arc<AttachedEngines>,
-    pub(super) roster: watch::Receiver<ShardTable<NodeShard>>,
+    pub(super) shard_table: watch::Receiver<ShardTable<NodeShard>>,
     pub(super) disk: Arc<dyn Disk>,
 }
 
@@ -70,7 +70,7 @@ impl NodeDiagnosticsService for DiagnosticsGrpcService {
         request: Request<KillEngineRequest>,
     ) -> Result<Response<KillEngineResponse>, Status> {
         let replica = ReplicaId(request.get_ref().replica);
-        let shard = self.roster.borrow().get(&replica).and_then(|slot| slot.running.clone());
+        let shard = self.shard_table.borrow().get(&replica).and_then(|slot| slot.running.clone());
         let shard = shard.ok_or_else(|| status(Reason::Refused, format!("{replica} is not running")))?;
         if !shard.engine()?.attached.as_ref().is_some_and(|attached| attached.kill()) {
             let problem = format!("{replica} has no engine process that its node has started");

@@ -60,7 +60,7 @@ const MAX_THREADS: usize = 4;
 /// The state behind a node's services.
 pub(crate) struct NodeServices {
     pub(crate) keeper: Arc<WeightKeeper>,
-    pub(crate) roster: watch::Receiver<ShardTable<NodeShard>>,
+    pub(crate) shard_table: watch::Receiver<ShardTable<NodeShard>>,
     pub(crate) gpus: GpuWatch,
     pub(crate) inspection: InspectionGrpcService,
 }
@@ -84,22 +84,22 @@ pub(crate) async fn serve(
     services: NodeServices,
     stop: CancellationToken,
 ) -> io::Result<()> {
-    let NodeServices { keeper, roster, gpus, inspection } = services;
-    let weights = WeightGrpcService::new(&keeper.cache, roster.clone());
-    let pipeline = PipelineGrpcService { roster: roster.clone(), gpus: gpus.clone() };
+    let NodeServices { keeper, shard_table, gpus, inspection } = services;
+    let weights = WeightGrpcService::new(&keeper.cache, shard_table.clone());
+    let pipeline = PipelineGrpcService { shard_table: shard_table.clone(), gpus: gpus.clone() };
     let pipeline = PipelineServiceServer::new(pipeline)
         .max_decoding_message_size(MAX_BATCH_BYTES)
         .max_encoding_message_size(MAX_BATCH_BYTES);
 
-    let groups = GroupGrpcService { links: inspection.engines.groups.clone(), shards: roster.clone() };
+    let groups = GroupGrpcService { links: inspection.engines.groups.clone(), shards: shard_table.clone() };
     let diagnostics = DiagnosticsGrpcService {
         engines: Arc::clone(&inspection.engines),
-        roster: roster.clone(),
+        shard_table: shard_table.clone(),
         disk: Arc::clone(&env.disk),
     };
 
     let shards =
-        ShardGrpcService { roster, gpus, weights: Arc::clone(&keeper), random: Arc::clone(&env.random) };
+        ShardGrpcService { shard_table, gpus, weights: Arc::clone(&keeper), random: Arc::clone(&env.random) };
     let prefill = PrefillServiceServer::new(shards.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES);
     let service = ShardServiceServer::new(shards).max_decoding_message_size(MAX_MESSAGE_BYTES);
 

@@ -17,7 +17,7 @@ const FIRST_MESSAGE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The gRPC service that the first node of a split replica calls.
 pub(super) struct PipelineGrpcService {
-    pub(super) roster: watch::Receiver<ShardTable<NodeShard>>,
+    pub(super) shard_table: watch::Receiver<ShardTable<NodeShard>>,
     pub(super) gpus: GpuWatch,
 }
 
@@ -38,7 +38,7 @@ impl PipelineService for PipelineGrpcService {
         let gpus = |gpus: &[_]| self.gpus.first_unavailable(gpus);
 
         // The first node has checked the gateway's incarnation.
-        let shard = find_shard(&self.roster.borrow(), first.fence, 0, gpus)?;
+        let shard = find_shard(&self.shard_table.borrow(), first.fence, 0, gpus)?;
         Ok(Response::new(shard.layers()?.serve(first, batches)))
     }
 }

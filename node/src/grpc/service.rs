@@ -28,7 +28,7 @@ use crate::shard::{
 /// The gRPC services that gateways and decode replicas call.
 #[derive(Clone)]
 pub(super) struct ShardGrpcService {
-    pub(super) roster: watch::Receiver<ShardTable<NodeShard>>,
+    pub(super) shard_table: watch::Receiver<ShardTable<NodeShard>>,
     pub(super) gpus: GpuWatch,
     pub(super) weights: Arc<WeightKeeper>,
     pub(super) random: Arc<dyn Randomness>,
@@ -36,13 +36,17 @@ pub(super) struct ShardGrpcService {
 
 impl ShardGrpcService {
     fn shard(&self, fence: Option<v1::Fence>, incarnation: u64) -> Result<Arc<NodeShard>, Status> {
-        find_shard(&self.roster.borrow(), fence, incarnation, |gpus| self.gpus.first_unavailable(gpus))
+        find_shard(&self.shard_table.borrow(), fence, incarnation, |gpus| self.gpus.first_unavailable(gpus))
     }
 
     fn begin_request(&self, fence: Option<v1::Fence>) -> OpenRequest {
         let replica = ReplicaId(fence.unwrap_or_default().replica);
         OpenRequest::begin(
-            self.roster.borrow().get(&replica).map(|slot| Arc::clone(&slot.requests)).unwrap_or_default(),
+            self.shard_table
+                .borrow()
+                .get(&replica)
+                .map(|slot| Arc::clone(&slot.requests))
+                .unwrap_or_default(),
         )
     }
 }
@@ -59,8 +63,9 @@ impl ShardService for ShardGrpcService {
     ) -> Result<Response<Self::GenerateStream>, Status> {
         let context = CallContext::of(&request)?.clone();
         let mut request = request.into_inner();
-        let shard =
-            find_generating_shard(&self.roster.borrow(), &request, |gpus| self.gpus.first_unavailable(gpus))?;
+        let shard = find_generating_shard(&self.shard_table.borrow(), &request, |gpus| {
+            self.gpus.first_unavailable(gpus)
+        })?;
         let shard = shard.engine()?.for_task(ModelTask::Generate)?;
         let cache_hint = CacheHint::from(&request);
 
@@ -125,7 +130,7 @@ impl ShardService for ShardGrpcService {
         &self,
         request: Request<v1::UpdateHandoverRequest>,
     ) -> Result<Response<v1::UpdateHandoverResponse>, Status> {
-        update_handover(&self.roster.borrow(), request.into_inner()).map(Response::new)
+        update_handover(&self.shard_table.borrow(), request.into_inner()).map(Response::new)
     }
 
     async fn tokenize(

@@ -27,17 +27,17 @@ pub(super) struct WeightGrpcService {
     dir: PathBuf,
     region: Region,
     board: Arc<DownloadBoard>,
-    roster: watch::Receiver<ShardTable<NodeShard>>,
+    shard_table: watch::Receiver<ShardTable<NodeShard>>,
     readers: Arc<Semaphore>,
 }
 
 impl WeightGrpcService {
-    pub(super) fn new(cache: &WeightCache, roster: watch::Receiver<ShardTable<NodeShard>>) -> Self {
+    pub(super) fn new(cache: &WeightCache, shard_table: watch::Receiver<ShardTable<NodeShard>>) -> Self {
         Self {
             dir: cache.directory.path.clone(),
             region: cache.peers.region.clone(),
             board: Arc::clone(&cache.board),
-            roster,
+            shard_table,
             readers: Arc::new(Semaphore::new(MAX_READERS)),
         }
     }
@@ -48,7 +48,7 @@ impl WeightGrpcService {
             return true;
         };
         *region == self.region
-            || self.roster.borrow().values().any(|slot| slot.desired.shares_with(sha256, region))
+            || self.shard_table.borrow().values().any(|slot| slot.desired.shares_with(sha256, region))
     }
 }
 

@@ -1,11 +1,11 @@
 //! NVIDIA's XID error codes and the action taken for each.
 //!
-//! Names and causes follow NVIDIA's "XID Errors" document and its catalog of XIDs; the consequences are our own reading
+//! Names and causes follow NVIDIA's "XID Errors" document and its catalog of XIDs; the actions are our own reading
 //! of its recommended actions. An unknown code is counted: it is not ignored, and has no effect alone.
 
 /// What follows from a fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Consequence {
+pub enum FaultAction {
     /// None: an application's fault, or the clean-up after one.
     Ignore,
     /// It is counted; several in an hour drain the GPU.
@@ -21,15 +21,15 @@ pub enum Consequence {
 }
 
 /// Returns what follows from a fault code, and NVIDIA's description of it.
-pub fn xid(code: u32) -> (Consequence, &'static str) {
+pub fn xid(code: u32) -> (FaultAction, &'static str) {
     let row = TABLE.binary_search_by_key(&code, |(code, ..)| *code);
     row.map_or((Count, "unknown"), |at| (TABLE[at].1, TABLE[at].2))
 }
 
-use Consequence::{Count, Drain, Ignore, Quarantine, Replace, Reset};
+use FaultAction::{Count, Drain, Ignore, Quarantine, Replace, Reset};
 
 /// Code, consequence and description, sorted by code.
-const TABLE: &[(u32, Consequence, &str)] = &[
+const TABLE: &[(u32, FaultAction, &str)] = &[
     (8, Ignore, "GPU stopped processing: the application is restarted"),
     (11, Ignore, "invalid or corrupted push buffer stream"),
     (13, Ignore, "graphics engine exception: usually an out-of-bounds access"),

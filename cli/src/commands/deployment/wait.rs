@@ -16,8 +16,8 @@ use crate::output::progress::Progress;
 use crate::output::terminal;
 
 const POLL: Duration = Duration::from_millis(250);
-/// How long an obstacle must last: the leader needs a moment to make room, and GPUs to change hands.
-const OBSTACLE_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a deployment may be blocked before the wait fails: the leader needs a moment to make room, and GPUs to change hands.
+const BLOCKED_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the cluster may be without a leader or unreachable.
 const CLUSTER_TIMEOUT: Duration = Duration::from_secs(60);
 const PROGRESS: &str = "{prefix} {msg:24} [{bar:30}] {pos}/{len}";
@@ -69,8 +69,8 @@ async fn poll(client: &Client, versions: BTreeMap<String, String>) -> anyhow::Re
 
                 if open.iter().any(|status| status.obstacle.is_empty()) {
                     advanced = answered;
-                } else if advanced.elapsed() > OBSTACLE_TIMEOUT {
-                    bail!(open.into_iter().map(obstacle).collect::<Vec<_>>().join("\n"));
+                } else if advanced.elapsed() > BLOCKED_TIMEOUT {
+                    bail!(open.into_iter().map(describe_blocked).collect::<Vec<_>>().join("\n"));
                 }
 
                 let ready = awaited.iter().map(|status| u64::from(status.ready_replicas)).sum();
@@ -108,7 +108,7 @@ fn find<'a>(all: &'a [DeploymentStatus], name: &str, version: &str) -> anyhow::R
     }
 }
 
-fn obstacle(status: &DeploymentStatus) -> String {
+fn describe_blocked(status: &DeploymentStatus) -> String {
     let name = status.deployment.as_ref().map_or("", |deployment| &deployment.name);
     match status.rollout() {
         _ if is_stopped(status) => status.obstacle.clone(),

@@ -1,11 +1,11 @@
 //! The measurements and records of requests.
 //!
 //! ```text
-//! meter, usage, footprint  a request's metrics, its record, and its regions and energy
+//! meter, usage, cost       a request's metrics, its record, and its regions and energy
 //! request_log              the decisions for the latest requests
 //! ```
 
-pub(crate) mod footprint;
+pub(crate) mod cost;
 pub(crate) mod meter;
 pub(crate) mod request_log;
 pub(crate) mod usage;

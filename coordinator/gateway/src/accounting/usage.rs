@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use prost::Message;
 use tokio::time::Instant;
 
-use super::footprint::Footprint;
+use super::cost::RequestCost;
 use crate::request::target::Target;
 
 /// If its coordinator dies, the record of a long answer lacks the tokens of this time at most.
@@ -72,7 +72,7 @@ pub(crate) struct RequestUsage {
     recorder: Recorder,
     entry: RecordEntry,
     deferred: Option<DeferredUsage>,
-    footprint: Footprint,
+    cost: RequestCost,
     /// When its latest entry was written; `None` until a replica has accepted it.
     written: Option<Instant>,
     /// How long it has run at other coordinators, and the tokens that they have sent.
@@ -87,7 +87,7 @@ impl RequestUsage {
         context: &CallContext,
         model: &str,
         state: &ClusterState,
-        footprint: Footprint,
+        cost: RequestCost,
     ) -> Self {
         let entry = RecordEntry {
             request_id: context.request_id.to_string(),
@@ -104,7 +104,7 @@ impl RequestUsage {
             recorder: recorder.clone(),
             deferred: None,
             entry,
-            footprint,
+            cost,
             written: None,
             earlier: Default::default(),
         }
@@ -189,7 +189,7 @@ impl RequestUsage {
     }
 
     fn update(&mut self, age: Duration) {
-        self.footprint.with(|regions, microjoules| {
+        self.cost.with(|regions, microjoules| {
             if regions.len() != self.entry.served_in.len() {
                 self.entry.served_in = regions.iter().map(ToString::to_string).collect();
             }

@@ -67,8 +67,11 @@ pub(crate) fn progress(batch: &BatchRecord) -> BatchProgress {
     let [output_file_id, error_file_id] = batch.result_files().map(|file| Some(file?.id));
     let [completed, failed] = batch.results.lines;
     let (of_batch, of_lines): (Vec<_>, Vec<_>) = batch.problems.iter().partition(|problem| problem.line == 0);
-    let reasons: Vec<&str> =
-        of_batch.iter().map(|problem| problem.message.as_str()).chain(batch.obstacle.as_deref()).collect();
+    let reasons: Vec<&str> = of_batch
+        .iter()
+        .map(|problem| problem.message.as_str())
+        .chain(batch.waiting_reason.as_deref())
+        .collect();
     let details = batch.results.details.as_ref();
     BatchProgress {
         id: batch.id.clone(),

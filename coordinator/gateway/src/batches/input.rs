@@ -158,42 +158,42 @@ fn wrong_format(first: &[u8]) -> Option<&'static str> {
 
 /// The result of a validation.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Survey {
+pub(super) struct InputSummary {
     pub(super) requests: u32,
     /// The model of all requests, and the first line that names it.
     pub(super) model: (String, u32),
     pub(super) problems: Vec<LineProblem>,
 }
 
-impl Survey {
+impl InputSummary {
     pub(super) async fn of(mut lines: Lines, endpoint: &str) -> Result<Self, RequestError> {
-        let mut survey = Self::default();
+        let mut summary = Self::default();
         let mut ids = BTreeMap::new();
-        while survey.problems.len() < MAX_PROBLEMS
-            && survey.requests <= MAX_REQUESTS
+        while summary.problems.len() < MAX_PROBLEMS
+            && summary.requests <= MAX_REQUESTS
             && let Some((number, line)) = lines.next().await?
         {
-            survey.requests += 1;
-            if let Some(message) = wrong_format(&line).filter(|_| survey.requests == 1) {
-                survey.add_problem(number, ("invalid_json_line", message.to_owned()));
+            summary.requests += 1;
+            if let Some(message) = wrong_format(&line).filter(|_| summary.requests == 1) {
+                summary.add_problem(number, ("invalid_json_line", message.to_owned()));
                 break;
             }
 
             if let Err(problem) = LineRequest::parse(&line, endpoint)
-                .and_then(|request| survey.compare(request, number, &mut ids))
+                .and_then(|request| summary.compare(request, number, &mut ids))
             {
-                survey.add_problem(number, problem);
+                summary.add_problem(number, problem);
             }
         }
 
-        if survey.requests == 0 {
-            survey.add_problem(
+        if summary.requests == 0 {
+            summary.add_problem(
                 1,
                 ("empty_file", "the file is empty: write one request on each line".to_owned()),
             );
         }
 
-        Ok(survey)
+        Ok(summary)
     }
 
     pub(super) fn add_problem(&mut self, line: u32, (code, message): Problem) {
@@ -242,10 +242,10 @@ mod tests {
         format!(r#"{{"custom_id":"é{id}","method":"POST","url":"/e","body":{{"model":"m"}}}}"#)
     }
 
-    async fn survey(file: impl AsRef<[u8]>, piece: usize) -> Survey {
+    async fn summary(file: impl AsRef<[u8]>, piece: usize) -> InputSummary {
         let pieces: Vec<_> =
             file.as_ref().chunks(piece).map(|piece| Ok(Bytes::copy_from_slice(piece))).collect();
-        Survey::of(Lines::new(stream::iter(pieces).boxed()), "/e").await.unwrap()
+        InputSummary::of(Lines::new(stream::iter(pieces).boxed()), "/e").await.unwrap()
     }
 
     #[tokio::test]
@@ -257,8 +257,8 @@ mod tests {
         {
             for piece in 1..file.len() {
                 assert_eq!(
-                    survey(&file, piece).await,
-                    Survey { requests: 2, model: ("m".to_owned(), 1), problems: Vec::new() }
+                    summary(&file, piece).await,
+                    InputSummary { requests: 2, model: ("m".to_owned(), 1), problems: Vec::new() }
                 );
             }
         }
@@ -277,7 +277,7 @@ mod tests {
             ("body", "secret", "missing_required_parameter"),
         ] {
             let problems =
-                survey(format!("{}\r\n\r\n{}\r\n{}", line(1), line(2).replace(from, to), line(3)), 9)
+                summary(format!("{}\r\n\r\n{}\r\n{}", line(1), line(2).replace(from, to), line(3)), 9)
                     .await
                     .problems;
             assert!(
@@ -286,17 +286,17 @@ mod tests {
             );
         }
 
-        assert!(survey(b"\xff\xfe{\0}\0", 9).await.problems[0].message.contains("UTF-8"));
+        assert!(summary(b"\xff\xfe{\0}\0", 9).await.problems[0].message.contains("UTF-8"));
 
         for (file, cause) in [(&b"\x1f\x8b\x08\n\xff\n"[..], "compressed"), (b"\n[\n {},\n {}\n]", "array")] {
-            let problems = survey(file, 9).await.problems;
+            let problems = summary(file, 9).await.problems;
             assert!(matches!(&problems[..], [one] if one.message.contains(cause)), "{problems:?}");
         }
 
-        assert_eq!(survey("\n", 9).await.problems[0].code, "empty_file");
-        assert_eq!(survey("x\n".repeat(99), 9).await.problems.len(), MAX_PROBLEMS);
+        assert_eq!(summary("\n", 9).await.problems[0].code, "empty_file");
+        assert_eq!(summary("x\n".repeat(99), 9).await.problems.len(), MAX_PROBLEMS);
         assert_eq!(
-            survey(Vec::from_iter((0..50_009).map(line)).join("\n"), 9999).await.problems[0].line,
+            summary(Vec::from_iter((0..50_009).map(line)).join("\n"), 9999).await.problems[0].line,
             50_001
         );
     }

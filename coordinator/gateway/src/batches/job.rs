@@ -7,7 +7,7 @@ use helixflow_policy::state::{BatchChange, BatchEnd, BatchRecord, BatchStep, Fil
 use tokio::time::sleep;
 
 use super::Batches;
-use super::input::{Lines, Survey};
+use super::input::{InputSummary, Lines};
 use super::line::context;
 use super::line_pool::LinePool;
 use super::results::Results;
@@ -34,13 +34,19 @@ pub(super) fn end_unlisted(batch: &BatchRecord, end: BatchEnd, why: &str) -> Bat
 
 impl Batches {
     /// Tells clients and admins why a batch stands still, or that it runs again. It is only a note, so a failure is ignored.
-    pub(super) async fn set_obstacle(&self, id: &str, obstacle: Option<&str>) {
+    pub(super) async fn set_waiting_reason(&self, id: &str, waiting_reason: Option<&str>) {
         let state = self.state();
-        let is_new =
-            state.batches().batches.get(id).is_some_and(|batch| batch.obstacle.as_deref() != obstacle);
+        let is_new = state
+            .batches()
+            .batches
+            .get(id)
+            .is_some_and(|batch| batch.waiting_reason.as_deref() != waiting_reason);
         if is_new && state.stores_batch_details() {
             let _ = self
-                .change(BatchChange::Step(id.to_owned(), BatchStep::SetObstacle(obstacle.map(str::to_owned))))
+                .change(BatchChange::Step(
+                    id.to_owned(),
+                    BatchStep::SetWaitingReason(waiting_reason.map(str::to_owned)),
+                ))
                 .await;
         }
     }
@@ -69,7 +75,7 @@ pub(super) async fn run(runner: &Arc<Runner>, id: &str) -> Result<(), RequestErr
             BatchStep::End(BatchEnd::Failed, vec![LineProblem::of_batch("file_lost", error.message)]),
         ),
         None => {
-            batches.set_obstacle(id, Some(STORAGE_FAILS)).await;
+            batches.set_waiting_reason(id, Some(STORAGE_FAILS)).await;
             return Err(error);
         }
     };
@@ -84,7 +90,7 @@ async fn run_lines(runner: &Arc<Runner>, mut batch: BatchRecord) -> Result<(), R
         return LinePool::new(Arc::clone(runner), results, model).run().await;
     }
 
-    let Survey { requests, model: (model, _), problems } = validate(runner, &batch).await?;
+    let InputSummary { requests, model: (model, _), problems } = validate(runner, &batch).await?;
     batch.total = requests;
     let results = Results::open(batches, recorder, batch).await?;
     if !problems.is_empty() {
@@ -99,7 +105,7 @@ async fn run_lines(runner: &Arc<Runner>, mut batch: BatchRecord) -> Result<(), R
     LinePool::new(Arc::clone(runner), results, model).run().await
 }
 
-async fn validate(runner: &Runner, batch: &BatchRecord) -> Result<Survey, RequestError> {
+async fn validate(runner: &Runner, batch: &BatchRecord) -> Result<InputSummary, RequestError> {
     let _buffer = loop {
         match runner.reserve_line_buffer(batch) {
             Some(buffer) => break buffer,
@@ -107,24 +113,24 @@ async fn validate(runner: &Runner, batch: &BatchRecord) -> Result<Survey, Reques
         }
     };
 
-    let mut survey =
-        Survey::of(Lines::new(runner.batches.content(&batch.input, FileKind::Input)), &batch.endpoint)
+    let mut summary =
+        InputSummary::of(Lines::new(runner.batches.content(&batch.input, FileKind::Input)), &batch.endpoint)
             .await?;
 
-    if batch.started.is_none() && survey.problems.is_empty() {
+    if batch.started.is_none() && summary.problems.is_empty() {
         match runner
             .dispatch
-            .find_model(&ModelName::any_version(survey.model.0.clone()), &context(batch, 0))
+            .find_model(&ModelName::any_version(summary.model.0.clone()), &context(batch, 0))
             .await
         {
             Ok(_) => {}
             Err(error) if error.reason.is_retryable() => return Err(error),
             Err(_) => {
                 let message = "the model is not served: `GET /v1/models` lists the models";
-                survey.add_problem(survey.model.1, (MODEL_NOT_FOUND, message.to_owned()));
+                summary.add_problem(summary.model.1, (MODEL_NOT_FOUND, message.to_owned()));
             }
         }
     }
 
-    Ok(survey)
+    Ok(summary)
 }

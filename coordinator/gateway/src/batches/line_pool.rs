@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use helixflow_model::LoadReport;
-use helixflow_policy::attempts::{AttemptBudget, Setback};
+use helixflow_policy::attempts::{AttemptBudget, AttemptFailure};
 use helixflow_policy::batch::{Backlog, LineSizes, ModelLoad, Pacer};
 use helixflow_policy::quotas::LineLimit;
 use helixflow_policy::state::{BatchEnd, BatchRecord, BatchStep, FileKind, LineProblem};
@@ -21,7 +21,7 @@ use super::job::MODEL_NOT_FOUND;
 use super::line::{Answer, LineCall, ResultLine, context};
 use super::results::Results;
 use super::runner::{Claim, LineMemory, Runner};
-use crate::accounting::footprint::Footprint;
+use crate::accounting::cost::RequestCost;
 use crate::accounting::usage::{DeferredUsage, RequestUsage};
 use crate::admission::quotas::LineReservation;
 use crate::dispatch::attempts::BatchLine;
@@ -84,7 +84,7 @@ pub(super) struct LinePool {
     answered: (Duration, u32),
     sizes: LineSizes,
     /// The latest reason why a request could not start.
-    obstacle: &'static str,
+    waiting_reason: &'static str,
     /// The last time at which a request got its result, or had been running for a while.
     last_work: Instant,
 }
@@ -105,7 +105,7 @@ impl LinePool {
             began: Instant::now(),
             answered: Default::default(),
             sizes: LineSizes::default(),
-            obstacle: NO_CAPACITY,
+            waiting_reason: NO_CAPACITY,
             last_work: Instant::now(),
         }
     }
@@ -151,7 +151,7 @@ impl LinePool {
         self.results.step(BatchStep::End(BatchEnd::Completed, Vec::new())).await.map(drop)
     }
 
-    /// Keeps the batch's obstacle in the state current. Returns whether the batch is idle.
+    /// Records why the batch is waiting, and clears the reason when it runs again. Returns whether the batch is idle.
     async fn report_idleness(&mut self, batch: &BatchRecord) -> bool {
         if self.running.values().any(|run| run.began.elapsed() >= PAUSE) {
             self.last_work = Instant::now();
@@ -159,8 +159,8 @@ impl LinePool {
 
         let is_idle = self.running.is_empty() && self.last_work.elapsed() >= IDLE_TIME;
         let works = self.last_work > self.began + TICK && self.last_work.elapsed() < PAUSE;
-        if is_idle || (works && batch.obstacle.is_some()) {
-            self.runner.batches.set_obstacle(&batch.id, is_idle.then_some(self.obstacle)).await;
+        if is_idle || (works && batch.waiting_reason.is_some()) {
+            self.runner.batches.set_waiting_reason(&batch.id, is_idle.then_some(self.waiting_reason)).await;
         }
 
         is_idle
@@ -189,7 +189,7 @@ impl LinePool {
 
         let running = self.running.len() as u32;
         let could_run_more = backlog.requests > running
-            && ![RATE_LIMITED, NO_ROOM].contains(&self.obstacle)
+            && ![RATE_LIMITED, NO_ROOM].contains(&self.waiting_reason)
             && Instant::now() >= self.paused_until;
 
         let replicas = reports.first().map_or(0.0, |like| backlog.replicas(like));
@@ -216,7 +216,7 @@ impl LinePool {
             .div_ceil(all.hungry.max(1))
             .min(pace.start_below.saturating_sub(of_others + all.ahead));
         if start_below <= running {
-            self.obstacle = if reports.is_empty() { NO_REPLICA } else { NO_CAPACITY };
+            self.waiting_reason = if reports.is_empty() { NO_REPLICA } else { NO_CAPACITY };
         }
 
         (start_below as usize, pace.keep.saturating_sub(of_others) as usize)
@@ -250,7 +250,7 @@ impl LinePool {
                 Some(LineLimit::Wait(_))
             );
             if is_limited || !self.results.has_room() {
-                self.obstacle = if is_limited { RATE_LIMITED } else { NO_ROOM };
+                self.waiting_reason = if is_limited { RATE_LIMITED } else { NO_ROOM };
                 break;
             }
 
@@ -279,7 +279,7 @@ impl LinePool {
             Ok(reservation) => (Ok(request.body.clone()), Some(reservation)),
             Err(LineLimit::Month(limit)) => (Err(month_reserved(limit)), None),
             Err(LineLimit::Wait(_)) => {
-                self.obstacle = RATE_LIMITED;
+                self.waiting_reason = RATE_LIMITED;
                 self.waiting.push(task);
                 return false;
             }
@@ -292,7 +292,7 @@ impl LinePool {
 
         // The other batches of the model must not take it for somebody's request.
         self.runner.set_running(&batch.id, self.running.len() as u32);
-        self.obstacle = NO_CAPACITY;
+        self.waiting_reason = NO_CAPACITY;
         true
     }
 
@@ -345,7 +345,7 @@ impl LinePool {
             }
         };
 
-        let obstacle = match answer.failure {
+        let waiting_reason = match answer.failure {
             // These say nothing about the request, so only the deadline bounds them.
             Some(Reason::QueueFull) => Some(NO_CAPACITY),
             Some(Reason::RateLimitExceeded | Reason::QuotaUnknown) => Some(RATE_LIMITED),
@@ -358,21 +358,21 @@ impl LinePool {
             ) => Some(NO_REPLICA),
             _ if answer.status >= 500 => {
                 if budget.failures() == task.budget.failures() {
-                    budget.charge(Setback::Failure);
+                    budget.charge(AttemptFailure::Failure);
                 }
                 Some(NO_REPLICA)
             }
             _ => None,
         };
 
-        if let Some(obstacle) = obstacle.filter(|_| !budget.is_spent()) {
+        if let Some(waiting_reason) = waiting_reason.filter(|_| !budget.is_spent()) {
             let pause = if budget.failures() > task.budget.failures() {
                 PAUSE * budget.failures().pow(2)
             } else {
                 PAUSE
             };
 
-            self.obstacle = obstacle;
+            self.waiting_reason = waiting_reason;
             self.paused_until = self.paused_until.max(Instant::now() + pause);
             return self.waiting.push(Task { budget, ..task });
         }
@@ -456,7 +456,7 @@ impl LinePool {
             &context(batch, line),
             model,
             &snapshot.state,
-            Footprint::default(),
+            RequestCost::default(),
         );
 
         drop(usage.deferred_to(Some(deferred.clone())).end(outcome.to_lowercase(), Duration::ZERO));

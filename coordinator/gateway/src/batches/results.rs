@@ -174,7 +174,7 @@ impl Results {
             }
 
             if attempts == PATIENT_ATTEMPTS {
-                self.batches.set_obstacle(&self.batch.id, Some(STORAGE_FAILS)).await;
+                self.batches.set_waiting_reason(&self.batch.id, Some(STORAGE_FAILS)).await;
             }
 
             sleep(RETRY_PAUSE).await;

@@ -14,7 +14,7 @@ use tokio::sync::OwnedSemaphorePermit;
 
 use super::Dispatch;
 use super::model_name::ModelName;
-use crate::accounting::footprint::Footprint;
+use crate::accounting::cost::RequestCost;
 use crate::accounting::meter::{MEASURED_OPERATIONS, Meter};
 use crate::accounting::request_log::Step;
 use crate::admission::quotas::Arrival;
@@ -148,7 +148,7 @@ impl Dispatch {
 
         let id =
             || record_id(&[context.request_id.as_str().as_bytes(), &self.random.next_u64().to_le_bytes()]);
-        let usage = self.begin_usage(id, operation, context, name, &Footprint::default());
+        let usage = self.begin_usage(id, operation, context, name, &RequestCost::default());
         if MEASURED_OPERATIONS.contains(operation) {
             Meter::begin(operation, snapshot.label(model.as_ref()), usage)
                 .end(Some(&RequestError::new(reason, "")))

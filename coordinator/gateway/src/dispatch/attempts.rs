@@ -1,10 +1,10 @@
-//! The attempts of one request: the retry budget that hedging, failover, continuation and batches share, and its standing after crashes.
+//! The attempts of one request: the retry budget that hedging, failover, continuation and batches share, and its constraints after crashes.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};
 
 use helixflow_model::ReplicaId;
-use helixflow_policy::attempts::{AttemptBudget, Setback};
+use helixflow_policy::attempts::{AttemptBudget, AttemptFailure};
 use helixflow_proto::context::CallContext;
 use helixflow_proto::error::Reason;
 use helixflow_proto::v1::{ShardEmbedRequest, ShardGenerateRequest, ShardTranscribeRequest};
@@ -70,9 +70,9 @@ impl Attempts {
     }
 }
 
-/// The terms on which a request may go to a replica.
+/// The constraints on the next attempt of a request that may have crashed an engine.
 #[derive(Default)]
-pub(crate) struct Standing {
+pub(crate) struct AttemptConstraints {
     /// Whether the engine is to put the request on probation.
     pub(crate) is_suspect: bool,
     /// The version to use, because others refuse it.
@@ -108,17 +108,19 @@ impl Retries<'_> {
     }
 
     /// Returns the terms of a further attempt, or why there is none. `version` is the one that the answer has begun on.
-    pub(crate) fn check(&self, version: Option<&str>) -> Result<Standing, RequestError> {
+    pub(crate) fn check(&self, version: Option<&str>) -> Result<AttemptConstraints, RequestError> {
         if let Some(error) = self.attempts.last_error.get() {
             return Err(RequestError::clone(error));
         }
-        let Some(blocked) = self.blocked_versions() else { return Ok(Standing::default()) };
+        let Some(blocked) = self.blocked_versions() else { return Ok(AttemptConstraints::default()) };
         if version.map_or(blocked.is_empty(), |version| !blocked.contains(version)) {
-            return Ok(Standing { is_suspect: true, version: None });
+            return Ok(AttemptConstraints { is_suspect: true, version: None });
         }
 
         let other = self.other_version(&blocked).ok_or_else(|| self.refusal())?;
-        let Some(version) = version else { return Ok(Standing { is_suspect: true, version: Some(other) }) };
+        let Some(version) = version else {
+            return Ok(AttemptConstraints { is_suspect: true, version: Some(other) });
+        };
         let text = format!(
             "the engines of version {version} crash on this request: send it again, so that another version answers"
         );
@@ -159,21 +161,23 @@ impl Retries<'_> {
         replica: ReplicaId,
         is_planned: bool,
     ) -> RequestError {
-        let setback = match (error.setback, error.reason) {
-            (None | Some(Setback::Loss | Setback::Disconnection), _) if is_planned => None,
-            (None, Reason::NoReplica | Reason::Internal | Reason::CannotResume) => Some(Setback::Failure),
-            (None, _) => is_retryable(&error).then_some(Setback::Loss),
-            (setback, _) => setback,
+        let attempt_failure = match (error.attempt_failure, error.reason) {
+            (None | Some(AttemptFailure::Loss | AttemptFailure::Disconnection), _) if is_planned => None,
+            (None, Reason::NoReplica | Reason::Internal | Reason::CannotResume) => {
+                Some(AttemptFailure::Failure)
+            }
+            (None, _) => is_retryable(&error).then_some(AttemptFailure::Loss),
+            (attempt_failure, _) => attempt_failure,
         };
-        self.charge(RequestError { setback, ..error }, replica)
+        self.charge(RequestError { attempt_failure, ..error }, replica)
     }
 
     /// The same for any replica. A refusal costs nothing, since no engine has got the request.
     pub(crate) fn charge(&self, mut error: RequestError, replica: ReplicaId) -> RequestError {
-        let Some(setback) = error.setback.take() else { return error };
+        let Some(attempt_failure) = error.attempt_failure.take() else { return error };
         let budget = {
             let mut budget = self.attempts.budget.lock();
-            budget.charge(setback);
+            budget.charge(attempt_failure);
             *budget
         };
 
@@ -182,7 +186,7 @@ impl Retries<'_> {
             *shared = shared.carry_over(budget);
         }
 
-        if self.dispatch.crashes.record(&self.context.tenant, self.hash(), replica, setback) {
+        if self.dispatch.crashes.record(&self.context.tenant, self.hash(), replica, attempt_failure) {
             let request = &self.context.request_id;
             let model = &self.target.model;
             tracing::warn!(%request, %model, %replica, "request has crashed engines, and is blocked");

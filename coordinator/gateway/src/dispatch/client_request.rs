@@ -11,7 +11,7 @@ use helixflow_proto::v1::{ChatInput, ShardGenerateRequest};
 use super::Dispatch;
 use super::attempts::{Attempts, Retries};
 use super::prompt_cache::PromptCache;
-use crate::accounting::footprint::Footprint;
+use crate::accounting::cost::RequestCost;
 use crate::accounting::request_log::{RequestRecord, Step};
 use crate::request::error::RequestError;
 use crate::request::target::Target;
@@ -32,7 +32,7 @@ pub(crate) struct ClientRequest {
     pub(crate) may_recur: bool,
     /// The log of its routing decisions.
     pub(crate) record: Arc<RequestRecord>,
-    pub(crate) footprint: Footprint,
+    pub(crate) cost: RequestCost,
     pub(crate) attempts: Attempts,
 }
 
@@ -107,7 +107,7 @@ impl ClientRequest {
             context,
             after_loss: AfterLoss::default(),
             record,
-            footprint: Default::default(),
+            cost: Default::default(),
             attempts: Default::default(),
         }
     }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use helixflow_env::WallClock;
 use helixflow_model::{Epoch, ReplicaId, TenantId, UnixMillis};
-use helixflow_policy::attempts::{Incident, Setback, Suspects};
+use helixflow_policy::attempts::{AttemptFailure, Incident, Suspects};
 use helixflow_policy::state::{BlockedRequest, ClusterState, Command};
 use helixflow_proto::error::Reason;
 use parking_lot::Mutex;
@@ -67,15 +67,23 @@ impl CrashMemory {
         versions
     }
 
-    /// Records a setback. Returns whether the request is blocked from now on.
-    pub(super) fn record(&self, tenant: &TenantId, hash: &str, replica: ReplicaId, setback: Setback) -> bool {
+    /// Records a failed attempt. Returns whether the request is blocked from now on.
+    pub(super) fn record(
+        &self,
+        tenant: &TenantId,
+        hash: &str,
+        replica: ReplicaId,
+        attempt_failure: AttemptFailure,
+    ) -> bool {
         let Some(model) = self.state.borrow().replicas().get(&replica).map(|known| known.model.clone())
         else {
             return false;
         };
 
         let incident = Incident { tenant, hash, replica, version: &model.version };
-        let Some(until) = self.suspects.lock().record(incident, setback, self.now()) else { return false };
+        let Some(until) = self.suspects.lock().record(incident, attempt_failure, self.now()) else {
+            return false;
+        };
         self.unshared.send_modify(|waiting| {
             waiting.push(BlockedRequest { tenant: tenant.clone(), hash: hash.to_owned(), model, until });
             waiting.truncate(MAX_UNSHARED);

@@ -12,7 +12,7 @@ use super::attempts::{Attempts, Retries};
 use super::hedging::{Call, HedgedCall};
 use super::working_replica::WorkingReplica;
 use super::{Dispatch, text_tokens};
-use crate::accounting::footprint::Footprint;
+use crate::accounting::cost::RequestCost;
 use crate::accounting::meter::Meter;
 use crate::admission::quotas::{Admission, Arrival};
 use crate::admission::ticket::Ticket;
@@ -40,9 +40,9 @@ impl Dispatch {
 
         // The name of the operation in metrics and records.
         let operation = if message.rerank.is_some() { "rerank" } else { "embeddings" };
-        let footprint = Footprint::default();
-        let mut meter = self.begin_call_meter(operation, &target, &message, ticket, salt, &footprint);
-        let response = self.embed_admitted(target, message, ticket, &footprint, &mut meter).await;
+        let cost = RequestCost::default();
+        let mut meter = self.begin_call_meter(operation, &target, &message, ticket, salt, &cost);
+        let response = self.embed_admitted(target, message, ticket, &cost, &mut meter).await;
         meter.end(response.as_ref().err()).wait().await;
         self.crashes.wait_until_shared(response.as_ref().err()).await;
         response
@@ -55,13 +55,12 @@ impl Dispatch {
         target: &Target,
         text: &str,
         context: &CallContext,
-        footprint: &Footprint,
+        cost: &RequestCost,
     ) -> Result<Option<(String, Vec<f32>)>, RequestError> {
         let message = ShardEmbedRequest { texts: vec![text.to_owned()], ..Default::default() };
         let attempts = Attempts::default();
         let retries = Retries { dispatch: self, target, context, message: &message, attempts: &attempts };
-        let (start, mut replica) = match self.begin_embedding(target, &message, retries, footprint, &[]).await
-        {
+        let (start, mut replica) = match self.begin_embedding(target, &message, retries, cost, &[]).await {
             Err(error) if error.reason == Reason::PromptTooLong => return Ok(None),
             Ok((start, _)) if start.has_unknown_tokens => return Ok(None),
             begun => begun?,
@@ -83,13 +82,12 @@ impl Dispatch {
         target: Target,
         message: ShardEmbedRequest,
         ticket: &Ticket,
-        footprint: &Footprint,
+        cost: &RequestCost,
         meter: &mut Meter,
     ) -> Result<Response<EmbedResponse>, RequestError> {
         let mut permits = self.permit(ticket, &target, Arrival::New, &message).await?;
         let context = &ticket.context;
-        let response =
-            self.embed_all(target, message, context, footprint, &mut permits.admission, meter).await?;
+        let response = self.embed_all(target, message, context, cost, &mut permits.admission, meter).await?;
         Ok(Response::from_parts(permits.admission.headers(), response, Extensions::default()))
     }
 
@@ -98,7 +96,7 @@ impl Dispatch {
         mut target: Target,
         mut message: ShardEmbedRequest,
         context: &CallContext,
-        footprint: &Footprint,
+        cost: &RequestCost,
         admission: &mut Admission,
         meter: &mut Meter,
     ) -> Result<EmbedResponse, RequestError> {
@@ -110,7 +108,7 @@ impl Dispatch {
             let retries =
                 Retries { dispatch: self, target: &named, context, message: &message, attempts: &attempts };
             let (start, mut replica) =
-                self.begin_embedding(&target, &message, retries, footprint, &lost_replicas).await?;
+                self.begin_embedding(&target, &message, retries, cost, &lost_replicas).await?;
             if lost_replicas.is_empty() {
                 // Other versions have other vectors.
                 target.version = Some(start.model_version.clone());
@@ -156,7 +154,7 @@ impl Dispatch {
         target: &Target,
         message: &ShardEmbedRequest,
         retries: Retries<'_>,
-        footprint: &Footprint,
+        cost: &RequestCost,
         lost_replicas: &[ReplicaId],
     ) -> Result<(EmbedStart, WorkingReplica<ShardEmbedResponse>), RequestError> {
         let context = retries.context;
@@ -171,7 +169,7 @@ impl Dispatch {
                 ShardEmbedRequest { fence, incarnation, is_suspect: call.is_suspect, ..Default::default() };
 
             let node = call.candidate.node;
-            let begin = WorkingReplica::begin(&call, tokens, footprint);
+            let begin = WorkingReplica::begin(&call, tokens, cost);
             let channel = call.channel;
             async move {
                 let mut rest = channel.call([message, &own], context).await?;

@@ -197,9 +197,9 @@ where
             let replaced = self.dispatch.current.replaced();
             let snapshot = self.dispatch.current.load_full();
             let version = self.target.version.as_deref();
-            let standing =
+            let constraints =
                 self.retries.map(|retries| retries.check(version)).transpose()?.unwrap_or_default();
-            let (candidate, hit) = match self.pick(&snapshot, standing.version.as_deref().or(version)) {
+            let (candidate, hit) = match self.pick(&snapshot, constraints.version.as_deref().or(version)) {
                 Ok(picked) => picked,
                 Err(why)
                     if self.tried.lock().is_empty()
@@ -224,7 +224,7 @@ where
 
             self.asked.fetch_add(1, Relaxed);
             let outcome = match self.check_queue(&snapshot, candidate) {
-                Ok(()) => self.ask(&snapshot, candidate, hit, standing.is_suspect).await,
+                Ok(()) => self.ask(&snapshot, candidate, hit, constraints.is_suspect).await,
                 Err(refused) => Err(refused),
             };
 

@@ -48,7 +48,7 @@ use self::conversations::RecentConversations;
 use self::crash_memory::CrashMemory;
 use self::hedging::{Call, HedgedCall};
 use self::semantic_cache::GatewayCache;
-use crate::accounting::footprint::Footprint;
+use crate::accounting::cost::RequestCost;
 use crate::accounting::meter::Meter;
 use crate::accounting::request_log::RequestLog;
 use crate::accounting::usage::{RequestUsage, usage_id};
@@ -156,7 +156,7 @@ impl Dispatch {
         operation: &str,
         context: &CallContext,
         model: &str,
-        footprint: &Footprint,
+        cost: &RequestCost,
     ) -> Option<RequestUsage> {
         let deferred = self.batch_line.as_ref().map(|line| line.usage.clone());
         (self.recorder.records_usage() || deferred.is_some()).then(|| {
@@ -167,7 +167,7 @@ impl Dispatch {
                 context,
                 model,
                 &self.current.load().state,
-                footprint.clone(),
+                cost.clone(),
             )
             .deferred_to(deferred)
         })
@@ -181,13 +181,13 @@ impl Dispatch {
         message: &impl Message,
         ticket: &Ticket,
         salt: u64,
-        footprint: &Footprint,
+        cost: &RequestCost,
     ) -> Meter {
         let snapshot = self.current.load();
         let context = &ticket.context;
         ticket.begin_record();
         let id = || usage_id(context, target, message, salt);
-        let usage = self.begin_usage(id, operation, context, target.name().as_str(), footprint);
+        let usage = self.begin_usage(id, operation, context, target.name().as_str(), cost);
         Meter::begin(operation, snapshot.label(Some(&target.model)), usage)
     }
 

@@ -26,7 +26,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::Dispatch;
 use super::client_request::ClientRequest;
-use crate::accounting::footprint::Footprint;
+use crate::accounting::cost::RequestCost;
 use crate::accounting::request_log::Step;
 use crate::request::target::Target;
 
@@ -170,7 +170,7 @@ impl GatewayCache {
         let asked = Instant::now();
         let model = self.config.embedding_model.clone();
         let embedder = Target { model, version: None, adapter: None, numerics_class: String::new() };
-        let embedded = dispatch.embed_question(&embedder, text, &request.context, &request.footprint).await;
+        let embedded = dispatch.embed_question(&embedder, text, &request.context, &request.cost).await;
         let Some((version, embedding)) = embedded.map_err(|error| error.to_string())? else {
             return Ok(Lookup::Skipped);
         };
@@ -192,7 +192,7 @@ impl GatewayCache {
             return Ok(Lookup::Miss(Box::new(PendingAnswer { cache, question, asked, answer })));
         };
 
-        let saved = answer.microjoules.saturating_sub(request.footprint.microjoules());
+        let saved = answer.microjoules.saturating_sub(request.cost.microjoules());
         metrics::counter!("helixflow_answer_cache_saved_microjoules_total", "model" => answer.model.clone())
             .increment(saved);
         Ok(Lookup::Hit(replay(answer, request)))
@@ -324,7 +324,7 @@ impl PendingAnswer {
     }
 
     /// Puts the complete answer into the cache, without waiting for that.
-    pub(crate) fn keep(self, footprint: &Footprint) {
+    pub(crate) fn keep(self, cost: &RequestCost) {
         let Self { cache, question, asked, mut answer } = self;
         let place = Arc::clone(&cache.insertions).try_acquire_owned();
         if place.is_err() || answer.text.is_empty() || answer.text.len() > MAX_ANSWER_BYTES {
@@ -332,7 +332,7 @@ impl PendingAnswer {
         }
 
         answer.content.take_if(|content| *content == answer.text);
-        answer.microjoules = footprint.microjoules();
+        answer.microjoules = cost.microjoules();
         answer.expires_unix_ms =
             cache.env.wall_clock.now_unix_ms() + i64::from(cache.config.lifetime_s) * 1000;
 

@@ -10,7 +10,7 @@ use super::attempts::Retries;
 use super::hedging::{Call, HedgedCall};
 use super::working_replica::WorkingReplica;
 use super::{Dispatch, text_tokens};
-use crate::accounting::footprint::Footprint;
+use crate::accounting::cost::RequestCost;
 use crate::accounting::meter::Meter;
 use crate::admission::quotas::Arrival;
 use crate::admission::ticket::Ticket;
@@ -31,17 +31,11 @@ impl Dispatch {
         message: ShardTranscribeRequest,
         ticket: &Ticket,
     ) -> Result<Response<Transcription>, RequestError> {
-        let footprint = Footprint::default();
-        let mut meter = self.begin_call_meter(
-            "transcription",
-            &target,
-            &message,
-            ticket,
-            self.random.next_u64(),
-            &footprint,
-        );
+        let cost = RequestCost::default();
+        let mut meter =
+            self.begin_call_meter("transcription", &target, &message, ticket, self.random.next_u64(), &cost);
 
-        let response = self.transcribe_admitted(&target, &message, ticket, &footprint, &mut meter).await;
+        let response = self.transcribe_admitted(&target, &message, ticket, &cost, &mut meter).await;
         meter.end(response.as_ref().err()).wait().await;
         self.crashes.wait_until_shared(response.as_ref().err()).await;
         response
@@ -52,7 +46,7 @@ impl Dispatch {
         target: &Target,
         message: &ShardTranscribeRequest,
         ticket: &Ticket,
-        footprint: &Footprint,
+        cost: &RequestCost,
         meter: &mut Meter,
     ) -> Result<Response<Transcription>, RequestError> {
         let mut permits = self.permit(ticket, target, Arrival::New, message).await?;
@@ -62,7 +56,7 @@ impl Dispatch {
         let retries = Retries { dispatch: self, target, context, message, attempts: &attempts };
         let transcription = loop {
             let (version, mut replica) =
-                self.begin_transcription(message, retries, footprint, &lost_replicas).await?;
+                self.begin_transcription(message, retries, cost, &lost_replicas).await?;
             meter.accept(&version, 0);
 
             let outcome = loop {
@@ -92,7 +86,7 @@ impl Dispatch {
         &self,
         message: &ShardTranscribeRequest,
         retries: Retries<'_>,
-        footprint: &Footprint,
+        cost: &RequestCost,
         lost_replicas: &[ReplicaId],
     ) -> Result<(String, WorkingReplica<ShardTranscribeResponse>), RequestError> {
         let Retries { target, context, .. } = retries;
@@ -108,7 +102,7 @@ impl Dispatch {
             };
 
             let node = call.candidate.node;
-            let begin = WorkingReplica::begin(&call, tokens, footprint);
+            let begin = WorkingReplica::begin(&call, tokens, cost);
             let channel = call.channel;
             async move {
                 let mut rest = channel.call([message, &own], context).await?;

@@ -10,7 +10,7 @@ use prost::Message;
 
 use super::attempts::Retries;
 use super::hedging::Call;
-use crate::accounting::footprint::Footprint;
+use crate::accounting::cost::RequestCost;
 use crate::nodes::refusal::{broken_off, is_retryable, node_error};
 use crate::nodes::replies::Replies;
 use crate::nodes::silence_timer::SilenceTimer;
@@ -31,9 +31,9 @@ impl<M: Message + Default> WorkingReplica<M> {
     pub(crate) fn begin(
         call: &Call<'_>,
         tokens: u32,
-        footprint: &Footprint,
+        cost: &RequestCost,
     ) -> impl FnOnce(Replies<M>) -> Self + use<M> {
-        let in_flight = call.snapshot.count_request(call.candidate, tokens, footprint);
+        let in_flight = call.snapshot.count_request(call.candidate, tokens, cost);
         let fence = call.candidate.fence;
         let node = call.candidate.node;
         let mut timer = SilenceTimer::start(call.node.clone());

@@ -8,7 +8,7 @@ use helixflow_proto::v1::{
     ChatInput, Sampling as WireSampling, ShardGenerateRequest, StreamStart, UnsetSampling,
 };
 
-use crate::accounting::footprint::Footprint;
+use crate::accounting::cost::RequestCost;
 use crate::dispatch::Dispatch;
 use crate::dispatch::client_request::{AfterLoss, ClientRequest};
 use crate::dispatch::model_name::ModelName;
@@ -150,7 +150,7 @@ impl ClientPrompt {
             after_loss,
             may_be_cached: self.seed.is_none() && !context.no_cache,
             may_recur: self.native.is_some() || self.idempotency.is_some(),
-            footprint: Footprint::default(),
+            cost: RequestCost::default(),
             attempts: dispatch.begin_attempts(),
         })
     }

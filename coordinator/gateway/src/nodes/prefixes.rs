@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use helixflow_model::DataRank;
 use helixflow_policy::routing::{
-    Ancestry, ExpectedHit, KnownPrefix, MessageHashes, MessageMemory, PrefixHashes, PrefixMemory,
+    ExpectedHit, KnownPrefix, MessageHashes, MessageMemory, PrefixHashes, PrefixMemory, PromptHistory,
 };
 use tokio::time::Instant;
 
@@ -39,7 +39,7 @@ impl Prefixes {
         prompt: &PrefixHashes,
         messages: &MessageHashes,
         replica: DataRank,
-    ) -> Ancestry {
+    ) -> PromptHistory {
         self.messages.trace(&self.memory, prompt, messages, replica, self.now())
     }
 

@@ -1,7 +1,7 @@
 //! Client-facing request errors, and which of them can be retried on another replica.
 
 use helixflow_model::{ModelId, NodeId};
-use helixflow_policy::attempts::Setback;
+use helixflow_policy::attempts::AttemptFailure;
 use helixflow_policy::routing::NoReplica;
 use helixflow_proto::error::Reason;
 use tonic::Status;
@@ -55,7 +55,7 @@ pub(crate) fn lost(node: NodeId) -> RequestError {
 /// The same for a request that the node had accepted.
 pub(crate) fn broken_off(node: NodeId, is_silent: bool) -> RequestError {
     RequestError {
-        setback: Some(if is_silent { Setback::Loss } else { Setback::Disconnection }),
+        attempt_failure: Some(if is_silent { AttemptFailure::Loss } else { AttemptFailure::Disconnection }),
         ..lost(node)
     }
 }

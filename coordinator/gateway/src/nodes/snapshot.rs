@@ -27,7 +27,7 @@ use super::channels::{Channels, NodeChannel, RegionGateways};
 use super::circuit_breaker::CircuitBreaker;
 use super::refusal;
 use super::upstream::Upstream;
-use crate::accounting::footprint::Footprint;
+use crate::accounting::cost::RequestCost;
 use crate::request::error::RequestError;
 use crate::request::target::Target;
 
@@ -344,16 +344,16 @@ impl Snapshot {
         Some(&self.connections.replicas.get(&candidate.rank)?.counts.breaker)
     }
 
-    /// Counts a request with this many uncached prompt tokens at a candidate until the returned guard is dropped, which adds its energy to the footprint.
+    /// Counts a request with this many uncached prompt tokens at a candidate until the returned guard is dropped, which adds its energy to the request's cost.
     pub(crate) fn count_request(
         &self,
         candidate: &Candidate,
         prompt_tokens: u32,
-        footprint: &Footprint,
+        cost: &RequestCost,
     ) -> Option<InFlightGuard> {
-        footprint.add_region(candidate.region());
+        cost.add_region(candidate.region());
         let link = self.connections.replicas.get(&candidate.rank)?;
-        Some(InFlightGuard::new(&link.counts, prompt_tokens, self.table.power(candidate), footprint))
+        Some(InFlightGuard::new(&link.counts, prompt_tokens, self.table.power(candidate), cost))
     }
 
     /// Whether a coordinator that has just started may still learn of a replica, or hear from the other coordinators.
@@ -399,7 +399,7 @@ pub(crate) struct InFlightGuard {
     is_answered: bool,
     /// The energy counter at its beginning.
     microjoules: u64,
-    footprint: Footprint,
+    cost: RequestCost,
     /// The same request at its prefill replica, until the first token.
     prefill: Option<Box<Self>>,
     /// Whether it was given a prefill replica.
@@ -407,9 +407,9 @@ pub(crate) struct InFlightGuard {
 }
 
 impl InFlightGuard {
-    fn new(counts: &Arc<Counts>, prompt_tokens: u32, draw: PowerDraw, footprint: &Footprint) -> Self {
+    fn new(counts: &Arc<Counts>, prompt_tokens: u32, draw: PowerDraw, cost: &RequestCost) -> Self {
         let microjoules = counts.read_energy(Some(draw));
-        let footprint = footprint.clone();
+        let cost = cost.clone();
         counts.in_flight.fetch_add(1, Relaxed);
         counts.unanswered.fetch_add(1, Relaxed);
         counts.prompt_tokens.fetch_add(prompt_tokens, Relaxed);
@@ -419,7 +419,7 @@ impl InFlightGuard {
             prompt_tokens,
             is_answered: false,
             microjoules,
-            footprint,
+            cost,
             prefill: None,
             has_prefill: false,
         }
@@ -449,7 +449,7 @@ impl InFlightGuard {
 impl Drop for InFlightGuard {
     fn drop(&mut self) {
         self.record_first_token();
-        self.footprint.add_energy(self.counts.read_energy(None) - self.microjoules);
+        self.cost.add_energy(self.counts.read_energy(None) - self.microjoules);
         self.counts.in_flight.fetch_sub(1, Relaxed);
     }
 }
@@ -465,7 +465,8 @@ mod tests {
             [&counts.in_flight, &counts.unanswered, &counts.prompt_tokens].map(|count| count.load(Relaxed))
         };
 
-        let begin = |tokens| InFlightGuard::new(&counts, tokens, PowerDraw::default(), &Footprint::default());
+        let begin =
+            |tokens| InFlightGuard::new(&counts, tokens, PowerDraw::default(), &RequestCost::default());
         let mut answered = begin(100);
         let cancelled = begin(7);
         assert_eq!(now(), [2, 2, 107]);

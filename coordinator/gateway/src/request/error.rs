@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use helixflow_policy::attempts::Setback;
+use helixflow_policy::attempts::AttemptFailure;
 use helixflow_proto::error::{
     EngineFault, RETRY_AFTER, Reason, invalid_argument_because, invalid_field, is_stall, quota_exceeded,
     status,
@@ -28,7 +28,7 @@ pub(crate) struct RequestError {
     /// Whether the request's engine has stalled.
     pub(crate) is_stall: bool,
     /// The charge to the request's retry budget, if a replica had accepted the request.
-    pub(crate) setback: Option<Setback>,
+    pub(crate) attempt_failure: Option<AttemptFailure>,
     /// Whether no other replica may be tried, whatever the reason.
     pub(crate) is_final: bool,
     /// Whether the HTTP API gives it OpenAI's code in place of its reason.
@@ -54,7 +54,7 @@ impl RequestError {
             field: None,
             quota: None,
             is_stall: false,
-            setback: None,
+            attempt_failure: None,
             is_final: false,
             has_openai_code: false,
         }
@@ -109,20 +109,20 @@ impl From<Status> for RequestError {
         Self {
             field: invalid_field(&status),
             is_stall: is_stall(&status),
-            setback: setback(&status),
+            attempt_failure: attempt_failure(&status),
             ..Self::new(reason, status.message())
         }
     }
 }
 
-fn setback(status: &Status) -> Option<Setback> {
+fn attempt_failure(status: &Status) -> Option<AttemptFailure> {
     Some(match EngineFault::of(status) {
-        None | Some(EngineFault::Crash) if is_stall(status) => Setback::Stall,
+        None | Some(EngineFault::Crash) if is_stall(status) => AttemptFailure::Stall,
         None => return None,
-        Some(EngineFault::Unavailable) => Setback::Loss,
-        Some(EngineFault::Error | EngineFault::CrashOfAnother) => Setback::Failure,
-        Some(EngineFault::Crash) => Setback::Crash,
-        Some(EngineFault::CrashOnProbation) => Setback::CrashOnProbation,
+        Some(EngineFault::Unavailable) => AttemptFailure::Loss,
+        Some(EngineFault::Error | EngineFault::CrashOfAnother) => AttemptFailure::Failure,
+        Some(EngineFault::Crash) => AttemptFailure::Crash,
+        Some(EngineFault::CrashOnProbation) => AttemptFailure::CrashOnProbation,
     })
 }
 

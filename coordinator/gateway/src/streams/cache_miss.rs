@@ -9,20 +9,19 @@ use crate::dispatch::Dispatch;
 use crate::dispatch::client_request::ClientRequest;
 
 impl Dispatch {
-    /// Notes the replica that is to compute a prompt. A further attempt keeps the ancestry, since it would find the first attempt.
+    /// Notes the replica that is to compute a prompt. A further attempt keeps the history, since it would find the first attempt.
     pub(super) fn trace_prompt(&self, ClientRequest { cache, .. }: &ClientRequest, replica: &Candidate) {
         let mut sent = cache.sent.lock();
         let rank = replica.rank;
-        let ancestry = sent.take().map_or_else(
-            || self.prefixes.trace(&cache.prefix, &cache.messages, rank),
-            |first| first.ancestry,
-        );
+        let history = sent
+            .take()
+            .map_or_else(|| self.prefixes.trace(&cache.prefix, &cache.messages, rank), |first| first.history);
 
         *sent = replica.shard().map(|shard| SentPrompt {
             pool: shard.model.clone(),
             rank,
             tokens: cache.prefix.tokens(),
-            ancestry,
+            history,
         });
     }
 

@@ -18,7 +18,7 @@ impl Dispatch {
         tokens: u32,
         is_repeated: bool,
     ) -> (Vec<PrefillPeer>, Option<InFlightGuard>) {
-        let count = |candidate, uncached| snapshot.count_request(candidate, uncached, &request.footprint);
+        let count = |candidate, uncached| snapshot.count_request(candidate, uncached, &request.cost);
         let uncached = hit.uncached(tokens);
         let locally = || {
             self.trace_prompt(request, decoder);

@@ -494,7 +494,7 @@ impl Relay {
         self.successor = None;
 
         if let Some(pending) = self.pending.take().filter(|_| last.is_ok()) {
-            pending.keep(&self.request.footprint);
+            pending.keep(&self.request.cost);
         }
 
         if last.is_ok() {

@@ -92,7 +92,7 @@ impl Dispatch {
     }
 
     fn begin_meter(&self, request: &mut ClientRequest, transcript: &Transcript) -> Meter {
-        let ClientRequest { context, target, message, footprint, may_recur, .. } = request;
+        let ClientRequest { context, target, message, cost, may_recur, .. } = request;
         let snapshot = self.current.load();
         let operation = operation(message.prompt.as_ref());
 
@@ -107,7 +107,7 @@ impl Dispatch {
             }
         };
 
-        let mut usage = self.begin_usage(id, operation, context, target.name().as_str(), footprint);
+        let mut usage = self.begin_usage(id, operation, context, target.name().as_str(), cost);
         message.render_time_unix_ms = time;
         if let Some(usage) = usage.as_mut().filter(|_| transcript.sent_tokens() > 0) {
             usage.resume(time, transcript.sent_tokens());

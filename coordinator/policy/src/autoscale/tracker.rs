@@ -23,7 +23,7 @@ const REQUEST_MEMORY: Duration = Duration::from_secs(60);
 const MIN_DRAIN: Duration = Duration::from_secs(2);
 /// Streams that take longer fail over.
 const MAX_DRAIN: Duration = Duration::from_secs(300);
-/// An obstacle is reported to clients once it has lasted this long: a new leader has yet to hear from the nodes.
+/// How long a model must be blocked before clients are told why. A new leader has yet to hear from the nodes.
 const MIN_BLOCKED: Duration = Duration::from_secs(3);
 /// After this many failed replicas, requests do not wait for the next attempt.
 const MAX_FAILURES: u32 = 2;

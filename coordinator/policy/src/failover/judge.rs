@@ -113,7 +113,7 @@ fn silent<'a>(
     limit: Duration,
     scope: &'a HealthScope<'_>,
 ) -> impl Iterator<Item = (Reverse<Duration>, NodeId, Epoch)> + 'a {
-    let silence = |node| leases.silence(node).min(leases.tenure).min(leases.health_of(node).unchanged);
+    let silence = |node| leases.silence(node).min(leases.observed_for).min(leases.health_of(node).unchanged);
     with_health(state, NodeHealth::Live, scope)
         .map(move |(node, since)| (Reverse(silence(node)), node, since))
         .filter(move |(silence, ..)| silence.0 >= limit)

@@ -41,28 +41,31 @@ pub struct HealthRecord {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Leases {
     /// The time for which this coordinator has been judging without a pause. Silence from before does not count.
-    pub tenure: Duration,
+    pub observed_for: Duration,
     /// The time since this coordinator was last cut off, that is, [isolated](is_isolated) while nodes were [`doubtful`](super::doubtful).
     /// `None` if it has not been since it began to judge.
     pub since_cut_off: Option<Duration>,
-    /// The nodes that have reported; an absent one has been silent for the whole tenure.
+    /// The nodes that have reported; an absent one has been silent for all of `observed_for`.
     pub nodes: BTreeMap<NodeId, Lease>,
     /// The silence of the nodes as other coordinators know it, once the judge has asked them; a node that nobody could tell of is absent.
     /// `None` if it has no reason to ask, or if there are no others.
     pub elsewhere: Option<BTreeMap<NodeId, Duration>>,
-    /// The recorded health of the nodes; that of an absent one has not changed for the whole tenure.
+    /// The recorded health of the nodes; that of an absent one has not changed for all of `observed_for`.
     pub health: BTreeMap<NodeId, HealthRecord>,
 }
 
 impl Leases {
     /// The time for which a node has been silent, as far as this judge knows.
     pub fn silence(&self, node: NodeId) -> Duration {
-        self.nodes.get(&node).map_or(self.tenure, |lease| lease.silent)
+        self.nodes.get(&node).map_or(self.observed_for, |lease| lease.silent)
     }
 
     /// The recorded health of a node.
     pub(super) fn health_of(&self, node: NodeId) -> HealthRecord {
-        self.health.get(&node).copied().unwrap_or(HealthRecord { unchanged: self.tenure, recoveries: 0 })
+        self.health
+            .get(&node)
+            .copied()
+            .unwrap_or(HealthRecord { unchanged: self.observed_for, recoveries: 0 })
     }
 
     /// The nodes that reported within `lease`, on which replicas may be placed.

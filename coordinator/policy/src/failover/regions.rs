@@ -9,7 +9,7 @@ use helixflow_model::Region;
 
 /// A group that does not survive the loss of one region.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Fragility {
+pub struct QuorumRisk {
     /// The regions whose loss alone ends the quorum.
     pub regions: Vec<Region>,
     /// The number of voters in the largest of them.
@@ -23,7 +23,7 @@ pub struct Fragility {
 }
 
 /// Checks the regions of the voters; `None` if any one region may be lost, or if there is only one.
-pub fn fragility(regions_of_voters: impl IntoIterator<Item = Region>) -> Option<Fragility> {
+pub fn quorum_risk(regions_of_voters: impl IntoIterator<Item = Region>) -> Option<QuorumRisk> {
     let mut held: BTreeMap<Region, usize> = BTreeMap::new();
     for region in regions_of_voters {
         *held.entry(region).or_default() += 1;
@@ -36,7 +36,7 @@ pub fn fragility(regions_of_voters: impl IntoIterator<Item = Region>) -> Option<
         return None;
     }
 
-    Some(Fragility {
+    Some(QuorumRisk {
         needs_third: held.len() == 2,
         regions: held.into_iter().filter(|(_, held)| 2 * held >= voters).map(|(region, _)| region).collect(),
         held: largest,
@@ -45,7 +45,7 @@ pub fn fragility(regions_of_voters: impl IntoIterator<Item = Region>) -> Option<
     })
 }
 
-impl fmt::Display for Fragility {
+impl fmt::Display for QuorumRisk {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let names: Vec<&str> = self.regions.iter().map(Region::as_str).collect();
         let more = if self.missing == 1 { "a voter".to_owned() } else { format!("{} voters", self.missing) };

@@ -70,7 +70,7 @@ impl ReportTimes {
     }
 
     /// The leases for a round of judging. A node that joined since the last round counts as if it had just reported.
-    /// A late round starts the tenure again.
+    /// After a late round, the observation starts again.
     pub fn leases(&mut self, state: &ClusterState, now: Duration) -> Leases {
         if now.saturating_sub(self.last_round) > MAX_ROUND_INTERVAL {
             self.started_at = now;
@@ -91,7 +91,7 @@ impl ReportTimes {
             steady: times.last.saturating_sub(times.first),
         };
         Leases {
-            tenure: now.saturating_sub(self.started_at),
+            observed_for: now.saturating_sub(self.started_at),
             since_cut_off: self.cut_off_at.map(|at| now.saturating_sub(at)),
             nodes: self.reports.iter().map(|(node, times)| (*node, lease(times))).collect(),
             health: self.health.records(now),

@@ -292,7 +292,7 @@ impl<'a> FreeCapacity<'a> {
 
     /// The order in which autoscaling removes replicas: from the region with the least demand for each, and there the hottest. With a
     /// minimum of several, the only replica of a region goes last, so that the model survives the loss of another region.
-    pub(super) fn dispensability(
+    pub(super) fn scale_down_order(
         &self,
         shards: &ShardsByPlace,
         demand: &ElasticDemand,

@@ -9,7 +9,7 @@ use std::{
 use helixflow_model::{Bytes, ModelProfile, ModelSpec, NodeId, NodeInventory};
 
 use super::{
-    MemoryEstimate, Obstacle, PlacementInputs, ShortfallReason,
+    MemoryEstimate, PlacementInputs, ShortfallReason, UnfitReason,
     capacity::FreeCapacity,
     gpu_needs::{owned_memory, sized_replicas},
     plan,
@@ -33,8 +33,8 @@ pub struct NoContextFits {
     pub context: u32,
     /// Why no replica can be placed with it.
     pub reason: ShortfallReason,
-    /// Each node's obstacle; empty if the memory limit is the cause.
-    pub obstacles: BTreeMap<NodeId, Obstacle>,
+    /// Why each node is unfit; empty if the memory limit is the cause.
+    pub unfit_nodes: BTreeMap<NodeId, UnfitReason>,
     /// Whether only a single node's memory counts.
     needs_one_node: bool,
 }
@@ -54,7 +54,7 @@ impl fmt::Display for NoContextFits {
             reason => write!(f, "{reason}"),
         }?;
 
-        self.obstacles.iter().take(MAX_NAMED_NODES).try_for_each(|(node, why)| write!(f, "; {node} {why}"))
+        self.unfit_nodes.iter().take(MAX_NAMED_NODES).try_for_each(|(node, why)| write!(f, "; {node} {why}"))
     }
 }
 
@@ -218,7 +218,12 @@ impl<'a> Trial<'a> {
                 Some(_) => ShortfallReason::GpusTooSmall { needed: spec.memory, available: free },
                 None => ShortfallReason::NotEnoughMemory { needed: spec.memory, free },
             };
-            return Err(NoContextFits { context, reason, obstacles: BTreeMap::new(), needs_one_node: true });
+            return Err(NoContextFits {
+                context,
+                reason,
+                unfit_nodes: BTreeMap::new(),
+                needs_one_node: true,
+            });
         }
 
         self.place_all(spec, replicas, may_split).map_err(|(_, why)| why)
@@ -238,10 +243,10 @@ impl<'a> Trial<'a> {
         for placed in 0..replicas {
             let search = Search::new(&capacity, &self.key, &spec);
             let shards = search.shards().map_err(|reason| {
-                let obstacles = search.obstacles();
+                let unfit_nodes = search.unfit_nodes();
                 (
                     placed,
-                    NoContextFits { context: spec.context, reason, obstacles, needs_one_node: !may_split },
+                    NoContextFits { context: spec.context, reason, unfit_nodes, needs_one_node: !may_split },
                 )
             })?;
             capacity.reserve(&self.key, &shards);

@@ -5,7 +5,7 @@ use helixflow_model::{
     WeightFormat,
 };
 
-use super::{Obstacle, sizing::SizedReplica};
+use super::{UnfitReason, sizing::SizedReplica};
 use crate::state::{GpuClaim, GpuSet, VersionSettings};
 
 /// The part of a GPU's memory that the weights and the KV cache of a model without a sizing may fill, in thousandths.
@@ -35,7 +35,7 @@ pub(super) enum GpuNeeds {
     /// The ways to run it, the best first.
     OneOf(Vec<GpuNeed>),
     /// It would not run even if all GPUs were free.
-    Unmet(Obstacle),
+    Unmet(UnfitReason),
 }
 
 /// GPUs of one product.
@@ -69,33 +69,33 @@ impl GpuNeeds {
         memory: Bytes,
     ) -> Self {
         if engine.is_none() && inventory.built_in_uses_gpus && spec.effective_profile().needs_cpu {
-            return Self::Unmet(Obstacle::NeedsCpu);
+            return Self::Unmet(UnfitReason::NeedsCpu);
         }
 
         let gpu_use = inventory.gpu_use(spec, engine);
         if !spec.shape().is_plain() && !matches!(gpu_use, GpuUse::Owned(engine) if engine.runs_ranks) {
-            return Self::Unmet(Obstacle::CannotRunGroups);
+            return Self::Unmet(UnfitReason::CannotRunGroups);
         }
 
         if gpu_use == GpuUse::Unassigned {
             return if spec.gpus.is_some() {
-                Self::Unmet(Obstacle::CannotAssignGpus)
+                Self::Unmet(UnfitReason::CannotAssignGpus)
             } else {
                 Self::Unassigned
             };
         }
 
         let mut needs = Vec::new();
-        let mut obstacle = Obstacle::WrongGpus;
+        let mut unfit_reason = UnfitReason::WrongGpus;
         for product in products(inventory, spec) {
             match product.needs(spec, gpu_use, memory) {
                 Ok(more) => needs.extend(more),
-                Err(other) => obstacle = obstacle.max(other),
+                Err(other) => unfit_reason = unfit_reason.max(other),
             }
         }
 
         needs.sort_by_key(|need| need.count);
-        if needs.is_empty() { Self::Unmet(obstacle) } else { Self::OneOf(needs) }
+        if needs.is_empty() { Self::Unmet(unfit_reason) } else { Self::OneOf(needs) }
     }
 
     /// Returns whether a shard with this claim can keep it. The needs change when its node restarts with other engines.
@@ -109,7 +109,7 @@ impl GpuNeeds {
         };
 
         match self {
-            Self::Unassigned | Self::Unmet(Obstacle::CannotRunGroups) => false,
+            Self::Unassigned | Self::Unmet(UnfitReason::CannotRunGroups) => false,
             Self::OneOf(needs) => needs.iter().any(accepts),
             Self::Unmet(_) => true,
         }
@@ -138,7 +138,7 @@ impl GpuNeed {
 }
 
 impl Product {
-    fn needs(self, spec: &ModelSpec, gpu_use: GpuUse, memory: Bytes) -> Result<Vec<GpuNeed>, Obstacle> {
+    fn needs(self, spec: &ModelSpec, gpu_use: GpuUse, memory: Bytes) -> Result<Vec<GpuNeed>, UnfitReason> {
         let need = |count, share, is_packed| GpuNeed {
             candidates: self.gpus,
             memory: self.memory,
@@ -151,7 +151,7 @@ impl Product {
         let sized = self.sized(spec, gpu_use);
         let (need, must_fit) = match (spec.gpus, gpu_use) {
             (Some(gpus), GpuUse::Owned(engine)) if gpus.share() < Permille::WHOLE && !engine.can_share => {
-                return Err(Obstacle::CannotShareGpus);
+                return Err(UnfitReason::CannotShareGpus);
             }
             (Some(gpus), _) => (need(gpus.count(), gpus.share(), true), gpu_use != GpuUse::Paced),
             (None, GpuUse::Owned(engine)) => {
@@ -164,7 +164,7 @@ impl Product {
                 let with = |count| Some(need(count, self.share_of(memory, count)?, false));
                 let needs: Vec<GpuNeed> = (1..=self.gpus.count()).filter_map(with).collect();
                 let free = scaled(self.memory, self.gpus.count(), WHOLE);
-                return if needs.is_empty() { Err(Obstacle::NotEnoughMemory { free }) } else { Ok(needs) };
+                return if needs.is_empty() { Err(UnfitReason::NotEnoughMemory { free }) } else { Ok(needs) };
             }
             (None, GpuUse::Paced | GpuUse::Unassigned) => (need(1, Permille(0), false), false),
         };
@@ -173,13 +173,13 @@ impl Product {
         let (fits, available) =
             sized.map_or((memory <= all, all), |sized| (sized.holds(1, spec.context), sized.available(spec)));
         if need.count > self.gpus.count() {
-            Err(Obstacle::TooFewGpus { needed: need.count, found: self.gpus.count() })
+            Err(UnfitReason::TooFewGpus { needed: need.count, found: self.gpus.count() })
         } else if !must_fit || fits {
             Ok(vec![need])
         } else if spec.gpus.is_some() {
-            Err(Obstacle::GpusTooSmall { available })
+            Err(UnfitReason::GpusTooSmall { available })
         } else {
-            Err(Obstacle::NotEnoughMemory { free: available })
+            Err(UnfitReason::NotEnoughMemory { free: available })
         }
     }
 

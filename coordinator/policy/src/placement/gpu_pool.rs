@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use helixflow_model::{Band, Bytes, GpuId, InventoryGpu, NodeInventory, Permille};
 
 use super::{
-    Obstacle,
+    UnfitReason,
     gpu_needs::{GpuNeed, scaled},
 };
 use crate::state::{GpuClaim, GpuSet, Heat};
@@ -207,18 +207,18 @@ impl GpuPool {
     }
 
     /// Returns why [`Self::choose`] finds no GPUs.
-    pub(super) fn obstacle(&self, need: &GpuNeed, model: ModelGpus) -> Obstacle {
+    pub(super) fn unfit_reason(&self, need: &GpuNeed, model: ModelGpus) -> UnfitReason {
         let working = need.candidates.without(model.failed);
         let restricted = working.without(self.open).indices().map(|index| self.gpus[index].heat).min();
         let open = working.within(self.open);
         match restricted {
-            _ if working.count() < need.count => Obstacle::Failed,
-            Some(heat) if open.count() < need.count => Obstacle::Restricted(heat),
+            _ if working.count() < need.count => UnfitReason::Failed,
+            Some(heat) if open.count() < need.count => UnfitReason::Restricted(heat),
             _ if need.is_packed => {
-                Obstacle::NoFreeGpus { needed: need.count, free: self.available(need, model).count() }
+                UnfitReason::NoFreeGpus { needed: need.count, free: self.available(need, model).count() }
             }
-            _ if open.without(model.held).count() < need.count => Obstacle::HasReplica,
-            _ => Obstacle::NotEnoughMemory { free: self.free_memory(need, model) },
+            _ if open.without(model.held).count() < need.count => UnfitReason::HasReplica,
+            _ => UnfitReason::NotEnoughMemory { free: self.free_memory(need, model) },
         }
     }
 

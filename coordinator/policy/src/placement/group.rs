@@ -10,7 +10,7 @@ use helixflow_model::{Fence, NodeId, ReplicaId};
 use super::demand::Demand;
 use super::planner::Planner;
 use super::search::Search;
-use super::{Obstacle, ShortfallReason};
+use super::{ShortfallReason, UnfitReason};
 use crate::state::{MAX_MOVES, Move, MoveReason, Replica, Shard};
 
 impl Search<'_> {
@@ -21,7 +21,7 @@ impl Search<'_> {
         }
 
         let mut pools = BTreeMap::<_, Vec<_>>::new();
-        let mut obstacles = Vec::new();
+        let mut unfit_reasons = Vec::new();
         for index in self.usable() {
             let node = &self.capacity.nodes[index];
             match self.fit(index) {
@@ -32,7 +32,7 @@ impl Search<'_> {
                     let pool = pools.entry((node.region, node.zone, gpu.map(|gpu| &gpu.name))).or_default();
                     pool.push((is_new, self.rank(index, choice), self.whole_shard(index, choice)));
                 }
-                Err(obstacle) => obstacles.push(obstacle),
+                Err(unfit_reason) => unfit_reasons.push(unfit_reason),
             }
         }
 
@@ -50,7 +50,7 @@ impl Search<'_> {
         });
         match best {
             Some(pool) => Ok(in_former_order(pool.into_iter().map(|(.., shard)| shard).collect(), former)),
-            None => Err(self.too_few_nodes(nodes, found, &obstacles)),
+            None => Err(self.too_few_nodes(nodes, found, &unfit_reasons)),
         }
     }
 
@@ -82,20 +82,21 @@ impl Search<'_> {
         })
     }
 
-    fn too_few_nodes(&self, needed: u32, found: u32, obstacles: &[Obstacle]) -> ShortfallReason {
-        let is_taken =
-            |obstacle: &&Obstacle| matches!(obstacle, Obstacle::GpusUnknown | Obstacle::NoFreeGpus { .. });
-        match obstacles.iter().copied().max() {
-            nearest if found == 0 => nearest.unwrap_or(Obstacle::NotLive).into_reason(self.spec),
-            Some(nearest @ (Obstacle::NoPower | Obstacle::NoHostMemory { .. })) => {
+    fn too_few_nodes(&self, needed: u32, found: u32, unfit_reasons: &[UnfitReason]) -> ShortfallReason {
+        let is_taken = |unfit_reason: &&UnfitReason| {
+            matches!(unfit_reason, UnfitReason::GpusUnknown | UnfitReason::NoFreeGpus { .. })
+        };
+        match unfit_reasons.iter().copied().max() {
+            nearest if found == 0 => nearest.unwrap_or(UnfitReason::NotLive).into_reason(self.spec),
+            Some(nearest @ (UnfitReason::NoPower | UnfitReason::NoHostMemory { .. })) => {
                 nearest.into_reason(self.spec)
             }
-            Some(Obstacle::Failed) => ShortfallReason::FailedEverywhere,
+            Some(UnfitReason::Failed) => ShortfallReason::FailedEverywhere,
             _ => ShortfallReason::TooFewNodes {
                 needed,
                 gpus: self.spec.gpus.map_or(1, |gpus| gpus.count()),
                 found,
-                is_crowded: found as usize + obstacles.iter().filter(is_taken).count() >= needed as usize,
+                is_crowded: found as usize + unfit_reasons.iter().filter(is_taken).count() >= needed as usize,
             },
         }
     }

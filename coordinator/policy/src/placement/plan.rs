@@ -10,7 +10,7 @@ use helixflow_model::{
     StandbyReport, Zone,
 };
 
-use super::{ElasticDemand, Obstacle, ShardFailure, SupplyLimit};
+use super::{ElasticDemand, ShardFailure, SupplyLimit, UnfitReason};
 use crate::state::{Command, Heat, ModelKey, Move, Replica};
 
 /// The leader's knowledge beyond the replicated state.
@@ -121,7 +121,7 @@ pub struct BlockedModel {
     /// Why no node can take one.
     pub reason: ShortfallReason,
     /// What keeps each node from it.
-    pub obstacles: BTreeMap<NodeId, Obstacle>,
+    pub unfit_nodes: BTreeMap<NodeId, UnfitReason>,
 }
 
 impl fmt::Display for BlockedModel {

@@ -243,7 +243,7 @@ impl<'a> Planner<'a> {
         let expendability = |(id, replica): &(&ReplicaId, &&'a Replica)| {
             let unused = demand
                 .elastic
-                .map(|share| self.capacity.dispensability(&shards, share.demand, share.min, **id, replica));
+                .map(|share| self.capacity.scale_down_order(&shards, share.demand, share.min, **id, replica));
             (
                 !self.is_ready(**id, replica),
                 self.state.is_scaling_away(&demand.key.id, **id),
@@ -370,9 +370,9 @@ impl<'a> Planner<'a> {
         // Replicas that are to be replaced keep no node from taking the next one.
         demand.unhealthy.iter().for_each(|(id, (replica, _))| self.capacity.release(*id, replica));
 
-        let obstacles = Search::new(&self.capacity, demand.key, demand.spec).obstacles();
+        let unfit_nodes = Search::new(&self.capacity, demand.key, demand.spec).unfit_nodes();
         demand.unhealthy.iter().for_each(|(id, (replica, _))| self.capacity.restore(*id, replica));
-        Some(BlockedModel { model: demand.key.clone(), missing, reason, obstacles })
+        Some(BlockedModel { model: demand.key.clone(), missing, reason, unfit_nodes })
     }
 
     fn shortfall(&self, demand: &Demand<'a>) -> Option<Shortfall> {

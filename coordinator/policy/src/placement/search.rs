@@ -5,7 +5,7 @@ use std::{cell::OnceCell, cmp::Reverse, collections::BTreeMap};
 use helixflow_model::{Autoscaling, Band, Bytes, Fence, LayerRange, ModelSpec, NodeId, Region, WeightsId};
 
 use super::{
-    ElasticDemand, Obstacle, ShortfallReason,
+    ElasticDemand, ShortfallReason, UnfitReason,
     capacity::{FreeCapacity, NodeCapacity, ShardsByPlace},
     gpu_needs::GpuNeeds,
     gpu_pool::{Fragmentation, GpuChoice, Interconnect, ModelGpus},
@@ -146,9 +146,9 @@ impl<'a> Search<'a> {
         let is_full = node.is_usable
             && matches!(
                 self.fit(index),
-                Err(Obstacle::NoFreeGpus { .. }
-                    | Obstacle::NotEnoughMemory { .. }
-                    | Obstacle::NoHostMemory { is_crowded: true, .. })
+                Err(UnfitReason::NoFreeGpus { .. }
+                    | UnfitReason::NotEnoughMemory { .. }
+                    | UnfitReason::NoHostMemory { is_crowded: true, .. })
             );
         needs.iter().map(|need| need.count * u32::from(need.share.0)).min().filter(|_| is_full)
     }
@@ -169,17 +169,17 @@ impl<'a> Search<'a> {
         }
 
         let nearest =
-            self.usable().filter_map(|index| self.fit(index).err()).max().unwrap_or(Obstacle::NotLive);
-        let may_split = matches!(nearest, Obstacle::NotEnoughMemory { .. }) && can_be_split(self.spec);
+            self.usable().filter_map(|index| self.fit(index).err()).max().unwrap_or(UnfitReason::NotLive);
+        let may_split = matches!(nearest, UnfitReason::NotEnoughMemory { .. }) && can_be_split(self.spec);
         may_split.then(|| self.split()).flatten().ok_or_else(|| nearest.into_reason(self.spec))
     }
 
     /// What keeps each node from taking a replica; nodes that could are absent.
-    pub(super) fn obstacles(&self) -> BTreeMap<NodeId, Obstacle> {
-        let obstacle = |(index, node): (usize, &NodeCapacity<'_>)| {
-            Some((node.id, if node.is_usable { self.fit(index).err()? } else { Obstacle::NotLive }))
+    pub(super) fn unfit_nodes(&self) -> BTreeMap<NodeId, UnfitReason> {
+        let unfit_reason = |(index, node): (usize, &NodeCapacity<'_>)| {
+            Some((node.id, if node.is_usable { self.fit(index).err()? } else { UnfitReason::NotLive }))
         };
-        self.capacity.nodes.iter().enumerate().filter_map(obstacle).collect()
+        self.capacity.nodes.iter().enumerate().filter_map(unfit_reason).collect()
     }
 
     pub(super) fn usable(&self) -> impl Iterator<Item = usize> {
@@ -264,7 +264,7 @@ impl<'a> Search<'a> {
     }
 
     /// The GPUs that a live node would give a whole replica, or what keeps the node from taking one.
-    pub(super) fn fit(&self, index: usize) -> Result<GpuChoice, Obstacle> {
+    pub(super) fn fit(&self, index: usize) -> Result<GpuChoice, UnfitReason> {
         let node = &self.capacity.nodes[index];
         let needs = self.needs(node);
         self.check_node(index, *needs == GpuNeeds::Unassigned)?;
@@ -272,52 +272,52 @@ impl<'a> Search<'a> {
         let choice = self.choose_gpus(index, needs)?;
         let host_tier = reserved_host_memory(self.spec, &node.node.inventory, choice.claim);
         if self.spec.node_memory() > node.free() {
-            Err(Obstacle::NotEnoughMemory { free: node.free() })
+            Err(UnfitReason::NotEnoughMemory { free: node.free() })
         } else if host_tier > Some(node.free_host_memory()) {
-            Err(Obstacle::NoHostMemory {
+            Err(UnfitReason::NoHostMemory {
                 is_crowded: host_tier <= node.node.inventory.host_memory,
                 free: node.free_host_memory(),
             })
         } else if !self.capacity.can_feed(&[self.whole_shard(index, choice)], self.spec.shape().nodes) {
-            Err(Obstacle::NoPower)
+            Err(UnfitReason::NoPower)
         } else {
             Ok(choice)
         }
     }
 
     /// Checks the conditions that concern a node as a whole. With `is_pooled`, its GPUs count as one device.
-    fn check_node(&self, index: usize, is_pooled: bool) -> Result<(), Obstacle> {
+    fn check_node(&self, index: usize, is_pooled: bool) -> Result<(), UnfitReason> {
         let node = &self.capacity.nodes[index];
         let presence = &self.presence[index];
         let region = &node.node.region;
         Err(if !self.settings.permits(region) || self.region.is_some_and(|only| only != region) {
-            Obstacle::OutsideRegions
+            UnfitReason::OutsideRegions
         } else if !node.node.inventory.matches(&self.settings.node_selector) {
-            Obstacle::WrongLabels
+            UnfitReason::WrongLabels
         } else if self.zones.are_required && !self.zones.contain(node) {
-            Obstacle::NoDecoder
+            UnfitReason::NoDecoder
         } else if is_pooled && self.shards.nodes[index] > 0 {
-            Obstacle::HasReplica
+            UnfitReason::HasReplica
         } else if self.capacity.observed.unreachable.contains(&node.id) {
-            Obstacle::Unreachable
+            UnfitReason::Unreachable
         } else if presence.is_ruled_out || (is_pooled && presence.failures > 0) {
-            Obstacle::Failed
+            UnfitReason::Failed
         } else if !node.node.supports(self.spec) {
-            Obstacle::WrongGpus
+            UnfitReason::WrongGpus
         } else if !node.heat.takes_shards() {
-            Obstacle::Restricted(node.heat)
+            UnfitReason::Restricted(node.heat)
         } else {
             return Ok(());
         })
     }
 
-    fn choose_gpus(&self, index: usize, needs: &GpuNeeds) -> Result<GpuChoice, Obstacle> {
+    fn choose_gpus(&self, index: usize, needs: &GpuNeeds) -> Result<GpuChoice, UnfitReason> {
         let node = &self.capacity.nodes[index];
         let model = self.presence[index].gpus;
         match needs {
             GpuNeeds::Unassigned => Ok(GpuChoice::default()),
-            GpuNeeds::Unmet(obstacle) => Err(*obstacle),
-            GpuNeeds::OneOf(_) if node.unknown_shards > 0 => Err(Obstacle::GpusUnknown),
+            GpuNeeds::Unmet(unfit_reason) => Err(*unfit_reason),
+            GpuNeeds::OneOf(_) if node.unknown_shards > 0 => Err(UnfitReason::GpusUnknown),
             GpuNeeds::OneOf(needs) => {
                 let choose = |need| match self.standby(node) {
                     Some(standby) => standby.choose(&node.gpus, need, model),
@@ -327,9 +327,9 @@ impl<'a> Search<'a> {
                 needs.iter().find_map(choose).ok_or_else(|| {
                     needs
                         .iter()
-                        .map(|need| node.gpus.obstacle(need, model))
+                        .map(|need| node.gpus.unfit_reason(need, model))
                         .max()
-                        .unwrap_or(Obstacle::WrongGpus)
+                        .unwrap_or(UnfitReason::WrongGpus)
                 })
             }
         }

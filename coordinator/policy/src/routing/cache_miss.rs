@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use helixflow_model::{DataRank, ModelId, Usage};
 
-use super::{Ancestry, RoutingTable};
+use super::{PromptHistory, RoutingTable};
 
 /// Engines cache whole blocks, and those of a hybrid model have about this many tokens.
 const BLOCK_SLACK: u32 = 1024;
@@ -59,7 +59,7 @@ pub struct SentPrompt {
     /// The gateway's estimate of the length.
     pub tokens: u32,
     /// The relation to earlier prompts.
-    pub ancestry: Ancestry,
+    pub history: PromptHistory,
 }
 
 impl SentPrompt {
@@ -73,7 +73,8 @@ impl SentPrompt {
     ) -> Option<CacheMiss> {
         let computed = usage.prompt.saturating_sub(usage.cached);
         let all_new = CacheMiss { reason: MissReason::New, recomputed: 0, new: computed };
-        let (Ancestry::Extends { tokens, .. } | Ancestry::Rewrites { tokens, .. }) = self.ancestry else {
+        let (PromptHistory::Extends { tokens, .. } | PromptHistory::Rewrites { tokens, .. }) = self.history
+        else {
             return Some(all_new);
         };
 
@@ -86,11 +87,11 @@ impl SentPrompt {
             return Some(all_new);
         }
 
-        let reason = match self.ancestry {
-            Ancestry::None => MissReason::New,
-            Ancestry::Rewrites { message, .. } => MissReason::Changed(Some(message)),
-            Ancestry::Extends { rank, .. } if rank != self.rank => MissReason::Moved(rank),
-            Ancestry::Extends { rank, used, .. } => {
+        let reason = match self.history {
+            PromptHistory::None => MissReason::New,
+            PromptHistory::Rewrites { message, .. } => MissReason::Changed(Some(message)),
+            PromptHistory::Extends { rank, .. } if rank != self.rank => MissReason::Moved(rank),
+            PromptHistory::Extends { rank, used, .. } => {
                 let cache = table.candidate(&self.pool, rank)?.cache;
                 let idle = now.saturating_sub(used);
                 if cache.was_reset_within(idle) {

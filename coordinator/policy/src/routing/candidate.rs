@@ -21,15 +21,15 @@ pub enum PriorityTier {
     LastResort,
 }
 
-/// How long a replica is expected to serve.
+/// Whether a replica is expected to stop soon.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Tenure {
+pub(super) enum DrainState {
     /// No stop is planned.
-    Lasting,
+    Active,
     /// The replica's node is being drained. The replica serves as usual until its replacement is ready.
-    Limited,
+    Draining,
     /// It gets new conversations only if no other replica can answer.
-    Ending,
+    Terminating,
 }
 
 /// A ready replica, or one of its data-parallel ranks.
@@ -53,7 +53,7 @@ pub struct Candidate {
     /// What that depends on.
     pub(super) estimate: Estimate,
     pub(super) cache: CacheState,
-    pub(super) tenure: Tenure,
+    pub(super) drain_state: DrainState,
     /// The node's report. It is shared, so that a table of ten thousand replicas copies no text.
     pub(super) report: Arc<NodeReport>,
 }

@@ -60,7 +60,7 @@ impl MessageHashes {
 
 /// The relation of a prompt to earlier ones.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Ancestry {
+pub enum PromptHistory {
     /// No earlier prompt is known.
     #[default]
     None,
@@ -87,7 +87,7 @@ pub enum Ancestry {
 pub struct MessageMemory(OnceLock<PrefixMemory>);
 
 impl MessageMemory {
-    /// Returns the ancestry of a prompt that goes to a replica, and remembers its messages. `prefixes` must not have the prompt yet.
+    /// Returns the history of a prompt that goes to a replica, and remembers its messages. `prefixes` must not have the prompt yet.
     pub fn trace(
         &self,
         prefixes: &PrefixMemory,
@@ -96,15 +96,15 @@ impl MessageMemory {
         rank: DataRank,
 
         now: Duration,
-    ) -> Ancestry {
+    ) -> PromptHistory {
         if prompt.fixed().next().is_none() {
-            return Ancestry::None;
+            return PromptHistory::None;
         }
 
         let own = self.0.get_or_init(PrefixMemory::default);
         let extends = |PromptPrefix { hash, tokens }| {
             let (rank, idle) = prefixes.users(hash, now).min_by_key(|(user, idle)| (*user != rank, *idle))?;
-            Some(Ancestry::Extends { tokens, rank, used: now.saturating_sub(idle) })
+            Some(PromptHistory::Extends { tokens, rank, used: now.saturating_sub(idle) })
         };
 
         // The turns that other gateways have served are among the prefixes.
@@ -118,15 +118,15 @@ impl MessageMemory {
                 || is_known(&turn.anchor)
                 || prompt.session().as_ref().is_some_and(is_known);
             (is_same && unchanged < turn.messages)
-                .then_some(Ancestry::Rewrites { tokens: turn.prefix.tokens, message: unchanged as u32 })
+                .then_some(PromptHistory::Rewrites { tokens: turn.prefix.tokens, message: unchanged as u32 })
         };
 
-        let ancestry = extends(prompt.end())
+        let history = extends(prompt.end())
             .or_else(|| messages.previous.and_then(|turn| extends(turn.prefix).or_else(|| rewrites(turn))));
         for hash in messages.ends.iter().copied().chain([messages.anchor]) {
             own.insert(hash, rank, now);
         }
 
-        ancestry.unwrap_or_default()
+        history.unwrap_or_default()
     }
 }

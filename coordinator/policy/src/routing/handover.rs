@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use helixflow_model::{DataRank, Fence, ModelId};
 
-use super::candidate::Tenure;
+use super::candidate::DrainState;
 use super::holders::Holder;
 use super::pick::{choose, named_versions};
 use super::pool::Draws;
@@ -146,8 +146,8 @@ impl<'a, 'f> Versions<'a, 'f> {
     }
 
     fn need(&self, version: &'a Version, candidate: &'a Candidate) -> HandoverNeed<'a> {
-        match candidate.tenure {
-            Tenure::Ending => stopping(version, candidate.rank),
+        match candidate.drain_state {
+            DrainState::Terminating => stopping(version, candidate.rank),
             _ if self.accepts(version) => HandoverNeed::None,
             _ if self.has_traffic(version) && candidate.can_hand_over() => HandoverNeed::OtherVersion,
             _ => HandoverNeed::Missed,
@@ -228,10 +228,12 @@ pub fn pick_successor<'a>(
     // The newest version comes first, since a conversation would have to leave an old one again.
     versions.all.iter().filter(|version| versions.accepts(version)).find_map(|version| {
         let is_near = |candidate: &Candidate| candidate.region() == context.region;
-        let stays_near =
-            version.ready.iter().any(|one| is_near(one) && one.tenure != Tenure::Ending && answers(one));
+        let stays_near = version
+            .ready
+            .iter()
+            .any(|one| is_near(one) && one.drain_state != DrainState::Terminating && answers(one));
         let is_eligible = |candidate: &Candidate| {
-            candidate.tenure == Tenure::Lasting
+            candidate.drain_state == DrainState::Active
                 && candidate.can_hand_over()
                 && !candidate.is_overloaded()
                 && (is_near(candidate) || !stays_near)

@@ -82,7 +82,7 @@ pub use affinity::{ExpectedHit, KnownPrefix};
 pub use cache_advice::cache_advice;
 pub use cache_miss::{CacheMiss, MissReason, SentPrompt};
 pub use candidate::{Candidate, PriorityTier};
-pub use conversation::{Ancestry, MessageHashes, MessageMemory};
+pub use conversation::{MessageHashes, MessageMemory, PromptHistory};
 pub use energy::{EnergyCounter, PowerDraw};
 pub use estimate::InFlight;
 pub use fallback::{FallbackCause, FallbackRequest, fallback};

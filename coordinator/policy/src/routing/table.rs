@@ -22,7 +22,7 @@ use super::{
         Ready, ReplicaAvailability, availability, reported_availability, stopping_replicas, unknown_replicas,
     },
     cache_state::FleetCaches,
-    candidate::Tenure,
+    candidate::DrainState,
     curve::Curve,
     energy::{PowerDraw, shard_power},
     estimate::{Estimate, aged_count, overdue},
@@ -321,17 +321,17 @@ impl<'a> Draft<'a> {
         let candidates = estimate(&ready, own, |one| match one.tier {
             PriorityTier::Open if stage != VersionStage::Retiring => {
                 if state.node_setting(one.node.report.node).keeps_shards() {
-                    Tenure::Lasting
+                    DrainState::Active
                 } else {
-                    Tenure::Limited
+                    DrainState::Draining
                 }
             }
-            _ => Tenure::Ending,
+            _ => DrainState::Terminating,
         });
 
-        let ending = candidates.iter().filter(|one| one.tenure == Tenure::Ending).cloned();
+        let ending = candidates.iter().filter(|one| one.drain_state == DrainState::Terminating).cloned();
         let mut leaving: Vec<Candidate> =
-            ending.chain(estimate(&stopping, own, |_| Tenure::Ending)).collect();
+            ending.chain(estimate(&stopping, own, |_| DrainState::Terminating)).collect();
         leaving.retain(|one| {
             one.can_hand_over() && one.tier != PriorityTier::LastResort && stage != VersionStage::Rejected
         });
@@ -365,7 +365,7 @@ impl<'a> Draft<'a> {
 fn estimate(
     replicas: &[Ready<'_>],
     own: &dyn Fn(DataRank, Duration) -> u32,
-    tenure: impl Fn(&Ready<'_>) -> Tenure,
+    drain_state: impl Fn(&Ready<'_>) -> DrainState,
 ) -> Vec<Candidate> {
     if replicas.is_empty() {
         return Vec::new();
@@ -380,7 +380,7 @@ fn estimate(
     });
     let ranks: Vec<ReadyRank<'_>> = ranks.collect();
     let fleet = Fleet::of(&ranks);
-    ranks.iter().map(|rank| fleet.candidate(rank, tenure(rank.ready))).collect()
+    ranks.iter().map(|rank| fleet.candidate(rank, drain_state(rank.ready))).collect()
 }
 
 /// Candidates are sorted by tier and region; equal ones stay in the order of their ids.
@@ -447,7 +447,7 @@ impl Fleet {
     fn candidate(
         &self,
         &ReadyRank { ready, rank, load, cache, others }: &ReadyRank<'_>,
-        tenure: Tenure,
+        drain_state: DrainState,
     ) -> Candidate {
         let age = ready.node.total_age();
         let penalty = weighted_penalty(ready.gpus(), self.mean_penalty, age);
@@ -462,7 +462,7 @@ impl Fleet {
             load: *load,
             age,
             tier: ready.tier,
-            tenure,
+            drain_state,
             expected: estimate.completion(InFlight::default()),
             estimate,
             cache: self.caches.state(load, cache, age),

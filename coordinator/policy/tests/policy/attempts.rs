@@ -1,19 +1,21 @@
 //! The retry budget of a request, the suspects of crashes, and their blocks in the state.
 
 use helixflow_model::{ReplicaId, UnixMillis};
-use helixflow_policy::attempts::{AttemptBudget, BLOCK_TIME_MS, Incident, MAX_FAILURES, Setback, Suspects};
+use helixflow_policy::attempts::{
+    AttemptBudget, AttemptFailure, BLOCK_TIME_MS, Incident, MAX_FAILURES, Suspects,
+};
 use helixflow_policy::state::{BlockedRequest, Command, ModelKey};
 use proptest::prelude::*;
 
 use crate::serving_fleet::Fleet;
 use crate::support::{apply, model, round_trip, tenant};
 
-const ON_ENGINES: [Setback; 4] =
-    [Setback::Failure, Setback::Crash, Setback::Stall, Setback::CrashOnProbation];
+const ON_ENGINES: [AttemptFailure; 4] =
+    [AttemptFailure::Failure, AttemptFailure::Crash, AttemptFailure::Stall, AttemptFailure::CrashOnProbation];
 
 proptest! {
     #[test]
-    fn no_order_of_setbacks_and_tokens_gives_a_request_more_engines(
+    fn no_order_of_failures_and_tokens_gives_a_request_more_engines(
         steps in prop::collection::vec((0..6_usize, any::<bool>()), 40..80),
     ) {
         let mut budget = AttemptBudget::default();
@@ -28,7 +30,7 @@ proptest! {
             }
 
             engines += u32::from(kind < 4);
-            budget.charge(*ON_ENGINES.iter().chain(&[Setback::Loss, Setback::Disconnection]).nth(kind).unwrap());
+            budget.charge(*ON_ENGINES.iter().chain(&[AttemptFailure::Loss, AttemptFailure::Disconnection]).nth(kind).unwrap());
         }
 
         prop_assert!(budget.is_spent() && engines <= MAX_FAILURES);
@@ -39,21 +41,21 @@ proptest! {
 fn only_crashes_that_point_at_a_request_block_it() {
     let own = tenant("a");
     let other = tenant("b");
-    for (setback, pause, needed) in [
-        (Setback::CrashOnProbation, 0, Some(1)),
-        (Setback::Stall, 5000, Some(2)),
-        (Setback::Crash, 5000, Some(4)),
+    for (attempt_failure, pause, needed) in [
+        (AttemptFailure::CrashOnProbation, 0, Some(1)),
+        (AttemptFailure::Stall, 5000, Some(2)),
+        (AttemptFailure::Crash, 5000, Some(4)),
         // Copies of a request that were on the same engine.
-        (Setback::Crash, 10, None),
-        (Setback::Failure, 5000, None),
-        (Setback::Disconnection, 5000, None),
-        (Setback::Loss, 5000, None),
+        (AttemptFailure::Crash, 10, None),
+        (AttemptFailure::Failure, 5000, None),
+        (AttemptFailure::Disconnection, 5000, None),
+        (AttemptFailure::Loss, 5000, None),
     ] {
         let mut suspects = Suspects::default();
         let incident = Incident { tenant: &own, hash: "h", replica: ReplicaId(1), version: "1" };
-        let blocked =
-            (1..20).find(|count| suspects.record(incident, setback, UnixMillis(count * pause)).is_some());
-        assert_eq!(blocked, needed, "{setback:?}");
+        let blocked = (1..20)
+            .find(|count| suspects.record(incident, attempt_failure, UnixMillis(count * pause)).is_some());
+        assert_eq!(blocked, needed, "{attempt_failure:?}");
 
         let now = UnixMillis(20 * pause);
         assert_eq!(suspects.find(&other, "h", now), None);

@@ -5,7 +5,9 @@ use std::{collections::BTreeMap, time::Duration};
 use helixflow_model::{CoordinatorId, Incarnation, Region};
 use helixflow_policy::{
     check::check,
-    failover::{GroupView, MAX_LAG, MAX_SILENCE, TRANSFER_INTERVAL, VoterView, advise, fragility, successor},
+    failover::{
+        GroupView, MAX_LAG, MAX_SILENCE, TRANSFER_INTERVAL, VoterView, advise, quorum_risk, successor,
+    },
     state::{
         ClusterState, Command, CommandOutcome, CommandRefusal, Coordinator, FEATURE_LEVEL, Field, Voting,
     },
@@ -126,7 +128,7 @@ fn leadership_is_transferred_to_the_most_preferred_region_with_an_eligible_voter
 
 #[test]
 fn two_regions_give_a_warning_and_one_or_three_do_not() {
-    let check_regions = |regions: &[&str]| fragility(regions.iter().map(|name| region(name)));
+    let check_regions = |regions: &[&str]| quorum_risk(regions.iter().map(|name| region(name)));
     for safe in [&[][..], &["a"], &["a", "a", "a"], &["a", "b", "c"], &["a", "a", "b", "b", "c"]] {
         assert_eq!(check_regions(safe), None, "{safe:?}");
     }
@@ -171,7 +173,7 @@ proptest! {
     fn there_is_a_warning_exactly_when_the_loss_of_a_region_ends_the_quorum(voters in regions_of(9)) {
         let one_region = voters.iter().all(|region| *region == voters[0]);
         let fatal = voters.iter().any(|lost| !survives(&voters, lost));
-        let warning = fragility(voters.iter().cloned());
+        let warning = quorum_risk(voters.iter().cloned());
         prop_assert_eq!(warning.is_some(), fatal && !one_region);
 
         if let Some(fragile) = warning {
@@ -182,7 +184,7 @@ proptest! {
             // The advice helps: add the missing voters in a region without voters.
             let mut more = voters.clone();
             more.extend(std::iter::repeat_n(region("elsewhere"), fragile.missing));
-            prop_assert_eq!(fragility(more), None);
+            prop_assert_eq!(quorum_risk(more), None);
         }
     }
 

@@ -26,7 +26,7 @@ fn leases(silent: &[u64]) -> Leases {
     let nodes = (1..)
         .zip(silent)
         .map(|(node, silent)| (NodeId(node), Lease { silent: seconds(*silent), steady: HOUR }));
-    Leases { tenure: HOUR, nodes: nodes.collect(), ..Leases::default() }
+    Leases { observed_for: HOUR, nodes: nodes.collect(), ..Leases::default() }
 }
 
 /// The scope of the leader in a cluster of one region.
@@ -54,7 +54,7 @@ fn a_node_that_never_reported_is_lost_once_the_judge_has_listened_for_a_lease() 
     let state = cluster(&[("a", 1), ("a", 1)]);
     let mut known = leases(&[0]);
     assert_eq!(health_changes(&state, &known), [(2, NodeHealth::Lost)]);
-    known.tenure = seconds(9);
+    known.observed_for = seconds(9);
     assert_eq!(health_changes(&state, &known), []);
 }
 
@@ -62,7 +62,7 @@ fn a_node_that_never_reported_is_lost_once_the_judge_has_listened_for_a_lease() 
 fn a_new_judge_gives_every_node_a_whole_lease() {
     let state = cluster(&[("a", 1), ("a", 1)]);
     let mut known = leases(&[0, 600]);
-    known.tenure = seconds(3);
+    known.observed_for = seconds(3);
     assert_eq!(health_changes(&state, &known), []);
 }
 
@@ -234,7 +234,7 @@ fn a_stalled_judge_listens_for_a_lease_before_it_judges_again() {
     }
 
     let leases = times.leases(&state, seconds(100));
-    assert_eq!(leases.tenure, seconds(0));
+    assert_eq!(leases.observed_for, seconds(0));
 
     times.record(NodeId(1), seconds(101));
     assert_eq!(health_changes(&state, &times.leases(&state, seconds(101))), []);
@@ -245,7 +245,7 @@ proptest! {
     fn every_change_is_accepted_and_the_same_leases_lead_to_no_further_ones(
         health in prop::collection::vec(any::<bool>(), 1..30),
         silent in prop::collection::vec((0..40_u64, 0..10_u64), 30),
-        tenure in 0..60_u64,
+        observed_for in 0..60_u64,
     ) {
         let mut state = cluster(&vec![("a", 1); health.len()]);
         for (node, live) in (1..).zip(&health) {
@@ -257,7 +257,7 @@ proptest! {
         let nodes = (1..).zip(&silent).map(|(node, (silent, steady))| {
             (NodeId(node), Lease { silent: seconds(*silent), steady: seconds(*steady) })
         });
-        let leases = Leases { tenure: seconds(tenure), nodes: nodes.collect(), ..Leases::default() };
+        let leases = Leases { observed_for: seconds(observed_for), nodes: nodes.collect(), ..Leases::default() };
         for _ in 0..3 {
             let changes = judge(&state, &leases, NODE_LEASE, &all_nodes(&state));
             prop_assert!(changes.len() <= MAX_CHANGES);

@@ -23,8 +23,8 @@ fn tell(state: &mut ClusterState, event: &str, text: &mut String) {
 
     for model in blocked {
         writeln!(text, "  {model}").unwrap();
-        for (node, obstacle) in model.obstacles {
-            writeln!(text, "    {node} {obstacle}").unwrap();
+        for (node, unfit_reason) in model.unfit_nodes {
+            writeln!(text, "    {node} {unfit_reason}").unwrap();
         }
     }
 

@@ -100,7 +100,7 @@ fn a_judge_changes_only_nodes_in_its_scope_and_ignores_reports_of_others() {
     let steady = Duration::from_secs(3600);
     let silent = |seconds| Lease { silent: Duration::from_secs(seconds), steady };
     let nodes = [(NodeId(1), silent(12)), (NodeId(2), silent(0)), (NodeId(3), silent(12))];
-    let leases = Leases { tenure: steady, nodes: nodes.into(), ..Leases::default() };
+    let leases = Leases { observed_for: steady, nodes: nodes.into(), ..Leases::default() };
     let judged = |id, leads, reports| -> Vec<u64> {
         let scope = HealthScope::of(&state, CoordinatorId(id), leads, reports);
         let changes = judge(&state, &leases, NODE_LEASE, &scope);

@@ -124,7 +124,7 @@ fn a_model_never_runs_outside_its_regions() {
 }
 
 #[test]
-fn for_a_blocked_model_each_node_has_its_own_obstacle() {
+fn for_a_blocked_model_each_node_has_its_own_unfit_reason() {
     let mut state = cluster(&[("a", 20), ("a", 3), ("a", 20), ("b", 20), ("a", 20)]);
     apply(&mut state, Command::AddVersion { spec: spec("m", 6, 3), settings: Some(only_in("a").into()) });
     set_scheduling(&mut state, 3, SchedulingState::Cordoned);
@@ -137,7 +137,8 @@ fn for_a_blocked_model_each_node_has_its_own_obstacle() {
     let text: Vec<String> = blocked
         .iter()
         .flat_map(|blocked| {
-            let nodes = blocked.obstacles.iter().map(|(node, obstacle)| format!("{node} {obstacle}"));
+            let nodes =
+                blocked.unfit_nodes.iter().map(|(node, unfit_reason)| format!("{node} {unfit_reason}"));
             std::iter::once(blocked.to_string()).chain(nodes)
         })
         .collect();

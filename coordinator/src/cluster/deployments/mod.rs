@@ -78,7 +78,7 @@ impl DeploymentService for Deployments {
         let consistency = freshness::consistency(request.get_ref().consistency, Consistency::Confirmed)?;
         let state = self.plan.raft.read(consistency, context.clone()).await?.state;
 
-        // During an election the obstacles are unknown, and the rest is still true.
+        // During an election nobody knows what blocks a deployment, but the rest is still true.
         let shortfalls = self.plan.shortfalls(&context).await.unwrap_or_default();
         let reports = Arc::clone(&self.plan.reports.borrow());
         let sources =

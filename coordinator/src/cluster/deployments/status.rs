@@ -122,7 +122,7 @@ impl<'a> Sources<'a> {
     }
 
     /// Returns why a deployment does not settle without an admin or a request.
-    fn obstacle(
+    fn blocked_reason(
         &self,
         name: &ModelId,
         deployment: &Deployment,
@@ -208,8 +208,9 @@ impl<'a> Sources<'a> {
             Some(RolloutPhase::Finishing) => (v1::RolloutPhase::Finishing, false),
         };
 
-        let obstacle =
-            self.obstacle(name, &deployment, replicas, others).filter(|_| !is_settled && !advances_by_itself);
+        let blocked_reason = self
+            .blocked_reason(name, &deployment, replicas, others)
+            .filter(|_| !is_settled && !advances_by_itself);
         DeploymentStatus {
             deployment: Some(deployment_to_wire(name, deployment.spec)),
             version: deployment.version,
@@ -217,7 +218,7 @@ impl<'a> Sources<'a> {
             previous_version: deployment.previous.map(|previous| previous.version).unwrap_or_default(),
             rollout: rollout.into(),
             is_settled,
-            obstacle: obstacle.or_else(|| self.awaited_adapter(name)).unwrap_or_default(),
+            obstacle: blocked_reason.or_else(|| self.awaited_adapter(name)).unwrap_or_default(),
             rollback_reason: deployment.rollback_reason.unwrap_or_default(),
             regression: deployment.findings.regression.unwrap_or_default(),
         }

@@ -83,9 +83,9 @@ proptest! {
 
     #[test]
     fn the_same_seed_gives_the_same_run(product in product(), seed: u64, loads in prop::collection::vec(work(), 1..40)) {
-        let surroundings = Airflow::default();
-        let mut one = ThermalModel::new(product, surroundings, seed);
-        let mut other = ThermalModel::new(product, surroundings, seed);
+        let airflow = Airflow::default();
+        let mut one = ThermalModel::new(product, airflow, seed);
+        let mut other = ThermalModel::new(product, airflow, seed);
         for work in loads {
             prop_assert_eq!(one.step(0.7, work), other.step(0.7, work));
             prop_assert_eq!(one.reading(), other.reading());

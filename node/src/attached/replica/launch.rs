@@ -48,7 +48,7 @@ pub(crate) enum Launched {
 }
 
 /// A group whose members are all ready to start their engines, or to wake them.
-pub(crate) struct Assembly {
+pub(crate) struct ReadyGroup {
     place: MemberPlace,
     /// `None` for a group of one.
     pub(crate) link: Option<Arc<GroupLink>>,
@@ -61,7 +61,7 @@ impl AttachedEngines {
         config: &EngineConfig,
         shard: LaunchRequest<'_>,
         assignment: &ShardAssignment,
-        assembly: Option<Assembly>,
+        ready_group: Option<ReadyGroup>,
         gpus: &GpuWatch,
         notes: &ShardStatusText,
     ) -> Result<Launched, ShardError> {
@@ -90,8 +90,8 @@ impl AttachedEngines {
         let limit = self.sequence_limits.lock().get(&spec.id).cloned();
         let limit = limit.filter(|(version, _)| *version == spec.version);
         let sequences = limit.map_or(config.sequences_for(&spec), |(_, limit)| limit);
-        let Assembly { place, link } = match assembly {
-            Some(assembly) => assembly,
+        let ReadyGroup { place, link } = match ready_group {
+            Some(ready_group) => ready_group,
             None => self.assemble(assignment, sequences, None, notes).await?,
         };
         config.sequences = place.rendezvous.sequences;
@@ -121,7 +121,7 @@ impl AttachedEngines {
         sleeper: &Member,
         assignment: &ShardAssignment,
         notes: &ShardStatusText,
-    ) -> Result<Option<Assembly>, ShardError> {
+    ) -> Result<Option<ReadyGroup>, ShardError> {
         let Some(former) = sleeper.link() else { return Ok(None) };
         self.assemble(
             assignment,
@@ -140,11 +140,14 @@ impl AttachedEngines {
         sequences: u32,
         sleeper: Option<u64>,
         notes: &ShardStatusText,
-    ) -> Result<Assembly, ShardError> {
+    ) -> Result<ReadyGroup, ShardError> {
         let Some(group) = &assignment.group else {
             let rendezvous = self.groups.rendezvous(Ipv4Addr::LOCALHOST.into(), sequences).await;
             let rendezvous = rendezvous.map_err(ShardError::transient)?;
-            return Ok(Assembly { place: MemberPlace { index: 0, rendezvous, interface: None }, link: None });
+            return Ok(ReadyGroup {
+                place: MemberPlace { index: 0, rendezvous, interface: None },
+                link: None,
+            });
         };
 
         let peer = group.members.get(usize::from(group.rank == 0)).map(|member| member.address.clone());
@@ -165,7 +168,7 @@ impl AttachedEngines {
 
         let index = group.rank;
         let rendezvous = link.rendezvous().clone();
-        Ok(Assembly {
+        Ok(ReadyGroup {
             place: MemberPlace { index, rendezvous, interface: Some(interface) },
             link: Some(Arc::new(link)),
         })

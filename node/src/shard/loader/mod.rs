@@ -15,7 +15,7 @@ use helixflow_engine::tensors::TensorSource;
 use helixflow_engine::{Embedder, Engine, EngineOptions, EngineStartError, KernelSet};
 use helixflow_model::{Bytes, GpuUse, LaunchOptions, LayerRange, ModelSpec, ModelTask, NodeInventory};
 
-use crate::attached::{Assembly, AttachedEngines, EngineConfig, LaunchRequest, Launched};
+use crate::attached::{AttachedEngines, EngineConfig, LaunchRequest, Launched, ReadyGroup};
 use crate::background;
 use crate::config::Processor;
 use crate::device::{DeviceAllocation, DeviceAllocator};
@@ -82,17 +82,17 @@ impl ShardHost for ShardLoader {
         let mut gpu = self.allocate(assignment, engine, gpus, notes).await?;
         let own = gpu.as_ref().map(DeviceAllocation::gpus).unwrap_or_default();
         let sleeper = self.sleepers.take_for(assignment, &own);
-        let mut assembly = None;
+        let mut ready_group = None;
         if let Some(sleeper) = &sleeper {
-            assembly = self.engines.reassemble(sleeper.member(), &assignment.replica, notes).await?;
+            ready_group = self.engines.reassemble(sleeper.member(), &assignment.replica, notes).await?;
         }
 
-        let link = assembly.as_ref().and_then(|group| group.link.clone());
+        let link = ready_group.as_ref().and_then(|group| group.link.clone());
         if let Some(sleeper) = sleeper.filter(|_| link.as_ref().is_none_or(|link| link.wakes())) {
             notes.set("waking the engine");
             match sleeper.wake(assignment.clone(), link, gpu, Arc::clone(&self.weights)).await {
                 // A group starts again only in its next generation.
-                Err(error) if assembly.is_none() => {
+                Err(error) if ready_group.is_none() => {
                     tracing::warn!(model = %assignment.spec.id, %error, "engine did not wake; starting a new one");
                 }
                 outcome => return outcome,
@@ -104,7 +104,7 @@ impl ShardHost for ShardLoader {
         let verified = verify(weights.take_check(), |text| notes.set(text));
         if let Some(config) = engine {
             verified.await?;
-            return self.attach(config, assignment, assembly, weights, gpu, gpus, notes).await;
+            return self.attach(config, assignment, ready_group, weights, gpu, gpus, notes).await;
         }
 
         let pace = gpu.as_ref().and_then(DeviceAllocation::pace);
@@ -182,7 +182,7 @@ impl ShardLoader {
         &self,
         config: &EngineConfig,
         assignment: &DesiredShard,
-        assembly: Option<Assembly>,
+        ready_group: Option<ReadyGroup>,
         weights: ShardFiles,
         gpu: Option<DeviceAllocation>,
         gpus: &GpuWatch,
@@ -201,7 +201,7 @@ impl ShardLoader {
 
         let request =
             LaunchRequest { spec: &assignment.spec, model, input: input.traits(), gpu: gpu.as_ref() };
-        match self.engines.launch(config, request, &assignment.replica, assembly, gpus, notes).await? {
+        match self.engines.launch(config, request, &assignment.replica, ready_group, gpus, notes).await? {
             Launched::Follower(link, member) => Ok(NodeShard::Follower(FollowerShard {
                 assignment: Arc::new(assignment.clone()),
                 link,

@@ -60,7 +60,10 @@ impl BatchChange {
             Self::AddBatch(batch) => batch.results.details.is_some() || batch.input_bytes.is_some(),
             Self::Step(_, BatchStep::Checkpoint(results)) => results.details.is_some(),
             Self::Step(_, step) => {
-                matches!(step, BatchStep::SetModel(_) | BatchStep::SetObstacle(_) | BatchStep::CancelAsAdmin)
+                matches!(
+                    step,
+                    BatchStep::SetModel(_) | BatchStep::SetWaitingReason(_) | BatchStep::CancelAsAdmin
+                )
             }
             Self::AddFile(..) | Self::RemoveFile(_) | Self::Lease(..) | Self::Expire => false,
             Self::BeginUpload(..)
@@ -88,18 +91,19 @@ pub enum BatchStep {
     /// Records the model that the batch's requests name.
     SetModel(String),
     /// It cannot run for this reason, or runs again.
-    SetObstacle(Option<String>),
+    #[serde(rename = "SetObstacle")]
+    SetWaitingReason(Option<String>),
     /// An admin stops it.
     CancelAsAdmin,
 }
 
-/// The unfinished batches of one model that run, or that have the same obstacle.
+/// The unfinished batches of one model that run, or that wait for the same reason.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct BatchBacklog<'a> {
     /// The model of the batches, if it is known.
     pub model: Option<&'a str>,
     /// Why they do not run.
-    pub obstacle: Option<&'a str>,
+    pub waiting_reason: Option<&'a str>,
     /// The number of batches.
     pub batches: u32,
     /// The number of requests without a result.
@@ -146,10 +150,10 @@ impl BatchTable {
         let mut groups = BTreeMap::new();
         for batch in self.open() {
             let model = batch.model.as_deref();
-            let obstacle = batch.obstacle.as_deref();
-            let group = groups.entry((model, obstacle)).or_insert(BatchBacklog {
+            let waiting_reason = batch.waiting_reason.as_deref();
+            let group = groups.entry((model, waiting_reason)).or_insert(BatchBacklog {
                 model,
-                obstacle,
+                waiting_reason,
                 batches: 0,
                 requests: 0,
             });
@@ -221,11 +225,13 @@ impl BatchTable {
                 batch.is_cancelled_by_admin = true;
             }
             BatchStep::SetModel(model) if batch.model.is_none() => batch.model = Some(model),
-            BatchStep::SetObstacle(obstacle) if batch.obstacle != obstacle => batch.obstacle = obstacle,
+            BatchStep::SetWaitingReason(waiting_reason) if batch.waiting_reason != waiting_reason => {
+                batch.waiting_reason = waiting_reason
+            }
             BatchStep::End(end, problems) => {
                 batch.ended = Some((end, now));
                 batch.problems = problems;
-                batch.obstacle = None;
+                batch.waiting_reason = None;
                 batch
                     .result_files()
                     .into_iter()

@@ -195,8 +195,8 @@ pub struct BatchRecord {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub model: Option<String>,
     /// Why none of its requests runs.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub obstacle: Option<String>,
+    #[serde(rename = "obstacle", default, skip_serializing_if = "Option::is_none")]
+    pub waiting_reason: Option<String>,
     /// Whether an admin has asked to stop it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_cancelled_by_admin: bool,
@@ -230,7 +230,7 @@ impl BatchRecord {
                 .then(|| LineProblem::of_batch("batch_cancelled", "an admin has cancelled the batch"));
         }
 
-        let why = self.obstacle.as_deref().unwrap_or("give a longer completion_window");
+        let why = self.waiting_reason.as_deref().unwrap_or("give a longer completion_window");
         Some(LineProblem::of_batch("batch_expired", format!("the deadline has passed: {why}")))
     }
 

@@ -186,7 +186,7 @@ impl From<&BatchRecord> for BatchObject {
             metadata: batch.metadata.clone(),
             model: batch.model.clone(),
             usage: details.map(|details| details.usage.into()),
-            waiting_reason: batch.obstacle.clone(),
+            waiting_reason: batch.waiting_reason.clone(),
             ignored_fields: details
                 .map(|details| Vec::from_iter(details.ignored_fields.iter().cloned()))
                 .filter(|fields| !fields.is_empty()),

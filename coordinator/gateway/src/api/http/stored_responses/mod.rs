@@ -4,12 +4,12 @@
 //! entries reach every region and every backup.
 //!
 //! ```text
-//! shelves   the responses of each tenant, and which of them to evict; pure
+//! cache     the responses of each tenant, and which of them to evict; pure
 //! remote    reads the responses of other coordinators, and serves them this one's
 //! ```
 
+mod cache;
 mod remote;
-mod shelves;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,8 +24,8 @@ use parking_lot::Mutex;
 use serde::Deserialize;
 use tokio::time::{Instant, sleep};
 
+use cache::ResponseCache;
 pub(crate) use remote::{ResponseFinder, ResponseGrpcService};
-use shelves::Shelves;
 
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(60);
 /// OpenAI keeps a response for this long.
@@ -76,32 +76,32 @@ impl ResponsesConfig {
 pub struct ResponseStore {
     owner: CoordinatorId,
     lifetime: Duration,
-    shelves: Mutex<Shelves>,
+    cache: Mutex<ResponseCache>,
 }
 
 impl ResponseStore {
     /// Creates an empty store.
     pub fn new(config: &ResponsesConfig, owner: CoordinatorId) -> Arc<Self> {
-        let shelves = Mutex::new(Shelves::new((config.memory_mib as usize) << 20));
-        Arc::new(Self { owner, lifetime: Duration::from_secs(config.lifetime_s.into()), shelves })
+        let cache = Mutex::new(ResponseCache::new((config.memory_mib as usize) << 20));
+        Arc::new(Self { owner, lifetime: Duration::from_secs(config.lifetime_s.into()), cache })
     }
 
     /// Removes expired responses for as long as it is polled.
     pub async fn expire(self: Arc<Self>) {
         loop {
             sleep(EXPIRY_INTERVAL).await;
-            self.shelves.lock().expire(Instant::now());
+            self.cache.lock().expire(Instant::now());
         }
     }
 
     /// Returns the responses of a tenant, including those that are being generated.
     pub fn responses_of(&self, tenant: &TenantId) -> Vec<StoredResponse> {
-        self.shelves.lock().responses_of(tenant)
+        self.cache.lock().responses_of(tenant)
     }
 
     /// Removes the responses of a tenant, and returns their number. Those that are being generated will not be stored.
     pub fn erase(&self, tenant: &TenantId) -> u64 {
-        self.shelves.lock().erase(tenant) as u64
+        self.cache.lock().erase(tenant) as u64
     }
 
     /// Stores the input of a response that begins. Returns `None` if it is too large.
@@ -112,7 +112,7 @@ impl ResponseStore {
         random: &dyn Randomness,
     ) -> Option<PendingResponse> {
         let id = format!("resp_{}_{:016x}{:016x}", self.owner.0, random.next_u64(), random.next_u64());
-        let is_stored = self.shelves.lock().insert(tenant, id.clone(), input, Instant::now() + self.lifetime);
+        let is_stored = self.cache.lock().insert(tenant, id.clone(), input, Instant::now() + self.lifetime);
         is_stored.then(|| PendingResponse {
             store: Arc::clone(self),
             tenant: tenant.clone(),
@@ -122,15 +122,15 @@ impl ResponseStore {
     }
 
     fn find(&self, tenant: &TenantId, id: &str, purpose: Purpose) -> Option<StoredResponse> {
-        let mut shelves = self.shelves.lock();
-        let response = shelves.get(tenant, id, Instant::now())?;
+        let mut cache = self.cache.lock();
+        let response = cache.get(tenant, id, Instant::now())?;
         match purpose {
             Purpose::Read => {}
             Purpose::Continue => {
-                shelves.supersede(tenant, id);
+                cache.supersede(tenant, id);
                 return Some(response);
             }
-            Purpose::Delete => shelves.remove(tenant, id),
+            Purpose::Delete => cache.remove(tenant, id),
         }
 
         Some(StoredResponse { input: Bytes::new(), ..response })
@@ -152,7 +152,7 @@ pub(crate) struct PendingResponse {
 
 impl PendingResponse {
     pub(crate) fn finish(mut self, object: Bytes) {
-        self.store.shelves.lock().finish(&self.tenant, &self.id, object);
+        self.store.cache.lock().finish(&self.tenant, &self.id, object);
         self.is_finished = true;
     }
 }
@@ -160,7 +160,7 @@ impl PendingResponse {
 impl Drop for PendingResponse {
     fn drop(&mut self) {
         if !self.is_finished {
-            self.store.shelves.lock().remove(&self.tenant, &self.id);
+            self.store.cache.lock().remove(&self.tenant, &self.id);
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The footprint of a request: the regions that served it, and the energy that it used.
+//! The cost of a request: the regions that served it, and the energy that it used.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -8,9 +8,9 @@ use parking_lot::Mutex;
 
 /// What a request has cost on the replicas that it was sent to. Clones share it.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Footprint(Arc<Mutex<(BTreeSet<Region>, u64)>>);
+pub(crate) struct RequestCost(Arc<Mutex<(BTreeSet<Region>, u64)>>);
 
-impl Footprint {
+impl RequestCost {
     pub(crate) fn add_region(&self, region: &Region) {
         self.0.lock().0.insert(region.clone());
     }

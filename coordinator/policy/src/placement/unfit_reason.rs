@@ -10,7 +10,7 @@ use crate::state::Heat;
 /// What keeps a node from taking a replica of a model: the first condition that it does not meet, in the order in which they
 /// are checked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Obstacle {
+pub enum UnfitReason {
     /// It is lost or silent.
     NotLive,
     /// The model may not run in its region.
@@ -74,7 +74,7 @@ pub enum Obstacle {
     NoPower,
 }
 
-impl Obstacle {
+impl UnfitReason {
     /// Why the model cannot be placed at all, if this is the last condition that a node failed.
     pub(super) fn into_reason(self, spec: &ModelSpec) -> ShortfallReason {
         match self {
@@ -104,7 +104,7 @@ impl Obstacle {
     }
 }
 
-impl fmt::Display for Obstacle {
+impl fmt::Display for UnfitReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::NoHostMemory { free, .. } => write!(f, "has only {free} of host memory free"),

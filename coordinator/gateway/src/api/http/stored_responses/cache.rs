@@ -32,20 +32,20 @@ impl Entry {
 }
 
 #[derive(Default)]
-struct Shelf {
+struct TenantCache {
     entries: BTreeMap<String, Entry>,
     by_rank: BTreeMap<Rank, String>,
     bytes: usize,
 }
 
-pub(super) struct Shelves {
-    by_tenant: BTreeMap<TenantId, Shelf>,
+pub(super) struct ResponseCache {
+    by_tenant: BTreeMap<TenantId, TenantCache>,
     bytes: usize,
     limit: usize,
     serial_number: u64,
 }
 
-impl Shelves {
+impl ResponseCache {
     pub(super) const fn new(limit: usize) -> Self {
         Self { by_tenant: BTreeMap::new(), bytes: 0, limit, serial_number: 0 }
     }
@@ -90,7 +90,8 @@ impl Shelves {
     }
 
     pub(super) fn responses_of(&self, tenant: &TenantId) -> Vec<StoredResponse> {
-        let entries = self.by_tenant.get(tenant).into_iter().flat_map(|shelf| shelf.entries.values());
+        let entries =
+            self.by_tenant.get(tenant).into_iter().flat_map(|tenant_cache| tenant_cache.entries.values());
         entries.map(|entry| entry.response.clone()).collect()
     }
 
@@ -100,16 +101,16 @@ impl Shelves {
 
     /// Returns the number of removed responses.
     pub(super) fn erase(&mut self, tenant: &TenantId) -> usize {
-        let shelf = self.by_tenant.remove(tenant).unwrap_or_default();
-        self.bytes -= shelf.bytes;
-        shelf.entries.len()
+        let tenant_cache = self.by_tenant.remove(tenant).unwrap_or_default();
+        self.bytes -= tenant_cache.bytes;
+        tenant_cache.entries.len()
     }
 
     pub(super) fn expire(&mut self, now: Instant) {
         let entries = self
             .by_tenant
             .iter()
-            .flat_map(|(tenant, shelf)| shelf.entries.iter().map(move |entry| (tenant, entry)));
+            .flat_map(|(tenant, tenant_cache)| tenant_cache.entries.iter().map(move |entry| (tenant, entry)));
         let expired = entries.filter(|(_, (_, entry))| entry.expires <= now);
         for (tenant, id) in expired.map(|(tenant, (id, _))| (tenant.clone(), id.clone())).collect::<Vec<_>>()
         {
@@ -118,28 +119,29 @@ impl Shelves {
     }
 
     fn put(&mut self, tenant: &TenantId, id: String, entry: Entry) {
-        let shelf = self.by_tenant.entry(tenant.clone()).or_default();
-        shelf.bytes += entry.bytes();
+        let tenant_cache = self.by_tenant.entry(tenant.clone()).or_default();
+        tenant_cache.bytes += entry.bytes();
         self.bytes += entry.bytes();
-        shelf.by_rank.insert(entry.rank, id.clone());
-        shelf.entries.insert(id, entry);
+        tenant_cache.by_rank.insert(entry.rank, id.clone());
+        tenant_cache.entries.insert(id, entry);
 
         while self.bytes > self.limit
-            && let Some((tenant, shelf)) = self.by_tenant.iter().max_by_key(|(_, shelf)| shelf.bytes)
-            && let Some(id) = shelf.by_rank.values().next()
+            && let Some((tenant, tenant_cache)) =
+                self.by_tenant.iter().max_by_key(|(_, tenant_cache)| tenant_cache.bytes)
+            && let Some(id) = tenant_cache.by_rank.values().next()
         {
             self.remove(&tenant.clone(), &id.clone());
         }
     }
 
     fn take(&mut self, tenant: &TenantId, id: &str) -> Option<Entry> {
-        let shelf = self.by_tenant.get_mut(tenant)?;
-        let entry = shelf.entries.remove(id)?;
-        shelf.by_rank.remove(&entry.rank);
-        shelf.bytes -= entry.bytes();
+        let tenant_cache = self.by_tenant.get_mut(tenant)?;
+        let entry = tenant_cache.entries.remove(id)?;
+        tenant_cache.by_rank.remove(&entry.rank);
+        tenant_cache.bytes -= entry.bytes();
         self.bytes -= entry.bytes();
 
-        if shelf.entries.is_empty() {
+        if tenant_cache.entries.is_empty() {
             self.by_tenant.remove(tenant);
         }
 
@@ -161,48 +163,48 @@ mod tests {
         TenantId::new(format!("t{number}")).unwrap()
     }
 
-    fn add(shelves: &mut Shelves, number: u8, id: &str, bytes: usize) {
-        shelves.insert(
+    fn add(cache: &mut ResponseCache, number: u8, id: &str, bytes: usize) {
+        cache.insert(
             &tenant(number),
             id.to_owned(),
             vec![0; bytes].into(),
             Instant::now() + Duration::from_secs(3600),
         );
-        shelves.finish(&tenant(number), id, "{}".into());
+        cache.finish(&tenant(number), id, "{}".into());
     }
 
     #[test]
     fn superseded_responses_go_first_and_then_the_oldest() {
-        let mut shelves = Shelves::new(LIMIT);
-        ["a", "b", "c", "d"].into_iter().for_each(|id| add(&mut shelves, 0, id, 4000));
-        shelves.supersede(&tenant(0), "c");
-        ["e", "f"].into_iter().for_each(|id| add(&mut shelves, 0, id, 4000));
-        add(&mut shelves, 0, "too large", LIMIT / MAX_SHARE);
-        assert!(shelves.by_tenant[&tenant(0)].entries.keys().eq(["b", "d", "e", "f"]));
+        let mut cache = ResponseCache::new(LIMIT);
+        ["a", "b", "c", "d"].into_iter().for_each(|id| add(&mut cache, 0, id, 4000));
+        cache.supersede(&tenant(0), "c");
+        ["e", "f"].into_iter().for_each(|id| add(&mut cache, 0, id, 4000));
+        add(&mut cache, 0, "too large", LIMIT / MAX_SHARE);
+        assert!(cache.by_tenant[&tenant(0)].entries.keys().eq(["b", "d", "e", "f"]));
 
-        shelves.expire(Instant::now() + Duration::from_secs(3600));
-        assert_eq!((shelves.bytes, shelves.by_tenant.len()), (0, 0));
+        cache.expire(Instant::now() + Duration::from_secs(3600));
+        assert_eq!((cache.bytes, cache.by_tenant.len()), (0, 0));
     }
 
     proptest! {
         #[test]
         fn memory_stays_bounded_and_a_modest_tenant_loses_nothing(steps in prop::collection::vec((1..3_u8, 0..6000_usize, 0..9_u8), 0..60)) {
-            let mut shelves = Shelves::new(LIMIT);
-            add(&mut shelves, 0, "modest", 4000);
+            let mut cache = ResponseCache::new(LIMIT);
+            add(&mut cache, 0, "modest", 4000);
 
             for (id, (number, bytes, action)) in steps.into_iter().enumerate() {
                 match action {
-                    0 => drop(shelves.erase(&tenant(number))),
-                    1 => shelves.supersede(&tenant(number), &(id / 2).to_string()),
-                    _ => add(&mut shelves, number, &id.to_string(), bytes),
+                    0 => drop(cache.erase(&tenant(number))),
+                    1 => cache.supersede(&tenant(number), &(id / 2).to_string()),
+                    _ => add(&mut cache, number, &id.to_string(), bytes),
                 }
 
-                let bytes: usize = shelves.by_tenant.values().flat_map(|shelf| shelf.entries.values()).map(Entry::bytes).sum();
-                assert!(bytes == shelves.bytes && bytes <= LIMIT);
+                let bytes: usize = cache.by_tenant.values().flat_map(|tenant_cache| tenant_cache.entries.values()).map(Entry::bytes).sum();
+                assert!(bytes == cache.bytes && bytes <= LIMIT);
             }
 
-            assert!(shelves.get(&tenant(0), "modest", Instant::now()).is_some());
-            assert!(shelves.get(&tenant(1), "modest", Instant::now()).is_none());
+            assert!(cache.get(&tenant(0), "modest", Instant::now()).is_some());
+            assert!(cache.get(&tenant(1), "modest", Instant::now()).is_none());
         }
     }
 }
