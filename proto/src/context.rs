@@ -48,8 +48,8 @@ pub struct CallContext {
     pub no_cache: bool,
     /// The caller's choice of [`ANY_NUMERICS`], if it has made one.
     pub any_numerics: Option<bool>,
-    /// The id of the caller's session, as a hint for routing. It is not forwarded.
-    pub session: Option<String>,
+    /// The caller's name for the requests of one conversation, as a hint for routing. It is not forwarded.
+    pub affinity_key: Option<String>,
     /// The W3C trace context of the caller, if it sent one.
     pub traceparent: Option<String>,
     /// Who has opened the connection.
@@ -72,7 +72,7 @@ impl CallContext {
             deadline: None,
             no_cache: false,
             any_numerics: None,
-            session: None,
+            affinity_key: None,
             traceparent: None,
             peer: Peer::Unchecked,
             address: None,

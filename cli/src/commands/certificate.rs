@@ -67,8 +67,8 @@ pub(crate) enum Command {
 pub(crate) fn run(command: Command) -> anyhow::Result<ExitCode> {
     match command {
         Command::Revoke { role, name, target } => {
-            let session = target.open()?;
-            session.wait(session.client.revoke_certificates(role, &name))?;
+            let connection = target.open()?;
+            connection.wait(connection.client.revoke_certificates(role, &name))?;
 
             if role == Role::Operator {
                 check_admin_exists(&name, &target)?;
@@ -83,14 +83,14 @@ pub(crate) fn run(command: Command) -> anyhow::Result<ExitCode> {
             }
         }
         Command::Authorities { target } => {
-            let session = target.open()?;
-            terminal::write(session.wait(session.client.authorities())?)?;
+            let connection = target.open()?;
+            terminal::write(connection.wait(connection.client.authorities())?)?;
         }
         Command::Enroll(args) => enroll::run(args)?,
         Command::Rotate { config: Some(config), yes, .. } => return emergency::run(&config, yes),
         Command::Rotate { target, .. } => {
-            let session = target.open()?;
-            session.wait(session.client.add_authority(String::new(), String::new(), 0))?;
+            let connection = target.open()?;
+            connection.wait(connection.client.add_authority(String::new(), String::new(), 0))?;
             terminal::line(
                 "CA rotation has started: the new CA replaces the old CA step by step.\n\
                  Give clients with API keys the new output of `helixflow certificate authorities` within one certificate \

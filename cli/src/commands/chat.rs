@@ -34,13 +34,13 @@ pub(crate) struct Args {
 
 pub(crate) fn run(args: Args) -> anyhow::Result<ExitCode> {
     let question = args.question.map(|question| prompt(Some(question))).transpose()?;
-    let session = args.target.open()?;
-    let model = session.wait(args.parameters.model(&session.client))?;
+    let connection = args.target.open()?;
+    let model = connection.wait(args.parameters.model(&connection.client))?;
 
     let system = args.system.map(|content| message("system", content));
     let messages = system.into_iter().collect();
     let mut conversation =
-        Conversation { session, model, parameters: args.parameters, json: args.json, messages };
+        Conversation { connection, model, parameters: args.parameters, json: args.json, messages };
     match question {
         Some(question) => Ok(conversation.turn(question)?.exit_code()),
         None if std::io::stdin().is_terminal() => conversation.on_terminal(),
@@ -49,7 +49,7 @@ pub(crate) fn run(args: Args) -> anyhow::Result<ExitCode> {
 }
 
 struct Conversation {
-    session: ClusterConnection,
+    connection: ClusterConnection,
     model: String,
     parameters: Parameters,
     json: bool,
@@ -119,8 +119,8 @@ impl Conversation {
         };
 
         let mut printer = if self.json { Printer::silent() } else { Printer::to_stdout() };
-        let client = self.parameters.client(&self.session.client);
-        let answer = self.session.wait(async {
+        let client = self.parameters.client(&self.connection.client);
+        let answer = self.connection.wait(async {
             let answer = async { print_stream(client.chat(request).await?, &mut printer).await };
             tokio::select! {
                 answer = answer => answer.map(Some),

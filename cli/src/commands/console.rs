@@ -54,15 +54,16 @@ enum Command {
 pub(crate) fn run(Args { command, name, tenant, role, url, target }: Args) -> anyhow::Result<ExitCode> {
     match command {
         None => {
-            let session = target.open()?;
+            let connection = target.open()?;
             let request = CreateSignInLinkRequest {
                 name: name.unwrap_or_default(),
                 tenant: tenant.to_string(),
                 role: role.clone(),
             };
 
-            let link =
-                session.wait(session.client.create_sign_in_link(request)).map_err(with_upgrade_advice)?;
+            let link = connection
+                .wait(connection.client.create_sign_in_link(request))
+                .map_err(with_upgrade_advice)?;
             terminal::message(format_args!(
                 "Open this within five minutes to sign in as {} ({role}, tenant {tenant}):",
                 link.name
@@ -70,12 +71,12 @@ pub(crate) fn run(Args { command, name, tenant, role, url, target }: Args) -> an
             terminal::line(format_args!("{}/#link={}", url.unwrap_or(link.url), link.secret))?;
         }
         Some(Command::List { json, target }) => {
-            let session = target.open()?;
-            list(session.wait(session.client.people()).map_err(with_upgrade_advice)?, json)?;
+            let connection = target.open()?;
+            list(connection.wait(connection.client.people()).map_err(with_upgrade_advice)?, json)?;
         }
         Some(Command::Revoke { name, target }) => {
-            let session = target.open()?;
-            session.wait(session.client.revoke_person(name.clone())).map_err(with_upgrade_advice)?;
+            let connection = target.open()?;
+            connection.wait(connection.client.revoke_person(name.clone())).map_err(with_upgrade_advice)?;
             terminal::line(format_args!("{name} is signed out, and has no keys any more"))?;
         }
     }

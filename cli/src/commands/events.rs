@@ -53,8 +53,8 @@ impl Args {
 }
 
 pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
-    let session = args.target.open()?;
-    let first = session.wait(session.client.events(0)).map_err(with_upgrade_advice)?;
+    let connection = args.target.open()?;
+    let first = connection.wait(connection.client.events(0)).map_err(with_upgrade_advice)?;
     if !first.recording {
         terminal::message("helixflow: no events are recorded until all coordinators are upgraded");
     }
@@ -72,9 +72,9 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
         }
 
         last = events.last().map_or(last, |event| event.serial);
-        let next = session.wait(async {
+        let next = connection.wait(async {
             sleep(POLL_INTERVAL).await;
-            session.client.events(last).await
+            connection.client.events(last).await
         });
         events = next?.events;
     }

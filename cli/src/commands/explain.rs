@@ -37,8 +37,8 @@ struct Answers {
 }
 
 pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
-    let session = args.target.open()?;
-    let Answers { found, silent } = session.wait(ask(&session, args))?;
+    let connection = args.target.open()?;
+    let Answers { found, silent } = connection.wait(ask(&connection, args))?;
     for coordinator in &silent {
         eprintln!("{coordinator} did not answer");
     }
@@ -73,13 +73,13 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
 }
 
 /// Asks every coordinator at the same time.
-async fn ask(session: &ClusterConnection, args: &Args) -> anyhow::Result<Answers> {
-    let status = session.client.status().await?;
+async fn ask(connection: &ClusterConnection, args: &Args) -> anyhow::Result<Answers> {
+    let status = connection.client.status().await?;
     let options = ClientOptions { timeout: Some(args.target.timeout().unwrap_or(ANSWER_TIMEOUT)) };
     let mut asked = JoinSet::new();
     for member in status.coordinators.into_iter().filter_map(|coordinator| coordinator.member) {
         let CoordinatorMember { id, grpc, .. } = member;
-        let client = session.client_of(grpc, options)?;
+        let client = connection.client_of(grpc, options)?;
         let request = args.request_id.clone();
         asked.spawn(async move { (id, client.explain(&request).await) });
     }

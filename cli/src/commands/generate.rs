@@ -39,11 +39,11 @@ pub(crate) struct Args {
 
 pub(crate) fn run(args: Args) -> anyhow::Result<ExitCode> {
     let text = prompt(args.prompt)?;
-    let session = args.target.open()?;
+    let connection = args.target.open()?;
     let mut printer = if args.json { Printer::silent() } else { Printer::to_stdout() };
-    session.wait(async {
+    connection.wait(async {
         tokio::select! {
-            answer = generate(&session.client, text, &args.parameters, &mut printer) => {
+            answer = generate(&connection.client, text, &args.parameters, &mut printer) => {
                 let answer = answer?;
                 if args.json {
                     terminal::line(serde_json::to_string_pretty(&answer).context("encoding the answer")?)?;

@@ -54,19 +54,20 @@ pub(crate) fn run(command: Command) -> anyhow::Result<ExitCode> {
     match command {
         Command::Create { tenant, days, read_only, target } => create(&tenant, days, read_only, &target)?,
         Command::List { json, target } => {
-            let session = target.open()?;
-            list(session.wait(session.client.keys())?, json)?;
+            let connection = target.open()?;
+            list(connection.wait(connection.client.keys())?, json)?;
         }
         Command::Revoke { id, target } => {
-            let session = target.open()?;
-            let keys = session.wait(session.client.keys())?;
+            let connection = target.open()?;
+            let keys = connection.wait(connection.client.keys())?;
             // The argument may be the key itself, which belongs in no message.
             ensure!(
                 keys.iter().any(|key| key.id == id),
                 "there is no key with this id: `helixflow key list` shows the ids of all keys"
             );
 
-            let removed = session.wait(async { session.client.open_session().await?.remove_key(&id).await });
+            let removed =
+                connection.wait(async { connection.client.open_session().await?.remove_key(&id).await });
             removed.context("revoking the key")?;
             terminal::line(format_args!("key {id} is revoked"))?;
         }
@@ -84,9 +85,9 @@ fn create(tenant: &TenantId, days: Option<u64>, read_only: bool, target: &Target
 
     let life = |days| Duration::from_secs(days * 24 * 60 * 60).as_millis() as u64;
     let expires = days.map(|days| now.saturating_add(life(days)));
-    let session = target.open()?;
-    session.wait(async {
-        let client = &session.client;
+    let connection = target.open()?;
+    connection.wait(async {
+        let client = &connection.client;
         let mut writes = client.open_session().await?;
         create_tenant(client, &mut writes, tenant).await?;
         if read_only {

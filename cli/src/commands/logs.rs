@@ -46,14 +46,14 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
         }
     };
 
-    let session = args.target.open()?;
+    let connection = args.target.open()?;
     let sequences = Regex::new(ESCAPE_SEQUENCE)?;
     let request =
         ReadLogsRequest { model, node, tail: args.tail, follow: args.follow, before_requests: false };
-    let mut logs = session.wait(session.client.logs(request)).map_err(with_upgrade_advice)?;
+    let mut logs = connection.wait(connection.client.logs(request)).map_err(with_upgrade_advice)?;
     let mut code = ExitCode::SUCCESS;
 
-    while let Some(LogBatch { node, file, lines, warning, .. }) = session.wait(logs.next())? {
+    while let Some(LogBatch { node, file, lines, warning, .. }) = connection.wait(logs.next())? {
         if !warning.is_empty() {
             terminal::message(format_args!("helixflow: node-{node}: {}", terminal::escape(&warning)));
             code = ExitCode::FAILURE;

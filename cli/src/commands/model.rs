@@ -155,13 +155,18 @@ pub(crate) fn run(command: Command) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-fn remove(session: &ClusterConnection, id: &str, version: Option<&str>, dry_run: bool) -> anyhow::Result<()> {
-    let versions = match adapters(session)
+fn remove(
+    connection: &ClusterConnection,
+    id: &str,
+    version: Option<&str>,
+    dry_run: bool,
+) -> anyhow::Result<()> {
+    let versions = match adapters(connection)
         .into_iter()
         .find(|(adapter, known)| adapter.name == id && version.is_none_or(|named| named == known))
     {
         Some((_, version)) => vec![(version, 0)],
-        None => served_versions(session, id, version)?,
+        None => served_versions(connection, id, version)?,
     };
 
     let removal = |(version, _): &(String, u32)| {
@@ -173,19 +178,19 @@ fn remove(session: &ClusterConnection, id: &str, version: Option<&str>, dry_run:
     };
     let removals: Vec<_> = versions.iter().map(removal).collect();
     if dry_run {
-        return plan::dry_run(session, removals);
+        return plan::dry_run(connection, removals);
     }
 
     // If the last version must stay, so do the others.
     if removals.len() > 1
-        && let Err(error) = session.wait(session.client.plan(removals))
+        && let Err(error) = connection.wait(connection.client.plan(removals))
         && source::has_reason(&error, Reason::Refused)
     {
         return Err(error.into());
     }
 
     for (version, _) in versions {
-        session.wait(session.client.remove_model(id, &version))?;
+        connection.wait(connection.client.remove_model(id, &version))?;
         terminal::line(format_args!("{id} version {version} is removed"))?;
     }
 
@@ -193,19 +198,19 @@ fn remove(session: &ClusterConnection, id: &str, version: Option<&str>, dry_run:
 }
 
 /// Returns the adapters with their versions; none from a cluster that cannot list them.
-fn adapters(session: &ClusterConnection) -> Vec<(Deployment, String)> {
-    let all = session.wait(session.client.deployments()).unwrap_or_default().into_iter();
+fn adapters(connection: &ClusterConnection) -> Vec<(Deployment, String)> {
+    let all = connection.wait(connection.client.deployments()).unwrap_or_default().into_iter();
     all.filter_map(|status| Some((status.deployment.filter(|one| !one.base.is_empty())?, status.version)))
         .collect()
 }
 
 /// Returns the served versions of a model from old to new, or only the named one, each with its desired replicas.
 fn served_versions(
-    session: &ClusterConnection,
+    connection: &ClusterConnection,
     id: &str,
     version: Option<&str>,
 ) -> anyhow::Result<Vec<(String, u32)>> {
-    let status = session.wait(session.client.confirmed_status())?;
+    let status = connection.wait(connection.client.confirmed_status())?;
     let versions = status
         .models
         .into_iter()
@@ -216,7 +221,7 @@ fn served_versions(
     let versions: Vec<_> = versions.filter(|(known, _)| version.is_none_or(|named| named == known)).collect();
     if versions.is_empty() {
         if let Some((adapter, _)) =
-            adapters(session).iter().find(|(adapter, _)| adapter.name == id && version.is_none())
+            adapters(connection).iter().find(|(adapter, _)| adapter.name == id && version.is_none())
         {
             bail!("{id} is an adapter, and has no replicas of its own: scale {}", adapter.base);
         }

@@ -26,8 +26,8 @@ pub(crate) struct Args {
 }
 
 pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
-    let session = args.target.open()?;
-    let plan = session.wait(session.client.plan(Vec::new()))?;
+    let connection = args.target.open()?;
+    let plan = connection.wait(connection.client.plan(Vec::new()))?;
     if args.json {
         terminal::line(serde_json::to_string_pretty(&to_json(&plan)).context("encoding the plan")?)?;
     } else {
@@ -38,8 +38,8 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
 }
 
 /// Prints what the cluster would do after these changes, and makes none of them.
-pub(crate) fn dry_run(session: &ClusterConnection, changes: Vec<Change>) -> anyhow::Result<()> {
-    print_dry_run(&session.wait(session.client.plan(changes))?)
+pub(crate) fn dry_run(connection: &ClusterConnection, changes: Vec<Change>) -> anyhow::Result<()> {
+    print_dry_run(&connection.wait(connection.client.plan(changes))?)
 }
 
 pub(crate) fn print_dry_run(plan: &PlanResponse) -> anyhow::Result<()> {

@@ -116,25 +116,25 @@ fn has_budget(status: &StatusResponse, scope: &str) -> bool {
 }
 
 fn change(scope: &str, watts: u32, target: &Target) -> anyhow::Result<()> {
-    let session = target.open()?;
-    let status = session.wait(session.client.confirmed_status())?;
+    let connection = target.open()?;
+    let status = connection.wait(connection.client.confirmed_status())?;
     ensure!(
         has_budget(&status, scope) || watts > 0,
         "{scope} has no power budget: `helixflow power list` shows the budgets"
     );
 
     check_scope(&status, scope)?;
-    session
-        .wait(session.client.set_power_budgets([(scope.to_owned(), watts)].into()))
+    connection
+        .wait(connection.client.set_power_budgets([(scope.to_owned(), watts)].into()))
         .map_err(with_upgrade_advice)?;
     terminal::line(describe(scope, watts))?;
     Ok(())
 }
 
 fn list(as_json: bool, target: &Target) -> anyhow::Result<()> {
-    let session = target.open()?;
+    let connection = target.open()?;
     let scopes: Vec<ShownPower> =
-        session.wait(session.client.status())?.power.into_iter().map(Into::into).collect();
+        connection.wait(connection.client.status())?.power.into_iter().map(Into::into).collect();
     let mut table = terminal::table(&["scope", "nodes", "budget", "draw", "reserved", "floor", "J/token"]);
     for power in &scopes {
         let under_budget =

@@ -61,8 +61,8 @@ pub(crate) fn run(command: &Command) -> anyhow::Result<()> {
 }
 
 fn list(as_json: bool, target: &Target) -> anyhow::Result<()> {
-    let session = target.open()?;
-    let added = session.wait(session.client.recipes()).map_err(with_upgrade_advice)?;
+    let connection = target.open()?;
+    let added = connection.wait(connection.client.recipes()).map_err(with_upgrade_advice)?;
     let shipped = shipped_recipes().iter().filter(|(name, _)| !added.contains_key(*name));
     let own = added.iter().map(|(name, recipe)| (name, "added", Recipe::from(recipe.clone())));
     let all = own.chain(shipped.map(|(name, recipe)| (name, "shipped", recipe.clone())));
@@ -82,8 +82,8 @@ fn list(as_json: bool, target: &Target) -> anyhow::Result<()> {
 }
 
 fn show(name: &str, target: &Target) -> anyhow::Result<()> {
-    let session = target.open()?;
-    let added = session.wait(session.client.recipes()).map_err(with_upgrade_advice)?.remove(name);
+    let connection = target.open()?;
+    let added = connection.wait(connection.client.recipes()).map_err(with_upgrade_advice)?.remove(name);
     match added {
         Some(recipe) => terminal::write(toml::to_string(&Recipe::from(recipe))?),
         None => terminal::write(
@@ -99,8 +99,11 @@ fn add(file: &Path, name: Option<&str>, target: &Target) -> anyhow::Result<()> {
         .context("the file has no usable name: give one with --name")?;
     recipe.check(name).map_err(|problem| anyhow!("{}: {problem}", file.display()))?;
 
-    let session = target.open()?;
-    if !session.wait(session.client.set_recipe(name, Some(recipe.into()))).map_err(with_upgrade_advice)? {
+    let connection = target.open()?;
+    if !connection
+        .wait(connection.client.set_recipe(name, Some(recipe.into())))
+        .map_err(with_upgrade_advice)?
+    {
         return terminal::line(format_args!("recipe {name} is unchanged"));
     }
 
@@ -110,8 +113,8 @@ fn add(file: &Path, name: Option<&str>, target: &Target) -> anyhow::Result<()> {
 }
 
 fn remove(name: &str, target: &Target) -> anyhow::Result<()> {
-    let session = target.open()?;
-    if session.wait(session.client.set_recipe(name, None)).map_err(with_upgrade_advice)? {
+    let connection = target.open()?;
+    if connection.wait(connection.client.set_recipe(name, None)).map_err(with_upgrade_advice)? {
         return terminal::line(format_args!(
             "recipe {name} is removed; models that are deployed keep it until their next rollout"
         ));

@@ -86,8 +86,8 @@ pub(crate) fn run(command: Command) -> anyhow::Result<ExitCode> {
 }
 
 fn list(args: &ListArgs) -> anyhow::Result<ExitCode> {
-    let session = args.target.open()?;
-    let status = session.wait(session.client.status())?;
+    let connection = args.target.open()?;
+    let status = connection.wait(connection.client.status())?;
     let regions = summary(&status);
     if args.json {
         terminal::line(serde_json::to_string_pretty(&regions).context("encoding the regions")?)?;
@@ -138,24 +138,24 @@ fn replicas_in(status: &StatusResponse, region: &str) -> usize {
 }
 
 fn change(args: &RegionArgs, status: RegionStatus) -> anyhow::Result<ExitCode> {
-    let session = args.target.open()?;
+    let connection = args.target.open()?;
     let region = &args.region;
     if args.dry_run {
         let request = SetRegionStatusRequest { region: region.clone(), status: status.into(), write: None };
-        plan::dry_run(&session, vec![Change::SetRegionStatus(request)])?;
+        plan::dry_run(&connection, vec![Change::SetRegionStatus(request)])?;
         return Ok(ExitCode::SUCCESS);
     }
 
-    let before = session.wait(session.client.status())?.regions;
+    let before = connection.wait(connection.client.status())?.regions;
     let was_healthy =
         before.iter().any(|known| known.region == *region && known.status() == RegionStatus::Healthy);
-    session.wait(session.client.set_region_status(region, status))?;
+    connection.wait(connection.client.set_region_status(region, status))?;
 
     match status {
         RegionStatus::Healthy if was_healthy => {
             terminal::line(format_args!("{region} is healthy already; nothing changed"))?;
         }
-        RegionStatus::Evacuating => return wait_for_drain(&session, region),
+        RegionStatus::Evacuating => return wait_for_drain(&connection, region),
         RegionStatus::Failed => terminal::line(format_args!(
             "{region} counts as lost: other regions take over its replicas, as `helixflow region list` shows"
         ))?,
@@ -165,14 +165,14 @@ fn change(args: &RegionArgs, status: RegionStatus) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-fn wait_for_drain(session: &ClusterConnection, region: &str) -> anyhow::Result<ExitCode> {
-    session.wait(async {
-        let nodes = nodes_in(&session.client.status().await?, region);
+fn wait_for_drain(connection: &ClusterConnection, region: &str) -> anyhow::Result<ExitCode> {
+    connection.wait(async {
+        let nodes = nodes_in(&connection.client.status().await?, region);
         let undo = format!("helixflow region restore {region}");
         let mut interrupt = Interrupt::listen()?;
         let leave = async {
-            wait_for_other_leader(session, region).await?;
-            wait_until_empty(session, &nodes, &format!("the nodes of {region}"), &undo).await
+            wait_for_other_leader(connection, region).await?;
+            wait_until_empty(connection, &nodes, &format!("the nodes of {region}"), &undo).await
         };
 
         tokio::select! {
@@ -185,10 +185,10 @@ fn wait_for_drain(session: &ClusterConnection, region: &str) -> anyhow::Result<E
     })
 }
 
-async fn wait_for_other_leader(session: &ClusterConnection, region: &str) -> anyhow::Result<()> {
+async fn wait_for_other_leader(connection: &ClusterConnection, region: &str) -> anyhow::Result<()> {
     let began = Instant::now();
     loop {
-        let status = session.client.status().await?;
+        let status = connection.client.status().await?;
         let members = status.coordinators.iter().filter_map(|coordinator| coordinator.member.as_ref());
         let mut leader = members.filter(|member| member.id == status.leader);
         if status.leader != 0 && leader.all(|leader| leader.region != region) {
@@ -215,25 +215,25 @@ struct Drill {
 }
 
 fn drill(args: &DrillArgs) -> anyhow::Result<ExitCode> {
-    let session = args.target.open()?;
+    let connection = args.target.open()?;
     let region = &args.region;
-    let before = session.wait(session.client.status())?;
+    let before = connection.wait(connection.client.status())?;
     check_drill(&before, region)?;
     eprintln!(
         "{region} counts as lost until this command ends; if it is killed, run `helixflow region restore {region}`"
     );
-    session.wait(session.client.set_region_status(region, RegionStatus::Failed))?;
+    connection.wait(connection.client.set_region_status(region, RegionStatus::Failed))?;
 
-    let outcome = session.wait(async {
+    let outcome = connection.wait(async {
         let mut interrupt = Interrupt::listen()?;
         tokio::select! {
-            result = wait_for_takeover(&session, region, &before) => result.map(Some),
+            result = wait_for_takeover(&connection, region, &before) => result.map(Some),
             () = interrupt.requested() => Ok(None),
         }
     });
 
     // Whatever has happened, the region comes back.
-    let restored = session.wait(session.client.set_region_status(region, RegionStatus::Healthy));
+    let restored = connection.wait(connection.client.set_region_status(region, RegionStatus::Healthy));
     restored
         .with_context(|| format!("{region} still counts as lost: run `helixflow region restore {region}`"))?;
 
@@ -286,14 +286,14 @@ fn report(
 
 /// Waits until other regions have taken over the replicas of a lost one, or cannot.
 async fn wait_for_takeover(
-    session: &ClusterConnection,
+    connection: &ClusterConnection,
     region: &str,
     before: &StatusResponse,
 ) -> anyhow::Result<Drill> {
     let replicas = replicas_in(before, region);
     let began = Instant::now();
     loop {
-        let status = session.client.status().await?;
+        let status = connection.client.status().await?;
         let shortfalls: Vec<String> =
             status.shortfalls.iter().filter(|why| !before.shortfalls.contains(why)).cloned().collect();
         let has_left = replicas_in(&status, region) == 0;

@@ -33,11 +33,11 @@ pub(crate) struct Args {
 }
 
 pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
-    let session = args.target.open()?;
+    let connection = args.target.open()?;
     let answer = if args.confirmed {
-        session.wait(session.client.confirmed_status())?
+        connection.wait(connection.client.confirmed_status())?
     } else {
-        session.wait(session.client.status())?
+        connection.wait(connection.client.status())?
     };
     let coordinators = answer.coordinators.iter().filter_map(|known| known.member.as_ref());
     let coordinators: Vec<String> = coordinators.map(|member| member.grpc.clone()).collect();

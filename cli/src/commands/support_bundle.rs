@@ -111,8 +111,8 @@ impl Bundle {
     }
 
     /// Returns whether the cluster has answered.
-    async fn add_cluster(&mut self, session: &ClusterConnection, args: &Args) -> bool {
-        let client = &session.client;
+    async fn add_cluster(&mut self, connection: &ClusterConnection, args: &Args) -> bool {
+        let client = &connection.client;
         let Some(status) = self.found("the cluster", call(client.status()).await).map(ShownStatus::from)
         else {
             return false;
@@ -142,7 +142,7 @@ impl Bundle {
         for coordinator in &status.coordinators {
             let describe = async {
                 call(
-                    session
+                    connection
                         .client_of(coordinator.grpc.clone(), ClientOptions::default())?
                         .describe_process(None),
                 )
@@ -245,8 +245,9 @@ pub(crate) fn run(args: &Args, version: &str) -> anyhow::Result<ExitCode> {
         json!({ "helixflow": version, "architecture": std::env::consts::ARCH }),
     );
 
-    let session = bundle.found("the cluster", args.target.open());
-    let has_answered = session.is_some_and(|session| session.wait(bundle.add_cluster(&session, args)));
+    let connection = bundle.found("the cluster", args.target.open());
+    let has_answered =
+        connection.is_some_and(|connection| connection.wait(bundle.add_cluster(&connection, args)));
     bundle.add_reports(env.disk.as_ref());
     bundle.add_json(
         "versions.json",

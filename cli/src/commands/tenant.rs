@@ -130,17 +130,17 @@ pub(crate) fn run(command: Command) -> anyhow::Result<ExitCode> {
         Command::Export { tenant, target } => return data::export(&tenant, &target),
         Command::Erase(args) => return data::erase(&args),
         Command::List { json, target } => {
-            let session = target.open()?;
-            list(session.wait(session.client.tenants())?, json)?;
+            let connection = target.open()?;
+            list(connection.wait(connection.client.tenants())?, json)?;
         }
         Command::Restrict { tenant, regions, max_staleness: max_staleness_s, max_priority, target } => {
-            let session = target.open()?;
+            let connection = target.open()?;
             let regions = regions.iter().map(ToString::to_string).collect();
             let max_priority = max_priority.unwrap_or_default();
             let mut request =
                 RestrictTenantRequest { tenant: tenant.to_string(), regions, max_staleness_s, max_priority };
             if !request.regions.is_empty() || max_staleness_s.is_some() || !request.max_priority.is_empty() {
-                keep_others(&mut request, session.wait(session.client.tenants())?);
+                keep_others(&mut request, connection.wait(connection.client.tenants())?);
             }
 
             let mut place = places(&request.regions);
@@ -148,12 +148,12 @@ pub(crate) fn run(command: Command) -> anyhow::Result<ExitCode> {
                 place = format!("{place}, with priority {} at most", request.max_priority);
             }
 
-            session.wait(session.client.restrict_tenant(request))?;
+            connection.wait(connection.client.restrict_tenant(request))?;
             terminal::line(format_args!("requests of {tenant} are served in {place}"))?;
         }
         Command::Quota { tenant, holder, limits, cached_token_percent, target } => {
-            let session = target.open()?;
-            let known = session.wait(session.client.tenants())?;
+            let connection = target.open()?;
+            let known = connection.wait(connection.client.tenants())?;
             let Some(known) = known.into_iter().find(|known| known.tenant == tenant.as_str()) else {
                 anyhow::bail!("{tenant} does not exist: `helixflow key create {tenant}` creates it");
             };
@@ -168,7 +168,7 @@ pub(crate) fn run(command: Command) -> anyhow::Result<ExitCode> {
             if limits.apply_to(quota.get_or_insert_default()) || cached_token_percent.is_some() {
                 quotas.cached_token_percent = cached_token_percent.or(quotas.cached_token_percent);
                 let request = SetQuotasRequest { tenant: tenant.to_string(), quotas: Some(quotas) };
-                session.wait(session.client.set_quotas(request))?;
+                connection.wait(connection.client.set_quotas(request))?;
             }
 
             terminal::line(format_args!("{tenant}: {}", describe(Some(&quotas), known.tokens_this_month)))?;

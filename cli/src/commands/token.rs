@@ -92,18 +92,18 @@ pub(crate) fn run(command: Command) -> anyhow::Result<ExitCode> {
                 ensure!(role != Some(Role::Operator), "an admin runs no service: omit --command");
                 print_command(request, &target)?;
             } else {
-                let session = target.open()?;
-                terminal::line(session.wait(session.client.create_join_token_with(request))?)?;
+                let connection = target.open()?;
+                terminal::line(connection.wait(connection.client.create_join_token_with(request))?)?;
             }
         }
         Command::List { json, target } => {
-            let session = target.open()?;
-            list(session.wait(session.client.join_tokens())?, json)?;
+            let connection = target.open()?;
+            list(connection.wait(connection.client.join_tokens())?, json)?;
         }
         Command::Issue { tenant, user, hours, target } => {
-            let session = target.open()?;
-            let (token, id) = session.wait(async {
-                let client = &session.client;
+            let connection = target.open()?;
+            let (token, id) = connection.wait(async {
+                let client = &connection.client;
                 create_tenant(client, &mut client.open_session().await?, &tenant).await?;
                 anyhow::Ok(client.issue_access_token(tenant.as_str(), &user, hours * 3600).await?)
             })?;
@@ -111,12 +111,12 @@ pub(crate) fn run(command: Command) -> anyhow::Result<ExitCode> {
             terminal::line(token)?;
         }
         Command::Revoke { id, access, target } => {
-            let session = target.open()?;
+            let connection = target.open()?;
             if access {
-                session.wait(session.client.revoke_access_token(id))?;
+                connection.wait(connection.client.revoke_access_token(id))?;
                 terminal::line("the access token is revoked")?;
             } else {
-                session.wait(session.client.revoke_join_token(id.clone()))?;
+                connection.wait(connection.client.revoke_join_token(id.clone()))?;
                 terminal::line(format_args!("token {id} is revoked"))?;
             }
         }
@@ -126,13 +126,13 @@ pub(crate) fn run(command: Command) -> anyhow::Result<ExitCode> {
 }
 
 fn print_command(mut request: CreateJoinTokenRequest, target: &Target) -> anyhow::Result<()> {
-    let session = target.open()?;
-    let binary = session.wait(session.client.describe_binary())?;
+    let connection = target.open()?;
+    let binary = connection.wait(connection.client.describe_binary())?;
     if request.region.is_empty() {
         request.region.clone_from(&binary.region);
     }
 
-    let token = session.wait(session.client.create_join_token_with(request.clone()))?;
+    let token = connection.wait(connection.client.create_join_token_with(request.clone()))?;
     let CreateJoinTokenRequest { role, region, .. } = request;
     let example = if role == Role::Node.to_string() { "--engine vllm" } else { "--observer" };
     terminal::message(format_args!(

@@ -60,16 +60,16 @@ pub(crate) struct Args {
 
 pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     require_terminal()?;
-    let session = args.target.open()?;
-    session.wait(async {
+    let connection = args.target.open()?;
+    connection.wait(async {
         // A cluster that does not answer at the start is an error; one that stops answering later is shown as such.
         let limit = args.target.timeout().unwrap_or(ANSWER_LIMIT);
-        let first = fetch_status(session.client.clone(), limit).await?;
+        let first = fetch_status(connection.client.clone(), limit).await?;
         let mut app = App::new(first.into(), Instant::now());
 
         // A panic restores the terminal, too, before its message is printed.
         let outcome = match ratatui::try_init().context("switching the terminal to full-screen mode") {
-            Ok(terminal) => watch(&session.client, &mut app, terminal, args.interval, limit).await,
+            Ok(terminal) => watch(&connection.client, &mut app, terminal, args.interval, limit).await,
             Err(error) => Err(error),
         };
 

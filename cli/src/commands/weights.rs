@@ -99,9 +99,9 @@ pub(crate) fn run(command: Command) -> anyhow::Result<ExitCode> {
     let space = |one: &NodeWeights| format!("{} used, {} free", Bytes(one.used_bytes), Bytes(one.free_bytes));
     match command {
         Command::List { model, scope } => {
-            let session = scope.target.open()?;
-            let nodes = session
-                .wait(session.client.list_weights(scope.request(model)))
+            let connection = scope.target.open()?;
+            let nodes = connection
+                .wait(connection.client.list_weights(scope.request(model)))
                 .map_err(with_upgrade_advice)?;
 
             if !scope.json {
@@ -120,9 +120,10 @@ pub(crate) fn run(command: Command) -> anyhow::Result<ExitCode> {
             scope.print(&fetch(&scope, &model, !no_wait)?, |_| format!("{verb} the weights of {model}"))
         }
         Command::Prune { model, all, scope } => {
-            let session = scope.target.open()?;
+            let connection = scope.target.open()?;
             let request = WeightsRequest { all, ..scope.request(model) };
-            let nodes = session.wait(session.client.prune_weights(request)).map_err(with_upgrade_advice)?;
+            let nodes =
+                connection.wait(connection.client.prune_weights(request)).map_err(with_upgrade_advice)?;
             scope.print(&nodes, |one| format!("{} deleted, {}", Bytes(one.freed_bytes), space(one)))
         }
     }
@@ -130,9 +131,9 @@ pub(crate) fn run(command: Command) -> anyhow::Result<ExitCode> {
 
 /// Starts the downloads, and returns the last answer of each node.
 fn fetch(scope: &Scope, model: &str, waits: bool) -> anyhow::Result<Vec<NodeWeights>> {
-    let session = scope.target.open()?;
+    let connection = scope.target.open()?;
     let request = scope.request(Some(model.to_owned()));
-    let started = session.wait(session.client.fetch_weights(request)).map_err(with_upgrade_advice)?;
+    let started = connection.wait(connection.client.fetch_weights(request)).map_err(with_upgrade_advice)?;
     let weights = started.iter().find_map(|one| one.prefetches.first()).map(|prefetch| prefetch.weights);
     let (running, mut ended): (Vec<_>, Vec<_>) =
         started.into_iter().partition(|one| waits && one.error.is_empty());
@@ -143,9 +144,9 @@ fn fetch(scope: &Scope, model: &str, waits: bool) -> anyhow::Result<Vec<NodeWeig
     while !missed.is_empty() {
         let request = WeightsRequest { nodes: missed.keys().copied().collect(), ..WeightsRequest::default() };
         let mut lines = Vec::new();
-        for mut one in session.wait(async {
+        for mut one in connection.wait(async {
             sleep(POLL_INTERVAL).await;
-            session.client.list_weights(request).await
+            connection.client.list_weights(request).await
         })? {
             let count = missed.entry(one.node).or_default();
             *count = if one.error.is_empty() { 0 } else { *count + 1 };

@@ -1,4 +1,4 @@
-//! Client authentication: by API key, by a session of the console, or by an access token (JWT) from this cluster or from a configured issuer. The check
+//! Client authentication: by API key, by a sign-in of the console, or by an access token (JWT) from this cluster or from a configured issuer. The check
 //! needs only the replicated state and the known keys.
 
 mod issuers;
@@ -32,9 +32,9 @@ pub(crate) use issuers::{PublicKeys, is_loopback, secure_url};
 pub(crate) use signature::install as install_signatures;
 
 use crate::certificates::digest_of;
-use crate::console::SESSION_PREFIX;
+use crate::console::SIGN_IN_PREFIX;
 
-/// How long an unknown session may take to be replicated from the coordinator that has begun it.
+/// How long an unknown sign-in may take to be replicated from the coordinator that has begun it.
 const REPLICATION_WAIT: Duration = Duration::from_secs(1);
 /// For whom the tokens of a cluster are.
 const AUDIENCE: &str = "helixflow";
@@ -133,8 +133,8 @@ impl Access {
             return Credential::Of(client);
         }
 
-        if secret.starts_with(SESSION_PREFIX) {
-            return self.find_session(digest_of(secret));
+        if secret.starts_with(SIGN_IN_PREFIX) {
+            return self.find_sign_in(digest_of(secret));
         }
         let Ok(header) = decode_header(secret) else {
             return Credential::Unknown;
@@ -178,12 +178,12 @@ impl Access {
         UnixMillis(u64::try_from(self.env.wall_clock.now_unix_ms()).unwrap_or(0))
     }
 
-    /// A session permits what a key of its person does, whatever the person's role.
-    fn find_session(&self, digest: KeyDigest) -> Credential {
+    /// A sign-in permits what a key of its person does, whatever the person's role.
+    fn find_sign_in(&self, digest: KeyDigest) -> Credential {
         let now = self.now();
         let mut states = self.state.clone();
         let holder = move |state: &ClusterState| {
-            let Person { name, tenant, .. } = state.console_session(digest, now)?.person.clone();
+            let Person { name, tenant, .. } = state.valid_sign_in(digest, now)?.person.clone();
             Some(ClientIdentity {
                 max_priority: state.max_priority(&tenant),
                 tenant,

@@ -57,7 +57,7 @@ pub(super) async fn create_key(call: Call) -> Answer {
     let expires = call.state.time_after(console.now(), u64::from(days) * DAY_MS);
 
     let change = PeopleChange::AddKey {
-        session: call.session,
+        sign_in_digest: call.sign_in_digest,
         id: id.clone(),
         digest: digest_of(&secret),
         label: name,

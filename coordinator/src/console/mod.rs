@@ -3,7 +3,7 @@
 //! ```text
 //! page            the static files
 //! routes          the table of routes, and the guards that each request passes
-//! sign_in, oidc   sessions from a link or from an identity provider
+//! sign_in, oidc   sign-ins from a link or from an identity provider
 //! account         a person's own keys, usage and agent settings
 //! models, fleet   the views and actions of admins, which call the services of the command line
 //! usage, tally    sums of the usage records, kept in memory
@@ -36,7 +36,7 @@ use tonic::Status;
 
 pub use self::config::ConsoleConfig;
 use self::history::History;
-pub(crate) use self::sign_in::SESSION_PREFIX;
+pub(crate) use self::sign_in::SIGN_IN_PREFIX;
 pub(crate) use self::usage::UsageCache;
 use crate::cluster::{check_outcome, write_context};
 use crate::config::CoordinatorConfig;

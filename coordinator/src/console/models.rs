@@ -28,7 +28,7 @@ use super::routes::{Answer, Call, answer};
 /// The existing lines of each log that a reader gets.
 const LOG_TAIL: u32 = 500;
 /// How often a stream of logs checks that its reader is still signed in.
-const SESSION_CHECK: Duration = Duration::from_secs(1);
+const SIGN_IN_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The options of `model add` and `model rollout` that the console has. None of them trusts a repository's code.
 #[derive(Default, Deserialize)]
@@ -251,7 +251,7 @@ pub(super) async fn remove(call: Call) -> Answer {
     answer(json!({}))
 }
 
-/// Streams one line of JSON for each batch of lines, until the session ends.
+/// Streams one line of JSON for each batch of lines, until the sign-in ends.
 pub(super) async fn logs(call: Call) -> Answer {
     let Named { name } = call.visit.parameters()?;
     let request = call.request(ReadLogsRequest {
@@ -264,12 +264,12 @@ pub(super) async fn logs(call: Call) -> Answer {
 
     let batches = OperationsServiceClient::new(call.services).read_logs(request).await?.into_inner();
     let console = Arc::clone(&call.visit.console);
-    let session = call.session;
+    let sign_in_digest = call.sign_in_digest;
     let ended = async move {
-        while console.state().console_session(session, console.now()).is_some()
+        while console.state().valid_sign_in(sign_in_digest, console.now()).is_some()
             && !console.stop.is_cancelled()
         {
-            sleep(SESSION_CHECK).await;
+            sleep(SIGN_IN_CHECK_INTERVAL).await;
         }
     };
 

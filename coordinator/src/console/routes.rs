@@ -1,6 +1,6 @@
 //! The console's routes, and the guards that each request passes.
 //!
-//! A session is a bearer token, which only pages of the console's own origin can read, so no other page can act with it. No route
+//! A sign-in's secret is a bearer token, which only pages of the console's own origin can read, so no other page can act with it. No route
 //! grants anything to the connection, such as a loopback address or a cluster without mTLS.
 
 use std::net::IpAddr;
@@ -98,12 +98,12 @@ pub(super) struct Visit {
     body: Option<Bytes>,
 }
 
-/// A request with a valid session.
+/// A request with a valid sign-in.
 pub(super) struct Call {
     pub(super) visit: Visit,
     pub(super) person: Person,
-    pub(super) session: KeyDigest,
-    /// The state in which the session was found; confirmed for a POST.
+    pub(super) sign_in_digest: KeyDigest,
+    /// The state in which the sign-in was found; confirmed for a POST.
     pub(super) state: Arc<ClusterState>,
     /// The gRPC services of this coordinator, without their authorization.
     pub(super) services: Routes,
@@ -231,9 +231,9 @@ async fn authenticate(visit: Visit, head: &Parts, services: Routes) -> Result<Ca
     let secret =
         head.headers.get(AUTHORIZATION).and_then(|value| value.to_str().ok()?.strip_prefix("Bearer "));
     let console = &visit.console;
-    let session = digest_of(secret.unwrap_or_default());
+    let sign_in_digest = digest_of(secret.unwrap_or_default());
     let person = |state: &ClusterState| {
-        let known = state.console_session(session, console.now()).map(|known| known.person.clone());
+        let known = state.valid_sign_in(sign_in_digest, console.now()).map(|known| known.person.clone());
         known.ok_or_else(|| {
             status(Reason::Unauthenticated, "this needs a sign-in: `helixflow console` prints a link")
         })
@@ -248,5 +248,5 @@ async fn authenticate(visit: Visit, head: &Parts, services: Routes) -> Result<Ca
     }
 
     let person = person(&state)?;
-    Ok(Call { visit, person, session, state, services })
+    Ok(Call { visit, person, sign_in_digest, state, services })
 }

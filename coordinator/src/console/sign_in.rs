@@ -13,8 +13,8 @@ use super::routes::{Answer, Call, Visit, answer};
 use crate::certificates::digest_of;
 use crate::cluster::write_context;
 
-/// The beginning of every session's secret.
-pub(crate) const SESSION_PREFIX: &str = "hfs_";
+/// The beginning of every sign-in's secret.
+pub(crate) const SIGN_IN_PREFIX: &str = "hfs_";
 const HOUR_MS: u64 = 60 * 60 * 1000;
 
 #[derive(Deserialize)]
@@ -67,9 +67,9 @@ pub(super) async fn begin(visit: Visit) -> Answer {
 pub(super) async fn complete(visit: Visit) -> Answer {
     let console = &visit.console;
     let context = &visit.context;
-    let secret = console.draw_secret(SESSION_PREFIX);
+    let secret = console.draw_secret(SIGN_IN_PREFIX);
     let life_ms = u64::from(console.config.console.sign_in_hours) * HOUR_MS;
-    let session = digest_of(&secret);
+    let sign_in_digest = digest_of(&secret);
 
     let expires = console.state().time_after(console.now(), life_ms);
     let (person, way) = match visit.parameters()? {
@@ -86,7 +86,7 @@ pub(super) async fn complete(visit: Visit) -> Answer {
                 )
             };
             let person = state.sign_ins().get(&link).ok_or_else(used)?.person.clone();
-            console.change(PeopleChange::UseLink { link, session, expires }, context).await?;
+            console.change(PeopleChange::UseLink { link, sign_in_digest, expires }, context).await?;
             (person, "link")
         }
         Proof::Code { code, verifier } => {
@@ -103,7 +103,7 @@ pub(super) fn add(secret: &str, person: Person, expires: UnixMillis, is_link: bo
     PeopleChange::Add(digest_of(secret), SignIn { person, expires, is_link })
 }
 
-/// Somebody whose groups are no longer mapped also loses their keys and sessions.
+/// Somebody whose groups are no longer mapped also loses their keys and sign-ins.
 async fn identify(visit: &Visit, code: &str, verifier: &str) -> Result<Person, Status> {
     let (provider, redirect) = visit.provider().await?;
     let (name, group) = provider.identify(code, verifier, &redirect).await?;
@@ -132,7 +132,7 @@ async fn identify(visit: &Visit, code: &str, verifier: &str) -> Result<Person, S
 }
 
 pub(super) async fn sign_out(call: Call) -> Answer {
-    call.visit.console.change(PeopleChange::SignOut(call.session), &call.visit.context).await?;
+    call.visit.console.change(PeopleChange::SignOut(call.sign_in_digest), &call.visit.context).await?;
     call.visit.audit(&call.person, "SignOut", json!({})).await;
     answer(json!({}))
 }

@@ -10,7 +10,7 @@ use crate::Permille;
 pub struct PromptPrefix {
     /// The hash of the model, the tenant and the prefix.
     pub hash: u64,
-    /// Its estimated length; 0 for the hash of a session's id.
+    /// Its estimated length; 0 for the hash of an affinity key.
     pub tokens: u32,
 }
 

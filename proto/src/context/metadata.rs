@@ -16,8 +16,8 @@ const REQUEST_ID: &str = "x-request-id";
 const TENANT: &str = "helixflow-tenant";
 const PRIORITY: &str = "helixflow-priority";
 const TIMEOUT: &str = "grpc-timeout";
-/// The headers in which coding agents and proxies name their session: Claude Code's, Codex's two, and two common ones.
-const SESSION_HEADERS: [&str; 5] =
+/// The headers in which coding agents and proxies name their conversation: Claude Code's, Codex's two, and two common ones.
+const AFFINITY_HEADERS: [&str; 5] =
     ["x-claude-code-session-id", "session-id", "session_id", "x-session-id", "x-session-affinity"];
 /// Metadata key of a client that resumes its stream elsewhere when its coordinator stops.
 pub const RESUMES: &str = "helixflow-resumes";
@@ -40,7 +40,7 @@ pub fn read(headers: &HeaderMap, new_id: impl FnOnce() -> RequestId) -> CallCont
     context.deadline =
         timeout(headers).and_then(|timeout| Instant::now().checked_add(timeout.min(MAX_DEADLINE)));
     context.traceparent = parse(headers, TRACEPARENT);
-    context.session = SESSION_HEADERS.into_iter().find_map(|name| parse(headers, name));
+    context.affinity_key = AFFINITY_HEADERS.into_iter().find_map(|name| parse(headers, name));
     context.any_numerics =
         parse::<String>(headers, ANY_NUMERICS).and_then(|value| value.to_ascii_lowercase().parse().ok());
 

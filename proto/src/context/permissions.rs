@@ -172,7 +172,7 @@ fn callers(path: &str) -> Option<&'static [Caller]> {
 
     // The HTTP interface itself knows which paths it has.
     match (service, method) {
-        // The handlers of the last two check a join token and a session.
+        // The handlers of the last two check a join token and a sign-in.
         ("page" | "binary" | "console", _) => return Some(ANYBODY),
         ("v1", "status") => return Some(&[Operator, Coordinator]),
         ("v1", _) => return Some(CLIENTS),

@@ -364,9 +364,9 @@ fn bench(subject: &Subject, file: &str, flags: &str) -> Result<Value> {
 
 /// Writes a trace of conversations whose prompts keep their length, and returns its option.
 fn steady_trace(subject: &Subject, blocks: u64, delay_ms: u64) -> Result<String> {
-    let row = |session: u64| {
-        let ids = Vec::from_iter(session * blocks..(session + 1) * blocks);
-        format!("{}\r\n", json!({ "session_id": session, "delay": delay_ms, "input_length": blocks * 512, "output_length": 4, "hash_ids": ids })).repeat(200)
+    let row = |conversation: u64| {
+        let ids = Vec::from_iter(conversation * blocks..(conversation + 1) * blocks);
+        format!("{}\r\n", json!({ "session_id": conversation, "delay": delay_ms, "input_length": blocks * 512, "output_length": 4, "hash_ids": ids })).repeat(200)
     };
     let path = subject.folder.path().join("trace.jsonl");
     fs::write(&path, ["\u{feff}".to_owned()].into_iter().chain((0..64).map(row)).collect::<String>())?;

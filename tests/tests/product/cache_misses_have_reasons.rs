@@ -10,20 +10,25 @@ use helixflow_tests::scrape;
 use serde_json::json;
 
 use crate::cache_tiers_keep_prompts::{Subject, kill_engine, total_with};
-use crate::sessions_stay_with_their_caches::{REPORT_DELAY, Session};
+use crate::conversations_stay_with_their_caches::{Conversation, REPORT_DELAY};
 
 const GATEWAY: &str = "coordinator-1";
 
-/// Returns a session of about 9,000 tokens.
-fn long_session(name: &str) -> Session {
-    let mut session = Session::new("m", name);
-    session.messages.push(json!({ "role": "user", "content": "snow".repeat(2000) }));
-    session
+/// Returns a conversation of about 9,000 tokens.
+fn long_conversation(name: &str) -> Conversation {
+    let mut conversation = Conversation::new("m", name);
+    conversation.messages.push(json!({ "role": "user", "content": "snow".repeat(2000) }));
+    conversation
 }
 
 /// Sends the next turn, and checks its reason everywhere.
-fn check(cluster: &TestCluster, session: &mut Session, reason: &str, explanation: &str) -> Result<()> {
-    let id = session.request_id();
+fn check(
+    cluster: &TestCluster,
+    conversation: &mut Conversation,
+    reason: &str,
+    explanation: &str,
+) -> Result<()> {
+    let id = conversation.request_id();
     let address = cluster.process(GATEWAY)?.http.context("a metrics port")?;
     let counted = || {
         scrape::metrics(&address)
@@ -31,7 +36,7 @@ fn check(cluster: &TestCluster, session: &mut Session, reason: &str, explanation
     };
     let before = counted()?;
 
-    let [prompt, cached] = session.ask(cluster, GATEWAY, "")?;
+    let [prompt, cached] = conversation.ask(cluster, GATEWAY, "")?;
     let explained = stdout_of(cluster.run(&["explain", &id])?)?;
     let tokens = counted()? - before;
     ensure!(
@@ -62,14 +67,14 @@ fn each_reason_is_shown_and_a_cached_token_counts_for_its_fraction() -> Result<(
 
     let cluster = &subject.groups.cluster;
     let run = |line| subject.run(line);
-    let mut session = long_session("a");
-    let mut other = long_session("b");
+    let mut conversation = long_conversation("a");
+    let mut other = long_conversation("b");
 
     thread::sleep(REPORT_DELAY);
-    check(cluster, &mut session, "new", "were new\n")?;
-    check(cluster, &mut session, "new", "were new\n")?;
-    session.messages[1]["content"] = json!("rain".repeat(2000));
-    check(cluster, &mut session, "changed", "the client has changed message 2")?;
+    check(cluster, &mut conversation, "new", "were new\n")?;
+    check(cluster, &mut conversation, "new", "were new\n")?;
+    conversation.messages[1]["content"] = json!("rain".repeat(2000));
+    check(cluster, &mut conversation, "changed", "the client has changed message 2")?;
 
     let key = format!("authorization: Bearer {}\r\n", subject.key);
     run("tenant quota acme --tokens-per-month 1000000 --cached-token-percent 10")?;
@@ -78,22 +83,22 @@ fn each_reason_is_shown_and_a_cached_token_counts_for_its_fraction() -> Result<(
     assert!(cached > 8000 && !run("status")?.contains("kv_cache"));
 
     thread::sleep(REPORT_DELAY);
-    check(cluster, &mut session, "evicted", "the replica has evicted them")?;
+    check(cluster, &mut conversation, "evicted", "the replica has evicted them")?;
     cluster.wait_for("the advice", |_| {
         run("status").is_ok_and(|status| status.contains("`kv_cache: {host: auto}`"))
     })?;
 
     thread::sleep(REPORT_DELAY);
     kill_engine(cluster)?;
-    check(cluster, &mut session, "restarted", "the engine has restarted")?;
+    check(cluster, &mut conversation, "restarted", "the engine has restarted")?;
     run("model scale m 0")?;
     cluster.wait_for("no replica", |_| {
         cluster.status().is_ok_and(|status| status["nodes"][0]["replicas"][0].is_null())
     })?;
 
     run("model scale m 1")?;
-    cluster.wait_for("a replica", |_| Session::new("m", "c").ask(cluster, GATEWAY, "").is_ok())?;
-    check(cluster, &mut session, "moved", "the conversation has moved from replica-")?;
+    cluster.wait_for("a replica", |_| Conversation::new("m", "c").ask(cluster, GATEWAY, "").is_ok())?;
+    check(cluster, &mut conversation, "moved", "the conversation has moved from replica-")?;
     assert!(run("usage --by cache-miss")?.contains("restarted"));
 
     let charged = format!("({} used); cached tokens count 10 %", first + second + 16 - cached * 9 / 10);

@@ -17,9 +17,9 @@ use serde_json::{Value, json};
 
 use crate::a_real_model_calls_tools::{MODEL as TOOL_MODEL, check_tool_loops};
 use crate::adapters_are_served_as_models::write_adapter;
+use crate::conversations_stay_with_their_caches::predictions_agree_with_the_engine;
 use crate::idle_models_return_quickly::wait_for_sleepers;
 use crate::sampling_parameters_take_effect::{check_sampling, check_scores_are_close};
-use crate::sessions_stay_with_their_caches::predictions_agree_with_the_engine;
 use crate::vllm_computes_for_nodes::{LONG_TEXT, REPOSITORY, post, question, tenants_share_no_cached_tokens};
 
 const COMPLETIONS: &str = "/v1/completions";

@@ -28,7 +28,7 @@ const TABLE: [(Caller, &str, &[&str]); 6] = [
         "batches/cancel", "tenants/quota", "people/revoke",
     ]),
     (Caller::Member, "GET", &["me", "keys", "usage", "agents"]),
-    // The last one ends the sessions.
+    // The last one ends the sign-ins.
     (Caller::Member, "POST", &["keys", "keys/revoke", "sign-out"]),
 ];
 
@@ -139,7 +139,7 @@ fn a_persons_keys_share_their_limits_outlive_a_leader_and_end_with_them() -> Res
         call(&api, &format!("GET /console/{path}"), secret, "", &Value::Null).unwrap_or_default()
     };
     let new_key =
-        |session: &str, days: u32| post("/console/keys", session, json!({ "name": "laptop", "days": days }));
+        |secret: &str, days: u32| post("/console/keys", secret, json!({ "name": "laptop", "days": days }));
     let complete = |key: &Value| {
         post(
             "/v1/completions",

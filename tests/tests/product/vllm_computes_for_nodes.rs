@@ -26,9 +26,9 @@ use serde_json::{Value, json};
 
 use crate::a_real_model_calls_tools::{MODEL as TOOL_MODEL, can_download, check_tool_loops, weather_calls};
 use crate::adapters_are_served_as_models::write_adapter;
+use crate::conversations_stay_with_their_caches::predictions_agree_with_the_engine;
 use crate::engines_serve_what_nodes_cannot::questions;
 use crate::sampling_parameters_take_effect::{check_sampling, check_scores_are_close};
-use crate::sessions_stay_with_their_caches::predictions_agree_with_the_engine;
 use crate::stored_responses_belong_to_their_tenant::call;
 
 pub(crate) const REPOSITORY: &str = "HuggingFaceTB/SmolLM2-135M-Instruct";

@@ -98,18 +98,18 @@ impl AgentTrace {
     }
 }
 
-/// A request continues the conversation of its session, or else the one whose last prompt it repeats. The last block of that prompt was
+/// A request continues the conversation that its `session_id` names, or else the one whose last prompt it repeats. The last block of that prompt was
 /// not full, so it has another id by now. One common block is only a system prompt.
 fn chain(rows: &[Row], block: u32) -> Vec<Vec<Turn>> {
     let mut conversations = Vec::<Vec<Turn>>::new();
     let mut pauses = Vec::new();
-    let mut sessions = BTreeMap::new();
+    let mut by_id = BTreeMap::new();
     let mut ends = BTreeMap::new();
     for row in rows {
         let ids = &row.hash_ids[..];
-        let session = row.session_id.as_ref().map(Value::to_string);
-        let known = match &session {
-            Some(session) => sessions.get(session).copied(),
+        let conversation_id = row.session_id.as_ref().map(Value::to_string);
+        let known = match &conversation_id {
+            Some(conversation_id) => by_id.get(conversation_id).copied(),
             None => (2..=ids.len()).rev().find_map(|length| ends.remove(&ids[..length])),
         };
 
@@ -131,8 +131,8 @@ fn chain(rows: &[Row], block: u32) -> Vec<Vec<Turn>> {
             answer_tokens: row.output_length.max(1),
         });
 
-        match session {
-            Some(session) => sessions.insert(session, (index, row.timestamp)),
+        match conversation_id {
+            Some(conversation_id) => by_id.insert(conversation_id, (index, row.timestamp)),
             None => ends.insert(&ids[..ids.len() - 1], (index, row.timestamp)),
         };
     }

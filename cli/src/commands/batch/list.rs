@@ -27,10 +27,10 @@ pub(crate) struct Args {
 }
 
 pub(super) fn run(args: &Args) -> anyhow::Result<ExitCode> {
-    let session = args.target.open()?;
-    let listed = session.wait(async {
-        match session.client.all_batches().await {
-            Err(error) if is_no_admin(&error) => session.client.batches().await,
+    let connection = args.target.open()?;
+    let listed = connection.wait(async {
+        match connection.client.all_batches().await {
+            Err(error) if is_no_admin(&error) => connection.client.batches().await,
             all => all,
         }
     });

@@ -98,8 +98,8 @@ pub(crate) fn run(command: Command) -> anyhow::Result<ExitCode> {
         Command::Adopt { yes, target } => adopt(yes, &target),
         Command::Wait { id, options } => finish(&id, &options),
         Command::Cancel { id, target } => {
-            let session = target.open()?;
-            let batch = session.wait(cancel(&session.client, &id)).map_err(with_upgrade_advice)?;
+            let connection = target.open()?;
+            let batch = connection.wait(cancel(&connection.client, &id)).map_err(with_upgrade_advice)?;
             terminal::line(format_args!(
                 "{id} is {}; for its tenant, `helixflow batch wait {id}` prints its results",
                 batch.status
@@ -134,8 +134,8 @@ fn adopt(is_confirmed: bool, target: &Target) -> anyhow::Result<ExitCode> {
         ensure!(terminal::confirm("adopt")?, "nothing was changed; --yes skips the question");
     }
 
-    let session = target.open()?;
-    session.wait(session.client.adopt_batch_files()).map_err(with_upgrade_advice)?;
+    let connection = target.open()?;
+    connection.wait(connection.client.adopt_batch_files()).map_err(with_upgrade_advice)?;
     terminal::line(
         "this cluster owns all batch files in its object store, and removes those that it does not list",
     )?;
@@ -179,14 +179,16 @@ fn submit(file: &Path, again: bool, options: &Options) -> anyhow::Result<String>
     };
     let (line, endpoint) =
         (1..).zip(text.lines()).find_map(url).unwrap_or_else(|| (1, "/v1/chat/completions".to_owned()));
-    let session = options.target.open()?;
+    let connection = options.target.open()?;
     let name = file.file_name().unwrap_or_default().to_string_lossy();
 
-    let running =
-        match (!again).then(|| session.wait(session.client.running_batch_of(text.as_bytes()))).transpose() {
-            Err(error) if has_code(&error, &[Code::Unimplemented]) => None,
-            running => running?.flatten(),
-        };
+    let running = match (!again)
+        .then(|| connection.wait(connection.client.running_batch_of(text.as_bytes())))
+        .transpose()
+    {
+        Err(error) if has_code(&error, &[Code::Unimplemented]) => None,
+        running => running?.flatten(),
+    };
 
     if let Some(BatchProgress { id, .. }) = running {
         terminal::message(format_args!(
@@ -195,7 +197,7 @@ fn submit(file: &Path, again: bool, options: &Options) -> anyhow::Result<String>
         return Ok(id);
     }
 
-    let id = match session.wait(session.client.create_batch(&name, &endpoint, text.into_bytes())) {
+    let id = match connection.wait(connection.client.create_batch(&name, &endpoint, text.into_bytes())) {
         Ok(batch) => batch.id,
         Err(error) if error.status().and_then(invalid_field).as_deref() == Some("endpoint") => {
             bail!("line {line}: correct its url: {error}")
@@ -210,15 +212,15 @@ fn submit(file: &Path, again: bool, options: &Options) -> anyhow::Result<String>
 }
 
 fn finish(id: &str, options: &Options) -> anyhow::Result<ExitCode> {
-    let session = options.target.open()?;
-    let batch = session.wait(wait(&session.client, id, options.target.timeout()))?;
+    let connection = options.target.open()?;
+    let batch = connection.wait(wait(&connection.client, id, options.target.timeout()))?;
     ensure!(
         batch.errors.is_empty(),
         "the file is invalid, so no request has run:\n{}",
         batch.errors.join("\n")
     );
 
-    let saved = session.wait(download(&session.client, &batch, options.output.as_deref()));
+    let saved = connection.wait(download(&connection.client, &batch, options.output.as_deref()));
     saved.with_context(|| format!("the results are not all written: run `helixflow batch wait {id}`"))?;
 
     let BatchProgress { status, completed, failed, total, reason, .. } = batch;

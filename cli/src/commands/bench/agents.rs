@@ -55,11 +55,11 @@ pub(super) fn run(args: &Args) -> anyhow::Result<ExitCode> {
         "--output names the JSON file, such as agents.json; the page goes beside it"
     );
 
-    let session = args.target.open()?;
-    let disk = session.env.disk.as_ref();
+    let connection = args.target.open()?;
+    let disk = connection.env.disk.as_ref();
     let (trace, hash) = args.search.trace.as_ref().map(|path| read_trace(disk, path)).transpose()?.unzip();
     let mut report = AgentReport::new(AgentOptions {
-        model: session.wait(served_model(args.model.as_deref(), &session.client))?,
+        model: connection.wait(served_model(args.model.as_deref(), &connection.client))?,
         trace: hash,
         first_agents: args.search.first_agents,
         max_agents: args.search.max_agents,
@@ -71,12 +71,18 @@ pub(super) fn run(args: &Args) -> anyhow::Result<ExitCode> {
         seed: args.seed,
     });
 
-    let is_complete = session.wait(unless_interrupted(async {
+    let is_complete = connection.wait(unless_interrupted(async {
         let mut bar = Progress::new("benchmark", PROGRESS);
         let mut show =
             |ExperimentProgress { done, steps, activity }| bar.show(&activity, done as u64, steps as u64);
-        Ok(run_agents(&session.client, trace.as_ref(), session.env.random.as_ref(), &mut report, &mut show)
-            .await?)
+        Ok(run_agents(
+            &connection.client,
+            trace.as_ref(),
+            connection.env.random.as_ref(),
+            &mut report,
+            &mut show,
+        )
+        .await?)
     }))?;
 
     // A search takes an hour, so an interrupted one still reports its levels.

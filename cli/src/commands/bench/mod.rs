@@ -111,21 +111,21 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
         return agents::run(args);
     }
 
-    let session = args.target.open()?;
-    let report = session.wait(async {
-        let options = args.options(served_model(args.model.as_deref(), &session.client).await?);
+    let connection = args.target.open()?;
+    let report = connection.wait(async {
+        let options = args.options(served_model(args.model.as_deref(), &connection.client).await?);
         let mut bar = Progress::new("benchmark", PROGRESS);
         let mut show = |ExperimentProgress { done, steps, activity }| bar.show(&activity, done as u64, steps as u64);
         tokio::select! {
-            report = run_benchmark(&session.client, &options, session.env.random.as_ref(), &mut show) => anyhow::Ok(Some(report?)),
+            report = run_benchmark(&connection.client, &options, connection.env.random.as_ref(), &mut show) => anyhow::Ok(Some(report?)),
             _ = tokio::signal::ctrl_c() => Ok(None),
         }
     })?;
     let Some(report) = report else { return Ok(ExitCode::from(INTERRUPTED)) };
 
     let text = serde_json::to_string_pretty(&report).context("encoding the report")?;
-    reports::keep(session.env.disk.as_ref(), "bench", &report.options.model, &text);
-    args.publish(session.env.disk.as_ref(), &text, || print(&report))?;
+    reports::keep(connection.env.disk.as_ref(), "bench", &report.options.model, &text);
+    args.publish(connection.env.disk.as_ref(), &text, || print(&report))?;
     Ok(if report.failures() == report.requests { ExitCode::FAILURE } else { ExitCode::SUCCESS })
 }
 

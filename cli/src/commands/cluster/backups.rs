@@ -23,9 +23,9 @@ pub(super) fn store(place: &Path) -> anyhow::Result<Option<Store>> {
 
 pub(super) fn take(file: &Path, target: &Target) -> anyhow::Result<()> {
     let store = store(file)?;
-    let session = target.open()?;
+    let connection = target.open()?;
     let bar = bar(TEMPLATE);
-    let bytes = session.wait(session.client.backup(|read, total| {
+    let bytes = connection.wait(connection.client.backup(|read, total| {
         bar.set_length(total);
         bar.set_position(read);
     }))?;
@@ -35,7 +35,7 @@ pub(super) fn take(file: &Path, target: &Target) -> anyhow::Result<()> {
     if let Some(store) = store
         && let Some((cluster, _)) = backup.identity()
     {
-        session.wait(store.backups(cluster).put_manual(backup.taken_unix_ms, bytes.into()))?;
+        connection.wait(store.backups(cluster).put_manual(backup.taken_unix_ms, bytes.into()))?;
         return terminal::line(format_args!(
             "{} at {}: {}",
             store.address(),

@@ -110,8 +110,8 @@ pub(crate) fn run(command: Command) -> anyhow::Result<ExitCode> {
 }
 
 fn bootstrap(raft: Vec<String>, target: &Target) -> anyhow::Result<()> {
-    let session = target.open()?;
-    for CoordinatorMember { id, region, grpc, raft } in session.wait(session.client.bootstrap(raft))? {
+    let connection = target.open()?;
+    for CoordinatorMember { id, region, grpc, raft } in connection.wait(connection.client.bootstrap(raft))? {
         terminal::line(format_args!("coordinator-{id} in {region}: Raft {raft}, gRPC {grpc}"))?;
     }
 

@@ -24,12 +24,12 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 const CHECKS: usize = 64;
 
 pub(super) fn run(target: &Target) -> anyhow::Result<ExitCode> {
-    let session = target.open()?;
-    session.wait(secure(&session))
+    let connection = target.open()?;
+    connection.wait(secure(&connection))
 }
 
-async fn secure(session: &ClusterConnection) -> anyhow::Result<ExitCode> {
-    let client = &session.client;
+async fn secure(connection: &ClusterConnection) -> anyhow::Result<ExitCode> {
+    let client = &connection.client;
     if client.authorities().await?.is_empty() {
         client.add_authority(String::new(), String::new(), 0).await?;
     }
@@ -37,13 +37,14 @@ async fn secure(session: &ClusterConnection) -> anyhow::Result<ExitCode> {
     let status = client.status().await?;
     let folder = OperatorFolder::find()?;
     let certificate = folder.certificate(&status.cluster);
-    let now = session.env.wall_clock.now_unix_ms();
-    if !open_certificate(&session.env, &certificate).is_ok_and(|known| !known.time_to_renewal(now).is_zero())
+    let now = connection.env.wall_clock.now_unix_ms();
+    if !open_certificate(&connection.env, &certificate)
+        .is_ok_and(|known| !known.time_to_renewal(now).is_zero())
     {
         let CertificateRequest { key, request } = CertificateRequest::new()?;
         let issued = client.renew(request, Some(Identity::operator("first")?)).await?;
         let text = format!("{key}{}{}", issued.certificate, issued.authorities);
-        ca::write(&session.env, &certificate, &text)?;
+        ca::write(&connection.env, &certificate, &text)?;
     }
 
     let env = Env::real();

@@ -48,14 +48,16 @@ impl Evidence {
         since_unix_ms: i64,
         previous_report: String,
     ) -> anyhow::Result<Self> {
-        let session = target.open()?;
+        let connection = target.open()?;
         let _progress = Progress::new("collecting evidence", "{spinner} {prefix} {elapsed}");
         let request = CollectEvidenceRequest { since_unix_ms, previous_report };
-        let mut findings = session.wait(session.client.collect_evidence(request))?;
+        let mut findings = connection.wait(connection.client.collect_evidence(request))?;
         let mut lists: BTreeMap<String, Vec<Value>> =
             LISTS.into_iter().chain([DISK_TIERS]).map(|name| (name.to_owned(), Vec::new())).collect();
 
-        while let Some(Finding { place, problem, section, documents, .. }) = session.wait(findings.next())? {
+        while let Some(Finding { place, problem, section, documents, .. }) =
+            connection.wait(findings.next())?
+        {
             if !problem.is_empty() {
                 lists
                     .entry("problems".to_owned())

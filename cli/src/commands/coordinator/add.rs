@@ -15,11 +15,11 @@ use crate::output::terminal;
 const TEMPLATE: &str = "{prefix} {msg:8} [{bar:30}] {pos}/{len} entries";
 
 pub(crate) fn run(raft: String, observer: bool, target: &Target) -> anyhow::Result<ExitCode> {
-    let session = target.open()?;
-    session.wait(async {
+    let connection = target.open()?;
+    connection.wait(async {
         let mut interrupt = Interrupt::listen()?;
         tokio::select! {
-            done = add_coordinator(&session.client, raft, observer) => {
+            done = add_coordinator(&connection.client, raft, observer) => {
                 let AddCoordinatorProgress { member, role, .. } = done?;
                 let id = member.map_or(0, |member| member.id);
                 terminal::line(format_args!("coordinator-{id} is a member ({role})"))?;

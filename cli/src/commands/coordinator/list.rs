@@ -58,8 +58,8 @@ fn member(wire: v1::GroupMember, last_index: u64) -> Member {
 }
 
 pub(crate) fn run(json: bool, target: &Target) -> anyhow::Result<()> {
-    let session = target.open()?;
-    let group = Group::from(session.wait(session.client.coordinators())?);
+    let connection = target.open()?;
+    let group = Group::from(connection.wait(connection.client.coordinators())?);
     if json {
         return terminal::line(serde_json::to_string_pretty(&group).context("encoding the list")?);
     }

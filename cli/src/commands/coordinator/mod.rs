@@ -96,8 +96,8 @@ pub(crate) fn run(command: Command, verbose: u8) -> anyhow::Result<ExitCode> {
         Command::Add { raft, observer, target } => return add::run(raft, observer, &target),
         Command::Remove { id, target } => remove(id, &target)?,
         Command::TransferLeader { id, target } => {
-            let session = target.open()?;
-            let leader = session.wait(session.client.transfer_leader(id))?;
+            let connection = target.open()?;
+            let leader = connection.wait(connection.client.transfer_leader(id))?;
             terminal::line(format_args!("coordinator-{leader} is the leader"))?;
         }
         Command::Prefer { regions, target } => prefer(&regions, &target)?,
@@ -108,13 +108,13 @@ pub(crate) fn run(command: Command, verbose: u8) -> anyhow::Result<ExitCode> {
 }
 
 fn remove(id: u64, target: &Target) -> anyhow::Result<()> {
-    let session = target.open()?;
-    let mut coordinators = session.wait(session.client.status())?.coordinators.into_iter();
+    let connection = target.open()?;
+    let mut coordinators = connection.wait(connection.client.status())?.coordinators.into_iter();
     let leaving = coordinators.find(|known| known.member.as_ref().is_some_and(|member| member.id == id));
     let has_database =
         leaving.and_then(|leaving| leaving.storage).is_some_and(|storage| storage.has_database);
 
-    let was_member = session.wait(session.client.remove_coordinator(id))?;
+    let was_member = connection.wait(connection.client.remove_coordinator(id))?;
     anyhow::ensure!(
         was_member,
         "coordinator-{id} is not a member, so nothing was removed: `helixflow coordinator list` shows the ids"
@@ -131,15 +131,15 @@ fn remove(id: u64, target: &Target) -> anyhow::Result<()> {
 }
 
 fn prefer(regions: &[Region], target: &Target) -> anyhow::Result<()> {
-    let session = target.open()?;
+    let connection = target.open()?;
     let names: Vec<String> = regions.iter().map(ToString::to_string).collect();
-    session.wait(session.client.set_leader_regions(names.clone()))?;
+    connection.wait(connection.client.set_leader_regions(names.clone()))?;
     if names.is_empty() {
         return terminal::line("no leader region is preferred");
     }
 
     terminal::line(format_args!("preferred leader regions: {}", names.join(", ")))?;
-    let members = session.wait(session.client.coordinators())?.members;
+    let members = connection.wait(connection.client.coordinators())?.members;
     let has_coordinator = |region: &str| {
         members.iter().filter_map(|member| member.member.as_ref()).any(|member| member.region == region)
     };

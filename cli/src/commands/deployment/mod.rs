@@ -75,10 +75,10 @@ pub(crate) fn apply(args: &ApplyArgs) -> anyhow::Result<ExitCode> {
         .with_context(|| format!("{name} cannot be read: check the path and its permissions"))?;
     let file = DeploymentFile::parse(&name, bytes)?;
 
-    let session = args.target.open()?;
-    let budgets = session.wait(changed_budgets(&session.client, &file, args.prune))?;
+    let connection = args.target.open()?;
+    let budgets = connection.wait(changed_budgets(&connection.client, &file, args.prune))?;
     let ApplyDeploymentsResponse { deployments, plan } =
-        session.wait(send(&session.client, &file, &budgets, args))?;
+        connection.wait(send(&connection.client, &file, &budgets, args))?;
     report::print_notes(&deployments);
 
     if args.json {
@@ -103,7 +103,7 @@ pub(crate) fn apply(args: &ApplyArgs) -> anyhow::Result<ExitCode> {
 
     let versions =
         deployments.into_iter().filter(|one| one.after.is_some()).map(|one| (one.name, one.version_after));
-    session.wait(wait::until_settled(&session.client, versions.collect(), args.target.timeout()))
+    connection.wait(wait::until_settled(&connection.client, versions.collect(), args.target.timeout()))
 }
 
 #[expect(
@@ -198,8 +198,8 @@ fn has_same_template(one: &Deployment, other: &Deployment) -> bool {
 }
 
 pub(crate) fn export(args: &ExportArgs) -> anyhow::Result<ExitCode> {
-    let session = args.target.open()?;
-    terminal::write(session.wait(exported(&session.client, args.json))?)?;
+    let connection = args.target.open()?;
+    terminal::write(connection.wait(exported(&connection.client, args.json))?)?;
     Ok(ExitCode::SUCCESS)
 }
 

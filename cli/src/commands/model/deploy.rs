@@ -195,10 +195,10 @@ impl Source {
 }
 
 pub(super) fn add(args: &AddArgs) -> anyhow::Result<()> {
-    let session = args.target.open()?;
-    let client = &session.client;
-    let (name, local) = session.wait(args.source.find())?;
-    let known = session.wait(current(client, &name)).map_err(with_upgrade_advice)?;
+    let connection = args.target.open()?;
+    let client = &connection.client;
+    let (name, local) = connection.wait(args.source.find())?;
+    let known = connection.wait(current(client, &name)).map_err(with_upgrade_advice)?;
     let mut deployment = known.unwrap_or(Deployment { name, ..Default::default() });
     set_replicas(&mut deployment, args.replicas);
 
@@ -221,14 +221,14 @@ pub(super) fn add(args: &AddArgs) -> anyhow::Result<()> {
     }
 
     let kept = (local.is_none() && args.source.repeats(&deployment.model)).then(|| deployment.model.clone());
-    let mut request = session.wait(args.source.request(deployment, local))?;
+    let mut request = connection.wait(args.source.request(deployment, local))?;
     request.dry_run = args.dry_run;
     request.update_revision = kept.is_none();
     if let Some((model, deployment)) = kept.zip(request.deployments.first_mut()) {
         deployment.model = model;
     }
 
-    let answer = session.wait(args.source.apply(client, request))?.map_err(refusal)?;
+    let answer = connection.wait(args.source.apply(client, request))?.map_err(refusal)?;
     let applied = only(&answer)?;
     if let Some(plan) = &answer.plan {
         report::print_estimates(&applied.estimates)?;
@@ -254,10 +254,10 @@ fn set_replicas(deployment: &mut Deployment, replicas: Option<u32>) {
 }
 
 pub(super) fn roll_out(args: &RolloutArgs) -> anyhow::Result<ExitCode> {
-    let session = args.target.open()?;
-    let client = &session.client;
-    let (name, local) = session.wait(args.source.find())?;
-    let known = session.wait(current(client, &name)).map_err(with_upgrade_advice)?;
+    let connection = args.target.open()?;
+    let client = &connection.client;
+    let (name, local) = connection.wait(args.source.find())?;
+    let known = connection.wait(current(client, &name)).map_err(with_upgrade_advice)?;
     let mut deployment = known.with_context(|| {
         format!("{name} has no other version to replace: `helixflow model add` serves a model")
     })?;
@@ -274,22 +274,22 @@ pub(super) fn roll_out(args: &RolloutArgs) -> anyhow::Result<ExitCode> {
     let request = ApplyDeploymentsRequest {
         update_recipe: true,
         dry_run: args.dry_run,
-        ..session.wait(args.source.request(deployment, local))?
+        ..connection.wait(args.source.request(deployment, local))?
     };
 
-    let answer = session.wait(args.source.apply(client, request))?.map_err(refusal)?;
+    let answer = connection.wait(args.source.apply(client, request))?.map_err(refusal)?;
     let version = only(&answer)?.version_after.clone();
     if let Some(plan) = &answer.plan {
         return plan::print_dry_run(plan).map(|()| ExitCode::SUCCESS);
     }
 
-    session.wait(follow(client, &name, version, &args.target))
+    connection.wait(follow(client, &name, version, &args.target))
 }
 
 pub(super) fn roll_back(id: &str, target: &Target) -> anyhow::Result<ExitCode> {
-    let session = target.open()?;
-    let version = session.wait(session.client.roll_back(id)).map_err(with_upgrade_advice)?;
-    session.wait(follow(&session.client, id, version, target))
+    let connection = target.open()?;
+    let version = connection.wait(connection.client.roll_back(id)).map_err(with_upgrade_advice)?;
+    connection.wait(follow(&connection.client, id, version, target))
 }
 
 /// Waits for a rollout, and says how to go on.

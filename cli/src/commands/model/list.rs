@@ -21,8 +21,8 @@ const CLUSTER_TIMEOUT: Duration = Duration::from_secs(2);
 pub(super) fn run(json: bool, only_served: bool, target: &Target) -> anyhow::Result<()> {
     let catalogue = Catalogue::embedded()?;
     if only_served {
-        let session = target.open()?;
-        let status = ShownStatus::from(session.wait(session.client.status())?);
+        let connection = target.open()?;
+        let status = ShownStatus::from(connection.wait(connection.client.status())?);
         return if json {
             print_json(&status.models)
         } else {
@@ -30,7 +30,7 @@ pub(super) fn run(json: bool, only_served: bool, target: &Target) -> anyhow::Res
                 "{}{}{}",
                 models_table(&status),
                 unready(&status),
-                rollouts(&session)
+                rollouts(&connection)
             ))
         };
     }
@@ -40,15 +40,15 @@ pub(super) fn run(json: bool, only_served: bool, target: &Target) -> anyhow::Res
     }
 
     // Without a cluster, there is only the catalogue.
-    if let Ok(session) = target.open() {
-        match session.wait(async { timeout(CLUSTER_TIMEOUT, session.client.status()).await }) {
+    if let Ok(connection) = target.open() {
+        match connection.wait(async { timeout(CLUSTER_TIMEOUT, connection.client.status()).await }) {
             Ok(Ok(status)) => {
                 let status = ShownStatus::from(status);
                 terminal::line(format_args!(
                     "served by the cluster\n{}{}{}\n",
                     models_table(&status),
                     unready(&status),
-                    rollouts(&session)
+                    rollouts(&connection)
                 ))?;
             }
             _ => terminal::message("the cluster does not answer, so only the catalogue is listed\n"),
@@ -70,8 +70,9 @@ fn unready(status: &ShownStatus) -> String {
 
 /// Describes the rollouts that are in progress or were rolled back, autoscaling, and adapters. A cluster without a quorum, or of an earlier
 /// release, tells neither.
-fn rollouts(session: &ClusterConnection) -> String {
-    let Ok(Ok(all)) = session.wait(async { timeout(CLUSTER_TIMEOUT, session.client.deployments()).await })
+fn rollouts(connection: &ClusterConnection) -> String {
+    let Ok(Ok(all)) =
+        connection.wait(async { timeout(CLUSTER_TIMEOUT, connection.client.deployments()).await })
     else {
         return String::new();
     };

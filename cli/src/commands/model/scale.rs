@@ -70,24 +70,24 @@ impl LimitArgs {
 }
 
 pub(super) fn run(args: &Args) -> anyhow::Result<()> {
-    let session = args.target.open()?;
+    let connection = args.target.open()?;
     match args.replicas {
-        Some(replicas) => set_replicas(&session, args, replicas),
-        None => set_limits(&session, args),
+        Some(replicas) => set_replicas(&connection, args, replicas),
+        None => set_limits(&connection, args),
     }
 }
 
-fn set_replicas(session: &ClusterConnection, args: &Args, replicas: u32) -> anyhow::Result<()> {
+fn set_replicas(connection: &ClusterConnection, args: &Args, replicas: u32) -> anyhow::Result<()> {
     let id = &args.id;
-    let Some((version, before)) = served_versions(session, id, args.version.as_deref())?.pop() else {
+    let Some((version, before)) = served_versions(connection, id, args.version.as_deref())?.pop() else {
         return Ok(());
     };
     if args.dry_run {
         let request = ScaleModelRequest { model: id.clone(), version, replicas, write: None };
-        return plan::dry_run(session, vec![Change::ScaleModel(request)]);
+        return plan::dry_run(connection, vec![Change::ScaleModel(request)]);
     }
 
-    let all = session.wait(session.client.deployments()).map_err(with_upgrade_advice)?;
+    let all = connection.wait(connection.client.deployments()).map_err(with_upgrade_advice)?;
     let mut current =
         all.into_iter().filter(|status| status.version == version).filter_map(|status| status.deployment);
     let deployment = current.find(|known| known.name == *id);
@@ -95,7 +95,7 @@ fn set_replicas(session: &ClusterConnection, args: &Args, replicas: u32) -> anyh
 
     // During a rollout, the version has only a part of the deployment's replicas.
     let before = deployment.and_then(|known| known.replicas).unwrap_or(before);
-    session.wait(session.client.scale_model(id, &version, replicas))?;
+    connection.wait(connection.client.scale_model(id, &version, replicas))?;
 
     let result = if was_autoscaled {
         format!("gets {replicas} replicas, and autoscaling is off")
@@ -107,9 +107,9 @@ fn set_replicas(session: &ClusterConnection, args: &Args, replicas: u32) -> anyh
     terminal::line(format_args!("{id} version {version} {result}"))
 }
 
-fn set_limits(session: &ClusterConnection, args: &Args) -> anyhow::Result<()> {
+fn set_limits(connection: &ClusterConnection, args: &Args) -> anyhow::Result<()> {
     let id = &args.id;
-    let known = session.wait(current(&session.client, id)).map_err(with_upgrade_advice)?;
+    let known = connection.wait(current(&connection.client, id)).map_err(with_upgrade_advice)?;
     let mut deployment =
         known.with_context(|| format!("{id} is not served: `helixflow model list` shows the models"))?;
     args.limits.apply_to(&mut deployment)?;
@@ -119,7 +119,7 @@ fn set_limits(session: &ClusterConnection, args: &Args) -> anyhow::Result<()> {
         dry_run: args.dry_run,
         ..Default::default()
     };
-    let answer = session.wait(session.client.apply_deployments(request)).map_err(refusal)?;
+    let answer = connection.wait(connection.client.apply_deployments(request)).map_err(refusal)?;
     if let Some(plan) = &answer.plan {
         return plan::print_dry_run(plan);
     }

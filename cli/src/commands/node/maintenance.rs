@@ -37,15 +37,15 @@ pub(crate) struct Args {
 }
 
 pub(super) fn run(args: &Args, duty: Duty, force: bool) -> anyhow::Result<ExitCode> {
-    let session = args.target.open()?;
+    let connection = args.target.open()?;
     if args.dry_run {
         let change = |node| SetSchedulingRequest { node, duty: duty.into(), write: None, force };
         let changes = args.nodes.iter().copied().map(change).map(Change::SetScheduling);
-        plan::dry_run(&session, changes.collect())?;
+        plan::dry_run(&connection, changes.collect())?;
         return Ok(ExitCode::SUCCESS);
     }
 
-    let status = session.wait(session.client.confirmed_status())?;
+    let status = connection.wait(connection.client.confirmed_status())?;
     let find = |id: &u64| {
         let node = status.nodes.iter().find(|node| node.node == *id);
         node.with_context(|| {
@@ -55,9 +55,9 @@ pub(super) fn run(args: &Args, duty: Duty, force: bool) -> anyhow::Result<ExitCo
 
     for node in args.nodes.iter().map(find).collect::<anyhow::Result<Vec<_>>>()? {
         if force {
-            session.wait(session.client.force_drain(node.node))?;
+            connection.wait(connection.client.force_drain(node.node))?;
         } else {
-            session.wait(session.client.set_scheduling(node.node, duty))?;
+            connection.wait(connection.client.set_scheduling(node.node, duty))?;
         }
         if duty != Duty::Drain {
             terminal::line(format_args!("node-{} {}", node.node, outcome(node, duty)))?;
@@ -66,10 +66,10 @@ pub(super) fn run(args: &Args, duty: Duty, force: bool) -> anyhow::Result<ExitCo
 
     if duty == Duty::Drain {
         let names = args.nodes.iter().map(|node| format!("node-{node}")).collect::<Vec<_>>().join(", ");
-        return session.wait(async {
+        return connection.wait(async {
             let mut interrupt = Interrupt::listen()?;
             tokio::select! {
-                result = wait_until_empty(&session, &args.nodes, &names, "helixflow node uncordon") => result.map(|()| ExitCode::SUCCESS),
+                result = wait_until_empty(&connection, &args.nodes, &names, "helixflow node uncordon") => result.map(|()| ExitCode::SUCCESS),
                 () = interrupt.requested() => {
                     eprintln!("interrupted; the nodes keep draining; `helixflow node uncordon` cancels the drain");
                     Ok(ExitCode::from(INTERRUPTED))
@@ -96,7 +96,7 @@ fn outcome(before: &NodeStatus, duty: Duty) -> String {
 ///
 /// Messages call them `names`, and say that the command `undo` ends the drain.
 pub(crate) async fn wait_until_empty(
-    session: &ClusterConnection,
+    connection: &ClusterConnection,
     nodes: &[u64],
     names: &str,
     undo: &str,
@@ -106,7 +106,7 @@ pub(crate) async fn wait_until_empty(
     let mut last = None;
     let mut changed = Instant::now();
     loop {
-        let status = session.client.status().await?;
+        let status = connection.client.status().await?;
         let placed = placed_on(&status, nodes);
         let left = placed.max(running_on(&status, nodes));
         if left == 0 {
@@ -128,7 +128,7 @@ pub(crate) async fn wait_until_empty(
         }
 
         if placed > 0 && changed.elapsed() > GIVE_UP {
-            let plan = session.client.plan(Vec::new()).await?;
+            let plan = connection.client.plan(Vec::new()).await?;
             if plan.moves.is_empty() && !plan.blocked.is_empty() {
                 drop(progress);
                 bail!(

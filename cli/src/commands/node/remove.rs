@@ -33,10 +33,10 @@ pub(crate) struct Args {
 }
 
 pub(super) fn run(args: &Args) -> anyhow::Result<ExitCode> {
-    let session = args.target.open()?;
+    let connection = args.target.open()?;
     for node in &args.nodes {
-        session.wait(wait_until_lost(&session.client, *node))?;
-        session.wait(session.client.remove_node(*node)).map_err(with_upgrade_advice)?;
+        connection.wait(wait_until_lost(&connection.client, *node))?;
+        connection.wait(connection.client.remove_node(*node)).map_err(with_upgrade_advice)?;
         terminal::line(format_args!("node-{node} is removed"))?;
     }
 

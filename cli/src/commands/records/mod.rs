@@ -107,7 +107,7 @@ fn list(selection: &Selection, kind: RecordKind, columns: &[Column]) -> anyhow::
 struct Reader {
     // Dropped before the runtime that it uses.
     records: helixflow_client::RecordStream,
-    session: ClusterConnection,
+    connection: ClusterConnection,
     /// The selected tenant; empty for all.
     tenant: String,
 }
@@ -129,8 +129,8 @@ impl Reader {
             tenant: tenant.clone(),
         };
 
-        let session = target.open()?;
-        Ok(Self { records: session.wait(session.client.records(request))?, session, tenant })
+        let connection = target.open()?;
+        Ok(Self { records: connection.wait(connection.client.records(request))?, connection, tenant })
     }
 
     /// Passes all records on, and returns why some may be missing. They are counted on a terminal that gets nothing else meanwhile.
@@ -142,7 +142,7 @@ impl Reader {
         let count = shows_count.then(|| bar("{human_pos} records"));
         let mut warnings = Vec::new();
         let mut is_empty = true;
-        while let Some(batch) = self.session.wait(self.records.next())? {
+        while let Some(batch) = self.connection.wait(self.records.next())? {
             take(&batch.entries)?;
             is_empty &= batch.entries.is_empty();
             count.iter().for_each(|count| count.inc(batch.entries.len() as u64));
@@ -152,7 +152,10 @@ impl Reader {
         count.iter().for_each(|count| count.finish_and_clear());
         if is_empty
             && !self.tenant.is_empty()
-            && self.session.wait(self.session.client.tenant(&self.tenant)).is_ok_and(|known| known.is_none())
+            && self
+                .connection
+                .wait(self.connection.client.tenant(&self.tenant))
+                .is_ok_and(|known| known.is_none())
         {
             terminal::message(format_args!(
                 "helixflow: {} has no records, and is not in `helixflow tenant list`",

@@ -49,20 +49,23 @@ struct Place {
 
 /// Prints one JSON document. Its lists are printed as they arrive.
 pub(super) fn export(tenant: &TenantId, target: &Target) -> anyhow::Result<ExitCode> {
-    let session = target.open()?;
-    let known =
-        session.wait(session.client.tenants())?.into_iter().find(|known| known.tenant == tenant.as_str());
+    let connection = target.open()?;
+    let known = connection
+        .wait(connection.client.tenants())?
+        .into_iter()
+        .find(|known| known.tenant == tenant.as_str());
     if known.is_none() {
         terminal::message(format_args!(
             "helixflow: {tenant} is not in `helixflow tenant list`, so it has no settings and no keys"
         ));
     }
 
-    let keys = session.wait(session.client.keys())?.into_iter().filter(|key| key.tenant == tenant.as_str());
+    let keys =
+        connection.wait(connection.client.keys())?.into_iter().filter(|key| key.tenant == tenant.as_str());
     let keys: Vec<_> =
         keys.map(|key| json!({ "id": key.id, "expires_unix_ms": key.expires_unix_ms })).collect();
 
-    let mut people = match session.wait(session.client.people()) {
+    let mut people = match connection.wait(connection.client.people()) {
         // A coordinator of an earlier release has no console.
         Err(error)
             if error
@@ -76,7 +79,7 @@ pub(super) fn export(tenant: &TenantId, target: &Target) -> anyhow::Result<ExitC
     people.retain(|person| person.tenant == tenant.as_str());
 
     let request = FindTenantRequest { tenant: tenant.to_string(), export_answers: true };
-    let mut findings = session.wait(session.client.find_tenant(request))?;
+    let mut findings = connection.wait(connection.client.find_tenant(request))?;
     let settings = json!(known.map(super::to_json));
     let keys = json!(keys);
     let people = json!(people);
@@ -90,7 +93,9 @@ pub(super) fn export(tenant: &TenantId, target: &Target) -> anyhow::Result<ExitC
 
     // The batches come last.
     let mut before_batches = Some("],\n\"batches\":[");
-    while let Some(Finding { place, problem, section, mut documents, .. }) = session.wait(findings.next())? {
+    while let Some(Finding { place, problem, section, mut documents, .. }) =
+        connection.wait(findings.next())?
+    {
         if !problem.is_empty() {
             terminal::message(format_args!("helixflow: answers may be missing: {place}: {problem}"));
             is_complete = false;
@@ -164,9 +169,9 @@ pub(super) fn erase(args: &EraseArgs) -> anyhow::Result<ExitCode> {
 
 /// Refuses a name that is probably mistyped: one without settings, data or an earlier erasure. Returns whether the tenant is listed.
 fn check_existed(args: &EraseArgs) -> anyhow::Result<bool> {
-    let session = args.target.open()?;
+    let connection = args.target.open()?;
     let name = args.tenant.as_str();
-    let tenants = session.wait(session.client.tenants())?;
+    let tenants = connection.wait(connection.client.tenants())?;
     let is_listed = tenants.iter().any(|known| known.tenant == name);
     let may_have_data = |place: &Place| place.found > 0 || place.problem.is_some() || place.note.is_some();
     if is_listed
@@ -194,18 +199,18 @@ fn check_existed(args: &EraseArgs) -> anyhow::Result<bool> {
 
 fn visit_places(EraseArgs { tenant, target, .. }: &EraseArgs, dry_run: bool) -> anyhow::Result<Vec<Place>> {
     let title = if dry_run { "searching" } else { "erasing" };
-    let session = target.open()?;
+    let connection = target.open()?;
     let _progress = Progress::new(title, "{spinner} {prefix} {elapsed}");
     let mut findings = if dry_run {
         let request = FindTenantRequest { tenant: tenant.to_string(), export_answers: false };
-        session.wait(session.client.find_tenant(request))?
+        connection.wait(connection.client.find_tenant(request))?
     } else {
-        session.wait(session.client.erase_tenant(tenant.as_str()))?
+        connection.wait(connection.client.erase_tenant(tenant.as_str()))?
     };
 
     let mut places = BTreeMap::<String, Place>::new();
     loop {
-        let Finding { place, erased, found, problem, note, .. } = match session.wait(findings.next()) {
+        let Finding { place, erased, found, problem, note, .. } = match connection.wait(findings.next()) {
             Ok(Some(finding)) => finding,
             Ok(None) => break,
             // They tell more than the error that follows them.

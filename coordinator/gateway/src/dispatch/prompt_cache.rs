@@ -48,7 +48,7 @@ impl PromptCache {
     pub(crate) fn new(salt: TenantSalt, target: &Target, context: &CallContext, prompt: &Prompt) -> Self {
         let secret = salt.0.map(|[_, half]| u128::from_le_bytes(half).to_string()).unwrap_or_default();
         let scope = [context.tenant.as_str(), target.adapter_sha256(), &secret].concat();
-        let mut prefix = PrefixHashes::new(&target.model, &scope, context.session.as_deref());
+        let mut prefix = PrefixHashes::new(&target.model, &scope, context.affinity_key.as_deref());
         let mut messages = MessageHashes::new(&prefix);
         hash_prompt(prompt, &mut prefix, &mut messages);
         Self { salt, prefix, messages, sent: Mutex::default() }

@@ -10,7 +10,7 @@ pub(crate) const MAX_MEDIA_REQUEST: usize = MAX_MESSAGE - ADDED_BYTES;
 pub(crate) const MAX_REQUEST: usize = (8 << 20) - ADDED_BYTES;
 const ADDED_BYTES: usize = 64 << 10;
 
-/// The values that a request of any size may have. A long session of a coding agent has a few ten thousand.
+/// The values that a request of any size may have. A long conversation of a coding agent has a few ten thousand.
 const BASE_VALUES: usize = 1 << 16;
 /// The bytes of a request that allow one further value.
 const BYTES_PER_VALUE: usize = 64;

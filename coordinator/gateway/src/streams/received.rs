@@ -90,7 +90,7 @@ impl Dispatch {
             cache_salt: cache.salt.for_engines(),
             prefixes: cache.prefix.prefixes().map(Into::into).collect(),
             expected_cached_tokens: hit.cached,
-            continues_session: hit.continues_session,
+            continues_session: hit.continues_conversation,
             kept_by: if is_kept { self.conversations.coordinator.0 } else { 0 },
             kv_source: source.map(|source| KvSource {
                 peer: Some(source.peer.into()),

@@ -40,7 +40,7 @@ pub struct HealthRecord {
 /// The leases of every node at one moment.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Leases {
-    /// The time for which this coordinator has been judging without a pause. Silence from before does not count.
+    /// How long this coordinator has observed the nodes without a pause. Silence from before does not count.
     pub observed_for: Duration,
     /// The time since this coordinator was last cut off, that is, [isolated](is_isolated) while nodes were [`doubtful`](super::doubtful).
     /// `None` if it has not been since it began to judge.

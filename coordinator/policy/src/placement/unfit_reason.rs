@@ -7,7 +7,7 @@ use helixflow_model::{Bytes, ModelSpec};
 use super::ShortfallReason;
 use crate::state::Heat;
 
-/// What keeps a node from taking a replica of a model: the first condition that it does not meet, in the order in which they
+/// Why a node cannot take a replica of a model: the first condition that it does not meet, in the order in which they
 /// are checked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum UnfitReason {

@@ -1,5 +1,5 @@
 //! The cost of a prompt at each replica, in prompt tokens: those that it computes or loads, those that they evict, and the room that a new
-//! session will need.
+//! conversation will need.
 
 use std::time::Duration;
 
@@ -21,12 +21,12 @@ const LOST_TOKEN_WEIGHT: u64 = 2;
 const BACKLOG_PATIENCE: u64 = 16;
 /// A shared prefix that was used within this time is popular, so a further copy of it will serve later requests.
 const POPULAR_IDLE: Duration = Duration::from_secs(2);
-/// A replica with twice the mean working set costs a new session this many times its prompt. Above 1, an empty replica is worth
+/// A replica with twice the mean working set costs a new conversation this many times its prompt. Above 1, an empty replica is worth
 /// computing a shared system prompt again.
 const ROOM_WEIGHT: u64 = 2;
 /// The bound of a cache's crowding, in thousandths.
 const MAX_CROWDING: u64 = 4 * PERMILLE;
-/// The replica of a session's id counts as having this part of the prompt more. Many users may share an id, so it only breaks ties.
+/// The replica of an affinity key counts as having this part of the prompt more. Many users may share a key, so it only breaks ties.
 const HINT_DIVISOR: u64 = 4;
 
 /// A prompt, and the gateway's memory of earlier ones. The default is a call without a prompt.
@@ -48,7 +48,7 @@ pub struct ExpectedHit {
     /// Those of the whole prompt.
     pub prompt: u32,
     /// Whether it is an earlier turn of the same conversation.
-    pub continues_session: bool,
+    pub continues_conversation: bool,
     /// The slowest tier from which the replica has to load a part.
     pub tier: CacheTier,
     /// The time of that load, in computed tokens.
@@ -70,14 +70,14 @@ pub(super) struct Affinity {
     holders: [Option<(usize, ExpectedHit)>; MAX_HOLDERS],
     /// The tokens that every replica has.
     common: u32,
-    /// The last replica of the session's id.
+    /// The last replica of the affinity key.
     hinted: Option<usize>,
     /// The longest cached prefix.
     longest: u32,
     /// Whether that is popular, and no earlier turn of this conversation.
     is_popular: bool,
     /// The wait for other prompts at the replica with the longest prefix, unless that is popular. At an overloaded replica, only a
-    /// session waits.
+    /// conversation waits.
     backlog: Duration,
     /// Whether it needs a new home: it has no prefix of its own anywhere, or only at overloaded replicas.
     needs_room: bool,
@@ -100,7 +100,7 @@ impl Affinity {
 
         let mut found = Self { prompt: prompt.tokens(), recurrence: memory.recurrence(), ..Self::default() };
         found.hinted = prompt
-            .session()
+            .affinity_key()
             .and_then(|hash| users(hash).min_by_key(|(_, idle)| *idle))
             .map(|(index, _)| index);
 
@@ -132,7 +132,7 @@ impl Affinity {
             }
         }
 
-        found.is_popular &= !found.holders.iter().flatten().any(|(_, hit)| hit.continues_session);
+        found.is_popular &= !found.holders.iter().flatten().any(|(_, hit)| hit.continues_conversation);
 
         let homes = found
             .holders
@@ -143,14 +143,14 @@ impl Affinity {
         found.needs_room =
             homes.clone().all(|(home, _)| home.is_overloaded()) && prompt.fixed().next().is_some();
 
-        // In a crowded fleet, a few long prompts form a queue at one replica after the other. A session that left each such queue
+        // In a crowded fleet, a few long prompts form a queue at one replica after the other. A conversation that left each such queue
         // would be computed again, and cause the next one.
-        let awaited = homes.filter(|(home, hit)| hit.continues_session || !home.is_overloaded());
+        let awaited = homes.filter(|(home, hit)| hit.continues_conversation || !home.is_overloaded());
         found.backlog = awaited.map(|(home, _)| home.backlog_time(own(home.rank))).min().unwrap_or_default();
         found
     }
 
-    fn add(&mut self, index: usize, retained: Retained, continues_session: bool) {
+    fn add(&mut self, index: usize, retained: Retained, continues_conversation: bool) {
         let Some(slot) = self.holders.iter_mut().find(|slot| slot.is_none_or(|(known, _)| known == index))
         else {
             return;
@@ -164,7 +164,7 @@ impl Affinity {
             hit.tier = retained.tier;
         }
 
-        hit.continues_session |= continues_session;
+        hit.continues_conversation |= continues_conversation;
     }
 
     /// The candidates that a pick compares beside those that it draws.

@@ -116,7 +116,7 @@ impl MessageMemory {
             // Shared messages do not make one conversation, unless a request has ended with them.
             let is_same = messages.ends.iter().any(was_prompt)
                 || is_known(&turn.anchor)
-                || prompt.session().as_ref().is_some_and(is_known);
+                || prompt.affinity_key().as_ref().is_some_and(is_known);
             (is_same && unchanged < turn.messages)
                 .then_some(PromptHistory::Rewrites { tokens: turn.prefix.tokens, message: unchanged as u32 })
         };

@@ -52,7 +52,7 @@ impl KnownPrefix<'_> {
                     let hit = ExpectedHit {
                         cached: kept.tokens,
                         prompt: prompt.tokens(),
-                        continues_session: true,
+                        continues_conversation: true,
                         tier: kept.tier,
                         loading: kept.loading,
                     };

@@ -32,7 +32,7 @@
 //!
 //! # Prefix caches
 //! A prompt costs the tokens that a replica does not have in its cache, and those that they evict. A conversation therefore stays on
-//! its replica unless waiting there costs more. A new one goes where the sessions take the least of the cache, since it will grow.
+//! its replica unless waiting there costs more. A new one goes where the conversations take the least of the cache, since it will grow.
 //! Each gateway remembers where it sent prompts, and learns the other gateways' prompts and the evictions from the nodes' reports.
 //!
 //! # Heat

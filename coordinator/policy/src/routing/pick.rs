@@ -143,7 +143,7 @@ impl<'a> Pick<'a> {
                 && expected(candidate) <= expected(self.candidate).saturating_mul(EARLIER_RATIO)
         });
 
-        let hit = ExpectedHit { cached: self.hit.prompt, continues_session: true, ..self.hit };
+        let hit = ExpectedHit { cached: self.hit.prompt, continues_conversation: true, ..self.hit };
         candidate.map_or(self, |candidate| Self { candidate, hit, ..self })
     }
 }

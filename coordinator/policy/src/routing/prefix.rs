@@ -27,7 +27,7 @@ pub struct PrefixHashes {
     answers: u32,
     /// The hash of the second turn's prompt, once that has been answered.
     origin: u64,
-    session: Option<u64>,
+    affinity_key: Option<u64>,
     state: u64,
     bytes: u32,
 }
@@ -39,17 +39,17 @@ const fn length(index: usize) -> u32 {
 
 impl PrefixHashes {
     /// The hashes of an empty prompt. Prefix caches are separate for each model and tenant, so these are part of every
-    /// hash. `session` is the client's name for the requests that belong together.
-    pub fn new(model: &ModelId, tenant: &str, session: Option<&str>) -> Self {
+    /// hash. `affinity_key` is the client's name for the requests that belong together.
+    pub fn new(model: &ModelId, tenant: &str, affinity_key: Option<&str>) -> Self {
         let state = hash(hash(KEYS[0], model.as_str().as_bytes()), tenant.as_bytes());
-        let session = session.filter(|id| !id.is_empty()).map(|id| hash(!state, id.as_bytes()));
+        let affinity_key = affinity_key.filter(|id| !id.is_empty()).map(|id| hash(!state, id.as_bytes()));
         Self {
             hashes: [0; LENGTHS],
             count: 0,
             turns: [None; TURNS],
             answers: 0,
             origin: 0,
-            session,
+            affinity_key,
             state,
             bytes: 0,
         }
@@ -108,12 +108,12 @@ impl PrefixHashes {
         self.bytes / BYTES_PER_TOKEN
     }
 
-    /// The prefixes that a replica has once it has answered, in ascending length. The session's id comes first, and the whole
+    /// The prefixes that a replica has once it has answered, in ascending length. The affinity key comes first, and the whole
     /// prompt last.
     pub fn prefixes(&self) -> impl Iterator<Item = PromptPrefix> {
-        let session = self.session.map(|hash| PromptPrefix { hash, tokens: 0 });
+        let affinity_key = self.affinity_key.map(|hash| PromptPrefix { hash, tokens: 0 });
         let whole = (self.count > 0).then_some(self.end());
-        session.into_iter().chain(self.fixed()).chain(whole)
+        affinity_key.into_iter().chain(self.fixed()).chain(whole)
     }
 
     /// The prefixes at the fixed lengths, the shortest first.
@@ -132,8 +132,8 @@ impl PrefixHashes {
         repeated.turns[0].into_iter().chain(self.turns.into_iter().flatten())
     }
 
-    pub(super) const fn session(&self) -> Option<u64> {
-        self.session
+    pub(super) const fn affinity_key(&self) -> Option<u64> {
+        self.affinity_key
     }
 }
 
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn tenants_share_no_hash_and_short_prompts_have_only_that_of_their_session() {
+    fn tenants_share_no_hash_and_short_prompts_have_only_that_of_their_affinity_key() {
         let text = "the same text ".repeat(1000);
         let [one, other] = ["one", "other"].map(|tenant| Vec::from_iter(prompt(tenant, &[&text]).prefixes()));
         assert!(one.len() == 17 && one.iter().all(|hash| !other.contains(hash)));

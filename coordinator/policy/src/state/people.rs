@@ -48,7 +48,7 @@ pub struct Person {
     pub role: ConsoleRole,
 }
 
-/// A browser's session, or a link that can become one.
+/// A signed-in browser, or a link with which one can sign in.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SignIn {
     /// The person who holds it.
@@ -71,24 +71,26 @@ pub struct KeyOwner {
 /// A change of sign-ins or of owned keys.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PeopleChange {
-    /// Adds a link, or a session that the identity provider vouches for. The provider's word also ends the person's sessions with another
+    /// Adds a link, or a sign-in that the identity provider vouches for. The provider's word also ends the person's sign-ins with another
     /// tenant or role, and their keys in other tenants. A missing tenant is created.
     Add(KeyDigest, SignIn),
-    /// Exchanges a link for a session.
+    /// Exchanges a link for a sign-in.
     UseLink {
         /// The hash of the link's secret.
         link: KeyDigest,
-        /// The hash of the session's secret.
-        session: KeyDigest,
-        /// The end of the session.
+        /// The hash of the sign-in's secret.
+        #[serde(rename = "session")]
+        sign_in_digest: KeyDigest,
+        /// The end of the sign-in.
         expires: UnixMillis,
     },
-    /// Ends a session.
+    /// Ends a sign-in.
     SignOut(KeyDigest),
-    /// Adds a key of a session's person. A revocation that comes first leaves no such key behind.
+    /// Adds a key of a sign-in's person. A revocation that comes first leaves no such key behind.
     AddKey {
-        /// The hash of the session's secret.
-        session: KeyDigest,
+        /// The hash of the sign-in's secret.
+        #[serde(rename = "session")]
+        sign_in_digest: KeyDigest,
         /// The key's id.
         id: KeyId,
         /// The hash of the key's secret.
@@ -121,13 +123,13 @@ impl Key {
 }
 
 impl ClusterState {
-    /// All sessions and links by the hashes of their secrets, including some that have expired.
+    /// All sign-ins and links by the hashes of their secrets, including some that have expired.
     pub fn sign_ins(&self) -> &SharedMap<KeyDigest, SignIn> {
         &self.sign_ins
     }
 
-    /// Returns the session whose secret has this hash, if it is valid now.
-    pub fn console_session(&self, digest: KeyDigest, now: UnixMillis) -> Option<&SignIn> {
+    /// Returns the sign-in whose secret has this hash, if it is valid now.
+    pub fn valid_sign_in(&self, digest: KeyDigest, now: UnixMillis) -> Option<&SignIn> {
         self.sign_ins.get(&digest).filter(|known| !known.is_link && now < known.expires)
     }
 
@@ -135,18 +137,18 @@ impl ClusterState {
         let now = self.clock;
         let is_changed = match change {
             PeopleChange::Add(digest, sign_in) => self.add_sign_in(digest, sign_in).map(|()| true)?,
-            PeopleChange::UseLink { link, session, expires } => {
+            PeopleChange::UseLink { link, sign_in_digest, expires } => {
                 let known = self.sign_ins.get(&link).filter(|known| known.is_link && now < known.expires);
                 let used =
                     || refusal("this link is used or has expired: `helixflow console` prints a new one");
                 let person = known.ok_or_else(used)?.person.clone();
                 self.sign_ins.remove_mut(&link);
-                self.sign_ins.insert_mut(session, SignIn { person, expires, is_link: false });
+                self.sign_ins.insert_mut(sign_in_digest, SignIn { person, expires, is_link: false });
                 true
             }
             PeopleChange::SignOut(digest) => self.sign_ins.remove_mut(&digest),
-            PeopleChange::AddKey { session, id, digest, label, expires } => {
-                return self.add_own_key(session, id, digest, label, expires);
+            PeopleChange::AddKey { sign_in_digest, id, digest, label, expires } => {
+                return self.add_own_key(sign_in_digest, id, digest, label, expires);
             }
             PeopleChange::Revoke(name) => {
                 let before = (self.sign_ins.size(), self.keys().size());
@@ -194,7 +196,7 @@ impl ClusterState {
 
     fn add_own_key(
         &mut self,
-        session: KeyDigest,
+        sign_in_digest: KeyDigest,
         id: KeyId,
         digest: KeyDigest,
         label: String,
@@ -202,7 +204,7 @@ impl ClusterState {
     ) -> Result<CommandOutcome, CommandRefusal> {
         let now = self.clock;
         let known = self
-            .console_session(session, now)
+            .valid_sign_in(sign_in_digest, now)
             .ok_or_else(|| refusal("the sign-in has ended: sign in again"))?;
         let Person { name, tenant, .. } = known.person.clone();
         check_text("the key a name of", &label, MAX_LABEL_BYTES)?;

@@ -21,11 +21,11 @@ fn add(number: u8, name: &str, of: &str, role: ConsoleRole, is_link: bool) -> Pe
     )
 }
 
-fn key(session: u8, number: u8, expires: u64) -> PeopleChange {
+fn key(sign_in_digest: u8, number: u8, expires: u64) -> PeopleChange {
     let id = KeyId::new(format!("key-{number}")).unwrap();
     let label = "laptop".to_owned();
     PeopleChange::AddKey {
-        session: digest(session),
+        sign_in_digest: digest(sign_in_digest),
         id,
         digest: digest(number),
         label,
@@ -39,7 +39,7 @@ fn is_applied(state: &mut ClusterState, at: u64, change: PeopleChange) -> bool {
         == CommandOutcome::Applied
 }
 
-/// Ann, an admin, has session 1 and key 11. Bob, of the same tenant, has session 2 and key 12.
+/// Ann, an admin, has sign-in 1 and key 11. Bob, of the same tenant, has sign-in 2 and key 12.
 fn with_two_people() -> ClusterState {
     let mut state = ClusterState::default();
     state.apply(1, bootstrap());
@@ -63,11 +63,11 @@ fn held(state: &ClusterState) -> Vec<u8> {
 }
 
 #[test]
-fn a_link_works_once_until_it_expires_and_is_no_session() {
+fn a_link_works_once_until_it_expires_and_is_no_sign_in() {
     let mut state = with_two_people();
-    let use_link = |link, session| PeopleChange::UseLink {
+    let use_link = |link, sign_in_digest| PeopleChange::UseLink {
         link: digest(link),
-        session: digest(session),
+        sign_in_digest: digest(sign_in_digest),
         expires: UnixMillis(9 * END),
     };
 
@@ -76,7 +76,7 @@ fn a_link_works_once_until_it_expires_and_is_no_session() {
     }
 
     assert!(
-        state.console_session(digest(3), UnixMillis(0)).is_none()
+        state.valid_sign_in(digest(3), UnixMillis(0)).is_none()
             && !is_applied(&mut state, 0, key(3, 13, END))
     );
 
@@ -84,14 +84,14 @@ fn a_link_works_once_until_it_expires_and_is_no_session() {
     assert!(is_applied(&mut state, 0, use_link(3, 5)) && !is_applied(&mut state, 0, use_link(3, 6)));
     assert!(!is_applied(&mut state, 2 * END, use_link(4, 6)));
     assert_eq!(
-        [END, 9 * END].map(|now| state.console_session(digest(5), UnixMillis(now)).is_some()),
+        [END, 9 * END].map(|now| state.valid_sign_in(digest(5), UnixMillis(now)).is_some()),
         [true, false]
     );
     assert_eq!(held(&state), [1, 2, 4, 5, 11, 12]);
 }
 
 #[test]
-fn keys_and_sessions_end_with_their_owner_and_with_their_tenant() {
+fn keys_and_sign_ins_end_with_their_owner_and_with_their_tenant() {
     let mut state = with_two_people();
     assert!(is_applied(&mut state, 0, PeopleChange::Revoke("ann".to_owned())));
     assert!(!is_applied(&mut state, 0, key(1, 13, END)));

@@ -1,4 +1,4 @@
-//! Tests of routing by prefix caches: sessions stay, new ones go where there is room, and reports correct the gateway's memory.
+//! Tests of routing by prefix caches: conversations stay, new ones go where there is room, and reports correct the gateway's memory.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -18,8 +18,8 @@ use crate::support::{model, region};
 const NOW: Duration = Duration::from_secs(1000);
 
 /// A system prompt of 10,000 tokens, and turns of 2,000 that the letter fills.
-pub(crate) fn chat(letter: &str, turns: usize, session: Option<&str>) -> PrefixHashes {
-    let mut prompt = PrefixHashes::new(&model("m"), "tenant", session);
+pub(crate) fn chat(letter: &str, turns: usize, affinity_key: Option<&str>) -> PrefixHashes {
+    let mut prompt = PrefixHashes::new(&model("m"), "tenant", affinity_key);
     prompt.push(&[b'-'; 40_000]);
     for turn in 0..turns {
         if turn > 0 {
@@ -71,10 +71,11 @@ impl Gateway {
 }
 
 #[test]
-fn a_long_session_stays_unless_the_wait_costs_more_than_its_cache() {
+fn a_long_conversation_stays_unless_the_wait_costs_more_than_its_cache() {
     let mut gateway = Gateway::after(&chat("a", 50, None), 2);
     let next = chat("a", 51, None);
-    let hit = ExpectedHit { cached: 110_000, prompt: 112_000, continues_session: true, ..Default::default() };
+    let hit =
+        ExpectedHit { cached: 110_000, prompt: 112_000, continues_conversation: true, ..Default::default() };
     assert_eq!(gateway.picks(&next)[0], (2, hit));
 
     replica_of(&mut gateway.reports, 2).cache.working_set = 900_000;
@@ -89,7 +90,7 @@ fn a_long_session_stays_unless_the_wait_costs_more_than_its_cache() {
 }
 
 #[test]
-fn an_overloaded_replica_gives_sessions_to_an_empty_one_but_not_to_a_full_one() {
+fn an_overloaded_replica_gives_conversations_to_an_empty_one_but_not_to_a_full_one() {
     let mut gateway = Gateway::after(&chat("a", 50, None), 2);
     let next = chat("a", 51, None);
     *load_of(&mut gateway.reports, 2) =
@@ -102,7 +103,7 @@ fn an_overloaded_replica_gives_sessions_to_an_empty_one_but_not_to_a_full_one() 
 }
 
 #[test]
-fn a_session_waits_behind_a_few_long_prompts_if_the_other_caches_are_as_full() {
+fn a_conversation_waits_behind_a_few_long_prompts_if_the_other_caches_are_as_full() {
     let mut gateway = Gateway::after(&chat("a", 50, None), 2);
     let next = chat("a", 51, None);
     (1..=4).for_each(|node| replica_of(&mut gateway.reports, node).cache.working_set = 1_000_000);
@@ -119,7 +120,7 @@ fn a_session_waits_behind_a_few_long_prompts_if_the_other_caches_are_as_full() {
 }
 
 #[test]
-fn a_new_session_goes_where_there_is_room_and_otherwise_to_its_system_prompt() {
+fn a_new_conversation_goes_where_there_is_room_and_otherwise_to_its_system_prompt() {
     let mut gateway = Gateway::after(&chat("a", 5, None), 2);
     let new = chat("b", 1, None);
     gateway.memory.record(&chat("a", 6, None), ReplicaId(2).into(), 20_000, NOW);
@@ -163,7 +164,7 @@ fn a_gateway_learns_of_evictions_and_restarts() {
 }
 
 #[test]
-fn a_session_returns_to_a_tier_unless_loading_takes_longer_than_computing_elsewhere() {
+fn a_conversation_returns_to_a_tier_unless_loading_takes_longer_than_computing_elsewhere() {
     let picked = |host_idle, load_permille| {
         let mut gateway = Gateway::after(&chat("a", 50, None), 2);
         let [eviction, of_host] =
@@ -183,7 +184,7 @@ fn a_session_returns_to_a_tier_unless_loading_takes_longer_than_computing_elsewh
 }
 
 #[test]
-fn a_gateway_learns_where_another_has_sent_a_session() {
+fn a_gateway_learns_where_another_has_sent_a_conversation() {
     let mut gateway = Gateway::after(&chat("other", 5, None), 1);
     let used = chat("a", 1, None)
         .prefixes()
@@ -195,7 +196,7 @@ fn a_gateway_learns_where_another_has_sent_a_session() {
 }
 
 #[test]
-fn a_sessions_id_breaks_ties_but_outweighs_neither_a_cache_nor_a_long_queue() {
+fn an_affinity_key_breaks_ties_but_outweighs_neither_a_cache_nor_a_long_queue() {
     let mut earlier = PrefixHashes::new(&model("m"), "tenant", Some("id"));
     earlier.push(b"another beginning");
     let mut gateway = Gateway::after(&earlier, 2);

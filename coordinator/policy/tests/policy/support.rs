@@ -318,10 +318,10 @@ fn any_change_of_people() -> impl Strategy<Value = Command> {
                         is_link: kind == 0,
                     },
                 ),
-                3 => PeopleChange::UseLink { link: one, session: other, expires },
+                3 => PeopleChange::UseLink { link: one, sign_in_digest: other, expires },
                 4 => PeopleChange::SignOut(one),
                 5 => PeopleChange::Revoke(name),
-                _ => PeopleChange::AddKey { session: one, id, digest: other, label: name, expires },
+                _ => PeopleChange::AddKey { sign_in_digest: one, id, digest: other, label: name, expires },
             };
             Command::ChangePeople { change: Box::new(change) }
         },

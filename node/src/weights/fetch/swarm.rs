@@ -16,7 +16,7 @@ use super::fetcher::Fetcher;
 use crate::peers::PeerNetwork;
 use crate::weights::error::FetchError;
 use crate::weights::progress::FetchStage;
-use crate::weights::transfer::holders::{Holder, PeerFiles};
+use crate::weights::transfer::holders::{Holder, LocateReply};
 use crate::weights::transfer::partial_file::FetchJob;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -121,14 +121,14 @@ impl Swarm {
         job: FetchJob,
         index: usize,
         origin: Origin,
-        answers: &[PeerFiles],
+        answers: &[LocateReply],
     ) -> impl Future<Output = Result<Result<(), CopyFailure>, FetchError>> + use<> {
         let mut distant = Vec::new();
         let mut last_resort = Vec::new();
         for (holder, answer) in self.holders.iter().zip(answers).filter(|(_, answer)| answer.may_have(index))
         {
             distant.extend(
-                (!matches!(answer, PeerFiles::Near { .. }) && !holder.has_failed())
+                (!matches!(answer, LocateReply::Near { .. }) && !holder.has_failed())
                     .then(|| Arc::clone(holder)),
             );
             last_resort.push(Arc::clone(holder));
@@ -150,10 +150,10 @@ impl Swarm {
 }
 
 /// Returns the peers of this region. A late one keeps its claims of the previous round, and is waited for like a slow one.
-fn near_peers(answers: &[PeerFiles], previous: &[PeerFiles]) -> Vec<PeerFiles> {
+fn near_peers(answers: &[LocateReply], previous: &[PeerFiles]) -> Vec<PeerFiles> {
     let peers = answers.iter().enumerate().filter_map(|(peer, answer)| match answer {
-        PeerFiles::Near { ticket, files } => Some(PeerFiles { peer, ticket: *ticket, files: files.clone() }),
-        PeerFiles::Late => previous.iter().find(|known| known.peer == peer).map(|known| PeerFiles {
+        LocateReply::Near { ticket, files } => Some(PeerFiles { peer, ticket: *ticket, files: files.clone() }),
+        LocateReply::Late => previous.iter().find(|known| known.peer == peer).map(|known| PeerFiles {
             files: known.files.iter().map(|state| FileState::Downloading.min(*state)).collect(),
             ..*known
         }),
@@ -169,14 +169,14 @@ mod tests {
     #[test]
     fn a_late_peer_keeps_its_claims_and_a_dead_one_does_not() {
         let known = near_peers(
-            &[PeerFiles::Near { ticket: 1, files: vec![FileState::Stored, FileState::Wanted] }],
+            &[LocateReply::Near { ticket: 1, files: vec![FileState::Stored, FileState::Wanted] }],
             &[],
         );
 
         assert_eq!(
-            near_peers(&[PeerFiles::Late], &known)[0].files,
+            near_peers(&[LocateReply::Late], &known)[0].files,
             [FileState::Downloading, FileState::Wanted]
         );
-        assert!(near_peers(&[PeerFiles::Silent], &known).is_empty());
+        assert!(near_peers(&[LocateReply::Silent], &known).is_empty());
     }
 }

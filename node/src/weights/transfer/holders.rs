@@ -57,7 +57,7 @@ pub(crate) struct Holder {
 }
 
 /// A node's answer about some files.
-pub(crate) enum PeerFiles {
+pub(crate) enum LocateReply {
     /// From a node of this region.
     Near {
         ticket: u64,
@@ -71,7 +71,7 @@ pub(crate) enum PeerFiles {
     Silent,
 }
 
-impl PeerFiles {
+impl LocateReply {
     pub(crate) fn may_have(&self, index: usize) -> bool {
         match self {
             Self::Near { files, .. } | Self::Distant(files) => files.get(index) == Some(&FileState::Stored),
@@ -98,10 +98,10 @@ impl Holder {
         self.has_failed.load(Relaxed)
     }
 
-    pub(crate) async fn locate(&self, hashes: &[String]) -> PeerFiles {
+    pub(crate) async fn locate(&self, hashes: &[String]) -> LocateReply {
         let start = Instant::now();
         if start < *self.silent_until.lock() {
-            return PeerFiles::Late;
+            return LocateReply::Late;
         }
 
         let answer = match timeout(
@@ -111,10 +111,10 @@ impl Holder {
         .await
         {
             Ok(Ok(answer)) => answer.into_inner(),
-            Ok(Err(status)) if status.code() == Code::Unimplemented => return PeerFiles::Unknown,
+            Ok(Err(status)) if status.code() == Code::Unimplemented => return LocateReply::Unknown,
             failure => {
                 *self.silent_until.lock() = start + start.elapsed() * SILENCE_FACTOR;
-                return if failure.is_err() { PeerFiles::Late } else { PeerFiles::Silent };
+                return if failure.is_err() { LocateReply::Late } else { LocateReply::Silent };
             }
         };
 
@@ -127,9 +127,9 @@ impl Holder {
         });
 
         if answer.region == self.peers.region.as_str() {
-            PeerFiles::Near { ticket: answer.ticket, files: files.collect() }
+            LocateReply::Near { ticket: answer.ticket, files: files.collect() }
         } else {
-            PeerFiles::Distant(files.collect())
+            LocateReply::Distant(files.collect())
         }
     }
 

@@ -148,10 +148,11 @@ fn checks<'a>(args: &Args, disruptor: &'a Disruptor<'a>) -> Vec<(String, LocalBo
     all
 }
 
-fn open_caller(args: &Args, session: &ClusterConnection) -> anyhow::Result<Caller> {
-    let mut access = args.target.http_access(&session.env, args.url.clone(), args.authorities.clone())?;
+fn open_caller(args: &Args, connection: &ClusterConnection) -> anyhow::Result<Caller> {
+    let mut access = args.target.http_access(&connection.env, args.url.clone(), args.authorities.clone())?;
     if let Some(tenant) = &args.tenant {
-        let issued = session.wait(session.client.issue_access_token(tenant, "model-test", TOKEN_LIFE_S));
+        let issued =
+            connection.wait(connection.client.issue_access_token(tenant, "model-test", TOKEN_LIFE_S));
         access.key = Some(issued.context("--tenant needs an access token")?.0);
     }
 
@@ -159,21 +160,21 @@ fn open_caller(args: &Args, session: &ClusterConnection) -> anyhow::Result<Calle
     let (model, context) = models::find_for_test(&access, trusted.as_deref(), &args.model)?;
     let context = args.context.map_or(context, |limit| limit.min(context));
     let timeout = args.target.timeout().unwrap_or(TIMEOUT);
-    Caller::new(access, trusted.as_deref(), model, context, timeout, session.env.random.next_u64())
+    Caller::new(access, trusted.as_deref(), model, context, timeout, connection.env.random.next_u64())
 }
 
 pub(super) fn run(args: &Args) -> anyhow::Result<ExitCode> {
-    let session = args.target.open()?;
-    let caller = open_caller(args, &session)?;
+    let connection = args.target.open()?;
+    let caller = open_caller(args, &connection)?;
 
     if !args.disrupt.is_empty() && !args.yes {
         args.disrupt.iter().for_each(|kind| terminal::message(kind.effect()));
         ensure!(terminal::confirm("disrupt")?, "nothing was tested");
     }
 
-    let disruptor = Disruptor::new(Replicas { client: &session.client, caller: &caller });
+    let disruptor = Disruptor::new(Replicas { client: &connection.client, caller: &caller });
     let mut rows = Vec::new();
-    let is_complete = session.wait(unless_interrupted(async {
+    let is_complete = connection.wait(unless_interrupted(async {
         let all = checks(args, &disruptor);
         let mut bar = Progress::new("test", PROGRESS);
         let count = all.len() as u64;
@@ -186,14 +187,14 @@ pub(super) fn run(args: &Args) -> anyhow::Result<ExitCode> {
         Ok(())
     }));
 
-    let restored = session.wait(disruptor.restore());
-    let time = terminal::date(session.env.wall_clock.now_unix_ms().unsigned_abs());
+    let restored = connection.wait(disruptor.restore());
+    let time = terminal::date(connection.env.wall_clock.now_unix_ms().unsigned_abs());
     let text = format!(
         "{:#}",
         json!({ "model": caller.model, "context": caller.context, "time": time, "checks": rows })
     );
 
-    reports::keep(session.env.disk.as_ref(), "model-test", &caller.model, &text);
+    reports::keep(connection.env.disk.as_ref(), "model-test", &caller.model, &text);
     if args.json { terminal::line(text) } else { print(&rows) }?;
     restored?;
 

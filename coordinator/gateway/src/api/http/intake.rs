@@ -18,7 +18,7 @@ use crate::inference::Inference;
 use crate::request::error::RequestError;
 use crate::request::ignored_fields::IgnoredFields;
 
-/// The part of `prompt_cache_key` that tells sessions apart. OpenAI allows 64 characters.
+/// The part of `prompt_cache_key` that tells conversations apart. OpenAI allows 64 characters.
 const MAX_CACHE_KEY_BYTES: usize = 256;
 
 /// A JSON request that has been admitted.
@@ -67,7 +67,8 @@ impl HttpApi {
             members.get("prompt_cache_key").and_then(Value::as_str).filter(|key| !key.is_empty())
         {
             // The context is copied several times.
-            ticket.context.session = Some(key[..key.floor_char_boundary(MAX_CACHE_KEY_BYTES)].to_owned());
+            ticket.context.affinity_key =
+                Some(key[..key.floor_char_boundary(MAX_CACHE_KEY_BYTES)].to_owned());
         }
 
         // Reading the parameters tells what is wrong with a request without a model.

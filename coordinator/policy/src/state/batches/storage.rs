@@ -152,7 +152,7 @@ impl ClusterState {
     /// Returns the state of a cluster that is restored from this one, and so owns none of the parts in the object store.
     #[must_use]
     pub fn into_restored(mut self) -> Self {
-        // A session may have been revoked since the backup.
+        // A sign-in may have been revoked since the backup.
         self.sign_ins = crate::state::SharedMap::default();
         if let Some(identity) = self.identity.as_ref().filter(|_| self.stores_batch_details()) {
             self.batches.store = StoreClaim { lineage: identity.incarnation.0, adopted: UnixMillis(0) };

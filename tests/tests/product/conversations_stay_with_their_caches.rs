@@ -18,13 +18,13 @@ use serde_json::{Value, json};
 pub(crate) const REPORT_DELAY: Duration = Duration::from_millis(1500);
 
 /// A conversation whose first message has about 700 tokens.
-pub(crate) struct Session {
+pub(crate) struct Conversation {
     model: &'static str,
     name: String,
     pub(crate) messages: Vec<Value>,
 }
 
-impl Session {
+impl Conversation {
     pub(crate) fn new(model: &'static str, name: &str) -> Self {
         let content = format!("{name}. {}", "The tide is low. ".repeat(135));
         Self { model, name: name.to_owned(), messages: vec![json!({ "role": "user", "content": content })] }
@@ -63,8 +63,8 @@ impl Session {
     }
 }
 
-/// Fills the cache of a cluster's only replica, which holds about four sessions. For each turn, the node must predict the engine's
-/// cached tokens exactly, and the gateway their share within two blocks. Returns both shares in percent. An evicted session keeps at most
+/// Fills the cache of a cluster's only replica, which holds about four conversations. For each turn, the node must predict the engine's
+/// cached tokens exactly, and the gateway their share within two blocks. Returns both shares in percent. An evicted conversation keeps at most
 /// `common` percent: the blocks that it has in common with the others.
 pub(crate) fn predictions_agree_with_the_engine(
     cluster: &TestCluster,
@@ -79,12 +79,12 @@ pub(crate) fn predictions_agree_with_the_engine(
         Ok(series.and_then(|line| line.rsplit(' ').next()).context("the metric")?.parse()?)
     };
 
-    let mut sessions = ["a", "b", "c", "d", "e", "f"].map(|name| Session::new(model, name));
+    let mut conversations = ["a", "b", "c", "d", "e", "f"].map(|name| Conversation::new(model, name));
     let mut shares = Vec::new();
     for number in [0, 0, 1, 2, 3, 4, 5, 0, 5, 2] {
-        let id = sessions[number].request_id();
+        let id = conversations[number].request_id();
         let before = predicted()?;
-        let [prompt, cached] = sessions[number].ask(cluster, "coordinator-1", "")?;
+        let [prompt, cached] = conversations[number].ask(cluster, "coordinator-1", "")?;
         let explained = stdout_of(cluster.run(&["explain", &id])?)?;
         let expected =
             explained.split_once(" % of the prompt").and_then(|(before, _)| before.rsplit(' ').next());
@@ -156,7 +156,8 @@ fn evictions_are_known_and_a_backlog_waits_in_the_node_with_its_priority() -> Re
     thread::scope(|scope| {
         let cluster = &cluster;
         let low = "helixflow-priority: low\r\n";
-        let ask = |name| scope.spawn(move || Session::new("agent", name).ask(cluster, "coordinator-1", low));
+        let ask =
+            |name| scope.spawn(move || Conversation::new("agent", name).ask(cluster, "coordinator-1", low));
         ["1", "2", "3", "4", "5", "6", "7", "8"]
             .map(ask)
             .into_iter()
@@ -174,7 +175,7 @@ fn evictions_are_known_and_a_backlog_waits_in_the_node_with_its_priority() -> Re
 }
 
 #[test]
-fn a_session_finds_its_cache_through_every_gateway() -> Result<()> {
+fn a_conversation_finds_its_cache_through_every_gateway() -> Result<()> {
     let (cluster, log) = start("3", 100_000)?;
     stdout_of(cluster.run(&["model", "scale", "agent", "3"])?)?;
     cluster.wait_for("three replicas", |cluster| {
@@ -184,16 +185,16 @@ fn a_session_finds_its_cache_through_every_gateway() -> Result<()> {
             .is_some_and(|all| all.iter().filter(|one| one["phase"] == "ready").count() == 3)
     })?;
 
-    let mut sessions = ["a", "b", "c", "d", "e", "f"].map(|name| Session::new("agent", name));
+    let mut conversations = ["a", "b", "c", "d", "e", "f"].map(|name| Conversation::new("agent", name));
     for (turn, gateway) in ["coordinator-1", "coordinator-2", "coordinator-3"].into_iter().enumerate() {
         thread::sleep(REPORT_DELAY);
-        for session in &mut sessions {
-            let [prompt, cached] = session.ask(&cluster, gateway, "")?;
+        for conversation in &mut conversations {
+            let [prompt, cached] = conversation.ask(&cluster, gateway, "")?;
             assert_eq!(
                 cached > prompt * 8 / 10,
                 turn > 0,
                 "turn {turn} of {}: {cached} of {prompt}",
-                session.name
+                conversation.name
             );
         }
     }
