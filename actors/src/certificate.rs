@@ -127,8 +127,8 @@ impl<C: Fn(usize) -> Option<String>> CertificateKeeper<C> {
             self.tls.close();
         }
 
-        let holder = |one: helixflow_proto::v1::Revocation| {
-            Ok::<_, Status>((one.identity.unwrap_or_default().try_into()?, one.issued_until))
+        let holder = |revocation: helixflow_proto::v1::Revocation| {
+            Ok::<_, Status>((revocation.identity.unwrap_or_default().try_into()?, revocation.issued_until))
         };
         self.tls.revoke(revoked.into_iter().map(holder).collect::<Result<_, _>>()?);
         known.renews = self.tls.is_issued_by(&authorities);

@@ -54,9 +54,9 @@ impl GpuLeases {
     ) -> Result<GpuLease, ShardError> {
         // An unassigned shard may stay for good if the cluster has no other GPU for it, so it only delays the start.
         for (limit, waits_for_unassigned) in [(EXIT_TIME, true), (self.drain_timeout + EXTRA_TIME, false)] {
-            let has_room = |known: Occupancy| {
-                let is_blocked = waits_for_unassigned && known.unassigned > 0 && share.0 > 0;
-                !is_blocked && known.assigned + u32::from(share.0) <= u32::from(Permille::WHOLE.0)
+            let has_room = |occupancy: Occupancy| {
+                let is_blocked = waits_for_unassigned && occupancy.unassigned > 0 && share.0 > 0;
+                !is_blocked && occupancy.assigned + u32::from(share.0) <= u32::from(Permille::WHOLE.0)
             };
 
             let wait = async {

@@ -149,8 +149,9 @@ impl Membership {
 
     async fn forward(&self, mut updates: Streaming<v1::NodePart>) -> Result<(), Status> {
         while let Some(mut update) = updates.message().await? {
-            self.draining
-                .send_if_modified(|known| std::mem::replace(known, update.draining) != update.draining);
+            self.draining.send_if_modified(|was_draining| {
+                std::mem::replace(was_draining, update.draining) != update.draining
+            });
 
             // Before the shards, which must start under it.
             self.power.accept(&update).await;

@@ -54,10 +54,10 @@ impl RejoinProbe {
         }));
 
         let assigned = report.replicas.iter().map(|shard| shard.model.clone());
-        let unready = models.iter().map(|one| UnreadyReplicas {
-            model: &one.model,
-            starting: one.starting,
-            failed: one.failed,
+        let unready = models.iter().map(|model| UnreadyReplicas {
+            model: &model.model,
+            starting: model.starting,
+            failed: model.failed,
         });
 
         let UnreadyReplicas { model, starting, failed } =

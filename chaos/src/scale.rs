@@ -110,10 +110,11 @@ fn summarize(workload: &'static str, runs: &[Run]) -> ScaleResults {
     let count = runs.len() as f64;
     let rule = |scaler: Scaler| RuleResults {
         rule: scaler.name(),
-        within_target: sum(scaler, |one| one.within_target) / requests.max(1) as f64,
-        gpu_hours: sum(scaler, |one| one.gpu_seconds) / 3600.0 / count,
-        of_oracle: sum(scaler, |one| one.gpu_seconds) / sum(Scaler::Oracle, |one| one.gpu_seconds).max(1.0),
-        starts: sum(scaler, |one| one.starts) / count,
+        within_target: sum(scaler, |outcome| outcome.within_target) / requests.max(1) as f64,
+        gpu_hours: sum(scaler, |outcome| outcome.gpu_seconds) / 3600.0 / count,
+        of_oracle: sum(scaler, |outcome| outcome.gpu_seconds)
+            / sum(Scaler::Oracle, |outcome| outcome.gpu_seconds).max(1.0),
+        starts: sum(scaler, |outcome| outcome.starts) / count,
     };
 
     let is_better = |peer: &Scaler| {

@@ -76,7 +76,8 @@ impl ModelService for Service {
         };
 
         // Programs describe their models at every start, and a model that is served already is never refused.
-        choices.skips_engine_check |= state.models().values().any(|known| known.sha256 == model.spec.sha256);
+        choices.skips_engine_check |=
+            state.models().values().any(|stored| stored.sha256 == model.spec.sha256);
 
         let offers = self.offers(&state, &model, &choices, &context).await?;
         let setup = set_up(&state, &model, &choices, &offers);

@@ -57,7 +57,7 @@ impl Exposition {
         let mut text = String::new();
         for line in process.lines().chain(current.lines()).chain(cumulative) {
             let name = line.strip_prefix("# TYPE ").and_then(|rest| rest.split(' ').next());
-            let help = name.and_then(|name| HELP.iter().chain(self.help).find(|(known, _)| *known == name));
+            let help = name.and_then(|name| HELP.iter().chain(self.help).find(|(metric, _)| *metric == name));
             if let Some((name, help)) = help {
                 text.extend(["# HELP ", name, " ", help, "\n"]);
             }

@@ -288,8 +288,8 @@ impl TestCluster {
     /// As [`Self::run`].
     pub fn run_with_input(&self, arguments: &[&str], input: &str) -> Result<Output> {
         let data_dir = self.data_dir.to_str().context("the temporary path is not UTF-8")?;
-        let (own, for_engine) =
-            arguments.split_at(arguments.iter().position(|one| *one == "--").unwrap_or(arguments.len()));
+        let (own, for_engine) = arguments
+            .split_at(arguments.iter().position(|argument| *argument == "--").unwrap_or(arguments.len()));
         program::run_with(
             &[own, &["--data-dir", data_dir], for_engine].concat(),
             input,

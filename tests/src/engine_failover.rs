@@ -96,8 +96,9 @@ fn continued_streams(
 
     std::thread::scope(|scope| {
         let streams: Vec<_> = (0..STREAMS).map(|number| scope.spawn(move || read(number))).collect();
-        let have_begun =
-            |_: &TestCluster| begun.load(Relaxed) == STREAMS || streams.iter().any(|one| one.is_finished());
+        let have_begun = |_: &TestCluster| {
+            begun.load(Relaxed) == STREAMS || streams.iter().any(|stream| stream.is_finished())
+        };
         cluster.wait_for("all streams", have_begun)?;
 
         let node = held.nodes().pop_first().context("a node with streams")?;

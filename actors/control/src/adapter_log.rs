@@ -29,15 +29,15 @@ impl AdapterLog {
         }
 
         self.times.insert(load.weights, now);
-        self.loads.retain(|known| known.weights != load.weights);
+        self.loads.retain(|earlier| earlier.weights != load.weights);
         self.loads.insert(0, load);
         AdapterLoad::keep_first(&mut self.loads, MAX_OUTCOMES);
-        self.times.retain(|weights, _| self.loads.iter().any(|known| known.weights == *weights));
+        self.times.retain(|weights, _| self.loads.iter().any(|logged| logged.weights == *weights));
     }
 
     /// Returns whether to load an adapter whose outcome the leader waits for. A known one moves to the front, which other regions get.
     pub fn needs_trial(&mut self, weights: WeightsId, now: Duration) -> bool {
-        let Some(index) = self.loads.iter().position(|known| known.weights == weights) else { return true };
+        let Some(index) = self.loads.iter().position(|logged| logged.weights == weights) else { return true };
         self.loads[..=index].rotate_right(1);
 
         let age = now.saturating_sub(self.times.get(&weights).copied().unwrap_or_default());

@@ -59,17 +59,17 @@ impl HandoverLeases {
     /// Returns the progress of all gateways together; `None` unless one of them is handing conversations over.
     pub fn progress(&self, now: Duration) -> Option<HandoverProgress> {
         let updates = || self.gateways.values().flatten();
-        let known = |one: &Update| {
-            if one.is_current(now) && !self.is_closed { one.progress } else { one.progress.ended() }
+        let known = |update: &Update| {
+            if update.is_current(now) && !self.is_closed { update.progress } else { update.progress.ended() }
         };
         updates()
-            .any(|one| one.is_current(now))
+            .any(|update| update.is_current(now))
             .then(|| updates().map(known).reduce(HandoverProgress::plus))?
     }
 
     /// Returns whether a drain that began at this time still waits for a gateway.
     pub fn is_awaited(&self, began: Duration, now: Duration) -> bool {
-        self.gateways.values().any(|update| match update.filter(|one| one.is_current(began)) {
+        self.gateways.values().any(|update| match update.filter(|latest| latest.is_current(began)) {
             None => now < began + LEASE,
             Some(one) => (one.progress.pending > 0 && one.is_current(now)) || now < one.changed + SETTLING,
         })

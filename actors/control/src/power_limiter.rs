@@ -204,8 +204,11 @@ impl PowerLimiter {
         };
 
         // Idle GPUs lend their watts, and wait at the clock that they would get if all of their kind began to work.
-        let supplies =
-            [supply(|one| one.is_busy), supply(|one| one.is_busy || one.has_replica), supply(|_| true)];
+        let supplies = [
+            supply(|sample| sample.is_busy),
+            supply(|sample| sample.is_busy || sample.has_replica),
+            supply(|_| true),
+        ];
         let may_rise = now.saturating_sub(self.last_rise) >= INTERVAL;
         for ClockDomain { gpus, demand, is_busy, has_replica } in domains {
             let [busy, loaded, all] = supplies;

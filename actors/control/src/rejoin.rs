@@ -51,8 +51,9 @@ impl RejoinGate {
     ) -> Option<UnreadyReplicas<'a>> {
         self.models.extend(assigned);
         let is_own = |name: &str| self.models.iter().any(|model| model.as_str() == name);
-        let missing =
-            unready.into_iter().find(|one| is_own(one.model) || (self.is_unknown && one.starting > 0));
+        let missing = unready
+            .into_iter()
+            .find(|replicas| is_own(replicas.model) || (self.is_unknown && replicas.starting > 0));
         self.complete = missing.is_none().then(|| (self.complete.map_or(now, |(first, _)| first), now));
         missing
     }

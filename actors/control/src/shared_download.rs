@@ -133,9 +133,9 @@ impl SharedDownload {
             self.waited += elapsed;
         }
 
-        let peers: Vec<&PeerFiles> = peers.iter().filter(|one| !self.faulty.contains(&one.peer)).collect();
+        let peers: Vec<&PeerFiles> = peers.iter().filter(|peer| !self.faulty.contains(&peer.peer)).collect();
         let is_active = |state: &FileState| !matches!(state, FileState::Absent | FileState::Stored);
-        let is_shared = peers.iter().any(|one| now < GATHER_TIME || one.files.iter().any(is_active));
+        let is_shared = peers.iter().any(|peer| now < GATHER_TIME || peer.files.iter().any(is_active));
 
         // Peers begin at different files, so that few claims collide.
         let count = self.files.len();
@@ -161,7 +161,8 @@ impl SharedDownload {
         let mut holders = Vec::new();
         let mut is_taken = false;
         let mut is_contested = false;
-        for PeerFiles { peer, ticket, files } in peers.iter().filter(|one| !file.skipped.contains(&one.peer))
+        for PeerFiles { peer, ticket, files } in
+            peers.iter().filter(|peer| !file.skipped.contains(&peer.peer))
         {
             match files.get(index).copied().unwrap_or(FileState::Absent) {
                 FileState::Absent | FileState::Wanted => file.seen.retain(|(other, _), _| other != peer),

@@ -114,7 +114,7 @@ impl Member {
     /// Takes a heartbeat, and returns the answer.
     pub(super) fn receive(&self, order: GroupOrder) -> v1::RankStatus {
         self.requests.send_if_modified(|()| order.is_busy);
-        let known = self.view.borrow().order.as_ref().map(|known| (known.attempt, known.step()));
+        let known = self.view.borrow().order.as_ref().map(|previous| (previous.attempt, previous.step()));
         match known {
             Some((attempt, step)) if attempt != order.attempt && step > GroupStep::Gather => {
                 self.fail(format!("{} has been restarted", self.name(0)), None);

@@ -314,8 +314,8 @@ impl<R> Shards<R> {
         let desired = shard.successor?;
 
         // Each restart of a group is a new generation, so the budget lasts as long as its nodes stay.
-        let nodes = |one: &DesiredShard| {
-            Some(one.replica.group.as_ref()?.members.iter().map(|member| member.node).collect::<Vec<_>>())
+        let nodes = |shard: &DesiredShard| {
+            Some(shard.replica.group.as_ref()?.members.iter().map(|member| member.node).collect::<Vec<_>>())
         };
         let earlier = (desired.replica.group.is_some() && nodes(&desired) == nodes(&shard.desired))
             .then_some(shard.lifecycle);

@@ -80,9 +80,9 @@ fn solve(steps: &[&MeasuredStep]) -> Option<Row> {
     let mut sums = [[0.0; UNKNOWNS + 1]; UNKNOWNS];
     for step in steps {
         let row = row(step);
-        for (at, one) in row.iter().enumerate() {
-            row.iter().zip(&mut sums[at]).for_each(|(other, sum)| *sum += one * other);
-            sums[at][UNKNOWNS] += one * step.seconds;
+        for (at, entry) in row.iter().enumerate() {
+            row.iter().zip(&mut sums[at]).for_each(|(other, sum)| *sum += entry * other);
+            sums[at][UNKNOWNS] += entry * step.seconds;
         }
     }
 

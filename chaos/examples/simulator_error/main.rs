@@ -120,20 +120,20 @@ fn simulate(spec: &EngineSpec, trace: &[SimulatedRequest]) -> Vec<CompletedReque
     let mut engine = SimulatedEngine::new(spec, 0.0);
     let mut completed = Vec::new();
     for request in trace {
-        engine.advance(spec, request.arrival, 1.0, &mut |one| completed.push(one));
+        engine.advance(spec, request.arrival, 1.0, &mut |done| completed.push(done));
         engine.submit(spec, *request);
     }
 
-    engine.advance(spec, f64::MAX, 1.0, &mut |one| completed.push(one));
+    engine.advance(spec, f64::MAX, 1.0, &mut |done| completed.push(done));
     completed
 }
 
 /// Tokens per second, mean time to first token and mean time per token.
 fn metrics(completed: &[CompletedRequest]) -> [f64; 3] {
     let mean = |values: Vec<f64>| values.iter().sum::<f64>() / (values.len() as f64).max(1.0);
-    let tokens: f64 = completed.iter().map(|one| f64::from(one.request.answer)).sum();
-    let began = completed.iter().map(|one| one.request.arrival).fold(f64::INFINITY, f64::min);
-    let ended = completed.iter().map(|one| one.last_token).fold(0.0, f64::max);
+    let tokens: f64 = completed.iter().map(|done| f64::from(done.request.answer)).sum();
+    let began = completed.iter().map(|done| done.request.arrival).fold(f64::INFINITY, f64::min);
+    let ended = completed.iter().map(|done| done.last_token).fold(0.0, f64::max);
     let first = mean(completed.iter().map(CompletedRequest::time_to_first_token).collect());
     [
         tokens / (ended - began),

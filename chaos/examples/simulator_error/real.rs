@@ -125,7 +125,7 @@ impl RealEngine {
         let completed = self.run(&all)?;
         self.steps.clear();
 
-        let ended = completed.iter().map(|one| one.last_token).fold(0.0, f64::max);
+        let ended = completed.iter().map(|done| done.last_token).fold(0.0, f64::max);
         Ok(count as f64 / ended)
     }
 
@@ -139,7 +139,7 @@ impl RealEngine {
         let mut completed = Vec::new();
         let mut coming = trace.iter().peekable();
         loop {
-            while let Some(one) = coming.next_if(|one| one.arrival <= now) {
+            while let Some(one) = coming.next_if(|request| request.arrival <= now) {
                 self.request_count += 1;
                 scheduler.submit(RequestNumber(self.request_count), request(one, self.request_count))?;
                 open.insert(RequestNumber(self.request_count), (*one, None));

@@ -51,7 +51,7 @@ fn interleaved<'c, 'a, V>(
     let (mut forward, backward): (Vec<_>, Vec<_>) = clusters.iter().partition(|c| c.has_forward_zone());
     forward.sort_by_key(|span| span.first_returned);
     if let Some((one, next)) =
-        forward.iter().zip(forward.iter().skip(1)).find(|(one, next)| next.precedes(one))
+        forward.iter().zip(forward.iter().skip(1)).find(|(earlier, next)| next.precedes(earlier))
     {
         return Some((one, next));
     }

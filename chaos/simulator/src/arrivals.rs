@@ -69,7 +69,7 @@ pub(crate) fn length_moments(lengths: &Lengths) -> LengthMoments {
     /// Enough for an error of 0.5 %.
     const SAMPLES: u64 = 20_000;
     let drawn = (0..SAMPLES).map(|n| f64::from(length(lengths, 0, Stream::Answers, n)));
-    let (sum, squares) = drawn.fold((0.0, 0.0), |(sum, squares), one| (sum + one, squares + one * one));
+    let (sum, squares) = drawn.fold((0.0, 0.0), |(sum, squares), draw| (sum + draw, squares + draw * draw));
     LengthMoments { mean: sum / SAMPLES as f64, mean_square: squares / SAMPLES as f64 }
 }
 
@@ -108,7 +108,8 @@ mod tests {
         let expected = 200.0 * libm::exp(0.125);
         assert!((length_moments(&REQUESTS.answer).mean / expected - 1.0).abs() < 0.02);
         let share = Curve(vec![(0.0, 1.0)]);
-        let longest = Arrivals::new(&share, &REQUESTS, 1.0, 0.0, 1).take(20_000).map(|one| one.answer).max();
+        let longest =
+            Arrivals::new(&share, &REQUESTS, 1.0, 0.0, 1).take(20_000).map(|request| request.answer).max();
         assert_eq!(longest, Some(800));
     }
 }

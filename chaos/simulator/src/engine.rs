@@ -195,7 +195,10 @@ impl SimulatedEngine {
             rows = rows.min(spec.prefill_rows);
         }
 
-        let prompts = self.prefilling.iter().map(|one| (one.computed, one.request.prompt - one.computed));
+        let prompts = self
+            .prefilling
+            .iter()
+            .map(|sequence| (sequence.computed, sequence.request.prompt - sequence.computed));
         Step::plan(&spec.step, generating, self.context, rows, prompts)
     }
 
@@ -324,8 +327,8 @@ impl SimulatedEngine {
     pub fn expected(&self, spec: &EngineSpec, prompt: u32, answer: u32) -> f64 {
         let step =
             spec.step.of_generating(self.active() + 1) + spec.step.context_position * self.context as f64;
-        let backlog: u32 = self.queue.iter().map(|one| one.prompt - one.cached).sum::<u32>()
-            + self.prefilling.iter().map(|one| one.request.prompt - one.computed).sum::<u32>();
+        let backlog: u32 = self.queue.iter().map(|request| request.prompt - request.cached).sum::<u32>()
+            + self.prefilling.iter().map(|sequence| sequence.request.prompt - sequence.computed).sum::<u32>();
 
         // The batch is full until this many of its sequences have ended.
         let to_end = (self.open_requests() + 1).saturating_sub(spec.sequences);
@@ -365,7 +368,7 @@ impl SimulatedEngine {
     /// The engine's load report; the speed and the smoothed figures are left at 0.
     pub fn load(&self, spec: &EngineSpec) -> LoadReport {
         let queued = self.queue.iter().map(|request| request.prompt - request.transferred);
-        let active = self.prefilling.iter().map(|one| one.request.prompt - one.computed);
+        let active = self.prefilling.iter().map(|sequence| sequence.request.prompt - sequence.computed);
         LoadReport {
             queued: self.queue.len() as u32,
             active: self.active() as u32,

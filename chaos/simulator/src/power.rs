@@ -186,9 +186,9 @@ pub fn serve_within_budget(
             }
         }
 
-        let mut on_completed = |one: CompletedRequest| {
-            if measured.contains(&one.request.arrival) {
-                outcome.served.record_completion(&one, &serving.objective);
+        let mut on_completed = |done: CompletedRequest| {
+            if measured.contains(&done.request.arrival) {
+                outcome.served.record_completion(&done, &serving.objective);
             }
         };
         let watts = nodes.iter_mut().map(|node| node.advance(TICK * (tick + 1), &mut on_completed)).sum();

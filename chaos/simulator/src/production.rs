@@ -94,7 +94,8 @@ impl ProductionRouting {
         in_flight: impl Fn(usize) -> InFlight,
         random: u64,
     ) -> Option<usize> {
-        let decoder = self.table.ready(&self.model).find(|one| one.fence.replica.0 == decoder as u64)?;
+        let decoder =
+            self.table.ready(&self.model).find(|candidate| candidate.fence.replica.0 == decoder as u64)?;
         let query = PrefillQuery {
             adapter: None,
             decoder,

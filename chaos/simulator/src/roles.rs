@@ -108,7 +108,7 @@ pub fn serve_with_roles(
 
     let mut requests = requests(mix, seed).take_while(|request| request.arrival < seconds).peekable();
     let mut tick = 0_u32;
-    while requests.peek().is_some() || fleet.replicas.iter().any(|one| one.open() > 0) {
+    while requests.peek().is_some() || fleet.replicas.iter().any(|replica| replica.open() > 0) {
         let now = f64::from(tick) * TICK;
         if tick.is_multiple_of(TICKS_PER_REPORT) {
             fleet.report(now);
@@ -189,14 +189,14 @@ impl Fleet {
 
     fn advance(&mut self, until: f64, prefill: usize, gigabits: f64) {
         for (number, replica) in self.replicas.iter_mut().enumerate() {
-            replica.engine.advance(&self.spec, until, 1.0, &mut |one: CompletedRequest| {
+            replica.engine.advance(&self.spec, until, 1.0, &mut |done: CompletedRequest| {
                 if number < prefill {
-                    let time = f64::from(one.request.prompt) * BITS_PER_TOKEN / (gigabits * 1e9);
-                    return self.transfers.push((one.last_token + time, one.request.number as usize));
+                    let time = f64::from(done.request.prompt) * BITS_PER_TOKEN / (gigabits * 1e9);
+                    return self.transfers.push((done.last_token + time, done.request.number as usize));
                 }
 
-                let first = one.time_to_first_token();
-                let each = one.time_per_token().unwrap_or_default();
+                let first = done.time_to_first_token();
+                let each = done.time_per_token().unwrap_or_default();
                 self.outcome.first_token.add(first);
                 self.outcome.per_token.add(each);
                 self.outcome.good +=

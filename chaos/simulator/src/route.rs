@@ -173,21 +173,21 @@ impl Simulation<'_> {
             while let Some(number) = self
                 .replicas
                 .get_mut(replica)
-                .and_then(|one| one.next_answered(self.requests, &self.spec, now))
+                .and_then(|target| target.next_answered(self.requests, &self.spec, now))
             {
                 self.gateways.request_answered(self.gateway(number), replica, number);
             }
 
-            for one in completed.drain(..) {
+            for done in completed.drain(..) {
                 if let Some(state) = self.replicas.get_mut(replica) {
-                    state.release(&one, self.requests, now);
+                    state.release(&done, self.requests, now);
                 }
 
                 self.open -= 1;
-                self.gateways.request_ended(self.gateway(one.request.number as usize), replica);
-                if one.request.arrival >= self.start + self.fleet.warm_up {
-                    self.outcome.first_token.push(one.time_to_first_token());
-                    self.outcome.completion.push(one.last_token - one.request.arrival);
+                self.gateways.request_ended(self.gateway(done.request.number as usize), replica);
+                if done.request.arrival >= self.start + self.fleet.warm_up {
+                    self.outcome.first_token.push(done.time_to_first_token());
+                    self.outcome.completion.push(done.last_token - done.request.arrival);
                 }
             }
         }

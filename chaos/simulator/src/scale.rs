@@ -104,9 +104,14 @@ pub fn compare_scalers(
     start: StartTimes,
 ) -> Result<Vec<ScaleOutcome>, InvalidName> {
     let spec = Serving::engine(ProductName::H100);
-    let models = requests.iter().map(|one| one.model + 1).max().unwrap_or(0);
-    let of_model =
-        |model| requests.iter().filter(|one| one.model == model).map(|one| one.request).collect::<Vec<_>>();
+    let models = requests.iter().map(|arrival| arrival.model + 1).max().unwrap_or(0);
+    let of_model = |model| {
+        requests
+            .iter()
+            .filter(|arrival| arrival.model == model)
+            .map(|arrival| arrival.request)
+            .collect::<Vec<_>>()
+    };
     let schedules: Vec<_> =
         (0..models).map(|model| Schedule::of(&of_model(model), &spec, start.cold)).collect();
     Scaler::ALL.into_iter().map(|scaler| simulate(requests, scaler, &schedules, &spec, start)).collect()
@@ -133,7 +138,7 @@ fn simulate(
     let mut second = 0;
     while second < end || fleet.has_requests() {
         let (arrivals, later) =
-            rest.split_at(rest.partition_point(|one| one.request.arrival < f64::from(second + 1)));
+            rest.split_at(rest.partition_point(|arrival| arrival.request.arrival < f64::from(second + 1)));
         fleet.run_second(&leader, second, arrivals, second < end);
         rest = later;
         second += 1;

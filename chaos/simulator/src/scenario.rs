@@ -151,8 +151,11 @@ impl Scenario {
             self.warmer.iter().map(|warmer| &warmer.rows).chain(self.fans.iter().map(|fans| &fans.rows));
         let fans = |fans: &FanFailure| fans.from < fans.to && fans.speed > 0.0 && fans.speed <= 1.0;
 
-        let lengths =
-            |one: &Lengths| one.median >= 1.0 && one.sigma >= 0.0 && f64::from(one.most) >= one.median;
+        let lengths = |distribution: &Lengths| {
+            distribution.median >= 1.0
+                && distribution.sigma >= 0.0
+                && f64::from(distribution.most) >= distribution.median
+        };
         let spans = [self.peak.hours, self.peak.hour];
         let checks = [
             (curves_are_valid, "a curve needs points in order of their hours"),

@@ -41,8 +41,8 @@ pub(super) fn compare_figures(
     before: &BTreeMap<FigureKind, Figure>,
     after: &BTreeMap<FigureKind, Figure>,
 ) -> Vec<Difference> {
-    let both = before.iter().filter_map(|(kind, one)| Some((*kind, *one, *after.get(kind)?)));
-    let is_below = |one: Figure, other: Figure| Some(one.high? < other.low?);
+    let both = before.iter().filter_map(|(kind, figure)| Some((*kind, *figure, *after.get(kind)?)));
+    let is_below = |lower: Figure, upper: Figure| Some(lower.high? < upper.low?);
     both.map(|(kind, before, after)| {
         let verdict = match (is_below(before, after), is_below(after, before)) {
             (Some(true), _) if kind.is_better_higher() => Verdict::Better,
@@ -71,7 +71,7 @@ mod tests {
         let verdicts = |before: f64, after: f64, requests| {
             let differences = compare(&report(before, requests), &report(after, requests));
             let kinds = [FigureKind::FirstTokenP99, FigureKind::PerTokenP50, FigureKind::GoodRequests];
-            kinds.map(|kind| differences.iter().find(|one| one.kind == kind).unwrap().verdict)
+            kinds.map(|kind| differences.iter().find(|difference| difference.kind == kind).unwrap().verdict)
         };
 
         use Verdict::{Better, Same, Unknown, Worse};

@@ -114,7 +114,8 @@ impl BenchmarkReport {
         };
 
         let answers: Vec<_> = outcomes.into_iter().map(answer).collect();
-        let sum = |count: fn(&MeasuredAnswer) -> u32| answers.iter().map(|one| u64::from(count(one))).sum();
+        let sum =
+            |count: fn(&MeasuredAnswer) -> u32| answers.iter().map(|answer| u64::from(count(answer))).sum();
         Self {
             requests: answers.len(),
             failed,

@@ -124,7 +124,9 @@ fn stopped_replicas(recording: &Recording) -> BTreeMap<Fence, Duration> {
     let mut fenced = BTreeMap::<Fence, Duration>::new();
     for sample in &recording.samples {
         // Only the first shard of a replica takes requests.
-        for shard in sample.shards.chunk_by(|one, next| one.fence == next.fence).filter_map(<[_]>::first) {
+        for shard in
+            sample.shards.chunk_by(|previous, next| previous.fence == next.fence).filter_map(<[_]>::first)
+        {
             if sample.nodes.get(&shard.node).is_some_and(|node| node.ready.contains(&shard.fence)) {
                 running.insert(shard.fence, (shard.node, sample));
             }
@@ -162,7 +164,7 @@ fn residency(experiment: &Experiment, recording: &Recording) -> Option<String> {
     let permitted = &experiment.load.regions;
     recording.services().find_map(|(at, fence)| {
         let region = *regions.get(&fence)?;
-        let is_outside = !permitted.is_empty() && permitted.iter().all(|one| one.as_str() != region);
+        let is_outside = !permitted.is_empty() && permitted.iter().all(|allowed| allowed.as_str() != region);
         is_outside.then(|| format!("the request of {at:.1?} was served in {region}"))
     })
 }

@@ -84,7 +84,8 @@ pub enum Measure {
 impl Measure {
     pub(super) fn of(self, recording: &Recording) -> f64 {
         let Recording { requests, operations, samples, .. } = recording;
-        let writes = || operations.iter().filter(|one| matches!(one.action, RegisterAction::Write(_)));
+        let writes =
+            || operations.iter().filter(|operation| matches!(operation.action, RegisterAction::Write(_)));
         let write_times = || writes().filter_map(|write| Some(write.returned? - write.invoked));
         let nodes = || samples.iter().flat_map(|sample| &sample.nodes);
         let nodes_that = |holds: fn(&NodeSample) -> bool| {
@@ -93,8 +94,12 @@ impl Measure {
 
         match self {
             Self::AnsweredRequests => requests.iter().filter_map(tokens).count() as f64,
-            Self::FailedRequests => requests.iter().filter(|one| tokens(one).is_none()).count() as f64,
-            Self::ContinuedStreams => requests.iter().filter(|one| one.stream.was_continued).count() as f64,
+            Self::FailedRequests => {
+                requests.iter().filter(|request| tokens(request).is_none()).count() as f64
+            }
+            Self::ContinuedStreams => {
+                requests.iter().filter(|request| request.stream.was_continued).count() as f64
+            }
             Self::TokensPerSecond => tokens_per_second(requests),
             Self::LongestPauseMs => {
                 requests.iter().map(longest_pause).max().unwrap_or_default().as_millis() as f64
@@ -120,12 +125,13 @@ impl Measure {
             Self::CalmFirstTokenMs => {
                 let calm = requests
                     .iter()
-                    .filter(|one| recording.faults.iter().all(|fault| one.end <= fault.during.start));
+                    .filter(|request| recording.faults.iter().all(|fault| request.end <= fault.during.start));
                 percentile_ms(calm.map(first_token), 99)
             }
             Self::FirstTokenMs => percentile_ms(during_faults(recording).map(first_token), 99),
             Self::BatchStepMs => {
-                let pairs = during_faults(recording).flat_map(|one| one.stream.token_times.windows(2));
+                let pairs =
+                    during_faults(recording).flat_map(|request| request.stream.token_times.windows(2));
                 percentile_ms(pairs.map(|pair| pair[1].saturating_sub(pair[0])), 50)
             }
         }
@@ -188,8 +194,9 @@ fn elections(samples: &[Sample]) -> f64 {
 }
 
 fn placed_replicas(samples: &[Sample]) -> f64 {
-    let replicas =
-        |count| distinct(samples.iter().take(count).flat_map(|one| &one.shards).map(|shard| shard.fence));
+    let replicas = |count| {
+        distinct(samples.iter().take(count).flat_map(|sample| &sample.shards).map(|shard| shard.fence))
+    };
     replicas(samples.len()) - replicas(1)
 }
 
@@ -219,7 +226,9 @@ fn oldest_report(samples: &[Sample]) -> Duration {
 
 /// Each stream tells when the run began by its coordinator's clock, give or take the request's way there.
 fn clock_spread(requests: &[RequestRecord]) -> f64 {
-    let origin = |one: &RequestRecord| Some(one.stream.began_unix_ms? as f64 / 1e3 - one.start.as_secs_f64());
+    let origin = |request: &RequestRecord| {
+        Some(request.stream.began_unix_ms? as f64 / 1e3 - request.start.as_secs_f64())
+    };
     let origins = || requests.iter().filter_map(origin);
     origins().reduce(f64::max).zip(origins().reduce(f64::min)).map_or(0.0, |(max, min)| (max - min).round())
 }

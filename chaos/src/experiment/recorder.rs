@@ -75,7 +75,7 @@ impl<'a> Recorder<'a> {
             coordinators,
             observers: endpoints
                 .chunks(1)
-                .map(|one| Client::new(env, one, options))
+                .map(|endpoint| Client::new(env, endpoint, options))
                 .collect::<Result<_, _>>()?,
             writers: clients(env, &endpoints, endpoints.len().max(1) as u16, options)?,
             origin: Instant::now(),
@@ -124,8 +124,10 @@ impl<'a> Recorder<'a> {
         let load = &self.experiment.load;
         let operator = &self.writers[0];
         let regions: Vec<String> = load.regions.iter().map(ToString::to_string).collect();
-        let permitted =
-            self.coordinators.iter().filter(|one| regions.is_empty() || regions.contains(&one.region));
+        let permitted = self
+            .coordinators
+            .iter()
+            .filter(|coordinator| regions.is_empty() || regions.contains(&coordinator.region));
         let endpoints: Vec<String> = permitted.map(|member| member.grpc.clone()).collect();
         if endpoints.is_empty() {
             return Err(ChaosError::Experiment("no coordinator is in load.regions: name others".to_owned()));

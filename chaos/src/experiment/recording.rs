@@ -168,7 +168,7 @@ impl NodeSample {
             is_restricted: standings
                 .any(|standing| standing.duty() != Duty::Full || standing.weight_permille <= 500),
             celsius: readings()
-                .filter_map(|one| one.core_millicelsius)
+                .filter_map(|reading| reading.core_millicelsius)
                 .max()
                 .map(|milli| f64::from(milli) / 1e3),
             clock_mhz: readings().filter_map(|reading| reading.core_clock_mhz).min(),

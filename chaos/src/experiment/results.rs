@@ -40,10 +40,10 @@ pub struct RunResult {
 impl RunResult {
     pub(super) fn of(experiment: &Experiment, seed: u64, recording: &Recording) -> Self {
         let measures: BTreeMap<_, _> =
-            Measure::VARIANTS.iter().map(|one| (*one, one.of(recording))).collect();
-        let violated = INVARIANTS
-            .iter()
-            .filter_map(|one| Some((one.name.to_owned(), (one.violation)(experiment, recording)?)));
+            Measure::VARIANTS.iter().map(|measure| (*measure, measure.of(recording))).collect();
+        let violated = INVARIANTS.iter().filter_map(|invariant| {
+            Some((invariant.name.to_owned(), (invariant.violation)(experiment, recording)?))
+        });
 
         let missed = experiment.bounds.iter().filter(|(measure, bound)| !bound.holds(measures[measure]));
         let missed = missed.map(|(measure, bound)| {

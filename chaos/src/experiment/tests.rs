@@ -274,8 +274,10 @@ fn every_file_is_shipped_with_a_baseline_and_the_manual_has_its_words() {
     assert_eq!(files, experiments.iter().map(|one| one.name.clone()).collect());
     assert_eq!(files, shipped_baseline().unwrap().into_keys().collect());
 
-    let kinds =
-        experiments.iter().flat_map(|one| &one.faults).map(|fault| <&str>::from(fault.kind).to_owned());
+    let kinds = experiments
+        .iter()
+        .flat_map(|experiment| &experiment.faults)
+        .map(|fault| <&str>::from(fault.kind).to_owned());
     for word in kinds.chain(Measure::VARIANTS.iter().map(ToString::to_string)) {
         assert!(include_str!("../../../docs/develop/chaos.md").contains(&format!("`{word}`")), "{word}");
     }

@@ -47,13 +47,16 @@ impl Timeline {
         let Recording { requests, operations, samples, faults, .. } = recording;
         let waits = |is_answered: bool| {
             let these = requests.iter().filter(move |request| tokens(request).is_some() == is_answered);
-            these.map(|one| (one.end.as_secs_f64(), longest_pause(one).as_millis() as f64)).collect()
+            these
+                .map(|request| (request.end.as_secs_f64(), longest_pause(request).as_millis() as f64))
+                .collect()
         };
 
         let writes =
             operations.iter().filter(|operation| matches!(operation.action, RegisterAction::Write(_)));
-        let writes = writes
-            .filter_map(|one| Some((one.returned? as f64 / 1e6, (one.returned? - one.invoked) as f64 / 1e3)));
+        let writes = writes.filter_map(|write| {
+            Some((write.returned? as f64 / 1e6, (write.returned? - write.invoked) as f64 / 1e3))
+        });
         let latency = [
             ("longest pause of a request", waits(true)),
             ("write", writes.collect()),
@@ -71,7 +74,7 @@ impl Timeline {
             seconds: requests.iter().map(|request| request.end).fold(recording.end(), Ord::max).as_secs_f64(),
             faults: faults
                 .iter()
-                .map(|one| (one.during.start.as_secs_f64(), one.during.end.as_secs_f64()))
+                .map(|fault| (fault.during.start.as_secs_f64(), fault.during.end.as_secs_f64()))
                 .collect(),
             events: events(recording),
             latency_ms: latency.map(|(name, points)| (name.to_owned(), points)).into(),
@@ -143,7 +146,7 @@ impl Timeline {
             chart.draw_series((!is_line).then(|| Text::new(number.to_string(), (*at, height), FONT)))?;
         }
 
-        let shown = series.iter().zip(COLOURS.iter().cycle()).filter(|(one, _)| !one.1.is_empty());
+        let shown = series.iter().zip(COLOURS.iter().cycle()).filter(|(line, _)| !line.1.is_empty());
         for (row, ((name, points), colour)) in (0..).zip(shown) {
             if is_line {
                 chart.draw_series(LineSeries::new(points.iter().copied(), colour.stroke_width(2)))?;
@@ -166,7 +169,10 @@ fn throughput(requests: &[RequestRecord], seconds: f64) -> Vec<(f64, f64)> {
         (0..(seconds / INTERVAL_S) as u32).map(|index| ((f64::from(index) + 0.5) * INTERVAL_S, 0.0)),
     );
 
-    for at in requests.iter().flat_map(|one| one.stream.token_times.iter().map(|after| one.start + *after)) {
+    for at in requests
+        .iter()
+        .flat_map(|request| request.stream.token_times.iter().map(|after| request.start + *after))
+    {
         if let Some((_, rate)) = points.get_mut((at.as_secs_f64() / INTERVAL_S) as usize) {
             *rate += 1.0 / INTERVAL_S;
         }

@@ -181,7 +181,7 @@ pub(super) fn evaluate(stage: &Stage, all: &[PolicyRuns]) -> Option<StageResults
     let helixflow = of(Policy::HelixFlow)?;
     let gpus = stage.spans.first()?.gpus;
     let mut hours: Vec<_> = stage.spans.iter().map(|span| (span.from, span.to)).collect();
-    hours.sort_by(|(one, _), (other, _)| one.total_cmp(other));
+    hours.sort_by(|(left, _), (right, _)| left.total_cmp(right));
     hours.dedup();
 
     let baseline_throttling = baseline.mean(|outcome| outcome.clock_limits_under_load.thermal_share());

@@ -39,7 +39,7 @@ pub fn names() -> Vec<&'static str> {
 
 /// Loads a scenario by its name.
 pub fn load(name: &str) -> Result<Scenario, StudyError> {
-    match TEXTS.iter().find(|(known, _)| *known == name) {
+    match TEXTS.iter().find(|(text_name, _)| *text_name == name) {
         Some((_, text)) => read(text),
         None => Err(StudyError::UnknownScenario { name: name.to_owned() }),
     }

@@ -68,9 +68,12 @@ impl Study {
 
     /// A row for each requirement and target: scenario, fleet, criterion, result and verdict.
     pub fn checks(&self) -> impl Iterator<Item = [String; 5]> {
-        let stages = self.scenarios.iter().flat_map(|one| one.stages.iter().map(move |stage| (one, stage)));
-        let checks =
-            stages.flat_map(|(one, stage)| stage.checks.iter().map(move |check| (one, stage, check)));
+        let stages = self
+            .scenarios
+            .iter()
+            .flat_map(|scenario| scenario.stages.iter().map(move |stage| (scenario, stage)));
+        let checks = stages
+            .flat_map(|(scenario, stage)| stage.checks.iter().map(move |check| (scenario, stage, check)));
         checks.map(|(scenario, stage, check)| {
             let verdict = match (stage.is_relevant, check.holds) {
                 (false, _) => "not relevant",
@@ -130,7 +133,8 @@ pub fn study(
     choose_caps(&mut plans, threads, on_progress)?;
     let mut jobs = Vec::new();
     for Plan { scenario, stages, settings } in &plans {
-        for (stage, setting) in stages.iter().flat_map(|stage| settings.iter().map(move |one| (stage, *one)))
+        for (stage, setting) in
+            stages.iter().flat_map(|stage| settings.iter().map(move |setting| (stage, *setting)))
         {
             let runs = (1..).zip(&stage.spans);
             jobs.extend(runs.map(|(seed, span)| Job { scenario, span: *span, setting, seed }));

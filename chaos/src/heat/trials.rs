@@ -27,8 +27,8 @@ pub(super) fn best_setting(policy: Policy, trials: &[(Setting, FleetOutcome)]) -
     let of_policy = || trials.iter().filter(|(setting, _)| setting.policy == policy);
     let best = of_policy().map(|(_, outcome)| outcome.goodput()).fold(0.0, f64::max);
     let good = of_policy().filter(|(_, outcome)| outcome.goodput() >= best * (1.0 - GOODPUT_TOLERANCE));
-    let chosen = good.min_by(|(_, one), (_, other)| {
-        let compare = |metric: Metric| metric.of(one).total_cmp(&metric.of(other));
+    let chosen = good.min_by(|(_, left), (_, right)| {
+        let compare = |metric: Metric| metric.of(left).total_cmp(&metric.of(right));
         compare(Metric::ThrottleSeconds).then_with(|| compare(Metric::P99Ttft))
     });
     chosen.map_or(Setting { policy, cap: None }, |(setting, _)| *setting)

@@ -162,7 +162,7 @@ impl Experiment<'_> {
                 continue;
             }
 
-            if restarted.as_ref().is_none_or(|(known, _)| known.pid != process.pid) {
+            if restarted.as_ref().is_none_or(|(previous, _)| previous.pid != process.pid) {
                 restarted = Some((process.clone(), Instant::now()));
             }
 

@@ -86,8 +86,10 @@ pub fn route_study(
     on_progress: &mut dyn FnMut(ExperimentProgress),
 ) -> Result<RouteStudy, InvalidName> {
     let RouteOptions { speeds, gateways, report_age, seed, threads, policies } = options;
-    let jobs: Vec<_> =
-        workloads.iter().flat_map(|one| policies.iter().map(move |balancer| (one, *balancer))).collect();
+    let jobs: Vec<_> = workloads
+        .iter()
+        .flat_map(|workload| policies.iter().map(move |balancer| (workload, *balancer)))
+        .collect();
     let simulate = |(workload, balancer): &(&WorkloadRequests, Balancer)| {
         let fleet = RoutedFleet {
             speeds: speeds.clone(),

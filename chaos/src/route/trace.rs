@@ -65,7 +65,7 @@ pub fn read_trace(bytes: &[u8], speed: f64) -> Result<Vec<TracedRequest>, Invali
         requests.push(TracedRequest::new(arrival, input_length, output_length, hash_ids)?);
     }
 
-    requests.sort_by(|one, other| one.arrival.total_cmp(&other.arrival));
+    requests.sort_by(|left, right| left.arrival.total_cmp(&right.arrival));
     if requests.is_empty() { Err(InvalidTrace::Empty) } else { Ok(requests) }
 }
 

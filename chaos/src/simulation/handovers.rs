@@ -51,7 +51,8 @@ impl HandoverLog {
 
     /// Describes a conversation that has left its tenant's regions.
     pub(super) fn escape(&self, permitted: &[Region]) -> Option<String> {
-        let outside = self.regions.iter().find(|one| !permitted.is_empty() && !permitted.contains(one))?;
+        let outside =
+            self.regions.iter().find(|region| !permitted.is_empty() && !permitted.contains(region))?;
         Some(format!("a conversation was sent to {outside}"))
     }
 }
@@ -63,9 +64,9 @@ pub(super) async fn start_agents(
     regions: &[Region],
 ) -> Result<JoinSet<()>, ChaosError> {
     let regions: Vec<String> = regions.iter().map(ToString::to_string).collect();
-    let is_permitted = |one: &&Member| regions.is_empty() || regions.contains(&one.region);
-    let gateways = members.iter().filter(|one| one.raft.is_some()).filter(is_permitted);
-    let endpoints: Vec<String> = gateways.map(|one| one.grpc.clone()).collect();
+    let is_permitted = |member: &&Member| regions.is_empty() || regions.contains(&member.region);
+    let gateways = members.iter().filter(|member| member.raft.is_some()).filter(is_permitted);
+    let endpoints: Vec<String> = gateways.map(|member| member.grpc.clone()).collect();
     let mut session = world.operator.open_session().await?;
     session.put_tenant(TENANT, TENANT, None).await?;
 

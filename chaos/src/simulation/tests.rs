@@ -246,7 +246,7 @@ async fn compete_for_gpus(seed: u64, bug: Option<PlantedBug>) -> (Option<String>
     let members = cluster.members().to_vec();
     let random = SeededRandom::new(seed);
     let endpoints: Vec<String> =
-        members.iter().filter(|one| one.raft.is_some()).map(|one| one.grpc.clone()).collect();
+        members.iter().filter(|member| member.raft.is_some()).map(|member| member.grpc.clone()).collect();
     let client = Client::new(cluster.env(), &endpoints, ClientOptions::default()).unwrap();
 
     for (id, gpu_thousandths) in [("a", 0), ("b", 0), ("c", 2000)] {
@@ -276,7 +276,10 @@ async fn compete_for_gpus(seed: u64, bug: Option<PlantedBug>) -> (Option<String>
 
         tokio::time::sleep(Duration::from_millis(500 + random.next_u64() % 3000)).await;
         let models = client.status().await.map(|status| status.models).unwrap_or_default();
-        let ids = models.iter().flat_map(|model| &model.replicas).filter_map(|one| Some(one.fence?.replica));
+        let ids = models
+            .iter()
+            .flat_map(|model| &model.replicas)
+            .filter_map(|replica| Some(replica.fence?.replica));
         last_replica = ids.fold(last_replica, u64::max);
     }
 

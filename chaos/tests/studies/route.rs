@@ -25,9 +25,9 @@ fn routing_is_never_slower_than_two_choices_and_finds_cached_prompts() {
     let fleets = [(&[1.0, 1.0, 0.7, 0.5][..], 4, 1.0), (&[1.0], 1, 0.0), (&[1.0], 4, 5.0)];
     for (speeds, gateways, report_age) in fleets {
         for workload in study(16, speeds, gateways, report_age).workloads {
-            let of = |name| workload.policies.iter().find(|one| one.policy == name).unwrap();
-            let p99 = |one: &PolicyTimes| {
-                [one.ttft_p99, one.completion_p99].map(|time| time.unwrap_or(f64::INFINITY))
+            let of = |name| workload.policies.iter().find(|times| times.policy == name).unwrap();
+            let p99 = |times: &PolicyTimes| {
+                [times.ttft_p99, times.completion_p99].map(|time| time.unwrap_or(f64::INFINITY))
             };
 
             let ours = of("helixflow");

@@ -47,7 +47,8 @@ fn a_trace_with_calendar_times_a_long_pause_and_an_overlong_prompt_is_replayed()
     };
     let trace = [(0, 100), (1, 9_000_000), (2, 100), (3600, 100)].map(line).join("\n");
     let results = scale_trace(&read_trace(trace.as_bytes(), 1.0).unwrap(), COLD).unwrap();
-    let figures: Vec<_> = results.rules.iter().map(|one| (one.rule, one.within_target, one.starts)).collect();
+    let figures: Vec<_> =
+        results.rules.iter().map(|result| (result.rule, result.within_target, result.starts)).collect();
 
     let expected = [
         ("helixflow", 0.5, 1.0),

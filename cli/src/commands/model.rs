@@ -161,10 +161,9 @@ fn remove(
     version: Option<&str>,
     dry_run: bool,
 ) -> anyhow::Result<()> {
-    let versions = match adapters(connection)
-        .into_iter()
-        .find(|(adapter, known)| adapter.name == id && version.is_none_or(|named| named == known))
-    {
+    let versions = match adapters(connection).into_iter().find(|(adapter, adapter_version)| {
+        adapter.name == id && version.is_none_or(|named| named == adapter_version)
+    }) {
         Some((_, version)) => vec![(version, 0)],
         None => served_versions(connection, id, version)?,
     };
@@ -200,8 +199,10 @@ fn remove(
 /// Returns the adapters with their versions; none from a cluster that cannot list them.
 fn adapters(connection: &ClusterConnection) -> Vec<(Deployment, String)> {
     let all = connection.wait(connection.client.deployments()).unwrap_or_default().into_iter();
-    all.filter_map(|status| Some((status.deployment.filter(|one| !one.base.is_empty())?, status.version)))
-        .collect()
+    all.filter_map(|status| {
+        Some((status.deployment.filter(|deployment| !deployment.base.is_empty())?, status.version))
+    })
+    .collect()
 }
 
 /// Returns the served versions of a model from old to new, or only the named one, each with its desired replicas.
@@ -214,11 +215,12 @@ fn served_versions(
     let versions = status
         .models
         .into_iter()
-        .filter_map(|known| known.model)
+        .filter_map(|described| described.model)
         .filter(|spec| spec.id == id)
         .map(|spec| (spec.version, spec.replicas));
 
-    let versions: Vec<_> = versions.filter(|(known, _)| version.is_none_or(|named| named == known)).collect();
+    let versions: Vec<_> =
+        versions.filter(|(listed_version, _)| version.is_none_or(|named| named == listed_version)).collect();
     if versions.is_empty() {
         if let Some((adapter, _)) =
             adapters(connection).iter().find(|(adapter, _)| adapter.name == id && version.is_none())

@@ -49,7 +49,7 @@ pub(crate) fn print_dry_run(plan: &PlanResponse) -> anyhow::Result<()> {
 pub(crate) fn to_json(plan: &PlanResponse) -> serde_json::Value {
     let blocked = |model: &BlockedModel| {
         let node =
-            |one: &helixflow_proto::v1::NodeObstacle| json!({ "node": one.node, "reason": one.reason });
+            |unfit: &helixflow_proto::v1::NodeObstacle| json!({ "node": unfit.node, "reason": unfit.reason });
         json!({ "summary": model.summary, "nodes": model.obstacles.iter().map(node).collect::<Vec<_>>() })
     };
     let blocked: Vec<_> = plan.blocked.iter().map(blocked).collect();

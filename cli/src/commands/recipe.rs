@@ -87,7 +87,11 @@ fn show(name: &str, target: &Target) -> anyhow::Result<()> {
     match added {
         Some(recipe) => terminal::write(toml::to_string(&Recipe::from(recipe))?),
         None => terminal::write(
-            SHIPPED_RECIPES.iter().find(|(known, _)| *known == name).ok_or_else(|| unknown(name))?.1,
+            SHIPPED_RECIPES
+                .iter()
+                .find(|(shipped_name, _)| *shipped_name == name)
+                .ok_or_else(|| unknown(name))?
+                .1,
         ),
     }
 }

@@ -108,15 +108,15 @@ fn list(args: &ListArgs) -> anyhow::Result<ExitCode> {
 
 /// Returns each region with its numbers of coordinators, live nodes and placed replicas.
 fn summary(status: &StatusResponse) -> Vec<Value> {
-    let region = |known: &RegionState| {
+    let region = |region_state: &RegionState| {
         let members = status.coordinators.iter().filter_map(|coordinator| coordinator.member.as_ref());
         json!({
-            "region": known.region,
-            "status": name(known),
-            "set_by_operator": known.by_operator,
-            "coordinators": members.filter(|member| member.region == known.region).count(),
-            "nodes": status.nodes.iter().filter(|node| node.region == known.region && node.health == "live").count(),
-            "replicas": replicas_in(status, &known.region),
+            "region": region_state.region,
+            "status": name(region_state),
+            "set_by_operator": region_state.by_operator,
+            "coordinators": members.filter(|member| member.region == region_state.region).count(),
+            "nodes": status.nodes.iter().filter(|node| node.region == region_state.region && node.health == "live").count(),
+            "replicas": replicas_in(status, &region_state.region),
         })
     };
     status.regions.iter().map(region).collect()
@@ -147,8 +147,9 @@ fn change(args: &RegionArgs, status: RegionStatus) -> anyhow::Result<ExitCode> {
     }
 
     let before = connection.wait(connection.client.status())?.regions;
-    let was_healthy =
-        before.iter().any(|known| known.region == *region && known.status() == RegionStatus::Healthy);
+    let was_healthy = before
+        .iter()
+        .any(|region_state| region_state.region == *region && region_state.status() == RegionStatus::Healthy);
     connection.wait(connection.client.set_region_status(region, status))?;
 
     match status {
@@ -248,8 +249,8 @@ fn drill(args: &DrillArgs) -> anyhow::Result<ExitCode> {
 
 /// Refuses a drill that would end a drain, or that nothing could take over.
 fn check_drill(status: &StatusResponse, region: &str) -> anyhow::Result<()> {
-    let known = status.regions.iter().find(|known| known.region == region);
-    if let Some(known) = known.filter(|known| known.status() != RegionStatus::Healthy) {
+    let known = status.regions.iter().find(|region_state| region_state.region == region);
+    if let Some(known) = known.filter(|region_state| region_state.status() != RegionStatus::Healthy) {
         bail!("{region} is {} already: run `helixflow region restore {region}` first", name(known));
     }
     if nodes_in(status, region).len() == status.nodes.len() {
@@ -312,7 +313,7 @@ async fn wait_for_takeover(
 /// Whether every replica that was placed since is ready on all its nodes.
 fn are_ready(status: &StatusResponse, before: &StatusResponse) -> bool {
     let is_ready = |node: u64, fence: Option<Fence>| {
-        let node = status.nodes.iter().find(|known| known.node == node);
+        let node = status.nodes.iter().find(|node_status| node_status.node == node);
         let mut replicas = node.into_iter().flat_map(|node| &node.replicas);
         replicas.any(|replica| replica.fence == fence && replica.phase() == ReplicaPhase::Ready)
     };

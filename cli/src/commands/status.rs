@@ -39,7 +39,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     } else {
         connection.wait(connection.client.status())?
     };
-    let coordinators = answer.coordinators.iter().filter_map(|known| known.member.as_ref());
+    let coordinators = answer.coordinators.iter().filter_map(|coordinator| coordinator.member.as_ref());
     let coordinators: Vec<String> = coordinators.map(|member| member.grpc.clone()).collect();
 
     // The answer matters more than a file that cannot be written.

@@ -136,7 +136,7 @@ impl Bundle {
 
         let recipes = call(client.recipes())
             .await
-            .map(|all| all.into_iter().map(|(name, one)| (name, json!(Recipe::from(one)))).collect());
+            .map(|all| all.into_iter().map(|(name, recipe)| (name, json!(Recipe::from(recipe)))).collect());
         self.add_json("recipes.json", "the recipes that admins have added", recipes);
 
         for coordinator in &status.coordinators {

@@ -154,7 +154,7 @@ pub(crate) fn run(command: Command) -> anyhow::Result<ExitCode> {
         Command::Quota { tenant, holder, limits, cached_token_percent, target } => {
             let connection = target.open()?;
             let known = connection.wait(connection.client.tenants())?;
-            let Some(known) = known.into_iter().find(|known| known.tenant == tenant.as_str()) else {
+            let Some(known) = known.into_iter().find(|listed| listed.tenant == tenant.as_str()) else {
                 anyhow::bail!("{tenant} does not exist: `helixflow key create {tenant}` creates it");
             };
 
@@ -180,7 +180,7 @@ pub(crate) fn run(command: Command) -> anyhow::Result<ExitCode> {
 
 /// Keeps the restrictions that no option names.
 fn keep_others(request: &mut RestrictTenantRequest, tenants: Vec<TenantSummary>) {
-    let Some(known) = tenants.into_iter().find(|known| known.tenant == request.tenant) else { return };
+    let Some(known) = tenants.into_iter().find(|listed| listed.tenant == request.tenant) else { return };
     if request.regions.is_empty() {
         request.regions = known.regions;
     }

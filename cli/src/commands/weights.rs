@@ -78,16 +78,16 @@ impl Scope {
             terminal::line(serde_json::to_string_pretty(&nodes.iter().map(to_json).collect::<Vec<_>>())?)?;
         }
 
-        for one in nodes {
-            if !one.error.is_empty() {
+        for node in nodes {
+            if !node.error.is_empty() {
                 terminal::message(format_args!(
                     "helixflow: node-{}: {}",
-                    one.node,
-                    terminal::escape(&one.error)
+                    node.node,
+                    terminal::escape(&node.error)
                 ));
                 code = ExitCode::FAILURE;
             } else if !self.json {
-                terminal::line(format_args!("node-{}: {}", one.node, line(one)))?;
+                terminal::line(format_args!("node-{}: {}", node.node, line(node)))?;
             }
         }
 
@@ -96,7 +96,8 @@ impl Scope {
 }
 
 pub(crate) fn run(command: Command) -> anyhow::Result<ExitCode> {
-    let space = |one: &NodeWeights| format!("{} used, {} free", Bytes(one.used_bytes), Bytes(one.free_bytes));
+    let space =
+        |node: &NodeWeights| format!("{} used, {} free", Bytes(node.used_bytes), Bytes(node.free_bytes));
     match command {
         Command::List { model, scope } => {
             let connection = scope.target.open()?;
@@ -106,7 +107,7 @@ pub(crate) fn run(command: Command) -> anyhow::Result<ExitCode> {
 
             if !scope.json {
                 let rows =
-                    nodes.iter().flat_map(|one| one.models.iter().map(|stored| cells(one.node, stored)));
+                    nodes.iter().flat_map(|node| node.models.iter().map(|stored| cells(node.node, stored)));
                 terminal::line(
                     terminal::table(&["node", "model", "version", "size", "state"]).add_rows(rows).trim_fmt()
                         + "\n",
@@ -124,7 +125,7 @@ pub(crate) fn run(command: Command) -> anyhow::Result<ExitCode> {
             let request = WeightsRequest { all, ..scope.request(model) };
             let nodes =
                 connection.wait(connection.client.prune_weights(request)).map_err(with_upgrade_advice)?;
-            scope.print(&nodes, |one| format!("{} deleted, {}", Bytes(one.freed_bytes), space(one)))
+            scope.print(&nodes, |node| format!("{} deleted, {}", Bytes(node.freed_bytes), space(node)))
         }
     }
 }
@@ -134,40 +135,41 @@ fn fetch(scope: &Scope, model: &str, waits: bool) -> anyhow::Result<Vec<NodeWeig
     let connection = scope.target.open()?;
     let request = scope.request(Some(model.to_owned()));
     let started = connection.wait(connection.client.fetch_weights(request)).map_err(with_upgrade_advice)?;
-    let weights = started.iter().find_map(|one| one.prefetches.first()).map(|prefetch| prefetch.weights);
+    let weights = started.iter().find_map(|node| node.prefetches.first()).map(|prefetch| prefetch.weights);
     let (running, mut ended): (Vec<_>, Vec<_>) =
-        started.into_iter().partition(|one| waits && one.error.is_empty());
-    let mut missed: std::collections::BTreeMap<u64, u32> = running.iter().map(|one| (one.node, 0)).collect();
+        started.into_iter().partition(|node| waits && node.error.is_empty());
+    let mut missed: std::collections::BTreeMap<u64, u32> =
+        running.iter().map(|node| (node.node, 0)).collect();
 
     let bar = progress::bar("{msg}");
     let mut polls = 0;
     while !missed.is_empty() {
         let request = WeightsRequest { nodes: missed.keys().copied().collect(), ..WeightsRequest::default() };
         let mut lines = Vec::new();
-        for mut one in connection.wait(async {
+        for mut node in connection.wait(async {
             sleep(POLL_INTERVAL).await;
             connection.client.list_weights(request).await
         })? {
-            let count = missed.entry(one.node).or_default();
-            *count = if one.error.is_empty() { 0 } else { *count + 1 };
-            let prefetch = one.prefetches.iter().find(|prefetch| Some(prefetch.weights) == weights);
+            let count = missed.entry(node.node).or_default();
+            *count = if node.error.is_empty() { 0 } else { *count + 1 };
+            let prefetch = node.prefetches.iter().find(|prefetch| Some(prefetch.weights) == weights);
             match prefetch.map(|prefetch| (prefetch.phase(), prefetch.detail.clone())) {
                 Some((PrefetchPhase::Running, detail)) => {
-                    lines.push(format!("node-{}: {}", one.node, terminal::escape(&detail)));
+                    lines.push(format!("node-{}: {}", node.node, terminal::escape(&detail)));
                     continue;
                 }
                 Some((PrefetchPhase::Done, _)) => {}
-                Some((_, error)) => one.error = error,
+                Some((_, error)) => node.error = error,
                 None if *count == 0 => {
-                    one.error = "the node has restarted, or the model was removed: fetch it again to resume"
+                    node.error = "the node has restarted, or the model was removed: fetch it again to resume"
                         .to_owned();
                 }
                 None if *count < MAX_MISSED_POLLS => continue,
                 None => {}
             }
 
-            missed.remove(&one.node);
-            ended.push(one);
+            missed.remove(&node.node);
+            ended.push(node);
         }
 
         polls += 1;
@@ -179,7 +181,7 @@ fn fetch(scope: &Scope, model: &str, waits: bool) -> anyhow::Result<Vec<NodeWeig
     }
 
     bar.finish_and_clear();
-    ended.sort_by_key(|one| one.node);
+    ended.sort_by_key(|node| node.node);
     Ok(ended)
 }
 

@@ -116,13 +116,13 @@ impl Target {
         let (endpoints, mut known) = self.resolve(env)?;
 
         // A saved key must not go to another host.
-        known
-            .api_key
-            .take_if(|_| url.as_ref().is_some_and(|url| endpoints.iter().all(|one| host(one) != host(url))));
+        known.api_key.take_if(|_| {
+            url.as_ref().is_some_and(|url| endpoints.iter().all(|endpoint| host(endpoint) != host(url)))
+        });
 
         let local = || {
             let cluster = self.data_dir.resolve().ok()?.running_cluster(disk).ok()?;
-            let is_called = cluster.coordinators().iter().any(|one| endpoints.contains(one));
+            let is_called = cluster.coordinators().iter().any(|endpoint| endpoints.contains(endpoint));
             cluster
                 .processes
                 .into_iter()
@@ -211,7 +211,7 @@ fn saved_cluster(disk: &dyn Disk) -> anyhow::Result<Option<ConfiguredCluster>> {
 }
 
 fn parse_endpoints(text: &str) -> Result<Vec<String>, InvalidAddress> {
-    text.split(',').map(|one| parse_endpoint(one.trim())).collect()
+    text.split(',').map(|endpoint| parse_endpoint(endpoint.trim())).collect()
 }
 
 /// Parses an argument that names coordinators: `host:port`, or a name to look up.

@@ -43,8 +43,9 @@ impl HttpTarget {
         let (url, saved) = match (self.url.clone(), configured) {
             (Some(url), configured) => {
                 // A saved key must not go to another host.
-                let is_same =
-                    |cluster: &ConfiguredCluster| cluster.endpoints.iter().any(|one| host(one) == host(&url));
+                let is_same = |cluster: &ConfiguredCluster| {
+                    cluster.endpoints.iter().any(|endpoint| host(endpoint) == host(&url))
+                };
                 let saved = configured.filter(is_same).map(|cluster| cluster.credentials);
                 (url, saved.unwrap_or_default())
             }

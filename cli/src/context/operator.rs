@@ -31,7 +31,7 @@ impl OperatorFolder {
         let known = env.disk.read(&file).and_then(decode).ok();
         let known = known.and_then(|text| text.parse::<toml::Table>().ok());
         let is_same =
-            |known: &toml::Table| known.get("identity").and_then(toml::Value::as_str) == identity.to_str();
+            |table: &toml::Table| table.get("identity").and_then(toml::Value::as_str) == identity.to_str();
         if env.disk.exists(&file) && !known.as_ref().is_some_and(is_same) {
             return Ok(format!(
                 "{} names another cluster, so commands for this one need\n  --endpoint {} --identity {}\n\n",
@@ -65,7 +65,8 @@ impl OperatorFolder {
             return Ok(());
         }
 
-        let are_members = endpoint.split(',').all(|one| present.iter().any(|member| member == one.trim()));
+        let are_members =
+            endpoint.split(',').all(|address| present.iter().any(|member| member == address.trim()));
         let next = present.join(",");
         if !are_members || endpoint == next {
             return Ok(());

@@ -147,8 +147,9 @@ mod tests {
     use super::*;
 
     fn wanted(variables: &[(&str, &str)], configured: Option<&str>) -> Result<bool, String> {
-        let find =
-            |name: &str| variables.iter().find(|(known, _)| *known == name).map(|(_, v)| (*v).to_owned());
+        let find = |name: &str| {
+            variables.iter().find(|(variable_name, _)| *variable_name == name).map(|(_, v)| (*v).to_owned())
+        };
         are_wanted(find, configured).map_err(|error| error.to_string())
     }
 

@@ -13,9 +13,9 @@ const COPY_WORDS: [&str; 18] = [
 
 /// Checks an adapter against the version that its base is to run.
 pub fn check_base(state: &ClusterState, base: &ModelId, adapter: &AdapterTraits) -> Result<(), String> {
-    let version = state
-        .deployment(base)
-        .and_then(|known| state.models().get(&ModelKey { id: base.clone(), version: known.version }));
+    let version = state.deployment(base).and_then(|deployment| {
+        state.models().get(&ModelKey { id: base.clone(), version: deployment.version })
+    });
 
     let unknown =
         || format!("{base} is not served as a base model: deploy it, and use its name and not an alias");
@@ -73,14 +73,14 @@ fn is_trained_on(state: &ClusterState, base: &ModelSpec, id: Option<&ModelId>, n
         .deployments()
         .get(&base.id)
         .into_iter()
-        .flat_map(|known| &known.spec.aliases)
+        .flat_map(|deployment| &deployment.spec.aliases)
         .map(String::as_str);
 
     name.is_empty()
         || sources
             .chain(aliases)
             .chain(id.map(ModelId::as_str))
-            .any(|known| known == name || words(known).eq(words(name)))
+            .any(|base_name| base_name == name || words(base_name).eq(words(name)))
 }
 
 fn words(name: &str) -> impl Iterator<Item = String> {

@@ -190,7 +190,8 @@ impl Suspects {
         let own = self.0.get_key_value(tenant).filter(|(_, own)| own.len() >= MAX_SUSPECTS_OF_TENANT);
         let largest = || self.0.iter().filter(|_| is_full).max_by_key(|(_, own)| own.len());
         let oldest = own.or_else(largest).and_then(|(tenant, own)| {
-            let (hash, _) = own.iter().min_by_key(|(_, one)| (!one.blocked.is_empty(), one.last_crash.1))?;
+            let (hash, _) =
+                own.iter().min_by_key(|(_, suspect)| (!suspect.blocked.is_empty(), suspect.last_crash.1))?;
             Some((tenant.clone(), hash.clone()))
         });
 

@@ -54,10 +54,10 @@ impl Pacer {
         self.own.retain(|_, at| now.saturating_sub(*at) < REPORT_LAG);
 
         let slots = sum(sequences);
-        let active = sum(|one| one.active);
+        let active = sum(|load| load.active);
         let recent = self.own.keys().next_back().copied().unwrap_or(0);
         let others = active
-            .saturating_add(sum(|one| one.queued))
+            .saturating_add(sum(|load| load.queued))
             .saturating_sub(recent)
             .max(load.in_flight.saturating_sub(load.own));
 
@@ -65,8 +65,8 @@ impl Pacer {
             self.busy_until = now + QUIET_TIME;
         }
 
-        let free = sum(|one| one.kv_pages_free);
-        let pages = sum(|one| one.kv_pages_total);
+        let free = sum(|load| load.kv_pages_free);
+        let pages = sum(|load| load.kv_pages_total);
         let window = match now < self.busy_until && !is_urgent {
             _ if free < pages / 4 => 1,
             true => slots.div_ceil(4),

@@ -18,8 +18,9 @@ pub fn check_names(state: &ClusterState, template: &ReplicaTemplate) -> Result<(
     let engines = nodes().flat_map(|node| &node.gpus).flat_map(|gpu| gpu.engines()).map(str::to_owned);
     check_known("engine", "no node has the engine", template.engine.iter().cloned(), engines)?;
 
-    let regions =
-        nodes().map(|node| &node.region).chain(state.coordinators().values().map(|known| &known.region));
+    let regions = nodes()
+        .map(|node| &node.region)
+        .chain(state.coordinators().values().map(|coordinator| &coordinator.region));
     let wanted = template.regions.iter().map(ToString::to_string);
     check_known(
         "regions",
@@ -58,8 +59,10 @@ pub fn change_to(
 ) -> DeploymentChange {
     let known = state.deployment(name);
     spec.replicas = replicas_after_change(known.as_ref(), &spec, version.name());
-    spec.prefill = spec.prefill.after(known.as_ref().map(|known| known.spec.prefill));
-    let expected = known.map(|known| known.changed).or(state.adapters().get(name).map(|known| known.changed));
+    spec.prefill = spec.prefill.after(known.as_ref().map(|deployment| deployment.spec.prefill));
+    let expected = known
+        .map(|deployment| deployment.changed)
+        .or(state.adapters().get(name).map(|adapter| adapter.changed));
     DeploymentChange { expected: expected.unwrap_or_default(), spec, version }
 }
 
@@ -91,13 +94,14 @@ pub fn version_of<'a>(
     let (_, version) = [(deployment.spec.template, deployment.version)]
         .into_iter()
         .chain(previous)
-        .find(|(known, _)| known == template)?;
+        .find(|(earlier_template, _)| earlier_template == template)?;
     state.models().get(&ModelKey { id: name.clone(), version })
 }
 
 /// Returns the commit that a deployment runs, unless the template names other weights: a changed flag must not change them.
 pub fn pinned_commit(state: &ClusterState, name: &ModelId, template: &ReplicaTemplate) -> Option<String> {
-    let deployment = state.deployment(name).filter(|known| known.spec.template.model == template.model)?;
+    let deployment =
+        state.deployment(name).filter(|deployment| deployment.spec.template.model == template.model)?;
     match state.models().get(&ModelKey { id: name.clone(), version: deployment.version })?.sources.first()? {
         ModelSource::Hf { revision, .. } => Some(revision.clone()),
         _ => None,
@@ -125,13 +129,13 @@ pub fn choices(name: &ModelId, own_id: &ModelId, template: &ReplicaTemplate, rep
 pub fn name_version(state: &ClusterState, spec: &ModelSpec, template: &ReplicaTemplate) -> ModelSpec {
     let versions = state.versions(&spec.id);
     let is_on_hub = |spec: &ModelSpec| matches!(spec.sources[..], [ModelSource::Hf { .. }]);
-    let as_known = |(key, known): &(&ModelKey, &ModelSpec)| {
+    let as_known = |(key, stored): &(&ModelKey, &ModelSpec)| {
         // A later commit with the same files is the same version.
         let sources =
-            if is_on_hub(known) && is_on_hub(spec) { &known.sources } else { &spec.sources }.clone();
+            if is_on_hub(stored) && is_on_hub(spec) { &stored.sources } else { &spec.sources }.clone();
         let same =
-            ModelSpec { version: known.version.clone(), replicas: known.replicas, sources, ..spec.clone() };
-        (is_same_model(known, &same) && state.version_settings(key).has_placement_of(template))
+            ModelSpec { version: stored.version.clone(), replicas: stored.replicas, sources, ..spec.clone() };
+        (is_same_model(stored, &same) && state.version_settings(key).has_placement_of(template))
             .then_some(same)
     };
 

@@ -32,7 +32,7 @@ pub fn changes<'a>(
         (known.heat.heat != heat).then_some((heat, report.node))
     };
     let mut changed: Vec<(Heat, NodeId)> = reports.into_iter().filter_map(change).collect();
-    changed.sort_unstable_by(|one, other| other.cmp(one));
+    changed.sort_unstable_by(|left, right| right.cmp(left));
 
     let changes: BTreeMap<NodeId, Heat> =
         changed.into_iter().take(MAX_HEAT_CHANGES).map(|(heat, node)| (node, heat)).collect();

@@ -407,18 +407,18 @@ fn fit_context(
 /// A later commit with the same files, such as an edit of the README, is the same version.
 fn keep_known_commit(state: &ClusterState, spec: &mut ModelSpec) {
     let is_on_hub = |spec: &ModelSpec| matches!(spec.sources[..], [ModelSource::Hf { .. }]);
-    let known = state.models().get(&ModelKey::of(spec)).filter(|known| known.sha256 == spec.sha256);
+    let known = state.models().get(&ModelKey::of(spec)).filter(|stored| stored.sha256 == spec.sha256);
 
     // Trust is given to one commit.
     let is_free = spec.launch.trust_remote_code.is_none();
-    if let Some(known) = known.filter(|known| is_on_hub(known) && is_on_hub(spec) && is_free) {
+    if let Some(known) = known.filter(|stored| is_on_hub(stored) && is_on_hub(spec) && is_free) {
         spec.sources.clone_from(&known.sources);
     }
 }
 
 /// Gives a described model the memory and the recipe of the served version with its name, so that adding it again changes nothing.
 pub fn keep_known_settings(state: &ClusterState, spec: &mut ModelSpec) {
-    let Some(known) = state.models().get(&ModelKey::of(spec)).filter(|known| known.sha256 == spec.sha256)
+    let Some(known) = state.models().get(&ModelKey::of(spec)).filter(|stored| stored.sha256 == spec.sha256)
     else {
         return;
     };

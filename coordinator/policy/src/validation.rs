@@ -41,12 +41,15 @@ impl Problem {
 pub fn problems(state: &ClusterState) -> Vec<Problem> {
     let names: BTreeSet<&ModelId> = state.models().keys().map(|key| &key.id).collect();
     let of_models = names.into_iter().filter_map(|name| Some((name, state.deployment(name)?))).flat_map(
-        |(name, known)| {
-            let version = state.models().get(&ModelKey { id: name.clone(), version: known.version });
+        |(name, deployment)| {
+            let version = state.models().get(&ModelKey { id: name.clone(), version: deployment.version });
             let own = check_name(state, name)
-                .and_then(|()| known.spec.check())
+                .and_then(|()| deployment.spec.check())
                 .and_then(|()| version.map_or(Ok(()), |spec| Capabilities::ALL.check(spec)));
-            [(name, own, None), (name, check_fallback(state, name, &known.spec), known.spec.fallback)]
+            [
+                (name, own, None),
+                (name, check_fallback(state, name, &deployment.spec), deployment.spec.fallback),
+            ]
         },
     );
 

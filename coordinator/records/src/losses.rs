@@ -25,8 +25,8 @@ impl Segments {
         let path = self.folder.join(format!("{}-{}{ENDING}", period.start(), period.end()));
         self.env.disk.open(&path)?;
 
-        let is_contained = |known: &Period| {
-            known != period && period.contains(known.start()) && period.contains(known.end())
+        let is_contained = |recorded: &Period| {
+            recorded != period && period.contains(recorded.start()) && period.contains(recorded.end())
         };
         self.forget_losses(is_contained)?;
         self.env.disk.sync_directory(&self.folder)

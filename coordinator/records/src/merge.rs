@@ -141,9 +141,9 @@ impl Merger {
             || self.ends.front().is_some_and(|(at, _)| now.saturating_sub(*at) > REPEAT_WINDOW_MS)
         {
             let Some((at, key)) = self.ends.pop_front() else { break };
-            if self.waiting.get(&key).is_some_and(|known| known.ended == Some(at)) {
+            if self.waiting.get(&key).is_some_and(|entry| entry.ended == Some(at)) {
                 records.extend(
-                    self.waiting.remove(&key).and_then(|mut known| known.best.take()).map(|entry| *entry),
+                    self.waiting.remove(&key).and_then(|mut entry| entry.best.take()).map(|entry| *entry),
                 );
             }
         }
@@ -159,12 +159,12 @@ impl Merger {
     /// Shrinks the record that the next end pushes out of the most recent ones.
     fn shrink_oldest(&mut self) -> Option<RecordEntry> {
         let (at, key) = self.ends.get(self.ends.len().checked_sub(MAX_WHOLE)?)?;
-        self.waiting.get_mut(key).filter(|known| known.ended == Some(*at))?.best.shrink()
+        self.waiting.get_mut(key).filter(|entry| entry.ended == Some(*at))?.best.shrink()
     }
 
     /// Returns the remaining records in the order of their ends, and last those that have not ended.
     fn finish(mut self) -> impl Iterator<Item = RecordEntry> {
-        let running = self.waiting.iter().filter(|(_, known)| known.ended.is_none());
+        let running = self.waiting.iter().filter(|(_, entry)| entry.ended.is_none());
         let mut running: Vec<Key> = running.map(|(key, _)| *key).collect();
         running.sort_by_key(|(_, began)| *began);
         let keys = self.ends.into_iter().map(|(_, key)| key).chain(running);

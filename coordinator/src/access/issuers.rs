@@ -75,7 +75,7 @@ const fn default_leeway() -> u64 {
 impl TokenIssuer {
     /// Checks all issuers of a configuration.
     pub(crate) fn check_all(issuers: &[Self]) -> Result<(), ConfigError> {
-        let names: BTreeSet<&str> = issuers.iter().map(|one| one.issuer.as_str()).collect();
+        let names: BTreeSet<&str> = issuers.iter().map(|issuer| issuer.issuer.as_str()).collect();
         if names.len() < issuers.len() {
             let problem = "two issuers have the same name: list each issuer once".to_owned();
             return Err(ConfigError::Value { key: "issuers.issuer", problem });

@@ -146,7 +146,7 @@ impl Access {
         if iss == self.cluster.as_str() {
             return self.check_own(secret, &header).map_or(Credential::Unknown, Credential::Of);
         }
-        let Some(index) = self.issuers.iter().position(|known| known.config.issuer == iss) else {
+        let Some(index) = self.issuers.iter().position(|issuer| issuer.config.issuer == iss) else {
             return Credential::Unknown;
         };
 

@@ -86,7 +86,7 @@ pub(super) async fn download(State(service): State<Arc<Service>>, Path(hash): Pa
     let state = Arc::clone(&service.raft.state().borrow());
     let now = service.issuer.now();
     let mut valid = state.trust().tokens().iter().filter(|(_, token)| token.expires > now);
-    if !valid.any(|(known, _)| digest_of(&format!("{known:?}")) == digest_of(&hash)) {
+    if !valid.any(|(token_digest, _)| digest_of(&format!("{token_digest:?}")) == digest_of(&hash)) {
         return (StatusCode::FORBIDDEN, "the join token is used up, expired or revoked\n").into_response();
     }
 

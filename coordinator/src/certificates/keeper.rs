@@ -39,10 +39,10 @@ impl CertificateKeeper {
         loop {
             let state = Arc::clone(&self.state.borrow_and_update());
             let update = trust_update(&state);
-            self.updates.send_if_modified(|known| {
-                let is_new = update != TrustUpdate { epoch: update.epoch, ..known.clone() };
+            self.updates.send_if_modified(|published| {
+                let is_new = update != TrustUpdate { epoch: update.epoch, ..published.clone() };
                 if is_new {
-                    *known = update;
+                    *published = update;
                 }
                 is_new
             });

@@ -182,7 +182,7 @@ impl IdentityService for Service {
             certificate: Some(certificate),
             cluster: self.issuer.cluster.to_string(),
             identity: Some(identity.into()),
-            coordinators: state.coordinators().values().map(|known| known.grpc.clone()).collect(),
+            coordinators: state.coordinators().values().map(|coordinator| coordinator.grpc.clone()).collect(),
         }))
     }
 
@@ -264,8 +264,12 @@ impl IdentityService for Service {
         }
 
         let state = self.state(&context).await?;
-        let authorities: Vec<String> =
-            state.trust().authorities().iter().flat_map(|one| fingerprints(&one.certificate)).collect();
+        let authorities: Vec<String> = state
+            .trust()
+            .authorities()
+            .iter()
+            .flat_map(|authority| fingerprints(&authority.certificate))
+            .collect();
         if authorities.is_empty() {
             let problem = "this cluster has no built-in CA, so machines need no token: give them the coordinator addresses";
             return Err(status(Reason::Refused, problem));

@@ -85,12 +85,12 @@ async fn describe_node(
 ) -> Result<bool, Status> {
     let known = raft.state().borrow().nodes().get(&node).cloned();
     let has_gpus = gpus.is_empty()
-        || known.as_ref().is_some_and(|known| known.gpus == gpus)
+        || known.as_ref().is_some_and(|node| node.gpus == gpus)
         || write_if_supported(raft, Command::DescribeGpus { node, gpus }, context.clone()).await?;
 
     let storable = raft.state().borrow().storable_inventory(inventory.clone());
     let is_partial = !has_gpus || storable != inventory;
-    if *known.map(|known| known.inventory).unwrap_or_default() == storable {
+    if *known.map(|node| node.inventory).unwrap_or_default() == storable {
         return Ok(is_partial);
     }
 

@@ -152,7 +152,13 @@ impl LeaderPlan {
             return Ok(Leader::This);
         }
 
-        let address = self.raft.state().borrow().coordinators().get(&leader).map(|known| known.grpc.clone());
+        let address = self
+            .raft
+            .state()
+            .borrow()
+            .coordinators()
+            .get(&leader)
+            .map(|coordinator| coordinator.grpc.clone());
         let address = address.ok_or_else(|| format!("the address of {leader} is not registered yet"))?;
         let channel = grpc::dial(&self.network, &address, &ChannelOptions::default());
         let channel = channel.map_err(|error| format!("{leader} cannot be called: {error}"))?;
@@ -292,7 +298,7 @@ fn forecasts(
 ) -> Vec<String> {
     let changed = after.deployments().iter().filter(|(name, deployment)| {
         deployment.rollout.is_some()
-            && before.deployment(name).is_some_and(|known| known.version != deployment.version)
+            && before.deployment(name).is_some_and(|earlier| earlier.version != deployment.version)
     });
 
     let describe = |(name, _): (&ModelId, _)| {

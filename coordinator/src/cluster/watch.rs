@@ -70,7 +70,7 @@ fn adapter_trials(state: &ClusterState, node: NodeId) -> Vec<AdapterTrial> {
         let adapters = state.adapter_trials(&replica.model).into_iter();
         AdapterTrial {
             replica: id.0,
-            adapters: adapters.map(|one| ShardAdapter::new(&one.name, &one.weights)).collect(),
+            adapters: adapters.map(|adapter| ShardAdapter::new(&adapter.name, &adapter.weights)).collect(),
         }
     });
     trials.filter(|trial| !trial.adapters.is_empty()).collect()
@@ -138,7 +138,7 @@ fn coordinators(state: &ClusterState, node: NodeId) -> Vec<String> {
     region
         .into_iter()
         .flat_map(|region| report_targets(state, region))
-        .map(|known| known.grpc.clone())
+        .map(|coordinator| coordinator.grpc.clone())
         .collect()
 }
 

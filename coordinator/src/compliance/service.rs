@@ -160,7 +160,8 @@ fn fail_if_incomplete(findings: Findings) -> Findings {
         let (mut findings, is_complete) = state?;
         match findings.next().await {
             Some(next) => {
-                let is_clean = next.as_ref().is_ok_and(|one| one.problem.is_empty() && one.found == 0);
+                let is_clean =
+                    next.as_ref().is_ok_and(|finding| finding.problem.is_empty() && finding.found == 0);
                 Some((next, Some((findings, is_complete && is_clean))))
             }
             None if is_complete => None,

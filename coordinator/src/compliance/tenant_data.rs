@@ -156,8 +156,8 @@ impl Stores {
     pub(super) async fn export_answers(&self, tenant: &TenantId, is_left: IsLeft<'_>) -> Vec<Finding> {
         let parse = |json: &[u8]| serde_json::from_slice::<Value>(json).unwrap_or_default();
         let responses = self.responses.responses_of(tenant).into_iter();
-        let responses =
-            responses.map(|one| json!({ "input": parse(&one.input), "response": parse(&one.object) }));
+        let responses = responses
+            .map(|stored| json!({ "input": parse(&stored.input), "response": parse(&stored.object) }));
         let mut findings = documents(&self.own(RESPONSES), "stored_responses", responses);
         findings.extend(self.export_cached(tenant, is_left).await);
         findings

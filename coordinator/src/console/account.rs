@@ -117,6 +117,6 @@ pub(super) async fn agents(call: Call) -> Answer {
     });
 
     let authorities: String =
-        call.state.trust().authorities().iter().map(|one| one.certificate.as_str()).collect();
+        call.state.trust().authorities().iter().map(|authority| authority.certificate.as_str()).collect();
     answer(json!({ "agents": agents, "authorities": authorities }))
 }

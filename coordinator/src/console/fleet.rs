@@ -124,7 +124,7 @@ pub(super) async fn set_quota(call: Call) -> Answer {
         tokens_per_month,
     } = call.visit.parameters()?;
 
-    let known = list_tenants(&call).await?.into_iter().find(|known| known.tenant == tenant);
+    let known = list_tenants(&call).await?.into_iter().find(|listed| listed.tenant == tenant);
     let known = known
         .ok_or_else(|| status(Reason::Refused, "this tenant does not exist any more: reload the page"))?;
     let mut quotas = known.quotas.unwrap_or_default();

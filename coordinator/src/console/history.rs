@@ -71,6 +71,6 @@ fn sample(reports: &NodeReports, time_unix_ms: i64) -> Sample {
         queued: loads().map(|load| u64::from(load.queued)).sum(),
         hottest_celsius: celsius.iter().copied().reduce(f64::max),
         mean_celsius: (!celsius.is_empty()).then(|| celsius.iter().sum::<f64>() / celsius.len() as f64),
-        watts: watts.reduce(|sum, one| sum + one),
+        watts: watts.reduce(|sum, draw| sum + draw),
     }
 }

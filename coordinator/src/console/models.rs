@@ -120,7 +120,9 @@ impl Call {
 
     async fn deployment(&self, name: &str) -> Result<Option<DeploymentStatus>, Status> {
         let all = self.deployments(Consistency::Confirmed).await?;
-        Ok(all.into_iter().find(|known| known.deployment.as_ref().is_some_and(|known| known.name == name)))
+        Ok(all
+            .into_iter()
+            .find(|status| status.deployment.as_ref().is_some_and(|deployment| deployment.name == name)))
     }
 
     async fn served(&self, name: &str) -> Result<DeploymentStatus, Status> {
@@ -131,12 +133,16 @@ impl Call {
 
     async fn apply(&self, mut request: ApplyDeploymentsRequest) -> Answer {
         let mut client = DeploymentServiceClient::new(self.services.clone());
-        let has_arguments =
-            |one: &&Deployment| one.launch.as_ref().is_some_and(|launch| !launch.engine_args.is_empty());
+        let has_arguments = |deployment: &&Deployment| {
+            deployment.launch.as_ref().is_some_and(|launch| !launch.engine_args.is_empty())
+        };
 
         // Arguments belong to an engine, which a dry run without them finds.
-        if let Some(one) =
-            request.deployments.first().filter(|one| one.engine.is_empty()).filter(has_arguments)
+        if let Some(one) = request
+            .deployments
+            .first()
+            .filter(|deployment| deployment.engine.is_empty())
+            .filter(has_arguments)
         {
             let deployments = vec![Deployment { launch: None, ..one.clone() }];
             let question = ApplyDeploymentsRequest {
@@ -146,7 +152,11 @@ impl Call {
                 ..request.clone()
             };
             let found = client.apply_deployments(self.request(question)).await?.into_inner().deployments;
-            request.deployments.iter_mut().zip(found).for_each(|(one, found)| one.engine = found.engine);
+            request
+                .deployments
+                .iter_mut()
+                .zip(found)
+                .for_each(|(deployment, found)| deployment.engine = found.engine);
         }
 
         answer(describe(client.apply_deployments(self.request(request)).await?.into_inner()))
@@ -164,15 +174,15 @@ fn describe(ApplyDeploymentsResponse { mut deployments, plan }: ApplyDeployments
 }
 
 pub(super) async fn list(call: Call) -> Answer {
-    let row = |known: DeploymentStatus| {
-        let rollout = known.rollout().as_str_name().trim_start_matches("ROLLOUT_PHASE_").to_lowercase();
-        let deployment = known.deployment.unwrap_or_default();
+    let row = |status: DeploymentStatus| {
+        let rollout = status.rollout().as_str_name().trim_start_matches("ROLLOUT_PHASE_").to_lowercase();
+        let deployment = status.deployment.unwrap_or_default();
         json!({
             "name": deployment.name, "model": deployment.model, "base": deployment.base, "engine": deployment.engine,
             "replicas": deployment.replicas.unwrap_or(1), "is_autoscaled": deployment.autoscaling.is_some(),
-            "ready_replicas": known.ready_replicas, "version": known.version, "previous_version": known.previous_version,
-            "rollout": (known.rollout != 0).then_some(rollout), "obstacle": known.obstacle, "rollback_reason": known.rollback_reason,
-            "regression": known.regression,
+            "ready_replicas": status.ready_replicas, "version": status.version, "previous_version": status.previous_version,
+            "rollout": (status.rollout != 0).then_some(rollout), "obstacle": status.obstacle, "rollback_reason": status.rollback_reason,
+            "regression": status.regression,
         })
     };
     answer(
@@ -239,7 +249,7 @@ pub(super) async fn remove(call: Call) -> Answer {
     if removals.len() > 1 {
         let changes = removals
             .iter()
-            .map(|one| PlannedChange { change: Some(Change::RemoveModel(one.clone())) })
+            .map(|removal| PlannedChange { change: Some(Change::RemoveModel(removal.clone())) })
             .collect();
         client.plan(call.request(PlanRequest { changes })).await?;
     }

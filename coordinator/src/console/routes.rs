@@ -169,7 +169,7 @@ impl Console {
         let header =
             |name| head.headers.get(name).map(|value| value.to_str().unwrap_or_default().to_lowercase());
         let host = header(HOST)
-            .or_else(|| head.uri.authority().map(|one| one.as_str().to_lowercase()))
+            .or_else(|| head.uri.authority().map(|authority| authority.as_str().to_lowercase()))
             .unwrap_or_default();
 
         let name_of =
@@ -179,7 +179,8 @@ impl Console {
         known.extend(configured.as_deref().and_then(|url| name_of(url.split_once("://")?.1)));
 
         let is_known = |name: String| {
-            name.parse::<IpAddr>().is_ok() || known.iter().any(|one| one.eq_ignore_ascii_case(&name))
+            name.parse::<IpAddr>().is_ok()
+                || known.iter().any(|known_name| known_name.eq_ignore_ascii_case(&name))
         };
         if !name_of(&host).is_some_and(is_known) {
             let problem = "the console is not served under this host name: set console.url in the coordinator's configuration";
@@ -233,7 +234,7 @@ async fn authenticate(visit: Visit, head: &Parts, services: Routes) -> Result<Ca
     let console = &visit.console;
     let sign_in_digest = digest_of(secret.unwrap_or_default());
     let person = |state: &ClusterState| {
-        let known = state.valid_sign_in(sign_in_digest, console.now()).map(|known| known.person.clone());
+        let known = state.valid_sign_in(sign_in_digest, console.now()).map(|sign_in| sign_in.person.clone());
         known.ok_or_else(|| {
             status(Reason::Unauthenticated, "this needs a sign-in: `helixflow console` prints a link")
         })

@@ -22,7 +22,7 @@ const LINK_LIFE_MS: u64 = 5 * 60 * 1000;
 /// Returns the people who have a valid sign-in or key.
 pub(super) fn summaries(state: &ClusterState, now: UnixMillis) -> Vec<PersonSummary> {
     let mut people: BTreeMap<(&str, &TenantId), PersonSummary> = BTreeMap::new();
-    for sign_in in state.sign_ins().values().filter(|known| now < known.expires) {
+    for sign_in in state.sign_ins().values().filter(|sign_in| now < sign_in.expires) {
         let Person { name, tenant, role } = &sign_in.person;
         let summary = people.entry((name, tenant)).or_default();
         summary.sign_ins += 1;
@@ -82,7 +82,9 @@ impl ConsoleService for Console {
         };
 
         let tenant = TenantId::new(tenant).map_err(|error| invalid_argument("tenant", error.to_string()))?;
-        let role = [ConsoleRole::Admin, ConsoleRole::Member].into_iter().find(|known| known.as_str() == role);
+        let role = [ConsoleRole::Admin, ConsoleRole::Member]
+            .into_iter()
+            .find(|candidate| candidate.as_str() == role);
         let role = role.ok_or_else(|| invalid_argument("role", "role: give admin or member"))?;
         let secret = self.draw_secret("");
         let expires = self.state().time_after(self.now(), LINK_LIFE_MS);

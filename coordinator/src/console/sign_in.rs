@@ -112,7 +112,7 @@ async fn identify(visit: &Visit, code: &str, verifier: &str) -> Result<Person, S
     }
 
     let known = super::service::summaries(&visit.console.state(), visit.console.now());
-    for earlier in known.into_iter().filter(|known| known.name == name) {
+    for earlier in known.into_iter().filter(|person| person.name == name) {
         visit.console.change(PeopleChange::Revoke(name.clone()), &visit.context).await?;
 
         let person = Person {

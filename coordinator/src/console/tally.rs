@@ -95,9 +95,9 @@ pub(super) fn report(tallies: [&HourlyTally; 2], since_unix_ms: i64, only: Optio
     let mut hours = BTreeMap::<i64, Totals>::new();
     let mut tables = <[BTreeMap<[&str; 2], Totals>; 3]>::default();
     let all = tallies.into_iter().flat_map(|tally| &tally.sums);
-    for (spender, sums) in
-        all.filter(|(one, _)| only.is_none_or(|only| only == (one.tenant.as_str(), one.user.as_str())))
-    {
+    for (spender, sums) in all.filter(|(spender, _)| {
+        only.is_none_or(|only| only == (spender.tenant.as_str(), spender.user.as_str()))
+    }) {
         let mut sum = Totals::default();
         for (hour, totals) in sums.range(since_unix_ms..) {
             *hours.entry(*hour).or_default() += *totals;
@@ -174,8 +174,8 @@ mod tests {
         let [mut settled, mut later, mut recent] = <[HourlyTally; 3]>::default();
         [record("a", "ann", 0, 1), record("a", "ann", 1, 2), record("a", "bob", 1, 4)]
             .into_iter()
-            .for_each(|one| settled.add(one));
-        [record("a", "ann", 1, 8), record("b", "ann", 1, 16)].into_iter().for_each(|one| later.add(one));
+            .for_each(|entry| settled.add(entry));
+        [record("a", "ann", 1, 8), record("b", "ann", 1, 16)].into_iter().for_each(|entry| later.add(entry));
         settled.merge(later);
         recent.add(record("a", "ann", 2, 32));
 

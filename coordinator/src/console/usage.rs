@@ -186,7 +186,7 @@ impl UsageCache {
 
             let regions = &record.permitted_regions;
             if self.recorder.is_erased(&record)
-                || !(regions.is_empty() || regions.iter().any(|one| one == self.region.as_str()))
+                || !(regions.is_empty() || regions.iter().any(|region| region == self.region.as_str()))
             {
                 anonymise(&mut record);
             }

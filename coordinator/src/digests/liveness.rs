@@ -72,7 +72,7 @@ impl PeerLiveness {
         let is_stalled = last_round.is_none_or(|at| now.saturating_duration_since(at) > MAX_ROUND_INTERVAL);
         let started = heartbeats.started.filter(|_| !is_stalled);
         let with_coordinators: BTreeSet<&Region> =
-            state.coordinators().values().map(|known| &known.region).collect();
+            state.coordinators().values().map(|coordinator| &coordinator.region).collect();
         heartbeats.digests.retain(|region, _| with_coordinators.contains(region));
 
         let mut contact = |region: &Region| {

@@ -108,13 +108,13 @@ impl Exchange {
         };
 
         peers.retain(|id, peer| {
-            state.coordinators().get(id).is_some_and(|known| known.grpc == peer.address())
+            state.coordinators().get(id).is_some_and(|coordinator| coordinator.grpc == peer.address())
         });
 
-        for (id, known) in state.coordinators() {
-            if let Some(message) = message_to(*id, known) {
+        for (id, coordinator) in state.coordinators() {
+            if let Some(message) = message_to(*id, coordinator) {
                 let peer =
-                    peers.entry(*id).or_insert_with(|| Peer::open(&known.grpc, &self.env, &self.hello));
+                    peers.entry(*id).or_insert_with(|| Peer::open(&coordinator.grpc, &self.env, &self.hello));
                 peer.send(message, now);
             }
         }

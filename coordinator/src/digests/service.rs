@@ -43,7 +43,7 @@ impl Service {
 
     /// Returns the region of a coordinator, the only one that it may send digests of.
     fn region_of(&self, id: CoordinatorId) -> Result<Region, Status> {
-        let known = self.state.borrow().coordinators().get(&id).map(|known| known.region.clone());
+        let known = self.state.borrow().coordinators().get(&id).map(|coordinator| coordinator.region.clone());
         let text =
             || format!("{id} is not a registered coordinator of this cluster, as far as this one knows");
         known.ok_or_else(|| status(Reason::Refused, text()))

@@ -95,7 +95,8 @@ impl MembershipMonitor {
 
     /// Fails if another member knows that this coordinator was removed.
     fn check_membership(&self, peer: &CoordinatorIdentity) -> Result<(), CoordinatorError> {
-        let ours = self.raft.state().borrow().identity().map_or(Incarnation(0), |known| known.incarnation);
+        let ours =
+            self.raft.state().borrow().identity().map_or(Incarnation(0), |identity| identity.incarnation);
         let by = peer.id;
         let id = self.raft.identity().0;
         if ours.0 > 0 && peer.incarnation > ours {
@@ -111,12 +112,12 @@ impl MembershipMonitor {
     /// Checks the timings against the round trips and publishes advice that has changed.
     fn update_advice(&self, round_trips: &RoundTrips) {
         let advice = round_trips.advise(&self.timings);
-        self.advice.send_if_modified(|known| {
-            let has_changed = *known != advice;
+        self.advice.send_if_modified(|published| {
+            let has_changed = *published != advice;
             if has_changed && let Some(advice) = &advice {
                 tracing::error!(%advice, "heartbeat and election timings do not fit the network");
             }
-            *known = advice;
+            *published = advice;
             has_changed
         });
     }

@@ -27,7 +27,7 @@ impl MembershipMonitor {
 
         // A member that is being removed has no record any more and must not create one.
         let registered = self.raft.state().borrow().coordinators().get(&id).cloned();
-        if status.leader.is_some() && registered.is_some_and(|known| known != self.about) {
+        if status.leader.is_some() && registered.is_some_and(|registration| registration != self.about) {
             self.register().await;
         }
     }

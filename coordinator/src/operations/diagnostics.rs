@@ -50,7 +50,7 @@ impl DiagnosticsRelay {
             .borrow()
             .nodes()
             .get(&node)
-            .and_then(|known| node_channel(&self.network, &self.hello, known));
+            .and_then(|node| node_channel(&self.network, &self.hello, node));
         let mut client = NodeDiagnosticsServiceClient::new(channel.ok_or_else(|| unknown(node))?);
         answer_of(node, client.describe(relayed(&request)?)).await
     }
@@ -61,10 +61,13 @@ impl DiagnosticsRelay {
     ) -> Result<Response<KillEngineResponse>, Status> {
         let state = Arc::clone(&self.state.borrow());
         let replica = ReplicaId(request.get_ref().replica);
-        let node =
-            state.replicas().get(&replica).and_then(|known| known.head()).ok_or_else(|| unknown(replica))?;
+        let node = state
+            .replicas()
+            .get(&replica)
+            .and_then(|placed| placed.head())
+            .ok_or_else(|| unknown(replica))?;
         let channel =
-            state.nodes().get(&node).and_then(|known| node_channel(&self.network, &self.hello, known));
+            state.nodes().get(&node).and_then(|node| node_channel(&self.network, &self.hello, node));
         let mut client = NodeDiagnosticsServiceClient::new(channel.ok_or_else(|| unknown(node))?);
         answer_of(node, client.kill_engine(relayed(&request)?)).await
     }

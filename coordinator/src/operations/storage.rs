@@ -67,7 +67,7 @@ impl StorageMonitor {
             sleep(POLL_INTERVAL).await;
             let state = Arc::clone(&state.borrow());
             channels.retain(|(id, address), _| {
-                state.coordinators().get(id).is_some_and(|known| known.grpc == *address)
+                state.coordinators().get(id).is_some_and(|coordinator| coordinator.grpc == *address)
             });
 
             for (id, other) in state.coordinators().iter().filter(|(id, _)| **id != self.id) {

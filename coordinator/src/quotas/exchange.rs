@@ -142,18 +142,18 @@ impl Exchange {
         let report = self.quotas.shares().report_waiting(consumers, self.quotas.now());
         self.settle(report).await;
 
-        for one in waiting {
-            let admitted = self.quotas.shares().admit(&one.quotas, self.quotas.now());
+        for waiter in waiting {
+            let admitted = self.quotas.shares().admit(&waiter.quotas, self.quotas.now());
             match admitted {
                 Err(exceeded)
                     if exceeded.may_pass
-                        && one.since.elapsed() < MAX_SHARE_WAIT
+                        && waiter.since.elapsed() < MAX_SHARE_WAIT
                         && self.postponed.len() < MAX_WAITING =>
                 {
-                    self.postponed.push(one);
+                    self.postponed.push(waiter);
                 }
                 // Whoever does not wait any more drops the admission.
-                admitted => drop(one.answer.send(admitted.map(|()| self.quotas.admission(one.quotas)))),
+                admitted => drop(waiter.answer.send(admitted.map(|()| self.quotas.admission(waiter.quotas)))),
             }
         }
     }
@@ -231,9 +231,9 @@ impl Exchange {
             return Ok(self.ledger.settle(raft.id, told, state));
         }
 
-        let address = state.coordinators().get(&leader).map(|known| known.grpc.clone());
+        let address = state.coordinators().get(&leader).map(|coordinator| coordinator.grpc.clone());
         let address = address.ok_or("the address of the leader is not registered yet")?;
-        if self.leader.as_ref().is_none_or(|(known, _)| *known != address) {
+        if self.leader.as_ref().is_none_or(|(connected, _)| *connected != address) {
             let channel = grpc::dial(&self.network, &address, &OPTIONS).map_err(|error| error.to_string())?;
             let client = QuotaServiceClient::new(HelloClient::new(channel, self.hello.clone()));
             self.leader = Some((address, client));

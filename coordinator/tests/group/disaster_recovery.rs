@@ -23,7 +23,7 @@ fn models(cluster: &Cluster, at: u64) -> Vec<String> {
 }
 
 fn incarnation(cluster: &Cluster, at: u64) -> Option<Incarnation> {
-    cluster.running[&at].raft.state().borrow().identity().map(|known| known.incarnation)
+    cluster.running[&at].raft.state().borrow().identity().map(|identity| identity.incarnation)
 }
 
 fn offline(cluster: &Cluster, id: u64) -> OfflineDataDir {

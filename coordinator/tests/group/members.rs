@@ -36,7 +36,7 @@ async fn list(cluster: &Cluster, at: u64) -> ListCoordinatorsResponse {
 }
 
 fn roles(list: &ListCoordinatorsResponse) -> Vec<(u64, &str)> {
-    let role = |member: &GroupMember| member.member.as_ref().map_or(0, |known| known.id);
+    let role = |member: &GroupMember| member.member.as_ref().map_or(0, |member| member.id);
     list.members.iter().map(|member| (role(member), member.role.as_str())).collect()
 }
 

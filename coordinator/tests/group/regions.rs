@@ -187,7 +187,7 @@ async fn add(cluster: &Cluster, at: u64, requires: Option<Requirements>) {
 /// Returns the status of a node at one coordinator.
 async fn node_status(cluster: &Cluster, at: u64, node: u64) -> Option<NodeStatus> {
     let status = cluster.client(at).status(StatusRequest::default()).await.ok()?.into_inner();
-    status.nodes.into_iter().find(|known| known.node == node)
+    status.nodes.into_iter().find(|node_status| node_status.node == node)
 }
 
 /// Waits until the state at a coordinator has this scheduling state and band.
@@ -270,7 +270,7 @@ async fn a_silent_node_is_declared_lost_by_its_own_region() {
     let id = silent.id;
     drop(silent);
     eventually("a loss", || async {
-        node_status(&cluster, 3, id).await.filter(|known| known.health == "lost")
+        node_status(&cluster, 3, id).await.filter(|node_status| node_status.health == "lost")
     })
     .await;
     assert_eq!(node_status(&cluster, 3, steady.id).await.map(|known| known.health), Some("live".to_owned()));
@@ -291,7 +291,7 @@ async fn other_regions_take_over_from_one_that_is_lost_as_a_whole() {
         status
             .regions
             .iter()
-            .find(|known| known.region == "us-1")
+            .find(|region| region.region == "us-1")
             .map(helixflow_proto::v1::RegionState::status)
     };
 

@@ -263,7 +263,7 @@ enum WriteOutcome {
 fn surely_had_no_effect(status: &Status) -> bool {
     let reason = Reason::of(status);
     let refused = [Reason::NoQuorum, Reason::Draining, Reason::QueueFull, Reason::DiskLow];
-    refused.iter().any(|known| reason.as_deref() == Some(known.as_str())) || is_unsent(status)
+    refused.iter().any(|refusal| reason.as_deref() == Some(refusal.as_str())) || is_unsent(status)
 }
 
 fn is_unsent(status: &Status) -> bool {

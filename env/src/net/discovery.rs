@@ -33,7 +33,7 @@ const QUERY_TIMEOUT: Duration = Duration::from_millis(900);
 /// Returns the addresses of each endpoint, at least one; `None` for an endpoint whose addresses cannot be found now.
 pub async fn resolve_all(network: &dyn Network, endpoints: &[String]) -> Vec<Option<Vec<String>>> {
     let lookups: Vec<_> =
-        endpoints.iter().map(|one| timeout(RESOLVE_TIMEOUT, network.resolve(one))).collect();
+        endpoints.iter().map(|endpoint| timeout(RESOLVE_TIMEOUT, network.resolve(endpoint))).collect();
     join_all(lookups)
         .await
         .into_iter()
@@ -63,7 +63,8 @@ pub(crate) async fn connect_any(network: &dyn Network, addresses: Vec<String>) -
 pub(super) async fn look_up(endpoint: &str) -> io::Result<Vec<String>> {
     let found = match AddressSource::parse(endpoint).map_err(io::Error::other)? {
         AddressSource::Host(address) => {
-            let found: Vec<_> = tokio::net::lookup_host(address).await?.map(|one| one.to_string()).collect();
+            let found: Vec<_> =
+                tokio::net::lookup_host(address).await?.map(|resolved| resolved.to_string()).collect();
             if is_one_machine(&found) {
                 // The system knows which version of IP to prefer.
                 return Ok(found);

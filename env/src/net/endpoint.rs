@@ -82,8 +82,8 @@ impl<'a> AddressSource<'a> {
         let agent = Some(agent).filter(|agent| !agent.is_empty());
         let service = if service.is_empty() { COORDINATOR_SERVICE } else { service };
 
-        let is_filter = |one: &str| {
-            one.split_once('=').is_some_and(|(key, value)| CONSUL_FILTERS.contains(&key) && is_name(value))
+        let is_filter = |pair: &str| {
+            pair.split_once('=').is_some_and(|(key, value)| CONSUL_FILTERS.contains(&key) && is_name(value))
         };
         let is_valid = agent.is_none_or(|agent| check_address(agent).is_ok())
             && is_service_name(service)

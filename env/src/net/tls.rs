@@ -270,16 +270,16 @@ impl Tls {
 
     /// Refuses these certificates, and ends the connections with their holders.
     pub fn revoke(&self, revoked: Revocations) {
-        self.revoked.send_if_modified(|known| {
-            if **known == revoked {
+        self.revoked.send_if_modified(|published| {
+            if **published == revoked {
                 return false;
             }
 
-            for (identity, _) in revoked.iter().filter(|(holder, last)| known.get(holder) != Some(last)) {
+            for (identity, _) in revoked.iter().filter(|(holder, last)| published.get(holder) != Some(last)) {
                 tracing::info!(%identity, "certificate revoked; closing its holder's connections");
             }
 
-            *known = Arc::new(revoked);
+            *published = Arc::new(revoked);
             true
         });
     }

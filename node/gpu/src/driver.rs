@@ -207,7 +207,7 @@ impl ComputeDevice for DriverDevice {
             // Finding a kernel may load it, which is not done during a capture.
             let find = |name: String| output(|kernel| api.kernel(kernel, self.module, name.as_ptr().cast()));
             let found: Vec<_> =
-                kernels.iter().map(|one| find(format!("{}\0", one.kernel))).collect::<Result<_, _>>()?;
+                kernels.iter().map(|entry| find(format!("{}\0", entry.kernel))).collect::<Result<_, _>>()?;
             api.begin_capture(stream, THREAD_LOCAL)?;
 
             for (kernel, KernelLaunch { grid: [x, y, z], threads, mut arguments, .. }) in

@@ -51,7 +51,7 @@ pub(super) fn read(small: &SmallFiles, headers: &[SafetensorsFile], input: &Mode
 }
 
 fn short(name: &str) -> String {
-    name.chars().filter(|one| !one.is_control()).take(MAX_NAME).collect()
+    name.chars().filter(|character| !character.is_control()).take(MAX_NAME).collect()
 }
 
 fn tensor_bytes(headers: &[SafetensorsFile]) -> BTreeMap<String, u64> {
@@ -68,7 +68,7 @@ fn tensor_bytes(headers: &[SafetensorsFile]) -> BTreeMap<String, u64> {
 
 /// Turns `layers.3.table.shard_12.w2` into `layers.N.table.shard_N.w2`.
 fn without_indexes(name: &str) -> String {
-    let part = |part: &str| match part.trim_end_matches(|one: char| one.is_ascii_digit()) {
+    let part = |part: &str| match part.trim_end_matches(|character: char| character.is_ascii_digit()) {
         stem if stem != part && (stem.is_empty() || stem.ends_with('_')) => format!("{stem}N"),
         _ => part.to_owned(),
     };

@@ -64,7 +64,7 @@ impl DeviceAllocator {
 
     /// Records that a GPU is partitioned.
     pub(crate) fn mark_partitioned(&mut self, gpu: &GpuId) {
-        if let Some(known) = self.gpus.iter_mut().find(|known| known.gpu == *gpu) {
+        if let Some(known) = self.gpus.iter_mut().find(|shared| shared.gpu == *gpu) {
             known.is_partitioned = true;
         }
     }
@@ -79,7 +79,7 @@ impl DeviceAllocator {
         let find = |id: &GpuId| {
             let missing =
                 || ShardError::lasting(format!("this node has no GPU {id} any more: check the GPU's driver"));
-            self.gpus.iter().find(|known| known.gpu == *id).cloned().ok_or_else(missing)
+            self.gpus.iter().find(|shared| shared.gpu == *id).cloned().ok_or_else(missing)
         };
 
         let gpus = shard.gpus.iter().map(find).collect::<Result<Vec<_>, _>>()?;
@@ -107,9 +107,9 @@ impl DeviceAllocator {
         memory: Bytes,
         takes_shards: impl Fn(&GpuId) -> bool,
     ) -> Option<DeviceAllocation> {
-        let load = |known: &&SharedGpu| {
-            let used = known.used.load(Ordering::Relaxed);
-            (!requires.is_met_by(&known.traits), known.is_partitioned, !takes_shards(&known.gpu), used)
+        let load = |shared: &&SharedGpu| {
+            let used = shared.used.load(Ordering::Relaxed);
+            (!requires.is_met_by(&shared.traits), shared.is_partitioned, !takes_shards(&shared.gpu), used)
         };
 
         let _choosing = self.choosing.lock();
@@ -148,12 +148,12 @@ impl DeviceAllocation {
 
     /// Returns the GPUs.
     pub(crate) fn gpus(&self) -> Vec<GpuId> {
-        self.all().map(|known| known.gpu.clone()).collect()
+        self.all().map(|shared| shared.gpu.clone()).collect()
     }
 
     /// Returns one of the GPUs that is partitioned.
     pub(crate) fn partitioned(&self) -> Option<&GpuId> {
-        self.all().find(|known| known.is_partitioned).map(|known| &known.gpu)
+        self.all().find(|shared| shared.is_partitioned).map(|shared| &shared.gpu)
     }
 
     /// Returns the compute features of the first one.
@@ -171,15 +171,15 @@ impl DeviceAllocation {
 
     /// Returns the same for each GPU alone.
     pub(crate) fn each_visible_device(&self) -> Vec<Option<(String, String)>> {
-        let visible = |known: &SharedGpu| match known.traits.kind {
-            DeviceKind::Nvidia => Some(("CUDA_VISIBLE_DEVICES".to_owned(), known.gpu.to_string())),
+        let visible = |shared: &SharedGpu| match shared.traits.kind {
+            DeviceKind::Nvidia => Some(("CUDA_VISIBLE_DEVICES".to_owned(), shared.gpu.to_string())),
             // ROCm names a GPU by its unique id. A GPU without one has the address of its slot here.
             DeviceKind::Amd => {
-                let id = known.gpu.as_str().strip_prefix("amd-").filter(|id| !id.contains(':'))?;
+                let id = shared.gpu.as_str().strip_prefix("amd-").filter(|id| !id.contains(':'))?;
                 Some(("ROCR_VISIBLE_DEVICES".to_owned(), format!("GPU-{id}")))
             }
             DeviceKind::Simulated => {
-                self.assigned.map(|_| ("CUDA_VISIBLE_DEVICES".to_owned(), known.gpu.to_string()))
+                self.assigned.map(|_| ("CUDA_VISIBLE_DEVICES".to_owned(), shared.gpu.to_string()))
             }
         };
         self.all().map(visible).collect()

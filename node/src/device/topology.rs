@@ -16,10 +16,10 @@ pub(super) struct GpuLinks {
 /// Returns the NVLink group and the PCIe group of each GPU. A group has the index of its first GPU as its number.
 pub(super) fn groups(gpus: &[GpuLinks]) -> Vec<(u32, u32)> {
     let mut nvlink: Vec<usize> = (0..gpus.len()).collect();
-    for (one, other) in (0..gpus.len()).flat_map(|one| (0..one).map(move |other| (one, other))) {
-        if !gpus[one].fabric.is_disjoint(&gpus[other].fabric) {
-            let kept = nvlink[one].min(nvlink[other]);
-            let merged = nvlink[one].max(nvlink[other]);
+    for (first, second) in (0..gpus.len()).flat_map(|first| (0..first).map(move |other| (first, other))) {
+        if !gpus[first].fabric.is_disjoint(&gpus[second].fabric) {
+            let kept = nvlink[first].min(nvlink[second]);
+            let merged = nvlink[first].max(nvlink[second]);
             nvlink.iter_mut().filter(|group| **group == merged).for_each(|group| *group = kept);
         }
     }

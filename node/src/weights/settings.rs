@@ -134,7 +134,10 @@ mod tests {
 
     fn settings(variables: &[(&str, &str)]) -> FetchSettings {
         let variable = |name: &str| {
-            variables.iter().find(|(known, _)| *known == name).map(|(_, value)| (*value).to_owned())
+            variables
+                .iter()
+                .find(|(variable_name, _)| *variable_name == name)
+                .map(|(_, value)| (*value).to_owned())
         };
         FetchSettings::from_variables(variable, Some(Path::new("/user")))
     }

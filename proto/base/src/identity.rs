@@ -89,7 +89,7 @@ impl Identity {
         let path = uri.strip_prefix("spiffe://")?.strip_prefix(cluster.as_str())?.strip_prefix('/')?;
         let (place, name) = path.rsplit_once('/')?;
         let (place, role) = place.rsplit_once('/').unwrap_or(("", place));
-        let role = Role::ALL.into_iter().find(|known| known.as_str() == role)?;
+        let role = Role::ALL.into_iter().find(|candidate| candidate.as_str() == role)?;
         let region = match role {
             Role::Operator if place.is_empty() => None,
             Role::Operator => return None,

@@ -23,7 +23,7 @@ impl Quantization {
 
     /// Returns the value with this name.
     pub fn from_name(name: &str) -> Option<Self> {
-        Self::ALL.into_iter().find(|known| known.as_str().eq_ignore_ascii_case(name))
+        Self::ALL.into_iter().find(|candidate| candidate.as_str().eq_ignore_ascii_case(name))
     }
 
     /// Returns the name, as `--quantize` takes it.

@@ -74,9 +74,11 @@ struct Coordinator {
 impl Coordinators {
     /// There must be an endpoint.
     pub(crate) fn new(network: &Arc<dyn Network>, endpoints: &[String]) -> Result<Self, ClientError> {
-        let all =
-            endpoints.iter().map(|one| Coordinator::new(network, one, one)).collect::<Result<_, _>>()?;
-        let has_names = endpoints.iter().any(|one| one.parse::<SocketAddr>().is_err());
+        let all = endpoints
+            .iter()
+            .map(|endpoint| Coordinator::new(network, endpoint, endpoint))
+            .collect::<Result<_, _>>()?;
+        let has_names = endpoints.iter().any(|endpoint| endpoint.parse::<SocketAddr>().is_err());
         Ok(Self {
             network: Arc::clone(network),
             endpoints: if has_names { endpoints.into() } else { Arc::default() },
@@ -95,26 +97,26 @@ impl Coordinators {
 
     /// Prefers the one after this coordinator, unless another call has done so already.
     pub(crate) fn leave(&self, address: &str) {
-        self.known.send_modify(|known| {
-            if known.all[known.preferred].address == address {
-                known.preferred = (known.preferred + 1) % known.all.len();
+        self.known.send_modify(|list| {
+            if list.all[list.preferred].address == address {
+                list.preferred = (list.preferred + 1) % list.all.len();
             }
         });
     }
 
     /// Waits for the first lookup, and starts another one if it is due. A call to an endpoint that is an IP address needs neither.
     pub(crate) async fn keep_current(&self) {
-        let is_address = |known: &Known| known.all[known.preferred].endpoint.parse::<SocketAddr>().is_ok();
+        let is_address = |list: &Known| list.all[list.preferred].endpoint.parse::<SocketAddr>().is_ok();
         if self.endpoints.is_empty() || is_address(&self.known.borrow()) {
             return;
         }
 
         self.first_lookup.get_or_init(|| self.look_up()).await;
 
-        let is_due = self.known.send_if_modified(|known| {
-            let is_due = known.looked_up.elapsed() >= LOOKUP_INTERVAL;
+        let is_due = self.known.send_if_modified(|list| {
+            let is_due = list.looked_up.elapsed() >= LOOKUP_INTERVAL;
             if is_due {
-                known.looked_up = Instant::now();
+                list.looked_up = Instant::now();
             }
             is_due
         });
@@ -132,15 +134,15 @@ impl Coordinators {
         }
 
         let found = resolve_all(self.network.as_ref(), &self.endpoints).await;
-        self.known.send_modify(|known| {
+        self.known.send_modify(|list| {
             let mut all = Vec::new();
             for (endpoint, addresses) in self.endpoints.iter().zip(found) {
-                all.extend(self.behind(endpoint, addresses, &known.all));
+                all.extend(self.behind(endpoint, addresses, &list.all));
             }
 
-            let preferred = &known.all[known.preferred].address;
-            let preferred = all.iter().position(|one| one.address == *preferred).unwrap_or(0);
-            *known = Known { all, preferred, looked_up: Instant::now() };
+            let preferred = &list.all[list.preferred].address;
+            let preferred = all.iter().position(|coordinator| coordinator.address == *preferred).unwrap_or(0);
+            *list = Known { all, preferred, looked_up: Instant::now() };
         });
     }
 
@@ -148,11 +150,13 @@ impl Coordinators {
     /// has failed.
     fn behind(&self, endpoint: &str, found: Option<Vec<String>>, known: &[Coordinator]) -> Vec<Coordinator> {
         let mut all: Vec<Coordinator> = Vec::new();
-        let before = known.iter().filter(|one| one.endpoint == endpoint);
-        for one in before.filter(|one| found.as_ref().is_none_or(|found| found.contains(&one.address))) {
+        let before = known.iter().filter(|coordinator| coordinator.endpoint == endpoint);
+        for coordinator in before
+            .filter(|coordinator| found.as_ref().is_none_or(|found| found.contains(&coordinator.address)))
+        {
             // An endpoint may be given twice.
-            if all.iter().all(|kept| kept.address != one.address) {
-                all.push(one.clone());
+            if all.iter().all(|kept| kept.address != coordinator.address) {
+                all.push(coordinator.clone());
             }
         }
 

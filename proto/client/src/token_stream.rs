@@ -205,7 +205,7 @@ async fn send(
 /// Whether a stream ended because of its coordinator, and not because of the request.
 fn is_loss(status: &Status) -> bool {
     let reason = Reason::of(status);
-    let is = |one: Reason| reason.as_deref() == Some(one.as_str());
+    let is = |expected: Reason| reason.as_deref() == Some(expected.as_str());
     is(Reason::Draining)
         || is(Reason::WrongCoordinator)
         || is_connection_error(status)

@@ -10,7 +10,7 @@ impl EngineVersion {
     /// Reads the version that an engine reports, such as `0.36.0rc1.dev5+cu130`.
     pub fn reported(text: &str) -> Option<Self> {
         let text = text.strip_prefix('v').unwrap_or(text);
-        let release = text.split(|one: char| !one.is_ascii_digit() && one != '.').next()?;
+        let release = text.split(|character: char| !character.is_ascii_digit() && character != '.').next()?;
         Self::written(&release.split_terminator('.').take(3).collect::<Vec<_>>().join("."))
     }
 

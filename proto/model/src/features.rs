@@ -119,7 +119,7 @@ impl Capabilities {
             return refuse(feature, "needs a model that generates: remove this key");
         }
 
-        match conflicts.iter().find(|Conflict(one, other, _)| is_used(one) && is_used(other)) {
+        match conflicts.iter().find(|Conflict(first, second, _)| is_used(first) && is_used(second)) {
             Some(Conflict(one, other, reason)) if one == other => {
                 refuse(*one, &format!("is not available, because {reason}: remove this key"))
             }

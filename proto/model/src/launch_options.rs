@@ -67,10 +67,9 @@ impl LaunchOptions {
     pub fn flags(&self) -> impl Iterator<Item = &str> {
         let is_number =
             |argument: &str| argument[1..].bytes().all(|byte| byte.is_ascii_digit() || byte == b'.');
-        let flags = self
-            .engine_args
-            .iter()
-            .filter(move |one| one.starts_with('-') && (one.len() == 1 || !is_number(one)));
+        let flags = self.engine_args.iter().filter(move |argument| {
+            argument.starts_with('-') && (argument.len() == 1 || !is_number(argument))
+        });
         flags.filter_map(|flag| flag.split('=').next())
     }
 }

@@ -45,7 +45,7 @@ impl FromStr for Priority {
     fn from_str(name: &str) -> Result<Self, InvalidPriority> {
         [Self::Low, Self::Normal, Self::High]
             .into_iter()
-            .find(|known| <&str>::from(*known) == name)
+            .find(|priority| <&str>::from(*priority) == name)
             .ok_or(InvalidPriority)
     }
 }

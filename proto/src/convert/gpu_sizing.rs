@@ -35,7 +35,7 @@ fn kv_profile(wire: Option<v1::KvProfile>) -> KvProfile {
 /// Checks a list of tensor-parallel sizes.
 fn check_sizes(field: &'static str, sizes: &[u32]) -> Result<(), InvalidMessage> {
     let most = GpuSizing::MAX_ENTRIES;
-    let is_valid = sizes.is_sorted_by(|one, next| one < next)
+    let is_valid = sizes.is_sorted_by(|previous, next| previous < next)
         && sizes.iter().all(|gpus| (1..=most).contains(&(*gpus as usize)));
     is_valid.then_some(()).ok_or_else(|| {
         InvalidMessage::new(field, format!("its splits must have 1 to {most} GPUs, in ascending order"))

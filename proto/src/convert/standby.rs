@@ -26,13 +26,13 @@ impl From<Prefetch> for v1::Prefetch {
 
 impl From<StandbyReport> for v1::StandbyReport {
     fn from(report: StandbyReport) -> Self {
-        let sleeper = |one: Sleeper| v1::Sleeper {
-            model: one.model.to_string(),
-            version: one.version,
-            gpus: one.gpus.into_iter().map(Into::into).collect(),
-            host_bytes: one.host_memory.0,
-            gpu_permille: one.gpu_memory.0.into(),
-            members: one.members.into_iter().map(|node| node.0).collect(),
+        let sleeper = |sleeper: Sleeper| v1::Sleeper {
+            model: sleeper.model.to_string(),
+            version: sleeper.version,
+            gpus: sleeper.gpus.into_iter().map(Into::into).collect(),
+            host_bytes: sleeper.host_memory.0,
+            gpu_permille: sleeper.gpu_memory.0.into(),
+            members: sleeper.members.into_iter().map(|node| node.0).collect(),
         };
 
         Self {
@@ -49,23 +49,23 @@ impl TryFrom<v1::StandbyReport> for StandbyReport {
 
     fn try_from(wire: v1::StandbyReport) -> Result<Self, InvalidMessage> {
         let model = |name: String| ModelId::new(name).map_err(|error| InvalidMessage::new("model", error));
-        let prefetch = |one: v1::Prefetch| {
+        let prefetch = |wire: v1::Prefetch| {
             Ok(Prefetch {
-                weights: WeightsId(one.weights),
-                phase: one.phase().try_into()?,
-                model: model(one.model)?,
-                detail: one.detail,
+                weights: WeightsId(wire.weights),
+                phase: wire.phase().try_into()?,
+                model: model(wire.model)?,
+                detail: wire.detail,
             })
         };
 
-        let sleeper = |one: v1::Sleeper| {
+        let sleeper = |wire: v1::Sleeper| {
             Ok(Sleeper {
-                model: model(one.model)?,
-                version: one.version,
-                gpus: one.gpus.into_iter().map(gpu_id).collect::<Result<_, _>>()?,
-                host_memory: Bytes(one.host_bytes),
-                gpu_memory: Permille::clamped(one.gpu_permille),
-                members: one.members.into_iter().map(NodeId).collect(),
+                model: model(wire.model)?,
+                version: wire.version,
+                gpus: wire.gpus.into_iter().map(gpu_id).collect::<Result<_, _>>()?,
+                host_memory: Bytes(wire.host_bytes),
+                gpu_memory: Permille::clamped(wire.gpu_permille),
+                members: wire.members.into_iter().map(NodeId).collect(),
             })
         };
 

@@ -105,7 +105,7 @@ async fn compare(load: &Load, rounds: usize) -> Result<Vec<BenchRow>> {
                 .iter_mut()
                 .zip(measured)
                 .filter(|_| round > 0)
-                .for_each(|(figures, one)| figures.push(one));
+                .for_each(|(figures, figure)| figures.push(figure));
         }
     }
 

@@ -108,7 +108,8 @@ impl Arithmetic for AsEngine {
 
         let mut total = 0.0;
         let mut attended = vec![0.0; query.len()];
-        for chain in positions.chunk_by(|(one, _), (next, _)| one / CHAIN_POSITIONS == next / CHAIN_POSITIONS)
+        for chain in positions
+            .chunk_by(|(previous, _), (next, _)| previous / CHAIN_POSITIONS == next / CHAIN_POSITIONS)
         {
             let mut sums = [0.0; PARTIAL_SUMS];
             let mut outputs = vec![0.0; query.len()];

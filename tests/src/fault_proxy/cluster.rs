@@ -72,7 +72,7 @@ impl FaultProxy {
             config.get_mut("coordinators").and_then(toml::Value::as_array_mut).into_iter().flatten()
         {
             let address =
-                coordinator.as_str().and_then(|known| addresses.get(known)).context("a coordinator")?;
+                coordinator.as_str().and_then(|original| addresses.get(original)).context("a coordinator")?;
             *coordinator = address.clone().into();
         }
 
@@ -101,6 +101,6 @@ fn restart(
 fn are_replicas_ready(status: &Value) -> bool {
     let mut nodes = status["nodes"].as_array().into_iter().flatten();
     nodes.all(|node| {
-        node["replicas"].as_array().is_some_and(|all| all.iter().all(|one| one["phase"] == "ready"))
+        node["replicas"].as_array().is_some_and(|all| all.iter().all(|replica| replica["phase"] == "ready"))
     })
 }

@@ -65,7 +65,7 @@ fn replica_of(status: &Value, node: usize) -> Result<u64> {
 /// the node is found by its gRPC address.
 fn http_of(cluster: &TestCluster, status: &Value, node: usize) -> Result<String> {
     let known = status["nodes"].as_array().context("nodes")?;
-    let grpc = known.iter().find(|known| known["id"] == node).context("the node")?["grpc"].clone();
+    let grpc = known.iter().find(|listed| listed["id"] == node).context("the node")?["grpc"].clone();
     let process = cluster.record()?.processes.into_iter().find(|process| process.grpc == grpc);
     process.and_then(|process| process.http).context("a node has an HTTP port")
 }

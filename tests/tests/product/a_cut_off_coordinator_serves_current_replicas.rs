@@ -33,11 +33,11 @@ fn leader(endpoint: &str) -> Result<u64> {
 fn watched(cluster: &TestCluster) -> Result<u64> {
     let status = cluster.status()?;
     let actors = cluster.json(&["node", "inspect", "--json"])?.to_string();
-    let is_watched = |one: &&Value| {
-        one["grpc"].as_str().is_some_and(|at| actors.contains(&format!("desired state at {at}")))
+    let is_watched = |coordinator: &&Value| {
+        coordinator["grpc"].as_str().is_some_and(|at| actors.contains(&format!("desired state at {at}")))
     };
     let found = status["coordinators"].as_array().into_iter().flatten().find(is_watched);
-    found.and_then(|one| one["id"].as_u64()).context("no node watches a coordinator")
+    found.and_then(|coordinator| coordinator["id"].as_u64()).context("no node watches a coordinator")
 }
 
 /// Returns the replicas that nodes report to a coordinator.
@@ -46,8 +46,9 @@ fn replicas(endpoint: &str) -> Result<Vec<Placed>> {
     let nodes = status["nodes"].as_array().context("nodes")?.iter();
     let of_node = |node: &Value| {
         let replicas = node["replicas"].as_array().into_iter().flatten();
-        let placed =
-            |one: &Value| Some((one["id"].as_u64()?, one["generation"].as_u64()?, node["id"].as_u64()?));
+        let placed = |replica: &Value| {
+            Some((replica["id"].as_u64()?, replica["generation"].as_u64()?, node["id"].as_u64()?))
+        };
         replicas.filter_map(placed).collect::<Vec<_>>()
     };
     Ok(nodes.flat_map(of_node).collect())

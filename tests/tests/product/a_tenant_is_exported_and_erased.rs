@@ -111,8 +111,8 @@ fn an_erasure_reaches_every_store_says_when_it_does_not_and_leaves_the_others() 
     assert!((keys, answers) == (1, 1) && requests >= 4 && actions >= 3, "{:?}", stores.export(ERASED));
     let found = cluster.json(&["tenant", "erase", ERASED, "--dry-run", "--json"])?;
     let has = |place: &str| {
-        let is_it = |one: &&Value| one["place"].as_str().is_some_and(|name| name.contains(place));
-        found["places"].as_array().into_iter().flatten().filter(is_it).any(|one| one["found"] != 0)
+        let is_it = |finding: &&Value| finding["place"].as_str().is_some_and(|name| name.contains(place));
+        found["places"].as_array().into_iter().flatten().filter(is_it).any(|finding| finding["found"] != 0)
     };
     assert!(
         ["Raft", "records", "answer cache", "database", "backups", "Redis"].into_iter().all(has),

@@ -234,8 +234,10 @@ async fn a_request_that_crashes_engines_takes_neither_the_model_nor_other_stream
         let after = complete(0, "last".to_owned());
         is_over.store(true, Relaxed);
 
-        let answers =
-            users.into_iter().map(|user| user.join().expect("no panic")).chain([after.map(|one| vec![one])]);
+        let answers = users
+            .into_iter()
+            .map(|user| user.join().expect("no panic"))
+            .chain([after.map(|answer| vec![answer])]);
         Ok::<_, anyhow::Error>((refusals?, answers.collect::<Result<Vec<_>>>()?.concat()))
     })?;
 

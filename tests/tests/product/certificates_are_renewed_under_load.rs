@@ -61,7 +61,7 @@ async fn no_request_and_no_write_fails_while_certificates_and_their_authority_ch
     cluster.wait_for("all renewals", |cluster| has_renewed(cluster, wanted))?;
     cluster.wait_for("the old authority to be removed", |cluster| {
         let known = cluster.run(&["certificate", "authorities"]).and_then(stdout_of);
-        known.is_ok_and(|known| known.matches("BEGIN").count() == 1 && known != before)
+        known.is_ok_and(|text| text.matches("BEGIN").count() == 1 && text != before)
     })?;
 
     stop.store(true, Ordering::Relaxed);

@@ -155,7 +155,7 @@ impl Desk {
         );
 
         for pair in runs.iter().flat_map(|run| run.windows(2)) {
-            let same = pair[0].bytes().zip(pair[1].bytes()).take_while(|(one, other)| one == other).count();
+            let same = pair[0].bytes().zip(pair[1].bytes()).take_while(|(left, right)| left == right).count();
             let [before, after] =
                 [0, 1].map(|index| String::from_utf8_lossy(&pair[index].as_bytes()[same..]));
 

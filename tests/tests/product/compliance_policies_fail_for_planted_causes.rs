@@ -40,8 +40,8 @@ fn expect(cluster: &TestCluster, expected: &[(&str, &str)]) -> Result<()> {
         violation.starts_with(policy) && violation.contains(part)
     };
     let are_these = |found: Vec<String>| {
-        expected.iter().all(|one| found.iter().any(|violation| is(violation, one)))
-            && found.iter().all(|violation| expected.iter().any(|one| is(violation, one)))
+        expected.iter().all(|wanted| found.iter().any(|violation| is(violation, wanted)))
+            && found.iter().all(|violation| expected.iter().any(|wanted| is(violation, wanted)))
     };
     wait_until("the violations", || check().is_ok_and(are_these))
         .with_context(|| format!("{expected:?}, but {:#?}", check()))

@@ -194,7 +194,7 @@ fn kill_source(chat: &Conversation<'_>) -> Result<()> {
     let port = source.iter().find_map(|pid| {
         let words = fs::read_to_string(format!("/proc/{pid}/cmdline")).ok()?;
         let connector: Value =
-            serde_json::from_str(words.split('\0').find(|one| one.contains("p2p"))?).ok()?;
+            serde_json::from_str(words.split('\0').find(|word| word.contains("p2p"))?).ok()?;
         connector["kv_connector_extra_config"]["secondary_tiers"][0]["port"].as_u64()
     });
 

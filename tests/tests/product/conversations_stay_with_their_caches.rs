@@ -161,7 +161,7 @@ fn evictions_are_known_and_a_backlog_waits_in_the_node_with_its_priority() -> Re
         ["1", "2", "3", "4", "5", "6", "7", "8"]
             .map(ask)
             .into_iter()
-            .try_for_each(|one| one.join().ok().context("a panic")?.map(drop))
+            .try_for_each(|thread| thread.join().ok().context("a panic")?.map(drop))
     })?;
 
     let requests = computed(&log)?;
@@ -182,7 +182,7 @@ fn a_conversation_finds_its_cache_through_every_gateway() -> Result<()> {
         let status = cluster.status().unwrap_or_default();
         status["nodes"][0]["replicas"]
             .as_array()
-            .is_some_and(|all| all.iter().filter(|one| one["phase"] == "ready").count() == 3)
+            .is_some_and(|all| all.iter().filter(|replica| replica["phase"] == "ready").count() == 3)
     })?;
 
     let mut conversations = ["a", "b", "c", "d", "e", "f"].map(|name| Conversation::new("agent", name));
@@ -199,7 +199,7 @@ fn a_conversation_finds_its_cache_through_every_gateway() -> Result<()> {
         }
     }
 
-    let replicas: BTreeSet<_> = computed(&log)?.iter().map(|one| one["port"].as_u64()).collect();
+    let replicas: BTreeSet<_> = computed(&log)?.iter().map(|call| call["port"].as_u64()).collect();
     assert!(replicas.len() > 1, "new sessions spread");
 
     Ok(())

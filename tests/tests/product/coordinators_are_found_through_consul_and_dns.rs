@@ -85,7 +85,7 @@ impl AgentState {
             }
             "GET /v1/health/service" if query.contains("passing") => {
                 // As for a service without an address of its own.
-                let entry = |one: &Value| json!({ "Node": { "Address": one["Address"] }, "Service": { "Port": one["Port"] } });
+                let entry = |service: &Value| json!({ "Node": { "Address": service["Address"] }, "Service": { "Port": service["Port"] } });
                 let entries = self.named(last).filter(|_| self.has(last, "passing")).map(entry);
                 (200, json!(Vec::from_iter(entries)).to_string())
             }
@@ -264,7 +264,7 @@ async fn check_before_the_bootstrap(
     consul: &ConsulConfig,
 ) -> Result<()> {
     let says = |state: &AgentState, name: &str, text: &str| {
-        state.named(name).is_some_and(|one| one.to_string().contains(text))
+        state.named(name).is_some_and(|service| service.to_string().contains(text))
     };
     until(agent, "reasons", |state| {
         says(state, COORDINATOR, "not a member") && says(state, NODE, "not joined")

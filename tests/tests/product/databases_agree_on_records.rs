@@ -301,7 +301,8 @@ fn a_first_copy_that_a_crash_has_interrupted_is_reported_and_repaired() -> Resul
     us.start()?;
     writer.append("a", ends("ok", 1));
 
-    let warns = || reader.warnings().is_ok_and(|all| all.iter().any(|one| one.contains("first copy")));
+    let warns =
+        || reader.warnings().is_ok_and(|all| all.iter().any(|warning| warning.contains("first copy")));
     wait_until("a warning", warns).with_context(|| us.log())?;
     assert_eq!(writer.replicate()?, 1);
 

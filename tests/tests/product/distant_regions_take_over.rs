@@ -153,7 +153,8 @@ fn placed(endpoint: &str) -> Result<BTreeMap<String, Vec<String>>> {
 
     let mut placed: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for node in status["nodes"].as_array().into_iter().flatten() {
-        let ready = node["replicas"].as_array().into_iter().flatten().filter(|one| one["phase"] == "ready");
+        let ready =
+            node["replicas"].as_array().into_iter().flatten().filter(|replica| replica["phase"] == "ready");
         for replica in ready {
             let region = node["region"].as_str().context("a region")?.to_owned();
             placed.entry(replica["model"].as_str().context("a model")?.to_owned()).or_default().push(region);
@@ -175,7 +176,8 @@ fn is_complete(endpoint: &str, without: &str) -> bool {
 fn region_status(endpoint: &str, region: &str) -> Result<String> {
     let listed = stdout_of(run(&["region", "list", "--json", "--timeout", "5", "--endpoint", endpoint])?)?;
     let regions: Vec<Value> = serde_json::from_str(&listed)?;
-    let found = regions.iter().find(|one| one["region"] == region).context("the region is not listed")?;
+    let found =
+        regions.iter().find(|listed| listed["region"] == region).context("the region is not listed")?;
     Ok(found["status"].as_str().context("a status")?.to_owned())
 }
 

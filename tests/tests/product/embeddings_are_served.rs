@@ -47,10 +47,10 @@ fn vectors(value: &Value) -> Result<Vec<Vec<f32>>> {
 }
 
 pub(crate) fn similarity(one: &[f32], other: &[f32]) -> f64 {
-    let products = |one: &[f32], other: &[f32]| -> Vec<f64> {
-        one.iter().zip(other).map(|(a, b)| f64::from(*a) * f64::from(*b)).collect()
+    let products = |left: &[f32], right: &[f32]| -> Vec<f64> {
+        left.iter().zip(right).map(|(a, b)| f64::from(*a) * f64::from(*b)).collect()
     };
-    let product = |one, other| products(one, other).iter().sum::<f64>();
+    let product = |left, right| products(left, right).iter().sum::<f64>();
     product(one, other) / (product(one, one) * product(other, other)).sqrt()
 }
 

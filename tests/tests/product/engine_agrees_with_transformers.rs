@@ -81,8 +81,8 @@ fn the_perplexity_is_within_one_percent() -> Result<()> {
             let mean = |value: fn(&f64) -> f64| {
                 differences.iter().map(value).sum::<f64>() / differences.len() as f64
             };
-            let change = mean(|one| -one).exp_m1();
-            let distance = mean(|one| one.abs());
+            let change = mean(|difference| -difference).exp_m1();
+            let distance = mean(|difference| difference.abs());
 
             let name = format!("{} with {}", reference.name, quantization.as_str());
             let count = differences.len();

@@ -55,7 +55,7 @@ fn check(
 
     let expected = embed(cluster, "built-in", longest)?;
     let found = embed(cluster, "attached", -1)?;
-    let least = expected.iter().zip(&found).map(|(one, other)| similarity(one, other)).fold(1.0, f64::min);
+    let least = expected.iter().zip(&found).map(|(left, right)| similarity(left, right)).fold(1.0, f64::min);
     println!("{engine}, {accepted}: the least cosine of {} texts is {least:.6}", found.len());
     assert!(found.len() == texts().len() && found != expected && least > 0.999);
 

@@ -56,7 +56,7 @@ fn two_colours() -> Value {
 
 fn has_two_colours(answer: &Value) -> bool {
     let colours = answer["colours"].as_array();
-    colours.is_some_and(|all| all.len() == 2 && all.iter().all(|one| one == "red" || one == "blue"))
+    colours.is_some_and(|all| all.len() == 2 && all.iter().all(|colour| colour == "red" || colour == "blue"))
 }
 
 #[test]

@@ -80,8 +80,8 @@ impl Fleet {
     }
 
     fn apply(&self, (engine, features): &Case, label: u32) -> Result<Output> {
-        let only_nodes =
-            features.contains(&Feature::Nodes) && !features.iter().any(|one| one.key().ends_with("_size"));
+        let only_nodes = features.contains(&Feature::Nodes)
+            && !features.iter().any(|feature| feature.key().ends_with("_size"));
         let mut file = json!({ "m": {
             "model": self.model, "engine": engine, "replicas": 2, "engine_args": [format!("--label={label}")],
             "nodes": 1, "tensor_parallel_size": 1 + u32::from(only_nodes), "pipeline_parallel_size": 1,

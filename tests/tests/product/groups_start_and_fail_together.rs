@@ -93,9 +93,9 @@ impl Groups {
         let list = |value: &Value| value.as_array().cloned().unwrap_or_default();
         let ready = |placed: Value| {
             let nodes: Vec<u64> = list(&placed["nodes"]).iter().filter_map(Value::as_u64).collect();
-            let is_own = |one: &Value| {
-                (&one["id"], &one["generation"]) == (&placed["id"], &placed["generation"])
-                    && one["phase"] == "ready"
+            let is_own = |shard: &Value| {
+                (&shard["id"], &shard["generation"]) == (&placed["id"], &placed["generation"])
+                    && shard["phase"] == "ready"
             };
             let is_ready = nodes
                 .iter()

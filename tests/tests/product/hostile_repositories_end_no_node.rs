@@ -53,7 +53,7 @@ fn template_processes(node: u32) -> Result<Vec<Pid>> {
 
     let all = fs::read_dir("/proc")?
         .flatten()
-        .filter_map(|one| Pid::from_raw(one.file_name().to_str()?.parse().ok()?));
+        .filter_map(|entry| Pid::from_raw(entry.file_name().to_str()?.parse().ok()?));
     let children = all.filter(|pid| read(pid, "status").contains(&format!("\nPPid:\t{node}\n")));
     Ok(children.filter(|pid| read(pid, "cmdline").contains("run-template")).collect())
 }

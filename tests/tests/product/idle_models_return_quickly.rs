@@ -76,7 +76,7 @@ pub(crate) fn wait_for_sleepers(cluster: &TestCluster, count: usize) -> Result<(
         let status = cluster.status().unwrap_or_default();
         status["nodes"][0]["sleepers"]
             .as_array()
-            .is_some_and(|all| all.iter().filter(|one| one["gpu_memory"] != 0).count() == count)
+            .is_some_and(|all| all.iter().filter(|sleeper| sleeper["gpu_memory"] != 0).count() == count)
     })
 }
 
@@ -94,9 +94,9 @@ pub(crate) fn put_to_sleep(cluster: &TestCluster, model: &str) -> Result<()> {
             .count()
     };
 
-    let engines = count("replicas", |one| one["model"] != "tiny");
+    let engines = count("replicas", |replica| replica["model"] != "tiny");
     stdout_of(cluster.run(&["model", "scale", model, "0"])?)?;
-    cluster.wait_for("the sleepers", |_| count("sleepers", |one| one["gpu_memory"] != 0) == engines)
+    cluster.wait_for("the sleepers", |_| count("sleepers", |sleeper| sleeper["gpu_memory"] != 0) == engines)
 }
 
 #[test]

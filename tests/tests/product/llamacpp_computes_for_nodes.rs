@@ -248,8 +248,8 @@ async fn two_replicas_run_on_one_node() -> Result<()> {
     let replicas = |status: Value| status["nodes"][0]["replicas"].as_array().cloned().unwrap_or_default();
     let ready = |cluster: &TestCluster| {
         let all = cluster.status().map(replicas).unwrap_or_default().into_iter();
-        all.filter(|one| one["phase"] == "ready")
-            .map(|one| one["boards"].to_string())
+        all.filter(|replica| replica["phase"] == "ready")
+            .map(|replica| replica["boards"].to_string())
             .collect::<BTreeSet<_>>()
     };
     cluster.wait_for("replicas on two GPUs", |cluster| ready(cluster).len() == 2)?;

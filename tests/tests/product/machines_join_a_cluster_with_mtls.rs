@@ -146,7 +146,7 @@ fn log_contains(log: &Path, texts: &[&str]) -> Result<bool> {
 }
 
 fn count(status: &Value, kind: &str, holds: impl Fn(&Value) -> bool) -> usize {
-    status[kind].as_array().into_iter().flatten().filter(|one| holds(one)).count()
+    status[kind].as_array().into_iter().flatten().filter(|entry| holds(entry)).count()
 }
 
 /// Makes a cluster with three coordinators and two nodes. Returns the address of the first coordinator and a token that was used.

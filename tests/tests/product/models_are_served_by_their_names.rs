@@ -149,8 +149,9 @@ async fn every_popular_family_is_added_for_vllm_without_reading_its_weights() ->
     assert!(hub.state().downloads.iter().all(|(_, range)| range.end <= 256), "more than headers was read");
 
     let served = client(&cluster)?.status().await?.models.into_iter();
-    let served: Vec<ModelSpec> =
-        served.map(|one| model_from_wire(one.model, one.details)).collect::<Result<_, _>>()?;
+    let served: Vec<ModelSpec> = served
+        .map(|described| model_from_wire(described.model, described.details))
+        .collect::<Result<_, _>>()?;
     for Family { name, repo, weight_bytes, layers, context, kv_bytes, .. } in families() {
         let spec = served.iter().find(|spec| spec.id.as_str() == repo).context(name)?;
         let profile = spec.effective_profile();

@@ -75,12 +75,12 @@ fn estimates(cluster: &TestCluster) -> Result<Vec<Value>> {
 fn documented_estimates(cluster: &TestCluster, column: usize) -> Result<Vec<Value>> {
     let page = fs::read_to_string(workspace_root().join("docs/reference/measurements.md"))?;
     let estimates = estimates(cluster)?;
-    for (repo, one) in MODELS.into_iter().zip(&estimates) {
+    for (repo, estimate) in MODELS.into_iter().zip(&estimates) {
         let cells = page.lines().find_map(|line| line.strip_prefix(&format!("| {repo} |"))).context(repo)?;
-        let cell = format!("{} / {} / {}", one["gpus"], one["context"], one["kv_tokens"]);
+        let cell = format!("{} / {} / {}", estimate["gpus"], estimate["context"], estimate["kv_tokens"]);
         assert_eq!(
             cells.split('|').nth(column).map(str::trim),
-            Some(if one.is_null() { "–" } else { &cell }),
+            Some(if estimate.is_null() { "–" } else { &cell }),
             "{repo}"
         );
     }
@@ -139,7 +139,7 @@ fn the_estimates_agree_with_the_formulas_of_vllm_within_a_tenth() -> Result<()> 
         let fitting = MODELS
             .into_iter()
             .zip(documented_estimates(&machines(&hub, 1, gpu_mib)?, column)?)
-            .filter(|(_, one)| !one.is_null());
+            .filter(|(_, estimate)| !estimate.is_null());
         for (repo, estimate) in fitting {
             let Family { small_files, weight_bytes, .. } = family(repo)?;
             let config: Value = serde_json::from_slice(&small_files["config.json"])?;

@@ -26,7 +26,7 @@ fn an_old_coordinator_gets_no_answer_from_the_nodes_of_the_restored_cluster() ->
     let cluster = TestCluster::start_tiny(&["--nodes", "1", "--threads", "1"])?;
     let proxy = FaultProxy::between(&cluster, |_| ())?;
     let [restored, old] =
-        ["coordinator-1", "coordinator-3"].map(|id| cluster.process(id).map(|one| one.grpc));
+        ["coordinator-1", "coordinator-3"].map(|id| cluster.process(id).map(|process| process.grpc));
     let restored = restored?;
     let old = old?;
     let ask = |endpoint: &str| run(&[&REQUEST[..], &["--endpoint", endpoint]].concat());

@@ -40,7 +40,7 @@ fn start(kind: &str, config: &Path) -> Result<TestProcess> {
 async fn start_node(folder: &Path, name: &str, coordinators: &[Coordinator]) -> Result<TestProcess> {
     let ports = pick_free_ports(&Env::real(), 2)?;
     let [grpc, http] = [0, 1].map(|port: usize| ports[port].to_string());
-    let coordinators: Vec<&str> = coordinators.iter().map(|known| known.grpc.as_str()).collect();
+    let coordinators: Vec<&str> = coordinators.iter().map(|coordinator| coordinator.grpc.as_str()).collect();
     let text = format!(
         "cluster = \"example\"\nregion = \"eu-1\"\nzone = \"rack-of-{name}\"\ncoordinators = {coordinators:?}\ndata_dir = {:?}\n\
          threads = 1\n\

@@ -30,12 +30,12 @@ fn nodes_of(cluster: &TestCluster, model: &str) -> Result<Vec<u64>> {
         let nodes = status["nodes"].as_array()?;
         let is_ready = nodes.iter().all(|node| {
             let replicas = node["replicas"].as_array().into_iter().flatten();
-            replicas.into_iter().all(|one| one["model"] != model || one["phase"] == "ready")
+            replicas.into_iter().all(|replica| replica["model"] != model || replica["phase"] == "ready")
         });
 
         let runs_it = |node: &&Value| {
             let replicas = node["replicas"].as_array().into_iter().flatten();
-            replicas.into_iter().any(|one| one["model"] == model)
+            replicas.into_iter().any(|replica| replica["model"] == model)
         };
         (is_ready && !placed.is_empty() && nodes.iter().filter(runs_it).count() == placed.len())
             .then_some(placed)

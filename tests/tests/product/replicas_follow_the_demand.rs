@@ -67,8 +67,11 @@ impl Fleet {
         self.cluster.wait_for("the replicas", |cluster| {
             let status = cluster.status().unwrap_or_default();
             let Some(replicas) = status["nodes"][0]["replicas"].as_array() else { return false };
-            let phases: Vec<_> =
-                replicas.iter().filter(|one| one["model"] == "m").map(|one| &one["phase"]).collect();
+            let phases: Vec<_> = replicas
+                .iter()
+                .filter(|replica| replica["model"] == "m")
+                .map(|replica| &replica["phase"])
+                .collect();
             phases.iter().all(|phase| *phase == "ready") && accepts(phases.len())
         })
     }
@@ -186,7 +189,7 @@ fn requests_with_a_wrong_key_or_above_their_rate_limit_wake_no_model() -> Result
         let status = cluster.status().unwrap_or_default();
         status["nodes"][0]["replicas"]
             .as_array()
-            .is_some_and(|all| all.iter().all(|one| one["model"] == "tiny"))
+            .is_some_and(|all| all.iter().all(|replica| replica["model"] == "tiny"))
     })?;
 
     assert_eq!(status_with_key(&api, "m", key.trim())?, 200);

@@ -41,10 +41,12 @@ fn wait_for_replicas(cluster: &TestCluster, count: usize) -> Result<Vec<String>>
         let status = cluster.status()?;
         let all = list(&status["nodes"])
             .iter()
-            .flat_map(|node| list(&node["replicas"]).iter().map(move |one| (node, one)));
-        let ready = all.filter(|(_, one)| one["phase"] == "ready" && one["model"] != "tiny");
+            .flat_map(|node| list(&node["replicas"]).iter().map(move |replica| (node, replica)));
+        let ready = all.filter(|(_, replica)| replica["phase"] == "ready" && replica["model"] != "tiny");
         let mut lines: Vec<String> = ready
-            .map(|(node, one)| format!("{} \"node-{}\" {}", one["model"], node["id"], one["boards"]))
+            .map(|(node, replica)| {
+                format!("{} \"node-{}\" {}", replica["model"], node["id"], replica["boards"])
+            })
             .collect();
         lines.sort();
         Ok(lines)

@@ -158,7 +158,8 @@ async fn pause_of_lone_stream(cluster: &TestCluster, fault: Fault, round: u32) -
     let held = HeldStreams::after(cluster, BEFORE_KILL)?;
 
     let mut stream = client.generate(request.clone()).await?;
-    let coordinator = cluster.record()?.processes.into_iter().find(|one| one.grpc == stream.endpoint());
+    let coordinator =
+        cluster.record()?.processes.into_iter().find(|process| process.grpc == stream.endpoint());
     let coordinator = coordinator.context("the stream's coordinator")?.id;
     let kill = || {
         if !matches!(fault, Fault::KillCoordinator) {

@@ -177,7 +177,7 @@ async fn a_request_has_at_most_the_priority_of_its_tenant() -> Result<()> {
         anyhow::Ok(
             ["low", "high"]
                 .into_iter()
-                .find(|one| steps.contains(&format!("the priority is {one}")))
+                .find(|priority| steps.contains(&format!("the priority is {priority}")))
                 .unwrap_or("normal"),
         )
     };

@@ -104,7 +104,7 @@ impl Shell {
 
 fn follow_the_page(folder: PathBuf) -> Result<()> {
     let hub = StandInHub::start()?;
-    let mut model = families().into_iter().find(|one| one.repo == MODEL).context(MODEL)?;
+    let mut model = families().into_iter().find(|family| family.repo == MODEL).context(MODEL)?;
     hub.publish(MODEL, repository(&model));
     hub.state().gated.push(MODEL.to_owned());
     set_gpus(&folder, 0)?;

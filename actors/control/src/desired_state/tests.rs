@@ -42,12 +42,12 @@ fn accept(accepted: &AcceptedState, desired: DesiredState) -> (AcceptedState, Ve
 #[test]
 fn a_state_is_older_than_another_exactly_where_a_node_that_accepted_the_other_refuses_it() {
     let all = [desired(1, 8, &[]), desired(1, 9, &[]), desired(2, 3, &[])];
-    for (one, other) in all.iter().flat_map(|one| all.iter().map(move |other| (one, other))) {
-        let (accepted, _) = accept(&AcceptedState::default(), other.clone());
+    for (first, second) in all.iter().flat_map(|first| all.iter().map(move |other| (first, other))) {
+        let (accepted, _) = accept(&AcceptedState::default(), second.clone());
         assert_eq!(
-            accepted.accept(one.clone()).is_err(),
-            one.is_older_than(other),
-            "{one:?} after {other:?}"
+            accepted.accept(first.clone()).is_err(),
+            first.is_older_than(second),
+            "{first:?} after {second:?}"
         );
     }
 }

@@ -22,7 +22,8 @@ fn run(turns: Vec<(usize, bool)>, death: usize) -> (usize, usize) {
         turns.into_iter().chain((0..4000).map(|turn| (turn % NODES, turn % 2 == 0))).enumerate()
     {
         if turn == death {
-            let states: Vec<Vec<_>> = nodes.iter().map(|(one, ..)| one.states().collect()).collect();
+            let states: Vec<Vec<_>> =
+                nodes.iter().map(|(download, ..)| download.states().collect()).collect();
             lost = 1
                 + (0..FILES)
                     .filter(|file| {

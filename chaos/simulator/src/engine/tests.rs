@@ -58,7 +58,7 @@ fn run_plain(spec: &EngineSpec, requests: &[SimulatedRequest], speed: f64) -> (V
         }
 
         while let Some(request) = waiting.front() {
-            let reserved: u32 = batch.iter().map(|one| pages(spec, &one.request)).sum();
+            let reserved: u32 = batch.iter().map(|sequence| pages(spec, &sequence.request)).sum();
             if batch.len() >= spec.sequences || reserved + pages(spec, request) > spec.pages {
                 break;
             }
@@ -77,23 +77,23 @@ fn run_plain(spec: &EngineSpec, requests: &[SimulatedRequest], speed: f64) -> (V
         // Requests that arrive during the step are queued after it, in order of arrival.
         now += work / speed;
 
-        for (one, rows) in batch.iter_mut().zip(&spans) {
-            if one.computed == one.request.prompt {
-                one.generated += 1;
+        for (sequence, rows) in batch.iter_mut().zip(&spans) {
+            if sequence.computed == sequence.request.prompt {
+                sequence.generated += 1;
             } else {
-                one.computed += rows;
-                if one.computed == one.request.prompt {
-                    one.generated = 1;
-                    one.first = now;
+                sequence.computed += rows;
+                if sequence.computed == sequence.request.prompt {
+                    sequence.generated = 1;
+                    sequence.first = now;
                 }
             }
         }
 
         let (finished, rest): (Vec<PlainSequence>, Vec<PlainSequence>) =
-            batch.into_iter().partition(|one| one.generated >= one.request.answer);
-        completed.extend(finished.into_iter().map(|one| CompletedRequest {
-            request: one.request,
-            first_token: one.first,
+            batch.into_iter().partition(|sequence| sequence.generated >= sequence.request.answer);
+        completed.extend(finished.into_iter().map(|sequence| CompletedRequest {
+            request: sequence.request,
+            first_token: sequence.first,
             last_token: now,
         }));
 
@@ -102,15 +102,15 @@ fn run_plain(spec: &EngineSpec, requests: &[SimulatedRequest], speed: f64) -> (V
 }
 
 fn plain_spans(spec: &EngineSpec, batch: &[PlainSequence]) -> Vec<u32> {
-    let generating = batch.iter().filter(|one| one.computed == one.request.prompt).count();
+    let generating = batch.iter().filter(|sequence| sequence.computed == sequence.request.prompt).count();
     let mut rows_left = spec.rows - generating;
     if generating > 0 {
         rows_left = rows_left.min(spec.prefill_rows);
     }
 
     let mut rows_left = rows_left as u32;
-    let rows = |one: &PlainSequence| {
-        let pending = one.request.prompt - one.computed;
+    let rows = |sequence: &PlainSequence| {
+        let pending = sequence.request.prompt - sequence.computed;
         let rows = pending.min(rows_left);
         rows_left -= rows;
         if pending == 0 { 1 } else { rows }
@@ -121,12 +121,12 @@ fn plain_spans(spec: &EngineSpec, batch: &[PlainSequence]) -> Vec<u32> {
 fn plain_time(spec: &EngineSpec, batch: &[PlainSequence], spans: &[u32]) -> f64 {
     let mut time = 0.0;
     let mut generating = 0;
-    for (one, rows) in batch.iter().zip(spans) {
-        if one.computed == one.request.prompt {
+    for (sequence, rows) in batch.iter().zip(spans) {
+        if sequence.computed == sequence.request.prompt {
             generating += 1;
-            time += spec.step.context_position * f64::from(one.request.prompt + one.generated);
+            time += spec.step.context_position * f64::from(sequence.request.prompt + sequence.generated);
         } else {
-            let positions = (0..*rows).map(|row| f64::from(one.computed + row + 1));
+            let positions = (0..*rows).map(|row| f64::from(sequence.computed + row + 1));
             time += positions.map(|at| spec.step.prompt_row + spec.step.prompt_position * at).sum::<f64>();
         }
     }
@@ -148,25 +148,25 @@ fn run_engine(
     for request in requests {
         while now + tick < request.arrival {
             now += tick;
-            engine.advance(spec, now, speed, &mut |one| completed.push(one));
+            engine.advance(spec, now, speed, &mut |done| completed.push(done));
         }
 
         now = request.arrival;
-        engine.advance(spec, now, speed, &mut |one| completed.push(one));
+        engine.advance(spec, now, speed, &mut |done| completed.push(done));
         refused += usize::from(!engine.submit(spec, *request));
     }
 
     while open_requests(&engine) > 0 {
         now += tick;
-        engine.advance(spec, now, speed, &mut |one| completed.push(one));
+        engine.advance(spec, now, speed, &mut |done| completed.push(done));
     }
 
     (completed, refused)
 }
 
 fn sorted(mut completed: Vec<CompletedRequest>) -> Vec<(f64, f64, f64)> {
-    completed.sort_by(|one, other| one.request.arrival.total_cmp(&other.request.arrival));
-    completed.into_iter().map(|one| (one.request.arrival, one.first_token, one.last_token)).collect()
+    completed.sort_by(|left, right| left.request.arrival.total_cmp(&right.request.arrival));
+    completed.into_iter().map(|done| (done.request.arrival, done.first_token, done.last_token)).collect()
 }
 
 proptest! {
@@ -192,8 +192,8 @@ proptest! {
         let simulated = sorted(simulated);
         prop_assert_eq!(plain.len(), simulated.len());
 
-        for (one, other) in plain.into_iter().zip(simulated) {
-            prop_assert!((one.1 - other.1).abs() < 1e-6 && (one.2 - other.2).abs() < 1e-6, "{one:?} {other:?}");
+        for (expected, actual) in plain.into_iter().zip(simulated) {
+            prop_assert!((expected.1 - actual.1).abs() < 1e-6 && (expected.2 - actual.2).abs() < 1e-6, "{expected:?} {actual:?}");
         }
     }
 
@@ -210,14 +210,14 @@ proptest! {
 
         for (n, (gap, prompt, answer)) in drawn.iter().enumerate() {
             now += gap;
-            engine.advance(&spec, now, 0.8, &mut |one| { completed += 1;
-            tokens += u64::from(one.request.answer); });
+            engine.advance(&spec, now, 0.8, &mut |done| { completed = completed + 1;
+            tokens = tokens + u64::from(done.request.answer); });
             refused += usize::from(!engine.submit(&spec, SimulatedRequest { arrival: now, prompt: *prompt, answer: *answer, ..Default::default() }));
             prop_assert_eq!(completed + refused + open_requests(&engine), n + 1);
         }
 
-        engine.advance(&spec, now + 1e4, 0.8, &mut |one| { completed += 1;
-        tokens += u64::from(one.request.answer); });
+        engine.advance(&spec, now + 1e4, 0.8, &mut |done| { completed = completed + 1;
+        tokens = tokens + u64::from(done.request.answer); });
         prop_assert_eq!((completed + refused, open_requests(&engine)), (drawn.len(), 0));
         prop_assert_eq!((engine.tokens(), engine.load(&spec).kv_pages_free, engine.context), (tokens, spec.pages, 0));
     }

@@ -193,7 +193,7 @@ impl Gateways {
                 let expected = replicas.iter().map(|replica| replica.expected(spec, request));
                 expected
                     .enumerate()
-                    .min_by(|(_, one), (_, other)| one.total_cmp(other))
+                    .min_by(|(_, left), (_, right)| left.total_cmp(right))
                     .map(|(replica, _)| replica)
             }
         }

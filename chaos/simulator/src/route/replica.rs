@@ -71,7 +71,7 @@ impl Replica {
     }
 
     pub(super) fn advance(&mut self, spec: &EngineSpec, until: f64, completed: &mut Vec<CompletedRequest>) {
-        self.engine.advance(spec, until, self.speed, &mut |one| completed.push(one));
+        self.engine.advance(spec, until, self.speed, &mut |done| completed.push(done));
     }
 
     /// The next request that has got its first token. Its prompt is cached from now on.

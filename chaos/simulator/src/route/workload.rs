@@ -92,12 +92,12 @@ pub fn unrelated(
     let block = |n: usize, index: u32| (n as u64 + 1) << 20 | u64::from(index);
     requests
         .enumerate()
-        .map(|(n, one)| {
+        .map(|(n, request)| {
             TracedRequest::new(
-                one.arrival,
-                one.prompt,
-                one.answer,
-                (0..one.prompt / BLOCK_TOKENS).map(|index| block(n, index)).collect(),
+                request.arrival,
+                request.prompt,
+                request.answer,
+                (0..request.prompt / BLOCK_TOKENS).map(|index| block(n, index)).collect(),
             )
         })
         .collect()
@@ -178,7 +178,7 @@ impl Conversations {
             conversation += 1;
         }
 
-        requests.sort_by(|one, other| one.arrival.total_cmp(&other.arrival));
+        requests.sort_by(|left, right| left.arrival.total_cmp(&right.arrival));
         Ok(requests)
     }
 

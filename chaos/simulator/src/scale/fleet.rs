@@ -111,9 +111,9 @@ impl Engine {
     }
 
     fn advance(&mut self, spec: &EngineSpec, until: f64, outcome: &mut ScaleOutcome) {
-        self.engine.advance(spec, until, 1.0, &mut |one| {
+        self.engine.advance(spec, until, 1.0, &mut |done| {
             self.shard.requests.succeeded += 1;
-            outcome.within_target += u64::from(is_within_target(&one));
+            outcome.within_target += u64::from(is_within_target(&done));
         });
     }
 
@@ -218,7 +218,7 @@ impl<'a> ElasticFleet<'a> {
                 self.outcome.starts += 1;
                 let node = replica.head().and_then(|node| self.standby.get_mut(&node));
                 let sleeper = node.and_then(|node| {
-                    node.sleepers.extract_if(.., |one| one.model == replica.model.id).next()
+                    node.sleepers.extract_if(.., |sleeper| sleeper.model == replica.model.id).next()
                 });
                 let wake = sleeper.and(self.start.wake);
                 let mut engine =
@@ -243,12 +243,12 @@ impl<'a> ElasticFleet<'a> {
                 }
             }
 
-            for one in arrivals {
-                self.arrived[one.model] += 1;
-                if table.ready(&leader.models[one.model]).next().is_none() {
-                    self.held[one.model].push_back(one.request);
+            for arrival in arrivals {
+                self.arrived[arrival.model] += 1;
+                if table.ready(&leader.models[arrival.model]).next().is_none() {
+                    self.held[arrival.model].push_back(arrival.request);
                 } else {
-                    self.submit(leader, &table, *one, one.request.arrival);
+                    self.submit(leader, &table, *arrival, arrival.request.arrival);
                 }
             }
         }

@@ -98,7 +98,7 @@ impl SimulatedLeader {
 
         let template = ReplicaTemplate { model: name.to_string(), ..ReplicaTemplate::default() };
         let change = DeploymentChange {
-            expected: self.state.deployments().get(name).map_or(Epoch(0), |known| known.changed),
+            expected: self.state.deployments().get(name).map_or(Epoch(0), |deployment| deployment.changed),
             spec: DeploymentSpec { template, replicas, autoscaling, ..DeploymentSpec::default() },
             version: TargetVersion::Described { spec: Box::new(model), chunks: Vec::new() },
         };
@@ -112,7 +112,7 @@ impl SimulatedLeader {
 
     /// Returns the desired replicas of a model.
     pub(super) fn replicas(&self, model: usize) -> u32 {
-        self.state.deployments().get(&self.models[model]).map_or(0, |known| known.spec.replicas)
+        self.state.deployments().get(&self.models[model]).map_or(0, |deployment| deployment.spec.replicas)
     }
 
     /// Sets the replicas of a model, as an external autoscaler does.

@@ -23,7 +23,7 @@ pub(super) struct Schedule {
 impl Schedule {
     pub(super) fn of(requests: &[SimulatedRequest], spec: &EngineSpec, start_seconds: u32) -> Self {
         let windows = requests.last().map_or(0, |last| last.arrival as u32 / WINDOW + 1);
-        let from = |second: f64| requests.partition_point(|one| one.arrival < second);
+        let from = |second: f64| requests.partition_point(|request| request.arrival < second);
         let mut by_window = Vec::new();
         let mut replicas = 1;
         for begin in (0..windows).map(|window| f64::from(window * WINDOW)) {
@@ -69,7 +69,7 @@ fn missed(requests: &[SimulatedRequest], begin: f64, replicas: u32, spec: &Engin
     let mut late = 0_u32;
     let mut refused = 0_u32;
     let mut count =
-        |one: CompletedRequest| late += u32::from(one.request.arrival >= begin && !is_within_target(&one));
+        |done: CompletedRequest| late += u32::from(done.request.arrival >= begin && !is_within_target(&done));
 
     for request in requests {
         engines.iter_mut().for_each(|engine| engine.advance(spec, request.arrival, 1.0, &mut count));

@@ -70,7 +70,7 @@ impl DemandPattern {
             Self::RareModels => {
                 let mut all: Vec<_> =
                     (0..RARE_MODELS).flat_map(|model| sessions(model, seconds, seed)).collect();
-                all.sort_by(|one, other| one.request.arrival.total_cmp(&other.request.arrival));
+                all.sort_by(|left, right| left.request.arrival.total_cmp(&right.request.arrival));
                 all
             }
         }
@@ -112,8 +112,9 @@ fn thinned(
 ) -> Vec<ModelRequest> {
     let steady = Curve(vec![(0.0, 1.0)]);
     let candidates =
-        Arrivals::new(&steady, lengths, highest, 0.0, seed).take_while(|one| one.arrival < seconds);
-    let kept =
-        candidates.zip(0..).filter(|(one, n)| unit(seed, Stream::Pauses, *n) * highest <= rate(one.arrival));
+        Arrivals::new(&steady, lengths, highest, 0.0, seed).take_while(|request| request.arrival < seconds);
+    let kept = candidates
+        .zip(0..)
+        .filter(|(request, n)| unit(seed, Stream::Pauses, *n) * highest <= rate(request.arrival));
     kept.map(|(request, _)| ModelRequest { model, request }).collect()
 }

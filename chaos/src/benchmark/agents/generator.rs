@@ -130,7 +130,7 @@ mod tests {
             let turns: Vec<Turn> = Generator::new(seed, 200_000).take(201).collect();
             for (before, turn) in turns.iter().zip(&turns[1..]) {
                 let kept =
-                    before.prompt.iter().zip(&turn.prompt).take_while(|(one, other)| one == other).count();
+                    before.prompt.iter().zip(&turn.prompt).take_while(|(left, right)| left == right).count();
                 let sizes = [tokens_of(&turn.prompt), tokens_of(&turn.prompt[kept..]), turn.answer_tokens]
                     .map(f64::from);
                 let values = sizes.into_iter().chain([turn.pause.as_secs_f64()]);

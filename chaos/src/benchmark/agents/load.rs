@@ -98,8 +98,11 @@ async fn measure_model(client: &Client, options: &AgentOptions) -> Result<(u32, 
     let load = Load { client: client.clone(), options: options.clone(), writer };
     load.read(&[Part { id: 0, tokens: 4 }], 1, &mut Sample::default(), None).await?;
 
-    let text =
-        writer.messages(&[Part { id: 0, tokens: SAMPLE_WORDS }]).into_iter().map(|one| one.content).collect();
+    let text = writer
+        .messages(&[Part { id: 0, tokens: SAMPLE_WORDS }])
+        .into_iter()
+        .map(|message| message.content)
+        .collect();
     let found =
         client.tokenize(TokenizeRequest { model: options.model.clone(), text, ..Default::default() }).await?;
     Ok((found.context, found.ids.len().max(1) as f64 / f64::from(SAMPLE_WORDS)))

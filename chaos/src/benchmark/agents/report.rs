@@ -215,7 +215,7 @@ impl AgentReport {
         } else {
             self.too_many_agents = Some(level.agents);
         }
-        self.levels.insert(self.levels.partition_point(|known| known.agents < level.agents), level);
+        self.levels.insert(self.levels.partition_point(|listed| listed.agents < level.agents), level);
     }
 
     /// Doubles the agents until they miss the targets, and then bisects. `None` once the search is complete.

@@ -64,7 +64,7 @@ impl AgentTrace {
 
         let lines = (1..).zip(text.lines()).filter(|(_, text)| !text.trim().is_empty());
         let mut rows = lines.map(parse).collect::<Result<Vec<Row>, _>>()?;
-        rows.sort_by(|one, other| one.timestamp.total_cmp(&other.timestamp));
+        rows.sort_by(|left, right| left.timestamp.total_cmp(&right.timestamp));
 
         // Only the last block of a prompt is not full, and the format does not name the size of a block.
         let sizes = rows.iter().map(|row| row.input_length.div_ceil(row.hash_ids.len() as u32));

@@ -50,8 +50,8 @@ pub(super) fn print(
         table.add_row(["failed requests", before, after, ""]);
     }
 
-    for one in differences {
-        let verdict = match one.verdict {
+    for difference in differences {
+        let verdict = match difference.verdict {
             _ if !is_fair => "",
             Verdict::Same => "",
             Verdict::Better => "better",
@@ -60,7 +60,12 @@ pub(super) fn print(
         };
 
         let cell = |figure: &Figure| format!("{} ({})", number(Some(figure.value)), interval(figure));
-        table.add_row([one.kind.title(), &cell(&one.before), &cell(&one.after), verdict]);
+        table.add_row([
+            difference.kind.title(),
+            &cell(&difference.before),
+            &cell(&difference.after),
+            verdict,
+        ]);
     }
 
     terminal::line(format_args!("{table}\n{note}"))?;
@@ -69,6 +74,6 @@ pub(super) fn print(
         "the two benchmarks had different options and are not comparable: repeat one with the other's options"
     );
 
-    let is_worse = differences.iter().any(|one| one.verdict == Verdict::Worse);
+    let is_worse = differences.iter().any(|difference| difference.verdict == Verdict::Worse);
     Ok(if is_worse { ExitCode::FAILURE } else { ExitCode::SUCCESS })
 }

@@ -105,7 +105,9 @@ pub(super) fn run(args: &RunArgs) -> anyhow::Result<ExitCode> {
         report::compare(&env, path, &args.output, &mut results)?;
     } else {
         let mut baseline = shipped_baseline()?;
-        results.iter_mut().for_each(|one| one.baseline = baseline.remove(&one.name).unwrap_or_default());
+        results
+            .iter_mut()
+            .for_each(|result| result.baseline = baseline.remove(&result.name).unwrap_or_default());
     }
 
     if !args.dry_run {
@@ -124,8 +126,8 @@ pub(super) fn run(args: &RunArgs) -> anyhow::Result<ExitCode> {
             runtime.block_on(Box::pin(named_cluster::run(&env, dir, &options, &experiments, &mut results)))?
         }
         None if args.dry_run => {
-            let describe = |one: &ExperimentResult| {
-                format!("{}, on a cluster of its own:\n  {}", one.name, one.faults.join("\n  "))
+            let describe = |result: &ExperimentResult| {
+                format!("{}, on a cluster of its own:\n  {}", result.name, result.faults.join("\n  "))
             };
             results.iter().map(describe).try_for_each(terminal::line).map(|()| true)?
         }
@@ -167,7 +169,7 @@ impl RunArgs {
         let shipped = shipped()?;
         let mut found = if self.all { shipped.clone() } else { Vec::new() };
         for name in &self.experiments {
-            let experiment = match shipped.iter().find(|known| known.name == *name) {
+            let experiment = match shipped.iter().find(|candidate| candidate.name == *name) {
                 Some(known) => known.clone(),
                 None => {
                     let path = Path::new(name);

@@ -119,7 +119,7 @@ fn verdicts(results: &[ExperimentResult]) -> String {
     let mut notes = String::new();
     for result in results {
         let figures = [Measure::FailedRequests, Measure::LongestPauseMs, Measure::RecoveryS]
-            .map(|one| result.summary(one));
+            .map(|measure| result.summary(measure));
         table.add_row([result.name.clone(), result.verdict().to_owned()].into_iter().chain(figures));
         notes.extend(
             result.failures().iter().chain(&result.skipped).map(|note| format!("\n{}: {note}", result.name)),

@@ -108,12 +108,12 @@ fn fleets(args: &RouteArgs) -> Vec<RouteOptions> {
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
     let mut fleets = Vec::new();
     for (replicas, kind) in
-        args.replicas.iter().flat_map(|one| args.speeds.iter().map(move |kind| (*one, *kind)))
+        args.replicas.iter().flat_map(|replicas| args.speeds.iter().map(move |kind| (*replicas, *kind)))
     {
         let unequal = UNEQUAL.iter().copied().cycle().take(replicas.into());
         let speeds: Vec<f64> = unequal.map(|speed| if kind == Speeds::Equal { 1.0 } else { speed }).collect();
         for (gateways, age) in
-            args.gateways.iter().flat_map(|one| args.report_age.iter().map(move |age| (*one, *age)))
+            args.gateways.iter().flat_map(|gateways| args.report_age.iter().map(move |age| (*gateways, *age)))
         {
             let speeds = speeds.clone();
             fleets.push(RouteOptions {
@@ -149,8 +149,10 @@ fn table(studies: &[RouteStudy]) -> comfy_table::Table {
     for study in studies {
         let kind = if study.is_unequal { " unequal" } else { "" };
         let fleet = format!("{}{kind}, {} gw, {} s", study.replicas, study.gateways, study.report_age);
-        for (workload, times) in
-            study.workloads.iter().flat_map(|one| one.policies.iter().map(move |times| (one, times)))
+        for (workload, times) in study
+            .workloads
+            .iter()
+            .flat_map(|workload| workload.policies.iter().map(move |times| (workload, times)))
         {
             let PolicyTimes {
                 policy,

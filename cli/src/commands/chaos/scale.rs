@@ -69,7 +69,7 @@ pub(crate) fn run(args: &ScaleArgs) -> anyhow::Result<ExitCode> {
 
     let mut code = ExitCode::SUCCESS;
     for ScaleResults { workload, better_in_both, .. } in
-        study.iter().filter(|one| !one.better_in_both.is_empty())
+        study.iter().filter(|results| !results.better_in_both.is_empty())
     {
         terminal::message(format_args!(
             "{workload}: helixflow is worse in both figures than {}",

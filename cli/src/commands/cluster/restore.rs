@@ -77,7 +77,8 @@ fn restore_machine(env: &Env, args: &Args) -> anyhow::Result<()> {
         "this cluster has no built-in CA, or no mTLS: write its configuration, and name it with --config",
     )?;
 
-    let regions: BTreeSet<&Region> = state.coordinators().values().map(|known| &known.region).collect();
+    let regions: BTreeSet<&Region> =
+        state.coordinators().values().map(|coordinator| &coordinator.region).collect();
     let region = args.region.as_ref().or_else(|| regions.first().copied().filter(|_| regions.len() == 1));
     let names = || regions.iter().map(|region| region.as_str()).collect::<Vec<_>>().join(", ");
     let region = region.with_context(|| {
@@ -105,7 +106,7 @@ fn restore_machine(env: &Env, args: &Args) -> anyhow::Result<()> {
                 .trust()
                 .authorities()
                 .iter()
-                .map(|known| known.certificate.as_str())
+                .map(|authority| authority.certificate.as_str())
                 .collect::<String>(),
             issued_at: recovery.incarnation.0.saturating_add(state.epoch().0),
             life: Duration::from_millis(authority.certificate_life_ms),
@@ -114,7 +115,7 @@ fn restore_machine(env: &Env, args: &Args) -> anyhow::Result<()> {
     }
 
     let saved = operator.save(env, cluster.as_str(), std::slice::from_ref(&endpoint))?;
-    let nodes = if state.coordinators().values().any(|known| known.grpc == endpoint) {
+    let nodes = if state.coordinators().values().any(|coordinator| coordinator.grpc == endpoint) {
         "The nodes return by themselves.".to_owned()
     } else {
         format!(

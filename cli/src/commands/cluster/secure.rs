@@ -39,7 +39,7 @@ async fn secure(connection: &ClusterConnection) -> anyhow::Result<ExitCode> {
     let certificate = folder.certificate(&status.cluster);
     let now = connection.env.wall_clock.now_unix_ms();
     if !open_certificate(&connection.env, &certificate)
-        .is_ok_and(|known| !known.time_to_renewal(now).is_zero())
+        .is_ok_and(|issued| !issued.time_to_renewal(now).is_zero())
     {
         let CertificateRequest { key, request } = CertificateRequest::new()?;
         let issued = client.renew(request, Some(Identity::operator("first")?)).await?;
@@ -49,7 +49,7 @@ async fn secure(connection: &ClusterConnection) -> anyhow::Result<ExitCode> {
 
     let env = Env::real();
     let env = env.clone().with_tls(open_certificate(&env, &certificate)?);
-    let coordinators = status.coordinators.into_iter().filter_map(|known| known.member);
+    let coordinators = status.coordinators.into_iter().filter_map(|coordinator| coordinator.member);
     let coordinators: Vec<String> = coordinators.map(|member| member.grpc).collect();
     let nodes = status.nodes.into_iter().filter(|node| node.health == "live");
 
@@ -58,11 +58,15 @@ async fn secure(connection: &ClusterConnection) -> anyhow::Result<ExitCode> {
     let checks = members.map(|(role, address)| check(&env, role, address));
     let found: Vec<Check> = stream::iter(checks).buffered(CHECKS).collect().await;
     let named = |wanted: fn(&Check) -> bool| {
-        found.iter().filter(|one| wanted(one)).map(|one| format!("\n  {}", one.process)).collect::<String>()
+        found
+            .iter()
+            .filter(|probe| wanted(probe))
+            .map(|probe| format!("\n  {}", probe.process))
+            .collect::<String>()
     };
 
-    let unreachable = named(|one| !one.is_reachable);
-    let missing = named(|one| one.is_reachable && !one.has_certificate);
+    let unreachable = named(|probe| !probe.is_reachable);
+    let missing = named(|probe| probe.is_reachable && !probe.has_certificate);
     if !missing.is_empty() {
         terminal::line(format_args!(
             "These processes must be restarted, one at a time, to use their new certificates:{missing}\n\

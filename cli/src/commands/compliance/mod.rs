@@ -116,7 +116,7 @@ fn show(results: &[PolicyResult]) -> anyhow::Result<()> {
 
     terminal::line(table)?;
     for PolicyResult { policy, violations, exemption, .. } in
-        results.iter().filter(|one| !one.violations.is_empty())
+        results.iter().filter(|result| !result.violations.is_empty())
     {
         let exemption = exemption.as_ref().map(|reason| format!(" (exempt: {reason})"));
         terminal::line(format_args!("\n{policy}{}:", exemption.unwrap_or_default()))?;

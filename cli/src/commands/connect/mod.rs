@@ -104,7 +104,8 @@ fn trusted(env: &Env, access: &HttpAccess, agent: Agent) -> anyhow::Result<Optio
     }
 
     let system = rustls_native_certs::load_native_certs().certs;
-    let mut all: Vec<Pem> = system.iter().map(|one| Pem::new("CERTIFICATE", one.to_vec())).collect();
+    let mut all: Vec<Pem> =
+        system.iter().map(|certificate| Pem::new("CERTIFICATE", certificate.to_vec())).collect();
     if let Some(own) = variable(agent.ca_variable()) {
         all.extend(certificates(env.disk.as_ref(), Path::new(&own)).context(agent.ca_variable())?);
     }
@@ -112,7 +113,7 @@ fn trusted(env: &Env, access: &HttpAccess, agent: Agent) -> anyhow::Result<Optio
     all.extend(access.authorities.iter().cloned());
 
     // The variable may name an earlier bundle.
-    all.sort_by(|one, other| one.contents().cmp(other.contents()));
+    all.sort_by(|left, right| left.contents().cmp(right.contents()));
     all.dedup();
     Ok((!all.is_empty())
         .then(|| pem::encode_many_config(&all, EncodeConfig::new().set_line_ending(LineEnding::LF))))

@@ -110,7 +110,8 @@ pub(crate) fn run(command: Command, verbose: u8) -> anyhow::Result<ExitCode> {
 fn remove(id: u64, target: &Target) -> anyhow::Result<()> {
     let connection = target.open()?;
     let mut coordinators = connection.wait(connection.client.status())?.coordinators.into_iter();
-    let leaving = coordinators.find(|known| known.member.as_ref().is_some_and(|member| member.id == id));
+    let leaving =
+        coordinators.find(|coordinator| coordinator.member.as_ref().is_some_and(|member| member.id == id));
     let has_database =
         leaving.and_then(|leaving| leaving.storage).is_some_and(|storage| storage.has_database);
 

@@ -101,8 +101,10 @@ pub(crate) fn apply(args: &ApplyArgs) -> anyhow::Result<ExitCode> {
         return Ok(ExitCode::SUCCESS);
     }
 
-    let versions =
-        deployments.into_iter().filter(|one| one.after.is_some()).map(|one| (one.name, one.version_after));
+    let versions = deployments
+        .into_iter()
+        .filter(|applied| applied.after.is_some())
+        .map(|applied| (applied.name, applied.version_after));
     connection.wait(wait::until_settled(&connection.client, versions.collect(), args.target.timeout()))
 }
 
@@ -138,7 +140,7 @@ async fn send(
         match find_local(&deployment.model, folder, Quantization::from_name(&deployment.quantization)).await {
             Ok(local) => request.local_models.extend(local.map(|local| local.attach_to(&mut deployment))),
             // The cluster needs no file to keep a version, so an export can be applied on any machine.
-            Err(_) if known.iter().any(|known| has_same_template(known, &deployment)) => {}
+            Err(_) if known.iter().any(|deployed| has_same_template(deployed, &deployment)) => {}
             Err(error) => {
                 return Err(
                     file.error(&format!("deployments.{}.model", deployment.name), &format!("{error:#}"))

@@ -22,7 +22,7 @@ pub(crate) fn action(applied: &AppliedDeployment) -> &'static str {
 /// Returns each key that differs, with its values before and after.
 fn differences(applied: &AppliedDeployment) -> Vec<(String, Option<String>, Option<String>)> {
     let [before, after] = [&applied.before, &applied.after]
-        .map(|one| one.clone().map(|one| Entry::from(one).values()).unwrap_or_default());
+        .map(|side| side.clone().map(|spec| Entry::from(spec).values()).unwrap_or_default());
     let keys: BTreeSet<&String> =
         before.keys().chain(after.keys()).filter(|key| before.get(*key) != after.get(*key)).collect();
     keys.into_iter().map(|key| (key.clone(), before.get(key).cloned(), after.get(key).cloned())).collect()
@@ -42,7 +42,7 @@ pub(super) fn render(applied: &AppliedDeployment) -> String {
 
 pub(super) fn to_json(applied: &AppliedDeployment) -> Value {
     let side = |deployment: &Option<_>, version: &str| {
-        deployment.clone().map(|one: helixflow_proto::v1::Deployment| json!({ "version": version, "settings": Entry::from(one) }))
+        deployment.clone().map(|spec: helixflow_proto::v1::Deployment| json!({ "version": version, "settings": Entry::from(spec) }))
     };
     json!({
         "name": applied.name,
@@ -188,7 +188,7 @@ pub(crate) fn autoscaling_line(status: &DeploymentStatus) -> Option<String> {
 pub(crate) fn adapter_line(
     DeploymentStatus { deployment, version, obstacle, .. }: &DeploymentStatus,
 ) -> Option<String> {
-    let adapter = deployment.as_ref().filter(|one| !one.base.is_empty())?;
+    let adapter = deployment.as_ref().filter(|spec| !spec.base.is_empty())?;
     let problem = if obstacle.is_empty() { String::new() } else { format!(", but {obstacle}") };
     Some(format!("{} version {version} is an adapter of {}{problem}", adapter.name, adapter.base))
 }

@@ -95,7 +95,9 @@ fn warn_of_regression(DeploymentStatus { deployment, regression, .. }: &Deployme
 
 /// Returns the status of a deployment that still has this version.
 fn find<'a>(all: &'a [DeploymentStatus], name: &str, version: &str) -> anyhow::Result<&'a DeploymentStatus> {
-    let status = all.iter().find(|status| status.deployment.as_ref().is_some_and(|known| known.name == name));
+    let status = all
+        .iter()
+        .find(|status| status.deployment.as_ref().is_some_and(|deployment| deployment.name == name));
     let status = status.with_context(|| format!("{name} was removed meanwhile"))?;
     match status {
         DeploymentStatus { version: now, .. } if now == version => Ok(status),

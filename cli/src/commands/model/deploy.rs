@@ -113,8 +113,9 @@ impl Source {
 
     /// Returns whether it names the repository of a deployment, and no other revision.
     fn repeats(&self, deployed: &str) -> bool {
-        HubName::parse(&self.model)
-            .is_ok_and(|name| HubName::parse(deployed).is_ok_and(|known| name.repeats(&known)))
+        HubName::parse(&self.model).is_ok_and(|name| {
+            HubName::parse(deployed).is_ok_and(|deployed_name| name.repeats(&deployed_name))
+        })
     }
 
     /// Returns the request that applies these options on top of a deployment.
@@ -303,7 +304,7 @@ async fn follow(client: &Client, name: &str, version: String, target: &Target) -
     let all = client.deployments().await?;
     let status = all
         .into_iter()
-        .find(|status| status.deployment.as_ref().is_some_and(|known| known.name == name))
+        .find(|status| status.deployment.as_ref().is_some_and(|deployment| deployment.name == name))
         .unwrap_or_default();
 
     let is_stopped = report::is_stopped(&status);
@@ -332,7 +333,7 @@ pub(super) async fn current(client: &Client, name: &str) -> Result<Option<Deploy
         .await?
         .into_iter()
         .filter_map(|status| status.deployment)
-        .find(|known| known.name == name))
+        .find(|deployment| deployment.name == name))
 }
 
 /// Prints the notes on the one deployment of a response, and returns it.

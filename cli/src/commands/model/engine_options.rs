@@ -63,7 +63,7 @@ async fn tune(
     if !variant.is_empty() {
         // A variant that is deployed already keeps its commit.
         let is_deployed =
-            current(client, &deployment.name).await?.is_some_and(|known| known.model == variant);
+            current(client, &deployment.name).await?.is_some_and(|deployed| deployed.model == variant);
         deployment.model = variant.clone();
         request.update_revision = request.update_recipe || !is_deployed;
         offer = dry_run(client, request, deployment).await?;

@@ -90,11 +90,11 @@ fn set_replicas(connection: &ClusterConnection, args: &Args, replicas: u32) -> a
     let all = connection.wait(connection.client.deployments()).map_err(with_upgrade_advice)?;
     let mut current =
         all.into_iter().filter(|status| status.version == version).filter_map(|status| status.deployment);
-    let deployment = current.find(|known| known.name == *id);
-    let was_autoscaled = deployment.as_ref().is_some_and(|known| known.autoscaling.is_some());
+    let deployment = current.find(|deployment| deployment.name == *id);
+    let was_autoscaled = deployment.as_ref().is_some_and(|current| current.autoscaling.is_some());
 
     // During a rollout, the version has only a part of the deployment's replicas.
-    let before = deployment.and_then(|known| known.replicas).unwrap_or(before);
+    let before = deployment.and_then(|current| current.replicas).unwrap_or(before);
     connection.wait(connection.client.scale_model(id, &version, replicas))?;
 
     let result = if was_autoscaled {

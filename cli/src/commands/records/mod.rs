@@ -155,7 +155,7 @@ impl Reader {
             && self
                 .connection
                 .wait(self.connection.client.tenant(&self.tenant))
-                .is_ok_and(|known| known.is_none())
+                .is_ok_and(|tenant| tenant.is_none())
         {
             terminal::message(format_args!(
                 "helixflow: {} has no records, and is not in `helixflow tenant list`",

@@ -83,10 +83,11 @@ fn node_notes(node: &ShownNode) -> impl Iterator<Item = String> {
     let sleepers = node
         .sleepers
         .iter()
-        .map(|one| format!(": {} sleeps in {} of host memory", one.model, one.host_memory));
+        .map(|sleeper| format!(": {} sleeps in {} of host memory", sleeper.model, sleeper.host_memory));
 
-    let prefetches = node.prefetches.iter().filter(|one| one.phase != PrefetchPhase::Done);
-    let prefetches = prefetches.map(|one| format!(": prefetch of {}: {}", one.model, escape(&one.detail)));
+    let prefetches = node.prefetches.iter().filter(|prefetch| prefetch.phase != PrefetchPhase::Done);
+    let prefetches =
+        prefetches.map(|prefetch| format!(": prefetch of {}: {}", prefetch.model, escape(&prefetch.detail)));
     report
         .into_iter()
         .chain(gpus)

@@ -36,7 +36,9 @@ pub(crate) fn render(status: &ShownStatus) -> String {
     }
 
     for node in status.nodes.iter().filter(|node| node.health == "live") {
-        for (replica, progress) in node.replicas.iter().filter_map(|one| Some((one, one.handover?))) {
+        for (replica, progress) in
+            node.replicas.iter().filter_map(|replica| Some((replica, replica.handover?)))
+        {
             let id = replica.id;
             let model = escape(&replica.model);
             let _ = writeln!(text, "\nhandover: replica-{id} of {model} on node-{}: {progress}", node.id);

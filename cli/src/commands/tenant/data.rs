@@ -53,7 +53,7 @@ pub(super) fn export(tenant: &TenantId, target: &Target) -> anyhow::Result<ExitC
     let known = connection
         .wait(connection.client.tenants())?
         .into_iter()
-        .find(|known| known.tenant == tenant.as_str());
+        .find(|listed| listed.tenant == tenant.as_str());
     if known.is_none() {
         terminal::message(format_args!(
             "helixflow: {tenant} is not in `helixflow tenant list`, so it has no settings and no keys"
@@ -172,7 +172,7 @@ fn check_existed(args: &EraseArgs) -> anyhow::Result<bool> {
     let connection = args.target.open()?;
     let name = args.tenant.as_str();
     let tenants = connection.wait(connection.client.tenants())?;
-    let is_listed = tenants.iter().any(|known| known.tenant == name);
+    let is_listed = tenants.iter().any(|listed| listed.tenant == name);
     let may_have_data = |place: &Place| place.found > 0 || place.problem.is_some() || place.note.is_some();
     if is_listed
         || args.dry_run
@@ -188,7 +188,7 @@ fn check_existed(args: &EraseArgs) -> anyhow::Result<bool> {
     })?;
 
     let letters = |name: &str| name.to_lowercase().replace(|c: char| !c.is_alphanumeric(), "");
-    let hint = match tenants.iter().find(|known| letters(&known.tenant) == letters(name)) {
+    let hint = match tenants.iter().find(|listed| letters(&listed.tenant) == letters(name)) {
         Some(similar) => format!("did you mean {}?", similar.tenant),
         None => "`helixflow tenant list` shows the tenants".to_owned(),
     };

@@ -67,13 +67,13 @@ fn node_section(lines: &mut Vec<Line<'static>>, rows: &[NodeRow<'_>], width: u16
     title.push_span(Span::styled("  GPUS °C", TITLE));
     lines.extend([Line::default(), title]);
 
-    for one in rows {
-        let mut line = row(&visible, one);
-        for (index, gpu) in one.node.gpus.iter().enumerate() {
+    for node_row in rows {
+        let mut line = row(&visible, node_row);
+        for (index, gpu) in node_row.node.gpus.iter().enumerate() {
             if index > 0 && index % cells == 0 {
                 lines.push(std::mem::replace(&mut line, Line::raw(indent.clone())));
             }
-            line.push_span(cell(one.node, gpu));
+            line.push_span(cell(node_row.node, gpu));
         }
 
         lines.push(line);
@@ -98,10 +98,10 @@ fn section<R>(
 
     let visible = fit(columns, width);
     lines.push(header(&visible));
-    for one in rows {
-        lines.push(row(&visible, one));
+    for node_row in rows {
+        lines.push(row(&visible, node_row));
         let width_of_notes = usize::from(width).saturating_sub(INDENT.len()).max(1);
-        for line in wrap(&notes(one), width_of_notes) {
+        for line in wrap(&notes(node_row), width_of_notes) {
             lines.push(Line::styled(format!("{INDENT}{line}"), WARM));
         }
     }

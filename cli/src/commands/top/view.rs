@@ -110,8 +110,8 @@ impl<'a> View<'a> {
     ) -> Self {
         let mut gpus: Vec<_> = status.nodes.iter().flat_map(|node| gpus(node, history, status_age)).collect();
         let mut replicas: Vec<_> = status.nodes.iter().flat_map(|node| replicas(node, status_age)).collect();
-        gpus.sort_by(|one, other| compare_gpus(one, other, sort));
-        replicas.sort_by(|one, other| compare_replicas(one, other, sort));
+        gpus.sort_by(|left, right| compare_gpus(left, right, sort));
+        replicas.sort_by(|left, right| compare_replicas(left, right, sort));
 
         let row = |node: &'a ShownNode| NodeRow {
             node,
@@ -177,7 +177,7 @@ fn compare_replicas(one: &ReplicaRow<'_>, other: &ReplicaRow<'_>, sort: Sort) ->
 /// The hottest GPU of a replica.
 fn hottest_of<'a>(row: &ReplicaRow<'a>) -> Option<&'a ShownGpu> {
     let here = row.node.gpus.iter().filter(|gpu| row.replica.gpus.contains(&gpu.id));
-    here.min_by(|one, other| hotter_first(Some(one), Some(other)))
+    here.min_by(|left, right| hotter_first(Some(left), Some(right)))
 }
 
 /// Orders the hotter GPU first, and a missing one last.
@@ -217,7 +217,7 @@ fn region<'a>(status: &'a ShownStatus, name: &'a str) -> RegionRow<'a> {
         live: nodes().filter(|node| is_live(node)).count(),
         hottest: nodes()
             .flat_map(|node| &node.gpus)
-            .min_by(|one, other| hotter_first(Some(one), Some(other))),
+            .min_by(|left, right| hotter_first(Some(left), Some(right))),
         load: Load::of_nodes(nodes()),
     }
 }

@@ -89,7 +89,7 @@ impl LocalAuthority {
             key: issuer.key.0.clone(),
             certificate: issuer.certificate.clone(),
             life_s: issuer.certificate_life_ms / 1000,
-            trusted: trust.authorities().iter().map(|known| known.certificate.as_str()).collect(),
+            trusted: trust.authorities().iter().map(|authority| authority.certificate.as_str()).collect(),
             was_closed: trust.is_closed(),
             issued_at: found.backup.state.certificate_number(Epoch(found.last_index + 1)),
         })

@@ -44,8 +44,8 @@ impl ModelState {
 
         // A version that a rollout replaced is kept without replicas.
         let with_replicas =
-            models.iter().filter(|one| one.model.as_ref().is_none_or(|spec| spec.replicas > 0));
-        let states: Vec<Self> = with_replicas.map(|one| of_version(status, one)).collect();
+            models.iter().filter(|described| described.model.as_ref().is_none_or(|spec| spec.replicas > 0));
+        let states: Vec<Self> = with_replicas.map(|described| of_version(status, described)).collect();
         if models.is_empty() || states.contains(&Self::Waiting) {
             return Self::Waiting;
         }

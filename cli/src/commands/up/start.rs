@@ -125,7 +125,10 @@ pub(crate) async fn run(
     let named = wanted.map(|model| model.id);
     let others = ready.into_iter().filter(|other| Some(other) != named.as_ref());
 
-    let specs = status.models.into_iter().filter_map(|one| model_from_wire(one.model, one.details).ok());
+    let specs = status
+        .models
+        .into_iter()
+        .filter_map(|described| model_from_wire(described.model, described.details).ok());
     let tasks: BTreeMap<String, ModelTask> = specs.map(|spec| (spec.id.to_string(), spec.task())).collect();
     Ok(ServedModels {
         ready: named.iter().cloned().chain(others).collect(),
@@ -145,7 +148,7 @@ impl ClusterStart {
         let client =
             |addresses: &[String]| Client::new(env, addresses, ClientOptions { timeout: Some(CALL_TIMEOUT) });
         let each: Result<Vec<Client>, _> =
-            endpoints.iter().map(|one| client(std::slice::from_ref(one))).collect();
+            endpoints.iter().map(|endpoint| client(std::slice::from_ref(endpoint))).collect();
         let progress = StartProgress::new(&names);
         let any = client(&endpoints)?;
         Ok(Self { layout, dir, progress, any, each: each?, removed: supervisor.removed() })
@@ -277,8 +280,8 @@ impl ClusterStart {
         // It takes their memory.
         let older = known
             .iter()
-            .map(|known| &known.spec)
-            .filter(|known| known.id == model.id && known.version != model.version);
+            .map(|described| &described.spec)
+            .filter(|spec| spec.id == model.id && spec.version != model.version);
 
         for ModelSpec { id, version, .. } in older {
             self.any

@@ -63,8 +63,9 @@ impl WantedModel {
     ) -> anyhow::Result<DescribedModel> {
         let Self { description, context, replicas } = self;
         let own = description.model.spec.clone();
-        let is_same =
-            |known: &&DescribedModel| known.spec.id == own.id.as_str() && known.spec.sha256 == own.sha256;
+        let is_same = |described: &&DescribedModel| {
+            described.spec.id == own.id.as_str() && described.spec.sha256 == own.sha256
+        };
         let earlier = known.iter().rfind(is_same);
 
         // `--context` need not be repeated, so a shorter context of an earlier start stays.
@@ -80,11 +81,13 @@ impl WantedModel {
 
         let new = Box::pin(model::describe_for_cluster(client, description, request)).await?;
         let details = new.details.clone().unwrap_or_default();
-        let is_enough = |known: &&DescribedModel| {
-            let quantization = known.details.as_ref().map_or("", |known| &known.quantization);
+        let is_enough = |described: &&DescribedModel| {
+            let quantization = described.details.as_ref().map_or("", |details| &details.quantization);
             let has_engine = quantization == details.quantization
                 || own.quantization.is_none() && quantization.is_empty() == details.quantization.is_empty();
-            has_engine && known.spec.context == new.spec.context && known.spec.requires == new.spec.requires
+            has_engine
+                && described.spec.context == new.spec.context
+                && described.spec.requires == new.spec.requires
         };
 
         let Some(mut known) = known.iter().filter(is_same).rfind(is_enough).cloned() else {

@@ -120,11 +120,11 @@ fn text(step: &Step) -> String {
         let _ = write!(text, ", and loads from {tier} in the time of {} tokens", hit.loading);
     }
 
-    for (index, one) in compared.iter().enumerate() {
+    for (index, candidate) in compared.iter().enumerate() {
         let separator = if index == 0 { "; expected times:" } else { "," };
         // Writing to a String cannot fail.
-        let _ = write!(text, "{separator} {} {:.0?}", one.rank, one.expected);
-        text.push_str(if one.is_near { "" } else { " in another region" });
+        let _ = write!(text, "{separator} {} {:.0?}", candidate.rank, candidate.expected);
+        text.push_str(if candidate.is_near { "" } else { " in another region" });
     }
 
     text

@@ -56,7 +56,7 @@ impl Batches {
         let state = self.state();
         let own = || state.batches().batches.values().filter(|batch| batch.tenant == *tenant);
         let batches: Vec<_> = own()
-            .map(|one| Ok(json!({ "batch": one.id, "status": one.status(), "user": one.user, "input_file_id": one.input_id, "metadata": one.metadata })))
+            .map(|batch| Ok(json!({ "batch": batch.id, "status": batch.status(), "user": batch.user, "input_file_id": batch.input_id, "metadata": batch.metadata })))
             .collect();
 
         let so_far = own()

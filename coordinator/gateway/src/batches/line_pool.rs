@@ -176,10 +176,10 @@ impl LinePool {
             snapshot
                 .table
                 .ready(&target.model)
-                .filter(|one| regions.is_none_or(|regions| regions.contains(one.region())))
+                .filter(|candidate| regions.is_none_or(|regions| regions.contains(candidate.region())))
         };
 
-        let reports: Vec<LoadReport> = ready().map(|one| one.load).collect();
+        let reports: Vec<LoadReport> = ready().map(|candidate| candidate.load).collect();
         let backlog = Backlog {
             requests: batch.unfinished(),
             duration: self.answered.0.checked_div(self.answered.1),
@@ -200,7 +200,7 @@ impl LinePool {
             Claim { running, hungry_since: could_run_more.then_some(self.last_work), replicas },
         );
 
-        let in_flight = ready().map(|one| snapshot.in_flight(one.rank).requests).sum();
+        let in_flight = ready().map(|candidate| snapshot.in_flight(candidate.rank).requests).sum();
 
         // An aborted run is in flight until its task has ended.
         let own = all.running + (self.runs.len() as u32 - running);

@@ -144,5 +144,7 @@ fn regions_of(state: &ClusterState, tenant: &TenantId) -> BTreeSet<Region> {
 /// Returns the coordinators that may have the data of a tenant with these regions.
 fn coordinators_in(state: &ClusterState, regions: &BTreeSet<Region>) -> Vec<CoordinatorId> {
     let all = state.coordinators().iter();
-    all.filter(|(_, one)| regions.is_empty() || regions.contains(&one.region)).map(|(id, _)| *id).collect()
+    all.filter(|(_, coordinator)| regions.is_empty() || regions.contains(&coordinator.region))
+        .map(|(id, _)| *id)
+        .collect()
 }

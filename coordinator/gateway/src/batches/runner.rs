@@ -200,7 +200,9 @@ impl Runner {
             state.batches().open().map(|batch| regions_of(&state, &batch.tenant)).collect();
         let before = std::mem::take(seen);
         for regions in needed {
-            let Some(rank) = coordinators_in(&state, &regions).iter().position(|one| *one == id) else {
+            let Some(rank) =
+                coordinators_in(&state, &regions).iter().position(|coordinator| *coordinator == id)
+            else {
                 continue;
             };
 
@@ -212,7 +214,7 @@ impl Runner {
 
             let since = before
                 .get(&regions)
-                .filter(|(known, _)| *known == renewed)
+                .filter(|(earlier, _)| *earlier == renewed)
                 .map_or_else(Instant::now, |(_, since)| *since);
             seen.insert(regions.clone(), (renewed, since));
 
@@ -229,12 +231,13 @@ impl Runner {
         let mut claims = self.claims.lock();
         let mut all = Competition::default();
         claims.insert(job.to_owned(), (model.clone(), claim));
-        for (id, (_, one)) in claims.iter().filter(|(_, (other, _))| other == model) {
-            let is_hungry = one.hungry_since.is_some();
-            let is_earlier = claim.running > 0 || (one.hungry_since, id.as_str()) < (claim.hungry_since, job);
-            all.running += one.running;
+        for (id, (_, rival)) in claims.iter().filter(|(_, (other, _))| other == model) {
+            let is_hungry = rival.hungry_since.is_some();
+            let is_earlier =
+                claim.running > 0 || (rival.hungry_since, id.as_str()) < (claim.hungry_since, job);
+            all.running += rival.running;
             all.hungry += u32::from(is_hungry);
-            all.ahead += u32::from(is_hungry && one.running == 0 && is_earlier);
+            all.ahead += u32::from(is_hungry && rival.running == 0 && is_earlier);
         }
 
         all

@@ -73,19 +73,19 @@ impl Checks {
     /// Returns the call for an attempt; `None` while the version has no ready replica. Each attempt goes to another one.
     fn address(&self, snapshot: &Snapshot, due: &DueCheck) -> Option<(NodeChannel, ShardGenerateRequest)> {
         let has_version =
-            |one: &&Candidate| one.shard().is_some_and(|shard| shard.version == due.version.version);
+            |replica: &&Candidate| replica.shard().is_some_and(|shard| shard.version == due.version.version);
         let ready: Vec<_> = snapshot.table.ready(&due.version.id).filter(has_version).collect();
         let candidate = *ready.get(usize::from(due.attempt).checked_rem(ready.len())?)?;
         let pool =
             prefill_pool_id(&due.version.id).filter(|_| candidate.role() == Some(ReplicaRole::DecodeOnly));
         let prefill = pool.iter().flat_map(|pool| snapshot.table.ready(pool)).filter(has_version);
 
-        let peers = prefill.filter(|one| one.region() == candidate.region()).filter_map(|one| {
+        let peers = prefill.filter(|replica| replica.region() == candidate.region()).filter_map(|replica| {
             Some(PrefillPeer {
-                fence: Some(one.fence.into()),
-                address: one.advertise().to_owned(),
-                uuid: snapshot.state.nodes().get(&one.node)?.uuid.to_string(),
-                data_rank: one.rank.index.map(Into::into),
+                fence: Some(replica.fence.into()),
+                address: replica.advertise().to_owned(),
+                uuid: snapshot.state.nodes().get(&replica.node)?.uuid.to_string(),
+                data_rank: replica.rank.index.map(Into::into),
                 expected_cached_tokens: 0,
             })
         });

@@ -77,13 +77,13 @@ impl Kept {
             return None;
         }
         let (tenant, _) = self.bytes.iter().max_by_key(|(_, bytes)| **bytes)?;
-        let own = self.by_prompt.values().filter(|one| one.request.context.tenant == *tenant);
-        self.remove(own.min_by_key(|one| one.turn)?.hash)
+        let own = self.by_prompt.values().filter(|kept| kept.request.context.tenant == *tenant);
+        self.remove(own.min_by_key(|kept| kept.turn)?.hash)
     }
 
     /// Removes a conversation, unless it has had another turn.
     fn take(&mut self, conversation: &Conversation) -> Option<Arc<Conversation>> {
-        self.by_prompt.get(&conversation.hash).filter(|known| known.turn == conversation.turn)?;
+        self.by_prompt.get(&conversation.hash).filter(|kept| kept.turn == conversation.turn)?;
         self.remove(conversation.hash)
     }
 }
@@ -97,8 +97,8 @@ impl RecentConversations {
     /// Returns the number of a tenant's conversations, and forgets them if `erases`.
     pub fn find_tenant(&self, tenant: &TenantId, erases: bool) -> u64 {
         let mut own = self.all();
-        own.retain(|one| one.request.context.tenant == *tenant);
-        own.iter().filter(|_| erases).for_each(|one| self.forget(one));
+        own.retain(|kept| kept.request.context.tenant == *tenant);
+        own.iter().filter(|_| erases).for_each(|kept| self.forget(kept));
         own.len() as u64
     }
 
@@ -122,9 +122,10 @@ impl RecentConversations {
         kept.turns += 1;
 
         let turn = kept.turns;
-        let (id, forgotten) = earlier
-            .as_ref()
-            .map_or_else(|| (turn, CancellationToken::new()), |one| (one.id, one.forgotten.clone()));
+        let (id, forgotten) = earlier.as_ref().map_or_else(
+            || (turn, CancellationToken::new()),
+            |previous| (previous.id, previous.forgotten.clone()),
+        );
 
         let request = Arc::clone(request);
         let earlier_idle = Duration::ZERO;
@@ -133,7 +134,7 @@ impl RecentConversations {
 
         // Freeing a long chat takes a moment, so that happens without the lock.
         drop(kept);
-        evicted.into_iter().for_each(|one| one.forgotten.cancel());
+        evicted.into_iter().for_each(|kept| kept.forgotten.cancel());
         self.arrived.notify_one();
     }
 
@@ -144,7 +145,7 @@ impl RecentConversations {
     /// Forgets a conversation, unless it has had another turn.
     pub(crate) fn forget(&self, conversation: &Conversation) {
         let removed = self.kept.lock().take(conversation);
-        removed.into_iter().for_each(|one| one.forgotten.cancel());
+        removed.into_iter().for_each(|kept| kept.forgotten.cancel());
     }
 
     /// Records that a conversation is cached on another replica, unless it has had another turn.
@@ -200,7 +201,7 @@ mod tests {
         keep(&store, "small", &["small"], 0);
         (0..5).for_each(|number| keep(&store, "large", &[&number.to_string()], MAX_BYTES / 4));
 
-        let mut ids: Vec<u64> = store.all().iter().map(|one| one.id).collect();
+        let mut ids: Vec<u64> = store.all().iter().map(|kept| kept.id).collect();
         ids.sort_unstable();
         assert_eq!(ids, [1, 4, 5, 6]);
 

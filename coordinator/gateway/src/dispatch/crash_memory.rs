@@ -58,8 +58,11 @@ impl CrashMemory {
         let hash = hash();
         let now = self.now();
         let mut versions = self.suspects.lock().find(tenant, hash, now);
-        for request in
-            self.state.borrow().blocked_requests().filter(|one| one.hash == hash && one.until > now)
+        for request in self
+            .state
+            .borrow()
+            .blocked_requests()
+            .filter(|blocked| blocked.hash == hash && blocked.until > now)
         {
             versions.get_or_insert_default().insert(request.model.version.clone());
         }
@@ -75,7 +78,7 @@ impl CrashMemory {
         replica: ReplicaId,
         attempt_failure: AttemptFailure,
     ) -> bool {
-        let Some(model) = self.state.borrow().replicas().get(&replica).map(|known| known.model.clone())
+        let Some(model) = self.state.borrow().replicas().get(&replica).map(|placed| placed.model.clone())
         else {
             return false;
         };
@@ -125,7 +128,7 @@ impl CrashMemory {
             let now = self.now();
             self.suspects.lock().expire(now);
 
-            let has_ended = self.state.borrow().blocked_requests().any(|known| known.until <= now);
+            let has_ended = self.state.borrow().blocked_requests().any(|blocked| blocked.until <= now);
             let count = usize::from(request.is_some());
             if (count > 0 || has_ended)
                 && let Err(error) = propose(Command::BlockRequest { request, now }).await

@@ -48,7 +48,7 @@ pub(crate) fn rank(response: EmbedResponse, top_n: u32) -> Result<RerankResponse
     let mut logits: Vec<(u32, f64)> = logits.collect::<Result<_, _>>()?;
 
     // By logit, since the sigmoid rounds large ones to the same score.
-    logits.sort_by(|(_, one), (_, other)| other.total_cmp(one));
+    logits.sort_by(|(_, left), (_, right)| right.total_cmp(left));
     if top_n > 0 {
         logits.truncate(top_n as usize);
     }

@@ -238,7 +238,7 @@ fn scope(
     let adapter = target
         .adapter
         .as_ref()
-        .map(|one| (&one.name, &one.weights.sha256, &one.weights.sha256, Traffic::ALL));
+        .map(|adapter| (&adapter.name, &adapter.weights.sha256, &adapter.weights.sha256, Traffic::ALL));
     let versions: Vec<_> = versions
         .map(|(key, spec)| (&key.id, &key.version, &spec.sha256, state.version_settings(key).traffic))
         .chain(adapter)

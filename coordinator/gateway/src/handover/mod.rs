@@ -113,12 +113,12 @@ impl Handovers {
         }
 
         // The most recent ones are the most likely to go on.
-        kept.sort_by_key(|(idle, one)| (*idle, one.id));
+        kept.sort_by_key(|(idle, conversation)| (*idle, conversation.id));
 
         let mut before = std::mem::take(&mut self.moves);
         let mut pending = BTreeSet::new();
         let mut busy: BTreeSet<DataRank> =
-            before.values().filter_map(|one| Some(one.running.as_ref()?.0)).collect();
+            before.values().filter_map(|attempts| Some(attempts.running.as_ref()?.0)).collect();
         for (idle, conversation) in &kept {
             let Conversation { id, home, .. } = &**conversation;
             let request = &conversation.request;
@@ -133,8 +133,9 @@ impl Handovers {
                 )
             });
 
-            let known =
-                before.remove(id).filter(|known| known.from == *home || known.successor() == Some(*home));
+            let known = before
+                .remove(id)
+                .filter(|attempts| attempts.from == *home || attempts.successor() == Some(*home));
             let mut attempts = match (need, known) {
                 (HandoverNeed::Stopping(_) | HandoverNeed::OtherVersion, known) => {
                     known.unwrap_or_else(|| Move::new(*home))
@@ -155,7 +156,7 @@ impl Handovers {
             self.moves.insert(*id, attempts);
         }
 
-        let ids: BTreeSet<u64> = kept.iter().map(|(_, one)| one.id).collect();
+        let ids: BTreeSet<u64> = kept.iter().map(|(_, conversation)| conversation.id).collect();
         self.tallies.values_mut().for_each(|tally| tally.settle(&pending, &ids));
         !kept.is_empty()
     }
@@ -243,7 +244,8 @@ impl Handovers {
     }
 
     fn finish(&mut self, WarmUpEnd { conversation, idle, successor, usage }: WarmUpEnd) {
-        let known = self.moves.get_mut(&conversation.id).filter(|known| known.successor() == Some(successor));
+        let known =
+            self.moves.get_mut(&conversation.id).filter(|attempts| attempts.successor() == Some(successor));
         let Some(attempts) = known else { return };
         attempts.running = None;
         attempts.had_successor = Instant::now();
@@ -268,7 +270,7 @@ impl Handovers {
         let snapshot = self.dispatch.current.load_full();
         let mut tallies = std::mem::take(&mut self.tallies);
         tallies.retain(|fence, tally| {
-            let Some(replica) = snapshot.table.callable().find(|one| one.fence == *fence) else {
+            let Some(replica) = snapshot.table.callable().find(|candidate| candidate.fence == *fence) else {
                 return false;
             };
             let progress = tally.report(Instant::now());

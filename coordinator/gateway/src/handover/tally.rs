@@ -38,7 +38,7 @@ impl Tally {
         self.outcomes
             .iter_mut()
             .filter(|(id, _)| !pending.contains(id))
-            .for_each(|(_, one)| *one = one.ended());
+            .for_each(|(_, outcome)| *outcome = outcome.ended());
     }
 
     /// Returns the progress, unless the node knows that the handover has ended.

@@ -92,7 +92,7 @@ impl Inference {
             .state
             .deployments()
             .get(&target.model)
-            .and_then(|known| known.spec.fallback.clone());
+            .and_then(|deployment| deployment.spec.fallback.clone());
         if other.is_some_and(|other| other.as_str() == start.model) {
             return self.dispatch.resolve(&ModelName::any_version(start.model.clone()), ticket).await;
         }

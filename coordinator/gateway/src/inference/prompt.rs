@@ -100,7 +100,7 @@ impl ClientPrompt {
                 .state
                 .deployments()
                 .get(&target.model)
-                .and_then(|known| known.spec.any_numerics),
+                .and_then(|deployment| deployment.spec.any_numerics),
             is_native: self.native.is_some(),
         });
 

@@ -56,7 +56,7 @@ impl Prefixes {
     /// Learns from the reports that have arrived since those `before`.
     pub(super) fn learn(&self, reports: &NodeReports, before: &NodeReports) {
         for (node, received) in reports.iter() {
-            if before.get(node).is_none_or(|known| !Arc::ptr_eq(&known.report, &received.report)) {
+            if before.get(node).is_none_or(|earlier| !Arc::ptr_eq(&earlier.report, &received.report)) {
                 let arrived = received.at.saturating_duration_since(self.origin);
                 self.memory.learn(&received.report, arrived.saturating_sub(received.report.age));
             }

@@ -150,8 +150,8 @@ mod tests {
     fn a_full_queue_says_more_than_a_lost_node_and_an_error_of_the_request_most() {
         let by_rank = [Reason::NoReplica, Reason::QueueFull, Reason::PromptTooLong];
         for (less, more) in by_rank.into_iter().zip(by_rank.into_iter().skip(1)) {
-            for (one, other) in [(less, more), (more, less)] {
-                let error = most_specific(RequestError::new(one, ""), RequestError::new(other, ""));
+            for (first, second) in [(less, more), (more, less)] {
+                let error = most_specific(RequestError::new(first, ""), RequestError::new(second, ""));
                 assert_eq!(error.reason, more);
             }
         }

@@ -257,8 +257,11 @@ impl Snapshot {
                 return ready.any(|candidate| permitted.contains(candidate.region()));
             }
 
-            let regions =
-                self.state.deployments().get(&target.model).map(|known| &known.spec.template.regions);
+            let regions = self
+                .state
+                .deployments()
+                .get(&target.model)
+                .map(|deployment| &deployment.spec.template.regions);
             regions.is_none_or(|regions| regions.is_empty() || !regions.is_disjoint(permitted))
         };
         self.wakes_version(&target.model, target.version.as_deref())
@@ -266,8 +269,9 @@ impl Snapshot {
     }
 
     fn wakes_version(&self, model: &ModelId, version: Option<&str>) -> bool {
-        let deployment = self.state.deployments().get(model).filter(|known| known.spec.autoscaling.is_some());
-        deployment.is_some_and(|known| version.is_none_or(|version| version == known.version))
+        let deployment =
+            self.state.deployments().get(model).filter(|deployment| deployment.spec.autoscaling.is_some());
+        deployment.is_some_and(|deployment| version.is_none_or(|version| version == deployment.version))
     }
 
     /// Whether a version has a ready replica, or a request would wait for one.

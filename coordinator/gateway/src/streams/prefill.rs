@@ -38,7 +38,7 @@ impl Dispatch {
             decoder,
             tokens,
             uncached,
-            settings: deployment.map(|known| known.spec.prefill).unwrap_or_default(),
+            settings: deployment.map(|deployment| deployment.spec.prefill).unwrap_or_default(),
             is_repeated,
             is_plain: request.choices() == 1 && !request.has_images() && !scores_prompt,
             prefix: self.prefixes.find(&request.cache.prefix),

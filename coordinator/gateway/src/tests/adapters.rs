@@ -28,7 +28,7 @@ impl TestGateway {
         let template = ReplicaTemplate { model: name.to_owned(), ..Default::default() };
         let tenants = tenants.iter().map(|name| name.parse().unwrap()).collect();
         let change = DeploymentChange {
-            expected: self.state.borrow().adapters().get(&id).map_or(Epoch(0), |known| known.changed),
+            expected: self.state.borrow().adapters().get(&id).map_or(Epoch(0), |adapter| adapter.changed),
             spec: DeploymentSpec {
                 base: Some(spec().id),
                 template,

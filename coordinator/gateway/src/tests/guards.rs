@@ -151,7 +151,8 @@ impl TestGateway {
             // The refusal of a key does not wait for its record.
             sleep(Duration::from_millis(100)).await;
             let all = records([self]).await.into_iter();
-            all.filter(|one| one.tenant == key && one.outcome == reason.as_str().to_lowercase()).count()
+            all.filter(|record| record.tenant == key && record.outcome == reason.as_str().to_lowercase())
+                .count()
         };
         let before = of_tenant().await;
 
@@ -235,7 +236,7 @@ async fn check_callers(gateway: &TestGateway, route: &str, kind: Kind) {
             tokio::time::timeout(Duration::from_secs(1), gateway.call_sample(route, key, "m")).await;
         let reason = outcome.map(|outcome| outcome.reason).unwrap_or_default();
         let is_refused =
-            [Reason::Unauthenticated, Reason::NotAllowed].iter().any(|one| one.as_str() == reason);
+            [Reason::Unauthenticated, Reason::NotAllowed].iter().any(|refusal| refusal.as_str() == reason);
         assert!(
             if is_served { !is_refused } else { reason == refusal.as_str() },
             "{route} for {key:?}: {reason}"

@@ -72,8 +72,11 @@ impl TestGateway {
             };
 
             let file = FileDescriptorProto::decode(&files.file_descriptor_proto[0][..]).unwrap();
-            let service =
-                file.service.into_iter().find(|one| name.ends_with(&format!(".{}", one.name()))).unwrap();
+            let service = file
+                .service
+                .into_iter()
+                .find(|service| name.ends_with(&format!(".{}", service.name())))
+                .unwrap();
             routes.extend(
                 service.method.into_iter().map(|method| (format!("/{name}/{}", method.name()), method)),
             );

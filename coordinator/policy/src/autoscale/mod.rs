@@ -143,7 +143,8 @@ impl Autoscaler {
 
     /// Records the replicas that batches need, and the other requests since the last observation.
     fn record_batches(&mut self, replicas: f64, others_arrived: u64) {
-        let last_seen = (replicas > 0.0).then_some(self.now).or(self.batches.map(|known| known.last_seen));
+        let last_seen =
+            (replicas > 0.0).then_some(self.now).or(self.batches.map(|batches| batches.last_seen));
         let last_seen = last_seen.filter(|at| self.now.saturating_sub(*at) < BATCH_LAG);
         if last_seen.is_some() != self.batches.is_some() {
             self.arrivals.pause();

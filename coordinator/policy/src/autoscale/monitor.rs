@@ -53,7 +53,7 @@ impl ScalingMonitor {
     pub fn record(&mut self, DemandReport { coordinator, mut models }: DemandReport, now: Duration) {
         let (_, earlier) = self.gateways.remove(&coordinator).unwrap_or_default();
         for (name, GatewayDemand { arrived, .. }) in
-            earlier.into_iter().filter(|(_, known)| known.arrived > 0)
+            earlier.into_iter().filter(|(_, demand)| demand.arrived > 0)
         {
             let demand = models.entry(name).or_default();
             demand.arrived = demand.arrived.saturating_add(arrived);
@@ -73,10 +73,10 @@ impl ScalingMonitor {
         let reports: Vec<_> = reports.filter(|report| inputs.live.contains(&report.node)).collect();
         self.observe_pools(state, &reports, now);
 
-        let is_scaled = |one: &Deployment| {
-            one.spec.autoscaling.is_some() && (one.rollout.is_none() || state.scales_rollouts())
+        let is_scaled = |deployment: &Deployment| {
+            deployment.spec.autoscaling.is_some() && (deployment.rollout.is_none() || state.scales_rollouts())
         };
-        let scaled = || state.deployments().iter().filter(|(_, one)| is_scaled(one));
+        let scaled = || state.deployments().iter().filter(|(_, deployment)| is_scaled(deployment));
         let mut samples: BTreeMap<&ModelId, Sample<'_>> =
             scaled().map(|(name, _)| (name, Sample::default())).collect();
         self.take_requests(state, &mut samples, now);
@@ -97,7 +97,7 @@ impl ScalingMonitor {
     fn observe_pools(&mut self, state: &ClusterState, reports: &[&NodeReport], now: Duration) {
         let mut known = std::mem::take(&mut self.pools);
         for (name, deployment) in
-            state.deployments().iter().filter(|(_, one)| one.spec.prefill.autoscaling.is_some())
+            state.deployments().iter().filter(|(_, deployment)| deployment.spec.prefill.autoscaling.is_some())
         {
             let mut tracker = known.remove(name).unwrap_or_default();
             let pool = prefill_pool_id(name);
@@ -171,8 +171,9 @@ fn add_replicas<'r>(
     reports: &[&'r NodeReport],
     samples: &mut BTreeMap<&ModelId, Sample<'r>>,
 ) {
-    let is_current =
-        |key: &ModelKey| state.deployments().get(&key.id).is_some_and(|known| known.version == key.version);
+    let is_current = |key: &ModelKey| {
+        state.deployments().get(&key.id).is_some_and(|deployment| deployment.version == key.version)
+    };
     for (id, replica) in state.replicas() {
         let Some(sample) = samples.get_mut(&replica.model.id) else { continue };
         let fence = Fence { replica: *id, generation: replica.generation };

@@ -278,7 +278,10 @@ impl Tracker {
         let placed = desired.saturating_sub(shortfalls.iter().map(|shortfall| shortfall.missing).sum());
         // A request that arrives later may displace a model that the batches could not.
         let is_blocked = placed == 0 && !self.demand.is_for_batches();
-        self.find_error(shortfalls.iter().copied().find(|one| is_blocked && !one.reason.is_temporary()), now);
+        self.find_error(
+            shortfalls.iter().copied().find(|shortfall| is_blocked && !shortfall.reason.is_temporary()),
+            now,
+        );
 
         let need = self.demand.need.max(self.demand.is_trial.into());
         let is_scarce =

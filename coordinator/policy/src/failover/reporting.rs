@@ -55,7 +55,8 @@ pub struct RegionPeers {
 pub fn is_reporter(state: &ClusterState, us: CoordinatorId, peers: &RegionPeers) -> bool {
     let Some(ours) = state.coordinators().get(&us) else { return false };
     let silence = |id| peers.silent.get(&id).copied().unwrap_or(peers.listening).min(peers.listening);
-    let mut lower = state.coordinators().range(..us).filter(|(_, known)| known.region == ours.region);
+    let mut lower =
+        state.coordinators().range(..us).filter(|(_, coordinator)| coordinator.region == ours.region);
     lower.all(|(id, _)| silence(*id) >= REPORTER_LEASE)
 }
 
@@ -76,7 +77,7 @@ impl<'a> HealthScope<'a> {
         if !spans_regions(state) {
             return Self { all: leads, ..Self::default() };
         }
-        let ours = state.coordinators().get(&us).map(|known| &known.region);
+        let ours = state.coordinators().get(&us).map(|coordinator| &coordinator.region);
         Self { all: false, own: ours.filter(|_| reports), orphaned: leads.then_some(state) }
     }
 

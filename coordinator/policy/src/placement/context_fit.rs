@@ -174,7 +174,7 @@ impl<'a> Trial<'a> {
         }
 
         let is_replaced =
-            |known: &ModelSpec| known.id == spec.id && (replaces_versions || known.sha256 == spec.sha256);
+            |stored: &ModelSpec| stored.id == spec.id && (replaces_versions || stored.sha256 == spec.sha256);
         state.replicas.retain(|_, replica| !state.models.get(&replica.model).is_some_and(is_replaced));
 
         // No served model has the empty version, so the trial inherits no replicas and no failures.

@@ -169,7 +169,9 @@ impl<'a> Demand<'a> {
 /// only the extra replicas of a rollout count as spare.
 pub(super) fn divide_among_versions(state: &ClusterState, versions: &mut [Demand<'_>]) {
     let deployment = versions.first().and_then(|first| state.deployments().get(&first.key.id));
-    let Some((deployment, rollout)) = deployment.and_then(|known| Some((known, known.rollout?))) else {
+    let Some((deployment, rollout)) =
+        deployment.and_then(|deployment| Some((deployment, deployment.rollout?)))
+    else {
         return;
     };
 

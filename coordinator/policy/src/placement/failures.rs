@@ -81,15 +81,15 @@ impl FailureLog {
     /// Forgets the failures of removed versions, so that a version that is added again is tried at once.
     pub fn forget_removed(&mut self, state: &ClusterState) {
         self.series.retain(|key, _| state.pool(key).is_some());
-        for known in self.failures.values_mut() {
-            known.retain(|failure, _| state.pool(&failure.model).is_some());
+        for by_node in self.failures.values_mut() {
+            by_node.retain(|failure, _| state.pool(&failure.model).is_some());
         }
     }
 
     /// Returns the failures that still count, and forgets the others.
     pub fn recent(&mut self, now: Duration) -> BTreeSet<ShardFailure> {
-        for known in self.failures.values_mut() {
-            known.retain(|_, reported| now.saturating_sub(*reported) < RETRY_AFTER);
+        for by_node in self.failures.values_mut() {
+            by_node.retain(|_, reported| now.saturating_sub(*reported) < RETRY_AFTER);
         }
         self.failures.values().flat_map(BTreeMap::keys).cloned().collect()
     }

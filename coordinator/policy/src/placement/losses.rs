@@ -31,7 +31,7 @@ impl LossLog {
         for (id, node) in state.nodes().iter().filter(|(_, node)| node.health == NodeHealth::Lost) {
             let count = match self.0.get(id) {
                 Some(known) if known.epoch == node.health_since => continue,
-                known => known.map_or(1, |known| known.count.saturating_add(1)),
+                known => known.map_or(1, |losses| losses.count.saturating_add(1)),
             };
             self.0.insert(*id, Losses { count, epoch: node.health_since, at: now });
         }

@@ -156,7 +156,7 @@ impl<'a> Planner<'a> {
         }
 
         let mut demands: Vec<_> = demands.into_values().collect();
-        for versions in demands.chunk_by_mut(|one, other| one.key.id == other.key.id) {
+        for versions in demands.chunk_by_mut(|left, right| left.key.id == right.key.id) {
             divide_among_versions(self.state, versions);
         }
 

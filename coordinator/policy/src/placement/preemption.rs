@@ -99,7 +99,7 @@ impl<'a> Planner<'a> {
 
     fn displace(&mut self, demands: &mut [Demand<'a>], victim: Victim<'a>, index: usize, reason: MoveReason) {
         let Victim { demand, id, replica, .. } = victim;
-        let [share, other] = [&demands[demand], &demands[index]].map(|one| (one.serving, one.need()));
+        let [share, other] = [&demands[demand], &demands[index]].map(|party| (party.serving, party.need()));
         let is_decoder =
             demands[index].role == PoolRole::Prefill && demands[demand].key.id == demands[index].version.id;
         let reason =
@@ -161,9 +161,14 @@ impl<'a> Planner<'a> {
 
     /// Returns the ready old replicas that may stop while no replica of this new version answers.
     fn spare_old_replicas(&self, demands: &[Demand<'a>], new: &Demand<'a>) -> usize {
-        let deployment =
-            self.state.deployments().get(&new.key.id).filter(|known| known.version == new.key.version);
-        let Some(limits) = deployment.and_then(|known| Some(Availability::new(known, known.rollout?))) else {
+        let deployment = self
+            .state
+            .deployments()
+            .get(&new.key.id)
+            .filter(|deployment| deployment.version == new.key.version);
+        let Some(limits) =
+            deployment.and_then(|deployment| Some(Availability::new(deployment, deployment.rollout?)))
+        else {
             return 0;
         };
 
@@ -289,8 +294,9 @@ impl<'a> Planner<'a> {
 
     /// Returns whether a paused rollout has replicas of a third version. Those on a draining node are no victims, but still serve.
     fn has_interrupted_canary(&self, demands: &[Demand<'a>], own: &Demand<'a>) -> bool {
-        let paused = self.state.deployments().get(&own.key.id).filter(|known| known.paused_at().is_some());
-        let Some(stable) = paused.and_then(|known| known.previous.as_ref()) else { return false };
+        let paused =
+            self.state.deployments().get(&own.key.id).filter(|deployment| deployment.paused_at().is_some());
+        let Some(stable) = paused.and_then(|deployment| deployment.previous.as_ref()) else { return false };
         let mut old = demands.iter().filter(|other| other.key.id == own.key.id && other.key != own.key);
         old.any(|other| other.key.version != stable.version && other.replicas().next().is_some())
     }
@@ -304,11 +310,14 @@ impl<'a> Planner<'a> {
     ) -> Vec<Victim<'a>> {
         for victim in chosen.clone() {
             let loser = &demands[victim.demand];
-            let is_chosen = |id: &ReplicaId| chosen.iter().any(|one| one.id == *id);
-            let paused =
-                self.state.deployments().get(&loser.key.id).filter(|known| known.paused_at().is_some());
+            let is_chosen = |id: &ReplicaId| chosen.iter().any(|victim| victim.id == *id);
+            let paused = self
+                .state
+                .deployments()
+                .get(&loser.key.id)
+                .filter(|deployment| deployment.paused_at().is_some());
             let is_stable = paused
-                .and_then(|known| known.previous.as_ref())
+                .and_then(|deployment| deployment.previous.as_ref())
                 .is_some_and(|old| old.version == loser.key.version);
 
             let keeps_one =
@@ -351,9 +360,10 @@ impl<'a> Planner<'a> {
         for (index, demand) in demands.iter().enumerate().filter(|(_, demand)| is_victim(demand)) {
             let oldest = demand.healthy.keys().next();
             let deployment = self.state.deployments().get(&demand.key.id);
-            let previous = deployment.and_then(|known| known.previous.as_ref());
+            let previous = deployment.and_then(|deployment| deployment.previous.as_ref());
             let is_stable = previous.is_some_and(|previous| previous.version == demand.key.version);
-            let is_canary = !is_stable && deployment.is_some_and(|known| known.paused_at().is_some());
+            let is_canary =
+                !is_stable && deployment.is_some_and(|deployment| deployment.paused_at().is_some());
 
             let known = demand
                 .healthy

@@ -38,8 +38,11 @@ struct Movable<'a> {
 
 /// Marks the replicas whose replacements are placed. A move that no model waits for any longer ends as a surplus of replicas.
 pub(super) fn mark_movers(demands: &mut [Demand<'_>]) {
-    let lacking: BTreeSet<&ModelId> =
-        demands.iter().filter(|one| one.serving < one.target()).map(|one| &one.key.id).collect();
+    let lacking: BTreeSet<&ModelId> = demands
+        .iter()
+        .filter(|demand| demand.serving < demand.target())
+        .map(|demand| &demand.key.id)
+        .collect();
     let mut awaiting = BTreeSet::new();
     for demand in demands.iter_mut().filter(|demand| demand.serving > demand.target()) {
         let replacements: Vec<&Replica> = demand.healthy.values().copied().collect();
@@ -241,7 +244,9 @@ impl<'a> Planner<'a> {
             let deployment = self.state.deployments().get(&demand.key.id);
             demand.serving == demand.target()
                 && demand.healthy.len() == demand.target() as usize
-                && deployment.is_none_or(|known| known.rollout.is_none() && known.scaling.draining.is_empty())
+                && deployment.is_none_or(|deployment| {
+                    deployment.rollout.is_none() && deployment.scaling.draining.is_empty()
+                })
                 && demand.healthy.iter().all(|(id, replica)| self.capacity.observed.is_serving(*id, replica))
         };
 

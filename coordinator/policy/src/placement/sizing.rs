@@ -87,8 +87,8 @@ impl<'a> SizedReplica<'a> {
             .filter(|split| split.gpus <= available.max(engine.count) && is_safe(split.gpus));
         let mut replicas = splits.map(|split| on(split, Permille::WHOLE));
 
-        let is_enough = |one: &Self| {
-            one.split.gpus >= engine.count && one.holds(1, spec.context) && one.has_room(spec.context)
+        let is_enough = |sized: &Self| {
+            sized.split.gpus >= engine.count && sized.holds(1, spec.context) && sized.has_room(spec.context)
         };
         replicas.clone().find(is_enough).or_else(|| replicas.next_back())
     }

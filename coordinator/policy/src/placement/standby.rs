@@ -82,7 +82,7 @@ impl NodeStandby<'_> {
         };
 
         let with_sleepers = |tier: Bytes| {
-            self.report.sleepers.iter().map(|one| one.host_memory.0).fold(tier.0, u64::saturating_add)
+            self.report.sleepers.iter().map(|sleeper| sleeper.host_memory.0).fold(tier.0, u64::saturating_add)
         };
         tier.is_some_and(|tier| with_sleepers(tier) > free.0)
             || (self.spec.launch.sleep && Sleeper::host_memory_of(self.spec) > self.report.free_sleep_memory)

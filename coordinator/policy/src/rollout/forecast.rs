@@ -39,7 +39,7 @@ pub fn forecast(
     model: &ModelId,
     start_time: Option<Duration>,
 ) -> Option<RolloutForecast> {
-    let known = state.deployments().get(model).filter(|known| known.spec.replicas > 0)?;
+    let known = state.deployments().get(model).filter(|deployment| deployment.spec.replicas > 0)?;
     let version = &known.version;
     let sizes = [known.rollout?.old_replicas.max(1), known.spec.replicas];
     let percent = |versions: &BTreeMap<String, VersionHealth>| {

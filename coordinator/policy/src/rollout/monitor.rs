@@ -53,7 +53,7 @@ impl RolloutMonitor {
                 continue;
             }
 
-            let known = known.remove(name).filter(|known| known.changed == changed && phase.is_some());
+            let known = known.remove(name).filter(|watched| watched.changed == changed && phase.is_some());
             let mut observation =
                 known.unwrap_or_else(|| Observation { changed, began: now, ..Observation::default() });
             let versions = observation.history.observe(state, name, observed, &reports);

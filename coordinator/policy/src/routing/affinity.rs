@@ -111,7 +111,7 @@ impl Affinity {
             let mut count = 0;
             for (index, idle) in users(hash) {
                 let Some(retained) =
-                    version.ready.get(index).and_then(|one| one.cache.retained(tokens, idle))
+                    version.ready.get(index).and_then(|candidate| candidate.cache.retained(tokens, idle))
                 else {
                     continue;
                 };
@@ -151,7 +151,8 @@ impl Affinity {
     }
 
     fn add(&mut self, index: usize, retained: Retained, continues_conversation: bool) {
-        let Some(slot) = self.holders.iter_mut().find(|slot| slot.is_none_or(|(known, _)| known == index))
+        let Some(slot) =
+            self.holders.iter_mut().find(|slot| slot.is_none_or(|(holder_index, _)| holder_index == index))
         else {
             return;
         };

@@ -161,7 +161,7 @@ impl<'a, 'f> Versions<'a, 'f> {
         }
 
         let [mut wanted, mut staying, mut parting] = [None::<Holder<'a>>; 3];
-        let cached = |holder: Option<Holder<'a>>| holder.map_or(0, |one| one.hit.cached);
+        let cached = |holder: Option<Holder<'a>>| holder.map_or(0, |holder| holder.hit.cached);
         for holder @ Holder { version, candidate, hit } in context.prefix.holders(self.all) {
             let best = match self.need(version, candidate) {
                 _ if context.exclude.contains(&candidate.fence.replica) || !(self.answers)(candidate) => {
@@ -178,18 +178,24 @@ impl<'a, 'f> Versions<'a, 'f> {
             }
         }
 
-        let exceeds = |one: &Holder<'a>, other: u32| {
-            one.hit.cached.saturating_sub(other) > MAX_LOST_TOKENS.min(one.hit.cached / 4)
+        let exceeds = |holder: &Holder<'a>, other: u32| {
+            holder.hit.cached.saturating_sub(other) > MAX_LOST_TOKENS.min(holder.hit.cached / 4)
         };
-        match parting.filter(|one| exceeds(one, cached(wanted).max(cached(staying)))) {
+        match parting.filter(|holder| exceeds(holder, cached(wanted).max(cached(staying)))) {
             Some(Holder { version, candidate, hit }) => Some(Home::Replica(version, candidate, hit)),
-            None => staying.filter(|one| exceeds(one, cached(wanted))).map(|one| Home::Version(one.version)),
+            None => staying
+                .filter(|holder| exceeds(holder, cached(wanted)))
+                .map(|holder| Home::Version(holder.version)),
         }
     }
 }
 
 fn stopping(version: &Version, rank: DataRank) -> HandoverNeed<'_> {
-    version.leaving.iter().find(|one| one.rank == rank).map_or(HandoverNeed::Missed, HandoverNeed::Stopping)
+    version
+        .leaving
+        .iter()
+        .find(|candidate| candidate.rank == rank)
+        .map_or(HandoverNeed::Missed, HandoverNeed::Stopping)
 }
 
 /// Returns what a conversation needs whose last turn ran at `home`. The other arguments are those of its [`pick()`](super::pick()).
@@ -228,10 +234,9 @@ pub fn pick_successor<'a>(
     // The newest version comes first, since a conversation would have to leave an old one again.
     versions.all.iter().filter(|version| versions.accepts(version)).find_map(|version| {
         let is_near = |candidate: &Candidate| candidate.region() == context.region;
-        let stays_near = version
-            .ready
-            .iter()
-            .any(|one| is_near(one) && one.drain_state != DrainState::Terminating && answers(one));
+        let stays_near = version.ready.iter().any(|candidate| {
+            is_near(candidate) && candidate.drain_state != DrainState::Terminating && answers(candidate)
+        });
         let is_eligible = |candidate: &Candidate| {
             candidate.drain_state == DrainState::Active
                 && candidate.can_hand_over()

@@ -47,7 +47,7 @@ impl KnownPrefix<'_> {
             prompt.earlier_prompts().chain(prompt.fixed()).flat_map(move |PromptPrefix { hash, tokens }| {
                 memory.users(hash, now).filter_map(move |(rank, idle)| {
                     let (version, candidate) =
-                        versions.iter().find_map(|one| Some((one, one.find(rank)?)))?;
+                        versions.iter().find_map(|version| Some((version, version.find(rank)?)))?;
                     let kept = candidate.cache.retained(tokens, idle)?;
                     let hit = ExpectedHit {
                         cached: kept.tokens,
@@ -99,7 +99,7 @@ pub fn pick_source(
     };
 
     let Holder { candidate, hit, .. } =
-        prefix.holders(table.versions(model)?).filter(is_usable).max_by_key(|one| one.hit.cached)?;
+        prefix.holders(table.versions(model)?).filter(is_usable).max_by_key(|holder| holder.hit.cached)?;
     let cached = (u64::from(hit.cached) * PERMILLE).checked_div(hit.prompt.into())?;
     Some(KvSource {
         rank: candidate.rank,

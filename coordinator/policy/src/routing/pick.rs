@@ -132,7 +132,8 @@ impl<'a> Pick<'a> {
         context: &PickContext<'_>,
         own: impl Fn(DataRank) -> InFlight,
     ) -> Self {
-        let version = table.versions(model).unwrap_or_default().iter().find(|one| one.name == self.version);
+        let version =
+            table.versions(model).unwrap_or_default().iter().find(|version| version.name == self.version);
         let candidate = version.and_then(|version| version.ready.get(version.index_of(earlier.into())?));
         let expected = |candidate: &Candidate| candidate.expected_with_own(own(candidate.rank));
         let candidate = candidate.filter(|candidate| {
@@ -262,19 +263,18 @@ pub(super) fn choose<'a>(
             };
 
             let (drawn, least_load) =
-                best_of_few(pool, &mut draws, is_open, sample, |one| compared.add(one, is_near))?;
+                best_of_few(pool, &mut draws, is_open, sample, |sampled| compared.add(sampled, is_near))?;
 
             let holders = context.adapter.into_iter().flat_map(|adapter| {
                 (0..version.ready.len()).filter(|index| adapter.is_loaded_on(&version.ready[*index]))
             });
             let holders = holders.filter(|index| pool.contains(*index) && is_open(*index)).take(MAX_CHOICES);
-            let best = affinity
-                .preferred()
-                .chain(holders)
-                .filter_map(sample)
-                .fold(drawn, |best, one| if one.expected < best.expected { one } else { best });
+            let best =
+                affinity.preferred().chain(holders).filter_map(sample).fold(drawn, |best, sampled| {
+                    if sampled.expected < best.expected { sampled } else { best }
+                });
 
-            if compared.iter().all(|one| one.rank != best.candidate.rank) {
+            if compared.iter().all(|sampled| sampled.rank != best.candidate.rank) {
                 compared.add(&best, is_near);
             }
 

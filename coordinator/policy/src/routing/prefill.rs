@@ -64,15 +64,16 @@ pub fn pick_prefill<'a>(
     own: impl Fn(DataRank) -> InFlight,
 ) -> Result<Vec<Pick<'a>>, LocalPrefill> {
     let PrefillQuery { decoder, tokens, uncached, .. } = *query;
-    let is_answering = |one: &Candidate| {
-        !own(one.rank).is_silent && query.adapter.is_none_or(|adapter| !adapter.may_fail_on(one))
+    let is_answering = |candidate: &Candidate| {
+        !own(candidate.rank).is_silent && query.adapter.is_none_or(|adapter| !adapter.may_fail_on(candidate))
     };
 
     if decoder.role() == Some(ReplicaRole::DecodeOnly) {
         let mut picks: Vec<Pick<'a>> = Vec::new();
         while picks.len() < MAX_PEERS {
-            let is_new = |one: &Candidate| picks.iter().all(|pick| pick.candidate.fence != one.fence);
-            let next = best(table, query, |one| is_new(one) && is_answering(one), &own);
+            let is_new =
+                |candidate: &Candidate| picks.iter().all(|pick| pick.candidate.fence != candidate.fence);
+            let next = best(table, query, |candidate| is_new(candidate) && is_answering(candidate), &own);
             let Some(next) = next.or_else(|| best(table, query, is_new, &own)) else { break };
             picks.push(next);
         }
@@ -89,9 +90,10 @@ pub fn pick_prefill<'a>(
         _ => {}
     }
 
-    let is_sound = |one: &Candidate| is_answering(one) && one.tier < PriorityTier::LastResort;
+    let is_sound =
+        |candidate: &Candidate| is_answering(candidate) && candidate.tier < PriorityTier::LastResort;
     let pick = best(table, query, is_sound, &own).ok_or(LocalPrefill::NoReplica)?;
-    let backlog = |one: &Candidate| one.estimate.backlog(own(one.rank));
+    let backlog = |candidate: &Candidate| candidate.estimate.backlog(own(candidate.rank));
     let remote = backlog(pick.candidate) + u64::from(pick.hit.uncached(tokens));
     let local = backlog(decoder) + u64::from(uncached);
     if remote > local * SLOWDOWN + SPARE_TOKENS { Err(LocalPrefill::Busy(remote)) } else { Ok(vec![pick]) }
@@ -106,11 +108,17 @@ fn best<'a>(
     let shard = decoder.shard()?;
     let pool =
         table.versions(&prefill_pool_id(&shard.model)?)?.iter().find(|pool| pool.name == shard.version)?;
-    let is_partner = |one: &Candidate| {
-        one.role() == Some(ReplicaRole::Prefill)
-            && (one.region(), &one.report.zone) == (decoder.region(), &decoder.report.zone)
+    let is_partner = |candidate: &Candidate| {
+        candidate.role() == Some(ReplicaRole::Prefill)
+            && (candidate.region(), &candidate.report.zone) == (decoder.region(), &decoder.report.zone)
     };
 
     let context = PickContext { prefix, adapter, ..PickContext::new(decoder.region(), random) };
-    choose(pool, &context, |one| is_partner(one) && is_eligible(one), Candidate::backlog_time, own)
+    choose(
+        pool,
+        &context,
+        |candidate| is_partner(candidate) && is_eligible(candidate),
+        Candidate::backlog_time,
+        own,
+    )
 }

@@ -67,7 +67,7 @@ impl PrefixMemory {
         // A later replica than a cluster will ever have is taken for another one, which then gets a request too many.
         let key = (hash >> 32 << 32) | u64::from(pack(rank));
         let entries = || keys.iter().zip(used);
-        if let Some((_, used)) = entries().find(|(known, _)| known.load(Relaxed) == key) {
+        if let Some((_, used)) = entries().find(|(entry_key, _)| entry_key.load(Relaxed) == key) {
             used.fetch_max(ticks(at), Relaxed);
         } else if let Some((oldest, used)) =
             entries().min_by_key(|(key, used)| (key.load(Relaxed) != 0, used.load(Relaxed)))

@@ -158,7 +158,7 @@ impl RoutingTable {
             models.entry(id).or_default().push(draft.finish(state, version, own));
         }
         for versions in models.values_mut() {
-            versions.sort_by(|one, other| compare_versions(other, one));
+            versions.sort_by(|left, right| compare_versions(right, left));
         }
 
         models
@@ -171,7 +171,11 @@ impl RoutingTable {
 
     /// Whether a replica awaits the handover of its conversations.
     pub fn is_leaving(&self, fence: Fence) -> bool {
-        self.models.values().flatten().flat_map(|version| &version.leaving).any(|one| one.fence == fence)
+        self.models
+            .values()
+            .flatten()
+            .flat_map(|version| &version.leaving)
+            .any(|candidate| candidate.fence == fence)
     }
 
     /// What the GPUs of a candidate draw.
@@ -237,18 +241,19 @@ impl RoutingTable {
 
 /// Counts a replica that cannot compute prompts as loading until its zone has a prefill replica of its version.
 fn wait_for_prefill<'a>(drafts: &mut BTreeMap<ModelKey, Draft<'a>>) {
-    let place = |one: &Ready<'a>| (&one.replica.version, &one.node.report.region, &one.node.report.zone);
+    let place =
+        |ready: &Ready<'a>| (&ready.replica.version, &ready.node.report.region, &ready.node.report.zone);
     let prefill = drafts
         .values()
         .flat_map(|draft| &draft.ready)
-        .filter(|one| one.replica.role == Some(ReplicaRole::Prefill));
+        .filter(|ready| ready.replica.role == Some(ReplicaRole::Prefill));
 
     let served: BTreeSet<_> =
-        prefill.filter_map(|one| Some((decode_model_id(&one.replica.model)?, place(one)))).collect();
+        prefill.filter_map(|ready| Some((decode_model_id(&ready.replica.model)?, place(ready)))).collect();
     for (key, draft) in drafts {
-        let waits = |one: &mut Ready<'a>| {
-            one.replica.role == Some(ReplicaRole::DecodeOnly)
-                && !served.contains(&(key.id.clone(), place(one)))
+        let waits = |ready: &mut Ready<'a>| {
+            ready.replica.role == Some(ReplicaRole::DecodeOnly)
+                && !served.contains(&(key.id.clone(), place(ready)))
         };
         draft.loading += draft.ready.extract_if(.., waits).count();
     }
@@ -316,11 +321,11 @@ impl<'a> Draft<'a> {
             failed,
             failure,
         } = self;
-        ready.sort_by(|one, other| sort_key(one).cmp(&sort_key(other)));
+        ready.sort_by(|left, right| sort_key(left).cmp(&sort_key(right)));
 
-        let candidates = estimate(&ready, own, |one| match one.tier {
+        let candidates = estimate(&ready, own, |ready| match ready.tier {
             PriorityTier::Open if stage != VersionStage::Retiring => {
-                if state.node_setting(one.node.report.node).keeps_shards() {
+                if state.node_setting(ready.node.report.node).keeps_shards() {
                     DrainState::Active
                 } else {
                     DrainState::Draining
@@ -329,11 +334,14 @@ impl<'a> Draft<'a> {
             _ => DrainState::Terminating,
         });
 
-        let ending = candidates.iter().filter(|one| one.drain_state == DrainState::Terminating).cloned();
+        let ending =
+            candidates.iter().filter(|candidate| candidate.drain_state == DrainState::Terminating).cloned();
         let mut leaving: Vec<Candidate> =
             ending.chain(estimate(&stopping, own, |_| DrainState::Terminating)).collect();
-        leaving.retain(|one| {
-            one.can_hand_over() && one.tier != PriorityTier::LastResort && stage != VersionStage::Rejected
+        leaving.retain(|candidate| {
+            candidate.can_hand_over()
+                && candidate.tier != PriorityTier::LastResort
+                && stage != VersionStage::Rejected
         });
 
         let tiers = tiers(&candidates);
@@ -392,9 +400,9 @@ fn sort_key<'a>(ready: &Ready<'a>) -> (PriorityTier, &'a Region) {
 fn tiers(candidates: &[Candidate]) -> Vec<TierPool> {
     let mut tiers = Vec::new();
     let mut begin = 0;
-    for tier in candidates.chunk_by(|one, other| one.tier == other.tier) {
+    for tier in candidates.chunk_by(|left, right| left.tier == right.tier) {
         let mut regions: Vec<(Region, Range<usize>)> = Vec::new();
-        for region in tier.chunk_by(|one, other| one.region() == other.region()) {
+        for region in tier.chunk_by(|left, right| left.region() == right.region()) {
             let range = begin..begin + region.len();
             begin = range.end;
             regions.extend(region.first().map(|first| (first.region().clone(), range)));
@@ -430,13 +438,13 @@ struct Fleet {
 
 impl Fleet {
     fn of(ranks: &[ReadyRank<'_>]) -> Self {
-        let curve = Curve::fit(ranks.iter().map(|one| (one.load, speed(one.ready.gpus()))));
-        let newest = ranks.iter().map(|one| one.ready.node.total_age()).min().unwrap_or_default();
+        let curve = Curve::fit(ranks.iter().map(|rank| (rank.load, speed(rank.ready.gpus()))));
+        let newest = ranks.iter().map(|rank| rank.ready.node.total_age()).min().unwrap_or_default();
         let count = ranks.len().max(1) as u64;
-        let mean_penalty = ranks.iter().map(|one| penalty(one.ready.gpus())).sum::<u64>() / count;
-        let mean_others = ranks.iter().map(|one| one.others).fold(0, u64::saturating_add) / count;
+        let mean_penalty = ranks.iter().map(|rank| penalty(rank.ready.gpus())).sum::<u64>() / count;
+        let mean_others = ranks.iter().map(|rank| rank.others).fold(0, u64::saturating_add) / count;
         Self {
-            caches: FleetCaches::of(ranks.iter().map(|one| (one.load, one.cache))),
+            caches: FleetCaches::of(ranks.iter().map(|rank| (rank.load, rank.cache))),
             curve,
             mean_others,
             mean_penalty,

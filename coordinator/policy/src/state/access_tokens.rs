@@ -159,7 +159,7 @@ mod tests {
 
         // `a` signed its last token two lives before.
         let known: Vec<&str> =
-            state.access_tokens().keys().iter().map(|known| known.key.0.as_str()).collect();
+            state.access_tokens().keys().iter().map(|signing_key| signing_key.key.0.as_str()).collect();
         assert_eq!(known, ["d", "c", "b"]);
     }
 

@@ -112,7 +112,7 @@ impl ClusterState {
             return Err(CommandRefusal::InvalidField { field: Field::Deployment });
         }
 
-        match self.adapters.get(&name).filter(|known| known.changed == expected) {
+        match self.adapters.get(&name).filter(|adapter| adapter.changed == expected) {
             None => Err(CommandRefusal::DeploymentChanged { name }),
             Some(known) if known.health == health => Ok(CommandOutcome::Unchanged),
             Some(known) => {

@@ -41,17 +41,17 @@ impl ClusterState {
     ) -> CommandOutcome {
         let before = self.blocked_requests.size();
         let blocked = &mut self.blocked_requests;
-        retain(blocked, |known| known.until > now);
+        retain(blocked, |entry| entry.until > now);
 
         let Some(request) = request else {
             return if blocked.size() < before { CommandOutcome::Applied } else { CommandOutcome::Unchanged };
         };
 
-        let own = || blocked.values().filter(|known| known.tenant == request.tenant);
+        let own = || blocked.values().filter(|entry| entry.tenant == request.tenant);
         let dropped = if own().count() >= MAX_OF_TENANT {
-            own().min_by_key(|known| known.until)
+            own().min_by_key(|entry| entry.until)
         } else {
-            blocked.values().filter(|_| blocked.size() >= MAX_BLOCKED).min_by_key(|known| known.until)
+            blocked.values().filter(|_| blocked.size() >= MAX_BLOCKED).min_by_key(|entry| entry.until)
         };
 
         if let Some(key) = dropped.map(BlockedRequest::key) {

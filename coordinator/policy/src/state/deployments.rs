@@ -82,7 +82,7 @@ impl ClusterState {
         self.add_target(&key, change)?;
 
         let replicas = replicas_after_change(before.as_ref(), spec, &key.version);
-        let prefill = spec.prefill.after(before.as_ref().map(|known| known.spec.prefill));
+        let prefill = spec.prefill.after(before.as_ref().map(|deployment| deployment.spec.prefill));
         let spec = DeploymentSpec { replicas, prefill, ..spec.clone() };
         let version = key.version;
         let mut next = Deployment {
@@ -159,7 +159,7 @@ impl ClusterState {
             return Err(CommandRefusal::InvalidField { field: Field::Deployment });
         }
 
-        let known = self.deployments.get(name).filter(|known| known.version == version);
+        let known = self.deployments.get(name).filter(|deployment| deployment.version == version);
         let known = known.ok_or_else(|| CommandRefusal::DeploymentChanged { name: name.clone() })?;
         let start = error.map_or(StartStatus::Ready, StartStatus::Failed);
         if known.start == start {
@@ -172,7 +172,7 @@ impl ClusterState {
 
     /// Adds a new version without replicas and without traffic.
     fn add_target(&mut self, key: &ModelKey, change: &DeploymentChange) -> Result<(), CommandRefusal> {
-        let known = self.models.get(key).map(|known| known.replicas);
+        let known = self.models.get(key).map(|spec| spec.replicas);
         let template = &change.spec.template;
         if known.is_some() && !self.version_settings(key).has_placement_of(template) {
             return Err(CommandRefusal::ModelDiffers { model: key.clone() });
@@ -326,7 +326,7 @@ impl ClusterState {
     /// Scales a version; for the current version of a deployment, the deployment, whose autoscaling this turns off.
     pub(super) fn scale_model(&mut self, key: ModelKey, replicas: u32) -> Outcome {
         let Some(mut deployment) =
-            self.deployments.get(&key.id).filter(|known| known.version == key.version).cloned()
+            self.deployments.get(&key.id).filter(|deployment| deployment.version == key.version).cloned()
         else {
             return self.scale_version(key, replicas);
         };
@@ -360,8 +360,10 @@ impl ClusterState {
         }
 
         self.check_bases(|base| self.versions(base).iter().all(|(other, _)| *other == key))?;
-        let known = self.deployments.get(&key.id).filter(|known| known.version == key.version);
-        if let Some(known) = known.filter(|known| known.rollout.is_some() && known.previous.is_some()) {
+        let known = self.deployments.get(&key.id).filter(|deployment| deployment.version == key.version);
+        if let Some(known) =
+            known.filter(|deployment| deployment.rollout.is_some() && deployment.previous.is_some())
+        {
             self.roll_back(&key.id, known.changed, None)?;
         }
 

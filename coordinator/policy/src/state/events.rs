@@ -278,7 +278,7 @@ impl ClusterState {
             let is_known = self
                 .adapters
                 .get(name)
-                .is_some_and(|known| known.weights.version() == version && known.spec() == change.spec);
+                .is_some_and(|adapter| adapter.weights.version() == version && adapter.spec() == change.spec);
             return (!is_known).then(|| {
                 ClusterEvent::of_model(
                     "AdapterApplied",

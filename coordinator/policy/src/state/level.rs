@@ -52,9 +52,10 @@ impl Command {
             Self::ApplyDeployments { changes, .. } => {
                 changes.values().map(level_of_change).fold(DEPLOYMENTS, Ord::max)
             }
-            Self::AddVersion { spec, settings } => {
-                settings.iter().map(|one| level_of_settings(one)).fold(level_of_spec(spec), Ord::max)
-            }
+            Self::AddVersion { spec, settings } => settings
+                .iter()
+                .map(|settings| level_of_settings(settings))
+                .fold(level_of_spec(spec), Ord::max),
             Self::SetRecipe { .. }
             | Self::BlockRequest { .. }
             | Self::RecordAdapter { .. }
@@ -227,7 +228,7 @@ fn level_of_spec(spec: &ModelSpec) -> FeatureLevel {
 impl ClusterState {
     /// The level that every registered coordinator has; the lowest one until one is registered.
     pub fn feature_level(&self) -> FeatureLevel {
-        self.coordinators.values().map(|known| known.level).min().unwrap_or(BASE)
+        self.coordinators.values().map(|coordinator| coordinator.level).min().unwrap_or(BASE)
     }
 
     /// Whether every coordinator knows keys for streams and the status of regions.

@@ -298,7 +298,9 @@ impl ClusterState {
             Command::SetPowerShares { shares, after } => Ok(self.set_power_shares(shares, after)),
             Command::ChangeBatches { change, now } => self.change_batches(*change, now),
             Command::SetRecipe { name, recipe } => self.set_recipe(name, recipe),
-            Command::BlockRequest { request, now } => Ok(self.block_request(request.map(|one| *one), now)),
+            Command::BlockRequest { request, now } => {
+                Ok(self.block_request(request.map(|boxed| *boxed), now))
+            }
             Command::ChangePeople { change } => self.change_people(*change),
             Command::CloseCluster => self.close_cluster(),
             Command::RestrictTenant { tenant, settings } => self.restrict_tenant(tenant, settings),

@@ -15,13 +15,17 @@ impl ClusterState {
     /// The model that has this id or alias. No name belongs to two models.
     pub fn resolve_model(&self, name: &str) -> Option<&ModelId> {
         let is_named = |spec: &&ModelSpec| spec.id.as_str() == name || spec.aliases.contains(name);
-        let by_deployment =
-            || self.deployments.iter().find(|(_, known)| known.spec.aliases.contains(name)).map(|(id, _)| id);
+        let by_deployment = || {
+            self.deployments
+                .iter()
+                .find(|(_, deployment)| deployment.spec.aliases.contains(name))
+                .map(|(id, _)| id)
+        };
         let by_adapter = || {
             self.adapters
                 .values()
-                .find(|one| one.name.as_str() == name || one.aliases.contains(name))
-                .map(|one| &one.name)
+                .find(|adapter| adapter.name.as_str() == name || adapter.aliases.contains(name))
+                .map(|adapter| &adapter.name)
         };
 
         self.pools()

@@ -130,7 +130,7 @@ impl ClusterState {
 
     /// Returns the sign-in whose secret has this hash, if it is valid now.
     pub fn valid_sign_in(&self, digest: KeyDigest, now: UnixMillis) -> Option<&SignIn> {
-        self.sign_ins.get(&digest).filter(|known| !known.is_link && now < known.expires)
+        self.sign_ins.get(&digest).filter(|entry| !entry.is_link && now < entry.expires)
     }
 
     pub(super) fn change_people(&mut self, change: PeopleChange) -> Result<CommandOutcome, CommandRefusal> {
@@ -138,7 +138,7 @@ impl ClusterState {
         let is_changed = match change {
             PeopleChange::Add(digest, sign_in) => self.add_sign_in(digest, sign_in).map(|()| true)?,
             PeopleChange::UseLink { link, sign_in_digest, expires } => {
-                let known = self.sign_ins.get(&link).filter(|known| known.is_link && now < known.expires);
+                let known = self.sign_ins.get(&link).filter(|entry| entry.is_link && now < entry.expires);
                 let used =
                     || refusal("this link is used or has expired: `helixflow console` prints a new one");
                 let person = known.ok_or_else(used)?.person.clone();
@@ -152,7 +152,7 @@ impl ClusterState {
             }
             PeopleChange::Revoke(name) => {
                 let before = (self.sign_ins.size(), self.keys().size());
-                super::retain(&mut self.sign_ins, |known| known.person.name != name);
+                super::retain(&mut self.sign_ins, |entry| entry.person.name != name);
                 self.keys.remove_if(|key| key.is_owned_by(&name));
                 before != (self.sign_ins.size(), self.keys().size())
             }
@@ -168,7 +168,7 @@ impl ClusterState {
             return Err(refusal("that tenant's name is reserved: choose another one"));
         }
 
-        if self.sign_ins.values().filter(|known| now < known.expires).count() >= MAX_SIGN_INS {
+        if self.sign_ins.values().filter(|entry| now < entry.expires).count() >= MAX_SIGN_INS {
             return Err(refusal(format!(
                 "{MAX_SIGN_INS} sign-ins are the limit: lower console.sign_in_hours"
             )));
@@ -178,14 +178,14 @@ impl ClusterState {
             self.put_tenant(tenant.clone(), tenant.to_string(), None)?;
         }
 
-        super::retain(&mut self.sign_ins, |known| now < known.expires);
+        super::retain(&mut self.sign_ins, |entry| now < entry.expires);
         if !sign_in.is_link {
-            super::retain(&mut self.sign_ins, |known| known.person.name != *name || known.person == *person);
+            super::retain(&mut self.sign_ins, |entry| entry.person.name != *name || entry.person == *person);
             self.keys.remove_if(|key| key.is_owned_by(name) && key.tenant != *tenant);
         }
 
-        let own = || self.sign_ins.iter().filter(|(_, known)| known.person.name == *name);
-        let first = own().min_by_key(|(_, known)| known.expires).map(|(digest, _)| *digest);
+        let own = || self.sign_ins.iter().filter(|(_, entry)| entry.person.name == *name);
+        let first = own().min_by_key(|(_, entry)| entry.expires).map(|(digest, _)| *digest);
         if let Some(first) = first.filter(|_| own().count() >= MAX_SIGN_INS_OF_PERSON) {
             self.sign_ins.remove_mut(&first);
         }

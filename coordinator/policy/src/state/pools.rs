@@ -124,8 +124,9 @@ impl ClusterState {
         expected: Epoch,
         step: &ScalingStep,
     ) -> Result<CommandOutcome, CommandRefusal> {
-        let known = self.deployments.get(&model).filter(|known| known.changed == expected);
-        let known = known.and_then(|known| Some((known.clone(), known.spec.prefill.autoscaling?)));
+        let known = self.deployments.get(&model).filter(|deployment| deployment.changed == expected);
+        let known =
+            known.and_then(|deployment| Some((deployment.clone(), deployment.spec.prefill.autoscaling?)));
         let (mut deployment, limits) =
             known.ok_or_else(|| CommandRefusal::DeploymentChanged { name: model.clone() })?;
         if limits.clamp(step.replicas) != step.replicas || step.reason.len() > MAX_REASON_BYTES {

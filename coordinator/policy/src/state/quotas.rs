@@ -211,7 +211,7 @@ impl ClusterState {
     pub(super) fn remove_quotas(&mut self, tenant: &TenantId) {
         let Quotas { tenants, used, .. } = &mut self.quotas;
         tenants.remove_mut(tenant);
-        let gone: Vec<_> = used.keys().filter(|known| known.tenant() == tenant).cloned().collect();
+        let gone: Vec<_> = used.keys().filter(|consumer| consumer.tenant() == tenant).cloned().collect();
         for consumer in &gone {
             used.remove_mut(consumer);
         }

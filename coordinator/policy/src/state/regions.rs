@@ -41,8 +41,8 @@ impl ClusterState {
     pub(super) fn forget_empty_regions(&mut self) {
         let Self { regions, coordinators, nodes, .. } = self;
         regions.retain(|region, _| {
-            coordinators.values().any(|known| known.region == *region)
-                || nodes.values().any(|known| known.region == *region)
+            coordinators.values().any(|coordinator| coordinator.region == *region)
+                || nodes.values().any(|node| node.region == *region)
         });
     }
 
@@ -55,7 +55,7 @@ impl ClusterState {
     ) -> Result<CommandOutcome, CommandRefusal> {
         let mut coordinators = self.coordinators.values().map(|coordinator| &coordinator.region);
         let mut nodes = self.nodes.values().map(|node| &node.region);
-        if !coordinators.any(|known| *known == region) && !nodes.any(|known| *known == region) {
+        if !coordinators.any(|used| *used == region) && !nodes.any(|used| *used == region) {
             return Err(CommandRefusal::UnknownRegion { region });
         }
 

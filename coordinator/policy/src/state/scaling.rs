@@ -99,9 +99,9 @@ impl ClusterState {
             return self.autoscale_pool(model, expected, step);
         }
 
-        let known = self.deployments.get(name).filter(|known| known.changed == expected);
-        let known = known.filter(|known| known.rollout.is_none() || self.scales_rollouts());
-        let known = known.and_then(|known| Some((known.clone(), known.spec.autoscaling?)));
+        let known = self.deployments.get(name).filter(|deployment| deployment.changed == expected);
+        let known = known.filter(|deployment| deployment.rollout.is_none() || self.scales_rollouts());
+        let known = known.and_then(|deployment| Some((deployment.clone(), deployment.spec.autoscaling?)));
         let (mut deployment, limits) =
             known.ok_or_else(|| CommandRefusal::DeploymentChanged { name: name.clone() })?;
         if limits.clamp(*replicas) != *replicas

@@ -11,7 +11,7 @@ impl ClusterState {
     pub fn may_sleep(&self, node: NodeId) -> BTreeMap<ModelId, String> {
         let keeps_engines = self.node_setting(node).keeps_shards();
         let is_current = |version: &ModelKey| {
-            self.deployments.get(&version.id).is_some_and(|known| known.version == version.version)
+            self.deployments.get(&version.id).is_some_and(|deployment| deployment.version == version.version)
         };
         let sleeping =
             self.pools().filter(|pool| keeps_engines && pool.spec.launch.sleep && is_current(pool.version));
@@ -31,7 +31,7 @@ impl ClusterState {
 
     /// Returns the versions whose weights a node downloads while their predecessors still serve on it.
     pub fn prefetches(&self, node: NodeId) -> BTreeSet<&ModelKey> {
-        if self.deployments.values().all(|known| known.rollout.is_none()) {
+        if self.deployments.values().all(|deployment| deployment.rollout.is_none()) {
             return BTreeSet::new();
         }
         let replicas = self.replicas.values().filter(|replica| replica.runs_on(node));
@@ -41,7 +41,8 @@ impl ClusterState {
     /// Returns the version with other weights that is to take a replica's place on a node. A rollback waits for no download.
     pub(crate) fn successor_on(&self, replica: &Replica, node: NodeId) -> Option<&ModelKey> {
         let own = self.pool(&replica.model)?;
-        let deployment = self.deployments.get(&own.version.id).filter(|known| known.is_unproven())?;
+        let deployment =
+            self.deployments.get(&own.version.id).filter(|deployment| deployment.is_unproven())?;
         let next = ModelKey { id: own.version.id.clone(), version: deployment.version.clone() };
         let ReplicaPool { key, spec, .. } = self.pool_of(&next, own.role)?;
 

@@ -137,10 +137,14 @@ impl ClusterState {
     /// The deployments and adapters whose `tenants` name this one.
     pub fn deployments_allowing<'a>(&'a self, id: &'a TenantId) -> impl Iterator<Item = &'a ModelId> {
         let is_named = move |tenants: &BTreeSet<TenantId>| id.as_str() != NOBODY && tenants.contains(id);
-        let adapters = self.adapters.values().filter(move |one| is_named(&one.tenants)).map(|one| &one.name);
+        let adapters = self
+            .adapters
+            .values()
+            .filter(move |adapter| is_named(&adapter.tenants))
+            .map(|adapter| &adapter.name);
         self.deployments
             .iter()
-            .filter(move |(_, known)| is_named(&known.spec.tenants))
+            .filter(move |(_, deployment)| is_named(&deployment.spec.tenants))
             .map(|(name, _)| name)
             .chain(adapters)
     }
@@ -162,8 +166,12 @@ impl ClusterState {
     fn remove_from_deployments(&mut self, id: &TenantId) -> bool {
         let names: Vec<ModelId> = self.deployments_allowing(id).cloned().collect();
         for name in &names {
-            let model = self.deployments.get_mut(name).map(|one| (&mut one.spec.tenants, &mut one.changed));
-            let adapter = self.adapters.get_mut(name).map(|one| (&mut one.tenants, &mut one.changed));
+            let model = self
+                .deployments
+                .get_mut(name)
+                .map(|deployment| (&mut deployment.spec.tenants, &mut deployment.changed));
+            let adapter =
+                self.adapters.get_mut(name).map(|adapter| (&mut adapter.tenants, &mut adapter.changed));
             let Some((tenants, changed)) = model.or(adapter) else { continue };
             tenants.remove(id);
             if tenants.is_empty() {
@@ -219,7 +227,7 @@ impl ClusterState {
         }
 
         self.keys.remove_if(|key| key.tenant == *id);
-        super::retain(&mut self.sign_ins, |known| known.person.tenant != *id);
+        super::retain(&mut self.sign_ins, |sign_in| sign_in.person.tenant != *id);
         self.settings.tenants.remove_mut(id);
         self.remove_quotas(id);
         true

@@ -115,7 +115,8 @@ impl ClusterTrust {
 
     /// How many lives of a certificate, the longest that any CA gives, have passed since this one was added.
     fn lives(&self, authority: &Authority, now: UnixMillis) -> u64 {
-        let longest = self.authorities.iter().map(|known| known.certificate_life_ms).max().unwrap_or(0);
+        let longest =
+            self.authorities.iter().map(|authority| authority.certificate_life_ms).max().unwrap_or(0);
         now.0.saturating_sub(authority.since.0) / longest.max(1)
     }
 
@@ -188,7 +189,9 @@ impl ClusterState {
         after: u64,
     ) -> Result<CommandOutcome, CommandRefusal> {
         let known = &self.trust.authorities;
-        if self.trust.newest_authority() != after || known.iter().any(|one| one.certificate == certificate) {
+        if self.trust.newest_authority() != after
+            || known.iter().any(|authority| authority.certificate == certificate)
+        {
             return Ok(CommandOutcome::Unchanged);
         }
         if certificate.len() > MAX_PEM_BYTES || key.0.len() > MAX_PEM_BYTES || certificate_life_ms == 0 {

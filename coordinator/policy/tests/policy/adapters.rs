@@ -22,7 +22,7 @@ pub(crate) fn adapter_of(base: &str) -> DeploymentSpec {
 
 /// Returns whether the adapter is accepted.
 pub(crate) fn put_adapter(state: &mut ClusterState, name: &str, spec: DeploymentSpec, weights: u8) -> bool {
-    let expected = state.adapters().get(&model(name)).map_or(Epoch(0), |known| known.changed);
+    let expected = state.adapters().get(&model(name)).map_or(Epoch(0), |adapter| adapter.changed);
     let change = DeploymentChange {
         expected,
         spec,

@@ -49,7 +49,7 @@ pub(crate) fn change(state: &ClusterState, name: &str, settings: DeploymentSpec)
     };
 
     DeploymentChange {
-        expected: state.deployment(&model(name)).map_or(Epoch(0), |known| known.changed),
+        expected: state.deployment(&model(name)).map_or(Epoch(0), |deployment| deployment.changed),
         spec: settings,
         version: TargetVersion::Described { spec: Box::new(version), chunks: Vec::new() },
     }

@@ -149,7 +149,7 @@ fn autoscaled(version: &str, min: u32, max: u32) -> DeploymentSpec {
 }
 
 fn autoscale(state: &ClusterState, name: &str, replicas: u32) -> Command {
-    let expected = state.deployment(&model(name)).map_or(Epoch(0), |known| known.changed);
+    let expected = state.deployment(&model(name)).map_or(Epoch(0), |deployment| deployment.changed);
     let record = ScalingRecord { start_time_ms: Some(replicas), draining: [ReplicaId(1)].into() };
     Command::Autoscale {
         name: model(name),
@@ -208,7 +208,7 @@ proptest! {
             let id = model(&name);
             let before = state.clone();
             let spec = DeploymentSpec { aliases: [alias].into(), ..settings(&version, replicas, 1) };
-            let expected = state.deployment(&id).map_or(Epoch(0), |known| known.changed);
+            let expected = state.deployment(&id).map_or(Epoch(0), |deployment| deployment.changed);
             let command = match kind {
                 0 | 1 => Command::ApplyDeployments { changes: [(id, change(&state, &name, spec))].into(), remove: [].into() },
                 2 => Command::ApplyDeployments { changes: [].into(), remove: [id].into() },

@@ -78,7 +78,7 @@ fn a_judge_without_any_report_waits_longer() {
 #[test]
 fn a_judge_asks_others_about_several_silent_nodes_and_believes_them() {
     let state = cluster(&[("a", 1); 6]);
-    let doubtful = |known: &Leases| doubtful(&state, known, NODE_LEASE, &all_nodes(&state));
+    let doubtful = |leases: &Leases| doubtful(&state, leases, NODE_LEASE, &all_nodes(&state));
     assert_eq!(doubtful(&leases(&[12, 0, 0, 0, 0, 0])), [], "one node may well have died");
     assert_eq!(doubtful(&leases(&[10, 9, 0, 0, 0, 0])), [NodeId(1), NodeId(2)], "they fell silent together");
     assert_eq!(doubtful(&leases(&[9, 9, 9, 0, 0, 0])), [], "none is silent for long enough");

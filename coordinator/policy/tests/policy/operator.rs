@@ -252,7 +252,7 @@ impl Trial {
         };
 
         asked.is_guarded |= version != asked.version() && !asked.accepted.contains(&version);
-        let before = self.fleet.state.deployment(&model(name)).map(|known| known.spec.replicas);
+        let before = self.fleet.state.deployment(&model(name)).map(|deployment| deployment.spec.replicas);
         asked.size = match autoscaling {
             None if version == asked.version() && before != Some(replicas) => Some(replicas),
             None if version == asked.version() => asked.size,
@@ -311,10 +311,10 @@ impl Trial {
             state
                 .deployments()
                 .values()
-                .map(|known| {
-                    let mut known = Deployment { rollback_reason: None, ..known.clone() };
-                    known.findings.regression = None;
-                    known
+                .map(|deployment| {
+                    let mut deployment = Deployment { rollback_reason: None, ..deployment.clone() };
+                    deployment.findings.regression = None;
+                    deployment
                 })
                 .collect()
         };
@@ -385,10 +385,11 @@ impl Trial {
             };
 
             let versions = [asked.version(), &asked.stable];
-            let has_room = |one: &str| {
-                usable.iter().filter(|gpus| **gpus >= gpus_of(one)).count() > usize::from(one == "pair")
+            let has_room = |version: &str| {
+                usable.iter().filter(|gpus| **gpus >= gpus_of(version)).count()
+                    > usize::from(version == "pair")
             };
-            let could_run = versions.iter().all(|one| GOOD.contains(one) && has_room(one));
+            let could_run = versions.iter().all(|version| GOOD.contains(version) && has_room(version));
             ensure(
                 !could_run || served(&self.fleet, name) > before,
                 "a model that can run is locked out",
@@ -426,7 +427,7 @@ impl Trial {
 
             let size = now.spec.replicas;
             if is_paused {
-                let size_of = |one: &str| (gpus_of(one), one == "pair");
+                let size_of = |version: &str| (gpus_of(version), version == "pair");
                 let is_comparable = size_of(version) == size_of(&asked.stable) && asked.size.is_some();
                 ensure(!is_comparable || placed >= size, "a change of the size has no effect", name)?;
                 ensure(
@@ -507,7 +508,7 @@ fn check_adapter(fleet: &Fleet, name: &str, asked: &Asked) -> Result<(), String>
     let follows_base = ["t0", "t1"]
         .map(tenant)
         .iter()
-        .all(|one| fleet.state.may_use(one, &id) == asked.spec.tenants.contains(one));
+        .all(|tenant| fleet.state.may_use(tenant, &id) == asked.spec.tenants.contains(tenant));
     ensure(weights.is_none() || follows_base, "an adapter has other tenants than its base", name)
 }
 

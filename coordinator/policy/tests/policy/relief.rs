@@ -86,7 +86,8 @@ fn only_the_shards_on_a_draining_gpu_leave_their_node() {
     plan_and_apply(&mut state, &now);
     assert_eq!(heads(&state), [1].into());
 
-    let (id, replica) = state.replicas().iter().find(|(_, one)| one.model.id.as_str() == "m").unwrap();
+    let (id, replica) =
+        state.replicas().iter().find(|(_, replica)| replica.model.id.as_str() == "m").unwrap();
     let fence = Fence { replica: *id, generation: replica.generation };
 
     // The node has another GPU, so its own heat is fine.

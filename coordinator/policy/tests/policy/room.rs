@@ -142,7 +142,7 @@ proptest! {
             let moves: Vec<_> = (0..20).flat_map(|_| settle(&mut state)).collect();
             prop_assert!(plan(&state, &running(&state)).is_empty(), "{moves:#?}");
 
-            let count = |state: &ClusterState, name: &str| state.replicas().values().filter(|one| one.model.id.as_str() == name).count();
+            let count = |state: &ClusterState, name: &str| state.replicas().values().filter(|replica| replica.model.id.as_str() == name).count();
             prop_assert!(before.models().keys().all(|key| count(&state, key.id.as_str()) >= count(&before, key.id.as_str())));
 
             for large in moves.iter().filter_map(|step| step.split_once("larger replica of ")) {

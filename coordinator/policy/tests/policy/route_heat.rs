@@ -425,7 +425,7 @@ fn the_slowest_rank_of_a_group_sets_its_speed_and_only_its_head_gets_requests() 
         }
 
         let table = table(state, &reports);
-        table.candidates().map(|one| (one.node.0, one.expected)).collect::<Vec<_>>()
+        table.candidates().map(|candidate| (candidate.node.0, candidate.expected)).collect::<Vec<_>>()
     };
 
     let [(1, slow), (3, fast)] = routed(GpuAssessment { speed: Permille(500), ..COOL }, &state)[..] else {

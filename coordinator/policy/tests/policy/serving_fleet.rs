@@ -268,8 +268,11 @@ impl Fleet {
 
     fn run_engines(&mut self) {
         let mut before = std::mem::take(&mut self.engines);
-        for (id, replica) in
-            self.state.replicas().iter().filter(|(_, one)| !self.state.is_node_lost(one.shards[0].node))
+        for (id, replica) in self
+            .state
+            .replicas()
+            .iter()
+            .filter(|(_, replica)| !self.state.is_node_lost(replica.shards[0].node))
         {
             let fence = Fence { replica: *id, generation: replica.generation };
             let mut engine = before.remove(&fence).unwrap_or_else(|| Engine {

@@ -307,21 +307,21 @@ fn any_change_of_people() -> impl Strategy<Value = Command> {
 
     let digest = || (0..3_u8).prop_map(|secret| KeyDigest([secret; 32]));
     (0..8_u8, digest(), digest(), any_tenant(), any_key_id(), "[ab]").prop_map(
-        |(kind, one, other, tenant, id, name)| {
+        |(kind, first, second, tenant, id, name)| {
             let expires = UnixMillis(u64::MAX);
             let change = match kind {
                 0..3 => PeopleChange::Add(
-                    one,
+                    first,
                     SignIn {
                         person: Person { name, tenant, role: Default::default() },
                         expires,
                         is_link: kind == 0,
                     },
                 ),
-                3 => PeopleChange::UseLink { link: one, sign_in_digest: other, expires },
-                4 => PeopleChange::SignOut(one),
+                3 => PeopleChange::UseLink { link: first, sign_in_digest: second, expires },
+                4 => PeopleChange::SignOut(first),
                 5 => PeopleChange::Revoke(name),
-                _ => PeopleChange::AddKey { sign_in_digest: one, id, digest: other, label: name, expires },
+                _ => PeopleChange::AddKey { sign_in_digest: first, id, digest: second, label: name, expires },
             };
             Command::ChangePeople { change: Box::new(change) }
         },
@@ -461,11 +461,11 @@ pub(crate) fn with_current_epochs(state: &ClusterState, command: Command) -> Com
             Command::ApplyPlan { based_on: state.epoch(), moves }
         }
         Command::SetNodeHealth { node, health, expected } => {
-            let since = state.nodes().get(&node).map_or(expected, |known| known.health_since);
+            let since = state.nodes().get(&node).map_or(expected, |node| node.health_since);
             Command::SetNodeHealth { node, health, expected: since }
         }
         Command::PutTenant { tenant, display_name, expected: Some(expected) } if expected.0 % 4 > 0 => {
-            let found = state.tenants().get(&tenant).map_or(Epoch(0), |known| known.revision);
+            let found = state.tenants().get(&tenant).map_or(Epoch(0), |tenant| tenant.revision);
             Command::PutTenant { tenant, display_name, expected: Some(found) }
         }
         other => other,

@@ -17,8 +17,8 @@ pub(crate) fn propose(state: &mut ClusterState, command: Command) -> Result<Comm
 
 /// Returns the command that `apply --prune` makes of the cluster's `export`.
 pub(crate) fn exported(state: &ClusterState) -> Command {
-    let models = state.deployments().iter().map(|(name, known)| {
-        let mut spec = known.spec.clone();
+    let models = state.deployments().iter().map(|(name, deployment)| {
+        let mut spec = deployment.spec.clone();
         // A file with autoscaling has no number of replicas.
         spec.replicas = spec.autoscaling.map_or(spec.replicas, |_| 1);
         let version = version_of(state, name, &spec.template).unwrap().version.clone();
@@ -26,8 +26,9 @@ pub(crate) fn exported(state: &ClusterState) -> Command {
     });
 
     let adapters = state.adapters().iter();
-    let adapters = adapters
-        .map(|(name, known)| (name, known.spec(), TargetVersion::Adapter(known.weights.clone().into())));
+    let adapters = adapters.map(|(name, adapter)| {
+        (name, adapter.spec(), TargetVersion::Adapter(adapter.weights.clone().into()))
+    });
     let changes = models
         .chain(adapters)
         .map(|(name, spec, version)| (name.clone(), change_to(state, name, spec, version)));

@@ -73,19 +73,24 @@ impl Resolver<'_> {
         let mut changes = BTreeMap::new();
 
         // Adapters leave the draft, so that one can move away from a base that is pruned.
-        let adapters =
-            wanted.iter().filter(|one| one.spec.base.is_some() && state.adapters().contains_key(&one.name));
-        preview(&mut draft, BTreeMap::new(), adapters.map(|one| &one.name).chain(&remove).cloned().collect());
+        let adapters = wanted
+            .iter()
+            .filter(|entry| entry.spec.base.is_some() && state.adapters().contains_key(&entry.name));
+        preview(
+            &mut draft,
+            BTreeMap::new(),
+            adapters.map(|entry| &entry.name).chain(&remove).cloned().collect(),
+        );
 
-        let inspections: Vec<_> = wanted.iter().map(|one| self.alternatives(state, one)).collect();
+        let inspections: Vec<_> = wanted.iter().map(|entry| self.alternatives(state, entry)).collect();
         let inspected: Vec<_> = stream::iter(inspections).buffered(MAX_INSPECTIONS).try_collect().await?;
-        for (one, models) in wanted.into_iter().zip(inspected) {
-            let (version, Findings { notes, engine, tuning, command }) = match &one.spec.base {
-                Some(_) => adapter_version(state, &one.name, models)?,
-                None => self.version(&draft, &one, models).await?,
+        for (entry, models) in wanted.into_iter().zip(inspected) {
+            let (version, Findings { notes, engine, tuning, command }) = match &entry.spec.base {
+                Some(_) => adapter_version(state, &entry.name, models)?,
+                None => self.version(&draft, &entry, models).await?,
             };
-            let name = one.name.clone();
-            let change = change_to(state, &one.name, one.spec, version);
+            let name = entry.name.clone();
+            let change = change_to(state, &entry.name, entry.spec, version);
             let after = Some(deployment_to_wire(&name, change.spec.clone()));
 
             let version_after = change.version.name().to_owned();
@@ -105,15 +110,15 @@ impl Resolver<'_> {
         }
 
         for Problem { name, setting, .. } in problems(&draft) {
-            let own = applied.iter_mut().filter(|one| one.name == name.as_str());
-            own.for_each(|one| one.notes.push(format!("warning: {setting}")));
+            let own = applied.iter_mut().filter(|change| change.name == name.as_str());
+            own.for_each(|change| change.notes.push(format!("warning: {setting}")));
         }
 
-        for one in applied.iter_mut().filter(|_| dry_run) {
-            one.estimates = estimates(&draft, one).unwrap_or_default();
+        for change in applied.iter_mut().filter(|_| dry_run) {
+            change.estimates = estimates(&draft, change).unwrap_or_default();
         }
 
-        applied.sort_by(|one, other| one.name.cmp(&other.name));
+        applied.sort_by(|left, right| left.name.cmp(&right.name));
         Ok((Command::ApplyDeployments { changes, remove }, applied))
     }
 
@@ -125,7 +130,7 @@ impl Resolver<'_> {
     ) -> Result<Vec<InspectedModel>, Status> {
         let Wanted { name, spec: DeploymentSpec { template, .. }, local, .. } = wanted;
         let is_same_adapter = wanted.spec.base.is_some()
-            && state.adapters().get(name).is_some_and(|known| known.model == template.model);
+            && state.adapters().get(name).is_some_and(|adapter| adapter.model == template.model);
         match version_of(state, name, template) {
             _ if is_same_adapter && local.is_empty() && !self.update_revision => return Ok(Vec::new()),
             Some(_) if local.is_empty() && !self.update_revision && !self.update_recipe => {
@@ -239,7 +244,7 @@ fn unwanted(state: &ClusterState, wanted: &[Wanted]) -> BTreeSet<ModelId> {
     let models = state.models().keys().map(|key| &key.id);
     models
         .chain(state.adapters().keys())
-        .filter(|id| wanted.iter().all(|one| one.name != **id))
+        .filter(|id| wanted.iter().all(|entry| entry.name != **id))
         .cloned()
         .collect()
 }
@@ -250,9 +255,9 @@ fn adapter_version(
     name: &ModelId,
     models: Vec<InspectedModel>,
 ) -> Result<(TargetVersion, Findings), Status> {
-    let known = state.adapters().get(name).map(|known| &known.weights);
+    let known = state.adapters().get(name).map(|adapter| &adapter.weights);
     let (notes, weights) = match models.into_iter().next() {
-        Some(model) if known.is_some_and(|known| known.sha256 == model.spec.sha256) => {
+        Some(model) if known.is_some_and(|weights| weights.sha256 == model.spec.sha256) => {
             (Vec::new(), AdapterWeights::of(model))
         }
         Some(model) => (model.notes.clone(), AdapterWeights::of(model)),
@@ -299,8 +304,9 @@ fn read(
             spec.template.model.truncate(query);
         }
 
-        let is_new =
-            |error: &InvalidSetting| known.iter().all(|one| (&one.name, &one.setting) != (&name, error));
+        let is_new = |error: &InvalidSetting| {
+            known.iter().all(|invalid| (&invalid.name, &invalid.setting) != (&name, error))
+        };
         if let Some(error) =
             spec.check().err().filter(is_new).or(check_kind(state, &name, spec.base.is_some()).err())
         {
@@ -356,8 +362,9 @@ fn estimates(draft: &ClusterState, applied: &AppliedDeployment) -> Option<Vec<v1
 }
 
 fn before(state: &ClusterState, name: &ModelId) -> AppliedDeployment {
-    let adapter = state.adapters().get(name).map(|known| (known.spec(), known.weights.version().to_owned()));
-    let known = state.deployment(name).map(|known| (known.spec, known.version)).or(adapter);
+    let adapter =
+        state.adapters().get(name).map(|adapter| (adapter.spec(), adapter.weights.version().to_owned()));
+    let known = state.deployment(name).map(|deployment| (deployment.spec, deployment.version)).or(adapter);
     let (before, version) = known.map(|(spec, version)| (deployment_to_wire(name, spec), version)).unzip();
     AppliedDeployment {
         name: name.to_string(),

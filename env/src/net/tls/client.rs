@@ -29,7 +29,9 @@ fn public_roots() -> RootCertStore {
     match further {
         Some(Ok(text)) => {
             let text = String::from_utf8_lossy(&text);
-            roots.add_parsable_certificates(certificates(&text).map(|one| one.into_contents().into()));
+            roots.add_parsable_certificates(
+                certificates(&text).map(|certificate| certificate.into_contents().into()),
+            );
         }
         Some(Err(error)) => {
             tracing::warn!(%error, "the file that {FURTHER_AUTHORITIES} names cannot be read");
@@ -44,7 +46,7 @@ fn public_roots() -> RootCertStore {
 fn trusted_roots(authorities: Option<&str>) -> Result<RootCertStore, TlsError> {
     let Some(text) = authorities else { return Ok(public_roots()) };
     let mut roots = RootCertStore::empty();
-    roots.add_parsable_certificates(certificates(text).map(|one| one.into_contents().into()));
+    roots.add_parsable_certificates(certificates(text).map(|certificate| certificate.into_contents().into()));
     if roots.is_empty() { Err(TlsError::NoAuthority) } else { Ok(roots) }
 }
 
@@ -80,10 +82,12 @@ impl ClientTls {
         let provider = Arc::new(ring::default_provider());
         let roots = Arc::new(trusted_roots(authorities)?);
         let by_name = WebPkiServerVerifier::builder_with_provider(roots, Arc::clone(&provider)).build()?;
-        let own =
-            certificates(authorities.unwrap_or_default()).filter(|one| is_cluster_authority(one.contents()));
-        let trusted =
-            Trusted::CoordinatorsOrNamed(own.map(|one| fingerprint(one.contents())).collect(), by_name);
+        let own = certificates(authorities.unwrap_or_default())
+            .filter(|certificate| is_cluster_authority(certificate.contents()));
+        let trusted = Trusted::CoordinatorsOrNamed(
+            own.map(|certificate| fingerprint(certificate.contents())).collect(),
+            by_name,
+        );
         let verifier =
             Arc::new(ServerVerifier { trusted, algorithms: provider.signature_verification_algorithms });
 

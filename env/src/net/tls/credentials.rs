@@ -179,7 +179,8 @@ pub(super) fn certificates(text: &str) -> impl Iterator<Item = Pem> {
 pub(super) fn certified_key(text: &str, provider: &CryptoProvider) -> Result<CertifiedKey, TlsError> {
     let key = blocks(text).find(|block| block.tag().ends_with("PRIVATE KEY")).ok_or(TlsError::NoPublicKey)?;
     let key = PrivateKeyDer::try_from(key.into_contents()).map_err(|_| TlsError::NoPublicKey)?;
-    let chain: Vec<_> = certificates(text).map(|one| CertificateDer::from(one.into_contents())).collect();
+    let chain: Vec<_> =
+        certificates(text).map(|certificate| CertificateDer::from(certificate.into_contents())).collect();
     if chain.is_empty() {
         return Err(TlsError::NoPublicKey);
     }

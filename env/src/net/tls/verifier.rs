@@ -52,8 +52,9 @@ impl ServerCertVerifier for ServerVerifier {
             }
             Trusted::Coordinators(trusted) => {
                 let mut roots = RootCertStore::empty();
-                let known = intermediates.iter().filter(|one| trusted.contains(&fingerprint(one)));
-                roots.add_parsable_certificates(known.map(|one| one.clone().into_owned()));
+                let known =
+                    intermediates.iter().filter(|certificate| trusted.contains(&fingerprint(certificate)));
+                roots.add_parsable_certificates(known.map(|certificate| certificate.clone().into_owned()));
                 let role = holder.map(|(_, certificate)| certificate.identity.role);
                 (Arc::new(roots), role == Some(Role::Coordinator))
             }

@@ -119,11 +119,11 @@ impl MemoryLayout<'_> {
         let mut rest = &mut memory[..];
         let mut start = 0;
         let mut matrices = Vec::new();
-        for one in &self.matrices {
-            let (own, later) = rest.split_at_mut(one.matrix.range.end - start);
-            matrices.push((one, &mut own[one.matrix.range.start - start..]));
+        for laid_out in &self.matrices {
+            let (own, later) = rest.split_at_mut(laid_out.matrix.range.end - start);
+            matrices.push((laid_out, &mut own[laid_out.matrix.range.start - start..]));
             rest = later;
-            start = one.matrix.range.end;
+            start = laid_out.matrix.range.end;
         }
 
         // A matrix is in memory twice while it is packed, so the largest come first, while most memory is untouched.
@@ -131,8 +131,8 @@ impl MemoryLayout<'_> {
 
         let done = AtomicU64::new(0);
         let total = self.bytes as u64;
-        let pack = |(one, packed): (&LaidOutMatrix, &mut [u8])| {
-            self.pack_matrix(one, packed).map(|()| _ = done.fetch_add(packed.len() as u64, Relaxed))
+        let pack = |(laid_out, packed): (&LaidOutMatrix, &mut [u8])| {
+            self.pack_matrix(laid_out, packed).map(|()| _ = done.fetch_add(packed.len() as u64, Relaxed))
         };
         parallel::try_for_each(matrices.into_iter(), pack, &mut || progress(done.load(Relaxed), total))?;
         progress(total, total);

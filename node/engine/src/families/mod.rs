@@ -71,14 +71,22 @@ impl Family {
     /// Returns the family of a `model_type`, and its form.
     pub(crate) fn of_model_type(name: &str) -> Option<(&'static Self, &'static ModelType)> {
         let of = |family: &'static Self| {
-            family.model_types.iter().find(|one| one.names.contains(&name)).map(|one| (family, one))
+            family
+                .model_types
+                .iter()
+                .find(|model_type| model_type.names.contains(&name))
+                .map(|model_type| (family, model_type))
         };
         FAMILIES.into_iter().find_map(of)
     }
 
     /// Returns every `model_type` of all families.
     pub(crate) fn all_model_types() -> impl Iterator<Item = &'static str> {
-        FAMILIES.into_iter().flat_map(|family| family.model_types).flat_map(|one| one.names).copied()
+        FAMILIES
+            .into_iter()
+            .flat_map(|family| family.model_types)
+            .flat_map(|model_type| model_type.names)
+            .copied()
     }
 
     /// Returns whether a layer may have the tensor with this name in the engine.

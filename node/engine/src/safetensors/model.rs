@@ -98,7 +98,7 @@ impl SafetensorsModel {
             (file.name.clone(), file.range(&tensor.stored))
         };
         let mut ranges: Vec<_> = read.map(|(_, tensor)| range(tensor)).collect();
-        ranges.sort_unstable_by(|(one, a), (other, b)| (one, a.start).cmp(&(other, b.start)));
+        ranges.sort_unstable_by(|(left, a), (right, b)| (left, a.start).cmp(&(right, b.start)));
 
         ranges.dedup_by(|(file, next), (previous_file, previous)| {
             let is_adjacent = file == previous_file && next.start == previous.end;

@@ -66,7 +66,7 @@ pub(super) fn in_engine(architecture: Architecture, stored: &str) -> Option<Stri
             ("bias" | "beta", Architecture::Bert) => "bias",
             _ => return None,
         };
-        modules.iter().find(|(known, _)| *known == module).map(|(_, name)| format!("{name}.{part}"))
+        modules.iter().find(|(listed, _)| *listed == module).map(|(_, name)| format!("{name}.{part}"))
     };
 
     let (outside, layer_prefix) = frame(architecture);
@@ -84,7 +84,7 @@ pub(super) fn in_engine(architecture: Architecture, stored: &str) -> Option<Stri
 pub(super) fn in_transformers(architecture: Architecture, name: &str) -> Option<String> {
     let translate = |modules: Modules, tensor: &str| {
         let (module, part) = tensor.rsplit_once('.')?;
-        modules.iter().find(|(_, known)| *known == module).map(|(stored, _)| format!("{stored}.{part}"))
+        modules.iter().find(|(_, listed)| *listed == module).map(|(stored, _)| format!("{stored}.{part}"))
     };
 
     let (outside, layer_prefix) = frame(architecture);

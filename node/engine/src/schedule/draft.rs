@@ -108,7 +108,7 @@ fn longest_match(tokens: &[TokenId]) -> Option<Match> {
     let mut best = Match { next: 0, length: 0 };
     for (position, _) in earlier.iter().enumerate().rev().filter(|(_, token)| *token == last) {
         let pairs = tokens[..=position].iter().rev().zip(tokens.iter().rev()).take(MAX_MATCH);
-        let length = pairs.take_while(|(one, other)| one == other).count();
+        let length = pairs.take_while(|(left, right)| left == right).count();
         if length > best.length {
             best = Match { next: position + 1, length };
         }

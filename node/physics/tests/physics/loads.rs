@@ -7,7 +7,10 @@ use proptest::prelude::{Just, Strategy, prop_oneof};
 pub(crate) const SETTLED: u32 = 1_800;
 
 pub(crate) fn product() -> impl Strategy<Value = Parameters> {
-    PRODUCTS.map(Just).into_iter().fold(Just(PRODUCTS[0]).boxed(), |all, one| prop_oneof![all, one].boxed())
+    PRODUCTS
+        .map(Just)
+        .into_iter()
+        .fold(Just(PRODUCTS[0]).boxed(), |all, product| prop_oneof![all, product].boxed())
 }
 
 pub(crate) fn work() -> impl Strategy<Value = Work> {

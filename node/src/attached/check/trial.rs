@@ -113,7 +113,7 @@ impl EngineConfig {
         let by_version = self
             .version_arguments
             .iter()
-            .filter(|one| EngineVersion::is_within(facts.release(), &one.since, &one.before));
+            .filter(|ranged| EngineVersion::is_within(facts.release(), &ranged.since, &ranged.before));
 
         let always = [
             ("command", &self.command),
@@ -136,7 +136,8 @@ impl EngineConfig {
             let problem = facts.unknown_argument(self, arguments)?;
             Some(named(format!("version {version} {problem}: correct `{key}`, or use another version")))
         };
-        let always = always.into_iter().chain(by_version.map(|one| ("version_arguments", &one.arguments)));
+        let always =
+            always.into_iter().chain(by_version.map(|ranged| ("version_arguments", &ranged.arguments)));
         report.problems.extend(always.filter_map(unknown));
         report.warnings.extend(sometimes.into_iter().filter_map(unknown));
     }

@@ -224,8 +224,9 @@ impl ParsedChoice {
 
 /// The engine names the alternatives only by their text.
 fn logprobs(all: &TokenLogprob, token_id: u32) -> v1::TokenLogprobs {
-    let bytes = |one: &TokenLogprob| one.bytes.clone().unwrap_or_else(|| one.token.clone().into_bytes());
-    let alternative = |one: &TokenLogprob| v1::TokenLogprob { token_id: 0, logprob: one.logprob };
+    let bytes =
+        |logprob: &TokenLogprob| logprob.bytes.clone().unwrap_or_else(|| logprob.token.clone().into_bytes());
+    let alternative = |logprob: &TokenLogprob| v1::TokenLogprob { token_id: 0, logprob: logprob.logprob };
     v1::TokenLogprobs {
         chosen: Some(v1::TokenLogprob { token_id, logprob: all.logprob }),
         alternatives: all.top_logprobs.iter().map(alternative).collect(),

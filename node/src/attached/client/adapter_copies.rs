@@ -86,7 +86,7 @@ impl FollowerCopies {
         let unused: Vec<_> = self
             .copies
             .lock()
-            .extract_if(..=serial, |known, _| *known == serial || !kept.contains(known))
+            .extract_if(..=serial, |copy_serial, _| *copy_serial == serial || !kept.contains(copy_serial))
             .collect();
         background::run(move || drop(unused)).await;
 

@@ -39,7 +39,7 @@ pub(crate) fn check(
     let unlisted = launch.flags().find(|flag| engine.flags_for_deployments().all(|allowed| allowed != *flag));
 
     // Python's argparse and other parsers can read further arguments from `@FILE`.
-    let from_file = || arguments.iter().map(String::as_str).find(|one| one.starts_with('@'));
+    let from_file = || arguments.iter().map(String::as_str).find(|argument| argument.starts_with('@'));
     if let Some(argument) = unlisted.or_else(|| positional(launch)).or_else(from_file) {
         let allowed = engine.flags_for_deployments().collect::<Vec<_>>().join(", ");
         let allowed = if allowed.is_empty() { "none".to_owned() } else { allowed };

@@ -225,7 +225,7 @@ fn known_text(name: &str) -> Result<&'static str, String> {
     let unknown = || {
         format!("unknown engine {name:?}: use one of {}, or a table", EngineConfig::KNOWN_NAMES.join(", "))
     };
-    KNOWN.iter().find(|(known, _)| *known == name).map(|(_, text)| *text).ok_or_else(unknown)
+    KNOWN.iter().find(|(known_name, _)| *known_name == name).map(|(_, text)| *text).ok_or_else(unknown)
 }
 
 /// Lays a table over the known engine that its key `extends` names. Tables are merged, and other values replaced.
@@ -359,9 +359,11 @@ impl EngineConfig {
         let optional =
             optional.into_iter().filter(|(applies, _)| *applies).flat_map(|(_, arguments)| arguments);
 
-        let has_version =
-            |one: &&VersionArguments| EngineVersion::is_within(self.version, &one.since, &one.before);
-        let by_version = self.version_arguments.iter().filter(has_version).flat_map(|one| &one.arguments);
+        let has_version = |ranged: &&VersionArguments| {
+            EngineVersion::is_within(self.version, &ranged.since, &ranged.before)
+        };
+        let by_version =
+            self.version_arguments.iter().filter(has_version).flat_map(|ranged| &ranged.arguments);
         self.command
             .iter()
             .chain(by_version)
@@ -419,16 +421,17 @@ impl EngineConfig {
             .or_else(|| {
                 self.version_arguments
                     .iter()
-                    .flat_map(|one| &one.arguments)
-                    .find_map(|one| values.fill(one).err())
+                    .flat_map(|ranged| &ranged.arguments)
+                    .find_map(|ranged| values.fill(ranged).err())
             })
     }
 
     fn version_problem(&self) -> Option<String> {
         let supported =
             self.supported_versions.iter().map(|range| ("supported_versions", &range.since, &range.before));
-        let mut ranges = supported
-            .chain(self.version_arguments.iter().map(|one| ("version_arguments", &one.since, &one.before)));
+        let mut ranges = supported.chain(
+            self.version_arguments.iter().map(|ranged| ("version_arguments", &ranged.since, &ranged.before)),
+        );
         ranges.find_map(|(key, since, before)| {
             Some(format!("{}.{key}: {}", self.name, EngineVersion::check_range(since, before).err()?))
         })

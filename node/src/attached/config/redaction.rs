@@ -42,12 +42,12 @@ impl Redactor {
 
     /// Returns a redactor that hides the secrets of all the given redactors.
     pub(crate) fn union(all: &[Self]) -> Self {
-        Self::hiding(all.iter().flat_map(|one| one.0.iter().cloned()).collect())
+        Self::hiding(all.iter().flat_map(|redactor| redactor.0.iter().cloned()).collect())
     }
 
     fn hiding(mut secrets: Vec<String>) -> Self {
         // One secret may contain another.
-        secrets.sort_by(|one, other| (other.len(), other).cmp(&(one.len(), one)));
+        secrets.sort_by(|left, right| (right.len(), right).cmp(&(left.len(), left)));
         secrets.dedup();
         Self(secrets.into())
     }

@@ -187,7 +187,7 @@ pub(crate) fn read_tokens(data: &[u8], names: &TokenNames) -> Result<EngineEvent
         top: all
             .top_logprobs
             .iter()
-            .filter_map(|one| Some((names.find(&one.token, token)?, one.logprob)))
+            .filter_map(|alternative| Some((names.find(&alternative.token, token)?, alternative.logprob)))
             .collect(),
     };
 

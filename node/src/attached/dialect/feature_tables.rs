@@ -41,10 +41,10 @@ fn table(name: &str, engine: Capabilities) -> String {
         "|---".repeat(keys.len() + 1) + "|",
     ];
 
-    for (key, one) in keys.iter().zip(Feature::ALL) {
+    for (key, feature) in keys.iter().zip(Feature::ALL) {
         let cells = Feature::ALL.map(|other| {
-            let Some(reason) = refusal(engine, [one, other]) else { return "yes".to_owned() };
-            let known = reasons.iter().position(|known| *known == reason);
+            let Some(reason) = refusal(engine, [feature, other]) else { return "yes".to_owned() };
+            let known = reasons.iter().position(|listed| *listed == reason);
             reasons.extend(known.is_none().then_some(reason));
             format!("no ({})", known.map_or(reasons.len(), |index| index + 1))
         });

@@ -83,14 +83,14 @@ pub(crate) fn read(answer: &Value) -> Result<Transcription, EngineError> {
 
     // Some releases of vLLM write the duration as a string.
     let number = |value: &Value| value.as_f64().or_else(|| value.as_str()?.parse().ok());
-    let segment = |one: &Value| TranscriptionSegment {
-        text: one["text"].as_str().or(one["word"].as_str()).unwrap_or_default().to_owned(),
-        start: number(&one["start"]).unwrap_or_default(),
-        end: number(&one["end"]).unwrap_or_default(),
-        tokens: serde_json::from_value(one["tokens"].clone()).unwrap_or_default(),
-        average_logprob: number(&one["avg_logprob"]).unwrap_or_default(),
-        compression_ratio: number(&one["compression_ratio"]).unwrap_or_default(),
-        no_speech_probability: number(&one["no_speech_prob"]).unwrap_or_default(),
+    let segment = |part: &Value| TranscriptionSegment {
+        text: part["text"].as_str().or(part["word"].as_str()).unwrap_or_default().to_owned(),
+        start: number(&part["start"]).unwrap_or_default(),
+        end: number(&part["end"]).unwrap_or_default(),
+        tokens: serde_json::from_value(part["tokens"].clone()).unwrap_or_default(),
+        average_logprob: number(&part["avg_logprob"]).unwrap_or_default(),
+        compression_ratio: number(&part["compression_ratio"]).unwrap_or_default(),
+        no_speech_probability: number(&part["no_speech_prob"]).unwrap_or_default(),
     };
 
     let list = |name: &str| answer[name].as_array().into_iter().flatten().map(segment).collect();

@@ -142,7 +142,7 @@ impl DiskTier {
 
         let index = Mutex::new(BlockIndex::new(self.clock.now()));
         let new = Arc::new(DiskFolder { path, index, clock: self.clock, tenants: Arc::clone(&self.tenants) });
-        let folder = folders.remove(&name).map_or(new, |(known, _)| known);
+        let folder = folders.remove(&name).map_or(new, |(existing, _)| existing);
         folders.insert(name, (Arc::clone(&folder), quota));
         self.opened.notify_one();
         Ok(folder)
@@ -166,7 +166,7 @@ impl DiskTier {
     /// Empties a folder that another version has written. Some engines tell their version only once they run.
     pub(super) fn check_version(&self, folder: &DiskFolder, version: &str) -> io::Result<()> {
         let note = folder.path.with_extension(VERSION);
-        if if_present(fs::read_to_string(&note).map(Some))?.is_some_and(|known| known != version) {
+        if if_present(fs::read_to_string(&note).map(Some))?.is_some_and(|noted| noted != version) {
             self.empty(&folder.path)?;
         }
         fs::write(note, version)

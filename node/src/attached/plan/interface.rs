@@ -16,9 +16,12 @@ impl Interface {
     /// Returns the interface with this name. An IPv4 address is preferred, as NCCL does.
     pub(crate) fn named(name: &str) -> io::Result<Self> {
         let all = all()?;
-        let found = all.iter().filter(|one| one.name == name).min_by_key(|one| one.address.is_ipv6());
+        let found = all
+            .iter()
+            .filter(|interface| interface.name == name)
+            .min_by_key(|interface| interface.address.is_ipv6());
         found.cloned().ok_or_else(|| {
-            let mut names: Vec<&str> = all.iter().map(|one| one.name.as_str()).collect();
+            let mut names: Vec<&str> = all.iter().map(|interface| interface.name.as_str()).collect();
             names.sort_unstable();
             names.dedup();
             io::Error::other(format!(
@@ -30,7 +33,7 @@ impl Interface {
 
     /// Returns an interface with an address in the network for pulls.
     pub(crate) fn within(network: IpNet) -> io::Result<Self> {
-        all()?.into_iter().find(|one| network.contains(&one.address)).ok_or_else(|| {
+        all()?.into_iter().find(|interface| network.contains(&interface.address)).ok_or_else(|| {
             io::Error::other(format!(
                 "kv_pull_network: no interface has an address in {network}: correct the key, or remove it"
             ))
@@ -61,7 +64,7 @@ impl Interface {
         let own = route().map_err(|error| unknown(error.to_string()))?.ip();
         all()?
             .into_iter()
-            .find(|one| one.address == own)
+            .find(|interface| interface.address == own)
             .ok_or_else(|| unknown(format!("none has the address {own}")))
     }
 
@@ -82,7 +85,7 @@ impl Interface {
 fn all() -> io::Result<Vec<Interface>> {
     Ok(if_addrs::get_if_addrs()?
         .into_iter()
-        .map(|one| Interface { address: one.ip(), name: one.name })
+        .map(|interface| Interface { address: interface.ip(), name: interface.name })
         .collect())
 }
 

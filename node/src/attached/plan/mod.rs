@@ -363,7 +363,7 @@ mod tests {
             spec.launch.sleep = sleep;
             spec.launch.engine_args = arguments.iter().map(ToString::to_string).collect();
             let all = shipped(engine, &spec, TemplateSupport::Full).arguments;
-            all.into_iter().filter(|one| one.starts_with("--gpu-memory")).collect::<Vec<_>>()
+            all.into_iter().filter(|argument| argument.starts_with("--gpu-memory")).collect::<Vec<_>>()
         };
 
         let own = ["--gpu-memory-utilization=0.8"];

@@ -97,7 +97,7 @@ impl EngineFacts {
 
                 let is_parser = PARSER_FLAGS.contains(&flag.as_str());
                 let is_known =
-                    |known: &String| if is_parser { known == value } else { plain(known) == plain(value) };
+                    |choice: &String| if is_parser { choice == value } else { plain(choice) == plain(value) };
                 if values.is_empty()
                     || value.contains('{')
                     || (is_parser && has_plugins)
@@ -119,14 +119,15 @@ impl EngineFacts {
     /// Python's parser also accepts the beginning of a flag, if no other flag has it. A removed flag counts as another one.
     fn values_of(&self, flag: &str) -> Option<&Vec<String>> {
         let mut longer =
-            self.flags.iter().filter(|(known, _)| known.starts_with(flag)).map(|(_, values)| values);
+            self.flags.iter().filter(|(listed, _)| listed.starts_with(flag)).map(|(_, values)| values);
         let is_removed = || self.removed_flags.iter().any(|removed| removed.starts_with(flag));
         self.flags.get(flag).or_else(|| longer.next().filter(|_| longer.next().is_none() && !is_removed()))
     }
 
     pub(crate) fn implementation(&self, model_type: &str, traits: &ModelTraits) -> Implementation {
-        let is_own =
-            |class: &String| self.architectures.iter().any(|known| family_of(known) == family_of(class));
+        let is_own = |class: &String| {
+            self.architectures.iter().any(|architecture| family_of(architecture) == family_of(class))
+        };
         if traits.classes.is_empty() || traits.classes.iter().any(is_own) {
             Implementation::Own
         } else if self.transformers_types.contains(model_type) {

@@ -142,8 +142,10 @@ impl EngineSite<'_> {
         let own = EngineFlags::new(&adapted.spec.launch.engine_args);
         let command = EngineFlags::new(&self.config.command);
         let mut accepted: Vec<String> = Vec::new();
-        for argument in
-            sections.iter().flat_map(|section| &section.arguments).filter(|one| !own.has(flag_of(one)))
+        for argument in sections
+            .iter()
+            .flat_map(|section| &section.arguments)
+            .filter(|argument| !own.has(flag_of(argument)))
         {
             match self.check_argument(&adapted.spec, argument) {
                 Ok(()) => {

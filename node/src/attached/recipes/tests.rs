@@ -46,7 +46,7 @@ fn every_recipe_file_is_shipped_and_valid_and_the_shipped_engine_allows_all_of_i
             arguments
                 .iter()
                 .chain(tuning.values())
-                .for_each(|one| assert_eq!(site.check_argument(&spec, one), Ok(())));
+                .for_each(|argument| assert_eq!(site.check_argument(&spec, argument), Ok(())));
             assert!(environment.keys().all(|variable| config.allowed_variables.contains(variable)), "{name}");
         }
     }

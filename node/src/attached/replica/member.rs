@@ -148,7 +148,7 @@ async fn watch_process(
             let mut sampled = progress.take().filter(|_| !is_serving);
             let scan = move || {
                 (
-                    sampled.as_mut().is_some_and(|one| one.sample()),
+                    sampled.as_mut().is_some_and(|activity| activity.sample()),
                     sampled,
                     guard.map(tree).unwrap_or_default(),
                 )

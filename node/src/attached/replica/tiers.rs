@@ -82,8 +82,11 @@ impl AttachedEngines {
     ) -> Option<PullSite> {
         let LaunchRequest { spec, gpu, input, model } = shard;
         let address = offload.as_ref()?.pulls.as_ref()?.address;
-        let overrides_rope =
-            config.command.iter().chain(&spec.launch.engine_args).any(|one| one.contains("long_factor"));
+        let overrides_rope = config
+            .command
+            .iter()
+            .chain(&spec.launch.engine_args)
+            .any(|argument| argument.contains("long_factor"));
         let context = (input.has_long_rope || overrides_rope).then_some(spec.context);
 
         let product = self.gpu_name(gpu.and_then(|gpus| gpus.gpus().pop()).as_ref());

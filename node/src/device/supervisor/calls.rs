@@ -188,7 +188,7 @@ struct UndeliveredFaults(Vec<FaultEvent>);
 impl UndeliveredFaults {
     fn extend(&mut self, events: impl IntoIterator<Item = FaultEvent>) {
         for event in events {
-            if let Some(known) = self.0.iter_mut().find(|known| known.code == event.code) {
+            if let Some(known) = self.0.iter_mut().find(|recorded| recorded.code == event.code) {
                 known.count = known.count.saturating_add(event.count);
             } else if self.0.len() < MAX_FAULT_CODES {
                 self.0.push(event);

@@ -67,7 +67,7 @@ impl Sleepers {
                 self.host_memory
                     .min(self.sleep_memory)
                     .0
-                    .saturating_sub(report.sleepers.iter().map(|one| one.host_memory.0).sum()),
+                    .saturating_sub(report.sleepers.iter().map(|sleeper| sleeper.host_memory.0).sum()),
             );
         });
 

@@ -60,7 +60,7 @@ impl CacheDirectory {
         let sleeps = report
             .iter()
             .flat_map(|report| &report.sleepers)
-            .any(|one| one.model.as_str() == manifest.model && one.version == manifest.version);
+            .any(|sleeper| sleeper.model.as_str() == manifest.model && sleeper.version == manifest.version);
         if sleeps { WeightUse::Assigned } else { usage }
     }
 
@@ -210,13 +210,13 @@ impl CacheDirectory {
             .sum();
 
         let mut rows = vec![(WeightUse::Unknown, String::new(), String::new(), unknown, false)];
-        rows.extend(contents.models.iter().map(|(_, one, usage)| {
+        rows.extend(contents.models.iter().map(|(_, manifest, usage)| {
             (
                 *usage,
-                one.model.clone(),
-                one.version.clone(),
-                contents.stored(&one.files),
-                self.is_complete(one),
+                manifest.model.clone(),
+                manifest.version.clone(),
+                contents.stored(&manifest.files),
+                self.is_complete(manifest),
             )
         }));
 
@@ -251,8 +251,10 @@ impl CacheDirectory {
                 WeightUse::Assigned | WeightUse::Loading => false,
                 _ if model.is_empty() => all || *usage == WeightUse::Removed,
                 _ => {
-                    owners().any(|(_, one, _)| one.model == model)
-                        && owners().all(|(_, one, usage)| one.model == model || *usage == WeightUse::Removed)
+                    owners().any(|(_, manifest, _)| manifest.model == model)
+                        && owners().all(|(_, manifest, usage)| {
+                            manifest.model == model || *usage == WeightUse::Removed
+                        })
                 }
             }
         };

@@ -129,7 +129,7 @@ impl ChecksumCache {
         if !age.is_some_and(|age| (TIMESTAMP_RESOLUTION..USE_RESOLUTION).contains(&age)) {
             let known = FileVersion::of(path).and_then(|version| self.get(&version));
             touch(path);
-            known.inspect(|known| self.insert(path, FileVersion::of(path), known));
+            known.inspect(|checksums| self.insert(path, FileVersion::of(path), checksums));
         }
     }
 }
@@ -160,8 +160,9 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("file");
         let cache = ChecksumCache::new(Some(dir.path()), &FetchSettings::default());
-        let known =
-            || FileVersion::of(&path).and_then(|version| cache.get(&version)).map(|known| known.sha256);
+        let known = || {
+            FileVersion::of(&path).and_then(|version| cache.get(&version)).map(|checksums| checksums.sha256)
+        };
         let checksums = Checksums { sha256: "a".to_owned(), chunks: Vec::new() };
         fs::write(&path, "one").unwrap();
 

@@ -217,7 +217,7 @@ pub(crate) fn link(file: &Path, link: &Path) -> Result<(), FetchError> {
         created => return created.map_err(failed),
     }
 
-    if fs::read_link(link).is_ok_and(|known| known == target) {
+    if fs::read_link(link).is_ok_and(|current| current == target) {
         return Ok(());
     }
 

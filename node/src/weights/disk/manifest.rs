@@ -96,7 +96,8 @@ impl Manifests {
             .and_then(|()| open(&path))
             .filter(|file| file.try_lock_shared().is_ok());
 
-        let (files, is_whole) = read(&path).map(|known| (known.files, known.is_whole)).unwrap_or_default();
+        let (files, is_whole) =
+            read(&path).map(|manifest| (manifest.files, manifest.is_whole)).unwrap_or_default();
         let manifest = Manifest {
             model: spec.id.to_string(),
             version: spec.version.clone(),

@@ -355,7 +355,7 @@ async fn fetch_source(
 
 fn copy(path: &Path, job: &FetchJob) -> Result<PathBuf, FetchError> {
     let known = FileVersion::of(path)
-        .filter(|version| job.checksums.get(version).is_some_and(|known| known.sha256 == job.sha256));
+        .filter(|version| job.checksums.get(version).is_some_and(|checksums| checksums.sha256 == job.sha256));
     if let Some(version) = known {
         return PartialFile::create(job)?.copy_verified(path, &version);
     }

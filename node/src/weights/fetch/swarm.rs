@@ -38,7 +38,12 @@ impl DownloadBoard {
     }
 
     pub(crate) fn state(&self, sha256: &str) -> WeightFileState {
-        match self.downloads.lock().iter().filter_map(|one| one.upgrade()?.lock().get(sha256).copied()).max()
+        match self
+            .downloads
+            .lock()
+            .iter()
+            .filter_map(|download| download.upgrade()?.lock().get(sha256).copied())
+            .max()
         {
             None | Some(FileState::Absent) => WeightFileState::Absent,
             Some(FileState::Wanted) => WeightFileState::Wanted,
@@ -52,7 +57,7 @@ impl DownloadBoard {
     fn add(&self) -> Arc<Published> {
         let published = Arc::default();
         let mut downloads = self.downloads.lock();
-        downloads.retain(|one| one.strong_count() > 0);
+        downloads.retain(|download| download.strong_count() > 0);
         downloads.push(Arc::downgrade(&published));
         published
     }
@@ -152,10 +157,12 @@ impl Swarm {
 /// Returns the peers of this region. A late one keeps its claims of the previous round, and is waited for like a slow one.
 fn near_peers(answers: &[LocateReply], previous: &[PeerFiles]) -> Vec<PeerFiles> {
     let peers = answers.iter().enumerate().filter_map(|(peer, answer)| match answer {
-        LocateReply::Near { ticket, files } => Some(PeerFiles { peer, ticket: *ticket, files: files.clone() }),
-        LocateReply::Late => previous.iter().find(|known| known.peer == peer).map(|known| PeerFiles {
-            files: known.files.iter().map(|state| FileState::Downloading.min(*state)).collect(),
-            ..*known
+        LocateReply::Near { ticket, files } => {
+            Some(PeerFiles { peer, ticket: *ticket, files: files.clone() })
+        }
+        LocateReply::Late => previous.iter().find(|earlier| earlier.peer == peer).map(|earlier| PeerFiles {
+            files: earlier.files.iter().map(|state| FileState::Downloading.min(*state)).collect(),
+            ..*earlier
         }),
         _ => None,
     });

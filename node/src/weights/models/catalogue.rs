@@ -116,7 +116,7 @@ impl Catalogue {
             if let Some(problem) = problem(&spec) {
                 return Err(CatalogueError::Value { model: spec.id, problem });
             }
-            if catalogue.models.iter().any(|known| known.id == spec.id && known.version == spec.version) {
+            if catalogue.models.iter().any(|listed| listed.id == spec.id && listed.version == spec.version) {
                 return Err(CatalogueError::DuplicateId(spec.id));
             }
 

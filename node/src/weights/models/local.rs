@@ -58,7 +58,7 @@ pub async fn local_model(
         // The version of one file says nothing about a model in several.
         let version = FileVersion::of(&path).filter(|_| files::size(&path) == Some(size.0));
         let known = version.as_ref().and_then(|version| cache.get(version));
-        match known.filter(|known| has_cuts(&known.chunks, &cuts)) {
+        match known.filter(|stored| has_cuts(&stored.chunks, &cuts)) {
             Some(known) => Ok(known),
             None => hash_chunks(&path, &cuts, &reporter).inspect(|found| cache.insert(&path, version, found)),
         }

@@ -34,7 +34,7 @@ impl Types {
             schemas = alternatives(root, children.collect());
         }
 
-        let bits = schemas.into_iter().flat_map(Self::named_in).fold(0, |all, one| all | one.0);
+        let bits = schemas.into_iter().flat_map(Self::named_in).fold(0, |all, types| all | types.0);
         if bits == 0 { Self::ANY } else { Self(bits) }
     }
 

@@ -111,8 +111,8 @@ pub(crate) fn insert_marks(content: &str, control: &ControlTexts, mark: char) ->
 /// Returns whether a text begins with one of the sorted candidates, or one of them with the text. An empty text does not count.
 fn overlaps(text: &str, mut candidates: &[String]) -> bool {
     for (index, byte) in text.as_bytes().iter().enumerate() {
-        let start = candidates.partition_point(|one| one.as_bytes().get(index) < Some(byte));
-        let end = candidates.partition_point(|one| one.as_bytes().get(index) <= Some(byte));
+        let start = candidates.partition_point(|mark| mark.as_bytes().get(index) < Some(byte));
+        let end = candidates.partition_point(|mark| mark.as_bytes().get(index) <= Some(byte));
         candidates = candidates.get(start..end).unwrap_or_default();
 
         match candidates.first() {

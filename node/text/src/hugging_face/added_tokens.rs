@@ -125,7 +125,8 @@ impl AddedTokens {
     }
 
     fn is_word(&self, character: Option<char>) -> bool {
-        character
-            .is_some_and(|one| self.word_character.is_match(one.encode_utf8(&mut [0; 4])).unwrap_or(false))
+        character.is_some_and(|character| {
+            self.word_character.is_match(character.encode_utf8(&mut [0; 4])).unwrap_or(false)
+        })
     }
 }

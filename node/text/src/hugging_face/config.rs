@@ -91,8 +91,9 @@ pub fn chat_template(files: &BTreeMap<String, Vec<u8>>) -> Option<String> {
     let in_json = |file| match object(files, file).ok()?.remove("chat_template")? {
         Value::String(template) => Some(template),
         Value::Array(templates) => {
-            let default =
-                templates.iter().find(|one| one.get("name").is_some_and(|name| name == "default"))?;
+            let default = templates
+                .iter()
+                .find(|template| template.get("name").is_some_and(|name| name == "default"))?;
             Some(default.get("template")?.as_str()?.to_owned())
         }
         _ => None,

@@ -94,7 +94,7 @@ impl TokenizerFile {
         let ids = match &self.model()["vocab"] {
             Value::Object(ids) => ids.iter().map(|(text, value)| Some((text.as_str(), id(value)?))).collect(),
             Value::Array(scored) => {
-                scored.iter().zip(0..).map(|(one, id)| Some((one[0].as_str()?, id))).collect()
+                scored.iter().zip(0..).map(|(entry, id)| Some((entry[0].as_str()?, id))).collect()
             }
             _ => None,
         };

@@ -289,7 +289,8 @@ fn a_template_that_runs_out_of_fuel_or_misuses_a_filter_fails() {
     ];
 
     for source in malicious {
-        let rendered = ChatTemplate::new(source, &smollm()).and_then(|one| one.render(&user("x"), &[], TIME));
+        let rendered =
+            ChatTemplate::new(source, &smollm()).and_then(|template| template.render(&user("x"), &[], TIME));
         assert!(rendered.is_err(), "{source}");
     }
 }

@@ -63,7 +63,7 @@ fn calls(summary: &str) -> Result<u64> {
         let fields: Vec<&str> = line.split_whitespace().collect();
         if let Some(calls) = fields.get(3)
             && let Some(name) = fields.last()
-            && names.split(',').any(|known| known == *name)
+            && names.split(',').any(|listed| listed == *name)
         {
             sum += calls
                 .parse::<u64>()

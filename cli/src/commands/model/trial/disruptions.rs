@@ -144,8 +144,8 @@ impl<'a> Disruptor<'a> {
         let outcome = |status: &ShownStatus| {
             let mut all = status.nodes.iter().flat_map(|node| &node.replicas);
             let failure = all
-                .find(|one| one.model == served.deployment.name && one.phase == "failed")
-                .map(|one| Err(one.progress()));
+                .find(|shown| shown.model == served.deployment.name && shown.phase == "failed")
+                .map(|shown| Err(shown.progress()));
             (ready(status, served).count() >= count).then_some(Ok(())).or(failure)
         };
 
@@ -171,7 +171,7 @@ impl<'a> Disruptor<'a> {
         })?;
 
         let is_down =
-            |status: &ShownStatus| ready(status, served).all(|(_, one)| one.id != replica).then_some(());
+            |status: &ShownStatus| ready(status, served).all(|(_, shown)| shown.id != replica).then_some(());
         let noticed = self.replicas.watch(REACTION_TIMEOUT, is_down).await;
         noticed.ok_or_else(|| self.engine_fault(format!("replica-{replica} stayed ready without its engine")))
     }
@@ -269,7 +269,7 @@ impl<'a> Disruptor<'a> {
         // A node lists a sleeper at once, and gives its GPU memory only when it has fallen asleep.
         let count = |status: &ShownStatus, min_permille: u16| {
             let all = status.nodes.iter().flat_map(|node| &node.sleepers);
-            all.filter(|one| one.model.as_str() == model && one.gpu_memory.0 >= min_permille).count()
+            all.filter(|shown| shown.model.as_str() == model && shown.gpu_memory.0 >= min_permille).count()
         };
 
         let was_listed = Cell::new(false);
@@ -288,7 +288,7 @@ impl<'a> Disruptor<'a> {
     /// Returns the number of ready replicas whose engines were woken.
     async fn woken(&self, served: &Served) -> Result<usize, Miss> {
         let all = self.replicas.client.status().await?.nodes.into_iter().flat_map(|node| node.replicas);
-        Ok(all.filter(|one| one.model == served.deployment.name && one.was_woken).count())
+        Ok(all.filter(|shown| shown.model == served.deployment.name && shown.was_woken).count())
     }
 
     async fn limit_clock(&self, served: &Served) -> Outcome {
@@ -300,8 +300,8 @@ impl<'a> Disruptor<'a> {
             status
                 .nodes
                 .iter()
-                .filter(|one| one.id == node.id)
-                .flat_map(|one| &one.gpus)
+                .filter(|shown_node| shown_node.id == node.id)
+                .flat_map(|shown_node| &shown_node.gpus)
                 .find(|gpu| gpu.id == *id)
                 .and_then(find)
         };

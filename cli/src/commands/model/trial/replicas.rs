@@ -67,9 +67,9 @@ impl Replicas<'_> {
         let all = self.client.deployments().await?;
         let find = |name: &str| {
             all.iter().find_map(|DeploymentStatus { deployment, version, rollout, .. }| {
-                let deployment = deployment
-                    .clone()
-                    .filter(|one| one.name == name || one.aliases.iter().any(|alias| alias == name))?;
+                let deployment = deployment.clone().filter(|candidate| {
+                    candidate.name == name || candidate.aliases.iter().any(|alias| alias == name)
+                })?;
                 Some(Served { deployment, version: version.clone(), is_rolling_out: *rollout != 0 })
             })
         };
@@ -115,9 +115,10 @@ impl Replicas<'_> {
         let served = self.served().await?;
         let request = self.endless_request().await?;
         let usage = |status: &ShownStatus| {
-            let each = ready(status, &served)
-                .map(|(_, one)| (one.active + one.queued, one.kv_pages_total - one.kv_pages_free));
-            each.fold((0, 0), |(open, pages), one| (open + one.0, pages + one.1))
+            let each = ready(status, &served).map(|(_, replica)| {
+                (replica.active + replica.queued, replica.kv_pages_total - replica.kv_pages_free)
+            });
+            each.fold((0, 0), |(open, pages), load| (open + load.0, pages + load.1))
         };
 
         let is_idle = |status: &ShownStatus| (usage(status) == (0, 0)).then_some(());
@@ -166,9 +167,9 @@ impl Replicas<'_> {
 
         let applied = self.client.apply_deployments(request).await?;
         let status = self.status().await?;
-        let estimates: Vec<_> = applied.deployments.iter().flat_map(|one| &one.estimates).collect();
+        let estimates: Vec<_> = applied.deployments.iter().flat_map(|change| &change.estimates).collect();
         let sized = ready(&status, &served)
-            .filter(|(_, one)| ![0, helixflow_node::UNKNOWN_KV_PAGES].contains(&one.kv_pages_total));
+            .filter(|(_, replica)| ![0, helixflow_node::UNKNOWN_KV_PAGES].contains(&replica.kv_pages_total));
         let compared = sized.filter_map(|(node, replica)| {
             let is_own = |estimate: &&&MemoryEstimate| {
                 estimate.gpu.is_empty() || node.gpus.iter().any(|gpu| gpu.name == estimate.gpu)

@@ -31,9 +31,11 @@ impl Types {
             for service in &file.service {
                 let name = format!("{}.{}", file.package(), service.name());
                 let methods = service.method.iter().filter(|_| SERVICES.contains(&name.as_str()));
-                types.requests.extend(
-                    methods.map(|one| (format!("/{name}/{}", one.name()), one.input_type().to_owned())),
-                );
+                types
+                    .requests
+                    .extend(methods.map(|method| {
+                        (format!("/{name}/{}", method.name()), method.input_type().to_owned())
+                    }));
             }
         }
 

@@ -114,7 +114,7 @@ pub(super) fn models(
 
         // Those of older versions work as long as these are served.
         let of_deployment =
-            snapshot.state.deployments().get(id).into_iter().flat_map(|known| &known.spec.aliases);
+            snapshot.state.deployments().get(id).into_iter().flat_map(|deployment| &deployment.spec.aliases);
         for alias in of_deployment.chain(spec.iter().flat_map(|spec| &spec.aliases)) {
             if !model.aliases.contains(alias) {
                 model.aliases.push(alias.clone());

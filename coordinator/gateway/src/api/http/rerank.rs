@@ -135,7 +135,11 @@ impl RerankRequest {
             return Err(RequestError::invalid("rank_fields", "rank_fields repeats a name: give each once"));
         }
 
-        let texts = self.documents.into_iter().enumerate().map(|(index, one)| one.into_text(index, &fields));
+        let texts = self
+            .documents
+            .into_iter()
+            .enumerate()
+            .map(|(index, document)| document.into_text(index, &fields));
         let truncate = self.truncate.or(self.truncation.map(Truncate::Enabled));
         Ok(v1::RerankRequest {
             model: self.model,

@@ -108,13 +108,13 @@ impl Telemetry {
         received
             .reports
             .get(report.node)
-            .is_some_and(|known| known.stream > stream && claimant(&known.report) != claimant(report))
+            .is_some_and(|stored| stored.stream > stream && claimant(&stored.report) != claimant(report))
     }
 
     /// Records the end of a node's stream, so that the node's next process need not wait for its silence.
     pub fn end_stream(&self, node: NodeId, stream: u64) {
         let mut received = self.received.lock();
-        if let Some(known) = received.reports.nodes.get_mut(&node).filter(|known| known.stream == stream) {
+        if let Some(known) = received.reports.nodes.get_mut(&node).filter(|stored| stored.stream == stream) {
             known.is_closed = true;
         }
     }

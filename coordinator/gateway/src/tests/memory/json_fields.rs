@@ -166,11 +166,14 @@ impl Document {
 
     fn add_holes(&self, schema: &Value, path: &str, depth: usize, holes: &mut Vec<Hole>) {
         let variants = self.variants(schema);
-        let item =
-            variants.iter().find_map(|one| one.get("items")).map_or(json!(0), |item| self.sample(item, ""));
-        let is_free_form = variants.iter().any(|one| {
-            let kind = one["type"].get(0).unwrap_or(&one["type"]);
-            one["properties"].is_null() && (kind.is_null() || kind == "object" || path.ends_with("arguments"))
+        let item = variants
+            .iter()
+            .find_map(|variant| variant.get("items"))
+            .map_or(json!(0), |item| self.sample(item, ""));
+        let is_free_form = variants.iter().any(|variant| {
+            let kind = variant["type"].get(0).unwrap_or(&variant["type"]);
+            variant["properties"].is_null()
+                && (kind.is_null() || kind == "object" || path.ends_with("arguments"))
         });
         holes.push(Hole { path: path.to_owned(), value: json!(HOLE), item, is_free_form });
 

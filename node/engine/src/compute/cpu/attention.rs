@@ -91,7 +91,7 @@ impl ForwardPass<'_> {
         let mut attended = std::mem::take(&mut self.local.attention.rows);
         attended.resize(ATTENDING_ROWS * width, 0.0);
 
-        let sequences = rows.chunk_by(|one, next| step.rows[*one].table == step.rows[*next].table);
+        let sequences = rows.chunk_by(|previous, next| step.rows[*previous].table == step.rows[*next].table);
         let mut done = 0;
         for block in sequences.flat_map(|rows| rows.chunks(ATTENDING_ROWS)).filter(|_| width > 0) {
             let mut first = heads.start;

@@ -94,7 +94,7 @@ fn choose(logits: &[f32], active: usize, row: usize) -> Vec<Choice> {
 
 /// Returns each chosen expert, with the places of its choices.
 fn by_expert<'a>(experts: &'a [Mlp], choices: &'a [Choice]) -> impl Iterator<Item = (&'a Mlp, Range<usize>)> {
-    choices.chunk_by(|one, next| one.expert == next.expert).scan(0, move |end, run| {
+    choices.chunk_by(|previous, next| previous.expert == next.expert).scan(0, move |end, run| {
         *end += run.len();
         Some((&experts[run[0].expert], *end - run.len()..*end))
     })

@@ -101,8 +101,8 @@ impl CpuModel {
         let Some(experts) = hyper.experts else { return Ok(0) };
         Weights::plan(&mut layout, &hyper, hyper.all_layers(), OutputLayer::WithLastLayer)?;
 
-        let of_experts = layout.matrices.iter().filter(|one| one.tensor.contains(EXPERTS));
-        let bytes: usize = of_experts.map(|one| one.matrix.range.len()).sum();
+        let of_experts = layout.matrices.iter().filter(|laid_out| laid_out.tensor.contains(EXPERTS));
+        let bytes: usize = of_experts.map(|laid_out| laid_out.matrix.range.len()).sum();
         Ok((bytes / experts.count * (experts.count - experts.active)) as u64)
     }
 

@@ -136,7 +136,9 @@ impl Graph<'_> {
             |matrices: &[&PackedMatrix]| matrices.iter().map(|matrix| matrix.groups()).sum::<usize>();
 
         // Neighbours of one type are one matrix.
-        for run in matrices.chunk_by(|one, next| one.kind == next.kind && one.range.end == next.range.start) {
+        for run in matrices
+            .chunk_by(|previous, next| previous.kind == next.kind && previous.range.end == next.range.start)
+        {
             let memory = [self.model.matrices + run[0].range.start as u64, out];
             let sizes = counts([groups(run), groups(matrices) * LANES, usize::from(write == Write::Add)]);
             self.kernels.push(product(run[0].kind, rows, groups(run), &[&inputs, &memory, &sizes]));

@@ -67,7 +67,7 @@ pub(super) fn check(hyper: &Hyperparameters, layout: &MemoryLayout<'_>) -> Resul
         return Err(LoadError::NeedsCpu { feature: format!("the experts of {}", hyper.family.name) });
     }
 
-    let mut kinds = layout.matrices.iter().map(|one| one.matrix.kind);
+    let mut kinds = layout.matrices.iter().map(|laid_out| laid_out.matrix.kind);
     if let Some(kind) = kinds.find(|kind| !GpuModel::TENSOR_TYPES.contains(kind)) {
         return Err(LoadError::NeedsCpu { feature: format!("tensors of type {kind}") });
     }
@@ -109,15 +109,15 @@ impl DeviceModel {
 
         // Memory that does not suffice shows before the weights are read.
         let buffers = model.allocate_buffers(device)?;
-        for one in &layout.matrices {
-            let range = one.matrix.range.clone();
-            let mut packed = vec![0; one.matrix.range.len()];
-            layout.pack_matrix(one, &mut packed)?;
+        for laid_out in &layout.matrices {
+            let range = laid_out.matrix.range.clone();
+            let mut packed = vec![0; laid_out.matrix.range.len()];
+            layout.pack_matrix(laid_out, &mut packed)?;
             for (start, piece) in range.step_by(UPLOAD_BYTES).zip(packed.chunks(UPLOAD_BYTES)) {
                 device.upload(matrices + start as u64, piece)?;
             }
 
-            progress(one.matrix.range.end as u64, layout.bytes as u64);
+            progress(laid_out.matrix.range.end as u64, layout.bytes as u64);
         }
 
         Ok(Self { buffers, ..model })

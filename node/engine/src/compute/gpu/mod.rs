@@ -123,7 +123,7 @@ impl GpuModel {
     }
 
     fn graph(&mut self, size: StepSize) -> Result<usize, GpuError> {
-        if let Some((_, number)) = self.graphs.iter().find(|(known, _)| *known == size) {
+        if let Some((_, number)) = self.graphs.iter().find(|(graph_size, _)| *graph_size == size) {
             return Ok(*number);
         }
 

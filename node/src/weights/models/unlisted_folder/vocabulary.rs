@@ -109,8 +109,9 @@ impl Vocabulary {
 }
 
 fn default_template(templates: &Value) -> Option<String> {
-    let named = templates.as_array().and_then(|all| all.iter().find(|one| one["name"] == "default"));
-    named.map_or(templates, |one| &one["template"]).as_str().map(str::to_owned)
+    let named =
+        templates.as_array().and_then(|all| all.iter().find(|template| template["name"] == "default"));
+    named.map_or(templates, |template| &template["template"]).as_str().map(str::to_owned)
 }
 
 impl TokenizerFile {

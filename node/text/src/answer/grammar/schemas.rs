@@ -107,7 +107,7 @@ pub(super) fn self_contained(schema: &Value, root: &Value) -> Option<Value> {
 /// Points each reference at the definition that has its index in `references`.
 fn redirect(schema: &mut Value, references: &mut Vec<String>) -> Option<()> {
     if let Some(Value::String(reference)) = schema.get_mut("$ref") {
-        let index = references.iter().position(|known| known == reference).unwrap_or(references.len());
+        let index = references.iter().position(|listed| listed == reference).unwrap_or(references.len());
         let original = std::mem::replace(reference, format!("#/$defs/d{index}"));
         references.extend((index == references.len()).then_some(original));
     }

@@ -65,17 +65,17 @@ impl TranscriptionObject {
         Transcription { text, language, seconds, segments, words }: Transcription,
         is_verbose: bool,
     ) -> Self {
-        let segment = |(id, one): (usize, TranscriptionSegment)| SegmentObject {
+        let segment = |(id, part): (usize, TranscriptionSegment)| SegmentObject {
             id,
             seek: 0,
-            start: one.start,
-            end: one.end,
-            text: one.text,
-            tokens: one.tokens,
+            start: part.start,
+            end: part.end,
+            text: part.text,
+            tokens: part.tokens,
             temperature: 0.0,
-            avg_logprob: one.average_logprob,
-            compression_ratio: one.compression_ratio,
-            no_speech_prob: one.no_speech_probability,
+            avg_logprob: part.average_logprob,
+            compression_ratio: part.compression_ratio,
+            no_speech_prob: part.no_speech_probability,
         };
 
         Self {
@@ -86,7 +86,7 @@ impl TranscriptionObject {
             segments: is_verbose.then(|| segments.into_iter().enumerate().map(segment).collect()),
             words: words
                 .into_iter()
-                .map(|one| WordObject { word: one.text, start: one.start, end: one.end })
+                .map(|word| WordObject { word: word.text, start: word.start, end: word.end })
                 .collect(),
         }
     }
