@@ -1,17 +1,27 @@
-//! Handovers: warms up other replicas with the conversations of one that is about to stop, and tells its node how many are left.
+//! Moves conversations off a replica that is about to stop, so that their next turn is still cached.
+//!
+//! For example, an admin drains node 2. Replica 7 there holds a conversation of 90,000 tokens, whose user is reading the last answer.
+//!
+//! 1. The gateway still has the conversation's last request. Routing says that replica 7 is stopping, and picks replica 9 as the successor.
+//! 2. The gateway sends that request to replica 9 as a *warm-up*. Replica 9 pulls or computes the prompt's blocks.
+//! 3. Meanwhile the gateway tells node 2, four times a second, that one conversation is pending. Node 2 keeps the engine running.
+//! 4. The warm-up ends. From now on the conversation is routed to replica 9, and node 2 hears that nothing is pending and stops the engine.
+//!
+//! If no replica takes the conversation, the gateway gives up, so that node 2 need not wait. The next turn then computes its whole prompt.
+//!
+//! Routing decides which conversations move, and where. A warm-up passes no admission and has no usage record, so no tenant pays for it.
 //!
 //! ```text
-//! tally    the outcome of each conversation of one replica
-//! warm_up  the call that caches one conversation on its successor
+//! state     the handover of one conversation: its running warm-up, its refusals, and when to give up
+//! warm_up   the call that caches one conversation on its successor
+//! progress  the counts of pending, warm and cold conversations for one stopping replica
 //! ```
-//!
-//! Routing decides which conversations move and where. A warm-up passes no admission and has no record, so no tenant pays for it.
 
-mod tally;
+mod progress;
+mod state;
 mod warm_up;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
@@ -19,168 +29,264 @@ use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt, TryStreamExt};
 use helixflow_model::{DataRank, Fence, HandoverProgress, ReplicaId, RequestId};
 use helixflow_policy::routing::{
-    Candidate, GatewayPosition, HandoverNeed, InFlight, PickContext, WantedAdapter, admit, handover_need,
-    pick_successor,
+    Candidate, GatewayPosition, HandoverNeed, InFlight, Pick, PickContext, WantedAdapter, admit,
+    handover_need, pick_successor,
 };
 use helixflow_proto::context::CallContext;
 use helixflow_proto::v1::UpdateHandoverRequest;
 use tokio::time::{Instant, sleep_until, timeout};
-use tokio_util::sync::DropGuard;
 
-use self::tally::Tally;
-use self::warm_up::WarmUpEnd;
+use self::progress::ReplicaProgress;
+use self::state::Handover;
+use self::warm_up::{IdleConversation, WarmUpResult};
 use crate::dispatch::Dispatch;
 use crate::dispatch::client_request::ClientRequest;
 use crate::dispatch::conversations::Conversation;
 use crate::dispatch::prompt_cache::TenantSalt;
 use crate::nodes::snapshot::Snapshot;
 
-/// The interval of the rounds, which renew the leases at draining replicas.
-const INTERVAL: Duration = Duration::from_millis(250);
-const UPDATE_TIMEOUT: Duration = Duration::from_secs(2);
-/// A conversation is forgotten after this idle time. Hosted services drop their prompt caches after five minutes too.
+/// How often the gateway looks for due warm-ups and reports to the stopping replicas. A node stops waiting for a silent gateway.
+const ROUND_INTERVAL: Duration = Duration::from_millis(250);
+/// How long a report to a node may take.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a conversation may be idle before it is forgotten. Hosted services drop their prompt caches after five minutes too.
 const MAX_IDLE: Duration = Duration::from_secs(300);
-/// The warm-ups of one gateway at a time, each on a replica of its own.
+/// Most warm-ups that one gateway runs at a time.
 const MAX_WARM_UPS: usize = 16;
-/// A conversation is given up after so many refusals, or when no replica could have taken it for this long.
-const MAX_REFUSALS: usize = 3;
-const PATIENCE: Duration = Duration::from_secs(3);
-/// After this pause it is tried again, but its replica no longer waits for it.
-const RETRY_PAUSE: Duration = Duration::from_secs(60);
 
 /// The handovers of one gateway.
 pub(crate) struct Handovers {
     dispatch: Dispatch,
-    tallies: BTreeMap<Fence, Tally>,
-    /// By the id of the conversation.
-    moves: BTreeMap<u64, Move>,
-    warm_ups: FuturesUnordered<BoxFuture<'static, WarmUpEnd>>,
-    updates: FuturesUnordered<BoxFuture<'static, ()>>,
-}
-
-/// The attempts to move one conversation.
-struct Move {
-    from: DataRank,
-    refused_by: Vec<ReplicaId>,
-    /// The last time at which a replica could have taken it.
-    had_successor: Instant,
-    given_up: Option<Instant>,
-    /// The successor of the running warm-up, and the guard that ends it.
-    running: Option<(DataRank, DropGuard)>,
+    /// The conversations that have to move, by their ids.
+    handovers: BTreeMap<u64, Handover>,
+    /// The stopping replicas that hold, or have held, conversations of this gateway.
+    stopping: BTreeMap<Fence, ReplicaProgress>,
+    running_warm_ups: FuturesUnordered<BoxFuture<'static, WarmUpResult>>,
+    running_reports: FuturesUnordered<BoxFuture<'static, ()>>,
 }
 
 impl Handovers {
     pub(crate) fn new(dispatch: Dispatch) -> Self {
         Self {
             dispatch,
-            tallies: BTreeMap::new(),
-            moves: BTreeMap::new(),
-            warm_ups: Default::default(),
-            updates: Default::default(),
+            handovers: BTreeMap::new(),
+            stopping: BTreeMap::new(),
+            running_warm_ups: FuturesUnordered::new(),
+            running_reports: FuturesUnordered::new(),
         }
     }
 
     /// Runs for as long as it is polled.
     pub(crate) async fn run(mut self) {
         loop {
-            let has_work = self.round();
-            self.update_nodes();
-            if !has_work && self.tallies.is_empty() && self.warm_ups.is_empty() {
+            let has_conversations = self.start_due_warm_ups();
+            self.report_to_stopping_replicas();
+
+            // An idle gateway must use no CPU, so it sleeps until it has a conversation again.
+            if !has_conversations && self.stopping.is_empty() && self.running_warm_ups.is_empty() {
                 self.dispatch.conversations.arrived.notified().await;
             }
 
-            let next = Instant::now() + INTERVAL;
-            loop {
-                tokio::select! {
-                    biased;
-                    () = sleep_until(next) => break,
-                    Some(end) = self.warm_ups.next() => self.finish(end),
-                    Some(()) = self.updates.next() => {}
-                }
+            self.drive_calls_until(Instant::now() + ROUND_INTERVAL).await;
+        }
+    }
+
+    /// Polls the running warm-ups and reports until the next round is due.
+    async fn drive_calls_until(&mut self, next_round: Instant) {
+        loop {
+            tokio::select! {
+                biased;
+                () = sleep_until(next_round) => return,
+                Some(result) = self.running_warm_ups.next() => self.finish_warm_up(result),
+                Some(()) = self.running_reports.next() => {}
             }
         }
     }
 
-    /// Forgets the conversations that have ended, and starts the warm-ups that are due. Returns whether any conversation is kept.
-    fn round(&mut self) -> bool {
+    /// Starts the warm-ups that are due. Returns `false` if there is no conversation to watch.
+    fn start_due_warm_ups(&mut self) -> bool {
         let snapshot = self.dispatch.current.load_full();
-        let mut kept = Vec::new();
-        for conversation in self.dispatch.conversations.all() {
-            match self.idle_time(&snapshot, &conversation) {
-                Some(idle) => kept.push((idle, conversation)),
-                None => self.dispatch.conversations.forget(&conversation),
-            }
-        }
+        let conversations = self.live_conversations(&snapshot);
 
-        // The most recent ones are the most likely to go on.
-        kept.sort_by_key(|(idle, conversation)| (*idle, conversation.id));
+        // A rank gets one warm-up at a time, so that its live requests keep most of each step.
+        let mut busy_ranks: BTreeSet<DataRank> =
+            self.handovers.values().filter_map(Handover::successor).collect();
 
-        let mut before = std::mem::take(&mut self.moves);
-        let mut pending = BTreeSet::new();
-        let mut busy: BTreeSet<DataRank> =
-            before.values().filter_map(|attempts| Some(attempts.running.as_ref()?.0)).collect();
-        for (idle, conversation) in &kept {
-            let Conversation { id, home, .. } = &**conversation;
-            let request = &conversation.request;
-            let need = self.route(&snapshot, request, &[], |context| {
-                handover_need(
-                    &snapshot.table,
-                    &request.target.model,
-                    request.target.version.as_deref(),
-                    *home,
-                    context,
-                    |rank| snapshot.in_flight(rank),
-                )
-            });
+        // A handover that is not carried over into this round is dropped, which cancels its warm-up.
+        let mut earlier_handovers = std::mem::take(&mut self.handovers);
+        let mut unfinished = BTreeSet::new();
 
-            let known = before
-                .remove(id)
-                .filter(|attempts| attempts.from == *home || attempts.successor() == Some(*home));
-            let mut attempts = match (need, known) {
-                (HandoverNeed::Stopping(_) | HandoverNeed::OtherVersion, known) => {
-                    known.unwrap_or_else(|| Move::new(*home))
-                }
-                (_, Some(known)) if known.running.is_some() => known,
-                _ => continue,
+        for idle in &conversations {
+            let id = idle.conversation.id;
+            let earlier = earlier_handovers.remove(&id);
+            let Some(handover) = self.advance(&snapshot, idle, earlier, &mut busy_ranks) else {
+                continue;
             };
 
-            if attempts.is_due() {
-                self.start(&snapshot, conversation, *idle, &mut attempts, &mut busy);
+            if !handover.is_given_up() {
+                unfinished.insert(id);
             }
-
-            if let HandoverNeed::Stopping(replica) = need {
-                self.tallies.entry(replica.fence).or_default().add(*id);
-            }
-
-            pending.extend(attempts.given_up.is_none().then_some(*id));
-            self.moves.insert(*id, attempts);
+            self.handovers.insert(id, handover);
         }
 
-        let ids: BTreeSet<u64> = kept.iter().map(|(_, conversation)| conversation.id).collect();
-        self.tallies.values_mut().for_each(|tally| tally.settle(&pending, &ids));
-        !kept.is_empty()
+        // A stopping replica waits only for the conversations that may still move.
+        let live: BTreeSet<u64> = conversations.iter().map(|idle| idle.conversation.id).collect();
+        for progress in self.stopping.values_mut() {
+            progress.settle(&unfinished, &live);
+        }
+
+        !conversations.is_empty()
     }
 
-    /// Returns `None` for a conversation that is over, or that its tenant could no longer continue here. An erasure and a restore
-    /// change the tenant's salt.
-    fn idle_time(&self, snapshot: &Snapshot, conversation: &Conversation) -> Option<Duration> {
+    /// Returns the conversations that may get another turn, and forgets all others.
+    fn live_conversations(&self, snapshot: &Snapshot) -> Vec<IdleConversation> {
+        let mut live = Vec::new();
+
+        for conversation in self.dispatch.conversations.all() {
+            match self.idle_time(&conversation) {
+                Some(idle_time) if idle_time < MAX_IDLE && self.may_continue(snapshot, &conversation) => {
+                    live.push(IdleConversation { conversation, idle_time });
+                }
+                _ => self.dispatch.conversations.forget(&conversation),
+            }
+        }
+
+        // The most recent conversations are the most likely to go on, so they get the first warm-ups.
+        live.sort_by_key(|idle| (idle.idle_time, idle.conversation.id));
+        live
+    }
+
+    /// Returns the time since the conversation's last turn, or `None` if its replica is no longer known to have it.
+    fn idle_time(&self, conversation: &Conversation) -> Option<Duration> {
+        let prefix = self.dispatch.prefixes.find(&conversation.request.cache.prefix);
+        let idle_at_home = prefix.idle_at(conversation.home)?;
+
+        // A warm-up counts as a use of the cache, but it is no turn. So the idle time from before it is added.
+        Some(idle_at_home + conversation.earlier_idle)
+    }
+
+    /// Whether the tenant could send the conversation's next turn to this gateway, and would find the same cache.
+    fn may_continue(&self, snapshot: &Snapshot, conversation: &Conversation) -> bool {
         let ClientRequest { cache, context, target, .. } = &*conversation.request;
         let state = &snapshot.state;
-        let gateway = GatewayPosition { region: &self.dispatch.region, quorum_age: snapshot.quorum_age };
-        let adapter = state.adapters().get(target.name()).map_or("", |current| &current.weights.sha256);
-        let is_valid = cache.salt == TenantSalt::of(state, &context.tenant)
-            && snapshot.table.contains(&target.model)
-            && adapter == target.adapter_sha256()
-            && state.may_use(&context.tenant, target.name())
-            && admit(state, gateway, &context.tenant, target.name()).is_ok();
 
-        let idle = self.dispatch.prefixes.find(&cache.prefix).idle_at(conversation.home)?
-            + conversation.earlier_idle;
-        (is_valid && idle < MAX_IDLE).then_some(idle)
+        // An erasure and a restore change the tenant's salt, and new weights of an adapter change its hash.
+        let has_same_salt = cache.salt == TenantSalt::of(state, &context.tenant);
+        let adapter_sha256 =
+            state.adapters().get(target.name()).map_or("", |adapter| &adapter.weights.sha256);
+        let has_same_adapter = adapter_sha256 == target.adapter_sha256();
+
+        let gateway = GatewayPosition { region: &self.dispatch.region, quorum_age: snapshot.quorum_age };
+
+        has_same_salt
+            && has_same_adapter
+            && snapshot.table.contains(&target.model)
+            && state.may_use(&context.tenant, target.name())
+            && admit(state, gateway, &context.tenant, target.name()).is_ok()
+    }
+
+    /// Takes one conversation's handover a step further. Returns `None` if the conversation need not move, or can no longer.
+    fn advance(
+        &mut self,
+        snapshot: &Snapshot,
+        idle: &IdleConversation,
+        earlier: Option<Handover>,
+        busy_ranks: &mut BTreeSet<DataRank>,
+    ) -> Option<Handover> {
+        let conversation = &idle.conversation;
+        let need = self.need(snapshot, conversation);
+
+        // A new turn may have taken the conversation to a third replica. The earlier attempts then no longer apply.
+        let earlier = earlier.filter(|handover| handover.involves(conversation.home));
+
+        let mut handover = match need {
+            HandoverNeed::Stopping(_) | HandoverNeed::OtherVersion => {
+                earlier.unwrap_or_else(|| Handover::new(conversation.home))
+            }
+            // A running warm-up may finish even so, since its work would be lost otherwise.
+            HandoverNeed::None | HandoverNeed::Missed => earlier.filter(Handover::is_warming_up)?,
+        };
+
+        if handover.is_due() {
+            self.try_warm_up(snapshot, idle, &mut handover, busy_ranks);
+        }
+
+        // Only a stopping replica waits. A conversation that follows a canary's share holds nobody up.
+        if let HandoverNeed::Stopping(replica) = need {
+            self.stopping.entry(replica.fence).or_default().add(conversation.id);
+        }
+
+        Some(handover)
+    }
+
+    /// Asks routing whether the conversation has to leave its replica.
+    fn need<'a>(&self, snapshot: &'a Snapshot, conversation: &Conversation) -> HandoverNeed<'a> {
+        let target = &conversation.request.target;
+        let version = target.version.as_deref();
+        let in_flight = |rank| snapshot.in_flight(rank);
+
+        self.with_pick_context(snapshot, &conversation.request, &[], |context| {
+            handover_need(&snapshot.table, &target.model, version, conversation.home, context, in_flight)
+        })
+    }
+
+    /// Starts a warm-up if the conversation has a successor that is free.
+    fn try_warm_up(
+        &self,
+        snapshot: &Snapshot,
+        idle: &IdleConversation,
+        handover: &mut Handover,
+        busy_ranks: &mut BTreeSet<DataRank>,
+    ) {
+        let request = &idle.conversation.request;
+
+        let successor = self.choose_successor(snapshot, request, handover.refused_by(), busy_ranks);
+        let Some(successor) = successor.filter(|_| !handover.is_refused_too_often()) else {
+            let has_ready_replica = snapshot.table.ready(&request.target.model).next().is_some();
+            handover.record_no_successor(has_ready_replica);
+            return;
+        };
+
+        // Waiting for a busy successor is no reason to give up. A later round tries again.
+        handover.record_successor();
+        let rank = successor.candidate.rank;
+        if busy_ranks.len() >= MAX_WARM_UPS || busy_ranks.contains(&rank) {
+            return;
+        }
+
+        // The warm-up ends early if the conversation is forgotten, as after an erasure, or if the handover is dropped.
+        let cancel = idle.conversation.forgotten.child_token();
+        let warm_up = self.dispatch.warm_up(snapshot, idle.clone(), &successor, cancel.clone());
+        self.running_warm_ups.push(warm_up);
+
+        busy_ranks.insert(rank);
+        handover.record_start(rank, cancel.drop_guard());
+    }
+
+    /// Asks routing for the replica that is to get the conversation.
+    fn choose_successor<'a>(
+        &self,
+        snapshot: &'a Snapshot,
+        request: &ClientRequest,
+        refused_by: &[ReplicaId],
+        busy_ranks: &BTreeSet<DataRank>,
+    ) -> Option<Pick<'a>> {
+        let ClientRequest { target, cache, .. } = request;
+
+        // No load report shows a running warm-up yet. Without this estimate, all conversations would choose the same successor.
+        let in_flight = |rank| {
+            let live = snapshot.in_flight(rank);
+            let warm_up_tokens = if busy_ranks.contains(&rank) { cache.prefix.tokens() } else { 0 };
+            InFlight { prompt_tokens: live.prompt_tokens.saturating_add(warm_up_tokens), ..live }
+        };
+
+        self.with_pick_context(snapshot, request, refused_by, |context| {
+            pick_successor(&snapshot.table, &target.model, target.version.as_deref(), context, in_flight)
+        })
     }
 
     /// Calls a routing function with the constraints that the conversation's next turn will have.
-    fn route<T>(
+    fn with_pick_context<T>(
         &self,
         snapshot: &Snapshot,
         request: &ClientRequest,
@@ -189,6 +295,7 @@ impl Handovers {
     ) -> T {
         let adapter =
             request.target.adapter.as_ref().map(|adapter| WantedAdapter::new(&snapshot.state, adapter));
+
         decide(&PickContext {
             region: &self.dispatch.region,
             permitted: snapshot.permitted_regions(&request.context.tenant),
@@ -199,98 +306,71 @@ impl Handovers {
         })
     }
 
-    /// Starts a warm-up unless the conversation's successor is busy with another, or gives the conversation up.
-    fn start(
-        &self,
-        snapshot: &Snapshot,
-        conversation: &Arc<Conversation>,
-        idle: Duration,
-        attempts: &mut Move,
-        busy: &mut BTreeSet<DataRank>,
-    ) {
-        let ClientRequest { target, cache, .. } = &*conversation.request;
-        // A running warm-up is in no report yet.
-        let own = |rank| {
-            let live = snapshot.in_flight(rank);
-            let warming = if busy.contains(&rank) { cache.prefix.tokens() } else { 0 };
-            InFlight { prompt_tokens: live.prompt_tokens.saturating_add(warming), ..live }
-        };
+    /// Routes the conversation to its successor from now on, or notes that the successor has refused it.
+    fn finish_warm_up(&mut self, result: WarmUpResult) {
+        let WarmUpResult { idle, successor, usage } = result;
+        let IdleConversation { conversation, idle_time } = idle;
 
-        let successor = self.route(snapshot, &conversation.request, &attempts.refused_by, |context| {
-            pick_successor(&snapshot.table, &target.model, target.version.as_deref(), context, own)
-        });
-        let Some(successor) = successor.filter(|_| attempts.refused_by.len() < MAX_REFUSALS) else {
-            if attempts.had_successor.elapsed() >= PATIENCE
-                || snapshot.table.ready(&target.model).next().is_none()
-            {
-                *attempts = Move { given_up: Some(Instant::now()), ..Move::new(attempts.from) };
-            }
+        // A cancelled warm-up ends here too. Its handover is gone by then, or has another successor.
+        let Some(handover) = self.handovers.get_mut(&conversation.id) else { return };
+        if handover.successor() != Some(successor) {
             return;
-        };
-
-        attempts.had_successor = Instant::now();
-        if busy.len() < MAX_WARM_UPS && busy.insert(successor.candidate.rank) {
-            let cancel = conversation.forgotten.child_token();
-            self.warm_ups.push(self.dispatch.warm_up(
-                snapshot,
-                Arc::clone(conversation),
-                idle,
-                &successor,
-                cancel.clone(),
-            ));
-
-            attempts.running = Some((successor.candidate.rank, cancel.drop_guard()));
         }
-    }
-
-    fn finish(&mut self, WarmUpEnd { conversation, idle, successor, usage }: WarmUpEnd) {
-        let known =
-            self.moves.get_mut(&conversation.id).filter(|attempts| attempts.successor() == Some(successor));
-        let Some(attempts) = known else { return };
-        attempts.running = None;
-        attempts.had_successor = Instant::now();
 
         match usage {
             Some(usage) => {
-                attempts.given_up = None;
+                handover.record_success();
                 self.dispatch.prefixes.record_cached(&conversation.request.cache.prefix, successor);
-                self.dispatch.conversations.rehome(&conversation, successor, idle);
-                let own =
-                    self.tallies.iter_mut().filter(|(fence, _)| fence.replica == conversation.home.replica);
-                own.for_each(|(_, tally)| tally.record_warm(conversation.id, &usage));
+                self.dispatch.conversations.rehome(&conversation, successor, idle_time);
+
+                for (fence, progress) in &mut self.stopping {
+                    if fence.replica == conversation.home.replica {
+                        progress.record_warm(conversation.id, &usage);
+                    }
+                }
             }
-            None => attempts.refused_by.push(successor.replica),
+            None => handover.record_refusal(successor.replica),
         }
 
-        self.round();
+        // The successor is free again, so the next conversation need not wait for the next round.
+        self.start_due_warm_ups();
     }
 
-    /// Sends each stopping replica its progress.
-    fn update_nodes(&mut self) {
+    /// Tells each stopping replica how many of its conversations are left, and forgets the replicas that need no further report.
+    fn report_to_stopping_replicas(&mut self) {
         let snapshot = self.dispatch.current.load_full();
-        let mut tallies = std::mem::take(&mut self.tallies);
-        tallies.retain(|fence, tally| {
-            let Some(replica) = snapshot.table.callable().find(|candidate| candidate.fence == *fence) else {
-                return false;
-            };
-            let progress = tally.report(Instant::now());
-            self.updates.extend(progress.and_then(|progress| self.update(&snapshot, replica, progress)));
-            progress.is_some() || snapshot.table.is_leaving(*fence)
-        });
 
-        self.tallies = tallies;
+        for (fence, mut progress) in std::mem::take(&mut self.stopping) {
+            let Some(replica) = snapshot.table.callable().find(|candidate| candidate.fence == fence) else {
+                continue;
+            };
+
+            let due_report = progress.report(Instant::now());
+            if let Some(counts) = due_report
+                && let Some(call) = self.send_report(&snapshot, replica, counts)
+            {
+                self.running_reports.push(call);
+            }
+
+            // A replica that is still leaving may get further turns, which add to the same counts.
+            if due_report.is_some() || snapshot.table.is_leaving(fence) {
+                self.stopping.insert(fence, progress);
+            }
+        }
     }
 
-    /// A lost update needs no retry, since the next round sends another.
-    fn update(
+    /// Returns the call that sends a replica its progress, or `None` if there is no way to its node.
+    fn send_report(
         &self,
         snapshot: &Snapshot,
         replica: &Candidate,
         progress: HandoverProgress,
     ) -> Option<BoxFuture<'static, ()>> {
-        let channel = snapshot.channel(replica, snapshot.node(replica)?, self.dispatch.thread)?;
+        let node = snapshot.node(replica)?;
+        let channel = snapshot.channel(replica, node, self.dispatch.thread)?;
+
         let context = CallContext::new(RequestId::from_random(self.dispatch.random.next_u64()));
-        let update = UpdateHandoverRequest {
+        let request = UpdateHandoverRequest {
             fence: Some(replica.fence.into()),
             incarnation: snapshot.incarnation(),
             coordinator: self.dispatch.conversations.coordinator.0,
@@ -298,26 +378,11 @@ impl Handovers {
         };
 
         let call = async move {
-            channel
-                .call([&update, &UpdateHandoverRequest::default()], &context)
-                .await?
-                .try_collect::<Vec<_>>()
-                .await
+            let replies = channel.call([&request, &UpdateHandoverRequest::default()], &context).await?;
+            replies.try_collect::<Vec<_>>().await
         };
-        Some(timeout(UPDATE_TIMEOUT, call).map(drop).boxed())
-    }
-}
 
-impl Move {
-    fn new(from: DataRank) -> Self {
-        Self { from, refused_by: Vec::new(), had_successor: Instant::now(), given_up: None, running: None }
-    }
-
-    fn successor(&self) -> Option<DataRank> {
-        self.running.as_ref().map(|(successor, _)| *successor)
-    }
-
-    fn is_due(&self) -> bool {
-        self.running.is_none() && self.given_up.is_none_or(|at| at.elapsed() >= RETRY_PAUSE)
+        // A lost report needs no retry, since the next round sends another.
+        Some(timeout(REPORT_TIMEOUT, call).map(drop).boxed())
     }
 }

@@ -19,31 +19,42 @@ use crate::dispatch::conversations::Conversation;
 use crate::nodes::channels::NodeChannel;
 use crate::nodes::snapshot::Snapshot;
 
-/// The end of a warm-up.
-pub(super) struct WarmUpEnd {
+/// A conversation that is waiting for its next turn.
+#[derive(Clone)]
+pub(super) struct IdleConversation {
     pub(super) conversation: Arc<Conversation>,
-    pub(super) idle: Duration,
+    /// The time since its last turn.
+    pub(super) idle_time: Duration,
+}
+
+pub(super) struct WarmUpResult {
+    pub(super) idle: IdleConversation,
     pub(super) successor: DataRank,
-    /// `None` if it has failed. The cached tokens are those that the successor did not compute.
+    /// `None` if the warm-up has failed. The cached tokens are those that the successor did not have to compute.
     pub(super) usage: Option<Usage>,
 }
 
 impl Dispatch {
+    /// Returns the call that warms up a successor. It ends when it is cancelled, and at the latest with the handover's timeout.
     pub(super) fn warm_up(
         &self,
         snapshot: &Snapshot,
-        conversation: Arc<Conversation>,
-        idle: Duration,
-        &Pick { candidate, hit, .. }: &Pick<'_>,
+        idle: IdleConversation,
+        pick: &Pick<'_>,
         cancel: CancellationToken,
-    ) -> BoxFuture<'static, WarmUpEnd> {
-        let request = &conversation.request;
+    ) -> BoxFuture<'static, WarmUpResult> {
+        let request = &idle.conversation.request;
+        let candidate = pick.candidate;
         let successor = candidate.rank;
-        let own = ShardGenerateRequest {
-            warm_up: Some(WarmUp { idle_ms: u32::try_from(idle.as_millis()).unwrap_or(u32::MAX) }),
-            ..self.addressed_to(snapshot, request, candidate, hit)
+
+        // The successor evicts no prompt that was used more recently than this conversation, so it needs the idle time.
+        let idle_ms = u32::try_from(idle.idle_time.as_millis()).unwrap_or(u32::MAX);
+        let addressing = ShardGenerateRequest {
+            warm_up: Some(WarmUp { idle_ms }),
+            ..self.addressed_to(snapshot, request, candidate, pick.hit)
         };
 
+        // Nobody is waiting for this call, so live requests go first.
         let deadline = Instant::now() + self.conversations.timeout;
         let context = CallContext {
             tenant: request.context.tenant.clone(),
@@ -53,24 +64,35 @@ impl Dispatch {
         };
 
         let channel =
-            snapshot.node(candidate).and_then(|link| snapshot.channel(candidate, link, self.thread));
+            snapshot.node(candidate).and_then(|node| snapshot.channel(candidate, node, self.thread));
+
         Box::pin(async move {
-            let call = call(channel, [&conversation.request.message, &own], &context);
-            let outcome = cancel.run_until_cancelled(timeout_at(deadline, call)).await.and_then(Result::ok);
-            if let Some(Err(status)) = &outcome {
-                tracing::debug!(%successor, code = ?status.code(), "a replica has not taken a conversation");
-            }
-            WarmUpEnd { conversation, idle, successor, usage: outcome.and_then(Result::ok).flatten() }
+            let call = send(channel, [&idle.conversation.request.message, &addressing], &context);
+            let outcome = cancel.run_until_cancelled(timeout_at(deadline, call)).await;
+
+            let usage = match outcome {
+                Some(Ok(Ok(usage))) => usage,
+                Some(Ok(Err(status))) => {
+                    tracing::debug!(%successor, code = ?status.code(), "a replica has not taken a conversation");
+                    None
+                }
+                // The call has timed out, or was cancelled.
+                Some(Err(_)) | None => None,
+            };
+
+            WarmUpResult { idle, successor, usage }
         })
     }
 }
 
-async fn call(
+/// Sends a request, whose parts the node reads as one message. Returns the usage from the end of the reply, if it has one.
+async fn send(
     channel: Option<NodeChannel>,
     parts: [&ShardGenerateRequest; 2],
     context: &CallContext,
 ) -> Result<Option<Usage>, Status> {
     let Some(channel) = channel else { return Ok(None) };
+
     let mut replies = channel.call(parts, context).await?;
     while let Some(reply) = replies.try_next().await? {
         if let Some(Event::End(end)) = reply.event {
