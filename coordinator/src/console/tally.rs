@@ -1,5 +1,13 @@
-//! Sums of usage records by hour and by minute. Pure.
+//! Sums usage records for the console's charts and tables, so that a view need not read a month of records. Pure.
+//!
+//! For example, ann of the tenant acme sends two requests to the model `coder` with her key `laptop`, at 9:10 and at 9:40.
+//!
+//! - [`HourlyTally`] keeps one sum for both: under (acme, ann, laptop, coder) and the hour 9:00. [`report`] turns such sums into the
+//!   usage view. That view has a point for 9:00 in its chart, and a row in each of its tables: for `coder`, for `laptop`, and for ann.
+//! - [`MinuteTally`] keeps one sum for 9:10 and one for 9:40, without any names. It also counts their times to the first token, from
+//!   which the chart of the last hour gets its percentiles.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::ops::AddAssign;
 
@@ -10,13 +18,15 @@ use serde_json::{Value, json};
 
 pub(super) const MINUTE_MS: i64 = 60 * 1000;
 pub(super) const HOUR_MS: i64 = 60 * MINUTE_MS;
-/// The most hourly sums, of about 100 bytes each. Beyond that, requests count without their names.
+/// Most sums that an [`HourlyTally`] keeps under their names. Each takes about 100 bytes.
 const MAX_SUMS: usize = 500_000;
-/// The most rows of a table, those with the most tokens first.
+/// Most rows that a table shows.
 const MAX_ROWS: usize = 500;
-/// The buckets of the time to first token for each doubling. A percentile is then at most 9 % too high.
+/// How many buckets of a histogram lie between a time and its double. With eight, a percentile is at most 9 % too high.
 const BUCKETS_PER_DOUBLING: f64 = 8.0;
+const MICROSECONDS_PER_SECOND: f64 = 1e6;
 
+/// The sum of some requests. The page reads the fields by these names.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 struct Totals {
     requests: u64,
@@ -28,13 +38,20 @@ struct Totals {
 
 impl Totals {
     fn of(record: &RecordEntry) -> Self {
+        // A client that hangs up is no failure of the service, and neither is a request whose end is not known.
+        let has_failed = ![OK, CANCELLED, UNFINISHED].contains(&record.outcome.as_str());
+
         Self {
             requests: 1,
-            failed: u64::from(![OK, CANCELLED, UNFINISHED].contains(&record.outcome.as_str())),
+            failed: u64::from(has_failed),
             prompt_tokens: record.prompt_tokens.into(),
             cached_tokens: record.cached_tokens.into(),
             generated_tokens: record.generated_tokens.into(),
         }
+    }
+
+    fn all_tokens(&self) -> u64 {
+        self.prompt_tokens + self.generated_tokens
     }
 }
 
@@ -48,108 +65,219 @@ impl AddAssign for Totals {
     }
 }
 
+/// Totals by the start of their hour, in Unix milliseconds.
+type TotalsByHour = BTreeMap<i64, Totals>;
+
+/// The names under which a request is counted, like the labels of a metric.
 #[derive(Default, PartialEq, Eq, PartialOrd, Ord)]
-struct Spender {
+struct Labels {
     tenant: String,
     user: String,
     key: String,
     model: String,
 }
 
-/// Totals by tenant, user, key and model, and by the beginning of the hour.
+/// The totals of each hour, by tenant, user, key and model.
 #[derive(Default)]
 pub(super) struct HourlyTally {
-    sums: BTreeMap<Spender, BTreeMap<i64, Totals>>,
-    count: usize,
+    series: BTreeMap<Labels, TotalsByHour>,
+    /// The number of hours in all series together.
+    sum_count: usize,
 }
 
 impl HourlyTally {
     pub(super) fn add(&mut self, record: RecordEntry) {
-        let hour = record.began_unix_ms.div_euclid(HOUR_MS) * HOUR_MS;
+        let hour = round_down(record.began_unix_ms, HOUR_MS);
         let totals = Totals::of(&record);
-        let spender =
-            Spender { tenant: record.tenant, user: record.user, key: record.api_key, model: record.model };
-        self.add_sums(spender, [(hour, totals)]);
-    }
+        let labels =
+            Labels { tenant: record.tenant, user: record.user, key: record.api_key, model: record.model };
 
-    fn add_sums(&mut self, spender: Spender, sums: impl IntoIterator<Item = (i64, Totals)>) {
-        let hours = self.sums.entry(if self.is_full() { Spender::default() } else { spender }).or_default();
-        let before = hours.len();
-        for (hour, totals) in sums {
-            *hours.entry(hour).or_default() += totals;
-        }
-        self.count += hours.len() - before;
+        self.add_to_series(labels, [(hour, totals)]);
     }
 
     pub(super) fn merge(&mut self, other: Self) {
-        other.sums.into_iter().for_each(|(spender, hours)| self.add_sums(spender, hours));
+        for (labels, hours) in other.series {
+            self.add_to_series(labels, hours);
+        }
     }
 
+    /// Whether further requests are counted without their names.
     pub(super) const fn is_full(&self) -> bool {
-        self.count >= MAX_SUMS
+        self.sum_count >= MAX_SUMS
+    }
+
+    fn add_to_series(&mut self, labels: Labels, hours: impl IntoIterator<Item = (i64, Totals)>) {
+        // Memory must stay bounded, however many people, keys and models there are. A series without names keeps the overall totals right.
+        let labels = if self.is_full() { Labels::default() } else { labels };
+        let series = self.series.entry(labels).or_default();
+
+        let length_before = series.len();
+        for (hour, totals) in hours {
+            *series.entry(hour).or_default() += totals;
+        }
+        self.sum_count += series.len() - length_before;
     }
 }
 
-/// Returns the totals since a time by hour, model, key and person: those of one tenant's user, or else all.
-pub(super) fn report(tallies: [&HourlyTally; 2], since_unix_ms: i64, only: Option<(&str, &str)>) -> Value {
-    let mut hours = BTreeMap::<i64, Totals>::new();
-    let mut tables = <[BTreeMap<[&str; 2], Totals>; 3]>::default();
-    let all = tallies.into_iter().flat_map(|tally| &tally.sums);
-    for (spender, sums) in all.filter(|(spender, _)| {
-        only.is_none_or(|only| only == (spender.tenant.as_str(), spender.user.as_str()))
-    }) {
-        let mut sum = Totals::default();
-        for (hour, totals) in sums.range(since_unix_ms..) {
-            *hours.entry(*hour).or_default() += *totals;
-            sum += *totals;
-        }
-
-        let names = [[spender.model.as_str(), ""], [&spender.key, ""], [&spender.user, &spender.tenant]];
-        for (table, names) in tables.iter_mut().zip(names).filter(|_| sum.requests > 0) {
-            *table.entry(names).or_default() += sum;
-        }
-    }
-
-    let [by_model, by_key, by_person] = tables.map(|table| {
-        let mut rows = Vec::from_iter(table);
-        rows.sort_by_key(|(_, totals)| std::cmp::Reverse(totals.prompt_tokens + totals.generated_tokens));
-        let row = |([name, tenant], totals): ([&str; 2], Totals)| json!({ "name": name, "tenant": tenant, "totals": totals });
-        rows.into_iter().take(MAX_ROWS).map(row).collect::<Vec<_>>()
-    });
-    json!({ "hours": Vec::from_iter(hours), "by_model": by_model, "by_key": by_key, "by_person": by_person })
+/// The one person whose usage a report shows. A name is unique only within its tenant.
+#[derive(Clone, Copy)]
+pub(super) struct PersonFilter<'a> {
+    pub(super) tenant: &'a str,
+    pub(super) user: &'a str,
 }
 
-/// Totals and histograms of the time to first token, by the beginning of the minute.
+impl PersonFilter<'_> {
+    fn matches(self, labels: &Labels) -> bool {
+        labels.tenant == self.tenant && labels.user == self.user
+    }
+}
+
+/// Returns the usage view since a time: the totals of each hour, and tables by model, by key and by person.
+pub(super) fn report(tallies: &[&HourlyTally], since_unix_ms: i64, only: Option<PersonFilter<'_>>) -> Value {
+    let mut by_hour = TotalsByHour::new();
+    let mut by_model = Table::default();
+    let mut by_key = Table::default();
+    let mut by_person = Table::default();
+
+    for (labels, hours) in tallies.iter().flat_map(|tally| &tally.series) {
+        if only.is_some_and(|person| !person.matches(labels)) {
+            continue;
+        }
+
+        let mut in_period = Totals::default();
+        for (hour, totals) in hours.range(since_unix_ms..) {
+            *by_hour.entry(*hour).or_default() += *totals;
+            in_period += *totals;
+        }
+
+        // A model, key or person that was last used before the period gets no row of zeros.
+        if in_period.requests == 0 {
+            continue;
+        }
+
+        by_model.add(RowName { name: &labels.model, tenant: "" }, in_period);
+        by_key.add(RowName { name: &labels.key, tenant: "" }, in_period);
+        by_person.add(RowName { name: &labels.user, tenant: &labels.tenant }, in_period);
+    }
+
+    json!({
+        "hours": Vec::from_iter(by_hour),
+        "by_model": by_model.into_rows(),
+        "by_key": by_key.into_rows(),
+        "by_person": by_person.into_rows(),
+    })
+}
+
+/// One table of the usage view, while it is being summed.
 #[derive(Default)]
-pub(super) struct MinuteTally(BTreeMap<i64, (Totals, BTreeMap<u32, u64>)>);
+struct Table<'a>(BTreeMap<RowName<'a>, Totals>);
+
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct RowName<'a> {
+    name: &'a str,
+    /// Tells two people of the same name apart. It is empty for models and keys.
+    tenant: &'a str,
+}
+
+#[derive(Serialize)]
+struct Row<'a> {
+    name: &'a str,
+    tenant: &'a str,
+    totals: Totals,
+}
+
+impl<'a> Table<'a> {
+    fn add(&mut self, name: RowName<'a>, totals: Totals) {
+        *self.0.entry(name).or_default() += totals;
+    }
+
+    /// Returns the rows with the most tokens, the largest first.
+    fn into_rows(self) -> Vec<Row<'a>> {
+        let mut rows: Vec<Row<'a>> = self
+            .0
+            .into_iter()
+            .map(|(RowName { name, tenant }, totals)| Row { name, tenant, totals })
+            .collect();
+
+        // The sort is stable, so rows with equal tokens stay in the order of their names.
+        rows.sort_by_key(|row| Reverse(row.totals.all_tokens()));
+        rows.truncate(MAX_ROWS);
+        rows
+    }
+}
+
+/// The totals and the times to first token of each minute, by its start in Unix milliseconds.
+#[derive(Default)]
+pub(super) struct MinuteTally(BTreeMap<i64, Minute>);
+
+#[derive(Default)]
+struct Minute {
+    totals: Totals,
+    first_token: Histogram,
+}
 
 impl MinuteTally {
     pub(super) fn add(&mut self, record: &RecordEntry) {
-        let (totals, histogram) =
-            self.0.entry(record.began_unix_ms.div_euclid(MINUTE_MS) * MINUTE_MS).or_default();
-        *totals += Totals::of(record);
-        if let Some(micros) = record.first_token_us {
-            *histogram
-                .entry(((micros.max(1) as f64).log2() * BUCKETS_PER_DOUBLING).ceil() as u32)
-                .or_default() += 1;
+        let start = round_down(record.began_unix_ms, MINUTE_MS);
+        let minute = self.0.entry(start).or_default();
+
+        minute.totals += Totals::of(record);
+
+        // A request that ended without a token has no such time, and must not lower the percentiles.
+        if let Some(microseconds) = record.first_token_us {
+            minute.first_token.add(microseconds);
         }
     }
 
+    /// Returns one point of the chart for each minute that had a request.
     pub(super) fn report(&self) -> Value {
-        let minutes = self.0.iter().map(|(minute, (totals, histogram))| {
-            let [p50, p95] = [50, 95].map(|percent| {
-                let rank = (histogram.values().sum::<u64>() * percent).div_ceil(100);
-                let mut below = 0;
-                let (bucket, _) = histogram.iter().find(|(_, count)| {
-                    below += **count;
-                    below >= rank
-                })?;
-                Some((f64::from(*bucket) / BUCKETS_PER_DOUBLING).exp2() / 1e6)
-            });
-            json!({ "time_unix_ms": minute, "totals": totals, "first_token_p50_s": p50, "first_token_p95_s": p95 })
+        let points = self.0.iter().map(|(start, minute)| {
+            json!({
+                "time_unix_ms": start,
+                "totals": minute.totals,
+                "first_token_p50_s": minute.first_token.percentile_in_seconds(50),
+                "first_token_p95_s": minute.first_token.percentile_in_seconds(95),
+            })
         });
-        minutes.collect()
+
+        points.collect()
     }
+}
+
+/// The number of durations in each bucket. The buckets grow by a constant factor, since times range from milliseconds to minutes.
+#[derive(Default)]
+struct Histogram(BTreeMap<u32, u64>);
+
+impl Histogram {
+    fn add(&mut self, microseconds: u64) {
+        // Rounding up makes a bucket stand for its upper end, so that a percentile is never too low.
+        let doublings = (microseconds.max(1) as f64).log2();
+        let bucket = (doublings * BUCKETS_PER_DOUBLING).ceil() as u32;
+
+        *self.0.entry(bucket).or_default() += 1;
+    }
+
+    /// Returns the duration that this share of all durations does not exceed, or `None` if there are none.
+    fn percentile_in_seconds(&self, percent: u64) -> Option<f64> {
+        let all: u64 = self.0.values().sum();
+        let needed = (all * percent).div_ceil(100);
+
+        let mut seen = 0;
+        for (bucket, count) in &self.0 {
+            seen += count;
+            if seen >= needed {
+                let doublings = f64::from(*bucket) / BUCKETS_PER_DOUBLING;
+                return Some(doublings.exp2() / MICROSECONDS_PER_SECOND);
+            }
+        }
+
+        None
+    }
+}
+
+/// Returns the start of the hour or the minute in which a time lies.
+fn round_down(unix_ms: i64, period_ms: i64) -> i64 {
+    unix_ms.div_euclid(period_ms) * period_ms
 }
 
 #[cfg(test)]
@@ -179,12 +307,12 @@ mod tests {
         settled.merge(later);
         recent.add(record("a", "ann", 2, 32));
 
-        let own = report([&settled, &recent], HOUR_MS, Some(("a", "ann")));
+        let own = report(&[&settled, &recent], HOUR_MS, Some(PersonFilter { tenant: "a", user: "ann" }));
         assert_eq!([0, 1].map(|hour| own["hours"][hour][1]["prompt_tokens"].clone()), [10, 32]);
         assert_eq!(own["by_model"][0]["totals"]["prompt_tokens"], 42);
         assert!(!own.to_string().contains("bob"));
 
-        let all = report([&settled, &recent], 0, None);
+        let all = report(&[&settled, &recent], 0, None);
         assert_eq!(
             [0, 1, 2].map(|row| all["by_person"][row]["totals"]["prompt_tokens"].clone()),
             [43, 16, 4]

@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::tally::{HOUR_MS, HourlyTally, MinuteTally, report};
+use super::tally::{HOUR_MS, HourlyTally, MinuteTally, PersonFilter, report};
 use crate::records;
 
 const MAX_HOURS: i64 = 31 * 24;
@@ -90,8 +90,8 @@ impl UsageCache {
     }
 
     pub(super) async fn sums(&self, Period { since }: Period, only: Option<&Person>) -> Value {
-        let only = only.map(|person| (person.tenant.as_str(), person.name.as_str()));
-        self.view(|sums| report([&sums.settled.tally, &sums.recent.tally], since, only)).await
+        let only = only.map(|person| PersonFilter { tenant: person.tenant.as_str(), user: &person.name });
+        self.view(|sums| report(&[&sums.settled.tally, &sums.recent.tally], since, only)).await
     }
 
     pub(super) async fn last_hour(&self) -> Value {
