@@ -11,7 +11,8 @@ use helixflow_model::{Fence, ReplicaId, SchedulingState};
 use super::{
     ShortfallReason,
     demand::{Demand, DrainingReplica},
-    planner::{Freed, Planner},
+    fill::Freed,
+    planner::Planner,
 };
 use crate::state::{MAX_MOVES, Move, MoveReason, Replica};
 
