@@ -18,6 +18,7 @@ pub mod embedding_model;
 pub mod engine_failover;
 pub mod families;
 pub mod fault_proxy;
+pub mod fleet;
 pub mod http;
 pub mod key_client;
 pub mod llamacpp;

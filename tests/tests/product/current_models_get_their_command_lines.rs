@@ -5,101 +5,91 @@ use std::fs;
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
-use helixflow_tests::cluster::TestCluster;
 use helixflow_tests::families::coding_models;
+use helixflow_tests::fleet::{Fleet, FleetSetup};
 use helixflow_tests::program::{stderr_of, stdout_of};
-use helixflow_tests::stand_in_hub::{COMMIT, StandInHub};
+use helixflow_tests::stand_in_hub::{COMMIT, TOKEN};
 use helixflow_tests::{stand_in_facts, workspace_root};
 use serde_json::{Value, json};
-use tempfile::TempDir;
 
-use crate::models_are_served_by_their_names::{repository, start};
+use crate::models_are_served_by_their_names::repository;
 use crate::vllm_computes_for_nodes::path;
 
 /// The memory of eight H200 in MiB.
 const MEMORY: u64 = 8 * 143_771;
 
-/// Two machines with the shipped vLLM configuration, whose program never starts.
-struct Fleet {
-    cluster: TestCluster,
-    _hub: StandInHub,
-    folder: TempDir,
+/// Starts two machines with the shipped vLLM configuration, whose program never starts.
+fn start(setup: FleetSetup, python: &Value) -> Result<Fleet> {
+    for model in coding_models() {
+        setup.hub.publish(model.repo, repository(&model));
+    }
+
+    let shipped = fs::read_to_string(workspace_root().join("cluster-configs/engines/vllm.toml"))?;
+    let keys = format!("python = {python}\nallow_remote_code = true\nsequences =");
+    setup.set_engine_file(
+        &shipped.replace(r#""vllm", "serve""#, r#""false", "serve""#).replace("sequences =", &keys),
+    )?;
+
+    let memory = format!("--memory={MEMORY}");
+    let options = ["--coordinators=1", "--nodes=2", "--threads=1", "--gpus=8", &memory];
+    let fleet = setup.start_with_variables(&options, &[("HF_TOKEN", TOKEN)])?;
+
+    stdout_of(fleet.cluster.run(&["model", "remove", "tiny"])?)?;
+    Ok(fleet)
 }
 
-impl Fleet {
-    fn start(folder: TempDir, python: &Value) -> Result<Self> {
-        let hub = StandInHub::start()?;
-        let file = folder.path().join("vllm.toml");
-        coding_models().iter().for_each(|model| hub.publish(model.repo, repository(model)));
+/// Returns the dry run of a deployment and its notes. The machine that runs this test may lack the host memory for it.
+fn plan(fleet: &Fleet, keys: &Value) -> Result<(Value, String)> {
+    let file = fleet.folder().join("models.json");
+    fs::write(&file, json!({ "deployments": { "m": keys } }).to_string())?;
 
-        let shipped = fs::read_to_string(workspace_root().join("cluster-configs/engines/vllm.toml"))?;
-        let keys = format!("python = {python}\nallow_remote_code = true\nsequences =");
-        fs::write(
-            &file,
-            shipped.replace(r#""vllm", "serve""#, r#""false", "serve""#).replace("sequences =", &keys),
-        )?;
+    let output = fleet.cluster.run(&[
+        "apply",
+        "--dry-run",
+        "--json",
+        "--skip-engine-check",
+        "-f",
+        &file.to_string_lossy(),
+    ])?;
 
-        let engine = format!("--engine={}", file.display());
-        let memory = format!("--memory={MEMORY}");
-        let cluster =
-            start(&hub, &["--coordinators=1", "--nodes=2", "--threads=1", "--gpus=8", &memory, &engine])?;
-        stdout_of(cluster.run(&["model", "remove", "tiny"])?)?;
-        Ok(Self { cluster, _hub: hub, folder })
-    }
+    let notes = stderr_of(&output);
+    let planned: Value = serde_json::from_str(&stdout_of(output)?)?;
+    Ok((planned["deployments"][0].clone(), notes))
+}
 
-    /// Returns the dry run of a deployment and its notes. The machine that runs this test may lack the host memory for it.
-    fn plan(&self, keys: &Value) -> Result<(Value, String)> {
-        let file = self.folder.path().join("models.json");
-        fs::write(&file, json!({ "deployments": { "m": keys } }).to_string())?;
-
-        let output = self.cluster.run(&[
-            "apply",
-            "--dry-run",
-            "--json",
-            "--skip-engine-check",
-            "-f",
-            &file.to_string_lossy(),
-        ])?;
-
-        let notes = stderr_of(&output);
-        let planned: Value = serde_json::from_str(&stdout_of(output)?)?;
-        Ok((planned["deployments"][0].clone(), notes))
-    }
-
-    /// Compares each model with its documented row, and returns its command lines. With `tunes`, also those with its tuning.
-    fn command_lines(&self, tunes: bool) -> Result<Vec<Value>> {
-        let page = fs::read_to_string(workspace_root().join("docs/serve/recipes.md"))?;
-        let mut lines = Vec::new();
-        let mut wrong = String::new();
-        for model in coding_models() {
-            let mut keys = json!({ "model": model.repo });
-            let (mut planned, mut notes) = self.plan(&keys)?;
-            if notes.contains(&format!("--trust-remote-code {COMMIT}")) {
-                keys["trust_remote_code"] = json!(COMMIT);
-                (planned, notes) = self.plan(&keys)?;
-            }
-
-            let is_expected =
-                |line: &str| !line.contains("warning") || line.ends_with("use a machine with more memory");
-            ensure!(notes.lines().all(is_expected), "{notes}");
-
-            let row = row(model.repo, &planned)?;
-            wrong.extend((!page.lines().any(|line| line == row)).then(|| format!("{row}\n")));
-            lines.push(planned["command"].clone());
-
-            let tuning: Vec<&Value> =
-                planned["tuning"]["arguments"].as_object().context("a tuning")?.values().collect();
-            if tunes && !tuning.is_empty() {
-                keys["engine"] = json!("vllm");
-                keys["engine_args"] = json!(tuning);
-                lines.push(self.plan(&keys)?.0["command"].clone());
-            }
+/// Compares each model with its documented row, and returns its command lines. With `tunes`, also those with its tuning.
+fn command_lines(fleet: &Fleet, tunes: bool) -> Result<Vec<Value>> {
+    let page = fs::read_to_string(workspace_root().join("docs/serve/recipes.md"))?;
+    let mut lines = Vec::new();
+    let mut wrong = String::new();
+    for model in coding_models() {
+        let mut keys = json!({ "model": model.repo });
+        let (mut planned, mut notes) = plan(fleet, &keys)?;
+        if notes.contains(&format!("--trust-remote-code {COMMIT}")) {
+            keys["trust_remote_code"] = json!(COMMIT);
+            (planned, notes) = plan(fleet, &keys)?;
         }
 
-        ensure!(wrong.is_empty(), "docs/serve/recipes.md lacks these rows:\n{wrong}");
+        let is_expected =
+            |line: &str| !line.contains("warning") || line.ends_with("use a machine with more memory");
+        ensure!(notes.lines().all(is_expected), "{notes}");
 
-        Ok(lines)
+        let row = row(model.repo, &planned)?;
+        wrong.extend((!page.lines().any(|line| line == row)).then(|| format!("{row}\n")));
+        lines.push(planned["command"].clone());
+
+        let tuning: Vec<&Value> =
+            planned["tuning"]["arguments"].as_object().context("a tuning")?.values().collect();
+        if tunes && !tuning.is_empty() {
+            keys["engine"] = json!("vllm");
+            keys["engine_args"] = json!(tuning);
+            lines.push(plan(fleet, &keys)?.0["command"].clone());
+        }
     }
+
+    ensure!(wrong.is_empty(), "docs/serve/recipes.md lacks these rows:\n{wrong}");
+
+    Ok(lines)
 }
 
 fn row(repo: &str, planned: &Value) -> Result<String> {
@@ -146,38 +136,38 @@ fn ten_models_get_their_documented_rows() -> Result<()> {
         ))
     };
 
-    let folder = tempfile::tempdir()?;
+    let setup = FleetSetup::new()?;
     stand_in_facts::install(
-        folder.path(),
+        setup.folder(),
         "0.36.0",
         &configs.iter().filter_map(known).collect::<Vec<_>>(),
         "",
     )?;
 
-    let python = stand_in_facts::python_of(folder.path());
-    let fleet = Fleet::start(folder, &python)?;
+    let python = stand_in_facts::python_of(setup.folder());
+    let fleet = start(setup, &python)?;
     for (key, value, flag) in [
         ("sleep", json!(true), "--enable-sleep-mode"),
         ("lora", json!({ "max_per_batch": 1 }), "--enable-lora"),
         ("prefill", json!({}), "--kv-transfer-config"),
     ] {
         let keys = json!({ "model": "moonshotai/Kimi-K3", "engine": "vllm", key: value });
-        let command = fleet.plan(&keys).context(key)?.0["command"].to_string();
+        let command = plan(&fleet, &keys).context(key)?.0["command"].to_string();
         assert!(command.contains("--nnodes") && command.contains(flag), "{command}");
     }
 
-    fleet.command_lines(false).map(drop)
+    command_lines(&fleet, false).map(drop)
 }
 
 #[test]
 #[ignore = "needs vLLM 0.36: make verify-vllm-versions"]
 fn the_newest_vllm_has_each_architecture_and_its_parser_accepts_each_command_line() -> Result<()> {
     let python = path("HELIXFLOW_TEST_VLLM_NEWEST")?;
-    let fleet = Fleet::start(tempfile::tempdir()?, &json!(python))?;
+    let fleet = start(FleetSetup::new()?, &json!(python))?;
     let has_answered = |node| fleet.cluster.data_dir().join(node).join("engine-vllm.json").exists();
     fleet.cluster.wait_for("the answers of vLLM", |_| has_answered("node-1") && has_answered("node-2"))?;
 
-    let mut lines = fleet.command_lines(true)?;
+    let mut lines = command_lines(&fleet, true)?;
     let count = lines.len();
     lines.push(json!(["vllm", "serve", "model", "--renamed-flag"]));
     let mut parser = Command::new(python);

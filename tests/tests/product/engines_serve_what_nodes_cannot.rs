@@ -13,14 +13,13 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
-use helixflow_tests::cluster::{TestCluster, new_data_dir};
 use helixflow_tests::engine_failover::wait_for_two_replicas;
+use helixflow_tests::fleet::{Fleet, FleetSetup};
 use helixflow_tests::program::stdout_of;
 use helixflow_tests::sse::EventStream;
 use helixflow_tests::tiny_repository::tiny_repository;
 use helixflow_tests::{http, python, workspace_root};
 use serde_json::{Map, Value, json};
-use tempfile::TempDir;
 
 use crate::reasoning_and_calls_are_parsed::{ANSWER, TEMPLATE};
 
@@ -63,87 +62,61 @@ pub(crate) fn write_model(parent: &Path, name: &str) -> Result<String> {
     Ok(parent.join(name).display().to_string())
 }
 
-/// A cluster, and the folder of its models and engines.
-struct Fleet(TestCluster, TempDir);
+fn start(nodes: &str, models: &[&str]) -> Result<Fleet> {
+    start_as("vllm", nodes, models)
+}
 
-impl Fleet {
-    fn start(nodes: &str, models: &[&str]) -> Result<Self> {
-        Self::start_as("vllm", nodes, models)
+fn start_as(dialect: &str, nodes: &str, models: &[&str]) -> Result<Fleet> {
+    let mut setup = FleetSetup::new()?;
+    setup.set_engines(&[json!({
+        "name": "scripted",
+        "dialect": dialect,
+        "command": setup.stand_in("stand_in_engine.py", &["1", dialect])?,
+        "tool_call_parsers": { "llama": "own" },
+    })])?;
+    setup.order("script", &json!({ "harbour": ANSWER }).to_string())?;
+
+    setup.model = write_model(setup.folder(), models[0])?;
+    let fleet = setup.start(&["--coordinators=1", "--gpus=4", "--nodes", nodes])?;
+
+    for name in &models[1..] {
+        fleet.cluster.add_model(&[&write_model(fleet.folder(), name)?])?;
     }
 
-    fn start_as(dialect: &str, nodes: &str, models: &[&str]) -> Result<Self> {
-        let folder = tempfile::tempdir()?;
-        fs::write(folder.path().join("script"), json!({ "harbour": ANSWER }).to_string())?;
+    Ok(fleet)
+}
 
-        let command = json!([
-            python()?,
-            workspace_root().join("tests/scripts/stand_in_engine.py"),
-            "{port}",
-            folder.path(),
-            "1",
-            dialect
-        ]);
-        let engine = json!({ "name": "scripted", "dialect": dialect, "command": command, "tool_call_parsers": { "llama": "own" } });
-        let file = folder.path().join("engine.toml");
-        fs::write(&file, toml::to_string(&json!({ "engines": [engine] }))?)?;
+fn check_refusal(fleet: &Fleet, path: &str, request: &Value, complaint: &str) -> Result<()> {
+    let (status, body) = fleet.post(path, request)?;
+    ensure!(status == 400 && body.to_string().contains(complaint), "{status} {body} lacks {complaint:?}");
+    Ok(())
+}
 
-        let models: Vec<String> =
-            models.iter().map(|name| write_model(folder.path(), name)).collect::<Result<_>>()?;
-        let file = file.display().to_string();
-        let options =
-            ["--coordinators=1", "--gpus=4", "--nodes", nodes, "--engine", &file, "--model", &models[0]];
-        let cluster = TestCluster::start_in(new_data_dir()?, &options, &[])?;
-        models[1..].iter().try_for_each(|model| cluster.add_model(&[model]))?;
-        Ok(Self(cluster, folder))
-    }
+/// Lets the next answer stop before these positions, and restarts its node at each one.
+fn kill_at<T>(fleet: &Fleet, positions: &[usize], send: impl FnOnce() -> Result<T>) -> Result<T> {
+    let cluster = &fleet.cluster;
+    let folder = fleet.folder();
+    wait_for_two_replicas(cluster)?;
+    positions.iter().try_for_each(|position| fs::write(folder.join(format!("hold-{position}")), ""))?;
 
-    fn address(&self) -> Result<String> {
-        self.0.process("coordinator-1")?.api.context("an HTTP interface")
-    }
-
-    fn post(&self, path: &str, request: &Value) -> Result<(u16, Value)> {
-        let (status, body) = http::post_json(&self.address()?, path, &request.to_string())?;
-        Ok((status, serde_json::from_str(&body).context(body)?))
-    }
-
-    fn check_refusal(&self, path: &str, request: &Value, complaint: &str) -> Result<()> {
-        let (status, body) = self.post(path, request)?;
-        ensure!(status == 400 && body.to_string().contains(complaint), "{status} {body} lacks {complaint:?}");
-        Ok(())
-    }
-
-    /// Lets the next answer stop before these positions, and restarts its node at each one.
-    fn kill_at<T>(&self, positions: &[usize], send: impl FnOnce() -> Result<T>) -> Result<T> {
-        let Self(cluster, folder) = self;
+    let held = |node: &&str| folder.join(format!("held-{node}"));
+    let holder = || ["node-1", "node-2"].into_iter().find(|node| held(node).exists());
+    let client = send()?;
+    for _ in positions {
+        cluster.wait_for("an engine in the middle of the answer", |_| holder().is_some())?;
         wait_for_two_replicas(cluster)?;
-        positions
-            .iter()
-            .try_for_each(|position| fs::write(folder.path().join(format!("hold-{position}")), ""))?;
-
-        let held = |node: &&str| folder.path().join(format!("held-{node}"));
-        let holder = || ["node-1", "node-2"].into_iter().find(|node| held(node).exists());
-        let client = send()?;
-        for _ in positions {
-            cluster.wait_for("an engine in the middle of the answer", |_| holder().is_some())?;
-            wait_for_two_replicas(cluster)?;
-            let node = holder().context("a node")?;
-            fs::remove_file(held(&node))?;
-            cluster.restart(node)?;
-        }
-
-        Ok(client)
+        let node = holder().context("a node")?;
+        fs::remove_file(held(&node))?;
+        cluster.restart(node)?;
     }
 
-    /// Returns the latest request on an engine's chat route.
-    fn last_chat(&self) -> Result<Value> {
-        Ok(serde_json::from_slice(&fs::read(self.1.path().join("last-chat"))?)?)
-    }
+    Ok(client)
 }
 
 #[test]
 fn a_model_without_a_tokenizer_answers_through_kills_unless_its_call_changes() -> Result<()> {
-    let fleet = Fleet::start("2", &["unknown"])?;
-    let folder = &fleet.1;
+    let fleet = start("2", &["unknown"])?;
+    let folder = fleet.folder();
     let arguments = r#"{"port":"Vík","berth":3}"#;
     let parsed = json!([
         ["reasoning", "The tide is low."],
@@ -151,16 +124,17 @@ fn a_model_without_a_tokenizer_answers_through_kills_unless_its_call_changes() -
         ["name", "depth"],
         ["arguments", arguments]
     ]);
-    fs::write(folder.path().join("parsed"), parsed.to_string())?;
+    fs::write(folder.join("parsed"), parsed.to_string())?;
     let mut client = Command::new(python()?);
     client.arg(workspace_root().join("tests/scripts/reasoning_stream.py")).args([
-        &fleet.address()?,
+        &fleet.api()?,
         "unknown",
         "messages",
     ]);
     let mut read = |positions: &[usize]| {
-        let client = fleet
-            .kill_at(positions, || Ok(client.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?))?;
+        let client = kill_at(&fleet, positions, || {
+            Ok(client.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?)
+        })?;
         anyhow::Ok(serde_json::from_str::<Value>(&stdout_of(client.wait_with_output()?)?)?)
     };
     let expected = json!(["The tide is low.", "Let me look.", [["depth", { "port": "Vík", "berth": 3 }]]]);
@@ -168,10 +142,10 @@ fn a_model_without_a_tokenizer_answers_through_kills_unless_its_call_changes() -
     // The engine's parser cannot begin inside a call, so the call must come out the same again.
     let error = format!("{:?}", read(&[41]).expect_err("another call"));
     assert!(error.contains("overloaded_error"), "{error}");
-    fs::write(folder.path().join("deterministic"), "")?;
+    fs::write(folder.join("deterministic"), "")?;
     assert_eq!(read(&[41])?, expected);
 
-    let sent = fleet.last_chat()?;
+    let sent = fleet.read_note("last-chat")?;
     assert_eq!(
         sent["arguments"],
         json!(["1", "vllm", "--tool-call-parser", "own", "--enable-auto-tool-choice"])
@@ -184,12 +158,13 @@ fn a_model_without_a_tokenizer_answers_through_kills_unless_its_call_changes() -
     let thinking = json!({ "model": "unknown", "max_tokens": 2000, "thinking": { "type": "enabled", "budget_tokens": 1100 },
         "messages": [{ "role": "user", "content": "Think." }] });
     assert_eq!(fleet.post("/v1/messages", &thinking)?.0, 200);
-    assert_eq!(fs::read_to_string(folder.path().join("refused-budget"))?, "1100");
+    assert_eq!(fs::read_to_string(folder.join("refused-budget"))?, "1100");
     let chat = |text: &str| json!({ "model": "unknown", "messages": [{ "role": "user", "content": text }], "max_tokens": 99 });
     assert_eq!(fleet.post("/v1/messages/count_tokens", &chat("a"))?.1["input_tokens"], CHAT_TOKENS);
     assert_eq!(fleet.post("/v1/chat/completions", &chat("a"))?.1["usage"]["prompt_tokens"], CHAT_TOKENS);
-    fleet.check_refusal("/v1/messages", &chat("overflow"), "prompt is too long")?;
-    fleet.check_refusal(
+    check_refusal(&fleet, "/v1/messages", &chat("overflow"), "prompt is too long")?;
+    check_refusal(
+        &fleet,
         "/v1/completions",
         &json!({ "model": "unknown", "prompt": "a" }),
         "only answers chats",
@@ -216,30 +191,30 @@ pub(crate) fn questions(model: &str, text: &str, base64: &str) -> [(&'static str
 
 #[test]
 fn an_engine_that_ignores_token_ids_continues_the_text() -> Result<()> {
-    let fleet = Fleet::start("2", &["unknown"])?;
+    let fleet = start("2", &["unknown"])?;
     let text = "The tide is low at noon.";
-    fs::write(fleet.1.path().join("parsed"), json!([["content", text]]).to_string())?;
-    fs::write(fleet.1.path().join("ignores-ids"), "")?;
+    fs::write(fleet.folder().join("parsed"), json!([["content", text]]).to_string())?;
+    fs::write(fleet.folder().join("ignores-ids"), "")?;
 
     let request =
         json!({ "model": "unknown", "stream": true, "messages": [{ "role": "user", "content": "When?" }] });
     let mut stream =
-        fleet.kill_at(&[11], || EventStream::open(&fleet.0, "/v1/chat/completions", &request, &[]))?;
+        kill_at(&fleet, &[11], || EventStream::open(&fleet.cluster, "/v1/chat/completions", &request, &[]))?;
     assert_eq!(stream.completion(|_| Ok(()))?.0, text);
-    assert_eq!(fleet.last_chat()?["continue_final_message"], true);
+    assert_eq!(fleet.read_note("last-chat")?["continue_final_message"], true);
 
     Ok(())
 }
 
 #[test]
 fn an_answer_about_an_image_continues_in_its_reasoning_and_in_its_call() -> Result<()> {
-    let fleet = Fleet::start("2", &["vision"])?;
+    let fleet = start("2", &["vision"])?;
     let [(path, mut request), ..] = questions("vision", "harbour", GIF_BASE64);
     request["tools"] = json!([{ "type": "function", "function": { "name": "depth" } }]);
     request["stream"] = json!(true);
     let positions =
         [ANSWER.find("is low").context("reasoning")?, ANSWER.find("berth").context("an argument")? + 2];
-    let mut stream = fleet.kill_at(&positions, || EventStream::open(&fleet.0, path, &request, &[]))?;
+    let mut stream = kill_at(&fleet, &positions, || EventStream::open(&fleet.cluster, path, &request, &[]))?;
 
     let mut all = String::new();
     let mut last = Value::Null;
@@ -264,7 +239,7 @@ fn check_images(fleet: &Fleet) -> Result<()> {
     let image =
         json!({ "type": "image_url", "image_url": { "url": format!("data:image/gif;base64,{GIF_BASE64}") } });
     for (path, mut request) in questions("vision", "harbour", GIF_BASE64) {
-        fs::write(fleet.1.path().join("last-chat"), "")?;
+        fs::write(fleet.folder().join("last-chat"), "")?;
 
         // The engine refuses this, and then misses the image once.
         request["thinking_token_budget"] = json!(300);
@@ -272,12 +247,12 @@ fn check_images(fleet: &Fleet) -> Result<()> {
         let (status, answer) = fleet.post(path, &request)?;
         assert!(status == 200 && answer.to_string().contains("Let me look."), "{answer}");
         assert_eq!(
-            fleet.last_chat()?["messages"][0]["content"],
+            fleet.read_note("last-chat")?["messages"][0]["content"],
             json!([image, { "type": "text", "text": "harbour" }])
         );
 
         request["model"] = json!("text");
-        fleet.check_refusal(path, &request, "does not take images")?;
+        check_refusal(fleet, path, &request, "does not take images")?;
     }
 
     // The node parses the answer, so the engine needs no parser.
@@ -285,7 +260,7 @@ fn check_images(fleet: &Fleet) -> Result<()> {
     request["tools"] = json!([{ "type": "function", "function": { "name": "depth" } }]);
 
     let answer = fleet.post(path, &request)?.1;
-    let sent = fleet.last_chat()?;
+    let sent = fleet.read_note("last-chat")?;
     let message = &answer["choices"][0]["message"];
     assert_eq!(
         [&message["reasoning_content"], &message["tool_calls"][0]["function"]["name"]],
@@ -313,8 +288,8 @@ fn check_downloads(fleet: &Fleet) -> Result<()> {
     let host = server.local_addr()?;
     let [(path, mut request), ..] = questions("vision", "harbour", "");
     request["messages"][0]["content"][0]["image_url"] = json!(format!("http://{host}/a.gif"));
-    fleet.check_refusal(path, &request, "images.allowed_hosts")?;
-    fleet.0.configure_coordinators(&format!("images = {{ allowed_hosts = [\"{host}\"] }}"))?;
+    check_refusal(fleet, path, &request, "images.allowed_hosts")?;
+    fleet.cluster.configure_coordinators(&format!("images = {{ allowed_hosts = [\"{host}\"] }}"))?;
 
     let serving = std::thread::spawn(move || -> Result<()> {
         for response in [
@@ -329,9 +304,9 @@ fn check_downloads(fleet: &Fleet) -> Result<()> {
     });
 
     assert_eq!(fleet.post(path, &request)?.0, 200);
-    assert!(fleet.last_chat()?["messages"].to_string().contains(GIF_BASE64));
+    assert!(fleet.read_note("last-chat")?["messages"].to_string().contains(GIF_BASE64));
 
-    fleet.check_refusal(path, &request, "302 Found")?;
+    check_refusal(fleet, path, &request, "302 Found")?;
     serving.join().ok().context("the server has panicked")?
 }
 
@@ -339,14 +314,15 @@ fn check_audio_and_scores(fleet: &Fleet) -> Result<()> {
     let transcribe = |model: &str, format: &str| {
         let fields =
             [("model", model.as_bytes()), ("file", b"Good morning"), ("response_format", format.as_bytes())];
-        http::post_form(&fleet.address()?, "/v1/audio/transcriptions", &fields)
+        http::post_form(&fleet.api()?, "/v1/audio/transcriptions", &fields)
     };
 
     assert_eq!(transcribe("speech", "text")?, (200, "Good morning\n".to_owned()));
     assert_eq!(transcribe("speech", "srt")?.1, "1\n00:00:00,000 --> 00:00:01,500\nGood morning\n\n");
     assert!(transcribe("reranker", "json")?.1.contains("use a speech recognition model"));
 
-    fleet.check_refusal(
+    check_refusal(
+        fleet,
         "/v1/completions",
         &json!({ "model": "speech", "prompt": "a" }),
         "/v1/audio/transcriptions",
@@ -372,16 +348,16 @@ fn check_limits(fleet: &Fleet) -> Result<()> {
     let [(path, too_large), ..] = questions("vision", "a", &"A".repeat(33 << 20));
     let numbers = format!(r#"{{"model": "vision", "base64": [{}0]}}"#, "0,".repeat(15 << 20));
     for body in [too_large.to_string(), numbers] {
-        assert_eq!(http::post_json(&fleet.address()?, path, &body)?.0, 413);
+        assert_eq!(http::post_json(&fleet.api()?, path, &body)?.0, 413);
     }
 
     let fields = [("model", &b"speech"[..]), ("file", &vec![0; (25 << 20) + 1])];
-    assert_eq!(http::post_form(&fleet.address()?, "/v1/audio/transcriptions", &fields)?.0, 413);
+    assert_eq!(http::post_form(&fleet.api()?, "/v1/audio/transcriptions", &fields)?.0, 413);
 
     let [(_, bomb), ..] = questions("vision", "a", "R0lGODlh/////wAA");
-    fleet.check_refusal(path, &bomb, "65535 x 65535 pixels")?;
+    check_refusal(fleet, path, &bomb, "65535 x 65535 pixels")?;
 
-    let status = fs::read_to_string(format!("/proc/{}/status", fleet.0.process("coordinator-1")?.pid))?;
+    let status = fs::read_to_string(format!("/proc/{}/status", fleet.cluster.process("coordinator-1")?.pid))?;
     let peak: u64 = status
         .split("VmHWM:")
         .nth(1)
@@ -400,7 +376,7 @@ fn check_limits(fleet: &Fleet) -> Result<()> {
 
 #[test]
 fn images_audio_and_documents_reach_their_engines_within_limits() -> Result<()> {
-    let fleet = Fleet::start("1", &["vision", "text", "speech", "reranker"])?;
+    let fleet = start("1", &["vision", "text", "speech", "reranker"])?;
     check_images(&fleet)?;
     check_audio_and_scores(&fleet)?;
     check_limits(&fleet)?;
@@ -409,12 +385,12 @@ fn images_audio_and_documents_reach_their_engines_within_limits() -> Result<()> 
 
 #[test]
 fn a_chat_that_could_hang_sglang_is_refused() -> Result<()> {
-    let fleet = Fleet::start_as("sglang", "1", &["unknown"])?;
+    let fleet = start_as("sglang", "1", &["unknown"])?;
     let path = "/v1/chat/completions";
     let mut request = json!({ "model": "unknown", "messages": [{ "role": "user", "content": "harbour" }], "max_tokens": 100 });
     let (status, answer) = fleet.post(path, &request)?;
     assert_eq!(status, 200, "{answer}");
 
     request["ignore_eos"] = json!(true);
-    fleet.check_refusal(path, &request, "leave out ignore_eos")
+    check_refusal(&fleet, path, &request, "leave out ignore_eos")
 }

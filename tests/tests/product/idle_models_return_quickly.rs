@@ -4,70 +4,49 @@
 use std::fs;
 
 use anyhow::{Context, Result, ensure};
-use helixflow_tests::cluster::{TIMEOUT, TestCluster, is_alive, write_tiny_model};
+use helixflow_tests::cluster::{TestCluster, is_alive};
+use helixflow_tests::fleet::{Fleet, FleetSetup};
+use helixflow_tests::http;
 use helixflow_tests::program::stdout_of;
-use helixflow_tests::{http, python, workspace_root};
 use serde_json::{Value, json};
-use tempfile::TempDir;
 
-struct Fleet {
-    cluster: TestCluster,
-    folder: TempDir,
-    model: String,
+fn start() -> Result<Fleet> {
+    let setup = FleetSetup::new()?;
+    let engine = |name: &str| {
+        anyhow::Ok(json!({
+            "name": name,
+            "dialect": name,
+            "command": setup.stand_in("stand_in_engine.py", &["2", name, "{gpus}"])?,
+            "sleep_arguments": ["--enable-sleep-mode"],
+        }))
+    };
+    setup.set_engines(&[engine("vllm")?, engine("sglang")?])?;
+    setup.order("own-gpus", "")?;
+
+    setup.start(&["--coordinators=1", "--nodes=1", "--gpus=2"])
 }
 
-impl Fleet {
-    fn start() -> Result<Self> {
-        let folder = tempfile::tempdir()?;
-        let python = python()?;
-        let script = workspace_root().join("tests/scripts/stand_in_engine.py");
-        let engines = ["vllm", "sglang"].map(|name| {
-            let command = json!([python, script, "{port}", folder.path(), "2", name, "{gpus}"]);
-            json!({ "name": name, "dialect": name, "command": command, "sleep_arguments": ["--enable-sleep-mode"] })
-        });
+/// Deploys a model that stops after an idle second.
+fn deploy(fleet: &Fleet, name: &str, mut keys: Value) -> Result<String> {
+    keys["model"] = json!(fleet.model);
+    keys["autoscaling"] = json!({ "min": 0, "max": 1, "scale_down_delay_s": 1 });
 
-        let file = folder.path().join("engine.toml");
-        fs::write(&file, toml::to_string(&json!({ "engines": engines }))?)?;
-        fs::write(folder.path().join("own-gpus"), "")?;
+    stdout_of(fleet.apply(&json!({ name: keys }), &[])?)
+}
 
-        let cluster = TestCluster::start_tiny(&[
-            "--coordinators=1",
-            "--nodes=1",
-            "--gpus=2",
-            &format!("--engine={}", file.display()),
-        ])?;
-        Ok(Self { cluster, model: write_tiny_model(folder.path())?, folder })
-    }
+/// Returns the model that answers.
+fn ask(fleet: &Fleet, model: &str, prompt: &Value) -> Result<Value> {
+    let (status, mut answer) =
+        fleet.complete(&json!({ "model": model, "prompt": prompt, "max_tokens": 2 }))?;
+    ensure!(status == 200, "{answer}");
 
-    fn apply(&self, name: &str, mut keys: Value) -> Result<String> {
-        keys["model"] = json!(self.model);
-        keys["autoscaling"] = json!({ "min": 0, "max": 1, "scale_down_delay_s": 1 });
-        stdout_of(self.cluster.run_with_input(
-            &["apply", "-f", "-", "--wait"],
-            &json!({ "deployments": { name: keys } }).to_string(),
-        )?)
-    }
+    Ok(answer["model"].take())
+}
 
-    /// Returns the model that answers.
-    fn ask(&self, model: &str, prompt: &Value) -> Result<Value> {
-        let api = self.cluster.process("coordinator-1")?.api.context("an API")?;
-        let request = json!({ "model": model, "prompt": prompt, "max_tokens": 2 });
-        let (status, body) = http::post_json_within(TIMEOUT, &api, "/v1/completions", &request.to_string())?;
-        ensure!(status == 200, "{body}");
-        Ok(serde_json::from_str::<Value>(&body)?["model"].take())
-    }
-
-    /// Returns the ends of the names of the engines' notes that begin with a prefix.
-    fn notes(&self, prefix: &str) -> Vec<String> {
-        let files = fs::read_dir(self.folder.path()).into_iter().flatten().flatten();
-        files.filter_map(|file| Some(file.file_name().to_str()?.strip_prefix(prefix)?.to_owned())).collect()
-    }
-
-    fn wait_for_engines(&self, count: usize) -> Result<()> {
-        self.cluster.wait_for("the engines", |_| {
-            self.notes("engine-").iter().filter(|pid| pid.parse().is_ok_and(is_alive)).count() == count
-        })
-    }
+fn wait_for_engines(fleet: &Fleet, count: usize) -> Result<()> {
+    fleet.cluster.wait_for("the engines", |_| {
+        fleet.notes("engine-").iter().filter(|pid| pid.parse().is_ok_and(is_alive)).count() == count
+    })
 }
 
 /// Waits until this many engines of the first node have fallen asleep.
@@ -101,34 +80,34 @@ pub(crate) fn put_to_sleep(cluster: &TestCluster, model: &str) -> Result<()> {
 
 #[test]
 fn two_models_take_turns_on_the_gpus_without_a_start_and_a_failed_wake_becomes_one() -> Result<()> {
-    let fleet = Fleet::start()?;
+    let fleet = start()?;
     let text = json!("a");
     for (count, engine) in (1..).zip(["vllm", "sglang"]) {
-        fleet.apply(engine, json!({ "engine": engine, "gpus": 2, "sleep": true }))?;
+        deploy(&fleet, engine, json!({ "engine": engine, "gpus": 2, "sleep": true }))?;
         wait_for_sleepers(&fleet.cluster, count)?;
     }
     assert!(stdout_of(fleet.cluster.run(&["status"])?)?.contains("node-1: vllm sleeps in "));
     for model in ["vllm", "sglang"] {
-        assert_eq!(fleet.ask(model, &text)?, model);
+        assert_eq!(ask(&fleet, model, &text)?, model);
     }
     assert_eq!(fleet.notes("engine-").len(), 2);
 
-    fs::write(fleet.folder.path().join("no-wake"), "")?;
-    assert_eq!(fleet.ask("vllm", &text)?, "vllm");
-    fs::write(fleet.folder.path().join("no-sleep"), "")?;
+    fs::write(fleet.folder().join("no-wake"), "")?;
+    assert_eq!(ask(&fleet, "vllm", &text)?, "vllm");
+    fs::write(fleet.folder().join("no-sleep"), "")?;
     assert_eq!(fleet.notes("engine-").len(), 3);
-    fleet.wait_for_engines(1)?;
+    wait_for_engines(&fleet, 1)?;
     stdout_of(fleet.cluster.run(&["model", "remove", "sglang"])?)?;
-    fleet.wait_for_engines(0)?;
+    wait_for_engines(&fleet, 0)?;
     assert_eq!(fleet.notes("conflict-"), [""; 0]);
     Ok(())
 }
 
 #[test]
 fn gpus_that_all_fall_off_the_bus_are_quarantined_and_lose_their_sleeper() -> Result<()> {
-    let fleet = Fleet::start()?;
+    let fleet = start()?;
     stdout_of(fleet.cluster.run(&["model", "remove", "tiny"])?)?;
-    fleet.apply("m", json!({ "engine": "vllm", "sleep": true }))?;
+    deploy(&fleet, "m", json!({ "engine": "vllm", "sleep": true }))?;
     wait_for_sleepers(&fleet.cluster, 1)?;
 
     let node = fleet.cluster.process("node-1")?.http.context("an HTTP port")?;
@@ -144,18 +123,18 @@ fn gpus_that_all_fall_off_the_bus_are_quarantined_and_lose_their_sleeper() -> Re
         status.lines().filter(|line| line.contains("node-1 GPU") && line.contains("quarantine")).count() == 2
     })?;
 
-    fleet.wait_for_engines(0)
+    wait_for_engines(&fleet, 0)
 }
 
 #[test]
 fn a_fallback_answers_under_its_own_name_and_its_request_starts_the_model() -> Result<()> {
-    let fleet = Fleet::start()?;
+    let fleet = start()?;
     let keys = |fallback: &str| json!({ "engine": "vllm", "fallback": fallback });
-    assert!(format!("{:#}", fleet.apply("m", keys("typo")).unwrap_err()).contains("typo is not served"));
+    assert!(format!("{:#}", deploy(&fleet, "m", keys("typo")).unwrap_err()).contains("typo is not served"));
 
-    fleet.apply("m", keys("tiny"))?;
-    fleet.wait_for_engines(0)?;
-    assert_eq!(fleet.ask("m", &json!("a"))?, "tiny");
+    deploy(&fleet, "m", keys("tiny"))?;
+    wait_for_engines(&fleet, 0)?;
+    assert_eq!(ask(&fleet, "m", &json!("a"))?, "tiny");
     assert_eq!(
         fleet
             .cluster
@@ -168,23 +147,23 @@ fn a_fallback_answers_under_its_own_name_and_its_request_starts_the_model() -> R
         ["tiny"]
     );
 
-    fleet.wait_for_engines(1)?;
-    assert_eq!(fleet.ask("m", &json!([5, 6]))?, "m", "token ids belong to one model");
-    assert_eq!(fleet.ask("m", &json!("a"))?, "m");
+    wait_for_engines(&fleet, 1)?;
+    assert_eq!(ask(&fleet, "m", &json!([5, 6]))?, "m", "token ids belong to one model");
+    assert_eq!(ask(&fleet, "m", &json!("a"))?, "m");
 
     Ok(())
 }
 
 #[test]
 fn a_request_that_the_fallback_refuses_waits_for_its_own_model() -> Result<()> {
-    let fleet = Fleet::start()?;
+    let fleet = start()?;
     let small = json!({ "deployments": { "small": { "model": fleet.model, "context": 64 } } });
     stdout_of(fleet.cluster.run_with_input(&["apply", "-f", "-", "--wait"], &small.to_string())?)?;
-    fleet.apply("m", json!({ "engine": "vllm", "fallback": "small" }))?;
-    fleet.wait_for_engines(0)?;
+    deploy(&fleet, "m", json!({ "engine": "vllm", "fallback": "small" }))?;
+    wait_for_engines(&fleet, 0)?;
 
     // It has far more tokens than the gateway estimates.
-    assert_eq!(fleet.ask("m", &json!("7f3a".repeat(20)))?, "m");
+    assert_eq!(ask(&fleet, "m", &json!("7f3a".repeat(20)))?, "m");
 
     Ok(())
 }

@@ -2,89 +2,61 @@
 #![expect(clippy::disallowed_methods, reason = "a test starts real processes with real files")]
 
 use std::collections::BTreeSet;
-use std::fs;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::sync::{Mutex, PoisonError, RwLock};
 use std::thread::{scope, sleep};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use helixflow_tests::cluster::{TestCluster, write_tiny_model};
+use helixflow_tests::cluster::TestCluster;
+use helixflow_tests::fleet::{Fleet, FleetSetup};
+use helixflow_tests::http;
 use helixflow_tests::program::stdout_of;
-use helixflow_tests::{http, python, workspace_root};
 use serde_json::{Value, json};
-use tempfile::TempDir;
 
-struct Fleet {
-    cluster: TestCluster,
-    model: String,
-    _folder: TempDir,
+/// Starts one node with the engines `works` and `crashes`, whose batches have two places.
+fn start(coordinators: u32, gpus: u32) -> Result<Fleet> {
+    let setup = FleetSetup::new()?;
+    let engine = |name: &str, flag: &str| {
+        let command = setup.stand_in("stand_in_engine.py", &["2", "vllm", flag])?;
+        anyhow::Ok(json!({ "name": name, "dialect": "completions", "sequences": 2, "command": command }))
+    };
+    setup.set_engines(&[engine("works", "-")?, engine("crashes", "--crash")?])?;
+
+    setup.start(&[&format!("--coordinators={coordinators}"), &format!("--gpus={gpus}"), "--nodes=1"])
 }
 
-impl Fleet {
-    /// Starts one node with the engines `works` and `crashes`, whose batches have two places.
-    fn start(coordinators: u32, gpus: u32) -> Result<Self> {
-        let folder = tempfile::tempdir()?;
-        let python = python()?;
-        let script = workspace_root().join("tests/scripts/stand_in_engine.py");
-        let engine = |name: &str, flag: &str| {
-            let command = json!([python, script, "{port}", folder.path(), "2", "vllm", flag]);
-            json!({ "name": name, "dialect": "completions", "sequences": 2, "command": command })
-        };
-
-        let file = folder.path().join("engine.toml");
-        fs::write(
-            &file,
-            toml::to_string(&json!({ "engines": [engine("works", "-"), engine("crashes", "--crash")] }))?,
-        )?;
-
-        let options = [
-            format!("--coordinators={coordinators}"),
-            format!("--gpus={gpus}"),
-            format!("--engine={}", file.display()),
-        ];
-        let cluster = TestCluster::start_tiny(&[&options[0], &options[1], &options[2], "--nodes=1"])?;
-        Ok(Self { cluster, model: write_tiny_model(folder.path())?, _folder: folder })
+fn deploy(fleet: &Fleet, names: &[&str], autoscaling: &Value) -> Result<String> {
+    let mut deployments = json!({});
+    for name in names {
+        deployments[name] = json!({ "model": fleet.model, "engine": "works", "autoscaling": autoscaling });
     }
 
-    fn apply(&self, names: &[&str], autoscaling: &Value) -> Result<String> {
-        let entry = |name: &&str| {
-            (
-                (*name).to_owned(),
-                json!({ "model": self.model, "engine": "works", "autoscaling": autoscaling }),
-            )
-        };
-        let file = json!({ "deployments": names.iter().map(entry).collect::<serde_json::Map<_, _>>() });
-        stdout_of(self.cluster.run_with_input(&["apply", "-f", "-", "--wait"], &file.to_string())?)
-    }
+    stdout_of(fleet.apply(&deployments, &[])?)
+}
 
-    fn api(&self, coordinator: u64) -> Result<String> {
-        self.cluster.process(&format!("coordinator-{coordinator}"))?.api.context("an HTTP API")
-    }
+/// Waits until the node runs a number of replicas of `m` that is accepted.
+fn wait_for_replicas(fleet: &Fleet, accepts: impl Fn(usize) -> bool) -> Result<()> {
+    fleet.cluster.wait_for("the replicas", |cluster| {
+        let status = cluster.status().unwrap_or_default();
+        let Some(replicas) = status["nodes"][0]["replicas"].as_array() else { return false };
+        let phases: Vec<_> = replicas
+            .iter()
+            .filter(|replica| replica["model"] == "m")
+            .map(|replica| &replica["phase"])
+            .collect();
+        phases.iter().all(|phase| *phase == "ready") && accepts(phases.len())
+    })
+}
 
-    /// Waits until the node runs a number of replicas of `m` that is accepted.
-    fn wait_for_replicas(&self, accepts: impl Fn(usize) -> bool) -> Result<()> {
-        self.cluster.wait_for("the replicas", |cluster| {
-            let status = cluster.status().unwrap_or_default();
-            let Some(replicas) = status["nodes"][0]["replicas"].as_array() else { return false };
-            let phases: Vec<_> = replicas
-                .iter()
-                .filter(|replica| replica["model"] == "m")
-                .map(|replica| &replica["phase"])
-                .collect();
-            phases.iter().all(|phase| *phase == "ready") && accepts(phases.len())
-        })
-    }
-
-    /// Moves the clients to a follower, since HTTP requests end with their gateway, and kills the leader.
-    fn kill_leader(&self, api: &RwLock<String>) -> Result<()> {
-        let leader =
-            self.cluster.wait_for_some("a leader", |cluster| cluster.status().ok()?["leader"].as_u64())?;
-        let follower = self.api(leader % 3 + 1)?;
-        self.cluster.wait_for("a gateway", |_| ask(&follower, "m", 1).0 == 200)?;
-        *api.write().unwrap_or_else(PoisonError::into_inner) = follower;
-        self.cluster.kill(&format!("coordinator-{leader}")).map(drop)
-    }
+/// Moves the clients to a follower, since HTTP requests end with their gateway, and kills the leader.
+fn kill_leader(fleet: &Fleet, api: &RwLock<String>) -> Result<()> {
+    let leader =
+        fleet.cluster.wait_for_some("a leader", |cluster| cluster.status().ok()?["leader"].as_u64())?;
+    let follower = fleet.api_of(leader % 3 + 1)?;
+    fleet.cluster.wait_for("a gateway", |_| ask(&follower, "m", 1).0 == 200)?;
+    *api.write().unwrap_or_else(PoisonError::into_inner) = follower;
+    fleet.cluster.kill(&format!("coordinator-{leader}")).map(drop)
 }
 
 fn ask(api: &str, model: &str, tokens: u32) -> (u16, String) {
@@ -95,11 +67,11 @@ fn ask(api: &str, model: &str, tokens: u32) -> (u16, String) {
 
 #[test]
 fn five_times_the_load_adds_replicas_and_its_end_removes_them_while_leaders_are_killed() -> Result<()> {
-    let fleet = Fleet::start(3, 4)?;
+    let fleet = start(3, 4)?;
     // A long queue time leaves no reserve, so that one client needs one replica however slow the machine is.
-    fleet.apply(&["m"], &json!({ "max": 4, "queue_time_ms": 60_000, "scale_down_delay_s": 3 }))?;
+    deploy(&fleet, &["m"], &json!({ "max": 4, "queue_time_ms": 60_000, "scale_down_delay_s": 3 }))?;
 
-    let api = RwLock::new(fleet.api(1)?);
+    let api = RwLock::new(fleet.api_of(1)?);
     let clients = AtomicUsize::new(1);
     let failures = Mutex::new(Vec::new());
     let client = |number: usize| {
@@ -124,11 +96,11 @@ fn five_times_the_load_adds_replicas_and_its_end_removes_them_while_leaders_are_
             })?;
 
             clients.store(5, Relaxed);
-            fleet.kill_leader(&api)?;
-            fleet.wait_for_replicas(|count| count >= 2)?;
+            kill_leader(&fleet, &api)?;
+            wait_for_replicas(&fleet, |count| count >= 2)?;
             clients.store(1, Relaxed);
-            fleet.kill_leader(&api)?;
-            fleet.wait_for_replicas(|count| count == 1)
+            kill_leader(&fleet, &api)?;
+            wait_for_replicas(&fleet, |count| count == 1)
         };
         let result = steps();
         clients.store(0, Relaxed);
@@ -144,13 +116,13 @@ fn five_times_the_load_adds_replicas_and_its_end_removes_them_while_leaders_are_
 
 #[test]
 fn a_hundred_requests_wake_one_replica_and_are_all_answered() -> Result<()> {
-    let fleet = Fleet::start(1, 2)?;
-    let api = fleet.api(1)?;
+    let fleet = start(1, 2)?;
+    let api = fleet.api_of(1)?;
     let run = |arguments: &[&str]| stdout_of(fleet.cluster.run(arguments)?);
     let limits = json!({ "min": 0, "max": 2, "scale_down_delay_s": 2 });
-    fleet.apply(&["m"], &limits)?;
-    fleet.wait_for_replicas(|count| count == 0)?;
-    assert!(fleet.apply(&["m"], &limits)?.contains("m unchanged"));
+    deploy(&fleet, &["m"], &limits)?;
+    wait_for_replicas(&fleet, |count| count == 0)?;
+    assert!(deploy(&fleet, &["m"], &limits)?.contains("m unchanged"));
     let metrics = http::get(&fleet.cluster.process("coordinator-1")?.http.context("a port")?, "/metrics")?.1;
     assert!(metrics.contains("helixflow_model_min_replicas{model=\"m\"} 0"), "{metrics}");
     assert!(
@@ -167,7 +139,7 @@ fn a_hundred_requests_wake_one_replica_and_are_all_answered() -> Result<()> {
             .collect::<Vec<_>>()
     });
     assert_eq!(answers, []);
-    fleet.wait_for_replicas(|count| count == 0)?;
+    wait_for_replicas(&fleet, |count| count == 0)?;
     let events = run(&["events"])?;
     assert_eq!(events.matches("place m version").count(), 2, "{events}");
 
@@ -179,10 +151,10 @@ fn a_hundred_requests_wake_one_replica_and_are_all_answered() -> Result<()> {
 
 #[test]
 fn requests_with_a_wrong_key_or_above_their_rate_limit_wake_no_model() -> Result<()> {
-    let fleet = Fleet::start(1, 2)?;
-    let api = fleet.api(1)?;
+    let fleet = start(1, 2)?;
+    let api = fleet.api_of(1)?;
     let run = |arguments: &[&str]| stdout_of(fleet.cluster.run(arguments)?);
-    fleet.apply(&["m", "refused"], &json!({ "min": 0, "max": 1, "scale_down_delay_s": 2 }))?;
+    deploy(&fleet, &["m", "refused"], &json!({ "min": 0, "max": 1, "scale_down_delay_s": 2 }))?;
     let key = run(&["key", "create", "acme"])?;
     run(&["tenant", "quota", "acme", "--requests-per-minute", "1"])?;
     fleet.cluster.wait_for("idle GPUs", |cluster| {
@@ -196,7 +168,7 @@ fn requests_with_a_wrong_key_or_above_their_rate_limit_wake_no_model() -> Result
     assert_eq!(status_with_key(&api, "refused", key.trim())?, 429);
     assert_eq!(status_with_key(&api, "refused", &format!("{}x", key.trim()))?, 401);
     // The autoscaler runs several times before it stops `m`.
-    fleet.wait_for_replicas(|count| count == 0)?;
+    wait_for_replicas(&fleet, |count| count == 0)?;
     let events = run(&["events"])?;
     let starts = ["place m version", "place refused version"].map(|event| events.matches(event).count());
     assert_eq!(starts, [2, 1], "each model starts once when it is added: {events}");
@@ -216,11 +188,11 @@ fn status_with_key(api: &str, model: &str, key: &str) -> Result<u16> {
 
 #[test]
 fn ten_busy_models_take_turns_on_two_gpus() -> Result<()> {
-    let fleet = Fleet::start(1, 2)?;
+    let fleet = start(1, 2)?;
     let names = ["a", "b", "c", "d", "e", "f", "g", "h", "i", "j"];
-    fleet.apply(&names, &json!({ "min": 0, "max": 1 }))?;
+    deploy(&fleet, &names, &json!({ "min": 0, "max": 1 }))?;
 
-    let api = fleet.api(1)?;
+    let api = fleet.api_of(1)?;
     let answered = Mutex::new(BTreeSet::new());
     let failures = Mutex::new(Vec::new());
     let is_over = || answered.lock().unwrap().len() == names.len() || !failures.lock().unwrap().is_empty();
@@ -249,8 +221,8 @@ fn ten_busy_models_take_turns_on_two_gpus() -> Result<()> {
 
 #[test]
 fn every_coordinator_knows_a_model_once_it_is_added() -> Result<()> {
-    let fleet = Fleet::start(3, 1)?;
-    let apis = [fleet.api(1)?, fleet.api(2)?, fleet.api(3)?];
+    let fleet = start(3, 1)?;
+    let apis = [fleet.api_of(1)?, fleet.api_of(2)?, fleet.api_of(3)?];
     for name in ["a", "b", "c", "d"] {
         let options = ["--name", name, "--engine=works", "--replicas=0"];
         stdout_of(fleet.cluster.run(&[&["model", "add", &fleet.model][..], &options].concat())?)?;
@@ -263,11 +235,11 @@ fn every_coordinator_knows_a_model_once_it_is_added() -> Result<()> {
 
 #[test]
 fn requests_for_a_model_that_never_starts_get_its_error() -> Result<()> {
-    let fleet = Fleet::start(1, 1)?;
+    let fleet = start(1, 1)?;
     let options = ["--name=m", "--engine=crashes", "--min-replicas=0", "--max-replicas=1"];
     stdout_of(fleet.cluster.run(&[&["model", "add", &fleet.model][..], &options].concat())?)?;
 
-    let api = fleet.api(1)?;
+    let api = fleet.api_of(1)?;
     assert_eq!(http::get(&api, "/v1/models/m")?.0, 200);
 
     let (status, error) = ask(&api, "m", 1);

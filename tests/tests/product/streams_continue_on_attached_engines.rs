@@ -2,102 +2,70 @@
 //! planned stop. Slow starts and long prefills are not taken for failures.
 //!
 //! The engine is the stand-in; `llamacpp_computes_for_nodes` and `make verify-vllm` run real ones.
-#![expect(clippy::disallowed_methods, reason = "a test starts real processes with real files")]
-
-use std::cell::Cell;
-use std::fs;
 
 use anyhow::{Context, Result, ensure};
 use helixflow_client::v1::generate_request::Prompt;
 use helixflow_client::v1::{GenerateRequest, Sampling};
 use helixflow_client::{Client, ClientOptions, Env};
 use helixflow_gguf_reference::byte_model;
-use helixflow_tests::cluster::{TestCluster, is_alive, new_data_dir};
+use helixflow_tests::cluster::{TINY_MODEL, TestCluster, is_alive};
 use helixflow_tests::engine_failover::wait_for_two_replicas;
+use helixflow_tests::fleet::{Fleet, FleetSetup};
+use helixflow_tests::http;
 use helixflow_tests::program::stdout_of;
 use helixflow_tests::sse::EventStream;
 use helixflow_tests::stream::Answer;
 use helixflow_tests::stream_hold::HeldStreams;
-use helixflow_tests::{http, python, workspace_root};
 use serde_json::{Value, json};
-use tempfile::TempDir;
 
-const MODEL: &str = "bytes";
+const MODEL: &str = TINY_MODEL;
 const TOKENS: usize = 60;
 /// The tokens before a fault of the stand-in.
 const MIDDLE: usize = 20;
 
-/// Two nodes with the stand-in, and the folder of its orders and notes.
-struct Fleet {
-    cluster: TestCluster,
-    folder: TempDir,
-    exits: Cell<usize>,
+/// Starts two nodes with the stand-in. `keys` are further keys of the engine.
+fn start(mut keys: Value) -> Result<Fleet> {
+    let setup = FleetSetup::new()?;
+    keys["name"] = json!("stand-in");
+    keys["dialect"] = json!("vllm");
+    keys["models"] = json!([MODEL]);
+    keys["command"] = setup.stand_in("stand_in_engine.py", &[])?;
+    setup.set_engines(&[keys])?;
+
+    setup.start(&["--coordinators=1", "--nodes=2", "--allow-faults"])
 }
 
-impl Fleet {
-    /// `keys` are further keys of the engine.
-    fn start(mut keys: Value) -> Result<Self> {
-        let data_dir = new_data_dir()?;
-        let folder = tempfile::tempdir()?;
-        let model = data_dir.path().join("bytes.gguf");
-        let file = data_dir.path().join("engine.toml");
-        fs::write(&model, byte_model::gguf_file())?;
+/// Streams a completion with these fields in place of the usual ones.
+fn open_stream(fleet: &Fleet, fields: &Value, headers: &[&str]) -> Result<EventStream> {
+    let mut request = json!({ "model": MODEL, "prompt": "a", "max_tokens": TOKENS, "stream": true });
+    fields.as_object().into_iter().flatten().for_each(|(key, value)| request[key] = value.clone());
+    EventStream::open(&fleet.cluster, "/v1/completions", &request, headers)
+}
 
-        keys["command"] = json!([
-            python()?,
-            workspace_root().join("tests/scripts/stand_in_engine.py"),
-            "{port}",
-            folder.path()
-        ]);
+/// Lets the engine of the next request exit in the middle of its answer, once both are ready.
+fn order_exit(fleet: &Fleet) -> Result<()> {
+    // Each start of an engine notes its key, so the notes show whether the engine of the last order is back.
+    let earlier_exits = fleet.count_notes("ordered-exit-");
+    fleet
+        .cluster
+        .wait_for("the restart of the last one", |_| fleet.count_notes("key-") >= 2 + earlier_exits)?;
+    wait_for_two_replicas(&fleet.cluster)?;
 
-        keys["name"] = json!("stand-in");
-        keys["dialect"] = json!("vllm");
-        keys["models"] = json!([MODEL]);
-        fs::write(&file, toml::to_string(&json!({ "engines": [keys] }))?)?;
+    fleet.order(&format!("ordered-exit-{earlier_exits}"), "")?;
+    fleet.order("exit", "")?;
+    Ok(())
+}
 
-        let [model, file] = [&model, &file].map(|path| path.to_string_lossy().into_owned());
-        let options = ["--coordinators=1", "--nodes=2", "--model", &model, "--engine", &file];
-        Ok(Self { cluster: TestCluster::start_in(data_dir, &options, &[])?, folder, exits: Cell::new(0) })
-    }
-
-    fn order(&self, name: &str, content: &str) -> Result<()> {
-        Ok(fs::write(self.folder.path().join(name), content)?)
-    }
-
-    fn notes(&self, prefix: &str) -> usize {
-        let files = fs::read_dir(self.folder.path()).into_iter().flatten().flatten();
-        files.filter(|file| file.file_name().to_string_lossy().starts_with(prefix)).count()
-    }
-
-    fn last_request(&self) -> Result<Value> {
-        Ok(serde_json::from_slice(&fs::read(self.folder.path().join("last-request"))?)?)
-    }
-
-    /// Streams a completion with these fields in place of the usual ones.
-    fn open(&self, fields: &Value, headers: &[&str]) -> Result<EventStream> {
-        let mut request = json!({ "model": MODEL, "prompt": "a", "max_tokens": TOKENS, "stream": true });
-        fields.as_object().into_iter().flatten().for_each(|(key, value)| request[key] = value.clone());
-        EventStream::open(&self.cluster, "/v1/completions", &request, headers)
-    }
-
-    /// Lets the engine of the next request exit in the middle of its answer, once both are ready.
-    fn order_exit(&self) -> Result<()> {
-        let exits = self.exits.replace(self.exits.get() + 1);
-        self.cluster.wait_for("the restart of the last one", |_| self.notes("key-") >= 2 + exits)?;
-        wait_for_two_replicas(&self.cluster)?;
-        self.order("exit", "")
-    }
-
-    fn rejoined(&self, node: &str) -> Result<(u16, String)> {
-        http::get(&self.cluster.process(node)?.http.context("a port for probes")?, "/readyz/rejoined")
-    }
+fn rejoined(fleet: &Fleet, node: &str) -> Result<(u16, String)> {
+    http::get(&fleet.cluster.process(node)?.http.context("a port for probes")?, "/readyz/rejoined")
 }
 
 fn check_prefill(fleet: &Fleet) -> Result<()> {
-    fleet.order_exit()?;
-    let (text, last) = fleet.open(&json!({ "frequency_penalty": 0.5 }), &[])?.completion(|_| Ok(()))?;
+    order_exit(fleet)?;
+    let (text, last) =
+        open_stream(fleet, &json!({ "frequency_penalty": 0.5 }), &[])?.completion(|_| Ok(()))?;
     assert_eq!((text.len(), &last["other_numerics_from"]), (TOKENS, &json!(MIDDLE)), "{last}");
-    let sent = fleet.last_request()?;
+    let sent = fleet.read_note("last-request")?;
     let tokens: Vec<u32> =
         text.bytes().take(MIDDLE).map(|byte| u32::from(byte) + byte_model::FIRST_BYTE).collect();
     ensure!(serde_json::from_value::<Vec<u32>>(sent["prompt"].clone())?.ends_with(&tokens), "{sent}");
@@ -110,7 +78,7 @@ fn check_prefill(fleet: &Fleet) -> Result<()> {
         (&json!(MIDDLE), &json!(TOKENS))
     );
 
-    fleet.order_exit()?;
+    order_exit(fleet)?;
     let printed = fleet.cluster.json(&["generate", "a", "--max-tokens", "60", "--json"])?;
     assert_eq!(printed["usage"]["other_numerics_from"], MIDDLE, "{printed}");
     Ok(())
@@ -122,13 +90,13 @@ fn check_schema(fleet: &Fleet) -> Result<()> {
     let schema = json!({ "type": "object", "properties": properties, "required": ["port", "berth"], "additionalProperties": false });
     fleet.order("constrained", r#"{ "port": "Reykjavik", "berth": 3}"#)?;
     fleet.order("hold-15", "")?;
-    fleet.cluster.wait_for("the restarts", |_| fleet.notes("key-") == 4)?;
+    fleet.cluster.wait_for("the restarts", |_| fleet.count_notes("key-") == 4)?;
     wait_for_two_replicas(&fleet.cluster)?;
 
     let format = json!({ "type": "json_schema", "json_schema": { "schema": schema, "strict": true } });
     let held = HeldStreams::after(&fleet.cluster, TOKENS)?;
     let kill = |events| if events == 15 { held.kill_node() } else { Ok(()) };
-    let (text, last) = fleet.open(&json!({ "response_format": format }), &[])?.completion(kill)?;
+    let (text, last) = open_stream(fleet, &json!({ "response_format": format }), &[])?.completion(kill)?;
     ensure!(
         text.starts_with(r#"{ "port": "Reyk"#)
             && jsonschema::is_valid(&schema, &serde_json::from_str(&text)?),
@@ -145,7 +113,7 @@ fn check_schema(fleet: &Fleet) -> Result<()> {
 
 #[test]
 fn an_answer_continues_by_prefill_with_its_penalties_and_within_its_schema() -> Result<()> {
-    let fleet = Fleet::start(json!({}))?;
+    let fleet = start(json!({}))?;
     check_prefill(&fleet)?;
     check_schema(&fleet)
 }
@@ -153,7 +121,7 @@ fn an_answer_continues_by_prefill_with_its_penalties_and_within_its_schema() -> 
 /// The first of two choices gets the scripted answer, and the other one stops in its middle.
 #[test]
 fn a_choice_that_has_ended_stays_so_while_the_other_one_continues() -> Result<()> {
-    let fleet = Fleet::start(json!({}))?;
+    let fleet = start(json!({}))?;
     fleet.order("script", &json!({ "harbour": "Twelve metres." }).to_string())?;
     fleet.order("hold-7", "")?;
 
@@ -161,7 +129,7 @@ fn a_choice_that_has_ended_stays_so_while_the_other_one_continues() -> Result<()
     fleet.order("deterministic", "")?;
 
     let held = HeldStreams::after(&fleet.cluster, TOKENS)?;
-    let mut stream = fleet.open(&json!({ "prompt": "harbour", "n": 2 }), &[])?;
+    let mut stream = open_stream(&fleet, &json!({ "prompt": "harbour", "n": 2 }), &[])?;
     let mut texts = [String::new(), String::new()];
     let mut ends = Vec::new();
     while let Some(event) = stream.next_event()? {
@@ -170,13 +138,13 @@ fn a_choice_that_has_ended_stays_so_while_the_other_one_continues() -> Result<()
         texts[index].push_str(choice["text"].as_str().unwrap_or_default());
         ends.extend(choice["finish_reason"].is_string().then(|| event["other_numerics_from"].is_u64()));
 
-        if ends == [false] && texts.concat().len() == 14 + 7 && fleet.notes("lost") == 1 {
+        if ends == [false] && texts.concat().len() == 14 + 7 && fleet.count_notes("lost") == 1 {
             held.kill_node()?;
         }
     }
 
     assert_eq!((texts, ends), (["Twelve metres."; 2].map(str::to_owned), vec![false, true]));
-    ensure!(fleet.last_request()?["max_tokens"] == TOKENS - 7);
+    ensure!(fleet.read_note("last-request")?["max_tokens"] == TOKENS - 7);
 
     Ok(())
 }
@@ -198,46 +166,46 @@ async fn read_native(client: &Client) -> Result<Option<u32>> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn strict_replay_fails_with_a_retryable_error_or_starts_again_if_nothing_was_sent() -> Result<()> {
-    let fleet = Fleet::start(json!({}))?;
-    fleet.order_exit()?;
-    let error = fleet.open(&json!({ "seed": 1 }), &[])?.last_event()?["error"].take();
+    let fleet = start(json!({}))?;
+    order_exit(&fleet)?;
+    let error = open_stream(&fleet, &json!({ "seed": 1 }), &[])?.last_event()?["error"].take();
     assert_eq!([&error["code"], &error["type"]], ["CANNOT_RESUME", "overloaded_error"]);
-    ensure!(fleet.last_request()?["seed"].is_u64());
+    ensure!(fleet.read_note("last-request")?["seed"].is_u64());
 
-    fleet.order_exit()?;
+    order_exit(&fleet)?;
     let strict = ["helixflow-any-numerics: false"];
-    let (text, answer) = fleet.open(&json!({ "stream": false }), &strict)?.completion(|_| Ok(()))?;
+    let (text, answer) = open_stream(&fleet, &json!({ "stream": false }), &strict)?.completion(|_| Ok(()))?;
     ensure!(
-        text.len() == TOKENS && answer["other_numerics_from"].is_null() && fleet.notes("exit") == 0,
+        text.len() == TOKENS && answer["other_numerics_from"].is_null() && fleet.count_notes("exit") == 0,
         "{answer}"
     );
 
     let client = Client::new(&Env::real(), &fleet.cluster.endpoints()?, ClientOptions::default())?;
-    fleet.order_exit()?;
+    order_exit(&fleet)?;
     let refusal = format!("{:?}", read_native(&client).await.expect_err("another answer"));
     assert!(refusal.contains("did not reproduce"), "{refusal}");
-    fleet.order_exit()?;
+    order_exit(&fleet)?;
     assert_eq!(read_native(&client.with_any_numerics()).await?, Some(MIDDLE as u32));
     Ok(())
 }
 
 #[test]
 fn a_stream_finishes_on_its_stopping_node_unless_it_outlasts_the_drain_timeout() -> Result<()> {
-    let fleet = Fleet::start(json!({}))?;
+    let fleet = start(json!({}))?;
     let stop_both = || fleet.cluster.terminate("node-1").and(fleet.cluster.terminate("node-2"));
     // Twelve seconds at least.
     fleet.order("slow", "")?;
     let held = HeldStreams::after(&fleet.cluster, 2 * MIDDLE)?;
     let stop = |events| if events == MIDDLE { stop_both().map(|()| held.release()) } else { Ok(()) };
-    let (text, last) = fleet.open(&json!({ "max_tokens": 420 }), &[])?.completion(stop)?;
+    let (text, last) = open_stream(&fleet, &json!({ "max_tokens": 420 }), &[])?.completion(stop)?;
     ensure!(text.len() == 420 && last["other_numerics_from"].is_null(), "{last}");
 
-    fleet.cluster.wait_for("two new engines", |_| fleet.notes("key-") == 4)?;
+    fleet.cluster.wait_for("two new engines", |_| fleet.count_notes("key-") == 4)?;
     wait_for_two_replicas(&fleet.cluster)?;
     ["node-1", "node-2"]
         .into_iter()
         .try_for_each(|node| fleet.cluster.configure(node, "drain_timeout_s = 1"))?;
-    fleet.cluster.wait_for("two new engines", |_| fleet.notes("key-") == 6)?;
+    fleet.cluster.wait_for("two new engines", |_| fleet.count_notes("key-") == 6)?;
     wait_for_two_replicas(&fleet.cluster)?;
     let held = HeldStreams::after(&fleet.cluster, 2 * MIDDLE)?;
     let outlast = |events| {
@@ -249,56 +217,56 @@ fn a_stream_finishes_on_its_stopping_node_unless_it_outlasts_the_drain_timeout()
         }
         Ok(())
     };
-    let (text, last) = fleet.open(&json!({}), &[])?.completion(outlast)?;
+    let (text, last) = open_stream(&fleet, &json!({}), &[])?.completion(outlast)?;
     ensure!(text.len() == TOKENS && last["other_numerics_from"].is_u64(), "{last}");
     Ok(())
 }
 
 #[test]
 fn a_start_may_outlast_its_stall_limit_while_it_logs_and_an_update_waits_for_it() -> Result<()> {
-    let fleet = Fleet::start(json!({ "start_stall_limit_s": 5 }))?;
+    let fleet = start(json!({ "start_stall_limit_s": 5 }))?;
     let detail =
         |cluster: &TestCluster| cluster.status().unwrap_or_default()["nodes"][0]["replicas"].to_string();
     fleet.order("never-ready", "")?;
     fleet.cluster.restart("node-1")?;
-    fleet.cluster.wait_for("the silent start", |_| fleet.notes("never-ready") == 0)?;
+    fleet.cluster.wait_for("the silent start", |_| fleet.count_notes("never-ready") == 0)?;
     fleet.order("start-s", "8")?;
 
     // The second node serves, but its model lacks a replica.
     fleet.cluster.wait_for("the gate", |_| {
-        fleet.rejoined("node-2").is_ok_and(|(_, why)| why.contains("1 starting"))
+        rejoined(&fleet, "node-2").is_ok_and(|(_, why)| why.contains("1 starting"))
     })?;
-    assert_eq!(fleet.rejoined("node-1")?.0, 503);
+    assert_eq!(rejoined(&fleet, "node-1")?.0, 503);
 
     fleet.cluster.wait_for("its timeout", |cluster| detail(cluster).contains("made no progress for 5s"))?;
     fleet
         .cluster
-        .wait_for("the slow start", |_| fleet.rejoined("node-1").is_ok_and(|(status, _)| status == 200))?;
-    assert_eq!(fleet.notes("worker-"), 4, "two first starts, the silent one and the slow one");
+        .wait_for("the slow start", |_| rejoined(&fleet, "node-1").is_ok_and(|(status, _)| status == 200))?;
+    assert_eq!(fleet.count_notes("worker-"), 4, "two first starts, the silent one and the slow one");
 
     Ok(())
 }
 
 #[test]
 fn a_long_prefill_is_no_stall_and_a_prompt_that_stalls_an_engine_reaches_no_other() -> Result<()> {
-    let fleet = Fleet::start(json!({ "stall_limit_s": 6 }))?;
+    let fleet = start(json!({ "stall_limit_s": 6 }))?;
     // Beyond the ten seconds after which the probe begins, and the stall limit.
     fleet.order("prefill-s", "19")?;
 
-    let mut long = fleet.open(&json!({ "prompt": "a".repeat(500) }), &[])?;
-    fleet.cluster.wait_for("the prefill", |_| fleet.notes("salt-60-") == 1)?;
+    let mut long = open_stream(&fleet, &json!({ "prompt": "a".repeat(500) }), &[])?;
+    fleet.cluster.wait_for("the prefill", |_| fleet.count_notes("salt-60-") == 1)?;
 
-    let error = fleet.open(&json!({ "prompt": "poison" }), &[])?.last_event()?["error"].take();
+    let error = open_stream(&fleet, &json!({ "prompt": "poison" }), &[])?.last_event()?["error"].take();
     assert!(
         error["type"] == "invalid_request_error" && error["message"].to_string().contains("stalled"),
         "{error}"
     );
 
     let (text, last) = long.completion(|_| Ok(()))?;
-    assert_eq!((text.len(), fleet.notes("poisoned-")), (TOKENS, 1), "{last}");
+    assert_eq!((text.len(), fleet.count_notes("poisoned-")), (TOKENS, 1), "{last}");
 
     wait_for_two_replicas(&fleet.cluster)?;
-    assert_eq!(fleet.notes("key-"), 3, "only the stalled engine has started again");
+    assert_eq!(fleet.count_notes("key-"), 3, "only the stalled engine has started again");
 
     Ok(())
 }
@@ -306,16 +274,16 @@ fn a_long_prefill_is_no_stall_and_a_prompt_that_stalls_an_engine_reaches_no_othe
 #[test]
 #[ignore = "takes over two minutes: make verify-failover"]
 fn a_version_whose_engine_fails_late_is_rolled_back() -> Result<()> {
-    let fleet = Fleet::start(json!({}))?;
+    let fleet = start(json!({}))?;
     fleet.order("start-s", "45")?;
     fleet.order("fail-late", "")?;
 
-    let model = fleet.cluster.data_dir().join("bytes.gguf").to_string_lossy().into_owned();
+    let model = fleet.model.clone();
     stdout_of(fleet.cluster.run(&["model", "add", &model, "--context", "512", "--replicas", "2"])?)?;
     fleet.cluster.wait_for("the rollback", |cluster| {
         cluster.run(&["events"]).and_then(stdout_of).is_ok_and(|events| events.contains("CUDA out of memory"))
     })?;
-    assert_eq!(fleet.notes("worker-"), 2 + 3);
+    assert_eq!(fleet.count_notes("worker-"), 2 + 3);
 
     Ok(())
 }
