@@ -37,4 +37,4 @@ pub use identity::{IdentityError, machine_uuid, named_uuid};
 pub use preflight::{MachineReport, check_machine};
 pub use release::{release_clocks, remove_leftover_containers};
 pub use run::run;
-pub use shard::{isolate_templates, serve_template};
+pub use shard::{allow_stream_holds, isolate_templates, serve_template};

@@ -232,6 +232,12 @@ impl TestCluster {
         self.wait_for("the new model", |cluster| ready(cluster).is_ok_and(|now| now > before))
     }
 
+    /// Whether the cluster was started with `--allow-faults`.
+    pub(crate) fn allows_faults(&self) -> Result<bool> {
+        let command_line = std::fs::read_to_string(format!("/proc/{}/cmdline", self.up_pid))?;
+        Ok(command_line.split('\0').any(|argument| argument == "--allow-faults"))
+    }
+
     /// Returns the data directory.
     #[must_use]
     pub fn data_dir(&self) -> &Path {

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 
 use crate::cluster::TestCluster;
 
@@ -31,11 +31,22 @@ impl<'a> HeldStreams<'a> {
     /// Lets each new stream wait after this many chunks. A chunk has at least one token, but need not be an event of the HTTP API.
     ///
     /// # Errors
-    /// When the cluster has a hold already.
+    /// When the cluster was started without `--allow-faults`, or has a hold already.
     pub fn after(cluster: &'a TestCluster, chunks: usize) -> Result<Self> {
+        ensure!(
+            cluster.allows_faults()?,
+            "nodes hold no streams unless the cluster is started with --allow-faults"
+        );
+
+        Self::order(cluster, chunks)
+    }
+
+    /// Orders a hold as [`Self::after`] does, but also from a cluster that will ignore it.
+    pub fn order(cluster: &'a TestCluster, chunks: usize) -> Result<Self> {
         let folder = folder_in(cluster.data_dir());
         fs::create_dir(&folder).context("beginning a hold")?;
         fs::write(folder.join("chunks"), chunks.to_string())?;
+
         Ok(Self { cluster, folder })
     }
 

@@ -21,6 +21,9 @@ use crate::daemon::config_error::hide_keys;
 use crate::daemon::service::{Daemon, Origin, Service};
 use crate::daemon::telemetry;
 
+/// Names the folder in which a test orders a node to hold its streams. It has no effect without `--allow-faults`.
+const STREAM_HOLD_VARIABLE: &str = "HELIXFLOW_STREAM_HOLD";
+
 /// Completes when the daemon is asked to stop.
 type ShutdownSignal = std::pin::Pin<Box<dyn Future<Output = ()> + Send>>;
 
@@ -75,6 +78,12 @@ pub(crate) fn node(args: &DaemonArgs, verbose: u8) -> anyhow::Result<ExitCode> {
     let (env, _faults) = args.env()?;
     let mut config = NodeConfig::load(env.disk.as_ref(), &args.config).map_err(hide_keys)?;
     config.masked_text = masked_config(env.disk.as_ref(), &args.config);
+
+    if args.allow_faults
+        && let Some(folder) = std::env::var_os(STREAM_HOLD_VARIABLE)
+    {
+        helixflow_node::allow_stream_holds(folder.into());
+    }
 
     // The cluster assigns the node's id later; until then its address identifies it.
     let instance = config.grpc.advertise.clone().unwrap_or_else(|| config.grpc.listen.to_string());

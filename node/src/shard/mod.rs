@@ -36,6 +36,7 @@ pub(crate) use response::embedding::EmbeddingStream;
 #[cfg(test)]
 pub(crate) use response::replica_metrics::record_everything;
 pub(crate) use response::stream::ResponseStream;
+pub use response::stream_hold::allow_stream_holds;
 pub(crate) use response::transcription::TranscriptionStream;
 pub(crate) use running::adapter_trials::try_adapters;
 pub(crate) use running::engine_shard::tenant_hash;

@@ -242,6 +242,7 @@ fn start_mixed_cluster() -> Result<TestCluster> {
         "1",
         "--context",
         "2048",
+        "--allow-faults",
         "--model",
     ];
 

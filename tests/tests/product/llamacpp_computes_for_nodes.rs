@@ -51,7 +51,7 @@ fn start_with(nodes: &[&str], context: &str, chat_renderer: &str) -> Result<Test
     // llama.cpp reads the GGUF version of the model.
     let gguf = model_file()?.to_string_lossy().into_owned();
     let model = ["--model", &gguf, "--context", context];
-    TestCluster::start_in(data_dir, &[&options[..], &model[..], nodes].concat(), &[])
+    TestCluster::start_in(data_dir, &[&options[..], &model[..], nodes, &["--allow-faults"]].concat(), &[])
 }
 
 fn client(cluster: &TestCluster) -> Result<Client> {

@@ -270,7 +270,7 @@ async fn a_split_model_gives_the_same_stream_through_a_kill_and_no_node_fetches_
     // The model takes 66 MiB, nearly all for its KV cache.
     for (nodes, memory, kills) in [("--nodes=1", "--memory=200", false), ("--nodes=2", "--memory=50", true)] {
         hub.state().downloads.clear();
-        let cluster = start(&hub, &["--coordinators=1", "--threads=1", nodes, memory])?;
+        let cluster = start(&hub, &["--coordinators=1", "--threads=1", "--allow-faults", nodes, memory])?;
         stdout_of(cluster.run(&["model", "add", REPO])?)?;
         complete(&cluster, REPO)?;
         answers.push(read_stream(&cluster, kills).await?);

@@ -39,6 +39,7 @@ pub(crate) fn start(nodes: &str, kv_tokens: &str) -> Result<TestCluster> {
         "--gpus=2",
         "--threads=1",
         "--memory=32000",
+        "--allow-faults",
         "--nodes",
         nodes,
         "--model",

@@ -345,7 +345,8 @@ fn read_with_client(cluster: &TestCluster, script: &str, kills: bool) -> Result<
 
 #[test]
 fn standard_clients_do_not_notice_the_loss_of_a_node() -> Result<()> {
-    let cluster = TestCluster::start(&["--threads", "1", "--coordinators", "1", "--nodes", "2"])?;
+    let cluster =
+        TestCluster::start(&["--allow-faults", "--threads", "1", "--coordinators", "1", "--nodes", "2"])?;
     for (earlier_kills, script) in [OPEN_INFERENCE, OPENAI, RESPONSES].into_iter().enumerate() {
         cluster.wait_for("two ready nodes", is_healthy)?;
         let expected = read_with_client(&cluster, script, false)?;
@@ -359,10 +360,24 @@ fn standard_clients_do_not_notice_the_loss_of_a_node() -> Result<()> {
 }
 
 #[test]
+fn no_stream_is_held_unless_faults_are_allowed() -> Result<()> {
+    let cluster = TestCluster::start_tiny(&["--coordinators=1", "--nodes=1"])?;
+    let _hold = HeldStreams::order(&cluster, 1)?;
+
+    let api = cluster.process("coordinator-1")?.api.context("an HTTP API")?;
+    let request = r#"{ "model": "tiny", "prompt": "a", "max_tokens": 20, "ignore_eos": true }"#;
+    let (status, answer) =
+        helixflow_tests::http::post_json(&api, "/v1/completions", request).context("the answer was held")?;
+
+    assert_eq!(status, 200, "{answer}");
+    Ok(())
+}
+
+#[test]
 fn every_stream_equals_the_one_without_faults() -> Result<()> {
     let count = stream_count();
     let at_a_time = (count / FAULTS.len() as u64).clamp(1, AT_A_TIME);
-    let cluster = TestCluster::start(&["--threads", "1"])?;
+    let cluster = TestCluster::start(&["--allow-faults", "--threads", "1"])?;
     let proxy = FaultProxy::between(&cluster, |_| ())?;
     cluster.wait_for("three ready nodes", is_healthy)?;
 
@@ -391,7 +406,7 @@ fn every_stream_equals_the_one_without_faults() -> Result<()> {
 
 #[test]
 fn a_lone_stream_goes_on_after_its_processes_are_killed() -> Result<()> {
-    let cluster = TestCluster::start(&["--threads", "1"])?;
+    let cluster = TestCluster::start(&["--allow-faults", "--threads", "1"])?;
     let runtime = tokio::runtime::Runtime::new()?;
     let rounds = stream_count().div_ceil(AT_A_TIME * FAULTS.len() as u64) as usize * KILLS.len();
     let mut pauses: BTreeMap<String, Vec<Duration>> = BTreeMap::new();

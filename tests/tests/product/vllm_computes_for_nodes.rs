@@ -80,7 +80,7 @@ fn start_fleet(fleet: &[&str], models: &[&str], edit: impl FnOnce(String) -> Str
         "--model",
         models[0],
     ];
-    let cluster = TestCluster::start_in(data_dir, &[&options, fleet].concat(), &[])?;
+    let cluster = TestCluster::start_in(data_dir, &[&options, fleet, &["--allow-faults"]].concat(), &[])?;
     models[1..].iter().try_for_each(|model| cluster.add_model(&[model]))?;
     Ok(cluster)
 }

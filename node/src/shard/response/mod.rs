@@ -5,5 +5,5 @@ pub(super) mod embedding;
 pub(super) mod replica_metrics;
 pub(super) mod sink;
 pub(super) mod stream;
-mod stream_hold;
+pub(super) mod stream_hold;
 pub(super) mod transcription;

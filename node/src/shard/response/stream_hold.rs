@@ -1,26 +1,30 @@
 //! Fault injection for tests: holds streams in the middle of their answers, so that a fault cannot miss them on a fast machine.
 //!
-//! `HELIXFLOW_STREAM_HOLD` names a folder. While the folder has the file `chunks`, each new stream sends the number of messages in that
-//! file, and then waits until the folder is removed. Its heartbeats go on. Each such stream has a marker file `PID.NUMBER` in the folder,
-//! which tells the test the stream's node.
-#![expect(clippy::disallowed_methods, reason = "only tests of real processes set the variable")]
+//! Only a node with `--allow-faults` has a folder of holds. While the folder has the file `chunks`, each new stream sends the number of
+//! messages in that file, and then waits until the folder is removed. Its heartbeats go on. Each such stream has a marker file
+//! `PID.NUMBER` in the folder, which tells the test the stream's node.
+#![expect(clippy::disallowed_methods, reason = "only real processes have a folder of holds")]
 
 use std::path::PathBuf;
-use std::sync::LazyLock;
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
-use std::{env, fs, process, thread};
+use std::{fs, process, thread};
 
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 
-static FOLDER: LazyLock<Option<PathBuf>> =
-    LazyLock::new(|| env::var_os("HELIXFLOW_STREAM_HOLD").map(PathBuf::from));
+static FOLDER: OnceLock<PathBuf> = OnceLock::new();
 /// How often a held stream looks for its marker file.
 const POLL: Duration = Duration::from_millis(10);
 /// Ends a hold that its test has forgotten.
 const MAX_HOLD: Duration = Duration::from_mins(5);
+
+/// Lets the files in this folder hold the streams of this process. Without this call, no stream is ever held.
+pub fn allow_stream_holds(folder: PathBuf) {
+    FOLDER.get_or_init(|| folder);
+}
 
 /// The hold of one stream.
 pub(crate) struct StreamHold {
@@ -33,7 +37,7 @@ impl StreamHold {
     /// Returns the hold of a new stream, if a test has ordered one.
     pub(crate) fn if_ordered() -> Option<Self> {
         static STREAMS: AtomicU64 = AtomicU64::new(0);
-        let folder = FOLDER.as_ref()?;
+        let folder = FOLDER.get()?;
         let remaining = fs::read_to_string(folder.join("chunks")).ok()?.parse().ok()?;
         let marker = folder.join(format!("{}.{}", process::id(), STREAMS.fetch_add(1, Ordering::Relaxed)));
         fs::write(&marker, "").ok()?;
