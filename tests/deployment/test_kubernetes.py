@@ -303,15 +303,8 @@ def test_a_pod_has_a_native_sidecar_or_trusts_local_callers_but_never_both(name:
 
 def permissions() -> dict[str, set[str]]:
     """Returns who may call each method in a cluster with mTLS."""
-    source = (ROOT / "proto/src/context/permissions.rs").read_text()
-    groups = dict(re.findall(r"const (\w+): &\[Caller\] = (&\[.*\]);", source))
-    rows = re.findall(r'row\("([\w.]+)", (\w+|&\[.*?\]), &\[(.*?)\]\)', source, re.DOTALL)
-    assert f"[Row; {len(rows)}]" in source
-    return {
-        f"/{service}/{method}": set(re.findall(r"\w+", groups.get(callers, callers)))
-        for service, callers, methods in rows
-        for method in re.findall(r"\w+", methods)
-    }
+    table = yaml.safe_load((ROOT / "tests/deployment/permissions.yaml").read_text())
+    return {path: set(callers) for path, callers in table.items()}
 
 
 def is_allowed(policy: Resource, principal: str, port: int, path: str) -> bool:

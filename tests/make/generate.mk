@@ -3,7 +3,7 @@
 .PHONY: reference openapi sdk sdk-version kernels check-kernels
 
 reference: export HELIXFLOW_WRITE_REFERENCE := 1
-reference: ## Write the generated pages of the manual: commands, configuration, features and troubleshooting
+reference: ## Write the generated pages of the manual: commands, configuration, features and troubleshooting; and the chart's Istio paths
 	python3 -B tests/scripts/reference.py
 	cargo test --workspace --locked --lib --bins _reference_is_current
 

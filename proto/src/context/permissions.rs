@@ -1,4 +1,6 @@
 //! Authorization: the permissions that each method requires. The table lists every method of every service.
+//!
+//! After a change to the table, `make reference` updates the Helm chart's Istio policy.
 
 use helixflow_model::{Peer, Role};
 use tonic::Status;
@@ -185,6 +187,8 @@ fn callers(path: &str) -> Option<&'static [Caller]> {
 
 #[cfg(test)]
 mod tests {
+    mod istio;
+
     use helixflow_model::{CoordinatorId, Identity, Region};
     use prost::Message;
     use prost_types::FileDescriptorSet;

@@ -38,6 +38,7 @@ const CHECKED_BY_PYTEST: &[&str] = &[
     "cluster-configs/kubernetes/chart/templates/network-policies.yaml",
     "cluster-configs/kubernetes/chart/templates/deployments.yaml",
     "cluster-configs/kubernetes/chart/templates/nodes.yaml",
+    "cluster-configs/kubernetes/chart/istio-paths.yaml",
     "cluster-configs/kubernetes/chart/values.schema.json",
     "cluster-configs/kubernetes/chart/values.yaml",
     "cluster-configs/observability/alertmanager.yml",

@@ -1,9 +1,10 @@
 {{- /*
 Istio's certificates name service accounts, and the processes never see them. So the cluster is an open one, and these policies do what
-proto/src/context/permissions.rs does in a cluster with its own mTLS.
+proto/src/context/permissions.rs does in a cluster with its own mTLS. The gRPC paths in istio-paths.yaml are generated from that table.
 */ -}}
 {{- if eq .Values.identity.provider "istio" }}
 {{- $istio := .Values.identity.istio }}
+{{- $paths := .Files.Get "istio-paths.yaml" | fromYaml }}
 {{- $accounts := printf "%s/ns/%s/sa/%s" $istio.trustDomain .Release.Namespace .Release.Name }}
 {{- $coordinator := print $accounts "-coordinator" }}
 {{- $node := print $accounts "-node" }}
@@ -87,30 +88,13 @@ spec:
         - operation:
             ports: ["7100"]
             paths:
-              - /helixflow.v1.InferenceService/*
-              - /helixflow.v1.ShardService/*
-              - /helixflow.v1.DigestService/*
-              - /helixflow.v1.QuotaService/*
-              - /helixflow.v1.ResponseService/*
-              - /helixflow.v1.BatchPartService/*
-              - /helixflow.v1.PlacementService/*
-              - /helixflow.v1.RecordService/ReadEntries
-              - /helixflow.v1.ComplianceService/Inspect
-              - /helixflow.v1.OperationsService/DescribeStorage
-              - /helixflow.v1.ClusterService/Status
-              - /helixflow.v1.ClusterService/ListCoordinators
-              - /helixflow.v1.ClusterService/AddCoordinator
-              - /grpc.health.v1.Health/*
+              {{- toYaml $paths.coordinator | nindent 14 }}
     - from: [{source: {principals: [{{ $node }}]}}]
       to:
         - operation:
             ports: ["7100"]
             paths:
-              - /helixflow.v1.TelemetryService/*
-              - /helixflow.v1.ClusterService/JoinNode
-              - /helixflow.v1.ClusterService/WatchNode
-              - /helixflow.v1.OperationsService/ListUnreadyModels
-              - /helixflow.v1.IdentityService/WatchTrust
+              {{- toYaml $paths.node | nindent 14 }}
     {{- if .Values.deployments }}
     - from: [{source: {principals: [{{ $accounts }}-deployer]}}]
       to: [{operation: {ports: ["7100"], paths: [/helixflow.v1.DeploymentService/*]}}]
@@ -121,12 +105,7 @@ spec:
         - operation:
             ports: ["7100"]
             paths:
-              - /helixflow.v1.InferenceService/*
-              - /helixflow.v1.BatchService/*
-              - /inference.GRPCInferenceService/*
-              - /grpc.health.v1.Health/*
-              - /grpc.reflection.v1.ServerReflection/*
-              - /grpc.reflection.v1alpha.ServerReflection/*
+              {{- toYaml $paths.client | nindent 14 }}
         - operation:
             ports: ["8000"]
             paths: [/, /health, /page/*, /console/*, /openapi.json, /v1/*, /v2/rerank, /rerank, /tokenize, /detokenize]
@@ -138,29 +117,7 @@ spec:
         - operation:
             ports: ["7100"]
             paths:
-              - /helixflow.v1.ClusterService/*
-              - /helixflow.v1.ConsoleService/*
-              - /helixflow.v1.ModelService/*
-              - /helixflow.v1.DeploymentService/*
-              - /helixflow.v1.OperationsService/ListEvents
-              - /helixflow.v1.OperationsService/ReadLogs
-              - /helixflow.v1.OperationsService/DescribeProcess
-              - /helixflow.v1.OperationsService/KillEngine
-              - /helixflow.v1.OperationsService/RemoveNode
-              - /helixflow.v1.OperationsService/SetPowerBudgets
-              - /helixflow.v1.OperationsService/ListWeights
-              - /helixflow.v1.OperationsService/FetchWeights
-              - /helixflow.v1.OperationsService/PruneWeights
-              - /helixflow.v1.OperationsService/ListAllBatches
-              - /helixflow.v1.OperationsService/CancelAnyBatch
-              - /helixflow.v1.OperationsService/AdoptBatchFiles
-              - /helixflow.v1.IdentityService/IssueAccessToken
-              - /helixflow.v1.IdentityService/RevokeAccessToken
-              - /helixflow.v1.RecordService/ReadRecords
-              - /helixflow.v1.ComplianceService/FindTenant
-              - /helixflow.v1.ComplianceService/EraseTenant
-              - /helixflow.v1.ComplianceService/CollectEvidence
-            notPaths: [/helixflow.v1.ClusterService/JoinNode, /helixflow.v1.ClusterService/WatchNode]
+              {{- toYaml $paths.operator | nindent 14 }}
         - operation:
             ports: ["8000"]
             paths: [/v1/status]
