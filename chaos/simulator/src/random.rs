@@ -72,6 +72,6 @@ mod tests {
             bits(1, Stream::Thinning, 0),
             bits(1, Stream::InterarrivalTimes, 1),
         ];
-        assert!(all.iter().enumerate().all(|(at, one)| !all[..at].contains(one)));
+        assert!(all.iter().enumerate().all(|(at, draw)| !all[..at].contains(draw)));
     }
 }

@@ -69,7 +69,7 @@ fn overview(results: &[ExperimentResult]) -> Vec<Block> {
                 .to_owned(),
         ),
         Block::Text("An experiment passes if every run keeps its bounds and all of these invariants:".to_owned()),
-        Block::List(INVARIANTS.iter().map(|one| format!("{}: {}", one.name, one.promise)).collect()),
+        Block::List(INVARIANTS.iter().map(|invariant| format!("{}: {}", invariant.name, invariant.promise)).collect()),
         Block::Text(format!(
             "In the tables below, a lower bound shows that the fault has had an effect, and measures that have no bound and stayed 0 are \
              left out. The baseline has the figures of earlier runs, perhaps of another machine. With {MIN_RUNS_TO_COMPARE} runs on both \

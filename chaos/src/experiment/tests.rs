@@ -271,7 +271,7 @@ fn every_file_is_shipped_with_a_baseline_and_the_manual_has_its_words() {
     let files: BTreeSet<String> =
         files.iter().map(|file| Experiment::read(&RealDisk, file).unwrap().name).collect();
     let experiments = shipped().unwrap();
-    assert_eq!(files, experiments.iter().map(|one| one.name.clone()).collect());
+    assert_eq!(files, experiments.iter().map(|experiment| experiment.name.clone()).collect());
     assert_eq!(files, shipped_baseline().unwrap().into_keys().collect());
 
     let kinds = experiments

@@ -88,7 +88,7 @@ mod tests {
     #[test]
     fn a_trace_is_read_whatever_editor_saved_it() {
         let plain = read_trace(LINES.join("\n").as_bytes(), 2.0).unwrap();
-        assert_eq!(plain.iter().map(|one| one.arrival).collect::<Vec<_>>(), [0.0, 0.25, 1.0]);
+        assert_eq!(plain.iter().map(|request| request.arrival).collect::<Vec<_>>(), [0.0, 0.25, 1.0]);
         assert_eq!((plain[2].prompt, plain[2].answer, plain[2].blocks.len()), (1100, 5, 3));
 
         for text in

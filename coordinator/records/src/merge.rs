@@ -257,7 +257,7 @@ mod tests {
         let first = (0..count).map(|id| entry(id, [OK, CANCELLED][id % 2]));
         let mut records: Vec<_> = first.flat_map(|entry| merger.add(entry)).collect();
         assert_eq!(
-            merger.waiting.values().filter(|known| matches!(known.best, Best::Whole(_))).count(),
+            merger.waiting.values().filter(|entry| matches!(entry.best, Best::Whole(_))).count(),
             MAX_WHOLE
         );
 

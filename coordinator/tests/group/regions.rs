@@ -273,7 +273,10 @@ async fn a_silent_node_is_declared_lost_by_its_own_region() {
         node_status(&cluster, 3, id).await.filter(|node_status| node_status.health == "lost")
     })
     .await;
-    assert_eq!(node_status(&cluster, 3, steady.id).await.map(|known| known.health), Some("live".to_owned()));
+    assert_eq!(
+        node_status(&cluster, 3, steady.id).await.map(|node_status| node_status.health),
+        Some("live".to_owned())
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -60,7 +60,11 @@ fn each_agent_gets_its_settings_and_both_kinds_of_ca_but_no_key_as_an_argument()
                 && rest.contains(&format!("HELIXFLOW_API_KEY={key}\n"))
         );
         assert_eq!(rest.contains("=foreign"), agent != "claude");
-        assert!(fingerprints(&format!("{own}{public}")).iter().all(|one| fingerprints(rest).contains(one)));
+        assert!(
+            fingerprints(&format!("{own}{public}"))
+                .iter()
+                .all(|fingerprint| fingerprints(rest).contains(fingerprint))
+        );
 
         let printed = connect(&[agent, &url, &authorities, "--print"], &[])?;
         assert!(!format!("{printed:?}").contains(&key));

@@ -167,7 +167,7 @@ fn evictions_are_known_and_a_backlog_waits_in_the_node_with_its_priority() -> Re
     let requests = computed(&log)?;
     assert!(
         requests.len() == 8
-            && requests.iter().all(|one| one["open"].as_u64() <= Some(2) && one["priority"] == 1),
+            && requests.iter().all(|request| request["open"].as_u64() <= Some(2) && request["priority"] == 1),
         "{requests:?}"
     );
 

@@ -178,7 +178,7 @@ fn the_newest_vllm_has_each_architecture_and_its_parser_accepts_each_command_lin
     let accepted: Vec<bool> = serde_json::from_str(output.lines().last().context("an answer")?)?;
     println!(
         "vLLM's parser accepts {} of {count} command lines",
-        accepted.iter().filter(|one| **one).count()
+        accepted.iter().filter(|is_accepted| **is_accepted).count()
     );
     assert_eq!(accepted, [vec![true; count], vec![false]].concat(), "{output}");
 

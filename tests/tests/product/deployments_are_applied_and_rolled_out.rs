@@ -114,7 +114,10 @@ fn the_file_in_the_docs_fills_sixteen_gpus_and_is_applied_again_without_a_change
     let status = cluster.status()?;
     let replicas = list(&status["nodes"]).iter().flat_map(|node| list(&node["replicas"]));
     assert_eq!(
-        replicas.filter(|one| one["phase"] == "ready").map(|one| list(&one["boards"]).len()).sum::<usize>(),
+        replicas
+            .filter(|replica| replica["phase"] == "ready")
+            .map(|replica| list(&replica["boards"]).len())
+            .sum::<usize>(),
         16
     );
     let codes =

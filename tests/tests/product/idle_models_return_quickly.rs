@@ -142,7 +142,7 @@ fn a_fallback_answers_under_its_own_name_and_its_request_starts_the_model() -> R
             .as_array()
             .context("records")?
             .iter()
-            .map(|one| &one["model"])
+            .map(|sleeper| &sleeper["model"])
             .collect::<Vec<_>>(),
         ["tiny"]
     );

@@ -58,7 +58,9 @@ fn run(turns: Vec<(usize, bool)>, death: usize) -> (usize, usize) {
         }
     }
 
-    assert!(nodes[1..].iter().all(|(one, ..)| one.states().all(|state| state == FileState::Stored)));
+    assert!(
+        nodes[1..].iter().all(|(download, ..)| download.states().all(|state| state == FileState::Stored))
+    );
 
     (downloads, lost)
 }

@@ -186,7 +186,7 @@ mod tests {
         store.forget(&first);
 
         assert_eq!(
-            Vec::from_iter(store.all().iter().map(|one| (one.id, one.home.replica.0))),
+            Vec::from_iter(store.all().iter().map(|kept| (kept.id, kept.home.replica.0))),
             [(first.id, 1)]
         );
         assert_eq!(store.find_tenant(&"globex".parse().unwrap(), true), 0);

@@ -129,7 +129,7 @@ async fn the_energy_of_all_requests_is_that_of_their_gpu() {
 
     let drawn = 300.0 * began.elapsed().as_secs_f64();
     assert!(
-        (joules.iter().sum::<f64>() - drawn).abs() < 0.01 && joules.iter().all(|one| *one > drawn / 5.0),
+        (joules.iter().sum::<f64>() - drawn).abs() < 0.01 && joules.iter().all(|share| *share > drawn / 5.0),
         "{joules:?} of {drawn}"
     );
 }

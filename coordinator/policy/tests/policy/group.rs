@@ -82,7 +82,7 @@ fn a_new_incarnation_keeps_everything_except_the_other_coordinators() {
     apply(&mut state, crate::support::join(7, "a", 10));
 
     let reset = state.clone().begin_incarnation(Incarnation(9), CoordinatorId(2), coordinator("c"), 100);
-    assert_eq!(reset.identity().map(|known| known.incarnation), Some(Incarnation(9)));
+    assert_eq!(reset.identity().map(|identity| identity.incarnation), Some(Incarnation(9)));
     assert_eq!(reset.coordinators().keys().copied().collect::<Vec<_>>(), [CoordinatorId(2)]);
     assert_eq!(reset.next_coordinator(), CoordinatorId(3));
     assert_eq!((reset.nodes(), reset.leader_regions()), (state.nodes(), state.leader_regions()));

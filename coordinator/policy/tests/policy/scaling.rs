@@ -124,7 +124,13 @@ fn the_longest_idle_model_makes_room() {
 
     // Each has started once.
     assert_eq!(fleet.run(15), "1 b, 1 c, 1 d");
-    assert!(fleet.state.deployments().values().all(|known| known.is_settled(known.spec.replicas, 0)));
+    assert!(
+        fleet
+            .state
+            .deployments()
+            .values()
+            .all(|deployment| deployment.is_settled(deployment.spec.replicas, 0))
+    );
 
     for name in ["b", "a", "c", "d"] {
         fleet.load(name, 1);

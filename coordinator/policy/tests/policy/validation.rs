@@ -56,7 +56,7 @@ fn a_fallback_cannot_be_removed_but_a_state_without_it_can_be_scaled_and_mended(
 
     assert_eq!(apply(&mut state, removal), CommandOutcome::Applied, "the log of an earlier release replays");
     let stored = round_trip(&state);
-    assert_eq!(problems(&stored).iter().map(|one| one.setting.key).collect::<Vec<_>>(), ["fallback"]);
+    assert_eq!(problems(&stored).iter().map(|problem| problem.setting.key).collect::<Vec<_>>(), ["fallback"]);
     let scale = Command::ScaleModel { model: model("large"), version: "1".to_owned(), replicas: 2 };
     for (command, left) in [
         (exported(&stored), Some(1)),

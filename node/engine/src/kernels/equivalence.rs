@@ -278,7 +278,7 @@ proptest! {
             let out = attend(&positions, &queries);
             let rows = positions.chunks(1).zip(queries.chunks(heads * shape.size));
             let alone = rows.flat_map(|(positions, queries)| attend(positions, queries));
-            assert!(alone.zip(&out).all(|(one, other)| one.to_bits() == other.to_bits() || (one.is_nan() && other.is_nan())));
+            assert!(alone.zip(&out).all(|(left, right)| left.to_bits() == right.to_bits() || (left.is_nan() && right.is_nan())));
             assert!(wild || out.iter().all(|value| value.is_finite()));
 
             out

@@ -312,7 +312,7 @@ fn bert_gives_the_embeddings_of_its_gguf_file_with_the_pooling_of_sentence_trans
         let expected = encoded(&folder.gguf(|writer| writer.u32("bert.pooling_type", pooling)), &text);
         assert_eq!(encoded(&published.open(1, Quantization::None), &text), expected);
         let quantized = encoded(&published.open(1, Quantization::default()), &text);
-        assert!(quantized.iter().zip(expected).map(|(one, other)| one * other).sum::<f32>() > 0.9999);
+        assert!(quantized.iter().zip(expected).map(|(left, right)| left * right).sum::<f32>() > 0.9999);
     }
 
     let mut limited = folder;

@@ -37,7 +37,7 @@ fn every_recipe_file_is_shipped_and_valid_and_the_shipped_engine_allows_all_of_i
 
         for model_type in &recipe.model_types {
             assert_eq!(
-                shipped_recipes().values().filter(|one| one.covers(&recipe.engine, model_type)).count(),
+                shipped_recipes().values().filter(|recipe| recipe.covers(&recipe.engine, model_type)).count(),
                 1
             );
         }

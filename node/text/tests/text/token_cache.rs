@@ -32,7 +32,7 @@ fn edit() -> impl Strategy<Value = Edit> {
         4 => (role, content()).prop_map(|(role, text)| Edit::Append(role, text)),
         1 => (any::<Index>(), content()).prop_map(|(at, text)| Edit::Extend(at, text)),
         1 => any::<Index>().prop_map(Edit::Remove),
-        1 => any::<(Index, Index)>().prop_map(|(one, other)| Edit::Swap(one, other)),
+        1 => any::<(Index, Index)>().prop_map(|(first, second)| Edit::Swap(first, second)),
     ]
 }
 

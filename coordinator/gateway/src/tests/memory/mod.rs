@@ -157,7 +157,7 @@ async fn token_ids_do_not_count_as_values() {
         assert!(
             received
                 .iter()
-                .all(|(one, _)| matches!(&one.prompt, Some(Prompt::Tokens(tokens)) if tokens.ids == ids))
+                .all(|(sent, _)| matches!(&sent.prompt, Some(Prompt::Tokens(tokens)) if tokens.ids == ids))
         );
     }
 }
