@@ -123,7 +123,11 @@ fn misplaced_key<T: DeserializeOwned>(error: &toml::de::Error) -> Option<String>
         Some(error.message().strip_prefix("unknown field `")?.split_once('`')?.0.to_owned())
     };
     let key = unknown(error)?;
-    let at_top = Table::from_iter([(key.clone(), Value::Boolean(false))]).try_into::<T>();
+
+    // Reading the table directly would compile every configuration type a second time, for another deserializer.
+    let table = Table::from_iter([(key.clone(), Value::Boolean(false))]);
+    let at_top = toml::from_str::<T>(&table.to_string());
+
     at_top.err().as_ref().and_then(unknown).is_none().then_some(key)
 }
 

@@ -39,6 +39,13 @@ pub struct CompletedWrite {
 }
 
 impl ClusterState {
+    /// Returns the state as a faulty snapshot would have it. The simulation plants that bug, to show that its checks find it.
+    #[must_use]
+    pub fn without_sessions(mut self) -> Self {
+        self.sessions = Default::default();
+        self
+    }
+
     /// Opens a session under this entry's index, and removes the expired ones.
     pub(super) fn open_session(&mut self) -> Result<CommandOutcome, CommandRefusal> {
         let now = self.clock;

@@ -78,9 +78,7 @@ fn alter(item: Item, bug: Option<Bug>, replica: u64, level: FeatureLevel) -> Ite
 /// Returns the state without its sessions.
 fn without_sessions(data: &Bytes) -> io::Result<Bytes> {
     let StateRecord(state) = decode(data)?;
-    let mut fields = serde_json::to_value(state)?;
-    fields["sessions"] = serde_json::json!({});
-    Ok(encode(&StateRecord(serde_json::from_value(fields)?))?.into())
+    Ok(encode(&StateRecord(state.without_sessions()))?.into())
 }
 
 impl RaftStateMachine<Types> for PlantedStateMachine {
