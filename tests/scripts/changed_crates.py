@@ -59,7 +59,7 @@ def changed_files(root: Path, commit: str) -> list[str]:
 
 
 def changed_crates(crates: list[Crate], files: Iterable[str]) -> set[Crate]:
-    """A file belongs to the innermost crate whose folder has it."""
+    """A file belongs to the innermost crate whose folder has it. A crate's `tests` folder may be a further crate."""
     changed = set()
     for file in files:
         if file in GLOBAL_FILES:
@@ -67,7 +67,9 @@ def changed_crates(crates: list[Crate], files: Iterable[str]) -> set[Crate]:
         owners = [crate for crate in crates if PurePosixPath(file).is_relative_to(crate.folder)]
         if owners and not file.startswith(UNREAD_FOLDERS):
             changed.add(max(owners, key=lambda crate: len(crate.folder.parts)))
-    return changed
+
+    test_folders = {crate.folder / "tests" for crate in changed}
+    return changed | {crate for crate in crates if crate.folder in test_folders}
 
 
 def cargo_options(changed: set[Crate], wanted_programs: set[str]) -> list[str]:

@@ -68,6 +68,7 @@ const TABLE: &[Row] = &[
     Row { name: "client",      folder: "proto/client",       ours: &["proto", "model", "env"], pure: false, only: &[] },
     Row { name: "control",     folder: "actors/control",     ours: &["model"], pure: true, only: &[] },
     Row { name: "policy",      folder: "coordinator/policy", ours: &["model"], pure: true, only: &[] },
+    Row { name: "policy-tests", folder: "coordinator/policy/tests", ours: &["policy", "model"], pure: true, only: &[] },
     Row { name: "records",     folder: "coordinator/records", ours: &["model", "proto", "env"], pure: false, only: &[] },
     Row { name: "cache",       folder: "coordinator/cache",  ours: &["base", "env"], pure: false, only: &[] },
     Row { name: "checkpoints", folder: "checkpoints",        ours: &["model"], pure: false, only: &[] },
