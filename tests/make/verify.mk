@@ -1,7 +1,7 @@
 # Long verifications: the tests of `make test` with their full counts, and checks that need root, a GPU or large downloads.
 # `make verify` runs them in this order, and tests/scripts/verify_all.py says what each one needs.
 
-.PHONY: verify-batches verify-artifacts verify-package verify-install verify-terraform verify-discovery verify-engine verify-gemma verify-gpu simulate \
+.PHONY: verify-batches verify-artifacts verify-package verify-install verify-terraform verify-discovery verify-engine verify-engine-suites verify-gemma verify-gpu simulate \
         verify-simulation verify-random verify-saturation verify-stress verify-restarts verify-kills verify-quorum \
         verify-streams verify-join verify-certificates verify-deaths verify-regions verify-reaction verify-quotas \
         verify-records verify-answer-cache verify-idle verify-vllm verify-page verify-clients verify-sdk chaos verify-chaos \
@@ -31,15 +31,20 @@ verify-discovery: product-tools $(BIN)/consul ## Expect a drain to leave Consul 
 ENGINE_TESTS := engine_agrees_with_a_plain_reference engine_keeps_the_quality_of_f32 engine_is_exact \
                 engine_reads_every_tensor_type
 
+# The built-in engine rarely changes, so `make test` has only a sample of each of its suites. Run this after a change to it.
+verify-engine-suites: product-tools ## Run the built-in engine's tests that `make test` leaves out, in a few minutes
+	cargo test --workspace --locked --test computing -- --ignored
+	$(PRODUCT_TESTS) -- --ignored $(ENGINE_TESTS:%=%::) gpus_answer_as_cpus_do::
+
 verify-engine: export HELIXFLOW_FULL_COUNTS := 1
 verify-engine: product-tools ## Compare the engine with its references on full texts, and test every split of layers
-	$(PRODUCT_TESTS) -- --nocapture $(ENGINE_TESTS:%=%::)
-	cargo test --workspace --locked --test computing encoder::
+	$(PRODUCT_TESTS) -- --include-ignored --nocapture $(ENGINE_TESTS:%=%::)
+	cargo test --workspace --locked --test computing encoder:: -- --include-ignored
 
 verify-gemma: export HELIXFLOW_FULL_COUNTS := 1
 verify-gemma: export HELIXFLOW_TEST_MODEL := $(GEMMA)
 verify-gemma: product-tools $(GEMMA) ## Compare the predictions for Gemma 3 270M with f32 activations and with llama.cpp
-	$(PRODUCT_TESTS) engine_keeps_the_quality_of_f32:: -- --nocapture
+	$(PRODUCT_TESTS) engine_keeps_the_quality_of_f32:: -- --include-ignored --nocapture
 
 # The name has no default, and must not come from the environment.
 DEVICE :=
@@ -48,9 +53,9 @@ ON_DEVICE = HELIXFLOW_FULL_COUNTS=1 $(if $(DEVICE),HELIXFLOW_TEST_DEVICE=$(DEVIC
 GPU_LOG  := $(CARGO_TARGET_DIR)/verify-gpu.log
 
 verify-gpu: product-tools $(GEMMA) ## Compare whole models on the emulated device with the CPU; with DEVICE=cuda or hip, on a GPU
-	$(ON_DEVICE) --test computing gpu::
-	HELIXFLOW_TEST_MODEL=$(MODEL) $(ON_DEVICE) --test product gpus_answer_as_cpus_do::
-	HELIXFLOW_TEST_MODEL=$(GEMMA) $(ON_DEVICE) --test product real_model -- --show-output >$(GPU_LOG) || { cat $(GPU_LOG); exit 1; }
+	$(ON_DEVICE) --test computing gpu:: -- --include-ignored
+	HELIXFLOW_TEST_MODEL=$(MODEL) $(ON_DEVICE) --test product gpus_answer_as_cpus_do:: -- --include-ignored
+	HELIXFLOW_TEST_MODEL=$(GEMMA) $(ON_DEVICE) --test product so_does_a_real_model -- --include-ignored --show-output >$(GPU_LOG) || { cat $(GPU_LOG); exit 1; }
 	@echo "$(KERNELS_HASH) $(or $(DEVICE),emulated) $$(date -I) $$(sed -n 's/^device: //p' $(GPU_LOG))" | tee --append $(if $(filter cuda hip,$(DEVICE)),$(RECEIPTS))
 
 # The simulation run: a seed, a scenario from coordinator/src/simulation/world.rs, and a planted bug or none.

@@ -115,6 +115,7 @@ fn check_together(engine: &Engine, requests: &[Request], expected: &[Answer], wh
 }
 
 #[test]
+#[ignore = "the engine's full suites: make verify-engine-suites"]
 fn an_answer_depends_only_on_its_request() -> Result<()> {
     let file = default_model::open()?;
     let requests = requests()?;

@@ -3,7 +3,7 @@
 //!
 //! The test prints every position at which the engine predicts another token than f32, with f32's margin: there, two
 //! tokens should be nearly equal. It uses whole texts, since on a part of one a few such ties decide:
-//! the shortest in `make test`, and all in `make verify-engine`.
+//! the shortest in `make verify-engine-suites`, and all in `make verify-engine`.
 #![expect(
     clippy::expect_used,
     clippy::print_stdout,
@@ -21,7 +21,7 @@ use helixflow_tests::reference::{self, Plain};
 use helixflow_tests::{full_counts, model_file, teacher_forced};
 use helixflow_text::Tokenizer;
 
-/// The minimum number of positions of the comparison with llama.cpp: in `make test`, and in `make verify-engine`.
+/// The minimum number of positions of the comparison with llama.cpp: in `make verify-engine-suites`, and in `make verify-engine`.
 const POSITIONS: [usize; 2] = [200, 2000];
 /// The maximum relative deviation of the perplexity, of each full text and of all texts together.
 const PERPLEXITY: f64 = 0.01;
@@ -122,6 +122,7 @@ impl Tally {
 }
 
 #[test]
+#[ignore = "the engine's full suites: make verify-engine-suites"]
 fn perplexity_equals_f32_and_predictions_are_as_good_as_llamacpps() -> Result<()> {
     let file = default_model::open()?;
     let path = model_file()?;

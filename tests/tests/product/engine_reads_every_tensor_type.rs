@@ -92,6 +92,7 @@ fn ours(model: Synthetic, kernels: KernelSet, tokens: &[TokenId]) -> Result<Rows
 }
 
 #[test]
+#[ignore = "the engine's full suites: make verify-engine-suites"]
 fn llamacpp_and_the_reference_agree_on_every_architecture_tensor_type_and_rope_variant() -> Result<()> {
     let models = models();
     let tokens = tokens();

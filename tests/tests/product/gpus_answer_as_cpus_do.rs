@@ -106,12 +106,14 @@ fn every_dense_architecture_gives_the_same_tokens_and_log_probabilities() -> Res
 }
 
 #[test]
+#[ignore = "the engine's full suites: make verify-engine-suites"]
 fn so_do_enough_requests_for_two_batches_at_a_time() -> Result<()> {
     let prompts: Vec<u32> = [400].into_iter().chain((0..150).map(|number| 1 + number % 5)).collect();
     compare(&GgufFile::from_bytes(byte_model::gguf_file())?, api(0)?, requests(&prompts, 8))
 }
 
 #[test]
+#[ignore = "the engine's full suites: make verify-engine-suites"]
 fn so_does_a_real_model() -> Result<()> {
     println!("device: {}", DriverDevice::open(api(0)?)?.description());
     compare(

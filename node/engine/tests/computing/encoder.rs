@@ -106,11 +106,12 @@ fn embed(encoder: &mut Encoder, texts: &[&[TokenId]]) -> Vec<Vec<u32>> {
 }
 
 #[test]
+#[ignore = "the engine's full suites: make verify-engine-suites"]
 fn a_text_has_the_same_bits_in_any_step_on_any_threads_and_instructions() {
     let texts = [text(75, 0), text(1, 5), text(3, 9), text(110, 13), text(64, 17)];
     let texts: Vec<&[TokenId]> = texts.iter().map(Vec::as_slice).collect();
 
-    // `make verify-engine` runs every tensor type, and `make test` every fourth.
+    // `make verify-engine` runs every tensor type, and `make verify-engine-suites` every fourth.
     let is_full = std::env::var_os("HELIXFLOW_FULL_COUNTS").is_some_and(|value| value == "1");
     for kind in TensorType::ALL.into_iter().step_by(if is_full { 1 } else { 4 }) {
         let mut plain = load(kind, MEAN, 1, KernelSet::Scalar);

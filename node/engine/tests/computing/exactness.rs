@@ -53,6 +53,7 @@ fn assert_same_bits_for_all_configurations(model_spec: &SyntheticModel) {
 }
 
 #[test]
+#[ignore = "the engine's full suites: make verify-engine-suites"]
 fn a_long_context_gives_one_result_however_threads_divide_it() {
     for (num_key_value_heads, window) in [(1, None), (4, None), (4, Some(300))] {
         let small =
@@ -70,16 +71,22 @@ fn a_long_context_gives_one_result_however_threads_divide_it() {
     }
 }
 
-macro_rules! exact {
+#[test]
+fn q4_k_models_give_one_result() {
+    assert_same_bits_for_all_configurations(&SyntheticModel::of(TensorType::Q4K));
+}
+
+macro_rules! further_types {
     ($($name:ident: $kind:ident;)*) => {
         $(#[test]
+        #[ignore = "the engine's full suites: make verify-engine-suites"]
         fn $name() {
             assert_same_bits_for_all_configurations(&SyntheticModel::of(TensorType::$kind));
         })*
     };
 }
 
-exact! {
+further_types! {
     f32_models_give_one_result: F32;
     f16_models_give_one_result: F16;
     q4_0_models_give_one_result: Q4_0;
@@ -89,7 +96,6 @@ exact! {
     q8_0_models_give_one_result: Q8_0;
     q2_k_models_give_one_result: Q2K;
     q3_k_models_give_one_result: Q3K;
-    q4_k_models_give_one_result: Q4K;
     q5_k_models_give_one_result: Q5K;
     q6_k_models_give_one_result: Q6K;
     iq4_nl_models_give_one_result: Iq4Nl;
@@ -97,6 +103,7 @@ exact! {
 }
 
 #[test]
+#[ignore = "the engine's full suites: make verify-engine-suites"]
 fn a_model_with_experts_gives_one_result() {
     for kind in [TensorType::Q8_0, TensorType::Q4K] {
         assert_same_bits_for_all_configurations(&SyntheticModel::with_experts(kind));
@@ -119,6 +126,7 @@ fn a_model_of_odd_dimensions_with_a_window_gives_one_result() {
 }
 
 #[test]
+#[ignore = "the engine's full suites: make verify-engine-suites"]
 fn a_model_with_a_key_head_for_each_query_head_gives_one_result() {
     assert_same_bits_for_all_configurations(&SyntheticModel {
         hidden_size: 64,

@@ -94,6 +94,7 @@ fn every_tensor_type_gives_the_bits_of_the_cpu() {
 }
 
 #[test]
+#[ignore = "the engine's full suites: make verify-engine-suites"]
 fn attention_gives_them_over_several_chains_through_windows_and_in_any_batch() {
     for (seed, window) in (0..).zip([None, Some(270), Some(20)]) {
         let file = SyntheticModel { window, frequency_factors: true, ..small() }.file();
@@ -114,6 +115,7 @@ fn attention_gives_them_over_several_chains_through_windows_and_in_any_batch() {
 }
 
 #[test]
+#[ignore = "the engine's full suites: make verify-engine-suites"]
 fn more_sizes_of_batches_than_graphs_are_kept_give_them() {
     let file =
         SyntheticModel { num_attention_heads: 4, num_key_value_heads: 1, head_dim: 8, ..small() }.file();
@@ -232,6 +234,7 @@ fn chooses_as_the_cpu(api: ComputeApi, model: &SyntheticModel, count: usize) -> 
 }
 
 #[test]
+#[ignore = "the engine's full suites: make verify-engine-suites"]
 fn the_gpu_chooses_the_tokens_of_the_sampler() {
     for api in devices(1) {
         assert!(chooses_as_the_cpu(api, &SyntheticModel { vocab_size: 70_003, ..small() }, 64), "{api:?}");
@@ -239,6 +242,7 @@ fn the_gpu_chooses_the_tokens_of_the_sampler() {
 }
 
 #[test]
+#[ignore = "the engine's full suites: make verify-engine-suites"]
 fn each_omitted_barrier_changes_the_results() {
     let model = SyntheticModel { intermediate_size: 6176, vocab_size: 20_000, ..small() };
     assert_eq!(Emulation::barriers(), 9);

@@ -154,6 +154,7 @@ fn float_types_only_differ_from_the_reference_by_16_bit_keys_and_values() {
 }
 
 #[test]
+#[ignore = "the engine's full suites: make verify-engine-suites"]
 fn quantized_types_only_differ_from_the_reference_by_8_bit_activations() {
     for kind in TensorType::ALL.into_iter().filter(|kind| kind.block_elements() > 1) {
         let model_spec = SyntheticModel::of(kind);
