@@ -260,7 +260,7 @@ mod tests {
             ("{", "is damaged"),
         ] {
             ledger.disk.write_durably(&ledger.path, text.as_bytes()).expect("a working disk");
-            let message = ledger.read().map_err(|e| e.to_string()).expect_err("a bad file");
+            let message = ledger.read().map_err(|error| error.to_string()).expect_err("a bad file");
             assert!(message.contains(expected) && message.contains("remove"), "{message}");
         }
     }

@@ -174,7 +174,8 @@ mod tests {
 
     #[test]
     fn a_missing_record_says_how_to_start_a_cluster() {
-        let error = ClusterFile::read(&MemoryDisk::default(), Path::new("/")).map_err(|e| e.to_string());
+        let error =
+            ClusterFile::read(&MemoryDisk::default(), Path::new("/")).map_err(|error| error.to_string());
         assert!(error.is_err_and(|text| text.contains("helixflow up")));
     }
 }

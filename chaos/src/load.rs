@@ -85,7 +85,9 @@ impl LoadGenerator {
     #[must_use]
     pub fn all_completed_since(&self, since: Duration) -> bool {
         let requests = self.requests.lock();
-        let completed = |number| requests.iter().any(|r| usize::from(r.client) == number && r.start >= since);
+        let completed = |number| {
+            requests.iter().any(|request| usize::from(request.client) == number && request.start >= since)
+        };
         (0..self.clients.len()).all(completed)
     }
 

@@ -121,7 +121,7 @@ mod tests {
     fn a_damaged_uuid_is_refused() {
         let env = Env::simulated(1);
         env.disk.write_durably("/machine-uuid".as_ref(), b"nonsense").expect("a disk that works");
-        let message = machine_uuid(&env, "/".as_ref()).map_err(|e| e.to_string());
+        let message = machine_uuid(&env, "/".as_ref()).map_err(|error| error.to_string());
         assert!(message.is_err_and(|m| m.contains("remove it")));
     }
 }

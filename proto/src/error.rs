@@ -347,7 +347,8 @@ mod tests {
     #[test]
     fn an_invalid_field_is_named() {
         let bad = invalid_argument("temperature", "temperature must be a number from 0 to 100, got -1");
-        let violations = bad.get_details_bad_request().map(|b| b.field_violations).unwrap_or_default();
+        let violations =
+            bad.get_details_bad_request().map(|details| details.field_violations).unwrap_or_default();
         assert_eq!(violations.first().map(|v| v.field.as_str()), Some("temperature"));
         assert!(!Reason::InvalidParameter.is_retryable());
     }

@@ -134,7 +134,7 @@ impl Hello {
 
     /// Checks the handshake in the headers of a call or reply; `side` names the other process in the error.
     pub fn check(&self, headers: &HeaderMap, side: &'static str) -> Result<(), HelloMismatch> {
-        let text = |name| headers.get(name).and_then(|v| v.to_str().ok());
+        let text = |name| headers.get(name).and_then(|value| value.to_str().ok());
         let Some(cluster) = text(CLUSTER) else {
             return Err(HelloMismatch::Missing { side });
         };
@@ -191,7 +191,7 @@ mod tests {
         local.write(&mut headers);
         assert_eq!(local.check(&headers, "caller"), Ok(()));
 
-        let refused = hello("beta").check(&headers, "caller").map_err(|e| e.to_string());
+        let refused = hello("beta").check(&headers, "caller").map_err(|error| error.to_string());
         assert_eq!(
             refused,
             Err("the caller belongs to cluster alpha, this process to beta: check the addresses in its configuration".to_owned())

@@ -268,7 +268,11 @@ impl TestCluster {
     /// While the cluster is not ready.
     pub fn endpoints(&self) -> Result<Vec<String>> {
         let processes = self.record()?.processes;
-        Ok(processes.into_iter().filter(|p| p.role == "coordinator").map(|p| p.grpc).collect())
+        Ok(processes
+            .into_iter()
+            .filter(|process| process.role == "coordinator")
+            .map(|process| process.grpc)
+            .collect())
     }
 
     /// Returns the certificate of the cluster's user, to call it with.

@@ -71,7 +71,9 @@ impl HandoverLeases {
     pub fn is_awaited(&self, began: Duration, now: Duration) -> bool {
         self.gateways.values().any(|update| match update.filter(|latest| latest.is_current(began)) {
             None => now < began + LEASE,
-            Some(one) => (one.progress.pending > 0 && one.is_current(now)) || now < one.changed + SETTLING,
+            Some(update) => {
+                (update.progress.pending > 0 && update.is_current(now)) || now < update.changed + SETTLING
+            }
         })
     }
 

@@ -111,8 +111,8 @@ impl Coordinator {
     /// Waits for a report in which this generation of this replica is in that phase.
     pub(crate) async fn phase(&self, replica: u64, generation: u64, phase: ShardPhase) -> NodeReport {
         self.report(|report| {
-            let is_it = |r: &helixflow_model::ShardReport| {
-                (r.fence.replica.0, r.fence.generation.0, r.phase) == (replica, generation, phase)
+            let is_it = |shard: &helixflow_model::ShardReport| {
+                (shard.fence.replica.0, shard.fence.generation.0, shard.phase) == (replica, generation, phase)
             };
             report.replicas.iter().any(is_it)
         })

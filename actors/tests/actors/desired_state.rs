@@ -74,7 +74,8 @@ async fn a_shard_that_is_removed_while_it_is_fetched_ends_at_once() {
     let _node = start(&env, &host).await;
     coordinator.assign(5, &[(1, 1)]);
 
-    let report = coordinator.report(|report| report.replicas.iter().any(|r| !r.detail.is_empty())).await;
+    let report =
+        coordinator.report(|report| report.replicas.iter().any(|shard| !shard.detail.is_empty())).await;
     assert_eq!(report.replicas[0].detail, "7 of 9 bytes");
 
     coordinator.assign(6, &[]);

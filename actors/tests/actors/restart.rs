@@ -79,7 +79,7 @@ async fn a_node_that_restarts_without_a_coordinator_runs_its_shards_again() {
     let alone = Env { network: Env::simulated(0).network, ..env };
     let node = start(&alone, &host).await;
     let is_ready = |report: &helixflow_model::NodeReport| {
-        report.replicas.iter().any(|r| r.fence.generation.0 == 3 && r.phase == ShardPhase::Ready)
+        report.replicas.iter().any(|shard| shard.fence.generation.0 == 3 && shard.phase == ShardPhase::Ready)
     };
     reported(&node, is_ready).await;
 }
@@ -99,6 +99,6 @@ async fn a_lower_epoch_after_a_restart_is_ignored() {
     let _node = start(&env, &host).await;
     coordinator.assign(10, &[(1, 3), (3, 1)]);
     let report = coordinator.phase(3, 1, ShardPhase::Ready).await;
-    let replicas: Vec<u64> = report.replicas.iter().map(|r| r.fence.replica.0).collect();
+    let replicas: Vec<u64> = report.replicas.iter().map(|shard| shard.fence.replica.0).collect();
     assert_eq!(replicas, [1, 3], "replica 2 was never started");
 }

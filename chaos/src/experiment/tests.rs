@@ -177,7 +177,7 @@ fn each_invariant_finds_its_mistakes_and_no_others() {
             run.samples[5..].iter_mut().for_each(|old| {
                 old.applied = 0;
                 old.shards = Vec::new();
-            })
+            });
         },
         // The last report of a node that is gone for good stays.
         |run| {

@@ -75,7 +75,7 @@ impl Token {
 
         let authorities = parts.collect::<Vec<_>>();
         let is_whole =
-            |part: &String| part.len() == PART_DIGITS && part.bytes().all(|b| b.is_ascii_hexdigit());
+            |part: &String| part.len() == PART_DIGITS && part.bytes().all(|byte| byte.is_ascii_hexdigit());
         match (kind.and_then(|kind| role(&kind).ok()), secret) {
             (Some(role), Some(secret))
                 if !authorities.is_empty() && is_whole(&secret) && authorities.iter().all(is_whole) =>

@@ -191,15 +191,15 @@ fn cells(node: u64, StoredWeights { model, version, bytes, state, complete }: &S
     [format!("node-{node}"), name(model), name(version), Bytes(*bytes).to_string(), name(state) + part]
 }
 
-fn to_json(one: &NodeWeights) -> Value {
+fn to_json(node: &NodeWeights) -> Value {
     let given = |text: &str| (!text.is_empty()).then(|| text.to_owned());
     let model = |StoredWeights { model, version, bytes, state, complete }: &StoredWeights| json!({ "model": given(model), "version": given(version), "bytes": bytes, "state": state, "complete": complete });
     json!({
-        "node": one.node,
-        "error": given(&one.error),
-        "models": one.models.iter().map(model).collect::<Vec<_>>(),
-        "used_bytes": one.used_bytes,
-        "free_bytes": one.free_bytes,
-        "freed_bytes": one.freed_bytes,
+        "node": node.node,
+        "error": given(&node.error),
+        "models": node.models.iter().map(model).collect::<Vec<_>>(),
+        "used_bytes": node.used_bytes,
+        "free_bytes": node.free_bytes,
+        "freed_bytes": node.freed_bytes,
     })
 }

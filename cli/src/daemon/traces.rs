@@ -148,7 +148,10 @@ mod tests {
 
     fn wanted(variables: &[(&str, &str)], configured: Option<&str>) -> Result<bool, String> {
         let find = |name: &str| {
-            variables.iter().find(|(variable_name, _)| *variable_name == name).map(|(_, v)| (*v).to_owned())
+            variables
+                .iter()
+                .find(|(variable_name, _)| *variable_name == name)
+                .map(|(_, value)| (*value).to_owned())
         };
         are_wanted(find, configured).map_err(|error| error.to_string())
     }

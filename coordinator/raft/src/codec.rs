@@ -180,7 +180,7 @@ mod tests {
         assert_eq!(decode::<Sample>(&bytes).ok(), Some(sample));
 
         bytes[0] = 4;
-        let refused = decode::<Sample>(&bytes).map_err(|e| e.to_string());
+        let refused = decode::<Sample>(&bytes).map_err(|error| error.to_string());
         assert_eq!(
             refused,
             Err("the sample has format 4, but this build reads 3: use the build that wrote it, or a newer one"

@@ -304,7 +304,11 @@ impl<R: Platform> Group<R> {
             term: metrics.current_term,
             applied: metrics.last_applied.map_or(0, |id| id.index),
             voters: metrics.membership_config.voter_ids().collect(),
-            members: metrics.membership_config.nodes().map(|(id, m)| (*id, m.raft.clone())).collect(),
+            members: metrics
+                .membership_config
+                .nodes()
+                .map(|(id, member)| (*id, member.raft.clone()))
+                .collect(),
             quorum_age: self.quorum_age(&metrics),
             misdirected_message: self.misdirected.lock().clone(),
         }

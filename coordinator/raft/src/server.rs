@@ -141,7 +141,7 @@ impl<R: Platform> RaftService for Server<R> {
         let open = self.open::<SnapshotHeader>(&header)?;
         let SnapshotHeader { vote, meta, bytes } = open.record;
         let data = receive_snapshot(&mut chunks, bytes).await?;
-        let meta = meta.try_into().map_err(|e| Status::from(FrameError::Entry(Box::new(e))))?;
+        let meta = meta.try_into().map_err(|error| Status::from(FrameError::Entry(Box::new(error))))?;
         let snapshot = Snapshot { meta, snapshot: data.freeze() };
         let response =
             self.group.raft().install_full_snapshot(vote.into(), snapshot).await.map_err(stopped)?;

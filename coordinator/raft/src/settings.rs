@@ -40,7 +40,7 @@ const BACKOFF: &str = "20ms 40ms 80ms ...500ms";
 
 /// Returns the settings for these timings.
 pub(crate) fn settings(cluster: &str, timings: &Timings, sizes: LogSizes) -> Result<Config, ConfigError> {
-    let millis = |d: std::time::Duration| u64::try_from(d.as_millis()).unwrap_or(u64::MAX);
+    let millis = |duration: std::time::Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
     Config {
         cluster_name: cluster.to_owned(),
         heartbeat_interval: millis(timings.heartbeat),

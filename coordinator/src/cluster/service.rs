@@ -411,8 +411,9 @@ impl ClusterService for Service {
     ) -> Result<Response<SetLeaderRegionsResponse>, Status> {
         let context = context(&request)?;
         let regions = request.into_inner().regions.into_iter().map(Region::new);
-        let regions =
-            regions.collect::<Result<_, _>>().map_err(|e| invalid_argument("regions", e.to_string()))?;
+        let regions = regions
+            .collect::<Result<_, _>>()
+            .map_err(|error| invalid_argument("regions", error.to_string()))?;
         let applied = writes::write(&self.raft, Command::SetLeaderRegions { regions }, context).await?;
         Ok(Response::new(SetLeaderRegionsResponse { epoch: applied.index }))
     }

@@ -104,7 +104,8 @@ impl NodeMonitor {
             return None;
         }
 
-        let fresh = reports.iter().filter(|(_, r)| now.saturating_duration_since(r.at) < self.lease);
+        let fresh =
+            reports.iter().filter(|(_, received)| now.saturating_duration_since(received.at) < self.lease);
         let reports = fresh.map(|(_, received)| received.report.as_ref());
         let command = heat::changes(state, reports.filter(|report| scope.includes(&report.region)))?;
         self.heat_proposed = Some(now);

@@ -50,7 +50,7 @@ impl World<'_> {
         self.shared.machines.clear_cuts();
         for (a, host) in &self.hosts {
             host.disk.set_faults(DiskFaults::default());
-            for b in self.hosts.keys().filter(|b| *b != a) {
+            for b in self.hosts.keys().filter(|host| *host != a) {
                 self.sim.repair_oneway(name(*a), name(*b));
                 let latency = Duration::from_millis(LATENCY_MS);
                 self.sim.set_link_max_message_latency(name(*a), name(*b), latency);

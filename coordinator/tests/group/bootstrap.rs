@@ -63,14 +63,14 @@ async fn a_member_that_has_a_log_does_not_answer_or_is_listed_twice_is_named() {
         let refused = cluster.client(1).bootstrap(request).await.expect_err("a refusal");
         refused.message().to_owned()
     };
-    let twice = refusal(&|r| r.raft[2] = r.raft[1].clone()).await;
+    let twice = refusal(&|request| request.raft[2] = request.raft[1].clone()).await;
     assert!(twice.contains("coordinator-2 answers at") && twice.contains("name each once"), "{twice}");
 
-    let none = refusal(&|r| r.raft.clear()).await;
+    let none = refusal(&|request| request.raft.clear()).await;
     assert!(none.contains("raft: 0 addresses; give 1 to"), "{none}");
 
-    let without = refusal(&|r| {
-        r.raft.remove(0);
+    let without = refusal(&|request| {
+        request.raft.remove(0);
     })
     .await;
     assert!(without.contains("coordinator-1 is not among the members"), "{without}");

@@ -228,8 +228,8 @@ impl Cluster {
     /// Waits for a leader and returns it; the highest term counts.
     pub(crate) async fn leader(&self) -> u64 {
         eventually("a leader", || async {
-            let leads = |(id, r): (&u64, &Running)| {
-                (r.raft.status().role == RaftRole::Leader).then_some((*id, r.raft.status().term))
+            let leads = |(id, running): (&u64, &Running)| {
+                (running.raft.status().role == RaftRole::Leader).then_some((*id, running.raft.status().term))
             };
             self.running.iter().filter_map(leads).max_by_key(|(_, term)| *term).map(|(id, _)| id)
         })
@@ -245,9 +245,11 @@ impl Cluster {
     /// Waits until every running coordinator has applied the same state, and returns its epoch.
     pub(crate) async fn wait_for_agreement(&self) -> u64 {
         eventually("one state everywhere", || async {
-            let states: Vec<_> = self.running.values().map(|r| r.raft.state().borrow().clone()).collect();
+            let states: Vec<_> =
+                self.running.values().map(|running| running.raft.state().borrow().clone()).collect();
             let first = states.first()?;
-            let leader = self.running.values().filter(|r| r.raft.status().role == RaftRole::Leader);
+            let leader =
+                self.running.values().filter(|running| running.raft.status().role == RaftRole::Leader);
             let settled = leader.count() == 1 && states.iter().all(|state| state == first);
             settled.then(|| first.epoch().0)
         })

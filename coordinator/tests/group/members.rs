@@ -73,7 +73,8 @@ async fn a_coordinator_can_be_added_at_any_member_and_a_repetition_changes_nothi
 
     assert_eq!(changed(), before);
 
-    let voters = |list: &ListCoordinatorsResponse| roles(list).iter().filter(|(_, r)| *r == "voter").count();
+    let voters =
+        |list: &ListCoordinatorsResponse| roles(list).iter().filter(|(_, role)| *role == "voter").count();
     let list = list(&cluster, 4).await;
     assert_eq!((list.members.len(), voters(&list)), (4, 3), "{list:?}");
     assert!(list.members.iter().all(|m| m.matched_index.is_some() && m.heard_age_ms.is_some()), "{list:?}");
@@ -176,7 +177,11 @@ async fn leadership_is_transferred_to_the_named_coordinator_or_to_any_other() {
     let cluster = Cluster::bootstrapped(3).await;
     let old = cluster.leader().await;
     let transfer = async |at, to| {
-        cluster.client(at).transfer_leader(TransferLeaderRequest { to }).await.map(|r| r.into_inner().leader)
+        cluster
+            .client(at)
+            .transfer_leader(TransferLeaderRequest { to })
+            .await
+            .map(|reply| reply.into_inner().leader)
     };
 
     let to = old % 3 + 1;
@@ -204,7 +209,8 @@ async fn a_member_that_restarts_with_other_addresses_is_updated_in_the_group() {
     let leader = cluster.leader().await;
     eventually("the new addresses", || async {
         let list = list(&cluster, leader).await;
-        let member = list.members.into_iter().filter_map(|m| m.member).find(|m| m.id == moved)?;
+        let member =
+            list.members.into_iter().filter_map(|member| member.member).find(|member| member.id == moved)?;
         (member.raft == now.raft && member.grpc == now.grpc).then_some(())
     })
     .await;

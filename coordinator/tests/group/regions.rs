@@ -202,7 +202,8 @@ async fn wait_for_heat(cluster: &Cluster, at: u64, node: u64, duty: Duty, band: 
 /// Returns the node of the only replica; `None` unless there is exactly one.
 async fn placed_on(cluster: &Cluster, at: u64) -> Option<u64> {
     let state = cluster.running[&at].raft.state().borrow().clone();
-    let heads: Vec<u64> = state.replicas().values().filter_map(|r| r.head()).map(|node| node.0).collect();
+    let heads: Vec<u64> =
+        state.replicas().values().filter_map(|replica| replica.head()).map(|node| node.0).collect();
     if let [node] = heads[..] { Some(node) } else { None }
 }
 

@@ -113,7 +113,11 @@ mod tests {
         let after = |seed| {
             let mut bytes = unsynced();
             bytes.crash(&SeededRandom::new(seed));
-            bytes.current().chunks(SECTOR).map(|s| s.iter().filter(|b| **b == 2).count()).collect::<Vec<_>>()
+            bytes
+                .current()
+                .chunks(SECTOR)
+                .map(|sector| sector.iter().filter(|byte| **byte == 2).count())
+                .collect::<Vec<_>>()
         };
         let kept: Vec<usize> = (0..20).flat_map(after).collect();
         assert!(kept.contains(&0) && kept.contains(&SECTOR));

@@ -61,7 +61,7 @@ impl Network for MemoryNetwork {
     fn connect(&self, address: String) -> BoxFuture<'_, io::Result<Connection>> {
         Box::pin(async move {
             let target: SocketAddr =
-                address.parse().map_err(|e| io::Error::new(io::ErrorKind::InvalidInput, e))?;
+                address.parse().map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error))?;
             let listener =
                 self.listeners.lock().get(&target).cloned().ok_or(io::ErrorKind::ConnectionRefused)?;
             let (client, server) = tokio::io::duplex(MAX_IN_FLIGHT);

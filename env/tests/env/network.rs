@@ -32,7 +32,7 @@ async fn check_bytes_both_ways(env: Env) {
     let (reply, request) = tokio::join!(client, server);
     assert_eq!((&request, &reply), (b"ping", b"pong"));
 
-    let in_use = env.network.bind(address).await.map(|_| ()).map_err(|e| e.kind());
+    let in_use = env.network.bind(address).await.map(|_| ()).map_err(|error| error.kind());
     assert_eq!(in_use, Err(std::io::ErrorKind::AddrInUse));
 
     drop(listener);

@@ -38,12 +38,12 @@ async fn what_a_node_cannot_load_is_refused_by_both_with_what_would_work() {
     for (content, reasons) in [
         (b"PK\x03\x04 a wheel".to_vec(), ["not a GGUF file", "use the path of a .gguf file"]),
         (
-            changed(|w| w.tensor("blk.0.attn_q.bias", F32, &[1], &[0; 4])),
+            changed(|writer| writer.tensor("blk.0.attn_q.bias", F32, &[1], &[0; 4])),
             ["blk.0.attn_q.bias", "another model"],
         ),
         (
-            changed(|w| {
-                w.tensor(
+            changed(|writer| {
+                writer.tensor(
                     "output.weight",
                     BF16,
                     &[model::HIDDEN_SIZE, model::VOCABULARY],
@@ -52,11 +52,19 @@ async fn what_a_node_cannot_load_is_refused_by_both_with_what_would_work() {
             }),
             ["BF16", "use a file in F32"],
         ),
-        (changed(|w| w.u32("split.count", 2)), ["part 1 of 2", "llama-gguf-split --merge"]),
-        (changed(|w| w.tensor("output.weight", F32, &[1], &[0; 4])), ["output.weight", "dimensions"]),
+        (changed(|writer| writer.u32("split.count", 2)), ["part 1 of 2", "llama-gguf-split --merge"]),
         (
-            changed(|w| {
-                w.tensor("output.weight", F32, &[model::HIDDEN_SIZE, model::VOCABULARY], &NAN.repeat(16_576))
+            changed(|writer| writer.tensor("output.weight", F32, &[1], &[0; 4])),
+            ["output.weight", "dimensions"],
+        ),
+        (
+            changed(|writer| {
+                writer.tensor(
+                    "output.weight",
+                    F32,
+                    &[model::HIDDEN_SIZE, model::VOCABULARY],
+                    &NAN.repeat(16_576),
+                )
             }),
             ["output.weight", "fetch it again"],
         ),

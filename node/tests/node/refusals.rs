@@ -29,17 +29,17 @@ async fn the_error_for_an_invalid_request_names_the_field() {
     let tokens = |ids: Vec<u32>| Some(Prompt::Tokens(v1::TokenIds { ids }));
     let long = v1::ShardGenerateRequest { prompt: tokens(vec![5; CONTEXT as usize]), ..request("", 4) };
     for (request, expected) in [
-        (with(|r| r.prompt = None), "prompt"),
-        (with(|r| r.prompt = Some(Prompt::Text(String::new()))), "prompt"),
-        (with(|r| r.prompt = Some(Prompt::Tokens(v1::TokenIds::default()))), "prompt"),
-        (with(|r| r.prompt = Some(Prompt::ChatInput(v1::ChatInput::default()))), "messages"),
-        (with(|r| r.prompt = Some(chat("a", &["weather"]))), "tools"),
+        (with(|request| request.prompt = None), "prompt"),
+        (with(|request| request.prompt = Some(Prompt::Text(String::new()))), "prompt"),
+        (with(|request| request.prompt = Some(Prompt::Tokens(v1::TokenIds::default()))), "prompt"),
+        (with(|request| request.prompt = Some(Prompt::ChatInput(v1::ChatInput::default()))), "messages"),
+        (with(|request| request.prompt = Some(chat("a", &["weather"]))), "tools"),
         (long, "prompt"),
         (v1::ShardGenerateRequest { prompt: tokens(vec![259]), ..request("", 4) }, "tokens"),
-        (with(|r| r.sampling.get_or_insert_default().temperature = Some(-1.0)), "temperature"),
-        (with(|r| r.sampling.get_or_insert_default().top_p = Some(f32::NAN)), "top_p"),
-        (with(|r| r.fence = None), "fence"),
-        (with(|r| r.stream_id.clear()), "stream_id"),
+        (with(|request| request.sampling.get_or_insert_default().temperature = Some(-1.0)), "temperature"),
+        (with(|request| request.sampling.get_or_insert_default().top_p = Some(f32::NAN)), "top_p"),
+        (with(|request| request.fence = None), "fence"),
+        (with(|request| request.stream_id.clear()), "stream_id"),
     ] {
         let error = node.generate(request).await.expect_err(expected);
         assert_eq!((error.code(), field(&error).as_str()), (Code::InvalidArgument, expected), "{error:?}");

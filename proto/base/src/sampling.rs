@@ -103,17 +103,19 @@ pub struct InvalidSampling {
 impl Sampling {
     /// Checks every parameter against its bounds.
     pub fn validate(&self) -> Result<(), InvalidSampling> {
-        check_float("temperature", self.temperature, "a number from 0 to 100", |v| {
-            (0.0..=100.0).contains(&v)
+        check_float("temperature", self.temperature, "a number from 0 to 100", |number| {
+            (0.0..=100.0).contains(&number)
         })?;
 
-        check_float("top_p", self.top_p, "a number above 0 and at most 1", |v| v > 0.0 && v <= 1.0)?;
-        check_float("min_p", self.min_p, "a number from 0 to 1", |v| (0.0..=1.0).contains(&v))?;
+        check_float("top_p", self.top_p, "a number above 0 and at most 1", |number| {
+            number > 0.0 && number <= 1.0
+        })?;
+        check_float("min_p", self.min_p, "a number from 0 to 1", |number| (0.0..=1.0).contains(&number))?;
         check_float(
             "repetition_penalty",
             self.repetition_penalty,
             "a number above 0 and at most 100",
-            |v| v > 0.0 && v <= 100.0,
+            |number| number > 0.0 && number <= 100.0,
         )?;
 
         check_integer("max_tokens", self.max_tokens, 1, u32::MAX)?;
@@ -168,7 +170,7 @@ impl Sampling {
         for (field, value) in
             [("presence_penalty", self.presence_penalty), ("frequency_penalty", self.frequency_penalty)]
         {
-            check_float(field, value, "a number from -2 to 2", |v| v.abs() <= 2.0)?;
+            check_float(field, value, "a number from -2 to 2", |number| number.abs() <= 2.0)?;
         }
 
         for (field, count) in
@@ -180,8 +182,9 @@ impl Sampling {
             }
         }
 
-        let check =
-            |bias: &f32| check_float("logit_bias", *bias, "numbers from -100 to 100", |v| v.abs() <= 100.0);
+        let check = |bias: &f32| {
+            check_float("logit_bias", *bias, "numbers from -100 to 100", |number| number.abs() <= 100.0)
+        };
         self.logit_bias.values().try_for_each(check)
     }
 
@@ -191,7 +194,7 @@ impl Sampling {
             return invalid(format!("at most {MAX_STOP_STRINGS} strings"), self.stop.len().to_string());
         }
 
-        match self.stop.iter().find(|s| s.is_empty() || s.len() > MAX_STOP_BYTES) {
+        match self.stop.iter().find(|stop| stop.is_empty() || stop.len() > MAX_STOP_BYTES) {
             Some(bad) => invalid(
                 format!("strings of 1 to {MAX_STOP_BYTES} bytes"),
                 format!("one of {} bytes", bad.len()),

@@ -21,7 +21,8 @@ pub(super) fn set_parent_from(headers: &HeaderMap, span: &Span) {
     if !headers.contains_key(TRACEPARENT) {
         return;
     }
-    let parent = opentelemetry::global::get_text_map_propagator(|p| p.extract(&Headers(headers)));
+    let parent =
+        opentelemetry::global::get_text_map_propagator(|propagator| propagator.extract(&Headers(headers)));
     // Fails only without a subscriber that exports traces, when no parent is needed.
     let _ = span.set_parent(parent);
 }
@@ -30,7 +31,9 @@ pub(super) fn set_parent_from(headers: &HeaderMap, span: &Span) {
 /// context of the original caller is forwarded unchanged.
 pub(super) fn inject_current_span(headers: &mut HeaderMap) {
     let span = Span::current().context();
-    opentelemetry::global::get_text_map_propagator(|p| p.inject_context(&span, &mut HeadersMut(headers)));
+    opentelemetry::global::get_text_map_propagator(|propagator| {
+        propagator.inject_context(&span, &mut HeadersMut(headers));
+    });
 }
 
 impl CallContext {

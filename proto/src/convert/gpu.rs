@@ -16,7 +16,7 @@ pub(super) fn millis(age: Duration) -> u64 {
 }
 
 pub(super) fn gpu_id(wire: String) -> Result<GpuId, InvalidMessage> {
-    GpuId::new(wire).map_err(|e| InvalidMessage::new("board", e))
+    GpuId::new(wire).map_err(|error| InvalidMessage::new("board", error))
 }
 
 /// Checks a fraction: at most 1000 thousandths.
@@ -64,12 +64,12 @@ impl TryFrom<v1::BoardReport> for GpuReport {
 impl From<GpuLimits> for v1::BoardLimits {
     fn from(limits: GpuLimits) -> Self {
         Self {
-            operating_millicelsius: limits.operating.map(|t| t.0),
-            slowdown_millicelsius: limits.slowdown.map(|t| t.0),
-            shutdown_millicelsius: limits.shutdown.map(|t| t.0),
-            memory_millicelsius: limits.memory.map(|t| t.0),
-            power_least_milliwatts: limits.min_power.map(|p| p.0),
-            power_most_milliwatts: limits.max_power.map(|p| p.0),
+            operating_millicelsius: limits.operating.map(|temperature| temperature.0),
+            slowdown_millicelsius: limits.slowdown.map(|temperature| temperature.0),
+            shutdown_millicelsius: limits.shutdown.map(|temperature| temperature.0),
+            memory_millicelsius: limits.memory.map(|temperature| temperature.0),
+            power_least_milliwatts: limits.min_power.map(|power| power.0),
+            power_most_milliwatts: limits.max_power.map(|power| power.0),
             clock_least_mhz: limits.min_clock.map(|c| c.0),
             clock_most_mhz: limits.max_clock.map(|c| c.0),
         }
@@ -98,8 +98,8 @@ impl From<GpuAssessment> for v1::BoardStanding {
             duty: v1::Duty::from(assessment.scheduling).into(),
             control: v1::ClockControl::from(assessment.control).into(),
             target_clock_mhz: assessment.target_clock.map(|c| c.0),
-            forecast_millicelsius: assessment.forecast.map(|t| t.0),
-            headroom_millicelsius: assessment.headroom.map(|t| t.0),
+            forecast_millicelsius: assessment.forecast.map(|temperature| temperature.0),
+            headroom_millicelsius: assessment.headroom.map(|temperature| temperature.0),
             speed_permille: assessment.speed.0.into(),
             weight_permille: assessment.weight.0.into(),
             occupied: assessment.is_occupied,

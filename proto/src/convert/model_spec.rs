@@ -83,14 +83,14 @@ impl TryFrom<v1::ModelSpec> for ModelSpec {
 
     fn try_from(wire: v1::ModelSpec) -> Result<Self, InvalidMessage> {
         let architecture = ArchitectureName::new(wire.architecture);
-        let architecture = architecture.map_err(|e| InvalidMessage::new("architecture", e))?;
+        let architecture = architecture.map_err(|error| InvalidMessage::new("architecture", error))?;
         if wire.version.is_empty() {
             return Err(InvalidMessage::new("version", "must not be empty"));
         }
 
         check_sha256(&wire.sha256)?;
         Ok(Self {
-            id: ModelId::new(wire.id).map_err(|e| InvalidMessage::new("id", e))?,
+            id: ModelId::new(wire.id).map_err(|error| InvalidMessage::new("id", error))?,
             version: wire.version,
             architecture,
             layers: wire.layers,
@@ -248,7 +248,7 @@ impl TryFrom<v1::FolderFile> for FolderFile {
 }
 
 fn check_sha256(text: &str) -> Result<(), InvalidMessage> {
-    if text.len() == 64 && text.bytes().all(|b| b.is_ascii_digit() || (b'a'..=b'f').contains(&b)) {
+    if text.len() == 64 && text.bytes().all(|byte| byte.is_ascii_digit() || (b'a'..=b'f').contains(&byte)) {
         return Ok(());
     }
     Err(InvalidMessage::new("sha256", "must be 64 lower-case hexadecimal digits"))
@@ -376,7 +376,7 @@ mod tests {
         let convert_with = |change: fn(&mut v1::ModelSpec)| {
             let mut wire = v1::ModelSpec::from(spec());
             change(&mut wire);
-            ModelSpec::try_from(wire).map_err(|e| e.field)
+            ModelSpec::try_from(wire).map_err(|error| error.field)
         };
 
         assert_eq!(convert_with(|w| w.sha256 = "X".repeat(64)), Err("sha256"));

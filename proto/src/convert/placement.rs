@@ -43,15 +43,15 @@ impl TryFrom<&v1::Assignment> for ShardAssignment {
             fence: wire.fence.ok_or_else(|| InvalidMessage::missing("fence"))?.into(),
             epoch: Epoch(wire.epoch),
             model: helixflow_model::ModelId::new(model.id.clone())
-                .map_err(|e| InvalidMessage::new("model", e))?,
+                .map_err(|error| InvalidMessage::new("model", error))?,
             version: model.version.clone(),
             layers,
             peers: wire.peers.clone(),
             peer_uuids: wire.peer_uuids.clone(),
             chunks: wire.chunks.iter().map(TryFrom::try_from).collect::<Result<_, _>>()?,
             holders: wire.holders.clone(),
-            regions: regions.map_err(|e| InvalidMessage::new("regions", e))?,
-            gpus: gpus.map_err(|e| InvalidMessage::new("gpus", e))?,
+            regions: regions.map_err(|error| InvalidMessage::new("regions", error))?,
+            gpus: gpus.map_err(|error| InvalidMessage::new("gpus", error))?,
             gpu_share: Permille::clamped(wire.gpu_share_permille),
             group: wire.group.clone().map(TryInto::try_into).transpose()?,
         })

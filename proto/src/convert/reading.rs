@@ -32,17 +32,20 @@ impl From<GpuReading> for v1::BoardReading {
     fn from(reading: GpuReading) -> Self {
         let mut faults = FaultySensors::default();
         let mut wire = Self {
-            core_millicelsius: faults.write(Sensor::Core, reading.core.map(|t| t.0)),
-            memory_millicelsius: faults.write(Sensor::Memory, reading.memory.map(|t| t.0)),
-            margin_millicelsius: faults.write(Sensor::Margin, reading.margin.map(|t| t.0)),
-            power_milliwatts: faults.write(Sensor::Power, reading.power.map(|p| p.0)),
-            power_limit_milliwatts: faults.write(Sensor::PowerLimit, reading.power_limit.map(|p| p.0)),
+            core_millicelsius: faults.write(Sensor::Core, reading.core.map(|temperature| temperature.0)),
+            memory_millicelsius: faults
+                .write(Sensor::Memory, reading.memory.map(|temperature| temperature.0)),
+            margin_millicelsius: faults
+                .write(Sensor::Margin, reading.margin.map(|temperature| temperature.0)),
+            power_milliwatts: faults.write(Sensor::Power, reading.power.map(|power| power.0)),
+            power_limit_milliwatts: faults
+                .write(Sensor::PowerLimit, reading.power_limit.map(|power| power.0)),
             core_clock_mhz: faults.write(Sensor::CoreClock, reading.core_clock.map(|c| c.0)),
             memory_clock_mhz: faults.write(Sensor::MemoryClock, reading.memory_clock.map(|c| c.0)),
             utilization_permille: faults
-                .write(Sensor::Utilization, reading.utilization.map(|u| u32::from(u.0))),
-            fan_permille: faults.write(Sensor::Fan, reading.fan.map(|f| u32::from(f.0))),
-            reasons: faults.write(Sensor::Reasons, reading.reasons.map(|r| r.0)),
+                .write(Sensor::Utilization, reading.utilization.map(|utilization| u32::from(utilization.0))),
+            fan_permille: faults.write(Sensor::Fan, reading.fan.map(|fan| u32::from(fan.0))),
+            reasons: faults.write(Sensor::Reasons, reading.reasons.map(|reasons| reasons.0)),
             ecc: faults.write(Sensor::Ecc, reading.ecc.map(Into::into)),
             remapping: faults.write(Sensor::Remapping, reading.remapping.map(Into::into)),
             pcie: faults.write(Sensor::Pcie, reading.pcie.map(Into::into)),
@@ -131,7 +134,7 @@ impl TryFrom<v1::PcieLink> for PcieLink {
     type Error = InvalidMessage;
 
     fn try_from(v1::PcieLink { generation, width, replays }: v1::PcieLink) -> Result<Self, InvalidMessage> {
-        let small = |value: u32| u8::try_from(value).map_err(|e| InvalidMessage::new("pcie", e));
+        let small = |value: u32| u8::try_from(value).map_err(|error| InvalidMessage::new("pcie", error));
         Ok(Self { generation: small(generation)?, width: small(width)?, replays })
     }
 }
@@ -153,7 +156,7 @@ impl TryFrom<v1::DeviceReading> for DeviceReading {
     fn try_from(wire: v1::DeviceReading) -> Result<Self, InvalidMessage> {
         let partition = wire.partition().try_into()?;
         Ok(Self {
-            device: DeviceId::new(wire.device).map_err(|e| InvalidMessage::new("device", e))?,
+            device: DeviceId::new(wire.device).map_err(|error| InvalidMessage::new("device", error))?,
             partition,
             memory_total: Bytes(wire.memory_total_bytes),
             memory_used: Bytes(wire.memory_used_bytes),

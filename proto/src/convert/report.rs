@@ -38,8 +38,8 @@ impl TryFrom<v1::NodeReport> for NodeReport {
     fn try_from(wire: v1::NodeReport) -> Result<Self, InvalidMessage> {
         Ok(Self {
             node: NodeId(wire.node),
-            region: Region::new(wire.region).map_err(|e| InvalidMessage::new("region", e))?,
-            zone: wire.zone.map(Zone::new).transpose().map_err(|e| InvalidMessage::new("zone", e))?,
+            region: Region::new(wire.region).map_err(|error| InvalidMessage::new("region", error))?,
+            zone: wire.zone.map(Zone::new).transpose().map_err(|error| InvalidMessage::new("zone", error))?,
             advertise: wire.advertise,
             sequence: wire.sequence,
             age: Duration::from_millis(wire.age_ms),
@@ -98,7 +98,7 @@ impl TryFrom<v1::ReplicaReport> for ShardReport {
         Ok(Self {
             fence: wire.fence.ok_or_else(|| InvalidMessage::missing("fence"))?.into(),
             epoch: Epoch(wire.epoch),
-            model: ModelId::new(wire.model).map_err(|e| InvalidMessage::new("model", e))?,
+            model: ModelId::new(wire.model).map_err(|error| InvalidMessage::new("model", error))?,
             version: wire.version,
             phase: ShardPhase::try_from(phase)?,
             detail: wire.detail,

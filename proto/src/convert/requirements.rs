@@ -42,7 +42,7 @@ fn names(features: BTreeSet<DeviceFeature>) -> Vec<String> {
 }
 
 fn features(names: Vec<String>) -> Result<BTreeSet<DeviceFeature>, InvalidMessage> {
-    let feature = |name| DeviceFeature::new(name).map_err(|e| InvalidMessage::new("features", e));
+    let feature = |name| DeviceFeature::new(name).map_err(|error| InvalidMessage::new("features", error));
     names.into_iter().map(feature).collect()
 }
 

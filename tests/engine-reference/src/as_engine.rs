@@ -101,7 +101,12 @@ impl Arithmetic for AsEngine {
     }
 
     fn attend(&self, query: &[f32], keys: &[&[f32]], values: &[&[f32]], first: usize) -> Vec<f32> {
-        let score = |key: &&[f32]| query.iter().zip(*key).fold(0.0, |sum, (q, k)| q.mul_add(*k, sum));
+        let score = |key: &&[f32]| {
+            query
+                .iter()
+                .zip(*key)
+                .fold(0.0, |sum, (query_value, key_value)| query_value.mul_add(*key_value, sum))
+        };
         let scores: Vec<f32> = keys.iter().map(score).collect();
         let largest = scores.iter().copied().fold(f32::NEG_INFINITY, f32::max);
         let positions: Vec<_> = (first..).zip(scores.iter().zip(values)).collect();

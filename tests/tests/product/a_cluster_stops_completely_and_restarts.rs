@@ -28,7 +28,11 @@ fn durable_state(cluster: &TestCluster) -> Result<DurableState> {
     let nodes = status["nodes"].as_array().context("nodes")?;
     Ok(DurableState {
         cluster: record.cluster,
-        addresses: record.processes.into_iter().map(|p| (p.id, p.region, p.grpc)).collect(),
+        addresses: record
+            .processes
+            .into_iter()
+            .map(|process| (process.id, process.region, process.grpc))
+            .collect(),
         nodes: nodes.iter().map(|node| (node["id"].clone(), node["grpc"].clone())).collect(),
         placed: status["models"].clone(),
     })

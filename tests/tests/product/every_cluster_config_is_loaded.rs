@@ -184,8 +184,9 @@ fn config(name: &str) -> Result<String> {
 
 /// Returns the text with its optional keys uncommented.
 fn with_optional_keys(text: &str) -> String {
-    let is_key =
-        |name: &str| !name.is_empty() && name.bytes().all(|b| b.is_ascii_lowercase() || b"_.".contains(&b));
+    let is_key = |name: &str| {
+        !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_lowercase() || b"_.".contains(&byte))
+    };
     let uncommented = |line: &str| {
         let entry = line
             .strip_prefix("# ")

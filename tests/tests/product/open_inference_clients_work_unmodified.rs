@@ -82,8 +82,9 @@ fn check_streams(results: &Value, whole: &str) {
 
     for request in ["tokens", "whole", "empty_final", "after_bad"] {
         assert_eq!(texts(&results[request]).concat(), whole, "{request}");
-        let (last, others) =
-            finals(&results[request]).split_last().map_or((false, Vec::new()), |(l, o)| (*l, o.to_vec()));
+        let (last, others) = finals(&results[request])
+            .split_last()
+            .map_or((false, Vec::new()), |(last, others)| (*last, others.to_vec()));
         assert!(last && !others.contains(&true), "{request}");
     }
 

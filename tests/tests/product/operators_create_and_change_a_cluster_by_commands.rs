@@ -111,7 +111,12 @@ async fn members(at: &Coordinator) -> Result<Vec<(u64, String)>> {
     let member = |member: &serde_json::Value| {
         Some((member["id"].as_u64()?, member["role"].as_str()?.replace("leader", "voter")))
     };
-    list["members"].as_array().context("members")?.iter().map(|m| member(m).context("a member")).collect()
+    list["members"]
+        .as_array()
+        .context("members")?
+        .iter()
+        .map(|listed| member(listed).context("a member"))
+        .collect()
 }
 
 fn voters(ids: &[u64]) -> Vec<(u64, String)> {

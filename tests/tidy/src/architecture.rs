@@ -151,8 +151,9 @@ fn manifests() -> Result<Vec<Manifest>> {
         .iter()
         .map(|package| {
             let folder = package.manifest_path.parent().unwrap_or(root);
-            let used =
-                |d: &cargo_metadata::Dependency| (d.name.clone(), d.kind == DependencyKind::Development);
+            let used = |dependency: &cargo_metadata::Dependency| {
+                (dependency.name.clone(), dependency.kind == DependencyKind::Development)
+            };
             Manifest {
                 name: short_name(&package.name).unwrap_or(&package.name).to_owned(),
                 folder: folder.strip_prefix(root).unwrap_or(folder).to_string(),
@@ -223,7 +224,8 @@ fn refuses_library(row: &Row, library: &str, only_tests: bool) -> bool {
 
 /// Returns all crates of this workspace that `name` depends on, directly or indirectly, outside tests.
 fn transitive_dependencies<'a>(name: &'a str, manifests: &'a [Manifest]) -> BTreeSet<&'a str> {
-    let by_name: BTreeMap<&str, &Manifest> = manifests.iter().map(|m| (m.name.as_str(), m)).collect();
+    let by_name: BTreeMap<&str, &Manifest> =
+        manifests.iter().map(|manifest| (manifest.name.as_str(), manifest)).collect();
     let mut reached = BTreeSet::new();
     let mut waiting = vec![name];
     while let Some(manifest) = waiting.pop().and_then(|next| by_name.get(next)) {

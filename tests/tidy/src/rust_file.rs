@@ -223,7 +223,10 @@ mod tests {
     }
 
     fn lengths(file: &RustFile) -> Vec<(&str, usize, usize)> {
-        file.functions.iter().map(|f| (f.name.as_str(), f.line, f.lines)).collect()
+        file.functions
+            .iter()
+            .map(|function| (function.name.as_str(), function.line, function.lines))
+            .collect()
     }
 
     #[test]

@@ -44,7 +44,7 @@ proptest! {
     ) {
         let mut history = Recorded::default().run(0, &steps).history;
         let reads: Vec<&mut Operation<u8, u64>> =
-            history.iter_mut().filter(|o| matches!(o.action, RegisterAction::Read(_))).collect();
+            history.iter_mut().filter(|operation| matches!(operation.action, RegisterAction::Read(_))).collect();
         if !reads.is_empty() {
             let at = at.index(reads.len());
             reads.into_iter().nth(at).unwrap().action = RegisterAction::Read(value);

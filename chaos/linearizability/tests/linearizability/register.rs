@@ -77,7 +77,8 @@ impl Recorded {
 
     /// Advances the time past every response.
     fn advance_past_responses(mut self) -> Self {
-        self.now = self.history.iter().filter_map(|o| o.returned).fold(self.now, u64::max) + DISTANCE;
+        self.now = self.history.iter().filter_map(|operation| operation.returned).fold(self.now, u64::max)
+            + DISTANCE;
         self
     }
 

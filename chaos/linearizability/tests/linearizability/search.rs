@@ -4,8 +4,9 @@ use helixflow_linearizability::{Operation, RegisterAction};
 
 /// Whether some order of the operations of one key is valid for a register.
 pub(crate) fn is_linearizable(history: &[Operation<u8, u64>]) -> bool {
-    let is_relevant =
-        |o: &&Operation<u8, u64>| o.returned.is_some() || matches!(o.action, RegisterAction::Write(_));
+    let is_relevant = |operation: &&Operation<u8, u64>| {
+        operation.returned.is_some() || matches!(operation.action, RegisterAction::Write(_))
+    };
     search(None, &history.iter().filter(is_relevant).collect::<Vec<_>>())
 }
 

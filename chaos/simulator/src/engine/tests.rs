@@ -210,14 +210,14 @@ proptest! {
 
         for (n, (gap, prompt, answer)) in drawn.iter().enumerate() {
             now += gap;
-            engine.advance(&spec, now, 0.8, &mut |done| { completed = completed + 1;
-            tokens = tokens + u64::from(done.request.answer); });
+            engine.advance(&spec, now, 0.8, &mut |done| { completed += 1;
+            tokens += u64::from(done.request.answer); });
             refused += usize::from(!engine.submit(&spec, SimulatedRequest { arrival: now, prompt: *prompt, answer: *answer, ..Default::default() }));
             prop_assert_eq!(completed + refused + open_requests(&engine), n + 1);
         }
 
-        engine.advance(&spec, now + 1e4, 0.8, &mut |done| { completed = completed + 1;
-        tokens = tokens + u64::from(done.request.answer); });
+        engine.advance(&spec, now + 1e4, 0.8, &mut |done| { completed += 1;
+        tokens += u64::from(done.request.answer); });
         prop_assert_eq!((completed + refused, open_requests(&engine)), (drawn.len(), 0));
         prop_assert_eq!((engine.tokens(), engine.load(&spec).kv_pages_free, engine.context), (tokens, spec.pages, 0));
     }

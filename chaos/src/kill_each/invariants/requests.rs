@@ -31,8 +31,9 @@ pub(super) fn answers_repeat(history: &History) -> Vec<BrokenInvariant> {
         let RequestOutcome::Answered(answer) = &request.outcome else { continue };
         let reference = history.references.get(request.prompt);
         if reference != Some(answer) {
-            let common = reference
-                .map_or(0, |r| r.tokens.iter().zip(&answer.tokens).take_while(|(a, b)| a == b).count());
+            let common = reference.map_or(0, |expected| {
+                expected.tokens.iter().zip(&answer.tokens).take_while(|(a, b)| a == b).count()
+            });
             let details = format!(
                 "client {} got another answer to prompt {}: the first {common} of its {} tokens match the reference",
                 request.client,
@@ -97,7 +98,7 @@ pub(super) fn service_continues(history: &History) -> Vec<BrokenInvariant> {
     let outages = history.kills.iter().zip(next_kills).filter(|(kill, next)| {
         let is_between = |at| at >= kill.at && next.is_none_or(|next| at < next);
         let mut answered =
-            history.requests.iter().filter(|r| matches!(r.outcome, RequestOutcome::Answered(_)));
+            history.requests.iter().filter(|request| matches!(request.outcome, RequestOutcome::Answered(_)));
         !answered.any(|request| is_between(request.start))
     });
 

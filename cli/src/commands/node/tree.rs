@@ -26,7 +26,8 @@ fn add_children(table: &mut Table, prefix: &str, parent: &ActorReport) {
 
 fn add_row(table: &mut Table, prefix: &str, actor: &ActorReport) {
     let ActorReport { kind, name, state, doing, doing_for_ms, mailbox, restarts, .. } = actor;
-    let restarts = restarts.map(|r| format!("{} of {} in {} s", r.spent, r.most, r.window_seconds));
+    let restarts =
+        restarts.map(|budget| format!("{} of {} in {} s", budget.spent, budget.most, budget.window_seconds));
     table.add_row([
         format!("{prefix}{kind} {name}"),
         state.to_string(),

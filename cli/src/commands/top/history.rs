@@ -37,9 +37,9 @@ impl History {
     pub(super) fn sparkline(&self, node: u64, gpu: &str, width: usize) -> String {
         let Some(temperatures) = self.0.get(&(node, gpu.to_owned())) else { return String::new() };
         let latest = temperatures.iter().copied().skip(temperatures.len().saturating_sub(width));
-        let (low, high) = latest
-            .clone()
-            .fold((f64::INFINITY, f64::NEG_INFINITY), |(low, high), t| (low.min(t), high.max(t)));
+        let (low, high) = latest.clone().fold((f64::INFINITY, f64::NEG_INFINITY), |(low, high), celsius| {
+            (low.min(celsius), high.max(celsius))
+        });
         let range = (high - low).max(MIN_RANGE);
         latest.map(|celsius| LEVELS[level((celsius - low) / range)]).collect()
     }

@@ -183,6 +183,7 @@ fn hottest_of<'a>(row: &ReplicaRow<'a>) -> Option<&'a ShownGpu> {
 /// Orders the hotter GPU first, and a missing one last.
 fn hotter_first(one: Option<&ShownGpu>, other: Option<&ShownGpu>) -> Ordering {
     let Some((one, other)) = one.zip(other) else { return other.is_some().cmp(&one.is_some()) };
+
     let headroom = |gpu: &ShownGpu| gpu.headroom_celsius.unwrap_or(f64::INFINITY);
     let celsius = |gpu: &ShownGpu| gpu.temperature_celsius.unwrap_or(f64::NEG_INFINITY);
     severity(other.band)

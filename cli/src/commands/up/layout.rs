@@ -378,7 +378,8 @@ mod tests {
         let env = Env::simulated(1);
         Layout::open(&env, &dir(), &shape(3, 2, &["a", "b"])).await.expect("a layout");
         for other in [shape(2, 2, &[]), shape(3, 1, &[]), shape(3, 2, &["a"])] {
-            let refused = Layout::open(&env, &dir(), &other).await.map(drop).map_err(|e| e.to_string());
+            let refused =
+                Layout::open(&env, &dir(), &other).await.map(drop).map_err(|error| error.to_string());
             let options = "--coordinators 3 --nodes 2 --regions a,b,";
             assert!(refused.as_ref().is_err_and(|text| text.contains(options)), "{refused:?}");
         }

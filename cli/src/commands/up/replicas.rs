@@ -36,7 +36,10 @@ impl ModelState {
     fn of(status: &StatusResponse, wanted: Option<&ModelSpec>) -> Self {
         let is_wanted = |model: &&ModelStatus| {
             let is = |wanted: &ModelSpec| {
-                model.model.as_ref().is_some_and(|m| m.id == wanted.id && m.version == wanted.version)
+                model
+                    .model
+                    .as_ref()
+                    .is_some_and(|spec| spec.id == wanted.id && spec.version == wanted.version)
             };
             wanted.is_none_or(is)
         };

@@ -254,7 +254,7 @@ impl TestGateway {
         let watch = HealthClient::new(self.channel.clone()).watch(request).await;
         let mut statuses = watch.expect("a watch").into_inner();
         let wait = async {
-            while statuses.message().await.expect("a status").map(|s| s.status()) != Some(expected) {}
+            while statuses.message().await.expect("a status").map(|reply| reply.status()) != Some(expected) {}
         };
         timeout(TEST_TIMEOUT, wait).await.unwrap_or_else(|_| panic!("{name:?} is never {expected:?}"));
     }

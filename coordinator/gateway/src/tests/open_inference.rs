@@ -113,7 +113,8 @@ async fn the_arguments_of_tritonclient_are_accepted() {
 #[tokio::test(start_paused = true)]
 async fn a_stream_gets_a_reply_for_each_token_and_then_the_end() {
     let gateway = TestGateway::start([ANSWER]).await;
-    let final_too = |r| with(r, "triton_enable_empty_final_response", ParameterChoice::BoolParam(true));
+    let final_too =
+        |request| with(request, "triton_enable_empty_final_response", ParameterChoice::BoolParam(true));
     for (request, texts, ends) in [
         (streaming("x"), vec!["a", "b", ""], vec![false, false, true]),
         (final_too(streaming("x")), vec!["a", "b", ""], vec![false, false, true]),
@@ -122,7 +123,7 @@ async fn a_stream_gets_a_reply_for_each_token_and_then_the_end() {
     ] {
         let replies: Vec<_> = stream(&gateway, vec![request], false).await;
         let replies: Vec<_> =
-            replies.into_iter().filter_map(|r| r.expect("a reply").infer_response).collect();
+            replies.into_iter().filter_map(|reply| reply.expect("a reply").infer_response).collect();
         assert_eq!(replies.iter().map(text).collect::<Vec<_>>(), texts);
 
         let is_last = |reply: &ModelInferResponse| {
@@ -141,7 +142,9 @@ async fn an_error_is_a_message_with_the_id_of_its_request_and_the_stream_continu
     let replies = stream(&gateway, vec![bad, infer("good")], false).await;
     let replies: Vec<_> = replies.into_iter().map(|reply| reply.expect("a reply")).collect();
     let by_id = |id: &str| {
-        let of_id = |r: &&ModelStreamInferResponse| r.infer_response.as_ref().is_some_and(|r| r.id == id);
+        let of_id = |reply: &&ModelStreamInferResponse| {
+            reply.infer_response.as_ref().is_some_and(|response| response.id == id)
+        };
         replies.iter().find(of_id).cloned().expect("a reply")
     };
 
@@ -245,6 +248,7 @@ async fn server_and_models_describe_themselves() {
 
     let index =
         client.repository_index(RepositoryIndexRequest::default()).await.expect("a reply").into_inner();
-    let states: Vec<_> = index.models.iter().map(|m| (m.name.as_str(), m.state.as_str())).collect();
+    let states: Vec<_> =
+        index.models.iter().map(|model| (model.name.as_str(), model.state.as_str())).collect();
     assert_eq!(states, [("m", "READY")]);
 }

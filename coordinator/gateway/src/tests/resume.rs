@@ -128,19 +128,19 @@ async fn what_a_stream_did_not_send_is_refused() {
     };
 
     let with_prompt =
-        |request: GenerateRequest| changed(&|r| r.request = Some(Begun::Generate(request.clone())));
+        |request: GenerateRequest| changed(&|resume| resume.request = Some(Begun::Generate(request.clone())));
     let hot = Sampling { temperature: Some(1.0), ..Default::default() };
     let forged = [
-        changed(&|r| r.choices[0].token_ids[0] = 9),
-        changed(&|r| r.choices[0].token_ids.truncate(1)),
-        changed(&|r| r.choices[0].tag.clear()),
-        changed(&|r| r.choices[0].tag[0] ^= 1),
-        changed(&|r| r.choices.clear()),
-        changed(&|r| r.start.as_mut().expect("a start").stream_id.push('0')),
-        changed(&|r| r.start.as_mut().expect("a start").seed ^= 1),
-        changed(&|r| r.start.as_mut().expect("a start").numerics_class.push('x')),
-        changed(&|r| r.start = None),
-        changed(&|r| r.request = None),
+        changed(&|resume| resume.choices[0].token_ids[0] = 9),
+        changed(&|resume| resume.choices[0].token_ids.truncate(1)),
+        changed(&|resume| resume.choices[0].tag.clear()),
+        changed(&|resume| resume.choices[0].tag[0] ^= 1),
+        changed(&|resume| resume.choices.clear()),
+        changed(&|resume| resume.start.as_mut().expect("a start").stream_id.push('0')),
+        changed(&|resume| resume.start.as_mut().expect("a start").seed ^= 1),
+        changed(&|resume| resume.start.as_mut().expect("a start").numerics_class.push('x')),
+        changed(&|resume| resume.start = None),
+        changed(&|resume| resume.request = None),
         with_prompt(prompt("y")),
         with_prompt(GenerateRequest { sampling: Some(hot), ..prompt("x") }),
     ];

@@ -214,7 +214,7 @@ pub fn pick<'a>(
         }
 
         let unknown = || NoReplica::UnknownModel { model: model.clone() };
-        newest.or_else(ready).or(versions.first()).map_or_else(unknown, |v| no_replica(v, model))
+        newest.or_else(ready).or(versions.first()).map_or_else(unknown, |closest| no_replica(closest, model))
     })
 }
 

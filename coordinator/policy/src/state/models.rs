@@ -233,7 +233,7 @@ fn is_text(text: &str, max_bytes: usize) -> bool {
 
 /// Whether a text is a SHA-256 in lower-case hexadecimal.
 pub(super) fn is_sha256(text: &str) -> bool {
-    text.len() == 64 && text.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'))
+    text.len() == 64 && text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
 }
 
 pub(super) fn is_source_valid(source: &ModelSource) -> bool {

@@ -149,7 +149,8 @@ impl<'a> Draft<'a> {
 
     /// Removes a replica and frees its memory and its GPUs.
     fn remove(&mut self, fence: Fence) -> Result<Replica, CommandRefusal> {
-        let is_current = self.replicas.get(&fence.replica).is_some_and(|r| r.generation == fence.generation);
+        let is_current =
+            self.replicas.get(&fence.replica).is_some_and(|replica| replica.generation == fence.generation);
         let removed = if is_current { self.replicas.remove(&fence.replica) } else { None };
         let replica = removed.ok_or(CommandRefusal::ReplicaChanged { fence })?;
         for (node, memory) in replica.memory(self.state.model_memory(&replica.model)) {

@@ -111,7 +111,7 @@ impl FromStr for NodeUuid {
     fn from_str(text: &str) -> Result<Self, InvalidNodeUuid> {
         let invalid = || InvalidNodeUuid(text.to_owned());
         let digits: String = text.chars().filter(|c| *c != '-').collect();
-        let is_valid = digits.len() == 32 && digits.bytes().all(|b| b.is_ascii_hexdigit());
+        let is_valid = digits.len() == 32 && digits.bytes().all(|byte| byte.is_ascii_hexdigit());
         if !is_valid {
             return Err(invalid());
         }

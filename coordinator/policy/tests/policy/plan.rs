@@ -296,7 +296,7 @@ fn a_model_that_is_scaled_down_loses_replicas_in_the_fullest_region_first() {
     let kept: BTreeSet<_> = state
         .replicas()
         .values()
-        .filter_map(|r| r.head())
+        .filter_map(|replica| replica.head())
         .map(|id| state.nodes()[&id].region.clone())
         .collect();
     assert_eq!(kept, BTreeSet::from([region("a"), region("b")]));
@@ -417,8 +417,10 @@ pub(crate) fn eligible_nodes(
     key: &ModelKey,
 ) -> Vec<NodeId> {
     let committed = state.committed();
-    let has = |id: &NodeId| state.replicas().values().any(|r| r.model == *key && r.runs_on(*id));
-    let failed = |id: &NodeId| observed.failures.iter().any(|f| f.node == *id && f.model == *key);
+    let has =
+        |id: &NodeId| state.replicas().values().any(|replica| replica.model == *key && replica.runs_on(*id));
+    let failed =
+        |id: &NodeId| observed.failures.iter().any(|failure| failure.node == *id && failure.model == *key);
     let eligible_nodes = state.nodes().iter().filter(|(id, node)| {
         let used = committed.get(id).map_or(0, |used| used.0);
         let spec = &state.models()[key];
@@ -460,7 +462,7 @@ proptest! {
             match state.replicas().get(id) {
                 Some(after) => prop_assert!(!is_healthy || after == replica, "{} was moved although it was healthy", id),
                 None => {
-                    let held = before.replicas().values().filter(|r| r.model == replica.model).count();
+                    let held = before.replicas().values().filter(|other| other.model == replica.model).count();
                     let is_forced = replica.shards.iter().any(|shard| before.is_drain_forced(shard.node));
                     let is_ready = |id: &ReplicaId| observed.ready.iter().any(|(fence, _)| fence.replica == *id);
                     let is_served = state.replicas().iter().any(|(id, other)| other.model == replica.model && is_ready(id));
@@ -479,7 +481,7 @@ proptest! {
         apply_plan(&mut state, planned);
 
         for (key, spec) in state.models() {
-            let held: Vec<_> = state.replicas().iter().filter(|(_, r)| r.model == *key).map(|(id, _)| *id).collect();
+            let held: Vec<_> = state.replicas().iter().filter(|(_, replica)| replica.model == *key).map(|(id, _)| *id).collect();
             let serving = held.iter().filter(|id| !is_unhealthy(&state, &observed, **id)).count();
             let draining = held.iter().filter(|id| is_draining(&state, **id)).count();
             let has_reported = |id: &ReplicaId| {

@@ -109,7 +109,8 @@ where
             return std::future::ready(None);
         }
 
-        let frame = AppendMessage::try_from(request).map_err(Into::into).and_then(|m| envelope.seal(&m));
+        let frame =
+            AppendMessage::try_from(request).map_err(Into::into).and_then(|message| envelope.seal(&message));
         // A request that does not encode is left out: its reply then times out, and openraft tries again.
         std::future::ready(
             frame.inspect_err(|error| tracing::error!(%error, "an append request could not be encoded")).ok(),

@@ -34,7 +34,7 @@ impl From<InvalidMembership> for std::io::Error {
 
 impl From<Membership> for MembershipRecord {
     fn from(membership: Membership) -> Self {
-        let record = |m: &Member| MemberRecord { raft: m.raft.clone(), disk: m.disk };
+        let record = |member: &Member| MemberRecord { raft: member.raft.clone(), disk: member.disk };
         Self {
             voters: membership.get_joint_config().clone(),
             members: membership.nodes().map(|(id, member)| (*id, record(member))).collect(),
@@ -46,9 +46,10 @@ impl TryFrom<MembershipRecord> for Membership {
     type Error = InvalidMembership;
 
     fn try_from(record: MembershipRecord) -> Result<Self, InvalidMembership> {
-        let member = |m: MemberRecord| Member { raft: m.raft, disk: m.disk };
-        let members: BTreeMap<_, _> = record.members.into_iter().map(|(id, m)| (id, member(m))).collect();
-        Self::new(record.voters, members).map_err(|e| InvalidMembership(e.to_string()))
+        let member = |member: MemberRecord| Member { raft: member.raft, disk: member.disk };
+        let members: BTreeMap<_, _> =
+            record.members.into_iter().map(|(id, stored)| (id, member(stored))).collect();
+        Self::new(record.voters, members).map_err(|error| InvalidMembership(error.to_string()))
     }
 }
 

@@ -215,13 +215,14 @@ async fn leader(folder: &Path) -> Raft {
     first.initialize(all).await.expect("a new group");
 
     let wait = first.wait(Some(ELECTION_TIMEOUT));
-    let elected = wait.metrics(|m| m.current_leader.is_some(), "a leader").await.expect("an election");
+    let elected =
+        wait.metrics(|metrics| metrics.current_leader.is_some(), "a leader").await.expect("an election");
     let leader = elected.current_leader.expect("a leader");
     let leader = members.0.lock()[&leader].clone();
 
     // A new leader refuses writes until a quorum has answered it.
     let wait = leader.wait(Some(ELECTION_TIMEOUT));
-    wait.metrics(|m| m.last_quorum_acked.is_some(), "a lease").await.expect("a quorum");
+    wait.metrics(|metrics| metrics.last_quorum_acked.is_some(), "a lease").await.expect("a quorum");
     leader
 }
 

@@ -156,11 +156,13 @@ impl Three {
     }
 
     fn has_nodes(&self, count: usize) -> bool {
-        self.running.values().all(|r| r.handle.state().borrow().nodes().len() == count)
+        self.running.values().all(|running| running.handle.state().borrow().nodes().len() == count)
     }
 
     fn all_know(&self, id: u64, level: FeatureLevel) -> bool {
-        self.running.values().all(|r| r.handle.state().borrow().level_of(CoordinatorId(id)) == level)
+        self.running
+            .values()
+            .all(|running| running.handle.state().borrow().level_of(CoordinatorId(id)) == level)
     }
 
     async fn until(&self, what: &str, holds: impl Fn(&Self) -> bool) {
@@ -172,8 +174,8 @@ impl Three {
     }
 
     fn leader(&self) -> Option<u64> {
-        let leads = |(id, r): (&u64, &Running)| {
-            let status = r.handle.status();
+        let leads = |(id, running): (&u64, &Running)| {
+            let status = running.handle.status();
             (status.role == RaftRole::Leader).then_some((status.term, *id))
         };
         self.running.iter().filter_map(leads).max().map(|(_, id)| id)
@@ -222,13 +224,13 @@ async fn a_member_that_was_stopped_while_the_log_was_purged_gets_a_snapshot() {
     let raft = three.running[&leader].group.raft();
     raft.trigger().snapshot().await.expect("a running core");
     raft.wait(Some(STEP_TIMEOUT))
-        .metrics(|m| m.snapshot.is_some_and(|at| at.index >= last), "a snapshot")
+        .metrics(|metrics| metrics.snapshot.is_some_and(|at| at.index >= last), "a snapshot")
         .await
         .expect("it");
 
     raft.trigger().purge_log(last).await.expect("a running core");
     raft.wait(Some(STEP_TIMEOUT))
-        .metrics(|m| m.purged.is_some_and(|at| at.index >= last), "a purge")
+        .metrics(|metrics| metrics.purged.is_some_and(|at| at.index >= last), "a purge")
         .await
         .expect("it");
 

@@ -140,15 +140,15 @@ impl MemoryLayout<'_> {
     }
 
     /// Packs one of the matrices into zeroed memory of its size.
-    pub(super) fn pack_matrix(&self, one: &LaidOutMatrix, packed: &mut [u8]) -> Result<(), LoadError> {
-        let raw = self.source.read(&one.tensor, one.matrix.kind)?;
-        let matrix = &one.matrix;
-        match one.order {
+    pub(super) fn pack_matrix(&self, laid_out: &LaidOutMatrix, packed: &mut [u8]) -> Result<(), LoadError> {
+        let raw = self.source.read(&laid_out.tensor, laid_out.matrix.kind)?;
+        let matrix = &laid_out.matrix;
+        match laid_out.order {
             Some(order) => matrix.pack(&order.reorder(&raw, raw.len() / matrix.rows.max(1)), packed),
             None => matrix.pack(&raw, packed),
         }
 
-        self.source.release(&one.tensor);
+        self.source.release(&laid_out.tensor);
         Ok(())
     }
 }

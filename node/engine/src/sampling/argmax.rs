@@ -63,7 +63,7 @@ mod tests {
         fn the_first_of_the_largest_logits_is_returned(logits in prop::collection::vec(-3_i8..3, 1..1200)) {
             let logits: Vec<f32> = logits.into_iter().map(f32::from).collect();
             let largest = logits.iter().copied().fold(f32::NEG_INFINITY, f32::max);
-            let first = logits.iter().position(|&l| l == largest).map(|p| TokenId(p as u32));
+            let first = logits.iter().position(|&logit| logit == largest).map(|position| TokenId(position as u32));
             prop_assert_eq!(argmax(&logits), first);
         }
     }

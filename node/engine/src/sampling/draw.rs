@@ -77,7 +77,7 @@ mod tests {
             uniform in 0.0_f64..1.0,
         ) {
             let weights: Vec<f32> = weights.into_iter().map(f32::from).collect();
-            let target = uniform * weights.iter().map(|&w| f64::from(w)).sum::<f64>();
+            let target = uniform * weights.iter().map(|&weight| f64::from(weight)).sum::<f64>();
             let mut reached = 0.0;
             let expected = weights.iter().position(|&weight| {
                 reached += f64::from(weight);

@@ -85,14 +85,14 @@ mod tests {
     #[test]
     fn a_long_prompt_leaves_room_for_those_who_generate() {
         let spans = plan(&[('a', 100), ('b', 1), ('c', 1)], BUDGET);
-        let rows: Vec<_> = spans.iter().map(|s| (s.key, s.rows, s.complete)).collect();
+        let rows: Vec<_> = spans.iter().map(|span| (span.key, span.rows, span.complete)).collect();
         assert_eq!(rows, [('b', 1, true), ('c', 1, true), ('a', 4, false)]);
     }
 
     #[test]
     fn a_prompt_alone_takes_the_whole_step() {
         let spans = plan(&[('a', 10), ('b', 10)], BUDGET);
-        let rows: Vec<_> = spans.iter().map(|s| (s.key, s.rows, s.complete)).collect();
+        let rows: Vec<_> = spans.iter().map(|span| (span.key, span.rows, span.complete)).collect();
         assert_eq!(rows, [('a', 10, true), ('b', 6, false)]);
     }
 
@@ -123,7 +123,7 @@ mod tests {
             let pending: Vec<_> = pending.into_iter().take(budget.sequences).enumerate().collect();
             let spans = plan(&pending, budget);
             let generating = pending.iter().filter(|(_, rows)| *rows == 1).count();
-            let prefill: usize = spans.iter().skip(generating).map(|s| s.rows).sum();
+            let prefill: usize = spans.iter().skip(generating).map(|span| span.rows).sum();
 
             prop_assert!(spans.iter().take(generating).all(|s| s.rows == 1));
             prop_assert!(generating + prefill <= budget.max_batched_tokens);

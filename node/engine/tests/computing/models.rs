@@ -52,8 +52,10 @@ impl ReferenceModel<'_> {
                 let weights: Vec<f64> = keys[first..=position].iter().map(|key| score(key).exp()).collect();
                 let sum: f64 = weights.iter().sum();
                 let values = &values[first..=position];
-                kv.map(move |at| weights.iter().zip(values).map(|(w, v)| w * v[at]).sum::<f64>() / sum)
-                    .collect::<Vec<_>>()
+                kv.map(move |at| {
+                    weights.iter().zip(values).map(|(weight, value)| weight * value[at]).sum::<f64>() / sum
+                })
+                .collect::<Vec<_>>()
             };
             (0..self.model_spec.num_attention_heads).flat_map(head).collect()
         };

@@ -96,7 +96,7 @@ fn a_stream_continued_at_any_point_equals_the_uninterrupted_one() {
     for cut in [0, 1, 5, 57, 58, 59, 79] {
         // The choices were interrupted at different lengths.
         let cuts = [cut, 79 - cut];
-        let generated = expected.iter().zip(cuts).map(|(s, cut)| s.ids()[..cut].to_vec()).collect();
+        let generated = expected.iter().zip(cuts).map(|(stream, cut)| stream.ids()[..cut].to_vec()).collect();
         let events = TestScheduler::with_ample_limits().run(Request { generated, ..whole.clone() });
         for ((stream, whole), cut) in events.streams().iter().zip(&expected).zip(cuts) {
             assert_eq!(stream.tokens, whole.tokens[cut..], "tokens and log-probabilities after {cut}");

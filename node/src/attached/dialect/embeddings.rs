@@ -52,7 +52,7 @@ mod tests {
 
     #[test]
     fn embeddings_are_read_in_the_order_of_the_texts_and_scaled() {
-        let read = |data: Value| super::read(json!({ "data": data }), 2).map_err(|e| e.to_string());
+        let read = |data: Value| super::read(json!({ "data": data }), 2).map_err(|error| error.to_string());
         let [one, other] = [(1, [0.0, 2.0]), (0, [3.0, 4.0])]
             .map(|(index, embedding)| json!({ "index": index, "embedding": embedding }));
         assert_eq!(read(json!([one, other])), Ok(vec![vec![0.6, 0.8], vec![0.0, 1.0]]));

@@ -186,8 +186,9 @@ fn encode_pair(
     document: &str,
     limit: usize,
 ) -> Result<Vec<TokenId>, Status> {
-    let encode =
-        |limit| tokenizer.encode_input(&rerank.query, Some(document), limit).map_err(|e| encode_status(&e));
+    let encode = |limit| {
+        tokenizer.encode_input(&rerank.query, Some(document), limit).map_err(|error| encode_status(&error))
+    };
     let own_limits = [rerank.max_tokens_per_query, rerank.max_tokens_per_doc];
     let [max_query, max_document] =
         own_limits.map(|tokens| if tokens == 0 { limit } else { tokens as usize });

@@ -118,7 +118,7 @@ pub(super) fn is_path(text: &str) -> bool {
 
 /// Returns whether this is a valid SHA-256 of a model. File names contain it, so nothing else may pass.
 pub(super) fn is_sha256(text: &str) -> bool {
-    text.len() == 64 && text.bytes().all(|b| b.is_ascii_digit() || (b'a'..=b'f').contains(&b))
+    text.len() == 64 && text.bytes().all(|byte| byte.is_ascii_digit() || (b'a'..=b'f').contains(&byte))
 }
 
 #[cfg(test)]

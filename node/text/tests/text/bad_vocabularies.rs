@@ -42,10 +42,10 @@ fn ids_that_are_not_in_the_vocabulary_are_ignored_with_a_warning() {
     type Set = fn(&mut Vocabulary) -> &mut Option<TokenId>;
 
     let ids: [(Set, &str); 4] = [
-        (|v| &mut v.bos, "bos"),
-        (|v| &mut v.eos, "eos"),
-        (|v| &mut v.unk, "unknown"),
-        (|v| &mut v.eot, "eot"),
+        (|vocabulary| &mut vocabulary.bos, "bos"),
+        (|vocabulary| &mut vocabulary.eos, "eos"),
+        (|vocabulary| &mut vocabulary.unk, "unknown"),
+        (|vocabulary| &mut vocabulary.eot, "eot"),
     ];
 
     for (id, name) in ids {

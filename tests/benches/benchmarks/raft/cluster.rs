@@ -73,7 +73,7 @@ impl Cluster {
     /// Starts three coordinators with their default settings.
     pub(crate) async fn helixflow(program: &Path, work: &Path) -> Result<Self> {
         let (env, folder, ports) = prepare(work).await?;
-        let commands = ports.iter().map(|p| helixflow::command(program, folder.path(), p));
+        let commands = ports.iter().map(|own| helixflow::command(program, folder.path(), own));
         let commands = commands.collect::<Result<Vec<_>>>()?;
         let cluster = Self::start(Side::Helixflow, env, folder, &ports, commands)?;
         let members = helixflow::members(&ports);
@@ -88,7 +88,7 @@ impl Cluster {
     /// Starts three etcd members with their default settings.
     pub(crate) async fn etcd(program: &Path, work: &Path) -> Result<Self> {
         let (env, folder, ports) = prepare(work).await?;
-        let commands = ports.iter().map(|p| etcd::command(program, folder.path(), p, &ports)).collect();
+        let commands = ports.iter().map(|own| etcd::command(program, folder.path(), own, &ports)).collect();
         let cluster = Self::start(Side::Etcd, env, folder, &ports, commands)?;
         cluster.leader().await?;
         Ok(cluster)

@@ -46,7 +46,7 @@ struct StatusResponse {
 pub(crate) fn command(program: &Path, folder: &Path, own: &Ports, all: &[Ports]) -> Command {
     let name = |ports: &Ports| format!("m{}", ports.id);
     let url = |address: &str| format!("http://{address}");
-    let cluster: Vec<_> = all.iter().map(|p| format!("{}={}", name(p), url(&p.raft))).collect();
+    let cluster: Vec<_> = all.iter().map(|own| format!("{}={}", name(own), url(&own.raft))).collect();
     let mut command = Command::new(program);
     command
         .args(["--name", &name(own)])

@@ -138,8 +138,9 @@ fn rows(workload: Workload, results: Results) -> Result<Vec<BenchRow>> {
 
     let mut rows = vec![first];
     for (permille, end) in [(500, "-p50"), (990, "-p99")] {
-        let latency =
-            |side: &[Measured]| side.iter().map(|m| m.latency_ms(permille)).collect::<Result<Vec<_>>>();
+        let latency = |side: &[Measured]| {
+            side.iter().map(|measured| measured.latency_ms(permille)).collect::<Result<Vec<_>>>()
+        };
         rows.push(BenchRow::new(
             named("latency", end),
             "ms",

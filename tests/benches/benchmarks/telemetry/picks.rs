@@ -154,9 +154,9 @@ fn summary(samples: &[PickSamples], candidates: usize, time: Duration) -> Result
         all
     };
 
-    let cpu = sorted(|s| &s.cpu);
-    let wall = sorted(|s| &s.wall);
-    let errors = sorted(|s| &s.errors);
+    let cpu = sorted(|samples| &samples.cpu);
+    let wall = sorted(|samples| &samples.wall);
+    let errors = sorted(|samples| &samples.errors);
     Ok(PickStats {
         candidates,
         picks: cpu.len(),

@@ -84,7 +84,7 @@ impl Health for HealthService {
     ) -> Result<Response<Self::WatchStream>, Status> {
         let name = request.into_inner().service;
         let of = move |statuses: &Statuses| {
-            statuses.get(name.as_str()).map_or(WireStatus::ServiceUnknown, |s| (*s).into())
+            statuses.get(name.as_str()).map_or(WireStatus::ServiceUnknown, |serving| (*serving).into())
         };
 
         let mut last = None;
@@ -119,7 +119,11 @@ mod tests {
         let (_keep, statuses) = watch::channel(statuses(false, false));
         let health = HealthService::new(statuses);
         let check = async |name| {
-            health.check(request(name)).await.map(|r| r.into_inner().status()).map_err(|s| s.code())
+            health
+                .check(request(name))
+                .await
+                .map(|reply| reply.into_inner().status())
+                .map_err(|error| error.code())
         };
         assert_eq!(check("").await, Ok(WireStatus::NotServing));
         assert_eq!(check("liveness").await, Ok(WireStatus::Serving));
@@ -132,14 +136,14 @@ mod tests {
         let health = HealthService::new(receiver);
         let mut ready = health.watch(request("readiness")).await.expect("a watch").into_inner();
         let mut unknown = health.watch(request("no.such.Service")).await.expect("a watch").into_inner();
-        let mut next = async || ready.next().await.and_then(Result::ok).map(|r| r.status());
+        let mut next = async || ready.next().await.and_then(Result::ok).map(|reply| reply.status());
         assert_eq!(next().await, Some(WireStatus::NotServing));
 
         sender.send_replace(statuses(false, false));
         sender.send_replace(statuses(true, false));
         assert_eq!(next().await, Some(WireStatus::Serving));
 
-        let first = unknown.next().await.and_then(Result::ok).map(|r| r.status());
+        let first = unknown.next().await.and_then(Result::ok).map(|reply| reply.status());
         assert_eq!(first, Some(WireStatus::ServiceUnknown));
         assert!(futures::poll!(unknown.next()).is_pending());
     }

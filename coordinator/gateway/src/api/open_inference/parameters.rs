@@ -59,7 +59,9 @@ impl Parameters {
         match name {
             EMPTY_FINAL => self.empty_final = boolean(name, &value)?,
             "priority" => self.priority = priority(&value),
-            "timeout" => self.timeout = value.as_u64().filter(|t| *t > 0).map(Duration::from_micros),
+            "timeout" => {
+                self.timeout = value.as_u64().filter(|timeout| *timeout > 0).map(Duration::from_micros);
+            }
             // Sequences group the requests to a stateful model, and a language model gets its whole text with each prompt.
             "sequence_id" | "sequence_start" | "sequence_end" => {}
             _ => self.set(name, &value)?,
@@ -223,7 +225,8 @@ mod tests {
     fn each_type_that_clients_send_is_accepted() {
         use ParameterChoice::{DoubleParam, Int64Param, StringParam, Uint64Param};
 
-        let temperature = |choice| with("temperature", choice).map(|w| w.sampling.temperature).ok().flatten();
+        let temperature =
+            |choice| with("temperature", choice).map(|wanted| wanted.sampling.temperature).ok().flatten();
         assert_eq!(temperature(DoubleParam(0.5)), Some(0.5));
         assert_eq!(temperature(Int64Param(1)), Some(1.0));
         assert_eq!(temperature(StringParam("0.25".to_owned())), Some(0.25));

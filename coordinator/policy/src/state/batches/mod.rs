@@ -226,7 +226,7 @@ impl BatchTable {
             }
             BatchStep::SetModel(model) if batch.model.is_none() => batch.model = Some(model),
             BatchStep::SetWaitingReason(waiting_reason) if batch.waiting_reason != waiting_reason => {
-                batch.waiting_reason = waiting_reason
+                batch.waiting_reason = waiting_reason;
             }
             BatchStep::End(end, problems) => {
                 batch.ended = Some((end, now));

@@ -35,7 +35,7 @@ impl TestPool {
     fn open(&mut self, salt: CacheSalt, tokens: Vec<TokenId>) -> Option<usize> {
         let table = self.pool.open(salt, &tokens, tokens.len())?;
         self.live.push(Sequence { table, tokens });
-        Some(self.live.last().map_or(0, |s| s.table.cached_pages()))
+        Some(self.live.last().map_or(0, |sequence| sequence.table.cached_pages()))
     }
 
     /// Computes the next page of a sequence.
@@ -73,10 +73,10 @@ impl TestPool {
             }
         }
 
-        let counted: Vec<u32> = self.pool.pages.iter().map(|p| p.references).collect();
+        let counted: Vec<u32> = self.pool.pages.iter().map(|page| page.references).collect();
         assert_eq!(counted, references);
 
-        let in_use = references.iter().filter(|&&r| r > 0).count();
+        let in_use = references.iter().filter(|&&count| count > 0).count();
         assert_eq!(in_use + self.pool.free.len() + self.pool.idle.len(), self.pool.total());
         assert_eq!(self.pool.reserved, self.live.iter().map(|s| s.table.reserved).sum::<usize>());
         assert!(
