@@ -53,6 +53,7 @@ mod serving_fleet;
 mod sessions;
 mod settings;
 mod standby;
+mod stored_names;
 mod stream_keys;
 mod support;
 mod tenants;

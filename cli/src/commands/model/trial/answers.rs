@@ -184,7 +184,7 @@ pub(super) async fn prefix_cache(caller: &Caller) -> Outcome {
     let notes = filler(caller, 1, CACHED_TOKENS.min(caller.context / 2)).await?;
     let mut messages = vec![user(&format!("Notes: {notes}"))];
 
-    // The session's name is a hint for routing, since a small context makes the turns too short to be recognized.
+    // The cache key is a hint for routing, since a small context makes the turns too short to be recognized.
     let turn = |messages: &[Value]| {
         let mut request = Api::ChatCompletions.request(messages, 1);
         request["prompt_cache_key"] = json!(format!("model-test-{}", caller.salt));
