@@ -102,6 +102,8 @@ impl Node {
             node: id,
             region: REGION.to_owned(),
             advertise: address.clone(),
+            // A coordinator takes a report without this for one from a release that is too old.
+            process: Some(Default::default()),
             ..Default::default()
         };
         let client = TelemetryServiceClient::new(HelloClient::new(channel, hello));
