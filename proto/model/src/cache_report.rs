@@ -10,7 +10,7 @@ use crate::Permille;
 pub struct PromptPrefix {
     /// The hash of the model, the tenant and the prefix.
     pub hash: u64,
-    /// Its estimated length; 0 for the hash of an affinity key.
+    /// The estimated length of the prefix, or 0 if the hash is that of an affinity key.
     pub tokens: u32,
 }
 
