@@ -98,6 +98,11 @@ pub trait RunningShard: Send + Sync + 'static {
         None
     }
 
+    /// Returns the model's levels of reasoning effort, the lowest first; `None` if they are not known.
+    fn reasoning_efforts(&self) -> Option<Vec<String>> {
+        None
+    }
+
     /// Returns its loaded adapters; `None` if it takes none.
     fn adapters(&self) -> Option<Vec<WeightsId>> {
         None

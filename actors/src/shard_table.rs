@@ -106,6 +106,7 @@ impl<R: RunningShard> ShardSlot<R> {
             awaits_handover: self.phase == ShardPhase::Draining && self.handover.takes_turns(),
             handover: self.handover.progress(),
             start_time: self.start_time,
+            reasoning_efforts: running.and_then(RunningShard::reasoning_efforts),
             role: running.and_then(RunningShard::role),
             adapters: running.and_then(RunningShard::adapters),
             adapter_loads: running.and_then(RunningShard::adapter_loads),

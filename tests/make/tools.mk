@@ -29,7 +29,7 @@ PROVIDERS     := $(TOOLS)/providers
 model: $(MODEL) ## Fetch version 1 of the default model for the tests
 
 tools: $(VENV)/installed $(addprefix $(BIN)/,kill openssl redis-server systemd-analyze) ## Install the programs that the Rust tests use
-	-@$(MAKE) --no-print-directory --silent --keep-going $(NODE)/installed $(BIN)/consul $(TOOLS)/granite-is-reachable
+	-@$(MAKE) --no-print-directory --silent --keep-going $(NODE)/installed $(BIN)/consul $(BIN)/grpcurl $(TOOLS)/granite-is-reachable
 
 stores: $(addprefix $(BIN)/,postgres postgres-18 pgbouncer rclone) ## Install PostgreSQL, PgBouncer and an S3 server
 
@@ -195,11 +195,12 @@ FROM_CONDA  = $(MICROMAMBA) create --yes --quiet --override-channels --channel c
 $(BIN)/actionlint: PACKAGE := actionlint=1.7.12
 $(BIN)/cargo-deny: PACKAGE := cargo-deny=0.19.0
 $(BIN)/consul: PACKAGE := consul=1.7.3
+$(BIN)/grpcurl: PACKAGE := grpcurl=1.9.3
 $(BIN)/helm: PACKAGE := kubernetes-helm=4.2.0
 $(BIN)/rclone: PACKAGE := rclone=1.73.3
 $(BIN)/terraform: PACKAGE := terraform=1.15.5
 $(BIN)/tflint: PACKAGE := tflint=0.62.1
-$(addprefix $(BIN)/,actionlint cargo-deny consul helm rclone terraform tflint):
+$(addprefix $(BIN)/,actionlint cargo-deny consul grpcurl helm rclone terraform tflint):
 	@mkdir -p $(BIN) && rm -rf $(TOOLS)/conda/$(@F)
 	@if command -v $(MICROMAMBA) >/dev/null; then \
 	    $(FROM_CONDA) $(TOOLS)/conda/$(@F) $(PACKAGE) && ln -s ../conda/$(@F)/bin/$(@F) $@; \

@@ -35,6 +35,7 @@ ERASURE = "a_tenant_is_exported_and_erased::"
 PROXY = "a_proxy_passes_everything_on"
 PROGRAMS = [
     Program("bin/consul", FROM_CONDA.format("consul"), ["through_the_real_agent"]),
+    Program("bin/grpcurl", FROM_CONDA.format("grpcurl"), ["the_grpc_guide_works_as_written::"]),
     Program(
         "bin/postgres",
         FROM_DEBIAN.format("postgresql"),

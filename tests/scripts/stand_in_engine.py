@@ -30,8 +30,10 @@ a load, and `forget-adapters` unloads them all.
 Its chat route answers with the file `parsed`, a JSON list of [kind, text] with a token for each character, or else with
 the tokens of `script`. It continues the final message, or the token ids in `kv_transfer_params`, which it ignores with
 the file `ignores-ids` unless it has `--enable-prompt-token-ids`, as vLLM 0.36 does. It refuses to choose a tool without
-a parser. After each hold, its events have more tokens. A document's score is its length, and a transcription repeats
-the text in its file. With the argument `auto`, the file `fitted` has the context that it fits to its memory.
+a parser. With the file `efforts`, it refuses the reasoning efforts that are not in that file, and notes each in
+`refused-efforts`. The file `finish` has the finish reason of a dictated answer. After each hold, its events have more
+tokens. A document's score is its length, and a transcription repeats the text in its file. With the argument `auto`,
+the file `fitted` has the context that it fits to its memory.
 Usage: PORT FOLDER [SEQUENCES [vllm|sglang [ARGUMENT...]]]
 """
 
@@ -231,6 +233,21 @@ def refusal(request: dict[str, Any]) -> str | None:
     return None
 
 
+def chat_refusal(request: dict[str, Any]) -> str | None:
+    """Returns what vLLM objects to before it renders a chat."""
+    if not IS_SGLANG and len(request.get("stop", [])) > int(os.environ.get("VLLM_MAX_STOP_STRINGS", "4")):
+        return "stop has too many items"
+
+    levels = setting("efforts", "").split()
+    effort = request.get("chat_template_kwargs", {}).get("reasoning_effort")
+    if levels and effort not in (None, *levels):
+        with (FOLDER / "refused-efforts").open("a") as refused:
+            refused.write(f"{effort}\n")
+        return f"reasoning_effort must be one of {', '.join(levels)}"
+
+    return None
+
+
 def add_rank(rank: int) -> None:
     # The events of a rank on another machine do not reach the head's loopback address.
     events = flag("--kv-events-config") if rank * NODES < DATA else ""
@@ -369,6 +386,8 @@ class Handler(BaseHTTPRequestHandler):
             scores = [{"index": i, "relevance_score": len(text)} for i, text in enumerate(request["documents"])]
             return self.answer(200, {"results": scores[::-1]})
         if self.path == "/tokenize":
+            if message := chat_refusal(request):
+                return self.refuse(message)
             return self.answer(200, {"tokens": [0] * CHAT_TOKENS})
         if self.path == "/v1/chat/completions":
             return self.chat(request)
@@ -427,6 +446,8 @@ class Handler(BaseHTTPRequestHandler):
         messages = json.dumps(request["messages"])
         if "overflow" in messages or request.get("max_tokens", 0) > CHAT_ROOM:
             return self.refuse("This model's maximum context length is 1024 tokens.")
+        if message := chat_refusal(request):
+            return self.refuse(message)
         chooses_tool = request.get("tools") and request.get("tool_choice", "auto") == "auto"
         if chooses_tool and not IS_SGLANG and "--tool-call-parser" not in sys.argv:
             return self.answer(400, {"error": {"message": '"auto" tool choice requires --tool-call-parser to be set'}})
@@ -463,7 +484,7 @@ class Handler(BaseHTTPRequestHandler):
                 some = steps[start : start + size]
                 for position in range(start, start + len(some)):
                     hold(position, start)
-                end = "stop" if start + size >= len(steps) else None
+                end = setting("finish", "stop") if start + size >= len(steps) else None
                 choice = {"delta": delta(some), "token_ids": [step[0] for step in some], "finish_reason": end}
                 self.send(json.dumps({"choices": [choice], "usage": usage}))
 
@@ -478,7 +499,7 @@ class Handler(BaseHTTPRequestHandler):
             hold(position, position)
             time.sleep(0.005 if adapters else 0)
             self.send(json.dumps({"choices": [{"text": "?", "token_ids": [biased(steps[position][0], request)]}]}))
-        self.send(json.dumps({"choices": [{"token_ids": [], "finish_reason": "stop"}]}))
+        self.send(json.dumps({"choices": [{"token_ids": [], "finish_reason": setting("finish", "stop")}]}))
 
     def stream(self, request: dict[str, Any]) -> None:
         (FOLDER / "last-request").write_text(json.dumps(request))

@@ -336,7 +336,6 @@ impl Gateway {
     fn http_api(&self, thread: usize, cluster: Routes) -> HttpApi {
         HttpApi::new(
             Inference::new(Arc::new(self.dispatch.on_thread(thread)), self.setup.env.clone()),
-            Arc::clone(&self.current),
             Arc::clone(&self.responses),
             Arc::clone(&self.setup.batches),
             ClusterServiceClient::new(cluster),

@@ -177,6 +177,7 @@ mod tests {
             awaits_handover: true,
             handover: None,
             start_time: Some(Duration::from_secs(1800)),
+            reasoning_efforts: Some(helixflow_model::RecipeChat::EFFORTS.map(str::to_owned).into()),
             adapter_loads: None,
             data_ranks: Vec::new(),
             fence: Fence { replica: ReplicaId(number), generation: Generation(u64::from(u32::MAX)) },

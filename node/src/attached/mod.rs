@@ -38,6 +38,7 @@ mod traffic;
 
 pub(crate) use check::assessment::{Assessment, Candidate};
 pub(crate) use check::trial::try_engines;
+pub(crate) use choice::bias::ban_tokens;
 pub use config::{EngineConfig, RendererChoice, VersionArguments, VersionRange};
 pub(crate) use config::{check_engines, read_engines};
 pub use dialect::Dialect;

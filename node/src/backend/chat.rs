@@ -14,6 +14,8 @@ pub(crate) struct ChatRoute {
     pub(crate) returns_token_ids: bool,
     /// Whether the configuration sends every chat there.
     pub(crate) is_preferred: bool,
+    /// Whether `tool_choice: none` removes the tools from the prompt.
+    pub(crate) hides_forbidden_tools: bool,
 }
 
 impl ChatRoute {
@@ -44,6 +46,7 @@ impl ChatRoute {
 }
 
 /// The members of a request to an engine's chat route, apart from the sampling parameters.
+#[derive(Default)]
 pub(crate) struct EngineChat {
     pub(crate) members: Map<String, Value>,
     pub(crate) renderer: ChatRenderer,
@@ -53,6 +56,8 @@ pub(crate) struct EngineChat {
     pub(crate) bytes: usize,
     pub(crate) estimated_tokens: u32,
     pub(crate) has_images: bool,
+    /// Whether the node may replace the reasoning effort if the engine refuses it.
+    pub(crate) may_replace_effort: bool,
     /// The text between the last message and the answer, if the node knows it.
     pub(crate) prompt_end: Option<String>,
 }
@@ -154,6 +159,7 @@ mod tests {
             hash: Vec::new(),
             estimated_tokens: 800,
             has_images: false,
+            may_replace_effort: true,
             prompt_end: None,
         };
 

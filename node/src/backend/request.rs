@@ -27,6 +27,8 @@ pub(crate) struct BackendRequest {
     pub(crate) chat: Option<EngineChat>,
     pub(crate) adapter: Option<AdapterRequest>,
     pub(crate) sampling: Sampling,
+    /// The tokens that an attached engine must not generate, if it takes a logit bias.
+    pub(crate) banned: Vec<TokenId>,
     pub(crate) seed: u64,
     /// Whether the answer must follow from the seed. The built-in engine's always does.
     pub(crate) is_seeded: bool,

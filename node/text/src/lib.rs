@@ -35,9 +35,10 @@ pub use answer::{
     ParserOverrides, SchemaGuide, SchemaScope, grammar_factory,
 };
 pub use chat::{
-    ChatError, ChatPrompt, ChatTemplate, Conversation, Ending, MAX_MESSAGES, MAX_TEMPLATE_BYTES, Message,
-    RenderOptions, RenderTime, Rendering, TemplateInterpreter, TemplateJob, TemplateRunner, TemplateSource,
-    TemplateSupport, append_system_to_results, with_printable_tools,
+    COMMON_EFFORTS, ChatConventions, ChatError, ChatPrompt, ChatTemplate, Conversation, EFFORT_VARIABLES,
+    EFFORTS, EffortWords, Ending, MAX_MESSAGES, MAX_TEMPLATE_BYTES, Message, RenderOptions, RenderTime,
+    Rendering, TemplateInterpreter, TemplateJob, TemplateRunner, TemplateSource, TemplateSupport,
+    efforts_named_in, nearest_effort, with_printable_tools,
 };
 pub use detokenize::{Detokenizer, TextDelta};
 pub use encoding::{EncodeError, MAX_TEXT_BYTES, Proceed};

@@ -1,10 +1,11 @@
-//! Inference calls: generate, chat, tokenize, embed, rerank, and how a request was routed.
+//! Inference calls: generate, chat, tokenize, embed, rerank, the list of models, and how a request was routed.
 
 use helixflow_proto::v1::inference_service_client::InferenceServiceClient;
 use helixflow_proto::v1::resume_request::Request as Begun;
 use helixflow_proto::v1::{
-    ChatRequest, EmbedRequest, EmbedResponse, ExplainRequest, ExplainResponse, GenerateRequest,
-    RerankRequest, RerankResponse, TokenizeRequest, TokenizeResponse,
+    AvailableModel, ChatRequest, CountTokensResponse, EmbedRequest, EmbedResponse, ExplainRequest,
+    ExplainResponse, GenerateRequest, ListModelsRequest, RerankRequest, RerankResponse, TokenizeRequest,
+    TokenizeResponse,
 };
 
 use crate::retry::CallKind;
@@ -28,6 +29,18 @@ impl Client {
     pub async fn tokenize(&self, request: TokenizeRequest) -> Result<TokenizeResponse, ClientError> {
         let call = async |channel, request| InferenceServiceClient::new(channel).tokenize(request).await;
         Ok(self.call(request, CallKind::ReadOnly, call).await?.0)
+    }
+
+    /// Counts the tokens of the prompt that [`Self::chat`] would have for this request.
+    pub async fn count_tokens(&self, request: ChatRequest) -> Result<CountTokensResponse, ClientError> {
+        let call = async |channel, request| InferenceServiceClient::new(channel).count_tokens(request).await;
+        Ok(self.call(request, CallKind::ReadOnly, call).await?.0)
+    }
+
+    /// Lists the models that this client may use.
+    pub async fn list_models(&self) -> Result<Vec<AvailableModel>, ClientError> {
+        let call = async |channel, request| InferenceServiceClient::new(channel).list_models(request).await;
+        Ok(self.call(ListModelsRequest {}, CallKind::ReadOnly, call).await?.0.models)
     }
 
     /// Computes the embeddings of texts.

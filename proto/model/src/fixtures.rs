@@ -78,6 +78,7 @@ impl ShardReport {
             awaits_handover: false,
             handover: None,
             start_time: None,
+            reasoning_efforts: None,
         }
     }
 }

@@ -26,6 +26,7 @@ mod power;
 mod prefill;
 mod priority;
 mod recipe;
+mod recipe_chat;
 mod region_status;
 mod report;
 mod requirements;
@@ -65,6 +66,7 @@ pub use power::{EFFICIENT_CLOCK, PowerDemand, PowerReport, PowerScope, PowerSupp
 pub use prefill::{PoolRole, PrefillOptions, PrefillScaling, ReplicaRole, decode_model_id, prefill_pool_id};
 pub use priority::{InvalidPriority, Priority};
 pub use recipe::{Recipe, RecipeSettings, Tuning, VersionRecipe};
+pub use recipe_chat::RecipeChat;
 pub use region_status::RegionStatus;
 pub use report::{
     DataRankReport, FailedAttempts, GpuAssessment, GpuReport, NodeReport, ProcessReport, RankReport,

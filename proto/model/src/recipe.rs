@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{ArchitectureName, Bytes, EngineVersion};
+use crate::{ArchitectureName, Bytes, EngineVersion, RecipeChat};
 
 /// The most bytes of all texts in a recipe. Every version of a model stores its own copy.
 const MAX_TEXT_BYTES: usize = 4096;
@@ -22,6 +22,9 @@ pub struct Recipe {
     /// The sections. All whose conditions hold apply, in this order.
     #[serde(default)]
     pub settings: Vec<RecipeSettings>,
+    /// How the family reads a chat. A later section replaces the values of an earlier one.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub chat: Vec<RecipeChat>,
 }
 
 /// One section of a recipe: its conditions, and the settings for them. An empty value is not set.
@@ -92,7 +95,7 @@ fn is_name(text: &str) -> bool {
         && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte))
 }
 
-fn check_name(key: &str, text: &str) -> Result<(), String> {
+pub(crate) fn check_name(key: &str, text: &str) -> Result<(), String> {
     is_name(text).then_some(()).ok_or_else(|| {
         format!("{key}: {text:?} is not a name: use 1 to {MAX_NAME_BYTES} letters, digits, '-', '_' and '.'")
     })
@@ -116,7 +119,28 @@ impl Recipe {
             ));
         }
 
+        if self.chat.len() > MAX_SECTIONS {
+            return Err(format!("chat: use at most {MAX_SECTIONS} sections"));
+        }
+        for section in &self.chat {
+            section.check(&self.model_types)?;
+        }
+
         check_sections(&self.settings)
+    }
+
+    /// Returns the chat sections for this `model_type`. They describe the model, so they hold on every engine.
+    pub fn chat_for<'a>(&'a self, model_type: &'a str) -> impl Iterator<Item = &'a RecipeChat> {
+        let names = move |types: &[String]| types.iter().any(|listed| listed == model_type);
+        let applies = move |section: &&RecipeChat| {
+            if section.model_types.is_empty() {
+                names(&self.model_types)
+            } else {
+                names(&section.model_types)
+            }
+        };
+
+        self.chat.iter().filter(applies)
     }
 
     /// Returns whether the recipe is for this engine and this `model_type`.

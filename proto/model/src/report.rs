@@ -178,6 +178,9 @@ pub struct ShardReport {
     /// The time that its last start took, without the download.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub start_time: Option<Duration>,
+    /// The model's levels of reasoning effort, the lowest first; `None` if the node does not know them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reasoning_efforts: Option<Vec<String>>,
 }
 
 /// The state of one data-parallel rank.

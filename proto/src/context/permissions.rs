@@ -40,7 +40,7 @@ const fn row(service: &'static str, callers: &'static [Caller], methods: &'stati
 
 #[rustfmt::skip]
 const TABLE: [Row; 44] = [
-    row("helixflow.v1.InferenceService", CLIENTS, &["Generate", "Chat", "Resume", "Tokenize", "Embed", "Rerank", "Explain"]),
+    row("helixflow.v1.InferenceService", CLIENTS, &["Generate", "Chat", "Resume", "Tokenize", "CountTokens", "ListModels", "Embed", "Rerank", "Explain"]),
     row("inference.GRPCInferenceService", CLIENTS, &["ModelInfer", "ModelStreamInfer", "ModelReady", "ModelMetadata", "RepositoryIndex"]),
     row("inference.GRPCInferenceService", ANYBODY, &["ServerLive", "ServerReady", "ServerMetadata"]),
     row("grpc.health.v1.Health", ANYBODY, &["Check", "Watch", "List"]),
@@ -90,7 +90,7 @@ const TABLE: [Row; 44] = [
 ];
 
 /// What a read-only API key permits, besides the methods for anybody. None of it changes anything, or shows a secret or a prompt.
-const FOR_VIEWERS: [&str; 11] = [
+const FOR_VIEWERS: [&str; 12] = [
     "/helixflow.v1.ClusterService/Status",
     "/helixflow.v1.ClusterService/ListCoordinators",
     "/helixflow.v1.ClusterService/Plan",
@@ -100,6 +100,7 @@ const FOR_VIEWERS: [&str; 11] = [
     "/helixflow.v1.DeploymentService/ListDeployments",
     "/helixflow.v1.OperationsService/ListEvents",
     "/helixflow.v1.InferenceService/Explain",
+    "/helixflow.v1.InferenceService/ListModels",
     "/v1/status",
     "/v1/models",
 ];

@@ -1,5 +1,7 @@
 //! Chats and their deltas.
 
+use std::collections::BTreeSet;
+
 use serde_json::{Map, Value, json};
 
 use super::InvalidMessage;
@@ -33,7 +35,14 @@ pub fn append_part(text: &mut String, part: &str) {
 
 impl From<Kind> for v1::ChatDelta {
     fn from(kind: Kind) -> Self {
-        Self { kind: Some(kind) }
+        Self { kind: Some(kind), malformed_source: String::new() }
+    }
+}
+
+impl v1::ChatDelta {
+    /// Returns the delta that withdraws the latest call. `source` is the call as the model has written it.
+    pub const fn malformed_call(source: String) -> Self {
+        Self { kind: Some(Kind::MalformedCall(true)), malformed_source: source }
     }
 }
 
@@ -81,6 +90,28 @@ impl v1::ChatInput {
         }
 
         Ok(())
+    }
+
+    /// Whether `tool_choice` or `allowed_tools` keeps the model from calling some of the tools.
+    pub fn restricts_tools(&self) -> bool {
+        self.tool_choice() == v1::ToolChoice::None || !self.allowed_tools.is_empty()
+    }
+
+    /// Returns the tools that `tool_choice`, `required_tool` and `allowed_tools` let the model call.
+    pub fn callable_tools(&self) -> Vec<&v1::ToolDefinition> {
+        let allowed: BTreeSet<&String> = self.allowed_tools.iter().collect();
+        let is_callable = |tool: &&v1::ToolDefinition| {
+            let is_allowed = allowed.is_empty() || allowed.contains(&tool.name);
+            match self.tool_choice() {
+                v1::ToolChoice::None => false,
+                v1::ToolChoice::Required if !self.required_tool.is_empty() => {
+                    is_allowed && tool.name == self.required_tool
+                }
+                v1::ToolChoice::Required | v1::ToolChoice::Auto => is_allowed,
+            }
+        };
+
+        self.tools.iter().filter(is_callable).collect()
     }
 
     /// Returns the tools as the chat templates of Hugging Face read them.

@@ -5,8 +5,8 @@ use std::time::Duration;
 use helixflow_model::{
     AdapterFailure, AdapterLoad, Bytes, CacheLosses, CacheReport, DataRankReport, Epoch, Eviction,
     FailedAttempts, GpuReport, HandoverProgress, KvPeer, LoadReport, ModelId, NodeId, NodeReport,
-    NumericsClass, Permille, ProcessReport, PromptPrefix, RankReport, Region, ReplicaShape, RequestCounts,
-    ShardPhase, ShardReport, TierReport, UsedPrefix, WeightsId, Zone,
+    NumericsClass, Permille, ProcessReport, PromptPrefix, RankReport, RecipeChat, Region, ReplicaShape,
+    RequestCounts, ShardPhase, ShardReport, TierReport, UsedPrefix, WeightsId, Zone,
 };
 
 use super::InvalidMessage;
@@ -72,6 +72,7 @@ impl From<ShardReport> for v1::ReplicaReport {
             awaits_handover: report.awaits_handover,
             handover: report.handover.map(Into::into),
             start_ms: report.start_time.map(millis),
+            reasoning_efforts: report.reasoning_efforts.map(|levels| v1::ReasoningEfforts { levels }),
             adapter_loads: report
                 .adapter_loads
                 .map(|loads| v1::AdapterLoads { loads: loads.into_iter().map(Into::into).collect() }),
@@ -108,6 +109,9 @@ impl TryFrom<v1::ReplicaReport> for ShardReport {
             awaits_handover: wire.awaits_handover,
             handover: wire.handover.map(Into::into),
             start_time: wire.start_ms.map(Duration::from_millis),
+            reasoning_efforts: wire
+                .reasoning_efforts
+                .map(|efforts| RecipeChat::known_efforts(&efforts.levels)),
             adapter_loads: wire.adapter_loads.map(|all| all.loads.into_iter().map(Into::into).collect()),
             data_ranks: wire
                 .data_ranks
@@ -360,6 +364,7 @@ mod tests {
                     computed_tokens: 4,
                 }),
                 start_time: Some(Duration::from_secs(1800)),
+                reasoning_efforts: Some(vec!["low".to_owned(), "max".to_owned()]),
                 adapter_loads: Some(vec![AdapterLoad {
                     weights: WeightsId(9),
                     failure: Some(AdapterFailure { error: "why".to_owned(), is_refusal: true }),

@@ -61,6 +61,7 @@ impl From<Sampling> for v1::Sampling {
             ignore_eos: sampling.ignore_eos,
             logprobs: sampling.logprobs,
             n: Some(sampling.choices),
+            model_defaults: false,
         }
     }
 }

@@ -118,14 +118,14 @@ fn calls_to_run(deltas: Vec<AnswerDelta>) -> Vec<String> {
     let mut calls = Vec::<String>::new();
     let mut is_open = false;
     for delta in deltas {
-        let continues_call = matches!(delta, AnswerDelta::Arguments(_) | AnswerDelta::MalformedCall);
+        let continues_call = matches!(delta, AnswerDelta::Arguments(_) | AnswerDelta::MalformedCall { .. });
         assert!(is_open || !continues_call, "{delta:?} outside a call");
 
         is_open = matches!(delta, AnswerDelta::Call { .. } | AnswerDelta::Arguments(_));
         match delta {
             AnswerDelta::Call { .. } => calls.push(String::new()),
             AnswerDelta::Arguments(json) => calls.last_mut().into_iter().for_each(|all| all.push_str(&json)),
-            AnswerDelta::MalformedCall => drop(calls.pop()),
+            AnswerDelta::MalformedCall { .. } => drop(calls.pop()),
             AnswerDelta::Text(_) | AnswerDelta::Reasoning(_) => {}
         }
     }

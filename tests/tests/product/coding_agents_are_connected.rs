@@ -77,6 +77,19 @@ fn each_agent_gets_its_settings_and_both_kinds_of_ca_but_no_key_as_an_argument()
         }
     }
 
+    let warns_of_auto_mode = |arguments: &[&str]| -> Result<bool> {
+        let output = connect(&[&["claude", &url, &authorities], arguments].concat(), &[])?;
+        Ok(stderr_of(&output).contains("auto mode does not work"))
+    };
+    assert!(!warns_of_auto_mode(&[])?);
+    assert!(warns_of_auto_mode(&["--print"])?);
+    assert!(warns_of_auto_mode(&["--", "--permission-mode", "auto"])?);
+
+    fs::create_dir(path(".claude"))?;
+    fs::write(path(".claude/settings.json"), r#"{"permissions": {"defaultMode": "auto"}}"#)?;
+    assert!(warns_of_auto_mode(&[])?);
+    assert!(!warns_of_auto_mode(&["--", "--permission-mode=plan"])?);
+
     let local = format!("--data-dir={}", cluster.data_dir().display());
     assert_eq!(
         connect(&["codex", &local], &[("HELIXFLOW_API_KEY", ""), ("CODE", "7")])?.status.code(),

@@ -244,6 +244,43 @@ fn claude_code_completes_a_task_and_goes_on_after_a_refused_image() -> Result<()
 
 #[test]
 #[ignore = "needs the agents: make verify-clients"]
+fn claude_code_gets_each_of_four_parallel_reads_behind_its_own_call() -> Result<()> {
+    const FILES: [&str; 4] = ["north", "east", "south", "west"];
+    let desk = Desk::start()?;
+
+    // The hook delays the read of the first file, so Claude Code sends that result last.
+    let delay = json!({ "type": "command", "command": "if grep -q north.txt; then sleep 3; fi" });
+    let settings = json!({ "hooks": { "PreToolUse": [{ "matcher": "Read", "hooks": [delay] }] } });
+    desk.write(".claude/settings.json", &settings.to_string())?;
+
+    let mut answer = String::new();
+    for name in FILES {
+        let file = format!("{name}.txt");
+        desk.write(&file, &format!("text-of-{name}"))?;
+
+        let with_reasoning = call("Read", &json!({ "file_path": desk.path(&file) }));
+        answer.push_str(with_reasoning.split_once("</think>").context("a call")?.1);
+    }
+
+    let runs = desk.run("claude", &["--allowedTools=Read", "--print", "Compare the four."], &[answer], "")?;
+    let prompt = runs[0].last().context("a prompt")?;
+
+    // The template writes no ids, so a result belongs to the call in the same position.
+    let calls = prompt.split("<function=Read>").skip(1);
+    let results = prompt.split("[tool]").skip(1);
+    let pairs: Vec<(&str, &str)> = calls.zip(results).collect();
+    assert_eq!(pairs.len(), FILES.len());
+
+    for (name, (call, result)) in FILES.iter().zip(pairs) {
+        assert!(call.contains(&format!("{name}.txt")), "the call of {name} is {call}");
+        assert!(result.contains(&format!("text-of-{name}")), "the result of {name} is {result}");
+    }
+
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs the agents: make verify-clients"]
 fn codex_completes_a_task_with_a_patch_and_another_agent() -> Result<()> {
     let desk = Desk::start()?;
     let mut server = mcp_server()?;

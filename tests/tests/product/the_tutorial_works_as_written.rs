@@ -39,7 +39,7 @@ fn steps(page: &str) -> Vec<(String, String)> {
 }
 
 /// Returns whether the output has the shown lines in their order. An ellipsis stands for any text.
-fn shows(output: &str, shown: &str) -> bool {
+pub(crate) fn shows(output: &str, shown: &str) -> bool {
     let plain = |text: &str| text.replace(char::is_whitespace, "");
     let output = plain(output);
     shown

@@ -1,5 +1,6 @@
 //! `helixflow connect`: starts a coding agent with a model of the cluster, or prints its settings.
 
+mod auto_mode;
 pub(crate) mod models;
 
 use std::ffi::OsString;
@@ -66,6 +67,11 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     let (model, context) = models::find(&access, trusted.as_deref(), args.model.as_deref())?;
     if let Some(warning) = agent.context_warning(&model, context) {
         terminal::message(format_args!("warning: {warning}"));
+    }
+
+    // Whoever asks for the settings starts the agent later, in a mode that is not known here.
+    if agent == Agent::Claude && (args.print || auto_mode::is_chosen(&env, &args.arguments)) {
+        terminal::message(format_args!("warning: {}", auto_mode::WARNING));
     }
 
     let trusted = trusted.filter(|_| !access.authorities.is_empty());

@@ -7,7 +7,7 @@ pub(crate) fn operation(path: &str) -> Option<&'static str> {
         "Generate" | "ModelInfer" | "ModelStreamInfer" | "/v1/completions" => "text_completion",
         "Chat" | "/v1/chat/completions" | "/v1/messages" | "/v1/responses" => "chat",
         "Resume" => "resume",
-        "Tokenize" | "/tokenize" | "/detokenize" | "/v1/messages/count_tokens" => "tokenize",
+        "Tokenize" | "CountTokens" | "/tokenize" | "/detokenize" | "/v1/messages/count_tokens" => "tokenize",
         "Embed" | "/v1/embeddings" => "embeddings",
         "Rerank" | "/rerank" | "/v1/rerank" | "/v2/rerank" => "rerank",
         "/v1/audio/transcriptions" => "transcription",

@@ -209,7 +209,8 @@ impl Dispatch {
         let call = |Call { snapshot, candidate, channel, .. }: Call<'_>| {
             let fence = Some(candidate.fence.into());
             let incarnation = snapshot.incarnation();
-            let own = ShardTokenizeRequest { fence, incarnation, ..Default::default() };
+            let chat_settings = snapshot.chat_settings(candidate);
+            let own = ShardTokenizeRequest { fence, incarnation, chat_settings, ..Default::default() };
             let node = candidate.node;
             async move {
                 let mut reply = channel.call([request, &own], context).await?;

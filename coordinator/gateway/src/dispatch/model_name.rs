@@ -139,7 +139,8 @@ fn find_alias(snapshot: &Snapshot, alias: &str) -> Option<(ModelId, Option<Strin
 }
 
 fn not_served(snapshot: &Snapshot, alias: &str) -> RequestError {
-    let text =
-        format!("model {alias:?} is not served here: `GET /v1/models` lists the models and their aliases");
+    let text = format!(
+        "model {alias:?} is not served here: `GET /v1/models` and gRPC's `ListModels` list the models and their aliases"
+    );
     snapshot.without_cluster_error().unwrap_or_else(|| RequestError::new(Reason::UnknownModel, text))
 }

@@ -1,19 +1,21 @@
 //! The request core: the operations that all APIs share. It resolves and dispatches requests, and leaves tokenizing to the nodes.
 
+mod catalog;
 mod fallback;
 mod prompt;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use helixflow_env::Env;
-use helixflow_model::StreamId;
+use helixflow_model::{ModelId, StreamId, TenantId};
 use helixflow_policy::routing::StreamFailover;
 use helixflow_proto::context::CallContext;
 use helixflow_proto::error::Reason;
 use helixflow_proto::v1::{
-    ChatInput, EmbedRequest, EmbedResponse, ExplainResponse, ReceivedChoice, RerankRequest, RerankResponse,
-    ShardEmbedRequest, ShardTokenizeRequest, ShardTranscribeRequest, StreamStart, TokenizeResponse,
-    Transcription,
+    ChatInput, CountTokensResponse, EmbedRequest, EmbedResponse, ExplainResponse, ReceivedChoice,
+    RerankRequest, RerankResponse, ShardEmbedRequest, ShardTokenizeRequest, ShardTranscribeRequest,
+    StreamStart, TokenizeResponse, Transcription,
 };
 use helixflow_records::entry::digest;
 use prost::Message;
@@ -30,6 +32,7 @@ use crate::request::limits::check_length;
 use crate::request::target::Target;
 use crate::streams::relay::Relay;
 use crate::streams::transcript::Transcript;
+pub(crate) use catalog::CatalogEntry;
 pub(crate) use prompt::{ClientPrompt, NativeClient, check_sampling};
 
 /// The size of the start of a resumed stream. A gateway sends far less.
@@ -65,6 +68,15 @@ impl Inference {
 
     pub(crate) fn decompressor(&self) -> &Decompressor {
         &self.dispatch.decompressor
+    }
+
+    /// Describes each model that a tenant may use by this version, or else by its newest one.
+    pub(crate) fn catalog(
+        &self,
+        tenant: &TenantId,
+        version: Option<&str>,
+    ) -> BTreeMap<ModelId, CatalogEntry> {
+        catalog::list(&self.dispatch.current.load(), tenant, version)
     }
 
     /// Resolves a name for a request that only describes the model.
@@ -280,6 +292,31 @@ impl Inference {
         let target = self.dispatch.resolve(model, ticket).await?;
         self.load_images(request.chat_input.as_mut(), &target, ticket, false).await?;
         self.dispatch.tokenize(&target, &request, ticket).await
+    }
+
+    /// Counts the tokens of a chat's prompt.
+    pub(crate) async fn run_count_tokens(
+        &self,
+        mut prompt: ClientPrompt,
+        ticket: &Ticket,
+    ) -> Result<CountTokensResponse, RequestError> {
+        let request = ShardTokenizeRequest {
+            has_answer_schema: prompt.schema.is_for_answer(),
+            chat_input: prompt.chat_mut().map(std::mem::take),
+            ..Default::default()
+        };
+
+        // The limits of the adapter apply, as they do to the chat itself.
+        let model = if prompt.adapter.is_empty() {
+            prompt.model
+        } else {
+            ModelName { name: prompt.adapter, ..prompt.model }
+        };
+        let TokenizeResponse { ids, model, model_version, context, .. } =
+            self.run_tokenize(&model, request, ticket).await?;
+
+        let prompt_tokens = u32::try_from(ids.len()).unwrap_or(u32::MAX);
+        Ok(CountTokensResponse { prompt_tokens, model, model_version, context })
     }
 
     async fn embed_texts(

@@ -63,9 +63,9 @@ impl ClientPrompt {
         }
     }
 
-    /// Returns a prompt of the HTTP API, where a parameter that is left out takes the model's default.
+    /// Returns a prompt in which a parameter that is left out takes the model's default, as in the HTTP API.
     pub(crate) fn with_model_defaults(
-        model: String,
+        model: ModelName,
         prompt: ShardPrompt,
         mut sampling: WireSampling,
     ) -> Self {
@@ -78,7 +78,6 @@ impl ClientPrompt {
         };
 
         sampling.temperature.get_or_insert(HTTP_TEMPERATURE);
-        let model = ModelName::any_version(model);
         Self { sampling: Some(sampling), unset_sampling: Some(unset), ..Self::new(model, prompt) }
     }
 
@@ -101,7 +100,7 @@ impl ClientPrompt {
                 .deployments()
                 .get(&target.model)
                 .and_then(|deployment| deployment.spec.any_numerics),
-            is_native: self.native.is_some(),
+            is_native_generate: self.native.is_some() && !matches!(self.prompt, ShardPrompt::ChatInput(_)),
         });
 
         // A repetition with the same idempotency key is recorded once, so it must not draw a new answer.

@@ -15,9 +15,10 @@ use helixflow_model::{DataRank, ModelId, NodeId, Region, TenantId};
 use helixflow_policy::routing::{
     Candidate, EnergyCounter, InFlight, NoReplica, PowerDraw, RoutingTable, ServedVersion,
 };
-use helixflow_policy::state::{ClusterState, Node, NodeUuid};
+use helixflow_policy::state::{ClusterState, ModelKey, Node, NodeUuid};
 use helixflow_proto::error::Reason;
 use helixflow_proto::hello::Handshake;
+use helixflow_proto::v1::RecipeChat;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::sync::futures::Notified;
@@ -232,6 +233,16 @@ impl Snapshot {
                 link.counts.read_energy(Some(self.table.power(candidate)));
             }
         }
+    }
+
+    /// Returns the chat sections of the added recipes for a replica's model.
+    pub(crate) fn chat_settings(&self, candidate: &Candidate) -> Vec<RecipeChat> {
+        let key = candidate
+            .shard()
+            .map(|shard| ModelKey { id: shard.model.clone(), version: shard.version.clone() });
+        let spec = key.and_then(|key| self.state.models().get(&key));
+
+        spec.into_iter().flat_map(|spec| self.state.chat_settings(spec)).cloned().map(Into::into).collect()
     }
 
     /// The incarnation of this coordinator's cluster; 0 if it belongs to none.

@@ -23,7 +23,7 @@ pub(crate) trait NodeMessage: Message + Sized {
 
 fn chat_bytes(chat: &ChatInput) -> usize {
     let items: usize = chat.messages.iter().map(|turn| 1 + turn.tool_calls.len() + turn.images.len()).sum();
-    (items + chat.tools.len()) * ITEM_BYTES
+    (items + chat.tools.len() + chat.allowed_tools.len()) * ITEM_BYTES
 }
 
 fn token_bytes(tokens: &TokenIds) -> usize {

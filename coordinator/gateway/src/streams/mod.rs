@@ -8,10 +8,12 @@
 //! successor       the replica that takes over from a draining one
 //! transcript      the output that the client has
 //! received        the part of it that the next replica needs
+//! forbidden_calls turns the calls that a client has not allowed into text
 //! tags            prove to any coordinator what a stream has sent
 //! ```
 
 mod cache_miss;
+mod forbidden_calls;
 mod prefill;
 mod received;
 pub(crate) mod relay;

@@ -92,6 +92,7 @@ impl Dispatch {
             expected_cached_tokens: hit.cached,
             continues_session: hit.continues_conversation,
             kept_by: if is_kept { self.conversations.coordinator.0 } else { 0 },
+            chat_settings: request.chat().map(|_| snapshot.chat_settings(candidate)).unwrap_or_default(),
             kv_source: source.map(|source| KvSource {
                 peer: Some(source.peer.into()),
                 cached_permille: source.cached.0.into(),

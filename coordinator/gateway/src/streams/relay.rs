@@ -22,6 +22,7 @@ use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
 use tracing::{Instrument, Span};
 
+use super::forbidden_calls::ForbiddenCalls;
 use super::received::Received;
 use super::replica_stream::ReplicaStream;
 use super::start::CONTINUE_TIMEOUT;
@@ -116,6 +117,7 @@ pub(crate) struct Relay {
     dispatch: Arc<Dispatch>,
     request: Arc<ClientRequest>,
     transcript: Transcript,
+    forbidden_calls: Option<ForbiddenCalls>,
     /// The replica that sends; none after its loss.
     current: Option<ReplicaStream>,
     /// The rest of an answer from the semantic cache.
@@ -165,6 +167,7 @@ impl Relay {
             queue_timer: queue_timeout.map(|limit| WhenWoken::new(queue_expired(limit).boxed())),
             dispatch,
             transcript: transcript.for_request(&request),
+            forbidden_calls: request.chat().and_then(ForbiddenCalls::of),
             request,
             current,
             cached: cached.into_iter(),
@@ -432,6 +435,9 @@ impl Relay {
     }
 
     fn record(&mut self, message: &mut GenerateResponse) {
+        if let Some(forbidden_calls) = &mut self.forbidden_calls {
+            forbidden_calls.rewrite(message);
+        }
         if self.request.chat().is_some() {
             add_call_ids(message, &self.transcript.start().stream_id);
         }

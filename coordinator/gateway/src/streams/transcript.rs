@@ -142,7 +142,8 @@ impl Transcript {
 
     /// Prepares it for continuations by prefill, if the request allows them.
     pub(crate) fn for_request(self, request: &ClientRequest) -> Self {
-        let has_answer_schema = request.chat().is_some_and(|chat| chat.answer_schema.is_some());
+        let message = &request.message;
+        let has_answer_schema = !message.json_schema.is_empty() && !message.schema_is_for_calls;
         Self { allows_prefill: request.after_loss.failover.allows_prefill(), has_answer_schema, ..self }
     }
 

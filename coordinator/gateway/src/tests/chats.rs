@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::TestGateway;
 use super::lenient_requests::last_chat;
-use super::node::Behavior;
+use super::node::{Behavior, MALFORMED_SOURCE};
 
 const CHAT: &str = "/v1/chat/completions";
 const MESSAGES: &str = "/v1/messages";
@@ -24,7 +24,7 @@ pub(super) fn call(index: u32, name: &str, arguments: &[&str]) -> Vec<Kind> {
 }
 
 /// Returns a request that each of the three APIs accepts, with these further members.
-fn request(mut members: Value) -> Value {
+pub(super) fn request(mut members: Value) -> Value {
     let question = json!([{"role": "user", "content": "x"}]);
     for (name, value) in
         [("model", json!("m")), ("messages", question), ("input", json!("x")), ("max_tokens", json!(2))]
@@ -35,7 +35,7 @@ fn request(mut members: Value) -> Value {
     members
 }
 
-async fn whole(gateway: &TestGateway, path: &str, members: Value) -> Value {
+pub(super) async fn whole(gateway: &TestGateway, path: &str, members: Value) -> Value {
     let (status, body) = gateway.call_http(path, Some(request(members))).await;
     assert_eq!(status, StatusCode::OK, "{body}");
     body
@@ -43,7 +43,18 @@ async fn whole(gateway: &TestGateway, path: &str, members: Value) -> Value {
 
 /// Returns the values at a place in the events of a stream.
 async fn streamed(gateway: &TestGateway, path: &str, pointer: &str) -> Value {
-    let (_, body) = gateway.exchange(path, Some(request(json!({"stream": true})))).await;
+    streamed_with(gateway, path, json!({}), pointer).await
+}
+
+/// The same for a request with these further members.
+pub(super) async fn streamed_with(
+    gateway: &TestGateway,
+    path: &str,
+    mut members: Value,
+    pointer: &str,
+) -> Value {
+    members["stream"] = json!(true);
+    let (_, body) = gateway.exchange(path, Some(request(members))).await;
     let events = body.lines().filter_map(|line| line.strip_prefix("data: ")?.parse::<Value>().ok());
     events.filter_map(|event| event.pointer(pointer).cloned()).collect()
 }
@@ -84,16 +95,26 @@ async fn each_api_has_reasoning_text_and_streamed_arguments() {
 
 #[tokio::test(start_paused = true)]
 async fn a_call_that_the_limit_cuts_off_is_text_and_is_not_to_be_run() {
-    let deltas =
-        [call(0, "f", &["{}"]), call(1, "f", &["{"]), vec![Kind::MalformedCall(true), text("<f>{")]].concat();
+    let deltas = [call(0, "f", &["{}"]), call(1, "f", &["{"]), vec![Kind::MalformedCall(true)]].concat();
     let gateway = TestGateway::start([Behavior::Deltas(deltas)]).await;
     let choice = whole(&gateway, CHAT, json!({})).await["choices"][0].take();
-    assert_eq!([&choice["finish_reason"], &choice["message"]["content"]], ["length", "<f>{"]);
+    assert_eq!([&choice["finish_reason"], &choice["message"]["content"]], ["length", MALFORMED_SOURCE]);
     assert_eq!(choice["message"]["tool_calls"].as_array().unwrap().len(), 1);
     assert_eq!(streamed(&gateway, MESSAGES, "/delta/stop_reason").await, json!(["max_tokens"]));
 
     let statuses = streamed(&gateway, RESPONSES, "/item/status").await;
     assert_eq!([&statuses[1], &statuses[3]], ["completed", "incomplete"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stream_does_not_repeat_a_broken_call_as_text() {
+    let deltas = [call(0, "f", &["{"]), vec![Kind::MalformedCall(true)]].concat();
+    let gateway = TestGateway::start([Behavior::Deltas(deltas)]).await;
+
+    for path in [CHAT, MESSAGES, RESPONSES] {
+        let (_, body) = gateway.exchange(path, Some(request(json!({"stream": true})))).await;
+        assert!(!body.contains(MALFORMED_SOURCE), "{path}: {body}");
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -151,7 +172,7 @@ async fn a_last_message_of_the_assistant_is_continued_if_its_api_says_so() {
 
 #[tokio::test(start_paused = true)]
 async fn a_stream_with_a_broken_call_is_not_to_be_run_but_a_whole_response_keeps_the_others() {
-    let broken = |index| [call(index, "f", &["{"]), vec![Kind::MalformedCall(true), text("<f>{")]].concat();
+    let broken = |index| [call(index, "f", &["{"]), vec![Kind::MalformedCall(true)]].concat();
     for deltas in [[broken(0), call(1, "f", &["{}"])], [call(0, "f", &["{}"]), broken(1)]] {
         let gateway = TestGateway::start([Behavior::CompleteDeltas(deltas.concat())]).await;
         assert_eq!(streamed(&gateway, MESSAGES, "/delta/stop_reason").await, json!(["end_turn"]));

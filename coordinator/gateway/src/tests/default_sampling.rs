@@ -1,6 +1,6 @@
 //! Tests of the model's default sampling: which parameters a node may replace, and that a stream keeps them.
 
-use helixflow_proto::v1::{Sampling, ShardGenerateRequest, UnsetSampling};
+use helixflow_proto::v1::{ChatMessage, ChatRequest, Sampling, ShardGenerateRequest, UnsetSampling};
 use http::StatusCode;
 use serde_json::json;
 
@@ -78,6 +78,46 @@ async fn a_native_stream_takes_no_defaults_whatever_its_client_claims() {
     let sent: Vec<_> =
         received(&gateway).iter().map(|sent| (sent.unset_sampling, temperature(sent))).collect();
     assert_eq!(sent, [(None, Some(0.0)); 2]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_native_chat_gets_the_models_sampling_and_length_only_on_request() {
+    for (model_defaults, expected_temperature, max_tokens) in [(false, 0.0, 256), (true, 1.0, u32::MAX)] {
+        let gateway = TestGateway::start([ANSWER]).await;
+        let request = ChatRequest {
+            model: "m".to_owned(),
+            messages: vec![ChatMessage { role: "user".to_owned(), content: "x".to_owned() }],
+            sampling: Some(Sampling { model_defaults, top_k: Some(5), ..Default::default() }),
+            ..Default::default()
+        };
+        collect(gateway.client().chat(request).await.expect("a stream").into_inner())
+            .await
+            .expect("an answer");
+
+        let sent = &received(&gateway)[0];
+        let unset = sent.unset_sampling.unwrap_or_default();
+        assert_eq!(unset.temperature, model_defaults);
+        assert!(!unset.top_k);
+        assert_eq!(temperature(sent), Some(expected_temperature));
+        assert_eq!(sent.sampling.as_ref().unwrap().max_tokens, Some(max_tokens));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_native_chat_needs_strict_replay_only_if_it_has_a_seed() {
+    for seed in [None, Some(7)] {
+        let gateway = TestGateway::start([Behavior::BreakOffAfter(&["a"])]).await;
+        let messages = vec![ChatMessage { role: "user".to_owned(), content: "x".to_owned() }];
+        let request = ChatRequest { model: "m".to_owned(), messages, seed, ..Default::default() };
+        let stream = gateway.client().chat(request).await.expect("a stream").into_inner();
+
+        gateway.nodes[0].set_behavior(ANSWER);
+        collect(stream).await.expect("an answer");
+
+        let sent = received(&gateway);
+        assert_eq!(sent[0].is_unseeded, seed.is_none());
+        assert_eq!(sent.last().unwrap().any_numerics, seed.is_none());
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -49,7 +49,7 @@ enum Kind {
 }
 
 #[rustfmt::skip]
-const TABLE: [(&str, Kind, &[&str]); 34] = [
+const TABLE: [(&str, Kind, &[&str]); 35] = [
     ("POST ", Kind::Work, &[
         "/v1/chat/completions", "/v1/completions", "/v1/messages", "/v1/messages/count_tokens", "/v1/responses", "/v1/embeddings",
         "/v1/audio/transcriptions", "/v1/rerank", "/tokenize", "/detokenize",
@@ -68,7 +68,8 @@ const TABLE: [(&str, Kind, &[&str]); 34] = [
     ("/helixflow.v1.OperationsService/", Kind::Cluster, &["ListAllBatches", "CancelAnyBatch", "AdoptBatchFiles"]),
     ("GET ", Kind::CatalogView, &["/v1/models"]),
     ("GET ", Kind::Catalog, &["/v1/models/{id}", "/v1/codex/models"]),
-    ("/helixflow.v1.InferenceService/", Kind::Work, &["Generate", "Chat", "Resume", "Tokenize", "Embed", "Rerank"]),
+    ("/helixflow.v1.InferenceService/", Kind::Work, &["Generate", "Chat", "Resume", "Tokenize", "CountTokens", "Embed", "Rerank"]),
+    ("/helixflow.v1.InferenceService/", Kind::CatalogView, &["ListModels"]),
     ("/helixflow.v1.InferenceService/", Kind::Explain, &["Explain"]),
     ("/inference.GRPCInferenceService/", Kind::Work, &["ModelInfer", "ModelStreamInfer"]),
     ("/inference.GRPCInferenceService/", Kind::Catalog, &["ModelReady", "ModelMetadata", "RepositoryIndex"]),

@@ -8,6 +8,7 @@ mod batch_faults;
 mod batch_storage;
 mod batches;
 mod cancellation;
+mod chat_completions;
 mod chats;
 mod crashes;
 mod deadlines;

@@ -19,7 +19,7 @@ use helixflow_proto::v1::generate_response::Event;
 use helixflow_proto::v1::shard_generate_request::Prompt;
 use helixflow_proto::v1::shard_service_server::{ShardService, ShardServiceServer};
 use helixflow_proto::v1::{
-    ChoiceEnd, EmbedStart, Embedding, FinishReason, GenerateResponse, Sampling, ShardEmbedRequest,
+    ChatDelta, ChoiceEnd, EmbedStart, Embedding, FinishReason, GenerateResponse, Sampling, ShardEmbedRequest,
     ShardEmbedResponse, ShardGenerateRequest, ShardTokenizeRequest, ShardTranscribeRequest,
     ShardTranscribeResponse, StreamEnd, StreamStart, TokenChunk, TokenizeResponse, Transcription, Usage,
 };
@@ -85,6 +85,9 @@ pub(super) enum Behavior {
     /// Never answers.
     Hang,
 }
+
+/// The source of every malformed call.
+pub(super) const MALFORMED_SOURCE: &str = "<f>{";
 
 /// A node that serves until it crashes.
 pub(super) struct FakeNode {
@@ -420,7 +423,12 @@ fn tokens(texts: &'static [&'static str], received: usize, is_typed: bool) -> im
 }
 
 fn token(index: u32, text_offset: usize, text: &str, kind: Option<Kind>) -> Event {
-    let deltas = Vec::from_iter(kind.map(Into::into));
+    let delta = |kind| match kind {
+        Kind::MalformedCall(_) => ChatDelta::malformed_call(MALFORMED_SOURCE.to_owned()),
+        kind => kind.into(),
+    };
+
+    let deltas = Vec::from_iter(kind.map(delta));
     let token_ids = vec![index];
     let text_offset = text_offset as u64;
     Event::Chunk(TokenChunk {

@@ -197,7 +197,7 @@ pub(super) fn grpc_sample(route: &str, model: &str) -> Vec<u8> {
     let generate = GenerateRequest { model: model.clone(), ..prompt("x") };
     match route.rsplit('/').next().unwrap() {
         "Generate" => generate.encode_to_vec(),
-        "Chat" => {
+        "Chat" | "CountTokens" => {
             let messages = vec![ChatTurn { role: "user".to_owned(), content: text, ..Default::default() }];
             let input = Some(ChatInput { messages, ..Default::default() });
             ChatRequest { model, input, ..Default::default() }.encode_to_vec()

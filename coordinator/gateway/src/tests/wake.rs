@@ -72,13 +72,14 @@ async fn a_stream_gets_keep_alives_while_it_waits_and_then_the_answer_or_the_mod
             let ((head, body), ()) = tokio::join!(gateway.exchange(path, Some(request)), start);
             let expected = if fails { "model m cannot start: out of memory" } else { "zebra" };
 
-            // Codex gives up on a stream that has only comments.
+            // Codex and Qwen Code give up on a stream that has only comments.
             let has_waited = match field {
                 "input" => {
                     ["created", "in_progress"]
                         .map(|name| body.matches(&format!("event: response.{name}")).count())
                         == [1, 4 - usize::from(fails)]
                 }
+                "messages" => body.matches(r#""delta":{},"logprobs":null,"finish_reason":null"#).count() == 2,
                 _ => body.starts_with(":\n\n:\n\n"),
             };
             assert!(head.status.is_success() && has_waited && body.contains(expected), "{path}: {body}");

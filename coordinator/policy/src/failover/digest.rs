@@ -19,13 +19,14 @@ pub fn condense(report: &NodeReport, held: Duration) -> NodeReport {
     }
 }
 
-/// The hashes of prompts stay in their region. So do the lists of loaded adapters, which would make a digest too large.
+/// The hashes of prompts stay in their region. So do the lists of loaded adapters and of efforts, which would make a digest too large.
 fn without_prefixes(shard: &ShardReport) -> ShardReport {
     let mut shard = shard.clone();
     shard.adapters.iter_mut().for_each(Vec::clear);
     shard.adapter_loads.iter_mut().for_each(|loads| AdapterLoad::keep_first(loads, AdapterLoad::MAX_TRIALS));
     shard.data_ranks.iter_mut().for_each(|rank| rank.cache.recent.clear());
     shard.cache.recent.clear();
+    shard.reasoning_efforts = None;
     shard
 }
 

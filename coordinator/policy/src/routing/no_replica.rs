@@ -6,7 +6,9 @@ use helixflow_model::{ModelId, TenantId};
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NoReplica {
     /// The cluster does not serve the model (`NOT_FOUND`).
-    #[error("model {model} is not served here: `helixflow status` and `GET /v1/models` list the models")]
+    #[error(
+        "model {model} is not served here: `helixflow status`, `GET /v1/models` and gRPC's `ListModels` list the models"
+    )]
     UnknownModel {
         /// The requested model.
         model: ModelId,

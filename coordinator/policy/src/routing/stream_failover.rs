@@ -21,17 +21,17 @@ pub struct FailoverOptions {
     pub has_seed: bool,
     /// The deployment's `any_numerics`.
     pub deployment: Option<bool>,
-    /// Whether the request is one of the native gRPC API, whose released clients rely on strict replay.
-    pub is_native: bool,
+    /// Whether the request is a `Generate` of the native gRPC API, whose clients rely on strict replay.
+    pub is_native_generate: bool,
 }
 
 impl StreamFailover {
     /// Returns the mode of a request.
     pub fn choose(options: FailoverOptions) -> Self {
-        let FailoverOptions { requested, has_seed, deployment, is_native } = options;
+        let FailoverOptions { requested, has_seed, deployment, is_native_generate } = options;
         match requested {
             Some(true) => Self::AnyNumerics,
-            None if !has_seed && deployment.unwrap_or(!is_native) => Self::PreferExact,
+            None if !has_seed && deployment.unwrap_or(!is_native_generate) => Self::PreferExact,
             _ => Self::StrictReplay,
         }
     }
@@ -58,7 +58,7 @@ mod tests {
 
     #[test]
     fn the_header_precedes_the_seed_the_deployment_and_the_api() {
-        for (requested, has_seed, deployment, is_native, expected) in [
+        for (requested, has_seed, deployment, is_native_generate, expected) in [
             (None, false, None, false, PreferExact),
             (None, false, None, true, StrictReplay),
             (None, false, Some(true), true, PreferExact),
@@ -67,7 +67,7 @@ mod tests {
             (Some(false), false, Some(true), false, StrictReplay),
             (Some(true), true, Some(false), true, AnyNumerics),
         ] {
-            let options = FailoverOptions { requested, has_seed, deployment, is_native };
+            let options = FailoverOptions { requested, has_seed, deployment, is_native_generate };
             assert_eq!(StreamFailover::choose(options), expected, "{options:?}");
         }
     }

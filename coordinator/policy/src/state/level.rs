@@ -8,8 +8,8 @@ use helixflow_model::{CoordinatorId, FeatureLevel, LaunchOptions, ModelSource, M
 use super::{ClusterState, Command, DeploymentChange, Move, MoveReason, TargetVersion, legacy::Frozen};
 
 /// The level of this build. A new command, or a new field or variant inside a command, needs a level that no release has.
-/// Release 0.1.5 has level 12, so the next such change adds level 13.
-pub const FEATURE_LEVEL: FeatureLevel = RELEASE_0_1_5;
+/// No release has level 13 yet, so such a change takes that level.
+pub const FEATURE_LEVEL: FeatureLevel = RELEASE_0_1_6;
 
 /// The level of 0.1.3, the oldest release with a rolling upgrade. A coordinator does not start beside one below it.
 pub const PREVIOUS_LEVEL: FeatureLevel = AUTOSCALING;
@@ -44,6 +44,8 @@ pub(super) const SCALED_ROLLOUTS: FeatureLevel = RELEASE_0_1_4;
 const RELEASE_0_1_5: FeatureLevel = FeatureLevel(12);
 /// Further pools are stored apart from the versions.
 pub(super) const POOLS: FeatureLevel = RELEASE_0_1_5;
+/// The level of release 0.1.6: recipes say how their models read chats.
+const RELEASE_0_1_6: FeatureLevel = FeatureLevel(13);
 
 impl Command {
     /// The level that every coordinator needs before the command may be proposed.
@@ -56,6 +58,7 @@ impl Command {
                 .iter()
                 .map(|settings| level_of_settings(settings))
                 .fold(level_of_spec(spec), Ord::max),
+            Self::SetRecipe { recipe: Some(recipe), .. } if !recipe.chat.is_empty() => RELEASE_0_1_6,
             Self::SetRecipe { .. }
             | Self::BlockRequest { .. }
             | Self::RecordAdapter { .. }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use helixflow_model::Recipe;
+use helixflow_model::{ModelSpec, Recipe, RecipeChat};
 
 use super::members::check_limit;
 use super::outcome::{Field, Resource};
@@ -14,6 +14,11 @@ impl ClusterState {
     /// The recipes, by their names. No two are for the same engine and model type.
     pub fn recipes(&self) -> BTreeMap<String, Recipe> {
         self.recipes.iter().map(|(name, recipe)| (name.clone(), recipe.clone())).collect()
+    }
+
+    /// The chat sections of the recipes for a model. A later one replaces the values of an earlier one.
+    pub fn chat_settings<'a>(&'a self, spec: &'a ModelSpec) -> impl Iterator<Item = &'a RecipeChat> {
+        self.recipes.values().flat_map(|recipe| recipe.chat_for(spec.architecture.as_str()))
     }
 
     pub(super) fn set_recipe(

@@ -1,9 +1,9 @@
 //! Recipes in the state, and the engine check over several nodes.
 
-use helixflow_model::{Bytes, Recipe, RecipeSettings, Tuning, VersionRecipe};
+use helixflow_model::{Bytes, FeatureLevel, Recipe, RecipeChat, RecipeSettings, Tuning, VersionRecipe};
 use helixflow_policy::engine_check::{EngineAdvice, common_tuning};
 use helixflow_policy::model_setup::{EngineOffer, ModelChoices, set_up};
-use helixflow_policy::state::{Command, CommandOutcome, FEATURE_LEVEL};
+use helixflow_policy::state::{Command, CommandOutcome};
 
 use crate::model_setup::model;
 use crate::support::{cluster, round_trip};
@@ -16,7 +16,16 @@ pub(crate) fn recipe(model_type: &str) -> Recipe {
         engine: "vllm".to_owned(),
         model_types: vec![model_type.to_owned()],
         settings: vec![section, tuned],
+        chat: Vec::new(),
     }
+}
+
+/// Returns a recipe with a chat section.
+pub(crate) fn recipe_with_efforts(model_type: &str, efforts: &[&str]) -> Recipe {
+    let reasoning_efforts = efforts.iter().map(|word| (*word).to_owned()).collect();
+    let chat = vec![RecipeChat { reasoning_efforts, ..Default::default() }];
+
+    Recipe { chat, ..recipe(model_type) }
 }
 
 fn offer(host: &str, objection: Option<&str>) -> EngineOffer {
@@ -57,6 +66,42 @@ fn a_model_type_has_one_recipe_and_invalid_ones_are_refused() {
 }
 
 #[test]
+fn only_a_recipe_with_a_chat_section_needs_level_13() {
+    let level = |recipe| Command::SetRecipe { name: "a".to_owned(), recipe: Some(recipe) }.level();
+
+    assert_eq!(level(recipe("one")), FeatureLevel(12));
+    assert_eq!(level(recipe_with_efforts("one", &["low"])), FeatureLevel(13));
+}
+
+#[test]
+fn a_chat_section_is_stored_with_its_recipe_but_not_with_a_version() {
+    let with_chat = recipe_with_efforts("one", &["low", "max"]);
+    let mut state = cluster(&[]);
+    state.apply(
+        state.epoch().0 + 1,
+        Command::SetRecipe { name: "a".to_owned(), recipe: Some(with_chat.clone()) },
+    );
+
+    assert_eq!(round_trip(&state).recipes()["a"], with_chat);
+    assert_eq!(
+        VersionRecipe::new("a", &with_chat, Bytes(0)),
+        VersionRecipe::new("a", &recipe("one"), Bytes(0))
+    );
+}
+
+#[test]
+fn a_chat_section_names_only_known_levels_and_types() {
+    for efforts in [["low", "huge"], ["low", "low"]] {
+        let problem = recipe_with_efforts("one", &efforts).check("a").unwrap_err();
+        assert!(problem.contains("minimal, low, medium"), "{problem}");
+    }
+
+    let mut for_another_type = recipe_with_efforts("one", &["low"]);
+    for_another_type.chat[0].model_types = vec!["two".to_owned()];
+    assert!(for_another_type.check("a").unwrap_err().contains("model types of the recipe"));
+}
+
+#[test]
 fn a_model_is_refused_only_if_every_engine_objects_and_the_check_is_not_skipped() {
     let add = |offers: &[EngineOffer], skips_engine_check| {
         let choices = ModelChoices { replicas: 1, skips_engine_check, ..Default::default() };
@@ -73,7 +118,7 @@ fn a_model_is_refused_only_if_every_engine_objects_and_the_check_is_not_skipped(
     assert_eq!(mixed.notes[..2], ["note of new", warning]);
     let stored = mixed.spec.recipe.as_ref().unwrap();
     assert_eq!((stored.name.as_str(), stored.settings.len()), ("new", 1), "tuning is not stored");
-    assert_eq!(Command::AddVersion { spec: mixed.spec, settings: None }.level(), FEATURE_LEVEL);
+    assert_eq!(Command::AddVersion { spec: mixed.spec, settings: None }.level(), FeatureLevel(12));
 }
 
 #[test]

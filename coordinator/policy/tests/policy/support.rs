@@ -249,7 +249,7 @@ fn any_setting() -> impl Strategy<Value = Command> {
         }),
         1 => (any_model_name(), prop::option::of(any_model_name())).prop_map(|(name, model_type)| Command::SetRecipe {
             name,
-            recipe: model_type.map(|model_type| crate::recipes::recipe(&model_type)),
+            recipe: model_type.map(|model_type| crate::recipes::recipe_with_efforts(&model_type, &["low", "max"])),
         }),
         1 => any_tenant().prop_map(|tenant| Command::EraseTenant { tenant }),
         1 => (any_model_name(), 0..=FEW, any::<bool>()).prop_map(|(name, id, has_ended)| Command::RecordHandover {

@@ -1,6 +1,6 @@
-//! Carries the frequency penalty of prefilled tokens over as a logit bias, since vLLM and SGLang do not penalize the prompt. Pure.
+//! The logit biases that a node adds to a client's: for banned tokens, and for the frequency penalty of prefilled ones. Pure.
 //!
-//! The presence penalty is left out. The engine would add its own at the token's next occurrence, and the penalty would stay doubled.
+//! vLLM and SGLang do not penalize the prompt. The presence penalty is left out. The engine would add its own at the token's next occurrence, and the penalty would stay doubled.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -11,6 +11,15 @@ use helixflow_model::{Sampling, TokenId};
 pub(crate) const MAX_BIASED_TOKENS: usize = 1024;
 /// The largest magnitude of a bias, which bans or forces a token.
 pub(crate) const MAX_BIAS: f32 = 100.0;
+
+/// Bans these tokens, as far as the bias has room. The client's own bias of a token stays.
+pub(crate) fn ban_tokens(bias: &mut BTreeMap<TokenId, f32>, banned: &[TokenId]) {
+    for token in banned {
+        if bias.len() < MAX_BIASED_TOKENS {
+            bias.entry(*token).or_insert(-MAX_BIAS);
+        }
+    }
+}
 
 /// Returns the request's logit bias, with the frequency penalty of the most frequent of these tokens.
 pub(crate) fn with_frequency_penalty(sampling: &Sampling, prefilled: &[TokenId]) -> BTreeMap<TokenId, f32> {

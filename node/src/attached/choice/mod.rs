@@ -5,6 +5,7 @@
 
 pub(super) mod bias;
 pub(super) mod parsed;
+mod parsed_calls;
 pub(super) mod partial_tokens;
 mod schema_check;
 pub(super) mod segments;

@@ -5,11 +5,10 @@
 
 use helixflow_model::{FinishReason, TokenId};
 use helixflow_proto::convert::TextChecksum;
-use helixflow_proto::v1::chat_delta::Kind;
-use helixflow_proto::v1::{self, AnswerPrefix, ChatDelta, ChoiceEnd, SentText, TokenChunk, ToolCallStart};
-use serde::de::IgnoredAny;
+use helixflow_proto::v1::{self, AnswerPrefix, ChatDelta, ChoiceEnd, SentText, TokenChunk};
 
-use crate::attached::dialect::chat::{CallDelta, ChatChoice, ChatUsage, Delta, TokenLogprob};
+use super::parsed_calls::ParsedCalls;
+use crate::attached::dialect::chat::{ChatChoice, ChatUsage, TokenLogprob};
 use crate::attached::error::EngineError;
 
 /// The beginning of an answer that is a part of the engine's prompt.
@@ -66,9 +65,7 @@ pub(crate) struct ParsedChoice {
     bytes: u64,
     /// The hash of the text up to the end of what the client has.
     checksum: TextChecksum,
-    calls: u32,
-    /// The engine's index of the latest call, and its arguments so far.
-    call: Option<(Option<i64>, String)>,
+    calls: ParsedCalls,
     /// The engine's latest token counts.
     pub(crate) usage: ChatUsage,
     /// With the stop string.
@@ -109,7 +106,7 @@ impl ParsedChoice {
             event.delta.content.iter_mut().for_each(|text| prefill.skip_trimmed(text));
         }
 
-        let deltas = self.deltas(std::mem::take(&mut event.delta));
+        let deltas = self.calls.push(std::mem::take(&mut event.delta), self.is_cut());
         let text: String = deltas.iter().map(ChatDelta::text).collect();
         let stand_in = (!text.is_empty()).then(|| TextChecksum::default().with(text.as_bytes()).0 as u32);
         let token_ids = event.token_ids.take().unwrap_or_else(|| Vec::from_iter(stand_in));
@@ -167,56 +164,19 @@ impl ParsedChoice {
         EngineError::Differs { position: self.tokens }
     }
 
-    fn deltas(
-        &mut self,
-        Delta { content, reasoning, reasoning_content, tool_calls }: Delta,
-    ) -> Vec<ChatDelta> {
-        let mut kinds = Vec::from_iter(reasoning.or(reasoning_content).map(Kind::Reasoning));
-        kinds.extend(content.map(Kind::Text));
-        for CallDelta { index, function } in tool_calls.into_iter().flatten() {
-            let function = function.unwrap_or_default();
-
-            // Some parsers repeat the name with each part of the arguments.
-            let is_new = self.call.as_ref().is_none_or(|(latest, _)| *latest != index || index.is_none());
-            if let Some(name) = function.name.filter(|name| is_new && !name.is_empty()) {
-                kinds.extend(self.end_call(false));
-                kinds.push(Kind::Call(ToolCallStart { index: self.calls, name, id: String::new() }));
-                self.calls += 1;
-                self.call = Some((index, String::new()));
-            }
-
-            if let Some(((_, all), part)) = self.call.as_mut().zip(function.arguments) {
-                all.push_str(&part);
-                kinds.push(Kind::Arguments(part));
-            }
-        }
-
-        kinds
-            .into_iter()
-            .map(ChatDelta::from)
-            .filter(|delta| !delta.text().is_empty() || matches!(delta.kind, Some(Kind::MalformedCall(_))))
-            .collect()
-    }
-
-    /// Returns the last deltas of the latest call. Engines send no arguments for a tool without parameters.
-    fn end_call(&self, is_cut: bool) -> Vec<Kind> {
-        match &self.call {
-            Some((_, arguments)) if arguments.is_empty() && !is_cut => vec![Kind::Arguments("{}".to_owned())],
-            Some((_, arguments)) if serde_json::from_str::<IgnoredAny>(arguments).is_err() => {
-                vec![Kind::MalformedCall(true), Kind::Text(arguments.clone())]
-            }
-            _ => Vec::new(),
-        }
+    /// Whether a limit or a stop string has ended the answer, and not the model.
+    fn is_cut(&self) -> bool {
+        self.finish.as_ref().is_some_and(|(reason, _)| *reason != FinishReason::EndOfSequence)
     }
 
     /// Ends the choice after the engine's last event.
-    pub(crate) fn end(&self) -> Result<ChoiceEnd, EngineError> {
+    pub(crate) fn end(&mut self) -> Result<ChoiceEnd, EngineError> {
         let (reason, stop) = self.finish.clone().ok_or_else(EngineError::unfinished)?;
         if self.tokens < self.generated.len() || self.bytes < self.sent.bytes {
             return Err(self.differs());
         }
 
-        let deltas = self.end_call(reason == FinishReason::Length).into_iter().map(Into::into).collect();
+        let deltas = self.calls.end(self.is_cut());
         let reason = v1::FinishReason::from(reason).into();
         Ok(ChoiceEnd { choice: self.number, reason, stop, deltas, other_numerics_from: None })
     }
@@ -331,44 +291,24 @@ mod tests {
     }
 
     #[test]
-    fn calls_get_their_own_numbers_and_valid_arguments() {
-        let mut choice = ParsedChoice::default();
-        let mut kinds = Vec::new();
-        for (index, name, arguments, finish) in
-            [(4, "f", "", None), (5, "g", "{\"a", None), (5, "g", "\":", Some("length"))]
-        {
-            let calls = json!([{ "index": index, "function": { "name": name, "arguments": arguments } }]);
-            let chunk =
-                push(&mut choice, json!({ "delta": { "tool_calls": calls }, "finish_reason": finish }))
-                    .unwrap()
-                    .unwrap();
-            assert_eq!(chunk.token_ids.len(), 1, "an event without ids counts as a token");
-
-            kinds.extend(
-                chunk
-                    .deltas
-                    .into_iter()
-                    .chain(choice.end().into_iter().flat_map(|end| end.deltas))
-                    .filter_map(|delta| delta.kind),
-            );
-        }
-
-        let call =
-            |index, name: &str| Kind::Call(ToolCallStart { index, name: name.to_owned(), id: String::new() });
-        let [empty, first, second] = ["{}", "{\"a", "\":"].map(|text| Kind::Arguments(text.to_owned()));
-        let cut = [Kind::MalformedCall(true), Kind::Text("{\"a\":".to_owned())];
-        assert_eq!(kinds, [&[call(0, "f"), empty, call(1, "g"), first, second][..], &cut].concat());
+    fn an_event_without_ids_counts_as_a_token() {
+        let chunk = push(&mut ParsedChoice::default(), json!({ "delta": { "content": "ab" } }));
+        assert_eq!(chunk.unwrap().unwrap().token_ids.len(), 1);
     }
 
     #[test]
-    fn a_broken_call_is_reported_when_the_next_one_begins() {
-        let mut choice = ParsedChoice::default();
-        let mut kinds = |index: u32, arguments: &str| {
-            let call = json!({ "index": index, "function": { "name": "f", "arguments": arguments } });
-            let chunk = push(&mut choice, json!({ "delta": { "tool_calls": [call] } })).unwrap().unwrap();
-            chunk.deltas.into_iter().filter_map(|delta| delta.kind).collect::<Vec<_>>()
-        };
-        kinds(0, "{");
-        assert_eq!(kinds(1, "{}")[..2], [Kind::MalformedCall(true), Kind::Text("{".to_owned())]);
+    fn only_the_end_of_the_turn_completes_the_last_call() {
+        for (finish, stop, is_malformed) in
+            [("tool_calls", None, false), ("length", None, true), ("tool_calls", Some("END"), true)]
+        {
+            let mut choice = ParsedChoice::default();
+            let calls = json!([{ "index": 0, "function": { "name": "f", "arguments": "{}" } }]);
+            let event =
+                json!({ "delta": { "tool_calls": calls }, "finish_reason": finish, "stop_reason": stop });
+            push(&mut choice, event).unwrap();
+
+            let last = choice.end().unwrap().deltas.pop().unwrap();
+            assert_eq!(last == ChatDelta::malformed_call("{}".to_owned()), is_malformed, "{finish} {stop:?}");
+        }
     }
 }

@@ -7,7 +7,7 @@
 use helixflow_model::{Sampling, TokenId};
 use helixflow_text::{Guidance, SchemaGuide, Tokenizer};
 
-use super::bias::with_frequency_penalty;
+use super::bias::{ban_tokens, with_frequency_penalty};
 use super::schema_check::SchemaCheck;
 use crate::attached::error::EngineError;
 use crate::backend::{BackendRequest, Continuation};
@@ -25,6 +25,7 @@ pub(crate) struct Segments {
     check: Option<SchemaCheck>,
     /// Whether the penalties of earlier segments are sent as a logit bias.
     carries_penalties: bool,
+    banned: Vec<TokenId>,
     /// False once the engine has refused a logit bias.
     takes_bias: bool,
 }
@@ -57,6 +58,7 @@ impl Segments {
             has_schema,
             check: None,
             carries_penalties,
+            banned: request.banned.clone(),
             takes_bias: true,
         };
 
@@ -128,6 +130,10 @@ impl Segments {
             sampling.logit_bias = with_frequency_penalty(request, appended);
         }
 
+        if self.takes_bias {
+            ban_tokens(&mut sampling.logit_bias, &self.banned);
+        }
+
         sampling
     }
 
@@ -143,7 +149,9 @@ impl Segments {
     /// Stops sending a logit bias of the node's own, which vLLM refuses with speculative decoding. Returns whether the segment has one.
     pub(crate) fn drop_bias(&mut self) -> bool {
         let has_penalties = self.carries_penalties && self.start > 0 && self.start == self.tokens.len();
-        (has_penalties || self.correction().is_some()) && std::mem::take(&mut self.takes_bias)
+        let has_bias = has_penalties || self.correction().is_some() || !self.banned.is_empty();
+
+        has_bias && std::mem::take(&mut self.takes_bias)
     }
 
     /// Adds a token of the engine.

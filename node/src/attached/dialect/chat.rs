@@ -144,7 +144,7 @@ impl ChatChoice {
     pub(crate) fn finish(&self) -> Result<Option<FinishReason>, EngineError> {
         Ok(Some(match self.finish_reason.as_deref() {
             None => return Ok(None),
-            Some("stop") if self.stop_reason.is_string() => FinishReason::Stop,
+            Some("stop" | "tool_calls") if self.stop_reason.is_string() => FinishReason::Stop,
             Some("stop" | "tool_calls") => FinishReason::EndOfSequence,
             Some("length") => FinishReason::Length,
             Some(other) => {

@@ -28,6 +28,7 @@ pub(super) const API: EngineApi = EngineApi {
     takes_cache_salt: false,
     penalizes_prompt: true,
     returns_chat_token_ids: false,
+    hides_forbidden_tools: false,
     tokenize_path: None,
     truncates_pairs: false,
     parser_arguments: |_| Vec::new(),

@@ -196,6 +196,8 @@ pub(super) struct EngineApi {
     pub(super) penalizes_prompt: bool,
     /// Whether the events of the chat route have token ids.
     pub(super) returns_chat_token_ids: bool,
+    /// Whether `tool_choice: none` removes the tools from the prompt of a chat.
+    pub(super) hides_forbidden_tools: bool,
     /// The route that turns a chat into token ids, if there is one.
     pub(super) tokenize_path: Option<&'static str>,
     /// Whether the rerank route takes limits for the query and the documents.

@@ -97,6 +97,7 @@ pub(super) const API: EngineApi = EngineApi {
     read_info,
     read_load,
     returns_chat_token_ids: false,
+    hides_forbidden_tools: true,
     tokenize_path: None,
     truncates_pairs: false,
     parser_arguments: |parsers| parsers.flags(),

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use helixflow_model::{
-    Bytes, Capabilities, Conflict, EngineVersion, Feature, LoraLimits, ModelSpec, ModelTraits, Priority,
-    ReserveTier, WeightFormat,
+    Bytes, Capabilities, Conflict, EngineVersion, Feature, LoraLimits, MAX_STOP_STRINGS, ModelSpec,
+    ModelTraits, Priority, ReserveTier, WeightFormat,
 };
 use serde_json::{Value, json};
 
@@ -115,6 +115,8 @@ fn variables(spec: &ModelSpec, start_limit: Duration) -> Vec<(&'static str, Stri
         (spec.launch.lora.is_some(), "VLLM_ALLOW_RUNTIME_LORA_UPDATING", 1),
         // By default, the API servers wait only ten minutes for their data-parallel ranks.
         (spec.shape().data > 1, "VLLM_ENGINE_READY_TIMEOUT_S", start_limit.as_secs()),
+        // By default, vLLM refuses a chat with more than four stop strings.
+        (true, "VLLM_MAX_STOP_STRINGS", MAX_STOP_STRINGS as u64),
     ];
 
     variables
@@ -139,6 +141,7 @@ pub(super) const API: EngineApi = EngineApi {
     takes_cache_salt: true,
     penalizes_prompt: false,
     returns_chat_token_ids: true,
+    hides_forbidden_tools: false,
     tokenize_path: Some("/tokenize"),
     truncates_pairs: true,
     parser_arguments,

@@ -35,7 +35,12 @@ pub(crate) fn chat_route(
 ) -> ChatRoute {
     let is_preferred =
         config.chat_renderer == RendererChoice::Engine || names_parser(&spec.launch.engine_args);
-    ChatRoute { takes_images, returns_token_ids: api.returns_chat_token_ids, is_preferred }
+    ChatRoute {
+        takes_images,
+        returns_token_ids: api.returns_chat_token_ids,
+        is_preferred,
+        hides_forbidden_tools: api.hides_forbidden_tools,
+    }
 }
 
 /// Returns the arguments that select the engine's parsers. A model that the node parses gets none: with a reasoning parser, vLLM

@@ -56,6 +56,7 @@ fn every_recipe_file_is_shipped_and_valid_and_the_shipped_engine_allows_all_of_i
 fn an_added_recipe_wins_over_a_shipped_one_and_replaces_that_with_its_name() {
     let added = |name: &str, model_type: &str| {
         let recipe = Recipe {
+            chat: Vec::new(),
             engine: "vllm".to_owned(),
             model_types: vec![model_type.to_owned()],
             settings: Vec::new(),

@@ -38,6 +38,7 @@ pub(super) async fn new_calls(
         names: Arc::new(names),
         traffic,
         crash_watch: Arc::default(),
+        efforts: Arc::default(),
         transfer: None,
         handoff: None,
         pull_site: None,

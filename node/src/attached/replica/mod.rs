@@ -91,6 +91,11 @@ impl AttachedReplica {
         self.engine().transfer.map(Transfer::role)
     }
 
+    /// Returns the levels of reasoning effort that the engine has named in a refusal.
+    pub(crate) fn named_efforts(&self) -> Option<Vec<&'static str>> {
+        self.engine().efforts.named_levels()
+    }
+
     /// Kills the engine, and returns whether the node has started one.
     pub(crate) fn kill(&self) -> bool {
         self.member.process.as_ref().is_some_and(|process| process.kill())

@@ -7,6 +7,7 @@ use helixflow_control::CachedTokens;
 use helixflow_proto::error::EngineFault;
 use tonic::Status;
 
+use super::effort::EffortMemory;
 use super::handoff::Handoff;
 use super::pull::{Pull, PullSite};
 use crate::attached::choice::partial_tokens::PartialTokens;
@@ -35,6 +36,7 @@ pub(crate) struct Calls {
     pub(crate) names: Arc<TokenNames>,
     pub(crate) traffic: Arc<Traffic>,
     pub(crate) crash_watch: Arc<CrashWatch>,
+    pub(crate) efforts: Arc<EffortMemory>,
     /// Present in a deployment with prefill replicas.
     pub(crate) transfer: Option<Transfer>,
     /// Present in the calls of a request that has been given some.

@@ -37,8 +37,11 @@ impl Calls {
         let mut has_limit = (choice.max_tokens as usize) < context;
         let mut members = Cow::Borrowed(members);
         let mut may_miss_image = request.chat.as_ref().is_some_and(|chat| chat.has_images);
+        let mut efforts = self.efforts.begin(request.chat.as_ref());
+
         loop {
             let mut body = chat::body(self.api, choice, &members, request.parsed_chat().is_some());
+            efforts.apply(&mut body);
             if let Some(members) = body.as_object_mut().filter(|_| !has_limit) {
                 members.remove("max_tokens");
             }
@@ -70,7 +73,12 @@ impl Calls {
                 }
                 // vLLM's two caches of images drift apart, as after a refused request. The failure mends them.
                 Err(EngineError::Failed(_)) if may_miss_image => may_miss_image = false,
-                outcome => return outcome.map_err(EngineError::on_optional_route),
+                Err(EngineError::Refused(text)) if efforts.retry_after(&text) => {}
+                Err(error) => return Err(error.on_optional_route()),
+                Ok(events) => {
+                    efforts.remember();
+                    return Ok(events);
+                }
             }
         }
     }

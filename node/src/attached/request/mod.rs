@@ -2,6 +2,7 @@
 
 pub(super) mod calls;
 mod chat;
+mod effort;
 mod generation;
 mod handoff;
 pub(super) mod pull;

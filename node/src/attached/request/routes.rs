@@ -6,7 +6,7 @@ use std::sync::Arc;
 use helixflow_model::{ModelTask, TokenId};
 use helixflow_proto::error::{Reason, invalid_argument, status};
 use helixflow_proto::v1::{RerankQuery, ShardTranscribeRequest, Transcription};
-use serde_json::json;
+use serde_json::{Value, json};
 use tonic::Status;
 
 use super::calls::Calls;
@@ -74,17 +74,24 @@ impl Calls {
     }
 
     /// Returns the token ids of a chat as the engine renders it.
-    pub(crate) async fn tokenize(
-        &self,
-        EngineChat { mut members, .. }: EngineChat,
-    ) -> Result<Vec<TokenId>, Status> {
+    pub(crate) async fn tokenize(&self, chat: EngineChat) -> Result<Vec<TokenId>, Status> {
         let text = "the engine renders this chat, and has no route that counts its tokens: read the usage of a response";
         let path = self.api.tokenize_path.ok_or_else(|| invalid_argument("messages", text))?;
-        members.insert("model".to_owned(), json!(self.model));
 
-        let answer = self.client.call(path, members.into()).await;
-        let mut answer =
-            answer.map_err(|error| error_status(&error.on_optional_route(), "messages", false))?;
+        let mut efforts = self.efforts.begin(Some(&chat));
+        let mut answer = loop {
+            let mut body = Value::Object(chat.members.clone());
+            body["model"] = json!(self.model);
+            efforts.apply(&mut body);
+
+            match self.client.call(path, body).await {
+                Ok(answer) => break answer,
+                Err(EngineError::Refused(text)) if efforts.retry_after(&text) => {}
+                Err(error) => return Err(error_status(&error.on_optional_route(), "messages", false)),
+            }
+        };
+        efforts.remember();
+
         let tokens = answer.get_mut("tokens").and_then(|tokens| serde_json::from_value(tokens.take()).ok());
         tokens.ok_or_else(|| status(Reason::Internal, "the engine's response has no token ids"))
     }

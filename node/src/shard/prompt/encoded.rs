@@ -15,6 +15,8 @@ pub(crate) struct EncodedPrompt {
     pub(crate) answer: Option<Arc<AnswerOptions>>,
     /// The chat, if the engine renders it. `tokens` then lacks the images, or is empty.
     pub(crate) engine_chat: Option<EngineChat>,
+    /// The tokens with which the model would begin a call, if it may make none.
+    pub(crate) banned: Vec<TokenId>,
 }
 
 impl EncodedPrompt {
@@ -25,6 +27,6 @@ impl EncodedPrompt {
 
 impl From<Vec<TokenId>> for EncodedPrompt {
     fn from(tokens: Vec<TokenId>) -> Self {
-        Self { tokens, answer: None, engine_chat: None }
+        Self { tokens, answer: None, engine_chat: None, banned: Vec::new() }
     }
 }

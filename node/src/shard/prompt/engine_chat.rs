@@ -4,12 +4,12 @@ use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use helixflow_proto::error::invalid_argument;
 use helixflow_proto::v1::{ChatImage, ChatInput, ChatRenderer, ChatTurn, PromptEnding, ToolChoice};
-use helixflow_text::{Conversation, Message, SchemaScope};
+use helixflow_text::{Conversation, EFFORT_VARIABLES, Message, SchemaScope};
 use serde_json::{Map, Value, json};
 use sha2::{Digest, Sha256};
 use tonic::Status;
 
-use crate::backend::EngineChat;
+use crate::backend::{ChatRoute, EngineChat};
 
 /// The variables with which a client would replace the template, or change how the engine runs it.
 const RESERVED_VARIABLES: [&str; 2] = ["chat_template", "tokenize"];
@@ -17,6 +17,7 @@ const RESERVED_VARIABLES: [&str; 2] = ["chat_template", "tokenize"];
 pub(super) const MOVED_IMAGE: &str = "[image attached below]";
 
 /// The images of a chat while their places are marked in its texts, which keeps the places when messages are merged.
+#[derive(Default)]
 pub(crate) struct MarkedImages {
     /// Surrounds the index of an image. It is a hash of the texts, so none of them contains it.
     marker: String,
@@ -25,6 +26,10 @@ pub(crate) struct MarkedImages {
 
 impl MarkedImages {
     pub(crate) fn take(chat: &mut ChatInput) -> Self {
+        if chat.images().next().is_none() {
+            return Self::default();
+        }
+
         move_tool_images(&mut chat.messages);
         let hash = chat.messages.iter().fold(Sha256::new(), |hash, turn| hash.chain_update(&turn.content));
         let marker = hex::encode(&hash.finalize()[..size_of::<u64>()]);
@@ -39,8 +44,13 @@ impl MarkedImages {
         Self { marker, images }
     }
 
+    pub(crate) const fn count(&self) -> usize {
+        self.images.len()
+    }
+
     fn message(&mut self, Message { role, mut members }: Message) -> Value {
         if let Some(Value::String(text)) = members.get("content")
+            && self.count() > 0
             && text.contains(&self.marker)
         {
             let parts = self.parts(text);
@@ -103,6 +113,7 @@ pub(crate) struct MarkedChat<'a> {
     pub(crate) conversation: Conversation,
     pub(crate) images: MarkedImages,
     pub(crate) variables: Map<String, Value>,
+    pub(crate) route: ChatRoute,
 }
 
 impl MarkedChat<'_> {
@@ -112,9 +123,18 @@ impl MarkedChat<'_> {
         schema: SchemaScope,
         estimated_tokens: u32,
     ) -> Result<EngineChat, Status> {
-        let Self { input, conversation: Conversation { messages, mut tools }, mut images, mut variables } =
-            self;
+        let Self {
+            input,
+            conversation: Conversation { messages, mut tools },
+            mut images,
+            mut variables,
+            route,
+        } = self;
         variables.retain(|name, _| !RESERVED_VARIABLES.contains(&name.as_str()));
+
+        // A client that sets the template's own variable gets exactly that.
+        let of_client = input.variables()?;
+        let may_replace_effort = EFFORT_VARIABLES.iter().all(|name| !of_client.contains_key(*name));
 
         let mut members = Map::new();
         let has_images = !images.images.is_empty();
@@ -130,7 +150,7 @@ impl MarkedChat<'_> {
 
         if !tools.is_empty() {
             if renderer == ChatRenderer::Engine {
-                set("tool_choice", tool_choice(input, schema)?);
+                set("tool_choice", tool_choice(input, schema, route)?);
                 set("parallel_tool_calls", input.parallel_tool_calls.unwrap_or(true).into());
                 for (tool, _) in tools.iter_mut().zip(&input.tools).filter(|(_, defined)| defined.strict) {
                     tool["function"]["strict"] = true.into();
@@ -151,19 +171,66 @@ impl MarkedChat<'_> {
             bytes: json.len(),
             estimated_tokens,
             has_images,
+            may_replace_effort,
             prompt_end: None,
         })
     }
 }
 
-fn tool_choice(input: &ChatInput, schema: SchemaScope) -> Result<Value, Status> {
-    Ok(match input.tool_choice() {
-        ToolChoice::Required if input.required_tool.is_empty() => "required".into(),
-        ToolChoice::Required => json!({ "type": "function", "function": { "name": input.required_tool } }),
+/// Engines know no `allowed_tools`. The gateway turns a call that the client has not allowed into text.
+fn tool_choice(input: &ChatInput, schema: SchemaScope, route: ChatRoute) -> Result<Value, Status> {
+    let is_restricted = !input.required_tool.is_empty() || !input.allowed_tools.is_empty();
+
+    Ok(match (input.tool_choice(), input.callable_tools().as_slice()) {
+        (ToolChoice::Required, [only, others @ ..])
+            if is_restricted && others.iter().all(|tool| tool.name == only.name) =>
+        {
+            json!({ "type": "function", "function": { "name": only.name } })
+        }
+        (ToolChoice::Required, _) => "required".into(),
+        (ToolChoice::None, _) if schema == SchemaScope::Answer || !route.hides_forbidden_tools => {
+            "none".into()
+        }
         _ if schema == SchemaScope::Answer => {
             let text = "this model's engine cannot combine tools with a JSON schema for the answer: leave one of them out";
             return Err(invalid_argument("response_format", text));
         }
         _ => "auto".into(),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use helixflow_proto::v1::ToolDefinition;
+
+    use super::*;
+
+    #[test]
+    fn the_engine_gets_the_strictest_tool_choice_that_keeps_all_tools_listed() {
+        let vllm = ChatRoute::default();
+        let sglang = ChatRoute { hides_forbidden_tools: true, ..vllm };
+        let only_read = json!({ "type": "function", "function": { "name": "read" } });
+
+        for (choice, allowed, route, expected) in [
+            (ToolChoice::None, "", vllm, json!("none")),
+            (ToolChoice::None, "", sglang, json!("auto")),
+            (ToolChoice::Auto, "read", vllm, json!("auto")),
+            (ToolChoice::Required, "read", vllm, only_read),
+            (ToolChoice::Required, "read list", vllm, json!("required")),
+        ] {
+            let tool = |name: &str| ToolDefinition { name: name.to_owned(), ..Default::default() };
+            let input = ChatInput {
+                tools: ["read", "list", "write"].map(tool).into(),
+                tool_choice: choice.into(),
+                allowed_tools: allowed.split_whitespace().map(str::to_owned).collect(),
+                ..Default::default()
+            };
+
+            assert_eq!(
+                tool_choice(&input, SchemaScope::Nothing, route).unwrap(),
+                expected,
+                "{choice:?} {allowed}"
+            );
+        }
+    }
 }

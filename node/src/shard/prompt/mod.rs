@@ -4,6 +4,7 @@
 //! beyond the context length, or when the client disconnects.
 
 mod chat;
+pub(super) mod conventions;
 pub(super) mod embedding_input;
 pub(super) mod encoded;
 mod engine_chat;
@@ -77,7 +78,16 @@ impl Prompt {
 
         let render_time_unix_ms = request.render_time_unix_ms;
         let is_continued = request.any_numerics;
-        Ok(Self::Chat(Chat { input, render_time_unix_ms, schema, is_continued }))
+        let settings = request.chat_settings.drain(..).map(Into::into).collect();
+        Ok(Self::Chat(Chat { input, settings, render_time_unix_ms, schema, is_continued }))
+    }
+
+    /// Gives a chat the settings of the shipped recipes for its model. Those of added recipes, which came with the request, win.
+    pub(super) fn with_shipped_settings(mut self, model_type: &str) -> Self {
+        if let Self::Chat(chat) = &mut self {
+            chat.settings.splice(..0, conventions::shipped_settings(model_type).cloned());
+        }
+        self
     }
 
     /// Returns the prompt's token ids in the model's vocabulary. Refuses a text that has `limit` tokens or more.
@@ -164,9 +174,13 @@ impl From<v1::ShardTokenizeRequest> for Prompt {
         let v1::ShardTokenizeRequest { text, parse_special, add_special, render_time_unix_ms, .. } = request;
         let schema = if request.has_answer_schema { SchemaScope::Answer } else { SchemaScope::Nothing };
         match (request.chat_input, request.tokens) {
-            (Some(input), _) => {
-                Self::Chat(Chat { input: Box::new(input), render_time_unix_ms, schema, is_continued: false })
-            }
+            (Some(input), _) => Self::Chat(Chat {
+                input: Box::new(input),
+                settings: request.chat_settings.into_iter().map(Into::into).collect(),
+                render_time_unix_ms,
+                schema,
+                is_continued: false,
+            }),
             (None, Some(tokens)) => tokens.into(),
             (None, None) => Self::Text(text, EncodeOptions { parse_special, add_special }),
         }

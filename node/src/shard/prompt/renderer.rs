@@ -3,26 +3,43 @@
 //! The node does both whenever it can: only then is a user's text kept from becoming control tokens.
 
 use helixflow_proto::error::invalid_argument;
-use helixflow_proto::v1::{ChatInput, ChatRenderer};
-use helixflow_text::{SchemaScope, TemplateSupport};
+use helixflow_proto::v1::{ChatInput, ChatRenderer, ToolChoice};
+use helixflow_text::{ChatTemplate, SchemaScope, TemplateSupport};
 use tonic::Status;
 
 use crate::backend::ChatRoute;
 
-/// Returns the renderer of a chat, and omits the images that the replica cannot take. The built-in engine has no route.
-pub(crate) fn choose(
+/// Omits the images that the replica cannot take, and the tools that are only to be listed if nobody can list them.
+pub(crate) fn omit_unusable(
     route: Option<ChatRoute>,
-    support: TemplateSupport,
-    schema: SchemaScope,
+    template: Option<&ChatTemplate>,
     chat: &mut ChatInput,
-) -> Result<ChatRenderer, Status> {
+) -> Result<(), Status> {
     if !route.is_some_and(|route| route.takes_images) {
         let text = "the model does not take images: send text, or use a vision model on vLLM or SGLang";
         chat.omit_images().map_err(|_| invalid_argument("messages", text))?;
     }
 
+    let can_list_tools = match template {
+        Some(template) if template.support() == TemplateSupport::Full => template.lists_tools(),
+        _ => route.is_some(),
+    };
+    if chat.tool_choice() == ToolChoice::None && !can_list_tools {
+        chat.tools.clear();
+    }
+
+    Ok(())
+}
+
+/// Returns the renderer of a chat. The built-in engine has no route.
+pub(crate) fn choose(
+    route: Option<ChatRoute>,
+    support: TemplateSupport,
+    schema: SchemaScope,
+    chat: &ChatInput,
+    has_images: bool,
+) -> Result<ChatRenderer, Status> {
     let has_tools = !chat.tools.is_empty();
-    let has_images = chat.images().next().is_some();
     match (route, support) {
         (Some(route), _) => Ok(route.renderer(support, has_tools, has_images)),
         (None, TemplateSupport::UnknownReasoning) => Err(invalid_argument(
@@ -51,7 +68,7 @@ mod tests {
 
     #[test]
     fn the_engine_does_only_what_the_node_cannot() {
-        let vllm = ChatRoute { takes_images: true, returns_token_ids: true, is_preferred: false };
+        let vllm = ChatRoute { takes_images: true, returns_token_ids: true, ..ChatRoute::default() };
         for (route, support, has_tools, has_images, expected) in [
             (vllm, Full, true, false, Node),
             (vllm, Full, true, true, EnginePrompt),
@@ -77,8 +94,12 @@ mod tests {
             (WithoutTools, 1, SchemaScope::Nothing, false),
             (UnknownReasoning, 0, SchemaScope::Nothing, false),
         ] {
-            let mut chat = ChatInput { tools: vec![Default::default(); tools], ..ChatInput::default() };
-            assert_eq!(choose(None, support, schema, &mut chat).is_ok(), is_served, "{support:?} {schema:?}");
+            let chat = ChatInput { tools: vec![Default::default(); tools], ..ChatInput::default() };
+            assert_eq!(
+                choose(None, support, schema, &chat, false).is_ok(),
+                is_served,
+                "{support:?} {schema:?}"
+            );
         }
     }
 }

@@ -172,7 +172,7 @@ fn delta_to_proto(delta: AnswerDelta) -> v1::ChatDelta {
         // The gateway adds the id.
         AnswerDelta::Call { index, name } => Kind::Call(v1::ToolCallStart { index, name, id: String::new() }),
         AnswerDelta::Arguments(json) => Kind::Arguments(json),
-        AnswerDelta::MalformedCall => Kind::MalformedCall(true),
+        AnswerDelta::MalformedCall { source } => return v1::ChatDelta::malformed_call(source),
     })
 }
 

@@ -20,6 +20,7 @@ use super::used_prefixes::UsedPrefixes;
 use crate::attached::{AttachedReplica, in_group};
 use crate::backend::{Backend, wrong_task};
 use crate::device::DeviceAllocation;
+use crate::shard::prompt::conventions::{shipped_settings, with_settings};
 use crate::shard::response::replica_metrics::ReplicaMetrics;
 use crate::shard::text::ModelText;
 use crate::shard::text::model_input::ModelInput;
@@ -36,6 +37,8 @@ pub(crate) struct EngineShard {
     pub(crate) assignment: Arc<DesiredShard>,
     pub(crate) engine: Arc<dyn Backend>,
     pub(crate) input: Arc<ModelInput>,
+    /// The levels of reasoning effort that the model's template or its shipped recipe names.
+    efforts: Option<Vec<&'static str>>,
     health_check: HealthCheck,
     pub(crate) metrics: ReplicaMetrics,
     /// By data-parallel rank.
@@ -68,7 +71,11 @@ impl EngineShard {
         let health_check =
             HealthCheck::start(engine.as_ref(), probe_prompt(&input, assignment.spec.task())).await?;
         let metrics = ReplicaMetrics::new(&assignment.spec.id);
+        let conventions =
+            with_settings(&input.conventions, shipped_settings(assignment.spec.architecture.as_str()));
+
         Ok(Self {
+            efforts: conventions.efforts.levels,
             assignment: Arc::new(assignment),
             prefixes: (0..engine.ranks()).map(|_| UsedPrefixes::new()).collect(),
             engine,
@@ -167,6 +174,12 @@ impl RunningShard for EngineShard {
 
     fn role(&self) -> Option<ReplicaRole> {
         self.attached.as_ref()?.role()
+    }
+
+    fn reasoning_efforts(&self) -> Option<Vec<String>> {
+        let named_by_engine = self.attached.as_ref().and_then(|replica| replica.named_efforts());
+        let levels = named_by_engine.as_ref().or(self.efforts.as_ref())?;
+        Some(levels.iter().map(|level| (*level).to_owned()).collect())
     }
 
     fn adapters(&self) -> Option<Vec<WeightsId>> {

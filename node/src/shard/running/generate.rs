@@ -17,6 +17,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
 use super::engine_shard::{EngineShard, tenant_hash};
+use crate::attached::ban_tokens;
 use crate::backend::{AdapterRequest, BackendRequest, CacheHint, Continuation, EngineChat, PrefillPeers};
 use crate::shard::prompt::encoded::EncodedPrompt;
 use crate::shard::prompt::hash::PromptHash;
@@ -71,6 +72,11 @@ impl EngineShard {
         let choices = self.choices(&request)?;
         let continuation = self.continuation(&request, guide.as_ref()).await?;
 
+        // An attached engine may refuse a logit bias, so it gets the banned tokens apart from the client's.
+        if self.attached.is_none() {
+            ban_tokens(&mut request.sampling.logit_bias, &request.prompt.banned);
+        }
+
         let ValidatedRequest { prompt, generated, sent_text, sampling, seed, json_schema, is_seeded, .. } =
             request;
         let (sender, receiver) = mpsc::channel(ChunkSink::channel_capacity(&sampling, self.context()));
@@ -83,6 +89,7 @@ impl EngineShard {
         let backend_request = BackendRequest {
             prompt: prompt.tokens,
             chat: prompt.engine_chat,
+            banned: prompt.banned,
             adapter: request.adapter,
             sampling,
             seed,
@@ -155,8 +162,8 @@ impl EngineShard {
         }
 
         let is_enforced = match chat.renderer {
-            // With tools, the schema is that of their calls, which the engine enforces in the model's own format.
-            v1::ChatRenderer::Engine => !chat.members.contains_key("tools"),
+            // If the model may call tools, the schema is that of their calls, which the engine enforces in the model's own format.
+            v1::ChatRenderer::Engine => chat.members.get("tool_choice").is_none_or(|choice| choice == "none"),
             _ => answer.is_some_and(|answer| answer.schema != SchemaScope::Nothing),
         };
         request.json_schema.take_if(|_| !is_enforced);
@@ -224,7 +231,7 @@ impl EngineShard {
         let fence = self.assignment.fence();
 
         let (model, model_version) = self.model();
-        let EncodedPrompt { tokens, answer, engine_chat: chat } = &request.prompt;
+        let EncodedPrompt { tokens, answer, engine_chat: chat, .. } = &request.prompt;
         let count = || u32::try_from(tokens.len()).unwrap_or(u32::MAX);
         v1::StreamStart {
             stream_id: request.stream_id.clone(),

@@ -89,6 +89,10 @@ impl RunningShard for NodeShard {
         if let Self::Engine(shard) = self { shard.role() } else { None }
     }
 
+    fn reasoning_efforts(&self) -> Option<Vec<String>> {
+        if let Self::Engine(shard) = self { shard.reasoning_efforts() } else { None }
+    }
+
     fn adapters(&self) -> Option<Vec<WeightsId>> {
         if let Self::Engine(shard) = self { shard.adapters() } else { None }
     }

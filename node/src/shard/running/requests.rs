@@ -33,6 +33,7 @@ impl EngineShard {
         tenant: &TenantId,
     ) -> Result<EncodedPrompt, Status> {
         let route = self.attached.as_ref().map(|replica| replica.chat_route);
+        let prompt = prompt.with_shipped_settings(self.assignment.spec.architecture.as_str());
         prompt.tokenize(&self.input, route, limit, tenant_hash(tenant)).await
     }
 

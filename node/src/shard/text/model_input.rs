@@ -7,11 +7,11 @@ use helixflow_actors::with_causes;
 use helixflow_engine::gguf::Metadata;
 use helixflow_model::LaunchOptions;
 use helixflow_proto::error::invalid_argument;
-use helixflow_text::{ChatTemplate, TemplateSupport};
+use helixflow_text::{ChatConventions, ChatTemplate, TemplateSupport, chat_template};
 use tonic::Status;
 
 use super::default_sampling::DefaultSampling;
-use super::{ModelText, TextError};
+use super::{ModelText, TextError, template_process};
 use crate::attached::InputTraits;
 
 /// The files and keys that show that a model takes images.
@@ -31,6 +31,8 @@ pub(crate) struct ModelInput {
     text: Result<Arc<ModelText>, String>,
     /// For the sampling parameters that a request leaves unset.
     pub(crate) sampling: DefaultSampling,
+    /// How the model reads a chat, as far as its template shows that.
+    pub(crate) conventions: ChatConventions,
     pub(crate) takes_images: bool,
     /// Whether `tokenizer_config.json` describes the format of answers, so that an engine needs no parser for the family.
     pub(crate) has_response_template: bool,
@@ -41,9 +43,12 @@ pub(crate) struct ModelInput {
 impl From<ModelText> for ModelInput {
     fn from(text: ModelText) -> Self {
         let sampling = text.sampling.clone();
+        let conventions = text.template.as_ref().map(ChatTemplate::conventions).cloned().unwrap_or_default();
+
         Self {
             text: Ok(Arc::new(text)),
             sampling,
+            conventions,
             takes_images: false,
             has_response_template: false,
             has_long_rope: true,
@@ -68,23 +73,31 @@ impl ModelInput {
             takes_images: VISION_KEYS.into_iter().any(has_key),
             has_response_template: has_key(("tokenizer_config.json", "response_template")),
             has_long_rope: has_key(("config.json", "long_factor")),
-            ..Self::new(ModelText::from_folder(files, options), || DefaultSampling::from_folder(files))?
+            ..Self::new(
+                ModelText::from_folder(files, options),
+                || DefaultSampling::from_folder(files),
+                || chat_template(files),
+            )?
         })
     }
 
     /// Reads the metadata of a GGUF file, whose vision encoder would be in another file.
     pub(crate) fn from_gguf(metadata: Metadata<'_>, options: &LaunchOptions) -> Result<Self, TextError> {
-        Self::new(ModelText::read(metadata, options), || DefaultSampling::from_gguf(metadata))
+        let template = || metadata.string("tokenizer.chat_template").ok().map(str::to_owned);
+        Self::new(ModelText::read(metadata, options), || DefaultSampling::from_gguf(metadata), template)
     }
 
+    /// The two functions read what a model has without its tokenizer.
     fn new(
         text: Result<ModelText, TextError>,
         sampling: impl FnOnce() -> DefaultSampling,
+        template: impl FnOnce() -> Option<String>,
     ) -> Result<Self, TextError> {
         match text {
             Err(error) if error.is_unknown_tokenizer() => Ok(Self {
                 text: Err(with_causes(&error)),
                 sampling: sampling(),
+                conventions: template().map(|source| conventions_of(&source)).unwrap_or_default(),
                 takes_images: false,
                 has_response_template: false,
                 has_long_rope: true,
@@ -124,6 +137,14 @@ impl ModelInput {
         let template = self.text.as_ref().ok().and_then(|text| text.template.as_ref().ok());
         template.map_or(TemplateSupport::None, ChatTemplate::support)
     }
+}
+
+/// Tests a template that only the engine renders. The engine may well run one that the node cannot.
+fn conventions_of(template: &str) -> ChatConventions {
+    ChatConventions::without_tokenizer(template, template_process::runner).unwrap_or_else(|error| {
+        tracing::debug!(%error, "the chat template cannot be tested");
+        ChatConventions::default()
+    })
 }
 
 #[cfg(test)]

@@ -12,7 +12,7 @@ use super::json::{JsonReader, Progress};
 use super::markers::{AnswerFormat, Lexeme};
 use super::mending::ArgumentMender;
 use super::python::{KeywordReader, is_name_character};
-use super::tags::TagReader;
+use super::tags::{Reading, TagReader};
 
 /// The schemas of the tools' arguments, by the tools' names.
 pub(super) type Tools = BTreeMap<String, Value>;
@@ -133,9 +133,35 @@ impl CallReader {
         progress
     }
 
-    /// Handles the end of an answer that the model has chosen to end inside the call.
-    pub(super) fn finish(&mut self, tools: &Tools, deltas: &mut DeltaBuffer) {
-        if let Body::Tags(reader) = &self.body {
+    /// Whether the next lexeme ends a value in the lenient reading, but may be a part of that value.
+    pub(super) fn is_ambiguous(&self, lexeme: Lexeme, tools: &Tools) -> bool {
+        let Body::Tags(reader) = &self.body else { return false };
+        let schema = self.parts.name.as_ref().and_then(|name| tools.get(name));
+        reader.is_ambiguous(lexeme, schema.unwrap_or(&Value::Null))
+    }
+
+    /// Whether the current value has opened a tag that it has not closed.
+    pub(super) const fn has_open_tag(&self) -> bool {
+        matches!(&self.body, Body::Tags(reader) if reader.has_open_tag())
+    }
+
+    /// Decides how the rest of the call is read.
+    pub(super) const fn choose(&mut self, reading: Reading) {
+        if let Body::Tags(reader) = &mut self.body {
+            reader.reading = Some(reading);
+        }
+    }
+
+    /// Whether the model has written all closing tags, and the reader only waits for what follows them.
+    pub(super) fn has_all_tags(&self) -> bool {
+        matches!(&self.body, Body::Tags(reader) if reader.has_all_tags())
+    }
+
+    /// Handles the end of an answer inside the call. `is_cut` tells that a limit has ended it, and not the model.
+    pub(super) fn finish(&mut self, is_cut: bool, tools: &Tools, deltas: &mut DeltaBuffer) {
+        if let Body::Tags(reader) = &self.body
+            && (!is_cut || reader.has_all_tags())
+        {
             let progress = reader.finish(&mut self.parts.arguments);
             self.send(progress, tools, deltas);
         }

@@ -16,8 +16,11 @@ pub enum AnswerDelta {
     },
     /// A part of the latest call's arguments, which add up to a JSON object.
     Arguments(String),
-    /// The latest call is invalid or cut off. Its source follows as text.
-    MalformedCall,
+    /// The latest call is invalid or cut off.
+    MalformedCall {
+        /// The call as the model has written it.
+        source: String,
+    },
 }
 
 /// The deltas that have not been taken yet. Adjacent deltas of one kind are merged.
@@ -60,9 +63,9 @@ impl DeltaBuffer {
         self.calls += 1;
     }
 
-    pub(super) fn malformed_call(&mut self) {
+    pub(super) fn malformed_call(&mut self, source: String) {
         self.has_others = true;
-        self.deltas.push(AnswerDelta::MalformedCall);
+        self.deltas.push(AnswerDelta::MalformedCall { source });
     }
 
     pub(super) const fn has_only_calls(&self) -> bool {

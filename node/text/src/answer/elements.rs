@@ -46,7 +46,12 @@ impl ElementReader {
         out: &mut String,
     ) -> Progress {
         match (lexeme, &mut self.tag) {
-            (Lexeme::Control, _) => {}
+            (Lexeme::ControlChar(character), None) if self.open.len() > 1 => {
+                if let Some(leaf) = self.open.last_mut().and_then(|element| element.leaf(out)) {
+                    return leaf.push(character, out);
+                }
+            }
+            (Lexeme::Control(_) | Lexeme::ControlChar(_), _) => {}
             (Lexeme::Marker(..), None) => self.tag = Some(String::new()),
             (Lexeme::Char('>'), Some(_)) => {
                 let tag = self.tag.take().unwrap_or_default();

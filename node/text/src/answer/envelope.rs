@@ -38,7 +38,14 @@ impl EnvelopeReader {
     }
 
     pub(super) fn push(&mut self, lexeme: Lexeme, call: &mut CallParts, tools: &Tools) -> Progress {
-        let Lexeme::Char(character) = lexeme else { return Progress::More };
+        let Lexeme::Char(character) = lexeme else {
+            return match self.state {
+                State::Value(Member::Arguments) => self.reader.push(lexeme, &mut call.arguments),
+                State::Value(Member::QuotedArguments) => self.reader.push(lexeme, &mut self.json),
+                _ => Progress::More,
+            };
+        };
+
         let is_new = self.reader.is_empty();
         match (self.state, character) {
             _ if is_new && character.is_whitespace() => {}

@@ -58,14 +58,31 @@ impl JsonReader {
 
     pub(super) fn push(&mut self, lexeme: Lexeme, out: &mut String) -> Progress {
         match (lexeme, self.state) {
-            (Lexeme::Control, _) => Progress::More,
+            (Lexeme::ControlChar(character), State::String { .. }) => self.push_literal(character, out),
+            (Lexeme::Control(_) | Lexeme::ControlChar(_), _) => Progress::More,
             (Lexeme::Char(character), _) => self.push_char(character, out),
             (Lexeme::Marker(Marker::Quote, _), State::Value | State::Key) => self.open_string(None, out),
             (Lexeme::Marker(Marker::Quote, _), State::String { quote: None, is_key }) => {
                 self.close_string(is_key, out)
             }
+            (Lexeme::Marker(_, text), State::String { .. }) => {
+                for character in text.chars() {
+                    self.push_literal(character, out);
+                }
+                Progress::More
+            }
             (Lexeme::Marker(..), _) => Progress::Invalid,
         }
+    }
+
+    /// Adds a character to a string, even if it is a quote or follows a backslash.
+    fn push_literal(&mut self, character: char, out: &mut String) -> Progress {
+        for held in self.word.drain(..) {
+            push_escaped(held, out);
+        }
+
+        push_escaped(character, out);
+        Progress::More
     }
 
     fn push_char(&mut self, character: char, out: &mut String) -> Progress {

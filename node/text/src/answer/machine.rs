@@ -15,6 +15,7 @@ use super::json::Progress;
 use super::markers::{Lexeme, Symbol};
 use super::parser::{AnswerOptions, Opening, SchemaScope};
 use super::python::is_name_character;
+use super::rival::Role;
 use super::tags::MAX_TAG_BYTES;
 use super::tentative::TentativeCalls;
 
@@ -58,6 +59,9 @@ pub(super) struct Machine {
     pub(super) tentative: Option<Box<TentativeCalls>>,
     /// Whether this machine reads such calls for another one.
     is_tentative: bool,
+    /// The other reading of the latest ambiguous call, until one of the two has won.
+    pub(super) rival: Option<Box<Self>>,
+    pub(super) role: Role,
     /// Whether a marker has announced the calls that follow.
     is_marked: bool,
     pub(super) constraint: Constraint,
@@ -94,6 +98,8 @@ impl Machine {
             state,
             tentative: None,
             is_tentative: false,
+            rival: None,
+            role: Role::Main,
             is_marked: false,
             constraint: if is_constrained { Constraint::Active } else { Constraint::Inactive },
             opened_call: None,
@@ -118,8 +124,13 @@ impl Machine {
             text.push(character);
         }
 
+        if let Some(rival) = &mut self.rival {
+            rival.push(symbol);
+        }
+
         self.pending.push_back(symbol);
         self.read_pending(false);
+        self.settle_rival();
     }
 
     pub(super) fn end_token(&mut self) {
@@ -131,15 +142,15 @@ impl Machine {
     /// Releases all that is held back. `is_cut` tells that a limit has ended the answer, and not the model.
     pub(super) fn finish(&mut self, is_cut: bool) {
         self.read_pending(true);
+        self.finish_rivals(is_cut);
+
         if let Some(calls) = self.tentative.take() {
             calls.finish(is_cut, &mut self.deltas);
         }
 
         match &mut self.state {
             State::Call(call) => {
-                if !is_cut {
-                    call.finish(&self.options.tools, &mut self.deltas);
-                }
+                call.finish(is_cut, &self.options.tools, &mut self.deltas);
                 self.leave_call();
             }
             State::Header(header) if !(header.contains(SEPARATOR) || self.trims_text || is_cut) => {
@@ -163,7 +174,7 @@ impl Machine {
         !tools.is_empty() && (*schema != SchemaScope::Calls || format.calls.has_bare_calls)
     }
 
-    fn read_pending(&mut self, at_end: bool) {
+    pub(super) fn read_pending(&mut self, at_end: bool) {
         while self.constraint != Constraint::Pending {
             let active = self.markers();
             let Some(lexeme) = self.options.format.next(&mut self.pending, active, at_end) else { return };
@@ -220,7 +231,7 @@ impl Machine {
                 self.release_source();
                 self.read(lexeme);
             }
-            (State::Header(text) | State::Name(text), Lexeme::Control) => text.push(SEPARATOR),
+            (State::Header(text) | State::Name(text), Lexeme::Control(_)) => text.push(SEPARATOR),
             (State::Header(header), Lexeme::Char(character)) => {
                 header.push(character);
                 if header.ends_with(RECIPIENT) {
@@ -231,7 +242,7 @@ impl Machine {
                 name.push(character);
                 self.source.push(character);
             }
-            (State::Done, _) | (_, Lexeme::Control) => {}
+            (State::Done, _) | (_, Lexeme::Control(_) | Lexeme::ControlChar(_)) => {}
             (State::Reasoning { is_begun }, Lexeme::Marker(marker @ (SectionOpen | CallOpen), text)) => {
                 *is_begun = true;
                 self.begin_tentative_calls(marker, text);
@@ -489,7 +500,18 @@ impl Machine {
         }
     }
 
-    fn read_call(&mut self, lexeme: Lexeme) {
+    pub(super) fn read_call(&mut self, lexeme: Lexeme) {
+        // A model that writes a file about chat templates writes their control tokens.
+        if let Lexeme::Control(token) = lexeme {
+            let format = Arc::clone(&self.options.format);
+            for character in format.control_name(token).chars() {
+                self.read_call(Lexeme::ControlChar(character));
+            }
+            return;
+        }
+
+        self.fork_if_ambiguous(lexeme);
+
         let State::Call(call) = &mut self.state else { return };
         let progress = call.push(lexeme, &self.options.tools, &mut self.deltas);
         match lexeme {
@@ -499,13 +521,14 @@ impl Machine {
             }
             Lexeme::Char(character) => self.source.push(character),
             Lexeme::Marker(_, text) => self.source.push_str(text),
-            Lexeme::Control => {}
+            Lexeme::Control(_) | Lexeme::ControlChar(_) => {}
         }
 
         if progress != Progress::More {
             self.leave_call();
-            // The next call has ended one that lacks its last tags.
-            if matches!(lexeme, Lexeme::Marker(CallOpen, _)) && progress == Progress::Done {
+
+            // The marker that has shown the end of the call has a meaning of its own.
+            if matches!(lexeme, Lexeme::Marker(CallOpen | SectionClose, _)) && progress == Progress::Done {
                 self.read(lexeme);
             }
         }
@@ -513,11 +536,19 @@ impl Machine {
 
     fn leave_call(&mut self) {
         let State::Call(call) = std::mem::replace(&mut self.state, State::Calls(None)) else { return };
+        if self.role == Role::Rival {
+            self.role = if call.is_complete() { Role::Winner } else { Role::Loser };
+        }
+
         if !call.is_complete() {
+            // The client has the arguments of an announced call already, so its source is no text.
             if call.is_announced() {
-                self.deltas.malformed_call();
+                let source = self.take_source();
+                self.deltas.malformed_call(source);
+            } else {
+                self.release_source();
             }
-            return self.release_source();
+            return;
         }
 
         self.source.clear();
@@ -534,9 +565,16 @@ impl Machine {
 
     /// Returns what looked like a call as text.
     fn release_source(&mut self) {
+        let source = self.take_source();
+        self.deltas.text(&source);
+    }
+
+    /// Gives up on a call, and returns its source with the white space before it.
+    fn take_source(&mut self) -> String {
         self.enter_text();
-        self.spaces.push_str(&std::mem::take(&mut self.source));
-        self.has_text |= !self.spaces.is_empty();
-        self.deltas.text(&std::mem::take(&mut self.spaces));
+
+        let source = std::mem::take(&mut self.spaces) + &std::mem::take(&mut self.source);
+        self.has_text |= !source.is_empty();
+        source
     }
 }

@@ -3,7 +3,7 @@
 //! Where the vocabulary has a control token for a marker, only that token counts: a model that writes the same characters
 //! is writing about the marker.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
 use helixflow_base::TokenId;
 
@@ -25,7 +25,9 @@ pub(super) enum Symbol {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Lexeme {
     Char(char),
-    Control,
+    Control(TokenId),
+    /// A character of a control token's name. It belongs to the argument around it, and is never syntax.
+    ControlChar(char),
     Marker(Marker, &'static str),
 }
 
@@ -46,6 +48,8 @@ pub struct AnswerFormat {
     pub(crate) call_start: Option<&'static str>,
     /// Whether the template puts line breaks between the reasoning and its markers.
     pub(super) closes_reasoning_on_new_line: bool,
+    control_names: BTreeMap<TokenId, String>,
+    call_tokens: Vec<TokenId>,
 }
 
 impl AnswerFormat {
@@ -89,7 +93,28 @@ impl AnswerFormat {
         let closes_reasoning_on_new_line = reasoning.last().is_some_and(|(open, close)| {
             lines.contains(&format!("{open}\n")) || lines.contains(&format!("\n{close}"))
         });
-        Self { calls, reasoning, markers, call_start, closes_reasoning_on_new_line }
+
+        let control_names = controls.iter().map(|(token, name)| (*token, (*name).to_owned())).collect();
+        let call_tokens = call_tokens(&markers, tokenizer);
+        Self {
+            calls,
+            reasoning,
+            markers,
+            call_start,
+            closes_reasoning_on_new_line,
+            control_names,
+            call_tokens,
+        }
+    }
+
+    /// Returns the tokens that begin a call and nothing else. A model that may not generate them answers in text.
+    pub fn call_tokens(&self) -> &[TokenId] {
+        &self.call_tokens
+    }
+
+    /// Returns the name of a control token, such as `<|im_start|>`.
+    pub(super) fn control_name(&self, token: TokenId) -> &str {
+        self.control_names.get(&token).map_or("", String::as_str)
     }
 
     /// Returns the name of the format of calls, such as `qwen-xml`.
@@ -200,7 +225,7 @@ impl AnswerFormat {
 
         pending.pop_front().map(|symbol| match symbol {
             Symbol::Char(character) => Lexeme::Char(character),
-            Symbol::Control(_) => Lexeme::Control,
+            Symbol::Control(token) => Lexeme::Control(token),
         })
     }
 
@@ -209,6 +234,30 @@ impl AnswerFormat {
         let mut opens = self.markers.iter().filter(|spelled| spelled.marker == Marker::ReasoningOpen);
         opens.any(|open| open.symbols.iter().zip(symbols).all(|(expected, found)| expected == found))
     }
+}
+
+/// Returns the tokens that are a whole marker for the beginning of calls, and the control tokens with which only such markers begin.
+fn call_tokens(markers: &[SpelledMarker], tokenizer: &Tokenizer) -> Vec<TokenId> {
+    let openings: Vec<&SpelledMarker> = markers
+        .iter()
+        .filter(|spelled| matches!(spelled.marker, Marker::SectionOpen | Marker::CallOpen))
+        .collect();
+
+    // Kimi K3 begins its reasoning and its text with the same control token as its calls.
+    let begins_other_part = |symbol: &Symbol| {
+        let mut others = markers
+            .iter()
+            .filter(|spelled| matches!(spelled.marker, Marker::ReasoningOpen | Marker::Ignored));
+        others.any(|spelled| spelled.symbols.first() == Some(symbol))
+    };
+
+    let begins_call = |(token, text): &(TokenId, &String)| {
+        let symbol = Symbol::Control(*token);
+        let opens =
+            |opening: &&SpelledMarker| opening.text == *text || opening.symbols.first() == Some(&symbol);
+        openings.iter().any(opens) && !begins_other_part(&symbol)
+    };
+    (0..).map(TokenId).zip(&tokenizer.texts).filter(begins_call).map(|(token, _)| token).collect()
 }
 
 /// Returns the control tokens of a vocabulary.

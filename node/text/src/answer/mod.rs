@@ -9,6 +9,7 @@
 //! parser         feeds tokens to the state machine in the order of the text
 //! machine        the state machine: reasoning, text, and the beginning and end of calls
 //! tentative      calls inside reasoning, which count only if the turn ends with them
+//! rival          a second reading of a call whose value has the format's own tags
 //! call           one call, read by one of the next five
 //! envelope       {"name": …, "arguments": …}
 //! json           JSON, and its dialects of Python and Gemma 4
@@ -36,6 +37,7 @@ mod markers;
 mod mending;
 mod parser;
 mod python;
+mod rival;
 mod tags;
 mod tentative;
 mod typed_value;

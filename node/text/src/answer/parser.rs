@@ -107,19 +107,19 @@ impl AnswerParser {
         self.machine.opened_call = None;
         self.unread.push_back((text.offset + text.text.len() + text.held_back, token));
         self.read(text);
-        self.machine.deltas.take()
+        self.machine.take_deltas()
     }
 
     /// Ends the answer with the detokenizer's last text. `is_cut` tells that a limit or a stop string has ended it.
     pub fn finish(&mut self, text: &TextDelta, is_cut: bool) -> Vec<AnswerDelta> {
         self.read(text);
         self.machine.finish(is_cut);
-        self.machine.deltas.take()
+        self.machine.take_deltas()
     }
 
     /// Whether the answer has all the calls that it may have, so that the choice can end.
     pub const fn is_done(&self) -> bool {
-        matches!(self.machine.state, State::Done)
+        matches!(self.machine.state, State::Done) && self.machine.rival.is_none()
     }
 
     fn read(&mut self, text: &TextDelta) {

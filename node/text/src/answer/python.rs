@@ -28,7 +28,14 @@ impl KeywordReader {
     }
 
     pub(super) fn push(&mut self, lexeme: Lexeme, out: &mut String) -> Progress {
-        let Lexeme::Char(character) = lexeme else { return Progress::More };
+        let Lexeme::Char(character) = lexeme else {
+            return if let State::Json(reader) = &mut self.state {
+                reader.push(lexeme, out)
+            } else {
+                Progress::More
+            };
+        };
+
         match (&mut self.state, character) {
             (State::Json(reader), _) => match reader.push(lexeme, out) {
                 Progress::Done => self.state = State::AfterValue,

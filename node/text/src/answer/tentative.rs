@@ -37,7 +37,7 @@ impl TentativeCalls {
                 AnswerDelta::Call { index: 1, .. } if !self.machine.options.parallel_calls => return,
                 AnswerDelta::Call { name, .. } => out.call(&name),
                 AnswerDelta::Arguments(json) => out.arguments(&json),
-                AnswerDelta::Text(_) | AnswerDelta::Reasoning(_) | AnswerDelta::MalformedCall => {}
+                AnswerDelta::Text(_) | AnswerDelta::Reasoning(_) | AnswerDelta::MalformedCall { .. } => {}
             }
         }
     }

@@ -27,7 +27,7 @@ pub(super) enum Capability {
 }
 
 impl Capability {
-    const ALL: [Self; 10] = [
+    pub(super) const ALL: [Self; 10] = [
         Self::Tools,
         Self::ToolsWithoutDescription,
         Self::Calls,

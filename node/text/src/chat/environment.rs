@@ -16,9 +16,18 @@ use super::{json, sorting};
 /// name.
 pub(crate) const TIME_VARIABLE: &str = "__render_time";
 
-/// Maximum cost of a rendering, where one unit is one instruction or 64 bytes of output. It ends endless loops early, but not every
-/// allocation is charged. A chat of 1,000 messages and a megabyte takes about a twentieth.
-const MAX_FUEL: u64 = 2_000_000;
+/// The fuel of the shortest chat, where one unit is one instruction or 64 bytes of output. It ends endless loops early, but not every
+/// allocation is charged.
+const BASE_FUEL: u64 = 2_000_000;
+/// The templates of Gemma 4, gpt-oss and GLM look at all other messages for each message or call.
+const FUEL_PER_PAIR_OF_MESSAGES: u64 = 1000;
+const FUEL_PER_BYTE: u64 = 64;
+
+/// Returns the fuel for a chat with so many messages and bytes. A long chat reaches the CPU time limit of its process first.
+pub(crate) const fn fuel(messages: usize, bytes: usize) -> u64 {
+    let pairs = (messages as u64).pow(2);
+    BASE_FUEL + pairs * FUEL_PER_PAIR_OF_MESSAGES + bytes as u64 * FUEL_PER_BYTE
+}
 
 /// An exception that the template raised with `raise_exception`.
 #[derive(Debug, thiserror::Error)]
@@ -29,7 +38,7 @@ pub(crate) struct TemplateException(pub(crate) String);
 pub(crate) fn environment() -> Result<Environment<'static>, Error> {
     let mut environment = Environment::new();
     environment.set_syntax(SyntaxConfig::builder().trim_blocks(true).lstrip_blocks(true).build()?);
-    environment.set_fuel(Some(MAX_FUEL));
+    environment.set_fuel(Some(BASE_FUEL));
     environment.set_unknown_method_callback(minijinja_contrib::pycompat::unknown_method_callback);
     minijinja_contrib::add_to_environment(&mut environment);
     environment.add_filter("tojson", json::to_json);

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use super::prompt::{CONTENT, Conversation, Message};
 
-const REASONING: &str = "reasoning_content";
+pub(super) const REASONING: &str = "reasoning_content";
 pub(super) const PROBE_REASONING: &str = "probe7reasoning";
 
 /// The member of a message in which a template looks for its reasoning.

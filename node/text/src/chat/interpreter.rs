@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value as Json};
 
 use super::dialect::translate;
-use super::environment::{TIME_VARIABLE, TemplateException, environment};
+use super::environment::{TIME_VARIABLE, TemplateException, environment, fuel};
 use super::error::ChatError;
 use super::marks::{self, ControlTexts};
 use super::options::{Ending, RenderOptions};
@@ -78,6 +78,8 @@ struct Globals {
     time: RenderTime,
     ending: Ending,
     variables: Vec<(String, Value)>,
+    /// The length of all texts, which raises the fuel.
+    bytes: usize,
 }
 
 impl TemplateRunner for TemplateInterpreter {
@@ -102,7 +104,7 @@ impl TemplateInterpreter {
         Ok(Self { environment, source, named_tokens, control })
     }
 
-    /// Each template knows other levels of effort, and some refuse the rest. Those render with their default.
+    /// A client may send any word as its effort. A template that refuses the word renders with its default.
     fn render_any_effort(
         &self,
         messages: &[Message],
@@ -139,7 +141,8 @@ impl TemplateInterpreter {
         let mark = marks::unused_mark(messages, values()).ok_or(ChatError::TooLong(bytes))?;
         let insert_marks = |text: &str| marks::insert_marks(text, &self.control, mark);
         let variables = variables.iter().map(|(name, json)| (name.clone(), value(json, mark, &insert_marks)));
-        let globals = Globals { time: options.time, ending: options.ending, variables: variables.collect() };
+        let globals =
+            Globals { time: options.time, ending: options.ending, variables: variables.collect(), bytes };
 
         let marked = ChatValues::new(messages, tools, mark, &insert_marks);
         let rendered = self.render(&marked, &globals)?;
@@ -218,8 +221,11 @@ impl TemplateInterpreter {
             (MARK_VARIABLE, Value::from(chat.mark)),
         ]);
 
-        let template =
-            self.environment.get_template(TEMPLATE_NAME).map_err(|error| classify_error(&error))?;
+        // The clone shares the compiled template.
+        let mut environment = self.environment.clone();
+        environment.set_fuel(Some(fuel(chat.messages.len(), globals.bytes)));
+
+        let template = environment.get_template(TEMPLATE_NAME).map_err(|error| classify_error(&error))?;
         template.render(variables).map_err(|error| classify_error(&error))
     }
 }

@@ -4,7 +4,9 @@
 //! template's text from the messages' text until [`crate::Tokenizer::encode_chat`] has recognized the control tokens.
 
 mod capabilities;
+mod conventions;
 mod dialect;
+mod effort;
 mod environment;
 mod error;
 mod history;
@@ -13,6 +15,7 @@ mod json;
 mod marks;
 mod options;
 mod polyfills;
+mod probes;
 mod prompt;
 mod sorting;
 mod support;
@@ -20,10 +23,11 @@ mod template;
 mod tool_schemas;
 mod values;
 
+pub use conventions::ChatConventions;
+pub use effort::{COMMON_EFFORTS, EFFORTS, EffortWords, efforts_named_in, nearest_effort};
 pub use error::ChatError;
 pub use interpreter::{Rendering, TemplateInterpreter, TemplateJob, TemplateRunner, TemplateSource};
-pub use options::{Ending, RenderOptions};
-pub use polyfills::append_system_to_results;
+pub use options::{EFFORT_VARIABLES, Ending, RenderOptions};
 pub use prompt::{ChatPrompt, Conversation, Message, RenderTime};
 pub use support::TemplateSupport;
 pub use template::{ChatTemplate, MAX_MESSAGES, MAX_TEMPLATE_BYTES};

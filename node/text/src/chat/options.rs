@@ -8,7 +8,7 @@ use super::prompt::RenderTime;
 /// The variables by which templates switch reasoning on and off.
 const SWITCHES: [&str; 2] = ["enable_thinking", "thinking"];
 /// The variables by which templates choose how long a model reasons.
-const EFFORTS: [&str; 2] = ["reasoning_effort", "thinking_effort"];
+pub const EFFORT_VARIABLES: [&str; 2] = ["reasoning_effort", "thinking_effort"];
 
 /// How a prompt ends.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -51,26 +51,21 @@ impl RenderOptions {
 
     /// Returns the variables for the template with this source, which is empty if it is unknown.
     pub fn variables_for(&self, source: &str) -> Map<String, Value> {
-        let knows =
-            |word: &str| ['"', '\''].iter().any(|quote| source.contains(&format!("{quote}{word}{quote}")));
         let mut variables = Map::new();
-        let mut set = |name: &str, value: Value| drop(variables.insert(name.to_owned(), value));
+
         if let Some(is_on) = self.wants_thinking() {
-            SWITCHES.iter().for_each(|name| set(name, is_on.into()));
-            if knows("disabled") {
-                set("thinking_mode", if is_on { "enabled" } else { "disabled" }.into());
+            variables.extend(SWITCHES.map(|name| (name.to_owned(), is_on.into())));
+
+            if source.contains("'disabled'") || source.contains("\"disabled\"") {
+                let mode = if is_on { "enabled" } else { "disabled" };
+                variables.insert("thinking_mode".to_owned(), mode.into());
             }
         }
 
-        // A model that always reasons does so as briefly as it can.
-        let effort = if self.wants_thinking() == Some(false) { Some("none") } else { self.effort.as_deref() };
-        let effort = effort.map(|effort| match effort {
-            "none" | "minimal" => "low",
-            "xhigh" | "max" if !knows(effort) => "high",
-            known => known,
-        });
+        if let Some(effort) = self.effort.as_deref() {
+            variables.extend(EFFORT_VARIABLES.map(|name| (name.to_owned(), effort.into())));
+        }
 
-        effort.into_iter().for_each(|effort| EFFORTS.iter().for_each(|name| set(name, effort.into())));
         variables.extend(self.variables.clone());
         variables
     }

@@ -1,4 +1,4 @@
-//! Rewrites the parts of a conversation that its chat template would reject or leave out.
+//! Rewrites the parts of a conversation that its renderer would reject or leave out.
 //!
 //! Each rewrite depends only on the template and on the neighbouring messages, so a longer conversation still begins with the
 //! same prompt and hits the prefix cache.
@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use serde_json::{Value, json};
 
 use super::capabilities::Capability;
+use super::history::REASONING;
 use super::prompt::{CONTENT, Conversation, Message};
 
 const SYSTEM: &str = "system";
@@ -35,9 +36,20 @@ const POLYFILLS: [(Capability, Polyfill); 8] = [
     (Capability::RepeatedRoles, merge_repeated_roles),
 ];
 
-/// Adapts a conversation to a template with these capabilities. `can_call` tells whether the model calls tools even if its
+/// Rewrites the messages for a renderer with these capabilities.
+pub(super) fn rewrite_messages(mut messages: Vec<Message>, supported: &BTreeSet<Capability>) -> Vec<Message> {
+    for (capability, polyfill) in POLYFILLS {
+        if !supported.contains(&capability) {
+            messages = polyfill(messages);
+        }
+    }
+
+    messages
+}
+
+/// Rewrites the tools and the calls for a template that a node renders. `can_call` tells whether the model calls tools even if its
 /// template lists none, because it is trained to or because a JSON schema constrains the answer.
-pub(super) fn apply(
+pub(super) fn rewrite_tools(
     mut conversation: Conversation,
     supported: &BTreeSet<Capability>,
     can_call: bool,
@@ -55,8 +67,9 @@ pub(super) fn apply(
         }
     }
 
-    for (_, polyfill) in POLYFILLS.iter().filter(|(capability, _)| !supported.contains(capability)) {
-        conversation.messages = polyfill(conversation.messages);
+    // The texts that stand for tools and calls are new messages, which the template may not support either.
+    if !supported.contains(&Capability::Tools) || !supported.contains(&Capability::Calls) {
+        conversation.messages = rewrite_messages(conversation.messages, supported);
     }
 
     conversation
@@ -111,7 +124,7 @@ fn split_parallel_calls(messages: Vec<Message>) -> Vec<Message> {
 
 /// Appends each system message that follows a tool result to that result. As a message of the user it would end the task, and many
 /// templates write only the reasoning of the running task.
-pub fn append_system_to_results(messages: Vec<Message>) -> Vec<Message> {
+fn append_system_to_results(messages: Vec<Message>) -> Vec<Message> {
     let mut changed: Vec<Message> = Vec::with_capacity(messages.len());
     for message in messages {
         match changed.last_mut().filter(|last| last.role == TOOL && message.role == SYSTEM) {
@@ -162,6 +175,10 @@ fn merge_repeated_roles(messages: Vec<Message>) -> Vec<Message> {
             Some(last) => {
                 append(last, text(&message));
                 last.members.extend(message.members.remove_entry(CALLS));
+
+                if let Some(reasoning) = message.members.remove(REASONING) {
+                    last.members.entry(REASONING).or_insert(reasoning);
+                }
             }
             None => merged.push(message),
         }

@@ -1,18 +1,19 @@
 //! Renders a chat with the model's own template, and knows what the template supports.
 
 use std::borrow::Cow;
-use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use serde_json::{Map, Value as Json};
 
 use super::capabilities::Capability;
+use super::conventions::ChatConventions;
 use super::error::ChatError;
-use super::history::{self, ReasoningField};
+use super::history::ReasoningField;
 use super::interpreter::{Rendering, TemplateInterpreter, TemplateJob, TemplateRunner, TemplateSource};
 use super::options::{Ending, RenderOptions};
 use super::polyfills;
+use super::probes::Probes;
 use super::prompt::{CONTENT, ChatPrompt, Conversation, Message};
 use super::support::{ReadBack, TemplateSupport};
 use crate::ParserOverrides;
@@ -21,8 +22,8 @@ use crate::tokenizer::Tokenizer;
 
 /// Maximum length of a template in bytes; the longest published ones, with tools, have about 20 KiB.
 pub const MAX_TEMPLATE_BYTES: usize = 256 << 10;
-/// Maximum number of messages in a chat: more than any context holds.
-pub const MAX_MESSAGES: usize = 4096;
+/// Maximum number of messages in a chat. With so many, a context of a million tokens has 16 for each.
+pub const MAX_MESSAGES: usize = 65_536;
 /// Follows the text of a message that the model continues, and tells where to cut the prompt.
 const CUT: &str = "CUT7THE7PROMPT7HERE";
 
@@ -33,6 +34,7 @@ pub struct ChatTemplate {
     support: TemplateSupport,
     capabilities: BTreeSet<Capability>,
     reasoning: ReasoningField,
+    conventions: ChatConventions,
 }
 
 impl ChatTemplate {
@@ -69,29 +71,30 @@ impl ChatTemplate {
             control_tokens: tokenizer.control_texts().into_iter().map(str::to_owned).collect(),
         })?;
 
-        let fatal = RefCell::new(None);
-        let try_probe = |probe: &Conversation| {
-            if fatal.borrow().is_some() {
-                return Err(ChatError::Aborted);
-            }
+        let probes = Probes::new(runner.as_ref());
+        let render = |conversation: &Conversation| probes.render(conversation);
+        let capabilities = Capability::detect(|conversation| render(conversation).ok());
+        let reasoning = ReasoningField::detect(|conversation| render(conversation).ok());
 
-            match runner.run(&TemplateJob::Probe(Cow::Borrowed(probe))) {
-                Err(error) if error.is_fatal_for_probe() => {
-                    fatal.replace(Some(error));
-                    Err(ChatError::Aborted)
-                }
-                rendered => rendered.map(|rendering| rendering.text),
-            }
-        };
-
-        let probe = |conversation: &Conversation| try_probe(conversation).ok();
-        let capabilities = Capability::detect(probe);
-        let reasoning = ReasoningField::detect(probe);
         let lists_tools = capabilities.contains(&Capability::Tools);
         let (format, support) =
-            ReadBack { render: &try_probe, source, tokenizer, parsers, reasoning, lists_tools }.detect();
-        let template = Self { runner, format, support, capabilities, reasoning };
-        fatal.take().map_or(Ok(template), Err)
+            ReadBack { render: &render, source, tokenizer, parsers, reasoning, lists_tools }.detect();
+
+        let mut conventions = ChatConventions::of_template(source, &probes, &capabilities);
+        conventions.named_call_ids = format.has_names_in_ids();
+        probes.finish()?;
+
+        Ok(Self { runner, format, support, capabilities, reasoning, conventions })
+    }
+
+    /// Returns how the model reads a chat.
+    pub const fn conventions(&self) -> &ChatConventions {
+        &self.conventions
+    }
+
+    /// Whether the prompt can list tools that the model is free to call.
+    pub fn lists_tools(&self) -> bool {
+        self.capabilities.contains(&Capability::Tools) || self.format.needs_tool_descriptions()
     }
 
     /// Returns how the model writes reasoning and tool calls.
@@ -111,20 +114,12 @@ impl ChatTemplate {
             && self.format.call_start.is_some()
     }
 
-    /// Rewrites what the template would reject or leave out, such as a system message in the middle of a chat. If a JSON schema
-    /// constrains the answer, that includes the tools.
+    /// Fits a chat that [`ChatConventions::prepare`] has repaired to this crate's rendering: the tools, the calls and the name of the
+    /// reasoning. If a JSON schema constrains the answer, even a template without tools gets their descriptions.
     pub fn adapt(&self, conversation: Conversation, has_schema: bool) -> Conversation {
-        // Beyond the limit, `render` refuses the chat.
-        if conversation.messages.len() > MAX_MESSAGES {
-            return conversation;
-        }
-
         let can_call = has_schema || self.format.needs_tool_descriptions();
-        let mut conversation = polyfills::apply(conversation, &self.capabilities, can_call);
+        let mut conversation = polyfills::rewrite_tools(conversation, &self.capabilities, can_call);
         self.reasoning.apply(&mut conversation.messages);
-        if self.format.has_names_in_ids() {
-            history::put_names_into_ids(&mut conversation.messages);
-        }
 
         conversation
     }

@@ -158,7 +158,7 @@ pub(crate) struct Answer {
 }
 
 impl Answer {
-    /// Adds deltas up as a client does. Panics if the arguments of a call that counts are not JSON.
+    /// Adds deltas up as a whole response does. Panics if the arguments of a call that counts are not JSON.
     pub(crate) fn of(deltas: Vec<AnswerDelta>) -> Self {
         let mut answer = Self::default();
         let mut calls = Vec::<(String, String)>::new();
@@ -168,7 +168,10 @@ impl Answer {
                 AnswerDelta::Reasoning(text) => answer.reasoning.push_str(&text),
                 AnswerDelta::Call { name, .. } => calls.push((name, String::new())),
                 AnswerDelta::Arguments(text) => calls.last_mut().unwrap().1.push_str(&text),
-                AnswerDelta::MalformedCall => drop(calls.pop().unwrap()),
+                AnswerDelta::MalformedCall { source } => {
+                    calls.pop().unwrap();
+                    answer.text.push_str(&source);
+                }
             }
         }
 

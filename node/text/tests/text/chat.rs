@@ -258,6 +258,13 @@ fn the_number_and_length_of_messages_are_limited() {
 }
 
 #[test]
+fn a_template_may_look_at_all_messages_for_each_message_of_a_long_chat() {
+    let scans = "{% for m in messages %}{% for other in messages %}{% if other.role == 'tool' %}!{% endif %}{% endfor %}\
+                 {{ m.content }}{% endfor %}";
+    assert_eq!(render(scans, &vec![Message::new("user", "x"); 700]).unwrap().len(), 700);
+}
+
+#[test]
 fn an_invalid_template_is_refused() {
     let read = |source: &str| ChatTemplate::new(source, &smollm()).err();
     assert!(matches!(read("{% for x in %}"), Some(ChatError::Syntax(_))));

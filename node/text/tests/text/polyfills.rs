@@ -1,6 +1,6 @@
 //! Tests of conversations that a template rejects or leaves out in part, until they are adapted to it.
 
-use helixflow_text::{ChatError, ChatTemplate, Conversation, RenderTime};
+use helixflow_text::{ChatError, ChatTemplate, Conversation, RenderOptions, RenderTime};
 use proptest::prelude::*;
 use serde_json::{Value, json};
 
@@ -27,12 +27,18 @@ fn template(source: &str) -> ChatTemplate {
     ChatTemplate::new(source, &smollm()).expect("a valid template")
 }
 
+fn adapted(template: &ChatTemplate, conversation: &Conversation, has_schema: bool) -> Conversation {
+    let messages =
+        template.conventions().prepare(conversation.messages.clone(), &mut RenderOptions::default());
+    template.adapt(Conversation { messages, tools: conversation.tools.clone() }, has_schema)
+}
+
 fn render(
     template: &ChatTemplate,
     conversation: &Conversation,
     has_schema: bool,
 ) -> Result<String, ChatError> {
-    let Conversation { messages, tools } = template.adapt(conversation.clone(), has_schema);
+    let Conversation { messages, tools } = adapted(template, conversation, has_schema);
     template.render(&messages, &tools, RenderTime(0)).map(|prompt| prompt.text())
 }
 
@@ -112,7 +118,7 @@ fn any_history_renders_with_all_its_texts_and_keeps_its_prefix() {
     proptest!(|(roles in "[suatc]{1,7}")| {
         let whole = conversation(&roles, &tools());
         let longer = conversation(&format!("{roles}au"), &tools());
-        prop_assert_eq!(&complete.adapt(whole.clone(), true), &whole);
+        prop_assert_eq!(&adapted(&complete, &whole, true), &whole);
         for template in &others {
             let prompt = render(template, &whole, true).unwrap();
             prop_assert!((0..roles.len()).all(|position| prompt.contains(&format!("<{position}>"))), "{}", prompt);

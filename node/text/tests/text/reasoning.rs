@@ -1,15 +1,20 @@
 //! Rendering a chat for a model that reasons, and continuing its last message.
 
-use helixflow_text::{ChatError, ChatPrompt, ChatTemplate, Conversation, Ending, Opening, RenderOptions};
+use helixflow_text::{
+    ChatError, ChatPrompt, ChatTemplate, Conversation, EFFORTS, Ending, Opening, RenderOptions,
+    nearest_effort,
+};
 use serde_json::{Value, json};
 
 use crate::support::{encode_chat, smollm};
 
 const TURNS: &str = "{% for m in messages %}{{ m.role }}:{{ m.content | trim }};{% endfor %}";
 
-fn render(source: &str, messages: &Value, options: RenderOptions) -> Result<ChatPrompt, ChatError> {
+fn render(source: &str, messages: &Value, mut options: RenderOptions) -> Result<ChatPrompt, ChatError> {
     let template = ChatTemplate::new(source, &smollm()).unwrap();
-    let conversation: Conversation = serde_json::from_value(json!({ "messages": messages })).unwrap();
+    let messages = serde_json::from_value(messages.clone()).unwrap();
+    let conversation =
+        Conversation { messages: template.conventions().prepare(messages, &mut options), tools: Vec::new() };
     template.render(&template.adapt(conversation, false).messages, &[], options)
 }
 
@@ -40,17 +45,68 @@ fn thinking_is_switched_by_whatever_variable_the_template_reads() {
     assert_eq!(tail("<think>", thinking(false)), ("<think></think>".to_owned(), Opening::AfterReasoning));
 }
 
-#[test]
-fn an_effort_that_the_template_does_not_know_is_mapped_or_dropped() {
-    let picky = "{% if reasoning_effort == 'medium' %}{{ raise_exception('no') }}{% endif %}{{ reasoning_effort }}{# 'max' #}";
-    for (effort, expected) in [("minimal", "low"), ("medium", ""), ("xhigh", "high"), ("max", "max")] {
-        assert_eq!(
-            tail(picky, RenderOptions { effort: Some(effort.to_owned()), ..thinking(true) }).0,
-            expected
-        );
-    }
+/// Returns what a template writes for each effort, from `none` to `max`.
+fn efforts_of(source: &str) -> String {
+    let written = |effort: &str| {
+        let options = RenderOptions { effort: Some(effort.to_owned()), ..thinking(effort != "none") };
+        tail(source, options).0
+    };
 
-    assert_eq!(tail(picky, thinking(false)).0, "low");
+    Vec::from_iter(["none"].into_iter().chain(EFFORTS).map(written)).join(" ")
+}
+
+fn levels_of(source: &str) -> Option<String> {
+    let template = ChatTemplate::new(&format!("{TURNS}{source}"), &smollm()).unwrap();
+    template.conventions().efforts.levels.as_ref().map(|levels| levels.join(" "))
+}
+
+#[test]
+fn a_request_gets_the_nearest_level_that_the_template_has() {
+    let like_glm = "{{ (reasoning_effort if reasoning_effort in ['low', 'high'] else 'max') | capitalize }}";
+    let like_mistral = "{% if reasoning_effort and reasoning_effort not in ['none', 'high'] %}{{ raise_exception('no') }}\
+                        {% endif %}{{ reasoning_effort }}";
+    let like_hy = "{{ reasoning_effort if reasoning_effort in ['low', 'high', 'no_think'] else 'no_think' }}";
+    let like_gpt_oss = "{# <|channel|> #}{{ reasoning_effort }}";
+    let unnamed_default =
+        "{{ 'brief' if reasoning_effort == 'low' else 'usual' }}{# tool_choice == 'none' #}";
+
+    for (source, levels, written) in [
+        (like_glm, "low high max", "Low Low Low Low High High Max"),
+        (like_mistral, "high", "none high high high high high high"),
+        (like_hy, "low high", "no_think low low low high high high"),
+        (like_gpt_oss, "low medium high", "low low low medium high high high"),
+        (unnamed_default, "low high", "brief brief brief brief usual usual usual"),
+    ] {
+        assert_eq!(levels_of(source).as_deref(), Some(levels), "{source}");
+        assert_eq!(efforts_of(source), written, "{source}");
+    }
+}
+
+#[test]
+fn a_template_that_names_no_levels_gets_the_word_of_the_client() {
+    assert_eq!(levels_of("{{ reasoning_effort }}"), None);
+    assert_eq!(efforts_of("{{ reasoning_effort }}"), "low minimal low medium high xhigh max");
+    assert_eq!(levels_of("").as_deref(), Some(""), "it reads no effort");
+}
+
+#[test]
+fn an_unknown_word_that_the_template_refuses_is_dropped() {
+    let picky =
+        "{% if reasoning_effort == 'ultra' %}{{ raise_exception('no') }}{% endif %}{{ reasoning_effort }}";
+    assert_eq!(tail(picky, RenderOptions { effort: Some("ultra".to_owned()), ..thinking(true) }).0, "");
+}
+
+#[test]
+fn a_lower_word_never_gets_a_higher_level() {
+    for subset in 1..1_u32 << EFFORTS.len() {
+        let is_in_subset = |(bit, _): &(u32, &str)| subset >> bit & 1 == 1;
+        let levels: Vec<&str> = (0..).zip(EFFORTS).filter(is_in_subset).map(|(_, level)| level).collect();
+
+        let rank =
+            |word| levels.iter().position(|level| Some(*level) == nearest_effort(word, &levels)).unwrap();
+        assert!(EFFORTS.map(rank).is_sorted(), "{levels:?}");
+        assert!(levels.iter().all(|level| nearest_effort(level, &levels) == Some(level)), "{levels:?}");
+    }
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! Answers with the usual slips of models still give the calls that they mean.
 
-use helixflow_text::AnswerOptions;
+use helixflow_text::{AnswerDelta, AnswerOptions};
 use serde_json::{Value, json};
 
 use crate::answer_formats::{Answer, Family};
@@ -80,6 +80,82 @@ fn tags_inside_a_value_stay_unless_they_name_another_argument() {
     {
         let text = format!("<function=f>\n<parameter=a>\n{value}\n</parameter>\n</function>");
         assert_eq!(read("qwen-xml", &text), answer("", "", &[json!({ "a": value })]));
+    }
+}
+
+#[test]
+fn a_value_that_shows_whole_calls_of_its_own_format_arrives_unchanged() {
+    let formats_with_tags = ["qwen-xml", "seed", "glm", "deepseek-dsml", "kimi-k3", "minimax-m2"];
+
+    for (family, model) in MODELS.iter().filter(|(family, _)| formats_with_tags.contains(&family.name)) {
+        // The tool has `n` but not `other`, and `a` is the argument with the file itself.
+        let shown = [json!({ "other": 1, "n": 2, "a": "x" }), json!({ "n": 3 }), json!({})];
+        let file = format!("An example:\n{}\nThe end.", family.write(&answer("", "", &shown)));
+
+        let whole = answer("", "", &[json!({ "a": file, "n": 3 }), json!({ "n": 3, "a": file })]);
+        assert_eq!(model.read(model.options(tools()), &family.write(&whole), &[3]), whole, "{}", family.name);
+    }
+}
+
+#[test]
+fn adjacent_or_unbalanced_tags_in_a_value_arrive_unchanged() {
+    for file in [
+        r#"<run><parameter name="x">1</parameter><parameter name="y">2</parameter></run>"#,
+        "<parameter name=\"n\">1</parameter>\n<parameter name=\"l\">2</parameter>",
+        r#"<parameter name="x" value="1"/><parameter name="y">2</parameter><parameter name="z">3</parameter>"#,
+        "It ends with </parameter>\n</invoke>, and so on.",
+        r#"It begins with <parameter name="."#,
+    ] {
+        for arguments in [json!({ "a": file }), json!({ "a": file, "n": 3 })] {
+            let whole = answer("", "", &[arguments]);
+            assert_eq!(read("minimax-m2", &Family::named("minimax-m2").write(&whole)), whole);
+        }
+    }
+}
+
+#[test]
+fn a_call_that_is_cut_behind_the_closing_tags_of_its_value_is_not_complete() {
+    let model = Family::named("qwen-xml").model(true);
+    let begun = "<tool_call>\n<function=f>\n<parameter=a>\n";
+    let calls = |rest: &str| model.read_cut(model.options(tools()), &format!("{begun}{rest}")).calls.len();
+
+    assert_eq!(calls("x\n</parameter>\n</function>"), 1);
+    assert_eq!(calls("x\n</parameter>\n</function>\n</tool_call>And then"), 1);
+    assert_eq!(calls("<parameter=b>x</parameter></function></tool_call>"), 0);
+}
+
+#[test]
+fn a_control_token_in_a_value_arrives_as_its_name() {
+    let whole = answer("", "", &[json!({ "a": "<|return|>A turn ends with <|return|>." })]);
+
+    for (family, model) in MODELS.iter() {
+        assert_eq!(model.read(model.options(tools()), &family.write(&whole), &[3]), whole, "{}", family.name);
+    }
+}
+
+#[test]
+fn the_source_of_an_announced_call_is_not_streamed_as_text() {
+    let model = Family::named("qwen-xml").model(true);
+    let broken = "<tool_call>\n<function=f>\n<parameter=a>\nx";
+    let deltas = model.stream(model.options(tools()), broken, &[3]).concat();
+
+    assert!(!deltas.iter().any(|delta| matches!(delta, AnswerDelta::Text(_))), "{deltas:?}");
+    assert_eq!(deltas.last(), Some(&AnswerDelta::MalformedCall { source: broken.to_owned() }));
+}
+
+#[test]
+fn only_tokens_that_begin_nothing_but_calls_are_banned() {
+    for (name, expected) in [
+        ("mistral", "[TOOL_CALLS]"),
+        ("kimi-k2", "<|tool_call_begin|> <|tool_calls_section_begin|>"),
+        ("minimax-m3", "]<]minimax[>["),
+        ("kimi-k3", ""),
+    ] {
+        let model = Family::named(name).model(true);
+        let options = model.options(tools());
+        let names = options.format.call_tokens().iter().map(|token| model.tokenizer.text(*token).unwrap());
+
+        assert_eq!(Vec::from_iter(names).join(" "), expected);
     }
 }
 

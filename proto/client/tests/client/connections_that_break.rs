@@ -9,9 +9,9 @@ use helixflow_env::net::{Connection, Listener, grpc};
 use helixflow_proto::v1::generate_response::Event;
 use helixflow_proto::v1::inference_service_server::{InferenceService, InferenceServiceServer};
 use helixflow_proto::v1::{
-    ChatRequest, EmbedRequest, EmbedResponse, ExplainRequest, ExplainResponse, GenerateRequest,
-    GenerateResponse, RerankRequest, RerankResponse, ResumeRequest, StreamEnd, TokenizeRequest,
-    TokenizeResponse,
+    ChatRequest, CountTokensResponse, EmbedRequest, EmbedResponse, ExplainRequest, ExplainResponse,
+    GenerateRequest, GenerateResponse, ListModelsRequest, ListModelsResponse, RerankRequest, RerankResponse,
+    ResumeRequest, StreamEnd, TokenizeRequest, TokenizeResponse,
 };
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tonic::transport::Server;
@@ -240,6 +240,17 @@ impl InferenceService for Service {
 
     async fn tokenize(&self, _: Request<TokenizeRequest>) -> Result<Response<TokenizeResponse>, Status> {
         Ok(Response::new(TokenizeResponse { ids: vec![7], ..TokenizeResponse::default() }))
+    }
+
+    async fn count_tokens(&self, _: Request<ChatRequest>) -> Result<Response<CountTokensResponse>, Status> {
+        Err(Status::unimplemented("no test calls it"))
+    }
+
+    async fn list_models(
+        &self,
+        _: Request<ListModelsRequest>,
+    ) -> Result<Response<ListModelsResponse>, Status> {
+        Err(Status::unimplemented("no test calls it"))
     }
 
     async fn explain(&self, _: Request<ExplainRequest>) -> Result<Response<ExplainResponse>, Status> {

@@ -3,7 +3,7 @@
 
 use helixflow_proto::v1::{
     Band, BoardLimits, BoardReading, BoardReport, BoardStanding, ClockControl, DeviceKind, Duty, EccErrors,
-    Fence, LoadReport, NodeReport, PcieLink, ReplicaPhase, ReplicaReport, RowRemapping,
+    Fence, LoadReport, NodeReport, PcieLink, ReasoningEfforts, ReplicaPhase, ReplicaReport, RowRemapping,
 };
 
 /// The region of all nodes.
@@ -47,6 +47,9 @@ fn replica(fence: Fence, gpu: String, noise: &mut Noise) -> ReplicaReport {
     // Throughput grows with the batch, but less than linearly.
     let speed = 1_000_000 * u64::from(active) / (16 + u64::from(active));
     ReplicaReport {
+        reasoning_efforts: Some(ReasoningEfforts {
+            levels: ["low", "high", "max"].map(str::to_owned).into(),
+        }),
         awaits_handover: false,
         handover: None,
         start_ms: Some(1_800_000),

@@ -1,4 +1,4 @@
-//! The native gRPC inference service of `helixflow.v1`: Generate, Chat, Resume, Tokenize, Explain, Embed and Rerank.
+//! The native gRPC inference service of `helixflow.v1`: converts its requests, and passes them to the request core.
 
 use helixflow_proto::context::{BodyNamesSpan, CallContext, IDEMPOTENCY_KEY, RESUMES};
 use helixflow_proto::error::Reason;
@@ -7,8 +7,9 @@ use helixflow_proto::v1::inference_service_server::InferenceService;
 use helixflow_proto::v1::resume_request::Request as Begun;
 use helixflow_proto::v1::shard_generate_request::Prompt as ShardPrompt;
 use helixflow_proto::v1::{
-    ChatInput, ChatRequest, EmbedRequest, EmbedResponse, ExplainRequest, ExplainResponse, GenerateRequest,
-    RerankRequest, RerankResponse, ResumeRequest, ShardTokenizeRequest, TokenizeRequest, TokenizeResponse,
+    ChatInput, ChatRequest, CountTokensResponse, EmbedRequest, EmbedResponse, ExplainRequest,
+    ExplainResponse, GenerateRequest, ListModelsRequest, ListModelsResponse, RerankRequest, RerankResponse,
+    ResumeRequest, Sampling, ShardTokenizeRequest, TokenizeRequest, TokenizeResponse,
 };
 use helixflow_records::entry::digest;
 use tonic::{Extensions, Request, Response, Status};
@@ -16,7 +17,7 @@ use tonic::{Extensions, Request, Response, Status};
 use super::routes::take_ticket;
 use crate::dispatch::model_name::ModelName;
 use crate::inference::{ClientPrompt, Inference, NativeClient};
-use crate::request::chat::{self, EnforcedSchema, NO_TOKEN_LIMIT};
+use crate::request::chat::{self, NO_TOKEN_LIMIT};
 use crate::request::error::RequestError;
 use crate::request::ignored_fields::IgnoredFields;
 use crate::streams::relay::{NativeStream, Relay};
@@ -43,7 +44,9 @@ impl TryFrom<GenerateRequest> for ClientPrompt {
                 ));
             }
         };
-        Ok(Self { adapter, sampling, seed, ..Self::new(ModelName { name: model, version }, prompt) })
+
+        let model = ModelName { name: model, version };
+        Ok(Self { adapter, seed, ..with_sampling(model, prompt, sampling) })
     }
 }
 
@@ -52,26 +55,36 @@ impl TryFrom<ChatRequest> for ClientPrompt {
 
     fn try_from(request: ChatRequest) -> Result<Self, RequestError> {
         let ChatRequest { model, version, adapter, messages, mut sampling, seed, input } = request;
-        let (input, schema) = match input {
+        let mut input = match input {
             Some(_) if !messages.is_empty() => {
                 return Err(RequestError::invalid(
                     "messages",
                     "messages and input are both set: use only input",
                 ));
             }
-            Some(mut input) => {
+            Some(input) => {
                 sampling.get_or_insert_default().max_tokens.get_or_insert(NO_TOKEN_LIMIT);
-                let schema = chat::prepare(&mut input, &IgnoredFields::default())?;
-                (input, schema)
+                input
             }
             None => {
-                chat::check_messages(messages.len())?;
-                let messages = messages.into_iter().map(Into::into).collect();
-                (ChatInput { messages, ..ChatInput::default() }, EnforcedSchema::default())
+                ChatInput { messages: messages.into_iter().map(Into::into).collect(), ..ChatInput::default() }
             }
         };
+        let schema = chat::prepare(&mut input, &IgnoredFields::default())?;
+
         let model = ModelName { name: model, version };
-        Ok(Self { adapter, sampling, seed, schema, ..Self::new(model, ShardPrompt::ChatInput(input)) })
+        Ok(Self { adapter, seed, schema, ..with_sampling(model, ShardPrompt::ChatInput(input), sampling) })
+    }
+}
+
+/// Returns a prompt with the defaults that its sampling parameters ask for.
+fn with_sampling(model: ModelName, prompt: ShardPrompt, sampling: Option<Sampling>) -> ClientPrompt {
+    match sampling {
+        Some(mut sampling) if sampling.model_defaults => {
+            sampling.max_tokens.get_or_insert(NO_TOKEN_LIMIT);
+            ClientPrompt::with_model_defaults(model, prompt, sampling)
+        }
+        sampling => ClientPrompt { sampling, ..ClientPrompt::new(model, prompt) },
     }
 }
 
@@ -121,6 +134,24 @@ impl InferenceService for Inference {
         let ticket = take_ticket(&mut request)?;
         let request = ShardTokenizeRequest { text, parse_special, ..Default::default() };
         Ok(Response::new(self.run_tokenize(&ModelName { name: model, version }, request, &ticket).await?))
+    }
+
+    async fn count_tokens(
+        &self,
+        mut request: Request<ChatRequest>,
+    ) -> Result<Response<CountTokensResponse>, Status> {
+        let ticket = take_ticket(&mut request)?;
+        let prompt = request.into_inner().try_into()?;
+        Ok(Response::new(self.run_count_tokens(prompt, &ticket).await?))
+    }
+
+    async fn list_models(
+        &self,
+        request: Request<ListModelsRequest>,
+    ) -> Result<Response<ListModelsResponse>, Status> {
+        let tenant = &CallContext::of(&request)?.tenant;
+        let models = self.catalog(tenant, None).into_values().map(Into::into).collect();
+        Ok(Response::new(ListModelsResponse { models }))
     }
 
     async fn explain(&self, request: Request<ExplainRequest>) -> Result<Response<ExplainResponse>, Status> {

@@ -26,6 +26,8 @@ pub(crate) fn add_to(routes: Routes) -> Result<Routes, Error> {
 fn builder() -> Builder<'static> {
     let files = [
         helixflow_proto::DESCRIPTORS,
+        // Without the types of error details, a tool such as grpcurl shows the reason of an error as base64.
+        tonic_types::pb::FILE_DESCRIPTOR_SET,
         tonic_health::pb::FILE_DESCRIPTOR_SET,
         tonic_reflection::pb::v1::FILE_DESCRIPTOR_SET,
         tonic_reflection::pb::v1alpha::FILE_DESCRIPTOR_SET,

@@ -12,6 +12,7 @@ use super::deltas::{self, ChatAnswer, ChatEvent};
 use super::events::{self, Convert};
 use super::wording::{ChatApi, reword};
 use crate::admission::ticket::Ticket;
+use crate::dispatch::model_name::ModelName;
 use crate::inference::ClientPrompt;
 use crate::request::chat;
 use crate::request::error::RequestError;
@@ -47,7 +48,11 @@ impl Chat {
         let worded = move |error| RequestError { has_openai_code, ..reword(error, A::API, has_images) };
         let schema = chat::prepare(&mut input, ignored).map_err(worded)?;
 
-        let prompt = ClientPrompt::with_model_defaults(model, Prompt::ChatInput(input), sampling);
+        let prompt = ClientPrompt::with_model_defaults(
+            ModelName::any_version(model),
+            Prompt::ChatInput(input),
+            sampling,
+        );
         let prompt = ClientPrompt { seed, schema, ..prompt };
         let may_wake = is_stream && api.inference.may_wake(&prompt.model, &ticket.context);
         let inference = api.inference.clone();
@@ -61,7 +66,7 @@ impl Chat {
 
             let relay = relay.map_err(worded)?;
             let quota_headers = relay.quota_headers().into_headers();
-            Ok((quota_headers, deltas::events(relay.messages(is_stream).map_err(worded))))
+            Ok((quota_headers, deltas::events(relay.messages(is_stream).map_err(worded), is_stream)))
         };
 
         let (quota_headers, deltas) = events::start(may_wake, Box::pin(request)).await?;

@@ -2,13 +2,13 @@
 
 use axum::extract::{Request, State};
 use axum::response::Response;
-use helixflow_proto::v1::{self, AnswerSchema, ChatInput};
+use helixflow_proto::v1::{self, AnswerSchema, ChatInput, StreamStart};
 use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::{Map, Value};
 
 use super::adapter::Chat;
-use super::chat_reply::ChatAdapter;
+use super::chat_reply::{ChatAdapter, CustomCall};
 use super::chat_tools::ChatTools;
 use super::content::Content;
 use super::error::ApiError;
@@ -18,8 +18,8 @@ use super::parameters::{self, SamplingOptions};
 use super::template_options::TemplateOptions;
 use super::tools::{Tool, ToolMode};
 use super::turns::{self, Turn};
-use super::{HttpApi, unsupported};
-use crate::request::chat::NO_TOKEN_LIMIT;
+use super::{HttpApi, custom_tools, unsupported};
+use crate::request::chat::{NO_TOKEN_LIMIT, allow_only};
 use crate::request::error::RequestError;
 use crate::request::ignored_fields::IgnoredFields;
 
@@ -51,7 +51,7 @@ pub(super) struct ChatRequest {
     /// The tools that the model may call.
     #[serde(default)]
     tools: Option<Vec<Tool>>,
-    /// `none`, `auto`, `required`, or the tool that the model must call.
+    /// `none`, `auto`, `required`, the tool that the model must call, or the tools that it may call.
     #[serde(default)]
     tool_choice: Option<ToolChoice>,
     /// `false` allows one call at most.
@@ -100,10 +100,14 @@ struct ChatCall {
     #[serde(default)]
     #[schemars(!default)]
     id: String,
-    /// Always `function`.
+    /// `function` or `custom`.
     #[serde(default, rename = "type")]
     _kind: Option<String>,
-    function: ChatFunction,
+    #[serde(default)]
+    #[schemars(with = "ChatFunction", !default)]
+    function: Option<ChatFunction>,
+    #[serde(default)]
+    custom: Option<CustomCall>,
 }
 
 #[derive(Debug, Deserialize, JsonSchema)]
@@ -151,10 +155,48 @@ impl ResponseFormat {
 }
 
 #[derive(Debug, Deserialize, JsonSchema)]
-#[serde(untagged, expecting = "expected \"none\", \"auto\", \"required\" or a named function")]
+#[serde(untagged, expecting = "expected \"none\", \"auto\", \"required\", a named tool or allowed_tools")]
 enum ToolChoice {
     Mode(ToolMode),
     Named { function: FunctionName },
+    Custom { custom: FunctionName },
+    Allowed { allowed_tools: AllowedTools },
+}
+
+/// The tools that the model may call. The prompt still lists the others, so it stays cached.
+#[derive(Debug, Deserialize, JsonSchema)]
+struct AllowedTools {
+    /// `auto` or `required`.
+    #[serde(default)]
+    mode: Option<ToolMode>,
+    tools: Vec<AllowedTool>,
+}
+
+#[derive(Debug, Deserialize, JsonSchema)]
+struct AllowedTool {
+    #[serde(default)]
+    function: Option<FunctionName>,
+    #[serde(default)]
+    custom: Option<FunctionName>,
+}
+
+impl ToolChoice {
+    fn apply(self, input: &mut ChatInput) -> Result<(), RequestError> {
+        match self {
+            Self::Mode(mode) => input.set_tool_choice(mode.into()),
+            Self::Named { function: tool } | Self::Custom { custom: tool } => {
+                input.set_tool_choice(v1::ToolChoice::Required);
+                input.required_tool = tool.name;
+            }
+            Self::Allowed { allowed_tools: AllowedTools { mode, tools } } => {
+                input.set_tool_choice(mode.unwrap_or(ToolMode::Auto).into());
+                let names = tools.into_iter().filter_map(|tool| Some(tool.function.or(tool.custom)?.name));
+                allow_only(input, names.collect())?;
+            }
+        }
+
+        Ok(())
+    }
 }
 
 #[derive(Debug, Deserialize, JsonSchema)]
@@ -177,8 +219,15 @@ impl TryFrom<ChatTurn> for Turn {
         turn.tool_call_id = tool_call_id;
         turn.name = name;
 
-        for ChatCall { id, function, .. } in tool_calls.into_iter().flatten() {
-            turn.push_call(id, function.name, function.arguments);
+        for ChatCall { id, function, custom, .. } in tool_calls.into_iter().flatten() {
+            match (custom, function) {
+                (Some(custom), _) => turn.push_call(id, custom.name, custom_tools::arguments(custom.input)),
+                (None, Some(function)) => turn.push_call(id, function.name, function.arguments),
+                (None, None) => {
+                    let text = "a tool call has no `function` or `custom`: see /openapi.json";
+                    return Err(RequestError::invalid("messages", text));
+                }
+            }
         }
 
         turn.push_reasoning(
@@ -211,24 +260,19 @@ impl ChatRequest {
         template: TemplateOptions,
         ignored: &IgnoredFields,
     ) -> Result<Chat, RequestError> {
-        let (tool_choice, required_tool) = match self.tool_choice {
-            Some(ToolChoice::Named { function }) => (v1::ToolChoice::Required, function.name),
-            Some(ToolChoice::Mode(mode)) => (mode.into(), String::new()),
-            None => Default::default(),
-        };
-
         if self.web_search_options.is_some() {
             ignored.add("web_search_options");
             self.tools.get_or_insert_default().push(Tool::hosted("web_search"));
         }
 
-        let input = ChatInput {
-            tool_choice: tool_choice.into(),
-            required_tool,
+        let mut input = ChatInput {
             parallel_tool_calls: self.parallel_tool_calls,
             answer_schema: self.response_format.and_then(ResponseFormat::into_schema),
             ..read_input(self.messages, self.tools, template, ignored)?
         };
+        if let Some(choice) = self.tool_choice {
+            choice.apply(&mut input)?;
+        }
 
         let seed = options.seed();
         let mut sampling = options.into_sampling(NO_TOKEN_LIMIT);
@@ -242,7 +286,17 @@ pub(super) async fn create(State(api): State<HttpApi>, request: Request) -> Resu
     let Admitted { ticket, ignored, body, .. } = api.admit(request, BodyKind::Chat).await?;
     let (request, options, template) =
         parameters::read_chat::<ChatRequest>(body, unsupported::FOR_CHATS, &ignored)?;
-    let adapter = ChatAdapter::new(request.stream_options.unwrap_or_default().include_usage);
+
+    let custom_tools =
+        request.tools.iter().flatten().filter_map(Tool::custom_name).map(str::to_owned).collect();
+    let include_usage = request.stream_options.unwrap_or_default().include_usage;
+    let early_start = StreamStart {
+        stream_id: ticket.context.request_id.to_string(),
+        model: request.model.clone(),
+        ..StreamStart::default()
+    };
+    let adapter = ChatAdapter::new(include_usage, custom_tools, &early_start);
+
     let chat = request.into_chat(options, template, &ignored)?;
     Ok(chat.serve(&api, ticket, &ignored, adapter).await?)
 }

@@ -1,20 +1,24 @@
 //! Responses of `/v1/chat/completions`, streaming and non-streaming.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use axum::response::sse::Event as ServerEvent;
 use helixflow_proto::v1::chat_delta::Kind;
-use helixflow_proto::v1::{TokenLogprob, TokenLogprobs, ToolCallStart};
+use helixflow_proto::v1::{StreamStart, TokenLogprob, TokenLogprobs, ToolCallStart};
 use schemars::JsonSchema;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use super::adapter::Adapter;
+use super::custom_tools::{InputReader, whole_input};
 use super::deltas::{ChatAnswer, ChatAnswerChoice, ChatEvent, ChatUsage, Finish};
 use super::events::{self, Convert};
 use super::reply::{self, Head, UsageObject};
 use super::wording::ChatApi;
 
 const ID: &str = "chatcmpl";
+const CHUNK: &str = "chat.completion.chunk";
+const FUNCTION: &str = "function";
+const CUSTOM: &str = "custom";
 /// The JSON of a [`ChatChunk`] after its choice.
 const CLOSING: &str = "]}";
 
@@ -58,7 +62,20 @@ struct CallObject {
     id: String,
     #[serde(rename = "type")]
     kind: &'static str,
-    function: CallFunction,
+    /// Present unless the tool is a custom one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "CallFunction")]
+    function: Option<CallFunction>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    custom: Option<CustomCall>,
+}
+
+/// The call of a custom tool.
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub(super) struct CustomCall {
+    pub(super) name: String,
+    #[serde(default)]
+    pub(super) input: String,
 }
 
 #[derive(Debug, Serialize, JsonSchema)]
@@ -68,9 +85,20 @@ struct CallFunction {
     arguments: String,
 }
 
-impl From<(ToolCallStart, String)> for CallObject {
-    fn from((ToolCallStart { id, name, .. }, arguments): (ToolCallStart, String)) -> Self {
-        Self { index: None, id, kind: "function", function: CallFunction { name, arguments } }
+impl CallObject {
+    fn new(ToolCallStart { id, name, .. }: ToolCallStart, arguments: String, is_custom: bool) -> Self {
+        if is_custom {
+            let custom = Some(CustomCall { name, input: whole_input(&arguments) });
+            Self { index: None, id, kind: CUSTOM, function: None, custom }
+        } else {
+            Self {
+                index: None,
+                id,
+                kind: FUNCTION,
+                function: Some(CallFunction { name, arguments }),
+                custom: None,
+            }
+        }
     }
 }
 
@@ -82,7 +110,37 @@ struct CallDelta {
     id: Option<String>,
     #[serde(rename = "type", skip_serializing_if = "Option::is_none")]
     kind: Option<&'static str>,
-    function: FunctionDelta,
+    /// Present unless the tool is a custom one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "FunctionDelta")]
+    function: Option<FunctionDelta>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    custom: Option<CustomDelta>,
+}
+
+#[derive(Debug, Serialize, JsonSchema)]
+struct CustomDelta {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    name: Option<String>,
+    input: String,
+}
+
+/// The latest call of a choice in a stream.
+struct StreamedCall {
+    index: u32,
+    /// Present in the call of a custom tool.
+    input: Option<InputReader>,
+}
+
+impl StreamedCall {
+    /// Returns the delta with a part of the call's arguments, or of its input. The first one has the name.
+    fn delta(&self, name: Option<String>, text: String) -> CallDelta {
+        let delta = CallDelta { index: self.index, ..CallDelta::default() };
+        match self.input {
+            Some(_) => CallDelta { custom: Some(CustomDelta { name, input: text }), ..delta },
+            None => CallDelta { function: Some(FunctionDelta { name, arguments: text }), ..delta },
+        }
+    }
 }
 
 #[derive(Debug, Default, Serialize, JsonSchema)]
@@ -168,18 +226,27 @@ pub(super) struct ChatAdapter {
     opening: String,
     /// The number of choices that have begun.
     begun: u32,
-    /// The index of each choice's latest call.
-    calls: BTreeMap<u32, u32>,
+    /// The choices that have ended.
+    ended: BTreeSet<u32>,
+    calls: BTreeMap<u32, StreamedCall>,
+    custom_tools: BTreeSet<String>,
     include_usage: bool,
 }
 
 impl ChatAdapter {
-    pub(super) fn new(include_usage: bool) -> Self {
+    /// `early_start` has the id and the model of a stream that must begin before its model has started.
+    pub(super) fn new(
+        include_usage: bool,
+        custom_tools: BTreeSet<String>,
+        early_start: &StreamStart,
+    ) -> Self {
         Self {
-            head: Head::default(),
+            head: Head::new(ID, CHUNK, early_start),
             opening: String::new(),
             begun: 0,
+            ended: BTreeSet::new(),
             calls: BTreeMap::new(),
+            custom_tools,
             include_usage,
         }
     }
@@ -210,16 +277,34 @@ impl ChatAdapter {
             }
             Some(Kind::MalformedCall(_)) | None => return Delta::default(),
             Some(Kind::Call(ToolCallStart { index, id, name })) => {
-                self.calls.insert(choice, index);
-                let function = FunctionDelta { name: Some(name), arguments: String::new() };
-                CallDelta { index, id: Some(id), kind: Some("function"), function }
+                let is_custom = self.custom_tools.contains(&name);
+                let call = StreamedCall { index, input: is_custom.then(InputReader::default) };
+                let first = call.delta(Some(name), String::new());
+                self.calls.insert(choice, call);
+
+                CallDelta { id: Some(id), kind: Some(if is_custom { CUSTOM } else { FUNCTION }), ..first }
             }
-            Some(Kind::Arguments(arguments)) => {
-                let index = self.calls.get(&choice).copied().unwrap_or_default();
-                CallDelta { index, function: FunctionDelta { name: None, arguments }, ..CallDelta::default() }
+            Some(Kind::Arguments(json)) => {
+                let Some(call) = self.calls.get_mut(&choice) else { return Delta::default() };
+                let text = call.input.as_mut().map(|input| input.push(&json)).unwrap_or(json);
+                call.delta(None, text)
             }
         };
         Delta { tool_calls: vec![call], ..Delta::default() }
+    }
+
+    /// Returns the input of a custom tool that could not be streamed, if this event shows that its call has ended.
+    fn end_call(&mut self, event: &ChatEvent) -> Option<ServerEvent> {
+        let choice = match event {
+            ChatEvent::Delta { kind: None | Some(Kind::Arguments(_)), .. } => return None,
+            ChatEvent::Delta { choice, .. } | ChatEvent::Finish { choice, .. } => *choice,
+            ChatEvent::Start(_) | ChatEvent::End(_) => return None,
+        };
+
+        let call = self.calls.remove(&choice)?;
+        let input = call.input.as_ref()?.finish()?;
+        let delta = Delta { tool_calls: vec![call.delta(None, input)], ..Delta::default() };
+        Some(self.event(&ChunkChoice::new(choice, delta)))
     }
 
     fn usage(&self, usage: ChatUsage) -> ServerEvent {
@@ -234,10 +319,31 @@ impl ChunkChoice {
 }
 
 impl Convert<ChatEvent> for ChatAdapter {
+    const HAS_KEEP_ALIVE: bool = true;
+
+    /// Qwen Code ignores comments, and abandons a stream after four minutes without an event.
+    fn keep_alive(&mut self) -> Vec<ServerEvent> {
+        if self.begun == 0 {
+            self.set_head(self.head.clone());
+            return self.begin(0);
+        }
+
+        let open = (0..self.begun).find(|choice| !self.ended.contains(choice));
+        Vec::from_iter(open.map(|choice| self.event(&ChunkChoice::new(choice, Delta::default()))))
+    }
+
     fn next(&mut self, event: ChatEvent) -> Vec<ServerEvent> {
+        let mut events = Vec::from_iter(self.end_call(&event));
+
         let choice = match event {
             ChatEvent::Start(start) => {
-                self.set_head(Head::new(ID, "chat.completion.chunk", &start));
+                // All events of a stream have the same id.
+                let mut head = Head::new(ID, CHUNK, &start);
+                if self.begun > 0 {
+                    head.id.clone_from(&self.head.id);
+                }
+
+                self.set_head(head);
                 return self.begin(0);
             }
             ChatEvent::Delta { choice, kind, logprobs } => ChunkChoice {
@@ -245,6 +351,8 @@ impl Convert<ChatEvent> for ChatAdapter {
                 ..ChunkChoice::new(choice, self.delta(choice, kind))
             },
             ChatEvent::Finish { choice, finish } => {
+                self.ended.insert(choice);
+
                 let mut head = std::mem::take(&mut self.head);
                 head.other_numerics_from = finish.other_numerics_from;
                 self.set_head(head);
@@ -256,7 +364,7 @@ impl Convert<ChatEvent> for ChatAdapter {
             ChatEvent::End(usage) => return Vec::from_iter(self.include_usage.then(|| self.usage(usage))),
         };
 
-        let mut events = self.begin(choice.index);
+        events.extend(self.begin(choice.index));
         events.push(self.event(&choice));
         events
     }
@@ -270,9 +378,14 @@ impl Adapter for ChatAdapter {
     const API: ChatApi = ChatApi::Completions;
 
     fn whole(self, answer: ChatAnswer) -> impl Serialize {
+        let call = |(start, arguments): (ToolCallStart, String)| {
+            let is_custom = self.custom_tools.contains(&start.name);
+            CallObject::new(start, arguments, is_custom)
+        };
+
         let choice = |(index, ChatAnswerChoice { reasoning, text, logprobs, calls, finish })| {
             let content = (calls.is_empty() || !text.is_empty()).then_some(text);
-            let tool_calls = calls.into_iter().map(CallObject::from).collect();
+            let tool_calls = calls.into_iter().map(call).collect();
             let reasoning_content = Some(reasoning).filter(|reasoning| !reasoning.is_empty());
             let message =
                 AssistantMessage { role: "assistant", content, reasoning_content, refusal: None, tool_calls };

@@ -21,6 +21,7 @@ use super::json_body::BodyKind;
 use super::parameters::{self, SamplingOptions};
 use super::{HttpApi, events, tokenize, unsupported};
 use crate::admission::ticket::Ticket;
+use crate::dispatch::model_name::ModelName;
 use crate::inference::{ClientPrompt, check_sampling};
 use crate::request::chat::{EnforcedSchema, answer_schema};
 use crate::request::error::RequestError;
@@ -164,7 +165,11 @@ impl CompletionRequest {
             may_fall_back,
             seed,
             schema: schema.clone(),
-            ..ClientPrompt::with_model_defaults(self.model.clone(), prompt, sampling.clone())
+            ..ClientPrompt::with_model_defaults(
+                ModelName::any_version(self.model.clone()),
+                prompt,
+                sampling.clone(),
+            )
         };
         Ok((prompts.into_iter().map(request).collect(), echo))
     }

@@ -66,13 +66,15 @@ struct Tally {
 struct EventReader {
     tallies: BTreeMap<u32, Tally>,
     reasoning_tokens: u32,
+    is_stream: bool,
 }
 
 /// Converts the messages of a generation into events.
 pub(super) fn events(
     messages: impl Stream<Item = Result<GenerateResponse, RequestError>> + Send + 'static,
+    is_stream: bool,
 ) -> EventStream {
-    let mut reader = EventReader::default();
+    let mut reader = EventReader { is_stream, ..EventReader::default() };
     messages.map_ok(move |message| stream::iter(reader.push(message)).map(Ok)).try_flatten().boxed()
 }
 
@@ -102,7 +104,8 @@ impl EventReader {
     ) -> Vec<ChatEvent> {
         let tally = self.tallies.entry(choice).or_default();
         let mut events = Vec::new();
-        for kind in deltas.into_iter().filter_map(|delta| delta.kind) {
+        for ChatDelta { kind, malformed_source } in deltas {
+            let Some(kind) = kind else { continue };
             let tokens = std::mem::take(&mut tally.silent_tokens);
             match kind {
                 Kind::Reasoning(_) => self.reasoning_tokens += tokens,
@@ -119,6 +122,12 @@ impl EventReader {
                 kind: Some(kind),
                 logprobs: std::mem::take(&mut logprobs),
             });
+
+            // A whole response has the source in place of a broken call. A stream has sent its arguments already.
+            if !self.is_stream && !malformed_source.is_empty() {
+                let kind = Some(Kind::Text(malformed_source));
+                events.push(ChatEvent::Delta { choice, kind, logprobs: Vec::new() });
+            }
         }
 
         events.extend((!logprobs.is_empty()).then_some(ChatEvent::Delta { choice, kind: None, logprobs }));

@@ -90,6 +90,26 @@ impl ApiError {
         self
     }
 
+    /// Adds the status to the message of an error that a repetition may cure. A stream has sent status 200 already, and the agent pi
+    /// decides by the words of the message whether to try again.
+    pub(super) fn in_stream(mut self) -> Self {
+        let is_limit =
+            self.code == StatusCode::TOO_MANY_REQUESTS && self.error.reason != Reason::InsufficientQuota;
+        if is_limit || self.code == StatusCode::SERVICE_UNAVAILABLE {
+            self.error.message = format!("{} ({})", self.error.message, self.code);
+        }
+
+        self
+    }
+
+    /// Reports a chat beyond a limit on its size as a prompt that is too long, after which agents compact their history.
+    pub(super) fn for_chat(self) -> Self {
+        if self.code != StatusCode::PAYLOAD_TOO_LARGE {
+            return self;
+        }
+        Self::with_code(self.code, RequestError { reason: Reason::PromptTooLong, ..self.error })
+    }
+
     /// Gives it a code that OpenAI's clients know.
     pub(super) const fn named(mut self, name: &'static str) -> Self {
         self.name = name;

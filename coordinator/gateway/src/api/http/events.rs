@@ -132,6 +132,6 @@ pub(super) fn done() -> Event {
 
 /// Ends a stream whose status is sent already. Clients of Anthropic's interface need the name, others ignore it.
 fn failure(error: RequestError) -> Event {
-    let body = serde_json::to_string(&ApiError::from(error).body());
+    let body = serde_json::to_string(&ApiError::from(error).in_stream().body());
     Event::default().event("error").data(body.unwrap_or_default())
 }

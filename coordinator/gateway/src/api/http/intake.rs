@@ -61,8 +61,11 @@ impl HttpApi {
         let ignored = IgnoredFields::of(&request);
         json_body::check_type(request.headers())?;
 
-        let bytes = body::read(request, kind.limit(), &ticket, self.inference.decompressor()).await?;
-        let JsonBody { members, token_ids } = json_body::parse(bytes, kind, &ticket)?;
+        let bytes = body::read(request, kind.limit(), &ticket, self.inference.decompressor()).await;
+        let parsed = bytes.and_then(|bytes| json_body::parse(bytes, kind, &ticket));
+        let JsonBody { members, token_ids } =
+            parsed.map_err(|error| if kind == BodyKind::Chat { error.for_chat() } else { error })?;
+
         if let Some(key) =
             members.get("prompt_cache_key").and_then(Value::as_str).filter(|key| !key.is_empty())
         {

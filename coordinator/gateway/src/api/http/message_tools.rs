@@ -58,7 +58,7 @@ pub(super) fn read(tools: Vec<MessageTool>, ignored: &IgnoredFields) -> Result<C
 pub(super) fn addition(mut tool: Value, tools: &mut ChatTools) -> String {
     let definition = tool.get_mut("definition").and_then(|json| MessageTool::deserialize(json.take()).ok());
     match definition.map(Tool::from) {
-        Some(Tool { kind, function }) if function.name.is_empty() => tools.refer(&kind),
+        Some(Tool { kind, function, .. }) if function.name.is_empty() => tools.refer(&kind),
         Some(Tool { function, .. }) => tools.introduce(function.into()),
         None => tools.refer(tool["name"].as_str().unwrap_or_default()),
     }

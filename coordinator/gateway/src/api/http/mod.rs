@@ -40,6 +40,7 @@ mod completions;
 mod completions_reply;
 mod content;
 pub(crate) mod cors;
+mod custom_tools;
 mod deltas;
 mod echo;
 mod embeddings;
@@ -94,7 +95,6 @@ use self::stored_responses::ResponseFinder;
 use crate::api::grpc::health::Statuses;
 use crate::batches::Batches;
 use crate::inference::Inference;
-use crate::nodes::snapshot::CurrentSnapshot;
 use crate::request::error::RequestError;
 use error::ApiError;
 
@@ -105,7 +105,6 @@ const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 #[derive(Clone)]
 pub(crate) struct HttpApi {
     inference: Inference,
-    current: Arc<CurrentSnapshot>,
     batches: Arc<Batches>,
     responses: Arc<ResponseFinder>,
     cluster: ClusterServiceClient<Routes>,
@@ -116,14 +115,13 @@ pub(crate) struct HttpApi {
 impl HttpApi {
     pub(crate) fn new(
         inference: Inference,
-        current: Arc<CurrentSnapshot>,
         responses: Arc<ResponseFinder>,
         batches: Arc<Batches>,
         cluster: ClusterServiceClient<Routes>,
         health: watch::Receiver<Statuses>,
         has_openai_codes: bool,
     ) -> Self {
-        Self { inference, current, batches, responses, cluster, health, has_openai_codes }
+        Self { inference, batches, responses, cluster, health, has_openai_codes }
     }
 
     /// `page` serves the console's files. They share the API's request ids and its errors for a wrong method.

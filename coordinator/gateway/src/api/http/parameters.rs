@@ -88,6 +88,7 @@ impl SamplingOptions {
         // The smallest nucleus is the most likely token.
         let (top_k, top_p) = if self.top_p == Some(0.0) { (Some(1), Some(1.0)) } else { (top_k, self.top_p) };
         Sampling {
+            model_defaults: true,
             temperature: self.temperature,
             top_k,
             top_p,

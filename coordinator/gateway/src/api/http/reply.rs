@@ -9,7 +9,7 @@ use super::deltas::ChatUsage;
 /// The fields that all parts of an answer share.
 #[derive(Clone, Debug, Default, Serialize, JsonSchema)]
 pub(super) struct Head {
-    id: String,
+    pub(super) id: String,
     object: &'static str,
     /// In seconds since 1970.
     created: i64,

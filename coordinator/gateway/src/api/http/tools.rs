@@ -6,23 +6,47 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use super::chat_tools::ChatTools;
+use super::custom_tools;
 use crate::request::error::RequestError;
 use crate::request::ignored_fields::IgnoredFields;
 
 /// A tool that the model may call.
 #[derive(Debug, Deserialize, JsonSchema)]
 pub(super) struct Tool {
-    /// `function`. Tools that a provider hosts, such as `web_search`, are not available, and the model is told so.
+    /// `function` or `custom`. Tools that a provider hosts, such as `web_search`, are not available, and the model is told so.
     #[serde(rename = "type")]
     pub(super) kind: String,
     #[serde(default)]
     #[schemars(!default)]
     pub(super) function: ToolFunction,
+    #[serde(default)]
+    custom: Option<CustomTool>,
+}
+
+/// A tool whose input is any text.
+#[derive(Debug, Deserialize, JsonSchema)]
+struct CustomTool {
+    name: String,
+    #[serde(default)]
+    description: Option<String>,
+    /// The format of the input. The model is shown the `definition` of a `grammar`, which is not enforced.
+    #[serde(default)]
+    format: Option<Map<String, Value>>,
+}
+
+impl From<CustomTool> for ToolFunction {
+    fn from(CustomTool { name, description, format }: CustomTool) -> Self {
+        // Some clients put the definition where the Responses API has it.
+        let format = Value::Object(format.unwrap_or_default());
+        let grammar = format["grammar"]["definition"].as_str().or(format["definition"].as_str());
+
+        Self { name, description, parameters: custom_tools::parameters(grammar), strict: None }
+    }
 }
 
 impl From<ToolFunction> for Tool {
     fn from(function: ToolFunction) -> Self {
-        Self { kind: "function".to_owned(), function }
+        Self { kind: "function".to_owned(), function, custom: None }
     }
 }
 
@@ -72,7 +96,12 @@ impl From<ToolMode> for ToolChoice {
 
 impl Tool {
     pub(super) fn hosted(kind: &str) -> Self {
-        Self { kind: kind.to_owned(), function: ToolFunction::default() }
+        Self { kind: kind.to_owned(), function: ToolFunction::default(), custom: None }
+    }
+
+    /// Returns the name of a custom tool.
+    pub(super) fn custom_name(&self) -> Option<&str> {
+        Some(&self.custom.as_ref()?.name)
     }
 
     pub(super) fn add_to(
@@ -81,12 +110,14 @@ impl Tool {
         deferred: bool,
         ignored: &IgnoredFields,
     ) -> Result<(), RequestError> {
+        let function = self.custom.map_or(self.function, Into::into);
+
         match self.kind.as_str() {
-            _ if !self.function.name.is_empty() => {
-                tools.add(ToolDefinition { deferred, ..self.function.into() });
+            _ if !function.name.is_empty() => {
+                tools.add(ToolDefinition { deferred, ..function.into() });
             }
             "function" | "custom" => {
-                let text = "a tool is not a function with a name: see /openapi.json";
+                let text = "a tool has no `function` or `custom` with a name: see /openapi.json";
                 return Err(RequestError::invalid("tools", text));
             }
             hosted => tools.add_hosted(hosted, ignored),

@@ -8,7 +8,7 @@ use helixflow_proto::v1::{ChatImage, ChatTurn, ToolCall};
 use serde_json::Value;
 
 use super::surrogates::parse_json;
-use crate::request::chat::{ASSISTANT, SYSTEM, TOOL, USER};
+use crate::request::chat::{ASSISTANT, DEVELOPER, SYSTEM, TOOL, USER};
 use crate::request::error::RequestError;
 use crate::request::limits::max_values;
 
@@ -51,8 +51,7 @@ impl DerefMut for Turn {
 
 impl Turn {
     pub(super) fn new(role: &str) -> Self {
-        // Templates do not know the newer name of the system role.
-        let role = if role == "developer" { SYSTEM } else { role }.to_owned();
+        let role = if role == DEVELOPER { SYSTEM } else { role }.to_owned();
         Self { message: ChatTurn { role, ..ChatTurn::default() }, media_type: None, lacks_content: false }
     }
 

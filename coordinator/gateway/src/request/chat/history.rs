@@ -1,22 +1,19 @@
 //! Repairs the messages of a conversation. Clients send the whole history with each request, so a message that is rejected
 //! once would block its conversation for good.
 //!
-//! The repairs that depend on the model's chat template are made by the node.
-
-use std::collections::VecDeque;
+//! The repairs that depend on the model are made by the node. No repair may change the messages of an earlier turn when the
+//! conversation goes on, since that would throw away its cached prompt.
 
 use helixflow_proto::v1::ChatTurn;
-use ring::digest::{SHA256, digest};
+
+use super::results::pair_calls_with_results;
 
 pub(crate) const SYSTEM: &str = "system";
 pub(crate) const USER: &str = "user";
 pub(crate) const ASSISTANT: &str = "assistant";
 pub(crate) const TOOL: &str = "tool";
-
-/// The templates of Mistral's models demand call ids of this many letters and digits.
-const CALL_ID_LENGTH: usize = 9;
-/// Bounds the work for a result, which nearly always answers the first open call.
-const MAX_SEARCHED_CALLS: usize = 256;
+/// The newer name of the system role, which templates do not know.
+pub(crate) const DEVELOPER: &str = "developer";
 
 /// The tags around the texts that agents add to a running task, in the role of the user.
 const REMINDER_TAGS: [[&str; 2]; 3] = [
@@ -31,9 +28,15 @@ pub(super) fn repair(turns: &mut Vec<ChatTurn>) {
     let last = turns.pop();
     turns.retain(|turn| turn.role != ASSISTANT || !turn.content.is_empty() || !turn.tool_calls.is_empty());
     turns.extend(last);
+
+    for turn in turns.iter_mut().filter(|turn| turn.role == DEVELOPER) {
+        SYSTEM.clone_into(&mut turn.role);
+    }
     merge_leading_system_messages(turns);
+
+    // A reminder must go to the result of the last call, and not to the result that happened to come last.
+    pair_calls_with_results(turns);
     append_reminders_to_results(turns);
-    link_calls(turns);
 }
 
 /// Many templates write only the reasoning after the user's last message, so a reminder as such a message would erase the task's
@@ -76,56 +79,10 @@ fn merge_leading_system_messages(turns: &mut Vec<ChatTurn>) {
     }
 }
 
-/// Gives each call an id that every template accepts, and each result the id and the name of its call.
-fn link_calls(turns: &mut [ChatTurn]) {
-    // For each call without a result: the client's id, the new id, and the tool.
-    let mut open: VecDeque<(String, String, String)> = VecDeque::new();
-    for (position, turn) in turns.iter_mut().enumerate() {
-        if !turn.tool_calls.is_empty() {
-            open.clear();
-        }
-
-        for (index, call) in turn.tool_calls.iter_mut().enumerate() {
-            let id = if call.id.is_empty() {
-                short_id(&format!("{position}/{index}"))
-            } else {
-                portable_id(&call.id)
-            };
-            open.push_back((std::mem::replace(&mut call.id, id.clone()), id, call.name.clone()));
-        }
-
-        if turn.role != TOOL {
-            continue;
-        }
-
-        let given = turn.tool_call_id.as_deref().unwrap_or_default();
-        let call = open.iter().take(MAX_SEARCHED_CALLS).position(|(id, ..)| given.is_empty() || id == given);
-        match call.and_then(|call| open.remove(call)) {
-            Some((_, id, name)) => {
-                turn.tool_call_id = Some(id);
-                turn.name.get_or_insert(name);
-            }
-            None => turn.tool_call_id = turn.tool_call_id.as_deref().map(portable_id),
-        }
-    }
-}
-
-fn portable_id(id: &str) -> String {
-    let is_portable = id.len() == CALL_ID_LENGTH && id.bytes().all(|byte| byte.is_ascii_alphanumeric());
-    if is_portable { id.to_owned() } else { short_id(id) }
-}
-
-/// Derives a call id from any text.
-pub(super) fn short_id(text: &str) -> String {
-    let hash = digest(&SHA256, text.as_bytes());
-    hash.as_ref().iter().take(5).map(|byte| format!("{byte:02x}")).collect::<String>()[..CALL_ID_LENGTH]
-        .to_owned()
-}
-
 #[cfg(test)]
 mod tests {
     use helixflow_proto::v1::ToolCall;
-    use proptest::prelude::{prop, proptest};
+    use proptest::prelude::{Just, Strategy, prop_oneof, proptest};
 
     use super::*;
 
@@ -141,19 +98,51 @@ mod tests {
         assert_eq!(turns, [turn(SYSTEM, "a\n\nb"), turn(USER, "c"), turn(SYSTEM, "d")]);
     }
 
+    /// Returns a turn of parallel calls whose results come in this order, with a reminder after so many of them.
+    fn parallel_calls(order: &[usize], reminder_after: usize) -> Vec<ChatTurn> {
+        let id = |number: usize| format!("toolu_{number}");
+        let call = |number| ToolCall { id: id(number), name: format!("tool{number}"), ..ToolCall::default() };
+        let result = |number: &usize| ChatTurn {
+            tool_call_id: Some(id(*number)),
+            ..turn(TOOL, &format!("text {number}"))
+        };
+
+        let mut replies: Vec<ChatTurn> = order.iter().map(result).collect();
+        let reminder = turn(USER, "<system-reminder>Be brief.</system-reminder>");
+        replies.insert(reminder_after.min(order.len()), reminder);
+
+        let calls = ChatTurn { tool_calls: (0..order.len()).map(call).collect(), ..turn(ASSISTANT, "") };
+        [vec![turn(USER, "Read them."), calls], replies].concat()
+    }
+
+    fn repaired(mut turns: Vec<ChatTurn>) -> Vec<ChatTurn> {
+        repair(&mut turns);
+        turns
+    }
+
+    fn any_order() -> impl Strategy<Value = Vec<usize>> {
+        prop_oneof![9 => 1..8_usize, 1 => Just(300)]
+            .prop_flat_map(|count| Just(Vec::from_iter(0..count)).prop_shuffle())
+    }
+
     proptest! {
         #[test]
-        fn each_result_keeps_its_call_whatever_the_ids(ids in prop::collection::vec("|[a-z0-9]{9}|call_.{0,30}", 1..5)) {
-            let call = |(index, id): (usize, &String)| ToolCall { id: id.clone(), name: format!("tool{index}"), ..ToolCall::default() };
-            let calls = ChatTurn { tool_calls: ids.iter().enumerate().map(call).collect(), ..turn(ASSISTANT, "") };
-            let results = ids.into_iter().map(|id| ChatTurn { tool_call_id: Some(id), ..turn(TOOL, "") });
-            let mut turns = [calls].into_iter().chain(results).collect();
-            repair(&mut turns);
+        fn every_order_of_results_gives_the_same_messages(order in any_order(), reminder_after in 0..9_usize) {
+            let in_order = Vec::from_iter(0..order.len());
+            let turns = repaired(parallel_calls(&order, reminder_after));
 
-            for (call, result) in turns[0].tool_calls.iter().zip(&turns[1..]) {
-                assert_eq!(portable_id(&call.id), call.id);
-                assert_eq!((result.tool_call_id.as_ref(), result.name.as_ref()), (Some(&call.id), Some(&call.name)));
+            assert_eq!(turns, repaired(parallel_calls(&in_order, order.len())));
+            for (number, result) in turns[2..].iter().enumerate() {
+                assert_eq!(result.content.lines().next(), Some(format!("text {number}").as_str()));
             }
+        }
+
+        #[test]
+        fn a_later_turn_leaves_the_earlier_messages_as_they_were(first in any_order(), second in any_order()) {
+            let earlier = parallel_calls(&first, 1);
+            let later = [&earlier[..], &parallel_calls(&second, 1)[1..]].concat();
+
+            assert!(repaired(later).starts_with(&repaired(earlier)));
         }
     }
 }

@@ -2,10 +2,12 @@
 //!
 //! ```text
 //! history   repairs the messages
+//! results   pairs calls with their results
 //! schema    JSON schemas, as engines compile them
 //! ```
 
 mod history;
+mod results;
 mod schema;
 
 use helixflow_proto::convert::InvalidMessage;
@@ -21,7 +23,7 @@ use serde_json::{Value, json};
 use super::error::RequestError;
 use crate::request::ignored_fields::IgnoredFields;
 use crate::request::limits::{MAX_REQUEST, check_length, check_values};
-pub(crate) use history::{ASSISTANT, SYSTEM, TOOL, USER};
+pub(crate) use history::{ASSISTANT, DEVELOPER, SYSTEM, TOOL, USER};
 use schema::{ClientSchema, Expansion, call_or_answer};
 
 /// As `max_tokens`, this leaves the model's context as the only limit.
@@ -43,7 +45,7 @@ impl EnforcedSchema {
     }
 }
 
-/// Validates and repairs a chat. Returns the schema that enforces its `tool_choice`, its strict tools and its `answer_schema`.
+/// Validates and repairs a chat. Returns the schema that enforces its `tool_choice`, its `allowed_tools`, its strict tools and its `answer_schema`.
 pub(crate) fn prepare(
     input: &mut ChatInput,
     ignored: &IgnoredFields,
@@ -91,7 +93,7 @@ fn check_json(input: &ChatInput) -> Result<(), RequestError> {
         .map_err(|error| RequestError { reason: Reason::PromptTooLong, ..error })
 }
 
-pub(crate) fn check_messages(count: usize) -> Result<(), RequestError> {
+fn check_messages(count: usize) -> Result<(), RequestError> {
     let text = "messages is empty: give at least one with role \"user\"";
     if count == 0 { Err(RequestError::invalid("messages", text)) } else { Ok(()) }
 }
@@ -100,20 +102,21 @@ fn enforced_schema(input: &mut ChatInput, ignored: &IgnoredFields) -> Result<Enf
     let answer = input.answer_schema.take().map(|answer| answer_schema(&answer, ignored)).transpose()?;
     let is_required = input.tool_choice() == ToolChoice::Required;
 
-    if input.tool_choice() == ToolChoice::None {
-        input.tools.clear();
+    if input.callable_tools().is_empty() {
+        if is_required {
+            return Err(RequestError::invalid("tool_choice", "unknown tool: name one of `tools`"));
+        }
+
+        // `allowed_tools` may name none of the tools.
+        if input.restricts_tools() {
+            input.set_tool_choice(ToolChoice::None);
+        }
     }
 
-    let is_named = |tool: &&ToolDefinition| {
-        !is_required || input.required_tool.is_empty() || tool.name == input.required_tool
-    };
-    let callable: Vec<_> = input.tools.iter().filter(is_named).collect();
-    if callable.is_empty() && is_required {
-        return Err(RequestError::invalid("tool_choice", "unknown tool: name one of `tools`"));
-    }
-
+    let callable = input.callable_tools();
     let is_for_calls = !is_required && answer.is_none();
-    if callable.is_empty() || (is_for_calls && !callable.iter().any(|tool| tool.strict)) {
+    let constrains_calls = callable.len() < input.tools.len() || callable.iter().any(|tool| tool.strict);
+    if callable.is_empty() || (is_for_calls && !constrains_calls) {
         return Ok(EnforcedSchema {
             json: answer.map(|answer| answer.to_string()).unwrap_or_default(),
             is_for_calls: false,
@@ -145,6 +148,19 @@ fn invalid(InvalidMessage { field, problem }: InvalidMessage) -> RequestError {
     RequestError::invalid(field, format!("{field}: {problem}"))
 }
 
+/// Lets the model call only the tools with these names, and none if there are no names.
+pub(crate) fn allow_only(input: &mut ChatInput, names: Vec<String>) -> Result<(), RequestError> {
+    if names.is_empty() {
+        if input.tool_choice() == ToolChoice::Required {
+            return Err(RequestError::invalid("tool_choice", "no tool is allowed: name one of `tools`"));
+        }
+        input.set_tool_choice(ToolChoice::None);
+    }
+
+    input.allowed_tools = names;
+    Ok(())
+}
+
 /// Gives the calls that begin in a message their ids, which are the same on every replica and coordinator.
 pub(crate) fn add_call_ids(message: &mut GenerateResponse, stream_id: &str) {
     let (choice, deltas) = match &mut message.event {
@@ -155,7 +171,7 @@ pub(crate) fn add_call_ids(message: &mut GenerateResponse, stream_id: &str) {
 
     for delta in deltas {
         if let Some(Kind::Call(call)) = &mut delta.kind {
-            call.id = history::short_id(&format!("{stream_id}/{choice}/{}", call.index));
+            call.id = results::short_id(&format!("{stream_id}/{choice}/{}", call.index));
         }
     }
 }
@@ -206,6 +222,20 @@ mod tests {
             let (schema, is_for_calls) = schema(choice, "", false, has_answer).unwrap();
             assert_eq!((schema["anyOf"].as_array().map(Vec::len), is_for_calls), (variants, false));
         }
+    }
+
+    #[test]
+    fn allowed_tools_restrict_the_schema_but_not_the_list() {
+        let tools = ["a", "b"].map(|name| ToolDefinition { name: name.to_owned(), ..Default::default() });
+        let mut input =
+            ChatInput { tools: tools.into(), allowed_tools: vec!["b".to_owned()], ..Default::default() };
+        let schema = enforced_schema(&mut input, &IgnoredFields::default()).unwrap();
+        let variants = schema.json.parse::<Value>().unwrap()["anyOf"].take();
+
+        assert!(schema.is_for_calls);
+        assert_eq!(variants.as_array().unwrap().len(), 1);
+        assert_eq!(variants[0]["properties"]["name"]["const"], "b");
+        assert_eq!(input.tools.len(), 2);
     }
 
     #[test]

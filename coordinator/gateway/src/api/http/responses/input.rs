@@ -2,12 +2,13 @@
 
 use schemars::JsonSchema;
 use serde::Deserialize;
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use super::stored::GONE;
-use super::tools::{CUSTOM_INPUT, ResponseTool, ToolSet, qualified_name};
+use super::tools::{ResponseTool, ToolSet, qualified_name};
 use crate::api::http::chat_tools::TOOL_SEARCH;
 use crate::api::http::content::Content;
+use crate::api::http::custom_tools;
 use crate::api::http::turns::Turn;
 use crate::request::chat::{ASSISTANT, SYSTEM, TOOL, USER};
 use crate::request::error::RequestError;
@@ -87,7 +88,7 @@ impl InputItem {
         let name = if self.kind() == "tool_search_call" { TOOL_SEARCH } else { &self.name };
         let name = qualified_name(self.namespace.as_deref(), name);
         let arguments = if self.kind() == "custom_tool_call" {
-            json!({ CUSTOM_INPUT: self.input })
+            custom_tools::arguments(self.input)
         } else {
             self.arguments
         };

@@ -1,6 +1,5 @@
 //! OpenAI-compatible `POST /v1/responses`.
 
-mod custom_input;
 mod input;
 mod object;
 pub(super) mod stored;
@@ -196,7 +195,8 @@ fn check_metadata(metadata: &Map<String, Value>) -> Result<(), RequestError> {
 }
 
 pub(super) async fn create(State(api): State<HttpApi>, request: Request) -> Result<Response, ApiError> {
-    let Admitted { ticket, ignored, mut body, .. } = api.admit(request, BodyKind::Chat).await?;
+    let Admitted { ticket, ignored, mut body, .. } =
+        api.admit(request, BodyKind::Chat).await.map_err(ApiError::for_responses)?;
     if api.inference.is_batch_line() {
         // A batch would evict the conversations of its tenant.
         body.insert("store".to_owned(), false.into());

@@ -6,7 +6,6 @@ use helixflow_proto::v1::{StreamStart, TokenLogprobs, ToolCallStart};
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::custom_input;
 use super::object::{
     CallHead, OutputItem, OutputText, ReasoningText, ResponseError, ResponseObject, ResponseSettings,
     ResponseStatus,
@@ -15,6 +14,7 @@ use super::tools::{CallKind, ToolSet};
 use crate::admission::ticket::MemoryPermit;
 use crate::api::http::adapter::Adapter;
 use crate::api::http::chat_reply::TokenObject;
+use crate::api::http::custom_tools::{InputReader, whole_input};
 use crate::api::http::deltas::{ChatAnswer, ChatEvent, ChatUsage, Finish};
 use crate::api::http::error::ApiError;
 use crate::api::http::events::{Convert, named};
@@ -33,8 +33,8 @@ struct OpenCall {
     head: CallHead,
     kind: CallKind,
     arguments: String,
-    /// The bytes of the arguments from which a custom tool's input has been sent.
-    read: usize,
+    /// Present in the call of a custom tool.
+    input: Option<InputReader>,
 }
 
 impl OpenCall {
@@ -173,7 +173,8 @@ impl ResponsesAdapter {
     fn open_call(&mut self, call: ToolCallStart) {
         self.close_item(ResponseStatus::Completed);
         let (head, kind) = self.response.call(call, &self.tools);
-        let call = OpenCall { head, kind, arguments: String::new(), read: 0 };
+        let input = (kind == CallKind::Custom).then(InputReader::default);
+        let call = OpenCall { head, kind, arguments: String::new(), input };
         self.begin_item(|_| call.item(ResponseStatus::InProgress, String::new()));
         self.open = Some(OpenItem::Call(call));
     }
@@ -182,12 +183,7 @@ impl ResponsesAdapter {
         let Some(OpenItem::Call(call)) = &mut self.open else { return };
         call.arguments.push_str(&json);
 
-        let text = if call.kind == CallKind::Custom {
-            custom_input::next_part(&call.arguments, &mut call.read)
-        } else {
-            json
-        };
-
+        let text = call.input.as_mut().map(|input| input.push(&json)).unwrap_or(json);
         if let Some((kind, data)) = call.delta(&text).filter(|_| !text.is_empty()) {
             self.emit_item(&kind, data);
         }
@@ -212,12 +208,13 @@ impl ResponsesAdapter {
                 self.response.reasoning(status, Some(part))
             }
             Some(OpenItem::Call(call)) => {
-                let text = if call.kind == CallKind::Custom {
-                    custom_input::whole(&call.arguments)
-                } else {
-                    call.arguments.clone()
-                };
+                let unsent = call.input.as_ref().and_then(InputReader::finish);
+                if let Some((kind, data)) = unsent.and_then(|input| call.delta(&input)) {
+                    self.emit_item(&kind, data);
+                }
 
+                let text =
+                    if call.input.is_some() { whole_input(&call.arguments) } else { call.arguments.clone() };
                 if let Some((events, field)) = call.names() {
                     let done = json!({ "item_id": call.head.id, "name": call.head.name, field: text });
                     self.emit_item(&format!("{events}.done"), done);
@@ -316,7 +313,7 @@ impl Convert<ChatEvent> for ResponsesAdapter {
 
     fn fail(&mut self, error: RequestError) -> Vec<Event> {
         self.close_item(ResponseStatus::Incomplete);
-        let error = ApiError::from(error).for_responses();
+        let error = ApiError::from(error).for_responses().in_stream();
         let code = error.name();
         let failure = error.failure_code();
         let error = json!(error.body())["error"].take();

@@ -3,18 +3,18 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use helixflow_proto::v1::{ChatInput, ChatTurn, ToolChoice, ToolDefinition};
+use helixflow_proto::v1::{ChatInput, ChatTurn, ToolDefinition};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
 use crate::api::http::chat_tools::{ChatTools, TOOL_SEARCH};
+use crate::api::http::custom_tools;
 use crate::api::http::tools::{ToolFunction, ToolMode};
+use crate::request::chat::allow_only;
 use crate::request::error::RequestError;
 use crate::request::ignored_fields::IgnoredFields;
 
-/// The only argument of the function that stands for a custom tool.
-pub(super) const CUSTOM_INPUT: &str = "input";
 const FUNCTION: &str = "function";
 const CUSTOM: &str = "custom";
 const NAMESPACE: &str = "namespace";
@@ -72,6 +72,12 @@ pub(super) struct ChosenTools {
     tools: Vec<ChosenTools>,
 }
 
+impl ChosenTools {
+    fn name(&self) -> &str {
+        if self.kind == TOOL_SEARCH { TOOL_SEARCH } else { &self.name }
+    }
+}
+
 /// The type of the item that calls a tool.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum CallKind {
@@ -126,28 +132,15 @@ impl ResponseTool {
 
     fn function(&self, namespace: Option<&str>) -> ToolFunction {
         let parameters = if self.kind == CUSTOM {
-            self.custom_parameters()
+            custom_tools::parameters(
+                self.format.as_ref().and_then(|format| format.get("definition")?.as_str()),
+            )
         } else {
             self.parameters.clone().unwrap_or_default()
         };
 
         let name = qualified_name(namespace, self.name());
         ToolFunction { name, description: self.description.clone(), parameters, strict: self.strict }
-    }
-
-    fn custom_parameters(&self) -> Map<String, Value> {
-        let description = match self.format.as_ref().and_then(|format| format.get("definition")?.as_str()) {
-            Some(grammar) => format!("The tool's input, which must match this grammar:\n{grammar}"),
-            None => "The tool's input.".to_owned(),
-        };
-
-        let keywords = [
-            ("type", json!("object")),
-            ("properties", json!({ CUSTOM_INPUT: { "type": "string", "description": description } })),
-            ("required", json!([CUSTOM_INPUT])),
-            ("additionalProperties", json!(false)),
-        ];
-        keywords.into_iter().map(|(name, value)| (name.to_owned(), value)).collect()
     }
 }
 
@@ -227,7 +220,7 @@ impl ToolSet {
         })
     }
 
-    /// Returns a chat with these messages, and with the functions that `tool_choice` allows.
+    /// Returns a chat with these messages, the functions, and the restrictions of `tool_choice`.
     pub(super) fn take_chat(
         &mut self,
         messages: Vec<ChatTurn>,
@@ -247,7 +240,7 @@ impl ToolSet {
                 ToolMode::Required
             }
             Some(ResponseToolChoice::Tools(chosen)) if chosen.kind == "allowed_tools" => {
-                allowed = Some(chosen.tools.iter().map(|tool| tool.name.as_str()).collect::<BTreeSet<_>>());
+                allowed = Some(chosen.tools.iter().map(ChosenTools::name).collect::<BTreeSet<_>>());
                 chosen.mode.unwrap_or(ToolMode::Auto)
             }
             Some(ResponseToolChoice::Tools(_)) => {
@@ -257,10 +250,15 @@ impl ToolSet {
         };
 
         let mut input = std::mem::take(&mut self.for_model).into_chat(messages, &required);
+        input.set_tool_choice(mode.into());
+        input.required_tool = required;
+
         if let Some(allowed) = allowed {
-            input.tools.retain(|tool| allowed.contains(self.find(tool.name.clone()).name.as_str()));
+            let is_allowed = |name: &String| allowed.contains(self.find(name.clone()).name.as_str());
+            let names = input.tools.iter().map(|tool| tool.name.clone()).filter(is_allowed).collect();
+            allow_only(&mut input, names)?;
         }
 
-        Ok(ChatInput { tool_choice: ToolChoice::from(mode).into(), required_tool: required, ..input })
+        Ok(input)
     }
 }
