@@ -47,6 +47,8 @@ named_call_ids = true
 "#;
 /// Every chat that the node renders has this text, and the probes of an idle engine do not.
 const TURN: &str = "[assistant]";
+/// The control token with which the model begins its calls.
+const CALLS_BEGIN: u32 = 259;
 
 fn write(parent: &Path, name: &str) -> Result<String> {
     let path = write_model(parent, name)?;
@@ -54,6 +56,14 @@ fn write(parent: &Path, name: &str) -> Result<String> {
     fs::write(folder.join("chat_template.jinja"), TEMPLATE)?;
     fs::write(folder.join("tokenizer_config.json"), r#"{"eos_token": "</s>"}"#)?;
 
+    if name == BY_NODE {
+        let mut tokenizer: Value = fs::read_to_string(folder.join("tokenizer.json"))?.parse()?;
+        tokenizer["added_tokens"] = json!([{
+            "id": CALLS_BEGIN, "content": "<|tool_calls_section_begin|>", "special": true,
+            "single_word": false, "lstrip": false, "rstrip": false, "normalized": false,
+        }]);
+        fs::write(folder.join("tokenizer.json"), tokenizer.to_string())?;
+    }
     if name == WITHOUT_TEMPLATE {
         fs::remove_file(folder.join("chat_template.jinja"))?;
     }
@@ -168,6 +178,17 @@ async fn check_calls(fleet: &Fleet, model: &str) -> Result<()> {
     Ok(())
 }
 
+/// With `tool_choice: none`, the node bans the token that begins calls, unless the engine refuses a logit bias.
+async fn check_ban(fleet: &Fleet) -> Result<()> {
+    Api::Messages.ask(fleet, BY_NODE, &repairs::without_calls()).await?;
+    assert_eq!(fleet.read_note("last-request")?["logit_bias"], json!({ CALLS_BEGIN.to_string(): -100.0 }));
+
+    let order = fleet.order("speculative", "")?;
+    Api::Messages.ask(fleet, BY_NODE, &repairs::without_calls()).await?;
+
+    Ok(fs::remove_file(order)?)
+}
+
 /// Returns the levels that Codex's catalog offers for a model.
 fn offered_levels(fleet: &Fleet, model: &str) -> Result<String> {
     let catalog: Value = http::get(&fleet.api()?, "/v1/codex/models")?.1.parse()?;
@@ -224,6 +245,7 @@ async fn every_repair_holds_in_every_api_whoever_renders_the_chat() -> Result<()
     let five_stops = json!({ "model": BY_ENGINE, "messages": [{ "role": "user", "content": "Hello." }], "stop": ["1", "2", "3", "4", "5"] });
     assert_eq!(fleet.post("/v1/chat/completions", &five_stops)?.0, 200);
 
+    check_ban(&fleet).await?;
     for model in [BY_NODE, BY_ENGINE] {
         check_calls(&fleet, model).await?;
     }

@@ -93,6 +93,24 @@ async fn an_overflow_begins_with_the_words_of_its_api_and_keeps_the_others() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_chat_with_too_many_values_gets_the_error_after_which_agents_compact() {
+    let gateway = TestGateway::start([ANSWER]).await;
+
+    for (path, status, code) in [
+        (CHAT, 413, "PROMPT_TOO_LONG"),
+        (MESSAGES, 413, "PROMPT_TOO_LONG"),
+        (RESPONSES, 400, "context_length_exceeded"),
+    ] {
+        let history = json!(vec![user("x"); 40_000]);
+        let (answered, body) = gateway.call_http(path, Some(request(path, history, json!({})))).await;
+
+        assert_eq!(answered, status, "{path}");
+        assert_eq!(body["error"]["code"], code, "{path}");
+        assert!(body["error"]["message"].as_str().unwrap().starts_with("prompt is too long"), "{body}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn errors_have_the_codes_of_openai_only_on_request() {
     let mut gateway = TestGateway::start([Behavior::Refuse(Reason::PromptTooLong)]).await;
     for expected in [["PROMPT_TOO_LONG", "UNKNOWN_MODEL"], ["context_length_exceeded", "model_not_found"]] {

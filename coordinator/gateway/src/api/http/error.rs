@@ -79,6 +79,9 @@ impl ApiError {
     pub(super) fn for_responses(mut self) -> Self {
         if self.error.reason == Reason::PromptTooLong {
             self.name = CONTEXT_OVERFLOW;
+
+            // After status 413, Codex ignores the code and sends the same request again.
+            self.code = StatusCode::BAD_REQUEST;
         }
 
         if (self.error.is_stall && self.error.reason == Reason::InvalidParameter)
