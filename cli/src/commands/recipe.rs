@@ -103,6 +103,7 @@ fn add(file: &Path, name: Option<&str>, target: &Target) -> anyhow::Result<()> {
         .context("the file has no usable name: give one with --name")?;
     recipe.check(name).map_err(|problem| anyhow!("{}: {problem}", file.display()))?;
 
+    let chat_note = if recipe.chat.is_empty() { "" } else { "; its [[chat]] settings hold at once" };
     let connection = target.open()?;
     if !connection
         .wait(connection.client.set_recipe(name, Some(recipe.into())))
@@ -112,7 +113,7 @@ fn add(file: &Path, name: Option<&str>, target: &Target) -> anyhow::Result<()> {
     }
 
     terminal::line(format_args!(
-        "recipe {name} is set: new models get it, and `helixflow model rollout MODEL` gives it to a deployed one"
+        "recipe {name} is set: new models get it, and `helixflow model rollout MODEL` gives it to a deployed one{chat_note}"
     ))
 }
 
