@@ -5,7 +5,7 @@ use std::{env, fs};
 
 use protox::prost::Message;
 
-const FILES: [&str; 20] = [
+const FILES: [&str; 21] = [
     "helixflow/v1/inference.proto",
     "helixflow/v1/shard.proto",
     "helixflow/v1/pipeline.proto",
@@ -13,6 +13,7 @@ const FILES: [&str; 20] = [
     "helixflow/v1/prefill.proto",
     "helixflow/v1/weights.proto",
     "helixflow/v1/telemetry.proto",
+    "helixflow/v1/problems.proto",
     "helixflow/v1/cluster.proto",
     "helixflow/v1/models.proto",
     "helixflow/v1/deployments.proto",
@@ -73,6 +74,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .btree_map(".helixflow.v1.Tuning")
         .btree_map(".helixflow.v1.FindEngineRequest")
         .btree_map(".helixflow.v1.ListRecipesResponse")
+        .btree_map(".helixflow.v1.CoordinatorHealth")
         .btree_map(".helixflow.v1.StandbyOrders")
         .btree_map(".helixflow.v1.NodePart")
         .btree_map(".helixflow.v1.ProcessDescription")

@@ -18,6 +18,7 @@
 mod certificate;
 mod channel;
 mod coordinators;
+mod crashes;
 mod fence;
 mod gpu;
 mod gpu_leases;

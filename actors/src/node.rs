@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use helixflow_control::RejoinGate;
 use helixflow_env::Env;
+use helixflow_env::net::Tls;
 use helixflow_env::net::{InvalidAddress, check_endpoint};
 use helixflow_model::ClusterId;
 use ractor::concurrency::JoinHandle;
@@ -48,6 +49,8 @@ pub struct NodePlan<H: ShardHost> {
     pub drain_timeout: Duration,
     /// Time, randomness, network and disk.
     pub env: Env,
+    /// The node's certificate, whose dates the reports carry.
+    pub tls: Option<Arc<Tls>>,
 }
 
 /// Why the actors cannot start.
@@ -84,7 +87,8 @@ pub struct NodeActors<H: ShardHost> {
 impl<H: ShardHost> NodeActors<H> {
     /// Starts the supervisor, which starts all others.
     pub async fn start(plan: NodePlan<H>) -> Result<Self, ActorStartError> {
-        let NodePlan { identity, coordinators, folder, gpus, power_limit, host, drain_timeout, env } = plan;
+        let NodePlan { identity, coordinators, folder, gpus, power_limit, host, drain_timeout, env, tls } =
+            plan;
         let ledger = Ledger::open(Arc::clone(&env.disk), &folder)?;
         let record = ledger.read()?;
         coordinators.iter().try_for_each(|endpoint| check_endpoint(endpoint))?;
@@ -108,10 +112,12 @@ impl<H: ShardHost> NodeActors<H> {
 
         let (draining, draining_watch) = watch::channel(false);
         let (conflict, conflict_watch) = watch::channel(None);
+        let process = NodeProcess::start(&env, folder.clone(), tls);
+        let crashes = process.crashes.clone();
         let services = Services {
             standby: host.standby(),
             power: NodePower::open(Arc::clone(&env.disk), &folder, &gpus, power_limit)?,
-            process: NodeProcess::start(&env, folder),
+            process,
             conflict,
             identity,
             coordinators,
@@ -127,7 +133,7 @@ impl<H: ShardHost> NodeActors<H> {
             running: RunningServices::default(),
         };
 
-        let supervised = Shards::new(shard_table, tree.clone(), drain_timeout);
+        let supervised = Shards::new(shard_table, tree.clone(), drain_timeout, crashes);
         let pending = PendingOrders::default();
         let state = SupervisorState {
             host,

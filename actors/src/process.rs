@@ -2,26 +2,59 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
+use helixflow_env::net::Tls;
 use helixflow_env::{Disk, Env};
-use helixflow_model::ProcessReport;
+use helixflow_model::{CertificateValidity, ProcessReport};
+use tokio::time::Instant;
 
-/// The start time and the data directory of this process.
+use crate::crashes::CrashLog;
+
+/// How long a certificate's dates are reused. Reports are far more frequent than renewals.
+const CERTIFICATE_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The start time, the data directory, the certificate and the crashed engines of this process.
 #[derive(Clone)]
 pub(crate) struct NodeProcess {
     pub(crate) started_unix_ms: u64,
+    pub(crate) crashes: CrashLog,
     disk: Arc<dyn Disk>,
     data_dir: PathBuf,
+    tls: Option<Arc<Tls>>,
+    last_validity: Option<(Instant, CertificateValidity)>,
 }
 
 impl NodeProcess {
-    pub(crate) fn start(env: &Env, data_dir: PathBuf) -> Self {
-        let started_unix_ms = u64::try_from(env.wall_clock.now_unix_ms()).unwrap_or_default();
-        Self { started_unix_ms, disk: Arc::clone(&env.disk), data_dir }
+    pub(crate) fn start(env: &Env, data_dir: PathBuf, tls: Option<Arc<Tls>>) -> Self {
+        Self {
+            started_unix_ms: u64::try_from(env.wall_clock.now_unix_ms()).unwrap_or_default(),
+            crashes: CrashLog::default(),
+            disk: Arc::clone(&env.disk),
+            data_dir,
+            tls,
+            last_validity: None,
+        }
     }
 
     pub(crate) fn report(&self) -> ProcessReport {
         let disk_free_bytes = self.disk.free_space(&self.data_dir).ok();
         ProcessReport { started_unix_ms: self.started_unix_ms, disk_free_bytes }
+    }
+
+    /// Returns the dates of the node's own certificate, if it has one.
+    pub(crate) fn certificate(&mut self) -> Option<CertificateValidity> {
+        if let Some((read_at, validity)) = self.last_validity
+            && read_at.elapsed() < CERTIFICATE_INTERVAL
+        {
+            return Some(validity);
+        }
+
+        let validities = self.tls.as_ref()?.validities();
+        let (_, from_unix_s, until_unix_s) = validities.into_iter().find(|(kind, ..)| *kind == "own")?;
+        let validity = CertificateValidity { from_unix_s, until_unix_s };
+
+        self.last_validity = Some((Instant::now(), validity));
+        Some(validity)
     }
 }

@@ -120,6 +120,7 @@ impl<R: RunningShard> TelemetryState<R> {
 
         let NodeIdentity { region, zone, advertise, weight_rate, .. } = self.identity.clone();
         let process = self.process.report();
+        let certificate = self.process.certificate();
         let power = Some(self.power.report(&self.shards.borrow()));
         self.reports.send_modify(|latest| {
             // The sequence goes on after a restart of this actor.
@@ -138,6 +139,8 @@ impl<R: RunningShard> TelemetryState<R> {
                 process,
                 standby: self.standby.borrow().clone(),
                 power,
+                crashes: self.process.crashes.report(),
+                certificate,
             };
             *latest = Some(TimedReport { report, at: now });
         });

@@ -12,6 +12,7 @@
 //! node       the actors of a node        states    checks the replicated state
 //! panics     notices them in any task    gpus      engines that are slow to leave their GPUs
 //! handovers  agents, and their checks    member    a member of a group
+//! webhooks   a chat and a monitor
 //! ```
 
 mod cluster;
@@ -21,11 +22,14 @@ mod handovers;
 mod machine;
 mod member;
 mod node;
+#[cfg(test)]
+mod notification_tests;
 mod panics;
 mod schedule;
 mod states;
 #[cfg(test)]
 mod tests;
+mod webhooks;
 
 use std::collections::BTreeMap;
 use std::sync::mpsc::channel;

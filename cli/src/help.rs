@@ -11,7 +11,7 @@ pub(crate) const GROUPS: [(&str, &[&str]); 7] = [
     ("Use a model", &["chat", "generate", "connect", "batch"]),
     (
         "Watch and troubleshoot",
-        &["status", "top", "console", "logs", "events", "plan", "explain", "support-bundle"],
+        &["status", "top", "console", "logs", "events", "notifications", "plan", "explain", "support-bundle"],
     ),
     ("Manage tenants and access", &["key", "tenant", "usage", "audit", "certificate", "compliance"]),
     ("Operate the fleet", &["node", "coordinator", "region", "cluster", "power", "database"]),

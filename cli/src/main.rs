@@ -161,6 +161,11 @@ enum Command {
     SupportBundle(commands::support_bundle::Args),
     /// List what the cluster did, and why
     Events(events::Args),
+    /// Test the webhooks that are told of problems
+    Notifications {
+        #[command(subcommand)]
+        command: commands::notifications::Command,
+    },
     /// Deploy the models of a file, and roll out its changes
     Apply(deployment::ApplyArgs),
     /// Print the served models as a file for `apply`
@@ -255,6 +260,7 @@ fn run(command: Command, verbose: u8) -> anyhow::Result<ExitCode> {
         Command::Logs(args) => logs::run(&args),
         Command::SupportBundle(args) => commands::support_bundle::run(&args, VERSION),
         Command::Events(args) => events::run(&args),
+        Command::Notifications { command } => commands::notifications::run(command),
         Command::Check(args) => check::run(&args),
         Command::Install(args) => install::install(&args),
         Command::Uninstall(args) => install::uninstall(&args),

@@ -8,12 +8,15 @@ use futures::FutureExt;
 use helixflow_checkpoints::{Backups, Store, StoreError};
 use helixflow_env::Env;
 use helixflow_env::config::ConfigError;
+use helixflow_env::secrets::mask_text;
 use helixflow_model::{ClusterId, RequestId, TenantId};
 use helixflow_proto::context::CallContext;
 use helixflow_raft::{Backup, Consistency, Handle, READ_DEADLINE, RaftRole};
 use serde::Deserialize;
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, sleep, timeout};
+
+use crate::problems::health::BackupOutcome;
 
 /// How often a coordinator looks whether it leads and a backup is due, and the pause after a failure.
 const CHECK_INTERVAL: Duration = Duration::from_secs(30);
@@ -133,11 +136,18 @@ pub(crate) struct BackupSchedule {
     /// When the newest backup was taken, as far as this leader knows.
     newest: Option<i64>,
     next_prune: Instant,
+    /// Receives the outcome of each attempt, for the list of problems.
+    outcome: watch::Sender<BackupOutcome>,
 }
 
 impl BackupSchedule {
-    pub(crate) fn new(store: Arc<BackupStore>, raft: Handle, env: Env) -> Self {
-        Self { store, raft, env, newest: None, next_prune: Instant::now() }
+    pub(crate) fn new(
+        store: Arc<BackupStore>,
+        raft: Handle,
+        env: Env,
+        outcome: watch::Sender<BackupOutcome>,
+    ) -> Self {
+        Self { store, raft, env, newest: None, next_prune: Instant::now(), outcome }
     }
 
     pub(crate) async fn run(mut self) {
@@ -146,11 +156,15 @@ impl BackupSchedule {
             sleep(CHECK_INTERVAL.min(Duration::from_secs(self.store.config.interval_s.into()))).await;
             if self.raft.status().role != RaftRole::Leader {
                 self.newest = None;
+                self.outcome.send_replace(None);
                 continue;
             }
 
             let problem = match timeout(TIMEOUT, AssertUnwindSafe(self.back_up()).catch_unwind()).await {
-                Ok(Ok(Ok(()))) => continue,
+                Ok(Ok(Ok(()))) => {
+                    self.outcome.send_replace(Some(Ok(())));
+                    continue;
+                }
                 Ok(Ok(Err(error))) => error.to_string(),
                 // It would end one leader after the other.
                 Ok(Err(_)) => "the object store client panicked: check its environment variables".to_owned(),
@@ -159,6 +173,7 @@ impl BackupSchedule {
 
             metrics::counter!("helixflow_backup_errors_total").increment(1);
             tracing::error!(%problem, "backup or removal of old backups failed");
+            self.outcome.send_replace(Some(Err(mask_text(&problem))));
         }
     }
 

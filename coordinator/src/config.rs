@@ -28,6 +28,7 @@ use crate::backups::BackupConfig;
 use crate::batches::BatchConfig;
 use crate::certificates::{MAX_FURTHER_HOSTS, hosts};
 use crate::console::ConsoleConfig;
+use crate::notifications::NotificationsConfig;
 
 /// The configuration of one coordinator.
 #[derive(Clone, Debug, Deserialize)]
@@ -93,6 +94,9 @@ pub struct CoordinatorConfig {
     /// Scheduled backups. Without it, none are made.
     #[serde(default)]
     pub backups: Option<BackupConfig>,
+    /// The webhooks that are told of problems, and the monitor that is pinged. Give every coordinator the same.
+    #[serde(default)]
+    pub notifications: NotificationsConfig,
     /// The files of the Batch API. Without an object store, each is in the `data_dir` of two coordinators.
     #[serde(default)]
     pub batches: BatchConfig,
@@ -212,6 +216,7 @@ impl CoordinatorConfig {
         self.records.check()?;
         self.batches.check()?;
         self.backups.iter().try_for_each(BackupConfig::check)?;
+        self.notifications.check()?;
         self.answer_cache.iter().try_for_each(SemanticCacheConfig::check)?;
         self.timings.check()
     }
@@ -278,6 +283,14 @@ mod tests {
             ),
             ("id = 1", "id = 1\nbackups.store = 'bucket'", "backups.store"),
             ("id = 1", "id = 1\nbackups = { store = 's3://b', interval_s = 0 }", "backups.interval_s"),
+            ("id = 1", "id = 1\nnotifications.delay_s = 0", "notifications.delay_s"),
+            ("id = 1", "id = 1\nnotifications.heartbeat = {}", "either url or url_file"),
+            ("id = 1", "id = 1\nnotifications.webhooks = [{ name = 'a', url = 'chat/a' }]", "https://"),
+            (
+                "id = 1",
+                "id = 1\nnotifications.webhooks = [{ name = 'a b', url = 'http://a' }]",
+                "webhooks.name",
+            ),
             ("id = 1", "id = 1\nanswer_cache.threshold = 0.9", "embedding_model"),
             (
                 "id = 1",

@@ -22,7 +22,9 @@ use tonic::service::Routes;
 
 use crate::config::CoordinatorConfig;
 use crate::error::CoordinatorError;
+use crate::notifications::{Receivers, WebhookTransport};
 use crate::ports::{Addresses, Ports};
+use crate::problems::HealthMonitor;
 use crate::tasks::{DRAIN_TIMEOUT, Tasks};
 use crate::threads::Threads;
 use crate::{gauges, outdated_peers};
@@ -66,7 +68,7 @@ impl CoordinatorServer {
         metrics: PrometheusHandle,
     ) -> Result<Self, CoordinatorError> {
         raise_file_limit();
-        Self::start_on(Threads::start()?, LogSizes::default(), config, env, metrics).await
+        Self::start_on(Threads::start()?, LogSizes::default(), config, env, metrics, None).await
     }
 
     /// Starts it with a small log and without threads of its own, so that a simulation decides the order of all its tasks.
@@ -74,8 +76,9 @@ impl CoordinatorServer {
         config: CoordinatorConfig,
         env: Env,
         metrics: PrometheusHandle,
+        webhooks: Arc<dyn WebhookTransport>,
     ) -> BoxFuture<'static, Result<Self, CoordinatorError>> {
-        Box::pin(Self::start_on(Threads::shared(), LogSizes::SIMULATED, config, env, metrics))
+        Box::pin(Self::start_on(Threads::shared(), LogSizes::SIMULATED, config, env, metrics, Some(webhooks)))
     }
 
     async fn start_on(
@@ -84,6 +87,7 @@ impl CoordinatorServer {
         config: CoordinatorConfig,
         env: Env,
         metrics: PrometheusHandle,
+        webhooks: Option<Arc<dyn WebhookTransport>>,
     ) -> Result<Self, CoordinatorError> {
         config.check()?;
         let tls = open_certificate(&config, &env)?;
@@ -99,6 +103,11 @@ impl CoordinatorServer {
             config.id,
             config.region.clone(),
         )?;
+
+        let receivers = Receivers::new(&config, env.clone(), webhooks).map_err(CoordinatorError::Webhooks)?;
+        let receivers = Arc::new(receivers);
+        let health =
+            HealthMonitor::new(&config, env.clone(), recorder.clone(), tls.clone(), Arc::clone(&receivers));
 
         let Ports { grpc, raft: raft_port, http, api, addresses } =
             Ports::bind(&config, &env, threads.raft.handle()).await?;
@@ -131,6 +140,8 @@ impl CoordinatorServer {
             drained,
             running: Default::default(),
             recorder,
+            receivers,
+            health,
             recording,
         };
 

@@ -18,6 +18,9 @@ use helixflow_records::postgres::DatabaseError;
 /// Why a coordinator does not start, or stops by itself.
 #[derive(Debug, thiserror::Error)]
 pub enum CoordinatorError {
+    /// The HTTP client for notifications cannot be made.
+    #[error("notifications cannot be sent: check HTTPS_PROXY and SSL_CERT_FILE")]
+    Webhooks(#[source] std::io::Error),
     /// The configuration cannot be used.
     #[error(transparent)]
     Config(#[from] ConfigError),

@@ -7,10 +7,10 @@ mod help;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 
 use helixflow_model::{NodeId, Region, RegionStatus, SchedulingState};
 use helixflow_policy::placement::{Shortfall, ShortfallReason, plan};
+use helixflow_policy::problems::{ClusterProblem, ProblemSeverity};
 use helixflow_policy::quotas::QuotaKind;
 use helixflow_policy::routing::RoutingTable;
 use helixflow_policy::state::{BatchRecord, ClusterState, ModelKey, Node, ReplicaPool};
@@ -20,6 +20,7 @@ use tokio::time::Instant;
 
 pub(crate) use self::help::HELP;
 use crate::power;
+use crate::problems::Problems;
 use crate::reconcile::LastPlan;
 use helixflow_gateway::telemetry::NodeReports;
 use helixflow_gateway::{RoutingView, WakeQueue};
@@ -42,10 +43,7 @@ pub(crate) struct Gauges {
     pub(crate) wake_queue: Arc<WakeQueue>,
     pub(crate) reports: watch::Receiver<Arc<NodeReports>>,
     pub(crate) planned: watch::Receiver<Option<LastPlan>>,
-    /// The time without a report after which a node counts as silent.
-    pub(crate) lease: Duration,
-    /// When this coordinator began to receive reports.
-    pub(crate) started: Instant,
+    pub(crate) problems: Problems,
 }
 
 impl Gauges {
@@ -55,11 +53,14 @@ impl Gauges {
         set_regions(state);
         set_batches(state);
 
+        let shortfalls = self.planned.borrow().as_ref().map(|last| last.shortfalls.clone());
+        set_problems(&self.problems.list(state, Ok(shortfalls.unwrap_or_default())));
+
         let reports = Arc::clone(&self.reports.borrow());
         gauge!("helixflow_duplicate_nodes").set(reports.duplicates(Instant::now()).count() as f64);
         power::usage(state, &reports, Instant::now()).iter().for_each(power::set_gauges);
         set_nodes(state, |id| match reports.age(id, Instant::now()) {
-            age if age.unwrap_or_else(|| self.started.elapsed()) >= self.lease => "silent",
+            age if age.unwrap_or_else(|| self.problems.started.elapsed()) >= self.problems.lease => "silent",
             _ if reports.unreachable().contains(&id) => "unreachable",
             _ => "live",
         });
@@ -114,6 +115,22 @@ fn set_raft(raft: &RaftStatus) {
 
     if let Some(age) = raft.quorum_age {
         gauge!("helixflow_raft_quorum_age_seconds").set(age.as_secs_f64());
+    }
+}
+
+fn set_problems(problems: &[ClusterProblem]) {
+    for severity in [ProblemSeverity::Info, ProblemSeverity::Warning, ProblemSeverity::Critical] {
+        let count = problems.iter().filter(|problem| problem.severity == severity).count();
+        gauge!("helixflow_problems", "severity" => severity.to_string()).set(count as f64);
+    }
+
+    for problem in problems {
+        let labels = [
+            ("problem", problem.name.clone()),
+            ("subject", problem.subject.clone()),
+            ("severity", problem.severity.to_string()),
+        ];
+        gauge!("helixflow_problem_start_timestamp_seconds", &labels).set((problem.since.0 / 1000) as f64);
     }
 }
 

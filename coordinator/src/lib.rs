@@ -4,7 +4,8 @@
 //! between regions; `reconcile` compares both with the desired state and proposes changes; `cluster` serves operators and
 //! nodes; `certificates` lets machines and operators join; `access` knows clients by their keys and tokens, and `quotas` shares
 //! their rate limits between coordinators; `records` says who has done what; `membership_monitor` keeps this coordinator's own
-//! membership correct. [`CoordinatorConfig::open_offline`] opens the data directory of a stopped coordinator.
+//! membership correct; `problems` lists what is wrong, and `notifications` tells webhooks of it.
+//! [`CoordinatorConfig::open_offline`] opens the data directory of a stopped coordinator.
 
 mod access;
 pub mod agent_settings;
@@ -22,12 +23,14 @@ mod gauges;
 mod http;
 mod membership_monitor;
 mod models;
+mod notifications;
 mod offline;
 mod offload;
 mod operations;
 mod outdated_peers;
 mod ports;
 mod power;
+mod problems;
 mod quotas;
 mod reconcile;
 mod records;
@@ -47,7 +50,9 @@ pub use error::CoordinatorError;
 pub use helixflow_cache::SemanticCacheConfig;
 pub use helixflow_gateway::quotas::{OnRedisFailure, RedisConfig, RedisError, RedisMode};
 pub use helixflow_gateway::{CorsConfig, RoutingView};
+pub use helixflow_policy::problems::{ClusterProblem, ProblemSeverity, certificate_problem};
 pub use helixflow_policy::state::NOBODY;
 pub use helixflow_raft::{self as raft, OfflineDataDir};
 pub use helixflow_records::RecordsConfig;
+pub use notifications::{NotificationsConfig, WebhookTransport};
 pub use ports::Addresses;

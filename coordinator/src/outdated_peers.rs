@@ -15,7 +15,7 @@ use tonic::Code;
 
 use crate::digests::CHANNEL_OPTIONS;
 use crate::error::CoordinatorError;
-use crate::operations::storage::describe_storage;
+use crate::problems::health::describe_storage;
 
 /// Fails if one of the other members answers as an outdated release.
 pub(crate) async fn check(

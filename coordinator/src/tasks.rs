@@ -55,11 +55,13 @@ use crate::error::CoordinatorError;
 use crate::gauges::Gauges;
 use crate::http::HttpState;
 use crate::membership_monitor::{self, MembershipMonitor};
+use crate::notifications::{LogKeeper, Receivers};
 use crate::offload::Offloaded;
-use crate::operations::{self, LogRelay, StorageMonitor};
+use crate::operations::{self, LogRelay};
 use crate::ports::Addresses;
+use crate::problems::{HealthMonitor, Problems};
 use crate::quotas::QuotaLedger;
-use crate::reconcile::{MAX_DEMAND_REPORTS, Reconciler};
+use crate::reconcile::{LastPlan, MAX_DEMAND_REPORTS, Reconciler};
 use crate::records::{Audited, Auditor};
 use crate::telemetry::MAX_REPORT_BYTES;
 use crate::threads::Threads;
@@ -80,6 +82,8 @@ pub(crate) struct Tasks {
     pub(crate) drained: CancellationToken,
     pub(crate) running: JoinSet<Result<(), CoordinatorError>>,
     pub(crate) recorder: Recorder,
+    pub(crate) receivers: Arc<Receivers>,
+    pub(crate) health: HealthMonitor,
     /// What writes the records. It outlasts the other tasks, whose last requests it records.
     pub(crate) recording: JoinSet<()>,
 }
@@ -134,7 +138,8 @@ impl Tasks {
         let backups =
             config.backups.clone().map(|backups| BackupStore::open(backups, &config.cluster)).transpose()?;
         if let Some(store) = backups.clone() {
-            self.run_until_stopped(Box::pin(BackupSchedule::new(store, raft.clone(), env.clone()).run()));
+            let schedule = BackupSchedule::new(store, raft.clone(), env.clone(), self.health.backup.clone());
+            self.run_until_stopped(Box::pin(schedule.run()));
         }
 
         let cache =
@@ -320,6 +325,7 @@ impl Tasks {
         let plan = LeaderPlan::new(raft, telemetry.watch(), planned.clone(), to_leader, &self.env, name);
         self.run_until_stopped(cluster::report_demand(plan.clone(), gateway.wake_queue()));
 
+        let problems = self.watch_problems(&telemetry, planned.clone(), threads);
         let auditor = Auditor::new(self.recorder.clone(), self.raft.state(), Arc::clone(&random));
         let members = self.member_routes(&telemetry, liveness, ledger);
         let operations = self.operations_service(gateway.routing(), Arc::clone(&stores.batches));
@@ -328,7 +334,8 @@ impl Tasks {
         let routes = certificates.add_to(routes, &auditor);
         let routes = routes
             .add_service(Audited(ConsoleServiceServer::from_arc(Arc::clone(&console)), Arc::clone(&auditor)));
-        let other_routes = self.add_operator_routes(routes, &telemetry, plan, &auditor, operations);
+        let other_routes =
+            self.add_operator_routes(routes, &telemetry, plan, &auditor, operations, problems.clone());
 
         let find_client = self.find_client();
         if let Some(api) = api {
@@ -336,15 +343,12 @@ impl Tasks {
             self.serve_api(api, runtimes, &gateway, &find_client, &other_routes, &console);
         }
 
-        let lease = self.config.timings.node_lease;
-        let started = Instant::now();
         let gauges = Gauges {
             routing: gateway.routing(),
             wake_queue: gateway.wake_queue(),
             reports: telemetry.watch(),
             planned,
-            lease,
-            started,
+            problems,
         };
 
         let views = (gauges, gateway.requests());
@@ -361,6 +365,45 @@ impl Tasks {
 
         self.run_gateway(gateway, runtimes);
         Ok(views)
+    }
+
+    /// Starts the observation of problems and the notifications, and returns what lists the problems.
+    fn watch_problems(
+        &mut self,
+        telemetry: &Telemetry,
+        planned: watch::Receiver<Option<LastPlan>>,
+        threads: &Threads,
+    ) -> Problems {
+        let hello = Hello::new(self.config.cluster.clone());
+        let disk_runtime = threads.disk.handle();
+        self.run_until_stopped(Box::pin(self.health.clone().run(
+            self.raft.state(),
+            hello,
+            disk_runtime.clone(),
+        )));
+
+        let problems = Problems {
+            raft: self.raft.clone(),
+            reports: telemetry.watch(),
+            advice: self.advice.clone(),
+            health: Some(self.health.clone()),
+            lease: self.config.timings.node_lease,
+            started: Instant::now(),
+            clock: Arc::clone(&self.env.wall_clock),
+            monitor: Arc::default(),
+        };
+
+        let keeper = LogKeeper {
+            problems: problems.clone(),
+            receivers: Arc::clone(&self.receivers),
+            planned,
+            env: self.env.clone(),
+            data_dir: self.config.data_dir.clone(),
+            disk_runtime: disk_runtime.clone(),
+        };
+        self.run_until_stopped(Box::pin(keeper.run()));
+
+        problems
     }
 
     fn console(
@@ -548,17 +591,15 @@ impl Tasks {
         leader_plan: LeaderPlan,
         auditor: &Arc<Auditor>,
         operations: operations::Service,
+        problems: Problems,
     ) -> Routes {
         let cluster = cluster::Service::new(
             self.config.cluster.clone(),
             telemetry.clone(),
             leader_plan.clone(),
-            self.advice.clone(),
-            self.config.timings.node_lease,
-            Arc::clone(&self.env.wall_clock),
+            problems,
             self.stop.clone(),
-        )
-        .with_storage(operations.storage.clone());
+        );
 
         let deployments = cluster::Deployments {
             plan: leader_plan.clone(),
@@ -580,11 +621,8 @@ impl Tasks {
             .add_service(cluster)
     }
 
-    fn operations_service(&mut self, routing: RoutingView, batches: Arc<Batches>) -> operations::Service {
+    fn operations_service(&self, routing: RoutingView, batches: Arc<Batches>) -> operations::Service {
         let hello = Hello::new(self.config.cluster.clone());
-        let storage = StorageMonitor::new(&self.config, self.env.clone(), self.recorder.clone());
-        self.run_until_stopped(storage.clone().run(self.raft.state(), hello.clone()));
-
         let weights = operations::WeightsRelay {
             raft: self.raft.clone(),
             network: Arc::clone(&self.env.network),
@@ -599,7 +637,16 @@ impl Tasks {
         };
 
         let logs = LogRelay::new(self.raft.state(), Arc::clone(&self.env.network), hello, self.stop.clone());
-        operations::Service { raft: self.raft.clone(), routing, logs, diagnostics, storage, weights, batches }
+        operations::Service {
+            raft: self.raft.clone(),
+            routing,
+            logs,
+            diagnostics,
+            health: self.health.clone(),
+            receivers: Arc::clone(&self.receivers),
+            weights,
+            batches,
+        }
     }
 
     fn model_service(&self) -> models::Service {

@@ -13,6 +13,7 @@ pub mod limits;
 pub mod net;
 mod random;
 pub mod runtime;
+pub mod secrets;
 pub mod sentry;
 pub mod service;
 

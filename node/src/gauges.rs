@@ -12,8 +12,8 @@ use std::sync::Arc;
 
 use futures::{Stream, StreamExt};
 use helixflow_actors::{ActorKind, ActorReport};
-use helixflow_model::{DataRankReport, NodeReport, ShardPhase, ShardReport};
-use metrics::gauge;
+use helixflow_model::{DataRankReport, ModelId, NodeReport, ShardPhase, ShardReport};
+use metrics::{counter, gauge};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -45,6 +45,7 @@ impl NodeMetrics {
         gauge!("helixflow_node_info", "node_id" => report.node.to_string()).set(1.0);
         report.gpus.iter().for_each(|gpu| gpu::set(gpu, age));
         report.replicas.iter().for_each(set_replica);
+        set_crashes(report);
         self.0.lock().counters.set();
     }
 
@@ -70,6 +71,19 @@ pub(crate) fn export_mailbox_depths(tree: &ActorReport) {
         let waiting: usize =
             actors.iter().filter(|actor| actor.kind == kind).map(|actor| actor.mailbox).sum();
         gauge!("helixflow_actor_mailbox_depth", "actor" => kind.to_string()).set(waiting as f64);
+    }
+}
+
+/// A model without crashes gets a zero, because a rate misses the event with which a series begins.
+fn set_crashes(report: &NodeReport) {
+    let crashes_of =
+        |model: &ModelId| counter!("helixflow_engine_crashes_total", "model" => model.to_string());
+    for replica in &report.replicas {
+        crashes_of(&replica.model).increment(0);
+    }
+
+    for crashes in &report.crashes {
+        crashes_of(&crashes.model).absolute(crashes.count.into());
     }
 }
 

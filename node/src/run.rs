@@ -92,7 +92,7 @@ async fn run_until(
     let gpus = NodeGpus::detect(hardware.as_ref(), &config.simulated).await;
     let identity = node_identity(&config, uuid, config.grpc.advertised(grpc.local_addr()), &gpus).await?;
     tracing::info!(grpc = %grpc.local_addr(), http = %http.local_addr(), advertise = identity.advertise, memory = identity.memory.0, "listening");
-    let plan = node_plan(&config, &env, identity, &gpus);
+    let plan = node_plan(&config, &env, identity, &gpus, tls.clone());
     let ShardLoader { weights, engines, gpu_memory, sleepers, .. } = &*Arc::clone(&plan.host);
     let inspection =
         InspectionGrpcService::new(weights.cache.settings.clone(), Arc::clone(engines), *gpu_memory);
@@ -368,6 +368,7 @@ fn node_plan(
     env: &Env,
     identity: NodeIdentity,
     gpus: &NodeGpus,
+    tls: Option<Arc<Tls>>,
 ) -> NodePlan<ShardLoader> {
     let engines = Arc::new(AttachedEngines::new(config, env.clone(), identity.inventory.gpus.clone()));
     let standby = StandbyLink::default();
@@ -410,5 +411,6 @@ fn node_plan(
         host: Arc::new(loader),
         drain_timeout: config.drain_timeout(),
         env: env.clone(),
+        tls,
     }
 }

@@ -4,12 +4,14 @@
 
 mod gpu;
 mod power;
+mod problem;
 
 use helixflow_model::{Band, RegionStatus, SchedulingState};
 use serde::Serialize;
 
 pub use self::gpu::{ShownDevice, ShownGpu, ShownLimits};
 pub use self::power::ShownPower;
+pub use self::problem::ShownProblem;
 use crate::v1::{self, Consistency, ReplicaPhase};
 
 /// The former name of [`ShownGpu`].
@@ -39,7 +41,10 @@ pub struct ShownStatus {
     pub batches: Vec<ShownBatches>,
     pub violations: Vec<String>,
     pub shortfalls: Vec<String>,
+    /// One sentence for each problem.
     pub warnings: Vec<String>,
+    /// The most severe first; null from a coordinator before 0.1.6, which has only `violations` and `warnings`.
+    pub problems: Option<Vec<ShownProblem>>,
 }
 
 #[derive(Debug, Serialize)]
@@ -226,6 +231,7 @@ impl From<v1::StatusResponse> for ShownStatus {
             violations: wire.violations,
             shortfalls: wire.shortfalls,
             warnings: wire.warnings,
+            problems: wire.problems.map(|list| list.problems.into_iter().map(Into::into).collect()),
         }
     }
 }

@@ -7,7 +7,7 @@
         verify-records verify-answer-cache verify-idle verify-vllm verify-page verify-clients verify-sdk chaos verify-chaos \
         verify-nftables verify-cluster-simulation verify-transformers verify-upgrade verify-studies verify-aiperf verify-usage \
         verify-systemd verify-kubernetes verify-failover verify-request-memory verify-deployments verify-containers fuzz \
-        verify-measurements verify-faults verify-features verify-sglang verify-model-test verify-vllm-versions product-tools
+        verify-measurements verify-notifications verify-faults verify-features verify-sglang verify-model-test verify-vllm-versions product-tools
 
 # The tests of `product` start the binary, the NVML stub, the default model and stand-ins in Python, none of which cargo provides.
 product-tools: build model $(VENV)/installed $(BIN)/kill
@@ -96,6 +96,10 @@ verify-studies: export HELIXFLOW_FULL_COUNTS := 1
 verify-studies: ## Run the whole-cluster simulations of `make test` with their full samples, and the routing study
 	$(MAKE) --no-print-directory test-rust ARGS="-E 'package(helixflow-chaos) & test(/^simulation::tests::/)'"
 	cargo test --workspace --locked --test studies route:: -- --ignored
+
+verify-notifications: export HELIXFLOW_FULL_COUNTS := 1
+verify-notifications: ## Simulate 24 outages, which must be notified, and ten hours of drains and rollouts, which must not
+	cargo test --workspace --locked --lib simulation::notification_tests:: -- --nocapture
 
 verify-faults: product-tools ## Run further variants of the faults of `make test`: partitions, kills and rollouts, with adapters and prefill replicas
 	$(PRODUCT_TESTS) -- --ignored --test-threads 2 a_cut_off_coordinator_serves_current_replicas:: adapters_are_served_as_models:: \

@@ -4,6 +4,7 @@
 """
 
 import re
+import textwrap
 from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import cache
@@ -45,7 +46,8 @@ FILES = {
 
 TROUBLESHOOTING = """# Troubleshooting
 
-Begin with `helixflow status`, whose warnings name the next step.
+Begin with `helixflow status`, which lists the [problems](#problems) with their next steps.
+[Notifications](notifications.md) tell you of them without asking.
 
 | question | command |
 |---|---|
@@ -61,6 +63,12 @@ Begin with `helixflow status`, whose warnings name the next step.
 | What does an alert mean? | see the [list of alerts](observability.md#what-to-alert-on) |
 
 The built-in engine writes to the node's own log: `journalctl -u helixflow-node`.
+
+## Problems
+
+Each problem is a warning, unless its section calls it critical or advice. The times are those of the default `delay_s`.
+
+{problems}
 
 ## A replica is not ready
 
@@ -137,7 +145,7 @@ def only(found: list[re.Match[str]], what: str) -> re.Match[str]:
 
 @cache
 def item(name: str) -> Item:
-    pattern = re.compile(rf"((?:^#\[.*\n)+)(?:pub )?(struct|enum) {name} \{{\n((?:.*\n)*?)\}}\n", re.MULTILINE)
+    pattern = re.compile(rf"((?:^#\[.*\n)+)(?:pub\S* )?(struct|enum) {name} \{{\n((?:.*\n)*?)\}}\n", re.MULTILINE)
     found = only([found for text in sources() if f" {name} {{" in text for found in pattern.finditer(text)], name)
     members = [
         Member(part["name"], part["type"] or "", " ".join(part["doc"].replace("///", "").split()), part["attributes"])
@@ -242,12 +250,21 @@ def reasons() -> Iterator[list[str]]:
         yield [f"`{words(reason.name, '_').upper()}`", symptom, cause, step[0].upper() + step[1:]]
 
 
+def problem_sections() -> Iterator[str]:
+    for kind in item("ProblemKind").members:
+        meaning, step = kind.doc.split(" Next step: ")
+        paragraphs = [meaning, f"Next step: {step}"]
+        wrapped = [textwrap.fill(text, 120, break_on_hyphens=False) for text in paragraphs]
+        yield "\n\n".join([f"### {kind.name}", *wrapped])
+
+
 def troubleshooting() -> str:
     phases = [[f"`{phase.name.lower()}`", phase.doc] for phase in item("ShardPhase").members]
     quoted = [re.split(r'(?<!\\)"', shortfall.attributes)[1] for shortfall in item("ShortfallReason").members]
     messages = [text.replace('\\"', '"') for text in quoted]
     return TROUBLESHOOTING.format(
         engines="../reference/attached-engines.md",
+        problems="\n\n".join(problem_sections()),
         phases=table(["phase", "meaning"], phases),
         shortfalls="\n".join("- " + re.sub(r"\{\w*\}", "…", re.sub(r"\\\s+", "", text)) for text in messages),
         reasons=table(["reason", "symptom", "cause", "next step"], list(reasons())),

@@ -15,6 +15,7 @@ use ractor::ActorId;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use crate::crashes::CrashLog;
 use crate::host::ShardStatusText;
 use crate::mailbox::Mailbox;
 use crate::shard::{ShardEvent, ShardMessage};
@@ -48,6 +49,7 @@ pub(crate) struct Shards<R> {
     table: watch::Sender<ShardTable<R>>,
     tree: ActorTree,
     drain_timeout: Duration,
+    crashes: CrashLog,
 }
 
 impl<R> Shards<R> {
@@ -55,8 +57,9 @@ impl<R> Shards<R> {
         table: watch::Sender<ShardTable<R>>,
         tree: ActorTree,
         drain_timeout: Duration,
+        crashes: CrashLog,
     ) -> Self {
-        Self { shards: BTreeMap::new(), incarnation: Incarnation(0), table, tree, drain_timeout }
+        Self { shards: BTreeMap::new(), incarnation: Incarnation(0), table, tree, drain_timeout, crashes }
     }
 
     /// Records the incarnation of the cluster whose desired state is applied from now on.
@@ -272,10 +275,18 @@ impl<R> Shards<R> {
         if let Some(shard) = self.find(fence) {
             shard.status_text.set(error);
             self.table.send_modify(|table| {
-                let Some(ShardSlot { failures, rank, .. }) = table.get_mut(&fence.replica) else { return };
+                let Some(ShardSlot { failures, rank, phase, .. }) = table.get_mut(&fence.replica) else {
+                    return;
+                };
                 *rank = rank.map(|rank| RankReport { blamed, ..rank });
                 failures.count = failures.count.saturating_add(1);
                 failures.last_error = error.chars().take(MAX_ERROR_CHARACTERS).collect();
+
+                // All members of a group fail together, so only its head counts the crash.
+                let is_follower = rank.is_some_and(|rank| rank.rank > 0);
+                if *phase == ShardPhase::Ready && !is_follower {
+                    self.crashes.record(&shard.desired.spec.id, &failures.last_error);
+                }
             });
         }
     }

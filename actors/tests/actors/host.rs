@@ -175,6 +175,7 @@ pub(crate) async fn start_with<'b>(
     };
 
     let plan = NodePlan {
+        tls: None,
         power_limit: None,
         identity,
         coordinators: vec![ADDRESS.to_owned()],

@@ -27,6 +27,8 @@ const DISTANCE: FaultKind = FaultKind::Delay { ms: 15, jitter_ms: 5 };
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(20);
 /// The time in which all processes start, or join.
 const START: Duration = Duration::from_secs(10);
+/// The time in which an engine starts, unless a test sets another.
+const LOAD_TIME: Duration = Duration::from_secs(2);
 
 pub(super) struct SimulatedCluster {
     world: Arc<World>,
@@ -78,6 +80,8 @@ impl SimulatedCluster {
             metrics: PrometheusBuilder::new().build_recorder().handle(),
             states: StateChecker::default(),
             restarts: 0.into(),
+            load_time: LOAD_TIME.into(),
+            inbox: Arc::default(),
             served: Vec::new().into(),
             gpu_conflicts: Vec::new().into(),
             handovers: HandoverLog::default().into(),
@@ -107,6 +111,11 @@ impl SimulatedCluster {
         cluster.world.operator.add_model(model).await?;
         form_groups(&cluster, &experiment.cluster, Some(super::gpus::ENGINE)).await?;
         Ok(cluster)
+    }
+
+    #[cfg(test)]
+    pub(super) fn world(&self) -> &World {
+        &self.world
     }
 
     pub(super) fn states(&self) -> &StateChecker {

@@ -22,6 +22,7 @@ use tokio_util::sync::CancellationToken;
 use super::crash::CrashGuard;
 use super::handovers::HandoverLog;
 use super::states::StateChecker;
+use super::webhooks::{Inbox, notifications};
 use super::{PlantedBug, node};
 use crate::experiment::Member;
 use crate::injection::{InjectedFaults, inject};
@@ -44,6 +45,9 @@ pub(super) struct World {
     pub(super) states: StateChecker,
     pub(super) bug: Option<PlantedBug>,
     pub(super) restarts: AtomicUsize,
+    /// About how long an engine takes to start.
+    pub(super) load_time: Mutex<Duration>,
+    pub(super) inbox: Arc<Inbox>,
     /// When each replica took a request.
     pub(super) served: Mutex<Vec<(Instant, Fence)>>,
     /// The replicas whose engines started on a GPU that was in use.
@@ -139,11 +143,13 @@ impl Machine {
             "cluster": CLUSTER, "id": id, "region": region, "data_dir": "/data", "reflection": false,
             "grpc": { "listen": grpc }, "raft": { "listen": raft }, "http": { "listen": "127.0.0.1:0" },
             "join": Vec::from_iter(world.endpoints.iter().filter(|other| !is_founder && *other != grpc)),
+            "notifications": notifications(),
             // As for regions that are far apart.
             "timings": { "heartbeat_ms": 400, "election_min_ms": 1200, "election_max_ms": 1800 },
         }))?;
 
-        let server = CoordinatorServer::start_simulated(config, env, world.metrics.clone()).await?;
+        let inbox = Arc::clone(&world.inbox);
+        let server = CoordinatorServer::start_simulated(config, env, world.metrics.clone(), inbox).await?;
         let states = server.raft().state();
         tokio::spawn(async move { world.states.follow(states).await });
         Ok(server.serve(stop.cancelled()).await?)

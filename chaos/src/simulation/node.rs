@@ -19,11 +19,13 @@ use helixflow_proto::error::{Reason, status};
 use helixflow_proto::hello::{Hello, HelloLayer};
 use helixflow_proto::v1::generate_response::Event;
 use helixflow_proto::v1::group_service_server::GroupServiceServer;
+use helixflow_proto::v1::inspection_service_server::{InspectionService, InspectionServiceServer};
 use helixflow_proto::v1::shard_service_server::{ShardService, ShardServiceServer};
 use helixflow_proto::v1::{
-    ChoiceEnd, GenerateResponse, ShardEmbedRequest, ShardEmbedResponse, ShardGenerateRequest,
-    ShardTokenizeRequest, ShardTranscribeRequest, ShardTranscribeResponse, StreamEnd, StreamStart,
-    TokenChunk, TokenizeResponse, UpdateHandoverRequest, UpdateHandoverResponse, Usage,
+    ChoiceEnd, FindEngineRequest, FoundEngine, GenerateResponse, InspectModelRequest, InspectedModel,
+    ShardEmbedRequest, ShardEmbedResponse, ShardGenerateRequest, ShardTokenizeRequest,
+    ShardTranscribeRequest, ShardTranscribeResponse, StreamEnd, StreamStart, TokenChunk, TokenizeResponse,
+    UpdateHandoverRequest, UpdateHandoverResponse, Usage,
 };
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -39,7 +41,6 @@ use super::machine::{CLUSTER, Machine, ProcessError, World};
 use super::member::SimulatedMember;
 use super::schedule::MEMORY_MIB;
 
-const LOAD_TIME: Duration = Duration::from_secs(2);
 const WARM_UP_TIME: Duration = Duration::from_secs(1);
 /// Shorter than the interval of heartbeats, so that none is needed between two tokens.
 const TOKEN_TIME: Duration = Duration::from_millis(200);
@@ -86,6 +87,7 @@ pub(super) async fn run(
         host,
         drain_timeout,
         env,
+        tls: None,
     };
 
     let mut actors = NodeActors::start(plan).await?;
@@ -97,8 +99,11 @@ pub(super) async fn run(
 
     let _drains = AbortOnDropHandle::new(tokio::spawn(time_drains(actors.shards())));
     let groups = GroupServiceServer::new(GroupGrpcService { links, shards: actors.shards() });
-    let server =
-        grpc::server().layer(HelloLayer::new(Hello::new(cluster))).add_service(service).add_service(groups);
+    let server = grpc::server()
+        .layer(HelloLayer::new(Hello::new(cluster)))
+        .add_service(service)
+        .add_service(groups)
+        .add_service(InspectionServiceServer::new(Inspection));
     let _server = AbortOnDropHandle::new(tokio::spawn(server.serve_with_incoming(grpc::incoming(port))));
 
     stop.run_until_cancelled(actors.wait_until_ended()).await;
@@ -143,11 +148,15 @@ impl ShardHost for Host {
             self.world.gpu_conflicts.lock().push(desired.fence());
         }
 
+        // No two starts take the same time.
+        let percent = 90 + self.world.env.random.next_u64() % 21;
+        let load_time = *self.world.load_time.lock() * percent as u32 / 100;
+
         let streams = watch::Sender::new(());
         let member =
-            SimulatedMember::start(&self.links, &desired.replica, LOAD_TIME, streams.clone(), notes).await?;
+            SimulatedMember::start(&self.links, &desired.replica, load_time, streams.clone(), notes).await?;
         if member.is_none() {
-            sleep(LOAD_TIME).await;
+            sleep(load_time).await;
         }
 
         Ok(Shard {
@@ -294,6 +303,21 @@ impl Shard {
             Usage { generated_tokens: count, replayed_tokens: earlier.len() as u32, ..Usage::default() };
         events.extend([Event::ChoiceEnd(ChoiceEnd::default()), Event::End(StreamEnd { usage: Some(usage) })]);
         events
+    }
+}
+
+/// Lets admins apply deployments whose models they have inspected themselves.
+struct Inspection;
+
+#[tonic::async_trait]
+impl InspectionService for Inspection {
+    async fn inspect(&self, _: Request<InspectModelRequest>) -> Result<Response<InspectedModel>, Status> {
+        Err(status(Reason::Refused, "the simulation has no hub"))
+    }
+
+    /// An engine without a name is the built-in one.
+    async fn find_engine(&self, _: Request<FindEngineRequest>) -> Result<Response<FoundEngine>, Status> {
+        Ok(Response::new(FoundEngine::default()))
     }
 }
 

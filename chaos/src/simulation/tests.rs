@@ -15,7 +15,7 @@ use crate::experiment::{ActiveFault, Direction, Fault, FaultKind, FaultTarget, T
 use crate::load::{RequestOutcome, prompts, send};
 
 /// Whether to run the full samples of `make verify-studies`.
-fn full_counts() -> bool {
+pub(super) fn full_counts() -> bool {
     std::env::var_os("HELIXFLOW_FULL_COUNTS").is_some_and(|value| value == "1")
 }
 

@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use clap::ValueHint;
-use helixflow_coordinator::CoordinatorConfig;
+use helixflow_coordinator::{ClusterProblem, CoordinatorConfig, ProblemSeverity, certificate_problem};
 use helixflow_env::Env;
 use helixflow_env::config::{decode, expand_path};
 use helixflow_env::consul::ConsulConfig;
 use helixflow_env::net::grpc::ExpectedServer;
 use helixflow_env::net::{Tls, TlsConfig};
-use helixflow_model::{ClusterId, InspectedModel, Role};
+use helixflow_model::{CertificateValidity, ClusterId, InspectedModel, Role, UnixMillis};
 use helixflow_node::{MachineReport, NodeConfig, check_machine};
 use helixflow_records::postgres::check_files;
 use tokio::time::timeout;
@@ -52,7 +52,7 @@ struct Checked {
     /// The coordinators that the process calls first.
     coordinators: Vec<String>,
     consul: Option<ConsulConfig>,
-    /// The findings on a node's machine.
+    /// The findings on a node's machine, or on a coordinator's notifications.
     machine: MachineReport,
 }
 
@@ -81,9 +81,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
 fn check(file: &Path, model: Option<&InspectedModel>) -> anyhow::Result<bool> {
     let env = Env::real();
     let checked = read(&env, file, model)?;
-    let MachineReport { passed, warnings, mut problems } = checked.machine;
-    passed.iter().try_for_each(|line| terminal::line(format_args!("ok       {line}")))?;
-    warnings.iter().try_for_each(|line| terminal::line(format_args!("warning  {line}")))?;
+    let MachineReport { passed, mut warnings, mut problems } = checked.machine;
 
     let tls = match Tls::of_process(checked.tls.as_ref(), &checked.data_dir, &env.disk) {
         Ok(tls) => tls,
@@ -110,13 +108,24 @@ fn check(file: &Path, model: Option<&InspectedModel>) -> anyhow::Result<bool> {
                 _ => "the certificate has expired: join again with a new token".to_owned(),
             });
         }
+
+        for expiry in expiring_certificates(tls, env.wall_clock.now_unix_ms()) {
+            let findings =
+                if expiry.severity == ProblemSeverity::Critical { &mut problems } else { &mut warnings };
+            findings.push(expiry.to_string());
+        }
     }
+
+    passed.iter().try_for_each(|line| terminal::line(format_args!("ok       {line}")))?;
+    warnings.iter().try_for_each(|line| terminal::line(format_args!("warning  {line}")))?;
 
     let keys = |tls: &TlsConfig| {
         let public = tls.public_key.clone().or(tls.public_certificate.clone());
         [Some(tls.key.clone().unwrap_or(tls.certificate.clone())), public]
     };
-    problems.extend(checked.tls.iter().flat_map(keys).flatten().filter_map(|file| exposed(&file)));
+    problems.extend(
+        checked.tls.iter().flat_map(keys).flatten().filter_map(|file| exposed(&file, "the private key")),
+    );
 
     let env = env.with_consul(checked.consul.as_ref());
     let env = tls.into_iter().fold(env, |env, tls| env.with_tls(tls));
@@ -130,32 +139,51 @@ fn check(file: &Path, model: Option<&InspectedModel>) -> anyhow::Result<bool> {
     Ok(problems.is_empty())
 }
 
+/// Judges the public certificate and the CAs. A process renews its own certificate when it starts, so only the end of that one counts.
+fn expiring_certificates(tls: &Tls, now_unix_ms: i64) -> impl Iterator<Item = ClusterProblem> {
+    let now = UnixMillis(now_unix_ms.cast_unsigned());
+    let others = tls.validities().into_iter().filter(|(kind, ..)| *kind != "own");
+
+    others.filter_map(move |(kind, from_unix_s, until_unix_s)| {
+        certificate_problem("this machine", kind, CertificateValidity { from_unix_s, until_unix_s }, now)
+    })
+}
+
 /// Reads either kind of configuration: only a coordinator's has an id.
 fn read(env: &Env, file: &Path, model: Option<&InspectedModel>) -> anyhow::Result<Checked> {
     let text = env.disk.read(file).and_then(decode).with_context(|| format!("reading {}", file.display()))?;
     let is_coordinator = text.parse::<toml::Table>().is_ok_and(|keys| keys.contains_key("id"));
     if is_coordinator {
-        let CoordinatorConfig { cluster, tls, data_dir, join, region, sentry, consul, records, .. } =
-            CoordinatorConfig::load(env.disk.as_ref(), file).map_err(hide_keys)?;
+        let CoordinatorConfig {
+            cluster,
+            tls,
+            data_dir,
+            join,
+            region,
+            sentry,
+            consul,
+            records,
+            notifications,
+            ..
+        } = CoordinatorConfig::load(env.disk.as_ref(), file).map_err(hide_keys)?;
         // Keys in the environment are those of the service, which this command does not have.
         let mut with_file = records.postgres.iter().filter(|postgres| postgres.keys_file.is_some());
         with_file.try_for_each(|postgres| check_files(postgres, env.disk.as_ref()))?;
         sentry.map(|sentry| error_events::options(&sentry, &region)).transpose()?;
 
-        return Ok(Checked {
-            cluster,
-            tls,
-            data_dir,
-            coordinators: join,
-            consul,
-            machine: MachineReport {
-                warnings: model
-                    .map(|_| "model: a coordinator has no engine, so check the model on a node".to_owned())
-                    .into_iter()
-                    .collect(),
-                ..MachineReport::default()
-            },
-        });
+        let mut machine = MachineReport {
+            problems: notifications.unusable_urls(env.disk.as_ref()),
+            ..MachineReport::default()
+        };
+        let secret_files = notifications.secret_files(file).into_iter();
+        machine.warnings.extend(secret_files.filter_map(|file| exposed(file, "a webhook's URL")));
+        if model.is_some() {
+            machine
+                .warnings
+                .push("model: a coordinator has no engine, so check the model on a node".to_owned());
+        }
+
+        return Ok(Checked { cluster, tls, data_dir, coordinators: join, consul, machine });
     }
 
     let config = NodeConfig::load(env.disk.as_ref(), file).map_err(hide_keys)?;
@@ -170,12 +198,12 @@ fn read(env: &Env, file: &Path, model: Option<&InspectedModel>) -> anyhow::Resul
     Ok(Checked { cluster, tls, data_dir, coordinators, consul, machine })
 }
 
-/// Returns a complaint about a file with a private key that others may read.
-fn exposed(file: &Path) -> Option<String> {
+/// Returns a complaint about a file with a secret that others may read.
+fn exposed(file: &Path, secret: &str) -> Option<String> {
     let mode = rustix::fs::stat(file).ok()?.st_mode & OTHERS;
     (mode != 0).then(|| {
         format!(
-            "others can read the private key in {}: run `chmod o= {}`",
+            "others can read {secret} in {}: run `chmod o= {}`",
             file.display(),
             shell_word(&file.display().to_string())
         )

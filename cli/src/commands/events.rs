@@ -3,12 +3,14 @@
 use std::process::ExitCode;
 use std::time::Duration;
 
+use helixflow_client::ClientError;
 use helixflow_proto::v1::ClusterEvent;
 use serde_json::{Value, json};
 use tokio::time::sleep;
+use tonic::Code;
 
 use crate::commands::deployment::with_upgrade_advice;
-use crate::context::endpoint::Target;
+use crate::context::endpoint::{ClusterConnection, Target};
 use crate::context::subject::Subject;
 use crate::output::{terminal, time};
 
@@ -30,7 +32,7 @@ pub(crate) struct Args {
     /// Only faults and the reactions to them
     #[arg(long)]
     warnings: bool,
-    /// Keep printing new events
+    /// Keep printing new events, also across restarts of the coordinators
     #[arg(short, long)]
     follow: bool,
     /// Print JSON, with --follow an object on each line; its keys are stable
@@ -64,20 +66,59 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
         return Ok(ExitCode::SUCCESS);
     }
 
-    let mut events = first.events;
-    let mut last = 0;
+    follow(&connection, args, first.events)
+}
+
+/// Prints these events, and then the new ones until the command is interrupted.
+fn follow(
+    connection: &ClusterConnection,
+    args: &Args,
+    mut events: Vec<ClusterEvent>,
+) -> anyhow::Result<ExitCode> {
+    let mut last = ClusterEvent::default();
+    let mut is_connected = true;
+
     loop {
+        // After a restore the serial numbers repeat, so a later time also marks an event as new.
+        events.retain(|event| event.serial > last.serial || event.time_unix_ms > last.time_unix_ms);
         for event in events.iter().filter(|event| args.selects(event)) {
             terminal::line(if args.json { to_json(event).to_string() } else { cells(event).join("  ") })?;
         }
 
-        last = events.last().map_or(last, |event| event.serial);
+        last = events.pop().unwrap_or(last);
+        let after = if is_connected { last.serial } else { 0 };
         let next = connection.wait(async {
             sleep(POLL_INTERVAL).await;
-            connection.client.events(last).await
+            connection.client.events(after).await
         });
-        events = next?.events;
+
+        match next {
+            Ok(answer) => {
+                if !is_connected {
+                    terminal::message("helixflow: connected again");
+                }
+                is_connected = true;
+                events = answer.events;
+            }
+            Err(error) if is_lasting(&error) => return Err(error.into()),
+            Err(error) => {
+                if is_connected {
+                    terminal::message(format_args!("helixflow: {error}; trying again"));
+                }
+                is_connected = false;
+                events.clear();
+            }
+        }
     }
+}
+
+/// Whether a coordinator has refused the caller, which no waiting cures.
+fn is_lasting(error: &ClientError) -> bool {
+    let code = error.status().map(tonic::Status::code);
+    matches!(
+        code,
+        Some(Code::Unauthenticated | Code::PermissionDenied | Code::Unimplemented | Code::FailedPrecondition)
+    )
 }
 
 fn print_all(events: &[&ClusterEvent], as_json: bool) -> anyhow::Result<()> {

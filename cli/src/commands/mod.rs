@@ -34,6 +34,7 @@ pub(crate) mod key;
 pub(crate) mod logs;
 pub(crate) mod model;
 pub(crate) mod node;
+pub(crate) mod notifications;
 pub(crate) mod plan;
 pub(crate) mod power;
 pub(crate) mod recipe;

@@ -11,9 +11,9 @@ pub(crate) use table::models as models_table;
 
 use std::process::ExitCode;
 
-use anyhow::Context;
+use anyhow::{Context, ensure};
 use helixflow_env::Env;
-use helixflow_proto::shown::ShownStatus;
+use helixflow_proto::shown::{ShownProblem, ShownStatus};
 
 use crate::context::endpoint::Target;
 use crate::context::operator::OperatorFolder;
@@ -28,8 +28,18 @@ pub(crate) struct Args {
     /// Linearizable read, confirmed by a majority of coordinators; without it, one coordinator answers from its local state
     #[arg(long)]
     confirmed: bool,
+    /// Exit with 1 while a critical problem lasts; with --check=warning, also while a warning does
+    #[arg(long, value_name = "SEVERITY", num_args = 0..=1, require_equals = true, default_missing_value = "critical")]
+    check: Option<CheckedSeverity>,
     #[command(flatten)]
     target: Target,
+}
+
+/// The lowest severity that fails `--check`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+enum CheckedSeverity {
+    Warning,
+    Critical,
 }
 
 pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
@@ -54,5 +64,27 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
         terminal::write(table::render(&status))?;
     }
 
+    if let Some(severity) = args.check {
+        check(&status, severity)?;
+    }
+
     Ok(ExitCode::SUCCESS)
+}
+
+/// Fails with the names of the problems of this severity or a higher one.
+fn check(status: &ShownStatus, severity: CheckedSeverity) -> anyhow::Result<()> {
+    let problems = status.problems.as_ref().with_context(|| {
+        format!("coordinator-{} does not list problems: upgrade it to 0.1.6 or later", status.coordinator)
+    })?;
+
+    let is_serious = |problem: &&ShownProblem| {
+        problem.severity == "critical"
+            || (problem.severity == "warning" && severity == CheckedSeverity::Warning)
+    };
+    let serious = problems.iter().filter(is_serious);
+    let names: Vec<String> =
+        serious.map(|problem| format!("{} for {}", problem.name, problem.subject)).collect();
+
+    ensure!(names.is_empty(), "the check has failed: {}", terminal::escape(&names.join(", ")));
+    Ok(())
 }

@@ -11,6 +11,7 @@ use clap::ValueHint;
 use futures::{StreamExt, stream};
 use helixflow_client::{Client, ClientError, ClientOptions};
 use helixflow_env::config::expand_path;
+use helixflow_env::secrets::{mask_text, mask_values};
 use helixflow_env::{Disk, Env};
 use helixflow_model::Recipe;
 use helixflow_proto::shown::ShownStatus;
@@ -24,7 +25,6 @@ use crate::commands::deployment::{self, with_upgrade_advice};
 use crate::commands::events;
 use crate::context::endpoint::{ClusterConnection, Target};
 use crate::context::reports;
-use crate::context::secrets::{mask_text, mask_values};
 use crate::output::terminal;
 
 /// The time limit of a call. A bundle is mostly wanted when something hangs.
@@ -118,7 +118,7 @@ impl Bundle {
             return false;
         };
 
-        self.add_json("status.json", "coordinators, nodes, replicas and warnings", Ok(json!(status)));
+        self.add_json("status.json", "coordinators, nodes, replicas and problems", Ok(json!(status)));
         let gpus = status.nodes.iter().map(|node| (format!("node-{}", node.id), json!(node.gpus)));
         self.add_json("gpus.json", "each GPU with its readings, limits and faults", Ok(gpus.collect()));
 

@@ -17,5 +17,4 @@ pub(crate) mod machine;
 pub(crate) mod node_setup;
 pub(crate) mod operator;
 pub(crate) mod reports;
-pub(crate) mod secrets;
 pub(crate) mod subject;

@@ -1,4 +1,4 @@
-//! Redacts DSN keys and database passwords from configuration errors.
+//! Redacts DSN keys, database passwords and the paths of webhooks from configuration errors.
 
 use anyhow::anyhow;
 use helixflow_env::config::ConfigError;
@@ -9,7 +9,11 @@ pub(crate) fn hide_keys(error: ConfigError) -> anyhow::Error {
     let (ConfigError::Parse { source, .. } | ConfigError::Overridden { source, .. }) = &error else {
         return error.into();
     };
-    let Ok(keys) = Regex::new(r#"postgres(ql)?://[^"\s]+|[\w:%-]+@|[0-9a-f]{32}"#) else {
+
+    let keys = Regex::new(r#"postgres(ql)?://[^"\s]+|[\w:%-]+@|[0-9a-f]{32}"#);
+    // The second form is a URL without its scheme or its quotes.
+    let paths = Regex::new(r#"(?<host>(?:https?://|url\s*=\s*["']?)[\w.:@*\[\]-]*\w[/?])(?<path>[^\s"']+)"#);
+    let Some((keys, paths)) = keys.ok().zip(paths.ok()) else {
         return anyhow!("{error}");
     };
 
@@ -18,5 +22,11 @@ pub(crate) fn hide_keys(error: ConfigError) -> anyhow::Error {
         "KEY@" => "KEY@".to_owned(),
         key => key.replace(|c: char| c != '@', "*"),
     };
-    anyhow!("{error}: {}", keys.replace_all(&source.to_string(), stars))
+    let without_path = |url: &Captures<'_>| match &url["path"] {
+        "PROJECT" => url[0].to_owned(),
+        path => format!("{}{}", &url["host"], "*".repeat(path.chars().count())),
+    };
+
+    let text = source.to_string();
+    anyhow!("{error}: {}", paths.replace_all(&keys.replace_all(&text, stars), without_path))
 }

@@ -10,13 +10,13 @@ use helixflow_coordinator::CoordinatorConfig;
 use helixflow_env::Env;
 use helixflow_env::config::expand_path;
 use helixflow_env::runtime::DedicatedRuntime;
+use helixflow_env::secrets::masked_config;
 use helixflow_node::NodeConfig;
 use helixflow_node::device::DriverProgram;
 use metrics_exporter_prometheus::PrometheusHandle;
 use rustix::process::{Pid, Signal, getppid, set_parent_process_death_signal};
 
 use crate::context::interrupt::Interrupt;
-use crate::context::secrets::masked_config;
 use crate::daemon::config_error::hide_keys;
 use crate::daemon::service::{Daemon, Origin, Service};
 use crate::daemon::telemetry;

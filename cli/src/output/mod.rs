@@ -6,6 +6,7 @@
 
 pub(crate) mod exit_code;
 pub(crate) mod gpu_cell;
+pub(crate) mod problems;
 pub(crate) mod progress;
 pub(crate) mod terminal;
 pub(crate) mod time;

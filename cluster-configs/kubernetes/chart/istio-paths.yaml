@@ -12,6 +12,7 @@ coordinator:
   - /helixflow.v1.DigestService/*
   - /helixflow.v1.IdentityService/WatchTrust
   - /helixflow.v1.InferenceService/*
+  - /helixflow.v1.OperationsService/DescribeHealth
   - /helixflow.v1.OperationsService/DescribeStorage
   - /helixflow.v1.PlacementService/*
   - /helixflow.v1.QuotaService/*
@@ -90,5 +91,6 @@ operator:
   - /helixflow.v1.OperationsService/ReadLogs
   - /helixflow.v1.OperationsService/RemoveNode
   - /helixflow.v1.OperationsService/SetPowerBudgets
+  - /helixflow.v1.OperationsService/TestNotifications
   - /helixflow.v1.RecordService/ReadRecords
   - /inference.GRPCInferenceService/*

@@ -77,7 +77,7 @@ impl LeaderPlan {
     /// Returns the shortfalls of the leader's last plan, or why they are unknown.
     pub(super) async fn shortfalls(&self, context: &CallContext) -> Result<Vec<String>, String> {
         let deadline = deadline_within(context, LEADER_TIMEOUT);
-        let answer = match self.leader() {
+        match self.leader() {
             Ok(Leader::This) => self.last(deadline).await.map(|last| last.shortfalls),
             Ok(Leader::Other(id, mut client)) => {
                 let call = client.list_shortfalls(request(ListShortfallsRequest {}, context, deadline));
@@ -89,8 +89,7 @@ impl LeaderPlan {
                 })
             }
             Err(error) => Err(error),
-        };
-        answer.map_err(|error| format!("missing replicas are unknown, since {error}"))
+        }
     }
 
     /// Returns what the leader would plan after these changes.

@@ -18,7 +18,6 @@ mod status;
 mod tenants;
 #[cfg(test)]
 mod tests;
-mod warnings;
 mod watch;
 mod writes;
 

@@ -1,14 +1,12 @@
 //! ClusterService handlers: each reads its request, calls the module of its subject, and responds.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures::StreamExt;
 use futures::stream::BoxStream;
-use helixflow_env::WallClock;
 use helixflow_gateway::telemetry::{NodeReports, Telemetry};
 use helixflow_model::{ClusterId, CoordinatorId, NodeId, Region};
-use helixflow_policy::failover::Advice;
+use helixflow_policy::problems::ProblemKind;
 use helixflow_policy::state::{ClusterState, Command, CommandOutcome, CommandRefusal, SESSION_TTL, Voting};
 use helixflow_proto::context::CallContext;
 use helixflow_proto::error::{Reason, invalid_argument, status};
@@ -43,11 +41,10 @@ use super::leader_plan::LeaderPlan;
 use super::members;
 use super::status::Sources;
 use super::tenants;
-use super::warnings::{node_warnings, storage_warnings, warnings};
 use super::watch::{desired_states, quorum_lost};
 use super::writes::{self, context, unexpected_outcome};
 use crate::certificates::check_node;
-use crate::operations::StorageMonitor;
+use crate::problems::{HealthMonitor, Problems};
 
 /// Progress messages of an addition that may wait to be read.
 const PROGRESS_BUFFER: usize = 4;
@@ -59,55 +56,31 @@ pub(crate) struct Service {
     state: watch::Receiver<Arc<ClusterState>>,
     telemetry: Telemetry,
     reports: watch::Receiver<Arc<NodeReports>>,
-    storage: Option<StorageMonitor>,
     plan: LeaderPlan,
-    advice: watch::Receiver<Option<Advice>>,
-    lease: Duration,
-    started: Instant,
-    clock: Arc<dyn WallClock>,
+    problems: Problems,
     stop: CancellationToken,
 }
 
 impl Service {
-    /// Serves the replicated state, the latest reports, the leader's plan and the latest advice on timings. A node that has
-    /// not reported for `lease` is shown as silent; `clock` dates backups; `stop` ends the streams.
+    /// Serves the replicated state, the latest reports, the leader's plan and the problems. `stop` ends the streams.
     pub(crate) fn new(
         cluster: ClusterId,
         telemetry: Telemetry,
         plan: LeaderPlan,
-        advice: watch::Receiver<Option<Advice>>,
-        lease: Duration,
-        clock: Arc<dyn WallClock>,
+        problems: Problems,
         stop: CancellationToken,
     ) -> Self {
         let raft = plan.raft.clone();
         let state = raft.state();
         let reports = telemetry.watch();
-        let started = Instant::now();
-        Self {
-            cluster,
-            state,
-            raft,
-            telemetry,
-            reports,
-            storage: None,
-            plan,
-            advice,
-            lease,
-            started,
-            clock,
-            stop,
-        }
+        Self { cluster, raft, state, telemetry, reports, plan, problems, stop }
     }
 
-    /// Adds the coordinators' disks to the status.
-    pub(crate) fn with_storage(self, storage: StorageMonitor) -> Self {
-        Self { storage: Some(storage), ..self }
-    }
-
-    /// Returns what an operator should change, as far as this coordinator knows.
-    fn warnings(&self) -> Vec<String> {
-        warnings(&self.state.borrow(), &self.raft.status(), *self.advice.borrow())
+    /// Returns one sentence for each problem of the Raft group.
+    fn group_warnings(&self) -> Vec<String> {
+        let mut problems = self.problems.list(&self.problems.state(), Ok(Vec::new()));
+        problems.retain(|problem| problem.kind().is_some_and(ProblemKind::concerns_group));
+        problems.iter().map(ToString::to_string).collect()
     }
 }
 
@@ -126,33 +99,23 @@ impl ClusterService for Service {
         let context = context(&request)?;
         let consistency = freshness::consistency(request.get_ref().consistency, Consistency::Stale)?;
         let reading = self.raft.read(consistency, context.clone()).await?;
-        let mut shortfalls = Vec::new();
-        let mut unknown = None;
 
-        if reading.state.identity().is_some() {
-            match self.plan.shortfalls(&context).await {
-                Ok(known) => shortfalls = known,
-                Err(error) => unknown = Some(error),
-            }
-        }
+        let is_bootstrapped = reading.state.identity().is_some();
+        let shortfalls = if is_bootstrapped { self.plan.shortfalls(&context).await } else { Ok(Vec::new()) };
+        let problems = self.problems.list(&reading.state, shortfalls.clone());
 
         let reports = Arc::clone(&self.reports.borrow());
-        let storage = self.storage.as_ref().map(StorageMonitor::all).unwrap_or_default();
-        let mut warnings = self.warnings();
-        warnings.extend(unknown);
-        warnings.extend(storage_warnings(&storage));
-        warnings.extend(node_warnings(&reading.state, &reports, Instant::now()));
-
+        let storage = self.problems.health.as_ref().map(HealthMonitor::storage).unwrap_or_default();
         let sources = Sources {
             cluster: &self.cluster,
             raft: &self.raft.status(),
             reading: &reading,
             reports: &reports,
-            shortfalls,
-            warnings,
+            shortfalls: shortfalls.unwrap_or_default(),
+            problems,
             storage: &storage,
-            lease: self.lease,
-            started: self.started,
+            lease: self.problems.lease,
+            started: self.problems.started,
             now: Instant::now(),
         };
         Ok(Response::new(sources.into_response()))
@@ -329,7 +292,7 @@ impl ClusterService for Service {
     ) -> Result<Response<ListTenantsResponse>, Status> {
         let reading = self.raft.read(Consistency::Confirmed, context(&request)?).await?;
         Ok(Response::new(ListTenantsResponse {
-            tenants: tenants::summaries(&reading.state, self.clock.now_unix_ms()),
+            tenants: tenants::summaries(&reading.state, self.problems.clock.now_unix_ms()),
         }))
     }
 
@@ -366,7 +329,7 @@ impl ClusterService for Service {
         request: Request<ListCoordinatorsRequest>,
     ) -> Result<Response<ListCoordinatorsResponse>, Status> {
         let context = CallContext::of(&request)?;
-        Ok(Response::new(members::list(&self.raft, context, self.warnings()).await))
+        Ok(Response::new(members::list(&self.raft, context, self.group_warnings()).await))
     }
 
     type AddCoordinatorStream = BoxStream<'static, Result<AddCoordinatorProgress, Status>>;
@@ -422,7 +385,7 @@ impl ClusterService for Service {
 
     async fn backup(&self, request: Request<BackupRequest>) -> Result<Response<Self::BackupStream>, Status> {
         let reading = self.raft.read(Consistency::Confirmed, context(&request)?).await?;
-        let chunks = backup::chunks(reading.state, self.clock.now_unix_ms())?;
+        let chunks = backup::chunks(reading.state, self.problems.clock.now_unix_ms())?;
         Ok(Response::new(futures::stream::iter(chunks.map(Ok)).boxed()))
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use helixflow_gateway::telemetry::NodeReports;
 use helixflow_model::{ClusterId, CoordinatorId, Fence, ModelSpec, NodeId, Region, ReplicaId};
 use helixflow_policy::check::check;
-use helixflow_policy::power::PowerUsage;
+use helixflow_policy::problems::ClusterProblem;
 use helixflow_policy::state::{
     BatchBacklog, ClusterState, Coordinator, Heat, HeatRecord, ModelKey, Node, NodeHealth, RegionRecord,
     Replica, Shard,
@@ -14,7 +14,7 @@ use helixflow_policy::state::{
 use helixflow_proto::convert::model_to_wire;
 use helixflow_proto::v1::{
     self, Band, CoordinatorStatus, CoordinatorStorage, Duty, ModelStatus, NodeHeat, NodeReport, NodeStatus,
-    PlacedPart, PlacedReplica, RegionState, ReplicaPhase, ReplicaReport, StatusResponse,
+    PlacedPart, PlacedReplica, ProblemList, RegionState, ReplicaPhase, ReplicaReport, StatusResponse,
 };
 use helixflow_raft::{RaftStatus, ReadResult};
 use tokio::time::Instant;
@@ -22,6 +22,7 @@ use tokio::time::Instant;
 use super::freshness::{freshness, millis};
 use super::member::to_wire;
 use crate::power;
+use crate::problems::problem_to_wire;
 
 /// What a status is made from.
 pub(super) struct Sources<'a> {
@@ -32,7 +33,7 @@ pub(super) struct Sources<'a> {
     pub(super) storage: &'a BTreeMap<CoordinatorId, CoordinatorStorage>,
     /// Of the leader's last plan.
     pub(super) shortfalls: Vec<String>,
-    pub(super) warnings: Vec<String>,
+    pub(super) problems: Vec<ClusterProblem>,
     /// The time without a report after which a node counts as silent.
     pub(super) lease: Duration,
     /// When this coordinator began to receive reports.
@@ -62,7 +63,10 @@ impl Sources<'_> {
             violations: check(state).into_iter().map(|violation| violation.0).collect(),
             freshness: Some(freshness(reading)),
             shortfalls: self.shortfalls,
-            warnings: self.warnings.into_iter().chain(usage.iter().filter_map(PowerUsage::warning)).collect(),
+            warnings: self.problems.iter().map(ToString::to_string).collect(),
+            problems: Some(ProblemList {
+                problems: self.problems.into_iter().map(problem_to_wire).collect(),
+            }),
             power: usage.into_iter().map(power::to_wire).collect(),
             regions: regions(state),
             batches: state.batches().backlog().into_iter().map(backlog).collect(),
@@ -256,7 +260,7 @@ mod tests {
             }),
             storage: &BTreeMap::new(),
             shortfalls: Vec::new(),
-            warnings: Vec::new(),
+            problems: Vec::new(),
             lease: LEASE,
             started: Instant::now(),
             now: Instant::now() + silence,

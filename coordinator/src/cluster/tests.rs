@@ -1,7 +1,5 @@
 //! Tests of ClusterService on a Raft group without a membership monitor, so that a test chooses its member's feature level.
 
-use std::sync::Arc;
-
 use helixflow_env::Env;
 use helixflow_env::net::grpc;
 use helixflow_gateway::telemetry::Telemetry;
@@ -19,6 +17,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::Request;
 
 use super::{LeaderPlan, Service};
+use crate::problems::Problems;
 
 const US: CoordinatorId = CoordinatorId(1);
 
@@ -73,10 +72,8 @@ async fn a_model_of_a_new_architecture_waits_until_every_coordinator_is_upgraded
     );
 
     let reports = Telemetry::default();
-    let advice = watch::channel(None).1;
-    let lease = Timings::default().node_lease;
-    let clock = Arc::clone(&env.wall_clock);
-    let service = Service::new(cluster(), reports, plan, advice, lease, clock, CancellationToken::new());
+    let problems = Problems::of_raft_alone(raft.clone(), &env);
+    let service = Service::new(cluster(), reports, plan, problems, CancellationToken::new());
     let add_at = async |level, architecture: &str| {
         let coordinator = Coordinator { level, ..registration.clone() };
         raft.propose(Command::RegisterCoordinator { id: US, coordinator }, context()).await.expect("a write");

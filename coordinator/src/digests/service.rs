@@ -203,6 +203,11 @@ mod tests {
     fn a_digest_of_the_largest_cluster_is_within_the_message_limit() {
         let each = (MAX_REPLICAS / MAX_NODES) as u64;
         let report = NodeReport {
+            crashes: Vec::new(),
+            certificate: Some(helixflow_model::CertificateValidity {
+                from_unix_s: 1_800_000_000,
+                until_unix_s: 1_800_600_000,
+            }),
             standby: None,
             power: None,
             zone: None,

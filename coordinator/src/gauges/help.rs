@@ -6,6 +6,9 @@ use helixflow_env::exposition::HelpTexts;
 pub(crate) const HELP: HelpTexts = &[
     ("helixflow_nodes", "Nodes of a region by their health."),
     ("helixflow_node_lost", "Always 1: this node is lost, and no admin has drained it."),
+    ("helixflow_problems", "The problems that the status lists."),
+    ("helixflow_problem_start_timestamp_seconds", "When a problem began."),
+    ("helixflow_notifications_total", "Requests to webhooks and to the heartbeat's monitor."),
     ("helixflow_duplicate_nodes", "Nodes whose identity a second machine claims."),
     ("helixflow_region_status", "1 for the present status of a region, 0 for the others."),
     ("helixflow_region_set_by_operator", "1 if an admin has set the status of the region."),

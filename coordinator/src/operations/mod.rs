@@ -1,8 +1,8 @@
-//! `OperationsService`: events, engine logs, diagnostics, cached weights, power budgets, batches, the removal of nodes, unready models, and the state of the coordinators' disks.
+//! `OperationsService`: events, engine logs, diagnostics, test notifications, cached weights, power budgets, batches, the removal of
+//! nodes, unready models, and this coordinator's health.
 
 mod diagnostics;
 mod logs;
-pub(crate) mod storage;
 mod weights;
 
 use std::collections::BTreeMap;
@@ -16,10 +16,11 @@ use helixflow_proto::context::CallContext;
 use helixflow_proto::v1::operations_service_server::OperationsService;
 use helixflow_proto::v1::{
     AdoptBatchFilesRequest, AdoptBatchFilesResponse, BatchProgress, BatchRequest, ClusterEvent,
-    CoordinatorStorage, DescribeProcessRequest, DescribeStorageRequest, KillEngineRequest,
-    KillEngineResponse, ListBatchesRequest, ListBatchesResponse, ListEventsRequest, ListEventsResponse,
-    ListUnreadyModelsRequest, ListUnreadyModelsResponse, ProcessDescription, ReadLogsRequest,
-    RemoveNodeRequest, RemoveNodeResponse, SetPowerBudgetsRequest, SetPowerBudgetsResponse, UnreadyModel,
+    CoordinatorHealth, CoordinatorStorage, DescribeHealthRequest, DescribeProcessRequest,
+    DescribeStorageRequest, KillEngineRequest, KillEngineResponse, ListBatchesRequest, ListBatchesResponse,
+    ListEventsRequest, ListEventsResponse, ListUnreadyModelsRequest, ListUnreadyModelsResponse,
+    ProcessDescription, ReadLogsRequest, RemoveNodeRequest, RemoveNodeResponse, SetPowerBudgetsRequest,
+    SetPowerBudgetsResponse, TestNotificationsRequest, TestNotificationsResponse, UnreadyModel,
     WeightsRequest, WeightsResponse,
 };
 use helixflow_raft::Handle;
@@ -27,10 +28,11 @@ use tonic::{Request, Response, Status};
 
 pub(crate) use self::diagnostics::DiagnosticsRelay;
 pub(crate) use self::logs::LogRelay;
-pub(crate) use self::storage::StorageMonitor;
 use self::weights::CacheAction;
 pub(crate) use self::weights::WeightsRelay;
 use crate::cluster::{check_outcome, context};
+use crate::notifications::Receivers;
+use crate::problems::HealthMonitor;
 
 /// Serves admins, nodes and other coordinators.
 pub(crate) struct Service {
@@ -38,7 +40,8 @@ pub(crate) struct Service {
     pub(crate) routing: RoutingView,
     pub(crate) logs: LogRelay,
     pub(crate) diagnostics: DiagnosticsRelay,
-    pub(crate) storage: StorageMonitor,
+    pub(crate) health: HealthMonitor,
+    pub(crate) receivers: Arc<Receivers>,
     pub(crate) weights: WeightsRelay,
     pub(crate) batches: Arc<Batches>,
 }
@@ -141,7 +144,22 @@ impl OperationsService for Service {
         &self,
         _: Request<DescribeStorageRequest>,
     ) -> Result<Response<CoordinatorStorage>, Status> {
-        Ok(Response::new(self.storage.own()))
+        Ok(Response::new(self.health.own_storage()))
+    }
+
+    async fn describe_health(
+        &self,
+        _: Request<DescribeHealthRequest>,
+    ) -> Result<Response<CoordinatorHealth>, Status> {
+        Ok(Response::new(self.health.own()))
+    }
+
+    async fn test_notifications(
+        &self,
+        _: Request<TestNotificationsRequest>,
+    ) -> Result<Response<TestNotificationsResponse>, Status> {
+        let results = self.receivers.test().await;
+        Ok(Response::new(TestNotificationsResponse { coordinator: self.raft.status().id.0, results }))
     }
 
     async fn list_unready_models(

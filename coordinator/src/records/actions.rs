@@ -55,6 +55,7 @@ const ACTIONS: &[(&str, Describe)] = actions! {
     "SetPowerBudgets", r: SetPowerBudgetsRequest => Action::new(json!({ "watts": r.watts }));
     "CancelAnyBatch", r: BatchRequest => Action::new(json!({ "batch": shorten(&r.id, 64) }));
     "AdoptBatchFiles", _r: AdoptBatchFilesRequest => Action::default();
+    "TestNotifications", _r: TestNotificationsRequest => Action::default();
     "RemoveNode", r: RemoveNodeRequest => Action::new(json!({ "node": r.node }));
     "FetchWeights", r: WeightsRequest => Action::new(json!({ "model": shorten(&r.model, 128), "nodes": r.nodes.iter().take(64).collect::<Vec<_>>() }));
     "PruneWeights", r: WeightsRequest => Action::new(json!({ "model": shorten(&r.model, 128), "nodes": r.nodes.iter().take(64).collect::<Vec<_>>(), "all": r.all }));
@@ -163,7 +164,7 @@ mod tests {
     use super::*;
 
     /// What changes nothing, and what nodes and coordinators call by themselves.
-    const NO_ACTIONS: [&str; 23] = [
+    const NO_ACTIONS: [&str; 24] = [
         "ListPeople",
         "DescribeBinary",
         "ListAllBatches",
@@ -171,6 +172,7 @@ mod tests {
         "ListWeights",
         "ListUnreadyModels",
         "DescribeStorage",
+        "DescribeHealth",
         "ListDeployments",
         "ListRecipes",
         "Status",

@@ -31,6 +31,7 @@ use super::network::{Machines, SimulatedNetwork};
 use crate::cluster;
 use crate::config::Timings;
 use crate::membership_monitor::MembershipMonitor;
+use crate::problems::Problems;
 
 /// The port for clients, on every host.
 pub(super) const CLIENT_PORT: u16 = 7100;
@@ -226,9 +227,7 @@ fn service(handle: &Handle, env: &Env) -> cluster::Service {
             env,
             cluster_id(),
         ),
-        watch::channel(None).1,
-        timings().node_lease,
-        Arc::clone(&env.wall_clock),
+        Problems::of_raft_alone(handle.clone(), env),
         CancellationToken::new(),
     )
 }

@@ -174,6 +174,7 @@ impl Cluster {
             redis: self.redis.clone(),
             records: Default::default(),
             backups: None,
+            notifications: Default::default(),
             answer_cache: None,
             timings: self.timings.clone(),
             reflection: true,

@@ -66,6 +66,8 @@ async fn report(cluster: &Cluster, to: u64, reports: Vec<NodeReport>) -> Vec<u64
 
 fn idle(node: u64, sequence: u64) -> NodeReport {
     NodeReport {
+        crashes: Vec::new(),
+        certificate: None,
         power: None,
         standby: None,
         zone: None,

@@ -54,6 +54,7 @@ pub(crate) const HELP: HelpTexts = &[
         "helixflow_rank_working_set_tokens",
         "Estimated tokens of the recent prompts of one data-parallel rank.",
     ),
+    ("helixflow_engine_crashes_total", "Engines that have failed after they were ready."),
     ("helixflow_replica_ready", "1 if the replica is ready to serve."),
     ("helixflow_queue_depth", "Requests waiting to join the batch."),
     ("helixflow_active_sequences", "Sequences in the batch."),

@@ -1,4 +1,4 @@
-//! Events, engine logs, diagnostics, cached weights, power budgets, forced drains and the removal of nodes.
+//! Events, engine logs, diagnostics, test notifications, cached weights, power budgets, forced drains and the removal of nodes.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use helixflow_proto::v1::operations_service_client::OperationsServiceClient;
 use helixflow_proto::v1::{
     DescribeProcessRequest, Duty, KillEngineRequest, ListEventsRequest, ListEventsResponse, LogBatch,
     NodeWeights, ProcessDescription, ReadLogsRequest, RemoveNodeRequest, SetPowerBudgetsRequest,
-    SetSchedulingRequest, WeightsRequest,
+    SetSchedulingRequest, TestNotificationsRequest, TestNotificationsResponse, WeightsRequest,
 };
 use tonic::Streaming;
 
@@ -39,6 +39,13 @@ impl Client {
     pub async fn kill_engine(&self, replica: u64) -> Result<(), ClientError> {
         let call = async |channel, request| OperationsServiceClient::new(channel).kill_engine(request).await;
         self.call(KillEngineRequest { replica }, CallKind::UnnumberedWrite, call).await.map(drop)
+    }
+
+    /// Has the coordinator that answers send a test message to each of its webhooks, and ping its heartbeat URL.
+    pub async fn test_notifications(&self) -> Result<TestNotificationsResponse, ClientError> {
+        let call =
+            async |channel, request| OperationsServiceClient::new(channel).test_notifications(request).await;
+        Ok(self.call(TestNotificationsRequest {}, CallKind::UnnumberedWrite, call).await?.0)
     }
 
     /// Lists the weights on the disks of nodes.

@@ -97,6 +97,8 @@ impl NodeReport {
             gpus: Vec::new(),
             replicas: Vec::new(),
             process: ProcessReport::default(),
+            crashes: Vec::new(),
+            certificate: None,
             standby: None,
             power: None,
         }

@@ -69,8 +69,8 @@ pub use recipe::{Recipe, RecipeSettings, Tuning, VersionRecipe};
 pub use recipe_chat::RecipeChat;
 pub use region_status::RegionStatus;
 pub use report::{
-    DataRankReport, FailedAttempts, GpuAssessment, GpuReport, NodeReport, ProcessReport, RankReport,
-    RequestCounts, ShardReport,
+    CertificateValidity, DataRankReport, EngineCrashes, FailedAttempts, GpuAssessment, GpuReport, NodeReport,
+    ProcessReport, RankReport, RequestCounts, ShardReport,
 };
 pub use requirements::{GpuTraits, Requirements, engine_feature};
 pub use shape::{ParallelismRequest, ReplicaShape};

@@ -243,6 +243,35 @@ pub struct ProcessReport {
     pub disk_free_bytes: Option<u64>,
 }
 
+/// The engines of one model that have failed on a node after they were ready.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EngineCrashes {
+    /// The model, or its prefill pool.
+    pub model: ModelId,
+    /// The number of crashes.
+    pub count: u32,
+    /// The age of the first crash when the report was made.
+    pub first_age: Duration,
+    /// The same for the last crash.
+    pub last_age: Duration,
+    /// The error of the last crash. It names only the type of an engine's own error, whose text may quote a prompt.
+    pub last_error: String,
+}
+
+impl EngineCrashes {
+    /// How long a node reports crashes after the last one. It outlasts the restart of a large model.
+    pub const MEMORY: Duration = Duration::from_hours(1);
+}
+
+/// The dates of a certificate, in seconds since 1970.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CertificateValidity {
+    /// The beginning of its validity.
+    pub from_unix_s: i64,
+    /// The end of its validity.
+    pub until_unix_s: i64,
+}
+
 /// The state of a node at one moment.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeReport {
@@ -272,4 +301,10 @@ pub struct NodeReport {
     pub standby: Option<StandbyReport>,
     /// The power of its GPUs; `None` from a node of an earlier release.
     pub power: Option<crate::PowerReport>,
+    /// The models whose engines have crashed lately.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub crashes: Vec<EngineCrashes>,
+    /// The dates of its certificate; `None` without mTLS, and from a node of an earlier release.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub certificate: Option<CertificateValidity>,
 }

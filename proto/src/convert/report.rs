@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use helixflow_model::{
-    AdapterFailure, AdapterLoad, Bytes, CacheLosses, CacheReport, DataRankReport, Epoch, Eviction,
-    FailedAttempts, GpuReport, HandoverProgress, KvPeer, LoadReport, ModelId, NodeId, NodeReport,
-    NumericsClass, Permille, ProcessReport, PromptPrefix, RankReport, RecipeChat, Region, ReplicaShape,
-    RequestCounts, ShardPhase, ShardReport, TierReport, UsedPrefix, WeightsId, Zone,
+    AdapterFailure, AdapterLoad, Bytes, CacheLosses, CacheReport, CertificateValidity, DataRankReport,
+    EngineCrashes, Epoch, Eviction, FailedAttempts, GpuReport, HandoverProgress, KvPeer, LoadReport, ModelId,
+    NodeId, NodeReport, NumericsClass, Permille, ProcessReport, PromptPrefix, RankReport, RecipeChat, Region,
+    ReplicaShape, RequestCounts, ShardPhase, ShardReport, TierReport, UsedPrefix, WeightsId, Zone,
 };
 
 use super::InvalidMessage;
@@ -28,6 +28,8 @@ impl From<NodeReport> for v1::NodeReport {
             process: Some(report.process.into()),
             standby: report.standby.map(Into::into),
             power: report.power.map(Into::into),
+            crashes: report.crashes.into_iter().map(Into::into).collect(),
+            certificate: report.certificate.map(Into::into),
         }
     }
 }
@@ -46,9 +48,37 @@ impl TryFrom<v1::NodeReport> for NodeReport {
             weight_rate: Bytes(wire.weight_bytes_per_second),
             process: wire.process.unwrap_or_default().into(),
             power: wire.power.map(Into::into),
+            crashes: wire.crashes.into_iter().map(TryInto::try_into).collect::<Result<_, _>>()?,
+            certificate: wire.certificate.map(Into::into),
             standby: wire.standby.map(TryInto::try_into).transpose()?,
             gpus: wire.boards.into_iter().map(GpuReport::try_from).collect::<Result<_, _>>()?,
             replicas: wire.replicas.into_iter().map(ShardReport::try_from).collect::<Result<_, _>>()?,
+        })
+    }
+}
+
+impl From<EngineCrashes> for v1::EngineCrashes {
+    fn from(crashes: EngineCrashes) -> Self {
+        Self {
+            model: crashes.model.to_string(),
+            count: crashes.count,
+            first_age_ms: millis(crashes.first_age),
+            last_age_ms: millis(crashes.last_age),
+            last_error: crashes.last_error,
+        }
+    }
+}
+
+impl TryFrom<v1::EngineCrashes> for EngineCrashes {
+    type Error = InvalidMessage;
+
+    fn try_from(wire: v1::EngineCrashes) -> Result<Self, InvalidMessage> {
+        Ok(Self {
+            model: ModelId::new(wire.model).map_err(|error| InvalidMessage::new("model", error))?,
+            count: wire.count,
+            first_age: Duration::from_millis(wire.first_age_ms),
+            last_age: Duration::from_millis(wire.last_age_ms),
+            last_error: wire.last_error,
         })
     }
 }
@@ -274,6 +304,7 @@ convert_structs! {
     HandoverProgress { pending, warm, cold, tokens, computed_tokens }
     AdapterFailure { error, is_refusal }
     ProcessReport { started_unix_ms, disk_free_bytes }
+    CertificateValidity { from_unix_s, until_unix_s }
 }
 
 #[cfg(test)]
@@ -327,6 +358,14 @@ mod tests {
         NodeReport {
             zone: None,
             process: ProcessReport { started_unix_ms: 5, disk_free_bytes: Some(6) },
+            crashes: vec![EngineCrashes {
+                model: ModelId::new("m").expect("a valid name"),
+                count: 3,
+                first_age: Duration::from_secs(60),
+                last_age: Duration::from_secs(2),
+                last_error: "it was killed".to_owned(),
+            }],
+            certificate: Some(CertificateValidity { from_unix_s: 7, until_unix_s: 8 }),
             weight_rate: Bytes(7),
             node: NodeId(2),
             region: Region::new("eu-1").expect("a valid name"),

@@ -9,6 +9,7 @@ mod a_disconnected_client_frees_its_sequence;
 mod a_local_cluster_answers;
 mod a_real_model_calls_tools;
 mod a_saturated_cluster_holds_no_election;
+mod a_team_is_told_of_problems;
 mod a_team_proves_its_model;
 mod a_tenant_is_exported_and_erased;
 mod adapters_are_served_as_models;

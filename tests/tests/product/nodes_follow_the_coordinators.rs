@@ -82,6 +82,7 @@ async fn coordinator(id: u64, folder: &Path) -> Result<(Addresses, Running<Coord
         redis: None,
         records: Default::default(),
         backups: None,
+        notifications: Default::default(),
         answer_cache: None,
         timings: Timings::default(),
         reflection: false,

@@ -65,6 +65,7 @@ impl Running {
             redis: None,
             records: Default::default(),
             backups: None,
+            notifications: Default::default(),
             answer_cache: None,
             timings: Timings::default(),
             reflection: false,

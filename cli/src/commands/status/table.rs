@@ -9,6 +9,7 @@ use helixflow_proto::shown::{
 };
 
 use super::nodes::{nodes, notes};
+use crate::output::problems::{Notice, notices};
 use crate::output::terminal::{escape, table};
 
 /// The width that the tables are laid out for.
@@ -54,17 +55,11 @@ pub(crate) fn render(status: &ShownStatus) -> String {
         let _ = writeln!(text, "\nbatches: {batches} {}{}", escape(&work), waiting.unwrap_or_default());
     }
 
-    for problem in &status.violations {
-        // Writing to a String cannot fail.
-        let _ = writeln!(text, "\nviolation: {problem}");
-    }
-
-    for shortfall in &status.shortfalls {
-        let _ = writeln!(text, "\nnot placed: {shortfall}");
-    }
-
-    for warning in &status.warnings {
-        let _ = writeln!(text, "\nwarning: {warning}");
+    for Notice { headline, details, .. } in notices(status) {
+        let _ = writeln!(text, "\n{}", escape(&headline));
+        if let Some(details) = details {
+            let _ = writeln!(text, "  {}", escape(&details));
+        }
     }
 
     text

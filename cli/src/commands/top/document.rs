@@ -1,6 +1,7 @@
-//! Renders the scrollable area as lines: problems, regions, nodes, GPUs, replicas and warnings. Pure.
+//! Renders the scrollable area as lines: critical problems, regions, nodes, GPUs, replicas and the other problems. Pure.
 
 use helixflow_proto::shown::{ShownPower, ShownStatus};
+use ratatui::style::Style;
 use ratatui::text::{Line, Span};
 
 use super::columns::{Column, fit, header, row, wrap};
@@ -8,6 +9,8 @@ use super::palette::{DIM, ERROR, TITLE, WARM};
 use super::sections::{cell, gpu_notes, gpus, nodes, regions, replicas};
 use super::view::{NodeRow, View};
 use crate::output::gpu_cell::CELL_WIDTH;
+use crate::output::problems::{Notice, notices};
+use crate::output::terminal::escape;
 
 /// Indentation of the notes below a row.
 const INDENT: &str = "        ";
@@ -27,11 +30,9 @@ pub(super) fn lines(
         texts.iter().flat_map(text).collect::<Vec<_>>()
     };
 
-    for problem in
-        [labelled("violation", &status.violations), labelled("not placed", &status.shortfalls)].concat()
-    {
-        lines.push(Line::styled(problem, ERROR));
-    }
+    let (urgent, others): (Vec<Notice>, Vec<Notice>) =
+        notices(status).into_iter().partition(|notice| notice.is_urgent);
+    lines.extend(notice_lines(urgent, ERROR, width));
 
     let budgets: Vec<String> = status.power.iter().filter_map(ShownPower::summary).collect();
     lines.extend(labelled("power", &budgets).into_iter().map(Line::from));
@@ -49,8 +50,16 @@ pub(super) fn lines(
         row.replica.last_error.clone().unwrap_or_else(|| row.replica.detail.clone())
     });
 
-    for warning in labelled("warning", &status.warnings) {
-        lines.push(Line::styled(warning, WARM));
+    lines.extend(notice_lines(others, WARM, width));
+    lines
+}
+
+fn notice_lines(notices: Vec<Notice>, style: Style, width: u16) -> Vec<Line<'static>> {
+    let mut lines = Vec::new();
+    for Notice { headline, details, .. } in notices {
+        let wrapped = |text: &str| wrap(&escape(text), usize::from(width));
+        lines.extend(wrapped(&headline).into_iter().map(|line| Line::styled(line, style)));
+        lines.extend(details.iter().flat_map(|details| wrapped(details)).map(|line| Line::styled(line, DIM)));
     }
 
     lines

@@ -130,11 +130,15 @@ pub(crate) async fn run(
         .into_iter()
         .filter_map(|described| model_from_wire(described.model, described.details).ok());
     let tasks: BTreeMap<String, ModelTask> = specs.map(|spec| (spec.id.to_string(), spec.task())).collect();
+
+    let mut shortfalls = status.shortfalls;
+    shortfalls.retain(|shortfall| !status.warnings.iter().any(|warning| warning.contains(shortfall)));
+
     Ok(ServedModels {
         ready: named.iter().cloned().chain(others).collect(),
         are_several: tasks.len() > 1,
         tasks,
-        warnings: [status.warnings, status.shortfalls].concat(),
+        warnings: [status.warnings, shortfalls].concat(),
     })
 }
 

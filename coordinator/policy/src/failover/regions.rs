@@ -3,7 +3,7 @@
 //! The cluster cannot lose a region with half of the voters or more. Of two regions, one always has that many, so
 //! only a voter in a third region (a witness) helps. A cluster in one region is not judged.
 
-use std::{collections::BTreeMap, fmt};
+use std::collections::BTreeMap;
 
 use helixflow_model::Region;
 
@@ -45,22 +45,22 @@ pub fn quorum_risk(regions_of_voters: impl IntoIterator<Item = Region>) -> Optio
     })
 }
 
-impl fmt::Display for QuorumRisk {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+impl QuorumRisk {
+    /// Names the regions, and the voters that they have.
+    pub fn cause(&self) -> String {
         let names: Vec<&str> = self.regions.iter().map(Region::as_str).collect();
-        let more = if self.missing == 1 { "a voter".to_owned() } else { format!("{} voters", self.missing) };
-        write!(
-            f,
-            "the loss of region {} alone would end the quorum: it has {} of the {} voters; add {more} in other regions",
+        format!(
+            "the loss of region {} alone would end the quorum: it has {} of the {} voters",
             names.join(", or of "),
             self.held,
             self.voters,
-        )?;
+        )
+    }
 
-        if self.needs_third {
-            write!(f, ", one of them in a third region as a witness")?;
-        }
-
-        write!(f, ": helixflow coordinator add")
+    /// Says which voters to add.
+    pub fn next_step(&self) -> String {
+        let more = if self.missing == 1 { "a voter".to_owned() } else { format!("{} voters", self.missing) };
+        let witness = if self.needs_third { ", one of them in a third region as a witness" } else { "" };
+        format!("add {more} in other regions{witness}: helixflow coordinator add")
     }
 }

@@ -43,16 +43,28 @@ pub fn advise(heartbeat: Duration, election_min: Duration, round_trip: Duration)
     })
 }
 
-impl fmt::Display for Advice {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "the heartbeat and election timings are too short for a round trip of {} ms, so elections will fail. In the \
-             [timings] of every coordinator set heartbeat_ms = {}, election_min_ms = {}, election_max_ms = {}",
-            self.round_trip.as_millis(),
+impl Advice {
+    /// Says what is wrong with the configured timings.
+    pub fn cause(&self) -> String {
+        format!(
+            "the heartbeat and election timings are too short for a round trip of {} ms, so elections will fail",
+            self.round_trip.as_millis()
+        )
+    }
+
+    /// Names the recommended timings as the configuration has them.
+    pub fn next_step(&self) -> String {
+        format!(
+            "in the [timings] of every coordinator set heartbeat_ms = {}, election_min_ms = {}, election_max_ms = {}",
             self.heartbeat.as_millis(),
             self.election_min.as_millis(),
             self.election_max.as_millis()
         )
+    }
+}
+
+impl fmt::Display for Advice {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}; {}", self.cause(), self.next_step())
     }
 }

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use helixflow_model::{PowerScope, PowerSupply, ReplicaRole};
 
 use super::{PoweredNode, total};
+use crate::problems::{ClusterProblem, ProblemKind};
 use crate::state::PowerBudgets;
 
 /// The power of the GPUs of a region, a zone or a node, in watts.
@@ -70,24 +71,26 @@ impl PowerUsage {
         }
     }
 
-    /// Describes a problem of the budget, with its remedy.
-    pub fn warning(&self) -> Option<String> {
+    /// Returns the problem of the budget, if it has one.
+    pub fn problem(&self) -> Option<ClusterProblem> {
         let Self { scope, floor, reserved, .. } = self;
         let budget = self.budget?;
-        let silent = format!(
-            "{reserved} W are reserved for nodes that do not report: bring them back, or run `helixflow node remove`"
-        );
-        let problem = match (self.nodes, *floor > budget, *reserved) {
-            (0, ..) => "covers no node: check its name against `helixflow status`".to_owned(),
-            (_, true, 0) => format!(
-                "cannot be met, since the GPUs need {floor} W at the lowest clocks that can be set: \
-                 raise it, scale models down, or permit the nodes to set clocks"
+        let silent = format!("{reserved} W are reserved for nodes that do not report");
+        let return_nodes = "bring them back, or run `helixflow node remove`";
+
+        let (predicate, next_step) = match (self.nodes, *floor > budget, *reserved) {
+            (0, ..) => ("covers no node".to_owned(), "check its name against `helixflow status`"),
+            (_, true, 0) => (
+                format!("cannot be met, since the GPUs need {floor} W at the lowest clocks that can be set"),
+                "raise it, scale models down, or permit the nodes to set clocks",
             ),
-            (_, true, _) => format!("cannot be met, and {silent}"),
+            (_, true, _) => (format!("cannot be met, and {silent}"), return_nodes),
             (_, false, 0) => return None,
-            (_, false, _) => format!("is not all available, since {silent}"),
+            (_, false, _) => (format!("is not all available, since {silent}"), return_nodes),
         };
-        Some(format!("the power budget of {scope} ({budget} W) {problem}"))
+
+        let cause = format!("the power budget of {scope} ({budget} W) {predicate}");
+        Some(ClusterProblem::new(ProblemKind::PowerBudgetNotMet, scope, cause, next_step))
     }
 }
 

@@ -17,7 +17,6 @@
 //! handover      keeps a conversation on a stopping replica until it is warm on its successor
 //! conversation  finds the previous turn of a prompt, and the first changed message
 //! cache_miss    the reason for a prompt's computed tokens
-//! cache_advice  whether a cache tier would help a model
 //! adapter       the replicas that can serve a LoRA adapter, and the cost of loading it
 //! prefill       whether a prefill replica computes a prompt, and which
 //! energy        what a replica draws, and the share of each request
@@ -50,7 +49,6 @@ mod adapter;
 mod admission;
 mod affinity;
 mod availability;
-mod cache_advice;
 mod cache_miss;
 mod cache_state;
 mod candidate;
@@ -79,7 +77,6 @@ use helixflow_model::NodeReport;
 pub use adapter::WantedAdapter;
 pub use admission::{GatewayPosition, admit, check_region};
 pub use affinity::{ExpectedHit, KnownPrefix};
-pub use cache_advice::cache_advice;
 pub use cache_miss::{CacheMiss, MissReason, SentPrompt};
 pub use candidate::{Candidate, PriorityTier};
 pub use conversation::{MessageHashes, MessageMemory, PromptHistory};

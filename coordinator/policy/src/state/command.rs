@@ -290,6 +290,11 @@ pub enum Command {
         /// The handover.
         record: super::HandoverRecord,
     },
+    /// Replaces the log of problems by a later revision, and records the differences as events.
+    RecordProblems {
+        /// The whole log.
+        log: Box<super::ProblemLog>,
+    },
     /// Adds, replaces or removes a recipe.
     SetRecipe {
         /// The recipe's name.

@@ -132,6 +132,7 @@ impl ClusterState {
                 });
                 changed.chain(removed).collect()
             }
+            Command::RecordProblems { log } => self.problem_log.events_until(log),
             Command::RecordHeat { changes } => changes
                 .iter()
                 .filter_map(|(id, heat)| {

@@ -44,7 +44,7 @@ pub(super) const SCALED_ROLLOUTS: FeatureLevel = RELEASE_0_1_4;
 const RELEASE_0_1_5: FeatureLevel = FeatureLevel(12);
 /// Further pools are stored apart from the versions.
 pub(super) const POOLS: FeatureLevel = RELEASE_0_1_5;
-/// The level of release 0.1.6: recipes say how their models read chats.
+/// The level of release 0.1.6: recipes say how their models read chats, and the state has a log of problems.
 const RELEASE_0_1_6: FeatureLevel = FeatureLevel(13);
 
 impl Command {
@@ -59,6 +59,7 @@ impl Command {
                 .map(|settings| level_of_settings(settings))
                 .fold(level_of_spec(spec), Ord::max),
             Self::SetRecipe { recipe: Some(recipe), .. } if !recipe.chat.is_empty() => RELEASE_0_1_6,
+            Self::RecordProblems { .. } => RELEASE_0_1_6,
             Self::SetRecipe { .. }
             | Self::BlockRequest { .. }
             | Self::RecordAdapter { .. }
@@ -247,6 +248,11 @@ impl ClusterState {
     /// Whether every coordinator can store the recipe of a version.
     pub fn stores_recipes(&self) -> bool {
         self.feature_level() >= RELEASE_0_1_5
+    }
+
+    /// Whether every coordinator can store the log of problems.
+    pub fn stores_problems(&self) -> bool {
+        self.feature_level() >= RELEASE_0_1_6
     }
 
     /// Whether every coordinator knows the health of adapters, and decode replicas that yield to prefill replicas.

@@ -28,6 +28,7 @@ mod outcome;
 mod people;
 mod pools;
 mod power;
+mod problem_log;
 mod proposal;
 mod quotas;
 mod recipes;
@@ -86,6 +87,7 @@ pub use people::{ConsoleRole, KeyOwner, PeopleChange, Person, SignIn};
 use pools::FurtherPool;
 pub use pools::ReplicaPool;
 pub use power::{PowerBudgets, PowerShare, ShareChanges};
+pub use problem_log::{Incident, IncidentEnd, ProblemLog};
 pub use proposal::{Proposal, WriteId};
 use quotas::Quotas;
 pub use quotas::{Consumer, Month, Quota, TenantQuotas};
@@ -195,6 +197,8 @@ pub struct ClusterState {
     kv_cache: KvCacheRecords,
     #[serde(default, skip_serializing_if = "SharedMap::is_empty")]
     sign_ins: SharedMap<KeyDigest, SignIn>,
+    #[serde(default, with = "shared", skip_serializing_if = "ProblemLog::is_unused")]
+    problem_log: Arc<ProblemLog>,
 }
 
 impl ClusterState {
@@ -260,6 +264,7 @@ impl ClusterState {
             Command::RecordAdapter { name, expected, health } => self.record_adapter(name, expected, health),
             Command::RecordFinding { name, version, finding } => self.record_finding(name, &version, finding),
             Command::RecordHandover { .. } => Ok(CommandOutcome::Applied),
+            Command::RecordProblems { log } => Ok(self.record_problems(*log)),
             Command::RecordStart { name, version, error } => self.record_start(&name, &version, error),
             Command::ApplyPlan { based_on, moves } => self.apply_plan(based_on, moves),
             Command::PutTenant { tenant, display_name, expected } => {

@@ -136,7 +136,7 @@ fn two_regions_give_a_warning_and_one_or_three_do_not() {
     let two = check_regions(&["a", "a", "b"]).expect("a warning");
     assert_eq!((two.regions.clone(), two.missing, two.needs_third), (vec![region("a")], 2, true));
 
-    let text = two.to_string();
+    let text = format!("{}; {}", two.cause(), two.next_step());
     assert!(text.contains("region a ") && text.contains("2 of the 3") && text.contains("witness"), "{text}");
 
     let even = check_regions(&["a", "b"]).expect("a warning");

@@ -35,6 +35,7 @@ mod plan_text;
 mod power;
 mod preemption;
 mod prefill;
+mod problems;
 mod quotas;
 mod recipes;
 mod regions;

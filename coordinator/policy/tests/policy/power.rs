@@ -155,7 +155,10 @@ fn the_others_bear_a_cut_that_a_node_does_not_hear() {
             hall.run(10, [sends, true, true], [false, true, true]);
             assert_eq!(hall.obeyed.iter().sum::<u32>() <= watts, is_met);
 
-            let warning = usage(&hall.state, &hall.known())[0].warning().unwrap_or_default();
+            let warning = usage(&hall.state, &hall.known())[0]
+                .problem()
+                .map(|problem| problem.to_string())
+                .unwrap_or_default();
             assert_eq!(
                 [warning.contains("cannot be met"), warning.contains("node remove")],
                 [!is_met, !sends],

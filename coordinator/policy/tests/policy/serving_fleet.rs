@@ -171,7 +171,9 @@ pub(crate) struct Fleet {
     pub(crate) monitor: ScalingMonitor,
     rollouts: RolloutMonitor,
     failures: FailureLog,
-    now: Duration,
+    pub(crate) now: Duration,
+    /// What the last plan could not place.
+    pub(crate) shortfalls: Vec<String>,
     /// The requests that lost their replica.
     pub(crate) interrupted: usize,
     /// Those of them whose version had no other replica to continue them.
@@ -454,6 +456,7 @@ impl Fleet {
 
         self.monitor.observe(&self.state, &mut inputs, reports.values(), self.now);
         let planned = plan(&self.state, &inputs);
+        self.shortfalls = planned.shortfalls.iter().map(ToString::to_string).collect();
         let mut steps =
             self.rollouts.steps(&self.state, &inputs, &planned, |node| reports.get(&node), self.now);
         steps.extend(self.monitor.steps(&self.state, &planned, self.now));

@@ -260,6 +260,12 @@ fn any_setting() -> impl Strategy<Value = Command> {
             version: "1".to_owned(),
             finding: helixflow_policy::state::Finding::Regression(name),
         }),
+        1 => (0..=FEW, 0..=FEW).prop_map(|(revision, told)| {
+            let mut log = helixflow_policy::state::ProblemLog::default();
+            log.revision = revision;
+            log.record_delivery("chat", told);
+            Command::RecordProblems { log: Box::new(log) }
+        }),
         1 => any::<[u8; 32]>().prop_map(|secret| Command::SetCacheSecret { secret: StreamSecret(secret) }),
         1 => (0..=FEW).prop_map(|node| Command::ForceDrain { node: NodeId(node) }),
         1 => (0..=FEW).prop_map(|node| Command::RemoveNode { node: NodeId(node) }),

@@ -90,13 +90,25 @@ function leader(status) {
   return element("p", { class: "soft" }, `${leads}. This is the view of coordinator-${status.coordinator}, ${contact}.`);
 }
 
+function problem({ name, severity: level, since_unix_ms: since, cause, next_step: nextStep }) {
+  const began = new Date(since).toLocaleString();
+  return element("li", {}, [
+    element("strong", {}, `${level}: `),
+    cause,
+    element("small", {}, `${name} since ${began}. Next step: ${nextStep}`),
+  ]);
+}
+
+/** Lists the problems, and then the shortfalls that no problem names. */
 function problems(status) {
-  const found = [
-    ...status.violations.map((text) => `Violation: ${text}`),
-    ...status.shortfalls.map((text) => `Not placed: ${text}`),
-    ...status.warnings.map((text) => `Warning: ${text}`),
+  const isNamed = (shortfall) => status.problems.some(({ cause }) => cause.includes(shortfall));
+  const shortfalls = status.shortfalls.filter((shortfall) => !isNamed(shortfall));
+
+  const items = [
+    ...status.problems.map(problem),
+    ...shortfalls.map((shortfall) => element("li", {}, `Not placed: ${shortfall}`)),
   ];
-  return found.length > 0 && element("ul", { class: "problems" }, found.map((text) => element("li", {}, text)));
+  return items.length > 0 && element("ul", { class: "problems" }, items);
 }
 
 /** Draws a GPU's trend from 20 °C to a little above its limit, which is a dashed line. */

@@ -19,6 +19,8 @@ const MAX_MARGIN: u32 = 30_000;
 pub(crate) fn report(node: u64, advertise: &str, sequence: u64, ready: Option<Fence>) -> NodeReport {
     let mut noise = Noise(node << 32 | sequence);
     NodeReport {
+        crashes: Vec::new(),
+        certificate: None,
         power: Some(helixflow_proto::v1::PowerReport {
             draw_watts: 4000,
             rated_watts: 5600,

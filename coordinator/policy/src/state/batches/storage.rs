@@ -154,6 +154,10 @@ impl ClusterState {
     pub fn into_restored(mut self) -> Self {
         // A sign-in may have been revoked since the backup.
         self.sign_ins = crate::state::SharedMap::default();
+
+        // The webhooks have long been told how the problems of that time ended.
+        self.problem_log = std::sync::Arc::default();
+
         if let Some(identity) = self.identity.as_ref().filter(|_| self.stores_batch_details()) {
             self.batches.store = StoreClaim { lineage: identity.incarnation.0, adopted: UnixMillis(0) };
         }

@@ -104,7 +104,7 @@ freeze_enums! {
     to_old {
         Self::RegisterInventory { .. } | Self::ApplyDeployments { .. } | Self::StepRollout { .. } | Self::RollBack { .. }
         | Self::ForceDrain { .. } | Self::RemoveNode { .. } | Self::Autoscale { .. } | Self::EraseTenant { .. }
-        | Self::RecordAdapter { .. } | Self::RecordHandover { .. } | Self::RecordFinding { .. }
+        | Self::RecordAdapter { .. } | Self::RecordHandover { .. } | Self::RecordFinding { .. } | Self::RecordProblems { .. }
         | Self::RecordStart { .. } | Self::SetPowerBudgets { .. } | Self::SetPowerShares { .. } | Self::ChangeBatches { .. }
         | Self::BlockRequest { .. } | Self::SetRecipe { .. } | Self::SetCacheSecret { .. } | Self::ChangePeople { .. } => None,
         Self::AddVersion { spec, settings: Some(settings) } => Some(Old::AddVersion(spec.to_old()?, settings.to_old()?)),

@@ -1,15 +1,18 @@
-//! Masks the secrets in configurations and logs before they leave a process or go into a support bundle.
+//! Masks the secrets in configurations, logs and notifications before they leave a process or go into a support bundle.
 
 use std::path::Path;
 use std::sync::LazyLock;
 
-use helixflow_env::{Disk, config};
 use regex::Regex;
 use serde_json::Value;
+
+use crate::{Disk, config};
 
 const MASK: &str = "[redacted]";
 /// The last words of the names of secrets. `api_key_file` and `max_tokens` are settings.
 const SECRET_NAME: &str = r"(?:token|key|secret|password|passwd|credentials?|authorization|dsn)";
+/// The table of a coordinator's configuration in which every URL is a secret, path and all.
+const NOTIFICATIONS: &str = "notifications";
 
 /// Each pattern keeps its groups `before` and `after`.
 static PATTERNS: LazyLock<Vec<Regex>> = LazyLock::new(|| {
@@ -30,7 +33,7 @@ static SECRET_KEY: LazyLock<Option<Regex>> =
     LazyLock::new(|| Regex::new(&format!("(?i){SECRET_NAME}$")).ok());
 
 /// Returns a text without what looks like a secret.
-pub(crate) fn mask_text(text: &str) -> String {
+pub fn mask_text(text: &str) -> String {
     let replacement = format!("${{before}}{MASK}${{after}}");
     PATTERNS
         .iter()
@@ -42,7 +45,7 @@ fn names_secret(name: &str) -> bool {
 }
 
 /// Masks the values of keys and of flags with the name of a secret, and what looks like one in other texts.
-pub(crate) fn mask_values(value: &mut Value) {
+pub fn mask_values(value: &mut Value) {
     mask_within(value, false);
 }
 
@@ -51,6 +54,9 @@ fn mask_within(value: &mut Value, is_secret: bool) {
         Value::String(text) if text.is_empty() => {}
         Value::String(text) => *text = if is_secret { MASK.to_owned() } else { mask_text(text) },
         Value::Object(keys) => {
+            if let Some(notifications) = keys.get_mut(NOTIFICATIONS) {
+                mask_urls(notifications);
+            }
             keys.iter_mut().for_each(|(key, value)| mask_within(value, is_secret || names_secret(key)));
         }
         Value::Array(items) => {
@@ -66,8 +72,17 @@ fn mask_within(value: &mut Value, is_secret: bool) {
     }
 }
 
+fn mask_urls(value: &mut Value) {
+    match value {
+        Value::String(text) if text.contains("://") => MASK.clone_into(text),
+        Value::Object(keys) => keys.values_mut().for_each(mask_urls),
+        Value::Array(items) => items.iter_mut().for_each(mask_urls),
+        _ => {}
+    }
+}
+
 /// Returns a daemon's configuration with its overrides and without its secrets, as TOML. Comments are lost, and so the secrets in them.
-pub(crate) fn masked_config(disk: &dyn Disk, path: &Path) -> String {
+pub fn masked_config(disk: &dyn Disk, path: &Path) -> String {
     let mut keys: Value = config::read_daemon(disk, path).unwrap_or_default();
     mask_values(&mut keys);
     toml::to_string(&keys).unwrap_or_default()
@@ -85,6 +100,10 @@ mod tests {
             "redis": { "url": "redis://:hun@ter2@cache:6379/0" },
             "records": { "postgres": "host=db password=hunter2 user=me" },
             "sentry": { "dsn": "hunter2" },
+            "notifications": {
+                "webhooks": [{ "name": "chat", "url": "https://chat.example/hooks/hunter2" }],
+                "heartbeat": { "url": "https://monitor.example/hunter2" },
+            },
             "engines": [{
                 "command": ["vllm", "--api-key", "hunter2", "hunter2", "--port", "80", "--hf-token=hunter2", "-e", "HF_TOKEN=hunter2"],
                 "environment": { "HF_TOKEN": "hunter2", "WANDB_APIKEY": "hunter2", "OTHER": "hf_hunter2hunter2" },

@@ -1,0 +1,53 @@
+//! The lines in which `status` and `top` show a cluster's problems.
+
+use helixflow_proto::shown::{ShownProblem, ShownStatus};
+use jiff::Timestamp;
+
+/// One problem, or one shortfall that is none.
+pub(crate) struct Notice {
+    /// Whether it belongs at the top of a screen.
+    pub(crate) is_urgent: bool,
+    /// What is wrong, after a label such as `critical`.
+    pub(crate) headline: String,
+    /// The problem's name, its beginning and the next step.
+    pub(crate) details: Option<String>,
+}
+
+/// Returns the problems, the most severe first, and then the shortfalls that no problem names.
+pub(crate) fn notices(status: &ShownStatus) -> Vec<Notice> {
+    let plain = |label: &str, text: &String, is_urgent: bool| Notice {
+        is_urgent,
+        headline: format!("{label}: {text}"),
+        details: None,
+    };
+
+    let mut notices = Vec::new();
+    match &status.problems {
+        Some(problems) => notices.extend(problems.iter().map(notice)),
+        // A coordinator before 0.1.6 has only sentences.
+        None => {
+            notices.extend(status.violations.iter().map(|text| plain("violation", text, true)));
+            notices.extend(status.warnings.iter().map(|text| plain("warning", text, false)));
+        }
+    }
+
+    for shortfall in &status.shortfalls {
+        if !status.problems.iter().flatten().any(|problem| problem.cause.contains(shortfall)) {
+            notices.push(plain("not placed", shortfall, true));
+        }
+    }
+
+    notices
+}
+
+fn notice(problem: &ShownProblem) -> Notice {
+    let ShownProblem { name, severity, cause, next_step, .. } = problem;
+    let since = Timestamp::from_millisecond(problem.since_unix_ms.cast_signed()).unwrap_or_default();
+    let since = since.strftime("%Y-%m-%d %H:%M UTC");
+
+    Notice {
+        is_urgent: *severity == "critical",
+        headline: format!("{severity}: {cause}"),
+        details: Some(format!("{name} since {since}. Next step: {next_step}")),
+    }
+}

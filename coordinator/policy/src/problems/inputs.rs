@@ -1,0 +1,123 @@
+//! What one coordinator knows at one moment.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use helixflow_model::{CertificateValidity, CoordinatorId, NodeId, NodeReport, UnixMillis};
+
+use super::ProblemKind;
+use crate::failover::Advice;
+use crate::power::PowerUsage;
+use crate::routing::TimedReport;
+use crate::state::ClusterState;
+
+/// Without a quorum for this long, the majority is missing: many times the duration of an election.
+pub const QUORUM_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// All that the problems are derived from, beside the history.
+#[derive(Clone, Debug)]
+pub struct ProblemInputs<'a> {
+    /// The replicated state.
+    pub state: &'a ClusterState,
+    /// The time since the coordinator began to receive reports.
+    pub now: Duration,
+    /// Calendar time, for the beginnings of problems and the dates of certificates.
+    pub wall_clock: UnixMillis,
+    /// The time without a report after which a node is silent.
+    pub lease: Duration,
+    /// The coordinator's contact with the Raft group.
+    pub group: GroupContact,
+    /// The coordinator itself and the others that it has asked; `None` for one that has not answered.
+    pub coordinators: BTreeMap<CoordinatorId, Option<CoordinatorHealth>>,
+    /// The latest report of each node.
+    pub reports: BTreeMap<NodeId, TimedReport>,
+    /// The nodes that nobody can connect to.
+    pub unreachable: BTreeSet<NodeId>,
+    /// The nodes that two processes claim to be.
+    pub duplicates: Vec<DuplicateClaim>,
+    /// The use of each power budget.
+    pub power: Vec<PowerUsage>,
+    /// What the leader's last plan could not place, one sentence each, or why that is unknown.
+    pub shortfalls: Result<Vec<String>, String>,
+}
+
+/// A coordinator's view of the Raft group.
+#[derive(Clone, Debug, Default)]
+pub struct GroupContact {
+    /// The coordinator whose view this is.
+    pub id: CoordinatorId,
+    /// The voters; none until the coordinator belongs to a cluster.
+    pub voters: BTreeSet<CoordinatorId>,
+    /// How long ago it last knew of a quorum; `None` if it has known of none since it started.
+    pub quorum_age: Option<Duration>,
+    /// Why it has refused a message that was meant for another coordinator or disk.
+    pub misdirected_message: Option<String>,
+    /// Better timings, if the configured ones do not fit the network.
+    pub advice: Option<Advice>,
+}
+
+/// What only a coordinator itself can know of its problems.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct CoordinatorHealth {
+    /// The free space in its data directory.
+    pub disk_free_bytes: Option<u64>,
+    /// Whether its usage and audit records wait in memory.
+    pub records_stalled: bool,
+    /// The time of the fastest of its last test writes.
+    pub write_time: Option<Duration>,
+    /// Why its last test write has failed.
+    pub write_error: Option<String>,
+    /// Its certificates by their kind: `own`, `authority` or `public`.
+    pub certificates: BTreeMap<String, CertificateValidity>,
+    /// The outcome of its last backup as the leader. A coordinator without scheduled backups has no failure.
+    pub backup: Option<Result<(), String>>,
+    /// Its webhooks and its heartbeat by name, each with the error of its last delivery.
+    pub webhooks: BTreeMap<String, Option<String>>,
+}
+
+/// Two processes that claim to be one node.
+#[derive(Clone, Debug)]
+pub struct DuplicateClaim {
+    /// The node.
+    pub node: NodeId,
+    /// The address of the process that counts as the node.
+    pub accepted: String,
+    /// The address of the other process.
+    pub refused: String,
+}
+
+impl GroupContact {
+    /// Whether the coordinator has heard of a majority lately.
+    pub fn has_quorum(&self) -> bool {
+        self.quorum_age.is_some_and(|age| age < QUORUM_TIMEOUT)
+    }
+}
+
+impl ProblemInputs<'_> {
+    /// Returns a node's report, unless the node has been silent for a lease.
+    pub(super) fn fresh_report(&self, node: NodeId) -> Option<&TimedReport> {
+        self.reports.get(&node).filter(|timed| timed.age < self.lease)
+    }
+
+    pub(super) fn fresh_reports(&self) -> impl Iterator<Item = &NodeReport> {
+        self.reports.values().filter(|timed| timed.age < self.lease).map(|timed| timed.report.as_ref())
+    }
+
+    /// Returns the coordinators that have answered.
+    pub(super) fn healths(&self) -> impl Iterator<Item = (CoordinatorId, &CoordinatorHealth)> {
+        self.coordinators.iter().filter_map(|(id, health)| Some((*id, health.as_ref()?)))
+    }
+
+    /// Returns the calendar time of something that happened so long ago.
+    pub(super) fn before_now(&self, age: Duration) -> UnixMillis {
+        let age_ms = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
+        UnixMillis(self.wall_clock.0.saturating_sub(age_ms))
+    }
+
+    /// Whether the leader has recorded this problem, and not its end.
+    pub(super) fn is_open(&self, kind: ProblemKind, subject: &str) -> bool {
+        let open = &self.state.problem_log().open;
+        open.iter()
+            .any(|incident| incident.problem.kind() == Some(kind) && incident.problem.subject == subject)
+    }
+}

@@ -1,0 +1,160 @@
+//! The kinds of problems. `make reference` writes a section of the troubleshooting page from each comment.
+
+use super::ProblemSeverity;
+
+/// The stable name of a problem.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::Display, strum::EnumString, strum::VariantArray)]
+pub enum ProblemKind {
+    /// Critical. A model should have replicas, but none of them takes requests. A first start is no problem. Nor is downtime that an
+    /// admin has allowed, by `max_unavailable` or by scaling from zero, until it outlasts the model's measured start by a quarter
+    /// and a minute. Next step: if a replica is starting, wait for it. If one has failed, `helixflow logs MODEL` shows the engine's
+    /// error. If none is placed, `helixflow plan` says why no node fits.
+    ModelUnavailable,
+    /// An engine has failed after it was ready. Its node starts it again, with an empty cache. The problem names only the type of the
+    /// engine's error, whose text may quote a prompt. It is notified at once, and lasts until an hour after the last crash. Next step:
+    /// read `helixflow logs MODEL`. If the engine was killed by signal 9 without an error, look for the kernel's out-of-memory killer in
+    /// `journalctl -k` on its machine.
+    EngineCrashed,
+    /// A model answers, but with fewer replicas than it should have, because one has failed, starts again, or fits on no node. Next
+    /// step: `helixflow status` shows each replica's phase and error, and `helixflow plan` says why no node fits.
+    ReplicasMissing,
+    /// A replica is ready, but gets no requests. One of its GPUs is quarantined or too hot, no gateway can connect to its node, or it
+    /// lacks a prefill replica. This is notified after five minutes. Next step: `helixflow status` shows the state of the node and of
+    /// each GPU.
+    ReplicaNotRouted,
+    /// The last start of a model has failed, and it has no replica now. Next step: correct what the error names, and apply the
+    /// deployment again.
+    StartFailed,
+    /// A new version failed during its rollout, so the model has returned to the version before. Next step: correct the deployment,
+    /// and apply it again.
+    RolledBack,
+    /// The new version of a model is worse for agents than the version before, and keeps serving. Next step: return with
+    /// `helixflow model rollback MODEL`, or apply the deployment again to accept the version.
+    Regression,
+    /// A rollout has started no replica for half an hour, or for the model's measured start if that is longer. Next step:
+    /// `helixflow plan` says what it waits for. Free GPUs, raise `max_unavailable`, or return with `helixflow model rollback MODEL`.
+    RolloutStalled,
+    /// A replica stays on a drained node, and no replacement has started for half an hour, or for the model's measured start if that is
+    /// longer. Next step: free GPUs on another node, or end the drain with `helixflow node uncordon NODE`.
+    /// `helixflow node drain NODE --force` evicts every replica but a model's last one.
+    DrainStalled,
+    /// A deployment has a setting that `apply` would refuse, as after an upgrade or a rollback. Next step: correct the setting that the
+    /// problem names, and apply the deployment again.
+    InvalidDeployment,
+    /// Replicas cannot load a LoRA adapter, so its requests fail. Next step: correct the adapter's files and add it again, or remove it.
+    AdapterFailed,
+    /// Advice. A fifth or more of the tokens that a replica computes had been in its KV cache before. Next step: add or enlarge a tier
+    /// with `kv_cache` in the deployment.
+    CacheTooSmall,
+    /// A node has not reported for a whole lease. A node that an admin has drained may be off. Next step: start the machine and its
+    /// node, and check its network. If it is gone for good, run `helixflow node remove NODE`.
+    NodeLost,
+    /// A node reports, but no coordinator can connect to its address. Next step: correct `grpc.advertise` in its configuration, and open
+    /// its port in the firewall.
+    NodeUnreachable,
+    /// Two machines claim to be the same node, as after cloning a disk. Next step: stop the clone, delete its `data_dir` and its
+    /// configuration, and join it with a new token.
+    DuplicateNode,
+    /// The coordinators of a region are silent, so the region has been failed over. Next step: bring its coordinators back. If it will
+    /// stay away, run `helixflow region drain REGION`.
+    RegionLost,
+    /// A power budget covers no node, is below what the GPUs need at their lowest clocks, or is partly reserved for nodes that do not
+    /// report. This is notified after 15 minutes. Next step: compare the budget with `helixflow power list`.
+    PowerBudgetNotMet,
+    /// Critical. A coordinator has no contact with a majority of the voters. Ready replicas keep serving, but nothing is placed, replaced
+    /// or changed. Each such coordinator sends this notification itself. Next step: start the missing coordinators, and check the
+    /// network between them. Use `helixflow coordinator recover` only if they are lost for good.
+    NoQuorum,
+    /// A coordinator does not answer the others, so the cluster tolerates one fault less. This is notified after 15 minutes, which
+    /// leaves time for a reboot. Next step: start it. If it is gone for good, run `helixflow coordinator remove ID`, and add another.
+    CoordinatorDown,
+    /// A coordinator gets Raft messages that are meant for another one, or for its earlier data. Next step: remove the old member with
+    /// `helixflow coordinator remove ID`, and let this one join under a new id.
+    CoordinatorReplaced,
+    /// Critical. A coordinator runs, but belongs to no cluster yet. Next step: make a cluster with `helixflow cluster bootstrap`, or add
+    /// the coordinator to one with `helixflow coordinator add`.
+    NotInCluster,
+    /// Advice. An even number of voters tolerates no more faults than one voter fewer. Next step: add a coordinator, or remove one.
+    EvenVoters,
+    /// Advice. One region has half of the voters or more, so its loss would end the quorum. Next step: add voters in other regions. Two
+    /// regions need a witness in a third.
+    QuorumInOneRegion,
+    /// The round trip between the coordinators is too long for their heartbeats and election timeouts. Next step: set the `timings` that
+    /// the problem names on every coordinator.
+    TimingsTooShort,
+    /// Advice. The leader could not be asked which replicas it cannot place, so the list may lack such problems. Next step: ask again
+    /// after the election.
+    PlanUnknown,
+    /// Critical. The replicated state breaks one of its own rules, which is a bug. Next step: make a backup, and report it with
+    /// `helixflow support-bundle`.
+    InvalidState,
+    /// The data directory of a coordinator or a node has less than 512 MiB of free space. A coordinator stops recording usage at
+    /// 128 MiB, and refuses writes at 64 MiB. Next step: free disk space.
+    DiskLow,
+    /// Each of a coordinator's last three test writes took a second or more, or the last one failed. Slow disks delay every change and
+    /// cause elections. It is critical if a majority of the voters needs five seconds or cannot write, and is notified after five
+    /// minutes. Next step: give `data_dir` a local SSD that downloads and the engines' caches do not use, and check `journalctl -k` for
+    /// errors of the disk.
+    DiskSlow,
+    /// A coordinator cannot write its usage and audit records, and loses them if it restarts. Next step: check its disk.
+    RecordsStalled,
+    /// The leader's last scheduled backup has failed. It tries again every 30 s, and this is notified after 15 minutes. Next step: check
+    /// the address and the credentials of `backups.store` on every coordinator.
+    BackupsFailing,
+    /// A certificate of a coordinator or a node, a `public_certificate` or a CA expires soon, or has expired. The warning begins when
+    /// less than 30 days and a quarter of its life are left, or 90 days for a CA. With less than 7 days and a tenth, it is critical. Next
+    /// step: replace the file of a public or an external certificate, which needs no restart. The cluster renews its own certificates, so
+    /// the holder's log says why that has failed. Replace the CA with `helixflow certificate rotate`.
+    CertificateExpiring,
+    /// A webhook or the heartbeat's monitor does not accept what it is sent. Messages are kept, and sent again. The other webhooks are
+    /// notified after 15 minutes. Next step: check its URL, and try it with `helixflow notifications test`.
+    WebhookFailing,
+    /// A coordinator lacks a webhook or the heartbeat that another one has. Only the leader sends, so nothing goes there while that
+    /// coordinator leads. This is notified after 15 minutes. Next step: give all coordinators the same `notifications`, and restart them
+    /// one at a time.
+    WebhookMissing,
+}
+
+impl ProblemKind {
+    /// Returns the severity of such a problem, unless its rule raises it.
+    pub(super) const fn severity(self) -> ProblemSeverity {
+        match self {
+            Self::ModelUnavailable | Self::NoQuorum | Self::NotInCluster | Self::InvalidState => {
+                ProblemSeverity::Critical
+            }
+            Self::CacheTooSmall | Self::EvenVoters | Self::QuorumInOneRegion | Self::PlanUnknown => {
+                ProblemSeverity::Info
+            }
+            _ => ProblemSeverity::Warning,
+        }
+    }
+
+    /// Returns how long such a problem lasts before it is notified, in multiples of the configured delay.
+    pub(super) const fn delays(self) -> u32 {
+        match self {
+            Self::EngineCrashed => 0,
+            // Heat and busy disks often pass by themselves.
+            Self::ReplicaNotRouted | Self::DiskSlow => 5,
+            // These are also a part of routine work, such as rebooting the machines in turn.
+            Self::CoordinatorDown
+            | Self::PowerBudgetNotMet
+            | Self::BackupsFailing
+            | Self::WebhookFailing
+            | Self::WebhookMissing => 15,
+            _ => 1,
+        }
+    }
+
+    /// Whether it concerns the Raft group, so that `coordinator list` shows it too.
+    pub const fn concerns_group(self) -> bool {
+        matches!(
+            self,
+            Self::NoQuorum
+                | Self::CoordinatorReplaced
+                | Self::NotInCluster
+                | Self::EvenVoters
+                | Self::QuorumInOneRegion
+                | Self::TimingsTooShort
+        )
+    }
+}

@@ -1,0 +1,81 @@
+//! The problems of nodes, regions and power budgets.
+
+use helixflow_model::{Bytes, NodeId, NodeReport, RegionStatus};
+
+use super::coordinators::LOW_DISK_BYTES;
+use super::{ClusterProblem, DuplicateClaim, ProblemInputs, ProblemKind};
+use crate::power::PowerUsage;
+use crate::state::{ClusterState, Node, NodeHealth};
+
+pub(super) fn problems(inputs: &ProblemInputs<'_>) -> Vec<ClusterProblem> {
+    let state = inputs.state;
+    let mut problems = Vec::new();
+
+    for (id, node) in state.nodes() {
+        problems.extend(lost_node(state, *id, node));
+
+        if node.health == NodeHealth::Live && inputs.unreachable.contains(id) && !is_drained(state, *id) {
+            problems.push(unreachable_node(*id, node));
+        }
+    }
+
+    problems.extend(lost_regions(state));
+    problems.extend(inputs.duplicates.iter().map(duplicate_node));
+    problems.extend(inputs.fresh_reports().filter_map(low_disk));
+    problems.extend(inputs.power.iter().filter_map(PowerUsage::problem));
+    problems
+}
+
+/// Whether an admin has drained the node or its region, so that nobody waits for it.
+pub(super) fn is_drained(state: &ClusterState, id: NodeId) -> bool {
+    let region = state.nodes().get(&id).map(|node| state.region(&node.region).status);
+    !state.set_by_operator(id).keeps_shards() || region == Some(RegionStatus::Evacuating)
+}
+
+fn lost_node(state: &ClusterState, id: NodeId, node: &Node) -> Option<ClusterProblem> {
+    // A lost region speaks for all its nodes.
+    let is_region_lost = state.region(&node.region).status == RegionStatus::Failed;
+    if node.health != NodeHealth::Lost || is_region_lost || is_drained(state, id) {
+        return None;
+    }
+
+    let cause = format!("{id} at {} is lost: it has not reported for a whole lease", node.advertise);
+    let next_step = format!("start it, or run `helixflow node remove {id}` if it is gone for good");
+    Some(ClusterProblem::of_node(ProblemKind::NodeLost, id, cause, next_step))
+}
+
+fn unreachable_node(id: NodeId, node: &Node) -> ClusterProblem {
+    let cause = format!("cannot connect to {id} at {}, so it gets no replicas", node.advertise);
+    ClusterProblem::of_node(
+        ProblemKind::NodeUnreachable,
+        id,
+        cause,
+        "correct grpc.advertise in its configuration",
+    )
+}
+
+fn lost_regions(state: &ClusterState) -> impl Iterator<Item = ClusterProblem> {
+    let unhealthy = state.unhealthy_regions();
+    let lost = unhealthy.filter(|(_, record)| record.status == RegionStatus::Failed && !record.by_operator);
+
+    lost.map(|(region, _)| {
+        let cause = format!("region {region} has been failed over, because its coordinators are silent");
+        let next_step = format!("bring them back, or run `helixflow region drain {region}`");
+        ClusterProblem::new(ProblemKind::RegionLost, region, cause, next_step)
+    })
+}
+
+fn duplicate_node(DuplicateClaim { node, accepted, refused }: &DuplicateClaim) -> ClusterProblem {
+    let cause = format!(
+        "two machines are {node}, as after cloning a disk: the one at {accepted} serves, and the one at {refused} is refused"
+    );
+    let next_step = "stop the clone, delete its data_dir and its configuration, and join it with a new token";
+    ClusterProblem::of_node(ProblemKind::DuplicateNode, *node, cause, next_step)
+}
+
+fn low_disk(report: &NodeReport) -> Option<ClusterProblem> {
+    let free = report.process.disk_free_bytes.filter(|free| *free < LOW_DISK_BYTES)?;
+    let cause = format!("{} has only {} of free disk space", report.node, Bytes(free));
+    let next_step = "free some, or it will be unable to start and stop replicas";
+    Some(ClusterProblem::of_node(ProblemKind::DiskLow, report.node, cause, next_step))
+}

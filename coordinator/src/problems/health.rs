@@ -1,0 +1,184 @@
+//! The health of all coordinators: their disks, certificates, backups and webhooks. Each coordinator polls the others, because one with
+//! a full disk cannot write to the Raft log.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::{join, join_all};
+use helixflow_env::Env;
+use helixflow_env::net::{Tls, grpc};
+use helixflow_model::{CoordinatorId, RequestId};
+use helixflow_policy::state::ClusterState;
+use helixflow_proto::context::{CallContext, attach};
+use helixflow_proto::hello::{Hello, HelloClient};
+use helixflow_proto::v1::operations_service_client::OperationsServiceClient;
+use helixflow_proto::v1::{
+    CertificateValidity, CoordinatorHealth, CoordinatorStorage, DescribeHealthRequest, DescribeStorageRequest,
+};
+use helixflow_records::Recorder;
+use tokio::runtime::Handle as Runtime;
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+use tonic::transport::Channel;
+use tonic::{Code, Request, Response, Status};
+
+use super::write_probe::WriteProbe;
+use crate::config::CoordinatorConfig;
+use crate::digests::CHANNEL_OPTIONS;
+use crate::notifications::Receivers;
+
+const POLL_INTERVAL: Duration = Duration::from_secs(10);
+const CALL_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The outcome of this coordinator's last backup; `None` if it has scheduled backups, but does not lead or has not tried one.
+pub(crate) type BackupOutcome = Option<Result<(), String>>;
+
+/// Measures this coordinator's health, and remembers the last answers of the others. Clones share them.
+#[derive(Clone)]
+pub(crate) struct HealthMonitor {
+    id: CoordinatorId,
+    data_dir: PathBuf,
+    has_database: bool,
+    env: Env,
+    recorder: Recorder,
+    tls: Option<Arc<Tls>>,
+    receivers: Arc<Receivers>,
+    probe: WriteProbe,
+    pub(crate) backup: watch::Sender<BackupOutcome>,
+    /// `None` for a coordinator that has not answered the last poll.
+    others: watch::Sender<BTreeMap<CoordinatorId, Option<CoordinatorHealth>>>,
+}
+
+impl HealthMonitor {
+    pub(crate) fn new(
+        config: &CoordinatorConfig,
+        env: Env,
+        recorder: Recorder,
+        tls: Option<Arc<Tls>>,
+        receivers: Arc<Receivers>,
+    ) -> Self {
+        Self {
+            id: config.id,
+            data_dir: config.data_dir.clone(),
+            has_database: config.records.postgres.is_some(),
+            env,
+            recorder,
+            tls,
+            receivers,
+            probe: WriteProbe::default(),
+            backup: watch::Sender::new(config.backups.is_none().then_some(Ok(()))),
+            others: watch::Sender::default(),
+        }
+    }
+
+    pub(crate) fn own_storage(&self) -> CoordinatorStorage {
+        CoordinatorStorage {
+            disk_free_bytes: self.env.disk.free_space(&self.data_dir).ok(),
+            records_stalled: self.recorder.is_stalled(),
+            has_database: self.has_database,
+        }
+    }
+
+    pub(crate) fn own(&self) -> CoordinatorHealth {
+        let validities = self.tls.iter().flat_map(|tls| tls.validities());
+        let certificates = validities.map(|(kind, from_unix_s, until_unix_s)| {
+            (kind.to_owned(), CertificateValidity { from_unix_s, until_unix_s })
+        });
+
+        CoordinatorHealth {
+            storage: Some(self.own_storage()),
+            write_time_ms: self.probe.time().map(|time| u64::try_from(time.as_millis()).unwrap_or(u64::MAX)),
+            write_error: self.probe.error().unwrap_or_default(),
+            certificates: certificates.collect(),
+            backup_error: self.backup.borrow().clone().map(|outcome| outcome.err().unwrap_or_default()),
+            webhooks: self.receivers.last_errors(),
+        }
+    }
+
+    /// Returns the health of this coordinator and of those that the last poll has asked.
+    pub(crate) fn all(&self) -> BTreeMap<CoordinatorId, Option<CoordinatorHealth>> {
+        let mut all = self.others.borrow().clone();
+        all.insert(self.id, Some(self.own()));
+        all
+    }
+
+    /// Returns the storage of this coordinator and of those that have answered the last poll.
+    pub(crate) fn storage(&self) -> BTreeMap<CoordinatorId, CoordinatorStorage> {
+        let others = self.others.borrow();
+        let others = others.iter().filter_map(|(id, health)| Some((*id, health.as_ref()?.storage?)));
+        others.chain([(self.id, self.own_storage())]).collect()
+    }
+
+    /// Returns the names of the webhooks of the other coordinators.
+    pub(crate) fn webhooks_of_others(&self) -> BTreeSet<String> {
+        let others = self.others.borrow();
+        others.values().flatten().flat_map(|health| health.webhooks.keys().cloned()).collect()
+    }
+
+    /// Probes the disk on a thread of `disk_runtime` and polls the other coordinators, for as long as it is polled itself.
+    pub(crate) async fn run(
+        self,
+        state: watch::Receiver<Arc<ClusterState>>,
+        hello: Hello,
+        disk_runtime: Runtime,
+    ) {
+        let probing = self.probe.clone().run(Arc::clone(&self.env.disk), self.data_dir.clone(), disk_runtime);
+        join(probing, self.poll_others(state, hello)).await;
+    }
+
+    async fn poll_others(&self, state: watch::Receiver<Arc<ClusterState>>, hello: Hello) {
+        let mut channels: BTreeMap<(CoordinatorId, String), Option<Channel>> = BTreeMap::new();
+        loop {
+            sleep(POLL_INTERVAL).await;
+            let state = Arc::clone(&state.borrow());
+            channels.retain(|(id, address), _| {
+                state.coordinators().get(id).is_some_and(|coordinator| coordinator.grpc == *address)
+            });
+
+            for (id, other) in state.coordinators().iter().filter(|(id, _)| **id != self.id) {
+                let dial = || grpc::dial(&self.env.network, &other.grpc, &CHANNEL_OPTIONS).ok();
+                channels.entry((*id, other.grpc.clone())).or_insert_with(dial);
+            }
+
+            let open = channels.iter().filter_map(|((id, _), channel)| Some((*id, channel.clone()?)));
+            let ask = async |(id, channel)| (id, describe_health(&self.env, channel, &hello).await.ok());
+            let answers = join_all(open.map(ask).collect::<Vec<_>>()).await;
+            self.others.send_replace(answers.into_iter().collect());
+        }
+    }
+}
+
+async fn describe_health(env: &Env, channel: Channel, hello: &Hello) -> Result<CoordinatorHealth, Status> {
+    let mut client = OperationsServiceClient::new(HelloClient::new(channel.clone(), hello.clone()));
+    match in_time(client.describe_health(request(env, DescribeHealthRequest {}))).await {
+        // A coordinator before 0.1.6 describes only its storage, and permits no call that it does not know.
+        Err(error) if matches!(error.code(), Code::Unimplemented | Code::PermissionDenied) => {
+            let storage = describe_storage(env, channel, hello).await?;
+            Ok(CoordinatorHealth { storage: Some(storage), ..CoordinatorHealth::default() })
+        }
+        answer => answer,
+    }
+}
+
+/// Asks another coordinator for its storage.
+pub(crate) async fn describe_storage(
+    env: &Env,
+    channel: Channel,
+    hello: &Hello,
+) -> Result<CoordinatorStorage, Status> {
+    let mut client = OperationsServiceClient::new(HelloClient::new(channel, hello.clone()));
+    in_time(client.describe_storage(request(env, DescribeStorageRequest {}))).await
+}
+
+fn request<T>(env: &Env, message: T) -> Request<T> {
+    let mut request = Request::new(message);
+    attach(&CallContext::new(RequestId::from_random(env.random.next_u64())), request.metadata_mut());
+    request
+}
+
+async fn in_time<T>(call: impl Future<Output = Result<Response<T>, Status>>) -> Result<T, Status> {
+    let answer = timeout(CALL_TIMEOUT, call).await;
+    Ok(answer.map_err(|_| Status::deadline_exceeded("the coordinator does not answer"))??.into_inner())
+}
