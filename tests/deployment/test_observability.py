@@ -359,6 +359,8 @@ def test_exactly_the_documented_metrics_are_exported_each_with_help(watched: Wat
     absent |= {f"helixflow_records_{name}" for name in ("replication_up", "replication_lag_bytes", "unused_slots")}
     absent |= {"helixflow_backup_timestamp_seconds", "helixflow_backup_errors_total"}
     absent |= {f"helixflow_answer_cache_{name}" for name in ("lookups_total", "saved_microjoules_total", "bytes")}
+    # It has no webhook. The test of notifications checks their metric.
+    absent |= {"helixflow_notifications_total"}
     # It has no data-parallel ranks either. The tests of groups check their metrics.
     absent |= {name for name in documented_metrics() if name.startswith("helixflow_rank_")}
     assert exported == documented_metrics() - absent

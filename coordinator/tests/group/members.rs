@@ -278,7 +278,7 @@ async fn a_coordinator_that_cannot_write_warns_with_the_remedy() {
     wait_for_warning(
         &cluster,
         leader,
-        "2 voters tolerate the loss of 0, no more than 1 would: add one, or remove one",
+        "2 voters tolerate the loss of 0, no more than 1 would; add one, or remove one",
     )
     .await;
     cluster.stop(followers[1]).await;

@@ -197,6 +197,8 @@ fn an_outage_is_told_across_a_change_of_the_leader() -> Result<()> {
     assert!(metrics.contains("helixflow_engine_crashes_total{model=\"tiny\"} 1"), "{metrics}");
     let metrics = scrape::metrics(&cluster.process(&first_leader)?.http.context("a port")?)?;
     assert!(metrics.contains("helixflow_problems{severity=\"critical\"} 1"), "{metrics}");
+    assert!(metrics.contains("# HELP helixflow_notifications_total "), "{metrics}");
+    assert!(scrape::total(&metrics, "helixflow_notifications_total") > 0.0, "{metrics}");
 
     // The next leader knows what the webhooks have been told, and the hanging one gets its message later.
     let pings = receiver.count("monitor", "");
@@ -256,6 +258,39 @@ fn check_that_no_url_leaks(fleet: &Fleet) -> Result<()> {
     }
 
     assert!(!texts.iter().any(|text| text.contains(SECRET)), "a URL has leaked");
+    Ok(())
+}
+
+#[test]
+fn status_and_check_tell_that_the_public_certificate_has_expired() -> Result<()> {
+    let cluster = TestCluster::start_tiny(&["--coordinators=1", "--nodes=1"])?;
+    let folder = cluster.data_dir().join("coordinator-1");
+    fs::write(folder.join("names"), "subjectAltName=DNS:llm.example\n")?;
+
+    for arguments in [
+        "req -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout public.key -out request -subj /CN=llm.example",
+        "x509 -req -in request -key public.key -days 0 -extfile names -out public.pem",
+    ] {
+        stdout_of(Command::new(tool("openssl")?).args(arguments.split(' ')).current_dir(&folder).output()?)?;
+    }
+
+    let file = folder.join("config.toml");
+    let mut config: toml::Table = fs::read_to_string(&file)?.parse()?;
+    let tls = config.get_mut("tls").and_then(toml::Value::as_table_mut).context("the table tls")?;
+    for (key, name) in [("public_certificate", "public.pem"), ("public_key", "public.key")] {
+        tls.insert(key.to_owned(), folder.join(name).display().to_string().into());
+    }
+
+    fs::write(&file, config.to_string())?;
+    cluster.restart("coordinator-1")?;
+
+    let status = cluster.run(&["status", "--check"])?;
+    let problem = "CertificateExpiring for public certificate of coordinator-1";
+    assert!(stderr_of(&status).contains(problem), "{}", stderr_of(&status));
+
+    let check = run(&["check", &file.display().to_string()])?;
+    assert_eq!(check.status.code(), Some(1));
+    assert!(String::from_utf8(check.stdout)?.contains("the public certificate of this machine has expired"));
     Ok(())
 }
 

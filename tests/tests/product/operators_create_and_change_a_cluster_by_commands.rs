@@ -156,7 +156,7 @@ async fn a_cluster_is_created_and_coordinators_are_added_and_removed() -> Result
     fourth.start()?;
     let early = run_until_success(&fourth, &["coordinator", "list"]).await?;
     assert!(
-        early.contains("belongs to no cluster yet: make one with helixflow cluster bootstrap"),
+        early.contains("belongs to no cluster yet; make one with helixflow cluster bootstrap"),
         "{early}"
     );
     let output = run_until_success(&all[0], &["coordinator", "add", &fourth.raft]).await?;

@@ -426,6 +426,14 @@ fn a_certificate_is_judged_by_the_time_and_the_share_of_its_life_that_are_left()
     }
 }
 
+#[test]
+fn the_certificate_of_a_node_is_watched() {
+    let mut watched = Watched::serving(1, settings("1", 1, 1));
+    let validity = CertificateValidity { from_unix_s: -6 * DAY_S, until_unix_s: DAY_S };
+    watched.change_report = Box::new(move |report| report.certificate = Some(validity));
+    watched.assert_listed("warning CertificateExpiring: the certificate of node-1 expires in 23 h");
+}
+
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(6))]
     #[test]
