@@ -113,7 +113,7 @@ fn stale_generation<R>(fence: Fence, slot: &ShardSlot<R>) -> Status {
 
 #[cfg(test)]
 mod tests {
-    use crate::{ShardError, ShardStatusText};
+    use crate::{EngineStop, ShardStatusText};
     use helixflow_control::DesiredShard;
     use helixflow_model::{
         Epoch, Generation, LayerRange, LoadReport, ModelId, NumericsClass, ReplicaId, ShardAssignment,
@@ -144,7 +144,7 @@ mod tests {
             0
         }
 
-        async fn check(&self) -> Result<(), ShardError> {
+        async fn check(&self) -> Result<(), EngineStop> {
             Ok(())
         }
 
@@ -185,6 +185,7 @@ mod tests {
             requests: Arc::default(),
             handover: Arc::default(),
             start_time: None,
+            loading_since: None,
             desired: Arc::new(assignment),
             incarnation: Incarnation(5),
             phase: ShardPhase::Ready,

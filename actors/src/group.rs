@@ -31,7 +31,7 @@ use tokio_util::task::AbortOnDropHandle;
 pub use self::followers::Followers;
 use self::member::{Member, MemberView};
 pub use self::service::GroupGrpcService;
-use crate::host::{ShardError, ShardStatusText};
+use crate::host::{EngineStop, ShardError, ShardStatusText};
 
 /// The ports for the rendezvous. They lie below those of outgoing connections, since an engine may bind them minutes after they were chosen.
 const PORTS: Range<u16> = 29_500..31_500;
@@ -203,6 +203,26 @@ impl GroupLink {
         self.member.fail(cause, None);
     }
 
+    /// Ends the group because of the head's health check, and returns the verdict with the member that is to blame.
+    pub fn end(&self, stop: EngineStop) -> EngineStop {
+        let frozen = self.member.view.borrow().frozen;
+        match frozen {
+            Some(index) => {
+                let name = self.member.name(index);
+                let cause = format!("the engine of {name} has been stopped by a signal: {}", stop.error);
+                self.member.fail(cause, self.member.node(index));
+            }
+            None => self.fail(stop.error.to_string()),
+        }
+
+        EngineStop { error: self.failure().unwrap_or(stop.error), ..stop }
+    }
+
+    /// Records that the member's shard drains. From then on, the group does not wait long for a silent member.
+    pub(crate) fn begin_stop(&self) {
+        self.member.view.send_modify(|view| view.is_stopping = true);
+    }
+
     /// Tells the followers that the group has generated, whether it has requests now, and how much it has computed. Only for the head.
     pub fn serve(&self, is_busy: bool, steps: u64) {
         self.member.view.send_modify(|view| view.work = Some((is_busy, steps)));
@@ -239,6 +259,11 @@ impl GroupLink {
         self.member.view.borrow().is_suspect
     }
 
+    /// Returns whether the node of a member does not answer. Only the head knows.
+    pub fn is_out_of_contact(&self) -> bool {
+        self.member.view.borrow().is_out_of_contact
+    }
+
     /// Returns a count that rises while any engine of the group makes progress with its start. Only the head knows.
     pub fn progress(&self) -> u64 {
         self.member.view.borrow().group_progress
@@ -269,7 +294,9 @@ impl GroupLink {
 
     /// Waits until the head has finished its requests, or the group has ended.
     pub async fn wait_until_idle(&self) {
+        self.begin_stop();
         self.member.view.send_modify(|view| view.idle_heartbeats = 0);
+
         let is_idle = |view: &MemberView| (view.idle_heartbeats >= IDLE_HEARTBEATS).then_some(());
         // A group that has ended has no requests.
         let _ = self.member.wait_for(is_idle).await;

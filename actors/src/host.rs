@@ -6,7 +6,7 @@ use std::sync::Arc;
 use helixflow_control::{DesiredShard, RetryPolicy, StandbyOrders};
 use helixflow_model::{
     AdapterLoad, CacheReport, DataRankReport, GpuId, LoadReport, NodeId, NumericsClass, ReplicaRole,
-    StandbyReport, WeightsId,
+    StandbyReport, StopEvidence, WeightsId,
 };
 use helixflow_proto::error::{Reason, status};
 use helixflow_proto::v1::{AdapterTrial, StageAdapterRequest};
@@ -126,7 +126,7 @@ pub trait RunningShard: Send + Sync + 'static {
     fn progress(&self) -> u64;
 
     /// Checks that the shard still makes progress. Called about once a second, so it must be cheap while all is well.
-    fn check(&self) -> impl Future<Output = Result<(), ShardError>> + Send;
+    fn check(&self) -> impl Future<Output = Result<(), EngineStop>> + Send;
 
     /// Waits until no request runs any more. The caller stops new requests first, and limits the wait.
     fn wait_until_idle(&self) -> impl Future<Output = ()> + Send;
@@ -141,22 +141,50 @@ pub struct ShardError {
     retry: RetryPolicy,
     /// The other node of its group that has caused it.
     pub(crate) blamed: Option<NodeId>,
+    /// The evidence, if it stops a ready engine.
+    pub(crate) evidence: Option<StopEvidence>,
+}
+
+/// The verdict of a health check that a ready engine has to be stopped. It cannot be given without evidence.
+#[derive(Clone, Debug)]
+pub struct EngineStop {
+    /// The kind of evidence.
+    pub evidence: StopEvidence,
+    /// What has happened.
+    pub error: ShardError,
+}
+
+impl EngineStop {
+    /// Returns the verdict on an engine that has exited, or whose group has ended.
+    pub const fn exited(error: ShardError) -> Self {
+        Self { evidence: StopEvidence::Exited, error }
+    }
+}
+
+impl From<EngineStop> for ShardError {
+    fn from(stop: EngineStop) -> Self {
+        Self { evidence: Some(stop.evidence), ..stop.error }
+    }
 }
 
 impl ShardError {
+    fn new(cause: &(dyn Error + 'static), retry: RetryPolicy) -> Self {
+        Self { message: with_causes(cause), retry, blamed: None, evidence: None }
+    }
+
     /// Returns an error that a restart may cure.
     pub fn transient(cause: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
-        Self { message: with_causes(&*cause.into()), retry: RetryPolicy::Retry, blamed: None }
+        Self::new(&*cause.into(), RetryPolicy::Retry)
     }
 
     /// Returns an error that a restart cures only after somebody has changed something. It is reported at once.
     pub fn lasting(cause: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
-        Self { message: with_causes(&*cause.into()), retry: RetryPolicy::Later, blamed: None }
+        Self::new(&*cause.into(), RetryPolicy::Later)
     }
 
     /// Returns an error that a restart cannot cure, since this node does not support what the shard needs.
     pub fn permanent(cause: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
-        Self { message: with_causes(&*cause.into()), retry: RetryPolicy::Never, blamed: None }
+        Self::new(&*cause.into(), RetryPolicy::Never)
     }
 
     /// Returns whether a restart may help.

@@ -49,7 +49,7 @@ pub use gpu::{ClockError, Gpu, GpuAccessError, GpuLost, GpuWatch};
 pub use gpu_leases::{GpuLease, GpuLeases};
 pub use group::{EngineActivity, Followers, GroupGrpcService, GroupLink, GroupLinks, MemberOffer};
 pub use handover::Handover;
-pub use host::{RunningShard, ShardError, ShardHost, ShardStatusText, StandbyLink, with_causes};
+pub use host::{EngineStop, RunningShard, ShardError, ShardHost, ShardStatusText, StandbyLink, with_causes};
 pub use identity::NodeIdentity;
 pub use ledger::LedgerError;
 pub use node::{ActorStartError, NodeActors, NodePlan};

@@ -115,7 +115,7 @@ impl<H: ShardHost> ShardState<H> {
 
     async fn check(&self) -> Result<(), ShardError> {
         match &self.running {
-            Some(shard) => shard.check().await,
+            Some(shard) => Ok(shard.check().await?),
             None => Ok(()),
         }
     }
@@ -126,7 +126,11 @@ impl<H: ShardHost> ShardState<H> {
         let idle = async {
             let group = shard.group();
             let gpus = shard.gpus();
-            group.iter().for_each(|group| group.hold_followers(handover.takes_turns()));
+            if let Some(group) = &group {
+                group.begin_stop();
+                group.hold_followers(handover.takes_turns());
+            }
+
             handover.wait(deadline, || self.gpus.is_any_critical(&gpus)).await;
             group.into_iter().for_each(|group| group.hold_followers(false));
             shard.wait_until_idle().await;
@@ -135,8 +139,8 @@ impl<H: ShardHost> ShardState<H> {
         let failure = async {
             loop {
                 tokio::time::sleep(CHECK_INTERVAL).await;
-                if let Err(error) = shard.check().await {
-                    return error;
+                if let Err(stop) = shard.check().await {
+                    return stop.error;
                 }
             }
         };

@@ -12,6 +12,7 @@ use helixflow_model::{
     ShardPhase, ShardReport,
 };
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
 use crate::handover::Handover;
 use crate::host::{RunningShard, ShardStatusText};
@@ -42,6 +43,8 @@ pub struct ShardSlot<R> {
     pub handover: Arc<Handover>,
     /// The time that its last start took, without the download.
     pub start_time: Option<Duration>,
+    /// The beginning of the load that is under way.
+    pub loading_since: Option<Instant>,
 }
 
 /// Outcome of a request; see [`RequestCounts`].
@@ -106,6 +109,9 @@ impl<R: RunningShard> ShardSlot<R> {
             awaits_handover: self.phase == ShardPhase::Draining && self.handover.takes_turns(),
             handover: self.handover.progress(),
             start_time: self.start_time,
+            // In whole seconds, because each change of a report sends it.
+            loading_for: self.loading_since.map(|since| Duration::from_secs(since.elapsed().as_secs())),
+            awaits_member: running.and_then(RunningShard::group).is_some_and(|group| group.is_suspect()),
             reasoning_efforts: running.and_then(RunningShard::reasoning_efforts),
             role: running.and_then(RunningShard::role),
             adapters: running.and_then(RunningShard::adapters),

@@ -12,19 +12,22 @@
 //! node       the actors of a node        states    checks the replicated state
 //! panics     notices them in any task    gpus      engines that are slow to leave their GPUs
 //! handovers  agents, and their checks    member    a member of a group
-//! webhooks   a chat and a monitor
+//! webhooks   a chat and a monitor        health    an engine's faults, and its health check
 //! ```
 
 mod cluster;
 mod crash;
 mod gpus;
 mod handovers;
+mod health;
 mod machine;
 mod member;
 mod node;
 #[cfg(test)]
 mod notification_tests;
 mod panics;
+#[cfg(test)]
+mod real_size;
 mod schedule;
 mod states;
 #[cfg(test)]
@@ -76,6 +79,14 @@ enum PlantedBug {
     NoGpuLease,
     /// A node gives a handover the whole time of its drain.
     LongHandover,
+    /// A replica is given up as soon as its node is lost.
+    SilenceRemovesReplica,
+    /// A group ends after ten seconds without a heartbeat.
+    SilenceEndsGroup,
+    /// One failed probe stops an engine.
+    OneProbeKills,
+    /// A gateway holds no request while a replica is silent.
+    NoWaitInGaps,
 }
 
 /// What has happened in all simulated hours. JSON keys are added, never renamed.

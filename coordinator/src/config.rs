@@ -68,7 +68,8 @@ pub struct CoordinatorConfig {
     /// its own deadline.
     #[serde(default)]
     pub queue_timeout_s: Option<NonZeroU32>,
-    /// Seconds that a request for a model with autoscaling may wait for a replica to start.
+    /// Seconds that a request for a model with autoscaling may wait for a replica to start. It also shortens the 30 s for which any
+    /// request waits for a replica that is silent or restarting.
     #[serde(default = "default_hold_timeout")]
     pub hold_timeout_s: u32,
     /// Seconds for which conversations stay on a replica that is about to stop, while other replicas are warmed up with them. With 0,

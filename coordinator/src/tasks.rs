@@ -304,13 +304,14 @@ impl Tasks {
         let (liveness, is_reporter) = self.exchange_digests(&telemetry);
         let (last_plan, planned) = watch::channel(None);
         let (to_leader, demand) = mpsc::channel(MAX_DEMAND_REPORTS);
+        let others = Others::new(self.env.clone(), Hello::new(self.config.cluster.clone()));
         let reconciler = Reconciler {
             raft: self.raft.clone(),
             reports: telemetry.watch(),
             demand,
             is_reporter,
             liveness: liveness.clone(),
-            others: Others { env: self.env.clone(), hello: Hello::new(self.config.cluster.clone()) },
+            others: others.clone(),
             lease: self.config.timings.node_lease,
             random: Arc::clone(&random),
             last_plan,
@@ -320,6 +321,8 @@ impl Tasks {
         let stores = self.open_stores(threads)?;
         let (quotas, ledger) = self.keep_quotas(stores.redis.clone());
         let gateway = self.gateway(&telemetry, quotas, &stores);
+        self.relay_reports(&telemetry, others, &gateway);
+
         let raft = self.raft.clone();
         let name = self.config.cluster.clone();
         let plan = LeaderPlan::new(raft, telemetry.watch(), planned.clone(), to_leader, &self.env, name);
@@ -462,6 +465,22 @@ impl Tasks {
         };
         self.run_until_stopped(exchange.run());
         (liveness, reporter_status)
+    }
+
+    /// Fetches the reports that only other coordinators get.
+    fn relay_reports(&mut self, telemetry: &Telemetry, others: Others, gateway: &Gateway) {
+        let relay = digests::ReportRelay {
+            us: self.raft.identity().0,
+            region: self.config.region.clone(),
+            state: self.raft.state(),
+            telemetry: telemetry.clone(),
+            others,
+            routing: gateway.routing(),
+            relayed_nodes: self.health.relayed_nodes.clone(),
+        };
+
+        // The last streams of a coordinator that stops may still need them.
+        self.run_until(self.drained.clone(), relay.run());
     }
 
     /// Runs a task until the process stops.

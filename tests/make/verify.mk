@@ -101,6 +101,10 @@ verify-notifications: export HELIXFLOW_FULL_COUNTS := 1
 verify-notifications: ## Simulate 24 outages, which must be notified, and ten hours of drains and rollouts, which must not
 	cargo test --workspace --locked --lib simulation::notification_tests:: -- --nocapture
 
+verify-real-size: export HELIXFLOW_FULL_COUNTS := 1
+verify-real-size: ## Simulate 100 hours of faults on each of three small clusters whose engines start in 10 to 30 minutes
+	cargo test --workspace --locked --lib simulation::real_size:: -- --include-ignored --nocapture --test-threads=1
+
 verify-faults: product-tools ## Run further variants of the faults of `make test`: partitions, kills and rollouts, with adapters and prefill replicas
 	$(PRODUCT_TESTS) -- --ignored --test-threads 2 a_cut_off_coordinator_serves_current_replicas:: adapters_are_served_as_models:: \
 	    models_are_served_by_command:: prefill_replicas_compute_prompts:: a_turn_is_answered_after_its_source a_full_fleet_warms a_drain_pulls_a_chat

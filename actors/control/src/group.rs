@@ -1,12 +1,13 @@
 //! The head's view of a group: when its members take the next step, and when the group has failed.
 //!
-//! An engine does not notice the loss of a member: it stays healthy, and its requests hang. A restart takes up to half an hour, so there are
-//! two thresholds. After a short silence the group is suspect and its stalled streams move, and only a long one ends it.
+//! An engine does not notice the loss of a member: it stays healthy, and its requests hang. A restart takes up to half an hour, so silence
+//! only makes a group suspect: it leaves the routing, and its stalled streams move. The group ends when a member reports that its engine has
+//! ended, or when the head's probes fail although all members answer. If a member never returns, the coordinators give the group up.
 
 use std::time::Duration;
 
-/// The silence of a member after which a started group ends.
-pub const GROUP_LOSS_TIMEOUT: Duration = Duration::from_secs(10);
+/// The silence of a member after which a group ends that has been told to stop anyway.
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// The silence after which a group is suspect: four heartbeats.
 const SUSPECT_AFTER: Duration = Duration::from_secs(1);
 /// The limit for a silence before the engines start. The other node may not have received the generation yet.
@@ -24,6 +25,15 @@ pub enum GroupStep {
     Check,
     /// The engines start, and then serve.
     Start,
+}
+
+/// Returns the silence of a member that ends its group. There is none while the engines start or serve.
+pub fn silence_limit(step: GroupStep, is_stopping: bool) -> Option<Duration> {
+    if is_stopping {
+        return Some(STOP_TIMEOUT);
+    }
+
+    (step < GroupStep::Start).then_some(JOIN_TIMEOUT)
 }
 
 /// The state of a member, in the order of a start.
@@ -72,13 +82,15 @@ pub enum GroupFailure {
     Stuck(usize, Duration, String),
 }
 
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 struct MemberHistory {
     status: GroupMemberStatus,
     /// The furthest state that it has reached.
     furthest: MemberState,
     /// The time of its last answer that was neither absent nor frozen.
     heard: Duration,
+    /// The time of its last answer that was not absent.
+    answered: Duration,
     /// The time of the last change of its status.
     changed: Duration,
     /// The time of the last progress of its engine.
@@ -95,15 +107,7 @@ pub struct GroupMonitor {
 impl GroupMonitor {
     /// Returns the monitor of a group with this many members.
     pub fn new(size: usize) -> Self {
-        let status = Default::default();
-        let furthest = Default::default();
-        let heard = Default::default();
-        let changed = Default::default();
-        let progressed = Default::default();
-        Self {
-            members: vec![MemberHistory { status, furthest, heard, changed, progressed }; size],
-            step: GroupStep::Gather,
-        }
+        Self { members: vec![MemberHistory::default(); size], step: GroupStep::Gather }
     }
 
     /// Records the answer of a member, and takes the next step once all members are ready for it.
@@ -111,6 +115,9 @@ impl GroupMonitor {
         let Some(member) = self.members.get_mut(index) else { return };
         if !matches!(status.state, MemberState::Absent | MemberState::Frozen) {
             member.heard = now;
+        }
+        if status.state != MemberState::Absent {
+            member.answered = now;
         }
 
         if status.progress > member.status.progress {
@@ -157,26 +164,52 @@ impl GroupMonitor {
         self.step == GroupStep::Start && self.members.iter().any(is_silent)
     }
 
+    /// Returns whether the nodes of all members answer, so that failed probes are the fault of the engines.
+    pub fn has_contact(&self, now: Duration) -> bool {
+        self.members.iter().all(|member| now.saturating_sub(member.answered) < SUSPECT_AFTER)
+    }
+
+    /// Returns a member whose engine is stopped by a signal.
+    pub fn frozen(&self) -> Option<usize> {
+        self.members.iter().rposition(|member| member.status.state == MemberState::Frozen)
+    }
+
     /// Returns why the group has failed. A follower is named before the head, whose engine often exits because of it.
-    pub fn failure(&self, now: Duration) -> Option<GroupFailure> {
-        let limit = if self.step == GroupStep::Start { GROUP_LOSS_TIMEOUT } else { JOIN_TIMEOUT };
-        self.members.iter().enumerate().rev().find_map(|(index, member)| {
-            let GroupMemberStatus { state, detail, .. } = &member.status;
-            let is_silent = now.saturating_sub(member.heard) >= limit;
-            Some(match state {
-                MemberState::Ended => GroupFailure::Ended(index, detail.clone()),
-                MemberState::Frozen if is_silent => GroupFailure::Frozen(index, limit),
-                _ if is_silent => GroupFailure::Unreachable(index, limit, detail.clone()),
-                MemberState::Absent => return None,
-                _ if self.step > GroupStep::Gather && *state < member.furthest => {
-                    GroupFailure::Restarted(index)
-                }
-                MemberState::Preparing if now.saturating_sub(member.changed) >= PREPARE_TIMEOUT => {
-                    GroupFailure::Stuck(index, PREPARE_TIMEOUT, detail.clone())
-                }
-                _ => return None,
-            })
-        })
+    pub fn failure(&self, now: Duration, is_stopping: bool) -> Option<GroupFailure> {
+        let limit = silence_limit(self.step, is_stopping);
+        let mut members = self.members.iter().enumerate().rev();
+
+        members.find_map(|(index, member)| self.failure_of(index, member, limit, now))
+    }
+
+    fn failure_of(
+        &self,
+        index: usize,
+        member: &MemberHistory,
+        silence_limit: Option<Duration>,
+        now: Duration,
+    ) -> Option<GroupFailure> {
+        let GroupMemberStatus { state, detail, .. } = &member.status;
+        if *state == MemberState::Ended {
+            return Some(GroupFailure::Ended(index, detail.clone()));
+        }
+
+        let silence = now.saturating_sub(member.heard);
+        if let Some(limit) = silence_limit.filter(|limit| silence >= *limit) {
+            return Some(match state {
+                MemberState::Frozen => GroupFailure::Frozen(index, limit),
+                _ => GroupFailure::Unreachable(index, limit, detail.clone()),
+            });
+        }
+
+        let has_gone_back = *state != MemberState::Absent && *state < member.furthest;
+        if self.step > GroupStep::Gather && has_gone_back {
+            return Some(GroupFailure::Restarted(index));
+        }
+
+        let is_stuck =
+            *state == MemberState::Preparing && now.saturating_sub(member.changed) >= PREPARE_TIMEOUT;
+        is_stuck.then(|| GroupFailure::Stuck(index, PREPARE_TIMEOUT, detail.clone()))
     }
 }
 

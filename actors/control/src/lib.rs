@@ -26,6 +26,7 @@ mod prefix_log;
 mod rejoin;
 mod restart;
 mod shared_download;
+mod stall_timer;
 mod standby;
 mod start_timeout;
 mod thermal;
@@ -43,7 +44,7 @@ pub use gpu::{
     ACTIVE_READ_INTERVAL, ClockLimitMethod, DriverState, GpuActivity, GpuControl, GpuWork, READING_DEADLINE,
     ReadingOutcome, used_memory,
 };
-pub use group::{GROUP_LOSS_TIMEOUT, GroupFailure, GroupMemberStatus, GroupMonitor, GroupStep, MemberState};
+pub use group::{GroupFailure, GroupMemberStatus, GroupMonitor, GroupStep, MemberState, silence_limit};
 pub use handover::HandoverLeases;
 pub use lifecycle::{Lifecycle, LifecycleAction, LifecycleEvent, RetryPolicy, ShardRole, Stage};
 pub use load::{LoadEstimate, least_busy};
@@ -53,6 +54,7 @@ pub use prefix_log::PrefixLog;
 pub use rejoin::{RejoinGate, UnreadyReplicas};
 pub use restart::{Restart, RestartBudget, RestartPolicy};
 pub use shared_download::{CopyFailure, FileState, Origin, PeerFiles, SharedDownload};
+pub use stall_timer::{EngineSign, StallTimer};
 pub use standby::{StandbyOrders, sleepers_to_stop, wakes};
 pub use start_timeout::{StartLimit, StartTimeout};
 pub use thermal::ClockOrder;

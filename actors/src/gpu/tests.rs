@@ -18,7 +18,7 @@ use tokio::sync::{mpsc, watch};
 use super::actor::{GpuActor, GpuPlan};
 use super::clock::{Clock, ClockLimitGuard};
 use super::{ClockError, Gpu, GpuAccessError};
-use crate::host::{RunningShard, ShardError};
+use crate::host::{EngineStop, RunningShard};
 use crate::shard_table::ShardTable;
 use crate::tree::{ActorKind, ActorTree};
 
@@ -105,7 +105,7 @@ impl RunningShard for NoShard {
         match *self {}
     }
 
-    async fn check(&self) -> Result<(), ShardError> {
+    async fn check(&self) -> Result<(), EngineStop> {
         match *self {}
     }
 

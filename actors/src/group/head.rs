@@ -66,12 +66,16 @@ impl Head {
 
             monitor.record(index, status, now);
             answers[index] = answer;
-            if let Some(failure) = monitor.failure(now) {
+
+            let is_stopping = self.member.view.borrow().is_stopping;
+            if let Some(failure) = monitor.failure(now, is_stopping) {
                 return self.fail(failure, &answers);
             }
 
             self.member.view.send_modify(|view| {
                 view.is_suspect = monitor.is_suspect(now);
+                view.is_out_of_contact = !monitor.has_contact(now);
+                view.frozen = monitor.frozen();
                 view.group_progress = monitor.progress();
                 view.least_active = monitor.least_active();
             });
@@ -173,7 +177,7 @@ impl Head {
 }
 
 impl Drop for Head {
-    /// A follower that misses this order ends after its timeout.
+    /// A follower that misses this order ends when the coordinators start the next generation, or remove the replica.
     fn drop(&mut self) {
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
         let error = self.member.view.borrow().failure.as_ref().map(ToString::to_string).unwrap_or_default();

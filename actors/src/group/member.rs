@@ -1,17 +1,21 @@
 //! One member of a group: its state, and its reaction to the head's orders.
 
 use std::net::SocketAddr;
+use std::time::Duration;
 
-use helixflow_control::{GROUP_LOSS_TIMEOUT, GroupMemberStatus, MemberState};
+use helixflow_control::{self as control, GroupMemberStatus, MemberState, silence_limit};
 use helixflow_env::Network;
 use helixflow_env::net::Listener;
 use helixflow_model::{GroupAssignment, NodeId};
 use helixflow_proto::v1::{self, GroupOrder, GroupStep};
 use tokio::sync::watch;
-use tokio::time::timeout;
+use tokio::time::sleep;
 
 use super::reachability;
 use crate::host::ShardError;
+
+/// How often a member looks whether the head's heartbeats have stopped.
+const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The state that a member's tasks and its engine's supervisor share.
 #[derive(Debug)]
@@ -37,10 +41,14 @@ pub(super) struct MemberView {
     pub(super) work: Option<(bool, u64)>,
     /// On the head: whether further requests may come although the group drains.
     pub(super) is_held: bool,
+    /// Whether the member's shard drains, or has drained and left its engine asleep.
+    pub(super) is_stopping: bool,
     /// On the head: whether it has put the engines to sleep.
     pub(super) is_asleep: bool,
     /// On the head: the conclusions of the group monitor.
     pub(super) is_suspect: bool,
+    pub(super) is_out_of_contact: bool,
+    pub(super) frozen: Option<usize>,
     pub(super) group_progress: u64,
     pub(super) least_active: usize,
 }
@@ -48,6 +56,14 @@ pub(super) struct MemberView {
 impl MemberView {
     pub(super) fn is_serving(&self) -> bool {
         self.order.as_ref().is_some_and(|order| order.step() == GroupStep::Serve)
+    }
+
+    /// Returns the silence of the head that ends this member, if any does.
+    fn silence_limit(&self) -> Option<Duration> {
+        let has_started = self.order.as_ref().is_some_and(|order| order.rendezvous.is_some());
+        let step = if has_started { control::GroupStep::Start } else { control::GroupStep::Check };
+
+        silence_limit(step, self.is_stopping)
     }
 }
 
@@ -145,7 +161,7 @@ impl Member {
         }
     }
 
-    /// Checks the network when that is ordered, and from then on ends the member if the head falls silent.
+    /// Checks the network when that is ordered, and from then on watches the head's heartbeats.
     pub(super) async fn run(&self, network: &dyn Network, listener: Listener) {
         let addresses = |view: &MemberView| {
             Some(
@@ -177,20 +193,22 @@ impl Member {
         tokio::join!(check, self.watch_head());
     }
 
+    /// Returns when the member has ended.
     async fn watch_head(&self) {
-        loop {
-            let seen = self.view.borrow().heartbeats;
-            match timeout(GROUP_LOSS_TIMEOUT, self.wait_for(|view| (view.heartbeats > seen).then_some(())))
-                .await
-            {
-                Ok(Ok(())) => {}
-                Ok(Err(_)) => return,
-                Err(_) => {
-                    return self.fail(
-                        format!("{} has sent no heartbeat for {GROUP_LOSS_TIMEOUT:?}", self.name(0)),
-                        None,
-                    );
-                }
+        let mut seen = 0;
+        let mut silence = Duration::ZERO;
+
+        while self.view.borrow().failure.is_none() {
+            sleep(WATCH_INTERVAL).await;
+
+            // Intervals are counted, so that a pause of this process is no silence of the head.
+            let heartbeats = self.view.borrow().heartbeats;
+            silence = if heartbeats > seen { Duration::ZERO } else { silence + WATCH_INTERVAL };
+            seen = heartbeats;
+
+            let limit = self.view.borrow().silence_limit();
+            if let Some(limit) = limit.filter(|limit| silence >= *limit) {
+                self.fail(format!("{} has sent no heartbeat for {limit:?}", self.name(0)), None);
             }
         }
     }

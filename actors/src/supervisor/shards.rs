@@ -8,15 +8,13 @@ use helixflow_control::{
     DesiredShard, Lifecycle, LifecycleAction, LifecycleEvent, RestartPolicy, RetryPolicy, ShardChange,
     ShardRole, Stage,
 };
-use helixflow_model::{
-    Backoff, FailedAttempts, Fence, Incarnation, NodeId, RankReport, ReplicaId, ShardPhase,
-};
+use helixflow_model::{Backoff, FailedAttempts, Fence, Incarnation, RankReport, ReplicaId, ShardPhase};
 use ractor::ActorId;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::crashes::CrashLog;
-use crate::host::ShardStatusText;
+use crate::host::{ShardError, ShardStatusText};
 use crate::mailbox::Mailbox;
 use crate::shard::{ShardEvent, ShardMessage};
 use crate::shard_table::{ShardSlot, ShardTable};
@@ -38,8 +36,6 @@ struct SupervisedShard {
     actor: Option<Mailbox<ShardMessage>>,
     /// A newer generation, which waits until this one has freed its memory.
     successor: Option<DesiredShard>,
-    /// The beginning of the load that is under way.
-    loading_since: Option<Instant>,
 }
 
 /// All shards of the node.
@@ -144,13 +140,13 @@ impl<R> Shards<R> {
             status_text: ShardStatusText::default(),
             actor: None,
             successor: None,
-            loading_since: None,
         };
 
         let slot = ShardSlot {
             requests: Arc::default(),
             handover: Arc::default(),
             start_time: None,
+            loading_since: None,
             failures,
             rank,
             desired: Arc::clone(&shard.desired),
@@ -181,10 +177,6 @@ impl<R> Shards<R> {
             shard.status_text.set("");
         }
 
-        let loading_since = shard.loading_since.take();
-        shard.loading_since =
-            (phase == ShardPhase::Loading).then(|| loading_since.unwrap_or_else(Instant::now));
-
         // Dropping a running shard may take a moment, so it is dropped after the table is unlocked.
         let mut stopped = None;
         self.table.send_modify(|table| {
@@ -196,6 +188,11 @@ impl<R> Shards<R> {
             slot.phase = phase;
             if let Some(rank) = &mut slot.rank {
                 rank.awaits_generation = shard.lifecycle.stage() == Stage::AwaitsGeneration;
+            }
+
+            let loading_since = slot.loading_since.take();
+            if phase == ShardPhase::Loading {
+                slot.loading_since = Some(loading_since.unwrap_or_else(Instant::now));
             }
 
             if phase == ShardPhase::Ready {
@@ -226,7 +223,7 @@ impl<R> Shards<R> {
                 LifecycleEvent::Loaded
             }
             ShardEvent::Failed(error) => {
-                self.record_failure(fence, &error.to_string(), error.blamed);
+                self.record_failure(fence, &error);
                 let shard =
                     self.shards.get_mut(&fence.replica).filter(|shard| shard.desired.fence() == fence);
 
@@ -266,11 +263,14 @@ impl<R> Shards<R> {
 
         let fence = shard.desired.fence();
         let Some(panic) = panic else { return Some((fence, LifecycleEvent::Ended)) };
-        self.record_failure(fence, panic, None);
+        self.record_failure(fence, &ShardError::transient(panic));
         Some((fence, LifecycleEvent::Crashed(RetryPolicy::Retry)))
     }
 
-    fn record_failure(&self, fence: Fence, error: &str, blamed: Option<NodeId>) {
+    fn record_failure(&self, fence: Fence, failure: &ShardError) {
+        let ShardError { blamed, evidence, .. } = *failure;
+        let error = failure.to_string();
+        let error = error.as_str();
         tracing::error!(replica = %fence.replica, generation = %fence.generation, error, "shard failed");
         if let Some(shard) = self.find(fence) {
             shard.status_text.set(error);
@@ -285,7 +285,9 @@ impl<R> Shards<R> {
                 // All members of a group fail together, so only its head counts the crash.
                 let is_follower = rank.is_some_and(|rank| rank.rank > 0);
                 if *phase == ShardPhase::Ready && !is_follower {
-                    self.crashes.record(&shard.desired.spec.id, &failures.last_error);
+                    let cause = &failures.last_error;
+                    let cause = evidence.map_or_else(|| cause.clone(), |evidence| evidence.annotate(cause));
+                    self.crashes.record(&shard.desired.spec.id, &cause);
                 }
             });
         }

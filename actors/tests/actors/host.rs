@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use helixflow_actors::{
-    Gpu, GpuWatch, NodeActors, NodeIdentity, NodePlan, RunningShard, ShardError, ShardHost, ShardStatusText,
+    EngineStop, Gpu, GpuWatch, NodeActors, NodeIdentity, NodePlan, RunningShard, ShardError, ShardHost,
+    ShardStatusText,
 };
 use helixflow_control::DesiredShard;
 use helixflow_env::Env;
@@ -127,10 +128,10 @@ impl RunningShard for FakeReplica {
         self.computed.fetch_add(computes, Ordering::Relaxed)
     }
 
-    async fn check(&self) -> Result<(), ShardError> {
+    async fn check(&self) -> Result<(), EngineStop> {
         assert_ne!(*self.behavior.borrow(), Behavior::CheckPanics, "the engine is on fire");
         if *self.behavior.borrow() == Behavior::FailsInDrain {
-            return Err(ShardError::transient("the engine has exited"));
+            return Err(EngineStop::exited(ShardError::transient("the engine has exited")));
         }
         Ok(())
     }

@@ -55,6 +55,8 @@ pub enum Measure {
     FailedRegions,
     /// Replicas that were placed anew
     PlacedReplicas,
+    /// Replicas that were stopped before they started again, with no successor ready
+    MovedReplicas,
     /// Nodes with a GPU that got less work because of its health
     RestrictedNodes,
     /// Highest temperature of a GPU, in °C
@@ -113,6 +115,7 @@ impl Measure {
             Self::LostNodes => nodes_that(|node| node.is_lost),
             Self::FailedRegions => distinct(samples.iter().flat_map(|sample| &sample.failed_regions)),
             Self::PlacedReplicas => placed_replicas(samples),
+            Self::MovedReplicas => moved_replicas(samples),
             Self::RestrictedNodes => nodes_that(|node| node.is_restricted),
             Self::PeakCelsius => nodes().filter_map(|(_, node)| node.celsius).fold(0.0, f64::max),
             Self::SlowestClockMhz => slowest_clock(recording).into(),
@@ -198,6 +201,12 @@ fn placed_replicas(samples: &[Sample]) -> f64 {
         distinct(samples.iter().take(count).flat_map(|sample| &sample.shards).map(|shard| shard.fence))
     };
     replicas(samples.len()) - replicas(1)
+}
+
+/// A replica that moves keeps its id, and gets another generation.
+fn moved_replicas(samples: &[Sample]) -> f64 {
+    let fences = || samples.iter().flat_map(|sample| &sample.shards).map(|shard| shard.fence);
+    distinct(fences()) - distinct(fences().map(|fence| fence.replica))
 }
 
 fn flat_temperature(samples: &[Sample]) -> Duration {

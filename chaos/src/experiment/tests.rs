@@ -221,6 +221,7 @@ fn plant(measure: Measure, run: &mut Recording) {
         Measure::PlacedReplicas => {
             (5..7).for_each(|second| run.samples[second].shards[0].fence.replica = ReplicaId(second as u64));
         }
+        Measure::MovedReplicas => run.samples[5].shards[0].fence.generation.0 += 1,
         Measure::RestrictedNodes => node(run, 5).is_restricted = true,
         Measure::PeakCelsius => node(run, 5).celsius = Some(110.0),
         Measure::SlowestClockMhz => node(run, 2).clock_mhz = Some(1800),

@@ -82,6 +82,7 @@ impl SimulatedCluster {
             restarts: 0.into(),
             load_time: LOAD_TIME.into(),
             inbox: Arc::default(),
+            engines: Vec::new().into(),
             served: Vec::new().into(),
             gpu_conflicts: Vec::new().into(),
             handovers: HandoverLog::default().into(),
@@ -116,6 +117,22 @@ impl SimulatedCluster {
     #[cfg(test)]
     pub(super) fn world(&self) -> &World {
         &self.world
+    }
+
+    /// Cuts the links for which `is_cut` is true, given the ids of the processes at their ends. The next [`Testbed::apply`] repairs them.
+    #[cfg(test)]
+    pub(super) fn cut_links(&self, is_cut: impl Fn(&str, &str) -> bool) {
+        for machine in &self.machines {
+            let others = self.members.iter().filter(|other| is_cut(&machine.member.id, &other.id));
+            let addresses = others.flat_map(|other| other.raft.iter().chain([&other.grpc]));
+
+            machine.faults.send_modify(|faults| {
+                for address in addresses {
+                    let directions = faults.links.entry(address.clone()).or_default();
+                    directions.iter_mut().for_each(|direction| direction.is_cut = true);
+                }
+            });
+        }
     }
 
     pub(super) fn states(&self) -> &StateChecker {

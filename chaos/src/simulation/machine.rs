@@ -8,9 +8,12 @@ use std::time::Duration;
 
 use helixflow_client::Client;
 use helixflow_coordinator::CoordinatorServer;
+use helixflow_coordinator::raft::Handle;
 use helixflow_env::Env;
 use helixflow_env::disk::MemoryDisk;
-use helixflow_model::Fence;
+use helixflow_model::{Fence, ReplicaId, RequestId};
+use helixflow_policy::state::{Command, Move, MoveReason, Replica};
+use helixflow_proto::context::CallContext;
 use helixflow_proto::v1::StatusResponse;
 use metrics_exporter_prometheus::PrometheusHandle;
 use parking_lot::Mutex;
@@ -21,6 +24,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::crash::CrashGuard;
 use super::handovers::HandoverLog;
+use super::health::EngineRecord;
 use super::states::StateChecker;
 use super::webhooks::{Inbox, notifications};
 use super::{PlantedBug, node};
@@ -48,6 +52,8 @@ pub(super) struct World {
     /// About how long an engine takes to start.
     pub(super) load_time: Mutex<Duration>,
     pub(super) inbox: Arc<Inbox>,
+    /// Every engine that has become ready.
+    pub(super) engines: Mutex<Vec<EngineRecord>>,
     /// When each replica took a request.
     pub(super) served: Mutex<Vec<(Instant, Fence)>>,
     /// The replicas whose engines started on a GPU that was in use.
@@ -139,17 +145,22 @@ impl Machine {
         let Member { region, grpc, .. } = &self.member;
         let world = Arc::clone(&self.world);
         let is_founder = id <= world.endpoints.len() as u64;
+        let hold_timeout_s = if world.bug == Some(PlantedBug::NoWaitInGaps) { 0 } else { 600 };
         let config = serde_json::from_value(json!({
             "cluster": CLUSTER, "id": id, "region": region, "data_dir": "/data", "reflection": false,
             "grpc": { "listen": grpc }, "raft": { "listen": raft }, "http": { "listen": "127.0.0.1:0" },
             "join": Vec::from_iter(world.endpoints.iter().filter(|other| !is_founder && *other != grpc)),
-            "notifications": notifications(),
+            "notifications": notifications(), "hold_timeout_s": hold_timeout_s,
             // As for regions that are far apart.
             "timings": { "heartbeat_ms": 400, "election_min_ms": 1200, "election_max_ms": 1800 },
         }))?;
 
         let inbox = Arc::clone(&world.inbox);
         let server = CoordinatorServer::start_simulated(config, env, world.metrics.clone(), inbox).await?;
+        if world.bug == Some(PlantedBug::SilenceRemovesReplica) {
+            tokio::spawn(stop.clone().run_until_cancelled_owned(remove_lost_replicas(server.raft().clone())));
+        }
+
         let states = server.raft().state();
         tokio::spawn(async move { world.states.follow(states).await });
         Ok(server.serve(stop.cancelled()).await?)
@@ -175,6 +186,27 @@ impl Machine {
         let is_complete = |status: StatusResponse| status.coordinators.len() == self.world.endpoints.len();
         while !operator.confirmed_status().await.is_ok_and(is_complete) {
             sleep(PAUSE).await;
+        }
+    }
+}
+
+/// The planted bug that gives up each replica on a lost node.
+async fn remove_lost_replicas(raft: Handle) {
+    loop {
+        sleep(PAUSE).await;
+        let state = Arc::clone(&raft.state().borrow());
+
+        let removal = |(id, replica): (&ReplicaId, &Replica)| {
+            let node =
+                replica.shards.iter().map(|shard| shard.node).find(|node| state.is_node_lost(*node))?;
+            let fence = Fence { replica: *id, generation: replica.generation };
+            Some(Move::RemoveReplica { fence, reason: MoveReason::NodeLost { node } })
+        };
+        let moves: Vec<Move> = state.replicas().iter().filter_map(removal).collect();
+
+        if !moves.is_empty() {
+            let context = CallContext::new(RequestId::from_random(state.epoch().0));
+            let _ = raft.propose(Command::ApplyPlan { based_on: state.epoch(), moves }, context).await;
         }
     }
 }

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use futures::stream::{self, BoxStream, StreamExt};
 use helixflow_actors::{
-    GpuWatch, GroupGrpcService, GroupLink, GroupLinks, NodeActors, NodeIdentity, NodePlan, RunningShard,
-    ShardError, ShardHost, ShardStatusText, ShardTable, find_generating_shard, update_handover,
+    EngineStop, GpuWatch, GroupGrpcService, GroupLink, GroupLinks, NodeActors, NodeIdentity, NodePlan,
+    RunningShard, ShardError, ShardHost, ShardStatusText, ShardTable, find_generating_shard, update_handover,
 };
 use helixflow_control::{DesiredShard, PrefixLog};
 use helixflow_env::net::grpc;
@@ -37,6 +37,7 @@ use tonic::{Request, Response, Status};
 use super::PlantedBug;
 use super::gpus::{self, Engine, Engines};
 use super::handovers::DRAIN_TIMEOUT;
+use super::health::EngineHealth;
 use super::machine::{CLUSTER, Machine, ProcessError, World};
 use super::member::SimulatedMember;
 use super::schedule::MEMORY_MIB;
@@ -72,6 +73,7 @@ pub(super) async fn run(
     let coordinators = machine.world.endpoints.clone();
     let host = Arc::new(Host {
         world: Arc::clone(&machine.world),
+        number,
         engines: Engines::default(),
         links: links.clone(),
     });
@@ -123,6 +125,7 @@ async fn time_drains(mut shards: watch::Receiver<ShardTable<Shard>>) {
 
 struct Host {
     world: Arc<World>,
+    number: u64,
     engines: Engines,
     links: GroupLinks,
 }
@@ -162,6 +165,7 @@ impl ShardHost for Host {
         Ok(Shard {
             assignment: desired.replica.clone(),
             _engine: engine,
+            health: EngineHealth::new(&self.world, self.number, &desired.replica),
             streams,
             member,
             requests: watch::Sender::new(()),
@@ -176,6 +180,7 @@ impl ShardHost for Host {
 struct Shard {
     assignment: ShardAssignment,
     _engine: Engine,
+    health: EngineHealth,
     member: Option<SimulatedMember>,
     /// Each stream holds a receiver.
     streams: watch::Sender<()>,
@@ -218,8 +223,8 @@ impl RunningShard for Shard {
         0
     }
 
-    async fn check(&self) -> Result<(), ShardError> {
-        self.member.as_ref().and_then(|member| member.link.failure()).map_or(Ok(()), Err)
+    async fn check(&self) -> Result<(), EngineStop> {
+        self.health.check(self.member.as_ref().map(|member| member.link.as_ref()))
     }
 
     async fn wait_until_idle(&self) {
@@ -339,6 +344,10 @@ impl ShardService for Service {
     ) -> Result<Response<Self::GenerateStream>, Status> {
         let request = request.into_inner();
         let shard = find_generating_shard(&self.shards.borrow(), &request, |_| None)?;
+        if !shard.health.replica_computes() {
+            return Err(status(Reason::NoReplica, "the engine does not answer"));
+        }
+
         shard.requests.send_replace(());
         self.world.served.lock().push((Instant::now(), shard.assignment.fence));
 

@@ -399,7 +399,7 @@ impl Gateway {
 
     async fn follow_state(self) {
         let GatewaySetup { env, hello, id, region, state, quorum_age, reports, stop, .. } = self.setup;
-        let channels = Channels::new(env.network, hello, region);
+        let channels = Channels::new(env.network, hello, id, region);
         let own = || self.current.load().requests();
 
         let health = Mutex::new(Some(self.health));

@@ -4,13 +4,14 @@
 //! heartbeat: the live coordinator with the lowest id is the regional reporter. Every coordinator of the other regions gets
 //! the reporter's digest. Received reports are stored beside those of the region's own nodes, with their age.
 //!
-//! A coordinator that no longer hears many of its nodes asks the others about them before it judges.
+//! A coordinator that no longer hears a node fetches its reports from the others, and asks them again before it declares the node lost.
 //!
 //! No digest is sent while all coordinators are in one region.
 
 mod liveness;
 mod others;
 mod peer;
+mod relay;
 mod service;
 
 use std::collections::BTreeMap;
@@ -30,6 +31,7 @@ pub(crate) use self::liveness::PeerLiveness;
 pub(crate) use self::others::{ANSWER_TIMEOUT, Others};
 pub(crate) use self::peer::OPTIONS as CHANNEL_OPTIONS;
 use self::peer::Peer;
+pub(crate) use self::relay::ReportRelay;
 pub(crate) use self::service::{MAX_DIGEST_BYTES, Service};
 use helixflow_gateway::telemetry::NodeReports;
 

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use helixflow_gateway::telemetry::Telemetry;
 use helixflow_model::{CoordinatorId, NodeId, NodeReport, Region};
+use helixflow_policy::failover::condense;
 use helixflow_policy::state::{ClusterState, MAX_NODES};
 use helixflow_proto::error::{Reason, status};
 use helixflow_proto::v1::digest_service_server::DigestService;
@@ -21,6 +22,9 @@ use super::PeerLiveness;
 /// The largest digest, 64 MiB: four kibibytes for each node of the largest cluster. One with eight GPUs and four
 /// replicas on all of them takes three.
 pub(crate) const MAX_DIGEST_BYTES: usize = MAX_NODES << 12;
+
+/// An older report is not passed on, since this coordinator does not hear the node either.
+const MAX_RELAYED_AGE: Duration = Duration::from_secs(3);
 
 /// Serves the other coordinators.
 pub(crate) struct Service {
@@ -99,13 +103,34 @@ impl DigestService for Service {
     ) -> Result<Response<ListSilenceResponse>, Status> {
         let now = Instant::now();
         let reports = Arc::clone(&self.telemetry.watch().borrow());
-        let silence = |node| {
-            let silence = reports.age(NodeId(node), now)?;
-            Some(NodeSilence { node, silent_ms: u64::try_from(silence.as_millis()).unwrap_or(u64::MAX) })
+        let ListSilenceRequest { nodes, reports_for_region } = request.into_inner();
+
+        let silence = |node: u64| {
+            let id = NodeId(node);
+            let silence = reports.age(id, now)?;
+            let silent_ms = u64::try_from(silence.as_millis()).unwrap_or(u64::MAX);
+
+            // The caller does not try the node's address, so it must not learn of a node that no request can reach.
+            let is_of_use = silence < MAX_RELAYED_AGE && !reports.unreachable().contains(&id);
+            let region = reports_for_region.as_deref().filter(|_| is_of_use);
+            let report = region.zip(reports.get(id));
+            let report = report.map(|(region, received)| relayed(&received.report, silence, region).into());
+
+            Some(NodeSilence { node, silent_ms, report })
         };
-        let nodes = request.into_inner().nodes.into_iter().filter_map(silence).collect();
+
+        let nodes = nodes.into_iter().take(MAX_NODES).filter_map(silence).collect();
         Ok(Response::new(ListSilenceResponse { nodes }))
     }
+}
+
+/// Returns a report that has been held for some time as a coordinator of a region may get it. The hashes of prompts stay in their own.
+fn relayed(report: &NodeReport, held: Duration, region: &str) -> NodeReport {
+    if report.region.as_str() != region {
+        return condense(report, held);
+    }
+
+    NodeReport { age: report.age.saturating_add(held), ..report.clone() }
 }
 
 #[cfg(test)]
@@ -115,7 +140,6 @@ mod tests {
         GpuInfo, GpuLimits, GpuReading, GpuReport, LoadReport, MegaHertz, MilliCelsius, MilliWatts, ModelId,
         NodeId, NumericsClass, Permille, ReplicaId, SchedulingState, SensorValue, ShardPhase, ShardReport,
     };
-    use helixflow_policy::failover::condense;
     use helixflow_policy::state::MAX_REPLICAS;
     use helixflow_proto::v1;
     use prost::Message;
@@ -177,6 +201,8 @@ mod tests {
             awaits_handover: true,
             handover: None,
             start_time: Some(Duration::from_secs(1800)),
+            loading_for: Some(Duration::from_secs(900)),
+            awaits_member: true,
             reasoning_efforts: Some(helixflow_model::RecipeChat::EFFORTS.map(str::to_owned).into()),
             adapter_loads: None,
             data_ranks: Vec::new(),
@@ -197,6 +223,18 @@ mod tests {
             },
             failures: Default::default(),
         }
+    }
+
+    #[test]
+    fn a_relayed_report_has_the_hashes_of_prompts_only_within_its_region() {
+        let report = NodeReport {
+            replicas: vec![replica(1)],
+            ..NodeReport::fixture(NodeId(1), Region::new("a").expect("a valid name"))
+        };
+
+        let hashes = |region| relayed(&report, Duration::ZERO, region).replicas[0].cache.recent.len();
+        assert_eq!(hashes("a"), 256);
+        assert_eq!(hashes("b"), 0);
     }
 
     #[test]

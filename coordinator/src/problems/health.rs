@@ -1,4 +1,4 @@
-//! The health of all coordinators: their disks, certificates, backups and webhooks. Each coordinator polls the others, because one with
+//! The health of all coordinators: their disks, certificates, backups, webhooks and links. Each coordinator polls the others, because one with
 //! a full disk cannot write to the Raft log.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures::future::{join, join_all};
 use helixflow_env::Env;
 use helixflow_env::net::{Tls, grpc};
-use helixflow_model::{CoordinatorId, RequestId};
+use helixflow_model::{CoordinatorId, NodeId, RequestId};
 use helixflow_policy::state::ClusterState;
 use helixflow_proto::context::{CallContext, attach};
 use helixflow_proto::hello::{Hello, HelloClient};
@@ -47,6 +47,8 @@ pub(crate) struct HealthMonitor {
     receivers: Arc<Receivers>,
     probe: WriteProbe,
     pub(crate) backup: watch::Sender<BackupOutcome>,
+    /// The nodes that this coordinator hears or reaches only through others.
+    pub(crate) relayed_nodes: watch::Sender<BTreeSet<NodeId>>,
     /// `None` for a coordinator that has not answered the last poll.
     others: watch::Sender<BTreeMap<CoordinatorId, Option<CoordinatorHealth>>>,
 }
@@ -69,6 +71,7 @@ impl HealthMonitor {
             receivers,
             probe: WriteProbe::default(),
             backup: watch::Sender::new(config.backups.is_none().then_some(Ok(()))),
+            relayed_nodes: watch::Sender::default(),
             others: watch::Sender::default(),
         }
     }
@@ -94,6 +97,7 @@ impl HealthMonitor {
             certificates: certificates.collect(),
             backup_error: self.backup.borrow().clone().map(|outcome| outcome.err().unwrap_or_default()),
             webhooks: self.receivers.last_errors(),
+            relayed_nodes: self.relayed_nodes.borrow().iter().map(|node| node.0).collect(),
         }
     }
 

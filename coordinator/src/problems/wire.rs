@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use helixflow_model::CoordinatorId;
+use helixflow_model::{CoordinatorId, NodeId};
 use helixflow_policy::problems::{ClusterProblem, CoordinatorHealth, ProblemSeverity};
 use helixflow_proto::v1;
 
@@ -35,6 +35,7 @@ pub(super) fn health_from_wire(
         write_error: error(wire.write_error),
         certificates: wire.certificates.into_iter().map(|(kind, validity)| (kind, validity.into())).collect(),
         backup: wire.backup_error.map(|text| error(text).map_or(Ok(()), Err)),
+        relayed_nodes: wire.relayed_nodes.into_iter().map(NodeId).collect(),
         webhooks: wire.webhooks.into_iter().map(|(name, text)| (name, error(text))).collect(),
     });
     (id, health)

@@ -20,7 +20,7 @@ use helixflow_gateway::telemetry::NodeReports;
 use helixflow_model::{ModelId, RequestId, UnixMillis};
 use helixflow_policy::autoscale::DemandReport;
 use helixflow_policy::failover::{
-    HealthScope, Leases, MAX_ROUND_INTERVAL, doubtful, is_isolated, judge, judge_regions,
+    HealthScope, Leases, MAX_ROUND_INTERVAL, are_many_silent, doubtful, is_isolated, judge, judge_regions,
 };
 use helixflow_policy::placement::{PlacementInputs, PlacementPlan, plan};
 use helixflow_policy::power::supply_limits;
@@ -173,7 +173,7 @@ impl<L: ReplicatedLog> Reconciler<L> {
             let mut leases = monitor.update_leases(&state, &reports, now);
             let silent = doubtful(&state, &leases, self.lease, &scope);
             if !silent.is_empty() {
-                if is_isolated {
+                if is_isolated && are_many_silent(&state, &leases, self.lease, &scope) {
                     monitor.record_cut_off(&mut leases);
                 }
                 leases.elsewhere = self.others.silence(&silent, &state, status.id).await;
@@ -325,7 +325,7 @@ impl<L: ReplicatedLog> Round<'_, L> {
     ) {
         let led_for = self.now.saturating_duration_since(leadership.began);
         let scaling = &mut leadership.scaling;
-        let mut inputs = monitor.placement_inputs(self.reports, &self.leases, self.now);
+        let mut inputs = monitor.placement_inputs(self.state, self.reports, &self.leases, self.now);
         inputs.power = supply_limits(self.state.power(), &power::nodes(self.state, self.reports, self.now));
 
         scaling.observe(

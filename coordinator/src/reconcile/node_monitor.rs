@@ -29,7 +29,7 @@ pub(super) struct NodeMonitor {
     rollouts: RolloutMonitor,
     /// When thermal bands and scheduling states were last proposed.
     heat_proposed: Option<Instant>,
-    /// How many of the silent nodes others hear, while so many are silent that they are asked.
+    /// How many of the silent nodes others hear, while they are asked.
     heard_elsewhere: Option<usize>,
 }
 
@@ -88,7 +88,7 @@ impl NodeMonitor {
         tracing::warn!(
             nodes = silent.len(),
             heard_elsewhere,
-            "many nodes are silent: other coordinators were asked, since the fault may be here"
+            "nodes are silent: other coordinators were asked, since the fault may be here"
         );
     }
 
@@ -128,11 +128,18 @@ impl NodeMonitor {
     /// Returns what the planner needs beyond the state.
     pub(super) fn placement_inputs(
         &mut self,
+        state: &ClusterState,
         reports: &NodeReports,
         leases: &Leases,
         now: Instant,
     ) -> PlacementInputs {
+        let shards = || reports.iter().flat_map(|(_, received)| &received.report.replicas);
+        let has_ended = |shard: &&ShardReport| shard.rank.is_some_and(|rank| rank.awaits_generation);
+
         PlacementInputs {
+            silences: leases.witnessed_silences(state, self.lease),
+            loading: shards().filter_map(|shard| Some((shard.fence, shard.loading_for?))).collect(),
+            ended_groups: shards().filter(has_ended).map(|shard| shard.fence).collect(),
             // Whether a node can be reached is known with its first report.
             live: leases.live(self.lease).into_iter().filter(|node| reports.get(*node).is_some()).collect(),
             unreachable: reports.unreachable().clone(),
@@ -140,14 +147,8 @@ impl NodeMonitor {
             failures: self.failures.recent(now.saturating_duration_since(self.started)),
             backing_off: self.failures.backing_off(now.saturating_duration_since(self.started)),
             ready: ready_shards(reports),
-            awaiting_generation: reports
-                .iter()
-                .flat_map(|(_, received)| &received.report.replicas)
-                .filter_map(ShardReport::restart_request)
-                .collect(),
-            decode_only: reports
-                .iter()
-                .flat_map(|(_, received)| &received.report.replicas)
+            awaiting_generation: shards().filter_map(ShardReport::restart_request).collect(),
+            decode_only: shards()
                 .filter(|shard| shard.role == Some(ReplicaRole::DecodeOnly))
                 .map(|shard| shard.fence.replica)
                 .collect(),
@@ -241,7 +242,7 @@ mod tests {
         let reports = reports(node);
         let mut monitor = NodeMonitor::start(Duration::from_secs(10), &state, now);
         let leases = monitor.update_leases(&state, &reports, now);
-        assert_eq!(monitor.placement_inputs(&reports, &leases, now).ready, [(fence(1), node)].into());
+        assert_eq!(monitor.placement_inputs(&state, &reports, &leases, now).ready, [(fence(1), node)].into());
     }
 
     #[test]

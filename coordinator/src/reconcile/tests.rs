@@ -122,10 +122,7 @@ async fn is_detected_after_election(ignores_deadlines: bool) -> bool {
         demand: mpsc::channel(1).1,
         is_reporter: watch::channel(true).1,
         liveness: PeerLiveness::default(),
-        others: Others {
-            env: Env::simulated(1),
-            hello: Hello::new(ClusterId::new("alpha").expect("a valid name")),
-        },
+        others: Others::new(Env::simulated(1), Hello::new(ClusterId::new("alpha").expect("a valid name"))),
         lease: NODE_LEASE,
         random: Env::simulated(1).random,
         last_plan: watch::channel(None).0,

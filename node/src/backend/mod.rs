@@ -105,6 +105,11 @@ pub(crate) trait Backend: Send + Sync {
     /// Returns how long a health check may wait for tokens, of whatever request.
     fn stall_limit(&self) -> Duration;
 
+    /// Returns whether somebody else runs the engine. The node then only connects to it again, which costs nothing.
+    fn is_external(&self) -> bool {
+        false
+    }
+
     /// Records that a health check has found no progress, before the backend is shut down.
     fn record_stall(&self, _rank: usize) {}
 

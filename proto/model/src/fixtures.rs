@@ -78,6 +78,8 @@ impl ShardReport {
             awaits_handover: false,
             handover: None,
             start_time: None,
+            loading_for: None,
+            awaits_member: false,
             reasoning_efforts: None,
         }
     }

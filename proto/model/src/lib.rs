@@ -32,6 +32,7 @@ mod report;
 mod requirements;
 mod shape;
 mod standby;
+mod stop_evidence;
 
 pub use adapter::{AdapterFailure, AdapterLoad, AdapterTraits, AdapterWeights, LoraLimits};
 pub use backoff::Backoff;
@@ -75,3 +76,4 @@ pub use report::{
 pub use requirements::{GpuTraits, Requirements, engine_feature};
 pub use shape::{ParallelismRequest, ReplicaShape};
 pub use standby::{Prefetch, PrefetchPhase, Sleeper, StandbyReport, WeightsId};
+pub use stop_evidence::StopEvidence;

@@ -102,6 +102,8 @@ impl From<ShardReport> for v1::ReplicaReport {
             awaits_handover: report.awaits_handover,
             handover: report.handover.map(Into::into),
             start_ms: report.start_time.map(millis),
+            loading_ms: report.loading_for.map(millis),
+            awaits_member: report.awaits_member,
             reasoning_efforts: report.reasoning_efforts.map(|levels| v1::ReasoningEfforts { levels }),
             adapter_loads: report
                 .adapter_loads
@@ -139,6 +141,8 @@ impl TryFrom<v1::ReplicaReport> for ShardReport {
             awaits_handover: wire.awaits_handover,
             handover: wire.handover.map(Into::into),
             start_time: wire.start_ms.map(Duration::from_millis),
+            loading_for: wire.loading_ms.map(Duration::from_millis),
+            awaits_member: wire.awaits_member,
             reasoning_efforts: wire
                 .reasoning_efforts
                 .map(|efforts| RecipeChat::known_efforts(&efforts.levels)),
@@ -403,6 +407,8 @@ mod tests {
                     computed_tokens: 4,
                 }),
                 start_time: Some(Duration::from_secs(1800)),
+                loading_for: Some(Duration::from_secs(900)),
+                awaits_member: true,
                 reasoning_efforts: Some(vec!["low".to_owned(), "max".to_owned()]),
                 adapter_loads: Some(vec![AdapterLoad {
                     weights: WeightsId(9),

@@ -33,32 +33,47 @@ fn a_download_may_take_hours_as_long_as_it_advances() {
         );
 
         monitor.record(1, GroupMemberStatus { state: Preparing, detail, progress: 0 }, at(minute * 60));
-        assert_eq!((monitor.step(), monitor.failure(at(minute * 60))), (GroupStep::Gather, None));
+        assert_eq!((monitor.step(), monitor.failure(at(minute * 60), false)), (GroupStep::Gather, None));
     }
 
     assert_eq!(monitor.awaited().map(|(member, _)| member), Some(1));
-    assert_eq!(monitor.failure(at(299 * 60 + 59)), None);
+    assert_eq!(monitor.failure(at(299 * 60 + 59), false), None);
 
     (0..2).for_each(|member| monitor.record(member, monitor.members[member].status.clone(), at(300 * 60)));
-    assert!(matches!(monitor.failure(at(300 * 60)), Some(GroupFailure::Stuck(1, ..))));
+    assert!(matches!(monitor.failure(at(300 * 60), false), Some(GroupFailure::Stuck(1, ..))));
 }
 
 #[test]
-fn a_short_silence_makes_the_group_suspect_and_only_a_long_one_ends_it() {
-    for (silent, expected) in [
-        (Absent, GroupFailure::Unreachable(1, GROUP_LOSS_TIMEOUT, String::new())),
-        (Frozen, GroupFailure::Frozen(1, GROUP_LOSS_TIMEOUT)),
-    ] {
+fn a_silence_of_any_length_only_makes_a_serving_group_suspect() {
+    for silent in [Absent, Frozen] {
         let mut monitor = running();
-        record(&mut monitor, [Running, silent], 101);
-        assert_eq!((monitor.is_suspect(at(101)), monitor.failure(at(101))), (true, None));
+        for seconds in [101, 112, 100_000] {
+            record(&mut monitor, [Running, silent], seconds);
+            assert!(monitor.is_suspect(at(seconds)));
+            assert_eq!(monitor.failure(at(seconds), false), None);
+        }
 
-        record(&mut monitor, [Running; 2], 109);
-        assert_eq!((monitor.is_suspect(at(109)), monitor.failure(at(109))), (false, None));
-
-        record(&mut monitor, [Running, silent], 119);
-        assert_eq!(monitor.failure(at(119)), Some(expected));
+        record(&mut monitor, [Running; 2], 100_001);
+        assert!(!monitor.is_suspect(at(100_001)));
     }
+}
+
+#[test]
+fn a_frozen_member_is_in_contact_and_an_absent_one_is_not() {
+    for (state, has_contact) in [(Frozen, true), (Absent, false)] {
+        let mut monitor = running();
+        record(&mut monitor, [Running, state], 102);
+        assert_eq!(monitor.has_contact(at(102)), has_contact);
+    }
+}
+
+#[test]
+fn a_group_that_is_to_stop_does_not_wait_for_a_silent_member() {
+    let mut monitor = running();
+    record(&mut monitor, [Running, Absent], 110);
+
+    let expected = GroupFailure::Unreachable(1, STOP_TIMEOUT, String::new());
+    assert_eq!(monitor.failure(at(110), true), Some(expected));
 }
 
 #[test]
@@ -71,7 +86,7 @@ fn an_end_or_a_restarted_node_fails_the_group_at_once() {
     ] {
         let mut monitor = running();
         record(&mut monitor, states, 100);
-        assert_eq!(monitor.failure(at(100)), Some(expected));
+        assert_eq!(monitor.failure(at(100), false), Some(expected));
     }
 }
 

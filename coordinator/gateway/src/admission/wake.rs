@@ -105,12 +105,22 @@ impl WakeQueue {
         }
     }
 
+    /// Returns the longest time for which any request is held.
+    pub(crate) const fn timeout(&self) -> Duration {
+        self.timeout
+    }
+
+    /// Takes a place among the held requests, without asking for a replica.
+    pub(crate) fn take_place(&self, tenant: &TenantId) -> Option<FairPermit<TenantId>> {
+        self.places.try_acquire(tenant, 1)
+    }
+
     pub(crate) fn hold(
         self: &Arc<Self>,
         model: &ModelId,
         tenant: &TenantId,
     ) -> Result<HeldRequest, RequestError> {
-        let place = self.places.try_acquire(tenant, 1).ok_or_else(|| {
+        let place = self.take_place(tenant).ok_or_else(|| {
             let text = format!(
                 "{MAX_HELD} requests already wait for models to start: retry when model {model} is ready"
             );

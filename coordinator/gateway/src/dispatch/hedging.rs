@@ -3,7 +3,7 @@
 
 use std::pin::{Pin, pin};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
 use futures::future::{BoxFuture, Either, select};
@@ -20,6 +20,7 @@ use tonic::Status;
 use super::Dispatch;
 use super::attempts::Retries;
 use super::client_request::ClientRequest;
+use super::gaps::{GapWait, RoundOutcome};
 use crate::accounting::request_log::Step;
 use crate::nodes::channels::NodeChannel;
 use crate::nodes::circuit_breaker::{CircuitBreaker, START_TIMEOUT};
@@ -68,11 +69,15 @@ pub(crate) struct HedgedCall<'a, F> {
     tokens: u32,
     /// Whether it is a new request: a continued answer goes first in the queue of a node, and other calls have none.
     waits_in_queue: bool,
+    /// Whether it is held while its model's replicas are silent or restarting. A continued stream has its own wait.
+    waits_in_gaps: bool,
     /// The replica that has the tokens of a continued stream in its cache.
     earlier: Option<ReplicaId>,
     call: F,
     tried: Mutex<Vec<ReplicaId>>,
     asked: AtomicUsize,
+    /// Whether one of those asked has not answered.
+    has_met_silence: AtomicBool,
     /// None for a call that computes nothing.
     retries: Option<Retries<'a>>,
 }
@@ -100,10 +105,12 @@ where
             request,
             tokens,
             waits_in_queue: false,
+            waits_in_gaps: dispatch.batch_line.is_none(),
             earlier: None,
             call,
             tried,
             asked,
+            has_met_silence: AtomicBool::new(false),
             retries: None,
         }
     }
@@ -113,9 +120,9 @@ where
         Self { retries: Some(retries), ..self }
     }
 
-    /// Refuses a request that would wait for too long.
-    pub(crate) fn with_queue(self, waits_in_queue: bool) -> Self {
-        Self { waits_in_queue, ..self }
+    /// Tells whether it begins a stream or continues one. A new request is refused if it would wait in a queue for too long.
+    pub(crate) fn for_stream(self, is_new: bool) -> Self {
+        Self { waits_in_queue: is_new, waits_in_gaps: self.waits_in_gaps && is_new, ..self }
     }
 
     /// Prefers the replica that has computed the stream so far.
@@ -128,8 +135,52 @@ where
         Self { tried: Mutex::new(replicas.to_vec()), ..self }
     }
 
-    /// Calls replicas until one accepts the request. With autoscaling, it waits for a replica if there is none.
+    /// Calls replicas until one accepts the request. It waits through a short gap, and with autoscaling for a replica to start.
     pub(crate) async fn run(&self) -> Result<T, RequestError> {
+        if self.tried.lock().is_empty() && self.wakes() {
+            self.dispatch.wake_queue.count_arrival(&self.target.model);
+        }
+
+        match self.try_or_wake().await {
+            Err(error) if self.waits_in_gaps => Box::pin(self.wait_through_gap(error)).await,
+            outcome => outcome,
+        }
+    }
+
+    async fn wait_through_gap(&self, mut error: RequestError) -> Result<T, RequestError> {
+        let mut gap = GapWait::new(self.dispatch, self.target, self.context);
+        loop {
+            let is_first_wait = !gap.has_waited();
+            gap.wait(error, self.round_outcome()).await?;
+            if is_first_wait {
+                self.record(|| Step::Told("no replica answers: waiting for one to return".to_owned()));
+            }
+
+            self.forget_tried();
+            error = match self.try_or_wake().await {
+                Ok(answer) => return Ok(answer),
+                Err(error) => error,
+            };
+        }
+    }
+
+    fn round_outcome(&self) -> RoundOutcome {
+        if self.has_met_silence.load(Relaxed) {
+            RoundOutcome::Silence
+        } else if self.asked.load(Relaxed) > 0 {
+            RoundOutcome::Refusals
+        } else {
+            RoundOutcome::NoReplica
+        }
+    }
+
+    fn forget_tried(&self) {
+        self.has_met_silence.store(false, Relaxed);
+        self.tried.lock().clear();
+        self.asked.store(0, Relaxed);
+    }
+
+    async fn try_or_wake(&self) -> Result<T, RequestError> {
         if self.wakes() {
             // Boxed, because the future of every request would have room for it.
             return Box::pin(self.run_or_hold()).await;
@@ -145,9 +196,6 @@ where
     async fn run_or_hold(&self) -> Result<T, RequestError> {
         let Dispatch { current, wake_queue, random, stop, .. } = self.dispatch;
         let model = &self.target.model;
-        if self.tried.lock().is_empty() {
-            wake_queue.count_arrival(model);
-        }
 
         let has_no_replica = || current.load().table.ready(model).next().is_none();
         let mut held = None;
@@ -186,8 +234,7 @@ where
                 }
             };
             place.wait(next_try, self.context, stop).await?;
-            self.tried.lock().clear();
-            self.asked.store(0, Relaxed);
+            self.forget_tried();
         }
     }
 
@@ -382,6 +429,8 @@ where
             Ok(Err(status)) => Reason::of(status).is_some(),
             Err(_) => false,
         };
+
+        self.has_met_silence.fetch_or(!is_answered, Relaxed);
 
         let is_late = self.context.remaining().is_some_and(|left| left < DEADLINE_RESOLUTION);
 

@@ -1,4 +1,5 @@
-//! gRPC channels to nodes: direct within the region, and through the remote region's gateways otherwise.
+//! gRPC channels to nodes: direct within the region, and through the remote region's gateways otherwise. If that way fails, a call takes
+//! a detour through another gateway of this region.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -8,9 +9,10 @@ use bytes::{BufMut, Bytes};
 use helixflow_env::Network;
 use helixflow_env::net::check_address;
 use helixflow_env::net::grpc::ExpectedServer;
-use helixflow_model::{Identity, NodeId, Region};
+use helixflow_model::{CoordinatorId, Identity, NodeId, Region};
 use helixflow_policy::state::{ClusterState, NodeUuid};
 use helixflow_proto::context::{CallContext, attach};
+use helixflow_proto::error::Reason;
 use helixflow_proto::hello::{Handshake, Hello};
 use helixflow_proto::v1::{
     GenerateResponse, ShardEmbedRequest, ShardEmbedResponse, ShardGenerateRequest, ShardTokenizeRequest,
@@ -29,8 +31,10 @@ use super::replies::{FRAME_HEADER, Replies};
 use super::upstream::{ReplyBody, Upstream};
 use crate::request::limits::MAX_MESSAGE;
 
-/// Tells another region's gateway which node a call is for.
+/// Tells another gateway which node a call is for.
 pub(crate) const NODE: HeaderName = HeaderName::from_static("helixflow-node");
+/// Tells it that the caller is of its own region, so that it may call a node of any region.
+pub(crate) const DETOUR: HeaderName = HeaderName::from_static("helixflow-detour");
 /// Room for the headers of a call.
 const HEADERS: usize = 12;
 
@@ -65,7 +69,7 @@ impl NodeRequest for UpdateHandoverRequest {
     type Reply = UpdateHandoverResponse;
 }
 
-/// The gateways of each other region.
+/// The other gateways, by their region.
 pub(crate) type RegionGateways = BTreeMap<Region, Arc<[Upstream]>>;
 
 /// Makes the upstreams of a gateway.
@@ -73,12 +77,18 @@ pub(crate) type RegionGateways = BTreeMap<Region, Arc<[Upstream]>>;
 pub(crate) struct Channels {
     network: Arc<dyn Network>,
     pub(crate) handshake: Arc<Handshake>,
-    region: Region,
+    coordinator: CoordinatorId,
+    pub(crate) region: Region,
 }
 
 impl Channels {
-    pub(crate) fn new(network: Arc<dyn Network>, hello: Hello, region: Region) -> Self {
-        Self { network, handshake: Handshake::new(hello), region }
+    pub(crate) fn new(
+        network: Arc<dyn Network>,
+        hello: Hello,
+        coordinator: CoordinatorId,
+        region: Region,
+    ) -> Self {
+        Self { network, handshake: Handshake::new(hello), coordinator, region }
     }
 
     /// Returns the node with this uuid at `host:port`; `None` when the address is invalid.
@@ -86,10 +96,10 @@ impl Channels {
         self.upstream(address, ExpectedServer::node(node, region))
     }
 
-    /// Returns the coordinators of the other regions.
+    /// Returns the other coordinators.
     pub(crate) fn gateways(&self, state: &ClusterState) -> RegionGateways {
         let mut regions: BTreeMap<Region, Vec<Upstream>> = BTreeMap::new();
-        for (id, other) in state.coordinators().iter().filter(|(_, other)| other.region != self.region) {
+        for (id, other) in state.coordinators().iter().filter(|(id, _)| **id != self.coordinator) {
             let server = ExpectedServer::Holder(Identity::coordinator(*id, other.region.clone()));
             regions.entry(other.region.clone()).or_default().extend(self.upstream(&other.grpc, server));
         }
@@ -111,6 +121,8 @@ pub(crate) struct NodeChannel {
     pub(crate) node: Arc<Upstream>,
     /// Those of its region, unless that is this gateway's.
     pub(crate) gateways: Option<Arc<[Upstream]>>,
+    /// The other gateways of this region.
+    pub(crate) peers: Option<Arc<[Upstream]>>,
     pub(crate) handshake: Arc<Handshake>,
     pub(crate) thread: usize,
 }
@@ -125,17 +137,7 @@ impl NodeChannel {
     ) -> Result<Replies<M::Reply>, Status> {
         let path = PathAndQuery::from_static(M::PATH);
         let body = encode(parts)?;
-        let forwarded = match &self.gateways {
-            Some(gateways) => Box::pin(self.call_through(gateways, &path, &body, context)).await,
-            None => None,
-        };
-
-        let reply = match forwarded {
-            Some(reply) => reply,
-            None => {
-                self.node.post(self.thread, path, self.headers(context), body).await.map_err(unreachable)?
-            }
-        };
+        let reply = self.send(&path, &body, context).await.map_err(unreachable)?;
 
         let (head, body) = reply.into_parts();
         self.handshake.check(&head.headers, "server")?;
@@ -146,10 +148,49 @@ impl NodeChannel {
         Ok(Replies::new(body))
     }
 
-    /// Returns the reply through the first gateway that passes the call on. If none does, the node itself may still be within reach.
+    /// Sends a call by the first way that works.
+    async fn send(
+        &self,
+        path: &PathAndQuery,
+        body: &Bytes,
+        context: &CallContext,
+    ) -> io::Result<Response<ReplyBody>> {
+        // The other ways are boxed, because the future of every request would have room for them.
+        if let Some(gateways) = &self.gateways
+            && let Some(reply) = Box::pin(self.call_through(gateways, false, path, body, context)).await
+        {
+            return Ok(reply);
+        }
+
+        // A link that has just failed would cost each request a timeout.
+        let is_avoided = self.node.breaker().is_open();
+        if is_avoided && let Some(reply) = Box::pin(self.take_detour(path, body, context)).await {
+            return Ok(reply);
+        }
+
+        let direct = self.node.post(self.thread, path.clone(), self.headers(context), body.clone()).await;
+        match direct {
+            Err(error) if !is_avoided => Box::pin(self.take_detour(path, body, context)).await.ok_or(error),
+            direct => direct.inspect(|_| self.node.detours().record_direct_call()),
+        }
+    }
+
+    async fn take_detour(
+        &self,
+        path: &PathAndQuery,
+        body: &Bytes,
+        context: &CallContext,
+    ) -> Option<Response<ReplyBody>> {
+        let reply = self.call_through(self.peers.as_ref()?, true, path, body, context).await?;
+        self.node.detours().record_detour();
+        Some(reply)
+    }
+
+    /// Returns the reply through the first gateway that passes the call on.
     async fn call_through(
         &self,
         gateways: &[Upstream],
+        is_detour: bool,
         path: &PathAndQuery,
         body: &Bytes,
         context: &CallContext,
@@ -162,6 +203,9 @@ impl NodeChannel {
 
             let mut headers = self.headers(context);
             headers.insert(NODE, self.id.0.into());
+            if is_detour {
+                headers.insert(DETOUR, HeaderValue::from_static("true"));
+            }
 
             let pending_call = gateway.breaker().begin_call();
             let began = Instant::now();
@@ -169,10 +213,13 @@ impl NodeChannel {
             pending_call.end(reply.is_ok(), began.elapsed());
             let Ok(reply) = reply else { continue };
 
-            // A gateway that cannot forward to the node answers so, and the next one may.
-            if Status::from_header_map(reply.headers())
-                .is_none_or(|status| status.code() != Code::Unimplemented)
-            {
+            // A gateway that cannot forward to the node, or cannot reach it, answers so. The next one may.
+            let is_unreached = |status: Status| match status.code() {
+                Code::Unimplemented => true,
+                Code::Unavailable => Reason::of(&status).is_none(),
+                _ => false,
+            };
+            if !Status::from_header_map(reply.headers()).is_some_and(is_unreached) {
                 return Some(reply);
             }
         }
@@ -249,15 +296,20 @@ mod tests {
         let server = grpc::server().add_routes(tonic::service::Routes::default());
         tokio::spawn(server.serve_with_incoming(grpc::incoming(listener)));
 
-        let gateway =
-            Channels::new(certified(NodeUuid(3))?.network, Hello::new(cluster.clone()), Region::new("eu-1")?);
+        let gateway = Channels::new(
+            certified(NodeUuid(3))?.network,
+            Hello::new(cluster.clone()),
+            CoordinatorId(1),
+            Region::new("eu-1")?,
+        );
         let request = ShardGenerateRequest::default();
         let context = CallContext::new(RequestId::new("r")?);
         // This server has no methods, so an answer of its own is an error too.
         for (expected, code) in [(NodeUuid(1), Code::FailedPrecondition), (NodeUuid(2), Code::Unavailable)] {
             let node = Arc::new(gateway.node(expected, &gateway.region, &address).ok_or("an address")?);
             let handshake = Arc::clone(&gateway.handshake);
-            let channel = NodeChannel { id: NodeId(1), node, gateways: None, handshake, thread: 0 };
+            let channel =
+                NodeChannel { id: NodeId(1), node, gateways: None, peers: None, handshake, thread: 0 };
             let answer = channel.call([&request; 2], &context).await;
             assert_eq!(answer.map(drop).map_err(|status| status.code()), Err(code));
         }

@@ -8,6 +8,7 @@
 //! snapshot            the current table, channels to nodes, requests in flight
 //! catch_up            brings the snapshot up to date before a model is called unknown
 //! channels, upstream  calls to nodes, and the connections that they go over
+//! detours             whether the calls to a node go through another gateway
 //! replies             reads the messages of such a call
 //! refusal             a node's errors, and which of them another replica may avoid
 //! circuit_breaker     avoids nodes that did not respond recently
@@ -19,6 +20,7 @@ pub(crate) mod catch_up;
 pub(crate) mod channels;
 pub(crate) mod circuit_breaker;
 pub(crate) mod coordinators;
+mod detours;
 mod own_requests;
 pub(crate) mod prefixes;
 pub(crate) mod refusal;

@@ -1,5 +1,7 @@
 //! Client-facing request errors, and which of them can be retried on another replica.
 
+use std::time::Duration;
+
 use helixflow_model::{ModelId, NodeId};
 use helixflow_policy::attempts::AttemptFailure;
 use helixflow_policy::routing::NoReplica;
@@ -45,6 +47,17 @@ pub(crate) fn scaled_to_zero(model: &ModelId) -> RequestError {
         "model {model} is scaled to 0 replicas: `helixflow model scale {model} 1` starts it, and with `--min 0 --max 1` requests do"
     );
     RequestError::new(Reason::NoReplica, text)
+}
+
+/// Returns the error of a request for a model whose first replica needs about this long to be ready.
+pub(crate) fn starting(model: &ModelId, left: Duration) -> RequestError {
+    let time = match left.as_secs() {
+        seconds @ ..120 => format!("{seconds} s"),
+        seconds => format!("{} min", seconds.div_ceil(60)),
+    };
+
+    let text = format!("model {model} is still loading, and should be ready in about {time}: retry then");
+    RequestError::new(Reason::ModelLoading, text)
 }
 
 /// Returns the error of a request whose node does not answer, or whose stream broke off.

@@ -36,6 +36,9 @@ use crate::request::target::Target;
 /// replica as ready only if its engine has made progress within a few tens of seconds.
 const MAX_REPORT_AGE: Duration = Duration::from_secs(15);
 
+/// A coordinator that has heard nobody for this long is cut off. Nodes and the leader each send something at least once a second.
+const CUT_OFF_AFTER: Duration = Duration::from_secs(2);
+
 /// The snapshot that requests use now.
 #[derive(Debug, Default)]
 pub(crate) struct CurrentSnapshot {
@@ -79,6 +82,16 @@ impl RoutingView {
         let snapshot = self.0.load();
         look(&snapshot.table, &|replica| snapshot.in_flight(replica))
     }
+
+    /// Returns the nodes that this gateway reaches only through another one of its region.
+    pub fn relayed_nodes(&self) -> BTreeSet<NodeId> {
+        let snapshot = self.0.load();
+        let is_relayed =
+            |link: &NodeLink| link.upstream.as_ref().is_some_and(|node| node.detours().are_needed());
+
+        let links = snapshot.connections.nodes.iter();
+        links.filter(|(_, link)| is_relayed(link)).map(|(id, _)| *id).collect()
+    }
 }
 
 impl fmt::Debug for RoutingView {
@@ -96,7 +109,10 @@ pub(crate) struct Snapshot {
     /// How long this coordinator has had no contact with a majority; `None` if it has had none since it started.
     pub(crate) quorum_age: Option<Duration>,
     connections: Arc<Connections>,
+    /// The gateways of the other regions.
     gateways: RegionGateways,
+    /// The other gateways of this region.
+    peers: Option<Arc<[Upstream]>>,
 }
 
 /// The links to the nodes of a table, and the requests in flight at its replicas.
@@ -217,8 +233,10 @@ impl Snapshot {
         };
 
         let has_same_gateways = state.coordinators() == before.state.coordinators();
-        let gateways = if has_same_gateways { before.gateways.clone() } else { opener.gateways(&state) };
-        let next = Self { table, state, quorum_age, connections, gateways };
+        let mut gateways = if has_same_gateways { before.gateways.clone() } else { opener.gateways(&state) };
+        let peers = if has_same_gateways { before.peers.clone() } else { gateways.remove(&opener.region) };
+
+        let next = Self { table, state, quorum_age, connections, gateways, peers };
         next.update_power();
         next
     }
@@ -343,14 +361,15 @@ impl Snapshot {
             id: candidate.node,
             node: link.upstream.clone()?,
             gateways: self.gateways.get(candidate.region()).cloned(),
+            peers: self.peers.clone(),
             handshake: Arc::clone(&link.handshake),
             thread,
         })
     }
 
-    /// Returns a node if it is in this region and has a ready replica.
-    pub(crate) fn node_in_region(&self, id: NodeId, region: &Region) -> Option<Arc<Upstream>> {
-        self.state.nodes().get(&id).filter(|node| node.region == *region)?;
+    /// Returns a node if it has a ready replica, and is in the region if one is given.
+    pub(crate) fn upstream(&self, id: NodeId, region: Option<&Region>) -> Option<Arc<Upstream>> {
+        self.state.nodes().get(&id).filter(|node| region.is_none_or(|region| node.region == *region))?;
         self.connections.nodes.get(&id)?.upstream.clone()
     }
 
@@ -379,6 +398,14 @@ impl Snapshot {
             NoReplica::Stale { .. } => self.quorum_age.is_none(),
             _ => true,
         }
+    }
+
+    /// Whether this coordinator hears neither a quorum nor any node, so that its clients are better off at another one.
+    pub(crate) fn is_cut_off(&self) -> bool {
+        let has_quorum = self.quorum_age.is_some_and(|age| age < CUT_OFF_AFTER);
+        let has_others = self.state.coordinators().len() > 1;
+
+        has_others && !has_quorum && !self.table.has_report_within(CUT_OFF_AFTER)
     }
 
     /// Returns the error of a request that no replica can take.

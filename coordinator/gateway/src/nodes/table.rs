@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use helixflow_model::{CoordinatorId, DataRank, NodeId};
-use helixflow_policy::routing::{HandoverDeadlines, RoutingTable, SlowStart, TimedReport};
+use helixflow_policy::routing::{GapMemory, HandoverDeadlines, RoutingTable, SlowStart, TimedReport};
 use helixflow_policy::state::ClusterState;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
@@ -37,6 +37,7 @@ pub(crate) async fn keep_current(
 ) {
     let mut own = OwnRequests::default();
     let mut slow_start = SlowStart::default();
+    let mut gaps = GapMemory::default();
     let origin = Instant::now();
     let mut learned: Arc<NodeReports> = Arc::default();
     loop {
@@ -50,7 +51,9 @@ pub(crate) async fn keep_current(
         prefixes.learn(&latest, &learned);
         learned = Arc::clone(&latest);
 
-        let mut table = build(&current, &latest, &own, started);
+        let timed = timed_reports(&latest, started);
+        let mut table = RoutingTable::build(&current, &timed, |replica, age| own.at(replica, started, age));
+        gaps.apply(&mut table, &current, &timed, started - origin);
         slow_start.apply(&mut table, &current, started - origin);
         handovers.apply(&mut table, started - origin);
         publish(table, current);
@@ -73,13 +76,11 @@ pub(crate) async fn keep_current(
     }
 }
 
-fn build(state: &ClusterState, reports: &NodeReports, own: &OwnRequests, now: Instant) -> RoutingTable {
-    let reports: BTreeMap<NodeId, TimedReport> = reports
-        .iter()
-        .map(|(node, received)| {
-            let age = now.saturating_duration_since(received.at);
-            (node, TimedReport { report: Arc::clone(&received.report), age })
-        })
-        .collect();
-    RoutingTable::build(state, &reports, |replica, age| own.at(replica, now, age))
+fn timed_reports(reports: &NodeReports, now: Instant) -> BTreeMap<NodeId, TimedReport> {
+    let timed = reports.iter().map(|(node, received)| {
+        let age = now.saturating_duration_since(received.at);
+        (node, TimedReport { report: Arc::clone(&received.report), age })
+    });
+
+    timed.collect()
 }

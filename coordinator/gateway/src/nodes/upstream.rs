@@ -1,4 +1,4 @@
-//! Upstream HTTP/2 connections to a node or to another region's gateway: opened on first use, and reopened when lost.
+//! Upstream HTTP/2 connections to a node or to another gateway: opened on first use, and reopened when lost.
 //!
 //! A call writes its request to the connection itself. tonic's channel would hand it through queues and tasks of its own, and would not tell of
 //! an unanswered ping once the call has left.
@@ -24,6 +24,7 @@ use tokio::sync::{Notify, SetOnce};
 use tokio::time::{sleep, timeout};
 
 use super::circuit_breaker::CircuitBreaker;
+use super::detours::Detours;
 use super::when_woken::WhenWoken;
 
 /// The most threads of a gateway. Each has a connection of its own to every upstream that it calls.
@@ -48,6 +49,7 @@ const PING_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Debug)]
 pub(crate) struct Upstream {
     endpoint: Arc<Endpoint>,
+    detours: Detours,
     connections: [Mutex<Option<Arc<Http2Connection>>>; MAX_THREADS],
 }
 
@@ -76,7 +78,12 @@ struct Activity {
 impl Upstream {
     pub(crate) fn new(network: Arc<dyn Network>, address: Authority, server: ExpectedServer) -> Self {
         let endpoint = Arc::new(Endpoint { network, address, server, breaker: CircuitBreaker::default() });
-        Self { endpoint, connections: Default::default() }
+        Self { endpoint, detours: Detours::default(), connections: Default::default() }
+    }
+
+    /// Returns the record of the calls that reached the server only through another gateway.
+    pub(crate) const fn detours(&self) -> &Detours {
+        &self.detours
     }
 
     /// Returns its circuit breaker, which unanswered pings and calls open.

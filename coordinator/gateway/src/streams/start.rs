@@ -31,7 +31,7 @@ use crate::request::error::RequestError;
 use crate::request::target::Target;
 
 /// The longest wait of a stream for a replica that can continue it: a node restarts and loads a small model within this time.
-pub(super) const CONTINUE_TIMEOUT: Duration = Duration::from_secs(30);
+pub(super) const CONTINUE_TIMEOUT: Duration = helixflow_policy::routing::GAP_WAIT;
 /// The pause before the replicas are tried again.
 const CONTINUE_PAUSE: Backoff =
     Backoff { first: Duration::from_millis(100), longest: Duration::from_millis(1600) };
@@ -200,7 +200,7 @@ impl Dispatch {
         hedged
             .with_retries(request.retries(self))
             .without(exclude)
-            .with_queue(is_new)
+            .for_stream(is_new)
             .with_earlier(received.earlier)
             .run()
             .await

@@ -12,7 +12,7 @@ use crate::state::{ClusterState, Command, Node, NodeHealth};
 const STEADY: Backoff = Backoff { first: Duration::from_secs(5), longest: Duration::from_secs(320) };
 /// If the fault is more likely in this coordinator than in the nodes, none is lost before this time or a longer lease.
 const DOUBTFUL_LEASE: Duration = Duration::from_secs(30);
-/// A judge that no longer hears from more than this share of its live nodes, in percent, asks other coordinators about them.
+/// If a judge no longer hears from more than this share of its live nodes, in percent, the fault is more likely its own.
 const MAX_SILENT_PERCENT: usize = 30;
 /// The maximum number of health changes in one round. The loss of a region with dozens of nodes is recorded within seconds,
 /// while a faulty judge is slow enough to be stopped.
@@ -29,9 +29,10 @@ struct Change {
 ///
 /// Only nodes in the judge's scope count. A node is lost after a lease without reports, if the judge has been
 /// listening for as long. It is live again after a time of steady reports, which grows with each recent recovery.
-/// Neither time counts from before the last recorded change of the node's health, which another judge may have made. If no node
-/// reports at all, or if other coordinators were asked about the [`doubtful`] ones and none could tell, the judge may be cut off
-/// itself and waits longer. While it is [cut off](Leases::since_cut_off), and for a lease afterwards, it declares no node lost. At most
+/// Neither time counts from before the last recorded change of the node's health, which another judge may have made. A node that
+/// any coordinator hears is not lost. If no node reports at all, or if many are silent and no other coordinator can tell of them, the
+/// judge may be cut off itself and waits longer.
+/// While it is [cut off](Leases::since_cut_off), and for a lease afterwards, it declares no node lost. At most
 /// [`MAX_CHANGES`] changes are returned at once; the next round returns the others.
 pub fn judge(
     state: &ClusterState,
@@ -62,8 +63,7 @@ fn recovered(state: &ClusterState, leases: &Leases, lease: Duration, scope: &Hea
         .collect()
 }
 
-/// Returns the nodes about which a judge asks other coordinators before it declares them lost: of several that fall silent at the
-/// same time, most are probably sound, and the fault is its own.
+/// Returns the nodes about which a judge asks other coordinators before it declares any lost: only the link to it may have failed.
 ///
 /// Their leases end one after the other, since each reports at its own time. So those with half of it behind them count as silent too.
 pub fn doubtful(
@@ -72,15 +72,24 @@ pub fn doubtful(
     lease: Duration,
     scope: &HealthScope<'_>,
 ) -> Vec<NodeId> {
-    let live = with_health(state, NodeHealth::Live, scope).count();
-    let silent: Vec<_> = silent(state, leases, lease / 2, scope).collect();
-    let are_many = silent.len() > 1 && silent.len() * 100 > live * MAX_SILENT_PERCENT;
-    let is_due = silent.iter().any(|(silence, ..)| silence.0 >= lease);
-    if !is_due || (!are_many && silent.len() < live) {
+    if silent(state, leases, lease, scope).next().is_none() {
         return Vec::new();
     }
 
-    silent.into_iter().map(|(_, node, _)| node).collect()
+    silent(state, leases, lease / 2, scope).map(|(_, node, _)| node).collect()
+}
+
+/// Whether all nodes or several have fallen silent at the same time. Most of them are probably sound then, and the fault is the judge's own.
+pub fn are_many_silent(
+    state: &ClusterState,
+    leases: &Leases,
+    lease: Duration,
+    scope: &HealthScope<'_>,
+) -> bool {
+    let live = with_health(state, NodeHealth::Live, scope).count();
+    let silent = silent(state, leases, lease / 2, scope).count();
+
+    silent == live || (silent > 1 && silent * 100 > live * MAX_SILENT_PERCENT)
 }
 
 fn lost(state: &ClusterState, leases: &Leases, lease: Duration, scope: &HealthScope<'_>) -> Vec<Change> {
@@ -93,10 +102,16 @@ fn lost(state: &ClusterState, leases: &Leases, lease: Duration, scope: &HealthSc
     let are_all_silent = !leases.live(lease).iter().any(is_in_scope);
     let doubtful_lease = DOUBTFUL_LEASE.max(lease);
     let limit = if are_all_silent { doubtful_lease } else { lease };
-    let is_lost = |silence: Duration, node: NodeId| match &leases.elsewhere {
-        Some(elsewhere) => {
-            elsewhere.get(&node).map_or(silence >= doubtful_lease, |silence| *silence >= limit)
-        }
+
+    // One machine that dies often takes the only other witness with it, so only the silence of many needs a second opinion.
+    let needs_witness = leases.elsewhere.is_some() && are_many_silent(state, leases, lease, scope);
+    let is_lost = |silence: Duration, node: NodeId| match leases
+        .elsewhere
+        .as_ref()
+        .and_then(|elsewhere| elsewhere.get(&node))
+    {
+        Some(silence_elsewhere) => silence.min(*silence_elsewhere) >= limit,
+        None if needs_witness => silence >= doubtful_lease,
         None => silence >= limit,
     };
 

@@ -7,6 +7,8 @@ use std::{
 
 use helixflow_model::NodeId;
 
+use crate::state::ClusterState;
+
 /// The default time without a report after which a node is lost, if the judge itself has been listening for as long.
 ///
 /// Ten reports at the slowest rate of one a second: a busy machine misses several in a row, a dead one all of them.
@@ -42,7 +44,7 @@ pub struct HealthRecord {
 pub struct Leases {
     /// How long this coordinator has observed the nodes without a pause. Silence from before does not count.
     pub observed_for: Duration,
-    /// The time since this coordinator was last cut off, that is, [isolated](is_isolated) while nodes were [`doubtful`](super::doubtful).
+    /// The time since this coordinator was last cut off, that is, [isolated](is_isolated) while [many nodes were silent](super::are_many_silent).
     /// `None` if it has not been since it began to judge.
     pub since_cut_off: Option<Duration>,
     /// The nodes that have reported; an absent one has been silent for all of `observed_for`.
@@ -58,6 +60,16 @@ impl Leases {
     /// The time for which a node has been silent, as far as this judge knows.
     pub fn silence(&self, node: NodeId) -> Duration {
         self.nodes.get(&node).map_or(self.observed_for, |lease| lease.silent)
+    }
+
+    /// Returns the time for which each lost node has been silent while this judge has heard another one. Silence from a time in which it
+    /// heard nobody may have been its own.
+    pub fn witnessed_silences(&self, state: &ClusterState, lease: Duration) -> BTreeMap<NodeId, Duration> {
+        let heard = self.nodes.values().filter(|node| node.silent < lease);
+        let witnessed = heard.map(|node| node.steady).max().unwrap_or_default();
+
+        let lost = state.nodes().iter().filter(|(_, node)| state.is_lost(node));
+        lost.map(|(id, _)| (*id, self.silence(*id).min(witnessed))).collect()
     }
 
     /// The recorded health of a node.

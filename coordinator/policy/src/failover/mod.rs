@@ -24,7 +24,7 @@ mod timings;
 pub use delays::Delays;
 pub use digest::condense;
 pub use duplicates::{CLAIM_TIMEOUT, Claimant, is_duplicate};
-pub use judge::{MAX_CHANGES, doubtful, judge};
+pub use judge::{MAX_CHANGES, are_many_silent, doubtful, judge};
 pub use leadership::{GroupView, MAX_LAG, MAX_SILENCE, TRANSFER_INTERVAL, VoterView, successor};
 pub use leases::{HealthRecord, Lease, Leases, NODE_LEASE, is_isolated};
 pub use region_judge::{RegionContact, judge_regions};

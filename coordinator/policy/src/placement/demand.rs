@@ -4,6 +4,7 @@ use std::{cmp::Reverse, collections::BTreeMap, time::Duration};
 
 use helixflow_model::{Autoscaling, GpuRequest, ModelSpec, PoolRole, ReplicaId, SchedulingState};
 
+use super::silence::SilentReplica;
 use super::{ElasticDemand, PlacementInputs};
 use crate::state::{ClusterState, ModelKey, MoveReason, Replica, ReplicaPool, RolloutPhase};
 
@@ -28,7 +29,9 @@ pub(super) struct Demand<'a> {
     pub(super) serving: u32,
     /// The replicas without a known problem.
     pub(super) healthy: BTreeMap<ReplicaId, &'a Replica>,
-    /// The replicas on lost nodes and the failed ones, with the reason to move them.
+    /// The replicas on lost nodes. They do not serve, but their engines may be healthy.
+    pub(super) silent: BTreeMap<ReplicaId, SilentReplica<'a>>,
+    /// The replicas that have failed or have been given up, with the reason to move them.
     pub(super) unhealthy: BTreeMap<ReplicaId, (&'a Replica, MoveReason)>,
     /// The replicas on draining or quarantined GPUs.
     pub(super) draining: BTreeMap<ReplicaId, DrainingReplica<'a>>,
@@ -76,6 +79,7 @@ impl<'a> Demand<'a> {
             inherits_gpus: false,
             serving: 0,
             healthy,
+            silent: BTreeMap::new(),
             unhealthy,
             draining,
         }

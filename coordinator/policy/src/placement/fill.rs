@@ -68,9 +68,15 @@ impl<'a> Planner<'a> {
         }
 
         let Some((id, (replica, problem))) = demand.unhealthy.pop_first() else {
-            self.place(demand, reason)?;
+            let silent_before = demand.silent.len();
+            match demand.node_to_replace().filter(|_| demand.serving < demand.target()) {
+                Some(node) => self.replace_silent(demand, node)?,
+                None => self.place(demand, reason)?,
+            }
+
+            // A silent replica that has moved may have left nodes that still report.
             demand.serving += 1;
-            return Ok(Freed::Nothing);
+            return Ok(if demand.silent.len() < silent_before { Freed::Memory } else { Freed::Nothing });
         };
 
         if let Err(shortfall_reason) = self.relocate(demand, id, replica, problem.clone()) {
@@ -114,7 +120,7 @@ impl<'a> Planner<'a> {
     }
 
     /// Places a new replica, or changes nothing if it fits nowhere.
-    fn place(&mut self, demand: &Demand<'a>, reason: MoveReason) -> Result<(), ShortfallReason> {
+    pub(super) fn place(&mut self, demand: &Demand<'a>, reason: MoveReason) -> Result<(), ShortfallReason> {
         if self.replicas >= MAX_REPLICAS {
             return Err(ShortfallReason::Limit);
         }

@@ -281,7 +281,7 @@ fn products(inventory: &NodeInventory, spec: &ModelSpec) -> Vec<Product> {
 }
 
 /// A folder that an earlier release added has no list of files. Nodes look at their disks; here the source has to tell.
-fn weight_format(spec: &ModelSpec, settings: &VersionSettings) -> WeightFormat {
+pub(super) fn weight_format(spec: &ModelSpec, settings: &VersionSettings) -> WeightFormat {
     let is_folder = |source: &ModelSource| match source {
         ModelSource::Path(path) => {
             spec.profile.is_none() && settings.chunks.is_empty() && !path.ends_with(".gguf")

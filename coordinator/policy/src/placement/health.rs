@@ -1,6 +1,6 @@
-//! The planner's first step: sorts the replicas of each pool into healthy, draining and unhealthy ones.
+//! The planner's first step: sorts the replicas of each pool into healthy, draining, silent and unhealthy ones.
 //!
-//! A draining replica stays until its replacement is ready. An unhealthy one serves nobody, so it moves at once.
+//! A draining or silent replica stays until its replacement is ready. An unhealthy one serves nobody, so it moves at once.
 
 use std::collections::BTreeMap;
 
@@ -10,12 +10,14 @@ use super::{
     adoption::GpuConflicts,
     demand::{Demand, DrainingReplica, divide_among_versions},
     planner::Planner,
+    silence::{SilentReplica, is_declared_lost},
 };
 use crate::state::{ModelKey, MoveReason, Replica};
 
 enum ReplicaHealth<'a> {
     Healthy,
     Draining(DrainingReplica<'a>),
+    Silent(SilentReplica<'a>),
     Unhealthy(MoveReason),
 }
 
@@ -40,6 +42,9 @@ impl<'a> Planner<'a> {
                     demand.draining.insert(id, draining);
                     demand.serving += 1;
                 }
+                ReplicaHealth::Silent(silent) => {
+                    demand.silent.insert(id, silent);
+                }
                 ReplicaHealth::Unhealthy(reason) => {
                     demand.unhealthy.insert(id, (replica, reason));
                 }
@@ -63,8 +68,8 @@ impl<'a> Planner<'a> {
         is_group: bool,
         conflicts: &GpuConflicts,
     ) -> ReplicaHealth<'a> {
-        if let Some(reason) = self.loss_or_failure(id, replica) {
-            return ReplicaHealth::Unhealthy(reason);
+        if let Some(health) = self.loss_or_failure(id, replica) {
+            return health;
         }
         if let Some(&node) = conflicts.outdated.get(&id) {
             return ReplicaHealth::Unhealthy(MoveReason::GpusChanged { node });
@@ -88,21 +93,25 @@ impl<'a> Planner<'a> {
         ReplicaHealth::Healthy
     }
 
-    /// Returns the reason to move a replica of which a node is lost or a shard has failed.
-    fn loss_or_failure(&self, id: ReplicaId, replica: &Replica) -> Option<MoveReason> {
+    /// Returns the health of a replica of which a node is lost or a shard has failed.
+    fn loss_or_failure(&self, id: ReplicaId, replica: &'a Replica) -> Option<ReplicaHealth<'a>> {
+        let observed = self.capacity.observed;
         let fence = Fence { replica: id, generation: replica.generation };
+        let nodes = || replica.shards.iter().map(|shard| shard.node);
 
-        for shard in &replica.shards {
-            let node = shard.node;
-            if self.state.is_node_lost(node) {
-                return Some(MoveReason::NodeLost { node });
-            }
-            if self.has_failed(fence, node) {
-                return Some(MoveReason::ReplicaFailed { node });
-            }
+        let failed = nodes().find(|node| self.has_failed(fence, *node));
+        let Some(node) = nodes().find(|node| self.state.is_node_lost(*node)) else {
+            return failed.map(|node| ReplicaHealth::Unhealthy(MoveReason::ReplicaFailed { node }));
+        };
+
+        // Only evidence or an admin's word lets a replica go before its replacement is ready.
+        let has_ended = failed.is_some() || observed.ended_groups.contains(&fence);
+        if has_ended || is_declared_lost(self.state, node) {
+            return Some(ReplicaHealth::Unhealthy(MoveReason::NodeLost { node }));
         }
 
-        None
+        let is_awaited = observed.awaits_return(self.state, replica);
+        Some(ReplicaHealth::Silent(SilentReplica { replica, node, is_awaited }))
     }
 
     /// Returns the replica as a draining one, if any of its GPUs is draining or quarantined. The worst node decides.

@@ -3,6 +3,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt,
+    time::Duration,
 };
 
 use helixflow_model::{
@@ -18,6 +19,8 @@ use crate::state::{Command, Heat, ModelKey, Move, Replica};
 pub struct PlacementInputs {
     /// The nodes that reported within their lease: [`Leases::live`](crate::failover::Leases::live).
     pub live: BTreeSet<NodeId>,
+    /// The time for which each lost node has been silent: [`Leases::witnessed_silences`](crate::failover::Leases::witnessed_silences).
+    pub silences: BTreeMap<NodeId, Duration>,
     /// The nodes whose address nobody can connect to.
     pub unreachable: BTreeSet<NodeId>,
     /// The nodes that were lost several times lately: [`LossLog::unsteady`](super::LossLog::unsteady).
@@ -28,6 +31,10 @@ pub struct PlacementInputs {
     pub backing_off: BTreeSet<ModelKey>,
     /// The shards that are ready according to their nodes.
     pub ready: BTreeSet<(Fence, NodeId)>,
+    /// The time for which each loading replica has been loading.
+    pub loading: BTreeMap<Fence, Duration>,
+    /// The groups of which a member reports that it has ended.
+    pub ended_groups: BTreeSet<Fence>,
     /// The groups whose heads ask for the next generation.
     pub awaiting_generation: BTreeSet<Fence>,
     /// The replicas that answer no request without a prefill replica.

@@ -1,11 +1,12 @@
 //! The planner: compares the replicas that should run with those that do, and returns the moves that close the gap.
 //!
-//! For example, `coder` should have two replicas and `embed` one. Node 1 is lost, and had a replica of `coder`. Node 2 has the other one.
+//! For example, `coder` should have two replicas and `embed` one. A replica of `coder` has failed on node 1. Node 2 has the other one.
 //! Node 3 has two replicas of `embed`, and `coder` fits there only beside one of them.
 //!
 //! 1. **Sort the replicas** (`health`). `coder` has a healthy replica and an unhealthy one. `embed` has two healthy ones.
 //! 2. **Remove what is not needed** (`surplus`). One replica of `embed` goes, and its GPUs count as free from here on.
-//! 3. **Fill the gaps** (`fill`). The unhealthy replica of `coder` moves to node 3.
+//! 3. **Fill the gaps** (`fill`). The unhealthy replica of `coder` moves to node 3. Had node 1 only been lost, that replica would have
+//!    stayed beside a new one (`silence`).
 //! 4. **Preempt** (`preemption`). Had it not fitted, `coder` could have displaced a model of a lower priority.
 //! 5. **Replace replicas on draining GPUs** (`drain`). There are none.
 //! 6. **Make room** (`room`). Had `coder` still lacked a replica, smaller replicas could have moved out of its way.
@@ -97,6 +98,7 @@ impl<'a> Planner<'a> {
         for demand in &mut demands {
             self.remove_replaced(demand);
             self.remove_surplus(demand);
+            self.remove_silent(demand);
             self.remove_stranded(demand);
         }
         self.movers = movers(&demands);
@@ -200,11 +202,15 @@ impl<'a> Planner<'a> {
         let reason = self.shortfall_reason(demand.key)?;
 
         // A replica that is to be replaced keeps no node from taking the next one, so its capacity is free during the search.
-        for (id, (replica, _)) in &demand.unhealthy {
+        let unhealthy = demand.unhealthy.iter().map(|(id, (replica, _))| (*id, *replica));
+        let abandoned = demand.silent.iter().filter(|(_, silent)| silent.has_abandoned_shards());
+        let leaving: Vec<_> = unhealthy.chain(abandoned.map(|(id, silent)| (*id, silent.replica))).collect();
+
+        for (id, replica) in &leaving {
             self.capacity.release(*id, replica);
         }
         let unfit_nodes = Search::new(&self.capacity, demand.key, demand.spec).unfit_nodes();
-        for (id, (replica, _)) in &demand.unhealthy {
+        for (id, replica) in &leaving {
             self.capacity.restore(*id, replica);
         }
 

@@ -2,7 +2,8 @@
 //!
 //! A model displaces models of a lower priority, and shares with autoscaled ones of its own. For its extra replicas, a rollout
 //! displaces only its own old versions, and no more of their replicas than may be unavailable. A failed replica makes room for any
-//! model, and so does a group that has lost a node. No replica is removed unless the other one is placed in the same plan.
+//! model, and so does a group whose lost node is overdue. Nothing is displaced for a silent replica that may still return. No replica is
+//! removed unless the other one is placed in the same plan.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,6 +13,7 @@ use helixflow_model::{Fence, NodeId, PoolRole, ReplicaId};
 
 use super::{
     ElasticDemand, ShortfallReason, demand::Demand, planner::Planner, search::Search, sharing::ReplicaLoss,
+    silence::SilentReplica,
 };
 use crate::rollout::Availability;
 use crate::state::{MAX_MOVES, MAX_REPLICAS, Move, MoveReason, Replica, RolloutPhase};
@@ -108,8 +110,9 @@ impl<'a> Planner<'a> {
         let is_shared =
             reason == MoveReason::Preempted && demands[demand].priority == demands[index].priority;
         let loser = &mut demands[demand];
-        let reason = match loser.unhealthy.remove(&id) {
-            Some((_, failure)) => failure,
+        let loss = loser.silent.remove(&id).map(|silent| MoveReason::NodeLost { node: silent.node });
+        let reason = match loser.unhealthy.remove(&id).map(|(_, failure)| failure).or(loss) {
+            Some(failure) => failure,
             None => {
                 loser.healthy.remove(&id);
                 loser.draining.remove(&id);
@@ -138,7 +141,7 @@ impl<'a> Planner<'a> {
     /// take those that its rollout can spare.
     fn choose_decoders(&mut self, demands: &[Demand<'a>], index: usize) -> Option<Vec<Victim<'a>>> {
         let pool = &demands[index];
-        if !self.is_essential(demands, pool) || self.cannot_start(pool) {
+        if !self.is_essential(demands, pool) || self.cannot_start(pool) || pool.awaited() > 0 {
             return None;
         }
 
@@ -180,7 +183,7 @@ impl<'a> Planner<'a> {
     /// Returns whose GPUs a version that lacks a replica may take.
     pub(super) fn claim(&self, demands: &[Demand<'a>], own: &Demand<'a>) -> Claim {
         let observed = self.capacity.observed;
-        if self.cannot_start(own) {
+        if self.cannot_start(own) || own.only_awaits_returns() {
             return Claim::Nothing;
         }
         if let Some(claim) = self.pool_claim(demands, own) {
@@ -188,7 +191,8 @@ impl<'a> Planner<'a> {
         }
 
         let owner = observed.demand.get(&own.version.id).filter(|_| own.role != PoolRole::Main);
-        let is_needed = own.serving < own.need() && !owner.is_some_and(ElasticDemand::is_for_batches);
+        let is_needed =
+            own.serving + own.awaited() < own.need() && !owner.is_some_and(ElasticDemand::is_for_batches);
         let by_need = if is_needed { Claim::OtherModels } else { Claim::Nothing };
         let deployment = self.state.deployments().get(&own.key.id);
         let rollout = deployment.and_then(|deployment| Some((deployment, deployment.rollout?)));
@@ -204,7 +208,7 @@ impl<'a> Planner<'a> {
         let [new_ready, old_ready] =
             [&new, &old].map(|side| side.iter().map(|demand| self.ready_count(demand)).sum::<u32>());
         let [new_placed, old_placed] =
-            [&new, &old].map(|side| side.iter().map(|demand| demand.serving).sum::<u32>());
+            [&new, &old].map(|side| side.iter().map(|demand| demand.serving + demand.awaited()).sum::<u32>());
 
         let limits = Availability::new(deployment, rollout);
         let floor = limits.protected(new_ready);
@@ -237,14 +241,16 @@ impl<'a> Planner<'a> {
                     || (demand != index && matches!(reason, MoveReason::ReplicaFailed { .. }))
             });
 
+            let failed = failed.map(|(id, (replica, _))| (*id, *replica));
+
+            let is_abandoned =
+                |silent: &SilentReplica<'_>| other.spec.shape().is_group() && !silent.is_awaited;
+            let abandoned = other.silent.iter().filter(|(_, silent)| is_abandoned(silent));
+            let abandoned = abandoned.map(|(id, silent)| (*id, silent.replica));
+
             let tier = (i32::MIN, ReplicaLoss::Draining);
-            candidates.extend(failed.map(|(id, (replica, _))| Victim {
-                tier,
-                demand,
-                id: *id,
-                replica,
-                is_limited: false,
-            }));
+            let victim = |(id, replica)| Victim { tier, demand, id, replica, is_limited: false };
+            candidates.extend(failed.chain(abandoned).map(victim));
         }
 
         let claim = self.claim(demands, own);
@@ -278,7 +284,7 @@ impl<'a> Planner<'a> {
             }));
 
             // Without a decode replica, nothing answers.
-            if own.role == PoolRole::Main && own.serving == 0 {
+            if own.role == PoolRole::Main && own.serving + own.awaited() == 0 {
                 candidates.extend(
                     self.candidates(demands, false, |other| {
                         other.version == own.key && other.role != own.role

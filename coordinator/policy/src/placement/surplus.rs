@@ -1,5 +1,7 @@
 //! The planner's step that removes the replicas above a pool's target, those that are missed least first.
 
+use std::cmp::Reverse;
+
 use helixflow_model::{Fence, ReplicaId};
 
 use super::{capacity::ShardsByPlace, demand::Demand, planner::Planner};
@@ -77,15 +79,24 @@ impl<'a> Planner<'a> {
         // A replica that is not ready has no requests and no cache to lose.
         let is_unready = !self.is_ready(id, replica);
 
+        // Of those, the one that has loaded for the fewest minutes loses least.
+        let fence = Fence { replica: id, generation: replica.generation };
+        let loading = self.capacity.observed.loading.get(&fence);
+        let minutes_loaded = loading.map_or(0, |loading| loading.as_secs() / 60);
+
         // Autoscaling keeps to a replica that it has begun to drain. Otherwise it prefers the least used one, and then the hottest.
         let is_scaling_away = self.state.is_scaling_away(&demand.key.id, id);
         let scale_down_order = demand
             .elastic
             .map(|share| self.capacity.scale_down_order(shards, share.demand, share.min, id, replica));
 
+        // An original that has returned has the warm cache, and its replacement has not.
+        let is_stand_in = matches!(replica.reason, MoveReason::NodeLost { .. })
+            && demand.healthy.values().any(|other| replica.stands_in_for(other));
+
         // Taking from the fullest place keeps the model spread out. Among equals, the newest replica goes.
         let crowding = self.capacity.crowding(shards, replica);
 
-        (is_unready, is_scaling_away, scale_down_order, crowding, id)
+        (is_unready, Reverse(minutes_loaded), is_scaling_away, is_stand_in, scale_down_order, crowding, id)
     }
 }

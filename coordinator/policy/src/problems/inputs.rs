@@ -73,6 +73,8 @@ pub struct CoordinatorHealth {
     pub backup: Option<Result<(), String>>,
     /// Its webhooks and its heartbeat by name, each with the error of its last delivery.
     pub webhooks: BTreeMap<String, Option<String>>,
+    /// The nodes that it hears or reaches only through other coordinators.
+    pub relayed_nodes: BTreeSet<NodeId>,
 }
 
 /// Two processes that claim to be one node.

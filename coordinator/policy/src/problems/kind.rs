@@ -46,12 +46,17 @@ pub enum ProblemKind {
     /// Advice. A fifth or more of the tokens that a replica computes had been in its KV cache before. Next step: add or enlarge a tier
     /// with `kv_cache` in the deployment.
     CacheTooSmall,
-    /// A node has not reported for a whole lease. A node that an admin has drained may be off. Next step: start the machine and its
-    /// node, and check its network. If it is gone for good, run `helixflow node remove NODE`.
+    /// A node has not reported for a whole lease. A node that an admin has drained may be off. Its engines may still be healthy, so its
+    /// models displace others only after five minutes, or after their measured start. Next step: start the machine and its
+    /// node, and check its network. If it will stay away, `helixflow node drain NODE --force` ends that wait. If it is gone for good, run
+    /// `helixflow node remove NODE`.
     NodeLost,
     /// A node reports, but no coordinator can connect to its address. Next step: correct `grpc.advertise` in its configuration, and open
     /// its port in the firewall.
     NodeUnreachable,
+    /// A coordinator and a node cannot talk to each other, although another coordinator reaches both. Reports and requests take the detour
+    /// through that one. Next step: check the cable, the routes and the firewall between the two machines.
+    LinkBroken,
     /// Two machines claim to be the same node, as after cloning a disk. Next step: stop the clone, delete its `data_dir` and its
     /// configuration, and join it with a new token.
     DuplicateNode,

@@ -19,6 +19,7 @@ pub(super) fn problems(inputs: &ProblemInputs<'_>) -> Vec<ClusterProblem> {
         }
     }
 
+    problems.extend(broken_links(inputs));
     problems.extend(lost_regions(state));
     problems.extend(inputs.duplicates.iter().map(duplicate_node));
     problems.extend(inputs.fresh_reports().filter_map(low_disk));
@@ -52,6 +53,26 @@ fn unreachable_node(id: NodeId, node: &Node) -> ClusterProblem {
         cause,
         "correct grpc.advertise in its configuration",
     )
+}
+
+fn broken_links(inputs: &ProblemInputs<'_>) -> Vec<ClusterProblem> {
+    let mut problems = Vec::new();
+
+    for (coordinator, health) in inputs.healths() {
+        for id in &health.relayed_nodes {
+            let Some(node) = inputs.state.nodes().get(id) else { continue };
+
+            let cause = format!(
+                "the link between {coordinator} and {id} at {} is broken, so their traffic goes through another coordinator",
+                node.advertise
+            );
+            let next_step = "check the network and the firewall between the two machines";
+            let problem = ClusterProblem::of_node(ProblemKind::LinkBroken, *id, cause, next_step);
+            problems.push(ClusterProblem { subject: format!("{coordinator} and {id}"), ..problem });
+        }
+    }
+
+    problems
 }
 
 fn lost_regions(state: &ClusterState) -> impl Iterator<Item = ClusterProblem> {

@@ -205,6 +205,10 @@ fn condition(
         return start_condition(inputs.state, history, fence, replica);
     }
 
+    if reported().any(|(_, shard)| shard.awaits_member) {
+        return Condition::Broken(format!("{id} waits for a member of its group that is silent or frozen"));
+    }
+
     match reported().find(|(node, shard)| has_quarantined_gpu(inputs, *node, shard)) {
         Some((node, _)) => Condition::KeptOut(format!("one of its GPUs on {node} is quarantined")),
         None => Condition::AwaitsPrefill,

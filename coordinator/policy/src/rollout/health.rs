@@ -17,7 +17,7 @@ pub(super) struct VersionHealth {
     pub(super) ready: u32,
     /// The replicas that are fetching or loading their weights.
     pub(super) starting: u32,
-    /// The replicas on nodes that are silent, but not lost.
+    /// The replicas on nodes that are silent, and may still return.
     pub(super) unknown: u32,
     /// The node and the error of a failed replica.
     pub(super) failure: Option<String>,
@@ -87,6 +87,8 @@ impl RequestHistory {
             let health = versions.entry(version.clone()).or_default();
             health.placed += 1;
             if replica.shards.iter().any(|shard| state.is_node_lost(shard.node)) {
+                // A rollout must not give a version up, or skip its canary, because a node is silent for a moment.
+                health.unknown += u32::from(observed.awaits_return(state, replica));
                 continue;
             }
 

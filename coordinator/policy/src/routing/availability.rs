@@ -9,14 +9,14 @@ use std::{
     time::Duration,
 };
 
-use helixflow_model::{Epoch, Fence, GpuReport, NodeId, ReplicaId, ShardPhase, ShardReport};
+use helixflow_model::{Epoch, Fence, GpuReport, NodeId, RegionStatus, ReplicaId, ShardPhase, ShardReport};
 
 use super::{
     TimedReport,
     candidate::PriorityTier,
     heat::{gpus, tier},
 };
-use crate::state::{ClusterState, Replica};
+use crate::state::{ClusterState, Node, NodeHealth, Replica};
 
 /// A lost node is used only while its reports are younger than this: it may be cut off from the leader but not from this
 /// gateway. The node of a crashed machine would cost each request a failed call.
@@ -31,7 +31,7 @@ pub(super) enum ReplicaAvailability<'a> {
     Quarantined,
     /// It failed, for this reason.
     Failed(&'a str),
-    /// Its node is lost and silent.
+    /// Its node is lost and silent, or its group waits for a silent member.
     Unavailable,
 }
 
@@ -57,16 +57,51 @@ pub(super) fn availability<'a>(
     id: ReplicaId,
     replica: &Replica,
 ) -> ReplicaAvailability<'a> {
+    let is_gone = |node: NodeId| {
+        state.is_node_lost(node) && reports.get(&node).is_none_or(|timed| timed.age > MAX_AGE_OF_LOST)
+    };
+    if replica.shards.iter().any(|shard| is_gone(shard.node)) {
+        return ReplicaAvailability::Unavailable;
+    }
+
+    last_reported(state, reports, id, replica)
+}
+
+/// Returns a replica that was ready when the coordinators of its region fell silent. Nobody hears its nodes then, but they may well run,
+/// and be within reach.
+pub(super) fn unwatched<'a>(
+    state: &ClusterState,
+    reports: &'a BTreeMap<NodeId, TimedReport>,
+    id: ReplicaId,
+    replica: &Replica,
+) -> Option<Ready<'a>> {
+    let is_unwatched = |node: &Node| {
+        let region = state.region(&node.region);
+        node.health == NodeHealth::Live && region.status == RegionStatus::Failed && !region.by_operator
+    };
+    if !replica.shards.iter().all(|shard| state.nodes().get(&shard.node).is_some_and(is_unwatched)) {
+        return None;
+    }
+
+    match last_reported(state, reports, id, replica) {
+        ReplicaAvailability::Ready(ready) => Some(Ready { tier: PriorityTier::LastResort, ..ready }),
+        _ => None,
+    }
+}
+
+/// The availability of a replica according to the latest reports, however old they are.
+fn last_reported<'a>(
+    state: &ClusterState,
+    reports: &'a BTreeMap<NodeId, TimedReport>,
+    id: ReplicaId,
+    replica: &Replica,
+) -> ReplicaAvailability<'a> {
     let mut draining = false;
     let mut loading = false;
     let mut head = None;
     let mut further_gpus = Vec::new();
     for shard in &replica.shards {
         let node = reports.get(&shard.node);
-        if state.is_node_lost(shard.node) && node.is_none_or(|node| node.age > MAX_AGE_OF_LOST) {
-            return ReplicaAvailability::Unavailable;
-        }
-
         let fence = Fence { replica: id, generation: replica.generation };
         let reported = node.and_then(|node| Some((node, find_shard(node, fence, state.epoch())?)));
         let Some((node, shard)) = reported else {
@@ -186,6 +221,10 @@ fn ready<'a>(
     replica: &'a ShardReport,
     further_gpus: Vec<&'a GpuReport>,
 ) -> ReplicaAvailability<'a> {
+    if replica.awaits_member {
+        return ReplicaAvailability::Unavailable;
+    }
+
     let ready = Ready { node, replica, tier: PriorityTier::Open, further_gpus };
     tier(ready.gpus())
         .map_or(ReplicaAvailability::Quarantined, |tier| ReplicaAvailability::Ready(Ready { tier, ..ready }))

@@ -21,6 +21,7 @@
 //! prefill       whether a prefill replica computes a prompt, and which
 //! energy        what a replica draws, and the share of each request
 //! fallback      whether another model answers a request
+//! gaps          whether a request waits for a replica that is silent or starting
 //! slow_start    lets requests return gradually to a region that was lost
 //! ```
 //!
@@ -57,6 +58,7 @@ pub(crate) mod curve;
 mod energy;
 mod estimate;
 mod fallback;
+mod gaps;
 mod handover;
 mod heat;
 mod holders;
@@ -83,6 +85,7 @@ pub use conversation::{MessageHashes, MessageMemory, PromptHistory};
 pub use energy::{EnergyCounter, PowerDraw};
 pub use estimate::InFlight;
 pub use fallback::{FallbackCause, FallbackRequest, fallback};
+pub use gaps::{GAP_WAIT, GapMemory, Outlook};
 pub use handover::{HandoverDeadlines, HandoverNeed, handover_need, pick_successor};
 pub use holders::{KvSource, pick_source};
 pub use no_replica::NoReplica;

@@ -20,12 +20,14 @@ use super::{
     Candidate, InFlight, PERMILLE, PriorityTier, TimedReport,
     availability::{
         Ready, ReplicaAvailability, availability, reported_availability, stopping_replicas, unknown_replicas,
+        unwatched,
     },
     cache_state::FleetCaches,
     candidate::DrainState,
     curve::Curve,
     energy::{PowerDraw, shard_power},
     estimate::{Estimate, aged_count, overdue},
+    gaps::AwaitedReplica,
     handover::VersionStage,
     heat::{penalty, speed, weighted_penalty},
     pool::TierPool,
@@ -44,6 +46,10 @@ pub struct RoutingTable {
     further_power: BTreeMap<ReplicaId, u64>,
     /// The regions that get only a share of their requests yet, in percent.
     pub(super) returning: BTreeMap<Region, u8>,
+    /// The replicas of each model that are silent or starting, and are expected to serve.
+    pub(super) awaited: BTreeMap<ModelId, Vec<AwaitedReplica>>,
+    /// The age of the newest report of any node.
+    newest_report: Option<Duration>,
 }
 
 /// A version of a model, and its number of ready replicas.
@@ -129,6 +135,7 @@ impl RoutingTable {
                 .add(reported_availability(node, replica));
         }
 
+        add_unwatched(state, reports, &mut drafts);
         wait_for_prefill(&mut drafts);
         for ready in stopping_replicas(state, reports) {
             let key = ModelKey { id: ready.replica.model.clone(), version: ready.replica.version.clone() };
@@ -145,6 +152,8 @@ impl RoutingTable {
             draining: draining.collect(),
             further_power: further_power(state, reports),
             returning: BTreeMap::new(),
+            awaited: BTreeMap::new(),
+            newest_report: reports.values().map(|timed| timed.age).min(),
         }
     }
 
@@ -162,6 +171,11 @@ impl RoutingTable {
         }
 
         models
+    }
+
+    /// Whether any node has reported within this time.
+    pub fn has_report_within(&self, time: Duration) -> bool {
+        self.newest_report.is_some_and(|age| age < time)
     }
 
     /// Whether a replica is to end once its streams have, so that they are better continued elsewhere.
@@ -236,6 +250,31 @@ impl RoutingTable {
     /// The ranks of a model's ready replicas, those of the newest version first.
     pub fn ready<'a>(&'a self, model: &ModelId) -> impl Iterator<Item = &'a Candidate> {
         self.versions(model).unwrap_or_default().iter().flat_map(|version| &version.ready)
+    }
+}
+
+/// Lets a model without any ready replica try those in a region whose coordinators are silent. With autoscaling, requests wait for a new
+/// replica instead.
+fn add_unwatched<'a>(
+    state: &ClusterState,
+    reports: &'a BTreeMap<NodeId, TimedReport>,
+    drafts: &mut BTreeMap<ModelKey, Draft<'a>>,
+) {
+    if state.unhealthy_regions().next().is_none() {
+        return;
+    }
+
+    let served = drafts.iter().filter(|(_, draft)| !draft.ready.is_empty());
+    let served: BTreeSet<ModelId> = served.map(|(key, _)| key.id.clone()).collect();
+
+    for (id, replica) in state.replicas() {
+        let model = &replica.model.id;
+        if !served.contains(model)
+            && state.autoscaling(model).is_none()
+            && let Some(draft) = drafts.get_mut(&replica.model)
+        {
+            draft.ready.extend(unwatched(state, reports, *id, replica));
+        }
     }
 }
 

@@ -559,6 +559,11 @@ pub enum MoveReason {
     NoDecoder,
     /// A decode replica gives way to the prefill replica that its model cannot answer without.
     NoPrefill,
+    /// A node of the replica is lost, and its replacement is ready.
+    Replaced {
+        /// The lost node.
+        node: NodeId,
+    },
 }
 
 impl fmt::Display for MoveReason {
@@ -567,6 +572,7 @@ impl fmt::Display for MoveReason {
             Self::BelowTarget { target } => write!(f, "desired replicas: {target}"),
             Self::AboveTarget { target } => write!(f, "more replicas than the desired {target}"),
             Self::NodeLost { node } => write!(f, "{node} is lost"),
+            Self::Replaced { node } => write!(f, "{node} is lost, and another replica has taken its place"),
             Self::ReplicaFailed { node } => write!(f, "it failed on {node}"),
             Self::GpusDrain { node } => write!(f, "the GPUs of {node} are draining"),
             Self::GpusShared { node } => write!(f, "it shared GPUs with another replica on {node}"),

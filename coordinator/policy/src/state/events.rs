@@ -373,6 +373,13 @@ impl ClusterState {
         let mut nodes: Vec<NodeId> = shards.map(|shard| shard.node).collect();
         nodes.dedup();
 
+        // A replacement also concerns the node that it makes up for.
+        if let Move::PlaceReplica { reason: MoveReason::NodeLost { node }, .. } = step
+            && self.names_evidence()
+        {
+            nodes.insert(0, *node);
+        }
+
         let is_routine = matches!(
             reason,
             MoveReason::BelowTarget { .. }
@@ -382,10 +389,12 @@ impl ClusterState {
                 | MoveReason::MakesRoom { .. }
         );
 
-        Some(
-            ClusterEvent { nodes, ..ClusterEvent::of_model(kind, model, step.to_string()) }
-                .warning_if(!is_routine),
-        )
+        let message = match self.stop_evidence(step).filter(|_| self.names_evidence()) {
+            Some(evidence) => evidence.annotate(&step.to_string()),
+            None => step.to_string(),
+        };
+
+        Some(ClusterEvent { nodes, ..ClusterEvent::of_model(kind, model, message) }.warning_if(!is_routine))
     }
 }
 

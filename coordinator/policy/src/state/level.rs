@@ -44,7 +44,7 @@ pub(super) const SCALED_ROLLOUTS: FeatureLevel = RELEASE_0_1_4;
 const RELEASE_0_1_5: FeatureLevel = FeatureLevel(12);
 /// Further pools are stored apart from the versions.
 pub(super) const POOLS: FeatureLevel = RELEASE_0_1_5;
-/// The level of release 0.1.6: recipes say how their models read chats, and the state has a log of problems.
+/// The level of release 0.1.6: recipes say how their models read chats, the state has a log of problems, and stops name their evidence.
 const RELEASE_0_1_6: FeatureLevel = FeatureLevel(13);
 
 impl Command {
@@ -121,6 +121,7 @@ impl Command {
 
 fn level_of_plan(moves: &[Move]) -> FeatureLevel {
     let level_of_move = |step: &Move| match step {
+        Move::RemoveReplica { reason: MoveReason::Replaced { .. }, .. } => RELEASE_0_1_6,
         _ if yields_to_prefill(step) => RELEASE_0_1_5,
         _ if restarts_group_or_makes_room(step) => RELEASE_0_1_4,
         _ if is_yield(step) => AUTOSCALING,
@@ -252,6 +253,11 @@ impl ClusterState {
 
     /// Whether every coordinator can store the log of problems.
     pub fn stores_problems(&self) -> bool {
+        self.feature_level() >= RELEASE_0_1_6
+    }
+
+    /// Whether every coordinator knows the evidence for stopping a replica.
+    pub(crate) fn names_evidence(&self) -> bool {
         self.feature_level() >= RELEASE_0_1_6
     }
 

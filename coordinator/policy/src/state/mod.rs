@@ -13,6 +13,7 @@ mod coordinators;
 mod deployment;
 mod deployments;
 mod events;
+mod evidence;
 mod findings;
 mod gpus;
 mod heat;

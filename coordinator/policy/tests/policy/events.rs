@@ -35,7 +35,7 @@ fn each_change_is_recorded_once_with_its_reason() {
             "ModelAdded: an admin added version 1",
             "ReplicaPlaced: place m version 1 on node-1 (GPU 0): desired replicas: 1",
             "NodeLost!: node-1 is lost: it has not reported for a whole lease",
-            "ReplicaMoved!: move replica-1 to node-2 (GPU 0): node-1 is lost",
+            "ReplicaPlaced!: place m version 1 on node-2 (GPU 0): node-1 is lost",
             "NodeJoined: node-3 joined at 127.0.0.1:9003",
         ]
     );

@@ -94,6 +94,17 @@ pub(crate) fn running(state: &ClusterState) -> PlacementInputs {
     observed
 }
 
+/// The same, but the lost nodes have been silent for an hour.
+pub(crate) fn after_long_silence(state: &ClusterState) -> PlacementInputs {
+    let mut observed = running(state);
+    for node in state.nodes().keys().filter(|node| state.is_node_lost(**node)) {
+        observed.live.remove(node);
+        observed.silences.insert(*node, std::time::Duration::from_hours(1));
+    }
+
+    observed
+}
+
 /// Makes a plan, applies it and returns the text of its moves.
 pub(crate) fn step(state: &mut ClusterState, observed: &PlacementInputs) -> Vec<String> {
     let planned = plan(state, observed);

@@ -9,7 +9,9 @@ use helixflow_model::{
 use helixflow_policy::placement::{FailureLog, PlacementInputs, plan};
 use helixflow_policy::state::{ClusterState, Command, CommandOutcome, NodeHealth};
 
-use crate::gpu_fleet::{GPU_MEMORY, add, fence, fleet, gpu, rank_server, running, server, settle, step};
+use crate::gpu_fleet::{
+    GPU_MEMORY, add, after_long_silence, fence, fleet, gpu, rank_server, running, server, settle, step,
+};
 use crate::support::{
     add_version, apply, apply_move, model, place, region, register, set_health, spec, whole,
 };
@@ -85,7 +87,8 @@ fn a_group_gets_equal_gpus_in_one_zone_on_nodes_that_run_ranks_or_nothing() {
 fn only_the_head_restarts_a_group_and_only_the_lost_node_is_exchanged() {
     let mut state = with_groups(3, 1);
     let restart = |state: &mut ClusterState| {
-        let observed = PlacementInputs { awaiting_generation: [fence(state, 1)].into(), ..running(state) };
+        let observed =
+            PlacementInputs { awaiting_generation: [fence(state, 1)].into(), ..after_long_silence(state) };
         step(state, &observed);
         groups(state)
     };
@@ -126,6 +129,11 @@ fn the_node_that_the_head_blames_is_exchanged() {
 
 #[test]
 fn the_rest_of_a_broken_group_keeps_no_gpu_from_anybody() {
+    let settle = |state: &mut ClusterState| {
+        let observed = after_long_silence(state);
+        step(state, &observed)
+    };
+
     for second in ["m", "other"] {
         let mut state = with_groups(4, if second == "m" { 2 } else { 1 });
         if second != "m" {

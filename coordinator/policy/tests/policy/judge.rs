@@ -79,7 +79,7 @@ fn a_judge_without_any_report_waits_longer() {
 fn a_judge_asks_others_about_several_silent_nodes_and_believes_them() {
     let state = cluster(&[("a", 1); 6]);
     let doubtful = |leases: &Leases| doubtful(&state, leases, NODE_LEASE, &all_nodes(&state));
-    assert_eq!(doubtful(&leases(&[12, 0, 0, 0, 0, 0])), [], "one node may well have died");
+    assert_eq!(doubtful(&leases(&[12, 0, 0, 0, 0, 0])), [NodeId(1)], "only one link may have failed");
     assert_eq!(doubtful(&leases(&[10, 9, 0, 0, 0, 0])), [NodeId(1), NodeId(2)], "they fell silent together");
     assert_eq!(doubtful(&leases(&[9, 9, 9, 0, 0, 0])), [], "none is silent for long enough");
 
@@ -92,6 +92,30 @@ fn a_judge_asks_others_about_several_silent_nodes_and_believes_them() {
 
     known.elsewhere = None;
     assert_eq!(health_changes(&state, &known).len(), 3, "there is no other coordinator");
+}
+
+#[test]
+fn a_node_that_another_coordinator_hears_is_not_lost() {
+    let state = cluster(&[("a", 1); 3]);
+    let mut known = leases(&[600, 0, 0]);
+
+    known.elsewhere = Some([(NodeId(1), seconds(1))].into());
+    assert_eq!(health_changes(&state, &known), []);
+
+    known.elsewhere = Some([].into());
+    assert_eq!(health_changes(&state, &known), [(1, NodeHealth::Lost)], "no other coordinator has answered");
+}
+
+#[test]
+fn silence_counts_only_while_the_judge_hears_another_node() {
+    let mut state = cluster(&[("a", 1); 2]);
+    set_health(&mut state, 1, NodeHealth::Lost);
+
+    let mut known = leases(&[600, 0]);
+    assert_eq!(known.witnessed_silences(&state, NODE_LEASE), [(NodeId(1), seconds(600))].into());
+
+    known.nodes.insert(NodeId(2), Lease { silent: seconds(0), steady: seconds(6) });
+    assert_eq!(known.witnessed_silences(&state, NODE_LEASE), [(NodeId(1), seconds(6))].into());
 }
 
 #[test]

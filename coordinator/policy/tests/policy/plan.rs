@@ -194,7 +194,7 @@ fn every_model_gets_its_first_replica_before_any_gets_its_second() {
 }
 
 #[test]
-fn the_replica_of_a_lost_node_is_moved_to_a_node_with_free_memory() {
+fn the_replica_of_a_lost_node_is_replaced_on_a_node_with_free_memory() {
     let mut state = cluster(&[("a", 10), ("b", 10), ("c", 10)]);
     add(&mut state, "m", 6, 2);
 
@@ -204,8 +204,11 @@ fn the_replica_of_a_lost_node_is_moved_to_a_node_with_free_memory() {
     assert!(plan_and_apply(&mut state, &observed).is_empty(), "silence alone moves nothing");
 
     set_health(&mut state, 1, NodeHealth::Lost);
-    assert_eq!(plan_and_apply(&mut state, &observed), ["move replica-1 to node-3: node-1 is lost"]);
-    assert_eq!(state.replicas()[&ReplicaId(1)].generation, Generation(2));
+    assert_eq!(plan_and_apply(&mut state, &observed), ["place m version 1 on node-3: node-1 is lost"]);
+
+    observed.ready = crate::gpu_fleet::running(&state).ready;
+    plan_and_apply(&mut state, &observed);
+    assert!(state.replicas().keys().eq(&[ReplicaId(2), ReplicaId(3)]));
 
     set_health(&mut state, 1, NodeHealth::Live);
     let observed = all_live(&state);
@@ -226,7 +229,7 @@ fn the_replica_of_a_lost_node_stays_if_no_other_node_can_run_it() {
 
     apply(&mut state, join(9, "a", 10));
     observed.live.insert(NodeId(3));
-    assert_eq!(plan_and_apply(&mut state, &observed), ["move replica-1 to node-3: node-1 is lost"]);
+    assert_eq!(plan_and_apply(&mut state, &observed), ["place m version 1 on node-3: node-1 is lost"]);
 }
 
 #[test]
@@ -315,6 +318,8 @@ fn surplus_replicas_on_lost_nodes_are_removed_first() {
     plan_and_apply(&mut state, &observed);
     set_health(&mut state, 1, NodeHealth::Lost);
     apply(&mut state, Command::ScaleModel { model: model("m"), version: "1".to_owned(), replicas: 1 });
+
+    let observed = crate::gpu_fleet::after_long_silence(&state);
     assert_eq!(plan_and_apply(&mut state, &observed), ["remove replica-1: more replicas than the desired 1"]);
 }
 

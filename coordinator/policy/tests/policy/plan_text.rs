@@ -13,9 +13,8 @@ use crate::support::{add_version, apply, cluster, region, register, set_health, 
 /// Makes a plan with the reason for each move, applies it and adds its text.
 fn tell(state: &mut ClusterState, event: &str, text: &mut String) {
     let inputs = PlacementInputs {
-        live: state.nodes().keys().copied().collect(),
         speeds: [(NodeId(1), 200), (NodeId(2), 100)].into(),
-        ..PlacementInputs::default()
+        ..crate::gpu_fleet::after_long_silence(state)
     };
     let (plan, blocked) = explain(state, &inputs);
     writeln!(text, "{event}").unwrap();

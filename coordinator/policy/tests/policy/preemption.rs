@@ -24,6 +24,7 @@ fn after_the_loss_of_a_node_the_lowest_priority_makes_room_and_returns_later() {
     assert_eq!(whole, "2 high@1, 4 low@1, 2 middle@1");
 
     set_health(&mut fleet.state, 2, NodeHealth::Lost);
+    assert_eq!(fleet.settle(), whole, "the node may still return");
     fleet.settle();
 
     let survivors = fleet.state.replicas().values().filter(|replica| replica.runs_on(NodeId(1)));

@@ -17,7 +17,7 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 
 use crate::deploy::{change, deploy, settings};
-use crate::gpu_fleet::{running, step};
+use crate::gpu_fleet::step;
 use crate::serving_fleet::Fleet;
 use crate::support::{apply, model, read_as, round_trip, set_health, tenant};
 use crate::validation::propose;
@@ -125,7 +125,7 @@ fn both_roles_share_a_zone_and_leave_it_together() {
     for expected in ["a", "b"] {
         for _ in 0..4 {
             let zones = state.nodes().keys().map(|node| (*node, zone(*node).parse().unwrap())).collect();
-            let observed = PlacementInputs { zones, ..running(&state) };
+            let observed = PlacementInputs { zones, ..crate::gpu_fleet::after_long_silence(&state) };
             step(&mut state, &observed);
         }
 
@@ -141,6 +141,7 @@ fn both_roles_share_a_zone_and_leave_it_together() {
 fn the_last_gpu_goes_to_a_decode_replica() {
     let mut fleet = serving(&[1, 1], roles("split", 1, 1));
     set_health(&mut fleet.state, 1, NodeHealth::Lost);
+    assert_eq!(fleet.settle(), "1 m:prefill@split, 1 m@split", "the decode replica may still return");
     assert_eq!(fleet.settle(), "1 m@split");
     assert_eq!(table(&fleet, |_| ()).ready(&model("m")).count(), 1);
 }
@@ -152,7 +153,7 @@ fn a_spare_decode_replica_yields_only_to_a_prefill_replica_that_the_engine_needs
         let prefill = fleet.state.replicas().values().find(|replica| replica.model.id == model("m:prefill"));
         let node = prefill.unwrap().shards[0].node.0;
         set_health(&mut fleet.state, node, NodeHealth::Lost);
-        fleet.run(30);
+        fleet.run(330);
         assert_eq!(fleet.engines.values().map(|engine| engine.key.id.as_str()).collect::<Vec<_>>(), expected);
 
         let before = fleet.state.replicas().clone();

@@ -427,6 +427,13 @@ fn a_certificate_is_judged_by_the_time_and_the_share_of_its_life_that_are_left()
 }
 
 #[test]
+fn a_broken_link_is_named_by_both_its_ends() {
+    let mut watched = Watched::serving(1, settings("1", 1, 1));
+    watched.health.relayed_nodes.insert(NodeId(1));
+    watched.assert_listed("warning LinkBroken: the link between coordinator-1 and node-1 at ");
+}
+
+#[test]
 fn the_certificate_of_a_node_is_watched() {
     let mut watched = Watched::serving(1, settings("1", 1, 1));
     let validity = CertificateValidity { from_unix_s: -6 * DAY_S, until_unix_s: DAY_S };

@@ -255,7 +255,7 @@ fn failed(state: &ClusterState, id: u64) -> PlacementInputs {
 }
 
 #[test]
-fn a_lost_or_failed_replacement_is_moved_to_another_node() {
+fn a_lost_or_failed_replacement_starts_again_on_another_node() {
     let mut state = with_a_replacement();
     let now = failed(&state, 2);
     assert_eq!(plan_and_apply(&mut state, &now), ["move replica-2 to node-3: it failed on node-2"]);
@@ -263,9 +263,19 @@ fn a_lost_or_failed_replacement_is_moved_to_another_node() {
     let mut state = with_a_replacement();
     set_health(&mut state, 2, NodeHealth::Lost);
     let now = observed(&state, |_| false);
-    assert_eq!(plan_and_apply(&mut state, &now), ["move replica-2 to node-3: node-2 is lost"]);
-    let now = observed(&state, all);
-    assert_eq!(plan_and_apply(&mut state, &now), ["remove replica-1: the GPUs of node-1 are draining"]);
+    assert_eq!(
+        plan_and_apply(&mut state, &now),
+        ["place m version 1 on node-3: the GPUs of node-1 are draining"]
+    );
+    let mut now = observed(&state, all);
+    now.live.remove(&NodeId(2));
+    assert_eq!(
+        plan_and_apply(&mut state, &now),
+        [
+            "remove replica-1: the GPUs of node-1 are draining",
+            "remove replica-2: more replicas than the desired 1"
+        ]
+    );
 }
 
 #[test]

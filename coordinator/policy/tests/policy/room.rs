@@ -58,7 +58,7 @@ fn the_fewest_replicas_move_and_each_serves_until_its_replacement_is_ready_whene
             moves(&fleet),
             [
                 format!("place m version 1 on node-1 (GPUs 4,5,6,7): {why}"),
-                format!("remove replica-3: {why}")
+                format!("remove replica-3: {why} (evidence: a ready successor)")
             ]
         );
     }

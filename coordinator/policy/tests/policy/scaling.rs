@@ -105,7 +105,7 @@ fn scarce_gpus_are_shared_by_priority_and_need_without_oscillation() {
     let replicas = fleet.state.replicas().clone();
     fleet.run(600);
     assert_eq!((fleet.state.replicas(), fleet.interrupted), (&replicas, 0));
-    let told = "its model has 7 and needs 8, and makes room for one that has 2 and needs 4";
+    let told = "its model has 7 and needs 8, and makes room for one that has 2 and needs 4 (evidence: an admin's order or policy)";
     assert!(fleet.events().iter().any(|event| event.ends_with(told)), "{:#?}", fleet.events());
 
     fleet.deploy("urgent", DeploymentSpec { priority: 1, ..autoscaled(0, 4, 1) });

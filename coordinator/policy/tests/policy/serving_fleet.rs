@@ -171,6 +171,8 @@ pub(crate) struct Fleet {
     pub(crate) monitor: ScalingMonitor,
     rollouts: RolloutMonitor,
     failures: FailureLog,
+    /// Since when each lost node is lost.
+    lost_at: BTreeMap<NodeId, Duration>,
     pub(crate) now: Duration,
     /// What the last plan could not place.
     pub(crate) shortfalls: Vec<String>,
@@ -430,6 +432,10 @@ impl Fleet {
         self.now += TICK;
         self.run_engines();
 
+        let lost = self.state.nodes().keys().filter(|node| self.state.is_node_lost(**node));
+        self.lost_at =
+            lost.map(|node| (*node, self.lost_at.get(node).copied().unwrap_or(self.now))).collect();
+
         let demand = self.run_gateway();
         let reports = self.reports();
         self.monitor.record(demand, self.now);
@@ -448,6 +454,13 @@ impl Fleet {
             live: reports.keys().copied().collect(),
             ready: ready.map(|(shard, node)| (shard.fence, node)).collect(),
             awaiting_generation,
+            ended_groups: self
+                .engines
+                .iter()
+                .filter(|(_, engine)| engine.awaits_generation)
+                .map(|(fence, _)| *fence)
+                .collect(),
+            silences: self.lost_at.iter().map(|(node, at)| (*node, self.now - *at)).collect(),
             decode_only: decode_only.map(|(shard, _)| shard.fence.replica).collect(),
             failures: self.failures.recent(self.now),
             backing_off: self.failures.backing_off(self.now),

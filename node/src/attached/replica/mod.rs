@@ -292,6 +292,10 @@ impl Backend for AttachedReplica {
         self.member.stall_limit
     }
 
+    fn is_external(&self) -> bool {
+        self.member.process.is_none()
+    }
+
     fn drain(&self) {
         self.ranks.traffic().for_each(|traffic| traffic.drain());
     }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::Duration;
 
-use helixflow_actors::{RunningShard, ShardError};
+use helixflow_actors::{EngineStop, RunningShard, ShardError};
 use helixflow_control::DesiredShard;
 use helixflow_engine::kv::CacheSalt;
 use helixflow_model::{
@@ -202,9 +202,16 @@ impl RunningShard for EngineShard {
         (0..self.engine.ranks()).map(|rank| self.engine.progress(rank).steps).sum()
     }
 
-    async fn check(&self) -> Result<(), ShardError> {
+    async fn check(&self) -> Result<(), EngineStop> {
         let link = self.attached.as_ref().and_then(|replica| replica.member.link());
-        in_group(link.as_deref(), self.health_check.check(self.engine.as_ref())).await
+        let check = self.health_check.check(self.engine.as_ref(), link.as_deref());
+        let Some(link) = &link else { return check.await };
+
+        tokio::select! {
+            biased;
+            error = link.failed() => Err(EngineStop::exited(error)),
+            outcome = check => outcome.map_err(|stop| link.end(stop)),
+        }
     }
 
     async fn wait_until_idle(&self) {

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use helixflow_actors::{GroupLink, RunningShard, ShardError};
+use helixflow_actors::{EngineStop, GroupLink, RunningShard};
 use helixflow_engine::compute::cpu::NUMERICS_CLASS;
 use helixflow_model::{
     AdapterLoad, CacheReport, DataRankReport, GpuId, LoadReport, NumericsClass, ReplicaRole, WeightsId,
@@ -128,11 +128,11 @@ impl RunningShard for NodeShard {
         }
     }
 
-    async fn check(&self) -> Result<(), ShardError> {
+    async fn check(&self) -> Result<(), EngineStop> {
         match self {
             Self::Engine(shard) => shard.check().await,
-            Self::Follower(shard) => shard.link.failure().map_or(Ok(()), Err),
-            Self::Layers(shard) => shard.check(),
+            Self::Follower(shard) => shard.link.failure().map(EngineStop::exited).map_or(Ok(()), Err),
+            Self::Layers(shard) => shard.check().map_err(EngineStop::exited),
         }
     }
 

@@ -55,6 +55,8 @@ fn replica(fence: Fence, gpu: String, noise: &mut Noise) -> ReplicaReport {
         awaits_handover: false,
         handover: None,
         start_ms: Some(1_800_000),
+        loading_ms: None,
+        awaits_member: false,
         role: 0,
         takes_adapters: false,
         adapters: Vec::new(),

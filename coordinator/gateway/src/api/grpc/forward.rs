@@ -1,8 +1,8 @@
-//! Cross-region proxy: forwards calls from other regions' gateways to this region's nodes, so that only coordinators need to
-//! reach each other across regions.
+//! Proxy for other gateways: forwards their calls to nodes. Across regions, only coordinators then need to reach each other. Within one, a
+//! gateway gets around its own broken link.
 //!
 //! The first gateway has admitted the request and picked the replica, and continues the stream after a loss. This one reads no message and never
-//! calls another gateway: a request crosses regions once at most.
+//! calls another gateway: a request cannot go in circles, and crosses regions once at most.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -22,12 +22,12 @@ use tonic::server::NamedService;
 use tower::Service;
 
 use crate::dispatch::Dispatch;
-use crate::nodes::channels::{NODE, unreachable};
+use crate::nodes::channels::{DETOUR, NODE, unreachable};
 use crate::nodes::circuit_breaker::START_TIMEOUT;
 use crate::nodes::replies::FRAME_HEADER;
 use crate::request::limits::MAX_MESSAGE;
 
-/// Serves `ShardService` on behalf of the region's nodes.
+/// Serves `ShardService` on behalf of nodes.
 #[derive(Clone)]
 pub(crate) struct Forwarder(pub(crate) Arc<Dispatch>);
 
@@ -37,7 +37,11 @@ impl Forwarder {
         let refusal = || status(Reason::NotServed, "this coordinator cannot forward calls to that node now");
         let (mut head, body) = request.into_parts();
         let node = head.headers.remove(NODE).and_then(|id| id.to_str().ok()?.parse().ok());
-        let node = node.and_then(|id| self.0.current.load().node_in_region(NodeId(id), &self.0.region));
+        let is_detour = head.headers.remove(DETOUR).is_some();
+
+        // A request from another region has crossed a border already.
+        let region = (!is_detour).then_some(&self.0.region);
+        let node = node.and_then(|id| self.0.current.load().upstream(NodeId(id), region));
         let Some(node) = node else {
             return Err(refusal());
         };

@@ -82,6 +82,7 @@ impl Telemetry {
         let mut count = 0;
         let mut highest = None;
         let result = reports.into_iter().try_for_each(|report| {
+            received.reports.second_hand.remove(&report.node);
             let urgency = received.reports.record_relayed(report, delay, now)?;
             count += usize::from(urgency.is_some());
             highest = highest.max(urgency);
@@ -90,6 +91,22 @@ impl Telemetry {
 
         self.request_publication(received, highest);
         result.map(|()| count)
+    }
+
+    /// Records reports that were fetched from another coordinator, with their ages at the time `asked`.
+    pub fn record_second_hand(&self, reports: Vec<NodeReport>, asked: Instant) {
+        let mut received = self.received.lock();
+        let mut highest = None;
+
+        for report in reports {
+            let node = report.node;
+            if let Ok(Some(urgency)) = received.reports.record_relayed(report, Duration::ZERO, asked) {
+                received.reports.second_hand.insert(node);
+                highest = highest.max(Some(urgency));
+            }
+        }
+
+        self.request_publication(received, highest);
     }
 
     /// Records whether connections to the addresses of these nodes succeed.

@@ -36,6 +36,8 @@ pub struct NodeReports {
     pub(super) refused: BTreeMap<NodeId, RefusedProcess>,
     /// The nodes whose address nobody can connect to.
     unreachable: BTreeSet<NodeId>,
+    /// The nodes whose reports had to be fetched from other coordinators, and have not arrived by themselves since.
+    pub(super) second_hand: BTreeSet<NodeId>,
 }
 
 impl NodeReports {
@@ -59,12 +61,18 @@ impl NodeReports {
         &self.unreachable
     }
 
+    /// The nodes whose reports are fetched from other coordinators, because they do not arrive here.
+    pub fn second_hand(&self) -> &BTreeSet<NodeId> {
+        &self.second_hand
+    }
+
     /// Forgets the nodes that have been removed; returns whether there were any.
     pub(super) fn forget(&mut self, is_removed: impl Fn(NodeId) -> bool) -> bool {
         let before = self.nodes.len();
         self.nodes.retain(|node, _| !is_removed(*node));
         self.refused.retain(|node, _| !is_removed(*node));
         self.unreachable.retain(|node| !is_removed(*node));
+        self.second_hand.retain(|node| !is_removed(*node));
         self.nodes.len() < before
     }
 
@@ -93,6 +101,7 @@ impl NodeReports {
             None => Urgency::Immediate,
         };
 
+        self.second_hand.remove(&node);
         self.nodes.insert(node, ReceivedReport { report: Arc::new(report), at, stream, is_closed: false });
         Ok(Some(urgency))
     }

@@ -139,6 +139,6 @@ freeze_enums! {
         GpusDrain { node: NodeId },
     }
     to_old { Self::GpusShared { .. } | Self::GpusChanged { .. } | Self::Preempted | Self::Superseded | Self::Evicted { .. }
-        | Self::Yielded { .. } | Self::MakesRoom { .. } | Self::GroupRestarted | Self::NoDecoder | Self::NoPrefill => None, };
+        | Self::Yielded { .. } | Self::MakesRoom { .. } | Self::GroupRestarted | Self::NoDecoder | Self::NoPrefill | Self::Replaced { .. } => None, };
     Consumer { Tenant(tenant: TenantId), User(tenant: TenantId, user: String), Key(tenant: TenantId, key: KeyId) };
 }

@@ -1,0 +1,144 @@
+//! Gaps in a model's service: whether a request that finds no replica should wait for one.
+//!
+//! For example, the only replica's machine is cut off. For two minutes, new requests are held, since the engine is probably warm and about
+//! to return. Then the machine turns out to have rebooted, and its engine starts in half an hour. Now requests are refused at once, and are
+//! told the time that is left. In the last half minute of that start they are held again.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use helixflow_model::{ModelId, NodeId, Region, ReplicaId, ShardPhase};
+
+use super::availability::{ReplicaAvailability, availability};
+use super::{RoutingTable, TimedReport};
+use crate::state::{ClusterState, Replica};
+
+/// The longest time for which a request is held in a gap. A running stream waits as long for another replica.
+pub const GAP_WAIT: Duration = Duration::from_secs(30);
+/// A replica that has been away for longer is not expected within the wait of a request. A switch reboots in less.
+const SHORT_GAP: Duration = Duration::from_mins(2);
+
+/// When a replica is expected to take requests again, the earliest first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Outlook {
+    /// At any moment, so a request waits.
+    Soon,
+    /// When its start has ended, in about this time.
+    After(Duration),
+}
+
+/// A replica that takes no requests now, and is expected to.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct AwaitedReplica {
+    version: String,
+    region: Region,
+    outlook: Outlook,
+}
+
+/// What a gateway remembers of the replicas that have served.
+#[derive(Debug, Default)]
+pub struct GapMemory {
+    /// The time of each one's last report as ready.
+    last_ready: BTreeMap<ReplicaId, Duration>,
+}
+
+impl GapMemory {
+    /// Adds the awaited replicas to a new table. `now` counts from any fixed moment.
+    pub fn apply(
+        &mut self,
+        table: &mut RoutingTable,
+        state: &ClusterState,
+        reports: &BTreeMap<NodeId, TimedReport>,
+        now: Duration,
+    ) {
+        self.last_ready.retain(|_, at| now.saturating_sub(*at) < SHORT_GAP);
+
+        let mut ready = BTreeSet::new();
+        for candidate in table.candidates() {
+            ready.insert(candidate.fence.replica);
+            self.last_ready.insert(candidate.fence.replica, now.saturating_sub(candidate.age));
+        }
+
+        for (id, replica) in state.replicas().iter().filter(|(id, _)| !ready.contains(id)) {
+            let has_served_lately = self.last_ready.contains_key(id);
+            let outlook = match availability(state, reports, *id, replica) {
+                ReplicaAvailability::Unavailable => has_served_lately.then_some(Outlook::Soon),
+                ReplicaAvailability::Loading => {
+                    start_outlook(state, reports, *id, replica, has_served_lately)
+                }
+                _ => None,
+            };
+
+            let head = replica.head().and_then(|head| state.nodes().get(&head));
+            let Some((outlook, head)) = outlook.zip(head) else { continue };
+
+            let version = replica.model.version.clone();
+            let awaited = AwaitedReplica { version, region: head.region.clone(), outlook };
+            table.awaited.entry(replica.model.id.clone()).or_default().push(awaited);
+        }
+    }
+}
+
+/// Returns the outlook of a starting replica. A model's first start has none, since nobody knows how long it takes.
+fn start_outlook(
+    state: &ClusterState,
+    reports: &BTreeMap<NodeId, TimedReport>,
+    id: ReplicaId,
+    replica: &Replica,
+    has_served_lately: bool,
+) -> Option<Outlook> {
+    let report = replica.head().and_then(|head| reports.get(&head));
+    let shard = report.and_then(|timed| timed.report.replicas.iter().find(|shard| shard.fence.replica == id));
+
+    let elapsed = shard.and_then(|shard| match shard.phase {
+        ShardPhase::Fetching => Some(Duration::ZERO),
+        _ => shard.loading_for,
+    });
+
+    // The log has only the starts of a minute or more.
+    let own_start = shard.and_then(|shard| shard.start_time);
+    let expected = state.problem_log().start_time(&replica.model.id).or(own_start);
+    let Some((expected, elapsed)) = expected.zip(elapsed) else {
+        return has_served_lately.then_some(Outlook::Soon);
+    };
+
+    let left = expected.saturating_sub(elapsed);
+    if left > GAP_WAIT {
+        return Some(Outlook::After(left));
+    }
+
+    let is_on_time = !elapsed.is_zero() && elapsed < expected + SHORT_GAP;
+    (has_served_lately || is_on_time).then_some(Outlook::Soon)
+}
+
+impl RoutingTable {
+    /// Returns when the first of a model's absent replicas is expected, of one version or any, and within the permitted regions.
+    pub fn outlook(
+        &self,
+        model: &ModelId,
+        version: Option<&str>,
+        permitted: Option<&BTreeSet<Region>>,
+    ) -> Option<Outlook> {
+        let could_answer = |awaited: &&AwaitedReplica| {
+            version.is_none_or(|version| version == awaited.version)
+                && permitted.is_none_or(|regions| regions.contains(&awaited.region))
+        };
+
+        self.awaited.get(model)?.iter().filter(could_answer).map(|awaited| awaited.outlook).min()
+    }
+
+    /// Whether such a replica has lately been reported as ready, so that it is worth asking again if it does not answer.
+    pub fn has_recent_replica(
+        &self,
+        model: &ModelId,
+        version: Option<&str>,
+        permitted: Option<&BTreeSet<Region>>,
+    ) -> bool {
+        let versions = self.versions(model).unwrap_or_default().iter();
+        let versions = versions.filter(|known| version.is_none_or(|version| version == known.name));
+
+        let mut recent =
+            versions.flat_map(|known| &known.ready).filter(|candidate| candidate.age < SHORT_GAP);
+        recent.any(|candidate| permitted.is_none_or(|regions| regions.contains(candidate.region())))
+    }
+}
