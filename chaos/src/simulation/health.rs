@@ -39,8 +39,8 @@ impl EngineRecord {
         self.frozen_until.is_some_and(|until| Instant::now() < until)
     }
 
-    fn computes(&self) -> bool {
-        !self.has_exited && !self.is_hung && !self.is_frozen()
+    const fn is_broken(&self) -> bool {
+        self.has_exited || self.is_hung
     }
 }
 
@@ -79,13 +79,23 @@ impl EngineHealth {
         }
     }
 
-    /// Whether all running engines of its replica compute.
-    pub(super) fn replica_computes(&self) -> bool {
+    fn any_member(&self, condition: impl Fn(&EngineRecord) -> bool) -> bool {
         let engines = self.world.engines.lock();
         let fence = engines[self.index].shard.fence;
 
         let running = engines.iter().filter(|engine| engine.stopped_at.is_none());
-        running.filter(|engine| engine.shard.fence == fence).all(EngineRecord::computes)
+        running.filter(|engine| engine.shard.fence == fence).any(condition)
+    }
+
+    /// Whether an engine of its replica will never compute again.
+    pub(super) fn is_broken(&self) -> bool {
+        self.any_member(EngineRecord::is_broken)
+    }
+
+    /// Returns the time for which the engine stays frozen.
+    pub(super) fn frozen_for(&self) -> Duration {
+        let until = self.world.engines.lock()[self.index].frozen_until;
+        until.map_or(Duration::ZERO, |until| until.saturating_duration_since(Instant::now()))
     }
 
     /// Judges the engine as a node does, with a probe in every check.
@@ -122,7 +132,7 @@ impl EngineHealth {
 
         let sign = if group.is_some_and(GroupLink::is_out_of_contact) {
             EngineSign::Unknown
-        } else if drops_probe || !self.replica_computes() {
+        } else if drops_probe || self.is_broken() || self.any_member(EngineRecord::is_frozen) {
             EngineSign::Failing
         } else {
             EngineSign::Working

@@ -326,6 +326,13 @@ impl InspectionService for Inspection {
     }
 }
 
+/// The messages of an answer, each with the pause before it. A heartbeat has no event.
+type TimedEvents = std::vec::IntoIter<(Duration, Option<Event>)>;
+
+const fn pause_before(event: &Event) -> Duration {
+    if matches!(event, Event::Chunk(_)) { TOKEN_TIME } else { Duration::ZERO }
+}
+
 struct Service {
     shards: watch::Receiver<ShardTable<Shard>>,
     world: Arc<World>,
@@ -344,7 +351,7 @@ impl ShardService for Service {
     ) -> Result<Response<Self::GenerateStream>, Status> {
         let request = request.into_inner();
         let shard = find_generating_shard(&self.shards.borrow(), &request, |_| None)?;
-        if !shard.health.replica_computes() {
+        if shard.health.is_broken() {
             return Err(status(Reason::NoReplica, "the engine does not answer"));
         }
 
@@ -363,16 +370,22 @@ impl ShardService for Service {
         }
 
         shard.cache_prompt(&request);
-        let mut events: Vec<_> = shard.answer(request, self.world.bug).into_iter().map(Some).collect();
+        let mut events: Vec<_> = shard
+            .answer(request, self.world.bug)
+            .into_iter()
+            .map(|event| (pause_before(&event), Some(event)))
+            .collect();
 
-        // One heartbeat tells the gateway that silence means a loss.
-        events.insert(1, None);
+        // One heartbeat tells the gateway that silence means a loss. The node of a frozen engine sends further ones.
+        let frozen_beats = shard.health.frozen_for().div_duration_f64(TOKEN_TIME).ceil() as usize;
+        let heartbeats = std::iter::repeat_n((TOKEN_TIME, None), frozen_beats);
+        events.splice(1..1, std::iter::once((Duration::ZERO, None)).chain(heartbeats));
 
         let link = shard.member.as_ref().map(|member| Arc::downgrade(&member.link));
-        let send = async |(mut events, running): (std::vec::IntoIter<Option<Event>>, watch::Receiver<()>)| {
-            let event = events.next()?;
-            if matches!(event, Some(Event::Chunk(_))) {
-                sleep(TOKEN_TIME).await;
+        let send = async |(mut events, running): (TimedEvents, watch::Receiver<()>)| {
+            let (pause, event) = events.next()?;
+            if !pause.is_zero() {
+                sleep(pause).await;
             }
             Some((GenerateResponse { event }, (events, running)))
         };

@@ -1,10 +1,9 @@
-//! A leader that stops receiving reports from most nodes asks the other coordinators before it replaces any replica.
+//! A leader that stops receiving reports from most nodes gets them from the other coordinators, and names the broken links.
 
 use std::cell::Cell;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use helixflow_env::disk::{Disk, RealDisk};
 use helixflow_tests::cluster::TestCluster;
 use helixflow_tests::fault_proxy::{FaultProxy, LinkFault};
 use helixflow_tests::recorded_load::start_cluster;
@@ -41,7 +40,7 @@ async fn a_leader_believes_what_others_hear_from_silent_nodes() -> Result<()> {
         leader().is_some() && lost(cluster).is_ok_and(|lost| lost == 0)
     })?;
     let deaf = Cell::new(None);
-    cluster.wait_for("the leader to learn that others hear both nodes", |cluster| {
+    cluster.wait_for("the status to name both broken links", |cluster| {
         // A busy machine may hold an election meanwhile.
         if let Some(leader) = leader().filter(|leader| deaf.get() != Some(*leader)) {
             deaf.set(Some(leader));
@@ -51,13 +50,15 @@ async fn a_leader_believes_what_others_hear_from_silent_nodes() -> Result<()> {
             });
         }
 
-        deaf.get().is_some_and(|deaf| {
-            let log = cluster.data_dir().join(format!("logs/coordinator-{deaf}.log"));
-            let log = RealDisk.read(&log).unwrap_or_default();
-            String::from_utf8_lossy(&log).contains("heard_elsewhere=2")
-        })
+        let Some((deaf, status)) = deaf.get().zip(cluster.status().ok()) else { return false };
+        let links = status["warnings"]
+            .to_string()
+            .matches(&format!("the link between coordinator-{deaf} and"))
+            .count();
+        links == SILENT.len()
     })?;
-    tokio::time::sleep(LEASE).await;
+
+    // A link counts as broken only after longer than this lease.
     assert_eq!(lost(&cluster)?, 0, "the leader gives nodes up that others hear");
 
     SILENT.iter().try_for_each(|node| cluster.freeze(node, true))?;

@@ -240,9 +240,18 @@ fn a_group_starts_again_after_a_member_never_joins_or_dies_while_loading() -> Re
     groups.cluster.wait_for("the end of all members", |_| groups.members().is_empty())
 }
 
+/// Checks that the loss of a node has stopped no engine of two groups, and then ends the wait for it as an admin.
+fn give_up(groups: &Groups, node: u64) -> Result<()> {
+    let is_lost = |status: Value| status["nodes"][node as usize - 1]["health"] == "lost";
+    groups.cluster.wait_for("the loss of the node", |cluster| cluster.status().is_ok_and(is_lost))?;
+    ensure!(groups.members().len() == 4, "silence has stopped an engine: {:?}", groups.members());
+
+    stdout_of(groups.cluster.run(&["node", "drain", &format!("node-{node}"), "--force"])?).map(drop)
+}
+
 #[test]
 fn a_stream_goes_on_at_the_other_group_and_only_a_lost_node_is_exchanged() -> Result<()> {
-    let groups = Groups::start(5, json!({}))?;
+    let groups = Groups::start(5, json!({ "stall_limit_s": 5 }))?;
     stdout_of(
         groups.apply(json!({ "replicas": 2, "tensor_parallel_size": 2, "pipeline_parallel_size": 2 }))?,
     )?;
@@ -265,6 +274,10 @@ fn a_stream_goes_on_at_the_other_group_and_only_a_lost_node_is_exchanged() -> Re
         let (text, (generation, nodes), pause) = groups.stream_through(fault)?;
         println!("{name}: the stream paused for {pause:.1?}");
         assert_eq!(text, expected, "{name}");
+
+        if number == 3 {
+            give_up(&groups, nodes[1])?;
+        }
 
         let is_next = |(next, now): &Group| *next > generation && now.iter().any(|node| nodes.contains(node));
         let ready = groups.wait_for(name, |ready| ready.len() == 2 && ready.iter().any(is_next))?;

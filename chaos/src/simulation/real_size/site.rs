@@ -76,7 +76,12 @@ impl Site {
     /// Returns the engines that have run at a time or since.
     fn engines_since(&self, time: Instant) -> Vec<EngineRecord> {
         let engines = self.cluster.world().engines.lock();
-        engines.iter().filter(|engine| engine.stopped_at.is_none_or(|at| at > time)).cloned().collect()
+        engines.iter().filter(|engine| engine.stopped_at.is_none_or(|at| at >= time)).cloned().collect()
+    }
+
+    fn running_engines(&self) -> Vec<EngineRecord> {
+        let engines = self.cluster.world().engines.lock();
+        engines.iter().filter(|engine| engine.stopped_at.is_none()).cloned().collect()
     }
 
     fn is_of_first_model(&self, engine: &EngineRecord) -> bool {
@@ -84,7 +89,7 @@ impl Site {
     }
 
     pub(super) fn machine_of_first_model(&self) -> u64 {
-        let engines = self.engines_since(Instant::now());
+        let engines = self.running_engines();
         let own = engines.iter().filter(|engine| self.is_of_first_model(engine));
         own.max_by_key(|engine| engine.shard.group.as_ref().map(|group| group.rank)).unwrap().machine
     }
@@ -195,7 +200,7 @@ impl Site {
     }
 
     fn has_all_engines(&self) -> bool {
-        let engines = self.engines_since(Instant::now());
+        let engines = self.running_engines();
         let is_complete = |model: &SiteModel| {
             let own = || engines.iter().filter(|engine| engine.shard.model.as_str() == model.name);
             let fences: BTreeSet<_> = own().map(|engine| engine.shard.fence).collect();

@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use helixflow_proto::v1::planned_change::Change;
-use helixflow_proto::v1::{Duty, NodeStatus, PlacedReplica, SetSchedulingRequest, StatusResponse};
+use helixflow_proto::v1::{
+    Duty, NodeStatus, PlacedReplica, PlanResponse, SetSchedulingRequest, StatusResponse,
+};
 use tokio::time::{Instant, sleep};
 
 use crate::commands::plan;
@@ -129,7 +131,7 @@ pub(crate) async fn wait_until_empty(
 
         if placed > 0 && changed.elapsed() > GIVE_UP {
             let plan = connection.client.plan(Vec::new()).await?;
-            if plan.moves.is_empty() && !plan.blocked.is_empty() {
+            if plan.moves.is_empty() && blocks_drain(&plan, &status, nodes) {
                 drop(progress);
                 bail!(
                     "replicas that cannot leave {names} and still serve there: {left}\n{}\nMake room for them, or end the drain with \
@@ -143,14 +145,58 @@ pub(crate) async fn wait_until_empty(
     }
 }
 
+/// Whether a model with a replica on these nodes is blocked. What other models lack, perhaps because they were displaced, stops no drain.
+fn blocks_drain(plan: &PlanResponse, status: &StatusResponse, nodes: &[u64]) -> bool {
+    // A summary begins with the name of the model, or with that of its prefill pool.
+    let is_blocked = |name: &str| {
+        let mut rests = plan.blocked.iter().filter_map(|blocked| blocked.summary.strip_prefix(name));
+        rests.any(|rest| rest.starts_with([' ', ':']))
+    };
+
+    let on_nodes =
+        status.models.iter().filter(|model| model.replicas.iter().any(|replica| is_on(replica, nodes)));
+    on_nodes.filter_map(|model| model.model.as_ref()).any(|spec| is_blocked(&spec.id))
+}
+
+fn is_on(replica: &PlacedReplica, nodes: &[u64]) -> bool {
+    replica.parts.iter().any(|shard| nodes.contains(&shard.node))
+}
+
 /// The number of replicas that are placed on these nodes.
 fn placed_on(status: &StatusResponse, nodes: &[u64]) -> u64 {
-    let is_there = |replica: &&PlacedReplica| replica.parts.iter().any(|shard| nodes.contains(&shard.node));
-    status.models.iter().flat_map(|model| &model.replicas).filter(is_there).count() as u64
+    status.models.iter().flat_map(|model| &model.replicas).filter(|replica| is_on(replica, nodes)).count()
+        as u64
 }
 
 /// The number of replicas that these nodes still run.
 fn running_on(status: &StatusResponse, nodes: &[u64]) -> u64 {
     let live = status.nodes.iter().filter(|node| nodes.contains(&node.node) && node.health == "live");
     live.map(|node| node.replicas.len() as u64).sum()
+}
+
+#[cfg(test)]
+mod tests {
+    use helixflow_proto::v1::{BlockedModel, ModelSpec, ModelStatus};
+
+    use super::*;
+
+    #[test]
+    fn only_a_blocked_model_on_the_drained_node_ends_the_wait() {
+        let mut replica = PlacedReplica { parts: vec![Default::default()], ..Default::default() };
+        replica.parts[0].node = 2;
+
+        let model = Some(ModelSpec { id: "coder".to_owned(), ..Default::default() });
+        let models = vec![ModelStatus { model, replicas: vec![replica], ..Default::default() }];
+        let status = StatusResponse { models, ..Default::default() };
+
+        for (summary, expected) in [
+            ("coder version 1 stays on draining GPUs", true),
+            ("coder:prefill version 1 lacks a replica", true),
+            ("coder-small version 1 lacks a replica", false),
+        ] {
+            let blocked = vec![BlockedModel { summary: summary.to_owned(), ..Default::default() }];
+            let plan = PlanResponse { blocked, ..Default::default() };
+            assert_eq!(blocks_drain(&plan, &status, &[2]), expected, "{summary}");
+        }
+    }
 }

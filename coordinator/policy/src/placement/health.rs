@@ -104,14 +104,14 @@ impl<'a> Planner<'a> {
             return failed.map(|node| ReplicaHealth::Unhealthy(MoveReason::ReplicaFailed { node }));
         };
 
-        // Only evidence or an admin's word lets a replica go before its replacement is ready.
-        let has_ended = failed.is_some() || observed.ended_groups.contains(&fence);
-        if has_ended || is_declared_lost(self.state, node) {
+        if is_declared_lost(self.state, node) {
             return Some(ReplicaHealth::Unhealthy(MoveReason::NodeLost { node }));
         }
 
+        // A replica that has ended is awaited too: its machine may only be rebooting, and then nothing else needs to stop.
+        let has_ended = failed.is_some() || observed.ended_groups.contains(&fence);
         let is_awaited = observed.awaits_return(self.state, replica);
-        Some(ReplicaHealth::Silent(SilentReplica { replica, node, is_awaited }))
+        Some(ReplicaHealth::Silent(SilentReplica { replica, node, is_awaited, has_ended }))
     }
 
     /// Returns the replica as a draining one, if any of its GPUs is draining or quarantined. The worst node decides.

@@ -2,7 +2,7 @@
 //!
 //! A model displaces models of a lower priority, and shares with autoscaled ones of its own. For its extra replicas, a rollout
 //! displaces only its own old versions, and no more of their replicas than may be unavailable. A failed replica makes room for any
-//! model, and so does a group whose lost node is overdue. Nothing is displaced for a silent replica that may still return. No replica is
+//! model, and so does a group that has lost a node for good or has ended. Nothing is displaced for a silent replica that may still return. No replica is
 //! removed unless the other one is placed in the same plan.
 
 use std::cmp::Reverse;
@@ -244,7 +244,7 @@ impl<'a> Planner<'a> {
             let failed = failed.map(|(id, (replica, _))| (*id, *replica));
 
             let is_abandoned =
-                |silent: &SilentReplica<'_>| other.spec.shape().is_group() && !silent.is_awaited;
+                |silent: &SilentReplica<'_>| other.spec.shape().is_group() && silent.has_abandoned_shards();
             let abandoned = other.silent.iter().filter(|(_, silent)| is_abandoned(silent));
             let abandoned = abandoned.map(|(id, silent)| (*id, silent.replica));
 

@@ -30,12 +30,14 @@ pub(super) struct SilentReplica<'a> {
     pub(super) node: NodeId,
     /// Whether it may still return in time, so that no healthy engine is stopped for its replacement.
     pub(super) is_awaited: bool,
+    /// Whether one of its engines is known to have ended, so that the others are of no use.
+    pub(super) has_ended: bool,
 }
 
 impl SilentReplica<'_> {
-    /// Whether it is overdue, and has shards on other nodes, whose GPUs may be taken.
+    /// Whether it is overdue or has ended, and has shards on other nodes, whose GPUs may be taken.
     pub(super) fn has_abandoned_shards(&self) -> bool {
-        !self.is_awaited && self.replica.shards.len() > 1
+        (self.has_ended || !self.is_awaited) && self.replica.shards.len() > 1
     }
 }
 
@@ -143,22 +145,25 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Starts a replacement beside a silent replica. If none fits, an overdue replica on several nodes exchanges the lost one.
+    /// Starts a replacement beside a silent replica. A replica on several nodes may exchange the lost one instead: at once if it has
+    /// ended anyway, and otherwise only if it is overdue and no whole replacement fits.
     pub(super) fn replace_silent(
         &mut self,
         demand: &mut Demand<'a>,
         node: NodeId,
     ) -> Result<(), ShortfallReason> {
-        let Err(shortfall_reason) = self.place(demand, MoveReason::NodeLost { node }) else {
+        let abandoned = demand.silent.iter().filter(|(_, silent)| silent.has_abandoned_shards());
+        let abandoned =
+            abandoned.min_by_key(|(_, silent)| !silent.has_ended).map(|(id, silent)| (*id, *silent));
+
+        let Some((id, silent)) = abandoned else {
+            return self.place(demand, MoveReason::NodeLost { node });
+        };
+        if !silent.has_ended && self.place(demand, MoveReason::NodeLost { node }).is_ok() {
             return Ok(());
-        };
+        }
 
-        let abandoned = demand.silent.iter().find(|(_, silent)| silent.has_abandoned_shards());
-        let Some((&id, &SilentReplica { replica, node, .. })) = abandoned else {
-            return Err(shortfall_reason);
-        };
-
-        self.relocate(demand, id, replica, MoveReason::NodeLost { node })?;
+        self.relocate(demand, id, silent.replica, MoveReason::NodeLost { node: silent.node })?;
         demand.silent.remove(&id);
         Ok(())
     }

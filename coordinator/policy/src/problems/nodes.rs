@@ -41,7 +41,10 @@ fn lost_node(state: &ClusterState, id: NodeId, node: &Node) -> Option<ClusterPro
     }
 
     let cause = format!("{id} at {} is lost: it has not reported for a whole lease", node.advertise);
-    let next_step = format!("start it, or run `helixflow node remove {id}` if it is gone for good");
+    let next_step = format!(
+        "start it, or run `helixflow node remove {id}` if it is gone for good. Its models wait five minutes or more before they \
+         displace others, unless you run `helixflow node drain {id} --force`"
+    );
     Some(ClusterProblem::of_node(ProblemKind::NodeLost, id, cause, next_step))
 }
 

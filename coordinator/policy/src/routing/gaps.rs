@@ -18,6 +18,9 @@ pub const GAP_WAIT: Duration = Duration::from_secs(30);
 /// A replica that has been away for longer is not expected within the wait of a request. A switch reboots in less.
 const SHORT_GAP: Duration = Duration::from_mins(2);
 
+/// A start may take a quarter and this much longer than the last one. After that, something is wrong with it.
+const START_SLACK: Duration = Duration::from_secs(5);
+
 /// When a replica is expected to take requests again, the earliest first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Outlook {
@@ -38,8 +41,15 @@ pub(super) struct AwaitedReplica {
 /// What a gateway remembers of the replicas that have served.
 #[derive(Debug, Default)]
 pub struct GapMemory {
-    /// The time of each one's last report as ready.
-    last_ready: BTreeMap<ReplicaId, Duration>,
+    last_ready: BTreeMap<ReplicaId, LastReady>,
+}
+
+/// A replica's last report as ready.
+#[derive(Clone, Copy, Debug)]
+struct LastReady {
+    at: Duration,
+    /// The time that its start had taken, which a restarted node no longer knows.
+    start_time: Option<Duration>,
 }
 
 impl GapMemory {
@@ -51,21 +61,22 @@ impl GapMemory {
         reports: &BTreeMap<NodeId, TimedReport>,
         now: Duration,
     ) {
-        self.last_ready.retain(|_, at| now.saturating_sub(*at) < SHORT_GAP);
+        self.last_ready.retain(|_, last| now.saturating_sub(last.at) < SHORT_GAP);
 
         let mut ready = BTreeSet::new();
         for candidate in table.candidates() {
             ready.insert(candidate.fence.replica);
-            self.last_ready.insert(candidate.fence.replica, now.saturating_sub(candidate.age));
+
+            let at = now.saturating_sub(candidate.age);
+            let start_time = candidate.shard().and_then(|shard| shard.start_time);
+            self.last_ready.insert(candidate.fence.replica, LastReady { at, start_time });
         }
 
         for (id, replica) in state.replicas().iter().filter(|(id, _)| !ready.contains(id)) {
-            let has_served_lately = self.last_ready.contains_key(id);
+            let last_ready = self.last_ready.get(id).copied();
             let outlook = match availability(state, reports, *id, replica) {
-                ReplicaAvailability::Unavailable => has_served_lately.then_some(Outlook::Soon),
-                ReplicaAvailability::Loading => {
-                    start_outlook(state, reports, *id, replica, has_served_lately)
-                }
+                ReplicaAvailability::Unavailable => last_ready.map(|_| Outlook::Soon),
+                ReplicaAvailability::Loading => start_outlook(state, reports, *id, replica, last_ready),
                 _ => None,
             };
 
@@ -85,7 +96,7 @@ fn start_outlook(
     reports: &BTreeMap<NodeId, TimedReport>,
     id: ReplicaId,
     replica: &Replica,
-    has_served_lately: bool,
+    last_ready: Option<LastReady>,
 ) -> Option<Outlook> {
     let report = replica.head().and_then(|head| reports.get(&head));
     let shard = report.and_then(|timed| timed.report.replicas.iter().find(|shard| shard.fence.replica == id));
@@ -96,10 +107,10 @@ fn start_outlook(
     });
 
     // The log has only the starts of a minute or more.
-    let own_start = shard.and_then(|shard| shard.start_time);
+    let own_start = shard.and_then(|shard| shard.start_time).or(last_ready.and_then(|last| last.start_time));
     let expected = state.problem_log().start_time(&replica.model.id).or(own_start);
     let Some((expected, elapsed)) = expected.zip(elapsed) else {
-        return has_served_lately.then_some(Outlook::Soon);
+        return last_ready.map(|_| Outlook::Soon);
     };
 
     let left = expected.saturating_sub(elapsed);
@@ -107,8 +118,10 @@ fn start_outlook(
         return Some(Outlook::After(left));
     }
 
-    let is_on_time = !elapsed.is_zero() && elapsed < expected + SHORT_GAP;
-    (has_served_lately || is_on_time).then_some(Outlook::Soon)
+    // A replica that has not begun to load may be downloading for hours, unless it has just served.
+    let is_under_way = last_ready.is_some() || !elapsed.is_zero();
+    let is_on_time = elapsed < expected + expected / 4 + START_SLACK;
+    (is_under_way && is_on_time).then_some(Outlook::Soon)
 }
 
 impl RoutingTable {

@@ -73,13 +73,29 @@ fn a_quick_restart_is_awaited_and_a_first_start_is_not() {
 }
 
 #[test]
+fn a_restart_that_takes_much_longer_than_the_last_start_is_not_awaited() {
+    let mut gateway = Gateway::new();
+    gateway.shard().start_time = Some(Duration::from_secs(4));
+    gateway.outlook_at(0);
+
+    // The node has restarted, and has forgotten that time.
+    gateway.shard().start_time = None;
+    gateway.shard().phase = ShardPhase::Loading;
+
+    for (seconds, expected) in [(9, Some(Outlook::Soon)), (10, None)] {
+        gateway.shard().loading_for = Some(Duration::from_secs(seconds));
+        assert_eq!(gateway.outlook_at(seconds), expected);
+    }
+}
+
+#[test]
 fn a_long_start_tells_the_time_that_is_left_and_is_awaited_only_near_its_end() {
     let mut gateway = Gateway::serving();
     gateway.shard().phase = ShardPhase::Loading;
     gateway.shard().start_time = Some(Duration::from_mins(30));
 
     let after = |minutes| Some(Outlook::After(Duration::from_mins(minutes)));
-    for (minutes, expected) in [(1, after(29)), (29, after(1)), (30, Some(Outlook::Soon)), (33, None)] {
+    for (minutes, expected) in [(1, after(29)), (29, after(1)), (30, Some(Outlook::Soon)), (38, None)] {
         gateway.shard().loading_for = Some(Duration::from_mins(minutes));
         assert_eq!(gateway.outlook_at(minutes * 60), expected, "after {minutes} min");
     }

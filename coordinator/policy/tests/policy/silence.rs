@@ -181,6 +181,22 @@ fn a_group_exchanges_a_lost_node_only_once_the_wait_is_over_or_a_member_has_ende
 }
 
 #[test]
+fn a_group_that_has_ended_displaces_nothing_while_its_machine_may_be_rebooting() {
+    let mut state = with_groups(3, 1);
+    deploy(&mut state, "chat", DeploymentSpec { priority: -1, ..settings("1", 1, 8) });
+    settle(&mut state);
+
+    for (seconds, keeps_chat) in [(299, true), (300, false)] {
+        let mut observed = silent(&mut state, 2, seconds);
+        observed.ended_groups.insert(fence(&state, 1));
+        step(&mut state, &observed);
+
+        let has_chat = state.replicas().values().any(|replica| replica.model.id.as_str() == "chat");
+        assert_eq!(has_chat, keeps_chat, "after {seconds} s");
+    }
+}
+
+#[test]
 fn a_rollout_keeps_the_old_version_while_its_node_is_lost_for_a_moment() {
     let mut fleet = Fleet::new(&[8, 8]);
     fleet.deploy("m", settings("1", 1, 8));
