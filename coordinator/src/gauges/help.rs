@@ -61,7 +61,7 @@ pub(crate) const HELP: HelpTexts = &[
     ),
     ("helixflow_gateway_stream_moves_total", "Streams that moved to another replica as planned."),
     ("helixflow_gateway_ignored_fields_total", "HTTP requests with a field that was ignored, by field."),
-    ("helixflow_gateway_forwarded_calls_total", "Calls forwarded for gateways of other regions."),
+    ("helixflow_gateway_forwarded_calls_total", "Calls forwarded for other gateways."),
     ("helixflow_routing_table_seconds", "Seconds taken to build a routing table."),
     ("helixflow_telemetry_reports_total", "Reports received directly from nodes."),
     ("helixflow_quota_refusals_total", "Requests refused because of a rate limit or quota."),

@@ -171,6 +171,10 @@ impl<L: ReplicatedLog> Reconciler<L> {
             let monitor = monitor.get_or_insert_with(|| NodeMonitor::start(self.lease, &state, now));
             let reports = Arc::clone(&self.reports.borrow());
             let mut leases = monitor.update_leases(&state, &reports, now);
+            if is_isolated {
+                monitor.record_isolation(&mut leases);
+            }
+
             let silent = doubtful(&state, &leases, self.lease, &scope);
             if !silent.is_empty() {
                 if is_isolated && are_many_silent(&state, &leases, self.lease, &scope) {

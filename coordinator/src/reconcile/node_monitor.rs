@@ -52,6 +52,10 @@ impl NodeMonitor {
         self.report_times.record_cut_off(leases);
     }
 
+    pub(super) const fn record_isolation(&mut self, leases: &mut Leases) {
+        self.report_times.record_isolation(leases);
+    }
+
     /// Processes the reports since the last round and returns how long each node has been silent.
     pub(super) fn update_leases(
         &mut self,

@@ -18,7 +18,7 @@ use crate::request::target::Target;
 const RETRY_PAUSE_MS: u64 = 200;
 
 /// A node that refuses a request because its engine has just ended reports that within this time.
-const REPORT_DELAY: Duration = Duration::from_secs(2);
+pub(super) const REPORT_DELAY: Duration = Duration::from_secs(2);
 
 /// What a request has met in one round over the ready replicas.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -27,7 +27,7 @@ pub(super) enum RoundOutcome {
     NoReplica,
     /// All of them have refused it.
     Refusals,
-    /// At least one has not answered.
+    /// At least one has not answered, or has had no report lately, so that it may be just returning.
     Silence,
 }
 
@@ -65,7 +65,7 @@ impl<'a> GapWait<'a> {
             return Err(error);
         }
 
-        if round == RoundOutcome::Refusals {
+        if round == RoundOutcome::Refusals && !self.has_waited() {
             self.wait_for_report().await;
         }
 
@@ -113,12 +113,9 @@ impl<'a> GapWait<'a> {
             return None;
         }
 
-        // The table has a silent replica as ready until its node is lost. An awaited one may have become ready since the round.
-        let may_be_in_table = match round {
-            RoundOutcome::Silence => true,
-            RoundOutcome::NoReplica => self.has_waited(),
-            RoundOutcome::Refusals => false,
-        };
+        // The table has a silent replica as ready until its node is lost. An awaited one may have become ready since the round, or may
+        // refuse requests for a moment while it returns.
+        let may_be_in_table = round == RoundOutcome::Silence || self.has_waited();
 
         let Target { model, version, .. } = self.target;
         let permitted = snapshot.permitted_regions(&self.context.tenant);

@@ -20,7 +20,7 @@ use tonic::Status;
 use super::Dispatch;
 use super::attempts::Retries;
 use super::client_request::ClientRequest;
-use super::gaps::{GapWait, RoundOutcome};
+use super::gaps::{GapWait, REPORT_DELAY, RoundOutcome};
 use crate::accounting::request_log::Step;
 use crate::nodes::channels::NodeChannel;
 use crate::nodes::circuit_breaker::{CircuitBreaker, START_TIMEOUT};
@@ -76,7 +76,7 @@ pub(crate) struct HedgedCall<'a, F> {
     call: F,
     tried: Mutex<Vec<ReplicaId>>,
     asked: AtomicUsize,
-    /// Whether one of those asked has not answered.
+    /// Whether one of those asked has not answered, or has not reported lately.
     has_met_silence: AtomicBool,
     /// None for a call that computes nothing.
     retries: Option<Retries<'a>>,
@@ -430,7 +430,7 @@ where
             Err(_) => false,
         };
 
-        self.has_met_silence.fetch_or(!is_answered, Relaxed);
+        self.has_met_silence.fetch_or(!is_answered || candidate.age + took > REPORT_DELAY, Relaxed);
 
         let is_late = self.context.remaining().is_some_and(|left| left < DEADLINE_RESOLUTION);
 

@@ -47,6 +47,8 @@ pub struct Leases {
     /// The time since this coordinator was last cut off, that is, [isolated](is_isolated) while [many nodes were silent](super::are_many_silent).
     /// `None` if it has not been since it began to judge.
     pub since_cut_off: Option<Duration>,
+    /// The time since this coordinator was last [isolated](is_isolated), whatever the nodes did. `None` if it has not been.
+    pub since_isolated: Option<Duration>,
     /// The nodes that have reported; an absent one has been silent for all of `observed_for`.
     pub nodes: BTreeMap<NodeId, Lease>,
     /// The silence of the nodes as other coordinators know it, once the judge has asked them; a node that nobody could tell of is absent.
@@ -62,11 +64,12 @@ impl Leases {
         self.nodes.get(&node).map_or(self.observed_for, |lease| lease.silent)
     }
 
-    /// Returns the time for which each lost node has been silent while this judge has heard another one. Silence from a time in which it
-    /// heard nobody may have been its own.
+    /// Returns the time for which each lost node has been silent while this judge has heard another one, and has had a quorum. Silence
+    /// from any other time may have been its own.
     pub fn witnessed_silences(&self, state: &ClusterState, lease: Duration) -> BTreeMap<NodeId, Duration> {
         let heard = self.nodes.values().filter(|node| node.silent < lease);
-        let witnessed = heard.map(|node| node.steady).max().unwrap_or_default();
+        let hearing_for = heard.map(|node| node.steady).max().unwrap_or_default();
+        let witnessed = hearing_for.min(self.since_isolated.unwrap_or(Duration::MAX));
 
         let lost = state.nodes().iter().filter(|(_, node)| state.is_lost(node));
         lost.map(|(id, _)| (*id, self.silence(*id).min(witnessed))).collect()

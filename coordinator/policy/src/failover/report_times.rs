@@ -32,6 +32,7 @@ pub struct ReportTimes {
     started_at: Duration,
     last_round: Duration,
     cut_off_at: Option<Duration>,
+    isolated_at: Option<Duration>,
     members: BTreeSet<NodeId>,
     reports: BTreeMap<NodeId, Times>,
     health: HealthHistory,
@@ -48,6 +49,7 @@ impl ReportTimes {
             started_at: now,
             last_round: now,
             cut_off_at: None,
+            isolated_at: None,
             members,
             reports: BTreeMap::new(),
             health,
@@ -67,6 +69,12 @@ impl ReportTimes {
     pub const fn record_cut_off(&mut self, leases: &mut Leases) {
         self.cut_off_at = Some(self.last_round);
         leases.since_cut_off = Some(Duration::ZERO);
+    }
+
+    /// Records that this coordinator has no quorum in the current round, also in the leases of that round.
+    pub const fn record_isolation(&mut self, leases: &mut Leases) {
+        self.isolated_at = Some(self.last_round);
+        leases.since_isolated = Some(Duration::ZERO);
     }
 
     /// The leases for a round of judging. A node that joined since the last round counts as if it had just reported.
@@ -93,6 +101,7 @@ impl ReportTimes {
         Leases {
             observed_for: now.saturating_sub(self.started_at),
             since_cut_off: self.cut_off_at.map(|at| now.saturating_sub(at)),
+            since_isolated: self.isolated_at.map(|at| now.saturating_sub(at)),
             nodes: self.reports.iter().map(|(node, times)| (*node, lease(times))).collect(),
             health: self.health.records(now),
             elsewhere: None,

@@ -107,7 +107,7 @@ fn a_node_that_another_coordinator_hears_is_not_lost() {
 }
 
 #[test]
-fn silence_counts_only_while_the_judge_hears_another_node() {
+fn silence_counts_only_while_the_judge_hears_another_node_and_a_quorum() {
     let mut state = cluster(&[("a", 1); 2]);
     set_health(&mut state, 1, NodeHealth::Lost);
 
@@ -116,6 +116,9 @@ fn silence_counts_only_while_the_judge_hears_another_node() {
 
     known.nodes.insert(NodeId(2), Lease { silent: seconds(0), steady: seconds(6) });
     assert_eq!(known.witnessed_silences(&state, NODE_LEASE), [(NodeId(1), seconds(6))].into());
+
+    known.since_isolated = Some(seconds(2));
+    assert_eq!(known.witnessed_silences(&state, NODE_LEASE), [(NodeId(1), seconds(2))].into());
 }
 
 #[test]
