@@ -387,7 +387,7 @@ fn images_audio_and_documents_reach_their_engines_within_limits() -> Result<()> 
 fn a_chat_that_could_hang_sglang_is_refused() -> Result<()> {
     let fleet = start_as("sglang", "1", &["unknown"])?;
     let path = "/v1/chat/completions";
-    let mut request = json!({ "model": "unknown", "messages": [{ "role": "user", "content": "harbour" }], "max_tokens": 100 });
+    let mut request = json!({ "model": "unknown", "messages": [{ "role": "user", "content": "harbour" }], "max_tokens": 400 });
     let (status, answer) = fleet.post(path, &request)?;
     assert_eq!(status, 200, "{answer}");
 

@@ -166,6 +166,10 @@ fn a_hundred_hours_of_each_layout_break_no_invariant() {
 
     let mut violations = Vec::new();
     for layout in [Layout::OneMachine, Layout::ThreeMachines, Layout::TwoSites] {
+        if std::env::var("HELIXFLOW_LAYOUT").is_ok_and(|name| name != format!("{layout:?}")) {
+            continue;
+        }
+
         let runs = run_parallel(&seeds, threads, |seed| run_seed(layout, *seed), &mut |_| {});
 
         let hours = runs.iter().map(|run| run.0).sum::<Duration>().as_secs_f64() / 3600.0;
