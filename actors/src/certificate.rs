@@ -39,6 +39,8 @@ pub struct CertificateKeeper<C> {
     pub tls: Arc<Tls>,
     /// Returns the coordinator to ask at an attempt, counted from 0.
     pub coordinators: C,
+    /// Returns the incarnation that the holder obeys, or 0 for any. A rehearsal has the same CA, but other revocations.
+    pub incarnation: Box<dyn Fn() -> u64 + Send + Sync>,
 }
 
 /// What the coordinators have told.
@@ -84,7 +86,8 @@ impl<C: Fn(usize) -> Option<String>> CertificateKeeper<C> {
         known.warned = Some(Instant::now());
         if self.tls.has_ended(now) {
             tracing::error!(
-                "the certificate has expired and the cluster rejects it: rejoin this machine with a new token"
+                "the certificate has expired and the cluster rejects it; the engines keep running. Get a token with `helixflow token \
+                 create --role node`, and run `helixflow join {coordinator} --token TOKEN` on this machine, with the same --dir as before"
             );
         } else {
             tracing::warn!(
@@ -120,6 +123,12 @@ impl<C: Fn(usize) -> Option<String>> CertificateKeeper<C> {
     /// Trusts whom the cluster trusts.
     fn trust(&self, update: TrustUpdate, known: &mut Known) -> Result<(), Status> {
         let TrustUpdate { authorities, revoked, closed, incarnation, epoch } = update;
+        if ![0, incarnation].contains(&(self.incarnation)()) {
+            return Err(Status::failed_precondition(
+                "the coordinator belongs to another incarnation of the cluster",
+            ));
+        }
+
         if (incarnation, epoch) < known.state {
             return Ok(());
         }
@@ -240,7 +249,12 @@ mod tests {
         let path = Path::new("/certificate.pem");
         env.disk.write_durably(path, format!("{own}{}", old.certificate).as_bytes())?;
         let tls = Tls::open(TlsConfig::new(path.to_owned()), Arc::clone(&env.disk))?;
-        let keeper = CertificateKeeper { env, tls: Arc::clone(&tls), coordinators: |_| None };
+        let keeper = CertificateKeeper {
+            env,
+            tls: Arc::clone(&tls),
+            coordinators: |_| None,
+            incarnation: Box::new(|| 0),
+        };
 
         let revoked = Revocation { identity: Some(identity.anywhere().into()), issued_until: 5 };
         let both = format!("{}{}", old.certificate, new.certificate);

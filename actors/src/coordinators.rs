@@ -29,11 +29,15 @@ impl Coordinators {
         targets.iter().cloned().collect()
     }
 
-    /// Returns the coordinator to ask at this attempt, counted from 0: each in turn, those that the cluster named
-    /// first.
-    pub(crate) fn for_attempt(&self, attempt: usize) -> Option<&String> {
+    /// Returns all coordinators, those that the cluster named first.
+    pub(crate) fn all(&self) -> Vec<&String> {
         let others = self.configured.iter().filter(|address| !self.discovered.contains(address));
-        let all: Vec<_> = self.discovered.iter().chain(others).collect();
+        self.discovered.iter().chain(others).collect()
+    }
+
+    /// Returns the coordinator to ask at this attempt, counted from 0: each in turn.
+    pub(crate) fn for_attempt(&self, attempt: usize) -> Option<&String> {
+        let all = self.all();
         all.get(attempt.checked_rem(all.len())?).copied()
     }
 }

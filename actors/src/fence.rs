@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use helixflow_model::{CoordinatorId, Fence, GpuId, Incarnation, ShardPhase};
+use helixflow_model::{CoordinatorId, Fence, GpuId, Incarnation, ShardPhase, WeightsId};
 use helixflow_proto::error::{Reason, invalid_argument, status, with_metadata};
 use helixflow_proto::v1;
 use tonic::Status;
@@ -11,15 +11,18 @@ use tonic::Status;
 use crate::{RunningShard, ShardSlot, ShardTable};
 
 /// Returns the shard that a request's fence names, unless the caller belongs to an earlier incarnation of the cluster, whose
-/// fences may name other replicas; 0 is a caller that does not say. If the generation is another one, the error's metadata holds the
+/// fences may name other replicas, or expects other weights; 0 is a caller that does not say. If the generation is another one, the error's metadata holds the
 /// current one. `unavailable_reason` returns why the given GPUs take no requests, or `None` if they do.
 pub fn find_shard<R: RunningShard>(
     shard_table: &ShardTable<R>,
     fence: Option<v1::Fence>,
     incarnation: u64,
+    weights: u64,
     unavailable_reason: impl FnOnce(&[GpuId]) -> Option<String>,
 ) -> Result<Arc<R>, Status> {
-    serving(find_slot(shard_table, fence, incarnation)?, false, unavailable_reason)
+    let slot = find_slot(shard_table, fence, incarnation)?;
+    check_weights(slot, weights)?;
+    serving(slot, false, unavailable_reason)
 }
 
 /// Does the same for a request to generate, which a draining shard takes if it is a turn of a conversation that awaits its handover.
@@ -29,6 +32,8 @@ pub fn find_generating_shard<R: RunningShard>(
     unavailable_reason: impl FnOnce(&[GpuId]) -> Option<String>,
 ) -> Result<Arc<R>, Status> {
     let slot = find_slot(shard_table, request.fence, request.incarnation)?;
+    check_weights(slot, request.weights)?;
+
     let is_awaited = request.kept_by > 0 && slot.handover.admit_turn(CoordinatorId(request.kept_by));
     serving(slot, is_awaited && request.warm_up.is_none(), unavailable_reason)
 }
@@ -62,6 +67,19 @@ fn find_slot<R>(
     }
 
     Ok(slot)
+}
+
+/// Refuses a request that is meant for another model, whatever has led to it.
+fn check_weights<R>(slot: &ShardSlot<R>, expected: u64) -> Result<(), Status> {
+    if expected == 0 || WeightsId::of(&slot.desired.spec) == WeightsId(expected) {
+        return Ok(());
+    }
+
+    let replica = slot.desired.fence().replica;
+    let text = format!(
+        "{replica} has other weights on this node than the request is meant for; refresh the routing table"
+    );
+    Err(status(Reason::StaleGeneration, text))
 }
 
 fn serving<R: RunningShard>(
@@ -158,7 +176,7 @@ mod tests {
             architecture: "llama".to_owned(),
             layers: 2,
             context: 64,
-            sha256: "0".repeat(64),
+            sha256: "1".repeat(64),
             ..Default::default()
         };
 
@@ -198,10 +216,10 @@ mod tests {
     #[test]
     fn a_replica_on_an_unavailable_gpu_refuses_requests_and_names_the_cause() {
         let fence = || Some(v1::Fence::from(FENCE));
-        assert!(find_shard(&shard_table(), fence(), 5, |_| None).is_ok());
+        assert!(find_shard(&shard_table(), fence(), 5, 0, |_| None).is_ok());
 
         let result =
-            find_shard(&shard_table(), fence(), 5, |_| Some("its GPU is on fire".to_owned())).map(drop);
+            find_shard(&shard_table(), fence(), 5, 0, |_| Some("its GPU is on fire".to_owned())).map(drop);
         let status = result.expect_err("a refusal");
         assert_eq!(status.code(), Code::Unavailable);
         assert_eq!(Reason::of(&status).as_deref(), Some("NO_REPLICA"));
@@ -212,9 +230,18 @@ mod tests {
     }
 
     #[test]
+    fn a_request_for_other_weights_is_refused() {
+        let find = |weights| find_shard(&shard_table(), Some(FENCE.into()), 5, weights, |_| None).map(drop);
+        assert!(find(0x1111_1111_1111_1111).is_ok());
+
+        let refusal = find(0x2222_2222_2222_2222).expect_err("a refusal");
+        assert_eq!(Reason::of(&refusal).as_deref(), Some("STALE_GENERATION"));
+    }
+
+    #[test]
     fn a_gateway_of_an_earlier_incarnation_is_refused() {
         for (incarnation, is_served) in [(0, true), (4, false), (5, true), (6, true)] {
-            let found = find_shard(&shard_table(), Some(FENCE.into()), incarnation, |_| None).map(drop);
+            let found = find_shard(&shard_table(), Some(FENCE.into()), incarnation, 0, |_| None).map(drop);
             let reason = found.err().as_ref().and_then(Reason::of);
             assert_eq!(reason, (!is_served).then(|| "STALE_GENERATION".to_owned()), "{incarnation}");
         }

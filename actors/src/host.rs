@@ -68,6 +68,9 @@ pub trait RunningShard: Send + Sync + 'static {
     /// Returns the present load.
     fn load(&self) -> LoadReport;
 
+    /// Sets the name by which its answers call its version. A restored cluster may adopt the shard under another name.
+    fn set_version(&self, _version: &str) {}
+
     /// Returns the state of its prefix cache.
     fn cache(&self) -> CacheReport {
         CacheReport::default()

@@ -19,6 +19,7 @@ mod certificate;
 mod channel;
 mod coordinators;
 mod crashes;
+mod distant_coordinators;
 mod fence;
 mod gpu;
 mod gpu_leases;

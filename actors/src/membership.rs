@@ -2,13 +2,17 @@
 //!
 //! Each attempt asks one coordinator: it joins, then watches until the stream breaks. The next attempt asks the next
 //! coordinator. Like a link, the task is ended by aborting it.
+//!
+//! A restored or recovered cluster takes the node only as an orphan. So the node first asks all other coordinators that it knows, and
+//! stays with its own incarnation if any of them accepts it.
 
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::join_all;
 use helixflow_env::Env;
-use helixflow_model::NodeId;
+use helixflow_model::{Incarnation, NodeId};
 use helixflow_proto::error::Reason;
 use helixflow_proto::v1;
 use helixflow_proto::v1::cluster_service_client::ClusterServiceClient;
@@ -16,9 +20,11 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tonic::{Status, Streaming};
 
-use crate::channel::{self, internal_request};
+use crate::channel::{self, CoordinatorChannel, internal_request};
 use crate::coordinators::Coordinators;
+use crate::distant_coordinators::DistantCoordinators;
 use crate::identity::NodeIdentity;
+use crate::ledger::Record;
 use crate::mailbox::Mailbox;
 use crate::node_update::{self, NodeUpdate};
 use crate::power::NodePower;
@@ -35,8 +41,8 @@ const REGISTER_INTERVAL: Duration = Duration::from_secs(10);
 /// What the cluster sends to this node.
 #[derive(Debug)]
 pub(crate) enum MembershipEvent {
-    /// The node's id.
-    Joined(NodeId),
+    /// The node's id, and the incarnation that gives it; 0 from a coordinator before 0.1.6.
+    Joined(NodeId, Incarnation),
     /// The desired state and the coordinators.
     Updated(NodeUpdate),
 }
@@ -45,6 +51,9 @@ pub(crate) enum MembershipEvent {
 pub(crate) struct Membership {
     pub(crate) identity: NodeIdentity,
     pub(crate) coordinators: watch::Receiver<Coordinators>,
+    pub(crate) distant_coordinators: DistantCoordinators,
+    /// What the ledger holds.
+    pub(crate) record: watch::Receiver<Record>,
     /// Whether the cluster drains this node.
     pub(crate) draining: watch::Sender<bool>,
     /// The cluster's refusal while another process is the same node.
@@ -65,10 +74,12 @@ impl Membership {
         let mut failures = 0_u32;
         loop {
             let started = Instant::now();
-            let coordinator = self.coordinators.borrow().for_attempt(attempt).cloned();
-            if let Some(address) = coordinator {
+            let near = self.coordinators.borrow().all().len();
+            let coordinators = self.known_coordinators(failures as usize > near);
+
+            if let Some(address) = coordinators.get(attempt % coordinators.len().max(1)) {
                 self.status.set_running(format!("asking {address}"));
-                let error = match self.follow(&address).await {
+                let error = match self.follow(address).await {
                     Ok(()) => Status::unavailable("the coordinator closed the stream"),
                     Err(status) => status,
                 };
@@ -104,13 +115,32 @@ impl Membership {
         }
     }
 
-    /// Joins at one coordinator and forwards its updates until the stream ends.
-    async fn follow(&self, address: &str) -> Result<(), Status> {
-        let channel = channel::open(&self.env, &self.identity.cluster, address)
-            .map_err(|error| Status::invalid_argument(error.to_string()))?;
-        let mut client = ClusterServiceClient::new(channel);
+    fn known_coordinators(&self, with_distant: bool) -> Vec<String> {
+        let mut addresses: Vec<String> = self.coordinators.borrow().all().into_iter().cloned().collect();
+
+        let mut distant = if with_distant { self.distant_coordinators.addresses() } else { Vec::new() };
+        distant.retain(|address| !addresses.contains(address));
+        addresses.extend(distant);
+        addresses
+    }
+
+    fn client(&self, address: &str) -> Result<ClusterServiceClient<CoordinatorChannel>, Status> {
+        let channel = channel::open(&self.env, &self.identity.cluster, address);
+        Ok(ClusterServiceClient::new(channel.map_err(|error| Status::invalid_argument(error.to_string()))?))
+    }
+
+    fn join_request(&self, is_orphaned: bool) -> v1::JoinNodeRequest {
+        let record = self.record.borrow();
+        let shards = record.accepted.shards.values().filter(|_| is_orphaned);
+        let history = v1::NodeHistory {
+            incarnation: record.accepted.incarnation.0,
+            node: record.node.map_or(0, |node| node.0),
+            is_orphaned,
+            shards: shards.map(node_update::describe_shard).collect(),
+        };
+
         let NodeIdentity { uuid, region, advertise, memory, gpus, inventory, .. } = self.identity.clone();
-        let request = v1::JoinNodeRequest {
+        v1::JoinNodeRequest {
             uuid,
             region: region.to_string(),
             advertise,
@@ -118,12 +148,53 @@ impl Membership {
             boards: gpus.into_iter().map(Into::into).collect(),
             inventory: Some(inventory.into()),
             started_unix_ms: self.started_unix_ms,
+            history: Some(history),
+        }
+    }
+
+    async fn join(
+        &self,
+        client: &mut ClusterServiceClient<CoordinatorChannel>,
+        is_orphaned: bool,
+    ) -> Result<v1::JoinNodeResponse, Status> {
+        let request = internal_request(&self.env, self.join_request(is_orphaned));
+        Ok(in_time(client.join_node(request)).await?.into_inner())
+    }
+
+    /// Returns whether no coordinator but the one at `address` accepts this node in its present incarnation.
+    async fn is_orphaned(&self, address: &str) -> bool {
+        let own = self.record.borrow().accepted.incarnation.0;
+        let accepts = async |other: String| {
+            let Ok(mut client) = self.client(&other) else { return false };
+            self.join(&mut client, false).await.is_ok_and(|joined| joined.incarnation <= own)
         };
 
-        let joined =
-            in_time(client.join_node(internal_request(&self.env, request.clone()))).await?.into_inner();
+        let mut others = self.known_coordinators(true);
+        others.retain(|other| other != address);
+        !join_all(others.into_iter().map(accepts).collect::<Vec<_>>()).await.contains(&true)
+    }
+
+    /// Joins at one coordinator and forwards its updates until the stream ends.
+    async fn follow(&self, address: &str) -> Result<(), Status> {
+        let mut client = self.client(address)?;
+        let joined = match self.join(&mut client, false).await {
+            Err(refusal) if Reason::of(&refusal).as_deref() == Some(Reason::StaleGeneration.as_str()) => {
+                if !self.is_orphaned(address).await {
+                    return Err(refusal);
+                }
+
+                let joined = self.join(&mut client, true).await?;
+                tracing::warn!(
+                    coordinator = address,
+                    "joined a restored or recovered cluster; the engines keep running"
+                );
+                joined
+            }
+            answer => answer?,
+        };
+
         self.conflict.send_replace(None);
-        self.supervisor.send(MembershipEvent::Joined(NodeId(joined.node)));
+        self.supervisor.send(MembershipEvent::Joined(NodeId(joined.node), Incarnation(joined.incarnation)));
 
         let watch = internal_request(&self.env, v1::WatchNodeRequest { node: joined.node });
         let updates = in_time(client.watch_node(watch)).await?.into_inner();
@@ -133,8 +204,8 @@ impl Membership {
             let mut is_pending = joined.inventory_pending;
             while is_pending {
                 tokio::time::sleep(REGISTER_INTERVAL).await;
-                let answer = in_time(client.join_node(internal_request(&self.env, request.clone()))).await;
-                is_pending = answer.map_or(true, |answer| answer.into_inner().inventory_pending);
+                is_pending =
+                    self.join(&mut client, false).await.map_or(true, |answer| answer.inventory_pending);
             }
 
             std::future::pending().await
@@ -156,13 +227,17 @@ impl Membership {
             // Before the shards, which must start under it.
             self.power.accept(&update).await;
 
+            self.distant_coordinators.set(std::mem::take(&mut update.distant_coordinators));
+
             let standby = update.standby.take();
             match node_update::decode(update) {
                 Ok(update) => {
                     self.standby.adapter_trials.send_replace(
                         standby.iter().flat_map(|orders| &orders.adapter_trials).cloned().collect(),
                     );
-                    self.standby.orders.send_replace(node_update::standby_orders(standby, &update.desired));
+                    let orders =
+                        node_update::standby_orders(standby, &update.desired, &self.record.borrow().accepted);
+                    self.standby.orders.send_replace(orders);
                     self.supervisor.send(MembershipEvent::Updated(update));
                 }
                 Err(error) => {

@@ -16,10 +16,11 @@ use ractor::{Actor, SpawnErr};
 use tokio::sync::{mpsc, watch};
 
 use crate::coordinators::Coordinators;
+use crate::distant_coordinators::DistantCoordinators;
 use crate::gpu::{Clock, Gpu, GpuWatch, Readings};
 use crate::host::ShardHost;
 use crate::identity::NodeIdentity;
-use crate::ledger::{Ledger, LedgerError};
+use crate::ledger::{Ledger, LedgerError, Record};
 use crate::mailbox::Mailbox;
 use crate::power::NodePower;
 use crate::process::NodeProcess;
@@ -79,6 +80,7 @@ pub struct NodeActors<H: ShardHost> {
     reports: Reports,
     tree: ActorTree,
     coordinators: watch::Receiver<Coordinators>,
+    record: watch::Receiver<Record>,
     draining: watch::Receiver<bool>,
     conflict: watch::Receiver<Option<String>>,
     rejoin_gate: RejoinGate,
@@ -114,7 +116,10 @@ impl<H: ShardHost> NodeActors<H> {
         let (conflict, conflict_watch) = watch::channel(None);
         let process = NodeProcess::start(&env, folder.clone(), tls);
         let crashes = process.crashes.clone();
+        let (published_record, record_watch) = watch::channel(record.clone());
         let services = Services {
+            distant_coordinators: DistantCoordinators::open(Arc::clone(&env.disk), &folder),
+            record: published_record,
             standby: host.standby(),
             power: NodePower::open(Arc::clone(&env.disk), &folder, &gpus, power_limit)?,
             process,
@@ -162,6 +167,7 @@ impl<H: ShardHost> NodeActors<H> {
             reports: reports_watch,
             tree,
             coordinators: coordinators_watch,
+            record: record_watch,
             draining: draining_watch,
             conflict: conflict_watch,
             rejoin_gate,
@@ -187,6 +193,12 @@ impl<H: ShardHost> NodeActors<H> {
     pub fn coordinators(&self) -> impl Fn(usize) -> Option<String> + Send + Sync + use<H> {
         let coordinators = self.coordinators.clone();
         move |attempt| coordinators.borrow().for_attempt(attempt).cloned()
+    }
+
+    /// Returns what tells the incarnation that the node obeys; 0 until it has joined.
+    pub fn incarnation(&self) -> impl Fn() -> u64 + Send + Sync + use<H> {
+        let record = self.record.clone();
+        move || record.borrow().accepted.incarnation.0
     }
 
     /// Returns whether the cluster drains this node, always the latest.

@@ -1,9 +1,9 @@
 //! Decodes what a coordinator sends to this node: its desired state, and the coordinators.
 
-use helixflow_control::{DesiredShard, DesiredState, StandbyOrders};
+use helixflow_control::{AcceptedState, DesiredShard, DesiredState, StandbyOrders};
 use helixflow_env::net::check_address;
-use helixflow_model::{Epoch, Incarnation, WeightsId};
-use helixflow_proto::convert::{InvalidMessage, model_from_wire};
+use helixflow_model::{Epoch, Incarnation, ModelSpec, WeightsId};
+use helixflow_proto::convert::{InvalidMessage, model_from_wire, model_to_wire};
 use helixflow_proto::v1;
 
 /// What the node is to run, and whom it reports to.
@@ -16,9 +16,11 @@ pub(crate) struct NodeUpdate {
 
 /// Decodes an update. One invalid shard refuses the whole update: without it, the rest would stop that shard.
 pub(crate) fn decode(update: v1::NodePart) -> Result<NodeUpdate, InvalidMessage> {
-    let v1::NodePart { epoch, incarnation, assignments, coordinators, .. } = update;
+    let v1::NodePart { epoch, incarnation, assignments, coordinators, unknown, .. } = update;
     let shards = assignments.into_iter().map(decode_shard).collect::<Result<_, _>>()?;
-    let desired = DesiredState { incarnation: Incarnation(incarnation), epoch: Epoch(epoch), shards };
+    let unknown = unknown.into_iter().map(Into::into).collect();
+    let desired =
+        DesiredState { incarnation: Incarnation(incarnation), epoch: Epoch(epoch), shards, unknown };
     let coordinators = coordinators.into_iter().filter(|address| is_valid(address)).collect();
     Ok(NodeUpdate { desired, coordinators })
 }
@@ -32,12 +34,19 @@ fn is_valid(address: &str) -> bool {
     outcome.is_ok()
 }
 
-/// Decodes the standby orders that have come with a desired state.
-pub(crate) fn standby_orders(wire: Option<v1::StandbyOrders>, desired: &DesiredState) -> StandbyOrders {
+/// Decodes the standby orders that have come with a desired state. `accepted` has the shards that it calls unknown.
+pub(crate) fn standby_orders(
+    wire: Option<v1::StandbyOrders>,
+    desired: &DesiredState,
+    accepted: &AcceptedState,
+) -> StandbyOrders {
     let deployed = wire.as_ref().map(|wire| wire.deployed_weights.iter().copied().map(WeightsId).collect());
     let v1::StandbyOrders { may_sleep, prefetches, kv_cache_quotas, .. } = wire.unwrap_or_default();
     let prefetches = prefetches.into_iter().filter_map(|shard| decode_shard(shard).ok()).collect();
-    StandbyOrders { assigned: desired.shards.clone(), prefetches, deployed, may_sleep, kv_cache_quotas }
+
+    let unknown = accepted.shards.values().filter(|shard| desired.unknown.contains(&shard.fence()));
+    let assigned = desired.shards.iter().chain(unknown).cloned().collect();
+    StandbyOrders { assigned, prefetches, deployed, may_sleep, kv_cache_quotas }
 }
 
 /// Decodes an assignment with its model.
@@ -45,6 +54,23 @@ pub fn decode_shard(wire: v1::Assignment) -> Result<DesiredShard, InvalidMessage
     let replica = (&wire).try_into()?;
     let spec = model_from_wire(wire.model, wire.details)?;
     Ok(DesiredShard { replica, spec })
+}
+
+/// Describes a running shard to a later incarnation, which needs neither its files nor its neighbours.
+pub(crate) fn describe_shard(DesiredShard { replica, spec }: &DesiredShard) -> v1::Assignment {
+    let (model, details) = model_to_wire(ModelSpec { files: Vec::new(), ..spec.clone() });
+
+    v1::Assignment {
+        fence: Some(replica.fence.into()),
+        model: Some(model),
+        details,
+        first_layer: replica.layers.first,
+        end_layer: replica.layers.end,
+        gpus: replica.gpus.iter().map(ToString::to_string).collect(),
+        gpu_share_permille: replica.gpu_share.0.into(),
+        group: replica.group.clone().map(Into::into),
+        ..v1::Assignment::default()
+    }
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use helixflow_env::net::Tls;
-use helixflow_env::{Disk, Env};
+use helixflow_env::{Disk, Env, WallClock};
 use helixflow_model::{CertificateValidity, ProcessReport};
 use tokio::time::Instant;
 
@@ -14,12 +14,13 @@ use crate::crashes::CrashLog;
 /// How long a certificate's dates are reused. Reports are far more frequent than renewals.
 const CERTIFICATE_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The start time, the data directory, the certificate and the crashed engines of this process.
+/// The start time, the clock, the data directory, the certificate and the crashed engines of this process.
 #[derive(Clone)]
 pub(crate) struct NodeProcess {
     pub(crate) started_unix_ms: u64,
     pub(crate) crashes: CrashLog,
     disk: Arc<dyn Disk>,
+    clock: Arc<dyn WallClock>,
     data_dir: PathBuf,
     tls: Option<Arc<Tls>>,
     last_validity: Option<(Instant, CertificateValidity)>,
@@ -31,6 +32,7 @@ impl NodeProcess {
             started_unix_ms: u64::try_from(env.wall_clock.now_unix_ms()).unwrap_or_default(),
             crashes: CrashLog::default(),
             disk: Arc::clone(&env.disk),
+            clock: Arc::clone(&env.wall_clock),
             data_dir,
             tls,
             last_validity: None,
@@ -39,7 +41,8 @@ impl NodeProcess {
 
     pub(crate) fn report(&self) -> ProcessReport {
         let disk_free_bytes = self.disk.free_space(&self.data_dir).ok();
-        ProcessReport { started_unix_ms: self.started_unix_ms, disk_free_bytes }
+        let clock_unix_ms = u64::try_from(self.clock.now_unix_ms()).ok();
+        ProcessReport { started_unix_ms: self.started_unix_ms, disk_free_bytes, clock_unix_ms }
     }
 
     /// Returns the dates of the node's own certificate, if it has one.

@@ -139,7 +139,10 @@ impl<H: ShardHost> SupervisorState<H> {
             SupervisorMessage::Membership(_) | SupervisorMessage::RetryWrite if self.shutting_down => Ok(()),
             SupervisorMessage::Membership(event) => {
                 match event {
-                    MembershipEvent::Joined(node) => self.pending.set_node(node, self.record.node),
+                    MembershipEvent::Joined(node, incarnation) => {
+                        self.pending.is_taken_over = incarnation > self.record.accepted.incarnation;
+                        self.pending.set_node(node, self.record.node);
+                    }
                     MembershipEvent::Updated(update) => self.pending.set_update(update),
                 }
                 self.reconcile(myself).await
@@ -189,6 +192,7 @@ impl<H: ShardHost> SupervisorState<H> {
         changes: Vec<ShardChange>,
     ) -> Result<(), ActorProcessingErr> {
         let joined = record.node.filter(|_| record.node != self.record.node);
+        self.services.record.send_replace(record.clone());
         self.record = record;
         self.shards.set_incarnation(self.record.accepted.incarnation);
         self.services.set_coordinators(myself, self.record.coordinators.clone()).await?;

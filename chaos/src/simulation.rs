@@ -87,6 +87,11 @@ enum PlantedBug {
     OneProbeKills,
     /// A gateway holds no request while a replica is silent.
     NoWaitInGaps,
+    /// A restored cluster hands out the ids of lost replicas again, and a node takes a replica for the one that it knows by that id.
+    ReusedIds,
+    /// The coordinators of the earlier incarnation ignore a recovery for as long as they have a quorum.
+    #[cfg(test)]
+    MajorityIgnoresRecovery,
 }
 
 /// What has happened in all simulated hours. JSON keys are added, never renamed.

@@ -154,7 +154,9 @@ impl BackupSchedule {
         metrics::counter!("helixflow_backup_errors_total").increment(0);
         loop {
             sleep(CHECK_INTERVAL.min(Duration::from_secs(self.store.config.interval_s.into()))).await;
-            if self.raft.status().role != RaftRole::Leader {
+
+            // A rehearsal may have the original's configuration, and must neither add to its backups nor remove any.
+            if self.raft.status().role != RaftRole::Leader || self.raft.state().borrow().is_rehearsal() {
                 self.newest = None;
                 self.outcome.send_replace(None);
                 continue;

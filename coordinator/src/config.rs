@@ -92,7 +92,10 @@ pub struct CoordinatorConfig {
     /// Usage and audit records.
     #[serde(default)]
     pub records: RecordsConfig,
-    /// Scheduled backups. Without it, none are made.
+    /// Keeps recent backups in the folder `backups` of `data_dir`.
+    #[serde(default = "default_local_backups")]
+    pub local_backups: bool,
+    /// Scheduled backups in an object store or a shared folder.
     #[serde(default)]
     pub backups: Option<BackupConfig>,
     /// The webhooks that are told of problems, and the monitor that is pinged. Give every coordinator the same.
@@ -139,6 +142,10 @@ pub struct CoordinatorConfig {
     /// Not a key: this configuration as TOML without its secrets, for support bundles.
     #[serde(skip)]
     pub masked_text: String,
+}
+
+const fn default_local_backups() -> bool {
+    true
 }
 
 const fn default_reflection() -> bool {

@@ -20,11 +20,13 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 
+use crate::clock::AgreedClock;
 use crate::config::CoordinatorConfig;
 use crate::error::CoordinatorError;
 use crate::notifications::{Receivers, WebhookTransport};
 use crate::ports::{Addresses, Ports};
 use crate::problems::HealthMonitor;
+use crate::superseded::Superseded;
 use crate::tasks::{DRAIN_TIMEOUT, Tasks};
 use crate::threads::Threads;
 use crate::{gauges, outdated_peers};
@@ -95,6 +97,12 @@ impl CoordinatorServer {
             .iter()
             .fold(env.with_consul(config.consul.as_ref()), |env, tls| env.with_tls(Arc::clone(tls)));
         let lock = lock_data_dir(&config, &env)?;
+        if let Some(superseded) = Superseded::read(env.disk.as_ref(), &config.data_dir)? {
+            return Err(superseded.into_error(config.id));
+        }
+
+        let clock = Arc::new(AgreedClock::new(Arc::clone(&env.wall_clock)));
+        let env = Env { wall_clock: Arc::clone(&clock) as _, ..env };
 
         let recorder = Recorder::new(
             config.records.clone(),
@@ -106,8 +114,14 @@ impl CoordinatorServer {
 
         let receivers = Receivers::new(&config, env.clone(), webhooks).map_err(CoordinatorError::Webhooks)?;
         let receivers = Arc::new(receivers);
-        let health =
-            HealthMonitor::new(&config, env.clone(), recorder.clone(), tls.clone(), Arc::clone(&receivers));
+        let health = HealthMonitor::new(
+            &config,
+            env.clone(),
+            recorder.clone(),
+            tls.clone(),
+            Arc::clone(&receivers),
+            clock,
+        );
 
         let Ports { grpc, raft: raft_port, http, api, addresses } =
             Ports::bind(&config, &env, threads.raft.handle()).await?;

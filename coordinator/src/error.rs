@@ -112,7 +112,7 @@ pub enum CoordinatorError {
     },
     /// The cluster has begun a new incarnation without it.
     #[error(
-        "the cluster was restored or recovered as {theirs}, as {by} reports, while {id} still holds {ours}: this process stops. Give it a new id and an empty data_dir, start it, and run helixflow coordinator add"
+        "the cluster was restored or recovered as {theirs}, as {by} reports, while {id} still holds {ours}: this process stops, and keeps its data. `helixflow coordinator changes --config FILE` lists what it has accepted meanwhile. Then give it a new id and an empty data_dir, start it, and run helixflow coordinator add"
     )]
     Overtaken {
         /// This coordinator.
@@ -123,6 +123,16 @@ pub enum CoordinatorError {
         ours: Incarnation,
         /// The current incarnation.
         theirs: Incarnation,
+    },
+    /// The marker of a superseded coordinator cannot be read.
+    #[error(
+        "{path} says that a later incarnation has replaced this coordinator, but cannot be read: check its permissions"
+    )]
+    SupersededMarker {
+        /// The file.
+        path: PathBuf,
+        /// The error of the disk.
+        source: io::Error,
     },
     /// The log has an entry that this build cannot read.
     #[error(transparent)]

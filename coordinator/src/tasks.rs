@@ -54,6 +54,7 @@ use crate::digests::{Exchange, MAX_DIGEST_BYTES, Others, PeerLiveness};
 use crate::error::CoordinatorError;
 use crate::gauges::Gauges;
 use crate::http::HttpState;
+use crate::local_backups::LocalBackups;
 use crate::membership_monitor::{self, MembershipMonitor};
 use crate::notifications::{LogKeeper, Receivers};
 use crate::offload::Offloaded;
@@ -142,6 +143,14 @@ impl Tasks {
             self.run_until_stopped(Box::pin(schedule.run()));
         }
 
+        // Also without new backups, an erasure has to reach the old ones.
+        let local_backups = LocalBackups::new(env.clone(), &config.data_dir, raft.state());
+        if config.local_backups {
+            let work = Arc::clone(&local_backups).run(self.health.local_backup_error.clone());
+            let work = self.stop.clone().run_until_cancelled_owned(work);
+            self.running.spawn_on(work.map(|_| Ok(())), threads.disk.handle());
+        }
+
         let cache =
             config.answer_cache.clone().map(|cache| GatewayCache::open(cache, env.clone())).transpose()?;
         if let Some(cache) = cache.clone() {
@@ -165,6 +174,7 @@ impl Tasks {
             cache,
             redis: self.connect_redis()?,
             backups,
+            local_backups,
         })
     }
 
@@ -186,7 +196,8 @@ impl Tasks {
             raft: self.raft.clone(),
             about,
             timings: self.config.timings.clone(),
-            random: Arc::clone(&self.env.random),
+            env: self.env.clone(),
+            data_dir: self.config.data_dir.clone(),
             advice,
         };
 

@@ -11,7 +11,7 @@ use futures::stream::BoxStream;
 use helixflow_env::Network;
 use helixflow_gateway::telemetry::{DuplicateNode, Telemetry, claimant};
 use helixflow_model::{NodeId, NodeReport, Peer};
-use helixflow_policy::state::ClusterState;
+use helixflow_policy::state::{ClusterState, CommandRefusal};
 use helixflow_proto::compatibility::refuse_outdated;
 use helixflow_proto::context::CallContext;
 use helixflow_proto::error::{Reason, status};
@@ -163,6 +163,11 @@ impl ReportStream {
         let known = state.nodes().get(&report.node);
         if state.is_node_removed(report.node) {
             return Err(status(Reason::Refused, format!("{} has been removed: join again", report.node)));
+        }
+
+        // Without reports, a rehearsal sends no requests to the nodes of the living cluster.
+        if state.is_rehearsal() && state.awaits(report.node) {
+            return Err(status(Reason::Refused, CommandRefusal::Rehearsal.to_string()));
         }
 
         if matches!(self.peer, Peer::Certified { .. }) {

@@ -34,6 +34,11 @@ pub trait Disk: Send + Sync + fmt::Debug {
     /// Creates a directory and its parents.
     fn create_dir_all(&self, path: &Path) -> io::Result<()>;
 
+    /// Creates a directory that only this user can enter, on a disk that has users.
+    fn create_private_dir(&self, path: &Path) -> io::Result<()> {
+        self.create_dir_all(path)
+    }
+
     /// Whether a file or directory exists.
     fn exists(&self, path: &Path) -> bool;
 

@@ -236,10 +236,11 @@ fn keep_certificate(
 ) -> AbortOnDropHandle<()> {
     let env = env.clone();
     let coordinators = actors.coordinators();
+    let incarnation = Box::new(actors.incarnation());
     AbortOnDropHandle::new(tokio::spawn(async move {
         match tls {
             Some(tls) => {
-                let keeper = CertificateKeeper { env, tls: Arc::clone(&tls), coordinators };
+                let keeper = CertificateKeeper { env, tls: Arc::clone(&tls), coordinators, incarnation };
                 tokio::join!(keeper.run(), tls.keep_current());
             }
             None => match store_first_certificate(&env, coordinators, &identity, &first_certificate).await {},

@@ -41,7 +41,7 @@ pub struct ShownStatus {
     pub batches: Vec<ShownBatches>,
     pub violations: Vec<String>,
     pub shortfalls: Vec<String>,
-    /// One sentence for each problem.
+    /// One sentence for each problem except `BackupsOnOneMachine`.
     pub warnings: Vec<String>,
     /// The most severe first; null from a coordinator before 0.1.6, which has only `violations` and `warnings`.
     pub problems: Option<Vec<ShownProblem>>,

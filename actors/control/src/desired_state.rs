@@ -1,6 +1,6 @@
 //! Fencing of desired states: a node never accepts an older state, or an older generation of a replica.
 //!
-//! A desired state is complete: a shard that it does not name is to be stopped. A state from a higher incarnation (a
+//! A desired state is complete: a shard that it neither assigns nor calls unknown is to be stopped. A state from a higher incarnation (a
 //! restored or recovered cluster) is accepted even with a lower epoch; within one incarnation epochs only rise.
 
 use std::collections::BTreeMap;
@@ -42,6 +42,8 @@ pub struct DesiredState {
     pub epoch: Epoch,
     /// The shards to run.
     pub shards: Vec<DesiredShard>,
+    /// The shards of an earlier incarnation that keep running as they are, until the cluster adopts or stops them.
+    pub unknown: Vec<Fence>,
 }
 
 impl DesiredState {
@@ -70,7 +72,8 @@ pub enum ShardChange {
     Run(DesiredShard),
     /// Stop this shard.
     Stop(Fence),
-    /// This shard goes on. Should it start again, it runs on these GPUs and finds the other nodes at these addresses.
+    /// This shard goes on. Should it start again, it runs on these GPUs and finds the other nodes at these addresses. An adopted
+    /// one may get another name for its version.
     Update(DesiredShard),
 }
 
@@ -89,7 +92,7 @@ pub struct AcceptedState {
 impl AcceptedState {
     /// Returns the state after `desired` is accepted, and the changes that it brings.
     pub fn accept(&self, desired: DesiredState) -> Result<(Self, Vec<ShardChange>), StaleState> {
-        let DesiredState { incarnation, epoch, shards } = desired;
+        let DesiredState { incarnation, epoch, shards, unknown } = desired;
         if (incarnation, epoch) < (self.incarnation, self.epoch) {
             return Err(StaleState {
                 incarnation,
@@ -114,6 +117,7 @@ impl AcceptedState {
                 Some(running) if running.fence() == shard.fence() => {
                     let nodes = |DesiredShard { replica, .. }: &DesiredShard| {
                         (
+                            replica.version.clone(),
                             replica.peers.clone(),
                             replica.peer_uuids.clone(),
                             replica.holders.clone(),
@@ -134,14 +138,24 @@ impl AcceptedState {
             next.shards.insert(replica, shard);
         }
 
+        for shard in self.shards.values().filter(|shard| unknown.contains(&shard.fence())) {
+            next.shards.entry(shard.fence().replica).or_insert_with(|| shard.clone());
+        }
+
         let stopped = self.shards.iter().filter(|(replica, _)| !next.shards.contains_key(replica));
         changes.extend(stopped.map(|(_, shard)| ShardChange::Stop(shard.fence())));
         Ok((next, changes))
     }
 }
 
-/// Returns whether the running shard stays: its generation is the desired one, or a newer one of the same incarnation.
+/// Returns whether the running shard stays: it has the desired weights, and its generation is the desired one or a newer one of the same
+/// incarnation.
 fn keeps_running(running: &DesiredShard, desired: &DesiredShard, is_new_incarnation: bool) -> bool {
+    // A cluster that an earlier release has restored hands out the same ids again.
+    if (&running.spec.id, &running.spec.sha256) != (&desired.spec.id, &desired.spec.sha256) {
+        return false;
+    }
+
     let running = running.fence().generation;
     let desired = desired.fence().generation;
     running == desired || (running > desired && !is_new_incarnation)

@@ -16,6 +16,8 @@ use crate::node_update::NodeUpdate;
 #[derive(Debug, Default)]
 pub(crate) struct PendingOrders {
     node: Option<NodeId>,
+    /// Whether `node` comes from a later incarnation, which knows the node's shards although it gives the node another id.
+    pub(super) is_taken_over: bool,
     update: Option<NodeUpdate>,
     /// Why the last write failed; `None` if no failed write is pending.
     pub(super) error: Option<String>,
@@ -48,6 +50,10 @@ impl PendingOrders {
     /// Returns the record to write next, if any, and the changes that it brings. A stale or unchanged update is
     /// dropped.
     pub(super) fn next_record(&mut self, current: &Record) -> Option<(Record, Vec<ShardChange>)> {
+        if self.node.is_some() && self.is_taken_over {
+            return Some((Record { node: self.node, ..current.clone() }, Vec::new()));
+        }
+
         if self.node.is_some() {
             let running = current.accepted.shards.values();
             let stops = running.map(|shard| ShardChange::Stop(shard.fence())).collect();
@@ -111,7 +117,7 @@ mod tests {
         let incarnation = Incarnation(incarnation);
         let epoch = Epoch(epoch);
         NodeUpdate {
-            desired: DesiredState { incarnation, epoch, shards: Vec::new() },
+            desired: DesiredState { incarnation, epoch, shards: Vec::new(), unknown: Vec::new() },
             coordinators: Vec::new(),
         }
     }

@@ -21,9 +21,11 @@ use tokio::time::Instant;
 use super::{Myself, SupervisorMessage};
 use crate::channel;
 use crate::coordinators::Coordinators;
+use crate::distant_coordinators::DistantCoordinators;
 use crate::gpu::{Alarm, Clock, GpuActor, GpuPlan, RELEASE_LIMIT, Readings, Releases};
 use crate::host::RunningShard;
 use crate::identity::NodeIdentity;
+use crate::ledger::Record;
 use crate::link::Link;
 use crate::mailbox::{Depth, Mailbox};
 use crate::membership::Membership;
@@ -65,6 +67,9 @@ pub(crate) struct BudgetExhausted {
 pub(crate) struct Services<R> {
     pub(crate) identity: NodeIdentity,
     pub(crate) coordinators: watch::Sender<Coordinators>,
+    pub(crate) distant_coordinators: DistantCoordinators,
+    /// What the ledger holds.
+    pub(crate) record: watch::Sender<Record>,
     pub(crate) draining: watch::Sender<bool>,
     pub(crate) conflict: watch::Sender<Option<String>>,
     pub(crate) process: NodeProcess,
@@ -184,6 +189,8 @@ impl<R: RunningShard> Services<R> {
         let membership = Membership {
             identity: self.identity.clone(),
             coordinators: self.coordinators.subscribe(),
+            distant_coordinators: self.distant_coordinators.clone(),
+            record: self.record.subscribe(),
             draining: self.draining.clone(),
             conflict: self.conflict.clone(),
             power: Arc::clone(&self.power),

@@ -14,7 +14,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::crashes::CrashLog;
-use crate::host::{ShardError, ShardStatusText};
+use crate::host::{RunningShard, ShardError, ShardStatusText};
 use crate::mailbox::Mailbox;
 use crate::shard::{ShardEvent, ShardMessage};
 use crate::shard_table::{ShardSlot, ShardTable};
@@ -48,7 +48,7 @@ pub(crate) struct Shards<R> {
     crashes: CrashLog,
 }
 
-impl<R> Shards<R> {
+impl<R: RunningShard> Shards<R> {
     pub(crate) const fn new(
         table: watch::Sender<ShardTable<R>>,
         tree: ActorTree,
@@ -104,7 +104,13 @@ impl<R> Shards<R> {
                 let shard = self.shards.get_mut(&desired.fence().replica)?;
                 match &mut shard.successor {
                     Some(successor) if successor.fence() == desired.fence() => *successor = desired,
-                    _ if shard.desired.fence() == desired.fence() => shard.desired = Arc::new(desired),
+                    _ if shard.desired.fence() == desired.fence() => {
+                        let is_renamed = shard.desired.replica.version != desired.replica.version;
+                        shard.desired = Arc::new(desired);
+                        if is_renamed {
+                            rename_version(&self.table, &shard.desired);
+                        }
+                    }
                     _ => {}
                 }
 
@@ -217,6 +223,7 @@ impl<R> Shards<R> {
                 self.table.send_modify(|table| {
                     let slot = table.get_mut(&fence.replica);
                     if let Some(slot) = slot.filter(|slot| slot.desired.fence() == fence) {
+                        running.set_version(&slot.desired.replica.version);
                         slot.running = Some(running);
                     }
                 });
@@ -334,6 +341,18 @@ impl<R> Shards<R> {
             .then_some(shard.lifecycle);
         Some((self.add(desired, failures, earlier), LifecycleEvent::Assigned))
     }
+}
+
+/// Lets a shard's reports and answers name its version as the cluster does.
+fn rename_version<R: RunningShard>(table: &watch::Sender<ShardTable<R>>, desired: &Arc<DesiredShard>) {
+    table.send_modify(|table| {
+        let Some(slot) = table.get_mut(&desired.fence().replica) else { return };
+        slot.desired = Arc::clone(desired);
+
+        if let Some(running) = &slot.running {
+            running.set_version(&desired.replica.version);
+        }
+    });
 }
 
 /// Returns the phase that coordinators see; none once the shard is removed.

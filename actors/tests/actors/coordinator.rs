@@ -79,6 +79,8 @@ impl Coordinator {
         let assignments = assignments.collect();
         let coordinators = coordinators.iter().map(ToString::to_string).collect();
         let update = v1::NodePart {
+            unknown: Vec::new(),
+            distant_coordinators: Vec::new(),
             standby: None,
             epoch,
             incarnation: 1,
@@ -199,7 +201,12 @@ impl ClusterService for Coordinator {
         &self,
         _: Request<v1::JoinNodeRequest>,
     ) -> Result<Response<v1::JoinNodeResponse>, Status> {
-        Ok(Response::new(v1::JoinNodeResponse { node: NODE, epoch: 1, inventory_pending: false }))
+        Ok(Response::new(v1::JoinNodeResponse {
+            incarnation: 0,
+            node: NODE,
+            epoch: 1,
+            inventory_pending: false,
+        }))
     }
 
     type WatchNodeStream = ResponseStream<v1::NodePart>;

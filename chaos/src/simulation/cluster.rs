@@ -119,6 +119,12 @@ impl SimulatedCluster {
         &self.world
     }
 
+    /// Returns the machines of the coordinators, in the order of their first ids.
+    #[cfg(test)]
+    pub(super) fn coordinators(&self) -> Vec<&Machine> {
+        self.machines.iter().filter(|machine| machine.member.raft.is_some()).map(Arc::as_ref).collect()
+    }
+
     /// Cuts the links for which `is_cut` is true, given the ids of the processes at their ends. The next [`Testbed::apply`] repairs them.
     #[cfg(test)]
     pub(super) fn cut_links(&self, is_cut: impl Fn(&str, &str) -> bool) {

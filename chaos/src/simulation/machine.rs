@@ -7,8 +7,8 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
 use helixflow_client::Client;
-use helixflow_coordinator::CoordinatorServer;
 use helixflow_coordinator::raft::Handle;
+use helixflow_coordinator::{CoordinatorConfig, CoordinatorServer};
 use helixflow_env::Env;
 use helixflow_env::disk::MemoryDisk;
 use helixflow_model::{Fence, ReplicaId, RequestId};
@@ -35,7 +35,7 @@ pub(super) const CLUSTER: &str = "simulated";
 /// The pause before a process is started again, and before an operator repeats a command.
 const PAUSE: Duration = Duration::from_secs(1);
 /// How long the tasks of a crashed process get to end.
-const WIND_DOWN: Duration = Duration::from_secs(15);
+pub(super) const WIND_DOWN: Duration = Duration::from_secs(15);
 
 pub(super) type ProcessError = Box<dyn Error + Send + Sync>;
 
@@ -69,7 +69,7 @@ pub(super) struct Machine {
     pub(super) member: Member,
     pub(super) world: Arc<World>,
     /// The number of its coordinator or node, and the disk that belongs to it.
-    installation: Mutex<(u64, MemoryDisk)>,
+    pub(super) installation: Mutex<(u64, MemoryDisk)>,
     pub(super) faults: watch::Sender<InjectedFaults>,
     pub(super) has_power: watch::Sender<bool>,
     pub(super) kill: Notify,
@@ -110,7 +110,7 @@ impl Machine {
         let stop = CancellationToken::new();
         let mut process = Box::pin(async {
             match &self.member.raft {
-                Some(raft) => self.run_coordinator(number, raft, env, &stop).await,
+                Some(_) => self.run_coordinator(number, env, &stop).await,
                 None => node::run(self, number, env, &stop).await,
             }
         });
@@ -135,26 +135,25 @@ impl Machine {
         let _ = timeout(WIND_DOWN, process).await;
     }
 
-    async fn run_coordinator(
-        &self,
-        id: u64,
-        raft: &str,
-        env: Env,
-        stop: &CancellationToken,
-    ) -> Result<(), ProcessError> {
-        let Member { region, grpc, .. } = &self.member;
-        let world = Arc::clone(&self.world);
+    pub(super) fn coordinator_config(&self, id: u64) -> serde_json::Result<CoordinatorConfig> {
+        let Member { region, grpc, raft, .. } = &self.member;
+        let world = &self.world;
         let is_founder = id <= world.endpoints.len() as u64;
         let hold_timeout_s = if world.bug == Some(PlantedBug::NoWaitInGaps) { 0 } else { 600 };
-        let config = serde_json::from_value(json!({
+
+        serde_json::from_value(json!({
             "cluster": CLUSTER, "id": id, "region": region, "data_dir": "/data", "reflection": false,
             "grpc": { "listen": grpc }, "raft": { "listen": raft }, "http": { "listen": "127.0.0.1:0" },
             "join": Vec::from_iter(world.endpoints.iter().filter(|other| !is_founder && *other != grpc)),
             "notifications": notifications(), "hold_timeout_s": hold_timeout_s,
             // As for regions that are far apart.
             "timings": { "heartbeat_ms": 400, "election_min_ms": 1200, "election_max_ms": 1800 },
-        }))?;
+        }))
+    }
 
+    async fn run_coordinator(&self, id: u64, env: Env, stop: &CancellationToken) -> Result<(), ProcessError> {
+        let config = self.coordinator_config(id)?;
+        let world = Arc::clone(&self.world);
         let inbox = Arc::clone(&world.inbox);
         let server = CoordinatorServer::start_simulated(config, env, world.metrics.clone(), inbox).await?;
         if world.bug == Some(PlantedBug::SilenceRemovesReplica) {

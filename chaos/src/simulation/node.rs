@@ -12,8 +12,8 @@ use helixflow_control::{DesiredShard, PrefixLog};
 use helixflow_env::net::grpc;
 use helixflow_env::{Env, Randomness, SeededRandom};
 use helixflow_model::{
-    Bytes, CacheLosses, CacheReport, ClusterId, GpuId, LoadReport, NumericsClass, PromptPrefix, Region,
-    ShardAssignment, ShardPhase,
+    Bytes, CacheLosses, CacheReport, ClusterId, GpuId, LoadReport, ModelId, NumericsClass, PromptPrefix,
+    Region, ShardAssignment, ShardPhase,
 };
 use helixflow_proto::error::{Reason, status};
 use helixflow_proto::hello::{Hello, HelloLayer};
@@ -130,6 +130,17 @@ struct Host {
     links: GroupLinks,
 }
 
+impl Host {
+    /// Returns the model whose weights an engine gets.
+    fn loaded_model(&self, desired: &DesiredShard) -> ModelId {
+        let engines = self.world.engines.lock();
+        let namesake = engines.iter().find(|engine| engine.shard.fence == desired.fence());
+        let mistaken = namesake.filter(|_| self.world.bug == Some(PlantedBug::ReusedIds));
+
+        mistaken.map_or(&desired.replica, |engine| &engine.shard).model.clone()
+    }
+}
+
 impl ShardHost for Host {
     type Weights = ();
     type RunningShard = Shard;
@@ -163,7 +174,7 @@ impl ShardHost for Host {
         }
 
         Ok(Shard {
-            assignment: desired.replica.clone(),
+            assignment: ShardAssignment { model: self.loaded_model(desired), ..desired.replica.clone() },
             _engine: engine,
             health: EngineHealth::new(&self.world, self.number, &desired.replica),
             streams,

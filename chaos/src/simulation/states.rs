@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use helixflow_model::Epoch;
+use helixflow_model::{Epoch, Incarnation};
 use helixflow_policy::check::check;
 use helixflow_policy::state::ClusterState;
 use parking_lot::Mutex;
@@ -18,7 +18,7 @@ pub(super) struct StateChecker(Mutex<Seen>);
 
 #[derive(Debug, Default)]
 struct Seen {
-    states: BTreeMap<Epoch, Arc<ClusterState>>,
+    states: BTreeMap<(Incarnation, Epoch), Arc<ClusterState>>,
     checked: usize,
     violation: Option<String>,
 }
@@ -33,7 +33,9 @@ impl StateChecker {
 
     fn add(&self, state: &Arc<ClusterState>) {
         let mut seen = self.0.lock();
-        let differs = seen.states.entry(state.epoch()).or_insert_with(|| Arc::clone(state)) != state;
+        let differs =
+            seen.states.entry((state.incarnation(), state.epoch())).or_insert_with(|| Arc::clone(state))
+                != state;
         let difference = differs.then(|| format!("two coordinators differ at log index {}", state.epoch().0));
         seen.violation = seen.violation.take().or(difference).or_else(|| Some(check(state).pop()?.0));
         seen.checked += 1;
@@ -48,7 +50,7 @@ impl StateChecker {
 
 #[cfg(test)]
 mod tests {
-    use helixflow_model::{ClusterId, Incarnation};
+    use helixflow_model::ClusterId;
     use helixflow_policy::state::Command;
 
     use super::*;

@@ -1,13 +1,14 @@
-//! `helixflow certificate`: enrolls for and revokes mTLS certificates, and prints or rotates the CA.
+//! `helixflow certificate`: enrolls for, recovers and revokes mTLS certificates, and prints or rotates the CA.
 
 mod emergency;
 mod enroll;
 
 use std::collections::BTreeSet;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::ValueHint;
+use helixflow_env::Env;
 use helixflow_env::config::expand_path;
 use helixflow_model::Role;
 use helixflow_proto::convert::role;
@@ -15,7 +16,9 @@ use helixflow_records::entry::OK;
 use serde_json::Value;
 
 use crate::commands::records::visit_actions;
+use crate::context::admin_recovery::{DEFAULT_CONFIG, LocalCoordinator, user_name};
 use crate::context::endpoint::Target;
+use crate::context::operator::OperatorFolder;
 use crate::output::terminal;
 
 /// Subcommands of `certificate`.
@@ -42,6 +45,18 @@ pub(crate) enum Command {
     },
     /// Get the certificate of a node or an admin for a standing secret, in place of a join token
     Enroll(enroll::Args),
+    /// Become an admin on a coordinator's machine, without a token
+    #[command(
+        after_help = "It needs the right to read the coordinator's data_dir, and works without a quorum. The audit log records it."
+    )]
+    Recover {
+        /// Configuration of the running coordinator
+        #[arg(long, value_name = "FILE.toml", value_hint = ValueHint::FilePath, value_parser = expand_path, default_value = DEFAULT_CONFIG)]
+        config: PathBuf,
+        /// Name of the admin [default: the user's name]
+        #[arg(long)]
+        name: Option<String>,
+    },
     /// Rotate the certificate authority (CA) without downtime
     #[command(
         after_help = "The new CA starts issuing once every machine has renewed its certificate; the old CA is removed when \
@@ -87,6 +102,7 @@ pub(crate) fn run(command: Command) -> anyhow::Result<ExitCode> {
             terminal::write(connection.wait(connection.client.authorities())?)?;
         }
         Command::Enroll(args) => enroll::run(args)?,
+        Command::Recover { config, name } => recover(&config, &name.unwrap_or_else(user_name))?,
         Command::Rotate { config: Some(config), yes, .. } => return emergency::run(&config, yes),
         Command::Rotate { target, .. } => {
             let connection = target.open()?;
@@ -102,12 +118,28 @@ pub(crate) fn run(command: Command) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
+fn recover(config: &Path, name: &str) -> anyhow::Result<()> {
+    let env = Env::real();
+    let coordinator = LocalCoordinator::load(&env, config)?;
+    let cluster = coordinator.0.cluster.as_str();
+
+    let folder = OperatorFolder::find()?;
+    coordinator.issue(&env, name, &folder.certificate(cluster))?;
+    folder.remember_coordinator(&env, cluster, &std::path::absolute(config)?);
+
+    let saved = folder.save(&env, cluster, &[coordinator.endpoint()])?;
+    terminal::line(format_args!(
+        "you are now the admin {name} of cluster {cluster}: see `helixflow status`\n{saved}"
+    ))
+}
+
 /// Reports a mistyped name. The cluster keeps no list of admins, so only the audit log knows them.
 fn check_admin_exists(name: &str, target: &Target) -> anyhow::Result<()> {
     let mut admins = BTreeSet::new();
     visit_actions(target, |action| {
         admins.extend(action.operator.strip_prefix("operator ").map(str::to_owned));
-        if action.outcome == OK && ["Join", "Enroll", "CreateJoinToken"].contains(&action.operation.as_str())
+        if action.outcome == OK
+            && ["Join", "Enroll", "RecoverAdmin", "CreateJoinToken"].contains(&action.operation.as_str())
         {
             let details: Value = serde_json::from_str(&action.details).unwrap_or_default();
             admins.extend(details["name"].as_str().map(str::to_owned));

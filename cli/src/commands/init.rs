@@ -80,6 +80,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     runtime()?.block_on(data.create(&authority, life)).context("creating the cluster")?;
 
     let coordinators = [endpoint];
+    operator.remember_coordinator(&env, cluster.as_str(), &files.config);
     let saved = operator.save(&env, cluster.as_str(), &coordinators)?;
     if let Some((node, keys)) = node_files.as_ref().zip(keys) {
         let identity = Identity::node(machine_uuid(&env, &node.data_dir)?.replace('-', ""), region.clone());

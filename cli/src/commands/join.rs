@@ -214,6 +214,17 @@ fn join_machine(env: &Env, args: &Args, token: Token, service: Service) -> anyho
         files.write(env, &config(args, &files, &host, &joined, keys)?)?;
     }
 
+    if !is_node
+        && !files.is_service()
+        && let Ok(folder) = OperatorFolder::find()
+    {
+        folder.remember_coordinator(env, &joined.cluster, &files.config);
+    }
+
+    if returns {
+        terminal::message("a running node takes the new certificate by itself: it needs no restart");
+    }
+
     let joined = format!("this machine is in cluster {}", joined.cluster);
     if !args.install {
         return terminal::line(format_args!("{joined}. Start it:\n  {}", files.start_command()));

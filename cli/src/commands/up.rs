@@ -194,7 +194,7 @@ async fn up(args: Args) -> anyhow::Result<ExitCode> {
 fn keep_certificate(env: &Env, tls: Arc<Tls>, layout: &Layout) -> AbortOnDropHandle<()> {
     let endpoints = layout.endpoints();
     let coordinators = move |attempt: usize| endpoints.get(attempt % endpoints.len().max(1)).cloned();
-    let keeper = CertificateKeeper { env: env.clone(), tls, coordinators };
+    let keeper = CertificateKeeper { env: env.clone(), tls, coordinators, incarnation: Box::new(|| 0) };
     AbortOnDropHandle::new(tokio::spawn(async { match keeper.run().await {} }))
 }
 

@@ -10,6 +10,7 @@ use helixflow_env::certificates::CertificateRequest;
 use helixflow_env::net::{ClientTls, Tls, TlsConfig};
 use helixflow_model::Role;
 
+use crate::context::admin_recovery;
 use crate::context::environment::variable;
 use crate::output::terminal::message;
 
@@ -57,6 +58,7 @@ impl Credentials {
     pub(crate) fn open(self, env: &Env) -> anyhow::Result<OpenCredentials> {
         let Self { identity, api_key, authorities } = self;
         if let Some(path) = identity {
+            admin_recovery::replace_if_expired(env, &path)?;
             let tls = open_certificate(env, &path)?;
             return Ok(OpenCredentials {
                 env: env.clone().with_tls(Arc::clone(&tls)),
@@ -116,7 +118,11 @@ pub(crate) fn open_certificate(env: &Env, path: &Path) -> anyhow::Result<Arc<Tls
     let tls = Tls::open(TlsConfig::new(path.to_owned()), Arc::clone(&env.disk));
     let tls = tls.with_context(|| format!("using {}", path.display()))?;
     if tls.has_ended(env.wall_clock.now_unix_ms()) {
-        bail!("the certificate in {} has expired: join again with a new token", path.display());
+        bail!(
+            "the certificate in {} has expired: join again with a new token. On a coordinator's machine, `sudo helixflow certificate \
+             recover` makes root an admin",
+            path.display()
+        );
     }
     Ok(tls)
 }

@@ -5,6 +5,7 @@
 //! - `ca` issues bootstrap certificates, and `enrollment` gets one for a standing secret.
 //! - `environment` reads environment variables, and `interrupt` receives shutdown signals.
 
+pub(crate) mod admin_recovery;
 pub(crate) mod ca;
 pub(crate) mod credentials;
 pub(crate) mod data_dir;

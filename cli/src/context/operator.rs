@@ -1,6 +1,6 @@
 //! The admin's client files: a certificate for each cluster, and the default cluster for commands.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use helixflow_env::Env;
@@ -22,6 +22,22 @@ impl OperatorFolder {
     /// Returns the file of the certificate for a cluster.
     pub(crate) fn certificate(&self, cluster: &str) -> PathBuf {
         self.0.join(format!("identity-{}.pem", cluster.replace('/', "_")))
+    }
+
+    fn coordinator_note(&self, cluster: &str) -> PathBuf {
+        self.0.join(format!("coordinator-{}.path", cluster.replace('/', "_")))
+    }
+
+    /// Notes where this machine has the configuration of a cluster's coordinator. Without the note, only the default place is known.
+    pub(crate) fn remember_coordinator(&self, env: &Env, cluster: &str, config: &Path) {
+        if let Err(error) = ca::write(env, &self.coordinator_note(cluster), &config.display().to_string()) {
+            tracing::debug!(%error, "the place of the coordinator's configuration is not noted");
+        }
+    }
+
+    /// Returns the configuration that was noted for a cluster.
+    pub(crate) fn coordinator(&self, env: &Env, cluster: &str) -> Option<PathBuf> {
+        env.disk.read(&self.coordinator_note(cluster)).and_then(decode).ok().map(PathBuf::from)
     }
 
     /// Makes a cluster the one that commands call, unless they call another one. Returns what to tell the user.

@@ -91,6 +91,7 @@ operator:
   - /helixflow.v1.OperationsService/ReadLogs
   - /helixflow.v1.OperationsService/RemoveNode
   - /helixflow.v1.OperationsService/SetPowerBudgets
+  - /helixflow.v1.OperationsService/StopUnknownEngines
   - /helixflow.v1.OperationsService/TestNotifications
   - /helixflow.v1.RecordService/ReadRecords
   - /inference.GRPCInferenceService/*

@@ -139,10 +139,26 @@ pub fn name_version(state: &ClusterState, spec: &ModelSpec, template: &ReplicaTe
             .then_some(same)
     };
 
-    versions.iter().find_map(as_known).unwrap_or_else(|| {
+    let new_version = || ModelSpec { version: unused_name(state, spec), ..spec.clone() };
+    versions.iter().find_map(as_known).unwrap_or_else(new_version)
+}
+
+fn unused_name(state: &ClusterState, spec: &ModelSpec) -> String {
+    let versions = state.versions(&spec.id);
+
+    let names: Vec<String> = if state.recovery().is_some() {
+        // The earlier incarnation may have given the plain name to other settings. Only an engine that still runs can tell.
+        let running = state.unknown_replicas().iter();
+        let running =
+            running.filter(|replica| replica.spec.id == spec.id && replica.difference(spec).is_none());
+        let numbers = (state.first_epoch().0..).take(versions.len() + 1);
+
+        let numbered = numbers.map(|number| format!("{}-r{number}", spec.version));
+        running.map(|replica| replica.spec.version.clone()).chain(numbered).collect()
+    } else {
         let numbered = (2..=versions.len() + 1).map(|number| format!("{}-r{number}", spec.version));
-        let mut names = std::iter::once(spec.version.clone()).chain(numbered);
-        let unused = names.find(|name| versions.iter().all(|(key, _)| key.version != *name));
-        ModelSpec { version: unused.unwrap_or_default(), ..spec.clone() }
-    })
+        std::iter::once(spec.version.clone()).chain(numbered).collect()
+    };
+
+    names.into_iter().find(|name| versions.iter().all(|(key, _)| key.version != *name)).unwrap_or_default()
 }

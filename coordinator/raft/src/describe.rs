@@ -5,9 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use helixflow_model::{CoordinatorId, FeatureLevel, Incarnation, Region};
-use helixflow_policy::state::{ClusterState, Coordinator};
+use helixflow_policy::failover::Lineage;
+use helixflow_policy::state::{ClusterState, Coordinator, Fork, Succession};
 use helixflow_proto::error::{Reason, status};
-use helixflow_proto::v1::{DescribeRequest, DescribeResponse};
+use helixflow_proto::v1::{self, DescribeRequest, DescribeResponse};
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::time::timeout;
 use tonic::Status;
@@ -19,6 +20,9 @@ use super::types::DiskId;
 
 /// How long a coordinator may take to answer.
 const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(2);
+/// A coordinator tells others of a quorum only if it has known of one this lately: more than the longest pause between two heartbeats,
+/// and less than it takes to restore a cluster whose majority has just failed.
+const QUORUM_FRESHNESS: Duration = Duration::from_secs(1);
 
 /// A coordinator's description of itself.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -33,6 +37,8 @@ pub struct CoordinatorIdentity {
     pub registration: Coordinator,
     /// The incarnation of its cluster; 0 if it belongs to none.
     pub incarnation: Incarnation,
+    /// Where that comes from.
+    pub lineage: Lineage,
     /// Whether it knows that the asking coordinator was removed from the group.
     pub caller_was_removed: bool,
 }
@@ -44,7 +50,8 @@ pub(super) async fn describe<R: Platform>(
 ) -> Result<CoordinatorIdentity, Status> {
     let mut client = group.peers().client(address)?;
     let us = group.identity();
-    let request = DescribeRequest { coordinator: us.id.0, disk: us.disk.0.to_be_bytes().to_vec() };
+    let lineage = Some(own_lineage(group));
+    let request = DescribeRequest { coordinator: us.id.0, disk: us.disk.0.to_be_bytes().to_vec(), lineage };
     let late =
         |_| Status::deadline_exceeded(format!("the coordinator did not answer within {DESCRIBE_TIMEOUT:?}"));
     let answer = timeout(DESCRIBE_TIMEOUT, client.describe(request)).await.map_err(late)??.into_inner();
@@ -62,8 +69,45 @@ pub(super) async fn describe<R: Platform>(
             level: FeatureLevel(answer.feature_level),
         },
         incarnation: Incarnation(answer.incarnation),
+        lineage: answer.lineage.map_or_else(|| unknown_lineage(answer.incarnation), lineage_from_wire),
         caller_was_removed: answer.you_were_removed,
     })
+}
+
+fn own_lineage<R: Platform>(group: &Group<R>) -> v1::Lineage {
+    let has_quorum = group.status().quorum_age.is_some_and(|age| age < QUORUM_FRESHNESS);
+    let Lineage { incarnation, origin, succession, fork, .. } = Lineage::of(&group.state(), has_quorum);
+
+    v1::Lineage {
+        incarnation: incarnation.0,
+        origin: origin.0,
+        is_rehearsal: succession == Succession::Rehearsal,
+        is_successor: succession == Succession::Successor,
+        fork_index: fork.index,
+        fork_term: fork.term,
+        has_quorum,
+    }
+}
+
+const fn lineage_from_wire(wire: v1::Lineage) -> Lineage {
+    let succession = match (wire.is_rehearsal, wire.is_successor) {
+        (true, _) => Succession::Rehearsal,
+        (false, true) => Succession::Successor,
+        (false, false) => Succession::Undecided,
+    };
+
+    Lineage {
+        incarnation: Incarnation(wire.incarnation),
+        origin: Incarnation(wire.origin),
+        succession,
+        fork: Fork { index: wire.fork_index, term: wire.fork_term },
+        has_quorum: wire.has_quorum,
+    }
+}
+
+/// Returns the lineage of a coordinator before 0.1.6. It does not say whether it has a quorum, so it counts as alive.
+fn unknown_lineage(incarnation: u64) -> Lineage {
+    lineage_from_wire(v1::Lineage { incarnation, has_quorum: true, ..v1::Lineage::default() })
 }
 
 /// Returns the identity of a future member, after checking that the address that it advertises leads to it.
@@ -111,7 +155,14 @@ pub(super) fn describe_self<R: Platform>(
     let us = group.identity();
     let Coordinator { region, grpc, raft, level } = group.registration().clone();
     let state = group.state();
+
+    let caller = request.lineage.map(lineage_from_wire);
+    if let Some(caller) = caller.filter(|caller| caller.incarnation != state.incarnation()) {
+        group.record_stranger(CoordinatorId(request.coordinator), caller);
+    }
+
     DescribeResponse {
+        lineage: Some(own_lineage(group)),
         coordinator: us.id.0,
         disk: us.disk.0.to_be_bytes().to_vec(),
         has_log,

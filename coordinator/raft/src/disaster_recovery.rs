@@ -6,7 +6,6 @@
 //! the same command continues it.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::identity;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -17,12 +16,15 @@ use helixflow_env::certificates::AuthorityFiles;
 use helixflow_env::disk::Lock;
 use helixflow_env::net::Tls;
 use helixflow_model::{ClusterId, CoordinatorId, Incarnation, UnixMillis};
-use helixflow_policy::state::{ClusterState, Command, Coordinator, PrivateKey, Proposal};
+use helixflow_policy::state::{
+    ClusterState, Command, Coordinator, Fork, PrivateKey, Proposal, RecoveryKind, RecoveryStart,
+};
 use openraft::vote::RaftLeaderId;
 use tokio::runtime::Handle as Runtime;
 
 use super::backup::{Backup, BackupError};
 use super::log::{LogLocation, LogStore, OpenLogError, SegmentedLog, Write};
+use super::lost_changes::{self, LostChanges};
 use super::settings::LogSizes;
 use super::snapshot::{Snapshot, SnapshotError, Snapshots};
 use super::state_machine::StateMachine;
@@ -35,6 +37,8 @@ use super::{codec, record};
 pub(super) const IN_PROGRESS: &str = "being-made";
 /// The marker file's name once the recovery is complete.
 const COMPLETE: &str = "made-from-backup";
+/// The marker file of a coordinator that has met a later incarnation, and must not start again.
+pub const SUPERSEDED: &str = "superseded.json";
 /// The backup of the survivor's state.
 const SURVIVOR_BACKUP: &str = "recovery.backup";
 /// The term of the log entry that the state replaces: the first election afterwards has a higher one.
@@ -116,6 +120,8 @@ pub struct DisasterRecovery {
     pub incarnation: Incarnation,
     /// The lowest id that another coordinator may get.
     pub next_coordinator: CoordinatorId,
+    /// The number of a certificate that is issued now.
+    pub certificate_number: u64,
 }
 
 /// What a survivor of a lost majority holds.
@@ -128,6 +134,8 @@ pub struct Survivor {
     pub voters: BTreeSet<CoordinatorId>,
     /// The last index of its log.
     pub last_index: u64,
+    /// The term of that entry; the highest number if it is unknown.
+    pub last_term: u64,
     /// The number of entries at the end of its log that are not known to be committed.
     pub uncommitted_entries: u64,
 }
@@ -181,19 +189,19 @@ impl OfflineDataDir {
             state.apply(index, Proposal { stamp, write: None, command });
         }
 
-        self.begin_in_empty_dir(Backup { taken_unix_ms, state }, identity).await
+        self.begin_in_empty_dir(Backup { taken_unix_ms, state }, None).await
     }
 
     /// Begins a new incarnation of the cluster from a backup. A directory that has a log is refused, unless an earlier attempt
     /// left it.
     pub async fn restore(&self, backup: Backup) -> Result<DisasterRecovery, RecoveryError> {
-        self.begin_in_empty_dir(backup, ClusterState::into_restored).await
+        self.begin_in_empty_dir(backup, Some(RecoveryKind::Restore)).await
     }
 
     async fn begin_in_empty_dir(
         &self,
         backup: Backup,
-        finish: fn(ClusterState) -> ClusterState,
+        kind: Option<RecoveryKind>,
     ) -> Result<DisasterRecovery, RecoveryError> {
         if let Some((found, _)) = backup.identity()
             && *found != self.0.cluster
@@ -205,7 +213,8 @@ impl OfflineDataDir {
             return Err(RecoveryError::HasALog { path: self.0.data_dir.clone() });
         }
 
-        self.begin_incarnation(backup, 1, finish).await
+        let fork = Fork { index: backup.state.epoch().0, term: u64::MAX };
+        self.begin_incarnation(backup, fork, kind).await
     }
 
     /// Reads what this survivor of a lost majority holds, and changes nothing.
@@ -213,17 +222,9 @@ impl OfflineDataDir {
         if self.is_interrupted() {
             return self.saved_survivor();
         }
-        if !self.has_log()? {
-            return Err(RecoveryError::NoLog { path: self.0.data_dir.clone() });
-        }
 
-        let mut store = self.log().await?;
-        let contents = store.load().map_err(|error| self.failed(error))?;
+        let (entries, committed) = self.read_log().await?;
         let snapshots = self.snapshots()?;
-        let committed = contents.marks.committed.map_or(0, |at| at.index);
-
-        let entries = contents.entries.into_values().map(|(record, _)| Entry::try_from(record));
-        let entries = entries.collect::<Result<Vec<_>, _>>().map_err(|error| self.failed(error))?;
         let (state, membership, last) =
             StateMachine::replay(snapshots, entries).map_err(|error| self.failed(error))?;
         let last_index = last.map_or(0, |at| at.index);
@@ -234,18 +235,42 @@ impl OfflineDataDir {
             },
             voters: membership.voter_ids().collect(),
             last_index,
+            last_term: last.map_or(0, |at| at.leader_id.term),
             uncommitted_entries: last_index.saturating_sub(committed),
         })
     }
 
+    /// Lists the changes in the log that came after a fork, and changes nothing.
+    pub async fn changes_after(&self, fork: Fork) -> Result<LostChanges, RecoveryError> {
+        let (entries, _) = self.read_log().await?;
+        lost_changes::list(self.snapshots()?, entries, fork).map_err(|error| self.failed(error))
+    }
+
+    /// Returns the entries of the log, and the last index that is known to be committed.
+    async fn read_log(&self) -> Result<(Vec<Entry>, u64), RecoveryError> {
+        if !self.has_log()? {
+            return Err(RecoveryError::NoLog { path: self.0.data_dir.clone() });
+        }
+
+        let mut store = self.log().await?;
+        let contents = store.load().map_err(|error| self.failed(error))?;
+        let committed = contents.marks.committed.map_or(0, |at| at.index);
+
+        let entries = contents.entries.into_values().map(|(record, _)| Entry::try_from(record));
+        let entries = entries.collect::<Result<Vec<_>, _>>().map_err(|error| self.failed(error))?;
+        Ok((entries, committed))
+    }
+
     /// Begins a new incarnation from what the survivor held. Its old log is renamed and stays in the directory.
     pub async fn recover(&self, survivor: Survivor) -> Result<DisasterRecovery, RecoveryError> {
-        let Survivor { backup, last_index, .. } = survivor;
+        let Survivor { backup, last_index, last_term, .. } = survivor;
         if !self.is_interrupted() {
             let bytes = backup.to_bytes()?;
             self.write(SURVIVOR_BACKUP, &bytes)?;
         }
-        self.begin_incarnation(backup, last_index, identity).await
+
+        let fork = Fork { index: last_index, term: last_term };
+        self.begin_incarnation(backup, fork, Some(RecoveryKind::Survivor)).await
     }
 
     /// Returns the survivor's state as an interrupted recovery saved it.
@@ -259,27 +284,36 @@ impl OfflineDataDir {
         let backup = Backup::from_bytes(&bytes)?;
         let last_index = backup.state.epoch().0;
         let voters = backup.state.coordinators().keys().copied().collect();
-        Ok(Survivor { backup, voters, last_index, uncommitted_entries: 0 })
+        Ok(Survivor { backup, voters, last_index, last_term: u64::MAX, uncommitted_entries: 0 })
     }
 
-    /// Writes a new log and snapshot, with the state that `finish` returns. The marker file shows an interruption at any point.
+    /// Writes a new log and snapshot; `kind` is `None` for a new cluster. The marker file shows an interruption at any point.
     async fn begin_incarnation(
         &self,
         backup: Backup,
-        last_index: u64,
-        finish: fn(ClusterState) -> ClusterState,
+        fork: Fork,
+        kind: Option<RecoveryKind>,
     ) -> Result<DisasterRecovery, RecoveryError> {
-        let previous = backup.identity().map_or(Incarnation(0), |(_, incarnation)| incarnation);
+        let now_unix_ms = self.0.env.wall_clock.now_unix_ms();
         let incarnation =
-            next_incarnation(previous, self.0.env.wall_clock.now_unix_ms(), self.0.env.random.next_u64());
-        let index = last_index.max(backup.state.epoch().0);
-        let state = finish(backup.state.begin_incarnation(
-            incarnation,
-            self.0.id,
-            self.0.registration.clone(),
-            index,
-        ));
+            next_incarnation(backup.state.incarnation(), now_unix_ms, self.0.env.random.next_u64());
+        let registration = self.0.registration.clone();
 
+        let state = match kind {
+            Some(kind) => {
+                let now = UnixMillis(u64::try_from(now_unix_ms).unwrap_or(0));
+                backup.state.recover(RecoveryStart {
+                    kind,
+                    incarnation,
+                    coordinator: (self.0.id, registration),
+                    fork,
+                    now,
+                })
+            }
+            None => backup.state.begin_incarnation(incarnation, self.0.id, registration, fork.index),
+        };
+
+        let index = state.epoch().0;
         let next = state.next_coordinator();
         let is_retry = self.is_interrupted();
         self.write(IN_PROGRESS, b"a new life of the cluster is being made here\n")?;
@@ -293,7 +327,9 @@ impl OfflineDataDir {
         let in_progress = self.0.data_dir.join(IN_PROGRESS);
         let complete = self.0.data_dir.join(COMPLETE);
         self.0.env.disk.rename_durably(&in_progress, &complete).map_err(|error| self.failed(error))?;
-        Ok(DisasterRecovery { incarnation, next_coordinator: next })
+
+        let certificate_number = state.certificate_number(state.epoch());
+        Ok(DisasterRecovery { incarnation, next_coordinator: next, certificate_number })
     }
 
     /// Issues a certificate to this coordinator, since no other one could. It may have none, or that of a later CA than the state's.
@@ -317,6 +353,11 @@ impl OfflineDataDir {
     /// Renames the old log and snapshot, or removes them where an interrupted attempt wrote them.
     fn clear(&self, is_retry: bool, incarnation: Incarnation) -> io::Result<()> {
         let disk = &self.0.env.disk;
+        let superseded = self.0.data_dir.join(SUPERSEDED);
+        if disk.exists(&superseded) {
+            disk.remove_file(&superseded)?;
+        }
+
         let snapshot = self.0.data_dir.join("snapshot");
         let segments = self.segments()?;
         for path in segments.into_iter().chain(disk.exists(&snapshot).then_some(snapshot)) {

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use helixflow_env::WallClock;
 use helixflow_model::{CoordinatorId, FeatureLevel, UnixMillis};
-use helixflow_policy::state::{ClusterState, Coordinator, NAMED_FIELDS, Proposal};
+use helixflow_policy::failover::Lineage;
+use helixflow_policy::state::{ClusterState, Coordinator, MAX_COORDINATORS, NAMED_FIELDS, Proposal};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{ClientWriteError, Fatal, LinearizableReadError, RaftError};
 use openraft::raft::{ReadPolicy, WriteResponse};
@@ -43,6 +44,8 @@ pub(super) struct Group<R: Platform> {
     unreadable: watch::Sender<Option<Arc<UnreadableEntry>>>,
     /// The first message that was refused because it was meant for another coordinator or disk.
     misdirected: Mutex<Option<String>>,
+    /// The coordinators of other incarnations that have called since they were last taken.
+    strangers: Mutex<BTreeMap<CoordinatorId, Lineage>>,
     commit: GroupCommit<R>,
     forwarder: Forwarder,
     stream_ended: watch::Sender<()>,
@@ -69,7 +72,19 @@ impl<R: Platform> Group<R> {
         let leader_contact = Mutex::default();
         let unreadable = watch::Sender::new(None);
         let misdirected = Mutex::default();
-        Self { local, raft, state, leader_contact, unreadable, misdirected, commit, forwarder, stream_ended }
+        let strangers = Mutex::default();
+        Self {
+            local,
+            raft,
+            state,
+            leader_contact,
+            unreadable,
+            misdirected,
+            strangers,
+            commit,
+            forwarder,
+            stream_ended,
+        }
     }
 
     /// Keeps the addresses in `peers` equal to those of the membership, for as long as Raft runs.
@@ -137,8 +152,13 @@ impl<R: Platform> Group<R> {
 
     /// Records a message that was meant for another coordinator, or for a disk that was replaced. Only the first one is
     /// logged.
-    pub(super) fn record_misdirected(&self, error: &FrameError) {
+    pub(super) fn record_misdirected(&self, sender: CoordinatorId, error: &FrameError) {
         if !matches!(error, FrameError::WrongTarget { .. } | FrameError::WrongDisk { .. }) {
+            return;
+        }
+
+        // The members of the earlier incarnation know this coordinator by its old disk. It is they who have to go.
+        if self.state().recovery().is_some() && self.member(sender).is_none() {
             return;
         }
 
@@ -147,6 +167,17 @@ impl<R: Platform> Group<R> {
             tracing::warn!(%error, "refused a misdirected message on the Raft port; further ones are not logged");
             *first = Some(error.to_string());
         }
+    }
+
+    pub(super) fn record_stranger(&self, id: CoordinatorId, lineage: Lineage) {
+        let mut strangers = self.strangers.lock();
+        if strangers.len() < MAX_COORDINATORS {
+            strangers.insert(id, lineage);
+        }
+    }
+
+    pub(super) fn take_strangers(&self) -> BTreeMap<CoordinatorId, Lineage> {
+        std::mem::take(&mut self.strangers.lock())
     }
 
     /// Records that a leader's append was accepted at `at`.

@@ -3,11 +3,13 @@
 //! All calls run on Raft's own runtime: the connections to the other coordinators live there, and a busy gateway does
 //! not delay them.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use helixflow_model::CoordinatorId;
+use helixflow_policy::failover::Lineage;
 use helixflow_policy::state::{ClusterState, Command, WriteId};
 use helixflow_proto::context::CallContext;
 use openraft::async_runtime::watch::WatchReceiver;
@@ -68,6 +70,7 @@ trait Consensus: Send + Sync {
     async fn identify(&self, address: &str) -> Result<CoordinatorIdentity, Status>;
     fn identity(&self) -> (CoordinatorId, DiskId);
     fn status(&self) -> RaftStatus;
+    fn take_strangers(&self) -> BTreeMap<CoordinatorId, Lineage>;
     async fn wait_until_stopped(&self) -> RaftStopped;
     async fn scrub(&self, scrubber: &Scrubber) -> Result<(), String>;
     async fn stop(&self);
@@ -110,6 +113,10 @@ impl<R: Platform> Consensus for Group<R> {
 
     fn status(&self) -> RaftStatus {
         Self::status(self)
+    }
+
+    fn take_strangers(&self) -> BTreeMap<CoordinatorId, Lineage> {
+        Self::take_strangers(self)
     }
 
     async fn wait_until_stopped(&self) -> RaftStopped {
@@ -189,6 +196,26 @@ impl Handle {
         context: CallContext,
     ) -> Result<AppliedWrite, ProposeError> {
         self.write(WriteRecord { write: None, command }, context).await
+    }
+
+    /// Writes a command that this coordinator has derived from what it observed in a term. It is refused if it arrives in another term,
+    /// as after a pause or a partition. While a member is too old for that, it is written like any other command.
+    pub async fn decide(
+        &self,
+        term: u64,
+        command: Command,
+        context: CallContext,
+    ) -> Result<AppliedWrite, ProposeError> {
+        if self.state.borrow().fences_decisions() {
+            let decision = Command::Decision { term, command: Box::new(command.clone()) };
+            match self.propose(decision, context.clone()).await {
+                // A member that has not registered yet.
+                Err(ProposeError::LevelTooLow { .. }) => {}
+                outcome => return outcome,
+            }
+        }
+
+        self.propose(command, context).await
     }
 
     /// Writes a command that has a number in a session. It is applied once, and therefore repeated until the deadline
@@ -273,6 +300,11 @@ impl Handle {
         let work = async move { consensus.identify(&address).await };
         let stopped = |_| Status::from(MembershipChangeError::Stopped);
         self.runtime.spawn(work).await.map_err(stopped)?
+    }
+
+    /// Returns the coordinators of other incarnations that have asked for this one's identity since the last call.
+    pub fn take_strangers(&self) -> BTreeMap<CoordinatorId, Lineage> {
+        self.consensus.take_strangers()
     }
 
     /// Returns this coordinator's id and disk.

@@ -18,6 +18,7 @@ mod handle;
 mod leader_call;
 mod leader_crash_detection;
 mod log;
+mod lost_changes;
 mod membership_change;
 mod membership_executor;
 mod network;
@@ -68,10 +69,11 @@ pub use bootstrap::BootstrapError;
 pub use deadlines::{CHANGE_DEADLINE, READ_DEADLINE, WRITE_DEADLINE};
 pub use describe::CoordinatorIdentity;
 pub use disaster_recovery::{
-    DisasterRecovery, OfflineDataDir, OfflineSetup, RecoveryError, StoreCertificate, Survivor,
+    DisasterRecovery, OfflineDataDir, OfflineSetup, RecoveryError, SUPERSEDED, StoreCertificate, Survivor,
 };
 pub use handle::{Handle, RaftStopped};
 pub use log::OpenLogError;
+pub use lost_changes::{LostChange, LostChanges};
 pub use membership_change::{GroupStatus, MemberStatus, MembershipChange, MembershipChangeRefusal};
 pub use record::UnreadableEntry;
 pub use results::{AppliedWrite, Consistency, MembershipChangeError, ProposeError, ReadError, ReadResult};

@@ -51,7 +51,8 @@ impl<R: Platform> Server<R> {
     }
 
     fn open<T: Record>(&self, frame: &RaftFrame) -> Result<OpenFrame<T>, Status> {
-        Ok(self.identity().open(frame).inspect_err(|error| self.group.record_misdirected(error))?)
+        let sender = helixflow_model::CoordinatorId(frame.from);
+        Ok(self.identity().open(frame).inspect_err(|error| self.group.record_misdirected(sender, error))?)
     }
 }
 

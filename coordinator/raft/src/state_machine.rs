@@ -44,11 +44,8 @@ impl StateMachine {
         }
     }
 
-    /// Returns the state and the membership after the last snapshot and these entries, and the last log id.
-    pub(crate) fn replay(
-        snapshots: Snapshots,
-        entries: impl IntoIterator<Item = Entry>,
-    ) -> io::Result<(Arc<ClusterState>, StoredMembership, Option<LogId>)> {
+    /// Makes the state of the last snapshot, for work without openraft.
+    pub(crate) fn of_snapshot(snapshots: Snapshots) -> io::Result<Self> {
         let current = snapshots.current();
         let mut machine = Self::new(snapshots);
         if let Some(Snapshot { meta, data }) = current {
@@ -58,6 +55,24 @@ impl StateMachine {
             machine.membership = meta.last_membership;
         }
 
+        Ok(machine)
+    }
+
+    /// The last entry that is applied.
+    pub(crate) const fn applied(&self) -> Option<LogId> {
+        self.applied
+    }
+
+    pub(crate) fn state(&self) -> &ClusterState {
+        &self.state
+    }
+
+    /// Returns the state and the membership after the last snapshot and these entries, and the last log id.
+    pub(crate) fn replay(
+        snapshots: Snapshots,
+        entries: impl IntoIterator<Item = Entry>,
+    ) -> io::Result<(Arc<ClusterState>, StoredMembership, Option<LogId>)> {
+        let mut machine = Self::of_snapshot(snapshots)?;
         for entry in entries {
             if Some(entry.log_id) > machine.applied {
                 machine.apply_entry(entry);
@@ -72,12 +87,13 @@ impl StateMachine {
         self.publish.subscribe()
     }
 
-    fn apply_entry(&mut self, entry: Entry) -> Option<CommandOutcome> {
+    pub(crate) fn apply_entry(&mut self, entry: Entry) -> Option<CommandOutcome> {
         self.applied = Some(entry.log_id);
         match entry.payload {
             EntryPayload::Blank => None,
             EntryPayload::Normal(write) => {
-                Some(Arc::make_mut(&mut self.state).apply(entry.log_id.index, write.proposal))
+                let LogId { leader_id, index } = entry.log_id;
+                Some(Arc::make_mut(&mut self.state).apply_in_term(index, leader_id.term, write.proposal))
             }
             EntryPayload::Membership(membership) => {
                 self.membership = StoredMembership::new(Some(entry.log_id), membership);

@@ -20,9 +20,10 @@ use helixflow_proto::v1::{
     self, AddAuthorityRequest, AddAuthorityResponse, CloseClusterRequest, CloseClusterResponse,
     CreateJoinTokenRequest, CreateJoinTokenResponse, DescribeBinaryRequest, DescribeBinaryResponse,
     EnrollRequest, IssueAccessTokenRequest, IssueAccessTokenResponse, IssuedCertificate, JoinRequest,
-    JoinResponse, ListJoinTokensRequest, ListJoinTokensResponse, RenewRequest, RevokeAccessTokenRequest,
-    RevokeAccessTokenResponse, RevokeCertificatesRequest, RevokeCertificatesResponse, RevokeJoinTokenRequest,
-    RevokeJoinTokenResponse, TrustUpdate, WatchTrustRequest,
+    JoinResponse, ListJoinTokensRequest, ListJoinTokensResponse, RecoverAdminRequest, RenewRequest,
+    RevokeAccessTokenRequest, RevokeAccessTokenResponse, RevokeCertificatesRequest,
+    RevokeCertificatesResponse, RevokeJoinTokenRequest, RevokeJoinTokenResponse, TrustUpdate,
+    WatchTrustRequest,
 };
 use helixflow_raft::{AppliedWrite, Consistency, Handle};
 use tokio::runtime::Handle as Runtime;
@@ -236,6 +237,23 @@ impl IdentityService for Service {
         }
 
         Ok(Response::new(self.issuer.issue(&state, state.epoch(), &identity, &request, &[])?))
+    }
+
+    async fn recover_admin(
+        &self,
+        request: Request<RecoverAdminRequest>,
+    ) -> Result<Response<IssuedCertificate>, Status> {
+        let RecoverAdminRequest { request, name, .. } = request.into_inner();
+        let identity =
+            Identity::operator(&name).map_err(|error| invalid_argument("name", error.to_string()))?;
+        let state = Arc::clone(&self.raft.state().borrow());
+
+        // The next index is after every revocation so far, and any later one covers it.
+        let index = Epoch(state.epoch().0.saturating_add(1));
+        let certificate = self.issuer.issue(&state, index, &identity, &request, &[])?;
+
+        tracing::warn!(%identity, "certificate issued to a user who can read a coordinator's data directory");
+        Ok(Response::new(certificate))
     }
 
     type WatchTrustStream = BoxStream<'static, Result<TrustUpdate, Status>>;

@@ -144,6 +144,14 @@ impl ClusterService for Service {
         let unknown = || status(Reason::Refused, CommandRefusal::UnknownNode { node }.to_string());
         check_node(&peer, &uuid.ok_or_else(unknown)?.to_string(), &reading.state)?;
 
+        // The state may lack engines that the node runs, and the node would stop them.
+        if reading.state.awaits(node) {
+            return Err(status(
+                Reason::Refused,
+                format!("{node} has not joined this incarnation yet: join first"),
+            ));
+        }
+
         let updates = desired_states(self.state.clone(), node);
         let stop = self.stop.clone();
         let raft = self.raft.clone();

@@ -6,7 +6,7 @@ use std::time::Duration;
 use helixflow_gateway::telemetry::NodeReports;
 use helixflow_model::{ClusterId, CoordinatorId, Fence, ModelSpec, NodeId, Region, ReplicaId};
 use helixflow_policy::check::check;
-use helixflow_policy::problems::ClusterProblem;
+use helixflow_policy::problems::{ClusterProblem, ProblemKind};
 use helixflow_policy::state::{
     BatchBacklog, ClusterState, Coordinator, Heat, HeatRecord, ModelKey, Node, NodeHealth, RegionRecord,
     Replica, Shard,
@@ -63,7 +63,7 @@ impl Sources<'_> {
             violations: check(state).into_iter().map(|violation| violation.0).collect(),
             freshness: Some(freshness(reading)),
             shortfalls: self.shortfalls,
-            warnings: self.problems.iter().map(ToString::to_string).collect(),
+            warnings: warnings(&self.problems),
             problems: Some(ProblemList {
                 problems: self.problems.into_iter().map(problem_to_wire).collect(),
             }),
@@ -112,6 +112,13 @@ impl Sources<'_> {
             set_duty: Duty::from(self.reading.state.set_by_operator(id)).into(),
         }
     }
+}
+
+/// Returns a sentence for each problem. Scripts take an empty list for health, so it lacks the advice that every cluster on one
+/// machine gets.
+fn warnings(problems: &[ClusterProblem]) -> Vec<String> {
+    let is_warning = |problem: &&ClusterProblem| problem.kind() != Some(ProblemKind::BackupsOnOneMachine);
+    problems.iter().filter(is_warning).map(ToString::to_string).collect()
 }
 
 fn backlog(BatchBacklog { model, waiting_reason, batches, requests }: BatchBacklog<'_>) -> v1::BatchBacklog {

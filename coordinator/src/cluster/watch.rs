@@ -62,6 +62,8 @@ fn differs(sent: &NodePart, now: &NodePart) -> bool {
         || sent.standby != now.standby
         || sent.power_share != now.power_share
         || sent.priorities != now.priorities
+        || sent.unknown != now.unknown
+        || sent.distant_coordinators != now.distant_coordinators
 }
 
 fn adapter_trials(state: &ClusterState, node: NodeId) -> Vec<AdapterTrial> {
@@ -88,6 +90,7 @@ fn desired_state(state: &ClusterState, node: NodeId, complete: impl Fn(&mut Shar
         deployed_weights: state
             .models()
             .values()
+            .chain(state.unknown_replicas().iter().map(|replica| &replica.spec))
             .map(WeightsId::of)
             .chain(state.adapters().values().map(|adapter| adapter.weights.id()))
             .map(|weights| weights.0)
@@ -104,7 +107,15 @@ fn desired_state(state: &ClusterState, node: NodeId, complete: impl Fn(&mut Shar
 
     let assignments = state.assignments(node);
     let priorities = assignments.iter().map(|shard| (shard.fence.replica.0, state.priority(&shard.model)));
+    let unknown = state.unknown_replicas().iter().filter(|replica| replica.runs_on(node));
+
+    let coordinators = coordinators(state, node);
+    let addresses = state.coordinators().values().map(|coordinator| &coordinator.grpc);
+    let distant_coordinators = addresses.filter(|address| !coordinators.contains(address)).cloned().collect();
+
     NodePart {
+        unknown: unknown.map(|replica| replica.fence.into()).collect(),
+        distant_coordinators,
         standby: Some(standby),
         power_share: state
             .power()
@@ -115,7 +126,7 @@ fn desired_state(state: &ClusterState, node: NodeId, complete: impl Fn(&mut Shar
         epoch: state.epoch().0,
         incarnation: state.identity().map_or(0, |identity| identity.incarnation.0),
         assignments: assignments.into_iter().filter_map(completed).collect(),
-        coordinators: coordinators(state, node),
+        coordinators,
         draining: state.node_setting(node) == SchedulingState::Draining,
     }
 }

@@ -25,6 +25,7 @@ use serde_json::Value;
 
 use crate::backups::BackupStore;
 use crate::config::CoordinatorConfig;
+use crate::local_backups::LocalBackups;
 pub(crate) use service::Service;
 
 /// The documents of one message.
@@ -46,6 +47,7 @@ pub(crate) struct Stores {
     pub(crate) batches: Arc<Batches>,
     pub(crate) redis: Option<Arc<RedisCounters>>,
     pub(crate) backups: Option<Arc<BackupStore>>,
+    pub(crate) local_backups: Arc<LocalBackups>,
 }
 
 impl Stores {

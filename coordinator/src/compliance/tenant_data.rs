@@ -22,6 +22,7 @@ use super::{IsLeft, Stores, database_place, documents, problem};
 /// A shorter name would be found by chance among checksums and keys.
 const MIN_SEARCHED_BYTES: usize = 4;
 const RAFT: &str = "Raft log and snapshot";
+const LOCAL_BACKUPS: &str = "backups in data_dir";
 const RECORDS: &str = "records";
 const BATCH_FILES: &str = "batch files";
 const CONVERSATIONS: &str = "recent conversations";
@@ -47,6 +48,12 @@ impl Stores {
     pub(super) async fn search(&self, tenant: &TenantId, is_left: IsLeft<'_>) -> Vec<Finding> {
         let records = self.recorder.find_tenant(tenant, false).await;
         let mut findings = vec![self.search_raft(tenant), counted(self.own(RECORDS), records, false)];
+        findings.push(counted(
+            self.own(LOCAL_BACKUPS),
+            self.local_backups.find_tenant(tenant, false).await,
+            false,
+        ));
+
         if let Some(cache) = self.cache.as_ref().filter(|_| is_left(&self.cache_place())) {
             let answers = cache.answers.answers_of(tenant).await.map(|answers| answers.len() as u64);
             findings.push(counted(self.cache_place(), answers, false));
@@ -78,6 +85,11 @@ impl Stores {
         let mentions = self.search_raft(tenant).found;
         let mut findings = vec![counted(self.own(RAFT), self.raft.scrub().await.map(|()| mentions), true)];
         findings.push(counted(self.own(RECORDS), self.recorder.find_tenant(tenant, true).await, true));
+        findings.push(counted(
+            self.own(LOCAL_BACKUPS),
+            self.local_backups.find_tenant(tenant, true).await,
+            true,
+        ));
         self.usage.forget();
 
         if let Some(cache) = &self.cache {

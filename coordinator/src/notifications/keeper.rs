@@ -134,12 +134,14 @@ impl LogKeeper {
         }
     }
 
-    /// Returns the term in which this coordinator leads. One that has lost its majority may already have a successor.
+    /// Returns the term in which this coordinator leads. One that has lost its majority may already have a successor. A rehearsal
+    /// may have the original's webhooks, and must not tell them that all nodes are lost.
     fn term_as_leader(&self) -> Option<u64> {
         let raft = self.problems.raft.status();
         let has_quorum = raft.quorum_age.is_some_and(|age| age < QUORUM_TIMEOUT);
-        let is_bootstrapped = self.problems.state().identity().is_some();
-        (raft.role == RaftRole::Leader && has_quorum && is_bootstrapped).then_some(raft.term)
+        let state = self.problems.state();
+        let is_real = state.identity().is_some() && !state.is_rehearsal();
+        (raft.role == RaftRole::Leader && has_quorum && is_real).then_some(raft.term)
     }
 
     /// Returns the latest log. That is this coordinator's own, if it could not replicate it and nobody has written one since.
@@ -170,7 +172,7 @@ impl LogKeeper {
             change_log(&outbox.log, |log| self.problems.update_log(log, &update));
 
             changes.mark_unchanged();
-            self.replicate(&outbox.log).await;
+            self.replicate(term, &outbox.log).await;
 
             tokio::select! {
                 _ = observations.changed() => {}
@@ -188,7 +190,7 @@ impl LogKeeper {
         others.chain(self.own_webhooks()).collect()
     }
 
-    async fn replicate(&self, own: &watch::Sender<ProblemLog>) {
+    async fn replicate(&self, term: u64, own: &watch::Sender<ProblemLog>) {
         let state = self.problems.state();
         let replicated = state.problem_log();
         if !state.stores_problems() || *own.borrow() == *replicated {
@@ -201,7 +203,7 @@ impl LogKeeper {
         }
 
         let command = Command::RecordProblems { log: Box::new(own.borrow().clone()) };
-        let write = timeout(STORE_TIMEOUT, self.problems.raft.propose(command, self.context())).await;
+        let write = timeout(STORE_TIMEOUT, self.problems.raft.decide(term, command, self.context())).await;
         if !matches!(write, Ok(Ok(_))) {
             tracing::debug!("log of problems is not replicated yet");
         }

@@ -1,18 +1,19 @@
 //! `OperationsService`: events, engine logs, diagnostics, test notifications, cached weights, power budgets, batches, the removal of
-//! nodes, unready models, and this coordinator's health.
+//! nodes and unknown engines, unready models, and this coordinator's health.
 
 mod diagnostics;
 mod logs;
 mod weights;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use helixflow_gateway::{Batches, RoutingView};
-use helixflow_model::NodeId;
+use helixflow_model::{NodeId, ReplicaId};
 use helixflow_policy::routing::RoutingTable;
-use helixflow_policy::state::{self, Command};
+use helixflow_policy::state::{self, Command, RecoveryChange};
 use helixflow_proto::context::CallContext;
+use helixflow_proto::error::{Reason, status};
 use helixflow_proto::v1::operations_service_server::OperationsService;
 use helixflow_proto::v1::{
     AdoptBatchFilesRequest, AdoptBatchFilesResponse, BatchProgress, BatchRequest, ClusterEvent,
@@ -20,10 +21,10 @@ use helixflow_proto::v1::{
     DescribeStorageRequest, KillEngineRequest, KillEngineResponse, ListBatchesRequest, ListBatchesResponse,
     ListEventsRequest, ListEventsResponse, ListUnreadyModelsRequest, ListUnreadyModelsResponse,
     ProcessDescription, ReadLogsRequest, RemoveNodeRequest, RemoveNodeResponse, SetPowerBudgetsRequest,
-    SetPowerBudgetsResponse, TestNotificationsRequest, TestNotificationsResponse, UnreadyModel,
-    WeightsRequest, WeightsResponse,
+    SetPowerBudgetsResponse, StopUnknownEnginesRequest, StopUnknownEnginesResponse, TestNotificationsRequest,
+    TestNotificationsResponse, UnreadyModel, WeightsRequest, WeightsResponse,
 };
-use helixflow_raft::Handle;
+use helixflow_raft::{Consistency, Handle};
 use tonic::{Request, Response, Status};
 
 pub(crate) use self::diagnostics::DiagnosticsRelay;
@@ -108,6 +109,33 @@ impl OperationsService for Service {
         let command = Command::RemoveNode { node: NodeId(request.get_ref().node) };
         let applied = check_outcome(self.raft.propose(command, context(&request)?).await?)?;
         Ok(Response::new(RemoveNodeResponse { epoch: applied.index }))
+    }
+
+    async fn stop_unknown_engines(
+        &self,
+        request: Request<StopUnknownEnginesRequest>,
+    ) -> Result<Response<StopUnknownEnginesResponse>, Status> {
+        let context = context(&request)?;
+        let state = self.raft.read(Consistency::Confirmed, context.clone()).await?.state;
+
+        let unknown: BTreeSet<ReplicaId> =
+            state.unknown_replicas().iter().map(|replica| replica.fence.replica).collect();
+        let named: BTreeSet<ReplicaId> = request.into_inner().replicas.into_iter().map(ReplicaId).collect();
+        if let Some(other) = named.difference(&unknown).next() {
+            return Err(status(
+                Reason::Refused,
+                format!("{other} is no unknown engine: `helixflow status` lists those"),
+            ));
+        }
+
+        let replicas = if named.is_empty() { unknown } else { named };
+        let stopped = replicas.iter().map(|replica| replica.0).collect();
+        if !replicas.is_empty() {
+            let change = Box::new(RecoveryChange::StopUnknown { replicas });
+            check_outcome(self.raft.propose(Command::ChangeRecovery { change }, context).await?)?;
+        }
+
+        Ok(Response::new(StopUnknownEnginesResponse { replicas: stopped }))
     }
 
     async fn set_power_budgets(

@@ -1,4 +1,4 @@
-//! The health of all coordinators: their disks, certificates, backups, webhooks and links. Each coordinator polls the others, because one with
+//! The health of all coordinators: their disks, clocks, certificates, backups, webhooks and links. Each coordinator polls the others, because one with
 //! a full disk cannot write to the Raft log.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures::future::{join, join_all};
 use helixflow_env::Env;
 use helixflow_env::net::{Tls, grpc};
-use helixflow_model::{CoordinatorId, NodeId, RequestId};
+use helixflow_model::{CoordinatorId, NodeId, RequestId, Role};
 use helixflow_policy::state::ClusterState;
 use helixflow_proto::context::{CallContext, attach};
 use helixflow_proto::hello::{Hello, HelloClient};
@@ -20,11 +20,12 @@ use helixflow_proto::v1::{
 use helixflow_records::Recorder;
 use tokio::runtime::Handle as Runtime;
 use tokio::sync::watch;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
 
 use super::write_probe::WriteProbe;
+use crate::clock::AgreedClock;
 use crate::config::CoordinatorConfig;
 use crate::digests::CHANNEL_OPTIONS;
 use crate::notifications::Receivers;
@@ -46,11 +47,28 @@ pub(crate) struct HealthMonitor {
     tls: Option<Arc<Tls>>,
     receivers: Arc<Receivers>,
     probe: WriteProbe,
+    clock: Arc<AgreedClock>,
+    has_only_local_backups: bool,
+    pub(crate) local_backup_error: watch::Sender<Option<String>>,
     pub(crate) backup: watch::Sender<BackupOutcome>,
     /// The nodes that this coordinator hears or reaches only through others.
     pub(crate) relayed_nodes: watch::Sender<BTreeSet<NodeId>>,
     /// `None` for a coordinator that has not answered the last poll.
-    others: watch::Sender<BTreeMap<CoordinatorId, Option<CoordinatorHealth>>>,
+    others: watch::Sender<BTreeMap<CoordinatorId, Option<Answer>>>,
+}
+
+/// The health of another coordinator, and when it has arrived.
+#[derive(Clone)]
+struct Answer {
+    health: CoordinatorHealth,
+    at: Instant,
+}
+
+impl Answer {
+    /// Returns the present time by that coordinator's clock.
+    fn clock_unix_ms(&self) -> Option<i64> {
+        Some(self.health.clock_unix_ms?.saturating_add(self.at.elapsed().as_millis() as i64))
+    }
 }
 
 impl HealthMonitor {
@@ -60,6 +78,7 @@ impl HealthMonitor {
         recorder: Recorder,
         tls: Option<Arc<Tls>>,
         receivers: Arc<Receivers>,
+        clock: Arc<AgreedClock>,
     ) -> Self {
         Self {
             id: config.id,
@@ -70,6 +89,9 @@ impl HealthMonitor {
             tls,
             receivers,
             probe: WriteProbe::default(),
+            clock,
+            has_only_local_backups: config.local_backups && config.backups.is_none(),
+            local_backup_error: watch::Sender::default(),
             backup: watch::Sender::new(config.backups.is_none().then_some(Ok(()))),
             relayed_nodes: watch::Sender::default(),
             others: watch::Sender::default(),
@@ -90,7 +112,14 @@ impl HealthMonitor {
             (kind.to_owned(), CertificateValidity { from_unix_s, until_unix_s })
         });
 
+        let expired = self.tls.iter().flat_map(|tls| tls.expired_callers());
+        let expired_nodes = expired.filter(|caller| caller.role == Role::Node).map(|node| node.name);
+
         CoordinatorHealth {
+            clock_unix_ms: Some(self.clock.machine_unix_ms()),
+            expired_nodes: expired_nodes.collect(),
+            has_only_local_backups: self.has_only_local_backups,
+            local_backup_error: self.local_backup_error.borrow().clone().unwrap_or_default(),
             storage: Some(self.own_storage()),
             write_time_ms: self.probe.time().map(|time| u64::try_from(time.as_millis()).unwrap_or(u64::MAX)),
             write_error: self.probe.error().unwrap_or_default(),
@@ -103,7 +132,13 @@ impl HealthMonitor {
 
     /// Returns the health of this coordinator and of those that the last poll has asked.
     pub(crate) fn all(&self) -> BTreeMap<CoordinatorId, Option<CoordinatorHealth>> {
-        let mut all = self.others.borrow().clone();
+        let health = |answer: &Answer| CoordinatorHealth {
+            clock_unix_ms: answer.clock_unix_ms(),
+            ..answer.health.clone()
+        };
+        let mut all: BTreeMap<_, _> =
+            self.others.borrow().iter().map(|(id, answer)| (*id, answer.as_ref().map(health))).collect();
+
         all.insert(self.id, Some(self.own()));
         all
     }
@@ -111,14 +146,14 @@ impl HealthMonitor {
     /// Returns the storage of this coordinator and of those that have answered the last poll.
     pub(crate) fn storage(&self) -> BTreeMap<CoordinatorId, CoordinatorStorage> {
         let others = self.others.borrow();
-        let others = others.iter().filter_map(|(id, health)| Some((*id, health.as_ref()?.storage?)));
+        let others = others.iter().filter_map(|(id, answer)| Some((*id, answer.as_ref()?.health.storage?)));
         others.chain([(self.id, self.own_storage())]).collect()
     }
 
     /// Returns the names of the webhooks of the other coordinators.
     pub(crate) fn webhooks_of_others(&self) -> BTreeSet<String> {
         let others = self.others.borrow();
-        others.values().flatten().flat_map(|health| health.webhooks.keys().cloned()).collect()
+        others.values().flatten().flat_map(|answer| answer.health.webhooks.keys().cloned()).collect()
     }
 
     /// Probes the disk on a thread of `disk_runtime` and polls the other coordinators, for as long as it is polled itself.
@@ -147,8 +182,13 @@ impl HealthMonitor {
             }
 
             let open = channels.iter().filter_map(|((id, _), channel)| Some((*id, channel.clone()?)));
-            let ask = async |(id, channel)| (id, describe_health(&self.env, channel, &hello).await.ok());
+            let ask = async |(id, channel)| {
+                let health = describe_health(&self.env, channel, &hello).await.ok();
+                (id, health.map(|health| Answer { health, at: Instant::now() }))
+            };
             let answers = join_all(open.map(ask).collect::<Vec<_>>()).await;
+
+            self.clock.compare(answers.iter().filter_map(|(_, answer)| answer.as_ref()?.clock_unix_ms()));
             self.others.send_replace(answers.into_iter().collect());
         }
     }

@@ -36,6 +36,10 @@ pub(super) fn health_from_wire(
         certificates: wire.certificates.into_iter().map(|(kind, validity)| (kind, validity.into())).collect(),
         backup: wire.backup_error.map(|text| error(text).map_or(Ok(()), Err)),
         relayed_nodes: wire.relayed_nodes.into_iter().map(NodeId).collect(),
+        clock_unix_ms: wire.clock_unix_ms,
+        expired_nodes: wire.expired_nodes.iter().filter_map(|uuid| uuid.parse().ok()).collect(),
+        has_only_local_backups: wire.has_only_local_backups,
+        local_backup_error: error(wire.local_backup_error),
         webhooks: wire.webhooks.into_iter().map(|(name, text)| (name, error(text))).collect(),
     });
     (id, health)

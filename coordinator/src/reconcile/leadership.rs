@@ -18,6 +18,8 @@ use super::{ReplicatedLog, Round};
 pub(super) struct Leadership {
     /// This coordinator.
     pub(super) id: CoordinatorId,
+    /// The term in which it leads.
+    pub(super) term: u64,
     /// When it began to lead.
     pub(super) began: Instant,
     /// The observations for autoscaling, whose times count from `began`.
@@ -32,9 +34,10 @@ pub(super) struct Leadership {
 }
 
 impl Leadership {
-    pub(super) fn start(id: CoordinatorId, now: Instant) -> Self {
+    pub(super) fn start(id: CoordinatorId, term: u64, now: Instant) -> Self {
         Self {
             id,
+            term,
             began: now,
             scaling: ScalingMonitor::default(),
             power: PowerBalancer::default(),

@@ -48,6 +48,9 @@ const MIN_INTERVAL: Duration = Duration::from_millis(50);
 /// that late makes the judge start over: every dead node would be noticed a whole lease later.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// How long placement waits for nodes that report to a restored cluster, but have not joined it.
+const TAKEOVER_WAIT: Duration = Duration::from_secs(60);
+
 /// The most reports of gateways that wait for the next round.
 pub(crate) const MAX_DEMAND_REPORTS: usize = 1024;
 
@@ -66,9 +69,10 @@ pub(crate) trait ReplicatedLog: Send + Sync {
     fn state(&self) -> watch::Receiver<Arc<ClusterState>>;
     /// Returns the status of the group.
     fn status(&self) -> RaftStatus;
-    /// Writes a command before the context's deadline.
+    /// Writes a command before the context's deadline, unless the term has ended in which it was decided.
     fn propose(
         &self,
+        term: u64,
         command: Command,
         context: CallContext,
     ) -> impl Future<Output = Result<AppliedWrite, ProposeError>> + Send;
@@ -89,8 +93,13 @@ impl ReplicatedLog for Handle {
         Self::status(self)
     }
 
-    async fn propose(&self, command: Command, context: CallContext) -> Result<AppliedWrite, ProposeError> {
-        Self::propose(self, command, context).await
+    async fn propose(
+        &self,
+        term: u64,
+        command: Command,
+        context: CallContext,
+    ) -> Result<AppliedWrite, ProposeError> {
+        self.decide(term, command, context).await
     }
 
     async fn change(
@@ -152,8 +161,10 @@ impl<L: ReplicatedLog> Reconciler<L> {
             let status = self.raft.status();
             let leads = status.role == RaftRole::Leader && state.identity().is_some();
             if leads {
+                // Another coordinator may have led between two rounds.
+                leadership.take_if(|leadership| leadership.term != status.term);
                 leadership
-                    .get_or_insert_with(|| Leadership::start(status.id, now))
+                    .get_or_insert_with(|| Leadership::start(status.id, status.term, now))
                     .record_demand(&mut self.demand, now);
             } else {
                 leadership = None;
@@ -196,6 +207,7 @@ impl<L: ReplicatedLog> Reconciler<L> {
             let liveness = &self.liveness;
             let round = Round {
                 log: &self.raft,
+                term: status.term,
                 random,
                 liveness,
                 context,
@@ -219,6 +231,8 @@ impl<L: ReplicatedLog> Reconciler<L> {
 /// One round: what it decides by, and the context of its writes.
 struct Round<'a, L> {
     log: &'a L,
+    /// The term in which the round has begun.
+    term: u64,
     random: &'a dyn Randomness,
     liveness: &'a PeerLiveness,
     context: CallContext,
@@ -245,7 +259,10 @@ impl<L: ReplicatedLog> Round<'_, L> {
         // Before placement, so that a new node has its share before its first replica.
         self.balance_power(leadership).await;
         let are_regions_current = self.judge_regions(leadership).await;
-        if is_health_current && are_regions_current {
+
+        // After a restore, a replica that seems to be missing may be running on a node that has not said so yet.
+        let awaits_nodes = self.state.awaits_live_node() && self.now < leadership.began + TAKEOVER_WAIT;
+        if is_health_current && are_regions_current && !awaits_nodes {
             self.place_replicas(monitor, leadership, last_plan).await;
         }
 
@@ -373,7 +390,7 @@ impl<L: ReplicatedLog> Round<'_, L> {
 
     /// Proposes one command. A later round decides again about what is refused or fails.
     async fn propose(&self, command: Command) {
-        match self.log.propose(command, self.context.clone()).await {
+        match self.log.propose(self.term, command, self.context.clone()).await {
             Ok(AppliedWrite { outcome: CommandOutcome::Refused { reason }, index }) => {
                 tracing::info!(%reason, index, "proposal was refused");
             }

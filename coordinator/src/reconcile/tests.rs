@@ -51,7 +51,12 @@ impl ReplicatedLog for SlowElection {
         }
     }
 
-    async fn propose(&self, command: Command, context: CallContext) -> Result<AppliedWrite, ProposeError> {
+    async fn propose(
+        &self,
+        _: u64,
+        command: Command,
+        context: CallContext,
+    ) -> Result<AppliedWrite, ProposeError> {
         let deadline = context.deadline.filter(|_| !self.ignores_deadlines);
         let deadline = deadline.unwrap_or_else(|| Instant::now() + WRITE_DEADLINE);
         sleep_until(self.elected.min(deadline)).await;

@@ -200,7 +200,8 @@ impl Host {
             raft: handle.clone(),
             about,
             timings: timings(),
-            random: Arc::clone(&env.random),
+            env: env.clone(),
+            data_dir: "/data".into(),
             advice: watch::channel(None).0,
         };
 

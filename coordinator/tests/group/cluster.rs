@@ -153,6 +153,7 @@ impl Cluster {
         let ports = self.ports.get(&id).cloned().unwrap_or_else(none);
         let port = |address: &str| GrpcPort { listen: socket(address), advertise: None };
         CoordinatorConfig {
+            local_backups: false,
             batches: Default::default(),
             cluster: ClusterId::new("alpha").expect("a valid name"),
             id: CoordinatorId(id),

@@ -2,8 +2,10 @@
 //! fenced off.
 
 use helixflow_coordinator::raft::{Backup, RecoveryError};
-use helixflow_coordinator::{CoordinatorError, OfflineDataDir};
-use helixflow_model::Incarnation;
+use helixflow_coordinator::{CoordinatorError, CoordinatorServer, OfflineDataDir, Superseded};
+use helixflow_model::{CoordinatorId, Incarnation, RequestId};
+use helixflow_policy::state::{Command, CommandOutcome, CommandRefusal};
+use helixflow_proto::context::CallContext;
 use helixflow_proto::v1::{AddCoordinatorRequest, BackupRequest, JoinNodeRequest, WatchNodeRequest};
 
 use crate::cluster::{Cluster, eventually, write};
@@ -30,8 +32,9 @@ fn offline(cluster: &Cluster, id: u64) -> OfflineDataDir {
     cluster.config(id).open_offline(&cluster.env).expect("a data directory")
 }
 
-async fn join(cluster: &Cluster, at: u64) -> u64 {
-    let request = JoinNodeRequest {
+fn join_request(cluster: &Cluster, at: u64) -> JoinNodeRequest {
+    JoinNodeRequest {
+        history: None,
         uuid: "0".repeat(32),
         region: "eu-1".to_owned(),
         advertise: cluster.running[&at].addresses.grpc.clone(),
@@ -39,8 +42,11 @@ async fn join(cluster: &Cluster, at: u64) -> u64 {
         boards: Vec::new(),
         inventory: Some(Default::default()),
         started_unix_ms: 0,
-    };
-    cluster.client(at).join_node(request).await.expect("a join").into_inner().node
+    }
+}
+
+async fn join(cluster: &Cluster, at: u64) -> u64 {
+    cluster.client(at).join_node(join_request(cluster, at)).await.expect("a join").into_inner().node
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -164,4 +170,126 @@ async fn an_unfinished_recovery_does_not_start_and_the_same_command_finishes_it(
     cluster.start_one(1).await;
     assert_eq!(cluster.leader().await, 1);
     assert_eq!(models(&cluster, 1), ["kept"]);
+}
+
+async fn recover(cluster: &Cluster, id: u64) {
+    let offline = offline(cluster, id);
+    let survivor = offline.survivor().await.expect("a survivor");
+    offline.recover(survivor).await.expect("a recovery");
+}
+
+/// Returns the changes that a superseded coordinator lists.
+async fn lost_changes(cluster: &Cluster, id: u64) -> Vec<String> {
+    let marker = Superseded::read(cluster.env.disk.as_ref(), &cluster.config(id).data_dir);
+    let fork = marker.expect("a readable marker").expect("a marker").fork;
+
+    let lost = offline(cluster, id).changes_after(fork).await.expect("a readable log");
+    assert_eq!(lost.compacted_entries, 0);
+    lost.changes.into_iter().map(|change| change.description).collect()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_majority_with_a_leader_stops_for_good_and_lists_its_changes() {
+    let mut cluster = Cluster::bootstrapped(3).await;
+    write(&cluster, 1, "kept").await;
+    cluster.wait_for_agreement().await;
+
+    let survivor = cluster.follower().await;
+    let leader = cluster.leader().await;
+    cluster.stop(survivor).await;
+    recover(&cluster, survivor).await;
+    write(&cluster, leader, "lost").await;
+
+    cluster.start_one(survivor).await;
+    for id in (1..=3).filter(|id| *id != survivor) {
+        let error = cluster.wait_for_exit(id).await;
+        assert!(matches!(error, CoordinatorError::Overtaken { .. }), "{error}");
+    }
+
+    let raft = cluster.running[&survivor].raft.clone();
+    eventually("the record of the old leader's stop", || async {
+        raft.state().borrow().recovery()?.stopped.get(&CoordinatorId(leader)).copied()
+    })
+    .await;
+    assert_eq!(raft.status().misdirected_message, None, "the survivor is not the one to be removed");
+    assert_eq!(lost_changes(&cluster, leader).await, ["added version 1 of lost"]);
+
+    cluster.stop(survivor).await;
+    let again =
+        CoordinatorServer::start(cluster.config(leader), cluster.env.clone(), crate::cluster::metrics())
+            .await;
+    assert!(
+        matches!(again.err(), Some(CoordinatorError::Overtaken { .. })),
+        "also out of the survivor's reach"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn of_two_recovered_members_the_earlier_one_stops() {
+    let mut cluster = Cluster::bootstrapped(3).await;
+    cluster.wait_for_agreement().await;
+    for id in 1..=3 {
+        cluster.stop(id).await;
+    }
+
+    recover(&cluster, 2).await;
+    cluster.start_one(2).await;
+    write(&cluster, 2, "lost").await;
+
+    recover(&cluster, 1).await;
+    cluster.start_one(1).await;
+    assert!(matches!(cluster.wait_for_exit(2).await, CoordinatorError::Overtaken { .. }));
+    assert_eq!(lost_changes(&cluster, 2).await, ["added version 1 of lost"]);
+    write(&cluster, 1, "kept").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restore_at_the_address_of_a_member_is_a_rehearsal_while_the_others_have_a_quorum() {
+    let mut cluster = Cluster::bootstrapped(3).await;
+    let leader = cluster.leader().await;
+    let replaced = cluster.follower().await;
+    join(&cluster, leader).await;
+    let bytes = backup(&cluster, leader).await;
+
+    cluster.stop(replaced).await;
+    std::fs::remove_dir_all(cluster.config(replaced).data_dir).expect("its folder");
+    offline(&cluster, replaced)
+        .restore(Backup::from_bytes(&bytes).expect("a backup"))
+        .await
+        .expect("a restore");
+    cluster.start_one(replaced).await;
+
+    let refusal =
+        cluster.client(replaced).join_node(join_request(&cluster, leader)).await.expect_err("a refusal");
+    assert!(refusal.message().contains("it is a rehearsal"), "{refusal}");
+
+    // A coordinator asks its members at its start.
+    let other = 6 - leader - replaced;
+    cluster.stop(other).await;
+    cluster.start_one(other).await;
+    write(&cluster, other, "alive").await;
+    assert_eq!(incarnation(&cluster, other), Some(Incarnation(1)));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_decision_that_reaches_the_next_leader_is_refused() {
+    let mut cluster = Cluster::bootstrapped(3).await;
+    let leader = cluster.leader().await;
+    let other = cluster.follower().await;
+    cluster.wait_for_agreement().await;
+
+    let raft = cluster.running[&other].raft.clone();
+    let earlier = raft.status().term;
+    cluster.stop(leader).await;
+    write(&cluster, other, "after").await;
+
+    let decide = async |term| {
+        let context = CallContext::new(RequestId::from_random(term));
+        raft.decide(term, Command::OpenSession, context).await.expect("a write").outcome
+    };
+    assert!(matches!(
+        decide(earlier).await,
+        CommandOutcome::Refused { reason: CommandRefusal::OtherTerm { .. } }
+    ));
+    assert!(matches!(decide(raft.status().term).await, CommandOutcome::Opened { .. }));
 }

@@ -26,6 +26,7 @@ fn node_address(cluster: &Cluster) -> String {
 
 async fn join(cluster: &Cluster, at: u64, uuid: &str) -> u64 {
     let request = JoinNodeRequest {
+        history: None,
         uuid: uuid.to_owned(),
         region: "eu-1".to_owned(),
         advertise: node_address(cluster),

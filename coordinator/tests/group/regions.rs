@@ -42,6 +42,7 @@ impl Node {
         // Its coordinator accepts connections there.
         let advertise = cluster.running[&at].addresses.grpc.clone();
         let request = JoinNodeRequest {
+            history: None,
             uuid: digit.repeat(32),
             region: region.to_owned(),
             advertise: advertise.clone(),

@@ -6,6 +6,7 @@
 
 mod certificate;
 mod client;
+mod client_verifier;
 mod credentials;
 mod handshake;
 mod public;
@@ -213,6 +214,11 @@ impl Tls {
         self.current.load().certificate.is_early(unix_ms)
     }
 
+    /// Returns the callers whose last connection was refused because their certificate had expired.
+    pub fn expired_callers(&self) -> Vec<Identity> {
+        self.current.load().expired.lock().iter().cloned().collect()
+    }
+
     /// Whether others refuse the certificate.
     pub fn is_revoked(&self) -> bool {
         let current = self.current.load();
@@ -254,11 +260,11 @@ impl Tls {
         }
     }
 
-    /// Uses a newer certificate of the same holder, in PEM with its private key, unless it is valid only later.
+    /// Uses a newer certificate of the same holder, in PEM with its private key, unless it begins more than a lifetime from now.
     pub fn renew(&self, certificate: &str, unix_ms: i64) -> Result<(), TlsError> {
         let authorities = self.authorities();
         let new = Credentials::parse(certificate, certificate, &authorities, None)?;
-        if new.certificate.is_early(unix_ms) {
+        if new.certificate.is_early(new.certificate.time_of_verification(unix_ms)) {
             return Err(TlsError::Early);
         }
         self.replace(Some(certificate), &authorities)

@@ -135,6 +135,7 @@ pub(crate) struct PrefillPeers {
     pub(crate) network: PeerNetwork,
     pub(crate) context: CallContext,
     pub(crate) incarnation: u64,
+    pub(crate) weights: u64,
     pub(crate) prefixes: Vec<v1::PromptPrefix>,
     pub(crate) adapter: Option<v1::ShardAdapter>,
 }

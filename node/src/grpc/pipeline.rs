@@ -37,8 +37,8 @@ impl PipelineService for PipelineGrpcService {
             first.ok_or_else(|| invalid_argument("fence", "the stream is empty; send a fence first"))?;
         let gpus = |gpus: &[_]| self.gpus.first_unavailable(gpus);
 
-        // The first node has checked the gateway's incarnation.
-        let shard = find_shard(&self.shard_table.borrow(), first.fence, 0, gpus)?;
+        // The first node has checked the gateway's incarnation and the weights.
+        let shard = find_shard(&self.shard_table.borrow(), first.fence, 0, 0, gpus)?;
         Ok(Response::new(shard.layers()?.serve(first, batches)))
     }
 }

@@ -35,8 +35,15 @@ pub(super) struct ShardGrpcService {
 }
 
 impl ShardGrpcService {
-    fn shard(&self, fence: Option<v1::Fence>, incarnation: u64) -> Result<Arc<NodeShard>, Status> {
-        find_shard(&self.shard_table.borrow(), fence, incarnation, |gpus| self.gpus.first_unavailable(gpus))
+    fn shard(
+        &self,
+        fence: Option<v1::Fence>,
+        incarnation: u64,
+        weights: u64,
+    ) -> Result<Arc<NodeShard>, Status> {
+        find_shard(&self.shard_table.borrow(), fence, incarnation, weights, |gpus| {
+            self.gpus.first_unavailable(gpus)
+        })
     }
 
     fn begin_request(&self, fence: Option<v1::Fence>) -> OpenRequest {
@@ -82,6 +89,7 @@ impl ShardService for ShardGrpcService {
             network: self.weights.cache.peers.clone(),
             context: context.clone(),
             incarnation: request.incarnation,
+            weights: request.weights,
             prefixes: request.prefixes.clone(),
             adapter: request.adapter.clone(),
         });
@@ -139,7 +147,7 @@ impl ShardService for ShardGrpcService {
     ) -> Result<Response<v1::TokenizeResponse>, Status> {
         let context = CallContext::of(&request)?.clone();
         let request = request.into_inner();
-        let shard = self.shard(request.fence, request.incarnation)?;
+        let shard = self.shard(request.fence, request.incarnation, request.weights)?;
         let with_pieces = request.with_pieces;
 
         let shard = shard.engine()?;
@@ -160,7 +168,7 @@ impl ShardService for ShardGrpcService {
     ) -> Result<Response<Self::EmbedStream>, Status> {
         let CallContext { tenant, deadline, .. } = CallContext::of(&request)?.clone();
         let request = request.into_inner();
-        let shard = self.shard(request.fence, request.incarnation)?;
+        let shard = self.shard(request.fence, request.incarnation, request.weights)?;
 
         let fence = request.fence;
         let is_suspect = request.is_suspect;
@@ -177,7 +185,7 @@ impl ShardService for ShardGrpcService {
     ) -> Result<Response<Self::TranscribeStream>, Status> {
         let CallContext { tenant, deadline, .. } = CallContext::of(&request)?.clone();
         let request = request.into_inner();
-        let shard = self.shard(request.fence, request.incarnation)?;
+        let shard = self.shard(request.fence, request.incarnation, request.weights)?;
         let engine = shard.engine()?;
         let open = self.begin_request(request.fence);
         open.follow(engine.transcribe(request, &tenant, deadline)).map(Response::new)
@@ -194,7 +202,7 @@ impl PrefillService for ShardGrpcService {
     ) -> Result<Response<Self::PrefillStream>, Status> {
         let context = CallContext::of(&request)?.clone();
         let request = request.into_inner();
-        let shard = self.shard(request.fence, request.incarnation)?;
+        let shard = self.shard(request.fence, request.incarnation, request.weights)?;
         let engine = shard.engine()?;
         let open = self.begin_request(request.fence);
         open.follow(engine.prefill(request, &context, &self.weights, self.random.next_u64()).await)

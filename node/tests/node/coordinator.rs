@@ -117,7 +117,12 @@ impl ClusterService for Coordinator {
         &self,
         _: Request<v1::JoinNodeRequest>,
     ) -> Result<Response<v1::JoinNodeResponse>, Status> {
-        Ok(Response::new(v1::JoinNodeResponse { node: 1, epoch: 1, inventory_pending: false }))
+        Ok(Response::new(v1::JoinNodeResponse {
+            incarnation: 0,
+            node: 1,
+            epoch: 1,
+            inventory_pending: false,
+        }))
     }
 
     type WatchNodeStream = ResponseStream<v1::NodePart>;

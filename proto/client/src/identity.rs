@@ -56,6 +56,18 @@ impl Client {
         Ok(self.call(request, CallKind::ReadOnly, call).await?.0)
     }
 
+    /// Gets a certificate for the admin `name`. The client must have a coordinator's certificate. The audit log records `user`.
+    pub async fn recover_admin(
+        &self,
+        request: String,
+        name: String,
+        user: String,
+    ) -> Result<IssuedCertificate, ClientError> {
+        let request = helixflow_proto::v1::RecoverAdminRequest { request, name, user };
+        let call = async |channel, request| IdentityServiceClient::new(channel).recover_admin(request).await;
+        Ok(self.call(request, CallKind::ReadOnly, call).await?.0)
+    }
+
     /// Returns the certificates of the cluster's CAs in PEM; empty if it has none of its own.
     pub async fn authorities(&self) -> Result<String, ClientError> {
         let call = async |channel, request| IdentityServiceClient::new(channel).watch_trust(request).await;

@@ -96,6 +96,18 @@ impl Client {
         // Ids are never reused, so a repetition changes nothing.
         Ok(self.call(RemoveNodeRequest { node }, CallKind::NumberedWrite, call).await?.0.epoch)
     }
+
+    /// Stops the engines of these replicas, which a restored cluster has not adopted, or all such engines if the list is empty. Returns
+    /// the replicas that stop.
+    pub async fn stop_unknown_engines(&self, replicas: Vec<u64>) -> Result<Vec<u64>, ClientError> {
+        let request = helixflow_proto::v1::StopUnknownEnginesRequest { replicas };
+        let call = async |channel, request| {
+            OperationsServiceClient::new(channel).stop_unknown_engines(request).await
+        };
+
+        // A repetition stops nothing else.
+        Ok(self.call(request, CallKind::NumberedWrite, call).await?.0.replicas)
+    }
 }
 
 /// The lines of engine logs.

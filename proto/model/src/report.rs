@@ -247,6 +247,9 @@ pub struct ProcessReport {
     pub started_unix_ms: u64,
     /// The free space in the data directory.
     pub disk_free_bytes: Option<u64>,
+    /// The time by the machine's clock when the report was made; `None` from a node of an earlier release.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub clock_unix_ms: Option<u64>,
 }
 
 /// The engines of one model that have failed on a node after they were ready.

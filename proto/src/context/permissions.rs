@@ -39,7 +39,7 @@ const fn row(service: &'static str, callers: &'static [Caller], methods: &'stati
 }
 
 #[rustfmt::skip]
-const TABLE: [Row; 44] = [
+const TABLE: [Row; 46] = [
     row("helixflow.v1.InferenceService", CLIENTS, &["Generate", "Chat", "Resume", "Tokenize", "CountTokens", "ListModels", "Embed", "Rerank", "Explain"]),
     row("inference.GRPCInferenceService", CLIENTS, &["ModelInfer", "ModelStreamInfer", "ModelReady", "ModelMetadata", "RepositoryIndex"]),
     row("inference.GRPCInferenceService", ANYBODY, &["ServerLive", "ServerReady", "ServerMetadata"]),
@@ -74,6 +74,7 @@ const TABLE: [Row; 44] = [
     ]),
     row("helixflow.v1.OperationsService", &[Operator], &["ListEvents", "ReadLogs", "RemoveNode", "SetPowerBudgets", "ListWeights", "FetchWeights", "PruneWeights"]),
     row("helixflow.v1.OperationsService", &[Operator], &["ListAllBatches", "CancelAnyBatch", "AdoptBatchFiles", "DescribeProcess", "KillEngine", "TestNotifications"]),
+    row("helixflow.v1.OperationsService", &[Operator], &["StopUnknownEngines"]),
     row("helixflow.v1.OperationsService", &[Coordinator], &["DescribeStorage", "DescribeHealth"]),
     row("helixflow.v1.OperationsService", &[Node], &["ListUnreadyModels"]),
     row("helixflow.v1.EngineLogService", &[Coordinator], &["Read"]),
@@ -84,6 +85,7 @@ const TABLE: [Row; 44] = [
     row("helixflow.v1.AuthorityService", ANYBODY, &["ProveAuthorities"]),
     row("helixflow.v1.IdentityService", &[Anonymous, Operator], &["Join", "Enroll"]),
     row("helixflow.v1.IdentityService", HOLDERS_OF_CERTIFICATES, &["Renew", "WatchTrust"]),
+    row("helixflow.v1.IdentityService", &[Coordinator], &["RecoverAdmin"]),
     row("helixflow.v1.IdentityService", &[Operator, Coordinator], &["CreateJoinToken", "DescribeBinary"]),
     row("helixflow.v1.IdentityService", &[Operator], &["ListJoinTokens", "RevokeJoinToken"]),
     row("helixflow.v1.IdentityService", &[Operator], &["RevokeCertificates", "AddAuthority", "CloseCluster", "IssueAccessToken", "RevokeAccessToken"]),

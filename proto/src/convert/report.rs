@@ -307,7 +307,7 @@ convert_structs! {
     FailedAttempts { count, last_error }
     HandoverProgress { pending, warm, cold, tokens, computed_tokens }
     AdapterFailure { error, is_refusal }
-    ProcessReport { started_unix_ms, disk_free_bytes }
+    ProcessReport { started_unix_ms, disk_free_bytes, clock_unix_ms }
     CertificateValidity { from_unix_s, until_unix_s }
 }
 
@@ -361,7 +361,7 @@ mod tests {
     fn report() -> NodeReport {
         NodeReport {
             zone: None,
-            process: ProcessReport { started_unix_ms: 5, disk_free_bytes: Some(6) },
+            process: ProcessReport { started_unix_ms: 5, disk_free_bytes: Some(6), clock_unix_ms: Some(9) },
             crashes: vec![EngineCrashes {
                 model: ModelId::new("m").expect("a valid name"),
                 count: 3,

@@ -59,15 +59,11 @@ impl Stores {
         }
 
         let files = files_with(self.cluster.data_dir(), name);
+        let is_state = |file: &str| ["/log/", "/snapshot", ".backup"].iter().any(|part| file.contains(part));
         let found = [
-            ("Raft", files.contains("/log/") || files.contains("/snapshot")),
+            ("Raft", files.lines().any(is_state)),
             ("records", files.contains(".records")),
-            (
-                "other files",
-                files
-                    .lines()
-                    .any(|file| !["/log/", "/snapshot", ".records"].iter().any(|part| file.contains(part))),
-            ),
+            ("other files", files.lines().any(|file| !is_state(file) && !file.contains(".records"))),
             ("database", self.database.query(&rows)? != "0"),
             ("backups", String::from_utf8_lossy(&blocks).contains(name)),
             ("Redis", self.redis.keys()?.contains(name)),

@@ -163,6 +163,8 @@ fn form(machines: &mut Machines) -> Result<(String, String)> {
     machines.join("third", "coordinator", &first, &["--observer"])?;
     machines.join("node-1", "node", &first, &[])?;
 
+    // Ids follow the order in which nodes start, and the second one is revoked by its id.
+    machines.wait_for("the first node", |status| count(status, "nodes", |_| true) == 1)?;
     let used = machines.join("node-2", "node", &first, &[])?;
     machines.wait_for("three coordinators and two nodes", |status| {
         count(status, "coordinators", |_| true) == 3

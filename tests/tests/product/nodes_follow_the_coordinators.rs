@@ -61,6 +61,7 @@ fn any_port() -> SocketAddr {
 async fn coordinator(id: u64, folder: &Path) -> Result<(Addresses, Running<CoordinatorError>)> {
     let port = || GrpcPort { listen: any_port(), advertise: None };
     let config = CoordinatorConfig {
+        local_backups: false,
         batches: Default::default(),
         cluster: cluster()?,
         id: CoordinatorId(id),

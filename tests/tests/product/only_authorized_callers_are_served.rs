@@ -83,6 +83,7 @@ async fn certificates_of_others_for_other_calls_or_out_of_date_are_refused() -> 
     assert_eq!(refused.map_err(|status| status.code()), Err(Code::PermissionDenied), "an operator's method");
     let mut client = connect(&node, &address)?;
     let claimed = JoinNodeRequest {
+        history: None,
         uuid: "ffeeddccbbaa99887766554433221100".to_owned(),
         region: "local".to_owned(),
         advertise: "127.0.0.1:9".to_owned(),

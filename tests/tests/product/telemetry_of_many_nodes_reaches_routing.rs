@@ -44,6 +44,7 @@ impl Running {
     async fn start(ports: &[SocketAddr], data: &Path) -> Result<Self> {
         let port = |at: usize| GrpcPort { listen: ports[at], advertise: None };
         let config = CoordinatorConfig {
+            local_backups: false,
             batches: Default::default(),
             cluster: ClusterId::new("many")?,
             id: CoordinatorId(1),

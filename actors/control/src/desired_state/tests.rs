@@ -32,6 +32,7 @@ fn desired(incarnation: u64, epoch: u64, shards: &[(u64, u64)]) -> DesiredState 
         incarnation: Incarnation(incarnation),
         epoch: Epoch(epoch),
         shards: shards.iter().map(|(replica, generation)| shard(*replica, *generation)).collect(),
+        unknown: Vec::new(),
     }
 }
 
@@ -126,4 +127,26 @@ proptest! {
             accepted = next;
         }
     }
+}
+
+#[test]
+fn a_shard_with_the_same_fence_and_other_weights_is_replaced() {
+    let (accepted, _) = accept(&AcceptedState::default(), desired(1, 5, &[(1, 1)]));
+    let mut restored = desired(2, 1, &[(1, 1)]);
+    restored.shards[0].spec.sha256 = "f".repeat(64);
+
+    let (_, changes) = accept(&accepted, restored.clone());
+    assert_eq!(changes, [ShardChange::Run(restored.shards.remove(0))]);
+}
+
+#[test]
+fn an_unknown_shard_runs_until_it_is_no_longer_listed() {
+    let (accepted, _) = accept(&AcceptedState::default(), desired(1, 5, &[(1, 1)]));
+    let fence = shard(1, 1).fence();
+
+    let (accepted, changes) = accept(&accepted, DesiredState { unknown: vec![fence], ..desired(2, 1, &[]) });
+    assert_eq!(changes, []);
+
+    let (_, changes) = accept(&accepted, desired(2, 2, &[]));
+    assert_eq!(changes, [ShardChange::Stop(fence)]);
 }

@@ -1,6 +1,6 @@
 //! The machines of a small team, and the models that fill them. Each machine has a coordinator and a node with its number.
 
-use helixflow_client::Client;
+use helixflow_client::{Client, ClientError};
 use helixflow_model::ReplicaShape;
 use helixflow_proto::convert::{model_from_wire, model_to_wire};
 use helixflow_proto::v1::{
@@ -85,7 +85,7 @@ impl Models {
 }
 
 impl SiteModel {
-    pub(super) async fn deploy(self, admin: &Client) {
+    pub(super) async fn deploy(self, admin: &Client) -> Result<(), ClientError> {
         let name = self.name.to_owned();
         let spec = ModelSpec { id: name.clone(), ..model(1) };
         if self.machines > 1 {
@@ -106,11 +106,11 @@ impl SiteModel {
             ..Default::default()
         };
 
-        admin.apply_deployments(request).await.unwrap();
+        admin.apply_deployments(request).await.map(drop)
     }
 
     /// The simulated nodes cannot describe their engine, so a group is added as a version. That has the default priority.
-    async fn add_group(self, mut spec: ModelSpec, admin: &Client) {
+    async fn add_group(self, mut spec: ModelSpec, admin: &Client) -> Result<(), ClientError> {
         let nodes = self.machines;
         spec.memory_bytes *= u64::from(nodes);
 
@@ -121,6 +121,6 @@ impl SiteModel {
         admin
             .add_version(AddModelRequest { model: Some(model), details, ..Default::default() })
             .await
-            .unwrap();
+            .map(drop)
     }
 }

@@ -9,8 +9,10 @@
 //! faults      what happens to them, and which processes can still talk
 //! site        runs a cluster through its faults
 //! invariants  judges the stops and the requests of one fault
+//! disasters   restores backups, and recovers a site while the other one goes on
 //! ```
 
+mod disasters;
 mod faults;
 mod invariants;
 mod layout;

@@ -50,7 +50,7 @@ impl Site {
 
         let models = models.list(layout);
         for model in &models {
-            model.deploy(&world.operator).await;
+            model.deploy(&world.operator).await.unwrap();
         }
 
         let client = |endpoint: &String| {

@@ -4,8 +4,8 @@ use std::path::Path;
 
 use anyhow::Context;
 use helixflow_checkpoints::Store;
-use helixflow_coordinator::CoordinatorConfig;
 use helixflow_coordinator::raft::Backup;
+use helixflow_coordinator::{CoordinatorConfig, local_backups};
 use helixflow_env::Env;
 
 use crate::context::endpoint::{Target, runtime};
@@ -55,9 +55,19 @@ pub(super) fn take(file: &Path, target: &Target) -> anyhow::Result<()> {
     terminal::line(format_args!("{}: {}", file.display(), summary(&backup)))
 }
 
-pub(super) fn list(store: &str, config: &Path, as_json: bool) -> anyhow::Result<()> {
-    let config = CoordinatorConfig::load(Env::real().disk.as_ref(), config).map_err(hide_keys)?;
-    let times = runtime()?.block_on(Store::open(store)?.backups(&config.cluster).times())?;
+pub(super) fn list(store: Option<&str>, config: &Path, as_json: bool) -> anyhow::Result<()> {
+    let disk = Env::real().disk;
+    let config = CoordinatorConfig::load(disk.as_ref(), config).map_err(hide_keys)?;
+
+    let times = if let Some(store) = store {
+        runtime()?.block_on(Store::open(store)?.backups(&config.cluster).times())?
+    } else {
+        let folder = config.data_dir.join(local_backups::FOLDER);
+        let files = local_backups::list(disk.as_ref(), &folder)
+            .with_context(|| format!("reading {}", folder.display()))?;
+        files.iter().map(|file| file.taken_unix_ms).collect()
+    };
+
     let times: Vec<String> = times.into_iter().map(time::format).collect();
     if as_json {
         return terminal::line(serde_json::to_string_pretty(&times)?);

@@ -1,4 +1,4 @@
-//! `helixflow cluster`: bootstrap, backup, restore, and migration to mTLS.
+//! `helixflow cluster`: bootstrap, backup, restore, unknown engines, and migration to mTLS.
 
 mod backups;
 mod found;
@@ -16,6 +16,7 @@ use helixflow_env::certificates::CERTIFICATE_LIFE;
 use helixflow_env::config::expand_path;
 use helixflow_proto::v1::CoordinatorMember;
 
+use crate::commands::deployment::with_upgrade_advice;
 use crate::context::endpoint::Target;
 use crate::output::terminal;
 
@@ -74,10 +75,10 @@ pub(crate) enum Command {
         #[command(flatten)]
         target: Target,
     },
-    /// List the backups of a cluster in an object store
+    /// List the backups of a cluster in an object store, or those that a coordinator keeps
     Backups {
-        /// The object store, such as s3://BUCKET/FOLDER
-        store: String,
+        /// The object store, such as s3://BUCKET/FOLDER [default: the folder `backups` in the coordinator's data_dir]
+        store: Option<String>,
         /// Configuration of a coordinator, which names the cluster
         #[arg(long, value_name = "FILE.toml", value_hint = ValueHint::FilePath, value_parser = expand_path)]
         config: PathBuf,
@@ -87,6 +88,20 @@ pub(crate) enum Command {
     },
     /// Restore a cluster from a backup, with this machine as its first coordinator
     Restore(restore::Args),
+    /// Stop engines that a restored or recovered cluster has found on its nodes, and has not adopted
+    #[command(
+        after_help = "`helixflow status` lists them. To adopt one without a start, apply its deployment instead."
+    )]
+    StopUnknown {
+        /// Their replicas, such as replica-7
+        #[arg(value_name = "REPLICA", value_parser = parse_replica, required_unless_present = "all")]
+        replicas: Vec<u64>,
+        /// Stop all of them
+        #[arg(long, conflicts_with = "replicas")]
+        all: bool,
+        #[command(flatten)]
+        target: Target,
+    },
 }
 
 pub(crate) fn run(command: Command) -> anyhow::Result<ExitCode> {
@@ -102,8 +117,9 @@ pub(crate) fn run(command: Command) -> anyhow::Result<ExitCode> {
         }
         Command::Secure { target } => return secure::run(&target),
         Command::Backup { file, target } => backups::take(&file, &target)?,
-        Command::Backups { store, config, json } => backups::list(&store, &config, json)?,
+        Command::Backups { store, config, json } => backups::list(store.as_deref(), &config, json)?,
         Command::Restore(args) => restore::run(&args)?,
+        Command::StopUnknown { replicas, target, .. } => stop_unknown(replicas, &target)?,
     }
 
     Ok(ExitCode::SUCCESS)
@@ -118,6 +134,22 @@ fn bootstrap(raft: Vec<String>, target: &Target) -> anyhow::Result<()> {
     terminal::line(format_args!(
         "are one cluster now. See its leader with `helixflow coordinator list`, and add nodes with `helixflow node run`."
     ))
+}
+
+fn parse_replica(text: &str) -> Result<u64, &'static str> {
+    let number = text.strip_prefix("replica-").unwrap_or(text);
+    number.parse().map_err(|_| "name a replica as `helixflow status` shows it, for example replica-7")
+}
+
+fn stop_unknown(replicas: Vec<u64>, target: &Target) -> anyhow::Result<()> {
+    let connection = target.open()?;
+    let stopped =
+        connection.wait(connection.client.stop_unknown_engines(replicas)).map_err(with_upgrade_advice)?;
+    if stopped.is_empty() {
+        terminal::message("there is no unknown engine");
+    }
+
+    stopped.iter().try_for_each(|replica| terminal::line(format_args!("replica-{replica} stops")))
 }
 
 /// Prints the next steps after a restore or a recovery.

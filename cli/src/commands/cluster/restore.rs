@@ -7,8 +7,8 @@ use std::time::Duration;
 use anyhow::{Context, bail, ensure};
 use clap::ValueHint;
 use helixflow_checkpoints::{Store, StoreError};
-use helixflow_coordinator::CoordinatorConfig;
 use helixflow_coordinator::raft::{Backup, DisasterRecovery};
+use helixflow_coordinator::{CoordinatorConfig, local_backups};
 use helixflow_env::Env;
 use helixflow_env::certificates::AuthorityFiles;
 use helixflow_env::config::expand_path;
@@ -29,14 +29,14 @@ use crate::output::{terminal, time};
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Like `helixflow init`, it writes this machine's configuration and an admin certificate, unless --config names a \
-        configuration.\nThe restored cluster is a new incarnation: nodes follow it, coordinators of the old incarnation cannot join."
+        configuration.\nThe restored cluster is a new incarnation. Nodes join it with their engines running, once their own coordinators are gone.\nWhile those still have a quorum, the restore is a rehearsal, and takes nothing from them."
 )]
 #[command(group(clap::ArgGroup::new("place").required(true).args(["advertise", "config"])))]
 pub(crate) struct Args {
-    /// Backup file, or an object store such as s3://BUCKET/FOLDER
+    /// Backup file, a coordinator's folder of backups, or an object store such as s3://BUCKET/FOLDER
     #[arg(value_hint = ValueHint::FilePath)]
     file: PathBuf,
-    /// Restore the object store's last backup up to this time: a UTC date or time, or an age such as 2h [default: the
+    /// Restore the last backup of the folder or the object store up to this time: a UTC date or time, or an age such as 2h [default: the
     /// newest]
     #[arg(long, value_name = "TIME", value_parser = time::parse)]
     at: Option<i64>,
@@ -108,12 +108,13 @@ fn restore_machine(env: &Env, args: &Args) -> anyhow::Result<()> {
                 .iter()
                 .map(|authority| authority.certificate.as_str())
                 .collect::<String>(),
-            issued_at: recovery.incarnation.0.saturating_add(state.epoch().0),
+            issued_at: recovery.certificate_number,
             life: Duration::from_millis(authority.certificate_life_ms),
         };
         issuer.issue(env, &Identity::operator("first")?, &[], &certificate)?;
     }
 
+    operator.remember_coordinator(env, cluster.as_str(), &files.config);
     let saved = operator.save(env, cluster.as_str(), std::slice::from_ref(&endpoint))?;
     let nodes = if state.coordinators().values().any(|coordinator| coordinator.grpc == endpoint) {
         "The nodes return by themselves.".to_owned()
@@ -141,6 +142,11 @@ fn restore(env: &Env, config: &CoordinatorConfig, backup: Backup) -> anyhow::Res
     let details = json!({ "taken": taken, "incarnation": recovery.incarnation });
     runtime()?.block_on(record_offline(env, config, "Restore", &details))?;
     terminal::line(format_args!("restored {summary}, as of {taken}"))?;
+    terminal::message(format_args!(
+        "warning: API keys, access tokens and certificates that were revoked after {taken} work again, and tenants that were removed or \
+         erased since are back. Check `helixflow key list` and `helixflow tenant list`, and repeat those changes."
+    ));
+
     Ok(recovery)
 }
 
@@ -149,6 +155,21 @@ fn read(env: &Env, Args { file, at, .. }: &Args, cluster: Option<&ClusterId>) ->
         let cluster = cluster
             .context("name the cluster with --cluster: the store has a folder for each below `backups`")?;
         runtime()?.block_on(download(&store, cluster, *at))?
+    } else if let Ok(files) = local_backups::list(env.disk.as_ref(), file)
+        && env.disk.exists(file)
+    {
+        let chosen = files.iter().rfind(|backup| at.is_none_or(|at| backup.taken_unix_ms <= at));
+        let path = match (chosen, files.first()) {
+            (Some(backup), _) => &backup.path,
+            (None, Some(first)) => {
+                bail!("the oldest backup is from {}: give a later time", time::format(first.taken_unix_ms))
+            }
+            (None, None) => bail!(
+                "{} has no backup: name a file, or the folder `backups` of a coordinator's data_dir",
+                file.display()
+            ),
+        };
+        env.disk.read(path).with_context(|| format!("{} cannot be read", path.display()))?
     } else {
         ensure!(at.is_none(), "a file holds only one backup: omit --at, or name an object store");
         env.disk.read(file).with_context(|| format!("{} cannot be read", file.display()))?

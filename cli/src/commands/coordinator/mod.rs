@@ -1,6 +1,7 @@
 //! `helixflow coordinator`: runs a coordinator and manages the members.
 
 mod add;
+mod changes;
 mod list;
 mod recover;
 
@@ -87,6 +88,18 @@ pub(crate) enum Command {
         #[arg(long)]
         yes: bool,
     },
+    /// List the changes that a stopped coordinator has accepted, and that the recovered cluster lacks
+    #[command(
+        after_help = "Run it on the machine of a coordinator that has stopped because it met a later incarnation. It changes nothing."
+    )]
+    Changes {
+        /// Configuration of that coordinator
+        #[arg(long, value_name = "FILE.toml", value_hint = ValueHint::FilePath, value_parser = expand_path)]
+        config: PathBuf,
+        /// Print JSON; its keys are stable
+        #[arg(long)]
+        json: bool,
+    },
 }
 
 pub(crate) fn run(command: Command, verbose: u8) -> anyhow::Result<ExitCode> {
@@ -102,6 +115,7 @@ pub(crate) fn run(command: Command, verbose: u8) -> anyhow::Result<ExitCode> {
         }
         Command::Prefer { regions, target } => prefer(&regions, &target)?,
         Command::Recover { config, yes, from_survivor: _ } => return recover::run(&config, yes),
+        Command::Changes { config, json } => changes::run(&config, json)?,
     }
 
     Ok(ExitCode::SUCCESS)

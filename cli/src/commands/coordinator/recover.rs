@@ -49,8 +49,8 @@ fn warning(config: &CoordinatorConfig, survivor: &Survivor) -> String {
          Changes of models, placements, tenants and keys after index {last} are lost. If several coordinators survive,\n\
          recover the one with the highest index.\n\
          \n\
-         {us} becomes the only member. Do not restart the others ({others}) with their data: give each a new id and an empty\n\
-         data_dir, then add it. One that starts with old data exits by itself once it reaches {us}.\n\
+         {us} becomes the only member. The others ({others}) stop for good as soon as they reach it, even if they have a quorum,\n\
+         so never try this on a copy. Their nodes then join {us} with their engines running.\n\
          If a majority can still be started, start it instead: then nothing is lost.",
         us = config.id,
         last = survivor.last_index,

@@ -94,6 +94,7 @@ impl Checks {
             fence: Some(candidate.fence.into()),
             data_rank: candidate.rank.index.map(Into::into),
             incarnation: snapshot.incarnation(),
+            weights: snapshot.weights(candidate),
             stream_id: format!("{:016x}", self.dispatch.random.next_u64()),
             render_time_unix_ms: self.env.wall_clock.now_unix_ms(),
             prefill_peers: peers.take(1).collect(),

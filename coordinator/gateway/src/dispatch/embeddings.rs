@@ -165,8 +165,14 @@ impl Dispatch {
         let call = |call: Call<'_>| {
             let fence = Some(call.candidate.fence.into());
             let incarnation = call.snapshot.incarnation();
-            let own =
-                ShardEmbedRequest { fence, incarnation, is_suspect: call.is_suspect, ..Default::default() };
+            let weights = call.snapshot.weights(call.candidate);
+            let own = ShardEmbedRequest {
+                fence,
+                incarnation,
+                weights,
+                is_suspect: call.is_suspect,
+                ..Default::default()
+            };
 
             let node = call.candidate.node;
             let begin = WorkingReplica::begin(&call, tokens, cost);

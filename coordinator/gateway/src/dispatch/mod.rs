@@ -211,7 +211,9 @@ impl Dispatch {
             let fence = Some(candidate.fence.into());
             let incarnation = snapshot.incarnation();
             let chat_settings = snapshot.chat_settings(candidate);
-            let own = ShardTokenizeRequest { fence, incarnation, chat_settings, ..Default::default() };
+            let weights = snapshot.weights(candidate);
+            let own =
+                ShardTokenizeRequest { fence, incarnation, weights, chat_settings, ..Default::default() };
             let node = candidate.node;
             async move {
                 let mut reply = channel.call([request, &own], context).await?;

@@ -97,6 +97,7 @@ impl Dispatch {
             let own = ShardTranscribeRequest {
                 fence,
                 incarnation,
+                weights: call.snapshot.weights(call.candidate),
                 is_suspect: call.is_suspect,
                 ..Default::default()
             };

@@ -263,6 +263,15 @@ impl Snapshot {
         spec.into_iter().flat_map(|spec| self.state.chat_settings(spec)).cloned().map(Into::into).collect()
     }
 
+    /// The identity of the weights that the state expects in a replica, by which its node checks a request. It is 0 for a replica that is
+    /// newer than the state.
+    pub(crate) fn weights(&self, candidate: &Candidate) -> u64 {
+        let replica = self.state.replicas().get(&candidate.fence.replica);
+        let pool = replica.and_then(|replica| self.state.pool(&replica.model));
+
+        pool.map_or(0, |pool| helixflow_model::WeightsId::of(pool.spec).0)
+    }
+
     /// The incarnation of this coordinator's cluster; 0 if it belongs to none.
     pub(crate) fn incarnation(&self) -> u64 {
         self.state.identity().map_or(0, |identity| identity.incarnation.0)

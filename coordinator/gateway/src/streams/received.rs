@@ -87,6 +87,7 @@ impl Dispatch {
             fence: Some(candidate.fence.into()),
             data_rank: candidate.rank.index.map(Into::into),
             incarnation: snapshot.incarnation(),
+            weights: snapshot.weights(candidate),
             cache_salt: cache.salt.for_engines(),
             prefixes: cache.prefix.prefixes().map(Into::into).collect(),
             expected_cached_tokens: hit.cached,

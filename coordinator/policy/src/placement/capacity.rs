@@ -7,7 +7,8 @@ use helixflow_model::{Bytes, Fence, NodeId, NodeInventory, Region, ReplicaId, St
 
 use super::{ElasticDemand, PlacementInputs, gpu_pool::GpuPool};
 use crate::state::{
-    ClusterState, GpuClaim, GpuSet, Heat, ModelKey, Node, Replica, Shard, reserved_host_memory,
+    ClusterState, GpuClaim, GpuSet, Heat, ModelKey, Node, Replica, Shard, UnknownReplica,
+    reserved_host_memory,
 };
 
 /// Load is compared in millionths of a node's memory.
@@ -20,7 +21,7 @@ const HEADROOM_STEP: i32 = 3000;
 pub(super) struct NodeCapacity<'a> {
     pub(super) id: NodeId,
     pub(super) node: &'a Node,
-    /// Whether it may receive replicas: it is live in the state and within its lease.
+    /// Whether it may receive replicas: it is live in the state, within its lease, and has said what it runs.
     pub(super) is_usable: bool,
     /// Whether it was lost several times lately.
     pub(super) is_unsteady: bool,
@@ -142,7 +143,7 @@ impl<'a> FreeCapacity<'a> {
             nodes.push(NodeCapacity {
                 id: *id,
                 node,
-                is_usable: !state.is_lost(node) && observed.live.contains(id),
+                is_usable: !state.is_lost(node) && observed.live.contains(id) && !state.awaits(*id),
                 is_unsteady: observed.unsteady.contains(id),
                 heat: state.effective_heat(*id, node),
                 region: regions.binary_search(&&node.region).unwrap_or(0),
@@ -180,8 +181,27 @@ impl<'a> FreeCapacity<'a> {
             capacity.reserve(&replica.model, &replica.shards);
         }
 
+        for replica in state.unknown_replicas() {
+            capacity.reserve_unknown(replica);
+        }
+
         capacity.allowances = capacity.initial_allowances();
         capacity
+    }
+
+    /// Takes the memory and the GPUs of an engine that the cluster has not adopted. No step of a plan releases them.
+    fn reserve_unknown(&mut self, replica: &UnknownReplica) {
+        for shard in &replica.shards {
+            let Some(index) = self.index_of(shard.node) else { continue };
+            let node = &mut self.nodes[index];
+            let claim = shard.claim(&node.node.inventory);
+            let host_tier =
+                reserved_host_memory(&replica.spec, &node.node.inventory, claim).unwrap_or_default();
+
+            node.committed = node.committed.saturating_add(replica.memory(shard).0);
+            node.host_tiers = node.host_tiers.saturating_add(host_tier.0);
+            node.gpus.add(claim);
+        }
     }
 
     pub(super) fn index_of(&self, id: NodeId) -> Option<usize> {

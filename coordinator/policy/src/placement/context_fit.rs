@@ -168,6 +168,11 @@ impl<'a> Trial<'a> {
     ) -> Self {
         let mut state = state.clone();
 
+        // After a restore, the model must get the context with which it runs already.
+        if let Some(recovery) = state.recovery_mut() {
+            recovery.awaited.clear();
+        }
+
         // Models that wait for the next plan were there first.
         if let Some(command) = plan(&state, observed).into_command() {
             state.apply(state.epoch().0.saturating_add(1), command);
@@ -176,6 +181,10 @@ impl<'a> Trial<'a> {
         let is_replaced =
             |stored: &ModelSpec| stored.id == spec.id && (replaces_versions || stored.sha256 == spec.sha256);
         state.replicas.retain(|_, replica| !state.models.get(&replica.model).is_some_and(is_replaced));
+
+        if let Some(recovery) = state.recovery_mut() {
+            recovery.unknown.retain(|replica| !is_replaced(&replica.spec));
+        }
 
         // No served model has the empty version, so the trial inherits no replicas and no failures.
         let key = ModelKey { id: spec.id.clone(), version: String::new() };

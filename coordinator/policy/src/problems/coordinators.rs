@@ -30,12 +30,14 @@ pub(super) fn problems(inputs: &ProblemInputs<'_>) -> Vec<ClusterProblem> {
     problems.extend(invalid_state(inputs));
     problems.extend(silent_coordinators(inputs));
     problems.extend(failing_backups(inputs));
+    problems.extend(backups_on_one_machine(inputs));
     problems.extend(webhook_problems(inputs));
 
     for (id, health) in inputs.healths() {
         problems.extend(low_disk(id, health));
         problems.extend(slow_disk(inputs, id, health));
         problems.extend(stalled_records(id, health));
+        problems.extend(failing_local_backups(id, health));
     }
 
     problems
@@ -186,6 +188,31 @@ fn failing_backups(inputs: &ProblemInputs<'_>) -> Option<ClusterProblem> {
 
     let next_step = "check the address and the credentials of backups.store";
     Some(ClusterProblem::new(ProblemKind::BackupsFailing, CLUSTER, cause, next_step))
+}
+
+fn failing_local_backups(id: CoordinatorId, health: &CoordinatorHealth) -> Option<ClusterProblem> {
+    let cause = format!(
+        "the last backup in the data_dir of {id} has failed: {}",
+        health.local_backup_error.as_ref()?
+    );
+    Some(ClusterProblem::new(ProblemKind::BackupsFailing, id, cause, "check its disk"))
+}
+
+fn backups_on_one_machine(inputs: &ProblemInputs<'_>) -> Option<ClusterProblem> {
+    let coordinators = inputs.state.coordinators().values();
+    let hosts: BTreeSet<&str> =
+        coordinators.filter_map(|coordinator| Some(coordinator.grpc.rsplit_once(':')?.0)).collect();
+    let host = hosts.first().filter(|_| hosts.len() == 1)?;
+
+    let has_only_local_backups = inputs.healths().next().is_some()
+        && inputs.healths().all(|(_, health)| health.has_only_local_backups);
+    if !has_only_local_backups {
+        return None;
+    }
+
+    let cause = format!("the cluster's state and all its backups are on one machine, {host}");
+    let next_step = "set backups.store in coordinator.toml to an object store or a mounted share, or add a coordinator on another machine";
+    Some(ClusterProblem::new(ProblemKind::BackupsOnOneMachine, CLUSTER, cause, next_step))
 }
 
 fn webhook_problems(inputs: &ProblemInputs<'_>) -> Vec<ClusterProblem> {

@@ -9,7 +9,7 @@ use super::ProblemKind;
 use crate::failover::Advice;
 use crate::power::PowerUsage;
 use crate::routing::TimedReport;
-use crate::state::ClusterState;
+use crate::state::{ClusterState, NodeUuid};
 
 /// Without a quorum for this long, the majority is missing: many times the duration of an election.
 pub const QUORUM_TIMEOUT: Duration = Duration::from_secs(5);
@@ -75,6 +75,14 @@ pub struct CoordinatorHealth {
     pub webhooks: BTreeMap<String, Option<String>>,
     /// The nodes that it hears or reaches only through other coordinators.
     pub relayed_nodes: BTreeSet<NodeId>,
+    /// The present time by its machine's clock, in milliseconds since 1970.
+    pub clock_unix_ms: Option<i64>,
+    /// The nodes that have called it with an expired certificate.
+    pub expired_nodes: BTreeSet<NodeUuid>,
+    /// Whether the only backups that it takes are those in its own data directory.
+    pub has_only_local_backups: bool,
+    /// Why the last of those has failed.
+    pub local_backup_error: Option<String>,
 }
 
 /// Two processes that claim to be one node.

@@ -104,8 +104,32 @@ pub enum ProblemKind {
     /// A coordinator cannot write its usage and audit records, and loses them if it restarts. Next step: check its disk.
     RecordsStalled,
     /// The leader's last scheduled backup has failed. It tries again every 30 s, and this is notified after 15 minutes. Next step: check
-    /// the address and the credentials of `backups.store` on every coordinator.
+    /// the address and the credentials of `backups.store` on every coordinator. If it names a coordinator, the backup in that one's
+    /// `data_dir` has failed: check its disk.
     BackupsFailing,
+    /// Advice. All coordinators run on one machine, and their only backups are there too. If that machine's disk fails, the models, the
+    /// keys and the CA are lost. Next step: set `backups.store` to an object store or a mounted share, or let a coordinator join on
+    /// another machine.
+    BackupsOnOneMachine,
+    /// Advice. The cluster was restored or recovered within the last day, so it may lack the latest changes. After a restore, keys that
+    /// were revoked since the backup work again. Next step: check `helixflow key list`, and apply your deployments again.
+    ClusterRecovered,
+    /// Advice. The cluster was restored while the original was running. It never takes the original's nodes, stores no scheduled backups,
+    /// and sends no notifications. Next step: to replace the original, stop its coordinators, and restore again.
+    RestoreRehearsal,
+    /// A coordinator from before `helixflow coordinator recover` has returned within the last day, and has stopped. It may have accepted
+    /// changes that the cluster lacks, such as a revoked key. Next step: on its machine, run `helixflow coordinator changes --config FILE`,
+    /// and repeat the changes that matter. Then move its data away, and let the machine join again.
+    OldCoordinatorStopped,
+    /// Critical. The cluster was restored and has taken over nodes, but the original's coordinators have returned with a quorum. A restore
+    /// never stops those, so both clusters accept writes. Next step: stop the original's coordinators. Its nodes then join this cluster.
+    SplitCluster,
+    /// A node runs an engine that was started after the backup, or on the other side of a recovery. It keeps its GPUs, but gets no
+    /// requests. Next step: apply its deployment, which adopts it without a start, or stop it with `helixflow cluster stop-unknown replica-7`.
+    UnknownEngine,
+    /// A machine's clock differs by more than 30 s from those of most others. Its records and logs have wrong times, and a machine that
+    /// is days off cannot connect. Next step: check `timedatectl` on that machine, and turn on NTP.
+    ClockSkew,
     /// A certificate of a coordinator or a node, a `public_certificate` or a CA expires soon, or has expired. The warning begins when
     /// less than 30 days and a quarter of its life are left, or 90 days for a CA. With less than 7 days and a tenth, it is critical. Next
     /// step: replace the file of a public or an external certificate, which needs no restart. The cluster renews its own certificates, so
@@ -124,12 +148,18 @@ impl ProblemKind {
     /// Returns the severity of such a problem, unless its rule raises it.
     pub(super) const fn severity(self) -> ProblemSeverity {
         match self {
-            Self::ModelUnavailable | Self::NoQuorum | Self::NotInCluster | Self::InvalidState => {
-                ProblemSeverity::Critical
-            }
-            Self::CacheTooSmall | Self::EvenVoters | Self::QuorumInOneRegion | Self::PlanUnknown => {
-                ProblemSeverity::Info
-            }
+            Self::ModelUnavailable
+            | Self::NoQuorum
+            | Self::NotInCluster
+            | Self::InvalidState
+            | Self::SplitCluster => ProblemSeverity::Critical,
+            Self::CacheTooSmall
+            | Self::EvenVoters
+            | Self::QuorumInOneRegion
+            | Self::PlanUnknown
+            | Self::BackupsOnOneMachine
+            | Self::ClusterRecovered
+            | Self::RestoreRehearsal => ProblemSeverity::Info,
             _ => ProblemSeverity::Warning,
         }
     }

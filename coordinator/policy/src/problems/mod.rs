@@ -10,6 +10,8 @@
 //! problem        one problem                     history    what it remembers of the models
 //! coordinators   rules for Raft, disks, backups  replicas   the condition of each replica
 //! certificates   rules for their dates           monitor    since when a problem lasts, and when it is told
+//! clocks         rules for wrong clocks
+//! recovery       rules for restored clusters
 //! nodes          rules for nodes and regions
 //! availability   rules for outages and stalls
 //! deployments    rules for recorded failures
@@ -19,6 +21,7 @@
 mod availability;
 mod caches;
 mod certificates;
+mod clocks;
 mod coordinators;
 mod deployments;
 mod history;
@@ -27,12 +30,14 @@ mod kind;
 mod monitor;
 mod nodes;
 mod problem;
+mod recovery;
 mod replicas;
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 pub use certificates::certificate_problem;
+pub use clocks::{CLOCK_TOLERANCE, agreed_time};
 pub use history::FleetHistory;
 pub use inputs::{CoordinatorHealth, DuplicateClaim, GroupContact, ProblemInputs, QUORUM_TIMEOUT};
 pub use kind::ProblemKind;
@@ -47,6 +52,8 @@ pub fn find_problems(inputs: &ProblemInputs<'_>, history: &FleetHistory) -> Vec<
     let mut problems = [
         coordinators::problems(inputs),
         certificates::problems(inputs),
+        clocks::problems(inputs),
+        recovery::problems(inputs),
         nodes::problems(inputs),
         availability::problems(inputs, history),
         deployments::problems(inputs),

@@ -12,7 +12,7 @@ pub(super) fn problems(inputs: &ProblemInputs<'_>) -> Vec<ClusterProblem> {
     let mut problems = Vec::new();
 
     for (id, node) in state.nodes() {
-        problems.extend(lost_node(state, *id, node));
+        problems.extend(expired_node(inputs, *id, node).or_else(|| lost_node(state, *id, node)));
 
         if node.health == NodeHealth::Live && inputs.unreachable.contains(id) && !is_drained(state, *id) {
             problems.push(unreachable_node(*id, node));
@@ -44,6 +44,23 @@ fn lost_node(state: &ClusterState, id: NodeId, node: &Node) -> Option<ClusterPro
     let next_step = format!(
         "start it, or run `helixflow node remove {id}` if it is gone for good. Its models wait five minutes or more before they \
          displace others, unless you run `helixflow node drain {id} --force`"
+    );
+    Some(ClusterProblem::of_node(ProblemKind::NodeLost, id, cause, next_step))
+}
+
+/// Describes a node that is lost because coordinators refuse its certificate.
+fn expired_node(inputs: &ProblemInputs<'_>, id: NodeId, node: &Node) -> Option<ClusterProblem> {
+    let (witness, _) = inputs.healths().find(|(_, health)| health.expired_nodes.contains(&node.uuid))?;
+    let coordinator =
+        inputs.state.coordinators().get(&witness).filter(|_| node.health == NodeHealth::Lost)?;
+
+    let cause = format!(
+        "{id} at {} is lost, because its certificate has expired; its engines keep running",
+        node.advertise
+    );
+    let next_step = format!(
+        "get a token with `helixflow token create --role node`, and run `helixflow join {} --token TOKEN` on its machine",
+        coordinator.grpc
     );
     Some(ClusterProblem::of_node(ProblemKind::NodeLost, id, cause, next_step))
 }

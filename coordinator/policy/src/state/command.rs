@@ -369,6 +369,19 @@ pub enum Command {
         /// The change.
         change: Box<super::PeopleChange>,
     },
+    /// Records what a restored or recovered cluster has learned about the earlier incarnation.
+    ChangeRecovery {
+        /// The change.
+        change: Box<super::RecoveryChange>,
+    },
+    /// A command that a coordinator has derived from its own observations. It is refused in any later term, whose leader may have
+    /// observed something else.
+    Decision {
+        /// The Raft term of the observations.
+        term: u64,
+        /// The command.
+        command: Box<Command>,
+    },
     /// Refuses everybody without a certificate in a cluster that was open.
     CloseCluster,
     /// Sets where, and by which coordinators, the requests of a tenant are served.
@@ -564,6 +577,8 @@ pub enum MoveReason {
         /// The lost node.
         node: NodeId,
     },
+    /// An earlier incarnation of the cluster has started it.
+    Adopted,
 }
 
 impl fmt::Display for MoveReason {
@@ -580,6 +595,7 @@ impl fmt::Display for MoveReason {
             Self::NoPrefill => {
                 f.write_str("its model cannot answer without a prefill replica, which needs its place")
             }
+            Self::Adopted => f.write_str("it was running already"),
             Self::NoDecoder => f.write_str("its zone has no decode replica"),
             Self::GroupRestarted => f.write_str("a member has ended, so all start again"),
             Self::Preempted => f.write_str("a model with a higher priority needs its place"),

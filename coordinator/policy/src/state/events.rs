@@ -66,7 +66,7 @@ impl HandoverRecord {
 }
 
 impl ClusterEvent {
-    fn new(reason: &str, message: String) -> Self {
+    pub(super) fn new(reason: &str, message: String) -> Self {
         Self {
             time: UnixMillis(0),
             is_warning: false,
@@ -77,15 +77,15 @@ impl ClusterEvent {
         }
     }
 
-    fn of_node(reason: &str, node: NodeId, predicate: &str) -> Self {
+    pub(super) fn of_node(reason: &str, node: NodeId, predicate: &str) -> Self {
         Self { nodes: vec![node], ..Self::new(reason, format!("{node} {predicate}")) }
     }
 
-    fn of_model(reason: &str, model: &ModelId, message: String) -> Self {
+    pub(super) fn of_model(reason: &str, model: &ModelId, message: String) -> Self {
         Self { model: Some(model.clone()), ..Self::new(reason, message) }
     }
 
-    fn warning_if(self, is_warning: bool) -> Self {
+    pub(super) fn warning_if(self, is_warning: bool) -> Self {
         Self { is_warning, ..self }
     }
 }
@@ -110,8 +110,16 @@ impl ClusterState {
 
         for event in events {
             let serial = self.events.last().map_or(1, |(last, _)| last.saturating_add(1));
-            self.events.insert_mut(serial, ClusterEvent { time: self.clock, ..event });
-            self.events.remove_mut(&serial.saturating_sub(MAX_EVENTS as u64));
+            self.insert_event(serial, event);
+        }
+    }
+
+    pub(super) fn insert_event(&mut self, serial: u64, event: ClusterEvent) {
+        self.events.insert_mut(serial, ClusterEvent { time: self.clock, ..event });
+
+        let oldest = self.events.first().map(|(oldest, _)| *oldest);
+        if let Some(oldest) = oldest.filter(|_| self.events.size() > MAX_EVENTS) {
+            self.events.remove_mut(&oldest);
         }
     }
 

@@ -40,6 +40,7 @@ impl ClusterState {
             | MoveReason::Superseded
             | MoveReason::Evicted { .. }
             | MoveReason::Yielded { .. }
+            | MoveReason::Adopted
             | MoveReason::NoDecoder
             | MoveReason::NoPrefill => StopEvidence::Order,
         })

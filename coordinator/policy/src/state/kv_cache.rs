@@ -95,9 +95,12 @@ impl ClusterState {
     /// Returns a node's disk quota for each pool, which its versions share. A node that an erasure would not ask may keep nothing.
     pub fn disk_tier_quotas(&self, node: NodeId) -> BTreeMap<String, u64> {
         let mut quotas = BTreeMap::<String, u64>::new();
-        for pool in self.pools().take_while(|_| self.kv_cache.disks.contains(&node)) {
-            if let Some(Bytes(quota)) = pool.spec.disk_tier() {
-                let largest = quotas.entry(pool.key.id.to_string()).or_default();
+        let unknown = self.unknown_replicas().iter().map(|replica| &replica.spec);
+        let specs = self.pools().map(|pool| pool.spec).chain(unknown);
+
+        for spec in specs.take_while(|_| self.kv_cache.disks.contains(&node)) {
+            if let Some(Bytes(quota)) = spec.disk_tier() {
+                let largest = quotas.entry(spec.id.to_string()).or_default();
                 *largest = quota.max(*largest);
             }
         }

@@ -44,7 +44,8 @@ pub(super) const SCALED_ROLLOUTS: FeatureLevel = RELEASE_0_1_4;
 const RELEASE_0_1_5: FeatureLevel = FeatureLevel(12);
 /// Further pools are stored apart from the versions.
 pub(super) const POOLS: FeatureLevel = RELEASE_0_1_5;
-/// The level of release 0.1.6: recipes say how their models read chats, the state has a log of problems, and stops name their evidence.
+/// The level of release 0.1.6: recipes say how their models read chats, the state has a log of problems, stops name their evidence,
+/// decisions name their term, the clock can be set back, and a restored cluster adopts engines.
 const RELEASE_0_1_6: FeatureLevel = FeatureLevel(13);
 
 impl Command {
@@ -59,7 +60,8 @@ impl Command {
                 .map(|settings| level_of_settings(settings))
                 .fold(level_of_spec(spec), Ord::max),
             Self::SetRecipe { recipe: Some(recipe), .. } if !recipe.chat.is_empty() => RELEASE_0_1_6,
-            Self::RecordProblems { .. } => RELEASE_0_1_6,
+            Self::RecordProblems { .. } | Self::ChangeRecovery { .. } => RELEASE_0_1_6,
+            Self::Decision { command, .. } => command.level().max(RELEASE_0_1_6),
             Self::SetRecipe { .. }
             | Self::BlockRequest { .. }
             | Self::RecordAdapter { .. }
@@ -253,6 +255,16 @@ impl ClusterState {
 
     /// Whether every coordinator can store the log of problems.
     pub fn stores_problems(&self) -> bool {
+        self.feature_level() >= RELEASE_0_1_6
+    }
+
+    /// Whether every coordinator refuses decisions of earlier terms.
+    pub fn fences_decisions(&self) -> bool {
+        self.feature_level() >= RELEASE_0_1_6
+    }
+
+    /// Whether every coordinator sets the state's clock back.
+    pub(super) fn corrects_clock(&self) -> bool {
         self.feature_level() >= RELEASE_0_1_6
     }
 

@@ -38,7 +38,8 @@ impl ClusterState {
     ) -> Result<CommandOutcome, CommandRefusal> {
         check_address(&advertise)?;
         let Some(id) = self.node_by_uuid(uuid).map(|(id, _)| id) else {
-            return self.admit_node(uuid, region, advertise, capacity);
+            let node = self.admit_node(None, uuid, region, advertise, capacity)?;
+            return Ok(CommandOutcome::Joined { node });
         };
 
         if let Some(node) = self.nodes.get_mut(&id) {
@@ -57,17 +58,19 @@ impl ClusterState {
         Ok(CommandOutcome::Joined { node: id })
     }
 
-    fn admit_node(
+    /// Adds a node, under the next id unless it has one.
+    pub(super) fn admit_node(
         &mut self,
+        id: Option<NodeId>,
         uuid: NodeUuid,
         region: Region,
         advertise: String,
         capacity: Capacity,
-    ) -> Result<CommandOutcome, CommandRefusal> {
+    ) -> Result<NodeId, CommandRefusal> {
         check_limit(self.nodes.len(), MAX_NODES, Resource::Nodes)?;
-        let number = next_number(self.last_node, Resource::Nodes)?;
+        let number = id.map_or_else(|| next_number(self.last_node, Resource::Nodes), |id| Ok(id.0))?;
         let epoch = self.mark_changed();
-        self.last_node = number;
+        self.last_node = self.last_node.max(number);
 
         let node = Node {
             uuid,
@@ -82,7 +85,7 @@ impl ClusterState {
             inventory: Arc::default(),
         };
         self.nodes.insert(NodeId(number), node);
-        Ok(CommandOutcome::Joined { node: NodeId(number) })
+        Ok(NodeId(number))
     }
 
     /// Removes the newest replicas of a node that rejoined with less memory, until the others fit.
@@ -135,6 +138,10 @@ impl ClusterState {
         self.nodes.remove(&id);
         self.replicas.retain(|_, replica| !replica.runs_on(id));
         self.settings.nodes.remove(&id);
+
+        if let Some(recovery) = self.recovery_mut() {
+            recovery.awaited.remove(&id);
+        }
 
         self.power.shares.remove(&id);
         self.kv_cache.disks.remove(&id);

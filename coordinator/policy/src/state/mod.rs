@@ -6,8 +6,10 @@
 
 mod access_tokens;
 mod adapters;
+mod admin_changes;
 mod batches;
 mod blocked_requests;
+mod clock;
 mod command;
 mod coordinators;
 mod deployment;
@@ -34,6 +36,7 @@ mod proposal;
 mod quotas;
 mod recipes;
 mod records;
+mod recovery;
 mod regions;
 mod scaling;
 mod sessions;
@@ -42,6 +45,7 @@ mod standby;
 mod stream_keys;
 mod tenants;
 mod trust;
+mod unknown_replicas;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -96,6 +100,7 @@ pub use records::{
     Capacity, ClusterIdentity, Coordinator, InvalidNodeUuid, ModelKey, Node, NodeHealth, NodeUuid, Replica,
     Shard, Voting,
 };
+pub use recovery::{Fork, RecoveryChange, RecoveryKind, RecoveryRecord, RecoveryStart, Succession};
 pub use regions::RegionRecord;
 pub use scaling::{ScalingRecord, ScalingStep, replicas_after_change};
 pub use sessions::{CompletedWrite, SESSION_TTL, WriterSession};
@@ -104,6 +109,7 @@ pub use stream_keys::{StreamKey, StreamSecret};
 use tenants::KeyTable;
 pub use tenants::{Key, KeyDigest, NOBODY, Tenant};
 pub use trust::{Authority, ClusterTrust, JoinToken, PrivateKey};
+pub use unknown_replicas::{UnknownReplica, UnknownShard};
 
 /// An ordered map whose copies share their common entries, serialized like a `BTreeMap`.
 ///
@@ -137,6 +143,27 @@ mod shared {
     }
 }
 
+/// Serializes an optional `Arc` as its value.
+mod shared_option {
+    use std::sync::Arc;
+
+    use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+    #[expect(clippy::ref_option, reason = "serde passes a reference to the field")]
+    pub(super) fn serialize<T: Serialize, S: Serializer>(
+        value: &Option<Arc<T>>,
+        to: S,
+    ) -> Result<S::Ok, S::Error> {
+        value.as_deref().serialize(to)
+    }
+
+    pub(super) fn deserialize<'de, T: Deserialize<'de>, D: Deserializer<'de>>(
+        from: D,
+    ) -> Result<Option<Arc<T>>, D::Error> {
+        Ok(Option::deserialize(from)?.map(Arc::new))
+    }
+}
+
 /// The state of the cluster after the applied log; the default is a cluster before its bootstrap.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 // `legacy::pools` implements the traits with the derived functions.
@@ -167,7 +194,7 @@ pub struct ClusterState {
     /// The preferred regions of the leader, the most preferred one first.
     pub(crate) leader_regions: Vec<Region>,
     pub(crate) sessions: SharedMap<SessionId, WriterSession>,
-    /// The latest timestamp of an entry.
+    /// The time by the leader's clock, as of the last entry.
     pub(crate) clock: UnixMillis,
     pub(crate) settings: OperatorSettings,
     /// The newest first.
@@ -200,9 +227,22 @@ pub struct ClusterState {
     sign_ins: SharedMap<KeyDigest, SignIn>,
     #[serde(default, with = "shared", skip_serializing_if = "ProblemLog::is_unused")]
     problem_log: Arc<ProblemLog>,
+    #[serde(default, with = "shared_option", skip_serializing_if = "Option::is_none")]
+    recovery: Option<Arc<RecoveryRecord>>,
 }
 
 impl ClusterState {
+    /// Applies an entry of the Raft log like [`Self::apply`], but refuses a decision that was made in another term than the entry's.
+    pub fn apply_in_term(&mut self, index: u64, term: u64, proposal: Proposal) -> CommandOutcome {
+        match proposal.command {
+            Command::Decision { term: decided, .. } if decided != term => {
+                self.epoch = self.epoch.max(Epoch(index));
+                CommandOutcome::Refused { reason: CommandRefusal::OtherTerm { decided, term } }
+            }
+            _ => self.apply(index, proposal),
+        }
+    }
+
     /// Applies the write at log index `index`.
     ///
     /// A refused command changes only [`Self::epoch`], the clock and the last write of its session. An index at or
@@ -216,7 +256,7 @@ impl ClusterState {
 
         let Proposal { stamp, write, command } = proposal.into();
         self.epoch = Epoch(index);
-        self.clock = self.clock.max(stamp);
+        self.advance_clock(stamp);
         match write {
             Some(write) => self.apply_once(write, command),
             None => self.apply_command(command),
@@ -239,6 +279,10 @@ impl ClusterState {
 
         if matches!(outcome, CommandOutcome::Applied | CommandOutcome::Joined { .. }) {
             self.record_events(events);
+        }
+
+        if self.changed == self.epoch {
+            self.adopt_unknown_replicas();
         }
 
         outcome
@@ -308,6 +352,8 @@ impl ClusterState {
                 Ok(self.block_request(request.map(|boxed| *boxed), now))
             }
             Command::ChangePeople { change } => self.change_people(*change),
+            Command::ChangeRecovery { change } => self.change_recovery(*change),
+            Command::Decision { command, .. } => Ok(self.apply_command(*command)),
             Command::CloseCluster => self.close_cluster(),
             Command::RestrictTenant { tenant, settings } => self.restrict_tenant(tenant, settings),
             Command::AddSigningKey { key, after } => self.add_signing_key(key, after),

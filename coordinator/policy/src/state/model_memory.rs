@@ -17,7 +17,7 @@ pub struct ModelMemory {
 }
 
 impl ModelMemory {
-    fn new(spec: &ModelSpec, settings: &VersionSettings) -> Self {
+    pub(super) fn new(spec: &ModelSpec, settings: &VersionSettings) -> Self {
         if spec.parallelism.is_some() {
             return Self { layers: spec.layers, in_layers: spec.node_memory(), outside: Bytes(0) };
         }

@@ -44,6 +44,20 @@ impl ClusterState {
         self.mark_changed();
         Ok(CommandOutcome::Applied)
     }
+
+    /// Adds a replica that runs already, in place of any record with its id. It has to pass the same checks as a new one.
+    pub(super) fn insert_replica(&mut self, id: ReplicaId, replica: Replica) -> Result<(), CommandRefusal> {
+        let mut draft = Draft::of(self);
+        if let Some(outdated) = self.replicas.get(&id) {
+            draft.remove(Fence { replica: id, generation: outdated.generation })?;
+        }
+
+        check_limit(draft.replicas.len(), MAX_REPLICAS, Resource::Replicas)?;
+        draft.reserve(&replica.model, &replica.shards)?;
+
+        self.replicas.insert(id, replica);
+        Ok(())
+    }
 }
 
 /// The replicas after the moves so far.
@@ -140,6 +154,12 @@ impl<'a> Draft<'a> {
         reason: MoveReason,
     ) -> Result<(), CommandRefusal> {
         let Replica { generation, model, .. } = self.remove(fence)?;
+
+        // The earlier incarnation may have used the next generation for another move.
+        if self.state.is_of_earlier_incarnation(fence.replica) {
+            return self.place(model, shards, reason);
+        }
+
         let generation = Generation(next_number(generation.0, Resource::Generations)?);
         self.reserve(&model, &shards)?;
         let placed = self.state.epoch;

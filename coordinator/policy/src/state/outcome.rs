@@ -138,6 +138,20 @@ pub enum CommandRefusal {
         /// When it changed.
         since: Epoch,
     },
+    /// A decision has reached the log of a later leader.
+    #[error("the decision was made in term {decided}, and has arrived in term {term}: decide again")]
+    OtherTerm {
+        /// The term in which it was made.
+        decided: u64,
+        /// The term of its entry.
+        term: u64,
+    },
+    /// A restored cluster that has seen the original alive takes none of its nodes.
+    #[error(
+        "this cluster was restored while the original was running, so it is a rehearsal and takes none of its nodes. To replace the \
+         original, stop its coordinators, and restore again"
+    )]
+    Rehearsal,
     /// The state changed since the plan was made.
     #[error("the plan is based on {based_on}, but the state changed at {changed}: plan again")]
     PlanStale {

@@ -10,7 +10,7 @@ use super::Command;
 /// A write, as the log holds it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Proposal {
-    /// The leader's wall-clock time when it appended the write. The state's own clock is the latest of them.
+    /// The leader's wall-clock time when it appended the write. The state's own clock follows it.
     pub stamp: UnixMillis,
     /// Its number within a session. Without one, a repetition is applied again.
     pub write: Option<WriteId>,

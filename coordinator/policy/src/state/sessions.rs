@@ -4,7 +4,7 @@
 //! number is refused. A write of an unknown or expired session is refused as well, because it is unknown whether it
 //! was applied before. An id is the log index that opened the session, so the id of an expired one is never reused.
 //!
-//! Time is the latest timestamp that a leader put into an entry. A leader whose clock is far ahead expires sessions
+//! Time is the state's clock, which follows the leader's. A leader whose clock is far ahead expires sessions
 //! early: their writers are refused and open new ones, but nothing is applied twice.
 
 use std::time::Duration;
@@ -54,6 +54,13 @@ impl ClusterState {
         let session = SessionId(self.epoch.0);
         self.sessions.insert_mut(session, WriterSession { last_used: now, last_write: None });
         Ok(CommandOutcome::Opened { session })
+    }
+
+    /// Keeps the sessions that were open by the clock `before`, and lets their time run from `now`.
+    pub(super) fn set_sessions_back(&mut self, before: UnixMillis, now: UnixMillis) {
+        let open = self.sessions.iter().filter(|(_, session)| session.is_open(before));
+        self.sessions =
+            open.map(|(id, session)| (*id, WriterSession { last_used: now, ..session.clone() })).collect();
     }
 
     /// Applies a session's write, unless it was applied before.

@@ -39,6 +39,7 @@ mod prefill;
 mod problems;
 mod quotas;
 mod recipes;
+mod recovery;
 mod regions;
 mod regressions;
 mod relief;

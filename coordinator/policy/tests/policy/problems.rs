@@ -383,6 +383,53 @@ fn a_problem_that_becomes_critical_is_told_again() {
 }
 
 #[test]
+fn the_machine_with_the_wrong_clock_is_named() {
+    let mut watched = Watched::serving(3, settings("1", 1, 1));
+    let now = 1_799_000_000_000;
+    watched.health.clock_unix_ms = Some(now);
+    watched.change_report = Box::new(move |report| {
+        let offset = if report.node == NodeId(2) { -6 * 3_600_000 } else { 2000 };
+        report.process.clock_unix_ms = Some((now + offset).cast_unsigned());
+    });
+    watched.assert_listed("warning ClockSkew: the clock of node-2 at");
+    assert!(watched.listed()[0].contains("is 6 h behind"), "{:?}", watched.listed());
+
+    watched.health.clock_unix_ms = Some(now + 3_600_000);
+    assert!(watched.listed()[0].contains("coordinator-1"), "{:?}", watched.listed());
+}
+
+#[test]
+fn a_node_with_an_expired_certificate_is_told_how_to_return() {
+    let mut watched = Watched::serving(2, settings("1", 1, 1));
+    watched.health.expired_nodes = [watched.fleet.state.nodes()[&NodeId(2)].uuid].into();
+    set_health(&mut watched.fleet.state, 2, NodeHealth::Lost);
+
+    let listed = watched.listed().concat();
+    assert!(
+        listed.contains("its certificate has expired") && listed.contains("`helixflow join "),
+        "{listed}"
+    );
+}
+
+#[test]
+fn an_unknown_engine_is_listed_with_the_model_that_waits_for_its_gpus() {
+    let mut watched = Watched::serving(1, settings("1", 1, 1));
+    let backup = watched.fleet.state.clone();
+    watched.command(Command::ApplyDeployments { changes: BTreeMap::new(), remove: [model("m")].into() });
+    watched.fleet.deploy("other", settings("1", 1, 1));
+    watched.run(60);
+
+    let lost = std::mem::replace(&mut watched.fleet.state, crate::recovery::restore(&backup));
+    crate::recovery::take_over(&mut watched.fleet.state, &lost, 1);
+    watched.fleet.engines.clear();
+
+    let listed = watched.listed().concat();
+    let expected = "replica-2 of other, version 1, runs on node-1 but gets no requests, because the cluster does not know that model; \
+        waiting for its GPUs: m";
+    assert!(listed.contains(expected), "{listed}");
+}
+
+#[test]
 fn a_voter_without_the_webhook_of_another_is_a_problem() {
     let watched = Watched::serving(1, settings("1", 1, 1));
     let mut inputs = watched.inputs();

@@ -10,8 +10,8 @@ use helixflow_model::{
 use helixflow_policy::state::{
     BatchChange, BlockedRequest, Capacity, ClusterState, Command, CommandOutcome, Consumer, Coordinator,
     FEATURE_LEVEL, HandoverRecord, Heat, JoinToken, Key, KeyDigest, ModelKey, Month, Move, MoveReason,
-    NodeHealth, NodeUuid, PrivateKey, Quota, Shard, StreamSecret, TenantQuotas, TenantSettings, Traffic,
-    Upload, VersionSettings, Voting,
+    NodeHealth, NodeUuid, PrivateKey, Quota, RecoveryChange, Shard, StreamSecret, TenantQuotas,
+    TenantSettings, Traffic, Upload, VersionSettings, Voting,
 };
 use proptest::prelude::*;
 
@@ -381,10 +381,32 @@ fn any_rule_for_tenants() -> impl Strategy<Value = Command> {
 }
 
 /// Any command; most of them are almost valid.
+fn any_recovery_change() -> impl Strategy<Value = RecoveryChange> {
+    prop_oneof![
+        (0..=FEW)
+            .prop_map(|node| RecoveryChange::TakeOverNode { node: NodeId(node), running: Some(Vec::new()) }),
+        (0..=FEW).prop_map(|id| RecoveryChange::RecordStop { coordinator: CoordinatorId(id) }),
+        (0..=FEW).prop_map(|id| RecoveryChange::RecordRival { coordinator: Some(CoordinatorId(id)) }),
+        (0..=FEW).prop_map(|id| RecoveryChange::StopUnknown { replicas: [ReplicaId(id)].into() }),
+        (0..=FEW, 0..=FEW, any_region(), any_address()).prop_map(|(node, uuid, region, advertise)| {
+            let capacity = Capacity { gpus: 1, memory: Bytes(20) };
+            RecoveryChange::AdmitNode {
+                node: NodeId(node),
+                uuid: NodeUuid(uuid.into()),
+                region,
+                advertise,
+                capacity,
+            }
+        }),
+    ]
+}
+
 pub(crate) fn any_command() -> impl Strategy<Value = Command> {
     prop_oneof![
         2 => any_change_of_trust(),
         1 => Just(bootstrap()),
+        1 => any_recovery_change().prop_map(|change| Command::ChangeRecovery { change: Box::new(change) }),
+        1 => (0..3_u64, any_setting()).prop_map(|(term, command)| Command::Decision { term, command: Box::new(command) }),
         1 => (0..3_u64, any_region(), any_address()).prop_map(|(id, region, grpc)| Command::RegisterCoordinator {
             id: CoordinatorId(id),
             coordinator: Coordinator { region, raft: grpc.clone(), grpc, level: FEATURE_LEVEL },

@@ -42,6 +42,19 @@ impl Certificate {
         unix_ms < self.valid.0
     }
 
+    /// Returns the time at which to verify it. A clock that is behind, or an issuer's that was ahead, must not cut a machine off, so a
+    /// certificate counts as begun for up to one lifetime before its beginning. Its end is never moved.
+    pub(super) const fn time_of_verification(&self, unix_ms: i64) -> i64 {
+        let (from, until) = self.valid;
+        let earliest = from.saturating_sub(until.saturating_sub(from));
+
+        if earliest <= unix_ms && unix_ms < from { from } else { unix_ms }
+    }
+
+    pub(super) const fn end_unix_ms(&self) -> i64 {
+        self.valid.1
+    }
+
     pub(super) const fn has_ended(&self, unix_ms: i64) -> bool {
         unix_ms > self.valid.1
     }

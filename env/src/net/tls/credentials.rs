@@ -1,11 +1,13 @@
 //! mTLS credentials: loads a private key, its certificate and the trusted CAs, and builds the client and server
 //! configurations.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use helixflow_base::ClusterId;
+use helixflow_base::{ClusterId, Identity};
+use parking_lot::Mutex;
 use pem::Pem;
 use rustls::crypto::{CryptoProvider, ring};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -16,6 +18,7 @@ use x509_parser::parse_x509_certificate;
 
 use super::TlsConfig;
 use super::certificate::Certificate;
+use super::client_verifier::ClientVerifier;
 use super::public::ByName;
 use super::verifier::{ServerVerifier, Trusted};
 use crate::Disk;
@@ -91,6 +94,8 @@ pub(super) struct Credentials {
     pub(super) public: Option<String>,
     pub(super) server: Arc<ServerConfig>,
     pub(super) client: Arc<ClientConfig>,
+    /// The callers that `server` has refused because their certificates had expired.
+    pub(super) expired: Arc<Mutex<BTreeSet<Identity>>>,
 }
 
 impl PartialEq for Credentials {
@@ -154,8 +159,10 @@ impl Credentials {
             public: public.as_deref().map(|text| certified_key(text, &provider).map(Arc::new)).transpose()?,
         };
 
+        let expired = Arc::default();
         Ok(Self {
-            server: Arc::new(server(&provider, &trusted, certificates)?),
+            server: Arc::new(server(&provider, &trusted, certificates, Arc::clone(&expired))?),
+            expired,
             client: Arc::new(client(&provider, trusted, chain_der, private, &cluster)?),
             own: pem::encode_many(&own),
             authorities: pem::encode_many(&roots),
@@ -202,10 +209,11 @@ fn server(
     provider: &Arc<CryptoProvider>,
     roots: &Arc<RootCertStore>,
     certificates: ByName,
+    expired: Arc<Mutex<BTreeSet<Identity>>>,
 ) -> Result<ServerConfig, TlsError> {
     // Clients may show an API key instead.
     let verifier = WebPkiClientVerifier::builder_with_provider(Arc::clone(roots), Arc::clone(provider));
-    let verifier = verifier.allow_unauthenticated().build()?;
+    let verifier = Arc::new(ClientVerifier { chain: verifier.allow_unauthenticated().build()?, expired });
     let config =
         ServerConfig::builder_with_provider(Arc::clone(provider)).with_safe_default_protocol_versions()?;
     let mut config = config.with_client_cert_verifier(verifier).with_cert_resolver(Arc::new(certificates));

@@ -356,3 +356,54 @@ async fn a_certificate_that_another_program_renews_is_read_again() {
         assert_eq!(tls.identity(), expected);
     }
 }
+
+/// Returns an environment whose certificate is valid for a week from so many hours after now.
+fn with_certificate_from(
+    hours: i64,
+    authority: &Authority,
+    env: &Env,
+    identity: &Identity,
+) -> (Env, Arc<Tls>) {
+    let Authority(cluster, files) = authority;
+    let subject = Subject { cluster, identity, hosts: &[], issued_at: 1, life: Duration::from_hours(7 * 24) };
+    let begins = SystemClock.now_unix_ms() + hours * 3_600_000;
+    let own = CertificateAuthority::open(files).and_then(|open| open.issue_with_key(&subject, begins, 7));
+
+    let path = PathBuf::from(format!("/{identity}.pem"));
+    let text = format!("{}{}", own.expect("a certificate"), files.certificate);
+    env.disk.write_durably(&path, text.as_bytes()).expect("a write");
+
+    let tls = Tls::open(TlsConfig::new(path), Arc::clone(&env.disk)).expect("a certificate that can be used");
+    (env.clone().with_tls(Arc::clone(&tls)), tls)
+}
+
+#[tokio::test]
+async fn a_certificate_that_begins_in_some_hours_is_accepted_by_both_ends() {
+    let env = Env::simulated(1);
+    let alpha = Authority::new("alpha");
+
+    for (hours, is_accepted) in [(6, true), (30 * 24, false)] {
+        let (server, _) = with_certificate_from(hours, &alpha, &env, &coordinator());
+        let (client, _) = with_certificate_from(hours, &alpha, &env, &node());
+        assert_eq!(
+            connect(&server, &client, &ExpectedServer::Member).await.is_ok(),
+            is_accepted,
+            "{hours} h"
+        );
+    }
+}
+
+#[tokio::test]
+async fn an_expired_certificate_is_refused_and_remembered_unless_it_is_forged() {
+    let env = Env::simulated(1);
+    let alpha = Authority::new("alpha");
+    let (server, server_tls) = alpha.issue(&env, &coordinator(), 1);
+
+    for (issuer, expected) in [(&Authority::new("alpha"), Vec::new()), (&alpha, vec![node()])] {
+        let (client, tls) = with_certificate_from(-8 * 24, issuer, &env, &node());
+        tls.replace(None, &alpha.1.certificate).expect("the cluster's CA");
+
+        assert!(connect(&server, &client, &ExpectedServer::Member).await.is_err());
+        assert_eq!(server_tls.expired_callers(), expected);
+    }
+}

@@ -11,6 +11,7 @@ use rustls::server::ParsedCertificate;
 use rustls::{CertificateError, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
 
 use super::certificate::Certificate;
+use super::client_verifier::time_of_verification;
 use crate::certificates::fingerprint;
 
 /// Which servers are right.
@@ -42,6 +43,9 @@ impl ServerCertVerifier for ServerVerifier {
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         let holder = Certificate::read(end_entity);
+        let verified_at =
+            holder.as_ref().map_or(now, |(_, certificate)| time_of_verification(certificate, now));
+
         let (roots, is_right) = match &self.trusted {
             // An operator's certificate may not serve.
             Trusted::Members(roots, cluster) => {
@@ -73,7 +77,7 @@ impl ServerCertVerifier for ServerVerifier {
 
         let parsed = ParsedCertificate::try_from(end_entity)?;
         let algorithms = self.algorithms.all;
-        verify_server_cert_signed_by_trust_anchor(&parsed, &roots, intermediates, now, algorithms)?;
+        verify_server_cert_signed_by_trust_anchor(&parsed, &roots, intermediates, verified_at, algorithms)?;
         is_right.then(ServerCertVerified::assertion).ok_or(CertificateError::NotValidForName.into())
     }
 

@@ -49,6 +49,7 @@ impl Handoff {
             data_rank: peer.data_rank,
             adapter: self.peers.adapter.clone(),
             incarnation: self.peers.incarnation,
+            weights: self.peers.weights,
             prefixes: self.peers.prefixes.clone(),
             uncached_tokens: self.tokens.saturating_sub(peer.expected_cached_tokens),
             body: offload(json_bytes(&body), move || body.to_string()).await,

@@ -35,6 +35,8 @@ const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// A loaded model that serves requests.
 pub(crate) struct EngineShard {
     pub(crate) assignment: Arc<DesiredShard>,
+    /// The name of its version, which changes if a restored cluster adopts it under another.
+    version: parking_lot::Mutex<String>,
     pub(crate) engine: Arc<dyn Backend>,
     pub(crate) input: Arc<ModelInput>,
     /// The levels of reasoning effort that the model's template or its shipped recipe names.
@@ -76,6 +78,7 @@ impl EngineShard {
 
         Ok(Self {
             efforts: conventions.efforts.levels,
+            version: assignment.replica.version.clone().into(),
             assignment: Arc::new(assignment),
             prefixes: (0..engine.ranks()).map(|_| UsedPrefixes::new()).collect(),
             engine,
@@ -134,8 +137,7 @@ impl EngineShard {
 
     /// Returns the model's id and version.
     pub(crate) fn model(&self) -> (String, String) {
-        let replica = &self.assignment.replica;
-        (replica.model.to_string(), replica.version.clone())
+        (self.assignment.replica.model.to_string(), self.version.lock().clone())
     }
 
     /// Returns this shard, unless its model has another task.
@@ -150,6 +152,10 @@ impl EngineShard {
 }
 
 impl RunningShard for EngineShard {
+    fn set_version(&self, version: &str) {
+        version.clone_into(&mut self.version.lock());
+    }
+
     fn numerics(&self) -> NumericsClass {
         // The file has the weights, the vocabulary and the chat template.
         let spec = &self.assignment.spec;

@@ -60,6 +60,12 @@ impl RunningShard for NodeShard {
         }
     }
 
+    fn set_version(&self, version: &str) {
+        if let Self::Engine(shard) = self {
+            shard.set_version(version);
+        }
+    }
+
     /// Requests count where the first layers are.
     fn load(&self) -> LoadReport {
         if let Self::Engine(shard) = self { shard.load() } else { LoadReport::default() }

@@ -74,6 +74,7 @@ impl Node {
         let channel = grpc::dial(&env.network, gateway.address(), &ChannelOptions::default())?;
         let mut cluster = ClusterServiceClient::new(channel.clone());
         let join = JoinNodeRequest {
+            history: None,
             uuid: "b".repeat(32),
             region: REGION.to_owned(),
             advertise: address.clone(),

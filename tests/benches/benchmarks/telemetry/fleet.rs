@@ -109,6 +109,7 @@ impl Fleet {
             let advertise = address.clone();
             async move {
                 let request = JoinNodeRequest {
+                    history: None,
                     boards: Vec::new(),
                     uuid: format!("{:032x}", n + 1),
                     region: node_report::REGION.to_owned(),

@@ -128,7 +128,7 @@ mod tests {
     use super::*;
 
     fn process(started_unix_ms: u64) -> NodeReport {
-        NodeReport { process: ProcessReport { started_unix_ms, disk_free_bytes: None }, ..report(1, 1) }
+        NodeReport { process: ProcessReport { started_unix_ms, ..ProcessReport::default() }, ..report(1, 1) }
     }
 
     #[tokio::test]

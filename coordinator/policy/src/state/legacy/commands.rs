@@ -106,7 +106,8 @@ freeze_enums! {
         | Self::ForceDrain { .. } | Self::RemoveNode { .. } | Self::Autoscale { .. } | Self::EraseTenant { .. }
         | Self::RecordAdapter { .. } | Self::RecordHandover { .. } | Self::RecordFinding { .. } | Self::RecordProblems { .. }
         | Self::RecordStart { .. } | Self::SetPowerBudgets { .. } | Self::SetPowerShares { .. } | Self::ChangeBatches { .. }
-        | Self::BlockRequest { .. } | Self::SetRecipe { .. } | Self::SetCacheSecret { .. } | Self::ChangePeople { .. } => None,
+        | Self::BlockRequest { .. } | Self::SetRecipe { .. } | Self::SetCacheSecret { .. } | Self::ChangePeople { .. }
+        | Self::ChangeRecovery { .. } | Self::Decision { .. } => None,
         Self::AddVersion { spec, settings: Some(settings) } => Some(Old::AddVersion(spec.to_old()?, settings.to_old()?)),
         Self::AddVersion { spec, settings: None } => {
             UnconstrainedSpec::of(spec).map(Old::AddModel).or_else(|| spec.to_old().map(Old::AddModelRequiring))
@@ -171,7 +172,8 @@ freeze_enums! {
     to_old {
         Self::NameTaken { .. } | Self::CoordinatorTooOld { .. } | Self::GpuUnavailable { .. } | Self::DeploymentChanged { .. }
         | Self::MissingBase { .. } | Self::PrefillPool { .. } | Self::Batch { .. } | Self::Console { .. }
-        | Self::NoPreviousVersion { .. } | Self::NodeNotLost { .. } | Self::RecipeOverlaps { .. } | Self::TooManyPowerBudgets { .. } => None,
+        | Self::NoPreviousVersion { .. } | Self::NodeNotLost { .. } | Self::RecipeOverlaps { .. } | Self::TooManyPowerBudgets { .. }
+        | Self::OtherTerm { .. } | Self::Rehearsal => None,
     };
     Resource {
         Coordinators, Nodes, Models, Replicas, Shards, Moves, Generations, Tenants, Keys [Reserved(Unused)],
