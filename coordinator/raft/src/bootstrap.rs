@@ -103,7 +103,10 @@ pub(super) async fn bootstrap<R: Platform>(
         Err(RaftError::APIError(InitializeError::NotAllowed(_))) => {
             same_members(group, &members).map(|()| all())
         }
-        Err(RaftError::APIError(InitializeError::NotInMembers(_))) => Err(BootstrapError::NotAMember { us }),
+        // With majority quorums, only an empty group is invalid.
+        Err(RaftError::APIError(
+            InitializeError::NotInMembers(_) | InitializeError::InvalidMembership(_),
+        )) => Err(BootstrapError::NotAMember { us }),
         Err(RaftError::Fatal(_)) => Err(BootstrapError::Stopped),
     }
 }

@@ -11,7 +11,7 @@ use helixflow_model::CoordinatorId;
 use helixflow_policy::state::ClusterState;
 use helixflow_proto::context::CallContext;
 use openraft::errors::Fatal;
-use openraft::raft::WriteResult;
+use openraft::raft::{WriteOption, WriteResult};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
@@ -36,7 +36,8 @@ impl<R: Platform> GroupCommit<R> {
     pub(super) fn new(raft: Raft<R>) -> Self {
         Self(Batches::new(move |proposals| {
             let raft = raft.clone();
-            stream::once(async move { raft.client_write_many(proposals).await }).try_flatten()
+            stream::once(async move { raft.client_write_many(proposals, WriteOption::default()).await })
+                .try_flatten()
         }))
     }
 

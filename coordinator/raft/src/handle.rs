@@ -120,7 +120,7 @@ impl<R: Platform> Consensus for Group<R> {
     }
 
     async fn wait_until_stopped(&self) -> RaftStopped {
-        // All metrics together change with every tick, and would wake this thread as often. The server metrics change
+        // All metrics together change with every heartbeat, and would wake this thread as often. The server metrics change
         // only with the group, and end with openraft too.
         let mut metrics = self.raft().server_metrics();
         let core = async { while metrics.changed().await.is_ok() {} };

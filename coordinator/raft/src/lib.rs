@@ -57,7 +57,7 @@ use self::leader_crash_detection::replace_crashed_leaders;
 use self::log::{FirstIndex, LogLocation, LogStorage, LogStore, SegmentedLog};
 use self::network::{MAX_FRAME_BYTES, MemberIdentity, Network, Peers};
 use self::platform::Platform;
-use self::runtime::SlowTickRuntime;
+use self::runtime::SeededRuntime;
 use self::server::Server;
 use self::settings::settings;
 use self::snapshot::Snapshots;
@@ -146,7 +146,7 @@ pub enum RaftStartError {
 /// The future is boxed so that openraft is compiled in this crate, not in the caller's.
 pub fn start(setup: RaftSetup) -> BoxFuture<'static, Result<(Handle, Routes), RaftStartError>> {
     Box::pin(async {
-        SlowTickRuntime::delay_ticks(setup.timings.heartbeat, Arc::clone(&setup.env.random));
+        SeededRuntime::use_randomness(Arc::clone(&setup.env.random));
         let (group, handle) = start_group(setup).await?;
         Ok((handle, routes(group)))
     })
@@ -160,7 +160,7 @@ fn routes<R: Platform>(group: Arc<Group<R>>) -> Routes {
 }
 
 /// Opens log and snapshot, and starts openraft over them.
-async fn start_group(setup: RaftSetup) -> Result<(Arc<Group<SlowTickRuntime>>, Handle), RaftStartError> {
+async fn start_group(setup: RaftSetup) -> Result<(Arc<Group<SeededRuntime>>, Handle), RaftStartError> {
     let LoadedMember { launcher, store, state_machine } = LoadedMember::load(setup).await?;
     let log = launcher.load_log(store)?;
     let state = state_machine.watch();

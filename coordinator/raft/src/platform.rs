@@ -6,7 +6,7 @@ use bytes::Bytes;
 use openraft::AsyncRuntime;
 use openraft::storage::RaftStateMachine;
 
-use super::runtime::SlowTickRuntime;
+use super::runtime::SeededRuntime;
 use super::state_machine::StateMachine;
 use super::types::TypeConfig;
 
@@ -19,6 +19,6 @@ pub(crate) trait Platform: AsyncRuntime + Sized {
     type StateMachine: RaftStateMachine<TypeConfig<Self>, SnapshotData = Bytes>;
 }
 
-impl Platform for SlowTickRuntime {
+impl Platform for SeededRuntime {
     type StateMachine = StateMachine;
 }

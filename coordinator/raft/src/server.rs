@@ -12,7 +12,8 @@ use helixflow_proto::error::{Reason, status};
 use helixflow_proto::v1::raft_service_server::RaftService;
 use helixflow_proto::v1::snapshot_chunk::Part;
 use helixflow_proto::v1::{DescribeRequest, DescribeResponse, RaftFrame, SnapshotChunk};
-use openraft::raft::AppendEntriesRequest;
+use openraft::async_runtime::watch::WatchReceiver;
+use openraft::raft::{AppendEntriesRequest, VoteRequest};
 use openraft::storage::Snapshot;
 use tokio::time::{Instant, timeout};
 use tonic::{Request, Response, Status, Streaming};
@@ -54,6 +55,11 @@ impl<R: Platform> Server<R> {
         let sender = helixflow_model::CoordinatorId(frame.from);
         Ok(self.identity().open(frame).inspect_err(|error| self.group.record_misdirected(sender, error))?)
     }
+
+    fn vote_request(&self, message: VoteMessage) -> VoteRequest<TypeConfig<R>> {
+        let own = self.group.raft().metrics().borrow_watched().vote;
+        message.into_request(own)
+    }
 }
 
 /// The answer once openraft has stopped: the process is about to end.
@@ -74,14 +80,14 @@ impl<R: Platform> RaftService for Server<R> {
     async fn pre_vote(&self, request: Request<RaftFrame>) -> Result<Response<RaftFrame>, Status> {
         let open = self.open::<VoteMessage>(request.get_ref())?;
         metrics::counter!("helixflow_raft_pre_votes_received").increment(1);
-        let response = self.group.raft().pre_vote(open.record.into()).await.map_err(stopped)?;
+        let response = self.group.raft().pre_vote(self.vote_request(open.record)).await.map_err(stopped)?;
         Ok(Response::new(self.identity().reply(open.from, &VoteReply::from(response))?))
     }
 
     async fn vote(&self, request: Request<RaftFrame>) -> Result<Response<RaftFrame>, Status> {
         let open = self.open::<VoteMessage>(request.get_ref())?;
         metrics::counter!("helixflow_raft_votes_received").increment(1);
-        let response = self.group.raft().vote(open.record.into()).await.map_err(stopped)?;
+        let response = self.group.raft().vote(self.vote_request(open.record)).await.map_err(stopped)?;
         Ok(Response::new(self.identity().reply(open.from, &VoteReply::from(response))?))
     }
 

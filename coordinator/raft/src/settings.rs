@@ -28,9 +28,6 @@ impl Default for LogSizes {
     }
 }
 
-/// A follower gets a snapshot once it lags by this many times the entries between two snapshots. With only one, the
-/// snapshot might not be ahead of it.
-const SNAPSHOT_LAG: u64 = 2;
 /// Entries in one purge: each purge is a separate write.
 const PURGE_BATCH: u64 = 256;
 /// The limit for the transfer of a snapshot and its installation; the transport also has a limit for each chunk.
@@ -50,14 +47,13 @@ pub(crate) fn settings(cluster: &str, timings: &Timings, sizes: LogSizes) -> Res
         enable_pre_vote: Some(true),
         // Off by default: a leader that has lost its quorum would keep the others from electing a new one.
         quorum_loss_probe_interval: Some(millis(timings.election_max) * 2 + millis(timings.heartbeat)),
-        // On by default: unsafe when, as here, the state is in memory and the commit mark is not synced.
+        // On by default: a restarted leader would skip the pre-vote, and its higher term would depose its successor.
         enable_leader_restore: Some(false),
         snapshot_policy: SnapshotPolicy::LogsSinceLast(sizes.snapshot_every),
-        replication_lag_threshold: sizes.snapshot_every * SNAPSHOT_LAG,
         max_in_snapshot_log_to_keep: sizes.keep_behind_snapshot,
         purge_batch_size: PURGE_BATCH,
         install_snapshot_timeout: SNAPSHOT_TIMEOUT_MS,
-        backoff: BACKOFF.to_owned(),
+        backoff: Some(BACKOFF.to_owned()),
         ..Config::default()
     }
     .validate()

@@ -7,20 +7,14 @@ use std::sync::Arc;
 
 use futures::{Stream, TryStreamExt};
 use helixflow_policy::state::{ClusterState, CommandOutcome};
-use openraft::storage::{
-    ApplyResponder, EntryResponder, RaftSnapshotBuilder, RaftStateMachine, Snapshot as RaftSnapshot,
-};
+use openraft::storage::{ApplyResponder, EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use openraft::{AsyncRuntime, EntryPayload, OptionalSend};
 use tokio::sync::watch;
 
 use super::codec::{decode, encode};
 use super::record::StateRecord;
 use super::snapshot::{Snapshot, Snapshots};
-use super::types::{Entry, LeaderId, LogId, Member, SnapshotMeta, StoredMembership, TypeConfig};
-use helixflow_model::CoordinatorId;
-
-/// A snapshot as openraft knows it.
-type OpenraftSnapshot = RaftSnapshot<LeaderId, CoordinatorId, Member, bytes::Bytes>;
+use super::types::{Entry, LogId, OpenraftSnapshot, SnapshotMeta, StoredMembership, TypeConfig};
 
 /// Applies the log.
 pub(crate) struct StateMachine {

@@ -8,8 +8,8 @@ use serde::Deserialize;
 
 /// Default pause of a leader between heartbeats.
 const HEARTBEAT: Duration = Duration::from_millis(80);
-/// Default shortest election timeout. A silent leader is replaced after the longest timeout, another one between the
-/// shortest and the longest, and a pause: 500 to 700 ms, long enough for a machine whose cores are all busy.
+/// Default shortest election timeout. A silent leader is replaced after the longest timeout and another one between the
+/// shortest and the longest: 500 to 600 ms, long enough for a machine whose cores are all busy.
 const ELECTION_MIN: Duration = Duration::from_millis(200);
 /// Default longest election timeout, and the leader's lease.
 const ELECTION_MAX: Duration = Duration::from_millis(300);
@@ -22,7 +22,7 @@ const SHORTEST_NODE_LEASE: Duration = Duration::from_secs(4);
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Timings {
-    /// The interval between the leader's heartbeats. Up to half of it is added as jitter.
+    /// The interval between the leader's heartbeats.
     #[serde(rename = "heartbeat_ms", deserialize_with = "millis")]
     pub heartbeat: Duration,
     /// The shortest election timeout.

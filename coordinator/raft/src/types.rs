@@ -6,9 +6,10 @@ use std::cmp::Ordering;
 use std::fmt;
 use std::marker::PhantomData;
 
+use bytes::Bytes;
 use helixflow_model::CoordinatorId;
 use helixflow_policy::state::CommandOutcome;
-use openraft::impls::{BoxedErrorSource, InlineBatch, ProgressResponder, leader_id_adv};
+use openraft::impls::{BoxedErrorSource, ChangeMembers, InlineBatch, ProgressResponder, leader_id_adv};
 use openraft::{AsyncRuntime, EntryPayload, OptionalSend, RaftTypeConfig};
 use serde::{Deserialize, Serialize};
 
@@ -23,15 +24,17 @@ pub(crate) type LogId = openraft::LogId<LeaderId>;
 /// A vote as it is stored and sent.
 pub(crate) type Vote = openraft::Vote<LeaderId>;
 /// The content of an entry.
-pub(crate) type Payload = EntryPayload<LoggedWrite, CoordinatorId, Member>;
+pub(crate) type Payload = EntryPayload<LoggedWrite, Membership>;
 /// A log entry.
 pub(crate) type Entry = openraft::Entry<LeaderId, Payload>;
 /// Voters and learners, with their addresses.
 pub(crate) type Membership = openraft::Membership<CoordinatorId, Member>;
 /// A membership and the log id of its entry.
-pub(crate) type StoredMembership = openraft::StoredMembership<LeaderId, CoordinatorId, Member>;
+pub(crate) type StoredMembership = openraft::StoredMembership<LeaderId, Membership>;
 /// The last log id and the membership of a snapshot.
-pub(crate) type SnapshotMeta = openraft::storage::SnapshotMeta<LeaderId, CoordinatorId, Member>;
+pub(crate) type SnapshotMeta = openraft::storage::SnapshotMeta<LeaderId, Membership>;
+/// A snapshot with its bytes.
+pub(crate) type OpenraftSnapshot = openraft::storage::Snapshot<LeaderId, Membership, Bytes>;
 
 /// The random number of a data directory, drawn when its log is created. It reveals a wiped disk under an old
 /// coordinator id.
@@ -66,6 +69,8 @@ impl<R: AsyncRuntime> RaftTypeConfig for TypeConfig<R> {
     type Term = u64;
     type LeaderId = LeaderId;
     type Vote = Vote;
+    type Membership = Membership;
+    type MembershipEdit = ChangeMembers<CoordinatorId, Member>;
     type Payload = Payload;
     type Entry = Entry;
     type AsyncRuntime = R;

@@ -11,7 +11,7 @@ use futures::stream::BoxStream;
 use futures::{Stream, StreamExt};
 use openraft::errors::RPCError;
 use openraft::network::RPCOption;
-use openraft::raft::{AppendEntriesRequest, StreamAppendResult};
+use openraft::raft::{AppendEntriesRequest, AppendResult};
 use openraft::{AsyncRuntime, OptionalSend};
 use tokio::time::timeout;
 use tonic::{Status, Streaming};
@@ -25,11 +25,10 @@ use helixflow_proto::v1::RaftFrame;
 
 /// How long a follower may take for the next reply. Longer than the sync of a slow disk: after a timeout, everything is
 /// sent again.
-const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
+pub(super) const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The replies, in the order of the requests.
-pub(super) type Replies<'s, R> =
-    BoxStream<'s, Result<StreamAppendResult<TypeConfig<R>>, RPCError<TypeConfig<R>>>>;
+pub(super) type Replies<'s, R> = BoxStream<'s, Result<AppendResult<TypeConfig<R>>, RPCError<TypeConfig<R>>>>;
 /// The replies of a new stream, or why it could not be opened.
 pub(super) type StreamResult<'s, R> = Result<Replies<'s, R>, RPCError<TypeConfig<R>>>;
 
@@ -62,7 +61,7 @@ where
         let mut pipeline = state?;
         match pipeline.next().await? {
             Ok(reply) => {
-                let result: StreamAppendResult<TypeConfig<R>> = reply.into();
+                let result: AppendResult<TypeConfig<R>> = reply.into();
                 let rest = result.is_ok().then_some(pipeline);
                 Some((Ok(result), rest))
             }

@@ -22,10 +22,9 @@ use helixflow_model::CoordinatorId;
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult, TransferLeaderRequest,
-    TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse,
+    VoteRequest, VoteResponse,
 };
-use openraft::storage::Snapshot;
 use openraft::{AsyncRuntime, OptionalSend};
 use tokio::time::timeout;
 use tonic::{Code, Response, Status};
@@ -35,7 +34,7 @@ use self::heartbeat::HeartbeatStream;
 use super::codec::Record;
 use super::log::FirstIndex;
 use super::record::{AppendReply, TransferMessage, TransferReply, VoteMessage, VoteReply};
-use super::types::{LeaderId, Member, TypeConfig, Vote};
+use super::types::{Member, OpenraftSnapshot, TypeConfig, Vote};
 use helixflow_proto::v1::RaftFrame;
 
 pub(crate) use frame::{FrameError, MAX_FRAME_BYTES, MemberIdentity, OpenFrame, disk_id};
@@ -136,11 +135,11 @@ impl<R: AsyncRuntime> RaftNetworkV2<TypeConfig<R>> for Client {
         &mut self,
         request: AppendEntriesRequest<TypeConfig<R>>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig<R>>, RPCError<TypeConfig<R>>> {
+    ) -> Result<AppendResult<TypeConfig<R>>, RPCError<TypeConfig<R>>> {
         let reply: AppendReply = append::once(&self.peer, &self.first_index, request, &option)
             .await
             .map_err(|status| unreachable(&status))?;
-        Ok(StreamAppendResult::<TypeConfig<R>>::from(reply).into())
+        Ok(reply.into())
     }
 
     fn stream_append<'s, S>(
@@ -153,7 +152,7 @@ impl<R: AsyncRuntime> RaftNetworkV2<TypeConfig<R>> for Client {
     {
         let Self { peer, first_index, heartbeats } = self;
         match heartbeats {
-            Some(shared) => Box::pin(std::future::ready(Ok(heartbeat::stream(peer, shared, input)))),
+            Some(shared) => Box::pin(std::future::ready(Ok(heartbeat::stream(peer, shared, input, &option)))),
             None => Box::pin(append::stream(peer, first_index.clone(), input, option)),
         }
     }
@@ -183,7 +182,7 @@ impl<R: AsyncRuntime> RaftNetworkV2<TypeConfig<R>> for Client {
     async fn full_snapshot(
         &mut self,
         vote: Vote,
-        snapshot: Snapshot<LeaderId, CoordinatorId, Member, Bytes>,
+        snapshot: OpenraftSnapshot,
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig<R>>, StreamingError<TypeConfig<R>>> {

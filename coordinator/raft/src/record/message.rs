@@ -3,15 +3,15 @@
 use helixflow_model::CoordinatorId;
 use openraft::AsyncRuntime;
 use openraft::raft::{
-    StreamAppendError, StreamAppendResult, TransferLeaderError, TransferLeaderRequest,
-    TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendError, AppendResult, TransferLeaderError, TransferLeaderRequest, TransferLeaderResponse,
+    VoteRequest, VoteResponse,
 };
 use serde::{Deserialize, Serialize};
 
 use super::{LogIdRecord, SnapshotMetaRecord, VoteRecord};
 use crate::codec::FixedRecord;
 use crate::membership_change::{GroupStatus, MembershipChange, MembershipChangeRefusal};
-use crate::types::TypeConfig;
+use crate::types::{TypeConfig, Vote};
 
 macro_rules! messages {
     ($($type:ident = $name:literal),* $(,)?) => {
@@ -41,6 +41,7 @@ messages! {
 pub(crate) struct VoteMessage {
     vote: VoteRecord,
     last: Option<LogIdRecord>,
+    /// Whether a leader has asked the candidate to take over.
     transfer: bool,
 }
 
@@ -49,17 +50,24 @@ impl<R: AsyncRuntime> From<VoteRequest<TypeConfig<R>>> for VoteMessage {
         Self {
             vote: request.vote.into(),
             last: request.last_log_id.map(Into::into),
-            transfer: request.leadership_transfer,
+            transfer: request.leadership_transfer_from.is_some(),
         }
     }
 }
 
-impl<R: AsyncRuntime> From<VoteMessage> for VoteRequest<TypeConfig<R>> {
-    fn from(message: VoteMessage) -> Self {
-        Self {
-            vote: message.vote.into(),
-            last_log_id: message.last.map(Into::into),
-            leadership_transfer: message.transfer,
+impl VoteMessage {
+    /// Returns the request for a voter whose present vote is `own`.
+    ///
+    /// A transfer overrides only the lease of the leader that has asked for it. The released format does not name that
+    /// leader, but its successor stands in the next term. So a late request cannot override the lease of a later leader.
+    pub(crate) fn into_request<R: AsyncRuntime>(self, own: Vote) -> VoteRequest<TypeConfig<R>> {
+        let vote = Vote::from(self.vote);
+        let is_next_term = own.leader_id.term.checked_add(1) == Some(vote.leader_id.term);
+
+        VoteRequest {
+            vote,
+            last_log_id: self.last.map(Into::into),
+            leadership_transfer_from: (self.transfer && is_next_term).then_some(own),
         }
     }
 }
@@ -99,22 +107,23 @@ pub(crate) enum AppendReply {
     HigherVote(VoteRecord),
 }
 
-impl<R: AsyncRuntime> From<StreamAppendResult<TypeConfig<R>>> for AppendReply {
-    fn from(result: StreamAppendResult<TypeConfig<R>>) -> Self {
+impl<R: AsyncRuntime> From<AppendResult<TypeConfig<R>>> for AppendReply {
+    fn from(result: AppendResult<TypeConfig<R>>) -> Self {
         match result {
             Ok(matched) => Self::Matched(matched.map(Into::into)),
-            Err(StreamAppendError::Conflict(at)) => Self::Conflict(at.into()),
-            Err(StreamAppendError::HigherVote(vote)) => Self::HigherVote(vote.into()),
+            // Released coordinators cannot read a hint. Without one, the leader finds the match by binary search.
+            Err(AppendError::Conflict { log_id, hint: _ }) => Self::Conflict(log_id.into()),
+            Err(AppendError::HigherVote(vote)) => Self::HigherVote(vote.into()),
         }
     }
 }
 
-impl<R: AsyncRuntime> From<AppendReply> for StreamAppendResult<TypeConfig<R>> {
+impl<R: AsyncRuntime> From<AppendReply> for AppendResult<TypeConfig<R>> {
     fn from(reply: AppendReply) -> Self {
         match reply {
             AppendReply::Matched(matched) => Ok(matched.map(Into::into)),
-            AppendReply::Conflict(at) => Err(StreamAppendError::Conflict(at.into())),
-            AppendReply::HigherVote(vote) => Err(StreamAppendError::HigherVote(vote.into())),
+            AppendReply::Conflict(at) => Err(AppendError::Conflict { log_id: at.into(), hint: None }),
+            AppendReply::HigherVote(vote) => Err(AppendError::HigherVote(vote.into())),
         }
     }
 }
@@ -238,4 +247,23 @@ pub(crate) enum ChangeReply {
     },
     /// The leader changed in the meantime: the step may still take effect.
     Unknown,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::runtime::SeededRuntime;
+
+    #[test]
+    fn a_transfer_overrides_only_the_lease_of_the_term_before_it() {
+        let leader = |term| Vote::new_committed(term, CoordinatorId(1));
+        let overridden = |transfer, own| {
+            let message = VoteMessage { vote: Vote::new(6, CoordinatorId(2)).into(), last: None, transfer };
+            message.into_request::<SeededRuntime>(own).leadership_transfer_from
+        };
+
+        assert_eq!(overridden(true, leader(5)), Some(leader(5)));
+        assert_eq!(overridden(true, leader(6)), None);
+        assert_eq!(overridden(false, leader(5)), None);
+    }
 }

@@ -81,6 +81,14 @@ impl openraft::Instant for HostInstant {
         let Clock { start, rate } = clock();
         Self(start.elapsed().mul_f64(rate))
     }
+
+    fn checked_add(&self, duration: Duration) -> Option<Self> {
+        self.0.checked_add(duration).map(Self)
+    }
+
+    fn checked_sub(&self, duration: Duration) -> Option<Self> {
+        self.0.checked_sub(duration).map(Self)
+    }
 }
 
 impl Add<Duration> for HostInstant {

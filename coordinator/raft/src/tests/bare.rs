@@ -18,11 +18,8 @@ use helixflow_model::{CoordinatorId, TenantId};
 use helixflow_policy::state::{Command, CommandOutcome};
 use openraft::errors::{Fatal, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2};
-use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult, VoteRequest,
-    VoteResponse,
-};
-use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine, Snapshot as RaftSnapshot};
+use openraft::raft::{AppendEntriesRequest, AppendResult, SnapshotResponse, VoteRequest, VoteResponse};
+use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend, SnapshotPolicy};
 use openraft_rt_tokio::TokioRuntime;
 use parking_lot::Mutex;
@@ -33,7 +30,7 @@ use crate::Timings;
 use crate::log::{LogLocation, LogStorage, SegmentedLog};
 use crate::record::{LoggedWrite, PayloadFormat};
 use crate::settings::{LogSizes, settings};
-use crate::types::{LeaderId, LogId, Member, SnapshotMeta, StoredMembership, TypeConfig, Vote};
+use crate::types::{LogId, Member, OpenraftSnapshot, SnapshotMeta, StoredMembership, TypeConfig, Vote};
 
 /// Environment variables: the numbers of writers, separated by commas; the duration in milliseconds; the data folder; the output file.
 const WRITERS: &str = "HELIXFLOW_BARE_WRITERS";
@@ -49,7 +46,6 @@ const VALUE_BYTES: usize = 256;
 
 type Types = TypeConfig<TokioRuntime>;
 type Raft = openraft::Raft<Types, NullMachine>;
-type Current = RaftSnapshot<LeaderId, CoordinatorId, Member, Bytes>;
 
 /// A state machine that stores only its log position.
 #[derive(Default)]
@@ -92,7 +88,7 @@ impl RaftStateMachine<Types> for NullMachine {
         Err(io::ErrorKind::Unsupported.into())
     }
 
-    async fn get_current_snapshot(&mut self) -> io::Result<Option<Current>> {
+    async fn get_current_snapshot(&mut self) -> io::Result<Option<OpenraftSnapshot>> {
         Ok(None)
     }
 }
@@ -103,7 +99,7 @@ struct Never;
 impl RaftSnapshotBuilder<Types> for Never {
     type SnapshotData = Bytes;
 
-    async fn build_snapshot(&mut self) -> io::Result<Current> {
+    async fn build_snapshot(&mut self) -> io::Result<OpenraftSnapshot> {
         Err(io::ErrorKind::Unsupported.into())
     }
 }
@@ -146,7 +142,7 @@ impl RaftNetworkV2<Types> for LocalConnection {
         &mut self,
         request: AppendEntriesRequest<Types>,
         _: RPCOption,
-    ) -> RpcResult<AppendEntriesResponse<Types>> {
+    ) -> RpcResult<AppendResult<Types>> {
         self.raft()?.append_entries(request).await.map_err(|error| unreachable(&error))
     }
 
@@ -154,7 +150,7 @@ impl RaftNetworkV2<Types> for LocalConnection {
         &'s mut self,
         input: S,
         _: RPCOption,
-    ) -> BoxFuture<'s, RpcResult<BoxStream<'s, RpcResult<StreamAppendResult<Types>>>>>
+    ) -> BoxFuture<'s, RpcResult<BoxStream<'s, RpcResult<AppendResult<Types>>>>>
     where
         S: Stream<Item = AppendEntriesRequest<Types>> + OptionalSend + Unpin + 'static,
     {
@@ -180,7 +176,7 @@ impl RaftNetworkV2<Types> for LocalConnection {
     async fn full_snapshot(
         &mut self,
         _: Vote,
-        _: Current,
+        _: OpenraftSnapshot,
         _: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _: RPCOption,
     ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {

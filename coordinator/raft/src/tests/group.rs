@@ -22,7 +22,7 @@ use tonic::transport::Server as Port;
 
 use crate::Timings;
 use crate::group::Group;
-use crate::runtime::SlowTickRuntime;
+use crate::runtime::SeededRuntime;
 use crate::server::Server;
 use crate::{
     Consistency, Handle, LogSizes, ProposeError, RaftRole, RaftSetup, ReadError, ReadResult, start_group,
@@ -34,7 +34,7 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A member on its own runtime. Dropping it ends the runtime and closes the connections, like the end of a process.
 struct Running {
-    group: Arc<Group<SlowTickRuntime>>,
+    group: Arc<Group<SeededRuntime>>,
     handle: Handle,
     _runtime: DedicatedRuntime,
 }

@@ -4,16 +4,16 @@ use std::io;
 
 use bytes::Bytes;
 use futures::{Stream, StreamExt};
-use helixflow_model::{CoordinatorId, Epoch, FeatureLevel};
+use helixflow_model::{Epoch, FeatureLevel};
 use helixflow_policy::state::{CommandOutcome, NAMED_FIELDS};
-use openraft::storage::{EntryResponder, RaftStateMachine, Snapshot as RaftSnapshot};
+use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend};
 
 use super::{Bug, Types};
 use crate::codec::{decode, encode};
 use crate::record::{LoggedWrite, PayloadFormat, StateRecord};
 use crate::state_machine::{Builder, StateMachine};
-use crate::types::{LeaderId, LogId, Member, SnapshotMeta, StoredMembership};
+use crate::types::{LogId, OpenraftSnapshot, SnapshotMeta, StoredMembership};
 
 /// One entry in this many is skipped.
 const SKIP_ONE_IN: u64 = 41;
@@ -111,9 +111,7 @@ impl RaftStateMachine<Types> for PlantedStateMachine {
         RaftStateMachine::<Types>::install_snapshot(&mut self.machine, meta, data).await
     }
 
-    async fn get_current_snapshot(
-        &mut self,
-    ) -> io::Result<Option<RaftSnapshot<LeaderId, CoordinatorId, Member, Bytes>>> {
+    async fn get_current_snapshot(&mut self) -> io::Result<Option<OpenraftSnapshot>> {
         RaftStateMachine::<Types>::get_current_snapshot(&mut self.machine).await
     }
 }
