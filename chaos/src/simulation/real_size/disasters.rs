@@ -295,10 +295,6 @@ fn recover(seed: u64, start_time: Duration, bug: Option<PlantedBug>) -> Vec<Stri
     })
 }
 
-fn assert_has(violations: &[String], expected: &str) {
-    assert!(violations.iter().any(|violation| violation.contains(expected)), "{violations:#?}");
-}
-
 #[test]
 fn a_restored_cluster_serves_from_the_running_engines() {
     assert_eq!(restore(2, Layout::ThreeMachines, SHORT_START, None), [""; 0]);
@@ -312,14 +308,22 @@ fn a_returning_majority_hands_over_its_nodes() {
 #[test]
 #[ignore = "make verify-real-size"]
 fn an_answer_from_another_model_is_found() {
-    let violations = restore(2, Layout::ThreeMachines, SHORT_START, Some(PlantedBug::ReusedIds));
-    assert_has(&violations, "has answered with the weights of");
+    // A model may happen to get its own id again, so it takes several seeds.
+    let is_found = |seed: &u64| {
+        let violations = restore(*seed, Layout::ThreeMachines, SHORT_START, Some(PlantedBug::ReusedIds));
+        violations.iter().any(|violation| violation.contains("has answered with the weights of"))
+    };
+
+    let seed = (1..=12).find(is_found).expect("a seed that shows the bug");
+    println!("found by seed {seed}");
 }
 
 #[test]
 #[ignore = "make verify-real-size"]
 fn two_incarnations_that_accept_writes_are_found() {
-    assert_has(&recover(2, SHORT_START, Some(PlantedBug::MajorityIgnoresRecovery)), "accept writes");
+    let violations = recover(2, SHORT_START, Some(PlantedBug::MajorityIgnoresRecovery));
+
+    assert!(violations.iter().any(|violation| violation.contains("accept writes")), "{violations:#?}");
 }
 
 #[test]
