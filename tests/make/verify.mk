@@ -7,7 +7,7 @@
         verify-records verify-answer-cache verify-idle verify-vllm verify-page verify-clients verify-sdk chaos verify-chaos \
         verify-nftables verify-cluster-simulation verify-transformers verify-upgrade verify-studies verify-aiperf verify-usage \
         verify-systemd verify-kubernetes verify-failover verify-request-memory verify-deployments verify-containers fuzz \
-        verify-measurements verify-notifications verify-real-size verify-faults verify-features verify-sglang verify-model-test verify-vllm-versions product-tools
+        verify-load-balancer verify-measurements verify-notifications verify-real-size verify-faults verify-features verify-sglang verify-model-test verify-vllm-versions product-tools
 
 # The tests of `product` start the binary, the NVML stub, the default model and stand-ins in Python, none of which cargo provides.
 product-tools: build model $(VENV)/installed $(BIN)/kill
@@ -232,8 +232,8 @@ fuzz-%: $(BIN)/cargo-fuzz
 	HELIXFLOW_FUZZ_SEEDS=$(FUZZ)/corpus/$* $(BIN)/cargo-fuzz run --fuzz-dir tests/fuzz --target-dir $(FUZZ) --features fuzzing \
 	    --codegen-units 4 $* $(FUZZ)/corpus/$* -- -max_total_time=$(FUZZ_SECONDS) -timeout=10 -artifact_prefix=$(FUZZ)/found/$*/ $(ARGS)
 
-verify-transformers verify-upgrade: export PYTHONPATH := $(CURDIR)/tests/deployment
-verify-transformers verify-upgrade: export PYTHONPYCACHEPREFIX := $(CARGO_TARGET_DIR)/pycache
+verify-transformers verify-upgrade verify-load-balancer: export PYTHONPATH := $(CURDIR)/tests/deployment
+verify-transformers verify-upgrade verify-load-balancer: export PYTHONPYCACHEPREFIX := $(CARGO_TARGET_DIR)/pycache
 
 verify-transformers: product-tools $(BUILD_BINARY) $(TRANSFORMERS)/installed ## Compare tokens, perplexity, embeddings and reranking with transformers, of which four gigabytes are installed
 	$(PRODUCT_TESTS) engine_agrees_with_transformers:: -- --ignored --nocapture
@@ -243,6 +243,9 @@ verify-upgrade: $(if $(FROM),$(BUILD_BINARY) $(DEPLOYMENT)/installed) ## Upgrade
 	$(if $(FROM),,$(error name the binary of the previous release: make verify-upgrade FROM=older/helixflow))
 	$(DEPLOYMENT)/bin/python tests/scripts/verify_upgrade.py $(FROM) $(BINARY)
 	$(DEPLOYMENT)/bin/python tests/scripts/verify_upgrade_features.py $(FROM) $(BINARY)
+
+verify-load-balancer: $(BUILD_BINARY) $(DEPLOYMENT)/installed $(BIN)/haproxy ## Restart and kill coordinators behind the manual's HAProxy; expect no failed request
+	$(DEPLOYMENT)/bin/python tests/scripts/verify_load_balancer.py $(BINARY) $(BIN)/haproxy
 
 PICTURES := $(CARGO_TARGET_DIR)/page
 
