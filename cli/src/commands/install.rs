@@ -90,6 +90,10 @@ fn shared_files() -> Vec<(String, &'static str)> {
             "/etc/tmpfiles.d/helixflow.conf".to_owned(),
             include_str!("../../../cluster-configs/systemd/tmpfiles.conf"),
         ),
+        (
+            "/etc/needrestart/conf.d/helixflow-services.conf".to_owned(),
+            include_str!("../../../cluster-configs/systemd/needrestart.conf"),
+        ),
     ]
 }
 

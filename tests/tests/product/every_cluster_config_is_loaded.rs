@@ -117,6 +117,7 @@ fn load(name: &str, text: &str) -> Result<()> {
         // `services_run_under_systemd` installs and checks these.
         "cluster-configs/systemd/helixflow-coordinator.socket"
         | "cluster-configs/systemd/helixflow.target"
+        | "cluster-configs/systemd/needrestart.conf"
         | "cluster-configs/systemd/sysusers.conf"
         | "cluster-configs/systemd/tmpfiles.conf" => Ok(()),
         // `make verify-package` runs them.

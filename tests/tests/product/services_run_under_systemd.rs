@@ -35,6 +35,25 @@ fn analyze(arguments: &[&str]) -> Result<std::process::Output> {
 }
 
 #[test]
+fn needrestart_leaves_the_services_alone() -> Result<()> {
+    let root = tempfile::tempdir()?;
+    install(root.path().to_str().context("a path")?)?;
+
+    // needrestart evaluates its configuration as Perl, and skips each unit for which a matching pattern has the value 0.
+    let config = std::fs::read_to_string(root.path().join("etc/needrestart/conf.d/helixflow-services.conf"))?;
+    let print_skipped = r#"
+        %rules = %{$nrconf{override_rc}};
+        print join " ", grep { $unit = $_; grep { $unit =~ $_ && !$rules{$_} } keys %rules } @ARGV
+    "#;
+
+    let units = ["ssh.service", "helixflow-coordinator.service", "helixflow-node.service"];
+    let skipped =
+        stdout_of(Command::new("perl").args(["-e", &(config + print_skipped)]).args(units).output()?)?;
+    assert_eq!(skipped, "helixflow-coordinator.service helixflow-node.service");
+    Ok(())
+}
+
+#[test]
 fn the_units_are_sound_and_the_coordinator_is_confined() -> Result<()> {
     let root = tempfile::tempdir()?;
     let path = root.path().to_str().context("a path")?;
