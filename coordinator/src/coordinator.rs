@@ -209,15 +209,17 @@ impl CoordinatorServer {
     /// Serves until `shutdown` completes or a fatal error, then stops everything in order.
     pub async fn serve(mut self, shutdown: impl Future<Output = ()>) -> Result<(), CoordinatorError> {
         service::ready();
-        let (threads, _) = &self._resources;
-        let outcome = tokio::select! {
-            () = shutdown => Ok(()),
-            () = service::feed_watchdog(|| threads.all_answer()) => Ok(()),
-            ended = self.raft.wait_until_stopped() => Err(ended.into()),
-            ended = self.tasks.join_next() => task_result(ended),
-        };
-
+        let mut outcome = self.serve_until(shutdown).await;
         service::stopping(self.requests.drain_timeout());
+
+        // The process cannot end before its longest answer, and until then its clients would have no other coordinator.
+        let is_only_coordinator = self.raft.status().members.len() == 1;
+        if outcome.is_ok() && is_only_coordinator {
+            tracing::info!("the only coordinator accepts requests until those that run now have ended");
+            let requests = self.requests.clone();
+            outcome = self.serve_until(requests.wait_for_current()).await;
+        }
+
         self.stop.cancel();
         if outcome.is_ok() {
             self.requests.wait_until_ended().await;
@@ -234,6 +236,17 @@ impl CoordinatorServer {
         self.recorder.flush().await;
         self.recording.abort_all();
         outcome
+    }
+
+    /// Feeds the watchdog until `end` completes or a fatal error.
+    async fn serve_until(&mut self, end: impl Future<Output = ()>) -> Result<(), CoordinatorError> {
+        let (threads, _) = &self._resources;
+        tokio::select! {
+            () = end => Ok(()),
+            () = service::feed_watchdog(|| threads.all_answer()) => Ok(()),
+            ended = self.raft.wait_until_stopped() => Err(ended.into()),
+            ended = self.tasks.join_next() => task_result(ended),
+        }
     }
 }
 

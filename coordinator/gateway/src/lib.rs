@@ -60,8 +60,7 @@ use helixflow_proto::v1::inference_service_server::InferenceServiceServer;
 use helixflow_proto::v1::response_service_server::ResponseServiceServer;
 use helixflow_records::Recorder;
 use parking_lot::Mutex;
-use tokio::sync::{Semaphore, watch};
-use tokio::time::timeout;
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tonic::codec::CompressionEncoding::{Deflate, Gzip};
 use tonic::service::Routes;
@@ -84,8 +83,8 @@ use api::open_inference::OpenInference;
 use api::operations::operation;
 use batches::line::Execute;
 use batches::runner::Runner;
+use dispatch::Dispatch;
 use dispatch::crash_memory::CrashMemory;
-use dispatch::{Dispatch, MAX_PLACES};
 use handover::Handovers;
 use inference::Inference;
 use nodes::catch_up::CatchUp;
@@ -98,6 +97,7 @@ use request::images::ImageLoader;
 use request::limits::{MAX_MESSAGE, MAX_REQUEST};
 
 pub use accounting::usage::{permitted_regions, shorten};
+pub use admission::active::ActiveRequests;
 pub use admission::quotas;
 pub use admission::wake::{DEFAULT_HOLD_TIMEOUT_S, WakeQueue};
 pub use api::grpc::server::WINDOW;
@@ -158,37 +158,15 @@ pub struct GatewaySetup {
     pub queue_timeout: Option<Duration>,
     /// The longest wait of a request for its model to start.
     pub hold_timeout: Duration,
-    /// Time for streams to finish once `stop` is cancelled.
+    /// Time for streams to finish once the process is asked to stop.
     pub drain_timeout: Duration,
     /// Cancelled when the process stops.
     pub stop: CancellationToken,
 }
 
-/// The requests that a gateway serves.
-pub struct ActiveRequests {
-    places: Arc<Semaphore>,
-    drain_timeout: Duration,
-}
-
-impl ActiveRequests {
-    /// Returns the time for which they may finish after the stop.
-    pub const fn drain_timeout(&self) -> Duration {
-        self.drain_timeout
-    }
-
-    /// Waits until the last one has ended, which is soon after [`GatewaySetup::drain_timeout`] even if its client does not read.
-    pub async fn wait_until_ended(&self) {
-        let all = self.places.acquire_many(MAX_PLACES as u32);
-        if timeout(self.drain_timeout + Duration::from_secs(1), all).await.is_err() {
-            tracing::warn!("requests that were still running are aborted");
-        }
-    }
-}
-
 /// The gateway's services, and the task that keeps its snapshot current.
 pub struct Gateway {
     current: Arc<CurrentSnapshot>,
-    streams: Arc<Semaphore>,
     dispatch: Dispatch,
     health: watch::Sender<health::Statuses>,
     responses: Arc<ResponseFinder>,
@@ -208,7 +186,6 @@ impl Gateway {
     /// Creates a gateway that serves no port yet.
     pub fn new(setup: GatewaySetup) -> Self {
         let current = Arc::default();
-        let streams = Arc::new(Semaphore::new(MAX_PLACES));
         let health = watch::channel(statuses(false, false)).0;
 
         let GatewaySetup { env, region, quotas, recorder, stop, .. } = &setup;
@@ -217,7 +194,7 @@ impl Gateway {
         let mut dispatch = Dispatch::new(
             Arc::clone(&current),
             CatchUp::new(Arc::clone(&setup.confirm_state), setup.state.clone()),
-            Arc::clone(&streams),
+            ActiveRequests::new(setup.drain_timeout),
             region,
             random,
             Arc::clone(quotas),
@@ -229,7 +206,6 @@ impl Gateway {
         dispatch.cache.clone_from(&setup.cache);
         dispatch.conversations = Arc::clone(&setup.conversations);
         dispatch.queue_timeout = setup.queue_timeout;
-        dispatch.drain_timeout = setup.drain_timeout;
         dispatch.wake_queue = Arc::new(WakeQueue::new(setup.hold_timeout));
         dispatch.images = Arc::new(ImageLoader::new(&setup.images));
 
@@ -237,7 +213,7 @@ impl Gateway {
         let hello = setup.hello.clone();
         let responses =
             ResponseFinder::new(store, Arc::clone(&current), setup.region.clone(), env.clone(), hello);
-        Self { current, streams, dispatch, health, responses: Arc::new(responses), setup }
+        Self { current, dispatch, health, responses: Arc::new(responses), setup }
     }
 
     /// Returns a view of the routing table.
@@ -263,7 +239,7 @@ impl Gateway {
 
     /// Returns the requests that it serves.
     pub fn requests(&self) -> ActiveRequests {
-        ActiveRequests { places: Arc::clone(&self.streams), drain_timeout: self.setup.drain_timeout }
+        self.dispatch.active.clone()
     }
 
     /// Adds the services of one thread: native, Open Inference Protocol, calls from other coordinators, health, and reflection unless it is off.

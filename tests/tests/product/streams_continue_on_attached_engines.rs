@@ -7,6 +7,7 @@ use anyhow::{Context, Result, ensure};
 use helixflow_client::v1::generate_request::Prompt;
 use helixflow_client::v1::{GenerateRequest, Sampling};
 use helixflow_client::{Client, ClientOptions, Env};
+use helixflow_env::disk::{Disk, RealDisk};
 use helixflow_gguf_reference::byte_model;
 use helixflow_tests::cluster::{TINY_MODEL, TestCluster, is_alive};
 use helixflow_tests::engine_failover::wait_for_two_replicas;
@@ -220,6 +221,34 @@ fn a_stream_finishes_on_its_stopping_node_unless_it_outlasts_the_drain_timeout()
     let (text, last) = open_stream(&fleet, &json!({}), &[])?.completion(outlast)?;
     ensure!(text.len() == TOKENS && last["other_numerics_from"].is_u64(), "{last}");
     Ok(())
+}
+
+#[test]
+fn the_only_coordinator_accepts_requests_until_the_streams_from_before_its_stop_have_ended() -> Result<()> {
+    let fleet = start(json!({}))?;
+    let cluster = &fleet.cluster;
+    let coordinator = cluster.process("coordinator-1")?;
+    let log = cluster.data_dir().join("logs/coordinator-1.log");
+    let has_got_the_signal = || {
+        RealDisk.read(&log).is_ok_and(|text| String::from_utf8_lossy(&text).contains("the only coordinator"))
+    };
+
+    let held = HeldStreams::after(cluster, MIDDLE)?;
+    let mut stream = open_stream(&fleet, &json!({}), &[])?;
+    stream.next_event()?;
+    cluster.terminate("coordinator-1")?;
+    cluster.wait_for("the signal's effect", |_| {
+        has_got_the_signal() || !fleet.api().is_ok_and(|api| http::is_open(&api))
+    })?;
+
+    let (status, answer) = fleet.complete(&json!({ "model": MODEL, "prompt": "b", "max_tokens": 2 }))?;
+    assert_eq!(status, 200, "{answer}");
+
+    held.release();
+    let (_, last) = stream.completion(|_| Ok(()))?;
+    assert_eq!(last["choices"][0]["finish_reason"], "length");
+
+    cluster.wait_for("the end of the coordinator", |_| !is_alive(coordinator.pid))
 }
 
 #[test]

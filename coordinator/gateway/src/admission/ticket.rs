@@ -6,8 +6,8 @@ use helixflow_model::{FairLimit, FairPermit, ModelId, TenantId};
 use helixflow_proto::context::CallContext;
 use helixflow_proto::error::Reason;
 use parking_lot::Mutex;
-use tokio::sync::OwnedSemaphorePermit;
 
+use super::active::RequestPlace;
 use super::quotas::Admission;
 use crate::request::error::RequestError;
 
@@ -20,7 +20,7 @@ pub(crate) type MemoryPermit = FairPermit<TenantId>;
 /// The permits that a request holds until it ends.
 pub(crate) struct Permits {
     pub(crate) admission: Admission,
-    pub(crate) _place: OwnedSemaphorePermit,
+    pub(crate) _place: RequestPlace,
     pub(crate) _request: FairPermit<TenantId>,
     pub(crate) memory: Option<MemoryPermit>,
 }

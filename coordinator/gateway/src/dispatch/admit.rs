@@ -1,7 +1,6 @@
 //! The admission that every operation passes after authentication: the model's visibility, the tenant's regions, this gateway's
 //! limits, and the rate limits. A request that it or anything else refuses gets a usage record here.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use helixflow_model::ModelId;
@@ -10,13 +9,13 @@ use helixflow_proto::context::CallContext;
 use helixflow_proto::error::Reason;
 use helixflow_records::Receipt;
 use helixflow_records::entry::record_id;
-use tokio::sync::OwnedSemaphorePermit;
 
 use super::Dispatch;
 use super::model_name::ModelName;
 use crate::accounting::cost::RequestCost;
 use crate::accounting::meter::{MEASURED_OPERATIONS, Meter};
 use crate::accounting::request_log::Step;
+use crate::admission::active::RequestPlace;
 use crate::admission::quotas::Arrival;
 use crate::admission::ticket::{Permits, Ticket};
 use crate::nodes::upstream::MAX_STREAMS;
@@ -126,12 +125,12 @@ impl Dispatch {
     }
 
     /// Takes one of the places for requests.
-    pub(crate) fn take_place(&self) -> Result<OwnedSemaphorePermit, RequestError> {
+    pub(crate) fn take_place(&self) -> Result<RequestPlace, RequestError> {
         if self.stop.is_cancelled() {
             let text = "this coordinator is shutting down: send the request to another";
             return Err(RequestError::new(Reason::Draining, text));
         }
-        Arc::clone(&self.streams).try_acquire_owned().map_err(|_| too_many_requests())
+        self.active.take_place(self.batch_line.is_some()).ok_or_else(too_many_requests)
     }
 
     /// Records a refused request, unless its operation has begun a record.

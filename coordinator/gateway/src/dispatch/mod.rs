@@ -39,7 +39,6 @@ use helixflow_proto::convert::BYTES_PER_TOKEN;
 use helixflow_proto::v1::{ChatInput, ShardTokenizeRequest, TokenizeResponse};
 use helixflow_records::Recorder;
 use prost::Message;
-use tokio::sync::Semaphore;
 use tokio::sync::futures::Notified;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
@@ -53,6 +52,7 @@ use crate::accounting::cost::RequestCost;
 use crate::accounting::meter::Meter;
 use crate::accounting::request_log::RequestLog;
 use crate::accounting::usage::{RequestUsage, usage_id};
+use crate::admission::active::ActiveRequests;
 use crate::admission::decompression::Decompressor;
 use crate::admission::quotas::{Arrival, Quotas};
 use crate::admission::ticket::{MEMORY_BUDGET, Ticket};
@@ -66,8 +66,6 @@ use crate::request::error::RequestError;
 use crate::request::images::ImageLoader;
 use crate::request::target::Target;
 
-/// All requests that a coordinator serves, with the reserve for tenants that have few.
-pub(crate) const MAX_PLACES: usize = MAX_STREAMS * 3 / 2;
 /// The time after its start in which a coordinator lets requests wait for the first reports: nodes reconnect within three seconds.
 const WARM_UP: Duration = Duration::from_secs(5);
 
@@ -80,7 +78,7 @@ pub(crate) struct Dispatch {
     warm_until: Instant,
     pub(crate) region: Region,
     pub(crate) random: Arc<dyn helixflow_env::Randomness>,
-    streams: Arc<Semaphore>,
+    pub(crate) active: ActiveRequests,
     requests: FairLimit<TenantId>,
     pub(crate) memory: FairLimit<TenantId>,
     pub(crate) decompressor: Arc<Decompressor>,
@@ -98,19 +96,17 @@ pub(crate) struct Dispatch {
     /// The longest wait of a request for its first token.
     pub(crate) queue_timeout: Option<Duration>,
     pub(crate) wake_queue: Arc<WakeQueue>,
-    /// Time for streams to finish once `stop` is cancelled, unless their clients can resume them exactly elsewhere.
-    pub(crate) drain_timeout: Duration,
     pub(crate) stop: CancellationToken,
     /// The thread of the gateway that it runs on.
     pub(crate) thread: usize,
 }
 
 impl Dispatch {
-    /// Each request takes one of `streams`. New ones are refused once `stop` is cancelled.
+    /// Each request takes a place in `active`. New ones are refused once `stop` is cancelled.
     pub(crate) fn new(
         current: Arc<CurrentSnapshot>,
         catch_up: CatchUp,
-        streams: Arc<Semaphore>,
+        active: ActiveRequests,
         region: Region,
         random: Arc<dyn helixflow_env::Randomness>,
         quotas: Arc<Quotas>,
@@ -124,7 +120,7 @@ impl Dispatch {
             warm_until: Instant::now() + WARM_UP,
             region,
             random,
-            streams,
+            active,
             requests: FairLimit::new(MAX_STREAMS),
             memory: FairLimit::new(MEMORY_BUDGET),
             decompressor: Arc::default(),
@@ -139,7 +135,6 @@ impl Dispatch {
             images: Arc::default(),
             queue_timeout: None,
             wake_queue: Arc::default(),
-            drain_timeout: Duration::ZERO,
             stop,
             thread: 0,
         }

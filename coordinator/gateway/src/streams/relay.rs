@@ -31,6 +31,7 @@ use super::tags::StreamTags;
 use super::transcript::Transcript;
 use crate::accounting::meter::Meter;
 use crate::accounting::request_log::Step;
+use crate::admission::active::ActiveRequests;
 use crate::admission::ticket::Permits;
 use crate::dispatch::Dispatch;
 use crate::dispatch::client_request::ClientRequest;
@@ -48,8 +49,9 @@ const LEFT_NODES: &str = "helixflow-left-nodes";
 pub(crate) struct StreamDeadline {
     pub(crate) deadline: Option<Instant>,
     pub(crate) stop: CancellationToken,
-    /// The time for which the stream may continue after the stop.
-    pub(crate) drain_period: Duration,
+    pub(crate) active: ActiveRequests,
+    /// Whether the stream ends at the stop, because its client can resume it exactly. Otherwise it may continue until the drain ends.
+    pub(crate) resumes_elsewhere: bool,
 }
 
 impl StreamDeadline {
@@ -64,7 +66,9 @@ impl StreamDeadline {
 
         let shutdown = async {
             self.stop.cancelled().await;
-            sleep(self.drain_period).await;
+            if !self.resumes_elsewhere {
+                sleep_until(self.active.begin_drain()).await;
+            }
         };
         tokio::select! {
             () = deadline => RequestError::new(Reason::DeadlineExceeded, "the deadline passed while tokens were generated"),

@@ -85,9 +85,13 @@ impl Dispatch {
 
         // A resume begins a new request, which an attached engine does not continue exactly.
         let is_attached = matches!(&source, Source::Replica(stream, _) if stream.starts_attached());
-        let drain_period = if can_resume && !is_attached { Duration::ZERO } else { self.drain_timeout };
-        let deadline =
-            StreamDeadline { deadline: request.context.deadline, stop: self.stop.clone(), drain_period };
+        let resumes_elsewhere = can_resume && !is_attached;
+        let deadline = StreamDeadline {
+            deadline: request.context.deadline,
+            stop: self.stop.clone(),
+            active: self.active.clone(),
+            resumes_elsewhere,
+        };
         Ok(Relay::new(Arc::clone(self), request, transcript, source, deadline, meter, permits))
     }
 
