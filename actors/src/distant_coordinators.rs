@@ -8,7 +8,7 @@ use std::sync::Arc;
 use helixflow_env::Disk;
 use parking_lot::Mutex;
 
-/// Their addresses. Clones share them.
+/// The addresses of the coordinators in other regions. Clones share them.
 #[derive(Clone)]
 pub(crate) struct DistantCoordinators {
     disk: Arc<dyn Disk>,

@@ -26,11 +26,11 @@ pub(super) struct EngineRecord {
     pub(super) ready_at: Instant,
     pub(super) stopped_at: Option<Instant>,
     pub(super) has_exited: bool,
-    /// Whether it is alive, and will never compute again.
+    /// Whether the engine is alive, and will never compute again.
     pub(super) is_hung: bool,
     /// Until when it is stopped by a signal.
     pub(super) frozen_until: Option<Instant>,
-    /// Whether its next probe gets no answer.
+    /// Whether the engine's next probe gets no answer.
     pub(super) drops_probe: bool,
 }
 
@@ -47,7 +47,7 @@ impl EngineRecord {
 /// The health check of one engine. Dropping it records that the engine has been stopped.
 pub(super) struct EngineHealth {
     world: Arc<World>,
-    /// Its place among the world's engines.
+    /// The engine's place among the world's engines.
     index: usize,
     origin: Instant,
     timer: Mutex<StallTimer>,

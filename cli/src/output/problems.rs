@@ -5,7 +5,7 @@ use jiff::Timestamp;
 
 /// One problem, or one shortfall that is none.
 pub(crate) struct Notice {
-    /// Whether it belongs at the top of a screen.
+    /// Whether the notice belongs at the top of a screen.
     pub(crate) is_urgent: bool,
     /// What is wrong, after a label such as `critical`.
     pub(crate) headline: String,

@@ -13,7 +13,7 @@ use super::types::Entry;
 /// A change that an admin or a user has made.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LostChange {
-    /// Its log index.
+    /// The log index of the change.
     pub index: u64,
     /// The time by the leader's clock.
     pub time: UnixMillis,
@@ -24,7 +24,7 @@ pub struct LostChange {
 /// The changes that a coordinator has accepted after a fork.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LostChanges {
-    /// Those that its log has, the oldest first.
+    /// The changes that the coordinator's log has, the oldest first.
     pub changes: Vec<LostChange>,
     /// The number of entries after the fork that a snapshot has replaced, so that their changes are unknown.
     pub compacted_entries: u64,

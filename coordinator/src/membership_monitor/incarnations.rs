@@ -79,7 +79,7 @@ pub(crate) async fn look_for_rival(raft: &Handle, context: CallContext) -> Resul
     record_rival(raft, &describe_former_members(raft).await, context).await
 }
 
-/// Returns those that answer. A rehearsal has nothing more to learn, and leaves them alone.
+/// Returns the former members that answer. A rehearsal has nothing more to learn, and leaves them alone.
 async fn describe_former_members(raft: &Handle) -> Vec<CoordinatorIdentity> {
     let state = raft.state().borrow().clone();
     let Some(recovery) = state.recovery().filter(|_| !state.is_rehearsal()) else { return Vec::new() };

@@ -38,9 +38,9 @@ pub struct NotificationsConfig {
 #[derive(Clone, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct WebhookConfig {
-    /// Its name in logs, metrics and problems. The cluster remembers by this name what it has been told.
+    /// The webhook's name in logs, metrics and problems. The cluster remembers by this name what it has been told.
     pub(super) name: String,
-    /// Its URL, which is a secret. A user and a password in it are sent as basic authentication.
+    /// The webhook's URL, which is a secret. A user and a password in it are sent as basic authentication.
     #[serde(default)]
     url: Option<String>,
     /// A file with the URL, in place of `url`. It is read for each message.

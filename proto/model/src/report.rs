@@ -181,7 +181,7 @@ pub struct ShardReport {
     /// The time for which its engine has been starting, in whole seconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub loading_for: Option<Duration>,
-    /// Whether it is the head of a group of which a member is silent or frozen, so that it computes nothing for now.
+    /// Whether the shard is the head of a group of which a member is silent or frozen, so that it computes nothing for now.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub awaits_member: bool,
     /// The model's levels of reasoning effort, the lowest first; `None` if the node does not know them.

@@ -31,7 +31,7 @@ pub(super) struct Aftermath<'a> {
     pub(super) start_time: Duration,
     pub(super) episode: Episode,
     pub(super) began: Instant,
-    /// Those that have run since the fault began.
+    /// The engines that have run since the fault began.
     pub(super) engines: Vec<EngineRecord>,
 }
 

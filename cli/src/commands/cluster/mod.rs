@@ -93,7 +93,7 @@ pub(crate) enum Command {
         after_help = "`helixflow status` lists them. To adopt one without a start, apply its deployment instead."
     )]
     StopUnknown {
-        /// Their replicas, such as replica-7
+        /// Replicas whose engines are stopped, such as replica-7
         #[arg(value_name = "REPLICA", value_parser = parse_replica, required_unless_present = "all")]
         replicas: Vec<u64>,
         /// Stop all of them

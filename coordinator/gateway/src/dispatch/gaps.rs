@@ -38,7 +38,7 @@ pub(super) struct GapWait<'a> {
     context: &'a CallContext,
     /// No attempt begins after this time.
     until: Instant,
-    /// Its place among the held requests, once it has waited.
+    /// The request's place among the held requests, once it has waited.
     place: Option<FairPermit<TenantId>>,
 }
 

@@ -69,7 +69,7 @@ pub(crate) struct HedgedCall<'a, F> {
     tokens: u32,
     /// Whether it is a new request: a continued answer goes first in the queue of a node, and other calls have none.
     waits_in_queue: bool,
-    /// Whether it is held while its model's replicas are silent or restarting. A continued stream has its own wait.
+    /// Whether the request is held while its model's replicas are silent or restarting. A continued stream has its own wait.
     waits_in_gaps: bool,
     /// The replica that has the tokens of a continued stream in its cache.
     earlier: Option<ReplicaId>,

@@ -18,7 +18,7 @@ pub struct Lineage {
     pub incarnation: Incarnation,
     /// The incarnation from which recoveries alone have led to this one.
     pub origin: Incarnation,
-    /// Whether it replaces the one before.
+    /// Whether this incarnation replaces the one before.
     pub succession: Succession,
     /// Where it has left the earlier log.
     pub fork: Fork,
@@ -75,7 +75,7 @@ impl Lineage {
 pub struct NodeAllegiance {
     /// The incarnation that it obeys; 0 if it has never joined, or does not say.
     pub incarnation: Incarnation,
-    /// Whether it has asked all its coordinators in vain.
+    /// Whether the node has asked all its coordinators in vain.
     pub is_orphaned: bool,
 }
 

@@ -21,7 +21,7 @@ const HEADROOM_STEP: i32 = 3000;
 pub(super) struct NodeCapacity<'a> {
     pub(super) id: NodeId,
     pub(super) node: &'a Node,
-    /// Whether it may receive replicas: it is live in the state, within its lease, and has said what it runs.
+    /// Whether the node may receive replicas: it is live in the state, within its lease, and has said what it runs.
     pub(super) is_usable: bool,
     /// Whether it was lost several times lately.
     pub(super) is_unsteady: bool,

@@ -28,14 +28,14 @@ pub(super) struct SilentReplica<'a> {
     pub(super) replica: &'a Replica,
     /// The lost node.
     pub(super) node: NodeId,
-    /// Whether it may still return in time, so that no healthy engine is stopped for its replacement.
+    /// Whether the replica may still return in time, so that no healthy engine is stopped for its replacement.
     pub(super) is_awaited: bool,
     /// Whether one of its engines is known to have ended, so that the others are of no use.
     pub(super) has_ended: bool,
 }
 
 impl SilentReplica<'_> {
-    /// Whether it is overdue or has ended, and has shards on other nodes, whose GPUs may be taken.
+    /// Whether the replica is overdue or has ended, and has shards on other nodes, whose GPUs may be taken.
     pub(super) fn has_abandoned_shards(&self) -> bool {
         (self.has_ended || !self.is_awaited) && self.replica.shards.len() > 1
     }
@@ -86,7 +86,7 @@ impl Demand<'_> {
         self.silent.values().filter(|silent| silent.is_awaited).count() as u32
     }
 
-    /// Whether it lacks no more replicas than may still return.
+    /// Whether the model lacks no more replicas than may still return.
     pub(super) fn only_awaits_returns(&self) -> bool {
         self.awaited() > 0 && self.serving + self.awaited() >= self.target()
     }
@@ -170,7 +170,7 @@ impl<'a> Planner<'a> {
 }
 
 impl Replica {
-    /// Whether it was placed because a node of that older replica was lost.
+    /// Whether this replica was placed because a node of that older replica was lost.
     pub(super) fn stands_in_for(&self, original: &Self) -> bool {
         let is_for_its_node = matches!(self.reason, MoveReason::NodeLost { node } if original.runs_on(node));
         is_for_its_node && original.placed < self.placed

@@ -61,17 +61,17 @@ pub struct GroupContact {
 pub struct CoordinatorHealth {
     /// The free space in its data directory.
     pub disk_free_bytes: Option<u64>,
-    /// Whether its usage and audit records wait in memory.
+    /// Whether the coordinator's usage and audit records wait in memory.
     pub records_stalled: bool,
     /// The time of the fastest of its last test writes.
     pub write_time: Option<Duration>,
     /// Why its last test write has failed.
     pub write_error: Option<String>,
-    /// Its certificates by their kind: `own`, `authority` or `public`.
+    /// The coordinator's certificates by their kind: `own`, `authority` or `public`.
     pub certificates: BTreeMap<String, CertificateValidity>,
     /// The outcome of its last backup as the leader. A coordinator without scheduled backups has no failure.
     pub backup: Option<Result<(), String>>,
-    /// Its webhooks and its heartbeat by name, each with the error of its last delivery.
+    /// The coordinator's webhooks and heartbeat by name, each with the error of its last delivery.
     pub webhooks: BTreeMap<String, Option<String>>,
     /// The nodes that it hears or reaches only through other coordinators.
     pub relayed_nodes: BTreeSet<NodeId>,

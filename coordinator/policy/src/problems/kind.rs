@@ -180,7 +180,7 @@ impl ProblemKind {
         }
     }
 
-    /// Whether it concerns the Raft group, so that `coordinator list` shows it too.
+    /// Whether the problem concerns the Raft group, so that `coordinator list` shows it too.
     pub const fn concerns_group(self) -> bool {
         matches!(
             self,

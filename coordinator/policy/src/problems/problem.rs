@@ -88,7 +88,7 @@ impl ClusterProblem {
         Self { node: Some(node), ..Self::new(kind, node, cause, next_step) }
     }
 
-    /// Returns its kind; `None` if a later release has recorded it.
+    /// Returns the problem's kind; `None` if a later release has recorded it.
     pub fn kind(&self) -> Option<ProblemKind> {
         self.name.parse().ok()
     }

@@ -62,7 +62,7 @@ impl ModelView<'_> {
         self.replicas.iter().filter(|view| view.answers() && !view.is_prefill).count()
     }
 
-    /// Whether it should answer, and cannot.
+    /// Whether the model should answer, and cannot.
     pub(super) fn is_down(&self) -> bool {
         self.deployment.spec.replicas > 0 && self.answering() == 0
     }

@@ -31,7 +31,7 @@ pub(super) enum ReplicaAvailability<'a> {
     Quarantined,
     /// It failed, for this reason.
     Failed(&'a str),
-    /// Its node is lost and silent, or its group waits for a silent member.
+    /// The replica's node is lost and silent, or its group waits for a silent member.
     Unavailable,
 }
 

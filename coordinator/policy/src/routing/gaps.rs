@@ -140,7 +140,7 @@ impl RoutingTable {
         self.awaited.get(model)?.iter().filter(could_answer).map(|awaited| awaited.outlook).min()
     }
 
-    /// Whether such a replica has lately been reported as ready, so that it is worth asking again if it does not answer.
+    /// Whether a replica that could serve the request was lately reported as ready, and so is worth asking again.
     pub fn has_recent_replica(
         &self,
         model: &ModelId,

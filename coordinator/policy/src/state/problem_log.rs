@@ -37,9 +37,9 @@ pub struct Incident {
     pub problem: ClusterProblem,
     /// The revision in which it began or last grew worse.
     pub announced: u64,
-    /// Whether it began as a warning, and has become critical.
+    /// Whether the problem began as a warning, and has become critical.
     pub was_escalated: bool,
-    /// Its end.
+    /// The end of the incident; `None` while it lasts.
     pub end: Option<IncidentEnd>,
 }
 

@@ -85,7 +85,7 @@ pub struct Capacity {
 pub enum NodeHealth {
     /// It reports, and replicas may be placed on it.
     Live,
-    /// Its lease expired. Its replicas get replacements on other nodes, and stay until those are ready.
+    /// The node's lease expired. Its replicas get replacements on other nodes, and stay until those are ready.
     Lost,
 }
 

@@ -45,20 +45,20 @@ pub enum Succession {
 /// The last log entry that an incarnation has from the one before.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fork {
-    /// Its index.
+    /// The log index of the fork.
     pub index: u64,
-    /// Its term; the highest number if that is unknown.
+    /// The term at the fork; the highest number if that is unknown.
     pub term: u64,
 }
 
 /// The arguments of a restore or a recovery.
 #[derive(Clone, Debug)]
 pub struct RecoveryStart {
-    /// Which of the two it is.
+    /// Whether the incarnation comes from a restore or from a recovery.
     pub kind: RecoveryKind,
     /// The number of the new incarnation.
     pub incarnation: Incarnation,
-    /// Its only coordinator.
+    /// The new incarnation's only coordinator.
     pub coordinator: (CoordinatorId, Coordinator),
     /// Where it leaves the earlier log.
     pub fork: Fork,
@@ -79,7 +79,7 @@ pub struct RecoveryRecord {
     pub fork: Fork,
     /// The highest id or log index that an earlier incarnation can have used.
     pub id_floor: u64,
-    /// Whether it replaces the original.
+    /// Whether this incarnation replaces the original.
     pub succession: Succession,
     /// The Raft addresses of the earlier coordinators that have not been heard of since.
     pub former: BTreeMap<CoordinatorId, String>,
@@ -100,13 +100,13 @@ pub struct RecoveryRecord {
 pub enum RecoveryChange {
     /// Adds a node that had joined the earlier incarnation after the backup, and awaits it.
     AdmitNode {
-        /// Its id there, which it keeps unless another node has it.
+        /// The node's id in that incarnation, which it keeps unless another node has it.
         node: NodeId,
-        /// Its uuid.
+        /// The node's uuid.
         uuid: NodeUuid,
-        /// Its region.
+        /// The node's region.
         region: Region,
-        /// Its address for gateways.
+        /// The node's address for gateways.
         advertise: String,
         /// The resources that it offers.
         capacity: Capacity,
@@ -115,7 +115,7 @@ pub enum RecoveryChange {
     TakeOverNode {
         /// The node.
         node: NodeId,
-        /// Its part of each replica; `None` from a node of a release that does not say.
+        /// The node's part of each replica; `None` from a node of a release that does not say.
         running: Option<Vec<UnknownReplica>>,
     },
     /// Records that a coordinator of an earlier incarnation has returned, and stops.
@@ -130,7 +130,7 @@ pub enum RecoveryChange {
     },
     /// Stops engines that the cluster has not adopted.
     StopUnknown {
-        /// Their replicas.
+        /// The replicas of those engines.
         replicas: BTreeSet<ReplicaId>,
     },
 }

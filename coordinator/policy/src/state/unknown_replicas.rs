@@ -26,9 +26,9 @@ use super::{
 /// A replica that an earlier incarnation has started.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UnknownReplica {
-    /// Its id and generation.
+    /// The replica's id and generation.
     pub fence: Fence,
-    /// Its version, without the list of files.
+    /// The model's version, without the list of files.
     pub spec: ModelSpec,
     /// The shards that nodes have reported so far, the head first.
     pub shards: Vec<UnknownShard>,
@@ -39,13 +39,13 @@ pub struct UnknownReplica {
 pub struct UnknownShard {
     /// The node.
     pub node: NodeId,
-    /// Its place in a group; 0 for any other shard.
+    /// The shard's place in a group; 0 for any other shard.
     pub rank: u32,
-    /// Its layers.
+    /// The shard's layers.
     pub layers: LayerRange,
-    /// Its GPUs, by id, since their indexes change with the node's inventory.
+    /// The shard's GPUs, by id, since their indexes change with the node's inventory.
     pub gpus: Vec<GpuId>,
-    /// Its share of each GPU.
+    /// The shard's share of each GPU.
     pub share: Permille,
 }
 
@@ -91,7 +91,7 @@ impl UnknownReplica {
         settings.into_iter().find(|(_, is_same)| !is_same).map(|(setting, _)| setting)
     }
 
-    /// Returns its launch options, without the size of a host tier that the cluster has filled in.
+    /// Returns the replica's launch options, without the size of a host tier that the cluster has filled in.
     fn launch_like(&self, version: &ModelSpec) -> LaunchOptions {
         let mut launch = self.spec.launch.clone();
         let is_automatic = version.launch.kv_cache.is_some_and(|tiers| tiers.host.is_none());
@@ -109,7 +109,7 @@ impl UnknownReplica {
 }
 
 impl UnknownShard {
-    /// Returns its GPUs. It claims none if the node has lost one, or chooses them itself.
+    /// Returns the shard's GPUs. It claims none if the node has lost one, or chooses them itself.
     pub fn claim(&self, inventory: &NodeInventory) -> GpuClaim {
         let set = GpuSet::of_ids(inventory, &self.gpus).filter(|set| !set.is_empty());
         set.map(|set| GpuClaim { set, share: self.share }).unwrap_or_default()

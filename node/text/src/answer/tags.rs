@@ -129,7 +129,7 @@ impl HeldTags {
         self.value.push_text(&format!("{}{}", self.text, self.rest), out)
     }
 
-    /// Whether they are the closing tags of both the value and the call.
+    /// Whether the held tags are the closing tags of both the value and the call.
     fn close_call(&self) -> bool {
         self.follows_close && self.last == CallClose && self.value.open_tags == 0
     }
