@@ -153,7 +153,7 @@ pub struct ShardError {
 pub struct EngineStop {
     /// The kind of evidence.
     pub evidence: StopEvidence,
-    /// What has happened.
+    /// The error that has ended the engine.
     pub error: ShardError,
 }
 

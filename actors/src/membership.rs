@@ -52,7 +52,7 @@ pub(crate) struct Membership {
     pub(crate) identity: NodeIdentity,
     pub(crate) coordinators: watch::Receiver<Coordinators>,
     pub(crate) distant_coordinators: DistantCoordinators,
-    /// What the ledger holds.
+    /// The record in the node's ledger.
     pub(crate) record: watch::Receiver<Record>,
     /// Whether the cluster drains this node.
     pub(crate) draining: watch::Sender<bool>,

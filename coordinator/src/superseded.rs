@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::error::CoordinatorError;
 
-/// What a coordinator has learned before it stopped.
+/// The record that a later incarnation has superseded this coordinator, written before it stopped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Superseded {
     /// The coordinator of the later incarnation.

@@ -8,7 +8,7 @@ use std::time::Duration;
 /// The most time that counts between two observations. A longer gap means that the node's own process was paused, and saw nothing.
 const MAX_GAP: Duration = Duration::from_secs(2);
 
-/// What a health check sees of an engine.
+/// The result of one health check of an engine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum EngineSign {
     /// It has answered a probe, or has computed something for another request.

@@ -68,7 +68,7 @@ pub(crate) struct Services<R> {
     pub(crate) identity: NodeIdentity,
     pub(crate) coordinators: watch::Sender<Coordinators>,
     pub(crate) distant_coordinators: DistantCoordinators,
-    /// What the ledger holds.
+    /// The record in the node's ledger.
     pub(crate) record: watch::Sender<Record>,
     pub(crate) draining: watch::Sender<bool>,
     pub(crate) conflict: watch::Sender<Option<String>>,

@@ -16,7 +16,7 @@ pub(super) fn notifications() -> Value {
     })
 }
 
-/// What the coordinators have sent.
+/// The notifications that the coordinators have sent.
 #[derive(Default)]
 pub(super) struct Inbox {
     /// The text of each message, with its time.

@@ -7,7 +7,7 @@ use jiff::Timestamp;
 pub(crate) struct Notice {
     /// Whether the notice belongs at the top of a screen.
     pub(crate) is_urgent: bool,
-    /// What is wrong, after a label such as `critical`.
+    /// The problem's cause, after a label such as `critical`.
     pub(crate) headline: String,
     /// The problem's name, its beginning and the next step.
     pub(crate) details: Option<String>,

@@ -17,7 +17,7 @@ pub struct LostChange {
     pub index: u64,
     /// The time by the leader's clock.
     pub time: UnixMillis,
-    /// What it did.
+    /// A description of the change.
     pub description: String,
 }
 

@@ -19,7 +19,7 @@ const MAX_NAME_BYTES: usize = 64;
 const MAX_DELAY_S: u32 = 240;
 const DEFAULT_DELAY_S: u32 = 60;
 
-/// Who is told of problems.
+/// The receivers that are told of problems.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct NotificationsConfig {

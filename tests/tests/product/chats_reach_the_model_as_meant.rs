@@ -35,7 +35,7 @@ const TEMPLATE: &str = "[effort {{ reasoning_effort if reasoning_effort in ['no_
     [{{ m.role }}{{ ' ' ~ m.tool_call_id if m.tool_call_id }}]{{ m.content }}\
     {% for call in m.tool_calls or [] %}<|tool_call_begin|>{{ call.id }}<|tool_call_argument_begin|>\
     {{ call.function.arguments | tojson(separators=(',', ':')) }}<|tool_call_end|>{% endfor %}{% endfor %}[assistant]";
-/// What the template shows, for the model that has none.
+/// A recipe with the settings that a template would show, for the model that has none.
 const RECIPE: &str = r#"
 engine = "vllm"
 model_types = ["llama"]

@@ -20,7 +20,7 @@ const RETRY_PAUSE_MS: u64 = 200;
 /// A node that refuses a request because its engine has just ended reports that within this time.
 pub(super) const REPORT_DELAY: Duration = Duration::from_secs(2);
 
-/// What a request has met in one round over the ready replicas.
+/// The outcome of a request's round over the ready replicas.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum RoundOutcome {
     /// There was none to ask.

@@ -70,7 +70,7 @@ impl Lineage {
     }
 }
 
-/// What a joining node says about its past.
+/// The history that a joining node reports.
 #[derive(Clone, Copy, Debug)]
 pub struct NodeAllegiance {
     /// The incarnation that it obeys; 0 if it has never joined, or does not say.

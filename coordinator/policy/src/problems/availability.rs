@@ -12,7 +12,7 @@ use crate::state::StartStatus;
 
 /// The start time of a model that nobody has measured.
 const ASSUMED_START: Duration = Duration::from_mins(30);
-/// What is added to a start for stopping the old engine and placing the new one.
+/// The margin on a start's duration, for stopping the old engine and placing the new one.
 const START_MARGIN: Duration = Duration::from_mins(1);
 /// The least time without progress after which a rollout or a drain has stalled. The longest answers and a reboot fit into it.
 const MIN_STALL: Duration = Duration::from_mins(30);

@@ -37,7 +37,7 @@ pub struct ProblemInputs<'a> {
     pub duplicates: Vec<DuplicateClaim>,
     /// The use of each power budget.
     pub power: Vec<PowerUsage>,
-    /// What the leader's last plan could not place, one sentence each, or why that is unknown.
+    /// The replicas that the leader's last plan could not place, one sentence each, or why they are unknown.
     pub shortfalls: Result<Vec<String>, String>,
 }
 
@@ -56,7 +56,7 @@ pub struct GroupContact {
     pub advice: Option<Advice>,
 }
 
-/// What only a coordinator itself can know of its problems.
+/// The facts about a coordinator's health that only it can know.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CoordinatorHealth {
     /// The free space in its data directory.

@@ -25,7 +25,7 @@ const MIN_RECORDED_START: Duration = Duration::from_mins(1);
 pub enum LogScope {
     /// The cluster's problems, which the leader records.
     Cluster,
-    /// What only this coordinator can tell, because it is cut off from the majority.
+    /// The problems that only this coordinator can report, because it is cut off from the majority.
     CutOff,
 }
 

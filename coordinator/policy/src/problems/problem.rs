@@ -28,15 +28,15 @@ pub enum ProblemSeverity {
 pub struct ClusterProblem {
     /// The name of its [`ProblemKind`]. It is a string, so that a new kind needs no feature level.
     pub name: String,
-    /// What it concerns, such as a model or a node. Name and subject together identify a problem.
+    /// The thing that the problem concerns, such as a model or a node. Name and subject together identify a problem.
     pub subject: String,
     /// How urgent it is.
     pub severity: ProblemSeverity,
     /// When it began.
     pub since: UnixMillis,
-    /// What is wrong, as a sentence that names the subject.
+    /// The problem's cause, as a sentence that names the subject.
     pub cause: String,
-    /// What an admin should do.
+    /// The step that an admin should take.
     pub next_step: String,
     /// How often it has happened since it began.
     pub count: u32,

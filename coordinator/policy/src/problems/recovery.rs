@@ -1,4 +1,4 @@
-//! What an admin should know after a restore or a recovery.
+//! The problems that follow a restore or a recovery.
 
 use std::time::Duration;
 

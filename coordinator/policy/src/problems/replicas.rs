@@ -10,7 +10,7 @@ use crate::placement::ShortfallReason;
 use crate::routing::{PriorityTier, RoutingTable};
 use crate::state::{ClusterState, Deployment, MoveReason, Replica};
 
-/// What a replica does for its model.
+/// The condition of a replica, as it affects its model's service.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Condition {
     /// It takes requests.

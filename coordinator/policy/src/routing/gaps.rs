@@ -38,7 +38,7 @@ pub(super) struct AwaitedReplica {
     outlook: Outlook,
 }
 
-/// What a gateway remembers of the replicas that have served.
+/// A gateway's memory of the replicas that have served.
 #[derive(Debug, Default)]
 pub struct GapMemory {
     last_ready: BTreeMap<ReplicaId, LastReady>,

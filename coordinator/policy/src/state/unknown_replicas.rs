@@ -49,7 +49,7 @@ pub struct UnknownShard {
     pub share: Permille,
 }
 
-/// What becomes of an unknown replica.
+/// The decision about an unknown replica.
 enum Fate {
     Adopted(ModelKey),
     Stopped,

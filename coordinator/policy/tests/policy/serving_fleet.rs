@@ -174,7 +174,7 @@ pub(crate) struct Fleet {
     /// Since when each lost node is lost.
     lost_at: BTreeMap<NodeId, Duration>,
     pub(crate) now: Duration,
-    /// What the last plan could not place.
+    /// The replicas that the last plan could not place.
     pub(crate) shortfalls: Vec<String>,
     /// The requests that lost their replica.
     pub(crate) interrupted: usize,

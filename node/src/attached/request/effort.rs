@@ -20,7 +20,7 @@ const MAX_RESULTS: usize = 256;
 /// The hash of all variables of a chat. One client's further variables may be the cause of a refusal, which must not affect the others.
 type VariablesHash = [u8; 32];
 
-/// What one engine has refused, and what it has accepted instead.
+/// The levels of effort that one engine has refused, and those that it has accepted instead.
 #[derive(Default)]
 pub(crate) struct EffortMemory {
     /// A replacement of `None` is no effort.

@@ -89,7 +89,7 @@ struct HeldTags {
     rest: String,
 }
 
-/// What the next lexeme makes of the held tags.
+/// The meaning of the held tags, which the next lexeme decides.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Meaning {
     /// The lexeme is held too.
