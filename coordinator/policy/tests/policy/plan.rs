@@ -354,44 +354,56 @@ fn a_failure_counts_until_the_model_is_ready_on_the_node_or_it_is_too_old() {
 
 /// A reachable state, and possible observations of its leader.
 fn any_situation() -> impl Strategy<Value = (ClusterState, PlacementInputs)> {
-    (any_log(80), prop::collection::vec(any::<bool>(), 8), prop::collection::vec(any::<u8>(), 0..6)).prop_map(
-        |(log, reporting, failed)| {
-            let mut state = ClusterState::default();
-            for command in log {
-                let command = with_current_epochs(&state, command);
-                apply(&mut state, command);
-            }
+    let reporting = prop::collection::vec(any::<bool>(), 8);
+    let failed = prop::collection::vec(any::<u8>(), 0..6);
 
-            let live = state
-                .nodes()
-                .keys()
-                .zip(reporting)
-                .filter(|(_, reports)| *reports)
-                .map(|(id, _)| *id)
-                .collect();
+    (any_state(), reporting, failed).prop_map(|(state, reporting, failed)| {
+        let live =
+            state.nodes().keys().zip(reporting).filter(|(_, reports)| *reports).map(|(id, _)| *id).collect();
 
-            let failures = failed.into_iter().filter_map(|pick| {
-                let (id, replica) = state.replicas().iter().nth(usize::from(pick % 8))?;
-                let fence = Fence { replica: *id, generation: replica.generation };
-                Some(ShardFailure {
-                    model: replica.model.clone(),
-                    node: replica.head()?,
-                    fence,
-                    gpus: Vec::new(),
-                })
-            });
-            let failures = failures.collect();
+        let failures = failed.into_iter().filter_map(|pick| {
+            let (id, replica) = state.replicas().iter().nth(usize::from(pick % 8))?;
+            let fence = Fence { replica: *id, generation: replica.generation };
+            Some(ShardFailure {
+                model: replica.model.clone(),
+                node: replica.head()?,
+                fence,
+                gpus: Vec::new(),
+            })
+        });
+        let failures = failures.collect();
 
-            // Every second replica is ready.
-            let ready = state.replicas().iter().filter(|(id, _)| id.0 % 2 == 0);
-            let ready = ready.flat_map(|(id, replica)| {
-                let fence = Fence { replica: *id, generation: replica.generation };
-                replica.shards.iter().map(move |shard| (fence, shard.node))
-            });
-            let ready = ready.collect();
-            (state, PlacementInputs { live, failures, ready, ..PlacementInputs::default() })
-        },
-    )
+        // Every second replica is ready.
+        let ready = state.replicas().iter().filter(|(id, _)| id.0 % 2 == 0);
+        let ready = ready.flat_map(|(id, replica)| {
+            let fence = Fence { replica: *id, generation: replica.generation };
+            replica.shards.iter().map(move |shard| (fence, shard.node))
+        });
+        let ready = ready.collect();
+        (state, PlacementInputs { live, failures, ready, ..PlacementInputs::default() })
+    })
+}
+
+/// A reachable state. Random commands seldom leave a replica on a lost node, so half of the states end with a plan and a loss.
+fn any_state() -> impl Strategy<Value = ClusterState> {
+    (any_log(80), any::<Option<prop::sample::Index>>()).prop_map(|(log, lost)| {
+        let mut state = ClusterState::default();
+        for command in log {
+            let command = with_current_epochs(&state, command);
+            apply(&mut state, command);
+        }
+
+        let Some(lost) = lost else { return state };
+        let planned = plan(&state, &all_live(&state));
+        apply_plan(&mut state, planned);
+
+        let heads: Vec<_> = state.replicas().values().filter_map(Replica::head).collect();
+        if !heads.is_empty() {
+            set_health(&mut state, lost.get(&heads).0, NodeHealth::Lost);
+        }
+
+        state
+    })
 }
 
 /// Whether a replica runs on a lost node or in a failed region, or failed.
@@ -402,6 +414,16 @@ pub(crate) fn is_unhealthy(state: &ClusterState, observed: &PlacementInputs, id:
     nodes.any(|node| {
         node.health == NodeHealth::Lost || state.region(&node.region).status == RegionStatus::Failed
     }) || observed.failures.iter().any(|failure| failure.fence == fence && replica.runs_on(failure.node))
+}
+
+/// Whether a replica runs on a lost node that no admin has given up.
+fn is_silent(state: &ClusterState, replica: &Replica) -> bool {
+    let lost = replica.shards.iter().find(|shard| state.is_node_lost(shard.node));
+
+    lost.is_some_and(|shard| {
+        let region = state.region(&state.nodes()[&shard.node].region);
+        !(region.status == RegionStatus::Failed && region.by_operator)
+    })
 }
 
 /// The heat that placement uses for a node.
@@ -488,16 +510,31 @@ proptest! {
         for (key, spec) in state.models() {
             let held: Vec<_> = state.replicas().iter().filter(|(_, replica)| replica.model == *key).map(|(id, _)| *id).collect();
             let serving = held.iter().filter(|id| !is_unhealthy(&state, &observed, **id)).count();
-            let draining = held.iter().filter(|id| is_draining(&state, **id)).count();
-            let has_reported = |id: &ReplicaId| {
-                state.replicas()[id].shards.iter().all(|shard| observed.live.contains(&shard.node))
-            };
-            let is_choice_safe = spec.replicas == 0 || held.iter().all(has_reported);
-            prop_assert!(held.len() <= spec.replicas as usize + draining || !is_choice_safe);
-
             if serving < spec.replicas as usize {
                 prop_assert_eq!(eligible_nodes(&state, &observed, key), []);
             }
+        }
+    }
+
+    #[test]
+    fn a_surplus_replica_stays_only_while_another_one_drains_or_is_silent((mut state, observed) in any_situation()) {
+        let planned = plan(&state, &observed);
+        apply_plan(&mut state, planned);
+
+        for (key, spec) in state.models() {
+            let target = spec.replicas as usize;
+            let held = state.replicas().iter().filter(|(_, replica)| replica.model == *key);
+            let (silent, others): (Vec<_>, Vec<_>) = held.partition(|(_, replica)| is_silent(&state, replica));
+
+            let draining = others.iter().filter(|(id, _)| is_draining(&state, **id)).count();
+            let is_choice_safe = target == 0 || others.iter().all(|(_, replica)| observed.has_reported(replica));
+            prop_assert!(others.len() <= target + draining || !is_choice_safe);
+
+            // A silent replica stays until its replacement is ready. One that is heard again is about to be healthy.
+            let is_healthy = |id: ReplicaId| !is_unhealthy(&state, &observed, id) && !is_draining(&state, id);
+            let ready = others.iter().filter(|(id, replica)| is_healthy(**id) && observed.is_serving(**id, replica)).count();
+            let unheard = silent.iter().filter(|(id, replica)| target == 0 || !observed.is_serving(**id, replica)).count();
+            prop_assert!(unheard <= target.saturating_sub(ready));
         }
     }
 
