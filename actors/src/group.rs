@@ -21,14 +21,16 @@ use std::ops::Range;
 use std::sync::atomic::{AtomicU16, Ordering::Relaxed};
 use std::sync::{Arc, Weak};
 
+use futures::future::OptionFuture;
 use helixflow_control::MemberState;
 use helixflow_env::Env;
 use helixflow_model::{ClusterId, Fence, GroupAssignment, Region};
-use helixflow_proto::v1::Rendezvous;
+use helixflow_proto::v1::{GroupOrder, GroupStep, Rendezvous};
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
 pub use self::followers::Followers;
+use self::head::{GroupStart, Head};
 use self::member::{Member, MemberView};
 pub use self::service::GroupGrpcService;
 use crate::host::{EngineStop, ShardError, ShardStatusText};
@@ -70,6 +72,19 @@ pub struct MemberOffer {
     pub sleeper: Option<u64>,
 }
 
+/// The start of a group in which an engine runs. A restarted node needs this to take its member's place again.
+#[derive(Clone, Debug)]
+pub struct GroupSession {
+    /// As in [`GroupLink::attempt`].
+    pub attempt: u64,
+    /// As in [`GroupLink::rendezvous`].
+    pub rendezvous: Rendezvous,
+    /// Whether the group has generated a token.
+    pub has_served: bool,
+    /// Whether its engines sleep.
+    pub is_asleep: bool,
+}
+
 /// A sample of a member's engine.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct EngineActivity {
@@ -100,36 +115,59 @@ impl GroupLinks {
         let member = Arc::new(Member::new(group.clone(), listener.local_addr(), sleeper));
         let followers = Followers::connect(self, fence, group);
 
-        self.members.send_modify(|members| {
-            members.retain(|_, member| member.strong_count() > 0);
-            members.insert(fence, Arc::downgrade(&member));
-        });
+        self.register(fence, &member);
         notes.set(format!("waiting for {}", member.name(0)));
 
         let head = (group.rank == 0).then(|| {
-            head::Head::new(
-                self.clone(),
-                followers.clone(),
-                Arc::clone(&member),
-                host,
-                sequences,
-                notes.clone(),
-            )
+            let start = GroupStart { host, sequences, notes: notes.clone() };
+            Head::new(self.clone(), followers.clone(), Arc::clone(&member), Some(start))
         });
 
         let own = Arc::clone(&member);
         let network = Arc::clone(&self.env.network);
         let task = AbortOnDropHandle::new(tokio::spawn(async move {
-            let lead = async {
-                if let Some(head) = head {
-                    head.run().await;
-                }
-            };
+            let lead = OptionFuture::from(head.map(Head::run));
             tokio::join!(own.run(network.as_ref(), listener), lead);
         }));
 
         let rendezvous = member.wait_for(|view| view.order.as_ref()?.rendezvous.clone()).await?;
         Ok(GroupLink { member, rendezvous, followers, _task: task })
+    }
+
+    /// Joins a group again, with a member whose engine has outlived the node's previous process. The other members have seen only a silence.
+    pub fn resume(&self, fence: Fence, group: &GroupAssignment, session: GroupSession) -> GroupLink {
+        let GroupSession { attempt, rendezvous, has_served, is_asleep } = session;
+        let step = if has_served { GroupStep::Serve } else { GroupStep::Start };
+        let last_order = GroupOrder {
+            fence: Some(fence.into()),
+            attempt,
+            step: step.into(),
+            rendezvous: Some(rendezvous.clone()),
+            is_asleep,
+            ..GroupOrder::default()
+        };
+
+        let member = Arc::new(Member::resumed(group.clone(), last_order));
+        let followers = Followers::connect(self, fence, group);
+        self.register(fence, &member);
+
+        let head =
+            (group.rank == 0).then(|| Head::new(self.clone(), followers.clone(), Arc::clone(&member), None));
+        let own = Arc::clone(&member);
+        let task = AbortOnDropHandle::new(tokio::spawn(async move {
+            let lead = OptionFuture::from(head.map(Head::run));
+            tokio::join!(own.watch_head(), lead);
+        }));
+
+        GroupLink { member, rendezvous, followers, _task: task }
+    }
+
+    /// Lets a member receive the heartbeats of its group.
+    fn register(&self, fence: Fence, member: &Arc<Member>) {
+        self.members.send_modify(|members| {
+            members.retain(|_, member| member.strong_count() > 0);
+            members.insert(fence, Arc::downgrade(member));
+        });
     }
 
     /// Returns a rendezvous on this machine, with ports that are free now.

@@ -2,10 +2,11 @@
 
 use std::error::Error;
 use std::sync::Arc;
+use std::time::Duration;
 
 use helixflow_control::{DesiredShard, RetryPolicy, StandbyOrders};
 use helixflow_model::{
-    AdapterLoad, CacheReport, DataRankReport, GpuId, LoadReport, NodeId, NumericsClass, ReplicaRole,
+    AdapterLoad, CacheReport, DataRankReport, GpuId, LoadReport, ModelId, NodeId, NumericsClass, ReplicaRole,
     StandbyReport, StopEvidence, WeightsId,
 };
 use helixflow_proto::error::{Reason, status};
@@ -47,6 +48,30 @@ pub trait ShardHost: Send + Sync + 'static {
     fn standby(&self) -> StandbyLink {
         StandbyLink::default()
     }
+
+    /// Returns whether the host's engines outlive the node's process, so that a fatal error need not stop them.
+    fn keeps_engines(&self) -> bool {
+        false
+    }
+
+    /// Returns the engine that an earlier process of the node has left for a shard. [`Self::load`] adopts it.
+    fn survivor(&self, _: &DesiredShard) -> Option<SurvivingEngine> {
+        None
+    }
+
+    /// Returns the ready engines that have ended while the node was away, each with its model.
+    fn missed_stops(&self) -> Vec<(ModelId, EngineStop)> {
+        Vec::new()
+    }
+}
+
+/// An engine that has outlived the node's previous process.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SurvivingEngine {
+    /// The engine has been starting for this long.
+    Starting(Duration),
+    /// The engine is ready, after a start that took this long.
+    Ready(Duration),
 }
 
 /// The latest standby orders for a host, and its latest report.
@@ -94,6 +119,11 @@ pub trait RunningShard: Send + Sync + 'static {
     /// Returns whether its engine was woken from sleep.
     fn was_woken(&self) -> bool {
         false
+    }
+
+    /// Returns the keys of the node's configuration that have changed since the shard's engine started.
+    fn changed_settings(&self) -> Vec<String> {
+        Vec::new()
     }
 
     /// Returns its role in a deployment with prefill replicas.

@@ -48,9 +48,14 @@ pub use certificate::{CertificateKeeper, store_first_certificate};
 pub use fence::{find_generating_shard, find_shard, update_handover};
 pub use gpu::{ClockError, Gpu, GpuAccessError, GpuLost, GpuWatch};
 pub use gpu_leases::{GpuLease, GpuLeases};
-pub use group::{EngineActivity, Followers, GroupGrpcService, GroupLink, GroupLinks, MemberOffer};
+pub use group::{
+    EngineActivity, Followers, GroupGrpcService, GroupLink, GroupLinks, GroupSession, MemberOffer,
+};
 pub use handover::Handover;
-pub use host::{EngineStop, RunningShard, ShardError, ShardHost, ShardStatusText, StandbyLink, with_causes};
+pub use host::{
+    EngineStop, RunningShard, ShardError, ShardHost, ShardStatusText, StandbyLink, SurvivingEngine,
+    with_causes,
+};
 pub use identity::NodeIdentity;
 pub use ledger::LedgerError;
 pub use node::{ActorStartError, NodeActors, NodePlan};

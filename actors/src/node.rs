@@ -14,11 +14,12 @@ use helixflow_model::ClusterId;
 use ractor::concurrency::JoinHandle;
 use ractor::{Actor, SpawnErr};
 use tokio::sync::{mpsc, watch};
+use tokio_util::sync::CancellationToken;
 
 use crate::coordinators::Coordinators;
 use crate::distant_coordinators::DistantCoordinators;
 use crate::gpu::{Clock, Gpu, GpuWatch, Readings};
-use crate::host::ShardHost;
+use crate::host::{ShardHost, SurvivingEngine};
 use crate::identity::NodeIdentity;
 use crate::ledger::{Ledger, LedgerError, Record};
 use crate::mailbox::Mailbox;
@@ -84,6 +85,7 @@ pub struct NodeActors<H: ShardHost> {
     draining: watch::Receiver<bool>,
     conflict: watch::Receiver<Option<String>>,
     rejoin_gate: RejoinGate,
+    failed: CancellationToken,
 }
 
 impl<H: ShardHost> NodeActors<H> {
@@ -114,7 +116,9 @@ impl<H: ShardHost> NodeActors<H> {
 
         let (draining, draining_watch) = watch::channel(false);
         let (conflict, conflict_watch) = watch::channel(None);
-        let process = NodeProcess::start(&env, folder.clone(), tls);
+        let mut process = NodeProcess::start(&env, folder.clone(), tls);
+        take_over_engines(host.as_ref(), &record, &mut process);
+
         let crashes = process.crashes.clone();
         let (published_record, record_watch) = watch::channel(record.clone());
         let services = Services {
@@ -140,6 +144,7 @@ impl<H: ShardHost> NodeActors<H> {
 
         let supervised = Shards::new(shard_table, tree.clone(), drain_timeout, crashes);
         let pending = PendingOrders::default();
+        let failed = CancellationToken::new();
         let state = SupervisorState {
             host,
             ledger,
@@ -149,6 +154,7 @@ impl<H: ShardHost> NodeActors<H> {
             services,
             status,
             shutting_down: false,
+            failed: failed.clone(),
         };
 
         let started = Supervisor::<H>::spawn(None, Supervisor(PhantomData), state).await;
@@ -171,6 +177,7 @@ impl<H: ShardHost> NodeActors<H> {
             draining: draining_watch,
             conflict: conflict_watch,
             rejoin_gate,
+            failed,
         })
     }
 
@@ -228,6 +235,11 @@ impl<H: ShardHost> NodeActors<H> {
         self.supervisor.send(SupervisorMessage::ShutDown);
     }
 
+    /// Returns a future that completes after a fatal error which leaves the engines running. The process should then exit.
+    pub fn failure(&self) -> impl Future<Output = ()> + use<H> {
+        self.failed.clone().cancelled_owned()
+    }
+
     /// Waits until the actors have ended, after a shutdown or because one of them failed too often, and every clock
     /// limit is released as far as the drivers permit. May be dropped and called again.
     pub async fn wait_until_ended(&mut self) {
@@ -238,5 +250,22 @@ impl<H: ShardHost> NodeActors<H> {
             self.supervisor_task = None;
         }
         self.releases.recv().await;
+    }
+}
+
+/// Prepares the host and the reports for the engines of the node's previous process.
+fn take_over_engines(host: &impl ShardHost, record: &Record, process: &mut NodeProcess) {
+    for (model, stop) in host.missed_stops() {
+        process.crashes.record(&model, &stop.evidence.annotate(&stop.error.to_string()));
+    }
+
+    // The ledger says which engines are needed until a coordinator does.
+    let assigned = record.accepted.shards.values().cloned().collect();
+    host.standby().orders.send_modify(|orders| orders.assigned = assigned);
+
+    for shard in record.accepted.shards.values() {
+        if let Some(SurvivingEngine::Ready(_)) = host.survivor(shard) {
+            process.adopting.push(shard.fence().replica);
+        }
     }
 }

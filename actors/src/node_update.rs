@@ -44,8 +44,14 @@ pub(crate) fn standby_orders(
     let v1::StandbyOrders { may_sleep, prefetches, kv_cache_quotas, .. } = wire.unwrap_or_default();
     let prefetches = prefetches.into_iter().filter_map(|shard| decode_shard(shard).ok()).collect();
 
-    let unknown = accepted.shards.values().filter(|shard| desired.unknown.contains(&shard.fence()));
-    let assigned = desired.shards.iter().chain(unknown).cloned().collect();
+    // The supervisor ignores the state of a coordinator that lags behind, so all accepted shards stay then.
+    let is_stale = (desired.incarnation, desired.epoch) < (accepted.incarnation, accepted.epoch);
+    let stays = |shard: &&DesiredShard| {
+        let is_desired = desired.shards.iter().any(|other| other.fence() == shard.fence());
+        !is_desired && (is_stale || desired.unknown.contains(&shard.fence()))
+    };
+
+    let assigned = desired.shards.iter().chain(accepted.shards.values().filter(stays)).cloned().collect();
     StandbyOrders { assigned, prefetches, deployed, may_sleep, kv_cache_quotas }
 }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use helixflow_env::net::Tls;
 use helixflow_env::{Disk, Env, WallClock};
-use helixflow_model::{CertificateValidity, ProcessReport};
+use helixflow_model::{CertificateValidity, ProcessReport, ReplicaId};
 use tokio::time::Instant;
 
 use crate::crashes::CrashLog;
@@ -19,6 +19,8 @@ const CERTIFICATE_INTERVAL: Duration = Duration::from_secs(10);
 pub(crate) struct NodeProcess {
     pub(crate) started_unix_ms: u64,
     pub(crate) crashes: CrashLog,
+    /// The replicas whose engines were ready when this process started.
+    pub(crate) adopting: Vec<ReplicaId>,
     disk: Arc<dyn Disk>,
     clock: Arc<dyn WallClock>,
     data_dir: PathBuf,
@@ -31,6 +33,7 @@ impl NodeProcess {
         Self {
             started_unix_ms: u64::try_from(env.wall_clock.now_unix_ms()).unwrap_or_default(),
             crashes: CrashLog::default(),
+            adopting: Vec::new(),
             disk: Arc::clone(&env.disk),
             clock: Arc::clone(&env.wall_clock),
             data_dir,

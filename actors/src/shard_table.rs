@@ -112,6 +112,7 @@ impl<R: RunningShard> ShardSlot<R> {
             // In whole seconds, because each change of a report sends it.
             loading_for: self.loading_since.map(|since| Duration::from_secs(since.elapsed().as_secs())),
             awaits_member: running.and_then(RunningShard::group).is_some_and(|group| group.is_suspect()),
+            changed_settings: running.map(RunningShard::changed_settings).unwrap_or_default(),
             reasoning_efforts: running.and_then(RunningShard::reasoning_efforts),
             role: running.and_then(RunningShard::role),
             adapters: running.and_then(RunningShard::adapters),

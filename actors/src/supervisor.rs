@@ -2,7 +2,8 @@
 //!
 //! The decisions are those of `helixflow-control`; here they are persisted, carried out and published. Ending a
 //! supervisor kills its children. So before it ends, for whatever reason, it drains the shards and then lets the GPUs
-//! release their clock limits; telemetry, links and membership hold nothing that has to be released.
+//! release their clock limits; telemetry, links and membership hold nothing that has to be released. If engines outlive the
+//! process, a fatal error only asks for the end of the process, whose successor adopts them.
 
 mod pending_orders;
 mod services;
@@ -18,6 +19,7 @@ use helixflow_control::{AcceptedState, LifecycleAction, LifecycleEvent, ShardCha
 use helixflow_model::{Epoch, Fence};
 use ractor::{Actor, ActorProcessingErr, ActorRef, SupervisionEvent};
 use tokio::task::JoinError;
+use tokio_util::sync::CancellationToken;
 
 use crate::gpu::GpuWatch;
 use crate::host::ShardHost;
@@ -65,6 +67,8 @@ pub(crate) struct SupervisorState<H: ShardHost> {
     pub(crate) services: Services<H::RunningShard>,
     pub(crate) status: ActorStatus,
     pub(crate) shutting_down: bool,
+    /// Cancelled after a fatal error that leaves the engines running.
+    pub(crate) failed: CancellationToken,
 }
 
 impl<H: ShardHost> Actor for Supervisor<H> {
@@ -265,6 +269,8 @@ impl<H: ShardHost> SupervisorState<H> {
         fence: Fence,
     ) -> Result<(), ActorProcessingErr> {
         let Some((desired, status_text)) = self.shards.get(fence) else { return Ok(()) };
+        self.shards.set_survivor(fence, self.host.survivor(&desired));
+
         let status = self.shards.status(fence);
         let mailbox = status.mailbox.clone();
         let state = ShardState {
@@ -309,7 +315,16 @@ impl<H: ShardHost> SupervisorState<H> {
         error: ActorProcessingErr,
     ) -> Result<(), ActorProcessingErr> {
         tracing::error!(error, "unrecoverable error; the node shuts down");
-        if self.shutting_down { Ok(()) } else { self.shut_down(myself).await }
+        if self.shutting_down {
+            return Ok(());
+        }
+
+        if self.host.keeps_engines() {
+            self.failed.cancel();
+            return Ok(());
+        }
+
+        self.shut_down(myself).await
     }
 
     /// Stops the GPUs, then the supervisor itself.

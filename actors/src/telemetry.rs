@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use helixflow_control::LoadEstimate;
-use helixflow_model::{Fence, GpuReport, NodeId, NodeReport, ShardReport, StandbyReport};
+use helixflow_model::{Fence, GpuReport, NodeId, NodeReport, ShardPhase, ShardReport, StandbyReport};
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -29,6 +29,8 @@ use crate::tree::ActorStatus;
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// The interval between reports while nothing changes: they also show that the node is alive.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
+/// The longest time for which the first report waits for the adoption of engines: half of the default lease.
+const ADOPTION_WAIT: Duration = Duration::from_secs(5);
 
 /// The status before and after the node has joined.
 const WAITING: &str = "waiting for a node id from the cluster";
@@ -103,6 +105,10 @@ impl<R: RunningShard> Actor for Telemetry<R> {
 impl<R: RunningShard> TelemetryState<R> {
     /// Publishes a report if it is urgent, if it differs from the last one, or if that one is old.
     fn publish_report(&mut self, is_urgent: bool) {
+        if self.awaits_adoption() {
+            return;
+        }
+
         let now = Instant::now();
         let gpus = self.gpus(now);
         let replicas = self.shards(now);
@@ -144,6 +150,17 @@ impl<R: RunningShard> TelemetryState<R> {
             };
             *latest = Some(TimedReport { report, at: now });
         });
+    }
+
+    /// Returns whether the first report has to wait. It would show a ready engine as loading, and the cluster would act on that.
+    fn awaits_adoption(&self) -> bool {
+        if self.reports.borrow().is_some() || self.started.elapsed() >= ADOPTION_WAIT {
+            return false;
+        }
+
+        let shards = self.shards.borrow();
+        let is_settled = |slot: &ShardSlot<R>| slot.phase == ShardPhase::Ready || slot.failures.count > 0;
+        !self.process.adopting.iter().all(|replica| shards.get(replica).is_some_and(is_settled))
     }
 
     fn gpus(&self, now: Instant) -> Vec<GpuReport> {

@@ -121,6 +121,10 @@ pub struct NodeConfig {
     /// SIGTERM. Longer streams then continue on another replica.
     #[serde(default = "default_drain_timeout")]
     pub drain_timeout_s: u32,
+    /// Seconds for which attached engines keep running after the node's process has crashed or is restarted, so that the next one can
+    /// adopt them. 0 ends them with the process.
+    #[serde(default = "default_orphan_timeout")]
+    pub orphan_timeout_s: u32,
     /// The gRPC port that the gateways call.
     pub grpc: GrpcPort,
     /// The port for metrics and probes. It has neither TLS nor authentication.
@@ -158,6 +162,9 @@ pub struct NodeConfig {
     /// Not a key: this configuration as TOML without its secrets, for support bundles.
     #[serde(skip)]
     pub masked_text: String,
+    /// Not a key: the process with which the engines end in any case, such as `helixflow up`.
+    #[serde(skip)]
+    pub owner: Option<i32>,
 }
 
 /// The private ranges of IPv4, the one that carriers and overlay networks share, and loopback. vLLM's peers have no IPv6.
@@ -183,6 +190,11 @@ const fn default_sleep_timeout() -> u32 {
     259_200
 }
 
+/// Two hours leave time to mend a broken configuration.
+const fn default_orphan_timeout() -> u32 {
+    7200
+}
+
 const fn default_kv_cache_max_age() -> u32 {
     86_400
 }
@@ -197,6 +209,15 @@ impl NodeConfig {
         let config: Self = config::read_daemon(disk, path)?;
         config.check()?;
         Ok(config)
+    }
+
+    /// Returns whether the node has attached engines, and leaves them running when its process ends without a stop.
+    pub fn keeps_engines(&self) -> bool {
+        !self.engines.is_empty() && self.orphan_timeout_s > 0
+    }
+
+    pub(crate) fn orphan_timeout(&self) -> Duration {
+        Duration::from_secs(self.orphan_timeout_s.into())
     }
 
     pub(crate) fn host_memory(&self) -> Bytes {

@@ -51,6 +51,9 @@ pub enum NodeError {
     /// The containers of an earlier run could not be removed.
     #[error("cannot remove the node's containers; check that Docker or Podman runs")]
     Containers(#[source] io::Error),
+    /// The engines of an earlier run could not be stopped.
+    #[error("cannot stop the node's engines; look for a process that hangs in the GPU driver")]
+    Engines(#[source] io::Error),
     /// The node must have GPUs, and has none.
     #[error("no GPU was found, and this node needs one: {0}. To run without one, set `require_gpus = false`")]
     NoGpu(String),

@@ -23,7 +23,7 @@ mod shard;
 pub mod weights;
 
 pub use attached::{
-    DEFAULT_ENGINE_USER, Dialect, EngineConfig, EngineUser, LabelledContainers, RendererChoice,
+    DEFAULT_ENGINE_USER, Dialect, EngineConfig, EngineUser, GuardOptions, LabelledContainers, RendererChoice,
     SHIPPED_RECIPES, UNKNOWN_KV_PAGES, VersionArguments, VersionRange, run_engine_guard, shipped_recipes,
 };
 pub use config::{NodeConfig, Processor};
@@ -35,6 +35,6 @@ pub use helixflow_engine::compute::PAGE_POSITIONS;
 pub use helixflow_gpu::serve_device;
 pub use identity::{IdentityError, machine_uuid, named_uuid};
 pub use preflight::{MachineReport, check_machine};
-pub use release::{release_clocks, remove_leftover_containers};
+pub use release::{release_clocks, remove_leftover_containers, stop_leftover_engines};
 pub use run::run;
 pub use shard::{allow_stream_holds, isolate_templates, serve_template};

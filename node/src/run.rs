@@ -1,10 +1,12 @@
 //! Node startup and graceful shutdown: takes the lock, binds ports, starts actors and servers; at shutdown, drains and
 //! then stops them in reverse order.
+//!
+//! A restart is no shutdown. The process just exits, as in a crash, and the next one adopts the attached engines.
 
 use std::convert::Infallible;
 use std::future::ready;
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -29,7 +31,7 @@ use tokio::task::{JoinError, JoinSet};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::attached::{AttachedEngines, EngineConfig, SharedMemory, remove_containers};
+use crate::attached::{AttachedEngines, EngineConfig, has_engines, stop_engines, tie_engines_to_node};
 use crate::config::{NodeConfig, Processor};
 use crate::device::{ActiveClockLimit, DriverProgram, HardwareGpus, NodeGpus, Timeouts};
 use crate::error::NodeError;
@@ -38,7 +40,7 @@ use crate::grpc::{InspectionGrpcService, NodeServices};
 use crate::http::HttpState;
 use crate::peers::PeerNetwork;
 use crate::shard::{ShardDevices, ShardLoader, Sleepers, WeightKeeper, try_adapters};
-use crate::weights::{CacheDirectory, DownloadBoard, StagingFolder, WeightCache};
+use crate::weights::{CacheDirectory, DownloadBoard, WeightCache};
 use crate::{background, device, grpc, http, identity};
 
 /// How long the servers may take to close their connections after the drain.
@@ -54,6 +56,9 @@ const MAX_HOST_LETTERS: usize = 64;
 
 /// Runs a node until `shutdown` completes, then drains it. `/metrics` serves `metrics`. `gpus` is the program that
 /// reads the machine's GPUs; without it the node has none.
+///
+/// After an error, a node that [keeps its engines](NodeConfig::keeps_engines) neither drains nor stops them. The caller must then exit
+/// without dropping the runtime, whose tasks own the engines.
 ///
 /// The node runs the shards of its desired state, also while no coordinator can be reached. The future is boxed so that its code
 /// is generated here, and not again in each program that awaits it.
@@ -81,22 +86,24 @@ async fn run_until(
     let first_certificate = Tls::first_certificate(&config.data_dir);
     let env =
         tls.iter().fold(env.with_consul(config.consul.as_ref()), |env, tls| env.with_tls(Arc::clone(tls)));
-    let _lock = lock(&config, &env)?;
-    remove_leftovers(&config).await;
+    let _lock = lock(&config.data_dir, &env)?;
     let grpc = bind("grpc", config.grpc.listen, &env).await?;
     let http = bind("http", config.http.listen, &env).await?;
+
     let mut hardware = tokio::select! {
         found = find_gpus(hardware, &config, &env) => found?,
-        () = &mut shutdown => return Ok(()),
+        () = &mut shutdown => return stop_all_engines(&config).await,
     };
     let gpus = NodeGpus::detect(hardware.as_ref(), &config.simulated).await;
     let identity = node_identity(&config, uuid, config.grpc.advertised(grpc.local_addr()), &gpus).await?;
     tracing::info!(grpc = %grpc.local_addr(), http = %http.local_addr(), advertise = identity.advertise, memory = identity.memory.0, "listening");
+
     let plan = node_plan(&config, &env, identity, &gpus, tls.clone());
     let ShardLoader { weights, engines, gpu_memory, sleepers, .. } = &*Arc::clone(&plan.host);
     let inspection =
         InspectionGrpcService::new(weights.cache.settings.clone(), Arc::clone(engines), *gpu_memory);
-    let mut actors = NodeActors::start(plan).await?;
+    let mut actors = start_actors(plan).await?;
+
     let _engines = spawn_scoped(Arc::clone(engines).run(weights.link().orders.subscribe()));
     let leaving = CancellationToken::new();
     let stop = CancellationToken::new();
@@ -119,14 +126,22 @@ async fn run_until(
     let reports = actors.reports();
     // There are no reports before the node has joined.
     let is_alive = || ready(reports.latest().is_none_or(|report| report.age < PROGRESS_TIMEOUT));
+    let failure = actors.failure();
     let outcome = tokio::select! {
         () = shutdown => Ok(()),
+        () = failure => Err(NodeError::Actors),
         () = service::feed_watchdog(is_alive) => Ok(()),
         () = actors.wait_until_ended() => Err(NodeError::Actors),
         Some(ended) = servers.join_next() => Err(server_error(ended)),
         never = report_late_gpus(hardware.as_mut()) => match never {},
     };
+
+    if outcome.is_err() && config.keeps_engines() {
+        return outcome;
+    }
+
     service::stopping(config.drain_timeout());
+    tie_engines_to_node(&config.data_dir);
     leaving.cancel();
     sleepers.close();
     if !matches!(outcome, Err(NodeError::Actors)) {
@@ -134,10 +149,42 @@ async fn run_until(
         actors.shut_down();
         actors.wait_until_ended().await;
     }
-    release_clock_limits(hardware.as_ref()).await;
+
     stop.cancel();
-    wait_until_closed(servers).await;
-    outcome
+    let (stopped, ()) = tokio::join!(stop_all_engines(&config), wait_until_closed(servers));
+    release_clock_limits(hardware.as_ref()).await;
+    outcome.and(stopped)
+}
+
+/// Takes over the engines of the node's earlier process, and starts the actors, whose shards adopt them.
+async fn start_actors(plan: NodePlan<ShardLoader>) -> Result<NodeActors<ShardLoader>, NodeError> {
+    let loader = Arc::clone(&plan.host);
+    for survivor in loader.engines.find_survivors().await {
+        loader.sleepers.adopt(survivor);
+    }
+
+    match NodeActors::start(plan).await {
+        Ok(actors) => {
+            loader.sleepers.watch_adopted(&actors.gpus());
+            Ok(actors)
+        }
+        Err(error) => {
+            // Dropping the survivors would stop their engines.
+            std::mem::forget(loader);
+            Err(error.into())
+        }
+    }
+}
+
+/// Waits until no engine of the node runs any more, so that the GPUs are free when its process ends.
+async fn stop_all_engines(config: &NodeConfig) -> Result<(), NodeError> {
+    if !has_engines(&config.data_dir) {
+        return Ok(());
+    }
+
+    let data_dir = config.data_dir.clone();
+    let stopped = background::run(move || stop_engines(&data_dir)).await;
+    stopped.transpose().map(drop).map_err(NodeError::Engines)
 }
 
 fn spawn_scoped(task: impl Future<Output = ()> + Send + 'static) -> AbortOnDropHandle<()> {
@@ -147,23 +194,6 @@ fn spawn_scoped(task: impl Future<Output = ()> + Send + 'static) -> AbortOnDropH
 fn raise_limits() {
     if let Err(error) = raise_open_file_limit() {
         tracing::warn!(%error, "open file limit could not be raised");
-    }
-}
-
-/// Removes the adapters, shared memory and containers of an earlier process. A runtime that is down keeps only its engines from starting, not the node.
-async fn remove_leftovers(config: &NodeConfig) {
-    StagingFolder::clear(&config.data_dir);
-    SharedMemory::remove_leftovers(&config.data_dir);
-    if config.engines.iter().all(|engine| engine.image.is_none()) {
-        return;
-    }
-
-    let engines = config.engines.clone();
-    let data_dir = config.data_dir.clone();
-    match background::run(move || remove_containers(&engines, &data_dir)).await {
-        Some(Ok(0)) | None => {}
-        Some(Ok(containers)) => tracing::info!(containers, "containers of an earlier run are removed"),
-        Some(Err(error)) => tracing::warn!(%error, "containers of an earlier run may still be there"),
     }
 }
 
@@ -319,8 +349,8 @@ fn server_error(ended: Result<ServerEnd, JoinError>) -> NodeError {
 /// The key of a server in the configuration, and how it has ended.
 type ServerEnd = (&'static str, Result<(), Box<dyn std::error::Error + Send + Sync>>);
 
-pub(crate) fn lock(config: &NodeConfig, env: &Env) -> Result<Lock, NodeError> {
-    let path = config.data_dir.clone();
+pub(crate) fn lock(data_dir: &Path, env: &Env) -> Result<Lock, NodeError> {
+    let path = data_dir.to_owned();
     env.disk.lock(&path.join("lock")).map_err(|source| match source.kind() {
         io::ErrorKind::WouldBlock => NodeError::InUse { path },
         _ => NodeError::Lock { path, source },
@@ -331,15 +361,18 @@ async fn bind(key: &'static str, address: std::net::SocketAddr, env: &Env) -> Re
     env.network.bind(address).await.map_err(|source| NodeError::Port { key, address, source })
 }
 
-/// Finds the GPUs and releases the clock limits that an earlier run of this node left on them.
+/// Finds the GPUs. Releases the clock limits that an earlier run of this node left on them, unless its engines still run.
 async fn find_gpus(
     program: Option<DriverProgram>,
     config: &NodeConfig,
     env: &Env,
 ) -> Result<Option<HardwareGpus>, NodeError> {
     let Some(program) = program else { return Ok(None) };
+    let data_dir = &config.data_dir;
+    let disk = Arc::clone(&env.disk);
+
     let mut hardware =
-        HardwareGpus::find(program, Timeouts::DEFAULT, Arc::clone(&env.disk), &config.data_dir).await?;
+        HardwareGpus::open(program, Timeouts::DEFAULT, disk, data_dir, has_engines(data_dir)).await?;
     if config.requires_gpus() {
         hardware.wait_for_all(GPU_TIMEOUT).await.map_err(NodeError::NoGpu)?;
     }

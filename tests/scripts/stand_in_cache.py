@@ -27,18 +27,34 @@ def pack(value: Any) -> bytes:
 
 
 class Publisher:
-    """A ZeroMQ publisher that connects to its only subscriber."""
+    """A ZeroMQ publisher that connects to its only subscriber. Like a real one, it drops messages without it."""
 
     def __init__(self, config: str, rank: int = 0) -> None:
         host, port = json.loads(config)["endpoint"].removeprefix("tcp://").split(":")
-        self.socket, self.numbers = socket.create_connection((host, int(port) + rank)), itertools.count()
-        self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        self.address = (host, int(port) + rank)
+        self.numbers = itertools.count()
+        self.socket = self.connect()
+
+    def connect(self) -> socket.socket | None:
         greeting = (b"\xff" + bytes(8) + b"\x7f\x03\x01NULL").ljust(64, b"\0")
-        self.socket.sendall(greeting + b"\x04\x19\x05READY\x0bSocket-Type\0\0\0\x03PUB")
+        try:
+            connection = socket.create_connection(self.address)
+            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            connection.sendall(greeting + b"\x04\x19\x05READY\x0bSocket-Type\0\0\0\x03PUB")
+        except OSError:
+            return None
+        return connection
 
     def send(self, events: list[dict[str, Any]]) -> None:
         batch = pack([None, events, 0])
-        self.socket.sendall(struct.pack(">BBBBQBQ", 1, 0, 1, 8, next(self.numbers), 2, len(batch)) + batch)
+        message = struct.pack(">BBBBQBQ", 1, 0, 1, 8, next(self.numbers), 2, len(batch)) + batch
+
+        self.socket = self.socket or self.connect()
+        try:
+            if self.socket:
+                self.socket.sendall(message)
+        except OSError:
+            self.socket = None
 
 
 def block_keys(prompt: Sequence[Any], width: int, salt: str) -> list[int]:

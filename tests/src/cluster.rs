@@ -339,11 +339,53 @@ impl TestCluster {
     /// When there is none in time.
     pub fn restart(&self, id: &str) -> Result<()> {
         let killed = self.kill(id)?;
+        self.wait_for_successor(&killed)
+    }
+
+    /// Kills a process together with its engines, as a reboot of its machine does, and waits until its successor answers.
+    ///
+    /// # Errors
+    /// When there is none in time.
+    pub fn reboot(&self, id: &str) -> Result<()> {
+        let killed = self.kill_with_engines(id)?;
+        self.wait_for_successor(&killed)
+    }
+
+    /// Kills a process, and stops its engines before it is started again.
+    ///
+    /// # Errors
+    /// When there is none, or its engines do not stop.
+    pub fn kill_with_engines(&self, id: &str) -> Result<ClusterProcess> {
+        if self.process(id)?.role != "node" {
+            return self.kill(id);
+        }
+
+        self.hold_restarts(true)?;
+        let killed = self.kill(id)?;
+
+        // The command is refused until the killed process has lost its lock.
+        let config = self.data_dir.join(id).join("config.toml").display().to_string();
+        let stop_engines = || program::run(&["node", "stop-engines", "--config", &config]);
+        self.wait_for("the end of the engines", |_| stop_engines().and_then(program::stdout_of).is_ok())?;
+
+        self.hold_restarts(false)?;
+        Ok(killed)
+    }
+
+    /// Asks a process to exit for a restart, as systemd does.
+    ///
+    /// # Errors
+    /// When there is none, or the signal cannot be sent.
+    pub fn signal_restart(&self, id: &str) -> Result<()> {
+        signal(self.process(id)?.pid, "-USR2")
+    }
+
+    fn wait_for_successor(&self, killed: &ClusterProcess) -> Result<()> {
         let answers = |process: ClusterProcess| {
             process.pid != killed.pid
                 && process.http.is_some_and(|address| crate::http::get(&address, "/metrics").is_ok())
         };
-        self.wait_for("a restart", |cluster| cluster.process(id).is_ok_and(answers))
+        self.wait_for("a restart", |cluster| cluster.process(&killed.id).is_ok_and(answers))
     }
 
     /// Adds a line to the configuration of each coordinator, and restarts one after the other.
@@ -357,14 +399,14 @@ impl TestCluster {
         Ok(())
     }
 
-    /// Adds a line to the configuration of a process, and restarts the process.
+    /// Adds a line to the configuration of a process, and restarts the process with its engines.
     ///
     /// # Errors
     /// When it does not start.
     pub fn configure(&self, id: &str, line: &str) -> Result<()> {
         let config = self.data_dir.join(id).join("config.toml");
         std::fs::write(&config, format!("{line}\n{}", std::fs::read_to_string(&config)?))?;
-        self.restart(id)
+        self.reboot(id)
     }
 
     /// Stops the process with this id by SIGSTOP, so that it keeps its connections and answers nothing, or lets it go on.

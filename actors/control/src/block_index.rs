@@ -1,6 +1,8 @@
 //! The blocks in one tier of an engine's prefix cache, from its KV events. It keeps hashes only.
 //!
 //! The engine's hashes depend on its version and its settings, so each block also gets a key that the node can compute from a prompt.
+//! That needs all blocks before it. A block that continues one from before a restart of the node, or from a lost event, is *detached*: no
+//! prompt finds it, but its eviction still tells how full the cache is.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -43,6 +45,8 @@ pub struct BlockIndex {
     /// The last use of the block that was evicted last, and the tokens before it.
     evicted: Option<(Duration, u32)>,
     has_overflowed: bool,
+    /// The number of detached blocks.
+    detached: usize,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -52,6 +56,7 @@ struct Block {
     offset: u32,
     /// Requests that compute a block at the same time get one each.
     copies: u32,
+    is_detached: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -82,6 +87,17 @@ impl BlockIndex {
     pub fn forget(&mut self) {
         self.blocks.clear();
         self.contents.clear();
+        self.detached = 0;
+    }
+
+    /// Records an earlier time at which the tier was last empty.
+    pub(crate) const fn backdate(&mut self, cleared: Duration) {
+        self.cleared = cleared;
+    }
+
+    /// Returns whether prompts are being continued whose beginning the index does not know.
+    pub(crate) const fn has_detached_blocks(&self) -> bool {
+        self.detached > 0
     }
 
     fn store(&mut self, hashes: &[u64], parent: Option<u64>, tokens: &[TokenId], salt: u128, now: Duration) {
@@ -94,8 +110,15 @@ impl BlockIndex {
         }
 
         let step = u32::try_from(self.block_tokens).unwrap_or(u32::MAX);
-        let after = |block: &Block| (block.key, block.offset.saturating_add(step));
-        let mut before = parent.map_or(Some((root(salt), 0)), |parent| self.blocks.get(&parent).map(after));
+        let after = |block: &Block| Block { offset: block.offset.saturating_add(step), copies: 1, ..*block };
+        let first = |key, is_detached| Block { key, offset: 0, copies: 1, is_detached };
+
+        // The block that comes next, but with the key of the one before it.
+        let mut before = Some(match parent {
+            Some(parent) => self.blocks.get(&parent).map_or(first(parent, true), after),
+            None => first(root(salt), false),
+        });
+
         let mut contents =
             tokens.chunks_exact(block_tokens.max(1)).filter(|_| block_tokens == self.block_tokens);
         for hash in hashes {
@@ -104,12 +127,14 @@ impl BlockIndex {
             self.has_overflowed |= !has_room;
 
             let known = self.blocks.get(hash).map(|block| Block { copies: block.copies + 1, ..*block });
-            let new = |((key, offset), tokens)| Block { key: chain(key, tokens), offset, copies: 1 };
+            let new = |(next, tokens): (Block, _)| Block { key: chain(next.key, tokens), ..next };
             let block = known.or_else(|| before.zip(content).filter(|_| has_room).map(new));
             before = block.as_ref().map(after);
 
             if let Some(block) = block {
                 self.blocks.insert(*hash, block);
+                self.detached += usize::from(block.is_detached && known.is_none());
+
                 let content = self.contents.entry(block.key).or_default();
                 *content = Content { last_use: now, blocks: content.blocks + u32::from(known.is_none()) };
             }
@@ -132,9 +157,10 @@ impl BlockIndex {
     fn remove(&mut self, hash: u64) -> Option<(Duration, u32)> {
         let block = self.blocks.get_mut(&hash)?;
         block.copies -= 1;
-        let Block { key, offset, copies: 0 } = *block else { return None };
+        let Block { key, offset, copies: 0, is_detached } = *block else { return None };
 
         self.blocks.remove(&hash);
+        self.detached -= usize::from(is_detached);
         let content = self.contents.get_mut(&key)?;
         content.blocks -= 1;
 
@@ -150,6 +176,8 @@ impl BlockIndex {
         if self.blocks.len() < MAX_COPIED_BLOCKS
             && self.blocks.insert(hash, Block { copies: 1, ..*block }).is_none()
         {
+            self.detached += usize::from(block.is_detached);
+
             let content = self.contents.entry(block.key).or_default();
             *content = Content { last_use: now, blocks: content.blocks + 1 };
         }

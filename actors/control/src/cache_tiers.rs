@@ -108,6 +108,12 @@ impl TieredIndex {
         self.history.clear();
     }
 
+    /// Records an earlier time at which the tiers in memory were last empty, since the engine is older than this index.
+    pub const fn backdate(&mut self, cleared: Duration) {
+        self.gpu.backdate(cleared);
+        self.host.backdate(cleared);
+    }
+
     /// Returns the tokens of a prompt that the engine would take from each tier; `None` if the events do not tell. The engine always
     /// computes the last token.
     pub fn cached_tokens(&self, salt: u128, prompt: &[TokenId], disk: &BlockIndex) -> Option<CachedTokens> {
@@ -126,6 +132,11 @@ impl TieredIndex {
             } else {
                 break;
             }
+        }
+
+        // The prompt may begin with blocks that the engine has stored without the node's knowledge.
+        if gpu + host + on_disk == 0 && self.gpu.has_detached_blocks() {
+            return None;
         }
 
         let [gpu, host, disk] = [gpu, host, on_disk].map(|blocks| (blocks * block_tokens) as u32);

@@ -76,7 +76,7 @@ pub enum GroupFailure {
     Unreachable(usize, Duration, String),
     /// Its engine has been stopped for this long.
     Frozen(usize, Duration),
-    /// Its node has been restarted.
+    /// Its node has been restarted, and has no engine any more.
     Restarted(usize),
     /// It has prepared for this long, without a change of this activity.
     Stuck(usize, Duration, String),
@@ -108,6 +108,12 @@ impl GroupMonitor {
     /// Returns the monitor of a group with this many members.
     pub fn new(size: usize) -> Self {
         Self { members: vec![MemberHistory::default(); size], step: GroupStep::Gather }
+    }
+
+    /// Returns the monitor of a group whose engines were started before the head's node was restarted.
+    pub fn resumed(size: usize) -> Self {
+        let member = MemberHistory { furthest: MemberState::Running, ..MemberHistory::default() };
+        Self { members: vec![member; size], step: GroupStep::Start }
     }
 
     /// Records the answer of a member, and takes the next step once all members are ready for it.

@@ -23,13 +23,19 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(250);
 pub(super) struct Head {
     links: GroupLinks,
     member: Arc<Member>,
-    /// The head's address.
-    host: IpAddr,
-    /// The batch size of every member.
-    sequences: u32,
-    notes: ShardStatusText,
+    /// `None` if the engines were started by an earlier process of the node.
+    start: Option<GroupStart>,
     order: watch::Sender<GroupOrder>,
     followers: Followers,
+}
+
+/// The values that the head needs until the engines start.
+pub(super) struct GroupStart {
+    /// The head's address.
+    pub(super) host: IpAddr,
+    /// The batch size of every member.
+    pub(super) sequences: u32,
+    pub(super) notes: ShardStatusText,
 }
 
 impl Head {
@@ -37,23 +43,24 @@ impl Head {
         links: GroupLinks,
         followers: Followers,
         member: Arc<Member>,
-        host: IpAddr,
-        sequences: u32,
-        notes: ShardStatusText,
+        start: Option<GroupStart>,
     ) -> Self {
-        let order = GroupOrder {
+        let last_order = member.view.borrow().order.clone();
+        let order = last_order.unwrap_or_else(|| GroupOrder {
             fence: Some(followers.fence.into()),
             attempt: links.env.random.next_u64(),
             ..GroupOrder::default()
-        };
-        Self { links, member, host, sequences, notes, order: watch::Sender::new(order), followers }
+        });
+
+        Self { links, member, start, order: watch::Sender::new(order), followers }
     }
 
     /// Leads the group until it has failed.
     pub(super) async fn run(self) {
         let began = Instant::now();
         let size = self.member.group.members.len();
-        let mut monitor = GroupMonitor::new(size);
+        let mut monitor =
+            if self.start.is_some() { GroupMonitor::new(size) } else { GroupMonitor::resumed(size) };
         let mut answers = vec![v1::RankStatus::default(); size];
         let mut heartbeats = stream::select_all((0..size).map(|index| self.heartbeats(index)));
         while let Some((index, answer)) = heartbeats.next().await {
@@ -121,18 +128,21 @@ impl Head {
             order.probe_addresses = answers.iter().map(|answer| answer.probe_address.clone()).collect();
         }
 
-        if step == v1::GroupStep::Start && order.rendezvous.is_none() {
+        if let Some(start) = &self.start
+            && step == v1::GroupStep::Start
+            && order.rendezvous.is_none()
+        {
             order.wakes = answers
                 .iter()
                 .all(|answer| answer.sleeper.is_some() && answer.sleeper == self.member.sleeper);
-            order.rendezvous = Some(self.links.rendezvous(self.host, self.sequences).await?);
+            order.rendezvous = Some(self.links.rendezvous(start.host, start.sequences).await?);
         }
 
-        if let Some((index, GroupMemberStatus { detail, .. })) =
-            monitor.awaited().filter(|_| step < v1::GroupStep::Start)
+        if let Some(start) = self.start.as_ref().filter(|_| step < v1::GroupStep::Start)
+            && let Some((index, GroupMemberStatus { detail, .. })) = monitor.awaited()
         {
             let separator = if detail.is_empty() { "" } else { ": " };
-            self.notes.set(format!("waiting for {}{separator}{detail}", self.member.name(index)));
+            start.notes.set(format!("waiting for {}{separator}{detail}", self.member.name(index)));
         }
 
         order.is_asleep = self.member.view.borrow().is_asleep;

@@ -1,6 +1,6 @@
 //! One member of a group: its state, and its reaction to the head's orders.
 
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use helixflow_control::{self as control, GroupMemberStatus, MemberState, silence_limit};
@@ -77,6 +77,22 @@ impl Member {
             requests: watch::Sender::default(),
             view: watch::Sender::new(MemberView { status, ..MemberView::default() }),
         }
+    }
+
+    /// Returns a member whose engine runs, and that has last received this order.
+    pub(super) fn resumed(group: GroupAssignment, order: GroupOrder) -> Self {
+        // The network is checked only before the engines start.
+        let member = Self::new(group, SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)), None);
+
+        member.view.send_modify(|view| {
+            view.status.state = MemberState::Running;
+            view.work = (order.step() == GroupStep::Serve).then_some((false, 0));
+            view.is_asleep = order.is_asleep;
+            view.is_stopping = order.is_asleep;
+            view.order = Some(order);
+        });
+
+        member
     }
 
     pub(super) fn node(&self, index: usize) -> Option<NodeId> {
@@ -194,7 +210,7 @@ impl Member {
     }
 
     /// Returns when the member has ended.
-    async fn watch_head(&self) {
+    pub(super) async fn watch_head(&self) {
         let mut seen = 0;
         let mut silence = Duration::ZERO;
 

@@ -14,7 +14,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::crashes::CrashLog;
-use crate::host::{RunningShard, ShardError, ShardStatusText};
+use crate::host::{RunningShard, ShardError, ShardStatusText, SurvivingEngine};
 use crate::mailbox::Mailbox;
 use crate::shard::{ShardEvent, ShardMessage};
 use crate::shard_table::{ShardSlot, ShardTable};
@@ -36,6 +36,8 @@ struct SupervisedShard {
     actor: Option<Mailbox<ShardMessage>>,
     /// A newer generation, which waits until this one has freed its memory.
     successor: Option<DesiredShard>,
+    /// Whether the shard's load only adopts a ready engine, and so says nothing about the time of a start.
+    is_adopting: bool,
 }
 
 /// All shards of the node.
@@ -146,6 +148,7 @@ impl<R: RunningShard> Shards<R> {
             status_text: ShardStatusText::default(),
             actor: None,
             successor: None,
+            is_adopting: false,
         };
 
         let slot = ShardSlot {
@@ -203,7 +206,9 @@ impl<R: RunningShard> Shards<R> {
 
             if phase == ShardPhase::Ready {
                 slot.failures = FailedAttempts::default();
-                slot.start_time = loading_since.map(|since| since.elapsed()).or(slot.start_time);
+
+                let began = loading_since.filter(|_| !shard.is_adopting);
+                slot.start_time = began.map(|since| since.elapsed()).or(slot.start_time);
             }
 
             if shard.actor.is_none() {
@@ -213,6 +218,21 @@ impl<R: RunningShard> Shards<R> {
 
         drop(stopped);
         action
+    }
+
+    /// Records the engine that a shard's next load adopts, if any, so that reports have the times of the engine's own start.
+    pub(super) fn set_survivor(&mut self, fence: Fence, survivor: Option<SurvivingEngine>) {
+        let Some(shard) = self.shards.get_mut(&fence.replica) else { return };
+        shard.is_adopting = matches!(survivor, Some(SurvivingEngine::Ready(_)));
+
+        let Some(survivor) = survivor else { return };
+        self.table.send_modify(|table| {
+            let Some(slot) = table.get_mut(&fence.replica) else { return };
+            match survivor {
+                SurvivingEngine::Starting(age) => slot.loading_since = Instant::now().checked_sub(age),
+                SurvivingEngine::Ready(start_time) => slot.start_time = Some(start_time),
+            }
+        });
     }
 
     /// Records what a shard reports, and returns the lifecycle event that follows from it.

@@ -68,9 +68,13 @@ impl Service {
                     include_str!("../../../cluster-configs/systemd/helixflow-coordinator.socket"),
                 ),
             ],
-            Self::Node => {
-                vec![(self.unit(), include_str!("../../../cluster-configs/systemd/helixflow-node.service"))]
-            }
+            Self::Node => vec![
+                (self.unit(), include_str!("../../../cluster-configs/systemd/helixflow-node.service")),
+                (
+                    format!("{UNITS}/helixflow-engines.service"),
+                    include_str!("../../../cluster-configs/systemd/helixflow-engines.service"),
+                ),
+            ],
         }
     }
 }
@@ -248,6 +252,14 @@ pub(crate) fn uninstall(args: &Args) -> anyhow::Result<ExitCode> {
     }
 
     args.call("systemctl", &["disable", "--now", &format!("helixflow-{name}")])?;
+
+    // This unit stops by itself after the node, but it needs the binary until it has.
+    if args.service == Service::Node
+        && env.disk.exists(&args.path(&format!("{UNITS}/helixflow-engines.service")))
+    {
+        args.call("systemctl", &["stop", "helixflow-engines"])?;
+    }
+
     let mut files = args.service.own_files();
     if !env.disk.exists(&args.path(&args.service.other().unit())) {
         files.extend(shared_files());

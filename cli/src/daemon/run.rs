@@ -1,5 +1,6 @@
 //! Runs the daemons: `helixflow coordinator run` and `helixflow node run`.
 
+use std::mem::ManuallyDrop;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
@@ -15,6 +16,8 @@ use helixflow_node::NodeConfig;
 use helixflow_node::device::DriverProgram;
 use metrics_exporter_prometheus::PrometheusHandle;
 use rustix::process::{Pid, Signal, getppid, set_parent_process_death_signal};
+use tokio::signal::unix::{SignalKind, signal};
+use tokio_util::sync::CancellationToken;
 
 use crate::context::interrupt::Interrupt;
 use crate::daemon::config_error::hide_keys;
@@ -26,6 +29,15 @@ const STREAM_HOLD_VARIABLE: &str = "HELIXFLOW_STREAM_HOLD";
 
 /// Completes when the daemon is asked to stop.
 type ShutdownSignal = std::pin::Pin<Box<dyn Future<Output = ()> + Send>>;
+
+/// A daemon's answer to SIGUSR2, which announces that it will be started again at once.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Restart {
+    /// The daemon drains and stops, as after SIGTERM.
+    LikeStop,
+    /// The process exits at once, and also after a fatal error. Its engines keep running for the next one.
+    LeaveEngines,
+}
 
 /// Options of the daemons.
 #[derive(Debug, clap::Args)]
@@ -68,7 +80,7 @@ pub(crate) fn coordinator(args: &DaemonArgs, verbose: u8) -> anyhow::Result<Exit
         sentry: config.sentry.clone(),
     };
 
-    run_daemon(&service, verbose, |metrics, shutdown| {
+    run_daemon(&service, verbose, Restart::LikeStop, |metrics, shutdown| {
         helixflow_coordinator::run(config, env, metrics, shutdown)
     })
 }
@@ -78,6 +90,8 @@ pub(crate) fn node(args: &DaemonArgs, verbose: u8) -> anyhow::Result<ExitCode> {
     let (env, _faults) = args.env()?;
     let mut config = NodeConfig::load(env.disk.as_ref(), &args.config).map_err(hide_keys)?;
     config.masked_text = masked_config(env.disk.as_ref(), &args.config);
+
+    config.owner = args.parent;
 
     if args.allow_faults
         && let Some(folder) = std::env::var_os(STREAM_HOLD_VARIABLE)
@@ -97,7 +111,9 @@ pub(crate) fn node(args: &DaemonArgs, verbose: u8) -> anyhow::Result<ExitCode> {
     };
 
     let device_reader = device_reader()?;
-    run_daemon(&service, verbose, |metrics, shutdown| {
+    let restart = if config.keeps_engines() { Restart::LeaveEngines } else { Restart::LikeStop };
+
+    run_daemon(&service, verbose, restart, |metrics, shutdown| {
         helixflow_node::run(config, env, Some(device_reader), metrics, shutdown)
     })
 }
@@ -111,6 +127,7 @@ pub(crate) fn device_reader() -> anyhow::Result<DriverProgram> {
 fn run_daemon<S, E>(
     service: &Service,
     verbose: u8,
+    restart: Restart,
     run: impl FnOnce(PrometheusHandle, ShutdownSignal) -> S,
 ) -> anyhow::Result<ExitCode>
 where
@@ -119,16 +136,48 @@ where
 {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
     let runtime = runtime.context("starting the asynchronous runtime")?;
-    let _guard = runtime.enter();
+
+    // Dropping the runtime, or the daemon's future, stops the engines that they own.
+    let runtime = ManuallyDrop::new(runtime);
+    let guard = runtime.enter();
+
     let mut interrupt = Interrupt::listen()?;
-    let shutdown = Box::pin(async move { interrupt.requested().await });
+    let mut restart_signal = signal(SignalKind::user_defined2()).context("listening for signals")?;
+    let stop = CancellationToken::new();
+
     let telemetry = telemetry::init_daemon(service, verbose)?;
-    let outcome = runtime.block_on(run(telemetry.metrics.clone(), shutdown));
+    let shutdown = Box::pin(stop.clone().cancelled_owned());
+    let mut daemon = ManuallyDrop::new(Box::pin(run(telemetry.metrics.clone(), shutdown)));
+
+    let outcome = runtime.block_on(async {
+        tokio::select! {
+            outcome = daemon.as_mut() => return Some(outcome),
+            () = interrupt.requested() => {}
+            _ = restart_signal.recv() => {
+                if restart == Restart::LeaveEngines {
+                    tracing::info!("exiting for a restart; the engines keep running");
+                    return None;
+                }
+            }
+        }
+
+        stop.cancel();
+        Some(daemon.as_mut().await)
+    });
+
+    let leaves_engines = restart == Restart::LeaveEngines && !matches!(outcome, Some(Ok(())));
+    let outcome = outcome.unwrap_or(Ok(()));
 
     if let Err(error) = &outcome
         && let Some(errors) = &telemetry.errors
     {
         errors.report_exit(error);
+    }
+
+    drop(telemetry);
+    drop(guard);
+    if !leaves_engines {
+        drop(ManuallyDrop::into_inner(runtime));
     }
 
     outcome?;

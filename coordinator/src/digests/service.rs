@@ -203,6 +203,7 @@ mod tests {
             start_time: Some(Duration::from_secs(1800)),
             loading_for: Some(Duration::from_secs(900)),
             awaits_member: true,
+            changed_settings: vec!["command".to_owned()],
             reasoning_efforts: Some(helixflow_model::RecipeChat::EFFORTS.map(str::to_owned).into()),
             adapter_loads: None,
             data_ranks: Vec::new(),

@@ -4,6 +4,7 @@
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::os::fd::IntoRawFd;
+use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use futures::stream;
@@ -11,7 +12,7 @@ use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
 use super::discovery::{connect_any, is_one_machine, look_up};
 use super::{Connection, Listener, Network};
-use crate::service::take_listener;
+use crate::service::{register_listener, take_listener};
 
 /// TCP without Nagle's algorithm, which would delay small messages.
 #[derive(Clone, Copy, Debug)]
@@ -29,6 +30,9 @@ impl Network for Tcp {
             };
 
             let address = listener.local_addr()?;
+            let listener = Arc::new(listener);
+            register_listener(&listener);
+
             let incoming = stream::unfold(listener, |listener| async {
                 let accepted = accept(&listener).await;
                 Some((accepted, listener))

@@ -16,7 +16,7 @@
 //! traffic  the load, the queue and the prefix cache of one data-parallel rank
 //! choice   the tokens of one choice, also if another replica has generated some of them
 //! request  the life of a request at an engine, with the transfer of its KV cache from a prefill replica
-//! replica  a replica with its members, ranks and adapters: its start, its sleep and its stop
+//! replica  a replica with its members, ranks and adapters: its start, its adoption after a restart of the node, its sleep and its stop
 //! ```
 //!
 //! Wherever the node can render a prompt, an engine sees token ids only: tokenizer, chat template and stop strings stay in the node.
@@ -49,7 +49,8 @@ pub(crate) use plan::parsers::InputTraits;
 pub(crate) use plan::selection::EngineChoice;
 pub use process::container::LabelledContainers;
 pub(crate) use process::container::{INFINIBAND, remove_containers};
-pub use process::guard::run_engine_guard;
+pub use process::guard::{GuardOptions, run_engine_guard};
+pub(crate) use process::leftovers::{has_engines, stop_engines, tie_engines_to_node};
 pub(crate) use process::log_reader::LogReader;
 pub(crate) use process::shared_memory::SharedMemory;
 pub use process::user::{DEFAULT_ENGINE_USER, EngineUser};
@@ -58,4 +59,5 @@ pub(crate) use replica::AttachedReplica;
 pub(crate) use replica::engines::AttachedEngines;
 pub(crate) use replica::launch::{Launched, ReadyGroup};
 pub(crate) use replica::member::{Member, in_group};
+pub(crate) use replica::survivors::Survivor;
 pub use traffic::UNKNOWN_KV_PAGES;

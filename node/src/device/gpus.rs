@@ -30,6 +30,8 @@ pub struct HardwareGpus {
     timeouts: Timeouts,
     /// The GPUs that were found; `None` if the drivers did not open in time.
     inventory: Option<Inventory>,
+    /// Whether the limits of an earlier run stay until the GPUs' actors replace them.
+    keeps_limits: bool,
 }
 
 /// A clock limit of this node that could not be released.
@@ -80,13 +82,24 @@ impl HardwareGpus {
         disk: Arc<dyn Disk>,
         folder: &Path,
     ) -> Result<Self, JournalError> {
+        Self::open(program, timeouts, disk, folder, false).await
+    }
+
+    /// Does the same as [`Self::find`], but may keep the limits, since engines of an earlier run are computing under them.
+    pub async fn open(
+        program: DriverProgram,
+        timeouts: Timeouts,
+        disk: Arc<dyn Disk>,
+        folder: &Path,
+        keeps_limits: bool,
+    ) -> Result<Self, JournalError> {
         let mut journal = Journal::open(disk, folder)?;
         journal.remove_expired();
 
         let journal = Arc::new(Mutex::new(journal));
         let driver = DriverClient::start(program, timeouts);
         let inventory = timeout(timeouts.startup, driver.wait_for_inventory(|_| true)).await.ok().flatten();
-        let hardware = Self { driver, journal, timeouts, inventory };
+        let hardware = Self { driver, journal, timeouts, inventory, keeps_limits };
         match &hardware.inventory {
             None => tracing::warn!("GPU drivers did not respond in time"),
             Some(inventory) => {
@@ -210,6 +223,10 @@ impl HardwareGpus {
     }
 
     async fn release_earlier_limits(&self) {
+        if self.keeps_limits {
+            return;
+        }
+
         for ActiveClockLimit { gpu, by_hand, source } in self.release().await {
             tracing::warn!(%gpu, error = source, "clock limit of an earlier run could not be released; {by_hand}");
         }

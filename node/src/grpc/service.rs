@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use helixflow_actors::{
-    GpuWatch, RunningShard, ShardTable, find_generating_shard, find_shard, update_handover,
+    GpuWatch, RunningShard, ShardSlot, ShardTable, find_generating_shard, find_shard, update_handover,
 };
 use helixflow_env::Randomness;
-use helixflow_model::{ModelTask, NumericsClass, ReplicaId, Sampling, StreamId, TokenId};
+use helixflow_model::{ModelTask, NumericsClass, ReplicaId, Sampling, ShardPhase, StreamId, TokenId};
 use helixflow_proto::context::{BodyNamesSpan, CallContext};
 use helixflow_proto::error::{Reason, invalid_argument, status};
 use helixflow_proto::v1;
@@ -15,7 +15,7 @@ use helixflow_proto::v1::prefill_service_server::PrefillService;
 use helixflow_proto::v1::shard_service_server::ShardService;
 use helixflow_text::{MAX_TEXT_BYTES, Tokenizer};
 use tokio::sync::watch;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 use tonic::{Request, Response, Status};
 
 use super::counted::{Counted, OpenRequest};
@@ -34,13 +34,28 @@ pub(super) struct ShardGrpcService {
     pub(super) random: Arc<dyn Randomness>,
 }
 
+/// The longest wait of a request for a restarted node to adopt a ready engine.
+const ADOPTION_TIMEOUT: Duration = Duration::from_secs(10);
+
 impl ShardGrpcService {
-    fn shard(
+    /// Waits while a shard adopts its ready engine. The gateways know the shard as ready, and a refusal would fail their requests.
+    async fn wait_for_adoption(&self, fence: Option<v1::Fence>) {
+        let replica = ReplicaId(fence.unwrap_or_default().replica);
+        let is_settled = |table: &ShardTable<NodeShard>| !table.get(&replica).is_some_and(is_adopting);
+
+        if !is_settled(&self.shard_table.borrow()) {
+            // After the timeout, the request is refused as for any shard that loads.
+            let _ = timeout(ADOPTION_TIMEOUT, self.shard_table.clone().wait_for(is_settled)).await;
+        }
+    }
+
+    async fn shard(
         &self,
         fence: Option<v1::Fence>,
         incarnation: u64,
         weights: u64,
     ) -> Result<Arc<NodeShard>, Status> {
+        self.wait_for_adoption(fence).await;
         find_shard(&self.shard_table.borrow(), fence, incarnation, weights, |gpus| {
             self.gpus.first_unavailable(gpus)
         })
@@ -58,6 +73,12 @@ impl ShardGrpcService {
     }
 }
 
+/// A shard that loads without a failure, and yet knows the time of its start, has that from the record of a ready engine.
+fn is_adopting(slot: &ShardSlot<NodeShard>) -> bool {
+    let is_loading = matches!(slot.phase, ShardPhase::Fetching | ShardPhase::Loading);
+    is_loading && slot.start_time.is_some() && slot.failures.count == 0
+}
+
 #[tonic::async_trait]
 impl ShardService for ShardGrpcService {
     type GenerateStream = Counted<ResponseStream>;
@@ -70,6 +91,8 @@ impl ShardService for ShardGrpcService {
     ) -> Result<Response<Self::GenerateStream>, Status> {
         let context = CallContext::of(&request)?.clone();
         let mut request = request.into_inner();
+        self.wait_for_adoption(request.fence).await;
+
         let shard = find_generating_shard(&self.shard_table.borrow(), &request, |gpus| {
             self.gpus.first_unavailable(gpus)
         })?;
@@ -147,7 +170,7 @@ impl ShardService for ShardGrpcService {
     ) -> Result<Response<v1::TokenizeResponse>, Status> {
         let context = CallContext::of(&request)?.clone();
         let request = request.into_inner();
-        let shard = self.shard(request.fence, request.incarnation, request.weights)?;
+        let shard = self.shard(request.fence, request.incarnation, request.weights).await?;
         let with_pieces = request.with_pieces;
 
         let shard = shard.engine()?;
@@ -168,7 +191,7 @@ impl ShardService for ShardGrpcService {
     ) -> Result<Response<Self::EmbedStream>, Status> {
         let CallContext { tenant, deadline, .. } = CallContext::of(&request)?.clone();
         let request = request.into_inner();
-        let shard = self.shard(request.fence, request.incarnation, request.weights)?;
+        let shard = self.shard(request.fence, request.incarnation, request.weights).await?;
 
         let fence = request.fence;
         let is_suspect = request.is_suspect;
@@ -185,7 +208,7 @@ impl ShardService for ShardGrpcService {
     ) -> Result<Response<Self::TranscribeStream>, Status> {
         let CallContext { tenant, deadline, .. } = CallContext::of(&request)?.clone();
         let request = request.into_inner();
-        let shard = self.shard(request.fence, request.incarnation, request.weights)?;
+        let shard = self.shard(request.fence, request.incarnation, request.weights).await?;
         let engine = shard.engine()?;
         let open = self.begin_request(request.fence);
         open.follow(engine.transcribe(request, &tenant, deadline)).map(Response::new)
@@ -202,7 +225,7 @@ impl PrefillService for ShardGrpcService {
     ) -> Result<Response<Self::PrefillStream>, Status> {
         let context = CallContext::of(&request)?.clone();
         let request = request.into_inner();
-        let shard = self.shard(request.fence, request.incarnation, request.weights)?;
+        let shard = self.shard(request.fence, request.incarnation, request.weights).await?;
         let engine = shard.engine()?;
         let open = self.begin_request(request.fence);
         open.follow(engine.prefill(request, &context, &self.weights, self.random.next_u64()).await)

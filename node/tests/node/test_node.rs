@@ -137,6 +137,8 @@ fn config(weights_dir: PathBuf) -> NodeConfig {
         hf_token_file: None,
         queue_length: None,
         drain_timeout_s: 10,
+        orphan_timeout_s: 0,
+        owner: None,
         labels: Default::default(),
         processor: Default::default(),
         zone: None,

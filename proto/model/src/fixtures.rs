@@ -80,6 +80,7 @@ impl ShardReport {
             start_time: None,
             loading_for: None,
             awaits_member: false,
+            changed_settings: Vec::new(),
             reasoning_efforts: None,
         }
     }

@@ -184,6 +184,9 @@ pub struct ShardReport {
     /// Whether the shard is the head of a group of which a member is silent or frozen, so that it computes nothing for now.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub awaits_member: bool,
+    /// The keys of the node's configuration that have changed since the engine started, and apply from its next start.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub changed_settings: Vec<String>,
     /// The model's levels of reasoning effort, the lowest first; `None` if the node does not know them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reasoning_efforts: Option<Vec<String>>,

@@ -15,6 +15,8 @@ pub enum StopEvidence {
     FailedGpu,
     /// Another replica is ready in its place.
     ReadySuccessor,
+    /// The process of its node has ended, and has not returned within the node's `orphan_timeout_s`.
+    AbsentNode,
 }
 
 impl fmt::Display for StopEvidence {
@@ -25,6 +27,7 @@ impl fmt::Display for StopEvidence {
             Self::FailedProbes => "failed probes",
             Self::FailedGpu => "a failed GPU",
             Self::ReadySuccessor => "a ready successor",
+            Self::AbsentNode => "an absent node",
         })
     }
 }

@@ -104,6 +104,7 @@ impl From<ShardReport> for v1::ReplicaReport {
             start_ms: report.start_time.map(millis),
             loading_ms: report.loading_for.map(millis),
             awaits_member: report.awaits_member,
+            changed_settings: report.changed_settings,
             reasoning_efforts: report.reasoning_efforts.map(|levels| v1::ReasoningEfforts { levels }),
             adapter_loads: report
                 .adapter_loads
@@ -143,6 +144,7 @@ impl TryFrom<v1::ReplicaReport> for ShardReport {
             start_time: wire.start_ms.map(Duration::from_millis),
             loading_for: wire.loading_ms.map(Duration::from_millis),
             awaits_member: wire.awaits_member,
+            changed_settings: wire.changed_settings,
             reasoning_efforts: wire
                 .reasoning_efforts
                 .map(|efforts| RecipeChat::known_efforts(&efforts.levels)),
@@ -409,6 +411,7 @@ mod tests {
                 start_time: Some(Duration::from_secs(1800)),
                 loading_for: Some(Duration::from_secs(900)),
                 awaits_member: true,
+                changed_settings: vec!["command".to_owned()],
                 reasoning_efforts: Some(vec!["low".to_owned(), "max".to_owned()]),
                 adapter_loads: Some(vec![AdapterLoad {
                     weights: WeightsId(9),

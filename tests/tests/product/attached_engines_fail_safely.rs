@@ -295,14 +295,14 @@ async fn an_engine_with_a_small_state_cache_is_started_with_fewer_sequences() ->
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_process_of_an_engine_outlives_it_or_its_node() -> Result<()> {
+async fn no_process_of_an_engine_outlives_it_or_its_cluster() -> Result<()> {
     let fleet = start()?;
     let expected = read_answer(&fleet).await?;
     let before = worker_pids(&fleet);
     assert!(before.iter().all(|pid| is_alive(*pid)) && before.len() == 2, "{before:?}");
 
     fleet.order("port-taken", "")?;
-    let node = fleet.cluster.kill("node-1")?;
+    let node = fleet.cluster.kill_with_engines("node-1")?;
     let is_replaced = |cluster: &TestCluster| cluster.process("node-1").is_ok_and(|new| new.pid != node.pid);
     fleet.cluster.wait_for("the node's restart", is_replaced)?;
     recover(&fleet, "Address already in use")?;

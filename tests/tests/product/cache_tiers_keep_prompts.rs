@@ -337,6 +337,7 @@ fn the_files_outlive_their_node_and_an_erasure_waits_for_it() -> Result<()> {
     fs::write(&memory, "")?;
     cluster.hold_restarts(true)?;
     cluster.kill("node-1")?;
+    Command::new(tool("kill")?).arg("-9").args(old.iter().map(u32::to_string)).output()?;
     let refused = cluster.run(&["tenant", "erase", "globex", "--yes"]);
     cluster.hold_restarts(false)?;
     check_refusal(&refused?, 1, &["not erased everywhere"])?;
@@ -346,6 +347,12 @@ fn the_files_outlive_their_node_and_an_erasure_waits_for_it() -> Result<()> {
         (TOKENS, false),
         "cached tokens, and the shared memory"
     );
+
+    // An adopted engine keeps its tiers, and an erasure reaches them.
+    let adopted = engine_processes(cluster);
+    cluster.restart("node-1")?;
+    assert_eq!((subject.ask()?.1[0], engine_processes(cluster)), (TOKENS, adopted));
+
     subject.run("tenant erase globex --yes")?;
     assert_eq!(block_bytes(&subject.root), 0);
 

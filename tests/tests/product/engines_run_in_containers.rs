@@ -1,4 +1,4 @@
-//! An engine in a real container of Docker or Podman serves requests, sees only its model, keeps its caches, and does not outlive its node.
+//! An engine in a real container of Docker or Podman serves requests, sees only its model, keeps its caches, outlives a restart of its node, and is never left behind.
 #![expect(clippy::disallowed_methods, reason = "a test starts real processes with real files")]
 
 use std::fs::{self, Permissions};
@@ -8,11 +8,14 @@ use std::process::Command;
 use anyhow::{Context, Result};
 use helixflow_tests::cluster::{TestCluster, write_tiny_model};
 use helixflow_tests::program::{run, stdout_of};
+use helixflow_tests::sse::EventStream;
 use helixflow_tests::stand_in_facts::python_that_names_its_user;
 use helixflow_tests::stand_in_hub::StandInHub;
 use helixflow_tests::tiny_repository::tiny_repository;
 use helixflow_tests::workspace_root;
 use serde_json::json;
+
+use crate::engines_outlive_their_node::stream_through;
 
 /// Prints what the engine sees, and starts it. The arguments are the port and the model.
 const ENGINE: &str = r#"
@@ -24,7 +27,7 @@ const ENGINE: &str = r#"
     can "see the node" 'test -e $HOME/../certificate.pem'
     can "find its kernels" 'cat $HOME/kernels'
     : > $HOME/kernels
-    exec /usr/bin/python3 /stand_in_engine.py $0 $HOME
+    exec /usr/bin/python3 /stand_in_engine.py $0 $HOME 8 vllm --enable-prompt-tokens-details
 "#;
 /// Options with which a container also works in a virtual machine without privileges to raise limits.
 pub(crate) const OPTIONS: [&str; 3] =
@@ -77,6 +80,7 @@ fn start(image: &Image, hub: &StandInHub) -> Result<TestCluster> {
         "--coordinators=1",
         "--nodes=1",
         "--gpus=2",
+        "--allow-faults",
         "--model",
         &model,
         "--engine",
@@ -99,7 +103,7 @@ fn wait_for_answer(cluster: &TestCluster) -> Result<()> {
     })
 }
 
-/// Kills the guards among the children of the node, as systemd does together with the node.
+/// Kills the guards among the children of the node.
 fn kill_guards(cluster: &TestCluster) -> Result<()> {
     let node = cluster.process("node-1")?.pid;
     let children = fs::read_dir(format!("/proc/{node}/task"))?
@@ -120,8 +124,25 @@ fn kill_guards(cluster: &TestCluster) -> Result<()> {
 
 #[test]
 #[ignore = "needs root, Docker and Podman: make verify-containers"]
-fn a_container_serves_and_is_gone_after_its_node_or_its_guard_is_killed() -> Result<()> {
+fn a_container_outlives_its_killed_node_but_not_its_guard() -> Result<()> {
     RUNTIMES.into_iter().try_for_each(|runtime| serve_and_kill(runtime).context(runtime))
+}
+
+fn check_adoption(cluster: &TestCluster, image: &Image) -> Result<()> {
+    let before = image.containers();
+    let prompt = "harbour ".repeat(100);
+    let request = json!({ "model": "tiny", "prompt": prompt });
+    stream_through(cluster, request.clone(), |node| cluster.kill(node).map(drop))?;
+
+    let (_, next_turn) =
+        EventStream::open(cluster, "/v1/completions", &request, &[])?.completion(|_| Ok(()))?;
+    assert!(
+        next_turn["usage"]["prompt_tokens_details"]["cached_tokens"].as_u64() >= Some(780),
+        "{next_turn}"
+    );
+    assert_eq!(image.containers(), before);
+
+    Ok(())
 }
 
 fn serve_and_kill(runtime: &'static str) -> Result<()> {
@@ -165,11 +186,12 @@ fn serve_and_kill(runtime: &'static str) -> Result<()> {
     cluster.wait_for("the end of a removed replica's container", |_| image.containers().len() == 1)?;
 
     wait_for_answer(&cluster)?;
-    cluster.hold_restarts(true)?;
-    cluster.kill("node-1")?;
-    cluster.wait_for("the end of the container", |_| image.containers().is_empty())?;
+    check_adoption(&cluster, &image)?;
 
-    cluster.hold_restarts(false)?;
+    let adopted = image.containers();
+    cluster.kill_with_engines("node-1")?;
+    assert!(!image.containers().contains(&adopted[0]), "`node stop-engines` has left the container");
+
     wait_for_answer(&cluster)?;
     cluster.hold_restarts(true)?;
     cluster.freeze("node-1", true)?;

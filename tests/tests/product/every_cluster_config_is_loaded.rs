@@ -113,6 +113,7 @@ fn load(name: &str, text: &str) -> Result<()> {
         }
         "cluster-configs/models.toml" => Ok(Catalogue::parse(text).map(drop)?),
         "cluster-configs/systemd/helixflow-node.service"
+        | "cluster-configs/systemd/helixflow-engines.service"
         | "cluster-configs/systemd/helixflow-coordinator.service" => unit(text),
         // `services_run_under_systemd` installs and checks these.
         "cluster-configs/systemd/helixflow-coordinator.socket"

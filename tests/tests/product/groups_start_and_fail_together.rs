@@ -3,6 +3,7 @@
 //! The stand-in engine fails as vLLM does; `vllm_runs_on_several_nodes` has the real one.
 #![expect(clippy::disallowed_methods, reason = "a test starts real processes with real files")]
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -15,6 +16,8 @@ use helixflow_tests::sse::EventStream;
 use helixflow_tests::{python, scrape, workspace_root};
 use serde_json::{Value, json};
 use tempfile::TempDir;
+
+use crate::idle_models_return_quickly::put_to_sleep;
 
 /// A cluster whose engine has the shipped arguments of vLLM.
 pub(crate) struct Groups {
@@ -64,6 +67,7 @@ impl Groups {
             "--replicas=1",
             "--gpus=2",
             "--memory=16000",
+            "--allow-faults",
             &options[0],
             &options[1],
         ])?;
@@ -266,7 +270,9 @@ fn a_stream_goes_on_at_the_other_group_and_only_a_lost_node_is_exchanged() -> Re
     let faults: [(&str, Fault); 4] = [
         ("a follower exits", &|nodes| engine(nodes[1], "-KILL")),
         ("a follower freezes", &|nodes| engine(nodes[1], "-STOP")),
-        ("the head's node is killed", &|nodes| groups.cluster.kill(&groups.process_of(nodes[0])?).map(drop)),
+        ("the head's machine reboots", &|nodes| {
+            groups.cluster.kill_with_engines(&groups.process_of(nodes[0])?).map(drop)
+        }),
         ("a follower's machine vanishes", &|nodes| cut_off(nodes[1])),
     ];
 
@@ -294,6 +300,44 @@ fn a_stream_goes_on_at_the_other_group_and_only_a_lost_node_is_exchanged() -> Re
 
         groups.cluster.wait_for("the end of the old members", |_| groups.members().len() == 4)?;
     }
+
+    Ok(())
+}
+
+#[test]
+fn a_group_outlives_the_restarts_of_its_nodes_awake_and_asleep() -> Result<()> {
+    let groups = Groups::start(2, json!({}))?;
+    let cluster = &groups.cluster;
+    stdout_of(
+        groups.apply(json!({ "tensor_parallel_size": 2, "pipeline_parallel_size": 2, "sleep": true }))?,
+    )?;
+
+    let before = groups.wait_for("the group", |ready| ready.len() == 1)?;
+    let engines = || groups.members().into_iter().map(|(pid, _)| pid).collect::<BTreeSet<_>>();
+    let first_engines = engines();
+
+    for victims in [&["node-1"][..], &["node-2"], &["node-1", "node-2"]] {
+        groups.order("hold-ranks")?;
+        let mut stream = groups.stream("a", TOKENS)?;
+        stream.next_event()?;
+
+        let killed = victims.iter().map(|node| cluster.kill(node)).collect::<Result<Vec<_>>>()?;
+        cluster.wait_for("their end", |_| !killed.iter().any(|node| is_alive(node.pid)))?;
+        fs::remove_file(groups.folder.path().join("hold-ranks"))?;
+
+        let (_, last) = stream.completion(|_| Ok(()))?;
+        assert_eq!(last["choices"][0]["finish_reason"], "length", "{victims:?}");
+        groups.wait_for("the same generation", |ready| ready == before)?;
+    }
+
+    put_to_sleep(cluster, "m")?;
+    ["node-1", "node-2"].into_iter().try_for_each(|node| cluster.restart(node))?;
+    stdout_of(cluster.run(&["model", "scale", "m", "1"])?)?;
+    groups.wait_for("the woken group", |ready| ready.len() == 1)?;
+
+    ["node-1", "node-2"].into_iter().try_for_each(|node| cluster.restart(node))?;
+    assert_eq!(groups.stream("a", 5)?.completion(|_| Ok(()))?.0.len(), 5);
+    assert_eq!(engines(), first_engines);
 
     Ok(())
 }

@@ -123,6 +123,8 @@ fn node(data_dir: PathBuf, configured: &str) -> Result<Running<NodeError>> {
         hf_token_file: None,
         queue_length: None,
         drain_timeout_s: 10,
+        orphan_timeout_s: 0,
+        owner: None,
         labels: Default::default(),
         processor: Default::default(),
         zone: None,

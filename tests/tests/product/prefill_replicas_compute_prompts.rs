@@ -111,9 +111,24 @@ fn a_long_prompt_is_separated_and_stays_right_when_its_transfer_is_late_or_lost(
     thread::scope(|scope| {
         let answer = scope.spawn(|| ask(&fleet, 2, LONG));
         fleet.cluster.wait_for("a held transfer", |_| fleet.count_notes("transfer-held") > 0)?;
-        fleet.cluster.kill(&node_of(&fleet, "m:prefill")?)?;
+        fleet.cluster.kill_with_engines(&node_of(&fleet, "m:prefill")?)?;
         answer.join().unwrap()
     })
+}
+
+#[test]
+fn adopted_engines_go_on_transferring_their_caches() -> Result<()> {
+    let fleet = start("vllm", "--nodes=1")?;
+    stdout_of(deploy(&fleet, "vllm", 1, 1, &[])?)?;
+    let starts = fleet.count_notes("worker-");
+
+    fleet.cluster.restart("node-1")?;
+    fleet.cluster.wait_for("a transfer", |_| {
+        explain(&fleet, LONG).is_ok_and(|text| text.contains("transferred its KV cache"))
+    })?;
+    assert_eq!([fleet.count_notes("worker-"), fleet.count_notes("misused-")], [starts, 0]);
+
+    Ok(())
 }
 
 fn check_faults_under_load(engine: &str) -> Result<()> {
@@ -139,7 +154,7 @@ fn check_faults_under_load(engine: &str) -> Result<()> {
     let disturb = || {
         for model in ["m:prefill", "m"] {
             settle(1)?;
-            fleet.cluster.restart(&node_of(&fleet, model)?)?;
+            fleet.cluster.reboot(&node_of(&fleet, model)?)?;
         }
 
         settle(1)?;

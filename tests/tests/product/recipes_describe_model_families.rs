@@ -141,7 +141,7 @@ fn a_new_family_gets_tool_calls_through_a_recipe_file_that_restarts_nothing() ->
     )?;
     // The version keeps its recipe, also through a restart of its node.
     output_of(&fleet, &["recipe", "remove", "harbour"])?;
-    fleet.cluster.restart("node-1")?;
+    fleet.cluster.reboot("node-1")?;
     let (status, answer) = chat_with_tool(&fleet, REPO)?;
     assert!(status == 200 && answer.contains(r#""name":"depth""#), "{answer}");
     let arguments = engine_arguments(&fleet)?;

@@ -72,6 +72,7 @@ fn the_units_are_sound_and_the_coordinator_is_confined() -> Result<()> {
     for unit in [
         "helixflow-coordinator.service",
         "helixflow-coordinator.socket",
+        "helixflow-engines.service",
         "helixflow-node.service",
         "helixflow.target",
     ] {

@@ -257,7 +257,7 @@ fn a_start_may_outlast_its_stall_limit_while_it_logs_and_an_update_waits_for_it(
     let detail =
         |cluster: &TestCluster| cluster.status().unwrap_or_default()["nodes"][0]["replicas"].to_string();
     fleet.order("never-ready", "")?;
-    fleet.cluster.restart("node-1")?;
+    fleet.cluster.reboot("node-1")?;
     fleet.cluster.wait_for("the silent start", |_| fleet.count_notes("never-ready") == 0)?;
     fleet.order("start-s", "8")?;
 

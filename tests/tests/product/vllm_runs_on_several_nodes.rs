@@ -10,6 +10,7 @@ use helixflow_tests::sse::EventStream;
 use helixflow_tests::workspace_root;
 use serde_json::{Value, json};
 
+use crate::engines_outlive_their_node::stream_through;
 use crate::groups_start_and_fail_together::Groups;
 
 /// Its heads divide between two ranks.
@@ -104,6 +105,42 @@ fn remove(groups: &Groups) -> Result<()> {
 
 #[test]
 #[ignore = "needs vLLM: make verify-vllm"]
+fn a_stream_and_its_cache_outlive_the_killed_nodes_of_one_engine_and_of_a_group() -> Result<()> {
+    let groups = start()?;
+    let cluster = &groups.cluster;
+    let pipeline = json!({ "nodes": 2, "tensor_parallel_size": 1, "pipeline_parallel_size": 2 });
+
+    for sizes in [json!({ "gpus": 1 }), pipeline] {
+        deploy(&groups, sizes.clone())?;
+        let engines = engine_processes(cluster);
+        let before = groups.ready();
+        let nodes = before[0].1.iter().map(|node| groups.process_of(*node)).collect::<Result<Vec<_>>>()?;
+
+        // The head first, and then all nodes at once.
+        for count in 1..=nodes.len() {
+            let prompt = format!("Log {count}.{}", " The tide is low, and the boats rest.".repeat(30));
+            let kill = |_: &str| nodes[..count].iter().try_for_each(|node| cluster.kill(node).map(drop));
+            stream_through(cluster, json!({ "model": "m", "prompt": prompt }), kill)?;
+
+            let next_turn = json!({ "model": "m", "prompt": prompt + " Then", "max_tokens": 1 });
+            let (_, answer) =
+                EventStream::open(cluster, "/v1/completions", &next_turn, &[])?.completion(|_| Ok(()))?;
+            let usage = &answer["usage"];
+            println!("{sizes}: after kill -9 of {count} nodes, the next turn has {usage}");
+
+            assert!(usage["prompt_tokens_details"]["cached_tokens"].as_u64() >= Some(256), "{usage}");
+            assert_eq!(engine_processes(cluster), engines);
+            cluster.wait_for("the same generation", |_| groups.ready() == before)?;
+        }
+
+        remove(&groups)?;
+    }
+
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs vLLM: make verify-vllm"]
 fn each_kind_of_parallelism_gives_the_tokens_of_one_engine_also_after_a_node_is_killed() -> Result<()> {
     let groups = start()?;
     deploy(&groups, json!({ "gpus": 1 }))?;
@@ -127,7 +164,7 @@ fn each_kind_of_parallelism_gives_the_tokens_of_one_engine_also_after_a_node_is_
         let Some(victim) = victim else { continue };
 
         let before = engine_processes(&groups.cluster);
-        groups.cluster.kill(&groups.process_of(victim)?)?;
+        groups.cluster.kill_with_engines(&groups.process_of(victim)?)?;
 
         let next = wait_until_ready(&groups, generation)?;
         assert!(before.len() >= 4 && !before.iter().any(|pid| is_alive(*pid)), "{before:?}");

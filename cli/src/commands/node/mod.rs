@@ -8,7 +8,6 @@ mod tree;
 pub(crate) use maintenance::wait_until_empty;
 
 use std::ffi::OsString;
-use std::os::unix::process::ExitStatusExt;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
@@ -17,7 +16,7 @@ use clap::ValueHint;
 use helixflow_env::Env;
 use helixflow_env::config::expand_path;
 use helixflow_node::device::{DriverPaths, run_driver_process};
-use helixflow_node::{EngineUser, LabelledContainers, NodeConfig, run_engine_guard, serve_device};
+use helixflow_node::{GuardOptions, LabelledContainers, NodeConfig, run_engine_guard, serve_device};
 use helixflow_proto::v1::Duty;
 
 use crate::context::endpoint;
@@ -49,6 +48,8 @@ pub(crate) enum Command {
     Uncordon(maintenance::Args),
     /// Remove stopped or dead nodes from the cluster, and revoke their certificates
     Remove(remove::Args),
+    /// Stop the engines that a dead node has left running on this machine
+    StopEngines(ReleaseArgs),
     /// Release the GPU clock limits that a dead node has left on this machine
     ReleaseClocks(ReleaseArgs),
     /// Remove the engine containers that a dead node has left on this machine
@@ -74,6 +75,12 @@ pub(crate) enum Command {
         /// The label of the engine's container
         #[arg(long, requires = "runtime")]
         label: Option<String>,
+        /// The folder through which a restarted node finds the engine
+        #[arg(long)]
+        folder: Option<PathBuf>,
+        /// The process with which the engine ends
+        #[arg(long)]
+        owner: Option<i32>,
         /// The program and its arguments
         #[arg(required = true, trailing_var_arg = true, allow_hyphen_values = true)]
         command: Vec<OsString>,
@@ -88,6 +95,7 @@ pub(crate) fn run(command: Command, verbose: u8) -> anyhow::Result<ExitCode> {
         Command::Drain { args, force } => maintenance::run(&args, Duty::Drain, force),
         Command::Remove(args) => remove::run(&args),
         Command::Uncordon(args) => maintenance::run(&args, Duty::Full, false),
+        Command::StopEngines(args) => stop_engines(&args),
         Command::ReleaseClocks(args) => release_clocks(&args),
         Command::RemoveContainers(args) => remove_containers(&args),
         Command::ReadDevices => {
@@ -96,26 +104,19 @@ pub(crate) fn run(command: Command, verbose: u8) -> anyhow::Result<ExitCode> {
         }
         Command::RunDevice => Ok(serve_device().map(|()| ExitCode::SUCCESS)?),
         Command::RunTemplate => Ok(helixflow_node::serve_template().map(|()| ExitCode::SUCCESS)?),
-        Command::RunEngine { user, runtime, label, command } => run_engine(
-            user.as_deref(),
-            label.map(|label| LabelledContainers { runtime, label }).as_ref(),
-            command,
-        ),
+        Command::RunEngine { user, runtime, label, folder, owner, command } => {
+            let container = label.map(|label| LabelledContainers { runtime, label });
+            run_engine(GuardOptions { user, container, folder, owner }, command)
+        }
     }
 }
 
 /// Ends with the engine's exit code, or 128 plus the number of the signal that killed it.
-fn run_engine(
-    user: Option<&str>,
-    container: Option<&LabelledContainers>,
-    command: Vec<OsString>,
-) -> anyhow::Result<ExitCode> {
-    let user = user.map(EngineUser::find).transpose()?;
+fn run_engine(options: GuardOptions, command: Vec<OsString>) -> anyhow::Result<ExitCode> {
     let program = command.first().map(|program| program.display().to_string()).unwrap_or_default();
-    let status = run_engine_guard(command.into_iter(), user.as_ref(), container)
-        .with_context(|| format!("starting {program}"))?;
-    let code = status.code().or_else(|| Some(128 + status.signal()?));
-    Ok(ExitCode::from(code.and_then(|code| u8::try_from(code).ok()).unwrap_or(u8::MAX)))
+    let code = run_engine_guard(command, options).with_context(|| format!("starting {program}"))?;
+
+    Ok(ExitCode::from(u8::try_from(code).unwrap_or(u8::MAX)))
 }
 
 /// Options of the commands that clean up after a node.
@@ -124,6 +125,30 @@ pub(crate) struct ReleaseArgs {
     /// Configuration of the node
     #[arg(long, value_name = "FILE.toml", value_hint = ValueHint::FilePath, value_parser = expand_path)]
     config: PathBuf,
+}
+
+fn stop_engines(args: &ReleaseArgs) -> anyhow::Result<ExitCode> {
+    let env = Env::real();
+    let config = NodeConfig::load(env.disk.as_ref(), &args.config).map_err(hide_keys);
+
+    // A broken configuration may be the very reason why the node is dead. systemd names the unit's data directory.
+    let data_dir = match (&config, std::env::var_os("STATE_DIRECTORY")) {
+        (Ok(config), _) => config.data_dir.clone(),
+        (Err(_), Some(state_directory)) => state_directory.into(),
+        (Err(_), None) => return config.map(|_| ExitCode::FAILURE),
+    };
+
+    let stopped = helixflow_node::stop_leftover_engines(&data_dir, &env)?;
+    if let Ok(config) = &config {
+        helixflow_node::remove_leftover_containers(config, &env)?;
+    }
+
+    terminal::line(match stopped {
+        0 => "no engines to stop".to_owned(),
+        1 => "one engine is stopped".to_owned(),
+        count => format!("{count} engines are stopped"),
+    })?;
+    Ok(ExitCode::SUCCESS)
 }
 
 fn release_clocks(args: &ReleaseArgs) -> anyhow::Result<ExitCode> {

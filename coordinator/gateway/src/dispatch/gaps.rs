@@ -128,7 +128,7 @@ impl<'a> GapWait<'a> {
 }
 
 /// Whether no engine was there to take the request. One that an engine has taken and failed is not repeated here.
-fn is_absence(error: &RequestError) -> bool {
+pub(crate) fn is_absence(error: &RequestError) -> bool {
     let is_untouched = error.attempt_failure.is_none_or(|failure| failure == AttemptFailure::Loss);
     matches!(error.reason, Reason::NoReplica | Reason::ModelLoading) && is_untouched && !error.is_final
 }

@@ -20,7 +20,7 @@ pub(crate) mod client_request;
 pub(crate) mod conversations;
 pub(crate) mod crash_memory;
 pub(crate) mod embeddings;
-mod gaps;
+pub(crate) mod gaps;
 pub(crate) mod hedging;
 pub(crate) mod model_name;
 pub(crate) mod prompt_cache;

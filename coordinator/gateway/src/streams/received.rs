@@ -1,5 +1,7 @@
 //! The state from which a replica continues a stream, and the part of the request that carries it.
 
+use std::time::Duration;
+
 use helixflow_model::ReplicaId;
 use helixflow_policy::routing::{Candidate, ExpectedHit, pick_source};
 use helixflow_proto::v1::{
@@ -33,6 +35,8 @@ pub(super) struct Received {
     pub(super) version: Option<String>,
     /// The replica that probably still has these tokens in its cache.
     pub(super) earlier: Option<ReplicaId>,
+    /// How long the stream waits for the node that it has lost, before it goes to another one.
+    pub(super) restart_wait: Duration,
 }
 
 impl Received {
@@ -51,6 +55,7 @@ impl Received {
             numerics_class: transcript.numerics_class().to_owned(),
             version: Some(start.model_version.clone()),
             earlier: None,
+            restart_wait: Duration::ZERO,
         }
     }
 

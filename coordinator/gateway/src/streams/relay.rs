@@ -12,6 +12,8 @@ use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream};
 use futures::{FutureExt, Stream, StreamExt, TryFutureExt, TryStreamExt};
 use helixflow_model::{Fence, NodeId, ReplicaId};
+use helixflow_policy::attempts::AttemptFailure;
+use helixflow_policy::routing::restart_wait;
 use helixflow_proto::context::OTHER_NUMERICS_FROM;
 use helixflow_proto::error::Reason;
 use helixflow_proto::v1::generate_response::Event;
@@ -270,6 +272,10 @@ impl Relay {
         let Some(current) = &mut self.current else { return self.poll_cached() };
         let received = ready!(current.poll_message(cx));
         let ReplicaStream { node, fence, .. } = *current;
+        let is_disconnected = received
+            .as_ref()
+            .is_err_and(|error| error.attempt_failure == Some(AttemptFailure::Disconnection));
+
         match received.map_err(|error| self.charge(error, fence)) {
             Ok(message) => {
                 match &message.event {
@@ -304,14 +310,14 @@ impl Relay {
                 Poll::Ready(Err(error))
             }
             Err(error) if is_movable(&error, self.transcript.sent_tokens()) => {
-                self.fail_over(&error, node, fence);
+                self.fail_over(&error, node, fence, is_disconnected);
                 Poll::Ready(Ok(None))
             }
             Err(error) => Poll::Ready(Err(error)),
         }
     }
 
-    fn fail_over(&mut self, error: &RequestError, node: NodeId, fence: Fence) {
+    fn fail_over(&mut self, error: &RequestError, node: NodeId, fence: Fence, is_disconnected: bool) {
         tracing::info!(parent: &self.span, %node, replica = %fence.replica, %error, "stream lost its replica; failing over");
         let lacks_adapter = error.reason == Reason::UnknownAdapter;
         self.tell(if lacks_adapter {
@@ -324,11 +330,19 @@ impl Relay {
         self.left.push(node);
         let is_refused = is_late_refusal(error, self.transcript.sent_tokens());
 
+        if self.next.is_some() {
+            return;
+        }
+
+        let mut received = self.received();
+        if is_disconnected && self.transcript.is_attached() {
+            let tokens = self.transcript.start().prompt_tokens.saturating_add(self.transcript.sent_tokens());
+            received.restart_wait = restart_wait(tokens);
+        }
+
         // A replica that lacks an adapter may be asked again: it loads the adapter anew, or gives its error at once.
-        self.find_next(
-            (!lacks_adapter).then_some(fence.replica),
-            if is_refused { Duration::ZERO } else { CONTINUE_TIMEOUT },
-        );
+        let leaving = (!lacks_adapter).then_some(fence.replica);
+        self.search(received, leaving, if is_refused { Duration::ZERO } else { CONTINUE_TIMEOUT });
     }
 
     /// Counts the error of the current replica towards the request's retry budget.
@@ -404,11 +418,15 @@ impl Relay {
     /// Begins to look for a replica that continues the stream, unless one is being found.
     fn find_next(&mut self, leaving: Option<ReplicaId>, timeout: Duration) {
         if self.next.is_none() {
-            let mut received = Received::of(&self.transcript);
-            received.is_planned = self.current.is_some();
-            received.may_change_version = self.may_restart() && !self.transcript.has_output();
-            self.search(received, leaving, timeout);
+            self.search(self.received(), leaving, timeout);
         }
+    }
+
+    fn received(&self) -> Received {
+        let mut received = Received::of(&self.transcript);
+        received.is_planned = self.current.is_some();
+        received.may_change_version = self.may_restart() && !self.transcript.has_output();
+        received
     }
 
     fn search(&mut self, received: Received, leaving: Option<ReplicaId>, timeout: Duration) {

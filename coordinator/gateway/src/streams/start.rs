@@ -11,7 +11,7 @@ use helixflow_proto::error::Reason;
 use helixflow_proto::v1::generate_response::Event;
 use helixflow_proto::v1::shard_generate_request::Prompt;
 use helixflow_proto::v1::{ReceivedChoice, StreamStart, TokenIds};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::received::Received;
 use super::relay::{Relay, Source, StreamDeadline};
@@ -23,6 +23,7 @@ use crate::accounting::usage::usage_id;
 use crate::admission::quotas::Arrival;
 use crate::admission::ticket::Ticket;
 use crate::dispatch::client_request::ClientRequest;
+use crate::dispatch::gaps::is_absence;
 use crate::dispatch::hedging::{Call, HedgedCall};
 use crate::dispatch::semantic_cache::Lookup;
 use crate::dispatch::{Dispatch, text_tokens};
@@ -35,6 +36,9 @@ pub(super) const CONTINUE_TIMEOUT: Duration = helixflow_policy::routing::GAP_WAI
 /// The pause before the replicas are tried again.
 const CONTINUE_PAUSE: Backoff =
     Backoff { first: Duration::from_millis(100), longest: Duration::from_millis(1600) };
+/// The pause before a restarting node is tried again.
+const RESTART_PAUSE: Backoff =
+    Backoff { first: Duration::from_millis(200), longest: Duration::from_millis(200) };
 
 impl Dispatch {
     /// Starts a stream on a replica of the model, or continues one that the client has begun elsewhere.
@@ -223,10 +227,18 @@ impl Dispatch {
         let version = received.version.clone().or_else(|| request.target.version.clone());
         let numerics_class = received.numerics_class.clone();
         let mut target = Target { version, numerics_class, ..request.target.clone() };
-        let mut rounds = 0;
-
-        let mut other_class = None;
         let latest = Instant::now() + timeout;
+
+        // Boxed, because the future of every continuation would have room for two calls.
+        if let Some(left) = left.filter(|_| !received.restart_wait.is_zero())
+            && let Some(stream) =
+                Box::pin(self.continue_after_restart(&request, &target, &received, left)).await
+        {
+            return Ok(stream);
+        }
+
+        let mut rounds = 0;
+        let mut other_class = None;
         let mut exclude: Vec<ReplicaId> = left.into_iter().collect();
         loop {
             let error = match self.start(&request, &target, received.clone(), &exclude).await {
@@ -263,6 +275,33 @@ impl Dispatch {
             // All streams of a lost node look for another one at the same time.
             sleep(CONTINUE_PAUSE.jittered(rounds, self.random.next_u64())).await;
         }
+    }
+
+    /// Asks only the replica that a stream has lost, whose node is probably restarting. Returns `None` if it is not back in time.
+    async fn continue_after_restart(
+        &self,
+        request: &ClientRequest,
+        target: &Target,
+        received: &Received,
+        own: ReplicaId,
+    ) -> Option<ReplicaStream> {
+        let ask_until_back = async {
+            loop {
+                sleep(RESTART_PAUSE.jittered(1, self.random.next_u64())).await;
+
+                let snapshot = self.current.load_full();
+                let ready = snapshot.table.ready(&target.model).map(|candidate| candidate.fence.replica);
+                let others: Vec<ReplicaId> = ready.filter(|replica| *replica != own).collect();
+
+                match self.start(request, target, received.clone(), &others).await {
+                    Ok(stream) => return Some(stream),
+                    Err(error) if is_absence(&error) => {}
+                    Err(_) => return None,
+                }
+            }
+        };
+
+        timeout(received.restart_wait, ask_until_back).await.ok()?
     }
 
     /// Returns the error of a stream whose version has been removed, or is not worth waiting for because another one can start over.

@@ -46,6 +46,10 @@ pub enum ProblemKind {
     /// Advice. A fifth or more of the tokens that a replica computes had been in its KV cache before. Next step: add or enlarge a tier
     /// with `kv_cache` in the deployment.
     CacheTooSmall,
+    /// Advice. A node was restarted with other settings for an engine, or with a release that ships other ones. The engine keeps running
+    /// with the old settings, since its start may take long. Next step: at a quiet time, and on one machine after the other, run
+    /// `systemctl stop helixflow-node` and `systemctl start helixflow-node`.
+    EngineAwaitsRestart,
     /// A node has not reported for a whole lease. A node that an admin has drained may be off. Its engines may still be healthy, so its
     /// models displace others only after five minutes, or after their measured start. Next step: start the machine and its
     /// node, and check its network. If it will stay away, `helixflow node drain NODE --force` ends that wait. If it is gone for good, run
@@ -154,6 +158,7 @@ impl ProblemKind {
             | Self::InvalidState
             | Self::SplitCluster => ProblemSeverity::Critical,
             Self::CacheTooSmall
+            | Self::EngineAwaitsRestart
             | Self::EvenVoters
             | Self::QuorumInOneRegion
             | Self::PlanUnknown

@@ -16,6 +16,7 @@
 //! availability   rules for outages and stalls
 //! deployments    rules for recorded failures
 //! caches         advice on KV caches
+//! settings       advice on changed settings
 //! ```
 
 mod availability;
@@ -32,6 +33,7 @@ mod nodes;
 mod problem;
 mod recovery;
 mod replicas;
+mod settings;
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -58,6 +60,7 @@ pub fn find_problems(inputs: &ProblemInputs<'_>, history: &FleetHistory) -> Vec<
         availability::problems(inputs, history),
         deployments::problems(inputs),
         caches::problems(inputs),
+        settings::problems(inputs),
     ]
     .concat();
 

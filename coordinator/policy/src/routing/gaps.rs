@@ -21,6 +21,22 @@ const SHORT_GAP: Duration = Duration::from_mins(2);
 /// A start may take a quarter and this much longer than the last one. After that, something is wrong with it.
 const START_SLACK: Duration = Duration::from_secs(5);
 
+/// A cautious estimate of the time in which another replica computes one token of a prompt.
+const PREFILL_TIME_PER_TOKEN: Duration = Duration::from_micros(250);
+/// The least and the most time for which a stream waits for its node's restart. No restart is quicker than the first.
+const RESTART_WAITS: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(5));
+
+/// Returns how long a stream with this many tokens waits for its own engine after its node has closed the connection.
+///
+/// A dead machine is silent, so a closed connection means that only the node's process has ended. Its successor adopts the engine with its
+/// cache. The stream waits no longer than it would take another replica to compute the tokens again.
+pub fn restart_wait(tokens: u32) -> Duration {
+    let (least, most) = RESTART_WAITS;
+    let prefill_time = PREFILL_TIME_PER_TOKEN * tokens;
+
+    if prefill_time < least { Duration::ZERO } else { prefill_time.min(most) }
+}
+
 /// When a replica is expected to take requests again, the earliest first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Outlook {

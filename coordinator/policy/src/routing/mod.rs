@@ -85,7 +85,7 @@ pub use conversation::{MessageHashes, MessageMemory, PromptHistory};
 pub use energy::{EnergyCounter, PowerDraw};
 pub use estimate::InFlight;
 pub use fallback::{FallbackCause, FallbackRequest, fallback};
-pub use gaps::{GAP_WAIT, GapMemory, Outlook};
+pub use gaps::{GAP_WAIT, GapMemory, Outlook, restart_wait};
 pub use handover::{HandoverDeadlines, HandoverNeed, handover_need, pick_successor};
 pub use holders::{KvSource, pick_source};
 pub use no_replica::NoReplica;

@@ -51,6 +51,25 @@ pub(super) fn copy_name(adapter: &AdapterRequest, serial: u64) -> String {
     format!("lora-{}-{serial}", adapter.sha256)
 }
 
+/// A copy that an earlier process of the node has made.
+pub(super) struct EarlierCopy {
+    pub(super) name: String,
+    pub(super) sha256: String,
+    pub(super) serial: u64,
+    pub(super) folder: StagingFolder,
+}
+
+/// Returns the copies in an engine's folder. That of a new engine has none.
+pub(super) fn earlier_copies(folder: &StagingFolder) -> Vec<EarlierCopy> {
+    let copy = |folder: StagingFolder| {
+        let name = folder.name();
+        let (sha256, serial) = name.strip_prefix("lora-")?.rsplit_once('-')?;
+        Some(EarlierCopy { sha256: sha256.to_owned(), serial: serial.parse().ok()?, name, folder })
+    };
+
+    folder.children().into_iter().filter_map(copy).collect()
+}
+
 /// Fetches an adapter, and copies it into an engine's folder.
 pub(super) async fn stage(
     folder: &Arc<StagingFolder>,
@@ -73,7 +92,8 @@ pub(crate) struct FollowerCopies {
 
 impl FollowerCopies {
     pub(crate) fn new(folder: Arc<StagingFolder>) -> Self {
-        Self { folder, copies: Mutex::default() }
+        let copies = earlier_copies(&folder).into_iter().map(|copy| (copy.serial, copy.folder));
+        Self { copies: Mutex::new(copies.collect()), folder }
     }
 
     /// Adds a copy, and deletes the earlier ones that the head no longer has. Later ones belong to calls that have overtaken this one.

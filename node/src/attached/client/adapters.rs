@@ -20,7 +20,7 @@ use tokio::time::{Instant, timeout};
 use tonic::Status;
 
 use super::EngineClient;
-use super::adapter_copies::{GROUP_FOLDER, LoadError, copy_name, stage};
+use super::adapter_copies::{EarlierCopy, GROUP_FOLDER, LoadError, copy_name, earlier_copies, stage};
 use crate::attached::config::EngineConfig;
 use crate::attached::dialect::kind::EngineKind;
 use crate::attached::error::EngineError;
@@ -130,6 +130,38 @@ impl AdapterSet {
             serial: AtomicU64::new(0),
             turns: Semaphore::new(MAX_CONCURRENT_LOADS),
             runtime: Handle::current(),
+        }
+    }
+
+    /// Takes over the adapters that an earlier process of the node has loaded. They keep their names, and with them their cached prompts.
+    pub(in crate::attached) async fn adopt_earlier(self: &Arc<Self>) {
+        let copies = earlier_copies(&self.folder);
+        let Some(last_serial) = copies.iter().map(|copy| copy.serial).max() else { return };
+        self.serial.store(last_serial + 1, Relaxed);
+
+        // The process may have ended in the middle of a load or an unload. If the engine does not say, a request finds out.
+        let is_asleep = *self.is_asleep.lock().await;
+        let listed = if is_asleep { None } else { self.client.ask("/v1/models").await };
+        let listed = listed.map(|models| models.to_string());
+
+        for EarlierCopy { name, sha256, serial, folder } in copies {
+            let is_loaded = listed.as_ref().is_none_or(|models| models.contains(&format!("{name}\"")));
+            let load = std::future::ready(Ok(Arc::new(folder))).boxed().shared();
+
+            // Only a load that has been awaited counts as finished.
+            drop(load.clone().await);
+            let entry = Arc::new(Entry {
+                name,
+                serial,
+                load,
+                failed: Arc::default(),
+                last_used: Instant::now().into(),
+            });
+
+            let unused = if is_loaded { self.entries.lock().insert(sha256, entry) } else { Some(entry) };
+            if let Some(entry) = unused {
+                self.runtime.spawn(Arc::clone(self).unload(entry));
+            }
         }
     }
 

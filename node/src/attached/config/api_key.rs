@@ -4,6 +4,7 @@ use std::io;
 use std::path::Path;
 
 use helixflow_env::{Disk, Randomness, config};
+use serde::{Deserialize, Serialize};
 
 /// The variables from which vLLM and llama-server read their key. SGLang takes it only as an argument.
 const VARIABLES: [&str; 2] = ["VLLM_API_KEY", "LLAMA_API_KEY"];
@@ -12,7 +13,7 @@ const PREFIX: &str = "hfe_";
 const RANDOM_BYTES: usize = 32;
 
 /// An engine's API key. It has no `Debug`, so it cannot be logged by accident.
-#[derive(Clone)]
+#[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct EngineKey(String);
 
 impl EngineKey {

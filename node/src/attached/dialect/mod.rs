@@ -91,7 +91,8 @@ pub(super) struct EngineLoad {
 }
 
 /// An engine's description of itself.
-#[derive(Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
 pub(super) struct EngineInfo {
     pub(super) version: Option<String>,
     /// The longest sequence, if the engine has a limit besides the model's context.

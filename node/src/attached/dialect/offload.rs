@@ -4,11 +4,13 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use helixflow_model::{Bytes, ReplicaShape};
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::transfer::{CONNECTOR_FLAG, PARAMETERS, Transfer};
 
 /// The tiers of one engine.
+#[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct Offload {
     /// The host memory on this node.
     pub(crate) host: Bytes,
@@ -19,6 +21,7 @@ pub(crate) struct Offload {
 }
 
 /// The place at which other engines pull from the host tier.
+#[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct PullEndpoint {
     /// vLLM adds the number of each data-parallel rank to the port.
     pub(crate) address: SocketAddr,

@@ -57,6 +57,9 @@ impl CacheClock {
     }
 }
 
+/// The folders that the node's engines have used since its start, by name, each with its last quota.
+type UsedFolders = BTreeMap<String, (Arc<DiskFolder>, Bytes)>;
+
 /// The disk tier of a node.
 pub(crate) struct DiskTier {
     root: PathBuf,
@@ -64,8 +67,7 @@ pub(crate) struct DiskTier {
     max_age_s: u32,
     clock: CacheClock,
     random: Arc<dyn Randomness>,
-    /// The folders that engines of this process have used, by name, each with its last quota.
-    folders: Mutex<BTreeMap<String, (Arc<DiskFolder>, Bytes)>>,
+    folders: Mutex<UsedFolders>,
     tenants: Arc<Tenants>,
     /// Held during a sweep or an erasure.
     deleting: Mutex<()>,
@@ -140,12 +142,29 @@ impl DiskTier {
             io::Error::other(format!("{}: {error}: check the node's kv_cache_dir", self.root.display()))
         })?;
 
+        Ok(self.register(&mut folders, name, path, quota))
+    }
+
+    /// Returns the folder that an engine of an earlier process is using.
+    pub(super) fn reopen(&self, path: &Path, quota: Bytes) -> Arc<DiskFolder> {
+        let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
+        self.register(&mut self.folders.lock(), name, path.to_owned(), quota)
+    }
+
+    fn register(
+        &self,
+        folders: &mut UsedFolders,
+        name: String,
+        path: PathBuf,
+        quota: Bytes,
+    ) -> Arc<DiskFolder> {
         let index = Mutex::new(BlockIndex::new(self.clock.now()));
         let new = Arc::new(DiskFolder { path, index, clock: self.clock, tenants: Arc::clone(&self.tenants) });
+
         let folder = folders.remove(&name).map_or(new, |(existing, _)| existing);
         folders.insert(name, (Arc::clone(&folder), quota));
         self.opened.notify_one();
-        Ok(folder)
+        folder
     }
 
     fn create(&self, name: &str, user: Option<&EngineUser>) -> io::Result<PathBuf> {

@@ -5,6 +5,7 @@ pub(super) mod interface;
 pub(super) mod numerics;
 pub(super) mod parsers;
 pub(super) mod selection;
+pub(super) mod settings;
 pub(super) mod sizing;
 
 use std::collections::BTreeMap;

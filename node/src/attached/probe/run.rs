@@ -10,17 +10,14 @@ use std::time::Duration;
 use helixflow_env::Disk;
 use helixflow_model::{DeviceKind, GpuInfo};
 use tokio::io::{AsyncRead, AsyncReadExt};
-use tokio::process::Command;
 use tokio::time::timeout;
 
 use super::facts::EngineFacts;
 use crate::attached::config::EngineConfig;
-use crate::attached::config::redaction::Redactor;
 use crate::attached::process::container::{ContainerRuntime, cdi_devices};
 use crate::attached::process::invocation::{ContainerPlace, EngineInvocation, Invocation};
 use crate::attached::process::search_path::find_program;
 use crate::attached::process::user::EngineUser;
-use crate::device::DriverProgram;
 
 pub(super) const SCRIPT: &str = include_str!("ask_engine.py");
 /// Time limit for the answer. Importing an engine takes half a minute.
@@ -87,31 +84,12 @@ impl Probe<'_> {
     pub(crate) async fn run(self) -> Result<EngineFacts, String> {
         let limit = if self.pulls { PULL_TIMEOUT } else { TIMEOUT };
         let cdi_devices = cdi_devices(self.config, self.gpu.map(|gpu| gpu.kind)).await;
-        let Invocation { guard, arguments, base_environment, environment, .. } =
-            self.invocation(cdi_devices).map_err(|error| error.to_string())?;
-        let inherited = base_environment.iter().map(|(name, value)| (name.as_os_str(), value.as_os_str()));
-        let own = environment.iter().map(|(name, value)| (name.as_ref(), value.as_os_str()));
-        let redactor = Redactor::new(None, inherited.chain(own));
+        let invocation = self.invocation(cdi_devices).map_err(|error| error.to_string())?;
+        let redactor = invocation.redactor(None);
 
-        let guard = DriverProgram::this_binary(&guard.iter().map(String::as_str).collect::<Vec<_>>());
-        let mut child = guard
-            .and_then(|guard| {
-                let mut command = Command::new(&guard.path);
-                command
-                    .args(&guard.arguments)
-                    .args(arguments)
-                    .env_clear()
-                    .envs(base_environment)
-                    .envs(environment);
-
-                command
-                    .stdin(Stdio::piped())
-                    .stdout(Stdio::piped())
-                    .stderr(Stdio::piped())
-                    .process_group(0)
-                    .spawn()
-            })
-            .map_err(|error| error.to_string())?;
+        let mut command = invocation.command().map_err(|error| error.to_string())?;
+        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        let mut child = command.spawn().map_err(|error| error.to_string())?;
 
         // The guard ends the engine and removes its container when this pipe closes, also if the node is killed.
         let _input = child.stdin.take();

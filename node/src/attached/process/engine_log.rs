@@ -65,6 +65,7 @@ const ADVICE: [(&[&str], &str); 7] = [
 ];
 
 /// The part of a log that one run of an engine writes.
+#[derive(Clone)]
 pub(crate) struct EngineLog {
     path: PathBuf,
     /// Where the output of this run begins.

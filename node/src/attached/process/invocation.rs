@@ -7,15 +7,17 @@ use std::path::{Path, PathBuf};
 
 use helixflow_model::DeviceKind;
 use rustix::process::geteuid;
+use tokio::process::Command;
 
-use super::container::{
-    ContainerRun, ContainerRuntime, INFINIBAND, LabelledContainers, model_mounts, node_label,
-};
-use super::guard::guard_arguments;
+use super::container::{ContainerRun, ContainerRuntime, INFINIBAND, model_mounts, node_label};
+use super::guard::GuardOptions;
 use super::search_path::search_path;
 use super::user::{EngineUser, create_home};
 use crate::attached::config::EngineConfig;
+use crate::attached::config::api_key::EngineKey;
+use crate::attached::config::redaction::Redactor;
 use crate::attached::dialect::offload::Offload;
+use crate::device::DriverProgram;
 
 /// The search path for programs if the node has no `PATH`.
 const DEFAULT_PATH: &str = "/usr/local/bin:/usr/bin:/bin";
@@ -55,13 +57,41 @@ pub(crate) struct ContainerPlace<'a> {
 
 /// The command that a guard runs.
 pub(crate) struct Invocation {
-    /// The guard's own arguments.
-    pub(crate) guard: Vec<String>,
+    pub(crate) guard: GuardOptions,
     pub(crate) arguments: Vec<String>,
     pub(crate) base_environment: Vec<(OsString, OsString)>,
     pub(crate) environment: Vec<(String, OsString)>,
     pub(crate) directory: Option<PathBuf>,
-    pub(crate) container: Option<LabelledContainers>,
+}
+
+impl Invocation {
+    /// Returns the command that starts the guard, without its input and its outputs.
+    pub(crate) fn command(&self) -> io::Result<Command> {
+        let mut command = Command::new(DriverProgram::this_binary(&[])?.path);
+        if let Some(directory) = &self.directory {
+            command.current_dir(directory);
+        }
+
+        command
+            .args(self.guard.arguments())
+            .args(&self.arguments)
+            .env_clear()
+            .envs(self.base_environment.iter().cloned())
+            .envs(self.environment.iter().cloned())
+            // Its own group: Ctrl-C reaches only the node, which lets requests finish first.
+            .process_group(0);
+
+        Ok(command)
+    }
+
+    /// Returns a redactor for the engine's output.
+    pub(crate) fn redactor(&self, key: Option<&EngineKey>) -> Redactor {
+        let inherited =
+            self.base_environment.iter().map(|(name, value)| (name.as_os_str(), value.as_os_str()));
+        let own = self.environment.iter().map(|(name, value)| (name.as_ref(), value.as_os_str()));
+
+        Redactor::new(key, inherited.chain(own))
+    }
 }
 
 impl EngineInvocation {
@@ -71,13 +101,15 @@ impl EngineInvocation {
         let path = search_path(arguments.first().map_or("", String::as_str), &path)?;
         let variables = environment.into_iter().map(|(name, value)| (name, value.into()));
         Ok(Invocation {
-            guard: guard_arguments(user.as_ref(), None),
+            guard: GuardOptions {
+                user: user.as_ref().map(|user| user.name().to_owned()),
+                ..GuardOptions::default()
+            },
             arguments,
             base_environment: user
                 .zip(home)
                 .map_or_else(|| std::env::vars_os().collect(), |(user, home)| user.environment(home)),
             environment: variables.chain([("PATH".to_owned(), path)]).collect(),
-            container: None,
             directory,
         })
     }
@@ -122,14 +154,12 @@ impl EngineInvocation {
         };
 
         let arguments = run.command(&arguments, &mut environment);
-        let container = run.container();
         Ok(Invocation {
-            guard: guard_arguments(None, Some(&container)),
+            guard: GuardOptions { container: Some(run.container()), ..GuardOptions::default() },
             arguments,
             // Podman would report to systemd in the node's name.
             base_environment: std::env::vars_os().filter(|(name, _)| name != "NOTIFY_SOCKET").collect(),
             environment: environment.into_iter().map(|(name, value)| (name, value.into())).collect(),
-            container: Some(container),
             directory: None,
         })
     }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
 
+use helixflow_env::disk::rotate_log;
 use helixflow_model::ModelId;
 use parking_lot::Mutex;
 
@@ -42,6 +43,11 @@ impl StartLog {
         self.complete.get_or_init(|| self.run.read().unwrap_or_default());
     }
 
+    /// Returns the log of the whole run, which begins with the start.
+    pub(super) fn whole_run(&self) -> EngineLog {
+        self.run.clone()
+    }
+
     pub(super) fn has_ended(&self) -> bool {
         self.complete.get().is_some()
     }
@@ -75,6 +81,24 @@ impl LogNames {
             file = format!("{stem}.{number}.log");
         }
 
+        // A log that cannot be shortened now is tried again.
+        let _ = rotate_log(&folder.join(&file));
+        self.begin_run(&mut known, folder, file, model, redactor)
+    }
+
+    /// Returns the name of a log that an engine of an earlier process is writing.
+    pub(crate) fn resume(&self, folder: &Path, file: String, model: ModelId, redactor: Redactor) -> LogName {
+        self.begin_run(&mut self.0.lock(), folder, file, model, redactor)
+    }
+
+    fn begin_run(
+        &self,
+        known: &mut BTreeMap<String, LogWriter>,
+        folder: &Path,
+        file: String,
+        model: ModelId,
+        redactor: Redactor,
+    ) -> LogName {
         let start = Arc::new(StartLog {
             earlier: known.get(&file).map(|writer| writer.start.own()).unwrap_or_default(),
             run: EngineLog::begin(folder.join(&file), redactor.clone()),

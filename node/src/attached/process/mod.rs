@@ -1,9 +1,11 @@
-//! The node's handle to an engine process, which is started through its guard and has its own log.
+//! The node's handle to an engine process, which runs under its guard and has its own log. An earlier process of the node may have started it.
 
 pub(super) mod container;
 pub(super) mod engine_log;
+pub(super) mod folder;
 pub(super) mod guard;
 pub(super) mod invocation;
+pub(super) mod leftovers;
 pub(super) mod log_names;
 pub(super) mod log_reader;
 pub(super) mod search_path;
@@ -13,10 +15,8 @@ pub(super) mod start_turns;
 pub(super) mod table;
 pub(super) mod user;
 
-use std::ffi::OsString;
 use std::io;
-use std::path::PathBuf;
-use std::process::{ExitStatus, Stdio};
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -24,15 +24,15 @@ use helixflow_actors::GpuLease;
 use helixflow_env::disk;
 use parking_lot::Mutex;
 use rustix::process::{Pid, Signal, kill_process};
-use tokio::process::{Child, Command};
+use tokio::process::Child;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::attached::config::redaction::Redactor;
 use crate::background;
-use crate::device::DriverProgram;
 use container::LabelledContainers;
 use engine_log::EngineLog;
+use folder::{EngineEnd, EngineFolder, GuardOrder, GuardPipe};
 use invocation::Invocation;
 use log_names::{LogName, StartLog};
 use shared_memory::SharedMemory;
@@ -71,8 +71,51 @@ impl Held {
     }
 }
 
-/// An engine that was started. Dropping it ends it.
+/// The guard of an engine.
+pub(super) struct Guard {
+    pub(super) folder: EngineFolder,
+    pub(super) pipe: GuardPipe,
+    /// `None` unless the id is proven to be the guard's.
+    pub(super) pid: Option<i32>,
+    /// `None` if an earlier process of the node has started the guard.
+    pub(super) child: Option<Child>,
+}
+
+/// The terms on which an engine outlives its node.
+pub(super) struct GuardTerms<'a> {
+    pub(super) data_dir: &'a Path,
+    /// A name that no other engine of the node has.
+    pub(super) name: String,
+    pub(super) orphan_timeout: Duration,
+    /// The process with which the engine ends in any case.
+    pub(super) owner: Option<i32>,
+}
+
+impl Guard {
+    /// Starts a guard, which starts the engine. Both write to the log.
+    pub(super) fn start(mut invocation: Invocation, terms: &GuardTerms<'_>, log: &Path) -> io::Result<Self> {
+        let output = disk::open_for_append(log)?;
+        let (folder, input) = EngineFolder::create(terms.data_dir, &terms.name)?;
+        invocation.guard.folder = Some(folder.path.clone());
+        invocation.guard.owner = terms.owner;
+
+        let start = || {
+            let pipe = folder.connect()?;
+            pipe.send(GuardOrder::OrphanTimeout(terms.orphan_timeout));
+
+            let child =
+                invocation.command()?.stdin(input).stderr(output.try_clone()?).stdout(output).spawn()?;
+            let pid = child.id().and_then(|id| i32::try_from(id).ok());
+            Ok(Self { folder: folder.clone(), pipe, pid, child: Some(child) })
+        };
+        start().inspect_err(|_| folder.remove())
+    }
+}
+
+/// A running engine. Dropping it ends it.
 pub(super) struct EngineProcess {
+    folder: EngineFolder,
+    pipe: Arc<GuardPipe>,
     /// The cause of the engine's exit; `None` while it runs.
     ended: watch::Receiver<Option<String>>,
     start_log: Arc<StartLog>,
@@ -95,50 +138,67 @@ impl Stopping {
         // The sender is `self`, so it cannot be gone.
         let _ = self.0.subscribe().wait_for(|count| *count == 0).await;
     }
+
+    /// Stops an engine of an earlier process if it still runs, and removes its folder.
+    pub(super) fn discard(&self, folder: EngineFolder) {
+        folder.remove_record();
+        let Ok(pipe) = folder.connect() else { return folder.remove() };
+        pipe.send(GuardOrder::Stop);
+
+        let count = Arc::clone(&self.0);
+        count.send_modify(|count| *count += 1);
+        tokio::spawn(async move {
+            // The next start of the node tries again.
+            if pipe.closed().await.is_ok() {
+                folder.remove();
+            }
+            count.send_modify(|count| *count -= 1);
+        });
+    }
 }
 
 impl EngineProcess {
-    pub(super) fn start(
-        invocation: Invocation,
+    /// Begins to watch an engine. The part of its log that this run writes begins at [`Held::log`].
+    pub(super) fn watch(
+        guard: Guard,
         log: PathBuf,
         redactor: Redactor,
         held: Held,
         stopping: Stopping,
-    ) -> io::Result<Self> {
-        let Invocation { guard, arguments, base_environment, environment, directory, .. } = invocation;
-        let guard = DriverProgram::this_binary(&guard.iter().map(String::as_str).collect::<Vec<_>>())?;
-
-        // A log that cannot be shortened now is tried again.
-        let _ = disk::rotate_log(&log);
-        let output = disk::open_for_append(&log)?;
-        let run_log = EngineLog::begin(log.clone(), redactor.clone());
-        let mut command = Command::new(&guard.path);
-        if let Some(directory) = directory {
-            command.current_dir(directory);
-        }
-
-        let child = command
-            .args(&guard.arguments)
-            .args(arguments.iter().map(OsString::from))
-            .env_clear()
-            .envs(base_environment)
-            .envs(guard.environment.iter().map(|(name, value)| (name, value)))
-            .envs(environment)
-            .stdin(Stdio::piped())
-            .stderr(output.try_clone()?)
-            .stdout(output)
-            // Its own group: Ctrl-C reaches only the node, which lets requests finish first.
-            .process_group(0)
-            .spawn()?;
-
+    ) -> Self {
+        let Guard { folder, pipe, pid, child } = guard;
+        let pipe = Arc::new(pipe);
         let stop = CancellationToken::new();
         let (reason, ended) = watch::channel(None);
-        let guard = child.id().and_then(|id| i32::try_from(id).ok());
+
         let start_log = Arc::clone(&held.log.start);
         let gpus = Arc::clone(&held.gpus);
         let shared_memory = held.shared_memory.as_ref().map(Arc::downgrade).unwrap_or_default();
-        tokio::spawn(supervise(child, run_log, held, stop.clone(), reason, stopping.clone()));
-        Ok(Self { ended, start_log, guard, log, redactor, stop, stopping, gpus, shared_memory })
+
+        let supervision = Supervision {
+            folder: folder.clone(),
+            pipe: Arc::clone(&pipe),
+            child,
+            held,
+            stop: stop.clone(),
+            reason,
+            stopping: stopping.clone(),
+        };
+        tokio::spawn(supervision.run());
+
+        Self {
+            folder,
+            pipe,
+            ended,
+            start_log,
+            guard: pid,
+            log,
+            redactor,
+            stop,
+            stopping,
+            gpus,
+            shared_memory,
+        }
     }
 
     pub(super) fn set_lease(&self, lease: Option<Arc<GpuLease>>) {
@@ -176,47 +236,72 @@ impl EngineProcess {
 impl Drop for EngineProcess {
     fn drop(&mut self) {
         self.stopping.0.send_modify(|count| *count += 1);
+        self.folder.remove_record();
+
+        // That takes seconds: the guard kills what does not end.
+        self.pipe.send(GuardOrder::Stop);
         self.stop.cancel();
     }
 }
 
-async fn supervise(
-    mut guard: Child,
-    mut log: EngineLog,
+/// The task that waits for the end of an engine, and frees its resources once its handle is dropped.
+struct Supervision {
+    folder: EngineFolder,
+    pipe: Arc<GuardPipe>,
+    child: Option<Child>,
     held: Held,
     stop: CancellationToken,
     reason: watch::Sender<Option<String>>,
     stopping: Stopping,
-) {
-    // Its end is the guard's order to stop the engine. `wait` would close it if the child still had it.
-    let mut input = guard.stdin.take();
-    let mut check = tokio::time::interval(LOG_CHECK);
-    let status = loop {
-        tokio::select! {
-            status = guard.wait() => break status,
-            () = stop.cancelled() => {
-                drop(input.take());
-                // That takes seconds: the guard kills what does not end.
-                break guard.wait().await;
-            }
-            _ = check.tick() => log.rotate(),
-        }
-    };
-
-    let has_lost_guard = !status.as_ref().is_ok_and(|status| status.code().is_some());
-    reason.send_replace(Some(description(status, &log.explain(held.log.start.has_ended()))));
-    stop.cancelled().await;
-    held.release(has_lost_guard).await;
-    stopping.0.send_modify(|count| *count -= 1);
 }
 
-/// Describes an end that nobody has ordered, with its cause from the log.
-fn description(status: io::Result<ExitStatus>, cause: &str) -> String {
-    let how = match status.map(|status| status.code()) {
-        Ok(Some(code)) if code > SIGNAL_CODES => format!("was killed by signal {}", code - SIGNAL_CODES),
-        Ok(Some(code)) => format!("ended with exit code {code}"),
-        Ok(None) => "was killed together with its guard".to_owned(),
-        Err(error) => format!("was lost: {error}"),
-    };
-    format!("{how}; {cause}")
+impl Supervision {
+    async fn run(mut self) {
+        let mut log = self.held.log.start.whole_run();
+        let mut check = tokio::time::interval(LOG_CHECK);
+
+        let code = loop {
+            tokio::select! {
+                code = self.wait_for_guard() => break code,
+                _ = check.tick() => log.rotate(),
+            }
+        };
+
+        let how = code.map_or_else(|| "was killed together with its guard".to_owned(), describe_exit);
+        let cause = log.explain(self.held.log.start.has_ended());
+        self.reason.send_replace(Some(format!("{how}; {cause}")));
+
+        self.stop.cancelled().await;
+        let folder = self.folder;
+        background::run(move || folder.remove()).await;
+
+        self.held.release(code.is_none()).await;
+        self.stopping.0.send_modify(|count| *count -= 1);
+    }
+
+    /// Returns the engine's exit code once the guard has exited; `None` if the guard was killed.
+    async fn wait_for_guard(&mut self) -> Option<i32> {
+        if let Some(child) = &mut self.child {
+            return child.wait().await.ok()?.code();
+        }
+
+        // A lack of file descriptors says nothing about the engine.
+        while self.pipe.closed().await.is_err() {
+            tokio::time::sleep(LOG_CHECK).await;
+        }
+
+        match self.folder.end()? {
+            EngineEnd::Exited(code) => Some(code),
+            EngineEnd::Orphaned(_) | EngineEnd::Stopped => Some(SIGNAL_CODES + Signal::TERM.as_raw()),
+        }
+    }
+}
+
+/// Describes an exit code of a guard, which is that of its engine.
+pub(super) fn describe_exit(code: i32) -> String {
+    if code > SIGNAL_CODES {
+        format!("was killed by signal {}", code - SIGNAL_CODES)
+    } else {
+        format!("ended with exit code {code}")
+    }
 }

@@ -31,14 +31,23 @@ impl SharedMemory {
             )));
         }
 
-        let note = data_dir.join(NOTES).join(engine_id);
+        let memory = Self::of(data_dir, engine_id);
         fs::create_dir_all(data_dir.join(NOTES))?;
-        fs::write(&note, "").map(|()| Self { note })
+        fs::write(&memory.note, "").map(|()| memory)
     }
 
-    /// Unlinks the files of the engines that an earlier process was starting.
-    pub(crate) fn remove_leftovers(data_dir: &Path) {
-        files(&data_dir.join(NOTES)).for_each(|file| drop(Self { note: file.path() }));
+    /// Returns the shared memory of an engine that may be running already.
+    pub(crate) fn of(data_dir: &Path, engine_id: &str) -> Self {
+        Self { note: data_dir.join(NOTES).join(engine_id) }
+    }
+
+    /// Unlinks the files of the engines that an earlier process was starting, except for those with these ids.
+    pub(crate) fn remove_leftovers(data_dir: &Path, spared: &[&str]) {
+        for note in files(&data_dir.join(NOTES)) {
+            if !spared.iter().any(|engine_id| note.file_name() == *engine_id) {
+                drop(Self { note: note.path() });
+            }
+        }
     }
 
     /// Unlinks the file of each data-parallel rank.

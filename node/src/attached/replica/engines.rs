@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use super::survivors::Survivors;
 use crate::attached::check::assessment::{Assessment, Candidate, Machine, assess};
 use crate::attached::config::EngineConfig;
 use crate::attached::disk::DiskTier;
@@ -35,6 +36,7 @@ pub(crate) struct AttachedEngines {
     pub(super) stopping: Stopping,
     pub(super) turns: StartTurns,
     pub(super) log_names: LogNames,
+    pub(crate) survivors: Survivors,
     pub(crate) groups: GroupLinks,
     pub(crate) disk: Arc<DiskTier>,
     /// By model: a version whose engine had memory for fewer sequences than configured, and that number. Its restarts use it.
@@ -54,6 +56,7 @@ impl AttachedEngines {
             stopping: Stopping::default(),
             turns: StartTurns::default(),
             log_names: LogNames::default(),
+            survivors: Survivors::default(),
         }
     }
 
@@ -94,9 +97,17 @@ impl AttachedEngines {
         Some(user.into_access(config.image.is_some()))
     }
 
-    /// Asks the engines about themselves in advance, and keeps the disk tier within its limits.
-    pub(crate) async fn run(self: Arc<Self>, orders: watch::Receiver<StandbyOrders>) {
-        tokio::join!(self.probes.ask_all(), Arc::clone(&self.disk).run(orders));
+    /// Asks the engines about themselves in advance, keeps the disk tier within its limits, and stops the survivors that are not needed.
+    pub(crate) async fn run(self: Arc<Self>, mut orders: watch::Receiver<StandbyOrders>) {
+        let sweep = Arc::clone(&self.disk).run(orders.clone());
+        let follow_orders = async {
+            orders.mark_changed();
+            while orders.changed().await.is_ok() {
+                self.survivors.stop_unassigned(&orders.borrow());
+            }
+        };
+
+        tokio::join!(self.probes.ask_all(), sweep, follow_orders);
     }
 
     /// Judges a model on the engine that would run it. An engine that has not answered by the deadline causes a warning.

@@ -1,10 +1,11 @@
-//! Prepares the calls to an engine that has just started.
+//! Prepares the calls to an engine that has just been started or adopted.
 
 use std::io;
 use std::sync::Arc;
 
 use helixflow_model::ModelSpec;
 
+use super::record::Handshake;
 use crate::attached::choice::partial_tokens::PartialTokens;
 use crate::attached::client::EngineClient;
 use crate::attached::config::EngineConfig;
@@ -60,6 +61,15 @@ pub(super) async fn identify(dialect: Dialect, spec: &ModelSpec, calls: &mut Cal
     }
 
     EngineInfo::default()
+}
+
+/// Sets the model's name and the API in `calls` as an earlier process of the node has found them.
+pub(super) fn repeat(dialect: Dialect, handshake: Handshake, calls: &mut Calls) -> Handshake {
+    let api = dialect.candidates().iter().find(|api| api.info_path == handshake.info_path);
+    calls.api = api.copied().unwrap_or(calls.api);
+    calls.model.clone_from(&handshake.model);
+
+    handshake
 }
 
 /// Returns the context that an engine has fitted to its memory.

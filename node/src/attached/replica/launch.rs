@@ -7,16 +7,18 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use helixflow_actors::{GpuWatch, GroupLink, MemberOffer, ShardError, ShardStatusText};
-use helixflow_control::QueueLimits;
+use helixflow_control::{DesiredShard, QueueLimits};
 use helixflow_model::{ModelSpec, ModelTask, ShardAssignment};
 
 use super::AttachedReplica;
 use super::engines::AttachedEngines;
-use super::handshake::{identify, new_calls};
+use super::handshake::{identify, new_calls, repeat};
 use super::member::{Member, in_group};
 use super::ranks::Ranks;
 use super::readiness::StartupProbe;
+use super::record::Handshake;
 use super::spawn::Start;
+use crate::attached::client::EngineClient;
 use crate::attached::client::adapter_copies::FollowerCopies;
 use crate::attached::client::adapters::AdapterSet;
 use crate::attached::client::served_model::{ExpectedModel, ModelCheck, NameFile};
@@ -60,7 +62,7 @@ impl AttachedEngines {
         &self,
         config: &EngineConfig,
         shard: LaunchRequest<'_>,
-        assignment: &ShardAssignment,
+        assignment: &DesiredShard,
         ready_group: Option<ReadyGroup>,
         gpus: &GpuWatch,
         notes: &ShardStatusText,
@@ -92,13 +94,14 @@ impl AttachedEngines {
         let sequences = limit.map_or(config.sequences_for(&spec), |(_, limit)| limit);
         let ReadyGroup { place, link } = match ready_group {
             Some(ready_group) => ready_group,
-            None => self.assemble(assignment, sequences, None, notes).await?,
+            None => self.assemble(&assignment.replica, sequences, None, notes).await?,
         };
         config.sequences = place.rendezvous.sequences;
 
         let pulls = self.open_pulls(&config, &spec).await.map_err(ShardError::lasting)?;
         let offload = self.offload(&spec, disk.as_deref(), link.as_deref(), pulls);
         let start = Start {
+            assignment,
             config,
             transfer,
             offload,
@@ -111,7 +114,7 @@ impl AttachedEngines {
             link,
         };
 
-        let outcome = in_group(start.link.as_deref(), Box::pin(self.attach(&start))).await;
+        let outcome = in_group(start.link.as_deref(), Box::pin(self.start_and_attach(&start))).await;
         outcome.inspect_err(|error| self.note_sequence_limit(&start, error))
     }
 
@@ -234,43 +237,50 @@ impl AttachedEngines {
         found.await.unwrap_or_else(|| Err(io::ErrorKind::Interrupted.into()))
     }
 
-    async fn attach(&self, start: &Start<'_>) -> Result<Launched, ShardError> {
-        let Start { config, shard: shard @ LaunchRequest { spec, .. }, notes, place, link, .. } = start;
-        notes.set(format!("starting the engine {}", config.name));
+    async fn start_and_attach(&self, start: &Start<'_>) -> Result<Launched, ShardError> {
+        start.notes.set(format!("starting the engine {}", start.config.name));
 
-        let (events_port, mut caches) = self.listen_for_events(start).await?;
-        caches.resize_with(spec.shape().data as usize, || KvCache::new(start.disk.as_ref()));
+        let (events_port, caches) = self.listen_for_events(start).await?;
+        let (member, client) = self.connect(start, events_port).await?;
+        self.attach(start, member, client, caches).await
+    }
 
-        let (client, process) = self.connect(start, events_port).await?;
-        let mut member = Member::new(config, link.clone(), process);
+    /// Waits until a running engine is ready, and returns its replica. `caches` is empty if the node gets no KV events.
+    pub(super) async fn attach(
+        &self,
+        start: &Start<'_>,
+        mut member: Member,
+        client: EngineClient,
+        mut caches: Vec<KvCache>,
+    ) -> Result<Launched, ShardError> {
+        let Start { config, shard: shard @ LaunchRequest { spec, .. }, place, link, .. } = start;
+
         if let Some(link) = link.clone().filter(|_| place.index > 0) {
             link.wait_until_serving().await?;
-            member.process.iter().for_each(|process| process.unlink_shared_memory());
+            member.record_ready(None);
+
             // The head passes on the requests of clients, which the log may then quote.
             member.process.iter().for_each(|process| process.note_request());
             member.copies = start.staging.clone().map(FollowerCopies::new);
             return Ok(Launched::Follower(link, member));
         }
 
+        let (ready, sleep) = member.record().map(|record| (record.ready, record.sleep)).unwrap_or_default();
+        let cache_age = ready.as_ref().filter(|_| sleep.is_none()).map(|ready| ready.cold_at.elapsed());
+        let is_asleep = Arc::new(tokio::sync::Mutex::new(sleep.is_some()));
+
+        let has_events = !caches.is_empty();
+        caches.resize_with(spec.shape().data as usize, || KvCache::new(start.disk.as_ref()));
+        caches.iter().for_each(|cache| cache.backdate(cache_age.unwrap_or_default()));
+
         let calls = new_calls(config, shard, client, self.traffic(start, KvCache::new(None))).await;
         let mut calls = calls.map_err(|error| LaunchError::Start(config.name.clone(), error))?;
         calls.transfer = start.transfer;
 
-        let task = self.wait_until_ready(start, &mut calls, member.process.as_deref()).await;
-        let task = task.map_err(|error| match (link, error) {
-            (Some(link), error @ LaunchError::Stalled { .. }) => link.blame_stall(error.into()),
-            (_, error) => error.into(),
-        })?;
-
-        let info = identify(config.dialect, spec, &mut calls).await;
-        let is_asleep = Arc::default();
-        member.process.iter().for_each(|process| process.unlink_shared_memory());
-
-        if let Some(folder) = &start.disk {
-            self.disk
-                .check_version(folder, info.version.as_deref().unwrap_or_default())
-                .map_err(ShardError::transient)?;
-        }
+        let Handshake { task, info, .. } = match ready.and_then(|ready| ready.handshake) {
+            Some(earlier) => repeat(config.dialect, earlier, &mut calls),
+            None => self.shake_hands(start, &member, &mut calls).await?,
+        };
 
         let traffic: Vec<_> = caches.into_iter().map(|cache| self.traffic(start, cache)).collect();
         let adapters = start.staging.clone().zip(spec.launch.lora).map(|(folder, limits)| {
@@ -278,6 +288,10 @@ impl AttachedEngines {
             let base = calls.model.clone();
             Arc::new(AdapterSet::new(config, client, base, folder, limits.max_loaded, Arc::clone(&is_asleep)))
         });
+
+        if let Some(adapters) = &adapters {
+            adapters.adopt_earlier().await;
+        }
 
         let sizes = spec.parallelism.map(|sizes| sizes.to_string());
         let arguments: Vec<String> = spec.launch.engine_args.iter().cloned().chain(sizes).collect();
@@ -287,7 +301,8 @@ impl AttachedEngines {
         calls.pull_site = self.pull_site(start, &numerics);
 
         let replica = AttachedReplica {
-            can_warm_up: events_port.is_some() && start.transfer.is_none(),
+            cache_age,
+            can_warm_up: has_events && start.transfer.is_none(),
             member,
             ranks: Ranks::new(&calls, traffic, Arc::clone(&is_asleep)),
             adapters,
@@ -299,8 +314,38 @@ impl AttachedEngines {
             task,
             chat_route: parsers::chat_route(config, calls.api, spec, takes_images),
         };
-        replica.lead();
+
+        // A sleeper leads its group once it has woken.
+        if sleep.is_none() {
+            replica.lead();
+        }
+
         Ok(Launched::Head(Arc::new(replica)))
+    }
+
+    /// Waits for the first token of the head's engine, and asks the engine about itself.
+    async fn shake_hands(
+        &self,
+        start: &Start<'_>,
+        member: &Member,
+        calls: &mut Calls,
+    ) -> Result<Handshake, ShardError> {
+        let task = self.wait_until_ready(start, calls, member.process.as_deref()).await;
+        let task = task.map_err(|error| match (&start.link, error) {
+            (Some(link), error @ LaunchError::Stalled { .. }) => link.blame_stall(error.into()),
+            (_, error) => error.into(),
+        })?;
+
+        let info = identify(start.config.dialect, start.shard.spec, calls).await;
+        if let Some(folder) = &start.disk {
+            let version = info.version.as_deref().unwrap_or_default();
+            self.disk.check_version(folder, version).map_err(ShardError::transient)?;
+        }
+
+        let handshake =
+            Handshake { task, model: calls.model.clone(), info_path: calls.api.info_path.to_owned(), info };
+        member.record_ready(Some(handshake.clone()));
+        Ok(handshake)
     }
 
     /// Returns the port for the engine's KV events and the cache of each data-parallel rank, if it is to publish them.

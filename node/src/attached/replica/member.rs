@@ -5,12 +5,18 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use helixflow_actors::{EngineActivity, GpuLease, GroupLink, ShardError};
+use helixflow_control::DesiredShard;
+use helixflow_model::Permille;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
+use super::record::{
+    EngineRecord, GroupRecord, Handshake, MachineTime, ReadyRecord, RecordFile, SleepRecord,
+};
 use crate::attached::client::adapter_copies::FollowerCopies;
 use crate::attached::config::EngineConfig;
+use crate::attached::config::redaction::Redactor;
 use crate::attached::process::EngineProcess;
 use crate::attached::process::table::{is_stopped, tree};
 use crate::attached::traffic::Traffic;
@@ -32,6 +38,10 @@ pub(crate) struct Member {
     pub(super) process: Option<Arc<EngineProcess>>,
     /// The adapters of a follower, if the replica takes any.
     pub(crate) copies: Option<FollowerCopies>,
+    /// Present together with `process`.
+    record: Option<RecordFile>,
+    /// The keys of the node's configuration that have changed since the engine started.
+    pub(crate) changed_settings: Vec<String>,
 }
 
 struct Membership {
@@ -56,15 +66,18 @@ impl Member {
     pub(super) fn new(
         config: &EngineConfig,
         link: Option<Arc<GroupLink>>,
-        process: Option<Arc<EngineProcess>>,
+        engine: Option<(EngineProcess, RecordFile)>,
     ) -> Self {
+        let (process, record) = engine.unzip();
         let member = Self {
             name: config.name.clone(),
             scan_interval: SCAN_INTERVAL.min(config.start_stall_limit() / 10),
             stall_limit: config.stall_limit(),
             group: Mutex::default(),
-            process,
+            process: process.map(Arc::new),
             copies: None,
+            record,
+            changed_settings: Vec::new(),
         };
         member.join(link);
         member
@@ -95,6 +108,53 @@ impl Member {
         if let Some(process) = &self.process {
             process.set_lease(lease);
         }
+    }
+
+    pub(super) fn redactor(&self) -> Redactor {
+        self.process.as_ref().map(|process| process.redactor.clone()).unwrap_or_default()
+    }
+
+    /// Returns the engine's record, unless somebody else runs the engine.
+    pub(super) fn record(&self) -> Option<EngineRecord> {
+        self.record.as_ref().map(RecordFile::read)
+    }
+
+    fn update_record(&self, change: impl FnOnce(&mut EngineRecord)) {
+        if let Some(file) = &self.record {
+            file.update(change);
+        }
+    }
+
+    /// Records the end of the engine's start, by which it has also mapped its host tier.
+    pub(super) fn record_ready(&self, handshake: Option<Handshake>) {
+        self.process.iter().for_each(|process| process.unlink_shared_memory());
+
+        self.update_record(|record| {
+            let start_time = record.started.elapsed();
+            record.ready.get_or_insert(ReadyRecord { start_time, cold_at: MachineTime::now(), handshake });
+        });
+    }
+
+    /// Records that the engine sleeps, and keeps this share of each GPU's memory.
+    pub(crate) fn record_sleep(&self, gpu_memory: Permille) {
+        self.update_record(|record| {
+            record.sleep = Some(SleepRecord { since: MachineTime::now(), gpu_memory });
+        });
+    }
+
+    /// Records that the engine has woken for a shard, in the member's present group.
+    pub(crate) fn record_wake(&self, shard: &DesiredShard) {
+        let group = self.link().and_then(|link| GroupRecord::of(&link));
+
+        self.update_record(|record| {
+            record.shard = shard.clone();
+            record.group = group;
+            record.sleep = None;
+
+            if let Some(ready) = &mut record.ready {
+                ready.cold_at = MachineTime::now();
+            }
+        });
     }
 
     /// Begins to serve as the head, with the requests of each data-parallel rank.

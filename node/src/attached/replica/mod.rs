@@ -1,13 +1,17 @@
 //! A replica on an attached engine, at its head: this node's member of the group, the data-parallel ranks, and the adapters.
 
+mod adoption;
 pub(super) mod engines;
 mod handshake;
 pub(super) mod launch;
 pub(super) mod member;
 mod ranks;
 mod readiness;
+pub(super) mod record;
 mod sleep;
 mod spawn;
+pub(super) mod survivors;
+mod takeover;
 mod tiers;
 
 use std::sync::Arc;
@@ -57,6 +61,8 @@ pub(crate) struct AttachedReplica {
     pub(crate) chat_route: ChatRoute,
     /// Whether the replica accepts warm-ups. They need the engine's KV events, and would stall a decode replica.
     can_warm_up: bool,
+    /// For how long the engine had been serving when the node adopted it; `None` if its cache was empty then.
+    pub(crate) cache_age: Option<Duration>,
 }
 
 impl AttachedReplica {

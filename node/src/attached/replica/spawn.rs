@@ -6,27 +6,31 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
 use helixflow_actors::{GpuWatch, GroupLink, ShardStatusText};
+use helixflow_control::DesiredShard;
 
 use super::engines::AttachedEngines;
+use super::member::Member;
+use super::record::{EngineRecord, GroupRecord, MachineTime, RecordFile};
 use crate::attached::client::EngineClient;
 use crate::attached::config::EngineConfig;
 use crate::attached::config::api_key::EngineKey;
-use crate::attached::config::redaction::Redactor;
 use crate::attached::dialect::offload::Offload;
 use crate::attached::dialect::transfer::Transfer;
 use crate::attached::disk::DiskFolder;
 use crate::attached::error::LaunchError;
+use crate::attached::plan::settings::launch_settings;
 use crate::attached::plan::{LaunchPlan, LaunchRequest, MemberPlace, Resources, plan};
 use crate::attached::process::container::{ContainerRuntime, cdi_devices};
-use crate::attached::process::invocation::{ContainerPlace, EngineInvocation};
+use crate::attached::process::invocation::{ContainerPlace, EngineInvocation, Invocation};
 use crate::attached::process::shared_memory::SharedMemory;
 use crate::attached::process::user::EngineUser;
-use crate::attached::process::{EngineProcess, Held};
+use crate::attached::process::{EngineProcess, Guard, GuardTerms, Held};
 use crate::device::DeviceAllocation;
 use crate::weights::StagingFolder;
 
 /// One start of an engine.
 pub(super) struct Start<'a> {
+    pub(super) assignment: &'a DesiredShard,
     pub(super) config: EngineConfig,
     pub(super) shard: LaunchRequest<'a>,
     pub(super) gpus: &'a GpuWatch,
@@ -40,18 +44,27 @@ pub(super) struct Start<'a> {
     pub(super) disk: Option<Arc<DiskFolder>>,
 }
 
+/// The ports and the keys with which the node and an engine reach each other.
+struct EngineEndpoint {
+    port: u16,
+    events_port: Option<u16>,
+    key: EngineKey,
+    admin_key: Option<EngineKey>,
+}
+
 impl AttachedEngines {
-    /// Returns a client for the engine, and its process unless it is externally managed.
+    /// Starts the engine unless it is externally managed. Returns its member, and a client for it.
     pub(super) async fn connect(
         &self,
         start: &Start<'_>,
         events_port: Option<u16>,
-    ) -> Result<(EngineClient, Option<Arc<EngineProcess>>), LaunchError> {
-        let Start { config, shard, gpus, place, .. } = start;
+    ) -> Result<(Member, EngineClient), LaunchError> {
+        let Start { config, shard, gpus, place, link, .. } = start;
         let failed = |error| LaunchError::Start(config.name.clone(), error);
         let key = self.configured_key(config)?;
         if let Some(address) = &config.address {
-            return Ok((EngineClient::new(address.clone(), key).map_err(failed)?, None));
+            let client = EngineClient::new(address.clone(), key).map_err(failed)?;
+            return Ok((Member::new(config, link.clone(), None), client));
         }
 
         self.stopping.wait().await;
@@ -84,13 +97,16 @@ impl AttachedEngines {
             plan.map_err(|unknown| failed(io::Error::other(format!("unknown placeholder {{{unknown}}}"))))?;
         let admin_key = plan.has_admin_key.then_some(admin_key);
 
-        let process = self.start(start, plan, &key, cdi_devices).map_err(failed)?;
-        let client =
-            EngineClient::new(format!("{}:{port}", Ipv4Addr::LOCALHOST), Some(key)).map_err(failed)?;
-        Ok((
-            client.with_admin_key(admin_key).with_redactor(process.redactor.clone()),
-            Some(Arc::new(process)),
-        ))
+        let address = format!("{}:{port}", Ipv4Addr::LOCALHOST);
+        let client = EngineClient::new(address, Some(key.clone())).map_err(failed)?;
+        let client = client.with_admin_key(admin_key.clone());
+
+        let access = EngineEndpoint { port, events_port, key, admin_key };
+        let engine = self.start(start, plan, access, cdi_devices).map_err(failed)?;
+        let member = Member::new(config, link.clone(), Some(engine));
+
+        let client = client.with_redactor(member.redactor());
+        Ok((member, client))
     }
 
     fn configured_key(&self, config: &EngineConfig) -> Result<Option<EngineKey>, LaunchError> {
@@ -100,15 +116,14 @@ impl AttachedEngines {
         EngineKey::read(self.env.disk.as_ref(), path).map(Some).map_err(unusable)
     }
 
-    /// Carries out a plan: prepares the engine's user and its log, and starts its program or its container through its guard.
-    fn start(
+    /// Prepares the engine's user, and returns the command that runs its program or its container.
+    fn invocation(
         &self,
-        Start { config, shard, staging, offload, disk, .. }: &Start<'_>,
+        Start { config, shard, staging, offload, .. }: &Start<'_>,
         plan: LaunchPlan,
-        key: &EngineKey,
         cdi_devices: BTreeSet<String>,
-    ) -> io::Result<EngineProcess> {
-        let LaunchPlan { arguments, devices, environment, readable, log_stem, .. } = plan;
+    ) -> io::Result<Invocation> {
+        let LaunchPlan { arguments, devices, environment, readable, .. } = plan;
         let user = self.node.engine_user.as_deref().map(EngineUser::find).transpose()?;
         let data_dir = &self.node.data_dir;
         let weights_dir = self.node.weights_dir();
@@ -118,7 +133,8 @@ impl AttachedEngines {
         let directory =
             staging.as_ref().filter(|_| shard.spec.shape().is_group()).map(|folder| folder.path.clone());
         let engine = EngineInvocation { directory, arguments, environment, user, home };
-        let mut invocation = match ContainerRuntime::of(config) {
+
+        match ContainerRuntime::of(config) {
             Some(runtime) => {
                 let place = ContainerPlace {
                     runtime,
@@ -132,35 +148,90 @@ impl AttachedEngines {
                     transfers: shard.spec.launch.prefill.is_some(),
                     offload: offload.as_ref(),
                 };
-                engine.in_container(config, place)?
+                engine.in_container(config, place)
             }
-            None => engine.on_machine()?,
-        };
+            None => engine.on_machine(),
+        }
+    }
 
-        let inherited =
-            invocation.base_environment.iter().map(|(name, value)| (name.as_ref(), value.as_ref()));
-        let own = invocation.environment.iter().map(|(name, value)| (name.as_ref(), value.as_os_str()));
-        let redactor = Redactor::new(Some(key), inherited.chain(own));
-        let name = self.log_names.take(data_dir, &log_stem, shard.spec.id.clone(), redactor.clone());
-        let log = data_dir.join(&name.file);
-        let gpus = Arc::new(shard.gpu.and_then(DeviceAllocation::lease).into());
+    /// Carries out a plan: starts the engine through its guard, and records it for the node's next process.
+    fn start(
+        &self,
+        start: &Start<'_>,
+        plan: LaunchPlan,
+        access: EngineEndpoint,
+        cdi_devices: BTreeSet<String>,
+    ) -> io::Result<(EngineProcess, RecordFile)> {
+        let Start { config, shard, offload, disk, .. } = start;
+        let data_dir = &self.node.data_dir;
+        let log_stem = plan.log_stem.clone();
+
+        let invocation = self.invocation(start, plan, cdi_devices)?;
+        let container = invocation.guard.container.clone();
+        let redactor = invocation.redactor(Some(&access.key));
+        let log_name = self.log_names.take(data_dir, &log_stem, shard.spec.id.clone(), redactor.clone());
+        let log = data_dir.join(&log_name.file);
 
         // A container has a `/dev/shm` of its own.
-        let in_shared_memory = offload
-            .as_ref()
-            .filter(|_| config.kind().offloads_to_shared_memory && invocation.container.is_none());
+        let in_shared_memory =
+            offload.as_ref().filter(|_| config.kind().offloads_to_shared_memory && container.is_none());
         let shared_memory = in_shared_memory
             .map(|tiers| SharedMemory::reserve(data_dir, &tiers.engine_id, tiers.host).map(Arc::new))
             .transpose()?;
 
         let held = Held {
-            log: name,
+            log: log_name,
             _disk: Box::new(disk.clone()),
-            gpus,
+            gpus: Arc::new(shard.gpu.and_then(DeviceAllocation::lease).into()),
             shared_memory,
-            container: invocation.container.take(),
+            container,
         };
-        EngineProcess::start(invocation, log, redactor, held, self.stopping.clone())
+
+        let terms = GuardTerms {
+            data_dir,
+            name: format!("{:016x}", self.env.random.next_u64()),
+            orphan_timeout: self.node.orphan_timeout(),
+            owner: self.node.owner,
+        };
+        let guard = Guard::start(invocation, &terms, &log)?;
+
+        let file = RecordFile::new(guard.folder.clone(), self.new_record(start, access, &held));
+        file.update(|record| record.guard = guard.pid);
+
+        Ok((EngineProcess::watch(guard, log, redactor, held, self.stopping.clone()), file))
+    }
+
+    fn new_record(&self, start: &Start<'_>, access: EngineEndpoint, held: &Held) -> EngineRecord {
+        let Start { assignment, config, shard, link, staging, transfer, offload, .. } = start;
+        let EngineEndpoint { port, events_port, key, admin_key } = access;
+        let configured = self.configured(&config.name).unwrap_or(config);
+
+        EngineRecord {
+            shard: (*assignment).clone(),
+            gpus: shard.gpu.map(DeviceAllocation::gpus).unwrap_or_default(),
+            config: config.clone(),
+            spec: shard.spec.clone(),
+            version: config.version.map(|version| version.0),
+            settings: launch_settings(&self.node, configured, config.version, assignment),
+
+            port,
+            events_port,
+            key,
+            admin_key,
+            transfer_address: transfer.map(|transfer| transfer.address),
+            offload: offload.clone(),
+            group: link.as_deref().and_then(GroupRecord::of),
+
+            guard: None,
+            container: held.container.clone(),
+            log: held.log.file.clone(),
+            staging: staging.as_deref().map(StagingFolder::name),
+            has_shared_memory: held.shared_memory.is_some(),
+
+            started: MachineTime::now(),
+            ready: None,
+            sleep: None,
+        }
     }
 
     /// Returns a port that is free now. If another program takes it first, the engine ends and is started again.

@@ -21,6 +21,8 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// Attempts to find consecutive free ports.
 const MAX_BIND_ATTEMPTS: usize = 16;
+/// The first reading of a clock without a disk tier. It leaves room for the past of an adopted engine.
+const CLOCK_START: Duration = Duration::from_hours(24 * 3650);
 
 /// The cached blocks. Without events, only the time of the engine's start is known.
 pub(crate) struct KvCache {
@@ -46,7 +48,7 @@ impl Blocks {
 impl KvCache {
     /// Returns a cache that gets no events.
     pub(in crate::attached) fn new(folder: Option<&Arc<DiskFolder>>) -> Self {
-        let clock = folder.map_or_else(|| CacheClock::starting_at(Duration::ZERO), |folder| folder.clock);
+        let clock = folder.map_or_else(|| CacheClock::starting_at(CLOCK_START), |folder| folder.clock);
         let index = Mutex::new(TieredIndex::new(folder.is_some(), clock.now()));
         Self { blocks: Arc::new(Blocks { index, folder: folder.cloned(), clock }), _subscriber: None }
     }
@@ -57,21 +59,39 @@ impl KvCache {
         ranks: u32,
         folder: Option<&Arc<DiskFolder>>,
     ) -> io::Result<(u16, Vec<Self>)> {
-        let mut listeners = bind(network, ranks).await;
+        let mut listeners = bind(network, 0, ranks).await;
         for _ in 1..MAX_BIND_ATTEMPTS {
             if listeners.is_err() {
-                listeners = bind(network, ranks).await;
+                listeners = bind(network, 0, ranks).await;
             }
         }
 
         let listeners = listeners?;
         let port = listeners.first().map_or(0, |first| first.local_addr().port());
-        let subscribed = |listener| {
-            let Self { blocks, .. } = Self::new(folder);
-            let task = tokio::spawn(subscribe(listener, Arc::clone(&blocks)));
-            Self { blocks, _subscriber: Some(AbortOnDropHandle::new(task)) }
-        };
-        Ok((port, listeners.into_iter().map(subscribed).collect()))
+        Ok((port, listeners.into_iter().map(|listener| Self::subscribed(listener, folder)).collect()))
+    }
+
+    /// Listens for the events of a running engine, which has been given this first port.
+    pub(in crate::attached) async fn listen_at(
+        network: &dyn Network,
+        port: u16,
+        ranks: u32,
+        folder: Option<&Arc<DiskFolder>>,
+    ) -> io::Result<Vec<Self>> {
+        let listeners = bind(network, port, ranks).await?;
+        Ok(listeners.into_iter().map(|listener| Self::subscribed(listener, folder)).collect())
+    }
+
+    fn subscribed(listener: Listener, folder: Option<&Arc<DiskFolder>>) -> Self {
+        let Self { blocks, .. } = Self::new(folder);
+        let task = tokio::spawn(subscribe(listener, Arc::clone(&blocks)));
+
+        Self { blocks, _subscriber: Some(AbortOnDropHandle::new(task)) }
+    }
+
+    /// Records that the engine has been filling its cache for this long, although the node knows none of the blocks.
+    pub(in crate::attached) fn backdate(&self, age: Duration) {
+        self.blocks.with(|index, _, now| index.backdate(now.saturating_sub(age)));
     }
 
     /// Returns the tokens of a prompt that are cached; `None` if the engine's events do not tell.
@@ -113,10 +133,11 @@ impl KvCache {
     }
 }
 
-async fn bind(network: &dyn Network, count: u32) -> io::Result<Vec<Listener>> {
+/// Binds consecutive ports. The system chooses the first one if that is 0.
+async fn bind(network: &dyn Network, first: u16, count: u32) -> io::Result<Vec<Listener>> {
     let mut listeners: Vec<Listener> = Vec::new();
     for _ in 0..count {
-        let port = listeners.last().map_or(Some(0), |last| last.local_addr().port().checked_add(1));
+        let port = listeners.last().map_or(Some(first), |last| last.local_addr().port().checked_add(1));
         let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port.ok_or(io::ErrorKind::AddrNotAvailable)?));
         listeners.push(network.bind(address).await?);
     }

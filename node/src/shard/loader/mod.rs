@@ -1,5 +1,6 @@
 //! The shard loader: fetches the weights, loads the model and probes the engine.
 
+mod attach;
 mod error;
 pub(super) mod sleepers;
 mod sleeping_engine;
@@ -7,27 +8,30 @@ mod sleeping_engine;
 use std::num::NonZeroU16;
 use std::sync::Arc;
 
-use helixflow_actors::{GpuWatch, ShardError, ShardHost, ShardStatusText, StandbyLink};
+use helixflow_actors::{
+    EngineStop, GpuWatch, ShardError, ShardHost, ShardStatusText, StandbyLink, SurvivingEngine,
+};
 use helixflow_control::{DesiredShard, WeightUse};
 use helixflow_engine::compute::cpu::{CpuModel, CpuOptions, Encoder};
 use helixflow_engine::compute::{Compute, Hyperparameters, LocalLayers, OutputLayer};
 use helixflow_engine::tensors::TensorSource;
 use helixflow_engine::{Embedder, Engine, EngineOptions, EngineStartError, KernelSet};
-use helixflow_model::{Bytes, GpuUse, LaunchOptions, LayerRange, ModelSpec, ModelTask, NodeInventory};
+use helixflow_model::{
+    Bytes, GpuId, GpuUse, LaunchOptions, LayerRange, ModelId, ModelSpec, ModelTask, NodeInventory,
+};
 
-use crate::attached::{AttachedEngines, EngineConfig, LaunchRequest, Launched, ReadyGroup};
+use crate::attached::{AttachedEngines, EngineConfig};
 use crate::background;
 use crate::config::Processor;
 use crate::device::{DeviceAllocation, DeviceAllocator};
 use crate::shard::built_in::gpu::ShardDevices;
 use crate::shard::built_in::layer_shard::LayerShard;
 use crate::shard::prefetch::{WeightKeeper, verify};
-use crate::shard::running::engine_shard::{AttachedModel, EngineShard};
-use crate::shard::running::follower::FollowerShard;
+use crate::shard::running::engine_shard::EngineShard;
 use crate::shard::running::node_shard::NodeShard;
 use crate::shard::text::ModelText;
-use crate::shard::text::model_input::ModelInput;
 use crate::weights::{OpenModel, ShardFiles, WeightsPin};
+use attach::AttachedLoad;
 use error::ModelLoadError;
 use sleepers::Sleepers;
 
@@ -71,6 +75,18 @@ impl ShardHost for ShardLoader {
         self.weights.link().clone()
     }
 
+    fn keeps_engines(&self) -> bool {
+        self.engines.config().keeps_engines()
+    }
+
+    fn survivor(&self, assignment: &DesiredShard) -> Option<SurvivingEngine> {
+        self.engines.survivors.find(assignment).map(|(progress, _)| progress)
+    }
+
+    fn missed_stops(&self) -> Vec<(ModelId, EngineStop)> {
+        self.engines.survivors.take_missed_stops()
+    }
+
     async fn load(
         &self,
         assignment: &DesiredShard,
@@ -78,35 +94,22 @@ impl ShardHost for ShardLoader {
         gpus: &GpuWatch,
         notes: &ShardStatusText,
     ) -> Result<NodeShard, ShardError> {
-        let engine = self.engines.find(assignment)?;
-        let mut gpu = self.allocate(assignment, engine, gpus, notes).await?;
-        let own = gpu.as_ref().map(DeviceAllocation::gpus).unwrap_or_default();
-        let sleeper = self.sleepers.take_for(assignment, &own);
-        let mut ready_group = None;
-        if let Some(sleeper) = &sleeper {
-            ready_group = self.engines.reassemble(sleeper.member(), &assignment.replica, notes).await?;
+        // A survivor may have the GPUs that this shard is about to get.
+        self.engines.survivors.stop_unassigned(&self.weights.link().orders.borrow());
+
+        if let Some(config) = self.engines.find(assignment)? {
+            let load = AttachedLoad { loader: self, config, assignment, gpus, notes };
+            return Box::pin(load.run(weights)).await;
         }
 
-        let link = ready_group.as_ref().and_then(|group| group.link.clone());
-        if let Some(sleeper) = sleeper.filter(|_| link.as_ref().is_none_or(|link| link.wakes())) {
-            notes.set("waking the engine");
-            match sleeper.wake(assignment.clone(), link, gpu, Arc::clone(&self.weights)).await {
-                // A group starts again only in its next generation.
-                Err(error) if ready_group.is_none() => {
-                    tracing::warn!(model = %assignment.spec.id, %error, "engine did not wake; starting a new one");
-                }
-                outcome => return outcome,
-            }
+        // The configuration may no longer have the engine that an earlier process has started for the shard.
+        drop(self.engines.survivors.take(assignment));
 
-            gpu = self.allocate(assignment, engine, gpus, notes).await?;
-        }
+        let gpu = self.allocate(assignment, None, |gpu| gpus.takes_shards(gpu), notes).await?;
+        let own_gpus = gpu.as_ref().map(DeviceAllocation::gpus).unwrap_or_default();
+        drop(self.sleepers.take_for(assignment, &own_gpus));
 
         let verified = verify(weights.take_check(), |text| notes.set(text));
-        if let Some(config) = engine {
-            verified.await?;
-            return self.attach(config, assignment, ready_group, weights, gpu, gpus, notes).await;
-        }
-
         let pace = gpu.as_ref().and_then(DeviceAllocation::pace);
         let context = usize::try_from(assignment.spec.context).unwrap_or(usize::MAX);
         let own = assignment.clone();
@@ -147,12 +150,12 @@ impl ShardHost for ShardLoader {
 }
 
 impl ShardLoader {
-    /// Takes the GPUs that are assigned to a shard, or else chooses some.
+    /// Takes the GPUs that are assigned to a shard, or else chooses some, the preferred ones first.
     async fn allocate(
         &self,
         shard: &DesiredShard,
         engine: Option<&EngineConfig>,
-        gpus: &GpuWatch,
+        is_preferred: impl Fn(&GpuId) -> bool,
         notes: &ShardStatusText,
     ) -> Result<Option<DeviceAllocation>, ShardError> {
         let memory = shard.spec.node_memory().0 / u64::from(shard.spec.layers.max(1))
@@ -164,8 +167,7 @@ impl ShardLoader {
         let own =
             if self.processor == Processor::Cpu { 1 } else { memory.div_ceil(self.gpu_memory.0.max(1)) };
         let count = engine.map_or(own as usize, |config| config.gpus);
-        let mut chosen =
-            self.gpus.allocate(&shard.spec.requires, count, Bytes(memory), |gpu| gpus.takes_shards(gpu));
+        let mut chosen = self.gpus.allocate(&shard.spec.requires, count, Bytes(memory), is_preferred);
 
         let gpu_use = self.inventory.gpu_use(&shard.spec, engine.map(EngineConfig::profile).as_ref());
         if let Some(chosen) = &mut chosen
@@ -175,45 +177,6 @@ impl ShardLoader {
         }
 
         Ok(chosen)
-    }
-
-    /// Starts an attached engine for the shard, or connects to one.
-    async fn attach(
-        &self,
-        config: &EngineConfig,
-        assignment: &DesiredShard,
-        ready_group: Option<ReadyGroup>,
-        weights: ShardFiles,
-        gpu: Option<DeviceAllocation>,
-        gpus: &GpuWatch,
-        notes: &ShardStatusText,
-    ) -> Result<NodeShard, ShardError> {
-        // A container has another working directory.
-        let model = std::path::absolute(weights.path()).unwrap_or_else(|_| weights.path().to_owned());
-        let options = assignment.spec.launch.clone();
-        let input = background::run(move || read_input(&weights, &options));
-        let input = input.await.ok_or(ModelLoadError::Panicked)??;
-        if let Some(problem) = input.tokenizer_problem()
-            && let ModelTask::Embed | ModelTask::Rerank = assignment.spec.task()
-        {
-            return Err(ModelLoadError::NoTokenizer(problem.to_owned()).into());
-        }
-
-        let request =
-            LaunchRequest { spec: &assignment.spec, model, input: input.traits(), gpu: gpu.as_ref() };
-        match self.engines.launch(config, request, &assignment.replica, ready_group, gpus, notes).await? {
-            Launched::Follower(link, member) => Ok(NodeShard::Follower(FollowerShard {
-                assignment: Arc::new(assignment.clone()),
-                link,
-                member: Arc::new(member),
-                gpu,
-                weights: Arc::clone(&self.weights),
-            })),
-            Launched::Head(replica) => {
-                let model = AttachedModel { replica, input: Arc::new(input) };
-                Ok(NodeShard::Engine(Box::new(EngineShard::attach(assignment.clone(), model, gpu).await?)))
-            }
-        }
     }
 }
 
@@ -290,17 +253,6 @@ fn read_text(model: &OpenModel, options: &LaunchOptions) -> Result<ModelText, Mo
     Ok(match model {
         OpenModel::Gguf(file) => ModelText::read(file.metadata(), options)?,
         OpenModel::Safetensors(_, small) => ModelText::from_folder(small, options)?,
-    })
-}
-
-/// Reads what the node needs for a model on an attached engine.
-fn read_input(files: &ShardFiles, options: &LaunchOptions) -> Result<ModelInput, ModelLoadError> {
-    if let ShardFiles::Folder(folder) = files {
-        return Ok(ModelInput::from_folder(&folder.small_files()?, options)?);
-    }
-    Ok(match files.open()? {
-        OpenModel::Gguf(file) => ModelInput::from_gguf(file.metadata(), options)?,
-        OpenModel::Safetensors(_, small) => ModelInput::from_folder(&small, options)?,
     })
 }
 

@@ -12,6 +12,7 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use super::sleeping_engine::SleepingEngine;
+use crate::attached::{Member, Survivor};
 use crate::config::NodeConfig;
 use crate::shard::running::node_shard::NodeShard;
 
@@ -23,7 +24,23 @@ struct Entry {
     id: Arc<()>,
     sleeper: Sleeper,
     /// `None` while the engine falls asleep.
-    engine: Option<SleepingEngine>,
+    engine: Option<Asleep>,
+}
+
+/// An engine that a shard can wake.
+pub(super) enum Asleep {
+    Own(SleepingEngine),
+    /// An earlier process of the node has put it to sleep. It is adopted when it wakes, since that needs its model's tokenizer.
+    Survivor(Box<Survivor>),
+}
+
+impl Asleep {
+    pub(super) fn member(&self) -> &Member {
+        match self {
+            Self::Own(engine) => engine.member(),
+            Self::Survivor(survivor) => &survivor.member,
+        }
+    }
 }
 
 /// The sleepers of a node.
@@ -89,15 +106,8 @@ impl Sleepers {
 
     /// Puts the engine of a drained shard to sleep, if it may sleep and fits.
     pub(super) fn admit(self: &Arc<Self>, shard: &NodeShard, gpus: &GpuWatch) {
-        let Some((DesiredShard { spec, replica }, engine)) = SleepingEngine::of(shard) else { return };
-        let sleeper = Sleeper {
-            model: spec.id.clone(),
-            version: spec.version.clone(),
-            gpus: shard.gpus().into_iter().collect(),
-            host_memory: Sleeper::host_memory_of(spec),
-            gpu_memory: Permille(0),
-            members: replica.members(),
-        };
+        let Some((assignment, engine)) = SleepingEngine::of(shard) else { return };
+        let sleeper = describe(assignment, shard.gpus(), Permille(0));
 
         if self.closed.is_cancelled() || !self.link.orders.borrow().keeps(&sleeper) {
             return;
@@ -110,11 +120,37 @@ impl Sleepers {
         });
 
         let keeper = Keeper { all: Arc::clone(self), id, sleeper, gpus: gpus.clone() };
-        tokio::spawn(keeper.run(engine, replica.gpu_share == Permille::WHOLE));
+        tokio::spawn(keeper.run(engine, assignment.replica.gpu_share == Permille::WHOLE));
+    }
+
+    /// Lists an engine that an earlier process has put to sleep, so that the first shards can wake it.
+    pub(crate) fn adopt(&self, survivor: Survivor) {
+        let record = &survivor.record;
+        let gpu_memory = record.sleep.map_or(ASSUMED_GPU_MEMORY, |sleep| sleep.gpu_memory);
+        let sleeper = describe(&record.shard, record.gpus.clone(), gpu_memory);
+
+        let engine = Some(Asleep::Survivor(Box::new(survivor)));
+        self.change(|entries| entries.push(Entry { id: Arc::new(()), sleeper, engine }));
+    }
+
+    /// Begins to apply the timeout and the coordinators' orders to the adopted sleepers.
+    pub(crate) fn watch_adopted(self: &Arc<Self>, gpus: &GpuWatch) {
+        for Entry { id, sleeper, engine } in self.entries.lock().iter() {
+            let Some(Asleep::Survivor(survivor)) = engine else { continue };
+            let slept_for = survivor.record.sleep.map(|sleep| sleep.since.elapsed()).unwrap_or_default();
+
+            let keeper = Keeper {
+                all: Arc::clone(self),
+                id: Arc::clone(id),
+                sleeper: sleeper.clone(),
+                gpus: gpus.clone(),
+            };
+            tokio::spawn(keeper.keep(self.timeout.saturating_sub(slept_for)));
+        }
     }
 
     /// Takes the sleeper that a shard can wake, and stops those that keep too much of the shard's GPUs.
-    pub(super) fn take_for(&self, shard: &DesiredShard, gpus: &[GpuId]) -> Option<SleepingEngine> {
+    pub(super) fn take_for(&self, shard: &DesiredShard, gpus: &[GpuId]) -> Option<Asleep> {
         self.change(|entries| {
             let is_own = |entry: &mut Entry| {
                 entry.engine.is_some()
@@ -131,6 +167,21 @@ impl Sleepers {
     }
 }
 
+fn describe(
+    DesiredShard { spec, replica }: &DesiredShard,
+    gpus: Vec<GpuId>,
+    gpu_memory: Permille,
+) -> Sleeper {
+    Sleeper {
+        model: spec.id.clone(),
+        version: spec.version.clone(),
+        gpus: gpus.into_iter().collect(),
+        host_memory: Sleeper::host_memory_of(spec),
+        gpu_memory,
+        members: replica.members(),
+    }
+}
+
 /// The task that accompanies one sleeper.
 struct Keeper {
     all: Arc<Sleepers>,
@@ -141,22 +192,38 @@ struct Keeper {
 
 impl Keeper {
     async fn run(self, engine: SleepingEngine, owns_gpus: bool) {
-        let keep = async {
-            let since = Instant::now();
-            if self.may_stay() {
-                self.fall_asleep(engine, owns_gpus).await?;
-            }
-            while self.may_stay() && since.elapsed() < self.all.timeout {
-                sleep(CHECK_INTERVAL).await;
-            }
-
-            Ok::<_, String>(())
-        };
-
-        if let Some(Err(error)) = self.all.closed.run_until_cancelled(keep).await {
-            tracing::warn!(model = %self.sleeper.model, error, "engine cannot sleep, and is stopped");
+        if !self.may_stay() {
+            return self.remove();
         }
 
+        match self.all.closed.run_until_cancelled(self.fall_asleep(engine, owns_gpus)).await {
+            Some(Ok(())) => {
+                let timeout = self.all.timeout;
+                self.keep(timeout).await;
+            }
+            Some(Err(error)) => {
+                tracing::warn!(model = %self.sleeper.model, error, "engine cannot sleep, and is stopped");
+                self.remove();
+            }
+            None => self.remove(),
+        }
+    }
+
+    /// Lets the engine sleep for this long at most.
+    async fn keep(self, timeout: Duration) {
+        let since = Instant::now();
+        let wait = async {
+            while self.may_stay() && since.elapsed() < timeout {
+                sleep(CHECK_INTERVAL).await;
+            }
+        };
+
+        self.all.closed.run_until_cancelled(wait).await;
+        self.remove();
+    }
+
+    /// Stops the engine, unless a shard has taken it.
+    fn remove(&self) {
         self.all.change(|entries| entries.retain(|entry| !self.is_own(entry)));
     }
 
@@ -169,8 +236,13 @@ impl Keeper {
         let is_alive =
             |entry: &Entry| entry.engine.as_ref().is_none_or(|retired| retired.member().is_alive());
         let is_listed = self.all.entries.lock().iter().any(|entry| self.is_own(entry) && is_alive(entry));
+
+        // A restarted node has no orders until a coordinator answers.
+        let orders = self.all.link.orders.borrow();
+        let is_wanted = orders.deployed.is_none() || orders.keeps(&self.sleeper);
+
         is_listed
-            && self.all.link.orders.borrow().keeps(&self.sleeper)
+            && is_wanted
             && self.gpus.first_unavailable(&Vec::from_iter(self.sleeper.gpus.clone())).is_none()
     }
 
@@ -188,8 +260,9 @@ impl Keeper {
         self.all.change(|entries| {
             let Some(entry) = entries.iter_mut().find(|entry| self.is_own(entry)) else { return };
             engine.member().set_lease(None);
+            engine.member().record_sleep(kept);
             entry.sleeper.gpu_memory = kept;
-            entry.engine = Some(engine);
+            entry.engine = Some(Asleep::Own(engine));
             tracing::info!(model = %self.sleeper.model, "engine sleeps");
 
             // A shard that waits for a GPU applies its own allowance, after it has taken its sleeper.

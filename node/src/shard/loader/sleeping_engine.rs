@@ -5,12 +5,13 @@ use std::sync::Arc;
 use helixflow_actors::{GroupLink, ShardError};
 use helixflow_control::DesiredShard;
 
-use crate::attached::Member;
+use crate::attached::{Launched, Member};
 use crate::device::DeviceAllocation;
 use crate::shard::prefetch::WeightKeeper;
 use crate::shard::running::engine_shard::{AttachedModel, EngineShard};
 use crate::shard::running::follower::FollowerShard;
 use crate::shard::running::node_shard::NodeShard;
+use crate::shard::text::model_input::ModelInput;
 
 /// This node's part of a replica that sleeps. Dropping it ends the engines of the whole group.
 pub(super) enum SleepingEngine {
@@ -31,6 +32,14 @@ impl SleepingEngine {
             _ => return None,
         };
         engine.member().is_alive().then_some((assignment, engine))
+    }
+
+    /// Returns the engine that has been adopted in its sleep.
+    pub(super) fn adopted(launched: Launched, input: ModelInput) -> Self {
+        match launched {
+            Launched::Head(replica) => Self::Head(AttachedModel { replica, input: Arc::new(input) }),
+            Launched::Follower(_, member) => Self::Follower(Arc::new(member)),
+        }
     }
 
     pub(super) fn member(&self) -> &Member {
@@ -61,6 +70,8 @@ impl SleepingEngine {
         match self {
             Self::Head(model) => {
                 model.replica.wake().await?;
+                model.replica.member.record_wake(&assignment);
+
                 let mut shard = EngineShard::attach(assignment, model, gpu).await?;
                 shard.was_woken = true;
                 Ok(NodeShard::Engine(Box::new(shard)))
@@ -69,6 +80,7 @@ impl SleepingEngine {
                 let link =
                     link.ok_or_else(|| ShardError::transient("a follower cannot wake without its group"))?;
                 link.wait_until_serving().await?;
+                member.record_wake(&assignment);
 
                 Ok(NodeShard::Follower(FollowerShard {
                     assignment: Arc::new(assignment),

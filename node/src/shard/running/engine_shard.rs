@@ -72,15 +72,42 @@ impl EngineShard {
     ) -> Result<Self, ShardError> {
         let health_check =
             HealthCheck::start(engine.as_ref(), probe_prompt(&input, assignment.spec.task())).await?;
+
+        Ok(Self::new(assignment, engine, input, gpu, health_check, Duration::ZERO))
+    }
+
+    /// Creates the shard of a replica whose engine was serving for an earlier process of the node, and has filled its cache for this long.
+    pub(crate) fn resume(
+        assignment: DesiredShard,
+        AttachedModel { replica, input }: AttachedModel,
+        gpu: Option<DeviceAllocation>,
+        cache_age: Duration,
+    ) -> Self {
+        let health_check =
+            HealthCheck::resume(replica.as_ref(), probe_prompt(&input, assignment.spec.task()));
+
+        let mut shard = Self::new(assignment, Arc::clone(&replica) as _, input, gpu, health_check, cache_age);
+        shard.attached = Some(replica);
+        shard
+    }
+
+    fn new(
+        assignment: DesiredShard,
+        engine: Arc<dyn Backend>,
+        input: Arc<ModelInput>,
+        gpu: Option<DeviceAllocation>,
+        health_check: HealthCheck,
+        cache_age: Duration,
+    ) -> Self {
         let metrics = ReplicaMetrics::new(&assignment.spec.id);
         let conventions =
             with_settings(&input.conventions, shipped_settings(assignment.spec.architecture.as_str()));
 
-        Ok(Self {
+        Self {
             efforts: conventions.efforts.levels,
             version: assignment.replica.version.clone().into(),
             assignment: Arc::new(assignment),
-            prefixes: (0..engine.ranks()).map(|_| UsedPrefixes::new()).collect(),
+            prefixes: (0..engine.ranks()).map(|_| UsedPrefixes::new(cache_age)).collect(),
             engine,
             input,
             health_check,
@@ -90,7 +117,7 @@ impl EngineShard {
             attached: None,
             was_woken: false,
             is_retired: AtomicBool::new(false),
-        })
+        }
     }
 
     /// Creates the shard of a replica on an attached engine, which has just started or woken.

@@ -99,9 +99,13 @@ impl HealthCheck {
     /// Probes an engine that was just started.
     pub(crate) async fn start(engine: &dyn Backend, prompt: Vec<TokenId>) -> Result<Self, ShardError> {
         on_all(engine, |rank| probe_after_start(engine, rank, &prompt)).await?;
+        Ok(Self::resume(engine, prompt))
+    }
 
+    /// Begins to check an engine that has shown before that it works. One failed probe must not stop it.
+    pub(crate) fn resume(engine: &dyn Backend, prompt: Vec<TokenId>) -> Self {
         let ranks = (0..engine.ranks()).map(|rank| Mutex::new(RankHealth::new(engine, rank)));
-        Ok(Self { prompt, ranks: ranks.collect() })
+        Self { prompt, ranks: ranks.collect() }
     }
 
     /// Fails when the engine has stopped, or a rank has failed its probes for the stall limit.

@@ -91,6 +91,16 @@ impl RunningShard for NodeShard {
         matches!(self, Self::Engine(shard) if shard.was_woken)
     }
 
+    fn changed_settings(&self) -> Vec<String> {
+        let member = match self {
+            Self::Engine(shard) => shard.attached.as_ref().map(|replica| &replica.member),
+            Self::Follower(shard) => Some(shard.member.as_ref()),
+            Self::Layers(_) => None,
+        };
+
+        member.map(|member| member.changed_settings.clone()).unwrap_or_default()
+    }
+
     fn role(&self) -> Option<ReplicaRole> {
         if let Self::Engine(shard) = self { shard.role() } else { None }
     }

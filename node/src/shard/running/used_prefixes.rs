@@ -16,6 +16,8 @@ const MAX_PREFIXES: usize = 64;
 pub(crate) struct UsedPrefixes {
     log: Arc<Mutex<PrefixLog>>,
     origin: Instant,
+    /// For how long the shard's engine had been serving at `origin`.
+    earlier_age: Duration,
     /// Warm-ups take turns, so that each finds the room that the last one has left.
     pub(crate) warm_up_turn: Arc<tokio::sync::Mutex<()>>,
 }
@@ -27,8 +29,8 @@ pub(crate) struct PrefixUse {
 }
 
 impl UsedPrefixes {
-    pub(crate) fn new() -> Self {
-        Self { log: Arc::default(), origin: Instant::now(), warm_up_turn: Arc::default() }
+    pub(crate) fn new(earlier_age: Duration) -> Self {
+        Self { log: Arc::default(), origin: Instant::now(), earlier_age, warm_up_turn: Arc::default() }
     }
 
     pub(crate) fn begin(&self, mut prefixes: Vec<PromptPrefix>) -> PrefixUse {
@@ -42,10 +44,13 @@ impl UsedPrefixes {
         self.log.lock().tokens_within(time, self.origin.elapsed())
     }
 
-    /// Completes the engine's part of the report. No cache is older than its shard.
+    /// Completes the engine's part of the report. No cache is older than the time for which its engine has served.
     pub(crate) fn report(&self, CacheReport { losses, can_warm_up, peer, .. }: CacheReport) -> CacheReport {
         let now = self.origin.elapsed();
-        let losses = CacheLosses { age: Some(losses.age.map_or(now, |age| age.min(now))), ..losses };
+        let served_for = self.earlier_age + now;
+
+        let losses =
+            CacheLosses { age: Some(losses.age.map_or(served_for, |age| age.min(served_for))), ..losses };
         CacheReport { can_warm_up, peer, ..self.log.lock().report(losses, now) }
     }
 }

@@ -22,9 +22,29 @@ pub(crate) struct StagingFolder {
 }
 
 impl StagingFolder {
-    /// Deletes the folders of an earlier process.
-    pub(crate) fn clear(data_dir: &Path) {
-        drop(fs::remove_dir_all(data_dir.join(ROOT)));
+    /// Deletes the folders of an earlier process, except for those with these names.
+    pub(crate) fn clear(data_dir: &Path, spared: &[&str]) {
+        for entry in fs::read_dir(data_dir.join(ROOT)).into_iter().flatten().flatten() {
+            if !spared.iter().any(|name| entry.file_name() == *name) {
+                drop(fs::remove_dir_all(entry.path()));
+            }
+        }
+    }
+
+    /// Returns the folder that an earlier process has created for an engine.
+    pub(crate) fn reopen(data_dir: &Path, name: &str, group: Option<u32>) -> Self {
+        let data_dir = data_dir.canonicalize().unwrap_or_else(|_| data_dir.to_owned());
+        Self { path: data_dir.join(ROOT).join(name), group }
+    }
+
+    pub(crate) fn name(&self) -> String {
+        self.path.file_name().unwrap_or_default().to_string_lossy().into_owned()
+    }
+
+    /// Returns the folders within this one. Call it only for those that nothing else owns.
+    pub(crate) fn children(&self) -> Vec<Self> {
+        let entries = fs::read_dir(&self.path).into_iter().flatten().flatten();
+        entries.map(|entry| Self { path: entry.path(), group: self.group }).collect()
     }
 
     /// Creates the folder of one engine.

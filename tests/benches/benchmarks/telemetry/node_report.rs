@@ -57,6 +57,7 @@ fn replica(fence: Fence, gpu: String, noise: &mut Noise) -> ReplicaReport {
         start_ms: Some(1_800_000),
         loading_ms: None,
         awaits_member: false,
+        changed_settings: Vec::new(),
         role: 0,
         takes_adapters: false,
         adapters: Vec::new(),

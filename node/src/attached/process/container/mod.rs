@@ -38,10 +38,16 @@ pub(crate) async fn cdi_devices(config: &EngineConfig, gpus: Option<DeviceKind>)
     }
 }
 
-/// Removes the containers that an earlier run of a node has left, and returns their number. Blocks.
-pub(crate) fn remove_containers(engines: &[EngineConfig], data_dir: &Path) -> io::Result<usize> {
+/// Removes the containers that an earlier run of a node has left, except for those with these labels. Returns their number. Blocks.
+pub(crate) fn remove_containers(
+    engines: &[EngineConfig],
+    data_dir: &Path,
+    spared: &[String],
+) -> io::Result<usize> {
     let runtimes: BTreeSet<ContainerRuntime> = engines.iter().filter_map(ContainerRuntime::of).collect();
-    let removed: Vec<_> =
-        runtimes.into_iter().map(|runtime| runtime.with_label(node_label(data_dir)).remove()).collect();
+    let remove = |runtime: ContainerRuntime| runtime.with_label(node_label(data_dir)).remove_except(spared);
+
+    // A runtime that fails must not keep the next one from being asked.
+    let removed: Vec<_> = runtimes.into_iter().map(remove).collect();
     removed.into_iter().sum()
 }

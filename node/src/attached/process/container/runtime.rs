@@ -9,6 +9,8 @@ use std::io::{self, Read};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
+use serde::{Deserialize, Serialize};
+
 use crate::attached::config::EngineConfig;
 
 /// Time limit of a call. The removal of a container waits until its processes have freed their GPU memory.
@@ -52,6 +54,21 @@ impl ContainerRuntime {
         LabelledContainers { runtime: self.0, label }
     }
 
+    /// Returns the ids of the containers that have a label, and none of the spared ones.
+    fn list(&self, label: &str, spared: &[String]) -> io::Result<Vec<String>> {
+        let with_label =
+            |label: &str| self.call(&["ps", "--all", "--quiet", "--filter", &format!("label={label}")]);
+
+        // In this order, a spared container that is created between two calls is not returned.
+        let mut ids: Vec<String> = with_label(label)?.split_whitespace().map(str::to_owned).collect();
+        for label in spared {
+            let kept = with_label(label)?;
+            ids.retain(|id| !kept.split_whitespace().any(|kept| kept == id));
+        }
+
+        Ok(ids)
+    }
+
     /// Returns the output of a subcommand, which must be shorter than a pipe's buffer.
     pub(crate) fn call(&self, arguments: &[&str]) -> io::Result<String> {
         let mut words = self.0.iter().map(String::as_str).chain(arguments.iter().copied());
@@ -91,7 +108,7 @@ impl ContainerRuntime {
 }
 
 /// The containers with one label.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct LabelledContainers {
     /// The command of Docker or Podman.
     pub runtime: Vec<String>,
@@ -102,20 +119,24 @@ pub struct LabelledContainers {
 impl LabelledContainers {
     /// Kills and removes the containers until the runtime lists none. Returns how many there were.
     pub(crate) fn remove(&self) -> io::Result<usize> {
+        self.remove_except(&[])
+    }
+
+    /// Does the same as [`Self::remove`], but spares the containers that also have one of these labels.
+    pub(crate) fn remove_except(&self, spared: &[String]) -> io::Result<usize> {
         let runtime = ContainerRuntime(self.runtime.clone());
-        let filter = format!("label={}", self.label);
         let mut found = 0;
         let mut error = io::Error::other("the runtime keeps listing them");
+
         for _ in 0..ATTEMPTS {
-            let removed = match runtime.call(&["ps", "--all", "--quiet", "--filter", &filter]) {
-                Ok(ids) if ids.trim().is_empty() => return Ok(found),
+            let removed = match runtime.list(&self.label, spared) {
+                Ok(ids) if ids.is_empty() => return Ok(found),
                 Ok(ids) => {
-                    found = found.max(ids.split_whitespace().count());
-                    runtime.call(
-                        &["rm", "--force"].into_iter().chain(ids.split_whitespace()).collect::<Vec<_>>(),
-                    )
+                    found = found.max(ids.len());
+                    let arguments = ["rm", "--force"].into_iter().chain(ids.iter().map(String::as_str));
+                    runtime.call(&arguments.collect::<Vec<_>>())
                 }
-                failed => failed,
+                Err(cause) => Err(cause),
             };
 
             if let Err(cause) = removed {
