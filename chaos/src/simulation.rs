@@ -17,6 +17,7 @@
 
 mod cluster;
 mod crash;
+mod engine;
 mod gpus;
 mod handovers;
 mod health;
@@ -83,6 +84,8 @@ enum PlantedBug {
     SilenceRemovesReplica,
     /// A group ends after ten seconds without a heartbeat.
     SilenceEndsGroup,
+    /// An engine ends with its node's process.
+    RestartKillsEngines,
     /// One failed probe stops an engine.
     OneProbeKills,
     /// A gateway holds no request while a replica is silent.

@@ -75,14 +75,14 @@ struct Cli {
 enum Command {
     /// Start a cluster on this computer, to try HelixFlow
     Up(up::Args),
-    /// Install the binary and the systemd units on this machine
-    Install(install::Args),
+    /// Install or upgrade the binary and the services on this machine
+    Install(install::InstallArgs),
     /// Check a configuration and the machine that it is for
     ///
     /// Checks its values, its certificate, the connection to the cluster, and a node's engines and GPU driver.
     Check(check::Args),
     /// Remove what `install` added, but no configuration or data
-    Uninstall(install::Args),
+    Uninstall(install::UninstallArgs),
     /// Create a cluster with this machine as its first coordinator
     Init(init::Args),
     /// Join a cluster as a node, a coordinator or an admin

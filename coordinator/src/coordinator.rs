@@ -1,14 +1,19 @@
 //! The coordinator process: starts its ports, runtimes and tasks, and stops them in order.
 
+use std::future::ready;
+use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, OptionFuture, join};
+use helixflow_checkpoints::Store;
 use helixflow_env::disk::Lock;
 use helixflow_env::exposition::Exposition;
 use helixflow_env::limits::raise_open_file_limit;
 use helixflow_env::net::Tls;
 use helixflow_env::{Env, service};
-use helixflow_gateway::{ActiveRequests, RoutingView};
+use helixflow_gateway::quotas::RedisCounters;
+use helixflow_gateway::{ActiveRequests, GatewayCache, RoutingView};
 use helixflow_proto::hello::Hello;
 use helixflow_raft::{Handle, LogSizes, RaftSetup};
 use helixflow_records::Recorder;
@@ -16,8 +21,8 @@ use metrics_exporter_prometheus::PrometheusHandle;
 use tokio::runtime::Handle as Runtime;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
-use tokio::time::timeout;
-use tokio_util::sync::CancellationToken;
+use tokio::time::{sleep, timeout};
+use tokio_util::task::TaskTracker;
 use tonic::service::Routes;
 
 use crate::clock::AgreedClock;
@@ -26,6 +31,8 @@ use crate::error::CoordinatorError;
 use crate::notifications::{Receivers, WebhookTransport};
 use crate::ports::{Addresses, Ports};
 use crate::problems::HealthMonitor;
+use crate::reload::{OwnCommand, Predecessor, ReloadPort, Successor, release_ports_at};
+use crate::stop_steps::StopSteps;
 use crate::superseded::Superseded;
 use crate::tasks::{DRAIN_TIMEOUT, Tasks};
 use crate::threads::Threads;
@@ -34,7 +41,10 @@ use crate::{gauges, outdated_peers};
 /// Open files for the connections of a thousand nodes, in both directions, and of clients. Fewer cause a warning.
 const MIN_OPEN_FILES: u64 = 4096;
 
-/// Runs a coordinator until `shutdown` completes or a fatal error.
+/// In a reload, the connections that the old process has accepted last get this long to send their requests.
+const LAST_REQUEST_GRACE: Duration = Duration::from_millis(300);
+
+/// Runs a coordinator until `shutdown` completes, a reload has replaced it, or a fatal error. Without `command`, it cannot be reloaded.
 ///
 /// The future is boxed because the compiler would otherwise generate the code of the whole coordinator again in each program that
 /// awaits it.
@@ -42,9 +52,44 @@ pub fn run(
     config: CoordinatorConfig,
     env: Env,
     metrics: PrometheusHandle,
+    command: Option<OwnCommand>,
     shutdown: BoxFuture<'static, ()>,
 ) -> BoxFuture<'static, Result<(), CoordinatorError>> {
-    Box::pin(async { CoordinatorServer::start(config, env, metrics).await?.serve(shutdown).await })
+    Box::pin(async {
+        raise_file_limit();
+        let mut predecessor = Predecessor::of_this_process().map_err(CoordinatorError::Reload)?;
+
+        let process = ProcessSetup { command, predecessor: predecessor.as_mut(), ..ProcessSetup::real()? };
+        let server = match CoordinatorServer::start_on(process, config, env, metrics).await {
+            Ok(server) => server,
+            Err(error) => {
+                OptionFuture::from(predecessor.map(|predecessor| predecessor.report(&error))).await;
+                return Err(error);
+            }
+        };
+
+        if let Some(predecessor) = predecessor {
+            server.predecessor.spawn(predecessor.succeed(server.recorder.clone()));
+        }
+
+        server.serve(shutdown).await
+    })
+}
+
+/// The parts in which a daemon, a test and a simulation differ.
+struct ProcessSetup<'a> {
+    threads: Threads,
+    sizes: LogSizes,
+    webhooks: Option<Arc<dyn WebhookTransport>>,
+    command: Option<OwnCommand>,
+    predecessor: Option<&'a mut Predecessor>,
+}
+
+impl ProcessSetup<'_> {
+    fn real() -> Result<Self, CoordinatorError> {
+        let threads = Threads::start()?;
+        Ok(Self { threads, sizes: LogSizes::default(), webhooks: None, command: None, predecessor: None })
+    }
 }
 
 /// A coordinator whose ports are open.
@@ -53,13 +98,17 @@ pub struct CoordinatorServer {
     raft: Handle,
     routing: RoutingView,
     requests: ActiveRequests,
-    stop: CancellationToken,
-    drained: CancellationToken,
+    steps: StopSteps,
     tasks: JoinSet<Result<(), CoordinatorError>>,
     recorder: Recorder,
     recording: JoinSet<()>,
-    /// Dropped last: its threads, and the lock of the data directory.
-    _resources: (Threads, Lock),
+    reload_port: Option<ReloadPort>,
+    /// Has a task while the process from before a reload finishes its requests.
+    predecessor: TaskTracker,
+    /// The threads are dropped after all that runs on them.
+    threads: Threads,
+    /// The lock of the data directory; `None` once a successor has it.
+    lock: Option<Lock>,
 }
 
 impl CoordinatorServer {
@@ -70,7 +119,7 @@ impl CoordinatorServer {
         metrics: PrometheusHandle,
     ) -> Result<Self, CoordinatorError> {
         raise_file_limit();
-        Self::start_on(Threads::start()?, LogSizes::default(), config, env, metrics, None).await
+        Self::start_on(ProcessSetup::real()?, config, env, metrics).await
     }
 
     /// Starts it with a small log and without threads of its own, so that a simulation decides the order of all its tasks.
@@ -80,26 +129,35 @@ impl CoordinatorServer {
         metrics: PrometheusHandle,
         webhooks: Arc<dyn WebhookTransport>,
     ) -> BoxFuture<'static, Result<Self, CoordinatorError>> {
-        Box::pin(Self::start_on(Threads::shared(), LogSizes::SIMULATED, config, env, metrics, Some(webhooks)))
+        let process = ProcessSetup {
+            threads: Threads::shared(),
+            sizes: LogSizes::SIMULATED,
+            webhooks: Some(webhooks),
+            command: None,
+            predecessor: None,
+        };
+
+        Box::pin(Self::start_on(process, config, env, metrics))
     }
 
     async fn start_on(
-        threads: Threads,
-        sizes: LogSizes,
+        process: ProcessSetup<'_>,
         config: CoordinatorConfig,
         env: Env,
         metrics: PrometheusHandle,
-        webhooks: Option<Arc<dyn WebhookTransport>>,
     ) -> Result<Self, CoordinatorError> {
+        let ProcessSetup { threads, sizes, webhooks, command, predecessor } = process;
         config.check()?;
+
+        let steps = StopSteps::default();
+        let env = if command.is_some() { release_ports_at(env, steps.released.clone()) } else { env };
         let tls = open_certificate(&config, &env)?;
         let env = tls
             .iter()
             .fold(env.with_consul(config.consul.as_ref()), |env, tls| env.with_tls(Arc::clone(tls)));
-        let lock = lock_data_dir(&config, &env)?;
-        if let Some(superseded) = Superseded::read(env.disk.as_ref(), &config.data_dir)? {
-            return Err(superseded.into_error(config.id));
-        }
+
+        // A successor gets the data last, so that as many errors as possible leave its predecessor serving.
+        let mut lock = if predecessor.is_none() { Some(open_data_dir(&config, &env)?) } else { None };
 
         let clock = Arc::new(AgreedClock::new(Arc::clone(&env.wall_clock)));
         let env = Env { wall_clock: Arc::clone(&clock) as _, ..env };
@@ -125,6 +183,13 @@ impl CoordinatorServer {
 
         let Ports { grpc, raft: raft_port, http, api, addresses } =
             Ports::bind(&config, &env, threads.raft.handle()).await?;
+
+        if let Some(predecessor) = predecessor {
+            try_stores(&config, &env)?;
+            predecessor.wait_for_data(&config).await.map_err(CoordinatorError::Reload)?;
+            lock = Some(open_data_dir(&config, &env)?);
+        }
+
         let about = addresses.coordinator_record(config.region.clone());
         let setup = RaftSetup {
             id: config.id,
@@ -141,22 +206,19 @@ impl CoordinatorServer {
         let (raft, routes) = start_raft(setup, threads.raft.handle()).await?;
         check_cluster(&raft, &config, &env, tls.is_some()).await?;
 
-        let stop = Default::default();
-        let drained = Default::default();
-        let recording = Default::default();
+        let reload_port = command.and_then(|command| open_reload_port(&config, command));
         let (advice, latest_advice) = watch::channel(None);
         let mut tasks = Tasks {
             config,
             env,
             raft,
             advice: latest_advice,
-            stop,
-            drained,
+            steps,
             running: Default::default(),
             recorder,
             receivers,
             health,
-            recording,
+            recording: Default::default(),
         };
 
         tasks.keep_records(&threads);
@@ -171,7 +233,7 @@ impl CoordinatorServer {
         tasks.monitor_membership(about, advice);
         tasks.register(&addresses);
 
-        let Tasks { config, raft, stop, drained, running: tasks, recorder, recording, .. } = tasks;
+        let Tasks { config, raft, steps, running: tasks, recorder, recording, .. } = tasks;
         tracing::info!(
             id = %config.id, cluster = %config.cluster, grpc = %addresses.grpc, raft = %addresses.raft,
             http = %addresses.http, api = addresses.api.map(tracing::field::display), "coordinator is ready"
@@ -182,12 +244,14 @@ impl CoordinatorServer {
             raft,
             routing,
             requests,
-            stop,
-            drained,
+            steps,
             tasks,
             recorder,
             recording,
-            _resources: (threads, lock),
+            reload_port,
+            predecessor: TaskTracker::new(),
+            threads,
+            lock,
         })
     }
 
@@ -206,26 +270,33 @@ impl CoordinatorServer {
         &self.routing
     }
 
-    /// Serves until `shutdown` completes or a fatal error, then stops everything in order.
+    /// Serves until `shutdown` completes, a reload or a fatal error, then stops everything in order.
     pub async fn serve(mut self, shutdown: impl Future<Output = ()>) -> Result<(), CoordinatorError> {
         service::ready();
-        let mut outcome = self.serve_until(shutdown).await;
-        service::stopping(self.requests.drain_timeout());
+        self.predecessor.close();
 
-        // The process cannot end before its longest answer, and until then its clients would have no other coordinator.
-        let is_only_coordinator = self.raft.status().members.len() == 1;
-        if outcome.is_ok() && is_only_coordinator {
-            tracing::info!("the only coordinator accepts requests until those that run now have ended");
-            let requests = self.requests.clone();
-            outcome = self.serve_until(requests.wait_for_current()).await;
-        }
+        let reload_port = self.reload_port.take();
+        let end = async move {
+            tokio::select! {
+                biased;
+                () = shutdown => None,
+                Some(successor) = OptionFuture::from(reload_port.as_ref().map(ReloadPort::next_successor)) => Some(successor),
+            }
+        };
 
-        self.stop.cancel();
+        let mut forwarding = JoinSet::new();
+        let outcome = match self.serve_until(end).await {
+            Ok(Some(successor)) => self.hand_over(successor, &mut forwarding).await,
+            Ok(None) => self.begin_stop().await,
+            Err(error) => Err(error),
+        };
+
+        self.steps.closing.cancel();
         if outcome.is_ok() {
-            self.requests.wait_until_ended().await;
+            tokio::join!(self.requests.wait_until_ended(), self.wait_for_predecessor());
         }
 
-        self.drained.cancel();
+        self.steps.drained.cancel();
         let drain = async { while self.tasks.join_next().await.is_some() {} };
         if timeout(DRAIN_TIMEOUT, drain).await.is_err() {
             tracing::warn!("calls that were still running are aborted");
@@ -233,21 +304,119 @@ impl CoordinatorServer {
         }
 
         self.raft.stop().await;
+        self.recorder.end_forwarding();
+        if timeout(DRAIN_TIMEOUT, forwarding.join_all()).await.is_err() {
+            tracing::error!("the new process has not taken the last records");
+        }
+
         self.recorder.flush().await;
         self.recording.abort_all();
         outcome
     }
 
-    /// Feeds the watchdog until `end` completes or a fatal error.
-    async fn serve_until(&mut self, end: impl Future<Output = ()>) -> Result<(), CoordinatorError> {
-        let (threads, _) = &self._resources;
-        tokio::select! {
-            () = end => Ok(()),
-            () = service::feed_watchdog(|| threads.all_answer()) => Ok(()),
-            ended = self.raft.wait_until_stopped() => Err(ended.into()),
-            ended = self.tasks.join_next() => task_result(ended),
+    async fn begin_stop(&mut self) -> Result<(), CoordinatorError> {
+        service::stopping(self.requests.drain_timeout());
+        if self.raft.status().members.len() != 1 {
+            return Ok(());
+        }
+
+        // The process cannot end before its longest answer, and until then its clients would have no other coordinator.
+        tracing::info!("the only coordinator accepts requests until those that run now have ended");
+        let requests = self.requests.clone();
+        let current = join(requests.wait_for_current(), self.wait_for_predecessor());
+        self.serve_until(current).await.map(drop)
+    }
+
+    /// Waits for the process from before a reload, whose last records this one writes. systemd would kill it with this one.
+    fn wait_for_predecessor(&self) -> impl Future<Output = ()> + use<> {
+        let predecessor = self.predecessor.clone();
+        let limit = self.requests.drain_timeout();
+
+        async move {
+            if timeout(limit, predecessor.wait()).await.is_err() {
+                tracing::warn!("the process from before the last reload still runs");
+            }
         }
     }
+
+    /// Gives a prepared successor the ports and the data directory, and waits until it serves.
+    async fn hand_over(
+        &mut self,
+        mut successor: Successor,
+        forwarding: &mut JoinSet<()>,
+    ) -> Result<(), CoordinatorError> {
+        tracing::info!("handing over to a new process");
+        self.steps.released.cancel();
+        self.steps.stop.cancel();
+
+        let closing = self.steps.closing.clone();
+        let close = async move {
+            sleep(LAST_REQUEST_GRACE).await;
+            closing.cancel();
+        };
+
+        let entries = self.recorder.begin_forwarding();
+        let release = async {
+            tokio::join!(self.steps.raft_closed.cancelled(), self.recorder.flush());
+            self.lock = None;
+            successor.release().await
+        };
+
+        // systemd watches this process until the successor serves.
+        let (released, ()) = tokio::select! {
+            outcome = join(release, close) => outcome,
+            () = service::feed_watchdog(|| ready(true)) => return Ok(()),
+        };
+
+        forwarding.spawn(successor.forward(entries));
+        released.map_err(|error| CoordinatorError::Reload(io::Error::other(error)))
+    }
+
+    /// Feeds the watchdog until `end` completes or a fatal error.
+    async fn serve_until<T: Default>(&mut self, end: impl Future<Output = T>) -> Result<T, CoordinatorError> {
+        tokio::select! {
+            outcome = end => Ok(outcome),
+            () = service::feed_watchdog(|| self.threads.all_answer()) => Ok(T::default()),
+            ended = self.raft.wait_until_stopped() => Err(ended.into()),
+            ended = self.tasks.join_next() => task_result(ended).map(|()| T::default()),
+        }
+    }
+}
+
+/// Locks the data directory, unless a later incarnation has replaced its cluster.
+fn open_data_dir(config: &CoordinatorConfig, env: &Env) -> Result<Lock, CoordinatorError> {
+    let lock = lock_data_dir(config, env)?;
+
+    match Superseded::read(env.disk.as_ref(), &config.data_dir)? {
+        Some(superseded) => Err(superseded.into_error(config.id)),
+        None => Ok(lock),
+    }
+}
+
+/// Opens the stores of a configuration as the tasks will, without calling them.
+fn try_stores(config: &CoordinatorConfig, env: &Env) -> Result<(), CoordinatorError> {
+    let backups = config.backups.iter().map(|backups| &backups.store);
+    for address in backups.chain(&config.batches.store) {
+        Store::open(address)?;
+    }
+
+    if let Some(cache) = config.answer_cache.clone() {
+        GatewayCache::open(cache, env.clone())?;
+    }
+    if let Some(redis) = config.redis.clone() {
+        drop(RedisCounters::new(redis, Arc::clone(&env.disk), env.random.as_ref())?);
+    }
+
+    Ok(())
+}
+
+/// A coordinator also serves from a file system without sockets.
+fn open_reload_port(config: &CoordinatorConfig, command: OwnCommand) -> Option<ReloadPort> {
+    let port = ReloadPort::bind(config, command);
+    port.inspect_err(
+        |error| tracing::warn!(%error, "data_dir takes no socket, so this coordinator cannot be reloaded"),
+    )
+    .ok()
 }
 
 /// Checks that this coordinator can serve the cluster in its stored state. Stops Raft if it cannot.

@@ -61,6 +61,9 @@ pub enum CoordinatorError {
         /// The error of the disk.
         source: io::Error,
     },
+    /// A reload has failed.
+    #[error("the reload has failed")]
+    Reload(#[source] io::Error),
     /// Another process has locked the data directory.
     #[error(
         "data_dir {path} is in use by another process: stop that one, or give this one a folder of its own"

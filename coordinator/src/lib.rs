@@ -4,7 +4,8 @@
 //! between regions; `reconcile` compares both with the desired state and proposes changes; `cluster` serves operators and
 //! nodes; `certificates` lets machines and operators join; `access` knows clients by their keys and tokens, and `quotas` shares
 //! their rate limits between coordinators; `records` says who has done what; `membership_monitor` keeps this coordinator's own
-//! membership correct; `problems` lists what is wrong, and `notifications` tells webhooks of it.
+//! membership correct; `problems` lists what is wrong, and `notifications` tells webhooks of it; `reload` passes the
+//! ports and the data on to a new process.
 //! [`CoordinatorConfig::open_offline`] opens the data directory of a stopped coordinator.
 
 mod access;
@@ -36,8 +37,10 @@ mod problems;
 mod quotas;
 mod reconcile;
 mod records;
+mod reload;
 #[cfg(test)]
 mod simulation;
+mod stop_steps;
 mod superseded;
 mod tasks;
 mod telemetry;
@@ -59,4 +62,5 @@ pub use helixflow_raft::{self as raft, OfflineDataDir};
 pub use helixflow_records::RecordsConfig;
 pub use notifications::{NotificationsConfig, WebhookTransport};
 pub use ports::Addresses;
+pub use reload::{OwnCommand, ReloadError, can_reload, request_reload};
 pub use superseded::Superseded;

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt;
+use futures::future::BoxFuture;
 use helixflow_env::consul::{self, ServiceInstance};
 use helixflow_env::exposition::Exposition;
 use helixflow_env::net::{Listener, Tls, grpc};
@@ -64,6 +65,7 @@ use crate::problems::{HealthMonitor, Problems};
 use crate::quotas::QuotaLedger;
 use crate::reconcile::{LastPlan, MAX_DEMAND_REPORTS, Reconciler};
 use crate::records::{Audited, Auditor};
+use crate::stop_steps::StopSteps;
 use crate::telemetry::MAX_REPORT_BYTES;
 use crate::threads::Threads;
 use crate::{batches, cluster, digests, http, models, quotas, records, telemetry};
@@ -78,9 +80,7 @@ pub(crate) struct Tasks {
     pub(crate) raft: Handle,
     /// Advice on timings that do not fit the network.
     pub(crate) advice: watch::Receiver<Option<Advice>>,
-    pub(crate) stop: CancellationToken,
-    /// Cancelled after `stop`, once the last request has ended. Until then nodes report, and the routing table follows.
-    pub(crate) drained: CancellationToken,
+    pub(crate) steps: StopSteps,
     pub(crate) running: JoinSet<Result<(), CoordinatorError>>,
     pub(crate) recorder: Recorder,
     pub(crate) receivers: Arc<Receivers>,
@@ -99,9 +99,11 @@ impl Tasks {
             .add_routes(routes)
             .serve_with_incoming(grpc::incoming(port));
 
-        let stop = self.stop.clone();
+        let stop = self.steps.stop.clone();
         let raft = self.raft.clone();
+        let closed = self.steps.raft_closed.clone().drop_guard();
         let serve = async move {
+            let _closed = closed;
             tokio::select! {
                 ended = server => return ended.map_err(|source| server_error("Raft port's", source)),
                 () = stop.cancelled() => {}
@@ -120,15 +122,21 @@ impl Tasks {
         text: Exposition,
     ) {
         let raft = self.raft.clone();
-        let stop = self.stop.clone();
+        let stop = self.steps.stop.clone();
         let state = HttpState { raft, metrics, gauges, exposition: text, stop };
-        let serve = http::serve(port, state, self.drained.clone());
+        let serve = http::serve(port, state, self.steps.released.clone());
         self.running.spawn(async move { serve.await.map_err(|source| server_error("HTTP", source)) });
     }
 
     pub(crate) fn keep_records(&mut self, threads: &Threads) {
         self.recording.spawn_on(self.recorder.clone().write(), threads.record_writer.handle());
-        self.recording.spawn_on(Box::pin(self.recorder.clone().maintain()), threads.records.handle());
+        self.work_on_records(Box::pin(self.recorder.clone().maintain()), threads);
+    }
+
+    /// Runs a task that reads or deletes record files, for as long as they belong to this process.
+    fn work_on_records(&mut self, work: BoxFuture<'static, ()>, threads: &Threads) {
+        let work = self.steps.released.clone().run_until_cancelled_owned(work);
+        self.recording.spawn_on(work.map(drop), threads.records.handle());
     }
 
     /// Opens the stores that the configuration names, and starts what looks after them.
@@ -147,7 +155,7 @@ impl Tasks {
         let local_backups = LocalBackups::new(env.clone(), &config.data_dir, raft.state());
         if config.local_backups {
             let work = Arc::clone(&local_backups).run(self.health.local_backup_error.clone());
-            let work = self.stop.clone().run_until_cancelled_owned(work);
+            let work = self.steps.stop.clone().run_until_cancelled_owned(work);
             self.running.spawn_on(work.map(|_| Ok(())), threads.disk.handle());
         }
 
@@ -201,7 +209,7 @@ impl Tasks {
             advice,
         };
 
-        let stop = self.stop.clone();
+        let stop = self.steps.stop.clone();
         self.running.spawn(async move { stop.run_until_cancelled(monitor.watch()).await.unwrap_or(Ok(())) });
     }
 
@@ -220,7 +228,7 @@ impl Tasks {
         };
 
         let env = self.env.clone();
-        let stop = self.stop.clone().cancelled_owned();
+        let stop = self.steps.stop.clone().cancelled_owned();
         self.running.spawn(async move {
             Box::pin(consul::keep_registered(env, agent, instance, watch::channel(false).1, stop)).await;
             Ok(())
@@ -254,7 +262,7 @@ impl Tasks {
             issuer: self.issuer(),
             raft: self.raft.clone(),
             updates: trust,
-            stop: self.stop.clone(),
+            stop: self.steps.stop.clone(),
             enrollment,
             binary: OwnBinary::default(),
             address: addresses.grpc.clone(),
@@ -308,7 +316,7 @@ impl Tasks {
     ) -> Result<(Gauges, ActiveRequests), CoordinatorError> {
         let telemetry = Telemetry::default();
         let runtimes = &threads.gateways;
-        self.run_until(self.drained.clone(), telemetry.clone().publish());
+        self.run_until(self.steps.drained.clone(), telemetry.clone().publish());
         self.run_until_stopped(telemetry::forget_removed(telemetry.clone(), self.raft.state()));
 
         let random = Arc::clone(&self.env.random);
@@ -437,7 +445,7 @@ impl Tasks {
             history: Arc::default(),
             address: address.to_owned(),
             api_port: api.map(|port| port.local_addr().port()),
-            stop: self.stop.clone(),
+            stop: self.steps.stop.clone(),
         };
 
         if api.is_some() {
@@ -450,13 +458,22 @@ impl Tasks {
     /// Starts the gateway's tasks besides its ports.
     fn run_gateway(&mut self, gateway: Gateway, runtimes: &[DedicatedRuntime]) {
         if let Some(last) = runtimes.last() {
-            self.running.spawn_on(gateway.run_batches(runtimes.len() - 1).map(Ok), last.handle());
-            self.running.spawn_on(gateway.run_handovers(runtimes.len() - 1).map(Ok), last.handle());
+            let thread = runtimes.len() - 1;
             let raft = self.raft.clone();
             let is_leader = Box::new(move || raft.status().role == helixflow_raft::RaftRole::Leader);
-            self.running.spawn_on(gateway.run_checks(runtimes.len() - 1, is_leader).map(Ok), last.handle());
+
+            // In a reload, the gateway closes only after the new process has begun this work.
+            for work in [
+                gateway.run_batches(thread),
+                gateway.run_handovers(thread),
+                gateway.run_checks(thread, is_leader),
+            ] {
+                let work = self.steps.stop.clone().run_until_cancelled_owned(work);
+                self.running.spawn_on(work.map(|_| Ok(())), last.handle());
+            }
         }
-        self.run_until(self.drained.clone(), gateway.keep_current());
+
+        self.run_until(self.steps.drained.clone(), gateway.keep_current());
     }
 
     /// Starts the digests between regions. Returns the heartbeats of this region's coordinators, and whether this one is the
@@ -491,12 +508,12 @@ impl Tasks {
         };
 
         // The last streams of a coordinator that stops may still need them.
-        self.run_until(self.drained.clone(), relay.run());
+        self.run_until(self.steps.drained.clone(), relay.run());
     }
 
     /// Runs a task until the process stops.
     fn run_until_stopped(&mut self, work: impl Future<Output = ()> + Send + 'static) {
-        self.run_until(self.stop.clone(), work);
+        self.run_until(self.steps.stop.clone(), work);
     }
 
     fn run_until(&mut self, end: CancellationToken, work: impl Future<Output = ()> + Send + 'static) {
@@ -510,7 +527,7 @@ impl Tasks {
         let Some(redis) = self.config.redis.clone() else { return Ok(None) };
         let (counters, work) =
             RedisCounters::new(redis, Arc::clone(&self.env.disk), self.env.random.as_ref())?;
-        let stop = self.stop.clone();
+        let stop = self.steps.stop.clone();
         let drain_timeout = self.config.drain_timeout();
 
         // The last requests still have to give back their places.
@@ -558,7 +575,7 @@ impl Tasks {
             drain_timeout: self.config.drain_timeout(),
             openai_error_codes: self.config.openai_error_codes,
             images: self.config.images.clone().unwrap_or_default(),
-            stop: self.stop.clone(),
+            stop: self.steps.closing.clone(),
         })
     }
 
@@ -570,8 +587,12 @@ impl Tasks {
         ledger: Arc<QuotaLedger>,
     ) -> Routes {
         let network = Arc::clone(&self.env.network);
-        let reports =
-            telemetry::Service::new(telemetry.clone(), network, self.raft.state(), self.drained.clone());
+        let reports = telemetry::Service::new(
+            telemetry.clone(),
+            network,
+            self.raft.state(),
+            self.steps.released.clone(),
+        );
         let reports = TelemetryServiceServer::new(reports).max_decoding_message_size(MAX_REPORT_BYTES);
         let region = self.config.region.clone();
         let digests = digests::Service::new(region, telemetry.clone(), liveness, self.raft.state());
@@ -604,7 +625,7 @@ impl Tasks {
 
         if has_console {
             let sums = Arc::clone(&stores.usage).keep_current(records.clone(), self.raft.state());
-            self.recording.spawn_on(Box::pin(sums), threads.records.handle());
+            self.work_on_records(Box::pin(sums), threads);
         }
 
         let compliance = compliance::Service::new(stores, threads.records.handle().clone());
@@ -628,7 +649,7 @@ impl Tasks {
             telemetry.clone(),
             leader_plan.clone(),
             problems,
-            self.stop.clone(),
+            self.steps.stop.clone(),
         );
 
         let deployments = cluster::Deployments {
@@ -666,7 +687,8 @@ impl Tasks {
             configuration: self.config.masked_text.clone(),
         };
 
-        let logs = LogRelay::new(self.raft.state(), Arc::clone(&self.env.network), hello, self.stop.clone());
+        let logs =
+            LogRelay::new(self.raft.state(), Arc::clone(&self.env.network), hello, self.steps.stop.clone());
         operations::Service {
             raft: self.raft.clone(),
             routing,

@@ -7,7 +7,7 @@
         verify-records verify-answer-cache verify-idle verify-vllm verify-page verify-clients verify-sdk chaos verify-chaos \
         verify-nftables verify-cluster-simulation verify-transformers verify-upgrade verify-studies verify-aiperf verify-usage \
         verify-systemd verify-kubernetes verify-failover verify-request-memory verify-deployments verify-containers fuzz \
-        verify-load-balancer verify-measurements verify-notifications verify-real-size verify-faults verify-features verify-sglang verify-model-test verify-vllm-versions product-tools
+        verify-load-balancer verify-reload verify-measurements verify-notifications verify-real-size verify-faults verify-features verify-sglang verify-model-test verify-vllm-versions product-tools
 
 # The tests of `product` start the binary, the NVML stub, the default model and stand-ins in Python, none of which cargo provides.
 product-tools: build model $(VENV)/installed $(BIN)/kill
@@ -104,6 +104,9 @@ verify-notifications: ## Simulate 24 outages, which must be notified, and ten ho
 verify-real-size: export HELIXFLOW_FULL_COUNTS := 1
 verify-real-size: ## Simulate 100 hours of faults on each of three small clusters whose engines start in 10 to 30 minutes
 	cargo test --profile simulation --locked --package helixflow-chaos --features simulation --lib simulation::real_size:: -- --include-ignored --nocapture --test-threads=1
+
+verify-reload: product-tools ## Replace every process of one machine and of three under a steady client, and print its longest wait
+	$(PRODUCT_TESTS) -- coordinators_are_reloaded::an_upgrade --include-ignored --nocapture --test-threads 1
 
 verify-faults: product-tools ## Run further variants of the faults of `make test`: partitions, kills and rollouts, with adapters and prefill replicas
 	$(PRODUCT_TESTS) -- --ignored --test-threads 2 a_cut_off_coordinator_serves_current_replicas:: adapters_are_served_as_models:: \
@@ -310,7 +313,7 @@ verify-artifacts: model $(BIN)/actionlint ## As root, lint the workflows, build 
 
 # Debian 12 has systemd 252, and Debian 11 has 247. Ubuntu 22.04 is between them.
 SUITES := bookworm bullseye
-verify-systemd: ## As root, boot the package in QEMU; kill and hang its services, and reboot. Needs debootstrap and qemu-system-x86
+verify-systemd: ## As root, boot the package in QEMU; restart, upgrade, kill and hang its services, and reboot. Needs debootstrap and qemu-system-x86
 	$(MAKE) --no-print-directory deb PROFILE=dev
 	printf '%s\n' $(SUITES) | xargs -P 2 -n 1 tests/scripts/verify_systemd.sh $(CARGO_TARGET_DIR)/helixflow.deb $(CARGO_TARGET_DIR)/systemd
 

@@ -24,14 +24,25 @@ create_root() {
     inside apt-get update
     inside apt-get install -y --no-install-recommends libc6 libgcc-s1
   fi
+  inside apt-get install -y --no-install-recommends python3
   inside apt-get clean
-  touch "$folder/complete"
+  touch "$folder/has-python"
+}
+
+# An upgrade restarts only a process whose binary differs from the new one.
+write_next_package() {
+  rm -rf "$folder/next"
+  dpkg-deb --raw-extract "$package" "$folder/next"
+  echo next >>"$folder/next/usr/bin/helixflow"
+  dpkg-deb -Znone --build "$folder/next" "$root/srv/next.deb" >/dev/null
+  rm -r "$folder/next"
 }
 
 mkdir -p "$folder"
-[ -e "$folder/complete" ] || create_root >"$folder/create.log" 2>&1 || { tail "$folder/create.log"; exit 1; }
+[ -e "$folder/has-python" ] || create_root >"$folder/create.log" 2>&1 || { tail "$folder/create.log"; exit 1; }
 cp "$package" "$root/srv/helixflow.deb"
-cp "$scripts/systemd_guest.sh" "$root/srv"
+write_next_package
+cp "$scripts"/{systemd_guest.sh,stand_in_engine.py,stand_in_cache.py} "$root/srv"
 PYTHONPATH=$scripts/../deployment python3 -B -c \
   'import pathlib, sys, tiny_model; tiny_model.write_tiny_model(pathlib.Path(sys.argv[1]))' "$root/srv/tiny.gguf"
 echo host-1 >"$root/etc/hostname"
@@ -50,7 +61,7 @@ ln -sf ../verify.service "$root/etc/systemd/system/multi-user.target.wants"
 rm -f "$folder/disk"
 mke2fs -q -t ext4 -d "$root" "$folder/disk" 4G
 # Emulation needs no access to the host's hypervisor. The first serial port has the console, the second the results.
-timeout 1500 qemu-system-x86_64 -accel tcg -cpu max -smp 2 -m 2G -nic none -display none -monitor none \
+timeout 2400 qemu-system-x86_64 -accel tcg -cpu max -smp 2 -m 2G -nic none -display none -monitor none \
   -kernel "$root/vmlinuz" -initrd "$root/initrd.img" -append "root=/dev/vda rw console=ttyS0 quiet" \
   -drive "file=$folder/disk,format=raw,if=virtio" -serial "file:$folder/console.log" -serial stdio </dev/null |
   tee "$folder/results.log" | sed -u "s/^/$suite: /"

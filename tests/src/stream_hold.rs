@@ -81,6 +81,14 @@ impl<'a> HeldStreams<'a> {
         Ok(())
     }
 
+    /// Returns the folder of a hold that outlasts this handle. Removing it ends the hold.
+    #[must_use]
+    pub fn keep(mut self) -> PathBuf {
+        let folder = self.folder.clone();
+        self.folder.set_extension("kept");
+        folder
+    }
+
     /// Lets the streams go on.
     pub fn release(&self) {
         // Unlike the removal of the files one by one, this cannot leave the marker of a stream that begins meanwhile.

@@ -84,6 +84,7 @@ impl SimulatedCluster {
             inbox: Arc::default(),
             engines: Vec::new().into(),
             served: Vec::new().into(),
+            engine_starts: Default::default(),
             gpu_conflicts: Vec::new().into(),
             handovers: HandoverLog::default().into(),
             replacement: ().into(),

@@ -47,16 +47,16 @@ pub(super) fn inventory(memory: Bytes) -> Result<NodeInventory, InvalidName> {
     })
 }
 
-/// The engines of one node process. They end with it.
+/// The use of one machine's GPUs.
 #[derive(Default)]
-pub(super) struct Engines {
+pub(super) struct GpuTable {
     leases: GpuLeases,
     /// The GPUs that engines use. It is kept apart from the leases, which it checks.
     in_use: Arc<Mutex<BTreeSet<GpuId>>>,
 }
 
-/// An engine that runs. Dropping it tells it to stop.
-pub(super) struct Engine {
+/// The GPUs of an engine. Dropping this tells the engine to stop.
+pub(super) struct UsedGpus {
     gpus: Vec<GpuId>,
     in_use: Arc<Mutex<BTreeSet<GpuId>>>,
     lease: Option<GpuLease>,
@@ -64,14 +64,14 @@ pub(super) struct Engine {
     pub(super) has_conflict: bool,
 }
 
-impl Engines {
-    /// Starts an engine on a shard's GPUs. Without `takes_lease`, it does not wait for them.
-    pub(super) async fn start(
+impl GpuTable {
+    /// Takes a shard's GPUs for an engine. Without `takes_lease`, it does not wait for them.
+    pub(super) async fn take(
         &self,
         shard: &ShardAssignment,
         takes_lease: bool,
         notes: &ShardStatusText,
-    ) -> Result<Engine, ShardError> {
+    ) -> Result<UsedGpus, ShardError> {
         let lease = if takes_lease {
             Some(self.leases.acquire(&shard.gpus, shard.gpu_share, notes).await?)
         } else {
@@ -81,11 +81,11 @@ impl Engines {
         let mut in_use = self.in_use.lock();
         let has_conflict = shard.gpus.iter().any(|gpu| in_use.contains(gpu));
         in_use.extend(shard.gpus.iter().cloned());
-        Ok(Engine { gpus: shard.gpus.clone(), in_use: Arc::clone(&self.in_use), lease, has_conflict })
+        Ok(UsedGpus { gpus: shard.gpus.clone(), in_use: Arc::clone(&self.in_use), lease, has_conflict })
     }
 }
 
-impl Drop for Engine {
+impl Drop for UsedGpus {
     fn drop(&mut self) {
         let gpus = std::mem::take(&mut self.gpus);
         let in_use = Arc::clone(&self.in_use);

@@ -23,6 +23,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::crash::CrashGuard;
+use super::engine::MachineEngines;
 use super::handovers::HandoverLog;
 use super::health::EngineRecord;
 use super::states::StateChecker;
@@ -54,6 +55,7 @@ pub(super) struct World {
     pub(super) inbox: Arc<Inbox>,
     /// Every engine that has become ready.
     pub(super) engines: Mutex<Vec<EngineRecord>>,
+    pub(super) engine_starts: AtomicUsize,
     /// When each replica took a request.
     pub(super) served: Mutex<Vec<(Instant, Fence)>>,
     /// The replicas whose engines started on a GPU that was in use.
@@ -70,6 +72,7 @@ pub(super) struct Machine {
     pub(super) world: Arc<World>,
     /// The number of its coordinator or node, and the disk that belongs to it.
     pub(super) installation: Mutex<(u64, MemoryDisk)>,
+    pub(super) engines: Mutex<Arc<MachineEngines>>,
     pub(super) faults: watch::Sender<InjectedFaults>,
     pub(super) has_power: watch::Sender<bool>,
     pub(super) kill: Notify,
@@ -82,6 +85,7 @@ impl Machine {
             member,
             world: Arc::clone(world),
             installation: Mutex::new((number, MemoryDisk::default())),
+            engines: Mutex::default(),
             faults: watch::Sender::default(),
             has_power: watch::Sender::new(true),
             kill: Notify::new(),
@@ -98,6 +102,12 @@ impl Machine {
                 return;
             }
             sleep(PAUSE).await;
+
+            // The machine may have been turned off between two processes.
+            if !*self.has_power.borrow() {
+                *self.engines.lock() = Arc::default();
+            }
+
             self.world.restarts.fetch_add(1, Relaxed);
         }
     }
@@ -127,6 +137,12 @@ impl Machine {
         drop(alive);
         if !*self.has_power.borrow() {
             disk.crash(self.world.env.random.as_ref());
+        }
+
+        if *self.has_power.borrow() && self.world.bug != Some(PlantedBug::RestartKillsEngines) {
+            self.engines.lock().orphan();
+        } else {
+            *self.engines.lock() = Arc::default();
         }
 
         stop.cancel();

@@ -19,28 +19,22 @@ pub(super) struct SimulatedMember {
 }
 
 impl SimulatedMember {
-    /// Waits for the other members, and loads with them. `streams` has a receiver for each request. Returns `None` at once for another shard.
-    pub(super) async fn start(
+    /// Waits for the other members of a shard's group. Returns `None` at once for a shard without one.
+    pub(super) async fn assemble(
         links: &GroupLinks,
         shard: &ShardAssignment,
-        load_time: Duration,
-        streams: watch::Sender<()>,
         notes: &ShardStatusText,
-    ) -> Result<Option<Self>, ShardError> {
+    ) -> Result<Option<Arc<GroupLink>>, ShardError> {
         let Some(group) = &shard.group else { return Ok(None) };
-        let link = Arc::new(
-            links
-                .assemble(
-                    shard.fence,
-                    group,
-                    MemberOffer { host: Ipv4Addr::LOCALHOST.into(), sequences: 1, sleeper: None },
-                    notes,
-                )
-                .await?,
-        );
-        link.record(EngineActivity::default());
-        sleep(load_time).await;
+        let offer = MemberOffer { host: Ipv4Addr::LOCALHOST.into(), sequences: 1, sleeper: None };
 
+        let link = links.assemble(shard.fence, group, offer, notes).await?;
+        link.record(EngineActivity::default());
+        Ok(Some(Arc::new(link)))
+    }
+
+    /// Waits until the group of a loaded engine serves. `streams` has a receiver for each request.
+    pub(super) async fn serve(link: Arc<GroupLink>, streams: watch::Sender<()>) -> Result<Self, ShardError> {
         let own = Arc::clone(&link);
         let serve = async move {
             loop {
@@ -48,8 +42,8 @@ impl SimulatedMember {
                 sleep(REPORT_INTERVAL).await;
             }
         };
-        let head = (group.rank == 0).then(|| AbortOnDropHandle::new(tokio::spawn(serve)));
+        let head = (link.index() == 0).then(|| AbortOnDropHandle::new(tokio::spawn(serve)));
         link.wait_until_serving().await?;
-        Ok(Some(Self { link, _head: head }))
+        Ok(Self { link, _head: head })
     }
 }

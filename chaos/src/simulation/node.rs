@@ -1,14 +1,16 @@
 //! A simulated node: the product's actors, ledger and fencing around an engine whose tokens are a hash of the seed and the token before.
 
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use futures::stream::{self, BoxStream, StreamExt};
 use helixflow_actors::{
-    EngineStop, GpuWatch, GroupGrpcService, GroupLink, GroupLinks, NodeActors, NodeIdentity, NodePlan,
-    RunningShard, ShardError, ShardHost, ShardStatusText, ShardTable, find_generating_shard, update_handover,
+    EngineStop, GpuWatch, GroupGrpcService, GroupLink, GroupLinks, GroupSession, NodeActors, NodeIdentity,
+    NodePlan, RunningShard, ShardError, ShardHost, ShardStatusText, ShardTable, StandbyLink, SurvivingEngine,
+    find_generating_shard, update_handover,
 };
-use helixflow_control::{DesiredShard, PrefixLog};
+use helixflow_control::DesiredShard;
 use helixflow_env::net::grpc;
 use helixflow_env::{Env, Randomness, SeededRandom};
 use helixflow_model::{
@@ -29,13 +31,14 @@ use helixflow_proto::v1::{
 };
 use parking_lot::Mutex;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::{Request, Response, Status};
 
 use super::PlantedBug;
-use super::gpus::{self, Engine, Engines};
+use super::engine::{MachineEngines, RunningEngine, SimulatedEngine};
+use super::gpus;
 use super::handovers::DRAIN_TIMEOUT;
 use super::health::EngineHealth;
 use super::machine::{CLUSTER, Machine, ProcessError, World};
@@ -71,12 +74,16 @@ pub(super) async fn run(
 
     let links = GroupLinks::new(env.clone(), cluster.clone(), identity.region.clone());
     let coordinators = machine.world.endpoints.clone();
+    let engines = Arc::clone(&machine.engines.lock());
     let host = Arc::new(Host {
         world: Arc::clone(&machine.world),
         number,
-        engines: Engines::default(),
+        survivors: Mutex::new(engines.take_over(&links)),
+        engines: Arc::clone(&engines),
         links: links.clone(),
+        standby: StandbyLink::default(),
     });
+    let cleaner = Arc::clone(&host);
 
     let drain_timeout = DRAIN_TIMEOUT * (1 + u32::from(bug == Some(PlantedBug::LongHandover)));
     let region = identity.region.clone();
@@ -99,6 +106,7 @@ pub(super) async fn run(
         region,
     });
 
+    let _survivors = AbortOnDropHandle::new(tokio::spawn(cleaner.stop_unassigned_survivors()));
     let _drains = AbortOnDropHandle::new(tokio::spawn(time_drains(actors.shards())));
     let groups = GroupServiceServer::new(GroupGrpcService { links, shards: actors.shards() });
     let server = grpc::server()
@@ -110,7 +118,12 @@ pub(super) async fn run(
 
     stop.run_until_cancelled(actors.wait_until_ended()).await;
     actors.shut_down();
-    actors.wait_until_ended().await;
+
+    // A killed process winds down unseen, and must not delay its successor.
+    if !engines.has_orphans() {
+        actors.wait_until_ended().await;
+    }
+
     Ok(())
 }
 
@@ -126,11 +139,62 @@ async fn time_drains(mut shards: watch::Receiver<ShardTable<Shard>>) {
 struct Host {
     world: Arc<World>,
     number: u64,
-    engines: Engines,
+    engines: Arc<MachineEngines>,
+    survivors: Mutex<Vec<RunningEngine>>,
     links: GroupLinks,
+    standby: StandbyLink,
 }
 
 impl Host {
+    async fn stop_unassigned_survivors(self: Arc<Self>) {
+        let mut orders = self.standby.orders.subscribe();
+        orders.mark_changed();
+
+        while orders.changed().await.is_ok() {
+            let assigned = &orders.borrow_and_update().assigned;
+            self.survivors
+                .lock()
+                .retain(|survivor| assigned.iter().any(|shard| survivor.runs(&shard.replica)));
+        }
+    }
+
+    /// Starts an engine once its GPUs are free and its group has assembled.
+    async fn start_engine(
+        &self,
+        shard: &ShardAssignment,
+        notes: &ShardStatusText,
+    ) -> Result<RunningEngine, ShardError> {
+        let takes_lease = self.world.bug != Some(PlantedBug::NoGpuLease);
+        let gpus = self.engines.gpus.take(shard, takes_lease, notes).await?;
+        if gpus.has_conflict {
+            self.world.gpu_conflicts.lock().push(shard.fence);
+        }
+
+        // No two starts take the same time.
+        let percent = 90 + self.world.env.random.next_u64() % 21;
+        let load_time = *self.world.load_time.lock() * percent as u32 / 100;
+
+        let link = SimulatedMember::assemble(&self.links, shard, notes).await?;
+        let session = link.as_ref().map(|link| GroupSession {
+            attempt: link.attempt().unwrap_or_default(),
+            rendezvous: link.rendezvous().clone(),
+            has_served: false,
+            is_asleep: false,
+        });
+
+        self.world.engine_starts.fetch_add(1, Relaxed);
+        let engine = self.engines.add(SimulatedEngine {
+            shard: shard.clone(),
+            _gpus: gpus,
+            started: Instant::now(),
+            load_time,
+            session,
+            health: OnceLock::new(),
+            prefixes: Mutex::default(),
+        });
+        Ok(RunningEngine { engine, link })
+    }
+
     /// Returns the model whose weights an engine gets.
     fn loaded_model(&self, desired: &DesiredShard) -> ModelId {
         let engines = self.world.engines.lock();
@@ -156,49 +220,57 @@ impl ShardHost for Host {
         _: &GpuWatch,
         notes: &ShardStatusText,
     ) -> Result<Shard, ShardError> {
-        let takes_lease = self.world.bug != Some(PlantedBug::NoGpuLease);
-        let engine = self.engines.start(&desired.replica, takes_lease, notes).await?;
-        if engine.has_conflict {
-            self.world.gpu_conflicts.lock().push(desired.fence());
-        }
-
-        // No two starts take the same time.
-        let percent = 90 + self.world.env.random.next_u64() % 21;
-        let load_time = *self.world.load_time.lock() * percent as u32 / 100;
+        let shard = &desired.replica;
+        let survivor = self.survivors.lock().extract_if(.., |survivor| survivor.runs(shard)).next();
+        let RunningEngine { engine, link } = match survivor {
+            Some(survivor) => survivor,
+            None => self.start_engine(shard, notes).await?,
+        };
+        sleep_until(engine.loaded_at()).await;
 
         let streams = watch::Sender::new(());
-        let member =
-            SimulatedMember::start(&self.links, &desired.replica, load_time, streams.clone(), notes).await?;
-        if member.is_none() {
-            sleep(load_time).await;
-        }
+        let member = match link {
+            Some(link) => Some(SimulatedMember::serve(link, streams.clone()).await?),
+            None => None,
+        };
 
+        let assignment = ShardAssignment { model: self.loaded_model(desired), ..shard.clone() };
+        let health =
+            engine.health.get_or_init(|| Arc::new(EngineHealth::new(&self.world, self.number, shard)));
         Ok(Shard {
-            assignment: ShardAssignment { model: self.loaded_model(desired), ..desired.replica.clone() },
-            _engine: engine,
-            health: EngineHealth::new(&self.world, self.number, &desired.replica),
+            assignment,
+            health: Arc::clone(health),
+            engine,
             streams,
             member,
             requests: watch::Sender::new(()),
             world: Arc::clone(&self.world),
-            prefixes: Mutex::default(),
-            started: Instant::now(),
             draining_since: OnceLock::new(),
         })
+    }
+
+    fn standby(&self) -> StandbyLink {
+        self.standby.clone()
+    }
+
+    fn survivor(&self, desired: &DesiredShard) -> Option<SurvivingEngine> {
+        self.survivors
+            .lock()
+            .iter()
+            .find(|survivor| survivor.runs(&desired.replica))
+            .map(RunningEngine::progress)
     }
 }
 
 struct Shard {
     assignment: ShardAssignment,
-    _engine: Engine,
-    health: EngineHealth,
+    engine: Arc<SimulatedEngine>,
+    health: Arc<EngineHealth>,
     member: Option<SimulatedMember>,
     /// Each stream holds a receiver.
     streams: watch::Sender<()>,
     requests: watch::Sender<()>,
     world: Arc<World>,
-    prefixes: Mutex<PrefixLog>,
-    started: Instant,
     draining_since: OnceLock<Instant>,
 }
 
@@ -220,9 +292,9 @@ impl RunningShard for Shard {
     }
 
     fn cache(&self) -> CacheReport {
-        let age = self.started.elapsed();
+        let age = self.engine.loaded_at().elapsed();
         let losses = CacheLosses { age: Some(age), has_events: true, ..CacheLosses::default() };
-        CacheReport { can_warm_up: true, ..self.prefixes.lock().report(losses, age) }
+        CacheReport { can_warm_up: true, ..self.engine.prefixes.lock().report(losses, age) }
     }
 
     fn group(&self) -> Option<Arc<GroupLink>> {
@@ -252,9 +324,9 @@ impl RunningShard for Shard {
 impl Shard {
     fn cache_prompt(&self, request: &ShardGenerateRequest) {
         let prefixes: Vec<PromptPrefix> = request.prefixes.iter().copied().map(Into::into).collect();
-        let mut log = self.prefixes.lock();
+        let mut log = self.engine.prefixes.lock();
         log.begin(&prefixes);
-        log.end(&prefixes, self.started.elapsed());
+        log.end(&prefixes, self.engine.loaded_at().elapsed());
     }
 
     async fn warm_up(self: Arc<Self>, request: ShardGenerateRequest) -> Result<GenerateResponse, Status> {

@@ -7,7 +7,7 @@ use std::process::ExitCode;
 use anyhow::{Context, bail};
 use clap::ValueHint;
 use helixflow_chaos::injection::{FAULT_FILE, follow_file};
-use helixflow_coordinator::CoordinatorConfig;
+use helixflow_coordinator::{CoordinatorConfig, OwnCommand};
 use helixflow_env::Env;
 use helixflow_env::config::expand_path;
 use helixflow_env::runtime::DedicatedRuntime;
@@ -15,7 +15,7 @@ use helixflow_env::secrets::masked_config;
 use helixflow_node::NodeConfig;
 use helixflow_node::device::DriverProgram;
 use metrics_exporter_prometheus::PrometheusHandle;
-use rustix::process::{Pid, Signal, getppid, set_parent_process_death_signal};
+use rustix::process::{Pid, Signal, getpid, getppid, set_parent_process_death_signal};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
@@ -65,6 +65,14 @@ impl DaemonArgs {
 }
 
 pub(crate) fn coordinator(args: &DaemonArgs, verbose: u8) -> anyhow::Result<ExitCode> {
+    let command = OwnCommand::of_this_process().context("finding the path of this program")?;
+    if command.detach_successor().context("starting the successor of a reload")? {
+        return Ok(ExitCode::SUCCESS);
+    }
+
+    // `helixflow up` and a container would take the end of the old process for that of the coordinator.
+    let command = Some(command).filter(|_| args.parent.is_none() && !getpid().is_init());
+
     exit_with_parent(args.parent)?;
     let (env, _faults) = args.env()?;
     let mut config = CoordinatorConfig::load(env.disk.as_ref(), &args.config).map_err(hide_keys)?;
@@ -81,7 +89,7 @@ pub(crate) fn coordinator(args: &DaemonArgs, verbose: u8) -> anyhow::Result<Exit
     };
 
     run_daemon(&service, verbose, Restart::LikeStop, |metrics, shutdown| {
-        helixflow_coordinator::run(config, env, metrics, shutdown)
+        helixflow_coordinator::run(config, env, metrics, command, shutdown)
     })
 }
 

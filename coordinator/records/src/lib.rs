@@ -38,6 +38,7 @@ use helixflow_env::Env;
 use helixflow_model::{CoordinatorId, Region, TenantId};
 use helixflow_proto::v1::{ReadRecordsRequest, RecordEntry, RecordKind};
 use parking_lot::RwLock;
+use tokio::sync::mpsc;
 
 pub use config::{DatabaseConfig, PostgresConfig, RecordsConfig, ReplicationSslMode};
 pub use erasure::anonymise;
@@ -52,6 +53,17 @@ const KINDS: [RecordKind; 2] = [RecordKind::Usage, RecordKind::Audit];
 const REFUSALS_DIVISOR: u64 = 8;
 /// No request runs for so long after its tenant was erased.
 const ERASURE_MEMORY_MS: i64 = 24 * 60 * 60 * 1000;
+/// The most entries that wait for another process: as many as wait for a disk.
+const MAX_FORWARDED: usize = 50_000;
+
+/// An entry for the process that has taken over the files.
+#[derive(Debug)]
+pub struct ForwardedEntry {
+    /// The entry.
+    pub entry: RecordEntry,
+    /// Whether it is for [`Recorder::append_refusal`].
+    pub is_refusal: bool,
+}
 
 /// Entries in the order in which they were written. An error says why some may be missing, and does not end the stream.
 pub type Entries = BoxStream<'static, Result<RecordEntry, String>>;
@@ -71,6 +83,8 @@ struct Logs {
     audit: LogPair,
     /// When tenants were erased: their requests that still ran are recorded without names.
     erased: RwLock<BTreeMap<String, i64>>,
+    /// Present while another process has the files.
+    successor: RwLock<Option<mpsc::Sender<ForwardedEntry>>>,
 }
 
 /// The logs of one kind.
@@ -109,7 +123,18 @@ impl Recorder {
         let [usage, audit] = KINDS.map(|kind| LogPair::new(&env, &folder, kind, max_bytes));
         let imports = folder.join("imported");
         let erased = RwLock::default();
-        Ok(Self(Arc::new(Logs { config, env, coordinator, region, imports, usage, audit, erased })))
+        let successor = RwLock::default();
+        Ok(Self(Arc::new(Logs {
+            config,
+            env,
+            coordinator,
+            region,
+            imports,
+            usage,
+            audit,
+            erased,
+            successor,
+        })))
     }
 
     /// Whether requests are recorded. Actions always are.
@@ -132,12 +157,25 @@ impl Recorder {
 
     /// Dates an entry and queues it for its file.
     pub fn append(&self, entry: &mut RecordEntry) -> Receipt {
-        self.0.append(&self.0.of(entry.kind()).accepted, entry)
+        self.0.append(entry, false)
     }
 
     /// The same for a request that no replica has accepted, or an action of somebody without the right to it.
     pub fn append_refusal(&self, entry: &mut RecordEntry) -> Receipt {
-        self.0.append(&self.0.of(entry.kind()).refused, entry)
+        self.0.append(entry, true)
+    }
+
+    /// Diverts all further entries to the returned queue, since another process takes over the files. That one moves them to the database
+    /// and erases tenants in them, and would miss the entries of a second writer.
+    pub fn begin_forwarding(&self) -> mpsc::Receiver<ForwardedEntry> {
+        let (sender, entries) = mpsc::channel(MAX_FORWARDED);
+        *self.0.successor.write() = Some(sender);
+        entries
+    }
+
+    /// Ends the queue of [`Self::begin_forwarding`].
+    pub fn end_forwarding(&self) {
+        *self.0.successor.write() = None;
     }
 
     /// Writes the queued entries for as long as it is polled. It blocks its thread.
@@ -249,12 +287,21 @@ impl Recorder {
 
 impl Logs {
     /// An erasure waits for this, so it finds the entry in the queue.
-    fn append(&self, log: &RecordLog, entry: &mut RecordEntry) -> Receipt {
+    fn append(&self, entry: &mut RecordEntry, is_refusal: bool) -> Receipt {
         let erased = self.erased.read();
         if erased.get(&entry.tenant).is_some_and(|at| entry.began_unix_ms <= *at) {
             erasure::anonymise(entry);
         }
-        log.append(entry)
+
+        // If the successor has ended or hangs, a file of this process is better than nothing.
+        if let Some(successor) = &*self.successor.read()
+            && successor.try_send(ForwardedEntry { entry: entry.clone(), is_refusal }).is_ok()
+        {
+            return Receipt::default();
+        }
+
+        let LogPair { accepted, refused } = self.of(entry.kind());
+        if is_refusal { refused.append(entry) } else { accepted.append(entry) }
     }
 
     /// Returns the imported logs of these kinds. They have no writer and no size limit.

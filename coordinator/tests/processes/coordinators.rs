@@ -37,7 +37,7 @@ async fn a_coordinator_of_its_own_process() {
     let env = Env::real();
     let config = CoordinatorConfig::load(env.disk.as_ref(), Path::new(&path)).expect("a configuration");
     let metrics = PrometheusBuilder::new().install_recorder().expect("the only recorder");
-    run(config, env, metrics, Box::pin(std::future::pending())).await.expect("an endless run");
+    run(config, env, metrics, None, Box::pin(std::future::pending())).await.expect("an endless run");
 }
 
 /// One coordinator's process.

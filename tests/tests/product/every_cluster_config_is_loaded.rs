@@ -141,7 +141,8 @@ fn unit(text: &str) -> Result<()> {
         .lines()
         .filter(|line| line.starts_with("Exec"))
         .filter(|line| {
-            !line.starts_with("ExecStartPre=+chown ") && !line.starts_with("ExecStartPre=+install ")
+            let as_root = ["ExecStartPre=+chown ", "ExecStartPre=+install ", "ExecReload=+install "];
+            !as_root.iter().any(|start| line.starts_with(start))
         })
         .filter_map(|line| line.split_once('='))
         .map(|(_, command)| command)

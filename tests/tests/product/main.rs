@@ -33,6 +33,7 @@ mod compliance_policies_fail_for_planted_causes;
 mod conversations_are_handed_over;
 mod conversations_stay_with_their_caches;
 mod coordinators_are_found_through_consul_and_dns;
+mod coordinators_are_reloaded;
 mod current_models_get_their_command_lines;
 mod databases_agree_on_records;
 mod deployments_are_applied_and_rolled_out;

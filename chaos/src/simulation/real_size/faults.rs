@@ -18,6 +18,10 @@ pub(super) enum Trouble {
     SwitchReboot,
     /// The node's process sends and receives nothing, while its engine runs on. Unlike those of a stopped process, its timers go on.
     FrozenNode(u64),
+    /// The node's process is killed, and is started again a second later.
+    RestartedNode(u64),
+    /// The same on all machines at once.
+    RestartedNodes,
     FrozenCoordinator(u64),
     CoordinatorOff(u64),
     PowerLoss(u64),
@@ -60,6 +64,8 @@ impl Episode {
         let mut troubles = vec![
             Trouble::FrozenNode(machine),
             Trouble::FrozenNode(machine),
+            Trouble::RestartedNode(machine),
+            Trouble::RestartedNodes,
             Trouble::FrozenCoordinator(machine),
             Trouble::CoordinatorOff(machine),
             Trouble::DroppedProbe(machine),
@@ -79,9 +85,11 @@ impl Episode {
         let trouble = troubles[pick(troubles.len())];
         let duration = match trouble {
             Trouble::FrozenEngine(_) => duration.min(STALL_LIMIT - Duration::from_secs(10)),
-            Trouble::DroppedProbe(_) | Trouble::HungEngine(_) | Trouble::CrashedEngine(_) => {
-                Duration::from_secs(1)
-            }
+            Trouble::DroppedProbe(_)
+            | Trouble::HungEngine(_)
+            | Trouble::CrashedEngine(_)
+            | Trouble::RestartedNode(_)
+            | Trouble::RestartedNodes => Duration::from_secs(1),
             _ => duration,
         };
 
@@ -94,6 +102,7 @@ impl Episode {
             Trouble::Cut(0) => Trouble::Cut(machine),
             Trouble::BrokenLink(0) => Trouble::BrokenLink(machine),
             Trouble::FrozenNode(0) => Trouble::FrozenNode(machine),
+            Trouble::RestartedNode(0) => Trouble::RestartedNode(machine),
             Trouble::DroppedProbe(0) => Trouble::DroppedProbe(machine),
             other => other,
         };
@@ -111,6 +120,15 @@ impl Trouble {
                 process == Process::Coordinator(machine)
             }
             Self::PowerLoss(machine) => process.machine() == machine,
+            _ => false,
+        }
+    }
+
+    /// Whether a process is killed, and returns by itself.
+    pub(super) fn restarts(self, process: Process) -> bool {
+        match (self, process) {
+            (Self::RestartedNode(machine), Process::Node(own)) => machine == own,
+            (Self::RestartedNodes, Process::Node(_)) => true,
             _ => false,
         }
     }

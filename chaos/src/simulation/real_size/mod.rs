@@ -79,6 +79,19 @@ fn a_group_outlasts_a_reboot_of_the_switch() {
 }
 
 #[test]
+fn restarted_nodes_start_no_engine_of_their_group() {
+    let episodes = [episode(Trouble::RestartedNode(0), 1), episode(Trouble::RestartedNodes, 1)];
+    assert_eq!(run(Layout::ThreeMachines, Models::Group, &episodes, None), [""; 0]);
+}
+
+#[test]
+fn an_engine_that_ends_with_its_node_is_found() {
+    let bug = PlantedBug::RestartKillsEngines;
+    let episode = episode(Trouble::RestartedNode(0), 1);
+    assert_is_found(bug, Layout::OneMachine, Models::Full, episode, "has cost 1 engine starts");
+}
+
+#[test]
 fn a_site_serves_without_its_only_coordinator() {
     let episodes = [episode(Trouble::CoordinatorOff(2), 30)];
     assert_eq!(run(Layout::TwoSites, Models::Full, &episodes, None), [""; 0]);

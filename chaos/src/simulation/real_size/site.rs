@@ -1,6 +1,7 @@
 //! Runs a simulated cluster through faults, while clients ask each gateway for each model.
 
 use std::collections::BTreeSet;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use helixflow_client::{Client, ClientOptions};
@@ -84,6 +85,10 @@ impl Site {
         engines.iter().filter(|engine| engine.stopped_at.is_none()).cloned().collect()
     }
 
+    fn engine_starts(&self) -> usize {
+        self.cluster.world().engine_starts.load(Relaxed)
+    }
+
     fn is_of_first_model(&self, engine: &EngineRecord) -> bool {
         engine.shard.model.as_str() == self.models[0].name
     }
@@ -106,6 +111,7 @@ impl Site {
         let began = Instant::now();
         let ends = began + episode.duration;
         let mut requests = JoinSet::new();
+        let starts_before = self.engine_starts();
 
         self.begin(episode.trouble, ends).await;
         self.send_until(began, ends, &mut requests).await;
@@ -125,6 +131,11 @@ impl Site {
             engines: self.engines_since(began),
         };
         self.violations.extend(aftermath.wrong_stops());
+
+        let starts = self.engine_starts() - starts_before;
+        if starts > 0 && matches!(episode.trouble, Trouble::RestartedNode(_) | Trouble::RestartedNodes) {
+            self.violations.push(format!("the restart of a node has cost {starts} engine starts"));
+        }
 
         for request in requests.iter().filter(|request| aftermath.had_to_succeed(request)) {
             self.checked_requests += 1;
@@ -158,6 +169,10 @@ impl Site {
             self.cluster.apply(std::slice::from_ref(&fault)).await.unwrap();
             self.cluster.trigger(&fault).await.unwrap();
         }
+
+        let ids = self.cluster.members().iter().map(|member| member.id.clone());
+        let targets = ids.filter(|id| trouble.restarts(Process::parse(id))).collect();
+        self.cluster.trigger(&ActiveFault { kind: FaultKind::Kill {}, targets }).await.unwrap();
 
         self.cluster.cut_links(|one, other| {
             one != other && trouble.separates(Process::parse(one), Process::parse(other))

@@ -5,14 +5,18 @@ mod changes;
 mod list;
 mod recover;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
+use anyhow::Context;
 use clap::ValueHint;
+use helixflow_coordinator::{CoordinatorConfig, request_reload};
+use helixflow_env::Env;
 use helixflow_env::config::expand_path;
 use helixflow_model::Region;
 
-use crate::context::endpoint::Target;
+use crate::context::endpoint::{Target, runtime};
+use crate::daemon::config_error::hide_keys;
 use crate::daemon::run::{self, DaemonArgs};
 use crate::output::terminal;
 
@@ -21,6 +25,15 @@ use crate::output::terminal;
 pub(crate) enum Command {
     /// Run a coordinator
     Run(DaemonArgs),
+    /// Replace the running coordinator with a new process, without refusing a connection
+    #[command(
+        after_help = "`systemctl reload helixflow-coordinator` runs this. The new process has the present binary and configuration, and the old\none finishes its streams. If the new one cannot start, the old one goes on serving."
+    )]
+    Reload {
+        /// Configuration of the coordinator
+        #[arg(long, value_name = "FILE.toml", value_hint = ValueHint::FilePath, value_parser = expand_path)]
+        config: PathBuf,
+    },
     /// List the members with their roles and replication lag
     List {
         /// Print JSON; its keys are stable
@@ -105,6 +118,7 @@ pub(crate) enum Command {
 pub(crate) fn run(command: Command, verbose: u8) -> anyhow::Result<ExitCode> {
     match command {
         Command::Run(args) => return run::coordinator(&args, verbose),
+        Command::Reload { config } => reload(&config)?,
         Command::List { json, target } => list::run(json, &target)?,
         Command::Add { raft, observer, target } => return add::run(raft, observer, &target),
         Command::Remove { id, target } => remove(id, &target)?,
@@ -119,6 +133,14 @@ pub(crate) fn run(command: Command, verbose: u8) -> anyhow::Result<ExitCode> {
     }
 
     Ok(ExitCode::SUCCESS)
+}
+
+fn reload(file: &Path) -> anyhow::Result<()> {
+    let config = CoordinatorConfig::load(Env::real().disk.as_ref(), file).map_err(hide_keys);
+    let config = config.context("the coordinator is not reloaded")?;
+
+    let pid = runtime()?.block_on(request_reload(&config.data_dir))?;
+    terminal::line(format_args!("{} is reloaded, and runs as process {pid}", config.id))
 }
 
 fn remove(id: u64, target: &Target) -> anyhow::Result<()> {

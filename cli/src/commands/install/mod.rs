@@ -1,7 +1,11 @@
-//! `helixflow install` and `helixflow uninstall`: manage the binary and the systemd units on this machine.
+//! `helixflow install` and `helixflow uninstall`: manage the binary and the systemd units on this machine, and upgrade the services that run.
+
+mod gate;
+mod upgrade;
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
+use std::time::Duration;
 
 use anyhow::{Context, bail};
 use clap::ValueHint;
@@ -9,6 +13,7 @@ use helixflow_env::Env;
 use helixflow_env::config::{decode, expand_path};
 
 use crate::output::terminal::{self, shell_word};
+use upgrade::Upgrade;
 
 /// Where the binary is installed.
 const BINARY: &str = "/usr/local/bin/helixflow";
@@ -26,11 +31,33 @@ pub(crate) enum Service {
     Node,
 }
 
-/// Options of `install` and `uninstall`.
+/// Options of `install`.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Args {
+pub(crate) struct InstallArgs {
+    /// Service to install; without it, the installed ones are upgraded
+    service: Option<Service>,
+    /// Upgrade a coordinator even while another one is down or catching up
+    #[arg(long)]
+    force: bool,
+    /// Seconds to wait until a restarted service has rejoined its cluster
+    #[arg(long, value_name = "SECONDS", default_value_t = 3600)]
+    timeout: u32,
+    #[command(flatten)]
+    system: System,
+}
+
+/// Options of `uninstall`.
+#[derive(Debug, clap::Args)]
+pub(crate) struct UninstallArgs {
     /// Service that runs on this machine
     service: Service,
+    #[command(flatten)]
+    system: System,
+}
+
+/// The system that is changed.
+#[derive(Debug, Default, clap::Args)]
+struct System {
     /// Print what would be done, and do nothing
     #[arg(long)]
     dry_run: bool,
@@ -40,6 +67,9 @@ pub(crate) struct Args {
 }
 
 impl Service {
+    /// In the order of an upgrade.
+    const ALL: [Self; 2] = [Self::Coordinator, Self::Node];
+
     pub(super) const fn name(self) -> &'static str {
         match self {
             Self::Coordinator => "coordinator",
@@ -62,17 +92,20 @@ impl Service {
     fn own_files(self) -> Vec<(String, &'static str)> {
         match self {
             Self::Coordinator => vec![
-                (self.unit(), include_str!("../../../cluster-configs/systemd/helixflow-coordinator.service")),
+                (
+                    self.unit(),
+                    include_str!("../../../../cluster-configs/systemd/helixflow-coordinator.service"),
+                ),
                 (
                     format!("{UNITS}/helixflow-coordinator.socket"),
-                    include_str!("../../../cluster-configs/systemd/helixflow-coordinator.socket"),
+                    include_str!("../../../../cluster-configs/systemd/helixflow-coordinator.socket"),
                 ),
             ],
             Self::Node => vec![
-                (self.unit(), include_str!("../../../cluster-configs/systemd/helixflow-node.service")),
+                (self.unit(), include_str!("../../../../cluster-configs/systemd/helixflow-node.service")),
                 (
                     format!("{UNITS}/helixflow-engines.service"),
-                    include_str!("../../../cluster-configs/systemd/helixflow-engines.service"),
+                    include_str!("../../../../cluster-configs/systemd/helixflow-engines.service"),
                 ),
             ],
         }
@@ -84,24 +117,24 @@ fn shared_files() -> Vec<(String, &'static str)> {
     vec![
         (
             format!("{UNITS}/helixflow.target"),
-            include_str!("../../../cluster-configs/systemd/helixflow.target"),
+            include_str!("../../../../cluster-configs/systemd/helixflow.target"),
         ),
         (
             "/etc/sysusers.d/helixflow.conf".to_owned(),
-            include_str!("../../../cluster-configs/systemd/sysusers.conf"),
+            include_str!("../../../../cluster-configs/systemd/sysusers.conf"),
         ),
         (
             "/etc/tmpfiles.d/helixflow.conf".to_owned(),
-            include_str!("../../../cluster-configs/systemd/tmpfiles.conf"),
+            include_str!("../../../../cluster-configs/systemd/tmpfiles.conf"),
         ),
         (
             "/etc/needrestart/conf.d/helixflow-services.conf".to_owned(),
-            include_str!("../../../cluster-configs/systemd/needrestart.conf"),
+            include_str!("../../../../cluster-configs/systemd/needrestart.conf"),
         ),
     ]
 }
 
-impl Args {
+impl System {
     /// Returns a path on the system that is changed.
     fn path(&self, path: &str) -> PathBuf {
         match &self.root {
@@ -126,19 +159,19 @@ impl Args {
         if status.success() { Ok(()) } else { bail!("`{command}` ended with {status}") }
     }
 
-    /// Returns the configuration of the service.
-    fn config(&self) -> PathBuf {
-        self.path(&format!("/etc/helixflow/{}.toml", self.service.name()))
+    /// Returns the configuration of a service.
+    fn config(&self, service: Service) -> PathBuf {
+        self.path(&format!("/etc/helixflow/{}.toml", service.name()))
     }
 
     /// Refuses a coordinator of an earlier release whose data is where the service must not write.
     fn check_data_dir(&self, env: &Env) -> anyhow::Result<()> {
-        let file = self.config();
+        let file = self.config(Service::Coordinator);
         let wanted = "/var/lib/helixflow/coordinator";
         let known = env.disk.read(&file).and_then(decode).ok();
         let known = known.and_then(|text| text.parse::<toml::Table>().ok()).unwrap_or_default();
         match known.get("data_dir").and_then(toml::Value::as_str) {
-            Some(dir) if self.service == Service::Coordinator && Path::new(dir) != Path::new(wanted) => {
+            Some(dir) if Path::new(dir) != Path::new(wanted) => {
                 bail!(
                     "{0} keeps its data in {dir}, and the service may write only to {wanted}: stop the coordinator, run `mv {1} {wanted}`, \
                  correct data_dir in {0}, and repeat this command",
@@ -164,21 +197,17 @@ impl Args {
 }
 
 impl Service {
-    const fn on_this_machine(self) -> Args {
-        Args { service: self, dry_run: false, root: None }
-    }
-
     /// Installs this program and the units, unless a package has: files in `/etc` would hide its upgrades.
     pub(super) fn install_unless_packaged(self, env: &Env) -> anyhow::Result<()> {
         if env.disk.exists(PACKAGED_UNIT.as_ref()) {
             return terminal::line(PACKAGED);
         }
-        install_files(&self.on_this_machine(), env, &program()?)
+        install_files(&System::default(), &[self], env, &program()?)
     }
 
     /// Starts the service, now and at every boot.
     pub(super) fn enable(self) -> anyhow::Result<()> {
-        self.on_this_machine().call("systemctl", &["enable", "--now", &format!("helixflow-{}", self.name())])
+        System::default().call("systemctl", &["enable", "--now", &format!("helixflow-{}", self.name())])
     }
 }
 
@@ -186,96 +215,117 @@ fn program() -> anyhow::Result<PathBuf> {
     std::env::current_exe().context("finding the path of this program")
 }
 
-pub(crate) fn install(args: &Args) -> anyhow::Result<ExitCode> {
+pub(crate) fn install(args: &InstallArgs) -> anyhow::Result<ExitCode> {
     let env = Env::real();
     let program = program()?;
+    let system = &args.system;
 
     // A package has put it elsewhere, with units of its own.
-    if program.starts_with("/usr/bin") && env.disk.exists(&args.path(PACKAGED_UNIT)) {
+    let is_packaged = program.starts_with("/usr/bin") && env.disk.exists(&system.path(PACKAGED_UNIT));
+
+    // The services share the binary, so both get their new units.
+    let is_wanted =
+        |service: &Service| args.service == Some(*service) || env.disk.exists(&system.path(&service.unit()));
+    let services: Vec<Service> = Service::ALL.into_iter().filter(is_wanted).collect();
+    if services.is_empty() && !is_packaged {
+        bail!("no service is installed: run `helixflow install coordinator` or `helixflow install node`");
+    }
+
+    let upgrade = Upgrade::plan(system, &env, &program);
+    if !args.force {
+        upgrade.check_other_coordinators()?;
+    }
+
+    if !is_packaged {
+        install_files(system, &services, &env, &program)?;
+    } else if upgrade.is_empty() {
         terminal::line(PACKAGED)?;
-    } else {
-        install_files(args, &env, &program)?;
     }
 
-    print_next_steps(args, &env)
+    upgrade.run(Duration::from_secs(args.timeout.into()))?;
+    if let Some(service) = args.service.filter(|service| !upgrade.was_running(*service)) {
+        print_next_steps(system, service, &env)?;
+    }
+
+    Ok(ExitCode::SUCCESS)
 }
 
-fn install_files(args: &Args, env: &Env, program: &Path) -> anyhow::Result<()> {
-    args.check_data_dir(env)?;
-    if program != args.path(BINARY) {
+fn install_files(system: &System, services: &[Service], env: &Env, program: &Path) -> anyhow::Result<()> {
+    if services.contains(&Service::Coordinator) {
+        system.check_data_dir(env)?;
+    }
+
+    if program != system.path(BINARY) {
         let bytes = env.disk.read(program).with_context(|| format!("reading {}", program.display()))?;
-        args.write(env, BINARY, &bytes, 0o755)?;
+        system.write(env, BINARY, &bytes, 0o755)?;
     }
 
-    for (path, text) in args.service.own_files().into_iter().chain(shared_files()) {
+    for (path, text) in services.iter().flat_map(|service| service.own_files()).chain(shared_files()) {
         let text = text.replace("=helixflow ", &format!("={BINARY} "));
-        args.write(env, &path, text.as_bytes(), 0o644)?;
+        system.write(env, &path, text.as_bytes(), 0o644)?;
     }
 
-    args.call("systemd-sysusers", &["/etc/sysusers.d/helixflow.conf"])?;
-    args.call("systemd-tmpfiles", &["--create", "/etc/tmpfiles.d/helixflow.conf"])?;
-    args.call("systemctl", &["daemon-reload"])
+    system.call("systemd-sysusers", &["/etc/sysusers.d/helixflow.conf"])?;
+    system.call("systemd-tmpfiles", &["--create", "/etc/tmpfiles.d/helixflow.conf"])?;
+    system.call("systemctl", &["daemon-reload"])
 }
 
-fn print_next_steps(args: &Args, env: &Env) -> anyhow::Result<ExitCode> {
-    let name = args.service.name();
-    if env.disk.exists(&args.config()) {
-        terminal::line(format_args!("\nNext:\n  systemctl restart helixflow-{name}"))?;
-        return Ok(ExitCode::SUCCESS);
+fn print_next_steps(system: &System, service: Service, env: &Env) -> anyhow::Result<()> {
+    let name = service.name();
+    if env.disk.exists(&system.config(service)) {
+        return terminal::line(format_args!("\nNext:\n  systemctl start helixflow-{name}"));
     }
 
-    let first = if args.service == Service::Coordinator {
+    let first = if service == Service::Coordinator {
         "  helixflow init --region NAME --advertise HOST      on the first machine, or\n"
     } else {
         ""
     };
 
-    let engine = if args.service == Service::Node { " --engine vllm" } else { "" };
+    let engine = if service == Service::Node { " --engine vllm" } else { "" };
     terminal::line(format_args!(
         "\nNext:\n{first}  helixflow join HOST:PORT --token TOKEN --region NAME{engine}\n  systemctl enable --now helixflow-{name}"
-    ))?;
-
-    Ok(ExitCode::SUCCESS)
+    ))
 }
 
-pub(crate) fn uninstall(args: &Args) -> anyhow::Result<ExitCode> {
+pub(crate) fn uninstall(&UninstallArgs { service, ref system }: &UninstallArgs) -> anyhow::Result<ExitCode> {
     let env = Env::real();
-    let name = args.service.name();
-    let unit = args.path(&args.service.unit());
+    let name = service.name();
+    let unit = system.path(&service.unit());
     if !env.disk.exists(&unit) {
         bail!("{} does not exist: there is nothing to remove", unit.display());
     }
 
-    if args.service == Service::Coordinator {
+    if service == Service::Coordinator {
         // It would start the service again.
-        args.call("systemctl", &["disable", "--now", "helixflow-coordinator.socket"])?;
+        system.call("systemctl", &["disable", "--now", "helixflow-coordinator.socket"])?;
     }
 
-    args.call("systemctl", &["disable", "--now", &format!("helixflow-{name}")])?;
+    system.call("systemctl", &["disable", "--now", &format!("helixflow-{name}")])?;
 
     // This unit stops by itself after the node, but it needs the binary until it has.
-    if args.service == Service::Node
-        && env.disk.exists(&args.path(&format!("{UNITS}/helixflow-engines.service")))
+    if service == Service::Node
+        && env.disk.exists(&system.path(&format!("{UNITS}/helixflow-engines.service")))
     {
-        args.call("systemctl", &["stop", "helixflow-engines"])?;
+        system.call("systemctl", &["stop", "helixflow-engines"])?;
     }
 
-    let mut files = args.service.own_files();
-    if !env.disk.exists(&args.path(&args.service.other().unit())) {
+    let mut files = service.own_files();
+    if !env.disk.exists(&system.path(&service.other().unit())) {
         files.extend(shared_files());
         files.push((BINARY.to_owned(), ""));
     }
 
     for (path, _) in files {
-        let path = args.path(&path);
-        if args.dry_run {
+        let path = system.path(&path);
+        if system.dry_run {
             terminal::line(format_args!("remove {}", path.display()))?;
         } else if env.disk.exists(&path) {
             env.disk.remove_file(&path).with_context(|| format!("removing {}", path.display()))?;
         }
     }
 
-    args.call("systemctl", &["daemon-reload"])?;
+    system.call("systemctl", &["daemon-reload"])?;
     terminal::line(format_args!(
         "configuration and data stay: /etc/helixflow/{name}.toml and /var/lib/helixflow/{name}"
     ))?;
