@@ -184,6 +184,7 @@ impl CoordinatorServer {
         let Ports { grpc, raft: raft_port, http, api, addresses } =
             Ports::bind(&config, &env, threads.raft.handle()).await?;
 
+        let is_successor = predecessor.is_some();
         if let Some(predecessor) = predecessor {
             try_stores(&config, &env)?;
             predecessor.wait_for_data(&config).await.map_err(CoordinatorError::Reload)?;
@@ -214,6 +215,8 @@ impl CoordinatorServer {
             raft,
             advice: latest_advice,
             steps,
+            is_successor,
+            api_opened: Default::default(),
             running: Default::default(),
             recorder,
             receivers,

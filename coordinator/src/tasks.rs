@@ -72,6 +72,8 @@ use crate::{batches, cluster, digests, http, models, quotas, records, telemetry}
 
 /// How long connections and calls other than requests may take to end when the process stops.
 pub(crate) const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
+/// The longest wait of a reloaded coordinator for its nodes, which connect again at once.
+const FIRST_REPORTS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The tasks of a coordinator that is starting, and what they share.
 pub(crate) struct Tasks {
@@ -81,6 +83,10 @@ pub(crate) struct Tasks {
     /// Advice on timings that do not fit the network.
     pub(crate) advice: watch::Receiver<Option<Advice>>,
     pub(crate) steps: StopSteps,
+    /// Whether a reload has started this process, so that clients are waiting for it.
+    pub(crate) is_successor: bool,
+    /// Cancelled once the HTTP interface may accept connections.
+    pub(crate) api_opened: CancellationToken,
     pub(crate) running: JoinSet<Result<(), CoordinatorError>>,
     pub(crate) recorder: Recorder,
     pub(crate) receivers: Arc<Receivers>,
@@ -298,10 +304,23 @@ impl Tasks {
         for (thread, (runtime, incoming)) in runtimes.iter().zip(incoming).enumerate() {
             let context = context_layer(Trust::Clients, Arc::clone(&self.env.random));
             let context = context.with_keys(Arc::clone(find_client)).on_refusal(gateway.on_refusal());
-            let server =
-                gateway.serve_http(thread, cluster.clone(), console.clone(), &cors, context, incoming);
-            let serve =
-                async move { server.await.map_err(|source| server_error("HTTP interface's", source)) };
+            let leaving = self.steps.stop.clone();
+            let server = gateway.serve_http(
+                thread,
+                cluster.clone(),
+                console.clone(),
+                &cors,
+                context,
+                incoming,
+                leaving,
+            );
+
+            // Until the server is polled, its connections wait in the kernel's queue.
+            let opened = self.api_opened.clone();
+            let serve = async move {
+                opened.cancelled().await;
+                server.await.map_err(|source| server_error("HTTP interface's", source))
+            };
             self.running.spawn_on(serve, runtime.handle());
         }
     }
@@ -341,6 +360,7 @@ impl Tasks {
         let (quotas, ledger) = self.keep_quotas(stores.redis.clone());
         let gateway = self.gateway(&telemetry, quotas, &stores);
         self.relay_reports(&telemetry, others, &gateway);
+        self.await_first_reports(&gateway);
 
         let raft = self.raft.clone();
         let name = self.config.cluster.clone();
@@ -387,6 +407,25 @@ impl Tasks {
 
         self.run_gateway(gateway, runtimes);
         Ok(views)
+    }
+
+    /// Lets the clients of a reloaded coordinator wait until it knows the replicas. Nodes report at the gRPC port, so only the other stays shut.
+    fn await_first_reports(&mut self, gateway: &Gateway) {
+        if !self.is_successor {
+            return self.api_opened.cancel();
+        }
+
+        // The servers must also start if the process is stopped meanwhile, or they would never end.
+        let opens_on_drop = self.api_opened.clone().drop_guard();
+        let reports = gateway.routing().wait_for_first_reports(FIRST_REPORTS_TIMEOUT);
+        let open = async move {
+            reports.await;
+            drop(opens_on_drop);
+
+            // The end of a task would end the process.
+            std::future::pending::<()>().await;
+        };
+        self.run_until_stopped(open);
     }
 
     /// Starts the observation of problems and the notifications, and returns what lists the problems.

@@ -297,10 +297,22 @@ impl Gateway {
         cors: &CorsConfig,
         context: ContextLayer,
         incoming: Connections,
+        leaving: CancellationToken,
     ) -> BoxFuture<'static, Result<(), tonic::transport::Error>> {
+        // A busy client that learns this in time never sends a request into a connection that is just being closed.
+        let announce_close = move |mut response: http::Response<_>| {
+            if leaving.is_cancelled() {
+                response
+                    .headers_mut()
+                    .insert(http::header::CONNECTION, http::HeaderValue::from_static("close"));
+            }
+            response
+        };
+
         let router = self.http_api(thread, cluster).router(cors, console.page).merge(console.api);
         let server = grpc::server()
             .accept_http1(true)
+            .layer(MapResponseLayer::new(announce_close))
             .layer(tower::layer::layer_fn(unread_body::DiscardUnread))
             .layer(cors.layer())
             .layer(MapResponseLayer::new(translate_refusal))
@@ -381,14 +393,24 @@ impl Gateway {
         let health = Mutex::new(Some(self.health));
         let prefixes = &self.dispatch.prefixes;
         let handovers = HandoverDeadlines::new(self.dispatch.conversations.timeout);
-        let keep = table::keep_current(id, state, reports, prefixes, handovers, own, |table, state| {
-            let next = Snapshot::next(&self.current.load(), table, state, quorum_age(), &channels);
-            let now = statuses(next.is_ready(), false);
-            self.current.store(next);
-            if let Some(health) = &*health.lock() {
-                health.send_if_modified(|old| std::mem::replace(old, now.clone()) != now);
-            }
-        });
+        let keep = table::keep_current(
+            id,
+            state,
+            reports,
+            prefixes,
+            handovers,
+            own,
+            |table, state, has_all_reports| {
+                let mut next = Snapshot::next(&self.current.load(), table, state, quorum_age(), &channels);
+                next.has_all_reports = has_all_reports;
+
+                let now = statuses(next.is_ready(), false);
+                self.current.store(next);
+                if let Some(health) = &*health.lock() {
+                    health.send_if_modified(|old| std::mem::replace(old, now.clone()) != now);
+                }
+            },
+        );
 
         let end_health = async {
             stop.cancelled().await;

@@ -18,6 +18,7 @@ use serde_json::{Value, json};
 
 use super::evidence::is_local;
 use super::{IsLeft, Stores, database_place, documents, problem};
+use crate::reload::RELOAD_SOCKET;
 
 /// A shorter name would be found by chance among checksums and keys.
 const MIN_SEARCHED_BYTES: usize = 4;
@@ -242,7 +243,7 @@ impl Stores {
                 None => u64::from(is_leftover(&path)),
                 Some((name, Ok(bytes))) => memmem::find_iter(&bytes, name).count() as u64,
                 Some((_, Err(error))) if matches!(error.kind(), NotFound | IsADirectory) => 0,
-                Some(_) if path.ends_with("/lost+found") => 0,
+                Some(_) if file.ends_with("lost+found") || file.ends_with(RELOAD_SOCKET) => 0,
                 Some((_, Err(error))) => return Err(format!("{path}: {error}")),
             };
             files.extend((count > 0).then_some((path, count)));

@@ -14,7 +14,8 @@ use super::channel::{MemberKeys, ReloadChannel, ReloadMessage};
 use super::{OwnCommand, Successor};
 use crate::config::CoordinatorConfig;
 
-const SOCKET: &str = "reload.sock";
+/// The name of the socket in the data directory.
+pub(crate) const RELOAD_SOCKET: &str = "reload.sock";
 /// The time for a caller to say what it wants, and the pause after a failed `accept`.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -39,7 +40,7 @@ pub enum ReloadError {
 /// Calls `work` with a path of the socket. A socket's path may have only 107 bytes, so it goes through the open directory.
 fn at_socket<T>(data_dir: &Path, work: impl FnOnce(&Path) -> io::Result<T>) -> io::Result<T> {
     let directory = File::open(data_dir)?;
-    work(&PathBuf::from(format!("/proc/self/fd/{}/{SOCKET}", directory.as_raw_fd())))
+    work(&PathBuf::from(format!("/proc/self/fd/{}/{RELOAD_SOCKET}", directory.as_raw_fd())))
 }
 
 fn connect(data_dir: &Path) -> io::Result<std::os::unix::net::UnixStream> {

@@ -6,7 +6,8 @@
 //! 2. The old process starts the new one, which inherits the listening sockets, and checks all that it can without the data. If that fails,
 //!    the old one goes on as before (`successor`).
 //! 3. The old process stops accepting, leaves Raft, and unlocks the data directory. New connections wait in the kernel's queue (`ports`).
-//! 4. The new process opens the data, and accepts those connections (`predecessor`). systemd is told that it is the service now.
+//! 4. The new process opens the data, and accepts those connections once the nodes have reported (`predecessor`). systemd is told that it is
+//!    the service now.
 //! 5. The old process relays the answer to its end, passes its usage record to the new one (`channel`), and exits.
 #![expect(clippy::disallowed_methods, reason = "only real processes are reloaded")]
 
@@ -21,7 +22,7 @@ use std::io;
 use std::path::PathBuf;
 use std::process::Command;
 
-pub(crate) use control::ReloadPort;
+pub(crate) use control::{RELOAD_SOCKET, ReloadPort};
 pub use control::{ReloadError, can_reload, request_reload};
 pub(crate) use ports::release_ports_at;
 pub(crate) use predecessor::Predecessor;

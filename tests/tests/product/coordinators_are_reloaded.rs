@@ -20,6 +20,9 @@ use helixflow_tests::stream_hold::HeldStreams;
 use helixflow_tests::{binary, http};
 use serde_json::{Value, json};
 
+/// With a single client, a request would often miss the moment in which the new process has no report yet.
+const CLIENTS: usize = 4;
+
 /// A cluster whose processes the test has taken over from `helixflow up`.
 struct Machines {
     fleet: Fleet,
@@ -108,7 +111,7 @@ impl Machines {
         }
     }
 
-    /// Runs `work` while a client sends one request after the other. Returns their number, and the longest time that one took.
+    /// Runs `work` while some clients each send one request after the other. Returns their number, and the longest time that one took.
     fn under_load(&mut self, work: impl FnOnce(&mut Self) -> Result<()>) -> Result<(u32, Duration)> {
         let api = self.fleet.api()?;
         let request = json!({ "model": TINY_MODEL, "prompt": "a", "max_tokens": 1 }).to_string();
@@ -132,11 +135,15 @@ impl Machines {
         };
 
         std::thread::scope(|scope| {
-            let client = scope.spawn(client);
+            let clients = [(); CLIENTS].map(|()| scope.spawn(client));
             let outcome = work(self);
             is_over.store(true, Relaxed);
+            outcome?;
 
-            outcome.and(client.join().map_err(|_| anyhow!("the client has panicked"))?)
+            clients.into_iter().try_fold((0, Duration::ZERO), |(total, longest), client| {
+                let (count, own_longest) = client.join().map_err(|_| anyhow!("a client has panicked"))??;
+                Ok((total + count, longest.max(own_longest)))
+            })
         })
     }
 }
@@ -180,6 +187,10 @@ fn a_stream_ends_whole_and_is_recorded_after_two_reloads_that_refuse_nobody() ->
     let records = cluster.json(&["usage", "--requests", "--json"])?;
     let is_whole = |record: &&Value| record["generated_tokens"] == 40;
     assert_eq!(records.as_array().context("records")?.iter().filter(is_whole).count(), 1, "{records}");
+
+    // An erasure reads each file of the data directory, where the socket for reloads is.
+    stdout_of(cluster.run(&["key", "create", "acme"])?)?;
+    stdout_of(cluster.run(&["tenant", "erase", "acme", "--yes"])?)?;
 
     Ok(())
 }

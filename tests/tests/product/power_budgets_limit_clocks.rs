@@ -111,9 +111,18 @@ fn a_budget_holds_the_gpus_of_a_replica_at_one_clock_and_outlasts_a_restart() ->
 
     let at_start = folder.path().join("at-start.log");
     cluster.wait_for("the saved share", |_| cluster.data_dir().join("node-1/power.json").exists())?;
+
+    // The engine outlives its node, so the limits must never be lifted.
+    let earlier_calls = fs::read_to_string(&log)?.len();
+    cluster.restart("node-1")?;
+    settle(630..700)?;
+
+    let later_calls = fs::read_to_string(&log)?.split_off(earlier_calls);
+    assert!(!later_calls.to_lowercase().contains("reset"), "{later_calls}");
+
     cluster.freeze("coordinator-1", true)?;
     cluster.hold_restarts(true)?;
-    cluster.kill("node-1")?;
+    cluster.kill_with_engines("node-1")?;
     drop(fs::remove_file(&at_start));
     fs::write(&log, "")?;
     cluster.hold_restarts(false)?;

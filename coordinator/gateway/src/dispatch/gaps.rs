@@ -1,5 +1,6 @@
 //! Holds a new request while its model's only replicas are silent or restarting, and tells it the time that a long start has left.
 
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use helixflow_model::{FairPermit, TenantId};
@@ -108,6 +109,10 @@ impl<'a> GapWait<'a> {
     }
 
     fn outlook(&self, round: RoundOutcome) -> Option<Outlook> {
+        if self.dispatch.current.awaits_first_reports.load(Relaxed) {
+            return Some(Outlook::Soon);
+        }
+
         let snapshot = self.dispatch.current.load();
         if snapshot.is_cut_off() {
             return None;

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::Relaxed};
 use std::time::Duration;
 
 use arc_swap::{ArcSwap, Guard};
@@ -22,7 +22,7 @@ use helixflow_proto::v1::RecipeChat;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::sync::futures::Notified;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use super::channels::{Channels, NodeChannel, RegionGateways};
 use super::circuit_breaker::CircuitBreaker;
@@ -44,6 +44,8 @@ const CUT_OFF_AFTER: Duration = Duration::from_secs(2);
 pub(crate) struct CurrentSnapshot {
     snapshot: ArcSwap<Snapshot>,
     replaced: Notify,
+    /// Set during [`RoutingView::wait_for_first_reports`].
+    pub(crate) awaits_first_reports: AtomicBool,
 }
 
 impl CurrentSnapshot {
@@ -83,6 +85,30 @@ impl RoutingView {
         look(&snapshot.table, &|replica| snapshot.in_flight(replica))
     }
 
+    /// Waits until a new gateway has heard a majority and each live node, or for `limit`. From this call on and until then, a request that
+    /// finds no replica is held.
+    pub fn wait_for_first_reports(&self, limit: Duration) -> impl Future<Output = ()> + Send + use<> {
+        let current = Arc::clone(&self.0);
+        current.awaits_first_reports.store(true, Relaxed);
+
+        async move {
+            let informed = async {
+                loop {
+                    let replaced = current.replaced();
+                    let snapshot = current.load_full();
+                    if snapshot.has_all_reports && snapshot.quorum_age.is_some() {
+                        return;
+                    }
+                    replaced.await;
+                }
+            };
+
+            // A node that is down must not keep the others' models from serving.
+            let _ = timeout(limit, informed).await;
+            current.awaits_first_reports.store(false, Relaxed);
+        }
+    }
+
     /// Returns the nodes that this gateway reaches only through another one of its region.
     pub fn relayed_nodes(&self) -> BTreeSet<NodeId> {
         let snapshot = self.0.load();
@@ -108,6 +134,8 @@ pub(crate) struct Snapshot {
     pub(crate) state: Arc<ClusterState>,
     /// How long this coordinator has had no contact with a majority; `None` if it has had none since it started.
     pub(crate) quorum_age: Option<Duration>,
+    /// Whether each live node has reported since this process started.
+    pub(crate) has_all_reports: bool,
     connections: Arc<Connections>,
     /// The gateways of the other regions.
     gateways: RegionGateways,
@@ -236,7 +264,7 @@ impl Snapshot {
         let mut gateways = if has_same_gateways { before.gateways.clone() } else { opener.gateways(&state) };
         let peers = if has_same_gateways { before.peers.clone() } else { gateways.remove(&opener.region) };
 
-        let next = Self { table, state, quorum_age, connections, gateways, peers };
+        let next = Self { table, state, quorum_age, has_all_reports: false, connections, gateways, peers };
         next.update_power();
         next
     }

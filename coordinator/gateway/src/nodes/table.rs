@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use helixflow_model::{CoordinatorId, DataRank, NodeId};
 use helixflow_policy::routing::{GapMemory, HandoverDeadlines, RoutingTable, SlowStart, TimedReport};
-use helixflow_policy::state::ClusterState;
+use helixflow_policy::state::{ClusterState, NodeHealth};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -24,8 +24,8 @@ const MAX_INTERVAL: Duration = Duration::from_millis(500);
 /// The pause after each table, as a multiple of the time that it took: tables never use more than a fifth of a core.
 const PAUSE_FACTOR: u32 = 4;
 
-/// Publishes each new table, with the state that it is built from, for as long as it is polled. `requests` returns the
-/// gateway's requests at the replicas. Table and state are empty until the state has added this coordinator, so that it serves nobody before.
+/// Publishes each new table, with the state that it is built from and whether each live node has reported, for as long as it is polled.
+/// `requests` returns the gateway's requests at the replicas. Table and state are empty until the state has added this coordinator, so that it serves nobody before.
 pub(crate) async fn keep_current(
     coordinator: CoordinatorId,
     mut state: watch::Receiver<Arc<ClusterState>>,
@@ -33,7 +33,7 @@ pub(crate) async fn keep_current(
     prefixes: &Prefixes,
     mut handovers: HandoverDeadlines,
     requests: impl Fn() -> Vec<(DataRank, u32)>,
-    mut publish: impl FnMut(RoutingTable, Arc<ClusterState>),
+    mut publish: impl FnMut(RoutingTable, Arc<ClusterState>, bool),
 ) {
     let mut own = OwnRequests::default();
     let mut slow_start = SlowStart::default();
@@ -56,7 +56,11 @@ pub(crate) async fn keep_current(
         gaps.apply(&mut table, &current, &timed, started - origin);
         slow_start.apply(&mut table, &current, started - origin);
         handovers.apply(&mut table, started - origin);
-        publish(table, current);
+
+        let mut live_nodes = current.nodes().iter().filter(|(_, node)| node.health == NodeHealth::Live);
+        let has_all_reports =
+            current.has_added(coordinator) && live_nodes.all(|(id, _)| timed.contains_key(id));
+        publish(table, current, has_all_reports);
 
         let took = started.elapsed();
         metrics::histogram!("helixflow_routing_table_seconds").record(took.as_secs_f64());

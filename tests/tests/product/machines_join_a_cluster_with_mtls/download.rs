@@ -55,5 +55,13 @@ fn the_binary_is_served_only_for_a_valid_join_token() -> Result<()> {
     assert_eq!((&tokens[0]["role"], &tokens[0]["region"]), (&"node".into(), &"eu-1".into()));
     machines.run(&["token", "revoke", tokens[0]["id"].as_str().context("an id")?])?;
     assert!(head(url)?.starts_with("HTTP/2 403"));
+
+    // After a reload, the new process keeps TLS on that port.
+    let reloaded =
+        machines.run(&["coordinator", "reload", "--config", &format!("{dir}/coordinator.toml")])?;
+    let answer = head(url);
+    Command::new("kill").arg("-KILL").args(reloaded.split_whitespace().last()).status()?;
+    assert!(answer?.starts_with("HTTP/2 403"));
+
     Ok(())
 }
