@@ -99,11 +99,14 @@ impl Tasks {
     /// Serves the Raft port on Raft's runtime. When the process stops, port and Raft end at once, so that another coordinator can
     /// lead while this one serves its last requests.
     pub(crate) fn serve_raft(&mut self, port: Listener, routes: Routes, runtime: &Runtime) {
+        // Only a server with a shutdown signal tells its peers to go away when it is dropped. After a reload, they would otherwise keep
+        // calling this process instead of its successor.
+        let shutdown = std::future::pending();
         let server = grpc::server()
             .layer(HelloLayer::new(Hello::new(self.config.cluster.clone())))
             .layer(context_layer(Trust::Members, Arc::clone(&self.env.random)))
             .add_routes(routes)
-            .serve_with_incoming(grpc::incoming(port));
+            .serve_with_incoming_shutdown(grpc::incoming(port), shutdown);
 
         let stop = self.steps.stop.clone();
         let raft = self.raft.clone();

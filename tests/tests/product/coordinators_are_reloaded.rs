@@ -196,6 +196,29 @@ fn a_stream_ends_whole_and_is_recorded_after_two_reloads_that_refuse_nobody() ->
 }
 
 #[test]
+fn a_reloaded_follower_rejoins_while_its_old_process_still_streams() -> Result<()> {
+    let mut machines = Machines::start(3)?;
+    let cluster = &machines.fleet.cluster;
+    cluster.wait_for("another leader", |cluster| {
+        cluster.run(&["coordinator", "transfer-leader", "2"]).is_ok()
+            && cluster.status().is_ok_and(|status| status["leader"] == 2)
+    })?;
+
+    let hold = HeldStreams::after(cluster, 10)?;
+    let mut stream = open_stream(&machines.fleet, 40)?;
+    let hold = hold.keep();
+
+    machines.reload("coordinator-1")?;
+    assert!(is_alive(machines.replaced[0]), "the old process still has the stream");
+
+    fs::remove_dir_all(hold)?;
+    let (_, last) = stream.completion(|_| Ok(()))?;
+    assert_eq!(last["choices"][0]["finish_reason"], "length");
+
+    Ok(())
+}
+
+#[test]
 fn a_reload_with_an_unusable_configuration_leaves_the_old_process_serving() -> Result<()> {
     let machines = Machines::start(1)?;
     let cluster = &machines.fleet.cluster;

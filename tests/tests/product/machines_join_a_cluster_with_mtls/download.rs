@@ -56,12 +56,15 @@ fn the_binary_is_served_only_for_a_valid_join_token() -> Result<()> {
     machines.run(&["token", "revoke", tokens[0]["id"].as_str().context("an id")?])?;
     assert!(head(url)?.starts_with("HTTP/2 403"));
 
-    // After a reload, the new process keeps TLS on that port.
+    // After a reload, the new process keeps TLS on the port of the HTTP API.
     let reloaded =
         machines.run(&["coordinator", "reload", "--config", &format!("{dir}/coordinator.toml")])?;
-    let answer = head(url);
+    let models = format!("https://127.0.0.1:{}/v1/models", port.parse::<u16>()? + 900);
+    let answer = Command::new("curl")
+        .args(["--include", "--insecure", "--silent", "--noproxy", "*", &models])
+        .output();
     Command::new("kill").arg("-KILL").args(reloaded.split_whitespace().last()).status()?;
-    assert!(answer?.starts_with("HTTP/2 403"));
+    assert!(stdout_of(answer?)?.starts_with("HTTP/2 401"));
 
     Ok(())
 }
