@@ -4,6 +4,7 @@ use std::error::Error;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::{BoxFuture, FutureExt, Shared};
 use helixflow_control::{DesiredShard, RetryPolicy, StandbyOrders};
 use helixflow_model::{
     AdapterLoad, CacheReport, DataRankReport, GpuId, LoadReport, ModelId, NodeId, NumericsClass, ReplicaRole,
@@ -126,6 +127,11 @@ pub trait RunningShard: Send + Sync + 'static {
         Vec::new()
     }
 
+    /// Returns whether the shard's engine runs without the disk tier of its deployment.
+    fn lacks_disk_tier(&self) -> bool {
+        false
+    }
+
     /// Returns its role in a deployment with prefill replicas.
     fn role(&self) -> Option<ReplicaRole> {
         None
@@ -176,7 +182,11 @@ pub struct ShardError {
     pub(crate) blamed: Option<NodeId>,
     /// The evidence, if it stops a ready engine.
     pub(crate) evidence: Option<StopEvidence>,
+    /// Completes when the cause may be gone, which ends the pause before the next start.
+    pub(crate) retry_signal: Option<RetrySignal>,
 }
+
+pub(crate) type RetrySignal = Shared<BoxFuture<'static, ()>>;
 
 /// The verdict of a health check that a ready engine has to be stopped. It cannot be given without evidence.
 #[derive(Clone, Debug)]
@@ -202,7 +212,7 @@ impl From<EngineStop> for ShardError {
 
 impl ShardError {
     fn new(cause: &(dyn Error + 'static), retry: RetryPolicy) -> Self {
-        Self { message: with_causes(cause), retry, blamed: None, evidence: None }
+        Self { message: with_causes(cause), retry, blamed: None, evidence: None, retry_signal: None }
     }
 
     /// Returns an error that a restart may cure.
@@ -218,6 +228,12 @@ impl ShardError {
     /// Returns an error that a restart cannot cure, since this node does not support what the shard needs.
     pub fn permanent(cause: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
         Self::new(&*cause.into(), RetryPolicy::Never)
+    }
+
+    /// Lets the shard start again as soon as `signal` completes, however long its pause would be.
+    #[must_use]
+    pub fn retry_when(self, signal: impl Future<Output = ()> + Send + 'static) -> Self {
+        Self { retry_signal: Some(signal.boxed().shared()), ..self }
     }
 
     /// Returns whether a restart may help.

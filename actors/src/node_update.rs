@@ -2,7 +2,7 @@
 
 use helixflow_control::{AcceptedState, DesiredShard, DesiredState, StandbyOrders};
 use helixflow_env::net::check_address;
-use helixflow_model::{Epoch, Incarnation, ModelSpec, WeightsId};
+use helixflow_model::{Epoch, Incarnation, ModelSpec, ReplicaId, WeightsId};
 use helixflow_proto::convert::{InvalidMessage, model_from_wire, model_to_wire};
 use helixflow_proto::v1;
 
@@ -41,7 +41,7 @@ pub(crate) fn standby_orders(
     accepted: &AcceptedState,
 ) -> StandbyOrders {
     let deployed = wire.as_ref().map(|wire| wire.deployed_weights.iter().copied().map(WeightsId).collect());
-    let v1::StandbyOrders { may_sleep, prefetches, kv_cache_quotas, .. } = wire.unwrap_or_default();
+    let v1::StandbyOrders { may_sleep, prefetches, kv_cache_quotas, restarts, .. } = wire.unwrap_or_default();
     let prefetches = prefetches.into_iter().filter_map(|shard| decode_shard(shard).ok()).collect();
 
     // The supervisor ignores the state of a coordinator that lags behind, so all accepted shards stay then.
@@ -52,7 +52,9 @@ pub(crate) fn standby_orders(
     };
 
     let assigned = desired.shards.iter().chain(accepted.shards.values().filter(stays)).cloned().collect();
-    StandbyOrders { assigned, prefetches, deployed, may_sleep, kv_cache_quotas }
+    let restarts =
+        restarts.iter().map(|restart| (ReplicaId(restart.replica), restart.clears_cache)).collect();
+    StandbyOrders { assigned, prefetches, deployed, may_sleep, kv_cache_quotas, restarts }
 }
 
 /// Decodes an assignment with its model.

@@ -246,8 +246,13 @@ impl<H: ShardHost> SupervisorState<H> {
                 Some(LifecycleAction::Kill) => self.shards.kill(fence),
                 Some(LifecycleAction::RestartAfter(pause)) => {
                     let mailbox = self.status.mailbox.clone();
-                    myself
-                        .send_after(pause, move || mailbox.envelope(SupervisorMessage::RestartShard(fence)));
+                    let supervisor = myself.clone();
+
+                    // A supervisor that has ended restarts nothing.
+                    let restart = move || {
+                        drop(supervisor.cast(mailbox.envelope(SupervisorMessage::RestartShard(fence))));
+                    };
+                    self.shards.pause(fence, pause, restart);
                 }
                 // A newer generation of the replica may have waited for this one to end.
                 Some(LifecycleAction::Remove) => next = self.shards.remove(fence),

@@ -740,6 +740,7 @@ impl Tasks {
             receivers: Arc::clone(&self.receivers),
             weights,
             batches,
+            wall_clock: Arc::clone(&self.env.wall_clock),
         }
     }
 

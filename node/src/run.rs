@@ -31,7 +31,9 @@ use tokio::task::{JoinError, JoinSet};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::attached::{AttachedEngines, EngineConfig, has_engines, stop_engines, tie_engines_to_node};
+use crate::attached::{
+    AttachedEngines, DiskTier, EngineConfig, has_engines, stop_engines, tie_engines_to_node,
+};
 use crate::config::{NodeConfig, Processor};
 use crate::device::{ActiveClockLimit, DriverProgram, HardwareGpus, NodeGpus, Timeouts};
 use crate::error::NodeError;
@@ -412,6 +414,7 @@ fn node_plan(
             limit: config.weights_limit,
             reserve_percent: config.weights_reserve_percent,
             standby: standby.clone(),
+            blocks: Some(Arc::<DiskTier>::clone(&engines.disk)),
         },
         board: Arc::new(DownloadBoard::new(env.random.next_u64())),
         settings: config.fetch_settings(),

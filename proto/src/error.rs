@@ -180,9 +180,10 @@ pub enum Reason {
     ///
     /// Next step: search the logs of the coordinator and the node for the request id.
     Internal,
-    /// Engines have crashed repeatedly while they computed this request, so it is refused for an hour.
+    /// Engines have crashed or stalled repeatedly on this request, or on an earlier turn of its conversation, so it is refused for an hour.
     ///
-    /// Next step: change the request, and ask an admin to read the engine's error with `helixflow logs`.
+    /// Next step: go back before that turn, or begin a new conversation. An admin can read the engine's error with `helixflow logs`, and lift
+    /// the block with `helixflow model unblock`.
     RequestCrashesEngine,
 }
 

@@ -6,6 +6,7 @@ recently used prompt. Blocks are loaded from a tier while other prompts are comp
 A router may send token ids or messages, whose text costs nothing to tokenize.
 
 Usage: agent_engine.py SETTINGS.json [vLLM's arguments]. Each request is appended to SETTINGS.log.
+While the file SETTINGS.crashes exists, a long prompt that is not cached ends the engine, which adds a line to it.
 """
 
 import argparse
@@ -13,6 +14,7 @@ import asyncio
 import collections
 import contextlib
 import json
+import os
 import pathlib
 import time
 from dataclasses import dataclass
@@ -22,6 +24,7 @@ from stand_in_cache import PrefixCache, Publisher, block_keys
 from stand_in_tiers import Tiers
 
 BLOCK = 64
+LONG_PROMPT = 1024
 
 
 @dataclass
@@ -92,6 +95,7 @@ class Rank:
                 stack.callback(lambda: setattr(self, "running", self.running - 1))
                 stack.callback(self.cache.release, keys)
                 cached = min(hits, (tokens - 1) // BLOCK) * BLOCK
+                self.crash_if_ordered(tokens - cached)
                 if not loaded:
                     await self.compute(tokens - cached)
             if loaded:
@@ -105,6 +109,15 @@ class Rank:
             await self.decode(request, body, writer)
         usage = {"prompt_tokens": tokens, "prompt_tokens_details": {"cached_tokens": cached}}
         writer.write(chunk(self.event([], usage=usage)) + chunk(b"[DONE]") + b"0\r\n\r\n")
+
+    def crash_if_ordered(self, uncached_tokens: int) -> None:
+        crashes = self.log.with_suffix(".crashes")
+        if uncached_tokens < LONG_PROMPT or not crashes.exists():
+            return
+
+        with crashes.open("a") as notes:
+            print(self.port, file=notes)
+        os._exit(1)
 
     async def compute(self, tokens: int) -> None:
         async with self.prefill:

@@ -17,8 +17,9 @@ with `--fail` it fails every request for more tokens than a health probe asks fo
 
 The file `start-s` makes a start take that many seconds, in which the engine logs; with `fail-late` it then runs out of
 memory. The file `prefill-s` makes a long prompt take that many seconds, in which nothing else runs and the KV usage
-grows. A prompt with the word `poison` wedges the engine, and one with `fatal` ends it after the first token. With the
-file `speculative`, it refuses a logit bias.
+grows. A prompt with the word `fatal` ends the engine after the first token. A prompt with the word `unlucky` can have
+two faults: `stall` wedges the engine, and `park` keeps only that request waiting. The fault `hang-at-start` repeats one
+line with a new time. With the file `speculative`, it refuses a logit bias.
 
 Sleep frees its GPUs. A request to a sleeping engine hangs, and is noted as a conflict. The faults are `no-sleep` and
 `no-wake`.
@@ -45,6 +46,7 @@ import json
 import os
 import random
 import re
+import select
 import signal
 import socket
 import subprocess
@@ -82,6 +84,8 @@ LETTER_A = FIRST_BYTE + ord("a")
 # The shortest prompt to which `prefill-s` applies.
 LONG_PROMPT = 400
 wedged, slow, asleep = threading.Event(), threading.Event(), threading.Event()
+# The requests that wait without ever being scheduled.
+parked = list[BaseHTTPRequestHandler]()
 SLEEP, WAKE = (
     ("/release_memory_occupation", "/resume_memory_occupation") if IS_SGLANG else ("/sleep?level=1", "/wake_up")
 )
@@ -172,9 +176,12 @@ def biased(chosen: int, request: dict[str, Any]) -> int:
     return chosen
 
 
+def prompt_bytes(request: dict[str, Any]) -> bytes:
+    return bytes(token_id - FIRST_BYTE for token_id in request["prompt"] if 0 <= token_id - FIRST_BYTE < 256)
+
+
 def prefill(prompt: bytes) -> None:
-    if b"poison" in prompt:
-        (FOLDER / f"poisoned-{os.getpid()}").touch()
+    if b"unlucky" in prompt and has_fault("stall"):
         wedged.set()
     with batch:
         if len(prompt) >= LONG_PROMPT:
@@ -260,7 +267,7 @@ def add_rank(rank: int) -> None:
 def metrics() -> str:
     growth = sum(time.time() - began for began in prefill_began) / 1000
     with ranks_lock:
-        return "".join(cache.metrics(running, 0, rank, growth) for rank, (cache, running) in enumerate(ranks))
+        return "".join(cache.metrics(running, len(parked), rank, growth) for rank, (cache, running) in enumerate(ranks))
 
 
 def die(cause: str) -> NoReturn:
@@ -413,11 +420,20 @@ class Handler(BaseHTTPRequestHandler):
             return self.answer(500, {"error": {"message": "CUDA error: an illegal memory access was encountered"}})
         self.complete(request)
 
+    def park(self) -> None:
+        """Keeps the request in the queue until its client has gone."""
+        parked.append(self)
+        select.select([self.connection], [], [])
+        parked.remove(self)
+        (FOLDER / "cancelled-while-parked").touch()
+
     def complete(self, request: dict[str, Any]) -> None:
         (cache, running), priority = ranks[self.data_rank()], request.get("priority", 0)
         prompt, salt = request["prompt"], request.get("cache_salt", "")
         keys, usage = block_keys(prompt, cache.block, salt), dict[str, Any](prompt_tokens=len(prompt))
         with self.events():
+            if b"unlucky" in prompt_bytes(request) and has_fault("park"):
+                return self.park()
             with ranks_lock:
                 hits = min(cache.acquire(keys, prompt, salt), (len(prompt) - 1) // cache.block)
                 running[priority] += 1
@@ -512,7 +528,7 @@ class Handler(BaseHTTPRequestHandler):
         if "response_format" in request:
             schema = request["response_format"]["json_schema"]["schema"]
             return self.say(request, json.dumps(schema["const"]) if "const" in schema else setting("constrained", "{}"))
-        prompt = bytes(one - FIRST_BYTE for one in request["prompt"] if 0 <= one - FIRST_BYTE < 256)
+        prompt = prompt_bytes(request)
         if request["model"] in adapters:
             return self.say(request, adapters[request["model"]], prompt)
         for key, answer in json.loads(setting("script", "{}")).items():
@@ -586,6 +602,10 @@ def main(handler: type[Handler] = Handler) -> None:
         (FOLDER / f"worker-{worker.pid}").touch()
     for step in range(int(float(setting("start-s", "0")) * 5)):
         print(f"Loading checkpoint shard {step}", flush=True)
+        time.sleep(0.2)
+    hangs = has_fault("hang-at-start")
+    while hangs:
+        print(f"INFO {time.strftime('%m-%d %H:%M:%S')} [shm_broadcast.py:802] No block found in 60 seconds", flush=True)
         time.sleep(0.2)
     if has_fault("die-while-loading") or (FOLDER / "fail-late").exists() or "--crash" in sys.argv:
         die("torch.OutOfMemoryError: CUDA out of memory.")

@@ -21,12 +21,14 @@ pub struct BlockAge {
 /// The limits of one model's files, in bytes.
 #[derive(Clone, Copy, Debug)]
 pub struct DiskLimits {
-    /// The deployment's quota. A restarted node does not know it at first; no engine writes then, so only the age counts.
+    /// The deployment's quota. A restarted node does not know it at first; only the age and the downloads count then.
     pub quota: Option<u64>,
     /// The size of the file system.
     pub capacity: u64,
     /// The free space of the file system.
     pub free: u64,
+    /// The free space that running downloads of weights need.
+    pub claimed: u64,
     /// Blocks that were last used before this time have expired.
     pub expiry: Duration,
 }
@@ -36,10 +38,10 @@ impl DiskLimits {
     pub fn cutoff(self, blocks: &mut [(BlockAge, u64)]) -> Option<BlockAge> {
         blocks.sort_unstable();
         let mut used: u64 = blocks.iter().map(|(_, size)| size).sum();
-        let limit = self.quota.map_or(u64::MAX, |quota| {
-            let reserve = quota.min(self.capacity / 100 * RESERVE_PERCENT);
-            quota.min(used.saturating_add(self.free).saturating_sub(reserve))
-        });
+
+        let own_reserve = self.quota.unwrap_or(0).min(self.capacity / 100 * RESERVE_PERCENT);
+        let room = used.saturating_add(self.free).saturating_sub(own_reserve.max(self.claimed));
+        let limit = room.min(self.quota.unwrap_or(u64::MAX));
 
         let target = if used > limit { limit / 100 * LOW_WATERMARK_PERCENT } else { limit };
         let must_go = |(age, size): &(BlockAge, u64)| {
@@ -60,13 +62,24 @@ mod tests {
         let age = |used, offset| BlockAge { used: Duration::from_secs(used), offset: Reverse(offset) };
         let mut blocks: Vec<_> =
             [2, 1].into_iter().flat_map(|used| (0..10).map(move |offset| (age(used, offset), 100))).collect();
-        let roomy =
-            DiskLimits { quota: Some(2000), capacity: 10_000, free: 500, expiry: Duration::from_secs(1) };
+        let roomy = DiskLimits {
+            quota: Some(2000),
+            capacity: 10_000,
+            free: 500,
+            claimed: 0,
+            expiry: Duration::from_secs(1),
+        };
         assert_eq!(roomy.cutoff(&mut blocks), None);
 
         assert_eq!(DiskLimits { quota: Some(1900), ..roomy }.cutoff(&mut blocks), Some(age(1, 7)));
         assert_eq!(DiskLimits { free: 0, ..roomy }.cutoff(&mut blocks), Some(age(1, 3)));
         assert_eq!(DiskLimits { quota: None, free: 0, ..roomy }.cutoff(&mut blocks), None);
+
+        // A download leaves the tier 1,000 bytes, and it shrinks to 900.
+        for quota in [roomy.quota, None] {
+            assert_eq!(DiskLimits { quota, claimed: 1500, ..roomy }.cutoff(&mut blocks), Some(age(2, 9)));
+        }
+
         assert_eq!(
             DiskLimits { expiry: Duration::from_secs(2), ..roomy }.cutoff(&mut blocks),
             Some(age(1, 0))

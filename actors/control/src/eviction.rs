@@ -55,6 +55,8 @@ pub struct SpaceRequest {
     pub limit: u64,
     /// The free space on the disk.
     pub free: u64,
+    /// The bytes of KV caches on the same disk. They go before any weights that the cluster may still need.
+    pub cached_blocks: u64,
     /// The space that must stay free.
     pub hard_reserve: u64,
     /// The space that stays free as far as unassigned files can be evicted for it.
@@ -82,7 +84,8 @@ impl SpaceRequest {
         let removable = up_to(self.may_evict);
         let over_limit = |growth: u64| (all + self.stored).saturating_add(growth).saturating_sub(self.limit);
 
-        let over_disk = |growth: u64, reserve: u64| growth.saturating_add(reserve).saturating_sub(self.free);
+        let room = self.free.saturating_add(self.cached_blocks);
+        let over_disk = |growth: u64, reserve: u64| growth.saturating_add(reserve).saturating_sub(room);
         let excess = |growth| over_limit(growth).max(over_disk(growth, self.hard_reserve));
         let growth = self.missing.saturating_add(self.reserved);
         if excess(growth) > removable {
@@ -93,8 +96,12 @@ impl SpaceRequest {
             });
         }
 
-        let mut left =
-            excess(growth).max(over_disk(growth, self.soft_reserve).min(up_to(WeightUse::Deployed)));
+        // The weights of removed models are worth less than cached blocks.
+        let to_spare_blocks = growth.saturating_add(self.soft_reserve).saturating_sub(self.free);
+        let to_spare_blocks = to_spare_blocks.min(up_to(WeightUse::Removed));
+        let for_reserve = over_disk(growth, self.soft_reserve).min(up_to(WeightUse::Deployed));
+
+        let mut left = excess(growth).max(for_reserve).max(to_spare_blocks);
         let mut order: Vec<usize> = (0..files.len()).collect();
         order.sort_by_key(|index| (files[*index].usage, Reverse(files[*index].age)));
         order.retain(|index| {
@@ -130,6 +137,7 @@ mod tests {
         reserved: 0,
         limit: 50,
         free: 1000,
+        cached_blocks: 0,
         hard_reserve: 0,
         soft_reserve: 0,
         may_evict: Assigned,
@@ -161,6 +169,16 @@ mod tests {
             evict(SpaceRequest { missing: 40, may_evict: Deployed, ..FULL }),
             Err(Shortage::Limit(60))
         );
+    }
+
+    #[test]
+    fn cached_blocks_go_after_removed_models_and_before_all_others() {
+        let full_disk = SpaceRequest { missing: 30, limit: u64::MAX, free: 0, ..FULL };
+
+        assert_eq!(evict(full_disk), Ok(vec![3, 2, 1]));
+        assert_eq!(evict(SpaceRequest { cached_blocks: 10, ..full_disk }), Ok(vec![3, 2]));
+        assert_eq!(evict(SpaceRequest { cached_blocks: 500, ..full_disk }), Ok(vec![3]));
+        assert_eq!(evict(SpaceRequest { cached_blocks: 500, free: 30, ..full_disk }), Ok(vec![]));
     }
 
     #[test]

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use helixflow_model::{Bytes, GpuId, Permille, Sleeper, WeightsId};
+use helixflow_model::{Bytes, GpuId, Permille, ReplicaId, Sleeper, WeightsId};
 
 use crate::{DesiredShard, WeightUse};
 
@@ -19,6 +19,8 @@ pub struct StandbyOrders {
     pub may_sleep: BTreeMap<String, String>,
     /// The bytes that the KV cache of each model may take on disk.
     pub kv_cache_quotas: BTreeMap<String, u64>,
+    /// The shards that an admin restarts, each with whether it empties its disk tier.
+    pub restarts: BTreeMap<ReplicaId, bool>,
 }
 
 impl StandbyOrders {
@@ -46,6 +48,12 @@ impl StandbyOrders {
                 .filter_map(|shard| shard.spec.host_tier())
                 .fold(host_memory.0, |left, tier| left.saturating_sub(tier.0)),
         )
+    }
+
+    /// Returns whether an engine would be woken by a shard for which an admin wants a new one.
+    pub fn restarts_engine(&self, sleeper: &Sleeper) -> bool {
+        let is_restart = |shard: &&DesiredShard| self.restarts.contains_key(&shard.fence().replica);
+        self.assigned.iter().filter(is_restart).any(|shard| wakes(shard, sleeper))
     }
 
     /// Returns whether a sleeper's version may sleep.

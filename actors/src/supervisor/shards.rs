@@ -11,10 +11,11 @@ use helixflow_control::{
 use helixflow_model::{Backoff, FailedAttempts, Fence, Incarnation, RankReport, ReplicaId, ShardPhase};
 use ractor::ActorId;
 use tokio::sync::watch;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep, timeout};
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::crashes::CrashLog;
-use crate::host::{RunningShard, ShardError, ShardStatusText, SurvivingEngine};
+use crate::host::{RetrySignal, RunningShard, ShardError, ShardStatusText, SurvivingEngine};
 use crate::mailbox::Mailbox;
 use crate::shard::{ShardEvent, ShardMessage};
 use crate::shard_table::{ShardSlot, ShardTable};
@@ -38,6 +39,10 @@ struct SupervisedShard {
     successor: Option<DesiredShard>,
     /// Whether the shard's load only adopts a ready engine, and so says nothing about the time of a start.
     is_adopting: bool,
+    /// The signal of the last failure, until its pause begins.
+    retry_signal: Option<RetrySignal>,
+    /// The wait for the next start, which ends with the shard.
+    pause: Option<AbortOnDropHandle<()>>,
 }
 
 /// All shards of the node.
@@ -149,6 +154,8 @@ impl<R: RunningShard> Shards<R> {
             actor: None,
             successor: None,
             is_adopting: false,
+            retry_signal: None,
+            pause: None,
         };
 
         let slot = ShardSlot {
@@ -254,9 +261,13 @@ impl<R: RunningShard> Shards<R> {
                 let shard =
                     self.shards.get_mut(&fence.replica).filter(|shard| shard.desired.fence() == fence);
 
-                // Taken, so that the end of the killed actor does not count as another failure.
-                if let Some(actor) = shard.and_then(|shard| shard.actor.take()) {
-                    actor.actor().kill();
+                if let Some(shard) = shard {
+                    shard.retry_signal.clone_from(&error.retry_signal);
+
+                    // Taken, so that the end of the killed actor does not count as another failure.
+                    if let Some(actor) = shard.actor.take() {
+                        actor.actor().kill();
+                    }
                 }
 
                 LifecycleEvent::Crashed(error.retry_policy())
@@ -328,6 +339,21 @@ impl<R: RunningShard> Shards<R> {
             actor.send(ShardMessage::Drain(handover, Instant::now() + self.drain_timeout / 2));
             ractor::time::kill_after(self.drain_timeout, actor.actor());
         }
+    }
+
+    /// Calls `restart` after a failed shard's pause, or as soon as the cause of its failure may be gone.
+    pub(super) fn pause(&mut self, fence: Fence, pause: Duration, restart: impl FnOnce() + Send + 'static) {
+        let Some(shard) = self.shards.get_mut(&fence.replica) else { return };
+        let signal = shard.retry_signal.take();
+
+        let wait = async move {
+            match signal {
+                Some(signal) => drop(timeout(pause, signal).await),
+                None => sleep(pause).await,
+            }
+            restart();
+        };
+        shard.pause.replace(AbortOnDropHandle::new(tokio::spawn(wait)));
     }
 
     pub(super) fn kill(&self, fence: Fence) {

@@ -1,8 +1,10 @@
 //! `helixflow model`: the models of the catalogue, their files, and the models that a cluster serves.
 
+mod blocks;
 mod deploy;
 mod engine_options;
 mod list;
+mod restart;
 mod scale;
 mod source;
 mod store;
@@ -112,6 +114,34 @@ pub(crate) enum Command {
         #[command(flatten)]
         target: Target,
     },
+    /// Restart the engines of a served model in turn, or those of some replicas
+    #[command(
+        after_help = "Each replica hands its conversations over, finishes its requests, and starts again on the same GPUs. The leader runs the\n\
+            restarts; this command only waits for them."
+    )]
+    Restart(restart::Args),
+    /// List the requests that are refused because they have crashed engines
+    Blocks {
+        /// Print JSON; its keys are stable
+        #[arg(long)]
+        json: bool,
+        #[command(flatten)]
+        target: Target,
+    },
+    /// Admit a blocked request and its conversation again
+    #[command(
+        after_help = "A request that still crashes engines may take up to two more before it is blocked again."
+    )]
+    Unblock {
+        /// Blocks to lift, as the client's error and `helixflow model blocks` name them
+        #[arg(value_name = "ID", required_unless_present = "all")]
+        ids: Vec<String>,
+        /// Lift all blocks
+        #[arg(long, conflicts_with = "ids")]
+        all: bool,
+        #[command(flatten)]
+        target: Target,
+    },
     /// Stop serving a model
     Remove {
         /// Model id, as shown by `helixflow status`
@@ -147,6 +177,9 @@ pub(crate) fn run(command: Command) -> anyhow::Result<ExitCode> {
         Command::Scale(args) => scale::run(&args)?,
         Command::Rollout(args) => return deploy::roll_out(&args),
         Command::Rollback { id, target } => return deploy::roll_back(&id, &target),
+        Command::Restart(args) => restart::run(&args)?,
+        Command::Blocks { json, target } => blocks::list(json, &target)?,
+        Command::Unblock { ids, target, .. } => blocks::lift(ids, &target)?,
         Command::Remove { id, version, dry_run, target } => {
             remove(&target.open()?, &id, version.as_deref(), dry_run)?;
         }

@@ -84,12 +84,16 @@ operator:
   - /helixflow.v1.OperationsService/DescribeProcess
   - /helixflow.v1.OperationsService/FetchWeights
   - /helixflow.v1.OperationsService/KillEngine
+  - /helixflow.v1.OperationsService/LiftBlocks
   - /helixflow.v1.OperationsService/ListAllBatches
+  - /helixflow.v1.OperationsService/ListBlocks
   - /helixflow.v1.OperationsService/ListEvents
+  - /helixflow.v1.OperationsService/ListRestarts
   - /helixflow.v1.OperationsService/ListWeights
   - /helixflow.v1.OperationsService/PruneWeights
   - /helixflow.v1.OperationsService/ReadLogs
   - /helixflow.v1.OperationsService/RemoveNode
+  - /helixflow.v1.OperationsService/RestartModel
   - /helixflow.v1.OperationsService/SetPowerBudgets
   - /helixflow.v1.OperationsService/StopUnknownEngines
   - /helixflow.v1.OperationsService/TestNotifications

@@ -1,8 +1,9 @@
 //! The retry budget of a request, and the requests that are suspected of crashing engines.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use helixflow_model::{ReplicaId, TenantId, UnixMillis};
+use serde::{Deserialize, Serialize};
 
 /// The attempts that may fail on an engine. Tokens in between do not count: a request may crash every engine after its first token.
 pub const MAX_FAILURES: u32 = 5;
@@ -91,51 +92,72 @@ impl AttemptBudget {
     }
 }
 
+/// Identifies the messages of a chat, so that its later turns are recognised although no text is kept.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ConversationHash {
+    /// The length of the messages in the gateway's encoding.
+    pub bytes: u64,
+    /// A hash of the tenant, the model and those bytes.
+    pub hash: String,
+}
+
+/// A request, as far as the memory of crashes can ask about it.
+pub trait RequestIdentity {
+    /// Returns the request's tenant.
+    fn tenant(&self) -> &TenantId;
+    /// Returns a hash of its tenant, its model, its prompt and its parameters.
+    fn hash(&self) -> &str;
+    /// Returns the hash of its messages; `None` unless it is a chat with more than system messages.
+    fn conversation(&self) -> Option<ConversationHash>;
+    /// Whether the request begins with all messages of another one.
+    fn continues(&self, conversation: &ConversationHash) -> bool;
+
+    /// Whether the request is another one, or a later turn of it.
+    fn repeats(&self, hash: &str, conversation: Option<&ConversationHash>) -> bool {
+        self.hash() == hash || conversation.is_some_and(|conversation| self.continues(conversation))
+    }
+}
+
 /// The requests that were on an engine when it crashed and have not succeeded since, by their tenants and their hashes.
 #[derive(Debug, Default)]
 pub struct Suspects(BTreeMap<TenantId, BTreeMap<String, Suspect>>);
 
 #[derive(Debug, Default)]
 struct Suspect {
+    conversation: Option<ConversationHash>,
     crashes: u32,
     last_crash: (Option<ReplicaId>, UnixMillis),
-    /// The versions of its model that refuse it, and until when.
-    blocked: BTreeMap<String, UnixMillis>,
+    /// Whether an answer proves nothing, since its replica had the prompt in its cache.
+    has_crashed_warm_up: bool,
 }
 
-/// An attempt that has ended with its engine.
+/// An attempt that has failed on an engine.
 #[derive(Clone, Copy, Debug)]
-pub struct Incident<'a> {
-    /// The request's tenant.
-    pub tenant: &'a TenantId,
-    /// The request's hash, which covers its model.
-    pub hash: &'a str,
+pub struct Incident {
     /// The replica.
     pub replica: ReplicaId,
-    /// The version that the replica runs.
-    pub version: &'a str,
+    /// How the attempt has failed.
+    pub failure: AttemptFailure,
+    /// Whether the attempt was the warm-up of a handover.
+    pub is_warm_up: bool,
 }
 
 impl Suspects {
-    /// Whether a tenant has any, so that its requests need a hash.
-    pub fn has_tenant(&self, tenant: &TenantId) -> bool {
-        self.0.contains_key(tenant)
-    }
-
-    /// Returns the versions that refuse a suspect; `None` for any other request.
-    pub fn find(&self, tenant: &TenantId, hash: &str, now: UnixMillis) -> Option<BTreeSet<String>> {
-        let blocked = self.0.get(tenant)?.get(hash)?.blocked.iter();
-        Some(blocked.filter(|(_, until)| **until > now).map(|(version, _)| version.clone()).collect())
+    /// Whether a request is a suspect, or a later turn of one. Only the requests of a tenant with suspects are hashed.
+    pub fn contains(&self, request: &impl RequestIdentity) -> bool {
+        let mut own = self.0.get(request.tenant()).into_iter().flatten();
+        own.any(|(hash, suspect)| request.repeats(hash, suspect.conversation.as_ref()))
     }
 
     /// Records the failed attempt of a request. Returns the end of its block if it now counts as the cause of the crashes.
     pub fn record(
         &mut self,
-        incident: Incident<'_>,
-        attempt_failure: AttemptFailure,
+        request: &impl RequestIdentity,
+        incident: Incident,
         now: UnixMillis,
     ) -> Option<UnixMillis> {
-        let weight = match attempt_failure {
+        let Incident { replica, failure, is_warm_up } = incident;
+        let weight = match failure {
             AttemptFailure::Loss | AttemptFailure::Disconnection | AttemptFailure::Failure => return None,
             AttemptFailure::Crash => 1,
             // It holds up all requests of the engine until its time limit.
@@ -143,30 +165,39 @@ impl Suspects {
             AttemptFailure::CrashOnProbation => MAX_CRASHES,
         };
 
-        let Incident { tenant, hash, replica, version } = incident;
-        if self.find(tenant, hash, now).is_none() {
+        let tenant = request.tenant();
+        if !self.0.get(tenant).is_some_and(|own| own.contains_key(request.hash())) {
             self.make_room(tenant);
         }
 
-        let suspect = self.0.entry(tenant.clone()).or_default().entry(hash.to_owned()).or_default();
+        let new_suspect = || Suspect { conversation: request.conversation(), ..Suspect::default() };
+        let own = self.0.entry(tenant.clone()).or_default();
+        let suspect = own.entry(request.hash().to_owned()).or_insert_with(new_suspect);
+        suspect.has_crashed_warm_up |= is_warm_up;
+
         let (last_replica, at) = std::mem::replace(&mut suspect.last_crash, (Some(replica), now));
         let is_known = last_replica == Some(replica) && now.0.saturating_sub(at.0) < SAME_CRASH_MS;
-        if !is_known || attempt_failure == AttemptFailure::CrashOnProbation {
+        if !is_known || failure == AttemptFailure::CrashOnProbation {
             suspect.crashes += weight;
         }
 
-        (suspect.crashes >= MAX_CRASHES).then(|| {
-            let until = UnixMillis(now.0.saturating_add(BLOCK_TIME_MS));
-            suspect.crashes = 0;
-            suspect.blocked.insert(version.to_owned(), until);
-            until
-        })
+        if suspect.crashes < MAX_CRASHES {
+            return None;
+        }
+
+        suspect.crashes = 0;
+        Some(UnixMillis(now.0.saturating_add(BLOCK_TIME_MS)))
     }
 
-    /// Forgets a request that has succeeded, unless a version still refuses it.
-    pub fn acquit(&mut self, tenant: &TenantId, hash: &str, now: UnixMillis) {
-        if self.find(tenant, hash, now).is_some_and(|blocked| blocked.is_empty()) {
-            self.remove(tenant, hash);
+    /// Clears a request that has succeeded, and the earlier turns of its conversation.
+    pub fn acquit(&mut self, request: &impl RequestIdentity) {
+        let Some(own) = self.0.get_mut(request.tenant()) else { return };
+        own.retain(|hash, suspect| {
+            suspect.has_crashed_warm_up || !request.repeats(hash, suspect.conversation.as_ref())
+        });
+
+        if own.is_empty() {
+            self.0.remove(request.tenant());
         }
     }
 
@@ -190,8 +221,7 @@ impl Suspects {
         let own = self.0.get_key_value(tenant).filter(|(_, own)| own.len() >= MAX_SUSPECTS_OF_TENANT);
         let largest = || self.0.iter().filter(|_| is_full).max_by_key(|(_, own)| own.len());
         let oldest = own.or_else(largest).and_then(|(tenant, own)| {
-            let (hash, _) =
-                own.iter().min_by_key(|(_, suspect)| (!suspect.blocked.is_empty(), suspect.last_crash.1))?;
+            let (hash, _) = own.iter().min_by_key(|(_, suspect)| suspect.last_crash.1)?;
             Some((tenant.clone(), hash.clone()))
         });
 

@@ -8,7 +8,9 @@ use helixflow_model::{NodeId, SchedulingState, ShardAssignment, WeightsId};
 use helixflow_policy::failover::report_targets;
 use helixflow_policy::state::{ClusterState, ModelKey};
 use helixflow_proto::convert::model_to_wire;
-use helixflow_proto::v1::{AdapterTrial, Assignment, NodePart, PowerShare, ShardAdapter, StandbyOrders};
+use helixflow_proto::v1::{
+    AdapterTrial, Assignment, NodePart, OrderedRestart, PowerShare, ShardAdapter, StandbyOrders,
+};
 use helixflow_raft::Handle;
 use tokio::sync::watch;
 use tokio::time::sleep;
@@ -103,6 +105,10 @@ fn desired_state(state: &ClusterState, node: NodeId, complete: impl Fn(&mut Shar
         prefetches: prefetches.filter_map(completed).collect(),
         adapter_trials: adapter_trials(state, node),
         kv_cache_quotas: state.disk_tier_quotas(node),
+        restarts: state
+            .restarted_on(node)
+            .map(|(replica, clears_cache)| OrderedRestart { replica: replica.0, clears_cache })
+            .collect(),
     };
 
     let assignments = state.assignments(node);

@@ -15,7 +15,7 @@ use helixflow_proto::v1::planned_change::Change;
 use helixflow_proto::v1::{
     ApplyDeploymentsRequest, ApplyDeploymentsResponse, Consistency, Deployment, DeploymentStatus,
     ListDeploymentsRequest, LogBatch, PlanRequest, PlannedChange, ReadLogsRequest, RemoveModelRequest,
-    RollBackDeploymentRequest, ScaleModelRequest,
+    RestartModelRequest, RollBackDeploymentRequest, ScaleModelRequest,
 };
 use http::header::CONTENT_TYPE;
 use serde::Deserialize;
@@ -48,6 +48,16 @@ struct ModelForm {
 #[derive(Deserialize)]
 struct Named {
     name: String,
+}
+
+/// The options of `model restart` that the console has.
+#[derive(Default, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+struct RestartForm {
+    name: String,
+    replicas: Vec<u64>,
+    clear_cache: bool,
+    max_unavailable: Option<u32>,
 }
 
 impl ModelForm {
@@ -227,6 +237,15 @@ pub(super) async fn roll_back(call: Call) -> Answer {
     let request = call.request(RollBackDeploymentRequest { name });
     DeploymentServiceClient::new(call.services).roll_back_deployment(request).await?;
     answer(json!({}))
+}
+
+pub(super) async fn restart(call: Call) -> Answer {
+    let RestartForm { name: model, replicas, clear_cache, max_unavailable } = call.visit.parameters()?;
+    let request =
+        call.request(RestartModelRequest { model, replicas, clear_cache, max_unavailable, cancel: false });
+
+    let ordered = OperationsServiceClient::new(call.services).restart_model(request).await?.into_inner();
+    answer(json!({ "replicas": ordered.replicas.len() }))
 }
 
 pub(super) async fn remove(call: Call) -> Answer {

@@ -204,6 +204,7 @@ mod tests {
             loading_for: Some(Duration::from_secs(900)),
             awaits_member: true,
             changed_settings: vec!["command".to_owned()],
+            lacks_disk_tier: true,
             reasoning_efforts: Some(helixflow_model::RecipeChat::EFFORTS.map(str::to_owned).into()),
             adapter_loads: None,
             data_ranks: Vec::new(),

@@ -1,15 +1,18 @@
-//! `OperationsService`: events, engine logs, diagnostics, test notifications, cached weights, power budgets, batches, the removal of
-//! nodes and unknown engines, unready models, and this coordinator's health.
+//! `OperationsService`: events, engine logs, diagnostics, test notifications, cached weights, power budgets, batches, blocked requests,
+//! restarts, the removal of nodes and unknown engines, unready models, and this coordinator's health.
 
+mod blocks;
 mod diagnostics;
 mod logs;
+mod restarts;
 mod weights;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use helixflow_env::WallClock;
 use helixflow_gateway::{Batches, RoutingView};
-use helixflow_model::{NodeId, ReplicaId};
+use helixflow_model::{NodeId, ReplicaId, UnixMillis};
 use helixflow_policy::routing::RoutingTable;
 use helixflow_policy::state::{self, Command, RecoveryChange};
 use helixflow_proto::context::CallContext;
@@ -18,10 +21,12 @@ use helixflow_proto::v1::operations_service_server::OperationsService;
 use helixflow_proto::v1::{
     AdoptBatchFilesRequest, AdoptBatchFilesResponse, BatchProgress, BatchRequest, ClusterEvent,
     CoordinatorHealth, CoordinatorStorage, DescribeHealthRequest, DescribeProcessRequest,
-    DescribeStorageRequest, KillEngineRequest, KillEngineResponse, ListBatchesRequest, ListBatchesResponse,
-    ListEventsRequest, ListEventsResponse, ListUnreadyModelsRequest, ListUnreadyModelsResponse,
-    ProcessDescription, ReadLogsRequest, RemoveNodeRequest, RemoveNodeResponse, SetPowerBudgetsRequest,
-    SetPowerBudgetsResponse, StopUnknownEnginesRequest, StopUnknownEnginesResponse, TestNotificationsRequest,
+    DescribeStorageRequest, KillEngineRequest, KillEngineResponse, LiftBlocksRequest, LiftBlocksResponse,
+    ListBatchesRequest, ListBatchesResponse, ListBlocksRequest, ListBlocksResponse, ListEventsRequest,
+    ListEventsResponse, ListRestartsRequest, ListRestartsResponse, ListUnreadyModelsRequest,
+    ListUnreadyModelsResponse, ProcessDescription, ReadLogsRequest, RemoveNodeRequest, RemoveNodeResponse,
+    RestartModelRequest, RestartModelResponse, SetPowerBudgetsRequest, SetPowerBudgetsResponse,
+    StopUnknownEnginesRequest, StopUnknownEnginesResponse, TestNotificationsRequest,
     TestNotificationsResponse, UnreadyModel, WeightsRequest, WeightsResponse,
 };
 use helixflow_raft::{Consistency, Handle};
@@ -45,6 +50,7 @@ pub(crate) struct Service {
     pub(crate) receivers: Arc<Receivers>,
     pub(crate) weights: WeightsRelay,
     pub(crate) batches: Arc<Batches>,
+    pub(crate) wall_clock: Arc<dyn WallClock>,
 }
 
 #[tonic::async_trait]
@@ -136,6 +142,44 @@ impl OperationsService for Service {
         }
 
         Ok(Response::new(StopUnknownEnginesResponse { replicas: stopped }))
+    }
+
+    async fn list_blocks(
+        &self,
+        _: Request<ListBlocksRequest>,
+    ) -> Result<Response<ListBlocksResponse>, Status> {
+        let state = Arc::clone(&self.raft.state().borrow());
+        let now = UnixMillis(u64::try_from(self.wall_clock.now_unix_ms()).unwrap_or_default());
+
+        Ok(Response::new(ListBlocksResponse { blocks: blocks::list(&state, now) }))
+    }
+
+    async fn lift_blocks(
+        &self,
+        request: Request<LiftBlocksRequest>,
+    ) -> Result<Response<LiftBlocksResponse>, Status> {
+        let blocks = blocks::lift(&self.raft, &request.get_ref().ids, context(&request)?).await?;
+        Ok(Response::new(LiftBlocksResponse { blocks }))
+    }
+
+    async fn restart_model(
+        &self,
+        request: Request<RestartModelRequest>,
+    ) -> Result<Response<RestartModelResponse>, Status> {
+        let context = context(&request)?;
+        let replicas = restarts::set(&self.raft, &self.routing, request.into_inner(), context).await?;
+
+        Ok(Response::new(RestartModelResponse { replicas: replicas.into_iter().map(Into::into).collect() }))
+    }
+
+    async fn list_restarts(
+        &self,
+        request: Request<ListRestartsRequest>,
+    ) -> Result<Response<ListRestartsResponse>, Status> {
+        let state = self.raft.read(Consistency::Confirmed, context(&request)?).await?.state;
+        let replicas = state.pending_restarts(None).into_iter().map(Into::into).collect();
+
+        Ok(Response::new(ListRestartsResponse { replicas }))
     }
 
     async fn set_power_budgets(

@@ -56,6 +56,8 @@ const ACTIONS: &[(&str, Describe)] = actions! {
     "CancelAnyBatch", r: BatchRequest => Action::new(json!({ "batch": shorten(&r.id, 64) }));
     "AdoptBatchFiles", _r: AdoptBatchFilesRequest => Action::default();
     "StopUnknownEngines", r: StopUnknownEnginesRequest => Action::new(json!({ "replicas": r.replicas.iter().take(64).collect::<Vec<_>>() }));
+    "LiftBlocks", r: LiftBlocksRequest => Action::new(json!({ "blocks": r.ids.iter().take(64).map(|id| shorten(id, 32)).collect::<Vec<_>>() }));
+    "RestartModel", r: RestartModelRequest => Action::new(json!({ "model": shorten(&r.model, 128), "replicas": r.replicas.iter().take(64).collect::<Vec<_>>(), "clear_cache": r.clear_cache, "max_unavailable": r.max_unavailable, "cancel": r.cancel }));
     "RecoverAdmin", r: RecoverAdminRequest => Action::new(json!({ "name": shorten(&r.name, 128), "user": shorten(&r.user, 64) }));
     "TestNotifications", _r: TestNotificationsRequest => Action::default();
     "RemoveNode", r: RemoveNodeRequest => Action::new(json!({ "node": r.node }));
@@ -166,7 +168,9 @@ mod tests {
     use super::*;
 
     /// What changes nothing, and what nodes and coordinators call by themselves.
-    const NO_ACTIONS: [&str; 24] = [
+    const NO_ACTIONS: [&str; 26] = [
+        "ListRestarts",
+        "ListBlocks",
         "ListPeople",
         "DescribeBinary",
         "ListAllBatches",

@@ -70,12 +70,9 @@ pub(super) enum EngineError {
     /// The engine has stalled while it had the request.
     #[error("the engine has stalled; send the request again")]
     Stalled,
-    /// The engine has stalled on this request's prompt.
-    #[error(
-        "the engine stalled while it computed this prompt, so no other replica gets it: shorten the prompt, or ask an admin to \
-         raise stall_limit_s"
-    )]
-    CausedStall,
+    /// The engine has held the request for its stall limit without working on it, while it served later ones.
+    #[error("the engine has not worked on the request, although it serves others; send the request again")]
+    Parked,
 }
 
 impl EngineError {
@@ -165,6 +162,7 @@ pub(super) fn error_status(error: &EngineError, field: &str, is_continued: bool)
         | EngineError::Failed(_)
         | EngineError::Stopped
         | EngineError::MemberLost
+        | EngineError::Parked
         | EngineError::Unauthorized
         | EngineError::AdminUnauthorized
         | EngineError::NotFound(_) => status(Reason::NoReplica, text),
@@ -180,8 +178,6 @@ pub(super) fn error_status(error: &EngineError, field: &str, is_continued: bool)
         EngineError::Incomplete => status(Reason::Internal, text),
         EngineError::Differs { .. } | EngineError::CannotContinue(_) => status(Reason::CannotResume, text),
         EngineError::Stalled => stall_status(Reason::NoReplica, text),
-        // Clients would repeat the request after any other kind of error.
-        EngineError::CausedStall => stall_status(Reason::InvalidParameter, text),
     }
 }
 

@@ -46,6 +46,7 @@ pub(crate) use disk::checksums::ChecksumCache;
 pub(crate) use disk::files::stored_path;
 pub(crate) use disk::in_place::EngineAccess;
 pub(crate) use disk::manifest::WeightsPin;
+pub(crate) use disk::space_claim::{BlockCache, SpaceClaim};
 pub(crate) use disk::staging::StagingFolder;
 pub use error::{FetchError, HubRefusal, InterruptionCause};
 pub(crate) use fetch::WeightCache;

@@ -1,12 +1,13 @@
-//! Events, engine logs, diagnostics, test notifications, cached weights, power budgets, forced drains and the removal of nodes.
+//! Events, engine logs, diagnostics, test notifications, cached weights, power budgets, blocked requests, restarts, forced drains and the removal of nodes.
 
 use std::collections::BTreeMap;
 
 use helixflow_proto::v1::cluster_service_client::ClusterServiceClient;
 use helixflow_proto::v1::operations_service_client::OperationsServiceClient;
 use helixflow_proto::v1::{
-    DescribeProcessRequest, Duty, KillEngineRequest, ListEventsRequest, ListEventsResponse, LogBatch,
-    NodeWeights, ProcessDescription, ReadLogsRequest, RemoveNodeRequest, SetPowerBudgetsRequest,
+    DescribeProcessRequest, Duty, Fence, KillEngineRequest, LiftBlocksRequest, ListBlocksRequest,
+    ListEventsRequest, ListEventsResponse, ListRestartsRequest, LogBatch, NodeWeights, ProcessDescription,
+    ReadLogsRequest, RemoveNodeRequest, RequestBlock, RestartModelRequest, SetPowerBudgetsRequest,
     SetSchedulingRequest, TestNotificationsRequest, TestNotificationsResponse, WeightsRequest,
 };
 use tonic::Streaming;
@@ -107,6 +108,32 @@ impl Client {
 
         // A repetition stops nothing else.
         Ok(self.call(request, CallKind::NumberedWrite, call).await?.0.replicas)
+    }
+
+    /// Returns the requests that are refused because they have crashed engines.
+    pub async fn blocks(&self) -> Result<Vec<RequestBlock>, ClientError> {
+        let call = async |channel, request| OperationsServiceClient::new(channel).list_blocks(request).await;
+        Ok(self.call(ListBlocksRequest {}, CallKind::ReadOnly, call).await?.0.blocks)
+    }
+
+    /// Orders restarts of a model's replicas, or withdraws them. Returns those replicas.
+    pub async fn restart_model(&self, request: RestartModelRequest) -> Result<Vec<Fence>, ClientError> {
+        let call =
+            async |channel, request| OperationsServiceClient::new(channel).restart_model(request).await;
+        Ok(self.call(request, CallKind::UnnumberedWrite, call).await?.0.replicas)
+    }
+
+    /// Returns the replicas that wait for their turn to restart.
+    pub async fn pending_restarts(&self) -> Result<Vec<Fence>, ClientError> {
+        let call =
+            async |channel, request| OperationsServiceClient::new(channel).list_restarts(request).await;
+        Ok(self.call(ListRestartsRequest {}, CallKind::ReadOnly, call).await?.0.replicas)
+    }
+
+    /// Lifts the blocks with these ids, or all blocks if the list is empty. Returns the lifted blocks.
+    pub async fn lift_blocks(&self, ids: Vec<String>) -> Result<Vec<RequestBlock>, ClientError> {
+        let call = async |channel, request| OperationsServiceClient::new(channel).lift_blocks(request).await;
+        Ok(self.call(LiftBlocksRequest { ids }, CallKind::UnnumberedWrite, call).await?.0.blocks)
     }
 }
 

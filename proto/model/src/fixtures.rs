@@ -81,6 +81,7 @@ impl ShardReport {
             loading_for: None,
             awaits_member: false,
             changed_settings: Vec::new(),
+            lacks_disk_tier: false,
             reasoning_efforts: None,
         }
     }

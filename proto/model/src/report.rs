@@ -187,6 +187,9 @@ pub struct ShardReport {
     /// The keys of the node's configuration that have changed since the engine started, and apply from its next start.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub changed_settings: Vec<String>,
+    /// Whether the engine runs without the disk tier of its deployment, because that disk had failed at its start.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub lacks_disk_tier: bool,
     /// The model's levels of reasoning effort, the lowest first; `None` if the node does not know them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reasoning_efforts: Option<Vec<String>>,

@@ -105,6 +105,7 @@ impl From<ShardReport> for v1::ReplicaReport {
             loading_ms: report.loading_for.map(millis),
             awaits_member: report.awaits_member,
             changed_settings: report.changed_settings,
+            lacks_disk_tier: report.lacks_disk_tier,
             reasoning_efforts: report.reasoning_efforts.map(|levels| v1::ReasoningEfforts { levels }),
             adapter_loads: report
                 .adapter_loads
@@ -145,6 +146,7 @@ impl TryFrom<v1::ReplicaReport> for ShardReport {
             loading_for: wire.loading_ms.map(Duration::from_millis),
             awaits_member: wire.awaits_member,
             changed_settings: wire.changed_settings,
+            lacks_disk_tier: wire.lacks_disk_tier,
             reasoning_efforts: wire
                 .reasoning_efforts
                 .map(|efforts| RecipeChat::known_efforts(&efforts.levels)),
@@ -412,6 +414,7 @@ mod tests {
                 loading_for: Some(Duration::from_secs(900)),
                 awaits_member: true,
                 changed_settings: vec!["command".to_owned()],
+                lacks_disk_tier: true,
                 reasoning_efforts: Some(vec!["low".to_owned(), "max".to_owned()]),
                 adapter_loads: Some(vec![AdapterLoad {
                     weights: WeightsId(9),

@@ -16,7 +16,7 @@ use helixflow_tests::cluster::{TINY_MODEL, TestCluster, is_alive};
 use helixflow_tests::fleet::{Fleet, FleetSetup};
 use helixflow_tests::http;
 use helixflow_tests::nvml_stub::nvml_stub;
-use helixflow_tests::program::stdout_of;
+use helixflow_tests::program::{check_refusal, stdout_of};
 use helixflow_tests::stream::Answer;
 use helixflow_tests::stream_hold::HeldStreams;
 use serde_json::{Value, json};
@@ -205,6 +205,17 @@ async fn a_request_that_crashes_engines_takes_neither_the_model_nor_other_stream
     );
     assert_eq!((crashes, failed), (2, Vec::new()));
     assert!(stdout_of(fleet.cluster.run(&["events"])?)?.contains("RequestBlocked"));
+
+    let blocks = fleet.cluster.json(&["model", "blocks", "--json"])?;
+    let id = blocks[0]["id"].as_str().context("a block")?;
+    assert!(refusals[0].1.contains(&format!("helixflow model unblock {id}")), "{refusals:?}");
+    check_refusal(&fleet.cluster.run(&["model", "unblock", "mistyped"])?, 1, &["helixflow model blocks"])?;
+
+    // The coordinator that has blocked the request admits it again too.
+    stdout_of(fleet.cluster.run(&["model", "unblock", id])?)?;
+    fleet.cluster.wait_for("the third crash", |_| {
+        complete(0, "fatal".to_owned()).is_ok() && fleet.count_notes("crashed-") == 3
+    })?;
 
     Ok(())
 }

@@ -272,6 +272,53 @@ fn a_prompt_outlives_its_eviction_and_its_engine_but_not_its_tenant() -> Result<
 }
 
 #[test]
+fn a_restart_gives_a_new_engine_and_clears_the_disk_tier_only_on_request() -> Result<()> {
+    let subject = Subject::with_stand_in(TOKENS * 3 / 2)?;
+    let cluster = &subject.groups.cluster;
+    subject.deploy_with_disk(0)?;
+
+    let ask = || anyhow::Ok(subject.ask_as(&subject.key, 0)?.1[0]);
+    let wait_for_blocks = || cluster.wait_for("the blocks", |_| block_bytes(&subject.root) >= PROMPT_BYTES);
+    ask()?;
+    wait_for_blocks()?;
+    check_refusal(&cluster.run(&["model", "restart", "m"])?, 1, &["--max-unavailable 1"])?;
+
+    let first_engine = engine_processes(cluster);
+    assert!(subject.run("model restart m --max-unavailable 1")?.ends_with("is ready"));
+    assert!(engine_processes(cluster).is_disjoint(&first_engine));
+    assert_eq!(ask()?, TOKENS);
+
+    subject.run("model restart m --max-unavailable 1 --clear-cache")?;
+    cluster.wait_for("the deletion", |_| block_bytes(&subject.root) == 0)?;
+    assert_eq!(ask()?, 0);
+
+    wait_for_blocks()?;
+    kill_engine(cluster)?;
+    assert_eq!(ask()?, TOKENS, "a later crash does not clear the tier again");
+
+    Ok(())
+}
+
+#[test]
+fn a_model_starts_without_a_tier_whose_disk_has_failed() -> Result<()> {
+    let subject = Subject::with_stand_in(TOKENS * 3 / 2)?;
+    let cluster = &subject.groups.cluster;
+    let is_reported =
+        || cluster.status().is_ok_and(|status| status["problems"].to_string().contains("CacheDiskFailed"));
+    subject.deploy_with_disk(0)?;
+
+    // Every access below a file fails.
+    fs::rename(&subject.root, subject.root.with_extension("before"))?;
+    fs::write(&subject.root, "")?;
+    kill_engine(cluster)?;
+    cluster.wait_for("the problem", |_| is_reported())?;
+
+    fs::remove_file(&subject.root)?;
+    kill_engine(cluster)?;
+    cluster.wait_for("the end of the problem", |_| !is_reported())
+}
+
+#[test]
 #[ignore = "needs root and Debian's Python: make verify-containers"]
 fn confined_engines_use_the_tiers_as_their_own_user() -> Result<()> {
     Subject::with_engine_user(None)?.check_tiers()

@@ -162,6 +162,48 @@ fn vllm_pulls_a_chat_that_it_renders_itself() -> Result<()> {
 }
 
 #[test]
+fn a_conversation_stays_cached_while_all_replicas_restart_in_turn() -> Result<()> {
+    let subject = Subject::on_nodes(2, CACHED * 2)?;
+    deploy(&subject, 0, 2)?;
+    let mut chat = Conversation::begin(&subject, 0)?;
+    let engines = engine_processes(&subject.groups.cluster);
+
+    subject.run("model restart m")?;
+    assert!(engine_processes(&subject.groups.cluster).is_disjoint(&engines));
+    assert_eq!(chat.next_turn()?.1, CACHED);
+
+    Ok(())
+}
+
+#[test]
+fn a_conversation_whose_warm_up_crashes_an_engine_reaches_no_further_one() -> Result<()> {
+    let subject = Subject::on_nodes(3, CACHED * 2)?;
+    let cluster = &subject.groups.cluster;
+    deploy(&subject, 0, 3)?;
+
+    let messages = vec![json!({ "role": "user", "content": "a".repeat(CACHED as usize) })];
+    let mut chat = Conversation { subject: &subject, messages, home: "" };
+    chat.ask(&subject.key)?;
+    chat.next_turn()?;
+
+    let has_served = |node: &&str| {
+        node_total(cluster, node, "helixflow_replica_prompt_tokens_total")
+            .is_ok_and(|tokens| tokens >= CACHED)
+    };
+    let home =
+        ["node-1", "node-2", "node-3"].into_iter().find(has_served).context("the conversation's node")?;
+
+    let crashes = subject.folder.path().join("settings.crashes");
+    fs::write(&crashes, "")?;
+    cluster.terminate(home)?;
+
+    assert!(ended(&subject, 0)?.contains("0 of 1 conversations handed over"));
+    assert_eq!(fs::read_to_string(crashes)?.lines().count(), 1);
+
+    Ok(())
+}
+
+#[test]
 #[ignore = "waits for a replica with room: make verify-faults"]
 fn a_full_fleet_warms_nothing_up_that_would_evict_an_active_conversation() -> Result<()> {
     let subject = Subject::with_stand_in(CACHED * 2)?;

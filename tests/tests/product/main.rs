@@ -65,6 +65,7 @@ mod idle_models_return_quickly;
 mod issuer_keys_are_fetched_through_the_proxy;
 mod killed_processes_are_restarted;
 mod killing_each_process_in_turn_breaks_no_promise;
+mod living_engines_are_watched;
 mod llamacpp_computes_for_nodes;
 mod machines_come_and_go;
 mod machines_in_networks_of_their_own_join;

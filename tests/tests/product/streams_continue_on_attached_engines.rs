@@ -277,7 +277,7 @@ fn a_start_may_outlast_its_stall_limit_while_it_logs_and_an_update_waits_for_it(
 }
 
 #[test]
-fn a_long_prefill_is_no_stall_and_a_prompt_that_stalls_an_engine_reaches_no_other() -> Result<()> {
+fn a_long_prefill_is_no_stall_and_one_stall_convicts_no_request() -> Result<()> {
     let fleet = start(json!({ "stall_limit_s": 6 }))?;
     // Beyond the ten seconds after which the probe begins, and the stall limit.
     fleet.order("prefill-s", "19")?;
@@ -285,14 +285,13 @@ fn a_long_prefill_is_no_stall_and_a_prompt_that_stalls_an_engine_reaches_no_othe
     let mut long = open_stream(&fleet, &json!({ "prompt": "a".repeat(500) }), &[])?;
     fleet.cluster.wait_for("the prefill", |_| fleet.count_notes("salt-60-") == 1)?;
 
-    let error = open_stream(&fleet, &json!({ "prompt": "poison" }), &[])?.last_event()?["error"].take();
-    assert!(
-        error["type"] == "invalid_request_error" && error["message"].to_string().contains("stalled"),
-        "{error}"
-    );
+    let stall = fleet.order("stall", "")?;
+    let (text, last) = open_stream(&fleet, &json!({ "prompt": "unlucky" }), &[])?.completion(|_| Ok(()))?;
+    assert_eq!(text.len(), TOKENS, "{last}");
+    assert!(!stall.exists(), "an engine has stalled on it");
 
     let (text, last) = long.completion(|_| Ok(()))?;
-    assert_eq!((text.len(), fleet.count_notes("poisoned-")), (TOKENS, 1), "{last}");
+    assert_eq!(text.len(), TOKENS, "{last}");
 
     wait_for_two_replicas(&fleet.cluster)?;
     assert_eq!(fleet.count_notes("key-"), 3, "only the stalled engine has started again");

@@ -25,7 +25,7 @@ const TABLE: [(Caller, &str, &[&str]); 6] = [
     (Caller::Admin, "GET", &["models", "logs", "status", "history", "events", "batches", "tenants", "people"]),
     (Caller::Admin, "POST", &[
         "models/add", "models/rollout", "models/scale", "models/rollback", "models/remove", "nodes/drain", "nodes/uncordon",
-        "batches/cancel", "tenants/quota", "people/revoke",
+        "models/restart", "batches/cancel", "tenants/quota", "people/revoke",
     ]),
     (Caller::Member, "GET", &["me", "keys", "usage", "agents"]),
     // The last one ends the sign-ins.

@@ -136,7 +136,7 @@ fn bootstrap(raft: Vec<String>, target: &Target) -> anyhow::Result<()> {
     ))
 }
 
-fn parse_replica(text: &str) -> Result<u64, &'static str> {
+pub(crate) fn parse_replica(text: &str) -> Result<u64, &'static str> {
     let number = text.strip_prefix("replica-").unwrap_or(text);
     number.parse().map_err(|_| "name a replica as `helixflow status` shows it, for example replica-7")
 }

@@ -1,18 +1,23 @@
 //! The attempts of one request: the retry budget that hedging, failover, continuation and batches share, and its constraints after crashes.
 
-use std::collections::BTreeSet;
+use std::cell::OnceCell;
 use std::sync::{Arc, OnceLock};
 
-use helixflow_model::ReplicaId;
-use helixflow_policy::attempts::{AttemptBudget, AttemptFailure};
+use helixflow_model::{ReplicaId, TenantId};
+use helixflow_policy::attempts::{
+    AttemptBudget, AttemptFailure, ConversationHash, Incident, RequestIdentity,
+};
 use helixflow_proto::context::CallContext;
 use helixflow_proto::error::Reason;
-use helixflow_proto::v1::{ShardEmbedRequest, ShardGenerateRequest, ShardTranscribeRequest};
+use helixflow_proto::v1::shard_generate_request::Prompt;
+use helixflow_proto::v1::{ChatInput, ShardEmbedRequest, ShardGenerateRequest, ShardTranscribeRequest};
 use helixflow_records::entry::record_id;
 use parking_lot::Mutex;
 use prost::Message;
 
 use super::Dispatch;
+use super::crash_memory::Blocks;
+use super::transcript::Transcript;
 use crate::accounting::usage::DeferredUsage;
 use crate::nodes::refusal::is_retryable;
 use crate::request::error::RequestError;
@@ -30,6 +35,11 @@ pub(crate) struct BatchLine {
 pub(crate) trait EngineInput: Sync {
     /// Returns the part that a repetition of the request has too.
     fn content(&self) -> Vec<u8>;
+
+    /// Returns the conversation, if the message is a chat.
+    fn chat(&self) -> Option<&ChatInput> {
+        None
+    }
 }
 
 impl EngineInput for ShardGenerateRequest {
@@ -39,6 +49,10 @@ impl EngineInput for ShardGenerateRequest {
         self.prompt.iter().for_each(|prompt| prompt.encode(&mut content));
         content.extend_from_slice(self.json_schema.as_bytes());
         content
+    }
+
+    fn chat(&self) -> Option<&ChatInput> {
+        if let Some(Prompt::ChatInput(chat)) = &self.prompt { Some(chat) } else { None }
     }
 }
 
@@ -98,13 +112,50 @@ impl Dispatch {
     }
 }
 
-impl Retries<'_> {
-    fn hash(&self) -> &str {
-        let Self { target, context, message, .. } = self;
+/// A request for one look into the memory of crashes. Its transcript is as large as its prompt, and so is not kept for longer.
+struct Identity<'a> {
+    request: &'a Retries<'a>,
+    transcript: OnceCell<Option<Transcript>>,
+}
+
+impl Identity<'_> {
+    fn hash_of(&self, content: &[u8]) -> String {
+        let Retries { target, context, .. } = self.request;
         let [tenant, model] = [context.tenant.as_str(), target.model.as_str()].map(str::as_bytes);
-        self.attempts.hash.get_or_init(|| {
-            record_id(&[tenant, model, target.adapter_sha256().as_bytes(), &message.content()])
-        })
+
+        record_id(&[tenant, model, target.adapter_sha256().as_bytes(), content])
+    }
+
+    fn transcript(&self) -> Option<&Transcript> {
+        self.transcript.get_or_init(|| Transcript::of(self.request.message.chat()?)).as_ref()
+    }
+}
+
+impl RequestIdentity for Identity<'_> {
+    fn tenant(&self) -> &TenantId {
+        &self.request.context.tenant
+    }
+
+    fn hash(&self) -> &str {
+        self.request.attempts.hash.get_or_init(|| self.hash_of(&self.request.message.content()))
+    }
+
+    fn conversation(&self) -> Option<ConversationHash> {
+        let bytes = self.transcript()?.bytes();
+        Some(ConversationHash { bytes: bytes.len() as u64, hash: self.hash_of(bytes) })
+    }
+
+    fn continues(&self, conversation: &ConversationHash) -> bool {
+        let length = usize::try_from(conversation.bytes).unwrap_or(usize::MAX);
+        let earlier_turn = self.transcript().and_then(|transcript| transcript.earlier_turn(length));
+
+        earlier_turn.is_some_and(|bytes| self.hash_of(bytes) == conversation.hash)
+    }
+}
+
+impl Retries<'_> {
+    const fn identity(&self) -> Identity<'_> {
+        Identity { request: self, transcript: OnceCell::new() }
     }
 
     /// Returns the terms of a further attempt, or why there is none. `version` is the one that the answer has begun on.
@@ -112,12 +163,12 @@ impl Retries<'_> {
         if let Some(error) = self.attempts.last_error.get() {
             return Err(RequestError::clone(error));
         }
-        let Some(blocked) = self.blocked_versions() else { return Ok(AttemptConstraints::default()) };
-        if version.map_or(blocked.is_empty(), |version| !blocked.contains(version)) {
+        let Some(blocks) = self.blocks() else { return Ok(AttemptConstraints::default()) };
+        if version.map_or(blocks.is_empty(), |version| !blocks.contains_key(version)) {
             return Ok(AttemptConstraints { is_suspect: true, version: None });
         }
 
-        let other = self.other_version(&blocked).ok_or_else(|| self.refusal())?;
+        let other = self.other_version(&blocks).ok_or_else(|| self.refusal(&blocks))?;
         let Some(version) = version else {
             return Ok(AttemptConstraints { is_suspect: true, version: Some(other) });
         };
@@ -127,30 +178,53 @@ impl Retries<'_> {
         Err(RequestError { is_final: true, ..RequestError::new(Reason::CannotResume, text) })
     }
 
-    /// Returns the versions of the model that refuse a suspect.
-    fn blocked_versions(&self) -> Option<BTreeSet<String>> {
-        let mut blocked = self.dispatch.crashes.find(&self.context.tenant, || self.hash())?;
+    /// Whether the request, or an earlier turn of its conversation, may have crashed an engine.
+    pub(crate) fn is_suspect(&self) -> bool {
+        self.blocks().is_some()
+    }
+
+    /// Returns the blocks of a suspect on the model's present versions; `None` for any other request.
+    fn blocks(&self) -> Option<Blocks> {
+        let mut blocks = self.dispatch.crashes.find(&self.identity())?;
         let snapshot = self.dispatch.current.load();
         let versions = snapshot.state.versions(&self.target.model);
-        blocked.retain(|version| versions.iter().any(|(key, _)| key.version == *version));
-        Some(blocked)
+        blocks.retain(|version, _| versions.iter().any(|(key, _)| key.version == *version));
+        Some(blocks)
     }
 
     /// During a rollout, the fault may be that of one version.
-    fn other_version(&self, blocked: &BTreeSet<String>) -> Option<String> {
+    fn other_version(&self, blocks: &Blocks) -> Option<String> {
         let snapshot = self.dispatch.current.load();
         let mut versions =
             snapshot.state.versions(&self.target.model).into_iter().map(|(key, _)| &key.version);
-        versions.find(|version| self.target.version.is_none() && !blocked.contains(*version)).cloned()
+        versions.find(|version| self.target.version.is_none() && !blocks.contains_key(*version)).cloned()
     }
 
-    fn refusal(&self) -> RequestError {
+    fn refusal(&self, blocks: &Blocks) -> RequestError {
+        let (subject, next_step) = match self.message.chat() {
+            Some(_) => {
+                ("a turn of this conversation", "go back before that turn, or begin a new conversation")
+            }
+            None => ("this request", "change its prompt or its parameters"),
+        };
+        let id = blocks.values().next().map_or("", String::as_str);
+
         let text = format!(
-            "this request has repeatedly crashed the engine of model {}, so it is refused for up to an hour: change its prompt or its \
-             parameters, and ask an admin to read `helixflow logs`",
+            "{subject} has repeatedly crashed or stalled the engine of model {}, so it is refused for up to an hour: {next_step}. An admin \
+             can read `helixflow logs`, and lift the block with `helixflow model unblock {id}`",
             self.target.name()
         );
         RequestError::new(Reason::RequestCrashesEngine, text)
+    }
+
+    /// Counts the failure of a warm-up. Returns whether its engine has crashed or stalled.
+    pub(crate) fn charge_warm_up(&self, error: &RequestError, replica: ReplicaId) -> bool {
+        let Some(failure @ (AttemptFailure::Crash | AttemptFailure::Stall)) = error.attempt_failure else {
+            return false;
+        };
+
+        self.dispatch.crashes.record(&self.identity(), Incident { replica, failure, is_warm_up: true });
+        true
     }
 
     /// Counts the error of a replica that had accepted the request. Returns it, or the one with which the request ends. The end
@@ -186,12 +260,15 @@ impl Retries<'_> {
             *shared = shared.carry_over(budget);
         }
 
-        if self.dispatch.crashes.record(&self.context.tenant, self.hash(), replica, attempt_failure) {
+        let incident = Incident { replica, failure: attempt_failure, is_warm_up: false };
+        if self.dispatch.crashes.record(&self.identity(), incident) {
             let request = &self.context.request_id;
             let model = &self.target.model;
             tracing::warn!(%request, %model, %replica, "request has crashed engines, and is blocked");
-            if self.other_version(&self.blocked_versions().unwrap_or_default()).is_none() {
-                return self.refusal();
+
+            let blocks = self.blocks().unwrap_or_default();
+            if self.other_version(&blocks).is_none() {
+                return self.refusal(&blocks);
             }
         }
 
@@ -205,8 +282,9 @@ impl Retries<'_> {
 
     /// Records the complete answer, which clears a suspect.
     pub(crate) fn record_success(&self) {
-        if let Some(hash) = self.attempts.hash.get() {
-            self.dispatch.crashes.acquit(&self.context.tenant, hash);
+        // A request is hashed only if its tenant has suspects.
+        if self.attempts.hash.get().is_some() {
+            self.dispatch.crashes.acquit(&self.identity());
         }
     }
 }

@@ -26,6 +26,7 @@ pub(crate) mod model_name;
 pub(crate) mod prompt_cache;
 pub(crate) mod rerank;
 pub(crate) mod semantic_cache;
+mod transcript;
 mod transcription;
 mod working_replica;
 

@@ -8,6 +8,7 @@
 //! 4. The warm-up ends. From now on the conversation is routed to replica 9, and node 2 hears that nothing is pending and stops the engine.
 //!
 //! If no replica takes the conversation, the gateway gives up, so that node 2 need not wait. The next turn then computes its whole prompt.
+//! The same holds once an engine has crashed during the conversation's warm-up, which might crash every other one too.
 //!
 //! Routing decides which conversations move, and where. A warm-up passes no admission and has no usage record, so no tenant pays for it.
 //!
@@ -254,6 +255,11 @@ impl Handovers {
             return;
         }
 
+        if request.retries(&self.dispatch).is_suspect() {
+            handover.give_up();
+            return;
+        }
+
         // The warm-up ends early if the conversation is forgotten, as after an erasure, or if the handover is dropped.
         let cancel = idle.conversation.forgotten.child_token();
         let warm_up = self.dispatch.warm_up(snapshot, idle.clone(), &successor, cancel.clone());
@@ -308,8 +314,11 @@ impl Handovers {
 
     /// Routes the conversation to its successor from now on, or notes that the successor has refused it.
     fn finish_warm_up(&mut self, result: WarmUpResult) {
-        let WarmUpResult { idle, successor, usage } = result;
+        let WarmUpResult { idle, successor, usage, error } = result;
         let IdleConversation { conversation, idle_time } = idle;
+
+        let retries = conversation.request.retries(&self.dispatch);
+        let has_crashed = error.is_some_and(|error| retries.charge_warm_up(&error, successor.replica));
 
         // A cancelled warm-up ends here too. Its handover is gone by then, or has another successor.
         let Some(handover) = self.handovers.get_mut(&conversation.id) else { return };
@@ -329,6 +338,7 @@ impl Handovers {
                     }
                 }
             }
+            None if has_crashed => handover.give_up(),
             None => handover.record_refusal(successor.replica),
         }
 

@@ -84,6 +84,10 @@ impl Handover {
             return;
         }
 
+        self.give_up();
+    }
+
+    pub(super) fn give_up(&mut self) {
         // The attempt after the pause may ask the replicas again that have refused so far.
         *self = Self { given_up_at: Some(Instant::now()), ..Self::new(self.source) };
     }

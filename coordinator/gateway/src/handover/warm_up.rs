@@ -18,6 +18,7 @@ use crate::dispatch::Dispatch;
 use crate::dispatch::conversations::Conversation;
 use crate::nodes::channels::NodeChannel;
 use crate::nodes::snapshot::Snapshot;
+use crate::request::error::RequestError;
 
 /// A conversation that is waiting for its next turn.
 #[derive(Clone)]
@@ -32,6 +33,8 @@ pub(super) struct WarmUpResult {
     pub(super) successor: DataRank,
     /// `None` if the warm-up has failed. The cached tokens are those that the successor did not have to compute.
     pub(super) usage: Option<Usage>,
+    /// The successor's error, if it has sent one.
+    pub(super) error: Option<RequestError>,
 }
 
 impl Dispatch {
@@ -70,17 +73,17 @@ impl Dispatch {
             let call = send(channel, [&idle.conversation.request.message, &addressing], &context);
             let outcome = cancel.run_until_cancelled(timeout_at(deadline, call)).await;
 
-            let usage = match outcome {
-                Some(Ok(Ok(usage))) => usage,
+            let (usage, error) = match outcome {
+                Some(Ok(Ok(usage))) => (usage, None),
                 Some(Ok(Err(status))) => {
                     tracing::debug!(%successor, code = ?status.code(), "a replica has not taken a conversation");
-                    None
+                    (None, Some(status.into()))
                 }
                 // The call has timed out, or was cancelled.
-                Some(Err(_)) | None => None,
+                Some(Err(_)) | None => (None, None),
             };
 
-            WarmUpResult { idle, successor, usage }
+            WarmUpResult { idle, successor, usage, error }
         })
     }
 }

@@ -87,6 +87,11 @@ impl Dispatch {
             pick_source(&snapshot.table, &target.model, self.prefixes.find(&cache.prefix), candidate, hit)
                 .filter(|_| target.adapter.is_none());
 
+        let is_leaving = |rank| snapshot.table.ready(&target.model).all(|ready| ready.rank != rank);
+        let source = source.filter(|source| {
+            !snapshot.state.is_cache_distrusted(source.rank.replica, || is_leaving(source.rank))
+        });
+
         let is_kept = self.batch_line.is_none() && self.conversations.would_keep(request, candidate);
         ShardGenerateRequest {
             fence: Some(candidate.fence.into()),

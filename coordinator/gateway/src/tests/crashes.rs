@@ -7,7 +7,7 @@ use helixflow_env::{Env, ManualClock};
 use helixflow_model::{CoordinatorId, ShardPhase};
 use helixflow_policy::attempts::{BLOCK_TIME_MS, MAX_FAILURES};
 use helixflow_proto::error::EngineFault;
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::time::sleep;
 
 use super::node::{Behavior, FakeNode};
@@ -19,6 +19,50 @@ impl TestGateway {
     async fn reason_of(&self, route: &str, tenant: &str, text: &str) -> String {
         let field = if route.ends_with("embeddings") { "input" } else { "prompt" };
         self.call(route, Some(tenant), json!({ "model": "m", field: text }).to_string().into()).await.reason
+    }
+
+    /// Sends a system prompt, and then the turns of the user and the assistant.
+    async fn reason_of_chat(&self, tenant: &str, turns: &[&str]) -> String {
+        let roles = ["user", "assistant"].into_iter().cycle();
+        let turns = [("system", &"Help.")].into_iter().chain(roles.zip(turns));
+        let messages: Vec<Value> =
+            turns.map(|(role, text)| json!({ "role": role, "content": text })).collect();
+
+        let request = json!({ "model": "m", "messages": messages });
+        self.call("POST /v1/chat/completions", Some(tenant), request.to_string().into()).await.reason
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_block_covers_the_later_turns_of_its_conversation_and_nothing_else() {
+    let gateway = TestGateway::start(vec![Behavior::CrashOnPoison; 3]).await;
+    assert_eq!(gateway.reason_of_chat("acme", &["Read it.", "Which?", "poison"]).await, BLOCKED);
+
+    // From here on, only the gateway can refuse.
+    gateway.nodes.iter().for_each(|node| node.set_behavior(Behavior::Answer(&["a"])));
+    for (what, tenant, turns, expected) in [
+        ("the next turn", "acme", &["Read it.", "Which?", "poison", "API Error", "continue"][..], BLOCKED),
+        ("a further line", "acme", &["Read it.", "Which?", "poison\ncontinue"], BLOCKED),
+        ("the turn before", "acme", &["Read it."], ""),
+        ("another turn in its place", "acme", &["Read it.", "Which?", "poisonous plants"], ""),
+        ("the same system prompt", "acme", &["poison"], ""),
+        ("another tenant", "other", &["Read it.", "Which?", "poison"], ""),
+    ] {
+        assert_eq!(gateway.reason_of_chat(tenant, turns).await, expected, "{what}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_block_covers_text_that_an_agent_adds_to_the_failed_message() {
+    let gateway = TestGateway::start(vec![Behavior::CrashOnPoison; 3]).await;
+
+    for texts in [&["poison"][..], &["poison", "continue"]] {
+        let content: Vec<Value> = texts.iter().map(|text| json!({ "type": "text", "text": text })).collect();
+        let request =
+            json!({ "model": "m", "max_tokens": 8, "messages": [{ "role": "user", "content": content }] });
+        gateway.call("POST /v1/messages", Some("acme"), request.to_string().into()).await;
+
+        assert_eq!(gateway.request_count(), 2, "{texts:?}");
     }
 }
 

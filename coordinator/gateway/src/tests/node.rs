@@ -272,7 +272,11 @@ impl ShardService for Service {
         let start = Event::Start(self.start(request.get_ref(), &context, is_typed));
         let request = request.into_inner();
         let received = request.generated.first().map_or(0, |tokens| tokens.ids.len());
-        let is_poison = matches!(&request.prompt, Some(Prompt::Text(text)) if text.contains("poison"));
+        let is_poison = match &request.prompt {
+            Some(Prompt::Text(text)) => text.contains("poison"),
+            Some(Prompt::ChatInput(chat)) => chat.messages.iter().any(|turn| turn.content.contains("poison")),
+            _ => false,
+        };
         let behavior = self.behavior(is_poison, request.is_suspect);
 
         let is_first = {

@@ -26,6 +26,7 @@ mod pipeline;
 mod plan;
 mod planner;
 mod preemption;
+mod restarts;
 mod roles;
 mod room;
 mod search;

@@ -1,16 +1,43 @@
-//! Advice for a model whose replicas keep computing what their caches have evicted.
+//! KV caches that are too small, or whose disks have failed.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use helixflow_model::{CacheTier, ModelId, Permille, decode_model_id};
+use helixflow_model::{CacheTier, ModelId, NodeId, Permille, decode_model_id};
 
 use super::{ClusterProblem, ProblemInputs, ProblemKind};
 
 /// The share of recomputed tokens from which a larger cache is advised.
 const THRESHOLD: Permille = Permille(200);
 
-/// Returns a problem for each model that a further or a larger tier would help.
 pub(super) fn problems(inputs: &ProblemInputs<'_>) -> Vec<ClusterProblem> {
+    [failed_disks(inputs), small_caches(inputs)].concat()
+}
+
+/// Returns a problem for each model with a replica that lacks its disk tier.
+fn failed_disks(inputs: &ProblemInputs<'_>) -> Vec<ClusterProblem> {
+    let mut by_model: BTreeMap<&ModelId, BTreeSet<NodeId>> = BTreeMap::new();
+
+    for report in inputs.fresh_reports() {
+        for shard in report.replicas.iter().filter(|shard| shard.lacks_disk_tier) {
+            let model = inputs.state.pool_owner(&shard.model).unwrap_or(&shard.model);
+            by_model.entry(model).or_default().insert(report.node);
+        }
+    }
+
+    by_model.iter().map(|(model, nodes)| failed_disk(model, nodes)).collect()
+}
+
+fn failed_disk(model: &ModelId, nodes: &BTreeSet<NodeId>) -> ClusterProblem {
+    let nodes = nodes.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
+
+    let cause =
+        format!("{model} runs without its disk tier on {nodes}, whose kv_cache_dir could not be written");
+    let next_step = "read the error in the node's log, and check the drive";
+    ClusterProblem::of_model(ProblemKind::CacheDiskFailed, model, cause, next_step)
+}
+
+/// Returns a problem for each model that a further or a larger tier would help.
+fn small_caches(inputs: &ProblemInputs<'_>) -> Vec<ClusterProblem> {
     let shards = inputs.fresh_reports().flat_map(|report| &report.replicas);
     let placed = shards.filter(|shard| inputs.state.replicas().contains_key(&shard.fence.replica));
 

@@ -46,9 +46,12 @@ pub enum ProblemKind {
     /// Advice. A fifth or more of the tokens that a replica computes had been in its KV cache before. Next step: add or enlarge a tier
     /// with `kv_cache` in the deployment.
     CacheTooSmall,
+    /// A replica serves without the disk tier of its KV cache, because the node could not write to `kv_cache_dir` when the engine started.
+    /// Next step: the node's log has the error. Repair or replace the drive. The engine's next start, as by
+    /// `helixflow model restart MODEL`, uses the tier again.
+    CacheDiskFailed,
     /// Advice. A node was restarted with other settings for an engine, or with a release that ships other ones. The engine keeps running
-    /// with the old settings, since its start may take long. Next step: at a quiet time, and on one machine after the other, run
-    /// `systemctl stop helixflow-node` and `systemctl start helixflow-node`.
+    /// with the old settings, since its start may take long. Next step: at a quiet time, run `helixflow model restart MODEL`.
     EngineAwaitsRestart,
     /// A node has not reported for a whole lease. A node that an admin has drained may be off. Its engines may still be healthy, so its
     /// models displace others only after five minutes, or after their measured start. Next step: start the machine and its

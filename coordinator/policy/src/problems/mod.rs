@@ -15,7 +15,7 @@
 //! nodes          rules for nodes and regions
 //! availability   rules for outages and stalls
 //! deployments    rules for recorded failures
-//! caches         advice on KV caches
+//! caches         rules for KV caches
 //! settings       advice on changed settings
 //! ```
 

@@ -35,6 +35,6 @@ fn advice(model: &ModelId, outdated: &OutdatedEngines<'_>) -> ClusterProblem {
     let keys = outdated.keys.iter().map(|key| format!("`{key}`")).collect::<Vec<_>>().join(", ");
 
     let cause = format!("the engine of {model} on {nodes} awaits a restart, after a change of {keys}");
-    let next_step = "at a quiet time, stop the node and start it again";
+    let next_step = format!("at a quiet time, run `helixflow model restart {model}`");
     ClusterProblem::of_model(ProblemKind::EngineAwaitsRestart, model, cause, next_step)
 }

@@ -16,7 +16,7 @@ use super::{
     candidate::PriorityTier,
     heat::{gpus, tier},
 };
-use crate::state::{ClusterState, Node, NodeHealth, Replica};
+use crate::state::{ClusterState, MoveReason, Node, NodeHealth, Replica};
 
 /// A lost node is used only while its reports are younger than this: it may be cut off from the leader but not from this
 /// gateway. The node of a crashed machine would cost each request a failed call.
@@ -180,6 +180,13 @@ fn is_stopping(state: &ClusterState, node: &TimedReport, shard: &ShardReport) ->
 
     let id = shard.fence.replica;
     let placed = state.replicas().get(&id);
+
+    // A restart begins its next generation in the same place once this one has ended, so the two never serve at the same time.
+    let is_restarted = |placed: &&Replica| {
+        matches!(placed.reason, MoveReason::Restarted { .. }) && placed.generation > shard.fence.generation
+    };
+    let placed = placed.filter(|placed| !is_restarted(placed));
+
     let is_stopping = match shard.phase {
         ShardPhase::Draining => shard.awaits_handover,
         // A gateway may learn of a removal before the node does.

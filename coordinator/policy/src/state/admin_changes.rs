@@ -58,6 +58,8 @@ impl Command {
             Self::SetRegionStatus { region, status, expected: None } => {
                 format!("set region {region} to {status}")
             }
+            Self::SetRestarts { .. } => "ordered or withdrew restarts of replicas".to_owned(),
+            Self::LiftBlocks { .. } => "lifted the blocks of requests".to_owned(),
             Self::SetPowerBudgets { .. } => "changed the power budgets".to_owned(),
 
             Self::ChangeBatches { change, .. } => describe_batch_change(change)?,

@@ -267,6 +267,18 @@ pub enum Command {
         /// The proposer's time.
         now: UnixMillis,
     },
+    /// Orders restarts of replicas, or withdraws those that have not begun.
+    SetRestarts {
+        /// The replicas, at the generations that are to stop.
+        replicas: BTreeSet<Fence>,
+        /// `None` withdraws the orders.
+        options: Option<super::RestartOptions>,
+    },
+    /// Admits blocked requests again, on all versions.
+    LiftBlocks {
+        /// The hashes of the requests.
+        hashes: BTreeSet<String>,
+    },
     /// Records whether replicas can load an adapter.
     RecordAdapter {
         /// The adapter.
@@ -474,6 +486,11 @@ impl fmt::Display for Move {
                 write!(f, "remove {}", fence.replica)?;
                 reason
             }
+            Self::MoveReplica { fence, shards, reason: reason @ MoveReason::Restarted { .. } } => {
+                write!(f, "start {} again on ", fence.replica)?;
+                write_nodes(f, shards)?;
+                reason
+            }
             Self::MoveReplica { fence, shards, reason } => {
                 write!(f, "move {} to ", fence.replica)?;
                 write_nodes(f, shards)?;
@@ -579,6 +596,11 @@ pub enum MoveReason {
     },
     /// An earlier incarnation of the cluster has started it.
     Adopted,
+    /// An admin has ordered its restart.
+    Restarted {
+        /// Whether its cache tiers are emptied.
+        clears_cache: bool,
+    },
 }
 
 impl fmt::Display for MoveReason {
@@ -595,6 +617,8 @@ impl fmt::Display for MoveReason {
             Self::NoPrefill => {
                 f.write_str("its model cannot answer without a prefill replica, which needs its place")
             }
+            Self::Restarted { clears_cache: false } => f.write_str("an admin restarts it"),
+            Self::Restarted { clears_cache: true } => f.write_str("an admin restarts it with empty caches"),
             Self::Adopted => f.write_str("it was running already"),
             Self::NoDecoder => f.write_str("its zone has no decode replica"),
             Self::GroupRestarted => f.write_str("a member has ended, so all start again"),

@@ -140,6 +140,10 @@ impl ClusterState {
                 });
                 changed.chain(removed).collect()
             }
+            Command::SetRestarts { replicas, options } => {
+                self.restart_event(replicas, options.is_some()).into_iter().collect()
+            }
+            Command::LiftBlocks { hashes } => self.lift_events(hashes),
             Command::RecordProblems { log } => self.problem_log.events_until(log),
             Command::RecordHeat { changes } => changes
                 .iter()
@@ -368,6 +372,9 @@ impl ClusterState {
     fn move_event(&self, step: &Move) -> Option<ClusterEvent> {
         let (kind, fence, targets, reason) = match step {
             Move::PlaceReplica { shards, reason, .. } => ("ReplicaPlaced", None, shards.as_slice(), reason),
+            Move::MoveReplica { fence, reason: reason @ MoveReason::Restarted { .. }, .. } => {
+                ("ReplicaRestarted", Some(fence), &[][..], reason)
+            }
             Move::MoveReplica { fence, shards, reason } => {
                 ("ReplicaMoved", Some(fence), shards.as_slice(), reason)
             }
@@ -395,6 +402,7 @@ impl ClusterState {
                 | MoveReason::Superseded
                 | MoveReason::Yielded { .. }
                 | MoveReason::MakesRoom { .. }
+                | MoveReason::Restarted { .. }
         );
 
         let message = match self.stop_evidence(step).filter(|_| self.names_evidence()) {

@@ -41,6 +41,7 @@ impl ClusterState {
             | MoveReason::Evicted { .. }
             | MoveReason::Yielded { .. }
             | MoveReason::Adopted
+            | MoveReason::Restarted { .. }
             | MoveReason::NoDecoder
             | MoveReason::NoPrefill => StopEvidence::Order,
         })

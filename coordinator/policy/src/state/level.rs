@@ -45,7 +45,8 @@ const RELEASE_0_1_5: FeatureLevel = FeatureLevel(12);
 /// Further pools are stored apart from the versions.
 pub(super) const POOLS: FeatureLevel = RELEASE_0_1_5;
 /// The level of release 0.1.6: recipes say how their models read chats, the state has a log of problems, stops name their evidence,
-/// decisions name their term, the clock can be set back, and a restored cluster adopts engines.
+/// decisions name their term, the clock can be set back, a restored cluster adopts engines, blocks cover conversations and can be lifted,
+/// and admins restart replicas.
 const RELEASE_0_1_6: FeatureLevel = FeatureLevel(13);
 
 impl Command {
@@ -60,7 +61,13 @@ impl Command {
                 .map(|settings| level_of_settings(settings))
                 .fold(level_of_spec(spec), Ord::max),
             Self::SetRecipe { recipe: Some(recipe), .. } if !recipe.chat.is_empty() => RELEASE_0_1_6,
-            Self::RecordProblems { .. } | Self::ChangeRecovery { .. } => RELEASE_0_1_6,
+            Self::BlockRequest { request: Some(request), .. } if request.conversation.is_some() => {
+                RELEASE_0_1_6
+            }
+            Self::RecordProblems { .. } | Self::ChangeRecovery { .. } | Self::LiftBlocks { .. } => {
+                RELEASE_0_1_6
+            }
+            Self::SetRestarts { .. } => RELEASE_0_1_6,
             Self::Decision { command, .. } => command.level().max(RELEASE_0_1_6),
             Self::SetRecipe { .. }
             | Self::BlockRequest { .. }
@@ -123,7 +130,8 @@ impl Command {
 
 fn level_of_plan(moves: &[Move]) -> FeatureLevel {
     let level_of_move = |step: &Move| match step {
-        Move::RemoveReplica { reason: MoveReason::Replaced { .. }, .. } => RELEASE_0_1_6,
+        Move::RemoveReplica { reason: MoveReason::Replaced { .. }, .. }
+        | Move::MoveReplica { reason: MoveReason::Restarted { .. }, .. } => RELEASE_0_1_6,
         _ if yields_to_prefill(step) => RELEASE_0_1_5,
         _ if restarts_group_or_makes_room(step) => RELEASE_0_1_4,
         _ if is_yield(step) => AUTOSCALING,
@@ -260,6 +268,11 @@ impl ClusterState {
 
     /// Whether every coordinator refuses decisions of earlier terms.
     pub fn fences_decisions(&self) -> bool {
+        self.feature_level() >= RELEASE_0_1_6
+    }
+
+    /// Whether every coordinator can store the conversation of a blocked request.
+    pub fn blocks_conversations(&self) -> bool {
         self.feature_level() >= RELEASE_0_1_6
     }
 

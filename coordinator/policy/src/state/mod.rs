@@ -38,6 +38,7 @@ mod recipes;
 mod records;
 mod recovery;
 mod regions;
+mod restarts;
 mod scaling;
 mod sessions;
 mod settings;
@@ -102,6 +103,8 @@ pub use records::{
 };
 pub use recovery::{Fork, RecoveryChange, RecoveryKind, RecoveryRecord, RecoveryStart, Succession};
 pub use regions::RegionRecord;
+use restarts::RestartOrder;
+pub use restarts::{RestartOptions, RestartRefusal};
 pub use scaling::{ScalingRecord, ScalingStep, replicas_after_change};
 pub use sessions::{CompletedWrite, SESSION_TTL, WriterSession};
 pub use settings::{OperatorSettings, TenantSettings, Traffic, VersionSettings};
@@ -229,6 +232,8 @@ pub struct ClusterState {
     problem_log: Arc<ProblemLog>,
     #[serde(default, with = "shared_option", skip_serializing_if = "Option::is_none")]
     recovery: Option<Arc<RecoveryRecord>>,
+    #[serde(default, skip_serializing_if = "SharedMap::is_empty")]
+    restarts: SharedMap<ReplicaId, RestartOrder>,
 }
 
 impl ClusterState {
@@ -275,6 +280,7 @@ impl ClusterState {
         if self.changed == self.epoch {
             self.resize_pools();
             self.record_disk_tiers();
+            self.forget_ended_restarts();
         }
 
         if matches!(outcome, CommandOutcome::Applied | CommandOutcome::Joined { .. }) {
@@ -351,6 +357,8 @@ impl ClusterState {
             Command::BlockRequest { request, now } => {
                 Ok(self.block_request(request.map(|boxed| *boxed), now))
             }
+            Command::SetRestarts { replicas, options } => Ok(self.set_restarts(&replicas, options)),
+            Command::LiftBlocks { hashes } => Ok(self.lift_blocks(&hashes)),
             Command::ChangePeople { change } => self.change_people(*change),
             Command::ChangeRecovery { change } => self.change_recovery(*change),
             Command::Decision { command, .. } => Ok(self.apply_command(*command)),

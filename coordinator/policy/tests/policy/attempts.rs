@@ -1,8 +1,9 @@
 //! The retry budget of a request, the suspects of crashes, and their blocks in the state.
 
-use helixflow_model::{ReplicaId, UnixMillis};
+use helixflow_model::{ReplicaId, TenantId, UnixMillis};
 use helixflow_policy::attempts::{
-    AttemptBudget, AttemptFailure, BLOCK_TIME_MS, Incident, MAX_FAILURES, Suspects,
+    AttemptBudget, AttemptFailure, BLOCK_TIME_MS, ConversationHash, Incident, MAX_FAILURES, RequestIdentity,
+    Suspects,
 };
 use helixflow_policy::state::{BlockedRequest, Command, ModelKey};
 use proptest::prelude::*;
@@ -37,10 +38,47 @@ proptest! {
     }
 }
 
+/// A chat whose text is its own hash.
+struct Chat(TenantId, &'static str);
+
+impl RequestIdentity for Chat {
+    fn tenant(&self) -> &TenantId {
+        &self.0
+    }
+
+    fn hash(&self) -> &str {
+        self.1
+    }
+
+    fn conversation(&self) -> Option<ConversationHash> {
+        Some(ConversationHash { bytes: self.1.len() as u64, hash: self.1.to_owned() })
+    }
+
+    fn continues(&self, conversation: &ConversationHash) -> bool {
+        self.1.starts_with(&conversation.hash)
+    }
+}
+
+#[test]
+fn a_later_turn_is_a_suspect_until_it_succeeds_unless_a_warm_up_has_crashed() {
+    let first = Chat(tenant("a"), "read it");
+    let next = Chat(tenant("a"), "read it, continue");
+
+    for is_warm_up in [false, true] {
+        let mut suspects = Suspects::default();
+        let incident = Incident { replica: ReplicaId(1), failure: AttemptFailure::Crash, is_warm_up };
+        suspects.record(&first, incident, UnixMillis(0));
+        assert!(suspects.contains(&next));
+        assert!(!suspects.contains(&Chat(tenant("a"), "read")));
+
+        suspects.acquit(&next);
+        assert_eq!(suspects.contains(&first), is_warm_up);
+    }
+}
+
 #[test]
 fn only_crashes_that_point_at_a_request_block_it() {
-    let own = tenant("a");
-    let other = tenant("b");
+    let request = Chat(tenant("a"), "h");
     for (attempt_failure, pause, needed) in [
         (AttemptFailure::CrashOnProbation, 0, Some(1)),
         (AttemptFailure::Stall, 5000, Some(2)),
@@ -52,25 +90,21 @@ fn only_crashes_that_point_at_a_request_block_it() {
         (AttemptFailure::Loss, 5000, None),
     ] {
         let mut suspects = Suspects::default();
-        let incident = Incident { tenant: &own, hash: "h", replica: ReplicaId(1), version: "1" };
-        let blocked = (1..20)
-            .find(|count| suspects.record(incident, attempt_failure, UnixMillis(count * pause)).is_some());
+        let incident = Incident { replica: ReplicaId(1), failure: attempt_failure, is_warm_up: false };
+        let blocked = (1..20).find(|count| {
+            let now = count * pause;
+            suspects.record(&request, incident, UnixMillis(now)) == Some(UnixMillis(now + BLOCK_TIME_MS))
+        });
         assert_eq!(blocked, needed, "{attempt_failure:?}");
-
-        let now = UnixMillis(20 * pause);
-        assert_eq!(suspects.find(&other, "h", now), None);
-
-        suspects.acquit(&own, "h", now);
-        assert_eq!(suspects.find(&own, "h", now), needed.map(|_| ["1".to_owned()].into()));
-        assert_eq!(suspects.find(&own, "h", UnixMillis(now.0 + BLOCK_TIME_MS)), needed.map(|_| [].into()));
+        assert!(!suspects.contains(&Chat(tenant("b"), "h")));
 
         suspects.expire(UnixMillis(7 * BLOCK_TIME_MS));
-        assert!(!suspects.has_tenant(&own));
+        assert!(!suspects.contains(&request));
     }
 }
 
 #[test]
-fn blocks_are_bounded_for_each_tenant_and_go_with_their_time_or_their_tenant() {
+fn blocks_are_bounded_for_each_tenant_and_go_with_their_time_their_tenant_or_an_admins_word() {
     let Fleet { mut state, .. } = Fleet::new(&[]);
     for (name, number) in [("a", 1)].into_iter().chain((2..200).map(|number| ("b", number))) {
         let model = ModelKey { id: model("m"), version: "1".to_owned() };
@@ -79,12 +113,16 @@ fn blocks_are_bounded_for_each_tenant_and_go_with_their_time_or_their_tenant() {
             hash: number.to_string(),
             model,
             until: UnixMillis(number),
+            conversation: Chat(tenant(name), "h").conversation(),
         };
         apply(&mut state, Command::BlockRequest { request: Some(Box::new(request)), now: UnixMillis(0) });
     }
 
     assert!(state.blocked_requests().count() == 1 + 64 && round_trip(&state) == state);
     assert_eq!(state.without_tenant(&tenant("b")).blocked_requests().count(), 1);
+
+    apply(&mut state, Command::LiftBlocks { hashes: ["150".to_owned()].into() });
+    assert_eq!(state.blocked_requests().count(), 64);
 
     apply(&mut state, Command::BlockRequest { request: None, now: UnixMillis(198) });
     assert_eq!(state.blocked_requests().count(), 1);

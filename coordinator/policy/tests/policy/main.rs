@@ -46,6 +46,7 @@ mod relief;
 mod replicas_agree;
 mod reporting;
 mod requirements;
+mod restarts;
 mod rollouts;
 mod room;
 mod route;

@@ -7,11 +7,12 @@ use helixflow_model::{
     Identity, Incarnation, KeyId, LayerRange, ModelId, ModelProfile, ModelSpec, NodeId, Region, RegionStatus,
     ReplicaId, Requirements, Role, SchedulingState, TenantId, UnixMillis, WeightChunk,
 };
+use helixflow_policy::attempts::ConversationHash;
 use helixflow_policy::state::{
     BatchChange, BlockedRequest, Capacity, ClusterState, Command, CommandOutcome, Consumer, Coordinator,
     FEATURE_LEVEL, HandoverRecord, Heat, JoinToken, Key, KeyDigest, ModelKey, Month, Move, MoveReason,
-    NodeHealth, NodeUuid, PrivateKey, Quota, RecoveryChange, Shard, StreamSecret, TenantQuotas,
-    TenantSettings, Traffic, Upload, VersionSettings, Voting,
+    NodeHealth, NodeUuid, PrivateKey, Quota, RecoveryChange, RestartOptions, Shard, StreamSecret,
+    TenantQuotas, TenantSettings, Traffic, Upload, VersionSettings, Voting,
 };
 use proptest::prelude::*;
 
@@ -357,8 +358,14 @@ fn any_rule_for_tenants() -> impl Strategy<Value = Command> {
     let blocks = (prop::option::of(any_tenant()), 0..9_u64).prop_map(|(tenant, time)| {
         let model = ModelKey { id: model("m"), version: "1".to_owned() };
         let until = UnixMillis(time + 3);
+        let hash = time.to_string();
+        if tenant.is_none() && time % 2 == 1 {
+            return Command::LiftBlocks { hashes: [hash].into() };
+        }
+
+        let conversation = (time % 3 == 0).then(|| ConversationHash { bytes: time, hash: hash.clone() });
         let request =
-            tenant.map(|tenant| Box::new(BlockedRequest { tenant, hash: time.to_string(), model, until }));
+            tenant.map(|tenant| Box::new(BlockedRequest { tenant, hash, model, until, conversation }));
         Command::BlockRequest { request, now: UnixMillis(time) }
     });
 
@@ -405,6 +412,10 @@ pub(crate) fn any_command() -> impl Strategy<Value = Command> {
     prop_oneof![
         2 => any_change_of_trust(),
         1 => Just(bootstrap()),
+        1 => (0..4_u64, 1..3_u64, prop::option::of(any::<bool>())).prop_map(|(replica, generation, clears_cache)| Command::SetRestarts {
+            replicas: [Fence { replica: ReplicaId(replica), generation: Generation(generation) }].into(),
+            options: clears_cache.map(|clears_cache| RestartOptions { clears_cache, max_unavailable: Some(1) }),
+        }),
         1 => any_recovery_change().prop_map(|change| Command::ChangeRecovery { change: Box::new(change) }),
         1 => (0..3_u64, any_setting()).prop_map(|(term, command)| Command::Decision { term, command: Box::new(command) }),
         1 => (0..3_u64, any_region(), any_address()).prop_map(|(id, region, grpc)| Command::RegisterCoordinator {

@@ -78,7 +78,7 @@ function progress(model, reports) {
 
 function buttons({ name, base, previous_version: previous }) {
   const logs = element("a", { href: `#logs?${new URLSearchParams({ name })}` }, "Logs");
-  const own = base ? [] : [logs, button("Scale", "scale", name), button("Roll out", "rollOut", name)];
+  const own = base ? [] : [logs, button("Scale", "scale", name), button("Roll out", "rollOut", name), button("Restart", "restart", name)];
   return actions(name, ...own, previous !== "" && button("Roll back", "rollBack", name), button("Remove", "remove", name));
 }
 
@@ -121,6 +121,28 @@ export const models = {
       submit: "Scale",
       command: ({ replicas = "N" }) => command(["model", "scale", name, replicas]),
       run: ({ replicas }) => post("/console/models/scale", { name, replicas }).then(() => `${name} is scaled to ${replicas}.`),
+    }),
+    restart: (name) => ask({
+      title: `Restart ${name}`,
+      text: "The replicas hand their conversations over, and start again in turn. Each is down for a whole start.",
+      fields: [
+        { name: "replica", label: "Replica", hint: "Its number; all if empty.", type: "number", min: 1 },
+        { name: "cache", label: "Cache tiers", options: { "": "Keep", clear: "Clear" } },
+        { name: "limit", label: "Down at a time", hint: "With 1, the only replica may stop too.", type: "number", min: 1 },
+      ],
+      submit: "Restart",
+      isDangerous: true,
+      command: ({ replica, cache, limit }) => command([
+        "model", "restart", name,
+        ...(replica ? [`replica-${replica}`] : []),
+        ...(cache ? ["--clear-cache"] : []),
+        ...(limit ? ["--max-unavailable", limit] : []),
+      ]),
+      run: async ({ replica, cache, limit }) => {
+        const replicas = replica ? [replica] : [];
+        await post("/console/models/restart", { name, replicas, clear_cache: Boolean(cache), max_unavailable: limit });
+        return `${name} is being restarted.`;
+      },
     }),
     rollBack: (name, data) => ask({
       title: `Roll back ${name}`,

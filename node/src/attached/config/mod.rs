@@ -148,12 +148,12 @@ pub struct EngineConfig {
     /// as long as it makes progress.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub start_limit_s: Option<u32>,
-    /// Without `start_limit_s`, a start fails after this many seconds in which the engine neither logs nor reads files.
+    /// Without `start_limit_s`, a start fails after this many seconds in which the engine logs nothing new, reads no files and stores no kernels.
     /// Some phases of a start, such as a compilation, are silent for minutes.
     #[serde(default = "number::<900>")]
     pub start_stall_limit_s: u32,
     /// The engine is restarted after this many seconds without a token or progress in a prefill, while requests are running.
-    /// A full batch of long prompts is computed first.
+    /// A full batch of long prompts is computed first. A single request that the engine passes over for this long goes to another replica.
     #[serde(default = "number::<120>")]
     pub stall_limit_s: u32,
     /// A new session waits up to this many seconds while the engine evicts the prompts of running ones. 0 turns that off. It needs KV events.

@@ -4,20 +4,23 @@
 //! kv-cache/
 //!   POOL-LAYOUT/          the blocks of compatible engines; only the engines' user can open it
 //!   POOL-LAYOUT.version   the version that the last of those engines has reported
+//!   cleared               the latest restarts that have emptied folders
 //!   tenants/HASH          a mark for each tenant that may have blocks
 //!   trash/                folders that are being deleted
 //! ```
 #![expect(clippy::disallowed_methods, reason = "engines work with real files")]
 
+mod clear;
+mod reclaim;
 mod sweep;
 mod tenants;
 
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, Permissions};
-use std::io;
+use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt, lchown};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use helixflow_control::BlockIndex;
@@ -28,17 +31,21 @@ use helixflow_proto::v1::KvCacheDisk;
 use parking_lot::Mutex;
 use sha2::{Digest, Sha256};
 use tokio::sync::{Notify, watch};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 use walkdir::WalkDir;
 
 use crate::attached::process::user::EngineUser;
 use crate::background;
 use crate::config::NodeConfig;
+use crate::weights::SpaceClaim;
 pub(super) use tenants::TenantUse;
 use tenants::Tenants;
 
 const TRASH: &str = "trash";
 const VERSION: &str = "version";
+const WRITE_TEST: &str = "write-test";
+/// A disk that needs longer to store a small file counts as failed. One that is busy with a download may need some seconds.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A monotonic clock that can be compared with the times of files.
 #[derive(Clone, Copy)]
@@ -74,6 +81,8 @@ pub(crate) struct DiskTier {
     /// The result of the last sweep.
     summary: watch::Sender<Option<Result<KvCacheDisk, String>>>,
     opened: Notify,
+    /// The downloads for which the tier keeps space free.
+    claims: Mutex<Vec<Weak<SpaceClaim>>>,
 }
 
 /// A folder that compatible engines share, at the same time or one after another.
@@ -125,6 +134,7 @@ impl DiskTier {
             deleting: Mutex::default(),
             summary: watch::Sender::default(),
             opened: Notify::new(),
+            claims: Mutex::default(),
         }
     }
 
@@ -133,16 +143,53 @@ impl DiskTier {
     }
 
     /// Returns the folder for a pool's engines. `layout` has everything that the bytes of a block depend on.
-    pub(super) fn open(&self, pool: &ModelId, layout: &str, quota: Bytes) -> io::Result<Arc<DiskFolder>> {
+    pub(super) async fn open(
+        self: &Arc<Self>,
+        pool: ModelId,
+        layout: String,
+        quota: Bytes,
+    ) -> io::Result<Arc<DiskFolder>> {
+        // A failed disk may hang as well as refuse.
+        let tier = Arc::clone(self);
+        let opening = background::run(move || tier.open_folder(&pool, &layout, quota));
+        let outcome = timeout(OPEN_TIMEOUT, opening).await.ok().flatten();
+
+        let folder = outcome.unwrap_or_else(|| Err(io::ErrorKind::TimedOut.into()));
+        folder.map_err(|error| {
+            io::Error::other(format!("{}: {error}: check the node's kv_cache_dir", self.root.display()))
+        })
+    }
+
+    fn open_folder(&self, pool: &ModelId, layout: &str, quota: Bytes) -> io::Result<Arc<DiskFolder>> {
         let user = self.engine_user()?;
-        let mut folders = self.folders.lock();
+        self.create_root(user.as_ref())?;
+        self.test_write()?;
+
         let owner = user.as_ref().map(|user| (user.ids().0, user.ids().1));
         let name = format!("{}-{}", short_hash(pool.as_str()), short_hash(&format!("{layout} {owner:?}")));
-        let path = self.create(&name, user.as_ref()).map_err(|error| {
-            io::Error::other(format!("{}: {error}: check the node's kv_cache_dir", self.root.display()))
-        })?;
 
+        let mut folders = self.folders.lock();
+        let path = self.create(&name, user.as_ref())?;
         Ok(self.register(&mut folders, name, path, quota))
+    }
+
+    /// Fails unless the disk stores data. The folders of a failed disk may still be in the kernel's cache.
+    fn test_write(&self) -> io::Result<()> {
+        let path = self.root.join(WRITE_TEST);
+        let write = || {
+            let mut file = fs::File::create(&path)?;
+            file.write_all(WRITE_TEST.as_bytes())?;
+            file.sync_data()
+        };
+
+        let outcome = write();
+        if_present(fs::remove_file(&path))?;
+
+        match outcome {
+            // The next sweep makes room.
+            Err(error) if error.kind() == io::ErrorKind::StorageFull => Ok(()),
+            outcome => outcome,
+        }
     }
 
     /// Returns the folder that an engine of an earlier process is using.
@@ -167,15 +214,17 @@ impl DiskTier {
         folder
     }
 
-    fn create(&self, name: &str, user: Option<&EngineUser>) -> io::Result<PathBuf> {
+    fn create_root(&self, user: Option<&EngineUser>) -> io::Result<()> {
         // Sweeps run as the engines' user, so an engine in a container needs this too.
         if let Some((user, parent)) = user.zip(self.root.parent()) {
             user.create_traversable(parent)?;
         }
 
         fs::create_dir_all(&self.root)?;
-        fs::set_permissions(&self.root, Permissions::from_mode(0o711))?;
+        fs::set_permissions(&self.root, Permissions::from_mode(0o711))
+    }
 
+    fn create(&self, name: &str, user: Option<&EngineUser>) -> io::Result<PathBuf> {
         let path = self.root.canonicalize()?.join(name);
         create_private(&path)?;
         let (uid, gid) = user.map(EngineUser::ids).map(|(uid, gid, _)| (uid, gid)).unzip();

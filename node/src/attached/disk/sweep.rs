@@ -69,7 +69,7 @@ impl DiskTier {
     }
 
     /// Without quotas from the coordinators, each folder keeps its last one.
-    fn sweep(
+    pub(super) fn sweep(
         &self,
         quotas: Option<&BTreeMap<String, u64>>,
         stop: &CancellationToken,
@@ -148,7 +148,8 @@ impl Sweep<'_> {
         let [capacity, free] =
             [space.f_blocks, space.f_bavail].map(|count| count.saturating_mul(space.f_frsize));
         let expiry = self.tier.clock.now().saturating_sub(Duration::from_secs(self.tier.max_age_s.into()));
-        let cutoff = DiskLimits { quota, capacity, free, expiry }.cutoff(&mut blocks);
+        let claimed = self.tier.claimed_bytes();
+        let cutoff = DiskLimits { quota, capacity, free, claimed, expiry }.cutoff(&mut blocks);
 
         for (age, size) in blocks.into_iter().filter(|(age, _)| Some(*age) > cutoff) {
             let KvCacheDisk { files, bytes, oldest_unix_ms, .. } = &mut self.kept;

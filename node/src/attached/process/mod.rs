@@ -5,9 +5,11 @@ pub(super) mod engine_log;
 pub(super) mod folder;
 pub(super) mod guard;
 pub(super) mod invocation;
+pub(super) mod kernel_caches;
 pub(super) mod leftovers;
 pub(super) mod log_names;
 pub(super) mod log_reader;
+mod new_lines;
 pub(super) mod search_path;
 pub(super) mod shared_memory;
 mod start_progress;
@@ -34,9 +36,10 @@ use container::LabelledContainers;
 use engine_log::EngineLog;
 use folder::{EngineEnd, EngineFolder, GuardOrder, GuardPipe};
 use invocation::Invocation;
+use kernel_caches::KernelCaches;
 use log_names::{LogName, StartLog};
 use shared_memory::SharedMemory;
-use start_progress::StartProgress;
+use start_progress::{LastNewLine, ProgressSources, StartProgress};
 
 /// How often the length of the log is checked.
 const LOG_CHECK: Duration = Duration::from_secs(10);
@@ -121,6 +124,8 @@ pub(super) struct EngineProcess {
     start_log: Arc<StartLog>,
     pub(super) guard: Option<i32>,
     log: PathBuf,
+    kernels: KernelCaches,
+    pub(super) last_new_line: LastNewLine,
     pub(super) redactor: Redactor,
     stop: CancellationToken,
     pub(super) stopping: Stopping,
@@ -162,6 +167,7 @@ impl EngineProcess {
     pub(super) fn watch(
         guard: Guard,
         log: PathBuf,
+        kernels: KernelCaches,
         redactor: Redactor,
         held: Held,
         stopping: Stopping,
@@ -193,6 +199,8 @@ impl EngineProcess {
             start_log,
             guard: pid,
             log,
+            kernels,
+            last_new_line: LastNewLine::default(),
             redactor,
             stop,
             stopping,
@@ -211,8 +219,11 @@ impl EngineProcess {
     }
 
     /// Begins to observe the progress of its start.
-    pub(super) fn start_progress(&self) -> StartProgress {
-        StartProgress::new(self.guard, EngineLog::begin(self.log.clone(), self.redactor.clone()))
+    pub(super) fn start_progress(&self, stall_limit: Duration) -> StartProgress {
+        let log = EngineLog::begin(self.log.clone(), self.redactor.clone());
+        let sources = ProgressSources { guard: self.guard, log, kernels: self.kernels.clone() };
+
+        StartProgress::new(sources, self.last_new_line.clone(), stall_limit)
     }
 
     /// Notes that its log may quote a client's request from now on.

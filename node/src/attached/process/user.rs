@@ -217,9 +217,14 @@ impl EngineUser {
     }
 }
 
+/// Returns the home directory of a user's engines.
+pub(crate) fn home_path(data_dir: &Path, uid: u32) -> PathBuf {
+    data_dir.join(format!("{HOME}-{uid}"))
+}
+
 /// Creates the home directory of a user's engines. Each user has its own, so that root never walks through files that an engine controls.
 pub(crate) fn create_home(data_dir: &Path, uid: u32) -> io::Result<PathBuf> {
-    let home = data_dir.join(format!("{HOME}-{uid}"));
+    let home = home_path(data_dir, uid);
     DirBuilder::new().recursive(true).mode(0o700).create(&home)?;
     Ok(home)
 }

@@ -46,7 +46,7 @@ const MAX_SEQUENCE_LIMITS: usize = 256;
 /// This node's part of a replica that has generated.
 pub(crate) enum Launched {
     Head(Arc<AttachedReplica>),
-    Follower(Arc<GroupLink>, Member),
+    Follower(Arc<GroupLink>, Arc<Member>),
 }
 
 /// A group whose members are all ready to start their engines, or to wake them.
@@ -87,7 +87,7 @@ impl AttachedEngines {
         });
         let staging = staging.transpose().map_err(|error| LaunchError::Start(config.name.clone(), error))?;
         let transfer = self.prepare_transfer(&config, &spec).await.map_err(ShardError::transient)?;
-        let disk = self.open_disk_tier(&config, &shard).await.map_err(ShardError::transient)?;
+        let disk = self.open_disk_tier(&config, &shard).await;
 
         let limit = self.sequence_limits.lock().get(&spec.id).cloned();
         let limit = limit.filter(|(version, _)| *version == spec.version);
@@ -254,6 +254,7 @@ impl AttachedEngines {
         mut caches: Vec<KvCache>,
     ) -> Result<Launched, ShardError> {
         let Start { config, shard: shard @ LaunchRequest { spec, .. }, place, link, .. } = start;
+        member.lacks_disk_tier = spec.disk_tier().is_some() && start.disk.is_none();
 
         if let Some(link) = link.clone().filter(|_| place.index > 0) {
             link.wait_until_serving().await?;
@@ -262,7 +263,7 @@ impl AttachedEngines {
             // The head passes on the requests of clients, which the log may then quote.
             member.process.iter().for_each(|process| process.note_request());
             member.copies = start.staging.clone().map(FollowerCopies::new);
-            return Ok(Launched::Follower(link, member));
+            return Ok(Launched::Follower(link, Arc::new(member)));
         }
 
         let (ready, sleep) = member.record().map(|record| (record.ready, record.sleep)).unwrap_or_default();
@@ -372,6 +373,7 @@ impl AttachedEngines {
             config.sequences,
             self.node.queue_length.map(|length| length.get().into()),
             queue,
+            config.stall_limit(),
         ))
     }
 

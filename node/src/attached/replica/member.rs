@@ -29,7 +29,7 @@ const SCAN_INTERVAL: Duration = Duration::from_secs(5);
 /// A member whose engine has been started. Dropping it ends the engine and the group.
 pub(crate) struct Member {
     name: String,
-    scan_interval: Duration,
+    start_stall_limit: Duration,
     /// The longest time that the engine may take to sleep or to wake.
     pub(super) stall_limit: Duration,
     /// `None` in a group of one. A sleeper joins a new group when it wakes.
@@ -42,6 +42,8 @@ pub(crate) struct Member {
     record: Option<RecordFile>,
     /// The keys of the node's configuration that have changed since the engine started.
     pub(crate) changed_settings: Vec<String>,
+    /// Whether the engine was started without the disk tier of its deployment.
+    pub(crate) lacks_disk_tier: bool,
 }
 
 struct Membership {
@@ -71,13 +73,14 @@ impl Member {
         let (process, record) = engine.unzip();
         let member = Self {
             name: config.name.clone(),
-            scan_interval: SCAN_INTERVAL.min(config.start_stall_limit() / 10),
+            start_stall_limit: config.start_stall_limit(),
             stall_limit: config.stall_limit(),
             group: Mutex::default(),
             process: process.map(Arc::new),
             copies: None,
             record,
             changed_settings: Vec::new(),
+            lacks_disk_tier: false,
         };
         member.join(link);
         member
@@ -86,8 +89,9 @@ impl Member {
     /// Joins a group, and leaves the earlier one.
     pub(crate) fn join(&self, link: Option<Arc<GroupLink>>) {
         *self.group.lock() = link.map(|link| {
-            let watch =
-                |process| watch_process(self.name.clone(), Arc::clone(&link), process, self.scan_interval);
+            let watch = |process| {
+                watch_process(self.name.clone(), Arc::clone(&link), process, self.start_stall_limit)
+            };
             let watches = self.process.iter().map(Arc::downgrade).map(watch);
             Membership { tasks: watches.map(tokio::spawn).map(AbortOnDropHandle::new).collect(), link }
         });
@@ -184,14 +188,16 @@ async fn watch_process(
     name: String,
     link: Arc<GroupLink>,
     process: Weak<EngineProcess>,
-    scan_interval: Duration,
+    start_stall_limit: Duration,
 ) {
-    let Some((guard, progress)) = process.upgrade().map(|process| (process.guard, process.start_progress()))
-    else {
-        return;
-    };
+    let Some(engine) = process.upgrade() else { return };
+    let guard = engine.guard;
+    let mut progress = Some(engine.start_progress(start_stall_limit));
 
-    let mut progress = Some(progress);
+    // This task must not keep the engine running.
+    drop(engine);
+
+    let scan_interval = SCAN_INTERVAL.min(start_stall_limit / 10);
     let mut processes = Vec::new();
     let mut next_scan = Instant::now();
     let mut was_serving = false;

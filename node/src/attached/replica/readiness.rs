@@ -20,8 +20,10 @@ const TRY_INTERVAL: Duration = Duration::from_millis(250);
 /// Limit for the first token, once the engine accepts requests: some compile kernels then.
 const FIRST_TOKEN_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Samples of an engine's progress within its `start_stall_limit_s`.
+/// The fewest samples of an engine's progress within its `start_stall_limit_s`.
 const PROGRESS_SAMPLES: u32 = 10;
+/// The longest time between two samples, so that `status` shows a recent line.
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The startup probe of one engine.
 pub(super) struct StartupProbe<'a> {
@@ -55,7 +57,9 @@ impl StartupProbe<'_> {
         };
 
         let name = self.model.config.name.clone();
-        let last = last.to_string();
+        let last_line = self.process.map(|process| process.last_new_line.describe()).unwrap_or_default();
+        let last = format!("{last}{last_line}");
+
         Err(match exceeded {
             StartLimit::Total(limit) => LaunchError::TimedOut { name, limit, last },
             StartLimit::Stall(limit) => LaunchError::Stalled { name, limit, last },
@@ -67,12 +71,17 @@ impl StartupProbe<'_> {
         let config = self.model.config;
         let began = Instant::now();
         let mut timeout = StartTimeout::new(config.start_limit(), config.start_stall_limit());
-        let mut progress = self.process.filter(|_| self.group.is_none()).map(EngineProcess::start_progress);
+        let interval = SAMPLE_INTERVAL.min(config.start_stall_limit() / PROGRESS_SAMPLES);
+
+        // In a group, each member samples its own engine.
+        let own_process = self.process.filter(|_| self.group.is_none());
+        let mut progress = own_process.map(|process| process.start_progress(config.start_stall_limit()));
         let mut group_progress = None;
+
         loop {
             let (deadline, limit) = timeout.deadline();
             let Some(left) = deadline.checked_sub(began.elapsed()) else { return limit };
-            sleep(left.min(config.start_stall_limit() / PROGRESS_SAMPLES)).await;
+            sleep(left.min(interval)).await;
 
             // The head is silent while it waits for a member that loads more slowly.
             let latest = self.group.map(GroupLink::progress);
@@ -118,7 +127,10 @@ impl StartupProbe<'_> {
             };
 
             notes.set(match self.process {
-                Some(_) => format!("starting the engine {name} for {} s", began.elapsed().as_secs()),
+                Some(process) => {
+                    let last_line = process.last_new_line.describe();
+                    format!("starting the engine {name} for {} s{last_line}", began.elapsed().as_secs())
+                }
                 None => format!("waiting for the engine {name}: {last}"),
             });
             sleep(TRY_INTERVAL).await;

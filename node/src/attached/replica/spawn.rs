@@ -22,6 +22,7 @@ use crate::attached::plan::settings::launch_settings;
 use crate::attached::plan::{LaunchPlan, LaunchRequest, MemberPlace, Resources, plan};
 use crate::attached::process::container::{ContainerRuntime, cdi_devices};
 use crate::attached::process::invocation::{ContainerPlace, EngineInvocation, Invocation};
+use crate::attached::process::kernel_caches::KernelCaches;
 use crate::attached::process::shared_memory::SharedMemory;
 use crate::attached::process::user::EngineUser;
 use crate::attached::process::{EngineProcess, Guard, GuardTerms, Held};
@@ -198,7 +199,8 @@ impl AttachedEngines {
         let file = RecordFile::new(guard.folder.clone(), self.new_record(start, access, &held));
         file.update(|record| record.guard = guard.pid);
 
-        Ok((EngineProcess::watch(guard, log, redactor, held, self.stopping.clone()), file))
+        let kernels = KernelCaches::of(&self.node, config);
+        Ok((EngineProcess::watch(guard, log, kernels, redactor, held, self.stopping.clone()), file))
     }
 
     fn new_record(&self, start: &Start<'_>, access: EngineEndpoint, held: &Held) -> EngineRecord {

@@ -12,6 +12,7 @@ use super::survivors::Survivor;
 use crate::attached::config::redaction::Redactor;
 use crate::attached::process::container::remove_containers;
 use crate::attached::process::folder::{EngineEnd, EngineFolder, GuardOrder, GuardPipe};
+use crate::attached::process::kernel_caches::KernelCaches;
 use crate::attached::process::shared_memory::SharedMemory;
 use crate::attached::process::table::environment;
 use crate::attached::process::{EngineProcess, Guard, Held, describe_exit};
@@ -78,8 +79,9 @@ impl AttachedEngines {
         };
 
         let guard = Guard { folder: folder.clone(), pipe, pid, child: None };
-        let process =
-            EngineProcess::watch(guard, data_dir.join(&record.log), redactor, held, self.stopping.clone());
+        let log = data_dir.join(&record.log);
+        let kernels = KernelCaches::of(&self.node, &record.config);
+        let process = EngineProcess::watch(guard, log, kernels, redactor, held, self.stopping.clone());
         if record.ready.is_some() {
             process.note_request();
         }

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use helixflow_actors::GroupLink;
-use helixflow_model::{EngineVersion, KvPeer, ModelSpec};
+use helixflow_model::{EngineVersion, Fence, KvPeer, ModelSpec};
 use serde_json::json;
 use sha2::{Digest, Sha256};
 
@@ -22,13 +22,15 @@ use crate::device::DeviceAllocation;
 impl AttachedEngines {
     /// Returns the folder of a replica's disk tier, if it has one. vLLM itself does not keep weights or releases apart. Any argument
     /// might change the type or the layout of the cache, so all of them count. Adapters have their own salts.
+    ///
+    /// The tier is only a cache, so the replica starts without it if its disk has failed.
     pub(super) async fn open_disk_tier(
         &self,
         config: &EngineConfig,
         shard: &LaunchRequest<'_>,
-    ) -> io::Result<Option<Arc<DiskFolder>>> {
+    ) -> Option<Arc<DiskFolder>> {
         let LaunchRequest { spec, gpu, .. } = shard;
-        let Some(quota) = spec.disk_tier() else { return Ok(None) };
+        let quota = spec.disk_tier()?;
 
         let version = self.probes.answer(config).await.and_then(Result::ok).map(|facts| facts.version);
         let class = numerics::class(
@@ -41,7 +43,29 @@ impl AttachedEngines {
         let product = self.gpu_name(gpu.and_then(|gpus| gpus.gpus().pop()).as_ref());
         let layout =
             json!([spec.sha256, class, config.generate_arguments, spec.shape(), spec.context, product]);
-        self.disk.open(&spec.id, &layout.to_string(), quota).map(Some)
+
+        match self.disk.open(spec.id.clone(), layout.to_string(), quota).await {
+            Ok(folder) => Some(folder),
+            Err(error) => {
+                tracing::warn!(model = %spec.id, %error, "the engine starts without its disk tier");
+                None
+            }
+        }
+    }
+
+    /// Deletes the blocks of a replica's pool, unless an earlier start of this generation has done so.
+    pub(crate) async fn clear_disk_tier(&self, spec: &ModelSpec, fence: Fence) {
+        if spec.disk_tier().is_none() {
+            return;
+        }
+
+        // The engine before may still be writing.
+        self.stopping.wait().await;
+
+        // A disk on which this fails is found to have failed when the tier is opened.
+        if let Err(error) = self.disk.clear_once(spec.id.clone(), fence).await {
+            tracing::warn!(model = %spec.id, %error, "cannot clear the KV cache on disk");
+        }
     }
 
     /// Returns the place at which other engines may pull from a replica. The head of a group has only its own part of each block,

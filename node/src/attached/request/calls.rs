@@ -110,7 +110,8 @@ impl Calls {
 
         let is_down = match error {
             EngineError::MemberLost => return EngineFault::Unavailable.mark(status),
-            EngineError::Stopped | EngineError::Stalled | EngineError::CausedStall => true,
+            EngineError::Stopped | EngineError::Stalled => true,
+            EngineError::Parked => false,
             EngineError::Failed(_) => Box::pin(self.client.is_down(CHECK_AFTER)).await,
             _ => return status,
         };

@@ -100,7 +100,7 @@ impl Calls {
         let mut cached = None;
 
         while let Some((event, used)) = choices.try_next().await? {
-            pending.end();
+            pending.record_output();
             if let Event::ChoiceEnd(_) = event {
                 usage.prompt = if used.prompt == 0 { usage.prompt } else { used.prompt };
                 usage.generated = usage.generated.saturating_add(used.generated);

@@ -51,7 +51,7 @@ impl Calls {
         while let Some((choice, step)) = choices.next().await {
             let (response, end) = match step? {
                 Step::Token { index, token, logprobs } => {
-                    pending.end();
+                    pending.record_output();
                     usage.generated += 1;
                     let response = sink.emit(RequestEvent::Token { choice, index, token, logprobs });
                     (response, (response == SinkResponse::Stop).then_some(FinishReason::Stop))

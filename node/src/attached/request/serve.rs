@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use helixflow_control::{CachedTokens, QueuedRequest};
+use helixflow_control::{CachedTokens, QueuedRequest, WatchedRequest};
 use helixflow_engine::schedule::RequestEvent;
 
 use super::calls::{Calls, lost_adapter};
@@ -49,6 +49,12 @@ pub(crate) async fn serve(
         calls.begin_attempt(turn, request.sampling.choices);
     }
 
+    let is_probe = request.tenant.is_none();
+    pending.watch(WatchedRequest { priority: request.priority, is_probe, needs_adapter: adapter.is_some() });
+
+    // A request that gets its KV cache from another replica waits for that one, within a limit of its own.
+    let can_be_parked = !is_probe && calls.handoff.is_none() && calls.pull.is_none();
+
     let run = async {
         match request.parsed_chat() {
             Some(chat) => calls.run_parsed(chat, context, &request, sink.as_mut(), &pending).await,
@@ -61,6 +67,7 @@ pub(crate) async fn serve(
         error = pending.stopped() => Err(error),
         error = calls.traffic.interrupted(), if request.tenant.is_some() => Err(error),
         error = pending.cache_abandoned(request.cache_epoch), if calls.transfer.is_some() && request.tenant.is_some() => Err(error),
+        error = pending.parked(), if can_be_parked => Err(error),
         outcome = run => outcome,
     };
 

@@ -17,7 +17,7 @@ use crate::attached::client::Events;
 use crate::attached::client::adapters::AdapterUse;
 use crate::attached::dialect::ChoiceRequest;
 use crate::attached::dialect::chat::{ChatEvent, ChatUsage};
-use crate::attached::error::{EngineError, error_status};
+use crate::attached::error::EngineError;
 use crate::attached::traffic::OpenSequences;
 use crate::backend::{BackendRequest, EngineChat, WarmUp};
 
@@ -49,6 +49,9 @@ impl Calls {
             return Err(no_room());
         }
 
+        // A prompt may crash only an engine that has to compute it, so the gateway must learn of that.
+        self.begin_attempt(None, 1);
+
         let mut source =
             self.pull_site.and_then(|site| site.source(&request)).filter(|(_, tokens)| *tokens > own);
         let mut slices = WarmUpSlices::new(prompt, own);
@@ -70,7 +73,10 @@ impl Calls {
                     cached = self.cache_slice(&request, messages, sent..end) => cached,
                     error = traffic.stopped() => Err(error),
                 };
-                found = cached.map_err(|error| error_status(&error, "prompt", false))?;
+                found = match cached {
+                    Ok(found) => found,
+                    Err(error) => return Err(self.failure_status(&error, "prompt", false).await),
+                };
                 sent = end;
             }
 

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use helixflow_control::QueuedRequest;
+use helixflow_control::{BatchSample, QueuedRequest, RequestProgress, RequestWatch, WatchedRequest};
 use helixflow_engine::compute::PAGE_POSITIONS;
 use helixflow_engine::kv::CacheSalt;
 use helixflow_engine::{EngineProgress, TokenRate};
@@ -32,8 +32,8 @@ pub const UNKNOWN_KV_PAGES: u32 = 1000;
 /// Above this KV cache usage, an engine with a queue counts as full. A long prompt may need the rest.
 const FULL_CACHE: f64 = 0.7;
 
-/// A request that arrives this long after an engine's last progress is not the cause of its stall.
-const STALL_ONSET: Duration = Duration::from_secs(1);
+/// An engine that has generated nothing for this long counts as silent.
+const SILENCE: Duration = Duration::from_secs(1);
 
 /// The sequences and tokens of one engine.
 pub(super) struct Traffic {
@@ -46,6 +46,9 @@ pub(super) struct Traffic {
     state: Mutex<State>,
     stopped: CancellationToken,
     interrupted: Notify,
+    /// Notified after each reading of the engine's metrics.
+    sampled: Notify,
+    origin: Instant,
     /// A part of every cache salt, which changes when the prefix cache may be wrong.
     cache_epoch: watch::Sender<u64>,
 }
@@ -58,10 +61,8 @@ struct State {
     tokens: u64,
     /// The number of signs that a prefill advances.
     prefill_steps: u64,
-    last_prefill_step: Instant,
     has_stalled: bool,
-    /// The serial number of the request on which the engine has stalled.
-    stalled_on: Option<u64>,
+    watch: RequestWatch,
     rate: TokenRate,
     /// The last token, or the first request after a time without any.
     last: Instant,
@@ -106,7 +107,12 @@ pub(super) struct PendingPrompt<'a> {
 }
 
 impl Traffic {
-    pub(super) fn new(sequences: u32, queue_length: Option<u32>, queue: RequestQueue) -> Self {
+    pub(super) fn new(
+        sequences: u32,
+        queue_length: Option<u32>,
+        queue: RequestQueue,
+        stall_limit: Duration,
+    ) -> Self {
         let limit = sequences.saturating_add(queue_length.unwrap_or(sequences.saturating_mul(WAITING)));
         let state = State {
             open: 0,
@@ -114,9 +120,8 @@ impl Traffic {
             requests: 0,
             tokens: 0,
             prefill_steps: 0,
-            last_prefill_step: Instant::now(),
             has_stalled: false,
-            stalled_on: None,
+            watch: RequestWatch::new(stall_limit),
             rate: TokenRate::default(),
             last: Instant::now(),
             is_draining: false,
@@ -131,6 +136,8 @@ impl Traffic {
             state: Mutex::new(state),
             stopped: CancellationToken::new(),
             interrupted: Notify::new(),
+            sampled: Notify::new(),
+            origin: Instant::now(),
             cache_epoch: watch::Sender::new(0),
         }
     }
@@ -202,9 +209,7 @@ impl Traffic {
 
     /// Counts a sign that the engine has computed a further part of a prompt.
     pub(super) fn count_prefill_step(&self) {
-        let mut state = self.state.lock();
-        state.prefill_steps += 1;
-        state.last_prefill_step = Instant::now();
+        self.state.lock().prefill_steps += 1;
     }
 
     /// Counts a generated token.
@@ -225,16 +230,16 @@ impl Traffic {
         if before.kv_usage.zip(load.kv_usage).is_some_and(|(before, now)| now > before) {
             self.count_prefill_step();
         }
+
+        let EngineLoad { kv_usage, kv_tokens, running, waiting } = load;
+        let sample = BatchSample { running, waiting, kv_usage, kv_tokens, is_cache_full: is_full };
+        self.state.lock().watch.record_sample(sample);
+        self.sampled.notify_waiters();
     }
 
-    /// Ends all requests because the engine has stalled. Engines compute prompts in the order of their arrival, so the oldest one that
-    /// waited at the last progress is blamed.
+    /// Ends all requests because the engine has stalled. It may have been wedged before any of them came, so none is blamed.
     pub(super) fn record_stall(&self) {
-        let mut state = self.state.lock();
-        let onset = state.last.max(state.last_prefill_step) + STALL_ONSET;
-        let oldest = state.prefilling.first_key_value().filter(|(_, arrival)| **arrival <= onset);
-        state.stalled_on = oldest.map(|(serial, _)| *serial);
-        state.has_stalled = true;
+        self.state.lock().has_stalled = true;
         self.stop();
     }
 
@@ -268,7 +273,7 @@ impl Traffic {
 
     /// Ends the clients' requests if the engine has generated nothing for a moment. It takes further ones.
     pub(super) fn interrupt_if_silent(&self) {
-        if self.state.lock().last.elapsed() >= STALL_ONSET {
+        if self.state.lock().last.elapsed() >= SILENCE {
             self.interrupted.notify_waiters();
         }
     }
@@ -348,6 +353,35 @@ impl Drop for OpenSequences {
 }
 
 impl PendingPrompt<'_> {
+    /// Begins to watch the request's progress.
+    pub(super) fn watch(&self, request: WatchedRequest) {
+        self.traffic.state.lock().watch.add(self.serial, request, self.traffic.origin.elapsed());
+    }
+
+    /// Records a token of the request.
+    pub(super) fn record_output(&self) {
+        self.end();
+        self.traffic.state.lock().watch.record_output(self.serial, self.traffic.origin.elapsed());
+    }
+
+    /// Returns if the engine keeps passing over the request. Until then, a prompt that is not being computed holds up no others.
+    pub(super) async fn parked(&self) -> EngineError {
+        loop {
+            self.traffic.sampled.notified().await;
+
+            let progress =
+                self.traffic.state.lock().watch.progress(self.serial, self.traffic.origin.elapsed());
+            match progress {
+                RequestProgress::Normal => {}
+                RequestProgress::Idle => self.place.iter().for_each(Place::end_prefill),
+                RequestProgress::Parked => {
+                    tracing::warn!("the engine holds a request without working on it, so it is cancelled");
+                    return EngineError::Parked;
+                }
+            }
+        }
+    }
+
     /// Leaves the backlog.
     pub(super) fn end(&self) {
         self.took.get_or_init(|| {
@@ -379,17 +413,14 @@ impl PendingPrompt<'_> {
     pub(super) async fn stopped(&self) -> EngineError {
         self.traffic.stopped.cancelled().await;
         let state = self.traffic.state.lock();
-        match (state.has_stalled, state.stalled_on == Some(self.serial)) {
-            (true, true) => EngineError::CausedStall,
-            (true, false) => EngineError::Stalled,
-            (false, _) => state.stop_error(),
-        }
+        if state.has_stalled { EngineError::Stalled } else { state.stop_error() }
     }
 }
 
 impl Drop for PendingPrompt<'_> {
     fn drop(&mut self) {
         self.end();
+        self.traffic.state.lock().watch.remove(self.serial);
     }
 }
 
@@ -397,7 +428,8 @@ impl Drop for PendingPrompt<'_> {
 impl Traffic {
     pub(super) fn fixture(sequences: u32) -> Self {
         let limits = helixflow_control::QueueLimits { sequences: Some(sequences), ..Default::default() };
-        Self::new(sequences, None, RequestQueue::new(limits, kv_cache::KvCache::new(None)))
+        let queue = RequestQueue::new(limits, kv_cache::KvCache::new(None));
+        Self::new(sequences, None, queue, Duration::from_secs(120))
     }
 }
 
@@ -459,22 +491,28 @@ mod tests {
         assert_eq!(report(0.75, 0.0), [10, 0, 256, 25, 100], "requests that came after the metrics");
     }
 
-    #[tokio::test(start_paused = true)]
-    async fn a_stall_is_blamed_on_the_oldest_prompt_that_waited_when_it_began() {
-        for (delay, error) in
-            [(Duration::ZERO, EngineError::CausedStall), (STALL_ONSET * 2, EngineError::Stalled)]
-        {
-            let traffic = Traffic::fixture(4);
-            let decoding = traffic.begin_prefill(None);
-            decoding.end();
-            traffic.count_token();
-            tokio::time::sleep(delay).await;
+    #[tokio::test]
+    async fn prompts_that_the_engine_does_not_compute_hold_up_no_other_request() {
+        let traffic = Traffic::fixture(8);
+        let request = QueuedRequest { sequences: 1, uncached: 20_000, ..QueuedRequest::default() };
+        let turn = || traffic.wait_for_turn(Some(CacheSalt(1)), request);
 
-            let [oldest, queued] = [(); 2].map(|()| traffic.begin_prefill(None));
-            traffic.record_stall();
-            let errors = [decoding.stopped().await, oldest.stopped().await, queued.stopped().await];
-            assert_eq!(errors, [EngineError::Stalled, error, EngineError::Stalled]);
+        let prompts = [traffic.begin_prefill(turn().await), traffic.begin_prefill(turn().await)];
+        prompts.iter().for_each(|prompt| prompt.watch(WatchedRequest::default()));
+        let mut watches = Box::pin(futures::future::join_all(prompts.iter().map(PendingPrompt::parked)));
+
+        let mut next = Box::pin(turn());
+        for _ in 0..3 {
+            assert!(poll!(&mut watches).is_pending() && poll!(&mut next).is_pending());
+            traffic.set_engine_load(EngineLoad {
+                running: Some(0.0),
+                waiting: Some(2.0),
+                ..EngineLoad::default()
+            });
         }
+
+        assert!(poll!(&mut watches).is_pending());
+        assert!(poll!(&mut next).is_ready());
     }
 
     #[test]

@@ -136,6 +136,11 @@ impl AttachedLoad<'_> {
         let Self { loader, config, assignment, gpus, notes } = self;
         let files = self.read_files(weights).await?;
 
+        let fence = assignment.fence();
+        if loader.weights.link().orders.borrow().restarts.get(&fence.replica) == Some(&true) {
+            loader.engines.clear_disk_tier(&assignment.spec, fence).await;
+        }
+
         let request = self.request(&files, gpu.as_ref());
         let launched = loader.engines.launch(config, request, assignment, ready_group, gpus, notes).await?;
         self.finish(launched, files.input, gpu).await
@@ -182,7 +187,7 @@ impl AttachedLoad<'_> {
             Launched::Follower(link, member) => Ok(NodeShard::Follower(FollowerShard {
                 assignment: Arc::new(assignment),
                 link,
-                member: Arc::new(member),
+                member,
                 gpu,
                 weights: Arc::clone(&self.loader.weights),
             })),

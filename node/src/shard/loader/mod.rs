@@ -2,6 +2,7 @@
 
 mod attach;
 mod error;
+mod local_sources;
 pub(super) mod sleepers;
 mod sleeping_engine;
 
@@ -20,6 +21,7 @@ use helixflow_model::{
     Bytes, GpuId, GpuUse, LaunchOptions, LayerRange, ModelId, ModelSpec, ModelTask, NodeInventory,
 };
 
+use self::local_sources::LocalSources;
 use crate::attached::{AttachedEngines, EngineConfig};
 use crate::background;
 use crate::config::Processor;
@@ -64,7 +66,13 @@ impl ShardHost for ShardLoader {
         assignment: &DesiredShard,
         notes: &ShardStatusText,
     ) -> Result<Self::Weights, ShardError> {
-        self.weights.fetch(assignment, WeightUse::Assigned, |text| notes.set(text)).await
+        let local_sources = LocalSources::of(&assignment.spec).await;
+        let fetched = self.weights.fetch(assignment, WeightUse::Assigned, |text| notes.set(text)).await;
+
+        fetched.map_err(|error| match local_sources {
+            Some(sources) => error.retry_when(sources.changed()),
+            None => error,
+        })
     }
 
     fn retire(&self, shard: &NodeShard, gpus: &GpuWatch) {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use helixflow_actors::{GpuWatch, RunningShard, StandbyLink};
-use helixflow_control::{DesiredShard, sleepers_to_stop, wakes};
+use helixflow_control::{DesiredShard, StandbyOrders, sleepers_to_stop, wakes};
 use helixflow_model::{Bytes, GpuId, Permille, Sleeper};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
@@ -109,7 +109,8 @@ impl Sleepers {
         let Some((assignment, engine)) = SleepingEngine::of(shard) else { return };
         let sleeper = describe(assignment, shard.gpus(), Permille(0));
 
-        if self.closed.is_cancelled() || !self.link.orders.borrow().keeps(&sleeper) {
+        let is_wanted = |orders: &StandbyOrders| orders.keeps(&sleeper) && !orders.restarts_engine(&sleeper);
+        if self.closed.is_cancelled() || !is_wanted(&self.link.orders.borrow()) {
             return;
         }
 

@@ -38,7 +38,7 @@ impl SleepingEngine {
     pub(super) fn adopted(launched: Launched, input: ModelInput) -> Self {
         match launched {
             Launched::Head(replica) => Self::Head(AttachedModel { replica, input: Arc::new(input) }),
-            Launched::Follower(_, member) => Self::Follower(Arc::new(member)),
+            Launched::Follower(_, member) => Self::Follower(member),
         }
     }
 

@@ -14,6 +14,7 @@ use tonic::Status;
 
 use super::engine_shard::EngineShard;
 use super::follower::FollowerShard;
+use crate::attached::Member;
 use crate::device::DeviceAllocation;
 use crate::shard::built_in::layer_shard::LayerShard;
 
@@ -47,6 +48,17 @@ impl NodeShard {
             Self::Engine(_) | Self::Follower(_) => {
                 Err(status(Reason::StaleGeneration, "this node runs the first layers of the replica"))
             }
+        }
+    }
+}
+
+impl NodeShard {
+    /// Returns the node's member of a replica on an attached engine.
+    fn member(&self) -> Option<&Member> {
+        match self {
+            Self::Engine(shard) => shard.attached.as_ref().map(|replica| &replica.member),
+            Self::Follower(shard) => Some(shard.member.as_ref()),
+            Self::Layers(_) => None,
         }
     }
 }
@@ -92,13 +104,11 @@ impl RunningShard for NodeShard {
     }
 
     fn changed_settings(&self) -> Vec<String> {
-        let member = match self {
-            Self::Engine(shard) => shard.attached.as_ref().map(|replica| &replica.member),
-            Self::Follower(shard) => Some(shard.member.as_ref()),
-            Self::Layers(_) => None,
-        };
+        self.member().map(|member| member.changed_settings.clone()).unwrap_or_default()
+    }
 
-        member.map(|member| member.changed_settings.clone()).unwrap_or_default()
+    fn lacks_disk_tier(&self) -> bool {
+        self.member().is_some_and(|member| member.lacks_disk_tier)
     }
 
     fn role(&self) -> Option<ReplicaRole> {

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use helixflow_actors::StandbyLink;
@@ -13,6 +14,7 @@ use helixflow_proto::v1::{NodeWeights, StoredWeights};
 
 use super::files::{self, StoredFile, WeightPaths};
 use super::manifest::{FileSpace, Manifest, Manifests, WeightsPin};
+use super::space_claim::{BlockCache, SpaceClaim};
 use crate::weights::error::FetchError;
 use crate::weights::source::is_sha256;
 
@@ -30,6 +32,8 @@ pub(crate) struct CacheDirectory {
     /// The part of the disk that must stay free. The default only evicts, so that a disk which is fuller still takes a model.
     pub(crate) reserve_percent: Option<u8>,
     pub(crate) standby: StandbyLink,
+    /// The node's KV caches, which may be on the same disk.
+    pub(crate) blocks: Option<Arc<dyn BlockCache>>,
 }
 
 /// The contents of a locked directory.
@@ -126,6 +130,7 @@ impl CacheDirectory {
             reserved: contents.missing(&reserved),
             limit: self.limit.map_or(u64::MAX, |limit| limit.0),
             free,
+            cached_blocks: self.blocks.as_ref().map_or(0, |blocks| blocks.size_beside(&self.path)),
             hard_reserve: percent(0),
             soft_reserve: percent(DEFAULT_RESERVE_PERCENT),
             may_evict,
@@ -151,9 +156,17 @@ impl CacheDirectory {
             }
         }
 
-        if let Some(pin) = pin {
-            pin.manifest.files = own;
-            contents.lock.write(pin);
+        let Some(pin) = pin else { return Ok(()) };
+        pin.manifest.files = own;
+        contents.lock.write(pin);
+
+        // Deleting millions of blocks takes minutes, for which other downloads need not wait.
+        drop(contents);
+
+        if let Some(blocks) = self.blocks.as_ref().filter(|_| request.missing > 0) {
+            let directory = self.path.clone();
+            let claim = SpaceClaim { directory, files: wanted.clone(), reserve: request.soft_reserve };
+            blocks.make_room(pin.claim.insert(Arc::new(claim)));
         }
 
         Ok(())
@@ -319,5 +332,46 @@ mod tests {
         assert!(error.to_string().contains("raise it in the node's configuration"), "{error}");
         let error = reserve(&CacheDirectory { reserve_percent: Some(101), ..cache }, "d").await.unwrap_err();
         assert!(error.to_string().contains("lower weights_reserve_percent"), "{error}");
+    }
+
+    /// Blocks that fill any disk, and the claim that they were given.
+    #[derive(Default)]
+    struct HugeCache(parking_lot::Mutex<std::sync::Weak<SpaceClaim>>);
+
+    impl BlockCache for HugeCache {
+        fn size_beside(&self, _: &std::path::Path) -> u64 {
+            u64::MAX / 2
+        }
+
+        fn make_room(&self, claim: &Arc<SpaceClaim>) {
+            *self.0.lock() = Arc::downgrade(claim);
+        }
+    }
+
+    #[tokio::test]
+    async fn a_download_claims_the_space_of_cached_blocks_until_it_has_its_files() {
+        let dir = tempfile::tempdir().unwrap();
+        let blocks = Arc::<HugeCache>::default();
+        let cache = CacheDirectory {
+            path: dir.path().into(),
+            reserve_percent: Some(101),
+            blocks: Some(Arc::<HugeCache>::clone(&blocks)),
+            ..Default::default()
+        };
+        let needed = || SpaceClaim::needed_bytes(blocks.0.lock().upgrade().as_deref().into_iter());
+        let store =
+            |size| files::write(&WeightPaths::new(dir.path(), &"a".repeat(64)).complete, &vec![0; size]);
+
+        let download = reserve(&cache, "a").await.unwrap();
+        let at_start = needed();
+        store(4).unwrap();
+        assert_eq!(needed(), at_start - 4);
+
+        store(10).unwrap();
+        assert_eq!(needed(), 0, "the files are complete");
+
+        store(4).unwrap();
+        drop(download);
+        assert_eq!(needed(), 0, "the download has ended");
     }
 }

@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 use std::fs::{self, File, TryLockError};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use helixflow_control::DesiredShard;
@@ -15,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
 
 use super::files::Sha256;
+use super::space_claim::SpaceClaim;
 use crate::weights::error::FetchError;
 
 const FOLDER: &str = "manifests";
@@ -41,6 +43,8 @@ pub(crate) struct Manifest {
 pub(crate) struct WeightsPin {
     pub(crate) path: PathBuf,
     pub(crate) manifest: Manifest,
+    /// Keeps cached blocks out of the space of the missing files.
+    pub(super) claim: Option<Arc<SpaceClaim>>,
     _lock: Option<File>,
 }
 
@@ -105,7 +109,7 @@ impl Manifests {
             files,
             is_whole,
         };
-        let pin = WeightsPin { path, manifest, _lock: lock };
+        let pin = WeightsPin { path, manifest, claim: None, _lock: lock };
         self.write(&pin);
         pin
     }

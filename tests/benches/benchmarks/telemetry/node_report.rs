@@ -58,6 +58,7 @@ fn replica(fence: Fence, gpu: String, noise: &mut Noise) -> ReplicaReport {
         loading_ms: None,
         awaits_member: false,
         changed_settings: Vec::new(),
+        lacks_disk_tier: false,
         role: 0,
         takes_adapters: false,
         adapters: Vec::new(),

@@ -1,0 +1,152 @@
+//! `helixflow model restart`: has the leader restart replicas in turn, and follows them.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use anyhow::bail;
+use helixflow_proto::v1::{Fence, ReplicaPhase, RestartModelRequest, StatusResponse};
+use tokio::time::{Instant, sleep};
+
+use crate::commands::cluster::parse_replica;
+use crate::commands::deployment::with_upgrade_advice;
+use crate::context::endpoint::{ClusterConnection, Target};
+use crate::output::terminal;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// How long the command outlasts coordinators that do not answer, as during an election.
+const MAX_SILENCE: Duration = Duration::from_secs(120);
+
+/// Options of `model restart`.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Args {
+    /// Model id, as shown by `helixflow status`
+    id: String,
+    /// Replicas to restart, such as replica-7 [default: all, in turn]
+    #[arg(value_name = "REPLICA", value_parser = parse_replica)]
+    replicas: Vec<u64>,
+    /// Also delete their disk tiers, and let no other replica pull their cached blocks
+    #[arg(long)]
+    clear_cache: bool,
+    /// Replicas that may be down at a time; with 1, the only replica stops too [default: the model's limit for rollouts]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    max_unavailable: Option<u32>,
+    /// Return once the restarts are ordered
+    #[arg(long)]
+    no_wait: bool,
+    /// Withdraw the model's restarts that have not begun
+    #[arg(long, conflicts_with_all = ["replicas", "clear_cache", "max_unavailable"])]
+    cancel: bool,
+    #[command(flatten)]
+    target: Target,
+}
+
+/// How far the restart of one replica has come.
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Stage {
+    Waiting,
+    Restarting,
+    Ready,
+    /// The replica is gone, or its order was withdrawn or has expired.
+    Dropped,
+    Failed(String),
+}
+
+pub(super) fn run(args: &Args) -> anyhow::Result<()> {
+    let connection = args.target.open()?;
+    let request = RestartModelRequest {
+        model: args.id.clone(),
+        replicas: args.replicas.clone(),
+        clear_cache: args.clear_cache,
+        max_unavailable: args.max_unavailable,
+        cancel: args.cancel,
+    };
+    let replicas = connection.wait(connection.client.restart_model(request)).map_err(with_upgrade_advice)?;
+
+    if replicas.is_empty() {
+        terminal::message(format_args!("no replica of {} waits for a restart", args.id));
+    }
+
+    if args.cancel || args.no_wait {
+        let outcome = if args.cancel { "is not restarted" } else { "restarts in its turn" };
+        return replicas
+            .iter()
+            .try_for_each(|fence| terminal::line(format_args!("replica-{} {outcome}", fence.replica)));
+    }
+
+    connection.wait(follow(&connection, &args.id, &replicas))
+}
+
+/// Prints each change of a replica's stage, until none is left to wait for.
+async fn follow(connection: &ClusterConnection, model: &str, replicas: &[Fence]) -> anyhow::Result<()> {
+    let mut shown: BTreeMap<u64, Stage> = BTreeMap::new();
+
+    loop {
+        let (pending, status) = read_cluster(connection).await?;
+
+        for fence in replicas {
+            let before = shown.get(&fence.replica);
+            let stage = stage(*fence, &pending, &status);
+            if before == Some(&stage) || matches!(before, Some(Stage::Ready | Stage::Dropped)) {
+                continue;
+            }
+
+            show(model, fence.replica, &stage)?;
+            shown.insert(fence.replica, stage);
+        }
+
+        if shown.values().all(|stage| matches!(stage, Stage::Ready | Stage::Dropped)) {
+            return Ok(());
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Returns the pending restarts, and a status that is at least as recent.
+async fn read_cluster(connection: &ClusterConnection) -> anyhow::Result<(Vec<Fence>, StatusResponse)> {
+    let client = &connection.client;
+    let began = Instant::now();
+
+    loop {
+        let read = async { anyhow::Ok((client.pending_restarts().await?, client.confirmed_status().await?)) };
+        match read.await {
+            Err(_) if began.elapsed() < MAX_SILENCE => sleep(POLL_INTERVAL).await,
+            outcome => return outcome,
+        }
+    }
+}
+
+fn stage(ordered: Fence, pending: &[Fence], status: &StatusResponse) -> Stage {
+    if pending.contains(&ordered) {
+        return Stage::Waiting;
+    }
+
+    let mut placed =
+        status.models.iter().flat_map(|model| &model.replicas).filter_map(|replica| replica.fence);
+    let Some(current) = placed.find(|fence| fence.replica == ordered.replica && *fence != ordered) else {
+        return Stage::Dropped;
+    };
+
+    let all_reports = status.nodes.iter().flat_map(|node| &node.replicas);
+    let reports: Vec<_> = all_reports.filter(|report| report.fence == Some(current)).collect();
+    if let Some(failed) = reports.iter().find(|report| report.phase() == ReplicaPhase::Failed) {
+        return Stage::Failed(failed.detail.clone());
+    }
+
+    let is_ready = !reports.is_empty() && reports.iter().all(|report| report.phase() == ReplicaPhase::Ready);
+    if is_ready { Stage::Ready } else { Stage::Restarting }
+}
+
+fn show(model: &str, replica: u64, stage: &Stage) -> anyhow::Result<()> {
+    let text = match stage {
+        Stage::Waiting => "waits for its turn",
+        Stage::Restarting => "finishes its requests, and starts again",
+        Stage::Ready => "is ready",
+        Stage::Dropped => "was removed or replaced, or its restart was withdrawn",
+        Stage::Failed(error) => bail!(
+            "replica-{replica} has failed to start: {error}\nFurther restarts wait until it is ready; withdraw them with \
+             `helixflow model restart {model} --cancel`"
+        ),
+    };
+
+    terminal::line(format_args!("replica-{replica} {text}"))
+}
