@@ -81,7 +81,7 @@ pub struct GroupSession {
     pub rendezvous: Rendezvous,
     /// Whether the group has generated a token.
     pub has_served: bool,
-    /// Whether its engines sleep.
+    /// Whether the group's engines sleep.
     pub is_asleep: bool,
 }
 

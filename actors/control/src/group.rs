@@ -76,7 +76,7 @@ pub enum GroupFailure {
     Unreachable(usize, Duration, String),
     /// Its engine has been stopped for this long.
     Frozen(usize, Duration),
-    /// Its node has been restarted, and has no engine any more.
+    /// This member's node has been restarted, and has no engine any more.
     Restarted(usize),
     /// It has prepared for this long, without a change of this activity.
     Stuck(usize, Duration, String),

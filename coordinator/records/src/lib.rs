@@ -61,7 +61,7 @@ const MAX_FORWARDED: usize = 50_000;
 pub struct ForwardedEntry {
     /// The entry.
     pub entry: RecordEntry,
-    /// Whether it is for [`Recorder::append_refusal`].
+    /// Whether the entry is for [`Recorder::append_refusal`].
     pub is_refusal: bool,
 }
 

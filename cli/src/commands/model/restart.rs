@@ -94,11 +94,32 @@ async fn follow(connection: &ClusterConnection, model: &str, replicas: &[Fence])
             shown.insert(fence.replica, stage);
         }
 
-        if shown.values().all(|stage| matches!(stage, Stage::Ready | Stage::Dropped)) {
+        let is_over = shown.values().all(|stage| matches!(stage, Stage::Ready | Stage::Dropped));
+        let has_dropped = shown.values().any(|stage| *stage == Stage::Dropped);
+        if is_over && (!has_dropped || are_successors_ready(model, replicas, &status)?) {
             return Ok(());
         }
+
         sleep(POLL_INTERVAL).await;
     }
+}
+
+/// Whether the replicas that were placed after the ordered ones are ready. A replica from before a restore restarts under a new id.
+fn are_successors_ready(model: &str, ordered: &[Fence], status: &StatusResponse) -> anyhow::Result<bool> {
+    let last_id = ordered.iter().map(|fence| fence.replica).max();
+    let versions =
+        status.models.iter().filter(|version| version.model.as_ref().is_some_and(|spec| spec.id == model));
+    let placed = versions.flat_map(|version| &version.replicas).filter_map(|replica| replica.fence);
+
+    for successor in placed.filter(|fence| Some(fence.replica) > last_id) {
+        match start_stage(successor, status) {
+            Stage::Ready => {}
+            failed @ Stage::Failed(_) => show(model, successor.replica, &failed)?,
+            _ => return Ok(false),
+        }
+    }
+
+    Ok(true)
 }
 
 /// Returns the pending restarts, and a status that is at least as recent.
@@ -126,6 +147,11 @@ fn stage(ordered: Fence, pending: &[Fence], status: &StatusResponse) -> Stage {
         return Stage::Dropped;
     };
 
+    start_stage(current, status)
+}
+
+/// Returns the stage of a generation that has been placed.
+fn start_stage(current: Fence, status: &StatusResponse) -> Stage {
     let all_reports = status.nodes.iter().flat_map(|node| &node.replicas);
     let reports: Vec<_> = all_reports.filter(|report| report.fence == Some(current)).collect();
     if let Some(failed) = reports.iter().find(|report| report.phase() == ReplicaPhase::Failed) {
@@ -141,7 +167,7 @@ fn show(model: &str, replica: u64, stage: &Stage) -> anyhow::Result<()> {
         Stage::Waiting => "waits for its turn",
         Stage::Restarting => "finishes its requests, and starts again",
         Stage::Ready => "is ready",
-        Stage::Dropped => "was removed or replaced, or its restart was withdrawn",
+        Stage::Dropped => "was replaced or removed, or its restart was withdrawn",
         Stage::Failed(error) => bail!(
             "replica-{replica} has failed to start: {error}\nFurther restarts wait until it is ready; withdraw them with \
              `helixflow model restart {model} --cancel`"

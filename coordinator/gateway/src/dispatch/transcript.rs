@@ -50,7 +50,7 @@ impl Transcript {
 
     /// Returns the first bytes, if an earlier turn can have ended there.
     ///
-    /// That is also at the end of a line: after an error, Claude Code adds what its user types to the message that has failed.
+    /// A turn can also end with a line: after an error, Claude Code adds what its user types to the message that has failed.
     pub(super) fn earlier_turn(&self, length: usize) -> Option<&[u8]> {
         let (earlier, rest) = self.0.split_at_checked(length)?;
         let is_boundary = matches!(rest.first(), None | Some(&(MESSAGE_START | b'\n')));

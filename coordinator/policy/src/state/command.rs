@@ -598,7 +598,7 @@ pub enum MoveReason {
     Adopted,
     /// An admin has ordered its restart.
     Restarted {
-        /// Whether its cache tiers are emptied.
+        /// Whether the replica's cache tiers are emptied.
         clears_cache: bool,
     },
 }
