@@ -90,11 +90,13 @@ def follow() -> None:
 
 def log_the_wait() -> None:
     """Falls silent two seconds after a follower that never joins, however late that one has started."""
+    attempt = 1
     while any(FOLDER.glob("never-joins-*")):
-        print("Waiting for the other ranks", flush=True)
+        print(f"Waiting for the other ranks, attempt {attempt}", flush=True)
         time.sleep(0.5)
+        attempt += 1
     time.sleep(2)
-    print("Waiting for the other ranks", flush=True)
+    print(f"Waiting for the other ranks, attempt {attempt}", flush=True)
 
 
 def gather() -> None:

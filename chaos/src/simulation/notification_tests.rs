@@ -172,11 +172,11 @@ impl Team {
         let coordinators =
             |count: u64| (1..=count).map(|number| format!("coordinator-{number}")).collect::<Vec<_>>();
         let duration = Duration::from_secs(130 + self.draw(60));
-        let moment = Duration::from_secs(self.draw(90));
+        let moment = Duration::from_secs(1 + self.draw(90));
 
         match way {
             0 => {
-                self.suffer(FaultKind::Kill {}, &nodes, moment).await;
+                self.suffer(FaultKind::PowerLoss, &nodes, moment).await;
                 self.suffer(FaultKind::Kill {}, &leader, Duration::ZERO).await;
             }
             1 => self.suffer(FaultKind::PowerLoss, &[nodes, leader].concat(), duration).await,
@@ -191,7 +191,7 @@ impl Team {
                 .await;
             }
             _ => {
-                self.suffer(FaultKind::Kill {}, &nodes, Duration::ZERO).await;
+                self.suffer(FaultKind::PowerLoss, &nodes, Duration::from_secs(1)).await;
                 self.suffer(FaultKind::DiskFull {}, &coordinators(3), duration).await;
             }
         }
@@ -236,7 +236,7 @@ async fn probe(clients: Vec<Client>, probes: Probes) {
 
 #[test]
 fn each_outage_of_over_two_minutes_is_notified() {
-    // The small sample kills the node and then the leader. The full one has each way with one machine and with three.
+    // The small sample reboots the node and then kills the leader. The full one has each way with one machine and with three.
     let seeds = if full_counts() { 0..24 } else { 0..1 };
     let start_time = Duration::from_secs(if full_counts() { 600 } else { 160 });
 
